@@ -1,4 +1,4 @@
-//! One agent: its endpoints, the cluster it belongs to, and everything it does as a member.
+//! The [`Agent`] handle, which owns a node's network endpoints and its cluster membership.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -40,11 +40,11 @@ use crate::node::workers::Supervisor;
 use crate::seams::Seams;
 use crate::{cap_address, codes};
 
-/// How long a stopping agent tries to hand the CAP over: its first lease, and an owner change on a busy machine. A
-/// process supervisor waits much longer before it kills.
+/// How long a stopping agent tries to hand over leadership. Allows for its first lease and a leader change on a busy
+/// machine. Process supervisors wait much longer before they kill.
 const HAND_OVER_DEADLINE: Duration = Duration::from_secs(5);
 
-/// How long a new cluster may take until it has an owner: its first election, and a slow disk.
+/// How long to wait for a new cluster's first leader. Allows for the first election on a slow disk.
 const OWNED_WITHIN: Duration = Duration::from_secs(15);
 
 /// A running agent. Dropping the last handle stops it.
@@ -67,20 +67,20 @@ struct Inner {
     events: Events,
     supervisor: Supervisor,
     membership: watch::Sender<Option<Arc<Membership>>>,
-    /// Held while the node becomes a member: one init or join at a time.
+    /// Serializes membership changes: init, join, recover and leave.
     enrolling: Mutex<()>,
     _state_room: StateRoom,
 }
 
 impl Agent {
-    /// Starts the agent of `config`. One that belongs to no cluster yet waits for [`Agent::found`] or [`Agent::join`].
+    /// Starts an agent. If the node is not in a cluster yet, the agent waits for [`Agent::found`] or [`Agent::join`].
     ///
     /// `service` is the node's VM service; a witness has none.
     pub async fn start(config: NodeConfig, seams: Seams, service: Option<Arc<dyn VmService>>) -> Result<Self, Refusal> {
         Self::start_from(config.into(), seams, service).await
     }
 
-    /// As [`Agent::start`], with the keys `outside`, `tcp_listen`, `steps` and `work_dir` of the node's whole file.
+    /// Like [`Agent::start`], but also applies the configuration keys `outside`, `tcp_listen`, `steps` and `work_dir`.
     pub async fn start_from(
         file: NodeFile,
         seams: Seams,
@@ -92,7 +92,7 @@ impl Agent {
         let identity_files = IdentityFiles::new(Arc::clone(&files));
         let key = Arc::new(identity_files.key(seams.outside.random.as_ref())?);
         let enrolment = identity_files.enrolment(&config.node)?;
-        // Even a member does not listen before it has restored its trust.
+        // Start without a member identity: a member must restore its trust settings before it accepts connections.
         let (trust, identity) = (Trust::default(), Identity::stranger(Arc::clone(&key)));
         let outside = &seams.outside;
         let control = Endpoint::bind(outside, Role::Control, config.listen, trust.clone(), identity.clone())?;
@@ -127,12 +127,12 @@ impl Agent {
         Ok(agent)
     }
 
-    /// The membership, once there is one.
+    /// Returns the membership, or `None` if the node is not in a cluster.
     pub fn membership(&self) -> Option<Arc<Membership>> {
         self.inner.membership.borrow().clone()
     }
 
-    /// The membership, or why there is none.
+    /// Returns the membership. Fails if the node is not in a cluster.
     pub fn member(&self) -> Result<Arc<Membership>, Refusal> {
         self.membership().ok_or_else(|| {
             Refusal::new(
@@ -148,12 +148,12 @@ impl Agent {
         })
     }
 
-    /// The node's VM service, as it reports to this agent.
+    /// Returns the handle to the node's VM service and its latest report.
     pub fn vms(&self) -> &VmSide {
         &self.inner.vms
     }
 
-    /// What happened lately.
+    /// Returns the log of recent events.
     pub fn events(&self) -> &Events {
         &self.inner.events
     }
@@ -166,7 +166,7 @@ impl Agent {
         &self.inner.supervisor
     }
 
-    /// Why this agent cannot go on, once its store, consensus or lease has failed. The program should end then.
+    /// Waits until the store, consensus or lease fails, and returns the error. The process should then exit.
     pub async fn broken(&self) -> Refusal {
         let mut membership = self.inner.membership.subscribe();
         loop {
@@ -183,8 +183,9 @@ impl Agent {
         }
     }
 
-    /// Founds a cluster with this node as its only member. The CAP has an address of its own if `address` has one, on
-    /// the interface that comes with it.
+    /// Creates a cluster with this node as its only member.
+    ///
+    /// `address` optionally gives the client access point (CAP) floating IP addresses on the named interface.
     pub async fn found(
         &self,
         cluster: ClusterName,
@@ -228,7 +229,7 @@ impl Agent {
             control: config.advertise,
             data: config.data_advertise,
             witness: false,
-            // It follows once the cluster has reached its level.
+            // External addresses are committed later, once the cluster's format level supports them.
             outside: Default::default(),
         };
         let found = Found {
@@ -247,13 +248,13 @@ impl Agent {
         let enrolment = Enrolment { node: config.node.clone(), fqdn, member: id, certificate, found, members, line };
         inner.identity_files.enrol(&enrolment, &[CaKey(authority.pkcs8().to_vec())])?;
         self.take_up(enrolment, true).await?;
-        // Only then does the cluster answer what it is asked next.
+        // Wait for a leader, so that the caller's next request can be served.
         let mut tenure = self.member()?.control.node.owner.watch();
         drop(timeout(OWNED_WITHIN, tenure.wait_for(Option::is_some)).await);
         Ok(())
     }
 
-    /// Joins the cluster that made `token`. A member whose certificate has ended gets a new one that way.
+    /// Joins the cluster that issued `token`. Also renews the expired certificate of an existing member.
     pub async fn join(&self, token: &str) -> Result<(), Refusal> {
         let inner = &self.inner;
         let _enrolling = inner.enrolling.lock().await;
@@ -291,7 +292,7 @@ impl Agent {
         IdentityFiles::clear(&*inner.seams.storage, &inner.config.data_dir, &aside)
     }
 
-    /// The address, if this node could have it: the operator who founds a cluster learns of a fault immediately.
+    /// Checks that this node can hold the CAP's address, so that `cluster init` reports a problem immediately.
     fn checked(&self, cap: CapAddress) -> Result<CapAddress, Refusal> {
         let config = &self.inner.config;
         for (field, own) in [("advertise", config.advertise), ("data_advertise", config.data_advertise)] {
@@ -320,7 +321,7 @@ impl Agent {
         }
     }
 
-    /// Starts to act as the member that `enrolment` makes this node; `new` if it has just become that.
+    /// Opens the store and starts the membership. `new` is true if the node has just created or joined the cluster.
     async fn take_up(&self, enrolment: Enrolment, new: bool) -> Result<(), Refusal> {
         let (inner, folder) = (&self.inner, self.inner.config.data_dir.join(STORE_FOLDER));
         if !new && inner.identity_files.members()?.is_some() && !inner.seams.storage.has_store(&folder) {
@@ -358,8 +359,8 @@ impl Agent {
         Ok(())
     }
 
-    /// Prepares to stop: no longer claims the CAP, and hands it to another node if this one owns it. Returns after
-    /// `HAND_OVER_DEADLINE` at the latest, whatever the outcome.
+    /// Prepares for shutdown: stops running for leader, and hands over leadership if this node has it. Returns within
+    /// `HAND_OVER_DEADLINE`, whatever the outcome.
     pub async fn retire(&self) {
         let Some(membership) = self.membership() else { return };
         let node = &membership.control.node;
@@ -374,9 +375,10 @@ impl Agent {
         }
     }
 
-    /// Begins the cluster's next incarnation with this node, `survivor`, alone: ends its membership, rewrites its
-    /// state, and restarts it. Returns the new incarnation's first state. On failure the node continues in the old
-    /// incarnation.
+    /// Recovers the cluster as a new incarnation whose only member is this node, `survivor`.
+    ///
+    /// Stops the membership, rewrites the stored state and restarts the membership. Returns the new incarnation's
+    /// initial state. On failure, the node continues in the old incarnation.
     pub async fn begin_next_life(&self, survivor: Survivor) -> Result<Arc<State>, Refusal> {
         let inner = &self.inner;
         let _enrolling = inner.enrolling.lock().await;
@@ -391,8 +393,8 @@ impl Agent {
             links.iter().for_each(|link| link.close(Close::Done, "this host's site is being recovered"));
         }
         let begun = consensus::recover(Arc::clone(&kv), &survivor).await;
-        // The identity files may have a renewed certificate. A failure to read or write them must not stop this: a node
-        // between two incarnations would found a second cluster.
+        // Reload the identity files, which may hold a renewed certificate. I/O errors must not abort the recovery: a
+        // node left between two incarnations would create a second cluster.
         let mut enrolment = inner.identity_files.enrolment(&inner.config.node).ok().flatten().unwrap_or(enrolment);
         if let Ok(state) = &begun {
             enrolment.line = state.ca.line.clone();
@@ -405,8 +407,8 @@ impl Agent {
         begun.map_err(|error| Refusal::new(Class::Failed, codes::CONSENSUS, error.to_string()).field("data_dir"))
     }
 
-    /// Belongs to no cluster any more: sets aside what this node has as a member, and waits for [`Agent::found`] or
-    /// [`Agent::join`] with a new key. Returns the folder into which everything was moved.
+    /// Leaves the cluster locally: archives the node's membership data and generates a new key. The agent then waits
+    /// for [`Agent::found`] or [`Agent::join`]. Returns the archive directory.
     pub async fn forget(&self) -> Result<PathBuf, Refusal> {
         let inner = &self.inner;
         let _enrolling = inner.enrolling.lock().await;
@@ -428,8 +430,8 @@ impl Agent {
         Ok(set_aside)
     }
 
-    /// Stops the agent in good order: the others learn immediately that it is gone, and its addresses are free. Its VM
-    /// service and its VMs go on.
+    /// Shuts the agent down gracefully, notifying its peers and releasing its addresses. The VM service and the VMs
+    /// keep running.
     pub async fn stop(&self) {
         let membership = self.inner.membership.send_replace(None);
         if let Some(membership) = membership {
@@ -439,7 +441,7 @@ impl Agent {
         tokio::join!(control.shut_down(), data.shut_down());
     }
 
-    /// The node's file.
+    /// Returns the node's configuration.
     pub fn config(&self) -> &NodeConfig {
         &self.inner.config
     }

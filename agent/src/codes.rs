@@ -1,4 +1,4 @@
-//! The codes of this crate's refusals and findings, and those of the crates below it.
+//! Codes for this crate's errors and `doctor` findings. Also re-exports the codes of lower crates.
 
 pub use landfall_decide::codes::*;
 

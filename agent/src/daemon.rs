@@ -1,4 +1,4 @@
-//! The processes of a node: the agent, and the `directory` VM service that it starts where none runs.
+//! Entry points for a node's two processes: the agent and the VM service, which the agent can start on demand.
 
 use std::io::IsTerminal;
 use std::net::SocketAddr;
@@ -26,27 +26,26 @@ use landfall_vm::attach::{Remote, Spawn, Spawned, run_from as run_vm_service};
 use landfall_vm::config::{Faults, NodeConfig, NodeFile};
 use landfall_vm::service::VmService;
 
-/// The filter if `LANDFALL_LOG` is unset: consensus and gossip repeat themselves about every dead peer.
+/// The log filter if `LANDFALL_LOG` is unset. Quiets consensus and gossip, which log repeatedly about dead peers.
 const LOG_DEFAULT: &str = "info,openraft=off,chitchat=warn,quinn=warn,quinn_proto=warn,quinn_udp=error,rustls=warn";
 
-/// Threads that run tasks. Work on disks has threads of its own, and hashes and compresses there; what is left is
-/// packets and decisions, for which a second thread costs more in handing over than it brings (docs/benchmark.md,
-/// Locate).
+/// The number of async worker threads. Disk I/O, hashing and compression run on blocking threads. For the remaining
+/// packet handling and decisions, a second worker costs more in handoffs than it gains, as measured with Locate
+/// requests.
 const WORKERS: usize = 1;
 
-/// The most threads for work on disks, which are started as needed. Each replica's session holds one while it lasts, so
-/// tokio's usual 512 must come on top of those.
+/// The maximum number of blocking threads. Each replication session occupies one, in addition to tokio's default 512.
 const BLOCKING_MAX: usize = landfall_store::limits::REPLICAS + 512;
 
 /// How often the agent checks whether the node's VM service answers.
 const VM_SERVICE_CHECK: Duration = Duration::from_secs(3);
 
-/// Runs the agent of the node whose file is `file`, until SIGTERM or SIGINT.
+/// Runs the agent with the configuration in `file` until SIGTERM or SIGINT.
 pub fn agent(file: &Path) -> Result<(), Vec<Refusal>> {
     run_agent(file, true)
 }
 
-/// As [`agent`], if somebody else starts the VM service.
+/// Like [`agent`], but leaves starting the VM service to another program, such as systemd.
 pub fn agent_alone(file: &Path) -> Result<(), Vec<Refusal>> {
     run_agent(file, false)
 }
@@ -104,7 +103,7 @@ async fn run(loaded: NodeFile, file: PathBuf, starts_service: bool) -> Result<()
     broken.map_or(Ok(()), Err)
 }
 
-/// A port that is taken must not stop replication: it is tried again.
+/// Serves metrics at `address`. Retries if binding fails, because a busy port must not stop replication.
 async fn serve_metrics(address: SocketAddr, operations: Arc<dyn Operations>) {
     loop {
         match tokio::net::TcpListener::bind(address).await {
@@ -120,7 +119,7 @@ async fn serve_metrics(address: SocketAddr, operations: Arc<dyn Operations>) {
     }
 }
 
-/// Starts the VM service whenever none answers.
+/// Starts the VM service whenever it does not respond.
 async fn keep_vm_service(agent: Agent, spawn: Spawn) {
     let mut failing = false;
     loop {
@@ -142,7 +141,7 @@ async fn keep_vm_service(agent: Agent, spawn: Spawn) {
     }
 }
 
-/// Runs the `directory` VM service of the node whose file is `file`, until SIGTERM or SIGINT.
+/// Runs the VM service with the configuration in `file` until SIGTERM or SIGINT.
 pub fn vm_service(file: &Path) -> Result<(), Vec<Refusal>> {
     let (config, file) = (load(file)?, absolute(file)?);
     start_log();
@@ -155,14 +154,14 @@ pub fn vm_service(file: &Path) -> Result<(), Vec<Refusal>> {
         .map_err(|refusal| vec![refusal])
 }
 
-/// Asks the guests of a `directory` VM service to shut down, because their host does. libvirt has a unit for its own.
+/// Shuts down the guests of a `directory` VM service at host shutdown. libvirt has its own systemd unit for this.
 pub fn shut_down_guests(file: &Path) -> Result<(), Vec<Refusal>> {
     start_log();
     landfall_vm::attach::shut_down_guests(&load(file)?, &*Seams::machine().outside.clock);
     Ok(())
 }
 
-/// Checks a node's file, and whether this host has what its VM service needs; every fault of either.
+/// Validates the configuration file, then the VM service's prerequisites. Returns all errors of the failing stage.
 pub fn check(file: &Path) -> Result<(), Vec<Refusal>> {
     let loaded = NodeFile::load(file).map_err(|faults| refusals(&faults))?;
     let mut missing = runtime()?.block_on(landfall_vm::attach::missing(&loaded.config));
@@ -175,7 +174,7 @@ fn load(file: &Path) -> Result<NodeConfig, Vec<Refusal>> {
     NodeConfig::load(file).map_err(|faults| refusals(&faults))
 }
 
-/// Each fault with its place in front.
+/// Converts configuration errors to refusals, prefixing each message with the file name and line.
 fn refusals(faults: &Faults) -> Vec<Refusal> {
     let placed = |fault: &landfall_vm::config::Fault| {
         let mut refusal = fault.refusal.clone();
@@ -212,7 +211,7 @@ fn start_log() {
         );
     }
     let log = tracing_subscriber::registry().with(lines.with_ansi(std::io::stderr().is_terminal())).with(filter);
-    // A program that embeds both processes has one log, and has it already.
+    // Ignore the error: an embedding program may have installed a subscriber already.
     drop(log.try_init());
 }
 

@@ -1,5 +1,4 @@
-//! An agent in the same program: a program that embeds one runs its own VM service's [`landfall_vm::attach::Link`]
-//! against it directly.
+//! Lets an embedding program connect its VM service's [`landfall_vm::attach::Link`] directly to an in-process agent.
 
 use async_trait::async_trait;
 use futures_util::StreamExt;

@@ -1,16 +1,17 @@
 //! The Landfall agent: the daemon of one node, as a library that other programs can embed.
 //!
-//! [`Agent`] is a node's agent with everything that it runs, on the machine or on other [`Seams`]; [`surface`] is
-//! what it can be asked, [`VmService`] what it wants of the program that runs the VMs, and [`attach`] brings the two
-//! together.
+//! - [`Agent`] runs a node, on the real machine or on substitute [`Seams`].
+//! - [`surface`] defines the operations that an agent offers.
+//! - [`VmService`] is the trait to implement for a program that runs VMs.
+//! - [`attach`] connects a VM service to an agent.
 //!
-//! The folders form a ladder: each imports only those below it, and `decide` is the lowest. ARCHITECTURE.md is the map.
+//! The modules are layered: each imports only lower ones, and `decide` is the lowest. See ARCHITECTURE.md.
 
 pub mod agent;
 mod in_process;
 pub mod seams;
 
-// For the program and for the project's own tests: these change without notice.
+// Public only for the binary and the project's tests. These modules may change without notice.
 #[doc(hidden)]
 pub mod cap_address;
 #[doc(hidden)]

@@ -42,15 +42,15 @@ impl Hooks for Here {
 
 fn main() -> ExitCode {
     let arguments: Vec<OsString> = std::env::args_os().collect();
-    // How the VM service starts a VM's command; see `landfall_vm::directory`.
+    // The VM service launches a VM's command through `vm-exec`; see `landfall_vm::directory`.
     if arguments.get(1).is_some_and(|verb| verb == "vm-exec") {
         return landfall_vm::directory::launch();
     }
-    // What ends the backup jobs of a VM service that is gone; see `landfall_vm::libvirt`.
+    // The guard process aborts the backup jobs of a dead VM service; see `landfall_vm::libvirt`.
     if arguments.get(1).is_some_and(|verb| verb == "vm-guard") {
         return landfall_vm::libvirt::guard(&arguments[2..]);
     }
-    // What landfall-guests.service runs when the host shuts down.
+    // landfall-guests.service runs `vm-shutdown` when the host shuts down.
     if let [_, verb, file] = arguments.as_slice()
         && verb == "vm-shutdown"
     {

@@ -1,8 +1,8 @@
-//! Being a member: the parts that an enrolled agent runs, wired together.
+//! Creates the components of a cluster member and starts their workers.
 //!
-//! Applying an entry writes nothing, so the state after a start may be older than before it. What acts by the
-//! committed state therefore begins only once the node has applied the old end of its log, or an entry of a later
-//! leader. A primary's session and a Locate are answered before that.
+//! Applied state is not persisted with each log entry, so after a restart it may be older than before. Workers that act
+//! on the committed state therefore start only once the node has reapplied its whole log, or applied an entry from a
+//! later leader. Replication sessions and Locate requests are served before then.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -58,38 +58,38 @@ use crate::send::senders::Senders;
 use crate::serve::{self, Services};
 use crate::vms::context::AgentContext;
 
-/// What a membership needs.
+/// The dependencies of a `Membership`.
 pub struct MemberSetup {
-    /// The node's file.
+    /// The node's configuration.
     pub config: Arc<NodeConfig>,
-    /// How else other sites reach it.
+    /// The external address and TCP port at which other sites can also reach this node.
     pub external: External,
-    /// Time, randomness, network, cryptography.
+    /// The clock, random source, network and cryptography provider.
     pub outside: Outside,
-    /// Who it is to others.
+    /// The node's TLS identity.
     pub identity: Identity,
-    /// The files of its identity.
+    /// The files that store the node's key and enrolment.
     pub identity_files: IdentityFiles,
-    /// Its endpoints.
+    /// The RPC client and its endpoints.
     pub calls: Calls,
     /// Which certificates are trusted.
     pub trust: Trust,
-    /// Its VM service.
+    /// The handle to the node's VM service.
     pub vms: VmSide,
-    /// What happened lately.
+    /// The log of recent events.
     pub events: Events,
-    /// What restarts its workers.
+    /// Restarts workers that panic.
     pub supervisor: Supervisor,
     /// The consensus store.
     pub kv: Arc<dyn Kv>,
-    /// The interfaces that the CAP's address is held on.
+    /// Access to the network interfaces, for assigning the CAP's address.
     pub hosts: Arc<dyn Hosts>,
-    /// Whether it was founded or has joined just now, and so has nothing that it could have lost.
+    /// True if the node has just created or joined the cluster, so it cannot have lost log entries.
     pub new: bool,
 }
 
 impl MemberSetup {
-    /// The node's part in holding the CAP's own address.
+    /// Creates the manager of the CAP's floating IP address, if the cluster has such an address.
     async fn cap_address(&self, found: &Found) -> Result<Option<Arc<CapAddressKeeper>>, Refusal> {
         let Self { hosts, outside, config, events, .. } = self;
         let (hosts, clock, events) = (hosts.as_ref(), Arc::clone(&outside.clock), events.clone());
@@ -98,7 +98,7 @@ impl MemberSetup {
     }
 }
 
-/// Everything that the node's connections are handed to.
+/// Bundles the handlers for incoming connections.
 fn services_of(
     context: AgentContext,
     gossip: &GossipInbox,
@@ -141,9 +141,9 @@ async fn consensus_of(
     opened.map_err(|error| Refusal::new(Class::Failed, codes::CONSENSUS, error.to_string()))
 }
 
-/// This node as a member, with all that it runs. Dropping it ends its tasks.
+/// A running cluster member. Dropping it aborts its tasks.
 pub struct Membership {
-    /// What it was enrolled with.
+    /// The node's enrolment record: its member ID, certificate and cluster.
     pub enrolment: Enrolment,
     /// The node's handles, its replicas and its senders.
     pub control: AgentContext,
@@ -153,14 +153,14 @@ pub struct Membership {
 }
 
 impl Membership {
-    /// Starts everything that a member does.
+    /// Opens the consensus log and starts all of the member's workers.
     pub async fn take_up(setup: MemberSetup, enrolment: Enrolment) -> Result<Self, Refusal> {
-        // Before consensus begins: a left-over address is gone before this node votes again.
+        // Remove any leftover CAP address before consensus starts and this node votes again.
         let cap_address = setup.cap_address(&enrolment.found).await?;
         let MemberSetup { config, outside, identity, identity_files, calls, trust, vms, events, kv, new, .. } = setup;
         let (me, timing) = (enrolment.member, enrolment.found.timing);
         let remembered = trust_view::restore_trust(&trust, &identity_files, &enrolment, &kv).await?;
-        // From here on this node listens: an earlier caller would be refused as unknown.
+        // Accept connections only now that trust is restored. Earlier, members would be rejected as unknown.
         for alpn in [Alpn::Control, Alpn::Data] {
             calls.endpoint(alpn).set_identity(identity.clone())?;
         }
@@ -227,7 +227,8 @@ impl Membership {
         Ok(membership)
     }
 
-    /// The lease and the consensus are never restarted within the process: nobody knows what they had promised.
+    /// Starts the lease worker and the store monitor. A failed lease or consensus is never restarted within the
+    /// process, because the promises that it made are unknown.
     fn start_vital_workers(&self, health: watch::Receiver<Health>) {
         let node = &self.control.node;
         let broken = self.broken.clone();
@@ -241,14 +242,15 @@ impl Membership {
         node.start_loop("store", node, move |node| watch_store(node, health.clone(), broken.clone()));
     }
 
-    /// Starts what keeps this node known and trusted. It had the member list `remembered` at its start.
+    /// Starts the workers that maintain this node's certificate, trust settings and addresses. `saved_members` is the
+    /// member list that was loaded at startup.
     fn keep_membership(&self, wire: RaftWire, remembered: MemberList) {
         let AgentContext { node, identity_files, .. } = &self.control;
         let files = identity_files.clone();
         node.start_loop("certificate", node, move |node| renewal::run(node, files.clone()));
         let files = identity_files.clone();
         node.start_loop("trust", node, move |node| trust_view::follow_lists(node, wire.clone(), files.clone()));
-        // A founder that has had other members may have lost its log, and would found a second cluster.
+        // If the founder has ever had other members, an empty log means data loss. Do not create a second cluster.
         if node.me == Found::FOUNDER && remembered.members.iter().all(|member| member.id == node.me) {
             let command = self.enrolment.found.clone();
             node.start_loop("founding", node, move |node| found(node, command.clone()));
@@ -257,7 +259,7 @@ impl Membership {
         readdressing::start(node);
     }
 
-    /// Why this node cannot go on being a member; pending as long as it can.
+    /// Waits until the store, consensus or lease fails, and returns the error.
     pub async fn broken(&self) -> Refusal {
         let mut broken = self.broken.subscribe();
         loop {
@@ -270,14 +272,14 @@ impl Membership {
         }
     }
 
-    /// Whether its certificate has ended, or may be of a CA that the others have retired, so that nobody talks to this
-    /// node.
+    /// Returns true if this node's certificate has expired, or if the node hears from no leader, which may mean that
+    /// the other members have retired its CA.
     pub fn has_lapsed(&self) -> bool {
         let node = &self.control.node;
         renewal::has_lapsed(node) || !owner::hears(node)
     }
 
-    /// Adopts the certificate of `welcome`; refuses one that is for another member.
+    /// Installs the new certificate from `welcome`. Fails if it was issued to another member.
     pub fn come_back(&self, identity_files: &IdentityFiles, welcome: Welcome) -> Result<(), Refusal> {
         returning::take_in(&self.control.node, identity_files, welcome)
     }
@@ -287,13 +289,13 @@ impl Membership {
         Arc::clone(&self.kv)
     }
 
-    /// The state with which the cluster's next incarnation would begin at this node: with everything that its log has.
+    /// Returns the state that `cluster recover` would start from on this node, with all local log entries applied.
     pub async fn foresee(&self) -> Result<Arc<State>, Refusal> {
         let foreseen = consensus::foresee(self.store(), self.enrolment.member).await;
         foreseen.map_err(|error| Refusal::new(Class::Failed, codes::CONSENSUS, error.to_string()).field("data_dir"))
     }
 
-    /// Ends the tasks and the consensus, in that order: what is acknowledged is durable already.
+    /// Stops the tasks and then consensus. Acknowledged data is already durable.
     pub async fn stop(&self) {
         if let Some(keeper) = &self.control.node.cap_address
             && let Err(refusal) = keeper.give_up().await
@@ -306,7 +308,7 @@ impl Membership {
     }
 }
 
-/// Starts what belongs to owning the CAP, and to standing for it.
+/// Starts the workers for elections and for the leader's duties.
 fn own(node: &Node, down: watch::Sender<DownSince>) {
     node.start_loop("elections", node, owner::stand_when_due);
     owner::hold_address(node);
@@ -322,8 +324,9 @@ fn own(node: &Node, down: watch::Sender<DownSince>) {
     flapping::start(node);
 }
 
-/// Starts what acts on the committed state, once that is as new as when this node stopped. An operator's pause or a
-/// replica's move may be in the last entries of the log, which count only once a leader has committed them.
+/// Starts the workers that act on the committed state, once that state is as recent as at the last shutdown.
+///
+/// The last log entries may contain a pause or a replica move, and take effect only after a leader commits them.
 async fn act_once_caught_up(context: AgentContext, receiver: Receiver) {
     let AgentContext { node, replicas, senders, failover, .. } = &context;
     node.consensus.caught_up().await;
@@ -353,7 +356,7 @@ fn cannot_go_on(part: &str, why: &str) -> Refusal {
         )
 }
 
-/// Ensures at the founder that the cluster's first command is committed, also after a crash.
+/// Runs on the founder until the cluster's first command is committed. Safe to repeat after a crash.
 async fn found(node: Node, found: Found) {
     while node.state().found.is_none() {
         if node.consensus.status().last_log.is_none()
@@ -373,7 +376,8 @@ async fn found(node: Node, found: Found) {
     }
 }
 
-/// After one failed sync the node must not vote or own: what it would promise might not last (R8).
+/// Reports a fatal error if the store or consensus fails. After a failed sync, the node must not vote or lead, because
+/// its promises might not be durable (R8).
 async fn watch_store(node: Node, mut health: watch::Receiver<Health>, broken: watch::Sender<Option<Refusal>>) {
     let poisoned = async {
         let failed = health.wait_for(|health| matches!(health, Health::Poisoned(_))).await;
@@ -399,7 +403,7 @@ async fn watch_store(node: Node, mut health: watch::Receiver<Health>, broken: wa
     )));
 }
 
-/// Reports the callers that the endpoint for `alpn` has turned away.
+/// Records an event for connections that the endpoint for `alpn` rejects.
 async fn turned_away(node: Node, alpn: Alpn) {
     let endpoint = node.calls.endpoint(alpn).clone();
     loop {

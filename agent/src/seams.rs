@@ -1,4 +1,4 @@
-//! Everything of the outside that an agent touches, in one place, so that all of it can be simulated.
+//! The agent's interfaces to its environment, gathered in one place so that simulations can replace them.
 
 use std::fs::{self, File};
 use std::io;
@@ -20,25 +20,25 @@ use crate::codes;
 pub use crate::node::storage::Storage;
 use crate::send::spool::disk_space::clear_spools;
 
-/// The outside of one agent.
+/// The replaceable environment of one agent: clock, network, storage and network interfaces.
 #[derive(Clone)]
 pub struct Seams {
-    /// Time, randomness, sockets, cryptography.
+    /// The clock, random source, sockets and cryptography provider.
     pub outside: Outside,
-    /// The disk of its own state. (Replicas and images are files that QEMU and people read too: they are always real.)
+    /// Storage for the agent's own state. Replicas and images are always real files, since QEMU and users read them.
     pub storage: Arc<dyn Storage>,
-    /// The interfaces that the CAP's address is held on.
+    /// Access to the network interfaces, for assigning the CAP's address.
     pub hosts: Arc<dyn Hosts>,
 }
 
 impl Seams {
-    /// The machine itself.
+    /// Returns the implementations for a real machine.
     pub fn machine() -> Self {
         Self { outside: Outside::machine(), storage: Arc::new(Disk), hosts: Arc::new(MachineHosts) }
     }
 }
 
-/// The machine's disk.
+/// Storage on the local file system.
 struct Disk;
 
 impl Storage for Disk {

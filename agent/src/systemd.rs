@@ -1,4 +1,4 @@
-//! What systemd wants of a service: readiness and watchdog messages (sd_notify(3)), and log lines with a priority.
+//! systemd integration: readiness and watchdog messages (sd_notify(3)), and log lines with a journal priority.
 
 use std::fmt;
 use std::os::linux::net::SocketAddrExt;
@@ -14,17 +14,17 @@ use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields};
 use tracing_subscriber::registry::LookupSpan;
 
-/// How often the line of `systemctl status` is renewed.
+/// How often the status line in `systemctl status` is updated.
 const STATUS_EVERY: Duration = Duration::from_secs(10);
 
-/// The socket on which systemd listens to this process.
+/// A client for systemd's notification socket.
 struct Notifier {
     socket: UnixDatagram,
     address: SocketAddr,
 }
 
 impl Notifier {
-    /// `None` without systemd.
+    /// Returns `None` if the process does not run under systemd.
     fn open() -> Option<Self> {
         let name = std::env::var("NOTIFY_SOCKET").ok()?;
         let address = name
@@ -41,7 +41,7 @@ impl Notifier {
     }
 }
 
-/// Reports that this process is alive. Returns immediately without systemd.
+/// Sends watchdog keepalives forever. Returns immediately without systemd.
 pub async fn feed_watchdog() {
     let Some(systemd) = Notifier::open() else { return };
     let limit = std::env::var("WATCHDOG_USEC").ok().and_then(|micros| micros.parse().ok()).map(Duration::from_micros);
@@ -54,7 +54,7 @@ pub async fn feed_watchdog() {
 /// Reports that the agent is ready, and then its status. Returns immediately without systemd.
 pub async fn report(operations: Arc<dyn Operations>) {
     let Some(systemd) = Notifier::open() else { return };
-    // Not only once there is a quorum: a node whose peers are off must boot.
+    // Report readiness without waiting for a quorum, so that the host can boot while the other hosts are off.
     while systemd.send("READY=1").is_err() {
         sleep(Duration::from_millis(100)).await;
     }
@@ -83,11 +83,11 @@ async fn status(operations: &dyn Operations) -> String {
     format!("{}: {owner}{worst}{unwell}", cluster.cluster)
 }
 
-/// Log lines for the journal, which has the time itself: the priority in front, and one line each.
+/// Formats each log event for the journal: a single line with a priority prefix and no timestamp.
 pub struct Journal;
 
 impl Journal {
-    /// Whether standard error leads there. The variable alone may be inherited (systemd.exec(5)).
+    /// Returns true if stderr is connected to the journal. `JOURNAL_STREAM` alone may be inherited (systemd.exec(5)).
     pub fn is_connected() -> bool {
         let own = rustix::fs::fstat(std::io::stderr()).map(|own| format!("{}:{}", own.st_dev, own.st_ino));
         std::env::var("JOURNAL_STREAM").is_ok_and(|stream| Ok(stream) == own)

@@ -1,4 +1,4 @@
-//! Identifies a caller at each request, and reports refusals.
+//! Authorizes each incoming request by the caller's role, and records rejected requests as events.
 
 use landfall_proto::close::Close;
 use landfall_proto::endpoint::Link;
@@ -13,14 +13,14 @@ use crate::codes;
 use crate::decide::failover::own_points::next_destination;
 use crate::node::Node;
 
-/// The roles of `caller` for a request about `vm`, by the committed state.
+/// Returns the roles that the committed state gives `caller` in a request about `vm`.
 pub fn parties(state: &State, caller: &Caller, vm: Option<VmId>) -> Vec<Party> {
     let own = |witness: bool| vec![if witness { Party::Witness } else { Party::Member }];
     let cap = match caller {
         Caller::Member { member } => return own(member.witness),
         Caller::Stranger { .. } => return vec![Party::Stranger],
         Caller::PeerNode { cap, .. } => cap,
-        // Its connection is older than the list that has it, and is rechecked shortly.
+        // The caller may have been added to a member list since it connected. Its connection is rechecked shortly.
         Caller::Unlisted { cap, key, .. } => {
             if let Some(member) = state.members.values().find(|member| member.key == *key) {
                 return own(member.witness);
@@ -42,14 +42,14 @@ pub fn parties(state: &State, caller: &Caller, vm: Option<VmId>) -> Vec<Party> {
     }
 }
 
-/// Refuses `caller` what it may not ask for.
+/// Fails and records an event unless `caller` is allowed to perform `verb`.
 pub fn admit(node: &Node, caller: &Caller, verb: Verb, vm: Option<VmId>) -> Result<(), Refusal> {
     let state = node.state();
     let is_concerned = |(vm, cap)| match verb {
         // After a second failover the VM runs at a site that its old copy has never replicated to.
         Verb::Branch => state.may_have_branch(vm, cap) || state.may_claim_branch(vm, cap),
         Verb::Return => state.may_claim_branch(vm, cap),
-        // That site receives points before the reversal makes it the keeper.
+        // The next destination receives recovery points before the reversal makes it the replica site.
         Verb::Resumed => next_destination(&state, vm) == Some(cap),
         _ => false,
     };
@@ -63,12 +63,12 @@ pub fn admit(node: &Node, caller: &Caller, verb: Verb, vm: Option<VmId>) -> Resu
     Err(refusal)
 }
 
-/// The refusal for a `caller` that may not do `verb`.
+/// Returns the error for a `caller` that may not perform `verb`.
 pub fn not_allowed(caller: &Caller, verb: Verb) -> Refusal {
     Refusal::new(Class::Refused, codes::NOT_ALLOWED, format!("{} may not {} here", who(caller), verb.what()))
 }
 
-/// How a caller is named to people.
+/// Returns the caller's name for use in messages.
 pub fn who(caller: &Caller) -> String {
     match caller {
         Caller::Member { member } => member.node.to_string(),
@@ -78,8 +78,7 @@ pub fn who(caller: &Caller) -> String {
     }
 }
 
-/// Reports a frame that the other end should not have sent, or never sent, and closes the connection if that breaks the
-/// protocol.
+/// Records an event for an invalid or overdue frame. Also closes the connection after a protocol violation.
 pub fn hold_against(node: &Node, link: &Link, error: &FrameError) {
     if error.breaks_protocol() || matches!(error, FrameError::Late(_)) {
         node.events.turn_away("request_refused", &other_end(link), &Refusal::from(error));
@@ -89,7 +88,7 @@ pub fn hold_against(node: &Node, link: &Link, error: &FrameError) {
     }
 }
 
-/// How the other end is named to people: strangers by their address, for keys cost nothing to make.
+/// Returns the remote end's name for messages. Unknown callers are named by address, since anyone can generate keys.
 fn other_end(link: &Link) -> String {
     let caller = link.caller();
     match caller.as_ref() {

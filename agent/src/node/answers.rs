@@ -1,14 +1,14 @@
-//! Answers between agents: what fits into one, and those that cannot be used.
+//! Helpers for responses between agents: the size limit for lists, and the error for an unexpected response.
 
 use landfall_proto::{Class, Refusal, codec};
 use serde::Serialize;
 
 use crate::codes;
 
-/// What one list may take of an answer: two fit into a frame.
+/// The maximum encoded size of a list in a response. Two such lists fit into one frame.
 pub const LIST_BYTES: usize = 24 << 10;
 
-/// How many of `all`, from the first, take no more than [`LIST_BYTES`].
+/// Returns how many leading `items` fit into [`LIST_BYTES`] when encoded.
 pub fn fits<T: Serialize>(all: &[T]) -> usize {
     let mut bytes = 0;
     let small = |one: &&T| {
@@ -18,7 +18,7 @@ pub fn fits<T: Serialize>(all: &[T]) -> usize {
     all.iter().take_while(small).count()
 }
 
-/// `who` sent an answer of a kind that the request cannot have.
+/// Returns the error for a response whose type does not match the request.
 pub fn mismatched(who: &str) -> Refusal {
     Refusal::new(
         Class::Failed,

@@ -1,4 +1,4 @@
-//! Which node receives a replica, and from which primary, according to the committed state.
+//! Looks up a replica's receiving node and primary site in the committed state, and checks access to the replica.
 
 use landfall_proto::authority::ca_fingerprint;
 use landfall_proto::id::{Fingerprint, Fqdn, SenderEpoch, VmId};
@@ -10,7 +10,7 @@ use landfall_store::State;
 
 use crate::codes;
 
-/// The replica of `vm`, if `primary` may ask for it.
+/// Returns the replica of `vm` if `primary` is its primary site or belongs to its trust group.
 pub fn replica_of<'a>(state: &'a State, primary: &Fqdn, vm: VmId) -> Result<&'a Replica, Refusal> {
     let none = || {
         Refusal::new(Class::NotFound, Code::NoReplica.word(), format!("this site has no replica of {vm} for {primary}"))
@@ -21,14 +21,14 @@ pub fn replica_of<'a>(state: &'a State, primary: &Fqdn, vm: VmId) -> Result<&'a 
     if replica.primary == *primary {
         return Ok(replica);
     }
-    // If the VM has moved between servers of one trust group, the caller learns whose replica it is.
+    // A VM may move between sites of one trust group, so any of them may learn who owns the replica.
     match state.permit(primary) {
         Ok(entry) if entry.trust_group == replica.trust_group => Ok(replica),
         _ => Err(none()),
     }
 }
 
-/// The replica of `vm`, if it takes its data from `primary`. Others of the trust group may only ask where it is.
+/// Returns the replica of `vm` if `primary` is its primary site. Other sites in the trust group may only locate it.
 pub fn replica_sent_by<'a>(state: &'a State, primary: &Fqdn, vm: VmId) -> Result<&'a Replica, Refusal> {
     let replica = replica_of(state, primary, vm)?;
     if replica.primary == *primary {
@@ -42,7 +42,8 @@ pub fn replica_sent_by<'a>(state: &'a State, primary: &Fqdn, vm: VmId) -> Result
     )))
 }
 
-/// The same if `primary` may read its points: it is allowed to send, and this site has not taken the VM over.
+/// Returns the replica of `vm` if `primary` may read its recovery points. Fails if `primary` is not its primary site,
+/// if the replica is stopped, or if a failover is using it.
 pub fn replica_to_read<'a>(state: &'a State, primary: &Fqdn, vm: VmId) -> Result<&'a Replica, Refusal> {
     let replica = replica_sent_by(state, primary, vm)?;
     let why = match &replica.stopped {
@@ -56,20 +57,20 @@ pub fn replica_to_read<'a>(state: &'a State, primary: &Fqdn, vm: VmId) -> Result
         .remedy(format!("run `landfall vm show {vm}` to see what to do next")))
 }
 
-/// The CA of the cluster that is paired as `primary`, if `key` belongs to one of its members. Another cluster of the
-/// same name has another CA.
+/// Returns the CA fingerprint of the paired site `primary` if `key` belongs to one of its members. The fingerprint
+/// distinguishes clusters that have the same name.
 pub fn cluster_of(state: &State, primary: &Fqdn, key: &Fingerprint) -> Option<Fingerprint> {
     let peer = state.peers.get(primary).filter(|peer| peer.list.by_key(key).is_some())?;
     Some(ca_fingerprint(&peer.ca))
 }
 
-/// The epochs under which this cluster itself is the sender of `replica`.
+/// Returns the epochs to use when this cluster itself sends to `replica`.
 pub fn own_epochs(state: &State, replica: &Replica) -> Result<Epochs, Refusal> {
     let found = state.found.as_ref().ok_or_else(|| Refusal::not_found("cluster", "of this host"))?;
     Ok(Epochs { assignment: replica.epoch, cluster: ca_fingerprint(&found.ca), sender: SenderEpoch(replica.epoch.0) })
 }
 
-/// Where `replica` is received, as `state` has it.
+/// Returns the location of the node that receives data for `replica`.
 pub fn location(state: &State, replica: &Replica) -> Result<Location, Refusal> {
     let id = replica.receiver();
     let member = state.members.get(&id).ok_or_else(|| {

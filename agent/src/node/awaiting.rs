@@ -1,4 +1,4 @@
-//! Waiting for this node's VM service to have done what was committed.
+//! Waits for this node's VM service to apply committed changes.
 
 use std::time::Duration;
 
@@ -9,8 +9,7 @@ use tokio::time::{Instant, timeout};
 use crate::codes;
 use crate::node::Node;
 
-/// How long a call may wait for something to happen here before it answers that it has not: shorter than the callers'
-/// own deadlines, so that they get the reason.
+/// The timeout for each wait. It is shorter than the callers' deadlines, so that they receive the specific error.
 const WAIT_MAX: Duration = Duration::from_secs(4);
 
 /// Waits until this node's VM service has registered the replica at `epoch`.
@@ -38,7 +37,7 @@ pub async fn await_registered(
     }
 }
 
-/// Waits until it has acknowledged the settings at `revision`.
+/// Waits until this node's VM service has acknowledged the settings at `revision`.
 pub async fn await_settings(node: &Node, revision: Revision) -> Result<(), Refusal> {
     let mut reported = node.vms.watch();
     let done = reported.wait_for(|reported| reported.applied >= revision);

@@ -1,11 +1,11 @@
-//! Disk work, off the threads of the runtime.
+//! Runs blocking disk I/O outside the async worker threads.
 
 use landfall_proto::{Class, Refusal};
 use landfall_vm::aside::{BrokeOff, aside};
 
 use crate::codes;
 
-/// Runs what blocks on disk where blocking is allowed.
+/// Runs `work` on a blocking thread. Returns an error if it panics or is cancelled.
 pub async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Refusal> + Send + 'static,
 ) -> Result<T, Refusal> {

@@ -1,4 +1,4 @@
-//! Waits for a reason to check again: a change of the committed state or the VM service's list, or a timeout.
+//! Wakes a task when the committed state or the VM service's VM list changes, and at a fixed interval.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,16 +11,16 @@ use tokio::time::Interval;
 use crate::node::Node;
 use crate::node::vm_side::Reported;
 
-/// What may have changed.
+/// The reason for a wake-up.
 #[derive(Clone, Debug)]
 pub enum Changed {
-    /// Only what is committed, since this state.
+    /// Only the committed state changed. Contains the previous state.
     Committed(Arc<State>),
-    /// Anything: the VM service lists something else, or the timeout has passed.
+    /// Anything may have changed: the VM list differs, or the interval has elapsed.
     Anything,
 }
 
-/// The source of these changes, for one task.
+/// A stream of change notifications for one task.
 pub struct Changes {
     look: Interval,
     seen: Arc<State>,
@@ -32,7 +32,7 @@ pub struct Changes {
 }
 
 impl Changes {
-    /// The changes at `node`, with a timeout of `every`.
+    /// Subscribes to changes on `node`, with an additional wake-up every `period`.
     pub fn at(node: &Node, every: Duration) -> Self {
         let (look, reported) = (node.interval(every), node.vms.watch());
         Self {
@@ -45,12 +45,12 @@ impl Changes {
         }
     }
 
-    /// The same, except for the reports of the VM service.
+    /// Disables wake-ups for VM service reports.
     pub fn without_reports(self) -> Self {
         Self { follows_reports: false, ..self }
     }
 
-    /// Waits for the next one; `None` if nothing can change any more, since the node is being stopped.
+    /// Waits for the next change. Returns `None` if the node is shutting down.
     pub async fn next(&mut self) -> Option<Changed> {
         // The service reports at least once a second, mostly without a change.
         let new_list = async {

@@ -1,7 +1,7 @@
-//! Whether this node's knowledge of its assignments is fresh: it asks the owner, who asks a quorum.
+//! Confirms with the leader, whose lease a quorum backs, that this node's committed state is current.
 //!
-//! A holder that has not confirmed its state for two leases may have lost its role unnoticed. It keeps accepting data
-//! but flags each answer, and a flagged answer does not count as an acknowledgement.
+//! A replica host that has not confirmed its state for two lease periods may have lost its role unnoticed. It keeps
+//! accepting data but flags each response, and a flagged response does not count as an acknowledgement.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,13 +17,13 @@ use crate::node::propose::COMMIT_DEADLINE;
 use crate::node::question;
 use crate::node::workers::Wake;
 
-/// How long the owner may take to answer.
+/// How long the leader may take to respond.
 const CONFIRM_DEADLINE: Duration = Duration::from_secs(1);
 
 /// The pause between the attempts of [`catch_up`].
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
-/// When this node's state was last confirmed.
+/// Tracks when this node's committed state was last confirmed as current.
 #[derive(Clone)]
 pub struct Confirmed {
     clock: Arc<dyn Clock>,
@@ -32,18 +32,19 @@ pub struct Confirmed {
 }
 
 impl Confirmed {
-    /// Nothing confirmed yet.
+    /// Creates a tracker whose state is not confirmed yet.
     pub fn new(clock: Arc<dyn Clock>, lease: Duration) -> Self {
         Self { clock, lease, at: Arc::default() }
     }
 
-    /// Whether the state was confirmed within the last two leases.
+    /// Returns true if the state was confirmed within the last two lease periods.
     pub fn is_fresh(&self) -> bool {
         let at = *self.at.lock();
         at.is_some_and(|at| self.clock.now().since(at) < self.lease * 2)
     }
 
-    /// Whether the state is confirmed. Asks if it has not asked lately: a replica may have come here since.
+    /// Returns true if the state is confirmed, asking the leader first if necessary. The background worker may not have
+    /// asked yet if this node has only just been assigned a replica.
     pub async fn ensure(&self, node: &Node) -> bool {
         if !self.is_fresh() {
             self.renew(node).await;
@@ -58,7 +59,7 @@ impl Confirmed {
         }
     }
 
-    /// Confirms twice a lease, for as long as this node receives a replica.
+    /// Starts a worker that confirms the state twice per lease period while this node receives any replica.
     pub fn start(self, node: &Node) {
         node.start_worker("confirming", Wake::every(self.lease / 2), node, move |node, ()| {
             Box::pin(self.clone().renew_if_needed(node))
@@ -72,13 +73,13 @@ impl Confirmed {
     }
 }
 
-/// Whether everything that was committed when this was called is applied here now.
+/// Returns true if this node could apply everything that was committed before the call.
 pub async fn is_current(node: &Node) -> bool {
     ask(node).await.is_some()
 }
 
-/// Waits until this node knows the acting owner and has applied everything that is committed. A change of owner needs
-/// only a majority, so the other nodes learn of it later.
+/// Waits until this node knows the current leader and has applied all committed entries. A leader change needs only a
+/// majority, so the other nodes may learn of it later.
 pub async fn catch_up(node: &Node) -> Result<(), Refusal> {
     let caught_up = async {
         while !is_current(node).await {
@@ -88,7 +89,7 @@ pub async fn catch_up(node: &Node) -> Result<(), Refusal> {
     timeout(COMMIT_DEADLINE, caught_up).await.map_err(|_| no_quorum())
 }
 
-/// Asks the owner; the time of asking, once everything committed by then is applied here.
+/// Asks the leader for its commit position and waits until that is applied locally. Returns the time of the request.
 async fn ask(node: &Node) -> Option<Time> {
     let asked = node.outside.clock.now();
     if node.owner.acting().is_some() {

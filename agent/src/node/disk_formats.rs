@@ -1,7 +1,7 @@
-//! Keeps this node's VM service and the committed state in step on the image formats of replicated VMs.
+//! Synchronizes the image formats of replicated VMs between this node's VM service and the committed state.
 //!
-//! A guest can write an image's header. So a report counts only once the service knows the VM's committed formats: the
-//! VM may have just arrived.
+//! A guest can forge an image header. Reported formats are therefore trusted only after the service has received the
+//! VM's committed formats, which it lacks if the VM has just arrived on this host.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,27 +18,27 @@ use parking_lot::Mutex;
 use crate::decide::send::disk_format::{committed, is_misread, unrecorded};
 use crate::node::Node;
 
-/// What the VM service has taken over. Clones share it.
+/// The committed formats that the VM service has accepted. Clones share the same state.
 #[derive(Clone, Debug, Default)]
 pub struct Retained(Arc<Mutex<Inner>>);
 
 #[derive(Debug, Default)]
 struct Inner {
-    /// The service's process: another one knows nothing.
+    /// The process ID of the VM service. A restarted service must be sent all formats again.
     pid: u32,
-    /// By VM, and whether a report has come since: that one may have been made before.
+    /// Each VM's accepted formats, and whether a report has arrived since. The first report may predate the formats.
     images: BTreeMap<VmId, (Vec<KnownImage>, bool)>,
     busy: bool,
 }
 
-/// What is to be done after a report.
+/// The formats to send to the VM service and to commit after a report.
 #[derive(Default)]
 struct News {
     retain: Vec<(VmId, Vec<KnownImage>)>,
     record: Vec<(VmId, BTreeMap<DiskTarget, DiskFormat>)>,
 }
 
-/// Ends the work on the news, however it ends.
+/// Clears the `busy` flag on drop.
 struct Busy(Retained);
 
 impl Drop for Busy {
@@ -47,8 +47,8 @@ impl Drop for Busy {
     }
 }
 
-/// Marks the VMs of a report whose images were taken for another format, and begins to supply what the service or the
-/// committed state lacks.
+/// Flags reported VMs whose images were read in the wrong format, and spawns a task that supplies missing formats to
+/// the VM service and the committed state.
 pub fn follow(node: &Node, status: &mut VmServiceStatus) {
     let retained = node.vms.retained.clone();
     let news = judge(node, &mut retained.0.lock(), status);

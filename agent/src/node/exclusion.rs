@@ -1,4 +1,4 @@
-//! Detects from refusals that the others no longer consider this node a member.
+//! Detects from rejected connections that the other members have removed this node.
 
 use landfall_proto::calls::CallError;
 use landfall_proto::close::Close;
@@ -8,26 +8,26 @@ use tokio::sync::watch;
 
 use landfall_api::events::{Events, Happening};
 
-/// What to do about it.
+/// Advice for the operator of an excluded node.
 const REMEDY: &str = "to rejoin, run `landfall cluster leave --force` here, then `landfall cluster join TOKEN` with a token \
      created on a member; the data on this host's disks is kept";
 
-/// Why this node takes no part in its cluster, if it does not.
+/// The reason why this node is excluded from its cluster, if it is.
 #[derive(Clone, Debug, Default)]
 pub struct Exclusion(watch::Sender<Option<String>>);
 
 impl Exclusion {
-    /// The sentence for people.
+    /// Returns the message for the operator, or `None` if the node is not excluded.
     pub fn reason(&self) -> Option<String> {
         self.0.borrow().clone()
     }
 
-    /// A leader has sent something: this node is a member.
+    /// Clears the exclusion. Called when a message from a leader shows that this node is a member.
     pub fn lift(&self) {
         self.0.send_if_modified(|reason| reason.take().is_some());
     }
 
-    /// What calling the voter `other` ended with.
+    /// Marks this node as excluded if `error`, from a call to the voter `other`, says that the node was removed.
     pub fn record(&self, node: &NodeName, other: &NodeName, error: &CallError, events: &Events) {
         let (CallError::Closed { close: Close::Removed, reason }
         | CallError::Dial(DialError::Refused { close: Close::Removed, reason, .. })) = error

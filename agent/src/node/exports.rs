@@ -1,5 +1,6 @@
-//! The exports and seeds under way on this node. They may take days, so they have no deadline: one ends early only if it is
-//! stopped, or makes no progress.
+//! Tracks the exports and seeds (initial replication carried on a disk) that are running on this node.
+//!
+//! They may take days, so they have no deadline. They are aborted if the operator stops them or if they stall.
 
 use std::path::Path;
 use std::pin::pin;
@@ -19,40 +20,40 @@ use tokio::time::{Instant, timeout};
 use super::Node;
 use crate::codes;
 
-/// For how long one may make no progress. A seed waits up to an hour for a VM that a backup keeps busy.
+/// How long an export may make no progress. A seed waits up to an hour for a VM that is busy with a backup.
 const STALL: Duration = Duration::from_secs(90 * 60);
-/// How often that is checked. One that is stopped has at least as long to remove its files before that is reported.
+/// How often progress is checked. A stopped export also gets at least this long to remove its files.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// The most at a time on one node: each has threads and buffers of its own.
+/// The maximum number of concurrent exports per node. Each has its own threads and buffers.
 const EXPORTS_MAX: usize = 64;
-/// The room that is reserved ahead of the writing. How much of a sparse disk is data shows only as it is read.
+/// Disk space reserved ahead of the write position. The amount of data in a sparse disk is unknown until it is read.
 const AHEAD_BYTES: u64 = 4 << 20;
 
-/// The exports and seeds of a node. Each is listed until its thread has ended. Clones share them.
+/// A node's running exports and seeds. Each is listed until its thread exits. Clones share the same list.
 #[derive(Clone, Debug, Default)]
 pub struct Exports(Arc<Mutex<Vec<Weak<Export>>>>);
 
-/// One export or seed, as its work and those who watch it share it.
+/// The state of one export or seed, shared between its thread and its observers.
 #[derive(Debug)]
 pub(crate) struct Export {
     vm: VmId,
     figures: Mutex<ExportFigures>,
     pulse: Pulse,
     room: Mutex<Option<Reservation>>,
-    /// Why it has to end.
+    /// Set when the export must abort.
     ended: OnceLock<Refusal>,
 }
 
 impl Export {
-    /// Its disks have `bytes` together, and are written into `folder`. Blocks.
+    /// Records the total disk size, `bytes`, and reserves space in `folder`. Performs blocking I/O.
     pub(crate) fn begin(&self, bytes: u64, folder: &Path) -> Result<(), Refusal> {
         self.figures.lock().total_bytes = bytes;
-        // If the folder cannot be used, creating it says why.
+        // Ignore errors: if the directory is unusable, creating it fails later with the cause.
         *self.room.lock() = room::reserve(folder, "writing the disk images", 0).ok();
         self.reach(0)
     }
 
-    /// It has got as far as `bytes` in its disks. A refusal ends it. Blocks.
+    /// Records that `bytes` are done. Fails if the export was aborted or space ran out. Performs blocking I/O.
     pub(crate) fn reach(&self, bytes: u64) -> Result<(), Refusal> {
         self.pulse.beat();
         let mut figures = self.figures.lock();
@@ -65,7 +66,7 @@ impl Export {
         })
     }
 
-    /// Refuses if it has to end.
+    /// Fails if the export was stopped or has stalled.
     pub(crate) fn check(&self) -> Result<(), Refusal> {
         self.ended.get().cloned().map_or(Ok(()), Err)
     }
@@ -85,7 +86,7 @@ impl Export {
             .remedy("run `journalctl -k` on the host to check for disk errors, then repeat the command")
     }
 
-    /// Waits for `work`, but not for a thread that hangs in a disk.
+    /// Waits for `work`. Gives up after a stop or stall, even if the thread is stuck in disk I/O.
     async fn watch<T>(&self, work: impl Future<Output = Result<T, Refusal>>) -> Result<T, Refusal> {
         let _stopping = StopOnDrop(self);
         let mut work = pin!(work);
@@ -106,7 +107,7 @@ impl Export {
     }
 }
 
-/// Keeps a thread from writing on for an agent that is stopping.
+/// Stops the export on drop, so that its thread does not keep writing while the agent shuts down.
 struct StopOnDrop<'a>(&'a Export);
 
 impl Drop for StopOnDrop<'_> {
@@ -116,7 +117,7 @@ impl Drop for StopOnDrop<'_> {
 }
 
 impl Exports {
-    /// Lists one more, unless its folder is in use.
+    /// Registers an export. Fails if its directory is in use or too many exports are running.
     pub(crate) fn add(&self, vm: VmId, figures: ExportFigures) -> Result<Arc<Export>, Refusal> {
         let refused = |message: String, vm: VmId| {
             let remedy =
@@ -148,18 +149,19 @@ impl Exports {
         self.0.lock().iter().filter_map(Weak::upgrade).filter(|export| export.vm == vm).collect()
     }
 
-    /// Those of `vm`.
+    /// Returns the progress of each export of `vm`.
     pub(crate) fn figures(&self, vm: VmId) -> Vec<ExportFigures> {
         self.of(vm).iter().map(|export| export.figures.lock().clone()).collect()
     }
 
-    /// Stops those of `vm`, and returns them.
+    /// Stops the exports of `vm` and returns their progress.
     pub(crate) fn stop(&self, vm: VmId) -> Vec<ExportFigures> {
         self.of(vm).iter().inspect(|export| export.stop()).map(|export| export.figures.lock().clone()).collect()
     }
 }
 
-/// Does the `work` of `command` in `folder`. Its end is an event too, because nobody may be waiting by then.
+/// Runs `work` as a tracked export for `command` in `folder`. Also records the outcome as an event, because the client
+/// may have disconnected by then.
 pub(crate) async fn run<T, F: Future<Output = Result<T, Refusal>>>(
     node: &Node,
     vm: VmId,

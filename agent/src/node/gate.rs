@@ -1,4 +1,4 @@
-//! Whether this node takes part in consensus: not before it is known that its log did not go back.
+//! Keeps this node out of consensus until it has verified that its log was not rolled back.
 
 use landfall_proto::planted::{self, Bug};
 use landfall_store::consensus::Consensus;
@@ -13,29 +13,29 @@ enum Part {
     Lost(Loss),
 }
 
-/// Whether this node takes part in consensus. Clones share it.
+/// Controls whether this node participates in consensus. Clones share the same state.
 #[derive(Clone, Debug)]
 pub struct Gate(watch::Sender<Part>);
 
 impl Gate {
-    /// The gate starts shut if the node has a past to verify. It starts open if the node is `new` in its cluster, or
-    /// had no followers that could remember its log.
+    /// Creates a gate that is closed until the log is verified. The gate starts open if the node is `new` in its
+    /// cluster, or had no followers that could remember its log.
     pub fn new(new: bool, consensus: &Consensus) -> Self {
         Self(watch::Sender::new(if new || consensus.began_alone() { Part::Takes } else { Part::Asks }))
     }
 
-    /// Whether this node votes, acknowledges and may stand.
+    /// Returns true if this node may vote, acknowledge entries and run for leader.
     pub fn is_open(&self) -> bool {
         let part = *self.0.borrow();
         part == Part::Takes || (part == Part::Asks && planted::is(Bug::GateOpenUnasked))
     }
 
-    /// Whether the others are still to be asked.
+    /// Returns true if the log has yet to be checked against the other members.
     pub fn awaits_log_check(&self) -> bool {
         *self.0.borrow() == Part::Asks
     }
 
-    /// What this node has lost, if anything.
+    /// Returns the data loss that closed the gate, if any.
     pub fn loss(&self) -> Option<Loss> {
         match *self.0.borrow() {
             Part::Lost(loss) => Some(loss),
@@ -43,12 +43,12 @@ impl Gate {
         }
     }
 
-    /// Lets this node take part.
+    /// Lets this node participate in consensus.
     pub fn open(&self) {
         self.0.send_replace(Part::Takes);
     }
 
-    /// Keeps it out for good; returns whether that is new.
+    /// Excludes this node from consensus permanently. Returns true if the gate's state changed.
     pub fn shut(&self, loss: Loss) -> bool {
         let part = Part::Lost(loss);
         self.0.send_replace(part) != part

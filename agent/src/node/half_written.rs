@@ -1,4 +1,4 @@
-//! The mark by which a host knows that a restore has left a VM's images half written, also if its cluster has forgotten that.
+//! A marker file that shows that a restore left a VM's images half written, even if the cluster has lost its record.
 
 use std::path::PathBuf;
 
@@ -8,10 +8,10 @@ use landfall_vm::site::HALF_WRITTEN_CODE;
 
 use super::Node;
 
-/// This file is in the folder of a restore from before its first write until after its last.
+/// The marker's file name. It exists in the restore directory from before the first write until after the last.
 pub(crate) const WRITING: &str = "writing";
 
-/// The folder of the restore of `vm`.
+/// Returns the working directory for a restore of `vm`.
 pub(crate) fn folder_of(node: &Node, vm: VmId) -> PathBuf {
     node.config.data_dir.join(format!("restore-{vm}"))
 }
@@ -20,7 +20,7 @@ pub(crate) fn is_half_written(node: &Node, vm: VmId) -> bool {
     folder_of(node, vm).join(WRITING).exists()
 }
 
-/// Why a VM is neither started nor read.
+/// Returns the error that prevents a VM with half-written images from being started or read.
 pub(crate) fn half_written(vm: VmId) -> Refusal {
     Refusal::new(Class::Refused, HALF_WRITTEN_CODE, "an unfinished restore left the VM's disk images half written")
         .remedy(format!(

@@ -1,4 +1,5 @@
-//! When each peer last sent something. A site behind NAT cannot be asked, so this is its only sign of life.
+//! Tracks when each paired site last sent a message. This is the only sign of life from a site behind NAT, which cannot
+//! be queried.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,10 +17,10 @@ use tokio::time::{Instant, sleep_until};
 use crate::decide::operations::silence;
 use crate::node::{Node, member_view, question};
 
-/// How long another member may take to say when it heard a peer.
+/// How long another member may take to report its last contact with a site.
 const DEADLINE: Duration = Duration::from_secs(1);
 
-/// What this node has heard: one row for each peer at most. Clones share it.
+/// The time of this node's last message from each paired site. Clones share the same table.
 #[derive(Clone, Debug, Default)]
 pub struct Heard(Arc<Mutex<BTreeMap<Fqdn, Time>>>);
 
@@ -27,7 +28,7 @@ fn table(node: &Node) -> MutexGuard<'_, BTreeMap<Fqdn, Time>> {
     node.heard.0.lock()
 }
 
-/// Records that a listed node of `peer` has just sent something.
+/// Records that a known member of `peer` has just sent a message.
 pub fn record(node: &Node, peer: &Fqdn) {
     let mut table = table(node);
     if table.insert(peer.clone(), node.outside.clock.now()).is_none() {
@@ -36,7 +37,7 @@ pub fn record(node: &Node, peer: &Fqdn) {
     }
 }
 
-/// The answer to another member's question.
+/// Answers another member's query for the time since this node last heard from `peer`.
 pub fn answer(node: &Node, peer: &Fqdn) -> ControlAnswer {
     ControlAnswer::Heard(Form, here(node, peer).and_then(|ago| ago.as_millis().try_into().ok()))
 }
@@ -45,7 +46,8 @@ fn here(node: &Node, peer: &Fqdn) -> Option<Duration> {
     table(node).get(peer).map(|at| node.outside.clock.now().since(*at))
 }
 
-/// How long ago any node of this cluster last received something from `peer`, which talks to the first that answers.
+/// Returns the time since any member last heard from `peer`. All live members are asked, because a paired site talks to
+/// whichever responds first.
 pub async fn anywhere(node: &Node, peer: &Fqdn) -> Option<Duration> {
     let (state, question) = (&node.state(), &question::heard(peer.clone()));
     let live = member_view::live(node);
@@ -56,13 +58,13 @@ pub async fn anywhere(node: &Node, peer: &Fqdn) -> Option<Duration> {
         Some((node.outside.clock.now(), Duration::from_millis(ago)))
     });
     let answers = join_all(asked.collect::<Vec<_>>()).await.into_iter().flatten();
-    // An answer ages while the slowest member is waited for.
+    // Add the time spent waiting for the slowest member.
     let aged = answers.map(|(at, ago)| ago.saturating_add(node.outside.clock.now().since(at)));
     aged.chain(here(node, peer)).min()
 }
 
-/// Whether a peer is alive although it has not answered the question of `asked_at`. A recent message is no proof, since
-/// the peer may just have died: it must send another.
+/// Returns true if `peer` is alive although it did not answer the request sent at `asked_at`. Only a later message
+/// counts, because the peer may have just failed.
 pub async fn is_heard(node: &Node, peer: &Fqdn, asked_at: Instant) -> bool {
     let is_new = |ago: Duration| ago.saturating_add(silence::IN_FLIGHT) < asked_at.elapsed();
     match anywhere(node, peer).await {

@@ -1,4 +1,4 @@
-//! Finds out how large a file each storage location of this node takes, for placement.
+//! Probes the maximum file size of each of this node's storage locations, for replica placement.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
@@ -12,7 +12,7 @@ use crate::node::Node;
 use crate::node::blocking::blocking;
 use crate::node::workers::Wake;
 
-/// A location may be made or mounted later.
+/// The probe is repeated because a storage location may be created or mounted later.
 const INTERVAL: Duration = Duration::from_secs(60);
 
 /// Keeps [`super::Handles::largest_files`] current.
@@ -20,8 +20,8 @@ pub fn start_worker(node: &Node) {
     node.start_worker("largest-files", Wake::every(INTERVAL), node, |node, by_device| Box::pin(probe(node, by_device)));
 }
 
-/// Each file system is tried once. A location that cannot be written has a finding of its own, and one that is missing
-/// will be made in its parent.
+/// Probes each file system once, caching the result in `by_device`. A missing location is probed through its nearest
+/// existing ancestor. An unwritable location is skipped, since it is reported separately.
 async fn probe(node: &Node, by_device: &mut BTreeMap<u64, u64>) -> Result<(), Refusal> {
     let config = Arc::clone(&node.config);
     let largest_files = Arc::clone(&node.largest_files);

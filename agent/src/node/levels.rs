@@ -1,4 +1,4 @@
-//! Refuses what a node or a peer of an older version does not know, before anything is changed.
+//! Compatibility level checks, which reject an operation up front if an older node or paired site cannot support it.
 
 use landfall_proto::id::Fqdn;
 use landfall_proto::level::Level;
@@ -10,7 +10,7 @@ use crate::codes;
 use crate::decide::cluster::levels::too_old;
 use crate::gossip::programs;
 
-/// Refuses `what` if a member of an older version does not know it.
+/// Fails if the cluster's compatibility level is below `needed`. `what` names the feature in the error.
 pub(crate) fn known_everywhere(node: &Node, what: &str, needed: Level) -> Result<(), Refusal> {
     let state = node.state();
     if state.level >= needed {
@@ -23,7 +23,7 @@ pub(crate) fn known_everywhere(node: &Node, what: &str, needed: Level) -> Result
         .remedy("run `landfall cluster status` to find the hosts with an older version of Landfall, and upgrade them"))
 }
 
-/// Refuses a frequency that a node of this cluster, or of the peer `to`, does not know.
+/// Fails if this cluster or the paired site `to` is too old to support `frequency`.
 pub(crate) fn check_frequency(node: &Node, to: &Fqdn, frequency: Frequency) -> Result<(), Refusal> {
     let (what, needed) = (format!("a frequency of {} s", u32::from(frequency)), frequency.level());
     known_everywhere(node, &what, needed).map_err(|refusal| refusal.field("frequency"))?;

@@ -1,4 +1,4 @@
-//! The members as decisions see them: what is committed, joined with what gossip says.
+//! Combines the committed member list with gossip into the inputs for placement and liveness decisions.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +13,7 @@ use crate::decide::site::capacity::Offers;
 use crate::gossip::view::Seen;
 use crate::node::Node;
 
-/// The seed of an owner's random choice for `vm`; it changes with each commit. `purpose` separates different choices.
+/// Returns the seed for a random choice about `vm`. It changes with each commit, and differs for each `purpose`.
 pub fn draw(state: &State, vm: VmId, purpose: &str) -> [u8; 32] {
     let mut hasher = blake3::Hasher::new_derive_key(purpose);
     hasher.update(&state.found.as_ref().map_or(0, |found| found.cluster_id).to_le_bytes());
@@ -22,12 +22,12 @@ pub fn draw(state: &State, vm: VmId, purpose: &str) -> [u8; 32] {
     *hasher.finalize().as_bytes()
 }
 
-/// Every member as a candidate for placing the replica of `vm`, by id.
+/// Returns every member as a placement candidate for the replica of `vm`, ordered by member ID.
 pub fn candidates(node: &Node, vm: VmId) -> Vec<Candidate> {
     let state = node.state();
     let view = node.view.borrow().clone();
     let (nothing, quarantined) = (Seen::default(), node.quarantines.held());
-    // Gossip needs some three seconds to miss a node. A node that died with the CAP has never answered the next owner.
+    // Gossip takes about 3 s to detect a failure. A failed leader shows sooner: it never responds to its successor.
     let followers = node.consensus.status().followers;
     let has_answered = |member| followers.get(member).is_none_or(|progress| progress.matched.is_some());
     state
@@ -63,7 +63,7 @@ pub fn candidates(node: &Node, vm: VmId) -> Vec<Candidate> {
                         promised_bytes: promised_bytes(state.replicas.values(), vm, member.id, &room.name),
                         largest_file: facts.largest_files.get(&room.name).copied(),
                         name: room.name,
-                        // Gossip has no size. That is at least what is free.
+                        // Gossip omits the total size, so use the free space as a lower bound.
                         free_bytes: room
                             .free_bytes
                             .saturating_sub(reserve::of(state.settings_values(), room.free_bytes)),
@@ -75,7 +75,7 @@ pub fn candidates(node: &Node, vm: VmId) -> Vec<Candidate> {
         .collect()
 }
 
-/// Which members gossip considers live, this node always included.
+/// Returns whether gossip considers each member live. This node always counts as live.
 pub fn live(node: &Node) -> BTreeMap<MemberId, bool> {
     let view = node.view.borrow();
     node.state()
@@ -85,7 +85,7 @@ pub fn live(node: &Node) -> BTreeMap<MemberId, bool> {
         .collect()
 }
 
-/// What the nodes that are up have for the VMs of other sites.
+/// Returns the capacity that each live member offers for the VMs of other sites.
 pub fn offers(node: &Node) -> Offers {
     let up: Vec<MemberId> = live(node).into_iter().filter(|(_, live)| *live).map(|(member, _)| member).collect();
     let view = node.view.borrow();
@@ -94,7 +94,7 @@ pub fn offers(node: &Node) -> Offers {
     up.into_iter().map(|member| (member, offer(member))).collect()
 }
 
-/// Since when the silent members have sent nothing to this node, whether gossip misses them yet or not.
+/// Returns the time since which each unresponsive member has sent nothing, even if gossip still considers it live.
 pub fn silent_since(node: &Node) -> BTreeMap<MemberId, Time> {
     node.view.borrow().iter().filter_map(|(member, seen)| Some((*member, seen.silent_since?))).collect()
 }

@@ -1,4 +1,4 @@
-//! The handles that all of a member's work shares. This module holds no decision and no state of its own.
+//! `Node`, the handles that all of a member's tasks share, and basic services such as the lease, commits and RPC.
 
 pub mod admission;
 pub mod answers;
@@ -73,7 +73,7 @@ use crate::node::targets::control_target;
 use crate::node::tasks::Tasks;
 use crate::node::vm_side::VmSide;
 
-/// This node as a member of its cluster. Nearly every task and request clones it, so it is one pointer.
+/// A cheaply cloneable handle to this node as a cluster member.
 #[derive(Clone)]
 pub struct Node(Arc<Handles>);
 
@@ -91,101 +91,101 @@ impl std::ops::Deref for Node {
     }
 }
 
-/// What the clones of a [`Node`] share.
+/// The state shared by all clones of a [`Node`].
 pub struct Handles {
-    /// Its identity.
+    /// This node's member ID.
     pub me: MemberId,
-    /// Its name.
+    /// This node's name.
     pub name: NodeName,
-    /// Its file.
+    /// This node's configuration.
     pub config: Arc<NodeConfig>,
-    /// How else other sites reach it, by its file.
+    /// The configured external address and TCP port at which other sites can also reach this node.
     pub external: landfall_proto::model::External,
-    /// Time, randomness, network, cryptography.
+    /// The clock, random source, network and cryptography provider.
     pub outside: Outside,
-    /// The committed state and who leads.
+    /// The consensus log and the committed state.
     pub consensus: Consensus,
-    /// The hold on the CAP.
+    /// The leader lease.
     pub owner: Owner,
-    /// Where commands go in.
+    /// Commits commands through the leader.
     pub proposer: Proposer,
     /// Connections to other agents.
     pub calls: Calls,
     /// Which certificates are trusted.
     pub trust: Trust,
-    /// What gossip sees.
+    /// The members' status according to gossip.
     pub view: watch::Receiver<Arc<View>>,
-    /// The members that this node considers dead, if it is the owner.
+    /// The members that this node considers down. Maintained only while it is the leader.
     pub down: watch::Receiver<DownSince>,
-    /// Its VM service.
+    /// This node's VM service and its latest report.
     pub vms: VmSide,
-    /// The keys of others that are in use at two addresses.
+    /// Other nodes' keys that are in use at two addresses at once, as with a cloned host.
     pub twins: watch::Receiver<Vec<Twin>>,
-    /// The replicas that this node's VM service has registered, and at which assignment.
+    /// The replicas that this node's VM service has registered, with their assignment epochs.
     pub registered: watch::Sender<Arc<BTreeMap<VmId, Epoch>>>,
-    /// Its part in holding the CAP's own address; `None` if the CAP has none, and on a witness.
+    /// Manages the CAP's floating IP address. `None` if there is no such address, and on a witness.
     pub cap_address: Option<Arc<CapAddressKeeper>>,
-    /// What happened lately, for people.
+    /// The log of recent events.
     pub events: Events,
-    /// The cluster's CAs as of this node's enrolment, or as it last stored them: see [`Node::cas`].
+    /// The cluster's CA chain as last stored in this node's enrolment. See [`Node::cas`].
     pub known: Arc<ArcSwap<CaLine>>,
-    /// Whether the others refuse it.
+    /// Records whether the other members reject this node as removed.
     pub exclusion: Exclusion,
-    /// Whether it takes part in consensus.
+    /// Controls whether this node participates in consensus.
     pub gate: Gate,
-    /// The members that flap, as this node sees them.
+    /// The members that are quarantined for repeatedly going down and up.
     pub quarantines: Quarantines,
-    /// What the hosts last said of their VMs.
+    /// The VM list that each host last reported.
     pub sightings: vm_locations::Sightings,
-    /// When each peer last sent something.
+    /// When each paired site last sent a message to this node.
     pub heard: heard::Heard,
-    /// The step and fault of each failover that this node has a part in.
+    /// The current step and error of each failover that this node is involved in.
     pub runs: Arc<Mutex<BTreeMap<VmId, RunFigures>>>,
-    /// How far its table of zeroes is.
+    /// The progress of precomputing the hashes of all-zero disk regions.
     pub zeroes: zeroes::Coverage,
-    /// The size of the largest file at each of its storage locations.
+    /// The maximum file size at each storage location.
     pub largest_files: Arc<Mutex<BTreeMap<landfall_proto::id::StorageName, u64>>>,
-    /// Its exports and seeds under way.
+    /// The exports and seeds that are running on this node.
     pub exports: exports::Exports,
-    /// Its background tasks. They end when this node leaves the cluster or begins anew.
+    /// Spawns background tasks, which are aborted when this node leaves or recovers its cluster.
     pub tasks: Tasks,
-    /// What restarts its workers, and knows their health.
+    /// Restarts this node's workers and tracks their health.
     pub supervisor: workers::Supervisor,
-    /// When it started; its periodic ticks count from then.
+    /// When this membership started. Periodic timers are aligned to this instant.
     pub since: Instant,
 }
 
 impl Node {
-    /// The committed state as this node has applied it.
+    /// Returns the committed state as far as this node has applied it.
     pub fn state(&self) -> Arc<State> {
         self.consensus.state()
     }
 
-    /// The cluster's CAs as committed, unless this node received newer ones when it joined again.
+    /// Returns the cluster's CA chain: the committed one, unless this node received a newer one when it rejoined.
     pub fn cas(&self) -> CaLine {
         let (known, state) = (self.known.load_full(), self.state());
         let line = &state.ca.line;
         if line.changed > known.changed { line.clone() } else { CaLine::clone(&known) }
     }
 
-    /// The control endpoint of the owner as consensus has it, if that is another node.
+    /// Returns the consensus leader's control endpoint. Fails if there is no leader or this node is the leader.
     pub fn owner_target(&self) -> Result<Target, Refusal> {
         let leader = self.consensus.status().leader.filter(|leader| *leader != self.me).ok_or_else(no_quorum)?;
         control_target(&self.state(), leader).ok_or_else(no_quorum)
     }
 
-    /// Refuses an effect ordered under an older term than this node has applied (R1).
+    /// Fails if `term` is older than the newest leader term that this node has applied (R1).
     pub fn check_term(&self, term: Term) -> Result<(), Refusal> {
         proposing::check_term(self.state().claim.map(|claim| claim.term), term)
     }
 
-    /// Records the succession of the cluster's CAs.
+    /// Updates the in-memory copy of the stored CA chain.
     pub fn know(&self, line: CaLine) {
         self.known.store(Arc::new(line));
     }
 
-    /// Ticks immediately, and then at multiples of `every` since this node's start. Tasks with the same interval thus
-    /// tick together, and an idle node wakes once for all of them.
+    /// Returns a timer that ticks immediately and then at multiples of `period` since this node's start. Timers with
+    /// the same period tick together, so an idle node wakes only once for all of them.
     pub fn interval(&self, every: Duration) -> Interval {
         let lived = self.since.elapsed();
         let passed = lived.as_nanos().checked_rem(every.as_nanos()).unwrap_or_default();
@@ -195,7 +195,7 @@ impl Node {
         ticks
     }
 
-    /// Returns once this agent acts as the owner of the CAP. Tasks that only the owner runs wait here.
+    /// Waits until this node holds the leader lease.
     pub async fn owning(&self) {
         let mut tenure = self.owner.watch();
         while self.owner.acting().is_none() {

@@ -1,8 +1,8 @@
-//! The refusal while the CAP has no owner, or the owner cannot be reached.
+//! The error for a cluster without a reachable leader.
 
 use landfall_proto::{Class, Code, Refusal};
 
-/// The refusal, with what to check.
+/// Returns the error for a cluster without a reachable leader.
 pub fn no_quorum() -> Refusal {
     Refusal::new(
         Class::Unreachable,

@@ -1,4 +1,4 @@
-//! What one member notes of its VMs and its workers.
+//! Collects a member's diagnostic notes about its VMs and workers.
 
 use std::time::Duration;
 
@@ -9,7 +9,8 @@ use tokio::time::timeout;
 use super::{Node, question};
 use crate::codes;
 
-/// The notes of `member` on `vm`, or its findings if no VM is given. Empty if it is gone or does not answer in time.
+/// Returns the notes of `member` about `vm`, or its host-wide findings if `vm` is `None`. The list is empty if the
+/// member is down or does not respond in time.
 pub async fn of_member(node: &Node, member: MemberId, vm: Option<VmId>, deadline: Duration) -> Vec<Note> {
     if member == node.me {
         return timeout(deadline, here(node, vm)).await.unwrap_or_default();
@@ -20,7 +21,7 @@ pub async fn of_member(node: &Node, member: MemberId, vm: Option<VmId>, deadline
     question::notes(vm).answer_of(node, member, deadline).await.unwrap_or_default()
 }
 
-/// The same of this node.
+/// Returns this node's notes about `vm`, or its host-wide findings if `vm` is `None`.
 pub async fn here(node: &Node, vm: Option<VmId>) -> Vec<Note> {
     let of_workers = if vm.is_none() { node.supervisor.notes() } else { Vec::new() };
     let mut notes = [of_workers, node.vms.notes(vm).await].concat();
@@ -28,7 +29,8 @@ pub async fn here(node: &Node, vm: Option<VmId>) -> Vec<Note> {
     notes
 }
 
-/// A definition that a migration has left behind still names the bitmaps of that time.
+/// Returns true for a snapshot note about a VM that another node now sends. The definition that a migration leaves
+/// behind still names the old dirty bitmaps.
 fn is_outdated(node: &Node, note: &Note) -> bool {
     [codes::INTERNAL_SNAPSHOTS, codes::READ_FOR_SNAPSHOTS].contains(&note.code.as_str())
         && node.state().sending(note.vm).and_then(|sending| sending.sender).is_some_and(|sender| sender != node.me)

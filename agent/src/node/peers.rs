@@ -1,4 +1,4 @@
-//! Paired clusters: keeping each other's member lists fresh, and saying where replicas went.
+//! Communication with paired sites (peers): exchanges member lists and CA chains, and announces replica moves.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -29,16 +29,16 @@ use crate::node::targets::peer_targets;
 use crate::node::workers::Wake;
 use landfall_api::events::Happening;
 
-/// How often member lists are exchanged with a peer although nothing changed: hourly.
+/// How often member lists are exchanged with a peer when nothing has changed.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(3600);
 
-/// How often this node checks for a change, or for a peer that did not answer.
+/// How often the leader checks for changes to send, and retries unreachable peers.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long one peer node may take to answer.
 const PEER_DEADLINE: Duration = Duration::from_secs(3);
 
-/// Records a peer's report on itself, and answers with this cluster's.
+/// Commits the member list and CA chain that the peer `cap` sent, and responds with this cluster's.
 pub async fn exchange(node: &Node, cap: &Fqdn, news: News) -> ControlAnswer {
     let taken = match *cap == news.list.cap {
         true => take_in(node, news).await,
@@ -50,14 +50,14 @@ pub async fn exchange(node: &Node, cap: &Fqdn, news: News) -> ControlAnswer {
     }
 }
 
-/// What this cluster reports of itself to the peer `cap`.
+/// Returns this cluster's member list and CA chain, for sending to the peer `cap`.
 fn own_news(state: &State, cap: &Fqdn) -> Result<News, Refusal> {
     let peer = state.peers.get(cap).ok_or_else(|| Refusal::not_found("peer", cap.as_str()))?;
     let list = state.member_list().ok_or_else(no_quorum)?;
     Ok(News { list, line: state.ca.line.clone(), follows: ca_fingerprint(peer.line.newest()) })
 }
 
-/// Commits what is new in a peer's report on itself.
+/// Commits changes to a peer's member list and CA chain, and its acknowledgement of this cluster's newest CA.
 async fn take_in(node: &Node, news: News) -> Result<(), Refusal> {
     let News { list, line, follows } = news;
     let cap = list.cap.clone();
@@ -72,8 +72,8 @@ async fn take_in(node: &Node, news: News) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// Follows a peer to another CA if the pinned CA vouches for it. Otherwise its members are still accepted, because the
-/// pinned CA has proven their identity.
+/// Adopts a peer's newer CA chain if the pinned CA vouches for it. A rejected chain is only reported: the peer's
+/// members remain accepted, because the pinned CA has authenticated them.
 async fn follow(node: &Node, cap: &Fqdn, line: CaLine) {
     let changed = line.changed;
     let has = |state: &State| state.peers.get(cap).is_none_or(|peer| changed <= peer.line.changed);
@@ -96,12 +96,12 @@ async fn follow(node: &Node, cap: &Fqdn, line: CaLine) {
     }
 }
 
-/// Why the nodes of `cap` are served nothing but [`exchange`] just now, if so.
+/// Returns an error if the member list of `cap` has expired. Its nodes may then only call [`exchange`].
 pub fn outdated(node: &Node, cap: &Fqdn) -> Option<Refusal> {
     node.state().peers.get(cap).and_then(|peer| peer_list::refusal(peer, node.outside.clock.wall()))
 }
 
-/// Commits a peer's list if it is newer than the committed one, or the committed one has not been confirmed for long.
+/// Commits a peer's member list if it is newer than the committed list, or if that is due for reconfirmation.
 pub async fn relist(node: &Node, list: MemberList) -> Result<(), Refusal> {
     let state = node.state();
     let peer = state.peers.get(&list.cap).ok_or_else(|| Refusal::not_found("peer", list.cap.as_str()))?;
@@ -125,7 +125,7 @@ pub async fn relist(node: &Node, list: MemberList) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// `list` with the addresses that `peer connect` gave for nodes of the list `before`, unless they announce others by now.
+/// Copies addresses set with `peer connect` from `previous` into `list`, except for members that now announce others.
 pub fn with_given(mut list: MemberList, before: &MemberList) -> MemberList {
     for member in list.members.iter_mut().filter(|member| member.outside.0.address.is_none()) {
         let given = before.by_key(&member.key).filter(|old| old.outside.0.is_given && old.control == member.control);
@@ -136,14 +136,14 @@ pub fn with_given(mut list: MemberList, before: &MemberList) -> MemberList {
     list
 }
 
-/// What the worker remembers between its steps.
+/// The state of the member list worker.
 #[derive(Default)]
 struct Memory {
     sent: BTreeMap<Fqdn, ((Position, Position, Level), Time)>,
     silence: Silence,
 }
 
-/// Has the owner send this cluster's list to every peer when it has changed, and hourly.
+/// Starts the leader's worker that sends the member list to every peer after each change, and hourly.
 pub fn start(node: &Node) {
     let wake = Wake::every(CHECK_INTERVAL).per_tenure();
     node.start_worker("member-lists", wake, node, |node, memory| Box::pin(keep_fresh(node, memory)));
@@ -155,11 +155,11 @@ async fn keep_fresh(node: &Node, memory: &mut Memory) {
     sent.retain(|cap, _| state.peers.contains(cap));
     for (cap, peer) in state.peers.iter() {
         let now = node.outside.clock.now();
-        // The list is cut to the peer's level, so it is sent again once its answer has shown a higher one.
+        // The list is downgraded to the peer's compatibility level, so resend it when that level changes.
         let news = (state.members_changed, state.ca.line.changed, peer.list.level.0);
         let fresh = sent.get(cap).is_some_and(|(told, at)| *told == news && now.since(*at) < REFRESH_INTERVAL);
         let waited_for = state.waits_for_peer(cap);
-        // A list that no longer counts is requested until it arrives, whatever came before.
+        // If the peer's list has expired, keep requesting it regardless of earlier exchanges.
         let believed = !peer_list::is_old(peer, node.outside.clock.wall());
         if fresh && believed && !waited_for {
             continue;
@@ -174,15 +174,15 @@ async fn keep_fresh(node: &Node, memory: &mut Memory) {
     }
 }
 
-/// How long a peer may be unreachable before somebody is notified: longer than its last node takes to restart.
+/// How long a peer may be unreachable before a warning is recorded. Longer than a node takes to restart.
 const PEER_PATIENCE: Duration = Duration::from_secs(60);
 
-/// The peers that cannot be reached: since when, and whether that was reported.
+/// For each unreachable peer, the time of the first failure and whether it was reported.
 #[derive(Default)]
 struct Silence(BTreeMap<Fqdn, (Time, bool)>);
 
 impl Silence {
-    /// Reports once that the peer `cap` has been unreachable for long, for the reason `refusal`.
+    /// Records a failed exchange with `cap`, and warns once if the peer stays unreachable.
     fn report(&mut self, node: &Node, cap: &Fqdn, refusal: &Refusal) {
         let now = node.outside.clock.now();
         let (since, reported) = self.0.entry(cap.clone()).or_insert((now, false));
@@ -210,7 +210,7 @@ pub async fn tell(node: &Node, peer: &Peer) -> Result<(), Refusal> {
     take_in(node, theirs).await
 }
 
-/// Asks a cluster's CAP about a key that its committed list does not have; whether it is listed now.
+/// Refreshes the member list of `cap` to look for an unknown `key`. Returns true if the key is now listed.
 pub async fn vouches(node: &Node, cap: &Fqdn, key: &Fingerprint) -> bool {
     let state = node.state();
     let Some(peer) = state.peers.get(cap) else { return false };
@@ -220,7 +220,7 @@ pub async fn vouches(node: &Node, cap: &Fqdn, key: &Fingerprint) -> bool {
     node.state().peers.get(cap).is_some_and(|peer| peer.list.by_key(key).is_some())
 }
 
-/// Notifies a VM's primary that its replica has moved. A lost notice is harmless: the primary asks the CAP.
+/// Sends `notice` to every host of the site `primary`. A lost notice is harmless: the primary also queries the CAP.
 pub async fn announce_moved(node: &Node, state: &State, primary: &Fqdn, notice: Question<()>) {
     let Some(peer) = state.peers.get(primary) else { return };
     for target in peer_targets(&peer.list) {
@@ -230,7 +230,7 @@ pub async fn announce_moved(node: &Node, state: &State, primary: &Fqdn, notice: 
     }
 }
 
-/// Tells the primary of `vm`, if this site has its replica, that it may send. Any of its hosts may be the sender.
+/// If this site has a replica of `vm`, notifies all hosts of its primary site that they may resume sending.
 pub(crate) fn announce_resumed(node: &Node, vm: VmId) {
     let state = node.state();
     let Some(primary) = state.replicas.get(&vm).map(|replica| replica.primary.clone()) else { return };
@@ -238,16 +238,18 @@ pub(crate) fn announce_resumed(node: &Node, vm: VmId) {
     node.tasks.spawn(async move { announce_moved(&from, &state, &primary, question::resumed(vm)).await });
 }
 
-/// A peer's node is waited for alone for one such part of its deadline; then the next one is asked as well.
+/// A request is also sent to a peer's next node after the deadline divided by this value.
 const PEER_PATIENCE_PARTS: u32 = 6;
 
-/// The first answer from a peer's nodes; the CAP's own address is asked last. If a node is silent, the next one is
-/// asked as well. A request may thus reach two nodes, and both commit it as the same request.
+/// Sends `question` to a peer's nodes in turn, and to the CAP's address last. Returns the first response.
+///
+/// If a node is slow, the next one is asked in parallel. Two nodes may thus receive the request, and both commit it as
+/// the same request.
 pub async fn first_answer<A>(node: &Node, peer: &Peer, question: &Question<A>) -> Result<Reply<A>, Refusal> {
     first_answer_within(node, peer, question, PEER_DEADLINE).await
 }
 
-/// As [`first_answer`], for a question that takes a node up to `deadline`.
+/// Like [`first_answer`], but gives each node `deadline` to respond.
 pub async fn first_answer_within<A>(
     node: &Node,
     peer: &Peer,
@@ -258,7 +260,7 @@ pub async fn first_answer_within<A>(
     let own = peer.list.cap_addresses.iter();
     let own = own.map(|address| Target { cap: peer.list.cap.clone(), address: *address, key: None });
     let mut targets = peer_targets(&peer.list);
-    // A node with an open connection has answered lately.
+    // Prefer nodes with an open connection, since they have responded recently.
     targets.sort_by_key(|target| node.calls.open_link(target, Alpn::Control).is_none());
     let asks = targets.into_iter().chain(own).map(|target| async move {
         let answer = question.ask(&node.calls, &target, reach::allowing(node, &target, deadline)).await;
@@ -268,8 +270,8 @@ pub async fn first_answer_within<A>(
     answer.map_err(|last| last.unwrap_or_else(|| unreachable(format!("no hosts of site {} are known", peer.list.cap))))
 }
 
-/// The first answer of `asks`, which are begun in turn: the next one once all before it have failed, or one has kept
-/// silent for `patience`. The last failure if none answers.
+/// Starts `requests` one by one, adding the next whenever one fails or `hedge_delay` elapses. Returns the first
+/// success, or the last error if all fail.
 async fn first_of<A, E, F: Future<Output = Result<A, E>>>(
     asks: impl Iterator<Item = F>,
     patience: Duration,
@@ -295,7 +297,7 @@ async fn first_of<A, E, F: Future<Output = Result<A, E>>>(
 /// How long this node may take to apply the assignment that it announces.
 const APPLY_DEADLINE: Duration = Duration::from_secs(30);
 
-/// Notifies the primary of a replica's new holder, once this node has applied the assignment at `epoch`.
+/// Notifies the primary site of a replica's new host, once this node has applied the assignment at `epoch`.
 pub async fn announce_holder(node: Node, vm: VmId, epoch: Epoch) {
     if node.config.testing.drop_moved_notices {
         return;

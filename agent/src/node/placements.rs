@@ -1,4 +1,4 @@
-//! Why other nodes were not taken when the replicas of this cluster's VMs were last placed from this node.
+//! Remembers which hosts were skipped, and why, in the last replica placement that this node requested for each VM.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,19 +9,19 @@ use parking_lot::Mutex;
 
 use landfall_api::shapes::vm::PassedOver;
 
-/// The reports, by VM. Clones share them.
+/// The skipped hosts for each VM. Clones share the same table.
 #[derive(Clone, Debug, Default)]
 pub struct Placements(Arc<Mutex<BTreeMap<VmId, Vec<PassedOver>>>>);
 
 impl Placements {
-    /// Remembers the report on `vm`; those on VMs that are replicated no more, as `state` has it, are forgotten.
+    /// Stores the skipped hosts for `vm`, and drops the entries of VMs that are no longer replicated.
     pub fn record(&self, state: &State, vm: VmId, passed_over: Vec<PassedOver>) {
         let mut all = self.0.lock();
         all.retain(|vm, _| state.primaries.contains(vm));
         all.insert(vm, passed_over);
     }
 
-    /// The report on `vm`.
+    /// Returns the hosts that were skipped when the replica of `vm` was placed.
     pub fn of(&self, vm: VmId) -> Option<Vec<PassedOver>> {
         self.0.lock().get(&vm).cloned()
     }

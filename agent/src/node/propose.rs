@@ -1,7 +1,7 @@
-//! Commits a command from any agent.
+//! Commits commands from any agent.
 //!
-//! The owner commits; every other agent forwards to it. A lost answer is asked for again under the same request id, so
-//! that a command is applied once (R6) however often it was sent.
+//! The leader commits directly, and other agents forward to it. Retries reuse the request ID, so a command is applied
+//! only once (R6) however often it is sent.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -28,19 +28,19 @@ use crate::node::no_quorum::no_quorum;
 use crate::node::question;
 use crate::node::targets::control_target;
 
-/// How long a command may take in all: an owner's death (about four seconds) and a second try fit.
+/// The total timeout for a command. Allows for a leader failure (about 4 s) and a retry.
 pub const COMMIT_DEADLINE: Duration = Duration::from_secs(12);
 
-/// How long one attempt may take: longer than two leases, so that a slow disk is not taken for a dead owner.
+/// The timeout for one attempt. Exceeds two lease periods, so that a slow disk is not mistaken for a failed leader.
 const ATTEMPT_DEADLINE: Duration = Duration::from_secs(5);
 
-/// The pause between two attempts while there is no owner.
+/// The pause between attempts.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
-/// Requests that this agent may have under way: each lane is a session, and a session is strictly in order.
+/// The maximum number of concurrent commits. Each uses its own request session, which is strictly ordered.
 const LANES: usize = 16;
 
-/// Where commands go in.
+/// Commits commands to the consensus log through the current leader.
 #[derive(Clone)]
 pub struct Proposer {
     me: MemberId,
@@ -56,7 +56,7 @@ pub struct Proposer {
 }
 
 impl Proposer {
-    /// A proposer of member `me`.
+    /// Creates the proposer for the member `me`.
     pub fn new(
         me: MemberId,
         consensus: Consensus,
@@ -73,7 +73,7 @@ impl Proposer {
         Self { me, consensus, owner, calls, clock, random, lanes, down, view, grouping: Arc::default() }
     }
 
-    /// Commits `command` and waits until this agent has applied it; the outcome and the position.
+    /// Commits `command` and waits until this node has applied it. Returns the outcome and log position.
     pub async fn commit(&self, command: Command) -> Result<(Outcome, Position), Refusal> {
         let mut lane = self.free_lane().await;
         lane.sequence += 1;
@@ -87,12 +87,12 @@ impl Proposer {
         }
     }
 
-    /// Commits `command` as the request of a client, once.
+    /// Commits `command` under a client's `request` ID, so that it is applied at most once.
     pub async fn commit_as(&self, request: RequestId, command: Command) -> Result<(Outcome, Position), Refusal> {
         self.commit_counted(request, command, &mut 0).await
     }
 
-    /// As [`Proposer::commit_as`]; counts how often the request was sent.
+    /// Like [`Proposer::commit_as`], but also counts the attempts.
     async fn commit_counted(
         &self,
         request: RequestId,
@@ -120,8 +120,8 @@ impl Proposer {
         }
     }
 
-    /// One attempt; `Err` if it is not known to have been applied and should be retried. Sets `handed_in` before the
-    /// command can reach a log.
+    /// Makes one commit attempt. `Err` means that the command is not known to be applied and should be retried. Sets
+    /// `submitted` before the command can reach any log.
     async fn attempt(
         &self,
         request: RequestId,
@@ -140,11 +140,11 @@ impl Proposer {
         *handed_in = true;
         let answered = tokio::select! {
             answered = question.ask(&self.calls, &target, ATTEMPT_DEADLINE) => answered,
-            // A dead owner never answers: the next attempt, under the same request, is its successor's.
+            // A failed leader never responds, so retry the same request with its successor.
             _ = status.wait_for(|status| status.leader != Some(leader)) => return Err(no_quorum()),
         };
         answered.map_err(|error| match error {
-            // As when the deadline cuts this attempt short: no successor has come either.
+            // The leader is unresponsive and has no successor yet. Report this like a timeout.
             CallError::Dial(DialError::Silent(_)) | CallError::Silent | CallError::Late(_) => no_quorum(),
             error => Refusal::new(Class::Unreachable, codes::OWNER_UNREACHABLE, error.to_string()).remedy(
                 "run `landfall node list` on another host to check that the site's leader is up and that this \
@@ -153,7 +153,7 @@ impl Proposer {
         })?
     }
 
-    /// Commits `command` on this agent as the owner of `term`. `Err` if that is not known to have happened.
+    /// Commits `command` as the leader of `term`. Returns `Err` if the command is not known to be applied.
     pub async fn commit_here(
         &self,
         request: Option<RequestId>,
@@ -161,7 +161,7 @@ impl Proposer {
         command: Command,
     ) -> Result<(Answer, Position), Refusal> {
         if let Command::ClaimSender { vm, down: true, .. } = &command {
-            // The claimer only sees gossip; whether the present sender is down is the owner's judgement.
+            // The claiming node sees only gossip. The leader decides whether the current sender is down.
             let state = self.consensus.state();
             let sender = state.primaries.get(vm).and_then(|primary| primary.sender);
             if let Some(sender) = sender.filter(|sender| !self.down.borrow().contains_key(sender)) {
@@ -198,13 +198,13 @@ impl Proposer {
         }
     }
 
-    /// Held while it is decided who votes and while that is carried out.
+    /// Returns the lock that must be held while planning or making a change to the voter set.
     pub fn grouping(&self) -> &Mutex<()> {
         &self.grouping
     }
 
-    /// Ensures that the cluster can do without the vote of `leaving`, which it loses on removal. `Err` if that failed
-    /// and may be retried, `Ok(Err)` if the others are too few.
+    /// Ensures that the cluster keeps a quorum once `leaving` is removed, shrinking the voter set first if necessary.
+    /// Returns `Err` for a retryable failure, and `Ok(Err)` if too few other voters are up.
     async fn spare_vote(&self, leaving: MemberId) -> Result<Result<(), Refusal>, Refusal> {
         let voters = self.consensus.status().voters;
         if leaving == self.me || !voters.contains(&leaving) {
@@ -260,7 +260,7 @@ impl Proposer {
     }
 }
 
-/// The member that `command` removes, perhaps by putting another in its place.
+/// Returns the member that `command` removes or replaces.
 fn leaving(state: &State, command: &Command) -> Option<MemberId> {
     match command {
         Command::Remove(member) => Some(*member),
@@ -272,13 +272,13 @@ fn leaving(state: &State, command: &Command) -> Option<MemberId> {
     }
 }
 
-/// `failure` of a command that was handed to an owner: it may be in a log that a later owner carries out.
+/// Adds to `failure` that the command may still take effect, since a later leader may find it in its log.
 fn perhaps_done(failure: Refusal) -> Refusal {
     let message = format!("{}; the request may still be carried out once a leader is reachable", failure.message);
     Refusal { message, ..failure }
 }
 
-/// Refuses a claim whose sender is silent to the claimer, and not down for the owner.
+/// Returns the error for a claim to replace a `sender` that the leader does not consider down.
 fn sender_not_down(state: &State, sender: MemberId) -> Refusal {
     let name = state.members.get(&sender).map_or_else(|| sender.to_string(), |member| member.node.to_string());
     Refusal::new(

@@ -1,4 +1,4 @@
-//! The members that flap, as this agent sees them.
+//! Tracks the members that are quarantined for flapping (repeatedly going down and up).
 
 use std::collections::BTreeMap;
 
@@ -7,22 +7,22 @@ use tokio::sync::watch;
 
 use crate::decide::cluster::flapping::Quarantined;
 
-/// The members that are quarantined, in this agent's sight. Clones share it.
+/// The members that this node considers quarantined. Clones share the same table.
 #[derive(Clone, Debug, Default)]
 pub struct Quarantines(watch::Sender<BTreeMap<MemberId, Quarantined>>);
 
 impl Quarantines {
-    /// What this agent holds.
+    /// Returns a copy of the quarantine table.
     pub fn held(&self) -> BTreeMap<MemberId, Quarantined> {
         self.0.borrow().clone()
     }
 
-    /// What it announces, which has an effect only if this agent `owns` the CAP.
+    /// Returns the quarantines to announce. Only the leader announces any.
     pub fn reported(&self, owns: bool) -> Vec<Quarantined> {
         self.0.borrow().values().filter(|_| owns).copied().collect()
     }
 
-    /// Replaces what it holds.
+    /// Replaces the quarantine table.
     pub fn hold(&self, held: BTreeMap<MemberId, Quarantined>) {
         self.0.send_replace(held);
     }

@@ -1,4 +1,4 @@
-//! The control requests, each with the type of its answer. Only this file matches an answer against its request.
+//! Typed control RPCs. Each function builds a `Question`, which pairs a request with its expected response type.
 
 use std::time::Duration;
 
@@ -23,10 +23,10 @@ use landfall_proto::{Class, Refusal};
 use super::Node;
 use super::targets::control_target;
 
-/// What the other node has said: the answer, or its refusal.
+/// The remote node's response: a value or an error.
 pub type Reply<A> = Result<A, Refusal>;
 
-/// The disks of an export or a seed: name, size in bytes, and root.
+/// The disks of an export or a seed: name, size in bytes and root hash.
 type Disks = Vec<(String, u64, Root)>;
 
 /// A control request whose answer is an `A`.
@@ -36,7 +36,7 @@ pub struct Question<A> {
 }
 
 impl<A> Question<A> {
-    /// Asks the agent at `to`. An answer of another kind is a breach of the protocol.
+    /// Sends the request to the agent at `to`. A response of the wrong type is a protocol error.
     pub async fn ask(&self, calls: &Calls, to: &Target, deadline: Duration) -> Result<Reply<A>, CallError> {
         self.reply(match self.request {
             ControlRequest::Site(..) => calls.call_for_run(to, &self.request, deadline).await?,
@@ -44,7 +44,7 @@ impl<A> Question<A> {
         })
     }
 
-    /// Asks a member of this cluster. If it does not answer, the refusal has the code `unreachable`.
+    /// Sends the request to a member of this cluster. Fails with `unreachable_code` if the member does not respond.
     pub async fn ask_member(
         &self,
         node: &Node,
@@ -60,7 +60,7 @@ impl<A> Question<A> {
         })?
     }
 
-    /// The answer of a member of this cluster; `None` if it refuses or does not answer.
+    /// Sends the request to a member of this cluster. Returns `None` on any error.
     pub async fn answer_of(&self, node: &Node, member: MemberId, deadline: Duration) -> Option<A> {
         let target = control_target(&node.state(), member)?;
         self.ask(&node.calls, &target, deadline).await.ok()?.ok()
@@ -85,7 +85,7 @@ macro_rules! questions {
     )*};
 }
 
-// To the owner.
+// Requests to the leader.
 questions! {
     propose(request: Option<RequestId>, command: Command) -> (Answer, Position):
         Q::Propose { request, command: Box::new(command) }, A::Applied { answer, position } => (answer, position);
@@ -98,7 +98,7 @@ questions! {
         Q::RotateCa { dry_run }, A::Rotates { missed, position } => (missed, position);
 }
 
-// To a member, about itself and the cluster.
+// Requests to a member about itself or the cluster.
 questions! {
     probe() -> StagingFaults: Q::Probe, A::Alive { faults } => faults;
     probe_for(member: MemberId) -> bool: Q::ProbeFor(member), A::Reached(reached) => reached;
@@ -119,7 +119,7 @@ questions! {
         Q::Stored(Form, after), A::Stored(_, part, more) => (part, more);
 }
 
-// To a member, about a VM.
+// Requests to a member about a VM.
 questions! {
     await_registered(term: Term, vm: VmId, epoch: Epoch, position: Position) -> ():
         Q::AwaitRegistered { term, vm, epoch, position }, A::Done => ();
@@ -141,7 +141,7 @@ questions! {
     drop_branch(vm: VmId, id: PromotionId, look: bool) -> (): Q::DropBranch { vm, id, look }, A::Done => ();
 }
 
-// To a paired cluster. Members answer the first two as well.
+// Requests to a paired site. Members of this cluster also answer `clock` and `reach_back`.
 questions! {
     clock() -> UnixMillis: Q::Clock, A::Clock(now) => now;
     reach_back() -> (Reach, Reach): Q::ReachBack, A::ReachedBack { control, data } => (control, data);

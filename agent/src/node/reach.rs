@@ -1,4 +1,4 @@
-//! Whether another agent's ports can be reached from here, tried by a connection of its own.
+//! Connectivity tests: opens a dedicated connection to another agent's port and measures the path MTU.
 
 use std::time::Duration;
 
@@ -18,19 +18,19 @@ use crate::codes;
 use crate::node::Node;
 use crate::node::question;
 
-/// How long a path may take to show how large its packets may be: some ten probes, each a round trip.
+/// How long to wait for path MTU discovery, which takes about ten probes of one round trip each.
 const MTU_DEADLINE: Duration = Duration::from_millis(800);
 
-/// The round trips after which a path that carries larger packets has shown it.
+/// The number of round trips that discovery needs to detect a larger MTU.
 const MTU_ROUND_TRIPS: u32 = 5;
 
-/// How long another node may take to try this one: TCP begins after a second, and a handshake that fails takes three.
+/// How long a remote node may take to connect back. TCP fallback starts after 1 s, and a failing handshake takes 3 s.
 const BACK_DEADLINE: Duration = Duration::from_secs(6);
 
-/// How often the size is polled.
+/// How often the discovered MTU is polled.
 const MTU_INTERVAL: Duration = Duration::from_millis(50);
 
-/// What plain Ethernet carries: more is not looked for.
+/// The UDP payload size of standard Ethernet. Larger MTUs are not probed.
 const MTU_FULL: u16 = 1452;
 
 /// How long a probe on another node's behalf may take.
@@ -39,35 +39,35 @@ const PROBE_DEADLINE: Duration = Duration::from_millis(800);
 /// One port of an agent.
 #[derive(Clone, Debug)]
 pub struct Way {
-    /// Where.
+    /// The address and expected identity of the agent.
     pub target: Target,
-    /// By which protocol.
+    /// The protocol to negotiate.
     pub alpn: Alpn,
 }
 
 impl Way {
-    /// The port of `member` that speaks `alpn`.
+    /// Returns the port on which `member` serves `alpn`.
     pub fn to(cap: &Fqdn, member: &Member, alpn: Alpn) -> Self {
         let address = if alpn == Alpn::Data { member.data } else { member.control };
         Self { target: Target { cap: cap.clone(), address, key: Some(member.key) }, alpn }
     }
 }
 
-/// Whether `member` answers a probe of this node.
+/// Returns true if `member` responds to a probe from this node.
 pub async fn probe(node: &Node, member: MemberId) -> bool {
     question::probe().answer_of(node, member, PROBE_DEADLINE).await.is_some()
 }
 
-/// A connection that works.
+/// The result of a successful connection test.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Line {
-    /// The size of its packets, if there was time to find that out.
+    /// The path MTU, or `None` if the link is too slow to discover it in time.
     pub mtu: Option<u16>,
-    /// How it was made.
+    /// The route that the connection took.
     pub route: Route,
 }
 
-/// Opens a connection that way and closes it again, or says why there is none.
+/// Opens a connection to `port`, measures its MTU and closes it. Returns the error message on failure.
 pub async fn dial(node: &Node, way: &Way) -> Result<Line, String> {
     let (link, route) = node.calls.dial(&way.target, way.alpn).await.map_err(|error| error.to_string())?;
     let mtu = settled_mtu(&link).await;
@@ -75,8 +75,7 @@ pub async fn dial(node: &Node, way: &Way) -> Result<Line, String> {
     Ok(Line { mtu, route })
 }
 
-/// The size of a connection's packets, once it has had time to find out how large they may be. `None` on a line that is
-/// too slow for that.
+/// Waits for path MTU discovery and returns the MTU. Returns `None` if the link is too slow to finish in time.
 pub async fn settled_mtu(link: &Link) -> Option<u16> {
     let end = Instant::now() + MTU_DEADLINE;
     loop {
@@ -91,19 +90,20 @@ pub async fn settled_mtu(link: &Link) -> Option<u16> {
     }
 }
 
-/// `deadline` and what a slow line to `target` adds to it, as far as that is known.
+/// Returns `deadline` plus two round trips to `target`, if an open connection provides the round-trip time.
 pub fn allowing(node: &Node, target: &Target, deadline: Duration) -> Duration {
     deadline + node.calls.open_link(target, Alpn::Control).map_or(Duration::ZERO, |link| 2 * link.connection().rtt())
 }
 
-/// Has the node at `target` try the control and the data port of this one.
+/// Asks the node at `target` to test this node's control and data ports.
 pub async fn ask_back(node: &Node, target: &Target) -> Result<(Reach, Reach), String> {
     node.calls.link(target, Alpn::Control).await.map_err(|error| error.to_string())?;
     let answer = question::reach_back().ask(&node.calls, target, allowing(node, target, BACK_DEADLINE)).await;
     answer.map_err(|error| error.to_string())?.map_err(|_| "the other host could not test the connection".to_owned())
 }
 
-/// Tries both ports of the node that asks, and of no other, so that no agent can be made to connect to strangers.
+/// Tests both ports of the calling node. The caller cannot name a target, so it cannot make this agent connect to
+/// arbitrary hosts.
 pub async fn back(node: &Node, caller: &Caller) -> ControlAnswer {
     let state = node.state();
     let (cap, member) = match (caller, state.cap()) {

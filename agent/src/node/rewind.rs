@@ -1,4 +1,4 @@
-//! Asks the site of a VM's replica about that VM's past.
+//! Client for rewind and restore requests to the site that stores a VM's recovery points.
 
 use std::time::Duration;
 
@@ -16,12 +16,12 @@ use super::answers::mismatched;
 use super::{Node, peers, question};
 use crate::codes;
 
-/// How long one answer may take.
+/// The timeout for one request.
 pub const DEADLINE: Duration = Duration::from_secs(10);
-/// The pause before a point that is being made is asked for again. The holder waits longer itself.
+/// The pause between polls for a point that is being built. It is short because the replica host also waits.
 const PAUSE: Duration = Duration::from_millis(20);
 
-/// A point, and its disks with their roots.
+/// A recovery point, with its disks and their root hashes.
 pub type Made = (Point, Vec<(DiskSpec, Root)>);
 
 pub async fn ask(node: &Node, primary: &Primary, asked: RewindRequest) -> Result<RewindAnswer, Refusal> {
@@ -47,7 +47,7 @@ pub async fn ask(node: &Node, primary: &Primary, asked: RewindRequest) -> Result
     }
 }
 
-/// Has whoever `ask` reaches make a point, and waits for it.
+/// Requests the recovery point `which` through `send`, and polls until the replica host has built it.
 pub async fn made<F>(which: Which, ask: impl Fn(RewindRequest) -> F) -> Result<Made, Refusal>
 where
     F: Future<Output = Result<RewindAnswer, Refusal>>,
@@ -63,7 +63,7 @@ where
     }
 }
 
-/// Tells that site of a step of the VM's restore.
+/// Notifies the replica site of a step in the VM's restore.
 pub async fn tell(node: &Node, primary: &Primary, step: RestoreRequest) -> Result<(), Refusal> {
     ask(node, primary, RewindRequest::Restore(Form, step)).await.map(drop)
 }

@@ -1,4 +1,4 @@
-//! The disk of a node's own state, which a simulation replaces.
+//! The storage interface for a node's own state, so that simulations can replace the disk.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -8,15 +8,16 @@ use landfall_proto::id::NodeName;
 use landfall_store::files::Files;
 use landfall_store::kv::Kv;
 
-/// Opens the key-value store and the small files of a data folder.
+/// Opens the key-value store and the small files in a data directory.
 pub trait Storage: Send + Sync + 'static {
-    /// Whether there is a store in `folder`, whole or not.
+    /// Returns true if `folder` contains a store, even a damaged one.
     fn has_store(&self, folder: &Path) -> bool;
-    /// The store in `folder`, which belongs to the node called `owner`. A store that does not open is left as it is.
+    /// Opens the store in `folder` for the node named `owner`. A store that fails to open is left untouched.
     fn store(&self, folder: &Path, owner: &NodeName) -> Result<Arc<dyn Kv>, Refusal>;
-    /// The small files in `folder`.
+    /// Opens `folder` for reading and writing small files.
     fn files(&self, folder: &Path) -> Result<Arc<dyn Files>, Refusal>;
-    /// Moves those of `names` that exist in `folder`, files or folders, in this order into a new folder `aside` beside
-    /// them. Does nothing if none exists. After a crash each is in one place or the other.
+    /// Moves the files or directories `names`, in order, from `folder` into its new subdirectory `aside`.
+    ///
+    /// Skips missing entries, and does nothing if all are missing. Each move is atomic across a crash.
     fn set_aside(&self, folder: &Path, names: &[&str], aside: &str) -> Result<PathBuf, Refusal>;
 }

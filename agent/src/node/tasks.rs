@@ -1,5 +1,5 @@
-//! The tasks of a membership. They end with it, because the node needs what they hold, such as an endpoint, to begin
-//! anew.
+//! Background tasks scoped to a cluster membership. They are aborted when the membership stops, so that the next
+//! membership can reuse their resources, such as endpoints.
 
 use std::future::Future;
 use std::sync::{Arc, Weak};
@@ -8,10 +8,10 @@ use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
 
-/// The tasks; nothing once they were ended.
+/// The running tasks, or `None` after shutdown.
 type Running = Mutex<Option<JoinSet<()>>>;
 
-/// All tasks of one membership. Dropping it ends them.
+/// All tasks of one membership. Dropping the set aborts them.
 #[derive(Debug)]
 pub struct TaskSet(Arc<Running>);
 
@@ -22,12 +22,12 @@ impl Default for TaskSet {
 }
 
 impl TaskSet {
-    /// A weak handle that starts tasks in this set.
+    /// Returns a weak handle for spawning tasks into this set.
     pub fn tasks(&self) -> Tasks {
         Tasks(Arc::downgrade(&self.0))
     }
 
-    /// Ends every task where it waits; none begins any more.
+    /// Aborts all tasks and waits for them to exit. Later spawns are ignored.
     pub async fn end(&self) {
         let running = self.0.lock().take();
         if let Some(mut running) = running {
@@ -36,7 +36,7 @@ impl TaskSet {
     }
 }
 
-/// Begins tasks that end with the membership at the latest.
+/// A handle for spawning tasks that are aborted when the membership stops.
 #[derive(Clone, Debug, Default)]
 pub struct Tasks(Weak<Running>);
 

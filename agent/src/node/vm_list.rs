@@ -1,4 +1,4 @@
-//! The VMs of another node of the cluster: in parts, since a request's answer is smaller than the list of a large host.
+//! Transfers a member's VM list in pages, since a large host's list does not fit into one response.
 
 use std::time::Duration;
 
@@ -11,31 +11,31 @@ use super::answers::fits;
 use super::targets::control_target;
 use crate::node::question;
 
-/// The part of `all` that follows `after` and fits into an answer, in the order of the UUIDs, and whether more follows.
+/// Returns the page of `vms` that follows `after` in UUID order, and whether more pages follow.
 pub fn page(mut all: Vec<LocalVm>, after: Option<VmId>) -> (Vec<LocalVm>, bool) {
     all.retain(|local| after.is_none_or(|after| local.vm.id > after));
     all.sort_by_key(|local| local.vm.id);
-    // One that is larger than a part is sent all the same: its vm.toml has a bound.
+    // Send at least one VM, even if it exceeds the page size. The size of its vm.toml is bounded.
     let length = fits(&all).max(1).min(all.len());
     let more = length < all.len();
     all.truncate(length);
     (all, more)
 }
 
-/// The VMs of `member`; `None` if it does not answer each request within `deadline`.
+/// Fetches the VM list of `member`. Returns `None` if any request fails or exceeds `deadline`.
 pub async fn of_member(node: &Node, member: MemberId, deadline: Duration) -> Option<Vec<LocalVm>> {
     let target = control_target(&node.state(), member)?;
     let (mut all, mut after) = (Vec::new(), None);
     loop {
         let (part, more) = match question::vms_after(after).ask(&node.calls, &target, deadline).await {
             Ok(reply) => reply.ok()?,
-            // It sends its list as a whole, if that fits.
+            // An older member can only send its whole list in one response.
             Err(CallError::TooOld { .. }) => return question::vms().answer_of(node, member, deadline).await,
             Err(_) => return None,
         };
         let last = part.last().map(|local| local.vm.id);
         all.extend(part);
-        // A node that sends the same part again has nothing more.
+        // Also stop if the member repeats a page.
         if !more || last <= after {
             return Some(all);
         }

@@ -1,4 +1,6 @@
-//! Asks every host of the site which VMs it runs. People migrate and start VMs, so no record says where one runs (R18).
+//! Finds out where VMs run by surveying every host of the site.
+//!
+//! Operators can migrate and start VMs outside Landfall, so no stored record can be trusted for this (R18).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -18,46 +20,47 @@ use crate::codes;
 use crate::decide::failover::hosts::Sighting;
 use crate::gossip::view::Seen;
 
-/// How long a host may take to list its VMs. After that it counts as silent.
+/// How long a host may take to list its VMs before it counts as unreachable.
 const DEADLINE: Duration = Duration::from_millis(1_500);
-/// The least time between two rounds. All who ask meanwhile share one, however many VMs there are.
+/// The minimum time between surveys. Concurrent callers share one survey, however many VMs they ask about.
 const SPACING: Duration = Duration::from_millis(100);
 
-/// What the hosts have answered to one round of questions.
+/// The result of asking every host for its VM list.
 #[derive(Debug)]
 pub struct Round {
     begun: Instant,
     vms: BTreeMap<VmId, Sighting>,
-    /// The hosts that have not answered, or whose VM service has not.
+    /// The hosts whose agent or VM service did not respond.
     pub silent: Vec<MemberId>,
 }
 
 impl Round {
-    /// What they have said of `vm`.
+    /// Returns the hosts on which `vm` is running or shut off.
     pub fn of(&self, vm: VmId) -> Sighting {
         self.vms.get(&vm).cloned().unwrap_or_default()
     }
 }
 
-/// What this host has seen of the others.
+/// This host's observations of the other hosts and their VMs.
 #[derive(Clone, Debug, Default)]
 pub struct Sightings {
     last_round: Arc<Mutex<Option<Arc<Round>>>>,
     since_run: Arc<parking_lot::Mutex<BTreeMap<VmId, SinceRun>>>,
-    /// The hosts that report their VMs, and since when it has been exactly these.
+    /// The hosts that report their VMs, and when that set last changed.
     reporting: Arc<parking_lot::Mutex<(BTreeSet<MemberId>, UnixMillis)>>,
 }
 
-/// What is known of the other hosts since a VM last ran on this one.
+/// Tracks which other hosts could have run a VM since it last ran on this host.
 #[derive(Clone, Debug, Default)]
 struct SinceRun {
-    /// Those that cannot have run it: they would have claimed it. None, if this agent has not seen the VM run.
+    /// Hosts that cannot have run the VM: they kept reporting and never claimed it. Empty if this agent has not seen
+    /// the VM run.
     in_sight: BTreeSet<MemberId>,
-    /// One that may have run it, and had a definition of it when it last answered.
+    /// A host that may have run the VM, and had it defined when it last responded.
     suspect: Option<MemberId>,
 }
 
-/// The other hosts whose VM services report.
+/// Returns the live hosts whose VM service is running, according to gossip.
 pub fn reporting_hosts(node: &Node) -> BTreeSet<MemberId> {
     let reports = |seen: &Seen| {
         seen.live && !seen.stops && seen.facts.as_ref().is_some_and(|facts| facts.vm_service.state == "running")
@@ -65,12 +68,12 @@ pub fn reporting_hosts(node: &Node) -> BTreeSet<MemberId> {
     node.view.borrow().iter().filter(|(_, seen)| reports(seen)).map(|(host, _)| *host).collect()
 }
 
-/// When a host last began or ceased to report its VMs, or this agent started.
+/// Returns when a host last started or stopped reporting its VMs, as seen since this agent started.
 pub fn last_change_of_hosts(node: &Node) -> UnixMillis {
     node.sightings.reporting.lock().1
 }
 
-/// Records that only the `reporting` hosts are in sight now.
+/// Records the current set of `reporting` hosts, and updates which hosts could have run each local VM unobserved.
 pub fn record_hosts_in_sight(node: &Node, state: &State, reporting: &BTreeSet<MemberId>) {
     if node.sightings.reporting.lock().0 != *reporting {
         *node.sightings.reporting.lock() = (reporting.clone(), node.outside.clock.wall());
@@ -89,7 +92,7 @@ pub fn record_hosts_in_sight(node: &Node, state: &State, reporting: &BTreeSet<Me
     since_run.retain(|vm, _| here.contains(vm));
 }
 
-/// A round that has begun at most `age` ago.
+/// Returns a survey that started at most `max_age` ago, running a new one if necessary.
 pub async fn recent(node: &Node, age: Duration) -> Arc<Round> {
     let asked_at = Instant::now();
     let mut last = node.sightings.last_round.lock().await;
@@ -121,7 +124,7 @@ async fn ask(node: &Node) -> Round {
     round
 }
 
-/// Refuses if another host runs `vm`, by a round that has begun at most `age` ago. A silent host is no obstacle.
+/// Fails if a survey at most `max_age` old shows `vm` running on another host. Ignores unreachable hosts.
 pub async fn refuse_running_elsewhere(node: &Node, vm: VmId, age: Duration) -> Result<(), Refusal> {
     let state = node.state();
     if state.members.values().all(|member| member.witness || member.id == node.me) {
@@ -137,7 +140,7 @@ pub async fn refuse_running_elsewhere(node: &Node, vm: VmId, age: Duration) -> R
     Err(Refusal::new(Class::Failed, codes::STILL_RUNNING, message).field("vm").remedy(remedy))
 }
 
-/// Refuses a VM that has migrated away from this host, unless every other one says that it does not have the VM.
+/// Checks a VM that has migrated away from this host. Fails if another host is unreachable or has the VM shut off.
 pub async fn refuse_migrated(node: &Node, vm: VmId, age: Duration) -> Result<(), Refusal> {
     let (round, state) = (recent(node, age).await, node.state());
     let other = |hosts: &[MemberId]| {
@@ -158,7 +161,7 @@ pub async fn refuse_migrated(node: &Node, vm: VmId, age: Duration) -> Result<(),
     )))
 }
 
-/// Refuses a VM that is off here, if another host has it too and may have run it unseen.
+/// Checks a VM that is off on this host. Fails if another host also defines it and may have run it unobserved.
 pub async fn refuse_second_definition(node: &Node, vm: VmId, age: Duration) -> Result<(), Refusal> {
     let state = node.state();
     let known = node.sightings.since_run.lock().get(&vm).cloned().unwrap_or_default();
@@ -184,7 +187,7 @@ pub async fn refuse_second_definition(node: &Node, vm: VmId, age: Duration) -> R
     Err(Refusal::new(Class::Refused, codes::TWO_DEFINITIONS, message).field("vm").remedy(remedy))
 }
 
-/// Refuses a VM that is off here while another host does not answer: it may be running there.
+/// Checks a VM that is off on this host. Fails if another host is unreachable, since that host may be running it.
 pub async fn refuse_unreachable_host(node: &Node, vm: VmId, age: Duration) -> Result<(), Refusal> {
     let state = node.state();
     let mut others =
@@ -202,11 +205,11 @@ pub async fn refuse_unreachable_host(node: &Node, vm: VmId, age: Duration) -> Re
         "start the agent on {host}. If that host is powered off, run `landfall vm start {vm}` to resume \
          replication; if it is permanently lost, run `landfall node remove {host}`"
     );
-    // Of this code, so that the restart of an agent raises no alert.
+    // Use `VmBusy`, so that an agent restart does not raise an alert.
     Err(Refusal::new(Class::Failed, Code::VmBusy.word(), message).field("vm").remedy(remedy))
 }
 
-/// What a plan says of the hosts of this site that do not answer.
+/// Returns a plan warning that names this site's unreachable hosts, if there are any.
 pub async fn silence(node: &Node) -> Option<String> {
     let (round, state) = (recent(node, DEADLINE).await, node.state());
     let hosts: Vec<&str> =

@@ -1,8 +1,7 @@
-//! This node's VM service, by its last report.
+//! The agent's handle to this node's VM service, with a cache of the service's latest report.
 //!
-//! The service reports once a second, and what is new within half of one. A report is believed for [`STATUS_LIFETIME`];
-//! after that the service counts as stopped, whatever it said last, and nothing is concluded from the VMs that it
-//! listed.
+//! The service reports once a second, and within half a second of a change. A report is valid for [`STATUS_LIFETIME`].
+//! After that, the service counts as stopped and its VM list as unknown.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,17 +23,17 @@ use landfall_vm::attach::status::{Condition, VmServiceStatus};
 use landfall_vm::instant::{Abilities, Note};
 use landfall_vm::service::{StorageReport, VmReport, VmRole, VmService, VmState};
 
-/// How long a report is believed: four of them. Every node's `node list` is to name a service that hangs within six
-/// seconds, and gossip takes up to two of them.
+/// How long a report is valid: four reporting intervals. `node list` on any node must show a hung service within 6 s,
+/// of which gossip takes up to 2 s.
 pub const STATUS_LIFETIME: Duration = Duration::from_secs(4);
 
-/// How long a start waits for a recovery point that is being read.
+/// How long a power change waits while the VM's disks are being read for a recovery point.
 const START_PATIENCE: Duration = Duration::from_secs(100);
 
-/// How long the service may take to list its VMs before its last report stands in.
+/// How long the service may take to list its VMs before its last report is used instead.
 const LIST_PATIENCE: Duration = Duration::from_millis(500);
 
-/// What the service last said.
+/// The VM service's latest report.
 #[derive(Clone, Debug, Default)]
 pub struct Reported {
     at: Option<Time>,
@@ -42,25 +41,25 @@ pub struct Reported {
     pub(super) vms: Arc<[VmReport]>,
     storage: Vec<StorageReport>,
     first_seen: BTreeMap<VmId, Time>,
-    /// The revision that it has acknowledged.
+    /// The newest settings revision that the service has acknowledged.
     pub applied: Revision,
 }
 
-/// The state of the service.
+/// The health of the VM service.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum VmServiceState {
-    /// It reports and can do all it should.
+    /// The service is reporting and fully functional.
     Running,
-    /// It reports that it cannot.
+    /// The service reports a problem.
     Degraded(String),
-    /// It does not report.
+    /// The service is not reporting.
     Stopped(String),
-    /// This node has none: a witness.
+    /// This node is a witness and has no VM service.
     Absent,
 }
 
 impl VmServiceState {
-    /// Why nothing can be placed here, if so.
+    /// Returns why the service cannot accept replicas, or `None` if it is healthy.
     pub fn fault(&self) -> Option<String> {
         match self {
             Self::Running => None,
@@ -70,7 +69,7 @@ impl VmServiceState {
         }
     }
 
-    /// The word of `node list`, and the reason.
+    /// Returns the state's label in `node list`, and the reason if there is one.
     pub fn words(&self) -> (&'static str, Option<String>) {
         match self {
             Self::Running => ("running", None),
@@ -81,33 +80,33 @@ impl VmServiceState {
     }
 }
 
-/// The VM service of this node.
+/// The agent's handle to this node's VM service and its latest report.
 #[derive(Clone)]
 pub struct VmSide {
     service: Option<Arc<dyn VmService>>,
     clock: Arc<dyn Clock>,
     reported: watch::Sender<Arc<Reported>>,
-    /// What it knows of the images of replicated VMs.
+    /// The committed image formats that the service has accepted.
     pub retained: Retained,
-    /// What this node has for the VMs of other sites, as it was last worked out.
+    /// The last computed capacity that this node offers for the VMs of other sites.
     pub offer: Arc<Mutex<Option<Offer>>>,
-    /// The findings about marks that keep VMs from starting here.
+    /// Findings about bars (start blocks) on this host's VMs.
     pub bars: Arc<Mutex<Vec<Note>>>,
-    /// The findings about VMs that are here although the site's records have them elsewhere.
+    /// Findings about VMs that are on this host although the site's records place them elsewhere.
     pub strays: Arc<Mutex<Vec<Note>>>,
-    /// Why failed-over VMs of this node get no points.
+    /// Findings about failed-over VMs on this host that get no new recovery points.
     pub own_points: Arc<Mutex<Vec<Note>>>,
-    /// What is wrong with the trails of this node.
+    /// Findings about this host's trails (rewind journals).
     pub trails: Arc<Mutex<Vec<Note>>>,
-    /// What a start on this node would change in the VMs of its replicas.
+    /// Notes on how each replica's VM would be altered if it started on this host.
     pub forecasts: Arc<Mutex<Vec<Note>>>,
-    /// The folder of the operator's steps, which it runs.
+    /// The directory of the operator's hook scripts.
     pub steps: Option<std::path::PathBuf>,
     abilities: Arc<OnceCell<Abilities>>,
 }
 
 impl VmSide {
-    /// A node's VM service that has not reported yet; `None` on a witness.
+    /// Creates a handle with no report yet. `service` is `None` on a witness.
     pub fn new(service: Option<Arc<dyn VmService>>, clock: Arc<dyn Clock>) -> Self {
         let (reported, retained) = (watch::Sender::new(Arc::default()), Retained::default());
         Self {
@@ -126,13 +125,13 @@ impl VmSide {
         }
     }
 
-    /// The same with a folder of steps.
+    /// Sets the directory of the hook scripts.
     #[must_use]
     pub fn with_steps(self, steps: Option<std::path::PathBuf>) -> Self {
         Self { steps, ..self }
     }
 
-    /// The service, to be called; refused on a witness.
+    /// Returns the VM service. Fails on a witness.
     pub fn service(&self) -> Result<&Arc<dyn VmService>, Refusal> {
         self.service.as_ref().ok_or_else(|| {
             Refusal::new(Class::Refused, codes::NO_VM_SERVICE, "this host is a witness and cannot run VMs")
@@ -140,18 +139,18 @@ impl VmSide {
         })
     }
 
-    /// What the service can do beside what every one can. It is asked once, and again if it does not answer.
+    /// Returns the service's optional capabilities. The first successful response is cached.
     pub async fn abilities(&self) -> Result<Abilities, Refusal> {
         let service = self.service()?;
         self.abilities.get_or_try_init(|| service.abilities()).await.copied()
     }
 
-    /// [`Abilities::defines_vms`].
+    /// Returns [`Abilities::defines_vms`] for this service.
     pub async fn defines_vms(&self) -> Result<bool, Refusal> {
         Ok(self.abilities().await?.defines_vms)
     }
 
-    /// Asks what the service can do as soon as it attaches: when that is needed, it may be busy or stopped.
+    /// Fetches the service's capabilities in the background, because it may be busy or stopped when they are needed.
     pub fn learn_abilities(&self) {
         if !self.abilities.initialized() {
             let side = self.clone();
@@ -159,7 +158,7 @@ impl VmSide {
         }
     }
 
-    /// What the service notes of `vm`; without one, all its findings. As many as fit into an answer.
+    /// Returns this host's notes about `vm`, or all findings if `vm` is `None`. Truncated to fit into a response.
     pub async fn notes(&self, vm: Option<VmId>) -> Vec<Note> {
         let Some(service) = self.service.as_ref().filter(|_| self.fresh().is_some()) else { return Vec::new() };
         let bars = [self.strays.lock().clone(), self.bars.lock().clone(), self.own_points.lock().clone()].concat();
@@ -175,7 +174,7 @@ impl VmSide {
         notes.filter(|note| vm.map_or_else(|| is_finding(note), |vm| note.vm == vm)).take_while(fits).collect()
     }
 
-    /// Starts a VM or shuts it down, and returns once the reports show that.
+    /// Starts or shuts down a VM, and waits briefly until a report shows the new state.
     pub async fn power(&self, vm: VmId, on: bool) -> Result<(), Refusal> {
         let service = self.service()?;
         let began = self.clock.now();
@@ -190,18 +189,18 @@ impl VmSide {
         Ok(())
     }
 
-    /// Waits until the reports show that a VM is on, or off. Not for long: it may have changed again.
+    /// Waits until a report shows `vm` in the power state `on`. Times out soon, since the state may change again.
     pub async fn until_reported(&self, vm: VmId, on: bool) {
         let shows = |report: &VmReport| report.vm.id == vm && (report.state == VmState::Running) == on;
         self.until_shown(|reports| reports.iter().any(shows)).await;
     }
 
-    /// The same until `vm` is reported as this host's own.
+    /// Waits briefly until `vm` is reported with the primary role.
     pub async fn until_own(&self, vm: VmId) {
         self.until_shown(|reports| has_own(reports, vm)).await;
     }
 
-    /// The same until `vm` is no longer reported as this host's own.
+    /// Waits briefly until `vm` is no longer reported with the primary role.
     pub(crate) async fn until_set_aside(&self, vm: VmId) {
         self.until_shown(|reports| !has_own(reports, vm)).await;
     }
@@ -211,7 +210,7 @@ impl VmSide {
         _ = tokio::time::timeout(STATUS_LIFETIME, reports.wait_for(|reported| shows(&reported.vms))).await;
     }
 
-    /// Records a report.
+    /// Stores a new report from the service.
     pub fn report(&self, status: VmServiceStatus) {
         let now = self.clock.now();
         self.reported.send_modify(|reported| {
@@ -241,12 +240,12 @@ impl VmSide {
         });
     }
 
-    /// What it reports, as it changes.
+    /// Subscribes to the service's reports.
     pub fn watch(&self) -> watch::Receiver<Arc<Reported>> {
         self.reported.subscribe()
     }
 
-    /// Its current state.
+    /// Returns the service's current health.
     pub fn state(&self) -> VmServiceState {
         if self.service.is_none() {
             return VmServiceState::Absent;
@@ -267,20 +266,21 @@ impl VmSide {
         }
     }
 
-    /// The VMs here, or `None` if the service does not report and so nothing is known.
+    /// Returns this host's VMs, or `None` if there is no valid report.
     pub fn vms(&self) -> Option<Arc<[VmReport]>> {
         self.fresh().map(|reported| Arc::clone(&reported.vms))
     }
 
-    /// The VMs here as they are reported to other nodes; none while the service does not report.
+    /// Returns this host's VMs in the form sent to other nodes. Empty if there is no valid report.
     pub fn local(&self) -> Vec<LocalVm> {
         self.vms().unwrap_or_default().iter().map(local).collect()
     }
 
-    /// The same as the service has them at this moment: a VM may have come since its last report. `None` if it is silent.
+    /// Queries the service for this host's VMs, since one may have arrived after the last report. Returns `None` if the
+    /// service is unavailable.
     pub async fn local_now(&self) -> Option<Vec<LocalVm>> {
         let reported = self.vms()?;
-        // Only a hypervisor's VMs come at any moment. A new folder is no VM until its service has reported it.
+        // Only a hypervisor's VMs can appear at any moment. A new directory is not a VM until it has been reported.
         if !self.abilities.get().is_some_and(|abilities| abilities.defines_vms) {
             return Some(reported.iter().map(local).collect());
         }
@@ -290,18 +290,18 @@ impl VmSide {
         }
     }
 
-    /// One VM, if it is here; also `None` if nothing is known.
+    /// Returns the report for `vm`, or `None` if the VM is not on this host or there is no valid report.
     pub fn vm(&self, vm: VmId) -> Option<VmReport> {
         self.fresh()?.vms.iter().find(|report| report.vm.id == vm).cloned()
     }
 
-    /// The VM as the choice of senders sees it, if it is here. The outer `None` means that nothing is known.
+    /// Returns the VM's presence on this host for sender selection: `Some(None)` if absent, `None` if unknown.
     pub fn here(&self, vm: VmId) -> Option<Option<Here>> {
         let reported = self.fresh()?;
         let found = reported.vms.iter().find(|report| report.vm.id == vm && report.role == VmRole::Primary);
         let is_definition = self.abilities.get().is_some_and(|abilities| abilities.defines_vms);
         if found.is_none() && is_definition && reported.degraded.is_some() {
-            // A service that cannot ask its hypervisor lists nothing, and the VM may run on.
+            // A service that cannot reach its hypervisor lists no VMs, although they may still be running.
             return None;
         }
         Some(found.map(|report| Here {
@@ -311,12 +311,12 @@ impl VmSide {
         }))
     }
 
-    /// The storage locations, with their room as last reported.
+    /// Returns the storage locations and their free space, as last reported.
     pub fn storage(&self) -> Vec<StorageReport> {
         self.reported.borrow().storage.clone()
     }
 
-    /// The storage locations in which nothing can be stored just now, and why; none while the service does not report.
+    /// Returns each unusable storage location with its error. Empty if there is no valid report.
     pub fn storage_faults(&self) -> Vec<(StorageName, String)> {
         let reported = self.fresh();
         let storage = reported.iter().flat_map(|reported| &reported.storage);
@@ -343,7 +343,7 @@ fn local(report: &VmReport) -> LocalVm {
     }
 }
 
-/// Why the VM of a test failover is not replicated itself.
+/// Returns the error that explains why a test failover's VM cannot be replicated.
 fn test_vm() -> Refusal {
     Refusal::new(
         Class::Refused,

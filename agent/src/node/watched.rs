@@ -1,4 +1,4 @@
-//! What a node remembers for its operators: which peers are silent, and what it has seen of trouble.
+//! In-memory monitoring state: unreachable sites, alert conditions, booting guests and replication history.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -11,45 +11,45 @@ use parking_lot::{Mutex, MutexGuard};
 
 use crate::decide::operations::notice::Watcher;
 
-/// Clones share it.
+/// A shared handle to this node's monitoring state.
 #[derive(Clone, Debug, Default)]
 pub struct Watch(Arc<Mutex<Watched>>);
 
-/// What the probes of a booting guest have found.
+/// The probe results for a booting guest.
 #[derive(Clone, Debug, Default)]
 pub struct BootingGuest {
-    /// Whether the guest answers.
+    /// The guest's signs of life.
     pub signs: GuestSigns,
-    /// Why the guest did not take its new addresses.
+    /// The error if the guest's new IP addresses could not be set.
     pub unaddressed: Option<Refusal>,
     /// A warning about an adapter that has no network on this host.
     pub unplugged: Option<String>,
 }
 
-/// What is remembered.
+/// This node's monitoring state.
 #[derive(Debug, Default)]
 pub struct Watched {
-    /// The peers that give no sign of life, and since when.
+    /// The paired sites that show no sign of life, and since when.
     pub silent: BTreeMap<Fqdn, UnixMillis>,
-    /// The peers that answer no question but still send messages.
+    /// The paired sites that do not respond to requests but still send messages.
     pub one_way: BTreeSet<Fqdn>,
-    /// The conditions of the site, while this node owns the CAP.
+    /// The site's alert conditions, tracked while this node is the leader.
     pub site: Watcher,
-    /// The condition that there is no owner, which each node reports itself.
+    /// The alert condition for a missing leader, which each node tracks on its own.
     pub alone: Watcher,
-    /// The guests that are booting on this node for a run, by their failovers.
+    /// The guests that are booting on this node for a site run, keyed by failover ID.
     pub guests: BTreeMap<PromotionId, BootingGuest>,
-    /// The last day of each VM that this node sends or receives, oldest first.
+    /// The last day's statistics for each VM that this node sends or receives, oldest first.
     pub history: BTreeMap<VmId, VecDeque<Sample>>,
 }
 
 impl Watch {
-    /// Never held across a wait.
+    /// Locks the state. Do not hold the guard across an `.await`.
     pub fn lock(&self) -> MutexGuard<'_, Watched> {
         self.0.lock()
     }
 
-    /// Since when `peer` is silent, if it is.
+    /// Returns when `peer` became unreachable, or `None` if it is reachable.
     pub fn silent_since(&self, peer: &Fqdn) -> Option<UnixMillis> {
         self.lock().silent.get(peer).copied()
     }

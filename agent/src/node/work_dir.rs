@@ -1,6 +1,7 @@
-//! Puts indexes, spools and the logs of restores where the node's file wants them.
+//! Moves indexes, spools and restore logs to the configured `work_dir`.
 //!
-//! Their folders in `data_dir` become links into `work_dir`. So their users know one path, and so does an older version.
+//! Their directories in `data_dir` become symlinks into `work_dir`, so other code and older versions use the same
+//! paths.
 
 use std::path::Path;
 
@@ -11,12 +12,12 @@ use landfall_vm::config::NodeConfig;
 
 use super::blocking::blocking;
 
-/// The folder of what senders keep.
+/// The directory for the senders' indexes and spools.
 pub(crate) const SENDERS: &str = "senders";
-/// The folder of the logs of restores. Only a node that has had a `work_dir` has it.
+/// The directory for restore logs. Exists only on a node that has had a `work_dir`.
 pub(crate) const RESTORES: &str = "restores";
 
-/// Refuses a `work_dir` that is missing. It is never made: its file system may not be mounted yet.
+/// Fails if `work_dir` does not exist. It is never created, because its file system may not be mounted yet.
 pub(crate) fn check(folder: &Path) -> Result<(), Refusal> {
     if folder.is_dir() {
         return Ok(());
@@ -24,11 +25,12 @@ pub(crate) fn check(folder: &Path) -> Result<(), Refusal> {
     Err(Refusal::invalid("work_dir", &folder.to_string_lossy(), "mount or create the directory"))
 }
 
-/// Moves the folders if `work_dir` has changed. The caller has the store open, so no other agent uses them.
-/// A failure does not end the agent: the site may need its vote and its replicas.
+/// Moves the directories if `work_dir` has changed. The caller must have the store open, which locks out other agents.
+///
+/// A failure is only recorded as an event, because the site may need this node's vote and replicas.
 pub(crate) async fn follow(config: &NodeConfig, work_dir: Option<&Path>, events: &Events) {
     for name in [SENDERS, RESTORES] {
-        // Hosts may share a file system.
+        // Include the node name, because hosts may share a file system.
         let relocation = Relocation::new(config.data_dir.join(name), work_dir, format!("{name}-of-{}", config.node));
         if !relocation.is_done()
             && let Err(refusal) = blocking(move || relocation.run()).await

@@ -1,4 +1,7 @@
-//! Keeps this node's table of zeroes as large as the largest disk that it knows.
+//! Grows this node's zero table to cover the largest known disk.
+//!
+//! The table holds precomputed hashes of all-zero disk regions, so that the empty space of thin disks need not be
+//! hashed.
 
 use std::path::Path;
 use std::sync::{Arc, Weak};
@@ -19,15 +22,15 @@ use crate::decide::site::estimate::preparation_minutes;
 use crate::node::Node;
 use crate::node::blocking::blocking;
 
-/// The file in the data folder.
+/// The table's file name in the data directory.
 const FILE: &str = "zeroes";
-/// What is added at a time, so that a small disk does not wait for a large one. Nobody waits for the last step: it takes
-/// seconds.
+/// How much coverage is added per step, so that a small disk does not wait for a large one. A disk within one step of
+/// the coverage does not wait, since a step takes only seconds.
 const STEP_BYTES: u64 = 32 << 30;
-/// The pause after the file has failed.
+/// The pause before retrying after an I/O error.
 const RETRY_PAUSE: Duration = Duration::from_secs(60);
 
-/// The largest disk that the table covers, or why it does not grow. Clones share it.
+/// The disk size that the zero table covers, and any error that stops its growth. Clones share the same state.
 #[derive(Clone, Debug, Default)]
 pub struct Coverage(Arc<Mutex<Covered>>);
 
@@ -38,26 +41,26 @@ struct Covered {
 }
 
 impl Coverage {
-    /// `None` while the table cannot grow.
+    /// Returns the covered disk size, or `None` while an error prevents the table from growing.
     pub fn bytes(&self) -> Option<u64> {
         let covered = self.0.lock();
         covered.fault.is_none().then_some(covered.bytes)
     }
 }
 
-/// Refuses to begin `disk` on `node` while the table is far from covering it. Computing the rest on the way would hold a
-/// replica's store or a sender's folder for hours, and a failover would wait.
+/// Fails while this node's zero table is far from covering `disk`. Computing the rest on demand would lock a replica's
+/// store or a sender's directory for hours, and block failovers.
 pub fn check(node: &Node, disk: &DiskSpec) -> Result<(), Refusal> {
     let covered = node.zeroes.0.lock();
     match &covered.fault {
-        // Memory holds as much in the file's place.
+        // If the file is unusable, an in-memory table covers disks up to this size.
         Some(_) if disk.bytes <= ORDINARY_BYTES.max(covered.bytes) => Ok(()),
         Some(fault) => Err(Refusal { message: format!("on {}, {}", node.name, fault.message), ..fault.clone() }),
         None => check_covered(&node.name, covered.bytes, disk),
     }
 }
 
-/// The same for another `member`, as far as gossip tells. One that is down is not waited for.
+/// Fails while gossip shows that the zero table of `member` is far from covering `disk`. Ignores a member that is down.
 pub fn check_member(node: &Node, member: MemberId, disk: &DiskSpec) -> Result<(), Refusal> {
     let covered =
         node.view.borrow().get(&member).filter(|seen| seen.live).and_then(|seen| seen.facts.as_ref()?.zeroes_bytes);
@@ -82,7 +85,7 @@ fn check_covered(host: &NodeName, covered: u64, disk: &DiskSpec) -> Result<(), R
         .remedy("no action is needed; each host does this once, and replication then starts automatically"))
 }
 
-/// Runs until the task is dropped.
+/// Grows the table whenever a larger disk appears. Runs until the task is dropped.
 pub async fn keep(node: Node) {
     if node.config.witness {
         return;
@@ -111,7 +114,7 @@ pub async fn keep(node: Node) {
     }
 }
 
-/// Grows the file at `path` while a disk needs more and the `task` lives. Blocks.
+/// Grows the file at `path` until it covers the largest disk or `task` is dropped. Performs blocking I/O.
 fn grow(path: &Path, task: &Weak<Node>) -> Result<(), Refusal> {
     let mut file = ZeroFile::open(path)?;
     let Some(coverage) = task.upgrade().map(|node| node.zeroes.clone()) else { return Ok(()) };
@@ -124,8 +127,8 @@ fn grow(path: &Path, task: &Weak<Node>) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// Of all VMs that are replicated, because any node may come to send or hold those, and of the VMs here. A huge disk that
-/// nobody protects is not worth hours.
+/// Returns the largest disk size among local VMs and all replicated VMs, which any node may have to send or store.
+/// Ignores huge disks of unprotected VMs, which would take hours to cover.
 fn largest_disk(node: &Node) -> u64 {
     let state = node.state();
     let here = node.vms.vms().unwrap_or_default();

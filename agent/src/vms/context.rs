@@ -1,4 +1,4 @@
-//! The parts of a member, for whatever answers requests or carries out commands.
+//! The context that request handlers and commands use to reach a member's components.
 
 use landfall_proto::id::VmId;
 use landfall_proto::level::Since;
@@ -12,27 +12,27 @@ use crate::node::placements::Placements;
 use crate::replica_host::replicas::Replicas;
 use crate::send::senders::Senders;
 
-/// A node, and the handles of what runs on it.
+/// A node and the handles to its components.
 #[derive(Clone)]
 pub struct AgentContext {
     /// This node.
     pub node: Node,
-    /// The replicas that it holds.
+    /// The replicas stored on this node.
     pub replicas: Replicas,
-    /// The VMs that it sends.
+    /// The senders that replicate this node's VMs.
     pub senders: Senders,
-    /// What it does for failovers.
+    /// Carries out this node's part of each failover.
     pub failover: Failover,
-    /// Why other nodes were not taken when its VMs' replicas were placed.
+    /// The hosts that were skipped during replica placement, and why.
     pub placements: Placements,
-    /// The files of its identity.
+    /// The files that store this node's key and enrolment.
     pub identity_files: IdentityFiles,
-    /// What it remembers for its operators.
+    /// The monitoring state behind alerts and status output.
     pub watch: crate::node::watched::Watch,
 }
 
 impl AgentContext {
-    /// What this node knows of one VM.
+    /// Returns this node's statistics for `vm`, as its sender and as its replica host.
     pub async fn figures(&self, vm: VmId) -> Figures {
         let mut holder = self.replicas.figures(vm).await;
         if let Some((holder, fault)) = holder.as_mut().zip(failed_return(self.failover.admissions.figures(vm).as_ref()))

@@ -1,4 +1,4 @@
-//! One VM as the whole cluster sees it: its status, an operator's actions, and the answers to its other cluster.
+//! Cluster-wide operations on a single VM: status queries, operator commands, and requests from its paired site.
 
 pub mod actions;
 pub mod context;

@@ -1,17 +1,17 @@
-//! Keeping a node from standing for election.
+//! Guards that temporarily prevent this node from running for leader.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use landfall_store::consensus::Consensus;
 
-/// Whether something keeps this node from standing for election on its own initiative.
+/// Counts the guards that prevent this node from starting an election on its own.
 #[derive(Clone)]
 pub struct ElectionBars {
     bars: Arc<AtomicUsize>,
 }
 
-/// Keeps this node from standing for election until it is dropped.
+/// Prevents this node from starting an election until dropped.
 pub struct Bar(Arc<AtomicUsize>);
 
 impl Drop for Bar {
@@ -21,13 +21,13 @@ impl Drop for Bar {
 }
 
 impl ElectionBars {
-    /// A node that stands when [`stand_when_due`](crate::cluster::owner::stand_when_due) has it do so.
+    /// Disables automatic elections, leaving them to [`stand_when_due`](crate::cluster::owner::stand_when_due).
     pub fn new(consensus: &Consensus) -> Self {
         consensus.set_elections(false);
         Self { bars: Arc::default() }
     }
 
-    /// Keeps this node from standing until the result is dropped.
+    /// Prevents this node from starting an election until the returned guard is dropped.
     pub fn bar(&self) -> Bar {
         self.bars.fetch_add(1, Ordering::SeqCst);
         Bar(Arc::clone(&self.bars))

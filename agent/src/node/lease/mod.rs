@@ -1,8 +1,8 @@
-//! This node's hold on the CAP: the claim, its lease, and giving it up.
+//! The leader lease, which entitles one node, the owner, to act for the cluster's client access point (CAP).
 //!
-//! The consensus leader commits a claim, whose log position is its term. It refuses its own vote for a lease, asks a quorum to
-//! confirm it, and acts only within that lease, less clock drift and a margin. Commands of an older term are refused when they
-//! are applied.
+//! The consensus leader commits a claim, whose log position becomes its term. It then withholds its vote for one lease
+//! period, has a quorum confirm its leadership, and acts only within that period, minus clock drift and a margin.
+//! Commands from an older term are rejected when they are applied.
 
 mod bar;
 pub(crate) mod orders;

@@ -1,4 +1,4 @@
-//! An order to give the CAP away, and the owner's part in carrying it out.
+//! Planned leadership handover: queues the request and carries it out on the current leader.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,17 +18,17 @@ use crate::codes;
 use crate::decide::cluster::lease;
 use crate::node::no_quorum::no_quorum;
 
-/// How long an owner tries to begin an owner change: enough for the rest of its first lease, and for a lagging node or
-/// a change of voters to finish.
+/// How long the leader tries to start a handover. Allows for the rest of its first lease, and for a lagging node to
+/// catch up or a voter change to finish.
 const BEGIN_DEADLINE: Duration = Duration::from_secs(6);
 
-/// How often it tries.
+/// The pause between attempts to start a handover.
 const TRY_INTERVAL: Duration = Duration::from_millis(50);
 
-/// What became of an order: the claim that followed, and when this agent had stopped acting.
+/// The new leader, its term, and the time at which this node stopped leading.
 type Followed = (MemberId, Term, Time);
 
-/// An order to give the CAP to `to`.
+/// A request to hand leadership to the member `to`.
 pub(crate) struct Order {
     pub(crate) to: MemberId,
     pub(crate) at: Time,
@@ -37,12 +37,12 @@ pub(crate) struct Order {
 
 impl Order {
     fn end(self, result: Result<Followed, Refusal>) {
-        // The caller may have gone.
+        // The requester may have stopped waiting.
         drop(self.answer.send(result));
     }
 }
 
-/// The order that waits for the owner, if there is one.
+/// Holds at most one pending handover request.
 #[derive(Default)]
 pub(crate) struct Orders {
     waiting: Mutex<Option<Order>>,
@@ -71,7 +71,7 @@ impl Orders {
 }
 
 impl Owner {
-    /// Waits at most `wait` for an order and prepares it; `None` if no order can begin now.
+    /// Waits up to `wait` for a handover request and prepares it. Returns `None` if no handover can start yet.
     pub(crate) async fn due_order(&self, wait: Duration, may_yield: bool) -> Option<(Order, Yielding<'_>)> {
         let until = self.clock.now().after(wait);
         loop {
@@ -105,7 +105,7 @@ impl Owner {
         }
     }
 
-    /// Gives the CAP to another node, having stopped to act at `stopped` and given back what it held.
+    /// Transfers leadership after this node has stepped down. Aborts if releasing the leader's resources failed.
     pub(crate) async fn yield_to(
         &self,
         term: Term,
@@ -131,7 +131,7 @@ impl Owner {
         let bar = self.standing.bar();
         match yielding.finish(upto).await {
             Ok(()) => {}
-            // It leads as before, and claims the CAP again.
+            // This node is still the consensus leader and will claim the lease again.
             Err(error @ ProposeError::Busy(_)) => return order.end(Err(error.refusal())),
             Err(error) => {
                 tracing::warn!(%term, to = %order.to, %error, "the handover failed; the other hosts will elect a new leader")
@@ -141,8 +141,8 @@ impl Owner {
         tokio::spawn(self.clone().follow(term, order, stopped, bar));
     }
 
-    /// Waits for the claim that follows the one of `term`. The next owner has a lease of time before this node may
-    /// stand.
+    /// Waits for a claim newer than `term` and completes the request. This node stays out of elections for up to one
+    /// lease period, so that its successor can win.
     async fn follow(self, term: Term, order: Order, stopped: Time, bar: Bar) {
         let mut states = self.consensus.watch_state();
         let mut next = async || {
@@ -152,14 +152,14 @@ impl Owner {
         let mut claim = timeout(self.lease, next()).await.ok().flatten();
         drop(bar);
         if claim.is_none() {
-            // R9: once faults stop there is an owner within 4 L + 2 s.
+            // R9: once failures stop, there is a leader within four lease periods plus 2 s.
             claim = timeout(self.lease * 3 + Duration::from_secs(2), next()).await.ok().flatten();
         }
         order.end(claim.map(|claim| (claim.member, claim.term, stopped)).ok_or_else(no_quorum));
     }
 }
 
-/// Ends an order that no owner is left to carry out.
+/// Fails the pending handover request, if any, after this node has lost leadership.
 pub(crate) fn lost(orders: &Arc<Orders>) {
     if let Some(order) = orders.take() {
         order.end(Err(no_quorum()));

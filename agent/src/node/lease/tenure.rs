@@ -1,11 +1,11 @@
-//! Owning the CAP: the claim, the lease, and giving it up.
+//! Acquires, renews and releases the leader lease. A tenure is one node's uninterrupted period as owner (leader).
 //!
-//! The consensus leader commits a claim whose position is the term, and from then on holds the lease of
-//! [`crate::decide::cluster::lease`]. Being leader is no authority: everything that acts for the CAP asks [`Owner::acting`],
-//! which reads the clock. A witness that wins an election only lets a data node catch up and then stands back.
+//! The consensus leader commits a claim whose log position is the term, and then holds the lease defined in
+//! [`crate::decide::cluster::lease`]. Consensus leadership alone grants no authority: code that acts as the leader must
+//! call [`Owner::acting`], which checks the clock. A witness that wins an election only lets a data node catch up and
+//! then hands over to it.
 //!
-//! An owner always stops acting through `Owner::step_down`. That releases what it holds as the owner ([`GiveBack`])
-//! before another node may own the CAP.
+//! Every tenure ends in `Owner::step_down`, which releases the leader's resources ([`GiveBack`]) before any handover.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,42 +26,43 @@ use super::orders::{self, Order, Orders};
 use crate::codes;
 use crate::decide::cluster::lease;
 
-/// How often the owner proves with a small commit that its own disk still takes writes: the lease proves the network
-/// only. The commit says how far everybody's log is, for [`crate::decide::cluster::rollback`].
+/// How often the leader tests its disk with a small commit, since lease renewal tests only the network. The commit
+/// records each member's log position for [`crate::decide::cluster::rollback`].
 const DISK_PROBE_INTERVAL: Duration = Duration::from_secs(3);
 
-/// How long one thing may take to be given back: an address is dropped by one message to the kernel.
+/// The timeout for releasing one resource. Removing an IP address takes a single message to the kernel.
 const GIVE_BACK_DEADLINE: Duration = Duration::from_millis(500);
 
-/// The pause before a majority that did not answer is asked again.
+/// The pause before a failed quorum check is retried.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
-/// For so many leases a sole voter waits for its claim to be committed.
+/// How many lease periods a sole voter waits for its claim to be committed.
 const ALONE_WAITS: u32 = 30;
 
-/// The right to act for the CAP.
+/// This node's time-limited right to act as the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Tenure {
-    /// The term.
+    /// The log position of the committed claim.
     pub term: Term,
-    /// The lease, as last renewed.
+    /// When the lease expires unless it is renewed.
     pub ends_at: Time,
-    /// When the CAP was claimed, for people.
+    /// The wall-clock time of the claim, for display.
     pub since: UnixMillis,
-    /// Whether no earlier owner still holds anything of the CAP: there was none, or it yielded in good order after more
-    /// than a lease. Otherwise it may have died, and what it held may not be free yet.
+    /// True if no former leader can still hold resources: there was none, or it handed over cleanly after more than one
+    /// lease period. If false, the former leader may have failed without releasing them.
     pub vacant: bool,
 }
 
-/// Something that an owner holds besides its lease: the CAP's address, for one.
+/// A resource that the leader holds in addition to its lease, such as the CAP's IP address.
 #[async_trait]
 pub trait GiveBack: Send + Sync {
-    /// Releases it for the former owner of `term`. Called whenever this agent stops acting, before it helps another
-    /// node to own the CAP. An error means that it may still be held here; the CAP is then not handed over.
+    /// Releases the resource held during `term`. Called whenever this node steps down, before any handover.
+    ///
+    /// An error means that the resource may still be held, and cancels the handover.
     async fn give_back(&self, term: Term) -> Result<(), Refusal>;
 }
 
-/// This agent's hold on the CAP.
+/// Manages the leader lease on this node.
 #[derive(Clone)]
 pub struct Owner {
     pub(crate) me: MemberId,
@@ -77,21 +78,21 @@ pub struct Owner {
 
 /// How a tenure ended.
 enum Ended<'a> {
-    /// Involuntarily: another node leads, no majority answers, or the disk hangs.
+    /// Leadership was lost: another node leads, no quorum responds, or the disk hangs.
     Lost,
-    /// To be given to another node.
+    /// Leadership is being handed to another node.
     HandOver(Order, Yielding<'a>),
 }
 
 impl Owner {
-    /// An agent that does not own the CAP yet; [`Owner::run`] changes that.
+    /// Creates an `Owner` without a lease. [`Owner::run`] acquires the lease.
     pub fn new(me: MemberId, witness: bool, lease: Duration, consensus: Consensus, clock: Arc<dyn Clock>) -> Self {
         let standing = ElectionBars::new(&consensus);
         let (tenure, held, orders) = (watch::Sender::new(None), Arc::default(), Arc::default());
         Self { me, witness, lease, consensus, clock, standing, tenure, held, orders }
     }
 
-    /// The term under which this agent may act right now; `None` if its lease is over or was never held.
+    /// Returns the current term if this node holds an unexpired lease.
     pub fn acting(&self) -> Option<Term> {
         let now = self.clock.now();
         self.tenure
@@ -100,22 +101,22 @@ impl Owner {
             .map(|tenure| tenure.term)
     }
 
-    /// For how long a leader counts on its majority.
+    /// Returns the lease period: how long a quorum's confirmation remains valid.
     pub fn lease(&self) -> Duration {
         self.lease
     }
 
-    /// The tenure as it changes. Before acting, still ask [`Owner::acting`].
+    /// Subscribes to tenure changes. A tenure may have expired, so call [`Owner::acting`] before acting on it.
     pub fn watch(&self) -> watch::Receiver<Option<Tenure>> {
         self.tenure.subscribe()
     }
 
-    /// Has `held` be given back whenever this agent stops acting as the owner, in the order of these calls.
+    /// Registers a resource to release whenever this node steps down. Resources are released in registration order.
     pub fn gives_back(&self, held: Arc<dyn GiveBack>) {
         self.held.lock().push(held);
     }
 
-    /// Claims and holds the CAP whenever this agent leads, until the task is dropped.
+    /// Claims and renews the lease whenever this node is the consensus leader. Runs until the task is dropped.
     pub async fn run(self) {
         let mut status = self.consensus.watch_status();
         let mut heard = None;
@@ -131,7 +132,7 @@ impl Owner {
                 self.let_a_node_lead().await;
                 continue;
             }
-            // It was elected a moment ago, or has just lost its lease.
+            // This node has just been elected, or has just lost its lease.
             let since = *heard.get_or_insert_with(|| self.clock.now());
             let Some(tenure) = self.claim(since).await else {
                 self.step_aside_where_deaf(&mut heard).await;
@@ -149,7 +150,7 @@ impl Owner {
         }
     }
 
-    /// Stops acting: the one way in which a tenure ends. An error says what may still be held here.
+    /// Ends the tenure and releases the leader's resources. Fails if a resource may still be held.
     async fn step_down(&self, term: Term) -> Result<(), Refusal> {
         self.tenure.send_replace(None);
         let mut held = self.held.lock().clone();
@@ -168,8 +169,8 @@ impl Owner {
         result
     }
 
-    /// Commits the claim; `None` if this agent no longer leads, or the commit failed. `heard` is when a majority last
-    /// answered.
+    /// Commits a leadership claim. Returns `None` if this node no longer leads or the commit failed. `last_quorum` is
+    /// when a majority last responded.
     async fn claim(&self, heard: Time) -> Option<Tenure> {
         let vote_term = self.consensus.status().vote_term;
         if let Some(from) = self.consensus.counts_from(vote_term) {
@@ -180,7 +181,7 @@ impl Owner {
         let at = self.clock.wall();
         let proposal = Proposal { request: None, at, term: None, command: Command::Claim(self.me) };
         let patience = (self.lease * 2).saturating_sub(t0.since(heard)).max(self.lease / 2);
-        // A sole voter has nobody to make way for. If it gave up on a slow disk, each new claim would queue behind the last.
+        // A sole voter has no successor to yield to. If it timed out on a slow disk, new claims would only queue up.
         let patience = if self.consensus.status().voters.len() == 1 { self.lease * ALONE_WAITS } else { patience };
         match timeout(patience, self.consensus.propose(proposal)).await {
             Ok(Ok(applied)) => match applied.answer {
@@ -192,7 +193,7 @@ impl Owner {
                     tracing::error!(?other, "the leader sent an answer that does not match the request");
                     None
                 }
-                // A cluster that is just being founded, or a member just removed: not ours to claim.
+                // The cluster is still being created, or this member has just been removed.
                 Err(refusal) => {
                     tracing::debug!(%refusal, "claim refused");
                     sleep(lease::renewal_interval(self.lease)).await;
@@ -208,8 +209,8 @@ impl Owner {
         }
     }
 
-    /// Stops leading if no majority has answered since `heard`, two leases ago. The others may still receive from this
-    /// node, and would keep waiting for it.
+    /// Gives up consensus leadership if no majority has responded for two lease periods. The other nodes may still
+    /// receive this node's heartbeats, and would never start an election.
     async fn step_aside_where_deaf(&self, heard: &mut Option<Time>) {
         let now = self.clock.now();
         let deaf = heard.is_some_and(|at| now.since(at) >= self.lease * 2);
@@ -228,7 +229,7 @@ impl Owner {
         }
     }
 
-    /// Renews the lease until it cannot be renewed or is to be given up; records in `heard` when a majority answered.
+    /// Renews the lease until renewal fails or a handover starts. Updates `last_quorum` after each renewal.
     async fn hold(&self, mut tenure: Tenure, heard: &mut Option<Time>) -> Ended<'_> {
         let begun = self.clock.now();
         let (term, mut probed) = (tenure.term, begun);
@@ -265,7 +266,7 @@ impl Owner {
                 }
             }
             let renewed = t0.after(lease::renewal_interval(self.lease));
-            // In its first lease it may have taken over from a dead owner whose hold has not expired yet.
+            // Do not hand over during the first lease period: a failed predecessor's lease may not have expired yet.
             let may_yield = self.clock.now().since(begun) >= self.lease;
             if let Some((order, yielding)) = self.due_order(renewed.since(self.clock.now()), may_yield).await {
                 return Ended::HandOver(order, yielding);
@@ -273,8 +274,10 @@ impl Owner {
         }
     }
 
-    /// Whether a small commit applies within two leases. If not, this agent stops its heartbeats, so that another with
-    /// a working disk is elected; its own come back when a write has gone through.
+    /// Returns true if a small commit is applied within two lease periods.
+    ///
+    /// On timeout, steps down and suspends heartbeats until the local write completes, so that a node with a working
+    /// disk is elected.
     async fn disk_answers(&self, term: Term) -> bool {
         let command = Command::Mark(self.consensus.status().marks(self.me));
         let probe = Proposal { request: None, at: self.clock.wall(), term: Some(term), command };
@@ -307,13 +310,13 @@ impl Owner {
         if planted::is(Bug::StandsOnceCommitted) {
             let _ = pending.await;
         }
-        // Not until it is committed: if nobody else has the entry, this node alone can be elected.
+        // Wait for the local write, not the commit: if no other node has the entry, only this node can be elected.
         self.consensus.written().await;
         self.consensus.set_heartbeats(true);
         false
     }
 
-    /// A witness that leads waits until a data node has the whole log, then gives the lead to it.
+    /// On a leading witness, waits until a data node has the whole log and then transfers leadership to it.
     async fn let_a_node_lead(&self) {
         let mut status = self.consensus.watch_status();
         loop {
@@ -337,7 +340,7 @@ impl Owner {
                 if let Err(error) = yielded.await {
                     tracing::info!(%next, %error, "failed to hand over the leader role");
                 }
-                // Gives the data node its chance before this node may stand again.
+                // Give the data node time to win before this node may run again.
                 drop(timeout(self.lease, status.wait_for(|status| !status.is_leader)).await);
                 sleep(self.lease / 2).await;
                 continue;

@@ -1,7 +1,7 @@
-//! Everything that an agent does in the background has a name, and runs under the [`Supervisor`].
+//! Named background workers, which run under the [`Supervisor`].
 //!
-//! Most workers say what [`Wake`]s them, and have one step. Those that answer several kinds of event, such as the
-//! election, keep their own loop.
+//! Most workers consist of a [`Wake`] schedule and a step function. Workers that react to several kinds of event, such
+//! as elections, run their own loop.
 
 mod supervisor;
 mod wake;
@@ -16,9 +16,9 @@ use wake::Waker;
 
 use super::Node;
 
-/// What a step returns: nothing, or whether it has failed.
+/// The return type of a worker step: `()` or a `Result`.
 pub trait StepOutcome {
-    /// Why it has failed.
+    /// Returns the error if the step failed.
     fn failure(self) -> Option<Refusal>;
 }
 
@@ -35,8 +35,8 @@ impl StepOutcome for Result<(), Refusal> {
 }
 
 impl Node {
-    /// Takes a `step` whenever `wake` says so, until the membership ends. Its memory `M` lasts from step to step, and
-    /// is empty again after a panic.
+    /// Starts a worker that runs `step` on the schedule `wake` until the membership stops. The worker's state `M`
+    /// persists between steps and is reset after a panic.
     pub fn start_worker<C, M, O>(
         &self,
         name: &'static str,
@@ -66,7 +66,7 @@ impl Node {
         });
     }
 
-    /// Runs a worker that waits for its own events, until it returns or the membership ends.
+    /// Starts a worker with its own event loop. It runs until it returns or the membership stops.
     pub fn start_loop<C, F>(&self, name: &'static str, context: &C, run: impl Fn(C) -> F + Send + 'static)
     where
         C: Clone + Send + 'static,

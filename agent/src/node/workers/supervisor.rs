@@ -1,4 +1,4 @@
-//! Restarts a worker after a panic, and tells `doctor` which workers are unwell.
+//! Restarts workers after a panic, and reports unhealthy workers to `doctor`.
 
 use std::collections::BTreeMap;
 use std::panic::AssertUnwindSafe;
@@ -15,22 +15,22 @@ use tokio::time::{Instant, sleep};
 
 use crate::codes;
 
-/// The pause before a restart, which doubles with each panic in a row.
+/// The initial pause before a restart. It doubles with each consecutive panic.
 const BACK_OFF_FIRST: Duration = Duration::from_secs(1);
 const BACK_OFF_MOST: Duration = Duration::from_secs(60);
-/// For how long `doctor` names a panic: over a weekend.
+/// How long `doctor` reports a panic. Long enough to span a weekend.
 const PANIC_SHOWN: Duration = Duration::from_secs(3 * 24 * 3600);
-/// Failures that end sooner are no finding.
+/// How long a worker must keep failing before `doctor` reports it.
 const FAILURE_PATIENCE: Duration = Duration::from_secs(300);
 
-/// The health of an agent's workers, by their names. Clones share it.
+/// Restarts an agent's workers and tracks their health by name. Clones share the same state.
 #[derive(Clone, Debug, Default)]
 pub struct Supervisor(Arc<Mutex<BTreeMap<&'static str, Health>>>);
 
 #[derive(Debug, Default)]
 struct Health {
     last_panic: Option<Incident>,
-    /// The first of the failures in a row, with the words of the last.
+    /// When the current series of failures started, and its latest error.
     failing: Option<Incident>,
 }
 
@@ -40,7 +40,7 @@ struct Incident {
     refusal: Refusal,
 }
 
-/// Turns a panic of `work` into a refusal, so that it ends nothing else.
+/// Runs `work` and converts a panic into an error.
 async fn contained<T>(work: BoxFuture<'_, T>) -> Result<T, Refusal> {
     AssertUnwindSafe(work).catch_unwind().await.map_err(|panic| {
         let text = panic.downcast_ref::<String>().map(String::as_str).or_else(|| panic.downcast_ref().copied());
@@ -50,7 +50,7 @@ async fn contained<T>(work: BoxFuture<'_, T>) -> Result<T, Refusal> {
 }
 
 impl Supervisor {
-    /// Runs the worker `name` until it returns, and again after each panic.
+    /// Runs the worker `name` until it returns, restarting it after each panic.
     pub fn supervise<C, F>(
         &self,
         name: &'static str,
@@ -80,7 +80,8 @@ impl Supervisor {
         }
     }
 
-    /// Does one VM's or one peer's share of the work of `name`. A panic ends only that, and is named like the worker's own.
+    /// Runs the work for one VM or peer, so that a panic does not affect the rest of the worker `name`. The panic is
+    /// still recorded against that worker.
     pub async fn contain<T>(&self, name: &'static str, work: BoxFuture<'_, T>) -> Result<T, Refusal> {
         contained(work).await.inspect_err(|refusal| self.record_panic(name, refusal.clone()))
     }
@@ -90,7 +91,7 @@ impl Supervisor {
         self.0.lock().entry(name).or_default().last_panic = Some(Incident { at: Instant::now(), refusal });
     }
 
-    /// Runs the worker `name` without a restart. The refusal is its panic.
+    /// Runs the worker `name` without restarts. Returns an error if it panics.
     pub async fn run_once(name: &'static str, work: BoxFuture<'static, ()>) -> Result<(), Refusal> {
         contained(Box::pin(async move {
             planted::panic_in(name);
@@ -99,7 +100,7 @@ impl Supervisor {
         .await
     }
 
-    /// Records how a step has ended. A missing quorum or a silent host has a finding of its own.
+    /// Records a step's result. Ignores a lost quorum or an unreachable host, which are reported separately.
     pub(super) fn record_step(&self, name: &'static str, failure: Option<Refusal>) {
         if let Some(refusal) = &failure {
             tracing::debug!(worker = name, %refusal, "a background task failed");
@@ -114,7 +115,7 @@ impl Supervisor {
         });
     }
 
-    /// The findings for `doctor`.
+    /// Returns `doctor` findings for recent panics and persistent failures.
     pub fn notes(&self) -> Vec<Note> {
         let mut notes = Vec::new();
         for (name, Health { last_panic, failing }) in self.0.lock().iter() {

@@ -1,4 +1,4 @@
-//! When a worker takes its next step.
+//! Schedules that determine when a worker runs its next step.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use tokio::time::{Interval, sleep};
 use crate::node::Node;
 use crate::node::changes::Changes;
 
-/// What wakes a worker. Its first step comes immediately.
+/// A worker's schedule. By default, the first step runs immediately.
 #[derive(Clone, Copy)]
 pub struct Wake {
     trigger: Trigger,
@@ -38,42 +38,42 @@ impl Wake {
         Self { trigger, interval, role: Role::Member, condition: |_| true, skips_first: false }
     }
 
-    /// Once in each `interval`.
+    /// Wakes the worker once per `interval`.
     pub fn every(interval: Duration) -> Self {
         Self::new(Trigger::Tick, interval)
     }
 
-    /// After a `pause` from the end of the last step.
+    /// Wakes the worker `pause` after its previous step finished.
     pub fn after(pause: Duration) -> Self {
         Self::new(Trigger::Pause, pause)
     }
 
-    /// At each commit, and once in each `interval`.
+    /// Wakes the worker on each commit, and once per `interval`.
     pub fn on_commit(interval: Duration) -> Self {
         Self::new(Trigger::Commit, interval)
     }
 
-    /// The same, and whenever the VM service reports a change of its VMs.
+    /// Wakes the worker on each commit, on each change to the VM service's VM list, and once per `interval`.
     pub fn on_change(interval: Duration) -> Self {
         Self::new(Trigger::Change, interval)
     }
 
-    /// Only while this node owns the CAP.
+    /// Runs the worker only while this node is the leader.
     pub fn while_owner(self) -> Self {
         Self { role: Role::Owner, ..self }
     }
 
-    /// The same, and the worker's memory ends with the tenure.
+    /// Runs the worker only while this node is the leader, and resets its state when leadership is regained.
     pub fn per_tenure(self) -> Self {
         Self { role: Role::Tenure, ..self }
     }
 
-    /// Only while the committed state meets the `condition`.
+    /// Runs the worker only while the committed state satisfies `condition`.
     pub fn only_if(self, condition: fn(&State) -> bool) -> Self {
         Self { condition, ..self }
     }
 
-    /// Without the immediate first step.
+    /// Skips the immediate first step.
     pub fn not_at_start(self) -> Self {
         Self { skips_first: true, ..self }
     }
@@ -85,7 +85,7 @@ enum Timer {
     Changes(Changes),
 }
 
-/// Waits as a [`Wake`] says.
+/// Executes a [`Wake`] schedule for one worker.
 pub(super) struct Waker {
     node: Node,
     name: &'static str,
@@ -93,9 +93,9 @@ pub(super) struct Waker {
     timer: Timer,
 }
 
-/// A step is due.
+/// Signals that a worker's next step is due.
 pub(super) struct Woken {
-    /// Whether the worker's memory is that of an earlier tenure.
+    /// True if the worker's state dates from an earlier period as leader and must be reset.
     pub starts_afresh: bool,
 }
 
@@ -110,7 +110,7 @@ impl Waker {
         Self { node: node.clone(), name, wake, timer }
     }
 
-    /// `None` once the consensus has ended.
+    /// Waits until the next step is due. Returns `None` once consensus has shut down.
     pub async fn next(&mut self) -> Option<Woken> {
         if std::mem::take(&mut self.wake.skips_first) {
             self.tick().await?;
@@ -124,7 +124,7 @@ impl Waker {
             if !lacks_role && condition(&node.state()) {
                 return Some(Woken { starts_afresh });
             }
-            // A worker that has nothing to do is not failing.
+            // Clear any recorded failure, since an idle worker is not failing.
             node.supervisor.record_step(name, None);
             node.consensus.watch_state().wait_for(|state| condition(state)).await.ok()?;
             if lacks_role {

@@ -1,4 +1,4 @@
-//! `vm set`: what is changed of a running replication.
+//! `vm set`: changes the options and the disk selection of a replicated VM.
 
 use std::collections::BTreeSet;
 
@@ -18,8 +18,10 @@ use crate::vms::context::AgentContext;
 use crate::vms::status::census::census;
 use crate::vms::status::show;
 
-/// Changes the interval, points or limit of a VM. The other side is asked first, so that its refusal changes nothing
-/// here. If the local change then fails, repeating the command completes it.
+/// Changes a VM's replication interval, number of recovery points or bandwidth limit.
+///
+/// The replica site is updated first, so that a rejection changes nothing locally. If the local commit then fails,
+/// repeating the command completes the change.
 pub async fn set(context: &AgentContext, vm: &VmSelector, request: VmSet) -> Result<VmDetail, Refusal> {
     let VmSet { frequency_seconds, recovery_points, limit } = request;
     if frequency_seconds.is_none() && recovery_points.is_none() && limit.is_none() {
@@ -31,11 +33,11 @@ pub async fn set(context: &AgentContext, vm: &VmSelector, request: VmSet) -> Res
     let id = primary.vm.id;
     let state = context.node.state();
     let frequency = frequency_seconds.unwrap_or(primary.frequency);
-    // A failed-over VM takes its frequency home.
+    // A failed-over VM keeps its frequency after failback, so its home site must support the value.
     check_frequency(&context.node, state.vm(id).peer().unwrap_or(&primary.to), frequency)?;
     let points = recovery_points.map_or(primary.recovery_points, |points| points.get());
     if (frequency_seconds.is_some() || recovery_points.is_some()) && !state.vm(id).is_failed_over() {
-        // Also if nothing changes here: a replica that was made of an old copy has that copy's options.
+        // Send the options even if they are unchanged: a replica created from an old copy has that copy's options.
         let placed = context.senders.place(&primary.to, &primary.vm, frequency, points).await;
         if (frequency, points) != (primary.frequency, primary.recovery_points) {
             placed?;
@@ -57,7 +59,7 @@ pub async fn select_disks(
     known_everywhere(&context.node, "changing the excluded disks", feature::DISK_EXCLUSION)?;
     let primary = sending(context, vm).await?;
     let id = primary.vm.id;
-    // Only the VM's host knows a new disk that cannot be replicated.
+    // Use the host's own report, since only that includes a new disk that cannot be replicated.
     let spec = census(&context.node).await.local.remove(&id).map_or(primary.vm, |(_, local)| local.vm);
     let disks: Vec<_> =
         spec.disks.into_iter().map(|disk| disk.target).filter(|disk| is_disk_of_guest(disk.as_str())).collect();

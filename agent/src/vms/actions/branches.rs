@@ -1,4 +1,6 @@
-//! `--branch` for `point export`, `failover test` and `failover unplanned`: the node that keeps the branch does the work.
+//! Implements `--branch` for `point export`, `failover test` and `failover unplanned`.
+//!
+//! A branch is a saved, diverged version of a VM's disks. The node that stores it does the work.
 
 use std::time::Duration;
 
@@ -20,10 +22,10 @@ use crate::node::question;
 use crate::vms::context::AgentContext;
 use crate::vms::status::history;
 
-/// How long a node may take to check a branch: it asks its VM service who uses the images.
+/// How long a node may take to check a branch, which includes asking its VM service whether the images are in use.
 const BEGIN_DEADLINE: Duration = Duration::from_secs(60);
 
-/// A branch, and the node that keeps it.
+/// A branch and the node that stores it.
 pub(super) struct Kept {
     id: PromotionId,
     member: MemberId,
@@ -35,7 +37,7 @@ async fn find(context: &AgentContext, vm: VmId, branch: &str) -> Result<Kept, Re
     let state = context.node.state();
     let holder = state.replicas.get(&vm).and_then(|replica| Some(&state.members.get(&replica.holder)?.node));
     let copies = history::branches(context, vm).await.into_iter().filter(|kept| kept.branch == id.to_string());
-    // An upload that was not completed has no files.
+    // Prefer a copy with files (an incomplete upload has none), then the copy on the replica host.
     let status = copies.max_by_key(|kept| (!kept.files.is_empty(), Some(&kept.node) == holder));
     let status = status.ok_or_else(|| unknown(id))?;
     let member = context.node.state().member_named(&status.node).ok_or_else(|| unknown(id))?.id;
@@ -61,7 +63,7 @@ pub async fn export(context: &AgentContext, vm: &VmSelector, request: BranchExpo
     Ok(BranchExported { branch: status.branch, node: status.node, files: files.into_iter().map(Into::into).collect() })
 }
 
-/// The branch that a test or an unplanned failover names. The request gets the point that the branch is based on.
+/// Finds the branch named in a test or unplanned failover, and sets `request.point` to the branch's base point.
 pub(super) async fn choose(
     context: &AgentContext,
     vm: VmId,
@@ -73,7 +75,7 @@ pub(super) async fn choose(
         return Err(Refusal::invalid("point", &point.to_string(), "specify --point or --branch, not both"));
     }
     let kept = find(context, vm, branch).await?;
-    // Images that are whole by themselves need a point only for the names of their disks.
+    // Self-contained images need a recovery point only for the disk names, so the newest will do.
     let newest = async { Ok::<_, Refusal>(points::list(context, &vm.into()).await?.pop().map(|point| point.point)) };
     request.point = match kept.status.point {
         None if context.node.state().has_vm_itself(vm) => newest.await?,
@@ -83,7 +85,7 @@ pub(super) async fn choose(
 }
 
 impl Kept {
-    /// What the plan says of it.
+    /// Returns the plan step that describes starting from this branch.
     pub(super) fn step(&self) -> String {
         format!(
             "copy the disks of branch {} and use the copies instead of the recovery point; the branch is not \
@@ -92,7 +94,7 @@ impl Kept {
         )
     }
 
-    /// Refused unless the branch lies on `member`, which would start the VM.
+    /// Fails unless the branch is stored on `member`, the host that would start the VM.
     pub(super) fn refuse_elsewhere(&self, vm: VmId, member: Option<MemberId>) -> Result<(), Refusal> {
         let Self { id, status, .. } = self;
         if member.is_none_or(|member| member == self.member) {
@@ -107,7 +109,7 @@ impl Kept {
         Err(Refusal::new(Class::Refused, codes::OTHER_NODE, message).field("branch").remedy(remedy))
     }
 
-    /// Has its node begin the test or failover `run` with it.
+    /// Tells the branch's node to start the test or failover `run` from this branch.
     pub(super) async fn begin(&self, context: &AgentContext, vm: VmId, run: PromotionId) -> Result<(), Refusal> {
         if self.member == context.node.me {
             return context.replicas.begin_from(vm, self.id, run).await;

@@ -1,4 +1,4 @@
-//! `failover cancel`: what takes a failover back, and whether the node that runs the VM can still do its part.
+//! Plans `failover cancel`, and checks whether the host that runs the VM is reachable.
 
 use landfall_proto::id::VmId;
 use landfall_proto::{Class, Refusal};
@@ -12,7 +12,8 @@ use crate::vms::context::AgentContext;
 use crate::vms::status::census::{figures, name};
 use landfall_api::shapes::failover::FailoverPlan;
 
-/// What taking the failover back would do. `force` goes on without the VM's node, and is refused if that answers and has the VM's images.
+/// Adds the cancellation's steps and warnings to `plan`. `force` proceeds without the VM's host, and is rejected if
+/// that host is reachable and still has the VM's images.
 pub(crate) async fn prepare(
     context: &AgentContext,
     state: &State,

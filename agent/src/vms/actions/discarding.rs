@@ -1,4 +1,4 @@
-//! `failover discard`: removing what a branch that gave way had written, on whichever node keeps it.
+//! `failover discard`: deletes a branch (a saved, diverged version of a VM's disks) from every node that stores it.
 
 use std::time::Duration;
 
@@ -17,10 +17,10 @@ use crate::vms::status::census::name;
 
 /// How long a node may take to look for a branch.
 const CHECK_DEADLINE: Duration = Duration::from_millis(1_500);
-/// How long it may take to remove one: the images of the largest VM.
+/// How long a node may take to delete a branch. Allows for the images of the largest VM.
 const REMOVE_DEADLINE: Duration = Duration::from_secs(60);
 
-/// What would be removed, and where.
+/// Locates the branch and adds its deletion to `plan`.
 pub(crate) async fn prepare(
     context: &AgentContext,
     vm: VmId,
@@ -35,7 +35,7 @@ pub(crate) async fn prepare(
     Ok(())
 }
 
-/// Removes a branch.
+/// Deletes a branch from every reachable host that stores it.
 pub(crate) async fn discard(context: &AgentContext, vm: VmId, branch: Option<&str>) -> Result<(), Refusal> {
     let id = named(branch)?;
     let keepers = keepers(context, vm, id).await?;
@@ -68,7 +68,7 @@ pub(super) fn unknown(id: PromotionId) -> Refusal {
     )
 }
 
-/// The hosts that keep it. The branch of an old copy can have two.
+/// Returns the hosts that store the branch `id`, or fails if there are none. An old copy's branch can be on two hosts.
 async fn keepers(context: &AgentContext, vm: VmId, id: PromotionId) -> Result<Vec<MemberId>, Refusal> {
     let state = context.node.state();
     let has_it = async |host: MemberId| ask(context, host, vm, id, true).await.unwrap_or(false).then_some(host);
@@ -78,7 +78,7 @@ async fn keepers(context: &AgentContext, vm: VmId, id: PromotionId) -> Result<Ve
     if hosts.is_empty() { Err(unknown(id)) } else { Ok(hosts) }
 }
 
-/// Whether a node has removed the branch; with `look`, only whether it has it.
+/// Asks `member` to delete the branch, or with `dry_run` only to look for it. Returns false if it is not found.
 async fn ask(context: &AgentContext, member: MemberId, vm: VmId, id: PromotionId, look: bool) -> Result<bool, Refusal> {
     if member == context.node.me {
         return context.replicas.drop_branch(vm, id, look).await;

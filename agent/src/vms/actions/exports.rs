@@ -1,4 +1,4 @@
-//! `vm exports`, and the wait of a command for its export or seed.
+//! Implements `vm exports`, and lets commands wait for an export or seed that runs in the background.
 
 use std::time::Duration;
 
@@ -18,12 +18,12 @@ use crate::codes;
 use crate::node::question;
 use crate::vms::context::AgentContext;
 
-/// The deadline of a call that has none. The other host ends work that stalls, and a dead host ends the connection.
+/// An effectively infinite RPC deadline. The remote host aborts stalled work, and a dead host drops the connection.
 pub(super) const ENDLESS: Duration = Duration::from_secs(365 * 24 * 3600);
-/// How long a host may take to list its exports, for which it reads no disk.
+/// How long a host may take to list its exports. This needs no disk I/O.
 const LIST_DEADLINE: Duration = Duration::from_secs(2);
 
-/// Waits for `work`, which goes on if `wait` ends first.
+/// Spawns `work` and waits for its result. If `wait` elapses first, the work continues in the background.
 pub(super) async fn outcome<T: Send + 'static, F: Future<Output = Result<T, Refusal>> + Send + 'static>(
     context: &AgentContext,
     vm: VmId,
@@ -53,7 +53,7 @@ pub(super) async fn outcome<T: Send + 'static, F: Future<Output = Result<T, Refu
     }
 }
 
-/// The exports and seeds of a VM on all hosts of this site. With `stops`, they are stopped.
+/// Lists a VM's exports and seeds on all hosts of this site. Also stops them if `stop` is true.
 pub async fn list(context: &AgentContext, vm: &VmSelector, stops: bool) -> Result<VmExports, Refusal> {
     let node = &context.node;
     let vm = resolve_any(context, vm).await?;

@@ -1,6 +1,5 @@
-//! The verbs of failover: what stands in the way, what would be done, and the commit that begins it.
-//!
-//! [`crate::failover`] does the rest at the responsible node; a verb at most waits for it.
+//! The per-VM `failover` commands: each builds a plan, collects its blockers and commits the first step.
+//! [`crate::failover`] does the actual work on the responsible node; a command at most waits for the result.
 
 use std::time::Duration;
 
@@ -38,31 +37,31 @@ mod loss;
 mod primary;
 mod sound;
 
-/// How long a holder may take to choose a point: it first lists the change set that it is applying.
+/// How long a replica host may take to choose a point. It first finishes the change set that it is applying.
 const CHOOSE_DEADLINE: Duration = Duration::from_secs(5);
 
-/// What a verb would do, and what it needs to do it.
+/// A failover command's plan and blockers, and the inputs for committing it.
 struct Prepared {
     plan: FailoverPlan,
     blockers: Vec<Refusal>,
     chosen: Option<Point>,
     choice: Choice,
-    /// The node that is to read the chosen point back before anything begins; `None` if that is not needed or wanted.
+    /// The node that must verify the chosen point first. `None` if verification is unnecessary or skipped.
     to_prove: Option<MemberId>,
-    /// Where the chosen point lies, if the VM itself is at this site.
+    /// The former replica that stores the chosen point, if the VM itself is now at this site.
     older: Option<Replica>,
-    /// Whether the VM's own site is suspect afterwards.
+    /// True if the failover marks the VM's home site as suspect.
     is_recovery: bool,
 }
 
 impl Prepared {
-    /// The node that would start `vm`.
+    /// Returns the node that would start `vm`.
     fn node(&self, state: &State, vm: VmId) -> Option<MemberId> {
         self.older.as_ref().or(state.replicas.get(&vm)).map(|replica| replica.holder)
     }
 }
 
-/// One verb.
+/// Runs a failover command, or only returns its plan for a dry run.
 pub async fn verb(
     context: &AgentContext,
     vm: &VmSelector,
@@ -92,8 +91,8 @@ pub async fn verb(
     }
 }
 
-/// The newest point, which its holder keeps for this failover, if the primary may send meanwhile. `None` also if the
-/// holder is silent, busy or of an older version: the failover then takes what is listed.
+/// Pins the newest point for this failover if the primary may still be sending. Returns `None` if that is unnecessary,
+/// or the replica host is unreachable, busy or too old; the newest listed point is then used.
 pub(crate) async fn held_point(context: &AgentContext, vm: VmId, action: FailoverAction, force: bool) -> Option<u64> {
     let is_sent_to = action == FailoverAction::Test || (action == FailoverAction::Unplanned && force);
     let state = context.node.state();
@@ -108,7 +107,7 @@ pub(crate) async fn held_point(context: &AgentContext, vm: VmId, action: Failove
     }
 }
 
-/// The refusal of a verb at the wrong site, or of the wrong kind, gets the VM's next step as its remedy.
+/// Suggests the VM's next step as the remedy if the command was run at the wrong site or is of the wrong kind.
 async fn advised(context: &AgentContext, vm: VmId, action: FailoverAction, refusal: Refusal) -> Refusal {
     if !verb::is_misplaced(&context.node.state().vm(vm), action, &refusal) {
         return refusal;
@@ -177,15 +176,14 @@ fn said(action: FailoverAction) -> &'static str {
     }
 }
 
-/// Requires confirmation: planned and unplanned failovers stop a VM or run it twice, and taking one back `discards`
-/// what the VM wrote.
+/// Requires confirmation if the action stops a VM, risks split brain, or `discards` the VM's writes.
 fn confirm(request: &FailoverRequest, vm: &str, discards: bool) -> Result<(), Refusal> {
     use FailoverAction::{Discard, Planned, Resolve, Unplanned};
     let asked = discards || matches!(request.action, Planned | Unplanned | Resolve | Discard);
     confirm_name(vm, request.name.as_deref(), request.yes || !asked)
 }
 
-/// Refuses unless the operator has `typed` the name `vm`, or need not.
+/// Fails if `typed` differs from the name `vm`, or if no name was typed and `is_confirmed` is false.
 pub(crate) fn confirm_name(vm: &str, typed: Option<&str>, is_sure: bool) -> Result<(), Refusal> {
     match typed {
         Some(typed) if typed != vm => {
@@ -205,7 +203,6 @@ pub(crate) fn confirm_name(vm: &str, typed: Option<&str>, is_sure: bool) -> Resu
     }
 }
 
-/// A plan with nothing in it yet.
 fn blank(context: &AgentContext, state: &State, vm: VmId, request: &FailoverRequest) -> Prepared {
     let plan = FailoverPlan {
         uuid: vm,
@@ -235,7 +232,7 @@ fn blank(context: &AgentContext, state: &State, vm: VmId, request: &FailoverRequ
     }
 }
 
-/// Checks everything that a verb depends on.
+/// Builds the plan for `request` and checks all of its preconditions.
 async fn prepare(context: &AgentContext, vm: VmId, request: &FailoverRequest) -> Prepared {
     let state = context.node.state();
     let mut prepared = blank(context, &state, vm, request);
@@ -283,7 +280,7 @@ async fn prepare(context: &AgentContext, vm: VmId, request: &FailoverRequest) ->
             prepared.blockers.extend(blocked.err());
         }
     }
-    // Last, so that the blockers above keep their codes: whatever else the commit would refuse.
+    // Dry-run the commit last, so that the more specific blockers above take precedence.
     if prepared.blockers.is_empty() && request.action != FailoverAction::Discard {
         let checked = history::step(&state, vm, request.action, &prepared).and_then(|(step, instead)| match instead {
             Some(instead) => state.check_history(vm, &instead),
@@ -340,13 +337,12 @@ async fn prepare_replica(
     }
 }
 
-/// All that stands in the way of a verb.
 pub(crate) async fn blockers(context: &AgentContext, vm: VmId, request: &FailoverRequest) -> Vec<Refusal> {
     Box::pin(prepare(context, vm, request)).await.blockers
 }
 
-/// The step that begins a test or an unplanned failover for a site run, which has asked the primary's site already, and
-/// what is committed in its place for a VM that is at this site.
+/// Returns the step that starts a test or unplanned failover in a site run, which has already queried the primary site.
+/// If the VM itself is at this site, also returns the history step to commit instead.
 pub(crate) async fn step_of_run(
     context: &AgentContext,
     vm: VmId,
@@ -365,7 +361,7 @@ pub(crate) async fn step_of_run(
     history::step(&context.node.state(), vm, request.action, &prepared)
 }
 
-/// Decides what must happen before the chosen point runs. The point has no known damage.
+/// Plans the verification of the chosen point, which has no known damage.
 fn judge(state: &State, replica: &Replica, point: &Point, request: &FailoverRequest, prepared: &mut Prepared) {
     prepared.plan.verified_at = point.verified_at.map(Into::into);
     let images = &replica.vm.launch.images;
@@ -420,7 +416,7 @@ fn describe(replica: &Replica, action: FailoverAction, plan: &mut FailoverPlan) 
     plan.warnings.extend(naming::note(&replica.vm.launch));
 }
 
-/// Why a replica cannot be failed over, as far as the committed state tells; commits check it again.
+/// Returns why the committed state does not allow failing `replica` over, if so. The commit checks this again.
 fn at_rest(state: &State, replica: &Replica, action: FailoverAction) -> Option<Refusal> {
     let (vm, name) = (replica.vm.id, &replica.vm.name);
     let refuse =

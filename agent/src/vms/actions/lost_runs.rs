@@ -1,4 +1,7 @@
-//! A failed-over VM whose run may be lost must start again before its failover ends: that would end its second copy.
+//! Detects a failed-over VM whose host or images are lost.
+//!
+//! Such a VM must be restarted before it is adopted, detached or moved, since ending its failover drops its second
+//! copy.
 
 use std::time::Duration;
 
@@ -13,7 +16,7 @@ use crate::vms::context::AgentContext;
 use crate::vms::peer::release::run_figures;
 use crate::vms::status::reports::if_down;
 
-/// Refuses a failed-over `vm` whose host is given up, does not answer, or lacks its images. Any other VM passes.
+/// Fails if `vm` is failed over and its host is declared lost, is unreachable, or lacks the VM's images.
 pub(crate) async fn require_run(context: &AgentContext, state: &State, vm: VmId) -> Result<(), Refusal> {
     let Some(promotion) = state.vm(vm).promotion else { return Ok(()) };
     if let Err(unknown) = state.refuse_unknown(vm) {
@@ -24,7 +27,7 @@ pub(crate) async fn require_run(context: &AgentContext, state: &State, vm: VmId)
     fault.filter(|fault| fault.code == codes::RUN_LOST).map_or(Ok(()), Err)
 }
 
-/// Whether the host of the failed-over `vm` says that it lacks its images, and that it does not run the VM.
+/// Returns true if the host of the failed-over `vm` reports its images as lost, and no reachable host runs the VM.
 pub(crate) async fn is_lost_and_off(context: &AgentContext, state: &State, vm: VmId) -> bool {
     let is_lost = Box::pin(require_run(context, state, vm)).await.is_err_and(|why| why.code == codes::RUN_LOST);
     let Some(promotion) = state.vm(vm).promotion.filter(|_| is_lost) else { return false };

@@ -1,4 +1,4 @@
-//! What an operator does to one VM: the checks, the plan and the commit of each command.
+//! Operator commands for a single VM. Each checks its preconditions, builds a plan and commits the change.
 
 pub(crate) mod adjusting;
 pub(crate) mod branches;

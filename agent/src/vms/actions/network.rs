@@ -1,4 +1,4 @@
-//! `network`: failover addresses and rules of subnets, and what they would come to.
+//! The `network` commands: per-adapter failover addresses, subnet mapping rules, and a preview of their effect.
 
 use landfall_proto::feature;
 use landfall_proto::id::{Fqdn, VmId};
@@ -21,13 +21,13 @@ use landfall_api::shapes::network::{
 use landfall_api::shapes::vm::VmSelector;
 use landfall_vm::service::VmRole;
 
-/// What each adapter would have.
+/// Returns the addresses that each of the VM's adapters would get in a failover.
 pub async fn show(node: &Node, vm: &VmSelector) -> Result<NetworkStatus, Refusal> {
     let id = resolve(node, vm).await?;
     status(&node.state(), id)
 }
 
-/// Gives an adapter its failover addresses.
+/// Sets an adapter's failover addresses.
 pub async fn set(node: &Node, vm: &VmSelector, request: NetworkSet) -> Result<NetworkStatus, Refusal> {
     let NetworkSet { adapter, addresses, gateways, dns } = request;
     let addresses = Addresses { addresses, gateways, dns };
@@ -39,7 +39,7 @@ pub async fn set(node: &Node, vm: &VmSelector, request: NetworkSet) -> Result<Ne
     .await
 }
 
-/// Takes them away.
+/// Clears an adapter's failover addresses.
 pub async fn clear(node: &Node, vm: &VmSelector, request: NetworkClear) -> Result<NetworkStatus, Refusal> {
     let NetworkClear { adapter, families } = request;
     let families = if families.is_empty() { Family::BOTH.to_vec() } else { families };
@@ -51,7 +51,7 @@ pub async fn clear(node: &Node, vm: &VmSelector, request: NetworkClear) -> Resul
     .await
 }
 
-/// The name of the adapter that a command means by `given`: its name, or its hardware address however that is written.
+/// Resolves `input`, an adapter name or a MAC address in any notation, to a name. Returns `input` if nothing matches.
 fn meant(state: &State, vm: VmId, given: String) -> String {
     let replica = state.replicas.get(&vm).map(|replica| &replica.vm);
     let Some(spec) = replica.or_else(|| state.primaries.get(&vm).map(|primary| &primary.vm)) else { return given };
@@ -63,7 +63,7 @@ fn meant(state: &State, vm: VmId, given: String) -> String {
     found.map_or(given, |adapter| adapter.name.clone())
 }
 
-/// The twelve hex digits of a hardware address with colons, hyphens or dots, as people copy it from elsewhere.
+/// Normalizes a MAC address written with colons, hyphens or dots to twelve lowercase hex digits.
 fn digits_of(address: &str) -> Option<String> {
     let digits: String = address.chars().filter(|letter| !":-.".contains(*letter)).collect();
     let good = digits.len() == 12 && digits.bytes().all(|digit| digit.is_ascii_hexdigit());
@@ -97,7 +97,7 @@ fn status(state: &State, vm: VmId) -> Result<NetworkStatus, Refusal> {
     let mut adapters = spec.adapters.clone();
     let mut home = state.homes.get(&vm).map_or(&[][..], Vec::as_slice);
     if role == VmRole::Primary {
-        // Its addresses at the other site are not known yet: only this site's settings and its home addresses are.
+        // The VM's addresses at the other site are unknown, so use only this site's settings and the home addresses.
         adapters.iter_mut().for_each(|adapter| adapter.network = Addresses::default());
         home = if state.homes.contains(&vm) { &spec.adapters } else { &[] };
     }
@@ -161,8 +161,8 @@ fn preview(planned: &Planned, role: VmRole, peer: &Fqdn) -> FamilyPreview {
     FamilyPreview { source, addresses, gateways, dns, reason }
 }
 
-/// What a failover's plan says of addresses: a step for each adapter that gets other ones, and a warning for each that
-/// keeps a static one.
+/// Returns the network part of a failover plan: a step for each adapter that gets new addresses, and warnings, for
+/// example about static addresses that remain unchanged.
 pub fn steps_and_warnings(state: &State, replica: &Replica) -> (Vec<String>, Vec<String>) {
     let (mut steps, mut warnings) = (Vec::new(), Vec::new());
     for plan in planned(state, replica) {
@@ -192,7 +192,7 @@ pub fn steps_and_warnings(state: &State, replica: &Replica) -> (Vec<String>, Vec
     (steps, warnings)
 }
 
-/// What the plan of a VM's way home says of the adapters that were given addresses at this site.
+/// Returns the failback warning about adapters that were given addresses at this site, if there are any.
 pub fn way_home(state: &State, vm: VmId) -> Option<String> {
     let primary = state.primaries.get(&vm).filter(|_| !state.homes.contains(&vm))?;
     let given =
@@ -209,14 +209,14 @@ pub fn way_home(state: &State, vm: VmId) -> Option<String> {
     })
 }
 
-/// Every rule, by peer.
+/// Returns all subnet mapping rules, ordered by paired site.
 pub fn map_list(node: &Node) -> Vec<NetworkMapRule> {
     let state = node.state();
     let rules = state.network_rules.iter();
     rules.map(|((peer, from), to)| NetworkRule { peer: peer.clone(), from: *from, to: *to }).collect()
 }
 
-/// The same with what each names.
+/// Returns all subnet mapping rules with their gateways and DNS servers.
 pub fn map_status(node: &Node) -> Vec<NetworkMapStatus> {
     let state = node.state();
     let with_servers = |rule: NetworkRule| {
@@ -227,7 +227,7 @@ pub fn map_status(node: &Node) -> Vec<NetworkMapStatus> {
     map_list(node).into_iter().map(with_servers).collect()
 }
 
-/// Adds a rule.
+/// Adds a subnet mapping rule.
 pub async fn map_add(node: &Node, request: NetworkMapCreate) -> Result<NetworkMapStatus, Refusal> {
     let NetworkMapCreate { peer, from, to, gateways, dns } = request;
     let state = node.state();
@@ -256,7 +256,7 @@ pub async fn map_add(node: &Node, request: NetworkMapCreate) -> Result<NetworkMa
     Ok(NetworkMapStatus { rule, gateways, dns })
 }
 
-/// Removes a rule.
+/// Removes a subnet mapping rule.
 pub async fn map_remove(node: &Node, request: NetworkMapRemove) -> Result<NetworkMapRule, Refusal> {
     let NetworkMapRemove { peer, from } = request;
     let rules = map_list(node);

@@ -1,4 +1,5 @@
-//! Replicating a VM to a site that still has an old copy of it. That copy becomes the replica.
+//! Enables replication to a site that still has an old copy of the VM from before a failover. That copy becomes the
+//! replica.
 
 use std::time::Duration;
 
@@ -13,20 +14,20 @@ use crate::codes;
 use crate::node::{Node, peers, question};
 use crate::vms::context::AgentContext;
 
-/// How long the other site may take to bar an old copy that is off, and to give up its right to run it.
+/// How long the other site may take to block its stopped old copy from starting and to give up the right to run it.
 const YIELD_DEADLINE: Duration = Duration::from_secs(10);
-/// How often it is asked meanwhile.
+/// How often the other site is polled while it gives up its old copy.
 const ASK_INTERVAL: Duration = Duration::from_millis(200);
 
-/// What a site says to keeping the replica of a VM that is not sent to it.
+/// Another site's response to a request to store the replica of a VM that is not yet replicated to it.
 pub(crate) struct Prospect {
-    /// Whether it has an old copy, which becomes the replica.
+    /// True if the site has an old copy, which becomes the replica.
     pub(crate) has_old_copy: bool,
     pub(crate) blockers: Vec<Refusal>,
 }
 
 impl Prospect {
-    /// By the `blockers` with which that site has answered.
+    /// Interprets the `blockers` that the site returned. `NO_PRIMARY` only means that it has no old copy.
     pub(crate) fn of(mut blockers: Vec<Refusal>) -> Self {
         let has_old_copy = blockers.iter().all(|one| one.code != NO_PRIMARY);
         blockers.retain(|one| one.code != NO_PRIMARY);
@@ -34,7 +35,7 @@ impl Prospect {
     }
 }
 
-/// Has `to` make the replica of an adopted `vm` of its old copy. `None` if that site has no old copy.
+/// Asks the site `to` to turn its old copy of the adopted `vm` into the replica. Returns `None` if it has no old copy.
 pub(super) async fn take_as_replica(context: &AgentContext, vm: VmId, to: &Fqdn) -> Result<Option<Location>, Refusal> {
     let state = context.node.state();
     let Some(old) = state.old_copy_at(vm, to).filter(|_| state.is_detached(vm)) else { return Ok(None) };
@@ -70,7 +71,8 @@ async fn ask_to_keep(node: &Node, vm: VmId, old: &OldCopy) -> Result<Prospect, R
     Ok(Prospect::of(peers::first_answer(node, peer, &asked).await??))
 }
 
-/// The other site advises a choice at this one, but an adopted VM has no failover to choose here.
+/// Names the remote site in `blocker`. Also replaces advice to resolve at this site, which is impossible for an adopted
+/// VM because it has no failover record.
 fn with_remedy(blocker: Refusal, vm: VmId, to: &Fqdn) -> Refusal {
     let must_be_chosen = blocker.code == codes::PRIMARY_RUNS || Code::of(&blocker) == Some(Code::NotYielded);
     let blocker = Refusal { message: format!("at {to}: {}", blocker.message), ..blocker };

@@ -1,4 +1,4 @@
-//! `vm resume`, `resync` and `reset-statistics`: what an operator asks of a running replication.
+//! `vm resume`, `vm resync` and `vm reset-statistics`, and the lookups that replication commands share.
 
 use std::time::Duration;
 
@@ -22,8 +22,8 @@ use landfall_api::shapes::vm::{VmDetail, VmSelector};
 /// How long the sending node may take to answer.
 const SENDER_DEADLINE: Duration = Duration::from_secs(3);
 
-/// Resumes a VM. A primary elsewhere is notified, so that it need not wait for its next try; a lost notice costs only
-/// that wait.
+/// Resumes a VM's replication. A remote primary is notified so that it can skip its retry delay; a lost notice costs
+/// only that delay.
 pub async fn resume(context: &AgentContext, vm: &VmSelector) -> Result<VmDetail, Refusal> {
     let id = replicated(context, vm).await?;
     let node = &context.node;
@@ -33,7 +33,7 @@ pub async fn resume(context: &AgentContext, vm: &VmSelector) -> Result<VmDetail,
     show(context, &id.into()).await
 }
 
-/// Has the sender compare both sides before it sends anything more.
+/// Makes the sender resync with the replica before it sends further changes.
 pub async fn resync(context: &AgentContext, vm: &VmSelector) -> Result<VmDetail, Refusal> {
     let id = sending_now(context, vm).await?.vm.id;
     context.node.proposer.commit(Command::Resync(id)).await?;
@@ -41,7 +41,7 @@ pub async fn resync(context: &AgentContext, vm: &VmSelector) -> Result<VmDetail,
     show(context, &id.into()).await
 }
 
-/// Has the sender count from zero.
+/// Resets the sender's statistics for a VM.
 pub async fn reset_statistics(context: &AgentContext, vm: &VmSelector) -> Result<VmDetail, Refusal> {
     let sending = sending_now(context, vm).await?;
     let id = sending.vm.id;
@@ -71,7 +71,7 @@ pub(crate) fn record_event(context: &AgentContext, vm: VmId, kind: &'static str,
     node.events.record(Happening::info(kind, format!("{named} {what}")).vm(vm).node(&node.name));
 }
 
-/// The VM, which is replicated at either side.
+/// Resolves `vm` to its ID. Fails unless the VM is replicated from or to this site.
 pub(crate) async fn replicated(context: &AgentContext, vm: &VmSelector) -> Result<VmId, Refusal> {
     let id = resolve(&context.node, vm).await?;
     let state = context.node.state();
@@ -83,7 +83,7 @@ pub(crate) async fn replicated(context: &AgentContext, vm: &VmSelector) -> Resul
         .remedy("run `landfall vm enable VM --to CAP` to enable replication first"))
 }
 
-/// How this site sends the VM, which may be failed over to it.
+/// Returns the sending record of `vm`, which may be failed over to this site. Fails if this site only has a replica.
 pub(crate) async fn sending(context: &AgentContext, vm: &VmSelector) -> Result<Primary, Refusal> {
     let id = replicated(context, vm).await?;
     let state = context.node.state();
@@ -96,7 +96,8 @@ pub(crate) async fn sending(context: &AgentContext, vm: &VmSelector) -> Result<P
     })
 }
 
-/// The same for a command that needs a sender at work. An old copy has none.
+/// Returns the sending record of `vm` for a command that needs an active sender. Fails if the VM is failed over to the
+/// other site, or if replication has not resumed since `cluster recover`.
 async fn sending_now(context: &AgentContext, vm: &VmSelector) -> Result<Primary, Refusal> {
     let sending = sending(context, vm).await?;
     let state = context.node.state();
@@ -122,7 +123,7 @@ async fn sending_now(context: &AgentContext, vm: &VmSelector) -> Result<Primary,
     Ok(sending)
 }
 
-/// An older host would go on sending a failed-over VM as before.
+/// Fails for a failed-over VM if the site has older hosts, which would ignore changes to its replication.
 pub(crate) fn refuse_without_record(context: &AgentContext, vm: VmId) -> Result<(), Refusal> {
     if !context.node.state().vm(vm).is_failed_over() {
         return Ok(());

@@ -1,4 +1,4 @@
-//! The first placement of a VM's replica, and what its images are like by then.
+//! Initial placement of a VM's replica at the other site, using the formats and allocated sizes of its images.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -22,23 +22,23 @@ use crate::node::{peers, question};
 use crate::send::senders::disk_layout::check_limits;
 use crate::vms::context::AgentContext;
 
-/// How long the replica's cluster may take.
+/// How long the replica site may take to place a replica.
 const PLACE_DEADLINE: Duration = Duration::from_secs(20);
 
-/// How long it may take to say what has become of a request that it has not answered.
+/// The timeout for quick queries to the replica site, such as locating a replica after an unanswered request.
 const LOCATE_DEADLINE: Duration = Duration::from_secs(2);
 
-/// How long a caller who waits for the first point waits at most for a site that is slow to confirm the replica.
+/// The maximum time that `--wait` keeps retrying a site that is slow to confirm the replica.
 const CONFIRM_WAIT_MAX: Duration = Duration::from_secs(100);
 
-/// The formats of the images of `vm`, if this cluster can commit them.
+/// Returns the image format of each replicated disk. Empty if the cluster's `level` is too low to store formats.
 pub(crate) fn formats(level: Level, vm: &VmSpec, images: &[LocalImage]) -> BTreeMap<DiskTarget, DiskFormat> {
     let replicated = images.iter().filter(|image| vm.disks.iter().any(|disk| disk.target == image.target));
     let formats = replicated.map(|image| (image.target.clone(), image.format.clone()));
     if level >= feature::IMAGE_FORMATS { formats.collect() } else { BTreeMap::new() }
 }
 
-/// The allocated bytes of the images of `vm`; `None` if that is unknown for any, or all are fully allocated.
+/// Returns the total allocated size of the VM's images. `None` if any size is unknown, or all are fully allocated.
 fn allocated(vm: &VmSpec, images: &[LocalImage]) -> Option<u64> {
     let of = |target: &DiskTarget| images.iter().find(|image| image.target == *target)?.allocated;
     let sum = |bytes: u64, more: u64| bytes.saturating_add(more);
@@ -47,20 +47,20 @@ fn allocated(vm: &VmSpec, images: &[LocalImage]) -> Option<u64> {
     (held < all).then_some(held)
 }
 
-/// How many older points `vm` must keep so that none goes which the site `to` has from an earlier replication.
+/// Returns the retention count that preserves all recovery points that the site `to` has from an earlier replication.
 pub(crate) async fn points_of_replica(context: &AgentContext, vm: VmId, to: &Fqdn) -> Result<RecoveryPoints, Refusal> {
     let (node, state) = (&context.node, context.node.state());
     if let Some(former) = state.former_options(vm) {
         return RecoveryPoints::try_from(u64::from(former.recovery_points));
     }
-    // This site may have been founded again, while the other one has the replica still.
+    // This site may have been recreated while the other site still has the replica.
     let Some(peer) = state.peers.get(to).filter(|peer| peer.list.level.0 >= feature::STAYS) else {
         return Ok(RecoveryPoints::default());
     };
     let asked = question::site(SiteRequest::Rewind(Form, vm, RewindRequest::Holds(Form)));
     let mut answer = peers::first_answer_within(node, peer, &asked, LOCATE_DEADLINE).await;
     if answer.is_err() {
-        // Silence is not "no points". The broker says whether there is a replica that is worth a longer wait.
+        // A timeout does not mean that there are no points. Wait longer if the broker confirms that a replica exists.
         match context.senders.locate(to, vm).await {
             Ok(_) => answer = peers::first_answer_within(node, peer, &asked, PLACE_DEADLINE).await,
             Err(why) if leaves_open(&why) => return Err(why),
@@ -77,17 +77,17 @@ pub(crate) async fn points_of_replica(context: &AgentContext, vm: VmId, to: &Fqd
             Err(Refusal::new(why.class, codes::PEER_UNREACHABLE, message)
                 .remedy("repeat the command, or add `--recovery-points 24` to `vm enable` to keep all existing points"))
         }
-        // It has no such replica, or refuses this site, which the placement reports.
+        // The other site has no such replica, or rejects this site. Placement will report a rejection.
         _ => Ok(RecoveryPoints::default()),
     }
 }
 
-/// Whether the other site may have a replica in spite of `refusal`.
+/// Returns true if `refusal` does not rule out that the other site has a replica.
 fn leaves_open(refusal: &Refusal) -> bool {
     matches!(refusal.class, Class::Failed | Class::Unreachable)
 }
 
-/// Finds a node for the replica of `vm`, whose images are `images`.
+/// Asks the replica site to place the replica of `vm`, and returns its location.
 pub(crate) async fn place(
     context: &AgentContext,
     request: &VmEnable,
@@ -114,7 +114,7 @@ pub(crate) async fn place(
     }
 }
 
-/// Where the other site has placed the replica of `vm`, if it says so.
+/// Returns where the other site has placed the replica of `vm`, or `None` on any error.
 async fn located(context: &AgentContext, request: &VmEnable, vm: &VmSpec) -> Option<Location> {
     let agents = context.node.state().peers.get(&request.to)?.list.dialled().collect();
     let broker = BrokerClient::new(context.node.calls.clone(), request.to.clone(), agents);

@@ -1,4 +1,4 @@
-//! `failover planned`: what it would do, and whether the VM can run where it goes.
+//! Builds the plan for `failover planned`, and checks that the VM can run at the destination.
 
 use std::time::Duration;
 
@@ -26,7 +26,7 @@ use crate::vms::status::reports::if_down;
 /// How long the VM's node may take to ask its hypervisor for the VM's state.
 const NOTES_DEADLINE: Duration = Duration::from_secs(10);
 
-/// What it would do, and everything that stands in its way here.
+/// Adds the steps of a planned failover to `plan`, and the blockers that follow from the committed state.
 pub(crate) fn prepare(state: &State, vm: VmId, plan: &mut FailoverPlan, blockers: &mut Vec<Refusal>) {
     let Some(primary) = state.primaries.get(&vm) else {
         let refusal =
@@ -65,7 +65,7 @@ pub(crate) fn prepare(state: &State, vm: VmId, plan: &mut FailoverPlan, blockers
     }
 }
 
-/// What stands in the way at the VM's node, as long as the VM runs here.
+/// Adds the warnings and blockers reported by the VM's host. Does nothing once the failover has started.
 pub(crate) async fn prepare_there(
     context: &AgentContext,
     state: &State,
@@ -107,7 +107,8 @@ pub(crate) async fn prepare_there(
     plan.warnings.extend(super::network::way_home(state, vm));
 }
 
-/// Adds what the host says that would start the VM of `plan`, and returns the obstacles. A run asks for all its VMs together.
+/// Runs the preflight check on the host that would start the VM. Adds its warnings to `plan` and returns its blockers.
+/// A site run checks all of its VMs together instead.
 pub(super) async fn admit(context: &AgentContext, request: &FailoverRequest, plan: &mut FailoverPlan) -> Vec<Refusal> {
     let state = context.node.state();
     let vm = state.vm(plan.uuid);
@@ -123,7 +124,7 @@ pub(super) async fn admit(context: &AgentContext, request: &FailoverRequest, pla
     admitted.obstacles
 }
 
-/// What the VM's node knows as its sender, if that node answers.
+/// Returns the sender's statistics from the VM's host, or `None` if that host does not respond.
 async fn sender_figures(context: &AgentContext, primary: &Primary) -> Option<SenderFigures> {
     let (node, vm) = (&context.node, primary.vm.id);
     match primary.sender.filter(|sender| crate::node::member_view::live(node).get(sender) == Some(&true))? {
@@ -132,12 +133,11 @@ async fn sender_figures(context: &AgentContext, primary: &Primary) -> Option<Sen
     }
 }
 
-/// The notes on the VM from its node's VM service. If they do not arrive in time, that node checks them itself before
-/// it stops the VM.
+/// Returns the VM service's notes about the VM. A timeout is safe: the host checks again before it stops the VM.
 pub(crate) async fn sender_notes(node: &Node, primary: &Primary) -> Vec<Note> {
     let vm = primary.vm.id;
     match primary.sender.filter(|sender| crate::node::member_view::live(node).get(sender) == Some(&true)) {
-        // Its own service can be asked for the VM's state of this moment.
+        // The local service can be queried for the VM's current state.
         Some(sender) if sender == node.me => {
             let now = async { node.vms.service()?.obstacles(vm).await };
             tokio::time::timeout(NOTES_DEADLINE, now).await.ok().and_then(Result::ok).unwrap_or_default()

@@ -1,4 +1,4 @@
-//! `point list` and `point export`: what can be recovered, and getting it out.
+//! `point list`, `point export` and `point diff`: inspecting and extracting recovery points.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -25,7 +25,7 @@ use crate::vms::status::history;
 /// How long another host may take to compare or create points: a terabyte at 100 MB/s.
 pub(super) const POINT_DEADLINE: Duration = Duration::from_secs(3 * 3600);
 
-/// The recovery points of a VM, oldest first.
+/// Returns the recovery points of a VM, oldest first.
 pub async fn list(context: &AgentContext, vm: &VmSelector) -> Result<Vec<PointStatus>, Refusal> {
     let id = resolve_any(context, vm).await?;
     if !context.node.state().replicas.contains(&id) {
@@ -33,7 +33,7 @@ pub async fn list(context: &AgentContext, vm: &VmSelector) -> Result<Vec<PointSt
     }
     let (id, member, holder) = points_of(context, &id.into(), None).await?;
     match &holder.fault {
-        // With a fault, an empty list would mislead: the points exist, or existed.
+        // Report the error. An empty list would wrongly suggest that there never were any points.
         Some(fault) if holder.points.is_empty() => {
             Err(Refusal::new(Class::Failed, codes::REPLICA_UNUSABLE, fault.clone())
                 .remedy("fix the problem on the replica host; run `landfall vm locate VM` to find that host"))
@@ -42,7 +42,7 @@ pub async fn list(context: &AgentContext, vm: &VmSelector) -> Result<Vec<PointSt
     }
 }
 
-/// Records for each point which nodes list it and where it is damaged, from the answers of the nodes that have a copy.
+/// Annotates each point with the nodes that have an intact copy and the nodes that have a damaged copy.
 async fn who_has(context: &AgentContext, receiver: MemberId, id: VmId, points: Vec<Point>) -> Vec<PointStatus> {
     let state = context.node.state();
     let Some(replica) = state.replicas.get(&id) else { return points.into_iter().map(Into::into).collect() };
@@ -68,12 +68,12 @@ async fn who_has(context: &AgentContext, receiver: MemberId, id: VmId, points: V
     points.into_iter().map(show).collect()
 }
 
-/// Whether what another node lists is that point.
+/// Returns true if `other` is reachable and has the same sequence number and root hash as `point`.
 fn is_same(other: &Point, point: &Point) -> bool {
     other.state != PointState::Unreachable && (other.sequence, other.root) == (point.sequence, point.root)
 }
 
-/// A VM whose replication has ended is known only by its UUID.
+/// Resolves `vm` to its ID. Also accepts the UUID of a VM that is no longer replicated but still has points here.
 pub(crate) async fn resolve_any(context: &AgentContext, vm: &VmSelector) -> Result<VmId, Refusal> {
     match (resolve(&context.node, vm).await, vm.to_string().parse()) {
         (Err(_), Ok(id)) if !history::former(context, id).await.is_empty() => Ok(id),
@@ -81,7 +81,7 @@ pub(crate) async fn resolve_any(context: &AgentContext, vm: &VmSelector) -> Resu
     }
 }
 
-/// The points that former replicas have left on any node.
+/// Returns the points that former replicas of `vm` have left on any node.
 async fn list_former(context: &AgentContext, vm: VmId) -> Result<Vec<PointStatus>, Refusal> {
     let (state, mut all) = (context.node.state(), Vec::<PointStatus>::new());
     for (replica, points) in history::former(context, vm).await {
@@ -100,7 +100,8 @@ async fn list_former(context: &AgentContext, vm: VmId) -> Result<Vec<PointStatus
     if all.is_empty() { Err(no_replica(vm)) } else { Ok(all) }
 }
 
-/// The VM, the node that has its points, and what that says of them. Without a replica it is a node that has `asked`.
+/// Returns the VM's ID, the node that stores its points, and that node's report. If the VM has no current replica, uses
+/// a former replica that has the `requested` point.
 async fn points_of(
     context: &AgentContext,
     vm: &VmSelector,
@@ -118,7 +119,7 @@ async fn points_of(
     Ok((id, member, release::points_at(context, &state, member, id).await?))
 }
 
-/// The requested point; by default the newest that can be restored.
+/// Returns the requested point, or by default the newest restorable point.
 fn point_of(points: &[Point], asked: Option<u64>) -> Result<&Point, Refusal> {
     let point = match asked {
         Some(sequence) => points.iter().find(|point| point.sequence == sequence),
@@ -127,8 +128,10 @@ fn point_of(points: &[Point], asked: Option<u64>) -> Result<&Point, Refusal> {
     point.ok_or_else(|| no_point(points, asked))
 }
 
-/// Does `work` with the replica, its holder and the point `asked`. By default that is the newest, and its successor if
-/// a change set has replaced it before `work` could read it.
+/// Calls `work` with the VM's ID, its replica host and the `requested` point.
+///
+/// The default is the newest point. If a change set replaces that point before `work` reads it, retries with its
+/// successor.
 pub(crate) async fn with_point<T, F: Future<Output = Result<T, Refusal>>>(
     context: &AgentContext,
     vm: &VmSelector,
@@ -188,7 +191,7 @@ async fn export_at(
     Ok(PointExported { uuid: id, point: point.sequence, root: point.root.into(), node, files })
 }
 
-/// Which bytes differ between two points, as the node that holds them finds.
+/// Returns the byte ranges that differ between two points. The replica host does the comparison.
 pub async fn diff(context: &AgentContext, vm: &VmSelector, request: PointDiff) -> Result<PointDifference, Refusal> {
     let node = &context.node;
     Box::pin(super::rewinding::make_if_tick(context, resolve_any(context, vm).await?, Some(request.to))).await?;

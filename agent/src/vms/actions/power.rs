@@ -20,7 +20,7 @@ use crate::vms::context::AgentContext;
 use crate::vms::status::census::{of_node, resolve};
 use crate::vms::status::reports::if_down;
 
-/// How long another node may take: as long as its VM service, and a little.
+/// How long another node may take to start or stop a VM: its VM service's timeout plus a margin.
 const DEADLINE: Duration = Duration::from_secs(STOP_DEADLINE.as_secs() + 10);
 
 /// Starts or stops a VM on the node that has it.
@@ -31,7 +31,7 @@ pub(crate) async fn set(context: &AgentContext, vm: &VmSelector, on: bool) -> Re
         Some((member, of_node(node, member).await?.into_iter().find(|local| local.vm.id == id && !local.replica)?))
     });
     let mut places: Vec<(&Member, LocalVm)> = join_all(asked).await.into_iter().flatten().collect();
-    // libvirt may have it defined on several nodes: a second one must never start it over the same disks.
+    // libvirt may define the VM on several nodes. A second node must never start it on the same disks.
     if places.iter().any(|(_, local)| local.running) {
         places.retain(|(_, local)| local.running);
     } else if on && state.vm(id).returning.is_some() {
@@ -80,7 +80,8 @@ pub(crate) async fn set(context: &AgentContext, vm: &VmSelector, on: bool) -> Re
     }
 }
 
-/// A site without a quorum must still be able to stop its VMs, so a failure is only an event.
+/// Commits whether a failed-over VM should stay off. Never fails, since a site without a quorum must still be able to
+/// stop VMs; an unrecorded stop only produces a warning event.
 async fn record_purpose(node: &Node, done: &VmPower) {
     let is_off = done.vm_state == VmState::Stopped;
     if let Err(refusal) = set_stays_off(node, done.uuid, is_off).await
@@ -95,16 +96,16 @@ async fn record_purpose(node: &Node, done: &VmPower) {
     }
 }
 
-/// Stops all VMs of this node at the same time. One that fails does not keep the others running.
-/// This precedes a reboot, after which failed-over VMs start again.
+/// Stops all VMs on this node concurrently; one failure does not affect the others. Used before a reboot, after which
+/// failed-over VMs start again.
 pub(crate) async fn stop_all(node: &Node) -> Result<Vec<VmPower>, Refusal> {
-    // Refused while the service is silent: an empty list would say that nothing runs.
+    // Query the service directly and fail if it is down. An empty cached list would suggest that nothing is running.
     let (reports, state) = (node.vms.service()?.list().await?, node.state());
     let me = state.members.get(&node.me).ok_or_else(|| Refusal::not_found("node", node.name.as_str()))?;
     let running = reports.into_iter().filter(|report| report.state == VmState::Running);
     let running: Vec<_> =
         running.map(|report| LocalVm { vm: report.vm, replica: false, running: true, fault: None }).collect();
-    // A node that is about to be switched off may have no quorum.
+    // Ignore errors: a node that is about to be powered off may have no quorum.
     join_all(running.iter().map(|local| end_pending_start(node, local.vm.id))).await;
     join_all(running.iter().map(|local| set_at(node, me, local, false))).await.into_iter().collect()
 }

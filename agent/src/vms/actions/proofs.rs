@@ -1,4 +1,4 @@
-//! `point verify`, and what a failover does about a point that nobody has read back.
+//! Verifies recovery points by reading them back, for `point verify` and before a failover.
 
 use std::time::Duration;
 
@@ -18,15 +18,15 @@ use landfall_api::shapes::point::{CopyProof, PointProof, PointVerify};
 use landfall_api::shapes::vm::VmSelector;
 use landfall_api::shapes::wait::{WaitSeconds, timed_out};
 
-/// How often a wait asks how far it is.
+/// How often verification progress is polled.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
-/// How long the holder may take to say it.
+/// How long the replica host may take to report progress.
 const FIGURES_DEADLINE: Duration = Duration::from_secs(10);
-/// The same if `vm list` waits for it.
+/// The shorter progress timeout that `vm list` uses.
 const PERCENT_DEADLINE: Duration = Duration::from_millis(1_500);
 
-/// Reads a point back on every node that has it. Without a wait it begins, or says how far it is.
+/// Verifies a point on every node that has it. Without a wait, only starts verification or reports its progress.
 pub async fn verify(context: &AgentContext, vm: &VmSelector, request: PointVerify) -> Result<PointProof, Refusal> {
     let wait = request.wait_seconds;
     with_point(context, vm, request.point, |id, member, point| verify_copies(context, id, member, point, wait)).await
@@ -80,12 +80,12 @@ async fn verify_copies(
     })
 }
 
-/// Whether a point was read to its end.
+/// Returns true if verification has finished, with or without damage.
 fn is_read(figures: &ProofFigures) -> bool {
     figures.verified_at.is_some() || figures.damage.is_some()
 }
 
-/// Refuses a point that is still being read when `wait` is over.
+/// Fails with a timeout if the caller asked to `wait` and verification has not finished.
 fn refuse_unread(figures: &ProofFigures, wait: Option<WaitSeconds>) -> Result<(), Refusal> {
     let Some(wait) = wait.filter(|_| !is_read(figures)) else { return Ok(()) };
     let missing = format!("{} of {} bytes have been read", figures.read_bytes, figures.bytes);
@@ -111,7 +111,7 @@ fn proof(node: NodeName, found: Result<ProofFigures, Refusal>) -> CopyProof {
     CopyProof { node, read_bytes, verified_at: verified_at.map(Into::into), repaired, fault }
 }
 
-/// Lets `member` read a point back, and waits until it is through, or `wait` is over; says how far it is.
+/// Starts verifying `point` on `member`, and polls until it finishes or `wait` elapses. Returns the last progress.
 pub(crate) async fn prove(
     context: &AgentContext,
     vm: VmId,
@@ -123,7 +123,8 @@ pub(crate) async fn prove(
     let mut begin = true;
     loop {
         let figures = match ask(context, vm, member, point, begin).await {
-            // A node remembers one reading of a VM, and its weekly one may have followed ours since we last asked.
+            // A node remembers only one verification per VM, and the weekly check may have replaced this one. Start
+            // again.
             Err(refusal) if !begin && refusal.class == Class::NotFound => ask(context, vm, member, point, true).await?,
             figures => figures?,
         };
@@ -149,13 +150,13 @@ async fn ask(
     question::prove(vm, point, begin).ask_member(node, member, FIGURES_DEADLINE, codes::HOLDER_UNREACHABLE).await
 }
 
-/// How long a failover waits for its point to be read by default.
+/// How long a failover waits for verification by default.
 const FAILOVER_SECONDS: u64 = 45;
 
-/// How long an unplanned failover reads before it starts the VM: a small one is verified by then.
+/// How long an unplanned failover verifies before it starts the VM. Enough to finish for a small VM.
 pub(crate) const START_FIRST_SECONDS: u64 = 3;
 
-/// How much of the point that a failed-over VM runs from is read back, as long as that goes on.
+/// Returns the percentage verified of the point that a failed-over VM runs from, while verification is in progress.
 pub(crate) async fn percent_behind(context: &AgentContext, vm: &VmRecord<'_>) -> Option<u8> {
     let promotion = vm.promotion?;
     let asked = ask(context, vm.id, promotion.holder, context.node.state().runs_from(vm.id)?.sequence, false);
@@ -163,8 +164,10 @@ pub(crate) async fn percent_behind(context: &AgentContext, vm: &VmRecord<'_>) ->
     u8::try_from(figures.read_bytes.saturating_mul(100) / figures.bytes.max(1)).ok().map(|percent| percent.min(99))
 }
 
-/// Reads the chosen point back before anything is begun from it. A damaged one is refused.
-/// With `may_start_first` the reading goes on behind the VM after some seconds, unless the files were touched.
+/// Verifies `point` before a failover starts from it, and fails if it is damaged.
+///
+/// With `may_start_early`, returns after a few seconds and lets verification finish in the background, unless the
+/// point's files were modified.
 pub(crate) async fn before_failover(
     context: &AgentContext,
     vm: VmId,
@@ -190,7 +193,7 @@ pub(crate) async fn before_failover(
     figures.damage.map_or(Ok(()), |damage| Err(damaged(point, &damage)))
 }
 
-/// The refusal to fail over to a damaged point.
+/// Returns the error for a failover to a damaged point.
 pub(crate) fn damaged(point: &Point, damage: &str) -> Refusal {
     let message = format!("recovery point {} is damaged: {damage}", point.sequence);
     Refusal::new(Class::Refused, codes::DAMAGED, message).field("point").remedy(

@@ -1,7 +1,7 @@
-//! Whether a VM of this node can be sent to another cluster: its data ports are tried before anything is placed there.
+//! Tests the other site's data ports before a replica is placed there.
 //!
-//! Control and data have ports of their own, and a firewall that knows only the first one lets a replication be enabled
-//! that never sends anything.
+//! Control and data traffic use separate ports. If a firewall allowed only the control port, replication could be
+//! enabled but would never send anything.
 
 use futures_util::stream::{self, StreamExt};
 use landfall_proto::alpn::Alpn;
@@ -19,7 +19,7 @@ use crate::vms::context::AgentContext;
 use crate::vms::status::show;
 use landfall_api::shapes::vm::VmSelector;
 
-/// Nodes that are tried at one time.
+/// The maximum number of hosts probed concurrently.
 const AT_ONCE: usize = 16;
 
 /// Refuses to replicate a VM of this node to `to` if that cluster answers but none of its data ports does. A VM of
@@ -34,7 +34,7 @@ pub(crate) async fn check_data_ports(node: &Node, id: VmId, to: &Fqdn) -> Result
         return Ok(());
     }
     match answering(node, &peer.list.cap, &hosts, Alpn::Control).await {
-        // A site behind NAT opens the way to its data port itself, some seconds after pairing.
+        // A site behind NAT opens the path to its data port itself, a few seconds after pairing.
         None | Some(Route::Heard) => Ok(()),
         // The host may have been restarting during the first attempt.
         Some(_) if answering(node, &peer.list.cap, &hosts, Alpn::Data).await.is_some() => Ok(()),
@@ -42,7 +42,7 @@ pub(crate) async fn check_data_ports(node: &Node, id: VmId, to: &Fqdn) -> Result
     }
 }
 
-/// The way by which anybody answers at that port of any of `hosts`, whatever it says.
+/// Returns the route to the first of `hosts` that responds on `port`. A rejection counts as a response.
 async fn answering(node: &Node, cap: &Fqdn, hosts: &[Member], port: Alpn) -> Option<Route> {
     let tries = hosts.iter().map(|member| Way::to(cap, member, port)).map(|way| async move {
         match node.calls.dial(&way.target, way.alpn).await {
@@ -74,7 +74,7 @@ fn closed(from: &str, to: &Fqdn, hosts: &[Member]) -> Refusal {
     ))
 }
 
-/// Adds to the `refusal` of a wait for the first point a remedy for the cause.
+/// If waiting for the first recovery point timed out, adds the remedy from the VM's health report to `refusal`.
 pub(crate) async fn with_remedy(context: &AgentContext, vm: &VmSelector, refusal: Refusal) -> Refusal {
     if refusal.code != codes::TIMED_OUT {
         return refusal;

@@ -1,4 +1,4 @@
-//! `vm locate`, `enable`, `disable` and `move`: what an operator does to a relationship.
+//! `vm locate`, `vm enable`, `vm disable` and `vm move`: manage a VM's replication relationship.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -29,16 +29,16 @@ use crate::vms::context::AgentContext;
 use crate::vms::status::census::{census, committed_names, resolve, resolve_unprotected};
 use crate::vms::status::{places, primary_status, show};
 
-/// How long `vm enable` waits for a node to claim the VM, and to begin, before it answers all the same.
+/// How long `vm enable` waits for a node to claim the VM and start sending before it returns anyway.
 const CLAIM_WAIT: Duration = Duration::from_secs(3);
 
-/// How long `vm enable` waits until the images of a VM that was just found have been inspected.
+/// How long `vm enable` waits for the images of a newly discovered VM to be inspected.
 const MEASURE_WAIT: Duration = Duration::from_secs(5);
 
-/// How often a wait polls.
+/// The polling interval.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Where the replica is received: of a replica here, or of a primary by what its CAP answers.
+/// Returns the host that receives the VM's replica. At the primary site, this queries the replica site.
 pub async fn locate(context: &AgentContext, vm: &VmSelector) -> Result<VmLocation, Refusal> {
     let node = &context.node;
     let id = resolve(node, vm).await?;
@@ -55,7 +55,7 @@ pub async fn locate(context: &AgentContext, vm: &VmSelector) -> Result<VmLocatio
     Ok(VmLocation { uuid: id, node: at.node, address: at.data, epoch: at.epoch })
 }
 
-/// Replicates a VM of this cluster: places the replica first, so that a refusal there leaves nothing behind here.
+/// Enables replication of a VM. Places the replica first, so that a rejection leaves no state behind at this site.
 pub async fn enable(context: &AgentContext, vm: &VmSelector, mut request: VmEnable) -> Result<VmDetail, Refusal> {
     let node = &context.node;
     // A restarted agent knows its site's hosts and peers only once it has applied the log again.
@@ -106,7 +106,7 @@ pub async fn enable(context: &AgentContext, vm: &VmSelector, mut request: VmEnab
         request.recovery_points = placing::points_of_replica(context, id, &request.to).await?;
     }
     let placed = begin(context, &host, &local, &request).await?;
-    // The node that has the VM claims it within a moment; waiting for that makes the answer say where it is sent from.
+    // Wait briefly for the VM's host to claim it, so that the response can name the source host.
     drop(timeout(CLAIM_WAIT, begun(context, id)).await);
     if let Some(wait) = request.wait_seconds {
         first_point(context, id, asked_at, wait).await?;
@@ -152,7 +152,8 @@ pub(crate) async fn begin(
     Ok(placed)
 }
 
-/// What an earlier replication of the VM had, and `request` lacks. Its order, port and limit come back by themselves.
+/// Returns a note about options that the VM's earlier replication had and `request` omits. Boot order, port and
+/// bandwidth limit are restored automatically.
 fn not_as_before(former: &FormerOptions, request: &VmEnable) -> Option<String> {
     let points = (former.recovery_points > request.recovery_points.get())
         .then(|| format!("--recovery-points {}", former.recovery_points));
@@ -164,8 +165,8 @@ fn not_as_before(former: &FormerOptions, request: &VmEnable) -> Option<String> {
     })
 }
 
-/// The VM as a live node reports it, without a fault of a replicated disk, and that node. Waits for a newly found VM,
-/// whose images are inspected in the background.
+/// Returns the VM's host and that host's report. Fails if a disk cannot be replicated. Waits briefly for a newly
+/// discovered VM, whose images are inspected in the background.
 pub(crate) async fn measured(
     node: &Node,
     vm: &VmSelector,
@@ -204,7 +205,7 @@ pub(crate) async fn measured(
     }
 }
 
-/// The VM without the disks that are not to be replicated: the description that leaves this cluster does not name them.
+/// Returns the VM's specification without the `excluded` disks, so that the other site never sees them.
 fn without(vm: &VmSpec, excluded: &[DiskTarget]) -> Result<VmSpec, Refusal> {
     let targets: Vec<&str> = vm.disks.iter().map(|disk| disk.target.as_str()).collect();
     if let Some(unknown) = excluded.iter().find(|target| !targets.contains(&target.as_str())) {
@@ -218,7 +219,7 @@ fn without(vm: &VmSpec, excluded: &[DiskTarget]) -> Result<VmSpec, Refusal> {
     Ok(replicated)
 }
 
-/// Waits until a node sends the VM and says so, or it is not replicated any more.
+/// Waits until a node reports that it is sending the VM, or replication is disabled.
 async fn begun(context: &AgentContext, vm: VmId) {
     loop {
         let state = context.node.state();
@@ -259,7 +260,7 @@ async fn first_point(context: &AgentContext, vm: VmId, asked_at: Instant, wait: 
     }
 }
 
-/// Ends the replication of a VM.
+/// Disables replication of a VM.
 pub async fn disable(context: &AgentContext, vm: &VmSelector) -> Result<VmDisabled, Refusal> {
     let node = &context.node;
     let id = resolve(node, vm).await?;
@@ -298,7 +299,7 @@ pub async fn disable(context: &AgentContext, vm: &VmSelector) -> Result<VmDisabl
     Ok(VmDisabled { uuid: id, name: named, replica_left, ends_by_itself })
 }
 
-/// While a restore writes in place, the VM exists only in its replica.
+/// Fails while an in-place restore may need the replica, which is then the only complete copy of the VM.
 fn refuse_target_of_restore(node: &Node, vm: VmId) -> Result<(), Refusal> {
     let state = node.state();
     let target = state.site.labels_of(vm, node.outside.clock.wall()).find(|label| label.text == Label::IN_PLACE);
@@ -310,7 +311,7 @@ fn refuse_target_of_restore(node: &Node, vm: VmId) -> Result<(), Refusal> {
     )))
 }
 
-/// Hands a replica to another node of this cluster.
+/// Moves a replica to another node of this cluster.
 pub async fn transfer(context: &AgentContext, vm: &VmSelector, request: VmMove) -> Result<VmLocation, Refusal> {
     let node = &context.node;
     let id = resolve(node, vm).await?;
@@ -353,7 +354,7 @@ pub async fn transfer(context: &AgentContext, vm: &VmSelector, request: VmMove) 
         if let (Outcome::Epoch(epoch), _) = node.proposer.commit(command).await?
             && epoch != replica.epoch
         {
-            // It holds the replica by that very commit: nothing is copied.
+            // The target was already in sync, so the commit alone completed the move.
             let message = format!(
                 "{} is now the replica host of {}; it already had every recovery point",
                 target.node, replica.vm.name
@@ -372,7 +373,7 @@ pub async fn transfer(context: &AgentContext, vm: &VmSelector, request: VmMove) 
     Ok(VmLocation { uuid: id, node: at.node, address: at.data, epoch: at.epoch })
 }
 
-/// If the caller waits, waits until the replica has a point: before that there is nothing to transfer.
+/// Waits until the replica has a recovery point to transfer. Without `wait`, fails immediately if there is none.
 async fn copied_once(node: &Node, replica: &Replica, wait: Option<WaitSeconds>) -> Result<(), Refusal> {
     if replica.acknowledged {
         return Ok(());

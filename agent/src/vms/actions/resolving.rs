@@ -1,4 +1,4 @@
-//! `failover reverse` and `failover resolve`: what they would do, and what stands in their way.
+//! Plans `failover reverse` and `failover resolve`, which chooses one version of a VM after a split brain.
 
 use landfall_api::shapes::failover::{FailoverPlan, FailoverRequest};
 use landfall_proto::id::{Fqdn, VmId};
@@ -25,7 +25,7 @@ fn nothing(vm: VmId) -> Refusal {
         .remedy("run the command at the site where the VM runs now; check with `landfall failover status VM`")
 }
 
-/// Everything that stands in the way of replicating the other way, here and at the other cluster.
+/// Plans the reversal of replication, and collects its blockers from both sites.
 pub(crate) async fn prepare_reverse(
     context: &AgentContext,
     state: &State,
@@ -74,7 +74,7 @@ pub(crate) async fn prepare_reverse(
     }
 }
 
-/// What choosing a branch would do.
+/// Plans `failover resolve`, which keeps one site's version of the VM.
 pub(crate) async fn prepare(
     context: &AgentContext,
     state: &State,
@@ -131,8 +131,8 @@ pub(crate) async fn prepare(
     Ok(())
 }
 
-/// Refuses to choose this site's branch if the other site says that it would not drop its own. If that site is silent
-/// now, it refuses later, and the choice is open again.
+/// Fails if the other site suspects this one and would not give up its version of the VM. If that site is unreachable
+/// now, it rejects the choice later, and the operator must choose again.
 async fn refuse_if_suspected(context: &AgentContext, state: &State, vm: VmId, other: &Fqdn) -> Result<(), Refusal> {
     let Some(peer) = state.peers.get(other) else { return Ok(()) };
     match peers::first_answer(&context.node, peer, &question::site_done(SiteRequest::Obeys(Form, vm))).await {
@@ -141,8 +141,8 @@ async fn refuse_if_suspected(context: &AgentContext, state: &State, vm: VmId, ot
     }
 }
 
-/// The step that ends for good the replication of a VM that is failed over to this cluster; `None` for any other VM.
-/// Refused while the other cluster reports that it has the VM too, because then there is a better way.
+/// Returns the step that permanently stops replication of a VM whose failover to this site is complete, or `None` for
+/// any other VM. Fails if the primary site still responds for the VM, since reversing is then preferable.
 pub(crate) async fn detaching(
     context: &AgentContext,
     state: &State,
@@ -166,7 +166,7 @@ pub(crate) async fn detaching(
     Ok(Some(FailoverStep::Detach { id: promotion.id }))
 }
 
-/// If this cluster runs the branch that is kept, asks the other cluster to commit that decision.
+/// If the failed-over version at this site is the one to keep, asks the primary site to commit that decision.
 pub(crate) async fn ask_to_give_up(context: &AgentContext, state: &State, vm: VmId) -> Result<(), Refusal> {
     let (Some(promotion), Some(replica)) = (state.vm(vm).promotion, state.replicas.get(&vm)) else { return Ok(()) };
     let to = &replica.primary;
@@ -174,7 +174,8 @@ pub(crate) async fn ask_to_give_up(context: &AgentContext, state: &State, vm: Vm
 
     let (id, parent, point) = (promotion.id, promotion.parent, promotion.point);
     match give_up_at(context, peer, vm, (id, parent, point)).await {
-        // If home has failed again, the VM must still be able to start here. The choice is open again when home returns.
+        // The VM must be able to start here even if its home site has failed again. When that site returns, the
+        // operator must choose again.
         Err(why) if why.class == Class::Unreachable && takeover_at_home(state, vm).is_some() => {
             takeover::record(&context.node, state, vm, None).await
         }
@@ -182,7 +183,7 @@ pub(crate) async fn ask_to_give_up(context: &AgentContext, state: &State, vm: Vm
     }
 }
 
-/// Asks `peer` to stop its old copy of `vm` for good, because the `branch` is kept.
+/// Tells `peer` about the failover `id`, and asks it to stop its old copy of `vm` permanently.
 pub(crate) async fn give_up_at(
     context: &AgentContext,
     peer: &Peer,

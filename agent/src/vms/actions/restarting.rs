@@ -30,7 +30,7 @@ use crate::vms::status::census::{name, resolve};
 /// How often a waiting caller polls.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
-/// One VM's way to another host.
+/// A planned restart of one VM on another host.
 struct Move {
     vm: VmId,
     to: MemberId,
@@ -43,7 +43,7 @@ fn member(state: &State, host: &NodeName, field: &str) -> Result<MemberId, Refus
     state.member_named(host).map(|member| member.id).ok_or_else(unknown)
 }
 
-/// The replicas whose VMs `request` means.
+/// Returns the replicas of the failed-over VMs that `request` selects.
 async fn meant<'a>(context: &AgentContext, state: &'a State, request: &Restart) -> Result<Vec<&'a Replica>, Refusal> {
     let failed_over = || state.replicas.values().filter(|replica| state.vm(replica.vm.id).is_failed_over());
     match (&request.vm, &request.from) {
@@ -112,7 +112,8 @@ async fn plan(context: &AgentContext, state: &State, replica: &Replica, to: Opti
     Ok(Move { vm, to, step })
 }
 
-/// Refuses unless the new hosts admit all VMs. The command has no plan, so its warnings become events.
+/// Fails unless every VM passes the preflight check on its new host. Records warnings as events, since the command
+/// shows no plan.
 async fn admit(context: &AgentContext, state: &State, moves: &[Move], overcommit: bool) -> Result<(), Refusal> {
     let seen = vm_locations::recent(&context.node, Duration::ZERO).await;
     let is_off = |vm: VmId| {
@@ -139,7 +140,7 @@ async fn admit(context: &AgentContext, state: &State, moves: &[Move], overcommit
     Ok(())
 }
 
-/// Checks all VMs first, so that none stops if one cannot move.
+/// Restarts failed-over VMs on other hosts. Checks all VMs first, so that none is stopped if any cannot move.
 pub async fn restart(context: &AgentContext, request: Restart) -> Result<Vec<RestartedVm>, Refusal> {
     known_everywhere(&context.node, "--restart", feature::OWN_POINTS)?;
     let state = context.node.state();
@@ -166,7 +167,7 @@ pub async fn restart(context: &AgentContext, request: Restart) -> Result<Vec<Res
     Ok(replicas.into_iter().map(shown).collect())
 }
 
-/// The VM of `replica` is to stay on its host. If its guest has shut down by now, that host starts it again.
+/// Cancels a planned move of the VM of `replica`. If the guest has already shut down, its host starts it again.
 async fn call_off(context: &AgentContext, state: &State, replica: &Replica) -> Result<(), Refusal> {
     let vm = replica.vm.id;
     let Some(planned) = state.planned_restart(vm) else { return Ok(()) };
@@ -198,7 +199,7 @@ async fn wait_for(context: &AgentContext, moves: &[Move], wait: WaitSeconds) -> 
     ended.unwrap_or_else(|_| Err(timed_out("the move has started", &missing, wait)))
 }
 
-/// `None` once the VM is on its new host, and makes points there.
+/// Returns what the move is waiting for, or `None` once the VM is on its new host and creating recovery points.
 async fn what_is_missing(context: &AgentContext, &Move { vm, to, .. }: &Move) -> Result<Option<String>, Refusal> {
     let state = context.node.state();
     let vm_name = state.vm(vm).spec().map_or_else(|| vm.to_string(), |spec| spec.name.to_string());

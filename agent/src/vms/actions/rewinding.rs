@@ -1,4 +1,5 @@
-//! The past of a VM, asked at either site: its trail, making a point of a tick, and labelled points.
+//! Access to a VM's history from either site: lists its trail (rewind journal), builds a recovery point from a tick
+//! (journal entry), and creates labelled points.
 
 use std::time::Duration;
 
@@ -30,10 +31,10 @@ use crate::vms::peer::release;
 use crate::vms::status::census::{census, resolve};
 use crate::vms::status::{history, notes};
 
-/// How long a node may take for a plan: its VM service looks at every VM.
+/// How long a node may take to plan a restore, for which its VM service inspects every VM.
 const PLAN_DEADLINE: Duration = Duration::from_secs(60);
 
-/// Answers a member.
+/// Handles a rewind request from a member of this cluster.
 pub(crate) async fn here(context: &AgentContext, vm: VmId, asked: RewindRequest) -> Result<RewindAnswer, Refusal> {
     Ok(match asked {
         RewindRequest::List(window) => RewindAnswer::Listing(Box::new(context.replicas.list_trail(vm, window).await?)),
@@ -77,7 +78,8 @@ pub(crate) async fn here(context: &AgentContext, vm: VmId, asked: RewindRequest)
     })
 }
 
-/// Answers the site `from`, which may only read, label and describe the points of a VM that it sends.
+/// Handles a rewind request from the site `from`, which may only read, label, pin and describe the points of its own
+/// VMs.
 pub(crate) async fn for_primary(
     context: &AgentContext,
     from: &Fqdn,
@@ -120,7 +122,7 @@ pub(crate) async fn for_primary(
     }
 }
 
-/// Asks a node of this cluster, which may be this one.
+/// Sends a rewind request to `member`, or handles it directly if that is this node.
 pub(crate) async fn ask(
     context: &AgentContext,
     member: MemberId,
@@ -143,7 +145,7 @@ pub(crate) async fn ask(
 }
 
 async fn label_newest(context: &AgentContext, vm: VmId, label: Label) -> Result<(), Refusal> {
-    // Held until the commit: the next change set would take the place of this point.
+    // Hold the lock until the commit, or the next change set could replace this point.
     let store = context.replicas.store(&context.replicas.history(vm).await?).await?.lock_owned().await;
     if store.points().last().map(name_of) != Some(label.point) {
         let message = format!("a newer recovery point arrived before point {} could be labelled", label.point.sequence);
@@ -154,7 +156,7 @@ async fn label_newest(context: &AgentContext, vm: VmId, label: Label) -> Result<
     context.node.proposer.commit(Command::Site(Form, Box::new(change))).await.map(drop)
 }
 
-/// The primary of `vm`, for a `command` that is typed at the VM's own site.
+/// Returns the primary record of `vm`. Fails with advice for `command` if this is not the VM's primary site.
 pub(crate) fn sent<'a>(state: &'a State, vm: VmId, command: &str) -> Result<&'a Primary, Refusal> {
     let record = state.vm(vm);
     record.primary.ok_or_else(|| match record.replica {
@@ -176,14 +178,14 @@ fn listing(answer: RewindAnswer) -> Result<TrailListing, Refusal> {
     if let RewindAnswer::Listing(listing) = answer { Ok(*listing) } else { Err(mismatched("the replica host")) }
 }
 
-/// Refuses a point for whose label the other site has no room, before the VM notices anything.
+/// Fails if the replica site cannot accept another label. Checked up front, so that the VM is not disturbed in vain.
 pub(crate) async fn check_label(context: &AgentContext, primary: &Primary, undoes: bool) -> Result<(), Refusal> {
     let nothing = Window { from: UnixMillis(0), to: UnixMillis(0), rows: 0 };
     let there = listing(rewind::ask(&context.node, primary, RewindRequest::List(nothing)).await?)?;
     check_room_for_label(primary.vm.id, &there.labels, undoes)
 }
 
-/// The node of this site that has the points of `vm`, and these.
+/// Returns the node of this site that stores the recovery points of `vm`, and those points.
 async fn keeper(context: &AgentContext, vm: VmId) -> Result<(MemberId, Vec<Point>), Refusal> {
     let state = context.node.state();
     if let Some(replica) = state.replicas.get(&vm) {
@@ -193,7 +195,7 @@ async fn keeper(context: &AgentContext, vm: VmId) -> Result<(MemberId, Vec<Point
     former.map(|(former, points)| (former.holder, points)).ok_or_else(|| no_replica(vm))
 }
 
-/// The trail of a VM. The site that sends it shows that of the other one.
+/// Returns a VM's trail (rewind journal). The primary site fetches it from the replica site.
 pub async fn trail(context: &AgentContext, vm: &VmSelector, query: TrailQuery) -> Result<TrailStatus, Refusal> {
     known_everywhere(&context.node, "a trail", feature::HISTORY)?;
     let (vm, state, asked) =
@@ -205,7 +207,7 @@ pub async fn trail(context: &AgentContext, vm: &VmSelector, query: TrailQuery) -
     Ok(TrailStatus::of(vm, site, listing(answer)?))
 }
 
-/// Makes a point at this site, which stays for some minutes.
+/// Builds the chosen recovery point at this site. The point is retained for a few minutes.
 pub async fn make(context: &AgentContext, vm: &VmSelector, choice: PointChoice) -> Result<PointStatus, Refusal> {
     known_everywhere(&context.node, "--before for one VM", feature::HISTORY)?;
     let which = choice.which()?;
@@ -217,11 +219,12 @@ pub(crate) async fn made_here(context: &AgentContext, vm: VmId, which: Which) ->
     Ok(rewind::made(which, |asked| ask(context, member, vm, asked)).await?.0)
 }
 
-/// What a plan says of the disks and snapshots that `vm` has now, and would lack if it started from the point `number` of this site.
+/// Returns plan warnings about the disks and snapshots that `vm` would lose by starting from this site's point
+/// `number`.
 pub(crate) async fn left_behind(context: &AgentContext, vm: VmId, number: u64) -> Result<Vec<String>, Refusal> {
     let (member, _) = keeper(context, vm).await?;
     let (_, then) = rewind::made(Which::Number(number), |asked| ask(context, member, vm, asked)).await?;
-    // Its host also knows the disks that are not sent.
+    // Prefer the host's report, which also includes disks that are not replicated.
     let seen = census(&context.node).await.local.remove(&vm).map(|(_, local)| local.vm);
     let now = seen.or_else(|| Some(context.node.state().sending(vm)?.vm)).map(|spec| spec.disks).unwrap_or_default();
     let snapshots = notes::ending_snapshots(&context.node, vm).await;
@@ -238,7 +241,7 @@ pub(crate) async fn left_behind(context: &AgentContext, vm: VmId, number: u64) -
         .collect())
 }
 
-/// Why the points of a VM stay: those of this site, and those of the site that it is sent to.
+/// Returns why each of a VM's recovery points is retained, both at this site and at its replica site.
 pub async fn holds(context: &AgentContext, vm: &VmSelector) -> Result<Vec<PointHolds>, Refusal> {
     known_everywhere(&context.node, "showing why recovery points are retained", feature::STAYS)?;
     let vm = resolve_any(context, vm).await?;
@@ -262,7 +265,7 @@ pub async fn holds(context: &AgentContext, vm: &VmSelector) -> Result<Vec<PointH
     Ok(all)
 }
 
-/// Makes a point of the number `asked`, if that is a tick. What else is wrong with it, the caller finds and words.
+/// Builds a recovery point if `requested` names a tick (rewind journal entry). The caller reports an unknown number.
 pub(crate) async fn make_if_tick(context: &AgentContext, vm: VmId, asked: Option<u64>) -> Result<(), Refusal> {
     let Some(number) = asked.filter(|_| context.node.state().rewind_span().is_some()) else { return Ok(()) };
     let is_unlisted = |(_, points): &(MemberId, Vec<Point>)| points.iter().all(|point| point.sequence != number);
@@ -273,7 +276,7 @@ pub(crate) async fn make_if_tick(context: &AgentContext, vm: VmId, asked: Option
     }
 }
 
-/// `point create`.
+/// `point create`: creates a labelled recovery point of the VM's current state.
 pub async fn create(context: &AgentContext, vm: &VmSelector, request: PointCreate) -> Result<PointStatus, Refusal> {
     known_everywhere(&context.node, "`point create`", feature::HISTORY)?;
     let (vm, state) = (resolve(&context.node, vm).await?, context.node.state());

@@ -11,7 +11,7 @@ use crate::vms::context::AgentContext;
 use crate::vms::peer::release;
 use crate::vms::status::census::{name, newest};
 
-/// Fills in what a decision would do, and what its step needs.
+/// Asks the other site who may run the VM, and fills in `choice` and `plan` for the operator's decision.
 pub(crate) async fn prepare(
     context: &AgentContext,
     state: &State,
@@ -37,7 +37,7 @@ pub(crate) async fn prepare(
     }
 }
 
-/// The newest point of a replica here.
+/// Returns the newest recovery point of this site's replica, and records it in `plan`.
 async fn begin_with(context: &AgentContext, state: &State, vm: VmId, plan: &mut FailoverPlan) -> Option<PointName> {
     let replica = state.replicas.get(&vm)?;
     plan.node = Some(name(state, replica.holder));

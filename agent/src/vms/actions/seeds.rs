@@ -1,4 +1,4 @@
-//! `vm seed`: at the node that has the VM, or receives its replica.
+//! `vm seed`: carries a VM's initial replication on a disk. Exports on the VM's host and imports on the replica host.
 
 use landfall_proto::id::{MemberId, Root, VmId};
 use landfall_proto::{Class, Refusal};
@@ -13,7 +13,7 @@ use landfall_api::shapes::point::ExportedFile;
 use landfall_api::shapes::seed::{SeedAction, SeedRequest, Seeded};
 use landfall_api::shapes::vm::VmSelector;
 
-/// Writes or takes a seed.
+/// Exports or imports a seed.
 pub async fn seed(context: &AgentContext, vm: &VmSelector, request: SeedRequest) -> Result<Seeded, Refusal> {
     let node = &context.node;
     let id = resolve(node, vm).await?;
@@ -40,7 +40,7 @@ pub async fn seed(context: &AgentContext, vm: &VmSelector, request: SeedRequest)
     Ok(Seeded { uuid: id, action: request.action, node, taken_at: taken_at.into(), files })
 }
 
-/// The node that receives the replica.
+/// Returns the node that receives the VM's replica.
 fn receiver(context: &AgentContext, id: VmId, vm: &VmSelector) -> Result<MemberId, Refusal> {
     let state = context.node.state();
     state.replicas.get(&id).map(|replica| replica.receiver()).ok_or_else(|| {
@@ -55,7 +55,7 @@ fn receiver(context: &AgentContext, id: VmId, vm: &VmSelector) -> Result<MemberI
     })
 }
 
-/// The node that has the VM.
+/// Returns the node that hosts the VM.
 async fn host(context: &AgentContext, id: VmId, vm: &VmSelector) -> Result<MemberId, Refusal> {
     let state = context.node.state();
     if state.vm(id).is_failed_over() {
@@ -69,7 +69,7 @@ async fn host(context: &AgentContext, id: VmId, vm: &VmSelector) -> Result<Membe
     }
     let census = census(&context.node).await;
     let found = census.local.get(&id).and_then(|(node, _)| state.member_named(node));
-    // What is left here of a VM that has gone is an old copy.
+    // If the VM has moved to another site, only an outdated copy remains here.
     let has_left = state.vm(id).is_released() || state.vm(id).returning.is_some();
     found.filter(|_| !has_left).map(|member| member.id).ok_or_else(|| {
         Refusal::new(

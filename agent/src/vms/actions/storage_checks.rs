@@ -1,4 +1,4 @@
-//! Asks about the images of a VM before a plan relies on them.
+//! Checks that a VM's disk images are usable before a plan relies on them.
 
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ use crate::vms::status::census::name;
 /// How long a host may take to read the headers of a VM's images.
 const DEADLINE: Duration = Duration::from_secs(3);
 
-/// The fault with this `code` that the host of `vm` reports.
+/// Runs a storage check on the host of `vm`, and returns its error if that has the given `code`.
 pub(crate) async fn ask_host(context: &AgentContext, vm: VmId, code: &str) -> Option<Refusal> {
     let node = &context.node;
     let host = node.state().sending(vm)?.sender.filter(|host| member_view::live(node).get(host) == Some(&true))?;
@@ -33,12 +33,12 @@ pub(crate) async fn ask_host(context: &AgentContext, vm: VmId, code: &str) -> Op
     fault.filter(|why| why.code == code)
 }
 
-/// The unreadable disk of `vm`, which is a primary of this site.
+/// Returns the error for an unreadable disk of `vm`, whose primary site is this one.
 pub(crate) async fn damage(context: &AgentContext, vm: VmId) -> Option<Refusal> {
     ask_host(context, vm, codes::DISK_DAMAGED).await
 }
 
-/// The same for a primary of another `site`.
+/// Returns the error for an unreadable disk of `vm` at its remote primary `site`.
 pub(crate) async fn damage_at(node: &Node, site: &Fqdn, vm: VmId) -> Option<Refusal> {
     let state = node.state();
     let peer = state.peers.get(site).filter(|peer| peer.list.level.0 >= feature::RECOVERY)?;
@@ -50,7 +50,7 @@ pub(crate) async fn damage_at(node: &Node, site: &Fqdn, vm: VmId) -> Option<Refu
         .filter(|why| why.code == codes::DISK_DAMAGED)
 }
 
-/// What the plan of a failover says if `vm` has left images here that are newer than its points.
+/// Returns a failover plan warning if this site has saved images of `vm` that are newer than its recovery points.
 pub(crate) fn last_images_note(state: &State, vm: VmId) -> Option<String> {
     let LastImages { branch, host, at, .. } = last_images(state, vm)?;
     let images = format!("its images from {} (saved as branch {branch} on {})", Utc(at), name(state, host));

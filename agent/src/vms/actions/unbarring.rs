@@ -1,4 +1,4 @@
-//! `vm unbar`: the only way past the bar on half written images that nothing will complete.
+//! `vm unbar`: the only way to lift the start block on half-written images whose restore or failback will never finish.
 
 use landfall_api::events::Happening;
 use landfall_api::shapes::rewind::{VmUnbar, VmUnbarred};
@@ -13,11 +13,11 @@ use crate::node::levels::known_everywhere;
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::resolve;
 
-/// Gives the images of `selector` up.
+/// Abandons the unfinished write to a VM's images and lifts its start block.
 pub async fn unbar(context: &AgentContext, selector: &VmSelector, request: VmUnbar) -> Result<VmUnbarred, Refusal> {
     let node = &context.node;
     known_everywhere(node, "`vm unbar`", feature::HALF_RESTORED)?;
-    // A VM that has left, and is not replicated, is known only by its UUID.
+    // A VM that has left this site and is not replicated can only be named by its UUID.
     let vm = match selector.to_string().parse() {
         Ok(vm) => vm,
         Err(_) => resolve(node, selector).await?,

@@ -1,4 +1,4 @@
-//! Answers the other cluster of a VM about its failovers.
+//! Handles a paired site's requests about the failovers of a VM.
 
 pub mod release;
 pub mod sibling;

@@ -1,4 +1,5 @@
-//! Answering the primary's cluster: taking the right to run a VM, declining it, and whether a primary here runs.
+//! Handles the handoff in a planned failover, where this site takes or declines the right to run a VM that its primary
+//! site has released. Also answers whether a VM is running at this site.
 
 use std::time::Duration;
 
@@ -19,28 +20,28 @@ use crate::replica_host::receive::barred;
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::{name, replica_at};
 
-/// How long another node of this cluster may take to say what it has: less than the asking peer waits.
+/// How long another member may take to respond. Shorter than the requesting site's own timeout.
 const ASK_DEADLINE: Duration = Duration::from_millis(1_500);
 
-/// How old the hosts' answers may be. A site's plan asks about all its VMs at once.
+/// The maximum age of a cached host survey. A site plan asks about all VMs at once, so the requests share a survey.
 const SIGHTING_AGE: Duration = Duration::from_millis(500);
 
-/// What a peer asks about a VM that it released.
+/// A paired site's request about a VM that it has released in a planned failover.
 #[derive(Clone, Copy, Debug)]
 pub struct RightRequest {
-    /// The VM.
+    /// The released VM.
     pub vm: VmId,
-    /// The departure.
+    /// The ID of the planned failover.
     pub id: PromotionId,
-    /// Its order.
+    /// The failover's position in the primary site's log, which orders it among the VM's other failovers.
     pub order: Position,
-    /// The content at which it was released.
+    /// The recovery point that holds the VM's final state at the primary site.
     pub point: PointName,
-    /// What is wanted.
+    /// Whether to take the right to run, decline it, or only report the outcome.
     pub wish: HandOffRequest,
 }
 
-/// Answers `from`, as its certificate proved it.
+/// Handles a handoff request from the site `from`, which the caller has authenticated by its certificate.
 pub async fn answer(context: &AgentContext, from: &Fqdn, asked: RightRequest) -> ControlAnswer {
     match carry_out(context, from, asked).await {
         Ok(answer) => answer,
@@ -56,18 +57,18 @@ async fn carry_out(context: &AgentContext, from: &Fqdn, asked: RightRequest) -> 
         Refusal::new(Class::NotFound, codes::NO_REPLICA, format!("this site has no replica of {vm} for {from}"))
             .field("vm")
     })?;
-    // The outcome is not reported either: its record may be lost.
+    // After `cluster recover`, do not even report the outcome, because its record may be lost.
     state.refuse_unknown(vm)?;
     let taking = wish == HandOffRequest::Take;
     let standing = state.hand_off(vm, from, id, order);
-    // With an obstacle the VM would run nowhere, so its own cluster must start it again.
+    // If the VM cannot start here, decline, so that its primary site starts it again.
     let obstacle = match taking && standing == HandOff::Open {
         true => obstacle(context, &state, replica).await,
         false => None,
     };
     let step = match wish {
         HandOffRequest::Look => return Ok(ControlAnswer::HandOff(standing)),
-        // An answer is final, whatever content is here now: a VM that was taken has newer points soon.
+        // A decision is final, so do not compare content again: a VM that was taken over soon has newer points.
         HandOffRequest::Take if standing != HandOff::Open => return Ok(ControlAnswer::HandOff(standing)),
         HandOffRequest::Take if obstacle.is_none() => {
             let point = present(&holder_of(context, &state, replica).await?, point)?;
@@ -94,8 +95,9 @@ async fn carry_out(context: &AgentContext, from: &Fqdn, asked: RightRequest) -> 
     }
 }
 
-/// The newest point here; refused if its content is not the released one. Its number may be higher: a sender that was
-/// about to take the next instant of the stopped VM has sent the same content once more.
+/// Returns the replica's newest point, or fails if its content differs from the released `point`.
+///
+/// Its number may be higher, because the sender may have run one more cycle on the stopped VM.
 fn present(holder: &HolderFigures, point: PointName) -> Result<PointName, Refusal> {
     let newest = holder.points.iter().rev().find(|listed| listed.state != PointState::Unreachable);
     if let Some(newest) = newest
@@ -113,12 +115,12 @@ fn present(holder: &HolderFigures, point: PointName) -> Result<PointName, Refusa
     Err(Refusal::new(Class::Refused, codes::OTHER_CONTENT, message).field("point"))
 }
 
-/// What the holder of a replica knows of it.
+/// Returns the replica host's report on `replica`, including its recovery points.
 pub async fn holder_of(context: &AgentContext, state: &State, replica: &Replica) -> Result<HolderFigures, Refusal> {
     points_at(context, state, replica.holder, replica.vm.id).await
 }
 
-/// What `member`, which has the points of `vm`, knows of them.
+/// Returns the report of `member` on its recovery points of `vm`. Fails if the member does not respond.
 pub async fn points_at(
     context: &AgentContext,
     state: &State,
@@ -132,7 +134,7 @@ pub async fn points_at(
     })
 }
 
-/// What `member` does for a failover of `vm`, or what keeps the VM from running there; `Err` if it does not answer.
+/// Returns the failover progress of `vm` on `member`, including any start error. Fails if the member does not respond.
 pub async fn run_figures(
     context: &AgentContext,
     state: &State,
@@ -147,8 +149,8 @@ pub async fn run_figures(
     question::run(vm).answer_of(&context.node, member, ASK_DEADLINE).await.ok_or_else(silent)
 }
 
-/// What keeps a replica from being started where it is held. A test that has started shows that it can be, though
-/// perhaps without something that it needs.
+/// Returns the error that would prevent the VM from starting on its replica host. If a test VM has started, only a
+/// resource that is missing on that host counts.
 pub async fn obstacle(context: &AgentContext, state: &State, replica: &Replica) -> Option<Refusal> {
     let vm = replica.vm.id;
     let RunFigures { step, fault, .. } = run_figures(context, state, replica.holder, vm).await.ok()??;
@@ -156,7 +158,7 @@ pub async fn obstacle(context: &AgentContext, state: &State, replica: &Replica) 
     fault.filter(|fault| !has_started || fault.code == MISSING_AT_REPLICA)
 }
 
-/// Whether the replica of `vm` runs here as the VM; refused with what keeps it, or would keep it, from that.
+/// Answers whether the VM is running from `replica`, or returns the error that prevents or would prevent that.
 async fn replica_runs(context: &AgentContext, state: &State, replica: &Replica) -> ControlAnswer {
     let vm = replica.vm.id;
     let Some(promotion) = state.vm(vm).promotion else {
@@ -172,7 +174,7 @@ async fn replica_runs(context: &AgentContext, state: &State, replica: &Replica) 
     }
 }
 
-/// Whether the VM, replicated between `from` and this cluster, runs here: `None` if that is not known.
+/// Answers whether a VM that is replicated between `from` and this site is running here. `Runs(None)` means unknown.
 pub async fn runs(context: &AgentContext, from: &Fqdn, vm: VmId) -> ControlAnswer {
     let node = &context.node;
     let state = node.state();

@@ -1,4 +1,6 @@
-//! Answering the cluster at the other end of a relationship: keeping a replica of what runs there, and branches.
+//! Handles a paired site's requests to reverse replication and to report or resolve a split brain.
+//!
+//! An unplanned failover creates a branch: a second version of the VM that diverges from the primary site's old copy.
 
 use landfall_api::events::Happening;
 use landfall_proto::id::{Fqdn, UnixMillis, VmId};
@@ -25,21 +27,21 @@ async fn commit(context: &AgentContext, vm: VmId, step: FailoverStep) -> Result<
     obey(&context.node, vm, step).await
 }
 
-/// What the cluster that runs a VM asks of this one.
+/// A request from the site that now runs a VM for this site to store its replica.
 #[derive(Clone, Copy, Debug)]
 pub struct ReturnRequest {
-    /// The VM.
+    /// The failed-over VM.
     pub vm: VmId,
-    /// What this cluster is to keep the replica of.
+    /// The failover that created the version to be replicated.
     pub back: Return,
-    /// What that descends from.
+    /// The earlier failover from which that version descends.
     pub parent: Option<PromotionId>,
-    /// Whether it only wants to know what stands in the way.
+    /// If true, only reports the blockers and does not reverse replication.
     pub check: bool,
 }
 
-/// `from` runs the VM and asks this cluster to keep a replica. Answers with all obstacles; none if the replica is kept,
-/// or could be.
+/// Handles a request from the site `from`, which runs the VM, to reverse replication. Responds with all blockers; an
+/// empty list means that the reversal is done or, in a dry run, possible.
 pub async fn retain_replica(context: &AgentContext, from: &Fqdn, asked: ReturnRequest) -> ControlAnswer {
     match carry_out(context, from, asked).await {
         Ok(blockers) => ControlAnswer::Return { blockers },
@@ -69,7 +71,7 @@ async fn carry_out(context: &AgentContext, from: &Fqdn, asked: ReturnRequest) ->
             return Ok(vec![suspect]);
         }
         match release::runs(context, from, vm).await {
-            // The order comes from where the VM runs, and nothing runs here: this branch gives way to it.
+            // The VM runs at the requesting site and the old copy here is off, so keep the requester's version.
             ControlAnswer::Runs(Some(false)) => {
                 if !check && blockers.len() == 1 {
                     give_way(context, from, asked).await?;
@@ -97,7 +99,7 @@ async fn carry_out(context: &AgentContext, from: &Fqdn, asked: ReturnRequest) ->
     Ok(Vec::new())
 }
 
-/// Only the site that runs a VM asks for its replica. If another site has reported the branch, `from` takes its place.
+/// Records that `from` now runs a branch that another site reported. Only the site that runs a VM asks for a reversal.
 async fn follow_branch(context: &AgentContext, from: &Fqdn, asked: ReturnRequest) -> Result<(), Refusal> {
     let (vm, state) = (asked.vm, context.node.state());
     let known = state.vm(vm).rival.filter(|known| known.id == asked.back.id && state.may_claim_branch(vm, from));
@@ -105,7 +107,7 @@ async fn follow_branch(context: &AgentContext, from: &Fqdn, asked: ReturnRequest
     commit(context, vm, FailoverStep::Branch(Box::new(Rival { from: from.clone(), ..known.clone() }))).await
 }
 
-/// No node has the old copy, so the replica begins empty.
+/// Reverses replication into an empty replica, because no node has the VM's old copy.
 async fn take_first_copy(context: &AgentContext, from: &Fqdn, asked: ReturnRequest) -> Result<Vec<Refusal>, Refusal> {
     let ReturnRequest { vm, back, parent, check } = asked;
     let (node, state) = (&context.node, context.node.state());
@@ -118,7 +120,7 @@ async fn take_first_copy(context: &AgentContext, from: &Fqdn, asked: ReturnReque
         storage: state.permit(from)?.storage,
         largest_disk: placement::largest_disk(disks.clone()),
         bytes: disks.fold(0, |sum, disk| sum.saturating_add(disk.bytes)),
-        // What its thin disks take is known only where they are.
+        // Only the site that runs the VM knows the allocated size of its thin disks.
         allocated: Some(0),
         except: None,
         even_quarantined: false,
@@ -163,7 +165,8 @@ fn still_there(state: &State, vm: VmId, runs: bool, from: &Fqdn) -> Refusal {
     ))
 }
 
-/// Decides that the other branch is kept. The node that has the VM makes sure that it is off, and gives up the right.
+/// Commits that the other site's version is kept. The VM's host then ensures it is off and gives up the right to run
+/// it.
 async fn give_way(context: &AgentContext, from: &Fqdn, asked: ReturnRequest) -> Result<(), Refusal> {
     let ReturnRequest { vm, back, parent, .. } = asked;
     let rival = rival(from, back.id, parent, back.point);
@@ -175,7 +178,7 @@ fn rival(from: &Fqdn, id: PromotionId, parent: Option<PromotionId>, point: Point
     Rival { id, parent, from: from.clone(), point, since: UnixMillis(0), keep: None, yielded: false }
 }
 
-/// `from` runs a branch of a VM of this cluster.
+/// Records a split brain: the site `from` has started one of this site's VMs in an unplanned failover.
 pub async fn branch(
     context: &AgentContext,
     from: &Fqdn,
@@ -206,7 +209,7 @@ pub async fn branch(
     }
 }
 
-/// The branch that this cluster runs of a VM of `from`, if it does.
+/// Answers with the unplanned failover, if any, in which this site runs a VM of the site `from`.
 pub fn branch_of(context: &AgentContext, from: &Fqdn, vm: VmId) -> ControlAnswer {
     let state = context.node.state();
     let replica = state.replicas.get(&vm).filter(|replica| replica.primary == *from);
@@ -214,10 +217,11 @@ pub fn branch_of(context: &AgentContext, from: &Fqdn, vm: VmId) -> ControlAnswer
     ControlAnswer::Branch(promotion.map(|promotion| (promotion.id, promotion.parent, promotion.point)))
 }
 
-/// `from` keeps its own branch of the VM, or only asks what became of this cluster's: `Declined` once that is over.
+/// Abandons this site's branch `id` because `from` keeps its own version. With `query_only`, only reports the branch's
+/// status. Responds with `Declined` once the branch no longer exists.
 pub async fn abandon(context: &AgentContext, from: &Fqdn, vm: VmId, id: PromotionId, look: bool) -> ControlAnswer {
     match became(&context.node.state(), from, vm, id, look) {
-        // This answer is final, so it must not rest on local state, which may be older than the branch.
+        // `Declined` is final, and local state may predate the branch. Commit a probe to catch up, then check again.
         HandOff::Declined => match context.node.proposer.commit(Command::Probe).await {
             Ok(_) => ControlAnswer::HandOff(became(&context.node.state(), from, vm, id, look)),
             Err(refusal) => ControlAnswer::Refused(refusal),
@@ -231,7 +235,8 @@ pub async fn abandon(context: &AgentContext, from: &Fqdn, vm: VmId, id: Promotio
     }
 }
 
-/// What became of the branch `id`: `Declined` if it is over, `Open` if it exists and is not being dropped.
+/// Returns the status of the branch `id`: `Declined` if it has ended, `Open` if it is active, and `Taken` if it is
+/// being abandoned or has left the replication relationship.
 fn became(state: &State, from: &Fqdn, vm: VmId, id: PromotionId, look: bool) -> HandOff {
     if state.replicas.get(&vm).is_none_or(|replica| replica.primary != *from) {
         // A detached VM is outside the relationship: the cluster that keeps the other branch continues alone.
@@ -240,7 +245,7 @@ fn became(state: &State, from: &Fqdn, vm: VmId, id: PromotionId, look: bool) -> 
         return if stands { HandOff::Taken } else { HandOff::Declined };
     }
     match state.vm(vm).promotion.filter(|_| !state.is_over(vm, id)) {
-        // It goes on under another id, whose notice follows. The old copy must stay barred until then.
+        // The branch continues under a new ID, which will be announced. The old copy must stay blocked until then.
         None if look && (has_moved_in(state, vm) || state.refuse_overwritten(vm).is_err()) => HandOff::Open,
         None => HandOff::Declined,
         Some(promotion) if promotion.state == PromotionState::Abandoning => HandOff::Taken,
@@ -248,13 +253,13 @@ fn became(state: &State, from: &Fqdn, vm: VmId, id: PromotionId, look: bool) -> 
     }
 }
 
-/// Whether the failover of `vm` began when it moved into its own images, and still stands.
+/// Returns true if the active failover of `vm` was created by a run that moved the VM into its own disk images.
 fn has_moved_in(state: &State, vm: VmId) -> bool {
     let promotion = state.vm(vm).promotion.filter(|one| one.order.is_none() && !one.state.is_over());
     promotion.is_some_and(|one| state.site.runs.values().any(|run| departure_in(run, vm) == one.id))
 }
 
-/// `from` runs the branch that is kept: this cluster's gives way.
+/// Gives up this site's version of `vm` in favor of the branch `id` that `from` runs.
 pub async fn give_up(context: &AgentContext, from: &Fqdn, vm: VmId, id: PromotionId) -> ControlAnswer {
     let state = context.node.state();
     let named = state.vm(vm).rival.is_some_and(|rival| rival.id == id && rival.from == *from);

@@ -1,4 +1,4 @@
-//! Collects on demand which VMs exist, replicated or not, and what the nodes know of each.
+//! Queries the cluster's nodes for their VMs and per-VM statistics, and resolves VM names to IDs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -19,25 +19,25 @@ use crate::node::targets::control_target;
 use crate::node::{Node, member_view, question, vm_list};
 use crate::vms::context::AgentContext;
 
-/// How long a node may take to report what it knows of a VM.
+/// How long a node may take to report its VM list or a VM's statistics.
 const FIGURES_DEADLINE: Duration = Duration::from_millis(1_500);
-/// The same for a command that cannot do without it, while the node is seen to be up.
+/// The longer timeout for commands that require the recovery points. Applies while gossip considers the node live.
 const POINTS_DEADLINE: Duration = Duration::from_secs(10);
 /// How long a restarted host may take to list its VMs. Its VM service must reconnect, and gossip must notice the host.
 const RECONNECT_DEADLINE: Duration = Duration::from_secs(6);
-/// The pause between two questions to such a host.
+/// The pause before a restarted host is asked again.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
-/// All VMs: replicated ones, and those that only run here.
+/// All VMs on this site's hosts, whether replicated or not. Excludes replicas.
 pub(crate) struct Census {
-    /// By VM: the node that has it, and the VM.
+    /// Each VM's host, and that host's report on it.
     pub(crate) local: BTreeMap<VmId, (NodeName, LocalVm)>,
     /// The hosts that have not listed their VMs.
     unlisted: Vec<NodeName>,
 }
 
-/// The VMs of one node; `None` if it or its VM service does not answer. A node that is seen to be gone is not awaited,
-/// because the operator is then in a hurry.
+/// Returns the VMs of `member`, or `None` if its agent or VM service does not respond. Does not wait for a node that
+/// gossip considers down, so that commands stay fast during an outage.
 pub(crate) async fn of_node(node: &Node, member: &Member) -> Option<Vec<LocalVm>> {
     if member.id == node.me {
         return node.vms.vms().map(|_| node.vms.local());
@@ -48,8 +48,8 @@ pub(crate) async fn of_node(node: &Node, member: &Member) -> Option<Vec<LocalVm>
     vm_list::of_member(node, member.id, FIGURES_DEADLINE).await
 }
 
-/// The answer of `member` to a request that agents of the first release do not know, or why there is none. A node that
-/// is seen to be gone is not awaited.
+/// Sends `member` a request that older agents may not support. Returns the response, or a reason for display. Does not
+/// wait for a node that gossip considers down.
 pub(crate) async fn ask<A>(
     node: &Node,
     member: &Member,
@@ -83,7 +83,7 @@ pub(crate) async fn census(node: &Node) -> Census {
         .map(|member| async { (member.node.clone(), of_node(node, member).await) });
     let mut local = BTreeMap::new();
     let mut unlisted = Vec::new();
-    // A service that cannot list its VMs yet reports none, and a fault.
+    // A service that cannot list its VMs yet reports an empty list and an error.
     let has_fault = node.vms.state().fault().is_some();
     for (name, vms) in join_all(asked).await {
         let Some(vms) = vms.filter(|vms| !(vms.is_empty() && has_fault && name == node.name)) else {
@@ -91,7 +91,7 @@ pub(crate) async fn census(node: &Node) -> Census {
             continue;
         };
         for vm in vms.into_iter().filter(|vm| !vm.replica) {
-            // A migration may leave a definition behind.
+            // Prefer the host that runs the VM, since a migration may leave a definition behind.
             if vm.running || !local.contains_key(&vm.vm.id) {
                 local.insert(vm.vm.id, (name.clone(), vm));
             }
@@ -100,11 +100,11 @@ pub(crate) async fn census(node: &Node) -> Census {
     Census { local, unlisted }
 }
 
-/// Those of `vms` that no node has; `None` unless every node and its VM service answer.
+/// Returns the `vms` that exist on no node, or `None` unless every node and its VM service respond.
 pub(crate) async fn absent(node: &Node, vms: &[VmId]) -> Option<Vec<VmId>> {
     let state = node.state();
     let mut hosts = member_view::candidates(node, *vms.first()?).into_iter().filter(|host| !host.witness);
-    // A service whose folder is not mounted lists nothing.
+    // A service whose VM directory is not mounted reports an empty list.
     if hosts.any(|host| host.vm_service_fault.is_some()) {
         return None;
     }
@@ -114,8 +114,10 @@ pub(crate) async fn absent(node: &Node, vms: &[VmId]) -> Option<Vec<VmId>> {
     Some(vms.iter().copied().filter(|vm| !present.contains(vm)).collect())
 }
 
-/// Finds the VM that a request names. Every node is asked for a name: a VM that was recreated under its old name
-/// differs from the replicated one, and Landfall does not guess which is meant.
+/// Resolves a VM name or UUID to an ID.
+///
+/// Names are looked up on every node. A VM that was recreated under its old name differs from the replicated VM, which
+/// makes the name ambiguous.
 pub(crate) async fn resolve(node: &Node, vm: &VmSelector) -> Result<VmId, Refusal> {
     let state = node.state();
     if let Ok(id) = vm.to_string().parse::<VmId>()
@@ -173,10 +175,10 @@ pub(crate) async fn complete_census(node: &Node) -> Census {
     }
 }
 
-/// How many VMs of one name a refusal tells apart; `vm list` shows all of them.
+/// The maximum number of VMs listed in the error for an ambiguous name. `vm list` shows all of them.
 const TOLD_APART_MAX: usize = 8;
 
-/// What distinguishes a VM from others of the same name.
+/// Describes a VM so that it can be distinguished from others with the same name.
 fn told_apart(state: &State, census: &Census, id: VmId) -> String {
     let at = census.local.get(&id).map(|(node, _)| node);
     let what = match (state.replicas.get(&id), state.primaries.get(&id), at) {
@@ -195,7 +197,7 @@ pub(crate) fn committed_names(state: &State) -> BTreeMap<VmId, String> {
     replicas.chain(primaries).collect()
 }
 
-/// What `member` knows of `vm`; `None` if it does not answer.
+/// Returns the statistics of `member` for `vm`, or `None` if it does not respond.
 pub(crate) async fn figures(context: &AgentContext, member: MemberId, vm: VmId) -> Option<Figures> {
     let node = &context.node;
     if member == node.me {
@@ -204,7 +206,8 @@ pub(crate) async fn figures(context: &AgentContext, member: MemberId, vm: VmId) 
     question::figures(vm).answer_of(node, member, FIGURES_DEADLINE).await
 }
 
-/// What `member` has of the replica of `vm`; `None` if it does not answer. A busy node is not called silent.
+/// Returns the report of `member` on its replica of `vm`, or `None` if it does not respond. A slow node gets more time
+/// while gossip considers it live.
 pub(crate) async fn replica_at(context: &AgentContext, member: MemberId, vm: VmId) -> Option<HolderFigures> {
     let node = &context.node;
     if member == node.me {
@@ -222,14 +225,13 @@ pub(crate) async fn replica_at(context: &AgentContext, member: MemberId, vm: VmI
     }
 }
 
-/// What the nodes of the in-sync set besides the one that receives a replica know of it: those that are seen to be up,
-/// and answer.
+/// Returns the replica reports of the responding in-sync nodes, other than the node that receives `replica`.
 pub(crate) async fn copies(context: &AgentContext, replica: &Replica) -> Vec<(MemberId, HolderFigures)> {
     let all = figures_of_copies(context, replica).await.into_iter();
     all.filter_map(|(member, figures)| Some((member, figures.holder?))).collect()
 }
 
-/// All that those nodes say of it.
+/// Returns the full statistics of the responding in-sync nodes, other than the node that receives `replica`.
 pub(crate) async fn figures_of_copies(context: &AgentContext, replica: &Replica) -> Vec<(MemberId, Figures)> {
     let view = context.node.view.borrow().clone();
     let up = |member: MemberId| member == context.node.me || view.get(&member).is_some_and(|seen| seen.live);
@@ -243,7 +245,7 @@ pub(crate) fn name(state: &State, member: MemberId) -> NodeName {
     found.unwrap_or_else(|| removed_member(member))
 }
 
-/// A member that is no longer listed is called by its number.
+/// Returns a placeholder name, based on the ID, for a member that has been removed.
 fn removed_member(member: MemberId) -> NodeName {
     match format!("member-{}", member.number()).parse() {
         Ok(name) => name,
@@ -251,7 +253,7 @@ fn removed_member(member: MemberId) -> NodeName {
     }
 }
 
-/// The newest point that is on a node that answers, damaged or not.
+/// Returns the newest reachable point, even if it is damaged.
 pub(crate) fn newest(points: &[Point]) -> Option<&Point> {
     points.iter().rev().find(|point| point.state != PointState::Unreachable)
 }

@@ -1,4 +1,4 @@
-//! `failover status`: how far a failover is, as this cluster knows it.
+//! `failover status`: reports a failover's progress as this site sees it.
 
 use std::time::Duration;
 
@@ -25,16 +25,16 @@ use crate::vms::actions::proofs::percent_behind;
 use crate::vms::context::AgentContext;
 use crate::vms::peer::release;
 
-/// How long a node may take to say what it does.
+/// How long a node may take to report what remains of a test failover.
 const FIGURES_DEADLINE: Duration = Duration::from_millis(1_500);
 
-/// How far the failover of a VM is.
+/// Returns the failover status of a VM.
 pub async fn status(context: &AgentContext, vm: &VmSelector) -> Result<FailoverStatus, Refusal> {
     let id = resolve(&context.node, vm).await?;
     Ok(with_next_step(context, id).await)
 }
 
-/// As [`status_of`], with the VM's phase and next step.
+/// Like [`status_of`], but adds the VM's phase, next step, verification progress and stored branches.
 pub(crate) async fn with_next_step(context: &AgentContext, vm: VmId) -> FailoverStatus {
     let state = context.node.state();
     let record = state.vm(vm);
@@ -44,7 +44,7 @@ pub(crate) async fn with_next_step(context: &AgentContext, vm: VmId) -> Failover
         percent_behind(context, &record),
         super::history::branches(context, vm)
     );
-    // A holder of an older version names its branches only with its points.
+    // Merge both lists, because an older replica host reports its branches only together with its points.
     status.branches.extend(kept.into_iter().map(|kept| kept.branch));
     status.branches.sort();
     status.branches.dedup();
@@ -98,7 +98,7 @@ pub(crate) async fn status_of(context: &AgentContext, vm: VmId) -> FailoverStatu
         Err(silent) => status.fault = Some(silent.into()),
     }
     if receiver.is_some_and(|receiver| receiver != member) {
-        // A test stays at the node where it was begun.
+        // A test failover stays on the node where it started, even if the replica moves.
         copy = copy_at(member).await;
     }
     let begun_with = |point: &&Point| Some(point.sequence) == status.point;
@@ -107,7 +107,7 @@ pub(crate) async fn status_of(context: &AgentContext, vm: VmId) -> FailoverStatu
     status
 }
 
-/// Says what is committed of a failover, and returns the node whose part it is.
+/// Fills `status` from the committed state, and returns the node that is responsible for the failover.
 fn describe(state: &State, vm: &VmRecord<'_>, status: &mut FailoverStatus) -> Option<MemberId> {
     let sender = vm.primary.and_then(|primary| primary.sender);
     if let Some(promotion) = vm.promotion {
@@ -159,7 +159,7 @@ fn branch(rival: &Rival) -> FailoverBranch {
     }
 }
 
-/// What `member` does for the failover of `vm`; refused if it does not answer.
+/// Returns the failover progress of `vm` on `member`. Fails with a remedy if the member does not respond.
 async fn figures(
     context: &AgentContext,
     state: &State,
@@ -177,8 +177,8 @@ async fn figures(
     })
 }
 
-/// Describes what is left on `host` of the test failover `id`, which has ended. An unreachable host is skipped, and one
-/// below level 8 reports only the test VM.
+/// Describes what remains on `host` of the stopped test failover `id`. Returns `None` if nothing remains or the host is
+/// unreachable. A host below level 8 reports only the test VM, not its files.
 pub(crate) async fn remains_of_test(
     context: &AgentContext,
     host: MemberId,

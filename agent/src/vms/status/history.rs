@@ -17,12 +17,13 @@ use crate::decide::vms::verb::no_replica;
 use crate::node::question;
 use crate::vms::context::AgentContext;
 
-/// How long a node may take to list its points: it opens their folder first.
+/// How long a node may take to list its points, including the time to open their directory.
 const POINTS_DEADLINE: Duration = Duration::from_secs(10);
-/// How long it may take to list its branches, which `failover status` waits for.
+/// How long a node may take to list its branches. Short, because `failover status` waits for it.
 const BRANCHES_DEADLINE: Duration = Duration::from_millis(1_500);
 
-/// The points that former replicas of `vm` have left, each with its stand-in. Those on the VM's own node come first.
+/// Returns the points that former replicas of `vm` have left on each node, with a placeholder `Replica` record for each
+/// node. The VM's own host comes first.
 pub(crate) async fn former(context: &AgentContext, vm: VmId) -> Vec<(Replica, Vec<Point>)> {
     let (node, state) = (&context.node, context.node.state());
     let at = async |member: &Member| {
@@ -44,7 +45,8 @@ pub(crate) async fn former(context: &AgentContext, vm: VmId) -> Vec<(Replica, Ve
     found
 }
 
-/// The first of those that has the point `asked`. No point is taken by default: the newest may be months old.
+/// Returns the first former replica that has the `requested` point. There is no default point, because even the newest
+/// may be months old.
 pub(crate) async fn former_with(
     context: &AgentContext,
     vm: VmId,
@@ -65,7 +67,7 @@ pub(crate) async fn former_with(
     }
 }
 
-/// The branches of `vm` on all nodes that answer.
+/// Returns the stored branches of `vm` from all reachable nodes.
 pub(crate) async fn branches(context: &AgentContext, vm: VmId) -> Vec<BranchStatus> {
     let (node, state) = (&context.node, context.node.state());
     let at = async |member: &Member| {

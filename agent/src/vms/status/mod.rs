@@ -29,7 +29,7 @@ use crate::decide::vms::view::{View, view};
 use crate::failover::test_vm;
 use crate::vms::context::AgentContext;
 
-/// The VMs of this cluster, by name.
+/// Returns the status of every VM of this cluster, sorted by name.
 pub async fn list(context: &AgentContext) -> Vec<VmStatus> {
     let node = &context.node;
     let state = node.state();
@@ -61,7 +61,8 @@ fn not_replicated(state: &State, host: &NodeName, vm: &LocalVm) -> VmStatus {
     VmStatus { primary_host: Some(host.to_string()), ..blank(state, &vm.vm, role, view) }
 }
 
-/// One VM, if it is replicated. `is_down`: an operator considers it down, whatever the nodes report.
+/// Returns the status of `vm`, or `None` if it is not replicated. `is_down` treats the VM as down, whatever nodes
+/// report.
 pub(crate) async fn of_replicated(context: &AgentContext, vm: VmId, is_down: bool) -> Option<VmStatus> {
     let state = context.node.state();
     let record = state.vm(vm);
@@ -71,7 +72,7 @@ pub(crate) async fn of_replicated(context: &AgentContext, vm: VmId, is_down: boo
     }
 }
 
-/// The node that receives a VM of this cluster, with its data address.
+/// Formats the name and data address of the remote node that receives a VM's changes.
 fn receiver(state: &State, to: &Fqdn, sender: &SenderFigures) -> Option<String> {
     let node = sender.receiver.as_ref()?;
     let member = state.peers.get(to)?.list.members.iter().find(|member| member.node == *node)?;
@@ -178,7 +179,7 @@ async fn replica_status(
     let copies =
         copies.into_iter().filter_map(|(member, figures)| Some((name(state, member), figures.holder?))).collect();
     let nodes = ReplicaReports { holder, copies, possible: possible_copies(state) };
-    // What bars its primary does not concern a failed-over VM.
+    // A stop or pause applies to replication from the primary site, so ignore it for a failed-over VM.
     let unbarred = vm.promotion.map(|_| Replica { stopped: None, paused: None, ..replica.clone() });
     let (verdict, holder) = (health::of_replica(unbarred.as_ref().unwrap_or(replica), &nodes, now), nodes.holder);
     let settings = state.resolved_settings();
@@ -194,7 +195,7 @@ async fn replica_status(
     reports.runs_damaged = state.runs_from(vm.id).is_some_and(|run| points.iter().any(|one| is_damaged(one, run.root)));
     let newest = newest(points);
     reports.without_point = newest.and_then(|point| failed_over::without_point(state, vm.id, point.taken_at, now));
-    // A reversal made this replica, and made this point from disks that were already off.
+    // Detect a point that a reversal created from the disks of the stopped old copy.
     let is_old = |point: &&Point| point.consistency == Consistency::Off && point.taken_at <= replica.created_at;
     reports.seen.old_disks = newest.filter(is_old).filter(|_| vm.lineage.is_some()).map(|point| point.taken_at);
     (reports.seen.may_be_down, reports.lost) = (is_down, lost.map(|age| (age, if_died)));
@@ -226,7 +227,7 @@ async fn replica_status(
     (status, holder)
 }
 
-/// One VM, with where its files are.
+/// Returns the details of a VM, including its notes and file locations.
 pub async fn show(context: &AgentContext, vm: &VmSelector) -> Result<VmDetail, Refusal> {
     let mut shown = described(context, vm).await?;
     let (notes, ()) = tokio::join!(notes::of(&context.node, shown.status.uuid), places::add(context, &mut shown));
@@ -295,7 +296,7 @@ async fn described(context: &AgentContext, vm: &VmSelector) -> Result<VmDetail, 
     })
 }
 
-/// What is shown of a VM that this site sends.
+/// Builds the details of a VM that this site sends.
 fn of_sending(primary: &Primary, sender: Option<SenderFigures>, status: VmStatus) -> VmDetail {
     VmDetail {
         frequency_seconds: Some(primary.frequency),
@@ -313,7 +314,7 @@ fn of_sending(primary: &Primary, sender: Option<SenderFigures>, status: VmStatus
         pending_bytes: sender.as_ref().map(pending_bytes),
         clock_skew_ms: sender.as_ref().and_then(|sender| sender.clock_skew_ms),
         route: sender.as_ref().and_then(|sender| sender.route.0),
-        // A sender that has just begun is in no window yet.
+        // A sender that has just started has no statistics window yet.
         statistics: sender
             .as_ref()
             .map(|sender| sender.statistics)
@@ -331,19 +332,19 @@ fn of_sending(primary: &Primary, sender: Option<SenderFigures>, status: VmStatus
     }
 }
 
-/// How many copies of a replica are wanted, but no more than there are nodes that could have one.
+/// Returns the configured number of replica copies, capped at the number of hosts that can store one.
 fn possible_copies(state: &State) -> usize {
     let hosts = state.members.values().filter(|member| !member.witness).count();
     state.resolved_settings().copies.min(hosts)
 }
 
-/// The newest point that was sent, or is on its way.
+/// Returns the point that is in flight, or else the last acknowledged point.
 fn sent_point(sender: &SenderFigures) -> Option<PointMark> {
     let flight = sender.in_flight.map(|flight| PointMark { point: flight.sequence, taken_at: flight.taken_at.into() });
     flight.or_else(|| sender.acknowledged.as_ref().map(Into::into))
 }
 
-/// The newest of `points` whose holder had confirmed its role when it verified the point.
+/// Returns the newest of `points` that was verified by a replica host whose role was confirmed.
 fn verified(points: &[Point]) -> Option<PointMark> {
     points.iter().rev().find(|point| point.state == PointState::Listed).map(Into::into)
 }
@@ -399,7 +400,7 @@ fn detail(vm: &VmSpec, status: VmStatus) -> VmDetail {
     }
 }
 
-/// What waits for the line: the change set in flight, or the rest of a round of parts.
+/// Returns the bytes waiting to be sent: the change set in flight, or the rest of the current round of batches.
 fn pending_bytes(sender: &SenderFigures) -> u64 {
     let round = sender.reading.0.copy.filter(|_| Activity::of(&sender.activity) != Some(Activity::Comparing));
     let rest = round.map_or(0, |round| round.total_bytes.saturating_sub(round.done_bytes));

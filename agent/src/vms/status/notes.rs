@@ -1,4 +1,4 @@
-//! What the VM services of this cluster note, for `vm show` and `doctor`.
+//! Gathers diagnostic notes from all nodes of this cluster, for `vm show`, `doctor` and plans.
 
 use std::time::Duration;
 
@@ -17,12 +17,12 @@ use crate::codes;
 use crate::failover::leaving::remote_state::{There, ask_there};
 use crate::node::{Node, notes};
 
-/// How long a node may take.
+/// How long a node may take to return its notes.
 const DEADLINE: Duration = Duration::from_millis(1_500);
-/// The same for a plan, on which somebody decides.
+/// The longer timeout for notes in a plan, on which an operator bases a decision.
 const PLAN_DEADLINE: Duration = Duration::from_secs(5);
 
-/// About how many VMs the other sites are asked at a time.
+/// The maximum number of concurrent per-VM queries to other sites.
 const ASKED_AT_A_TIME: usize = 16;
 
 pub(crate) async fn collect(node: &Node, vm: Option<VmId>) -> Vec<(NodeName, Note)> {
@@ -34,13 +34,13 @@ pub(crate) async fn collect(node: &Node, vm: Option<VmId>) -> Vec<(NodeName, Not
     join_all(asked).await.concat()
 }
 
-/// The notes on one VM, a sentence each.
+/// Returns all nodes' notes about `vm`, formatted as one sentence each.
 pub(crate) async fn of(node: &Node, vm: VmId) -> Vec<String> {
     let notes = collect(node, Some(vm)).await.into_iter();
     notes.map(|(at, note)| format!("on {at}: {}; {}", note.message, note.remedy)).collect()
 }
 
-/// What a plan says of the snapshots of `vm`, which is to leave its present disks.
+/// Returns the plan warning that `vm` will lose its snapshots when it leaves its current disks, if it has any.
 pub(crate) async fn ending_snapshots(node: &Node, vm: VmId) -> Option<String> {
     let state = node.state();
     let record = state.vm(vm);
@@ -49,11 +49,11 @@ pub(crate) async fn ending_snapshots(node: &Node, vm: VmId) -> Option<String> {
     notes.into_iter().find(|note| note.code == codes::SNAPSHOTS_END_WITH_MOVE).map(|note| note.message)
 }
 
-/// The notes on which somebody should act, and what the other sites lack to start this one's VMs.
+/// Returns the `doctor` findings: notes that need action, and reasons why other sites could not start this site's VMs.
 pub(crate) async fn findings(node: &Node) -> Vec<Finding> {
     let state = node.state();
     let names = committed_names(&state);
-    // Files that travel matter only if the other site cannot use them.
+    // Notes about replicated boot files matter only if the other site is too old to use the files.
     let is_older = |vm| {
         let peer = state.primaries.get(&vm).and_then(|primary| state.peers.get(&primary.to));
         peer.is_some_and(|peer| peer.list.level.0 < feature::BOOT_FILES)
@@ -71,7 +71,7 @@ pub(crate) async fn findings(node: &Node) -> Vec<Finding> {
     notes.into_iter().filter(counts).map(finding).chain(elsewhere).collect()
 }
 
-/// What would refuse the planned failover of each VM that is sent from here.
+/// Returns a finding for each VM whose replica site would reject a planned failover.
 async fn obstacles_elsewhere(node: &Node, state: &State) -> Vec<Finding> {
     let at_rest = |primary: &&Primary| primary.stopped.is_none() && !state.vm(primary.vm.id).is_leaving_or_branched();
     let asked = state.primaries.values().filter(at_rest).map(|primary| async move {

@@ -1,4 +1,4 @@
-//! Where the files of a VM are on the nodes of this cluster: its images, its replica, and images that it left behind.
+//! Locates a VM's files on this cluster's nodes: its disk images, its replica and any stale images.
 
 use std::time::Duration;
 
@@ -13,10 +13,10 @@ use crate::vms::context::AgentContext;
 use landfall_api::shapes::places::{NodePath, SilentNode};
 use landfall_api::shapes::vm::VmDetail;
 
-/// How long a node may take to say which files of a VM it has.
+/// How long a node may take to list its files for a VM.
 const FILES_DEADLINE: Duration = Duration::from_millis(1_500);
 
-/// What one node said, or why it said nothing.
+/// A node's name, and its files or the reason why it could not list them.
 type NodeFiles = (NodeName, Result<VmFiles, String>);
 
 pub(crate) async fn files_at(context: &AgentContext, member: &Member, vm: VmId) -> Result<VmFiles, String> {
@@ -26,14 +26,14 @@ pub(crate) async fn files_at(context: &AgentContext, member: &Member, vm: VmId) 
     ask(&context.node, member, &question::files(vm), FILES_DEADLINE).await
 }
 
-/// The images that `vm` uses at `node`; none if the node cannot report them.
+/// Returns the images that `vm` uses on `node`. Empty if the node cannot report them.
 pub(crate) async fn images(context: &AgentContext, node: &NodeName, vm: VmId) -> Vec<LocalImage> {
     let state = context.node.state();
     let Some(member) = state.member_named(node) else { return Vec::new() };
     files_at(context, member, vm).await.map(|files| files.images).unwrap_or_default()
 }
 
-/// Adds to what is shown of a VM where its files are.
+/// Adds the locations of the VM's files to `detail`.
 pub(crate) async fn add(context: &AgentContext, shown: &mut VmDetail) {
     let (state, vm) = (context.node.state(), shown.status.uuid);
     let hosts = state.members.values().filter(|member| !member.witness);
@@ -41,7 +41,7 @@ pub(crate) async fn add(context: &AgentContext, shown: &mut VmDetail) {
     take_in(join_all(asked).await, &context.node.name, shown);
 }
 
-/// Merges the nodes' reports. If several nodes have images, those of the VM's node count.
+/// Merges the nodes' reports into `detail`. If several nodes have an image, the VM's own host takes precedence.
 fn take_in(reports: Vec<NodeFiles>, me: &NodeName, shown: &mut VmDetail) {
     let at = [&shown.status.primary_host, &shown.status.replica_host].into_iter().flatten();
     let at: Vec<String> = at.cloned().collect();

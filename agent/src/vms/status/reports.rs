@@ -1,4 +1,4 @@
-//! Asks the nodes, and the other site, what a VM's phase and next step depend on.
+//! Collects the live reports, from this site's nodes and the other site, that determine a VM's phase and next step.
 
 use std::time::Duration;
 
@@ -17,10 +17,10 @@ use crate::vms::actions::proofs::percent_behind;
 use crate::vms::context::AgentContext;
 use crate::vms::peer::release::{run_figures, runs};
 
-/// How long the other site may take: it asks the node that has the VM's old copy, and `vm list` waits for it.
+/// How long the other site may take to check a failback. It queries the old copy's host while `vm list` waits.
 const WAY_BACK_DEADLINE: Duration = Duration::from_secs(3);
 
-/// What is reported of the VM's failover. Nobody is asked on a quiet day.
+/// Collects the reports about a VM's failover. Sends no requests during normal operation.
 pub(super) async fn of(context: &AgentContext, state: &State, vm: &VmRecord<'_>) -> Reports {
     let silent_since = vm.peer().and_then(|peer| context.watch.silent_since(peer));
     let run = async {
@@ -29,13 +29,8 @@ pub(super) async fn of(context: &AgentContext, state: &State, vm: &VmRecord<'_>)
         run_figures(context, state, member, vm.id).await.ok()?
     };
     let way_back = async {
-        let promotion = vm.promotion?;
-        if !WayBack::matters(vm) {
-            let runs_there =
-                silent_since.is_none() && !promotion.state.is_over() && runs_at_peer(context, state, vm).await;
-            return Some((runs_there, WayBack::default()));
-        }
-        // A site that has just come back counts as silent for some seconds more, so it is asked, but not waited for.
+        let promotion = vm.promotion.filter(|_| WayBack::matters(vm))?;
+        // A site still counts as unreachable for a few seconds after it returns, so ask anyway with a short timeout.
         let deadline = if silent_since.is_some() { WAY_BACK_DEADLINE / 3 } else { WAY_BACK_DEADLINE };
         match timeout(deadline, ask_to_keep(&context.node, state, vm.id, promotion, true)).await.ok()? {
             Ok(blockers) => Some((blockers.iter().any(|one| one.code == codes::PRIMARY_RUNS), WayBack::of(blockers))),
@@ -54,7 +49,7 @@ pub(super) async fn of(context: &AgentContext, state: &State, vm: &VmRecord<'_>)
     Reports { seen, run, silent_since, runs_twice: runs_here || runs_there, ..Reports::default() }
 }
 
-/// The next step of a VM that an operator considers down, as a remedy.
+/// Returns the next step for a VM that is assumed to be down, for use as an error's remedy.
 pub(crate) async fn if_down(context: &AgentContext, vm: VmId) -> Option<String> {
     Some(super::of_replicated(context, vm, true).await?.next?.sentence)
 }

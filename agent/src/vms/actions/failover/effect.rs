@@ -1,4 +1,4 @@
-//! Waiting until what a verb committed has had its effect.
+//! Implements `--wait`: polls until a committed failover step has taken effect.
 
 use std::time::Duration;
 
@@ -23,10 +23,10 @@ use crate::vms::status::census::census;
 use crate::vms::status::failover_status::{remains_of_test, status_of};
 use crate::vms::status::of_replicated;
 
-/// How often a wait polls.
+/// The polling interval.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Faults that clear without an operator.
+/// Codes of errors that resolve without operator action.
 const PASSING: [&str; 5] = [
     codes::NODE_SILENT,
     codes::VM_SERVICE_SILENT,
@@ -35,10 +35,10 @@ const PASSING: [&str; 5] = [
     codes::DAMAGED,
 ];
 
-/// For how long a test may fail to start before the wait ends: several tries.
+/// How long a test VM may keep failing to start before the wait fails. Allows for several attempts.
 const TEST_PATIENCE: Duration = Duration::from_secs(5);
 
-/// Waits until a step has had its effect. `test_host` ran the VM's test failover before that step.
+/// Waits until `step` has taken effect. `test_host` is the host that ran the VM's test failover before the step.
 pub(super) async fn wait(
     context: &AgentContext,
     vm: VmId,
@@ -54,7 +54,7 @@ pub(super) async fn wait(
         let (record, at) = (state.vm(vm), Step::of(&status.step));
         let runnable = record.spec().is_some_and(|spec| !spec.launch.command.is_empty());
         let done = match step {
-            // The status tells of the VM itself.
+            // In these phases the status describes the real VM, so look for the test VM directly.
             FailoverStep::Test { id, .. } if record.is_failed_over() || record.is_leaving_or_branched() => {
                 census(&context.node).await.local.get(&test_vm(*id)).is_some_and(|(_, test)| test.running == runnable)
             }
@@ -72,7 +72,7 @@ pub(super) async fn wait(
             }
             FailoverStep::Recall { .. } => record.departure.is_none(),
             FailoverStep::Withdraw { .. } | FailoverStep::Abandon { .. } | FailoverStep::GiveUp { .. } => {
-                // The newest point is the primary's again by then, unless the holder is lost too.
+                // Also wait until the primary's last point is the newest again, unless the replica host is lost.
                 let is_given_up = matches!(step, FailoverStep::GiveUp { .. });
                 !record.is_failed_over() && (is_given_up || !state.must_fork_back(vm))
             }
@@ -80,7 +80,7 @@ pub(super) async fn wait(
             FailoverStep::Decide { .. } => !record.is_right_unknown() || record.primary.is_some(),
             FailoverStep::Resolve { keep: Side::Here, .. } => record.rival.is_none(),
             FailoverStep::Resolve { .. } => record.rival.is_none_or(|rival| rival.yielded),
-            // This cluster's branch was kept: a reversal is refused until the other one is off.
+            // This site's version was kept. Replication cannot be reversed until the other site's VM is off.
             FailoverStep::Start { .. } => {
                 missing = Some("the VM is still running at the other site".to_owned());
                 !runs_at_primary(context, &state, vm).await
@@ -98,7 +98,7 @@ pub(super) async fn wait(
             ));
         }
         let is_test = matches!(step, FailoverStep::Test { .. });
-        // A node that does not answer may be back soon; one that refuses to start the VM needs a person.
+        // An unreachable node may return soon, but a node that refuses to start the VM needs an operator.
         let fails = |fault: &&ErrorBody| {
             is_test && at.is_some_and(Step::is_starting) && !PASSING.contains(&fault.code.as_str())
         };
@@ -132,14 +132,15 @@ async fn runs_at_primary(context: &AgentContext, state: &State, vm: VmId) -> boo
     matches!(first_answer(&context.node, peer, &question::runs(vm)).await, Ok(Ok(Some(true))))
 }
 
-/// What a planned failover still lacks: that the VM runs at the other cluster. Refused if it runs here again.
+/// Returns what a planned failover is still waiting for, or `None` once the VM runs at the other site. Fails if the
+/// failover was rolled back.
 async fn runs_there(
     context: &AgentContext,
     state: &State,
     vm: VmId,
     id: PromotionId,
 ) -> Result<Option<String>, Refusal> {
-    // By now its replication may be reversed: then it runs there.
+    // Replication may already be reversed, which implies that the VM runs at the other site.
     let Some(primary) = state.primaries.get(&vm) else { return Ok(None) };
     let there = || ask_there(&context.node, state, primary);
     let departure = state.vm(vm).departure.filter(|departure| departure.id == id);

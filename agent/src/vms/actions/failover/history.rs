@@ -1,4 +1,4 @@
-//! A test or a failover from an older point of a VM that is at this site already.
+//! Test and unplanned failovers from an older recovery point of a VM that is already at this site.
 
 use landfall_api::shapes::failover::{FailoverAction, FailoverRequest};
 use landfall_proto::feature;
@@ -20,8 +20,10 @@ use crate::vms::peer::release;
 use crate::vms::status::census::name;
 use crate::vms::status::history::former_with;
 
-/// Whether `request` means a point of that kind. A failover that is not final is cancelled instead, and one that is
-/// repeated must not start the VM anew.
+/// Returns true if `request` names an older recovery point of a VM that is at this site.
+///
+/// Except for tests, returns false while a failover is not final (it must be cancelled instead), and for the point that
+/// the failover started from, so that a repeated command does not restart the VM.
 pub(super) fn is_meant(state: &State, vm: VmId, request: &FailoverRequest) -> bool {
     let Some(point) = request.point.filter(|_| state.has_vm_itself(vm)) else { return false };
     request.action == FailoverAction::Test
@@ -77,7 +79,8 @@ pub(super) async fn prepare(
     Ok(())
 }
 
-/// The step of a verb, and what is committed in its place if an older version would not know what it means.
+/// Returns the failover step for `action`, and the `HistoryStep` to commit instead if older versions would misinterpret
+/// the plain step.
 pub(super) fn step(
     state: &State,
     vm: VmId,
@@ -105,7 +108,7 @@ pub(super) fn step(
     Ok((step, instead))
 }
 
-/// What starts `vm`, which is at this site, again from its point `number`. With `proves`, that point is read back first.
+/// Builds the `Rewind` that restarts `vm` at this site from point `number`. With `verify`, first verifies the point.
 pub(crate) async fn rewind(context: &AgentContext, vm: VmId, number: u64, proves: bool) -> Result<Rewind, Refusal> {
     let state = context.node.state();
     let request = FailoverRequest { point: Some(number), force: true, ..FailoverAction::Unplanned.into() };

@@ -1,4 +1,4 @@
-//! What a failover from a point gives up, as its plan announces it.
+//! Estimates the data loss that a failover's plan reports.
 
 use landfall_proto::id::UnixMillis;
 use landfall_proto::message::control::Point;
@@ -11,7 +11,7 @@ use crate::decide::failover::{bytes_after, loss};
 use crate::vms::actions::rewinding;
 use crate::vms::context::AgentContext;
 
-/// Takes `point`, one of the `points` of `replica`.
+/// Records `point` as the failover's start point, along with the data loss that it implies.
 pub(super) async fn choose(
     context: &AgentContext,
     replica: &Replica,
@@ -35,7 +35,7 @@ pub(super) async fn choose(
     prepared.chosen = Some(point.clone());
 }
 
-/// What the ticks after `point` have changed, if the trail has all of them.
+/// Returns the number of bytes changed after `point`, if the rewind journal covers that whole period.
 async fn ticks_after(context: &AgentContext, replica: &Replica, point: &Point) -> Option<u64> {
     context.node.state().rewind_span()?;
     let window = Window { from: point.taken_at, to: UnixMillis(u64::MAX), rows: ROWS_MAX };

@@ -1,4 +1,4 @@
-//! Whether the VM may still run at its own site: then an unplanned failover would make it run twice.
+//! Checks whether the VM may still run at its primary site, in which case an unplanned failover causes split brain.
 
 use landfall_proto::id::Fqdn;
 use landfall_proto::model::Replica;
@@ -14,7 +14,7 @@ use crate::node::{peers, question};
 use crate::vms::actions::storage_checks::damage_at;
 use crate::vms::context::AgentContext;
 
-/// Asks the primary's site, and puts what that shows into the plan.
+/// Asks the primary site whether the VM is running, and adds a warning or a blocker to the plan.
 pub(super) async fn ask(
     context: &AgentContext,
     state: &State,
@@ -65,7 +65,7 @@ pub(super) async fn ask(
             ))
         }
     };
-    // A planned failover is no alternative then.
+    // If the primary's disks are damaged, do not suggest a planned failover.
     let found = match damage {
         Some(why) => found.map(|_| why.message.clone()).map_err(|runs| Refusal {
             message: format!("{}; {}", runs.message, why.message),
@@ -81,7 +81,7 @@ pub(super) async fn ask(
     }
 }
 
-/// Works out the loss if `site` died when it fell silent.
+/// Estimates the data loss on the assumption that `site` failed when it became unreachable.
 pub(super) fn count_as_dead(context: &AgentContext, site: &Fqdn, prepared: &mut Prepared) {
     let known = prepared.chosen.as_ref().zip(context.watch.silent_since(site));
     prepared.choice.if_died = known.and_then(|(point, since)| silence::loss_if_died(point.taken_at, since));

@@ -1,5 +1,7 @@
-//! A point that is damaged at the holder is repaired from another copy before anything runs from it. If that fails, a
-//! node with a whole copy becomes the holder: no VM starts from damage while good data exists.
+//! Ensures that a failover starts from intact data whenever an intact copy exists.
+//!
+//! A recovery point that is damaged on the replica host is first repaired from another copy. If that fails, a node with
+//! an intact copy becomes the replica host.
 
 use landfall_api::events::Happening;
 use landfall_proto::id::{MemberId, VmId};
@@ -15,8 +17,8 @@ use crate::vms::actions::proofs;
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::{copies, name};
 
-/// Plans the repair of a point with known damage at its holder, if another node has it whole. Otherwise the point is
-/// refused, unless `request` forces it.
+/// Plans the repair of a damaged point from another node's intact copy. If there is no such copy, adds a blocker, or
+/// only a warning if `request` is forced and no disk is copied to a raw image.
 pub(super) async fn plan(
     context: &AgentContext,
     state: &State,
@@ -47,12 +49,12 @@ pub(super) async fn plan(
     }
 }
 
-/// Whether a disk of the VM is copied for a run: what is copied is compared with its hashes, and damage ends that.
+/// Returns true if a failover copies any disk to a raw image. Copying verifies hashes, so it fails on damage.
 fn is_copied(replica: &Replica) -> bool {
     replica.vm.launch.images.iter().any(|image| image.raw)
 }
 
-/// The refusal to begin with a point that no node has whole.
+/// Returns the error for a point that is damaged on every reachable node.
 fn damaged(replica: &Replica, held: &HolderFigures, point: &Point, action: FailoverAction) -> Refusal {
     let (vm, damage) = (replica.vm.id, held.damage.as_deref().unwrap_or("run `landfall point list VM` for details"));
     let message =
@@ -71,8 +73,8 @@ fn damaged(replica: &Replica, held: &HolderFigures, point: &Point, action: Failo
     Refusal::new(Class::Refused, Code::Damaged.word(), message).field("point").remedy(remedy)
 }
 
-/// Reads the chosen point back at the holder, which repairs it. If damage remains, a node with a whole copy is used. If
-/// there is none, `force` uses the holder's.
+/// Verifies the chosen point on the replica host, which also repairs it. If damage remains, hands the replica to a node
+/// with an intact copy. Failing that, `force` accepts the damage unless a disk must be copied.
 pub(super) async fn prove(
     context: &AgentContext,
     vm: VmId,
@@ -85,7 +87,7 @@ pub(super) async fn prove(
         proofs::before_failover(context, vm, member, point, request.wait_seconds, starts_first && member == holder)
     };
     let refusal = match request.skip_verify {
-        // This case arises only for a point with known damage, so no reading is awaited.
+        // With `skip_verify`, only points with known damage get here.
         true => proofs::damaged(point, "the damage was found when the point was last read back"),
         false => match read(holder).await {
             Ok(()) => return Ok(()),
@@ -124,7 +126,7 @@ pub(super) async fn prove(
     if request.force && !is_copied(replica) { Ok(()) } else { Err(refusal) }
 }
 
-/// Whether the VM starts before its point is read to the end. A holder of an older version would not keep the older
+/// Returns true if the VM may start before verification finishes. An older replica host would not retain the earlier
 /// points until then.
 pub(super) fn starts_first(state: &State, action: FailoverAction) -> bool {
     action == FailoverAction::Unplanned && state.level >= feature::EARLY_START
