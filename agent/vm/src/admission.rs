@@ -1,4 +1,4 @@
-//! A VM service's part in the admission of a VM (R19): what it is asked, and what its answer means.
+//! The VM service's side of admission: the preflight check that a VM would start on this host (R19).
 
 use std::path::PathBuf;
 
@@ -11,42 +11,43 @@ use crate::instant::Note;
 use crate::service::Terms;
 use crate::{VmService, codes};
 
-/// A VM that this host may have to start. It need not be registered: a second copy is not.
+/// A VM that this host may have to start. The VM need not be registered here; second copies never are.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Candidate {
-    /// The program that starts it, and its arguments.
+    /// The program that starts the VM, and its arguments.
     pub command: Vec<String>,
-    /// The terms of this site.
+    /// This site's conditions for running the VM.
     pub terms: Terms,
-    /// The folder of its replica on this host.
+    /// The directory of the VM's replica on this host.
     pub folder: PathBuf,
-    /// How new the verdict must be.
+    /// How recent the verdict must be.
     pub freshness: Freshness,
-    /// What is tried in place of the replica's newest point, for a VM that comes home without a replica.
+    /// The definition to check instead of the newest recovery point's, for a VM that fails back without a replica.
     #[serde(default)]
     pub fetched: Option<FetchedDefinition>,
 }
 
-/// The definition that a VM has at the other site.
+/// A VM's definition, fetched from the other site.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FetchedDefinition {
-    /// The image of its `machine` disk.
+    /// The image of the `machine` disk, which contains the definition.
     pub machine: PathBuf,
-    /// The root of that.
+    /// The root hash of the `machine` disk.
     pub root: landfall_proto::id::Root,
-    /// All its disks.
+    /// The targets of all of the VM's disks.
     pub targets: Vec<String>,
 }
 
 impl Candidate {
-    /// See the fields.
+    /// Creates a candidate without a fetched definition.
     pub fn new(command: Vec<String>, terms: Terms, folder: PathBuf, freshness: Freshness) -> Self {
         Self { command, terms, folder, freshness, fetched: None }
     }
 }
 
-/// The verdict of a service that knows only [`VmService::can_run`], whose yes may mean that it cannot tell.
+/// Derives a verdict from [`VmService::can_run`], for a service without preflight checks. Success may only mean that
+/// the service cannot tell.
 pub(crate) async fn without_trial(
     service: &(impl VmService + ?Sized),
     vm: VmId,
@@ -59,7 +60,7 @@ pub(crate) async fn without_trial(
     Ok(verdict)
 }
 
-/// The note of a host that cannot try `vm`.
+/// Returns the note that this host could not run the preflight check for `vm`.
 pub fn untried(vm: VmId, why: &str) -> Note {
     Note {
         vm,
@@ -71,7 +72,7 @@ pub fn untried(vm: VmId, why: &str) -> Note {
     }
 }
 
-/// Why no running VM is stopped for the start that `verdict` is about.
+/// Returns the error, if any, that forbids stopping a running VM to start it on the host that gave `verdict`.
 pub fn refusal(verdict: &Verdict) -> Option<Refusal> {
     verdict.obstacle.clone().or_else(|| {
         let (first, others) = verdict.missing.split_first()?;
@@ -82,14 +83,14 @@ pub fn refusal(verdict: &Verdict) -> Option<Refusal> {
     })
 }
 
-/// The notes of `verdict` as `vm show` and `doctor` have them on a quiet day.
+/// Returns the notes of `verdict`, worded as predictions for `vm show` and `doctor`.
 pub fn forecast(verdict: &Verdict) -> Vec<Note> {
     let later =
         |note: &Note| Note { message: format!("after a failover to this host: {}", note.message), ..note.clone() };
     verdict.missing.iter().chain(&verdict.notes).map(later).collect()
 }
 
-/// Whether `note` says that a VM loses something that its guest may depend on.
+/// Returns true if `note` reports that a VM loses a device or feature that its guest may depend on.
 pub fn is_loss(note: &Note) -> bool {
     const LOSSES: [&str; 8] = [
         codes::ADAPTER_UNCONNECTED,

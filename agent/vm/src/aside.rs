@@ -1,4 +1,4 @@
-//! Work that blocks, beside the runtime's own thread.
+//! Runs blocking work outside the async runtime's thread.
 
 use std::pin::{Pin, pin};
 use std::sync::OnceLock;
@@ -10,28 +10,28 @@ use tokio::task::spawn_blocking;
 
 use crate::codes;
 
-/// The work ended without a result: it panicked, or the runtime is closing. The log has more.
+/// The blocking work produced no result, because it panicked or the runtime is shutting down. See the log.
 #[derive(Clone, Copy, Debug)]
 pub struct BrokeOff;
 
-/// Where work runs in place of the runtime's threads. A simulator runs one piece at a time, so that a seed repeats.
+/// A replacement for the runtime's blocking pool. The simulator runs one job at a time, to stay deterministic.
 pub trait Threads: Send + Sync {
-    /// Begins `work`.
+    /// Starts `work`.
     fn begin(&self, work: Box<dyn FnOnce() + Send>);
-    /// Holds the calling work until `future` is done.
+    /// Blocks the calling job until `future` completes.
     fn wait(&self, future: Pin<&mut dyn Future<Output = ()>>);
 }
 
 static THREADS: OnceLock<Box<dyn Threads>> = OnceLock::new();
 
-/// Has all later work of this process run on `threads`. Only the first call counts.
+/// Makes all later blocking work of this process run on `threads`. Only the first call has an effect.
 pub fn replace_threads(threads: Box<dyn Threads>) {
     drop(THREADS.set(threads));
 }
 
-/// Begins `work` on a thread for such work. It runs to its end whether or not anybody still waits for it.
+/// Starts `work` on a blocking thread. The work runs to completion even if the returned future is dropped.
 ///
-/// Each type that the runtime is handed has code of its own in the program, some kilobytes of it. So it is handed one.
+/// The closure is boxed, because each instantiation of `spawn_blocking` adds several kilobytes to the binary.
 pub fn aside<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> impl Future<Output = Result<T, BrokeOff>> {
@@ -44,7 +44,8 @@ pub fn aside<T: Send + 'static>(
     async { result.await.map_err(|_| BrokeOff) }
 }
 
-/// Waits for `future` within work that runs [`aside`]. Such work waits for the network, a timer or a task in no other way.
+/// Blocks on `future` inside a closure passed to [`aside`]. Such closures must use this function for every wait on the
+/// network, a timer or a task.
 pub fn wait<F: Future>(future: F) -> F::Output {
     let Some(threads) = THREADS.get() else { return Handle::current().block_on(future) };
     let mut output = None;
@@ -52,7 +53,7 @@ pub fn wait<F: Future>(future: F) -> F::Output {
     output.unwrap_or_else(|| unreachable!("the future is done"))
 }
 
-/// [`aside`] for the work of a VM service, whose log is beside its files.
+/// Runs `work` with [`aside`], and converts a panic into an error that points to the VM service's log.
 pub(crate) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Refusal> + Send + 'static,
 ) -> Result<T, Refusal> {

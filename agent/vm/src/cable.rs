@@ -1,6 +1,7 @@
-//! The way from an adapter of a drill's copy to the agent's switch: frames over a socket that only the service's user can open.
+//! Virtual cables, which carry Ethernet frames between a test VM's network adapter and the agent's switch during a
+//! drill. Cables use a Unix socket that only the service's user can open.
 //!
-//! The agent names the VM and the adapter in a first frame. Each frame follows its length, as QEMU writes it.
+//! The agent's first frame names the VM and the adapter. Each frame has a length prefix, as in QEMU's socket protocol.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -9,20 +10,20 @@ use landfall_proto::id::VmId;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::UnixStream;
 
-/// The longest frame that QEMU passes on.
+/// The maximum size of a frame that QEMU forwards.
 const FRAME_MAX: u32 = 69_632;
 
-/// Where the VM service of the VM path `path` offers its cables.
+/// Returns the cable socket of the VM service whose directory is `path`.
 pub fn socket(path: &Path) -> PathBuf {
     crate::vm_path::service_socket(path).with_file_name("cables.sock")
 }
 
-/// The name of an adapter's cable.
+/// Returns the name that identifies an adapter's cable.
 pub(crate) fn name(vm: VmId, mac: &str) -> String {
     format!("{vm} {}", mac.to_ascii_lowercase())
 }
 
-/// The agent's end of a cable.
+/// Connects the agent to the cable of the adapter `mac` of `vm`.
 pub async fn connect(socket: &Path, vm: VmId, mac: &str) -> io::Result<UnixStream> {
     let mut stream = UnixStream::connect(socket).await?;
     send(&mut stream, name(vm, mac).as_bytes()).await?;
@@ -45,7 +46,7 @@ pub async fn send(stream: &mut (impl AsyncWrite + Unpin), frame: &[u8]) -> io::R
     stream.write_all(&[&(frame.len() as u32).to_be_bytes(), frame].concat()).await
 }
 
-/// Hands what comes from `stream` to `take`, and writes what is `queued`, until either side ends.
+/// Passes received frames to `on_frame` and sends the `queued` frames, until the stream or the queue closes.
 pub async fn carry(
     stream: impl AsyncRead + AsyncWrite,
     queued: &mut tokio::sync::mpsc::Receiver<Vec<u8>>,

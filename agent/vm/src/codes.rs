@@ -1,4 +1,4 @@
-//! The codes of this crate's refusals and findings, and those of the crates below it.
+//! The error and finding codes of this crate. Also re-exports the codes of its dependencies.
 
 pub use landfall_replica::codes::*;
 

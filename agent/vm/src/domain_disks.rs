@@ -1,4 +1,4 @@
-//! The disks that the XML of a libvirt domain names.
+//! Parses the disks in a libvirt domain's XML.
 
 use std::path::PathBuf;
 
@@ -6,58 +6,58 @@ use roxmltree::Node;
 
 use crate::xml::{child, content};
 
-/// The serial number of the disk that gives a guest its addresses. It belongs to one failover, and is no disk of the VM.
+/// The serial number of the seed disk that sets a guest's addresses. The disk belongs to a failover, not to the VM.
 pub const SEED: &str = "landfall-seed";
 
-/// A disk.
+/// A disk of a libvirt domain.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Disk {
-    /// Its name in the VM, such as `vda`.
+    /// The disk's name in the VM, such as `vda`.
     pub target: String,
-    /// Where it lies.
+    /// Where the disk is stored.
     pub source: Source,
-    /// libvirt's number for its image, after which QEMU's nodes are named; only while the VM runs.
+    /// libvirt's index for the image, from which QEMU's block node names derive. Set only while the VM runs.
     pub index: Option<u32>,
-    /// The format of its image.
+    /// The image format.
     pub format: String,
     /// Whether the VM passes SCSI commands on to a device.
     pub is_lun: bool,
-    /// Whether other VMs may write it as well.
+    /// Whether other VMs may also write to the disk.
     pub shareable: bool,
-    /// Whether what the VM writes is discarded when it stops.
+    /// Whether writes are discarded when the VM stops.
     pub transient: bool,
-    /// Whether the VM can only read it.
+    /// Whether the disk is read-only.
     pub read_only: bool,
-    /// Whether QEMU encrypts it.
+    /// Whether QEMU encrypts the disk.
     pub encrypted: bool,
 }
 
-/// Where a disk lies.
+/// Where a disk is stored.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Source {
-    /// In a file.
+    /// An image file.
     File(PathBuf),
-    /// On a block device.
+    /// A block device.
     Block(PathBuf),
-    /// In a volume of one of libvirt's storage pools, which knows the path.
+    /// A volume in a libvirt storage pool. The pool resolves the path.
     Volume {
         /// The pool.
         pool: String,
         /// The volume.
         volume: String,
     },
-    /// In a volume that QEMU itself reaches over the network.
+    /// A volume that QEMU accesses directly over the network.
     Network {
-        /// How, such as `rbd`.
+        /// The protocol, such as `rbd`.
         protocol: String,
-        /// Its name there.
+        /// The volume's name on the server.
         name: String,
     },
-    /// Somewhere else, such as `nvme`.
+    /// Another source type, such as `nvme`.
     Elsewhere(String),
 }
 
-/// The disks of `domain` without CD-ROMs and floppies, ordered by target.
+/// Returns the disks of `domain`, ordered by target, without CD-ROMs, floppies and the seed disk.
 pub(crate) fn of(domain: Node<'_, '_>) -> Vec<Disk> {
     let devices = domain.children().filter(|node| node.has_tag_name("devices")).flat_map(|node| node.children());
     let mut disks: Vec<Disk> = devices.filter(|node| node.has_tag_name("disk")).filter_map(disk).collect();
@@ -65,7 +65,7 @@ pub(crate) fn of(domain: Node<'_, '_>) -> Vec<Disk> {
     disks
 }
 
-/// Whether a disk is the one that gives a failed-over guest its addresses.
+/// Returns true if `disk` is the seed disk, which sets a failed-over guest's addresses.
 fn is_seed(disk: Node<'_, '_>) -> bool {
     child(disk, "serial").is_some_and(|serial| content(serial) == SEED)
 }
@@ -75,7 +75,7 @@ fn disk(node: Node<'_, '_>) -> Option<Disk> {
     if !matches!(device, "disk" | "lun") {
         return None;
     }
-    // It tells a failed-over guest its addresses, and belongs to the failover.
+    // The seed disk belongs to the failover, not to the VM.
     if is_seed(node) {
         return None;
     }
@@ -85,7 +85,7 @@ fn disk(node: Node<'_, '_>) -> Option<Disk> {
         target: child(node, "target")?.attribute("dev")?.to_owned(),
         source: source(node.attribute("type").unwrap_or("file"), place),
         index: place.and_then(|place| place.attribute("index")?.parse().ok()),
-        // As libvirt takes a disk without one.
+        // libvirt treats a disk without a driver type as raw.
         format: child(node, "driver").and_then(|driver| driver.attribute("type")).unwrap_or("raw").to_owned(),
         is_lun: device == "lun",
         shareable: has("shareable"),

@@ -1,19 +1,20 @@
-//! Which faults of a VM count once the operator has said what to leave out, and what to accept.
+//! Filters the errors that prevent a VM's replication, by the disks that the operator has excluded and the limitations
+//! that the operator has accepted.
 
 use landfall_proto::id::DiskTarget;
 use landfall_proto::model::VmSpec;
 use landfall_proto::{Code, Refusal};
 
-/// What follows the disk in the field of a fault that only says that the replica would not be encrypted.
+/// The suffix after a disk's name in an error's field, if the only problem is that the replica would be unencrypted.
 pub(crate) const ENCRYPTION: &str = ".encryption";
 
-/// What keeps a VM with this [`fault`](crate::service::VmReport::fault) from being replicated without the disks `excluded`:
-/// nothing if it concerns them alone. The field of such a fault names each of its disks, such as `disk.vda, disk.vdb`.
+/// Returns a VM's [`fault`](crate::service::VmReport::fault), unless it concerns only `excluded` disks. The error's
+/// field lists the affected disks, such as `disk.vda, disk.vdb`.
 pub fn fault_without(fault: Option<Refusal>, excluded: &[DiskTarget]) -> Option<Refusal> {
     fault_beside_encrypted(fault, excluded, None)
 }
 
-/// As [`fault_without`], if the disks of `decrypted` may have a plain replica.
+/// Like [`fault_without`], but also accepts unencrypted replicas of the disks of `decrypted`.
 pub fn fault_beside_encrypted(
     fault: Option<Refusal>,
     excluded: &[DiskTarget],
@@ -29,20 +30,20 @@ pub fn fault_beside_encrypted(
     fault.filter(|fault| !fault.field.as_ref().is_some_and(|fields| fields.split(", ").all(is_settled)))
 }
 
-/// Whether `fault` names `disk`.
+/// Returns true if `fault` names `disk`.
 pub fn concerns(fault: &Refusal, disk: &DiskTarget) -> bool {
     let mut disks =
         fault.field.iter().flat_map(|fields| fields.split(", ")).filter_map(|field| field.strip_prefix("disk."));
     disks.any(|named| named.strip_suffix(ENCRYPTION).unwrap_or(named) == disk.as_str())
 }
 
-/// As [`fault_without`], if large disks may be read whole for each point.
+/// Like [`fault_without`], but also accepts large untracked disks, which are read in full for each recovery point.
 pub fn fault_beside_untracked(fault: Option<Refusal>, excluded: &[DiskTarget]) -> Option<Refusal> {
     fault_without(fault, excluded).filter(|fault| Code::of(fault) != Some(Code::UntrackedDisk))
 }
 
-/// What stops a VM of which the disks of `sent` are replicated already. Slow points are better than none, and only an
-/// encrypted disk that was added since has nobody's consent.
+/// Filters the error of a VM whose disks in `sent` are already replicated. Accepts untracked disks, because slow
+/// recovery points are better than none. Only newly added encrypted disks still need the operator's consent.
 pub fn fault_of_sent(fault: Option<Refusal>, excluded: &[DiskTarget], sent: &VmSpec) -> Option<Refusal> {
     fault_beside_untracked(fault_beside_encrypted(fault, excluded, Some(sent)), excluded)
 }

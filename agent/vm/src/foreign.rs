@@ -1,8 +1,8 @@
-//! Who else has an image: locks it, or has it open for writing.
+//! Finds other processes that have locked an image or have it open for writing.
 //!
-//! Both are read from what the kernel lists (`/proc/locks`, `/proc/PID/fdinfo`, loop devices), so nobody is disturbed.
-//! What another machine does on shared storage cannot be seen here; there the lock itself decides, where the file
-//! system carries locks. Without privileges only this user's processes are seen.
+//! The search only reads kernel tables (`/proc/locks`, `/proc/PID/fdinfo` and loop devices), so it disturbs no process.
+//! Other hosts on shared storage are invisible, and only the lock itself excludes them, if the file system supports
+//! locks. Without root privileges, only the current user's processes are visible.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
@@ -16,12 +16,12 @@ use landfall_proto::{Class, Code, Refusal};
 use crate::codes;
 use crate::processes::{Process, Processes, Shared, read_start};
 
-/// A file, whatever it is called.
+/// A file's identity, independent of its path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct FileId {
-    /// The file system.
+    /// The device number of the file system.
     pub device: u64,
-    /// The file in it.
+    /// The inode number.
     pub inode: u64,
 }
 
@@ -31,23 +31,23 @@ impl From<&Metadata> for FileId {
     }
 }
 
-/// Somebody who holds a file.
+/// A process or loop device that has a file open or locked.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Holder {
-    /// Its number; `None` for the kernel.
+    /// The process ID, or `None` for a loop device.
     pub pid: Option<i32>,
-    /// The session it belongs to; `None` for the kernel, or where the process is gone.
+    /// The process's Unix session, or `None` for a loop device or a process that has exited.
     pub session: Option<i32>,
-    /// For messages: `process 12 (qemu)`.
+    /// A description for messages, such as `process 12 (qemu)`.
     pub name: String,
-    /// Whether it leaves room for others of its kind: a lock to read.
+    /// Whether the process holds a shared (read) lock.
     pub shares: bool,
 }
 
-/// Holders by file.
+/// The users of each file.
 pub(crate) type Holders = BTreeMap<FileId, Vec<Holder>>;
 
-/// Who has one of `files` open for writing, this process excepted.
+/// Returns the other processes and the loop devices that have any of `files` open for writing.
 pub(crate) fn writers(files: &BTreeSet<FileId>) -> Holders {
     static WRITABLE: Shared<Arc<[Writable]>> = Shared::new();
     let mut found = Holders::new();
@@ -56,7 +56,7 @@ pub(crate) fn writers(files: &BTreeSet<FileId>) -> Holders {
     }
     let inodes: BTreeSet<u64> = files.iter().map(|file| file.inode).collect();
     let all = WRITABLE.fresh(writable).unwrap_or_default();
-    // The file itself only if its number fits, so that a hung disk of somebody else's holds nothing up.
+    // Call `stat` only if the inode number matches, so that an unrelated hung disk cannot block the search.
     for Writable { process, descriptor, .. } in
         all.iter().filter(|one| one.inode.is_none_or(|its| inodes.contains(&its)))
     {
@@ -75,15 +75,15 @@ pub(crate) fn writers(files: &BTreeSet<FileId>) -> Holders {
     found
 }
 
-/// A descriptor that may write.
+/// A file descriptor that is open for writing.
 struct Writable {
     process: Process,
     descriptor: OsString,
-    /// The number of its file; older kernels do not say.
+    /// The file's inode number, which older kernels do not report.
     inode: Option<u64>,
 }
 
-/// Those of all other processes.
+/// Lists the writable file descriptors of all other processes.
 fn writable() -> std::io::Result<Arc<[Writable]>> {
     const ACCESS_MODE: u32 = 3;
     let read = |process: Process, entry: fs::DirEntry| {
@@ -104,7 +104,7 @@ fn writable() -> std::io::Result<Arc<[Writable]>> {
     Ok(Processes::read()?.iter().copied().filter(|process| process.alive && process.pid != own).flat_map(of).collect())
 }
 
-/// The files behind writable loop devices: the kernel has them open, no process does.
+/// Returns the backing files of writable loop devices, which the kernel holds open without any process.
 fn loop_devices() -> Vec<(FileId, String)> {
     let Ok(blocks) = fs::read_dir("/sys/block") else { return Vec::new() };
     let mut found = Vec::new();
@@ -119,7 +119,7 @@ fn loop_devices() -> Vec<(FileId, String)> {
     found
 }
 
-/// The first holder of `file` that does not belong to the session `own`.
+/// Returns the first user of `file` outside `vm_session`.
 pub(crate) fn stranger(holders: &Holders, file: FileId, own: Option<i32>) -> Option<&Holder> {
     strangers(holders, file, own).next()
 }
@@ -129,18 +129,19 @@ fn strangers(holders: &Holders, file: FileId, own: Option<i32>) -> impl Iterator
     all.filter(move |holder| own.is_none() || (holder.session != own && holder.pid != own))
 }
 
-/// Whether such a holder still lives. `holders` may be older than the end of the VM's own processes.
+/// Returns true if a user of `file` outside `vm_session` is still alive. The table may be stale, and list the VM's own
+/// exited processes.
 pub(crate) fn still_held(holders: &Holders, file: FileId, own: Option<i32>) -> bool {
     let lives = |pid| Process::read(pid).is_some_and(|process| process.alive);
     strangers(holders, file, own).any(|holder| holder.pid.is_none_or(lives))
 }
 
-/// The first holder of a lock on `file` that is in the way of the session `own`, which only reads it if `readonly`.
+/// Returns the first lock holder on `file` outside `vm_session`, unless its lock is shared and the VM only reads.
 pub(crate) fn locker(holders: &Holders, file: FileId, own: Option<i32>, readonly: bool) -> Option<&Holder> {
     stranger(holders, file, own).filter(|holder| !(readonly && holder.shares))
 }
 
-/// Who holds a lock of the kind that this service takes, on any file, this process excepted.
+/// Returns all other processes that hold flock(2) locks, by file.
 pub(crate) fn lockers(processes: &Processes) -> Holders {
     let mut found = Holders::new();
     let table = fs::read_to_string("/proc/locks").unwrap_or_default();
@@ -153,7 +154,7 @@ pub(crate) fn lockers(processes: &Processes) -> Holders {
     found
 }
 
-/// `1: FLOCK  ADVISORY  WRITE 1234 fe:00:5678 0 EOF`; waiters (`->`) hold nothing.
+/// Parses a line of `/proc/locks`, such as `1: FLOCK ADVISORY WRITE 1234 fe:00:5678 0 EOF`. Skips waiters (`->`).
 fn parse_lock(line: &str) -> Option<(FileId, i32, bool)> {
     let fields: Vec<&str> = line.split_ascii_whitespace().collect();
     if fields.get(1) != Some(&"FLOCK") {
@@ -167,21 +168,21 @@ fn parse_lock(line: &str) -> Option<(FileId, i32, bool)> {
     Some((file, fields.get(4)?.parse().ok()?, fields.get(3) == Some(&"READ")))
 }
 
-/// The image cannot be used.
+/// Returns the error for an image that cannot be used.
 pub(crate) fn unusable(image: &Path, why: &str) -> Refusal {
     Refusal::new(Class::Failed, codes::IMAGE_UNUSABLE, format!("image {}: {why}", image.display()))
         .field("disk.path")
         .remedy("put a readable raw or qcow2 image at that path, or correct the path in vm.toml")
 }
 
-/// Somebody else holds the lock on an image.
+/// Returns the error for an image that another process has locked.
 pub(crate) fn locked(image: &Path, holder: &str) -> Refusal {
     Refusal::new(Class::Failed, Code::ImageLocked.word(), format!("image {} is locked by {holder}", image.display()))
         .field("disk.path")
         .remedy("stop the process that uses the image; the VM can be used once the lock is released")
 }
 
-/// Somebody else may be writing to an image.
+/// Returns the error for an image that another process has open for writing.
 pub(crate) fn written(image: &Path, holder: &str) -> Refusal {
     Refusal::new(
         Class::Refused,

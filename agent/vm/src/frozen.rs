@@ -1,46 +1,46 @@
-//! A VM that is held at one instant.
+//! The types that describe a freeze, which holds a VM's disks at one point in time.
 
 use landfall_proto::message::control::Consistency;
 use landfall_replica::image::Image;
 use serde::{Deserialize, Serialize};
 
-/// A freeze under way.
+/// The ID of a freeze.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct FreezeId(pub u64);
 
-/// How an instant is held.
+/// How a point-in-time view is preserved.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum FreezeMethod {
-    /// The VM runs again, and the instant is kept beside it: in copies by reference (FICLONE), or by a backup job.
+    /// The VM keeps running, and reflink copies (`FICLONE`) or a backup job preserve the view.
     Cloned,
-    /// The VM stands still until thawed.
+    /// The VM is paused until it is thawed.
     Stopped,
     /// The VM was off and is kept off.
     Off,
 }
 
-/// One instant of a VM.
+/// A point-in-time view of a VM's disks.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Frozen {
-    /// For [`VmService::thaw`](crate::VmService::thaw).
+    /// The ID to pass to [`VmService::thaw`](crate::VmService::thaw).
     pub freeze: FreezeId,
-    /// How it is held.
+    /// How the view is preserved.
     pub method: FreezeMethod,
-    /// What kind of point it makes.
+    /// The consistency level of the resulting recovery point.
     pub consistency: Consistency,
-    /// What to read, in the order of the VM's disks: the images, or their clones.
+    /// The images or clones to read, in the order of the VM's disks.
     pub images: Vec<Image>,
-    /// [`VmReport::run`](crate::service::VmReport::run) at the instant.
+    /// The value of [`VmReport::run`](crate::service::VmReport::run) at the time of the freeze.
     pub run: u64,
 }
 
 /// How a freeze ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Thawed {
-    /// Whether the instant held until now; false where the time was up first, or the VM was changed meanwhile.
+    /// Whether the view stayed valid until the thaw. False if the freeze expired or the VM was changed.
     pub held: bool,
-    /// For how long the VM stood still, in microseconds.
+    /// How long the VM was paused, in microseconds.
     pub stood_still_micros: u64,
 }

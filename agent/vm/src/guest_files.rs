@@ -1,5 +1,5 @@
-//! Reads single files out of a guest's disks with `guestfish`. It mounts them in a small VM of its own, so the host's kernel
-//! never parses a guest's file system.
+//! Reads individual files from a guest's disks with `guestfish`, which mounts the disks in a small VM of its own. The
+//! host's kernel therefore never parses a guest's file system.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -15,10 +15,10 @@ use tokio::task::JoinHandle;
 use crate::codes;
 use crate::site::{FilesQuestion, FoundFiles};
 
-/// The most bytes of a listing: it travels in one frame.
+/// The maximum size of a directory listing, which must fit into one protocol frame.
 const LISTING_MAX: usize = 48 << 10;
 
-/// The most bytes that are kept of what `guestfish` prints.
+/// The maximum number of bytes read from the output of `guestfish`.
 const OUTPUT_MAX: u64 = 32 << 20;
 
 const UNPACK: &str = "The archive includes owners, ACLs, extended attributes and SELinux labels. To restore them, run `tar -xpf \
@@ -26,11 +26,11 @@ const UNPACK: &str = "The archive includes owners, ACLs, extended attributes and
 const CONTENT_ONLY: &str = "Only the file's content was copied. To keep its owner, ACL, extended attributes and SELinux label, copy its \
      directory instead.";
 
-/// Lists or copies a file. Dropping this ends `guestfish`.
+/// Lists or copies a guest file or directory. Dropping the future kills `guestfish`.
 pub(crate) async fn read(asked: &FilesQuestion) -> Result<FoundFiles, Refusal> {
     let path = guest_path(&asked.path)?;
     let name = Path::new(&path).file_name().map_or("root".into(), |name| name.to_string_lossy());
-    // A folder comes as an archive: the guest decides the names, links and owners in it.
+    // Copy a directory as a tar archive, because the guest controls its names, links and owners.
     let places =
         asked.folder.as_ref().map(|folder| (folder, [folder.join(&*name), folder.join(format!("{name}.tar"))]));
     if let Some(there) = places.iter().flat_map(|(_, places)| places).find(|place| place.symlink_metadata().is_ok()) {
@@ -59,8 +59,8 @@ pub(crate) async fn read(asked: &FilesQuestion) -> Result<FoundFiles, Refusal> {
     Ok(FoundFiles { lines: vec![note.to_owned()], ..place_copy(&copy, place)? })
 }
 
-/// `path` without links, as the guest would follow them: `ll` and `tar-out` would leave its root. Failing that, the path
-/// that differs only in case, as Windows finds it.
+/// Resolves symlinks in `path` within the guest, because `ll` and `tar-out` would follow them out of the guest's root.
+/// Falls back to a case-insensitive lookup, as on Windows.
 async fn real_path(fish: &mut Guestfish, path: &str) -> Result<String, String> {
     let exact = fish.ask(&format!("-realpath {}", literal(path))).await?;
     if !exact.is_empty() {
@@ -72,7 +72,7 @@ async fn real_path(fish: &mut Guestfish, path: &str) -> Result<String, String> {
 
 fn place_copy(copy: &Path, place: &Path) -> Result<FoundFiles, Refusal> {
     let file = fs::File::open(copy).map_err(|error| fault("open", copy, &error))?;
-    // The guest's file may have been secret.
+    // The guest's file may be confidential.
     let private = std::os::unix::fs::PermissionsExt::from_mode(0o600);
     file.set_permissions(private).map_err(|error| fault("change", copy, &error))?;
     durable::sync(&file, copy)?;
@@ -81,7 +81,7 @@ fn place_copy(copy: &Path, place: &Path) -> Result<FoundFiles, Refusal> {
     Ok(FoundFiles { written: Some((place.to_string_lossy().into_owned(), bytes)), ..FoundFiles::default() })
 }
 
-/// A path as `guestfish` takes it, also if it was written as in Windows.
+/// Converts a Unix or Windows path to the form that `guestfish` expects.
 fn guest_path(text: &str) -> Result<String, Refusal> {
     let path = match text.as_bytes() {
         [letter, b':', ..] if letter.eq_ignore_ascii_case(&b'c') => {
@@ -96,12 +96,12 @@ fn guest_path(text: &str) -> Result<String, Refusal> {
     Ok(path)
 }
 
-/// `text` as one argument in a script of `guestfish`.
+/// Quotes `text` as one argument of a `guestfish` command.
 fn literal(text: &str) -> String {
     format!("\"{}\"", text.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n"))
 }
 
-/// The lines of `ll`.
+/// Converts the output of `ll` into a listing of limited size.
 fn listing(output: &str) -> FoundFiles {
     let all = output.lines().filter(|line| !line.is_empty() && !line.starts_with("total "));
     let mut found = FoundFiles::default();
@@ -127,7 +127,7 @@ fn not_found(path: &str, said: &str) -> Refusal {
     )
 }
 
-/// A `guestfish` with the guest's file systems.
+/// Starts `guestfish` with the guest's file systems mounted.
 async fn mounted(asked: &FilesQuestion) -> Result<Guestfish, Refusal> {
     let mut fish = Guestfish::start(&asked.disks, asked.file_system.is_none())?;
     let mount = asked.file_system.as_ref().map(|device| format!("run\nmount-ro {} /", literal(device)));
@@ -165,20 +165,20 @@ fn unmountable(said: &str, listed: &str) -> Refusal {
     Refusal::new(Class::NotFound, codes::NO_FILE_SYSTEM, message).field("file_system").remedy(remedy)
 }
 
-/// One `guestfish`. It ends at the first command that fails, unless that begins with `-`.
+/// A `guestfish` process, which exits when a command fails, unless the command is prefixed with `-`.
 struct Guestfish {
     _process: Child,
     input: Option<ChildStdin>,
     output: Option<BufReader<ChildStdout>>,
     errors: Option<JoinHandle<String>>,
-    /// Ends each answer. No guest can know it.
+    /// A random line that terminates each response, so that a guest cannot forge the terminator.
     end: String,
 }
 
 impl Guestfish {
     fn start(disks: &[PathBuf], inspects: bool) -> Result<Self, Refusal> {
         let mut command = Command::new("guestfish");
-        // The format is named, so that nothing a guest has written decides it. By way of libvirt the files would be relabelled.
+        // Specify the format, so that guest data cannot influence it. The libvirt backend would relabel the files.
         command.args(["--ro", "--format=qcow2"]).env("LIBGUESTFS_BACKEND", "direct").env("LC_ALL", "C");
         disks.iter().for_each(|disk| _ = command.arg("--add").arg(disk));
         command.args(inspects.then_some("--inspector"));
@@ -200,11 +200,11 @@ impl Guestfish {
         Ok(Self { _process: process, input, output, errors, end: format!("{}\n", uuid::Uuid::new_v4()) })
     }
 
-    /// What `commands` print; or, if one has failed, all errors so far.
+    /// Runs `commands` and returns their output. On failure, returns everything written to standard error.
     async fn ask(&mut self, commands: &str) -> Result<String, String> {
         let mut bytes = Vec::new();
         if let Some((input, output)) = self.input.as_mut().zip(self.output.as_mut()) {
-            // One that has ended already says why.
+            // Ignore write errors: if the process has exited, its standard error has the reason.
             _ = input.write_all(format!("{commands}\necho {}", self.end).as_bytes()).await;
             let mut output = output.take(OUTPUT_MAX);
             while let Ok(1..) = output.read_until(b'\n', &mut bytes).await {

@@ -1,4 +1,5 @@
-//! One instant of a VM, and what was written since an earlier one: what a VM service can offer beside a freeze.
+//! The types for instants: point-in-time views of a VM's disks. An instant extends a freeze with NBD access and with
+//! the blocks that changed since an earlier instant, which is identified by a mark (dirty bitmap).
 
 use std::path::PathBuf;
 
@@ -9,90 +10,91 @@ use serde::{Deserialize, Serialize};
 
 use crate::service::{FreezeId, Frozen};
 
-/// What a VM service can do beside what every one can.
+/// The optional capabilities of a VM service.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 #[non_exhaustive]
 pub struct Abilities {
-    /// The images of a running VM cannot be read as files, because its process keeps parts of them in memory. The agent
-    /// reads them in short instants, also for first copies and comparisons.
+    /// A running VM's images cannot be read as files, because its process caches parts of them. The agent reads the
+    /// disks through short point-in-time views, even for initial replication and resyncs.
     pub reads_by_instants: bool,
-    /// Guests can be asked to bring their file systems to rest.
+    /// Guests can quiesce their file systems for application-consistent recovery points.
     pub application_points: bool,
-    /// A VM is a definition that names each of its disks, and that travels in the disk `machine`. So one disk can get
-    /// another image, volumes can be barred, and several hosts may have a definition of the same VM.
+    /// Each VM has a definition that names its disks and is replicated as the disk `machine`. A disk's image can then
+    /// be replaced, volumes can be blocked from use, and several hosts may define the same VM.
     pub defines_vms: bool,
-    /// The adapters of a test can be connected to the agent's test network.
+    /// The adapters of a test VM can be connected to the agent's test network.
     pub connects_tests: bool,
 }
 
 impl Abilities {
-    /// Those of a service whose running VMs are read only in instants.
+    /// Returns the abilities of a service whose running VMs can be read only through point-in-time views.
     pub fn reading_by_instants(application_points: bool) -> Self {
         Self { reads_by_instants: true, application_points, ..Self::default() }
     }
 
-    /// These, and those that the `libvirt` service has always had but declares only since version 0.4.0.
+    /// Adds the abilities that the `libvirt` service has always had, but declares only since version 0.4.0.
     pub(crate) fn with_those_of_libvirt(self) -> Self {
         Self { defines_vms: true, connects_tests: true, ..self }
     }
 }
 
-/// The name of an instant: the content root of the point that it made, or a random number if it made none.
+/// The name of a point in time from which writes are tracked: the root hash of the recovery point taken then, or a
+/// random value if none was taken.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Mark(pub Root);
 
-/// What is wanted of an instant.
+/// The options for a point-in-time view.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 #[non_exhaustive]
 pub struct Asked {
-    /// Report what has changed since this mark.
+    /// Report the blocks that have changed since this mark.
     pub since: Option<Mark>,
-    /// Bring the guest's file systems to rest. If that fails, the instant is taken all the same, as after a power cut,
-    /// and [`Frozen::consistency`] says so.
+    /// Quiesce the guest's file systems. If quiescing fails, the view is only crash-consistent, as reported in
+    /// [`Frozen::consistency`].
     pub application: bool,
-    /// Nothing will be read of a disk that is [`View::unchanged`], so no server need show it.
+    /// The caller will not read a disk that is [`View::unchanged`], so the service need not export such a disk.
     pub skips_unchanged: bool,
 }
 
 impl Asked {
-    /// An instant with what was written since `mark`.
+    /// Returns the options for a view that reports the changes since `mark`.
     pub fn since(mark: Option<Mark>) -> Self {
         Self { since: mark, ..Self::default() }
     }
 }
 
-/// One instant of a VM, and where its disks are read.
+/// A point-in-time view of a VM, and the locations from which its disks are read.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Instant {
-    /// What every freeze reports.
+    /// The underlying freeze.
     #[serde(flatten)]
     pub frozen: Frozen,
-    /// The disks that are read from a server. A disk that is not listed here is read from its image.
+    /// The disks that are read from an NBD server. All other disks are read from their images.
     #[serde(default)]
     pub views: Vec<View>,
-    /// Why the guest's file systems were not at rest although that was asked for.
+    /// The reason why the guest's file systems could not be quiesced as requested.
     #[serde(default)]
     pub not_at_rest: Option<String>,
-    /// For how long the guest's file systems were frozen at most, in microseconds.
+    /// An upper bound on how long the guest's file systems were frozen, in microseconds.
     #[serde(default)]
     pub at_rest_micros: u64,
-    /// Whether the VM is off here only because it has migrated to another host. It may still run there.
+    /// Whether the VM is off on this host only because it has migrated to another host, where it may be running.
     #[serde(default)]
     pub has_migrated: bool,
-    /// Whether another host's definition of the VM may have newer disks. These are not known to be shared, and the VM is
-    /// off for another reason than its lock.
+    /// Whether another host that defines the VM may have newer disks: the disks are not known to be on shared storage,
+    /// and the VM was not stopped for its lock.
     #[serde(default)]
     pub may_be_outdated: bool,
-    /// Whether a disk stores its bitmaps in a qcow2 file of this host, and its data in an external file or volume. Another
-    /// host could write that data without setting a bit.
+    /// Whether a disk stores its dirty bitmaps in a local qcow2 file, but its data in an external file or volume.
+    /// Another host could write the data without updating the bitmaps.
     #[serde(default)]
     pub has_local_front: bool,
-    /// The images that the VM itself has at this instant, of which [`Frozen::images`] may be clones. Empty if the
-    /// service does not say.
+    /// The VM's own images at the time of the view, of which [`Frozen::images`] may be clones. Empty if the service
+    /// does not report them.
     #[serde(default)]
     pub originals: Vec<crate::service::Image>,
 }
@@ -113,18 +115,18 @@ impl From<Frozen> for Instant {
 }
 
 impl Instant {
-    /// The instant `frozen`, read through `views`.
+    /// Creates a point-in-time view from `frozen` whose disks are read through `views`.
     pub fn viewed(frozen: Frozen, views: Vec<View>) -> Self {
         Self { views, ..Self::from(frozen) }
     }
 
-    /// For [`VmService::thaw`](crate::VmService::thaw).
+    /// Returns the ID to pass to [`VmService::thaw`](crate::VmService::thaw).
     pub fn id(&self) -> FreezeId {
         self.frozen.freeze
     }
 }
 
-/// A disk on an NBD server, as it was at the instant. Every read fails once that has ended.
+/// The NBD export of one disk in a point-in-time view. All reads fail once the view has ended.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct View {
@@ -134,44 +136,44 @@ pub struct View {
     pub socket: PathBuf,
     /// The name of the export.
     pub export: String,
-    /// The meta context whose set bits cover everything that was written since the mark; it may cover more. `None` if
-    /// that is not known.
+    /// The NBD meta context whose set bits cover at least all writes since the mark. `None` if the changes are unknown.
     #[serde(default)]
     pub changed: Option<String>,
-    /// Nothing was written since the mark, whatever the server says. With [`Asked::skips_unchanged`] there may be none.
+    /// Nothing was written since the mark, regardless of the server's bitmap. With [`Asked::skips_unchanged`], the
+    /// server may not exist.
     #[serde(default)]
     pub unchanged: bool,
-    /// The disk's image, if that can be read while the VM runs, and its writes are recorded from this instant on. Only a
-    /// disk whose changes are not known needs that.
+    /// The disk's image, if it can be read directly while the VM runs and all later writes are tracked. Needed only for
+    /// a disk whose changes are unknown.
     #[serde(default)]
     pub direct: Option<DirectFile>,
 }
 
-/// How long a guest has waited for its disks since its VM has started.
+/// A guest's cumulative disk latency since its VM started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DiskWaits {
-    /// Its reads, writes and flushes.
+    /// The number of reads, writes and flushes.
     pub requests: u64,
-    /// The time that they have taken together, in nanoseconds.
+    /// The total duration of the requests, in nanoseconds.
     pub nanos: u64,
 }
 
-/// What a guest has written since its VM has started. A block that it has written twice counts twice.
+/// The amount that a guest has written since its VM started. A block that was written twice counts twice.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DiskWrites {
-    /// For how long the VM has run.
+    /// The VM's uptime.
     pub seconds: u64,
-    /// The bytes, by disk.
+    /// The number of bytes written to each disk.
     pub bytes: std::collections::BTreeMap<DiskTarget, u64>,
 }
 
 impl View {
-    /// A disk whose changes are not known.
+    /// Creates the view of a disk whose changes are unknown.
     pub fn new(target: DiskTarget, socket: PathBuf, export: String) -> Self {
         Self { target, socket, export, changed: None, unchanged: false, direct: None }
     }
 
-    /// Whether it is known what was written since the mark.
+    /// Returns true if the changes since the mark are known.
     pub fn is_tracked(&self) -> bool {
         self.unchanged || self.changed.is_some()
     }

@@ -1,8 +1,8 @@
-//! How a VM that runs in libvirt is described to the other cluster: by a command, as every VM is.
+//! Describes a libvirt VM to the other site as a start command, the form that all VMs use.
 //!
-//! Its description travels in the `machine` disk. The command says only that it needs libvirt, and names its images as
-//! commands do; so an agent that knows nothing of libvirt refuses such a VM before it is stopped at its own site: the
-//! program `libvirt` is missing there.
+//! The VM's definition is replicated as the `machine` disk. The command is only the placeholder program `libvirt`,
+//! followed by the image paths. An agent without libvirt support cannot find that program, and so rejects the VM before
+//! the VM is stopped at its primary site.
 
 use landfall_proto::id::{DiskTarget, NodeName, VmId};
 use landfall_proto::model::{Launch, LaunchImage};
@@ -11,32 +11,32 @@ use landfall_proto::{Class, Refusal};
 
 use crate::codes;
 
-/// The program of such a command.
+/// The placeholder program in the command of a libvirt VM.
 pub const LIBVIRT: &str = "libvirt";
 
-/// The disk of a recovery point that has the VM's definition and small files.
+/// The disk of a recovery point that contains the VM's definition and small files.
 pub const MACHINE_DISK: &str = "machine";
-/// The one that has its kernel, if its host boots it directly.
+/// The disk of a recovery point that contains the kernel of a VM with direct kernel boot.
 pub const BOOT_DISK: &str = "boot";
 
-/// Whether the disk `target` of a recovery point is one that the guest has.
+/// Returns true if `target` is a real guest disk rather than the `machine` or `boot` disk.
 pub fn is_disk_of_guest(target: &str) -> bool {
     target != MACHINE_DISK && target != BOOT_DISK
 }
 
-/// What starts a VM. Between agents, and in [`Launch`], this has the form of a command.
+/// How a VM is started. Encoded as a command in [`Launch`] and between agents.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Starter<'a> {
-    /// Nothing is known: the VM cannot be started.
+    /// The VM has no command, and cannot be started.
     Unknown,
-    /// libvirt, from the VM's `machine` disk.
+    /// libvirt starts the VM from the definition in its `machine` disk.
     Libvirt,
-    /// This program, with its arguments.
+    /// This program starts the VM, with these arguments.
     Program(&'a [String]),
 }
 
 impl<'a> Starter<'a> {
-    /// Reads the form that travels.
+    /// Decodes a start command.
     pub fn of(command: &'a [String]) -> Self {
         match command {
             [] => Self::Unknown,
@@ -45,18 +45,18 @@ impl<'a> Starter<'a> {
         }
     }
 
-    /// The commands that show the console of `vm` on its host, if there are any.
+    /// Returns the shell commands that open the console of `vm` on its host, if any.
     pub fn console(self, vm: VmId) -> Option<String> {
         (self == Self::Libvirt).then(|| format!("`virt-viewer {vm}` or `virsh console {vm}`"))
     }
 
-    /// The command that a plan shows; empty if none is run.
+    /// Returns the command to display in a plan, which is empty unless a program starts the VM.
     pub fn shown(self) -> Vec<String> {
         if let Self::Program(command) = self { command.to_vec() } else { Vec::new() }
     }
 }
 
-/// What the VM with these images is started with. A failover runs every one of them as an overlay, `machine` too.
+/// Returns the start command of a libvirt VM with `images`. A failover puts an overlay on each, including `machine`.
 pub fn launch(images: impl IntoIterator<Item = (DiskTarget, String)>) -> Launch {
     let images = images.into_iter().map(|(target, path)| LaunchImage { target, path, raw: false });
     let images: Vec<LaunchImage> = images.collect();
@@ -64,12 +64,12 @@ pub fn launch(images: impl IntoIterator<Item = (DiskTarget, String)>) -> Launch 
     Launch { command: std::iter::once(LIBVIRT.to_owned()).chain(paths).collect(), images }
 }
 
-/// Whether a VM with this command runs in libvirt.
+/// Returns true if `command` describes a libvirt VM.
 pub fn is_libvirt(command: &[String]) -> bool {
     command.first().is_some_and(|program| program == LIBVIRT)
 }
 
-/// The refusal of a node whose VMs are folders.
+/// Returns the error for a libvirt VM on a host with the `directory` service.
 pub(crate) fn needs_libvirt(node: &NodeName) -> Refusal {
     let message = format!("the VM runs in libvirt, but host {node} is configured for directory-based VMs");
     Refusal::new(Class::Refused, codes::OTHER_VM_SERVICE, message).field("vm_service.kind").remedy(
@@ -78,7 +78,7 @@ pub(crate) fn needs_libvirt(node: &NodeName) -> Refusal {
     )
 }
 
-/// The refusal of a node whose VMs run in libvirt.
+/// Returns the error for a directory-based VM on a host with the `libvirt` service.
 pub(crate) fn needs_folders(command: &[String]) -> Refusal {
     let program = command.first().map_or("", String::as_str);
     let message = format!("the VM is started by the command {}, but this host runs only libvirt VMs", quoted(program));
@@ -88,7 +88,7 @@ pub(crate) fn needs_folders(command: &[String]) -> Refusal {
     )
 }
 
-/// The refusal of a recovery point without the `machine` disk.
+/// Returns the error for a recovery point without the `machine` disk.
 pub(crate) fn no_description(command: &[String]) -> Refusal {
     if Starter::of(command) != Starter::Libvirt {
         return needs_folders(command);

@@ -1,5 +1,7 @@
-//! What runs VMs on a node: the [`VmService`] trait, its one HTTP binding, the `directory` and `libvirt` services, and
-//! the node's file. The two services do not know each other, and the agent knows neither: what they share lies beside them.
+//! Runs VMs on a host. Contains the [`VmService`] trait, its HTTP binding, the `directory` and `libvirt` services, and
+//! the parser of the configuration file.
+//!
+//! The two services do not depend on each other, and the agent depends on neither. Shared code is in the other modules.
 
 pub mod admission;
 pub mod aside;

@@ -1,20 +1,21 @@
-//! Whose a TCP connection over loopback is. Any user of a host can open one, and only the kernel's table tells them apart.
+//! Identifies the user behind a loopback TCP connection. Any local user can connect, and only the kernel's socket table
+//! tells users apart.
 
 use std::net::SocketAddr;
 
 use tokio::net::TcpStream;
 
-/// What stands before an IPv4 address in the table of IPv6 sockets.
+/// The prefix of an IPv4-mapped address in the table of IPv6 sockets.
 const MAPPED: [u8; 12] = [0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0xff, 0xff];
 
-/// The user at the other end of an accepted IPv4 connection; `None` if no process has that end any more.
+/// Returns the UID of the peer of an accepted IPv4 connection, or `None` if the peer has closed its socket.
 pub async fn user_of(stream: &TcpStream) -> Option<u32> {
     let ends = [stream.peer_addr().ok()?, stream.local_addr().ok()?];
     let find = move |table: &str, prefix: &[u8]| {
         let [own, other] = ends.map(|end| written(prefix, end));
         user_in(&std::fs::read_to_string(table).ok()?, &own?, &other?)
     };
-    // The table is read in parts, and a row can slip between two of them.
+    // Retry, because the table is read in chunks and a row can be missed between two reads.
     let look = move || (0..3).find_map(|_| find("/proc/net/tcp", &[]).or_else(|| find("/proc/net/tcp6", &MAPPED)));
     crate::aside::aside(look).await.ok()?
 }
@@ -29,7 +30,7 @@ fn written(prefix: &[u8], end: SocketAddr) -> Option<String> {
 fn user_in(table: &str, own: &str, other: &str) -> Option<u32> {
     table.lines().find_map(|line| {
         let columns: Vec<&str> = line.split_whitespace().collect();
-        // A socket that its process has closed has no inode, and is listed as root's.
+        // Skip closed sockets, which have no inode and are listed as owned by root.
         let is_it = columns.get(1..3)? == [own, other] && *columns.get(9)? != "0";
         columns[7].parse().ok().filter(|_| is_it)
     })

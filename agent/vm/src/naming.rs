@@ -1,8 +1,8 @@
-//! How a VM's command names the images of its disks.
+//! Finds and normalizes the image paths in a VM's start command.
 //!
-//! A failover runs the command over other images. It replaces each path where the command has it word for word as the
-//! VM's description does. So a VM service gives every other spelling of an image that one before the command travels: a
-//! command that goes on naming the primary's image would run over it, or over none.
+//! A failover runs the command with different images, by replacing each path that exactly matches the VM's definition.
+//! The VM service therefore rewrites all other spellings of an image's path before the command is sent. Otherwise the
+//! failed-over VM would use the primary's image, or find no image.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -11,21 +11,22 @@ use std::path::Path;
 use landfall_proto::id::DiskTarget;
 use landfall_proto::model::Launch;
 
-/// What stands around a path in a command, in the order in which a text is taken apart: JSON and the shell's quotes,
-/// QEMU's options, their values, words of the shell, its variables, and the protocol before a path.
+/// The delimiters around a path in a command, in splitting order: JSON and shell quotes, QEMU options, option values,
+/// shell words, shell variables, and protocol prefixes.
 const SEPARATORS: [&[char]; 6] =
     [&['"', '\'', '`'], &[','], &['='], &[' ', '\t', '\n', ';', '|', '&', '<', '>', '(', ')'], &['='], &[':']];
 
-/// A file, and the path by which it is to be named.
+/// An image file and the path that the command should use for it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Named {
-    /// Its file system and its number there.
+    /// The file's device and inode numbers.
     pub file: (u64, u64),
-    /// The path.
+    /// The path as written in the VM's definition.
     pub path: String,
 }
 
-/// `command`, which runs in `folder`, with each of `images` named by its path, whatever it is called there.
+/// Returns `command` with every path that resolves to one of `images` replaced by that image's defined path. Relative
+/// paths are resolved against `folder`.
 pub(crate) fn respelled(command: &[String], folder: &Path, images: &[Named]) -> Vec<String> {
     let find = |text: &str| {
         let metadata = fs::metadata(folder.join(text)).ok().filter(|_| !text.is_empty())?;
@@ -36,9 +37,9 @@ pub(crate) fn respelled(command: &[String], folder: &Path, images: &[Named]) -> 
     program.into_iter().chain(command.iter().skip(1).map(|part| respell(part, &SEPARATORS, &find))).collect()
 }
 
-/// Replaces what `find` knows in `text`: the whole of it, else its parts between the first separators, and so on.
+/// Replaces `text` if `find` recognizes it. Otherwise splits `text` at the next level of separators and recurses.
 fn respell(text: &str, separators: &[&[char]], find: &dyn Fn(&str) -> Option<String>) -> String {
-    // Within an option, QEMU reads two commas as one of the value's own.
+    // Within an option, QEMU reads two commas as a literal comma.
     if let Some(path) = find(text).or_else(|| find(&text.replace(",,", ",")).filter(|_| text.contains(",,"))) {
         return path;
     }
@@ -58,14 +59,14 @@ fn respell(text: &str, separators: &[&[char]], find: &dyn Fn(&str) -> Option<Str
         out.push(letter);
         begin = at + letter.len_utf8();
         if letter == '=' {
-            // The value may have more of them.
+            // Split only at the first `=`, because the value may contain more.
             break;
         }
     }
     out + &respell(&text[begin..], rest, find)
 }
 
-/// `command` with qcow2 wherever it gives QEMU's programs the format `word`: that is what a failover runs it on.
+/// Replaces the format `word` with `qcow2` in the QEMU options of `command`, because a failover uses qcow2 images.
 pub(crate) fn as_qcow2(command: &[String], word: &str) -> Vec<String> {
     const KEYS: [&str; 4] = ["format", "driver", "-f", "--format"];
     let is_part = |letter: char| letter.is_alphanumeric() || matches!(letter, '/' | '.' | '-' | '_');
@@ -81,15 +82,15 @@ pub(crate) fn as_qcow2(command: &[String], word: &str) -> Vec<String> {
     command.iter().map(|part| part.split_inclusive(|letter| !is_part(letter)).map(&mut replace).collect()).collect()
 }
 
-/// The disks whose image the command of `launch` does not name: a failover cannot tell it where their content is. None
-/// where there is no command.
+/// Returns the disks whose image path does not appear in the command, so that a failover cannot substitute the path.
+/// Empty if `launch` has no command.
 pub fn unnamed(launch: &Launch) -> Vec<DiskTarget> {
     let named = |path: &str| launch.command.iter().any(|part| names(part, path));
     let images = launch.images.iter().filter(|image| !launch.command.is_empty() && !named(&image.path));
     images.map(|image| image.target.clone()).collect()
 }
 
-/// What a person should know of the disks that a command does not name, before a failover shows it.
+/// Returns a warning about disks whose image path does not appear in the command, if any.
 pub fn note(launch: &Launch) -> Option<String> {
     let targets: Vec<String> = unnamed(launch).iter().map(ToString::to_string).collect();
     let (disks, images) = match targets.len() {
@@ -104,7 +105,7 @@ pub fn note(launch: &Launch) -> Option<String> {
     ))
 }
 
-/// Whether `text` has `path` as a whole path, which a failover replaces.
+/// Returns true if `text` contains `path` as a complete path, which a failover can replace.
 fn names(text: &str, path: &str) -> bool {
     let is_part = |letter: char| letter.is_alphanumeric() || matches!(letter, '/' | '.' | '-' | '_' | '~');
     !path.is_empty()

@@ -1,4 +1,4 @@
-//! The machine's processes, as `/proc` shows them: which session they belong to, and whether they stand still.
+//! Reads the host's processes from `/proc`, including their Unix sessions and whether they are paused.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -13,22 +13,22 @@ use parking_lot::Mutex;
 /// One process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Process {
-    /// Its number.
+    /// The process ID.
     pub pid: i32,
-    /// Its process group.
+    /// The process group ID.
     pub group: i32,
-    /// Its session.
+    /// The Unix session ID.
     pub session: i32,
-    /// When it started, in clock ticks since the machine did: with the number it tells processes apart.
+    /// The start time in clock ticks since boot, which distinguishes processes that reuse an ID.
     pub start: u64,
-    /// Whether any of its threads can still run.
+    /// Whether any thread of the process can still run.
     pub alive: bool,
 }
 
-/// A reading of the whole machine, shared by all who wait for one: hundreds of VMs ask at once, and each would read all.
+/// Shares one expensive read of host-wide state among concurrent callers, because hundreds of VMs may ask at once.
 pub(crate) struct Shared<T> {
     begun: AtomicU64,
-    /// The last one, and how many had begun before it.
+    /// The sequence number and result of the last read.
     last: Mutex<Option<(u64, T)>>,
 }
 
@@ -37,7 +37,7 @@ impl<T: Clone> Shared<T> {
         Self { begun: AtomicU64::new(0), last: Mutex::new(None) }
     }
 
-    /// A reading that has begun after this call.
+    /// Returns the result of a read that started after this call began.
     pub(crate) fn fresh(&self, read: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
         let begun = self.begun.load(Ordering::SeqCst);
         let mut last = self.last.lock();
@@ -49,18 +49,18 @@ impl<T: Clone> Shared<T> {
     }
 }
 
-/// Processes at one moment, roughly: they come and go while this is read.
+/// A snapshot of the process table. The snapshot is not atomic.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Processes(Arc<BTreeMap<i32, Process>>);
 
 impl Processes {
-    /// Reads the table.
+    /// Reads the whole process table.
     pub(crate) fn read() -> io::Result<Self> {
         static TABLE: Shared<Processes> = Shared::new();
         TABLE.fresh(|| Self::those(|_| true))
     }
 
-    /// The processes of one session, and the one with its number. To ask for a session costs far less than to read a process.
+    /// Reads only the members of `session` and the process with that ID. `getsid` is much cheaper than reading `/proc`.
     pub(crate) fn of_session(session: i32) -> io::Result<Self> {
         Self::those(|pid| {
             pid == session || getsid(Some(Pid::from_raw(pid))).map_or(true, |its| its.as_raw() == session)
@@ -76,34 +76,34 @@ impl Processes {
         Ok(Self(Arc::new(table)))
     }
 
-    /// The process with this number.
+    /// Returns the process with ID `pid`.
     pub(crate) fn get(&self, pid: i32) -> Option<&Process> {
         self.0.get(&pid)
     }
 
-    /// Every process.
+    /// Iterates over all processes.
     pub(crate) fn iter(&self) -> impl Iterator<Item = &Process> {
         self.0.values()
     }
 }
 
 impl Process {
-    /// For how long it has run.
+    /// Returns the time since the process started.
     pub(crate) fn age(&self) -> Option<std::time::Duration> {
         let since_boot = rustix::time::clock_gettime(rustix::time::ClockId::Boottime);
-        // The kernel reports a hundred ticks a second to programs, whatever its own rate.
+        // The kernel reports 100 ticks per second to user space, regardless of its internal rate.
         std::time::Duration::try_from(since_boot).ok()?.checked_sub(std::time::Duration::from_millis(self.start * 10))
     }
 
-    /// The process with this number; `None` where there is none (any more).
+    /// Reads the process `pid`. Returns `None` if it does not exist.
     pub(crate) fn read(pid: i32) -> Option<Self> {
         let stat = Stat::parse(&read_start(format!("/proc/{pid}/stat").as_ref()).ok()?)?;
-        // A process whose first thread has ended is shown as a zombie though the others go on.
+        // A process whose main thread has exited appears as a zombie, even if other threads are running.
         let alive = !matches!(stat.state, 'Z' | 'X') || stat.threads > 1;
         Some(Self { pid, group: stat.group, session: stat.session, start: stat.start, alive })
     }
 
-    /// Whether every thread is stopped by a signal (or has ended): none is inside a system call.
+    /// Returns true if every thread is stopped by a signal or has exited, so that none is in a system call.
     pub(crate) fn is_still(pid: i32) -> bool {
         let Ok(threads) = fs::read_dir(format!("/proc/{pid}/task")) else { return true };
         threads.flatten().all(|thread| match read_start(&thread.path().join("stat")) {
@@ -112,28 +112,29 @@ impl Process {
         })
     }
 
-    /// Whether the process was started with `name=value` in its environment.
+    /// Returns true if the process was started with `name=value` in its environment.
     pub(crate) fn has_variable(pid: i32, name: &str, value: &str) -> bool {
         let wanted = format!("{name}={value}");
         let environment = fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();
         environment.split(|byte| *byte == 0).any(|variable| variable == wanted.as_bytes())
     }
 
-    /// Its program's name, for messages.
+    /// Returns the process's command name, for messages.
     pub(crate) fn name(pid: i32) -> String {
         fs::read_to_string(format!("/proc/{pid}/comm"))
             .map_or_else(|_| "unknown".to_owned(), |name| name.trim().to_owned())
     }
 }
 
-/// The first KiB of a file in `/proc`. Those have no size, so `read_to_string` would take several calls for each.
+/// Reads the first KiB of a `/proc` file. Such files report no size, so `read_to_string` would need several system
+/// calls.
 pub(crate) fn read_start(path: &Path) -> io::Result<String> {
     let mut start = [0; 1024];
     let length = fs::File::open(path)?.read(&mut start)?;
     Ok(String::from_utf8_lossy(&start[..length]).into_owned())
 }
 
-/// What identifies this run of the machine: process numbers and start times of another run mean nothing.
+/// Returns the host's boot ID. Process IDs and start times are meaningful only within one boot.
 pub(crate) fn boot() -> io::Result<String> {
     Ok(fs::read_to_string("/proc/sys/kernel/random/boot_id")?.trim().to_owned())
 }
@@ -147,7 +148,7 @@ struct Stat {
 }
 
 impl Stat {
-    /// The fields of proc_pid_stat(5) after the name, which alone may contain spaces and parentheses.
+    /// Parses the fields of proc_pid_stat(5) after the command name, which may contain spaces and parentheses.
     fn parse(text: &str) -> Option<Self> {
         let fields: Vec<&str> = text.rsplit_once(')')?.1.split_ascii_whitespace().take(20).collect();
         Some(Self {

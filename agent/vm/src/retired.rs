@@ -1,4 +1,5 @@
-//! The descriptions of VMs that were set aside because they run elsewhere, and the disks that these have left behind.
+//! Reads retired definitions: the libvirt XML saved for VMs that now run at another site. Also finds the disks that
+//! those VMs left on this host.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -12,26 +13,26 @@ use landfall_replica::image::durable::fault;
 use crate::domain_disks::{self, Disk, Source};
 use crate::vm_path::owner::PRIVATE;
 
-/// The folder of all that the service remembers of replicas, within that of its own files.
+/// The subdirectory of the service's private directory that holds its state for replicas.
 pub(crate) const REPLICAS: &str = "replicas";
 const RETIRED: &str = "retired";
 
-/// Where the description of `vm` is kept that has given way to the promotion `id`.
+/// Returns the path of the definition of `vm` that the failover `id` retired.
 pub(crate) fn file(replicas: &Path, vm: VmId, id: PromotionId) -> PathBuf {
     replicas.join(RETIRED).join(format!("{vm}.{id}.xml"))
 }
 
-/// The same for the service of `vm_path`.
+/// Returns the path of the definition of `vm` that the service at `vm_path` retired for the failover `id`.
 pub fn definition_file(vm_path: &Path, vm: VmId, id: PromotionId) -> PathBuf {
     file(&vm_path.join(PRIVATE).join(REPLICAS), vm, id)
 }
 
-/// The definition that `vm` had when the service of `vm_path` set it aside for the promotion `id`. Blocks.
+/// Reads the definition of `vm` that the service at `vm_path` retired for the failover `id`. Performs blocking I/O.
 pub fn retired_definition(vm_path: &Path, vm: VmId, id: PromotionId) -> Option<String> {
     fs::read_to_string(definition_file(vm_path, vm, id)).ok()
 }
 
-/// The last definition with which each VM was set aside. Blocks.
+/// Reads the most recently retired definition of each VM. Performs blocking I/O.
 pub(crate) fn newest_definitions(replicas: &Path) -> Result<Vec<String>, Refusal> {
     let files = fs::read_dir(replicas.join(RETIRED)).into_iter().flatten().flatten().map(|file| file.path());
     let mut files: Vec<PathBuf> = files.filter(|file| file.extension().is_some_and(|end| end == "xml")).collect();
@@ -45,7 +46,8 @@ pub(crate) fn disks_of(definition: &str) -> Vec<Disk> {
     crate::xml::read(definition).map(|domain| domain_disks::of(domain.root_element())).unwrap_or_default()
 }
 
-/// Whether a `definition` has the disk `target`, and this host its image as far as that is a file or a device. Blocks.
+/// Returns true if `definition` has the disk `target` and, for a file or device, its path exists on this host. Performs
+/// blocking I/O.
 pub fn has_disk(definition: &str, target: &str) -> bool {
     disks_of(definition).into_iter().filter(|disk| disk.target == target).any(|disk| match disk.source {
         Source::File(path) | Source::Block(path) => path.exists(),
@@ -53,7 +55,8 @@ pub fn has_disk(definition: &str, target: &str) -> bool {
     })
 }
 
-/// The image files that `vm` had for itself when the service of `vm_path` set it aside, by their targets. Blocks.
+/// Returns the target and path of each unshared, writable image file in the retired definitions of `vm`. Performs
+/// blocking I/O.
 pub fn retired_images(vm_path: &Path, vm: VmId) -> Vec<(String, PathBuf)> {
     let (folder, prefix) = (vm_path.join(PRIVATE).join(REPLICAS).join(RETIRED), format!("{vm}."));
     let files = fs::read_dir(folder).into_iter().flatten().flatten();
@@ -61,7 +64,8 @@ pub fn retired_images(vm_path: &Path, vm: VmId) -> Vec<(String, PathBuf)> {
     own.filter_map(|file| images_of(&file.path())).flatten().collect()
 }
 
-/// An image that was written after `description` is in use again, perhaps on another node or below a snapshot.
+/// Returns the unused images of one retired definition. An image that is newer than the definition is in use again,
+/// perhaps on another host or as a snapshot's backing file.
 fn images_of(description: &Path) -> Option<Vec<(String, PathBuf)>> {
     let written = |path: &Path| fs::metadata(path).and_then(|found| found.modified()).ok();
     let disks = disks_of(&fs::read_to_string(description).ok()?);

@@ -1,8 +1,8 @@
-//! What runs VMs on a node, seen from the agent.
+//! The interface through which the agent starts, stops and reads the VMs on its host.
 //!
-//! The VM service is a process apart from the agent and outlives it. [`VmService`] is what one must be able to do; the
-//! `directory` service implements it over folders and child processes, and a program that embeds an agent may bring its
-//! own. The agent never starts, stops or reads a VM in any other way.
+//! The VM service is a separate process that outlives the agent. The `directory` and `libvirt` services implement
+//! [`VmService`], and a program that embeds an agent may provide its own implementation. The agent never accesses a VM
+//! in any other way.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -27,252 +27,249 @@ use crate::site::{
 use crate::steps::StepCall;
 pub use crate::terms::Terms;
 
-/// The code of the note that names the files of its host that travel with a VM.
+/// The code of the note that lists the host files that are replicated with a VM.
 pub const BOOT_FILES: &str = crate::codes::BOOT_FILES;
 /// How long [`VmService::stop`] may take: a guest has two minutes to shut down.
 pub const STOP_DEADLINE: Duration = Duration::from_secs(150);
-/// The longest that an instant can be asked for: a full comparison of a large disk, read at 1 GiB/s.
+/// The maximum duration of a freeze: enough to resync a large disk at 1 GiB/s.
 pub const HOLD_MAX: Duration = Duration::from_secs(3600);
-/// How often a guest is asked to shut down: one that is still starting does not notice its power button.
+/// How often a shutdown request is repeated, because a guest that is still booting ignores the power button.
 pub(crate) const ASK_AGAIN: Duration = Duration::from_secs(10);
 
-/// Where Linux has the id of this boot.
+/// The file in which Linux exposes the ID of the current boot.
 const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
 
-/// A VM service. Every call is bounded in time by its caller; a refusal means that nothing was changed.
+/// Manages the VMs on one host. The caller applies a timeout to every call. An error means that nothing was changed.
 #[async_trait]
 pub trait VmService: Send + Sync + 'static {
-    /// Whether VMs can be run, read and registered here; the refusal says why not.
+    /// Checks that VMs can be run, read and registered on this host.
     async fn probe(&self) -> Result<(), Refusal>;
 
-    /// Every VM that is here, replicas included.
+    /// Returns all VMs on this host, including replicas.
     async fn list(&self) -> Result<Vec<VmReport>, Refusal>;
 
-    /// Takes over the replication settings at `revision`, durably.
+    /// Stores and applies a revision of the replication settings.
     async fn apply_settings(&self, settings: &SettingsView) -> Result<(), Refusal>;
 
-    /// Registers the replica of a VM: present, with its adapters, not startable. Repeating it updates it.
+    /// Registers or updates the replica of a VM. The replica is listed with its adapters, but cannot be started.
     async fn register(&self, registration: &Registration) -> Result<(), Refusal>;
 
-    /// [`VmService::register`] for what a failover starts, on the terms of this site.
+    /// Like [`VmService::register`], for a VM that a failover starts under this site's `terms`.
     async fn register_with(&self, registration: &Registration, terms: &Terms) -> Result<(), Refusal> {
         let _ = terms;
         self.register(registration).await
     }
 
-    /// Forgets a replica that was registered here; its files stay. No error where there is none.
+    /// Unregisters a replica and keeps its files. Succeeds if the replica is not registered.
     async fn unregister(&self, vm: VmId) -> Result<(), Refusal>;
 
-    /// Starts a VM; refused for a replica, and for one that is locked.
+    /// Starts a VM. Fails if the VM is a replica or is locked.
     async fn start(&self, vm: VmId) -> Result<(), Refusal>;
 
-    /// Keeps a VM from being started here, whoever asks and wherever its files come from, or gives it free again. It is
-    /// durable, and taken for VMs that are not here, too. One that runs is not stopped by it. One that is shut down while it
-    /// is locked starts again when it is given free.
+    /// Blocks or unblocks all starts of a VM on this host, whoever requests them and wherever the VM's files are. The
+    /// lock is durable, and also works for a VM that is not on this host. Locking does not stop a running VM. A VM that
+    /// is shut down while locked starts again when unlocked.
     ///
-    /// What hands the right to run a VM to another cluster stands on this: a service without it takes part in no
-    /// planned failover.
+    /// Handing a VM over to another site depends on this lock, so planned failovers require this method.
     async fn lock(&self, vm: VmId, locked: bool) -> Result<(), Refusal> {
         let _ = (vm, locked);
         Err(not_supported("lock a VM", "VmService::lock"))
     }
 
-    /// Makes a VM that a failover runs here one of this node's own, whether it runs or not: its images and its command
-    /// stay, and from now on it is started by being found, like any. Repeating it is harmless.
+    /// Makes a failed-over VM a primary on this host, whether or not it is running. The VM keeps its images and
+    /// command, and from now on starts automatically like any other. Idempotent.
     async fn adopt(&self, vm: VmId) -> Result<(), Refusal> {
         let _ = vm;
         Err(not_supported("make a failed-over VM a primary", "VmService::adopt"))
     }
 
-    /// Forgets a VM of this node that is off, because it runs elsewhere since the promotion `id`. Its images stay, and
-    /// its description under another name. Repeating it is harmless.
+    /// Unregisters a stopped VM that the failover `id` has moved elsewhere. Keeps its images, and saves its definition
+    /// under another name. Idempotent.
     async fn retire(&self, vm: VmId, id: PromotionId) -> Result<(), Refusal> {
         let _ = (vm, id);
         Err(not_supported("unregister the old copy of a VM", "VmService::retire"))
     }
 
-    /// Whether the program of `command` can be started for `vm` on this node, where a path that is relative leads from
-    /// the VM's folder. The VM need not be here. The refusal names the program and what to do about it.
+    /// Checks that the program of `command` can be executed for `vm` on this host. Relative paths are resolved against
+    /// the VM's directory. The VM need not be on this host. The error names the program and a remedy.
     ///
-    /// A service that cannot tell says yes.
+    /// A service that cannot tell returns `Ok`.
     async fn can_run(&self, vm: VmId, command: &[String]) -> Result<(), Refusal> {
         let _ = (vm, command);
         Ok(())
     }
 
-    /// [`VmService::can_run`] on the terms of this site.
+    /// Like [`VmService::can_run`], under this site's `terms`.
     async fn can_run_with(&self, vm: VmId, command: &[String], terms: &Terms) -> Result<(), Refusal> {
         let _ = terms;
         self.can_run(vm, command).await
     }
 
-    /// Tries whether `vm` would start on this host, before it is stopped elsewhere. Answers within ten seconds: a trial that
-    /// takes longer goes on, and is [pending](Verdict::pending()). Without this, plans say that the VM was not tried.
+    /// Checks that `vm` would start on this host, before it is stopped elsewhere. Must return within ten seconds; a
+    /// longer check continues as [pending](Verdict::pending()). By default, plans report the VM as unchecked.
     async fn admit(&self, vm: VmId, candidate: &Candidate) -> Result<Verdict, Refusal> {
         admission::without_trial(self, vm, candidate).await
     }
 
-    /// Takes over what the images of a replicated VM were when their replication began; an empty list ends that. An image
-    /// of it that comes here is read by this, and not by what it begins with, which its guest may have written. What the
-    /// VM's own description says counts more.
+    /// Sets the formats that a VM's images had when replication started, or clears them if `images` is empty. These
+    /// formats override detection from headers, which a guest may have written, but not the VM's own definition.
     ///
-    /// It need not outlive this service: the agent repeats it. A service whose descriptions always name the format has
-    /// nothing to do.
+    /// The agent repeats this call, so the formats need not be persisted. A service whose definitions always declare
+    /// the format can ignore the call.
     async fn retain_formats(&self, vm: VmId, images: &[KnownImage]) -> Result<(), Refusal> {
         let _ = (vm, images);
         Ok(())
     }
 
-    /// Stops a VM. In a service that `defines_vms` it stays off when its lock goes: it may be an old copy.
+    /// Stops a VM. If the service `defines_vms`, the VM stays off when unlocked, because it may be an old copy.
     async fn stop(&self, vm: VmId) -> Result<(), Refusal>;
 
-    /// Stops a VM whose data is still wanted: its guest is asked to shut down, and gets the time for it.
+    /// Stops a VM gracefully to preserve its data: asks the guest to shut down, and gives it time to do so.
     async fn shut_down(&self, vm: VmId) -> Result<(), Refusal> {
         self.stop(vm).await
     }
 
-    /// Brings all disks of a VM to one instant, readable until [`VmService::thaw`] or for `hold`, whichever is first.
+    /// Creates a point-in-time view of all of a VM's disks, readable until [`VmService::thaw`] or until `hold` expires.
     ///
-    /// A running VM stands still only as long as the method needs: while copies are made ([`FreezeMethod::Cloned`]) or
-    /// until it is thawed ([`FreezeMethod::Stopped`]). Past `hold` the service thaws by itself, so that a dead agent
-    /// never stops a VM for good.
+    /// A running VM is paused while copies are made ([`FreezeMethod::Cloned`]), or until the thaw
+    /// ([`FreezeMethod::Stopped`]). The service thaws the VM after `hold`, so a dead agent never leaves a VM paused.
     async fn freeze(&self, vm: VmId, hold: Duration) -> Result<Frozen, Refusal>;
 
-    /// Ends a freeze. What was read is one instant only if [`Thawed::held`].
+    /// Ends a freeze. The data that was read is consistent only if [`Thawed::held`] is true.
     async fn thaw(&self, freeze: FreezeId) -> Result<Thawed, Refusal>;
 
-    /// What this service can do beside the calls that every one has. Asked once, when it attaches.
+    /// Returns the service's optional capabilities. The agent asks once and caches the result.
     async fn abilities(&self) -> Result<Abilities, Refusal> {
         Ok(Abilities::default())
     }
 
-    /// [`VmService::freeze`] for a VM whose disks may be read from a server instead of files: all disks at one instant,
-    /// while the VM runs, and what was written since an earlier one. Ended by [`VmService::thaw`] or
-    /// [`VmService::thaw_as`].
+    /// Like [`VmService::freeze`], but may export the disks over NBD while the VM runs, and report the changes since an
+    /// earlier mark. End the view with [`VmService::thaw`] or [`VmService::thaw_as`].
     ///
-    /// A mark that is no longer known is not a failure: [`View::changed`](crate::instant::View::changed) is `None` then.
+    /// An unknown mark is not an error: [`View::changed`](crate::instant::View::changed) is then `None`.
     async fn instant(&self, vm: VmId, hold: Duration, asked: &Asked) -> Result<Instant, Refusal> {
         let _ = asked;
         self.freeze(vm, hold).await.map(Instant::from)
     }
 
-    /// Ends an instant and records it as `mark`: what is written from then on can be asked for, also after restarts and
-    /// on the node to which the VM moves. Of all earlier marks only `keep` stays, the newest one that the other side has
-    /// for certain. An instant that did not hold is not recorded.
+    /// Ends a point-in-time view, and tracks later writes as `mark`, across restarts and migrations. Deletes all
+    /// earlier marks except `keep`, the newest mark that the replica is known to have. Records no mark if the view
+    /// became invalid.
     async fn thaw_as(&self, freeze: FreezeId, mark: Mark, keep: Option<Mark>) -> Result<Thawed, Refusal> {
         let _ = (mark, keep);
         self.thaw(freeze).await
     }
 
-    /// Forgets all marks of a VM that is not replicated, and stops tracking its writes. The agent repeats it whenever the
-    /// VM was started or stopped.
+    /// Deletes all marks (dirty bitmaps) of a VM that is not replicated, and stops tracking its writes. The agent
+    /// repeats this call whenever the VM has started or stopped.
     async fn forget_marks(&self, vm: VmId) -> Result<(), Refusal> {
         let _ = vm;
         Ok(())
     }
 
-    /// Refuses while an instant of `vm` keeps other programs from working on it. A service needs this only if that can
-    /// outlast the thaw.
+    /// Fails while a point-in-time view prevents other programs from operating on the VM. Needed only if this condition
+    /// can outlast the thaw.
     async fn check_released(&self, _vm: VmId) -> Result<(), Refusal> {
         Ok(())
     }
 
-    /// `None` if the VM does not run here. A service needs this only if its views are [direct](crate::instant::View::direct).
+    /// Returns the guest's disk latency, or `None` if the VM is not running on this host. Needed only for
+    /// [direct](crate::instant::View::direct) views.
     async fn disk_waits(&self, _vm: VmId) -> Result<Option<crate::instant::DiskWaits>, Refusal> {
         Err(not_supported("report a guest's disk latency", "VmService::disk_waits"))
     }
 
-    /// For estimates. `None` if the VM does not run here, or if this service does not count.
+    /// Returns the guest's write counters, for estimates. `None` if the VM is not running here or has no counters.
     async fn disk_writes(&self, _vm: VmId) -> Result<Option<crate::instant::DiskWrites>, Refusal> {
         Ok(None)
     }
 
-    /// What people should know of the VMs here, for `vm show` and `doctor`.
+    /// Returns notes about this host's VMs, for `vm show` and `doctor`.
     async fn notes(&self) -> Result<Vec<Note>, Refusal> {
         Ok(Vec::new())
     }
 
-    /// The notes on what a planned failover of `vm` would lose, by its state at this moment. [`VmService::notes`] has them
-    /// as they were last seen.
+    /// Returns notes on what a planned failover of `vm` would lose, based on the VM's current state.
+    /// [`VmService::notes`] returns the cached notes instead.
     async fn obstacles(&self, vm: VmId) -> Result<Vec<Note>, Refusal> {
         let _ = vm;
         Ok(Vec::new())
     }
 
-    /// What this host has, and what its VMs take of it.
+    /// Returns this host's memory and CPU capacity, and the requirements of its VMs.
     async fn resources(&self) -> Result<Resources, Refusal> {
         Ok(Resources::default())
     }
 
-    /// Asks the guest of a running VM. A service that cannot finds nothing.
+    /// Queries the guest of a running VM. A service without guest access returns an empty result.
     async fn guest(&self, vm: VmId, asked: &GuestQuestion) -> Result<Guest, Refusal> {
         let _ = (vm, asked);
         Ok(Guest::default())
     }
 
-    /// What the guest of a running VM has, and how that can be changed; `None` if this service cannot tell just now.
+    /// Returns a running guest's network configuration and how to change it, or `None` if currently unknown.
     async fn guest_network(&self, vm: VmId) -> Result<Option<GuestNetwork>, Refusal> {
         let _ = vm;
         Ok(None)
     }
 
-    /// Gives a guest the addresses of its failover for this boot, unless it has them.
+    /// Assigns a guest its failover addresses for the current boot, unless the guest already has them.
     async fn give_addresses(&self, vm: VmId) -> Result<Addressed, Refusal> {
         let _ = vm;
         Ok(Addressed::Unplanned)
     }
 
-    /// Runs one of the node's steps.
+    /// Runs one of the host's hook scripts.
     async fn run_step(&self, call: &StepCall) -> Result<StepOutcome, Refusal> {
         let _ = call;
         Err(not_supported("run hook scripts", "VmService::run_step"))
     }
 
-    /// Keeps every VM from starting with the old images of `vm`, durably, in place of those that were reserved before.
-    /// Refused if another VM uses one, or if `vm` could not run from them here.
+    /// Durably blocks every VM from starting with the old images of `vm`, replacing any earlier reservation. Fails if
+    /// another VM uses one of the images, or if `vm` could not run from them on this host.
     async fn reserve_images(&self, vm: VmId, reservation: &Reservation) -> Result<(), Refusal> {
         let _ = (vm, reservation);
         Err(not_supported("fail a VM back to its original images", "VmService::reserve_images"))
     }
 
-    /// Serves an [indirect](landfall_replica::image::indirect) disk of a VM that is off or has left. As long as that has had
-    /// no gap, repeating it gives the same view.
+    /// Exports an [indirect](landfall_replica::image::indirect) disk of a VM that is off or retired. Repeated calls
+    /// return the same view, unless the export was interrupted.
     async fn open_image(&self, vm: VmId, opening: &Opening) -> Result<View, Refusal> {
         let _ = (vm, opening);
         Err(not_supported("open a disk for the agent", "VmService::open_image"))
     }
 
-    /// Ends what [`VmService::open_image`] has begun for `vm`. So does [`VmService::thaw_all`].
+    /// Closes the exports that [`VmService::open_image`] created for `vm`. [`VmService::thaw_all`] also closes them.
     async fn close_images(&self, vm: VmId) -> Result<(), Refusal> {
         let _ = vm;
         Ok(())
     }
 
-    /// Gives a disk of a VM that is off this `image` file instead of its own, which stays as it is.
+    /// Switches a disk of a stopped VM to the file `image`. The previous image is left unchanged.
     async fn replace_image(&self, vm: VmId, image: &Image) -> Result<(), Refusal> {
         let message = format!("this VM service cannot replace the image of disk {} of VM {vm}", image.target);
         Err(Refusal::new(Class::Refused, crate::codes::NOT_SUPPORTED, message))
     }
 
-    /// Gives a VM that is off another generation ID, if it has one: its guest is to learn that it was set back in time.
+    /// Changes a stopped VM's generation ID, if it has one, to tell the guest that it was reverted to an earlier state.
     async fn set_generation(&self, vm: VmId, generation: uuid::Uuid) -> Result<(), Refusal> {
         let _ = (vm, generation);
         Ok(())
     }
 
-    /// The VMs that are locked here, and those whose images are reserved.
+    /// Returns this host's start blocks: the locked VMs, and the VMs whose images are reserved.
     async fn bars(&self) -> Result<Bars, Refusal> {
         Ok(Bars::default())
     }
 
-    /// Every file that a VM here names at this moment, with all below it. No such file is overwritten or deleted, and
-    /// none at all while this is refused.
+    /// Returns every file that a VM on this host currently references, including backing files. The agent never
+    /// overwrites or deletes these files, and treats all files as in use while this call fails.
     async fn file_uses(&self) -> Result<Vec<FileUse>, Refusal> {
         let vms = self.list().await?;
         crate::aside::blocking(move || crate::site::uses_of(vms.iter())).await
     }
 
-    /// The folder for a new image of a VM that has none on this host, if there is one.
+    /// Returns the directory, if any, in which to create images for a VM that has none on this host.
     async fn image_folder(&self) -> Result<Option<PathBuf>, Refusal> {
         Ok(None)
     }
@@ -282,15 +279,15 @@ pub trait VmService: Send + Sync + 'static {
         crate::guest_files::read(asked).await
     }
 
-    /// A text that changes with each boot of this host. No VM that an earlier boot has started still runs.
+    /// Returns an ID that changes with each boot of this host. No VM started under an earlier ID is still running.
     fn boot_id(&self) -> String {
         std::fs::read_to_string(BOOT_ID).unwrap_or_default().trim().to_owned()
     }
 
-    /// Ends every freeze: the agent that asked for them is gone. What it reads through one is no instant any more.
+    /// Ends all freezes because the agent is gone. Data that is still read from their views is inconsistent.
     async fn thaw_all(&self) {}
 
-    /// The storage locations for replicas, with their room.
+    /// Returns the storage locations for replicas, with their free space.
     async fn storage(&self) -> Result<Vec<StorageReport>, Refusal>;
 }
 
@@ -299,7 +296,7 @@ fn not_supported(what: &str, call: &str) -> Refusal {
         .remedy(format!("use a VM service that implements {call}"))
 }
 
-/// The replication settings at one revision, as a VM service gets them.
+/// The replication settings at one revision, as sent to a VM service.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct SettingsView {
@@ -314,32 +311,32 @@ pub struct SettingsView {
 pub struct Registration {
     /// The VM.
     pub vm: VmSpec,
-    /// Whose replica it is.
+    /// The site that sends the VM.
     pub primary: Fqdn,
-    /// The assignment under which this node holds it.
+    /// The epoch in which this host was assigned the replica.
     pub epoch: Epoch,
-    /// The folder of its disks on this node.
+    /// The directory of the replica's disks on this host.
     pub folder: PathBuf,
-    /// What makes it startable: a failover. `None` for a replica that only receives.
+    /// How a failover starts the VM. `None` for a replica that only receives changes.
     #[serde(default)]
     pub run: Option<Startup>,
 }
 
-// The names under which these were released.
+// Aliases for the names used in earlier releases.
 #[doc(hidden)]
 pub use self::{Startup as Run, StartupImage as RunImage};
 
-/// What a failover starts. Nothing of it is started by being found: only [`VmService::start`] does.
+/// The VM that a failover starts. It never starts automatically, only through [`VmService::start`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Startup {
-    /// Whether it is a test: a VM of its own beside the replica, whose adapters are not to be connected.
+    /// Whether this is a test failover: a separate VM next to the replica, whose adapters must stay disconnected.
     pub test: bool,
     /// The program and its arguments.
     pub command: Vec<String>,
-    /// Its images, which it alone writes, ordered by target.
+    /// The images, ordered by target. Only this VM writes to them.
     pub images: Vec<StartupImage>,
-    /// A cloud-init NoCloud image that tells the guest its addresses, absolute: to be attached as a disk of its own,
-    /// read-only. `None` where the guest keeps what it has.
+    /// The absolute path of a cloud-init NoCloud image with the guest's addresses, to attach as a separate read-only
+    /// disk. `None` if the guest keeps its addresses.
     #[serde(default)]
     pub seed: Option<PathBuf>,
 }
@@ -349,65 +346,65 @@ pub struct Startup {
 pub struct StartupImage {
     /// The disk.
     pub target: DiskTarget,
-    /// Its file, absolute.
+    /// The absolute path of the image.
     pub path: PathBuf,
 }
 
-/// What a disk's image was when its replication began.
+/// The format that a disk's image had when replication started.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KnownImage {
     /// The disk.
     pub target: DiskTarget,
-    /// Its image's format.
+    /// The image format.
     pub format: ImageFormat,
-    /// The disk's size as it is replicated now.
+    /// The disk's currently replicated size.
     pub bytes: u64,
 }
 
-/// Which part a VM plays on this node.
+/// The role of a VM on this host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum VmRole {
-    /// It may run here.
+    /// The original VM, which may run on this host.
     Primary,
-    /// It is a copy: not startable.
+    /// A replica, which cannot be started.
     Replica,
-    /// It is the VM of a test failover.
+    /// The VM of a test failover.
     Test,
-    /// It is a replica that is failed over.
+    /// A replica that has been failed over.
     FailedOver,
 }
 
-/// What a VM is doing.
+/// The power state of a VM.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum VmState {
-    /// Its process runs (a short freeze included).
+    /// The VM's process is running, or is briefly frozen.
     Running,
-    /// It has no process.
+    /// The VM has no process.
     Stopped,
 }
 
-/// A VM as the service finds it.
+/// The state of a VM as reported by the service.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct VmReport {
-    /// What it is.
+    /// The VM's identity, disks and adapters.
     pub vm: VmSpec,
-    /// Its part.
+    /// The VM's role on this host.
     pub role: VmRole,
-    /// Whether it runs.
+    /// Whether the VM is running.
     pub state: VmState,
-    /// A number that changes whenever the VM may have run or this service was not watching: while it stays the same
-    /// and the state is stopped, nobody that this service knows has written the disks.
+    /// A number that changes whenever the VM may have run or the service was not watching. While the number is
+    /// unchanged and the VM is stopped, no process known to the service has written to the disks.
     pub run: u64,
-    /// Whether images may be read only while the VM is stopped, because somebody else may be writing them.
+    /// Whether the images may be read only while the VM is stopped, because another program may write to them.
     pub stopped_only: bool,
-    /// Its images, in the order of the VM's disks.
+    /// The images, in the order of the VM's disks.
     pub images: Vec<Image>,
-    /// Why it cannot be replicated, where it cannot (a missing or truncated image).
+    /// The error that prevents replication, such as a missing or truncated image.
     pub fault: Option<Refusal>,
 }
 
@@ -415,16 +412,16 @@ pub struct VmReport {
 #[deprecated(note = "renamed to landfall_proto::Code::NotMeasured")]
 pub const NOT_MEASURED: &str = Code::NotMeasured.word();
 
-/// Room at a storage location.
+/// The free space and health of a storage location.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct StorageReport {
-    /// Its name in the node's file.
+    /// The location's name in the configuration file.
     pub name: StorageName,
-    /// Its folder.
+    /// The storage directory.
     pub path: PathBuf,
-    /// Bytes free for a process without privileges.
+    /// The number of bytes available to an unprivileged process.
     pub free_bytes: u64,
-    /// Why nothing can be stored there just now.
+    /// The error that currently prevents writes, if any.
     pub fault: Option<String>,
 }

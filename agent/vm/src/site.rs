@@ -1,4 +1,5 @@
-//! What a VM service can do for the runs of a whole site: say what VMs need, ask a guest, and give a VM its own images back.
+//! The VM service's types for site-wide failovers and failbacks: resource reports, guest queries, and reservations of a
+//! VM's original images.
 
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
@@ -14,20 +15,20 @@ use serde::{Deserialize, Serialize};
 use crate::codes;
 use crate::service::{Image, ImageFormat, Terms, VmReport};
 
-/// What a host has, and what its VMs take of it.
+/// A host's memory and CPU capacity, and the requirements of its VMs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Resources {
     /// The host's memory in bytes; 0 if it is not known.
     pub memory: u64,
-    /// The threads of its processors.
+    /// The number of hardware threads.
     pub threads: u32,
-    /// Its VMs.
+    /// The requirements of each VM on the host.
     pub vms: Vec<VmResources>,
 }
 
 impl Resources {
-    /// Those of this machine with `vms`.
+    /// Reads this host's capacity, and combines it with `vms`.
     pub(crate) fn of_this_host(vms: Vec<VmResources>) -> Self {
         let information = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
         let total = information.lines().find_map(|line| line.strip_prefix("MemTotal:")?.split_whitespace().next());
@@ -37,115 +38,116 @@ impl Resources {
     }
 }
 
-/// What one VM takes.
+/// The resources that one VM requires.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VmResources {
     /// The VM.
     pub vm: VmId,
-    /// Its memory in bytes; 0 if it is not known.
+    /// The VM's memory in bytes, or 0 if unknown.
     pub memory: u64,
-    /// Its virtual processors.
+    /// The number of virtual CPUs.
     pub processors: u32,
-    /// The hardware address of each adapter, and a name that all adapters of its network share.
+    /// The MAC address of each adapter, with a name that identifies the adapter's network.
     pub networks: Vec<(String, String)>,
 }
 
-/// What is wanted of a guest.
+/// A query about a running guest.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct GuestQuestion {
-    /// Its addresses, as far as the host can find them out.
+    /// Whether to report the guest addresses that the host can discover.
     pub addresses: bool,
-    /// Whether this TCP port is open, at those addresses or at `expected`.
+    /// A TCP port to probe, at the discovered or `expected` addresses.
     pub port: Option<u16>,
-    /// Addresses that it may have.
+    /// Addresses that the guest is expected to have.
     pub expected: Vec<Ipv4Addr>,
-    /// A picture of its screen, as a PNG file at this path.
+    /// The path at which to save a PNG screenshot.
     pub screenshot: Option<PathBuf>,
 }
 
-/// What was found of a guest.
+/// The result of a guest query.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Guest {
     /// Whether the VM has a channel for a guest agent.
     pub has_agent: bool,
-    /// The operating system that the agent has named; `None` if it does not answer.
+    /// The operating system reported by the guest agent, or `None` if the guest agent does not respond.
     pub system: Option<String>,
-    /// Its addresses, each with the hardware address of its adapter.
+    /// The guest's IP addresses, each with the MAC address of its adapter.
     pub addresses: Vec<(String, Ipv4Addr)>,
-    /// Whether the port is open; `None` if the host is in no network of the guest.
+    /// Whether the probed port is open. `None` if the host shares no network with the guest.
     pub is_open: Option<bool>,
 }
 
-/// Whether a guest has the addresses of its failover.
+/// The progress of assigning failover addresses to a guest.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Addressed {
-    /// It is to have none, or has no channel for an agent.
+    /// No addresses are configured, or the VM has no guest agent channel.
     Unplanned,
-    /// Its agent does not answer.
+    /// The guest agent does not respond.
     Silent,
-    /// Not yet.
+    /// The guest does not have the addresses yet.
     Pending,
-    /// Its agent lists them.
+    /// The guest agent confirms these addresses.
     Has(Vec<HostAddress>),
-    /// It does not take them.
+    /// The addresses could not be assigned.
     Failed(Refusal),
 }
 
 /// The code of [`Addressed::Failed`].
 pub const ADDRESSES_NOT_SET: &str = codes::ADDRESSES_NOT_SET;
 
-/// How one adapter of a test reaches the test network of an agent of version 0.2: by UDP between two ports of loopback.
+/// The pair of loopback UDP ports that connects a test VM's adapter to the test network of a version 0.2 agent.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Cable {
-    /// The adapter's hardware address, in lower case.
+    /// The adapter's MAC address, in lowercase.
     pub mac: String,
-    /// The port that it sends to.
+    /// The port to which the adapter sends.
     pub switch: u16,
-    /// The port that it listens at.
+    /// The port on which the adapter listens.
     pub adapter: u16,
 }
 
-/// The old images of a VM that are about to be written, or are half written.
+/// A VM's old images that are about to be overwritten or are partly written, so that no VM may start with them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reservation {
-    /// The images; none ends the reservation.
+    /// The images. An empty list ends the reservation.
     pub images: Vec<Image>,
-    /// The terms of this site.
+    /// This site's conditions for running the VM.
     pub terms: Terms,
 }
 
-/// An indirect disk that the agent wants to reach.
+/// A request to export an indirect disk, which the agent cannot open itself.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Opening {
     /// The disk.
     pub image: Image,
-    /// The definition with which its VM has left, if it is to be written. Otherwise the VM is here, and it is only read.
+    /// The VM's retired definition, if the disk is opened for writing. Otherwise the VM is defined on this host, and
+    /// the disk is read-only unless `in_place` is set.
     pub retired: Option<String>,
-    /// Whether it is to be written although its VM is here, for a restore.
+    /// Whether to open the disk for writing although its VM is defined on this host, for a restore.
     #[serde(default)]
     pub in_place: bool,
 }
 
 impl Opening {
-    /// See the fields.
+    /// Creates a request that is not for an in-place restore.
     pub fn new(image: Image, retired: Option<String>) -> Self {
         Self { image, retired, in_place: false }
     }
 }
 
-/// What a VM service says of a VM that would start with a reserved image.
+/// The error message for an attempt to start a VM with a reserved image.
 pub(crate) const HALF_WRITTEN: &str = "an image of this VM is being brought home, and is half written";
 
-/// The code of the finding about such an image.
+/// The code of the finding about a partly written image.
 pub const HALF_WRITTEN_CODE: &str = codes::IMAGE_HALF_WRITTEN;
 /// The code of the finding about a VM that is locked although it is not replicated.
 pub const STRAY_LOCK_CODE: &str = codes::VM_STILL_LOCKED;
 
-/// The durable marks that keep VMs from starting on a host.
+/// The durable start blocks on a host.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 #[non_exhaustive]
@@ -158,7 +160,7 @@ pub struct Bars {
     pub opened: Vec<VmId>,
 }
 
-/// The files that `vms` have as disks, or below them. Blocks.
+/// Returns the image files and backing files that `vms` use. Performs blocking I/O.
 pub(crate) fn uses_of<'a>(vms: impl Iterator<Item = &'a VmReport>) -> Uses {
     let mut uses = Vec::new();
     for report in vms {
@@ -173,7 +175,7 @@ pub(crate) fn uses_of<'a>(vms: impl Iterator<Item = &'a VmReport>) -> Uses {
     Ok(uses)
 }
 
-/// Refuses `images` of `vm` that one of the `others` has as a disk, or below one. Blocks.
+/// Fails if a VM other than `vm` uses any of `images` as a disk or backing file. Performs blocking I/O.
 pub(crate) fn refuse_used<'a>(
     vm: VmId,
     images: &[Image],
@@ -183,20 +185,20 @@ pub(crate) fn refuse_used<'a>(
     images.iter().try_for_each(|image| evidence::refuse_used(&image.path, &uses, |_| true))
 }
 
-/// `path` without links.
+/// Resolves the symlinks in `path`, or returns `path` unchanged on failure.
 pub(crate) fn real(path: &Path) -> PathBuf {
     std::fs::canonicalize(path).unwrap_or_else(|_| path.to_owned())
 }
 
-/// Which file of a guest is wanted, out of disks that nobody writes.
+/// A request to list or copy a guest file from disks that are not being written.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FilesQuestion {
     /// The disks, as qcow2 images.
     pub disks: Vec<PathBuf>,
     /// The path in the guest.
     pub path: String,
-    /// The file system that `path` begins at, if not the guest's root.
+    /// The file system to which `path` is relative, if not the guest's root.
     pub file_system: Option<String>,
-    /// The folder to copy it into; `None` lists it.
+    /// The directory to copy the file into. `None` requests a listing instead.
     pub folder: Option<PathBuf>,
 }

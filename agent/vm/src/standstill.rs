@@ -1,4 +1,4 @@
-//! One instant of a VM whose disks are read. It is ended even if its reader fails or is dropped.
+//! A guard for a point-in-time view of a VM's disks, which ends the view even if its reader fails or is dropped.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,25 +13,25 @@ use crate::codes;
 use crate::instant::{Asked, Instant, Mark};
 use crate::service::{FreezeId, Thawed, VmService};
 
-/// The shortest hold of a VM for a scan of its disks.
+/// The minimum freeze timeout for a scan of a VM's disks.
 const FREEZE_HOLD_LEAST: Duration = Duration::from_secs(5);
 
-/// The longest hold. Without reflinks, a VM with larger disks must be stopped to be replicated.
+/// The maximum freeze timeout. Without reflinks, a VM whose disks take longer to read must be stopped for replication.
 const FREEZE_HOLD_MOST: Duration = Duration::from_secs(15 * 60);
 
-/// The slowest reading that a VM is held for: a worn hard disk.
+/// The slowest read rate that the freeze timeout allows for, that of a worn hard disk.
 const FREEZE_BYTES_PER_SECOND: u64 = 64 * 1024 * 1024;
 
-/// The hold of a VM if only a part of its disks is read. A migration waits for it, and gives up after 30 s.
+/// The freeze timeout for reading only part of a VM's disks. A migration waits at most 30 s for a freeze to end.
 const SLICE: Duration = Duration::from_secs(10);
 
-/// How long the VM service may take to freeze or thaw: a guest's agent that hangs is waited for twice, 20 s each.
+/// How long the VM service may take to freeze or thaw. A hung guest agent causes two waits of 20 s each.
 const FREEZE_DEADLINE: Duration = Duration::from_secs(60);
 
-/// The instants of this process, from their request until their end is answered: the address of the service, and the VM.
+/// This process's open views, from the request until the thaw completes, keyed by service pointer and VM.
 static OPEN: Mutex<Vec<(usize, VmId)>> = Mutex::new(Vec::new());
 
-/// An entry of [`OPEN`], until it is dropped.
+/// A guard that removes its entry from [`OPEN`] on drop.
 struct Open((usize, VmId));
 
 impl Open {
@@ -54,19 +54,19 @@ impl Drop for Open {
     }
 }
 
-/// A freeze that is thawed when it is dropped, so that no VM stands still for a sender that is gone.
+/// A freeze that is thawed on drop, so that no VM stays paused after its sender has stopped.
 pub struct Standstill {
     service: Arc<dyn VmService>,
     freeze: Option<(FreezeId, Open)>,
 }
 
 impl Standstill {
-    /// Whether an instant of `vm` is open, or is being begun or ended. That includes one whose reader is gone.
+    /// Returns true if a view of `vm` is open, opening or closing, even if its reader was dropped.
     pub fn is_open(service: &Arc<dyn VmService>, vm: VmId) -> bool {
         OPEN.lock().contains(&Open::key(service, vm))
     }
 
-    /// Takes an instant of a VM with `disks`, for as long as reading them may take.
+    /// Opens a point-in-time view with a timeout that is long enough to read all `disks`.
     pub async fn begin(
         service: &Arc<dyn VmService>,
         vm: VmId,
@@ -76,12 +76,12 @@ impl Standstill {
         Self::hold(service, vm, hold_for(disks), asked).await
     }
 
-    /// Takes an instant in which only a part of the disks is read.
+    /// Opens a short-lived point-in-time view, for reading part of the disks.
     pub async fn slice(service: &Arc<dyn VmService>, vm: VmId) -> Result<(Self, Instant), Refusal> {
         Self::hold(service, vm, SLICE, Asked::default()).await
     }
 
-    /// Takes an instant that the service ends by itself after `hold`.
+    /// Opens a point-in-time view that the service ends automatically after `hold`.
     pub async fn hold(
         service: &Arc<dyn VmService>,
         vm: VmId,
@@ -97,12 +97,12 @@ impl Standstill {
         to_its_end("freeze", begin).await
     }
 
-    /// Ends it. Refused if it did not hold until now: the data that was read is then inconsistent.
+    /// Ends the view. Fails if the view became invalid earlier, in which case the data read is inconsistent.
     pub async fn end(self) -> Result<Thawed, Refusal> {
         self.end_with(None).await
     }
 
-    /// Ends it as [`Standstill::end`] does, and has it remembered as `mark`, beside `keep`.
+    /// Like [`Standstill::end`], but tracks later writes as `mark`, and keeps the earlier mark `keep`.
     pub async fn end_as(self, mark: Mark, keep: Option<Mark>) -> Result<Thawed, Refusal> {
         self.end_with(Some((mark, keep))).await
     }
@@ -146,15 +146,15 @@ impl Drop for Standstill {
     }
 }
 
-/// For how long a VM with `disks` may stand still: several times what reading them should take, so that a slow disk is
-/// no failure and an agent that dies meanwhile does not stop the VM for long.
+/// Returns the freeze timeout for `disks`. It is several times the expected read time, which tolerates slow disks but
+/// limits the VM's pause if the agent dies.
 pub fn hold_for(disks: &[DiskSpec]) -> Duration {
     let bytes = disks.iter().fold(0u64, |sum, disk| sum.saturating_add(disk.bytes));
     (FREEZE_HOLD_LEAST + Duration::from_secs(bytes / FREEZE_BYTES_PER_SECOND)).min(FREEZE_HOLD_MOST)
 }
 
-/// Runs a call of the VM service in a task of its own, so that it completes even if the caller is dropped. The service
-/// freezes the VM in any case, and a freeze cannot be thawed without its number.
+/// Runs a VM service call in a separate task, so that the call completes even if the caller is dropped. The service
+/// freezes the VM regardless, and the thaw needs the ID from the response.
 async fn to_its_end<T: Send + 'static>(
     verb: &str,
     call: impl Future<Output = Result<T, Refusal>> + Send + 'static,

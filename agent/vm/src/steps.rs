@@ -1,4 +1,5 @@
-//! The operator's own programs for site runs. The agent lists them; the VM service runs them, since it has no sandbox.
+//! Hook scripts (steps) for site runs. The agent lists the scripts, and the VM service runs them because it is not
+//! sandboxed.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -19,25 +20,25 @@ use tokio::time::{Instant, sleep};
 use crate::codes;
 use crate::config::NodeFile;
 
-/// How the files end that editors and package tools leave behind.
+/// The suffixes of files that editors and package managers leave behind.
 const LEFTOVERS: [&str; 10] =
     ["~", ".bak", ".orig", ".swp", ".disabled", ".dpkg-old", ".dpkg-dist", ".dpkg-new", ".rpmsave", ".rpmnew"];
 const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
-/// One run of one step.
+/// One invocation of a hook script.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StepCall {
-    /// The name of its file.
+    /// The script's file name.
     pub name: String,
-    /// The moment, and the kind of run.
+    /// The script's arguments: the phase, and the kind of run.
     pub arguments: [String; 2],
-    /// Its standard input.
+    /// The script's standard input.
     pub input: String,
-    /// How long it may take.
+    /// The timeout.
     pub limit: Duration,
 }
 
-/// The steps in `folder`, in the order of their names. Blocks.
+/// Lists the hook scripts in `folder`, sorted by name. Performs blocking I/O.
 pub fn list(folder: &Path) -> Vec<StepFile> {
     let unusable = |why: String, remedy: &str| {
         let fault = Some(unusable(format!("{} {why}", quoted(&folder.to_string_lossy())), remedy));
@@ -64,7 +65,7 @@ fn unusable(message: String, remedy: &str) -> Refusal {
     Refusal::new(Class::Refused, codes::STEP_UNUSABLE, message).remedy(remedy)
 }
 
-/// `None` for what is no program, such as a README or a key.
+/// Hashes and validates a hook script. Returns `None` for a file that is not a program, such as a README or a key.
 fn inspect(folder: &Path, name: String) -> Option<StepFile> {
     let file = folder.join(&name);
     let shown = quoted(&file.to_string_lossy());
@@ -100,12 +101,12 @@ fn inspect(folder: &Path, name: String) -> Option<StepFile> {
     Some(StepFile { name, hash, fault })
 }
 
-/// The file, or a folder above it or above its link, that another user can change.
+/// Returns the first path that another user can modify among `file`, its symlink target, and their ancestors.
 fn open_to_others(file: &Path) -> Option<PathBuf> {
     let own = rustix::process::geteuid().as_raw();
     let is_open = |path: &&Path| {
         fs::metadata(path).is_ok_and(|found| {
-            // In a sticky folder others can add files, but replace none.
+            // In a sticky directory, other users can add files but cannot replace existing ones.
             let is_guarded = found.is_dir() && found.mode() & 0o1000 != 0 && file.parent() != Some(path);
             ![0, own].contains(&found.uid()) || (found.mode() & 0o022 != 0 && !is_guarded)
         })
@@ -114,7 +115,7 @@ fn open_to_others(file: &Path) -> Option<PathBuf> {
     file.ancestors().chain(real.ancestors()).find(is_open).map(Path::to_owned)
 }
 
-/// Where a VM service finds its node's steps, and where they find the agent.
+/// Runs the host's hook scripts, and passes them the path of the agent's socket.
 #[derive(Clone, Debug)]
 pub(crate) struct Steps {
     node_file: PathBuf,
@@ -122,7 +123,7 @@ pub(crate) struct Steps {
     socket: PathBuf,
 }
 
-/// Kills all that a step has started, unless the step has ended by itself.
+/// Kills a hook script's process group on drop, unless the script has exited by itself.
 struct Group(Option<Pid>);
 
 impl Drop for Group {
@@ -132,17 +133,17 @@ impl Drop for Group {
 }
 
 impl Steps {
-    /// By the node's file.
+    /// Reads the script directory and the agent's socket path from the configuration file.
     pub(crate) fn of(node_file: &Path) -> Option<Self> {
         let NodeFile { steps, config, .. } = NodeFile::load(node_file).ok()?;
         Some(Self { node_file: node_file.to_owned(), folder: steps?, socket: config.socket })
     }
 
-    /// Runs a step to its end, or to its limit.
+    /// Runs a hook script until it exits or times out.
     pub(crate) async fn run(self, call: &StepCall) -> StepOutcome {
         let begun = Instant::now();
         let mut output = Vec::new();
-        // An agent may have begun with a newer file than this service.
+        // Reread the configuration, because the agent may have started with a newer file than this service.
         let ended = Self::of(&self.node_file).unwrap_or(self).start_and_wait(call, &mut output).await;
         let mut output = String::from_utf8_lossy(&output).into_owned();
         if let Err(why) = &ended {
@@ -186,7 +187,7 @@ impl Steps {
             never = talk => never,
         };
         group.0 = None;
-        // Not to the end: a program that it has left running may keep the pipe open.
+        // Do not read to end of file: a background process of the script may keep the pipe open.
         if let Ok(length) = rustix::io::read(&printed, &mut buffer[..]) {
             keep(&buffer[..length]);
         }
@@ -196,7 +197,7 @@ impl Steps {
     fn start(&self, call: &StepCall) -> std::io::Result<(tokio::process::Child, pipe::Receiver)> {
         let (printing, printed) = pipe::pipe()?;
         let printing = printing.into_blocking_fd()?;
-        // So that a step finds `landfall`, wherever that is installed.
+        // Let scripts find `landfall`, wherever it is installed.
         let program = std::env::current_exe()?;
         let path = format!("{}:{PATH}", program.parent().unwrap_or(&program).display());
         let mut command = tokio::process::Command::new(self.folder.join(&call.name));

@@ -1,4 +1,4 @@
-//! The terms on which a site starts the VM of another.
+//! The conditions under which a site starts another site's VM.
 
 use std::collections::BTreeMap;
 
@@ -7,40 +7,41 @@ use serde::{Deserialize, Serialize};
 
 use crate::site::Cable;
 
-/// How much of another site's description of a VM counts here.
+/// Controls which parts of another site's VM definition are honored on this host.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 #[non_exhaustive]
 pub struct Terms {
     /// The site that sends the VM.
     pub primary: Option<Fqdn>,
-    /// Whether that site may name paths, programs and devices of this host.
+    /// Whether the sending site may refer to paths, programs and devices of this host.
     pub trusted: bool,
-    /// The networks of this host that its VMs may join.
+    /// The networks of this host that the sending site's VMs may join.
     pub networks: landfall_proto::model::Networks,
-    /// The definition that the VM had when it left, if this site is its home.
+    /// The VM's definition from before its failover, if this is the VM's original site.
     pub retired: Option<String>,
-    /// Whether it left from this very node, so that the devices in that definition are here.
+    /// Whether the VM failed over from this host, so that the devices in the retired definition exist here.
     pub left_from_here: bool,
-    /// The failover by which it left this site, its home, in 32 hex digits.
+    /// The ID of the failover that moved the VM away from this, its original site, as 32 hex digits.
     pub left_by: Option<String>,
-    /// The disks whose own images here hold the point, and are to be used. The run has no images for them.
+    /// The disks whose original images on this host already contain the recovery point. The VM uses these images, so
+    /// the failover supplies none for these disks.
     pub own_disks: Vec<DiskTarget>,
-    /// How the adapters of a test reach the test network of an agent of version 0.2.
+    /// The connections between a test VM's adapters and the test network of a version 0.2 agent.
     pub cables: Vec<Cable>,
-    /// Whether each adapter of a test gets a [cable](crate::cable). Without one it is on no network.
+    /// Whether each adapter of a test VM gets a [cable](crate::cable). An adapter without a cable is disconnected.
     pub in_drill: bool,
-    /// The port of loopback at which the service has the cable of each adapter.
+    /// The loopback port on which the service listens for each adapter's cable.
     #[serde(skip)]
     pub(crate) cable_ports: BTreeMap<String, u16>,
-    /// Whether another node writes the images that are reserved, and this one only bars them.
+    /// Whether another host writes the reserved images, and this host only blocks their use.
     pub for_other_node: bool,
-    /// Whether the images that are reserved are those that the VM has here now, for a restore.
+    /// Whether the reserved images are the VM's current images on this host, for a restore.
     pub in_place: bool,
-    /// Whether Pacemaker ran the VM here. The service knows that itself.
+    /// Whether Pacemaker managed the VM here. Set by the service, not by the agent.
     #[serde(skip)]
     pub(crate) was_pacemakers: bool,
-    /// The USB devices of this host as `vendor:product`, once the service has looked.
+    /// This host's USB devices as `vendor:product`, once the service has enumerated them.
     #[serde(skip)]
     pub(crate) usb_products: Option<Vec<String>>,
 }

@@ -1,4 +1,4 @@
-//! Reads the XML of a domain, and escapes text for it.
+//! Helpers for parsing and escaping libvirt domain XML.
 
 use std::fmt::Write;
 
@@ -7,7 +7,7 @@ use roxmltree::{Document, Node};
 
 use crate::codes;
 
-/// The domain that `text` describes.
+/// Parses `text`. Fails unless the root element is `<domain>`.
 pub(crate) fn read(text: &str) -> Result<Document<'_>, Refusal> {
     let refused = |why: String| {
         Refusal::new(Class::Failed, codes::DOMAIN_UNREADABLE, format!("the VM's XML definition cannot be read: {why}"))
@@ -20,17 +20,17 @@ pub(crate) fn read(text: &str) -> Result<Document<'_>, Refusal> {
     Err(refused(format!("it begins with <{}>, not with <domain>", document.root_element().tag_name().name())))
 }
 
-/// The first child of an element that has this name, and no namespace.
+/// Returns the first child element with the given name and no namespace.
 pub(crate) fn child<'a, 't>(element: Node<'a, 't>, name: &str) -> Option<Node<'a, 't>> {
     element.children().find(|child| child.has_tag_name(name) && child.tag_name().namespace().is_none())
 }
 
-/// All that is written in an element, whatever comments or sections lie between.
+/// Returns an element's text, joined across comments and CDATA sections.
 pub(crate) fn content(element: Node<'_, '_>) -> String {
     element.children().filter(Node::is_text).filter_map(|text| text.text()).collect()
 }
 
-/// `text` as it stands in an element or between quotes of either kind.
+/// Escapes `text` for use in an element, or in an attribute with either kind of quotes.
 pub(crate) fn escaped(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     for letter in text.chars() {
@@ -40,7 +40,7 @@ pub(crate) fn escaped(text: &str) -> String {
             '>' => out.push_str("&gt;"),
             '\'' => out.push_str("&apos;"),
             '"' => out.push_str("&quot;"),
-            // As they are, they would be read as spaces.
+            // In an attribute, a parser would normalize these characters to spaces.
             '\t' | '\n' | '\r' => _ = write!(out, "&#{};", u32::from(letter)),
             letter => out.push(letter),
         }

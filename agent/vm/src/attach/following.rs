@@ -1,7 +1,7 @@
-//! The node's file of a VM service that outlives its agent.
+//! Detects changes to the configuration file, for a VM service that outlives its agent.
 //!
-//! An agent reads the file when it starts. The service reads it again whenever it finds its agent anew, or does not
-//! find it, so that both go by the same one: while one agent runs, a changed file changes neither.
+//! An agent reads the file only at startup. The service rereads the file on each attempt to connect to the agent, so
+//! that both use the same configuration. While the same agent keeps running, an edit affects neither process.
 
 use std::path::PathBuf;
 
@@ -15,7 +15,7 @@ use super::socket_link::SocketLink;
 use super::wire::Status;
 use crate::config::NodeConfig;
 
-/// An agent, and the file that it and this service were started from.
+/// A link to the agent that checks the configuration file for changes on each connection attempt.
 pub(super) struct Following {
     agent: SocketLink,
     file: Option<PathBuf>,
@@ -24,17 +24,17 @@ pub(super) struct Following {
 }
 
 impl Following {
-    /// The agent of `config`, which was read from `file`. Without one, nothing is followed.
+    /// Creates a link to the agent of `config`, which was read from `file`. Without a file, no change is ever reported.
     pub(super) fn new(config: &NodeConfig, file: Option<PathBuf>) -> Self {
         Self { agent: SocketLink::new(&config.socket), file, config: config.clone(), changed: Notify::new() }
     }
 
-    /// Done once the file says something else to a VM service than what this one was started with.
+    /// Completes once the file's settings for the VM service differ from those that the service started with.
     pub(super) async fn changed(&self) {
         self.changed.notified().await;
     }
 
-    /// Reads the file again. One that no agent would start with changes nothing.
+    /// Rereads the configuration file and signals a relevant change. An invalid file is ignored.
     fn look(&self) {
         let now = self.file.as_ref().and_then(|file| NodeConfig::load(file).ok());
         if now.is_some_and(|now| of_service(&now) != of_service(&self.config)) {
@@ -43,7 +43,7 @@ impl Following {
     }
 }
 
-/// What a VM service takes from the file.
+/// Returns the parts of the configuration that affect the VM service.
 fn of_service(config: &NodeConfig) -> impl PartialEq {
     let NodeConfig { node, socket, vm_service, storage, .. } = config.clone();
     (node, socket, vm_service, storage)

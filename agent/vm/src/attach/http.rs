@@ -1,4 +1,4 @@
-//! HTTP requests over a unix socket, each with a deadline and a bounded answer, over connections that are kept.
+//! An HTTP client for a Unix socket, with timeouts, a response size limit and connection reuse.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -15,28 +15,28 @@ use tokio::time::timeout;
 use super::transport::{self, Connection, EventStream, Fault};
 use super::wire::{BODY_MAX, EVENT_MAX, ErrorBody};
 
-/// Connections that are kept while nothing is asked: the regular report, and what comes between two of them.
+/// The maximum number of idle connections: one for the periodic status report, and one for other requests.
 const KEPT_MAX: usize = 2;
 
-/// The server at the other end, and how its silence is reported. Clones share the connections that are kept.
+/// An HTTP client for one server. Clones share the pool of idle connections.
 #[derive(Clone, Debug)]
 pub(super) struct Socket {
-    /// The socket.
+    /// The path of the server's socket.
     pub path: PathBuf,
-    /// The code of a refusal if nobody answers.
+    /// The error code to use if the server is unreachable.
     pub code: &'static str,
-    /// Its name in messages.
+    /// The server's name in error messages.
     pub who: &'static str,
     kept: Arc<Mutex<Vec<Connection>>>,
 }
 
 impl Socket {
-    /// The server at `path`. `code` and `who` go into the refusal if it does not answer.
+    /// Creates a client for the server at `path`. The code and the name appear in errors if the server is unreachable.
     pub(super) fn new(path: PathBuf, code: &'static str, who: &'static str) -> Self {
         Self { path, code, who, kept: Arc::default() }
     }
 
-    /// Sends a request and returns the whole answer, decoded.
+    /// Sends a request and decodes the JSON response.
     pub(super) async fn call<T: DeserializeOwned>(
         &self,
         method: Method,
@@ -65,7 +65,7 @@ impl Socket {
         let (response, connection) = match self.take_kept().await {
             Some(mut kept) => match kept.sender.try_send_request(request()?).await {
                 Ok(response) => (response, kept),
-                // The other end has closed it. What was not sent, or may be sent twice, goes out on a new one.
+                // The server closed the idle connection. Retry on a new one if the request is unsent or idempotent.
                 Err(error) if error.message().is_some() || method != Method::POST => {
                     transport::send(&self.path, request()?).await?
                 }
@@ -80,7 +80,7 @@ impl Socket {
         Ok(answer)
     }
 
-    /// Opens a stream of events, on a connection of its own.
+    /// Opens an event stream on a dedicated connection.
     pub(super) async fn events(&self, route: &str) -> Result<EventStream, Refusal> {
         let failed = |fault| self.failed(&fault);
         let request = transport::request(Method::GET, route, Bytes::new()).map_err(failed)?;
@@ -102,7 +102,7 @@ impl Socket {
         self.silent(&fault.to_string())
     }
 
-    /// A kept connection that can take a request now.
+    /// Takes an idle connection that is ready for a request from the pool.
     async fn take_kept(&self) -> Option<Connection> {
         loop {
             let mut open = self.kept.lock().pop()?;
@@ -119,7 +119,7 @@ impl Socket {
         }
     }
 
-    /// The refusal for a missing or unreadable answer.
+    /// Returns the error for a missing or invalid response.
     pub(super) fn silent(&self, why: &str) -> Refusal {
         let message = format!("the request to the {} at {} failed: {why}", self.who, self.path.display());
         Refusal::new(Class::Unreachable, self.code, message)

@@ -1,8 +1,8 @@
-//! Keeps a VM service attached to its agent: settings down, acknowledgements and status up.
+//! Keeps a VM service attached to its agent: receives settings, and sends acknowledgements and status reports.
 //!
-//! The agent may be away, or restart, at any time: the link waits with a bounded back-off. It then asks for the whole
-//! view again, because an agent that comes back may belong to another cluster, whose revisions say nothing about those
-//! of the former one. It never applies half a revision and never goes back within a feed.
+//! The agent may stop or restart at any time, so the link reconnects with a bounded backoff. The link then requests all
+//! settings again, because the agent may now belong to another site, whose revision numbers are unrelated. A revision
+//! is never applied in part, and revisions never decrease within one stream.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,24 +18,24 @@ use super::wire::{Change, FeedEvent, Health, STATUS_AT_LEAST, STATUS_EVERY, Stat
 use crate::codes;
 use crate::service::{SettingsView, VmService};
 
-/// The first wait after the agent was lost: it may be restarting.
+/// The initial delay before reconnecting. It is short because the agent may only be restarting.
 const BACK_OFF_MIN: Duration = Duration::from_millis(100);
-/// The longest wait: an agent that is back is noticed within its `node_down_after`.
+/// The maximum delay before reconnecting, so that a restarted agent is noticed within `node_down_after`.
 const BACK_OFF_MAX: Duration = Duration::from_secs(2);
 
-/// The stream of settings. Its end means that the agent closed it.
+/// The stream of settings events. It ends when the agent closes it.
 pub type Feed = BoxStream<'static, Result<FeedEvent, Refusal>>;
 
-/// An agent, as its VM service sees it. Every call is bounded in time by the implementation.
+/// The VM service's interface to its agent. Implementations must apply a timeout to every call.
 #[async_trait]
 pub trait AgentLink: Send + Sync + 'static {
-    /// Watches the settings: what came after `from`, or the whole view first where that is `None`.
+    /// Streams the settings changes after `from`. If `from` is `None`, the stream starts with all settings.
     async fn watch(&self, from: Option<Revision>) -> Result<Feed, Refusal>;
 
-    /// Tells that the settings of a revision are in force here.
+    /// Reports that the settings of `revision` are in effect on this host.
     async fn applied(&self, revision: Revision) -> Result<(), Refusal>;
 
-    /// Tells how the VM service is.
+    /// Reports the VM service's status.
     async fn report(&self, status: &Status) -> Result<(), Refusal>;
 }
 
@@ -46,12 +46,12 @@ pub struct Link {
 }
 
 impl Link {
-    /// A link between the two.
+    /// Creates a link between `service` and `agent`.
     pub fn new(service: Arc<dyn VmService>, agent: Arc<dyn AgentLink>) -> Self {
         Self { service, agent }
     }
 
-    /// Keeps them attached until dropped.
+    /// Keeps the service attached to the agent until the future is dropped.
     pub async fn run(&self) {
         tokio::join!(self.follow_settings(), self.report_status());
     }
@@ -60,19 +60,19 @@ impl Link {
         let mut applied: Option<SettingsView> = None;
         let mut wait = BACK_OFF_MIN;
         let mut told: Option<Refusal> = None;
-        // Whether there may be freezes of an agent that was there.
+        // True if an agent may have frozen VMs since the last `thaw_all`.
         let mut attached = true;
         loop {
             let before = applied.as_ref().map(|view| view.revision);
             let Err(refusal) = self.follow(&mut applied, &mut attached).await;
-            // VMs must not stand still for an agent that is gone. One that was only slow has the instant taken again.
+            // Do not leave VMs frozen for an agent that is gone. An agent that was only slow retries its freeze.
             if refusal.class == Class::Unreachable && std::mem::take(&mut attached) {
                 self.service.thaw_all().await;
             }
             if applied.as_ref().map(|view| view.revision) != before {
                 (wait, told) = (BACK_OFF_MIN, None);
             }
-            // Said once, not at every attempt.
+            // Log each error once, not on every attempt.
             if told.as_ref().is_none_or(|last| last.code != refusal.code) {
                 tracing::warn!(err = %refusal, "lost the settings stream from the agent; reconnecting");
                 told = Some(refusal);
@@ -82,7 +82,7 @@ impl Link {
         }
     }
 
-    /// Follows one stream until it breaks.
+    /// Applies the settings from one stream until the stream fails or ends.
     async fn follow(
         &self,
         applied: &mut Option<SettingsView>,
@@ -112,7 +112,7 @@ impl Link {
                     self.service.apply_settings(view).await?;
                     *applied = Some(view.clone());
                 }
-                // Also where nothing is new: an agent that has restarted does not know it any more.
+                // Acknowledge even if nothing changed: a restarted agent has lost the earlier acknowledgement.
                 self.agent.applied(view.revision).await?;
             }
         }
@@ -161,7 +161,7 @@ impl Link {
     }
 }
 
-/// Whether two reports differ in nothing but the room that is left, which always changes a little.
+/// Returns true if two reports are equal apart from free disk space, which fluctuates constantly.
 fn says_the_same(one: &Status, other: &Status) -> bool {
     let faults = |status: &Status| -> Vec<_> {
         status.storage.iter().map(|location| (location.name.clone(), location.fault.clone())).collect()
@@ -169,7 +169,7 @@ fn says_the_same(one: &Status, other: &Status) -> bool {
     one.state == other.state && one.reason == other.reason && one.vms == other.vms && faults(one) == faults(other)
 }
 
-/// Applies one change to `draft`, or says that it does not fit.
+/// Applies one change to `draft`. Fails if the change does not follow from the draft's state.
 fn advance(draft: Option<&mut SettingsView>, change: &Change) -> Result<(), Refusal> {
     let misfit = |why: String| {
         Refusal::new(

@@ -1,4 +1,4 @@
-//! How a VM service and an agent hold together: two processes on one node, either of which may be restarted alone.
+//! Connects the agent and the VM service, two processes on one host that can restart independently.
 //!
 //! ```text
 //!   agent                                        VM service
@@ -6,8 +6,8 @@
 //!   local API <--- settings, status ------------  Link (over an AgentLink)
 //! ```
 //!
-//! The VM service attaches itself to the agent, so an agent that restarts finds it again; [`Spawn`] starts one where
-//! none answers. A program that embeds an agent can run the same [`Link`] in its own process.
+//! The VM service attaches itself to the agent, so a restarted agent finds the service again. [`Spawn`] starts a
+//! service if none responds. A program that embeds an agent can run the same [`Link`] in its own process.
 
 mod following;
 mod http;

@@ -1,4 +1,4 @@
-//! The process of a node's VM service: `landfall vm-service --config FILE`.
+//! The entry points of the VM service process, `landfall vm-service --config FILE`.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -16,11 +16,11 @@ use crate::libvirt::{self, Libvirt};
 use crate::service::VmService;
 use crate::steps::Steps;
 
-/// Serves the node's VMs until `stop`: over the socket in the VM path, and attached to the node's agent whenever that is
-/// there.
+/// Runs the VM service until `stop` completes. The service listens on its socket under `vm_service.path`, and attaches
+/// to the host's agent whenever the agent is running.
 ///
-/// The process leaves the session of whoever started it, so that it outlives an agent. VMs go on when it ends. It ends
-/// by itself where it has to begin anew; the agent then starts it again.
+/// The process calls `setsid` so that it outlives the agent. VMs keep running when the process exits. Returns early if
+/// the service needs a restart, which the agent then performs.
 pub async fn run(
     config: &NodeConfig,
     clock: Arc<dyn Clock>,
@@ -29,7 +29,8 @@ pub async fn run(
     run_kind(config, None, clock, stop).await
 }
 
-/// As [`run`], with the `config` that was read from `file`. It ends, too, once an agent may have read another one.
+/// Like [`run`], for a `config` that was read from `file`. Also returns once a restarted agent may have read a
+/// different configuration.
 pub async fn run_from(
     file: &Path,
     config: &NodeConfig,
@@ -39,7 +40,7 @@ pub async fn run_from(
     run_kind(config, Some(file.to_owned()), clock, stop).await
 }
 
-/// What this host lacks for the VM service of `config`, found without changing anything.
+/// Returns an error for each prerequisite of the configured VM service that this host lacks. Changes nothing.
 pub async fn missing(config: &NodeConfig) -> Vec<Refusal> {
     match config.vm_service.as_ref().map(|service| &service.kind) {
         Some(VmServiceKind::Libvirt(of_libvirt)) => libvirt::missing(of_libvirt).await,
@@ -47,7 +48,8 @@ pub async fn missing(config: &NodeConfig) -> Vec<Refusal> {
     }
 }
 
-/// Asks the guests to shut down, because their host does. libvirt has a unit of its own for that. Blocks.
+/// Asks the guests of a `directory` service to shut down with the host. libvirt has its own systemd unit for this.
+/// Performs blocking I/O.
 pub fn shut_down_guests(config: &NodeConfig, clock: &dyn Clock) {
     if let Some(service) = config.vm_service.as_ref().filter(|service| service.kind == VmServiceKind::Directory) {
         directory::shutdown::with_host(&service.path, clock);
@@ -87,7 +89,7 @@ async fn run_kind(
     }
 }
 
-/// As [`run_from`], with a `directory` service made as `options` say.
+/// Like [`run_from`], for a `directory` service with the given `options`.
 pub(super) async fn run_with(
     config: &NodeConfig,
     file: Option<PathBuf>,
@@ -101,12 +103,13 @@ pub(super) async fn run_with(
     attached(config, file, &path, directory, async move { displaced.displaced().await }, stop).await
 }
 
-/// A job of a terminal leads its group already and stays where it is: there it is meant to be seen.
+/// Detaches from the parent's session. This fails for a shell job, which leads its process group and should stay on its
+/// terminal.
 fn leave_session() {
     _ = rustix::process::setsid();
 }
 
-/// Serves `service` and keeps it attached, until `stop`, or until it has to begin anew.
+/// Serves `service` and keeps it attached to the agent, until `stop` completes or the service needs a restart.
 async fn attached(
     config: &NodeConfig,
     file: Option<PathBuf>,

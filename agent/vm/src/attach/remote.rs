@@ -1,4 +1,4 @@
-//! A VM service in another process, as the agent sees it.
+//! The agent's client for a VM service that runs in another process.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -22,50 +22,50 @@ use crate::service::{
 use crate::site::{Addressed, Bars, FileUse, FilesQuestion, FoundFiles, Guest, GuestQuestion, Reservation, Resources};
 use crate::steps::StepCall;
 
-/// How long answers from memory may take.
+/// The timeout for requests that are answered from memory.
 const LOOK_WAIT: Duration = Duration::from_secs(2);
-/// How long a durable write may take.
+/// The timeout for requests that perform a durable write.
 const WRITE_WAIT: Duration = Duration::from_secs(10);
-/// How long a change of a VM may take. A call that is given up begins anew, so on a busy host a shorter time could keep a
-/// failover from ever ending.
+/// The timeout for requests that change a VM. A request that times out starts over, so on a busy host a shorter timeout
+/// could prevent a failover from ever finishing.
 const RUN_WAIT: Duration = Duration::from_secs(30);
-/// How long a freeze may take: it first syncs what the VM has written.
+/// The timeout for a freeze, which first syncs the VM's writes to disk.
 const FREEZE_WAIT: Duration = Duration::from_secs(60);
 
-/// How long a guest may take to run a program, with the questions before and after it.
+/// The timeout for running a program in a guest, including the queries before and after.
 const GUEST_WAIT: Duration = Duration::from_secs(120);
-/// How long it may take to copy a file out of a guest.
+/// The timeout for copying a file out of a guest.
 const FILES_WAIT: Duration = Duration::from_secs(6 * 3600);
 
 const NOTHING: Option<&()> = None;
 
-/// A client of [`serve`](super::serve). Where nobody answers in time, the refusal's code is `vm_service_unreachable`.
+/// A client for [`serve`](super::serve). Calls fail with `vm_service_unreachable` if no response arrives in time.
 #[derive(Clone, Debug)]
 pub struct Remote {
     socket: Socket,
-    /// Whether the node's file says that the service is of kind `libvirt`.
+    /// Whether the configured kind of service is `libvirt`.
     runs_libvirt: bool,
 }
 
 impl Remote {
-    /// The VM service that listens at `socket`.
+    /// Creates a client for the VM service that listens on `socket`.
     pub fn new(socket: impl Into<PathBuf>) -> Self {
         Self { socket: Socket::new(socket.into(), codes::VM_SERVICE_UNREACHABLE, "VM service"), runs_libvirt: false }
     }
 
-    /// The VM service of a node's file. It may be of an older version, which does not declare all that it can do.
+    /// Creates a client for the configured VM service. Fills in the abilities that older versions do not declare.
     pub fn of(service: &VmServiceConfig) -> Self {
         let runs_libvirt = matches!(service.kind, VmServiceKind::Libvirt(_));
         Self { runs_libvirt, ..Self::new(super::service_socket(&service.path)) }
     }
 }
 
-/// Whether a service has no such route because it is of an older version: it outlives the agent that was updated.
+/// Returns true if the service lacks the requested route. An old service keeps running after the agent is upgraded.
 fn is_older(refusal: &Refusal) -> bool {
     refusal.class == Class::NotFound && refusal.field.as_deref() == Some("route")
 }
 
-/// Says what helps if the service is too old for a call that cannot be left out.
+/// Replaces a missing-route error with advice to restart the service, for calls that have no fallback.
 fn explained(refusal: Refusal) -> Refusal {
     if !is_older(&refusal) {
         return refusal;
@@ -211,7 +211,7 @@ impl VmService for Remote {
 
     async fn check_released(&self, vm: VmId) -> Result<(), Refusal> {
         match self.socket.call(Method::GET, &vm_route(wire::RELEASED, vm), NOTHING, LOOK_WAIT).await {
-            // A job outlasts its thaw while libvirt is down, and an older service can say that much.
+            // A backup job outlasts its thaw while libvirt is down, which an older service's probe detects.
             Err(refusal) if is_older(&refusal) && self.runs_libvirt => self.probe().await,
             Err(refusal) if is_older(&refusal) => Ok(()),
             answer => answer,

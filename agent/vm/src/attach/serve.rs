@@ -1,4 +1,4 @@
-//! Any [`VmService`] as HTTP/JSON over a unix socket that only its own user can open.
+//! Serves any [`VmService`] as HTTP/JSON on a Unix socket that only the service's user can open.
 
 use std::io;
 use std::os::unix::fs::PermissionsExt;
@@ -34,15 +34,15 @@ use crate::instant::{Abilities, DiskWaits, DiskWrites, Instant};
 use crate::service::{FreezeId, KnownImage, VmService};
 use crate::steps::Steps;
 
-/// The most connections at a time: an agent, a demo and a few curious people. More wait.
+/// The maximum number of concurrent connections. Further clients wait.
 const CONNECTIONS_MAX: usize = 64;
 
 type Service = State<Arc<dyn VmService>>;
 
-/// Listens at `socket`, open to this user alone. A socket that is there already is replaced: the caller owns the place.
+/// Binds `socket` with mode 0600. Replaces an existing socket, so the caller must own the path.
 pub fn listen(socket: &Path) -> Result<UnixListener, Refusal> {
     let failed = |error: io::Error| {
-        // What the kernel says of a path that does not fit its address.
+        // `InvalidInput` means that the path does not fit into a socket address.
         let remedy = match error.kind() {
             io::ErrorKind::InvalidInput => "use a shorter path; Unix socket paths are limited to 107 bytes",
             _ => "make the socket's directory writable",
@@ -60,7 +60,7 @@ pub fn listen(socket: &Path) -> Result<UnixListener, Refusal> {
     Ok(listener)
 }
 
-/// Answers for `service` until `stop`.
+/// Serves requests for `service` until `stop` completes.
 pub async fn serve(
     service: Arc<dyn VmService>,
     listener: UnixListener,
@@ -69,7 +69,7 @@ pub async fn serve(
     serve_with(service, None, listener, stop).await
 }
 
-/// The same, and runs the node's `steps`.
+/// Serves requests for `service` until `stop` completes, and runs hook scripts from `steps` if given.
 pub(super) async fn serve_with(
     service: Arc<dyn VmService>,
     steps: Option<Steps>,
@@ -136,7 +136,7 @@ fn router() -> Router<Arc<dyn VmService>> {
         .fallback(|| async { Answer::<()>(Err(Refusal::not_found("route", "of this path"))) })
 }
 
-/// A result as JSON; a refusal's class is the status.
+/// A result that is sent as JSON. An error's class determines the HTTP status.
 struct Answer<T>(Result<T, Refusal>);
 
 impl<T: Serialize> IntoResponse for Answer<T> {
@@ -369,13 +369,13 @@ async fn storage(State(service): Service) -> Answer<StorageList> {
     Answer(service.storage().await.map(|storage| StorageList { storage }))
 }
 
-/// A listener that lets in only as many as there are permits.
+/// A listener that limits the number of concurrent connections.
 struct Gate {
     listener: UnixListener,
     permits: Arc<Semaphore>,
 }
 
-/// A connection and its permit.
+/// A connection that holds a permit of the connection limit.
 struct Admitted {
     stream: UnixStream,
     _permit: Option<OwnedSemaphorePermit>,
@@ -386,7 +386,7 @@ impl Listener for Gate {
     type Addr = SocketAddr;
 
     async fn accept(&mut self) -> (Self::Io, Self::Addr) {
-        // The semaphore is never closed, so there always is a permit in the end.
+        // The semaphore is never closed, so this always yields a permit.
         let permit = self.permits.clone().acquire_owned().await.ok();
         let (stream, address) = Listener::accept(&mut self.listener).await;
         (Admitted { stream, _permit: permit }, address)

@@ -1,4 +1,4 @@
-//! The agent's local API, as a VM service sees it.
+//! The VM service's client for the agent's local API.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -17,9 +17,9 @@ use super::transport::EventStream;
 use super::wire::{self, Applied, FeedEvent, Status};
 use crate::codes;
 
-/// How long the agent may take for an answer.
+/// The timeout for a response from the agent.
 const ANSWER_WAIT: Duration = Duration::from_secs(2);
-/// How long a stream of events may be silent: the agent sends a comment every [`wire::KEEP_ALIVE`]. Two may be late.
+/// The idle timeout of an event stream. The agent sends a comment every [`wire::KEEP_ALIVE`], and two may be late.
 const SILENCE_MAX: Duration = Duration::from_secs(3 * wire::KEEP_ALIVE.as_secs());
 
 /// An agent in another process, reached through the socket of its local API.
@@ -29,7 +29,7 @@ pub struct SocketLink {
 }
 
 impl SocketLink {
-    /// The agent whose local API listens at `socket`.
+    /// Creates a link to the agent whose local API listens on `socket`.
     pub fn new(socket: impl Into<PathBuf>) -> Self {
         Self { socket: Socket::new(socket.into(), codes::AGENT_UNREACHABLE, "agent") }
     }
@@ -60,7 +60,7 @@ impl AgentLink for SocketLink {
     }
 }
 
-/// A stream of events under way.
+/// Decodes settings events from an open event stream.
 struct Reading {
     socket: Socket,
     events: EventStream,

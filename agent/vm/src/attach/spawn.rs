@@ -1,4 +1,4 @@
-//! Starts the node's VM service where none answers, in such a way that it outlives whoever started it.
+//! Starts the host's VM service as a detached process if none is running.
 
 use std::ffi::OsString;
 use std::fs::File;
@@ -17,45 +17,45 @@ use crate::service::VmService;
 use crate::vm_path::sight::refuse_second;
 use crate::vm_path::{SCAN_EVERY, service_socket};
 
-/// How long a VM service may take until it answers: it adopts its VMs first.
+/// How long a new VM service may take to respond. The service first adopts its running VMs.
 const ANSWER_WAIT: Duration = Duration::from_secs(20);
-/// The interval at which it is polled until it answers.
+/// The interval at which a starting service is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// How long a service whose folder is hidden may take to notice that it has nothing to do there.
+/// How long to wait for an old service to exit after a mount has hidden its directory.
 const STEP_ASIDE: Duration = Duration::from_secs(3 * SCAN_EVERY.as_secs());
-/// The longest its log may be when it starts; a longer one is set aside.
+/// The size above which the log is rotated when the service starts.
 const LOG_MAX: u64 = 8 << 20;
-/// How much of the log's end is told where it does not start.
+/// The number of bytes from the end of the log that are included in a startup error.
 const LOG_TAIL: u64 = 2048;
 
-/// How to start the VM service of a VM path.
+/// The command that starts a VM service.
 #[derive(Clone, Debug)]
 pub struct Spawn {
-    /// The program; it must end up in [`run`](super::run).
+    /// The program, which must call [`run`](super::run).
     pub program: PathBuf,
-    /// Its arguments.
+    /// The program's arguments.
     pub arguments: Vec<OsString>,
-    /// The VM path.
+    /// The service's directory, `vm_service.path`.
     pub path: PathBuf,
 }
 
 /// Whether a VM service had to be started.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Spawned {
-    /// One answered already.
+    /// A service was already running.
     Answers,
-    /// It was started, as this process.
+    /// A service was started with this process ID.
     Started(u32),
 }
 
 impl Spawn {
-    /// `landfall vm-service --config FILE`, run by this very program, for the VM path `path`.
+    /// Returns the command that runs the current executable as `landfall vm-service --config FILE`, serving `path`.
     pub fn own(config: &Path, path: &Path) -> Self {
         let arguments = vec!["vm-service".into(), "--config".into(), config.into()];
         Self { program: "/proc/self/exe".into(), arguments, path: path.to_owned() }
     }
 
-    /// Returns once a VM service answers. Where it cannot start, the refusal says what it said.
+    /// Starts the VM service if necessary, and waits until it responds. If it exits, the error includes its output.
     pub async fn ensure(&self) -> Result<Spawned, Refusal> {
         let socket = service_socket(&self.path);
         if answers(&socket).await {
@@ -79,7 +79,8 @@ impl Spawn {
         Err(self.failed(&format!("process {pid} did not respond within {} s", ANSWER_WAIT.as_secs())))
     }
 
-    /// Refused where the service runs and only its folder is hidden. One on which no VM depends ends by itself.
+    /// Fails if a service is still running with its directory hidden by a mount. Waits briefly first, because such a
+    /// service exits by itself if no VM depends on it.
     async fn refuse_second(&self) -> Result<(), Refusal> {
         let deadline = Instant::now() + STEP_ASIDE;
         while let Err(refusal) = refuse_second(&self.path) {
@@ -121,7 +122,7 @@ impl Spawn {
     }
 }
 
-/// Whether anybody speaks the protocol there; a refusal of its own is an answer, too.
+/// Returns true if a VM service responds on `socket`, even with an error.
 async fn answers(socket: &Path) -> bool {
     match Remote::new(socket).probe().await {
         Ok(()) => true,
@@ -129,7 +130,7 @@ async fn answers(socket: &Path) -> bool {
     }
 }
 
-/// The end of what was written to the log since `start`, in one line.
+/// Returns the end of the log output after offset `start`, as a single line.
 fn tail(log: &File, start: u64) -> String {
     let mut log = log;
     let length = log.metadata().map_or(0, |metadata| metadata.len());

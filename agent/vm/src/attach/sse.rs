@@ -1,19 +1,19 @@
-//! Server-sent events, read from bytes as they come (the event stream format of the HTML standard).
+//! An incremental parser for server-sent events, as defined by the HTML standard.
 
 use super::transport::Fault;
 
-/// One event.
+/// A server-sent event.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Event {
-    /// Its name.
+    /// The event type.
     pub name: String,
-    /// Its data.
+    /// The payload.
     pub data: String,
-    /// The position from which a reader would continue.
+    /// The event ID, from which a client can resume the stream.
     pub id: Option<String>,
 }
 
-/// What of an event has come so far.
+/// The parser's state: the incomplete line and event.
 #[derive(Debug)]
 pub(super) struct Parser {
     limit: usize,
@@ -22,12 +22,12 @@ pub(super) struct Parser {
 }
 
 impl Parser {
-    /// For events of at most `limit` bytes.
+    /// Creates a parser for events of at most `limit` bytes.
     pub(super) fn new(limit: usize) -> Self {
         Self { limit, line: Vec::new(), event: Event::default() }
     }
 
-    /// Takes more bytes; returns the events that they complete. Comments and unknown fields are passed over.
+    /// Consumes `bytes` and returns the events that are now complete. Ignores comments and unknown fields.
     pub(super) fn push(&mut self, bytes: &[u8]) -> Result<Vec<Event>, Fault> {
         let mut events = Vec::new();
         for byte in bytes {

@@ -1,44 +1,44 @@
-//! What a VM service tells its agent.
+//! The reports that a VM service sends to its agent.
 
 use landfall_proto::id::Revision;
 use serde::{Deserialize, Serialize};
 
 use crate::service::{StorageReport, VmReport};
 
-/// `PUT /v1/vm-service/applied`: the VM service has this revision durably, and acts by it.
+/// The body of `PUT /v1/vm-service/applied`: the VM service has stored and applied this settings revision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct VmServiceApplied {
-    /// The revision.
+    /// The applied revision.
     pub revision: Revision,
 }
 
-/// What a VM service says of itself.
+/// The health that a VM service reports for itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum Condition {
-    /// It works.
+    /// The service is fully functional.
     Running,
-    /// It works in part.
+    /// The service is partly functional.
     Degraded,
 }
 
-/// `PUT /v1/vm-service/status`: what runs here. It is good for four seconds; send it every second.
+/// The body of `PUT /v1/vm-service/status`. A status expires after four seconds, so send one every second.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct VmServiceStatus {
-    /// How it is.
+    /// The service's health.
     pub state: Condition,
-    /// What does not work, where something does not.
+    /// The reason, if the service is degraded.
     #[serde(default)]
     pub reason: Option<String>,
-    /// Every VM that is here, replicas included.
+    /// All VMs on this host, including replicas.
     pub vms: Vec<VmReport>,
     /// The storage locations for replicas.
     pub storage: Vec<StorageReport>,
-    /// Its process.
+    /// The service's process ID.
     pub pid: u32,
 }

@@ -1,4 +1,5 @@
-//! HTTP/1 over a unix socket: what the clients of the local API and of the VM service share. Each words its own faults.
+//! HTTP/1 over a Unix socket, shared by the clients of the local API and of the VM service. Each client converts
+//! transport errors into its own messages.
 
 use std::collections::VecDeque;
 use std::io;
@@ -20,22 +21,22 @@ use tokio::time::timeout;
 pub use super::sse::Event;
 use super::sse::Parser;
 
-/// Why there is no answer.
+/// A transport error.
 #[derive(Debug, thiserror::Error)]
 pub enum Fault {
-    /// The request cannot be written.
+    /// The request cannot be built.
     #[error(transparent)]
     Request(#[from] hyper::http::Error),
     /// The socket cannot be opened.
     #[error(transparent)]
     Connect(io::Error),
-    /// The connection broke, or what came is malformed.
+    /// The connection failed, or the response is malformed.
     #[error("{0}")]
     Broken(String),
-    /// An answer or an event is longer than so many bytes.
+    /// A response or an event exceeds this number of bytes.
     #[error("the response exceeds the limit of {0} bytes")]
     TooLarge(usize),
-    /// Nothing came for so long.
+    /// Nothing was received within this timeout.
     #[error("no answer within {} ms", .0.as_millis())]
     Silent(Duration),
 }
@@ -59,18 +60,18 @@ impl Drop for Connection {
     }
 }
 
-/// A request with a body of JSON, or an empty one.
+/// Builds a request with a JSON body, which may be empty.
 pub fn request(method: Method, route: &str, body: Bytes) -> Result<Request<Full<Bytes>>, Fault> {
     let head = Request::builder().method(method).uri(route).header(HOST, "localhost");
     Ok(head.header(CONTENT_TYPE, "application/json").body(Full::new(body))?)
 }
 
-/// Sends a request on a new connection, and returns as soon as the answer's head is there.
+/// Sends a request on a new connection, and returns as soon as the response headers arrive.
 pub async fn send(socket: &Path, request: Request<Full<Bytes>>) -> Result<(Response<Incoming>, Connection), Fault> {
     send_on(UnixStream::connect(socket).await.map_err(Fault::Connect)?, request).await
 }
 
-/// [`send`] on a connection that is open.
+/// Like [`send`], on an already connected stream.
 pub async fn send_on(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     request: Request<Full<Bytes>>,
@@ -80,7 +81,7 @@ pub async fn send_on(
     Ok((connection.sender.send_request(request).await?, connection))
 }
 
-/// The whole body of an answer, of at most `limit` bytes.
+/// Reads the whole response body. Fails if the body exceeds `limit` bytes.
 pub async fn collect(response: Response<Incoming>, limit: usize) -> Result<Bytes, Fault> {
     match Limited::new(response.into_body(), limit).collect().await {
         Ok(body) => Ok(body.to_bytes()),
@@ -89,7 +90,7 @@ pub async fn collect(response: Response<Incoming>, limit: usize) -> Result<Bytes
     }
 }
 
-/// An answer that is a stream of server-sent events.
+/// A response body that is a stream of server-sent events.
 #[derive(Debug)]
 pub struct EventStream {
     body: Incoming,
@@ -104,7 +105,8 @@ impl EventStream {
         Self { body: response.into_body(), _connection: connection, parser: Parser::new(limit), ready: VecDeque::new() }
     }
 
-    /// The next event; `None` once the stream has ended. Something must come within `silence`, if only a keep-alive.
+    /// Returns the next event, or `None` at the end of the stream. Fails if no data, not even a keep-alive, arrives
+    /// within `idle_timeout`.
     pub async fn next(&mut self, silence: Duration) -> Result<Option<Event>, Fault> {
         while self.ready.is_empty() {
             let frame = timeout(silence, self.body.frame()).await.map_err(|_| Fault::Silent(silence))?;

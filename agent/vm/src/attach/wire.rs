@@ -1,7 +1,7 @@
-//! The JSON bodies and routes between an agent and its VM service, in one place for both sides.
+//! The routes and JSON bodies of the protocol between an agent and its VM service.
 //!
-//! Two sockets: the agent's local API, at which a VM service attaches (settings down, status up), and the VM service's
-//! own socket, which has one route for each method of [`VmService`](crate::service::VmService).
+//! The protocol uses two sockets. On the agent's local API, the VM service receives settings and reports its status.
+//! The VM service's own socket has routes for the methods of [`VmService`](crate::service::VmService).
 
 use std::time::Duration;
 
@@ -12,145 +12,149 @@ use serde::{Deserialize, Serialize};
 use crate::instant::{Asked, Mark, Note};
 use crate::service::{Registration, SettingsView, StorageReport, Terms, VmReport};
 
-/// The agent: server-sent events of the settings; `?from=REV` continues after a revision, without it the whole view
-/// comes first.
+/// Agent route: streams the settings as server-sent events. `?from=REV` resumes after a revision; otherwise the stream
+/// starts with all settings.
 pub const SETTINGS_WATCH: &str = "/v1/settings/watch";
-/// The agent: [`Applied`] is PUT here.
+/// Agent route: PUT takes [`Applied`].
 pub const APPLIED: &str = "/v1/vm-service/applied";
-/// The agent: [`Status`] is PUT here.
+/// Agent route: PUT takes a [`Status`].
 pub const STATUS: &str = "/v1/vm-service/status";
 
-/// The VM service: POST, no body either way.
+/// Service route: POST checks the service's health. Neither the request nor the response carries data.
 pub const PROBE: &str = "/v1/probe";
-/// The VM service: GET gives [`VmList`], PUT takes a [`RegisterBody`].
+/// Service route: GET returns a [`VmList`], and PUT takes a [`RegisterBody`].
 pub const VMS: &str = "/v1/vms";
-/// The VM service: DELETE unregisters a replica.
+/// Service route: DELETE unregisters a replica.
 pub const VM: &str = "/v1/vms/{vm}";
-/// The VM service: POST.
+/// Service route: POST starts the VM.
 pub const START: &str = "/v1/vms/{vm}/start";
-/// The VM service: POST of the program and its arguments, a list of texts. An older one lacks the route.
+/// Service route: POST checks a command, given as a list of strings. Older services lack this route.
 pub const CAN_RUN: &str = "/v1/vms/{vm}/can-run";
-/// The VM service: POST of a [`RehearseBody`]. An older one lacks the route.
+/// Service route: POST takes a [`RehearseBody`]. Older services lack this route.
 pub const REHEARSE: &str = "/v1/vms/{vm}/rehearse";
-/// The VM service: POST of a [`Candidate`](crate::admission::Candidate). An older one lacks the route.
+/// Service route: POST checks a [`Candidate`](crate::admission::Candidate). Older services lack this route.
 pub const ADMIT: &str = "/v1/vms/{vm}/admit";
-/// The VM service: POST.
+/// Service route: POST stops the VM.
 pub const STOP: &str = "/v1/vms/{vm}/stop";
-/// The VM service: PUT keeps the VM from being started, DELETE gives it free.
+/// Service route: PUT blocks the VM from starting, and DELETE unblocks it.
 pub const LOCK: &str = "/v1/vms/{vm}/lock";
-/// The VM service: PUT of a list of [`KnownImage`](crate::service::KnownImage). An older one lacks the route.
+/// Service route: PUT takes a list of [`KnownImage`](crate::service::KnownImage). Older services lack this route.
 pub const FORMATS: &str = "/v1/vms/{vm}/formats";
-/// The VM service: DELETE.
+/// Service route: DELETE removes the VM's marks (dirty bitmaps).
 pub const MARKS: &str = "/v1/vms/{vm}/marks";
-/// The VM service: POST.
+/// Service route: POST shuts the guest down gracefully.
 pub const SHUTDOWN: &str = "/v1/vms/{vm}/shutdown";
-/// The VM service: POST.
+/// Service route: POST makes a failed-over VM a primary on this host.
 pub const ADOPT: &str = "/v1/vms/{vm}/adopt";
-/// The VM service: PUT of a [`PromotionId`](landfall_proto::model::PromotionId).
+/// Service route: PUT takes a [`PromotionId`](landfall_proto::model::PromotionId) and retires the VM's old copy.
 pub const RETIRE: &str = "/v1/vms/{vm}/retire";
-/// The VM service: POST of [`FreezeBody`] gives [`Frozen`](crate::service::Frozen).
+/// Service route: POST takes a [`FreezeBody`] and returns [`Frozen`](crate::service::Frozen).
 pub const FREEZE: &str = "/v1/vms/{vm}/freeze";
-/// The VM service: GET gives [`Abilities`](crate::instant::Abilities). An older one lacks this route and the next ones.
+/// Service route: GET returns [`Abilities`](crate::instant::Abilities). Older services lack this and later routes.
 pub const ABILITIES: &str = "/v1/abilities";
-/// The VM service: POST of [`InstantBody`] gives [`Instant`](crate::instant::Instant).
+/// Service route: POST takes an [`InstantBody`] and returns an [`Instant`](crate::instant::Instant).
 pub const INSTANT: &str = "/v1/vms/{vm}/instant";
-/// The VM service: GET gives [`NoteList`].
+/// Service route: GET returns a [`NoteList`] for all VMs.
 pub const NOTES: &str = "/v1/notes";
-/// The VM service: GET gives [`NoteList`]. An older one lacks the route.
+/// Service route: GET returns a [`NoteList`] of what a planned failover would lose. Older services lack this route.
 pub const OBSTACLES: &str = "/v1/vms/{vm}/obstacles";
-/// The VM service: GET gives [`DiskWaits`](crate::instant::DiskWaits), or null. An older one lacks the route.
+/// Service route: GET returns [`DiskWaits`](crate::instant::DiskWaits) or null. Older services lack this route.
 pub const DISK_WAITS: &str = "/v1/vms/{vm}/disk-waits";
-/// The VM service: GET gives [`DiskWrites`](crate::instant::DiskWrites), or null. An older one lacks the route.
+/// Service route: GET returns [`DiskWrites`](crate::instant::DiskWrites) or null. Older services lack this route.
 pub const DISK_WRITES: &str = "/v1/vms/{vm}/disk-writes";
-/// The VM service: GET is refused while an instant occupies the VM. An older one lacks the route.
+/// Service route: GET fails while a point-in-time view occupies the VM. Older services lack this route.
 pub const RELEASED: &str = "/v1/vms/{vm}/released";
-/// The VM service: GET gives [`Resources`](crate::site::Resources). An older one lacks this route and the next three.
+/// Service route: GET returns [`Resources`](crate::site::Resources). Older services lack this and the next three.
 pub const RESOURCES: &str = "/v1/resources";
-/// The VM service: POST of a [`GuestQuestion`](crate::site::GuestQuestion) gives a [`Guest`](crate::site::Guest).
+/// Service route: POST takes a [`GuestQuestion`](crate::site::GuestQuestion) and returns a
+/// [`Guest`](crate::site::Guest).
 pub const GUEST: &str = "/v1/vms/{vm}/guest";
-/// The VM service: GET gives what the guest has, or null. POST gives [`Addressed`](crate::site::Addressed).
+/// Service route: GET returns the guest's network configuration or null. POST applies the failover addresses and
+/// returns [`Addressed`](crate::site::Addressed).
 pub const NETWORK: &str = "/v1/vms/{vm}/network";
-/// The VM service: POST of a [`StepCall`](crate::steps::StepCall) gives its outcome.
+/// Service route: POST takes a [`StepCall`](crate::steps::StepCall) and returns the hook script's outcome.
 pub const STEP: &str = "/v1/step";
-/// The VM service: PUT of a [`Reservation`](crate::site::Reservation).
+/// Service route: PUT takes a [`Reservation`](crate::site::Reservation).
 pub const RESERVATION: &str = "/v1/vms/{vm}/reservation";
-/// The VM service: PUT of an [`Opening`](crate::site::Opening) gives a [`View`](crate::instant::View). DELETE ends all.
+/// Service route: PUT takes an [`Opening`](crate::site::Opening) and returns a [`View`](crate::instant::View). DELETE
+/// closes all of the VM's open images.
 pub const OPEN_IMAGES: &str = "/v1/vms/{vm}/open-images";
-/// The VM service: PUT of a VM's new generation ID.
+/// Service route: PUT sets the VM's generation ID.
 pub const GENERATION: &str = "/v1/vms/{vm}/generation";
-/// The VM service: PUT of the image that replaces a damaged one.
+/// Service route: PUT takes the replacement for a damaged image.
 pub(crate) const REPLACED_IMAGE: &str = "/v1/vms/{vm}/replaced-image";
-/// The VM service: GET gives [`Bars`](crate::site::Bars).
+/// Service route: GET returns the host's start blocks as [`Bars`](crate::site::Bars).
 pub const BARS: &str = "/v1/bars";
-/// The VM service: GET gives a list of [`FileUse`](crate::site::FileUse).
+/// Service route: GET returns a list of [`FileUse`](crate::site::FileUse).
 pub const FILE_USES: &str = "/v1/file-uses";
-/// The VM service: GET gives a path, or null.
+/// Service route: GET returns the directory for new images, or null.
 pub const IMAGE_FOLDER: &str = "/v1/image-folder";
-/// The VM service: POST of a [`FilesQuestion`](crate::site::FilesQuestion) gives [`FoundFiles`](crate::site::FoundFiles).
+/// Service route: POST takes a [`FilesQuestion`](crate::site::FilesQuestion) and returns
+/// [`FoundFiles`](crate::site::FoundFiles).
 pub const FILES: &str = "/v1/files";
-/// The VM service: POST gives [`Thawed`](crate::service::Thawed). The body is empty, or a [`ThawBody`].
+/// Service route: POST takes an optional [`ThawBody`] and returns [`Thawed`](crate::service::Thawed).
 pub const THAW: &str = "/v1/freezes/{freeze}/thaw";
-/// The VM service: PUT of [`SettingsView`].
+/// Service route: PUT takes a [`SettingsView`].
 pub const SETTINGS: &str = "/v1/settings";
-/// The VM service: GET gives [`StorageList`].
+/// Service route: GET returns a [`StorageList`].
 pub const STORAGE: &str = "/v1/storage";
 
-/// The largest body either side takes: 4,096 VMs of a few hundred bytes, with room.
+/// The maximum body size in either direction: enough for 4,096 VMs of a few hundred bytes each, with a margin.
 pub const BODY_MAX: usize = 8 << 20;
-/// The longest line of an event: the whole view of the settings.
+/// The maximum size of an event. The largest event contains all settings.
 pub const EVENT_MAX: usize = 1 << 20;
-/// How often an agent sends a comment on a quiet stream of events, so that a dead one is noticed.
+/// How often the agent sends a comment on an idle event stream, so that clients detect a dead connection.
 pub const KEEP_ALIVE: Duration = Duration::from_secs(5);
-/// How often a VM service looks whether there is something new to report.
+/// How often the VM service checks its status for changes to report.
 pub const STATUS_EVERY: Duration = Duration::from_millis(500);
-/// How often it reports at least: a look falls a little before or after, and so this is not quite two of them.
+/// The age after which an unchanged status is sent again. Slightly less than two check intervals, to allow for jitter.
 pub const STATUS_AT_LEAST: Duration = Duration::from_millis(900);
-/// How long a status counts; past it the VM service is `stopped`.
+/// The nominal lifetime of a status report. Unused: the agent considers the VM service `stopped` after four seconds.
 pub const STATUS_TTL: Duration = Duration::from_secs(5);
 
-/// `event: settings`: the whole view, its data a [`SettingsView`].
+/// The event that carries all settings, as a [`SettingsView`].
 pub const EVENT_SETTINGS: &str = "settings";
-/// `event: change`: one setting changed, its data a [`Change`].
+/// The event that carries a [`Change`] to one setting.
 pub const EVENT_CHANGE: &str = "change";
-/// `event: resync`: changes were lost or belong to another life of the cluster, its data a [`Resync`].
+/// The event that carries a [`Resync`]: changes were lost, or belong to another incarnation of the site.
 pub const EVENT_RESYNC: &str = "resync";
 
-/// One setting changed at a revision.
+/// A change to one setting.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Change {
-    /// The setting.
+    /// The setting's name.
     pub key: String,
-    /// Its value before.
+    /// The previous value.
     pub old: Option<String>,
-    /// Its value from now on.
+    /// The new value.
     pub new: Option<String>,
-    /// The revision that this belongs to.
+    /// The revision that contains the change.
     pub revision: Revision,
-    /// Whether more changes of the same revision follow: it is complete with the one that says `false`.
+    /// Whether more changes of the same revision follow. `false` completes the revision.
     #[serde(default)]
     pub more: bool,
 }
 
-/// Where the feed goes on: a `settings` event of that revision or a later one follows on the same stream.
+/// Announces that the stream restarts with a `settings` event of this revision or a later one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Resync {
-    /// The revision.
+    /// The revision at which the stream restarts.
     pub from: Revision,
 }
 
-/// What the stream of settings carries.
+/// An event of the settings stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum FeedEvent {
-    /// The whole view.
+    /// All settings.
     Settings(SettingsView),
-    /// One change.
+    /// A change to one setting.
     Change(Change),
-    /// What came before no longer counts.
+    /// All earlier events must be discarded.
     Resync(Resync),
 }
 
 impl FeedEvent {
-    /// The event's name and its data, as server-sent events carry them.
+    /// Returns the name and data of the corresponding server-sent event.
     pub fn encode(&self) -> Result<(&'static str, String), serde_json::Error> {
         Ok(match self {
             Self::Settings(view) => (EVENT_SETTINGS, serde_json::to_string(view)?),
@@ -159,7 +163,7 @@ impl FeedEvent {
         })
     }
 
-    /// The event of this name and data; `None` for a name of a later version.
+    /// Decodes a server-sent event. Returns `None` for an unknown name, which a later version may send.
     pub fn decode(name: &str, data: &str) -> Result<Option<Self>, serde_json::Error> {
         Ok(Some(match name {
             EVENT_SETTINGS => Self::Settings(serde_json::from_str(data)?),
@@ -186,49 +190,49 @@ pub struct StorageList {
     pub storage: Vec<StorageReport>,
 }
 
-/// A registration. An older service ignores the terms.
+/// The body of a registration request. Older services ignore the terms.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RegisterBody {
-    /// What is to be registered.
+    /// The replica to register.
     #[serde(flatten)]
     pub registration: Registration,
-    /// The terms of this site.
+    /// This site's conditions for running the VM.
     #[serde(default)]
     pub terms: Terms,
 }
 
-/// The question whether a VM could run here.
+/// The body of a request to check whether a VM could run on this host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RehearseBody {
-    /// Its program and arguments.
+    /// The VM's program and arguments.
     pub command: Vec<String>,
-    /// The terms of this site.
+    /// This site's conditions for running the VM.
     pub terms: Terms,
 }
 
-/// For how long an instant is wanted.
+/// The body of a freeze request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FreezeBody {
-    /// Milliseconds.
+    /// The maximum duration of the freeze, in milliseconds.
     pub hold_ms: u64,
 }
 
-/// An instant, and what is wanted of it.
+/// The body of a request for a point-in-time view.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct InstantBody {
-    /// For how long, in milliseconds.
+    /// The maximum lifetime of the view, in milliseconds.
     pub hold_ms: u64,
-    /// What is wanted.
+    /// The options for the view.
     #[serde(flatten)]
     pub asked: Asked,
 }
 
-/// How an instant is recorded when it ends.
+/// The body of a thaw request that records the point-in-time view as a mark (dirty bitmap).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ThawBody {
-    /// Its name from now on.
+    /// The name of the new mark.
     pub mark: Mark,
-    /// The earlier one that stays.
+    /// The earlier mark to keep.
     #[serde(default)]
     pub keep: Option<Mark>,
 }
@@ -240,23 +244,23 @@ pub struct NoteList {
     pub notes: Vec<Note>,
 }
 
-/// A failure, as every surface shows it. The HTTP status carries the class.
+/// The JSON body of an error response in every API. The HTTP status carries the error's class.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ErrorBody {
-    /// The failure.
+    /// The error.
     pub error: ErrorDetail,
 }
 
-/// The parts of a [`Refusal`] that its JSON form shows.
+/// The fields of a [`Refusal`] that appear in JSON.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ErrorDetail {
-    /// The stable word.
+    /// The stable error code.
     pub code: String,
-    /// One sentence for people.
+    /// The human-readable description.
     pub message: String,
-    /// The field at fault.
+    /// The input field that caused the error.
     pub field: Option<String>,
-    /// What to do instead.
+    /// Advice on how to fix the error.
     pub remedy: Option<String>,
 }
 
@@ -268,14 +272,14 @@ impl From<Refusal> for ErrorBody {
 }
 
 impl ErrorBody {
-    /// The refusal that this body, sent with HTTP `status`, stands for.
+    /// Converts this body and its HTTP `status` back into an error.
     pub fn refusal(self, status: u16) -> Refusal {
         let ErrorDetail { code, message, field, remedy } = self.error;
         Refusal { class: class_of(status), code, message, field, remedy }
     }
 }
 
-/// The HTTP status of a refusal's class. [`class_of`] is its inverse.
+/// Returns the HTTP status for an error class. [`class_of`] is the inverse.
 pub const fn status_of(class: Class) -> u16 {
     match class {
         Class::Failed => 500,
@@ -286,7 +290,7 @@ pub const fn status_of(class: Class) -> u16 {
     }
 }
 
-/// The class of an HTTP status; one that [`status_of`] never gives is a failure.
+/// Returns the error class for an HTTP status, as the inverse of [`status_of`]. Unknown statuses map to `Failed`.
 pub const fn class_of(status: u16) -> Class {
     match status {
         400 | 405 | 413 | 415 | 422 => Class::Usage,

@@ -1,7 +1,8 @@
-//! Reads a TOML document strictly, collecting every fault instead of stopping at the first.
+//! A strict TOML reader that collects all errors instead of stopping at the first.
 //!
-//! A [`Section`] is asked for the keys that it may have; what it was never asked for is an unknown key once it is
-//! [finished](Section::finish). Getters answer `None` where the key is absent or wrong; a wrong one has been noted.
+//! The caller queries a [`Section`] for each supported key. When the section is [finished](Section::finish), all other
+//! keys are reported as unknown. Getters return `None` if a key is absent or invalid, and record an error if it is
+//! invalid.
 
 use std::cell::RefCell;
 use std::ops::RangeInclusive;
@@ -16,10 +17,10 @@ use crate::codes;
 use crate::config::letters::lookalike;
 use crate::config::{Fault, Faults};
 
-/// The most faults that are collected: a file of another kind must not fill the screen with thousands.
+/// The maximum number of errors to collect, so that a file of the wrong kind does not flood the terminal.
 const FAULTS_MAX: usize = 100;
 
-/// The text of a file and the faults found in it so far.
+/// The text of a file and the errors found so far.
 pub(crate) struct Reader<'t> {
     text: &'t str,
     faults: RefCell<Vec<Fault>>,
@@ -27,7 +28,7 @@ pub(crate) struct Reader<'t> {
 }
 
 impl<'t> Reader<'t> {
-    /// Parses `text`, lets `read` take what it wants from the top section, and returns that or every fault.
+    /// Parses `text` and calls `read` with the top-level table. Returns the resulting value, or all errors.
     pub(crate) fn read<T>(
         file: &Path,
         text: &'t str,
@@ -40,7 +41,7 @@ impl<'t> Reader<'t> {
         }
     }
 
-    /// As [`Reader::read`], but returns what could be read beside the faults.
+    /// Like [`Reader::read`], but returns the partial result together with the errors.
     pub(crate) fn read_all<T>(
         text: &'t str,
         read: impl for<'r> FnOnce(&Section<'r, 't>) -> Option<T>,
@@ -68,7 +69,7 @@ impl<'t> Reader<'t> {
         (value, reader.faults.into_inner())
     }
 
-    /// The line of byte `offset`, counted from 1.
+    /// Returns the 1-based line number of byte `offset`.
     fn line(&self, offset: usize) -> usize {
         let end = offset.min(self.text.len());
         1 + self.text.as_bytes()[..end].iter().filter(|byte| **byte == b'\n').count()
@@ -92,24 +93,24 @@ pub(crate) struct Section<'r, 't> {
 }
 
 impl<'r, 't> Section<'r, 't> {
-    /// The full name of `key`, such as `vm_service.path`.
+    /// Returns the full name of `key`, such as `vm_service.path`.
     pub(crate) fn field(&self, key: &str) -> String {
         if self.path.is_empty() { key.to_owned() } else { format!("{}.{key}", self.path) }
     }
 
-    /// The line of `key`, or of the section where it has none.
+    /// Returns the line number of `key`, or of the section if the key is absent.
     pub(crate) fn line_of(&self, key: &str) -> usize {
         self.table.get_key_value(key).map_or(self.line, |(name, _)| self.reader.line(name.span().start))
     }
 
-    /// Notes that the value of `key` is wrong: `problem` completes "field: ".
+    /// Records that the value of `key` is invalid, with the message `field: problem`.
     pub(crate) fn fault(&self, key: &str, problem: &str, remedy: &str) {
         let field = self.field(key);
         let refusal = Refusal::new(Class::Usage, codes::INVALID_VALUE, format!("{field}: {problem}"));
         self.reader.record(self.line_of(key), refusal.field(&field).remedy(remedy));
     }
 
-    /// Notes that `key` must be there. Said only of a file without syntax errors, where it can be known.
+    /// Records that the required `key` is missing, unless the file has syntax errors, which could hide the key.
     pub(crate) fn missing(&self, key: &str, remedy: &str) {
         if self.reader.broken_lines.is_empty() {
             let field = self.field(key);
@@ -118,12 +119,12 @@ impl<'r, 't> Section<'r, 't> {
         }
     }
 
-    /// Whether `key` is there, right or wrong.
+    /// Returns true if `key` is present, even with an invalid value.
     pub(crate) fn has(&self, key: &'static str) -> bool {
         self.value(key).is_some()
     }
 
-    /// The text of `key`.
+    /// Returns the string value of `key`.
     pub(crate) fn text(&self, key: &'static str) -> Option<String> {
         match self.value(key)? {
             DeValue::String(text) => Some(text.clone().into_owned()),
@@ -131,7 +132,7 @@ impl<'r, 't> Section<'r, 't> {
         }
     }
 
-    /// The text of `key`, parsed.
+    /// Parses the string value of `key`.
     pub(crate) fn parsed<T: FromStr<Err = Refusal>>(&self, key: &'static str) -> Option<T> {
         let text = self.text(key)?;
         match text.parse() {
@@ -144,7 +145,7 @@ impl<'r, 't> Section<'r, 't> {
         }
     }
 
-    /// The truth of `key`.
+    /// Returns the boolean value of `key`.
     pub(crate) fn boolean(&self, key: &'static str) -> Option<bool> {
         match self.value(key)? {
             DeValue::Boolean(value) => Some(*value),
@@ -152,7 +153,7 @@ impl<'r, 't> Section<'r, 't> {
         }
     }
 
-    /// The whole number of `key`, within `range`.
+    /// Returns the integer value of `key`, which must be within `range`.
     pub(crate) fn integer(&self, key: &'static str, range: RangeInclusive<u64>) -> Option<u64> {
         let number = match self.value(key)? {
             DeValue::Integer(number) => number,
@@ -168,7 +169,7 @@ impl<'r, 't> Section<'r, 't> {
         }
     }
 
-    /// The texts of the list `key`.
+    /// Returns the value of `key` as a list of strings.
     pub(crate) fn texts(&self, key: &'static str) -> Option<Vec<String>> {
         let list = match self.value(key)? {
             DeValue::Array(list) => list,
@@ -181,7 +182,7 @@ impl<'r, 't> Section<'r, 't> {
         texts
     }
 
-    /// Every key with its text, where the section's keys are the user's own names.
+    /// Returns all keys with their string values, for a section with user-defined keys.
     pub(crate) fn pairs(&self) -> Vec<(String, String)> {
         let mut pairs = Vec::new();
         for (key, value) in self.table.iter() {
@@ -194,7 +195,7 @@ impl<'r, 't> Section<'r, 't> {
         pairs
     }
 
-    /// The absolute path of `key`, without `.` and `..`.
+    /// Returns the value of `key` as an absolute path without `.` or `..` components.
     pub(crate) fn absolute(&self, key: &'static str) -> Option<PathBuf> {
         let text = self.text(key)?;
         let path = PathBuf::from(&text);
@@ -210,7 +211,7 @@ impl<'r, 't> Section<'r, 't> {
         None
     }
 
-    /// The table of `key`.
+    /// Returns the table named `key`.
     pub(crate) fn section(&self, key: &'static str) -> Option<Section<'r, 't>> {
         match self.value(key)? {
             DeValue::Table(table) => Some(self.inner(self.field(key), self.line_of(key), table)),
@@ -218,7 +219,7 @@ impl<'r, 't> Section<'r, 't> {
         }
     }
 
-    /// The tables of the list `key`; none where it is absent.
+    /// Returns the array of tables named `key`, which is empty if the key is absent.
     pub(crate) fn sections(&self, key: &'static str) -> Vec<Section<'r, 't>> {
         let wanted = format!("sections [[{}]]", self.field(key));
         let list = match self.value(key) {
@@ -238,7 +239,7 @@ impl<'r, 't> Section<'r, 't> {
         sections
     }
 
-    /// Notes every key that was never asked for.
+    /// Records an error for each key that was never queried.
     pub(crate) fn finish(&self) {
         let known = self.known.borrow();
         for (key, _) in self.table.iter() {
@@ -261,7 +262,8 @@ impl<'r, 't> Section<'r, 't> {
         Section { reader: self.reader, path, line, table, known: RefCell::default() }
     }
 
-    /// The value of `key`, unless its line was no TOML: the parser has said so already.
+    /// Marks `key` as known and returns its value. Returns `None` if its line has a syntax error, which is already
+    /// recorded.
     fn value(&self, key: &'static str) -> Option<&'r DeValue<'t>> {
         let mut known = self.known.borrow_mut();
         if !known.contains(&key) {
@@ -278,7 +280,7 @@ impl<'r, 't> Section<'r, 't> {
     }
 }
 
-/// How many single-character changes lie between two short names.
+/// Returns the Levenshtein distance between two short names.
 fn distance(a: &str, b: &str) -> usize {
     let b: Vec<char> = b.chars().collect();
     let mut row: Vec<usize> = (0..=b.len()).collect();

@@ -1,4 +1,4 @@
-//! What is wrong in a file that a person wrote: every fault, each with the line it is on.
+//! The errors in a user-edited file, each with its line number.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -7,32 +7,32 @@ use landfall_proto::{Class, Refusal};
 
 use crate::codes;
 
-/// One fault of a file.
+/// One error in a file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Fault {
     /// The line, counted from 1.
     pub line: usize,
-    /// What is wrong there, and what would be right.
+    /// The error and its remedy.
     pub refusal: Refusal,
 }
 
-/// Every fault of one file, in the order of its lines. Never empty where it is returned as an error.
+/// All errors in one file, ordered by line. Never empty when returned as an error.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Faults {
     /// The file.
     pub file: PathBuf,
-    /// What is wrong in it.
+    /// The errors.
     pub faults: Vec<Fault>,
 }
 
 impl Faults {
-    /// The faults of `file`, sorted by line.
+    /// Creates the error list for `file`, sorted by line.
     pub fn new(file: impl Into<PathBuf>, mut faults: Vec<Fault>) -> Self {
         faults.sort_by_key(|fault| fault.line);
         Self { file: file.into(), faults }
     }
 
-    /// Each fault as a refusal of its own, with its place in front.
+    /// Returns the individual errors, each with `file:line` prefixed to its message.
     pub fn refusals(&self) -> Vec<Refusal> {
         let placed = |fault: &Fault| {
             let mut refusal = fault.refusal.clone();
@@ -43,7 +43,7 @@ impl Faults {
     }
 }
 
-/// One line a fault: `file:line: field: what is wrong; what would be right`.
+/// Writes one line per error: `file:line: field: problem; remedy`.
 impl fmt::Display for Faults {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (index, fault) in self.faults.iter().enumerate() {
@@ -58,7 +58,7 @@ impl fmt::Display for Faults {
 
 impl std::error::Error for Faults {}
 
-/// One refusal that carries all faults in its message; field and remedy are those of the first.
+/// Combines all messages into one error, with the field and remedy of the first.
 impl From<Faults> for Refusal {
     fn from(faults: Faults) -> Self {
         let message = faults

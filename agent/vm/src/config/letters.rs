@@ -1,6 +1,7 @@
-//! Letters that only look like those of TOML: what word processors, web pages and chats put in their place.
+//! Diagnoses wrong encodings, and the lookalike characters that word processors, web pages and chat tools substitute
+//! for TOML punctuation.
 
-/// The text of a file; where it is none, why, and what would be right.
+/// Decodes a file as UTF-8. On failure, returns the problem and its remedy.
 pub(crate) fn decode(bytes: Vec<u8>) -> Result<String, (String, &'static str)> {
     const UTF16: [[u8; 2]; 2] = [[0xff, 0xfe], [0xfe, 0xff]];
     if UTF16.iter().any(|mark| bytes.starts_with(mark)) {
@@ -13,14 +14,14 @@ pub(crate) fn decode(bytes: Vec<u8>) -> Result<String, (String, &'static str)> {
     })
 }
 
-/// The letter that makes `line` no TOML though it looks right, and what to write instead.
+/// Finds a character that looks correct but makes `line` invalid TOML. Returns the problem and its remedy.
 pub(super) fn lookalike(line: &str) -> Option<(String, &'static str)> {
     let mut rest = line;
     while let Some(letter) = rest.chars().next() {
         rest = &rest[letter.len_utf8()..];
         match letter {
             '#' => return None,
-            // What stands in good quotes may look as it likes.
+            // Skip properly quoted strings, which may contain any character.
             '"' | '\'' => rest = rest.split_once(letter).map_or(rest, |(_, after)| after),
             '“' | '”' | '„' | '‟' | '‘' | '’' | '‚' | '‛' | '«' | '»' | '″' | '′' | '＂' | '＇' | '`' | '´' =>
             {

@@ -1,7 +1,7 @@
-//! The configuration file of one node: strict TOML in, a [`NodeConfig`] without invalid values out.
+//! Parses a host's TOML configuration file into a validated [`NodeConfig`].
 //!
-//! Unknown keys, bad values and missing keys are all told at once, each with its line ([`Faults`]). What concerns the
-//! whole cluster is a setting of the committed state and has no key here.
+//! Unknown keys, invalid values and missing keys are all reported together, with line numbers ([`Faults`]). Site-wide
+//! settings are part of the committed state, not of this file.
 
 pub(crate) mod document;
 mod fault;

@@ -1,4 +1,4 @@
-//! What one node must know before it can reach its cluster: names, addresses, folders.
+//! The configuration that a host needs before it can reach its site: names, addresses and directories.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -15,19 +15,19 @@ use crate::config::{Fault, Faults, Testing, VmServiceConfig, letters};
 #[cfg(test)]
 mod tests;
 
-/// The largest file that is read: a real one has forty lines.
+/// The maximum size of the configuration file. A typical file has forty lines.
 const FILE_MAX: u64 = 1 << 20;
-/// The most storage locations: each is probed every few seconds.
+/// The maximum number of storage locations. Each location is probed every second.
 const STORAGE_MAX: usize = 64;
-/// The longest path of a unix socket: `sockaddr_un` has 108 bytes, one of them the end.
+/// The maximum length of a Unix socket path: `sockaddr_un` holds 108 bytes, including the terminating NUL.
 const SOCKET_PATH_MAX: usize = 107;
 
-/// The file of one node, every value checked.
+/// The validated configuration of one host.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeConfig {
-    /// The node's name, unique in its cluster.
+    /// The host's name, unique within its site.
     pub node: NodeName,
-    /// The name for its certificate, where it is not the node's name in the CAP's domain.
+    /// The name in the host's certificate. Defaults to the host's name in the domain of the client access point (CAP).
     pub fqdn: Option<Fqdn>,
     /// Where the agent keeps its log, keys and state.
     pub data_dir: PathBuf,
@@ -35,51 +35,51 @@ pub struct NodeConfig {
     pub listen: SocketAddr,
     /// Where the data endpoint listens.
     pub data_listen: SocketAddr,
-    /// What peers and primaries dial for control: never unspecified.
+    /// The address that other hosts connect to for control traffic. Never a wildcard address.
     pub advertise: SocketAddr,
-    /// What they dial for data: never unspecified.
+    /// The address that other hosts connect to for bulk data. Never a wildcard address.
     pub data_advertise: SocketAddr,
-    /// The interface that has the CAP's address while this node owns the CAP, where it is not the one that the cluster
-    /// was founded with.
+    /// The interface that gets the client access point's address while this host is the leader. Defaults to the
+    /// interface given when the site was created.
     pub cap_interface: Option<InterfaceName>,
     /// The local API's socket.
     pub socket: PathBuf,
     /// Whether the node only votes and stores the log.
     pub witness: bool,
-    /// The VM service; every node but a witness has one.
+    /// The VM service. `None` only for a witness.
     pub vm_service: Option<VmServiceConfig>,
     /// Where replicas can be stored, by unique name.
     pub storage: Vec<StorageConfig>,
-    /// What only tests and the demo change.
+    /// Overrides for tests and the demo.
     pub testing: Testing,
 }
 
 /// A storage location for replicas.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StorageConfig {
-    /// Its name, as authorization entries use it.
+    /// The name by which authorization entries refer to the location.
     pub name: StorageName,
-    /// Its folder.
+    /// The storage directory.
     pub path: PathBuf,
 }
 
-/// The whole file: the agent's part, and what only the program around an agent needs.
+/// The whole configuration file: the agent's settings, plus those that only the enclosing program needs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct NodeFile {
-    /// The agent's part.
+    /// The agent's settings.
     pub config: NodeConfig,
     /// Where the metrics are served over TCP, if at all.
     pub metrics: Option<SocketAddr>,
-    /// What other sites dial for control, if that is not `advertise`; data is at the next port.
+    /// The control address for other sites, if different from `advertise`. Bulk data uses the next port.
     pub outside: Option<HostPort>,
     /// Where other sites that cannot use UDP connect over TCP, if at all.
     pub tcp_listen: Option<SocketAddr>,
-    /// Whether a `libvirt` service may talk to QEMU past libvirt, to track raw disks and to learn what guests have.
+    /// Whether a `libvirt` service may use QEMU's monitor directly, to track writes to raw disks and to inspect guests.
     pub qemu_monitor: bool,
-    /// The folder of the operator's programs for site runs.
+    /// The directory of hook scripts for site runs.
     pub steps: Option<PathBuf>,
-    /// Where indexes, spools and the logs of restores are, if not in `data_dir`.
+    /// The directory for indexes, spools and restore logs. Defaults to `data_dir`.
     pub work_dir: Option<PathBuf>,
 }
 
@@ -90,19 +90,19 @@ impl From<NodeConfig> for NodeFile {
 }
 
 impl NodeConfig {
-    /// The agent's part of [`NodeFile::load`].
+    /// Like [`NodeFile::load`], but returns only the agent's settings.
     pub fn load(file: &Path) -> Result<Self, Faults> {
         NodeFile::load(file).map(|file| file.config)
     }
 
-    /// The agent's part of [`NodeFile::parse`].
+    /// Like [`NodeFile::parse`], but returns only the agent's settings.
     pub fn parse(file: &Path, text: &str) -> Result<Self, Faults> {
         NodeFile::parse(file, text).map(|file| file.config)
     }
 }
 
 impl NodeFile {
-    /// Reads and checks `file`; every fault is told at once.
+    /// Reads and validates `file`, and reports all errors together.
     pub fn load(file: &Path) -> Result<Self, Faults> {
         let refused = |why: String, remedy: &str| {
             let refusal = Refusal::new(Class::Usage, codes::UNREADABLE_FILE, why).field("config").remedy(remedy);
@@ -120,7 +120,7 @@ impl NodeFile {
         Self::parse(file, &text)
     }
 
-    /// Checks `text`; `file` only names it in the faults.
+    /// Parses and validates `text`. `file` is used only in error messages.
     pub fn parse(file: &Path, text: &str) -> Result<Self, Faults> {
         Reader::read(file, text, |top| {
             let (config, metrics) = (resolve(top), address(top, "metrics"));
@@ -240,7 +240,7 @@ fn dialable(top: &Section<'_, '_>, key: &'static str) -> Option<SocketAddr> {
     Some(address)
 }
 
-/// listen, data_listen, advertise, data_advertise.
+/// Returns `(listen, data_listen, advertise, data_advertise)`, with defaults applied.
 fn addresses(top: &Section<'_, '_>) -> Option<(SocketAddr, SocketAddr, SocketAddr, SocketAddr)> {
     let listen = required(top, "listen", "use listen = \"0.0.0.0:7443\"", |key| address(top, key));
     let given_data = address(top, "data_listen");
@@ -276,7 +276,7 @@ fn addresses(top: &Section<'_, '_>) -> Option<(SocketAddr, SocketAddr, SocketAdd
         }
         None => listen,
     };
-    // A router forwards two neighbouring ports to two neighbouring ports.
+    // Assume that a NAT router forwards consecutive ports to consecutive ports.
     let next = advertise.port().checked_add(1).filter(|_| listen.port().checked_add(1) == Some(data_listen.port()));
     let data_advertise =
         given_data_advertise.unwrap_or(SocketAddr::new(advertise.ip(), next.unwrap_or(data_listen.port())));
@@ -343,7 +343,7 @@ fn storage(top: &Section<'_, '_>, witness: bool, vms: Option<&VmServiceConfig>) 
     found.into_iter().map(|(storage, _)| storage).collect()
 }
 
-/// Replicas, VMs and other replicas must not lie within one another.
+/// Reports an error if `path` overlaps another storage location or `vm_service.path`.
 fn check_apart(
     section: &Section<'_, '_>,
     path: &Path,

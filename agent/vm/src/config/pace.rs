@@ -1,19 +1,19 @@
-//! How often nodes gossip, and how soon they suspect one another.
+//! The gossip interval and the threshold for suspecting that a host has failed.
 
 use std::time::Duration;
 
-/// The clocks of gossip. They need not be the same at every node.
+/// Gossip timing, which may differ between hosts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Pace {
-    /// Time between two rounds.
+    /// The interval between gossip rounds.
     pub round: Duration,
-    /// Whoever is silent for so many times its usual pause between heartbeats is suspected.
+    /// A host is suspected after sending no heartbeat for this multiple of its usual heartbeat interval.
     pub phi: u32,
 }
 
 impl Default for Pace {
-    /// The longest round that was tried at which a dead node is still suspected well before `node_down_after`, and a
-    /// live one hardly ever on a bad line. `docs/timing.md` has what others do.
+    /// Uses the longest tested interval that suspects a dead host well before `node_down_after`, and rarely suspects a
+    /// live host on a poor link. See `docs/timing.md`.
     fn default() -> Self {
         Self { round: Duration::from_millis(750), phi: 5 }
     }

@@ -1,4 +1,4 @@
-//! What a node's file may change for tests alone.
+//! The `[testing]` section of the configuration file.
 
 use std::time::Duration;
 
@@ -7,41 +7,42 @@ use landfall_proto::model::Timing;
 use crate::config::Pace;
 use crate::config::document::Section;
 
-/// Shortest and longest change set interval for tests, in milliseconds.
+/// The allowed range of the replication interval in tests, in milliseconds.
 const INTERVAL_MS: std::ops::RangeInclusive<u64> = 10..=900_000;
-/// How far apart points can be made to be for tests, in milliseconds; 0 is every change set.
+/// The allowed range of the recovery point interval in tests, in milliseconds. 0 keeps every change set.
 const POINT_INTERVAL_MS: std::ops::RangeInclusive<u64> = 0..=900_000;
-/// `[testing] lease_ms`: below it a heartbeat is too short for a busy machine, above it nobody waits.
+/// The allowed range of `lease_ms`. Shorter leases expire on a busy machine, and longer ones are impractical.
 const LEASE_MS: std::ops::RangeInclusive<u64> = 400..=60_000;
-/// `[testing] gossip_ms` and `gossip_phi`: what finds a death neither within one missed word nor after a minute.
+/// The allowed ranges of `gossip_ms` and `gossip_phi`, meant to detect a failure after more than one missed heartbeat
+/// but within a minute.
 const GOSSIP_MS: std::ops::RangeInclusive<u64> = 50..=5_000;
 const GOSSIP_PHI: std::ops::RangeInclusive<u64> = 2..=64;
 
-/// What only tests and the demo change. Printed when the agent starts.
+/// Overrides for tests and the demo. The agent prints them at startup.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Testing {
-    /// Change sets are due this often, whatever the relationship says.
+    /// Overrides the replication interval of every VM.
     pub interval: Option<Duration>,
-    /// Change sets stay as points this far apart, whatever `point_interval` says; 0 makes each one a point.
+    /// Overrides `point_interval`. Zero keeps every change set as a recovery point.
     pub point_interval: Option<Duration>,
-    /// This node tells no sender where a replica went, neither by notice nor by answer: they must ask the CAP.
+    /// Never tell senders that a replica has moved, so that they must ask the client access point (CAP).
     pub drop_moved_notices: bool,
-    /// A cluster that is founded at this node has this lease for its life, and the clocks that go with it.
+    /// The permanent leader lease of a site created on this host. The other consensus timeouts scale with the lease.
     pub lease: Option<Duration>,
-    /// This node's gossip.
+    /// This host's gossip timing.
     pub gossip: Pace,
-    /// A point that is read back never gets beyond its first mebibyte, like one of terabytes.
+    /// Stall the verification of a recovery point after its first MiB, to simulate a very large point.
     pub hold_read_back: bool,
-    /// This node dials no other site where it has heard it.
+    /// Connect to other sites only at their listed addresses, never at the source address of their connections.
     pub never_call_back: bool,
-    /// A minute lasts this long where a run waits for a guest, or the rule for a new VM.
+    /// The length of a simulated minute, for waits such as those for a guest or for protecting a new VM.
     pub minute: Option<Duration>,
-    /// A day of kept points and of the history lasts this long.
+    /// The length of a simulated day, for retention and history.
     pub day: Option<Duration>,
 }
 
 impl Testing {
-    /// What the section `[testing]` says, where there is one.
+    /// Reads the `[testing]` section, or returns the defaults if it is absent.
     pub(super) fn read(top: &Section<'_, '_>) -> Self {
         let Some(section) = top.section("testing") else { return Self::default() };
         let usual = Pace::default();
@@ -66,23 +67,23 @@ impl Testing {
         testing
     }
 
-    /// The consensus clocks of a cluster that is founded at this node.
+    /// Returns the consensus timing for a site created on this host.
     pub fn timing(&self) -> Timing {
         let lease = self.lease.and_then(|lease| u64::try_from(lease.as_millis()).ok());
         lease.map_or(Timing::STANDARD, Timing::of_lease)
     }
 
-    /// How long a minute of waiting for a guest or a new VM lasts, in milliseconds.
+    /// Returns the length of a minute in milliseconds, which tests may shorten.
     pub fn minute_ms(&self) -> u64 {
         self.minute.map_or(60_000, |minute| minute.as_millis() as u64)
     }
 
-    /// How long a day of kept points and of the history lasts, in milliseconds.
+    /// Returns the length of a day in milliseconds, which tests may shorten.
     pub fn day_ms(&self) -> u64 {
         self.day.map_or(86_400_000, |day| day.as_millis() as u64)
     }
 
-    /// One line that says what is not as in production; `None` where everything is.
+    /// Returns a one-line summary of the active overrides, or `None` if there are none.
     pub fn notice(&self) -> Option<String> {
         let mut parts = Vec::new();
         if let Some(interval) = self.interval {

@@ -1,4 +1,4 @@
-//! `[vm_service]` of a node's file: what runs the node's VMs.
+//! The `[vm_service]` section of the configuration file, which selects how the host runs VMs.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -8,44 +8,44 @@ use landfall_proto::refusal::quoted;
 use super::document::Section;
 use super::node::{check_socket, required};
 
-/// Where libvirt answers if the file names no other place.
+/// The default libvirt connection URI.
 pub(crate) const LIBVIRT_URI: &str = "qemu:///system";
 use crate::vm_path::service_socket;
 
-/// The most networks that can have another name here.
+/// The maximum number of entries in the network mapping.
 const NETWORKS_MAX: usize = 256;
-/// The longest name of a network or bridge.
+/// The maximum length of a network or bridge name.
 const NETWORK_NAME_MAX: usize = 255;
 
-/// The VM service of a node.
+/// The configuration of a host's VM service.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct VmServiceConfig {
-    /// What it is.
+    /// The implementation to use.
     pub kind: VmServiceKind,
-    /// Its folder. For a `directory` service, the folders in it are the VMs.
+    /// The service's directory. For a `directory` service, each subdirectory is a VM.
     pub path: PathBuf,
 }
 
-/// The VM services of this program.
+/// The built-in VM services.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum VmServiceKind {
-    /// A VM is a folder with a `vm.toml`.
+    /// Each VM is a directory with a `vm.toml`.
     Directory,
-    /// The VMs are those of libvirt's daemon.
+    /// The VMs are managed by the libvirt daemon.
     Libvirt(LibvirtConfig),
 }
 
 /// The options of a `libvirt` service.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LibvirtConfig {
-    /// Where the daemon answers.
+    /// The libvirt connection URI.
     pub uri: String,
-    /// The networks and bridges that have another name on this node: the primary's name, and ours.
+    /// Maps the names of networks and bridges at the primary site to their names on this host.
     pub networks: BTreeMap<String, String>,
 }
 
 impl VmServiceConfig {
-    /// Reads `[vm_service]`, which every node but a witness has.
+    /// Reads `[vm_service]`, which is required unless the host is a witness.
     pub(super) fn read(top: &Section<'_, '_>, witness: bool) -> Option<Self> {
         let section = top.section("vm_service");
         if witness {
@@ -77,7 +77,7 @@ impl VmServiceConfig {
         if let Some(path) = &path {
             check_socket(&section, "path", &service_socket(path));
         }
-        // What else a section may have depends on its kind.
+        // The valid keys depend on the kind, so report unknown keys only if the kind is known.
         if kind.is_some() {
             section.finish();
         }
@@ -87,7 +87,7 @@ impl VmServiceConfig {
 
 fn libvirt(section: &Section<'_, '_>) -> Option<LibvirtConfig> {
     let uri = section.text("uri").unwrap_or_else(|| LIBVIRT_URI.to_owned());
-    // Disks are read through sockets and files of this host, and belong to VMs of its own.
+    // Only the local daemon is supported, because disks are read through local sockets and files.
     let is_ours = ["qemu:///system", "qemu+unix:///system"]
         .iter()
         .any(|ours| uri.strip_prefix(ours).is_some_and(|rest| rest.is_empty() || rest.starts_with('?')));

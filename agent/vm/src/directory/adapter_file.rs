@@ -1,4 +1,4 @@
-//! The `[[adapter]]` sections of a `vm.toml`: what a VM's adapters are, and what the guest has there.
+//! Reads and writes the `[[adapter]]` sections of `vm.toml`: a VM's network adapters and their guest addresses.
 
 use std::net::IpAddr;
 use std::str::FromStr;
@@ -10,12 +10,12 @@ use landfall_proto::refusal::quoted;
 use super::written::literal;
 use crate::config::document::Section;
 
-/// The most adapters of a VM; Hyper-V allows 12.
+/// The maximum number of adapters per VM. For comparison, Hyper-V allows 12.
 const ADAPTERS_MAX: usize = 64;
-/// The longest name of an adapter in characters.
+/// The maximum length of an adapter name, in characters.
 const ADAPTER_NAME_MAX: usize = 64;
 
-/// The adapters that a file describes.
+/// Reads all `[[adapter]]` sections.
 pub(super) fn adapters(top: &Section<'_, '_>) -> Vec<Adapter> {
     let sections = top.sections("adapter");
     if sections.len() > ADAPTERS_MAX {
@@ -61,7 +61,7 @@ pub(super) fn adapters(top: &Section<'_, '_>) -> Vec<Adapter> {
             mac
         });
         let network = network(section);
-        // What it is for is said to the command, which is what connects anything.
+        // Only validate the key: the VM's command connects the adapters, not this service.
         section.boolean("connected");
         section.finish();
         if let (Some(name), Some(kind), Some(mac)) = (name, kind, mac) {
@@ -71,7 +71,7 @@ pub(super) fn adapters(top: &Section<'_, '_>) -> Vec<Adapter> {
     adapters
 }
 
-/// What the guest has there; nothing where any of it is wrong.
+/// Reads an adapter's addresses, gateways and DNS servers. Returns empty lists if any value is invalid.
 fn network(section: &Section<'_, '_>) -> Addresses {
     let (addresses, gateways, dns) =
         (listed(section, "addresses", host), listed(section, "gateways", ip), listed(section, "dns", ip));
@@ -99,7 +99,7 @@ fn ip(text: &str) -> Result<IpAddr, String> {
     text.parse().map_err(|_| "write it as 10.9.0.1 or fd00:9::1".to_owned())
 }
 
-/// The values of a list, none where it is absent; `None` where one is wrong.
+/// Parses the list `key`. Returns an empty list if the key is absent, and `None` if an item is invalid.
 fn listed<T>(section: &Section<'_, '_>, key: &'static str, read: impl Fn(&str) -> Result<T, String>) -> Option<Vec<T>> {
     if !section.has(key) {
         return Some(Vec::new());
@@ -115,8 +115,8 @@ fn listed<T>(section: &Section<'_, '_>, key: &'static str, read: impl Fn(&str) -
     (values.len() == texts.len()).then_some(values)
 }
 
-/// A hardware address as Linux and cloud-init write it, from any of the usual forms: `52-54-00-AA-BB-01`,
-/// `5254.00aa.bb01`, `525400AABB01`.
+/// Converts a MAC address to the lowercase, colon-separated form of Linux and cloud-init. Also accepts
+/// `52-54-00-AA-BB-01`, `5254.00aa.bb01` and `525400AABB01`.
 fn hardware_address(text: &str) -> Option<String> {
     const FORMS: [(char, usize); 3] = [(':', 2), ('-', 2), ('.', 4)];
     let is_form = |(between, length): &(char, usize)| text.split(*between).all(|group| group.len() == *length);
@@ -129,7 +129,7 @@ fn hardware_address(text: &str) -> Option<String> {
     good.then(|| pairs().collect::<Vec<_>>().join(":"))
 }
 
-/// The section of an adapter.
+/// Renders an `[[adapter]]` section as TOML.
 pub(super) fn written(adapter: &Adapter, unconnected: bool) -> String {
     let Adapter { name, kind, mac, network } = adapter;
     let kind = match kind {

@@ -1,7 +1,7 @@
-//! What an image is: its format, how large its disk is, and whether it can be replicated.
+//! Determines an image's format and virtual size, and whether the image can be replicated.
 //!
-//! The format is never taken from what a guest can write: see [`disks`](super::ledger::disks). Nothing but headers is
-//! read.
+//! Only headers and footers are read. Data that a guest can write never decides the format: see
+//! [`disks`](super::ledger::disks).
 
 use std::fs::{self, File};
 use std::io::{Seek, SeekFrom};
@@ -19,15 +19,15 @@ use crate::codes;
 use crate::foreign::{FileId, unusable};
 use crate::service::{Image, ImageFormat};
 
-/// The unit in which a guest addresses a disk.
+/// The sector size of a guest's disk.
 const SECTOR: u64 = 512;
-/// What is read of an image to see what it is.
+/// The number of bytes that are read to detect an image's format.
 const BEGIN: usize = 512;
 
-/// A file's state as far as its inode tells: whoever writes changes it.
+/// A file's identity, size and timestamps, used to detect writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Print {
-    /// The file.
+    /// The file's device and inode.
     pub file: FileId,
     size: u64,
     modified: (i64, i64),
@@ -44,13 +44,13 @@ impl Print {
         }
     }
 
-    /// The state of the file at `path`, if there is one.
+    /// Returns the fingerprint of the file at `path`, or `None` if its metadata cannot be read.
     pub(super) fn take(path: &Path) -> Option<Self> {
         fs::metadata(path).ok().as_ref().map(Self::of)
     }
 }
 
-/// How the images of other hypervisors begin: an offset, what is there, and qemu-img's name of the format.
+/// The signatures of other hypervisors' image formats: offset, magic bytes, and qemu-img's name for the format.
 const OTHERS: [(usize, &[u8], &str); 7] = [
     (0, b"vhdxfile", "vhdx"),
     (0, b"conectix", "vpc"),
@@ -61,12 +61,12 @@ const OTHERS: [(usize, &[u8], &str); 7] = [
     (0, b"QED\0", "qed"),
 ];
 
-/// Looks at the image of a disk of `vm`.
+/// Returns the format, size and fingerprint of the image of a disk of `vm`.
 pub(super) fn look(ledger: &Ledger, vm: VmId, disk: &DiskFile) -> Result<(Image, Print), Refusal> {
     let DiskFile { target, path, .. } = disk;
     let (file, metadata) = open(path)?;
     if !metadata.is_file() {
-        // A volume may have been any guest's: what it begins with says nothing.
+        // Do not detect the format of a block device: any earlier guest may have written its first bytes.
         let format = disk.format.unwrap_or(ImageFormat::Raw);
         return measure(target, path, format, &file).map(|image| (image, Print::of(&metadata)));
     }
@@ -93,7 +93,7 @@ fn measure(target: &DiskTarget, path: &Path, format: ImageFormat, mut file: &Fil
     let bytes = match format {
         _ if qemu::is_needed(path, format) => qemu::measure(path, format)?,
         ImageFormat::Qcow2 => qcow2_size(path)?,
-        // A block device has no length of its own.
+        // Seek to the end, because the metadata of a block device has no length.
         _ => file
             .seek(SeekFrom::End(0))
             .map_err(|error| error.to_string())
@@ -125,7 +125,7 @@ fn raw_size(length: u64) -> Result<u64, String> {
     }
 }
 
-/// The guest's size, where every file that the image consists of is there and can be read.
+/// Returns the virtual size of a qcow2 image. Fails if any file of its backing chain is missing or unreadable.
 fn qcow2_size(path: &Path) -> Result<u64, Refusal> {
     let unfit = |refusal: Refusal| {
         let remedy = refusal.remedy.unwrap_or_default();
@@ -137,11 +137,12 @@ fn qcow2_size(path: &Path) -> Result<u64, Refusal> {
     layers.first().map(|top| top.bytes).ok_or_else(|| unusable(path, "not a qcow2 image"))
 }
 
-/// Refuses the image of another hypervisor until vm.toml declares it: a guest may have written that onto a raw disk.
+/// Fails if the image has another hypervisor's signature. `vm.toml` must declare such a format, because a guest could
+/// have written the signature to a raw disk.
 fn refuse_others(path: &Path, file: &File, begin: &[u8], length: u64) -> Result<(), Refusal> {
     let is_at = |(at, what, _): &&(usize, &[u8], &str)| begin.get(*at..).is_some_and(|rest| rest.starts_with(what));
     let mut format = OTHERS.iter().find(is_at).map(|(.., format)| *format);
-    // A fixed VHD is a raw disk with one sector more.
+    // A fixed VHD is a raw disk followed by a one-sector footer.
     let mut end = [0; 8];
     let last = length.saturating_sub(SECTOR);
     if format.is_none() && file.read_exact_at(&mut end, last).is_ok() && end == *b"conectix" {

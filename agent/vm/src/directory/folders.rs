@@ -1,4 +1,4 @@
-//! Reads the folders of the VM path: what each `vm.toml` says.
+//! Reads the `vm.toml` in each subdirectory of `vm_service.path`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -10,23 +10,23 @@ use super::unreadable;
 use super::vm_file::VmFile;
 use crate::foreign::FileId;
 
-/// The most VM folders of a path: a status that names them all must fit one body.
+/// The maximum number of VM directories, so that a status report for all VMs fits into one request body.
 const FOLDERS_MAX: usize = 4096;
 
-/// A folder with a `vm.toml`.
+/// A directory that contains a `vm.toml`.
 pub(super) struct Found {
-    /// What that says.
+    /// The parsed `vm.toml`.
     pub file: VmFile,
-    /// What is wrong with it.
+    /// The errors in `vm.toml`, if any.
     pub fault: Option<Refusal>,
-    /// The folder itself, whatever it is called.
+    /// The directory's device and inode.
     pub place: Option<FileId>,
 }
 
-/// Every folder of `path` with a `vm.toml`. Those that are `known` are read however many there are.
+/// Reads every subdirectory of `path` that has a `vm.toml`. The `known` directories are read even above the limit.
 pub(super) fn read_all(path: &Path, known: &BTreeSet<PathBuf>) -> Result<BTreeMap<PathBuf, Found>, Refusal> {
     let found = read_once(path, known)?;
-    // A folder that is renamed meanwhile is found under neither name, and its VM would be ended.
+    // Retry if a directory is missing: a concurrent rename can hide both names, which would stop the VM.
     if known.iter().all(|folder| found.contains_key(folder)) { Ok(found) } else { read_once(path, known) }
 }
 
@@ -53,7 +53,7 @@ fn read_once(path: &Path, known: &BTreeSet<PathBuf>) -> Result<BTreeMap<PathBuf,
     Ok(found)
 }
 
-/// What the folder's file says; `None` where it has none.
+/// Reads the `vm.toml` in `folder`. Returns `None` if the file does not exist.
 pub(super) fn read(folder: &Path) -> Option<Found> {
     let place = fs::metadata(folder).ok().as_ref().map(FileId::from);
     let (file, faults) = VmFile::load(folder)?;

@@ -1,10 +1,11 @@
-//! Instants of VMs, and how they end: by a thaw, or by themselves.
+//! Tracks freezes, which hold a VM's disks at one point in time until a thaw or a timeout.
 //!
-//! A freeze is entered here before the VM is stopped, with what is needed to let it go on. So its deadline works
-//! whatever the rest is waiting for, and a dead agent or a hung disk never stops a VM for good. Where this process
-//! dies, the next life of the service lets every VM go on that was stopped for a freeze: a mark beside the ledger says
-//! so, made before the VM is stopped. It is not synced: after a power cut nothing stands still. A VM that somebody else
-//! has stopped has none, and is left as it is.
+//! A freeze is registered before the VM is paused, with everything needed to resume the VM. Its timeout therefore works
+//! even if other code is blocked, and a dead agent or a hung disk never pauses a VM indefinitely.
+//!
+//! A marker file is also created before the VM is paused. If the service crashes, it resumes every marked VM after its
+//! restart. The marker is not synced, because no process survives a power failure. A VM that another program paused has
+//! no marker, and stays paused.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -26,16 +27,16 @@ use super::vm::Vm;
 use crate::codes;
 use crate::service::{FreezeId, FreezeMethod, Thawed, VmState};
 
-/// The most freezes at a time: one a VM, and one backup window has fewer.
+/// The maximum number of concurrent freezes. Each VM has at most one.
 const FREEZES_MAX: usize = 256;
 
-/// One freeze.
+/// A freeze of one VM.
 pub(super) struct Freeze {
-    /// Its number.
+    /// The freeze's ID.
     pub id: FreezeId,
-    /// Whose it is.
+    /// The frozen VM.
     pub vm: Arc<Vm>,
-    /// When it ends by itself.
+    /// The time at which the freeze expires.
     pub until: Time,
     mark: Mark,
     state: Mutex<State>,
@@ -51,26 +52,26 @@ struct State {
     instant: Option<Instant>,
 }
 
-/// What the instant rests on.
+/// The resources that preserve a point-in-time view, and the data needed to verify the view at the thaw.
 pub(super) struct Instant {
-    /// How it is held.
+    /// How the view is preserved.
     pub method: FreezeMethod,
-    /// The VM's run.
+    /// The VM's run number at the time of the freeze.
     pub run: u64,
-    /// The images as they were.
+    /// The images' fingerprints at the time of the freeze.
     pub prints: Vec<(PathBuf, Print)>,
-    /// Files to be removed with it.
+    /// The reflink copies, which are deleted when the freeze ends.
     pub clones: Clones,
-    /// Locks to be held with it.
+    /// The image locks, which are held until the freeze ends.
     pub _locks: Vec<File>,
 }
 
-/// Says that a VM may stand still for a freeze.
+/// A marker file whose presence means that a freeze may have paused the VM.
 #[derive(Debug)]
 pub(super) struct Mark(PathBuf);
 
 impl Mark {
-    /// The mark of `vm`, one of those of the service at `path`.
+    /// Returns the marker of `vm` for the service whose directory is `path`.
     pub(super) fn of(path: &Path, vm: VmId) -> Self {
         Self(path.join(PRIVATE).join(format!("frozen-{vm}")))
     }
@@ -83,7 +84,7 @@ impl Mark {
         })
     }
 
-    /// Takes it away; whether it was there.
+    /// Deletes the marker file. Returns true if a file was deleted.
     pub(super) fn clear(&self) -> bool {
         match fs::remove_file(&self.0) {
             Ok(()) => true,
@@ -98,7 +99,7 @@ impl Mark {
     }
 }
 
-/// Copies by reference that go with their freeze.
+/// Reflink copies of images, deleted on drop.
 #[derive(Debug, Default)]
 pub(super) struct Clones(pub Vec<PathBuf>);
 
@@ -113,7 +114,7 @@ impl Drop for Clones {
 }
 
 impl Freeze {
-    /// Stops the VM; refused where that cannot be told to the next life of the service.
+    /// Pauses the VM. Fails without pausing if the marker file for crash recovery cannot be created.
     pub(super) fn stop(&self, session: Session, clock: &dyn Clock) -> Result<(), Refusal> {
         let now = clock.now();
         let mut state = self.state.lock();
@@ -122,19 +123,19 @@ impl Freeze {
         state.since = Some(now);
         drop(state);
         let stopped = session.stand_still(clock, self.until.since(clock.now()));
-        // It has ended meanwhile, and may have let the VM go on before the last signal stopped it.
+        // The freeze ended concurrently, and may have resumed the VM before the last SIGSTOP arrived.
         if self.state.lock().since.is_none() {
             session.go_on();
         }
         stopped
     }
 
-    /// Notes that the VM stood still before: somebody else stopped it, and the thaw does not let it go on.
+    /// Records that another program had already paused the VM, so the thaw must not resume it.
     pub(super) fn found_still(&self, session: Session) {
         self.state.lock().session = Some(session);
     }
 
-    /// Lets the VM go on, once, where this freeze has stopped it.
+    /// Resumes the VM if this freeze paused it. Idempotent.
     pub(super) fn go_on(&self, clock: &dyn Clock) {
         let mut state = self.state.lock();
         if let Some(since) = state.since.take() {
@@ -146,7 +147,7 @@ impl Freeze {
         }
     }
 
-    /// Keeps what the instant rests on; refused where the time was up meanwhile.
+    /// Stores the resources of the point-in-time view. Fails if the freeze has already ended.
     pub(super) fn retain(&self, instant: Instant) -> Result<(), Refusal> {
         let mut state = self.state.lock();
         if state.ended {
@@ -162,7 +163,7 @@ impl Freeze {
         Ok(())
     }
 
-    /// Ends it without a thaw: the time is up, or the VM was changed.
+    /// Ends the freeze: resumes the VM, releases the view and cancels the timer.
     pub(super) fn end(&self, clock: &dyn Clock) {
         self.go_on(clock);
         let mut state = self.state.lock();
@@ -173,12 +174,12 @@ impl Freeze {
         }
     }
 
-    /// Whether it still stands.
+    /// Returns true if the freeze has not ended.
     pub(super) fn is_open(&self) -> bool {
         !self.state.lock().ended
     }
 
-    /// Remembers the task that ends it in time.
+    /// Stores the handle of the task that ends the freeze at its deadline.
     pub(super) fn timed_by(&self, timer: AbortHandle) {
         let mut state = self.state.lock();
         if state.ended {
@@ -187,7 +188,7 @@ impl Freeze {
         state.timer = Some(timer);
     }
 
-    /// Whether what was read up to now was one instant.
+    /// Returns true if all data read so far belongs to a single point in time.
     fn held(&self, now: Time) -> bool {
         let state = self.state.lock();
         let Some(instant) = state.instant.as_ref().filter(|_| !state.ended && now < self.until) else { return false };
@@ -203,12 +204,12 @@ impl Freeze {
     }
 }
 
-/// All freezes, ended ones that nobody has thawed yet included.
+/// All freezes, including those that have ended but have not been thawed.
 #[derive(Default)]
 pub(super) struct Freezes(Mutex<BTreeMap<FreezeId, Arc<Freeze>>>);
 
 impl Freezes {
-    /// Enters a freeze of `vm`; refused where one stands already, or too many do.
+    /// Registers a freeze of `vm`. Fails if the VM is already frozen or too many freezes are open.
     pub(super) fn open(&self, id: FreezeId, vm: &Arc<Vm>, until: Time, mark: Mark) -> Result<Arc<Freeze>, Refusal> {
         let mut freezes = self.0.lock();
         if freezes.values().any(|freeze| freeze.is_open() && Arc::ptr_eq(&freeze.vm, vm)) {
@@ -230,13 +231,13 @@ impl Freezes {
         Ok(freeze)
     }
 
-    /// The freeze of `vm` that stands.
+    /// Returns the open freeze of `vm`, if any.
     pub(super) fn of(&self, vm: &Vm) -> Option<Arc<Freeze>> {
         let freezes = self.0.lock();
         freezes.values().find(|freeze| freeze.is_open() && std::ptr::eq(&*freeze.vm, vm)).cloned()
     }
 
-    /// Ends the freeze and tells how it was. One that is not known (any more) has not held.
+    /// Ends the freeze and returns its outcome. An unknown freeze is reported as inconsistent.
     pub(super) fn thaw(&self, id: FreezeId, clock: &dyn Clock) -> Thawed {
         let Some(freeze) = self.0.lock().remove(&id) else {
             return Thawed { held: false, stood_still_micros: 0 };
@@ -247,13 +248,13 @@ impl Freezes {
         Thawed { held, stood_still_micros: u64::try_from(stood).unwrap_or(u64::MAX) }
     }
 
-    /// Drops a freeze that came to nothing.
+    /// Ends and removes a freeze that could not be set up.
     pub(super) fn drop_failed(&self, freeze: &Freeze, clock: &dyn Clock) {
         freeze.end(clock);
         self.0.lock().remove(&freeze.id);
     }
 
-    /// Lets every VM go on.
+    /// Ends all freezes and resumes their VMs.
     pub(super) fn end_all(&self, clock: &dyn Clock) {
         for freeze in self.0.lock().values() {
             freeze.end(clock);
@@ -261,7 +262,7 @@ impl Freezes {
     }
 }
 
-/// The VM is frozen.
+/// Returns the error for an operation that is impossible while the VM is frozen.
 pub(super) fn frozen(vm: &Vm) -> Refusal {
     Refusal::new(Class::Failed, codes::VM_FROZEN, format!("VM {} is frozen", vm.shown().vm.name))
         .field("vm")

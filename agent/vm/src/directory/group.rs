@@ -1,8 +1,8 @@
-//! The processes of one VM: everything in the session that its command was started in.
+//! Pauses, resumes and terminates a VM's processes: all members of the Unix session of its command.
 //!
-//! A command gets a session of its own, so that a terminal or a dying service never signals it, and so that whatever it
-//! starts can be found again. A process that leaves the session is no longer the VM's; where it keeps an image open it
-//! is found as a foreign writer.
+//! Each command gets its own session, so that neither a terminal nor an exiting service signals the VM, and so that all
+//! descendants can be found. A process that leaves the session no longer belongs to the VM. If such a process keeps an
+//! image open, it is reported as an external writer.
 
 use std::collections::BTreeSet;
 use std::process::Child;
@@ -17,39 +17,39 @@ use serde::{Deserialize, Serialize};
 use crate::codes;
 use crate::processes::{Process, Processes};
 
-/// The variable that marks a VM's processes, so that they are known again whatever became of the first one.
+/// The environment variable that identifies a VM's processes, even after the session leader has exited.
 pub(super) const RUN_VARIABLE: &str = "LANDFALL_RUN";
-/// How long a VM may take to stand still; a thread that waits for a disk does not stop before the disk answers.
+/// How long a VM may take to pause. A thread that is blocked on disk I/O stops only when the I/O completes.
 const STILL_WAIT: Duration = Duration::from_secs(5);
-/// How long a VM may take to end by itself once it was asked to.
+/// How long a VM may take to exit after SIGTERM.
 pub(super) const END_GRACE: Duration = Duration::from_secs(10);
-/// How long the kernel may take to end a killed VM.
+/// How long a VM may take to exit after SIGKILL.
 const KILL_WAIT: Duration = Duration::from_secs(10);
-/// Between two looks at threads that are about to stop: a stop takes some ten microseconds.
+/// The polling interval while threads are stopping, which takes tens of microseconds.
 const STILL_LOOK: Duration = Duration::from_micros(200);
-/// Between two looks at processes that are about to end.
+/// The polling interval while processes are exiting.
 const END_LOOK: Duration = Duration::from_millis(10);
 
-/// A session: its number is that of its first process.
+/// A Unix session, identified by its leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Session {
-    /// The first process.
+    /// The process ID of the session leader.
     pub pid: i32,
-    /// When that started: a later process of the same number is another's.
+    /// The leader's start time, which guards against the reuse of its process ID.
     pub start: u64,
 }
 
-/// A VM's processes, and the child to be reaped where this process started them.
+/// A VM's processes, with the child to reap if this service started them.
 #[derive(Debug)]
 pub(super) struct Group {
-    /// Which they are.
+    /// The Unix session that contains the processes.
     pub session: Session,
-    /// The first one, as our child.
+    /// The session leader, if it is a child of this process.
     child: Option<Child>,
 }
 
 impl Session {
-    /// Its living processes.
+    /// Returns the session's live processes.
     pub(super) fn members(&self, processes: &Processes) -> Vec<Process> {
         if processes.get(self.pid).is_some_and(|first| first.start != self.start) {
             return Vec::new();
@@ -62,15 +62,15 @@ impl Session {
         let members = self.members(&Processes::of_session(self.pid)?);
         let groups: BTreeSet<i32> = members.iter().map(|member| member.group).collect();
         for group in groups.into_iter().filter_map(Pid::from_raw) {
-            // One that has ended meanwhile is as good as signalled.
+            // Ignore errors: a group that has exited needs no signal.
             _ = kill_process_group(group, signal);
         }
         Ok(members)
     }
 
-    /// Stops every thread and returns once none is inside a system call: nothing is written from here on.
+    /// Stops every thread and waits until none is in a system call, so that the VM issues no further writes.
     ///
-    /// Where that takes too long the VM goes on, and nothing was changed.
+    /// On timeout, resumes the VM and fails.
     pub(super) fn stand_still(&self, clock: &dyn Clock, most: Duration) -> Result<(), Refusal> {
         let began = clock.now();
         let most = most.min(STILL_WAIT);
@@ -84,7 +84,7 @@ impl Session {
                 }
                 sleep(STILL_LOOK);
             }
-            // A stopped process starts no other: once a whole look finds nobody new, nobody is left to find.
+            // Stopped processes cannot fork, so all are stopped once a full pass finds no new process.
             let pids: BTreeSet<i32> = members.iter().map(|member| member.pid).collect();
             if pids == known {
                 return Ok(());
@@ -93,14 +93,14 @@ impl Session {
         }
     }
 
-    /// Whether the session has processes, all of them stopped.
+    /// Returns true if the session has processes and all of them are stopped.
     pub(super) fn is_still(&self) -> bool {
         let Ok(processes) = Processes::of_session(self.pid) else { return false };
         let members = self.members(&processes);
         !members.is_empty() && members.iter().all(|member| Process::is_still(member.pid))
     }
 
-    /// Lets the VM go on. Harmless where it does already.
+    /// Resumes the VM with SIGCONT. Has no effect on a running VM.
     pub(super) fn go_on(&self) {
         if let Err(error) = self.signal(Signal::CONT) {
             tracing::error!(session = self.pid, %error, "cannot resume a paused VM");
@@ -122,12 +122,13 @@ impl Session {
 }
 
 impl Group {
-    /// The processes of a command that was just started.
+    /// Wraps the processes of a command that was just started.
     pub(super) fn started(session: Session, child: Child) -> Self {
         Self { session, child: Some(child) }
     }
 
-    /// The processes that an earlier life of the service started: by their first one, else by their mark.
+    /// Finds processes started before the service restarted, by their session leader or by `token` in their
+    /// environment.
     pub(super) fn adopt(session: Option<Session>, token: &str, processes: &Processes) -> Option<Self> {
         if let Some(session) = session
             && processes.get(session.pid).is_some_and(|first| first.start == session.start)
@@ -143,9 +144,10 @@ impl Group {
         Some(Self { session: Session { pid: marked.session, start }, child: None })
     }
 
-    /// Whether no process is left. `processes` may have been read before the VM was started: only a table read now,
-    /// while nobody else can start it, proves an end. A running VM that counted as ended would be taken for a
-    /// stranger's.
+    /// Returns true if all processes have exited.
+    ///
+    /// `processes` may predate the VM's start, so the result is confirmed with a fresh process table, while no other
+    /// thread can start the VM. Otherwise a running VM could be mistaken for an external writer.
     pub(super) fn has_ended(&mut self, processes: &Processes) -> bool {
         !self.is_alive(processes) && Processes::of_session(self.session.pid).is_ok_and(|now| !self.is_alive(&now))
     }
@@ -159,7 +161,7 @@ impl Group {
         !self.session.members(processes).is_empty()
     }
 
-    /// Ends every process: asks, waits for `grace`, then kills. Returns once none is left.
+    /// Sends SIGTERM, then SIGKILL after `grace`, and waits until all processes have exited.
     pub(super) fn end(&mut self, clock: &dyn Clock, grace: Duration) -> Result<(), Refusal> {
         let failed = |why: String| {
             Refusal::new(

@@ -1,6 +1,8 @@
-//! A VM that comes home runs in its own folder again, from its own images and by the `vm.toml` that it had.
+//! Failback for the `directory` service: the VM runs again in its original directory, with its original images and
+//! `vm.toml`.
 //!
-//! Until its replication is reversed, that file also has the keys of a failover, and `.coming-home` names the original.
+//! Until replication is reversed, `vm.toml` also has the keys of a failover, and `.coming-home` names the original
+//! file.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -20,10 +22,10 @@ use crate::service::{Registration, Terms, VmRole};
 use crate::site::{Bars, HALF_WRITTEN, Reservation, real, refuse_used};
 use crate::vm_path::owner::PRIVATE;
 
-/// The file that names the retired `vm.toml` of a VM that is failed over to its own folder.
+/// The marker file of a VM that has failed back to its original directory. Contains the name of the retired `vm.toml`.
 const COMING_HOME: &str = ".coming-home";
 
-/// The folder with a file for each VM whose old images are reserved, which lists them.
+/// The directory of reservations. Each file lists one VM's images that are being overwritten.
 const RESERVED: &str = "reserved";
 
 fn failed(path: &Path) -> impl Fn(std::io::Error) -> Refusal {
@@ -31,7 +33,7 @@ fn failed(path: &Path) -> impl Fn(std::io::Error) -> Refusal {
 }
 
 impl Inner {
-    /// The file with which `vm` left this node, and its text.
+    /// Returns the path and content of the `vm.toml` that was retired when `vm` failed over from this host.
     fn retired(&self, vm: VmId, terms: &Terms) -> Result<(PathBuf, String), Refusal> {
         let name = format!("{VM_FILE}.{}", terms.left_by.as_deref().unwrap_or_default());
         let folders = fs::read_dir(&self.options.path).map_err(failed(&self.options.path))?;
@@ -77,7 +79,7 @@ impl Inner {
         Bars { locked: self.ledger.locked(), reserved, opened: Vec::new() }
     }
 
-    /// The images that each `vm.toml` names now, also one that was set aside. A replica's are no files.
+    /// Returns the files used by each current or retired `vm.toml`. Skips replicas, whose disk paths are directories.
     pub(super) fn file_uses(&self) -> Uses {
         let mut uses = Vec::new();
         for folder in fs::read_dir(&self.options.path).map_err(failed(&self.options.path))?.flatten() {
@@ -106,7 +108,7 @@ impl Inner {
         Ok(uses)
     }
 
-    /// Refuses to start with an image that is half written.
+    /// Fails if the VM uses a reserved image, which may be partly written.
     pub(super) fn refuse_reserved(&self, file: &VmFile) -> Result<(), Refusal> {
         let lists = fs::read_dir(self.options.path.join(PRIVATE).join(RESERVED)).into_iter().flatten().flatten();
         let lists = lists.filter_map(|list| serde_json::from_slice::<Vec<PathBuf>>(&fs::read(list.path()).ok()?).ok());
@@ -118,7 +120,7 @@ impl Inner {
             .remedy("run `landfall doctor` to see how to recover"))
     }
 
-    /// Registers what a failover starts in the VM's own folder.
+    /// Registers a VM that is failing back, in its original directory.
     pub(super) fn register_at_home(&self, registration: &Registration, terms: &Terms) -> Result<(), Refusal> {
         self.home.check()?;
         let id = registration.vm.id;
@@ -142,7 +144,7 @@ impl Inner {
     }
 }
 
-/// Gives the VM in `folder` the file that it had, if it has come home. Returns whether it has.
+/// Restores the original `vm.toml` in `folder` after a failback. Returns false if the VM has not failed back.
 pub(super) fn restore(folder: &Path) -> Result<bool, Refusal> {
     let Ok(name) = fs::read_to_string(folder.join(COMING_HOME)) else { return Ok(false) };
     if folder.join(&name).exists() {
@@ -152,10 +154,10 @@ pub(super) fn restore(folder: &Path) -> Result<bool, Refusal> {
     Ok(true)
 }
 
-/// Takes the file of a failover out of the VM's own `folder`, if it is there: the VM is a replica again.
+/// Removes the `vm.toml` that a failback wrote into `folder`, if any, because the VM is a replica again.
 pub(super) fn withdraw(folder: &Path) -> Result<(), Refusal> {
     let Ok(name) = fs::read_to_string(folder.join(COMING_HOME)) else { return Ok(()) };
-    // Without the retired file, `vm.toml` is the original.
+    // If the retired file is gone, `vm.toml` is the restored original and must be kept.
     if folder.join(name).exists() {
         remove(&folder.join(VM_FILE))?;
     }

@@ -1,10 +1,11 @@
-//! The locks on a VM's images: ours, and those by which QEMU's programs keep out of each other's way.
+//! Locks a VM's images, with both Landfall's own lock and QEMU's byte-range locks.
 //!
-//! An image that is read here is locked as QEMU's own readers lock it, and one that a QEMU writes is refused.
+//! An image that Landfall reads is locked in the same way as by QEMU's readers. Locking fails if QEMU is writing the
+//! image.
 //!
-//! A VM's command takes QEMU's locks itself, so for that we hold a lock of our own kind: flock(2), which QEMU does not see.
-//! On NFS and SMB the kernel turns that into a lock on the whole file (flock(2), "NFS details" and "CIFS details"), which
-//! would keep QEMU from its bytes. There it is a byte that QEMU never uses.
+//! A VM's command takes QEMU's locks itself, so for a running VM Landfall uses flock(2), which QEMU ignores. On NFS and
+//! SMB, the kernel emulates flock(2) with a whole-file lock (see "NFS details" and "CIFS details" in its manual), which
+//! would conflict with QEMU's locks. On those file systems, Landfall locks a byte that QEMU never uses.
 
 use std::fs::File;
 use std::path::Path;
@@ -18,25 +19,25 @@ use serde::{Deserialize, Serialize};
 use super::foreign;
 use crate::qemu_locks::{READS, REFUSED, RESIZES, USED, WRITES, is_locked, set};
 
-/// Our byte on network file systems, past all of QEMU's.
+/// The byte that Landfall locks on network file systems, beyond all of QEMU's lock bytes.
 const OURS: i64 = 300;
 
-/// NFS, SMB 1 and SMB 2, as statfs(2) calls them.
+/// The statfs(2) magic numbers of NFS, SMB 1 and SMB 2.
 const NETWORK: [FsWord; 3] = [0x6969, 0xff53_4d42, 0xfe53_4d42];
 
-/// What an image is locked for.
+/// The kind of access for which an image is locked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Purpose {
-    /// The VM's command writes it.
+    /// The VM's command writes the image.
     Write,
-    /// It is only read, by however many VMs, and never written.
+    /// The image is read-only, and any number of VMs may share it.
     Share,
-    /// It is read here while its VM is off; nobody may write it meanwhile.
+    /// Landfall reads the image while its VM is off, and excludes all writers.
     Read,
 }
 
-/// Opens an image and takes the lock on it, or says that another has it.
+/// Opens and locks an image. Fails if another process holds a conflicting lock.
 pub(super) fn lock(image: &Path, purpose: Purpose) -> Result<File, Refusal> {
     let file = File::options().read(true).write(purpose == Purpose::Write).open(image);
     let file = file.map_err(|error| foreign::unusable(image, &error.to_string()))?;
@@ -63,14 +64,14 @@ pub(super) fn lock(image: &Path, purpose: Purpose) -> Result<File, Refusal> {
     if in_the_way { Err(foreign::locked(image, "another QEMU program")) } else { Ok(file) }
 }
 
-/// Takes the place among QEMU's programs that `purpose` needs. Returns whether one of them is in the way.
+/// Takes the QEMU locks that `purpose` requires. Returns true if a QEMU program holds a conflicting lock.
 fn among_qemus(file: &File, purpose: Purpose) -> Result<bool, Errno> {
     if purpose == Purpose::Read {
         for byte in [USED + READS, REFUSED + WRITES, REFUSED + RESIZES] {
             set(file, libc::F_RDLCK, byte)?;
         }
     }
-    // QEMU would refuse to write beside a reader that wants none, and say less about it than we do.
+    // QEMU would also detect a reader that forbids writes, but its error message is less helpful.
     let others: &[i64] = match purpose {
         Purpose::Write => &[USED + WRITES, REFUSED + WRITES],
         Purpose::Share => &[USED + WRITES],

@@ -1,9 +1,9 @@
-//! Brings the disks of one VM to one instant.
+//! Creates a point-in-time view (an instant) of all disks of one VM.
 //!
-//! A running VM is stopped, all its threads, and then either its images are copied by reference and it goes on, or it
-//! stands still until the thaw. Writes that it has handed to the kernel and that the kernel has not confirmed may land
-//! later: they are what a power cut would have torn, too. A VM that somebody else has stopped is left as it was found.
-//! A VM that is off is kept off, its images locked.
+//! All threads of a running VM are paused. If the images can be reflinked, the VM resumes immediately afterwards;
+//! otherwise the VM stays paused until the thaw. Writes still in flight in the kernel may complete later, which is
+//! crash-consistent because a power failure could also tear them. A VM that another program paused stays paused. A VM
+//! that is off is kept off, with its images locked.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File, OpenOptions};
@@ -26,11 +26,11 @@ use crate::foreign::{self, FileId, unusable};
 use crate::processes::Processes;
 use crate::service::{FreezeMethod, Frozen, Image, VmRole};
 
-/// What the name of a copy by reference begins with. It lies beside its image, so that a qcow2 file finds its backing
-/// file by a relative name.
+/// The file name prefix of reflink copies. A copy is stored next to its image, so that relative qcow2 backing paths
+/// still resolve.
 const CLONE_PREFIX: &str = ".landfall-freeze-";
 
-/// Takes the instant for `freeze`. On refusal the VM goes on; the caller drops the freeze.
+/// Creates the point-in-time view for `freeze`. On error, the caller must drop the freeze, which resumes the VM.
 pub(super) fn take(inner: &Inner, freeze: &Freeze) -> Result<Frozen, Refusal> {
     let mut core = freeze.vm.core.lock();
     let processes = freeze.vm.refresh(inner, &mut core)?;
@@ -47,7 +47,7 @@ pub(super) fn take(inner: &Inner, freeze: &Freeze) -> Result<Frozen, Refusal> {
         return Err(fault);
     }
     let (images, prints) = inspect(inner, &core)?;
-    // What is replicated stays what it is, also of a VM that runs without this service.
+    // Pin the formats of replicated images, even if the VM is not started by this service.
     inner.ledger.disks.used(core.id)?;
     refuse_strangers(&core, &prints, &processes)?;
     let taken = match core.group.as_ref().map(|group| group.session) {
@@ -87,7 +87,7 @@ fn inspect(inner: &Inner, core: &Core) -> Result<(Vec<Image>, Prints), Refusal> 
     Ok((images, prints))
 }
 
-/// Refuses images that anybody but the VM may be writing or has locked.
+/// Fails if a process other than the VM has locked an image or has it open for writing.
 fn refuse_strangers(core: &Core, prints: &Prints, processes: &Processes) -> Result<(), Refusal> {
     let own = core.group.as_ref().map(|group| group.session.pid);
     let files: BTreeSet<FileId> = prints.iter().map(|(_, print)| print.file).collect();
@@ -127,7 +127,7 @@ fn off(inner: &Inner, freeze: &Freeze, core: &mut Core, images: &[Image]) -> Res
         sync(&image.path, &lock)?;
         locks.push(lock);
     }
-    // Locked first, looked at again after: what was written before counts, what comes later is noticed at the thaw.
+    // Inspect again after locking: earlier writes are part of the view, and later writes are detected at the thaw.
     let (images, prints) = inspect(inner, core)?;
     if core.take_in(inner, images.clone(), prints.iter().map(|(_, print)| Some(*print)).collect()) {
         freeze.vm.show(core.report(freeze.vm.shown().fault.clone(), false));
@@ -137,7 +137,7 @@ fn off(inner: &Inner, freeze: &Freeze, core: &mut Core, images: &[Image]) -> Res
     Ok((images, instant))
 }
 
-/// The VM stands still. Copies its images by reference and lets it go on, or leaves it as it is.
+/// Creates the view of a paused VM. Reflinks the images and resumes the VM if possible; otherwise the VM stays paused.
 fn running(
     inner: &Inner,
     core: &mut Core,
@@ -170,13 +170,13 @@ fn running(
     Ok((images, Instant { method, run: core.run, prints, clones: Clones::default(), _locks: Vec::new() }))
 }
 
-/// Whether the error says that this file system, or this pair of files, cannot share blocks at all.
+/// Returns true if `error` means that the file system, or this pair of files, does not support reflinks.
 fn cannot_ever(error: &std::io::Error) -> bool {
     let codes = [Errno::OPNOTSUPP, Errno::XDEV, Errno::INVAL, Errno::NOTTY, Errno::NOSYS];
     codes.iter().any(|code| error.raw_os_error() == Some(code.raw_os_error()))
 }
 
-/// Empty files beside the images, created while the VM still runs.
+/// Creates empty reflink targets next to the images, before the VM is paused.
 fn prepare_clones(core: &Core, freeze: &Freeze, images: &[Image]) -> Result<(Clones, Vec<File>), Refusal> {
     let mut clones = Clones::default();
     let mut files = Vec::new();
@@ -190,7 +190,7 @@ fn prepare_clones(core: &Core, freeze: &Freeze, images: &[Image]) -> Result<(Clo
     Ok((clones, files))
 }
 
-/// Removes what freezes of an earlier life left beside this VM's images.
+/// Deletes the reflink copies that a previous service process left next to the VM's images.
 pub(super) fn remove_leftovers(vm: VmId, images: impl Iterator<Item = PathBuf>) {
     let folders: BTreeSet<PathBuf> = images.filter_map(|image| image.parent().map(Path::to_owned)).collect();
     let prefix = format!("{CLONE_PREFIX}{vm}-");

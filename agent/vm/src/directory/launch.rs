@@ -1,9 +1,9 @@
-//! Starts a VM's command in a session of its own, with its images locked for as long as it lives.
+//! Starts a VM's command in a new Unix session, with its images locked for the lifetime of the command.
 //!
-//! The service runs its own program once more as a launcher (`landfall vm-exec`): that leaves the session, locks the
-//! images with descriptors that the command inherits, and becomes the command. So neither the death of the service nor
-//! its restart touches the VM or gives its images free. The launcher's standard error reaches the service until the
-//! command takes its place: silence and the end of it mean success.
+//! The service runs its own executable as a launcher (`landfall vm-exec`). The launcher calls `setsid`, locks the
+//! images with inheritable descriptors, and execs the command. A crash or restart of the service therefore neither
+//! affects the VM nor releases its locks. Until the exec, the launcher's standard error is piped to the service: end of
+//! file without output means success.
 
 use std::ffi::OsString;
 use std::fs::File;
@@ -27,46 +27,46 @@ use super::program;
 use crate::codes;
 use crate::processes::Process;
 
-/// The variable that tells a launcher what to do.
+/// The environment variable that passes the job to the launcher, as JSON.
 const JOB_VARIABLE: &str = "LANDFALL_LAUNCH";
-/// How long a launcher may take: it opens files and runs nothing.
+/// How long the launcher may take to exec the command.
 const LAUNCH_WAIT: Duration = Duration::from_secs(10);
-/// The most of a launcher's complaint that is read.
+/// The maximum number of bytes read from the launcher's standard error.
 const COMPLAINT_MAX: u64 = 64 << 10;
-/// What a VM writes to its standard output and error, in its folder.
+/// The files in a VM's directory that receive its standard output and standard error.
 pub(super) const LOGS: [&str; 2] = ["stdout.log", "stderr.log"];
 
-/// How to run this program as a launcher: something that ends up in [`launch`].
+/// The command that runs the launcher, which must call [`launch`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Launcher {
     /// The program.
     pub program: PathBuf,
-    /// Its arguments.
+    /// The program's arguments.
     pub arguments: Vec<OsString>,
 }
 
 impl Default for Launcher {
-    /// This very program, even where its file was replaced, as `landfall vm-exec`.
+    /// Runs the current executable as `landfall vm-exec`, even if its file has been replaced.
     fn default() -> Self {
         Self { program: "/proc/self/exe".into(), arguments: vec!["vm-exec".into()] }
     }
 }
 
-/// What a launcher is to become.
+/// The command that a launcher executes, and the images to lock for it.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Job {
     /// The VM's folder.
     pub folder: PathBuf,
     /// The program and its arguments.
     pub command: Vec<String>,
-    /// The images to lock, and what for.
+    /// The images to lock, each with its kind of access.
     pub images: Vec<(PathBuf, Purpose)>,
-    /// What the command is told beside its arguments.
+    /// Additional environment variables for the command.
     pub environment: Vec<(String, String)>,
 }
 
 impl Launcher {
-    /// Starts `job`, its processes marked with `token`. On refusal nothing runs.
+    /// Starts `job` with `token` in its environment. On error, no process is left running.
     pub(super) fn start(&self, job: &Job, token: &str) -> Result<Group, Refusal> {
         let failed = |why: String| {
             Refusal::new(
@@ -107,7 +107,7 @@ impl Launcher {
     }
 }
 
-/// What the launcher has to say before it becomes the command.
+/// Waits for the launcher to exec the command, and returns the launcher's error if it reports one.
 fn complaint(child: &mut Child) -> Result<Option<Refusal>, String> {
     let Some(pipe) = child.stderr.take() else { return Err("the launcher has no standard error".to_owned()) };
     let (sender, receiver) = mpsc::sync_channel(1);
@@ -125,7 +125,7 @@ fn complaint(child: &mut Child) -> Result<Option<Refusal>, String> {
     }
 }
 
-/// Becomes the command that the service asked for. Returns only where that fails; the service has been told why.
+/// The launcher's entry point: execs the requested command. Returns only after reporting a failure to the service.
 pub fn launch() -> ExitCode {
     let report = fcntl_dupfd_cloexec(std::io::stderr(), 0);
     let refusal = match std::env::var(JOB_VARIABLE).ok().and_then(|text| serde_json::from_str::<Job>(&text).ok()) {
@@ -178,7 +178,7 @@ fn become_command(job: &Job) -> Refusal {
     failed(&program.display().to_string(), &command.exec())
 }
 
-/// Locks an image with a descriptor that stays open in the command and in whatever that starts.
+/// Locks an image with a descriptor that the command and its children inherit.
 fn lock_for_heirs(image: &Path, purpose: Purpose) -> Result<OwnedFd, Refusal> {
     let file = lock(image, purpose)?;
     let descriptor = OwnedFd::from(file);

@@ -1,5 +1,5 @@
-//! What the service must know after a restart: which VMs run as which processes, which were stopped by a command, and
-//! numbers that are never used twice.
+//! The ledger: the service's persistent state. It records each VM's processes and desired state, the VMs that are
+//! blocked from starting, and a counter for unique numbers.
 
 pub(super) mod disks;
 
@@ -18,37 +18,37 @@ use super::owner::PRIVATE;
 use crate::codes;
 use crate::vm_path::unusable;
 
-/// The largest ledger that is read: 4,096 VMs of a few hundred bytes, with room.
+/// The maximum size of the ledger file: enough for 4,096 VMs of a few hundred bytes each, with a margin.
 const LEDGER_MAX: u64 = 8 << 20;
-/// VMs that are locked at one time: as many as a cluster replicates.
+/// The maximum number of locked VMs, which equals the number of VMs that a site can replicate.
 const LOCKED_MAX: usize = 8192;
-/// Numbers that are reserved by one write of the ledger.
+/// How many unique numbers one write of the ledger reserves.
 const RESERVE: u64 = 1 << 16;
 
 /// Whether a VM should run when the service finds it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum DesiredState {
-    /// It was found and has a command: it is to be started.
+    /// The VM should be started, if it has a command.
     Start,
-    /// It was stopped by a command, and stays stopped.
+    /// The VM was stopped on request, and stays stopped.
     Stopped,
-    /// It was started and its process has ended. It is started again only when the machine restarts.
+    /// The VM's process has exited. The VM is started automatically only after the host reboots.
     Ended,
-    /// It was started.
+    /// The VM was started.
     Running,
 }
 
-/// What is remembered of one VM.
+/// The persistent state of one VM.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Entry {
-    /// Its folder.
+    /// The VM's directory.
     pub folder: PathBuf,
-    /// Whether it should run.
+    /// Whether the VM should run.
     pub wish: DesiredState,
-    /// The mark of its processes, written before they are started.
+    /// The token that identifies the VM's processes. Saved before they start.
     pub token: Option<String>,
-    /// The first of its processes.
+    /// The Unix session of the VM's processes.
     pub session: Option<Session>,
 }
 
@@ -58,23 +58,23 @@ struct Content {
     boot: String,
     next: u64,
     vms: BTreeMap<VmId, Entry>,
-    /// VMs that may not be started, here or not.
+    /// The VMs that are blocked from starting, including VMs that are not on this host.
     #[serde(default)]
     locked: BTreeSet<VmId>,
 }
 
 const VERSION: u32 = 1;
 
-/// The ledger of one VM path. Every change is on disk before the call returns.
+/// The persistent state of a `directory` service. Every change is on disk before the call returns.
 #[derive(Debug)]
 pub(super) struct Ledger {
     file: PathBuf,
     content: Mutex<(Content, u64)>,
-    /// What the images are.
+    /// The recorded image formats.
     pub disks: Disks,
 }
 
-/// The sessions of the VMs that were started in the VM path `path` since the machine's `boot`. Changes nothing.
+/// Returns the Unix sessions of the VMs that the service at `path` started during the boot `boot`. Changes nothing.
 pub(super) fn sessions(path: &Path, boot: &str) -> Vec<Session> {
     let bytes = durable::read(&path.join(PRIVATE).join("vms.json"), LEDGER_MAX).ok().flatten().unwrap_or_default();
     let content = serde_json::from_slice::<Content>(&bytes).ok().filter(|content| content.boot == boot);
@@ -82,7 +82,7 @@ pub(super) fn sessions(path: &Path, boot: &str) -> Vec<Session> {
 }
 
 impl Ledger {
-    /// Opens the ledger of `path`. One that cannot be read is set aside, and everything counts as newly found.
+    /// Opens the ledger under `path`. An invalid ledger is renamed, and all VMs are then treated as newly found.
     pub(super) fn open(path: &Path, boot: &str, wall: UnixMillis) -> Result<Self, Refusal> {
         let file = path.join(PRIVATE).join("vms.json");
         let bytes = durable::read(&file, LEDGER_MAX).map_err(|error| unusable(&file, &error))?;
@@ -107,7 +107,7 @@ impl Ledger {
                 }
             }
         }
-        // Numbers that were reserved before a restart and not used are never used.
+        // Skip any unused numbers that were reserved before the restart.
         let first = content.next;
         content.next = first + RESERVE;
         let disks = Disks::open(&file)?;
@@ -116,7 +116,7 @@ impl Ledger {
         Ok(ledger)
     }
 
-    /// A number that was never used at this path.
+    /// Returns a number that this ledger has never returned before.
     pub(super) fn number(&self) -> Result<u64, Refusal> {
         let (content, given) = &mut *self.content.lock();
         if *given == content.next {
@@ -130,17 +130,17 @@ impl Ledger {
         Ok(*given - 1)
     }
 
-    /// What is remembered of `vm`.
+    /// Returns the entry of `vm`.
     pub(super) fn get(&self, vm: VmId) -> Option<Entry> {
         self.content.lock().0.vms.get(&vm).cloned()
     }
 
-    /// Everything that is remembered.
+    /// Returns all entries.
     pub(super) fn all(&self) -> BTreeMap<VmId, Entry> {
         self.content.lock().0.vms.clone()
     }
 
-    /// Remembers `entry` of `vm`, or forgets it. With the mark of its processes it is about to run.
+    /// Saves or removes the entry of `vm`. A token means that the VM is about to run, so its image formats are pinned.
     pub(super) fn set(&self, vm: VmId, entry: Option<Entry>) -> Result<(), Refusal> {
         if entry.as_ref().is_some_and(|entry| entry.token.is_some()) {
             self.disks.used(vm)?;
@@ -163,12 +163,12 @@ impl Ledger {
         saved
     }
 
-    /// Whether `vm` may not be started.
+    /// Returns true if `vm` is blocked from starting.
     pub(super) fn is_locked(&self, vm: VmId) -> bool {
         self.content.lock().0.locked.contains(&vm)
     }
 
-    /// The VMs that may not be started.
+    /// Returns the VMs that are blocked from starting.
     pub(super) fn locked(&self) -> Vec<VmId> {
         self.content.lock().0.locked.iter().copied().collect()
     }
@@ -205,7 +205,7 @@ impl Ledger {
 }
 
 impl Content {
-    /// Numbers begin at the wall clock, so that a lost ledger does not give those of the lost one again.
+    /// Creates an empty ledger. Numbers start at the wall-clock time, to avoid repeating those of a lost ledger.
     fn fresh(boot: &str, wall: UnixMillis) -> Self {
         Self {
             version: VERSION,

@@ -1,12 +1,10 @@
-//! The `directory` VM service: a VM is a folder with a `vm.toml`, its process a child of this service.
+//! The `directory` VM service: each VM is a directory with a `vm.toml`, and runs as a child process of the service.
 //!
-//! It starts, stops and freezes VMs, registers replicas, probes storage, and remembers over its own death what it
-//! needs: a VM goes on when the service is killed, and is adopted when it is back. Folders that come and go are VMs
-//! that come and go, which is how they migrate. It restarts nothing by itself, starts no replica, and reads no disk's
-//! content.
+//! The service starts, stops and freezes VMs, registers replicas and probes storage. VMs survive a crash of the
+//! service, which adopts them after its restart. Adding or removing a directory adds or removes a VM, which is how VMs
+//! migrate. The service never restarts a VM that has exited, starts a replica, or reads a disk's content.
 //!
-//! What is its own lies in `<path>/.landfall`: the lock that says which node the path belongs to, the ledger of VMs,
-//! the settings it has applied, its socket.
+//! `<path>/.landfall` contains the service's lock file, VM ledger, applied settings and socket.
 
 mod adapter_file;
 mod disk_image;
@@ -70,28 +68,28 @@ pub use crate::vm_path::{SCAN_EVERY, service_socket};
 use crate::vm_path::{durable, settings, unreadable};
 use crate::{foreign, processes};
 
-/// A scan that takes longer than this is told as a fault of the service.
+/// The duration after which an unfinished scan is reported as a service error.
 const SCAN_SLOW: Duration = Duration::from_secs(10);
 
-/// What a `directory` service is made of.
+/// The options of a `directory` service.
 pub struct Options {
-    /// The node it serves.
+    /// The name of this host.
     pub node: NodeName,
-    /// The folder of its VMs; created where it is missing.
+    /// The directory that contains the VMs. Created if missing.
     pub path: PathBuf,
     /// The storage locations for replicas.
     pub storage: Vec<StorageConfig>,
-    /// How often the folders are looked at ([`SCAN_EVERY`]).
+    /// The interval between scans of the VM directories, normally [`SCAN_EVERY`].
     pub scan_every: Duration,
-    /// Time.
+    /// The time source.
     pub clock: Arc<dyn Clock>,
-    /// How copies by reference are made ([`Ficlone`]).
+    /// The reflink implementation, normally [`Ficlone`].
     pub reflink: Arc<dyn Reflink>,
-    /// How this program is run as a launcher.
+    /// The command that launches VMs.
     pub launcher: Launcher,
 }
 
-/// The `directory` service. Dropping it lets every frozen VM go on; VMs that run go on running.
+/// The `directory` service. Dropping it resumes all frozen VMs and leaves running VMs running.
 pub struct Directory {
     inner: Arc<Inner>,
     tasks: Vec<AbortHandle>,
@@ -104,7 +102,7 @@ struct Inner {
     freezes: Freezes,
     catalog: Mutex<BTreeMap<PathBuf, Arc<Vm>>>,
     writers: Mutex<foreign::Holders>,
-    /// How many scans there were; held while one runs.
+    /// The number of scans so far. The lock is held during a scan.
     scans: tokio::sync::Mutex<u64>,
     scanned: Mutex<(Time, Option<Refusal>)>,
     own: Arc<Location>,
@@ -113,9 +111,9 @@ struct Inner {
 }
 
 impl Directory {
-    /// Takes over `options.path`: adopts the VMs that run, ends those whose folders are gone, and begins to watch.
+    /// Claims `options.path`, adopts running VMs, stops VMs whose directories are gone, and starts scanning.
     ///
-    /// Refused where the path belongs to another node or another service has it.
+    /// Fails if the path belongs to another host or is in use by another service.
     pub async fn open(options: Options) -> Result<Self, Refusal> {
         let inner = blocking(move || Inner::open(options)).await?;
         let inner = Arc::new(inner);
@@ -126,8 +124,8 @@ impl Directory {
         Ok(Self { inner, tasks: vec![scanning, probing] })
     }
 
-    /// Done once the VM path shows another folder and no VM depends on the former one. A service that begins anew finds
-    /// what was remembered in the folder that is there, such as which VMs must not be started.
+    /// Completes once `vm_service.path` points to a different directory and no VM depends on the old one. The service
+    /// must then restart to load the new directory's state, such as which VMs are blocked from starting.
     pub(crate) async fn displaced(&self) {
         let is_free = |vm: &Arc<Vm>| {
             let shown = vm.shown();
@@ -148,7 +146,7 @@ impl Directory {
         let mut same = self.inner.vms().into_iter().filter(|found| found.id == vm);
         let first = same.next().ok_or_else(|| Refusal::not_found("vm", &vm.to_string()))?;
         match same.next() {
-            // The one that runs, if one does: it can be stopped; everything else names both folders.
+            // Prefer the running duplicate, so that it can be stopped. Other operations report both directories.
             Some(second) => {
                 Ok([first.clone(), second].into_iter().find(|vm| vm.shown().state == VmState::Running).unwrap_or(first))
             }
@@ -199,7 +197,7 @@ impl Inner {
 
     async fn probe_locations(self: &Arc<Self>) {
         let inner = self.clone();
-        // The probe writes a file, which another folder must not get.
+        // The probe writes a file, so skip it if the path now points to a different directory.
         let is_home = blocking(move || inner.home.check()).await.is_ok();
         let own = is_home.then_some(&self.own);
         let probes = self.locations.iter().chain(own).map(|location| {
@@ -217,7 +215,7 @@ async fn scan_forever(inner: Arc<Inner>) {
     loop {
         ticks.tick().await;
         let refusal = inner.scan().await.err();
-        // Said once, not every second.
+        // Log each error once, not on every scan.
         match &refusal {
             Some(refusal) if told.as_ref() != Some(refusal) => {
                 tracing::error!(err = %refusal, "cannot read the VM directories");
@@ -272,7 +270,7 @@ impl VmService for Directory {
 
     async fn register(&self, registration: &Registration) -> Result<(), Refusal> {
         let (inner, registration) = (self.inner.clone(), registration.clone());
-        // A scan that has read the folders before would take the new one for gone.
+        // Exclude scans: a scan with an older listing would treat the new directory as removed.
         let scans = self.inner.scans.lock().await;
         let shown = blocking(move || inner.register(&registration)).await?;
         let count = *scans;

@@ -1,4 +1,4 @@
-//! Where a VM's program is, and whether it can be started: as the launch finds it.
+//! Resolves a VM's program in the same way as the launcher, and checks that the program is executable.
 
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
@@ -13,16 +13,16 @@ use crate::codes;
 use crate::launching;
 use crate::launching::Starter;
 
-/// Where programs are looked for without PATH, by execvp(3).
+/// The search path that execvp(3) uses if `PATH` is unset.
 const USUAL_PATH: &str = "/bin:/usr/bin";
 
-/// What is executed for `program` of the VM in `folder`: with a slash a path from there, else a name to find in PATH.
+/// Resolves `program` relative to `folder` if it contains a slash. Otherwise returns the name for a `PATH` lookup.
 pub(super) fn place(folder: &Path, program: &str) -> PathBuf {
-    // Taken apart and put together, so that messages have no `/./` in them.
+    // Normalize the path, so that messages do not contain `/./`.
     if program.contains('/') { folder.join(program).components().collect() } else { PathBuf::from(program) }
 }
 
-/// Whether `command` of the VM in `folder` can be started on `node`, where `search` is the service's PATH.
+/// Checks that `command` of the VM in `folder` can be executed on `node`. `search_path` is the service's `PATH`.
 pub(super) fn check(node: &NodeName, folder: &Path, command: &[String], search: Option<&OsStr>) -> Result<(), Refusal> {
     let program = match Starter::of(command) {
         Starter::Program([program, ..]) => program,
@@ -32,7 +32,7 @@ pub(super) fn check(node: &NodeName, folder: &Path, command: &[String], search: 
     let named = program.contains('/');
     let places: Vec<PathBuf> = match named {
         true => vec![place(folder, program)],
-        // An empty part of PATH is the folder that the command is started in.
+        // An empty `PATH` entry means the command's working directory.
         false => std::env::split_paths(search.unwrap_or(OsStr::new(USUAL_PATH)))
             .map(|part| folder.join(part).join(program))
             .collect(),
@@ -41,7 +41,7 @@ pub(super) fn check(node: &NodeName, folder: &Path, command: &[String], search: 
     for place in places {
         match access(&place, Access::EXEC_OK) {
             Ok(()) if place.is_file() => return Ok(()),
-            // Both end the search for one place, not for the others.
+            // Remember the first unusable candidate, and keep searching.
             Ok(()) => _ = closed.get_or_insert((place, "is not a file".to_owned())),
             Err(Errno::NOENT | Errno::NOTDIR) => {}
             Err(error) => _ = closed.get_or_insert((place, format!("cannot be executed: {error}"))),

@@ -1,17 +1,17 @@
-//! Copies by reference: two files that share their blocks until one of them is written.
+//! Reflinks: file copies that share blocks with the original until either file is written.
 
 use std::fs::File;
 use std::io;
 
 use rustix::fs::{IFlags, ioctl_ficlone, ioctl_getflags, ioctl_setflags};
 
-/// Makes `target`, an empty file on the same file system, a copy of `source` at one instant.
+/// Creates point-in-time copies of files within one file system.
 pub trait Reflink: Send + Sync + 'static {
-    /// Copies; an error means that this file system cannot, or not these files.
+    /// Reflinks `source` into the empty file `target`. Fails if the file system or the files do not support reflinks.
     fn reflink(&self, source: &File, target: &File) -> io::Result<()>;
 }
 
-/// The kernel's FICLONE: XFS, Btrfs, bcachefs and others, in about a millisecond.
+/// Uses the `FICLONE` ioctl, which takes about a millisecond on XFS, Btrfs, bcachefs and others.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Ficlone;
 
@@ -22,12 +22,12 @@ impl Reflink for Ficlone {
     }
 }
 
-/// Btrfs refuses two files of which one alone is not copied on write, as images often are. The flag can be set only while
-/// a file is empty. Where it cannot be read there is none.
+/// Copies the `NOCOW` flag, which is common on images, to `target`: Btrfs refuses a reflink if only one file has the
+/// flag. The flag can be set only on an empty file. Does nothing if the flags cannot be read.
 fn take_over_nocow(source: &File, target: &File) {
     let is_nocow = |file| ioctl_getflags(file).map(|flags| (flags, flags.contains(IFlags::NOCOW)));
     if let (Ok((_, true)), Ok((flags, false))) = (is_nocow(source), is_nocow(target)) {
-        // Where it fails the copy does, too, and says why.
+        // If this fails, the reflink also fails and reports the error.
         _ = ioctl_setflags(target, flags | IFlags::NOCOW);
     }
 }

@@ -1,4 +1,4 @@
-//! Replicas that the agent registers here, and what becomes of their folders.
+//! Registers and unregisters replicas, and changes a VM's role after a failover, by updating its `vm.toml`.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -13,15 +13,15 @@ use crate::codes;
 use crate::service::{Registration, VmRole};
 
 impl Inner {
-    /// The folder in which the replica of `vm` is registered.
+    /// Returns the directory in which the replica of `vm` is registered.
     pub(super) fn replica_folder(&self, vm: VmId) -> PathBuf {
         self.options.path.join(vm.to_string())
     }
 
-    /// Writes the registration; whether it is shown already.
+    /// Writes the `vm.toml` for `registration`. Returns true if the VM is already listed and needs no scan.
     ///
-    /// That this node keeps the replica is committed, and the agent registers it anew after a power cut, when both
-    /// begin again: so its file is synced, for it must be whole, and its folder is not. What runs is not left to that.
+    /// A plain replica's file is replaced atomically, but its directory is not synced, because the agent registers the
+    /// replica again after a power failure. The registration of a VM that will run is fully synced.
     pub(super) fn register(&self, registration: &Registration) -> Result<bool, Refusal> {
         self.home.check()?;
         let id = registration.vm.id;
@@ -54,7 +54,7 @@ impl Inner {
         Ok(at_home.is_empty() && self.take_in_replica(&folder))
     }
 
-    /// Writes the file of a failed-over VM as that of one of this node's own.
+    /// Makes a failed-over VM a primary on this host by rewriting its `vm.toml`.
     pub(super) fn adopt(&self, id: VmId) -> Result<(), Refusal> {
         self.home.check()?;
         let found = self.vms().into_iter().find(|vm| vm.id == id);
@@ -77,7 +77,7 @@ impl Inner {
         }
     }
 
-    /// Gives the file of a VM that is off another name: the folder is no VM then, and stays.
+    /// Renames the `vm.toml` of a stopped VM, so that its directory remains but no longer defines a VM.
     pub(super) fn set_aside(&self, id: VmId, promotion: PromotionId) -> Result<(), Refusal> {
         self.home.check()?;
         let own = |vm: &Arc<Vm>| vm.id == id && vm.shown().role == VmRole::Primary;
@@ -92,7 +92,7 @@ impl Inner {
         let file = core.folder.join(vm_file::VM_FILE);
         let aside = core.folder.join(format!("{}.{promotion}", vm_file::VM_FILE));
         match std::fs::rename(&file, &aside) {
-            // It was done before, and the next look shows it.
+            // An earlier call has renamed the file, which the next scan will detect.
             Err(error) if error.kind() == std::io::ErrorKind::NotFound && aside.exists() => {}
             renamed => renamed.map_err(failed)?,
         }
@@ -119,7 +119,7 @@ impl Inner {
                     _ = std::fs::remove_file(folder.join(log).with_extension("log.1"));
                 }
             }
-            // Anything else in the folder is not ours, and keeps it.
+            // Fails if the directory contains other files, which are not Landfall's to delete.
             _ = std::fs::remove_dir(&folder);
         }
         Ok(())

@@ -1,4 +1,4 @@
-//! Which VMs are here: compares the folders of the VM path with what is known, again and again.
+//! Periodically reconciles the catalog of VMs with the directories under `vm_service.path`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -23,19 +23,19 @@ use crate::processes::Processes;
 use crate::vm_path::sight;
 use crate::vm_path::sight::Fate;
 
-/// How long one scan waits for images; what takes longer goes on beside the next scans.
+/// How long a scan waits for image checks. Slower checks continue in the background.
 const CHECK_WAIT: Duration = Duration::from_secs(2);
-/// Every how many scans the machine is searched for foreign writers while no VM is about to start: that reads every
-/// process's descriptors.
+/// The number of scans between searches for external writers, unless a VM is about to start. A search is expensive,
+/// because it reads the file descriptors of every process.
 const WRITERS_EVERY: u64 = 5;
 
 impl Inner {
-    /// Brings what is known in line with the folders, then looks at every VM.
+    /// Updates the catalog from the VM directories, then checks every VM.
     pub(super) async fn scan(self: &Arc<Self>) -> Result<(), Refusal> {
         self.scan_unless_past(u64::MAX).await
     }
 
-    /// The same, unless there were more than `count` scans by its turn. So the VMs of a large failover share them.
+    /// Scans unless the scan count has meanwhile exceeded `count`, so that the VMs of a large failover share scans.
     pub(super) async fn scan_unless_past(self: &Arc<Self>, count: u64) -> Result<(), Refusal> {
         let mut scans = self.scans.lock().await;
         if *scans > count {
@@ -45,7 +45,7 @@ impl Inner {
         let followed = super::blocking(move || inner.follow_folders()).await;
         let (retiring, unseen) = match followed {
             Ok(gone) => (gone, None),
-            // Nothing is known yet that could be shown.
+            // The first scan has no earlier state to fall back on.
             Err(refusal) if *scans == 0 => return Err(refusal),
             Err(refusal) => (Vec::new(), Some(refusal)),
         };
@@ -66,15 +66,15 @@ impl Inner {
         let mut checks = JoinSet::new();
         for vm in self.vms().into_iter().filter(|vm| !vm.retiring.load(Ordering::Acquire)) {
             let (inner, view) = (self.clone(), view.clone());
-            // Not the set's own blocking tasks: those that are late go on when the set is dropped.
+            // Do not use `JoinSet::spawn_blocking`: slow checks must continue after the set is dropped.
             checks.spawn(async move { spawn_blocking(move || vm.check(&inner, &view)).await });
         }
         _ = tokio::time::timeout(CHECK_WAIT, async { while checks.join_next().await.is_some() {} }).await;
         unseen.map_or(Ok(()), Err)
     }
 
-    /// Reads the folders and takes over what they say. Returns the VMs whose folders were removed; refused where that
-    /// cannot be known.
+    /// Updates the catalog from the VM directories, and returns the VMs whose directories were removed. Fails if
+    /// `vm_service.path` is unreadable or hidden by a mount.
     fn follow_folders(&self) -> Result<Vec<(PathBuf, Arc<Vm>)>, Refusal> {
         self.home.check()?;
         let known = self.catalog.lock().keys().cloned().collect();
@@ -86,8 +86,8 @@ impl Inner {
         Ok(gone)
     }
 
-    /// Shows the replica that was just written into `folder`, and looks at nothing else. `false` where that is not all
-    /// there is to it, such as processes of what the folder was before: a scan sees to those. No scan runs meanwhile.
+    /// Adds the replica that was just written to `folder` to the catalog, without a full scan. Returns false if a scan
+    /// is needed, for example because the directory's VM still has processes. The caller must hold the scan lock.
     pub(super) fn take_in_replica(&self, folder: &Path) -> bool {
         let Some(found) = folders::read(folder).filter(|found| found.fault.is_none()) else { return false };
         let known = self.catalog.lock().get(folder).cloned();
@@ -114,7 +114,7 @@ impl Inner {
         true
     }
 
-    /// Every VM that is here, or whose processes have not ended yet though its folder is gone.
+    /// Returns all VMs, including those whose directory is gone but whose processes have not yet exited.
     pub(super) fn vms(&self) -> Vec<Arc<Vm>> {
         self.catalog.lock().values().cloned().collect()
     }
@@ -137,13 +137,13 @@ impl Inner {
         Ok(MachineView { processes, writers, lockers })
     }
 
-    /// Takes over what the folders say. Returns the VMs whose folders are gone.
+    /// Updates the catalog from `folders`. Returns the VMs whose directories are gone.
     fn reconcile(&self, mut folders: BTreeMap<PathBuf, Found>) -> Vec<(PathBuf, Arc<Vm>)> {
         let catalog = self.catalog.lock().clone();
         let mut gone: BTreeMap<PathBuf, Arc<Vm>> = BTreeMap::new();
         for (folder, vm) in &catalog {
             if vm.retiring.load(Ordering::Acquire) {
-                // The folder is back before its old processes have ended: it waits.
+                // Ignore a directory that has reappeared until its old processes have exited.
                 folders.remove(folder);
                 continue;
             }
@@ -154,7 +154,7 @@ impl Inner {
             match folders.remove(folder) {
                 Some(found) if core.is_covered_by(&found) => core.hide(sight::unseen(folder, sight::ANOTHER)),
                 Some(found) if found.file.id.is_none_or(|id| id == core.id) => redefine(&mut core, found),
-                // Another VM has taken the folder: it is found once the old one is gone.
+                // The directory now defines another VM, which is added once the old VM is removed.
                 Some(_) => _ = gone.insert(folder.clone(), vm.clone()),
                 None => match sight::fate(folder, core.place) {
                     Fate::Hidden(why) => core.hide(sight::unseen(folder, &why)),
@@ -175,7 +175,7 @@ impl Inner {
         gone.into_iter().collect()
     }
 
-    /// A VM whose folder has another name within the path stays what it is, and goes on running.
+    /// Detects renamed VM directories, so that their VMs keep running.
     fn follow_renames(&self, folders: &mut BTreeMap<PathBuf, Found>, gone: &mut BTreeMap<PathBuf, Arc<Vm>>) {
         let old_names: Vec<PathBuf> = gone.keys().cloned().collect();
         for old in old_names {
@@ -206,7 +206,7 @@ impl Inner {
         }
     }
 
-    /// The VM's identity: what its file says, else what is remembered, else one made from its folder.
+    /// Returns the VM's ID from `vm.toml` or from the ledger, or else derives an ID from the directory's path.
     fn identity(&self, folder: &Path, file: &VmFile) -> VmId {
         let remembered = || self.ledger.all().into_iter().find(|(_, entry)| entry.folder == folder).map(|(id, _)| id);
         file.id.or_else(remembered).unwrap_or_else(|| {
@@ -218,7 +218,7 @@ impl Inner {
         })
     }
 
-    /// Tells VMs of the same identity of each other, of the identities that are `due`.
+    /// Flags VMs that share their ID with another directory. Considers only IDs for which `should_check` returns true.
     fn mark_twins(&self, gone: &BTreeMap<PathBuf, Arc<Vm>>, due: impl Fn(VmId) -> bool) {
         let mut by_id: BTreeMap<VmId, Vec<(PathBuf, Arc<Vm>)>> = BTreeMap::new();
         for (folder, vm) in self.catalog.lock().iter().filter(|(_, vm)| due(vm.id)) {
@@ -236,7 +236,7 @@ impl Inner {
         }
     }
 
-    /// Ends the processes of a VM whose folder is gone, beside everything else; its folder's name is free after that.
+    /// Terminates a VM whose directory is gone, in the background, and then removes the VM from the catalog.
     fn retire(self: &Arc<Self>, folder: PathBuf, vm: Arc<Vm>) {
         vm.retiring.store(true, Ordering::Release);
         let inner = self.clone();
@@ -249,8 +249,8 @@ impl Inner {
         });
     }
 
-    /// Looks for VMs that run though they are not among the folders: ends those whose folders were removed while no
-    /// service was watching, and takes over the others.
+    /// Handles VMs that are in the ledger but were not found by the first scan. Stops those whose directories were
+    /// removed while the service was down, and adopts the others that are running.
     async fn find_lost(self: &Arc<Self>) {
         let inner = self.clone();
         let judged = super::blocking(move || {
@@ -265,9 +265,9 @@ impl Inner {
         drop(judged.await);
     }
 
-    /// What becomes of a VM that is remembered, but is not among the folders.
+    /// Stops, forgets or adopts a VM that is in the ledger but was not found by the scan.
     fn judge(&self, id: VmId, entry: &Entry) -> Result<(), Refusal> {
-        // The ledger lies beside the folders, so they have the same parent, whatever that is called now.
+        // `vm_service.path` may have been renamed, so use only the last component of the recorded path.
         let folder = self.options.path.join(entry.folder.file_name().unwrap_or_default());
         let processes = Processes::read().map_err(|error| unreadable("/proc", &error))?;
         let group = entry.token.as_ref().and_then(|token| Group::adopt(entry.session, token, &processes));
@@ -284,7 +284,7 @@ impl Inner {
             return self.ledger.set(id, None);
         };
         if group.is_none() {
-            // What was wished of it is remembered until it is seen again.
+            // Keep the VM's desired state until its directory is visible again.
             return Ok(());
         }
         if self.catalog.lock().contains_key(&folder) {
@@ -299,7 +299,7 @@ impl Inner {
     }
 }
 
-/// Takes over a changed file. A bad one leaves the last good one in force.
+/// Applies a reread `vm.toml`. If the file is invalid, the last valid definition stays in effect.
 fn redefine(core: &mut Core, found: Found) {
     if found.fault.is_none() {
         core.file = found.file;

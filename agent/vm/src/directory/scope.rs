@@ -1,21 +1,21 @@
-//! A systemd scope for each VM: whatever happens to the unit that started it, `systemctl kill` included, spares the VM.
+//! Puts each VM into its own systemd scope, so that stopping or killing the service's unit does not affect the VM.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-/// How often, and how many times, it is checked whether systemd has moved the process.
+/// The interval and number of checks for whether systemd has moved the process into its scope.
 const POLL: Duration = Duration::from_millis(10);
 const POLLS: u32 = 300;
 
-/// Moves this process into a scope for the VM's run `token`, if systemd runs the machine and this is root.
+/// Moves this process into a new scope named after `token`. Does nothing without systemd or root privileges.
 pub(super) fn enter(token: &str) -> Result<(), String> {
     if !Path::new("/run/systemd/system").exists() || !rustix::process::geteuid().is_root() {
         return Ok(());
     }
     let (unit, pid) = (format!("landfall-vm-{token}.scope"), std::process::id());
-    // Not `systemd-run`: it would run the VM's command, and nobody would learn that this cannot be run. Units stop in
-    // the reverse order, so a VM is signalled only after its guest was asked.
+    // `systemd-run` would exec the command itself, and hide exec errors from the launcher. Units stop in reverse order,
+    // so at shutdown a VM is signalled only after its guest was asked to power off.
     let call = format!(
         "--timeout=3 call org.freedesktop.systemd1 /org/freedesktop/systemd1 org.freedesktop.systemd1.Manager \
          StartTransientUnit ssa(sv)a(sa(sv)) {unit} fail 5 PIDs au 1 {pid} Slice s machine.slice CollectMode s \

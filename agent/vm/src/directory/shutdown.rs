@@ -1,4 +1,5 @@
-//! Asks guests to shut down, by the power button of QEMU's monitor (QMP). A signal ends QEMU as a power cut would.
+//! Shuts guests down by pressing the virtual power button through QEMU's monitor (QMP). For the guest, a signal to QEMU
+//! would be a power failure.
 
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::os::unix::net::UnixStream;
@@ -11,14 +12,14 @@ use super::group::Session;
 use crate::processes::{self, Processes};
 use crate::service::ASK_AGAIN;
 
-/// How long a guest may take.
+/// How long a guest may take to shut down.
 const SHUTDOWN: Duration = Duration::from_secs(120);
-/// The most that is read of QEMU's answers.
+/// The maximum number of bytes read from QEMU's monitor.
 const ANSWER_MAX: u64 = 64 << 10;
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Asks all guests of the VM path `path` at the same time, because their host shuts down. They start again with it.
-/// Needs neither the agent nor the VM service. Blocks.
+/// Shuts down all guests under `path` in parallel, during a host shutdown. The guests start again at the next boot.
+/// Works without the agent and the VM service. Performs blocking I/O.
 pub fn with_host(path: &Path, clock: &dyn Clock) {
     let sessions = super::ledger::sessions(path, &processes::boot().unwrap_or_default());
     std::thread::scope(|scope| {
@@ -28,7 +29,8 @@ pub fn with_host(path: &Path, clock: &dyn Clock) {
     });
 }
 
-/// Returns once the guest is off or its time is up; immediately if it cannot be asked. Blocks.
+/// Asks a guest to shut down, and blocks until it is off or the timeout expires. Returns immediately if the guest has
+/// no usable monitor.
 pub(super) fn ask(session: Session, clock: &dyn Clock) {
     let members = || Processes::read().map(|processes| session.members(&processes)).unwrap_or_default();
     let began = clock.now();
@@ -45,7 +47,7 @@ pub(super) fn ask(session: Session, clock: &dyn Clock) {
         let mut asked = clock.now();
         while members().iter().any(|member| member.pid == pid) && clock.now().since(began) < SHUTDOWN {
             if clock.now().since(asked) >= ASK_AGAIN {
-                // It fails if QEMU ends at this moment.
+                // Ignore errors: QEMU may be exiting.
                 drop(power_down(&socket));
                 asked = clock.now();
             }
@@ -54,18 +56,18 @@ pub(super) fn ask(session: Session, clock: &dyn Clock) {
     }
 }
 
-/// The path in `-qmp unix:PATH,...` among arguments that each end with a zero.
+/// Extracts the path of `-qmp unix:PATH,...` from a NUL-separated command line.
 fn monitor(arguments: &str) -> Option<String> {
     let pairs = arguments.split('\0').zip(arguments.split('\0').skip(1));
     let mut values = pairs.filter(|(option, _)| matches!(*option, "-qmp" | "--qmp"));
-    // Two commas are one of the path's own.
+    // QEMU escapes a literal comma as two commas.
     let options = values.find_map(|(_, value)| value.strip_prefix("unix:"))?.replace(",,", "\0");
     Some(options.split(',').next()?.trim_start_matches("path=").replace('\0', ","))
 }
 
 fn power_down(socket: &Path) -> io::Result<()> {
     let mut stream = UnixStream::connect(socket)?;
-    // A QEMU that stands still for a recovery point answers when it goes on.
+    // A QEMU that is paused for a recovery point responds only after it resumes.
     stream.set_read_timeout(Some(SHUTDOWN))?;
     stream.write_all(br#"{"execute":"qmp_capabilities"}{"execute":"system_powerdown"}"#)?;
     for line in BufReader::new(stream.take(ANSWER_MAX)).lines() {

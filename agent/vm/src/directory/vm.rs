@@ -1,7 +1,7 @@
-//! One VM of the service: what its folder says, what its processes do, what is shown of it.
+//! Checks, starts and stops one VM of the `directory` service.
 //!
-//! Whoever does something to a VM holds its [`Core`]; what everybody sees is a copy apart from it ([`Vm::shown`]), so
-//! that a hung disk under one VM holds up that VM alone.
+//! Every operation on a VM locks its [`Core`]. Readers use a separately cached report ([`Vm::shown`]), so a hung disk
+//! blocks only the VM that uses the disk.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -26,34 +26,34 @@ use crate::foreign::{self, FileId, Holders};
 use crate::processes::Processes;
 use crate::service::{KnownImage, VmReport, VmRole};
 
-/// How long a VM's images may keep a look at them waiting before that is a fault.
+/// The duration after which an unfinished image check is reported as an error.
 const CHECK_SLOW: Duration = Duration::from_secs(5);
 
-/// One VM.
+/// A VM of the `directory` service.
 pub(super) struct Vm {
-    /// Its identity: a folder that gets another one is another VM.
+    /// The VM's ID. A directory whose ID changes becomes a different VM.
     pub id: VmId,
-    /// What acting on it needs.
+    /// The mutable state, locked for each operation on the VM.
     pub core: Mutex<Core>,
-    /// Whether its folder is gone and its processes are being ended.
+    /// Whether the VM's directory is gone and its processes are being terminated.
     pub retiring: AtomicBool,
     shown: Mutex<Arc<VmReport>>,
     checked_at: Mutex<Option<Time>>,
 }
 
-/// What one look at the machine showed.
+/// The host's processes and their use of files, as read for one scan.
 #[derive(Default)]
 pub(super) struct MachineView {
-    /// Its processes.
+    /// The process table.
     pub processes: Processes,
-    /// Who has images open for writing.
+    /// The processes that have images open for writing.
     pub writers: Holders,
-    /// Who has files locked.
+    /// The processes that hold file locks.
     pub lockers: Holders,
 }
 
 impl Vm {
-    /// A VM that was just found: its processes are adopted where it has any.
+    /// Creates the VM for a newly found directory, and adopts its running processes.
     pub(super) fn found(inner: &Inner, id: VmId, folder: &Path, found: Found) -> Arc<Self> {
         let Found { file, fault, place } = found;
         let remembered = inner.ledger.get(id).filter(|entry| entry.folder == folder || !entry.folder.exists());
@@ -65,7 +65,7 @@ impl Vm {
         let frozen = Mark::of(&inner.options.path, id).clear();
         match &group {
             Some(group) => {
-                // An earlier life has died in the middle of a freeze. What anybody else has stopped stays as it is.
+                // Resume the VM if the service crashed during a freeze, but not if another program paused it.
                 if frozen {
                     group.session.go_on();
                 }
@@ -74,7 +74,7 @@ impl Vm {
             None if desired == DesiredState::Running => desired = DesiredState::Ended,
             None => {}
         }
-        // A replica is never frozen, and beside it are all the others.
+        // Replicas are never frozen, and searching would list the directory of all replicas.
         if file.role != VmRole::Replica {
             instant::remove_leftovers(id, file.disks.iter().map(|disk| disk.path.clone()));
         }
@@ -106,12 +106,12 @@ impl Vm {
         })
     }
 
-    /// The report that callers get.
+    /// Returns the VM's cached report.
     pub(super) fn shown(&self) -> Arc<VmReport> {
         Arc::clone(&self.shown.lock())
     }
 
-    /// The files of its images, as far as they are known.
+    /// Returns the file IDs of the inspected images, or an empty list if the VM is busy.
     pub(super) fn files(&self) -> Vec<FileId> {
         let Some(core) = self.core.try_lock() else { return Vec::new() };
         core.prints.iter().flatten().map(|print| print.file).collect()
@@ -150,7 +150,7 @@ impl Vm {
             && fault.is_none()
             && writer.is_none()
         {
-            // The images have answered. A start is slow when hundreds of VMs start at once, and that is no fault.
+            // The image check is done. Do not report a slow start, which is normal when hundreds of VMs start at once.
             *self.checked_at.lock() = None;
             fault = self.start_found(inner, &mut core);
         }
@@ -161,7 +161,7 @@ impl Vm {
         *self.checked_at.lock() = None;
     }
 
-    /// Reads the table of processes, and shows at once where the VM has ended.
+    /// Reads the process table, and updates the report immediately if the VM has exited.
     pub(super) fn refresh(&self, inner: &Inner, core: &mut Core) -> Result<Processes, Refusal> {
         let processes = Processes::read().map_err(|error| super::unreadable("/proc", &error))?;
         if core.detect_end(inner, &processes) {
@@ -170,7 +170,7 @@ impl Vm {
         Ok(processes)
     }
 
-    /// Starts a VM because it was found. One whose images are locked is tried again at the next look.
+    /// Starts a newly found VM. If its images are locked, returns the error, and the next scan retries.
     fn start_found(&self, inner: &Inner, core: &mut Core) -> Option<Refusal> {
         if inner.freezes.of(self).is_some() {
             return None;
@@ -229,8 +229,8 @@ impl Vm {
         Ok(())
     }
 
-    /// Stops the VM for good: it is not started again because it is found. With `was_asked` its guest ran until it was
-    /// asked to shut down.
+    /// Stops the VM and disables its autostart, unless the VM is locked. `was_running` means that the guest was running
+    /// until the caller shut it down.
     pub(super) fn stop(&self, inner: &Inner, was_asked: bool) -> Result<(), Refusal> {
         inner.home.check()?;
         let mut core = self.core.lock();
@@ -239,7 +239,7 @@ impl Vm {
         if core.file.role != VmRole::Replica {
             core.desired = match (inner.ledger.is_locked(core.id), ran, core.desired) {
                 (false, ..) => DesiredState::Stopped,
-                // Stopped only because it is locked: it goes on once it is given free.
+                // The VM is stopped only for its lock, so restart it once it is unlocked.
                 (true, true, _) => DesiredState::Start,
                 (true, false, desired) => desired,
             };
@@ -249,12 +249,12 @@ impl Vm {
         Ok(())
     }
 
-    /// Ends the processes of a VM whose folder is gone, and forgets it.
+    /// Terminates a VM whose directory is gone, and removes its ledger entry.
     pub(super) fn retire(&self, inner: &Inner) -> Result<(), Refusal> {
         inner.home.check()?;
         let mut core = self.core.lock();
         self.end_processes(inner, &mut core)?;
-        // A VM that has come home is in another folder by now.
+        // After a failback, the entry belongs to another directory and must be kept.
         if core.twin.is_none() && inner.ledger.get(core.id).is_some_and(|entry| entry.folder == core.folder) {
             inner.ledger.set(core.id, None)?;
         }
@@ -278,7 +278,7 @@ impl Vm {
         inner.refuse_reserved(&core.file)?;
         let before = core.desired;
         core.renumber(inner);
-        // Before anything can write: whoever has read the disks learns that they may change.
+        // Publish the new run number before the VM can write, so that readers know that the disks may change.
         self.show(core.report(None, false));
         let token = format!("{}-{}", core.id, core.run);
         core.desired = DesiredState::Running;
@@ -293,7 +293,7 @@ impl Vm {
             Ok(group) => {
                 tracing::info!(vm = %core.id, session = group.session.pid, "VM started");
                 core.group = Some(group);
-                // The mark alone finds its processes again; the session only does so faster.
+                // Not fatal: the saved token is enough to find the processes, and the session is only faster.
                 if let Err(refusal) = core.remember(inner, Some(token)) {
                     tracing::warn!(vm = %core.id, err = %refusal, "cannot write .landfall/vms.json under vm_service.path");
                 }
@@ -311,9 +311,9 @@ impl Vm {
         *self.shown.lock() = Arc::new(report);
     }
 
-    /// Reports no image that was read as another than it is known to be, until it is looked at again.
+    /// Marks the VM as unchecked until the next scan, if a reported format differs from the committed `images`.
     pub(super) fn doubt(&self, images: &[KnownImage]) {
-        // A look under way ends first: what it shows may be by the old knowledge.
+        // Wait for a running check, which could publish a report based on the old formats.
         let _core = self.core.lock();
         let mut shown = self.shown.lock();
         let is_other = |known: &KnownImage| {
@@ -325,7 +325,7 @@ impl Vm {
         }
     }
 
-    /// Reports that a check of this VM has been waiting for its images.
+    /// Reports an error if a check of this VM has been blocked on its images for too long.
     fn report_wait(&self, now: Time) {
         let waiting = self.checked_at.lock().map(|since| now.since(since)).filter(|age| *age > CHECK_SLOW);
         if let Some(age) = waiting {
@@ -339,10 +339,11 @@ impl Vm {
     }
 }
 
-/// Tells a command that it runs for a failover, so that it connects no adapter in a test.
+/// The environment variable with the kind of failover, `test` or `real`. In a test, the command must not connect
+/// adapters.
 const RUN_KIND: &str = "LANDFALL_FAILOVER";
 
-/// Tells a command where the seed image of its guest is, which it attaches as a disk of its own, read-only.
+/// The environment variable with the path of the cloud-init seed image, which the command attaches as a read-only disk.
 const SEED: &str = "LANDFALL_SEED";
 
 fn environment(file: &VmFile) -> Vec<(String, String)> {

@@ -1,4 +1,4 @@
-//! What acting on one VM needs, and what changes together.
+//! The mutable state of one VM of the `directory` service, and the report that is derived from this state.
 
 use std::fs::File;
 use std::path::PathBuf;
@@ -21,55 +21,55 @@ use crate::processes::Processes;
 use crate::service::{Image, ImageFormat, VmReport, VmRole, VmState};
 use crate::vm_path::sight;
 
-/// The longest a VM's standard output or error may grow; then it is set aside once and begins again.
+/// The size above which a VM's output log is rotated. One old log is kept.
 const LOG_MAX: u64 = 4 << 20;
-/// Added to a run's number where none can be reserved: beyond any number that is.
+/// The offset added to the run number if the ledger cannot allocate one. Larger than any allocated number.
 const UNRESERVED: u64 = 1 << 52;
 
-/// A VM's command, with each image named as the VM's file names it.
+/// A VM's command with each image path spelled as in `vm.toml`, so that a failover can substitute the paths.
 #[derive(Default)]
 pub(super) struct Travelling {
-    /// What it was made from: the run, the command and the images.
+    /// The inputs from which the command was computed: the run number, the original command and the images.
     basis: Option<(u64, Vec<String>, Vec<Named>)>,
     command: Vec<String>,
 }
 
-/// The parts of a VM that change together.
+/// The state of a VM that is protected by one lock.
 pub(super) struct Core {
-    /// Its identity: from its file, else remembered, else made from its folder.
+    /// The VM's ID, taken from `vm.toml` or the ledger, or derived from the directory's path.
     pub id: VmId,
-    /// Its folder.
+    /// The VM's directory.
     pub folder: PathBuf,
-    /// What the file says; the last good one where it is bad now.
+    /// The last valid content of `vm.toml`.
     pub file: VmFile,
-    /// What is wrong with the file.
+    /// The error from the last attempt to read `vm.toml`.
     pub file_fault: Option<Refusal>,
-    /// The folder itself, as it was when the file was last read.
+    /// The directory's device and inode when `vm.toml` was last read.
     pub place: Option<FileId>,
-    /// Whether the folder is not seen, so that nothing in it is looked at.
+    /// Whether the directory is hidden by a mount or inaccessible. Its files are then not inspected.
     pub unseen: bool,
-    /// Another folder with the same identity.
+    /// Another directory that defines the same VM ID.
     pub twin: Option<PathBuf>,
-    /// Its processes.
+    /// The VM's processes, if it is running.
     pub group: Option<Group>,
-    /// [`VmReport::run`].
+    /// The run number; see [`VmReport::run`].
     pub run: u64,
-    /// Whether it should run.
+    /// Whether the VM should run.
     pub desired: DesiredState,
-    /// Whether copies by reference were found not to work.
+    /// Whether reflinks have turned out to be unsupported.
     pub no_reflink: bool,
-    /// Its images as they were last seen.
+    /// The images as of the last inspection.
     pub images: Vec<Image>,
-    /// The state of every disk's file then.
+    /// The fingerprint of each disk's file at the last inspection.
     pub prints: Vec<Option<Print>>,
-    /// The command as a failover elsewhere gets it.
+    /// The command that is sent to the other site for a failover.
     pub travelling: Travelling,
-    /// Whether nothing had changed since the look before: nobody is still copying the folder here.
+    /// Whether the images were unchanged between the last two checks, so the directory is not still being copied.
     pub steady: bool,
 }
 
 impl Core {
-    /// Why this VM cannot be used whatever its images are.
+    /// Returns the error for a duplicate ID or an unusable `vm.toml`, if any.
     pub(super) fn fault(&self) -> Option<Refusal> {
         if let Some(twin) = &self.twin {
             let message =
@@ -80,18 +80,18 @@ impl Core {
         self.file_fault.clone()
     }
 
-    /// Keeps the VM as it was last described, because its folder is not seen.
+    /// Records that the VM's directory is inaccessible, and keeps the last known definition.
     pub(super) fn hide(&mut self, fault: Refusal) {
         (self.file_fault, self.unseen) = (Some(fault), true);
     }
 
-    /// Whether what was found in its folder only hides what it runs from.
+    /// Returns true if `found` is a mount or symlink that hides the directory of this running VM.
     pub(super) fn is_covered_by(&self, found: &Found) -> bool {
         let (Some(before), Some(now)) = (self.place, found.place) else { return false };
         self.group.is_some() && sight::covers(&self.folder, before, now)
     }
 
-    /// Notices that its processes have ended; whether they have.
+    /// Updates the state and returns true if the VM's processes have exited since the last check.
     pub(super) fn detect_end(&mut self, inner: &Inner, processes: &Processes) -> bool {
         let ended = self.group.as_mut().is_some_and(|group| group.has_ended(processes));
         if ended {
@@ -110,7 +110,7 @@ impl Core {
         }
     }
 
-    /// A VM that has become a replica runs no longer.
+    /// Terminates the VM's processes if the VM has become a replica.
     pub(super) fn end_replica(&mut self, inner: &Inner) {
         if self.file.role == VmRole::Replica
             && self.file_fault.is_none()
@@ -126,12 +126,12 @@ impl Core {
         }
     }
 
-    /// Whether there is something to be started.
+    /// Returns true if the VM is a stopped primary with a start command.
     pub(super) fn may_run(&self) -> bool {
         self.group.is_none() && self.file.role == VmRole::Primary && !self.file.command.is_empty()
     }
 
-    /// Looks at every image; the first fault.
+    /// Inspects every image, and returns the first error.
     pub(super) fn check_images(&mut self, inner: &Inner) -> Option<Refusal> {
         if self.file.role == VmRole::Replica {
             (self.images, self.prints) = (Vec::new(), Vec::new());
@@ -145,7 +145,7 @@ impl Core {
                     prints.push(Some(print));
                 }
                 Err(refusal) => {
-                    // A VM that runs still has the image that it was started with.
+                    // Keep the last result for a running VM, which still has its original image open.
                     let last = self.images.iter().find(|image| self.group.is_some() && image.target == disk.target);
                     prints.push(last.and_then(|_| self.prints.get(place).copied().flatten()));
                     images.extend(last.cloned());
@@ -160,8 +160,8 @@ impl Core {
         fault
     }
 
-    /// Takes in what a look at the images showed; whether that was news. Of a VM that is off it means another run:
-    /// somebody has written.
+    /// Stores the results of an inspection, and returns true if any image changed. A change to a stopped VM's images
+    /// advances the run number, because another process has written to them.
     pub(super) fn take_in(&mut self, inner: &Inner, images: Vec<Image>, prints: Vec<Option<Print>>) -> bool {
         let is_news = prints != self.prints;
         if is_news && self.group.is_none() {
@@ -171,20 +171,20 @@ impl Core {
         is_news
     }
 
-    /// Gives the run another number.
+    /// Assigns a new run number, which tells the agent that the disks may have changed.
     pub(super) fn renumber(&mut self, inner: &Inner) {
         let number = inner.home.check().and_then(|()| inner.ledger.number());
         self.run = number.unwrap_or(self.run.wrapping_add(UNRESERVED));
     }
 
-    /// Keeps what must be known after this process: the mark of the VM's processes where it has any.
+    /// Saves the VM's state to the ledger, with the `token` that identifies its processes.
     pub(super) fn remember(&self, inner: &Inner, token: Option<String>) -> Result<(), Refusal> {
         let session = self.group.as_ref().map(|group| group.session);
         inner.home.check()?;
         inner.ledger.set(self.id, Some(Entry { folder: self.folder.clone(), wish: self.desired, token, session }))
     }
 
-    /// Keeps what the VM prints from filling the disk. It appends, so it goes on at the new end.
+    /// Rotates oversized logs by copying and truncating them. This works because the VM writes in append mode.
     pub(super) fn bound_logs(&self) {
         for name in LOGS {
             let path = self.folder.join(name);
@@ -198,7 +198,7 @@ impl Core {
         }
     }
 
-    /// What is shown: `written` where somebody else may be writing its images.
+    /// Builds the VM's report. `written` means that another process may be writing to the images.
     pub(super) fn report(&self, fault: Option<Refusal>, written: bool) -> VmReport {
         let size = |target: &DiskTarget| {
             self.images.iter().find(|image| image.target == *target).map_or(0, |image| image.bytes)
@@ -227,7 +227,7 @@ impl Core {
         }
     }
 
-    /// What a failover of it would start elsewhere; nothing where it is too large to travel, or an image is not known.
+    /// Returns the command and images for a failover. Empty if they are too large to send or an image is uninspected.
     fn launch(&self) -> Launch {
         if self.file.role != VmRole::Primary || self.file.command.is_empty() {
             return Launch::default();
@@ -248,7 +248,8 @@ impl Core {
         if launch.fits() { launch } else { Launch::default() }
     }
 
-    /// Names the images in the command as the file does. Done anew for each run: what a name leads to may have changed.
+    /// Recomputes the portable command if its inputs changed. Each run counts as a change, because paths may resolve to
+    /// other files.
     fn respell(&mut self) {
         let disks = self.file.disks.iter().zip(self.prints.iter().flatten());
         let images = disks
@@ -260,7 +261,7 @@ impl Core {
         }
     }
 
-    /// A disk whose image has not been looked at yet has no size, and cannot be replicated until it has.
+    /// Returns an error if a disk has not been inspected yet, because replication needs the disk's size.
     fn unmeasured(&self) -> Option<Refusal> {
         let unknown = self
             .file
@@ -270,7 +271,7 @@ impl Core {
         Some(not_measured(&unknown.target))
     }
 
-    /// Its name; its folder's where the file gives none.
+    /// Returns the name from `vm.toml`, falling back to the directory's name and then the ID.
     fn name(&self) -> VmName {
         let folder = self.folder.file_name().unwrap_or_default().to_string_lossy().into_owned();
         let names = [self.file.name.clone(), folder.parse().ok(), self.id.to_string().parse().ok()];
@@ -278,7 +279,7 @@ impl Core {
     }
 }
 
-/// The image of that disk has not been looked at as it is now.
+/// Returns the error for a disk whose current image has not been inspected yet.
 pub(super) fn not_measured(disk: &DiskTarget) -> Refusal {
     let message = format!("the image of disk '{disk}' has not been checked yet");
     Refusal::new(Class::Failed, Code::NotMeasured.word(), message).field("disk").remedy("try again in a second")

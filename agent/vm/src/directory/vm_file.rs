@@ -1,4 +1,5 @@
-//! `vm.toml`: what a VM's folder says about it. Strict, and every fault is told with its line.
+//! Parses `vm.toml`, the definition of a directory-based VM. Parsing is strict, and reports all errors with line
+//! numbers.
 
 use std::path::{Path, PathBuf};
 
@@ -15,64 +16,64 @@ use crate::config::document::{Reader, Section};
 use crate::config::{Fault, Faults, letters};
 use crate::service::{ImageFormat, VmRole};
 
-/// The file's name within a VM's folder.
+/// The name of the definition file in a VM's directory.
 pub const VM_FILE: &str = "vm.toml";
-/// The largest file that is read.
+/// The maximum size of `vm.toml`.
 const VM_FILE_MAX: u64 = 256 << 10;
-/// The most disks of a VM: as many as Hyper-V allows on SCSI controllers of one kind.
+/// The maximum number of disks per VM, which matches Hyper-V's limit for a SCSI controller.
 const DISKS_MAX: usize = 64;
-/// The most parts of a command.
+/// The maximum number of words in a command, including the program.
 const COMMAND_MAX: usize = 1024;
-/// The largest disk: what a signed 64-bit file offset reaches.
+/// The maximum disk size, which is the largest signed 64-bit file offset.
 const DISK_MAX: u64 = i64::MAX as u64;
 
-/// One disk and its file.
+/// A `[[disk]]` section.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct DiskFile {
-    /// Its place in the VM.
+    /// The disk's name in the VM, such as `vda`.
     pub target: DiskTarget,
-    /// The image, absolute; of a replica the folder that holds it.
+    /// The absolute path of the image or, for a replica, of the replica's directory.
     pub path: PathBuf,
-    /// The image as the file names it.
+    /// The path as written in `vm.toml`.
     pub written: String,
-    /// Of a replica: the size that its primary gave.
+    /// For a replica, the size that the primary reported.
     pub bytes: Option<u64>,
-    /// The image's format, where the file says it: what a guest writes into a raw image must not decide it.
+    /// The declared format. It overrides detection, which a guest could mislead by writing to a raw image.
     pub format: Option<ImageFormat>,
-    /// Whether the VM only reads it, so that several VMs can have it.
+    /// Whether the disk is read-only, so that several VMs can share it.
     pub readonly: bool,
 }
 
 impl DiskFile {
-    /// What the VM's command needs its image for.
+    /// Returns the kind of lock that the VM's command needs on the image.
     pub(super) fn purpose(&self) -> Purpose {
         if self.readonly { Purpose::Share } else { Purpose::Write }
     }
 }
 
-/// A VM as its file describes it. Disks are ordered by target.
+/// The content of `vm.toml`. Disks are ordered by target.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct VmFile {
-    /// Its identity; `None` where that could not be read.
+    /// The VM's ID, or `None` if missing or invalid.
     pub id: Option<VmId>,
-    /// Its name, likewise.
+    /// The VM's name, or `None` if missing or invalid.
     pub name: Option<VmName>,
-    /// Its part.
+    /// The VM's role on this host.
     pub role: VmRole,
-    /// What to run; nothing where it is empty.
+    /// The program and its arguments. Empty if the VM has no start command.
     pub command: Vec<String>,
-    /// Its disks.
+    /// The VM's disks.
     pub disks: Vec<DiskFile>,
-    /// Its adapters.
+    /// The VM's network adapters.
     pub adapters: Vec<Adapter>,
-    /// The seed image of its guest, absolute.
+    /// The absolute path of the guest's cloud-init seed image.
     pub seed: Option<PathBuf>,
-    /// The memory that its command takes, in bytes; 0 if the file does not say.
+    /// The VM's memory in bytes, or 0 if unspecified.
     pub memory: u64,
 }
 
 impl VmFile {
-    /// Reads `text`, the file of the VM in `folder`: what could be read, and every fault.
+    /// Parses `text` as the `vm.toml` in `folder`. Returns the valid parts together with any errors.
     pub(super) fn parse(folder: &Path, text: &str) -> (Self, Option<Refusal>) {
         let (file, faults) = Self::parse_all(folder, text);
         (file, faults.map(Refusal::from))
@@ -84,7 +85,7 @@ impl VmFile {
         (file.unwrap_or_else(Self::unknown), faults)
     }
 
-    /// What is known of a VM whose file says nothing.
+    /// Returns an empty definition, for a VM whose `vm.toml` is missing or unreadable.
     pub(super) fn unknown() -> Self {
         Self {
             id: None,
@@ -98,13 +99,13 @@ impl VmFile {
         }
     }
 
-    /// The file cannot be read at all.
+    /// Returns the error for a `vm.toml` that cannot be read.
     pub(super) fn unreadable(folder: &Path, why: &str, remedy: &str) -> Faults {
         let refusal = Refusal::new(Class::Failed, codes::UNREADABLE_FILE, why).field(VM_FILE).remedy(remedy);
         Faults::new(folder.join(VM_FILE), vec![Fault { line: 1, refusal }])
     }
 
-    /// What the file in `folder` says, and every fault; `None` where there is none.
+    /// Reads the `vm.toml` in `folder`, together with any errors. Returns `None` if the file does not exist.
     pub(super) fn load(folder: &Path) -> Option<(Self, Option<Faults>)> {
         let refused = |why: &str, remedy| (Self::unknown(), Some(Self::unreadable(folder, why, remedy)));
         Some(match durable::read(&folder.join(VM_FILE), VM_FILE_MAX) {
@@ -117,7 +118,7 @@ impl VmFile {
     }
 }
 
-/// Reads and checks the `vm.toml` at `file`; every fault is told at once.
+/// Reads and validates the `vm.toml` at `file`, and reports all errors together.
 pub fn check(file: &Path) -> Result<(), Faults> {
     let folder = file.parent().unwrap_or(Path::new(""));
     let missing = || VmFile::unreadable(folder, "there is no such file", "specify a VM's directory or its vm.toml");
@@ -125,7 +126,7 @@ pub fn check(file: &Path) -> Result<(), Faults> {
     faults.map_or(Ok(()), Err)
 }
 
-/// What is wrong with `text` as the file of the VM in `folder`; `None` where nothing is.
+/// Validates `text` as the `vm.toml` in `folder`. Returns `None` if the text is valid.
 pub fn faults(folder: &Path, text: &str) -> Option<Refusal> {
     VmFile::parse(folder, text).1
 }
@@ -145,7 +146,7 @@ fn read(folder: &Path, top: &Section<'_, '_>) -> VmFile {
         Some("failed_over") => VmRole::FailedOver,
         Some(other) => {
             top.fault("role", &format!("{} is not allowed", quoted(other)), "use primary or replica");
-            // Until that is clear it must not be started.
+            // Treat an invalid role as a replica, so that the VM cannot start.
             VmRole::Replica
         }
     };
@@ -246,7 +247,7 @@ fn disks(folder: &Path, top: &Section<'_, '_>, role: VmRole) -> Vec<DiskFile> {
     disks
 }
 
-/// The format that the file gives a disk. What a failover runs was made here, and its name says what it is.
+/// Returns a disk's declared format. For an image that a failover created, falls back to the file extension.
 fn format(section: &Section<'_, '_>, role: VmRole, path: Option<&str>) -> Option<ImageFormat> {
     let Some(word) = section.text("format") else {
         let made_here = matches!(role, VmRole::Test | VmRole::FailedOver);
@@ -265,18 +266,17 @@ fn format(section: &Section<'_, '_>, role: VmRole, path: Option<&str>) -> Option
     found
 }
 
-/// Whether an image is one that hypervisors give their VMs to read: a CD or DVD.
+/// Returns true if `path` names a CD or DVD image, which is read-only by default.
 fn is_medium(path: &str) -> bool {
     Path::new(path).extension().is_some_and(|end| end.eq_ignore_ascii_case("iso"))
 }
 
-/// The format that the name of an image made by a failover tells.
+/// Returns the format that the file extension indicates. Reliable only for images that a failover created.
 pub(super) fn of_name(path: &Path) -> Option<ImageFormat> {
     path.extension().and_then(|end| end.to_str()).and_then(ImageFormat::of_word)
 }
 
-/// The seed image that a failover made for the guest; of what kind the VM is does not matter to a command that finds
-/// it.
+/// Reads the path of the cloud-init seed image that a failover created. Allowed for every role except a replica.
 fn seed(folder: &Path, top: &Section<'_, '_>, role: VmRole) -> Option<PathBuf> {
     let section = top.section("seed")?;
     if !section.has("path") {

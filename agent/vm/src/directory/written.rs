@@ -1,4 +1,4 @@
-//! `vm.toml` as Landfall writes it: of a replica, of what a failover runs, and of a VM that has come to stay.
+//! Generates `vm.toml` for replicas, for failed-over VMs, and for VMs that have become primaries on this host.
 
 use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
@@ -8,7 +8,7 @@ use super::adapter_file;
 use super::vm_file::{VmFile, of_name};
 use crate::service::{ImageFormat, Registration, Startup, StartupImage};
 
-/// The file of a replica that the agent registers.
+/// Renders the `vm.toml` for a replica, or for the VM that a failover starts from the replica.
 pub(super) fn replica(registration: &Registration) -> Result<String, Refusal> {
     let Registration { vm, primary, epoch, folder, run } = registration;
     let VmSpec { id, name, disks, adapters, launch: _ } = vm;
@@ -37,7 +37,7 @@ pub(super) fn replica(registration: &Registration) -> Result<String, Refusal> {
     Ok(text)
 }
 
-/// The file of a VM that a failover brought here and that is this node's own now.
+/// Renders the `vm.toml` for a failed-over VM that becomes a primary on this host.
 pub(super) fn own(id: VmId, file: &VmFile) -> Result<String, Refusal> {
     let mut text =
         "# Written by Landfall: a VM that was failed over to this site and is replicated from here.\n".to_owned();
@@ -51,7 +51,7 @@ pub(super) fn own(id: VmId, file: &VmFile) -> Result<String, Refusal> {
     Ok(text)
 }
 
-/// The command and the disks of what a failover starts, after `head`.
+/// Appends the command, the disks and the seed image of `run` to `head`.
 fn runnable(
     run: &Startup,
     head: String,
@@ -81,7 +81,7 @@ fn runnable(
     Ok(text)
 }
 
-/// `text` as TOML writes it.
+/// Returns `text` as a quoted TOML string.
 pub(super) fn literal(text: &str) -> String {
     toml::Value::from(text).to_string()
 }

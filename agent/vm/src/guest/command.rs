@@ -1,4 +1,4 @@
-//! The guest's command line: `landfall guest write|check`, hidden from the help because only tests and the demo run it.
+//! The test guest's command line, `landfall guest write|check`. Hidden from the help: only tests and the demo use it.
 
 use std::ffi::OsString;
 use std::fs::File;
@@ -60,7 +60,7 @@ impl Place {
     }
 }
 
-/// Runs the guest's command line.
+/// Parses `arguments` and runs the `landfall guest` subcommand.
 pub fn command(arguments: &[OsString]) -> Result<(), Vec<Refusal>> {
     let words = std::iter::once(OsString::from("landfall guest")).chain(arguments.iter().cloned());
     let parsed = GuestCommand::try_parse_from(words)

@@ -1,11 +1,11 @@
-//! A guest that proves or disproves that its disks were read at one instant.
+//! A synthetic guest workload that verifies whether its disks were read at a single point in time.
 //!
-//! It writes numbered, checksummed 4 KiB records in turn over its disks: record `k` goes to disk `(k - 1) mod n`, there
-//! into slot `((k - 1) / n) mod slots`. So at any instant the slots hold exactly the newest record of each residue
-//! class up to some `k`, and [`check`] can tell an instant from a mixture although the ring wraps. One process writes
-//! one record after the other, hence a frozen process leaves exactly records up to `k`.
+//! The guest writes numbered, checksummed 4 KiB records to its `n` disks in turn. Record `k` goes to disk `(k - 1) mod
+//! n`, slot `((k - 1) / n) mod slots`. One process writes sequentially, so at any time the slots hold exactly the
+//! newest records up to some `k`. [`check`] can therefore detect a mixture of different times, even after the ring
+//! wraps.
 //!
-//! It does not claim what a file system would survive, and it says nothing about bytes outside its regions.
+//! The workload does not model a file system, and ignores the bytes outside its regions.
 
 mod command;
 mod record;

@@ -1,37 +1,37 @@
-//! One record: 4 KiB that name their place and carry their own checksum.
+//! The test guest's record format: 4 KiB that include the record's position and a checksum.
 
-/// Bytes of a record, and of a slot: a page, so that one write is never seen half done by a stopped process.
+/// The size of a record and of a slot. It is one page, so that pausing the process never leaves a partial write.
 pub const RECORD: usize = 4096;
 
 const MAGIC: [u8; 8] = *b"LFGUEST1";
 const CHECKSUM: usize = 32;
 
-/// Where a record belongs.
+/// The header that identifies a record and its position in the ring.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Label {
-    /// Its number, counted from 1.
+    /// The sequence number, counted from 1.
     pub number: u64,
-    /// Its disk, counted from 0.
+    /// The disk index, counted from 0.
     pub disk: u32,
-    /// How many disks take turns.
+    /// The number of disks in the ring.
     pub disks: u32,
-    /// Slots on each disk.
+    /// The number of slots on each disk.
     pub slots: u64,
 }
 
-/// What a slot holds.
+/// The content of a slot.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Slot {
     /// Zeroes: never written.
     Blank,
-    /// A whole record.
+    /// A valid record.
     Record(Label),
-    /// Anything else.
+    /// Neither zeroes nor a valid record.
     Damaged,
 }
 
 impl Label {
-    /// The record's bytes. Every sector differs from the one that any other record has there.
+    /// Encodes the record. Every sector differs from the corresponding sector of any other record.
     pub(super) fn encode(&self) -> Box<[u8; RECORD]> {
         let mut bytes = Box::new([0; RECORD]);
         let mut filling = blake3::Hasher::new();
@@ -48,7 +48,7 @@ impl Label {
     }
 }
 
-/// What these bytes of a slot are.
+/// Decodes the content of a slot.
 pub(super) fn decode(bytes: &[u8; RECORD]) -> Slot {
     if bytes.iter().all(|byte| *byte == 0) {
         return Slot::Blank;

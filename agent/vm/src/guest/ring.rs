@@ -1,4 +1,4 @@
-//! The ring of records over all disks: written by [`Guest`], judged by [`check`].
+//! The ring of records across all disks, which [`Guest`] writes and [`check`] verifies.
 
 use std::convert::Infallible;
 use std::fs::File;
@@ -12,17 +12,17 @@ use landfall_proto::{Class, Refusal};
 use super::record::{Label, RECORD, Slot, decode};
 use crate::codes;
 
-/// The most disks: the number of a VM's disks that the `directory` service allows.
+/// The maximum number of disks, which matches the limit of the `directory` service.
 const DISKS_MAX: usize = 64;
-/// The most slots a disk: 4 GiB, all of which every start and every check reads.
+/// The maximum number of slots per disk (4 GiB). Every start and every check reads all slots.
 const SLOTS_MAX: u64 = 1 << 20;
 
-/// Which bytes of each disk belong to the guest: the same on all of them. Both are rounded to whole records, inwards.
+/// The byte range that the guest uses on every disk. Both ends are rounded inwards to whole records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Region {
-    /// The first byte.
+    /// The start offset in bytes.
     pub offset: u64,
-    /// How many bytes.
+    /// The length in bytes.
     pub length: u64,
 }
 
@@ -40,7 +40,7 @@ impl Region {
     }
 }
 
-/// What [`check`] reads: a disk's content as the guest sees it.
+/// Random access to a disk's content as the guest sees it, for [`check`].
 pub trait ReadAt {
     /// Fills `buffer` from byte `offset`.
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()>;
@@ -61,7 +61,7 @@ impl ReadAt for Vec<u8> {
     }
 }
 
-/// The writer: knows which record comes next.
+/// The writer of the ring.
 #[derive(Debug)]
 pub struct Guest {
     disks: Vec<File>,
@@ -71,8 +71,8 @@ pub struct Guest {
 }
 
 impl Guest {
-    /// Opens raw disks and continues after the newest record. Regions that hold anything but an instant are refused;
-    /// `format` blanks them first.
+    /// Opens raw disks and continues after the newest record. Fails if the regions are inconsistent. `format` zeroes
+    /// the regions first.
     pub fn open(disks: &[PathBuf], region: Region, format: bool) -> Result<Self, Refusal> {
         let (start, slots) = region.slots()?;
         let open = |path: &PathBuf| {
@@ -119,7 +119,7 @@ impl Guest {
         Ok(())
     }
 
-    /// Writes for ever: a record every `pause`, a sync after every `sync_every` records (0: never).
+    /// Writes a record every `pause` until an error occurs. Syncs every `sync_every` records, or never if that is 0.
     pub fn run(mut self, pause: Duration, sync_every: u64) -> Result<Infallible, Refusal> {
         loop {
             let number = self.step()?;
@@ -133,10 +133,9 @@ impl Guest {
     }
 }
 
-/// Returns `k` where the regions of all disks hold exactly what records 1 to `k` leave behind: an instant.
+/// Verifies that the disks hold exactly the result of writing records 1 to `k`, and returns `k` (0 for blank disks).
 ///
-/// Anything else is refused with the first slot that shows it: a damaged record, one that belongs elsewhere, one that
-/// is missing though a later one is there. The disks come in the guest's order; zero records are an instant too (`0`).
+/// `disks` must be in the guest's order. The error names the first slot with a damaged, misplaced or missing record.
 pub fn check<D: ReadAt>(disks: &[D], region: Region) -> Result<u64, Refusal> {
     let (start, slots) = region.slots()?;
     if disks.is_empty() || disks.len() > DISKS_MAX {
@@ -159,7 +158,7 @@ pub fn check<D: ReadAt>(disks: &[D], region: Region) -> Result<u64, Refusal> {
             });
         }
     }
-    // Slots come in the order of the numbers' residues: position p belongs to the numbers p + 1, p + 1 + total, ...
+    // Position p receives the records p + 1, p + 1 + total, and so on.
     let newest = found.iter().copied().max().unwrap_or(0);
     let total = found.len() as u64;
     for (position, number) in found.into_iter().enumerate() {
@@ -175,7 +174,7 @@ pub fn check<D: ReadAt>(disks: &[D], region: Region) -> Result<u64, Refusal> {
     Ok(newest)
 }
 
-/// The label of record `number`; its slot follows from the number.
+/// Returns the header of record `number`.
 fn label(number: u64, disks: usize, slots: u64) -> Label {
     let disks = disks as u32;
     let disk = (number.saturating_sub(1) % u64::from(disks)) as u32;

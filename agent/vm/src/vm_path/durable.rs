@@ -1,4 +1,4 @@
-//! Files that are there whole or not at all, also after a power cut.
+//! Atomic file operations: even after a power failure, a file is never partly written.
 
 use std::fs::{DirBuilder, File};
 use std::io::{self, Read};
@@ -7,12 +7,12 @@ use std::path::Path;
 
 use landfall_proto::atomic_file::{self, AfterPowerCut};
 
-/// Replaces `path` with `bytes`: written beside it, synced, renamed, the folder synced.
+/// Atomically and durably replaces `path`: writes and syncs a temporary file, renames it, and syncs the directory.
 pub(crate) fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
     write(path, bytes, AfterPowerCut::New)
 }
 
-/// Replaces `path` with `bytes`. A power cut may bring the old content back, so this is for files that are written again.
+/// Atomically replaces `path`. A power failure may restore the old content, so use this only for regenerated files.
 pub(crate) fn replace_whole(path: &Path, bytes: &[u8]) -> io::Result<()> {
     write(path, bytes, AfterPowerCut::OldOrNew)
 }
@@ -27,19 +27,18 @@ pub(crate) fn sync_folder(folder: &Path) -> io::Result<()> {
     File::open(folder)?.sync_all()
 }
 
-/// Creates `folder` and what is above it, closed to other users, unless it is there; a power cut may take it away
-/// again.
+/// Creates `folder` and its missing parents with mode 0700. A power failure may undo the creation.
 pub(crate) fn make_folder(folder: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(folder)
 }
 
-/// As [`make_folder`], durably.
+/// Like [`make_folder`], but also syncs the parent directory.
 pub(crate) fn create_folder(folder: &Path) -> io::Result<()> {
     make_folder(folder)?;
     folder.parent().map_or(Ok(()), sync_folder)
 }
 
-/// The content of `path`, refused past `most` bytes; `None` where there is no such file.
+/// Reads `path`, or returns `None` if the file does not exist. Fails if the file is larger than `max_bytes`.
 pub(crate) fn read(path: &Path, most: u64) -> io::Result<Option<Vec<u8>>> {
     let file = match File::open(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),

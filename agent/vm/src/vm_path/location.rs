@@ -1,7 +1,7 @@
-//! The storage locations for replicas: how much room they have, and whether something can be stored there just now.
+//! Monitors the free space and writability of the storage locations for replicas.
 //!
-//! A probe writes and syncs a small file, in a task of its own: a hung disk makes the report say so, it never holds the
-//! report up.
+//! A probe writes and syncs a small file in a separate task, so a hung disk appears in the report instead of blocking
+//! it.
 
 use std::fs::{File, OpenOptions};
 use std::io::Write;
@@ -17,14 +17,14 @@ use tokio::task::spawn_blocking;
 use crate::config::StorageConfig;
 use crate::service::StorageReport;
 
-/// How often a location is probed: a holder that cannot stage is noticed within `node_down_after`.
+/// The probe interval, short enough to notice an unwritable replica host within `node_down_after`.
 pub(crate) const PROBE_EVERY: Duration = Duration::from_secs(1);
-/// A probe that takes longer is told as a fault: the worst sync on a busy machine took 0.3 s when it was measured.
+/// The duration after which a probe is reported as stuck. The slowest sync measured on a busy machine took 0.3 s.
 const PROBE_SLOW: Duration = Duration::from_secs(3);
-/// The probe's file.
+/// The name of the file that a probe writes.
 const PROBE_FILE: &str = ".landfall-probe";
 
-/// One location, and what the last probe found.
+/// A storage location and the result of its last probe.
 #[derive(Debug)]
 pub(crate) struct Location {
     config: StorageConfig,
@@ -35,7 +35,7 @@ pub(crate) struct Location {
 struct Found {
     free_bytes: u64,
     fault: Option<String>,
-    /// When the probe under way began.
+    /// The start time of the probe in progress.
     since: Option<Time>,
     probed: bool,
 }
@@ -45,7 +45,7 @@ impl Location {
         Arc::new(Self { config, found: Mutex::default() })
     }
 
-    /// What is known now.
+    /// Returns the result of the last probe, or an error report if the current probe is stuck.
     pub(crate) fn report(&self, clock: &dyn Clock) -> StorageReport {
         let found = self.found.lock();
         let hung = found.since.map(|since| clock.now().since(since)).filter(|age| *age > PROBE_SLOW);
@@ -65,7 +65,7 @@ impl Location {
         }
     }
 
-    /// Probes, unless the last probe is still under way.
+    /// Probes the location, unless the previous probe is still running.
     pub(crate) async fn probe(self: Arc<Self>, clock: Arc<dyn Clock>) {
         {
             let mut found = self.found.lock();
@@ -89,7 +89,7 @@ impl Location {
     }
 }
 
-/// Bytes free at `path`, once a write there was synced.
+/// Writes and syncs a file in `path`, then returns the free space in bytes.
 fn probe(path: &Path) -> std::io::Result<u64> {
     if !File::open(path)?.metadata()?.is_dir() {
         return Err(std::io::Error::other("not a folder"));

@@ -1,5 +1,5 @@
-//! The VM path: the folder that a VM service works in. Whose it is, what the service remembers there, and the storage
-//! locations beside it.
+//! The VM path, which is the directory configured as `vm_service.path`. Covers its ownership, the service's state
+//! files, and probes of the storage locations.
 
 pub(crate) mod durable;
 pub(crate) mod location;
@@ -15,10 +15,10 @@ use landfall_proto::{Class, Refusal};
 
 use crate::codes;
 
-/// How often a service looks at the folders in its VM path.
+/// How often a service scans the directories under `vm_service.path`.
 pub const SCAN_EVERY: Duration = Duration::from_secs(1);
 
-/// Where the VM service of the VM path `path` listens.
+/// Returns the socket path of the VM service whose directory is `path`.
 pub fn service_socket(path: &Path) -> PathBuf {
     path.join(owner::PRIVATE).join("vm-service.sock")
 }
@@ -29,7 +29,7 @@ pub(crate) fn unreadable(what: &str, error: &std::io::Error) -> Refusal {
         .remedy("make that path readable and writable by the VM service")
 }
 
-/// A file in the VM path that cannot be written.
+/// Returns the error for a state file under `vm_service.path` that cannot be read or written.
 pub(crate) fn unusable(file: &Path, error: &dyn std::fmt::Display) -> Refusal {
     Refusal::new(Class::Failed, codes::VM_PATH_UNUSABLE, format!("{}: {error}", file.display()))
         .field("vm_service.path")

@@ -1,4 +1,4 @@
-//! Numbers that are never given twice at one VM path, also after a restart or a power cut.
+//! A persistent counter that never repeats a number, even after a restart or a power failure.
 
 use std::path::{Path, PathBuf};
 
@@ -10,9 +10,9 @@ use serde::{Deserialize, Serialize};
 use super::owner::PRIVATE;
 use super::{durable, unusable};
 
-/// The largest file that is read.
+/// The maximum size of the counter file.
 const FILE_MAX: u64 = 4096;
-/// Numbers that are reserved by one write of the file.
+/// How many numbers one write of the file reserves.
 const RESERVE: u64 = 1 << 16;
 
 #[derive(Serialize, Deserialize)]
@@ -20,17 +20,17 @@ struct Content {
     next: u64,
 }
 
-/// The numbers of one VM path.
+/// The counter of one VM service.
 #[derive(Debug)]
 pub(crate) struct Numbers {
     file: PathBuf,
-    /// The next one, and the first that is not reserved.
+    /// The next number, and the exclusive end of the reserved range.
     next: Mutex<(u64, u64)>,
 }
 
 impl Numbers {
-    /// Goes on after the numbers that were given at `path`. Where that is not known, they begin at the wall clock, so
-    /// that a lost file gives none of them again.
+    /// Opens the counter under `path`. If the file is missing or invalid, counting starts at the wall-clock time, to
+    /// avoid repeating earlier numbers.
     pub(crate) fn open(path: &Path, wall: UnixMillis) -> Result<Self, Refusal> {
         let file = path.join(PRIVATE).join("numbers.json");
         let bytes = durable::read(&file, FILE_MAX).map_err(|error| unusable(&file, &error))?;
@@ -40,7 +40,7 @@ impl Numbers {
         numbers.next().map(|_| numbers)
     }
 
-    /// A number that was never given here.
+    /// Returns a number that this counter has never returned before.
     pub(crate) fn next(&self) -> Result<u64, Refusal> {
         let (next, reserved) = &mut *self.next.lock();
         if next == reserved {

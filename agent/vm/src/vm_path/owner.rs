@@ -1,7 +1,7 @@
-//! Which node a VM path belongs to: a lock file in it, locked while the service of that node runs.
+//! Records which host owns `vm_service.path`, in a file that stays locked while that host's service runs.
 //!
-//! The name stays in the file: a path on storage that two nodes see must not change hands because the lock does not
-//! reach the other machine, or because its service happens to be down.
+//! The host's name remains in the file after the service exits. On shared storage, another host must not take over the
+//! path just because locks do not work across hosts, or because the owner's service is down.
 
 use std::fs::{self, File};
 use std::io::{Read, Seek, Write};
@@ -18,34 +18,34 @@ use crate::codes;
 use crate::foreign::{self, FileId};
 use crate::processes::Processes;
 
-/// The folder within the VM path in which the service keeps what is its own.
+/// The subdirectory of `vm_service.path` that contains the service's own files.
 pub(crate) const PRIVATE: &str = ".landfall";
-/// The largest lock file that is read.
+/// The maximum size of the lock file.
 const OWNER_MAX: u64 = 4096;
 
-/// What the lock file says.
+/// The content of the lock file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Owner {
     node: NodeName,
     pid: u32,
-    /// The VM path, which a mount may hide while the service runs.
+    /// The service's directory, which a mount may hide while the service runs.
     #[serde(default)]
     path: Option<PathBuf>,
 }
 
-/// The claim on a VM path, for as long as this lives.
+/// An exclusive lock on `vm_service.path`, released on drop.
 #[derive(Debug)]
 pub(crate) struct Claim {
     _file: File,
 }
 
-/// The lock file of a VM path.
+/// Returns the path of the lock file of the service at `path`.
 fn lock_file(path: &Path) -> PathBuf {
     path.join(PRIVATE).join("lock")
 }
 
 impl Claim {
-    /// Claims `path` for `node`; refused where another service has it, or where it belongs to another node.
+    /// Claims `path` for `node`. Fails if another service holds the lock, or if the path belongs to another host.
     pub(crate) fn take(path: &Path, node: &NodeName) -> Result<Self, Refusal> {
         let name = lock_file(path);
         let failed = |error: std::io::Error| {
@@ -91,7 +91,7 @@ impl Claim {
         let text =
             serde_json::to_string(&Owner { node: node.clone(), pid: std::process::id(), path: Some(path.to_owned()) })
                 .map_err(|error| failed(error.into()))?;
-        // Written in place: a rename would leave the lock on a file that is no longer there.
+        // Write in place: a rename would leave the lock on an unlinked file.
         file.rewind().map_err(failed)?;
         file.set_len(0).map_err(failed)?;
         file.write_all(text.as_bytes()).map_err(failed)?;
@@ -100,8 +100,8 @@ impl Claim {
     }
 }
 
-/// The process of the VM service that has taken over `path`, where that shows another folder now: a second service
-/// would find no lock there, and none of the VMs that run.
+/// Returns the PID of a VM service that claimed `path` before a mount hid its directory. A second service would see
+/// neither its lock nor its running VMs.
 pub(crate) fn hidden_keeper(path: &Path) -> Option<i32> {
     let shown = fs::metadata(lock_file(path)).ok().as_ref().map(FileId::from);
     let lockers = foreign::lockers(&Processes::read().ok()?);
@@ -109,13 +109,13 @@ pub(crate) fn hidden_keeper(path: &Path) -> Option<i32> {
     pids.find(|pid| hides_claim(*pid, path, shown))
 }
 
-/// Whether process `pid` holds the claim on `path` with a lock file that is not the one `shown` there.
+/// Returns true if process `pid` has claimed `path` with a lock file other than `visible_lock`.
 fn hides_claim(pid: i32, path: &Path, shown: Option<FileId>) -> bool {
-    // In a container the same path is another one.
+    // In another mount namespace, such as a container's, the same path is a different directory.
     let mounts = |process: &str| fs::read_link(format!("/proc/{process}/ns/mnt")).ok();
     let Ok(descriptors) = fs::read_dir(format!("/proc/{pid}/fd")) else { return false };
     let claims = |descriptor: fs::DirEntry| {
-        // Its name may lack what lies above a file system that is no longer mounted.
+        // Match only the suffix: after an unmount, the link may lack the path of the mount point.
         let named = fs::read_link(descriptor.path()).is_ok_and(|name| name.ends_with(lock_file(Path::new(""))));
         named
             && fs::metadata(descriptor.path()).is_ok_and(|metadata| Some(FileId::from(&metadata)) != shown)

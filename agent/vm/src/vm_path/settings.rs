@@ -1,4 +1,4 @@
-//! The settings that this service has applied: `<path>/.landfall/settings.json`, which whoever wants to know reads.
+//! Stores the service's applied settings in `<path>/.landfall/settings.json`, where other programs can read them.
 
 use std::path::{Path, PathBuf};
 
@@ -9,23 +9,23 @@ use super::owner::PRIVATE;
 use crate::codes;
 use crate::service::SettingsView;
 
-/// The largest settings file that is read.
+/// The maximum size of the settings file.
 const SETTINGS_MAX: u64 = 1 << 20;
 
-/// Where the service of the VM path `path` keeps the settings it has applied.
+/// Returns the path of the settings file of the service at `path`.
 pub fn settings_file(path: &Path) -> PathBuf {
     path.join(PRIVATE).join("settings.json")
 }
 
-/// The settings that the service of the VM path `path` has applied; `None` before the first.
+/// Reads the settings that the service at `path` has applied. Returns `None` if it has not applied any yet.
 pub fn applied_settings(path: &Path) -> Result<Option<SettingsView>, Refusal> {
     let file = settings_file(path);
     let bytes = durable::read(&file, SETTINGS_MAX).map_err(|error| unusable(&file, &error))?;
     bytes.map(|bytes| serde_json::from_slice(&bytes).map_err(|error| unusable(&file, &error))).transpose()
 }
 
-/// Takes the settings over, whole also after a power cut. What stands then may be what was there before: the agent's
-/// view is the truth, and is sent again as soon as both run.
+/// Saves the settings atomically. A power failure may restore the previous settings, which is harmless because the
+/// agent sends the current settings again after a restart.
 pub(crate) fn apply(path: &Path, settings: &SettingsView) -> Result<(), Refusal> {
     let file = settings_file(path);
     let bytes = serde_json::to_vec_pretty(settings).map_err(|error| unusable(&file, &error))?;

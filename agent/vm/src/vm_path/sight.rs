@@ -1,7 +1,7 @@
-//! What it means that a folder is not seen: that it was removed, or nothing.
+//! Distinguishes a VM directory that was removed from one that is only hidden.
 //!
-//! A VM ends when its folder is removed, which is how VMs migrate. A file system that is mounted over the folders, or
-//! one that goes away, shows another folder in their place, which says nothing about the VMs that run from them.
+//! Removing a directory stops its VM, which is how VMs migrate. Mounting or unmounting a file system can also make
+//! directories disappear, but must not stop the VMs that run from them.
 
 use std::fs;
 use std::io::{self, ErrorKind};
@@ -14,10 +14,10 @@ use crate::codes;
 use crate::foreign::FileId;
 use crate::vm_path::owner::hidden_keeper;
 
-/// Why a folder is not seen where another one is.
+/// The reason reported when a different directory appears at a known path.
 pub(crate) const ANOTHER: &str = "another file system or directory is mounted or linked at that path";
 
-/// The VM path as it was taken over.
+/// The identity that the directory `vm_service.path` had when the service started.
 #[derive(Debug)]
 pub(crate) struct Home {
     path: PathBuf,
@@ -25,14 +25,14 @@ pub(crate) struct Home {
 }
 
 impl Home {
-    /// The folder that `path` shows now. Whoever keeps this keeps a file in it open, too, so that no other folder gets
-    /// its number.
+    /// Records the directory currently at `path`. The caller must keep a file in the directory open, so that its inode
+    /// number is not reused.
     pub(crate) fn take(path: &Path) -> io::Result<Self> {
         Ok(Self { path: path.to_owned(), id: FileId::from(&fs::metadata(path)?) })
     }
 
-    /// Refused where the path does not show that folder: what is there is no VM of this service, and gets no file of
-    /// its own.
+    /// Fails if the path no longer points to the recorded directory. The service must then neither read VMs from the
+    /// path nor write to it.
     pub(crate) fn check(&self) -> Result<(), Refusal> {
         let why = match fs::metadata(&self.path) {
             Ok(metadata) if FileId::from(&metadata) == self.id => return Ok(()),
@@ -42,14 +42,14 @@ impl Home {
         Err(hidden(&self.path, "the VM directory", &why).field("vm_service.path"))
     }
 
-    /// Whether the path shows another folder.
+    /// Returns true if the path now points to a different directory.
     pub(crate) fn is_replaced(&self) -> bool {
         fs::metadata(&self.path).is_ok_and(|metadata| FileId::from(&metadata) != self.id)
     }
 }
 
-/// Refused where the VM service of `path` runs, but the path shows another folder than the one that it has taken over.
-/// Whoever would serve that one, too, would tell the agent that the running VMs are gone.
+/// Fails if a VM service for `path` is still running with its directory hidden. A second service would tell the agent
+/// that the running VMs are gone.
 pub(crate) fn refuse_second(path: &Path) -> Result<(), Refusal> {
     let Some(pid) = hidden_keeper(path) else { return Ok(()) };
     let mut refusal = hidden(path, "the VM directory", ANOTHER).field("vm_service.path");
@@ -59,18 +59,18 @@ pub(crate) fn refuse_second(path: &Path) -> Result<(), Refusal> {
     Err(refusal)
 }
 
-/// What became of a VM's folder in which no VM is seen.
+/// The reason why a known directory no longer yields a VM.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Fate {
-    /// It was removed, or has another name.
+    /// The directory was removed or renamed.
     Removed,
-    /// It is there, without a `vm.toml`.
+    /// The directory exists, but has no `vm.toml`.
     Emptied,
-    /// It may be there: why it is not seen.
+    /// The directory may still exist, but is inaccessible for the given reason.
     Hidden(String),
 }
 
-/// What became of `folder`, which was `before` when it was last seen. Its parent is known to be the same as then.
+/// Determines why `folder`, last seen with the ID `before`, no longer yields a VM. Its parent must be unchanged.
 pub(crate) fn fate(folder: &Path, before: Option<FileId>) -> Fate {
     match fs::symlink_metadata(folder) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Fate::Removed,
@@ -83,25 +83,25 @@ pub(crate) fn fate(folder: &Path, before: Option<FileId>) -> Fate {
             Fate::Hidden(ANOTHER.to_owned())
         }
         Ok(_) => Fate::Emptied,
-        // A link that leads nowhere now.
+        // A dangling symlink.
         Err(error) => Fate::Hidden(error.to_string()),
     }
 }
 
-/// Whether `now`, which `folder` shows, only hides what was there `before`. A folder of the same file system that took
-/// its name in the ordinary way does not: the former one was removed or renamed for that.
+/// Returns true if the directory `now` at `folder` hides the directory `before`, through a mount or symlink. An
+/// ordinary directory on the same file system hides nothing: its predecessor was removed or renamed.
 pub(crate) fn covers(folder: &Path, before: FileId, now: FileId) -> bool {
     let linked = || fs::symlink_metadata(folder).is_ok_and(|metadata| metadata.is_symlink());
     before != now && (before.device != now.device || linked() || is_mount(folder))
 }
 
-/// Whether something is mounted at `folder`. A kernel before 5.8 does not tell.
+/// Returns true if `folder` is a mount point. Always false before Linux 5.8.
 fn is_mount(folder: &Path) -> bool {
     let found = statx(CWD, folder, AtFlags::empty(), StatxFlags::BASIC_STATS);
     found.is_ok_and(|found| found.stx_attributes.contains(StatxAttributes::MOUNT_ROOT))
 }
 
-/// A VM whose `folder` is not seen is as it was last described.
+/// Returns the error for a VM whose `folder` is hidden. The VM keeps its last known definition.
 pub(crate) fn unseen(folder: &Path, why: &str) -> Refusal {
     hidden(folder, "the VM's directory", why).field("vm")
 }

@@ -1,12 +1,11 @@
-//! The format that each disk's image has, kept beside the ledger.
+//! Records the format of each disk image, in a file next to the ledger.
 //!
-//! The first bytes of an image say what it is, and those of a raw image are the guest's: one that writes the header of a
-//! qcow2 image there would turn its disk into another one, and name files of this machine as a part of it. So the bytes
-//! count only until the VM has run or was replicated. From then on the image stays what it was. An administrator can
-//! replace it all the same; where that cannot be told from a guest's doing, vm.toml has to say it.
+//! A format is detected from an image's first bytes, but in a raw image the guest controls those bytes. By writing a
+//! qcow2 header, a guest could name host files as backing files of its disk. Detection is therefore trusted only until
+//! the VM has run or been replicated; then the format is pinned. An administrator can still replace the image. If the
+//! replacement cannot be distinguished from a guest's write, `vm.toml` must declare the format.
 //!
-//! Of a replicated VM the cluster has committed what each image was. That counts on every node, whatever this one has
-//! seen of the VM.
+//! For a replicated VM, the formats in the site's committed state take precedence over each host's own records.
 
 use std::collections::BTreeMap;
 use std::fs::Metadata;
@@ -24,57 +23,57 @@ use super::unusable;
 use crate::codes;
 use crate::service::{ImageFormat, KnownImage};
 
-/// The most VMs whose disks are remembered: as many as a VM path shows, and as many that were here before.
+/// The maximum number of VMs with recorded formats: twice the limit on VM directories, to allow for former VMs.
 const VMS_MAX: usize = 8192;
-/// The most disks that are remembered of one VM: twice as many as it can have.
+/// The maximum number of recorded disks per VM: twice as many as a VM can have.
 const DISKS_MAX: usize = 128;
-/// The largest file that is read: every VM with some twenty disks.
+/// The maximum size of the file: enough for about twenty disks for every VM.
 const FILE_MAX: u64 = 32 << 20;
 
-/// An image's file, as far as no guest can change it.
+/// The attributes of an image file that a guest cannot change.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(in crate::directory) struct Stand {
-    /// A number made of its name in vm.toml.
+    /// A hash of the image's path as written in `vm.toml`.
     name: u64,
     inode: u64,
-    /// The length of a raw image; that of others changes by itself.
+    /// The length of a raw image, or 0 for other formats, whose files grow.
     length: u64,
 }
 
-/// What is remembered of a disk's image.
+/// The recorded format and identity of a disk's image.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Known {
     format: ImageFormat,
     #[serde(flatten)]
     stand: Stand,
-    /// Whether a guest may have written it.
+    /// Whether a guest may have written to the image.
     used: bool,
 }
 
 type ByVm = BTreeMap<VmId, BTreeMap<DiskTarget, Known>>;
 
-/// The formats of the images of a VM path. What is returned is on disk.
+/// The image formats of a service's VMs. A format is saved to disk before it is returned.
 #[derive(Debug)]
 pub(in crate::directory) struct Disks {
     file: PathBuf,
-    /// What is on disk, and what the last look at each image showed.
+    /// The records saved on disk, and the results of the latest inspection of each image.
     known: Mutex<(ByVm, ByVm)>,
-    /// What the cluster has committed of replicated VMs. The agent says it again to each life of this service.
+    /// The formats of replicated VMs in the site's committed state. The agent resends them after the service restarts.
     recorded: Mutex<BTreeMap<VmId, Vec<KnownImage>>>,
 }
 
 impl Known {
-    /// The format of an image that begins like one of the format `seems`; `None` where it cannot be told.
+    /// Returns the image's current format, given the format `detected` from its header, or `None` if ambiguous.
     fn format_now(&self, stand: Stand, seems: ImageFormat) -> Option<ImageFormat> {
         let same = self.stand == Stand { length: if self.stand.length == 0 { 0 } else { stand.length }, ..stand };
         match (self.format, same, self.used) {
             (known, ..) if known == seems => Some(seems),
-            // Such a format is never recognized by its content: it was declared, and no longer is.
+            // Other hypervisors' formats are never detected, so the declaration was removed from `vm.toml`.
             (known, ..) if known.is_foreign() && seems == ImageFormat::Raw => None,
             (ImageFormat::Raw, true, true) => Some(ImageFormat::Raw),
-            // Nobody but an administrator has had to do with it.
+            // No guest has used the image, so an administrator replaced it.
             (_, false, false) => Some(seems),
-            // A raw image names no other file.
+            // Treating the image as raw is safe, because a raw image cannot reference other files.
             (ImageFormat::Qcow2, false, true) => Some(ImageFormat::Raw),
             _ => None,
         }
@@ -82,7 +81,7 @@ impl Known {
 }
 
 impl Disks {
-    /// Opens the file beside the ledger `ledger`. One that cannot be read is set aside, and every image is newly found.
+    /// Opens the file next to `ledger`. An invalid file is renamed, and all formats are then detected again.
     pub(super) fn open(ledger: &Path) -> Result<Self, Refusal> {
         let file = ledger.with_file_name("disks.json");
         let bytes = durable::read(&file, FILE_MAX).map_err(|error| unusable(&file, &error))?;
@@ -99,7 +98,7 @@ impl Disks {
         Ok(Self { file, known: Mutex::new((kept, ByVm::new())), recorded: Mutex::default() })
     }
 
-    /// Takes over what the images of `vm` are committed to be.
+    /// Sets the formats that the site has committed for the images of `vm`.
     pub(in crate::directory) fn recorded(&self, vm: VmId, images: Vec<KnownImage>) {
         let mut recorded = self.recorded.lock();
         match images.is_empty() {
@@ -112,14 +111,14 @@ impl Disks {
         self.recorded.lock().get(&vm)?.iter().find(|image| image.target == *target).cloned()
     }
 
-    /// Whether it is known from before what the image of a disk of `vm` is.
+    /// Returns true if a format is committed or saved for the disk `target` of `vm`.
     pub(in crate::directory) fn is_known(&self, vm: VmId, target: &DiskTarget) -> bool {
         self.record(vm, target).is_some()
             || self.known.lock().0.get(&vm).is_some_and(|disks| disks.contains_key(target))
     }
 
-    /// The format of a disk of `vm`, whose image begins like one of the format `seems`. Refused where it was another and
-    /// nobody says that it is this one now.
+    /// Returns the format of a disk of `vm`, given the format `detected` from its header. Fails if the format appears
+    /// to have changed and `vm.toml` does not declare it.
     pub(in crate::directory) fn format(
         &self,
         vm: VmId,
@@ -147,14 +146,14 @@ impl Disks {
         let used = known.is_some_and(|known| known.used && known.format == format);
         let now = Known { format, stand: Stand { length, ..stand }, used };
         seen.entry(vm).or_default().insert(disk.target.clone(), now);
-        // Where the file is another and its format the same, that is remembered once the VM uses it.
+        // A replaced file with the same format is saved later, when the VM uses it.
         if known.is_none_or(|known| known.format != format) {
             self.keep(kept, vm, |disks| _ = disks.insert(disk.target.clone(), now))?;
         }
         Ok(format)
     }
 
-    /// The guest of `vm` may write its images from now on: they stay what they are.
+    /// Pins the image formats of `vm`, because its guest may write to the images from now on.
     pub(in crate::directory) fn used(&self, vm: VmId) -> Result<(), Refusal> {
         let (kept, seen) = &mut *self.known.lock();
         let Some(now) = seen.get_mut(&vm) else { return Ok(()) };
@@ -167,7 +166,7 @@ impl Disks {
         self.keep(kept, vm, |disks| disks.extend(now))
     }
 
-    /// Changes what is remembered of `vm`, on disk before it counts.
+    /// Applies `change` to the records of `vm` and saves them. Rolls the change back if saving fails.
     fn keep(
         &self,
         kept: &mut ByVm,
@@ -197,8 +196,8 @@ impl Disks {
     }
 }
 
-/// The format of a replicated disk's image of `length` bytes that begins like one of the format `seems`; `None` where it
-/// is another than the recorded one. A guest can write any header onto a raw disk, but cannot change the file's length.
+/// Returns the committed format if an image of `length` bytes with the `detected` header is consistent with it. A guest
+/// can write any header to a raw disk, but cannot change the file's length.
 fn format_by(recorded: &KnownImage, length: u64, seems: ImageFormat) -> Option<ImageFormat> {
     let is_guests = recorded.format == ImageFormat::Raw && length == recorded.bytes;
     (recorded.format == seems || is_guests).then_some(recorded.format)
