@@ -1,4 +1,4 @@
-//! Asks an agent over its unix socket: one connection a request.
+//! A client for an agent's local API. It opens one Unix socket connection per request.
 
 use std::fmt::Write;
 use std::io::ErrorKind;
@@ -19,52 +19,52 @@ use crate::codes;
 use crate::server::{InProcess, KEEP_ALIVE};
 use crate::shapes::{Failure, Operations};
 
-/// For how long a request without a wait may take: an agent without a quorum says so well before.
+/// The timeout for a request that does not wait. An agent without quorum reports that well within this time.
 const QUICK: Duration = Duration::from_secs(30);
 
-/// What is added to a wait, so that the agent's own answer comes first.
+/// Extra time beyond a requested wait, so that the agent's own timeout response arrives first.
 const MARGIN: Duration = Duration::from_secs(10);
 
-/// Bytes of an answer: 8,000 VMs at 4 KiB each.
+/// The maximum size of a response in bytes, enough for 8,000 VMs at 4 KiB each.
 const ANSWER_MAX: usize = 32 * 1024 * 1024;
 
-/// Bytes of one event: every setting, or a sentence with its facts.
+/// The maximum size of one stream event in bytes, enough for a snapshot of all settings.
 const EVENT_MAX: usize = 1024 * 1024;
 
-/// Keep-alives that may be missed before an event stream is given up.
+/// An event stream fails after this long without data: three missed keep-alives.
 const SILENCE: Duration = Duration::from_secs(3 * KEEP_ALIVE.as_secs());
 
-/// How long to wait for an answer.
+/// How long the client waits for a response.
 #[derive(Clone, Copy, Debug)]
 pub enum Patience {
-    /// As long as any request without a wait may take.
+    /// The default timeout of 30 seconds.
     Quick,
-    /// As long as the agent was asked to wait, and a little more.
+    /// The time that the agent was asked to wait, plus a margin.
     Waiting(Duration),
-    /// Until the agent answers or dies.
+    /// No timeout: wait until the agent responds or the connection is lost.
     Endless,
 }
 
-/// Asks the agent at one socket.
+/// A client for one agent's local API.
 #[derive(Clone, Debug)]
 pub struct Client {
     socket: PathBuf,
-    /// The agent, if it is in this process.
+    /// The agent's API, if the agent runs in this process.
     agent: Option<Arc<InProcess>>,
 }
 
 impl Client {
-    /// A client of the agent at `socket`; nothing is opened yet.
+    /// Creates a client for the agent at `socket`, without connecting.
     pub fn new(socket: PathBuf) -> Self {
         Self { socket, agent: None }
     }
 
-    /// A client of an agent in this process. No socket is used.
+    /// Creates a client for an agent in this process. No socket is used.
     pub fn in_process(operations: Arc<dyn Operations>) -> Self {
         Self { socket: PathBuf::new(), agent: Some(Arc::new(InProcess::new(operations))) }
     }
 
-    /// Sends a request and returns its answer; a refusal of the agent comes back as it was.
+    /// Sends a request and returns the response. An error from the agent is returned unchanged.
     pub async fn send<B: Serialize>(
         &self,
         method: Method,
@@ -80,7 +80,7 @@ impl Client {
         self.ask(method, path, body, patience).await
     }
 
-    /// As [`Client::send`], with an encoded body. Not generic, so that it is compiled only once.
+    /// Like [`Client::send`], with an encoded body. Not generic, so that it is compiled only once.
     async fn ask(&self, method: Method, path: &str, body: Bytes, patience: Patience) -> Result<Answer, Refusal> {
         let asked = async {
             let (response, _connection) = self.open(method, path, body).await?;
@@ -172,7 +172,7 @@ impl Client {
         )
     }
 
-    /// The socket.
+    /// Returns the path of the agent's socket.
     pub fn socket(&self) -> &Path {
         &self.socket
     }
@@ -182,21 +182,21 @@ fn unreachable(message: String) -> Refusal {
     Refusal::new(Class::Unreachable, codes::UNREACHABLE, message)
 }
 
-/// What an agent answered.
+/// The body of a response from the agent.
 #[derive(Clone, Debug)]
 pub struct Answer {
     bytes: Bytes,
 }
 
 impl Answer {
-    /// The answer as JSON, one line.
+    /// Returns the raw body, terminated by a single newline.
     pub fn line(&self) -> Vec<u8> {
         let mut line = self.bytes.trim_ascii().to_vec();
         line.push(b'\n');
         line
     }
 
-    /// The answer as a shape.
+    /// Deserializes the body from JSON.
     pub fn shape<T: DeserializeOwned>(&self) -> Result<T, Refusal> {
         serde_json::from_slice(&self.bytes).map_err(|error| misunderstood(&error))
     }
@@ -214,16 +214,16 @@ fn misunderstood(error: &serde_json::Error) -> Refusal {
 /// One event of a stream.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Message {
-    /// Its name.
+    /// The event's name.
     pub event: String,
-    /// Its JSON, one line.
+    /// The event's payload, as one line of JSON.
     pub data: String,
-    /// The position from which a reader would continue; `None` if it has no complete state yet.
+    /// The position from which to resume the stream, or `None` if it cannot be resumed after this event.
     pub id: Option<String>,
 }
 
 impl Message {
-    /// The event as a shape.
+    /// Deserializes the payload from JSON.
     pub fn shape<T: DeserializeOwned>(&self) -> Result<T, Refusal> {
         serde_json::from_str(&self.data).map_err(|error| misunderstood(&error))
     }
@@ -237,7 +237,7 @@ pub struct Feed {
 }
 
 impl Feed {
-    /// The next event; `None` once the agent has ended the stream. Missing keep-alives are an error.
+    /// Returns the next event, or `None` once the agent closes the stream. Fails if keep-alives stop arriving.
     pub async fn next(&mut self) -> Result<Option<Message>, Refusal> {
         let event = self.events.next(SILENCE).await.map_err(|fault| self.client.failed(fault))?;
         match event.map(|Event { name, data, id }| Message { event: name, data, id }) {
@@ -249,7 +249,7 @@ impl Feed {
     }
 }
 
-/// A route with names in it: each segment percent-encoded.
+/// Builds a `/v1/...` path, percent-encoding each segment.
 pub fn route(segments: &[&str]) -> String {
     let mut path = "/v1".to_owned();
     for segment in segments {

@@ -1,4 +1,4 @@
-//! The codes of this crate's refusals and findings, and those of the crates below it.
+//! Error and finding codes of the local API, together with those of the crates it depends on.
 
 pub use landfall_vm::codes::*;
 

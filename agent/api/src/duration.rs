@@ -1,13 +1,13 @@
-//! A length of time as people write it, for options and for settings.
+//! Parses human-readable durations in command-line options and settings.
 
 use std::time::Duration;
 
 use jiff::{Span, SpanRelativeTo};
 
-/// Reads whole seconds, such as `30s`, `30 min`, `1h30m`, `1.5h` or `2 days`. A day has 24 hours.
+/// Parses a whole number of seconds, such as `30s`, `30 min`, `1h30m`, `1.5h` or `2 days`. A day has 24 hours.
 pub fn parse(text: &str) -> Option<Duration> {
     let text = text.trim();
-    // `22:00:00` may be a time of day, and `1M` a month.
+    // Reject ambiguous input: `22:00:00` could be a time of day, and `1M` a month.
     if !text.starts_with(|first: char| first.is_ascii_digit()) || text.contains(':') || text.ends_with('M') {
         return None;
     }

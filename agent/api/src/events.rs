@@ -1,4 +1,4 @@
-//! The events of this agent, for people: the last thousand, and new ones as they occur.
+//! The agent's in-memory event log for operators. Keeps the last 1,000 events and broadcasts new ones.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -12,16 +12,16 @@ use tokio::sync::broadcast;
 use crate::refusal_limit::RefusalLimit;
 use crate::shapes::event::{Event, RECENT_MAX, Severity};
 
-/// Events that wait for one slow reader; past it the oldest are left out, which the reader sees by their ids.
+/// The number of events queued per subscriber. A slow subscriber loses the oldest, and sees a gap in the IDs.
 const READER_QUEUE: usize = 256;
 
-/// The most characters of a peer's name and of a reason in an event: both may come from the peer.
+/// The maximum number of characters of a peer name or reason in an event. Both may be controlled by the peer.
 const TEXT_MAX: usize = 256;
 
-/// What is said again about a VM is recorded again after an hour: then it is news that it is still so.
+/// How long a repeated event about a VM is suppressed. After an hour, the repetition is worth recording.
 const REPEATED_AFTER_MS: u64 = 3600 * 1000;
 
-/// The recent events, and the readers that follow new ones.
+/// The event log: recent events, and a channel for subscribers.
 #[derive(Clone)]
 pub struct Events {
     clock: Arc<dyn Clock>,
@@ -37,8 +37,8 @@ struct Recent {
 }
 
 impl Recent {
-    /// Whether `event` only says again what was the last word about its VM. What is tried every few seconds would
-    /// otherwise push out why it is tried.
+    /// Returns true if `event` is informational and repeats the latest event about its VM. Frequent retries would
+    /// otherwise push their own cause out of the log.
     fn repeats(&self, event: &Event) -> bool {
         let last = self.recent.iter().rev().find(|before| before.vm == event.vm);
         let is_recent = |before: &Event| event.at.0.0.saturating_sub(before.at.0.0) < REPEATED_AFTER_MS;
@@ -51,7 +51,7 @@ impl Recent {
     }
 }
 
-/// An event before it gets its number and time.
+/// A builder for an event, which gets its ID and time when it is recorded.
 #[derive(Clone, Debug)]
 pub struct Happening {
     severity: Severity,
@@ -63,37 +63,37 @@ pub struct Happening {
 }
 
 impl Happening {
-    /// For information.
+    /// Creates an informational event.
     pub fn info(kind: &'static str, message: impl Into<String>) -> Self {
         let message = message.into();
         Self { severity: Severity::Info, kind, message, node: None, vm: None, fields: BTreeMap::new() }
     }
 
-    /// An operator should check this soon.
+    /// Creates an event that an operator should check soon.
     pub fn warning(kind: &'static str, message: impl Into<String>) -> Self {
         Self { severity: Severity::Warning, ..Self::info(kind, message) }
     }
 
-    /// An operator should check this now.
+    /// Creates an event that an operator should check immediately.
     pub fn critical(kind: &'static str, message: impl Into<String>) -> Self {
         Self { severity: Severity::Critical, ..Self::info(kind, message) }
     }
 
-    /// The same about `node`.
+    /// Sets the host that the event is about.
     #[must_use]
     pub fn node(mut self, node: &NodeName) -> Self {
         self.node = Some(node.clone());
         self
     }
 
-    /// The same about `vm`.
+    /// Sets the VM that the event is about.
     #[must_use]
     pub fn vm(mut self, vm: VmId) -> Self {
         self.vm = Some(vm);
         self
     }
 
-    /// The same with one more fact.
+    /// Adds a structured field.
     #[must_use]
     pub fn with(mut self, field: &str, value: &(impl ToString + ?Sized)) -> Self {
         self.fields.insert(field.to_owned(), value.to_string());
@@ -102,12 +102,12 @@ impl Happening {
 }
 
 impl Events {
-    /// An empty record.
+    /// Creates an empty event log.
     pub fn new(clock: Arc<dyn Clock>) -> Self {
         Self { clock, kept: Arc::default(), followers: broadcast::Sender::new(READER_QUEUE) }
     }
 
-    /// Records what happened, and logs it.
+    /// Records an event and writes it to the tracing log.
     pub fn record(&self, happening: Happening) {
         let Happening { severity, kind, message, node, vm, fields } = happening;
 
@@ -124,17 +124,18 @@ impl Events {
             kept.recent.pop_front();
         }
         kept.recent.push_back(event.clone());
-        // Most of the time nobody follows, which is no error.
+        // Sending fails if there are no subscribers, which is normal.
         drop(self.followers.send(event));
     }
 
-    /// Records that `peer` was refused, and why; `kind` is a stable word. The peer decides how often this happens.
-    /// Therefore only the first refusals are recorded, and later ones at intervals, with the number that was left out.
+    /// Records that `peer` was refused and why. `kind` is a stable identifier.
+    ///
+    /// The peer controls how often this happens, so the events are rate limited and count the suppressed refusals.
     pub fn refuse(&self, kind: &'static str, peer: &str, why: &str) {
         self.record_refusal(kind, peer, why, None, None);
     }
 
-    /// As [`Events::refuse`], with the field at fault and the remedy, where `refusal` has them.
+    /// Like [`Events::refuse`], but also records the field and remedy of `refusal`, if any.
     pub fn turn_away(&self, kind: &'static str, peer: &str, refusal: &Refusal) {
         self.record_refusal(kind, peer, &refusal.message, refusal.field.as_deref(), refusal.remedy.as_deref());
     }
@@ -162,7 +163,7 @@ impl Events {
         self.record(happening);
     }
 
-    /// The last `recent` events, oldest first, and those from now on, without a gap between.
+    /// Returns the last `recent` events, oldest first, and a receiver that continues from them without a gap.
     pub fn follow(&self, recent: usize) -> (Vec<Event>, broadcast::Receiver<Event>) {
         let kept = self.kept.lock();
         let skip = kept.recent.len().saturating_sub(recent);
@@ -170,11 +171,11 @@ impl Events {
     }
 }
 
-/// Logs an event at its severity; a repetition is no further fault.
+/// Logs an event at its severity, or at info level if it is a repetition.
 fn log(event: &Event, repeats: bool) {
     let Event { kind, message, .. } = event;
     let vm = event.vm.map(tracing::field::display);
-    // Sentences that the message has as well.
+    // Omit fields whose text is already part of the message.
     let fields = event.fields.iter().filter(|(_, value)| !(value.contains(' ') && message.contains(*value)));
     let fields: BTreeMap<_, _> = fields.collect();
     let fields = (!fields.is_empty()).then(|| tracing::field::debug(&fields));

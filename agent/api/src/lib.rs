@@ -1,5 +1,4 @@
-//! The local API of an agent: the JSON shapes, everything that can be asked ([`shapes::Operations`]), one server, one
-//! client.
+//! The local API of an agent: its JSON types, its operations ([`shapes::Operations`]), a server and a client.
 
 pub mod client;
 #[doc(hidden)]

@@ -1,6 +1,8 @@
-//! The metrics, in Prometheus's text format. Written here: the usual crate does not escape the values of labels.
+//! Exports metrics in the Prometheus text format. The encoder is our own because the usual crate does not escape label
+//! values.
 //!
-//! Every agent reports every VM of its cluster, so a dead node hides nothing. Names stand in the `_info` series alone.
+//! Every agent reports all VMs of its site, so no VM's series disappear when a host fails. VM names appear only in the
+//! `_info` series.
 
 use std::convert::Infallible;
 use std::fmt::Display;
@@ -20,7 +22,7 @@ use crate::shapes::site::{SitePeer, SiteStatus};
 use crate::shapes::vm::{Health, VmRole, VmStatus};
 use crate::shapes::{Operations, Utc};
 
-/// Serves `/metrics` and nothing else, until it is dropped.
+/// Serves `/metrics`, and no other route, until the future is dropped.
 pub async fn serve(listener: TcpListener, operations: Arc<dyn Operations>) -> Infallible {
     let router = Router::new().route("/metrics", axum::routing::get(answer)).with_state(operations);
     crate::server::tcp::serve(listener, router).await
@@ -44,7 +46,7 @@ pub(crate) async fn answer(State(operations): State<Arc<dyn Operations>>) -> Res
     ([(CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], text.0).into_response()
 }
 
-/// A series of each VM: its name, its help, and its value where there is one.
+/// A per-VM metric: its name, its help text, and a function that returns its value, if any.
 type OfVm = (&'static str, &'static str, fn(&VmStatus) -> Option<f64>);
 
 const OF_VMS: [OfVm; 13] = [

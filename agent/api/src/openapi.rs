@@ -1,4 +1,4 @@
-//! docs/openapi.json, made of the table of operations and the Rust types.
+//! Generates docs/openapi.json from the table of operations and the Rust types.
 
 use schemars::generate::SchemaSettings;
 use schemars::{JsonSchema, SchemaGenerator};
@@ -10,8 +10,8 @@ use crate::shapes::readiness::SiteOverview;
 use crate::shapes::table::names::*;
 use crate::shapes::table::{operations, site_operations};
 
-/// The description as far as it is written. A field that a request may leave out is still in every answer, so each
-/// direction has its own schemas.
+/// The OpenAPI document under construction. Requests and responses have separate schemas, because a field that is
+/// optional in a request is always present in a response.
 struct Description {
     requests: SchemaGenerator,
     answers: SchemaGenerator,
@@ -109,7 +109,7 @@ macro_rules! describe {
     };
 }
 
-/// The local API in OpenAPI 3.1.
+/// Returns the OpenAPI 3.1 description of the local API.
 pub fn description() -> Value {
     let settings = SchemaSettings::draft2020_12().with(|it| it.definitions_path = "/components/schemas".into());
     let mut all = Description {
@@ -121,7 +121,7 @@ pub fn description() -> Value {
     let tables: [fn(&mut Description); 2] = [operations!(describe), site_operations!(describe)];
     tables.iter().for_each(|describe| describe(&mut all));
     let failure = json!({"application/json": {"schema": all.answers.subschema_for::<Failure>()}});
-    // A shape that goes both ways has the schema of the request, which asks for less.
+    // A type used in both directions gets its request schema, which requires fewer fields.
     let mut schemas = all.answers.take_definitions(true);
     schemas.extend(all.requests.take_definitions(true));
     let about = "Served on a unix socket, and by `landfall web`. docs/api.md has the conventions.";

@@ -1,7 +1,6 @@
-//! Limits the events about refusals: the first ones of each peer and kind are recorded, and later ones at intervals,
-//! with the number that was left out.
+//! Rate limits the events about refused peers, per peer and per kind, and counts the suppressed events.
 //!
-//! A peer decides how often it is refused. Without a limit it could push all other events out of an operator's sight.
+//! A peer controls how often it is refused. Without a limit, it could push all other events out of the log.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,17 +9,17 @@ use landfall_proto::seam::Time;
 
 use landfall_proto::allowance::{Allowance, Quota};
 
-/// The events about one peer and kind.
+/// The rate limit for each combination of peer and kind.
 pub const OF_PEER: Quota = Quota { at_once: 3, every: Duration::from_secs(60) };
 
-/// The events of one kind over all peers, because an attacker can use any number of addresses and names. At once, they
-/// are a hundredth of the retained events, and an hour of a flood leaves room for others.
+/// The rate limit for each kind across all peers, since an attacker can use many addresses and names. A burst fills 1 %
+/// of the event log, and an hour of flooding still leaves space for other events.
 pub const OF_KIND: Quota = Quota { at_once: 10, every: Duration::from_secs(10) };
 
-/// How many peers and kinds are tracked; beyond it, the one whose last refusal is oldest is dropped.
+/// The maximum number of peer and kind combinations tracked. The least recently refused is evicted first.
 pub const REMEMBERED_MAX: usize = 512;
 
-/// The remaining quotas.
+/// The state of the rate limits, per peer and per kind.
 #[derive(Clone, Debug, Default)]
 pub struct RefusalLimit {
     peers: BTreeMap<(&'static str, String), Recorded>,
@@ -41,8 +40,8 @@ impl Recorded {
 }
 
 impl RefusalLimit {
-    /// If a refusal of `peer` is to be recorded now, the number of refusals of this kind that were left out before,
-    /// over all peers.
+    /// Returns `None` if this refusal should be suppressed. Otherwise returns how many refusals of this kind, from any
+    /// peer, were suppressed since the last recorded one.
     pub fn admit(&mut self, kind: &'static str, peer: &str, now: Time) -> Option<u64> {
         let key = (kind, peer.to_owned());
         if !self.peers.contains_key(&key) && self.peers.len() >= REMEMBERED_MAX {
@@ -52,7 +51,7 @@ impl RefusalLimit {
         let of_peer = self.peers.entry(key).or_insert_with(|| Recorded::new(OF_PEER, now));
         let of_kind = self.kinds.entry(kind).or_insert_with(|| Recorded::new(OF_KIND, now));
         of_peer.last = now;
-        // The peer's quota comes first, so that a peer without one uses up nothing of the others'.
+        // Check the peer's limit first, so that a peer over its limit does not consume the shared quota.
         if of_peer.allowance.take(OF_PEER, now) && of_kind.allowance.take(OF_KIND, now) {
             return Some(std::mem::take(&mut of_kind.left_out));
         }

@@ -1,7 +1,8 @@
-//! `landfall web`: the page's files, and the agent's API for whoever has the token, on loopback.
+//! The server behind `landfall web`. It serves the web interface on loopback, and proxies API requests that carry the
+//! access token to the agent.
 //!
-//! The token is in the fragment of the address, which no log gets, and comes back as a bearer. It is no cookie: those go
-//! to every port of a host, also to other users'.
+//! The token is passed in the URL fragment, which is never logged, and is sent back as a bearer token. A cookie would
+//! be unsafe, because browsers send cookies to every port of a host, including those of other users.
 
 use std::convert::Infallible;
 use std::net::Ipv4Addr;
@@ -21,7 +22,7 @@ use crate::codes;
 use crate::server::answer::Refused;
 
 const SCRIPT: &str = "text/javascript; charset=utf-8";
-/// The same files are Cockpit's package.
+/// The path, content type and content of each static file. The Cockpit package uses the same files.
 const FILES: [(&str, &str, &str); 14] = [
     ("/", "text/html; charset=utf-8", include_str!("../page/index.html")),
     ("/page.css", "text/css", include_str!("../page/page.css")),
@@ -40,19 +41,19 @@ const FILES: [(&str, &str, &str); 14] = [
 ];
 const POLICY: &str = "default-src 'self'; img-src data:; frame-ancestors 'none'";
 
-/// The page of one agent, ready to be served.
+/// The web interface of one agent, bound to a port and ready to serve.
 #[derive(Debug)]
 pub struct Page {
-    /// What a browser opens, with the token.
+    /// The URL to open in a browser, including the access token.
     pub address: String,
-    /// The port in it.
+    /// The port on which the server listens.
     pub port: u16,
     listener: TcpListener,
     router: Router,
 }
 
 impl Page {
-    /// Listens on `port` of loopback; 0 takes a free one.
+    /// Listens on `port` of the loopback interface, or on a free port if `port` is 0.
     pub async fn open(agent: Client, port: u16) -> Result<Self, Refusal> {
         let failed = |error| {
             Refusal::new(Class::Failed, codes::PORT_IN_USE, format!("cannot listen on 127.0.0.1:{port}: {error}"))
@@ -65,7 +66,7 @@ impl Page {
         Ok(Self { address: format!("http://127.0.0.1:{port}/#token={}", token.simple()), port, listener, router })
     }
 
-    /// Answers until it is dropped.
+    /// Serves requests until the future is dropped.
     pub async fn serve(self) -> Infallible {
         crate::server::tcp::serve(self.listener, self.router).await
     }
@@ -85,7 +86,7 @@ async fn answer(
             .remedy("open the full URL that `landfall web` printed, including the token");
         Refused::under(StatusCode::FORBIDDEN, refusal)
     };
-    // Another name that leads here is another site's, whose scripts must get nothing.
+    // Reject other host names, so that a foreign website cannot gain access through DNS rebinding.
     let host = given(header::HOST).trim_end_matches(|digit: char| digit.is_ascii_digit());
     if !["127.0.0.1:", "localhost:", "[::1]:"].contains(&host) {
         return Err(denied("the page is served only as localhost or 127.0.0.1"));
@@ -98,7 +99,7 @@ async fn answer(
         ];
         return Ok((headers, text).into_response());
     }
-    // As one number: comparing it takes the same time however much of it is right.
+    // Compare the token as a single integer, so that timing does not reveal a partial match.
     if given(header::AUTHORIZATION).strip_prefix("Bearer ").and_then(|hex| u128::from_str_radix(hex, 16).ok())
         != Some(*token)
     {
@@ -108,7 +109,7 @@ async fn answer(
         agent.open(method, uri.path_and_query().map_or("/", |path| path.as_str()), body).await?;
     Ok(response.map(|body| {
         Body::new(body.map_frame(move |frame| {
-            // The connection to the agent lives as long as its answer is passed on.
+            // Keep the connection to the agent open while its response is being streamed.
             let _held = &connection;
             frame
         }))

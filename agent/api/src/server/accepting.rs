@@ -1,4 +1,4 @@
-//! Accepts connections, bounds them, and ends them.
+//! Accepts connections on the agent's socket, limits their number, and closes them on shutdown.
 
 use std::convert::Infallible;
 use std::future::Future;
@@ -23,8 +23,8 @@ use super::routes;
 use super::socket::LocalSocket;
 use crate::shapes::{Caller, Operations};
 
-/// Answers on `socket` until `shutdown` is done. Then nothing new is accepted, event streams end, and requests under
-/// way get a few seconds; the socket file is gone when this returns.
+/// Serves the API on `socket` until `shutdown` completes. Then stops accepting, closes event streams, and gives
+/// requests in progress a few seconds to finish. Removes the socket file before returning.
 pub async fn serve(socket: LocalSocket, operations: Arc<dyn Operations>, shutdown: impl Future<Output = ()> + Send) {
     let (end, ending) = watch::channel(false);
     let router = routes::router(Arc::clone(&operations), ending.clone());
@@ -50,7 +50,7 @@ pub async fn serve(socket: LocalSocket, operations: Arc<dyn Operations>, shutdow
                 }
             }
             Err(error) => {
-                // Once for all failures in a row.
+                // Log only the first of consecutive failures.
                 if !std::mem::replace(&mut complained, true) {
                     tracing::warn!(socket = %socket.path().display(), err = %error, "failed to accept a connection on the agent's socket; retrying");
                 }
@@ -66,7 +66,7 @@ pub async fn serve(socket: LocalSocket, operations: Arc<dyn Operations>, shutdow
     }
 }
 
-/// The API of an agent in this process, without a socket. Its callers count as root.
+/// Serves the API within this process, without a socket. Callers are treated as root.
 #[derive(Debug)]
 pub(crate) struct InProcess {
     router: Router,
@@ -80,7 +80,7 @@ impl InProcess {
         Self { router: routes::router(operations, end.subscribe()), slots: ConnectionSlots::default(), end }
     }
 
-    /// Opens a connection. Without a free slot it is closed immediately.
+    /// Opens a connection, which is closed immediately if no slot is free.
     pub(crate) fn connect(&self) -> DuplexStream {
         let (client, server) = duplex(HEAD_MAX);
         if let Some(slot) = self.slots.open() {
@@ -91,7 +91,7 @@ impl InProcess {
     }
 }
 
-/// The slots for connections.
+/// The semaphores that limit concurrent connections.
 #[derive(Debug)]
 struct ConnectionSlots {
     served: Arc<Semaphore>,
@@ -107,25 +107,24 @@ impl Default for ConnectionSlots {
     }
 }
 
-/// One connection's slot.
+/// The permit that a connection holds while it is open.
 #[derive(Debug)]
 enum ConnectionSlot {
-    /// Its requests are answered.
+    /// The connection is served normally.
     Served(#[expect(dead_code, reason = "held for the connection's life")] OwnedSemaphorePermit),
-    /// Its first request is answered with `busy`.
+    /// The connection is over the limit, so its first request gets a `busy` error.
     TurnedAway(#[expect(dead_code, reason = "held for the connection's life")] OwnedSemaphorePermit),
 }
 
 impl ConnectionSlots {
-    /// A slot for one more connection, if there is one.
+    /// Acquires a slot for a new connection, or returns `None` if all are taken.
     fn open(&self) -> Option<ConnectionSlot> {
         let served = Arc::clone(&self.served).try_acquire_owned().map(ConnectionSlot::Served);
         served.or_else(|_| Arc::clone(&self.turned_away).try_acquire_owned().map(ConnectionSlot::TurnedAway)).ok()
     }
 }
 
-/// Whether a caller may ask: root, and this agent's own user. The file's mode says the same; this holds where somebody
-/// changed it.
+/// Returns true if the caller is root or the agent's own user. Backs up the socket's file mode, which may be changed.
 fn is_allowed(caller: &Caller) -> bool {
     caller.uid == 0 || caller.uid == rustix::process::geteuid().as_raw()
 }
@@ -161,7 +160,7 @@ async fn connection(
         }
     };
     if let Err(error) = ended {
-        // A caller that hangs up or talks no HTTP: its own affair.
+        // Not a server problem: the client disconnected or did not speak HTTP.
         tracing::debug!(err = %error, "local connection ended");
     }
     drop(slot);

@@ -1,4 +1,4 @@
-//! HTTP answers: JSON, or a failure in its one form.
+//! Builds HTTP responses: JSON on success, and the common error format on failure.
 
 use axum::body::Body;
 use axum::http::{StatusCode, header};
@@ -9,7 +9,7 @@ use serde::Serialize;
 use crate::codes;
 use crate::shapes::Failure;
 
-/// A refusal on its way out, with the HTTP status where its class alone does not say it.
+/// An error response: a `Refusal` and its HTTP status, which by default follows from the error class.
 #[derive(Debug)]
 pub(crate) struct Refused {
     refusal: Refusal,
@@ -30,12 +30,12 @@ impl From<Refusal> for Refused {
 }
 
 impl Refused {
-    /// `refusal` under a more exact status than its class has.
+    /// Creates an error response with a more specific status than the error class implies.
     pub(crate) fn under(status: StatusCode, refusal: Refusal) -> Self {
         Self { refusal, status }
     }
 
-    /// All slots of a kind are taken: `what` names the kind and the bound.
+    /// Creates the `busy` response for a concurrency limit, which `limit` describes.
     pub(super) fn busy(what: &str) -> Self {
         let refusal = Refusal::new(Class::Failed, codes::BUSY, format!("this agent has reached its limit of {what}"));
         Self::under(
@@ -51,9 +51,9 @@ impl IntoResponse for Refused {
     }
 }
 
-/// `shape` as one line of JSON.
+/// Builds a response whose body is `value` as one line of JSON.
 pub(super) fn json<T: Serialize>(status: StatusCode, shape: &T) -> Response {
-    // No shape has a map with keys other than strings, the one thing that could fail.
+    // Serialization fails only for maps with non-string keys, which no API type has.
     let mut text = serde_json::to_vec(shape).unwrap_or_else(|_| b"null".to_vec());
     text.push(b'\n');
     (status, [(header::CONTENT_TYPE, "application/json")], Body::from(text)).into_response()

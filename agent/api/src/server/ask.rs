@@ -1,4 +1,4 @@
-//! What a request asks: its body, its query and the names in its path, each refused with the field at fault.
+//! Extracts an operation's arguments from a request's path, query and body. Errors name the invalid field.
 
 use std::str::FromStr;
 
@@ -34,7 +34,7 @@ impl From<Request> for Asked {
 }
 
 impl Asked {
-    /// The name in a route such as `/v1/vms/{vm}`, percent-decoded.
+    /// Parses the percent-decoded parameter of a route such as `/v1/vms/{vm}`.
     pub(super) async fn path<T: FromStr<Err = Refusal>>(&mut self) -> Result<T, Refused> {
         let Path(name) = Path::<String>::from_request_parts(&mut self.head, &()).await.map_err(|rejection| {
             Refusal::new(Class::Usage, codes::INVALID_PATH, rejection.body_text())
@@ -43,7 +43,7 @@ impl Asked {
         Ok(name.parse()?)
     }
 
-    /// The parameters.
+    /// Parses the query string, rejecting unknown parameters.
     pub(super) async fn query<T: FromQuery>(&mut self) -> Result<T, Refused> {
         let mut parameters = Parameters::of(&self.head.uri)?;
         let read = T::take(&mut parameters)?;
@@ -52,23 +52,23 @@ impl Asked {
         Ok(read)
     }
 
-    /// Who has opened the connection.
+    /// Returns the identity of the process that opened the connection.
     pub(super) async fn caller(&mut self) -> Result<Caller, Refused> {
         let unknown = || Refusal::new(Class::Failed, codes::INTERNAL, "the caller of this request is not known").into();
         self.head.extensions.get().copied().ok_or_else(unknown)
     }
 
-    /// The JSON of a command. No body at all is an empty object, so that a request of defaults needs none.
+    /// Parses the JSON body. An empty body counts as `{}`, so a request that uses only defaults needs none.
     pub(super) async fn body<T: DeserializeOwned>(&mut self) -> Result<T, Refused> {
         body(std::mem::take(&mut self.body), BODY_MAX).await
     }
 
-    /// The JSON of a VM service's report, which may be larger.
+    /// Parses the JSON body of a VM service's status report, which has a higher size limit.
     pub(super) async fn report<T: DeserializeOwned>(&mut self) -> Result<T, Refused> {
         body(std::mem::take(&mut self.body), REPORT_MAX).await
     }
 
-    /// A body with the fields of two shapes. They are read apart, because serde's `flatten` lets unknown fields pass.
+    /// Parses a `RunStart` body in two halves, because serde's `flatten` would accept unknown fields.
     pub(super) async fn joined(&mut self) -> Result<RunStart, Refused> {
         #[derive(Default, serde::Deserialize)]
         #[serde(default)]
@@ -84,16 +84,16 @@ impl Asked {
     }
 }
 
-/// A parameter of a route.
+/// The description of a query parameter.
 #[cfg_attr(not(feature = "schema"), allow(dead_code, reason = "only the description reads its kind and meaning"))]
 pub(crate) struct Parameter {
     pub(crate) name: &'static str,
-    /// Its type in a JSON schema.
+    /// The parameter's JSON Schema type.
     pub(crate) kind: &'static str,
     pub(crate) meaning: &'static str,
 }
 
-/// An argument that is made of parameters.
+/// An operation argument that is parsed from query parameters.
 pub(crate) trait FromQuery: Sized {
     const PARAMETERS: &[Parameter];
     fn take(parameters: &mut Parameters) -> Result<Self, Refusal>;
@@ -131,7 +131,7 @@ impl FromQuery for EventQuery {
     ];
 
     fn take(parameters: &mut Parameters) -> Result<Self, Refusal> {
-        // A number that is too large for the query is also too large for the journal, which says so.
+        // Saturate, so that `EventQuery::new` reports the value as out of range.
         let recent = parameters.number("recent")?.map(|recent| u32::try_from(recent).unwrap_or(u32::MAX));
         Self::new(recent, parameters.flag("follow")?.unwrap_or(true))
     }
@@ -163,13 +163,13 @@ async fn body<T: DeserializeOwned>(body: Body, max: usize) -> Result<T, Refused>
     parse(if bytes.is_empty() { b"{}" } else { &bytes })
 }
 
-/// Reads `text` as JSON of `T`, all of it.
+/// Deserializes `text` as JSON, rejecting trailing data.
 fn parse<T: DeserializeOwned>(text: &[u8]) -> Result<T, Refused> {
     let mut reader = serde_json::Deserializer::from_slice(text);
     let shape = serde_path_to_error::deserialize::<_, T>(&mut reader).map_err(|error| {
         let (path, fault) = (error.path().to_string(), error.into_inner());
         let message = fault.to_string();
-        // Text that is no JSON has no fields, and a missing field is not on the path to itself.
+        // Syntax errors have no field. The name of a missing field is only in the message, not in the path.
         let missing = message.strip_prefix("missing field `").and_then(|rest| rest.split('`').next());
         let field = missing.map(str::to_owned).or_else(|| (fault.is_data() && path != ".").then_some(path));
         let refusal = Refusal::new(Class::Usage, codes::INVALID_BODY, message.clone());
@@ -182,11 +182,11 @@ fn parse<T: DeserializeOwned>(text: &[u8]) -> Result<T, Refused> {
     Ok(shape)
 }
 
-/// The parameters of a request, taken out one by one; what is left over is refused.
+/// The query parameters that have not been consumed yet.
 pub(crate) struct Parameters(Vec<(String, String)>);
 
 impl Parameters {
-    /// The parameters of `uri`.
+    /// Parses the query string of `uri`.
     fn of(uri: &Uri) -> Result<Self, Refusal> {
         let query = Query::<Vec<(String, String)>>::try_from_uri(uri);
         query
@@ -194,7 +194,7 @@ impl Parameters {
             .map_err(|rejection| Refusal::new(Class::Usage, codes::INVALID_QUERY, rejection.body_text()))
     }
 
-    /// Takes out parameter `name` and reads it by `read`. Refused where it is given twice.
+    /// Removes the parameter `name` and parses it with `read`. Fails if it occurs more than once.
     fn take<T>(&mut self, name: &str, read: impl FnOnce(&str) -> Result<T, Refusal>) -> Result<Option<T>, Refusal> {
         let mut found = self.0.extract_if(.., |(key, _)| key == name).map(|(_, value)| value).collect::<Vec<_>>();
         match (found.pop(), found.is_empty()) {
@@ -204,19 +204,19 @@ impl Parameters {
         }
     }
 
-    /// Takes out an integer.
+    /// Removes and parses an integer parameter.
     fn number(&mut self, name: &str) -> Result<Option<u64>, Refusal> {
         self.take(name, |text| {
             text.parse().map_err(|_| Refusal::invalid(name, text, "specify a whole number, 0 or more"))
         })
     }
 
-    /// Takes out `true` or `false`.
+    /// Removes and parses a boolean parameter.
     fn flag(&mut self, name: &str) -> Result<Option<bool>, Refusal> {
         self.take(name, |text| text.parse().map_err(|_| Refusal::invalid(name, text, "specify true or false")))
     }
 
-    /// Refuses what nobody took out; `known` names what could have been given.
+    /// Fails if any parameter was not consumed. `known` lists the valid parameters for the error's remedy.
     fn end(self, known: &str) -> Result<(), Refusal> {
         match self.0.first() {
             None => Ok(()),

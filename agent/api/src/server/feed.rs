@@ -1,4 +1,4 @@
-//! Server-sent events: one JSON line an event, until either side ends.
+//! Streams server-sent events, each one line of JSON, until either side closes the stream.
 
 use std::convert::Infallible;
 
@@ -14,11 +14,11 @@ use crate::shapes::event::Event;
 use crate::shapes::settings::SettingsEvent;
 use crate::shapes::{Failure, Stream};
 
-/// An event that can be sent: its name, and its identity where a reader can come back with it.
+/// A value that can be sent as a server-sent event.
 pub(super) trait Feed: Serialize {
-    /// The event's name.
+    /// Returns the event's name.
     fn name(&self) -> &'static str;
-    /// What the reader has once it has this event: a revision, an event's number.
+    /// Returns the position that a client has reached after this event, such as a revision or an event ID.
     fn mark(&self) -> Option<u64>;
 }
 
@@ -40,17 +40,17 @@ impl Feed for Event {
     }
 }
 
-/// Sends `events` until they end or the server does. An error is sent as `event: error` and is the last.
+/// Streams `events` until they end or the server stops. An error is sent as `event: error` and closes the stream.
 ///
-/// hyper asks for the next event only once the last one has left, so that a slow reader holds no more than one here;
-/// what waits for it is bounded by the code that made the stream.
+/// hyper polls for an event only after sending the previous one, so at most one is buffered here. The producer of the
+/// stream must bound its own queue.
 pub(super) fn response<T: Feed + Send + 'static>(
     events: Stream<T>,
     mut ending: watch::Receiver<bool>,
     slot: OwnedSemaphorePermit,
 ) -> Response {
     let ended = async move {
-        // An error means that the server is gone altogether: the same to a reader.
+        // An error means that the server was dropped, which also closes the stream.
         let _ = ending.wait_for(|ending| *ending).await;
     };
     let events = stream::unfold(Some((events, slot)), |state| async move {
@@ -65,7 +65,7 @@ pub(super) fn response<T: Feed + Send + 'static>(
 }
 
 fn frame<T: Feed>(event: &T) -> Frame {
-    // JSON text has no line breaks of its own, the one thing that a data line cannot hold.
+    // Compact JSON contains no line breaks, so it fits in a single `data` line.
     let frame = Frame::default().event(event.name()).data(serde_json::to_string(event).unwrap_or_default());
     match event.mark() {
         Some(mark) => frame.id(mark.to_string()),

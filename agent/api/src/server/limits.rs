@@ -1,43 +1,42 @@
-//! The bounds of the local API. Past each the caller gets an error, and the agent goes on.
+//! Resource limits of the local API. A client that exceeds one gets an error, and the agent keeps running.
 
 use std::time::Duration;
 
-/// Concurrent connections: a VM service uses two and a command one, so that only a faulty script needs more.
+/// The maximum number of concurrent connections. A VM service uses two and a command one, so this is ample.
 pub(super) const CONNECTIONS_MAX: usize = 64;
 
-/// Connections beyond [`CONNECTIONS_MAX`] that are answered with `busy`; further ones are closed without an answer.
+/// The number of connections beyond [`CONNECTIONS_MAX`] that get a `busy` error. Any more are simply closed.
 pub(super) const TURNED_AWAY_MAX: usize = 16;
 
-/// Concurrent requests, including those whose caller has disconnected.
+/// The maximum number of concurrent requests, including those whose client has disconnected.
 pub(super) const REQUESTS_MAX: usize = 64;
 
-/// Concurrent event streams: half of the connections, so that there is always one for a command.
+/// The maximum number of concurrent event streams. Leaves half of the connections for commands.
 pub(super) const FEEDS_MAX: usize = 32;
 
-/// Bytes of a request's body.
+/// The maximum size of a request body in bytes.
 pub(super) const BODY_MAX: usize = 64 * 1024;
 
-/// Bytes of a VM service's report: 2,000 VMs at 4 KiB each, twice what one Hyper-V host may run.
+/// The maximum size of a VM service's report: 2,000 VMs at 4 KiB each, twice the limit of a Hyper-V host.
 pub(super) const REPORT_MAX: usize = 8 * 1024 * 1024;
 
-/// Bytes of a request's head: a path, a query and a few headers.
+/// The maximum size of a request line and headers in bytes.
 pub(super) const HEAD_MAX: usize = 16 * 1024;
 
-/// For how long a connection may be idle, or take over the head of a request.
+/// The timeout for receiving a request's headers, which also limits idle connections.
 pub(super) const HEAD_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// For how long a request's body may take: it comes from this machine.
+/// The timeout for receiving a request's body, which comes from the local machine.
 pub(super) const BODY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The interval of keep-alive messages in an idle event stream; a reader that gets nothing for three intervals may give
-/// up.
+/// The keep-alive interval of an idle event stream. A client may disconnect after three intervals without data.
 pub const KEEP_ALIVE: Duration = Duration::from_secs(5);
 
 /// How long requests may continue after the server was asked to stop.
 pub(super) const GRACE: Duration = Duration::from_secs(5);
 
-/// The pause after the kernel refused to accept (out of file descriptors, for one), so that the loop does not spin.
+/// The delay after `accept` fails, for example for lack of file descriptors, so that the loop does not spin.
 pub(super) const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// Connections that wait in the kernel to be accepted.
+/// The length of the socket's listen backlog.
 pub(super) const BACKLOG: i32 = 64;

@@ -1,17 +1,16 @@
-//! The local API: HTTP/JSON over a unix socket, for the command line and for a VM service.
+//! The server of the local API: HTTP and JSON over a Unix socket, used by the command line and the VM service.
 //!
-//! [`LocalSocket::bind`] takes the socket for as long as the agent lives; [`serve`] answers on it until it is told to
-//! stop. Each route is one call of [`crate::shapes::Operations`]; nothing is decided here. Every failure has the same
-//! form, whatever it is: `{"error": {class, code, message, field, remedy}}`, under an HTTP status that follows its
-//! class.
+//! [`LocalSocket::bind`] claims the socket for the agent's lifetime, and [`serve`] handles requests until shutdown.
+//! Each route calls one method of [`crate::shapes::Operations`] and has no logic of its own. Every error has the form
+//! `{"error": {class, code, message, field, remedy}}`, with an HTTP status that follows from its class.
 //!
 //! ```text
-//! connection -> slot (limits) -> request -> slot -> a task of its own -> Operations -> JSON
-//!                                        -> feed slot -> server-sent events until either side ends
+//! connection -> connection slot -> request -> request slot -> spawned task -> Operations -> JSON
+//!                                          -> stream slot -> server-sent events until either side closes
 //! ```
 //!
-//! A request runs in a task of its own, so that a caller who hangs up leaves nothing half done, and a panic costs one
-//! answer.
+//! Each request runs in its own task, so a client that disconnects leaves nothing half done, and a panic affects only
+//! one response.
 
 mod accepting;
 pub(crate) mod answer;

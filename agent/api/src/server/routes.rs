@@ -1,4 +1,4 @@
-//! Which request is which operation.
+//! Routes HTTP requests to the operations declared in `shapes::table`.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -23,7 +23,7 @@ use crate::shapes::Operations;
 use crate::shapes::table::names::*;
 use crate::shapes::table::{operations, site_operations};
 
-/// What every route shares.
+/// The state shared by all routes.
 #[derive(Clone)]
 struct Api {
     operations: Arc<dyn Operations>,
@@ -35,7 +35,7 @@ struct Api {
 type Answer = Result<Response, Refused>;
 
 impl Api {
-    /// Runs one operation to its end in a task of its own, whether or not the caller still listens.
+    /// Runs an operation to completion in its own task, even if the client disconnects.
     async fn call<T, F>(self, operation: impl FnOnce(Arc<dyn Operations>) -> F) -> Answer
     where
         F: Future<Output = Result<T, Refusal>> + Send + 'static,
@@ -52,7 +52,7 @@ impl Api {
         .await
     }
 
-    /// The one task for all operations: each of another type would have some kilobytes of code of its own.
+    /// Spawns `work` and awaits it. The future is boxed because each spawned type adds kilobytes of code.
     async fn finish(work: BoxFuture<'static, Result<Response, Refusal>>) -> Answer {
         match tokio::spawn(work).await {
             Ok(answer) => Ok(answer?),
@@ -65,7 +65,7 @@ impl Api {
         }
     }
 
-    /// Runs an operation that changes nothing, for as long as the caller listens.
+    /// Runs an operation that is safe to cancel, and cancels it if the client disconnects.
     async fn read<T, F>(self, operation: impl FnOnce(Arc<dyn Operations>) -> F) -> Answer
     where
         F: Future<Output = Result<T, Refusal>> + Send + 'static,
@@ -97,10 +97,10 @@ impl Api {
     }
 }
 
-/// A method, a path, and what answers them.
+/// An HTTP method, a path and their handler.
 type Route = (MethodFilter, &'static str, fn(Api, Asked) -> BoxFuture<'static, Answer>);
 
-/// The routes of a table. `reach`, where this is used, leads from an agent to the table's trait.
+/// Builds the routes of an operation table. The caller defines `reach`, which maps an agent to the table's trait.
 macro_rules! routes {
     ($this:ident; $($(#[doc = $doc:literal])* $method:ident $path:literal $(=> $command:literal)?
         $how:ident $name:ident($($kind:ident $argument:ident: $shape:ty),*) -> Result<$answer:ty, Refusal> $default:tt)*) => {
@@ -127,7 +127,7 @@ fn site_routes() -> Vec<Route> {
     site_operations!(routes)
 }
 
-/// Every route of the local API.
+/// Builds the router for the whole local API.
 pub(super) fn router(operations: Arc<dyn Operations>, ending: watch::Receiver<bool>) -> Router {
     let requests = Arc::new(Semaphore::new(REQUESTS_MAX));
     let feeds = Arc::new(Semaphore::new(FEEDS_MAX));

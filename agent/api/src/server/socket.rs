@@ -1,8 +1,7 @@
-//! The agent's unix socket: only its own user and root can open it, and two agents never share one.
+//! The agent's Unix socket. Only root, the agent's user and an optional group can connect, and no two agents share it.
 //!
-//! A lock file beside the socket says whether its agent lives, so that the socket file of a dead one can be replaced
-//! and that of a live one never is. The file mode is set between `bind` and `listen`: while the socket has another
-//! mode, nobody can connect.
+//! A lock file next to the socket shows whether its agent is alive, so that only a stale socket is ever replaced. The
+//! file mode is set between `bind` and `listen`, so nobody can connect before it applies.
 
 use std::fs::{self, DirBuilder, File, OpenOptions, Permissions, TryLockError};
 use std::io::{self, ErrorKind};
@@ -18,22 +17,23 @@ use tokio::net::UnixListener;
 use super::limits::BACKLOG;
 use crate::codes;
 
-/// The agent's socket, listening. Dropping it removes the file.
+/// The agent's listening socket. Dropping it removes the socket file.
 #[derive(Debug)]
 pub struct LocalSocket {
     pub(super) listener: UnixListener,
-    /// Whether a group may use it: then the file's mode alone decides who connects.
+    /// Whether the socket is shared with a group. If so, only the file mode controls access.
     pub(super) is_shared: bool,
     path: PathBuf,
-    /// Device and inode of the socket file, so that only our own is removed.
+    /// The device and inode of the socket file, so that `drop` never removes another process's socket.
     identity: (u64, u64),
-    /// Held for as long as the socket lives; the kernel drops it with the process.
+    /// The lock file, held for the socket's lifetime. The kernel releases the lock if the process dies.
     _lock: File,
 }
 
 impl LocalSocket {
-    /// Takes `path`. Its folder is made (0700) where it is missing. Refused with `socket_in_use` where another agent
-    /// lives there, and where `path` is something else than a socket. Must be called within a tokio runtime.
+    /// Listens on `path`, creating its directory with mode 0700 if needed. Must be called within a tokio runtime.
+    ///
+    /// Fails with `socket_in_use` if another agent uses `path`, or with `not_a_socket` if it is another kind of file.
     pub fn bind(path: &Path) -> Result<Self, Refusal> {
         let address = SocketAddrUnix::new(path).map_err(|_| {
             let shown = path.display().to_string();
@@ -54,9 +54,9 @@ impl LocalSocket {
         Ok(Self { listener, path: path.to_owned(), identity: (file.dev(), file.ino()), _lock: lock, is_shared: false })
     }
 
-    /// Lets the members of the group `name` use it, if this machine has that group.
+    /// Gives the group `name` access to the socket. Does nothing if the group does not exist.
     pub fn share_with(&mut self, name: &str) -> Result<(), Refusal> {
-        // Not by the C library, whose look-ups a static program does not have.
+        // Parse the file directly, because a statically linked program cannot use the C library's lookups.
         let groups = fs::read_to_string("/etc/group").unwrap_or_default();
         let number = |line: &str| line.strip_prefix(name)?.strip_prefix(':')?.split(':').nth(1)?.parse().ok();
         let Some(group) = groups.lines().find_map(number) else { return Ok(()) };
@@ -67,7 +67,7 @@ impl LocalSocket {
         Ok(())
     }
 
-    /// Where it is.
+    /// Returns the path of the socket.
     pub fn path(&self) -> &Path {
         &self.path
     }
@@ -87,7 +87,7 @@ fn socket() -> Result<rustix::fd::OwnedFd, Errno> {
     socket_with(AddressFamily::UNIX, SocketType::STREAM, flags, None)
 }
 
-/// Takes the lock beside `path`; its holder is the socket's agent.
+/// Locks `<path>.lock`, which makes this agent the owner of the socket.
 fn lock(path: &Path) -> Result<File, Refusal> {
     let mut beside = path.as_os_str().to_owned();
     beside.push(".lock");
@@ -101,8 +101,8 @@ fn lock(path: &Path) -> Result<File, Refusal> {
     }
 }
 
-/// Removes the socket file of a dead agent. The lock is held, so no agent of this kind lives there; a connection that
-/// is accepted means that another program does.
+/// Removes the socket file of a dead agent. Holding the lock rules out another agent, but not another program, so this
+/// first checks that nothing accepts connections.
 fn clear(path: &Path, address: &SocketAddrUnix) -> Result<(), Refusal> {
     let file = match fs::symlink_metadata(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
@@ -118,7 +118,7 @@ fn clear(path: &Path, address: &SocketAddrUnix) -> Result<(), Refusal> {
     let probe = socket().map_err(|error| failed("probe", path, &error.into()))?;
     match connect(&probe, address) {
         Err(Errno::CONNREFUSED | Errno::NOENT) => {}
-        // Accepted, or its queue is full (EAGAIN): somebody listens.
+        // A full backlog (EAGAIN) also means that a process is listening.
         Ok(()) | Err(Errno::AGAIN) => return Err(in_use(path)),
         Err(error) => return Err(failed("probe", path, &error.into())),
     }

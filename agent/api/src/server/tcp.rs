@@ -1,4 +1,4 @@
-//! Serves routes over TCP within bounds: the metrics, and the page of `landfall web`.
+//! An HTTP server over TCP with a connection limit, used for the metrics and for `landfall web`.
 
 use std::convert::Infallible;
 
@@ -11,10 +11,10 @@ use tokio::task::JoinSet;
 
 use super::limits::{ACCEPT_PAUSE, HEAD_MAX, HEAD_TIMEOUT};
 
-/// The most connections; further ones wait. A browser opens six.
+/// The maximum number of concurrent connections, beyond which clients wait. A browser opens six.
 const CONNECTIONS_MAX: usize = 32;
 
-/// Answers until it is dropped.
+/// Serves `router` until the future is dropped.
 pub(crate) async fn serve(listener: TcpListener, router: Router) -> Infallible {
     let (mut connections, mut http) = (JoinSet::new(), http1::Builder::new());
     http.timer(TokioTimer::new()).header_read_timeout(HEAD_TIMEOUT).max_buf_size(HEAD_MAX).keep_alive(false);

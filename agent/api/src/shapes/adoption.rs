@@ -1,32 +1,32 @@
-//! `site adopt`: VMs whose home is gone for good stay where they run.
+//! Types for `site adopt`, which keeps failed-over VMs here permanently after their home site is lost.
 
 use landfall_proto::id::{Fqdn, VmId};
 use serde::{Deserialize, Serialize};
 
-/// Which VMs are to stay.
+/// The request of `site adopt`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(default, deny_unknown_fields)]
 pub struct SiteAdopt {
-    /// Their home, by its name or its CAP, if VMs of several sites run here.
+    /// The name or CAP of the VMs' home site. Required if VMs from several sites run here.
     pub site: Option<String>,
-    /// VMs that keep their home, by name or UUID.
+    /// VMs not to adopt, by name or UUID.
     pub except: Vec<String>,
-    /// Only says what would be done.
+    /// Reports what would be done, without changing anything.
     pub dry_run: bool,
-    /// The home's name or CAP as a confirmation; or `yes`.
+    /// The home site's name or CAP, as confirmation. Required unless `yes` is set.
     pub name: Option<String>,
-    /// Asks for no name.
+    /// Confirms the request without `name`.
     pub yes: bool,
 }
 
-/// What has been done, or would be.
+/// The response to `site adopt` or its dry run.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct SiteAdopted {
-    /// Their former home.
+    /// The VMs' former home site.
     pub from: Fqdn,
-    /// The VMs.
+    /// The adopted VMs.
     pub vms: Vec<AdoptedVm>,
 }
 
@@ -34,10 +34,10 @@ pub struct SiteAdopted {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct AdoptedVm {
-    /// Its identity.
+    /// The VM's UUID.
     pub uuid: VmId,
-    /// Its name: data only.
+    /// The VM's name, for display only.
     pub name: String,
-    /// The site that it replicates to; null if it has no replica.
+    /// The site to which the VM replicates, or null if it has no replica.
     pub replicates_to: Option<Fqdn>,
 }

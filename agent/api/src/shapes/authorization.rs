@@ -1,4 +1,4 @@
-//! Which primaries may replicate into this cluster.
+//! Types for the authorization table, which lists the primary sites that may replicate to this site.
 
 use std::collections::BTreeSet;
 
@@ -8,19 +8,19 @@ use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::shapes::vm::NamedVm;
 
-/// An entry of the authorization table: what `authorization add` takes and answers.
+/// An entry of the authorization table, and the request and response of `authorization add`.
 ///
-/// The primary is its key: adding one that exists replaces it, and withdraws its trust; its limits stay. New replicas are stored at
-/// `storage`; replicas that exist stay where they are.
+/// Entries are keyed by `primary`. Adding an existing primary replaces its entry and revokes its trust, but keeps its
+/// limits. `storage` applies only to new replicas.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct Authorization {
-    /// The primary's CAP or FQDN, or `*` as the whole first label.
+    /// The primary's CAP or FQDN. The first label may be the wildcard `*`.
     pub primary: PrimaryPattern,
-    /// Where its replicas are stored, by the storage location's name.
+    /// The name of the storage location for the primary's replicas.
     pub storage: StorageName,
-    /// The trust group: a replica takes data from entries of the same group as the one it was created under.
+    /// The trust group. A replica accepts data only from primaries in the group under which it was created.
     pub trust_group: TrustGroup,
 }
 
@@ -31,14 +31,14 @@ pub struct AuthorizationStatus {
     /// The entry.
     #[serde(flatten)]
     pub entry: Authorization,
-    /// Whether the paths, programs and devices in the definitions of its VMs are used here. Left out if not, because
-    /// readers of version 0.1.0 refuse fields that they do not know.
+    /// Whether the paths, programs and devices in the primary's VM definitions are used here. Omitted if false, because
+    /// version 0.1.0 clients reject unknown fields.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub trusted: bool,
-    /// The most that its replicas may take on a node. Left out if there is no limit.
+    /// The disk space that the primary's replicas may use on each host. Omitted if unlimited.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub quota_bytes: Option<u64>,
-    /// The networks that its VMs may join. Left out if they may join any.
+    /// The networks to which the primary's VMs may connect. Omitted if all are allowed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub networks: Option<BTreeSet<String>>,
 }
@@ -49,26 +49,26 @@ impl From<Authorization> for AuthorizationStatus {
     }
 }
 
-/// `authorization add` with trust or limits. What it does not name stays as the primary has it.
+/// The request of `authorization add` with trust or limits. Omitted fields are left unchanged.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(default, deny_unknown_fields)]
 pub struct AuthorizationChange {
     /// Whether the primary is trusted.
     pub trusted: Option<bool>,
-    /// Another storage location.
+    /// The new storage location.
     pub storage: Option<StorageName>,
-    /// Another trust group.
+    /// The new trust group.
     pub trust_group: Option<TrustGroup>,
-    /// Another quota; `null` removes it.
+    /// The new quota, or `null` to remove the quota.
     #[serde(deserialize_with = "given", skip_serializing_if = "Option::is_none")]
     pub quota_bytes: Option<Quota>,
-    /// Other networks; `null` allows any.
+    /// The new list of allowed networks, or `null` to allow all.
     #[serde(deserialize_with = "given", skip_serializing_if = "Option::is_none")]
     pub networks: Option<Networks>,
 }
 
-/// Reads a field for which `null` is a value, and not the same as leaving it out.
+/// Deserializes a field for which an explicit `null` differs from omitting the field.
 fn given<'de, D: Deserializer<'de>, T: Deserialize<'de>>(deserializer: D) -> Result<Option<T>, D::Error> {
     T::deserialize(deserializer).map(Some)
 }
@@ -79,7 +79,7 @@ impl From<AuthorizationChange> for Amendment {
     }
 }
 
-/// The trust group of an entry that names none, as Hyper-V's console calls it.
+/// The default trust group, named as in the Hyper-V console.
 pub const DEFAULT_TRUST_GROUP: &str = "DEFAULT";
 
 impl From<AuthorizationEntry> for Authorization {
@@ -94,12 +94,12 @@ impl From<Authorization> for AuthorizationEntry {
     }
 }
 
-/// The answer of `authorization remove`, and of its dry run: what would be so.
+/// The response to `authorization remove` or its dry run.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct AuthorizationRemoved {
-    /// The entry that is gone.
+    /// The primary whose entry was removed.
     pub primary: PrimaryPattern,
-    /// The VMs that lived under it: their replication stopped.
+    /// The VMs whose replication depended on the entry and has stopped.
     pub stopped: Vec<NamedVm>,
 }

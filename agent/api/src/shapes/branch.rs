@@ -1,4 +1,4 @@
-//! A branch that gave way to another one, and is kept.
+//! Types for retained branches. A branch is a diverged version of a VM's disks, kept after another version won.
 
 use std::path::PathBuf;
 
@@ -8,53 +8,53 @@ use serde::{Deserialize, Serialize};
 
 use super::{Utc, WaitSeconds};
 
-/// A kept branch, as `failover status` shows it.
+/// A retained branch, as listed by `failover status`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[non_exhaustive]
 pub struct BranchStatus {
-    /// Its identity, 32 hex digits.
+    /// The branch ID, as 32 hex digits.
     pub branch: String,
-    /// The node that keeps it.
+    /// The host that stores the branch.
     pub node: NodeName,
-    /// The point that its images are based on; null if they are whole by themselves.
+    /// The recovery point on which the branch's images are based, or null if they are self-contained.
     pub point: Option<u64>,
-    /// Its images on that node.
+    /// The paths of the branch's images on `node`.
     pub files: Vec<PathBuf>,
-    /// When it is removed; null if only `failover discard` does that.
+    /// When the branch will be deleted, or null if it remains until `failover discard`.
     pub expires_at: Option<Utc>,
 }
 
 impl BranchStatus {
-    /// The branch that `node` keeps.
+    /// Creates the status of a branch stored on `node`.
     pub fn of(KeptBranch { id, point, files, expires_at }: KeptBranch, node: NodeName) -> Self {
         let files = files.into_iter().map(Into::into).collect();
         Self { branch: id.to_string(), node, point, files, expires_at: expires_at.map(Into::into) }
     }
 }
 
-/// `point export --branch`: writes each disk of a branch as one raw image into a folder of the node that keeps it.
+/// The request of `point export --branch`, which writes each disk as a raw image on the branch's host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct BranchExport {
-    /// The branch, 32 hex digits.
+    /// The branch ID, as 32 hex digits.
     pub branch: String,
-    /// The folder, absolute. It is created; an image that exists there is never overwritten.
+    /// The absolute path of the output directory, which is created if needed. Existing images are never overwritten.
     pub dir: PathBuf,
-    /// Wait at most this long; the work then continues. By default the wait has no limit.
+    /// The maximum time to wait, after which the export continues in the background. Unlimited by default.
     #[serde(default)]
     pub wait_seconds: Option<WaitSeconds>,
 }
 
-/// Its answer.
+/// The response to `point export --branch`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct BranchExported {
-    /// The branch.
+    /// The branch ID.
     pub branch: String,
-    /// The node that has the images.
+    /// The host on which the images were written.
     pub node: NodeName,
-    /// The images.
+    /// The paths of the exported images.
     pub files: Vec<PathBuf>,
 }

@@ -1,4 +1,4 @@
-//! The broker: the role of answering primaries.
+//! Types for the broker: the leader's role of serving primary sites at the client access point (CAP).
 
 use std::net::IpAddr;
 
@@ -8,44 +8,44 @@ use serde::{Deserialize, Serialize};
 use crate::shapes::Utc;
 use crate::shapes::cap_address::CapAddressStatus;
 
-/// `broker status`.
+/// The response to `broker status`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct BrokerStatus {
     /// The name of the client access point.
     pub cap: Fqdn,
-    /// The agent that owns it now; null while there is none.
+    /// The site's leader, or null if there is none.
     pub owner: Option<NodeName>,
-    /// Since when, by the owner's clock.
+    /// When the leader took over, by its own clock.
     pub owner_since: Option<Utc>,
-    /// The position of its claim: the fencing token of everything it does.
+    /// The leader's term: the log position of its claim, used as a fencing token.
     pub term: Option<Term>,
-    /// The CAP's own address; null where it has none.
+    /// The CAP's floating IP address, or null if none is configured.
     pub address: Option<IpAddr>,
-    /// All there is to know of it; null where the CAP has none.
+    /// The full status of the floating IP address, or null if none is configured.
     pub cap_address: Option<CapAddressStatus>,
 }
 
-/// `broker move`: gives the CAP to another node.
+/// The request of `broker move`, which makes another host the leader.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct BrokerMove {
-    /// The new owner.
+    /// The new leader.
     pub to: NodeName,
 }
 
-/// The answer of `broker move`.
+/// The response to `broker move`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct BrokerMoved {
     /// The name of the client access point.
     pub cap: Fqdn,
-    /// The agent that owns it now.
+    /// The new leader.
     pub owner: NodeName,
-    /// The position of its claim.
+    /// The new leader's term.
     pub term: Term,
-    /// How long no node acted as the owner, at most: from when the old owner stopped until it was notified that the new
-    /// one acts; 0 where that node owned it already.
+    /// An upper bound on the time without a leader: from when the old leader stopped until it learned that the new one
+    /// was active. 0 if the host was already the leader.
     pub gap_ms: u64,
 }

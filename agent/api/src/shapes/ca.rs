@@ -1,4 +1,4 @@
-//! The cluster's CA, and its rotation.
+//! Types for the site's certificate authority (CA) and its rotation.
 
 use landfall_proto::id::{ClusterName, Fqdn, NodeName};
 use serde::{Deserialize, Serialize};
@@ -6,35 +6,35 @@ use serde::{Deserialize, Serialize};
 use crate::shapes::hex::KeyHex;
 use crate::shapes::{Utc, WaitSeconds};
 
-/// `cluster rotate-ca`: has a new CA take the present one's place.
+/// The request of `cluster rotate-ca`, which replaces the site's CA.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct ClusterRotateCa {
-    /// Only say what would be done, and what stands in the way.
+    /// Reports what would be done and what prevents it, without changing anything.
     #[serde(default)]
     pub dry_run: bool,
-    /// End the rotation that is under way without those that have not followed.
+    /// Finishes the current rotation without waiting for hosts and peers that have not switched.
     #[serde(default)]
     pub finish: bool,
-    /// Wait until the old CA is retired.
+    /// How long to wait for the old CA to be retired.
     #[serde(default)]
     pub wait_seconds: Option<WaitSeconds>,
 }
 
-/// The answer of `cluster rotate-ca`.
+/// The response to `cluster rotate-ca`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct ClusterRotation {
-    /// The cluster.
+    /// The site's name.
     pub cluster: ClusterName,
-    /// Whether anything was done; false where only that was asked.
+    /// Whether anything was changed. False for a dry run.
     pub rotated: bool,
-    /// Its CAs, as they are now.
+    /// The current state of the site's CAs.
     pub ca: CaStatus,
-    /// Nodes that did not get the new CA's key, or would not: they ask for it once they are back.
+    /// Hosts that did not, or would not, receive the new CA's key. They request it when they reconnect.
     pub missed: Vec<NodeName>,
-    /// Nodes and peers that were given up, a sentence each with what to do there.
+    /// One message for each host or peer that the rotation left behind, with instructions for fixing it.
     pub given_up: Vec<String>,
 }
 
@@ -42,28 +42,28 @@ pub struct ClusterRotation {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct CaStatus {
-    /// The fingerprint of the one that counts; while it is rotated, of the old one.
+    /// The fingerprint of the current CA. During a rotation, this is the old CA.
     pub present: KeyHex,
-    /// The rotation that is under way.
+    /// The rotation in progress, if any.
     pub rotation: Option<CaRotation>,
 }
 
-/// A new CA that is taking the old one's place: both count.
+/// A CA rotation in progress, during which both CAs are trusted.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct CaRotation {
     /// The fingerprint of the new CA.
     pub next: KeyHex,
-    /// When it began.
+    /// When the rotation started.
     pub begun_at: Utc,
-    /// When the old one is retired at the latest, even if some members or peers have not switched.
+    /// The deadline at which the old CA is retired, even if some hosts or peers have not switched.
     pub ends_by: Utc,
-    /// Members with a certificate of the new CA.
+    /// Hosts that have a certificate from the new CA.
     pub renewed: Vec<NodeName>,
-    /// Members without one.
+    /// Hosts that do not yet have a certificate from the new CA.
     pub waits_for_nodes: Vec<NodeName>,
     /// Peers that have committed the new CA.
     pub followed: Vec<Fqdn>,
-    /// Peers that have not.
+    /// Peers that have not yet committed the new CA.
     pub waits_for_peers: Vec<Fqdn>,
 }

@@ -1,4 +1,4 @@
-//! The cluster: its members and whether it can decide.
+//! Types for the `cluster` commands: a site's membership and quorum.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -14,30 +14,30 @@ use crate::shapes::cap_address::CapAddressStatus;
 use crate::shapes::failure::ErrorBody;
 use crate::shapes::node::{MemberRole, NodeState};
 
-/// `cluster init`: founds a cluster with this agent as its only member.
+/// The request of `cluster init`, which creates a site with this host as its only member.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct ClusterInit {
     /// The cluster's display name.
     pub name: ClusterName,
-    /// The name of its client access point; where there is none, the `fqdn` of the node's file is its connection point.
+    /// The DNS name of the site's client access point (CAP). Defaults to `fqdn` in the configuration file.
     #[serde(default)]
     pub cap: Option<Fqdn>,
-    /// Its own address, which moves with its owner: with its mask, one of each family at most. None where empty.
+    /// Optional floating IP addresses that follow the leader, with prefix lengths. At most one per address family.
     #[serde(default)]
     pub cap_address: Vec<HostAddress>,
-    /// The interface that has it, on every node whose file names no other one.
+    /// The interface for the floating addresses. A host's configuration file can override it.
     #[serde(default)]
     pub cap_interface: Option<InterfaceName>,
 }
 
-/// `cluster join`: makes this agent a member of an existing cluster.
+/// The request of `cluster join`, which adds this host to an existing site.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct ClusterJoin {
-    /// What `token create` printed there.
+    /// The token that `token create` printed on a member of the site.
     pub token: String,
 }
 
@@ -47,100 +47,100 @@ impl std::fmt::Debug for ClusterJoin {
     }
 }
 
-/// `cluster leave`: takes the asked agent's node out of its cluster.
+/// The request of `cluster leave`, which removes this host from its site.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct ClusterLeave {
-    /// Leave even where the cluster loses its quorum, or the only copy of something.
+    /// Leaves even if the site would lose its quorum or the only copy of some data.
     #[serde(default)]
     pub force: bool,
-    /// How long its replicas may take to be moved away.
+    /// How long to wait for the host's replicas to move to other hosts.
     #[serde(default)]
     pub wait_seconds: Option<WaitSeconds>,
 }
 
-/// The answer of `cluster leave`: the agent belongs to no cluster now, and waits for init or join.
+/// The response to `cluster leave`. The agent now waits for `cluster init` or `cluster join`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct ClusterLeft {
-    /// The node.
+    /// The host that left.
     pub node: NodeName,
-    /// The cluster that it has left.
+    /// The site that the host left.
     pub cluster: ClusterName,
-    /// The folder with the state that it had as a member, its key included.
+    /// The directory in which the host's former state, including its key, was saved.
     pub set_aside: PathBuf,
-    /// What force left to be done.
+    /// The cleanup that remains to be done because `force` was used.
     pub warnings: Vec<String>,
 }
 
-/// `cluster recover`: starts the cluster's next incarnation with the node of the requested agent alone.
+/// The request of `cluster recover`, which starts a new incarnation of the site with only this host.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct ClusterRecover {
-    /// The operator is sure that the others are gone for good, and knows what is given up.
+    /// Confirms that the other hosts are permanently lost, and accepts the consequences.
     #[serde(default)]
     pub yes: bool,
-    /// Only say what would be given up.
+    /// Reports what would be lost, without changing anything.
     #[serde(default)]
     pub dry_run: bool,
 }
 
-/// The answer of `cluster recover`.
+/// The response to `cluster recover`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct ClusterRecovered {
-    /// The node.
+    /// The surviving host.
     pub node: NodeName,
-    /// The cluster.
+    /// The site's name.
     pub cluster: ClusterName,
-    /// Whether it was done; false where only that was asked.
+    /// Whether the site was recovered. False for a dry run.
     pub recovered: bool,
-    /// The cluster's incarnation, counted from 0: the one that has started, or would start.
+    /// The site's new incarnation. Incarnations start at 0 and increase with each recovery.
     pub incarnation: u16,
-    /// The members that are none any more, or would be.
+    /// The hosts that were, or would be, removed from the site.
     pub removed: Vec<NodeName>,
-    /// What is given up, a sentence each.
+    /// Descriptions of what the recovery loses.
     pub lost: Vec<String>,
-    /// What to do afterwards, a sentence each.
+    /// The steps to take after the recovery.
     pub next: Vec<String>,
-    /// Why it would be refused.
+    /// The errors that would prevent the recovery.
     pub blockers: Vec<ErrorBody>,
 }
 
-/// `cluster status`: the cluster as the asked agent sees it. Also the answer of `cluster init` and `cluster join`.
+/// The site as seen by the responding agent. Returned by `cluster status`, `cluster init` and `cluster join`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct ClusterStatus {
     /// The cluster's display name.
     pub cluster: ClusterName,
-    /// The name of its client access point.
+    /// The DNS name of the site's client access point (CAP).
     pub cap: Fqdn,
-    /// The agent that answers.
+    /// The responding host.
     pub node: NodeName,
-    /// What it is in the cluster.
+    /// The responding host's role in consensus.
     pub role: MemberRole,
-    /// The agent that owns the CAP now, where this one knows of one.
+    /// The site's leader, if known.
     pub owner: Option<NodeName>,
-    /// The owner's term.
+    /// The leader's term.
     pub term: Option<Term>,
-    /// Whether a majority of the voters has answered this agent within a lease.
+    /// Whether a majority of the voters has responded to this agent within one lease period.
     pub quorate: bool,
-    /// What the cluster speaks: the lowest level of its members.
+    /// The site's format version, which is the lowest level among its members.
     #[serde(default)]
     pub level: Level,
     /// The revision of the settings that this agent has applied.
     pub settings_revision: Revision,
-    /// Every member, by id.
+    /// All members, sorted by ID.
     pub members: Vec<MemberStatus>,
-    /// The CAP's own address; null where it has none.
+    /// The CAP's floating IP address, or null if none is configured.
     pub cap_address: Option<CapAddressStatus>,
-    /// Its CA, and the rotation of it that is under way.
+    /// The site's CA, and any rotation in progress.
     pub ca: CaStatus,
     /// How many voters can be lost at the same time before the cluster loses its quorum.
     pub tolerates_losses: u32,
-    /// What an operator should know, a sentence each: two voters that survive no loss, a clock that is off.
+    /// Warnings for the operator, for example about clock skew or too few voters.
     pub warnings: Vec<String>,
 }
 
@@ -148,20 +148,20 @@ pub struct ClusterStatus {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct MemberStatus {
-    /// Its name.
+    /// The host's name.
     pub node: NodeName,
-    /// Its member id.
+    /// The host's member ID.
     pub id: MemberId,
-    /// Whether it votes.
+    /// The host's role in consensus.
     pub role: MemberRole,
-    /// Whether it answers.
+    /// Whether the host is reachable.
     pub state: NodeState,
-    /// Its control address.
+    /// The host's control address.
     pub address: SocketAddr,
-    /// Its version of Landfall; null where it has not said so.
+    /// The host's Landfall version, or null if it has not reported one.
     #[serde(default)]
     pub version: Option<String>,
-    /// What it speaks: a number that grows with each new form of messages and stored values.
+    /// The host's format version, which increases with each new format of messages or stored values.
     #[serde(default)]
     pub level: Option<Level>,
 }

@@ -1,65 +1,65 @@
-//! `site connect`: TCP connections to the copies of a drill, one request for each piece.
+//! Types for `site connect`, which tunnels TCP to a drill's test VMs, with one request per chunk of data.
 
 use landfall_proto::id::VmId;
 use serde::{Deserialize, Serialize};
 
 use crate::codes;
 
-/// The most bytes of one piece.
+/// The maximum size of one chunk in bytes.
 pub const PIECE_MAX: usize = 32 << 10;
-/// The code of the refusal to open more connections at a time.
+/// The error code returned when too many connections are open.
 pub const TOO_MANY: &str = codes::TOO_MANY_CONNECTIONS;
 
-/// What is done with a connection.
+/// An operation on a TCP connection to a test VM.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(tag = "action", rename_all = "snake_case", deny_unknown_fields)]
 pub enum ConnectionRequest {
-    /// Only finds out whether the port is open.
+    /// Checks whether the port is open.
     Try {
-        /// The copy's TCP port.
+        /// The test VM's TCP port.
         port: u16,
     },
-    /// Opens one. It ends if no request names it for two minutes.
+    /// Opens a connection, which is closed after two minutes without a request.
     Open {
-        /// The copy's TCP port.
+        /// The test VM's TCP port.
         port: u16,
     },
-    /// Sends as much as the copy takes within a second.
+    /// Sends as much data as the test VM accepts within one second.
     Send {
-        /// Its number.
+        /// The connection ID.
         connection: u64,
-        /// How many bytes were sent before.
+        /// The number of bytes sent so far.
         offset: u64,
-        /// At most 32 KiB, in Base64. None end this direction.
+        /// At most 32 KiB, in Base64. An empty string shuts down the sending direction.
         data: String,
     },
-    /// Waits a second for bytes of the copy.
+    /// Waits up to one second for data from the test VM.
     Receive {
-        /// Its number.
+        /// The connection ID.
         connection: u64,
-        /// How many bytes were received before.
+        /// The number of bytes received so far.
         offset: u64,
     },
-    /// Ends it.
+    /// Closes the connection.
     Close {
-        /// Its number.
+        /// The connection ID.
         connection: u64,
     },
 }
 
-/// What has come of it.
+/// The result of an operation on a connection.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct ConnectionStatus {
-    /// The VM.
+    /// The VM's UUID.
     pub uuid: VmId,
-    /// The number of the connection.
+    /// The connection ID.
     pub connection: u64,
-    /// How many of the bytes were sent.
+    /// The number of bytes that this request sent.
     pub sent: u64,
-    /// What was received, in Base64.
+    /// The received data, in Base64.
     pub data: String,
-    /// Whether the copy sends no more.
+    /// Whether the test VM has closed its side of the connection.
     pub has_ended: bool,
 }

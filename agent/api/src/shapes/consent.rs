@@ -1,37 +1,37 @@
-//! `failover allow`: consent at a VM's home to something that a failback would otherwise refuse.
+//! Types for `failover allow`, with which a VM's home site approves a failback that would otherwise be refused.
 
 use landfall_proto::id::VmId;
 use serde::{Deserialize, Serialize};
 
-/// What a failback may do to one VM. It applies until the VM is home.
+/// The exceptions to approve for one VM. They apply until the VM has failed back.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(default, deny_unknown_fields)]
 #[non_exhaustive]
 pub struct FailbackAllow {
-    /// An encrypted disk may come home without encryption.
+    /// Allows an encrypted disk to fail back without encryption.
     pub unencrypted: bool,
-    /// Its images may be overwritten, although an unreachable host may use them.
+    /// Allows overwriting the VM's images, even though an unreachable host may be using them.
     pub overwrite: bool,
     /// The VM's name, as a confirmation.
     pub name: Option<String>,
-    /// Asks for no name.
+    /// Confirms the request without `name`.
     pub yes: bool,
 }
 
-/// The answer of `failover allow`.
+/// The response to `failover allow`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[non_exhaustive]
 pub struct FailbackAllowed {
-    /// The VM.
+    /// The VM's UUID.
     pub uuid: VmId,
-    /// What is allowed now.
+    /// A description of what is now allowed.
     pub summary: String,
 }
 
 impl FailbackAllowed {
-    /// The answer for the VM `uuid`.
+    /// Creates the response for the VM `uuid`.
     pub fn new(uuid: VmId, summary: String) -> Self {
         Self { uuid, summary }
     }

@@ -1,19 +1,18 @@
-//! What `vm disable` answers.
+//! The response to `vm disable`.
 
 use landfall_proto::id::VmId;
 use serde::{Deserialize, Serialize};
 
-/// A VM whose replication has ended.
+/// A VM whose replication was disabled.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct VmDisabled {
-    /// Its identity.
+    /// The VM's UUID.
     pub uuid: VmId,
-    /// Its name: data only.
+    /// The VM's name, for display only.
     pub name: String,
-    /// Why the replica's cluster still has the replica: it could not be notified, or it refused.
+    /// Why the other site still has the replica, if it could not be notified or refused the request.
     pub replica_left: Option<String>,
-    /// Whether that cluster is notified automatically once it answers; otherwise it keeps the replica until the same
-    /// command is given there.
+    /// Whether the other site is notified automatically when it reconnects. If not, run `vm disable` there too.
     pub ends_by_itself: bool,
 }

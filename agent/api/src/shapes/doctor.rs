@@ -1,4 +1,4 @@
-//! `doctor`: what is wrong with this node, its cluster and its peers, and what to do about it.
+//! Types for `doctor`, which reports problems with this host, its site and its peers, along with remedies.
 
 use std::fmt::Display;
 
@@ -8,79 +8,79 @@ use serde::{Deserialize, Serialize};
 
 use crate::shapes::Utc;
 
-/// How bad a finding is.
+/// The severity of a finding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum Level {
     /// Nothing is wrong.
     Ok,
-    /// An operator should check this soon: it works, but it will fail soon or after the next loss.
+    /// Needs attention soon: something will stop working with time or after the next failure.
     Warning,
-    /// An operator should check this now: something does not work.
+    /// Needs attention now: something is not working.
     Critical,
 }
 
-/// One thing that is wrong.
+/// A problem found by a health check.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(inline))]
 #[serde(into = "ShownFinding")]
 pub struct Finding {
-    /// How bad it is.
+    /// The severity of the problem.
     pub level: Level,
-    /// What it is, one word that stays the same.
+    /// A stable identifier for the kind of problem.
     pub code: String,
-    /// The node, cluster or VM that it is about.
+    /// The affected host, site or VM.
     pub about: String,
-    /// A sentence.
+    /// A description of the problem.
     pub message: String,
-    /// What to do.
+    /// How to fix the problem.
     pub remedy: String,
 }
 
 impl Finding {
-    /// The line between two nodes that it is about, if it is about one.
+    /// Returns the link between two hosts that this finding is about, if any.
     pub fn line(&self) -> Option<Line> {
         self.about.split_once(Line::ARROW).map(|(from, to)| Line { from: from.to_owned(), to: to.to_owned() })
     }
 }
 
-/// The way from one node to another.
+/// A network link from one host to another.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Line {
-    /// The node that dials.
+    /// The host that opens the connection.
     pub from: String,
-    /// The node that is dialled.
+    /// The host that accepts the connection.
     pub to: String,
 }
 
 impl Line {
     const ARROW: &str = " -> ";
 
-    /// What a finding about the line between these has as `about`.
+    /// Formats the `about` field of a finding about the link between two hosts.
     pub fn about(from: impl Display, to: impl Display) -> String {
         format!("{from}{}{to}", Self::ARROW)
     }
 }
 
-/// One thing that is wrong.
+/// A problem found by a health check.
 #[derive(Serialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[cfg_attr(feature = "schema", schemars(rename = "Finding"))]
 struct ShownFinding {
-    /// How bad it is.
+    /// The severity of the problem.
     level: Level,
-    /// One word that stays the same; docs/codes.md has them all.
+    /// A stable identifier for the kind of problem, listed in docs/codes.md.
     code: String,
-    /// The node, site or VM that it is about.
+    /// The affected host, site or VM.
     about: String,
-    /// The two ends, if it is about a line.
+    /// The two hosts, if the finding is about a network link.
     #[serde(skip_serializing_if = "Option::is_none")]
     line: Option<Line>,
-    /// A sentence.
+    /// A description of the problem.
     message: String,
-    /// What to do.
+    /// How to fix the problem.
     remedy: String,
 }
 
@@ -92,27 +92,27 @@ impl From<Finding> for ShownFinding {
     }
 }
 
-/// `doctor`.
+/// The response to `doctor`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct DoctorReport {
-    /// The node that looked: reachability is as seen from it.
+    /// The host that ran the checks. Reachability is reported from its point of view.
     pub node: NodeName,
-    /// When it looked.
+    /// When the checks ran.
     pub at: Utc,
-    /// The worst finding's.
+    /// The severity of the worst finding.
     pub level: Level,
-    /// How many things were looked at.
+    /// The number of checks that ran.
     pub checks: u32,
-    /// What is wrong, the worst first.
+    /// All findings, most severe first.
     pub findings: Vec<Finding>,
-    /// The same without those that only follow from another one, in the order in which to act.
+    /// The root causes among the findings, in the order in which to fix them.
     #[serde(default)]
     pub causes: Vec<Finding>,
-    /// The lines that work in another way than over UDP at the listed address. That is no fault.
+    /// Links that work, but not over UDP at the listed address. These are not errors.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub routes: Vec<RouteInUse>,
-    /// What will be missing after a failover. It does not count towards `level`.
+    /// Advice about things that would be missing after a failover. Does not affect `level`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub advice: Vec<Finding>,
 }
@@ -121,18 +121,18 @@ pub struct DoctorReport {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct RouteInUse {
-    /// The node that dials.
+    /// The host that opens the connection.
     pub from: String,
-    /// The node that is dialled.
+    /// The host that accepts the connection.
     pub to: String,
-    /// `control` or `data`.
+    /// The kind of port: `control` or `data`.
     pub port: String,
-    /// `outside`, `heard` or `tcp`.
+    /// The route in use: `outside`, `heard` or `tcp`.
     pub route: Route,
 }
 
 impl DoctorReport {
-    /// What people are shown: the causes, which an older agent does not name.
+    /// Returns the findings to display: the root causes, or all findings if an older agent reported no causes.
     pub fn shown(&self) -> &[Finding] {
         if self.causes.is_empty() { &self.findings } else { &self.causes }
     }

@@ -1,82 +1,82 @@
-//! What protecting this site would take of the line and of each host. All figures are estimates, without compression.
+//! Estimates of the bandwidth and disk space needed to protect this site. All figures ignore compression.
 
 use landfall_proto::id::{Fqdn, NodeName, VmId};
 use serde::{Deserialize, Serialize};
 
 use super::vm::RecoveryPoints;
 
-/// What `site protect --dry-run` asks beside its plan.
+/// The request for the estimate that `site protect --dry-run` prints.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(default, deny_unknown_fields)]
 #[non_exhaustive]
 pub struct EstimateRequest {
-    /// The other site. Without one, its room is that of a host which keeps all replicas.
+    /// The replica site. If omitted, the estimate assumes a single host that stores all replicas.
     pub to: Option<Fqdn>,
-    /// Older points to keep; by default as the rule has it, or 12.
+    /// The number of older recovery points to keep. Defaults to the value in the site's protection rule, or 12.
     pub recovery_points: Option<RecoveryPoints>,
-    /// VMs that do not count, by name or UUID.
+    /// VMs to exclude, by name or UUID.
     pub except: Vec<String>,
-    /// The line to the other site, in kbit/s; by default the site's bandwidth limit.
+    /// The bandwidth to the other site in kbit/s. Defaults to the site's bandwidth limit.
     pub line_kbit: Option<u32>,
 }
 
-/// The answer.
+/// The estimated bandwidth and disk space for protecting a site.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct SiteEstimate {
     /// The VMs that are protected, or would be.
     pub vms: Vec<VmEstimate>,
-    /// Their data together.
+    /// The total amount of data on the VMs' disks.
     pub data_bytes: u64,
-    /// What they write in a day, as far as that is known.
+    /// The total daily writes of the VMs whose write rate is known.
     pub daily_bytes: u64,
-    /// The line that carries those writes on average.
+    /// The average bandwidth needed to replicate the daily writes, in kbit/s.
     pub needed_kbit: u64,
-    /// The line that was given, or the site's bandwidth limit.
+    /// The available bandwidth in kbit/s, from the request or the site's bandwidth limit.
     pub line_kbit: Option<u64>,
-    /// The data of the VMs that have no replica yet.
+    /// The size of the initial replication: the data of all VMs that have no replica yet.
     pub first_copy_bytes: u64,
-    /// How long that takes beside the daily writes; null without a line, or if the line is too slow for those.
+    /// The duration of the initial replication. Null if the bandwidth is unknown or used up by the daily writes.
     pub first_copy_seconds: Option<u64>,
-    /// The hosts of this site, then those of the other.
+    /// The disk space estimates for this site's hosts, followed by those of the other site.
     pub hosts: Vec<HostEstimate>,
-    /// What follows from that, a sentence each.
+    /// Human-readable remarks on the estimate.
     pub notes: Vec<String>,
 }
 
-/// One VM.
+/// The estimate for one VM.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct VmEstimate {
-    /// Its identity.
+    /// The VM's UUID.
     pub uuid: VmId,
-    /// Its name: data only.
+    /// The VM's name, for display only.
     pub name: String,
-    /// The data on its disks. A volume counts as full.
+    /// The amount of data on the VM's disks. A block volume counts at its full size.
     pub data_bytes: u64,
-    /// What it writes in a day; null if nothing has counted that, as while it is off.
+    /// The VM's daily writes, or null if unknown, for example because the VM is off.
     pub daily_bytes: Option<u64>,
-    /// For how long that was counted.
+    /// The period over which the writes were observed.
     pub observed_seconds: Option<u64>,
-    /// Whether that is what its cycles have sent. Otherwise it is from QEMU's counters, and may be too high.
+    /// Whether `daily_bytes` comes from actual replication. If not, it comes from QEMU and may be too high.
     pub is_measured: bool,
 }
 
-/// The room on one host, beside what Landfall has there already.
+/// The disk space needed on one host, in addition to what Landfall already uses.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct HostEstimate {
-    /// Whether it belongs to this site.
+    /// Whether the host belongs to this site.
     pub is_here: bool,
     /// The host; null if the other site's hosts are not known.
     pub node: Option<NodeName>,
-    /// Here for indexes and spools, there for replicas and their recovery points.
+    /// The space for indexes and spools at this site, or for replicas and recovery points at the other site.
     pub needed_bytes: u64,
-    /// More for each day of `rewind`.
+    /// The additional space for each day of rewind journal.
     pub rewind_day_bytes: u64,
-    /// More for an outage of a week: here for the log of a failback, there for the VMs' writes and points.
+    /// The additional space for a one-week outage: the failback log at this site, or writes and points at the other.
     pub outage_week_bytes: u64,
-    /// What is free for Landfall.
+    /// The free space available to Landfall.
     pub free_bytes: Option<u64>,
 }

@@ -1,4 +1,4 @@
-//! What happened: the agent's own journal of things that an operator would want to know.
+//! Types for the agent's event log, which `event tail` prints.
 
 use std::collections::BTreeMap;
 
@@ -8,12 +8,12 @@ use serde::{Deserialize, Serialize};
 
 use crate::shapes::Utc;
 
-/// How bad it is.
+/// The severity of an event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum Severity {
-    /// Good to know.
+    /// No action is needed.
     Info,
     /// An operator should check this soon.
     Warning,
@@ -25,41 +25,41 @@ pub enum Severity {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Event {
-    /// Its number since the start of the agent; a gap means that the reader was too slow for the events in between.
+    /// The sequence number since the agent started. A gap means that the client read too slowly and missed events.
     pub id: u64,
-    /// When.
+    /// When the event occurred.
     pub at: Utc,
-    /// How bad it is.
+    /// The severity of the event.
     pub severity: Severity,
-    /// A stable word for scripts, such as `owner_changed`.
+    /// A stable identifier for scripts, such as `owner_changed`.
     pub kind: String,
-    /// The node it is about.
+    /// The affected host, if any.
     pub node: Option<NodeName>,
-    /// The VM it is about.
+    /// The affected VM, if any.
     pub vm: Option<VmId>,
-    /// One sentence for people.
+    /// A human-readable description.
     pub message: String,
-    /// Facts, for scripts.
+    /// Structured details for scripts.
     pub fields: BTreeMap<String, String>,
 }
 
-/// What `event tail` asks for.
+/// The query parameters of `event tail`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub struct EventQuery {
-    /// How many past events to begin with.
+    /// The number of past events to send first.
     pub recent: u32,
-    /// Whether to go on with new ones; without it the stream ends.
+    /// Whether to keep streaming new events after the past ones.
     pub follow: bool,
 }
 
-/// How many past events an agent keeps at least, and the most that may be asked for.
+/// The number of past events that an agent keeps, and the maximum that a client may request.
 pub const RECENT_MAX: u32 = 1000;
 
-/// How many past events `event tail` begins with where nothing is asked.
+/// The default number of past events for `event tail`.
 pub const RECENT_DEFAULT: u32 = 20;
 
 impl EventQuery {
-    /// The query, checked.
+    /// Creates a query. Fails if `recent` exceeds `RECENT_MAX`.
     pub fn new(recent: Option<u32>, follow: bool) -> Result<Self, Refusal> {
         match recent.unwrap_or(RECENT_DEFAULT) {
             recent @ 0..=RECENT_MAX => Ok(Self { recent, follow }),

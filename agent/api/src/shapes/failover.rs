@@ -1,4 +1,4 @@
-//! Failover: requests, plans and progress.
+//! Types for the failover of a single VM: requests, plans and status.
 
 use landfall_proto::id::{Fqdn, NodeName, VmId};
 use landfall_proto::model::Side;
@@ -9,65 +9,66 @@ use crate::shapes::loss::LossIfDied;
 use crate::shapes::next::{NextStep, Phase};
 use crate::shapes::{Utc, WaitSeconds};
 
-/// What is to be done.
+/// The action that a failover request performs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum FailoverAction {
-    /// Runs a copy from a point beside the replication that goes on; at the replica's cluster.
+    /// Starts a test copy from a recovery point while replication continues. Run at the replica site.
     Test,
-    /// Ends that and leaves nothing of it; at the replica's cluster.
+    /// Stops and deletes the test copy. Run at the replica site.
     StopTest,
-    /// Stops the VM, sends its last changes and hands over the right to run it; at the primary's cluster.
+    /// Stops the VM, sends its last changes and hands over the right to run it. Run at the primary site.
     Planned,
-    /// Runs the replica from a point without asking the primary; at the replica's cluster.
+    /// Starts the replica from a recovery point without the primary's consent. Run at the replica site.
     Unplanned,
-    /// Makes a failover final: the other points go; at the replica's cluster.
+    /// Makes a failover final and deletes the other points, except kept and labelled ones. Run at the replica site.
     Complete,
-    /// Takes a failover back; at the cluster where it was begun.
+    /// Cancels a failover. Run at the site that started it.
     Cancel,
-    /// Replicates the other way; at the cluster where the VM runs now.
+    /// Reverses the direction of replication. Run at the site that now runs the VM.
     Reverse,
-    /// Chooses between two branches; at either cluster.
+    /// Resolves a split brain by choosing which site's version of the VM to keep. Run at either site.
     Resolve,
-    /// Removes a branch that gave way; at the cluster that keeps it.
+    /// Deletes a retained branch. Run at the site that stores it.
     Discard,
 }
 
-/// `failover`: one of its verbs.
+/// The request of the `failover` commands.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct FailoverRequest {
-    /// The verb.
+    /// The action to perform.
     pub action: FailoverAction,
-    /// The point to begin with; the newest where none is given. For `test` and `unplanned` only.
+    /// The recovery point to start from, by default the newest. For `test` and `unplanned` only.
     #[serde(default)]
     pub point: Option<u64>,
-    /// The VM's name as a confirmation: `planned` and `unplanned` need it, or `yes`.
+    /// The VM's name, as confirmation. Actions that stop a VM or lose data require either this or `yes`.
     #[serde(default)]
     pub name: Option<String>,
-    /// Asks for no name.
+    /// Confirms the request without `name`.
     #[serde(default)]
     pub yes: bool,
-    /// For `unplanned`: fails over although the primary answers and runs, or the point is damaged. For `cancel`: takes
-    /// the failover back without the node that runs the VM, which does not answer and is gone for good. For `planned`:
-    /// moves the VM although memory is short at the other site.
+    /// Overrides a safety check. For `unplanned`: proceeds even if the primary is reachable and running, or the point
+    /// is damaged. For `cancel`: proceeds without the VM's host, which is permanently lost. For `planned`: proceeds
+    /// even if the other site lacks memory.
     #[serde(default)]
     pub force: bool,
-    /// Begins from a point that nobody has read back without reading it first. For `test` and `unplanned` only.
+    /// Skips reading back a recovery point that has not been verified yet. For `test` and `unplanned` only.
     #[serde(default)]
     pub skip_verify: bool,
-    /// The branch to keep, as the asked cluster calls it. For `resolve` only.
+    /// The version of the VM to keep, relative to the site that receives the request. For `resolve` only.
     #[serde(default)]
     pub keep: Option<Side>,
-    /// A kept branch, 32 hex digits: `discard` removes it, `test` and `unplanned` start a copy of it instead of a point.
+    /// The ID of a retained branch (32 hex digits) for `discard` to delete, or for `test` or `unplanned` to start a
+    /// copy of.
     #[serde(default)]
     pub branch: Option<String>,
-    /// Only says what would be done.
+    /// Reports what would be done, without changing anything.
     #[serde(default)]
     pub dry_run: bool,
-    /// Wait until it is so.
+    /// How long to wait for the action to take effect.
     #[serde(default)]
     pub wait_seconds: Option<WaitSeconds>,
 }
@@ -89,135 +90,135 @@ impl From<FailoverAction> for FailoverRequest {
     }
 }
 
-/// Which failover it is.
+/// The kind of a failover.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum FailoverWord {
-    /// A copy beside the replication.
+    /// A test copy runs while replication continues.
     Test,
-    /// The right to run was handed over.
+    /// The primary handed over the right to run the VM.
     Planned,
-    /// A branch.
+    /// The VM started without the primary's consent, which creates a branch.
     Unplanned,
 }
 
-/// `failover status`: how far a failover is, as the asked cluster knows it.
+/// The response to `failover status`: the progress of a failover as seen by the responding site.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct FailoverStatus {
-    /// The VM.
+    /// The VM's UUID.
     pub uuid: VmId,
-    /// Its name: data only.
+    /// The VM's name, for display only.
     pub name: String,
-    /// Which one; null where there is none.
+    /// The kind of failover, or null if there is none.
     pub kind: Option<FailoverWord>,
-    /// How far it is: `none`; at the replica's cluster `preparing`, `starting`, `running`, `stopped`, `stopping`,
-    /// `completed`, `reversing`, `abandoning`, `returning`; at the primary's `stopping`, `sending`, `held`, `released`,
-    /// `recalling`, `departed`, `branched`, `yielded`; at either `unknown`, after `cluster recover`, until it is known
-    /// which cluster may run the VM.
+    /// The current step, or `none`. At the replica site: `preparing`, `starting`, `running`, `stopped`, `stopping`,
+    /// `completed`, `reversing`, `abandoning` or `returning`. At the primary site: `stopping`, `sending`, `held`,
+    /// `released`, `recalling`, `departed`, `branched` or `yielded`. After `cluster recover`, the step is `unknown`
+    /// until it is clear which site may run the VM.
     pub step: String,
     /// Whether this cluster has the right to run the VM.
     pub right_to_run: bool,
-    /// The promotion, 32 hex digits.
+    /// The failover's ID, as 32 hex digits.
     pub promotion: Option<String>,
-    /// The point that it began with.
+    /// The recovery point from which the VM started.
     pub point: Option<u64>,
-    /// When that point was last read back and found whole; null where it is unverified.
+    /// When `point` was last read back and verified, or null if it is unverified.
     pub point_verified_at: Option<Utc>,
-    /// How much of that point is read back, while that goes on behind the running VM.
+    /// The progress of verifying `point` in the background while the VM runs.
     #[serde(default)]
     pub verified_percent: Option<u8>,
-    /// When it began.
+    /// When the failover started.
     pub started_at: Option<Utc>,
-    /// The age of the point when it began.
+    /// The age of `point` when the failover started.
     pub loss_seconds: Option<u64>,
-    /// The loss if the primary's site is dead; null unless that site is known to be silent when the failover begins.
+    /// The data loss if the primary site has failed. Null unless that site was unreachable when the failover started.
     #[serde(default)]
     pub loss_if_died: Option<LossIfDied>,
-    /// Bytes of changes in newer points; what was never sent cannot be known.
+    /// The size of the changes in newer recovery points. Excludes writes that were never replicated.
     pub loss_bytes: Option<u64>,
-    /// The node that does it.
+    /// The host that performs the failover.
     pub node: Option<NodeName>,
-    /// The VM that runs: for a test one of its own.
+    /// The UUID under which the VM runs. A test copy has its own UUID.
     pub run_vm: Option<VmId>,
-    /// The promotion that this one, or the VM, descends from; null for the VM as it was first enabled.
+    /// The ID of the earlier failover from which this version of the VM descends, or null for the original VM.
     pub parent: Option<String>,
-    /// A branch of the VM that the other cluster runs.
+    /// The diverged version of the VM that the other site runs, if any (split brain).
     pub branch: Option<FailoverBranch>,
-    /// Branches that were not kept in a `resolve` and are retained here until an operator removes them, each a folder
-    /// `branch-<id>` of the replica: see `discard`.
+    /// The IDs of the branches retained here after a `resolve`. Each is stored in the replica's `branch-<id>`
+    /// directory, and `discard` deletes it.
     pub branches: Vec<String>,
-    /// Whether a test runs, beside whatever else is said here.
+    /// Whether a test copy is running, independently of any other failover.
     pub test: bool,
-    /// What went wrong, while it lasts.
+    /// The current error, if any.
     pub fault: Option<ErrorBody>,
-    /// Where the VM is; null from an agent of 0.1.0.
+    /// The VM's phase. Null from version 0.1.0 agents.
     #[serde(default)]
     pub phase: Option<Phase>,
-    /// What comes next for it; null if nothing can be done now.
+    /// The VM's next step, or null if no action is possible now.
     #[serde(default)]
     pub next: Option<NextStep>,
 }
 
-/// A branch of a VM at the other cluster.
+/// A diverged version of a VM that runs at the other site.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct FailoverBranch {
-    /// Its promotion, 32 hex digits.
+    /// The ID of the failover that created the branch, as 32 hex digits.
     pub promotion: String,
-    /// The cluster that runs it.
+    /// The site that runs the branch.
     pub at: Fqdn,
-    /// The point that it began with.
+    /// The recovery point from which the branch started.
     pub point: u64,
-    /// When this cluster learnt of it.
+    /// When this site learned of the branch.
     pub since: Utc,
-    /// Which branch is to be kept, once that is decided.
+    /// Which site's version to keep, once decided.
     pub keep: Option<Side>,
 }
 
-/// The answer to `dry_run`.
+/// The response to a failover request with `dry_run`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct FailoverPlan {
-    /// The VM.
+    /// The VM's UUID.
     pub uuid: VmId,
-    /// Its name: data only.
+    /// The VM's name, for display only.
     pub name: String,
-    /// What was asked for.
+    /// The requested action.
     pub action: FailoverAction,
-    /// The point that it would begin with.
+    /// The recovery point from which the VM would start.
     pub point: Option<u64>,
-    /// The instant of that point, by the sender's clock.
+    /// When `point` was taken, by the sender's clock.
     pub taken_at: Option<Utc>,
-    /// When that point was last read back and found whole; null where it is unverified.
+    /// When `point` was last read back and verified, or null if it is unverified.
     pub verified_at: Option<Utc>,
-    /// The node that would do it.
+    /// The host that would perform the action.
     pub node: Option<NodeName>,
-    /// How much of the VM's time would be lost.
+    /// How many seconds of the VM's writes would be lost.
     pub loss_seconds: Option<u64>,
-    /// The loss if the primary's site is dead; null unless that site is known to be silent when the failover begins.
+    /// The data loss if the primary site has failed. Null unless that site is known to be unreachable.
     #[serde(default)]
     pub loss_if_died: Option<LossIfDied>,
     /// Bytes of changes in newer points that would be lost.
     pub loss_bytes: Option<u64>,
-    /// The command that would be started, as the primary has it; its images are replaced.
+    /// The command that would start the VM, as defined at the primary. Its image paths are replaced on start.
     pub command: Vec<String>,
-    /// What would be done, in order.
+    /// The steps that would be performed, in order.
     pub steps: Vec<String>,
-    /// What to think of before.
+    /// Warnings to consider before proceeding.
     pub warnings: Vec<String>,
-    /// Why it would be refused.
+    /// The errors that would prevent the action.
     pub blockers: Vec<ErrorBody>,
 }
 
-/// The answer to a failover verb.
+/// The response to a failover request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(untagged)]
 pub enum FailoverAnswer {
-    /// To `dry_run`.
+    /// The response to a dry run.
     Plan(Box<FailoverPlan>),
-    /// To everything else.
+    /// The response to any request other than a dry run.
     Status(Box<FailoverStatus>),
 }

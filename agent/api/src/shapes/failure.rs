@@ -1,29 +1,29 @@
-//! The shape of every failure: `{"error": {class, code, message, field, remedy}}`.
+//! The JSON format of all errors: `{"error": {class, code, message, field, remedy}}`.
 
 use landfall_proto::{Class, Refusal};
 use serde::{Deserialize, Serialize};
 
-/// A failure as the API answers it and the command line prints it.
+/// An error as returned by the API and printed by the command line.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Failure {
-    /// What was refused or failed.
+    /// The details of the error.
     pub error: ErrorBody,
 }
 
-/// What was refused or failed.
+/// The details of an error.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct ErrorBody {
     /// The class, which decides the exit code and the HTTP status.
     pub class: Class,
-    /// A stable word for scripts, such as `stale_epoch`.
+    /// A stable identifier for scripts, such as `stale_epoch`.
     pub code: String,
-    /// One sentence for people, with the value that was wrong.
+    /// A human-readable description, including any invalid value.
     pub message: String,
-    /// The field at fault.
+    /// The field that caused the error.
     pub field: Option<String>,
-    /// What to do instead.
+    /// How to fix the error.
     pub remedy: Option<String>,
 }
 

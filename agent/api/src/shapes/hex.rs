@@ -1,4 +1,4 @@
-//! Hashes as lower-case hex text: what JSON shows of a content root or of a key.
+//! Content root hashes and key fingerprints, serialized as lowercase hex.
 
 use data_encoding::HEXLOWER_PERMISSIVE;
 use landfall_proto::Refusal;

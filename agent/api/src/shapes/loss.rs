@@ -1,18 +1,18 @@
-//! What a failover loses if the VM's site is dead, as opposed to cut off.
+//! The data loss of a failover if the VM's site has failed, rather than merely lost its link.
 
 use landfall_proto::model;
 use serde::{Deserialize, Serialize};
 
 use crate::shapes::Utc;
 
-/// The loss if a silent site died when it fell silent. If only the line is down, the VM goes on writing, and the loss is
-/// the age of the recovery point.
+/// The data loss if an unreachable site failed at the moment contact was lost. If only the link is down, the VM keeps
+/// writing, and the loss is the full age of the recovery point.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct LossIfDied {
-    /// When the site fell silent.
+    /// When the site became unreachable.
     pub at: Utc,
-    /// The age of the recovery point then, rounded up.
+    /// The age of the recovery point at that time, rounded up.
     pub seconds: u64,
 }
 
@@ -22,7 +22,7 @@ impl From<model::LossIfDied> for LossIfDied {
     }
 }
 
-/// A loss for people: `age`, and beside it `if_died` if there is one. `span` writes seconds.
+/// Describes a data loss of `age` seconds, along with `if_died` if present. `span` formats a number of seconds.
 pub fn text(age: u64, if_died: Option<LossIfDied>, span: impl Fn(u64) -> String) -> String {
     match if_died {
         Some(LossIfDied { at, seconds }) => {

@@ -1,10 +1,14 @@
-//! What an agent can be asked on its own machine: the shapes that scripts depend on, and [`Operations`], all of it.
+//! The request and response types of the local API, and the [`Operations`] trait that uses them.
 //!
-//! One file a noun. These types are the JSON of the local API and of `-o json`, so their field names are a promise:
-//! fields may be added, never renamed or removed. snake_case throughout; a field that has nothing to say is `null`,
-//! not absent; bytes are integers; a duration is an integer in the unit that its name ends in; a time is RFC 3339 UTC.
-//! Requests refuse fields they do not know. Nothing here decides or does anything: an agent implements
-//! [`Operations`], [`server`](crate::server) serves it, the command line asks it.
+//! These types are the JSON of the API and of `-o json`, so fields may be added but never renamed or removed. Names are
+//! snake_case. A field without a value is normally `null` rather than absent. Sizes are integers in bytes, durations
+//! are integers in the unit that ends their name, and times are RFC 3339 in UTC. Requests reject unknown fields.
+//!
+//! In names, a *node* is a host, a *cluster* is a site, and the *owner* is the site's leader. A *CAP* (client access
+//! point) is the DNS name that identifies a site.
+//!
+//! This module makes no decisions. An agent implements [`Operations`], [`server`](crate::server) exposes it, and the
+//! command line calls it.
 
 pub mod adoption;
 pub mod authorization;

@@ -1,4 +1,4 @@
-//! Failover addresses: what an adapter has where this cluster brings its VM up.
+//! Types for failover addresses: the IP configuration that a VM's adapters get when this site starts the VM.
 
 use std::net::IpAddr;
 
@@ -8,81 +8,81 @@ use serde::{Deserialize, Serialize};
 
 use crate::shapes::vm::VmRole;
 
-/// `network set`. Families that are not named stay as they are; one that is, is replaced as a whole.
+/// The request of `network set`. Replaces the whole configuration of each address family that it mentions.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct NetworkSet {
     /// The adapter, by name or hardware address.
     pub adapter: String,
-    /// Its addresses, each with its mask.
+    /// The IP addresses, with prefix lengths.
     #[serde(default)]
     pub addresses: Vec<HostAddress>,
-    /// Its gateways, each in the subnet of an address.
+    /// The gateways. Each must be in the subnet of one of the addresses.
     #[serde(default)]
     pub gateways: Vec<IpAddr>,
-    /// Its name servers.
+    /// The DNS servers.
     #[serde(default)]
     pub dns: Vec<IpAddr>,
 }
 
-/// `network clear`.
+/// The request of `network clear`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct NetworkClear {
     /// The adapter, by name or hardware address.
     pub adapter: String,
-    /// The families; both where none is given.
+    /// The address families to clear. Both if empty.
     #[serde(default)]
     pub families: Vec<Family>,
 }
 
-/// `network map add`.
+/// The request of `network map add`, without gateways or DNS servers.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct NetworkMapAdd {
-    /// The peer's CAP; the only peer where there is one.
+    /// The peer's CAP. May be omitted if there is only one peer.
     #[serde(default)]
     pub peer: Option<Fqdn>,
     /// The subnet at the peer.
     pub from: Subnet,
-    /// The subnet here, of the same length.
+    /// The subnet at this site, with the same prefix length.
     pub to: Subnet,
 }
 
-/// `network map add`, with what the rule names.
+/// The request of `network map add`, with optional gateways and DNS servers.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct NetworkMapCreate {
-    /// The peer's CAP; the only peer where there is one.
+    /// The peer's CAP. May be omitted if there is only one peer.
     #[serde(default)]
     pub peer: Option<Fqdn>,
     /// The subnet at the peer.
     pub from: Subnet,
-    /// The subnet here, of the same length.
+    /// The subnet at this site, with the same prefix length.
     pub to: Subnet,
-    /// Gateways in place of the guests' own, each for the guests in its subnet.
+    /// Gateways that replace the guests' own. Each applies to the guests in its subnet.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub gateways: Vec<IpAddr>,
-    /// Name servers in place of the guests' own.
+    /// DNS servers that replace the guests' own.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub dns: Vec<IpAddr>,
 }
 
-/// A rule, with what it names.
+/// A subnet mapping rule with its gateways and DNS servers.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct NetworkMapStatus {
     /// The rule.
     #[serde(flatten)]
     pub rule: NetworkMapRule,
-    /// Gateways in place of the guests' own.
+    /// Gateways that replace the guests' own.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub gateways: Vec<IpAddr>,
-    /// Name servers in place of the guests' own.
+    /// DNS servers that replace the guests' own.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub dns: Vec<IpAddr>,
 }
@@ -93,12 +93,12 @@ impl From<NetworkMapRule> for NetworkMapStatus {
     }
 }
 
-/// `network map remove`.
+/// The request of `network map remove`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct NetworkMapRemove {
-    /// The peer's CAP; the only one that has such a rule where none is given.
+    /// The peer's CAP. May be omitted if only one peer has a rule for `from`.
     #[serde(default)]
     pub peer: Option<Fqdn>,
     /// The subnet at the peer.
@@ -108,36 +108,36 @@ pub struct NetworkMapRemove {
 /// A row of `network map list`.
 pub type NetworkMapRule = NetworkRule;
 
-/// Why an adapter would have an address.
+/// The origin of an adapter's failover address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum AddressSource {
-    /// It was set here for this adapter.
+    /// Set for this adapter with `network set` at this site.
     Setting,
-    /// A rule of subnets makes it of the primary's.
+    /// Derived from the primary's address by a subnet mapping rule.
     Rule,
-    /// The VM had it here, at its home, when it left.
+    /// The address that the VM had at this site, its home, before it failed over.
     Home,
-    /// The primary has it, and nothing here says otherwise.
+    /// The primary's address, which nothing at this site overrides.
     Primary,
     /// Not configured: the guest keeps its addresses, or uses DHCP.
     Unknown,
 }
 
-/// What an adapter would have in one family.
+/// The configuration that an adapter would get for one address family.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct FamilyPreview {
-    /// Where that comes from.
+    /// The origin of the configuration.
     pub source: AddressSource,
-    /// Its addresses.
+    /// The IP addresses.
     pub addresses: Vec<HostAddress>,
-    /// Its gateways.
+    /// The gateways.
     pub gateways: Vec<IpAddr>,
-    /// Its name servers.
+    /// The DNS servers.
     pub dns: Vec<IpAddr>,
-    /// The source as a sentence.
+    /// A human-readable explanation of `source`.
     pub reason: String,
 }
 
@@ -145,36 +145,36 @@ pub struct FamilyPreview {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct AdapterNetwork {
-    /// Its name.
+    /// The adapter's name.
     pub adapter: String,
-    /// How it is emulated: a legacy one is given no addresses.
+    /// How the adapter is emulated. Legacy adapters get no failover addresses.
     pub kind: AdapterKind,
-    /// Its hardware address.
+    /// The adapter's MAC address.
     pub mac: String,
-    /// What the VM has now, as its file says.
+    /// The adapter's current addresses, according to the VM's definition.
     pub now: Addresses,
-    /// What was set here.
+    /// The addresses configured with `network set` at this site.
     pub set: Addresses,
-    /// What it would have in IPv4 if this cluster brought the VM up now.
+    /// The IPv4 configuration that the adapter would get if this site started the VM now.
     pub ipv4: FamilyPreview,
-    /// The same in IPv6.
+    /// The IPv6 configuration that the adapter would get if this site started the VM now.
     pub ipv6: FamilyPreview,
 }
 
-/// `network show`.
+/// The response to `network show`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct NetworkStatus {
-    /// The VM.
+    /// The VM's UUID.
     pub uuid: VmId,
-    /// Its name.
+    /// The VM's name.
     pub name: String,
-    /// Its part in this cluster: of a replica it is about a failover, of a primary about the way home.
+    /// The VM's role at this site. The addresses apply to a failover for a replica, and to a failback for a primary.
     pub role: VmRole,
-    /// The cluster whose subnets the rules are about.
+    /// The peer whose subnet mapping rules apply.
     pub peer: Fqdn,
-    /// Its adapters.
+    /// The VM's network adapters.
     pub adapters: Vec<AdapterNetwork>,
-    /// What an operator should check.
+    /// Problems that an operator should check.
     pub warnings: Vec<String>,
 }

@@ -1,59 +1,59 @@
-//! Where a VM is and what comes next. The agent decides both; the command line, the page and alerts only display them.
+//! A VM's phase and next step. The agent decides both, and the command line, web interface and alerts display them.
 
 use landfall_proto::model::Side;
 use serde::{Deserialize, Serialize};
 
 use crate::shapes::failover::FailoverAction;
 
-/// Where a VM is, as the asked cluster knows it.
+/// A VM's stage in replication and failover, as seen by the responding site.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum Phase {
-    /// It is not replicated.
+    /// The VM is not replicated.
     Unprotected,
-    /// It is the copy that a test failover runs.
+    /// The VM is the copy started by a test failover.
     Test,
-    /// It is replicated from here.
+    /// The VM is replicated from this site.
     Sending,
-    /// This cluster keeps its replica.
+    /// This site stores the VM's replica.
     Receiving,
-    /// A planned failover takes it from here.
+    /// A planned failover is moving the VM away from this site.
     Leaving,
-    /// The other cluster runs it, and the copy here stays off.
+    /// The other site runs the VM, and the old copy here stays off.
     Left,
-    /// Both clusters have a version of it.
+    /// Each site has its own version of the VM (split brain).
     Branched,
-    /// It is failed over to this cluster, and has no replica.
+    /// The VM has failed over to this site, and has no replica at another site.
     FailedOver,
-    /// Its failover to this cluster is being taken back.
+    /// The VM's failover to this site is being cancelled.
     Cancelling,
-    /// It runs here, and its replication is being reversed.
+    /// The VM runs here, and its replication is being reversed.
     Reversing,
-    /// It runs at the other cluster, and this one has only its old disks so far.
+    /// The VM runs at the other site, and its old disks here have not yet become a replica.
     Returning,
-    /// Since `cluster recover`, this cluster does not know whether it may run it.
+    /// After `cluster recover`, this site does not know whether it may run the VM.
     RightUnknown,
-    /// A phase of a newer version.
+    /// A phase introduced by a newer version.
     #[serde(other)]
     Other,
 }
 
-/// Who has to act.
+/// Whether a next step requires action from an operator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum Need {
-    /// A person: the VM may be down, or it has no replica.
+    /// An operator must act, because the VM may be down or has no replica.
     Due,
-    /// Nobody. The step says what can be done.
+    /// No action is required. The step is a suggestion.
     Optional,
-    /// Landfall, or the other site. The step says what it waits for.
+    /// Landfall or the other site must act. The step describes what is pending.
     #[serde(other)]
     Waiting,
 }
 
-/// What an operator can do with a VM.
+/// An action that an operator can take on a VM.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
@@ -78,13 +78,13 @@ pub enum Action {
     KeepHere,
     /// `failover resolve --keep there`.
     KeepThere,
-    /// An action of a newer version.
+    /// An action introduced by a newer version.
     #[serde(other)]
     Other,
 }
 
 impl Action {
-    /// The `action` and `keep` of its failover request; `None` if it is no verb of `failover`.
+    /// Returns the `action` and `keep` of the matching failover request, or `None` for other actions.
     pub fn request(self) -> Option<(FailoverAction, Option<Side>)> {
         Some(match self {
             Self::Test => (FailoverAction::Test, None),
@@ -101,18 +101,18 @@ impl Action {
     }
 }
 
-/// What comes next for a VM.
+/// The recommended next step for a VM.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct NextStep {
-    /// Who has to act.
+    /// Whether an operator must act.
     pub need: Need,
-    /// The step for people, with its site and its commands.
+    /// Human-readable instructions, including the site and the commands.
     pub sentence: String,
-    /// The site at which `action` is given.
+    /// The site at which to run `action`.
     pub site: Side,
-    /// What to do; null if `sentence` alone says it.
+    /// The action to take, or null if only `sentence` describes the step.
     pub action: Option<Action>,
-    /// What else can be done, at this site.
+    /// Other actions that are possible at this site.
     pub alternatives: Vec<Action>,
 }

@@ -1,4 +1,4 @@
-//! Nodes: the members with what gossip says of them.
+//! Types for the `node` commands: a site's hosts and their state as reported by gossip.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -10,46 +10,46 @@ use crate::shapes::Utc;
 use crate::shapes::hex::KeyHex;
 use crate::shapes::vm::NamedVm;
 
-/// What a member is to the cluster's consensus.
+/// A host's role in the site's consensus.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum MemberRole {
-    /// It votes and may own the CAP.
+    /// Votes and can become the leader.
     Voter,
-    /// It follows the log without a vote, and may hold replicas.
+    /// Replicates the log without voting, and can store replicas.
     Learner,
-    /// It votes and stores the log; it hosts no VM and owns no CAP.
+    /// Votes and stores the log, but hosts no VMs and never serves the CAP.
     Witness,
 }
 
-/// Whether a node answers. A hint from gossip; `drained` is committed.
+/// Whether a host is reachable. `drained` is committed state, and the others are hints from gossip.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum NodeState {
-    /// It answers.
+    /// The host is reachable.
     Up,
-    /// Its heartbeats are late.
+    /// The host's heartbeats are late.
     Suspect,
-    /// It is held for lost.
+    /// The host is presumed to have failed.
     Down,
-    /// It takes no new replicas.
+    /// The host accepts no new replicas.
     Drained,
 }
 
-/// What a node's VM service is doing.
+/// The state of a host's VM service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum VmServiceState {
-    /// It works.
+    /// The service is working.
     Running,
-    /// It has not reported for four seconds.
+    /// The service has not reported for four seconds.
     Stopped,
-    /// It works in part; the reason says what does not.
+    /// The service is partly working. `vm_service_reason` has the details.
     Degraded,
-    /// The node has none: a witness.
+    /// The host is a witness and has no VM service.
     None,
 }
 
@@ -57,94 +57,94 @@ pub enum VmServiceState {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct NodeStatus {
-    /// Its name.
+    /// The host's name.
     pub node: NodeName,
-    /// Its member id.
+    /// The host's member ID.
     pub id: MemberId,
-    /// What it is to consensus.
+    /// The host's role in consensus.
     pub role: MemberRole,
-    /// Whether it answers.
+    /// Whether the host is reachable.
     pub state: NodeState,
-    /// What its VM service is doing.
+    /// The state of the host's VM service.
     pub vm_service: VmServiceState,
-    /// Why the VM service is not running, where it is not.
+    /// Why the VM service is stopped or degraded.
     pub vm_service_reason: Option<String>,
-    /// The revision that its VM service has applied, as far as this agent knows.
+    /// The latest settings revision that the host's VM service is known to have applied.
     pub settings_revision: Option<Revision>,
-    /// Replicas that it holds.
+    /// The number of replicas on the host.
     pub replicas: u32,
-    /// Room for replicas over all its storage locations; null where it is not known.
+    /// The free space across all of the host's storage locations, or null if unknown.
     pub free_bytes: Option<u64>,
-    /// Why it gets nothing new for a while; null where it does.
+    /// The host's quarantine, or null if it is not quarantined.
     pub quarantine: Option<NodeQuarantine>,
 }
 
-/// Why a node that comes and goes is left alone.
+/// A period in which a host that keeps failing and returning gets no new replicas.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct NodeQuarantine {
-    /// The reason.
+    /// Why the host is quarantined.
     pub reason: String,
-    /// When it ends if the node stays; null while the node is not seen.
+    /// When the quarantine ends if the host stays up. Null while the host is unreachable.
     pub until: Option<Utc>,
 }
 
-/// `node show`.
+/// The response to `node show`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct NodeDetail {
-    /// What `node list` shows.
+    /// The fields that `node list` also shows.
     #[serde(flatten)]
     pub status: NodeStatus,
-    /// The name in its certificate.
+    /// The DNS name in the host's certificate.
     pub fqdn: Fqdn,
-    /// The fingerprint of its key.
+    /// The fingerprint of the host's key.
     pub key: KeyHex,
-    /// Its control address.
+    /// The host's control address.
     pub address: SocketAddr,
-    /// Its data address.
+    /// The host's data address.
     pub data_address: SocketAddr,
-    /// Its software's version, as it says itself.
+    /// The Landfall version that the host reports.
     pub version: Option<String>,
-    /// How far it has applied the log, as it says itself.
+    /// The last applied log position that the host reports.
     pub applied: Option<Position>,
-    /// Its storage locations, as it says itself.
+    /// The storage locations that the host reports.
     pub storage: Vec<StorageRoom>,
 }
 
-/// Room at one storage location of a node.
+/// The free space at one of a host's storage locations.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct StorageRoom {
-    /// Its name.
+    /// The name of the storage location.
     pub name: StorageName,
-    /// Its folder; null where only the room is known.
+    /// The location's directory, or null if only the free space is known.
     pub path: Option<PathBuf>,
-    /// Bytes free.
+    /// The free space in bytes.
     pub free_bytes: u64,
-    /// Why nothing can be stored there just now.
+    /// Why the location is currently unusable.
     pub fault: Option<String>,
 }
 
-/// The answer of `node drain` and `node restore`.
+/// The response to `node drain` and `node restore`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct NodeDrained {
-    /// The node.
+    /// The host's name.
     pub node: NodeName,
-    /// Its member id.
+    /// The host's member ID.
     pub id: MemberId,
-    /// How it stands now: `drained` where it is drained and answers.
+    /// The host's current state, which is `drained` if it is drained and reachable.
     pub state: NodeState,
-    /// Whether it owns the CAP, which leaves it, too.
+    /// Whether the host is still the leader. A drain also moves leadership away.
     pub owner: bool,
-    /// The replicas that it still has, and what becomes of them.
+    /// The replicas that are still on the host.
     pub remaining: Vec<RemainingReplica>,
-    /// Whether it can be switched off now: each replica that it still has goes on at another node, no VM runs there, and
-    /// the cluster can decide without it.
+    /// Whether the host can be powered off: all its replicas continue on other hosts, it runs no VMs, and the site
+    /// keeps quorum without it.
     #[serde(default)]
     pub may_be_off: bool,
-    /// The VMs that run there, which a drain leaves alone; null where the node does not answer.
+    /// The VMs running on the host, which a drain does not move. Null if the host is unreachable.
     #[serde(default)]
     pub running: Option<Vec<NamedVm>>,
 }
@@ -153,23 +153,23 @@ pub struct NodeDrained {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct RemainingReplica {
-    /// The VM.
+    /// The VM's UUID.
     pub uuid: VmId,
-    /// Its name.
+    /// The VM's name.
     pub name: String,
-    /// Why it stays at the node; null where it is moved away, one after the other.
+    /// Why the replica cannot be moved, or null if it will be moved in turn.
     pub stays: Option<String>,
-    /// The node that receives it and has every acknowledged byte, so that this node is not needed; null where none does.
+    /// Another host that receives the replica and has all acknowledged data, making this copy redundant. Null if none.
     #[serde(default)]
     pub kept_by: Option<NodeName>,
 }
 
-/// The answer of `node remove`.
+/// The response to `node remove`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct NodeRemoved {
     /// The removed node.
     pub node: NodeName,
-    /// Its member id, which will not be used again.
+    /// The host's member ID, which is never reused.
     pub id: MemberId,
 }

@@ -1,55 +1,55 @@
-//! Word on trouble, between the agent, which decides on it, and `landfall notify`, which delivers it.
+//! Types for alerts (notices). The agent decides when to send one, and `landfall notify` polls for and delivers it.
 
 use serde::{Deserialize, Serialize};
 
 use crate::shapes::doctor::{Finding, Level};
 
-/// Asks whether a notice is due.
+/// A poll for a pending alert.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(default, deny_unknown_fields)]
 pub struct NoticePoll {
-    /// Whether the caller has a hook program. With neither that nor `notify_mail` nothing is checked.
+    /// Whether the caller has a hook program. Without a hook or `notify_mail`, the agent runs no checks.
     pub hook: bool,
-    /// Whether the notice of the last answer has reached somebody. If not, it comes again.
+    /// Whether the alert in the previous response was delivered. If not, the agent repeats it.
     pub delivered: bool,
-    /// Asks for a trial notice, and changes nothing.
+    /// Requests a test alert, without changing any state.
     pub test: bool,
 }
 
-/// The answer.
+/// The response to a poll for alerts.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct NoticeDue {
-    /// What is to be delivered now.
+    /// The alert to deliver, if any.
     pub notice: Option<Notice>,
-    /// The setting `notify_mail`.
+    /// The value of the `notify_mail` setting.
     pub mail: Option<String>,
-    /// When to ask again.
+    /// How long to wait before polling again.
     pub again_seconds: u64,
 }
 
-/// One message to operators.
+/// An alert for operators.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Notice {
-    /// That of the worst finding; `ok` if all is over.
+    /// The severity of the worst finding, or `ok` if all problems are resolved.
     pub level: Level,
-    /// One line.
+    /// A one-line summary.
     pub subject: String,
     /// The whole message.
     pub text: String,
-    /// What is open, the worst first.
+    /// The unresolved findings, most severe first.
     pub findings: Vec<Finding>,
 }
 
-/// The sendmail program of this machine.
+/// Finds the `sendmail` program in `PATH` or `/usr/sbin`.
 pub fn sendmail() -> Option<std::path::PathBuf> {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let folders = std::env::split_paths(&path).chain(["/usr/sbin".into()]);
     folders.map(|folder| folder.join("sendmail")).find(|program| program.exists())
 }
 
-/// What helps if there is none.
+/// The remedy for a missing `sendmail`.
 pub const INSTALL_SENDMAIL: &str =
     "install and configure a mail program, for example with `apt install msmtp-mta` or `dnf install postfix`";

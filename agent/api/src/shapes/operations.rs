@@ -1,4 +1,4 @@
-//! Everything that can be asked of an agent, in one trait.
+//! The trait that an agent implements to provide the local API.
 
 use async_trait::async_trait;
 use futures_util::stream::BoxStream;
@@ -8,15 +8,15 @@ use super::table::names::*;
 use super::table::operations;
 use crate::codes;
 
-/// A stream of events. It ends when there will be no more; an error is its last item.
+/// A stream of events. An error, if any, is the last item.
 pub type Stream<T> = BoxStream<'static, Result<T, Refusal>>;
 
-/// Who asks, as the kernel says: what `settings history` shows as who.
+/// The client's identity as reported by the kernel. Recorded in `settings history`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize)]
 pub struct Caller {
     /// The user of the process that opened the connection.
     pub uid: u32,
-    /// The process, where the kernel names it.
+    /// The process ID, if the kernel reports it.
     pub pid: Option<i32>,
 }
 
@@ -32,32 +32,34 @@ impl std::fmt::Display for Caller {
 macro_rules! declare {
     ($this:ident; $($(#[doc = $doc:literal])* $method:ident $path:literal $(=> $command:literal)?
         $how:ident $name:ident($($kind:ident $argument:ident: $shape:ty),*) -> Result<$answer:ty, Refusal> $default:tt)*) => {
-        /// What an agent can do for those on its machine.
+        /// The operations that an agent offers to local clients.
         ///
-        /// Any agent takes any of these, and finds the owner or the holder itself. A refusal means that nothing was changed,
-        /// with one exception that says so: [`super::wait::timed_out`]. The server runs each call to its end even when the
-        /// caller hangs up, so an implementation need not be safe to drop half-way; the two streams and
-        /// [`SiteOperations::point_files`] are dropped at any time.
+        /// Any agent accepts any operation, and forwards it to the leader or replica host as needed. An error means
+        /// that nothing was changed, except for [`super::wait::timed_out`].
+        ///
+        /// The server runs each call to completion even if the client disconnects, so implementations need not be
+        /// cancel safe. The exceptions are the two streams and the operations that the route table marks as `read`,
+        /// such as [`SiteOperations::point_files`]. These may be dropped at any time.
         #[async_trait]
         #[allow(unused_variables, reason = "a default does not read its arguments")]
         pub trait Operations: Send + Sync + 'static {
             $($(#[doc = $doc])* async fn $name(&$this, $($argument: $shape),*) -> Result<$answer, Refusal> $default)*
 
-            /// The authorization table, by primary.
+            /// Returns the authorization table, sorted by primary.
             async fn authorization_list(&self) -> Result<Vec<Authorization>, Refusal>;
-            /// The rules of subnets, without what they name.
+            /// Returns the subnet mapping rules, without their gateways and DNS servers.
             async fn network_map_list(&self) -> Result<Vec<NetworkMapRule>, Refusal>;
-            /// Adds a rule that names nothing else.
+            /// Adds a subnet mapping rule without gateways or DNS servers.
             async fn network_map_add(&self, request: NetworkMapAdd) -> Result<NetworkMapRule, Refusal>;
-            /// What it can do for the whole site.
+            /// Returns the site-wide operations. Fails if the agent does not support them.
             fn site(&self) -> Result<&dyn SiteOperations, Refusal> {
                 Err(not_supported())
             }
-            /// When this node's certificate expires.
+            /// Returns when this host's certificate expires.
             fn certificate_expiry(&self) -> Option<Utc> {
                 None
             }
-            /// A process of another user, which has no permission, has opened the socket: the operator is notified.
+            /// Reports to the operator that an unauthorized user tried to connect to the socket.
             fn stranger_refused(&self, stranger: Caller);
         }
     };

@@ -1,4 +1,4 @@
-//! Clusters that this one is paired with.
+//! Types for the `peer` commands. A peer is a site that is paired with this site.
 
 use std::net::SocketAddr;
 
@@ -9,34 +9,34 @@ use crate::shapes::hex::KeyHex;
 use crate::shapes::vm::{Health, NamedVm};
 use crate::shapes::{Utc, WaitSeconds};
 
-/// `peer invite`: makes a pairing code.
+/// The request of `peer invite`, which creates a pairing code.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct PeerInvite {
-    /// For how long the code admits a peer; [`crate::shapes::token::TTL_DEFAULT_SECONDS`] where none is given.
+    /// The lifetime of the code. Defaults to [`crate::shapes::token::TTL_DEFAULT_SECONDS`].
     #[serde(default)]
     pub ttl_seconds: Option<u64>,
 }
 
-/// The answer of `peer invite`.
+/// The response to `peer invite`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct PeerInvited {
-    /// The code, for `peer accept` at the other cluster. It is a secret.
+    /// The secret code to pass to `peer accept` at the other site.
     pub code: String,
-    /// It expires at this time.
+    /// When the code expires.
     pub expires_at: Utc,
 }
 
-/// `peer accept`: pairs with the cluster that made the code.
+/// The request of `peer accept`, which pairs with the site that created the code.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct PeerAccept {
-    /// What `peer invite` printed there.
+    /// The code that `peer invite` printed at the other site.
     pub code: String,
-    /// Wait until both clusters have the other's member list.
+    /// How long to wait for the sites to exchange their member lists.
     #[serde(default)]
     pub wait_seconds: Option<WaitSeconds>,
 }
@@ -47,59 +47,58 @@ impl std::fmt::Debug for PeerAccept {
     }
 }
 
-/// A row of `peer list`, and the answer of `peer accept`.
+/// A row of `peer list`, and the response to `peer accept`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct PeerStatus {
-    /// Its client access point: what it is known by.
+    /// The peer's client access point (CAP), which identifies it.
     pub cap: Fqdn,
-    /// Its display name.
+    /// The peer's display name.
     pub cluster: ClusterName,
-    /// Warning where its member list is older than a day: its nodes are then served the list exchange only.
+    /// `warning` if the peer's member list is over a day old. Its hosts may then only exchange member lists.
     pub health: Health,
-    /// Why it is not normal.
+    /// Why `health` is not normal.
     pub health_reasons: Vec<String>,
-    /// The fingerprint of its CA, the only one under which its name is believed; while it rotates its CA, of the new
-    /// one.
+    /// The fingerprint of the CA that is pinned for the peer. During a rotation, this is the new CA.
     pub ca_key: KeyHex,
-    /// The position of its member list, in its own cluster.
+    /// The version of the member list, as a position in the peer's log.
     pub position: Position,
-    /// When one of its members last confirmed the list.
+    /// When one of the peer's hosts last confirmed the member list.
     pub confirmed_at: Utc,
-    /// Its members.
+    /// The peer's hosts.
     pub members: Vec<PeerMember>,
-    /// Since when none of them answers this node.
+    /// When all of the peer's hosts became unreachable from this host. Omitted while any is reachable.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub silent_since: Option<Utc>,
 }
 
-/// A member of a peer.
+/// A host of a paired site.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct PeerMember {
-    /// Its name.
+    /// The host's name.
     pub node: NodeName,
-    /// Its control address.
+    /// The host's control address.
     pub address: SocketAddr,
-    /// The control address that other sites dial first, if it has one.
+    /// The host's external (NAT) control address, if any, which other sites try first.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub outside: Option<landfall_proto::model::HostPort>,
-    /// The TCP port at which it can be reached without UDP, if it has one.
+    /// The host's TCP fallback port, if any, for networks that block UDP.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tcp_port: Option<u16>,
-    /// Whether it is a witness.
+    /// Whether the host is a witness.
     pub witness: bool,
-    /// Its full name, by which `doctor` calls it.
+    /// The host's fully qualified name, as shown by `doctor`.
     #[serde(default)]
     pub fqdn: Option<Fqdn>,
 }
 
-/// The answer of `peer remove`.
+/// The response to `peer remove`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct PeerRemoved {
-    /// The peer that is forgotten.
+    /// The removed peer.
     pub cap: Fqdn,
-    /// The VMs replicated with it, either way: their replication stopped.
+    /// The VMs whose replication to or from the peer has stopped.
     pub stopped: Vec<NamedVm>,
 }

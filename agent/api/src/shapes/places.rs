@@ -1,4 +1,4 @@
-//! Files on the nodes of a cluster, and nodes that do not say which they have.
+//! Types for reporting files across a site's hosts, and the hosts that could not be queried.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -6,23 +6,23 @@ use std::path::PathBuf;
 use landfall_proto::id::NodeName;
 use serde::{Deserialize, Serialize};
 
-/// A file or folder on a node.
+/// A file or directory on a host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct NodePath {
-    /// The node.
+    /// The host's name.
     pub node: NodeName,
-    /// Where it is there.
+    /// The path on the host.
     pub path: PathBuf,
 }
 
-/// A node whose files are not in an answer.
+/// A host whose files are missing from a response.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct SilentNode {
-    /// The node.
+    /// The host's name.
     pub node: NodeName,
-    /// Why.
+    /// Why the host's files could not be listed.
     pub reason: String,
 }
 

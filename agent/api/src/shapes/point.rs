@@ -1,4 +1,4 @@
-//! Recovery points.
+//! Types for listing, comparing, exporting, verifying and removing recovery points.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -10,61 +10,61 @@ use serde::{Deserialize, Serialize};
 use crate::shapes::hex::RootHex;
 use crate::shapes::{Utc, WaitSeconds};
 
-/// `point remove`: removes points from every node of this site, also kept ones.
+/// The request of `point remove`, which deletes points from all hosts of this site, including kept points.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(default, deny_unknown_fields)]
 pub struct PointRemove {
-    /// The points, by their numbers.
+    /// The numbers of the points to remove.
     pub points: Vec<u64>,
-    /// Instead: all that arrived so long ago or earlier, but the newest and one that a VM runs from.
+    /// Instead of `points`, removes all points at least this old, except the newest and any that a VM runs from.
     pub older_than_seconds: Option<u64>,
-    /// Only says which points are meant.
+    /// Reports which points would be removed, without removing them.
     pub dry_run: bool,
 }
 
-/// Its answer.
+/// The response to `point remove`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct PointsRemoved {
-    /// The VM.
+    /// The VM's UUID.
     pub uuid: VmId,
-    /// The points.
+    /// The removed points.
     pub points: Vec<u64>,
-    /// Those of them that were kept points.
+    /// The removed points that were retained by `keep_days`.
     pub kept: Vec<u64>,
-    /// What has become free on each node.
+    /// The disk space freed on each host.
     pub freed_bytes: BTreeMap<NodeName, u64>,
-    /// Nodes with a copy that do not answer, and so still have the points.
+    /// Replica hosts that were unreachable and therefore still have the points.
     pub silent: Vec<NodeName>,
 }
 
-/// A row of `point list`, oldest first.
+/// A recovery point, as listed by `point list`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct PointStatus {
-    /// Its sequence number: what orders points, and what `--point` takes.
+    /// The sequence number, which orders points and is the value of `--point`.
     pub point: u64,
-    /// The instant, by the sender's clock.
+    /// When the point was taken, by the sender's clock.
     pub taken_at: Utc,
-    /// What kind of instant it was: `crash` or `off`.
+    /// The point's consistency: `crash`, `application` or `off`.
     pub consistency: Consistency,
-    /// Bytes of changed content that made it. Trimmed and zeroed blocks do not count.
+    /// The size of the changes in this point, excluding trimmed and zeroed blocks.
     pub bytes: u64,
-    /// The content root over all disks.
+    /// The root hash of the content of all disks.
     pub root: RootHex,
-    /// Nodes that have it whole, as far as is known.
+    /// The hosts believed to have an intact copy of the point.
     pub copies: Vec<NodeName>,
-    /// Nodes on which it is damaged.
+    /// The hosts on which the point is damaged.
     pub damaged_at: Vec<NodeName>,
-    /// When it was last read back and compared with its root; null where it never was.
+    /// When the point was last read back and checked against its root hash, or null if never.
     pub verified_at: Option<Utc>,
-    /// Whether it can be restored now: `listed`, `unconfirmed`, `unreachable` or `damaged`, which is how a point stays
-    /// shown that is not to be had any more, until its time is over.
+    /// Whether the point can be restored: `listed`, `unconfirmed`, `unreachable` or `damaged`. A lost point is still
+    /// shown until its retention expires.
     pub state: PointState,
-    /// Whether it stays when there is a newer one; what changed in one that does not becomes part of the next.
+    /// Whether the point is retained when a newer one arrives. If not, it is merged into the next point.
     pub stays: bool,
-    /// For a kept point, which its primary cannot remove: when this site had it, by this site's clock.
+    /// For a kept point, which the primary cannot remove: when this site received it, by this site's clock.
     #[serde(default)]
     pub kept_at: Option<Utc>,
 }
@@ -90,149 +90,149 @@ impl From<Point> for PointStatus {
     }
 }
 
-/// `point diff`: which bytes differ between two points.
+/// The request of `point diff`, which finds the byte ranges that differ between two recovery points.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct PointDiff {
-    /// One point.
+    /// The first point to compare.
     pub from: u64,
-    /// The other.
+    /// The second point to compare.
     pub to: u64,
-    /// Ranges to list at most, over all disks.
+    /// The maximum number of ranges to list across all disks.
     #[serde(default = "ranges_listed")]
     pub limit: u32,
 }
 
-/// As many as fit a screen or two.
+/// The default number of ranges that `point diff` lists, about one or two screens.
 pub const RANGES_LISTED: u32 = 100;
 
 fn ranges_listed() -> u32 {
     RANGES_LISTED
 }
 
-/// The answer of `point diff`.
+/// The response to `point diff`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct PointDifference {
-    /// The VM.
+    /// The VM's UUID.
     pub uuid: VmId,
-    /// One point.
+    /// The first point compared.
     pub from: u64,
-    /// The other.
+    /// The second point compared.
     pub to: u64,
-    /// The disks of either, by target.
+    /// The disks that exist in either point, sorted by target.
     pub disks: Vec<DiskDifference>,
 }
 
-/// What differs of one disk.
+/// The differences on one disk.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct DiskDifference {
     /// The disk.
     pub target: DiskTarget,
-    /// Its size at the one point; 0 where it was not there.
+    /// The disk's size in the `from` point, or 0 if it is absent.
     pub from_bytes: u64,
-    /// Its size at the other.
+    /// The disk's size in the `to` point, or 0 if it is absent.
     pub to_bytes: u64,
-    /// Bytes of the blocks of 4 KiB that differ.
+    /// The total size of the 4 KiB blocks that differ.
     pub differing_bytes: u64,
-    /// Where they are, in order.
+    /// The ranges that differ, in ascending order.
     pub ranges: Vec<ByteRange>,
-    /// Ranges that are not listed, but counted in `differing_bytes`.
+    /// The number of ranges beyond the limit. They still count toward `differing_bytes`.
     pub left_out: u64,
 }
 
-/// Bytes of a disk.
+/// A byte range of a disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct ByteRange {
-    /// Where they begin.
+    /// The offset of the first byte.
     pub offset: u64,
-    /// How many there are.
+    /// The length of the range.
     pub bytes: u64,
 }
 
-/// `point export`: writes each disk of a point as one raw image into a folder of the node that receives the replica.
+/// The request of `point export`, which writes each disk of a point as a raw image on the replica host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct PointExport {
-    /// The point; the newest where none is given.
+    /// The recovery point, by default the newest.
     #[serde(default)]
     pub point: Option<u64>,
-    /// The folder, absolute. It is created; an image that exists there is never overwritten.
+    /// The absolute path of the output directory, which is created if needed. Existing images are never overwritten.
     pub dir: PathBuf,
-    /// Wait at most this long; the work then continues. By default the wait has no limit.
+    /// The maximum time to wait, after which the export continues in the background. Unlimited by default.
     #[serde(default)]
     pub wait_seconds: Option<WaitSeconds>,
 }
 
-/// The answer of `point export`: every byte is on disk and agrees with the root.
+/// The response to `point export`, sent once all images are on disk and verified.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct PointExported {
-    /// The VM.
+    /// The VM's UUID.
     pub uuid: VmId,
-    /// The point.
+    /// The exported recovery point.
     pub point: u64,
-    /// The root that the images were compared with.
+    /// The root hash against which the images were verified.
     pub root: RootHex,
-    /// The node whose folder has the images: the one that receives the replica.
+    /// The replica host on which the images were written.
     #[serde(default)]
     pub node: Option<NodeName>,
     /// The images, in the order of the VM's disks.
     pub files: Vec<ExportedFile>,
 }
 
-/// `point verify`: reads a point back on every node that has it, and compares it with its hashes.
+/// The request of `point verify`, which reads back every copy of a point and checks it against its hashes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct PointVerify {
-    /// The point; the newest where none is given.
+    /// The recovery point, by default the newest.
     #[serde(default)]
     pub point: Option<u64>,
-    /// Wait until it is read; without it the answer says how far that is, and asking again says it again.
+    /// How long to wait for the verification. Without a wait, each request returns the current progress.
     #[serde(default)]
     pub wait_seconds: Option<WaitSeconds>,
 }
 
-/// The answer of `point verify`. A damaged point is a failure with the code `damaged` that names node, disk and bytes.
+/// The response to `point verify`. A damaged point instead gives a `damaged` error with the host, disk and range.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct PointProof {
-    /// The VM.
+    /// The VM's UUID.
     pub uuid: VmId,
-    /// The point.
+    /// The recovery point being verified.
     pub point: u64,
-    /// The root that it is compared with.
+    /// The expected root hash.
     pub root: RootHex,
-    /// The sizes of its disks together.
+    /// The total size of the point's disks.
     pub bytes: u64,
-    /// How much of that was read at the node that receives the replica.
+    /// The number of bytes read so far on the replica host.
     pub read_bytes: u64,
-    /// When it was found whole there; null while it is being read.
+    /// When the point was verified on the replica host, or null while verification is in progress.
     pub verified_at: Option<Utc>,
-    /// What was damaged there and is repaired, out of which copies; null where nothing was.
+    /// The damage repaired on the replica host and the copies used, or null if there was none.
     pub repaired: Option<String>,
-    /// The same of every node that has a copy, the one that receives it first.
+    /// The result for each host that has a copy, starting with the replica host.
     pub copies: Vec<CopyProof>,
 }
 
-/// A point on one node.
+/// The verification result for one host's copy of a recovery point.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct CopyProof {
-    /// The node.
+    /// The host's name.
     pub node: NodeName,
-    /// How much was read.
+    /// The number of bytes read so far.
     pub read_bytes: u64,
-    /// When it was found whole; null while it is being read, and where it cannot be.
+    /// When the copy was verified. Null if verification is in progress or not possible.
     pub verified_at: Option<Utc>,
-    /// What was damaged and is repaired, out of which copies; null where nothing was.
+    /// The damage repaired and the copies used, or null if there was none.
     pub repaired: Option<String>,
-    /// Why it is not read there; null where it is.
+    /// Why the copy could not be read, if so.
     pub fault: Option<String>,
 }
 
@@ -242,9 +242,9 @@ pub struct CopyProof {
 pub struct ExportedFile {
     /// The disk.
     pub target: DiskTarget,
-    /// Its raw image.
+    /// The path of the raw image.
     pub path: PathBuf,
-    /// Its size.
+    /// The size of the image.
     pub bytes: u64,
     /// The BLAKE3 hash of the image, as `b3sum` prints it.
     pub root: RootHex,

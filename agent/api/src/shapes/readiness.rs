@@ -1,4 +1,4 @@
-//! The verdict on whether one site could take over from another. Every display shows these words.
+//! Types for the verdict on whether one site could take over from another. All user interfaces show the same text.
 
 use landfall_proto::id::Fqdn;
 use serde::{Deserialize, Serialize};
@@ -6,34 +6,34 @@ use serde::{Deserialize, Serialize};
 use super::doctor::Finding;
 use super::site::SiteStatus;
 
-/// `site status`. Its JSON is one object with the fields of [`SiteStatus`].
+/// The response to `site status`. In JSON, the fields of [`SiteStatus`] are at the top level.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct SiteOverview {
-    /// The facts.
+    /// The site's protection and peers.
     #[serde(flatten)]
     pub status: SiteStatus,
     /// One verdict for each direction in which VMs replicate.
     #[serde(default)]
     pub readiness: Vec<Readiness>,
-    /// What the loss of one host would cost the VMs that are failed over to this site; null without such VMs.
+    /// The data at risk for VMs failed over to this site if one host fails. Null if there are no such VMs.
     #[serde(default)]
     pub host_loss: Option<Readiness>,
 }
 
-/// Whether the site `to` could run the VMs of `from`. Memory, room and what a host lacks are known only at `to`.
+/// Whether site `to` could run the VMs of site `from`. Only `to` knows its memory, disk space and host capabilities.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Readiness {
-    /// The site that runs them.
+    /// The site that runs the VMs.
     pub from: Fqdn,
-    /// The site that keeps their replicas.
+    /// The site that stores the replicas.
     pub to: Fqdn,
-    /// The verdict for programs.
+    /// The machine-readable verdict.
     pub verdict: Verdict,
-    /// The verdict for people.
+    /// The human-readable verdict.
     pub sentence: String,
-    /// Why it is not ready, the worst first. A critical one makes it `not_ready`, a warning `unproven`.
+    /// Why the site is not ready, worst first. A critical finding means `not_ready`, and a warning `unproven`.
     pub reasons: Vec<Finding>,
 }
 
@@ -44,9 +44,9 @@ pub struct Readiness {
 pub enum Verdict {
     /// Nothing is missing, and every VM has booted in a drill.
     Ready,
-    /// Nothing is known to be missing, but no drill has shown that.
+    /// No problem is known, but no drill has confirmed readiness.
     Unproven,
-    /// A VM would be missing, late or broken. A word of a newer version reads as this one.
+    /// A VM would be missing, out of date or broken. Unknown verdicts from newer versions also map to this.
     #[serde(other)]
     NotReady,
 }

@@ -1,4 +1,4 @@
-//! How a sender reads its VM.
+//! Statistics on how a sender reads a VM's disks, freezes its guest and resyncs.
 
 use landfall_proto::message::control::Compared;
 pub use landfall_proto::message::reading::DiskReading;
@@ -7,13 +7,13 @@ use serde::{Deserialize, Serialize};
 
 use crate::shapes::utc::Utc;
 
-/// How a VM is read.
+/// Statistics on a sender's disk reads and guest freezes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Reading {
-    /// Each disk in the last cycle.
+    /// The reads of each disk in the last replication cycle.
     pub disks: Vec<DiskReading>,
-    /// The last time that tracked disks were read whole: `tracking_lost` or `weekly_check`.
+    /// The last full read of disks with change tracking. The code is `tracking_lost` or `weekly_check`.
     pub read_whole: Option<Comparison>,
     /// The last freezes of the guest's file systems, oldest first.
     pub guest_freezes: Vec<FreezeStatus>,
@@ -23,11 +23,11 @@ pub struct Reading {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct FreezeStatus {
-    /// When, by the sender's clock.
+    /// When the freeze was requested, by the sender's clock.
     pub at: Utc,
-    /// From the request until the guest had thawed them; 0 after a failure.
+    /// The time from the freeze request until the guest was thawed, or 0 if the freeze failed.
     pub micros: u64,
-    /// Why the point is only crash-consistent.
+    /// Why the freeze failed, leaving the point only crash-consistent.
     pub failure: Option<String>,
 }
 
@@ -39,16 +39,16 @@ impl From<ReadingFigures> for Reading {
     }
 }
 
-/// A comparison of both sides.
+/// A resync, which compares a VM's disks with its replica.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Comparison {
-    /// Why: `asked`, `new_sender`, `sent_elsewhere`, `unfinished`, `doubted`, `reshaped`, `new_home`,
+    /// The cause: `asked`, `new_sender`, `sent_elsewhere`, `unfinished`, `doubted`, `reshaped`, `new_home`,
     /// `index_lost` or `diverged`.
     pub code: String,
-    /// Why, a sentence.
+    /// A human-readable description of the cause.
     pub message: String,
-    /// When it began, by the sender's clock.
+    /// When the resync started, by the sender's clock.
     pub at: Utc,
 }
 

@@ -1,4 +1,4 @@
-//! Restores and failbacks with the options that get past damaged or full storage.
+//! Restore and failback requests with the options for working around damaged or full storage.
 
 use std::path::PathBuf;
 
@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::rewind::VmRestore;
 use super::run::{RunRequest, RunStart, RunStatus};
 
-/// `site failback` with all its options.
+/// The request of `site failback`, with all options.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(default, deny_unknown_fields)]
@@ -16,13 +16,13 @@ use super::run::{RunRequest, RunStart, RunStatus};
 pub struct FailbackStart {
     /// The VMs, the time and the confirmation.
     pub run: RunRequest,
-    /// Starts VMs although memory is short.
+    /// Starts VMs even if there is not enough memory.
     pub overcommit: bool,
     /// The paired site that becomes the VMs' home.
     pub to: Option<Fqdn>,
-    /// VMs of this site that go along, by name or UUID.
+    /// This site's own VMs to move along with the failback, by name or UUID.
     pub with: Vec<String>,
-    /// Writes differences that fit into no log in parts.
+    /// Writes the differences in batches if there is not enough disk space to log them all first.
     pub in_place: bool,
     /// Overwrites the old copies without saving them at the other site.
     pub discard_old_copy: bool,
@@ -34,7 +34,7 @@ impl From<RunStart> for FailbackStart {
     }
 }
 
-/// `vm restore` with all its options.
+/// The request of `vm restore`, with all options.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(default, deny_unknown_fields)]
@@ -42,9 +42,9 @@ impl From<RunStart> for FailbackStart {
 pub struct RestoreStart {
     /// The point and the confirmation.
     pub restore: VmRestore,
-    /// Writes differences that fit into no log in parts.
+    /// Writes the differences in batches if there is not enough disk space to log them all first.
     pub in_place: bool,
-    /// Does not save the VM's present state first.
+    /// Skips saving the VM's current state, so the restore cannot be undone.
     pub no_undo: bool,
     /// Deletes damaged images, to free space for the new ones.
     pub discard_damaged: bool,
@@ -52,7 +52,7 @@ pub struct RestoreStart {
     pub image_dir: Option<PathBuf>,
 }
 
-/// A [`RunStatus`] with further results. Its JSON is one object with the fields of both.
+/// A [`RunStatus`] with additional results. In JSON, all fields are in one object.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[non_exhaustive]
@@ -60,7 +60,7 @@ pub struct RunDetail {
     /// The run.
     #[serde(flatten)]
     pub run: RunStatus,
-    /// The longest time from a VM's shutdown until it was ready again. Left out if the run has restarted no VM.
+    /// The longest time from a VM's shutdown until it was ready again. Omitted if the run restarted no VM.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub downtime_seconds: Option<u64>,
 }

@@ -1,19 +1,19 @@
-//! How many older points a replica keeps.
+//! The number of older recovery points that a replica retains.
 
 use landfall_proto::Refusal;
 use serde::{Deserialize, Serialize};
 
-/// Older points to keep beside the newest, 0 to 24 (Hyper-V: RecoveryHistory).
+/// The number of recovery points to keep in addition to the newest, 0 to 24 (Hyper-V: RecoveryHistory).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(try_from = "u64", into = "u64")]
 pub struct RecoveryPoints(u8);
 
 impl RecoveryPoints {
-    /// The most: a chain of more layers reads three times slower than its base.
+    /// The maximum. A longer chain of overlays is three times slower to read than its base image.
     pub const MAX: u8 = 24;
 
-    /// The number.
+    /// Returns the number of points.
     pub const fn get(self) -> u8 {
         self.0
     }

@@ -1,4 +1,4 @@
-//! Going back in time: a VM's trail, labelled points, and restores.
+//! Types for the rewind journal (*trail*), its rewind points (*ticks*), labelled recovery points and restores.
 
 use landfall_proto::Refusal;
 use landfall_proto::id::{Fqdn, NodeName, UnixMillis, VmId};
@@ -9,21 +9,21 @@ use serde::{Deserialize, Serialize};
 use super::Utc;
 use super::point::PointStatus;
 
-/// `point list --from --to`: which ticks are to be listed.
+/// The request of `point list --from --to`, which lists the rewind points in a period.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(default, deny_unknown_fields)]
 pub struct TrailQuery {
-    /// The earliest arrival; by default the trail's beginning.
+    /// The earliest arrival time to include. Defaults to the start of the journal.
     pub from: Option<Utc>,
-    /// The latest; by default its end.
+    /// The latest arrival time to include. Defaults to the end of the journal.
     pub to: Option<Utc>,
-    /// The most rows, 0 to 1,000, which is the default. If there are more ticks, a row stands for several.
+    /// The maximum number of rows, 0 to 1,000 (the default). Rewind points are grouped to fit.
     pub rows: Option<u16>,
 }
 
 impl TrailQuery {
-    /// Refused if it ends before it begins.
+    /// Returns the period to list. Fails if it ends before it starts, or if `rows` is too large.
     pub fn window(&self) -> Result<Window, Refusal> {
         let (from, to) = (self.from.map_or(UnixMillis(0), |at| at.0), self.to.map_or(UnixMillis(u64::MAX), |at| at.0));
         match self.rows.unwrap_or(ROWS_MAX) {
@@ -36,78 +36,78 @@ impl TrailQuery {
     }
 }
 
-/// The past of a VM, as the holder of its replica has it.
+/// A VM's rewind journal and recovery points, as reported by its replica host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct TrailStatus {
-    /// The VM.
+    /// The VM's UUID.
     pub uuid: VmId,
-    /// The site of the replica, unless it is this one.
+    /// The site that stores the replica, or null for this site.
     pub site: Option<Fqdn>,
-    /// The holder.
+    /// The replica host.
     pub node: NodeName,
-    /// The setting `rewind` there; null if it is off.
+    /// The replica site's `rewind` setting, or null if rewind is off.
     pub rewind_seconds: Option<u64>,
-    /// When the oldest tick arrived.
+    /// When the oldest rewind point arrived.
     pub first_at: Option<Utc>,
-    /// When the newest one did.
+    /// When the newest rewind point arrived.
     pub last_at: Option<Utc>,
-    /// How many ticks there are.
+    /// The number of rewind points.
     pub ticks: u64,
-    /// The room that they take on each node with a copy.
+    /// The disk space that the journal uses on each host that has a copy.
     pub stored_bytes: u64,
-    /// The latest 100 times without a tick, oldest first.
+    /// The latest 100 gaps in the journal, oldest first.
     pub gaps: Vec<TrailGap>,
-    /// The ticks that were asked for, oldest first.
+    /// The requested rewind points, oldest first.
     pub rows: Vec<TrailRow>,
     /// The recovery points, oldest first.
     pub points: Vec<PointStatus>,
-    /// Their labels.
+    /// The labels of the recovery points.
     pub labels: Vec<PointLabel>,
 }
 
-/// A time that a trail does not reach.
+/// A period that the rewind journal does not cover.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct TrailGap {
-    /// The last tick before it.
+    /// The time of the last rewind point before the gap.
     pub from: Utc,
-    /// The first one after it, or the trail's end.
+    /// The time of the first rewind point after the gap, or the end of the journal.
     pub to: Utc,
-    /// Whether damage is the cause.
+    /// Whether the gap was caused by damaged data.
     pub is_damage: bool,
 }
 
-/// One tick, or several in a row.
+/// One rewind point, or a group of consecutive rewind points.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct TrailRow {
-    /// The number of the last of them, as `--point` takes it.
+    /// The number of the row's last rewind point, as accepted by `--point`.
     pub point: u64,
-    /// When that arrived.
+    /// When the row's last rewind point arrived.
     pub at: Utc,
-    /// How many they are.
+    /// The number of rewind points in the row.
     pub ticks: u64,
-    /// The bytes that they changed. Trimmed and zeroed blocks do not count.
+    /// The size of the row's changes, excluding trimmed and zeroed blocks.
     pub bytes: u64,
 }
 
-/// What keeps a point for a time.
+/// A label that retains a recovery point for a limited time.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct PointLabel {
-    /// The point.
+    /// The labelled recovery point.
     pub point: u64,
-    /// What it is called.
+    /// The text of the label.
     pub label: String,
-    /// When it goes.
+    /// When the label expires.
     pub until: Utc,
-    /// Whether it undoes a restore.
+    /// Whether the point was saved so that a restore can be undone.
     pub undoes: bool,
 }
 
 impl TrailStatus {
-    /// What the holder at `site` has answered.
+    /// Converts the listing from the replica host at `site`, dropping labels whose points no longer exist.
     pub fn of(uuid: VmId, site: Option<Fqdn>, listing: TrailListing) -> Self {
         let TrailListing { node, rewind_seconds, trail, points, mut labels } = listing;
         labels.retain(|label| {
@@ -142,72 +142,72 @@ impl TrailStatus {
     }
 }
 
-/// Why a point stays.
+/// The reasons why a recovery point is retained.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[non_exhaustive]
 pub struct PointHolds {
-    /// The other site, if the point is there.
+    /// The site that stores the point, or null for this site.
     pub site: Option<Fqdn>,
-    /// Its number.
+    /// The point's number.
     pub point: u64,
-    /// Whether a failover has left it behind, so that the VM does not descend from it.
+    /// Whether a failover abandoned the point, so that the VM no longer descends from it.
     pub is_abandoned: bool,
     /// The reasons.
     pub holds: Vec<HoldStatus>,
 }
 
-/// One reason for which a point stays.
+/// One reason why a recovery point is retained.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[non_exhaustive]
 pub struct HoldStatus {
     /// The reason.
     pub reason: HoldReason,
-    /// When it ends at the latest, if it has a date.
+    /// The latest time until which the reason applies, if it expires.
     pub until: Option<Utc>,
 }
 
 impl PointHolds {
-    /// What the holder at `site` has answered.
+    /// Converts the report from the replica host at `site`.
     pub fn of(site: Option<Fqdn>, held: HeldPoint) -> Self {
         let holds = held.holds.into_iter().map(|hold| HoldStatus { reason: hold.reason, until: hold.until.map(Utc) });
         Self { site, point: held.point, is_abandoned: held.is_abandoned, holds: holds.collect() }
     }
 }
 
-/// `vm unbar`: gives up images that a restore or a failback has left half written.
+/// The request of `vm unbar`, which abandons images that a restore or failback left partly written.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(default, deny_unknown_fields)]
 pub struct VmUnbar {
-    /// Confirms it.
+    /// Confirms the request.
     pub yes: bool,
 }
 
-/// The answer of `vm unbar`.
+/// The response to `vm unbar`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct VmUnbarred {
-    /// The VM.
+    /// The VM's UUID.
     pub uuid: VmId,
-    /// What has become of its images.
+    /// A description of what happened to the VM's images.
     pub summary: String,
 }
 
-/// A point or a tick, by one of two ways.
+/// Selects a recovery point or rewind point, either by time or by number.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(default, deny_unknown_fields)]
 pub struct PointChoice {
-    /// The newest that had arrived by this time.
+    /// Selects the newest point that had arrived by this time.
     pub before: Option<Utc>,
-    /// The one with this number.
+    /// Selects the point with this number.
     pub point: Option<u64>,
 }
 
 impl PointChoice {
-    /// Refused unless exactly one is given.
+    /// Returns the selection. Fails unless exactly one of `before` and `point` is set.
     pub fn which(&self) -> Result<Which, Refusal> {
         match (self.before, self.point) {
             (Some(time), None) => Ok(Which::Before(time.0)),
@@ -217,30 +217,30 @@ impl PointChoice {
     }
 }
 
-/// `point create`: a point of this moment, which stays for a time.
+/// The request of `point create`, which takes a recovery point now and retains it for a given time.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(default, deny_unknown_fields)]
 pub struct PointCreate {
-    /// What it is called.
+    /// The point's label.
     pub label: String,
-    /// For how long it stays; by default a week.
+    /// How long to retain the point. Defaults to one week.
     pub keep_seconds: Option<u64>,
 }
 
-/// `vm restore`: gives a VM an older state, wherever it runs.
+/// The request of `vm restore`, which reverts a VM's disks to an earlier point, wherever the VM runs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(default, deny_unknown_fields)]
 pub struct VmRestore {
-    /// The newest point or tick that had arrived by this time.
+    /// Restores the newest recovery point or rewind point that had arrived by this time.
     pub before: Option<Utc>,
-    /// Instead: the one with this number. Together with `before`, that time only says which site has the point.
+    /// Restores the point with this number. If `before` is also set, it only determines which site has the point.
     pub point: Option<u64>,
     /// The VM's name, as a confirmation.
     pub name: Option<String>,
-    /// Confirms without it.
+    /// Confirms the request without `name`.
     pub yes: bool,
-    /// Only says what would be done.
+    /// Reports what would be done, without changing anything.
     pub dry_run: bool,
 }

@@ -1,4 +1,4 @@
-//! Site runs: a failover, a move, a failback or a drill of all VMs.
+//! Types for runs. A run is a site-wide operation on many VMs: a failover, move, failback or drill.
 
 use std::str::FromStr;
 
@@ -12,7 +12,7 @@ use super::failure::ErrorBody;
 use super::hex::RootHex;
 use super::loss::LossIfDied;
 
-/// A run by its number, or the last one that the request can be about.
+/// Selects a run by number or, if `None`, the latest run to which the request applies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub struct RunSelector(pub Option<u64>);
 
@@ -25,53 +25,53 @@ impl FromStr for RunSelector {
     }
 }
 
-/// `site failover`, `site failback` and `site drill`.
+/// The request of `site failover`, `site failback` and `site drill`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(default, deny_unknown_fields)]
 pub struct RunRequest {
-    /// `failover`, `failback` or `drill`. It must be given.
+    /// The kind of run: `failover`, `failback` or `drill`. Required.
     pub goal: Option<Goal>,
-    /// For a failover: the site that the VMs leave, by its name or its CAP. If that is this site, they move without loss.
+    /// For a failover, the name or CAP of the site that the VMs leave. Naming this site moves them without data loss.
     pub site: Option<String>,
-    /// The other site, if there are several.
+    /// The other site. Required if there are several.
     pub peer: Option<Fqdn>,
-    /// The only VMs to take part, by name or UUID; by default all.
+    /// The VMs to include, by name or UUID. Defaults to all.
     pub vms: Vec<String>,
-    /// VMs that take no part.
+    /// VMs to exclude.
     pub except: Vec<String>,
     /// Each VM starts from its newest point before this time.
     pub before: Option<Utc>,
     /// When the VMs of a failback or a move restart.
     pub start_at: Option<Utc>,
-    /// Starts VMs although they may run at their own site, or memory is short.
+    /// Starts VMs even if they may still be running at their own site, or there is not enough memory.
     pub force: bool,
-    /// Reads no point back first, nor after a drill.
+    /// Skips verifying recovery points, both before starting the VMs and after a drill.
     pub skip_verify: bool,
-    /// The VMs of a drill keep running until it is cancelled, for a day at most.
+    /// Keeps a drill's VMs running until the drill is cancelled, for at most one day.
     pub keep: bool,
-    /// Only says what would be done.
+    /// Reports what would be done, without changing anything.
     pub dry_run: bool,
-    /// The site's name or CAP as a confirmation: all but a drill need it, or `yes`.
+    /// The site's name or CAP, as confirmation. Required unless `yes` is set or the run is a drill.
     pub name: Option<String>,
-    /// Asks for no name.
+    /// Confirms the request without `name`.
     pub yes: bool,
 }
 
-/// A [`RunRequest`] with further options. Its JSON is one object with the fields of both.
+/// A [`RunRequest`] with additional options. In JSON, all fields are in one object.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct RunStart {
-    /// What is asked.
+    /// The basic request.
     #[serde(flatten)]
     pub request: RunRequest,
-    /// Starts VMs although memory is short. Unlike `force`, it lets none run twice.
+    /// Starts VMs even if there is not enough memory. Unlike `force`, this cannot cause a split brain.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub overcommit: bool,
     /// For a failback: the paired site that becomes the VMs' home.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub to: Option<Fqdn>,
-    /// For a failback: VMs of this site that go along, by name or UUID.
+    /// For a failback: this site's own VMs to move along, by name or UUID.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub with: Vec<String>,
 }
@@ -82,98 +82,99 @@ impl From<RunRequest> for RunStart {
     }
 }
 
-/// `site cancel`.
+/// The request of `site cancel`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(default, deny_unknown_fields)]
 pub struct RunCancel {
-    /// Only says which run that is, and what would be lost.
+    /// Reports which run would be cancelled and what would be lost, without changing anything.
     pub dry_run: bool,
-    /// The site's name or CAP as a confirmation: a failover needs it, or `yes`.
+    /// The site's name or CAP, as confirmation. Required for a failover unless `yes` is set.
     pub name: Option<String>,
-    /// Asks for no name.
+    /// Confirms the request without `name`.
     pub yes: bool,
 }
 
-/// How a run stands.
+/// The state of a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum RunState {
-    /// It has not begun: this is a dry run.
+    /// The result of a dry run. Nothing has started.
     Planned,
-    /// It is under way, or is being taken back.
+    /// The run is in progress or is being cancelled.
     Running,
-    /// No VM has failed. In a drill, one at least has booted.
+    /// No VM failed. For a drill, at least one VM also booted.
     Succeeded,
-    /// A VM has failed, the run was given up, or a drill has proven nothing.
+    /// A VM failed, the run was aborted, or a drill could not confirm that any VM booted.
     Failed,
-    /// An operator has taken it back.
+    /// An operator cancelled the run.
     Cancelled,
 }
 
-/// A run, or this site's half of one.
+/// The status of a run. For a run that involves both sites, this covers the local half.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct RunStatus {
-    /// Its number at this site; null for a dry run.
+    /// The run's number at this site, or null for a dry run.
     pub id: Option<u64>,
-    /// What it is for.
+    /// The kind of run.
     pub goal: Goal,
-    /// How it stands.
+    /// The state of the run.
     pub state: RunState,
     /// The site that the VMs leave.
     pub from: Fqdn,
-    /// The site at which they start.
+    /// The site at which the VMs start.
     pub to: Fqdn,
-    /// Who began it.
+    /// Who started the run.
     pub by: String,
-    /// When it began.
+    /// When the run started.
     pub begun_at: Utc,
-    /// When it ended; null also while the VMs of a drill are kept.
+    /// When the run ended. Null while it is in progress or a drill's VMs are kept running.
     pub ended_at: Option<Utc>,
-    /// The time before which its points lie.
+    /// The cutoff time for the recovery points that the run uses.
     pub before: Option<Utc>,
-    /// When its VMs restart.
+    /// When the VMs are scheduled to restart.
     pub start_at: Option<Utc>,
-    /// From its beginning until the last VM was ready. For a failback or a move: from the first start.
+    /// The time from the start of the run until the last VM was ready. A failback or move counts from the first VM
+    /// start.
     pub recovery_seconds: Option<u64>,
-    /// One or two sentences: how it stands, and what comes next.
+    /// A short description of the run's state and the next step.
     pub summary: String,
-    /// Its VMs in boot order.
+    /// The run's VMs, in boot order.
     pub vms: Vec<RunVmStatus>,
     /// The names of the other site's VMs that have no replica.
     pub unprotected: Vec<String>,
-    /// For a dry run: what the VMs would take of the nodes.
+    /// For a dry run: the memory that the VMs would need on each host.
     pub memory: Vec<NodeMemory>,
-    /// For a dry run: what to think of before.
+    /// For a dry run: warnings to consider before proceeding.
     pub warnings: Vec<String>,
-    /// For a dry run: why it would be refused.
+    /// For a dry run: the errors that would prevent the run.
     pub blockers: Vec<ErrorBody>,
-    /// For a dry run: the name that confirms it; null if none is needed.
+    /// For a dry run: the name required as confirmation, or null if none is needed.
     pub confirm_with: Option<Fqdn>,
-    /// Why it was given up.
+    /// The error that aborted the run.
     pub fault: Option<ErrorBody>,
 }
 
-/// What a run has found of a VM.
+/// The outcome of a run for one VM.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum RunResult {
-    /// Nothing yet.
+    /// There is no outcome yet.
     Pending,
-    /// Its guest has answered.
+    /// The VM's guest responded.
     Booted,
-    /// It runs, but nothing shows that its guest has booted.
+    /// The VM is running, but there is no evidence that its guest booted.
     Unproven,
-    /// It has not started, not answered, or is not protected again.
+    /// The VM did not start, did not respond, or is not protected again.
     Failed,
-    /// It was off, and stays so.
+    /// The VM was off and stays off.
     Off,
-    /// It takes no part.
+    /// The VM is excluded from the run.
     LeftOut,
-    /// The run was taken back.
+    /// The run was cancelled.
     Cancelled,
 }
 
@@ -181,70 +182,70 @@ pub enum RunResult {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct RunVmStatus {
-    /// Its identity.
+    /// The VM's UUID.
     pub uuid: VmId,
-    /// Its name: data only.
+    /// The VM's name, for display only.
     pub name: String,
-    /// Its boot order.
+    /// The VM's boot order.
     pub order: u8,
-    /// How far it is.
+    /// The VM's current step.
     pub step: RunStep,
-    /// Since when.
+    /// When the VM reached `step`.
     pub since: Utc,
-    /// What was found.
+    /// The outcome for the VM.
     pub result: RunResult,
-    /// Both for people, in a few words.
+    /// A short description of `step` and `result`.
     pub words: String,
-    /// The node that starts it.
+    /// The host that starts the VM.
     pub node: Option<NodeName>,
-    /// Its memory.
+    /// The VM's memory size.
     pub memory_bytes: Option<u64>,
-    /// The point that it starts from.
+    /// The recovery point from which the VM starts.
     pub point: Option<u64>,
-    /// That point's root.
+    /// The root hash of `point`.
     pub root: Option<RootHex>,
-    /// That point's age when the run began.
+    /// The age of `point` when the run started.
     pub loss_seconds: Option<u64>,
-    /// The loss if its silent site is dead.
+    /// The data loss if the VM's unreachable site has failed.
     pub loss_if_died: Option<LossIfDied>,
-    /// When it last booted in a drill.
+    /// When the VM last booted in a drill.
     pub proven_at: Option<Utc>,
-    /// When it was seen to run.
+    /// When the VM was first seen running.
     pub started_at: Option<Utc>,
-    /// How long after that its guest answered.
+    /// The time from `started_at` until the guest responded.
     pub ready_seconds: Option<u64>,
-    /// What has answered.
+    /// The evidence that the guest booted, such as a port that responded.
     pub proof: Option<String>,
-    /// How long it took to read its point back after a drill; null if that was not done.
+    /// The time taken to verify `point` after a drill, or null if it was not verified.
     pub verify_seconds: Option<u64>,
-    /// The branch that keeps what its old copy wrote, until `failover discard`.
+    /// The branch that preserves the writes of the VM's old copy until `failover discard`.
     pub branch: Option<String>,
-    /// What to know of it, a sentence each.
+    /// Human-readable notes about the VM.
     pub notes: Vec<String>,
-    /// What holds it up.
+    /// The problem that currently blocks the VM's progress.
     pub obstacle: Option<ErrorBody>,
-    /// Why it has failed, or is left out.
+    /// Why the VM failed or was excluded.
     pub fault: Option<ErrorBody>,
 }
 
-/// What another site's VMs take of one node.
+/// The memory that another site's VMs need on one host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct NodeMemory {
-    /// The node.
+    /// The host's name.
     pub node: NodeName,
-    /// The memory of those VMs.
+    /// The total memory of the VMs that would start on the host.
     pub needed_bytes: u64,
-    /// The node's memory without a tenth and without its own running VMs.
+    /// The host's memory, minus a 10 % reserve and the memory of its own running VMs.
     pub offered_bytes: u64,
 }
 
-/// `site report`.
+/// The response to `site report`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct RunReport {
-    /// The run.
+    /// The run's number.
     pub id: u64,
-    /// One HTML file without scripts.
+    /// The report as a single HTML document without scripts.
     pub html: String,
 }

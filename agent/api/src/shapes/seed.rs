@@ -1,4 +1,4 @@
-//! Seeds: a VM's disks as files, carried to its replica instead of being sent.
+//! Types for seeds and running exports. A seed is an initial replication carried on a drive instead of the network.
 
 use std::path::PathBuf;
 
@@ -8,74 +8,74 @@ use serde::{Deserialize, Serialize};
 use crate::shapes::point::ExportedFile;
 use crate::shapes::{Utc, WaitSeconds};
 
-/// Which way.
+/// Whether to export or import a seed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum SeedAction {
-    /// Writes one, at the primary's cluster.
+    /// Writes a seed. Run at the primary site.
     Export,
-    /// Takes one for the replica, at the replica's cluster.
+    /// Loads a seed into the replica. Run at the replica site.
     Import,
 }
 
-/// `vm seed`.
+/// The request of `vm seed`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct SeedRequest {
-    /// Which way.
+    /// Whether to export or import.
     pub action: SeedAction,
-    /// The folder, absolute, on the node that has the VM or receives its replica. An export makes it, and overwrites
-    /// nothing.
+    /// The absolute path of the seed's directory on the VM's host or replica host. An export creates the directory and
+    /// never overwrites files.
     pub dir: PathBuf,
-    /// Wait at most this long; the work then continues. By default the wait has no limit.
+    /// The maximum time to wait, after which the work continues in the background. Unlimited by default.
     #[serde(default)]
     pub wait_seconds: Option<WaitSeconds>,
 }
 
-/// The answer to `vm seed`: every byte is on disk.
+/// The response to `vm seed`, sent once all data is on disk.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Seeded {
-    /// The VM.
+    /// The VM's UUID.
     pub uuid: VmId,
-    /// What was done.
+    /// Whether the seed was exported or imported.
     pub action: SeedAction,
-    /// The node that did it, where the folder is.
+    /// The host that has the seed's directory.
     pub node: NodeName,
-    /// The instant of the disks, by the clock of the node that wrote them.
+    /// When the disks were captured, by the exporting host's clock.
     pub taken_at: Utc,
     /// The images, in the order of the VM's disks.
     pub files: Vec<ExportedFile>,
 }
 
-/// The answer to `vm exports`.
+/// The response to `vm exports`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct VmExports {
-    /// The VM.
+    /// The VM's UUID.
     pub uuid: VmId,
-    /// Its exports and seeds that are under way, or were until this request stopped them.
+    /// The VM's exports and seeds that are in progress, or that this request stopped.
     pub exports: Vec<ExportStatus>,
-    /// The nodes that did not answer, or have a version before 0.5.0.
+    /// The hosts that are unreachable or run a version older than 0.5.0.
     pub silent: Vec<NodeName>,
 }
 
-/// An export or a seed that is under way.
+/// An export or seed in progress.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct ExportStatus {
-    /// The node that has its folder.
+    /// The host that has the directory.
     pub node: NodeName,
-    /// The command that has begun it, such as `vm seed import`.
+    /// The command that started the operation, such as `vm seed import`.
     pub command: String,
-    /// The folder.
+    /// The directory being written or read.
     pub dir: PathBuf,
-    /// When it began.
+    /// When the operation started.
     pub started_at: Utc,
-    /// How far it has got in the disks, holes included.
+    /// The number of bytes processed, including holes.
     pub done_bytes: u64,
-    /// The sizes of the disks together; 0 until they are known.
+    /// The total size of the disks, or 0 until it is known.
     pub total_bytes: u64,
 }

@@ -1,4 +1,4 @@
-//! Which VM a request means.
+//! Resolves the VM name or UUID in a request to a single VM.
 
 use std::fmt;
 use std::str::FromStr;
@@ -9,16 +9,16 @@ use landfall_proto::{Class, Refusal};
 
 use crate::codes;
 
-/// How a request names a VM: by UUID, or by its name where no other VM has the same.
+/// Identifies a VM by its UUID, a unique name, or a UUID prefix of at least eight characters.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize)]
 pub struct VmSelector(String);
 
-/// The code of the refusal of a name that several VMs have.
+/// The error code for a name that matches several VMs.
 pub const AMBIGUOUS_NAME: &str = codes::AMBIGUOUS_NAME;
 
-/// The most bytes of a selector: a name has at most 100 characters of four bytes.
+/// The maximum length of a selector in bytes. A name has at most 100 characters of up to four bytes each.
 const SELECTOR_MAX: usize = 400;
-/// How much of a UUID stands for it: less could be a mistyped name.
+/// The minimum length of a UUID prefix. A shorter string could be a mistyped name.
 const PREFIX_LEAST: usize = 8;
 
 impl FromStr for VmSelector {
@@ -44,8 +44,8 @@ impl fmt::Display for VmSelector {
 }
 
 impl VmSelector {
-    /// The VM meant, out of all `(id, name)`. A UUID is tried first, so that a VM whose name is another one's UUID
-    /// cannot hide it. Refused where several VMs have the name: the refusal lists their UUIDs.
+    /// Finds the selected VM among `(id, name)` pairs. UUIDs take precedence, so a VM named after another VM's UUID
+    /// cannot shadow it. Fails if no VM or several VMs match, listing their UUIDs in the latter case.
     pub fn resolve<'a>(&self, vms: impl IntoIterator<Item = (VmId, &'a str)>) -> Result<VmId, Refusal> {
         let vms: Vec<(VmId, &str)> = vms.into_iter().collect();
         let id = self.0.parse::<VmId>().ok();
@@ -74,7 +74,7 @@ impl VmSelector {
         vm.to_string().starts_with(&self.0.to_ascii_lowercase())
     }
 
-    /// The nearest VM is only named: a command never acts on a guess.
+    /// Returns a not-found error that suggests the closest match. Commands never act on such a guess.
     fn unknown(&self, vms: &[(VmId, &str)]) -> Refusal {
         let typed = self.0.to_lowercase();
         let distance = |(vm, name): &(VmId, &str)| {
@@ -91,7 +91,7 @@ impl VmSelector {
     }
 
     fn ambiguous(&self, several: &[VmId]) -> Refusal {
-        /// Keeps the message readable; `vm list` shows all of them.
+        /// The maximum number of UUIDs in the message. `vm list` shows them all.
         const LISTED: usize = 16;
         let mut uuids = several.iter().take(LISTED).map(ToString::to_string).collect::<Vec<_>>().join(", ");
         if several.len() > LISTED {

@@ -1,4 +1,4 @@
-//! Replication settings: one set for the whole cluster, at one revision.
+//! Types for the site-wide replication settings, which are versioned by revision.
 
 use std::collections::BTreeMap;
 
@@ -10,32 +10,32 @@ use serde_json::Value;
 
 use crate::shapes::{Utc, WaitSeconds};
 
-/// The settings as a VM service gets them, and as a watch begins: every setting that has a value, as text.
+/// A snapshot of all settings that have a value, as text. Sent to VM services and at the start of a watch.
 pub use landfall_vm::service::SettingsView;
 
-/// `settings show`: every setting, defaults included. Also the answer of `settings set`.
+/// All settings, including defaults. The response to `settings show` and `settings set`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Settings {
     /// The revision.
     pub revision: Revision,
-    /// A switch is true or false, a number a number, everything else text; null is not set, and has no default.
+    /// The values by key, as booleans, numbers or strings. Null means unset with no default.
     pub settings: BTreeMap<String, Value>,
 }
 
-/// `settings set`: changes settings, all or none.
+/// The request of `settings set`, which changes settings atomically.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct SettingsSet {
-    /// New values by key, as text; null returns a setting to its default. In JSON a switch or number may be one.
+    /// The new values by key. Null resets a setting to its default. JSON booleans and numbers are converted to text.
     #[serde(deserialize_with = "texts")]
     #[cfg_attr(feature = "schema", schemars(with = "BTreeMap<String, Value>"))]
     pub settings: BTreeMap<String, Option<String>>,
-    /// The revision that the caller saw; refused where settings have changed since.
+    /// The expected current revision. The request fails if the settings have changed since.
     #[serde(default)]
     pub expect: Option<Revision>,
-    /// Wait until every live node's VM service has applied the revision.
+    /// How long to wait for the VM service of every live host to apply the new revision.
     #[serde(default)]
     pub wait_seconds: Option<WaitSeconds>,
 }
@@ -54,36 +54,36 @@ fn texts<'de, D: Deserializer<'de>>(from: D) -> Result<BTreeMap<String, Option<S
     BTreeMap::<String, Value>::deserialize(from)?.into_iter().map(text).collect()
 }
 
-/// One setting that changed, as text; null where it had or has neither value nor default.
+/// A change to one setting. A null value means unset with no default.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct SettingChange {
-    /// The setting.
+    /// The setting's name.
     pub key: String,
-    /// What it was.
+    /// The previous value.
     pub old: Option<String>,
-    /// What it is.
+    /// The new value.
     pub new: Option<String>,
 }
 
-/// One revision of `settings history`, oldest first.
+/// One revision in `settings history`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct SettingsRevision {
     /// The revision.
     pub revision: Revision,
-    /// The settings that it changed, with the values it gave them.
+    /// The new values of the settings that changed.
     pub settings: BTreeMap<String, Option<String>>,
-    /// The same with the values they had before.
+    /// The changed settings, with both old and new values.
     pub changes: Vec<SettingChange>,
-    /// Who asked for it: a user and the node.
+    /// The user and host that requested the change.
     pub who: String,
-    /// When the owner proposed it.
+    /// When the leader proposed the change.
     pub when: Utc,
 }
 
 impl SettingsRevision {
-    /// A revision that made `changes`.
+    /// Creates a history entry from its `changes`.
     pub fn new(revision: Revision, changes: Vec<SettingChange>, who: String, when: Utc) -> Self {
         let settings = changes.iter().map(|change| (change.key.clone(), change.new.clone())).collect();
         Self { revision, settings, changes, who, when }
@@ -92,30 +92,30 @@ impl SettingsRevision {
 
 /// One event of `settings watch`.
 ///
-/// A watcher that gives a revision gets every later change, in order, once. One that gives none begins with a
-/// `settings` event. Where its revision is too old or of another incarnation, or it reads too slowly, it gets `resync`
-/// followed by `settings`, and goes on from there.
+/// A watcher that supplies a revision receives each later change exactly once, in order. Otherwise, the stream starts
+/// with a `settings` snapshot. If the revision is too old or from another incarnation, or the watcher reads too slowly,
+/// it receives `resync` followed by a new snapshot.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(tag = "event", rename_all = "snake_case")]
 pub enum SettingsEvent {
     /// One setting changed.
     Change {
-        /// The setting.
+        /// The setting's name.
         key: String,
-        /// What it was.
+        /// The previous value.
         old: Option<String>,
-        /// What it is.
+        /// The new value.
         new: Option<String>,
-        /// The revision that changed it.
+        /// The revision that made the change.
         revision: Revision,
-        /// Whether more changes of that revision follow. A watcher that applies whole revisions acts on the one that
-        /// says false, and one that comes back gives the last revision that it has had to that end.
+        /// Whether more changes of this revision follow. A revision is complete when this is false, and a watcher must
+        /// resume from its last complete revision.
         more: bool,
     },
-    /// Every setting at one revision.
+    /// A snapshot of all settings at one revision.
     Settings(SettingsView),
-    /// What the watcher knows does not lead to what follows: forget it.
+    /// The watcher has missed changes and must discard its state.
     Resync {
         /// The revision of the `settings` event that follows, or an earlier one.
         from: Revision,
@@ -123,7 +123,7 @@ pub enum SettingsEvent {
 }
 
 impl SettingsEvent {
-    /// The changes of one revision as events.
+    /// Converts the changes of one revision into events.
     pub fn of_revision(revision: Revision, changes: Vec<SettingChange>) -> impl Iterator<Item = Self> {
         let count = changes.len();
         let event = move |(at, SettingChange { key, old, new }): (usize, SettingChange)| Self::Change {
@@ -136,7 +136,7 @@ impl SettingsEvent {
         changes.into_iter().enumerate().map(event)
     }
 
-    /// Its name: `change`, `settings` or `resync`.
+    /// Returns the event's name: `change`, `settings` or `resync`.
     pub const fn name(&self) -> &'static str {
         match self {
             Self::Change { .. } => "change",
@@ -145,7 +145,7 @@ impl SettingsEvent {
         }
     }
 
-    /// The revision that a watcher has in full once it has this event; `None` in the middle of one.
+    /// Returns the revision that this event completes, or `None` if more events are needed.
     pub const fn completes(&self) -> Option<Revision> {
         match self {
             Self::Change { revision, more: false, .. } => Some(*revision),

@@ -1,4 +1,4 @@
-//! The site as a whole: which VMs are protected, whether it could take over, and what it knows of single guests.
+//! Types for site-wide protection and status, and for per-guest details such as boot order, screenshots and files.
 
 use std::path::PathBuf;
 
@@ -32,17 +32,17 @@ use super::{Caller, Utc};
 macro_rules! declare {
     ($this:ident; $($(#[doc = $doc:literal])* $method:ident $path:literal $(=> $command:literal)?
         $how:ident $name:ident($($kind:ident $argument:ident: $shape:ty),*) -> Result<$answer:ty, Refusal> $default:tt)*) => {
-        /// What an agent can do for a whole site. [`Operations::site`](super::Operations::site) leads here.
+        /// The site-wide operations of an agent, obtained from [`Operations::site`](super::Operations::site).
         #[async_trait]
         #[allow(unused_variables, reason = "a default does not read its arguments")]
         pub trait SiteOperations: Send + Sync {
             $($(#[doc = $doc])* async fn $name(&$this, $($argument: $shape),*) -> Result<$answer, Refusal> $default)*
 
-            /// [`Self::site_overview`] without the verdicts.
+            /// Like [`Self::site_overview`], without the readiness verdicts.
             async fn site_status(&self) -> Result<SiteStatus, Refusal>;
-            /// [`Self::run_detail`] without the downtime.
+            /// Like [`Self::run_detail`], without the downtime.
             async fn run_status(&self, run: RunSelector) -> Result<RunStatus, Refusal>;
-            /// [`Self::run_start`] without its further options.
+            /// Like [`Self::run_start`], without the additional options.
             async fn run_begin(&self, request: RunRequest, caller: Caller) -> Result<RunStatus, Refusal>;
         }
     };
@@ -50,11 +50,11 @@ macro_rules! declare {
 
 site_operations!(declare);
 
-/// `site status`.
+/// A site's protection and peers, as shown by `site status`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct SiteStatus {
-    /// The rule that every VM is replicated; null if there is none.
+    /// The protection rule that replicates every VM, or null if there is none.
     pub protection: Option<SiteRule>,
     /// This site's VMs that have no replica.
     pub unprotected: Vec<UnprotectedVm>,
@@ -64,15 +64,15 @@ pub struct SiteStatus {
     pub next: Option<SiteStep>,
 }
 
-/// How `site protect` replicates.
+/// The protection rule that `site protect` sets, which replicates all current and future VMs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct SiteRule {
-    /// The other site.
+    /// The replica site.
     pub to: Fqdn,
-    /// The change set interval.
+    /// The replication interval.
     pub frequency_seconds: Frequency,
-    /// Older points to keep.
+    /// The number of older recovery points to keep.
     pub recovery_points: u8,
 }
 
@@ -80,63 +80,63 @@ pub struct SiteRule {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct UnprotectedVm {
-    /// Its identity.
+    /// The VM's UUID.
     pub uuid: VmId,
-    /// Its name: data only.
+    /// The VM's name, for display only.
     pub name: String,
-    /// The size of its disks.
+    /// The total size of the VM's disks.
     pub bytes: u64,
-    /// Whether the rule leaves it alone.
+    /// Whether the VM is exempt from the protection rule.
     pub is_exempt: bool,
-    /// Why it cannot be replicated.
+    /// Why the VM cannot be replicated.
     pub fault: Option<ErrorBody>,
 }
 
-/// This site and another one.
+/// The state of replication and failover between this site and one peer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct SitePeer {
-    /// Its name.
+    /// The peer's display name.
     pub cluster: ClusterName,
-    /// Its CAP.
+    /// The peer's client access point (CAP).
     pub cap: Fqdn,
-    /// Since when it gives no sign of life.
+    /// When the peer became unreachable, or null if it is reachable.
     pub silent_since: Option<Utc>,
-    /// How many VMs replicate to it.
+    /// The number of VMs replicated to the peer.
     pub sent: u32,
-    /// How many VMs it replicates to this site.
+    /// The number of VMs replicated from the peer.
     pub received: u32,
-    /// How many VMs are failed over to this site, and have no replica.
+    /// The number of VMs that have failed over to this site and have no replica at another site.
     pub failed_over: u32,
-    /// The names of its VMs that have no replica.
+    /// The names of the peer's VMs that have no replica.
     pub unprotected: Vec<String>,
-    /// What its VMs would take of the nodes here.
+    /// The memory that the peer's VMs would need on each host of this site.
     pub memory: Vec<NodeMemory>,
-    /// The names of those that would not fit.
+    /// The names of the peer's VMs for which there would not be enough memory.
     pub without_memory: Vec<String>,
-    /// The latest run with it.
+    /// The latest run that involved the peer.
     pub run: Option<RunStatus>,
-    /// The latest drill that has its result.
+    /// The latest drill that has a result.
     pub drill: Option<RunStatus>,
-    /// When a drill should have begun, if none has run since.
+    /// When a scheduled drill was due, if none has run since.
     pub drill_overdue_since: Option<Utc>,
-    /// What comes next.
+    /// The recommended next step.
     pub next: Option<SiteStep>,
 }
 
-/// What comes next for a whole site.
+/// The recommended next step for a site.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct SiteStep {
-    /// Who has to act.
+    /// Whether an operator must act.
     pub need: Need,
-    /// The verb of `site`.
+    /// The `site` subcommand to run.
     pub action: SiteAction,
-    /// The step for people, with its command.
+    /// Human-readable instructions, including the command.
     pub sentence: String,
 }
 
-/// A verb of `site`, the most urgent first.
+/// A `site` subcommand. The variants are in order of decreasing urgency.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
@@ -145,72 +145,72 @@ pub enum SiteAction {
     Failover,
     /// `site failback`.
     Failback,
-    /// `site status`: a run is under way.
+    /// `site status`, because a run is in progress.
     Status,
     /// `site protect`.
     Protect,
     /// `site drill`.
     Drill,
-    /// A verb of a newer version.
+    /// A subcommand introduced by a newer version.
     #[serde(other)]
     Other,
 }
 
-/// `site protect`. What is not given stays as the rule has it.
+/// The request of `site protect`. Omitted options keep their values from the existing rule.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(default, deny_unknown_fields)]
 pub struct SiteProtect {
-    /// The other site; by default the only peer.
+    /// The replica site. May be omitted if there is only one peer.
     pub to: Option<Fqdn>,
-    /// The change set interval; by default 300.
+    /// The replication interval. Defaults to 300.
     pub frequency_seconds: Option<Frequency>,
-    /// Older points to keep; by default 12.
+    /// The number of older recovery points to keep. Defaults to 12.
     pub recovery_points: Option<RecoveryPoints>,
-    /// VMs that the rule leaves alone, by name or UUID.
+    /// VMs to exempt from the rule, by name or UUID.
     pub except: Vec<String>,
-    /// Only says what would be done.
+    /// Reports what would be done, without changing anything.
     pub dry_run: bool,
 }
 
-/// The answer of `site protect`.
+/// The response to `site protect`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct SiteProtected {
-    /// The rule.
+    /// The resulting protection rule.
     pub protection: SiteRule,
-    /// The VMs whose replication has begun, or would.
+    /// The VMs for which replication was, or would be, enabled.
     pub enabled: Vec<UnprotectedVm>,
-    /// How many were replicated before.
+    /// The number of VMs that were already replicated.
     pub replicated: u32,
     /// The VMs that stay without a replica.
     pub unprotected: Vec<UnprotectedVm>,
-    /// What else is missing.
+    /// Warnings about anything else that full protection requires.
     pub warnings: Vec<String>,
 }
 
-/// `vm set --order --port`. What is not given stays as it is.
+/// The request of `vm set --order --port`. Omitted fields are left unchanged.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(default, deny_unknown_fields)]
 pub struct BootSet {
-    /// 1 starts first, 9 last.
+    /// The boot order, from 1 (first) to 9 (last).
     pub order: Option<u8>,
-    /// The TCP port that shows that it is ready; 0 removes it.
+    /// The TCP port that indicates that the guest is ready, or 0 to remove the check.
     pub port: Option<u16>,
 }
 
-/// A VM in the plan of its site.
+/// A VM's boot options for site-wide failovers and drills.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct VmBoot {
-    /// Its identity.
+    /// The VM's UUID.
     pub uuid: VmId,
-    /// Its name: data only.
+    /// The VM's name, for display only.
     pub name: String,
-    /// Its boot order.
+    /// The VM's boot order.
     pub order: u8,
-    /// Its port.
+    /// The TCP port that indicates that the guest is ready.
     pub port: Option<u16>,
 }
 
@@ -220,37 +220,37 @@ pub struct VmBoot {
 pub struct GuestStatus {
     /// Whether the VM has a channel for a guest agent.
     pub has_agent: bool,
-    /// What has answered.
+    /// The evidence that the guest booted, if any.
     pub proof: Option<String>,
-    /// How to reach its console.
+    /// Instructions for opening the VM's console.
     pub console: Option<String>,
 }
 
-/// A picture of a VM's screen.
+/// A screenshot of a VM's console.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Screenshot {
-    /// The run in which it was taken.
+    /// The run during which the screenshot was taken.
     pub run: u64,
-    /// When the VM started in it.
+    /// When the VM started in that run.
     pub started_at: Utc,
     /// A PNG file, in base64.
     pub png: String,
 }
 
-/// Ten minutes of a VM's replication.
+/// A VM's replication statistics for a ten-minute period.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct HistorySample {
-    /// When they began.
+    /// The start of the period.
     pub at: Utc,
-    /// The greatest age of the newest point that was seen in them.
+    /// The highest replication lag observed in the period.
     pub lag_seconds: u64,
-    /// The content that was transferred in them.
+    /// The amount of disk content transferred in the period.
     pub bytes: u64,
 }
 
-/// `point files`.
+/// The request of `point files`, which lists or extracts a guest's files from a recovery point.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
@@ -260,28 +260,28 @@ pub struct PointFiles {
     /// The point; by default the newest.
     #[serde(default)]
     pub point: Option<u64>,
-    /// The file system that `path` begins at, such as `/dev/sdb1`; by default the guest's root.
+    /// The file system that contains `path`, such as `/dev/sdb1`. Defaults to the guest's root.
     #[serde(default)]
     pub file_system: Option<String>,
-    /// The folder of the holder to copy it into; without one it is listed.
+    /// The directory on the replica host into which to extract `path`. If omitted, `path` is listed instead.
     #[serde(default)]
     pub dir: Option<PathBuf>,
 }
 
-/// The answer of `point files`.
+/// The response to `point files`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct GuestFiles {
-    /// The point.
+    /// The recovery point that was read.
     pub point: u64,
-    /// The node that has read it.
+    /// The host that read the point.
     pub node: NodeName,
-    /// The listing, as `ls -l` writes it; for a copy, what to know of it.
+    /// The listing in the format of `ls -l`, or notes about the extracted file.
     pub lines: Vec<String>,
-    /// How many more lines there are.
+    /// The number of lines omitted from the listing.
     pub left_out: u64,
-    /// The copy on that node; a folder becomes a tar archive.
+    /// The path of the extracted file on `node`. A directory is extracted as a tar archive.
     pub file: Option<PathBuf>,
-    /// Its size.
+    /// The size of the extracted file.
     pub bytes: Option<u64>,
 }

@@ -1,35 +1,35 @@
-//! What a sender has counted of its cycles.
+//! Statistics on a sender's replication cycles.
 
 use landfall_proto::message::control::Statistics;
 use serde::{Deserialize, Serialize};
 
 use crate::shapes::Utc;
 
-/// What was counted in a monitoring window (Hyper-V's replication statistics). The first copy is no cycle.
+/// The statistics of one monitoring window, as in Hyper-V. The initial replication does not count as a cycle.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct ReplicationStatistics {
-    /// Since when, by the sender's clock: the window's start, or when counting began within it.
+    /// When counting started, by the sender's clock. This can be later than the start of the window.
     pub since: Utc,
-    /// When the window ends, and everything is counted from zero.
+    /// When the window ends and the counters are reset.
     pub until: Utc,
-    /// Change sets that were acknowledged.
+    /// The number of acknowledged change sets.
     pub cycles: u64,
-    /// Intervals in which none could begin, because the one before took longer.
+    /// The number of cycles skipped because the previous cycle was still running.
     pub missed: u64,
-    /// Tries that failed.
+    /// The number of failed attempts.
     pub failures: u64,
-    /// Those of them in which the replica's node did not answer, or the connection to it broke.
+    /// The number of failures caused by an unreachable replica host or a lost connection.
     pub network_failures: u64,
     /// Bytes of disk content sent.
     pub sent_bytes: u64,
-    /// The most of them for one change set.
+    /// The size of the largest change set.
     pub sent_bytes_max: u64,
-    /// On average; null where there was none.
+    /// The average size of a change set, or null if there were none.
     pub sent_bytes_average: Option<u64>,
     /// The longest time from when a change set was due until it was acknowledged.
     pub latency_max_ms: u64,
-    /// On average; null where there was none.
+    /// The average latency of a change set, or null if there were none.
     pub latency_average_ms: Option<u64>,
 }
 
@@ -51,16 +51,16 @@ impl From<Statistics> for ReplicationStatistics {
     }
 }
 
-/// What a sender has counted since it began on its node.
+/// A sender's counters since it started on its current host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct SenderTotals {
-    /// Intervals in which no cycle could begin.
+    /// The number of intervals in which no cycle could start.
     pub missed_cycles: u64,
-    /// Tries that failed.
+    /// The number of failed attempts.
     pub failures: u64,
-    /// For how long the VM or its file systems were frozen.
+    /// The total time for which the VM or its file systems were frozen.
     pub frozen_micros: u64,
-    /// The change set that is not acknowledged yet.
+    /// The size of the change set that has not been acknowledged yet.
     pub pending_bytes: u64,
 }

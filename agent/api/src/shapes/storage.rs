@@ -1,4 +1,4 @@
-//! `storage`: which replicas have files on the nodes, also those that have ended.
+//! Types for the `storage` commands: the replica files on each host, including those no longer replicated to.
 
 use std::path::PathBuf;
 
@@ -8,16 +8,16 @@ use serde::{Deserialize, Serialize};
 use crate::shapes::Utc;
 use crate::shapes::places::SilentNode;
 
-/// How the files of a replica stand.
+/// The state of a replica's files on a host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum StoredState {
-    /// Somebody needs them.
+    /// The files are in use.
     InUse,
-    /// Another node has taken the replica over: they are removed automatically a day later.
+    /// Another host has taken over the replica. The files are deleted automatically after a day.
     Superseded,
-    /// The replication has ended: only `storage remove` removes them.
+    /// Replication has ended. The files remain until `storage remove`.
     Ended,
 }
 
@@ -27,47 +27,47 @@ pub enum StoredState {
 pub struct StoredReplica {
     /// The node that has the files.
     pub node: NodeName,
-    /// The VM.
+    /// The VM's UUID.
     pub uuid: VmId,
-    /// Its name: data only; null where it was not written down.
+    /// The VM's display name, or null if it was not recorded.
     pub name: Option<String>,
     /// The storage location.
     pub storage: StorageName,
-    /// The folder.
+    /// The replica's directory.
     pub path: PathBuf,
-    /// What the files take of the disk.
+    /// The disk space that the files use.
     pub bytes: u64,
     /// When the replica last changed, by the node's clock.
     pub unchanged_since: Option<Utc>,
-    /// How they stand.
+    /// The state of the files.
     pub state: StoredState,
-    /// Why they stay; null where they can be removed.
+    /// Why the files are still needed, or null if they can be removed.
     pub reason: Option<String>,
 }
 
-/// `storage list`.
+/// The response to `storage list`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct StorageList {
-    /// The replicas with files on the nodes of the cluster, the largest first.
+    /// The replicas stored on the site's hosts, largest first.
     pub replicas: Vec<StoredReplica>,
-    /// Nodes that store replicas, too, and whose files are not listed: each answers the same command for itself.
+    /// The hosts whose files could not be listed. Run `storage list` on each of them.
     pub not_asked: Vec<NodeName>,
-    /// The same nodes, each with the reason.
+    /// The hosts in `not_asked`, each with the reason.
     #[serde(default)]
     pub silent_nodes: Vec<SilentNode>,
 }
 
-/// The answer of `storage remove`.
+/// The response to `storage remove`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct StorageRemoved {
-    /// The node.
+    /// The host from which the files were deleted.
     pub node: NodeName,
-    /// The VM.
+    /// The VM's UUID.
     pub uuid: VmId,
-    /// The folders that are gone.
+    /// The deleted directories.
     pub paths: Vec<PathBuf>,
-    /// What they took of the disk.
+    /// The disk space freed.
     pub freed_bytes: u64,
 }

@@ -1,11 +1,11 @@
-//! Every operation of the local API, declared once. The traits, the router, docs/openapi.json and the fake of the tests are
-//! made of these rows.
+//! The table of all local API operations. The traits, the router, docs/openapi.json and the fake agent for tests are
+//! generated from its rows.
 //!
-//! A row has the method, the path and the command that sends it. `call` answers once, `feed` with a stream, and `read` once unless the
-//! caller hangs up. The word before an argument says where it comes from (`server::ask::Asked`).
-//! A row with a body came after its trait was released.
+//! A row gives the HTTP method, the path, the command that uses it, and a mode: `call` runs to completion, `read` is
+//! cancelled if the client disconnects, and `feed` returns a stream. The keyword before each argument names the method
+//! of `server::extract::Extractor` that supplies it. Rows added after their trait was released have a default body.
 
-/// Every name that a row uses.
+/// Re-exports the types that the rows refer to.
 pub(crate) mod names {
     pub(crate) use landfall_proto::Refusal;
     pub(crate) use landfall_proto::id::{Fqdn, NodeName, PrimaryPattern, Revision};
@@ -45,80 +45,80 @@ pub(crate) mod names {
     pub(crate) use crate::shapes::{Caller, Stream, WaitSeconds};
 }
 
-/// Hands the rows of [`Operations`](super::Operations) to the macro `$make`.
+/// Passes the rows of [`Operations`](super::Operations) to the macro `$make`.
 macro_rules! operations {
     ($make:ident) => { $make! { self;
-        /// Founds a cluster; refused where this agent belongs to one.
+        /// Creates a site. Fails if this host already belongs to one.
         POST "/v1/cluster" => "cluster init"
         call cluster_init(body request: ClusterInit) -> Result<ClusterStatus, Refusal>;
-        /// Joins a cluster; refused where this agent belongs to one. Repeating it after a lost answer is safe.
+        /// Joins a site. Fails if this host already belongs to one. Safe to retry after a lost response.
         POST "/v1/cluster/join" => "cluster join"
         call cluster_join(body request: ClusterJoin) -> Result<ClusterStatus, Refusal>;
-        /// The cluster as this agent sees it.
+        /// Returns the site's status as seen by this host.
         GET "/v1/cluster" => "cluster status"
         call cluster_status() -> Result<ClusterStatus, Refusal>;
-        /// Takes this agent's node out of its cluster; its state is set aside, and the agent waits for init or join.
+        /// Removes this host from its site and archives its state. The agent then waits for init or join.
         POST "/v1/cluster/leave" => "cluster leave"
         call cluster_leave(body request: ClusterLeave) -> Result<ClusterLeft, Refusal>;
-        /// Starts the cluster's next incarnation with this agent's node alone, if its majority is lost for good.
+        /// Restarts the site with only this host, after a majority of its hosts is permanently lost.
         POST "/v1/cluster/recover" => "cluster recover"
         call cluster_recover(body request: ClusterRecover) -> Result<ClusterRecovered, Refusal>;
-        /// Has a new CA take the present one's place, step by step.
+        /// Starts or finishes the gradual replacement of the site's CA.
         POST "/v1/cluster/rotate-ca" => "cluster rotate-ca"
         call cluster_rotate_ca(body request: ClusterRotateCa) -> Result<ClusterRotation, Refusal>;
-        /// Makes a join token.
+        /// Creates a join token.
         POST "/v1/tokens" => "token create"
         call token_create(body request: TokenCreate) -> Result<TokenCreated, Refusal>;
-        /// The tokens and codes that have not expired.
+        /// Lists the join tokens and pairing codes that have not expired.
         GET "/v1/tokens" => "token list"
         call token_list() -> Result<Vec<TokenStatus>, Refusal>;
-        /// Makes a token or code worthless.
+        /// Revokes a join token or pairing code.
         DELETE "/v1/tokens/{id}" => "token revoke"
         call token_revoke(path id: TokenId) -> Result<TokenRevoked, Refusal>;
-        /// Every member with what gossip says of it, by id.
+        /// Lists the site's hosts and their state according to gossip, sorted by ID.
         GET "/v1/nodes" => "node list"
         call node_list() -> Result<Vec<NodeStatus>, Refusal>;
-        /// One member.
+        /// Returns the details of one host.
         GET "/v1/nodes/{node}" => "node show"
         call node_show(path node: NodeName) -> Result<NodeDetail, Refusal>;
-        /// Drains a node: it gets nothing new, and what it holds is moved away. With a wait the answer comes when that is
-        /// done, and is a failure where something stays.
+        /// Stops placing replicas on a host and moves its replicas away. With a wait, responds when the drain is done,
+        /// and fails if anything could not be moved.
         POST "/v1/nodes/{node}/drain" => "node drain"
         call node_drain(path node: NodeName, query wait: Option<WaitSeconds>) -> Result<NodeDrained, Refusal>;
-        /// Ends a drain.
+        /// Lets a drained host accept replicas again.
         POST "/v1/nodes/{node}/restore" => "node restore"
         call node_restore(path node: NodeName) -> Result<NodeDrained, Refusal>;
-        /// Removes a member for good.
+        /// Permanently removes a host from the site.
         DELETE "/v1/nodes/{node}" => "node remove"
         call node_remove(path node: NodeName, query wait: Option<WaitSeconds>) -> Result<NodeRemoved, Refusal>;
-        /// Who answers primaries.
+        /// Returns the leader, which serves the site's client access point (CAP).
         GET "/v1/broker" => "broker status"
         call broker_status() -> Result<BrokerStatus, Refusal>;
-        /// Gives the CAP to another node, and says how long nobody acted.
+        /// Makes another host the leader, and reports how long the site had none.
         POST "/v1/broker/move" => "broker move"
         call broker_move(body request: BrokerMove) -> Result<BrokerMoved, Refusal>;
-        /// Every setting.
+        /// Returns all settings.
         GET "/v1/settings" => "settings show"
         call settings_show() -> Result<Settings, Refusal>;
-        /// Changes settings, and answers them all at the new revision.
+        /// Changes settings and returns all settings at the new revision.
         PATCH "/v1/settings" => "settings set"
         call settings_set(body request: SettingsSet, caller caller: Caller) -> Result<Settings, Refusal>;
-        /// The revisions that are remembered, oldest first.
+        /// Lists the retained settings revisions, oldest first.
         GET "/v1/settings/history" => "settings history"
         call settings_history() -> Result<Vec<SettingsRevision>, Refusal>;
-        /// What changes from `from` on; see `SettingsEvent` for how it begins. A reader that is too slow gets a `resync`.
+        /// Streams the changes after revision `from`, as described for `SettingsEvent`. A slow client gets a `resync`.
         GET "/v1/settings/watch" => "settings watch"
         feed settings_watch(query from: Option<Revision>) -> Result<Stream<SettingsEvent>, Refusal>;
-        /// Adds an entry, or replaces the one with the same primary.
+        /// Adds an authorization, replacing any existing one for the same primary.
         POST "/v1/authorizations" => "authorization add"
         call authorization_add(body entry: Authorization) -> Result<Authorization, Refusal>;
-        /// Which VMs' replication would stop if that entry were removed. Nothing is changed.
+        /// Lists the VMs whose replication would stop if the authorization were removed.
         GET "/v1/authorizations/{primary}" => "authorization remove --dry-run"
         call authorization_preview(path primary: PrimaryPattern) -> Result<AuthorizationRemoved, Refusal>;
-        /// Removes an entry and stops the replication of the VMs that lived under it.
+        /// Removes an authorization and stops the replication that depends on it.
         DELETE "/v1/authorizations/{primary}" => "authorization remove"
         call authorization_remove(path primary: PrimaryPattern) -> Result<AuthorizationRemoved, Refusal>;
-        /// The authorization table, with trust and limits.
+        /// Lists the authorizations, including their trust and limits.
         GET "/v1/authorizations" => "authorization list"
         call authorization_status() -> Result<Vec<AuthorizationStatus>, Refusal> {
             Ok(self.authorization_list().await?.into_iter().map(Into::into).collect())
@@ -127,64 +127,65 @@ macro_rules! operations {
         PATCH "/v1/authorizations/{primary}" => "authorization add"
         call authorization_change(path primary: PrimaryPattern, body request: AuthorizationChange)
             -> Result<AuthorizationStatus, Refusal> { Err(not_supported()) }
-        /// Makes a pairing code.
+        /// Creates a pairing code.
         POST "/v1/peers/invite" => "peer invite"
         call peer_invite(body request: PeerInvite) -> Result<PeerInvited, Refusal>;
-        /// Pairs with the cluster that made a code. Repeating it after a lost answer is safe.
+        /// Pairs with the site that created a code. Safe to retry after a lost response.
         POST "/v1/peers" => "peer accept"
         call peer_accept(body request: PeerAccept) -> Result<PeerStatus, Refusal>;
-        /// Lets a paired cluster replicate here: enables replication, and adds an entry unless one covers it.
+        /// Lets a paired site replicate here, by enabling replication and adding an authorization if needed.
         POST "/v1/peers/{cap}/authorize" => "peer accept --authorize"
         call peer_authorize(path cap: Fqdn, caller caller: Caller) -> Result<(), Refusal> { Err(not_supported()) }
-        /// The peers, by CAP.
+        /// Lists the paired sites, sorted by CAP.
         GET "/v1/peers" => "peer list"
         call peer_list() -> Result<Vec<PeerStatus>, Refusal>;
-        /// Forgets a peer and stops the replication with it.
+        /// Unpairs a site and stops all replication to and from it.
         DELETE "/v1/peers/{cap}" => "peer remove"
         call peer_remove(path cap: Fqdn) -> Result<PeerRemoved, Refusal>;
-        /// Makes a pairing code whose first use also enables replication here and authorizes the cluster that uses it.
+        /// Creates a pairing code that also enables replication here and authorizes the site that uses it.
         POST "/v1/peers/invite/authorized" => "peer invite --authorize"
         call peer_invite_authorized(body request: PeerInvite) -> Result<PeerInvited, Refusal> { Err(not_supported()) }
-        /// The VMs of this cluster, primaries and replicas, by name.
+        /// Lists this site's VMs and replicas, sorted by name.
         GET "/v1/vms" => "vm list"
         call vm_list() -> Result<Vec<VmStatus>, Refusal>;
-        /// One VM.
+        /// Returns the details of one VM.
         GET "/v1/vms/{vm}" => "vm show"
         call vm_show(path vm: VmSelector) -> Result<VmDetail, Refusal>;
-        /// Where the replica of a VM is received.
+        /// Returns a VM's replica host.
         GET "/v1/vms/{vm}/location" => "vm locate"
         call vm_locate(path vm: VmSelector) -> Result<VmLocation, Refusal>;
-        /// Replicates a VM of this cluster.
+        /// Enables replication for a VM of this site.
         PUT "/v1/vms/{vm}/replication" => "vm enable"
         call vm_enable(path vm: VmSelector, body request: VmEnable) -> Result<VmDetail, Refusal>;
-        /// Ends the replication of a VM: at the primary's side on both, at the replica's on that one. Files stay.
+        /// Disables a VM's replication and keeps its files. Affects both sites if run at the primary, and otherwise
+        /// only the replica site.
         DELETE "/v1/vms/{vm}/replication" => "vm disable"
         call vm_disable(path vm: VmSelector, query wait: Option<WaitSeconds>) -> Result<VmDisabled, Refusal>;
         /// Changes how a VM is replicated.
         PATCH "/v1/vms/{vm}/replication" => "vm set"
         call vm_set(path vm: VmSelector, body request: VmSet) -> Result<VmDetail, Refusal>;
-        /// Hands the replica of a VM to another node.
+        /// Moves a VM's replica to another host.
         POST "/v1/vms/{vm}/move" => "vm move"
         call vm_move(path vm: VmSelector, body request: VmMove) -> Result<VmLocation, Refusal>;
-        /// Pauses the replication of a VM at this side.
+        /// Pauses a VM's replication at this site.
         POST "/v1/vms/{vm}/pause" => "vm pause"
         call vm_pause(path vm: VmSelector) -> Result<VmDetail, Refusal>;
-        /// Goes on with it; a first copy that was to begin later begins.
+        /// Resumes a VM's replication, and starts a scheduled initial replication immediately.
         POST "/v1/vms/{vm}/resume" => "vm resume"
         call vm_resume(path vm: VmSelector) -> Result<VmDetail, Refusal>;
-        /// Compares both sides of a VM before anything more is sent.
+        /// Resyncs a VM: compares its disks with the replica before sending more changes.
         POST "/v1/vms/{vm}/resync" => "vm resync"
         call vm_resync(path vm: VmSelector) -> Result<VmDetail, Refusal>;
-        /// Counts the statistics of a VM from zero.
+        /// Resets a VM's replication statistics.
         DELETE "/v1/vms/{vm}/statistics" => "vm reset-statistics"
         call vm_reset_statistics(path vm: VmSelector) -> Result<VmDetail, Refusal>;
-        /// Writes the disks of a VM as files to be carried, or takes such files for its replica.
+        /// Exports a VM's disks as a seed for offline transport, or imports a seed into its replica.
         POST "/v1/vms/{vm}/seed" => "vm seed"
         call vm_seed(path vm: VmSelector, body request: SeedRequest) -> Result<Seeded, Refusal>;
-        /// The recovery points of a VM, oldest first.
+        /// Lists a VM's recovery points, oldest first.
         GET "/v1/vms/{vm}/points" => "point list"
         call point_list(path vm: VmSelector) -> Result<Vec<PointStatus>, Refusal>;
-        /// Which bytes differ between two points.
+        /// Returns the byte ranges that differ between two recovery points.
         POST "/v1/vms/{vm}/points/diff" => "point diff"
         call point_diff(path vm: VmSelector, body request: PointDiff) -> Result<PointDifference, Refusal>;
         /// Writes the disks of a point as raw images.
@@ -193,39 +194,39 @@ macro_rules! operations {
         /// Reads a point back and compares it with its hashes.
         POST "/v1/vms/{vm}/points/verify" => "point verify"
         call point_verify(path vm: VmSelector, body request: PointVerify) -> Result<PointProof, Refusal>;
-        /// A verb of failover: test, planned, unplanned, complete, cancel.
+        /// Performs a failover action on a VM, or returns its plan for a dry run.
         POST "/v1/vms/{vm}/failover" => "failover"
         call failover(path vm: VmSelector, body request: FailoverRequest) -> Result<FailoverAnswer, Refusal>;
-        /// How far the failover of a VM is.
+        /// Returns the status of a VM's failover.
         GET "/v1/vms/{vm}/failover" => "failover status"
         call failover_status(path vm: VmSelector) -> Result<FailoverStatus, Refusal>;
-        /// What each adapter of a VM would have if this cluster brought it up now.
+        /// Returns the addresses that each adapter would get if this site started the VM now.
         GET "/v1/vms/{vm}/network" => "network show"
         call network_show(path vm: VmSelector) -> Result<NetworkStatus, Refusal>;
-        /// Gives an adapter of a VM its failover addresses at this cluster.
+        /// Sets an adapter's failover addresses at this site.
         PUT "/v1/vms/{vm}/network" => "network set"
         call network_set(path vm: VmSelector, body request: NetworkSet) -> Result<NetworkStatus, Refusal>;
-        /// Takes failover addresses away from an adapter.
+        /// Clears an adapter's failover addresses.
         POST "/v1/vms/{vm}/network/clear" => "network clear"
         call network_clear(path vm: VmSelector, body request: NetworkClear) -> Result<NetworkStatus, Refusal>;
-        /// Starts a VM on the node that has it.
+        /// Starts a VM on its host.
         POST "/v1/vms/{vm}/start" => "vm start"
         call vm_start(path vm: VmSelector) -> Result<Vec<VmPower>, Refusal> { Err(not_supported()) }
         /// Shuts a VM down.
         POST "/v1/vms/{vm}/stop" => "vm stop"
         call vm_stop(path vm: VmSelector) -> Result<Vec<VmPower>, Refusal> { Err(not_supported()) }
-        /// Which replicas have files on this node.
+        /// Lists the replica files on the site's hosts.
         GET "/v1/storage" => "storage list"
         call storage_list() -> Result<StorageList, Refusal>;
-        /// Removes the files of a replica that has ended from this node.
+        /// Deletes this host's files of a replica that is no longer in use.
         DELETE "/v1/storage/{vm}" => "storage remove"
         call storage_remove(path vm: VmSelector) -> Result<StorageRemoved, Refusal>;
-        /// Which subnet here stands for which of a peer's, by peer.
+        /// Lists the rules that map peers' subnets to local subnets, sorted by peer.
         GET "/v1/network/map" => "network map list"
         call network_map_status() -> Result<Vec<NetworkMapStatus>, Refusal> {
             Ok(self.network_map_list().await?.into_iter().map(Into::into).collect())
         }
-        /// Adds such a rule.
+        /// Adds a subnet mapping rule.
         POST "/v1/network/map" => "network map add"
         call network_map_create(body request: NetworkMapCreate) -> Result<NetworkMapStatus, Refusal> {
             let NetworkMapCreate { peer, from, to, gateways, dns } = request;
@@ -234,51 +235,51 @@ macro_rules! operations {
             }
             self.network_map_add(NetworkMapAdd { peer, from, to }).await.map(Into::into)
         }
-        /// Removes one.
+        /// Removes a subnet mapping rule.
         POST "/v1/network/map/remove" => "network map remove"
         call network_map_remove(body request: NetworkMapRemove) -> Result<NetworkMapRule, Refusal>;
-        /// Looks for faults of this node, its cluster and its peers, for so long at most.
+        /// Checks this host, its site and its peers for problems, within the given time limit.
         GET "/v1/doctor" => "doctor"
         call doctor(query wait: Option<WaitSeconds>) -> Result<DoctorReport, Refusal>;
-        /// Shuts all VMs of this node down.
+        /// Shuts down all VMs on this host.
         POST "/v1/vm-service/stop-vms" => "vm stop --all"
         call vm_stop_all() -> Result<Vec<VmPower>, Refusal> { Err(not_supported()) }
-        /// The VM service has applied a revision.
+        /// Records that the VM service has applied a settings revision.
         PUT "/v1/vm-service/applied"
         call vm_service_applied(body applied: VmServiceApplied) -> Result<(), Refusal>;
-        /// The VM service says what runs here.
+        /// Records the VM service's report on this host's VMs.
         PUT "/v1/vm-service/status"
         call vm_service_status(report status: VmServiceStatus) -> Result<(), Refusal>;
-        /// What operators are to be notified of by this node.
+        /// Returns the alert that this host should deliver, if any.
         POST "/v1/notices" => "notify"
         call notice_poll(body request: NoticePoll) -> Result<NoticeDue, Refusal> { Err(not_supported()) }
-        /// Past events, oldest first, then new ones. A slow reader misses events, and sees it by their ids.
+        /// Streams past events, oldest first, and then new ones. A slow client sees gaps in the IDs.
         GET "/v1/events" => "event tail"
         feed event_tail(query query: EventQuery) -> Result<Stream<Event>, Refusal>;
     } };
 }
 
-/// The same for [`SiteOperations`](super::site::SiteOperations).
+/// Passes the rows of [`SiteOperations`](super::site::SiteOperations) to the macro `$make`.
 macro_rules! site_operations {
     ($make:ident) => { $make! { self;
-        /// Protection, the latest run and the verdict, for each peer.
+        /// Returns the site's protection, and the latest run and readiness for each peer.
         GET "/v1/site" => "site status"
         call site_overview() -> Result<SiteOverview, Refusal> {
             Ok(SiteOverview { status: self.site_status().await?, readiness: Vec::new(), host_loss: None })
         }
-        /// Makes this site the home of the VMs that have come from another one.
+        /// Makes this site the permanent home of VMs that failed over from another site.
         POST "/v1/site/adopt" => "site adopt"
         call site_adopt(body request: SiteAdopt) -> Result<SiteAdopted, Refusal> { Err(not_supported()) }
-        /// Replicates every VM, also new ones.
+        /// Enables replication for all current and future VMs.
         PUT "/v1/site/protection" => "site protect"
         call site_protect(body request: SiteProtect) -> Result<SiteProtected, Refusal>;
-        /// What that would take of the line and of each host. Nothing is changed, and no site need be paired.
+        /// Estimates the bandwidth and disk space needed to protect the site. Changes nothing and needs no peer.
         POST "/v1/site/estimate" => "site protect --dry-run"
         read site_estimate(body request: EstimateRequest) -> Result<SiteEstimate, Refusal> { Err(not_supported()) }
-        /// Ends that rule. What is replicated stays so.
+        /// Removes the protection rule. VMs that are already replicated remain so.
         DELETE "/v1/site/protection" => "site protect --off"
         call site_unprotect() -> Result<SiteStatus, Refusal>;
-        /// Begins a run, or finds the same one under way. Refused while one with other options is.
+        /// Starts a run, or returns an identical run in progress. Fails if a run with other options is in progress.
         POST "/v1/site/runs" => "site"
         call run_start(joined start: RunStart, caller caller: Caller) -> Result<RunStatus, Refusal> {
             let given = [("overcommit", start.overcommit), ("to", start.to.is_some()), ("with", !start.with.is_empty())];
@@ -287,108 +288,109 @@ macro_rules! site_operations {
             }
             self.run_begin(start.request, caller).await
         }
-        /// Begins a run that starts the failed-over VMs of a lost host on the other hosts, from their newest points.
+        /// Starts a run that restarts a lost host's failed-over VMs on other hosts, from their newest points.
         POST "/v1/site/lost-host" => "site failover --lost-host"
         call host_lost(body request: LostHost, caller caller: Caller)
             -> Result<RunStatus, Refusal> { Err(not_supported()) }
         /// Shuts failed-over VMs down, and starts them on another host without loss.
         POST "/v1/site/restarts" => "vm move --restart"
         call vms_restart(body request: Restart) -> Result<Vec<RestartedVm>, Refusal> { Err(not_supported()) }
-        /// How far a run is.
+        /// Returns the status of a run.
         GET "/v1/site/runs/{run}" => "site status ID"
         call run_detail(path run: RunSelector) -> Result<RunDetail, Refusal> { Ok(self.run_status(run).await?.into()) }
-        /// Takes a run back.
+        /// Cancels a run.
         POST "/v1/site/runs/{run}/cancel" => "site cancel"
         call run_cancel(path run: RunSelector, body request: RunCancel) -> Result<RunStatus, Refusal>;
-        /// Lets a failback write piece by piece what home has no room to log whole.
+        /// Lets a failback write in batches if the home site lacks the disk space to log all differences first.
         POST "/v1/site/runs/{run}/in-place"
         call run_in_place(path run: RunSelector) -> Result<RunStatus, Refusal> { Err(not_supported()) }
-        /// Begins a failback with options.
+        /// Starts a failback with additional options.
         POST "/v1/site/failback" => "site failback --in-place"
         call failback_start(body request: FailbackStart, caller caller: Caller)
             -> Result<RunStatus, Refusal> { Err(not_supported()) }
-        /// The report of a run that has its result.
+        /// Returns the HTML report of a run that has a result.
         GET "/v1/site/runs/{run}/report" => "site report"
         call run_report(path run: RunSelector) -> Result<RunReport, Refusal>;
-        /// Sets when a VM starts in a run, and what shows that it is ready.
+        /// Sets a VM's boot order and the port that indicates readiness.
         PATCH "/v1/vms/{vm}/boot" => "vm set"
         call vm_boot(path vm: VmSelector, body request: BootSet) -> Result<VmBoot, Refusal>;
         /// Changes which disks of a VM are replicated.
         PATCH "/v1/vms/{vm}/disks" => "vm set --exclude"
         call vm_select_disks(path vm: VmSelector, body request: DiskSelection)
             -> Result<VmDetail, Refusal> { Err(not_supported()) }
-        /// Pauses the replication of a VM for a time, or waits until other programs can work on the VM.
+        /// Pauses a VM's replication, optionally for a limited time or waiting until its disks are released.
         PUT "/v1/vms/{vm}/pause" => "vm pause --wait"
         call vm_pause_with(path vm: VmSelector, body request: VmPause)
             -> Result<VmDetail, Refusal> { Err(not_supported()) }
-        /// Whether the guest of a VM's test failover answers.
+        /// Returns whether the guest of a VM's test failover responds.
         GET "/v1/vms/{vm}/guest" => "failover test --wait"
         call vm_guest(path vm: VmSelector) -> Result<GuestStatus, Refusal>;
         /// Opens, uses or closes a TCP connection to a VM's copy in a drill.
         POST "/v1/vms/{vm}/connections" => "site connect"
         call vm_connection(path vm: VmSelector, body request: ConnectionRequest)
             -> Result<ConnectionStatus, Refusal> { Err(not_supported()) }
-        /// The last picture of a VM's screen from a run.
+        /// Returns the latest screenshot of a VM from a run.
         GET "/v1/vms/{vm}/screenshot"
         call vm_screenshot(path vm: VmSelector) -> Result<Screenshot, Refusal>;
-        /// A VM's replication during the last day, oldest first.
+        /// Returns a VM's replication statistics for the last day, oldest first.
         GET "/v1/vms/{vm}/history"
         call vm_history(path vm: VmSelector) -> Result<Vec<HistorySample>, Refusal>;
-        /// Lists or copies a file of a guest out of a recovery point.
+        /// Lists or extracts a guest's files from a recovery point.
         POST "/v1/vms/{vm}/points/files" => "point files"
         read point_files(path vm: VmSelector, body request: PointFiles) -> Result<GuestFiles, Refusal>;
         /// Writes the disks of a branch as raw images.
         POST "/v1/vms/{vm}/branches/export" => "point export --branch"
         call branch_export(path vm: VmSelector, body request: BranchExport)
             -> Result<BranchExported, Refusal> { Err(not_supported()) }
-        /// The exports and seeds of a VM that are under way at this site.
+        /// Lists a VM's exports and seeds in progress at this site.
         GET "/v1/vms/{vm}/exports" => "vm exports"
         call vm_exports(path vm: VmSelector) -> Result<VmExports, Refusal> { Err(not_supported()) }
-        /// Stops them. Their unfinished files are removed.
+        /// Stops a VM's exports and seeds, and deletes their unfinished files.
         DELETE "/v1/vms/{vm}/exports" => "vm exports --stop"
         call vm_exports_stop(path vm: VmSelector) -> Result<VmExports, Refusal> { Err(not_supported()) }
         /// Removes recovery points.
         POST "/v1/vms/{vm}/points/remove" => "point remove"
         call point_remove(path vm: VmSelector, body request: PointRemove)
             -> Result<PointsRemoved, Refusal> { Err(not_supported()) }
-        /// How far back a VM's trail reaches, and its labelled points. The site that sends the VM asks the other one.
+        /// Returns the span of a VM's rewind journal and its labelled points. A primary asks the replica site.
         GET "/v1/vms/{vm}/trail"
         call vm_trail(path vm: VmSelector) -> Result<TrailStatus, Refusal> { Err(not_supported()) }
-        /// The same with its ticks.
+        /// Returns a VM's rewind journal, including the rewind points in a period.
         POST "/v1/vms/{vm}/trail" => "point list --from"
         read vm_ticks(path vm: VmSelector, body request: TrailQuery)
             -> Result<TrailStatus, Refusal> { Err(not_supported()) }
-        /// Finds a point or a tick, makes it a point, and keeps that for 15 minutes. Other operations take its number.
+        /// Turns the selected point or rewind point into a recovery point that other operations can use by number, and
+        /// holds it for 15 minutes.
         POST "/v1/vms/{vm}/points/make" => "point export --before"
         read point_make(path vm: VmSelector, body request: PointChoice)
             -> Result<PointStatus, Refusal> { Err(not_supported()) }
-        /// Takes a labelled point now, at the site that sends the VM.
+        /// Takes a labelled recovery point now. Run at the site that sends the VM.
         POST "/v1/vms/{vm}/points" => "point create"
         call point_create(path vm: VmSelector, body request: PointCreate)
             -> Result<PointStatus, Refusal> { Err(not_supported()) }
-        /// Begins a run that gives a VM an older state, or finds the same one under way.
+        /// Starts a run that restores a VM to an earlier point, or returns an identical run in progress.
         POST "/v1/vms/{vm}/restore" => "vm restore"
         read vm_restore(path vm: VmSelector, body request: VmRestore, caller caller: Caller)
             -> Result<RunStatus, Refusal> { Err(not_supported()) }
-        /// The same, but differences that its host has no room to log whole are written piece by piece.
+        /// Restores a VM, writing in batches if its host lacks the disk space to log all differences first.
         POST "/v1/vms/{vm}/restore/in-place" => "vm restore --in-place"
         read vm_restore_in_place(path vm: VmSelector, body request: VmRestore, caller caller: Caller)
             -> Result<RunStatus, Refusal> { Err(not_supported()) }
-        /// The same with any options.
+        /// Restores a VM to an earlier point, with additional options.
         PUT "/v1/vms/{vm}/restore" => "vm restore --no-undo"
         read restore_start(path vm: VmSelector, body request: RestoreStart, caller caller: Caller)
             -> Result<RunStatus, Refusal> { Err(not_supported()) }
-        /// Why each point of a VM stays. The site that sends the VM asks the other one too.
+        /// Returns why each of a VM's recovery points is retained. A primary also asks the replica site.
         GET "/v1/vms/{vm}/points/holds"
         call point_holds(path vm: VmSelector) -> Result<Vec<PointHolds>, Refusal> { Err(not_supported()) }
-        /// Gives up images that a restore or a failback has left half written, and that nothing will complete.
+        /// Abandons images that a restore or failback left partly written and cannot complete.
         POST "/v1/vms/{vm}/unbar" => "vm unbar"
         call vm_unbar(path vm: VmSelector, body request: VmUnbar) -> Result<VmUnbarred, Refusal> { Err(not_supported()) }
-        /// Allows a failback to do something to a VM that needs consent at its home.
+        /// Approves a failback action that requires consent at the VM's home site.
         POST "/v1/vms/{vm}/failover/allow" => "failover allow"
         call failback_allow(path vm: VmSelector, body request: FailbackAllow)
             -> Result<FailbackAllowed, Refusal> { Err(not_supported()) }
-        /// The branches of a VM that the nodes of this site keep.
+        /// Lists the branches of a VM that are retained at this site.
         GET "/v1/vms/{vm}/branches" => "failover status"
         call vm_branches(path vm: VmSelector) -> Result<Vec<BranchStatus>, Refusal> {
             Ok(Vec::new())

@@ -1,4 +1,4 @@
-//! Join tokens, and what is remembered of them and of pairing codes.
+//! Types for join tokens, and for listing and revoking tokens and pairing codes.
 
 use std::fmt;
 use std::str::FromStr;
@@ -10,14 +10,13 @@ use serde::{Deserialize, Serialize};
 use crate::shapes::Utc;
 use crate::shapes::hex::KeyHex;
 
-/// For how long a token or code is good where nothing else is asked: an hour.
+/// The default lifetime of a join token or pairing code: one hour.
 pub const TTL_DEFAULT_SECONDS: u64 = 3600;
 
-/// The longest validity of a token or code: a week. It is a secret on paper or in a chat window, and should not outlive
-/// that.
+/// The maximum lifetime of a token or code: one week. Such secrets end up on paper or in chats, so they must expire.
 pub const TTL_MAX_SECONDS: u64 = 7 * 24 * 3600;
 
-/// The requested validity in seconds, or the default.
+/// Returns the requested lifetime in seconds, or the default. Fails if it is out of range.
 pub fn ttl(seconds: Option<u64>) -> Result<u64, Refusal> {
     match seconds.unwrap_or(TTL_DEFAULT_SECONDS) {
         seconds @ 1..=TTL_MAX_SECONDS => Ok(seconds),
@@ -29,7 +28,7 @@ pub fn ttl(seconds: Option<u64>) -> Result<u64, Refusal> {
     }
 }
 
-/// The public part of a token or code: 16 hex digits, since not every JSON reader has 64-bit integers.
+/// The public ID of a token or code. Written as 16 hex digits, since some JSON parsers lack 64-bit integers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(try_from = "String", into = "String")]
@@ -64,15 +63,15 @@ impl From<TokenId> for String {
     }
 }
 
-/// `token create`.
+/// The request of `token create`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct TokenCreate {
-    /// Whether it admits a witness.
+    /// Whether the host joins as a witness.
     #[serde(default)]
     pub witness: bool,
-    /// For how long it is good; [`TTL_DEFAULT_SECONDS`] where none is given.
+    /// The lifetime of the token. Defaults to [`TTL_DEFAULT_SECONDS`].
     #[serde(default)]
     pub ttl_seconds: Option<u64>,
     /// The member that the joining node replaces, under the same name; that member is removed.
@@ -80,30 +79,30 @@ pub struct TokenCreate {
     pub replaces: Option<NodeName>,
 }
 
-/// The answer of `token create`.
+/// The response to `token create`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct TokenCreated {
     /// The token, for `cluster join`. It is a secret, and cannot be shown again.
     pub token: String,
-    /// It expires at this time.
+    /// When the token expires.
     pub expires_at: Utc,
-    /// What `token list` and `token revoke` call it.
+    /// The ID that `token list` and `token revoke` use.
     pub id: TokenId,
 }
 
-/// What a token or code admits.
+/// The purpose of a token or code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum TokenKind {
-    /// A node, into this cluster.
+    /// Lets a host join this site.
     Join,
-    /// A witness, into this cluster.
+    /// Lets a witness join this site.
     JoinWitness,
-    /// Another cluster, as a peer.
+    /// Lets another site pair with this site.
     Pair,
-    /// Another cluster, as a peer that may replicate here.
+    /// Lets another site pair with this site and replicate to it.
     PairAndAuthorize,
 }
 
@@ -111,19 +110,19 @@ pub enum TokenKind {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct TokenStatus {
-    /// Its public part.
+    /// The token's public ID.
     pub id: TokenId,
-    /// What it admits.
+    /// The token's purpose.
     pub kind: TokenKind,
     /// The member that the joining node replaces.
     pub replaces: Option<NodeName>,
-    /// It expires at this time.
+    /// When the token expires.
     pub expires_at: Utc,
-    /// The key that used it: only that one may come again.
+    /// The key that used the token. Only this key may use the token again.
     pub used_by: Option<KeyHex>,
 }
 
-/// The answer of `token revoke`.
+/// The response to `token revoke`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct TokenRevoked {

@@ -1,4 +1,4 @@
-//! Times as people and scripts read them.
+//! The timestamp format of the API.
 
 use std::fmt;
 use std::str::FromStr;
@@ -8,7 +8,7 @@ use landfall_proto::Refusal;
 use landfall_proto::id::UnixMillis;
 use serde::{Deserialize, Serialize};
 
-/// A time in RFC 3339 UTC with milliseconds, such as `2026-11-22T18:42:41.250Z`. Display only: it orders nothing.
+/// A time in RFC 3339 UTC with milliseconds, such as `2026-11-22T18:42:41.250Z`. For display, not for ordering events.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(try_from = "String", into = "String")]
@@ -22,7 +22,7 @@ impl From<UnixMillis> for Utc {
 
 impl fmt::Display for Utc {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // A clock that reads past the year 9999 is shown as the end of that year rather than not at all.
+        // Clamp times beyond the year 9999 instead of failing.
         let millis = i64::try_from(self.0.0).unwrap_or(i64::MAX);
         let time = Timestamp::from_millisecond(millis).unwrap_or(Timestamp::MAX);
         write!(f, "{time:.3}")

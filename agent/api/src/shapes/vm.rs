@@ -1,4 +1,4 @@
-//! Virtual machines and their replication.
+//! Types for the `vm` commands: VMs and their replication.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -20,59 +20,59 @@ use crate::shapes::{Utc, WaitSeconds};
 pub use landfall_proto::message::reading::CopyProgress;
 pub use landfall_vm::service::{VmRole, VmState};
 
-/// A VM by both its names.
+/// A VM's UUID and name.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct NamedVm {
-    /// Its identity.
+    /// The VM's UUID.
     pub uuid: VmId,
-    /// Its name: data only.
+    /// The VM's name, for display only.
     pub name: String,
 }
 
-/// How a VM's replication stands (Hyper-V's ReplicationState).
+/// The state of a VM's replication (Hyper-V's ReplicationState).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum ReplicationState {
     /// Not replicated.
     Disabled,
-    /// Enabled; the first copy has not begun.
+    /// Replication is enabled, but the initial replication has not started.
     ReadyForInitialReplication,
-    /// The first complete point is being made.
+    /// The initial replication is in progress.
     InitialReplication,
-    /// Points follow one another.
+    /// Changes are being replicated normally.
     Replicating,
-    /// The replica is being handed to another node; points go on.
+    /// The replica is moving to another host while replication continues.
     Moving,
-    /// No node with the acknowledged points is left: a new one is being filled.
+    /// All hosts with the acknowledged points were lost, and a new replica host is being filled.
     Seeding,
-    /// The two sides' contents are being compared.
+    /// A resync is comparing the VM's disks with the replica.
     Resynchronizing,
-    /// They must be compared, and that waits for its window.
+    /// A resync is required and is waiting for its time window.
     WaitingToResynchronize,
     /// Paused by an operator.
     Suspended,
-    /// Stopped: its authorization or its peer is gone.
+    /// Stopped because the authorization or the peer was removed.
     Stopped,
-    /// It fails and is retried; the reasons say why.
+    /// Replication is failing and being retried. The health reasons have the details.
     Error,
-    /// At the primary: a planned failover has begun, and the VM is kept from being started.
+    /// At the primary: a planned failover has started, and the VM is blocked from starting.
     PreparedForFailover,
-    /// At the replica: it runs here, and can still be taken back.
+    /// At the replica: the VM runs here, and the failover can still be cancelled.
     FailedOverWaitingCompletion,
-    /// At the replica: it runs here for good.
+    /// At the replica: the VM runs here, and the failover is final.
     FailedOver,
 }
 
-/// How well a VM or a peer is (Hyper-V's ReplicationHealth).
+/// The health of a VM or peer (Hyper-V's ReplicationHealth).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum Health {
     /// Not replicated.
     NotApplicable,
-    /// All is well.
+    /// There are no problems.
     Normal,
     /// An operator should check this soon.
     Warning,
@@ -80,19 +80,19 @@ pub enum Health {
     Critical,
 }
 
-/// Why health is not normal.
+/// One reason why a VM's health is not normal.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct HealthDetail {
-    /// The reason, one word that stays the same.
+    /// A stable identifier for the reason.
     pub code: String,
-    /// How severe this reason alone is.
+    /// The severity of this reason on its own.
     pub severity: Health,
-    /// A sentence.
+    /// A description of the problem.
     pub message: String,
-    /// What to try first, at this cluster unless the sentence names the other one.
+    /// The command to try first. Run it at this site unless `message` names the other site.
     pub command: String,
-    /// What mends it, a sentence; null where the command alone does, or shows it.
+    /// How to fix the problem, or null if `command` is enough to fix or diagnose it.
     #[serde(default)]
     pub remedy: Option<String>,
 }
@@ -101,86 +101,86 @@ pub struct HealthDetail {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct VmStatus {
-    /// Its identity.
+    /// The VM's UUID.
     pub uuid: VmId,
-    /// Its name: data only.
+    /// The VM's name, for display only.
     pub name: String,
-    /// Its part in this cluster.
+    /// The VM's role at this site.
     pub role: VmRole,
-    /// How its replication stands.
+    /// The state of the VM's replication.
     pub state: ReplicationState,
-    /// How well it is.
+    /// The health of the VM's replication.
     pub health: Health,
-    /// Why it is not normal, a sentence each.
+    /// Human-readable reasons why `health` is not normal.
     pub health_reasons: Vec<String>,
-    /// The same reasons for scripts, in the same order.
+    /// The structured form of `health_reasons`, in the same order.
     pub health_details: Vec<HealthDetail>,
-    /// What the other side is addressed by: at the primary the replica's CAP or FQDN, at the replica the primary's.
+    /// The CAP or FQDN of the other site: the replica site for a primary, and the primary site for a replica.
     pub connection_point: Option<Fqdn>,
-    /// The node on which it runs, or that sends it.
+    /// The host that runs or sends the VM.
     pub primary_host: Option<String>,
     /// The CAP of the cluster that keeps the replica.
     pub replica_cluster: Option<Fqdn>,
     /// The node that receives the replica.
     pub replica_host: Option<String>,
-    /// The nodes that have every acknowledged byte.
+    /// The hosts that have all acknowledged data.
     pub in_sync: Vec<NodeName>,
-    /// The replica's assignment.
+    /// The epoch at which the replica host was assigned.
     pub epoch: Option<Epoch>,
-    /// What kind of instant the newest point is.
+    /// The consistency of the newest recovery point.
     pub consistency: Option<Consistency>,
-    /// The instant of the newest acknowledged point, by the sender's clock.
+    /// When the newest acknowledged recovery point was taken, by the sender's clock.
     pub last_point_at: Option<Utc>,
-    /// How long ago that was.
+    /// The age of the newest acknowledged recovery point.
     pub lag_seconds: Option<u64>,
-    /// How much of the VM's time would be lost if it were recovered now from what can be reached.
+    /// How many seconds of writes would be lost if the VM were recovered now from a reachable point.
     pub recoverable_rpo_seconds: Option<u64>,
-    /// At the primary: bytes of disk content sent since replication was enabled, before compression; zeroes count for
-    /// none. At the replica: bytes of content received since its node's agent started.
+    /// At the primary: the disk content sent since replication was enabled, before compression and excluding zeroes. At
+    /// the replica: the content received since the host's agent started.
     pub sent_bytes: u64,
-    /// Bytes of all frames for them, both ways: content, hashes, questions and answers. QUIC adds about 3 %.
+    /// The protocol traffic in both directions, including content, hashes and requests. QUIC adds about 3 %.
     pub wire_bytes: u64,
     /// The time between change sets.
     #[serde(default)]
     pub interval_seconds: Option<u32>,
-    /// At the primary: how far the first copy is, while it is sent.
+    /// At the primary: the progress of the current bulk transfer, such as the initial replication.
     #[serde(default)]
     pub copy: Option<CopyProgress>,
-    /// At the primary: what its sender has counted.
+    /// At the primary: the sender's counters.
     #[serde(default)]
     pub totals: Option<SenderTotals>,
-    /// At the replica: when its last test failover began.
+    /// At the replica: when the last test failover started.
     #[serde(default)]
     pub last_tested_at: Option<Utc>,
-    /// At the replica: when a point was last read back and found whole.
+    /// At the replica: when a recovery point was last read back and verified.
     #[serde(default)]
     pub last_verified_at: Option<Utc>,
-    /// At the replica, while the primary's site is silent: the loss if that site is dead.
+    /// At the replica, while the primary site is unreachable: the data loss if that site has failed.
     #[serde(default)]
     pub loss_if_died: Option<super::loss::LossIfDied>,
-    /// At the replica: when the oldest byte of its copies was last read back, or else written.
+    /// At the replica: the time since which all data in its copies has been written or read back.
     #[serde(default)]
     pub read_back_at: Option<Utc>,
-    /// When it starts in a site run: 1 first, 9 last.
+    /// The VM's boot order in a site-wide run, from 1 (first) to 9 (last).
     #[serde(default)]
     pub order: Option<u8>,
-    /// The TCP port that shows that it is ready.
+    /// The TCP port that indicates that the guest is ready.
     #[serde(default)]
     pub port: Option<u16>,
-    /// When it last booted in a drill.
+    /// When the VM last booted in a drill.
     #[serde(default)]
     pub proven_at: Option<Utc>,
-    /// Where it is; null from an agent of 0.1.0.
+    /// The VM's phase. Null from version 0.1.0 agents.
     #[serde(default)]
     pub phase: Option<Phase>,
-    /// What comes next for it; null if nothing can be done now.
+    /// The VM's next step, or null if no action is possible now.
     #[serde(default)]
     pub next: Option<NextStep>,
 }
 
 impl VmStatus {
-    /// How many seconds of it would be lost if its site were lost now: `u64::MAX` without a recovery point that can be
-    /// reached. `None` if it is not replicated, or is being failed over.
+    /// Returns the seconds of writes that would be lost if the VM's site failed now, or `u64::MAX` if no recovery point
+    /// is reachable. Returns `None` if the VM is not replicated or is in a failover.
     pub fn exposure(&self) -> Option<u64> {
         use ReplicationState::{Disabled, FailedOver, FailedOverWaitingCompletion, PreparedForFailover};
         let counts = !matches!(self.state, Disabled | PreparedForFailover | FailedOverWaitingCompletion | FailedOver)
@@ -189,32 +189,32 @@ impl VmStatus {
     }
 }
 
-/// `vm start` and `vm stop`: how a VM is now.
+/// A VM's power state after `vm start` or `vm stop`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct VmPower {
-    /// Its identity.
+    /// The VM's UUID.
     pub uuid: VmId,
-    /// Its name.
+    /// The VM's name.
     pub name: String,
-    /// Its node.
+    /// The VM's host.
     pub node: NodeName,
-    /// Whether it runs.
+    /// Whether the VM is running.
     pub vm_state: VmState,
 }
 
-/// `vm show`.
+/// The response to `vm show`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct VmDetail {
-    /// What `vm list` shows.
+    /// The fields that `vm list` also shows.
     #[serde(flatten)]
     pub status: VmStatus,
-    /// Whether its process runs, where that is known.
+    /// Whether the VM is running, if known.
     pub vm_state: Option<VmState>,
-    /// The change set interval.
+    /// The replication interval.
     pub frequency_seconds: Option<Frequency>,
-    /// The interval really used, where the node's file shortens it for a test.
+    /// The interval actually used, if the configuration file overrides it for testing.
     pub testing_interval_ms: Option<u64>,
     /// How many older points are retained besides the newest.
     pub recovery_points: Option<u8>,
@@ -224,92 +224,91 @@ pub struct VmDetail {
     pub trust_group: Option<TrustGroup>,
     /// The sender's epoch, in the primary's cluster.
     pub sender_epoch: Option<SenderEpoch>,
-    /// Its disks.
+    /// The VM's disks.
     pub disks: Vec<DiskStatus>,
-    /// Its adapters.
+    /// The VM's network adapters.
     pub adapters: Vec<Adapter>,
-    /// What the sender is doing, one word.
+    /// The sender's current activity, such as `sending`.
     pub activity: Option<String>,
-    /// How the last instant was frozen.
+    /// How the VM was frozen for the last recovery point.
     pub freeze: Option<String>,
-    /// For how long the VM stood still for it, in microseconds.
+    /// How long the VM was frozen for the last recovery point, in microseconds.
     pub frozen_micros: Option<u64>,
-    /// Where the last changes came from.
+    /// How the last changes were detected.
     pub source: Option<String>,
-    /// Cycles that were late.
+    /// The number of missed replication cycles.
     pub missed_cycles: Option<u64>,
-    /// The last failure, while it lasts.
+    /// The current error, if any.
     pub fault: Option<ErrorBody>,
-    /// The node that the replica is being handed to.
+    /// The host to which the replica is moving.
     pub moving_to: Option<NodeName>,
-    /// On how many nodes the replica is to be; `in_sync` says on which it is.
+    /// The number of hosts that should have a copy of the replica. `in_sync` lists those that do.
     pub copies_wanted: Option<usize>,
-    /// The node that copies the replica, to be one of them.
+    /// The host that is copying the replica in order to join the in-sync set.
     pub copying_to: Option<NodeName>,
-    /// The newest point that was sent, or is on its way.
+    /// The newest point that was sent or is being sent.
     pub sent_point: Option<PointMark>,
-    /// The newest point that was acknowledged: it is on the disk of every node of the in-sync set.
+    /// The newest acknowledged point, which is on disk on every host of the in-sync set.
     pub durable_point: Option<PointMark>,
-    /// The newest point that was acknowledged by a holder that was sure to be the holder, its content proven against
-    /// its root before.
+    /// The newest point that was checked against its root hash and acknowledged by a confirmed replica host.
     pub verified_point: Option<PointMark>,
     /// Bytes of the change set that is captured and not acknowledged yet.
     pub pending_bytes: Option<u64>,
-    /// How far the other site's clock is ahead, in milliseconds, where the sender has asked.
+    /// How far the other site's clock is ahead, in milliseconds, if the sender has measured it.
     pub clock_skew_ms: Option<i64>,
-    /// How the sender reaches the holder: `listed`, `outside`, `heard` or `tcp`.
+    /// How the sender reaches the replica host: `listed`, `outside`, `heard` or `tcp`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub route: Option<landfall_proto::routes::Route>,
-    /// What the sender has counted in this monitoring window.
+    /// The sender's statistics for the current monitoring window.
     pub statistics: Option<ReplicationStatistics>,
-    /// At the replica: when its last test failover began.
+    /// At the replica: when the last test failover started.
     pub tested_at: Option<Utc>,
-    /// Since when it is paused at this side.
+    /// When replication was paused at this site.
     pub paused_since: Option<Utc>,
-    /// When its initial copy starts, if it was scheduled.
+    /// When the initial replication starts, if it is scheduled.
     pub starts_at: Option<Utc>,
-    /// What its sender may take of the line, in Mbit/s, where it has a limit of its own.
+    /// The VM's own bandwidth limit in Mbit/s, if any.
     pub bandwidth_limit: Option<Bandwidth>,
-    /// Kilobits a second that its sender may take now, by its own limit and its node's part of the cluster's.
+    /// The effective bandwidth limit in kbit/s, from the VM's limit and its host's share of the site's limit.
     pub limited_to_kbit: Option<u64>,
-    /// Its disks that are not replicated, as its primary's cluster knows.
+    /// The disks that are excluded from replication, as recorded at the primary site.
     pub excluded_disks: Vec<DiskTarget>,
-    /// The last comparison of both sides by the present sender, and why.
+    /// The current sender's last resync and its cause.
     pub compared: Option<Comparison>,
-    /// At the primary: how its disks and its guest are read.
+    /// At the primary: statistics on disk reads and guest freezes.
     #[serde(default)]
     pub reading: Option<Reading>,
-    /// Nodes that claim to run it while another has not released it.
+    /// Hosts that claim to run the VM although another host has not released it.
     pub rivals: Vec<NodeName>,
-    /// Why each other node was not taken when the replica was last placed, as far as it is still known.
+    /// Why each other host was not chosen when the replica was last placed, if still known.
     pub passed_over: Vec<PassedOver>,
-    /// The folder of its replica's files on the node that answers; null where that keeps none.
+    /// The replica's directory on the responding host, or null if that host has none.
     #[serde(default)]
     pub replica_folder: Option<PathBuf>,
-    /// Images on the node that answers that the VM had before it ran elsewhere, and that nothing uses any more.
+    /// The VM's images on the responding host that are unused because the VM has since run elsewhere.
     #[serde(default)]
     pub stale_disks: Vec<PathBuf>,
-    /// The folder of its replica's files on each node that keeps them.
+    /// The replica's directory on each host that has a copy.
     #[serde(default)]
     pub replica_folders: Vec<NodePath>,
-    /// Images on any node that the VM had before it ran elsewhere, and that nothing uses any more.
+    /// The VM's images on any host that are unused because the VM has since run elsewhere.
     #[serde(default)]
     pub stale_images: Vec<NodePath>,
-    /// Nodes that do not say which files of the VM they have.
+    /// Hosts that did not report which of the VM's files they have.
     #[serde(default)]
     pub silent_nodes: Vec<SilentNode>,
-    /// What to know of it before a failover, a sentence each.
+    /// Notes about the VM to consider before a failover.
     #[serde(default)]
     pub notes: Vec<String>,
 }
 
-/// A point by its number and instant.
+/// The number and time of a recovery point.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct PointMark {
-    /// Its sequence number.
+    /// The point's sequence number.
     pub point: u64,
-    /// The instant, by the sender's clock.
+    /// When the point was taken, by the sender's clock.
     pub taken_at: Utc,
 }
 
@@ -323,81 +322,81 @@ impl From<&Point> for PointMark {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct DiskStatus {
-    /// Its place in the VM.
+    /// The disk's target name, such as `vda`.
     pub target: DiskTarget,
-    /// Its size as the guest sees it.
+    /// The disk's size as seen by the guest.
     pub bytes: u64,
-    /// Its image on the node that has the VM; null where that does not say.
+    /// The path of the image on the VM's host, or null if the host did not report it.
     #[serde(default)]
     pub path: Option<PathBuf>,
-    /// That node.
+    /// The host that has the image.
     #[serde(default)]
     pub node: Option<NodeName>,
 }
 
-/// A node that a placement did not take.
+/// A host that was not chosen for a replica.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct PassedOver {
-    /// The node.
+    /// The host's name.
     pub node: NodeName,
-    /// Why.
+    /// Why the host was not chosen.
     pub reason: String,
 }
 
-/// `vm locate`: where the replica is received. Also the answer of `vm move`.
+/// A VM's replica host. The response to `vm locate` and `vm move`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct VmLocation {
-    /// The VM.
+    /// The VM's UUID.
     pub uuid: VmId,
-    /// The node.
+    /// The replica host.
     pub node: NodeName,
-    /// Its data address.
+    /// The replica host's data address.
     pub address: SocketAddr,
-    /// The assignment: of two answers the one with the higher epoch is true.
+    /// The epoch of the assignment. If two responses differ, the one with the higher epoch is current.
     pub epoch: Epoch,
 }
 
-/// `vm enable`: replicates a VM of this cluster.
+/// The request of `vm enable`, which starts replicating a VM of this site.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct VmEnable {
-    /// The CAP or FQDN to replicate to: a name, never an address.
+    /// The CAP or FQDN to replicate to. IP addresses are not accepted.
     #[serde(deserialize_with = "deserialize_target")]
     pub to: Fqdn,
-    /// The change set interval: 5, 15, 30, 300 or 900; Hyper-V's default of 300 where none is given.
+    /// The replication interval: 5, 15, 30, 300 or 900. Defaults to 300, as in Hyper-V.
     #[serde(default = "five_minutes")]
     pub frequency_seconds: Frequency,
-    /// Older points to keep. With 0, a VM that was replicated before keeps as many as its replica has.
+    /// The number of older recovery points to keep. With 0, an existing replica keeps its current number.
     #[serde(default)]
     pub recovery_points: RecoveryPoints,
-    /// When the initial copy starts, at most seven days from now; by default immediately.
+    /// When the initial replication starts, at most seven days from now. Defaults to immediately.
     #[serde(default)]
     pub start_at: Option<Utc>,
-    /// What its sender may take of the line, in Mbit/s, perhaps by a calendar.
+    /// The VM's bandwidth limit in Mbit/s, optionally with a schedule.
     #[serde(default)]
     pub limit: Option<Bandwidth>,
-    /// Disks that are not replicated, by target: they are in no form at the replica. None where none are given.
+    /// The targets of disks to exclude. The replica will not contain these disks at all.
     #[serde(default)]
     pub exclude: Vec<DiskTarget>,
-    /// Takes the replica over that another cluster has of a VM with this UUID, because the VM has moved here.
+    /// Takes over an existing replica of this UUID from another primary site, after the VM has moved here.
     #[serde(default)]
     pub take_over: bool,
-    /// Accepts large raw disks of a libvirt VM, which are read whole for each point. Needs a frequency of 900.
+    /// Accepts large raw disks of a libvirt VM that are read in full for each point. Requires a frequency of 900.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub untracked: bool,
-    /// Accepts disks that QEMU encrypts. Their replica, spool and scratch files are plain.
+    /// Accepts disks that QEMU encrypts. Their replica, spool and scratch files are not encrypted.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub decrypted: bool,
-    /// Wait until the first complete point is acknowledged.
+    /// How long to wait for the first recovery point to be acknowledged.
     #[serde(default)]
     pub wait_seconds: Option<WaitSeconds>,
 }
 
-/// The name to replicate to. An IPv4 address would pass for a name by its letters, but no certificate names one
-/// (as in Hyper-V: names only, never addresses).
+/// Parses the name of a replica site. Rejects IP addresses, which can look like DNS names but never appear in
+/// certificates. Hyper-V has the same restriction.
 pub fn replication_target(text: &str) -> Result<Fqdn, Refusal> {
     if text.parse::<std::net::IpAddr>().is_ok() {
         let remedy = "specify the other site's DNS name (CAP), such as r-broker-cap.contoso.com, because certificates \
@@ -416,14 +415,14 @@ const fn five_minutes() -> Frequency {
     Frequency::FiveMinutes
 }
 
-/// `vm move`: hands the replica of a VM to another node of this cluster.
+/// The request of `vm move`, which moves a VM's replica to another host of this site.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct VmMove {
-    /// The node.
+    /// The new replica host.
     pub to: NodeName,
-    /// Wait until that node holds the replica; the answer is then where it is, else where it still is.
+    /// How long to wait for the move. Without a wait, the response may still name the old host.
     #[serde(default)]
     pub wait_seconds: Option<WaitSeconds>,
 }

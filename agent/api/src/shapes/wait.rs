@@ -1,4 +1,4 @@
-//! How long a caller waits until its request has taken effect.
+//! The time limit for waiting until a request takes effect, and the error when it expires.
 
 use std::time::Duration;
 
@@ -7,19 +7,20 @@ use serde::{Deserialize, Serialize};
 
 use crate::codes;
 
-/// How long to wait for the effect of a request, in whole seconds from 1 to [`WaitSeconds::MAX`].
+/// How long to wait for a request to take effect, in whole seconds from 1 to [`WaitSeconds::MAX`].
 ///
-/// A request without one is answered as soon as it is committed.
+/// A request without a wait returns as soon as it is committed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(try_from = "u64", into = "u64")]
 pub struct WaitSeconds(u64);
 
 impl WaitSeconds {
-    /// The longest wait, seven days: the time an initial copy over a thin line may take. Past it the caller asks again.
+    /// The maximum wait, seven days, which allows for an initial replication over a slow link. Ask again to wait
+    /// longer.
     pub const MAX: u64 = 7 * 24 * 3600;
 
-    /// The wait as a duration.
+    /// Returns the wait as a `Duration`.
     pub const fn duration(self) -> Duration {
         Duration::from_secs(self.0)
     }
@@ -42,8 +43,8 @@ impl From<WaitSeconds> for u64 {
     }
 }
 
-/// The answer if the wait ended first. `committed` says what was changed, `missing` what had not happened yet. Unlike
-/// every other refusal, this one does not mean that nothing was changed.
+/// Returns the error for an expired wait. `committed` describes what was changed, and `missing` what is still pending.
+/// Unlike other errors, this one does not imply that nothing was changed.
 pub fn timed_out(committed: &str, missing: &str, wait: WaitSeconds) -> Refusal {
     Refusal::new(
         Class::Failed,

@@ -1,4 +1,4 @@
-//! The words for what a node is doing. They travel as text, so that a word of another version passes through.
+//! Failover steps and sender activities. They are sent as strings, so that values from other versions pass through.
 
 macro_rules! words {
     ($(#[$about:meta])* $name:ident { $($(#[$doc:meta])* $variant:ident = $word:literal,)* }) => {
@@ -9,14 +9,14 @@ macro_rules! words {
         }
 
         impl $name {
-            /// As it travels and is printed.
+            /// Returns the string used in messages and output.
             pub const fn word(self) -> &'static str {
                 match self {
                     $(Self::$variant => $word,)*
                 }
             }
 
-            /// `None` for a word that this version does not know.
+            /// Parses `word`, returning `None` if this version does not know it.
             pub fn of(word: &str) -> Option<Self> {
                 match word {
                     $($word => Some(Self::$variant),)*
@@ -28,70 +28,70 @@ macro_rules! words {
 }
 
 words! {
-    /// How far a failover is: `step` of `failover status`.
+    /// The progress of a failover: the `step` field of `failover status`.
     Step {
         /// There is no failover.
         None = "none",
-        /// The images are being made.
+        /// The VM's images are being created.
         Preparing = "preparing",
         /// The VM is being started.
         Starting = "starting",
-        /// It runs.
+        /// The VM is running.
         Running = "running",
-        /// It has its images, and does not run.
+        /// The VM's images are ready, but the VM is not running.
         Stopped = "stopped",
-        /// It is being stopped.
+        /// The VM is being stopped.
         Stopping = "stopping",
-        /// Its last changes are being sent.
+        /// The VM's last changes are being sent.
         Sending = "sending",
-        /// It is off and sent, and waits for the other VMs of its site.
+        /// The VM is off and fully replicated, and is waiting for the other VMs of its site.
         Held = "held",
-        /// The right to run it is given up here.
+        /// This site has released the right to run the VM.
         Released = "released",
-        /// The other cluster is asked to decline that right.
+        /// This site is asking the other site to decline the right to run the VM.
         Recalling = "recalling",
-        /// The other cluster has taken that right.
+        /// The other site has taken the right to run the VM.
         Departed = "departed",
         /// The failover is final.
         Completed = "completed",
-        /// The other cluster is asked to keep a replica.
+        /// This site is asking the other site to store a replica.
         Reversing = "reversing",
-        /// Its branch here is being set aside.
+        /// This site's version of the VM is being set aside as a branch.
         Abandoning = "abandoning",
-        /// Its old disks become a replica.
+        /// The VM's old disks are being converted into a replica.
         Returning = "returning",
-        /// The other cluster runs a branch.
+        /// The other site runs a diverged version of the VM (split brain).
         Branched = "branched",
-        /// It is off here for good, for that branch.
+        /// The VM stays off here, because the other site's version was kept.
         Yielded = "yielded",
-        /// It is unknown which cluster may run it.
+        /// It is not known which site may run the VM.
         Unknown = "unknown",
     }
 }
 
 impl Step {
-    /// Whether a VM at this step has yet to be started.
+    /// Returns true if a VM at this step has not started yet.
     pub fn is_starting(self) -> bool {
         matches!(self, Self::Preparing | Self::Starting)
     }
 }
 
 words! {
-    /// What a sender is doing: `activity` of `vm show`.
+    /// The current activity of a sender: the `activity` field of `vm show`.
     Activity {
-        /// It has just been started.
+        /// The sender has just started.
         Starting = "starting",
-        /// It asks the other cluster where the replica is.
+        /// The sender is asking the other site which host has the replica.
         Locating = "locating",
-        /// It asks the other cluster for a replica.
+        /// The sender is asking the other site to create a replica.
         Placing = "placing",
-        /// The first copy waits for its time.
+        /// The initial replication is waiting for its scheduled time.
         Scheduled = "scheduled",
-        /// The first copy waits for others.
+        /// The initial replication is queued behind those of other VMs.
         Queued = "queued",
         /// Whole disks are being sent.
         Copying = "copying",
-        /// Both sides are being compared.
+        /// A resync is comparing the disks with the replica.
         Comparing = "comparing",
         /// Changes are being read.
         Capturing = "capturing",
@@ -101,7 +101,7 @@ words! {
         Waiting = "waiting",
         /// The last cycle has failed.
         Retrying = "retrying",
-        /// An operator has paused it.
+        /// An operator has paused replication.
         Paused = "paused",
     }
 }

@@ -1,4 +1,4 @@
-//! The CAP's owner and its own address.
+//! Sample values for the broker and the CAP's floating address.
 
 use landfall_proto::id::Term;
 

@@ -1,4 +1,4 @@
-//! Samples of the cluster.
+//! A sample response to `cluster status`.
 
 use super::*;
 

@@ -1,4 +1,4 @@
-//! A report of `doctor`.
+//! A sample response to `doctor`.
 
 use super::{at, name};
 use crate::shapes::doctor::*;

@@ -1,4 +1,4 @@
-//! Samples of failovers.
+//! A sample failover status and plan.
 
 use super::*;
 

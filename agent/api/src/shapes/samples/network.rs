@@ -1,4 +1,4 @@
-//! One value of every shape of `network`.
+//! Sample responses to the `network` commands.
 
 use landfall_proto::model::{AdapterKind, Addresses, NetworkRule};
 

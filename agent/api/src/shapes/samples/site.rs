@@ -1,4 +1,4 @@
-//! A site after a drill.
+//! Sample values for a site and a completed drill.
 
 use landfall_proto::id::Root;
 use landfall_proto::model::Frequency;

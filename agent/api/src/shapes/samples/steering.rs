@@ -1,4 +1,4 @@
-//! What moving the CAP, draining a node, leaving a cluster and recovering one answer.
+//! Sample responses to maintenance commands: moving the leader, draining, leaving, recovering and CA rotation.
 
 use landfall_proto::id::{Fingerprint, MemberId, Term, UnixMillis};
 
@@ -74,7 +74,7 @@ pub fn cluster_rotation() -> ClusterRotation {
     }
 }
 
-/// How a VM of libvirt is read.
+/// Returns sample read statistics for a libvirt VM.
 pub fn reading() -> Reading {
     let disk = DiskReading { target: "vda".parse().unwrap(), tracked: true, read_bytes: 1 << 20 };
     let freeze = FreezeStatus { at: UnixMillis(1_763_836_961_250).into(), micros: 210_000, failure: None };

@@ -1,4 +1,4 @@
-//! What `storage` answers.
+//! Sample responses to the `storage` commands.
 
 use super::{VM, at, name, vm};
 use crate::shapes::places::SilentNode;
