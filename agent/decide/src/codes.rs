@@ -1,9 +1,9 @@
-//! The codes of this crate's refusals and findings, and those of the crates below it.
+//! Error and finding codes of this crate, with re-exports of those of its dependencies.
 
 pub use landfall_api::codes::*;
 pub use landfall_store::codes::*;
 
-/// Whether the code `word` is declared, here or below, as one that passes by itself.
+/// Returns true if this crate or a dependency declares the code `word` as a condition that clears by itself.
 pub fn passes(word: &str) -> bool {
     let crates = [
         landfall_proto::codes::DECLARED,

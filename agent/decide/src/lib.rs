@@ -1,11 +1,11 @@
-//! Every decision of the agent, as a plain function of what is committed, what is seen, the time and a seed.
+//! The agent's decision logic, as pure functions of the committed state, observations, the time and a random seed.
 //!
-//! Nothing here waits, starts, reads a clock, draws a random number, or iterates in an order that differs from run to
-//! run. The agent's folders gather what a decision needs, ask, and carry out the answer; a decision that
-//! turned out wrong can be replayed from its arguments alone. The lint below makes that a build failure, with the
-//! list in `clippy.toml`. Each folder has the name of the one that asks it.
+//! Nothing in this crate waits, spawns tasks, reads a clock, uses unseeded randomness or iterates in a nondeterministic
+//! order. The lint below enforces this with the list in `clippy.toml`. The agent gathers the inputs and acts on the
+//! result, so any decision can be replayed from its arguments alone. Each module is named after the agent module that
+//! calls it.
 //!
-//! This crate belongs to the agent, and changes without notice.
+//! This crate is internal to the agent and changes without notice.
 #![doc(hidden)]
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 

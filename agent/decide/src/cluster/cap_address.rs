@@ -1,12 +1,13 @@
-//! Holding the CAP's address: when it may be sent to the kernel, when the predecessor's is surely gone, when to
-//! announce it, and what is in the way of holding it. The arithmetic, and nothing else.
+//! Timing rules and preconditions for the site's floating IP address, the address of its client access point (CAP).
 //!
-//! The owner's kernel holds the address with a lifetime of one second, so it expires if the owner is killed, stopped or
-//! hung. Measured: an address expires 1 s to 2 s after it was last sent (the kernel checks a second late if another
-//! address of the namespace has just changed), and sending an expired one brings it back. It is sent only within L/4 of
-//! the time t0 at which the lease's quorum was asked, with the clock read right before and after. So it is gone by t0 +
-//! L/4 + 2 s. No node is elected before t0 + L ([`super::lease`]), so a new owner that waits 2 s - 3/4 L and a margin
-//! after its election is the only holder.
+//! The leader assigns the address to an interface with a lifetime of one second, so the address expires if the agent is
+//! killed, stopped or hung. In measurements it expires 1 s to 2 s after its last renewal (the kernel checks a second
+//! late if another address in the namespace has just changed), and renewing an expired address restores it.
+//!
+//! Let L be the lease duration and t0 the time at which the leader asked a quorum to confirm its lease. The address is
+//! renewed only within L/4 of t0, with the clock read immediately before and after, so it expires by t0 + L/4 + 2 s. No
+//! node is elected before t0 + L ([`super::lease`]). A new leader that waits 2 s - 3/4 L plus a margin after its
+//! election is therefore the only host with the address.
 
 use std::time::Duration;
 
@@ -17,14 +18,14 @@ use landfall_proto::seam::Time;
 
 use crate::cluster::lease::{self, DRIFT_PER_MILLE, MARGIN};
 
-/// For how long the kernel keeps the address: whole seconds only, and 0 is refused.
+/// Lifetime of the address in the kernel, which accepts only whole seconds and rejects 0.
 pub const LIFETIME: Duration = Duration::from_secs(1);
 
-/// How much later than that it may go: the kernel checks at most once a second.
+/// How long the address may outlive its lifetime. The kernel checks for expiry at most once a second.
 pub const LATE: Duration = Duration::from_secs(1);
 
-/// When the address is announced, counted from when it was taken: a frame sent while a switch learns of the port is
-/// lost, and a host that learned the old place within the last second may ignore the first.
+/// Delays after acquiring the address at which it is announced. Announcements are repeated because a switch drops
+/// frames while it learns a port, and a host that learned the old location within the last second may ignore the first.
 pub const ANNOUNCED_AT: [Duration; 6] = [
     Duration::ZERO,
     Duration::from_millis(100),
@@ -34,28 +35,28 @@ pub const ANNOUNCED_AT: [Duration; 6] = [
     Duration::from_secs(7),
 ];
 
-/// How often the owner asks the network whether somebody else has the address.
+/// How often the leader probes the network for another host with the same address.
 pub const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The shortest time between two announcements against another holder: both sides may insist, and the network must not
-/// be what suffers.
+/// Minimum time between announcements during an address conflict, so that two hosts do not flood the network.
 pub const DEFEND_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Another holder counts as gone after this much silence: eight unanswered probes.
+/// An address conflict ends once the other host has not been seen for this long (eight unanswered probes).
 pub const RIVAL_GONE_AFTER: Duration = Duration::from_secs(8);
 
-/// Until when an address may be sent on the strength of a quorum that was asked at `t0`.
+/// Returns the deadline for renewing the address under a lease that was requested at `t0`.
 pub fn sent_until(t0: Time, lease: Duration) -> Time {
     t0.after(lease / 4)
 }
 
-/// When an address that was last sent on the strength of `t0` is gone at the latest, by that machine's clock.
+/// Returns the latest local time at which the address expires if its last lease was requested at `t0`.
 pub fn gone_by(t0: Time, lease: Duration) -> Time {
     sent_until(t0, lease).after(LIFETIME + LATE)
 }
 
-/// From when an owner that was elected at `elected` or before may send the address. Both machines' clocks and the
-/// voters' may be wrong by the whole drift: the predecessor's slow, the others' fast.
+/// Returns the earliest time at which a leader elected at or before `elected` may assign the address.
+///
+/// Assumes worst-case drift: the previous leader's clock is slow, and those of the new leader and the voters are fast.
 pub fn taken_from(elected: Time, lease: Duration) -> Time {
     let standing = lease / 4 + LIFETIME + LATE;
     let slow = standing * (1000 + DRIFT_PER_MILLE) / (1000 - DRIFT_PER_MILLE);
@@ -63,23 +64,24 @@ pub fn taken_from(elected: Time, lease: Duration) -> Time {
     elected.after(wait + MARGIN)
 }
 
-/// When the quorum was asked that confirmed a lease which ends at `ends_at`.
+/// Returns the time at which the lease that ends at `ends_at` was requested from the quorum.
 pub fn asked_at(ends_at: Time, lease: Duration) -> Time {
     Time(ends_at.since(lease::ends_at(Time::default(), lease)))
 }
 
-/// What a confirmed lease means for the address.
+/// Whether a confirmed lease allows the leader to assign or renew the address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Renewal {
-    /// The predecessor may still have it, until then.
+    /// The previous leader may have the address until the given time.
     Wait(Time),
-    /// It may be sent.
+    /// The address may be assigned or renewed.
     Send,
-    /// The quorum was asked too long ago: the next renewal will do, or the address expires.
+    /// The lease was requested too long ago. The address expires unless the next lease renewal arrives in time.
     TooLate,
 }
 
-/// Whether the address may be sent at `now`. The quorum was asked at `t0`; the owner may hold it from `from` on.
+/// Decides whether to renew the address. `t0` is when the lease was requested, and `from` is the earliest time at which
+/// this leader may have the address.
 pub fn renewal(t0: Time, from: Time, lease: Duration, now: Time) -> Renewal {
     if now < from {
         Renewal::Wait(from)
@@ -90,12 +92,13 @@ pub fn renewal(t0: Time, from: Time, lease: Duration, now: Time) -> Renewal {
     }
 }
 
-/// Whether an address that was sent for `t0` must be taken back, the clock showing `now` after it was sent.
+/// Returns true if a renewal that completed at `now` missed the window of the lease requested at `t0`. The address must
+/// then be removed.
 pub fn is_late(t0: Time, lease: Duration, now: Time) -> bool {
     (now < t0 || now >= sent_until(t0, lease)) && !planted::is(Bug::LateAddressKept)
 }
 
-/// The announcements of one taking.
+/// The schedule of announcements that follow acquiring the address.
 #[derive(Clone, Copy, Debug)]
 pub struct Announcements {
     taken: Time,
@@ -103,17 +106,17 @@ pub struct Announcements {
 }
 
 impl Announcements {
-    /// None sent yet.
+    /// Creates the schedule for an address acquired at the given time.
     pub fn new(taken: Time) -> Self {
         Self { taken, sent: 0 }
     }
 
-    /// When the next is due; `None` when all were sent.
+    /// Returns when the next announcement is due, or `None` if all have been sent.
     pub fn next(&self) -> Option<Time> {
         ANNOUNCED_AT.get(self.sent).map(|after| self.taken.after(*after))
     }
 
-    /// Whether one is due at `now`. Those that were missed are made up for by one.
+    /// Returns true if an announcement is due, and marks it as sent. Missed announcements are merged into one.
     pub fn is_due(&mut self, now: Time) -> bool {
         let passed = ANNOUNCED_AT.iter().filter(|after| self.taken.after(**after) <= now).count();
         let due = passed > self.sent;
@@ -122,24 +125,24 @@ impl Announcements {
     }
 }
 
-/// Somebody else who has the address, as far as is known.
+/// Tracks another host that claims the floating address.
 #[derive(Clone, Debug, Default)]
 pub struct Rival {
     seen: Option<(String, Time)>,
     defended: Option<Time>,
 }
 
-/// What is to be done about another holder.
+/// The response to an address conflict.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Defence {
-    /// It is new, so an alarm is due.
+    /// Whether to raise an alarm, because the conflicting host is new.
     pub alarm: bool,
-    /// The address is to be announced again.
+    /// Whether to announce the address again.
     pub announce: bool,
 }
 
 impl Rival {
-    /// `who` (a link-layer address) was seen to claim the address at `now`.
+    /// Records that the host with link-layer address `mac` claimed the floating address at `now`.
     pub fn seen(&mut self, who: &str, now: Time) -> Defence {
         let alarm = self.seen.as_ref().is_none_or(|(known, _)| known != who);
         let announce = self.defended.is_none_or(|last| now.since(last) >= DEFEND_INTERVAL);
@@ -150,41 +153,41 @@ impl Rival {
         Defence { alarm, announce }
     }
 
-    /// Forgets one that has not been seen for long; who that was.
+    /// Ends the conflict if it has timed out, and returns the other host's link-layer address.
     pub fn gone(&mut self, now: Time) -> Option<String> {
         let gone = self.seen.as_ref().is_some_and(|(_, last)| now.since(*last) >= RIVAL_GONE_AFTER);
         if gone { self.seen.take().map(|(who, _)| who) } else { None }
     }
 
-    /// Who claims it now.
+    /// Returns the link-layer address of the conflicting host, if any.
     pub fn who(&self) -> Option<&str> {
         self.seen.as_ref().map(|(who, _)| who.as_str())
     }
 }
 
-/// What the kernel says of an interface.
+/// The state of a network interface, as reported by the kernel.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Link {
-    /// Its number.
+    /// The interface index.
     pub index: u32,
-    /// Whether it was brought up.
+    /// Whether the interface is administratively up.
     pub up: bool,
-    /// Whether it has a carrier, and works.
+    /// Whether the interface has a carrier and is operational.
     pub running: bool,
 }
 
-/// Whether this process and machine are able to hold the address.
+/// The local conditions that determine whether this host can hold the floating address.
 #[derive(Clone, Debug)]
 pub struct HostState {
-    /// The interface, if there is one of that name.
+    /// The configured interface, if it exists.
     pub link: Option<Link>,
     /// Whether the process may change addresses (CAP_NET_ADMIN).
     pub permitted: bool,
-    /// An address of the CAP that this machine has for good, put there by somebody else.
+    /// A floating address that is also configured statically on this host.
     pub fixed: Option<String>,
 }
 
-/// Why this node cannot hold the address on `interface`, with what to do; `None` if it can.
+/// Returns why this node cannot hold the address on `interface`, with a remedy, or `None` if it can.
 pub fn fault(interface: &InterfaceName, means: &HostState) -> Option<String> {
     match means {
         HostState { permitted: false, .. } => Some(
@@ -210,7 +213,8 @@ pub fn fault(interface: &InterfaceName, means: &HostState) -> Option<String> {
     }
 }
 
-/// Why nothing that comes to the CAP's address reaches a node that listens at `ip` and `port`; `None` if it does.
+/// Returns why a node listening on `ip` and `port` would miss traffic for the floating address, or `None` if it would
+/// not.
 pub fn unanswered((ip, port): (IpAddr, u16), cap: &CapAddress) -> Option<String> {
     let anywhere = if cap.addresses().iter().any(|address| address.ip().is_ipv6()) { "[::]" } else { "0.0.0.0" };
     let remedy = format!("use listen = \"{anywhere}:{}\"", cap.port());

@@ -1,8 +1,8 @@
-//! What is still to be moved away from a drained node, where to, and what has to stay.
+//! Decides which replicas move off a drained node, where they go, and which must remain.
 //!
-//! A replica that the node receives goes to a member of its in-sync set that could go on in its place, by one commit;
-//! else another node copies it, chosen like the node of a new replica. A further copy that the node has is replaced by
-//! [`crate::replica_host::copies`], which takes a drained node for one that cannot go on. VMs that run at the node stay.
+//! A replica that the node receives is reassigned, in one commit, to a suitable member of its in-sync set. If there is
+//! none, it is copied to a node chosen as for a new replica. A second copy on the drained node is replaced by
+//! [`crate::replica_host::copies`], which treats that node as unavailable. VMs that run on the node are not moved.
 
 use std::collections::BTreeSet;
 
@@ -13,34 +13,34 @@ use crate::replica_host::copies::complaint;
 use crate::replica_host::placement;
 use crate::replica_host::placement::{Candidate, NodeState, PlacementRequest};
 
-/// What a drained node has to do with a replica.
+/// The action needed to move one replica off a drained node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Tie {
-    /// Nothing.
+    /// The drained node has no copy of the replica.
     None,
-    /// Another node is to receive it: immediately if that node has a copy, else after copying it.
+    /// Make this node the replica host: immediately if it has a copy, otherwise after copying the replica.
     Hold(MemberId),
-    /// Another node is to be filled with it, since there is nothing yet that could be copied.
+    /// Restart initial replication on this node, because there is no data to copy yet.
     Fill(MemberId),
-    /// It is on its way.
+    /// The replica is already being moved.
     UnderWay,
-    /// It stays, for this reason.
+    /// The replica cannot be moved, for the given reason.
     Stays(String),
 }
 
-/// What is going on with a replica besides.
+/// Uses of a replica that prevent it from being moved.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Use {
-    /// It is failed over.
+    /// Whether the VM is failed over.
     pub promoted: bool,
-    /// A test failover of it runs.
+    /// Whether a test failover of the VM is running.
     pub tested: bool,
-    /// The disks that the VM had at this node are being imported.
+    /// Whether the VM's old disks on this node are being imported into the replica.
     pub returning: bool,
 }
 
-/// What `member`, which is drained, has to do with `replica`. `down` are the members that are considered dead; `seed`
-/// decides among those that will do.
+/// Decides how to move `replica` off the drained `member`. `down` lists the members considered dead, and `seed` drives
+/// the random choice among suitable nodes.
 pub fn tie(
     replica: &Replica,
     member: MemberId,
@@ -98,8 +98,8 @@ pub fn tie(
     }
 }
 
-/// The node that has `replica` beside `member`: it receives it, has every acknowledged byte of it, and is up. Nothing
-/// of the replica is lost or stands still while `member` is off.
+/// Returns the replica host if it is not `member`, is up and has all acknowledged data. In that case, shutting down
+/// `member` neither loses data nor stalls replication.
 pub fn kept_by(
     replica: &Replica,
     member: MemberId,
@@ -111,13 +111,13 @@ pub fn kept_by(
     (at != member && up && replica.acknowledged && replica.in_sync.contains(&at)).then_some(at)
 }
 
-/// Whether the cluster can still decide without `member`. `voters` says of each whether it answers.
+/// Returns true if the cluster keeps its quorum without `member`. Each voter is paired with whether it is reachable.
 pub fn decides_without(member: MemberId, voters: &[(MemberId, bool)]) -> bool {
     let left = voters.iter().filter(|(voter, answers)| *answers && *voter != member).count();
     left * 2 > voters.len()
 }
 
-/// One of `free` that can take the replica, or why none can.
+/// Chooses a node for the replica from `free`, or returns why none is suitable.
 fn chosen<'a>(
     replica: &Replica,
     free: impl Iterator<Item = &'a Candidate>,

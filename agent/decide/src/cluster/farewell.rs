@@ -1,4 +1,4 @@
-//! A replication that was ended here while the cluster that keeps the replica did not answer: what to do once it does.
+//! Handles the deferred notice to a replica site that was unreachable when replication of a VM was disabled.
 
 use landfall_proto::id::Fqdn;
 use landfall_proto::{Class, Code, Refusal};
@@ -7,19 +7,19 @@ use landfall_api::shapes::doctor::{Finding, Level};
 
 use crate::codes;
 
-/// What became of notifying the other cluster.
+/// The outcome of notifying the replica site that replication was disabled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PeerNotice {
-    /// It has ended its half, or has none.
+    /// The replica site has ended replication too, or has no such replica.
     Ended,
-    /// It keeps the replica, for a lasting reason.
+    /// The replica site keeps the replica, and a retry would not change that.
     Kept,
-    /// It may not have received the notice, which is repeated.
+    /// The notice may not have arrived and must be sent again.
     Again,
 }
 
-/// With these the other cluster says that the replica is not this cluster's to end: it runs there, or another one sends
-/// it. The last one says that there is no way to notify it.
+/// Error codes after which the notice is not retried. `UnknownPeer` means that the replica site cannot be notified. The
+/// others mean that this site may not end the replica, for example because it is failed over or has another primary.
 const KEPT: [Code; 6] = [
     Code::FailedOver,
     Code::OtherPrimary,
@@ -29,7 +29,7 @@ const KEPT: [Code; 6] = [
     Code::UnknownPeer,
 ];
 
-/// What `answer` to the request to end the replica means.
+/// Classifies the replica site's response to a request to end a replica.
 pub fn notice(answer: &Result<(), Refusal>) -> PeerNotice {
     match answer {
         Ok(()) => PeerNotice::Ended,
@@ -39,7 +39,7 @@ pub fn notice(answer: &Result<(), Refusal>) -> PeerNotice {
     }
 }
 
-/// The findings about VMs (by name) whose replica's cluster has not been notified that replication has ended.
+/// Returns a warning for each VM name whose replica site has not yet been notified that replication was disabled.
 pub fn findings(waiting: &[(String, Fqdn)]) -> Vec<Finding> {
     let finding = |(name, cap): &(String, Fqdn)| Finding {
         level: Level::Warning,

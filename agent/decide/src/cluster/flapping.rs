@@ -1,17 +1,15 @@
-//! Which nodes come and go, so that nothing new is given to them for a while.
+//! Detects flapping nodes, which fail and recover repeatedly, and quarantines them.
 //!
-//! A node that is lost again and again costs more than one that is gone: each time replicas are moved, copies are made
-//! anew, votes are counted. Every agent counts, in its own sight, how often each other member was lost. One that was
-//! lost too often is quarantined until it has been steady for a while, longer with each relapse. It keeps what it has,
-//! and it votes.
+//! A flapping node costs more than a dead one, because each failure moves replicas, rebuilds copies and affects voting.
+//! Every agent counts the failures that it observes for each other member. A node that fails too often is quarantined
+//! until it has been stable for a period that grows with each relapse. It keeps its replicas and its vote.
 //!
-//! An agent that sees no majority of the members, or whose own loop stalled, doubts itself: losses around that moment
-//! count against no node.
+//! If an agent cannot see a majority of the members, or its own loop stalled, the problem is probably local. Failures
+//! observed around that time are ignored.
 //!
-//! Only the owner's quarantines have an effect. A quarantined node is no candidate for a new replica and is not made a
-//! voter. The CAP, a copy, a new home or a drained node's replica goes to it only if no other node will do. The owner
-//! publishes them in gossip, so that every node shows them; `node restore` is committed, so that every agent starts to
-//! count anew.
+//! Only the leader's quarantines take effect. A quarantined node gets no new replica and is not made a voter. It
+//! receives leadership, a second copy or another node's replica only as a last resort. The leader publishes quarantines
+//! through gossip so that every node can show them. `node restore` is committed, so it resets the count on every agent.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -25,49 +23,48 @@ use super::node_loss::SELF_DOUBT;
 use crate::codes;
 use landfall_api::shapes::doctor::{Finding, Level};
 
-/// Losses within [`WINDOW`] that count as flapping: one is a restart, and two are a repeated restart.
+/// Number of failures within [`WINDOW`] that count as flapping. One or two may just be restarts.
 pub const LOSSES: usize = 3;
 
-/// How long a loss counts. An operator's series of restarts ends sooner; a bad link or a machine that keeps rebooting
-/// does not.
+/// How long a failure is counted. A series of manual restarts ends sooner; a bad link or a reboot loop does not.
 pub const WINDOW: Duration = Duration::from_secs(10 * 60);
 
-/// How long a node must be up without a break to leave quarantine. Losses that are more than half of [`WINDOW`] apart
-/// never add up to three in it.
+/// How long a node must stay up to leave quarantine. Failures that are more than half of [`WINDOW`] apart never reach
+/// the threshold of three.
 pub const STEADY: Duration = Duration::from_secs(5 * 60);
 
-/// The limit of that time, which doubles with each relapse: a steady node is out by the next morning.
+/// Upper limit of the required uptime, which doubles with each relapse. A stable node leaves quarantine overnight.
 pub const STEADY_MAX: Duration = Duration::from_secs(80 * 60);
 
-/// How long after its quarantine a node may flap again for that to be a relapse.
+/// A node that flaps again within this time after its quarantine has relapsed.
 pub const RELAPSE_WITHIN: Duration = Duration::from_secs(6 * 3600);
 
-/// Losses within this time of a moment of self-doubt do not count, and no loss counts before it is this old. A node
-/// that is itself at fault loses the other members within a few seconds.
+/// Failures count only once they are this old, and not at all within this time of a suspected local problem. A node
+/// with a local problem loses contact with the other members within a few seconds.
 const SETTLE: Duration = Duration::from_secs(5);
 
-/// Losses kept of one node: more within [`WINDOW`] change nothing.
+/// Maximum number of failures recorded per node. More within [`WINDOW`] would make no difference.
 const LOSSES_KEPT: usize = 16;
 
-/// A node that is quarantined.
+/// The quarantine of one node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Quarantine {
-    /// How often it was lost lately.
+    /// Number of recent failures that caused the quarantine.
     pub losses: u32,
-    /// For how long it must be seen.
+    /// How long the node must stay up to leave quarantine.
     pub needs: Duration,
-    /// When that will be, if it is seen now and stays.
+    /// When the quarantine ends if the node stays up. `None` while the node is down.
     pub until: Option<Time>,
 }
 
-/// What a check has changed.
+/// An event reported by the flap detector.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Change {
-    /// The node is quarantined from now on.
+    /// The node entered quarantine.
     Began(MemberId),
-    /// It is so no more.
+    /// The node left quarantine.
     Ended(MemberId),
-    /// The node was lost, and that counts against nobody: this agent doubts itself.
+    /// A failure of the node was ignored, because the problem is probably local to this agent.
     Excused(MemberId),
 }
 
@@ -77,7 +74,7 @@ struct Seen {
     since: Time,
     losses: VecDeque<Time>,
     held: Option<Held>,
-    /// Quarantines of which this or the next is a relapse, and when the last one ended.
+    /// Number of consecutive relapses. Each doubles the required uptime.
     relapses: u32,
     freed: Option<Time>,
 }
@@ -89,7 +86,7 @@ struct Held {
     needs: Duration,
 }
 
-/// What this agent has seen of the others.
+/// Tracks the failures and quarantines of the other members, as observed by this agent.
 #[derive(Clone, Debug, Default)]
 pub struct Flapping {
     members: BTreeMap<MemberId, Seen>,
@@ -121,7 +118,7 @@ impl Flapping {
         changes
     }
 
-    /// An operator vouches for `member`; whether that ends its quarantine.
+    /// Resets the failure history of `member` at an operator's request. Returns true if it was quarantined.
     pub fn forgive(&mut self, member: MemberId) -> bool {
         let Some(one) = self.members.get_mut(&member) else { return false };
         one.losses.clear();
@@ -129,7 +126,7 @@ impl Flapping {
         one.held.take().is_some()
     }
 
-    /// Those that are quarantined.
+    /// Returns the quarantined members.
     pub fn quarantined(&self) -> BTreeMap<MemberId, Quarantine> {
         let quarantine = |one: &Seen| {
             let Held { losses, needs, .. } = one.held?;
@@ -140,7 +137,7 @@ impl Flapping {
 }
 
 impl Seen {
-    /// Whether a quarantine begins (`true`) or ends now.
+    /// Records whether the node is live. Returns `Some(true)` if a quarantine starts, and `Some(false)` if one ends.
     fn update(&mut self, now: Time, live: bool) -> Option<bool> {
         if self.live != live {
             if !live {
@@ -172,35 +169,35 @@ impl Seen {
         Some(true)
     }
 
-    /// Removes the losses that are too recent to count; returns their number.
+    /// Removes the failures that are too recent to count, and returns their number.
     fn excuse(&mut self, now: Time) -> usize {
         let before = self.losses.len();
         self.losses.retain(|at| now.since(*at) >= SETTLE);
         before - self.losses.len()
     }
 
-    /// When its quarantine ends, if it is seen now and stays.
+    /// Returns when the quarantine ends, or `None` if the node is down or not quarantined.
     fn free_at(&self) -> Option<Time> {
         let held = self.held.filter(|_| self.live)?;
         Some(self.since.max(held.since).after(held.needs))
     }
 }
 
-/// What an owner reports of a quarantined node.
+/// The leader's report about a quarantined node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Quarantined {
-    /// The node.
+    /// The quarantined node.
     pub member: MemberId,
-    /// How often it was lost lately.
+    /// Number of recent failures that caused the quarantine.
     pub losses: u32,
-    /// For how long it must be seen without a break.
+    /// How long the node must stay up to leave quarantine.
     pub steady_seconds: u64,
-    /// Until when, if it is seen now and stays.
+    /// When the quarantine ends if the node stays up. `None` while the node is down.
     pub until: Option<UnixMillis>,
 }
 
 impl Quarantined {
-    /// Why, for people.
+    /// Returns a human-readable reason for the quarantine.
     pub fn reason(&self) -> String {
         let minutes = WINDOW.as_secs() / 60;
         let (losses, steady) = (self.losses, self.steady_seconds / 60);
@@ -208,7 +205,7 @@ impl Quarantined {
     }
 }
 
-/// What is wrong, of the nodes that are quarantined.
+/// Returns a `doctor` warning for each quarantined node.
 pub fn findings(held: &[(NodeName, Quarantined)]) -> Vec<Finding> {
     let finding = |(node, held): &(NodeName, Quarantined)| Finding {
         level: Level::Warning,

@@ -1,9 +1,9 @@
-//! How long an owner may act: the arithmetic of the lease, and nothing else.
+//! Computes how long the leader (owner) may act under a lease of duration L.
 //!
-//! A leader notes the time t0, refuses its vote until t0 + L, and asks a quorum whether it still leads. Every voter of
-//! that quorum refuses its vote until L after it answered, so nobody else can be elected before t0 + L on any clock
-//! that runs at the true rate. Clocks differ by at most the drift bound, and a margin covers the time between a check
-//! and the effect it allows, so the owner acts until t0 + L (1 - rho) / (1 + rho) - margin.
+//! The leader notes the time t0, withholds its vote until t0 + L, and asks a quorum to confirm its leadership. Each
+//! voter in that quorum withholds its vote for L after responding, so with exact clocks no other node can be elected
+//! before t0 + L. Clock drift is bounded by rho, and a margin covers the time between checking the lease and acting on
+//! it. The leader may therefore act until t0 + L (1 - rho) / (1 + rho) - margin.
 
 use std::time::Duration;
 
@@ -13,24 +13,24 @@ use landfall_proto::seam::Time;
 /// within 0.1; ten times that covers a clock that is being slewed.
 pub(crate) const DRIFT_PER_MILLE: u32 = 1;
 
-/// Time between checking the lease and the effect reaching the outside.
+/// Allowance for the time between checking the lease and an action taking effect.
 pub const MARGIN: Duration = Duration::from_millis(50);
 
-/// How often the lease is renewed in one L: three renewals may be lost before it ends.
+/// Number of renewals per lease duration. Three renewals may be lost before the lease expires.
 pub const RENEWALS_PER_LEASE: u32 = 4;
 
-/// When a lease confirmed by a quorum that was asked at `t0` ends.
+/// Returns the expiry time of a lease that was requested from the quorum at `t0`.
 pub fn ends_at(t0: Time, lease: Duration) -> Time {
     let usable = lease * (1000 - DRIFT_PER_MILLE) / (1000 + DRIFT_PER_MILLE);
     t0.after(usable.saturating_sub(MARGIN))
 }
 
-/// Until when the owner itself must refuse its vote, having asked at `t0`.
+/// Returns the time until which the leader must withhold its own vote after requesting a lease at `t0`.
 pub fn vote_hold(t0: Time, lease: Duration) -> Time {
     t0.after(lease)
 }
 
-/// How long after one renewal the next is due.
+/// Returns the time between lease renewals.
 pub fn renewal_interval(lease: Duration) -> Duration {
     lease / RENEWALS_PER_LEASE
 }

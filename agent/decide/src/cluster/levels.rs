@@ -1,4 +1,4 @@
-//! Which level a cluster speaks, and which members keep it down.
+//! Determines a cluster's compatibility level (format version), and which members prevent it from being raised.
 
 use landfall_api::shapes::doctor::{Finding, Level as Severity};
 use landfall_proto::id::NodeName;
@@ -6,19 +6,20 @@ use landfall_proto::level::Level;
 
 use crate::codes;
 
-/// What a member says of its program.
+/// The software version that a member reports.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Program {
-    /// The member.
+    /// The member's name.
     pub node: NodeName,
-    /// Its version.
+    /// The member's Landfall version.
     pub version: String,
-    /// What it speaks.
+    /// The highest compatibility level that the member supports.
     pub level: Level,
 }
 
-/// The level to which a cluster of `now` is raised, given what each member speaks on its own connection; `None` if one
-/// of them has no connection, since it may have gone back to an older program.
+/// Returns the lowest level that the members' connections use, if it is higher than `current`.
+///
+/// Returns `None` if any member is disconnected, because that member may have been downgraded.
 pub fn raised(now: Level, spoken: impl IntoIterator<Item = Option<Level>>) -> Option<Level> {
     let mut lowest = Level::OWN;
     for level in spoken {
@@ -27,7 +28,7 @@ pub fn raised(now: Level, spoken: impl IntoIterator<Item = Option<Level>>) -> Op
     (lowest > now).then_some(lowest)
 }
 
-/// The members that speak less than `needed`, in words; empty if there are none.
+/// Describes the members whose level is below `needed`. Returns an empty string if there are none.
 pub fn too_old(programs: &[Program], needed: Level) -> String {
     let old = programs.iter().filter(|program| program.level < needed);
     let named: Vec<String> = old
@@ -36,7 +37,7 @@ pub fn too_old(programs: &[Program], needed: Level) -> String {
     named.join(", ")
 }
 
-/// What an operator should know of the versions in a cluster of `now`.
+/// Returns a `doctor` finding for each member whose level is below the cluster's or another member's.
 pub fn findings(now: Level, programs: &[Program]) -> Vec<Finding> {
     let highest = programs.iter().map(|program| program.level).max().unwrap_or(now);
     let of = |program: &Program| {

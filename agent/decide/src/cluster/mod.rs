@@ -1,4 +1,4 @@
-//! The cluster itself: who owns the CAP, who votes, who is lost, and what a member may do.
+//! Decisions about the cluster itself: leadership, voting, failure detection and members' permissions.
 
 pub mod cap_address;
 pub mod drain;

@@ -1,8 +1,8 @@
-//! When a silent node is declared down. `rehoming` decides where its replicas go.
+//! Decides when an unreachable node is declared down. The `reassignment` module decides where its replicas go.
 //!
-//! Gossip only makes the owner check. The owner probes a node that is silent for longer than a live node pauses,
-//! directly and through up to two others. A node is down only if gossip misses it, it was silent for all of
-//! `node_down_after`, and successive probes failed. An owner whose own loop stalled declares no node down.
+//! Gossip only prompts the leader to check. When a node's messages are overdue, the leader probes it directly and
+//! through up to two other members. A node is declared down only if gossip reports it missing, it has sent nothing for
+//! `node_down_after`, and consecutive probes have failed. A leader whose own loop stalled declares no node down.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,33 +11,33 @@ use landfall_proto::id::MemberId;
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::seam::Time;
 
-/// The nodes that the owner considers dead, and since when.
+/// The nodes that the leader considers dead, each with the start of its outage.
 pub type DownSince = BTreeMap<MemberId, Time>;
 
-/// A pause of the owner's own loop that makes it doubt itself rather than the others. The loop runs four times a
-/// second; a second late means that this machine, not the others, stood still.
+/// A gap between ticks that indicates a local stall rather than a failure of other nodes. The loop normally runs four
+/// times a second.
 pub const SELF_DOUBT: Duration = Duration::from_secs(1);
 
-/// How often a suspect is asked again, from one question to the next.
+/// Time between probes of a suspected node.
 pub const PROBE_INTERVAL: Duration = Duration::from_millis(1_000);
 
-/// How many others are asked to reach a suspect.
+/// Number of other members that are asked to probe a suspected node.
 pub const PROXIES: usize = 2;
 
-/// Tries in a row that must have failed. One can be lost to a busy moment, though others try as well; both are over
-/// when a dead node was silent for the default of `node_down_after`.
+/// Consecutive probe failures required to declare a node down. One probe can fail under load, even with proxies. Two
+/// complete within the default `node_down_after`.
 const PROBES_FAILED: u32 = 2;
 
 #[derive(Clone, Copy, Debug)]
 struct Suspicion {
-    /// When the node's last message arrived, if known.
+    /// When the node's last message arrived or, if that is unknown, when the suspicion started.
     since: Time,
-    /// When it was asked last, and whether that question is still open.
+    /// When the node was last probed.
     asked: Option<Time>,
     open: bool,
-    /// Tries that failed since.
+    /// Number of consecutive failed probes.
     failed: u32,
-    /// Whether gossip misses it, too.
+    /// Whether gossip also reports the node as missing.
     missed: bool,
     down: bool,
 }
@@ -47,13 +47,13 @@ impl Suspicion {
         Self { since, asked: None, open: false, failed: 0, missed: false, down: false }
     }
 
-    /// Whether only the timeout remains to pass. Silence alone is not enough.
+    /// Returns true if both gossip and probes indicate a failure, so that only the timeout has yet to pass.
     fn is_grave(&self) -> bool {
         self.missed && (self.failed >= PROBES_FAILED || planted::is(Bug::SilenceConvicts))
     }
 }
 
-/// What the owner has seen of its fellow members.
+/// The leader's failure detector for the other members.
 #[derive(Clone, Debug, Default)]
 pub struct Watch {
     suspicions: BTreeMap<MemberId, Suspicion>,
@@ -61,9 +61,10 @@ pub struct Watch {
 }
 
 impl Watch {
-    /// Records which members gossip considers live, and the last messages of those that are silent for longer than a
-    /// live node pauses. Returns the members to probe now. Call it at a steady pace: a gap means that this machine
-    /// stalled.
+    /// Updates the detector and returns the members to probe now.
+    ///
+    /// `live` is gossip's view, and `silent_since` has the time of the last message from each overdue member. Must be
+    /// called at a steady rate, because a gap is interpreted as a local stall.
     pub fn tick(
         &mut self,
         now: Time,
@@ -83,7 +84,7 @@ impl Watch {
             if stood_still && !entry.down && !planted::is(Bug::StandstillAccuses) {
                 *entry = Suspicion::since(now);
             } else if let Some(heard) = heard.filter(|heard| *heard > entry.since) {
-                // It has sent a message meanwhile, so the earlier failures no longer count.
+                // The node has sent a message since, so its earlier probe failures no longer count.
                 *entry = Suspicion::since(heard);
             }
             entry.missed = !live;
@@ -96,14 +97,14 @@ impl Watch {
         due
     }
 
-    /// When the next node will be declared down if it stays silent. The next tick should not be later.
+    /// Returns when the next node will be declared down if it stays unreachable. The next tick should be no later.
     pub fn next_verdict(&self, down_after: Duration) -> Option<Time> {
         let grave = self.suspicions.values().filter(|entry| entry.is_grave() && !entry.down);
         grave.map(|entry| entry.since.after(down_after)).min()
     }
 
-    /// Records whether the probe of `member` at `asked` reached it. A probe from before this machine stalled, or before
-    /// the member's latest message, no longer counts.
+    /// Records the result of the probe that was sent to `member` at `asked`. Probes from before a local stall or before
+    /// the member's latest message are ignored.
     pub fn answered(&mut self, now: Time, member: MemberId, asked: Time, reached: bool) {
         let Some(entry) = self.suspicions.get_mut(&member) else { return };
         if !entry.open || entry.asked != Some(asked) {
@@ -117,13 +118,13 @@ impl Watch {
         }
     }
 
-    /// Since when `member` is considered dead.
+    /// Returns when the outage of `member` started, if it has been declared down.
     pub fn down_since(&self, member: MemberId) -> Option<Time> {
         self.suspicions.get(&member).filter(|entry| entry.down).map(|entry| entry.since)
     }
 }
 
-/// The members asked to reach `suspect` on the owner's behalf: live, neither of the two, at most [`PROXIES`].
+/// Returns up to [`PROXIES`] other live members that can probe `suspect` on the leader's behalf.
 pub fn proxies(owner: MemberId, suspect: MemberId, live: &BTreeMap<MemberId, bool>) -> Vec<MemberId> {
     live.iter()
         .filter(|(member, live)| **live && **member != owner && **member != suspect)

@@ -1,7 +1,7 @@
-//! How long a peer's member list is believed.
+//! Expiry of a paired site's member list.
 //!
-//! Only its list shows which nodes that cluster has removed. After [`LIST_LIFETIME`] without a confirmation, its nodes
-//! are served only the exchange of lists, after which everything else resumes automatically.
+//! The list is the only way to learn which nodes the peer has removed. After [`LIST_LIFETIME`] without confirmation,
+//! the peer's nodes may only exchange lists. All other requests resume automatically after an exchange.
 
 use std::time::Duration;
 
@@ -11,20 +11,20 @@ use landfall_proto::{Class, Refusal};
 
 use crate::codes;
 
-/// How long a list is believed without being confirmed: lists are exchanged hourly, so that a day of tries has failed.
+/// How long an unconfirmed member list is trusted. Lists are exchanged hourly, so this is a day of failed attempts.
 pub const LIST_LIFETIME: Duration = Duration::from_secs(24 * 3600);
 
-/// How long ago the list of `peer` was confirmed.
+/// Returns the time since the member list of `peer` was last confirmed.
 pub fn age(peer: &Peer, now: UnixMillis) -> Duration {
     Duration::from_millis(now.0.saturating_sub(peer.confirmed_at.0))
 }
 
-/// Whether the list of `peer` is too old to be believed.
+/// Returns true if the member list of `peer` is too old to be trusted.
 pub fn is_old(peer: &Peer, now: UnixMillis) -> bool {
     age(peer, now) > LIST_LIFETIME
 }
 
-/// Why the nodes of `peer` are served nothing but the exchange of lists, if so.
+/// Returns the error for requests from `peer` if its member list has expired.
 pub fn refusal(peer: &Peer, now: UnixMillis) -> Option<Refusal> {
     is_old(peer, now).then(|| {
         let (cap, hours) = (&peer.list.cap, age(peer, now).as_secs() / 3600);

@@ -1,9 +1,9 @@
-//! Which member may propose which command.
+//! Decides which members may propose which commands to the consensus log.
 //!
-//! Any agent takes any operator's command and a primary's question, so most commands may come from any member. A node's
-//! statement about itself must come from that node, a holder's from the holder, and an owner's decision from the owner.
-//! So a bad member cannot make itself the holder of a replica or the sender of another's VM, nor take the CAP. A node
-//! that carries out an owner's order checks again that it still comes from the owner.
+//! Any agent accepts requests from operators and primary sites, so most commands may come from any member. A node's
+//! report about itself must come from that node, a replica host's from the replica host, and a leader's decision from
+//! the leader. A faulty member therefore cannot make itself a replica host, the sender of another node's VM, or the
+//! leader. A node that executes a leader's order checks again that the order comes from the current leader.
 
 use landfall_proto::id::{MemberId, Term, VmId};
 use landfall_proto::model::{Command, Member, SiteChange};
@@ -16,17 +16,17 @@ use crate::codes;
 /// Who may propose a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Speaker {
-    /// Any member's: an operator may have given it at any agent, or a primary asked it.
+    /// Any member, because any agent may receive the request from an operator or a primary site.
     Anyone,
-    /// A data node's: witnesses admit nobody.
+    /// Any member except a witness, because witnesses cannot admit new members.
     DataNode,
-    /// The owner's own, which nobody proposes to it.
+    /// Only the leader itself. The command is never forwarded to it.
     Owner,
-    /// This member's, about itself.
+    /// Only this member, which the command is about.
     Itself(MemberId),
     /// The node that receives this replica.
     Receiver(VmId),
-    /// That node, or this member about itself.
+    /// The node that receives this replica, or the member that the command is about.
     ReceiverOr(VmId, MemberId),
     /// The node that sends this VM.
     Sender(VmId),
@@ -52,7 +52,7 @@ fn site_speaker(change: &SiteChange) -> Speaker {
     }
 }
 
-/// Who may propose `command`.
+/// Returns who may propose `command`.
 pub fn speaker(command: &Command) -> Speaker {
     match command {
         Command::Found(_)
@@ -111,8 +111,7 @@ pub fn speaker(command: &Command) -> Speaker {
     }
 }
 
-/// Whether `from` may have `command` committed, by the replicas and senders in `state`. An unknown VM is refused when
-/// the command is applied.
+/// Fails if `from` may not propose `command`. An unknown VM passes here and is rejected when the command is applied.
 pub fn check(state: &State, from: &Member, command: &Command) -> Result<(), Refusal> {
     let receives = |vm: &VmId| state.replicas.get(vm).is_none_or(|replica| replica.receiver() == from.id);
     let sends = |vm: &VmId| state.primaries.get(vm).is_none_or(|primary| primary.sender == Some(from.id));
@@ -132,7 +131,7 @@ pub fn check(state: &State, from: &Member, command: &Command) -> Result<(), Refu
     Err(Refusal::new(Class::Refused, codes::NOT_ALLOWED, message).field("command"))
 }
 
-/// Refuses what is ordered under `term` if this node has applied the claim of a later one, `newest` (R1).
+/// Fails if an order's `term` is older than `newest`, the latest leader term that this node has applied (R1).
 pub fn check_term(newest: Option<Term>, term: Term) -> Result<(), Refusal> {
     let Some(newest) = newest.filter(|newest| term < *newest && !planted::is(Bug::OldTermCarriedOut)) else {
         return Ok(());

@@ -1,4 +1,4 @@
-//! Whether one node may begin a cluster's next incarnation, and what that gives up.
+//! Checks whether `cluster recover` may rebuild the cluster from one node, and describes what would be lost.
 
 use landfall_proto::id::NodeName;
 use landfall_proto::{Class, Refusal};
@@ -6,16 +6,16 @@ use landfall_store::state::GivenUp;
 
 use crate::codes;
 
-/// What is known of the cluster where it is to be recovered.
+/// The state of the cluster as seen from the node that is to recover it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RecoveryConditions {
-    /// This node.
+    /// This node's name.
     pub node: String,
-    /// Whether it is a witness.
+    /// Whether this node is a witness.
     pub witness: bool,
-    /// Whether a majority of the voters answers, this node included.
+    /// Whether a majority of the voters is reachable, including this node.
     pub quorate: bool,
-    /// The other members that answer.
+    /// The other members that are reachable.
     pub answering: Vec<NodeName>,
     /// How many other members there are.
     pub others: usize,
@@ -25,8 +25,8 @@ fn refused(code: &str, message: String, remedy: &str) -> Refusal {
     Refusal::new(Class::Refused, code, message).remedy(remedy)
 }
 
-/// Everything that stands in the way. That the members which do not answer are off, and stay off, nobody but an
-/// operator can know.
+/// Returns all reasons to refuse the recovery. Only an operator can know that the unreachable members are powered off
+/// and will stay off.
 pub fn blockers(conditions: &RecoveryConditions) -> Vec<Refusal> {
     let RecoveryConditions { node, witness, quorate, answering, others } = conditions;
     let mut blockers = Vec::new();
@@ -61,7 +61,7 @@ pub fn blockers(conditions: &RecoveryConditions) -> Vec<Refusal> {
     blockers
 }
 
-/// What is given up, a sentence each.
+/// Describes what the recovery discards, one sentence per item.
 pub fn lost(given_up: &GivenUp) -> Vec<String> {
     let mut lost = Vec::new();
     let names: Vec<&str> = given_up.members.iter().map(NodeName::as_str).collect();
@@ -100,7 +100,7 @@ pub fn lost(given_up: &GivenUp) -> Vec<String> {
     lost
 }
 
-/// What is to be done afterwards.
+/// Returns the steps that the operator should take after the recovery.
 pub fn next(given_up: &GivenUp) -> Vec<String> {
     let mut next = vec![
         "run `landfall cluster status`; this host should be the leader within seconds".to_owned(),

@@ -1,4 +1,4 @@
-//! Where a replica goes whose receiver is dead, or alive but unable to take it.
+//! Decides where a replica goes when its host is dead, or is up but cannot store incoming changes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -11,50 +11,51 @@ use landfall_proto::seam::Time;
 
 use crate::replica_host::placement::held_bytes;
 
-/// What a line of 50 Mbit/s carries in about the usual wait for a lost host.
+/// Largest initial replication that is restarted elsewhere immediately. A 50 Mbit/s link transfers about this much
+/// during the usual wait for a lost host.
 const SOON_COPIED_BYTES: u64 = 5 << 30;
 
-/// How long to wait, and for what.
+/// How long to wait before a replica is reassigned.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Patience {
-    /// A receiver that is alive but cannot stage for this long is replaced like a dead one.
+    /// A replica host that is up but cannot store changes for this long is replaced as if it were dead.
     pub down_after: Duration,
     /// Delay before a replica with no surviving copy is sent again.
     pub without_copy: Duration,
 }
 
-/// What is known about the nodes that one replica could be on.
+/// The health of the nodes that could host a replica.
 #[derive(Clone, Debug, Default)]
 pub struct Nodes {
     /// Members that are up.
     pub up: BTreeSet<MemberId>,
     /// Members considered dead, and since when.
     pub down: BTreeMap<MemberId, Time>,
-    /// What has not been able to stage on members that are up.
+    /// The storage failures of members that are up.
     pub unable: BTreeMap<MemberId, Unable>,
     /// Members that flap. They take over only if no other member has the data.
     pub quarantined: BTreeSet<MemberId>,
 }
 
-/// What cannot stage on one member, and since when. One replica's fault is that replica's alone; a storage location's
-/// is every replica's that lies there.
+/// The failures that prevent one member from storing changes, each with its start time. A storage location's failure
+/// affects all replicas in it; a replica's failure affects only that replica.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Unable {
-    /// Its storage locations.
+    /// The failing storage locations.
     pub storage: BTreeMap<StorageName, Time>,
-    /// Replicas that it receives.
+    /// The failing replicas that the member receives.
     pub replicas: BTreeMap<VmId, Time>,
 }
 
 impl Unable {
-    /// Records the member's current faults: a continuing one keeps its start time, and a vanished one is dropped.
+    /// Replaces the recorded failures with `faults`. A continuing failure keeps its start time.
     pub fn heard(&mut self, faults: &StagingFaults, now: Time) {
         let since = |before: Option<&Time>| before.copied().unwrap_or(now);
         self.storage = faults.storage.iter().map(|(name, _)| (name.clone(), since(self.storage.get(name)))).collect();
         self.replicas = faults.replicas.iter().map(|(vm, _)| (*vm, since(self.replicas.get(vm)))).collect();
     }
 
-    /// Since when `replica` cannot be staged there.
+    /// Returns when the member became unable to store changes for `replica`.
     pub fn since(&self, replica: &Replica) -> Option<Time> {
         let (storage, own) = (self.storage.get(&replica.storage), self.replicas.get(&replica.vm.id));
         storage.into_iter().chain(own).min().copied()
@@ -62,32 +63,32 @@ impl Unable {
 }
 
 impl Nodes {
-    /// Since when `member`, which is up, cannot stage `replica`.
+    /// Returns when `member`, which is up, became unable to store changes for `replica`.
     fn unable_since(&self, member: MemberId, replica: &Replica) -> Option<Time> {
         self.unable.get(&member).and_then(|unable| unable.since(replica))
     }
 }
 
-/// What to do about a replica whose receiver is gone.
+/// The action to take for a replica whose host has failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Rehome {
     /// This member has every acknowledged byte and takes over.
     Assign(MemberId),
-    /// Nobody has: fill another node.
+    /// No available member has the data, so initial replication restarts on another node.
     Seed {
-        /// The member that did not answer, and is not chosen.
+        /// The failed member, which must not be chosen.
         instead_of: MemberId,
     },
 }
 
-/// What to do now about `replica`, if anything. Which node is seeded is placement's business.
+/// Decides whether to reassign `replica` now. Placement chooses the target of a new initial replication.
 pub fn rehome(replica: &Replica, nodes: &Nodes, patience: Patience, now: Time) -> Option<Rehome> {
     let calmest = |fit: &mut dyn Iterator<Item = &MemberId>| {
         fit.copied().min_by_key(|member| (nodes.quarantined.contains(member), *member))
     };
     let able = |member: &MemberId| nodes.up.contains(member) && nodes.unable_since(*member, replica).is_none();
     if replica.seeding.is_some() {
-        // A returning member takes the replica back: what it has was acknowledged, what is being filled was not.
+        // A returning member takes the replica back, because its data was acknowledged and the partial copy was not.
         if let Some(back) = calmest(&mut replica.in_sync.iter().filter(|member| able(member))) {
             return Some(Rehome::Assign(back));
         }
@@ -102,13 +103,13 @@ pub fn rehome(replica: &Replica, nodes: &Nodes, patience: Patience, now: Time) -
         return Some(Rehome::Assign(copy));
     }
     let waited = now.since(gone_since) >= patience.without_copy || planted::is(Bug::RehomedWithoutPatience);
-    // A large first copy may be days along, and must outlast a reboot of its host.
+    // A large initial replication may have run for days, and must survive a reboot of its host.
     let is_filling = !replica.acknowledged || replica.seeding == Some(receiver);
     let is_soon_copied_again = is_filling && held_bytes(replica) <= SOON_COPIED_BYTES;
     (waited || is_soon_copied_again).then_some(Rehome::Seed { instead_of: receiver })
 }
 
-/// A second copy of `replica` whose host has been unable to keep it for as long as a silent one is waited for.
+/// Returns a member whose second copy of `replica` has been failing for at least `down_after`.
 pub fn useless_copy(replica: &Replica, nodes: &Nodes, patience: Patience, now: Time) -> Option<MemberId> {
     let mut copies = replica.in_sync.iter().copied().filter(|member| *member != replica.holder);
     copies.find(|member| {

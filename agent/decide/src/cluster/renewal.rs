@@ -1,4 +1,4 @@
-//! When a node's certificate is renewed, and a lower bound for the time.
+//! Decides when to renew a node's certificate, and derives a lower bound on the current time for validity checks.
 
 use std::time::Duration;
 
@@ -10,27 +10,29 @@ fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Half-way through the life of a certificate that is good until `ends_at`.
+/// Returns the midpoint of the lifetime of a certificate that expires at `ends_at`.
 fn half_life(ends_at: UnixMillis) -> UnixMillis {
     UnixMillis(ends_at.0.saturating_sub(millis(LEAF_LIFE) / 2))
 }
 
-/// Whether a certificate that expires at `ends_at` is due for renewal at `now`: from half of its life on, or if it is
-/// not valid yet because a wrong clock issued it.
+/// Returns true if a certificate that expires at `ends_at` needs renewal: half of its lifetime has passed, or it is not
+/// yet valid because the issuer's clock was wrong.
 pub fn is_due(now: UnixMillis, ends_at: UnixMillis) -> bool {
     let begins_at = ends_at.0.saturating_sub(millis(LEAF_LIFE + BACKDATED));
     let renewed_at = if planted::is(Bug::CertificateRenewedLate) { ends_at } else { half_life(ends_at) };
     now >= renewed_at || now.0 < begins_at
 }
 
-/// Whether a certificate that is good until `ends_at` has ended.
+/// Returns true if a certificate that is valid until `ends_at` has expired.
 pub fn is_over(now: UnixMillis, ends_at: UnixMillis) -> bool {
     now > ends_at
 }
 
-/// A lower bound for the time, for a node whose certificate expires at `ends_at` and whose log has a command from
-/// `committed`. One owner's bad clock must not expire all certificates, so `committed` counts only up to half of this
-/// certificate's life. If all nodes renew in time, no certificate has expired by then.
+/// Returns a lower bound on the current time, given the timestamp of a `committed` command and the expiry time of this
+/// node's certificate.
+///
+/// One leader's bad clock must not expire all certificates, so the bound is capped at the midpoint of this
+/// certificate's lifetime. If all nodes renew on time, no certificate has expired by then.
 pub fn floor(committed: Option<UnixMillis>, ends_at: UnixMillis) -> UnixMillis {
     let latest = if planted::is(Bug::WildClockBelieved) { UnixMillis(u64::MAX) } else { half_life(ends_at) };
     committed.unwrap_or_default().min(latest)

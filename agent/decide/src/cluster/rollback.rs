@@ -1,13 +1,16 @@
-//! Whether a node still has everything that the others remember of it.
+//! Detects that a node's data directory was rolled back, for example by restoring a backup.
 //!
-//! A node whose data folder was put back from a copy has forgotten votes that it gave and entries that it acknowledged.
-//! If it kept voting, a majority could elect an owner that lacks what was acknowledged, or two owners in one term. So a
-//! node that starts asks the others how far its log had come, and takes no part before that is known.
+//! Such a node has forgotten votes that it cast and entries that it acknowledged. If it kept voting, a majority could
+//! elect a leader that lacks acknowledged entries, or two leaders in one term. At startup, a node therefore asks the
+//! other members how far its log had advanced, and does not join consensus until it knows.
 //!
-//! This has two limits. Marks are committed every three seconds: what was acknowledged since the last one is
-//! forgotten if the leader that saw it has died as well. And a folder from the time when the node was alone in its
-//! cluster names nobody to ask: such a node claims the CAP only a lease after its start, and stops consensus if
-//! another leader calls it within that time. Cut off from the others, it cannot know.
+//! The check has two limits:
+//!
+//! - Log positions are committed every three seconds. Later acknowledgements are forgotten if the leader that saw them
+//!   has also died.
+//! - A directory from when the node was the only member lists nobody to ask. Such a node claims leadership only one
+//!   lease after startup, and stops consensus if another leader contacts it in that time. If it is partitioned from the
+//!   others, it cannot detect the rollback.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -21,53 +24,53 @@ use landfall_api::shapes::doctor::{Finding, Level};
 
 use crate::codes;
 
-/// What one member remembers of the node.
+/// The log positions that another member has recorded for the starting node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Remembered {
-    /// What is committed: the node had it whatever happened since.
+    /// The committed position, which the node must still have whatever has happened since.
     pub noted: Option<LogMark>,
-    /// What a leader has seen in its own term, committed or not. Later leaders may have replaced its end.
+    /// The position that a leader saw in its own term. Later leaders may have replaced uncommitted entries.
     pub led: Option<LogMark>,
 }
 
-/// What the asking node knows.
+/// The inputs to a starting node's rollback check.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Asking {
-    /// What its disk has kept.
+    /// The log position on this node's disk.
     pub kept: LogMark,
-    /// Whether it votes, by its own log.
+    /// Whether this node is a voter, according to its own log.
     pub votes: bool,
-    /// The other voters, by its own log.
+    /// The other voters, according to this node's log.
     pub voters: BTreeSet<MemberId>,
-    /// The other members, as it knows them.
+    /// The other members that this node knows of.
     pub members: BTreeSet<MemberId>,
-    /// What the others answered.
+    /// The responses received so far.
     pub answers: BTreeMap<MemberId, Remembered>,
-    /// For how long it has asked.
+    /// How long this node has waited for responses.
     pub asked_for: Duration,
 }
 
-/// What the answers make of the node.
+/// The result of a rollback check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// Too few have answered: it goes on asking.
+    /// Too few members have responded, so the check continues.
     Open,
-    /// Nobody remembers more than it has.
+    /// No member has recorded a later position than the node has.
     Whole,
-    /// It had come as far as this once.
+    /// The node had previously reached this position.
     RolledBack(LogMark),
 }
 
-/// What the answers make of the node, if a leader counts on its majority for `lease`.
+/// Decides from the other members' responses whether this node was rolled back.
 ///
-/// One member that remembers more proves a rollback, because only what was on the node's disk is ever remembered. The
-/// node is whole once a majority of the voters, itself included if it votes, remembers no more: each commit of an
-/// acknowledgement is on one of them. Silent members are awaited briefly, since the owner knows more than what is
-/// committed.
+/// A single later position proves a rollback, because members only record what was on the node's disk. The node is
+/// intact once a majority of the voters (including itself, if it votes) reports no later position, since every
+/// committed position is on one of them. The remaining members are awaited for half of `lease`, because the leader also
+/// knows uncommitted positions.
 pub fn judge(asking: &Asking, lease: Duration) -> Verdict {
     let Asking { kept, answers, .. } = asking;
     let lost = |mark: &LogMark| mark.vote > kept.vote || mark.index > kept.index;
-    // In a term that the node has followed since, another leader may have replaced what was not committed.
+    // If the node has since moved to a later term, another leader may have replaced the uncommitted entries.
     let lost_led = |mark: &LogMark| mark.vote > kept.vote || (mark.vote == kept.vote && mark.index > kept.index);
     let committed = answers.values().filter_map(|answer| answer.noted).filter(|mark| lost(mark));
     let led = answers.values().filter_map(|answer| answer.led).filter(|mark| lost_led(mark));
@@ -86,23 +89,23 @@ pub fn judge(asking: &Asking, lease: Duration) -> Verdict {
     }
 }
 
-/// What a node has lost.
+/// The extent of a node's rollback.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Loss {
-    /// What its disk has kept.
+    /// The log position that is now on the node's disk.
     pub kept: LogMark,
-    /// What it once had, as others remember; unknown if its log predates all other members.
+    /// The position that other members recorded for the node. `None` if its log predates all other members.
     pub had: Option<LogMark>,
 }
 
-/// What happened to `node`.
+/// Describes the rollback of `node`.
 pub fn message(node: &str, loss: &Loss) -> String {
     let Loss { kept, had } = loss;
     let had = had.map_or_else(|| "other members at its site".to_owned(), |had| had.to_string());
     format!("the data directory of {node} was rolled back (it had {had} and now has {kept}), so the host cannot vote")
 }
 
-/// What to do about `node`.
+/// Returns instructions for rejoining the rolled-back `node`.
 pub fn remedy(node: &str) -> String {
     format!(
         "run `landfall cluster leave --force` on {node}, then `landfall token create` on another host (`--replaces \
@@ -111,12 +114,12 @@ pub fn remedy(node: &str) -> String {
     )
 }
 
-/// The sentence for people.
+/// Describes the rollback of `node`, followed by the remedy.
 pub fn told(node: &NodeName, loss: &Loss) -> String {
     format!("{}; {}", message(node.as_str(), loss), remedy(node.as_str()))
 }
 
-/// What is wrong, of the nodes that were rolled back.
+/// Returns a critical `doctor` finding for each node that was rolled back.
 pub fn findings(lost: &[(NodeName, Loss)]) -> Vec<Finding> {
     let finding = |(node, loss): &(NodeName, Loss)| Finding {
         level: Level::Critical,

@@ -1,4 +1,4 @@
-//! Rotating the CA: when it may begin, and when it ends.
+//! Decides when a rotation of the cluster's certificate authority (CA) may start and finish.
 
 use std::collections::BTreeSet;
 
@@ -9,26 +9,26 @@ use landfall_store::state::ROTATION_MOST;
 
 use crate::codes;
 
-/// What the owner does about a rotation.
+/// The leader's next step in a CA rotation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// There is none.
+    /// No rotation is in progress.
     None,
-    /// Members or peers have not followed yet.
+    /// Some members or peers have not switched to the new CA yet.
     Wait,
-    /// The old CA is retired.
+    /// Retire the old CA.
     Retire,
 }
 
-/// What to do at `now`: the old CA goes once all have followed, or could have.
+/// Returns the next step. The old CA is retired once all members and peers have switched, or the deadline passes.
 pub fn step(state: &State, now: UnixMillis) -> Step {
     let (Some(rotation), Some((members, peers))) = (&state.ca.rotation, state.waits_for()) else { return Step::None };
     let over = u128::from(now.0.saturating_sub(rotation.begun_at.0)) >= ROTATION_MOST.as_millis();
     if over || (members.is_empty() && peers.is_empty()) { Step::Retire } else { Step::Wait }
 }
 
-/// Refuses to begin if the new CA's key would be lost with a minority. Of the `issuers`, the nodes that host VMs, those
-/// in `missed` did not take it.
+/// Fails unless a majority of the `issuers` (nodes that host VMs) has the new CA's key, so that losing a minority
+/// cannot lose the key. `missed` lists those that did not receive it.
 pub fn check_issuers(issuers: usize, missed: &[NodeName]) -> Result<(), Refusal> {
     if 2 * missed.len() < issuers {
         return Ok(());
@@ -43,8 +43,7 @@ pub fn check_issuers(issuers: usize, missed: &[NodeName]) -> Result<(), Refusal>
         .remedy("start the agents on those hosts; if a host is permanently lost, run `landfall node remove HOST`"))
 }
 
-/// Refuses to retire the old CA if most of `voters` would be shut out with it: the cluster could decide nothing any
-/// more.
+/// Fails if retiring the old CA would lock out so many `voters` that the cluster loses its quorum.
 pub fn check_voters(voters: &BTreeSet<MemberId>, left_behind: &[MemberId]) -> Result<(), Refusal> {
     let left = voters.iter().filter(|voter| left_behind.contains(voter)).count();
     if 2 * left < voters.len() {

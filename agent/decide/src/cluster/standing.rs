@@ -1,5 +1,7 @@
-//! Whether a node may stand for election, and when: only while a majority of the voters hears no leader, and hears this
-//! node; and after a wait that it draws anew for each try, so that of two nodes one is the first.
+//! Decides whether and when a node starts a leader election.
+//!
+//! A node becomes a candidate only if it can reach a majority of voters that have no contact with a leader (a
+//! pre-vote). Each attempt follows a new random delay, which avoids split votes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -8,50 +10,51 @@ use landfall_proto::id::MemberId;
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::seam::Time;
 
-/// Leases without a new entry after which a witness may stand: an entry that only it and the dead leader hold would
-/// otherwise leave nobody electable. An owner that lives adds one every three seconds, two in that time; that it is the
-/// leader in this node's books proves nothing, since those keep a dead leader's name.
+/// Number of leases without a new log entry after which a witness may become a candidate. Otherwise an entry that only
+/// the witness and the dead leader have would leave nobody electable.
+///
+/// A live leader appends an entry every three seconds, so two in this time. The locally recorded leader is no sign of
+/// life, because a dead leader stays recorded.
 const WITNESS_STANDS_AFTER: u32 = 3;
 
-/// Leases for which a node does not stand again after it learned of a longer log. Only the node with that log, perhaps
-/// a witness, can be elected, and each new term meanwhile would make its next try obsolete. The time fits two of its
-/// tries.
+/// Number of leases that a candidate backs off after learning of a longer log. Only the node with that log, perhaps a
+/// witness, can win, and each new term would invalidate its next attempt. This allows it two attempts.
 const BEHIND_WAITS: u32 = 3;
 
-/// Leases for which the last leader lets the others go first. It has just failed to lead, perhaps for want of a processor,
-/// and would win again by its longer log. The others wait one lease for it, and half a lease more at most.
+/// Number of leases for which the previous leader lets others go first. It has just failed, perhaps from CPU
+/// starvation, and its longer log would make it win again. The others wait at most one and a half leases.
 const LAST_LEADER_WAITS: u32 = 3;
 
-/// From when a node that hears no leader counts its first wait. `heard` is when it last heard one, and `has_led` says
-/// that the last leader that it knew was itself.
+/// Returns when the first election timeout starts. `heard` is the time of the last contact with a leader, and `has_led`
+/// is true if this node was the last known leader.
 pub fn quiet_from(heard: Option<Time>, has_led: bool, voters: usize, now: Time, lease: Duration) -> Time {
-    // Of two voters, the other cannot be elected without it.
+    // With only two voters, the other cannot be elected without this node anyway.
     if has_led && voters > 2 {
         return now.after(lease * LAST_LEADER_WAITS);
     }
     heard.map_or(now, |heard| heard.after(lease))
 }
 
-/// What a node knows when it asks itself whether to stand.
+/// The inputs to a node's decision to become a candidate.
 #[derive(Clone, Debug)]
 pub struct Hearing {
-    /// The node.
+    /// This node.
     pub me: MemberId,
-    /// Who votes.
+    /// The voting members.
     pub voters: BTreeSet<MemberId>,
-    /// Whether the node only votes.
+    /// Whether this node is a witness.
     pub witness: bool,
-    /// Whether something that the owner should have cannot be had there.
+    /// Whether this node lacks something that a leader needs.
     pub unfit: bool,
-    /// Whether it hears a leader, or is one.
+    /// Whether this node is the leader or is in contact with one.
     pub hears: bool,
-    /// For how long its log has not grown.
+    /// Time since this node's log last grew.
     pub still: Duration,
-    /// Of the others that answered, whether they hear a leader.
+    /// For each member that responded, whether it is in contact with a leader.
     pub answers: BTreeMap<MemberId, bool>,
 }
 
-/// Whether the node may stand; `None` where the answers so far leave it open.
+/// Returns whether the node may become a candidate, or `None` if more responses are needed.
 pub fn is_due(hearing: &Hearing, lease: Duration) -> Option<bool> {
     let Hearing { me, voters, .. } = hearing;
     let waits = (hearing.witness || hearing.unfit) && hearing.still < lease * WITNESS_STANDS_AFTER;
@@ -68,19 +71,19 @@ pub fn is_due(hearing: &Hearing, lease: Duration) -> Option<bool> {
     (said(true) * 2 >= voters.len()).then_some(false)
 }
 
-/// What a node's wait depends on, beside the time.
+/// The voting state that determines a node's election timeout.
 #[derive(Clone, Copy, Debug)]
 pub struct Ballot {
-    /// The term of the vote that the node gave last, or asked for.
+    /// The term in which the node last cast or requested a vote.
     pub vote_term: u64,
-    /// Whether it has learned of a longer log than its own since.
+    /// Whether the node has since learned of a log that is longer than its own.
     pub is_behind: bool,
-    /// Its place among the voters, and how many there are.
+    /// The node's position in the order of voters, and the number of voters.
     pub place: (u32, u32),
 }
 
 impl Ballot {
-    /// The ballot of `me`. Who is first goes round with the terms, so that no node that leads badly is always the one.
+    /// Creates the ballot of `me`. The order of voters rotates with the term, so a bad leader is not always first.
     pub fn of(me: MemberId, voters: &BTreeSet<MemberId>, vote_term: u64, is_behind: bool) -> Self {
         let count = voters.len().max(1) as u64;
         let before = voters.range(..me).count() as u64;
@@ -88,29 +91,31 @@ impl Ballot {
     }
 }
 
-/// A node's wait before it stands.
+/// The randomized delay before a node becomes a candidate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Wait {
-    /// When it stands, if it is due then.
+    /// When the node becomes a candidate, if the pre-vote then allows it.
     pub stands_at: Time,
-    /// The vote that it had given last, or asked for, when the wait began.
+    /// The term of the node's last vote when the timer started.
     vote_term: u64,
 }
 
 impl Wait {
-    /// The wait that goes on or begins at `now` of a node that hears no leader: `before` is the one that it had,
-    /// `quiet_from` when the last leader's lease ended for it. A vote that was given or asked for meanwhile begins it
-    /// anew, since somebody may be about to lead by it. `draw` is a random number.
+    /// Returns the election timer of a node that has no contact with a leader.
     ///
-    /// The first try comes a quarter to half a lease after the last leader's: two heartbeats may have been lost on the
-    /// way to one voter, whose lease is over that much earlier than the others'. That time is divided by the voters,
-    /// who have all given their last vote to that leader: each draws from the first half of its own part, so that none
-    /// takes away the votes of another. A candidate that was not elected waits for half a lease to a whole one, so that
-    /// one with a longer log, which waits for the first time, is the next to stand; one that has learned of a longer
-    /// log leaves the next tries to that log's node.
+    /// `before` is the running timer, `quiet_from` is when the last leader's lease ended for this node, and `draw` is a
+    /// random number. Casting or requesting a vote restarts the timer, because that vote may elect a leader.
+    ///
+    /// The first attempt comes a quarter to half a lease after `quiet_from`, since a voter that missed two heartbeats
+    /// sees the lease end that much earlier than the others. The interval is divided into one slot per voter, in an
+    /// order on which all agree because they last voted in the same term. Each picks a time in the first half of its
+    /// slot, which avoids split votes.
+    ///
+    /// A defeated candidate waits half a lease to a full lease, so that a node with a longer log gets its first
+    /// attempt. A candidate that has learned of a longer log leaves the next attempts to that log's node.
     pub fn next(before: Option<Self>, quiet_from: Time, ballot: Ballot, now: Time, lease: Duration, draw: u64) -> Self {
         let Ballot { vote_term, is_behind, place: (place, places) } = ballot;
-        // The draw's share of all numbers, in thousandths.
+        // Scale the random number to the range 0..1000.
         let draw = ((u128::from(draw) * 1_000) >> u64::BITS) as u32;
         let (from, least, share) = match before {
             Some(wait) if wait.vote_term == vote_term => return wait,

@@ -1,4 +1,4 @@
-//! Which node can own the CAP next, and which is best.
+//! Chooses and validates the successor in a planned transfer of leadership.
 
 use landfall_proto::id::{MemberId, NodeName};
 use landfall_proto::planted::{self, Bug};
@@ -6,31 +6,31 @@ use landfall_proto::{Class, Refusal};
 
 use crate::codes;
 
-/// Entries that a next owner may lack when it is chosen: it catches up while the owner still acts.
+/// Maximum number of log entries that a successor may lack. It catches up while the current leader still acts.
 const LAG_MAX: u64 = 100;
 
-/// A member as the next owner.
+/// A member that is considered as the next leader.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Heir {
-    /// The member.
+    /// The member's ID.
     pub member: MemberId,
-    /// Its name.
+    /// The member's name.
     pub node: NodeName,
-    /// Whether it only votes.
+    /// Whether the member is a witness.
     pub witness: bool,
-    /// Whether it is drained.
+    /// Whether the member is drained.
     pub drained: bool,
-    /// Whether it flaps.
+    /// Whether the member is quarantined for flapping.
     pub quarantined: bool,
-    /// Whether it answers.
+    /// Whether the member is reachable.
     pub up: bool,
-    /// Whether it votes.
+    /// Whether the member is a voter.
     pub votes: bool,
-    /// How many log entries it lacks; `None` if it has never answered.
+    /// Number of log entries that the member lacks, or `None` if it has never responded.
     pub lag: Option<u64>,
 }
 
-/// Refuses a node that an operator should not give the CAP to now.
+/// Validates a successor chosen by an operator. Fails if the node cannot lead or is quarantined.
 pub fn check(heir: &Heir) -> Result<(), Refusal> {
     check_able(heir)?;
     let node = &heir.node;
@@ -45,7 +45,7 @@ fn refused(code: &str, message: String, remedy: String) -> Result<(), Refusal> {
     Err(Refusal::new(Class::Refused, code, message).field("node").remedy(remedy))
 }
 
-/// Refuses a node that cannot own the CAP now. A flapping node can: if there is no other, it is better than an owner
+/// Fails if the node cannot lead now. A quarantined node passes, because as a last resort it is better than a leader
 /// that cannot continue.
 pub fn check_able(heir: &Heir) -> Result<(), Refusal> {
     let node = &heir.node;
@@ -71,8 +71,8 @@ pub fn check_able(heir: &Heir) -> Result<(), Refusal> {
     }
 }
 
-/// The node that would own it soonest: a voter before a learner, then the one with the least lag. A flapping node only
-/// if there is no other.
+/// Returns the node that could take over soonest, preferring voters and then the least lag. A quarantined node is a
+/// last resort.
 pub fn best(heirs: &[Heir]) -> Option<&Heir> {
     let able = heirs.iter().filter(|heir| check_able(heir).is_ok());
     able.min_by_key(|heir| (heir.quarantined, !heir.votes, heir.lag, heir.member))

@@ -1,8 +1,8 @@
-//! Detects a key that two hosts use.
+//! Detects two hosts that use the same node key.
 //!
-//! A node has one address at a time, although it may change between two: a site's backup line gives it another one for
-//! a while. So two hosts have a key only if it keeps sending from both. Only connections to the same local address are
-//! compared: a node with several addresses may call each of this node's addresses from a different one.
+//! A node has one address at a time, but the address can change, for example while a site uses its backup link. A key
+//! therefore counts as duplicated only if traffic keeps arriving from two addresses. Only connections to the same local
+//! address are compared, because a multihomed node may use a different source address for each destination.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,38 +17,38 @@ use landfall_api::shapes::doctor::{Finding, Level};
 
 use crate::codes;
 
-/// How long an alarm is remembered after its last reason.
+/// How long an alarm stays active after the duplicate was last seen.
 pub const REMEMBERED: Duration = Duration::from_secs(120);
 
-/// An address is in use until it has been silent for this long. Two must be in use together for as long again, so that
-/// a shorter change of lines is no alarm either.
+/// An address counts as in use until it has been idle for this long. Two addresses must also overlap for this long, so
+/// that a brief switch between links raises no alarm.
 const IN_USE: Duration = KEEP_ALIVE.saturating_add(Duration::from_secs(4));
 
-/// Addresses remembered for one key: two are enough for an alarm.
+/// Maximum number of addresses tracked per key. Two are enough for an alarm.
 const ADDRESSES_MAX: usize = 8;
 
-/// The most keys that are tracked: members and peers are fewer.
+/// Maximum number of tracked keys, which exceeds the number of members and peers.
 const KEYS_MAX: usize = 4096;
 
-/// A connection that something came in on since the last check.
+/// A connection that has received data since the last check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ActiveLink {
-    /// The key at its other end.
+    /// The remote node's key.
     pub key: Fingerprint,
-    /// Whose key it is, as the lists have it.
+    /// The name of the node that the key belongs to, according to the member lists.
     pub who: String,
     /// This node's address.
     pub here: String,
-    /// The other end's.
+    /// The remote node's address.
     pub there: String,
 }
 
 /// A key that two hosts use.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Twin {
-    /// Whose key it is.
+    /// The name of the node that the key belongs to.
     pub who: String,
-    /// Where it is heard.
+    /// The addresses from which the key is used.
     pub addresses: Vec<String>,
 }
 
@@ -58,7 +58,7 @@ struct Place {
     last: Time,
 }
 
-/// What was heard of every key lately.
+/// Tracks the addresses from which each key was recently used.
 #[derive(Clone, Debug, Default)]
 pub struct Twins {
     places: BTreeMap<(Fingerprint, String), BTreeMap<String, Place>>,
@@ -66,7 +66,7 @@ pub struct Twins {
 }
 
 impl Twins {
-    /// Records the links that were active (`heard`) since the last check; returns the new alarms.
+    /// Records the connections that were active since the last check, and returns any new alarms.
     pub fn check(&mut self, heard: &[ActiveLink], now: Time) -> Vec<Twin> {
         self.places.retain(|_, places| {
             places.retain(|_, place| now.since(place.last) < IN_USE);
@@ -102,13 +102,13 @@ impl Twins {
         fresh
     }
 
-    /// Every alarm that stands.
+    /// Returns the active alarms.
     pub fn standing(&self) -> impl Iterator<Item = &Twin> {
         self.alarms.values().map(|(twin, _)| twin)
     }
 }
 
-/// The findings about `twins`, each with the node that reports it.
+/// Returns a critical `doctor` finding for each pair of reporting node and duplicate key.
 pub fn findings(twins: &[(String, Twin)]) -> Vec<Finding> {
     let finding = |(heard_by, twin): &(String, Twin)| Finding {
         level: Level::Critical,
@@ -128,7 +128,7 @@ fn message(heard_by: &str, addresses: &[String]) -> String {
     )
 }
 
-/// What to do about `who`, whose key somebody else has.
+/// Returns instructions for replacing the duplicated key of the node `who`.
 pub fn remedy(who: &str) -> String {
     let node = who.split('.').next().unwrap_or(who);
     format!(

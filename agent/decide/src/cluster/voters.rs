@@ -1,4 +1,5 @@
-//! Which members vote: at most five, an odd number where there are three or more, one change at a time.
+//! Chooses the voting members: at most five, and an odd number if there are three or more. Changes are made one at a
+//! time.
 
 use std::collections::BTreeSet;
 
@@ -6,38 +7,38 @@ use landfall_proto::id::MemberId;
 
 use super::succession::Heir;
 
-/// The most voters: a commit waits for three of five, and more would only add syncs.
+/// Maximum number of voters. A commit waits for three of five, and more would only add disk syncs.
 const VOTERS_MAX: usize = 5;
 
-/// What the leader knows of the consensus group.
+/// The leader's view of the consensus group.
 #[derive(Clone, Debug, Default)]
 pub struct Group {
     /// The committed members.
     pub members: BTreeSet<MemberId>,
-    /// Who votes now.
+    /// The current voters.
     pub voters: BTreeSet<MemberId>,
-    /// Who only receives the log now.
+    /// The members that receive the log but do not vote.
     pub learners: BTreeSet<MemberId>,
-    /// Who has nearly all of the log.
+    /// The members that have nearly all of the log.
     pub caught_up: BTreeSet<MemberId>,
-    /// The members that have been considered dead for so long that another may vote instead.
+    /// The members that have been down long enough to be replaced as voters.
     pub gone: BTreeSet<MemberId>,
-    /// Who answers, and has done so for long enough to be made a voter.
+    /// The members that have been reachable long enough to become voters.
     pub steady: BTreeSet<MemberId>,
 }
 
-/// The next change of the group.
+/// A membership change of the consensus group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Change {
     /// Sends the log to this member.
     AddLearner(MemberId),
-    /// Makes exactly these the voters.
+    /// Replaces the set of voters.
     Voters(BTreeSet<MemberId>),
-    /// Sends nothing more to this one: it is no member any longer.
+    /// Stops sending the log to this node, which is no longer a member.
     Drop(MemberId),
 }
 
-/// How many of `members` vote.
+/// Returns the number of voters for a cluster of `members` nodes.
 fn wanted(members: usize) -> usize {
     match members {
         0..=3 => members,
@@ -46,7 +47,7 @@ fn wanted(members: usize) -> usize {
     }
 }
 
-/// The next change, if one is due.
+/// Returns the next membership change, if one is needed.
 pub fn next(group: &Group) -> Option<Change> {
     let known: BTreeSet<MemberId> = group.voters.union(&group.learners).copied().collect();
     if let Some(new) = group.members.difference(&known).next() {
@@ -56,7 +57,7 @@ pub fn next(group: &Group) -> Option<Change> {
     let fit = |member: &&MemberId| group.caught_up.contains(member) && group.steady.contains(member);
     let spare = group.members.iter().find(|member| !keep.contains(member) && fit(member));
     if keep.len() < group.voters.len() {
-        // A removed voter leaves together with its successor's arrival, so that the quorum never shrinks in between.
+        // Remove the voter and add its successor in one change, so that the quorum does not shrink in between.
         let next: BTreeSet<MemberId> = keep.iter().chain(spare).copied().take(wanted(group.members.len())).collect();
         return (!next.is_empty()).then_some(Change::Voters(next));
     }
@@ -69,8 +70,7 @@ pub fn next(group: &Group) -> Option<Change> {
         let next: BTreeSet<MemberId> = keep.iter().copied().chain([*spare]).collect();
         return Some(Change::Voters(next));
     }
-    // One that comes back follows the log without a vote: there are as many voters as are wanted, so nothing moves to
-    // and fro with it.
+    // A replaced voter returns as a learner. The voter set is full by then, so votes do not move back and forth.
     if let (Some(gone), Some(spare)) = (keep.intersection(&group.gone).next(), spare) {
         let next: BTreeSet<MemberId> = keep.iter().copied().filter(|voter| voter != gone).chain([*spare]).collect();
         return Some(Change::Voters(next));
@@ -78,8 +78,8 @@ pub fn next(group: &Group) -> Option<Change> {
     group.learners.difference(&group.members).next().map(|gone| Change::Drop(*gone))
 }
 
-/// The voters with `newcomer` among them, and as many as before: one that is down goes first, then one that hosts VMs,
-/// never the `owner`.
+/// Returns `voters` with one of them replaced by `newcomer`. Prefers to remove a voter that is down, then one that is
+/// not a witness, and never removes the leader (`owner`).
 pub fn instead(voters: &BTreeSet<MemberId>, owner: MemberId, newcomer: MemberId, heirs: &[Heir]) -> BTreeSet<MemberId> {
     let standing = |voter: &&MemberId| {
         let heir = heirs.iter().find(|heir| heir.member == **voter);

@@ -1,4 +1,4 @@
-//! Whether running VMs may be stopped, by the verdicts of the hosts that would start them (R19).
+//! Decides whether running VMs may be stopped, based on the preflight checks of the hosts that would start them (R19).
 
 use std::collections::BTreeMap;
 
@@ -9,18 +9,18 @@ use landfall_vm::admission::refusal;
 
 use crate::codes;
 
-/// What a VM gets of a host's memory.
+/// The result of reserving a host's memory for a VM.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Share {
-    /// What it wants.
+    /// The VM gets the memory that it requested.
     Whole,
-    /// Usual pages instead of huge ones.
+    /// The VM gets normal pages instead of huge pages.
     UsualPages,
-    /// Too little: only so many bytes are left.
+    /// The host has too little memory. Contains the available bytes.
     Short(u64),
 }
 
-/// Takes `demand` out of `supply`. Free huge pages are of no use to a VM with usual ones.
+/// Subtracts `demand` from `supply`. Free huge pages are not available to a VM that uses normal pages.
 pub fn take(supply: &mut Supply, demand: Demand) -> Share {
     let set_aside = supply.huge_pages.iter().map(|(kib, count)| kib.saturating_mul(*count).saturating_mul(1024));
     let usual = supply.bytes.map(|bytes| set_aside.fold(bytes, u64::saturating_sub));
@@ -38,7 +38,7 @@ pub fn take(supply: &mut Supply, demand: Demand) -> Share {
     usual.filter(|usual| *usual < demand.bytes).map_or(share, Share::Short)
 }
 
-/// Judges VMs that start together, one after the other.
+/// Admits a group of VMs one at a time, accounting for the memory of earlier VMs on the same host.
 #[derive(Debug)]
 pub struct Together {
     overcommit: bool,
@@ -46,17 +46,17 @@ pub struct Together {
 }
 
 impl Together {
-    /// With `overcommit`, short memory is no obstacle.
+    /// Creates an empty group. With `overcommit`, insufficient memory does not block a VM.
     pub fn new(overcommit: bool) -> Self {
         Self { overcommit, earlier: BTreeMap::new() }
     }
 
-    /// The admission of the next VM, by the `verdict` of its `host`.
+    /// Decides whether to admit the next VM, given the preflight `verdict` of its target `host`.
     pub fn admit(&mut self, host: &str, mut verdict: Verdict) -> Admission {
         let on_host = |text: &str| format!("on {host}: {text}");
         let mut admission = Admission::default();
         admission.obstacles.extend(refusal(&verdict).map(|why| Refusal { message: on_host(&why.message), ..why }));
-        // The refusal names the first thing that is missing.
+        // Skip the first missing item if the error already names it.
         let notes = verdict.missing.iter().skip(usize::from(verdict.obstacle.is_none())).chain(&verdict.notes);
         admission.warnings = notes.map(|note| on_host(&note.message)).collect();
         admission.pending = verdict.pending.as_ref().map(|why| pending(host, why));
@@ -87,7 +87,7 @@ impl Together {
     }
 }
 
-/// Why a VM is not stopped while the host or site `who` has not tried it.
+/// Returns the error that delays stopping a VM until the host or site `who` has completed its preflight check.
 pub fn pending(who: &str, why: &str) -> Refusal {
     Refusal::new(
         Class::Failed,
@@ -97,12 +97,14 @@ pub fn pending(who: &str, why: &str) -> Refusal {
     .remedy(format!("the VM keeps running meanwhile; if this persists, run `landfall doctor` at {who}"))
 }
 
-/// Fits `verdict` to a VM that only changes its host, and has the `present` notes. It may lack what it lacks already. It must
-/// not lose a network or its boot entries, because no plan would announce that.
+/// Adjusts `verdict` for a VM that only moves to another host. `present` has the notes from its current host.
+///
+/// Problems that the VM already has are ignored. Losing a network or UEFI boot entries blocks the move, because no plan
+/// would warn about it.
 pub fn compare_hosts(verdict: &mut Verdict, present: &[Note]) {
     let is_new = |note: &Note| present.iter().all(|known| known.message != note.message);
     verdict.missing.retain(is_new);
-    // Its boot entries may have been repaired since it lost them.
+    // Always keep the UEFI note: the boot entries may have been repaired since they were first lost.
     verdict.notes.retain(|note| is_new(note) || note.code == codes::UEFI_VARIABLES_LEFT_OUT);
     let is_needed =
         |note: &mut Note| [codes::ADAPTER_UNCONNECTED, codes::UEFI_VARIABLES_LEFT_OUT].contains(&&*note.code);
@@ -110,7 +112,7 @@ pub fn compare_hosts(verdict: &mut Verdict, present: &[Note]) {
     verdict.notes.extend(present.iter().filter(|note| note.code == codes::SNAPSHOTS_END_WITH_MOVE).cloned());
 }
 
-/// Whether `fault` says that a host does not admit a VM. No waiting mends that.
+/// Returns true if `fault` means that a host does not admit a VM. Retrying does not help.
 pub fn is_refusal(fault: &Refusal) -> bool {
     const CODES: [&str; 10] = [
         codes::CONSENT_NEEDED,
@@ -127,19 +129,19 @@ pub fn is_refusal(fault: &Refusal) -> bool {
     CODES.contains(&fault.code.as_str())
 }
 
-/// What a plan says beside its blockers.
+/// Returns the warnings to show in a plan, in addition to its blockers.
 pub fn warnings(admission: &Admission) -> Vec<String> {
     let waits =
         admission.pending.iter().map(|why| format!("{}; the VM is stopped only after that check passes", why.message));
     waits.chain(admission.warnings.iter().cloned()).collect()
 }
 
-/// The same for a failover after a loss, which nothing blocks.
+/// Returns the warnings for an unplanned failover. Admission cannot block it, so obstacles become warnings.
 pub fn warnings_after_loss(admission: Admission) -> Vec<String> {
     admission.obstacles.into_iter().map(|why| why.message).chain(admission.warnings).collect()
 }
 
-/// Refuses unless the VM may be stopped now.
+/// Fails unless the VM may be stopped now.
 pub fn require(admission: Admission) -> Result<(), Refusal> {
     admission.obstacles.into_iter().next().or(admission.pending).map_or(Ok(()), Err)
 }

@@ -1,26 +1,28 @@
-//! Which of a guest's answers about its network are believed. A guest that boots or shuts down has only some of its addresses.
+//! Debounces a guest's reports about its network. A guest that is booting or shutting down has only some of its
+//! addresses.
 
 use landfall_proto::model::{Addresses, GuestAdapter, GuestNetwork, Readdressing};
 
-/// An answer is steady once the guest has given it so many times in a row.
+/// Number of identical consecutive reports after which a report counts as stable.
 const STEADY: u32 = 3;
-/// After so many, nothing more is expected. It is above [`STEADY`], so that a slow adapter is still found after its loss.
+/// Number of identical reports after which no more addresses are expected. It exceeds [`STEADY`], so that a slow
+/// adapter is still found after it was recorded as missing.
 const COMPLETE: u32 = 6;
-/// At most so many answers in a row are doubted, because some guests never give a steady one.
+/// Maximum number of consecutive reports to defer, because some guests never stabilize.
 const DOUBTS_MAX: u32 = 10;
 
-/// What follows from an answer.
+/// The action to take after a guest's network report.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Conclusion {
-    /// The site has recorded that already.
+    /// The report matches the recorded network.
     Unchanged,
-    /// Something is missing that may return.
+    /// The report lacks addresses that may still appear.
     AskAgain,
-    /// The site must record this.
+    /// Record this network for the guest.
     Record(GuestNetwork),
 }
 
-/// The answers of a guest since its VM's start.
+/// Tracks a guest's network reports since the VM started.
 #[derive(Debug, Default)]
 pub struct GuestAnswers {
     last: Option<GuestNetwork>,
@@ -29,7 +31,7 @@ pub struct GuestAnswers {
 }
 
 impl GuestAnswers {
-    /// Takes the next `answer`. If that lacks anything of the `recorded` network, it is doubted until it is steady.
+    /// Processes the next report. One that is empty or lacks part of the `recorded` network is deferred until stable.
     pub fn add(&mut self, answer: GuestNetwork, recorded: Option<&GuestNetwork>) -> Conclusion {
         self.repetitions = if self.last.as_ref() == Some(&answer) { self.repetitions.saturating_add(1) } else { 1 };
         self.last = Some(answer.clone());
@@ -41,7 +43,7 @@ impl GuestAnswers {
             return Conclusion::AskAgain;
         }
         self.doubts = 0;
-        // Without any address, the former ones are still the best guess for a failover.
+        // If the guest reports no addresses, the recorded ones remain the best guess for a failover.
         let network = match recorded.filter(|_| answer.adapters.is_empty()) {
             Some(recorded) => GuestNetwork { adapters: recorded.adapters.clone(), ..answer },
             None => answer,
@@ -49,7 +51,7 @@ impl GuestAnswers {
         if recorded == Some(&network) { Conclusion::Unchanged } else { Conclusion::Record(network) }
     }
 
-    /// Whether the guest has addresses, and they have stopped changing.
+    /// Returns true if the guest has addresses and they have stopped changing.
     pub fn are_complete(&self) -> bool {
         self.repetitions >= COMPLETE && self.last.as_ref().is_some_and(|last| !last.adapters.is_empty())
     }

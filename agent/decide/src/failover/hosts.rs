@@ -1,4 +1,4 @@
-//! What each host of a site does about a VM that it is not responsible for (R18).
+//! Decides how a host treats a VM that it is not responsible for, so that no VM runs twice (R18).
 
 use std::collections::BTreeSet;
 
@@ -8,17 +8,18 @@ use landfall_store::State;
 use landfall_store::internal::is_barred_by_takeover;
 use landfall_store::state::VmRecord;
 
-/// What the hosts of a site say of one VM.
+/// Where a VM exists and runs, as reported by the hosts of a site.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Sighting {
-    /// Those that run it.
+    /// The hosts that run the VM.
     pub runs_on: Vec<MemberId>,
-    /// Those that have it, and do not run it.
+    /// The hosts on which the VM is defined but not running.
     pub off_on: Vec<MemberId>,
 }
 
 impl Sighting {
-    /// Whether the VM runs at this site. It is off only if `last_host` says so, and no other one runs it.
+    /// Returns whether the VM runs at this site, or `None` if unknown. The VM counts as off only if `last_host`
+    /// confirms that and no other host runs it.
     pub fn runs(&self, last_host: Option<MemberId>) -> Option<bool> {
         if !self.runs_on.is_empty() {
             return Some(true);
@@ -27,7 +28,7 @@ impl Sighting {
     }
 }
 
-/// Whether `host` must keep `vm` from starting.
+/// Returns true if `host` must prevent `vm` from starting.
 pub fn is_barred(state: &State, vm: VmId, host: MemberId) -> bool {
     let record = state.vm(vm);
     match record.replica {
@@ -36,19 +37,21 @@ pub fn is_barred(state: &State, vm: VmId, host: MemberId) -> bool {
     }
 }
 
-/// The failover that gives `host` the right to run `vm`.
+/// Returns the active failover that gives `host` the right to run `vm`, if any.
 pub fn held_promotion(vm: &VmRecord<'_>, host: MemberId) -> Option<PromotionId> {
     vm.promotion.filter(|promotion| promotion.holder == host && !promotion.state.is_over()).map(|one| one.id)
 }
 
-/// Whether a VM that `host` has as its own is what the VM left there when it went to another site. The host that makes a
-/// replica of the old disks sets its definition aside itself.
+/// Returns true if the VM defined on `host` is an old copy, left behind when the VM moved to another site.
+///
+/// Excludes the host that imports the old disks into a replica, because the import sets the definition aside.
 pub fn is_old_copy(vm: &VmRecord<'_>, host: MemberId) -> bool {
     let is_taking_it_in = |holder| vm.returning.is_some() && holder == host;
     vm.lineage.is_some() && vm.replica.is_some_and(|replica| !is_taking_it_in(replica.holder))
 }
 
-/// Whether this site has committed that its own copies of `vm` end: it has given the VM up, or the VM is coming here.
+/// Returns true if this site has committed to ending its local copies of `vm`, because it gave the VM up or the VM is
+/// arriving from the other site.
 pub fn must_give_way(state: &State, vm: VmId) -> bool {
     let record = state.vm(vm);
     let has_chosen_other = record.rival.is_some_and(|rival| rival.keep == Some(Side::There))
@@ -58,16 +61,16 @@ pub fn must_give_way(state: &State, vm: VmId) -> bool {
     record.is_released() || has_chosen_other || is_replaced
 }
 
-/// How a failed-over VM has come to a host.
+/// How a failed-over VM came to be on a host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Arrival {
-    /// Whether that host has started it. Otherwise somebody has migrated it there.
+    /// Whether this host started the VM. Otherwise the VM was migrated to it.
     pub was_started_here: bool,
-    /// Whether `cluster recover` may have lost the record of its failover.
+    /// Whether `cluster recover` may have lost the record of the VM's failover.
     pub may_be_forgotten: bool,
 }
 
-/// Whether the failover of a VM that `host` has was taken back by a commit, without that host having been asked.
+/// Returns true if a commit canceled the failover of a VM on `host` without involving that host.
 pub fn is_given_up(vm: &VmRecord<'_>, host: MemberId, came: Arrival) -> bool {
     if vm.replica.is_none() || vm.returning.is_some() || vm.is_right_unknown() {
         return false;
@@ -79,14 +82,14 @@ pub fn is_given_up(vm: &VmRecord<'_>, host: MemberId, came: Arrival) -> bool {
     }
 }
 
-/// The host that has the images with which `vm` has left its home, if it is among the `live` ones.
+/// Returns the host that has the images which `vm` left at its home site, if that host is live and not drained.
 pub fn host_of_images(state: &State, vm: VmId, live: &BTreeSet<MemberId>) -> Option<MemberId> {
     let definition = state.home_definition(vm).filter(|one| Some(one.left_by) == state.left_by(vm))?;
     let host = state.member_named(&definition.node)?.id;
     (live.contains(&host) && !state.drained.contains(&host)).then_some(host)
 }
 
-/// Whether a definition of `vm` on `host` would start from older disks than those that a failback has written.
+/// Returns true if a definition of `vm` on `host` would start from older disks than those that a failback wrote.
 pub fn is_outdated(state: &State, vm: VmId, host: MemberId) -> bool {
     let is_written = state.site.inbound.get(&vm).is_some_and(|inbound| inbound.content != HomeContent::Old);
     is_written && state.inbound_host(vm).is_some_and(|writer| writer != host)

@@ -1,4 +1,7 @@
-//! Whether the log of a restore fits. The hashes of two points tell which leaves differ, and any block of a leaf may.
+//! Checks whether there is disk space for the log in which a restore stages its changes.
+//!
+//! The hashes of two recovery points show only which 64 KiB leaves differ, so between one and all blocks of each such
+//! leaf may need to be logged.
 
 use std::path::Path;
 
@@ -8,14 +11,14 @@ use landfall_proto::{Class, Refusal};
 use crate::codes;
 use crate::replica_host::share::size;
 
-/// The blocks of one leaf.
+/// Number of blocks in one leaf.
 const LEAF_BLOCKS: u64 = 16;
 
-/// What helps if the log does not fit.
+/// The remedy for a log that does not fit.
 pub const REMEDY: &str = "add --in-place (the VM is off during the whole transfer), or free disk space in a storage location or \
      `work_dir` on that host; then repeat the restore";
 
-/// What a plan says if leaves of `differing_bytes` may not fit into `folder`, the place of `host` with the most room.
+/// Returns a warning if `differing_bytes` may not fit into `folder`, the location on `host` with the most free space.
 pub fn warning(host: &NodeName, differing_bytes: Option<u64>, folder: &Path, room_bytes: u64) -> Option<String> {
     let differing = match differing_bytes {
         Some(bytes) if bytes <= room_bytes => return None,
@@ -29,7 +32,7 @@ pub fn warning(host: &NodeName, differing_bytes: Option<u64>, folder: &Path, roo
     ))
 }
 
-/// Refuses if the log cannot fit even if only one block of each leaf differs.
+/// Fails if the log would not fit even with only one changed block per leaf.
 pub fn refuse(host: &NodeName, differing_bytes: Option<u64>, folder: &Path, room_bytes: u64) -> Result<(), Refusal> {
     let is_certain = differing_bytes.is_some_and(|bytes| bytes / LEAF_BLOCKS > room_bytes);
     match warning(host, differing_bytes, folder, room_bytes).filter(|_| is_certain) {

@@ -1,4 +1,4 @@
-//! What a failover does next, and what it starts.
+//! Decisions about failovers: the handover between sites, estimates of data loss, and how a failed-over VM starts.
 
 pub mod admission;
 pub mod guest_answers;
@@ -31,7 +31,7 @@ use crate::codes;
 use crate::vms::reason::CHECK_LOG;
 use landfall_api::shapes::words::Step;
 
-/// What the primary's cluster asks the replica's, by what it has committed.
+/// Returns the handover request that the primary site sends to the replica site in the given departure state.
 pub fn wish(state: DepartureState) -> Option<HandOffRequest> {
     match state {
         DepartureState::Preparing => None,
@@ -41,22 +41,25 @@ pub fn wish(state: DepartureState) -> Option<HandOffRequest> {
     }
 }
 
-/// The same for `vm`. The other cluster can never take a VM of which it runs a branch, and until it declines, the open
-/// hand-over bars the way home.
+/// Returns the handover request for `vm`.
+///
+/// A site that already runs a diverged copy (branch) of the VM can never accept the handover. It is asked to decline
+/// instead, because an open handover blocks failback.
 pub fn wish_for(vm: &VmRecord<'_>) -> Option<HandOffRequest> {
     let wish = wish(vm.departure?.state)?;
     Some(if wish == HandOffRequest::Take && vm.rival.is_some() { HandOffRequest::Decline } else { wish })
 }
 
-/// Whether the node that has shut `vm` down must not release it yet. A VM that has failed in its run waits for the
-/// cancel that follows: otherwise it would leave alone.
+/// Returns true if the node that shut `vm` down must not release it to the other site yet. A VM that failed in its site
+/// operation waits for the cancel that follows, because it would otherwise move without the others.
 pub fn is_held(state: &State, vm: VmId) -> bool {
     let has_failed = |run: &SiteRun| run.row(vm).is_some_and(|row| row.progress.step == RunStep::Failed);
     let mut leaving = state.site.active().map(|(_, run)| run).filter(|run| !run.arrives);
     state.site.holds_release(vm) || leaving.any(|run| has_failed(run) && state.refuse_released(run).is_ok())
 }
 
-/// What the primary's cluster commits on an answer. An answer may be old: taken can become declined, never the reverse.
+/// Returns the step that the primary site commits after a handover response. The response may be stale: `Taken` can
+/// become `Declined`, but never the reverse.
 pub fn learned(id: PromotionId, state: DepartureState, answer: HandOff) -> Option<FailoverStep> {
     match answer {
         HandOff::Taken if matches!(state, DepartureState::Departed(_)) => None,
@@ -66,9 +69,11 @@ pub fn learned(id: PromotionId, state: DepartureState, answer: HandOff) -> Optio
     }
 }
 
-/// The last content of a VM that was off and locked when its newest acknowledged point was `before`. The next change
-/// set may have been taken earlier; the one after it cannot. From the point `off_since` on, the VM was off at each
-/// instant. That counts even if its guest crashed or was saved, and the points are only crash-consistent.
+/// Returns the `acknowledged` point if it is certain to hold the final content of a stopped VM.
+///
+/// `before` is the newest acknowledged sequence number when the VM was off and locked. The next change set may have
+/// been captured before that, but the one after it cannot. All points from `off_since` on were captured with the VM
+/// off. They qualify even if the guest crashed or was saved, so that they are only crash-consistent.
 pub fn last_content(before: u64, off_since: Option<u64>, acknowledged: Option<&Point>) -> Option<PointName> {
     let point = acknowledged?;
     let settled = point.sequence >= before.saturating_add(2);
@@ -77,7 +82,7 @@ pub fn last_content(before: u64, off_since: Option<u64>, acknowledged: Option<&P
     (settled && sure).then_some(PointName { sequence: point.sequence, root: point.root })
 }
 
-/// What the `notes` of a VM's service have against shutting it down for a planned failover.
+/// Returns an error for each of the VM service's `notes` that prevents shutting the VM down for a planned failover.
 pub fn obstacles<'a>(vm: &'a VmSpec, notes: impl IntoIterator<Item = Note> + 'a) -> impl Iterator<Item = Refusal> + 'a {
     let is_obstacle = |note: &Note| {
         matches!(
@@ -90,7 +95,7 @@ pub fn obstacles<'a>(vm: &'a VmSpec, notes: impl IntoIterator<Item = Note> + 'a)
     })
 }
 
-/// The obstacle to a move or a restore of a VM that is paused at its own site: its last changes would not be sent.
+/// Returns an error if replication is paused. A move or restore would then be unable to send the VM's last changes.
 pub fn paused(primary: &Primary) -> Option<Refusal> {
     let VmSpec { id, name, .. } = &primary.vm;
     let refusal =
@@ -98,7 +103,7 @@ pub fn paused(primary: &Primary) -> Option<Refusal> {
     primary.paused.map(|_| refusal().remedy(format!("run `landfall vm resume {id}` first")))
 }
 
-/// What failing over to `chosen` gives up, `now` by the wall clock in milliseconds.
+/// Estimates the data lost by failing over to `chosen`. `now` is the Unix time in milliseconds.
 pub fn loss(points: &[Point], chosen: &Point, now: u64) -> Loss {
     let newer = points.iter().filter(|point| point.sequence > chosen.sequence);
     Loss {
@@ -107,8 +112,10 @@ pub fn loss(points: &[Point], chosen: &Point, now: u64) -> Loss {
     }
 }
 
-/// What the ticks after `chosen` have changed, if `trail` lists all of them. A listed point counts all since the one before
-/// it, so the points alone say too much of a tick between them.
+/// Returns the bytes changed after `chosen`, or `None` if the rewind journal does not cover that whole period.
+///
+/// A recovery point counts all changes since the previous one, so points alone overstate the loss for a rewind point
+/// between them.
 pub fn bytes_after(trail: &TrailFigures, chosen: &Point) -> Option<u64> {
     let reaches_back = trail.rows.first()?.sequence <= chosen.sequence.saturating_add(trail.rows.first()?.ticks);
     let has_gap = trail.gaps.iter().any(|gap| gap.to > chosen.taken_at);
@@ -116,8 +123,8 @@ pub fn bytes_after(trail: &TrailFigures, chosen: &Point) -> Option<u64> {
     (reaches_back && !has_gap).then(|| later.fold(0, |sum: u64, row| sum.saturating_add(row.bytes)))
 }
 
-/// Why a failed-over VM does not run, if an operator must know: it could not start, or has stopped. Nothing is wrong
-/// with a VM that has no command, which another program starts, or that is still being prepared.
+/// Returns an error if a failed-over VM could not start or has stopped. Returns `None` while the VM is being prepared,
+/// or if it has no launch command because another program starts it.
 pub fn not_running(replica: &Replica, promotion: &Promotion, run: &RunFigures) -> Option<Refusal> {
     let expected = !replica.vm.launch.command.is_empty() && !promotion.state.is_over();
     if !expected || Step::of(&run.step) == Some(Step::Running) {
@@ -133,19 +140,19 @@ pub fn not_running(replica: &Replica, promotion: &Promotion, run: &RunFigures) -
     Some(Refusal { message: format!("the VM is failed over but is not running: {}", why.message), ..why })
 }
 
-/// The command of a launch over other images: wherever it names one of the primary's, the failover's stands instead.
+/// Returns the launch command with each of the primary's image paths replaced by its counterpart in `images`.
 pub fn command(launch: &Launch, images: &BTreeMap<DiskTarget, PathBuf>) -> Vec<String> {
     let mut pairs: Vec<(&str, String)> = launch
         .images
         .iter()
         .filter_map(|image| Some((image.path.as_str(), images.get(&image.target)?.to_string_lossy().into_owned())))
         .collect();
-    // The longest first: one path may begin another.
+    // Match longer paths first, because one path may be a prefix of another.
     pairs.sort_by_key(|(path, _)| std::cmp::Reverse(path.len()));
     launch.command.iter().map(|part| replaced(part, &pairs)).collect()
 }
 
-/// `text` with every whole path of `pairs` replaced.
+/// Replaces each path of `pairs` that occurs in `text` as a whole path.
 fn replaced(text: &str, pairs: &[(&str, String)]) -> String {
     let mut out = String::with_capacity(text.len());
     let mut rest = text;
@@ -170,7 +177,7 @@ fn replaced(text: &str, pairs: &[(&str, String)]) -> String {
     out
 }
 
-/// Whether a path that ends or begins beside this character would be another one.
+/// Returns true if the character would extend an adjacent path rather than delimit it.
 fn is_part_of_path(letter: char) -> bool {
     letter.is_alphanumeric() || matches!(letter, '/' | '.' | '-' | '_' | '~')
 }

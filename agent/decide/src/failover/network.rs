@@ -1,8 +1,8 @@
-//! Which addresses a VM's adapters have where this cluster brings it up, and why.
+//! Chooses the IP addresses of a VM's network adapters when the VM fails over to this site.
 //!
-//! Hyper-V's order: what was set for the adapter; else what a rule makes of the primary's address; else what the
-//! primary has. A VM that comes home gets back what it had there before it takes anything from the other site. Each
-//! family is decided separately.
+//! The precedence follows Hyper-V: the adapter's own setting, then a subnet mapping rule applied to the primary's
+//! address, then the primary's address unchanged. For a VM that returns to its home site, its former addresses replace
+//! the last option. IPv4 and IPv6 are decided separately.
 
 use std::collections::BTreeMap;
 
@@ -14,55 +14,55 @@ use landfall_proto::model::{
 use landfall_proto::refusal::quoted;
 use landfall_store::State;
 
-/// A rule: (subnet at the primary, subnet here), of one length.
+/// A subnet mapping rule: (subnet at the primary site, subnet at this site), with equal prefix lengths.
 pub type Rule = (Subnet, Subnet);
 
-/// Where addresses come from.
+/// The source of an adapter's planned addresses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Origin {
-    /// They were set for this adapter.
+    /// The addresses were configured for this adapter.
     Setting,
-    /// A rule gives them; this one the first of them.
+    /// The addresses were translated by mapping rules. Contains the first rule that applied.
     Rule(Rule),
-    /// The VM had them here, at its home, when it left; none if it had none.
+    /// The addresses, if any, that the VM had when it left this site, its home.
     Home,
     /// Taken from the primary; this site has no override.
     Primary,
-    /// Not specified: the guest keeps its addresses, or asks a server.
+    /// Not specified: the guest keeps its addresses or uses DHCP.
     Unknown,
 }
 
-/// What an adapter has in one family.
+/// An adapter's planned addresses in one IP family.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Planned {
-    /// Why.
+    /// The source of the addresses.
     pub origin: Origin,
-    /// What.
+    /// The addresses, gateways and DNS servers.
     pub addresses: Addresses,
 }
 
-/// What an adapter has.
+/// The planned network configuration of one adapter.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AdapterPlan {
     /// The adapter as the primary describes it.
     pub adapter: Adapter,
-    /// What it had here, if this is the VM's home.
+    /// The adapter's former addresses, if this site is the VM's home.
     pub at_home: Option<Addresses>,
     /// The static addresses that the guest's agent has reported at the VM's home, or at the primary.
     pub reported: Addresses,
-    /// In each family, IPv4 first.
+    /// The plan for each IP family, IPv4 first.
     pub families: [(Family, Planned); 2],
 }
 
 impl AdapterPlan {
-    /// The adapter as the brought-up VM has it.
+    /// Returns the adapter with its planned addresses applied.
     pub fn brought_up(&self) -> Adapter {
         let mut network = Addresses::default();
         self.families.iter().for_each(|(_, planned)| network.extend(planned.addresses.clone()));
         Adapter { network, ..self.adapter.clone() }
     }
 
-    /// What cloud-init is to configure. It replaces all that the guest has, so what stays must be repeated.
+    /// Returns the addresses for cloud-init. Unchanged ones are included, because it replaces the whole configuration.
     pub fn for_cloud_init(&self) -> Addresses {
         let mut network = Addresses::default();
         for (family, Planned { addresses, .. }) in &self.families {
@@ -71,12 +71,12 @@ impl AdapterPlan {
         network
     }
 
-    /// Whether it is to have other addresses than at the primary.
+    /// Returns true if the plan overrides the addresses that the adapter has at the primary site.
     pub fn changes(&self) -> bool {
         self.changed().next().is_some()
     }
 
-    /// The families in which it is.
+    /// Returns the IP families in which the plan overrides the primary's addresses.
     pub fn changed(&self) -> impl Iterator<Item = &(Family, Planned)> {
         self.families.iter().filter(|(family, planned)| match planned.origin {
             Origin::Setting | Origin::Rule(_) => true,
@@ -85,14 +85,15 @@ impl AdapterPlan {
         })
     }
 
-    /// Whether the guest must ask a server for an IPv4 address: it has none, and its source (its home or the primary)
-    /// has no known static address of either family.
+    /// Returns true if the guest must use DHCP: no IPv4 address is planned, and no static address of either family is
+    /// known from the VM's home or primary site.
     pub fn asks(&self) -> bool {
         let known = self.at_home.as_ref().unwrap_or(&self.adapter.network);
         known.is_empty() && !self.for_cloud_init().has(Family::Ipv4)
     }
 
-    /// The families in which it has static addresses at the primary that nothing replaces here.
+    /// Returns the IP families in which the adapter keeps the primary's static addresses because nothing overrides
+    /// them.
     pub fn left_static(&self) -> impl Iterator<Item = Family> {
         let synthetic = self.adapter.kind == AdapterKind::Synthetic;
         let left = self.families.iter().filter(move |(_, planned)| synthetic && planned.origin == Origin::Primary);
@@ -100,8 +101,10 @@ impl AdapterPlan {
     }
 }
 
-/// What every adapter of a VM has. `set` is what was set here, by the adapter's name; `home` are the adapters as the VM
-/// had them here, if this is its home; a legacy adapter has what the primary's has, as in Hyper-V.
+/// Plans the addresses of each adapter.
+///
+/// `set` has this site's settings by adapter name, and `home` has the VM's former adapters if this site is its home. As
+/// in Hyper-V, a legacy (emulated) adapter always keeps the primary's addresses.
 pub fn plan(
     adapters: &[Adapter],
     set: &BTreeMap<&str, &Addresses>,
@@ -130,7 +133,7 @@ pub fn plan(
     adapters.iter().map(planned).collect()
 }
 
-/// What an adapter has in one family if nothing was given.
+/// Returns the plan for an IP family to which no setting or rule applies.
 fn untranslated(there: Addresses, here: Option<Addresses>) -> Planned {
     match here {
         Some(addresses) => Planned { origin: Origin::Home, addresses },
@@ -139,7 +142,7 @@ fn untranslated(there: Addresses, here: Option<Addresses>) -> Planned {
     }
 }
 
-/// What rules make of the addresses of one family at the primary; `None` if no rule covers any of them.
+/// Applies `rules` to the primary's addresses of one IP family. Returns `None` if no rule matches any address.
 fn translated(primary: &Addresses, rules: &[Rule]) -> Option<Planned> {
     let of: Vec<(HostAddress, Option<Rule>)> =
         primary.addresses.iter().map(|address| (*address, rule_for(address, rules))).collect();
@@ -147,7 +150,7 @@ fn translated(primary: &Addresses, rules: &[Rule]) -> Option<Planned> {
     let mut addresses = Addresses::default();
     for (address, rule) in &of {
         let here = rule.map_or(*address, |(_, to)| {
-            // Only bits above the mask change, so that it stays an address that a host can have.
+            // Only prefix bits change, so the result is still a valid host address.
             HostAddress::new(to.with_host_of(&address.ip()), address.length()).unwrap_or(*address)
         });
         add(&mut addresses.addresses, here);
@@ -174,7 +177,7 @@ fn add<T: PartialEq>(list: &mut Vec<T>, value: T) {
     }
 }
 
-/// The rule for an address: the longest whose subnet has all of the address's own subnet in it.
+/// Returns the rule with the longest prefix that covers the whole subnet of `address`.
 fn rule_for(address: &HostAddress, rules: &[Rule]) -> Option<Rule> {
     longest(rules, |from| from.length() <= address.length() && from.contains(&address.ip()))
 }
@@ -183,7 +186,7 @@ fn longest(rules: &[Rule], covers: impl Fn(&Subnet) -> bool) -> Option<Rule> {
     rules.iter().filter(|(from, _)| covers(from)).max_by_key(|(from, _)| from.length()).copied()
 }
 
-/// The adapters of a replica as its failover brings them up.
+/// Plans the adapters' addresses for a failover of `replica`.
 pub fn planned(state: &State, replica: &Replica) -> Vec<AdapterPlan> {
     planned_for(state, &replica.vm, &replica.primary)
 }
@@ -192,19 +195,19 @@ fn planned_for(state: &State, vm: &VmSpec, peer: &Fqdn) -> Vec<AdapterPlan> {
     let home = state.homes.get(&vm.id).map_or(&[][..], Vec::as_slice);
     let rules = state.rules_for(peer);
     let mut plans = plan(&vm.adapters, &state.addresses_of(vm.id).collect(), &rules, home);
-    // An agent's own list has no gateways, and shows a lease as a static address. Only the script's report is exact.
+    // Only the script's report is exact. The guest agent's own list lacks gateways and shows leases as static.
     let is_from_script = |one: &GuestAdapter| !one.leased.is_empty() || !one.fixed.gateways.is_empty();
     let exact = state.site.guest_networks.get(&vm.id).filter(|said| said.adapters.iter().any(is_from_script));
     for plan in &mut plans {
         let Some(said) = exact.and_then(|said| said.adapter(&plan.adapter.mac)) else { continue };
-        // Beside a lease, a static address is an alias or floats between guests, and the adapter needs DHCP.
+        // A static address next to a lease is an alias or a floating address, and the adapter needs DHCP.
         let unleased = Family::BOTH.into_iter().filter(|family| !said.leased.has(*family));
         unleased.for_each(|family| plan.reported.extend(said.fixed.of(family)));
     }
     let said = state.site.guest_networks.get(&vm.id).filter(|_| !state.homes.contains(&vm.id));
     for plan in plans.iter_mut().filter(|plan| plan.adapter.kind == AdapterKind::Synthetic) {
         for (family, planned) in &mut plan.families {
-            // What the guest has said counts only through a rule: without one, it is left alone.
+            // Addresses that the guest reported are used only if a rule matches. Otherwise the guest is left unchanged.
             let fixed = said.and_then(|said| said.adapter(&plan.adapter.mac)).map(|said| said.fixed.of(*family));
             if let Some(by_rule) =
                 fixed.filter(|_| planned.origin == Origin::Unknown).and_then(|fixed| translated(&fixed, &rules))
@@ -231,8 +234,8 @@ fn name_servers(addresses: &mut Addresses, RuleServers { gateways, dns }: &RuleS
     }
 }
 
-/// The addresses of `vm` that this site has chosen: by a setting, as its home, or within the subnet of a rule. No other
-/// site and no guest can put another one among them.
+/// Returns the addresses of `vm` that this site controls: from a setting, from its record as the VM's home, or within a
+/// rule's target subnet. Neither another site nor a guest can add any other address.
 pub fn chosen_here(state: &State, vm: VmId, peer: &Fqdn) -> Vec<IpAddr> {
     let rules = state.rules_for(peer);
     let is_ours = |address: &HostAddress| rules.iter().any(|(_, to)| to.contains(&address.ip()));
@@ -241,7 +244,7 @@ pub fn chosen_here(state: &State, vm: VmId, peer: &Fqdn) -> Vec<IpAddr> {
     for plan in state.replicated(vm).map(|spec| planned_for(state, spec, peer)).unwrap_or_default() {
         for (family, Planned { origin, addresses }) in plan.families {
             let is_set = matches!(origin, Origin::Setting | Origin::Home) && !addresses.is_empty();
-            // A guest that comes home has what its disk says.
+            // A guest that returns home uses the addresses configured on its disk.
             let own = at_home.and_then(|said| said.adapter(&plan.adapter.mac)).filter(|_| addresses.is_empty());
             let all = own.map_or(addresses, |own| own.fixed.of(family)).addresses;
             chosen.extend(all.iter().filter(|address| is_set || is_ours(address)).map(HostAddress::ip));
@@ -250,7 +253,7 @@ pub fn chosen_here(state: &State, vm: VmId, peer: &Fqdn) -> Vec<IpAddr> {
     chosen
 }
 
-/// A warning for each emulated adapter of `replica` whose addresses a rule covers in vain.
+/// Returns a warning for each emulated adapter of `replica` that matches a rule but cannot be readdressed.
 pub fn passed_over(state: &State, replica: &Replica) -> Vec<String> {
     let rules = state.rules_for(&replica.primary);
     let said = state.site.guest_networks.get(&replica.vm.id).filter(|_| !state.homes.contains(&replica.vm.id));
@@ -263,7 +266,7 @@ pub fn passed_over(state: &State, replica: &Replica) -> Vec<String> {
     names.map(|name| format!("a network mapping rule matches adapter {name}, but the addresses of an emulated adapter cannot be changed")).collect()
 }
 
-/// Why the guest of `replica` would not get the addresses that are planned for it, and what helps.
+/// Returns the cause and remedy if the planned addresses cannot be applied in the guest of `replica`.
 pub fn cannot_readdress(state: &State, replica: &Replica) -> Option<(&'static str, &'static str)> {
     let said = state.site.guest_networks.get(&replica.vm.id).filter(|_| !state.homes.contains(&replica.vm.id))?;
     let why = match said.readdressing {

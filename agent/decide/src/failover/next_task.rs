@@ -1,4 +1,4 @@
-//! What a host does next for one VM, and whose fault that VM shows. A VM has one task at a time.
+//! Chooses a host's next failover task for a VM, and which task's error the VM shows. A VM runs one task at a time.
 
 use landfall_proto::id::{MemberId, VmId};
 use landfall_proto::model::{HomeContent, Promotion, PromotionState, RunStep, Side};
@@ -11,129 +11,130 @@ use super::hosts::{is_old_copy, must_give_way};
 use super::own_points::{is_arriving, may_remove_earlier_points, next_destination};
 use crate::site::run::restoring::RestoreStep;
 
-/// What a host can do for a VM, the most urgent first.
+/// A task that a host performs for a VM, in order of decreasing priority.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Task {
-    /// End its run here, which has moved to another host or was called lost.
+    /// End the local instance of a failed-over VM that has moved to another host or was declared lost.
     Vacate,
-    /// Bar its start, or allow it.
+    /// Block or allow starts of the VM.
     Lock,
-    /// Stop a copy that is left from before it moved, and set that aside.
+    /// Stop and set aside an old copy that was left behind when the VM moved.
     EndOldCopy,
-    /// End or record a failed-over VM that the records have elsewhere.
+    /// Stop or record a failed-over VM that the committed state places elsewhere.
     GiveWay,
-    /// Find the points that a test needs, if the VM has no replica here any more.
+    /// Locate the recovery points for a test failover when the VM no longer has a replica here.
     ReadHistory,
-    /// Choose the point from which it restarts on this host.
+    /// Choose the recovery point from which the VM restarts on this host.
     FindNewestPoint,
-    /// End the run of a failover that is over.
+    /// End the VM instance of a failover that is over.
     TakeBack,
     /// Write a failed-over VM into its own images.
     MoveIn,
-    /// Shut it down for a restart on another host.
+    /// Shut the VM down so that it can restart on another host.
     HandToOtherHost,
-    /// Take a point for its failback; in the end, shut it down and take the last.
+    /// Take a recovery point for a failback. For the final point, shut the VM down first.
     OfferHome,
-    /// Make the images of a failover, and start it.
+    /// Create the failover's images and start the VM.
     BringUp,
     /// Reduce a second copy to the point of a completed failover, and the later ones.
     RetainPoint,
-    /// At its home, complete a round of a failback that is logged.
+    /// At the VM's home site, finish applying a failback round that is already logged.
     CompleteRound,
-    /// Fetch and write the next round.
+    /// Fetch and write the next failback round.
     FetchRound,
-    /// Give it the definition of its last round, and start it.
+    /// Apply the definition from the last failback round and start the VM.
     Arrive,
-    /// Hand it to the other site.
+    /// Hand the VM over to the other site.
     Depart,
-    /// Begin to replicate it back.
+    /// Start reverse replication.
     Reverse,
-    /// Make it a VM of this site.
+    /// Turn the failed-over VM into a regular VM of this site.
     Adopt,
-    /// Turn its old disks into a replica.
+    /// Import the VM's old disks into a replica.
     TakeHome,
-    /// Write its old images ahead of a failback.
+    /// Update the VM's old images ahead of a failback.
     PrepareHome,
-    /// Carry out the choice between two branches.
+    /// Apply the operator's resolution of a split brain.
     ApplyResolution,
-    /// Stop it, because an operator has assigned it to the other site.
+    /// Stop the VM because an operator has assigned it to the other site.
     StopGivenUp,
     /// Take the next step of a restore.
     Restore,
-    /// Start it after Landfall has shut it down.
+    /// Start a VM that Landfall shut down.
     StartAgain,
-    /// Record that it is no longer off on purpose, because somebody has started it.
+    /// Record that a VM which was meant to stay off has been started externally.
     RecordStart,
-    /// Show what the VM service says of a run that is up. This takes no turn.
+    /// Report the VM service's status of a running failover. Does not occupy the VM's task slot.
     Watch,
-    /// Start a test. One that keeps failing must hold nothing else up.
+    /// Start a test failover. The priority is low so that a failing test blocks nothing else.
     BringUpTest,
-    /// What other workers do in a free turn, such as removing an ended test.
+    /// Maintenance by other workers while the VM has no task, such as removing a finished test failover.
     Upkeep,
 }
 
 impl Task {
-    /// Whether the outcome of this task replaces the fault of `owner`, which is still due. A test's fault counts least.
+    /// Returns true if this task's outcome replaces the error shown for `owner`, a task that is still due. A test
+    /// failover's error has the lowest priority.
     pub fn replaces_fault_of(self, owner: Self, has_failed: bool) -> bool {
         self == owner || (self < owner && (has_failed || owner == Self::BringUpTest))
     }
 }
 
-/// How far a host has come with the run of a failover.
+/// A host's progress in starting a failed-over VM.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum RunProgress {
-    /// It has not started it.
+    /// The host has not started the VM.
     #[default]
     Down,
-    /// It has started it, and the failover was completed since.
+    /// The host has started the VM, and the failover has been completed since.
     Up,
     /// Nothing is left to do.
     Settled,
 }
 
-/// What a host knows of a VM beside the committed state.
+/// A host's local knowledge of a VM, in addition to the committed state.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct HostFacts {
-    /// As what the VM service lists it.
+    /// The role under which the VM service lists the VM.
     pub role: Option<VmRole>,
-    /// Whether it runs there.
+    /// Whether the VM is running on this host.
     pub runs: bool,
-    /// Whether the VM service was last asked to bar it; `None` if it was not asked since the agent's start.
+    /// Whether the VM service was last asked to block starts. `None` if it has not been asked since the agent started.
     pub is_locked: Option<bool>,
-    /// Whether the host knows where its points are.
+    /// Whether the host has located the VM's recovery points.
     pub knows_history: bool,
-    /// The run of its failover.
+    /// The progress of the VM's failover on this host.
     pub run: RunProgress,
-    /// Whether the point of that run is being read back.
+    /// Whether the failover's recovery point is being verified.
     pub is_verifying: bool,
-    /// Whether its points are on their way to its next destination.
+    /// Whether the VM's recovery points are being sent to its next replica site.
     pub is_sending_ahead: bool,
-    /// Whether its test has started.
+    /// Whether the VM's test failover has started.
     pub is_test_up: bool,
     /// Whether [`Task::RetainPoint`] is done.
     pub has_retained_point: bool,
-    /// Whether [`Task::PrepareHome`] was done lately.
+    /// Whether [`Task::PrepareHome`] ran recently.
     pub is_home_fresh: bool,
-    /// Whether this host owes it a start, and can act on that now.
+    /// Whether this host has a pending start of the VM that it can perform now.
     pub is_start_due: bool,
 }
 
-/// Whether a VM that a failover has brought here is this cluster's own: reversed, or detached from where it came from.
+/// Returns true if a failed-over VM now belongs to this site, because it was reversed or detached from its origin.
 pub fn is_own(state: &State, vm: VmId) -> bool {
     state.primaries.contains(&vm) || state.is_detached(vm)
 }
 
-/// Whether `host` has `vm` as its own, although the records have that VM elsewhere.
+/// Returns true if a regular VM on `host` belongs elsewhere according to the committed state.
 pub fn is_stray(vm: &VmRecord<'_>, host: MemberId, runs: bool) -> bool {
     is_old_copy(vm, host) || (runs && vm.primary.is_some_and(|primary| primary.sender != Some(host)))
 }
 
-/// The same for a VM that `host` has as failed over.
+/// Returns true if the committed state has a replica of `vm` but no failover to `host`.
 pub fn is_unrecorded(vm: &VmRecord<'_>, host: MemberId) -> bool {
     vm.replica.is_some() && vm.promotion.is_none_or(|promotion| promotion.holder != host)
 }
 
-/// The tasks that `host` has for `vm`. The first is its next.
+/// Returns the tasks that `host` has to perform for `vm`, highest priority first.
 pub fn due_tasks(state: &State, host: MemberId, vm: &VmRecord<'_>, facts: &HostFacts) -> Vec<Task> {
     let id = vm.id;
     let sends = vm.primary.is_some_and(|primary| primary.sender == Some(host));
@@ -164,11 +165,11 @@ pub fn due_tasks(state: &State, host: MemberId, vm: &VmRecord<'_>, facts: &HostF
         Task::RetainPoint,
         is_elsewhere && has_copy && !facts.has_retained_point && may_remove_earlier_points(state, id),
     );
-    // Until the hand-back, `Depart` and `ApplyResolution` could only wait for the other site, and their faults would
-    // hold the failback up for ever.
+    // Until the VM is handed back, `Depart` and `ApplyResolution` could only wait for the other site, and their errors
+    // would block the failback forever.
     let is_coming_home = inbound == Some(Task::FetchRound) || state.inbound_step(id) == Some(RunStep::Stopped);
     add(Task::Depart, sends && vm.departure.is_some() && !is_coming_home);
-    // Otherwise damage that nobody has found yet would be sent home as the truth.
+    // Wait for verification, or undetected corruption could be replicated back as valid data.
     add(Task::Reverse, is_reversing && facts.run >= RunProgress::Up && !facts.is_verifying);
     add(Task::Adopt, is_failed_over && is_own(state, id));
     add(Task::TakeHome, holds && vm.returning.is_some());
@@ -183,7 +184,7 @@ pub fn due_tasks(state: &State, host: MemberId, vm: &VmRecord<'_>, facts: &HostF
     due
 }
 
-/// The task of the host that runs `failover`.
+/// Returns the next task of the host that runs `failover`.
 fn of_run(state: &State, vm: VmId, failover: &Promotion, facts: &HostFacts) -> Option<Task> {
     match state.running(vm) {
         Some(_) if failover.state.is_over() => Some(Task::TakeBack),
@@ -192,7 +193,7 @@ fn of_run(state: &State, vm: VmId, failover: &Promotion, facts: &HostFacts) -> O
         _ if state.planned_restart(vm).is_some() => Some(Task::HandToOtherHost),
         _ if state.stops_for_failback(vm).is_some() => (!state.outbound(vm)?.is_last).then_some(Task::OfferHome),
         _ if facts.run < RunProgress::Settled => Some(Task::BringUp),
-        // The bar of a takeover has ended.
+        // The start block that a takeover imposed has ended.
         _ if facts.is_locked == Some(true) && may_be_taken_over(state, vm) && !is_barred_by_takeover(state, vm) => {
             Some(Task::BringUp)
         }
@@ -200,7 +201,7 @@ fn of_run(state: &State, vm: VmId, failover: &Promotion, facts: &HostFacts) -> O
     }
 }
 
-/// The task of `host` for a VM that comes home in rounds.
+/// Returns the next task of `host` for a VM that is failing back to it in rounds.
 fn of_inbound(state: &State, vm: VmId, host: MemberId) -> Option<Task> {
     let inbound = state.site.inbound.get(&vm).filter(|_| state.inbound_host(vm) == Some(host))?;
     match inbound.content {

@@ -1,6 +1,6 @@
-//! The plan by which a VM gets other content in its own disks: for a restore, a failback, and moving in.
+//! Plans how to overwrite a VM's own disk images for a restore, a failback or a move-in.
 //!
-//! A dry run prints it. The run makes it again just before its first write, and writes nothing else.
+//! A dry run prints the plan. The operation recomputes it just before the first write, and writes only what it lists.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -15,186 +15,186 @@ use landfall_replica::image::Image;
 use crate::codes;
 use crate::replica_host::share::size;
 
-/// Writing leaves this part of a file system free, because other VMs write there.
+/// Writes leave 1/N of a file system free, because other VMs also write to it.
 const PART_LEFT: u64 = 50;
-/// It leaves no more than this, and a new image leaves this much.
+/// Upper limit of the free space that writes must leave. A new image always leaves this much.
 pub const LEFT_MAX: u64 = 1 << 30;
 
-/// What helps if a restore cannot write the VM's own images.
+/// The remedy for a restore that cannot write the VM's own images.
 const START_THERE: &str = "start the VM at the other site with `landfall failover unplanned VM --before TIME`";
 
-/// What the plan of a restore says if it makes no undo point.
+/// The note in the plan of a restore that creates no undo point.
 pub const NO_UNDO_NOTE: &str = "no undo point is made, so the VM loses what it has not replicated";
-/// What helps if the image that is to replace a damaged one does not fit.
+/// The remedy if there is no space for the replacement of a damaged image.
 pub const OTHER_PLACE: &str = "repeat the restore with --image-dir DIR to use another directory, or with --discard-damaged to delete the \
      damaged image";
 
-/// Why the disks get other content.
+/// The operation that overwrites the disks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Purpose {
-    /// The VM goes back in time. What it has now stays as a point at this site.
+    /// A restore to an earlier state. The current state is saved as a recovery point at the given site.
     Restore(Fqdn),
-    /// It comes home. A disk without a usable image gets a new one.
+    /// A failback. A disk without a usable image gets a new one.
     Homecoming,
-    /// It comes home, and its command names its images itself: it needs each of them, and can take no other.
+    /// A failback of a VM whose launch command names its images, so all must exist and none can be replaced.
     HomecomingOfCommand,
 }
 
-/// How the content that a disk is to get differs from what its image holds.
+/// How a disk's target content differs from its current image.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Change {
-    /// Not at all.
+    /// The contents are identical.
     None,
-    /// That is not known yet.
+    /// The difference is not known yet.
     Unknown,
-    /// As the hashes of two points show.
+    /// The difference was estimated from the hashes of two recovery points.
     Estimated(Overlap),
-    /// The differences are at hand, and make the image's file larger by at most these bytes.
+    /// The exact changes are known, and grow the image file by at most this many bytes.
     Grows(u64),
 }
 
-/// What a disk is to hold.
+/// The content that a disk should have after the operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Content {
-    /// Its size.
+    /// The disk's size.
     pub bytes: u64,
-    /// How it differs.
+    /// How the content differs from the current image.
     pub change: Change,
 }
 
-/// A disk that the VM has here, or that is wanted, or both.
+/// A disk of the local VM, of the target recovery point, or of both.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Disk {
-    /// Its name.
+    /// The disk's target name, such as `vda`.
     pub target: DiskTarget,
-    /// Whether it is excluded from replication, so that it stays as it is.
+    /// Whether the disk is excluded from replication and therefore left unchanged.
     pub is_excluded: bool,
-    /// What it is to hold.
+    /// The content to write, or `None` if the recovery point lacks this disk.
     pub wanted: Option<Content>,
-    /// Its image on this host.
+    /// The disk's image on this host.
     pub image: Option<Image>,
 }
 
-/// The room of a file system.
+/// The capacity and free space of a file system.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Room {
-    /// Its device number.
+    /// The file system's device number.
     pub file_system: u64,
-    /// What is free.
+    /// The free space.
     pub free_bytes: u64,
-    /// Its size.
+    /// The total capacity.
     pub total_bytes: u64,
 }
 
-/// An image that is a file, and so may grow.
+/// The allocation of an image that is a regular file and can therefore grow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct File {
-    /// What it takes now.
+    /// The disk space that the file currently uses.
     pub allocated_bytes: u64,
-    /// Whether a base or a snapshot keeps what is overwritten.
+    /// Whether a backing file or snapshot retains overwritten data.
     pub keeps_old_data: bool,
-    /// How much of it the file system keeps when it is overwritten, as after a reflink.
+    /// The bytes that the file system retains when they are overwritten, for example after a reflink.
     pub shared_bytes: u64,
-    /// Its file system.
+    /// The space on the file system that holds the file.
     pub room: Room,
 }
 
-/// Where a new image would lie.
+/// The location for a new image.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Place {
-    /// A path that nothing has or names.
+    /// A path that does not exist and is not referenced.
     pub path: PathBuf,
-    /// What is free there.
+    /// The free space at that path.
     pub free_bytes: u64,
 }
 
-/// What was found of a disk on this host.
+/// The results of inspecting a disk on this host.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Findings {
-    /// Why its image must not be written.
+    /// The reason why the image must not be written, if any.
     pub objection: Option<Refusal>,
-    /// Its image, if that is a file.
+    /// The image's allocation, if it is a regular file.
     pub file: Option<File>,
-    /// Whether its image is encrypted.
+    /// Whether the image is encrypted.
     pub is_encrypted: bool,
-    /// Where it would get a new one.
+    /// Where a new image for the disk would be created.
     pub place: Option<Place>,
 }
 
-/// All that a plan depends on.
+/// The inputs to a disk write plan.
 #[derive(Clone, Debug)]
 pub struct Survey {
-    /// Why it is made.
+    /// The operation to plan.
     pub purpose: Purpose,
-    /// The host.
+    /// The host that writes the images.
     pub node: NodeName,
-    /// The disks of the guest.
+    /// The VM's disks, each with its inspection results.
     pub disks: Vec<(Disk, Findings)>,
-    /// The data that the VM has on all its disks, if that is known.
+    /// The total amount of data on the VM's disks, if known.
     pub data_bytes: Option<u64>,
 }
 
-/// What becomes of a disk.
+/// The planned action for one disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DiskAction {
-    /// Its image is written.
+    /// The existing image is overwritten.
     Written {
-        /// That image.
+        /// The image to overwrite.
         image: Image,
-        /// What it gets.
+        /// The content to write.
         content: Content,
-        /// The most bytes by which its file grows, as far as that is known.
+        /// The maximum growth of the file in bytes, or 0 if unknown.
         growth: u64,
     },
-    /// It gets a new image.
+    /// A new image is created.
     New {
-        /// That image.
+        /// The path of the new image.
         path: PathBuf,
-        /// Its size.
+        /// The size of the disk.
         bytes: u64,
-        /// Why it needs one.
+        /// The reason why a new image is needed.
         why: String,
     },
-    /// Its image holds the wanted content already.
+    /// The image already has the target content.
     Unchanged,
-    /// It is excluded, and stays as it is.
+    /// The disk is excluded from replication and is left unchanged.
     Excluded,
-    /// The wanted point does not have it, so it stays as it is.
+    /// The disk is not in the target recovery point and is left unchanged.
     NotWanted,
-    /// The VM does not have it any more.
+    /// The VM no longer has this disk.
     Gone,
 }
 
-/// What becomes of each disk.
+/// The planned actions for all disks of a VM.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Plan {
     purpose: Purpose,
     node: NodeName,
-    /// The disks, in the order of the survey.
+    /// The action for each disk, in input order.
     pub actions: Vec<(DiskTarget, DiskAction)>,
 }
 
-/// What writing images leaves free on a file system of `total_bytes`.
+/// Returns the space that image writes must leave free on a file system of `total_bytes`.
 pub fn left_free(total_bytes: u64) -> u64 {
     (total_bytes / PART_LEFT).min(LEFT_MAX)
 }
 
-/// The refusal for images that cannot be used.
+/// Returns the error for images that cannot be used.
 pub fn unusable(why: String) -> Refusal {
     Refusal::new(Class::Refused, codes::OLD_IMAGE_UNUSABLE, why)
 }
 
-/// The refusal for a VM that has no images on `node`.
+/// Returns the error for a VM that has no images on `node`.
 pub fn none_on(node: &NodeName) -> Refusal {
     unusable(format!("{node} holds the VM's replica, but has none of the VM's old images"))
 }
 
-/// What is said of a new image.
+/// Returns the plan note that announces a new image.
 pub fn new_image_note(target: &DiskTarget, path: &Path, why: &str) -> String {
     format!("disk {target} gets the new image {}, because {why}", path.display())
 }
 
-/// Refuses to write `bytes` of a new image into `folder`, which has `free_bytes`, if that would leave too little.
+/// Fails if writing a new image of `bytes` into `folder` would leave too little of its `free_bytes`.
 pub fn refuse_new_image(folder: &Path, free_bytes: u64, bytes: u64) -> Result<(), Refusal> {
     if free_bytes >= bytes.saturating_add(LEFT_MAX) {
         return Ok(());
@@ -203,7 +203,7 @@ pub fn refuse_new_image(folder: &Path, free_bytes: u64, bytes: u64) -> Result<()
     Err(Refusal::new(Class::Refused, codes::NO_ROOM, message))
 }
 
-/// The plan, or why nothing may be written.
+/// Plans the action for each disk. If this fails, nothing may be written.
 pub fn plan(survey: &Survey) -> Result<Plan, Refusal> {
     let mut plan = Plan { purpose: survey.purpose.clone(), node: survey.node.clone(), actions: Vec::new() };
     for (disk, found) in &survey.disks {
@@ -281,7 +281,7 @@ impl Survey {
         Ok(DiskAction::New { path, bytes: content.bytes, why })
     }
 
-    /// Refuses a plan that would not do what it is for.
+    /// Fails if missing or added disks keep the plan from achieving its purpose.
     fn refuse_incomplete(&self, plan: &Plan) -> Result<(), Refusal> {
         let named = |is: fn(&DiskAction) -> bool| {
             plan.actions.iter().filter(|(_, action)| is(action)).map(|(target, _)| target.as_str()).collect::<Vec<_>>()
@@ -308,7 +308,7 @@ impl Survey {
         }
     }
 
-    /// Refuses unless each file system has room for the growth of all its images.
+    /// Fails unless each file system has space for the combined growth of its images.
     fn refuse_short(&self, plan: &Plan) -> Result<(), Refusal> {
         let growing = plan.actions.iter().zip(&self.disks).filter_map(|((_, action), (_, found))| match action {
             DiskAction::Written { image, growth: growth @ 1.., .. } => Some((image, *growth, found.file?.room)),
@@ -337,14 +337,15 @@ impl Survey {
 }
 
 impl Plan {
-    /// The images that are there, and are written.
+    /// Returns the existing images that will be overwritten.
     pub fn written(&self) -> impl Iterator<Item = &Image> {
         self.actions
             .iter()
             .filter_map(|(_, action)| if let DiskAction::Written { image, .. } = action { Some(image) } else { None })
     }
 
-    /// The size of the leaves that differ; `None` unless the hashes of two points have shown that for each disk.
+    /// Returns the total size of the leaves that differ, or `None` unless each overwritten disk has a hash-based
+    /// estimate.
     pub fn differing_bytes(&self) -> Option<u64> {
         let of_disk = |(_, action): &(DiskTarget, DiskAction)| match action {
             DiskAction::Written { content: Content { change: Change::Estimated(overlap), .. }, .. } => {
@@ -356,12 +357,12 @@ impl Plan {
         self.actions.iter().map(of_disk).sum()
     }
 
-    /// Whether a disk gets a new image.
+    /// Returns true if any disk gets a new image.
     pub fn has_new_images(&self) -> bool {
         self.actions.iter().any(|(_, action)| matches!(action, DiskAction::New { .. }))
     }
 
-    /// What a dry run prints, a sentence each.
+    /// Returns the notes that a dry run prints, one sentence each.
     pub fn notes(&self) -> Vec<String> {
         let mut notes = self.notes_of_disks();
         let paths: Vec<_> = self.written().map(|image| image.path.to_string_lossy()).collect();
@@ -378,12 +379,12 @@ impl Plan {
         notes
     }
 
-    /// Those of them that are about one disk.
+    /// Returns only the notes about individual disks.
     pub fn notes_of_disks(&self) -> Vec<String> {
         self.actions.iter().filter_map(|(target, action)| self.note(target, action)).collect()
     }
 
-    /// What is said of the disks that a restore does not set back, although they are not excluded.
+    /// Returns the notes about disks that a restore skips although they are not excluded.
     pub fn left_alone(&self) -> Vec<String> {
         let left = self.actions.iter().filter(|(_, action)| matches!(action, DiskAction::NotWanted | DiskAction::Gone));
         left.filter_map(|(target, action)| self.note(target, action)).collect()
@@ -415,7 +416,7 @@ impl Plan {
     }
 }
 
-/// Sizes are shown in tenths, rounded down.
+/// Formats an upper bound. Adds 0.1 MiB because sizes are rounded down to one decimal.
 fn at_most(bytes: u64) -> String {
     size(bytes + (1 << 20) / 10)
 }

@@ -1,4 +1,4 @@
-//! What becomes of the start that a VM is owed, once a move, a failback or a restore has asked it to shut down.
+//! Handles pending starts: a VM that Landfall shuts down for a move, failback or restore must be started again.
 
 use landfall_proto::id::{MemberId, UnixMillis, VmId};
 use landfall_proto::{Class, Refusal};
@@ -8,15 +8,15 @@ use landfall_store::state::Debt;
 
 use crate::codes;
 
-/// For so many minutes a VM may be shutting down or off. Then what has stopped it is taken back, if it still can be.
+/// How long a VM may be shutting down or off before the operation that stopped it is canceled, if still possible.
 const DEADLINE_MINUTES: u64 = 60;
 
-/// The present, and the length of a minute.
+/// The current time and time scale against which deadlines are checked.
 #[derive(Clone, Copy, Debug)]
 pub struct Now {
-    /// The time.
+    /// The current time.
     pub time: UnixMillis,
-    /// The length of a minute.
+    /// The length of a minute in milliseconds.
     pub minute_ms: u64,
 }
 
@@ -25,13 +25,13 @@ impl Now {
         self.time.0.saturating_sub(pending.since.0) / (DEADLINE_MINUTES * self.minute_ms).max(1)
     }
 
-    /// Whether the deadline of `pending` has passed.
+    /// Returns true if the deadline of `pending` has passed.
     pub fn is_past(self, pending: &Debt) -> bool {
         self.deadlines_since(pending) >= 1
     }
 }
 
-/// Why the move or restore that waits for `vm` to shut down, or for its last point, is taken back now.
+/// Returns the error that cancels a move or restore which has waited too long for the shutdown or final point of `vm`.
 pub fn overdue(state: &State, vm: VmId, now: Now) -> Option<Refusal> {
     state
         .site
@@ -48,14 +48,14 @@ pub fn overdue(state: &State, vm: VmId, now: Now) -> Option<Refusal> {
     Some(Refusal::new(Class::Failed, codes::START_OVERDUE, message).remedy(remedy))
 }
 
-/// The host that is to start `vm`.
+/// Returns the host that must start `vm`.
 pub fn starting_host(state: &State, vm: VmId, pending: &Debt) -> MemberId {
     let record = state.vm(vm);
     let has_it = record.promotion.map(|promotion| promotion.holder).or_else(|| record.primary?.sender);
     has_it.unwrap_or(pending.host)
 }
 
-/// Whether nothing keeps `vm` off any more, and nothing else is about to start it.
+/// Returns true if nothing keeps `vm` off any more and no other operation is about to start it.
 pub fn is_due(state: &State, vm: VmId) -> bool {
     let is_replica = state.replicas.contains(&vm) && state.vm(vm).promotion.is_none_or(|one| one.state.is_over());
     !is_replica
@@ -65,29 +65,30 @@ pub fn is_due(state: &State, vm: VmId) -> bool {
         && state.site.restore_of(vm).is_none()
 }
 
-/// What its host sees of a VM.
+/// The power state of a VM with a pending start, as observed by its host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Seen {
-    /// It is off.
+    /// The VM is off.
     Off,
-    /// It has run ever since its guest was asked to shut down.
+    /// The VM has kept running since the shutdown request.
     StillRuns,
-    /// It has been started since.
+    /// The VM has been started again since the shutdown request.
     RunsAgain,
 }
 
-/// What the host does about a pending start that is due.
+/// The host's action for a pending start that is due.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StartAction {
-    /// Nothing: the guest may still finish its shutdown.
+    /// Wait, because the guest may still finish shutting down.
     Wait,
-    /// It starts the VM.
+    /// Start the VM.
     Start,
-    /// It ends the pending start.
+    /// Clear the pending start.
     Settle,
 }
 
-/// A guest that still runs after twice the deadline has ignored the request. If it stops then, a person has stopped it.
+/// Chooses the action for a pending start. A guest that still runs after twice the deadline has ignored the shutdown
+/// request, so any later stop is deliberate.
 pub fn start_action(pending: &Debt, seen: Seen, now: Now) -> StartAction {
     match seen {
         Seen::Off => StartAction::Start,

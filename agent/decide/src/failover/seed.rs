@@ -1,8 +1,7 @@
-//! The files of a cloud-init NoCloud seed, which give a failed-over guest its addresses.
+//! Generates the cloud-init NoCloud seed that gives a failed-over guest its IP addresses.
 //!
-//! A guest applies them when their instance id is new to it, so each failover has an id of its own. A new id also makes
-//! cloud-init do what it does on a first boot; the user data keeps it from all of that which would change the guest
-//! beside its network.
+//! cloud-init applies a seed only if the instance ID is new, so each failover has its own ID. A new ID also triggers
+//! first-boot actions; the user data disables those that would change anything other than the network.
 
 use std::collections::BTreeSet;
 use std::fmt::Write;
@@ -11,41 +10,41 @@ use landfall_proto::model::{Addresses, IpAddr, PromotionId};
 
 use crate::failover::network::AdapterPlan;
 
-/// The label by which cloud-init knows the volume.
+/// The volume label that cloud-init looks for.
 pub const LABEL: &str = "cidata";
 
-/// The files, by name.
+/// The contents of the seed's files.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Seed {
-    /// `meta-data`: which instance this is.
+    /// `meta-data`, which holds the instance ID.
     pub meta_data: String,
-    /// `user-data`: what else is to be done.
+    /// `user-data`, which disables unwanted first-boot actions.
     pub user_data: String,
     /// `network-config`, version 2.
     pub network_config: String,
 }
 
 impl Seed {
-    /// Each file's name and content.
+    /// Returns each file's name and content.
     pub fn files(&self) -> [(&'static str, &str); 3] {
         [("meta-data", &self.meta_data), ("user-data", &self.user_data), ("network-config", &self.network_config)]
     }
 }
 
-/// The longest name that Linux takes for an interface.
+/// Maximum length of a Linux interface name.
 const INTERFACE_MAX: usize = 15;
 
-/// The seed of a guest: `id` is its failover's.
+/// Builds the seed for the failover `id`.
 pub fn seed(id: PromotionId, adapters: &[AdapterPlan]) -> Seed {
     Seed {
-        // Without `local-hostname`: cloud-init sets it before it reads that the name is to be kept.
+        // Omit `local-hostname`, because cloud-init applies it before it reads `preserve_hostname`.
         meta_data: format!("instance-id: \"iid-landfall-{id}\"\n"),
         user_data: USER_DATA.to_owned(),
         network_config: network_config(adapters),
     }
 }
 
-/// The guest keeps its host keys, its name, its users, its package sources and its ways to log in.
+/// User data that preserves the guest's host keys, hostname, users, package sources and login methods.
 const USER_DATA: &str = "#cloud-config
 # Written by Landfall for one failover: only the network is to change.
 ssh_deletekeys: false
@@ -56,7 +55,7 @@ apt:
   preserve_sources_list: true
 ";
 
-/// Every adapter is listed, because cloud-init leaves an unlisted one unconfigured.
+/// Renders `network-config`. Lists every adapter, because cloud-init leaves unlisted ones unconfigured.
 fn network_config(adapters: &[AdapterPlan]) -> String {
     let mut text = "version: 2\nethernets:\n".to_owned();
     if adapters.is_empty() {
@@ -80,7 +79,7 @@ fn network_config(adapters: &[AdapterPlan]) -> String {
                 let _ = write!(text, "      - to: \"0.0.0.0/0\"\n        via: \"{gateway}\"\n");
             }
         }
-        // As a route, `::/0` becomes `::/64` with cloud-init before 23.1. This key takes one gateway.
+        // Use `gateway6`, although it takes one gateway: cloud-init before 23.1 turns a route to `::/0` into `::/64`.
         if let Some(gateway) = ipv6.first() {
             let _ = writeln!(text, "    gateway6: \"{gateway}\"");
         }
@@ -102,7 +101,7 @@ fn list<T: std::fmt::Display>(text: &mut String, indent: &str, key: &str, values
     }
 }
 
-/// The adapters' own names if Linux accepts them, since older programs read them as interface names; else generated.
+/// Returns the adapters' names, replacing any that Linux rejects, because older programs use them as interface names.
 fn interface_names(adapters: &[AdapterPlan]) -> Vec<String> {
     let fit = |name: &str| {
         let good = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'-' | b'_');

@@ -1,38 +1,38 @@
-//! What is wrong with the CAP's own address, for `doctor`.
+//! `doctor` checks for the site's floating (CAP) address.
 
 use landfall_api::shapes::doctor::{Finding, Level};
 
 use crate::codes;
 
-/// The CAP's own address, as the checking node sees it.
+/// The state of the floating address, as seen by the node that runs the check.
 #[derive(Clone, Debug, Default)]
 pub struct CapAddressFact {
-    /// The CAP.
+    /// The site's CAP name.
     pub cap: String,
-    /// The addresses, as text.
+    /// The floating addresses, formatted for display.
     pub addresses: String,
-    /// The owner, if there is one, and whether it has the address.
+    /// The leader's name and whether it holds the address, or `None` if there is no leader.
     pub owner: Option<(String, bool)>,
-    /// Why the owner does not have it.
+    /// Why the leader does not hold the address.
     pub fault: Option<String>,
-    /// Who else has it.
+    /// The MAC address of another machine that uses the address.
     pub foreign: Option<String>,
-    /// Why the owner does not announce it as it should.
+    /// Why the leader cannot announce the address.
     pub unannounced: Option<String>,
-    /// Members that could not have it, and why.
+    /// The members that would be unable to hold the address, each with the reason.
     pub unfit: Vec<(String, String)>,
-    /// What came of dialling it from here, if that was tried: each address, and why it was not reached.
+    /// The addresses that this node tried to connect to, each with its error, if any.
     pub dialled: Vec<(String, Option<String>)>,
 }
 
 impl CapAddressFact {
-    /// How many things were checked.
+    /// Returns the number of checks performed.
     pub fn checks(&self) -> usize {
         2 + self.dialled.len()
     }
 }
 
-/// What is wrong with it, in no order.
+/// Returns the problems with the floating address, in no particular order.
 pub fn findings(fact: &CapAddressFact) -> Vec<Finding> {
     let CapAddressFact { cap, addresses, .. } = fact;
     let mut found = Vec::new();
@@ -40,7 +40,7 @@ pub fn findings(fact: &CapAddressFact) -> Vec<Finding> {
         let (code, about, remedy) = (code.to_owned(), about.to_owned(), remedy.to_owned());
         found.push(Finding { level, code, about, message, remedy });
     };
-    // A missing owner is a finding of its own.
+    // A missing leader is reported by a separate finding.
     if let Some((owner, false)) = &fact.owner {
         let why = fact.fault.as_deref().unwrap_or("the host has only just become the leader, or has not reported yet");
         let message =

@@ -1,4 +1,4 @@
-//! Which findings are causes, and which only follow from them: at night, people read the causes first.
+//! Separates root causes from the findings that follow from them, so that operators see the causes first.
 
 use landfall_api::shapes::Utc;
 use landfall_api::shapes::doctor::{Finding, Level};
@@ -9,7 +9,7 @@ use landfall_store::state::State;
 
 use crate::codes;
 
-/// The finding about a silent peer.
+/// Returns the finding for a paired site that has been unreachable `since` the given time.
 pub fn silent_peer(state: &State, cap: &Fqdn, since: UnixMillis) -> Finding {
     let mut remedy =
         "check whether that site is down or only the link is, in which case its VMs are still running".to_owned();
@@ -26,7 +26,7 @@ pub fn silent_peer(state: &State, cap: &Fqdn, since: UnixMillis) -> Finding {
     }
 }
 
-/// `findings` without those that only follow from another one. VMs that may be down come first.
+/// Returns `findings` without those that follow from another finding. VMs that may be down come first.
 pub fn causes(state: &State, findings: &[Finding]) -> Vec<Finding> {
     let about =
         |code: &str| findings.iter().filter(|one| one.code == code).map(|one| one.about.as_str()).collect::<Vec<_>>();
@@ -46,10 +46,10 @@ pub fn causes(state: &State, findings: &[Finding]) -> Vec<Finding> {
     let mut causes: Vec<Finding> = findings.iter().filter(|finding| !follows(finding)).cloned().collect();
     let is_outage = state.failovers().any(|vm| vm.is_failed_over());
     causes.sort_by_key(|finding| match finding.code.as_str() {
-        // Without a majority, no other remedy for a failed-over VM works.
+        // Without quorum, no other remedy for a failed-over VM works.
         codes::NO_QUORUM if is_outage => 0,
         codes::RUNS_TWICE => 1,
-        // Its remedy is the one command that starts all those VMs.
+        // This finding's remedy starts all affected VMs with one command.
         codes::PEER_SILENT if !orphans.is_empty() && state.level >= feature::RUNS => 2,
         codes::PRIMARY_SILENT | codes::SENDER_SILENT | codes::FAILED_OVER_STOPPED => 3,
         codes::HOLDER_SILENT | codes::RIGHT_UNKNOWN if is_outage => 3,
@@ -58,7 +58,7 @@ pub fn causes(state: &State, findings: &[Finding]) -> Vec<Finding> {
     causes
 }
 
-/// Seconds for people, rounded up: a loss is never made to look smaller.
+/// Formats a duration for display. Rounds up, so that data loss is never understated.
 pub fn span(seconds: u64) -> String {
     match seconds {
         0..120 => format!("{seconds} s"),

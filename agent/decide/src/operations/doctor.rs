@@ -1,7 +1,7 @@
-//! What is wrong with a node, its cluster and its peers, judged from facts that were gathered before.
+//! Turns previously gathered facts about a node, its cluster and its peers into `doctor` findings.
 //!
-//! Warning means that it works, and will not for long or not after the next loss; critical that something does not
-//! work.
+//! A warning means that something works now but will fail soon or after the next outage. A critical finding means that
+//! something does not work.
 
 use std::time::Duration;
 
@@ -22,19 +22,18 @@ mod facts;
 
 pub use facts::{ClusterFact, Facts, LineFact, NodeFact, RoomFact};
 
-/// A certificate with less life left should have been renewed half a day ago.
+/// Remaining certificate lifetime that causes a warning. Renewal is half a day overdue by then.
 const CERTIFICATE_SOON: Duration = Duration::from_secs(3 * 24 * 3600);
-/// A certificate with less life left is an emergency.
+/// Remaining certificate lifetime that causes a critical finding.
 const CERTIFICATE_NOW: Duration = Duration::from_secs(24 * 3600);
-/// A peer's list that is older was missed twice: lists are exchanged hourly.
+/// Age of a peer's member list that causes a warning. Two hourly exchanges have been missed by then.
 const LIST_LATE: Duration = Duration::from_secs(2 * 3600 + 60);
-/// Room that replicas need beside what they have, in hundredths of that: for logs, change sets and points.
+/// Free space that replicas need for logs, change sets and recovery points, as a percentage of their size.
 const ROOM_PERCENT: u128 = 10;
-/// A path on which packets stay smaller costs throughput: plain Ethernet carries 1452 bytes of QUIC, common tunnels
-/// 1350.
+/// Packet size below which throughput suffers. Plain Ethernet carries 1452 bytes of QUIC, and common tunnels 1350.
 const MTU_LEAST: u16 = 1300;
 
-/// Findings, being collected.
+/// A collector for findings.
 #[derive(Default)]
 struct Findings(Vec<Finding>);
 
@@ -45,7 +44,7 @@ impl Findings {
     }
 }
 
-/// What is wrong, the worst first, then by what and about whom.
+/// Returns all findings, sorted by descending severity, then by code and subject.
 pub fn findings(facts: &Facts) -> Vec<Finding> {
     let mut found = Findings::default();
     of_cluster(&facts.cluster, &mut found);

@@ -1,4 +1,4 @@
-//! Test failovers that somebody may have forgotten. Each keeps its point, and so all that the VM has overwritten since.
+//! Warns about long-running test failovers. Each pins its recovery point, and thus all data overwritten since.
 
 use landfall_api::shapes::Utc;
 use landfall_api::shapes::doctor::{Finding, Level};
@@ -7,7 +7,7 @@ use landfall_store::State;
 
 use crate::codes;
 
-/// A finding for each test that has run for a day, which has `day_ms`.
+/// Returns a warning for each test failover that has run for at least a day. `day_ms` is the length of a day.
 pub fn findings(state: &State, now: UnixMillis, day_ms: u64) -> Vec<Finding> {
     let tests = state.failovers().filter_map(|record| Some((record.id, record.test?)));
     let old = tests.filter(|(_, test)| now.0.saturating_sub(test.started_at.0) >= day_ms);

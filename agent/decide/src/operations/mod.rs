@@ -1,4 +1,4 @@
-//! What operators are told: the findings of `doctor`, their causes, and notices.
+//! Reports for operators: `doctor` findings, their root causes, and alert notifications.
 
 pub mod cap_address_findings;
 pub mod causes;

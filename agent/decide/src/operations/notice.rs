@@ -1,4 +1,5 @@
-//! When operators are notified: of conditions that last, all in one notice, again after days, and when they are over.
+//! Decides when to alert operators. Persistent conditions are combined into one notification, repeated after days, and
+//! reported again when resolved.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -9,7 +10,7 @@ use landfall_proto::model::notified::Notified;
 
 use crate::codes;
 
-/// The warnings that are worth a notice; everything critical is.
+/// The warnings that trigger an alert. Critical findings always do.
 const WARNINGS: [&str; 22] = [
     codes::TRAIL_SHORT,
     codes::TRAIL_DAMAGED,
@@ -38,27 +39,27 @@ const WARNINGS: [&str; 22] = [
 const IMMEDIATE: [&str; 3] = [codes::POINT_DAMAGED, codes::COPY_DAMAGED, codes::BRANCHED];
 const DAY_MS: u64 = 24 * 3600 * 1000;
 
-/// What a notice is to say.
+/// The contents of an alert notification.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct News {
-    /// What is open, the new first.
+    /// The unresolved findings, with new ones first.
     pub open: Vec<Finding>,
-    /// How many of those are new.
+    /// Number of new findings at the start of `open`.
     pub new: usize,
-    /// The conditions that are over, and how many seconds each lasted.
+    /// The resolved conditions, each with its duration in seconds.
     pub over: Vec<(String, u64)>,
 }
 
-/// Follows conditions over time.
+/// Tracks alert conditions over time.
 #[derive(Debug, Default)]
 pub struct Watcher {
-    /// What people know.
+    /// The conditions that operators have been notified of.
     pub notified: Notified,
-    /// What they will know once the last notice is delivered.
+    /// The value that `notified` takes once the last notification is delivered.
     offered: Option<Notified>,
-    /// What the cluster had committed of that when it was last compared.
+    /// The cluster's committed notification state as of the last comparison.
     committed: Notified,
-    /// Since when each condition is there, and since when each that people know of is gone.
+    /// When each current condition first appeared. `absent` has when each notified condition disappeared.
     present: BTreeMap<String, UnixMillis>,
     absent: BTreeMap<String, UnixMillis>,
 }
@@ -72,7 +73,7 @@ fn name(finding: &Finding) -> String {
 }
 
 impl Watcher {
-    /// Records whether the last notice was delivered, and what another owner has `committed` since.
+    /// Records whether the last notification was delivered, and adopts what another leader has `committed` since.
     pub fn conclude(&mut self, delivered: bool, committed: &Notified) {
         if self.committed != *committed {
             (self.committed, self.notified) = (committed.clone(), committed.clone());
@@ -82,18 +83,19 @@ impl Watcher {
         }
     }
 
-    /// Whether it follows any condition.
+    /// Returns true if any condition is present or has not yet been reported as resolved.
     pub fn is_concerned(&self) -> bool {
         !self.present.is_empty() || !self.notified.conditions.is_empty()
     }
 
-    /// Called when checks pause: a condition that is seen afterwards may not have lasted throughout.
+    /// Resets the condition timers. Call this when checks pause, because a condition may not persist through the gap.
     pub fn forget_sightings(&mut self) {
         self.present.clear();
         self.absent.clear();
     }
 
-    /// The news that are due. Only `causes` are reported, but nothing among `all` findings is over.
+    /// Returns the notification that is due, if any. Only `causes` are reported, but a condition is not resolved while
+    /// it remains in `all`.
     pub fn check(&mut self, all: &[Finding], causes: &[Finding], after: Duration, now: UnixMillis) -> Option<News> {
         let (known, after) = (&self.notified.conditions, after.as_secs() * 1000);
         let age = |since: UnixMillis| now.0.abs_diff(since.0);
@@ -114,7 +116,8 @@ impl Watcher {
 
         let mut conditions = known.clone();
         conditions.retain(|name, _| !over.contains_key(name));
-        // Half of the room is for the first condition of each kind: a hundred late VMs must not hide a dead site.
+        // Reserve half of the table for the first condition of each kind, so that many late VMs cannot hide a dead
+        // site.
         let mut kinds: BTreeSet<String> =
             conditions.keys().filter_map(|name| name.split(' ').next()).map(str::to_owned).collect();
         for finding in &new {

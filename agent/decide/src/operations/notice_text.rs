@@ -1,4 +1,4 @@
-//! The words of a notice. Its subject alone says what matters, for a telephone at night.
+//! Formats alert notifications. The subject must be informative by itself, because it may be all that a phone shows.
 
 use landfall_api::shapes::doctor::Level;
 use landfall_api::shapes::notice::Notice;
@@ -6,18 +6,18 @@ use landfall_api::shapes::notice::Notice;
 use super::causes::span;
 use super::notice::News;
 
-/// The most findings in one notice: it must fit into a variable of a hook's environment.
+/// Maximum number of findings per notification, which must fit into an environment variable of a hook.
 const FINDINGS_MAX: usize = 30;
 
-/// Who sends it.
+/// The sender of a notification.
 pub struct Origin {
     /// The cluster's name.
     pub cluster: String,
-    /// The node's.
+    /// The node's name.
     pub node: String,
 }
 
-/// The notice of `news`.
+/// Builds the notification for an alert update.
 pub fn of(from: &Origin, news: News) -> Notice {
     let News { mut open, new, over } = news;
     let ended = |(name, seconds): &(String, u64)| {
@@ -40,7 +40,7 @@ pub fn of(from: &Origin, news: News) -> Notice {
     Notice { level, findings: open, ..signed(from, &subject, &parts.join("\n\n")) }
 }
 
-/// The notice of `landfall notify --test`.
+/// Builds the notification for `landfall notify --test`.
 pub fn trial(from: &Origin) -> Notice {
     signed(
         from,

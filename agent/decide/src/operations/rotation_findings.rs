@@ -1,4 +1,4 @@
-//! What `doctor` finds about a rotation of the CA: what keeps it from ending, and what to do about it.
+//! `doctor` checks for members and peers that delay a CA rotation.
 
 use std::time::Duration;
 
@@ -8,23 +8,23 @@ use landfall_api::shapes::doctor::{Finding, Level};
 
 use crate::codes;
 
-/// A rotation takes seconds if all nodes are up. After this time it is waiting for one.
+/// How long a rotation may run before it causes warnings. It takes seconds if all nodes are up.
 const SOON: Duration = Duration::from_secs(60);
 
-/// A rotation that is under way.
+/// The state of a CA rotation in progress.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RotationFact {
-    /// When it began.
+    /// When the rotation started.
     pub begun_at: UnixMillis,
-    /// When it ends at the latest.
+    /// The rotation's deadline, formatted for display.
     pub ends_by: String,
-    /// Members without a certificate of the new CA, and whether each answers.
+    /// Members without a certificate from the new CA, and whether each is reachable.
     pub nodes: Vec<(String, bool)>,
-    /// Peers that have not committed it.
+    /// Paired sites that have not accepted the new CA.
     pub peers: Vec<String>,
 }
 
-/// What is wrong with it at `now`.
+/// Returns a warning for each member or peer that delays the rotation.
 pub fn findings(fact: &RotationFact, now: UnixMillis) -> Vec<Finding> {
     if u128::from(now.0.saturating_sub(fact.begun_at.0)) < SOON.as_millis() {
         return Vec::new();

@@ -1,4 +1,4 @@
-//! What it means that a peer does not answer: its site is silent, or it only cannot be reached from here.
+//! Classifies a paired site that does not respond: it may be entirely unreachable, or able to connect in one direction.
 
 use std::time::Duration;
 
@@ -8,29 +8,29 @@ use landfall_proto::model::LossIfDied;
 
 use crate::codes;
 
-/// How often each agent asks its peers whether they are there, and so how often a living peer is heard.
+/// How often each agent pings its peers, and therefore how often a live peer is heard from.
 pub const ASK_EVERY: Duration = Duration::from_secs(5);
 
-/// For how long a peer gives no sign of life before it counts as silent: longer than the restart of an agent takes.
+/// Time without contact after which a peer counts as unreachable. It exceeds the duration of an agent restart.
 pub const SILENT_AFTER: Duration = Duration::from_secs(15);
 
-/// How long an unplanned failover listens for a peer that was heard lately.
+/// How long an unplanned failover waits for messages from a peer that was recently in contact.
 pub const LISTEN: Duration = Duration::from_secs(6);
 
-/// For so long, what a site sent before it died may still arrive.
+/// How long messages may still arrive after the site that sent them has died.
 pub const IN_FLIGHT: Duration = Duration::from_millis(500);
 
-/// A round trip that no line takes unless its queue is full: one over a satellite takes 0.6 s.
+/// A round-trip time that indicates a congested link. Even a satellite link needs only 0.6 s.
 const SLOW_FROM: Duration = Duration::from_secs(1);
 
-/// What is known of a peer that does not answer.
+/// The status of a peer that does not respond.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Unanswered {
-    /// Nothing yet.
+    /// The failures started too recently to draw a conclusion.
     Lately,
-    /// It reaches this site, as from behind NAT.
+    /// The peer can still connect to this site, for example from behind NAT.
     OneWay,
-    /// It gives no sign of life. If it died, it did so no later than this.
+    /// There is no contact in either direction. If the peer died, it did so no later than this time.
     Silent(UnixMillis),
 }
 
@@ -38,25 +38,26 @@ fn after(time: UnixMillis, span: Duration) -> UnixMillis {
     UnixMillis(time.0.saturating_add(span.as_millis().try_into().unwrap_or(u64::MAX)))
 }
 
-/// Judges a peer that has answered no question from `failing_since` on, and was last heard `heard_ago`.
+/// Classifies a peer that has not responded since `failing_since`, and whose last message arrived `heard_ago`.
 pub fn judge(failing_since: UnixMillis, heard_ago: Option<Duration>, now: UnixMillis) -> Unanswered {
     let heard = heard_ago.map(|ago| UnixMillis(now.0.saturating_sub(ago.as_millis().try_into().unwrap_or(u64::MAX))));
     match heard.filter(|heard| *heard > after(failing_since, IN_FLIGHT)) {
         Some(heard) if now < after(heard, SILENT_AFTER) => Unanswered::OneWay,
-        // It may have lived until its next question was due.
+        // The peer may have been alive until its next ping was due.
         Some(heard) => Unanswered::Silent(after(heard, ASK_EVERY)),
         None if now < after(failing_since, SILENT_AFTER) => Unanswered::Lately,
         None => Unanswered::Silent(failing_since),
     }
 }
 
-/// What a failover to the point of `taken_at` loses if its site died at `silent_since`. `None` for a point that is
-/// newer than that: the two clocks differ, and the figure would be too small.
+/// Returns the data loss of a failover to the point of `taken_at` if the primary site died at `silent_since`.
+///
+/// Returns `None` if the point is newer than that: the clocks then differ, and the loss would be understated.
 pub fn loss_if_died(taken_at: UnixMillis, silent_since: UnixMillis) -> Option<LossIfDied> {
     Some(LossIfDied { at: silent_since, millis: silent_since.0.checked_sub(taken_at.0)? })
 }
 
-/// The finding about a site that sends its VMs to `keeper`, which cannot reach it.
+/// Returns the finding for a `sender` site that replicates to `replica_site` but cannot be reached from it.
 pub fn one_way(sender: &Fqdn, keeper: &Fqdn) -> Finding {
     Finding {
         level: Level::Warning,
@@ -73,7 +74,7 @@ pub fn one_way(sender: &Fqdn, keeper: &Fqdn) -> Finding {
     }
 }
 
-/// The finding about a `line` whose round trip takes so long that questions to the other node run out of time.
+/// Returns a finding if the round-trip time of a link is high enough for requests to time out.
 pub fn slow_line(line: String, round_trip: Duration) -> Option<Finding> {
     (round_trip >= SLOW_FROM).then(|| Finding {
         level: Level::Warning,

@@ -1,7 +1,7 @@
-//! Whether any node has the storage location that a rule of the cluster names.
+//! Checks that the storage locations named in settings and authorizations exist on some node.
 //!
-//! Storage locations are in the nodes' files, and rules that name them are committed: a name that was mistyped would
-//! otherwise show only when the next replica finds no place.
+//! Locations are defined in each node's configuration file, while references to them are committed cluster state.
+//! Without this check, a mistyped name would go unnoticed until the next replica could not be placed.
 
 use std::collections::BTreeSet;
 
@@ -14,24 +14,24 @@ use crate::codes;
 /// A node that may store replicas.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Host {
-    /// The node.
+    /// The node's name.
     pub node: NodeName,
-    /// Its storage locations; `None` if it has not reported them.
+    /// The node's storage locations, or `None` if it has not reported them.
     pub storage: Option<BTreeSet<StorageName>>,
 }
 
-/// Something that names a storage location that no node has.
+/// A reference to a storage location that no node has.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Named {
-    /// What names it: a primary of the authorization table, or a setting.
+    /// The source of the reference: a primary site in the authorization table, or a setting.
     pub by: String,
-    /// The name.
+    /// The unknown name.
     pub name: StorageName,
-    /// The names that there are.
+    /// The storage locations that do exist.
     pub there: BTreeSet<StorageName>,
 }
 
-/// The existing storage locations, if `name` is certainly none of them: every node has reported its own.
+/// Returns the existing storage locations if every node has reported its own and `name` is not among them.
 pub fn absent(name: &StorageName, hosts: &[Host]) -> Option<BTreeSet<StorageName>> {
     let mut there = BTreeSet::new();
     for host in hosts {
@@ -40,7 +40,7 @@ pub fn absent(name: &StorageName, hosts: &[Host]) -> Option<BTreeSet<StorageName
     (!there.is_empty() && !there.contains(name)).then_some(there)
 }
 
-/// Refuses a name that no node has.
+/// Returns the error for a storage name that no node has.
 pub fn refusal(name: &StorageName, there: &BTreeSet<StorageName>) -> Refusal {
     Refusal::invalid("storage", name.as_str(), &format!("use one of this site's storage locations: {}", listed(there)))
 }
@@ -49,7 +49,7 @@ fn listed(names: &BTreeSet<StorageName>) -> String {
     names.iter().map(StorageName::as_str).collect::<Vec<_>>().join(", ")
 }
 
-/// What an operator should know of such names.
+/// Returns a `doctor` warning for each reference to an unknown storage location.
 pub fn findings(named: &[Named]) -> Vec<Finding> {
     let of = |Named { by, name, there }: &Named| {
         let there = listed(there);

@@ -1,4 +1,4 @@
-//! Settings as people type them. They are made plain before the commit, because every version must apply it alike.
+//! Normalizes settings as typed by users before they are committed, because every version must apply them identically.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,8 @@ use landfall_store::settings::{DECLARATIONS, Kind};
 
 const DAY_SECONDS: u64 = 24 * 3600;
 
-/// `changes` with lengths of time in the form that every version reads. What is none stays, for the commit to refuse.
+/// Rewrites the durations in `changes` in the form that every version parses. Invalid values are left for the commit to
+/// reject.
 pub fn plain(mut changes: BTreeMap<String, Option<String>>) -> BTreeMap<String, Option<String>> {
     if let Some(rewind) = changes.get_mut("rewind") {
         rewind.take_if(|text| text.trim().eq_ignore_ascii_case("off"));

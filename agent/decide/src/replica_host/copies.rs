@@ -1,9 +1,9 @@
-//! How many nodes have a replica, and which one becomes the next.
+//! Maintains the configured number of copies of each replica.
 //!
-//! The setting `copies` says how many nodes must have every acknowledged byte. If a replica has fewer, the owner has
-//! another node copy it, chosen like the node of a new replica; if it has more, one leaves. A node that could not take
-//! over from the holder (it is drained, or its VM service or storage is faulty) is replaced if possible. Otherwise it
-//! stays, because its copy is better than none.
+//! The `copies` setting is the number of nodes that must have all acknowledged data (the in-sync set). If a replica has
+//! too few, the leader adds a node, chosen as for a new replica; if too many, it removes one. A node that could not
+//! take over from the replica host, because it is drained or its VM service or storage has failed, is replaced if
+//! possible. Otherwise it remains, because its copy is better than none.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -20,13 +20,13 @@ use rand_chacha::ChaCha20Rng;
 use super::placement::{self, Candidate, NodeState, PlacementRequest};
 use crate::codes;
 
-/// Whether all copies that `replica` should have are in sync.
+/// Returns true if all required copies of `replica` are in sync.
 pub fn has_all_copies(state: &State, replica: &Replica) -> bool {
     let hosts = state.members.values().filter(|member| !member.witness).count();
     replica.in_sync.len() >= hosts.min(state.resolved_settings().copies)
 }
 
-/// Why a VM's own disks are not written in place without that.
+/// Returns the error that prevents overwriting a VM's disks in place while its replica lacks a copy.
 pub fn single_copy() -> Refusal {
     Refusal::new(
         Class::Failed,
@@ -36,35 +36,35 @@ pub fn single_copy() -> Refusal {
     .remedy("run `landfall vm show VM` at the other site to check its copies")
 }
 
-/// How long a node that has left a set, or was given up while it copied, is not asked again: it failed a moment ago,
-/// and each time that it fails anew the primary waits for it.
+/// How long a node is not chosen again after leaving an in-sync set or failing to join it. The node has just failed,
+/// and each new failure makes the primary wait.
 pub const REST: Duration = Duration::from_secs(10);
 
-/// What the owner does about the copies of a replica.
+/// The leader's next change to the copies of a replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {
     /// This node copies the replica, to join the in-sync set.
     Copy(MemberId),
-    /// The node that copies it does so no more.
+    /// Cancel the copy in progress.
     GiveUp,
     /// This node leaves the in-sync set.
     Leave(MemberId),
 }
 
-/// What is known of the nodes when one replica is checked.
+/// The state of the nodes when the copies of one replica are checked.
 #[derive(Clone, Copy, Debug)]
 pub struct Site<'a> {
-    /// Every member.
+    /// All members of the cluster.
     pub candidates: &'a [Candidate],
     /// The members that are considered dead.
     pub down: &'a BTreeSet<MemberId>,
-    /// Those that could not take over from the holder for long enough: see [`Ledger`].
+    /// The members that have persistently been unable to take over as replica host. See [`Ledger`].
     pub unfit: &'a BTreeSet<MemberId>,
-    /// Those that rest: see [`Ledger`].
+    /// The members that recently left the in-sync set and must not be chosen yet. See [`Ledger`].
     pub resting: &'a BTreeSet<MemberId>,
 }
 
-/// Why `candidate`, which has the replica, could not go on in its holder's place.
+/// Returns why `candidate`, which has a copy, could not take over as the replica host.
 pub fn complaint(candidate: &Candidate, storage: &StorageName) -> Option<String> {
     if candidate.drained {
         return Some("is drained".to_owned());
@@ -78,13 +78,13 @@ pub fn complaint(candidate: &Candidate, storage: &StorageName) -> Option<String>
     }
 }
 
-/// Whether there is anything to decide about `replica` while all of its nodes are well.
+/// Returns true if an acknowledged `replica` has too few or too many copies, or a copy is in progress.
 pub fn is_short(replica: &Replica, wanted: usize) -> bool {
     replica.acknowledged && (replica.in_sync.len() != wanted || replica.joiner.is_some())
 }
 
-/// What to do now about the copies of `replica`, of which `wanted` are wanted, and why each node was not chosen. `seed`
-/// decides among those that will do.
+/// Returns the next step towards `wanted` copies of `replica`, and why each other node was not chosen. `seed` drives
+/// the random choice among suitable nodes.
 pub fn next(
     replica: &Replica,
     wanted: usize,
@@ -105,7 +105,7 @@ pub fn next(
         !site.down.contains(&member) && seen.is_some_and(|candidate| candidate.state == NodeState::Up)
     };
     if !up(replica.holder) {
-        // The handling of node loss chooses the next holder, from this very set.
+        // Leave the set unchanged, because node-loss handling chooses the next replica host from it.
         return nothing(None);
     }
     let others = || replica.in_sync.iter().copied().filter(|member| *member != replica.holder);
@@ -135,7 +135,7 @@ pub fn next(
     (chosen.map(Step::Copy), passed_over)
 }
 
-/// The node that leaves a set that is too large; an unhealthy one goes first.
+/// Chooses a node to remove from an in-sync set that is too large, preferring unhealthy nodes.
 fn one_too_many(replica: &Replica, site: Site<'_>, seed: [u8; 32]) -> Option<MemberId> {
     let others = || replica.in_sync.iter().copied().filter(|member| *member != replica.holder);
     let unfit: Vec<MemberId> = others().filter(|member| site.unfit.contains(member)).collect();
@@ -144,7 +144,7 @@ fn one_too_many(replica: &Replica, site: Site<'_>, seed: [u8; 32]) -> Option<Mem
     from.get(at).copied()
 }
 
-/// What an owner remembers of replicas and their nodes from one check to the next.
+/// The leader's record of recent departures and failures in each replica's in-sync set.
 #[derive(Clone, Debug, Default)]
 pub struct Ledger {
     members: BTreeMap<VmId, BTreeSet<MemberId>>,
@@ -153,7 +153,7 @@ pub struct Ledger {
 }
 
 impl Ledger {
-    /// Records the committed sets: a node that has left since the last check rests from now on.
+    /// Records the committed in-sync sets, and starts the cooldown of each node that has left since the last check.
     pub fn update<'a>(&mut self, replicas: impl IntoIterator<Item = &'a Replica>, now: Time) {
         let mut members = BTreeMap::new();
         for replica in replicas {
@@ -171,12 +171,13 @@ impl Ledger {
         self.complained.retain(|(vm, member), _| members.get(vm).is_some_and(|present| present.contains(member)));
     }
 
-    /// Who is not asked to copy `vm` just now.
+    /// Returns the members that must not be chosen for a copy of `vm` yet.
     pub fn resting(&self, vm: VmId) -> BTreeSet<MemberId> {
         self.left.keys().filter(|(left, _)| *left == vm).map(|(_, member)| *member).collect()
     }
 
-    /// Records the health of the nodes that have `replica`; returns those that have been faulty for `patience`.
+    /// Records the health of the second copies of `replica`, and returns the nodes that have been failing for
+    /// `timeout`.
     pub fn unfit(
         &mut self,
         replica: &Replica,

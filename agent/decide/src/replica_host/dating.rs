@@ -1,6 +1,8 @@
-//! When each point has arrived at this site, and which was here before a time. A primary can lie about its own clock.
+//! Records when each recovery point arrived at this site, and selects points by time (`--before`). Arrival times use
+//! this site's clock, because a primary can lie about its own.
 //!
-//! A date belongs to a point's number and content together: numbers are used again after a failover from an older point.
+//! An arrival time is keyed by both sequence number and content hash, because sequence numbers are reused after a
+//! failover from an older point.
 
 use landfall_api::shapes::Utc;
 use landfall_proto::id::{UnixMillis, VmId};
@@ -14,35 +16,35 @@ use landfall_store::state::Stay;
 use super::holds;
 use crate::codes;
 
-/// A listed point, as one node has first seen it.
+/// A node's first observation of a recovery point.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Sighting {
-    /// The point.
+    /// The point's sequence number and content hash.
     pub point: PointName,
-    /// Its instant, as its sender claims.
+    /// The capture time that the sender claims.
     pub taken_at: UnixMillis,
-    /// Whether it stays once there is a newer one.
+    /// Whether the point is retained once a newer one exists.
     pub stays: bool,
-    /// When the node saw it.
+    /// When the node first saw the point.
     pub at: UnixMillis,
-    /// Whether it was there when the node opened the replica, so that it may be much older.
+    /// Whether the point already existed when the node opened the replica, and so may be much older.
     pub was_there: bool,
 }
 
 impl Sighting {
-    /// `point`, seen `at`.
+    /// Records that `point` was first seen at the time `at`.
     pub fn of(point: &Point, at: UnixMillis, was_there: bool) -> Self {
         Self { point: name_of(point), taken_at: point.taken_at, stays: point.stays, at, was_there }
     }
 }
 
-/// The number and content of `point`.
+/// Returns the sequence number and content hash of `point`.
 pub fn name_of(point: &Point) -> PointName {
     PointName { sequence: point.sequence, root: point.root }
 }
 
-/// The latest time that this site's clock is known to have shown when one of `points` was here. While it shows an earlier
-/// one, it is behind, and dates nothing.
+/// Returns the latest plausible arrival time known for `vm`. While this site's clock shows an earlier time, it is
+/// behind and must not be used to date points.
 pub fn latest_date(state: &State, vm: VmId, points: &[Point], seen: &[Sighting]) -> UnixMillis {
     let committed = state.site.dates_of(vm).unwrap_or_default().iter().map(|(_, at)| *at);
     let claimed = points.iter().map(|point| point.taken_at).max().unwrap_or_default();
@@ -50,8 +52,10 @@ pub fn latest_date(state: &State, vm: VmId, points: &[Point], seen: &[Sighting])
     dates.filter(|at| !is_far_ahead(*at, claimed)).max().unwrap_or_default()
 }
 
-/// What the holder of `replica` has to commit. A point that the next one replaces is dated only once it has lasted for
-/// `minute_ms`, so the commits do not grow with the frequency.
+/// Returns the arrival times that the host of `replica` needs to commit.
+///
+/// A point that the next one will replace is dated only after `minute_ms`, so that the number of commits does not grow
+/// with the replication frequency.
 pub fn due(state: &State, replica: &Replica, seen: &[Sighting], now: UnixMillis, minute_ms: u64) -> Option<Dating> {
     let (vm, dates) = (replica.vm.id, state.site.dates_of(replica.vm.id).unwrap_or_default());
     let is_undated = |one: &&Sighting| dates.iter().all(|(point, _)| *point != one.point);
@@ -67,24 +71,26 @@ pub fn due(state: &State, replica: &Replica, seen: &[Sighting], now: UnixMillis,
     (!add.is_empty()).then_some(Dating { vm, epoch: replica.epoch, add, drop })
 }
 
-/// The earliest time by which `point` is known to have been here.
+/// Returns the earliest time by which `point` is known to have been at this site.
 fn known_by(state: &State, vm: VmId, point: PointName, taken_at: UnixMillis) -> Option<UnixMillis> {
     let site = &state.site;
     let kept = site.kept_as(vm, point).map(|kept| kept.at);
     if let Some(dates) = site.dates_of(vm) {
         return dates.iter().filter(|(dated, _)| *dated == point).map(|(_, at)| *at).chain(kept).min();
     }
-    // Below level 5 the site only knows which number was the newest at some times. That holds within one replica.
+    // Below level 5, the site only samples the newest sequence number. The samples are valid within one replica.
     let newest = || site.kept_of(vm).map(|(sequence, kept)| (sequence, kept.at)).chain(site.arrivals_of(vm).to_vec());
     let since = state.replicas.get(&vm).map(|replica| replica.created_at).unwrap_or_default();
     let covering = newest().filter(|(sequence, at)| *sequence >= point.sequence && *at >= since).map(|(_, at)| at);
-    // Only for what was here before this site dated anything does the sender's clock count.
+    // Trust the sender's clock only for points from before this site recorded any arrival.
     let claimed = newest().all(|(sequence, _)| point.sequence <= sequence).then_some(taken_at);
     covering.chain(kept).chain(claimed).min()
 }
 
-/// The newest of `points`, oldest first, that this site had by `time` and that the VM descends from; without a time, the
-/// newest. `seen` is the number of the newest one that its holder had seen by then, which may not be committed yet.
+/// Returns the newest point that had arrived by `time` and is not abandoned, or the newest point if `time` is `None`.
+///
+/// `points` is sorted oldest first. `seen` is the newest sequence number that the replica host had seen by `time`,
+/// which may not be committed yet.
 pub fn newest_before<'a>(
     state: &State,
     vm: VmId,
@@ -98,7 +104,7 @@ pub fn newest_before<'a>(
     listed.find(|point| time.is_none_or(|time| is_before(point, time) && !is_abandoned(point.sequence)))
 }
 
-/// Refuses `point` as the state of `vm` at `time`, if the VM has started at this site after that point and before that time.
+/// Fails if `point` is not the state of `vm` at `time` because the VM was started at this site between the two.
 pub fn refuse_during_stay(state: &State, vm: VmId, time: UnixMillis, point: &Point) -> Result<(), Refusal> {
     let covers = |stay: &Stay| stay.since <= time && stay.next.is_some_and(|next| point.sequence < next);
     let Some((stay, here)) = state.own_stays(vm).into_iter().find(covers).zip(state.cap()) else { return Ok(()) };
@@ -115,7 +121,7 @@ pub fn refuse_during_stay(state: &State, vm: VmId, time: UnixMillis, point: &Poi
     Err(Refusal::new(Class::Refused, codes::OTHER_LINEAGE, message).field("before").remedy(remedy))
 }
 
-/// Refuses a `time` at which `vm` ran at this site, if it was set back since: the newest point before it may be far older.
+/// Fails if `vm` ran at this site at `time` but was later rolled back. The newest earlier point may be far older.
 pub fn refuse_given_up_stay(state: &State, vm: VmId, time: UnixMillis) -> Result<(), Refusal> {
     let Some(until) = state.given_up_at(vm, time) else { return Ok(()) };
     let message =
@@ -124,8 +130,8 @@ pub fn refuse_given_up_stay(state: &State, vm: VmId, time: UnixMillis) -> Result
     Err(Refusal::new(Class::Refused, codes::OTHER_LINEAGE, message).field("before").remedy(remedy))
 }
 
-/// Refuses `point` as the state of `vm` at `time`, if a restore has set that point aside before then. The newest of
-/// `points` is never refused: the site has no later state.
+/// Fails if `point` holds a state that a restore had replaced by `time`. The newest of `points` is always accepted,
+/// because the site has no later state.
 pub fn refuse_set_aside(
     state: &State,
     vm: VmId,
@@ -146,7 +152,7 @@ pub fn refuse_set_aside(
     Err(Refusal::new(Class::Refused, codes::OTHER_LINEAGE, message).field("before").remedy(remedy))
 }
 
-/// What a plan says if `time` has led to `point` only because the states of `vm` after it are abandoned.
+/// Returns a plan note if `time` selected `point` only because the later states of `vm` are abandoned.
 pub fn skipped_states(state: &State, vm: VmId, time: UnixMillis, point: &Point) -> Option<String> {
     let skips = |stay: &Stay| time < stay.since && stay.from == point.sequence;
     let stay = state.own_stays(vm).into_iter().find(skips)?;
@@ -157,12 +163,12 @@ pub fn skipped_states(state: &State, vm: VmId, time: UnixMillis, point: &Point) 
     ))
 }
 
-/// Whether `point` is known to have arrived by `time`.
+/// Returns true if `point` is known to have arrived by `time`.
 pub fn was_here_by(state: &State, vm: VmId, point: &Point, time: UnixMillis) -> bool {
     known_by(state, vm, name_of(point), point.taken_at).is_some_and(|at| at <= time)
 }
 
-/// The instant of a point. It cannot be later than its arrival, whatever its sender says.
+/// Returns the capture time of `point`, capped at its arrival time whatever the sender claims.
 pub fn instant(state: &State, vm: VmId, point: &Point) -> UnixMillis {
     known_by(state, vm, name_of(point), point.taken_at).map_or(point.taken_at, |at| at.min(point.taken_at))
 }

@@ -1,12 +1,13 @@
-//! A former replica: the points that stay on a node once the VM has become this site's own, or its replication has ended.
+//! Access to a former replica: the recovery points that remain on a node after replication has ended or the VM has
+//! moved to this site.
 
 use landfall_api::shapes::authorization::DEFAULT_TRUST_GROUP;
 use landfall_proto::id::{Epoch, MemberId, StorageName, VmId};
 use landfall_proto::model::{Frequency, Replica, VmSpec};
 use landfall_store::State;
 
-/// A replica's record for the points of `vm` on `holder`, so that they are read and tested like any others. It is never
-/// committed. `None` before the cluster is founded.
+/// Builds an uncommitted replica record for the points of `vm` on `holder`, so that they can be read and tested like
+/// any others. Returns `None` before the cluster is created.
 pub fn stand_in(state: &State, vm: VmId, holder: MemberId, storage: StorageName, epoch: Epoch) -> Option<Replica> {
     let record = state.vm(vm);
     let primary = record.peer().or(state.cap())?.clone();

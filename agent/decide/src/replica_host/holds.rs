@@ -1,4 +1,4 @@
-//! The reasons for which a site's committed state keeps a point.
+//! Derives holds, the reasons why a recovery point must not be pruned, from the site's committed state.
 
 use landfall_proto::id::{UnixMillis, VmId};
 use landfall_proto::model::{Hold, HoldReason, PointName, Promotion, PromotionState, RunStep};
@@ -7,10 +7,10 @@ use landfall_store::State;
 
 use super::take_over;
 
-/// For so many days the branch of a cancelled failover stays, and so do its points.
+/// Number of days for which the branch and recovery points of a canceled failover are retained.
 pub const BRANCH_DAYS: u64 = 7;
 
-/// Why the point `sequence` of `vm` stays. A day has `day_ms`.
+/// Returns the holds on point `sequence` of `vm`. `day_ms` is the length of a day.
 pub fn committed(state: &State, vm: VmId, sequence: u64, now: UnixMillis, day_ms: u64) -> Vec<Hold> {
     let record = state.vm(vm);
     let waiting = state.site.run_of(vm).filter(|(_, row)| row.progress.step == RunStep::Waiting);
@@ -38,7 +38,7 @@ pub fn committed(state: &State, vm: VmId, sequence: u64, now: UnixMillis, day_ms
     holds
 }
 
-/// Why a point stays beside those that a failed-over VM makes, or after the cancel of the failover that has made it.
+/// Returns the holds that failovers place on their start point, on earlier points, and on their own after a cancel.
 fn of_failovers(state: &State, vm: VmId, sequence: u64, now: UnixMillis, day_ms: u64) -> Vec<Hold> {
     let expiry = state.cancelled_at(vm, sequence).map(|at| UnixMillis(at.0.saturating_add(BRANCH_DAYS * day_ms)));
     let mut holds = Vec::from_iter(expiry.filter(|at| now < *at).map(|at| HoldReason::Cancelled.until(at)));
@@ -53,11 +53,11 @@ fn of_failovers(state: &State, vm: VmId, sequence: u64, now: UnixMillis, day_ms:
     holds
 }
 
-/// Says of a point's number whether what the VM held at `time` does not descend from it: a failover or a restore had left it
-/// behind. Every `--before` asks this for its time, and `point list` for none, which means now.
+/// Returns a predicate for abandoned points: those that are not ancestors of the VM's state at `time`, because a
+/// failover or restore bypassed them. `--before` passes its time, and `point list` passes `None` for now.
 pub fn abandoned(state: &State, vm: VmId, time: Option<UnixMillis>) -> impl Fn(u64) -> bool + use<> {
     let stays = time.map_or_else(|| state.own_stays(vm), |time| state.own_stays_at(vm, time));
-    // Until the fork after a cancel, the stays are still those of the cancelled failover.
+    // Until the fork that follows a cancel, `stays` still describes the canceled failover.
     let first_cancelled = state.first_own_point(vm).filter(|_| state.must_fork_back(vm));
     move |sequence| match first_cancelled {
         Some(first) => sequence >= first,
@@ -65,7 +65,7 @@ pub fn abandoned(state: &State, vm: VmId, time: Option<UnixMillis>) -> impl Fn(u
     }
 }
 
-/// Of the `listed` points, oldest first, the one from which the replica of `vm` goes on after a cancel: its primary's last.
+/// Returns the point from which replication resumes after a cancel: the primary's last. `listed` is oldest first.
 pub fn fork_back_from(state: &State, vm: VmId, listed: &[PointName]) -> Option<PointName> {
     let of_primary = listed.iter().rfind(|point| !state.is_own_point(vm, point.sequence));
     of_primary.filter(|_| !planted::is(Bug::CancelledPointTaken)).or(listed.last()).copied()

@@ -1,18 +1,19 @@
-//! Which disks of an older point a newer one still has.
+//! Matches the disks of an older recovery point to those of a newer one.
 //!
-//! Points of version 0.3.0 record no identity. Their disks are matched by name, unless something contradicts that.
+//! Points from version 0.3.0 record no disk identity. Their disks are matched by name unless there is evidence that
+//! they differ.
 
 use landfall_proto::id::{DiskTarget, VmId};
 use landfall_proto::model::{DiskSpec, KnownDisk, Overlap, SameDisk};
 use landfall_store::state::SiteState;
 use landfall_vm::launching::is_disk_of_guest;
 
-/// A listed point.
+/// A recovery point and its disks.
 #[derive(Clone, Debug)]
 pub struct Listed {
-    /// Its number.
+    /// The point's sequence number.
     pub sequence: u64,
-    /// Its disks.
+    /// The disks in the point.
     pub disks: Vec<DiskSpec>,
 }
 
@@ -22,28 +23,28 @@ impl Listed {
     }
 }
 
-/// What is known of the disks of one VM.
+/// The recorded history of one VM's disks.
 #[derive(Clone, Copy, Debug)]
 pub struct History<'a> {
-    /// What its site has committed.
+    /// The site's committed state.
     pub site: &'a SiteState,
     /// The VM.
     pub vm: VmId,
-    /// Its listed points, oldest first.
+    /// The VM's recovery points, oldest first.
     pub points: &'a [Listed],
 }
 
-/// Compares the disks of two points that have these names, if that can be done in time.
+/// Compares a disk of the older point with a disk of the newer one. Returns `None` if that would take too long.
 pub type Compare<'a> = &'a dyn Fn(&DiskTarget, &DiskTarget) -> Option<Overlap>;
 
 impl History<'_> {
-    /// The disks of the guest that `then` has, and `now` too.
+    /// Returns the guest disks that are in both the older point `then` and the newer point `now`.
     pub fn same_disks(&self, then: &Listed, now: &Listed, compare: Compare<'_>) -> Vec<SameDisk> {
         let same = |old: &DiskTarget| {
             let new = &now.disks.iter().find(|new| self.may_be_same(then, old, now, &new.target))?.target;
             let overlap = compare(old, new);
             let is_recorded = self.recorded(then, old).is_some();
-            // Ransomware leaves nothing of a disk either, but it does not change its size.
+            // Also require a different size: ransomware can replace all of a disk's data, but does not resize it.
             let looks_other =
                 then.size_of(old) != now.size_of(new) && overlap.is_some_and(|overlap| !overlap.keeps_data());
             let image = self.recorded(now, new).and_then(|disk| disk.image);

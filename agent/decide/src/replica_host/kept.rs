@@ -1,25 +1,26 @@
-//! Which points are kept. That goes by this site's clock: a primary can lie about its own.
+//! Chooses the daily and weekly recovery points to retain for `keep_days`. Uses this site's clock, because a primary
+//! can lie about its own.
 
 use landfall_proto::id::{UnixMillis, VmId};
 use landfall_proto::message::point::{Point, PointState};
 use landfall_store::state::SiteState;
 
-/// For so many days there is one point a day, and from then on one in so many days.
+/// Daily points are retained for this many days. Older points are thinned to this spacing.
 const WEEK: u64 = 7;
 
-/// The most points that go for one new one. So even a clock that jumps by years takes only two a day.
+/// Maximum number of points pruned per newly kept point, so a clock that jumps by years costs only two a day.
 const DROPPED_MAX: usize = 2;
 
-/// What to commit about the newest point of a replica.
+/// The retention change to commit for a replica's newest point.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Arrival {
-    /// Whether it is kept.
+    /// Whether to retain the point as a daily point.
     pub keep: bool,
-    /// The kept points that go.
+    /// The sequence numbers of the points that are no longer retained.
     pub drop: Vec<u64>,
 }
 
-/// How long points are kept.
+/// The retention policy for daily and weekly points.
 #[derive(Clone, Copy, Debug)]
 pub struct Keeping {
     /// The setting `keep_days`.
@@ -29,10 +30,10 @@ pub struct Keeping {
 }
 
 impl Keeping {
-    /// What is due for the replica of `vm`, whose newest point is `newest`.
+    /// Returns the change to commit for `newest`, the newest point of `vm`, if one is due.
     pub fn arrival(self, site: &SiteState, vm: VmId, newest: &Point, now: UnixMillis) -> Option<Arrival> {
         let mut kept: Vec<(u64, UnixMillis)> = site.kept_of(vm).map(|(sequence, point)| (sequence, point.at)).collect();
-        // Numbers begin lower again if the VM comes back into another folder.
+        // Sort by time, because sequence numbers restart lower if the VM returns into another directory.
         kept.sort_by_key(|(_, at)| *at);
         if self.days == 0 {
             let drop: Vec<u64> = kept.iter().map(|(sequence, _)| *sequence).collect();
@@ -48,12 +49,13 @@ impl Keeping {
         if site.dates_of(vm).is_some() {
             return None;
         }
-        // Below level 5 a point that stays is dated within minutes, because `--before` takes only what is known to be older.
+        // Below level 5, date a retained point within minutes, because `--before` only selects points known to be
+        // older.
         let pause = self.day_ms / if newest.stays { 96 } else { 24 };
         is_due(site.arrivals_of(vm).last(), pause).then_some(Arrival { keep: false, drop: Vec::new() })
     }
 
-    /// Those of `kept`, oldest first, that are too old or too close to an older one.
+    /// Returns the points of `kept` (sorted oldest first) that are too old or too close to an older point.
     fn surplus(self, kept: &[(u64, UnixMillis)], now: UnixMillis) -> impl Iterator<Item = u64> {
         let mut older: Option<u64> = None;
         kept.iter().filter_map(move |(sequence, at)| {

@@ -1,9 +1,8 @@
-//! Whether the files of a replica that stayed on a node after another one took over may be removed.
+//! Decides whether a node may delete its leftover files of a replica that another node has taken over.
 //!
-//! The files stay until the committed state proves that they are not needed: another node holds the replica and has
-//! acknowledged a point at a newer assignment, and the replica is not returning to this node. If the state does not
-//! know the replica (it was removed, or this is another cluster's disk), nothing is proven, and only an operator may
-//! remove the files.
+//! The files remain until the committed state proves that they are superseded: another node hosts the replica and has
+//! acknowledged a point in a newer epoch, and the replica is not returning to this node. If the replica is unknown,
+//! because it was removed or the disk is from another cluster, only an operator may delete the files.
 
 use std::time::Duration;
 
@@ -15,51 +14,50 @@ use landfall_proto::seam::Time;
 
 use crate::codes;
 
-/// How long files must have been superseded, without a break, before they are removed: a day. An operator can export
-/// from them meanwhile, and a replica that comes back to the node is compared with them instead of being sent whole. It
-/// counts while the agent runs: a restart begins it anew, because no clock that outlives a process is trusted with
-/// deleting.
+/// How long files must be continuously superseded before they are deleted. Meanwhile an operator can export from them,
+/// and a replica that returns needs only a resync. The period restarts with the agent, because the wall clock is not
+/// trusted for deletion.
 pub const GRACE: Duration = Duration::from_secs(24 * 3600);
 
-/// What a node has of a replica.
+/// The state of a node's files of one replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Files {
-    /// The newest assignment that they have seen.
+    /// The newest epoch recorded in the files.
     pub epoch: Epoch,
-    /// Whether the node's VM service has the replica registered, or does not say.
+    /// Whether the replica is registered with the node's VM service. Also true if that is unknown.
     pub registered: bool,
-    /// Whether somebody reads them.
+    /// Whether the files are being read.
     pub in_use: bool,
-    /// Whether a branch is kept among them.
+    /// Whether the files include a branch, a saved diverged version of the disks.
     pub branches: bool,
 }
 
-/// Why files stay.
+/// A reason not to delete a replica's files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Keep {
     /// The committed state does not know the replica.
     Unknown,
-    /// The node holds the replica, or is being filled.
+    /// This node is the replica host, or is receiving the initial replication.
     Receives,
-    /// Another node is being filled: until it is complete what is here may be taken back.
+    /// Another node is receiving the initial replication. Until it completes, these files may be needed again.
     Seeding,
     /// The node has every acknowledged byte.
     InSync,
-    /// The node is to copy the replica, to hold it or to have one more copy of it.
+    /// This node is copying the replica, to become its host or a second copy.
     Copies,
-    /// The holder has not acknowledged a point since it was assigned.
+    /// The replica host has not acknowledged a point since it was assigned.
     NotAcknowledged,
-    /// The files have seen the present assignment: they are no leftover of an earlier one.
+    /// The files belong to the current epoch, not to an earlier one.
     NotOlder,
     /// The node's VM service still has the replica.
     Registered,
-    /// Somebody reads them.
+    /// The files are being read.
     InUse,
-    /// A branch that gave way to another one is among them, which nobody removes but an operator.
+    /// The files include a branch, which only an operator may delete.
     Branch,
 }
 
-/// Why `files` on `me` stay whatever their age; `None` where they are superseded. `replica` is as committed.
+/// Returns why `me` must keep `files` at any age, or `None` if the committed `replica` supersedes them.
 pub fn kept_for(replica: Option<&Replica>, me: MemberId, files: Files) -> Option<Keep> {
     let Some(replica) = replica else { return Some(Keep::Unknown) };
     let reasons = [
@@ -76,40 +74,40 @@ pub fn kept_for(replica: Option<&Replica>, me: MemberId, files: Files) -> Option
     reasons.into_iter().find_map(|(holds, reason)| holds.then_some(reason))
 }
 
-/// Who may have a part in files that the committed state does not know.
+/// Possible uses of files whose replica is not in the committed state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Uses {
-    /// Whether the node's VM service says which VMs it has.
+    /// Whether the node's VM service has reported its VMs.
     pub told: bool,
-    /// Whether one of those is the VM itself, or has an image among the files.
+    /// Whether a reported VM is the replica's VM or has an image among the files.
     pub by_vm: bool,
-    /// Whether disks are among them that the VM has written here after a failover.
+    /// Whether the files include disks that the VM wrote here after a failover.
     pub written: bool,
 }
 
-/// What an operator may do with a replica's files on one node.
+/// Whether a replica's files on one node may be deleted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FileStatus {
-    /// They stay, for this reason.
+    /// The files must be kept, for the given reason.
     Used(&'static str),
-    /// Another node has taken the replica over: they are removed automatically, or now.
+    /// Another node has taken over the replica. The files are deleted automatically, or earlier on request.
     Superseded,
-    /// No replica of this cluster: nobody removes them but an operator.
+    /// The cluster has no such replica. Only an operator can delete the files.
     Ended,
 }
 
-/// What is left of replicas that have ended at one storage location.
+/// A summary of the files of ended replicas in one storage location.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Left {
     /// The node and the storage location.
     pub at: String,
-    /// How many they were.
+    /// Number of ended replicas.
     pub replicas: usize,
-    /// What their files take.
+    /// The disk space that the files use.
     pub bytes: u64,
 }
 
-/// What an operator should know of such files.
+/// Returns a `doctor` warning for each storage location with leftover files.
 pub fn findings(left: &[Left]) -> Vec<Finding> {
     let of = |Left { at, replicas, bytes }: &Left| Finding {
         level: Level::Warning,
@@ -122,7 +120,7 @@ pub fn findings(left: &[Left]) -> Vec<Finding> {
     left.iter().map(of).collect()
 }
 
-/// The status of files; `files` is `None` if they have no readable manifest, and so prove nothing.
+/// Classifies a replica's files. `files` is `None` if the manifest is unreadable, in which case they are kept.
 pub fn standing(replica: Option<&Replica>, me: MemberId, files: Option<Files>, uses: Uses) -> FileStatus {
     let Some(files) = files else { return FileStatus::Used("the replica's manifest cannot be read") };
     match kept_for(replica, me, files) {
@@ -148,7 +146,7 @@ pub fn standing(replica: Option<&Replica>, me: MemberId, files: Option<Files>, u
     }
 }
 
-/// Whether files that have been superseded since `since` may go now.
+/// Returns true if the grace period of files that were superseded at `since` has passed.
 pub fn is_due(since: Time, now: Time) -> bool {
     now.since(since) >= GRACE
 }

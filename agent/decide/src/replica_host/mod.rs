@@ -1,4 +1,4 @@
-//! The receiving end: where a replica goes, how much room it gets, and which of its points stay.
+//! Decisions on the receiving side of replication: replica placement, disk space limits and retention.
 
 pub mod copies;
 pub mod dating;

@@ -1,7 +1,7 @@
-//! Where a new replica goes: a random node among those that can take it, and why each other one was not taken.
+//! Places a new replica on a random suitable node, and reports why each other node was not chosen.
 //!
-//! Hyper-V's broker picks a random node that is up and whose VMMS runs; room at the storage location is added here,
-//! because a replica that cannot be stored is no replica.
+//! Hyper-V's broker picks a random node that is up and runs its VM management service. Landfall also requires enough
+//! free space in the storage location.
 
 use landfall_proto::id::{MemberId, NodeName, StorageName, VmId};
 use landfall_proto::message::broker::PassedOver;
@@ -17,31 +17,32 @@ use crate::codes;
 /// A node's state in the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum NodeState {
-    /// Its heartbeats arrive.
+    /// The node's heartbeats are arriving.
     Up,
-    /// They have stopped.
+    /// The node's heartbeats have stopped.
     Suspect,
-    /// It is considered dead.
+    /// The node is considered dead.
     Down,
 }
 
-/// What is known of one storage location on a node.
+/// The state of one storage location on a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Room {
-    /// The location.
+    /// The location's name.
     pub name: StorageName,
-    /// Bytes free beside the reserve for failovers.
+    /// Free space, excluding the reserve for failovers.
     pub free_bytes: u64,
-    /// Bytes of them that replicas on their way there may still need: see [`promised_bytes`].
+    /// The part of the free space that incoming replicas may still need. See [`promised_bytes`].
     pub promised_bytes: u64,
-    /// The size of the largest file there, if that is known.
+    /// The maximum file size that the file system supports, if known.
     pub largest_file: Option<u64>,
-    /// Why nothing can be stored there.
+    /// Why the location is unusable, if it is.
     pub fault: Option<String>,
 }
 
 impl Room {
-    /// Why no file there can hold a disk of `disk_bytes`, if that is so. A base is as long as its disk and its tables.
+    /// Returns a reason if the base image for a disk of `disk_bytes`, with its tables, would exceed the file size
+    /// limit.
     pub fn too_small_for(&self, disk_bytes: u64) -> Option<String> {
         let needed = disk_bytes.saturating_add(disk_bytes / 4096 + (16 << 20));
         let largest = self.largest_file.filter(|largest| *largest < needed)?;
@@ -54,12 +55,12 @@ impl Room {
     }
 }
 
-/// The size of the largest of `disks`.
+/// Returns the size of the largest of `disks`.
 pub fn largest_disk<'a>(disks: impl IntoIterator<Item = &'a DiskSpec>) -> u64 {
     disks.into_iter().map(|disk| disk.bytes).max().unwrap_or(0)
 }
 
-/// Refuses to give `replica` a disk of `disk_bytes` that one of its hosts cannot store.
+/// Fails if `replica` grows to a disk of `disk_bytes` that exceeds the file size limit on any of its hosts.
 pub fn check_growth(replica: &Replica, disk_bytes: u64, candidates: &[Candidate]) -> Result<(), Refusal> {
     let keeps_it = |one: &&Candidate| one.member == replica.receiver() || replica.in_sync.contains(&one.member);
     let has_grown = disk_bytes > largest_disk(&replica.vm.disks);
@@ -72,7 +73,7 @@ pub fn check_growth(replica: &Replica, disk_bytes: u64, candidates: &[Candidate]
     })
 }
 
-/// Refuses a `host` on which `replica` cannot have a disk of `disk_bytes`.
+/// Fails if a disk of `disk_bytes` exceeds the file size limit of the replica's storage on `host`.
 pub fn check_storable(host: &Candidate, replica: &Replica, disk_bytes: u64) -> Result<(), Refusal> {
     let room = host.rooms.iter().find(|room| room.name == replica.storage);
     let Some(why) = room.and_then(|room| room.too_small_for(disk_bytes)) else { return Ok(()) };
@@ -81,54 +82,54 @@ pub fn check_storable(host: &Candidate, replica: &Replica, disk_bytes: u64) -> R
         .remedy("choose another host"))
 }
 
-/// A member as placement sees it.
+/// A member that is considered for hosting a replica.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Candidate {
-    /// The member.
+    /// The member's ID.
     pub member: MemberId,
-    /// Its name, for the report.
+    /// The member's name, used in reports.
     pub node: NodeName,
-    /// Whether it only votes.
+    /// Whether the member is a witness.
     pub witness: bool,
-    /// Whether it is up.
+    /// The member's liveness.
     pub state: NodeState,
-    /// Whether an administrator has drained it.
+    /// Whether an administrator has drained the member.
     pub drained: bool,
     /// Any other reason why this node gets no new replicas.
     pub kept_out: Option<String>,
-    /// Why it is quarantined, if it flaps.
+    /// Why the member is quarantined, if it is.
     pub quarantine: Option<String>,
-    /// Why its VM service does not run, if it does not.
+    /// Why the member's VM service is unavailable, if it is.
     pub vm_service_fault: Option<String>,
-    /// Its storage locations.
+    /// The member's storage locations.
     pub rooms: Vec<Room>,
 }
 
-/// What a replica needs.
+/// The requirements for placing a replica.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PlacementRequest {
     /// The storage location of the authorization entry.
     pub storage: StorageName,
-    /// Bytes of all disks together: what it may grow to.
+    /// The total size of all disks, which the replica may grow to.
     pub bytes: u64,
-    /// Bytes of the largest of them.
+    /// The size of the largest disk in bytes.
     pub largest_disk: u64,
-    /// How much of all that the disks hold, if known.
+    /// The bytes allocated in all disks, if known.
     pub allocated: Option<u64>,
     /// A node that did not answer the primary, and is not tried again.
     pub except: Option<MemberId>,
-    /// Whether a quarantined node is taken if no other will do: acknowledged data matters more than stability.
+    /// Whether to use a quarantined node as a last resort. Acknowledged data matters more than stability.
     pub even_quarantined: bool,
 }
 
-/// Room that stays free at a storage location whatever is placed there, for logs and metadata.
+/// Space that placement always leaves free in a storage location, for logs and metadata.
 pub const RESERVE_BYTES: u64 = 64 * 1024 * 1024;
 
-/// Room to grow that a replica gets beside what its disks hold, at least.
+/// Minimum growth allowance of a replica beyond its allocated data.
 const GROWTH_BYTES: u64 = 1 << 30;
 
 impl PlacementRequest {
-    /// What another node needs to keep `replica`, too.
+    /// Builds the request for placing the existing `replica` on another node.
     pub fn of(replica: &Replica, except: Option<MemberId>) -> Self {
         let (bytes, allocated) = size(replica);
         Self {
@@ -142,39 +143,40 @@ impl PlacementRequest {
     }
 }
 
-/// What a replica's disks hold; their whole size if that is not known.
+/// Returns the bytes allocated in a replica's disks, or their full size if that is unknown.
 pub fn held_bytes(replica: &Replica) -> u64 {
     let (bytes, allocated) = size(replica);
     allocated.map_or(bytes, |held| held.min(bytes))
 }
 
-/// The bytes of a replica's disks, and what it takes of them as far as is known.
+/// Returns the total size of a replica's disks and, if known, the allocated bytes.
 fn size(replica: &Replica) -> (u64, Option<u64>) {
     let bytes = replica.vm.disks.iter().fold(0_u64, |sum, disk| sum.saturating_add(disk.bytes));
     (bytes, replica.allocated.0)
 }
 
-/// Whether a replica's `measured` bytes at its holder differ from the committed size enough to mislead placement, which
-/// counts room for half as much again.
+/// Returns true if a replica's `measured` size differs from the committed size enough to mislead placement, which
+/// allows for 50% growth.
 pub fn is_outdated(committed: Option<u64>, measured: u64) -> bool {
     let Some(committed) = committed else { return true };
     let margin = committed / 4 + GROWTH_BYTES / 2;
     committed.abs_diff(measured) > margin
 }
 
-/// What a disk holds, and half as much again for what the VM writes and for older points.
+/// Adds 50% and a fixed allowance to the allocated bytes, for future writes and older recovery points.
 fn grown(held: u64) -> u64 {
     held.saturating_add(held / 2).saturating_add(GROWTH_BYTES)
 }
 
-/// Bytes that are counted for disks of `bytes`, of which `allocated` are in use, but no more than all.
+/// Returns the space to plan for disks of `bytes`, of which `allocated` are in use. Never exceeds `bytes`.
 fn counted(bytes: u64, allocated: Option<u64>) -> u64 {
-    // What grows with the size: tables, the sums of each point, and the hashes of holes beside scattered data.
+    // Metadata that scales with disk size: tables, per-point checksums, and hashes of holes in scattered data.
     let hashes = bytes / 2000;
     allocated.map_or(bytes, |held| grown(held).saturating_add(hashes).min(bytes))
 }
 
-/// Refuses a disk that the storage of no host can hold. Unlike a lack of room, that is not worth another try.
+/// Fails if the largest disk exceeds the file size limit on every host. Unlike low disk space, this is not worth a
+/// retry.
 pub fn check_storable_somewhere(candidates: &[Candidate], request: &PlacementRequest) -> Result<(), Refusal> {
     let why_not = |host: &Candidate| {
         let room = host.rooms.iter().find(|room| room.name == request.storage)?;
@@ -187,21 +189,21 @@ pub fn check_storable_somewhere(candidates: &[Candidate], request: &PlacementReq
         .remedy("put the storage of the replica's site on XFS, or leave that disk out with --exclude"))
 }
 
-/// The refusal if all nodes were passed over.
+/// Returns the error for a replica that no node can take.
 pub fn no_node(passed_over: &[PassedOver]) -> Refusal {
     Refusal::new(Class::Failed, codes::NO_NODE, format!("no host can take the replica ({})", told(passed_over)))
         .remedy("fix the problem on one of these hosts, then try again")
 }
 
-/// Why each of them was passed over, as one line.
+/// Formats the reasons why nodes were not chosen as one line.
 pub fn told(passed_over: &[PassedOver]) -> String {
     let reasons: Vec<String> = passed_over.iter().map(|one| format!("{}: {}", one.node, one.reason)).collect();
     reasons.join("; ")
 }
 
-/// The chosen member, and why each other one was passed over, in the order of `candidates`.
+/// Returns the chosen member, and why each other one was not chosen, in the order of `candidates`.
 ///
-/// `seed` decides among the nodes that will do: the same seed and candidates give the same node.
+/// The choice among suitable nodes is random, but the same `seed` and candidates always give the same node.
 pub fn choose(
     candidates: &[Candidate],
     request: &PlacementRequest,
@@ -224,7 +226,7 @@ pub fn choose(
         .zip(objections)
         .filter(|(candidate, _)| Some(candidate.member) != chosen)
         .map(|(candidate, why)| {
-            // Name both reasons: the present obstacle, and the one that remains after it.
+            // Report the quarantine too, because it remains after the other obstacle is fixed.
             let quarantine = candidate.quarantine.as_ref().map(|why| format!("is quarantined because it {why}"));
             let reasons: Vec<String> = why.into_iter().chain(quarantine).collect();
             let reason =
@@ -235,7 +237,7 @@ pub fn choose(
     (chosen, report)
 }
 
-/// Why `candidate` cannot take a replica, if it cannot.
+/// Returns why `candidate` cannot take the replica, or `None` if it can.
 pub fn objection(candidate: &Candidate, request: &PlacementRequest) -> Option<String> {
     if candidate.witness {
         return Some("is a witness".to_owned());

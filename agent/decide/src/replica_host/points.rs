@@ -1,8 +1,8 @@
-//! Which change sets stay as recovery points, and which replica is read back next.
+//! Decides which change sets are retained as recovery points, and which replicas are due for verification.
 //!
-//! As in Hyper-V the newest point is listed with a number of older ones an hour apart; what changed between them
-//! becomes part of the next one. The holder decides it by its own monotonic clock: order and retention go by sequence,
-//! the senders' clocks are display.
+//! As in Hyper-V, a replica has its newest point and a number of older ones an hour apart. Changes in between are
+//! merged into the next point. The replica host uses its own monotonic clock for this. Order and retention follow
+//! sequence numbers; the senders' timestamps are for display.
 
 use std::time::Duration;
 
@@ -13,30 +13,29 @@ use landfall_proto::message::point::{Point, PointState};
 use crate::codes;
 use crate::vms::reason::{Reasons, Verdict};
 
-/// Whether a change set that is applied now stays as a point. `since` is how long ago the last one that stays was
-/// applied; `None` if there is none. Half a cycle of `frequency` too early is as good as half a cycle too late.
+/// Returns true if a change set applied now is retained as a recovery point. `since` is the age of the last retained
+/// point, if any. The `interval` is rounded to the nearest cycle of `frequency`.
 pub fn stays(since: Option<Duration>, interval: Duration, frequency: Duration) -> bool {
     since.is_none_or(|since| since + frequency.min(interval) / 2 >= interval)
 }
 
-/// The assumed age of the last point that stays, if the holder did not see it applied because it got the replica from
-/// another node or has restarted. The senders' clocks give the time until the newest point, at most one interval.
+/// Estimates the age of the last retained point after the replica host has restarted or taken over the replica. Uses
+/// the senders' timestamps of that point and the newest one, capped at `interval`.
 pub fn credited(newest: UnixMillis, last: UnixMillis, interval: Duration) -> Duration {
     Duration::from_millis(newest.0.saturating_sub(last.0)).min(interval)
 }
 
-/// How many seconds of a VM would be lost if it were brought up now: the age of the newest of `points`, oldest first,
-/// that can be. `None` if none can.
+/// Returns the age in seconds of the newest usable point, which a failover now would lose. `points` is oldest first.
 pub fn recoverable_rpo(points: &[Point], now: UnixMillis) -> Option<u64> {
     Some(now.0.saturating_sub(recoverable(points)?.taken_at.0) / 1000)
 }
 
-/// The newest of `points`, oldest first, that can be brought up.
+/// Returns the newest point that a failover can use. `points` is sorted oldest first.
 pub fn recoverable(points: &[Point]) -> Option<&Point> {
     points.iter().rev().find(|point| point.state == PointState::Listed)
 }
 
-/// The nodes whose copies have `point` whole, as far as they know: each lists the same content, and no damage in it.
+/// Returns the nodes whose copies list `point` with the same content and no known damage.
 pub fn whole_at<'a>(point: &Point, copies: impl Iterator<Item = (MemberId, &'a [Point])>) -> Vec<MemberId> {
     let is_whole = |other: &Point| {
         (other.sequence, other.root) == (point.sequence, point.root) && other.state == PointState::Listed
@@ -48,15 +47,16 @@ fn has_passed(span: Duration, since: UnixMillis, now: UnixMillis) -> bool {
     u128::from(now.0.saturating_sub(since.0)) >= span.as_millis()
 }
 
-/// The replicas that are due to be read back, given when the oldest byte of each was read; the oldest first.
+/// Returns the replicas due for verification, most overdue first. `read_at` has each replica's oldest verification
+/// time.
 pub fn due(read_at: impl Iterator<Item = (VmId, UnixMillis)>, now: UnixMillis, interval: Duration) -> Vec<VmId> {
     let mut due: Vec<_> = read_at.filter(|(_, at)| has_passed(interval, *at, now)).map(|(vm, at)| (at, vm)).collect();
     due.sort();
     due.into_iter().map(|(_, vm)| vm).collect()
 }
 
-/// `verdict`, with a warning if the oldest byte was read too long ago. A reading begins after one `interval`, and may
-/// take another.
+/// Adds a warning to `verdict` if part of the replica has gone unverified for two intervals. Verification starts after
+/// one `interval` and may take another.
 pub fn with_read_back(vm: VmId, read_at: UnixMillis, now: UnixMillis, interval: Duration, verdict: Verdict) -> Verdict {
     if !has_passed(interval.saturating_mul(2), read_at, now) {
         return verdict;

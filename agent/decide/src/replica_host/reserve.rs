@@ -1,4 +1,4 @@
-//! The room that replication leaves for the night, and what is said when it is short.
+//! Computes the disk space that replication reserves for failed-over VMs, and warns when that space runs low.
 
 use landfall_api::shapes::doctor::{Finding, Level};
 use landfall_proto::id::MemberId;
@@ -9,36 +9,38 @@ use landfall_store::settings::{Values, effective};
 use super::share::size;
 use crate::codes;
 
-/// By default this part of a file system is reserved, up to [`DEFAULT_MOST`].
+/// The default reserve is 1/N of a file system, up to [`DEFAULT_MOST`].
 const DEFAULT_PART: u64 = 20;
-/// More would stop replication on large storage that is nearly full, and has worked so for years.
+/// Upper limit of the default reserve. More would stop replication on large storage that routinely runs nearly full.
 const DEFAULT_MOST: u64 = 20 << 30;
 
-/// What fast guests write between two looks at their room.
+/// Lower limit of the critical threshold: the amount that fast guests write between two checks of free space.
 const LAST_LEAST: u64 = 1 << 30;
 
-/// What helps where room is short.
+/// The remedy for low disk space.
 pub const FREE_ROOM: &str =
     "enlarge the storage, or delete old recovery points with `landfall point remove VM --older-than 1d`";
 
-/// The reserve on a file system of `bytes`.
+/// Returns the failover reserve for a file system of `bytes`.
 pub fn of(settings: &Values, bytes: u64) -> u64 {
     let set = effective(settings, "failover_reserve").and_then(|gibibytes| gibibytes.parse::<u64>().ok());
     set.map_or((bytes / DEFAULT_PART).min(DEFAULT_MOST), |gibibytes| gibibytes << 30)
 }
 
-/// Below this much free room, the points of failed-over VMs give way to the guests. On large storage that is half of the
-/// usual reserve, so the alert comes hours before. A larger reserve only makes the alert earlier.
+/// Returns the free space below which the recovery points of failed-over VMs are pruned to keep the guests running.
+///
+/// On large storage this is half of the default reserve, so the alert comes hours earlier. A larger reserve only makes
+/// the alert earlier still.
 pub fn last_of(settings: &Values, bytes: u64) -> u64 {
     (of(settings, bytes) / 2).clamp(LAST_LEAST, DEFAULT_MOST / 2).min(bytes / DEFAULT_PART)
 }
 
-/// Whether points that take `bytes` are worth giving up for guests that have less than their `last` room left.
+/// Returns true if pruning points that use `bytes` frees enough to matter, given the critical `threshold`.
 pub fn is_worth_giving_up(bytes: u64, last: u64) -> bool {
     bytes >= (last / 100).max(1 << 20)
 }
 
-/// What is wrong with the room at one storage location of `member`.
+/// Returns a finding if a storage location of `member` has replicas and less free space than its reserve.
 pub fn finding(state: &State, member: MemberId, room: &StorageRoom) -> Option<Finding> {
     let StorageRoom { storage, free, reserve } = room;
     let here = || state.replicas.values().filter(|one| one.storage == *storage && one.is_kept_at(member));

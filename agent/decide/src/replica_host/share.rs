@@ -1,4 +1,4 @@
-//! How much a primary may still store on a node: by its quota, by what other primaries need, and by the reserve.
+//! Limits how much a primary site may store on a node, by its quota, other primaries' needs and the failover reserve.
 
 use landfall_proto::id::NodeName;
 use landfall_proto::model::Replica;
@@ -7,52 +7,52 @@ use landfall_proto::{Class, Code, Refusal};
 use super::reserve::FREE_ROOM;
 use crate::codes;
 
-/// What helps a VM that keeps no older points.
+/// The remedy for full storage if the VM retains no older recovery points.
 const ENLARGE: &str = "enlarge the storage, or run `landfall storage list` to see what else uses it";
 
-/// What stays free for the next change set of each replica of other primaries.
+/// Space reserved for the next change set of each replica from other primaries.
 const KEPT_FOR_EACH: u64 = 256 << 20;
 
-/// No more than this part of a file system is kept free for them.
+/// At most 1/N of a file system is reserved for other primaries.
 const KEPT_PART: u64 = 10;
 
-/// How much a primary may still store, and what limits it.
+/// The space that a primary site may still use on a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Room {
-    /// The bytes.
+    /// The remaining space.
     pub bytes: u64,
-    /// The node on which they are counted.
+    /// The node to which the allowance applies.
     pub node: NodeName,
-    /// What its replicas take there, with what they are about to.
+    /// The bytes that the primary's replicas use or are about to use on the node.
     pub taken: u64,
-    /// What limits it.
+    /// The limit that determines the allowance.
     pub limit: Limit,
 }
 
-/// What limits a primary.
+/// A limit on a primary site's disk space.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Limit {
-    /// Its quota, of so many bytes.
+    /// The primary's quota in bytes.
     Quota(u64),
-    /// So many bytes of the file system are kept for other primaries.
+    /// The bytes of the file system that are reserved for other primaries.
     Kept(u64),
-    /// So many bytes of the file system are reserved for failovers.
+    /// The bytes of the file system that are reserved for failovers.
     Reserve(u64),
 }
 
-/// The bytes that are kept free for so many replicas of other primaries, on a file system of `size`.
+/// Returns the space to reserve for `others` replicas of other primaries on a file system of `size`.
 pub fn kept(size: u64, others: usize) -> u64 {
     KEPT_FOR_EACH.saturating_mul(others as u64).min(size / KEPT_PART)
 }
 
-/// Whether a primary that takes `own` must leave that room to the primaries that take `others`: the room is for those
-/// that take less than the average.
+/// Returns true if a primary that uses `own` bytes must leave the reserved space to the others. Only primaries with
+/// below-average usage may use it.
 pub fn must_leave(own: u64, others: &[u64]) -> bool {
     let together: u128 = others.iter().copied().map(u128::from).sum();
     !others.is_empty() && u128::from(own) * others.len() as u128 >= together
 }
 
-/// A size for people.
+/// Formats a size in MiB, GiB or TiB, rounded down to one decimal.
 pub fn size(bytes: u64) -> String {
     let (unit, shift) =
         [("TiB", 40), ("GiB", 30)].into_iter().find(|(_, shift)| bytes >> shift > 0).unwrap_or(("MiB", 20));
@@ -60,7 +60,7 @@ pub fn size(bytes: u64) -> String {
     format!("{}.{} {unit}", tenths / 10, tenths % 10)
 }
 
-/// Why the replication of `replica` to the cluster `here` waits, whose changes have `needed` more room. Both sites show it.
+/// Returns the error for changes of `replica` that need more space than `site` allows. Both sites display it.
 pub fn refusal(replica: &Replica, here: &str, needed: u64, room: &Room) -> Refusal {
     let primary = &replica.primary;
     let lack = format!("the changes need at least {}, and {} are available", size(needed), size(room.bytes));
@@ -77,7 +77,7 @@ pub fn refusal(replica: &Replica, here: &str, needed: u64, room: &Room) -> Refus
             format!("the next changes do not fit because the last {} are reserved for other primary sites", size(kept)),
             format!("free disk space in the storage location of {node}"),
         ),
-        // A fault of the disk, so that a node with more room takes the replica over.
+        // Report this as a disk failure, so that a node with more space takes over the replica.
         Limit::Reserve(reserve) => {
             let message = format!(
                 "the storage of {node} at {here} is too full for the next changes (the last {} are reserved for \

@@ -1,6 +1,7 @@
-//! Whether a primary may take the replica of another one over, and what stays of it.
+//! Decides whether a primary site may take over another primary's replica, and how long the old data is retained.
 //!
-//! Every entry that names no trust group is in `DEFAULT`, so that group does not show that two primaries belong together.
+//! Authorization entries without a trust group are all in `DEFAULT`, so that group does not show that two primaries are
+//! related.
 
 use std::time::Duration;
 
@@ -14,22 +15,22 @@ use crate::codes;
 use crate::operations::silence::SILENT_AFTER;
 use crate::vms::health_rules::late;
 
-/// For how long the newest point of a replaced primary stays: its owner notices within a week, and it takes room.
+/// How long a replaced primary's newest point is retained. Its operator should notice within a week, and it uses space.
 const RETAINED_FOR: Duration = Duration::from_secs(7 * 24 * 3600);
 
-/// Until when the point of a primary stays that was replaced at `replaced_at`.
+/// Returns when the retained point of a primary that was replaced at `replaced_at` expires.
 pub fn retained_until(replaced_at: UnixMillis) -> UnixMillis {
     UnixMillis(replaced_at.0.saturating_add(RETAINED_FOR.as_millis() as u64))
 }
 
-/// Whether a primary still sends. `is_late` is about its newest point, if it has one; `is_hindered` says that this site
-/// cannot take its data, and `is_heard` that it was heard lately.
+/// Returns true if a primary is still replicating. `is_late` refers to its newest point, if any. `is_hindered` means
+/// that this site cannot accept its data, and `is_heard` that it was in contact recently.
 fn sends(is_late: Option<bool>, is_hindered: bool, is_heard: bool) -> bool {
     is_late.map_or(is_heard, |is_late| !is_late || (is_hindered && is_heard))
 }
 
-/// Refuses to replace a primary that still sends, unless an operator of the cluster `here` has named the trust group.
-/// `heard_ago` is the time since that primary's last message.
+/// Fails if the current primary is still replicating, unless the replica is paused, stopped or in an explicit trust
+/// group. `heard_ago` is the time since that primary's last message.
 pub fn check(
     replica: &Replica,
     holder: &HolderFigures,

@@ -1,4 +1,4 @@
-//! When a guest is asked to freeze its file systems for an application-consistent point.
+//! Decides when to freeze a guest's file systems for an application-consistent recovery point.
 
 use std::time::Duration;
 
@@ -6,38 +6,39 @@ use landfall_proto::id::UnixMillis;
 
 use crate::replica_host::points;
 
-/// The pause after a failure, in cycles and at most in time: a failed freeze stalls the guest too.
+/// Number of cycles to wait after a failed freeze, which also stalls the guest. `RETRY_DELAY_MAX` caps the delay.
 const RETRY_CYCLES: u32 = 10;
 const RETRY_MOST: Duration = Duration::from_secs(300);
 
-/// What a sender knows of such points.
+/// A sender's record of attempts to create application-consistent points.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct History {
-    /// The newest one that was acknowledged.
+    /// The time of the newest acknowledged application-consistent point.
     pub made: Option<UnixMillis>,
-    /// The first and the last failure since.
+    /// The times of the first and the latest failure since the last success.
     pub failed: Option<(UnixMillis, UnixMillis)>,
 }
 
-/// Also if the clock was set back: a time in the future must not hold points off.
+/// Returns the absolute time difference, so that setting the clock back does not suppress points.
 fn apart(then: UnixMillis, now: UnixMillis) -> Duration {
     Duration::from_millis(now.0.abs_diff(then.0))
 }
 
 impl History {
-    /// Whether the cycle at `now` is to make one. By the holder's rule for older points, so that both fall together.
+    /// Returns true if this cycle should freeze the guest. Uses the replica host's rule for retaining points, so that
+    /// the two schedules coincide.
     pub fn is_due(&self, every: Duration, frequency: Duration, now: UnixMillis) -> bool {
         let pause = RETRY_MOST.min(frequency * RETRY_CYCLES);
         points::stays(self.made.map(|made| apart(made, now)), every, frequency)
             && self.failed.is_none_or(|(_, last)| apart(last, now) >= pause)
     }
 
-    /// Records a try.
+    /// Records the outcome of a freeze attempt.
     pub fn tried(&mut self, succeeded: bool, now: UnixMillis) {
         self.failed = (!succeeded).then(|| (self.failed.map_or(now, |(first, _)| first), now));
     }
 
-    /// Whether two in a row are missing.
+    /// Returns true if freezes have been failing for a whole interval, so that two consecutive points are missing.
     pub fn is_overdue(&self, every: Duration, now: UnixMillis) -> bool {
         self.failed.is_some_and(|(first, _)| apart(first, now) >= every)
     }

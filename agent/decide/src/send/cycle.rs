@@ -1,62 +1,61 @@
-//! When a sender sends, and what it does after a failure.
+//! Schedules a sender's replication cycles and its retries after failures.
 
 use std::time::Duration;
 
 use landfall_proto::id::VmId;
 use landfall_proto::seam::Time;
 
-/// Tries at the same node before the CAP is asked again. Hyper-V retries "a few times"; the first try after a break
-/// often meets the old connection's end, the second one meets the node.
+/// Attempts at the same node before the CAP is asked for the replica's location. Hyper-V retries "a few times". The
+/// first attempt after an outage often hits the dead connection, and the second reaches the node.
 pub const TRIES_BEFORE_ASKING: u32 = 3;
 
-/// Tries before the CAP is asked, if the last one got no answer: each of them waits for a handshake.
+/// Attempts before the CAP is asked if the node is unreachable. Fewer, because each waits for a handshake timeout.
 pub const TRIES_WITHOUT_ANSWER: u32 = 2;
 
-/// The longest wait between two tries.
+/// Maximum delay between attempts.
 const BACK_OFF_MAX: Duration = Duration::from_secs(30);
 
-/// The first wait after a failure.
+/// The delay after the first failure.
 const BACK_OFF_FIRST: Duration = Duration::from_millis(200);
 
-/// The longest time over which the cycles of VMs are spread: a second for each VM of a full host.
+/// Maximum period over which the VMs' cycles are staggered: one second per VM on a full host.
 const SPREAD_MAX: Duration = Duration::from_secs(60);
 
-/// The pace of one sender: a cycle each interval, never two at the same time.
+/// The schedule of one sender: one cycle per interval, never overlapping.
 #[derive(Clone, Debug)]
 pub struct Cycle {
     interval: Duration,
     due: Time,
     missed: u64,
-    /// By how much the beat moves forward when the first cycle has ended.
+    /// How much earlier the schedule moves after the first cycle.
     shift: Duration,
 }
 
 impl Cycle {
-    /// A pace that begins immediately.
+    /// Creates a schedule whose first cycle is due immediately.
     pub fn starting(now: Time, interval: Duration) -> Self {
         Self { interval, due: now, missed: 0, shift: Duration::ZERO }
     }
 
-    /// The same with a beat of its own for `vm` after the first cycle, so that senders that start together do not stay
-    /// together.
+    /// Adds a per-VM offset after the first cycle, so that senders which start together do not stay synchronized.
     pub fn spread(self, vm: VmId) -> Self {
         // Hashed, because the ids of cloned VMs may differ in one digit.
         let [high, low, ..] = *blake3::hash(vm.0.as_bytes()).as_bytes();
         Self { shift: self.interval.min(SPREAD_MAX) * u32::from(u16::from_be_bytes([high, low])) / (1 << 16), ..self }
     }
 
-    /// When the next cycle is due.
+    /// Returns when the next cycle is due.
     pub fn due(&self) -> Time {
         self.due
     }
 
-    /// Intervals in which no cycle could begin, because the one before took longer.
+    /// Returns the number of cycles that were skipped because the previous one was still running.
     pub fn missed(&self) -> u64 {
         self.missed
     }
 
-    /// Records that the cycle that was due has ended. A late one pushes the next to the following beat, so that cycles
-    /// never overlap and never bunch up; each beat that went by is a missed cycle.
+    /// Records the end of a cycle and schedules the next. Start times that have already passed are skipped and counted
+    /// as missed, so cycles never overlap or bunch up.
     pub fn ended(&mut self, now: Time) {
         let late = now.since(self.due);
         let beats = u64::try_from(late.as_nanos() / self.interval.as_nanos().max(1)).unwrap_or(u64::MAX);
@@ -68,16 +67,16 @@ impl Cycle {
     }
 }
 
-/// What to do after the `failures`-th failure in a row.
+/// How to retry after a failure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Again {
-    /// How long to wait first.
+    /// The delay before the retry.
     pub after: Duration,
-    /// Whether to ask the CAP where the replica is, instead of the same node once more.
+    /// Whether to ask the CAP for the replica's location instead of retrying the same node.
     pub ask_cap: bool,
 }
 
-/// How a try failed.
+/// Where an attempt to send failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Failure {
     /// The node could not be reached, or has stalled.
@@ -88,8 +87,8 @@ pub enum Failure {
     Here,
 }
 
-/// The next try after `failures` failures in a row, the last one `how`; `jitter` in 0..=255 spreads the senders of a
-/// site apart. A node that a second try cannot reach has most likely died: the CAP knows more than a third one would.
+/// Plans the retry after `failures` consecutive failures, with exponential backoff. `jitter` staggers a site's senders.
+/// A node that is unreachable twice has probably died, so the CAP is asked instead of a third attempt.
 pub fn again(failures: u32, how: Failure, jitter: u8) -> Again {
     let doubled = BACK_OFF_FIRST.saturating_mul(1 << failures.saturating_sub(1).min(16));
     let wait = doubled.min(BACK_OFF_MAX);

@@ -1,4 +1,4 @@
-//! What the images of replicated VMs are: what is committed, beside what a node's VM service reports.
+//! Compares the committed image formats of replicated VMs with those that a node's VM service reports.
 
 use std::collections::BTreeMap;
 
@@ -6,7 +6,7 @@ use landfall_proto::id::{DiskFormat, DiskTarget};
 use landfall_proto::model::Primary;
 use landfall_vm::service::{ImageFormat, KnownImage, VmReport};
 
-/// What the images of a replicated VM are committed to be.
+/// Returns the committed format and size of each image of a replicated VM.
 pub fn committed(primary: &Primary) -> Vec<KnownImage> {
     let known = |(target, format): (&DiskTarget, &DiskFormat)| {
         let disk = primary.vm.disks.iter().find(|disk| disk.target == *target)?;
@@ -15,7 +15,7 @@ pub fn committed(primary: &Primary) -> Vec<KnownImage> {
     primary.formats.0.iter().filter_map(known).collect()
 }
 
-/// Whether a VM service that knew nothing of `known` has mistaken an image's format.
+/// Returns true if the VM service, without being given `known`, detected a different format for any image.
 pub fn is_misread(report: &VmReport, known: &[KnownImage]) -> bool {
     let is_other = |known: &KnownImage| {
         report.images.iter().any(|image| image.target == known.target && image.format != known.format)
@@ -23,8 +23,8 @@ pub fn is_misread(report: &VmReport, known: &[KnownImage]) -> bool {
     known.iter().any(is_other)
 }
 
-/// The formats that are still to be committed: of disks that were added, or whose replication began under an older
-/// version or by a failover.
+/// Returns the formats that have yet to be committed. These belong to disks that were added, or whose replication was
+/// started by an older version or by a failover.
 pub fn unrecorded(primary: &Primary, report: &VmReport) -> BTreeMap<DiskTarget, DiskFormat> {
     let is_new = |target: &DiskTarget| {
         !primary.formats.0.contains_key(target) && primary.vm.disks.iter().any(|disk| disk.target == *target)

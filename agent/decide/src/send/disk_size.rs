@@ -1,8 +1,7 @@
-//! A disk that is too large, or has another size than its replica.
+//! Checks for disks that are too large or whose size differs from their replica's.
 //!
-//! One that has grown is followed automatically: its replica is made larger as soon as both clusters have committed
-//! that (`send/senders/disk_layout.rs`), and until then there is nothing for anybody to do. One that shrank is a mistake more
-//! often than not, and what is beyond its new end would be lost: an operator decides.
+//! Growth is handled automatically: the replica is enlarged once both sites have committed the new size. Shrinking is
+//! usually a mistake and would lose the data beyond the new end, so an operator must decide.
 
 use landfall_proto::feature;
 use landfall_proto::id::{DiskTarget, Fqdn};
@@ -14,10 +13,10 @@ use landfall_replica::image::tree::{check_size, size_text};
 
 use crate::codes;
 
-/// The largest disk below [`feature::HUGE_DISKS`].
+/// Maximum disk size at levels below [`feature::HUGE_DISKS`].
 pub const ORDINARY_BYTES: u64 = 4 << 40;
 
-/// Refuses `disks` unless `site`, which speaks `level`, can replicate their sizes.
+/// Fails if any of `disks` has a size that `site` cannot replicate at its compatibility `level`.
 pub fn check_limits(disks: &[DiskSpec], site: &Fqdn, level: Level) -> Result<(), Refusal> {
     disks.iter().try_for_each(|disk| check_size(&disk.target, disk.bytes))?;
     let Some(huge) = disks.iter().find(|disk| disk.bytes > ORDINARY_BYTES && level < feature::HUGE_DISKS) else {
@@ -34,12 +33,12 @@ pub fn check_limits(disks: &[DiskSpec], site: &Fqdn, level: Level) -> Result<(),
     )))
 }
 
-/// Whether a sender's `fault` lasts until a person mends it.
+/// Returns true if a sender's error persists until an operator fixes it.
 pub fn needs_a_person(fault: &Refusal) -> bool {
     [codes::DISK_RESIZED, codes::SHRUNK, codes::DISK_SIZE, codes::FORMAT_UNCLEAR].contains(&fault.code.as_str())
 }
 
-/// Whether the disk `target` has as many bytes as its replica.
+/// Fails if the disk `target` differs in size from its replica.
 pub fn check(target: &DiskTarget, replica: u64, disk: u64) -> Result<(), Refusal> {
     let refusal = match disk.cmp(&replica) {
         std::cmp::Ordering::Equal => return Ok(()),
@@ -52,7 +51,7 @@ pub fn check(target: &DiskTarget, replica: u64, disk: u64) -> Result<(), Refusal
         }
         std::cmp::Ordering::Less => {
             let message = format!("disk '{target}' has shrunk to {disk} bytes, but its replica has {replica}");
-            // After a revert to a snapshot, "old size" alone could mean either.
+            // Give the exact size, because "the old size" is ambiguous after reverting to a snapshot.
             let remedy = format!("use `virsh blockresize VM {target} {replica}B` or similar to {SHRUNK_REMEDY}");
             Refusal::new(Class::Refused, codes::DISK_RESIZED, message).remedy(remedy)
         }

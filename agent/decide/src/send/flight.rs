@@ -1,25 +1,25 @@
-//! What becomes of a change set that was captured, and of which it is not known whether the other side lists it.
+//! Decides what to do with an in-flight change set: one that was captured but not acknowledged.
 
 use landfall_proto::Code;
 use landfall_proto::message::data::{ChangeSet, Staged, Tip};
 use landfall_proto::model::DiskSpec;
 
-/// What becomes of it when a session has been opened.
+/// The action for an in-flight change set after reconnecting to the replica host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fate {
-    /// It is listed there: only the answer was lost.
+    /// The replica host has the change set. Only the acknowledgement was lost.
     Listed,
-    /// It can still be applied there.
+    /// The replica host can still apply the change set.
     Resend,
-    /// Its base is not there, so another one is captured.
+    /// The change set's base or disks no longer match, so a new one must be captured.
     Drop,
 }
 
-/// The fate of `flight` at a holder whose newest point is `newest` and which has `staged`; the VM has `disks` now.
+/// Decides what to do with `flight`, given the replica host's `newest` point and `staged` data and the VM's `disks`.
 ///
-/// A set without a point below it is the difference to what was filled in at one node, and no number says whether that
-/// is what this node has. Only its own staged beginning proves that it is the same node; a fill that lost pages since
-/// is found by the root.
+/// A change set without a base point is relative to the initial data on one particular node, which no sequence number
+/// identifies. Only a partly staged copy of the same change set proves that this is that node. If the initial data has
+/// since lost pages, the root hash check detects it.
 pub fn fate(flight: &ChangeSet, newest: Option<Tip>, staged: Option<Staged>, disks: &[DiskSpec]) -> Fate {
     if newest == Some(flight.tip) {
         return Fate::Listed;
@@ -30,18 +30,18 @@ pub fn fate(flight: &ChangeSet, newest: Option<Tip>, staged: Option<Staged>, dis
     if based && same_disks { Fate::Resend } else { Fate::Drop }
 }
 
-/// How far a sender goes back when the holder refuses a change set.
+/// How a sender recovers when the replica host rejects a change set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Back {
-    /// Nowhere: the same set is sent again.
+    /// Send the same change set again.
     Resend,
-    /// To another instant.
+    /// Capture a new change set.
     Recapture,
-    /// To a comparison of hashes: what is known of the other side is wrong.
+    /// Resync by comparing hashes, because the sender's view of the replica is wrong.
     Compare,
 }
 
-/// How far to go back after a refusal with `code`. One that is not about the set leaves it as it is.
+/// Chooses the recovery for an error `code`. Errors unrelated to the change set cause a plain resend.
 pub fn back(code: Option<Code>) -> Back {
     match code {
         Some(Code::RootMismatch) => Back::Compare,

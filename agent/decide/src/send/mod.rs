@@ -1,4 +1,4 @@
-//! The sending end: when to send, how fast, and what to do after a failure.
+//! Decisions on the sending side of replication: when to send, how fast, and how to recover from failures.
 
 pub mod application;
 pub mod cycle;

@@ -4,14 +4,14 @@ use landfall_proto::id::{SenderEpoch, UnixMillis};
 use landfall_proto::model::PromotionId;
 use serde::{Deserialize, Serialize};
 
-/// What the other hosts of the site say about a VM.
+/// Whether the site's other hosts have a VM.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum OtherHosts {
-    /// All answer, and none has the VM.
+    /// All are reachable, and none has the VM.
     Without,
-    /// All answer, and one has a definition. It could run the VM too briefly for anybody to notice.
+    /// All are reachable, and at least one has the VM defined. That host could run the VM too briefly to be noticed.
     WithDefinition,
-    /// One does not answer.
+    /// At least one host is unreachable.
     Unreachable,
 }
 
@@ -24,16 +24,17 @@ pub struct Observation {
     pub is_running: bool,
     /// Changes when another host sends the VM.
     pub sender_epoch: SenderEpoch,
-    /// The planned failover that barred the VM on all hosts.
+    /// The planned failover that blocks starts of the VM on all hosts, if any.
     pub departure: Option<PromotionId>,
-    /// What the other hosts said.
+    /// Whether other hosts had the VM.
     pub other_hosts: OtherHosts,
-    /// When a host last came into sight or left it. That shows an outage between two observations.
+    /// When a host last became reachable or unreachable. This reveals an outage between two observations.
     pub hosts_changed_at: Option<UnixMillis>,
 }
 
 impl Observation {
-    /// Whether the VM may have run through another qcow2 front since `before`.
+    /// Returns true if, since `before`, the VM may have run through another host's qcow2 front (the image that holds a
+    /// raw disk's dirty bitmaps).
     pub fn may_have_used_other_front(&self, before: &Self) -> bool {
         let is_same_run = self.run == before.run;
         if (is_same_run && self.is_running && before.is_running)
@@ -47,7 +48,7 @@ impl Observation {
         self.sender_epoch != before.sender_epoch || (!was_alone && self != before)
     }
 
-    /// Whether the VM, which is off here, may have run on a host that was unreachable `before`.
+    /// Returns true if the VM, which is off here, may have run on a host that was unreachable in `before`.
     pub fn may_have_run_unseen(&self, before: &Self) -> bool {
         before.other_hosts == OtherHosts::Unreachable && self.run == before.run && self != before
     }

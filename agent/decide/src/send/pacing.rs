@@ -1,8 +1,7 @@
-//! How fast a sender writes: a token bucket, and what part of a cluster's limit one node has.
+//! Bandwidth limiting for senders: a token bucket, and each node's share of the cluster's limit.
 //!
-//! A cluster's limit is divided by the nodes that send, as the committed state names them: no node needs to ask another
-//! one before it sends, so that all of them together stay below it also while they cannot reach each other. The price
-//! is that a node's unused share is lost.
+//! The limit is divided evenly among the sending nodes in the committed state. Nodes need not coordinate, so the total
+//! stays below the limit even during a partition. In exchange, a node's unused share is lost.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -13,28 +12,28 @@ use landfall_store::State;
 
 use crate::failover::own_points::next_destination;
 
-/// What may be caught up after a pause, in time: a busy machine wakes a sender late, and in ten seconds this is 2.5 %
-/// of what the limit allows.
+/// Maximum unused time that a sender may make up, since a busy machine wakes it late. Over ten seconds, this is 2.5% of
+/// the limit.
 pub const CATCH_UP: Duration = Duration::from_millis(250);
 
-/// For how long one piece may keep a line: short, so that several senders take turns and a burst stays small.
+/// How long one chunk may occupy the link. It is short, so that senders take turns and bursts stay small.
 const PIECE_TIME: Duration = Duration::from_millis(20);
 
-/// The smallest piece: below two packets a limit costs more in work than it saves.
+/// Minimum chunk size. Below two packets, the overhead of pacing outweighs its benefit.
 const PIECE_LEAST: u64 = 2 * 1024;
 
-/// The largest: a tenth of a session's window is on its way meanwhile.
+/// Maximum chunk size. About a tenth of a session's window is in flight at that size.
 const PIECE_MOST: u64 = 64 * 1024;
 
-/// When the line is free again.
+/// A token bucket, stored as the time at which the link is next free.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Bucket {
     free_at: Time,
 }
 
 impl Bucket {
-    /// Reserves the line for `bytes` at `rate` bytes a second; returns how long to wait before writing them. The next
-    /// caller waits until these have passed.
+    /// Reserves the link for `bytes` at `rate` bytes per second, and returns how long to wait before writing them. The
+    /// next caller queues behind this reservation.
     pub fn take(&mut self, now: Time, bytes: u64, rate: u64) -> Duration {
         let earliest = Time(now.0.saturating_sub(CATCH_UP));
         let begin = self.free_at.max(earliest);
@@ -44,18 +43,19 @@ impl Bucket {
     }
 }
 
-/// The bytes that are written in one piece at `rate` bytes a second.
+/// Returns the number of bytes to write at once at `rate` bytes per second.
 pub fn piece(rate: u64) -> usize {
     let bytes = u128::from(rate) * PIECE_TIME.as_micros() / 1_000_000;
     u64::try_from(bytes).unwrap_or(u64::MAX).clamp(PIECE_LEAST, PIECE_MOST) as usize
 }
 
-/// What one of `senders` nodes may take of a cluster's limit of `rate` bytes a second.
+/// Returns the share of each of `senders` nodes in a cluster-wide limit of `rate` bytes per second.
 pub fn share(rate: Option<u64>, senders: usize) -> Option<u64> {
     rate.map(|rate| (rate / (senders as u64).max(1)).max(1))
 }
 
-/// Into how many shares the limit goes: one for each node that sends primaries, and one for each that serves a failback.
+/// Returns the number of shares of the limit: one per node that replicates VMs, plus one per node that sends
+/// failed-over VMs for a failback or reversal.
 pub fn sending_nodes(state: &State) -> usize {
     let is_free =
         |primary: &&Primary| primary.rivals.is_empty() && primary.stopped.is_none() && primary.paused.is_none();

@@ -1,4 +1,5 @@
-//! For how long an instant of a VM is held. Storage that is slower than expected gets longer after each expiry.
+//! Chooses how long a point-in-time view of a VM's disks is held open. The timeout doubles after each expiry, to
+//! accommodate slow storage.
 
 use std::time::Duration;
 
@@ -9,20 +10,21 @@ use landfall_vm::standstill::hold_for;
 use crate::codes;
 use crate::operations::causes::span;
 
-/// The longest hold. Other jobs of the VM wait for it, and a dead agent's instant lasts so long.
+/// Maximum timeout. The VM's other jobs wait for the view, and a dead agent's view lasts this long.
 const HOLD_MOST: Duration = Duration::from_secs(3600);
 
-/// What one sender has learnt of the VM's storage.
+/// The minimum timeout that one sender has learned from earlier expiries.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Patience(Duration);
 
 impl Patience {
-    /// The hold for an instant of `disks`.
+    /// Returns how long to hold a point-in-time view of `disks`.
     pub fn hold(self, disks: &[DiskSpec]) -> Duration {
         hold_for(disks).max(self.0)
     }
 
-    /// The cause of a reading that has failed after `took`: if its `hold` had ended, the failure only follows from that.
+    /// Returns the error to report for a read that failed after `took`. If `hold` had expired, doubles the timeout and
+    /// reports the expiry as the cause.
     pub fn explain(&mut self, failure: Refusal, hold: Duration, took: Duration) -> Refusal {
         if !has_expired(hold, took) {
             return failure;
@@ -36,12 +38,12 @@ impl Patience {
     }
 }
 
-/// Whether a `hold` has ended by the time that a reading `took`. The service's clock began a moment before ours.
+/// Returns true if `hold` had expired after `took`. Allows 10%, because the VM service's timer started earlier.
 pub fn has_expired(hold: Duration, took: Duration) -> bool {
     took >= hold - hold / 10
 }
 
-/// A fault that has kept a VM without a point for some intervals. If it should have passed, waiting is no remedy any more.
+/// Rewrites the remedy of a normally transient error that has blocked recovery points for several intervals.
 pub fn lasting(fault: Refusal) -> Refusal {
     if !codes::passes(&fault.code) {
         return fault;

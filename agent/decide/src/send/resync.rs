@@ -1,8 +1,8 @@
-//! Why both sides of a VM are compared, and whether that waits for the cluster's window.
+//! Decides why a VM needs a resync, and whether the resync waits for the configured window.
 //!
-//! A comparison reads both sides once and sends what differs; it removes no recovery point. Ordinary causes (a
-//! migration, a new home, a grown disk, an operator's request) never wait. Unexpected ones (a lost index, a replica of
-//! another history) wait for `auto_resync`, as in Hyper-V, so that an operator can check first.
+//! A resync reads both sides once and sends the differences. It removes no recovery point. Ordinary causes (a
+//! migration, a new replica host, a grown disk, an operator's request) never wait. Unexpected ones (a lost index, a
+//! diverged replica) wait for `auto_resync`, as in Hyper-V, so that an operator can investigate first.
 
 use landfall_proto::id::UnixMillis;
 use landfall_proto::message::data::Tip;
@@ -11,37 +11,37 @@ use landfall_store::settings::{AutoResync, TimeOfDay, Zoned};
 const DAY_MS: u64 = 24 * 3600 * 1000;
 const MINUTE_MS: u64 = 60 * 1000;
 
-/// How a sender's indexes agree with what the holder has newest.
+/// How a sender's hash indexes relate to the replica host's newest data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Indexes {
-    /// There is one for each disk.
+    /// Every disk has an index.
     Whole,
-    /// A disk is new, or has another size.
+    /// A disk was added or resized.
     Reshaped,
-    /// They describe parts that the holder does not have.
+    /// The indexes include batches that the replica host does not have.
     Ahead,
-    /// One is missing or cannot be read.
+    /// An index is missing or unreadable.
     Lost,
 }
 
-/// Why both sides are compared.
+/// The reason for a resync.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ResyncReason {
-    /// An operator asked.
+    /// An operator requested the resync.
     Asked,
     /// This node has not sent the VM before.
     NewSender,
-    /// Another node has sent it since this one did.
+    /// Another node has sent the VM since this node last did.
     SentElsewhere,
-    /// The replica has content and no point: a first copy was cut off, or a new home has old files.
+    /// The replica has data but no point: initial replication was interrupted, or a new replica host has old files.
     Unfinished,
-    /// The replica has points, and what it has newest is not what it should be.
+    /// The replica has points, but its newest data was damaged or modified.
     Doubted,
-    /// A disk was added or has another size.
+    /// A disk was added or resized.
     Reshaped,
-    /// What was sent last went to a node that does not receive the VM any more, and this one does not have it.
+    /// The last change set went to a former replica host, and the current one lacks it.
     NewHome,
-    /// The parts there are not those that this node has sent.
+    /// The batches on the replica host are not those that this node sent.
     OtherParts,
     /// The sender's index is gone.
     IndexLost,
@@ -50,7 +50,7 @@ pub enum ResyncReason {
 }
 
 impl ResyncReason {
-    /// Why, one word.
+    /// Returns the machine-readable code of the reason.
     pub fn code(self) -> &'static str {
         match self {
             Self::Asked => "asked",
@@ -66,7 +66,7 @@ impl ResyncReason {
         }
     }
 
-    /// Why, a sentence.
+    /// Returns a human-readable description of the reason.
     pub fn sentence(self) -> &'static str {
         match self {
             Self::Asked => "an operator requested it",
@@ -82,16 +82,17 @@ impl ResyncReason {
         }
     }
 
-    /// Whether it waits for the window.
+    /// Returns true if the resync must wait for the `auto_resync` window.
     pub fn waits(self) -> bool {
         matches!(self, Self::IndexLost | Self::Diverged)
     }
 }
 
-/// Why a comparison is needed before the next capture; `None` if the replica is empty, so that there is nothing to
-/// compare with. `acknowledged` is the newest point that this sender knows to be acknowledged in this relationship,
-/// `new_home` whether what it sent last went to other nodes than the one that receives now, `listed` whether the
-/// replica lists points though it names none as the newest.
+/// Returns why a resync is needed before the next capture, or `None` if the replica is empty.
+///
+/// `acknowledged` is the newest point that this sender knows to be acknowledged since replication was enabled.
+/// `new_holder` is true if the last change set went to other nodes than the current replica host. `listed` is true if
+/// the replica has points even though it reports no newest one.
 pub fn because(
     asked: bool,
     acknowledged: Option<Tip>,
@@ -118,14 +119,14 @@ pub fn because(
     })
 }
 
-/// Whether a comparison that waits may begin at `now`.
+/// Returns true if `now` is within the `auto_resync` window.
 pub fn resync_due(now: UnixMillis, window: Zoned<AutoResync>) -> bool {
     let minute = window.zone.local(now).0 % DAY_MS / MINUTE_MS;
     let of = |time: TimeOfDay| u64::from(time.hour) * 60 + u64::from(time.minute);
     match window.windows {
         AutoResync::Always => true,
         AutoResync::Never => false,
-        // Over midnight, if it ends earlier in the day than it begins.
+        // A window that ends earlier in the day than it starts spans midnight.
         AutoResync::Between(from, until) if of(from) > of(until) => minute >= of(from) || minute < of(until),
         AutoResync::Between(from, until) => (of(from)..of(until)).contains(&minute),
     }

@@ -1,4 +1,7 @@
-//! How much a sender spools at a time, and when rounds of parts are closed by a point.
+//! Sizes a sender's spool files, and decides when a large transfer can finish with a recovery point.
+//!
+//! A transfer that does not fit into one spool is sent in batches (parts). As in live migration, each round of batches
+//! sends what the guest wrote during the previous round, until the rest fits into one change set.
 
 use std::time::Duration;
 
@@ -8,24 +11,26 @@ use landfall_proto::{Class, Refusal};
 
 use crate::codes;
 
-/// One VM takes this share of the available room, so that the others still get theirs.
+/// One VM may use 1/N of the available spool space, which leaves space for the others.
 const SHARE: u64 = 4;
-/// The most that an ordinary cycle reads and spools: a minute of a hard disk. Less would cut gaps into the trails of busy VMs.
+/// Maximum bytes that a normal cycle reads and spools: one minute of hard disk throughput. A lower limit would leave
+/// gaps in the rewind journals of busy VMs.
 pub const CYCLE_MOST: u64 = 8 << 30;
-/// The largest part: 7 s of a hard disk, and 3 min of a line of 50 Mbit/s.
+/// Maximum batch size: 7 s of hard disk throughput, or 3 min on a 50 Mbit/s link.
 const PART_MOST: u64 = 1 << 30;
-/// A holder has each part twice for a moment, so a part is at most this share of its VM, or else [`PART_SMALL`].
+/// A batch is at most 1/N of its VM, or [`PART_SMALL`] if that is more, because the replica host briefly stores it
+/// twice.
 const PARTS_OF_VM: u64 = 8;
 const PART_SMALL: u64 = 32 << 20;
-/// The smallest spool. With less room than this, nothing is sent.
+/// Minimum spool size. Nothing is sent if less space is available.
 const SPOOL_LEAST: u64 = 32 << 10;
 
-/// The room of one part of a VM whose disks have `vm_bytes`. Two fit into its share: one is read while another is sent.
+/// Returns the batch size for a VM of `vm_bytes`. Two batches fit into its share, so one is read while another is sent.
 pub fn part_bytes(available: u64, vm_bytes: u64) -> u64 {
     share(available / 2).min((vm_bytes / PARTS_OF_VM).clamp(PART_SMALL, PART_MOST))
 }
 
-/// Whether a second part may be spooled. The smallest spool can be more than a VM's share.
+/// Returns true if a second batch may be spooled. With little space, the minimum spool exceeds a VM's share.
 pub fn reads_ahead(available: u64) -> bool {
     available >= SHARE * SPOOL_LEAST
 }
@@ -34,26 +39,26 @@ fn share(available: u64) -> u64 {
     (available / SHARE).clamp(SPOOL_LEAST, CYCLE_MOST)
 }
 
-/// The largest spool. The rest is for the logs of its indexes, and for the small cycles of other VMs.
+/// Returns the maximum spool size, which leaves space for index logs and the small cycles of other VMs.
 fn largest(available: u64) -> u64 {
     available - available / 16
 }
 
-/// Whether a round of `bytes` is so much smaller than the one `before` that another is worth its time.
+/// Returns true if a round of `bytes` is enough smaller than the one `before` to justify another round.
 pub fn shrinks(bytes: u64, before: u64) -> bool {
     bytes < before - before / 4
 }
 
-/// With how large a spool an instant may become a point.
+/// The spool size limit for turning a point-in-time view into a recovery point.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Closing {
-    /// With none: it only tells what was written.
+    /// Create no point. The view only identifies the blocks that were written.
     Never,
-    /// With so many bytes. If more was written, nothing is read.
+    /// Spool up to this many bytes. If the guest wrote more, read nothing.
     Within(u64),
-    /// With so many bytes, however much has to be read for it.
+    /// Spool up to this many bytes, however much has to be read.
     Largest(u64),
-    /// With all that fits, and no round follows if that is too little: the holder takes no parts.
+    /// Spool as much as fits. No round follows if that is too little, because the replica host does not accept batches.
     Only,
 }
 
@@ -63,25 +68,25 @@ struct Round {
     took: Duration,
 }
 
-/// The latest rounds of one sender.
+/// The sizes and durations of a sender's latest rounds.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Rounds {
     began: Option<Time>,
     bytes: u64,
     last: Option<Round>,
     before_last: Option<Round>,
-    /// Whether the last instant could not be read, so that a round comes first.
+    /// Whether the last point-in-time view was too large to spool, so that another round must come first.
     has_failed: bool,
 }
 
 impl Rounds {
-    /// Counts a part of `bytes`, whose reading began `at`.
+    /// Adds a batch of `bytes`, whose read started `at` the given time, to the current round.
     pub fn count(&mut self, bytes: u64, at: Time) {
         self.began.get_or_insert(at);
         self.bytes += bytes;
     }
 
-    /// Ends the round that is under way, if one is.
+    /// Ends the current round, if any.
     pub fn end(&mut self, now: Time) {
         if let Some(began) = self.began.take() {
             let round = Round { bytes: std::mem::take(&mut self.bytes), took: now.since(began) };
@@ -89,18 +94,19 @@ impl Rounds {
         }
     }
 
-    /// Records that an instant was too large to be read.
+    /// Records that a point-in-time view was too large to spool.
     pub fn failed(&mut self) {
         self.has_failed = true;
     }
 
-    /// Records a point of `bytes`. After a large one the next is tried in the same way, without waiting for two rounds.
+    /// Records a recovery point of `bytes`. After a large one, the next may use the maximum spool without two rounds
+    /// first.
     pub fn closed(&mut self, bytes: u64, available: u64) {
         let round = self.last.filter(|_| bytes > share(available)).map(|last| Round { bytes, ..last });
         *self = Self { last: round, before_last: round, ..Self::default() };
     }
 
-    /// How the next instant may be closed.
+    /// Returns the spool limit for the next point-in-time view, and clears a recorded overflow.
     pub fn closing(&mut self, available: u64) -> Closing {
         match self.last_unless(shrinks) {
             _ if std::mem::take(&mut self.has_failed) => Closing::Never,
@@ -109,12 +115,12 @@ impl Rounds {
         }
     }
 
-    /// The last round, unless it `is_smaller` than the one before.
+    /// Returns the last round if there was one before it and `is_smaller` is false for their sizes.
     fn last_unless(&self, is_smaller: fn(u64, u64) -> bool) -> Option<Round> {
         self.last.filter(|last| self.before_last.is_some_and(|before| !is_smaller(last.bytes, before.bytes)))
     }
 
-    /// Why `vm` gets no point, if its rounds do not shrink.
+    /// Returns an error if `vm` cannot get a recovery point because its rounds neither shrink nor fit into a spool.
     pub fn fault(&self, vm: VmId, available: u64) -> Option<Refusal> {
         let last = self
             .last_unless(|bytes, before| bytes < before - before / 20)

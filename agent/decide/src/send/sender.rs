@@ -1,4 +1,5 @@
-//! Which node of the primary's cluster sends a VM: the one where the VM is, once the last one has let go of it.
+//! Decides which node of the primary site sends a VM: the node that has the VM, once the previous sender has released
+//! the role. A node that claims the role while another has it is recorded as a rival.
 
 use std::time::Duration;
 
@@ -13,28 +14,30 @@ pub const CONFLICT_GRACE: Duration = Duration::from_secs(5);
 /// The VM as this node's VM service sees it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Here {
-    /// Since when it has been here.
+    /// When the VM appeared on this node.
     pub since: Time,
-    /// Whether it runs.
+    /// Whether the VM is running.
     pub running: bool,
-    /// Whether it is a definition, which a migration or a dead host may leave behind. A VM's folder is the VM itself.
+    /// Whether this is a definition, which a migration or dead host can leave behind, rather than the VM's directory.
     pub is_definition: bool,
 }
 
-/// What this node should commit about its part.
+/// The change to the sender role that this node should commit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// Claim the role; `down` says that the present sender is considered dead.
+    /// Claim the sender role.
     Claim {
-        /// Whether the present sender is down.
+        /// Whether the current sender is considered dead.
         down: bool,
     },
-    /// Give up the role, or the rivalry.
+    /// Give up the sender role, or withdraw a rival claim.
     Release,
 }
 
-/// The next step of `me`. `here` is `None` only if a running VM service says that the VM is not here; a service that
-/// does not answer proves nothing, and is not asked about here. `sender_down` is the owner's judgement of the sender.
+/// Returns the next step for `me`. `sender_down` is the leader's verdict on the current sender.
+///
+/// `local` must be `None` only if the VM service confirms that the VM is absent. An unreachable service proves nothing,
+/// so do not call this function in that case.
 pub fn next(primary: &Primary, me: MemberId, here: Option<Here>, sender_down: bool, now: Time) -> Option<Step> {
     let rival = primary.rivals.contains(&me);
     let Some(here) = here else {
@@ -46,15 +49,15 @@ pub fn next(primary: &Primary, me: MemberId, here: Option<Here>, sender_down: bo
     match primary.sender {
         Some(sender) if sender == me => None,
         None => Some(Step::Claim { down: false }),
-        // A stopped VM changes its sender only by release: that the old sender seems dead proves nothing about the VM.
+        // A stopped VM changes sender only by release, because a seemingly dead sender may still be running it.
         Some(_) if sender_down && here.running => Some(Step::Claim { down: true }),
         Some(_) if sender_down || rival => None,
         Some(_) => (now.since(here.since) >= CONFLICT_GRACE).then_some(Step::Claim { down: false }),
     }
 }
 
-/// The next step of a node that has only a definition of the VM. It gives way to a node that runs the VM, which has become
-/// a rival. So the sender is always the node that has run it last.
+/// Returns the next step for a node on which the VM is defined but not running. Such a node yields to a rival that runs
+/// the VM, so the sender is always the node that ran it last.
 fn next_with_definition(primary: &Primary, me: MemberId) -> Option<Step> {
     let is_rival = primary.rivals.contains(&me);
     match primary.sender {
@@ -66,8 +69,8 @@ fn next_with_definition(primary: &Primary, me: MemberId) -> Option<Step> {
     }
 }
 
-/// The next step of `me` if the sender is silent to it but the owner does not consider it lost. The owner does so after
-/// `down_after`; if it takes longer, the sender is alive and the VM is on two nodes.
+/// Returns the next step if `me` cannot reach the sender but the leader has not declared it down. If that lasts longer
+/// than `down_after`, the sender is alive and the VM is on two nodes.
 pub fn overruled(primary: &Primary, me: MemberId, here: Option<Here>, down_after: Duration, now: Time) -> Option<Step> {
     let long = here.is_some_and(|here| now.since(here.since) >= down_after + CONFLICT_GRACE);
     if long { next(primary, me, here, false, now) } else { None }

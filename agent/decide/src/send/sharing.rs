@@ -1,13 +1,14 @@
-//! How a long reading shares its VM with other programs. libvirt refuses them much while a job is open.
+//! Inserts pauses between the libvirt jobs of a long disk read. While a job is open, libvirt rejects many operations by
+//! other programs on the VM.
 
 use std::time::Duration;
 
 use landfall_proto::seam::Time;
 
-/// For so long a reading may have the VM nearly to itself: most are over by then.
+/// How long a read may run without pauses. Most reads finish within this time.
 const HEAD_START: Duration = Duration::from_secs(60);
 
-/// The jobs of one reading.
+/// Tracks the jobs of one read in order to limit their share of the time.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Sharing {
     first: Option<Time>,
@@ -15,7 +16,7 @@ pub struct Sharing {
 }
 
 impl Sharing {
-    /// Whether the VM is left alone for half of the time by `now`.
+    /// Returns true if the read has run long enough to be limited to half of the time.
     pub fn is_halved(&self, now: Time) -> bool {
         self.first.is_some_and(|first| now.since(first) > HEAD_START)
     }
@@ -28,7 +29,7 @@ impl Sharing {
         }
     }
 
-    /// How long the next job has to wait. The time in which a part was sent counts.
+    /// Returns how long the next job must wait. Time spent sending a batch counts towards the pause.
     pub fn pause(&self, now: Time) -> Duration {
         self.free_until.since(now)
     }

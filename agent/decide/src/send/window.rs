@@ -1,8 +1,7 @@
-//! Monitoring windows: from when until when statistics are counted.
+//! Monitoring windows: the periods over which replication statistics are accumulated.
 //!
-//! A window begins at `monitoring_start_time`, and the others follow from it, `monitoring_interval` after one another
-//! (Hyper-V page, section 1: MonitoringInterval and MonitoringStartTime). Both are in UTC, so that no window is longer
-//! or shorter than another where clocks are put forward and back.
+//! Windows are aligned to `monitoring_start_time` and last `monitoring_interval`, like Hyper-V's MonitoringStartTime
+//! and MonitoringInterval. They use UTC, so that daylight saving time does not change their length.
 
 use std::time::Duration;
 
@@ -12,28 +11,28 @@ use landfall_store::settings::TimeOfDay;
 
 const MINUTE_MS: u64 = 60 * 1000;
 
-/// One window.
+/// A monitoring window.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Window {
-    /// Its first moment.
+    /// The start of the window (inclusive).
     pub from: UnixMillis,
-    /// The first moment of the next one.
+    /// The end of the window (exclusive).
     pub until: UnixMillis,
 }
 
-/// What was counted in one cycle that has ended.
+/// The measurements of one completed replication cycle.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Ended {
-    /// Intervals in which none could begin meanwhile.
+    /// Number of cycles that were skipped while this one ran.
     pub missed: u64,
     /// Bytes of disk content sent.
     pub bytes: u64,
-    /// From when it was due until it was acknowledged.
+    /// The time from when the cycle was due until it was acknowledged.
     pub latency: Duration,
 }
 
-/// The window that `now` is in, if one begins at `start` and each lasts `interval`. Windows that do not divide a day
-/// are counted from `start` on the first day of 1970, so that every node has the same ones.
+/// Returns the window that contains `now`. Windows are counted from `start` on 1970-01-01, so all nodes agree even if
+/// `interval` does not divide a day.
 pub fn window(now: UnixMillis, start: TimeOfDay, interval: Duration) -> Window {
     let interval = u64::try_from(interval.as_millis()).unwrap_or(u64::MAX).max(1);
     let start = (u64::from(start.hour) * 60 + u64::from(start.minute)) * MINUTE_MS;
@@ -47,18 +46,17 @@ pub fn window(now: UnixMillis, start: TimeOfDay, interval: Duration) -> Window {
     Window { from: UnixMillis(from), until: UnixMillis(until) }
 }
 
-/// No statistics yet, counted from `now` on.
+/// Returns empty statistics that start at `now`.
 pub fn begun(now: UnixMillis, window: Window) -> Statistics {
     Statistics { since: now, until: window.until, ..Statistics::default() }
 }
 
-/// What becomes of `statistics` in the window of now. `None` if they still count, or else new ones, from zero: a
-/// boundary has passed since they were begun.
+/// Returns empty statistics for `window` if `statistics` belong to an earlier window, and `None` otherwise.
 pub fn next(statistics: &Statistics, window: Window) -> Option<Statistics> {
     (statistics.since < window.from).then(|| begun(window.from, window))
 }
 
-/// `statistics` with one more cycle.
+/// Returns `statistics` with `cycle` added.
 pub fn counted(statistics: &Statistics, cycle: &Ended) -> Statistics {
     let latency = u64::try_from(cycle.latency.as_millis()).unwrap_or(u64::MAX);
     Statistics {

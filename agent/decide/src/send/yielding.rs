@@ -1,36 +1,36 @@
-//! How fast a running VM's disks are read directly: as fast as possible, while its own requests stay quick.
+//! Throttles direct reads of a running VM's disks, so that they run as fast as the guest's I/O latency allows.
 
 use landfall_vm::instant::DiskWaits;
 
-/// A request that takes less than this is quick, however quick the others were. In nanoseconds.
+/// Lower limit of the baseline latency in nanoseconds. Faster requests never count as slow.
 const QUICK: u64 = 1_000_000;
-/// The longest pause after a read, as a multiple of the time that it has taken.
+/// The longest pause after a read, as a multiple of the read's duration.
 const PAUSE_MOST: u32 = 7;
-/// For so many looks a guest that completes no request may be stuck in one, rather than idle.
+/// Number of samples for which a guest that completes no request is assumed to be blocked rather than idle.
 const STUCK_LOOKS: u32 = 6;
 
-/// How a reader goes on.
+/// The pace at which a disk is read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Speed {
     /// Several reads at a time.
     Full,
-    /// One read at a time. After each it pauses for so many times as long as the read has taken.
+    /// One read at a time, each followed by a pause of this multiple of its duration.
     Yielding(u32),
 }
 
-/// What a reader has seen of the guest.
+/// Adapts the read speed to the guest's observed I/O latency.
 #[derive(Clone, Copy, Debug)]
 pub struct Yielding {
     last: DiskWaits,
-    /// What a request of the guest takes without the reader, in nanoseconds.
+    /// The guest's request latency without the reader, in nanoseconds.
     usual: u64,
     speed: Speed,
-    /// At how many looks in a row the guest had completed no request.
+    /// Number of consecutive samples in which the guest completed no request.
     silent_looks: u32,
 }
 
 impl Yielding {
-    /// The guest has had these `waits` before the first read.
+    /// Creates a throttle from the guest's I/O counters before the first read.
     pub fn begin(waits: DiskWaits) -> Self {
         Self {
             last: waits,
@@ -40,7 +40,8 @@ impl Yielding {
         }
     }
 
-    /// One step slower if the guest's requests since the last look have taken twice as long as usual, else one faster.
+    /// Slows down one step if the guest's latency since the last sample exceeds twice the baseline. Otherwise speeds
+    /// up.
     pub fn look(&mut self, waits: DiskWaits) -> Speed {
         let requests = waits.requests.saturating_sub(self.last.requests);
         self.silent_looks = if requests == 0 { self.silent_looks.saturating_add(1) } else { 0 };
@@ -51,7 +52,7 @@ impl Yielding {
         let is_slow = recent > 2 * self.usual.max(QUICK);
         self.last = waits;
         self.speed = match self.speed {
-            // The disk is nearly all the guest's, so it is not the reader that makes it slow.
+            // The reader is barely using the disk, so it is not the cause. Raise the baseline.
             Speed::Yielding(PAUSE_MOST) if is_slow => {
                 self.usual = recent;
                 self.speed

@@ -1,4 +1,4 @@
-//! Whether a site's VMs fit into the memory of the nodes that have their replicas, and on which of them each starts.
+//! Checks whether a site's VMs fit into the memory of their replica hosts, and chooses the node on which each starts.
 
 use std::collections::BTreeMap;
 
@@ -7,41 +7,42 @@ use landfall_proto::model::Replica;
 use landfall_store::State;
 use serde::{Deserialize, Serialize};
 
-/// More virtual processors for each thread are slow, but start.
+/// Number of vCPUs per hardware thread above which a node counts as overcommitted. VMs still start, but run slowly.
 const PROCESSORS_A_THREAD: u32 = 4;
 
-/// What a node has for the VMs of other sites.
+/// The resources that a node can provide to the VMs of other sites.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Offer {
     /// Bytes of memory.
     pub memory: u64,
-    /// The threads of its processors.
+    /// Number of hardware threads.
     pub threads: u32,
 }
 
 impl Offer {
-    /// Of a node with `total` bytes, of which its running VMs take `own`. A tenth stays for the host.
+    /// Computes the capacity of a node with `total` bytes, of which its running VMs use `own`. Reserves 10% for the
+    /// host.
     pub fn of(total: u64, own: u64, threads: u32) -> Self {
         Self { memory: (total - total / 10).saturating_sub(own), threads }
     }
 }
 
-/// The nodes that are up, each with its offer if it makes one. A node without one takes everything.
+/// The capacity of each node that is up. A node that reports none is treated as unlimited.
 pub type Offers = BTreeMap<MemberId, Option<Offer>>;
 
-/// Where VMs start.
+/// An assignment of VMs to the nodes on which they start.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Fit {
     /// The node of each VM that fits.
     pub nodes: BTreeMap<VmId, MemberId>,
-    /// The VMs that do not.
+    /// The VMs that fit on no node.
     pub left_over: Vec<VmId>,
-    /// The memory and the processors that the VMs take of each node, with those that are left over at their holders.
+    /// The memory and vCPUs assigned to each node. VMs that do not fit are charged to their replica hosts.
     pub taken: BTreeMap<MemberId, (u64, u32)>,
 }
 
 impl Fit {
-    /// The nodes that would have too many virtual processors, and how many.
+    /// Returns the nodes that would have too many vCPUs, each with its vCPU count.
     pub fn crowded<'a>(&'a self, offers: &'a Offers) -> impl Iterator<Item = (MemberId, u32)> + 'a {
         self.taken.iter().filter_map(|(member, (_, processors))| {
             let offer = (*offers.get(member)?)?;
@@ -50,14 +51,14 @@ impl Fit {
     }
 }
 
-/// The replicas of `peer` in boot order.
+/// Returns the replicas of `peer` in boot order.
 pub fn in_order<'a>(state: &'a State, peer: &Fqdn) -> Vec<&'a Replica> {
     let mut replicas: Vec<&Replica> = state.replicas.values().filter(|replica| replica.primary == *peer).collect();
     replicas.sort_by_key(|replica| (state.site.boot(replica.vm.id).order, &replica.vm.name));
     replicas
 }
 
-/// The memory of `vm` by the site's plan; 0 if that does not have it.
+/// Returns the memory size of `vm` from the site's plan, or 0 if the plan lacks the VM.
 pub fn memory(state: &State, vm: VmId) -> u64 {
     need(state, vm).0
 }
@@ -66,7 +67,7 @@ fn need(state: &State, vm: VmId) -> (u64, u32) {
     state.site.plans.get(&vm).map_or((0, 0), |plan| (plan.profile.memory, plan.profile.processors))
 }
 
-/// Gives each of `replicas`, in their order, to its holder, or else to its other copy.
+/// Assigns each of `replicas`, in order, to its replica host or, if that lacks memory, to a node with a second copy.
 pub fn fit<'a>(state: &State, replicas: impl IntoIterator<Item = &'a Replica>, offers: &Offers) -> Fit {
     let (mut fit, mut left_over) = (Fit::default(), Vec::new());
     let take = |fit: &mut Fit, member, (memory, processors): (u64, u32)| {
@@ -96,7 +97,7 @@ pub fn fit<'a>(state: &State, replicas: impl IntoIterator<Item = &'a Replica>, o
     fit
 }
 
-/// The nodes whose replicas would take all that they offer. A new replica goes elsewhere if it can.
+/// Returns the nodes whose replicas would use all their memory. Placement avoids these nodes if possible.
 pub fn full(state: &State, offers: &Offers) -> Vec<MemberId> {
     let held = |member| {
         let replicas = state.replicas.values().filter(|replica| replica.holder == member);

@@ -1,4 +1,4 @@
-//! What protecting a site takes of the line and of each host, by what its VMs hold and write.
+//! Estimates the bandwidth and disk space needed to protect a site, from its VMs' data sizes and write rates.
 
 use std::collections::BTreeMap;
 
@@ -12,25 +12,25 @@ use crate::codes;
 use crate::replica_host::share::size;
 
 const DAY_SECONDS: u64 = 24 * 3600;
-/// Writes that were counted for less say little about a day.
+/// Minimum observation time for a write rate to be representative of a day.
 pub const TELLING_SECONDS: u64 = 3600;
-/// A longer first copy is better carried.
+/// Duration of initial replication above which seeding from a portable disk is suggested.
 const SEED_AFTER_SECONDS: u64 = 3 * DAY_SECONDS;
-/// The part that is sent, and the next one.
+/// Maximum spool space: the batch being sent plus the next one.
 const SPOOLS_MOST: u64 = 2 << 30;
 
-/// A VM that is protected, or would be.
+/// A VM included in the estimate, whether or not it is protected yet.
 #[derive(Clone, Debug)]
 pub struct CountedVm {
-    /// Its identity.
+    /// The VM's UUID.
     pub id: VmId,
-    /// Its name.
+    /// The VM's name.
     pub name: String,
-    /// What its host says of it.
+    /// The disk usage and write rate that the VM's host reports.
     pub usage: VmUsage,
-    /// Whether it has a replica, whose room is taken already.
+    /// Whether the VM already has a replica, whose disk space is then not counted again.
     pub is_replicated: bool,
-    /// How many hourly points it keeps.
+    /// Number of hourly recovery points that the VM retains.
     pub recovery_points: u8,
 }
 
@@ -40,7 +40,7 @@ impl CountedVm {
         Some(share(writes.bytes, DAY_SECONDS, writes.seconds))
     }
 
-    /// What it changes in so many hours, which is never more than its disks.
+    /// Returns the bytes that the VM changes in `hours`, capped at the size of its disks.
     fn changed_in(&self, hours: u64) -> u64 {
         share(self.daily_bytes().unwrap_or(0), hours, 24).min(self.usage.disk_bytes)
     }
@@ -49,7 +49,7 @@ impl CountedVm {
         if self.is_replicated { 0 } else { self.usage.data_bytes }
     }
 
-    /// Its data with 9 MiB of hashes for each GiB, and its hourly points.
+    /// Returns the space that a new replica needs: the data, 9 MiB of hashes per GiB, and the hourly points.
     fn replica_bytes(&self) -> u64 {
         let points =
             if self.is_replicated { 0 } else { self.changed_in(1).saturating_mul(self.recovery_points.into()) };
@@ -76,7 +76,7 @@ fn sum(vms: &[CountedVm], bytes: impl Fn(&CountedVm) -> u64) -> u64 {
     vms.iter().map(bytes).fold(0, u64::saturating_add)
 }
 
-/// The sums for `vms`, on a line of `line_kbit`. `there` is the other site's room, if that is known.
+/// Computes the estimate for `vms` on a link of `line_kbit`. `remote` is the other site's free space, if known.
 pub fn estimate(vms: &[CountedVm], line_kbit: Option<u64>, there: Option<&SiteRoom>) -> SiteEstimate {
     let daily_bytes = sum(vms, |vm| vm.daily_bytes().unwrap_or(0));
     let needed_kbit = daily_bytes.div_ceil(125 * DAY_SECONDS);
@@ -118,14 +118,14 @@ fn hosts_here(vms: &[CountedVm]) -> Vec<HostEstimate> {
         needed_bytes: sum(&vms, |vm| vm.usage.indexes.lasting_bytes)
             .saturating_add(sum(&vms, |vm| vm.usage.data_bytes).min(SPOOLS_MOST)),
         rewind_day_bytes: 0,
-        // VMs that lack room for their logs wait for each other.
+        // Use the maximum rather than the sum, because VMs take turns if their logs do not all fit.
         outage_week_bytes: vms.iter().map(|vm| vm.changed_in(7 * 24)).max().unwrap_or(0),
         free_bytes: vms.iter().map(|vm| vm.usage.indexes.available_bytes).min(),
     };
     by_host.into_iter().map(host).collect()
 }
 
-/// Replicas are placed at random, so each host gets an equal share.
+/// Estimates the needs of the other site's hosts. Replicas are placed at random, so each host gets an equal share.
 fn hosts_there(vms: &[CountedVm], there: Option<&SiteRoom>) -> Vec<HostEstimate> {
     let there = there.filter(|there| !there.hosts.is_empty());
     let hosts = there.map_or(1, |there| there.hosts.len() as u64);
@@ -134,9 +134,9 @@ fn hosts_there(vms: &[CountedVm], there: Option<&SiteRoom>) -> Vec<HostEstimate>
         is_here: false,
         node: None,
         needed_bytes: share(sum(vms, CountedVm::replica_bytes), copies, hosts),
-        // Old change sets go in batches of a quarter of the period.
+        // Old change sets are pruned in batches of a quarter of the period.
         rewind_day_bytes: share(sum(vms, |vm| vm.daily_bytes().unwrap_or(0)), 5 * copies, 4 * hosts),
-        // A VM's writes lie in its overlay, and in the points of each copy.
+        // A VM's writes are stored in its overlay and in the recovery points of each copy.
         outage_week_bytes: share(sum(vms, |vm| vm.changed_in(7 * 24)), 1 + copies, hosts),
         free_bytes: None,
     };
@@ -175,7 +175,7 @@ fn slow_line(estimate: &SiteEstimate) -> Option<String> {
 
 fn shortage(host: &HostEstimate) -> Option<String> {
     let (node, free) = host.node.as_ref().zip(host.free_bytes)?;
-    // At home, the log of a failback can lie elsewhere.
+    // At the primary site, a failback can put its log on another file system.
     let in_outage = host.needed_bytes.saturating_add(if host.is_here { 0 } else { host.outage_week_bytes });
     let (needed, purpose) = match host.needed_bytes > free {
         true if host.is_here => (host.needed_bytes, "indexes and spool files (set `work_dir` to store them elsewhere)"),
@@ -187,7 +187,7 @@ fn shortage(host: &HostEstimate) -> Option<String> {
         .then(|| format!("{node}{site} has {} free, but needs about {} for {purpose}", size(free), size(needed)))
 }
 
-/// What `doctor` advises from the `estimate` for the VMs that replicate to `site`.
+/// Returns `doctor`'s advice about disk space and bandwidth for the VMs that replicate to `site`.
 pub fn advice(site: &Fqdn, estimate: &SiteEstimate) -> Vec<Finding> {
     let sums = "run `landfall site protect --dry-run` to see the estimate";
     let room = estimate.hosts.iter().filter(|host| !host.is_here).filter_map(shortage);

@@ -1,4 +1,4 @@
-//! Whether a move or a failback fits into the file systems of both sites. The figures come from the sizes of files.
+//! Checks whether both sites have enough disk space for a move or failback. The estimates are based on file sizes.
 
 use std::collections::BTreeMap;
 
@@ -11,10 +11,10 @@ use crate::codes;
 use crate::failover::own_disks::File;
 use crate::replica_host::share::size;
 
-/// The most file systems that one refusal names.
+/// Maximum number of file systems listed in one message.
 const NAMED_MAX: usize = 12;
 
-/// One need for each file system.
+/// Merges `needs` into one entry per file system. Permanent needs add up, while temporary ones take the maximum.
 pub fn add_up(needs: Vec<RoomNeed>) -> Vec<RoomNeed> {
     let mut sums = BTreeMap::<_, RoomNeed>::new();
     for need in needs.into_iter().filter(|need| total(need) > 0 || need.log_bytes > 0) {
@@ -32,10 +32,10 @@ fn total(need: &RoomNeed) -> u64 {
     need.lasting_bytes.saturating_add(need.passing_bytes)
 }
 
-/// The figures of each file system of `site` that is too small for all `needs`.
+/// Describes each file system of `site` that has too little space for `needs`.
 pub fn shortages(site: &Fqdn, needs: Vec<RoomNeed>) -> Vec<String> {
     let figures = |need: &RoomNeed| {
-        // Another site may have chosen the text.
+        // Sanitize the path, because it may come from another site.
         let folder: String = need.folder.chars().filter(|letter| !letter.is_control()).take(200).collect();
         format!(
             "the file system of {folder} on {} at {site} needs up to {}, but has only {} available",
@@ -47,7 +47,7 @@ pub fn shortages(site: &Fqdn, needs: Vec<RoomNeed>) -> Vec<String> {
     add_up(needs).iter().filter(|need| total(need) > need.available_bytes).map(figures).collect()
 }
 
-/// Why a run with these `shortages` does not begin.
+/// Returns the error that blocks an operation with these `shortages`, or `None` if there are none.
 pub fn refusal(shortages: &[String]) -> Option<Refusal> {
     let named = shortages.chunks(NAMED_MAX).next()?.join("; ");
     Some(Refusal::new(Class::Refused, codes::NO_ROOM, format!("not enough disk space for the VMs: {named}")).remedy(
@@ -56,7 +56,7 @@ pub fn refusal(shortages: &[String]) -> Option<Refusal> {
     ))
 }
 
-/// What the plan of a move to `site` says if the site that the VMs leave has these `shortages` for their replicas.
+/// Returns the plan warning for a move to `site` if the source site lacks space for the reverse replicas.
 pub fn without_replicas(site: &Fqdn, shortages: &[String]) -> Option<String> {
     Some(format!(
         "The VMs cannot replicate back: {}. Their recovery points are stored at {site} instead, until you run \
@@ -65,17 +65,17 @@ pub fn without_replicas(site: &Fqdn, shortages: &[String]) -> Option<String> {
     ))
 }
 
-/// A VM that comes home only through a replica there.
+/// A VM that can only fail back through a replica at its home site.
 pub struct ByReplica {
-    /// Its name.
+    /// The VM's name.
     pub name: VmName,
-    /// Why it does not come in rounds.
+    /// Why the VM cannot fail back directly into its own images.
     pub why: String,
-    /// The room of that replica.
+    /// The disk space that the replica needs.
     pub needs: Vec<RoomNeed>,
 }
 
-/// What `doctor` says at `site` if it has no room for the replicas of these `vms`.
+/// Returns a `doctor` warning if `site` lacks the space for the replicas that `vms` need to fail back.
 pub fn no_way_home(site: &Fqdn, vms: &[ByReplica]) -> Option<Finding> {
     let shortages = shortages(site, vms.iter().flat_map(|vm| vm.needs.clone()).collect());
     let named = shortages.chunks(NAMED_MAX).next()?.join("; ");
@@ -95,7 +95,7 @@ pub fn no_way_home(site: &Fqdn, vms: &[ByReplica]) -> Option<Finding> {
     })
 }
 
-/// The most by which the old image `file` grows if it gets the writes of an outage.
+/// Returns the maximum growth of the old image `file` when it receives the writes made during an outage.
 pub fn growth(load: &DiskLoad, file: &File) -> u64 {
     let unallocated = load.data_bytes.saturating_sub(file.allocated_bytes);
     if file.keeps_old_data {
@@ -105,7 +105,7 @@ pub fn growth(load: &DiskLoad, file: &File) -> u64 {
     }
 }
 
-/// What a plan says if the log of a round may fit nowhere at `site`.
+/// Returns a plan warning if `site` may lack the space to log a failback round.
 pub fn short_for_log(site: &Fqdn, needs: &[RoomNeed]) -> Option<String> {
     let logs = needs.iter().map(|need| RoomNeed { passing_bytes: need.log_bytes, ..need.clone() });
     let shortage =

@@ -1,4 +1,4 @@
-//! How a site stands as a whole: what comes next with each peer, when a drill is due, and what `doctor` says of it.
+//! Site-wide decisions: the suggested next step for each paired site, the drill schedule, and `doctor` findings.
 
 pub mod capacity;
 pub mod estimate;
@@ -25,19 +25,19 @@ use crate::codes;
 use crate::failover::network::{cannot_readdress, passed_over};
 use crate::site::run_view::{noun, state_of, vms};
 
-/// For so long after its time a drill still begins. Later it would take memory during the working day.
+/// How late a scheduled drill may still start. Any later, it would use memory during the working day.
 const DRILL_WINDOW_MS: u64 = 6 * 3600 * 1000;
 
-/// For so long a run that was given up is a finding.
+/// How long an aborted site operation is reported as a finding.
 const GIVEN_UP_MS: u64 = 24 * 3600 * 1000;
 
-/// The latest drill of `peer` that has its result.
+/// Returns the latest drill of `peer` that has succeeded or failed, with its run number.
 pub fn last_drill<'a>(state: &'a State, peer: &Fqdn) -> Option<(u64, &'a SiteRun)> {
     let has_result = |run: &SiteRun| matches!(state_of(run), RunState::Succeeded | RunState::Failed);
     state.site.runs_with(peer).find(|(_, run)| run.goal == Goal::Drill && has_result(run))
 }
 
-/// The latest time of the schedule up to `until`, if the schedule and a replica of `peer` were there by then.
+/// Returns the latest scheduled drill time up to `until`, if the schedule and a replica of `peer` existed by then.
 fn scheduled(state: &State, peer: &Fqdn, until: UnixMillis) -> Option<UnixMillis> {
     let time = state.resolved_settings().drill?.last(until);
     let changes = state.settings.history.iter().filter(|change| change.changes.contains_key("drill"));
@@ -46,14 +46,14 @@ fn scheduled(state: &State, peer: &Fqdn, until: UnixMillis) -> Option<UnixMillis
     (has_replica && changes.map(|change| change.at).all(|at| at <= time)).then_some(time)
 }
 
-/// Whether the schedule wants a drill of `peer` now. Peers take turns, since they share the memory.
+/// Returns true if a scheduled drill of `peer` should start now. Peers take turns, because their drills share memory.
 pub fn is_drill_due(state: &State, peer: &Fqdn, now: UnixMillis) -> bool {
     let has_begun = |time| state.site.runs_with(peer).any(|(_, run)| run.goal == Goal::Drill && run.begun_at >= time);
     let is_free = state.site.active().all(|(_, run)| run.peer != *peer && run.goal != Goal::Drill);
     is_free && scheduled(state, peer, now).is_some_and(|time| now.0 - time.0 < DRILL_WINDOW_MS && !has_begun(time))
 }
 
-/// When a drill of `peer` should have begun, if none has run since.
+/// Returns the scheduled time of a drill of `peer` that was missed, if no drill has run since.
 pub fn overdue_since(state: &State, peer: &Fqdn, now: UnixMillis) -> Option<UnixMillis> {
     let time = scheduled(state, peer, UnixMillis(now.0.saturating_sub(DRILL_WINDOW_MS)))?;
     let counts =
@@ -61,18 +61,18 @@ pub fn overdue_since(state: &State, peer: &Fqdn, now: UnixMillis) -> Option<Unix
     (!state.site.runs_with(peer).any(|(_, run)| counts(run))).then_some(time)
 }
 
-/// The VMs that were failed over from `peer` to their home.
+/// Returns the VMs that were failed over from `peer` back to this site, their home.
 pub fn home_again<'a>(state: &'a State, peer: &'a Fqdn) -> impl Iterator<Item = VmId> + 'a {
     let is_it = move |vm: &VmId| state.homes.contains(vm) && state.vm(*vm).peer() == Some(peer);
     state.failovers().filter(|vm| vm.promotion.is_some()).map(|vm| vm.id).filter(is_it)
 }
 
-/// How many VMs one run with `peer` takes.
+/// Returns the maximum number of VMs in one site operation with `peer`.
 pub fn run_limit(state: &State, peer: &Fqdn) -> usize {
     SiteRun::vms_max(state.peers.get(peer).map_or(state.level, |peer| peer.list.level.0.min(state.level)))
 }
 
-/// What helps if there are more VMs than the `most` of a run.
+/// Returns the remedy for having more VMs than the `limit` of one site operation.
 pub fn past_limit(most: usize) -> &'static str {
     match most < SiteRun::VMS_MAX_SINCE_5 {
         true => "upgrade every host of both sites to raise the limit to 2,000 VMs",
@@ -80,7 +80,9 @@ pub fn past_limit(most: usize) -> &'static str {
     }
 }
 
-/// Why a run of `time` leaves a VM out that is gone from its site. Ransomware deletes VMs too, so that must look meant.
+/// Returns why an operation as of `time` skips a VM that was deleted at its primary site.
+///
+/// Ransomware also deletes VMs, so the deletion must look deliberate: the VM was replaced, or has been gone for a day.
 pub fn deleted(state: &State, replica: &Replica, time: UnixMillis, day_ms: u64) -> Option<Refusal> {
     let vm = replica.vm.id;
     let since = state.gone_since(vm).filter(|since| *since <= time)?;
@@ -109,7 +111,7 @@ fn step(need: Need, action: SiteAction, sentence: String) -> Option<SiteStep> {
     Some(SiteStep { need, action, sentence })
 }
 
-/// What comes next with one peer.
+/// Returns the suggested next step for one paired site.
 pub fn next_with(state: &State, peer: &SitePeer) -> Option<SiteStep> {
     let (cap, is_silent) = (&peer.cap, peer.silent_since.is_some());
     let with = if state.peers.len() > 1 { format!(" --peer {cap}") } else { String::new() };
@@ -117,7 +119,7 @@ pub fn next_with(state: &State, peer: &SitePeer) -> Option<SiteStep> {
     let records = || state.primaries.keys().chain(state.replicas.keys()).map(|vm| state.vm(*vm));
     let related = || records().filter(|vm| vm.peer() == Some(cap));
     let guests = || state.guests().filter(|(_, home)| *home == cap).map(|(vm, _)| state.vm(vm));
-    // These run at their home again, and only there can a failback begin.
+    // These VMs run at their home site again, and only that site can start a failback.
     let is_left = guests().any(|vm| vm.rival.is_some());
     let is_split = guests().any(|vm| vm.is_failed_over()) || related().any(|vm| vm.is_home && vm.rival.is_some());
     let is_back = home_again(state, cap).next().is_some();
@@ -185,7 +187,7 @@ pub fn next_with(state: &State, peer: &SitePeer) -> Option<SiteStep> {
     }
 }
 
-/// The most urgent step of the site.
+/// Returns the most urgent suggested step for the whole site.
 pub fn next(state: &State, peers: &[SitePeer], unprotected: &[UnprotectedVm]) -> Option<SiteStep> {
     let count = unprotected.iter().filter(|vm| !vm.is_exempt && vm.fault.is_none()).count();
     let protect = step(
@@ -216,13 +218,13 @@ fn warning(code: &str, about: &impl ToString, message: String, remedy: impl Into
     }
 }
 
-/// The first of `names`, and how many more there are.
+/// Joins the first eight `names`, followed by a count of the rest.
 pub fn named(names: &[String]) -> String {
     let more = if names.len() > 8 { format!(" and {} more", names.len() - 8) } else { String::new() };
     names[..names.len().min(8)].join(", ") + &more
 }
 
-/// What `doctor` finds.
+/// Returns the site-wide `doctor` findings.
 pub fn findings(state: &State, site: &SiteStatus, now: UnixMillis) -> Vec<Finding> {
     let mut found = Vec::new();
     for vm in site.unprotected.iter().filter(|vm| site.protection.is_some() && !vm.is_exempt) {
@@ -257,7 +259,8 @@ pub fn findings(state: &State, site: &SiteStatus, now: UnixMillis) -> Vec<Findin
     found
 }
 
-/// The names of the VMs that have failed in `drill` and still count. A step that fails for the whole run fails them all.
+/// Returns the names of the VMs that failed in `drill` and satisfy `counts`. If a hook script failed the whole drill,
+/// all started VMs count as failed.
 fn failed_in(drill: &RunStatus, counts: impl Fn(VmId) -> bool) -> Vec<String> {
     let by_step = drill.fault.as_ref().is_some_and(|fault| fault.code == StepOutcome::FAILED);
     let failed = drill.vms.iter().filter(|vm| vm.result == RunResult::Failed || (by_step && vm.started_at.is_some()));
@@ -309,7 +312,8 @@ fn of_peer(state: &State, peer: &SitePeer, now: UnixMillis) -> Vec<Finding> {
     found
 }
 
-/// What `doctor` advises without counting it. `runs_commands` says that this node starts whatever a primary names.
+/// Returns `doctor`'s advice, which does not count as a problem. `runs_commands` is true if this node executes the
+/// launch commands that a primary site supplies.
 pub fn advice(state: &State, site: &SiteStatus, runs_commands: bool) -> Vec<Finding> {
     let mut found = Vec::new();
     let staying: Vec<String> = site.unprotected.iter().filter(|vm| !vm.is_exempt).map(|vm| vm.name.clone()).collect();

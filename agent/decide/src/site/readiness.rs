@@ -1,4 +1,4 @@
-//! Whether one site could take over from another: the only place that decides it.
+//! Decides whether one site could take over from another. This is the only source of readiness verdicts.
 
 use std::collections::BTreeMap;
 
@@ -48,24 +48,24 @@ pub fn shared_obstacles(verdict: Readiness) -> Vec<Refusal> {
     verdict.reasons.into_iter().filter_map(share).collect()
 }
 
-/// All that the verdicts depend on.
+/// The inputs to the readiness verdicts.
 #[derive(Clone, Copy, Debug)]
 pub struct Seen<'a> {
-    /// What is committed.
+    /// The committed state.
     pub state: &'a State,
-    /// The site and its peers.
+    /// The status of the site and its peers.
     pub site: &'a SiteStatus,
-    /// Every VM.
+    /// The status of every VM.
     pub vms: &'a [VmStatus],
-    /// The storage locations with less room than their reserve.
+    /// Findings for storage locations with less free space than their reserve.
     pub short_room: &'a [Finding],
-    /// What the VM services have found.
+    /// The problems that the VM services report.
     pub notes: &'a [Note],
-    /// What the replica sites report.
+    /// The obstacles that the replica sites report.
     pub peer_obstacles: &'a PeerObstacles,
 }
 
-/// The reasons of one verdict.
+/// Collects the reasons why a takeover with one peer is not ready.
 struct Against<'a> {
     peer: &'a SitePeer,
     reasons: Vec<Finding>,
@@ -77,7 +77,7 @@ impl Against<'_> {
         self.reasons.push(Finding { level, code: code.to_owned(), about, message, remedy: remedy.to_owned() });
     }
 
-    /// Adds `what`, followed by their names, if there are such VMs.
+    /// Adds a reason that consists of `prefix` and the VMs' names, unless there are no such VMs.
     fn of_vms<'a>(
         &mut self,
         (level, code): (Level, &str),
@@ -93,13 +93,14 @@ impl Against<'_> {
 }
 
 impl Seen<'_> {
-    /// One verdict for each direction in which VMs replicate.
+    /// Returns one verdict for each direction in which VMs replicate.
     pub fn verdicts(&self) -> Vec<Readiness> {
         let both = |peer| [true, false].into_iter().filter_map(move |receives| self.verdict(peer, receives));
         self.site.peers.iter().flat_map(both).collect()
     }
 
-    /// Whether the failed-over VMs would outlive their hosts.
+    /// Returns whether the data of failed-over VMs would survive the loss of a host, or `None` if there are no such
+    /// VMs.
     pub fn host_loss(&self) -> Option<Readiness> {
         let all: Vec<&VmStatus> = self.vms.iter().filter(|vm| self.state.vm(vm.uuid).is_failed_over()).collect();
         let replicas = || all.iter().filter_map(|vm| self.state.replicas.get(&vm.uuid));
@@ -180,7 +181,7 @@ impl Seen<'_> {
 
     fn of_replication(&self, against: &mut Against<'_>, all: &[&VmStatus], receives: bool) {
         let (peer, own) = (against.peer, self.site.unprotected.iter().filter(|vm| !vm.is_exempt));
-        // A peer below level 5 does not say which of them are exempt.
+        // A peer below level 5 does not report which unprotected VMs are exempt.
         let theirs = self.state.site.unexempt.get(&peer.cap).map_or(peer.unprotected.len(), |count| *count as usize);
         let (count, site) = if receives { (theirs, peer.cluster.as_str()) } else { (own.count(), "this site") };
         if count > 0 {
@@ -203,7 +204,7 @@ impl Seen<'_> {
             names(is_late),
             doctor,
         );
-        // That its site is silent is what a takeover is for.
+        // An unreachable primary site is no obstacle, since that is when a takeover is needed.
         let is_broken = |vm: &VmStatus| {
             vm.health_details.iter().any(|one| one.severity == Health::Critical && one.code != codes::PRIMARY_SILENT)
         };
@@ -260,7 +261,7 @@ impl Seen<'_> {
             failed.iter(),
             "run `landfall site report` for the cause",
         );
-        // A drill leaves a VM that is off as it is.
+        // Drills do not boot VMs that are off.
         let runs =
             |vm: &VmStatus| self.state.site.plans.get(&vm.uuid).is_none_or(|plan| plan.profile.off_since.is_none());
         let unproven = all.iter().filter(|vm| vm.proven_at.is_none() && runs(vm)).map(|vm| &vm.name);

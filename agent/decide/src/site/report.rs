@@ -1,4 +1,4 @@
-//! The report of a site run: one HTML file without scripts, for an auditor.
+//! Renders the report of a site operation for auditors, as a single HTML file without scripts.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -19,24 +19,24 @@ section,tr,footer{break-inside:avoid}img{display:block;max-width:100%;max-height
 pre{white-space:pre-wrap;overflow-wrap:anywhere}.verdict{font-size:1.2em;padding:.5em .8em;border:2px solid}.good{color:#17602b}.bad{color:#a3140c}\
 footer p{margin-top:3.5em;border-top:1px solid}@media print{body{margin:0;max-width:none;font-size:10.5pt}}";
 
-/// All that a report says.
+/// The data shown in a report.
 #[derive(Debug)]
 pub struct Report<'a> {
-    /// The run.
+    /// The site operation that the report covers.
     pub run: &'a RunStatus,
     /// The setting `recovery_target`, in seconds.
     pub target_seconds: Option<u64>,
-    /// A PNG file of each VM that has one.
+    /// The available PNG screenshots, by VM.
     pub screenshots: &'a BTreeMap<VmId, Vec<u8>>,
-    /// What has come of the operator's steps.
+    /// The results of the hook scripts.
     pub steps: &'a [(Moment, &'a [StepOutcome])],
-    /// What `doctor` found after the run: names and messages.
+    /// The name and message of each `doctor` finding after the run.
     pub findings: &'a [(String, String)],
-    /// What it found after the run before.
+    /// The `doctor` findings after the previous run.
     pub earlier: &'a [(String, String)],
 }
 
-/// Text as text: guests and other sites write some of it.
+/// Escapes text for HTML. Some of it comes from guests and other sites.
 fn text(text: impl Display) -> String {
     text.to_string().replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('"', "&quot;")
 }
@@ -59,7 +59,7 @@ fn list(title: &str, items: impl IntoIterator<Item = String>) -> String {
 }
 
 impl Report<'_> {
-    /// The file.
+    /// Renders the report as an HTML document.
     pub fn html(&self) -> String {
         let run = self.run;
         let title = text(format!("Landfall {} {}: {}", noun(run.goal), run.id.unwrap_or_default(), run.from));

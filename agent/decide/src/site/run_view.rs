@@ -1,4 +1,4 @@
-//! A site run as everybody is shown it: the command line, the page and the report use these words.
+//! Builds the status and summary text of a site run, shared by the command line, the web page and the report.
 
 use landfall_api::shapes::Utc;
 use landfall_api::shapes::run::{RunResult, RunState, RunStatus, RunVmStatus};
@@ -14,7 +14,7 @@ use super::run::obstacles::{self, stalled};
 use crate::codes;
 use crate::operations::silence::loss_if_died;
 
-/// Seconds for people, in their two largest units.
+/// Formats seconds in their two largest units, such as "3 min 20 s".
 pub fn exact(seconds: u64) -> String {
     match seconds {
         0..60 => format!("{seconds} s"),
@@ -24,12 +24,12 @@ pub fn exact(seconds: u64) -> String {
     }
 }
 
-/// `count` VMs.
+/// Formats a count as "1 VM" or "N VMs".
 pub fn vms(count: usize) -> String {
     if count == 1 { "1 VM".to_owned() } else { format!("{count} VMs") }
 }
 
-/// A goal as a noun.
+/// Returns the noun for a run's goal, such as "drill".
 pub fn noun(goal: Goal) -> &'static str {
     goal.word()
 }
@@ -42,7 +42,7 @@ fn has_proven_nothing(run: &SiteRun) -> bool {
     run.goal == Goal::Drill && run.vms.iter().all(|row| row.progress.proof.is_none())
 }
 
-/// How a run stands. A drill whose VMs are kept has its result before it ends.
+/// Returns the state of `run`. A drill that keeps its VMs running has its result before it ends.
 pub fn state_of(run: &SiteRun) -> RunState {
     let is_kept = run.goal == Goal::Drill && run.options.keep && run.vms.iter().all(|row| row.progress.step.is_over());
     match run {
@@ -53,7 +53,7 @@ pub fn state_of(run: &SiteRun) -> RunState {
     }
 }
 
-/// The run `id`, or one that is planned. The other site has been silent since `silent_since`.
+/// Builds the status of run `id`, or of a plan if `id` is `None`. `silent_since` is when the peer became unreachable.
 pub fn status(state: &State, id: Option<u64>, run: &SiteRun, silent_since: Option<UnixMillis>) -> RunStatus {
     let here = state.cap().unwrap_or(&run.peer).clone();
     let from = if run.arrives && run.goal != Goal::Rewind { run.peer.clone() } else { here.clone() };
@@ -63,7 +63,7 @@ pub fn status(state: &State, id: Option<u64>, run: &SiteRun, silent_since: Optio
         state.site.unprotected.get(&run.peer).filter(|_| matches!(run.goal, Goal::Failover | Goal::Drill));
     let mut status = RunStatus {
         id,
-        // People ask for a restore, and Landfall chooses the way.
+        // Both restore methods are shown as a restore, because Landfall chooses between them.
         goal: if run.goal.is_restore() { Goal::Restore } else { run.goal },
         state: match id {
             None => RunState::Planned,
@@ -105,7 +105,8 @@ pub fn status(state: &State, id: Option<u64>, run: &SiteRun, silent_since: Optio
     status
 }
 
-/// A guest that has not answered counts from its start: how long it was waited for says nothing.
+/// Returns the time until the last VM was ready. For a guest that never responded, its start time is used, because the
+/// timeout is no measurement.
 fn recovery_seconds(run: &SiteRun) -> Option<u64> {
     let rows = || run.taking_part().map(|row| &row.progress);
     let last = rows().filter_map(|row| row.proof.as_ref().map(|(at, _)| *at).or(row.started_at)).max()?;
@@ -113,7 +114,7 @@ fn recovery_seconds(run: &SiteRun) -> Option<u64> {
     rows().all(|row| row.step >= RunStep::Booted).then(|| seconds(first, last))
 }
 
-/// What a run has found of a VM.
+/// Returns the result of a run for one VM.
 pub fn result(progress: &Progress) -> RunResult {
     match progress.step {
         RunStep::LeftOut if progress.stays_off => RunResult::Off,
@@ -229,7 +230,7 @@ fn summary_of_restore(
             format!("{name} is restored to {point}. Its replication is paused until you run `landfall vm resume`.")
         }
         RunState::Succeeded => format!("{name} is restored to {point}, and protected by {peer}."),
-        // The note names the point that undoes it, from just before the first write.
+        // The note, which names the undo point, is set just before the first write.
         _ if progress.note.is_some() => {
             format!("The restore of {name} to {point} failed after writing to its images.")
         }
@@ -249,7 +250,7 @@ fn summary(run: &SiteRun, status: &RunStatus) -> String {
     let report = format!("`landfall site report {} > {what}.html`", status.id.unwrap_or_default());
     let is_here = |row: &RunVm| row.progress.failover.is_some() && row.progress.point.is_none();
     let stays = run.goal == Goal::Failback && run.arrives && run.taking_part().all(is_here);
-    // Such a fault stops nothing, unless the run was given up for it.
+    // A failed hook script is reported separately, unless it caused the run to be canceled.
     let of_step = run.fault.as_ref().filter(|fault| fault.code == StepOutcome::FAILED && !run.cancelled);
     let said = match (status.state, run.goal, run.fault.as_ref().filter(|_| of_step.is_none())) {
         (RunState::Planned, ..) if stays => format!("{all} would be protected by {} again.", status.from),

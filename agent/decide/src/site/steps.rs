@@ -1,4 +1,4 @@
-//! When the operator's steps run, what waits for them, and what they are told.
+//! Decides when hook scripts (`steps.d`) run, which actions wait for them, and what input they receive.
 
 use std::collections::BTreeSet;
 
@@ -16,7 +16,7 @@ use super::warning;
 use crate::codes;
 use crate::failover::network::chosen_here;
 
-/// `orders` of a run that has steps: with those that are due, and without what must wait for them.
+/// Adds the hook scripts that are due to `orders`, and removes the actions that must wait for them.
 pub fn among(state: &State, number: u64, run: &SiteRun, mut orders: Vec<Order>) -> Vec<Order> {
     if run.cancelled || orders.iter().any(|order| matches!(order, Order::Cancel(_))) {
         return orders;
@@ -28,9 +28,9 @@ pub fn among(state: &State, number: u64, run: &SiteRun, mut orders: Vec<Order>) 
     let ready: BTreeSet<_> = ready.collect();
     orders.retain(|order| match order {
         Order::End => !is_due(Moment::End),
-        // A VM that has moved is protected again meanwhile.
+        // Reverse replication of a VM that has moved may start while its hook scripts run.
         Order::Advance(vm, progress, _) if ready.contains(vm) => progress.step == RunStep::Booted,
-        // No step stands between a lost site and its VMs.
+        // The `begin` hook scripts never delay an unplanned failover.
         _ if run.goal == Goal::Failover || !is_due(Moment::Begin) => true,
         _ => order.vm().and_then(|vm| run.row(vm)).is_none_or(|row| row.progress.step != RunStep::Waiting),
     });
@@ -44,7 +44,7 @@ pub fn among(state: &State, number: u64, run: &SiteRun, mut orders: Vec<Order>) 
     orders
 }
 
-/// The standard input of a step. It has nothing that a guest has said.
+/// Returns the JSON for a hook script's standard input. It contains no text supplied by a guest.
 pub fn input(state: &State, number: u64, run: &SiteRun, moment: Moment) -> Value {
     let of = |row: &RunVm| {
         let addresses = chosen_here(state, row.vm, &run.peer);
@@ -63,7 +63,7 @@ pub fn input(state: &State, number: u64, run: &SiteRun, moment: Moment) -> Value
     input
 }
 
-/// What is wrong with the steps of `nodes`. Any of them may be the owner on the night.
+/// Returns findings for hook scripts that are unusable or differ between `nodes`. Any node may lead during a disaster.
 pub fn findings(state: &State, nodes: &[(NodeName, Vec<StepFile>)]) -> Vec<Finding> {
     let mut found = Vec::new();
     let Some((model, its)) = nodes.iter().max_by_key(|(_, steps)| steps.len()) else { return found };

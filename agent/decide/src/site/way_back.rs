@@ -1,4 +1,4 @@
-//! Which site's points `vm restore` takes, and whether it is under way already.
+//! Decides which site's recovery points `vm restore` uses, and whether the same restore is already in progress.
 
 use landfall_api::shapes::Utc;
 use landfall_proto::id::{UnixMillis, VmId};
@@ -7,18 +7,18 @@ use landfall_store::State;
 
 use crate::codes;
 
-/// How a VM has come to this site, which has its points from before that.
+/// The failover or move that brought a VM to this site, which still has the VM's earlier recovery points.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Arrival {
-    /// When.
+    /// When the VM arrived.
     pub at: UnixMillis,
-    /// The point that it has started from, if that is known.
+    /// The recovery point from which the VM started, if known.
     pub from: Option<u64>,
-    /// Whether it is not replicated since.
+    /// Whether the VM is still failed over, meaning that replication has not been reversed.
     pub is_failed_over: bool,
 }
 
-/// `None` for a VM that is replicated from its home, or that does not run here.
+/// Returns how `vm` arrived, or `None` if it is replicated from its home or does not run at this site.
 pub fn arrival(state: &State, vm: VmId) -> Option<Arrival> {
     let record = state.vm(vm);
     if let Some(promotion) = record.promotion.filter(|promotion| !promotion.state.is_over()) {
@@ -31,12 +31,12 @@ pub fn arrival(state: &State, vm: VmId) -> Option<Arrival> {
 }
 
 impl Arrival {
-    /// Whether the points of this site are meant by a restore to `before`, or to a number.
+    /// Returns true if a restore uses this site's points. `before` is `None` for a restore by point number.
     pub fn may_have(&self, before: Option<UnixMillis>) -> bool {
         self.is_failed_over || before.is_some_and(|time| time < self.at)
     }
 
-    /// Refuses a `time` that no point of this site covers.
+    /// Fails if `time` is at or after the VM's arrival, so that no earlier recovery point covers it.
     pub fn refuse_later(&self, vm: VmId, time: UnixMillis) -> Result<(), Refusal> {
         let Some(from) = self.from.filter(|_| time >= self.at) else { return Ok(()) };
         let message = format!(
@@ -48,7 +48,7 @@ impl Arrival {
     }
 }
 
-/// The run that restores `vm` to this `point` or time already. Refused while another restore must end first.
+/// Returns the run that is already restoring `vm` to this `point` or time. Fails if a different restore must end first.
 pub fn under_way(
     state: &State,
     vm: VmId,
@@ -74,7 +74,7 @@ pub fn under_way(
     Err(Refusal::new(Class::Refused, codes::OTHER_OPTIONS, message).remedy(remedy))
 }
 
-/// The refusal for a point that is not the one of the plan (R16).
+/// Returns the error for a recovery point whose content has changed since the plan was made (R16).
 pub fn other_content(number: u64) -> Refusal {
     let message = format!("recovery point {number} no longer has the content that it had when it was selected");
     Refusal::new(Class::Refused, codes::OTHER_CONTENT, message).field("point")

@@ -16,18 +16,19 @@ use super::view::Reports;
 use crate::codes;
 use crate::operations::causes::span;
 
-/// After so many intervals without a point, the VM counts as unprotected.
+/// Number of intervals without a recovery point after which the VM counts as unprotected.
 const LATE_INTERVALS: u64 = 3;
-/// The same at the shortest intervals, in seconds.
+/// Minimum time without a recovery point, in seconds, before the VM counts as unprotected.
 const LATE_LEAST: u64 = 60;
 
-/// For how many seconds `vm` has made no point of its own, if its newest is of `taken_at`.
+/// Returns the seconds since the failed-over `vm` last made a recovery point (at `taken_at`) or began making them.
 pub fn without_point(state: &State, vm: VmId, taken_at: UnixMillis, now: UnixMillis) -> Option<u64> {
     let fork = state.fork_of(vm).filter(|_| state.makes_own_points(vm))?;
     Some(now.0.saturating_sub(taken_at.max(fork.at).0) / 1000)
 }
 
-/// The verdict. Of its `replication` only the faults of its copies remain: its primary sends nothing.
+/// Returns the health of a failed-over VM. Its primary sends nothing, so only the errors of the replica's hosts and
+/// copies are kept from `replication`.
 pub(super) fn verdict(state: &State, vm: &VmRecord<'_>, reports: &Reports, replication: Verdict) -> Verdict {
     let Some((promotion, replica)) = vm.promotion.zip(vm.replica) else { return replication };
     let (mut reasons, status) = (Reasons::of(vm.id), format!("landfall failover status {}", vm.id));
@@ -111,13 +112,14 @@ fn is_late(replica: &Replica, age: u64) -> bool {
     age > (LATE_INTERVALS * u64::from(u32::from(replica.frequency))).max(LATE_LEAST)
 }
 
-/// Whether the site has the hosts and the setting for a second copy.
+/// Returns true if the site is configured for a second copy and has enough hosts for it.
 fn wants_second_copy(state: &State) -> bool {
     let hosts = state.members.values().filter(|member| !member.witness).count();
     hosts.min(state.resolved_settings().copies) > 1
 }
 
-/// What the loss of `host` would cost, as the end of a sentence. `None` if that is unknown, or more than it need be.
+/// Describes the data that losing `host` would cost, as a message suffix. Returns `None` if that is unknown or worse
+/// than normal.
 fn usual_cost(state: &State, replica: &Replica, host: &NodeName, reports: &Reports) -> Option<String> {
     let all = cost_of_all(host);
     if !state.knows_own_points() {
@@ -138,7 +140,7 @@ fn usual_cost(state: &State, replica: &Replica, host: &NodeName, reports: &Repor
     (!wants_second_copy(state)).then(|| format!("; no other host has a copy, so {all}"))
 }
 
-/// Says why the loss of `host` would cost more than it need to, if so.
+/// Adds warnings if losing `host` would cost more data than normal.
 fn add_exposure(reasons: &mut Reasons, state: &State, replica: &Replica, host: &NodeName, reports: &Reports) {
     let Some(age) = reports.without_point.filter(|_| state.has_forked(replica.vm.id)) else { return };
     if let Some(since) = paused_since(state, replica) {

@@ -1,10 +1,12 @@
-//! The state and health of a VM's replication, from the committed state and the reports of its two ends.
+//! Derives the state and health of a VM's replication from the committed state and the reports of both ends.
 //!
-//! States and the meaning of Normal, Warning and Critical are Hyper-V's (its replication page, 3.1 and 3.2): Critical
-//! if the primary cannot send, must resynchronize, or the replica is paused; Warning if the newest point is late or
-//! incomplete, more than a fifth of the cycles were missed or the average latency is high in the monitoring window, or
-//! the primary is paused. What was counted in the window outlives its cause until the window ends or statistics are
-//! reset.
+//! The states and health levels follow Hyper-V Replica:
+//!
+//! - Critical: the primary cannot send or needs a resync, or replication is paused at the replica.
+//! - Warning: the newest point is late or incomplete, replication is paused at the primary, or the monitoring window
+//!   shows high average latency or more than a fifth of the cycles missed.
+//!
+//! Warnings from the monitoring window persist until the window ends or the statistics are reset.
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
@@ -22,7 +24,7 @@ use crate::codes;
 use landfall_api::shapes::vm::{Health, ReplicationState};
 use landfall_api::shapes::words::{Activity, Step};
 
-/// The codes of faults of a VM that lie in its folder, and not in who uses it now.
+/// Error codes that indicate a problem with a VM's files, rather than with their current use.
 const BROKEN: [&str; 3] = [codes::INVALID_FILE, codes::DUPLICATE_VM, codes::IMAGE_UNUSABLE];
 
 fn newest(reasons: &mut Reasons, point: &Point, interval: Duration, now: UnixMillis) {
@@ -35,7 +37,7 @@ fn newest(reasons: &mut Reasons, point: &Point, interval: Duration, now: UnixMil
     }
 }
 
-/// What the sender has counted in the monitoring window.
+/// Adds warnings from the sender's statistics: missed cycles, high latency, clock skew and long VM pauses.
 fn window(reasons: &mut Reasons, sender: &SenderFigures, interval: Duration) {
     if let Some((missed, due)) = rules::missed(&sender.statistics) {
         let command = reasons.vm("reset-statistics");
@@ -66,7 +68,7 @@ fn window(reasons: &mut Reasons, sender: &SenderFigures, interval: Duration) {
     }
 }
 
-/// What the points lack although they are made.
+/// Adds warnings about recovery points that lack a disk or are not application-consistent.
 fn reading(reasons: &mut Reasons, sender: &SenderFigures) {
     if let Some(fault) = sender.reading.0.left_out.as_ref().filter(|_| sender.fault.is_none()) {
         let message = format!("a new disk is not in the recovery points: {}", fault.message);
@@ -85,8 +87,8 @@ fn reading(reasons: &mut Reasons, sender: &SenderFigures) {
     }
 }
 
-/// Why the sender cannot send, and the VM's resulting state; `None` if the fault clears in a moment. `receiver` is the
-/// receiving node with its data address, if both are known.
+/// Adds the sender's error and returns the resulting state, or `None` if the error clears by itself. `receiver` is the
+/// replica host's name and data address, if known.
 fn fault(reasons: &mut Reasons, fault: &Refusal, receiver: Option<&str>) -> Option<ReplicationState> {
     let state = match Code::of(fault) {
         code if code == Some(Code::DiskGrowing)
@@ -97,7 +99,7 @@ fn fault(reasons: &mut Reasons, fault: &Refusal, receiver: Option<&str>) -> Opti
             return None;
         }
         Some(Code::PausedAtReplica) => {
-            // The command that resumes it runs at the other cluster, so it is not offered for pasting here.
+            // The resume command must run at the other site, so it is not offered as the command to paste here.
             let remedy = format!("to continue, run `{}` at the replica's site", reasons.vm("resume"));
             reasons.critical(&fault.code, format!("{}; {remedy}", fault.message), reasons.vm("show"));
             reasons.mended_by(Some(remedy));
@@ -132,7 +134,7 @@ fn fault(reasons: &mut Reasons, fault: &Refusal, receiver: Option<&str>) -> Opti
     Some(state)
 }
 
-/// The remedy for a sender that cannot reach a data port.
+/// Returns the remedy for a sender that cannot reach the replica host's data port.
 fn way_to(receiver: &str) -> String {
     format!(
         "start {receiver} if it is down; otherwise allow UDP to this address (the data port) through the \
@@ -140,7 +142,7 @@ fn way_to(receiver: &str) -> String {
     )
 }
 
-/// The verdict on a VM that is not replicated: a broken one is reported before anybody needs it.
+/// Returns the health of a VM that is not replicated, so that a broken one is reported before it is needed.
 pub fn of_idle(vm: VmId, fault: Option<&Refusal>) -> Verdict {
     let mut reasons = Reasons::of(vm);
     if let Some(fault) = fault {
@@ -154,9 +156,9 @@ pub fn of_idle(vm: VmId, fault: Option<&Refusal>) -> Verdict {
     Verdict { health: Health::NotApplicable, ..reasons.verdict(ReplicationState::Disabled) }
 }
 
-/// Why the old disks of a VM do not become a replica, for both sites. `run` is what their node does.
+/// Returns the error, shown at both sites, if a node's `run` fails to turn a VM's old disks into a replica.
 pub fn failed_return(run: Option<&RunFigures>) -> Option<Refusal> {
-    // The VM was just stopped, and the step is repeated.
+    // Ignore `STILL_RUNNING`: the VM was just stopped, and the step will be retried.
     let fault = run
         .filter(|run| Step::of(&run.step) == Some(Step::Returning))?
         .fault
@@ -164,12 +166,14 @@ pub fn failed_return(run: Option<&RunFigures>) -> Option<Refusal> {
         .filter(|fault| fault.code != codes::STILL_RUNNING)?;
     let message = format!("the VM has no replica, because its previous site cannot make one: {}", fault.message);
     let remedy = fault.remedy.as_deref().unwrap_or("fix the cause at that site; Landfall retries automatically");
-    // Of this class, so that the sender keeps trying.
+    // Use `Unreachable`, so that the sender keeps retrying.
     Some(Refusal::new(Class::Unreachable, codes::REVERSAL_FAILING, message).remedy(remedy))
 }
 
-/// The verdict at the primary's side. `sender` is `None` if the sending node does not answer; `name` knows the members,
-/// and `receiver` is the node that receives the replica with its data address, if both are known.
+/// Returns the health of a VM at its primary site.
+///
+/// `sender` is `None` if the sending node is unreachable, `name` maps members to names, and `receiver` is the replica
+/// host's name and data address, if known.
 pub fn of_primary<N: Display>(
     primary: &Primary,
     sender: Option<&SenderFigures>,
@@ -235,7 +239,7 @@ pub fn of_primary<N: Display>(
     reasons.verdict(state)
 }
 
-/// A replica that has fewer copies than are wanted and could be had.
+/// Adds a warning if the replica has fewer than `possible` complete copies.
 fn copies(reasons: &mut Reasons, replica: &Replica, possible: usize) {
     let present = replica.in_sync.len();
     if !replica.acknowledged || replica.seeding.is_some() || present >= possible {
@@ -246,18 +250,19 @@ fn copies(reasons: &mut Reasons, replica: &Replica, possible: usize) {
     reasons.warning(codes::COPIES_MISSING, message, "landfall node list");
 }
 
-/// What the nodes of a replica say of it.
+/// The reports from the nodes that store a replica.
 #[derive(Clone, Debug, Default)]
 pub struct ReplicaReports {
-    /// The node that receives it; `None` if that does not answer.
+    /// The replica host's report, or `None` if it is unreachable.
     pub holder: Option<HolderFigures>,
-    /// Every other node of the in-sync set that answers.
+    /// The reports of the other reachable nodes in the in-sync set.
     pub copies: Vec<(NodeName, HolderFigures)>,
-    /// How many copies are wanted, but no more than there are nodes that could have one.
+    /// The configured number of copies, capped at the number of nodes that can store one.
     pub possible: usize,
 }
 
-/// What the other copies say is wrong with them. It is as bad as at the holder: either of them may be what is left.
+/// Adds the problems of second copies. Damage is as critical as on the replica host, since any copy may be the
+/// survivor.
 fn add_copy_faults(reasons: &mut Reasons, vm: VmId, copies: &[(NodeName, HolderFigures)]) {
     for (node, figures) in copies {
         if let Some(damage) = &figures.damage {
@@ -271,7 +276,7 @@ fn add_copy_faults(reasons: &mut Reasons, vm: VmId, copies: &[(NodeName, HolderF
     }
 }
 
-/// The verdict at the replica's side.
+/// Returns the health of a VM at its replica site.
 pub fn of_replica(replica: &Replica, reports: &ReplicaReports, now: UnixMillis) -> Verdict {
     let holder = reports.holder.as_ref();
     let mut reasons = Reasons::of(replica.vm.id);

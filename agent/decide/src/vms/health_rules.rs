@@ -1,76 +1,75 @@
-//! When figures are a reason to worry: the numbers behind Warning, as plain functions.
+//! The thresholds at which replication statistics cause a health warning.
 //!
-//! The rules are Hyper-V's (its replication page, 3.2). They were written for its first interval of five minutes; where
-//! the page leaves open how one holds at other intervals, the function says how it is scaled here.
+//! The rules follow Hyper-V Replica, which defined them for its original five-minute interval. Where Hyper-V does not
+//! specify other intervals, each function documents how the rule is scaled.
 
 use std::time::Duration;
 
 use landfall_proto::id::UnixMillis;
 use landfall_proto::message::control::{SenderFigures, Statistics};
 
-/// A newest point older than this is a reason at every interval (Hyper-V: one hour since the last replica).
+/// Age at which the newest point is late, whatever the interval (Hyper-V: one hour since the last replica).
 const LATE_AT_MOST: Duration = Duration::from_secs(3600);
 
-/// Intervals without a new point that are a reason before the hour is over.
+/// Number of intervals after which the newest point is late, if that is less than an hour.
 const LATE_INTERVALS: u32 = 5;
 
-/// Missed cycles out of a hundred that are still normal.
+/// Highest percentage of missed cycles that is still normal.
 const MISSED_PERCENT: u64 = 20;
 
-/// Cycles that must have been due before their share says anything: of fewer, a single one is more than the share.
+/// Minimum number of due cycles for the missed percentage to apply. With fewer, a single miss would exceed it.
 const CYCLES_LEAST: u64 = 5;
 
-/// An average latency below this is no reason at any interval: nobody recovers faster than that.
+/// Average latency that is acceptable at any interval, because no recovery is faster than this anyway.
 const LATENCY_LEAST: Duration = Duration::from_secs(10);
 
-/// For how long a VM may stand still in a cycle: after a second connections and people notice.
+/// How long a cycle may pause a VM. Users and network connections notice more than a second.
 const STILL_MOST: Duration = Duration::from_secs(1);
 
-/// How far the clocks of two sites may be apart. No decision uses the other site's
-/// clocks, but ages of points and event times mislead people by as much.
+/// Maximum clock difference between two sites. No decision uses the other site's clock, but skew makes the displayed
+/// ages and event times misleading.
 pub const CLOCK_SKEW_MAX: Duration = Duration::from_secs(10);
 
-/// The age of the newest point, if it is too old: an hour, as the page says, or five intervals if those are shorter
-/// than twelve minutes. An operator who asks for a point every 30 s has lost that protection long before the hour is
-/// over.
+/// Returns the age of the newest point if it exceeds one hour or five intervals, whichever is shorter. With a 30 s
+/// interval, the expected protection is lost long before Hyper-V's hour has passed.
 pub fn late(taken_at: UnixMillis, interval: Duration, now: UnixMillis) -> Option<Duration> {
     let age = Duration::from_millis(now.0.saturating_sub(taken_at.0));
     (age > LATE_AT_MOST.min(interval.saturating_mul(LATE_INTERVALS))).then_some(age)
 }
 
-/// How many cycles out of how many were missed in the window, if those are more than a fifth.
+/// Returns the numbers of missed and of due cycles if more than a fifth were missed in the monitoring window.
 pub fn missed(statistics: &Statistics) -> Option<(u64, u64)> {
     let due = statistics.cycles.saturating_add(statistics.missed);
     let many = u128::from(statistics.missed) * 100 > u128::from(due) * u128::from(MISSED_PERCENT);
     (due >= CYCLES_LEAST && many).then_some((statistics.missed, due))
 }
 
-/// The average latency of the window, if it is too high. The page's five minutes are those of its five-minute interval:
-/// here it is one interval, whichever it is, so that on average a change set is across before the next one is due.
+/// Returns the average latency if it exceeds one interval, so that change sets typically arrive after the next is due.
+/// This generalizes Hyper-V's limit of five minutes.
 pub fn slow(statistics: &Statistics, interval: Duration) -> Option<Duration> {
     let average = Duration::from_millis(average(statistics.latency_ms, statistics.cycles)?);
     (average > interval.max(LATENCY_LEAST)).then_some(average)
 }
 
-/// `total` over `count`; `None` if nothing was counted.
+/// Returns `total / count`, or `None` if `count` is zero.
 pub fn average(total: u64, count: u64) -> Option<u64> {
     total.checked_div(count)
 }
 
-/// For how long the VM stood still for the last change set, if its users would notice.
+/// Returns how long the VM was paused for the last change set, if users would notice.
 pub fn stood_still(sender: &SenderFigures) -> Option<Duration> {
     let still = Duration::from_micros(sender.frozen_micros);
-    // One that was off was kept off for as long as its disks were read.
+    // Ignore a VM that was off: its pause is only the time for which it was kept off while its disks were read.
     (still > STILL_MOST && sender.freeze.as_deref() != Some("off")).then_some(still)
 }
 
-/// How far another clock is ahead, in milliseconds, if it is too far ahead or behind.
+/// Returns `ahead_ms`, the offset of another clock, if it exceeds the limit in either direction.
 pub fn skewed(ahead_ms: i64) -> Option<i64> {
     (u128::from(ahead_ms.unsigned_abs()) > CLOCK_SKEW_MAX.as_millis()).then_some(ahead_ms)
 }
 
-/// How far the sender's clock is ahead, judged by a point from this node's future. A point cannot show that the clock
-/// is behind, because it may have been in transit for long.
+/// Returns the sender's clock offset in milliseconds if `taken_at` is too far in the future. A slow clock cannot be
+/// detected this way, because the point may have spent a long time in transit.
 pub fn taken_ahead(taken_at: UnixMillis, now: UnixMillis) -> Option<i64> {
     skewed(i64::try_from(taken_at.0.saturating_sub(now.0)).unwrap_or(i64::MAX))
 }

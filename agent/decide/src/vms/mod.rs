@@ -1,4 +1,4 @@
-//! One VM as people see it: its health, and what comes next.
+//! The user-facing status of one VM: its health and its suggested next step.
 
 pub mod failed_over;
 pub mod health;

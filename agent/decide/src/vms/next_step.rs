@@ -1,4 +1,4 @@
-//! What comes next for a VM, and at which site: the only place that decides it. docs/failover-one-vm.md has the same order.
+//! Suggests the operator's next step for a VM and the site at which to take it. No other module decides this.
 
 #[path = "next_step_home.rs"]
 mod home;
@@ -15,50 +15,50 @@ use landfall_store::state::{Phase, VmRecord};
 
 use crate::codes;
 
-/// What nodes report about one VM.
+/// The observations that determine a VM's next step, in addition to the committed state.
 #[derive(Clone, Debug, Default)]
 pub struct Observed {
-    /// Whether it may be down where it runs: its node or site is silent, or its points are late.
+    /// Whether the VM may be down, because its host or site is unreachable or its recovery points are late.
     pub may_be_down: bool,
-    /// Whether the other site is silent.
+    /// Whether the other site is unreachable.
     pub peer_silent: bool,
-    /// What the node does that has a part in its failover.
+    /// The current step of the node that carries out the VM's failover.
     pub step: Option<Step>,
-    /// What keeps that node from its part.
+    /// The error that blocks the node which carries out the VM's failover.
     pub fault: Option<Refusal>,
-    /// Whether the host of its replica does not answer.
+    /// Whether the replica host is unreachable.
     pub holder_silent: bool,
-    /// At the primary: whether the sender is at work, and none of its points is acknowledged yet.
+    /// At the primary site: whether the sender is working but has no acknowledged point yet.
     pub is_copying: bool,
-    /// At the replica, after a reversal: when the VM left, if the disks of that time are all that is here.
+    /// At the replica site after a reversal: when the VM left, if this site only has its disks from that time.
     pub old_disks: Option<UnixMillis>,
-    /// After a failover: what the other site says to a reversal.
+    /// After a failover: whether the other site would accept reverse replication.
     pub way_back: WayBack,
-    /// After a failover: how much of its point is read back, as long as that goes on.
+    /// After a failover: the progress of verifying its recovery point, while verification runs.
     pub verified_percent: Option<u8>,
-    /// During a reversal: how much of a point its next destination has.
+    /// During a reversal: the progress of sending a recovery point to the next replica site.
     pub sent_percent: Option<u8>,
 }
 
-/// What the site that a VM has left says to a reversal.
+/// Whether the site that a VM has left would accept reverse replication.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum WayBack {
-    /// Nothing.
+    /// The site did not respond.
     #[default]
     Silent,
-    /// It would keep the replica.
+    /// The site would accept the replica.
     Open,
-    /// Its old copy of the VM runs, or may.
+    /// The site's old copy of the VM is or may be running.
     OldCopyRuns,
-    /// It refuses.
+    /// The site refuses with this error.
     Blocked(Refusal),
 }
 
 impl WayBack {
-    /// By the blockers that this site has named.
+    /// Classifies the blockers that the other site reported.
     pub fn of(blockers: Vec<Refusal>) -> Self {
         let runs = |one: &Refusal| matches!(one.code.as_str(), codes::PRIMARY_RUNS | codes::PRIMARY_UNKNOWN);
-        // A VM that runs twice is more urgent than a missing permission.
+        // A split brain is more urgent than a missing permission.
         let can_wait = |one| matches!(Code::of(one), Some(Code::ReplicationDisabled | Code::UnauthorizedPrimary));
         if blockers.iter().any(runs) && blockers.iter().all(|one| runs(one) || can_wait(one)) {
             return Self::OldCopyRuns;
@@ -66,7 +66,7 @@ impl WayBack {
         blockers.into_iter().find(|one| !runs(one)).map_or(Self::Open, Self::Blocked)
     }
 
-    /// Whether the next step of `vm` depends on it.
+    /// Returns true if the next step of `vm` depends on whether replication can be reversed.
     pub fn matters(vm: &VmRecord<'_>) -> bool {
         match vm.phase() {
             Phase::FailedOver { branch, state: PromotionState::Running } => !branch,
@@ -76,7 +76,7 @@ impl WayBack {
     }
 }
 
-/// What comes next; `None` if nothing can be done now.
+/// Returns the suggested next step for `vm`, or `None` if nothing can be done now.
 pub fn next_step(state: &State, vm: &VmRecord<'_>, seen: &Observed) -> Option<NextStep> {
     let Some(peer) = vm.peer() else {
         let sentence = "run `landfall vm enable VM --to SITE` to create a replica at another site".to_owned();
@@ -104,12 +104,12 @@ pub fn next_step(state: &State, vm: &VmRecord<'_>, seen: &Observed) -> Option<Ne
         Phase::Receiving => advice.receiving()?,
         Phase::Detached | Phase::Unprotected => return None,
     };
-    // A test can run beside every phase.
+    // A test failover can run during any phase.
     next.alternatives.extend(vm.test.map(|_| Action::StopTest).filter(|stop| next.action != Some(*stop)));
     Some(next)
 }
 
-/// The command line of an action, as it can be pasted.
+/// Returns the command line for `action`, ready to paste into a shell.
 pub fn command(state: &State, vm: &VmRecord<'_>, action: Action) -> String {
     let (verb, flags) = match action {
         Action::Test => ("test", " --wait"),
@@ -126,12 +126,12 @@ pub fn command(state: &State, vm: &VmRecord<'_>, action: Action) -> String {
     format!("landfall failover {verb} {}{flags}", word(state, vm))
 }
 
-/// What brings the failed-over `vm` up while its host does not answer.
+/// Returns instructions for starting the failed-over `vm` when its host is unreachable.
 pub fn without_host(state: &State, vm: VmId) -> String {
     format!("start {} again; if that host is off and stays off, {}", host_of(state, vm), from_newest_data(state, vm))
 }
 
-/// The same while its host lacks its images.
+/// Returns instructions for starting the failed-over `vm` when its host has lost its images.
 pub fn without_images(state: &State, vm: VmId) -> String {
     let host = host_of(state, vm);
     let first = if state.level >= feature::ENDED_RUNS { String::new() } else { format!("power off {host}, then ") };
@@ -141,7 +141,7 @@ pub fn without_images(state: &State, vm: VmId) -> String {
     )
 }
 
-/// The command that goes on with the newest data of the failed-over `vm` that outlasts its run.
+/// Returns instructions for continuing from the newest surviving data of the failed-over `vm`.
 fn from_newest_data(state: &State, vm: VmId) -> String {
     let host = host_of(state, vm);
     if !state.knows_own_points() || state.vm(vm).promotion.is_some_and(|promotion| promotion.state.is_over()) {
@@ -155,12 +155,12 @@ fn from_newest_data(state: &State, vm: VmId) -> String {
     format!("run `landfall site failover --lost-host {host}` to start the VM from {source}")
 }
 
-/// The last resort for a failed-over `vm` whose run is lost.
+/// Returns the last-resort instructions for a failed-over `vm` whose data is lost.
 pub fn without_copy(vm: VmId) -> String {
     format!("run `landfall failover cancel {vm} --force`, which abandons the VM's writes since the failover")
 }
 
-/// Where the failed-over `vm` is moving, and what calls that off.
+/// Describes a pending move of the failed-over `vm` to another host, and how to cancel it.
 pub fn restarting(state: &State, vm: VmId) -> Option<String> {
     let to = &state.members.get(&state.planned_restart(vm)?.to)?.node;
     let back = format!("landfall vm move {} --to {} --restart", word(state, &state.vm(vm)), host_of(state, vm));
@@ -172,7 +172,7 @@ fn host_of(state: &State, vm: VmId) -> &str {
     member.map_or("the VM's host", |member| member.node.as_str())
 }
 
-/// The VM in a command: its name if that is one plain word of a shell and no other VM's.
+/// Returns the VM's name for use in a command if it is unique and needs no quoting, and otherwise its UUID.
 fn word(state: &State, vm: &VmRecord<'_>) -> String {
     let all = || state.replicas.values().map(|one| &one.vm).chain(state.primaries.values().map(|one| &one.vm));
     let is_plain = |name: &&str| {
@@ -199,7 +199,7 @@ fn or(step: NextStep, alternatives: impl IntoIterator<Item = Action>) -> NextSte
     NextStep { alternatives: alternatives.into_iter().collect(), ..step }
 }
 
-/// The next step of a replicated VM, one method for each phase.
+/// Builds the next step of a replicated VM, with one method per phase.
 struct Advice<'a> {
     state: &'a State,
     vm: &'a VmRecord<'a>,
@@ -220,7 +220,7 @@ impl Advice<'_> {
         }
     }
 
-    /// A step that is due: "`what` at the site: the command".
+    /// Builds a due step that reads "`what` at SITE: COMMAND".
     fn give(&self, site: Side, action: Action, what: &str) -> NextStep {
         due(site, Some(action), format!("{what} at {}: {}", self.site(site), self.command(action)))
     }
@@ -241,7 +241,7 @@ impl Advice<'_> {
         due(site, Some(Action::Unplanned), sentence)
     }
 
-    /// Neither choice is the default: the wrong one runs the VM twice, or nowhere.
+    /// Asks which site may run the VM. There is no default: a wrong choice runs the VM twice or nowhere.
     fn right_unknown(&self) -> NextStep {
         let choices: &[Action] = match self.vm.rival {
             Some(rival) if rival.keep.is_some() => &[],
@@ -269,7 +269,7 @@ impl Advice<'_> {
     fn branched(&self, keep: Option<Side>, yielded: bool) -> NextStep {
         let peer = self.peer;
         match (self.vm.departure.map(|departure| departure.state), keep) {
-            // It would block the reversal, and can never end.
+            // The open planned failover can never finish, and would block the reversal.
             (Some(DepartureState::Preparing | DepartureState::Released(_)), _) => {
                 self.give(Side::Here, Action::Cancel, "cancel the VM's planned failover")
             }
@@ -294,7 +294,7 @@ impl Advice<'_> {
         }
     }
 
-    /// What this site lacks to keep the replica of a VM that has left.
+    /// Returns a step if this site is not yet permitted to store the replica of a VM that has left.
     fn permission(&self) -> Option<NextStep> {
         Some(blocked(Side::Here, &self.state.permit(self.peer).err()?))
     }
@@ -307,7 +307,7 @@ impl Advice<'_> {
                 waiting(format!("the VM's final changes are being sent to {peer}"))
             }
             DepartureState::Preparing => waiting("the guest is shutting down".to_owned()),
-            // That site may run it by now, so only its answer gives the VM back.
+            // The other site may already run the VM, so the VM can return only with that site's confirmation.
             _ if self.seen.peer_silent => {
                 let sentence = format!(
                     "bring {peer} or the link to it back online; the VM was handed over and may be running at \
@@ -329,7 +329,7 @@ impl Advice<'_> {
         or(step, [Action::Cancel])
     }
 
-    /// What comes before the way home, if the VM is not simply on its host.
+    /// Returns a step that takes precedence for a failed-over VM: it lost its host, cannot start, or is being moved.
     fn of_run(&self, failover: PromotionState) -> Option<NextStep> {
         let id = self.vm.id;
         let failed_start = self.seen.fault.as_ref().filter(|_| self.seen.step.is_some_and(Step::is_starting));
@@ -405,7 +405,7 @@ impl Advice<'_> {
 
     fn sending(&self) -> Option<NextStep> {
         let peer = self.peer;
-        // Until a node has sent it, the other site has nothing to start, or only old disks.
+        // Until a node has sent the VM, the other site has nothing to start, or only old disks.
         let is_unsent = self.vm.primary.is_some_and(|primary| primary.sender_epoch == SenderEpoch::default());
         if self.seen.may_be_down && !is_unsent {
             return Some(self.bring_up(Side::There));

@@ -1,4 +1,4 @@
-//! The next step of a VM on its way from a failover: home in rounds, or to its next destination.
+//! The suggested next steps for a failed-over VM that is failing back in rounds or moving to a new replica site.
 
 use landfall_api::shapes::Utc;
 use landfall_api::shapes::next::{Action, NextStep};
@@ -10,7 +10,7 @@ use crate::failover::own_points::next_destination;
 const UNDER_WAY: &str = "the VM's failback is under way; run `landfall site status` to see its progress";
 
 impl Advice<'_> {
-    /// Where the VM runs. `None` if no such failback has touched it.
+    /// Returns the step at the site that runs the VM, or `None` if no failback in rounds has started.
     pub(super) fn going_home(&self) -> Option<NextStep> {
         if self.state.outbound(self.vm.id).is_some() {
             return Some(waiting(UNDER_WAY.to_owned()));
@@ -22,10 +22,10 @@ impl Advice<'_> {
         is_begun.then(|| self.repeat_failback(Side::Here))
     }
 
-    /// Where the VM runs, while its points go to its next destination.
+    /// Returns the step at the site that runs the VM while its recovery points are sent to the next replica site.
     pub(super) fn sending_ahead(&self) -> Option<NextStep> {
         let to = next_destination(self.state, self.vm.id).filter(|_| self.seen.verified_percent.is_none())?;
-        // What keeps its home from making a replica comes first.
+        // A problem that prevents the home site from creating a replica takes precedence.
         if to == self.peer && self.seen.way_back != WayBack::Open {
             return None;
         }
@@ -49,7 +49,8 @@ impl Advice<'_> {
         Some(waiting(format!("the VM keeps its recovery points here until {to} has received one{how_far}")))
     }
 
-    /// After a takeover. Either version may be in production, so there is no default action.
+    /// Returns the step for a split brain after a takeover. Either version may be in production, so there is no
+    /// default.
     pub(super) fn choose_version(&self) -> NextStep {
         let [first, second] = if self.vm.primary.is_some() || self.state.is_recovered(self.vm.id) {
             [Side::Here, Side::There]
@@ -68,7 +69,7 @@ impl Advice<'_> {
         due(site, None, format!("the VM's failback is not finished; run `landfall site failback` at {at} to resume it"))
     }
 
-    /// At its home.
+    /// Returns the step at the VM's home site during a failback in rounds.
     pub(super) fn coming_home(&self) -> Option<NextStep> {
         let id = self.vm.id;
         let peer = self.peer;

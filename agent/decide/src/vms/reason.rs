@@ -1,4 +1,4 @@
-//! Why a VM is not well: each reason with its code for scripts, a sentence and the one command that is tried first.
+//! Collects a VM's health problems, each with a code for scripts, a message and the first command to try.
 
 use landfall_api::shapes::Utc;
 use landfall_api::shapes::vm::{Health, HealthDetail, ReplicationState};
@@ -7,36 +7,36 @@ use landfall_proto::model::Stop;
 
 use crate::codes;
 
-/// What helps if a failed-over VM has ended.
+/// The remedy for a failed-over VM that has stopped.
 pub(crate) const CHECK_LOG: &str =
     "to find the cause, check the VM's own log on the host that `landfall failover status VM` shows";
 
-/// A VM's state and health, with the reasons, the worst first.
+/// A VM's replication state and health, with the reasons.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Verdict {
-    /// Its state.
+    /// The replication state.
     pub state: ReplicationState,
-    /// Its health.
+    /// The overall health.
     pub health: Health,
-    /// Why.
+    /// The reasons for the health, most severe first.
     pub details: Vec<HealthDetail>,
 }
 
 impl Verdict {
-    /// Why, a sentence each.
+    /// Returns the message of each reason.
     pub fn reasons(&self) -> Vec<String> {
         self.details.iter().map(|detail| detail.message.clone()).collect()
     }
 }
 
-/// The reasons found so far of one VM.
+/// A collector for the health problems of one VM.
 pub(crate) struct Reasons {
     vm: VmId,
     details: Vec<HealthDetail>,
 }
 
 impl Reasons {
-    /// None so far.
+    /// Creates an empty collector for `vm`.
     pub(crate) fn of(vm: VmId) -> Self {
         Self { vm, details: Vec::new() }
     }
@@ -46,7 +46,7 @@ impl Reasons {
         self.details.extend(details);
     }
 
-    /// Needs no attention: it only says why something cannot be done now.
+    /// Adds an informational reason, which explains why something is not possible now but needs no attention.
     pub(crate) fn note(&mut self, code: &str, message: impl Into<String>, command: impl Into<String>) {
         self.add(Health::NotApplicable, code, message.into(), command.into());
     }
@@ -58,12 +58,12 @@ impl Reasons {
         }
     }
 
-    /// Needs attention now.
+    /// Adds a problem that needs attention now.
     pub(crate) fn critical(&mut self, code: &str, message: impl Into<String>, command: impl Into<String>) {
         self.add(Health::Critical, code, message.into(), command.into());
     }
 
-    /// Needs attention soon.
+    /// Adds a problem that needs attention soon.
     pub(crate) fn warning(&mut self, code: &str, message: impl Into<String>, command: impl Into<String>) {
         self.add(Health::Warning, code, message.into(), command.into());
     }
@@ -72,12 +72,12 @@ impl Reasons {
         self.details.push(HealthDetail { code: code.to_owned(), severity, message, command, remedy: None });
     }
 
-    /// `landfall vm VERB` of this VM.
+    /// Returns the command `landfall vm VERB` for this VM.
     pub(crate) fn vm(&self, verb: &str) -> String {
         format!("landfall vm {verb} {}", self.vm)
     }
 
-    /// Its relationship is stopped.
+    /// Adds the reason why replication has stopped. `authorize` is the command to suggest for a removed authorization.
     pub(crate) fn stopped(&mut self, stop: &Stop, authorize: String) {
         match stop {
             Stop::AuthorizationRemoved => {
@@ -90,7 +90,7 @@ impl Reasons {
         }
     }
 
-    /// Two clocks differ; `ahead_ms` is how far `whose` is ahead of this site's.
+    /// Adds a clock skew warning. The clock named by `whose` is `ahead_ms` ahead of this site's.
     pub(crate) fn skewed(&mut self, whose: &str, ahead_ms: i64) {
         let (seconds, word) = (ahead_ms.unsigned_abs() / 1000, if ahead_ms < 0 { "behind" } else { "ahead of" });
         let message = format!(
@@ -100,7 +100,7 @@ impl Reasons {
         self.warning(codes::CLOCK_SKEW, message, "timedatectl status");
     }
 
-    /// No point is complete; `starts_at` is when the first copy begins, if that is still to come.
+    /// Adds a warning that initial replication is incomplete. `starts_at` is its start time, if that is in the future.
     pub(crate) fn incomplete(&mut self, starts_at: Option<UnixMillis>) {
         let (code, message, remedy) = match starts_at {
             Some(at) => (
@@ -118,9 +118,9 @@ impl Reasons {
         self.mended_by(Some(remedy.to_owned()));
     }
 
-    /// The verdict for a VM in `state`.
+    /// Builds the verdict for a VM in `state` from the collected reasons.
     pub(crate) fn verdict(mut self, state: ReplicationState) -> Verdict {
-        // Stable: of the same severity the first found stays first.
+        // The sort is stable, so reasons of equal severity keep their order.
         self.details.sort_by_key(|detail| std::cmp::Reverse(detail.severity));
         let health = self.details.first().map_or(Health::Normal, |worst| worst.severity);
         Verdict { state, health, details: self.details }

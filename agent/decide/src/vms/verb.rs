@@ -1,4 +1,5 @@
-//! The step that a verb of `failover` commits, and which of its refusals call for the VM's next step as their remedy.
+//! Maps each `failover` subcommand to the step that it commits, and identifies the errors whose remedy should be the
+//! VM's suggested next step.
 
 use landfall_api::shapes::failover::FailoverAction;
 use landfall_proto::id::{Epoch, VmId};
@@ -13,62 +14,62 @@ use landfall_store::state::VmRecord;
 
 use crate::codes;
 
-/// The command that commits `step`.
+/// Returns the command that commits a history `step` of `vm`.
 pub fn command_of(vm: VmId, step: HistoryStep) -> Command {
     Command::Site(Form, Box::new(SiteChange::History(Form, vm, step)))
 }
 
-/// The command for a `step` of the failed-over `vm`.
+/// Returns the command that commits a `step` in the failed-over period (stay) of `vm`.
 pub fn stay_command(vm: VmId, step: StayStep) -> Command {
     command_of(vm, HistoryStep::Stay(Form, step))
 }
 
-/// The command for a `change` of the failed-over `vm`, as long as `run` is its present one.
+/// Returns the command that commits a `change` of the failed-over `vm`, provided that `run` is still its current run.
 pub fn change_command(vm: VmId, run: PromotionId, change: StayChange) -> Command {
     stay_command(vm, StayStep::Change(Form, run, change))
 }
 
-/// What a step needs beside the VM's record.
+/// The parameters of a failover step, in addition to the VM's record.
 #[derive(Clone, Debug)]
 pub struct Choice {
-    /// The id of a failover that begins.
+    /// The ID to use if the step starts a new failover.
     pub fresh: PromotionId,
-    /// The point to begin with.
+    /// The recovery point to start from.
     pub point: Option<PointName>,
-    /// What an unplanned failover gives up.
+    /// The data that an unplanned failover loses.
     pub loss: Loss,
-    /// The same if the VM's site is dead.
+    /// The data loss if the VM's primary site died when it became unreachable.
     pub if_died: Option<LossIfDied>,
-    /// The branch to keep.
+    /// The site whose version of the VM is kept after a split brain.
     pub keep: Option<Side>,
-    /// Whether a cancel goes on without the VM's node.
+    /// Whether a cancel proceeds without the VM's host.
     pub force: bool,
-    /// What the other cluster says of a right that is unknown here.
+    /// The other site's answer about which site may run the VM, if that is unknown here.
     pub right: Right,
 }
 
 impl Choice {
-    /// Nothing is chosen yet.
+    /// Creates parameters with no recovery point or loss estimate.
     pub fn new(fresh: PromotionId, keep: Option<Side>, force: bool) -> Self {
         Self { fresh, point: None, loss: Loss::default(), if_died: None, keep, force, right: Right::Unknown }
     }
 }
 
-/// The refusal of a verb that needs a failover.
+/// Returns the error for a command that requires an existing failover.
 pub fn no_failover(vm: VmId) -> Refusal {
     Refusal::new(Class::NotFound, codes::NO_FAILOVER, format!("there is no failover of VM {vm}"))
         .field("vm")
         .remedy("check `landfall failover status VM`, and run the command at the site that started the failover")
 }
 
-/// The refusal of a verb that needs a replica.
+/// Returns the error for a command that requires a replica at this site.
 pub fn no_replica(vm: VmId) -> Refusal {
     Refusal::new(Class::NotFound, codes::NO_REPLICA, format!("this site has no replica of VM {vm}"))
         .field("vm")
         .remedy("run the command at the replica's site")
 }
 
-/// Why a failover to the point `wanted` does not take `vm`, which is at this site with a later content.
+/// Returns the error for a failover to point `wanted` when `vm` already runs at this site with newer data.
 pub fn runs_from_later(state: &State, vm: VmId, wanted: u64) -> Refusal {
     let again = format!("`landfall failover unplanned {vm} --point {wanted} --force`");
     let remedy = match state.vm(vm).promotion {
@@ -85,12 +86,12 @@ pub fn runs_from_later(state: &State, vm: VmId, wanted: u64) -> Refusal {
     .remedy(remedy)
 }
 
-/// Whether `resolve` decides the right to run `vm`, and not between branches.
+/// Returns true if `resolve` settles an unknown right to run `vm`, rather than a split brain.
 pub fn resolves_the_right(vm: &VmRecord<'_>) -> bool {
     vm.unknown_right.is_some() && vm.rival.is_none()
 }
 
-/// The step that `action` commits. `discard` commits none.
+/// Returns the step that `action` commits. Fails for `discard`, which commits none.
 pub fn step(vm: &VmRecord<'_>, action: FailoverAction, choice: &Choice) -> Result<FailoverStep, Refusal> {
     let Choice { fresh: id, loss, right, .. } = *choice;
     let promotion = || vm.promotion.map(|promotion| promotion.id).ok_or_else(|| no_failover(vm.id));
@@ -118,33 +119,33 @@ pub fn step(vm: &VmRecord<'_>, action: FailoverAction, choice: &Choice) -> Resul
             (Some(keep), _) if resolves_the_right(vm) => FailoverStep::Decide { keep, right, begin: begin().ok() },
             (Some(keep), Some(rival)) => FailoverStep::Resolve { id: rival.id, keep },
             (Some(Side::There), None) => FailoverStep::Abandon { id: promotion()?, decided_there: false },
-            // The other cluster gives way: nothing changes here.
+            // The other site gives up its version, so nothing changes at this site.
             (Some(Side::Here), None) => FailoverStep::Start { id: promotion()? },
         },
         FailoverAction::Discard => return Err(no_failover(vm.id)),
     })
 }
 
-/// The refusal of `resolve` without `--keep`.
+/// Returns the error for `resolve` without `--keep`.
 pub fn no_choice() -> Refusal {
     Refusal::invalid("keep", "", "choose the site whose VM is kept: `here` or `there`")
 }
 
-/// Whether `refusal` means that the verb was given at the wrong site, or is of the wrong kind for a VM that is down.
+/// Returns true if `refusal` means that the command was run at the wrong site, or is unsuitable for a VM that is down.
 pub fn is_misplaced(vm: &VmRecord<'_>, action: FailoverAction, refusal: &Refusal) -> bool {
     match (action, refusal.code.as_str()) {
         (
             FailoverAction::Planned,
             codes::NO_PRIMARY | codes::NO_QUORUM | codes::OWNER_UNREACHABLE | codes::NOT_OWNER,
         ) => true,
-        // An unplanned failover loses data: it is no remedy while a node has the VM.
+        // An unplanned failover loses data, so do not suggest it while a node still has the VM.
         (FailoverAction::Planned, codes::NOT_REPLICATING) => vm.primary.is_some_and(|primary| primary.sender.is_none()),
         (FailoverAction::Unplanned, codes::NO_REPLICA) => true,
         _ => false,
     }
 }
 
-/// The command that commits a `step` of the failback of `vm`.
+/// Returns the command that commits a `step` of the failback of `vm`.
 pub fn failback_command(vm: VmId, step: FailbackStep) -> Command {
     command_of(vm, HistoryStep::Failback(Form, step))
 }

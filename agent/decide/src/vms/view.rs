@@ -1,4 +1,4 @@
-//! The one view of a VM: its phase, its health and its next step, out of its record and what nodes report.
+//! Combines a VM's committed record and the nodes' reports into the phase, health and next step that users see.
 
 use landfall_api::shapes::Utc;
 use landfall_api::shapes::loss::{self, LossIfDied};
@@ -20,7 +20,7 @@ use crate::codes;
 use crate::operations::causes::span;
 use crate::site::run::obstacles::stalled;
 
-/// The reasons that only say where a VM is. Their remedy is its next step.
+/// Health codes that only describe a VM's failover phase. Their remedy is the VM's suggested next step.
 const OF_PHASE: [&str; 6] = [
     codes::RUNS_TWICE,
     codes::FAILED_OVER,
@@ -30,37 +30,37 @@ const OF_PHASE: [&str; 6] = [
     codes::OLD_DISKS,
 ];
 
-/// What nodes report about one VM, beside how its replication stands.
+/// The nodes' reports about one VM, other than its replication health.
 #[derive(Clone, Debug, Default)]
 pub struct Reports {
-    /// What its next step depends on. [`view`] adds what follows from the other fields.
+    /// The inputs for the next step. [`view`] fills in those that follow from the other fields.
     pub seen: Observed,
-    /// What the node does that has a part in its failover; `None` if it does nothing, or does not answer.
+    /// The report of the node that carries out the VM's failover, or `None` if that node is idle or unreachable.
     pub run: Option<RunFigures>,
-    /// Since when the other site is silent.
+    /// When the other site became unreachable, if it is.
     pub silent_since: Option<UnixMillis>,
-    /// At the replica: the age in seconds of the newest point that can run, and the loss if the VM's site is dead.
+    /// At the replica site: the age in seconds of the newest usable point, and the loss if the primary site has died.
     pub lost: Option<(u64, Option<LossIfDied>)>,
     /// Whether the VM is failed over to a point that is damaged.
     pub runs_damaged: bool,
-    /// For how many seconds a failed-over VM has made no point, although it should.
+    /// Seconds since a failed-over VM last made a recovery point, if it should be making them.
     pub without_point: Option<u64>,
-    /// Whether its old copy runs, too.
+    /// Whether the VM's old copy is also running (split brain).
     pub runs_twice: bool,
 }
 
-/// What everybody is shown of a VM.
+/// The status of a VM that all user interfaces display.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct View {
-    /// How it stands, and how well it is.
+    /// The replication state and health.
     pub verdict: Verdict,
-    /// Where it is.
+    /// The failover phase.
     pub phase: next::Phase,
-    /// What comes next.
+    /// The suggested next step.
     pub next: Option<NextStep>,
 }
 
-/// The view of a replicated VM. `replication` is the verdict as if there were no failover.
+/// Builds the view of a replicated VM. `replication` is its health without regard to failovers.
 pub fn view(state: &State, vm: &VmRecord<'_>, reports: &Reports, replication: Verdict) -> View {
     let is_late = vm.replica.is_some() && reports.lost.is_some();
     let says_down = |detail: &HealthDetail| match detail.code.as_str() {
@@ -99,7 +99,7 @@ pub fn view(state: &State, vm: &VmRecord<'_>, reports: &Reports, replication: Ve
     View { verdict, phase: phase(vm, &seen), next }
 }
 
-/// The `next` step in words. If that is one of the many on the way home, the one command for all of them comes first.
+/// Formats `next` as a remedy. If it is one step of a failback, first suggests the command that performs all of them.
 fn remedy(state: &State, vm: &VmRecord<'_>, next: &NextStep) -> String {
     let is_way_home = matches!(next.action, Some(Action::Complete | Action::KeepHere | Action::Reverse));
     match is_way_home && vm.is_failed_over() && state.level >= feature::RUNS {
@@ -111,7 +111,7 @@ fn remedy(state: &State, vm: &VmRecord<'_>, next: &NextStep) -> String {
     }
 }
 
-/// `replication` with what is known of a primary that no node has.
+/// Refines `replication` for a VM that no node has, if it is known to be transient or deleted.
 fn without_node(state: &State, vm: &VmRecord<'_>, mut replication: Verdict) -> Verdict {
     let Some(detail) = replication.details.iter_mut().find(|detail| detail.code == codes::NO_SENDER) else {
         return replication;
@@ -149,7 +149,7 @@ fn phase(vm: &VmRecord<'_>, seen: &Observed) -> next::Phase {
     }
 }
 
-/// The word for `failover status`: what is committed, or else what the node reports as `run`.
+/// Returns the step name for `failover status`. The node's report is used unless the committed step is definitive.
 pub fn step<'a>(vm: &VmRecord<'_>, run: Option<&'a RunFigures>) -> &'a str {
     let (committed, is_final) = match *vm {
         _ if vm.is_right_unknown() => (Step::Unknown, true),
@@ -188,7 +188,7 @@ fn with_stalled_run(state: &State, vm: VmId, verdict: Verdict) -> Verdict {
     reasons.verdict(verdict.state)
 }
 
-/// The verdict in the VM's phase. As in Hyper-V, a failover is a Warning until its replication is reversed.
+/// Adjusts `replication` for the VM's phase. As in Hyper-V, a failover is a warning until replication is reversed.
 fn in_phase(state: &State, vm: &VmRecord<'_>, reports: &Reports, replication: Verdict) -> Verdict {
     let (mut reasons, status) = (Reasons::of(vm.id), format!("landfall failover status {}", vm.id));
     let peer = vm.peer().map(ToString::to_string).unwrap_or_default();
@@ -285,7 +285,7 @@ fn receiving(state: &State, vm: &VmRecord<'_>, reports: &Reports, replication: V
     reasons.verdict(stands)
 }
 
-/// The state of a replica that has only old disks: `replicating` would mean protected.
+/// Adjusts the state of a replica that has only old disks, because `Replicating` would imply that the VM is protected.
 fn unprotected(state: ReplicationState) -> ReplicationState {
     if state == ReplicationState::Replicating { ReplicationState::Resynchronizing } else { state }
 }

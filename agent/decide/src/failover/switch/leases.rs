@@ -1,4 +1,4 @@
-//! The switch as a DHCP server (RFC 2131), for the segments in which no copy is one.
+//! The drill switch's DHCP server (RFC 2131), used in segments where no test VM provides one.
 
 use core::net::Ipv4Addr;
 
@@ -7,9 +7,9 @@ use smoltcp::wire::{DhcpMessageType, EthernetAddress};
 use super::packets::{self, Asking, Lease};
 use super::{Adapter, Out, Switch, to_port};
 
-/// The subnet of leases in a segment in which no address is known.
+/// The subnet to lease from in a segment with no known addresses.
 const SPARE: Ipv4Addr = Ipv4Addr::new(10, 213, 0, 0);
-/// The bits of a mask that is not known.
+/// The prefix length to assume if none is known.
 const USUAL_LENGTH: u8 = 24;
 
 fn mask(length: u8) -> u32 {
@@ -17,14 +17,15 @@ fn mask(length: u8) -> u32 {
 }
 
 impl Switch {
-    /// The answer to the adapter `number`. There is none for another client behind it, or for another server's lease.
+    /// Answers a DHCP request from adapter `number`. Ignores other clients behind that adapter, and other servers'
+    /// leases.
     pub(super) fn lease(&mut self, number: usize, asking: &Asking) -> Vec<Out> {
         let port = &mut self.ports[number];
         if port.adapter.mac.parse() != Ok(asking.mac) || self.served.contains(&port.adapter.segment) {
             return Vec::new();
         }
         port.asked = port.asked.saturating_add(1);
-        // A copy that leases addresses has had the first request to itself.
+        // Ignore the first request, so that a DHCP server in a test VM can answer it.
         let Some(lease) = self.lease_for(number, asking).filter(|_| self.ports[number].asked > 1 || asking.renews)
         else {
             return Vec::new();
@@ -38,7 +39,7 @@ impl Switch {
         self.ports[number].leased = Some(lease.address);
         self.ports[number].spoken_as.insert(lease.server);
         let mut out = Vec::from_iter(packets::lease(&lease).map(|frame| to_port(number, frame)));
-        // A copy that leases addresses may have booted since. Its offer ends ours.
+        // A test VM with a DHCP server may have booted since. An offer from it disables this server.
         if let Some(discover) = packets::discover(asking.transaction).filter(|_| asking.renews) {
             out.extend(self.deliver(
                 Some(number),
@@ -85,7 +86,8 @@ impl Switch {
             || self.in_segment(number).any(|port| port.adapter.addresses.contains(&address))
     }
 
-    /// An address beside `near` that no other node's switch gives away.
+    /// Returns a free address in the subnet of `near`. The search starts from the adapter number, so that the switches
+    /// on other nodes choose different addresses.
     fn spare(&self, number: usize, near: Ipv4Addr, length: u8) -> Option<Ipv4Addr> {
         let mask = mask(length.max(USUAL_LENGTH));
         let hosts = (!mask).saturating_sub(1);

@@ -1,7 +1,8 @@
-//! The switch of a drill's test network, on one node. Frames go from adapter to adapter and to the other nodes' switches,
-//! and never to an interface of a host. Each network of the VMs' own site is a segment of its own.
+//! The virtual Ethernet switch of a drill's isolated test network, on one node.
 //!
-//! It also stands in for gateways that no copy is, leases addresses if no copy does, and tries ports with a single SYN.
+//! Frames pass between the test VMs' adapters and to the switches on other nodes, never to a host interface. Each
+//! network of the VMs' primary site is a separate segment. The switch also emulates gateways and a DHCP server unless a
+//! test VM provides them, and probes TCP ports with a single SYN.
 
 mod leases;
 mod packets;
@@ -14,46 +15,46 @@ use smoltcp::wire::{EthernetAddress, EthernetFrame};
 
 use packets::{OWN, PROBE_PORT, Said};
 
-/// The most addresses of each kind that are remembered: a guest can invent any number.
+/// Maximum size of each table of learned addresses, since a guest can invent any number of them.
 const LEARNED_MAX: usize = 4096;
-/// The most addresses that are tried of one adapter.
+/// Maximum number of IP addresses that are probed per adapter.
 const ADDRESSES_MAX: usize = 6;
-/// The most ports of one adapter whose answers are remembered.
+/// Maximum number of TCP ports per adapter for which probe results are kept.
 const ANSWERS_MAX: usize = 256;
-/// An address in no guest's subnet (RFC 2544). A guest with a /32 answers only through its gateway.
+/// A probe source outside every guest's subnet (RFC 2544). A guest with a /32 replies only through its gateway.
 const FAR: Ipv4Addr = Ipv4Addr::new(198, 18, 76, 70);
-/// Some adapters drop a shorter frame.
+/// Minimum frame length. Some adapters drop shorter frames.
 const FRAME_MIN: usize = 60;
 
-/// An adapter of a VM of the drill, on any node.
+/// A network adapter of a test VM in the drill, on any node.
 #[derive(Clone, Debug, Default)]
 pub struct Adapter {
-    /// The VM.
+    /// The VM that the adapter belongs to.
     pub vm: Option<VmId>,
-    /// Its hardware address.
+    /// The adapter's MAC address.
     pub mac: String,
-    /// Its network.
+    /// The network segment that the adapter is attached to.
     pub segment: String,
-    /// The addresses that it may have, the likeliest first.
+    /// The adapter's possible IP addresses, most likely first.
     pub addresses: Vec<Ipv4Addr>,
-    /// The bits of the first one's mask.
+    /// The prefix length of the first address.
     pub length: Option<u8>,
-    /// Its gateways, those for the first address first.
+    /// The adapter's gateways, starting with those for the first address.
     pub gateways: Vec<Ipv4Addr>,
-    /// Its name servers.
+    /// The adapter's DNS servers.
     pub dns: Vec<Ipv4Addr>,
 }
 
-/// How a port of a guest has answered.
+/// The route over which a guest's TCP port responded to a probe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Way {
-    /// The number of its adapter.
+    /// The index of the guest's adapter.
     pub adapter: usize,
-    /// The address from which it was asked.
+    /// The source address of the probe.
     pub from: Ipv4Addr,
-    /// Its own.
+    /// The guest's address.
     pub to: Ipv4Addr,
-    /// Whether it accepts connections.
+    /// Whether the port accepts connections.
     pub is_open: bool,
 }
 
@@ -61,27 +62,27 @@ pub struct Way {
 struct Port {
     adapter: Adapter,
     is_plugged: bool,
-    /// How often it has asked for a lease.
+    /// Number of DHCP requests from the adapter.
     asked: u32,
-    /// The address that it gets by one.
+    /// The address that the switch has leased to the adapter.
     leased: Option<Ipv4Addr>,
-    /// How often it has asked who has an address that no copy has claimed.
+    /// Number of ARP requests from the adapter for each address that no test VM has claimed.
     sought: BTreeMap<Ipv4Addr, u32>,
-    /// The addresses under which the switch has spoken to it.
+    /// The source addresses that the switch has used towards the adapter.
     spoken_as: BTreeSet<Ipv4Addr>,
-    /// Whether a probe waits for its answer.
+    /// Whether a probe is waiting for a response from the adapter.
     is_probed: bool,
     answers: BTreeMap<u16, Way>,
 }
 
-/// Where a frame goes.
+/// A frame or packet that the switch emits, with its destination.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Out {
-    /// To the adapter of this number, on this node.
+    /// A frame for the local adapter with this index.
     Port(usize, Vec<u8>),
-    /// To this segment on the other nodes.
+    /// A frame for this segment on the other nodes.
     Nodes(String, Vec<u8>),
-    /// As an IP packet to the connection that this node has from this port.
+    /// An IP packet for this node's TCP connection with this local port.
     Connection(u16, Vec<u8>),
 }
 
@@ -90,22 +91,22 @@ fn to_port(number: usize, mut frame: Vec<u8>) -> Out {
     Out::Port(number, frame)
 }
 
-/// The switch.
+/// The state of one node's drill switch.
 #[derive(Debug, Default)]
 pub struct Switch {
     ports: Vec<Port>,
-    /// Behind which port a hardware address is; `None` for another node.
+    /// The switch port of each learned MAC address, or `None` if the address is on another node.
     learned: BTreeMap<(String, EthernetAddress), Option<usize>>,
-    /// Who has claimed an address, in which segment.
+    /// The MAC address that has claimed each IP address through ARP, per segment.
     claimed: BTreeMap<Ipv4Addr, BTreeMap<String, EthernetAddress>>,
-    /// The segments in which a VM leases addresses.
+    /// The segments in which a test VM runs a DHCP server.
     served: BTreeSet<String>,
-    /// This node's connections by their own ports: the way, and the guest's port.
+    /// The route and guest port of each of this node's TCP connections, by local port.
     connections: BTreeMap<u16, (Way, u16)>,
 }
 
 impl Switch {
-    /// For all adapters of a drill, none of them plugged in yet.
+    /// Creates a switch for all adapters of a drill, with none plugged in yet.
     pub fn new(adapters: Vec<Adapter>) -> Self {
         Self {
             ports: adapters.into_iter().map(|adapter| Port { adapter, ..Port::default() }).collect(),
@@ -113,7 +114,7 @@ impl Switch {
         }
     }
 
-    /// The VM runs on this node. Returns the number and the hardware address of each of its adapters.
+    /// Plugs in the adapters of `vm`, which runs on this node. Returns the index and MAC address of each.
     pub fn plug(&mut self, vm: VmId) -> Vec<(usize, String)> {
         let own = self.ports.iter_mut().enumerate().filter(|(_, port)| port.adapter.vm == Some(vm));
         own.map(|(number, port)| {
@@ -123,10 +124,10 @@ impl Switch {
         .collect()
     }
 
-    /// Takes a frame from the adapter `number`.
+    /// Processes a frame from adapter `number` and returns the output to deliver.
     pub fn take(&mut self, number: usize, frame: &[u8]) -> Vec<Out> {
         let said = packets::read(frame);
-        // Whatever its hardware address: the switch may have spoken as another copy, or through one.
+        // Ignore the destination MAC: the switch may have used another test VM's address, or be reached through one.
         if let Some(out) = said.as_ref().and_then(|said| self.take_own(number, said, frame)) {
             return out;
         }
@@ -144,12 +145,12 @@ impl Switch {
         out
     }
 
-    /// Takes a frame from another node.
+    /// Processes a frame from another node's switch.
     pub fn take_from_node(&mut self, segment: &str, frame: &[u8]) -> Vec<Out> {
         self.pass(None, segment, frame, packets::read(frame).as_ref())
     }
 
-    /// `None` unless the frame answers a probe or belongs to a connection of this node.
+    /// Handles a probe response or a packet of one of this node's connections. Returns `None` for any other frame.
     fn take_own(&mut self, number: usize, said: &Said, frame: &[u8]) -> Option<Vec<Out>> {
         let Said::Tcp { mac, from, to, answer } = *said else { return None };
         if self.connections.get(&to.port()).is_some_and(|(way, port)| {
@@ -188,7 +189,7 @@ impl Switch {
         out
     }
 
-    /// To all in `segment` but `except` who may have the hardware address `to`.
+    /// Forwards `frame` to the MAC address `to`, or floods `segment` if that is unknown. Skips the port `except`.
     fn deliver(&self, except: Option<usize>, segment: &str, to: EthernetAddress, frame: &[u8]) -> Vec<Out> {
         let to = self.learned.get(&(segment.to_owned(), to)).copied();
         let gets = |(number, port): &(usize, &Port)| {
@@ -208,7 +209,7 @@ impl Switch {
         self.in_segment(number).any(|port| port.adapter.gateways.contains(&address))
     }
 
-    /// Whether the switch answers when the adapter, as `from`, asks who has `wanted`. A copy has the first chance.
+    /// Returns true if the switch should answer an ARP request for `wanted`. Test VMs get the first chance to answer.
     fn stands_in(&mut self, number: usize, from: Ipv4Addr, wanted: Ipv4Addr) -> bool {
         // A guest that checks whether its own address is free must not get an answer.
         if from.is_unspecified() || self.is_claimed(number, wanted) {
@@ -221,11 +222,11 @@ impl Switch {
         }
         let count = port.sought.entry(wanted).or_default();
         *count = count.saturating_add(1);
-        // It may seek a gateway that nobody has named, to answer the probe.
+        // To answer a probe, the guest may be resolving a gateway that the switch does not know.
         (is_known && *count >= 2) || (port.is_probed && *count >= 3)
     }
 
-    /// What a gateway does with a frame that is sent to it. Without a copy that has the address, the packet ends here.
+    /// Routes a frame that was sent to the switch as a gateway. Drops the packet if no test VM has its destination.
     fn route(&self, number: usize, segment: &str, frame: &[u8]) -> Option<Vec<Out>> {
         let to = packets::routed_to(frame)?;
         let claimed = self.claimed.get(&to).and_then(|by| by.get_key_value(segment).or(by.first_key_value()));
@@ -254,8 +255,8 @@ impl Switch {
         self.ports.iter().filter(move |port| port.adapter.segment == *segment)
     }
 
-    /// A SYN to each of `ports` at each address that `vm` may have. Whatever its mask is, it can answer one of its three
-    /// nearest neighbours, or a host that is far away.
+    /// Sends a SYN to each of `ports` at each possible address of `vm`. The sources are the three nearest addresses and
+    /// a distant one, so the guest can reply to at least one whatever its netmask.
     pub fn probe(&mut self, vm: VmId, ports: &[u16]) -> Vec<Out> {
         let mut out = Vec::new();
         for (number, mac) in self.plug(vm) {
@@ -276,18 +277,18 @@ impl Switch {
         out
     }
 
-    /// How `port` of `vm` has answered.
+    /// Returns the route over which `port` of `vm` responded to a probe, if any.
     pub fn way(&self, vm: VmId, port: u16) -> Option<Way> {
         let own = self.ports.iter().filter(|one| one.adapter.vm == Some(vm));
         own.filter_map(|one| one.answers.get(&port).copied()).max_by_key(|way| way.is_open)
     }
 
-    /// The first of `ports` that `vm` has accepted a connection at.
+    /// Returns the first of `ports` that a probe found open on `vm`.
     pub fn open(&self, vm: VmId, ports: &[u16]) -> Option<u16> {
         ports.iter().copied().find(|port| self.way(vm, *port).is_some_and(|way| way.is_open))
     }
 
-    /// Forgets how `port` of `vm` has answered, unless a connection goes that way: the guest may have another address by now.
+    /// Discards the probe result for `port` of `vm` unless a connection uses it. The guest's address may have changed.
     pub fn doubt(&mut self, vm: VmId, port: u16) {
         let is_used = |way: Way| self.connections.values().any(|used| *used == (way, port));
         if !self.way(vm, port).is_some_and(is_used) {
@@ -298,13 +299,13 @@ impl Switch {
         }
     }
 
-    /// Begins or ends a connection of this node from its port `own`, by a way to a port of a guest.
+    /// Registers a connection from `local_port` to a guest's port, or removes it if `to` is `None`.
     pub fn connect(&mut self, own: u16, to: Option<(Way, u16)>) {
         self.connections.remove(&own);
         self.connections.extend(to.map(|to| (own, to)));
     }
 
-    /// Sends an IP packet of such a connection.
+    /// Wraps an IP packet of a registered connection in a frame for the guest.
     pub fn send(&self, way: Way, packet: &[u8]) -> Option<Out> {
         Some(to_port(way.adapter, packets::framed(self.ports[way.adapter].adapter.mac.parse().ok()?, packet)))
     }

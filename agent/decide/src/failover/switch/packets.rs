@@ -1,4 +1,4 @@
-//! The few packets that the switch reads and writes itself.
+//! Parses and builds the ARP, DHCP, ICMP and TCP packets that the drill switch handles itself.
 
 use core::net::{Ipv4Addr, SocketAddrV4};
 
@@ -9,42 +9,42 @@ use smoltcp::wire::{
     IpProtocol, Ipv4Packet, Ipv4Repr, TcpControl, TcpPacket, TcpRepr, TcpSeqNumber, UdpPacket, UdpRepr,
 };
 
-/// The switch's own hardware address.
+/// The switch's MAC address.
 pub(super) const OWN: EthernetAddress = EthernetAddress([0x02, 0x4c, 0x46, 0, 0, 1]);
-/// The port that probes come from. No system gives it to a connection of its own.
+/// The source port of probes, chosen to lie outside the ephemeral port ranges.
 pub(super) const PROBE_PORT: u16 = 7_446;
-/// Short, so that a copy which leases addresses takes over soon after it has booted.
+/// The DHCP lease time. It is short, so that a test VM's DHCP server takes over soon after booting.
 const LEASE_SECONDS: u32 = 120;
-/// Some clients drop a shorter answer.
+/// Minimum length of a DHCP message. Some clients drop shorter ones.
 const DHCP_BYTES_MIN: usize = 300;
 
-/// What a frame says to the switch.
+/// The contents of a frame that are relevant to the switch.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Said {
-    /// The sender has the address `from`, and may want to know who has another.
+    /// An ARP packet from the address `from`. In a request, `wants` is the address to resolve.
     Arp { mac: EthernetAddress, from: Ipv4Addr, wants: Option<Ipv4Addr> },
-    /// A TCP segment. If it answers a SYN: whether it accepts that, and what it acknowledges.
+    /// A TCP segment. In a response to a SYN, `answer` has whether the port is open and the acknowledgement number.
     Tcp { mac: EthernetAddress, from: SocketAddrV4, to: SocketAddrV4, answer: Option<(bool, TcpSeqNumber)> },
-    /// It asks for a lease.
+    /// A request from a DHCP client.
     Asks(Asking),
-    /// It leases addresses.
+    /// A reply from a DHCP server.
     Offer,
 }
 
-/// A request for a lease.
+/// A DHCP discover or request message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Asking {
     pub(super) mac: EthernetAddress,
     pub(super) transaction: u32,
-    /// The address, unless any will do.
+    /// The requested address, or `None` in a discover message.
     pub(super) wants: Option<Ipv4Addr>,
-    /// Whether it has that already.
+    /// Whether the client is renewing an address that it already has.
     pub(super) renews: bool,
-    /// The server whose offer it takes.
+    /// The server whose offer the client accepts.
     pub(super) server: Option<Ipv4Addr>,
 }
 
-/// What follows the header of a frame.
+/// Returns the bytes that follow the Ethernet header.
 pub(super) fn payload(frame: &[u8]) -> &[u8] {
     frame.get(ETHERNET_HEADER_LEN..).unwrap_or_default()
 }
@@ -54,7 +54,7 @@ fn ip_of(frame: &[u8]) -> Option<Ipv4Packet<&[u8]>> {
     Ipv4Packet::new_checked(payload(frame)).ok().filter(|_| is_ip)
 }
 
-/// Checksums are not compared: a guest may leave them to its adapter.
+/// Parses a frame. Checksums are not verified, because a guest may offload them to its adapter.
 pub(super) fn read(frame: &[u8]) -> Option<Said> {
     let header = EthernetFrame::new_checked(frame).ok()?;
     let mac = header.src_addr();
@@ -86,17 +86,17 @@ pub(super) fn read(frame: &[u8]) -> Option<Said> {
     }
 }
 
-/// Where an IP packet goes that was sent to the switch as its gateway.
+/// Returns the destination of an IP packet that was sent to the switch as a gateway.
 pub(super) fn routed_to(frame: &[u8]) -> Option<Ipv4Addr> {
     ip_of(frame).map(|ip| ip.dst_addr()).filter(|_| frame.starts_with(OWN.as_bytes()))
 }
 
-/// An IP packet from the switch to `mac`.
+/// Wraps an IP packet in a frame from the switch to `mac`.
 pub(super) fn framed(mac: EthernetAddress, packet: &[u8]) -> Vec<u8> {
     ethernet(mac, EthernetProtocol::Ipv4, packet.len(), |bytes| bytes.copy_from_slice(packet))
 }
 
-/// Its packet one hop further.
+/// Builds a frame that forwards the packet to `mac` with a decremented TTL. Returns `None` if the TTL expires.
 pub(super) fn forwarded(frame: &[u8], mac: EthernetAddress) -> Option<Vec<u8>> {
     let mut packet = Ipv4Packet::new_checked(payload(frame).to_vec()).ok().filter(|packet| packet.hop_limit() > 1)?;
     packet.set_hop_limit(packet.hop_limit() - 1);
@@ -104,7 +104,7 @@ pub(super) fn forwarded(frame: &[u8], mac: EthernetAddress) -> Option<Vec<u8>> {
     Some(framed(mac, &packet.into_inner()))
 }
 
-/// The answer to a ping: some guests take a silent gateway for a dead network.
+/// Builds the reply to a ping. Some guests consider the network down if the gateway does not reply.
 pub(super) fn echo_reply(frame: &[u8]) -> Option<Vec<u8>> {
     let asked = ip_of(frame).filter(|ip| ip.next_header() == IpProtocol::Icmp && ip.frag_offset() == 0)?;
     Icmpv4Packet::new_checked(asked.payload()).ok().filter(|icmp| icmp.msg_type() == Icmpv4Message::EchoRequest)?;
@@ -134,7 +134,7 @@ fn ip(mac: EthernetAddress, header: Ipv4Repr, fill: impl FnOnce(&mut [u8])) -> V
     })
 }
 
-/// Tells the guest that the switch has the address `own`.
+/// Builds an ARP reply which tells the guest that the switch has the address `own`.
 pub(super) fn arp_reply(own: Ipv4Addr, mac: EthernetAddress, guest: Ipv4Addr) -> Vec<u8> {
     let reply = ArpRepr::EthernetIpv4 {
         operation: ArpOperation::Reply,
@@ -150,7 +150,7 @@ pub(super) fn syn(from: Ipv4Addr, mac: EthernetAddress, to: SocketAddrV4) -> Vec
     tcp(from, mac, to, TcpControl::Syn, TcpSeqNumber(1))
 }
 
-/// Ends a probe before any program of the guest sees a connection.
+/// Builds the TCP reset that ends a probe before any program in the guest sees a connection.
 pub(super) fn reset(from: Ipv4Addr, mac: EthernetAddress, to: SocketAddrV4, number: TcpSeqNumber) -> Vec<u8> {
     tcp(from, mac, to, TcpControl::Rst, number)
 }
@@ -177,13 +177,13 @@ fn tcp(from: Ipv4Addr, mac: EthernetAddress, to: SocketAddrV4, control: TcpContr
     })
 }
 
-/// An answer to a request for an address.
+/// The contents of a DHCP offer or acknowledgement.
 pub(super) struct Lease {
     pub(super) kind: DhcpMessageType,
     pub(super) mac: EthernetAddress,
     pub(super) transaction: u32,
     pub(super) address: Ipv4Addr,
-    /// Whether the client has it already.
+    /// Whether the client is renewing an address that it already has.
     pub(super) renews: bool,
     pub(super) mask: Ipv4Addr,
     pub(super) gateway: Option<Ipv4Addr>,
@@ -207,7 +207,7 @@ pub(super) fn lease(lease: &Lease) -> Option<Vec<u8>> {
     udp(lease.mac, (lease.server, to), ports, &answer)
 }
 
-/// Asks whether a copy leases addresses.
+/// Builds a DHCP discover message, to detect whether a test VM runs a DHCP server.
 pub(super) fn discover(transaction: u32) -> Option<Vec<u8>> {
     let ports = UdpRepr { src_port: DHCP_CLIENT_PORT, dst_port: DHCP_SERVER_PORT };
     let ends = (Ipv4Addr::UNSPECIFIED, Ipv4Addr::BROADCAST);

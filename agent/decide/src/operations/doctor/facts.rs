@@ -1,4 +1,4 @@
-//! The facts that `doctor` judges.
+//! The input data for `doctor`'s checks.
 
 use landfall_api::shapes::doctor::{Finding, Level as Severity};
 use landfall_api::shapes::vm::HealthDetail;
@@ -15,113 +15,113 @@ use crate::operations::rotation_findings::RotationFact;
 use crate::operations::storage_name::Named;
 use crate::replica_host::leftover::Left;
 
-/// Everything that is judged.
+/// All facts gathered for one `doctor` run.
 #[derive(Clone, Debug, Default)]
 pub struct Facts {
-    /// The time.
+    /// The current time.
     pub now: UnixMillis,
-    /// The cluster.
+    /// The cluster's leadership and quorum.
     pub cluster: ClusterFact,
-    /// Its members.
+    /// The cluster's members.
     pub nodes: Vec<NodeFact>,
-    /// Ways between nodes that were tried.
+    /// The results of connection tests between nodes.
     pub lines: Vec<LineFact>,
-    /// Certificates: whose, and until when.
+    /// The node name and expiry time of each certificate.
     pub certificates: Vec<(String, UnixMillis)>,
-    /// Other nodes' clocks: whose, and how many milliseconds ahead.
+    /// The name of each other node, and how many milliseconds its clock is ahead.
     pub clocks: Vec<(String, i64)>,
-    /// Peers: whose list, and when it was confirmed.
+    /// Each paired site, and when its member list was last confirmed.
     pub peers: Vec<(Fqdn, UnixMillis)>,
-    /// VMs: name, and why each is not well.
+    /// The name and health problems of each VM.
     pub vms: Vec<(String, Vec<HealthDetail>)>,
-    /// What the VM services have found.
+    /// Findings reported by the VM services.
     pub noted: Vec<Finding>,
-    /// Adapters with static addresses and none for a failover: VM, adapter, family.
+    /// The VM, adapter and IP family of each static address that has no failover address.
     pub left_static: Vec<(String, String, Family)>,
-    /// The rotation of the CA that is under way.
+    /// The CA rotation in progress, if any.
     pub rotation: Option<RotationFact>,
-    /// The CAP's own address, where it has one.
+    /// The state of the site's floating address, if one is configured.
     pub cap_address: Option<CapAddressFact>,
     /// Keys that are in use at two addresses, each with the node that sees it.
     pub twins: Vec<(String, Twin)>,
-    /// What the cluster speaks, and what each member says of its program.
+    /// The cluster's compatibility level, and the version that each member reports.
     pub programs: (Level, Vec<Program>),
-    /// Nodes that come and go.
+    /// Nodes that are quarantined for flapping.
     pub quarantined: Vec<(NodeName, Quarantined)>,
-    /// Nodes whose logs have lost something.
+    /// Nodes whose consensus logs were rolled back.
     pub rolled_back: Vec<(NodeName, Loss)>,
-    /// VMs that are replicated no more, and the cluster that is still to be notified.
+    /// VMs whose replication was disabled, each with the replica site that has yet to be notified.
     pub farewells: Vec<(String, Fqdn)>,
-    /// What names a storage location that no node has.
+    /// References to storage locations that no node has.
     pub unknown_storage: Vec<Named>,
-    /// What is left here of replicas that have ended.
+    /// Files that remain on this node from ended replicas.
     pub left: Vec<Left>,
-    /// What gave no answer in time.
+    /// The checks that timed out.
     pub unfinished: Vec<String>,
 }
 
-/// The cluster as a whole.
+/// The leadership and quorum of the cluster.
 #[derive(Clone, Debug, Default)]
 pub struct ClusterFact {
-    /// Its CAP.
+    /// The site's CAP name.
     pub cap: String,
-    /// Whether somebody owns the CAP.
+    /// Whether the cluster has a leader.
     pub owned: bool,
-    /// Whether a majority of voters answers.
+    /// Whether a majority of the voters is reachable.
     pub quorate: bool,
-    /// Voters.
+    /// Number of voters.
     pub voters: usize,
-    /// Voters that answer.
+    /// Number of reachable voters.
     pub live_voters: usize,
 }
 
-/// A member.
+/// The state of one cluster member.
 #[derive(Clone, Debug)]
 pub struct NodeFact {
-    /// Its name.
+    /// The member's name.
     pub node: NodeName,
-    /// Whether it answers.
+    /// Whether the member is reachable.
     pub live: bool,
-    /// Why its VM service, or a part of it, does not work, and how severe that is.
+    /// The severity and description of a problem with the member's VM service.
     pub vm_service: Option<(Severity, String)>,
-    /// Whether its VM service lacks settings that are committed.
+    /// Whether the member's VM service has yet to apply committed settings.
     pub settings_behind: bool,
-    /// Its storage locations.
+    /// The member's storage locations.
     pub rooms: Vec<RoomFact>,
 }
 
-/// A storage location.
+/// The state of one storage location.
 #[derive(Clone, Debug)]
 pub struct RoomFact {
-    /// Its name.
+    /// The location's name.
     pub name: StorageName,
-    /// Bytes free.
+    /// Free space in bytes.
     pub free: u64,
-    /// Bytes that replicas on their way there may still need.
+    /// Bytes that incoming replicas may still need.
     pub promised: u64,
-    /// Bytes of the disks of the replicas there.
+    /// Total disk size in bytes of the replicas in this location.
     pub held: u64,
-    /// Why nothing can be stored there.
+    /// Why the location is unusable, if it is.
     pub fault: Option<String>,
 }
 
-/// One way between two nodes.
+/// The result of testing a connection from one node to another.
 #[derive(Clone, Debug)]
 pub struct LineFact {
-    /// From which node.
+    /// The source node.
     pub from: String,
-    /// To which node.
+    /// The destination node.
     pub to: String,
-    /// `control` or `data`.
+    /// The port that was tested: `control` or `data`.
     pub port: &'static str,
-    /// The address, if it is known.
+    /// The destination address, if known.
     pub address: String,
-    /// The size of its packets, if measured; or why there is no connection.
+    /// The path MTU if it was measured, or the connection error.
     pub outcome: Result<Option<u16>, String>,
 }
 
 impl Facts {
-    /// How many things were checked.
+    /// Returns the number of checks performed.
     pub fn checks(&self) -> u32 {
         let rooms: usize = self.nodes.iter().map(|node| node.rooms.len()).sum();
         let count = 3

@@ -1,6 +1,8 @@
-//! What the owner does next for a site run. All that it remembers is committed, so any owner continues it.
+//! The state machine of a run: a site operation such as a failover, drill, move, failback or restore.
 //!
-//! This file starts VMs in boot order. `moving` has what comes before that if both sites take part.
+//! A run has one row per VM, and the leader derives its next actions from the rows. All progress is committed, so a new
+//! leader can continue the run. This file starts VMs in boot order. `planned_move` has the earlier steps of runs in
+//! which both sites take part.
 
 mod moving;
 pub mod moving_in;
@@ -27,57 +29,57 @@ use crate::operations::causes::span;
 use crate::vms::reason::CHECK_LOG;
 use crate::vms::verb::runs_from_later;
 
-/// The minutes for which a VM may fail to start or to stop. Its node tries each second.
+/// How long a VM may keep failing to start or stop. Its node retries every second.
 const FAULT_MINUTES: u64 = 1;
-/// The minutes for which an order waits for the one before it, and a guest that nothing is expected of is asked.
+/// How long to wait for the previous boot group, a retryable error, or a guest that is not expected to respond.
 const ORDER_MINUTES: u64 = 5;
-/// The minutes for which a guest, a node or the other site may stay silent.
+/// How long a guest, a node or the other site may remain unresponsive.
 const SILENT_MINUTES: u64 = 15;
-/// What holds a VM up without ever failing it.
+/// The timeout for obstacles that delay a VM but never fail it.
 const FOR_EVER: u64 = u64::MAX;
-/// How many points a drill reads back at a time: more would only make the disks seek.
+/// Number of recovery points that a drill verifies concurrently. More would only cause disk seeks.
 const READINGS: usize = 2;
 
-/// What is known of the other site's half.
+/// The other site's record (half) of a run in which both sites take part.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Other {
-    /// It stands so.
+    /// The other site's current record.
     Half(Box<SiteRun>),
-    /// There is none.
+    /// The other site has no record of the run.
     Missing,
-    /// That site has not answered for so many milliseconds.
+    /// The other site has been unreachable for this many milliseconds.
     Silent(u64),
 }
 
-/// What the owner is to do.
+/// An action that the leader must perform for a run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Order {
-    /// Commit how far a VM is, with a step of its failover.
+    /// Commit a VM's progress, optionally together with a failover step.
     Advance(VmId, Box<Progress>, Option<FailoverStep>),
-    /// Make this node, which has a copy, the holder.
+    /// Make the given node the VM's replica host.
     HandOver(VmId, MemberId),
-    /// Start the failed-over VM on this node, because its own is lost.
+    /// Start the failed-over VM on the given node, because its current host is lost.
     Restart(VmId, MemberId),
-    /// Check the VM's point, and begin its failover or test.
+    /// Check the VM's recovery point, and start its failover or test failover.
     Start(VmId),
-    /// Read its point back.
+    /// Verify the VM's recovery point by reading it back.
     Verify(VmId),
-    /// Have the other site give its old copy up, and reverse the replication.
+    /// Ask the other site to give up its old copy, and reverse the replication.
     Reverse(VmId),
-    /// Make the other site its destination and its home.
+    /// Make the other site the VM's replication target and home.
     Reroute(VmId),
-    /// Run the operator's steps.
+    /// Run the hook scripts.
     Steps(Moment),
-    /// Let all VMs go to the other site.
+    /// Hand all VMs over to the other site.
     Release,
-    /// Take the run back.
+    /// Cancel the run, with the error that caused it, if any.
     Cancel(Option<Refusal>),
-    /// End it.
+    /// End the run.
     End,
 }
 
 impl Order {
-    /// The VM that it is about.
+    /// Returns the VM that the action concerns, or `None` if it concerns the whole run.
     pub fn vm(&self) -> Option<VmId> {
         match self {
             Self::Advance(vm, ..)
@@ -93,26 +95,26 @@ impl Order {
     }
 }
 
-/// A run, with all that its next steps depend on.
+/// A run and all the inputs that determine its next actions.
 #[derive(Clone, Copy, Debug)]
 pub struct Situation<'a> {
-    /// What is committed.
+    /// The committed state.
     pub state: &'a State,
-    /// The run in it.
+    /// The run, as committed in `state`.
     pub run: &'a SiteRun,
-    /// What the nodes see of its VMs; nothing of a VM whose node does not answer.
+    /// The status of each VM as observed by its node. VMs on unreachable nodes are absent.
     pub signs: &'a BTreeMap<VmId, Signs>,
-    /// The other half, if the goal has two.
+    /// The other site's record of the run, for a move or failback.
     pub other: &'a Other,
     /// The nodes that are up.
     pub live: &'a BTreeSet<MemberId>,
-    /// The time.
+    /// The current time.
     pub now: UnixMillis,
-    /// The length of a minute.
+    /// The length of a minute in milliseconds.
     pub minute_ms: u64,
 }
 
-/// The node to ask about a VM of `run`.
+/// Returns the node to query for the status of a VM in `run`.
 pub fn node_of(state: &State, run: &SiteRun, row: &RunVm) -> Option<MemberId> {
     let vm = state.vm(row.vm);
     let tests = vm.test.filter(|_| run.goal == Goal::Drill).map(|test| test.node);
@@ -146,7 +148,7 @@ fn ended_otherwise(row: &RunVm) -> Refusal {
 }
 
 impl Situation<'_> {
-    /// What is due now.
+    /// Returns the actions that are due now.
     pub fn orders(&self) -> Vec<Order> {
         if self.run.cancelled {
             return self.taking_back();
@@ -163,15 +165,15 @@ impl Situation<'_> {
         open.filter_map(|row| self.next(row)).collect()
     }
 
-    /// What follows if an order for `row` was refused.
+    /// Decides how to continue after an action for `row` failed with `refusal`.
     pub fn refused(&self, row: &RunVm, refusal: &Refusal) -> Option<Order> {
         match refusal.code.as_str() {
             codes::RUN_MOVED_ON => None,
-            // Its host has come back with its images, so it loses nothing there.
+            // The VM's host is back and has its images, so starting there loses nothing.
             codes::NODE_ANSWERS => self.follow_holder(row),
-            // Its point is still being read.
+            // The VM's recovery point is still being read.
             codes::TIMED_OUT => self.held_up(row, refusal, FOR_EVER),
-            // Its old copy is shutting down.
+            // The VM's old copy is shutting down.
             codes::NOT_YIELDED | codes::PRIMARY_RUNS | codes::PRIMARY_UNKNOWN if !self.run.arrives => {
                 self.held_up(row, refusal, FOR_EVER)
             }
@@ -196,14 +198,14 @@ impl Situation<'_> {
             _ if self.run.is_moving_in(row) => self.moving_in(row),
             _ if is_move && step < RunStep::Starting => self.arriving(row),
             (RunStep::Starting, _) => self.starting(row),
-            // It was failed over to its home, and the run only protects it.
+            // The VM was already failed over to its home, so the run only restores its replication.
             (_, Some(promotion)) if is_move && promotion.order.is_none() => match promotion.state {
                 PromotionState::Running if !self.state.keeps_earlier_points(row.vm) => {
                     advance(row, row.progress.clone(), Some(FailoverStep::Complete { id: promotion.id }))
                 }
                 _ => Some(Order::Reverse(row.vm)),
             },
-            // It is protected again while it boots: a silent guest is waited for long.
+            // Reverse replication while the VM boots, because the wait for an unresponsive guest is long.
             (_, Some(promotion)) if self.protects(row) => {
                 advance(row, row.progress.clone(), Some(FailoverStep::Reverse { id: promotion.id }))
             }
@@ -215,7 +217,7 @@ impl Situation<'_> {
         }
     }
 
-    /// Whether the run ends only once the other site has a point of the VM.
+    /// Returns true if the run must wait until the other site has a recovery point of the VM.
     fn protects(&self, row: &RunVm) -> bool {
         let was_sent = self.state.rewound_under(row.vm).is_some() || self.state.primaries.contains(&row.vm);
         let replicates_back = self.run.goal.has_two_halves() && !self.state.site.stays_failed_over(row.vm);
@@ -226,7 +228,7 @@ impl Situation<'_> {
         self.now.0.saturating_sub(since.0) >= minutes.saturating_mul(self.minute_ms)
     }
 
-    /// Why `row` is given up, if its VM has been shutting down or off for too long.
+    /// Returns an error if the VM of `row` has been shutting down or off for too long.
     fn overdue(&self, row: &RunVm) -> Option<Refusal> {
         pending_start::overdue(self.state, row.vm, pending_start::Now { time: self.now, minute_ms: self.minute_ms })
     }
@@ -239,7 +241,7 @@ impl Situation<'_> {
         advance(row, Progress { fault: Some(fault), ..self.at(row, RunStep::Failed) }, None)
     }
 
-    /// Records what holds a VM up, and fails it once that has lasted for `minutes`.
+    /// Records an obstacle that blocks a VM, and fails the VM once the obstacle has lasted for `minutes`.
     fn held_up(&self, row: &RunVm, obstacle: &Refusal, minutes: u64) -> Option<Order> {
         match &row.progress.obstacle {
             Some((known, since)) if obstacles::is_same(known, obstacle) => self
@@ -250,7 +252,7 @@ impl Situation<'_> {
         }
     }
 
-    /// As [`Situation::held_up`] if there is a fault; otherwise nothing holds the VM up any more.
+    /// Calls [`Situation::held_up`] if there is an error. Otherwise clears the VM's obstacle.
     fn unless(&self, row: &RunVm, fault: Option<&Refusal>, minutes: u64) -> Option<Order> {
         match fault {
             Some(fault) => self.held_up(row, fault, minutes),
@@ -258,7 +260,7 @@ impl Situation<'_> {
         }
     }
 
-    /// Whether the VMs of all earlier orders are ready, or have been waited for long enough.
+    /// Returns true if all VMs in earlier boot groups are ready or have timed out.
     fn has_turn(&self, row: &RunVm) -> bool {
         let is_through = |Progress { step, since, obstacle, .. }: &Progress| match step {
             RunStep::Starting | RunStep::Booting => self.has_passed(*since, ORDER_MINUTES),
@@ -270,7 +272,7 @@ impl Situation<'_> {
         self.run.vms.iter().filter(|other| other.boot.order < row.boot.order).all(|other| is_through(&other.progress))
     }
 
-    /// The plan has given the VM to the node of its other copy, which has the memory.
+    /// Returns the action that changes the replica host if the plan chose a second copy's node for its free memory.
     fn hand_over(&self, row: &RunVm) -> Option<Order> {
         let (replica, to) =
             (self.state.replicas.get(&row.vm)?, self.state.member_named(row.progress.node.as_ref()?)?.id);
@@ -283,7 +285,7 @@ impl Situation<'_> {
             if row.progress.failover == Some(promotion.id) {
                 return self.leaving_lost_host(row, promotion.holder);
             }
-            // Its own site may have handed it over since the plan was made.
+            // The primary site may have handed the VM over since the plan was made.
             let planned = row.progress.point.map(|point| point.sequence);
             if self.run.options.before.is_some() && planned.is_none_or(|planned| planned < promotion.point.sequence) {
                 if planned.is_some() && repeating::may_go_back(self.state, self.run, row.vm) {
@@ -301,20 +303,20 @@ impl Situation<'_> {
         self.has_turn(row).then(|| self.hand_over(row).unwrap_or(Order::Start(row.vm)))
     }
 
-    /// The plan has given a failed-over VM to another host than its `holder`, unless that has happened already.
+    /// Restarts a failed-over VM on the host that the plan chose, unless that host is already its `holder`.
     fn leaving_lost_host(&self, row: &RunVm, holder: MemberId) -> Option<Order> {
         let to = self.state.member_named(row.progress.node.as_ref()?)?.id;
         if to == holder { self.follow_holder(row) } else { self.has_turn(row).then_some(Order::Restart(row.vm, to)) }
     }
 
-    /// The failed-over VM starts on the host that has it now.
+    /// Advances a failed-over VM to `Starting` on its current host.
     fn follow_holder(&self, row: &RunVm) -> Option<Order> {
         let holder = self.state.vm(row.vm).promotion?.holder;
         let node = self.state.members.get(&holder).map(|member| member.node.clone());
         advance(row, Progress { node, ..self.at(row, RunStep::Starting) }, None)
     }
 
-    /// Whether the VM is still being stopped, to start from the run's point.
+    /// Returns true if the VM is still being stopped in order to restart from the run's recovery point.
     fn is_going_back(&self, row: &RunVm) -> bool {
         row.progress.failover.is_some()
             && self.state.rewinds_to(row.vm).is_some_and(|to| Some(to) == row.progress.point)
@@ -344,7 +346,7 @@ impl Situation<'_> {
                 None,
             );
         }
-        // Once it is a primary, its node reports no step of a failover.
+        // Once the VM is a primary, its node no longer reports a failover step.
         let is_off = vm.primary.is_some() && signs.running == Some(false);
         if Step::of(&signs.step) != Some(Step::Stopped) && !is_off {
             return self.unless(row, signs.fault.as_ref(), FAULT_MINUTES);
@@ -384,7 +386,7 @@ impl Situation<'_> {
             }
             _ if signs.running == Some(false) => return self.has_stopped(row, signs),
             GuestSigns::Silent(what) => {
-                // A drill may have proven it by a port that the host cannot reach in the real network.
+                // A drill may have confirmed the boot through a port that is unreachable on the production network.
                 let is_port = row.boot.port.is_some_and(|port| signs.guest == GuestSigns::of_port(port, false));
                 let is_expected = is_port || (is_drill && proven.is_some());
                 let minutes = if is_expected || is_drill { SILENT_MINUTES } else { ORDER_MINUTES };
@@ -409,7 +411,7 @@ impl Situation<'_> {
     fn booted(&self, row: &RunVm) -> Option<Order> {
         let at = |step| self.run.vms.iter().filter(move |other| other.progress.step == step);
         if self.run.goal == Goal::Drill && !self.run.options.skip_verify {
-            // Reading would slow the VMs down whose start is being timed.
+            // Wait for all VMs, because verification would slow down those whose boot is being timed.
             let all_are_ready = self.run.vms.iter().all(|other| other.progress.step >= RunStep::Booted);
             let mut next = at(RunStep::Booted).take(READINGS.saturating_sub(at(RunStep::Finishing).count()));
             let is_next = all_are_ready && next.any(|other| other.vm == row.vm);
@@ -420,7 +422,7 @@ impl Situation<'_> {
     }
 }
 
-/// The step at which a VM ends that has nothing left to do.
+/// Returns the terminal step of a VM that has nothing left to do: `Failed` if it has an error, otherwise `Done`.
 pub fn last_step(progress: &Progress) -> RunStep {
     if progress.fault.is_some() { RunStep::Failed } else { RunStep::Done }
 }

@@ -1,6 +1,7 @@
-//! The two halves of a move or a failback. Each site commits its own half, and reads the other's.
+//! The steps of a planned move or failback. Each site commits its own record (half) of the run and reads the other's.
 //!
-//! Until the release any failure takes the whole run back, so the VMs of a site are never split between two sites by it.
+//! Until the VMs are released to the other site, any failure cancels the whole run, so a failure never splits a site's
+//! VMs between two sites.
 
 use landfall_api::shapes::words::Step;
 use landfall_proto::Refusal;
@@ -17,10 +18,10 @@ use crate::codes;
 use crate::failover::admission;
 use crate::failover::hosts::host_of_images;
 
-/// A percentage is committed in steps of this size.
+/// Granularity with which progress percentages are committed.
 pub(super) const PERCENT_STEP: u8 = 5;
 
-/// The first fault of a run, with the name of its VM.
+/// Returns the run's own error, or else the first VM's error prefixed with that VM's name.
 fn first_fault(run: &SiteRun) -> Option<Refusal> {
     let of_vm = |row: &RunVm| {
         let fault = row.progress.fault.clone()?;
@@ -29,7 +30,7 @@ fn first_fault(run: &SiteRun) -> Option<Refusal> {
     run.fault.clone().or_else(|| run.taking_part().find_map(of_vm))
 }
 
-/// Why home would not start a VM of its `half` from the images that it has written.
+/// Returns the home site's error if it would not start a VM from the images that the failback wrote.
 fn redefinition(half: &SiteRun) -> Option<Refusal> {
     half.taking_part().find_map(|row| {
         let why = super::obstacles::shown(&row.progress).filter(|why| why.code == codes::IMAGES_REDEFINED)?;
@@ -50,7 +51,7 @@ impl Situation<'_> {
         Some(&self.half()?.row(row.vm)?.progress)
     }
 
-    /// The other site's silence, once that has lasted for `minutes`.
+    /// Returns an error if the other site has been unreachable for `minutes`.
     pub(super) fn silence(&self, minutes: u64) -> Option<Refusal> {
         let is_silent = matches!(self.other, Other::Silent(millis) if *millis >= minutes * self.minute_ms);
         let remedy = "check that site and the link to it, then run `landfall site status` to see what is left to do";
@@ -61,7 +62,7 @@ impl Situation<'_> {
         self.run.taking_part().any(|row| row.progress.step >= RunStep::Stopping)
     }
 
-    /// What concerns all VMs at once, until they are released.
+    /// Decides whether to cancel the run or release all its VMs. Returns `None` once they are released.
     pub(super) fn of_both_halves(&self) -> Option<Order> {
         if !self.run.goal.has_two_halves() || self.run.moves_in() || self.state.refuse_released(self.run).is_err() {
             return None;
@@ -88,7 +89,7 @@ impl Situation<'_> {
         Some(Order::Cancel(why))
     }
 
-    /// A VM at the site that it leaves.
+    /// Returns the next action for a VM at the site that it is leaving.
     pub(super) fn leaving(&self, row: &RunVm) -> Option<Order> {
         let (vm, step) = (self.state.vm(row.vm), row.progress.step);
         if step >= RunStep::Released {
@@ -130,7 +131,7 @@ impl Situation<'_> {
         self.stopping(row)
     }
 
-    /// A VM that is on its way to the other site is shut down in its turn.
+    /// Advances a departing VM through preparation and, when its turn comes, shutdown.
     fn stopping(&self, row: &RunVm) -> Option<Order> {
         let step = row.progress.step;
         let outbound = self.state.outbound(row.vm);
@@ -160,7 +161,7 @@ impl Situation<'_> {
                 let percent = self.there(row).and_then(|there| there.percent);
                 advance(row, Progress { percent, obstacle: None, ..row.progress.clone() }, None)
             }
-            // Somebody has started it just before it was barred.
+            // The VM was started externally just before its starts were blocked.
             RunStep::Stopping if row.progress.stays_off && signs.running == Some(true) => {
                 advance(row, Progress { stays_off: false, ..row.progress.clone() }, None)
             }
@@ -174,14 +175,14 @@ impl Situation<'_> {
         }
     }
 
-    /// Whether a VM of a failback has another home or another destination than the other site.
+    /// Returns true if a VM in a failback has a home or replication target other than the run's peer.
     fn is_bound_elsewhere(&self, row: &RunVm) -> bool {
         let destination = self.state.destination(row.vm).or(self.state.vm(row.vm).peer());
         let is_bound_there = [destination, self.state.home_of(row.vm)] == [Some(&self.run.peer); 2];
         self.run.goal == Goal::Failback && self.state.has_vm_itself(row.vm) && !is_bound_there
     }
 
-    /// VMs stop in reverse boot order, and only if all of them could move now.
+    /// Returns true if the VM may shut down. VMs stop in reverse boot order, and only if all of them could move now.
     fn may_stop(&self, row: &RunVm) -> bool {
         let is_current = |one: &RunVm| {
             let is_behind = self.there(one).is_some_and(|there| there.percent.is_some() || of_peer(there).is_some());
@@ -197,10 +198,10 @@ impl Situation<'_> {
             && later.all(|later| later.progress.step == RunStep::Stopped)
     }
 
-    /// From its release on, the VM is as far as the other site says.
+    /// Mirrors the other site's progress for a VM that has been released to it.
     fn released(&self, row: &RunVm) -> Option<Order> {
         let vm = self.state.vm(row.vm);
-        // A site that has taken the VM and gives it back says why, in its own half.
+        // A site that accepted the VM and then returns it records the reason in its own half of the run.
         let was_taken = self.there(row).is_some_and(|there| {
             matches!(there.step, RunStep::Released | RunStep::Starting)
                 || (there.step == RunStep::Failed && there.point.is_some())
@@ -215,13 +216,13 @@ impl Situation<'_> {
         if let Some(there) = self.there(row).filter(|there| there.step > row.progress.step) {
             return advance(row, Progress { since: self.now, branch: None, ..there.clone() }, None);
         }
-        // This half must not stand in the way of a failover of the site that has just got the VMs.
+        // Time out quickly, so that this run does not block a failover from the site that just received the VMs.
         let minutes = if vm.replica.is_some() { FAULT_MINUTES } else { SILENT_MINUTES };
         let lost = (*self.other == Other::Missing).then(|| ended_otherwise(row));
         self.fail(row, self.silence(minutes).or(lost)?.remedy(see_status(row)))
     }
 
-    /// A VM at the site that it comes to, until it may start.
+    /// Returns the next action for a VM at its destination site, up to the point where it may start.
     pub(super) fn arriving(&self, row: &RunVm) -> Option<Order> {
         let (vm, step) = (self.state.vm(row.vm), row.progress.step);
         let node = |member| self.state.members.get(&member).map(|member| member.node.clone());
@@ -240,7 +241,7 @@ impl Situation<'_> {
         };
         let refusal = self.signs.get(&row.vm).and_then(|signs| signs.fault.clone()).filter(admission::is_refusal);
         match step {
-            // Its host has changed while the run waited for its time.
+            // The target host changed while the run waited for its scheduled time.
             RunStep::Prepared if refusal.is_some() && there.step <= step => self.fail(row, refusal?),
             _ if there.step.is_over() => self.fail(row, there.fault.clone().unwrap_or_else(|| ended_otherwise(row))),
             RunStep::Waiting => advance(row, self.at(row, RunStep::Protecting), None),
@@ -250,7 +251,7 @@ impl Situation<'_> {
                 self.hand_over(row).or_else(|| self.hand_to_own_images(row)).or_else(|| advance(row, writing, None))
             }
             RunStep::Writing => self.writing(row),
-            // The other site releases only after this: a VM that was off must not start for a moment.
+            // Copy `stays_off` before the other site releases the VM, so that a VM that was off never starts.
             RunStep::Prepared | RunStep::Stopping if there.step.min(RunStep::Stopped) > step => {
                 let next = self.at(row, there.step.min(RunStep::Stopped));
                 advance(row, Progress { stays_off: there.stays_off, ..next }, None)
@@ -263,7 +264,8 @@ impl Situation<'_> {
         }
     }
 
-    /// The replica has left the host of the VM's images while that was down. If it cannot return, the VM gets new images.
+    /// Moves the replica back to the host of the VM's old images, which it left while that host was down. If that times
+    /// out, the VM gets new images.
     fn hand_to_own_images(&self, row: &RunVm) -> Option<Order> {
         let (host, replica) = (host_of_images(self.state, row.vm, self.live)?, self.state.replicas.get(&row.vm)?);
         let is_hopeless = self.has_passed(row.progress.since, SILENT_MINUTES) && !replica.in_sync.contains(&host);
@@ -294,7 +296,7 @@ impl Situation<'_> {
         advance(row, progress, None)
     }
 
-    /// A VM that has moved is done once the site that it left has a point of it.
+    /// Finishes a VM that has moved once its former site has a recovery point of it.
     pub(super) fn being_protected(&self, row: &RunVm) -> Option<Order> {
         let vm = self.state.vm(row.vm);
         match self.signs.get(&row.vm) {
@@ -304,13 +306,13 @@ impl Situation<'_> {
             Some(signs) if signs.is_sent && vm.primary.is_some() => {
                 advance(row, self.at(row, last_step(&row.progress)), None)
             }
-            // The other site reads its old disks, which takes hours for a large one.
+            // The other site is reading the VM's old disks, which takes hours if they are large.
             Some(Signs { fault: Some(reading), .. })
                 if reading.code == codes::RETURNING && self.silence(FAULT_MINUTES).is_none() =>
             {
                 self.held_up(row, reading, FOR_EVER)
             }
-            // Waiting frees no space, and the VM runs.
+            // Time out quickly: waiting frees no space, and the VM is running.
             Some(Signs { fault: Some(full), .. }) if full.code == codes::DISK_FULL => {
                 self.held_up(row, full, FAULT_MINUTES)
             }

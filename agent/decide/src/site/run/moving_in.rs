@@ -1,13 +1,15 @@
-//! A failback of VMs that were failed over to their home: they move into their own images, and are then protected again.
+//! The move-in step of a failback. VMs that were failed over to their home site are written into their own images, and
+//! are then replicated again.
 //!
-//! No other site takes part in that. A VM that cannot move in is protected where it is.
+//! No other site takes part. A VM that cannot move in keeps running from its replica's files and is replicated from
+//! there.
 
 use landfall_proto::model::{Progress, PromotionState, RunStep, RunVm};
 
 use super::{FAULT_MINUTES, FOR_EVER, Order, SILENT_MINUTES, Situation, advance, ended_otherwise, node_silent};
 
 impl Situation<'_> {
-    /// A VM until its node has a point with all that it wrote.
+    /// Returns the next action for a VM that moves in, until its node has a recovery point with all its writes.
     pub(super) fn moving_in(&self, row: &RunVm) -> Option<Order> {
         let stays = |note| advance(row, Progress { note, stays_off: false, ..self.at(row, RunStep::Finishing) }, None);
         let promotion = self.state.vm(row.vm).promotion.filter(|one| Some(one.id) == row.progress.failover);
@@ -34,7 +36,7 @@ impl Situation<'_> {
         }
     }
 
-    /// VMs stop in reverse boot order, once the images of all are written.
+    /// Returns true if the VM may shut down. VMs stop in reverse boot order, once all their images are written.
     fn may_stop_here(&self, row: &RunVm) -> bool {
         let due = |other: &RunVm| if other.boot.order > row.boot.order { RunStep::Released } else { RunStep::Prepared };
         self.run.options.start_at.is_none_or(|start| self.now >= start)
@@ -42,7 +44,7 @@ impl Situation<'_> {
     }
 }
 
-/// What is said of a VM that does not get its own images.
+/// Returns the note for a VM that keeps running from its replica's files instead of its own images.
 pub fn from_replica(why: &landfall_proto::Refusal) -> String {
     format!("the VM runs from its replica's directory instead of its own images: {}", why.message)
 }

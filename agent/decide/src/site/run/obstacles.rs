@@ -1,5 +1,7 @@
-//! Shows why a VM of a run waits at both sites, and flags a wait that lasts. Both marks are suffixes of the
-//! stored obstacle's code, because every release stores and forwards that. [`shown`] removes them.
+//! Shares the reason why a VM in a run is blocked between both sites, and flags long stalls.
+//!
+//! Both markers are suffixes on the stored obstacle's error code, because every release stores and forwards that code.
+//! [`shown`] removes them.
 
 use landfall_proto::Refusal;
 use landfall_proto::model::{Goal, Progress, RunVm, SiteRun};
@@ -8,9 +10,9 @@ use landfall_store::State;
 use super::{FOR_EVER, Order, Situation, advance};
 use crate::codes;
 
-/// After so many minutes an obstacle raises an alert.
+/// How long an obstacle must last to raise an alert.
 const STALL_MINUTES: u64 = 5;
-/// The other site has reported it, so it must not be copied back.
+/// Marks an obstacle that was copied from the other site, so that it is not copied back.
 const OF_PEER: &str = ".peer";
 const STALLED: &str = ".stalled";
 
@@ -18,7 +20,7 @@ fn marked(obstacle: Refusal, mark: &str) -> Refusal {
     Refusal { code: obstacle.code.clone() + mark, ..obstacle }
 }
 
-/// The obstacle of a row, without its marks.
+/// Returns a VM's obstacle with the marker suffixes removed from its code.
 pub fn shown(progress: &Progress) -> Option<Refusal> {
     let (obstacle, _) = progress.obstacle.clone()?;
     Some(Refusal { code: obstacle.code.trim_end_matches(STALLED).trim_end_matches(OF_PEER).to_owned(), ..obstacle })
@@ -28,17 +30,18 @@ fn has_mark(progress: &Progress, mark: &str) -> bool {
     progress.obstacle.as_ref().is_some_and(|(obstacle, _)| obstacle.code.contains(mark))
 }
 
-/// Whether the `known` obstacle still stands. One that is now only a copy must say so, or both sites would keep it for ever.
+/// Returns true if `now` is the same obstacle as `known`. A copy from the peer counts as different from a local one, or
+/// both sites would keep the obstacle forever.
 pub(super) fn is_same(known: &Refusal, now: &Refusal) -> bool {
     known.code.trim_end_matches(STALLED) == now.code
 }
 
-/// The obstacle that the other site has found itself, if its row is `there`.
+/// Returns the obstacle in the other site's progress, marked as a copy, unless it is itself a copy.
 pub(super) fn of_peer(there: &Progress) -> Option<Refusal> {
     shown(there).filter(|_| !has_mark(there, OF_PEER)).map(|obstacle| marked(obstacle, OF_PEER))
 }
 
-/// The obstacle of `row` if it has lasted for minutes. Its remedy also says how to continue without the VM.
+/// Returns the obstacle of `row` if it is flagged as stalled. If possible, adds how to continue without the VM.
 pub fn stalled(state: &State, run: &SiteRun, row: &RunVm) -> Option<Refusal> {
     let mut obstacle = shown(&row.progress).filter(|_| has_mark(&row.progress, STALLED))?;
     if run.goal.has_two_halves() && run.taking_part().count() > 1 && state.refuse_released(run).is_ok() {
@@ -55,7 +58,7 @@ pub fn stalled(state: &State, run: &SiteRun, row: &RunVm) -> Option<Refusal> {
 }
 
 impl Situation<'_> {
-    /// Flags the obstacle of `row`, for which the run would wait so many `minutes`.
+    /// Flags a long-lasting obstacle of `row` as stalled if its timeout, `minutes`, is unlimited.
     pub(super) fn flag_stall(&self, row: &RunVm, minutes: u64) -> Option<Order> {
         let (obstacle, since) = row.progress.obstacle.clone()?;
         let is_progress = [codes::RETURNING, codes::UNDO_PENDING, codes::ZEROES_PENDING]

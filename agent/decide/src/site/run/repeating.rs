@@ -1,4 +1,4 @@
-//! A site command that meets an earlier run: whether it asks for the same, and what `site cancel` takes back.
+//! Relates a site command to earlier runs: whether it repeats one in progress, and which run `site cancel` cancels.
 
 use landfall_api::shapes::Utc;
 use landfall_proto::id::{UnixMillis, VmId};
@@ -11,19 +11,19 @@ use landfall_store::internal::choices_of;
 use crate::codes;
 use crate::site::run_view::noun;
 
-/// The code of the fault of a VM that is left out on request.
+/// The error code recorded for a VM that was excluded on request.
 pub const EXCEPTED: &str = "excepted";
 
-/// What a command asks for.
+/// The options and VM selection of a site command.
 #[derive(Clone, Copy, Debug)]
 pub struct Asked<'a> {
-    /// Its options.
+    /// The options for the run.
     pub options: RunOptions,
-    /// Whether VMs start although memory is short.
+    /// Whether to start VMs even if memory is insufficient.
     pub overcommit: bool,
-    /// The only VMs to take part; all if it is empty.
+    /// The VMs to include. An empty list means all VMs.
     pub only: &'a [VmId],
-    /// The VMs that take no part.
+    /// The VMs to exclude.
     pub except: &'a [VmId],
 }
 
@@ -37,7 +37,7 @@ fn has_fault(row: &RunVm, code: &str) -> bool {
     row.progress.fault.as_ref().is_some_and(|fault| fault.code == code)
 }
 
-/// How `run` differs from what is `asked`, in words that follow "it".
+/// Describes how `run` differs from `request` with a verb phrase, such as "has no --before".
 fn difference(state: &State, run: &SiteRun, asked: &Asked<'_>, now: UnixMillis) -> Option<String> {
     let (has, wanted) = (run.options, asked.options);
     let time = |option, has: Option<UnixMillis>, wanted| {
@@ -51,7 +51,7 @@ fn difference(state: &State, run: &SiteRun, asked: &Asked<'_>, now: UnixMillis) 
         .or(flag("skip-verify", has.skip_verify, wanted.skip_verify))
         .or(flag("keep", has.keep && run.goal == Goal::Drill, wanted.keep))
         .or(flag("overcommit", false, asked.overcommit && is_short));
-    // The half that the VMs come to has no rows for those that stay.
+    // The destination site's record has no rows for the VMs that were left behind.
     let is_away = |vm: &VmId| {
         let vm = state.vm(*vm);
         let would_come = vm.replica.is_some() || vm.is_leaving_or_branched();
@@ -70,7 +70,7 @@ fn difference(state: &State, run: &SiteRun, asked: &Asked<'_>, now: UnixMillis) 
     vms.or(options)
 }
 
-/// Refuses a command that asks for something else than the run `number`, which is under way with the same goal.
+/// Fails if `request` differs from run `number`, which is in progress with the same goal.
 pub fn refuse_other(
     state: &State,
     (number, run): (u64, &SiteRun),
@@ -92,14 +92,15 @@ pub fn refuse_other(
     Err(Refusal::new(Class::Refused, codes::OTHER_OPTIONS, message).remedy(remedy))
 }
 
-/// The failover that `run` has begun for a row, if it still stands. A run also follows those that it finds.
+/// Returns the VM's current failover if `run` started it. A run also tracks failovers that existed before it.
 pub fn begun_by<'a>(state: &'a State, run: &SiteRun, row: &RunVm) -> Option<&'a Promotion> {
     let is_own = |one: &&Promotion| Some(one.id) == row.progress.failover && one.started_at >= run.begun_at;
     state.vm(row.vm).promotion.filter(is_own)
 }
 
-/// Whether `run` may stop `vm`, which was at this site when it began, and start it from before its time. A VM that was
-/// recovered once goes back only with `--force`: repeating a command must not undo the work since.
+/// Returns true if `run` may stop `vm`, which was already at this site, and restart it from the `--before` time.
+///
+/// A VM that was already recovered requires `--force`, so that repeating a command does not undo the work done since.
 pub fn may_go_back(state: &State, run: &SiteRun, vm: VmId) -> bool {
     let record = state.vm(vm);
     let is_final = |one: &&Promotion| matches!(one.state, PromotionState::Completed | PromotionState::Reversing);
@@ -111,8 +112,10 @@ pub fn may_go_back(state: &State, run: &SiteRun, vm: VmId) -> bool {
         && (choices_of(state, run).may_run_twice || !state.is_recovered(vm))
 }
 
-/// Why `run` cannot keep to its `--before`: a VM was running here at that time, and a site's failover does not go back
-/// to the points that it has made since. To follow that VM would report success while its bad data runs on.
+/// Returns an error if a VM was already failed over to this site at the `--before` time of `run`.
+///
+/// A site failover does not use the points that such a VM has made here, so the run would report success while the VM
+/// kept its bad data.
 pub fn time_within_outage(state: &State, run: &SiteRun) -> Option<Refusal> {
     let before = run.options.before.filter(|before| run.goal == Goal::Failover && *before <= run.begun_at)?;
     let ran_here = |row: &&RunVm| state.vm(row.vm).promotion.is_some_and(|one| one.started_at < before);
@@ -125,7 +128,7 @@ pub fn time_within_outage(state: &State, run: &SiteRun) -> Option<Refusal> {
     Some(Refusal::new(Class::Refused, codes::FAILED_OVER, message).field("before").remedy(remedy))
 }
 
-/// The command that takes back the failover of `vm`.
+/// Returns the command that cancels the failover of `vm`.
 pub fn cancel_command(state: &State, vm: VmId) -> String {
     let has_begun = |run: &SiteRun| {
         run.goal == Goal::Failover && run.row(vm).is_some_and(|row| begun_by(state, run, row).is_some())
@@ -136,14 +139,14 @@ pub fn cancel_command(state: &State, vm: VmId) -> String {
     }
 }
 
-/// The run that `site cancel` takes back. Without a `number` that is never one from before the last.
+/// Returns the run that `site cancel` cancels. Without a `number`, only the latest run is considered.
 pub fn to_cancel(state: &State, number: Option<u64>) -> Result<(u64, &SiteRun), Refusal> {
     let can = |run: &SiteRun| {
         let is_open = |row| begun_by(state, run, row).is_some_and(|one| one.state == PromotionState::Running);
         run.ended_at.is_none() || (run.goal == Goal::Failover && run.vms.iter().any(is_open))
     };
     let runs = || state.site.runs.iter().map(|(number, run)| (*number, run));
-    // A drill that came since, perhaps by the schedule, has left nothing.
+    // Skip finished drills, which may have been scheduled since and leave nothing to cancel.
     let last = || runs().filter(|(_, run)| run.goal != Goal::Drill).last();
     let meant =
         number.map_or_else(|| state.site.active().last().or_else(last), |number| runs().find(|(at, _)| *at == number));

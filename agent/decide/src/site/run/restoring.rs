@@ -1,4 +1,5 @@
-//! The owner's part in a restore. The VM's node moves it on; the owner shows what holds it up, and gives it up in time.
+//! The leader's part in a restore. The VM's node performs the steps; the leader records obstacles and enforces
+//! timeouts.
 
 use landfall_proto::Refusal;
 use landfall_proto::model::{Progress, RunStep, RunVm};
@@ -8,32 +9,32 @@ use super::{
 };
 use crate::codes;
 
-/// The minutes for which a fault may hold up a log that has begun.
+/// How long an error may block a restore that has already started logging changes.
 const LOGGING_MINUTES: u64 = 12 * 60;
 
 /// The steps of a restore. A run stores them under the names of a move's steps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum RestoreStep {
-    /// The other site makes the point, and its differences are logged while the VM runs.
+    /// The other site prepares the recovery point, and the differences are logged while the VM runs.
     Preparing,
-    /// The VM shuts down, and its last state becomes the point that undoes the restore.
+    /// The VM shuts down, and its final state is saved as the undo point.
     Stopping,
     /// The differences are fetched and checked.
     Fetching,
-    /// They are written into the images. From here on the restore cannot be cancelled.
+    /// The differences are written to the images. From this step on, the restore cannot be canceled.
     Writing,
     /// The VM is started.
     Starting,
-    /// Its guest boots.
+    /// The guest is booting.
     Booting,
-    /// Its guest has booted.
+    /// The guest has booted.
     Booted,
-    /// Its first point is sent.
+    /// The first recovery point after the restore is being sent.
     Sending,
 }
 
 impl RestoreStep {
-    /// The step of a restore that has not ended.
+    /// Converts the stored step of a restore that is in progress.
     pub fn of(stored: RunStep) -> Self {
         match stored {
             RunStep::Waiting => Self::Preparing,
@@ -47,7 +48,7 @@ impl RestoreStep {
         }
     }
 
-    /// The name under which a run stores it.
+    /// Returns the run step that represents this step in the committed state.
     pub fn stored(self) -> RunStep {
         match self {
             Self::Preparing => RunStep::Waiting,
@@ -76,7 +77,7 @@ impl Situation<'_> {
                 failure(codes::TAKEN_BACK, "the VM left its host or was failed over during the restore", remedy),
             );
         }
-        // Its first point would never be sent, and a failback would wait for this run.
+        // The first point after the restore would never be sent, and a failback would wait for this run.
         if step > RestoreStep::Writing && vm.rival.is_some() {
             let message =
                 format!("the VM's disks were restored, but {} failed the VM over in the meantime", self.run.peer);
@@ -89,7 +90,7 @@ impl Situation<'_> {
         match (step, fault) {
             (RestoreStep::Booting, _) => self.booting(row),
             (RestoreStep::Booted, _) => advance(row, self.at(row, RestoreStep::Sending.stored()), None),
-            // Half written images have no way but forward.
+            // Never time out, because partly written images can only be completed.
             (RestoreStep::Writing, Some(fault)) => self.held_up(row, &self.with_way_out(row, fault), FOR_EVER),
             (RestoreStep::Starting, Some(fault)) if signs.is_some() => self.lasts(row, fault, FAULT_MINUTES),
             (RestoreStep::Starting | RestoreStep::Sending, Some(fault)) => self.lasts(row, fault, SILENT_MINUTES),
@@ -99,7 +100,7 @@ impl Situation<'_> {
             (_, Some(fault)) => {
                 let minutes = match step {
                     _ if !fault.is_retryable() => 0,
-                    // The VM still runs, and its log must outlast the night's break of the line.
+                    // The VM is still running, and its log should survive an overnight link outage.
                     RestoreStep::Preparing if row.progress.percent.is_some() => LOGGING_MINUTES,
                     _ => ORDER_MINUTES,
                 };
@@ -117,7 +118,8 @@ impl Situation<'_> {
         }
     }
 
-    /// As `held_up`, but one fault after another counts as one: the VM is off meanwhile.
+    /// Records an obstacle and fails the VM after `minutes`. Successive errors share one timer, since the VM may be
+    /// off.
     fn lasts(&self, row: &RunVm, fault: Refusal, minutes: u64) -> Option<Order> {
         let since = row
             .progress

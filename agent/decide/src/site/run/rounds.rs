@@ -1,4 +1,5 @@
-//! The owner's part in a failback in rounds, where it differs from a move. The hosts fetch, write and start.
+//! The leader's part in a failback that writes the home site's images in rounds, where it differs from a move. The
+//! hosts fetch and write the data and start the VMs.
 
 use landfall_proto::Refusal;
 use landfall_proto::internal::UNSTORED;
@@ -15,13 +16,13 @@ use crate::codes;
 use crate::failover::admission;
 
 impl Situation<'_> {
-    /// Whether the other site has handed the VM of `row` back, and has not started it again.
+    /// Returns true if the other site has handed back the VM of `row` and has not restarted it.
     pub(super) fn is_handed_back(&self, row: &RunVm) -> bool {
         let is_marked = self.there(row).is_some_and(|there| there.failover == Some(departure_in(self.run, row.vm)));
         is_marked && self.state.inbound_step(row.vm) == Some(RunStep::Stopped)
     }
 
-    /// A VM whose disks at its home are written in rounds, until it has started.
+    /// Returns the next action at the home site for a VM that fails back in rounds, until the VM has started.
     pub(super) fn coming_home(&self, row: &RunVm) -> Option<Order> {
         let step = row.progress.step;
         if step >= RunStep::Starting {
@@ -31,13 +32,13 @@ impl Situation<'_> {
             }
             return self.unless(row, self.fault_of(row).as_ref(), FOR_EVER);
         }
-        // A failover starts it from its last round.
+        // A site failover also takes this path, and starts the VM from its last round.
         if step == RunStep::Released || !self.run.goal.has_two_halves() {
             let failover = Some(departure_in(self.run, row.vm));
             return advance(row, Progress { failover, ..self.at(row, RunStep::Starting) }, None)
                 .filter(|_| self.has_turn(row));
         }
-        // Silence never ends it: the VM may have been handed back, and then only this run starts it.
+        // Never time out on an unreachable peer: it may have handed the VM back, and then only this run starts it.
         let Some(there) = self.there(row) else {
             return self.unless(row, self.silence(FAULT_MINUTES).as_ref(), FOR_EVER);
         };
@@ -67,7 +68,7 @@ impl Situation<'_> {
         self.signs.get(&row.vm).map_or(Some(node_silent(row)), |signs| signs.fault.clone())
     }
 
-    /// The old copy stops, and this site gives up its right to run it.
+    /// Stops the VM's old copy and gives up this site's right to run it.
     fn giving_way(&self, row: &RunVm, there: &Progress) -> Option<Order> {
         let vm = self.state.vm(row.vm);
         if let Some(rival) = vm.rival.filter(|rival| rival.keep != Some(Side::There)) {
@@ -85,7 +86,8 @@ impl Situation<'_> {
         advance(row, Progress { node, ..self.at(row, RunStep::Writing) }, None)
     }
 
-    /// The VM can move while its row has neither a percentage nor an obstacle: its latest round was short.
+    /// Records the progress of the rounds. No percentage and no obstacle means that the last round was short enough for
+    /// the VM to move.
     fn fetching(&self, row: &RunVm) -> Option<Order> {
         match self.fault_of(row) {
             Some(fault) if admission::is_refusal(&fault) => return self.fail(row, fault),
@@ -124,7 +126,7 @@ impl Situation<'_> {
     fn take_back(&self, row: &RunVm) -> Option<Order> {
         let vm = self.state.vm(row.vm);
         let step = match (vm.rival, vm.departure) {
-            // That is a later failover.
+            // This branch comes from a later failover.
             (Some(rival), _) if !rival.yielded => return self.fail(row, ended_otherwise(row)),
             (Some(rival), _) => Some(FailoverStep::Merged { id: rival.id }),
             (None, departure) => departure.map(|departure| FailoverStep::Reinstate { id: departure.id }),
@@ -133,7 +135,7 @@ impl Situation<'_> {
         advance(row, Progress { failover, ..self.at(row, RunStep::Released) }, step)
     }
 
-    /// At the site that the VM has left: home has committed that it does not start there, so it is failed over again.
+    /// Fails the VM over again at the site that it left, if its home site has committed that it cannot start there.
     pub(super) fn refused_at_home(&self, row: &RunVm) -> Option<Order> {
         let vm = self.state.vm(row.vm);
         let fault = self.there(row)?.fault.clone().filter(|fault| fault.code == codes::GIVEN_BACK)?;

@@ -1,4 +1,4 @@
-//! A run that is cancelled stops the VMs that it has failed over, in reverse boot order.
+//! Cancels a run by stopping the VMs that it failed over, in reverse boot order.
 
 use landfall_proto::model::{FailoverStep, Progress, PromotionState, RunStep, RunVm};
 
@@ -24,7 +24,7 @@ impl Situation<'_> {
                     let is_late = self.has_passed(row.progress.since, ORDER_MINUTES);
                     advance(row, Progress { fault, ..row.progress.clone() }, None).filter(|_| is_late)
                 }
-                // Its failover has yet to begin, and is taken back then.
+                // The VM's failover has not started yet. It is canceled once it has.
                 _ if self.is_going_back(row) => {
                     let fault = Some(failure(
                         codes::STILL_STOPPING,
