@@ -1,35 +1,37 @@
-//! Carries out failovers: each node does its part of what is committed.
+//! Carries out this host's share of committed failovers, failbacks, reversals and restores.
 //!
-//! A command only commits a request. At every node, `tasks` does what the committed state still lacks, one task
-//! a VM at a time. So a step that a crash interrupted is repeated, and nothing depends on the process that asked:
+//! A command only commits a request. On every host, `Failover` compares the committed state with the local state and
+//! starts the missing work (`dispatch`), one task per VM at a time. A step that a crash interrupted is therefore
+//! repeated, and nothing depends on the process that issued the command.
 //!
-//! | folder | what happens there |
-//! |---|---|
-//! | `admission` | a host says whether a VM would start on it |
-//! | `running` | a replica runs as a VM, for a test or for good, and that is ended again |
-//! | `leaving` | a planned failover stops a VM, and hands it to the other site |
-//! | `reversal` | the replication goes the other way after a failover |
-//! | `own_disks` | a failback or a restore writes into a VM's own images |
-//! | `two_versions` | both sites have a version of a VM, and one is chosen |
-//! | `hosts` | every host bars the VMs that it may not run |
-//!
-//! The other cluster's requests are answered in `vms::peer`.
-//!
-//! What is on disk for a VM at each side:
-//!
-//! | phase | where it runs | the other side |
+//! | module | main type | purpose |
 //! |---|---|---|
-//! | replicated | the VM's own folder and images | the replica's folder: a chain of points |
-//! | failed over | `run-<id>/images` in the replica's folder; the chain goes on | the VM's own folder, locked if planned |
-//! | reversed | the same images, now its own; the old chain stays, closed | a chain that begins with its old disks |
-//! | home again | `run-<id>/images` beside the chain | the chain goes on; the run's images are removed |
+//! | `vm_tasks` | `VmTasks` | serializes each VM's tasks, and records their progress and errors |
+//! | `hosts` | `LocalVms` | locks and stops the VMs that this host may not run |
+//! | `admission` | `Admissions` | checks that a VM would start on its next host |
+//! | `own_disks` | `OwnImages`, `Restores`, `Failbacks` | writes a restore or failback into a VM's original images |
+//! | `failed_over` | `FailedOverVms` | runs VMs from replicas, for real and test failovers |
+//! | `departure` | `Failover` | stops a VM and hands it over in a planned failover |
+//! | `reversal` | `Failover` | reverses the direction of replication after a failover |
+//! | `split_brain` | `Failover` | detects and resolves diverged versions of a VM |
 //!
-//! A reversal sets the VM's old folder aside, which then stays as it is: its `vm.toml` becomes `vm.toml.<promotion>`.
-//! A branch that was not kept stays as `branch-<id>/` in the replica's folder, or in the VM's own folder, and its
-//! disks are a point as well.
+//! `vms::peer` handles requests from the other site.
 //!
-//! Files are removed only on evidence (`landfall_replica::evidence`): those of a test that has ended, of a branch whose
-//! date has come or that an operator discards, and of a run whose VM has left, if a point has exactly their content.
+//! # Files
+//!
+//! | phase | site that runs the VM | other site |
+//! |---|---|---|
+//! | replicated | the VM's own folder and images | the replica folder, with a chain of recovery points |
+//! | failed over | `run-<id>/images` in the replica folder; the chain continues | the VM's folder, locked if planned |
+//! | reversed | the same images, now the VM's own; the old chain is closed | a chain that starts from the old disks |
+//! | home again | `run-<id>/images` next to the chain | the chain continues; the failover's images are deleted |
+//!
+//! A reversal archives the VM's old folder by renaming its `vm.toml` to `vm.toml.<promotion>`, and changes nothing else
+//! there. The losing side of a split brain remains as `branch-<id>/` in the replica folder, or in the VM's own folder,
+//! and its disks also become a recovery point.
+//!
+//! Files are deleted only when `landfall_replica::evidence` shows it to be safe: after a test failover, when a branch
+//! expires or an operator discards it, or when the VM has left and a recovery point has exactly the same content.
 
 pub mod admission;
 mod hosts;
@@ -62,18 +64,19 @@ use crate::node::workers::Wake;
 use crate::replica_host::replicas::Replicas;
 use crate::send::senders::Senders;
 
-/// How often work is checked although no change was reported.
+/// How often to check for work when no change has been reported.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The pause after a step that failed, before it is tried again.
+/// Delay before a failed step is retried.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
-/// How long the VM service may take for one call: it stops processes, and waits for them.
+/// Timeout for one call to the VM service, which may have to wait for processes to exit.
 const SERVICE_DEADLINE: Duration = Duration::from_secs(30);
 
-/// Chooses the next task of each VM, and hands it to the component that does such work.
+/// Chooses the next task of each VM and dispatches it to a component. Handles planned handovers, reversals and split
+/// brain itself.
 ///
-/// Each component owns its state, and uses only the components that are listed before it.
+/// The components are the fields from `tasks` on. Each uses only the components that are listed before it.
 #[derive(Clone)]
 pub struct Failover {
     node: Node,
@@ -90,7 +93,7 @@ pub struct Failover {
 }
 
 impl Failover {
-    /// Nothing is done yet; [`Self::start_workers`] does it.
+    /// Creates the components. No work starts until [`Self::start_workers`] is called.
     pub fn new(node: Node, replicas: Replicas, senders: Senders) -> Self {
         let tasks = VmTasks::new(&node);
         let local = LocalVms::new(&node, &tasks);
@@ -114,10 +117,10 @@ impl Failover {
         }
     }
 
-    /// Starts all its workers.
+    /// Starts the background workers of all components.
     pub fn start_workers(&self) {
         if self.node.vms.service().is_err() {
-            // A witness has no VM and keeps none.
+            // A witness has neither VMs nor replicas.
             return;
         }
         self.node.start_loop("old-tests", self, |this| async move { this.failed_over.end_old_tests().await });

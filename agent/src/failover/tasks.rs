@@ -1,4 +1,5 @@
-//! Gives each VM's turn to the task that `decide` has chosen, and records that task's fault.
+//! The reconciliation loop of `Failover`: collects facts about each VM, lets `decide` choose the next task, and
+//! dispatches that task to the responsible component.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -17,7 +18,7 @@ use super::own_disks::restore::Restore;
 use crate::decide::failover::next_task::{HostFacts, Task, due_tasks};
 
 impl Failover {
-    /// Begins the next task of each VM that has none.
+    /// Starts the next task of each idle VM.
     pub(super) async fn reconcile(&self) {
         let state = self.node.state();
         self.forget_what_is_over(&state);
@@ -30,7 +31,7 @@ impl Failover {
         vms.extend(state.site.active().flat_map(|(_, run)| &run.vms).map(|row| row.vm));
         self.tasks.retain_faults(&vms);
         for vm in vms {
-            // Asked before the facts are collected: a task that ends meanwhile would be chosen once more.
+            // Check before collecting the facts. Otherwise a task that finishes in between would be chosen again.
             let is_free = !self.tasks.is_busy(vm);
             let record = state.vm(vm);
             let facts = self.facts(&state, &record, reports.get(&vm).copied());
@@ -79,7 +80,8 @@ impl Failover {
         }
     }
 
-    /// `None` if `state` lacks what `task` is about. Each is boxed, so that the largest does not set the size of all.
+    /// Runs `task`, or returns `None` if `state` lacks the records that it needs. Each future is boxed, so that the
+    /// largest does not determine the size of all.
     async fn carry_out(&self, state: &State, vm: VmId, task: Task) -> Option<Result<(), Refusal>> {
         let record = state.vm(vm);
         let run = self.failed_over.wanted_failover(state, &record);

@@ -1,4 +1,5 @@
-//! Runs one task at a time for each VM, and records the step and the error of that task.
+//! `VmTasks` runs one task at a time for each VM, and records the task's current step and error. A task holds the VM's
+//! *task slot* while it runs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
@@ -17,10 +18,10 @@ use crate::decide::failover::next_task::Task;
 use crate::failover::RETRY_PAUSE;
 use crate::node::Node;
 
-/// How many VMs it is asked about at a time. With hundreds, their deadlines would pass in its queue.
+/// Maximum number of concurrent `call_service` calls. Hundreds at once would time out in the VM service's queue.
 const SERVICE_TURNS: usize = 24;
 
-/// The right to work on one VM, until it is dropped.
+/// Holds a VM's task slot, and releases it on drop.
 pub(super) struct BusyGuard {
     this: VmTasks,
     vm: VmId,
@@ -32,14 +33,14 @@ impl Drop for BusyGuard {
     }
 }
 
-/// Gives each VM to one task at a time, and reports its progress.
+/// Serializes the tasks of each VM, and records their progress and errors.
 #[derive(Clone)]
 pub(super) struct VmTasks {
     node: Node,
     busy: Arc<Mutex<BTreeSet<VmId>>>,
-    /// The VMs whose next turn a request waits for.
+    /// The VMs whose task slot a request is waiting for.
     awaited: Arc<Mutex<BTreeMap<VmId, Weak<()>>>>,
-    /// The task whose fault each VM shows.
+    /// The task that caused each VM's currently reported error.
     fault_owners: Arc<Mutex<BTreeMap<VmId, Task>>>,
     turns: Arc<Semaphore>,
 }
@@ -55,7 +56,8 @@ impl VmTasks {
         })
     }
 
-    /// Makes a call of the VM service, whose deadline begins with its turn. `what` follows "to".
+    /// Calls the VM service within the concurrency limit. The timeout starts once the call has a permit. `action`
+    /// completes the message "timed out waiting for the VM service to ...".
     pub(in crate::failover) async fn in_turn(
         &self,
         what: &str,
@@ -89,7 +91,7 @@ impl VmTasks {
         self.awaited.lock().retain(|_, waiter| waiter.strong_count() > 0);
     }
 
-    /// Does some upkeep for `vm`, unless it has a task.
+    /// Spawns a maintenance task for `vm`, unless the VM is busy.
     pub(in crate::failover) fn work<T: Clone, F>(&self, worker: &T, vm: VmId, work: impl FnOnce(T) -> F)
     where
         F: Future<Output = Result<(), Refusal>> + Send + 'static,
@@ -111,7 +113,7 @@ impl VmTasks {
         }
     }
 
-    /// `None` if a task has it.
+    /// Acquires the task slot of `vm`. Returns `None` if it is taken, or if a request is waiting for it.
     pub(in crate::failover) fn turn_of(&self, vm: VmId) -> Option<BusyGuard> {
         let is_awaited = self.awaited.lock().get(&vm).is_some_and(|waiter| waiter.strong_count() > 0);
         if is_awaited { None } else { self.free_turn(vm) }
@@ -122,7 +124,8 @@ impl VmTasks {
         is_free.then(|| BusyGuard { this: self.clone(), vm })
     }
 
-    /// Takes the turn after the present one. A task that keeps failing would otherwise never leave a gap.
+    /// Waits for the task slot of `vm`, ahead of new tasks. A task that keeps failing would otherwise starve the
+    /// caller.
     pub(in crate::failover) async fn next_turn_of(&self, vm: VmId) -> BusyGuard {
         let waiter = Arc::new(());
         loop {
@@ -134,7 +137,7 @@ impl VmTasks {
         }
     }
 
-    /// Records that `task` has a `fault`, or has got past it.
+    /// Sets or clears the error that `task` reports for `vm`, unless another task's error takes precedence.
     pub(in crate::failover) fn fault(&self, vm: VmId, task: Task, fault: Option<Refusal>) {
         let mut owners = self.fault_owners.lock();
         if owners.get(&vm).is_some_and(|owner| !task.replaces_fault_of(*owner, fault.is_some())) {
@@ -147,7 +150,7 @@ impl VmTasks {
         }
     }
 
-    /// A task that is not `due` can never get past its fault, so the next outcome of any task replaces that.
+    /// Lets any task replace the VM's error if the task that caused it is no longer `due`, and so can never clear it.
     pub(in crate::failover) fn release_fault(&self, vm: VmId, due: &[Task]) {
         let mut owners = self.fault_owners.lock();
         if owners.get(&vm).is_some_and(|owner| !due.contains(owner)) {
@@ -157,7 +160,8 @@ impl VmTasks {
 }
 
 impl BusyGuard {
-    /// A panic is the task's fault, like any other.
+    /// Runs `work` and records its error, treating a panic like any other. After an error, holds the slot until the
+    /// retry.
     async fn run(self, task: Task, work: BoxFuture<'static, Result<(), Refusal>>) {
         let fault = self.this.node.supervisor.contain("failovers", work).await.flatten().err();
         self.this.fault(self.vm, task, fault.clone());

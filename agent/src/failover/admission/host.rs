@@ -1,4 +1,6 @@
-//! This host's verdict on a VM that it may have to start. The last one stays, for `doctor` and for the night.
+//! Runs the preflight check for a VM that this host may have to start.
+//!
+//! The result, a *verdict*, is cached for `doctor` and for unplanned failovers, which do not wait for a new check.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,17 +24,17 @@ use crate::failover::SERVICE_DEADLINE;
 use crate::failover::admission::Admissions;
 use crate::failover::running::runs::silent;
 
-/// The last verdict of the VM service on each VM.
+/// The latest preflight result of each VM, as reported by the VM service.
 pub(in crate::failover) type Verdicts = Arc<Mutex<BTreeMap<VmId, Verdict>>>;
 
 impl Admissions {
-    /// The replica of `vm`, if this host has a copy from which it may have to start the VM.
+    /// Returns the replica of `vm` if this host stores a copy of it and the VM is not already failed over here.
     pub(in crate::failover) fn standby<'a>(&self, state: &'a State, vm: VmId) -> Option<&'a Replica> {
         let runs_here = state.vm(vm).promotion.is_some_and(|promotion| promotion.holder == self.node.me);
         state.replicas.get(&vm).filter(|replica| replica.is_kept_at(self.node.me) && !runs_here)
     }
 
-    /// Whether `vm` would start here.
+    /// Checks whether `vm` would start on this host, allowing for the memory of other VMs that are about to start.
     pub async fn verdict(&self, vm: VmId, freshness: Freshness) -> Verdict {
         let state = self.node.state();
         let mut verdict = match self.standby(&state, vm) {
@@ -63,7 +65,8 @@ impl Admissions {
         verdict
     }
 
-    /// Until a failback has fetched the VM's definition, home has nothing to try. It knows what the old copy lacks.
+    /// Checks the VM definition that a failback has fetched. Until there is one, only reports what the VM's old copy on
+    /// this host is missing.
     async fn verdict_on_old_copy(&self, vm: VmId) -> Verdict {
         let fetched = self.disks.homecomings.lock().get(&vm).and_then(|home| home.candidate.clone());
         if let Some(candidate) = fetched {
@@ -74,12 +77,12 @@ impl Admissions {
         verdict
     }
 
-    /// Whether `vm` or its old copy runs here, so that this host's offer counts it.
+    /// Returns true if `vm` or its old copy is running here, so the host's reported capacity already accounts for it.
     fn has_memory(&self, vm: VmId) -> bool {
         self.node.vms.vm(vm).is_some_and(|report| report.state == VmState::Running)
     }
 
-    /// Whether a run or an earlier command is about to start `vm` here.
+    /// Returns true if a failback or a planned restart is about to start `vm` on this host.
     fn is_on_its_way(&self, state: &State, vm: VmId) -> bool {
         let is_restarted = state.planned_restart(vm).is_some_and(|planned| planned.to == self.node.me);
         (is_restarted || self.disks.homecomings.lock().get(&vm).is_some_and(|home| home.will_start))
@@ -91,7 +94,7 @@ impl Admissions {
         asked.unwrap_or_else(|_| Err(silent("check whether a VM can start")))
     }
 
-    /// Asks the VM service, and records its verdict. `Err` if it does not answer.
+    /// Asks the VM service to check `replica`, and caches the result. Fails if the service does not respond.
     pub(in crate::failover) async fn try_out(
         &self,
         replica: &Replica,
@@ -100,27 +103,27 @@ impl Admissions {
         let vm = replica.vm.id;
         let command = replica.vm.launch.command.clone();
         let verdict = if command.is_empty() {
-            // A person starts it.
+            // A VM without a launch command is started manually.
             Verdict::default()
         } else {
             let folder = self.replicas.folder(&replica.storage, vm)?;
             let candidate = Candidate::new(command, self.local.terms(replica).await?, folder, freshness);
             self.try_candidate(vm, &candidate).await?
         };
-        // That a service knows no trials is for a plan to say, not for `doctor`.
+        // Do not cache the note that the service cannot run checks: it belongs in a plan, not in `doctor`.
         if freshness == Freshness::Recent || !verdict.notes.iter().any(|note| note.code == codes::NOT_TRIED) {
             self.verdicts.lock().insert(vm, verdict.clone());
         }
         Ok(verdict)
     }
 
-    /// Has `vm show` and `doctor` show the verdicts, and forgets those on VMs that have left or started.
+    /// Publishes the cached results to `vm show` and `doctor`, dropping those of VMs that have left or started here.
     pub(in crate::failover) fn publish_verdicts(&self) {
         let state = self.node.state();
         let mut notes = Vec::new();
         self.verdicts.lock().retain(|vm, verdict| {
             let Some(replica) = self.standby(&state, *vm) else { return false };
-            // The holder's obstacle is part of the VM's health.
+            // Report only for a second copy. An obstacle on the replica host is already part of the VM's health.
             notes.extend(admission::refusal(verdict).filter(|_| replica.holder != self.node.me).map(|why| Note {
                 vm: *vm,
                 code: codes::REPLICA_NOT_STARTABLE.to_owned(),

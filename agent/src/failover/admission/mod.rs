@@ -1,7 +1,8 @@
-//! The one admission (R19): before a running VM is stopped to start elsewhere, the host that will start it is asked.
+//! Admission control (R19): before a running VM is stopped to start elsewhere, its next host must confirm that the VM
+//! would start.
 //!
-//! This file asks the hosts of this site, `host` is their answer, and `peer` asks the other site. `decide::failover::admission`
-//! judges the answers.
+//! `Admissions` queries the hosts of this site, `host` runs the preflight check on each, and `peer` queries the other
+//! site. `decide::failover::admission` evaluates the results.
 
 pub(super) mod host;
 pub mod peer;
@@ -27,26 +28,26 @@ use crate::node::{Node, member_view, notes, question};
 use crate::replica_host::receive::barred;
 use crate::replica_host::replicas::Replicas;
 
-/// How long the hosts may take for all VMs of a command: longer than a VM service waits for a trial.
+/// Timeout for checking all VMs of a command. Longer than the VM service's own timeout for a preflight check.
 const DEADLINE: Duration = Duration::from_secs(10);
-/// How long they may take to say what they know already.
+/// Timeout for fetching results that the hosts have cached.
 const RECALL_DEADLINE: Duration = Duration::from_millis(1_500);
-/// About how many VMs they are asked at a time.
+/// Maximum number of VMs that are checked concurrently.
 const AT_A_TIME: usize = 8;
 
-/// A VM, and the host that would start it.
+/// A proposed start of a VM on a particular host.
 #[derive(Clone, Copy, Debug)]
 pub struct Start {
-    /// The VM.
+    /// The VM to start.
     pub vm: VmId,
-    /// The host.
+    /// The host that would start the VM.
     pub host: MemberId,
-    /// Whether the VM is only defined there, and so takes no memory.
+    /// Whether the VM would only be defined on the host, and so needs no memory.
     pub stays_off: bool,
 }
 
 impl Start {
-    /// That of a VM that is to run.
+    /// Describes a start that powers `vm` on at `host`.
     pub fn on(host: MemberId, vm: VmId) -> Self {
         Self { vm, host, stays_off: false }
     }
@@ -78,23 +79,24 @@ impl Admissions {
         })
     }
 
-    /// Whether running VMs may be stopped for these `starts`, which are counted together. One answer for each.
+    /// Runs a fresh preflight check for each of `starts`, adding up their memory. Returns one result per start.
     pub async fn admit(&self, starts: &[Start], overcommit: bool) -> Vec<Admission> {
         self.judge(starts, overcommit, Freshness::Now, DEADLINE).await
     }
 
-    /// The same for a command that cannot ask again later, and for which no other site waits: its time grows with its VMs.
+    /// Like `admit`, but the timeout grows with the number of VMs. For commands that cannot retry later and that no
+    /// other site is waiting for.
     pub async fn admit_patiently(&self, starts: &[Start], overcommit: bool) -> Vec<Admission> {
         let turns = u32::try_from(starts.len().div_ceil(AT_A_TIME)).unwrap_or(u32::MAX);
         self.judge(starts, overcommit, Freshness::Now, DEADLINE.saturating_mul(turns)).await
     }
 
-    /// The same for one VM.
+    /// Runs a fresh preflight check for a single VM.
     pub async fn admit_one(&self, start: Start, overcommit: bool) -> Admission {
         self.admit(&[start], overcommit).await.remove(0)
     }
 
-    /// What a failover after a loss warns of. It waits for no trial.
+    /// Returns the warnings for an unplanned failover. Uses cached results instead of waiting for new checks.
     pub async fn forewarn(&self, starts: &[Start], overcommit: bool) -> Vec<(VmId, String)> {
         let admissions = starts.iter().zip(self.judge(starts, overcommit, Freshness::Recent, RECALL_DEADLINE).await);
         admissions.flat_map(|(start, one)| warnings_after_loss(one).into_iter().map(|text| (start.vm, text))).collect()
@@ -133,7 +135,7 @@ impl Admissions {
             Some(runs) => {
                 compare_hosts(&mut verdict, &notes::of_member(&self.node, runs.holder, Some(start.vm), DEADLINE).await)
             }
-            // Its last changes would not be taken.
+            // A paused replica would not accept the VM's final changes.
             None => verdict.obstacle = verdict.obstacle.take().or_else(|| barred::paused(record.replica?)),
         }
         verdict
@@ -163,7 +165,7 @@ impl Admissions {
         Some(self.with_known_memory(start, verdict))
     }
 
-    /// Completes `verdict` by the site's plan and the host's offer.
+    /// Fills in the host's available memory and, if `verdict` lacks it, the VM's memory from the site's plan.
     fn with_known_memory(&self, start: Start, mut verdict: Verdict) -> Verdict {
         if verdict.demand.bytes == 0 {
             verdict.demand.bytes = capacity::memory(&self.node.state(), start.vm);

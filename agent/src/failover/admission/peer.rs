@@ -1,4 +1,4 @@
-//! The admission of a VM at the other site: the question, and the answer.
+//! Preflight checks between sites: asks the other site whether a VM would start there, and answers such requests.
 
 use landfall_proto::id::{Fqdn, VmId};
 use landfall_proto::level::Form;
@@ -17,7 +17,7 @@ use crate::failover::leaving::remote_state::{There, ask_there};
 use crate::failover::own_disks::encryption::refuse_plain_vm;
 use crate::node::{Node, notes, peers, question};
 
-/// Why the site `peer` tries no VM on request, if it does not.
+/// Returns a warning if the site `peer` is too old to run preflight checks on request.
 pub fn too_old(state: &State, peer: &Fqdn) -> Option<String> {
     let is_older = state.peers.get(peer)?.list.level.0 < feature::ADMISSION;
     is_older.then(|| {
@@ -28,7 +28,7 @@ pub fn too_old(state: &State, peer: &Fqdn) -> Option<String> {
     })
 }
 
-/// Whether the VM of `primary` may be stopped, to start at the site of its replica.
+/// Asks the replica site whether the VM of `primary` would start there. The result is pending if the request fails.
 pub async fn ask(node: &Node, state: &State, primary: &Primary, overcommit: bool) -> Admission {
     let asked = match state.peers.get(&primary.to) {
         None => Err("that site is not paired with this site".to_owned()),
@@ -47,7 +47,7 @@ pub async fn ask(node: &Node, state: &State, primary: &Primary, overcommit: bool
 const SILENT: &str = "it does not answer";
 
 async fn ask_now(node: &Node, peer: &Peer, vm: VmId, overcommit: bool) -> Result<Admission, String> {
-    // A silent site is found out without waiting as long as for a trial.
+    // Send a cheap request first, to detect an unreachable site without waiting for the preflight timeout.
     _ = peers::first_answer(node, peer, &question::clock()).await.map_err(|_| SILENT)?;
     let asked = question::site(SiteRequest::Admit { form: Form, vm, overcommit });
     let reply = peers::first_answer_within(node, peer, &asked, DEADLINE + RECALL_DEADLINE).await.map_err(|_| SILENT)?;
@@ -59,7 +59,7 @@ async fn ask_now(node: &Node, peer: &Peer, vm: VmId, overcommit: bool) -> Result
     Ok(admission)
 }
 
-/// An older site says what its holder has found on a quiet day.
+/// Queries an older site, which can only report the results of its periodic background checks.
 async fn ask_older(node: &Node, peer: &Peer, primary: &Primary, warning: String) -> Result<Admission, String> {
     let mut admission = Admission::default();
     match ask_there(node, &node.state(), primary).await {
@@ -75,13 +75,13 @@ async fn ask_older(node: &Node, peer: &Peer, primary: &Primary, warning: String)
     Ok(admission)
 }
 
-/// A site learns nothing of the VMs of others.
+/// Returns the replica of `vm` only if `from` is its primary site, so that no site learns about another's VMs.
 fn replica_of<'a>(state: &'a State, from: &Fqdn, vm: VmId) -> Result<&'a Replica, Refusal> {
     let replica = state.replicas.get(&vm).filter(|replica| replica.primary == *from);
     replica.ok_or_else(|| Refusal::not_found("vm", &vm.to_string()))
 }
 
-/// Answers `from`, as its certificate proved it.
+/// Handles a preflight request from the site `from`, which was authenticated by its certificate.
 pub async fn answer(failover: &Failover, from: &Fqdn, vm: VmId, overcommit: bool) -> Result<SiteAnswer, Refusal> {
     let state = failover.node.state();
     let holder = replica_of(&state, from, vm)?.holder;
@@ -94,7 +94,7 @@ pub async fn answer(failover: &Failover, from: &Fqdn, vm: VmId, overcommit: bool
     Ok(SiteAnswer::Admission(Form, admission))
 }
 
-/// Answers an older site with what a failover would change in its VM.
+/// Handles an older site's request for notes on how a failover would change its VM.
 pub async fn answer_older(node: &Node, from: &Fqdn, vm: VmId) -> ControlAnswer {
     match replica_of(&node.state(), from, vm) {
         Ok(replica) => {

@@ -1,11 +1,11 @@
-//! Ends the marks that keep VMs from starting on this node once their owners have ended, and shows the others in `doctor`.
+//! Removes bars (start blocks) on this host that are no longer needed, and reports the rest in `doctor`.
 //!
-//! | mark | its owner |
+//! | block | needed for as long as |
 //! |---|---|
-//! | a VM is locked | the VM's replication |
-//! | an image is half written | the stay of its VM at the other site, which a failback ends; or its restore |
-//! | another node writes a volume | the committed bar |
-//! | a disk is open for this agent | the run that brings its VM home |
+//! | a VM is locked | the VM is replicated |
+//! | an image is half written | a failback or restore can still complete the image |
+//! | another host is writing a volume | the volume's bar is in the committed state |
+//! | a disk is open for this agent | the VM's failback or restore is in progress |
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -31,12 +31,12 @@ use crate::node::blocking::blocking;
 use crate::node::half_written::is_half_written;
 use crate::node::workers::Wake;
 
-/// How often the VM service is asked for its marks.
+/// How often the VM service's start blocks are polled.
 const CHECK_INTERVAL: Duration = Duration::from_secs(3);
-/// What is added to the name of a half written file that nobody will complete.
+/// Suffix for a half-written image file that will never be completed.
 const ABANDONED: &str = ".half-written";
 
-/// Whether a failback can still complete the images that `vm` had when it `left_by` a failover.
+/// Returns true if a failback can still complete the images that `vm` left behind in the failover `left_by`.
 pub(in crate::failover) fn is_away(state: &State, vm: VmId, left_by: PromotionId) -> bool {
     let has_left_so = state.left_by(vm) == Some(left_by);
     let may_return = state.replicas.contains(&vm) || state.awaits_unreplicated(vm);
@@ -51,7 +51,7 @@ fn listed(images: &[Image]) -> String {
 }
 
 impl Failover {
-    /// Keeps the VM service's bars in step with the committed state.
+    /// Starts the worker that reconciles the VM service's start blocks with the committed state.
     pub(in crate::failover) fn start_watching_bars(&self) {
         self.node.start_worker("bars", Wake::every(CHECK_INTERVAL), self, |this, ()| Box::pin(this.check_bars()));
     }
@@ -67,7 +67,7 @@ impl Failover {
         notes.extend(lost_restores.iter().map(|vm| (*vm, half_restored(*vm))));
         let has_owner = |vm: &VmId| state.vm(*vm).peer().is_some() || lost_restores.contains(vm);
         for vm in bars.locked.into_iter().filter(|vm| !has_owner(vm)) {
-            // This cluster may have forgotten that another one runs it, so a person decides about a VM that is here.
+            // This site may have lost the record that another site runs the VM, so an operator must unlock a local VM.
             if vms.iter().any(|report| report.vm.id == vm && report.role == VmRole::Primary) {
                 notes.insert(vm, stray_lock(vm));
             } else {
@@ -99,8 +99,8 @@ impl Failover {
         *self.node.vms.bars.lock() = notes.into_values().chain(self.failed_over.guards.notes()).collect();
     }
 
-    /// The VMs of this host whose images may be half written by a restore that has no run any more. This node completes
-    /// those that it has the record of.
+    /// Returns the local VMs whose images may be half written by a restore that is no longer in the committed state.
+    /// Resumes each restore for which this host has a record, and locks the other VMs.
     fn complete_lost_restores(&self, state: &State, reserved: &[VmId]) -> BTreeSet<VmId> {
         let begun_here = reserved.iter().filter(|vm| is_half_written(&self.node, **vm));
         let is_here = |vm: &&VmId| self.node.vms.vm(**vm).is_some_and(|report| report.role == VmRole::Primary);
@@ -151,9 +151,9 @@ impl Failover {
         self.node.vms.service()?.reserve_images(vm, &nothing).await
     }
 
-    /// Gives each half written file another name, so that no old definition starts from it.
+    /// Renames each half-written image file, so that no old VM definition can start from it.
     async fn abandon_images(&self, vm: VmId, old: OldImages) -> Result<(), Refusal> {
-        // A VM that is home again and has such a path has been given a new image there.
+        // If the VM is back at this site and uses one of these paths, the file is a new image and must stay.
         let is_home = self.node.state().vm(vm).primary.is_some() || self.node.state().vm(vm).is_failed_over();
         let uses = if is_home { uses(&self.node, vm).await } else { Ok(Vec::new()) };
         let images = blocking(move || {

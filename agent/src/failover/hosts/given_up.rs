@@ -1,7 +1,8 @@
-//! Ends the VM of a failover that has moved to another node, or was taken back while this node was considered lost.
+//! Stops the local instance of a failed-over VM after its failover has moved to another host, or was cancelled while
+//! this host was considered lost.
 //!
-//! The VM is stopped, because it may run elsewhere again. Its writes are kept as a branch: they were considered lost,
-//! not unwanted.
+//! The VM must stop because it may be running elsewhere. Its writes are saved as a branch, because they were only
+//! presumed lost and nobody chose to discard them.
 
 use std::time::Duration;
 
@@ -29,11 +30,11 @@ use crate::failover::running::runs::silent;
 use crate::node::blocking::blocking;
 use crate::node::vm_locations;
 
-/// The folder of the data folder that says, for each VM, in which life of the cluster a failover last started it here.
+/// Subdirectory of `data_dir` that records, per VM, the cluster incarnation in which a failover last started it here.
 const STARTS: &str = "failovers";
 
 impl FailedOverVms {
-    /// Records that a failover is about to start `vm` on this node.
+    /// Records the current cluster incarnation before a failover starts `vm` on this host.
     pub(in crate::failover) async fn record_life(&self, vm: VmId) -> Result<(), Refusal> {
         let (folder, life) = (self.node.config.data_dir.join(STARTS), self.node.state().incarnation);
         if life == 0 {
@@ -46,7 +47,7 @@ impl FailedOverVms {
         .await
     }
 
-    /// How the failed-over `vm` has come to this node.
+    /// Determines whether the failed-over `vm` was started on this host, and whether `cluster recover` has run since.
     async fn arrival(&self, vm: VmId) -> Result<Arrival, Refusal> {
         let (file, life) = (self.node.config.data_dir.join(STARTS).join(vm.to_string()), self.node.state().incarnation);
         let folders = self.replicas.folders(vm);
@@ -58,7 +59,8 @@ impl FailedOverVms {
         .await
     }
 
-    /// Ends the run of `vm` whose end is committed, whatever has become of its failover since.
+    /// Stops and cleans up the local instance of `vm` whose end is committed, regardless of the failover's current
+    /// state.
     pub(in crate::failover) async fn vacate(&self, vm: VmId) -> Result<(), Refusal> {
         // The probe brings this node's state up to date.
         self.node.proposer.commit(Command::Probe).await?;
@@ -70,7 +72,7 @@ impl FailedOverVms {
             && !self.is_present_run(&state, report, ended.id).await?
         {
             if state.replicas.contains(&vm) {
-                // A host that cannot bar must still stop the VM.
+                // Stop the VM even if this host cannot lock it.
                 drop(self.local.lock(vm, true).await);
             }
             self.end_here(&state, vm, ended.end == RunEnd::HandedOver).await?;
@@ -81,7 +83,8 @@ impl FailedOverVms {
         self.node.proposer.commit(stay_command(vm, vacated)).await.map(drop)
     }
 
-    /// Whether somebody has migrated the VM of `report` here, over what was left of the run `ended`.
+    /// Returns true if `report` describes the VM's current instance, which was migrated here and has replaced the
+    /// instance `ended`.
     async fn is_present_run(&self, state: &State, report: &VmReport, ended: PromotionId) -> Result<bool, Refusal> {
         let vm = report.vm.id;
         let old: Vec<_> = self.replicas.folders(vm).iter().map(|folder| images_of(folder, ended)).collect();
@@ -109,27 +112,28 @@ impl FailedOverVms {
         blocking(move || Ok(folders.iter().any(|folder| has_failovers(folder)))).await
     }
 
-    /// Stops the failed-over `vm`, also if its storage is lost. Returns whether it has left files here.
+    /// Stops the failed-over `vm`, even if its storage is lost. Returns true if this host still has failover files.
     pub(in crate::failover) async fn stop_failed_over(&self, vm: VmId, is_in_points: bool) -> Result<bool, Refusal> {
         let stopped = self.stop(self.node.vms.service()?.as_ref(), vm).await;
         let has_files = self.has_files(vm).await?;
-        // The VM service saves the VM's definition beside its images, and fails without them or without room.
+        // Stopping also saves the VM's definition next to its images, which fails if they are gone or the disk is full.
         if stopped.is_err() && ((has_files && !is_in_points) || self.local.runs_now(vm).await?) {
             stopped?;
         }
         Ok(has_files)
     }
 
-    /// Ends a VM of which no such end is committed: one that was migrated here, or whose site has an older host.
+    /// Stops a VM whose failover was cancelled or moved without a committed end for this host. This happens if the VM
+    /// was migrated here, or if the site has a host with an older version.
     pub(in crate::failover) async fn give_way(&self, vm: VmId) -> Result<(), Refusal> {
         let service = self.node.vms.service()?;
-        // The list that led here may be older than the end of a failover that this node has taken back itself.
+        // List the VMs again: the report that triggered this task may predate a cancel that this host has carried out.
         let listed = service.list().await?;
         let Some(report) = listed.iter().find(|report| report.vm.id == vm && report.role == VmRole::FailedOver) else {
             return Ok(());
         };
         let mut came = self.arrival(vm).await?;
-        // Ending a VM that is off loses nothing.
+        // Removing a VM that is off loses nothing.
         came.may_be_forgotten &= report.state == VmState::Running;
         if !is_given_up(&self.node.state().vm(vm), self.node.me, came) {
             return Ok(());
@@ -143,11 +147,12 @@ impl FailedOverVms {
         self.end_here(&state, vm, state.running(vm).is_some_and(|run| run.handed_over_by == Some(self.node.me))).await
     }
 
-    /// Every step can be repeated. The VM leaves the service's list last, because that list triggers this work.
+    /// Stops `vm`, saves its writes as a branch and unregisters it. Idempotent: the VM is unregistered last, because
+    /// its presence in the VM service's list triggers the retry.
     async fn end_here(&self, state: &State, vm: VmId, was_handed_over: bool) -> Result<(), Refusal> {
         let service = self.node.vms.service()?;
         let has_files = self.stop_failed_over(vm, was_handed_over).await?;
-        // What stood in for an excluded disk is in no point.
+        // No recovery point includes the temporary disk that replaced an excluded disk.
         let is_in_points = was_handed_over
             && state.site.excluded(vm).is_empty()
             && landfall_store::internal::last_images(state, vm).is_none();

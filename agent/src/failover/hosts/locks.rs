@@ -1,7 +1,8 @@
-//! Bars a replicated VM at every node, unless this site has the right to run it or a failover runs it here (R18).
+//! Blocks a replicated VM from starting on each host, unless this site has the right to run the VM or a failover runs
+//! it on that host (R18).
 //!
-//! A lock is set as soon as its reason is applied. It is removed only after a commit has shown that this node's
-//! state is current: a node that was away must not unlock a released VM.
+//! A lock is set as soon as the commit that requires it is applied. It is removed only after a new commit has confirmed
+//! that this host's state is current: a host that was offline must not unlock a VM that was handed over.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,10 +20,10 @@ use crate::failover::CHECK_INTERVAL;
 use crate::failover::hosts::LocalVms;
 use crate::node::workers::Wake;
 
-/// The pause after a replica could not be barred. `doctor` names the cause, which mostly needs a person.
+/// Delay after a failure to lock a replica. `doctor` reports the cause, which usually needs an operator.
 const FAILURE_PAUSE: Duration = Duration::from_secs(5);
 
-/// What the VM service was asked since this agent started.
+/// The lock state that this agent last set for each VM. Not persisted.
 #[derive(Clone, Default)]
 pub(in crate::failover) struct Locks(Arc<Mutex<BTreeMap<VmId, bool>>>);
 
@@ -31,13 +32,13 @@ impl LocalVms {
         self.locks.0.lock().retain(|vm, _| state.primaries.contains(vm) || state.replicas.contains(vm));
     }
 
-    /// Whether the VM service was last asked to bar `vm`.
+    /// Returns the lock state that was last set for `vm`, or `None` if it is unknown.
     pub(in crate::failover) fn last_lock(&self, vm: VmId) -> Option<bool> {
         self.locks.0.lock().get(&vm).copied()
     }
 
-    /// Bars the replicas, one after the other. A host that cannot bar must still be able to fail over, so a failure holds
-    /// no VM's other work up.
+    /// Starts the worker that locks replicas one at a time. Its errors do not delay a VM's other tasks, because a host
+    /// that cannot lock must still be able to fail over.
     pub(in crate::failover) fn start_barring_replicas(&self) {
         self.node.start_worker("replica-bars", Wake::on_change(CHECK_INTERVAL), self, |this, ()| {
             Box::pin(this.bar_replicas())
@@ -60,18 +61,18 @@ impl LocalVms {
         }
     }
 
-    /// Whether this node has given `vm` free. That starts a VM which an earlier move has stopped.
+    /// Returns true if this host has unlocked `vm`. Unlocking restarts a VM that an earlier planned failover stopped.
     pub fn has_unlocked(&self, vm: VmId) -> bool {
         self.last_lock(vm) == Some(false)
     }
 
     pub(in crate::failover) async fn lock(&self, vm: VmId, locked: bool) -> Result<(), Refusal> {
         let service = self.node.vms.service()?;
-        // A call that fails may have had its effect.
+        // Forget the cached state first, because a call that fails may still have taken effect.
         self.locks.0.lock().remove(&vm);
         let is_planted = planted::is(Bug::LeavingVmNotBarred);
         match self.tasks.in_turn("lock a VM", service.lock(vm, locked && !is_planted)).await {
-            // A service that cannot lock has nothing to unlock, and still keeps replicas.
+            // A VM service without locking has nothing to unlock, and can still store replicas.
             Err(refusal) if Code::of(&refusal) == Some(Code::NotSupported) && !self.node.state().is_locked(vm) => {}
             done => done?,
         }

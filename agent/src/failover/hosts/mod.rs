@@ -1,8 +1,12 @@
-//! What every host does about VMs that it may not run (R18).
+//! Keeps each host from running VMs that it has no right to run (R18).
 //!
-//! - `locks` bars them, and `bars` ends marks whose owners have ended;
-//! - `strays` deals with a VM that is here although the records have it elsewhere;
-//! - `given_up` stops what a host still runs of a failover that was taken back without it.
+//! | module | type | purpose |
+//! |---|---|---|
+//! | `locks` | `LocalVms` | sets bars (start blocks) on VMs |
+//! | `shutdown` | `LocalVms` | shuts a VM down and confirms that it is off |
+//! | `stale_bars` | `Failover` | removes bars that are no longer needed |
+//! | `strays` | `FailedOverVms` | handles local VMs that the committed state places elsewhere |
+//! | `ended_runs` | `FailedOverVms` | stops a VM whose failover was cancelled or moved without this host |
 
 pub(super) mod bars;
 pub(super) mod given_up;
@@ -17,7 +21,7 @@ use crate::failover::own_disks::pending_starts::AskedToStop;
 use crate::failover::vm_tasks::VmTasks;
 use crate::node::Node;
 
-/// Bars, stops and restarts the VMs of this host through its VM service.
+/// Locks, stops and restarts the VMs of this host through its VM service.
 #[derive(Clone)]
 pub struct LocalVms {
     pub(super) node: Node,

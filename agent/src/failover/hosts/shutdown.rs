@@ -16,7 +16,7 @@ use crate::failover::{CHECK_INTERVAL, SERVICE_DEADLINE};
 use crate::node::vm_locations;
 
 impl LocalVms {
-    /// What `vm` would lose by a shutdown, or by a start from its disks alone.
+    /// Returns a reason not to stop `vm`: state that it would lose in a shutdown, or by starting from its disks alone.
     pub(in crate::failover) async fn obstacle_to_stop(&self, vm: &VmSpec) -> Result<Option<Refusal>, Refusal> {
         Ok(obstacles(vm, self.node.vms.service()?.obstacles(vm.id).await?).next())
     }
@@ -30,7 +30,7 @@ impl LocalVms {
         timeout(STOP_DEADLINE, service.shut_down(vm)).await.unwrap_or_else(|_| Err(silent("stop a VM")))
     }
 
-    /// The VM as its service reports it once it is off. Refused while another host runs it.
+    /// Waits until `vm` is off and returns its report. Fails on timeout, or if another host is running the VM.
     pub(in crate::failover) async fn stopped(&self, vm: VmId) -> Result<VmReport, Refusal> {
         let service = self.node.vms.service()?;
         let off = async {

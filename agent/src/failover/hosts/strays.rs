@@ -1,7 +1,8 @@
-//! What a node does with a VM that it has although the site's records have that VM elsewhere: a definition that a migration
-//! has left behind, an old copy that has started with its host, or a failed-over VM that was migrated here.
+//! Handles *strays*: VMs that exist on this host although the committed state places them elsewhere. A stray is a
+//! definition left behind by a migration, an old copy that started with its host, or a failed-over VM that was migrated
+//! here.
 //!
-//! A stray that runs is stopped only by a committed decision about that VM (R18). Otherwise `doctor` names it.
+//! A running stray is stopped only by a committed decision about that VM (R18). Otherwise `doctor` reports it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,7 +24,7 @@ use crate::decide::failover::next_task::{is_stray, is_unrecorded};
 use crate::failover::running::FailedOverVms;
 use crate::failover::running::runs::silent;
 
-/// When this agent has set the old definition of a VM aside.
+/// The time at which this agent archived each VM's outdated definition.
 pub(in crate::failover) type Strays = Arc<Mutex<BTreeMap<VmId, Instant>>>;
 
 fn old_copy(vm: VmId, message: String, remedy: String) -> Note {
@@ -54,9 +55,10 @@ impl FailedOverVms {
         *self.node.vms.strays.lock() = notes;
     }
 
-    /// Stops the VM if that is decided. Its definition goes too: once the VM is back, it would start from older disks.
+    /// Stops the old copy of `vm` if a committed decision requires it. Also archives the definition, which would start
+    /// from outdated disks once the VM returns to this site.
     pub(in crate::failover) async fn end_old_copy(&self, vm: VmId) -> Result<(), Refusal> {
-        // A VM that a failover has started here is no old copy, even if somebody has defined it anew.
+        // A VM that a failover started here is not an old copy, even if it was redefined since.
         let state = self.node.state();
         if let Some(running) = state.running(vm).filter(|_| held_promotion(&state.vm(vm), self.node.me).is_some())
             && self.was_started(vm, running.id).await?
@@ -68,14 +70,14 @@ impl FailedOverVms {
         let runs = self.node.vms.vm(vm).is_some_and(|one| one.role == VmRole::Primary && one.state == VmState::Running);
         if runs && must_give_way(&self.node.state(), vm) {
             self.local.lock(vm, true).await?;
-            // Not `shut_down`, after which it would start again if the failover were cancelled.
+            // Avoid `shut_down`, after which the VM would restart if the failover were cancelled.
             let service = self.node.vms.service()?;
             timeout(STOP_DEADLINE, service.stop(vm)).await.unwrap_or_else(|_| Err(silent("stop a VM")))?;
         }
         self.set_old_copy_aside(vm).await
     }
 
-    /// Does nothing unless this node has an old copy of `vm` that is off.
+    /// Archives the definition of this host's old copy of `vm`. Does nothing if there is none, or if it is running.
     pub(in crate::failover) async fn set_old_copy_aside(&self, vm: VmId) -> Result<(), Refusal> {
         let state = self.node.state();
         if !is_old_copy(&state.vm(vm), self.node.me) && !is_outdated(&state, vm, self.node.me) {
@@ -86,7 +88,7 @@ impl FailedOverVms {
         if !service.list().await?.iter().any(is_it) {
             return Ok(());
         }
-        // Not under the VM's own failover: the definition of that name is the one with which it comes home.
+        // Use a fresh ID. The definition archived under the failover's ID is the one that a failback uses.
         let name = PromotionId(self.node.outside.random.u128());
         self.tasks.in_turn("archive a VM's definition", service.retire(vm, name)).await?;
         self.strays.lock().insert(vm, Instant::now());

@@ -1,4 +1,5 @@
-//! A planned failover at the node that sends the VM: off, last change set, release, hand over.
+//! Carries out a planned failover on the host that sends the VM: shuts the VM down, sends its final change set,
+//! releases the right to run it, and asks the other site to take it over.
 
 use std::time::Duration;
 
@@ -25,17 +26,16 @@ use crate::node::{peers, question};
 use crate::send::source::left_out;
 use crate::send::spool::record::Record;
 
-/// How often the VM service's list and the sender's figures are polled.
+/// How often the sender's statistics are polled.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How long one wait for the last change set may take before it restarts. The sender does the work, and continues
-/// meanwhile.
+/// Timeout for one wait for the final change set. The wait is then retried, and the sender is not interrupted.
 const LAST_DEADLINE: Duration = Duration::from_secs(600);
 
-/// For so many minutes the last change set may fail. Then the failover is taken back, and the VM runs again.
+/// Minutes that a backlog or a failing final change set may delay the failover before it is cancelled.
 const FAULT_MINUTES: u64 = 5;
 
-/// How often the other cluster is asked what became of a VM that it has taken.
+/// How often the other site is polled for the state of a VM that it has taken over.
 const CHECK_BACK_INTERVAL: Duration = Duration::from_secs(5);
 
 fn not_acknowledged(primary: &Primary) -> Refusal {
@@ -52,7 +52,7 @@ impl Failover {
         departure: Departure,
         primary: Primary,
     ) -> Result<(), Refusal> {
-        // Before anything else, in every state: this node may have come back with the VM.
+        // Lock first, in every state: this host may have rebooted and be about to start the VM.
         self.local.lock(vm, true).await?;
         match departure.state {
             DepartureState::Preparing => match self.refuse_hopeless(vm) {
@@ -83,13 +83,14 @@ impl Failover {
         }
     }
 
-    /// Refuses to wait any longer for a VM whose replication is paused, or that is past its deadline.
+    /// Fails if there is no point in waiting: replication of `vm` is paused, or the VM has been off past its deadline.
     fn refuse_hopeless(&self, vm: VmId) -> Result<(), Refusal> {
         self.senders.refuse_paused(vm)?;
         pending_start::overdue(&self.node.state(), vm, pending_starts::now(&self.node)).map_or(Ok(()), Err)
     }
 
-    /// Takes back a planned failover that cannot end, so that the VM does not stay off. A run takes all its VMs back.
+    /// Cancels a planned failover that cannot finish, so that the VM does not stay off. If the VM is part of a site
+    /// run, returns `why` instead, and the run rolls back all its VMs.
     async fn give_up_departure(&self, vm: VmId, departure: &Departure, why: Refusal) -> Result<(), Refusal> {
         if self.node.state().site.run_of(vm).is_some() {
             return Err(why);
@@ -100,22 +101,23 @@ impl Failover {
         Ok(())
     }
 
-    /// Refuses with what keeps the VM from running where it has gone, so that this cluster shows it, too.
+    /// Clears the VM's pending start once the other site runs it. Fails with any error that keeps the VM from running
+    /// there, so that this site reports the error too.
     async fn look_there(&self, primary: &Primary) -> Result<(), Refusal> {
         match ask_there(&self.node, &self.node.state(), primary).await {
             There::Kept(refusal) => Err(refusal),
-            // Without a command, a person starts it.
+            // Keep waiting only for a VM with a launch command. Other VMs are started manually.
             There::Off if !primary.vm.launch.command.is_empty() => Ok(()),
             There::Runs | There::Off | There::Untold => pending_starts::settle(&self.node, primary.vm.id).await,
             There::Silent => Ok(()),
         }
     }
 
-    /// Stops the VM, waits until its last content is acknowledged, and gives up the right to run it.
+    /// Stops the VM, waits until its final changes are acknowledged, and releases the right to run it.
     async fn prepare(&self, vm: VmId, departure: &Departure, primary: &Primary) -> Result<(), Refusal> {
         let last_step = self.node.runs.lock().get(&vm).and_then(|figures| Step::of(&figures.step));
         self.tasks.step(vm, Step::Stopping, None);
-        // The plan checked this too, but perhaps at another node, and the VM may have changed since.
+        // The plan checked this too, but possibly on another host, and the VM may have changed since.
         if let Some(obstacle) = self.local.obstacle_to_stop(&primary.vm).await? {
             let remedy = obstacle.remedy.clone().unwrap_or_default();
             return Err(
@@ -128,7 +130,7 @@ impl Failover {
                 return self.wait_for_backlog(vm, departure).await;
             }
             if let Some(fault) = self.sender_fault(vm).filter(|_| report.state == VmState::Running) {
-                // It would be off for as long as that lasts.
+                // Keep the VM running. Otherwise it would be off for as long as the sender fails.
                 self.senders.hurry(vm);
                 return Err(fault);
             }
@@ -139,12 +141,12 @@ impl Failover {
         self.local.stop_primary(vm).await?;
         let stopped = self.local.stopped(vm).await?;
         if let Some(saved) = self.local.obstacle_to_stop(&primary.vm).await? {
-            // As `libvirt-guests` does when the host shuts down. The VM would move without what it has in its memory.
+            // The VM was saved, as `libvirt-guests` does at host shutdown. Moving it would lose its memory state.
             return self.give_up_departure(vm, departure, saved).await;
         }
         let disks = self.replicated_disks(&stopped)?;
         if last_step == Some(Step::Stopping) {
-            // That try's fault is over. A run would give up on it while the last changes travel.
+            // Clear the previous attempt's error, or the site run would give up during the final transfer.
             self.tasks.fault(vm, Task::Depart, None);
         }
         self.tasks.step(vm, Step::Sending, None);
@@ -174,11 +176,13 @@ impl Failover {
         Ok(())
     }
 
-    /// Whether the VM may be stopped now. The plan may be hours old, or was made while the other site was silent.
+    /// Repeats the preflight check and returns true if the VM may be stopped. The plan may be hours old, or date from
+    /// when the other site was unreachable.
     async fn is_admitted(&self, departure: &Departure, primary: &Primary) -> Result<bool, Refusal> {
         let vm = primary.vm.id;
         let state = self.node.state();
-        // A run counts all its VMs together at the other site, and an older host records no `--overcommit`.
+        // Skip the memory check for a site run, which sums its VMs at the other site, and if an older host cannot
+        // record `--overcommit`.
         let is_counted = state.site.run_of(vm).is_some() || state.level < feature::ADMISSION;
         let overcommit = is_counted || state.site.overcommitted.get(&vm) == Some(&departure.id);
         let admission = Box::pin(peer::ask(&self.node, &state, primary, overcommit)).await;
@@ -195,7 +199,8 @@ impl Failover {
         self.senders.backlog(vm).filter(|_| self.node.vms.vm(vm).is_some_and(|report| report.state == VmState::Running))
     }
 
-    /// Waits some minutes for the parts of `vm`. Then the failover is taken back: nobody expects a shutdown days later.
+    /// Waits a few minutes for the backlog of `vm` to drain, and otherwise cancels the failover: an operator would not
+    /// expect a shutdown days later.
     async fn wait_for_backlog(&self, vm: VmId, departure: &Departure) -> Result<(), Refusal> {
         let until = Instant::now() + Duration::from_millis(FAULT_MINUTES * self.node.config.testing.minute_ms());
         while let Some(backlog) = self.backlog_of_running(vm)
@@ -210,8 +215,10 @@ impl Failover {
         Ok(())
     }
 
-    /// Waits for the point that has all `disks` of the `stopped` VM. `None` if that is not this node's to wait for any more.
-    /// Refused if the replication is paused, or keeps failing.
+    /// Waits for a recovery point with the final content of all `disks` of the `stopped` VM.
+    ///
+    /// Returns `None` if the failover has changed or this host is no longer the sender. Fails if replication is paused
+    /// or keeps failing.
     async fn last_point_of(
         &self,
         stopped: &VmReport,
@@ -253,8 +260,8 @@ impl Failover {
         self.senders.figures(vm)?.fault
     }
 
-    /// The guest's disks that are not excluded. Refused while one is not replicated at its full size: the VM would arrive
-    /// without it.
+    /// Returns the guest disks that are not excluded. Fails while any of them is not replicated at its full size,
+    /// because the VM would arrive without that data.
     fn replicated_disks(&self, report: &VmReport) -> Result<Vec<DiskTarget>, Refusal> {
         let (state, vm) = (self.node.state(), report.vm.id);
         let primary = state.primaries.get(&vm).ok_or_else(|| Refusal::not_found("vm", &vm.to_string()))?;
@@ -278,7 +285,7 @@ impl Failover {
         )))
     }
 
-    /// Whether `point` has all of `disks`. Points go on without an added disk until that is copied.
+    /// Returns true if `point` includes all `disks`. Points omit an added disk until its initial replication is done.
     async fn has_all(&self, vm: VmId, point: PointName, disks: &[DiskTarget]) -> bool {
         let folder = self.senders.folder(vm);
         let sent = blocking(move || Ok(Record::read(&folder).and_then(|record| record.acknowledged))).await;
@@ -288,7 +295,7 @@ impl Failover {
         })
     }
 
-    /// Asks the other cluster to take or decline the VM, and commits what it answers.
+    /// Asks the other site to take over or decline the VM, and commits the answer.
     async fn ask(&self, vm: VmId, departure: &Departure, primary: &Primary) -> Result<(), Refusal> {
         let state = self.node.state();
         let wish = wish_for(&VmRecord { departure: Some(departure), ..state.vm(vm) });

@@ -1,4 +1,5 @@
-//! A planned failover at the site that the VM leaves.
+//! The source site's side of a planned failover. `handover` stops the VM and hands it to the other site, and
+//! `remote_state` asks whether the VM runs there.
 
 pub(super) mod departing;
 pub mod remote_state;

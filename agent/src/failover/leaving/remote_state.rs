@@ -1,4 +1,4 @@
-//! Whether a VM runs at the other cluster, or could: asked before it is handed over, and for as long as it is there.
+//! Queries whether a VM runs, or could run, at the other site. Used before a handover and while the VM is away.
 
 use landfall_proto::model::Primary;
 use landfall_proto::{Class, Refusal};
@@ -6,22 +6,22 @@ use landfall_store::State;
 
 use crate::node::{Node, peers, question};
 
-/// Whether a VM runs at the cluster that keeps its replica.
+/// The state of a VM at its replica site.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum There {
-    /// It runs.
+    /// The VM is running.
     Runs,
-    /// It does not run, or not yet, and nothing prevents it.
+    /// The VM is not running, but nothing prevents it from starting.
     Off,
-    /// This keeps it from running.
+    /// The given error keeps the VM from running.
     Kept(Refusal),
-    /// That cluster's version is older, and cannot say.
+    /// The site runs an older version that cannot report the state.
     Untold,
-    /// No node there answers, or knows.
+    /// The site is unreachable, or does not know the state.
     Silent,
 }
 
-/// Asks the cluster that keeps the replica of a VM whether the VM runs there, or could.
+/// Asks the replica site of `primary` whether the VM is running there, or could.
 pub async fn ask_there(node: &Node, state: &State, primary: &Primary) -> There {
     let Some(peer) = state.peers.get(&primary.to) else { return There::Silent };
     match peers::first_answer(node, peer, &question::runs(primary.vm.id)).await {

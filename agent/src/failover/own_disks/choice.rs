@@ -1,4 +1,4 @@
-//! Which images a VM has for itself at its home, and what each is to get when the VM comes home.
+//! Identifies the images that a VM owns at its home site, and pairs them with the disks that a failback brings.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -19,7 +19,8 @@ use crate::failover::own_disks::OwnImages;
 use crate::node::blocking::blocking;
 use crate::replica_host::replicas::inventory::unreplicated_images;
 
-/// What is said of excluded `disks` that a VM gets back, and of the `branch` with the disks that it had instead.
+/// Returns the note that the excluded `disks` use their original images again, and that `branch` keeps their temporary
+/// replacements.
 pub(super) fn regained(disks: &[DiskTarget], branch: &str) -> String {
     let disks = disks.iter().map(DiskTarget::as_str).collect::<Vec<_>>().join(", ");
     format!(
@@ -28,13 +29,14 @@ pub(super) fn regained(disks: &[DiskTarget], branch: &str) -> String {
     )
 }
 
-/// The disks that `vm` does not send from here, or did not before it left.
+/// Returns the disks of `vm` that are excluded from replication, or were when the VM left this site.
 pub(super) fn excluded(state: &State, vm: VmId) -> &[DiskTarget] {
     state.primaries.get(&vm).map_or(state.site.excluded(vm), |primary| &primary.excluded)
 }
 
 impl OwnImages {
-    /// The `images` of a VM that has left, without the excluded ones. The other site may have given their targets to new disks.
+    /// Returns the replicated `images` of a VM that has left, and records the paths of the others. The other site may
+    /// have reused the target name of an excluded disk.
     pub(in crate::failover) async fn without_excluded(
         &self,
         vm: VmId,
@@ -57,7 +59,8 @@ impl OwnImages {
         .await
     }
 
-    /// Those of `images` that `vm` has for itself at its home. What lies in the replica's folder was made by a failover.
+    /// Returns the replicated `images` that `vm` owns at its home site. Omits images in the replica folder, which a
+    /// failover created.
     pub(in crate::failover) fn own_images(&self, vm: VmId, images: &[Image]) -> Vec<Image> {
         let (state, folders) = (self.node.state(), self.replicas.folders(vm));
         let is_own = |image: &&Image| {
@@ -67,7 +70,8 @@ impl OwnImages {
         images.iter().filter(|_| state.homes.contains(&vm)).filter(is_own).cloned().collect()
     }
 
-    /// Asks that `vm` gets the `wanted` disks in its `old` images. The `regained` ones stay as they are.
+    /// Builds the request to plan writing the `wanted` disks into the `old` images. `regained` disks are left
+    /// unchanged.
     pub(super) async fn homecoming(
         &self,
         vm: &VmSpec,
@@ -100,7 +104,7 @@ impl OwnImages {
         })
     }
 
-    /// The excluded disks that are still here, and for which the VM `has` another one.
+    /// Returns the excluded disks that still exist on this host and for which the VM has a temporary replacement.
     pub(super) async fn regained_disks(
         &self,
         replica: &Replica,
@@ -116,7 +120,7 @@ impl OwnImages {
         blocking(move || Ok(disks.into_iter().filter(|disk| has_disk(&retired, disk.as_str())).collect())).await
     }
 
-    /// The record of the images with which `vm` has left this node.
+    /// Reads the record of the images that `vm` left behind on this host.
     pub(in crate::failover) async fn old_images(&self, vm: VmId) -> Result<Option<OldImages>, Refusal> {
         let folders = self.replicas.folders(vm);
         blocking(move || Ok(folders.iter().find_map(|folder| OldImages::read(folder)))).await

@@ -22,7 +22,8 @@ pub(super) fn damaged(why: &Refusal) -> Refusal {
     Refusal::new(Class::Refused, codes::DISK_DAMAGED, why.message.clone())
 }
 
-/// Refuses to discard an overlay that may be intact: it is also unreadable if only its backing file is away. Blocks.
+/// Fails if `image` is an overlay that may be intact, and unreadable only because its backing file is missing. Performs
+/// blocking I/O.
 pub(super) fn refuse_discarding_overlay(image: &Image) -> Result<(), Refusal> {
     check_responds(&image.path).map_err(|why| damaged(&why).remedy("repeat the restore without --discard-damaged"))?;
     let is_sound = image.format == ImageFormat::Qcow2 && check_header(image).is_ok();
@@ -38,7 +39,7 @@ pub(super) fn refuse_discarding_overlay(image: &Image) -> Result<(), Refusal> {
 }
 
 impl OwnImages {
-    /// The replicated disks of `report` that cannot be read, and why.
+    /// Returns the replicated disks of `report` that cannot be read, each with its error.
     pub(super) async fn damaged_disks(&self, report: &VmReport) -> Result<Objections, Refusal> {
         let vm = report.vm.id;
         let state = self.node.state();
@@ -65,12 +66,13 @@ impl OwnImages {
         .await
     }
 
-    /// Why the present run could not read the image at `path`, if it could not.
+    /// Returns the error, if any, that the current restore or failback hit while reading the image at `path`.
     pub(super) fn read_error(&self, vm: VmId, path: &Path) -> Option<Refusal> {
         self.homecomings.lock().get(&vm)?.unreadable.get(path).cloned()
     }
 
-    /// Reads the image of `target`. If that fails for damage, the next try gives the disk a new image. Blocks.
+    /// Reads the image of `target`. Records any damage, so that the next attempt gives the disk a new image. Performs
+    /// blocking I/O.
     pub(super) fn read_image(
         &self,
         vm: VmId,
@@ -87,7 +89,7 @@ impl OwnImages {
         Err(Refusal { class: Class::Failed, ..why })
     }
 
-    /// Refuses a VM of this host that cannot make a last recovery point, because a disk is damaged or the storage is full.
+    /// Fails if the local `vm` cannot take a final recovery point, because a disk is damaged or the storage is full.
     pub(crate) async fn check_storage(&self, vm: VmId) -> Result<(), Refusal> {
         if self.senders.lacks_space(vm) {
             return Err(Refusal::new(

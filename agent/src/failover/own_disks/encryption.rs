@@ -1,4 +1,4 @@
-//! Keeps an encrypted disk from coming home without encryption, unless an operator at home has allowed that.
+//! Prevents a failback from storing an encrypted disk unencrypted, unless an operator at the home site allows it.
 
 use std::path::Path;
 
@@ -13,7 +13,7 @@ use super::choice::excluded;
 use crate::codes;
 use crate::decide::site::run::moving_in::from_replica;
 
-/// The replicated disks that were encrypted when `vm` left this site, its home. Their images may be gone since.
+/// Returns the replicated disks that were encrypted when `vm` left this site, its home. The images need not exist.
 pub(super) fn encrypted_disks(state: &State, vm: VmId) -> Vec<DiskTarget> {
     let mut disks: Vec<DiskTarget> = match state.primaries.get(&vm) {
         Some(primary) => primary
@@ -35,7 +35,7 @@ pub(super) fn encrypted_disks(state: &State, vm: VmId) -> Vec<DiskTarget> {
     disks
 }
 
-/// Refuses to store the encrypted `disk` of `vm` in plain text for this `reason`.
+/// Fails unless an operator has agreed to store `disk` unencrypted. `reason` says why encryption would be lost.
 pub(super) fn refuse_plain_disk(state: &State, vm: VmId, disk: &DiskTarget, reason: &str) -> Result<(), Refusal> {
     if has_consent(state, vm, Consent::Unencrypted) {
         return Ok(());
@@ -48,12 +48,12 @@ pub(super) fn refuse_plain_disk(state: &State, vm: VmId, disk: &DiskTarget, reas
     )))
 }
 
-/// The same for a VM that would run from the files of its replica, which are never encrypted.
+/// Fails if `vm` has an encrypted disk and no consent to run from its replica's files, which are never encrypted.
 pub(in crate::failover) fn refuse_plain_vm(state: &State, vm: VmId, reason: &str) -> Result<(), Refusal> {
     encrypted_disks(state, vm).first().map_or(Ok(()), |disk| refuse_plain_disk(state, vm, disk, reason))
 }
 
-/// The note for a VM that runs from its replica's files because of `why`. Refused if a consent is missing.
+/// Returns the note that `vm` runs from its replica's files because of `why`. Fails if a required consent is missing.
 pub(super) fn fall_back_to_replica(state: &State, vm: VmId, why: Refusal) -> Result<String, Refusal> {
     if why.code == codes::CONSENT_NEEDED {
         return Err(why);

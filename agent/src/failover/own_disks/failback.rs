@@ -1,8 +1,10 @@
-//! A VM that comes home with its site runs from its own images again. Its holder writes the differences into them while
-//! the VM still runs at the other site, and the last ones just before the start.
+//! Defines `Failbacks`, and implements failback through a replica at the home site. For direct failback, see `rounds`.
 //!
-//! A disk without a usable image gets a new one. If that fails too, all of them run from the replica's folder, as after the
-//! commands for a single VM.
+//! The replica host writes the changes into the VM's original images while the VM still runs at the other site, and
+//! writes the final changes just before starting it.
+//!
+//! A disk without a usable image gets a new one. If that fails too, all disks run from the replica folder, as they do
+//! after the failover commands for a single VM.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -41,16 +43,17 @@ use crate::node::{Node, vm_locations};
 use crate::replica_host::replicas::Replicas;
 use crate::send::senders::Senders;
 
-/// How often the images follow the replica while the VMs wait for their time, so that little is left for the restart.
+/// How often the images are updated from the replica while a VM waits to move, which keeps the final pass short. A
+/// successful preflight check is reused for the same time.
 const REFRESH: Duration = Duration::from_secs(300);
 
-/// The step of `vm` in a run that brings it here.
+/// Returns the step of `vm` in the move or failback that brings it to this site, if there is one.
 pub(super) fn arriving(state: &State, vm: VmId) -> Option<RunStep> {
     state.site.run_of(vm).filter(|(run, _)| run.arrives && run.goal.has_two_halves()).map(|(_, row)| row.progress.step)
 }
 
-/// The branch that keeps what stood in for the excluded disks of a VM that comes home by the failover `id`. It needs
-/// another number than `id`, under which a cancel would keep that failover's own writes.
+/// Returns the ID of the branch that keeps the temporary replacements of excluded disks. It must differ from the
+/// failover's `id`, which names the branch that a cancel would create.
 fn branch_of_stand_ins(id: PromotionId) -> PromotionId {
     PromotionId(!id.0)
 }
@@ -65,7 +68,7 @@ pub struct Failbacks {
     pub(super) local: Arc<LocalVms>,
     pub(super) disks: Arc<OwnImages>,
     admissions: Arc<Admissions>,
-    /// One large round at a time has the room for logs.
+    /// Lets one round at a time use the disk space for staging logs.
     pub(super) log_turn: Arc<Semaphore>,
 }
 
@@ -95,18 +98,18 @@ impl Failbacks {
         self.disks.homecomings.lock().retain(|vm, _| {
             arriving(state, *vm).is_some() || state.site.is_being_restored(*vm) || state.site.restore_of(*vm).is_some()
         });
-        // A failback from a replica holds the volumes itself.
+        // Release the volumes held for rounds. A failback through a replica opens them itself.
         for (_, home) in self.disks.homecomings.lock().iter_mut().filter(|(vm, _)| !state.site.inbound.contains(vm)) {
             home.rounds = None;
         }
-        // What an earlier run has found says nothing of the next.
+        // Discard the findings of an earlier failback, which do not apply to the next.
         let is_idle = |vm: &VmId| state.site.inbound.contains(vm) && state.inbound_step(*vm) < Some(RunStep::Writing);
         for (_, home) in self.disks.homecomings.lock().iter_mut().filter(|(vm, _)| is_idle(vm)) {
             *home = Homecoming { rounds: home.rounds.take(), ..Homecoming::default() };
         }
     }
 
-    /// Whether the old images of `vm` were written lately, or will not be.
+    /// Returns true if the original images of `vm` were updated recently, or will not be used.
     pub(in crate::failover) fn is_home_fresh(&self, vm: VmId) -> bool {
         self.home_signs(vm).note.is_some() || self.was_admitted_lately(vm)
     }
@@ -116,7 +119,8 @@ impl Failbacks {
         written_at.is_some_and(|at| self.node.outside.clock.now().since(at) < REFRESH)
     }
 
-    /// What is known here of the own images of `vm`. It is not ready to move while its definition names other images.
+    /// Returns the status of the writes to the original images of `vm`. The VM is not reported as ready to move while
+    /// its definition points to other images.
     pub fn home_signs(&self, vm: VmId) -> Signs {
         let known = self.disks.homecomings.lock().get(&vm).map(|home| (home.signs.clone(), home.rounds.clone()));
         let (mut signs, rounds) = known.unwrap_or_default();
@@ -133,7 +137,7 @@ impl Failbacks {
     pub(in crate::failover) async fn prepare_home(&self, replica: &Replica) -> Result<(), Refusal> {
         let vm = replica.vm.id;
         vm_locations::refuse_running_elsewhere(&self.node, vm, Duration::ZERO).await?;
-        // Home could not judge the VM before its replication was reversed. It still runs at the other site now.
+        // The preflight check was not possible before replication was reversed. The VM still runs at the other site.
         if self.node.state().vm(vm).promotion.is_none() {
             self.admit_arrival(vm).await?;
         }
@@ -157,14 +161,14 @@ impl Failbacks {
         Ok(())
     }
 
-    /// Refuses unless this host admits `vm`, together with the VMs of its run that have come before it.
+    /// Runs the preflight check for `vm`, counting the memory of earlier VMs in the same failback.
     async fn admit_arrival(&self, vm: VmId) -> Result<(), Refusal> {
         let points = self.replicas.figures(vm).await.map(|figures| figures.points).unwrap_or_default();
         let stays_off = points.last().is_some_and(|point| point.consistency == Consistency::Off);
         self.admit_here(vm, stays_off).await
     }
 
-    /// The same, if it is known whether the VM `stays_off`.
+    /// Runs the preflight check for `vm` on this host and records the result. A VM that `stays_off` needs no memory.
     pub(super) async fn admit_here(&self, vm: VmId, stays_off: bool) -> Result<(), Refusal> {
         self.disks.change_home(vm, |home| home.will_start = !stays_off);
         let overcommit =
@@ -176,7 +180,7 @@ impl Failbacks {
         admitted
     }
 
-    /// Decides once which disks of a run are the VM's own images, and writes the last differences into them.
+    /// Decides, once per failover, which disks use the VM's original images, and writes the final changes to them.
     pub(in crate::failover) async fn finish_home(&self, run: &Wanted, folder: &RunFolder) -> Result<(), Refusal> {
         let vm = run.replica.vm.id;
         let own = match folder.own_disks()? {
@@ -186,7 +190,7 @@ impl Failbacks {
             decided => decided,
         };
         let Some(own) = own else { return Ok(()) };
-        // Earlier, this is the failover that the VM is about to leave for its own images.
+        // Up to `Prepared`, `run` is still the failover that the VM is about to leave for its original images.
         if arriving(&self.node.state(), vm).is_none_or(|step| step > RunStep::Prepared) {
             self.disks.change_home(vm, |home| {
                 *home = Homecoming { signs: Signs { note: own.why_not, ..home.signs.clone() }, ..Homecoming::default() }
@@ -199,7 +203,8 @@ impl Failbacks {
         Ok(())
     }
 
-    /// `vm` has started from its `own` disks. Until then it may go back, and the next failback writes the same images.
+    /// Deletes the record of the old images once `vm` has started from its `own` disks. Until then the VM may be rolled
+    /// back, and the next failback must write the same images.
     pub(in crate::failover) async fn forget_old_images(&self, vm: VmId, own: &OwnDisks) -> Result<(), Refusal> {
         if own.disks.len() <= own.excluded.len() {
             return Ok(());
@@ -222,7 +227,7 @@ impl Failbacks {
                 Err(Unwritten::RunEnded) => return Err(run_ended()),
             }
         }
-        // A command takes all its disks from one place.
+        // A VM that is launched by a command cannot mix original images with replica files.
         if self.node.vms.defines_vms().await? || !own.disks.is_empty() {
             own.excluded = self.disks.regained_disks(&run.replica, |disk| point.disk(disk).is_some()).await?;
         }
@@ -246,7 +251,7 @@ impl Failbacks {
         folder.record_own_disks(&own).map(|()| Some(own))
     }
 
-    /// What would become of the images that `vm` has left on this node, if it came home with `disks`.
+    /// Describes what a failback with `disks` would do to the images that `vm` left on this host.
     pub async fn plan_homecoming(&self, vm: VmId, disks: Vec<DiskSpec>) -> Result<Vec<String>, Refusal> {
         let state = self.node.state();
         let record = state.vm(vm);
@@ -288,7 +293,7 @@ impl Failbacks {
         Ok(notes)
     }
 
-    /// Why a VM that is failed over here cannot move in. Any other VM passes.
+    /// Fails if an unplanned failover runs the VM here and it cannot move into its original images. Other VMs pass.
     pub(super) async fn refuse_moving_in(&self, replica: &Replica) -> Result<(), Refusal> {
         let state = self.node.state();
         let is_branch = state.vm(replica.vm.id).promotion.is_some_and(|one| one.order.is_none());

@@ -1,4 +1,5 @@
-//! Holds the room by which the images of a plan grow, so that no other VM's plan counts on it. Everything blocks.
+//! Reserves the disk space by which thin images will grow, so that no other VM's plan counts on it. All functions
+//! perform blocking I/O.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -11,7 +12,7 @@ use landfall_vm::service::Image;
 use crate::codes;
 use crate::decide::failover::own_disks::{DiskAction, Plan, left_free};
 
-/// The room of all images of one plan, until it is dropped.
+/// The disk space reserved for all images of one plan. Released on drop.
 #[derive(Default)]
 pub(super) struct Growth(Vec<Growing>);
 
@@ -21,7 +22,7 @@ struct Growing {
     reservation: Reservation,
 }
 
-/// What `file` takes of its file system.
+/// Returns the disk space that `file` occupies, or 0 if that cannot be determined.
 pub(super) fn allocated_bytes(file: &Path) -> u64 {
     std::fs::metadata(file).map_or(0, |found| 512 * found.blocks())
 }
@@ -34,7 +35,7 @@ impl Growth {
         }))
     }
 
-    /// For these images, each with the bytes by which it grows.
+    /// Reserves the given number of bytes for each image.
     pub(super) fn of_images(images: impl IntoIterator<Item = (Image, u64)>) -> Result<Self, Refusal> {
         let mut all = Vec::new();
         for (image, growth) in images.into_iter().filter(|(_, growth)| *growth > 0) {
@@ -49,7 +50,7 @@ impl Growth {
         Ok(Self(all))
     }
 
-    /// Releases the room that the images have taken by now.
+    /// Shrinks each reservation by the amount that its image has grown since the last call.
     pub(super) fn release_written(&mut self) {
         for image in self.0.iter_mut().filter(|image| image.reservation.bytes() > 0) {
             let grown = allocated_bytes(&image.file).saturating_sub(image.allocated_bytes);

@@ -1,4 +1,4 @@
-//! The session with the host that has a VM's points, over which its differences come.
+//! The session over which a failback or restore fetches changed blocks from the replica host.
 
 use std::time::Duration;
 
@@ -23,7 +23,7 @@ use crate::failover::own_disks::OwnImages;
 use crate::node::rewind::DEADLINE;
 use crate::send::transport::bandwidth::Pace;
 
-/// How long the holder may take for one answer.
+/// Timeout for one response from the replica host.
 const STALL: Duration = Duration::from_secs(300);
 
 pub(super) fn broken(site: &Fqdn, error: &FrameError) -> Refusal {
@@ -35,7 +35,8 @@ struct Exchange {
     answers: oneshot::Sender<Result<Vec<RoundAnswer>, Refusal>>,
 }
 
-/// The session of a failback or a restore, for work that blocks. It ends with its last clone, or with the run.
+/// A blocking handle to a session with the replica host. The session closes when the last clone is dropped, or when the
+/// failback or restore ends.
 #[derive(Clone)]
 pub(super) struct Line {
     exchanges: mpsc::Sender<Exchange>,
@@ -65,7 +66,7 @@ impl OwnImages {
             .await?)
     }
 
-    /// The session ends once it no longer `is_wanted`.
+    /// Opens a session with the VM's replica host. The session closes once `is_wanted` returns false.
     pub(super) async fn open_line(
         &self,
         primary: &Primary,
@@ -108,7 +109,7 @@ impl OwnImages {
                     sleep(pace.take(self.node.outside.clock.as_ref(), landfall_replica::pack::carried_bytes(extent)))
                         .await;
                 }
-                // The answers tell why.
+                // Ignore the error: the receiving half reports the cause.
                 if frame::send(&mut session.send, request, most).await.is_err() {
                     break;
                 }

@@ -1,4 +1,5 @@
-//! Where the log of a restore or of a failback's round lies: in whichever of this host's places has the most room.
+//! Places and fills the *log*, the file that stages changed blocks before a restore or failback round writes them to
+//! the images. The log is stored in whichever suitable directory has the most free space.
 
 use std::collections::BTreeMap;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
@@ -21,21 +22,21 @@ use crate::node::blocking::blocking;
 use crate::node::half_written::folder_of;
 use crate::node::work_dir::RESTORES;
 
-/// The file beside the record that names the log, unless that is in its usual place.
+/// Name of the file that holds the log's path, if the log is not in its default location.
 const POINTER: &str = "log-path";
 
-/// A folder that can take a log.
+/// A directory that can store a staging log.
 #[derive(Clone)]
 pub(super) struct LogPlace {
     pub(super) folder: PathBuf,
-    /// What a log may take there.
+    /// The disk space available for the log.
     pub(super) bytes: u64,
-    /// What it leaves free for others.
+    /// The disk space that must remain free for other uses.
     pub(super) left_bytes: u64,
 }
 
 impl LogPlace {
-    /// What one part takes here, if disks are written in place: at least the head of a log and one leaf.
+    /// Returns the size of one part (batch) of an in-place write. Always enough for a log header and one 64 KiB leaf.
     pub(super) fn part_bytes(&self) -> u64 {
         (self.bytes / 4).clamp(200 << 10, 1 << 30)
     }
@@ -47,24 +48,25 @@ impl OwnImages {
         if apart.symlink_metadata().is_ok() { apart } else { self.node.config.data_dir.clone() }
     }
 
-    /// The log of `vm`.
+    /// Returns the path of the staging log of `vm`.
     pub(super) fn restore_log(&self, vm: VmId) -> PathBuf {
         let folder = folder_of(&self.node, vm);
         if let Ok(path) = std::fs::read(folder.join(POINTER)) {
             return std::ffi::OsString::from_vec(path).into();
         }
         let beside_record = folder.join("differences.log");
-        // A restore that began before the host had a `work_dir` keeps its log.
+        // A restore that started before `work_dir` was configured keeps its existing log.
         let is_apart = self.usual_log_folder() != self.node.config.data_dir && !beside_record.exists();
         if is_apart { self.usual_log_folder().join(format!("{vm}.log")) } else { beside_record }
     }
 
-    /// Of the usual place, the storage locations and the folders of `images`, the one with the most room. Blocks.
+    /// Returns the directory with the most free space among the default log directory, the storage locations and the
+    /// directories of `images`. Performs blocking I/O.
     pub(super) fn roomiest(&self, images: &[Image]) -> Result<LogPlace, Refusal> {
         let state = self.node.state();
         let usual = self.usual_log_folder();
         let storage = self.node.config.storage.iter().map(|location| location.path.as_path());
-        // The log is plain text. `vm enable --decrypted` allows that in Landfall's own folders only.
+        // The log is unencrypted, which `vm enable --decrypted` allows only in Landfall's own directories.
         let is_plain = images.iter().all(|image| !is_encrypted(&image.path));
         let beside = images
             .iter()
@@ -98,13 +100,14 @@ impl OwnImages {
         best.ok_or_else(|| Refusal::not_found("folder", &usual.to_string_lossy()))
     }
 
-    /// The same for a caller that must not block.
+    /// Runs `best_log_location` on a blocking thread.
     pub(super) async fn place_for(&self, images: Vec<Image>) -> Result<LogPlace, Refusal> {
         let this = self.clone();
         blocking(move || this.roomiest(&images)).await
     }
 
-    /// The place for the log of a round to `point`. If its estimated `bytes` do not fit there, they are measured. Blocks.
+    /// Chooses the log location for a round to `point`. If the estimate in `bytes` does not fit, tries to replace it
+    /// with the measured size. Performs blocking I/O.
     pub(super) fn place_round(
         &self,
         disks: &HomeDisks,
@@ -119,7 +122,8 @@ impl OwnImages {
         Ok(place)
     }
 
-    /// Completes the log of the open round. `progress` gets its length. Returns whether it has all that differs. Blocks.
+    /// Fetches the rest of the open round into its log, and reports the log's length to `progress`. Returns true if the
+    /// log holds all differences. Performs blocking I/O.
     pub(super) fn fill_round(
         &self,
         vm: VmId,
@@ -130,7 +134,7 @@ impl OwnImages {
         let log = self.restore_log(vm);
         let fetched = disks.fetch(line, &mut |length| {
             progress(length)?;
-            // Guests and the site's own state come first.
+            // Stop before the file system fills up: guests and the site's state have priority.
             let balance = room::balance(&log)?;
             room::reserve(durable::folder_of(&log), "staging the changed blocks", 0)?
                 .resize(1, left_free(balance.total) / 2)
@@ -141,7 +145,7 @@ impl OwnImages {
         fetched
     }
 
-    /// Removes the log of `vm`, and has the next one in `place`. Returns its path. Blocks.
+    /// Deletes the log of `vm` and returns the path of its next log, in `place`. Performs blocking I/O.
     pub(super) fn place_log(&self, vm: VmId, place: &LogPlace) -> Result<PathBuf, Refusal> {
         durable::remove(&self.restore_log(vm))?;
         let pointer = folder_of(&self.node, vm).join(POINTER);

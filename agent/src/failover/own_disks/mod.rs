@@ -1,14 +1,22 @@
-//! All that writes into a VM's own images.
+//! Writes failbacks and restores into a VM's *own images*: its regular disk images, as opposed to a replica's files.
 //!
-//! - `survey` has the plan made, for a dry run and again before the first write;
-//! - `rounds` gives them what the VM has written at the other site; `choice` knows which are its own;
-//! - `failback` does that by `writing`, for a VM that has a replica here;
-//! - `moving_in` does that for a VM that was failed over to its home;
-//! - `restore` gives them an older state, and `log` finds room for its differences and for those of a round;
-//! - `damage` finds the images that cannot be read;
-//! - `needs` says beforehand which room a move takes, and `growth` reserves that of the images;
-//! - `volumes` has the other hosts bar the disks that they can reach;
-//! - `pending_starts` starts a VM again that was stopped for any of this.
+//! `Restores` (in `restore`) returns the images to an earlier recovery point. `Failbacks` updates them with what the VM
+//! wrote while it was failed over:
+//!
+//! - `rounds` fetches the changes directly from the other site;
+//! - `failback` and `writeback` copy them from a replica at this site;
+//! - `move_in` handles a VM that was failed over to its own home site.
+//!
+//! `OwnImages` provides what both need:
+//!
+//! - `home_images` identifies the images, and `damage` finds the unreadable ones;
+//! - `disk_plan` plans the writes, for a dry run and again before the first write;
+//! - `other_hosts` checks that no other host uses an image file, and `volumes` blocks their use of shared volumes;
+//! - `holder_session` fetches changed blocks, and `staging_log` stores them until they are written;
+//! - `space_needs` estimates the disk space for a move, and `progress` holds each VM's in-memory state.
+//!
+//! In addition, `growth` reserves disk space, `encryption` guards encrypted disks, and `pending_starts` (part of
+//! `LocalVms`) restarts a VM that was stopped for an operation that did not complete.
 
 pub(super) mod choice;
 mod damage;
@@ -37,7 +45,7 @@ use crate::node::Node;
 use crate::replica_host::replicas::Replicas;
 use crate::send::senders::Senders;
 
-/// Plans, holds and inspects a VM's own images. Restores and failbacks share it.
+/// Inspects and reserves a VM's own images, and plans writes to them. Shared by restores and failbacks.
 #[derive(Clone)]
 pub struct OwnImages {
     node: Node,

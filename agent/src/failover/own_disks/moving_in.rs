@@ -1,7 +1,8 @@
-//! A VM that was failed over to its home moves into its own images: it is shut down, and gets a last point.
+//! Moves a VM that was failed over to its own home site out of the replica folder and into its original images.
 //!
-//! A new failover begins from that point, which `failback` writes into them. Until that is committed the VM can start
-//! again as it was, and its former images go only after the new failover has its own.
+//! The VM is shut down and a final recovery point is taken. A new failover starts from that point, which `failback`
+//! writes into the original images. Until that is committed, the VM can restart as it was. Its previous images are
+//! deleted only after the new failover has its own.
 
 use std::sync::Arc;
 
@@ -26,7 +27,7 @@ use crate::node::blocking::blocking;
 use crate::replica_host::replicas::SharedStore;
 
 impl Failbacks {
-    /// The failover's folder and its VM, if a point can take all that the VM has written.
+    /// Checks that a recovery point can capture all the VM's writes. Returns the failover's folder and the VM's report.
     pub(super) async fn movable(
         &self,
         replica: &Replica,
@@ -36,7 +37,7 @@ impl Failbacks {
         let listed = self.node.vms.service()?.list().await?;
         let report = listed.into_iter().find(|report| report.vm.id == replica.vm.id);
         let report = report.ok_or_else(|| unusable("the failover has not started the VM yet".to_owned()))?;
-        // No point has these: they are the VM's own already, and stay so.
+        // Excluded disks are in no recovery point. They already use the VM's original images.
         let excluded = self.disks.regained_disks(replica, |_| true).await?;
         let (this, replica) = (self.clone(), replica.clone());
         let mut store = self.replicas.store(&replica).await?.lock_owned().await;
@@ -51,7 +52,7 @@ impl Failbacks {
             let images = report.images.iter().filter(|image| is_disk_of_guest(image.target.as_str()));
             let images = images.filter(|image| !excluded.contains(&image.target));
             let written = images.map(|image| folder.written_bytes(image)).sum::<Result<u64, _>>()?;
-            // Once for the change set, and once for the point.
+            // The data is stored twice: in the change set and in the recovery point.
             this.replicas.check_reserve(&replica, written.saturating_mul(2))?;
             Ok((folder, report))
         })
@@ -60,25 +61,25 @@ impl Failbacks {
 }
 
 impl FailedOverVms {
-    /// Ends `run` in a point, from which the VM goes on as the failover `next`. Every part may be done again.
+    /// Stops `run` and takes a recovery point from which the VM continues as the failover `next`. Idempotent.
     pub(in crate::failover) async fn move_in(&self, run: &Wanted, next: PromotionId) -> Result<(), Refusal> {
         let (vm, service) = (run.replica.vm.id, self.node.vms.service()?);
         self.tasks.step(vm, Step::Stopping, Some(vm));
         let (folder, report) = self.failbacks.movable(&run.replica, run.id, run.point).await?;
         if report.state == VmState::Running {
-            // So that it starts again if it does not move in after all.
+            // Clear the start record, so that the VM restarts if the move fails.
             folder.forget_start()?;
             if !self.local.owe_start(vm).await? {
                 return Ok(());
             }
             timeout(STOP_DEADLINE, service.shut_down(vm)).await.unwrap_or_else(|_| Err(silent("stop a VM")))?;
         }
-        // This puts its definition and its firmware's state beside its images.
+        // Stopping also saves the VM's definition and firmware state next to its images.
         self.stop(service.as_ref(), vm).await?;
         let (folder, _) = self.failbacks.movable(&run.replica, run.id, run.point).await?;
         self.tasks.step(vm, Step::Returning, Some(vm));
         self.tasks.fault(vm, Task::MoveIn, None);
-        // It stays the newest point until the commit.
+        // Holding `last` keeps it the newest recovery point until the commit.
         let last = if self.makes_whole_points(vm) { Some(self.send_last_writes(run).await?) } else { None };
         let sent = last.as_ref().map(|last| name_of(&last.point));
         let epochs = assignment::own_epochs(&self.node.state(), &run.replica)?;
@@ -94,19 +95,19 @@ impl FailedOverVms {
         .await?;
         self.replicas.record(vm, run.replica.epoch, &store);
         drop(store);
-        // The run would take a report of before the shutdown for its next start.
+        // Wait for a fresh report, or the site run would mistake an old one for the VM's next start.
         self.node.vms.until_reported(vm, false).await;
         self.node.proposer.commit(command_of(vm, HistoryStep::MoveIn(point))).await.map(drop)
     }
 
-    /// Whether an ordinary cycle takes the last writes of `vm`. Otherwise its disks are read whole.
+    /// Returns true if a regular replication cycle can capture the final writes of `vm`, which avoids a full disk read.
     fn makes_whole_points(&self, vm: VmId) -> bool {
         let figures = self.senders.any_figures(vm).filter(|_| self.node.state().makes_own_points(vm));
         figures.is_some_and(|sender| sender.fault.is_none() && sender.reading.0.left_out.is_none())
             && self.senders.refuse_paused(vm).is_ok()
     }
 
-    /// Removes the images that `run`'s point was made of, if the VM has moved in.
+    /// Deletes the images of the previous failover, if `run` is the result of moving the VM into its original images.
     pub(in crate::failover) async fn close_moved_out(&self, run: &Wanted, store: &SharedStore) -> Result<(), Refusal> {
         let Some((earlier, end)) = store.lock().await.moved_out_for(run.id)? else { return Ok(()) };
         self.register(run, run.replica.vm.clone(), None, &self.local.terms(&run.replica).await?).await?;

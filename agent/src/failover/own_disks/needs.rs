@@ -1,4 +1,4 @@
-//! Which room this node needs if a VM leaves it or comes to it. No disk is read for that, and nothing is changed.
+//! Estimates the disk space that this host needs when a VM leaves or arrives. Reads no disk data and changes nothing.
 
 use std::path::{Path, PathBuf};
 
@@ -26,15 +26,15 @@ use crate::replica_host::replicas::inventory::files::allocated;
 use crate::replica_host::replicas::inventory::stored::size_of;
 use crate::send::spool::disk_space::index_form;
 
-/// The spool with which a sender gets on, if both sites know parts.
+/// The smallest spool with which a sender makes progress, if both sites support transfers in parts (batches).
 const SPOOL_LEAST: u64 = 16 << 20;
 
 fn sum(load: &VmLoad, bytes: impl Fn(&DiskLoad) -> u64) -> u64 {
     load.disks.iter().map(bytes).fold(0, u64::saturating_add)
 }
 
-/// Numbers the file systems as they are met. The kernel's number depends on whatever else is mounted, so a message with it
-/// would not replay.
+/// Numbers file systems in the order they are first seen. The kernel's device number depends on other mounts, so a
+/// message that contained it would not replay deterministically.
 fn number_of(device: u64) -> u64 {
     static MET: parking_lot::Mutex<Vec<u64>> = parking_lot::Mutex::new(Vec::new());
     let mut met = MET.lock();
@@ -44,13 +44,13 @@ fn number_of(device: u64) -> u64 {
     met.iter().take_while(|known| **known != device).count() as u64
 }
 
-/// The most data in `image`. Blocks.
+/// Returns an upper bound on the amount of data in `image`. Performs blocking I/O.
 fn data_bytes(image: &Image) -> u64 {
     allocated(image).map_or(image.bytes, |bytes| bytes.min(image.bytes))
 }
 
 impl OwnImages {
-    /// What `vm`, which is on this node, has in its replicated disks.
+    /// Measures the data in the replicated disks of the local `vm`.
     async fn load(&self, vm: VmId) -> Result<VmLoad, Refusal> {
         let report = || self.node.vms.vm(vm).filter(|report| report.role != VmRole::Replica);
         if report().is_none() {
@@ -64,14 +64,14 @@ impl OwnImages {
         Ok(VmLoad { vm, in_rounds: false, disks })
     }
 
-    /// The same, and the room that its indexes still need here.
+    /// Measures the disks of the local `vm`, and the additional disk space that its hash indexes need.
     pub(crate) async fn load_and_indexes(&self, vm: VmId) -> Result<(VmLoad, RoomNeed), Refusal> {
         let load = self.load(vm).await?;
         let this = self.clone();
         blocking(move || this.need_of_indexes(&load).map(|need| (load, need))).await
     }
 
-    /// What `vm`, which is on this node, would take along to the site `to`, and the room that its leaving needs here.
+    /// Returns the amount of data that the local `vm` would take to the site `to`, and the disk space needed here.
     pub(crate) async fn needs_of_departure(&self, vm: VmId, to: Fqdn) -> Result<(VmLoad, Vec<RoomNeed>), Refusal> {
         let load = self.load(vm).await?;
         let state = self.node.state();
@@ -84,7 +84,7 @@ impl OwnImages {
                 let passing_bytes = if level >= feature::PARTS { unsent.min(SPOOL_LEAST) } else { unsent };
                 needs.push(RoomNeed { passing_bytes, ..this.need_of_indexes(&load)? });
             } else if let Some(folder) = this.folder_for(&state, vm, &to) {
-                // Afterwards its disks become a replica here.
+                // After the move, the VM's disks are imported into a replica on this host.
                 let bytes = sum(&load, |disk| disk.data_bytes).saturating_sub(size_of(&folder));
                 needs.push(this.need_of_replica(&state, &folder, bytes)?);
             }
@@ -93,7 +93,7 @@ impl OwnImages {
         .await
     }
 
-    /// Blocks.
+    /// Measures the data in `image`, and how much of it was written since the failover. Performs blocking I/O.
     fn load_of(&self, state: &State, vm: VmId, image: &Image) -> DiskLoad {
         let record = state.vm(vm);
         let at_failover = || {
@@ -115,7 +115,7 @@ impl OwnImages {
         }
     }
 
-    /// The room that the VM of `load` needs on this node, if it comes from the site `from`.
+    /// Returns the disk space that this host needs to receive the VM of `load` from the site `from`.
     pub(crate) async fn needs_of_arrival(&self, load: VmLoad, from: Fqdn) -> Result<Vec<RoomNeed>, Refusal> {
         let vm = load.vm;
         let state = self.node.state();
@@ -138,7 +138,7 @@ impl OwnImages {
                 let log_bytes = sum(&load, |disk| disk.written_bytes);
                 needs.push(RoomNeed { log_bytes, ..this.need(&this.roomiest(&own)?.folder, 0, left_free)? });
             } else if let Some(folder) = this.folder_for(&state, vm, &from).filter(|_| !state.replicas.contains(&vm)) {
-                // The old disks become a point, and the differences are staged before they become the next.
+                // The old disks become a recovery point, and the changes are staged before they become the next point.
                 let old_of = |disk: &DiskLoad| old.iter().find(|image| image.target == disk.disk.target);
                 let base = sum(&load, |disk| old_of(disk).map_or(u64::MAX, data_bytes).min(disk.data_bytes));
                 let passing_bytes = sum(&load, |disk| old_of(disk).map_or(0, |_| disk.written_bytes));
@@ -152,7 +152,7 @@ impl OwnImages {
                     needs.extend(place.map(|folder| this.need(folder, disk.data_bytes, left_free)).transpose()?);
                     continue;
                 };
-                // A volume does not grow. The plan of the VM's disks names an image that cannot be used.
+                // Skip volumes, which do not grow, and unusable images, which the disk plan reports.
                 if let Ok(Some(file)) = file_of(image) {
                     needs.push(this.need(folder_of(stored_in(&image.path)), fit::growth(disk, &file), left_free)?);
                 }
@@ -162,7 +162,7 @@ impl OwnImages {
         .await
     }
 
-    /// Where the replica of `vm` would be, if `primary` sent it here.
+    /// Returns the folder that would store the replica of `vm` if the site `primary` replicated it here.
     fn folder_for(&self, state: &State, vm: VmId, primary: &Fqdn) -> Option<PathBuf> {
         self.replicas.folder(&state.permit(primary).ok()?.storage, vm).ok()
     }
@@ -171,7 +171,7 @@ impl OwnImages {
         self.need(folder_of(folder), bytes, |total| reserve::of(state.settings_values(), total))
     }
 
-    /// The indexes with which this node would send the VM, as far as it does not have them.
+    /// Returns the additional disk space for the hash indexes that this host needs to replicate the VM.
     fn need_of_indexes(&self, load: &VmLoad) -> Result<RoomNeed, Refusal> {
         let folder = self.senders.folder(load.vm);
         let bytes = sum(load, |disk| {
@@ -180,7 +180,8 @@ impl OwnImages {
         self.need(folder_of(&folder), bytes.saturating_sub(size_of(&folder)), |_| 0)
     }
 
-    /// `left` says what stays free of a file system of some size. Blocks.
+    /// Describes a permanent need for `lasting_bytes` in `folder`. `headroom` maps the size of a file system to the
+    /// space that must remain free. Performs blocking I/O.
     fn need(&self, folder: &Path, lasting_bytes: u64, left: impl Fn(u64) -> u64) -> Result<RoomNeed, Refusal> {
         let balance = room::balance(folder)?;
         Ok(RoomNeed {

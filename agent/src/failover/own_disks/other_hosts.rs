@@ -1,5 +1,5 @@
-//! Asks the site's other hosts whether their VMs use an image file that is about to be overwritten, for example as a backing
-//! file. Volumes are not covered here: `volumes` has every host bar those.
+//! Asks the site's other hosts whether their VMs use an image file that is about to be overwritten, for example as a
+//! backing file. Volumes are handled by `volumes`, which makes every host block their use.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -31,17 +31,17 @@ use crate::node::{member_view, question};
 /// How long a host may take to read the definitions of its VMs.
 const DEADLINE: Duration = Duration::from_secs(6);
 
-/// What the other hosts have answered.
+/// How the site's other hosts use a set of image files.
 #[derive(Default)]
 pub(super) struct RemoteUses {
-    /// The uses, under this host's paths.
+    /// The reported uses, with each file identified by its path on this host.
     pub(super) uses: Vec<FileUse>,
-    /// A host that has not answered, and a file that it may be able to reach.
+    /// A host that did not respond, and a file that it may have access to.
     unknown: Option<(NodeName, PathBuf)>,
 }
 
 impl RemoteUses {
-    /// Refuses to choose the images of `vm` while their use is unknown.
+    /// Fails if an unreachable host might use the images of `vm`, unless an operator has allowed overwriting them.
     pub(super) fn refuse_unknown(&self, state: &State, vm: VmId) -> Result<(), Refusal> {
         let needs_consent = state.level >= feature::CONSENTS && !has_consent(state, vm, Consent::Overwrite);
         let Some((host, path)) = self.unknown.as_ref().filter(|_| needs_consent) else { return Ok(()) };
@@ -58,7 +58,7 @@ impl RemoteUses {
     }
 }
 
-/// `None` unless `path` is a regular file. Blocks.
+/// Identifies `path` across hosts. Returns `None` unless it is a regular file. Performs blocking I/O.
 fn identify(path: &Path) -> Option<SharedFile> {
     check_responds(path).ok()?;
     let path = stored_in(path).canonicalize().ok()?;
@@ -71,7 +71,7 @@ fn identify(path: &Path) -> Option<SharedFile> {
 }
 
 impl OwnImages {
-    /// Asks about the `images` of `vm`. A host of an older version cannot answer, and is skipped.
+    /// Asks the other hosts which of their VMs use the `images` of `vm`. Skips hosts that are too old to answer.
     pub(super) async fn remote_uses(&self, vm: VmId, images: Vec<Image>) -> Result<RemoteUses, Refusal> {
         let node = &self.node;
         let state = node.state();
@@ -119,7 +119,7 @@ impl OwnImages {
         Ok(found)
     }
 
-    /// Answers another host.
+    /// Handles another host's request by returning, for each of `files`, a local VM other than `vm` that uses it.
     pub(crate) async fn image_users(&self, vm: VmId, files: Vec<SharedFile>) -> Result<MemberAnswer, Refusal> {
         let uses = uses_of_others(&self.node, vm).await?;
         blocking(move || {

@@ -1,4 +1,6 @@
-//! A VM that a move, a failback or a restore has stopped is owed a start. Its host commits that first, and pays it.
+//! Restarts VMs that were stopped for a move, failback or restore that did not complete.
+//!
+//! Before a host shuts such a VM down, it commits a *pending start* (`Debt`), so that the restart survives a crash.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,16 +24,16 @@ use crate::decide::failover::pending_start::{self, Now, Seen, StartAction};
 use crate::failover::hosts::LocalVms;
 use crate::node::{Node, vm_locations};
 
-/// The pause after a start that has failed.
+/// Delay before a failed start is retried.
 const RETRY_PAUSE: Duration = Duration::from_secs(10);
 
-/// What this agent remembers of each VM that is owed a start.
+/// The in-memory state of each VM that has a pending start.
 pub(in crate::failover) type AskedToStop = Arc<Mutex<BTreeMap<VmId, Asked>>>;
 
 pub(in crate::failover) struct Asked {
-    /// [`VmReport::run`] while its guest was asked.
+    /// The value of [`VmReport::run`] when the guest was asked to shut down.
     run: u64,
-    /// When its start was last tried, and why that has failed.
+    /// The time and error of the last failed start.
     failure: Option<(Instant, Refusal)>,
 }
 
@@ -39,7 +41,7 @@ pub(crate) fn now(node: &Node) -> Now {
     Now { time: node.outside.clock.wall(), minute_ms: node.config.testing.minute_ms() }
 }
 
-/// Ends the pending start of `vm`, if it has one.
+/// Clears the pending start of `vm`, if it has one.
 pub(crate) async fn settle(node: &Node, vm: VmId) -> Result<(), Refusal> {
     let Some(by) = node.state().site.debts.get(&vm).map(|pending| pending.by) else { return Ok(()) };
     node.proposer.commit(Command::Site(Form, Box::new(SiteChange::Settle(Form, vm, by)))).await.map(drop)
@@ -50,8 +52,8 @@ impl LocalVms {
         self.asked_to_stop.lock().retain(|vm, _| state.site.debts.contains(vm) || state.awaits_shutdown(*vm).is_some());
     }
 
-    /// Commits the pending start for a `vm` that runs, and is about to be shut down.
-    /// Returns whether a move or a restore still waits for that.
+    /// Commits a pending start for a running `vm` that is about to be shut down. Returns true if a move or restore is
+    /// still waiting for the shutdown.
     pub(in crate::failover) async fn owe_start(&self, vm: VmId) -> Result<bool, Refusal> {
         let state = self.node.state();
         let Some(by) = state.awaits_shutdown(vm).filter(|_| state.level >= feature::PENDING_STARTS) else {
@@ -69,7 +71,7 @@ impl LocalVms {
         Ok(true)
     }
 
-    /// Starts a VM that was stopped here, on whatever its disks hold now.
+    /// Restarts a VM that was stopped here, from the current content of its disks. Fails if it runs on another host.
     pub(super) async fn start_again(&self, vm: VmId) -> Result<(), Refusal> {
         vm_locations::refuse_running_elsewhere(&self.node, vm, Duration::ZERO).await?;
         self.node.vms.power(vm, true).await
@@ -89,7 +91,7 @@ impl LocalVms {
         pending_start::start_action(pending, seen, now(&self.node))
     }
 
-    /// Whether this node owes the VM of `report` a start, and can act on that now.
+    /// Returns true if this host is responsible for a pending start of the VM, and can act on it now.
     pub(in crate::failover) fn is_start_due(&self, state: &State, report: &VmReport) -> bool {
         let vm = report.vm.id;
         let Some(pending) = state.site.debts.get(&vm).filter(|_| report.role != VmRole::Replica) else { return false };
@@ -103,7 +105,7 @@ impl LocalVms {
     }
 
     pub(in crate::failover) async fn carry_out_start(&self, vm: VmId) -> Result<(), Refusal> {
-        // A node that replays its log meets starts that are long done.
+        // Catch up first: a host that replays the consensus log sees pending starts that were completed long ago.
         self.node.proposer.commit(Command::Probe).await?;
         let state = self.node.state();
         let is_due = |pending: &&Debt| {
@@ -115,7 +117,7 @@ impl LocalVms {
         match self.start_action(pending, report) {
             StartAction::Wait => return Ok(()),
             StartAction::Settle => {}
-            // It runs on, perhaps on a host whose agent is down.
+            // The VM is still running elsewhere, possibly on a host whose agent is down.
             StartAction::Start if self.has_migrated_away(vm).await? => {}
             StartAction::Start => {
                 if let Err(why) = self.start_again(vm).await {
@@ -132,7 +134,7 @@ impl LocalVms {
         settle(&self.node, vm).await
     }
 
-    /// The alerts for the VMs of this host that are off beyond their deadline, or that fail to start.
+    /// Returns alerts for the local VMs that are still off after their deadline, or that fail to start.
     pub(in crate::failover) fn overdue_starts(&self, state: &State) -> Vec<Note> {
         let overdue = |(&vm, pending): (&VmId, &Debt)| {
             let is_off = self.node.vms.vm(vm).is_some_and(|report| report.state == VmState::Stopped);

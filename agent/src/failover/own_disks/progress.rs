@@ -1,4 +1,4 @@
-//! Tracks how far a failback or a restore has come with each VM's own images.
+//! In-memory state of the failbacks and restores that are writing VM images on this host.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -17,33 +17,33 @@ use crate::decide::failover::next_task::Task;
 use crate::failover::own_disks::OwnImages;
 use crate::failover::own_disks::growth::Growth;
 
-/// How far the images of each VM are.
+/// The state of each VM's failback or restore.
 pub(in crate::failover) type Homecomings = Arc<Mutex<BTreeMap<VmId, Homecoming>>>;
 
 #[derive(Default)]
 pub(in crate::failover) struct Homecoming {
     pub(in crate::failover) signs: Signs,
-    /// Whether the run will start the VM here, so that its memory is spoken for.
+    /// Whether the failback will start the VM on this host, so that its memory counts as reserved.
     pub(in crate::failover) will_start: bool,
     pub(super) written_at: Option<Time>,
-    /// The point that the images hold: with it the next differences are known without reading them.
+    /// The recovery point that the images match. Pinning it lets the next pass find changes without reading them.
     pub(in crate::failover) base: Option<PinnedPoint>,
-    /// Its volumes, which need not be hashed again while they are held.
+    /// The VM's open volumes, which need not be hashed again as long as they are held.
     pub(in crate::failover) volumes: Volumes,
-    /// The room of a restore, from its last check to its writing.
+    /// The disk space reserved for a restore between its final check and its writes.
     pub(super) growth: Growth,
-    /// Its disks, between the rounds of its failback.
+    /// The VM's disk state, kept between failback rounds.
     pub(super) rounds: Option<super::rounds::Rounds>,
-    /// The images that could not be read to their end, and why.
+    /// The images that could not be read completely, with their errors.
     pub(super) unreadable: BTreeMap<PathBuf, Refusal>,
-    /// The same between the steps of its restore.
+    /// The VM's disk state, kept between the steps of a restore.
     pub(super) restore: Option<super::restore::record::Job>,
-    /// What is tried of it in place of a replica.
+    /// The fetched VM definition, which preflight checks use when this site has no replica.
     pub(in crate::failover) candidate: Option<Candidate>,
 }
 
 impl OwnImages {
-    /// A restore of `vm` gets on. What has held it up is over once it is further than before.
+    /// Reports the progress of a restore of `vm`, and clears its last error if `percent` has increased.
     pub(in crate::failover) fn show_restored(&self, vm: VmId, percent: u8) {
         let mut before = None;
         self.change_home(vm, |home| before = home.signs.written_percent.replace(percent));

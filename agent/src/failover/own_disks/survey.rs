@@ -1,4 +1,5 @@
-//! Looks at the disks of a VM on this host, and has `decide::failover::own_disks` make the plan of writing them.
+//! Inspects a VM's images on this host, and passes the findings to `decide::failover::own_disks`, which plans the
+//! writes.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
@@ -26,42 +27,42 @@ use crate::failover::own_disks::OwnImages;
 use crate::failover::running::ending::uses_of_others;
 use crate::node::blocking::blocking;
 
-/// The most letters of a VM's name in the name of a file.
+/// Maximum number of characters of a VM's name that are used in a file name.
 const NAME_MAX: usize = 60;
 
-/// Why the image of each of these disks must not be overwritten.
+/// The disks whose images must not be overwritten, each with the reason.
 pub(super) type Objections = BTreeMap<DiskTarget, Refusal>;
 
-/// What a plan is wanted for.
+/// The input for planning writes to a VM's images.
 pub(super) struct Request {
     pub(super) vm: VmSpec,
     pub(super) purpose: Purpose,
     pub(super) disks: Vec<Disk>,
-    /// What an earlier try has shown.
+    /// Problems with the images that are already known, for example from an earlier attempt.
     pub(super) objections: Objections,
     /// Where the file systems of the images were mounted when the VM left.
     pub(super) mount_points: Vec<PathBuf>,
-    /// What the operator has chosen for damaged images.
+    /// The operator's options for damaged images.
     pub(super) choices: RunChoices,
 }
 
-/// A plan, and what writing by it needs.
+/// A disk plan, with the resources needed to carry it out.
 pub(super) struct Planned {
     pub(super) plan: Plan,
-    /// Who else uses files of this host.
+    /// The files that other VMs use.
     pub(super) uses: Uses,
-    /// The images that are volumes, held.
+    /// Open handles of the images that are volumes.
     pub(super) volumes: Volumes,
 }
 
-/// The image of `disk`, if it is to get other content.
+/// Returns the image of `disk` if its content has to change.
 fn to_write(disk: &Disk) -> Option<&Image> {
     let is_due = !disk.is_excluded && disk.wanted.is_some_and(|content| content.change != Change::None);
     disk.image.as_ref().filter(|_| is_due)
 }
 
 impl OwnImages {
-    /// Makes the plan. `volumes` are those that have been held since an earlier writing.
+    /// Inspects the images and plans the writes. `volumes` are the volumes still held from an earlier write.
     pub(super) async fn plan_disks(&self, mut request: Request, mut volumes: Volumes) -> Result<Planned, Refusal> {
         let vm = request.vm.id;
         let mut images: Vec<Image> = request.disks.iter().filter_map(to_write).cloned().collect();
@@ -87,7 +88,8 @@ impl OwnImages {
             tokio::join!(uses_of_others(&self.node, vm), self.remote_uses(vm, images.clone()), pool);
         let remote = remote?;
         let state = self.node.state();
-        // Once the VM is stopping, an earlier plan has had every answer. A restore writes only what the VM itself writes.
+        // Skip this once the VM is stopping, as an earlier plan heard from every host. Skip it for a restore too, which
+        // only writes images that the VM itself writes.
         if request.purpose == Purpose::Homecoming && arriving(&state, vm) < Some(RunStep::Stopping) {
             remote.refuse_unknown(&state, vm)?;
         }
@@ -124,12 +126,12 @@ impl OwnImages {
 }
 
 impl Request {
-    /// Whether `disk` may get a new image.
+    /// Returns true if `disk` may get a new image.
     fn may_replace(&self, disk: &Disk) -> bool {
         self.purpose == Purpose::Homecoming || self.is_damaged(&disk.target)
     }
 
-    /// The space that the image of `disk` takes, if it is damaged. Blocks.
+    /// Returns the disk space that the image of `disk` occupies if it is damaged, or else 0. Performs blocking I/O.
     fn damaged_bytes(&self, disk: &Disk) -> u64 {
         disk.image
             .as_ref()
@@ -141,10 +143,10 @@ impl Request {
         self.objections.get(target).is_some_and(|why| why.code == codes::DISK_DAMAGED)
     }
 
-    /// Blocks.
+    /// Checks whether the image of `disk` can be overwritten. Performs blocking I/O.
     fn examine(&self, disk: &Disk, uses: &Uses, volumes: &mut Volumes) -> Result<Findings, Refusal> {
         let Some((image, content)) = to_write(disk).zip(disk.wanted) else { return Ok(Findings::default()) };
-        // A restore leaves the size of an image as it is.
+        // A restore never resizes an image.
         let bytes = if matches!(self.purpose, Purpose::Restore(_)) { image.bytes } else { content.bytes };
         let wanted = DiskSpec { target: image.target.clone(), bytes };
         let check = || refuse_unfit(std::slice::from_ref(image), &[wanted], uses, volumes);
@@ -157,7 +159,8 @@ impl Request {
         Ok(Findings { objection, file, is_encrypted: is_encrypted(&image.path), place: None })
     }
 
-    /// Where `disk` would get a new image: beside its old one, beside another of the VM, or in the `pool`. Blocks.
+    /// Chooses where `disk` would get a new image: in `--image-dir`, next to its old image, next to another image of
+    /// the VM, or in `pool`, in that order. Performs blocking I/O.
     fn place(&self, disk: &Disk, pool: Option<PathBuf>, uses: &Uses) -> Result<Option<Place>, Refusal> {
         let mut mount_points = mounts::in_fstab(&std::fs::read_to_string("/etc/fstab").unwrap_or_default());
         mount_points.extend(self.mount_points.iter().cloned());
@@ -187,7 +190,7 @@ impl Request {
     }
 }
 
-/// `None` for a volume, which has all its room already. Blocks.
+/// Returns the space usage of an image file, or `None` for a volume, which cannot grow. Performs blocking I/O.
 pub(super) fn file_of(image: &Image) -> Result<Option<File>, Refusal> {
     let path = stored_in(&image.path);
     let Some(file) = std::fs::metadata(path).ok().filter(|found| found.is_file()) else { return Ok(None) };
@@ -201,7 +204,8 @@ pub(super) fn file_of(image: &Image) -> Result<Option<File>, Refusal> {
     }))
 }
 
-/// A path in `folder` that no file has and no definition names. Another site has chosen the VM's name. Blocks.
+/// Returns a path in `folder` that neither exists nor appears in a VM definition. Sanitizes the VM's name, which comes
+/// from another site. Performs blocking I/O.
 fn free_path(folder: &Path, vm: &VmSpec, target: &DiskTarget, uses: &Uses) -> PathBuf {
     let plain = |letter: char| if letter.is_ascii_alphanumeric() || letter == '-' { letter } else { '_' };
     let name: String = vm.name.as_str().trim_start_matches('-').chars().map(plain).take(NAME_MAX).collect();

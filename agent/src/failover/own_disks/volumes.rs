@@ -1,5 +1,8 @@
-//! Old disks that are no files. Other nodes may reach a volume, and no lock tells them that it is being written: so each
-//! of them bars it first. An indirect disk is reached through the VM service.
+//! Reserves and opens images for writing, including volumes on shared storage.
+//!
+//! Other hosts may have access to a volume, and no file lock tells them that it is being written. Each of them
+//! therefore first sets a *bar*, which blocks its VMs from starting with the volume. An *indirect* disk, such as a
+//! network volume or an encrypted disk, is accessed through the VM service.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,10 +30,10 @@ use crate::failover::own_disks::OwnImages;
 use crate::failover::running::ending::uses_of_others;
 use crate::node::blocking::blocking;
 
-/// How long the other nodes may take to bar a volume.
+/// Timeout for the other hosts to confirm that they have blocked a volume.
 const BAR_DEADLINE: Duration = Duration::from_secs(30);
 
-/// Those of `images` that other hosts may reach.
+/// Returns the `images` that are stored on volumes, which other hosts may have access to.
 async fn on_volumes(mut images: Vec<Image>) -> Result<Vec<Image>, Refusal> {
     blocking(move || {
         images.retain(|image| links::is_on_volume(&image.path));
@@ -39,7 +42,7 @@ async fn on_volumes(mut images: Vec<Image>) -> Result<Vec<Image>, Refusal> {
     .await
 }
 
-/// The bar on the volumes of `vm`, as long as a failback or a restore can write them.
+/// Returns the bar (start block) on the volumes of `vm`, as long as a failback or restore may still write them.
 pub(in crate::failover) fn standing(state: &State, vm: VmId) -> Option<&VolumeBar> {
     state.site.bars.get(&vm).filter(|bar| is_away(state, vm, bar.left_by) || state.site.is_being_restored(vm))
 }
@@ -53,12 +56,13 @@ fn shown(image: &Image) -> String {
 }
 
 impl OwnImages {
-    /// Those of `images` that other nodes must bar. A service without definitions bars only what it writes itself.
+    /// Returns the `images` that other hosts must block. Empty if the VM service does not manage VM definitions,
+    /// because such a service only blocks images that it writes itself.
     pub(in crate::failover) async fn shared(&self, images: &[Image]) -> Result<Vec<Image>, Refusal> {
         if self.node.vms.defines_vms().await? { on_volumes(images.to_vec()).await } else { Ok(Vec::new()) }
     }
 
-    /// The other nodes that run VMs. Below level 5 none can bar a volume for this one.
+    /// Returns the other hosts that run VMs. Empty below level 5, where hosts cannot block volumes for each other.
     fn other_hosts<'a>(&self, state: &'a State) -> impl Iterator<Item = &'a Member> {
         let me = self.node.me;
         state
@@ -67,7 +71,7 @@ impl OwnImages {
             .filter(move |member| state.level >= feature::VOLUME_BARS && !member.witness && member.id != me)
     }
 
-    /// Why `volumes` cannot be written, as far as that is known without asking.
+    /// Returns an objection to each of `volumes` if another host is known to be down, and so cannot block them.
     pub(super) fn unbarrable(&self, volumes: Vec<Image>) -> Objections {
         let state = self.node.state();
         let view = self.node.view.borrow().clone();
@@ -84,7 +88,7 @@ impl OwnImages {
         volumes.into_iter().map(objection).collect()
     }
 
-    /// Has the other nodes bar exactly these `volumes` of `vm`, without waiting for them.
+    /// Asks the other hosts to block exactly these `volumes` of `vm`, without waiting for confirmation.
     pub(in crate::failover) async fn commit_bar(
         &self,
         vm: VmId,
@@ -106,13 +110,13 @@ impl OwnImages {
         self.node.proposer.commit(Command::Site(Form, Box::new(change))).await.map(drop)
     }
 
-    /// Lifts the bar of the other nodes on the volumes of `vm`, if there is one.
+    /// Lifts the other hosts' block on the volumes of `vm`, if there is one.
     pub(super) async fn lift_bar(&self, vm: VmId) -> Result<(), Refusal> {
         let Some(left_by) = self.node.state().site.bars.get(&vm).map(|bar| bar.left_by) else { return Ok(()) };
         self.commit_bar(vm, left_by, &[]).await
     }
 
-    /// Has the other nodes bar exactly these `volumes` of `vm`, and waits until all of them do.
+    /// Asks the other hosts to block exactly these `volumes` of `vm`, and waits until all have confirmed.
     pub(super) async fn bar_everywhere(
         &self,
         vm: VmId,
@@ -138,7 +142,7 @@ impl OwnImages {
         Ok(())
     }
 
-    /// Bars the volumes that another node is about to write, and answers it.
+    /// Blocks local VMs from using volumes that another host is about to write, and commits the result.
     pub(in crate::failover) async fn bar_here(&self, vm: VmId, volumes: Vec<LaunchImage>) -> Result<(), Refusal> {
         let image = |one: &LaunchImage| Image {
             target: one.target.clone(),
@@ -154,7 +158,7 @@ impl OwnImages {
         self.node.proposer.commit(Command::Site(Form, Box::new(change))).await.map(drop)
     }
 
-    /// Where an indirect disk of `vm` is served. With `terms`, for writing too.
+    /// Asks the VM service to export an indirect disk of `vm`. With `terms`, the export is writable.
     pub(in crate::failover) async fn open_image(
         &self,
         vm: VmId,
@@ -167,7 +171,7 @@ impl OwnImages {
         Ok(Export { socket: view.socket, name: view.export, changed: None })
     }
 
-    /// Has `volumes` reach those of `images` that are indirect.
+    /// Opens the indirect disks among `images` for writing, and adds them to `volumes`.
     pub(super) async fn open_for_writing(
         &self,
         vm: VmId,
@@ -187,7 +191,8 @@ impl OwnImages {
         Ok(volumes)
     }
 
-    /// The same for any images, under the name `token`. The `volumes` have been held since an earlier writing.
+    /// Locks `vm`, blocks all VMs of the site from using the images on behalf of the operation `token`, and opens them.
+    /// Fails if another VM uses an image. `volumes` are the volumes still held from an earlier write.
     pub(in crate::failover::own_disks) async fn hold_images(
         &self,
         vm: VmId,
@@ -212,7 +217,7 @@ impl OwnImages {
         Ok((uses, self.open_for_writing(vm, images, terms, volumes).await?))
     }
 
-    /// Undoes [`Self::hold_images`], but for the lock.
+    /// Undoes [`Self::hold_images`], except that the VM stays locked.
     pub(in crate::failover::own_disks) async fn release_images(&self, vm: VmId) -> Result<(), Refusal> {
         let service = self.node.vms.service()?;
         service.close_images(vm).await?;

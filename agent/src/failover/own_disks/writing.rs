@@ -1,5 +1,5 @@
-//! Writes a point into the own images of a VM that comes home. No VM starts from them meanwhile, nor afterwards from one
-//! that is half written.
+//! Writes a recovery point from a local replica into a VM's original images during a failback. No VM can start from an
+//! image while it is being written, or if it is left half written.
 
 use landfall_proto::id::{DiskTarget, VmId};
 use landfall_proto::model::{DiskSpec, PromotionId, Replica};
@@ -30,18 +30,18 @@ use crate::failover::running::ending::{expiry, uses};
 use crate::failover::running::runs::Wanted;
 use crate::node::blocking::blocking;
 
-/// How often writing is tried if the failure may pass.
+/// Maximum number of write attempts for retryable errors.
 const TRIES: u32 = 3;
 
-/// Stands for the failover by which a VM has left, in the record of one that was built at the other site.
+/// Placeholder failover ID for a VM that was created at the other site, and so never left this one.
 const NEVER_LEFT: PromotionId = PromotionId(0);
 
-/// One of the times that the images are written.
+/// One pass of writing the images.
 #[derive(Clone)]
 pub(in crate::failover) enum Pass {
-    /// While the VM still runs elsewhere: the newest point.
+    /// Writes the newest recovery point while the VM is still running elsewhere.
     Ahead,
-    /// Just before the VM starts: the point of its failover.
+    /// Writes the failover's recovery point just before the VM starts.
     Last { run: Box<Wanted>, point: u64 },
 }
 
@@ -65,11 +65,11 @@ impl Pass {
     }
 }
 
-/// Why the images do not hold the point.
+/// The reason why a recovery point was not written to the images.
 pub(in crate::failover) enum Unwritten {
-    /// Nobody wants that any more.
+    /// The failback has finished or was cancelled.
     RunEnded,
-    /// They cannot take it.
+    /// The images could not be written.
     Refused(Refusal),
 }
 
@@ -83,17 +83,17 @@ pub(super) fn run_ended() -> Refusal {
     Refusal::new(Class::Refused, codes::ENDED, "the operation has already finished or was cancelled")
 }
 
-/// The record of a VM's images, and the points that writing them needs.
+/// The record of a VM's original images, and the recovery points needed to update them.
 struct Source {
     old: OldImages,
-    /// The point that they are to hold.
+    /// The recovery point to write.
     to: PinnedPoint,
-    /// The points that they hold now, as far as those are listed.
+    /// The recovery points that the images currently match, if the replica still has them.
     earlier: Vec<PinnedPoint>,
 }
 
 impl Source {
-    /// How the disk `target` differs from what its image holds. Blocks.
+    /// Estimates how much the disk `target` differs from its image. Performs blocking I/O.
     fn change(&self, target: &DiskTarget) -> Change {
         let held = self.earlier.iter().find(|point| Some(point.entry().sequence) == self.old.point_of(target));
         let overlap =
@@ -102,20 +102,20 @@ impl Source {
     }
 }
 
-/// How a pass has ended.
+/// The result of one write pass.
 struct Written {
-    /// The record of the images afterwards.
+    /// The updated record of the images.
     old: OldImages,
     outcome: Result<(), Unwritten>,
 }
 
-/// The disk that should get a new image instead, if `why` concerns only its old one.
+/// Returns the disk that should get a new image, if the error `why` concerns only that disk's old image.
 fn disk_at_fault(why: &Refusal, is_last_try: bool) -> Option<DiskTarget> {
     let is_about_disk = why.code == ONLY_COPY || (why.code == codes::VOLUME_NOT_WRITABLE && is_last_try);
     why.field.as_deref().filter(|_| is_about_disk)?.parse().ok()
 }
 
-/// The disks that run from own images by `plan`, and which of those images are new.
+/// Returns the disks that use the VM's own images under `plan`, and which of those images are new.
 fn own_disks(old: &OldImages, plan: &Plan) -> OwnDisks {
     let disks: Vec<DiskTarget> = plan.written().map(|image| image.target.clone()).collect();
     let mut new = old.new_images();
@@ -129,7 +129,7 @@ fn own_disks(old: &OldImages, plan: &Plan) -> OwnDisks {
     }
 }
 
-/// Blocks.
+/// Creates the new images that `plan` calls for. Performs blocking I/O.
 fn make_new_images(old: &mut OldImages, plan: &Plan) -> Result<(), Refusal> {
     for (target, action) in &plan.actions {
         if let DiskAction::New { path, bytes, why } = action {
@@ -140,7 +140,8 @@ fn make_new_images(old: &mut OldImages, plan: &Plan) -> Result<(), Refusal> {
 }
 
 impl Failbacks {
-    /// Brings the VM's images up to the point of `pass`. Returns their disks; none if this is not its home.
+    /// Updates the VM's images to the recovery point of `pass`, with retries. Returns the disks written, which are none
+    /// if this site is not the VM's home.
     pub(super) async fn write_home(&self, replica: &Replica, pass: &Pass) -> Result<OwnDisks, Unwritten> {
         let mut objections = Objections::new();
         let mut tries = 1;
@@ -206,7 +207,7 @@ impl Failbacks {
         Ok(own)
     }
 
-    /// The plan of writing `source` into the images as they are now.
+    /// Plans writing `source` into the images in their current state.
     async fn plan_home(
         &self,
         replica: &Replica,
@@ -217,7 +218,7 @@ impl Failbacks {
         let wanted: Vec<DiskSpec> = source.to.entry().specs().into_iter().map(|(disk, _)| disk).collect();
         let regained = self.disks.regained_disks(replica, |_| true).await?;
         let mut request = self.disks.homecoming(&replica.vm, &source.old.images(), &wanted, &regained).await?;
-        // An objection concerns the image that a new one has replaced.
+        // Drop objections to images that have since been replaced.
         objections.retain(|disk, _| source.old.new_images().iter().all(|(image, _)| image.target != *disk));
         request.objections = objections;
         request.mount_points.clone_from(&source.old.mount_points);
@@ -231,7 +232,7 @@ impl Failbacks {
         Ok((source, self.disks.plan_disks(request, volumes).await?))
     }
 
-    /// Keeps what the images hold as a branch, and pins the points.
+    /// Saves the images' current content as a branch, and pins the recovery points that `pass` needs.
     async fn source(&self, replica: &Replica, pass: &Pass) -> Result<Source, Refusal> {
         let vm = replica.vm.id;
         let state = self.node.state();
@@ -255,7 +256,7 @@ impl Failbacks {
         Ok(source)
     }
 
-    /// Bars the images of a plan, writes them, and lifts the bars of those that are whole.
+    /// Reserves the planned images, writes them, and releases those that are complete.
     async fn write_reserved(
         &self,
         replica: &Replica,
@@ -269,7 +270,7 @@ impl Failbacks {
         let Planned { plan, uses, volumes } = planned;
         let mut images: Vec<Image> = plan.written().cloned().collect();
         let growth = blocking(move || Growth::reserve(&plan)).await?;
-        // No definition names a new image yet.
+        // New images need no reservation, because no VM definition refers to them yet.
         let new = source.old.new_images();
         images.retain(|image| new.iter().all(|(new, _)| new.path != image.path));
         let unfinished: Vec<_> = source.old.unfinished().into_iter().filter(|half| !images.contains(half)).collect();
@@ -292,7 +293,7 @@ impl Failbacks {
         written.outcome.and(freed.map_err(Unwritten::from))
     }
 
-    /// Blocks.
+    /// Copies the changed blocks into the images and reports progress. Performs blocking I/O.
     fn write_images_home(
         &self,
         vm: VmId,
@@ -317,7 +318,7 @@ impl Failbacks {
             for folder in new.iter().map(|(image, _)| folder_of(&image.path)) {
                 refuse_new_image(folder, room::available(folder)?, 0)?;
             }
-            // All of it is written only once it has been read back.
+            // Stay below 100% until the data has been read back.
             let percent = Some(percent.min(99) as u8);
             self.disks.change_home(vm, |home| home.signs.written_percent = home.signs.written_percent.max(percent));
             Ok(())
@@ -338,7 +339,7 @@ impl Failbacks {
         Written { old, outcome }
     }
 
-    /// Lifts the bars, except those on half written images. The `shared` ones are barred on the other hosts too.
+    /// Releases all images except half-written ones. `shared` lists the images that other hosts have blocked too.
     async fn free_images(
         &self,
         vm: VmId,
@@ -349,7 +350,7 @@ impl Failbacks {
     ) -> Result<(), Refusal> {
         let service = self.node.vms.service()?;
         let has_next_pass = written.outcome.is_ok() && !pass.is_last();
-        // A volume has no stamp: it is known to be unchanged at the next pass only if it has been barred all the time.
+        // A volume has no modification time, so it must stay blocked for the next pass to know that it is unchanged.
         if has_next_pass && !shared.is_empty() {
             return service.reserve_images(vm, &Reservation { images: shared, terms }).await;
         }

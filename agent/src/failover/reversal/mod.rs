@@ -1,4 +1,5 @@
-//! The two halves of reversing a replication after a failover.
+//! Reverses the direction of replication after a failover. `Failover` runs both sides: `new_primary` at the site that
+//! now runs the VM, and `new_replica` at the site that the VM left.
 
 pub(super) mod where_it_ran;
 pub(super) mod where_it_runs;

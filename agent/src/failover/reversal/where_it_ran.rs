@@ -1,8 +1,9 @@
-//! The other half of a reversal, at the node that has the disks of a VM that runs elsewhere now: they become a point of
-//! the replica, the VM's folder is set aside, and the replica is registered.
+//! Reverses replication on the host that has the old disks of a VM that now runs elsewhere. The disks are imported as a
+//! recovery point of the new replica, the VM's definition is archived, and the replica is registered.
 //!
-//! Nothing of an operator's is removed: the folder keeps its images, and its `vm.toml` under another name. The images
-//! that a failover made here are removed if a point has their content and no VM names them; others stay as a branch.
+//! The operator's files are never deleted: the VM's folder keeps its images, and its `vm.toml` under another name.
+//! Images that a failover created here are deleted if a recovery point has their content and no VM uses them. Otherwise
+//! they remain as a branch.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -40,7 +41,8 @@ use crate::send::source::instant::capture::image_of;
 use crate::send::spool::record::Record;
 
 impl Failover {
-    /// Every part may be done again: until the folder is set aside its disks are read, afterwards they are a point.
+    /// Imports the old disks of `vm` into its replica. Idempotent: the disks are read again until the definition is
+    /// archived, and by then they are a recovery point.
     pub(in crate::failover) async fn take_home(&self, vm: VmId, back: Return, replica: Replica) -> Result<(), Refusal> {
         self.local.lock(vm, true).await?;
         self.tasks.step(vm, Step::Returning, None);
@@ -52,23 +54,23 @@ impl Failover {
         }
         let store = self.replicas.store(&replica).await?;
         let mut guard = store.lock_owned().await;
-        // Reading the disks can take hours, and `vm list` would wait for the store meanwhile.
+        // Publish the replica's status now, or `vm list` would wait for the store during hours of disk reads.
         self.replicas.record(vm, replica.epoch, &guard);
         if let Some(mut report) = own {
             if report.state != VmState::Stopped && !planted::is(Bug::OldCopyNotStopped) {
                 timeout(STOP_DEADLINE, service.stop(vm)).await.unwrap_or_else(|_| Err(silent("stop a VM")))?;
-                // No error here: a run would see it for as long as the disks are read, and fail.
+                // Wait instead of failing and retrying: a site run would see the error throughout the import, and fail.
                 report = self.local.stopped(vm).await?;
             }
             vm_locations::refuse_running_elsewhere(&self.node, vm, Duration::ZERO).await?;
-            // Without a disk whose size is still being found out, the VM would not come home to it.
+            // Wait until every disk's size is known. A failback would not reuse a disk that is omitted here.
             if let Some(waiting) = report.fault.filter(|fault| Code::of(fault) == Some(Code::NotMeasured)) {
                 return Err(waiting);
             }
             let images = self.disks.without_excluded(vm, report.images.clone()).await?;
             self.commit_room(&replica, images.clone()).await?;
             guard = self.make_point(guard, &replica, back, images).await?;
-            // A failback writes the images that were just read, and starts the VM from the definition that is set aside now.
+            // A failback writes the images just read and uses the definition about to be archived, so they must agree.
             if self.local.stopped(vm).await?.images.iter().any(|image| !report.images.contains(image)) {
                 return Err(Refusal::new(
                     Class::Failed,
@@ -91,7 +93,7 @@ impl Failover {
         let until = expiry(&self.node);
         let state = self.node.state();
         let (end, taken) = blocking(move || {
-            // Before a newer point pushes it out: a failback will overwrite the images.
+            // Hold the point before retention prunes it, because a failback will overwrite the images.
             if let Some(mut old) = guard.old_images(back.id) {
                 guard.hold_old_point(&mut old, until)?;
             }
@@ -99,7 +101,7 @@ impl Failover {
         })
         .await?;
         self.failed_over.close_failovers(&replica, end, uses(&self.node, vm).await).await?;
-        // `vm show` goes by the reports, and must not name the old disks as in use once they are a point.
+        // Wait for a fresh report, so that `vm show` does not list the imported disks as in use.
         self.node.vms.until_set_aside(vm).await;
         match taken {
             Some(taken) => {
@@ -113,14 +115,14 @@ impl Failover {
             replica.vm.name
         );
         self.node.events.record(Happening::info("failover_returned", message).vm(vm).node(&self.node.name));
-        // The sender waits only for this. A lost notice is harmless: the sender retries automatically.
+        // Wake the other site's sender. A lost notification is harmless, because the sender retries.
         if self.node.state().rewound_under(vm).is_none() {
             peers::announce_resumed(&self.node, vm);
         }
         Ok(())
     }
 
-    /// Commits what `images` take. Until then the whole size of thin disks counts as needed, and the storage as full.
+    /// Commits the allocated size of `images`. Until then thin disks count at full size, and the storage may seem full.
     async fn commit_room(&self, replica: &Replica, images: Vec<Image>) -> Result<(), Refusal> {
         if self.node.state().level < feature::REPLICA_SIZES || replica.allocated.0.is_some() {
             return Ok(());
@@ -151,7 +153,7 @@ impl Failover {
             exports.insert(image.target.clone(), self.disks.open_image(replica.vm.id, image, None).await?);
         }
         blocking(move || {
-            // These disks lack all that the VM has written since it left, and the point's time must say so.
+            // Backdate the recovery point, because these disks lack everything that the VM wrote after it left.
             let left_at = Record::read(&sent_from).map(|record| record.taken_at(back.point.sequence));
             let taken_at = left_at.or_else(|| last_written(&images)).unwrap_or_else(|| clock.wall());
             store.set_recovery_points(points)?;
@@ -167,7 +169,7 @@ impl Failover {
             let sources = disks.iter().map(open).collect::<Result<Vec<_>, _>>()?;
             let local: Vec<Local<'_>> =
                 disks.iter().zip(&sources).map(|(disk, source)| (disk.clone(), source as &dyn Readable)).collect();
-            // A branch is another content than the point of that number.
+            // After an unplanned failover the disks may differ from the failover's point, so they need a new number.
             let sequence = back.point.sequence.saturating_add(u64::from(back.branch));
             store.take_in(&epochs, &local, (sequence, taken_at), clock.as_ref())?;
             if let Some(taken) = store.manifest().newest().filter(|_| !own.is_empty()) {
@@ -180,10 +182,10 @@ impl Failover {
     }
 }
 
-/// The point that was made of the old disks, if this site records that. Blocks.
+/// Describes the recovery point imported from the old disks, if the site's level records that. Performs blocking I/O.
 fn taken_in(state: &State, store: &ReplicaStore, back: Return) -> Result<Option<TakenIn>, Refusal> {
     let Some(newest) = store.manifest().newest().filter(|_| state.level >= feature::STAYS) else { return Ok(None) };
-    // After points of its own, the VM's stay has begun with whichever was the newest.
+    // If the VM made its own points here, its stay at this site counts from the last point before the import.
     let before = store.manifest().points.iter().rev().nth(1).unwrap_or(newest).sequence;
     let first = |from: u64| if from > newest.sequence { before } else { from };
     let began_with = state.present_stay(store.manifest().vm).map(|stay| first(stay.from));
@@ -191,8 +193,8 @@ fn taken_in(state: &State, store: &ReplicaStore, back: Return) -> Result<Option<
     Ok(Some(TakenIn { point: newest.sequence, is_abandoned, disks: seen_disks(store, began_with)? }))
 }
 
-/// The replica's disks as far as the old copy has them. The others are sent like a disk that was added or has grown:
-/// one that was attached to the running VM only is gone after a power cut.
+/// Returns the replica's disks, limited to what the old copy has. The rest is replicated like an added or enlarged
+/// disk. For example, a disk that was only hot-plugged is missing after a power failure.
 fn old_disks(replica: &Replica, images: &[Image]) -> Vec<DiskSpec> {
     let old = |disk: &DiskSpec| {
         let image = images.iter().find(|image| image.target == disk.target)?;
@@ -203,9 +205,9 @@ fn old_disks(replica: &Replica, images: &[Image]) -> Vec<DiskSpec> {
     if found.is_empty() { replica.vm.disks.clone() } else { found }
 }
 
-/// When the guest last wrote one of those `images` that are files. Blocks.
+/// Returns the latest modification time of the guest's image files. Performs blocking I/O.
 pub(crate) fn last_written(images: &[Image]) -> Option<UnixMillis> {
-    // Landfall writes the others itself, also while the VM is off.
+    // Ignore metadata disks, which Landfall writes even while the VM is off.
     let own = images.iter().filter(|image| is_disk_of_guest(image.target.as_str()));
     let nanos = own.filter_map(|image| Some(FileStamp::of(stored_in(&image.path)).ok()??.mtime_nanos)).max()?;
     u64::try_from(nanos / 1_000_000).ok().map(UnixMillis)

@@ -1,5 +1,5 @@
-//! Reversing a relationship at the node that runs the VM: the other cluster keeps a replica and gets a point, then the
-//! VM is this cluster's.
+//! Reverses replication on the host that runs the failed-over VM. Once the other site has a replica with a recovery
+//! point, this site becomes the VM's primary site.
 
 use landfall_api::events::Happening;
 use landfall_api::shapes::words::Step;
@@ -15,7 +15,7 @@ use crate::failover::running::runs::silent;
 use crate::failover::{Failover, SERVICE_DEADLINE};
 use crate::node::{Node, peers, question};
 
-/// The obstacles at the other cluster; none if it keeps the replica, or could.
+/// Asks the other site to store a replica of `vm`, or with `check` only whether it could. Returns any obstacles.
 pub(crate) async fn ask_to_keep(
     node: &Node,
     state: &State,
@@ -42,13 +42,14 @@ impl Failover {
         if !is_unsent {
             self.tasks.step(vm, Step::Reversing, Some(vm));
         }
-        // A destination that was named has agreed before that was committed.
+        // An explicitly chosen destination already agreed before the choice was committed.
         if state.destination(vm).is_none() && !self.senders.has_sent_ahead(vm) {
             ask_to_keep(&self.node, &state, vm, &promotion, false).await?.into_iter().next().map_or(Ok(()), Err)?;
         }
         if is_unsent {
             match self.senders.send_ahead(vm).await {
-                // That site has started the VM too, and takes no point. Only a primary can learn of such a branch.
+                // The other site has also started the VM and rejects points. Proceed, because only a primary site can
+                // learn of that split brain.
                 Err(why) if Code::of(&why) == Some(Code::FailedOver) => {}
                 begun => return begun,
             }
@@ -62,7 +63,7 @@ impl Failover {
         Ok(())
     }
 
-    /// The VM that a failover runs is registered as what it is now.
+    /// Re-registers a failed-over VM as a regular VM of this site.
     pub(in crate::failover) async fn adopt(&self, vm: VmId) -> Result<(), Refusal> {
         // The probe brings this node's state up to date.
         self.node.proposer.commit(Command::Probe).await?;

@@ -1,7 +1,7 @@
-//! Keeps VMs from writing into the points that they run from, as a backup script's `blockcommit` would.
+//! Keeps VMs from writing into the recovery points that back their disks, as a backup script's `blockcommit` would.
 //!
-//! QEMU's own lock refuses that, also to root. It lasts only while this agent runs, so a VM that has got a point's file
-//! all the same is noticed, and keeps it.
+//! The agent holds QEMU's image locks on those files, which stops even root. The locks last only while the agent runs,
+//! so this module also detects a VM that has taken over a point's file, and lets the VM keep it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -26,15 +26,15 @@ use crate::failover::running::FailedOverVms;
 use crate::node::blocking::blocking;
 use crate::node::workers::Wake;
 
-/// How often the images of this host's VMs are looked at.
+/// How often the images of this host's VMs are checked.
 const CHECK_INTERVAL: Duration = Duration::from_secs(3);
 
-/// The points of this node that VMs run from.
+/// Write protection for the recovery points that back VMs on this host.
 #[derive(Clone, Default)]
 pub(in crate::failover) struct Guards {
     /// The locked files of each replica.
     locked: Arc<Mutex<BTreeMap<VmId, Vec<File>>>>,
-    /// What is said of the replicas that a VM has written into.
+    /// A warning for each replica that a VM has written into.
     overwritten: Arc<Mutex<BTreeMap<VmId, Note>>>,
 }
 
@@ -44,23 +44,23 @@ impl Guards {
     }
 }
 
-/// A file of a point that a VM has as its image.
+/// A recovery point's file that a VM uses as its active image.
 struct Taken {
-    /// The VM of the replica.
+    /// The VM that the replica belongs to.
     of: VmId,
-    /// The VM that has it: that one, or its test.
+    /// The VM that uses the file: the failed-over VM or its test copy.
     by: VmId,
     target: DiskTarget,
     name: String,
 }
 
-/// The VM whose replica's folder `path` leads through.
+/// Returns the VM whose replica folder contains `path`, judging by the path alone.
 fn replica_on(path: &Path) -> Option<VmId> {
     path.iter().rev().find_map(|part| part.to_str()?.parse().ok())
 }
 
 impl FailedOverVms {
-    /// Locks what lies below the runs of `vm`, and no more.
+    /// Locks the backing files of all failovers and tests of `vm`, and releases its other locks.
     pub(in crate::failover) async fn guard_points(&self, vm: VmId) -> Result<(), Refusal> {
         let folders = self.replicas.folders(vm);
         let locked = Arc::clone(&self.guards.locked);
@@ -74,7 +74,8 @@ impl FailedOverVms {
         .await
     }
 
-    /// Renews the locks of the VMs that have runs or `marks` here, and takes back the files that no VM has any more.
+    /// Refreshes the locks of the VMs in `with_runs` and of those already guarded. For the replicas in `marks`,
+    /// reclaims overwritten files that no VM uses any more.
     pub(in crate::failover) async fn sweep_guards(&self, with_runs: &BTreeSet<VmId>, marks: &BTreeSet<VmId>) {
         let guarded: BTreeSet<VmId> = self.guards.locked.lock().keys().copied().collect();
         for vm in guarded.union(with_runs) {
@@ -90,7 +91,7 @@ impl FailedOverVms {
 
     async fn reclaim(&self, vm: VmId) -> Result<(), Refusal> {
         let uses = uses(&self.node, vm).await;
-        // Its failover would start it again from that file.
+        // While the failover lasts, the VM would restart from the overwritten file.
         let is_over = !self.node.state().vm(vm).is_failed_over();
         let _reading = self.replicas.read(vm);
         let replica = self.replicas.history(vm).await?;
@@ -106,7 +107,7 @@ impl FailedOverVms {
         Ok(())
     }
 
-    /// Records the writes of VMs into recovery points.
+    /// Starts the worker that detects VMs writing into recovery points.
     pub(in crate::failover) fn start_watching_points(&self) {
         self.node
             .start_worker("point-guards", Wake::every(CHECK_INTERVAL), self, |this, ()| Box::pin(this.check_points()));
@@ -117,7 +118,7 @@ impl FailedOverVms {
         self.mark_taken_points(&reports).await
     }
 
-    /// Marks the files of points that the VMs of these `reports` have as their images.
+    /// Marks a recovery point's file as overwritten if a VM in `reports` uses it as its active image.
     pub(in crate::failover) async fn mark_taken_points(&self, reports: &[VmReport]) -> Result<(), Refusal> {
         let images = reports.iter().flat_map(|report| report.images.iter().map(|image| (report.vm.id, image)));
         let may_be_point = |path: &Path| {

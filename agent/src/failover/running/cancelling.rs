@@ -1,4 +1,4 @@
-//! Ends a failover that is cancelled, or whose branch gives way to another one.
+//! Ends a failover that was cancelled, or whose version lost when a split brain was resolved.
 
 use std::time::Duration;
 
@@ -16,14 +16,14 @@ use crate::failover::running::FailedOverVms;
 use crate::node::vm_locations;
 
 impl FailedOverVms {
-    /// Stops a failed-over VM, makes it a replica again, keeps what it wrote as a branch, and says so by commit. Without
-    /// `keep` that branch expires.
+    /// Stops a failed-over VM, registers it as a replica again, saves its writes as a branch, and commits the result.
+    /// The branch expires unless `keep` is set.
     pub(in crate::failover) async fn take_back(&self, run: &Wanted, keep: bool) -> Result<(), Refusal> {
         let (vm, id) = (run.replica.vm.id, run.id);
         self.tasks.step(vm, Step::Stopping, Some(vm));
 
         let has_files = self.stop_failed_over(vm, false).await?;
-        // The VM may have migrated. That host stops it, and its images must not move before.
+        // If the VM was migrated, its images must not move until the other host has stopped it.
         if self.was_started(vm, id).await? {
             vm_locations::refuse_running_elsewhere(&self.node, vm, Duration::ZERO).await?;
         }

@@ -1,4 +1,5 @@
-//! Ends the runs and branches on this node, by the evidence that the VM service and the files give (R15).
+//! Cleans up the images of finished failovers and expired branches on this host. Files are deleted only if the VM
+//! service and the files themselves show that it is safe (R15).
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -26,12 +27,12 @@ use crate::node::Node;
 use crate::node::blocking::blocking;
 use crate::node::workers::Wake;
 
-/// The date of a branch that is made now and expires.
+/// Returns the expiry time for a temporary branch that is created now.
 pub(in crate::failover) fn expiry(node: &Node) -> UnixMillis {
     UnixMillis(node.outside.clock.wall().0 + BRANCH_DAYS * node.config.testing.day_ms())
 }
 
-/// Who uses files on this node. The description with which `vm` itself was set aside does not count.
+/// Returns the files that VMs on this host use. Ignores the archived definition of `vm`, except for its backing files.
 pub(in crate::failover) async fn uses(node: &Node, vm: VmId) -> Uses {
     let asked = timeout(SERVICE_DEADLINE, node.vms.service()?.file_uses()).await;
     let mut uses = asked.unwrap_or_else(|_| Err(silent("list the files that its VMs use")))?;
@@ -39,21 +40,21 @@ pub(in crate::failover) async fn uses(node: &Node, vm: VmId) -> Uses {
     Ok(uses)
 }
 
-/// The same without the disks of `vm` as it is defined here.
+/// Like `file_uses`, but also ignores the disks in the current definition of `vm`.
 pub(in crate::failover) async fn uses_of_others(node: &Node, vm: VmId) -> Uses {
     let mut uses = uses(node, vm).await?;
     uses.retain(|one| one.is_base || !matches!(one.by, User::Vm(id, _) if id == vm));
     Ok(uses)
 }
 
-/// What is known of this host when a run ends.
+/// Collects the facts about this host that are needed to decide whether a run's files can be deleted.
 pub(in crate::failover) async fn host(node: &Node, uses: Uses) -> Result<Host, Refusal> {
     let own_disks: &[&str] = if node.vms.defines_vms().await? { &[MACHINE_DISK, BOOT_DISK] } else { &[] };
     Ok(Host { uses, own_disks })
 }
 
 impl FailedOverVms {
-    /// Ends the run `id`. If it stays as a branch, the answer says why.
+    /// Closes the failover or test run `id`. Returns the reason if its images are kept as a branch.
     pub(in crate::failover) async fn close_run(
         &self,
         replica: &Replica,
@@ -67,7 +68,7 @@ impl FailedOverVms {
         self.guard_points(replica.vm.id).await.map(|()| kept)
     }
 
-    /// Ends the failovers whose VM is gone from this node.
+    /// Closes all failover runs of `replica` after the VM has left this host.
     pub(in crate::failover) async fn close_failovers(
         &self,
         replica: &Replica,
@@ -82,14 +83,15 @@ impl FailedOverVms {
         drop(store);
         self.guard_points(vm).await?;
         if !replica.is_kept_at(self.node.me) {
-            // The store was opened only for this; copying it or removing the branch needs the folder.
+            // Close the store, which was opened only for this. Copying the replica or deleting the branch needs the
+            // folder.
             self.replicas.close(vm).await;
         }
         kept.iter().filter(|_| is_surprise).for_each(|(id, why)| self.announce_branch(replica, *id, why));
         Ok(())
     }
 
-    /// Says that files stay which were expected to go.
+    /// Records a warning that images were unexpectedly kept as a branch instead of being deleted.
     pub(in crate::failover) fn announce_branch(&self, replica: &Replica, id: PromotionId, why: &Refusal) {
         let (vm, name) = (replica.vm.id, &replica.vm.name);
         let message = format!(
@@ -100,7 +102,7 @@ impl FailedOverVms {
         self.node.events.record(Happening::warning("branch_kept", message).vm(vm).node(&self.node.name));
     }
 
-    /// Removes the branches that have expired, and ends the runs that a VM has left behind.
+    /// Starts the worker that deletes expired branches and cleans up leftover failover images.
     pub(in crate::failover) fn start_sweeping(&self) {
         let wake = Wake::every(Duration::from_millis(self.node.config.testing.minute_ms()));
         self.node.start_worker("branches", wake, self, |this, ()| Box::pin(this.sweep_folders()));
@@ -111,7 +113,7 @@ impl FailedOverVms {
         let Found { branches, with_runs, overwritten } = blocking(move || Ok(found_at(&locations))).await?;
         self.sweep_guards(&with_runs, &overwritten).await;
         let (state, now) = (self.node.state(), self.node.outside.clock.wall());
-        // A failback under way relies on the branch of the old copy.
+        // A failback in progress relies on the branch that holds the old copy.
         let has_expired = |(vm, branch): &(VmId, Branch)| {
             branch.expires_at.is_some_and(|at| at <= now) && state.outbound(*vm).is_none()
         };
@@ -132,7 +134,7 @@ impl FailedOverVms {
     async fn expire(&self, vm: VmId, branch: Branch, now: UnixMillis) -> Result<(), Refusal> {
         let (id, uses) = (branch.id, uses(&self.node, vm).await);
         let evidence = blocking(move || match branch.expired(now, &uses) {
-            // Somebody has taken it into use, so it is no longer what was announced to go.
+            // The branch has been put to use since its expiry was announced, so keep it permanently.
             Err(why) if why.code != USE_UNKNOWN && !why.is_retryable() => {
                 set_expiry(&branch.folder, None).and(Err(why))
             }
@@ -145,20 +147,21 @@ impl FailedOverVms {
         Ok(())
     }
 
-    /// Whether `vm` has a replica at this site, and no images that this node keeps for it are in use.
+    /// Returns true if `vm` has a replica at this site and uses none of its failover images on this host.
     fn has_no_run(&self, state: &State, vm: VmId) -> bool {
         let record = state.vm(vm);
         let is_elsewhere = record.promotion.is_some_and(|promotion| promotion.holder != self.node.me);
         record.replica.is_some() && (!record.is_pinned() || is_elsewhere)
     }
 
-    /// The VM has left the site from a node to which it had migrated, or a storage that was called lost is back.
+    /// Cleans up leftover failover images. They remain if the VM migrated and then left the site from another host, or
+    /// if storage that was declared lost comes back.
     async fn close_left_runs(&self, vm: VmId) -> Result<(), Refusal> {
         // The probe brings this node's state up to date.
         self.node.proposer.commit(Command::Probe).await?;
         let state = self.node.state();
         let Some(replica) = state.replicas.get(&vm).filter(|_| self.has_no_run(&state, vm)) else { return Ok(()) };
-        // One that is still here is stopped first, by `given_up`.
+        // If the VM is still on this host, `ended_runs` must stop it first.
         if self.node.vms.vm(vm).is_some_and(|report| report.role != VmRole::Replica) {
             return Ok(());
         }
@@ -167,17 +170,17 @@ impl FailedOverVms {
     }
 }
 
-/// What lies at the storage locations of a node.
+/// The result of scanning this host's storage locations.
 #[derive(Default)]
 struct Found {
     branches: Vec<(VmId, Branch)>,
-    /// The VMs that have the images of a failover there.
+    /// The VMs that have failover images.
     with_runs: BTreeSet<VmId>,
-    /// The VMs into whose points a VM has written.
+    /// The VMs whose recovery points have been overwritten by a guest.
     overwritten: BTreeSet<VmId>,
 }
 
-/// Blocks.
+/// Scans `locations` for branches, failover images and overwritten recovery points. Performs blocking I/O.
 fn found_at(locations: &[PathBuf]) -> Found {
     let mut found = Found::default();
     for folder in locations.iter().filter_map(|location| std::fs::read_dir(location).ok()).flatten().flatten() {

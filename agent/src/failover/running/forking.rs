@@ -1,6 +1,8 @@
-//! Forks the replica of a failed-over VM, so that its own points follow; and forks it back after a cancel.
+//! Forks the replica of a failed-over VM, so that the VM can add its own recovery points, and forks back after a
+//! cancel.
 //!
-//! The holder chooses the number and commits it. Every copy then makes the same fork.
+//! A *fork* lists an earlier point again as the newest, under a new number. The replica host chooses and commits the
+//! number, and every copy of the replica then makes the same fork.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,12 +24,12 @@ use crate::node::blocking::blocking;
 use crate::node::workers::Wake;
 use crate::send::source::marks;
 
-/// What a copy of a replica has to have.
+/// The recovery points that every copy of a replica must have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Needs {
-    /// The point that the VM runs from, so that it could start here too; or the target of its restore.
+    /// The point that the VM runs from, so that it could also start on this host, or the target of its restore.
     start: Option<PointName>,
-    /// The number of the fork.
+    /// The sequence number of the fork.
     fork: Option<u64>,
 }
 
@@ -38,7 +40,7 @@ fn needs(state: &State, vm: VmId) -> Needs {
     }
 }
 
-/// What the worker remembers between its steps.
+/// The state of the fork worker.
 #[derive(Default)]
 struct Memory {
     tasks: JoinSet<(VmId, Option<Needs>)>,
@@ -47,7 +49,7 @@ struct Memory {
 }
 
 impl FailedOverVms {
-    /// This takes no VM's turn: a fork may read for long, and a cancel must not wait for that.
+    /// Starts the fork worker. It runs outside the VM's task slot, because a cancel must not wait for a slow fork.
     pub(in crate::failover) fn start_forking(&self) {
         self.node.start_worker("forks", Wake::on_change(CHECK_INTERVAL), self, |this, memory| {
             Box::pin(this.keep_forked(memory))
@@ -81,7 +83,7 @@ impl FailedOverVms {
         }
     }
 
-    /// Whether this node has to commit a fork of `replica`.
+    /// Returns true if this host has to commit a fork of `replica`.
     fn must_fork(&self, state: &State, replica: &Replica) -> bool {
         let vm = replica.vm.id;
         let is_up = || state.running(vm).is_some_and(|run| self.settled.lock().iter().any(|(id, _)| *id == run.id));
@@ -93,7 +95,7 @@ impl FailedOverVms {
         if let Some(start) = needs.start.filter(|_| replica.holder != self.node.me) {
             self.replicas.make_if_tick(vm, start).await;
         }
-        // Held over the commit: a change set in between would take the number.
+        // Hold the store's lock across the commit, or an incoming change set could take the same number.
         let mut store = self.replicas.forked(replica).await?;
         let state = self.node.state();
         if !self.must_fork(&state, replica) {
@@ -110,7 +112,8 @@ impl FailedOverVms {
         self.replicas.forked(replica).await.map(drop)
     }
 
-    /// Without this the first cycle reads the disks whole, so a failure does not hold the start up.
+    /// Starts change tracking before the VM boots. A failure is only logged: the first cycle then reads the disks in
+    /// full.
     pub(super) async fn track_from_start(&self, vm: VmId, run: &RunFolder) {
         let state = self.node.state();
         if state.knows_own_points()

@@ -1,4 +1,5 @@
-//! A host that cannot start a VM which was handed to it bars that VM, sees that it never ran, and gives it back.
+//! Rolls back a handover when the new host cannot start the VM. The host locks the VM, confirms that it never ran, and
+//! returns it to where it ran before.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,25 +18,26 @@ use crate::decide::vms::verb::change_command;
 use crate::failover::running::FailedOverVms;
 use crate::node::blocking::blocking;
 
-/// How often a start fails at least, before the VM goes back.
+/// Minimum number of failed starts before the VM is rolled back.
 pub(in crate::failover) const TRIES: u32 = 3;
-/// Faults that only ask for patience.
+/// Error codes of temporary conditions, which do not count as failed starts.
 const WAITS: [&str; 4] = [codes::STILL_RUNNING, codes::VM_BUSY, codes::VM_FROZEN, codes::ENDED];
 
-/// What this agent has seen of each run that could still be given back.
+/// The start attempts of each run that can still be rolled back.
 pub(in crate::failover) type FirstStarts = Arc<Mutex<BTreeMap<PromotionId, FirstStart>>>;
 
 #[derive(Clone, Default)]
 pub(in crate::failover) struct FirstStart {
-    /// Whether a start may have succeeded unseen: before this agent began, or without an answer.
+    /// Whether a start may have succeeded unnoticed, either before this agent started or in a call that timed out.
     is_in_doubt: bool,
     failures: u32,
     failing_since: Option<Instant>,
-    /// Why it goes back, once that is proposed. A commit without an answer may still count, so no start follows.
+    /// The reason for the rollback, once proposed. No start may follow, because an unanswered proposal may be
+    /// committed.
     verdict: Option<Refusal>,
 }
 
-/// What is said of a VM that `host` gives back.
+/// Returns the error for a VM that is rolled back because it failed to start on `host`.
 pub(in crate::failover) fn verdict(host: &NodeName, why: Refusal) -> Refusal {
     let message =
         format!("the VM failed to start on {host}, so it is being rolled back to where it ran before: {}", why.message);
@@ -43,7 +45,7 @@ pub(in crate::failover) fn verdict(host: &NodeName, why: Refusal) -> Refusal {
 }
 
 impl FailedOverVms {
-    /// Brings the `run` of a failover up, or gives its VM back if that keeps failing.
+    /// Starts the failed-over VM of `run`, or rolls the handover back if starting keeps failing.
     pub(in crate::failover) async fn bring_up_or_give_back(&self, run: &Wanted) -> Result<(), Refusal> {
         let vm = run.replica.vm.id;
         if !self.node.state().may_give_back(vm) {
@@ -57,7 +59,7 @@ impl FailedOverVms {
                 let Err(why) = Box::pin(self.bring_up(run.clone())).await else { return Ok(()) };
                 let is_hopeless = self.count_failure(&mut seen, &why);
                 self.first_starts.lock().insert(run.id, seen.clone());
-                // Barred after each failure: nobody must run it unseen between two tries.
+                // Lock the VM after each failure, so that nobody can run it unnoticed between attempts.
                 let is_unstarted = self.bar_unstarted(run).await == Ok(true);
                 if !is_hopeless || !is_unstarted {
                     return Err(why);
@@ -73,7 +75,7 @@ impl FailedOverVms {
         Ok(())
     }
 
-    /// Returns whether the start has failed for long enough. Silence is no failure.
+    /// Records a failed start, and returns true if it is time to roll back. Timeouts do not count as failures.
     fn count_failure(&self, seen: &mut FirstStart, why: &Refusal) -> bool {
         // Without its files, nothing shows whether the VM has run.
         let is_unknown = why.class == Class::Unreachable || why.code == codes::RUN_LOST;
@@ -86,7 +88,8 @@ impl FailedOverVms {
         seen.failing_since.get_or_insert_with(Instant::now).elapsed() >= patience && seen.failures >= TRIES
     }
 
-    /// Bars the VM of `run`, and returns whether it has written nothing here. Its next start lifts the bar.
+    /// Locks the VM of `run` unless it is running, and returns true if it has written nothing on this host. The next
+    /// start attempt unlocks it.
     pub(super) async fn bar_unstarted(&self, run: &Wanted) -> Result<bool, Refusal> {
         let vm = run.replica.vm.id;
         if self.local.runs_now(vm).await? {
@@ -100,7 +103,7 @@ impl FailedOverVms {
         if is_certain && !self.was_started(vm, run.id).await? {
             return Ok(true);
         }
-        // Only overlays can prove it afterwards.
+        // Otherwise, only untouched overlays can prove that the VM never ran.
         let mut store = self.replicas.store(&run.replica).await?.lock_owned().await;
         let Wanted { id, point, .. } = *run;
         blocking(move || store.begin_run(id, point, false).map(|folder| !folder.is_made() || folder.is_unwritten()))

@@ -1,7 +1,8 @@
-//! The images of a run, made of a point that is whole: damage that copying finds is repaired out of another copy first.
+//! Creates the images of a failover or test from a recovery point. Damage found while copying is first repaired from
+//! another copy of the replica.
 //!
-//! A run pins its point, and files in use are not repaired. So a run releases a damaged point, and restarts after the
-//! repair. An overlay copies nothing: its point is read back before the start, or behind it.
+//! A run pins its point, and files in use cannot be repaired, so the run releases a damaged point and starts over after
+//! the repair. An overlay copies nothing: its point is verified before the VM starts, or in the background.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,14 +21,14 @@ use crate::failover::running::FailedOverVms;
 use crate::node::blocking::blocking;
 use crate::replica_host::replicas::SharedStore;
 
-/// How often a reading's progress is polled.
+/// How often the progress of a verification is polled.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
-/// The pause after a failed repair of a run's point: another copy may be back by then.
+/// Delay after a failed repair, which gives another copy of the replica time to come back online.
 const REPAIR_PAUSE: Duration = Duration::from_secs(10);
 
 impl FailedOverVms {
-    /// Makes the images of a run, or finds them.
+    /// Creates the images of `run` unless they exist, repairing the recovery point if needed.
     pub(super) async fn prepare_images(&self, run: &Wanted, store: &SharedStore) -> Result<RunFolder, Refusal> {
         loop {
             let (folder, known) = self.begin(run, store).await?;
@@ -42,7 +43,7 @@ impl FailedOverVms {
                 drop(folder);
             }
             let (id, mut guard) = (run.id, Arc::clone(store).lock_owned().await);
-            // No VM was registered, so none uses its files.
+            // No VM was registered yet, so the run's files are unused.
             let host = host(&self.node, Ok(Vec::new())).await?;
             blocking(move || guard.close_run(id, &End::Unmade, &host)).await?;
             if let Err(refusal) = self.repair(run, store, known).await {
@@ -53,7 +54,7 @@ impl FailedOverVms {
         }
     }
 
-    /// Shortens long chains below the images, unless the VM may have them open. It is started even if that fails.
+    /// Shortens long backing chains, unless the VM may have them open. A failure does not prevent the start.
     pub(super) async fn shorten_chains(
         &self,
         run: &Wanted,
@@ -77,7 +78,7 @@ impl FailedOverVms {
         .await
     }
 
-    /// Whether the VM of `run` is reported to run, or has been started since this host booted. Blocks.
+    /// Returns true if the VM is reported as running, or was started since this host booted. Performs blocking I/O.
     fn may_run(&self, run: &Wanted, folder: &RunFolder) -> bool {
         let boot = self.node.vms.service().ok().map(|service| service.boot_id());
         self.node.vms.vm(run.vm()).is_some_and(|report| report.state == VmState::Running)
@@ -91,7 +92,7 @@ impl FailedOverVms {
         }
     }
 
-    /// Begins the run, which pins its point. Also returns the point's known damage.
+    /// Opens the run's folder, which pins its recovery point. Also returns the point's known damage.
     async fn begin(&self, run: &Wanted, store: &SharedStore) -> Result<(RunFolder, Vec<Damage>), Refusal> {
         let (id, point, test) = (run.id, run.point, run.test);
         let mut guard = Arc::clone(store).lock_owned().await;
@@ -104,7 +105,7 @@ impl FailedOverVms {
         .await
     }
 
-    /// Repairs the point of a run, and refuses if damage remains. Unknown damage is found by reading.
+    /// Repairs the run's recovery point, and fails if damage remains. If `known` is empty, verifies the whole point.
     async fn repair(&self, run: &Wanted, store: &SharedStore, known: Vec<Damage>) -> Result<(), Refusal> {
         let (vm, sequence) = (run.replica.vm.id, run.point.sequence);
         let left = if known.is_empty() {

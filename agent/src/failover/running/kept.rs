@@ -1,7 +1,7 @@
-//! The other copies of a replica whose failover is complete: they list what the node that runs the VM lists.
+//! Prunes the other copies of a replica after its failover is completed.
 //!
-//! Completing is final and removes every earlier point but its own at the node that has the run. A copy that still listed them would
-//! keep an obsolete history and its room.
+//! Completing a failover is final, and prunes the earlier recovery points on the host that runs the VM, except for the
+//! point that the VM started from. The other copies do the same, so that obsolete history does not use disk space.
 
 use landfall_api::events::Happening;
 use landfall_proto::Refusal;
@@ -34,7 +34,7 @@ impl FailedOverVms {
         let mut guard = self.replicas.forked(replica).await?;
         let first_own = self.node.state().first_own_point(vm).unwrap_or(u64::MAX);
         let Some(sequence) = listed_as(guard.manifest(), point) else {
-            // Whatever it lists is of no use beside what runs.
+            // Without the VM's start point this copy is useless, so leave the in-sync set.
             drop(guard);
             let command = Command::Leave { vm, epoch: replica.epoch, member: self.node.me };
             self.node.proposer.commit(command).await?;
@@ -52,7 +52,7 @@ impl FailedOverVms {
     }
 }
 
-/// The number under which a copy lists a point: the same content may have got another one since.
+/// Returns the number under which `manifest` lists a recovery point. The same content may have been renumbered.
 fn listed_as(manifest: &Manifest, PointName { sequence, root }: PointName) -> Option<u64> {
     let has = |wanted: &Root, listed: u64| manifest.point(listed).is_some_and(|point| point.root == *wanted);
     let again = || manifest.newest().filter(|newest| newest.root == root).map(|newest| newest.sequence);

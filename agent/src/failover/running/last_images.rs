@@ -1,4 +1,5 @@
-//! The images that a VM has left at a full site. See `store/src/state/last_images.rs`.
+//! Handles *last images*, which a VM leaves behind when it fails back from a site with no disk space for recovery
+//! points. They are newer than any local point, and are kept as a branch. See `store/src/state/last_images.rs`.
 
 use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
@@ -15,7 +16,7 @@ use crate::failover::running::FailedOverVms;
 use crate::node::blocking::blocking;
 
 impl FailedOverVms {
-    /// Moves them into the `folder` of `run`, if that starts from them.
+    /// Moves the VM's last images into `folder` if `run` starts from them.
     pub(super) async fn resume_last_images(&self, run: &Wanted, folder: RunFolder) -> Result<RunFolder, Refusal> {
         let vm = run.replica.vm.id;
         let Some(images) = last_images(&self.node.state(), vm).filter(|images| images.resumed_by == Some(run.id))
@@ -30,7 +31,8 @@ impl FailedOverVms {
         self.node.proposer.commit(RecoveryStep::ForgetImages(images.branch).command(vm)).await.map(|_| folder)
     }
 
-    /// Lets `branch` expire in a week, if it has such images and home has sent a newer point.
+    /// Lets `branch` expire in a week if it holds the VM's last images and the home site has sent a newer recovery
+    /// point.
     pub(super) async fn retire_last_images(&self, vm: VmId, branch: Branch) -> Result<(), Refusal> {
         let state = self.node.state();
         let is_receiving = !state.vm(vm).is_pinned() && state.first_own_point(vm).is_none();
@@ -42,7 +44,8 @@ impl FailedOverVms {
         let newest = self.replicas.figures(vm).await.and_then(|mut figures| figures.points.pop());
         if newest.is_some_and(|point| point.sequence > after && point.state == PointState::Listed) {
             self.node.proposer.commit(RecoveryStep::ForgetImages(branch.id).command(vm)).await?;
-            // What stood in for an excluded disk is in no point.
+            // No recovery point includes the temporary disk that replaced an excluded disk, so such a branch never
+            // expires.
             let until = state.site.excluded(vm).is_empty().then(|| expiry(&self.node));
             blocking(move || set_expiry(&branch.folder, until)).await?;
         }

@@ -1,4 +1,5 @@
-//! A host that answers but has lost the images of a failed-over VM says so, and gives the VM up when a person asks.
+//! Handles a reachable host that has lost the images of a failed-over VM. The host reports the loss, and hands the VM
+//! to another host at an operator's request.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -19,10 +20,10 @@ use crate::decide::vms::verb::{no_failover, stay_command};
 use crate::failover::running::FailedOverVms;
 use crate::node::blocking::blocking;
 
-/// How long the VM's present task may take to end.
+/// How long to wait for the VM's current task to finish.
 const TURN_DEADLINE: Duration = Duration::from_secs(10);
 
-/// Blocks.
+/// Returns true if `image` and all its backing files exist. Performs blocking I/O.
 fn is_whole(image: &Path) -> bool {
     let is_overlay = image.extension().is_some_and(|end| end == "qcow2");
     image.exists() && (!is_overlay || links::bases(image).is_ok_and(|bases| bases.iter().all(|base| base.exists())))
@@ -35,14 +36,15 @@ impl FailedOverVms {
         blocking(move || Ok(images.exists())).await
     }
 
-    /// Whether the files of the present run of `vm` are gone from this host.
+    /// Returns true if files of the current run of `vm` are missing from this host.
     async fn lacks_images(&self, vm: VmId) -> Result<bool, Refusal> {
         let state = self.node.state();
         let replica = state.replicas.get(&vm).ok_or_else(|| no_failover(vm))?;
         let Ok(folder) = self.replicas.folder(&replica.storage, vm) else { return Ok(true) };
         let images = images_of(&folder, state.running(vm).ok_or_else(|| no_failover(vm))?.id);
         let were_made = state.has_forked(vm);
-        // A person may have detached and deleted an image since it was recorded. Then the VM has no fault.
+        // Check single images only if the VM reports an error: an operator may have detached and deleted one on
+        // purpose.
         let sending = state.sending(vm).filter(|_| self.node.vms.vm(vm).is_some_and(|report| report.fault.is_some()));
         let recorded =
             sending.into_iter().flat_map(|sending| sending.vm.launch.images).map(|image| PathBuf::from(image.path));
@@ -53,7 +55,7 @@ impl FailedOverVms {
         .await
     }
 
-    /// New images would set the VM back to the point of its start, which may be weeks old.
+    /// Fails if the images of `vm` are lost. Recreating them would revert the VM to a point that may be weeks old.
     pub(super) async fn refuse_lost(&self, vm: VmId) -> Result<(), Refusal> {
         if !self.lacks_images(vm).await? || planted::is(Bug::LostImagesMadeAnew) {
             return Ok(());
@@ -62,7 +64,8 @@ impl FailedOverVms {
         Err(Refusal::new(Class::Failed, codes::RUN_LOST, message).remedy(without_images(&self.node.state(), vm)))
     }
 
-    /// Bars and stops `vm`, whose run here a person calls lost, and gives it to the host `to`. Without one it only checks.
+    /// Locks and stops `vm`, whose images an operator has declared lost, and reassigns it to the host `to`. If `to` is
+    /// `None`, only checks that the images are missing.
     pub(crate) async fn give_up_run(&self, vm: VmId, to: Option<MemberId>) -> Result<(), Refusal> {
         let state = self.node.state();
         let replica =
@@ -87,7 +90,7 @@ impl FailedOverVms {
         let _turn = timeout(TURN_DEADLINE, self.tasks.next_turn_of(vm)).await.map_err(busy)?;
         self.local.lock(vm, true).await?;
         if runs {
-            // It fails at saving the VM's definition beside the images. Only the list below counts.
+            // Stopping fails when it saves the definition next to the lost images. Rely on the check below instead.
             drop(self.stop(self.node.vms.service()?.as_ref(), vm).await);
         }
         if self.local.runs_now(vm).await? {

@@ -1,13 +1,17 @@
-//! Running a replica as a VM, for a test or for good, and ending that.
+//! `FailedOverVms` runs VMs from their replicas, for real and test failovers. In this module a *run* is one such VM
+//! instance on one host, with its images.
 //!
-//! - `runs` makes the `images`, registers the VM on this site's `terms` and starts it;
-//! - `network`, `seed_image` and `drill_network` connect it;
-//! - `obstacles` watches what keeps it from running, or would;
-//! - `cancelling` ends a failover, `unwanted` a test, and `ending` removes their files on evidence;
-//! - `restarting` moves it to another host, `giving_back` returns one that does not start, and `losing` one without images;
-//! - `staying_off` records that it is off on purpose;
-//! - `guarding` keeps a VM from writing into the points below it;
-//! - `kept` has the other copies list what a completed failover has left.
+//! - `runs` registers and starts the VM, from the files that `images` creates or `last_images` has kept;
+//! - `network`, `seed_image` and `drill_network` set up its network;
+//! - `forks` lets it add recovery points, and `blockcommit_guard` keeps it from overwriting existing ones;
+//! - `relocation` hands it to another host or to its home site;
+//! - `rollback` returns a VM that fails to start, and `lost_storage` reassigns one whose images are lost;
+//! - `cancel` ends a failover, `test_cleanup` ends a test, and `cleanup` deletes their files once that is safe;
+//! - `copy_retention` prunes the replica's other copies after a failover is completed.
+//!
+//! Three modules extend other types. `terms` (`LocalVms`) sets the conditions for starting another site's VM,
+//! `power_state` (`LocalVms`) records that a VM is off on purpose, and `obstacles` (`Admissions`) monitors what would
+//! keep a VM from running.
 
 pub(super) mod blockcommit_guard;
 pub(super) mod cancelling;
@@ -59,9 +63,9 @@ pub struct FailedOverVms {
     pub(super) disks: Arc<OwnImages>,
     restores: Arc<Restores>,
     pub(super) failbacks: Arc<Failbacks>,
-    /// Runs that are in their wanted state, and whether they are final.
+    /// The runs that have reached their desired state, each with whether its failover was complete at the time.
     settled: Arc<Mutex<BTreeSet<(PromotionId, bool)>>>,
-    /// Completed failovers elsewhere whose point alone is listed here, too.
+    /// Failovers completed on another host for which the local replica copy has been pruned.
     kept: Arc<Mutex<BTreeMap<VmId, PromotionId>>>,
     pub(super) strays: Strays,
     pub(super) guards: Guards,

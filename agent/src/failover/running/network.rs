@@ -1,7 +1,6 @@
-//! Which addresses a run's adapters have: decided once, when it is begun, and kept beside its images.
+//! Chooses the network addresses of a failed-over VM once, and stores them next to its images.
 //!
-//! Later settings apply to the next failover. A VM keeps the addresses that it was started with, also if it is
-//! restarted after a crash.
+//! The VM keeps these addresses even if it is restarted after a crash. Changed settings apply to the next failover.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -19,12 +18,12 @@ use crate::decide::failover::seed::seed;
 use landfall_replica::folder::NetworkPlaces;
 use landfall_replica::image::durable::{self, fault};
 
-/// What a run's adapters have.
+/// The network configuration of a failed-over or test VM.
 #[derive(Debug)]
 pub(in crate::failover) struct Network {
-    /// The adapters.
+    /// The VM's network adapters, with their addresses.
     pub adapters: Vec<Adapter>,
-    /// The image with the guest's addresses; none if nothing is to be changed.
+    /// The cloud-init seed image that sets the guest's addresses, or `None` if they do not change.
     pub seed: Option<PathBuf>,
 }
 
@@ -34,7 +33,7 @@ struct Decided {
     seeded: bool,
 }
 
-/// Loads or makes this run's decision. The seed image is written before the record that names it.
+/// Loads the stored network configuration, or creates it. The seed image is written before the record that needs it.
 pub(in crate::failover) fn decide(
     state: &State,
     replica: &Replica,

@@ -1,6 +1,6 @@
-//! Checks what keeps a replica here from running, both in advance and after a failover.
+//! Monitors for *obstacles*: problems that keep a VM from running on this host, before or after a failover.
 //!
-//! Every host with a copy asks its VM service on quiet days, also while the VM is failed over to another host.
+//! Every host with a copy of the replica checks periodically, even while the VM is failed over to another host.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -19,14 +19,14 @@ use crate::decide::failover::not_running;
 use crate::failover::admission::Admissions;
 use crate::node::workers::Wake;
 
-/// How often a failed-over VM or a missing program is checked, so that an installation is noticed quickly.
+/// How often failed-over VMs and failing replicas are checked, so that a fix is noticed quickly.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
-/// How long a program that was found counts as there: programs go with updates of a node, which take longer than this.
+/// How long a passed check remains valid. Programs disappear only in host upgrades, which take longer than this.
 const FOUND_FOR: Duration = Duration::from_secs(30);
 
 impl Admissions {
-    /// Checks each replica of this node repeatedly.
+    /// Starts the worker that periodically checks each replica on this host.
     pub(in crate::failover) fn start_finding_obstacles(&self) {
         self.node.start_worker("obstacles", Wake::every(CHECK_INTERVAL), self, |this, found| {
             Box::pin(this.look_for_obstacles(found))
@@ -64,8 +64,8 @@ impl Admissions {
         self.publish_verdicts();
     }
 
-    /// As [`Self::figures`]. Obstacles are checked afresh: a VM may just have come, or its program may just have
-    /// been installed, and a VM's release depends on this answer.
+    /// Like [`Self::figures`], but checks for obstacles again. The replica may be new or a missing program just
+    /// installed, and the VM's handover depends on the result.
     pub async fn figures_now(&self, vm: VmId) -> Option<RunFigures> {
         let state = self.node.state();
         let replica = state.replicas.get(&vm).filter(|replica| replica.is_kept_at(self.node.me));
@@ -89,7 +89,7 @@ impl Admissions {
             .filter(|_| !state.stays_off(replica.vm.id))
     }
 
-    /// The figures of a test of `vm` that does not start here.
+    /// Returns the status of a test failover of `vm` that is failing to start on this host.
     pub(in crate::failover) fn failing_test(&self, state: &State, vm: VmId) -> Option<RunFigures> {
         state.vm(vm).test?;
         let is_failing = |run: &&RunFigures| run.fault.is_some() && Step::of(&run.step).is_some_and(Step::is_starting);
@@ -104,7 +104,7 @@ impl Admissions {
         }
     }
 
-    /// This node's part in the failover of a VM; without a failover, what would keep the VM from running here.
+    /// Returns this host's status in the failover of `vm`. Without a failover, reports any obstacle to running the VM.
     pub fn figures(&self, vm: VmId) -> Option<RunFigures> {
         let obstacle = || Some(RunFigures { fault: Some(self.replicas.obstacles.of(vm)?), ..RunFigures::default() });
         self.node.runs.lock().get(&vm).cloned().or_else(obstacle)

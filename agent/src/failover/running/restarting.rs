@@ -1,4 +1,5 @@
-//! A failed-over VM leaves its host through its points: for the host of its second copy, or for its home.
+//! Moves a failed-over VM off its host by way of recovery points, either to the host of its second copy or to its home
+//! site.
 
 use std::time::Duration;
 
@@ -25,18 +26,18 @@ use crate::node::vm_locations;
 use crate::replica_host::receive::live::LiveRounds;
 use crate::send::schedule::demand::Taken;
 
-/// A VM service may notice a guest's last writes only after its stop. Then another point is taken.
+/// Maximum attempts at a final recovery point. The VM service may notice the last writes only after the VM stops.
 const LAST_POINT_TRIES: u32 = 3;
 
 impl FailedOverVms {
-    /// The new host: commits the point that the VM starts from.
+    /// Commits the recovery point from which the VM restarts. Runs on the new host.
     pub(in crate::failover) async fn find_newest_point(&self, replica: &Replica) -> Result<(), Refusal> {
         let vm = replica.vm.id;
         self.tasks.step(vm, Step::Preparing, Some(vm));
         let Some(running) = self.node.state().running(vm) else { return Ok(()) };
         self.refuse_lost(vm).await?;
         let store = self.replicas.forked(replica).await?;
-        // It may have been acknowledged. A new holder lists it at once, and the next round goes on.
+        // A fully staged change set may have been acknowledged. The new replica host lists it shortly, so retry then.
         if store.state().staged_whole {
             return Ok(());
         }
@@ -45,7 +46,8 @@ impl FailedOverVms {
         self.node.proposer.commit(stay_command(vm, StayStep::RestartFrom(running.id, point))).await.map(drop)
     }
 
-    /// The old host: shuts the VM down, sends its last writes, and gives it away. If it cannot, the VM starts here again.
+    /// Shuts the VM down, sends its final writes and hands it to the new host. On failure, the VM restarts on this
+    /// host.
     pub(in crate::failover) async fn hand_to_other_host(
         &self,
         run: &Wanted,
@@ -70,7 +72,8 @@ impl FailedOverVms {
         Ok(())
     }
 
-    /// Has the VM off, with all that it wrote in its newest point; or says why not. The outer error is worth another try.
+    /// Stops the VM and captures all its writes in a recovery point. The inner error cancels the move, while the outer
+    /// error is retried.
     async fn make_ready_to_leave(&self, run: &Wanted) -> Result<Result<(), Refusal>, Refusal> {
         let vm = run.replica.vm.id;
         if let Err(why) = self.refuse_lost(vm).await.and_then(|()| self.senders.refuse_paused(vm)) {
@@ -88,10 +91,10 @@ impl FailedOverVms {
         Ok(self.send_last_writes(run).await.map(drop))
     }
 
-    /// Commits a new point for the failback `token`. Once the VM is to stop, that is the point with all that it wrote.
+    /// Takes a recovery point and offers it to the failback `token`. For the final point, shuts the VM down first.
     pub(in crate::failover) async fn offer_home(&self, run: &Wanted, token: PromotionId) -> Result<(), Refusal> {
         let vm = run.replica.vm.id;
-        // A node that replays its log meets steps that are long done.
+        // Catch up first: a host that replays the consensus log sees steps that finished long ago.
         self.node.proposer.commit(Command::Probe).await?;
         let is_last = self.node.state().stops_for_failback(vm).is_some();
         self.refuse_lost(vm).await?;
@@ -126,7 +129,8 @@ impl FailedOverVms {
         self.node.proposer.commit(failback_command(vm, offer)).await.map(drop)
     }
 
-    /// The point that is being made may be the first that does not fit.
+    /// Waits until a lack of disk space makes this host serve the VM's disks directly. That can happen during any
+    /// point.
     async fn until_disks_are_served(&self, vm: VmId) -> Result<(), Refusal> {
         while !serves_disks(&self.node.state(), vm) {
             tokio::time::sleep(Duration::from_secs(1)).await;
@@ -135,7 +139,8 @@ impl FailedOverVms {
         Ok(())
     }
 
-    /// The present state of the VM's disks. If it `is_last`, nothing can have been written after it.
+    /// Reads the current state of the VM's disks without storing a point. With `is_last`, verifies that the VM stayed
+    /// off.
     async fn read_live_disks(&self, run: &Wanted, is_last: bool) -> Result<PointName, Refusal> {
         let vm = run.replica.vm.id;
         self.tasks.fault(vm, Task::OfferHome, None);
@@ -149,20 +154,20 @@ impl FailedOverVms {
         (self.stopped_run(run).await?.run == before).then_some(point).ok_or_else(changed)
     }
 
-    /// Shuts the VM down, unless something forbids its restart.
+    /// Shuts the VM down. Returns the obstacle if something prevents restarting it elsewhere.
     async fn stop_for_restart(&self, run: &Wanted) -> Result<Option<Refusal>, Refusal> {
         let (vm, service) = (run.replica.vm.id, self.node.vms.service()?);
         self.tasks.step(vm, Step::Stopping, Some(vm));
         let runs = self.node.vms.vm(vm).is_some_and(|report| report.state == VmState::Running);
         let unsent = self.senders.any_figures(vm).and_then(|sender| {
-            // With a fault it would be off for as long as that lasts.
+            // With a sender error or backlog, the VM would be off until that clears.
             sender.reading.0.left_out.or(sender.fault.or_else(|| self.senders.backlog(vm)).filter(|_| runs))
         });
         let overdue = pending_start::overdue(&self.node.state(), vm, pending_starts::now(&self.node));
         if let Some(obstacle) = overdue.or(unsent).or(self.local.obstacle_to_stop(&run.replica.vm).await?) {
             return Ok(Some(obstacle));
         }
-        // After a cancel in the meantime, nobody would start it again.
+        // Skip the shutdown if the move was cancelled in the meantime, because nothing would restart the VM.
         if self.local.owe_start(vm).await? && runs {
             timeout(STOP_DEADLINE, service.shut_down(vm)).await.unwrap_or_else(|_| Err(silent("stop a VM")))?;
         }
@@ -176,7 +181,7 @@ impl FailedOverVms {
         report.ok_or_else(|| Refusal::new(Class::Failed, codes::STILL_RUNNING, "the VM has not stopped"))
     }
 
-    /// Takes a point with all that the stopped VM has written.
+    /// Takes a recovery point that includes all writes of the stopped VM.
     pub(in crate::failover) async fn send_last_writes(&self, run: &Wanted) -> Result<Taken, Refusal> {
         let vm = run.replica.vm.id;
         let excluded = self.node.state().site.excluded(vm).to_vec();

@@ -1,10 +1,10 @@
-//! Running a replica: at its holder, from a point, for a test or for good.
+//! Starts a VM from a recovery point on its replica host, for a real or test failover.
 //!
-//! A node of kind `directory` starts the command that comes from the primary's cluster: authorizing a primary allows
-//! that. A node of kind `libvirt` never does.
+//! A host of kind `directory` executes the launch command that the primary site supplies, which authorizing that site
+//! permits. A host of kind `libvirt` never does.
 //!
-//! A VM that is failed over stays at its node until a person restarts it on another: a silent node may only be cut off,
-//! and the VM would run twice.
+//! A failed-over VM stays on its host until an operator restarts it on another. An unreachable host may only be
+//! partitioned, so an automatic restart could cause split brain.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -35,27 +35,27 @@ use crate::node::blocking::blocking;
 use crate::node::vm_locations;
 use crate::replica_host::replicas::SharedStore;
 
-/// The end of the name of a test's VM, as in Hyper-V.
+/// Suffix for the name of a test VM, as in Hyper-V.
 const TEST_NAME: &str = " - Test";
 
-/// What is to run.
+/// A failover or test instance of a VM that the committed state requires on this host.
 #[derive(Clone)]
 pub(in crate::failover) struct Wanted {
     pub(in crate::failover) replica: Replica,
-    /// The run.
+    /// The ID of this run.
     pub(in crate::failover) id: PromotionId,
-    /// Its failover, or its test. After a restart on another host that is not the same.
+    /// The ID of the failover or test. Differs from `id` after a restart on another host.
     pub(in crate::failover) failover: PromotionId,
     pub(in crate::failover) point: PointName,
     pub(in crate::failover) test: bool,
-    /// Whether its other points can go: the failover is complete, and its own point is not being read back.
+    /// Whether earlier recovery points can be pruned: the failover is complete and `point` is not being verified.
     completed: bool,
-    /// Whether its point is read back behind the running VM.
+    /// Whether `point` is verified in the background while the VM runs.
     verifies: bool,
 }
 
 impl Wanted {
-    /// The VM that the VM service gets to see.
+    /// Returns the ID under which the VM is registered with the VM service.
     pub(super) fn vm(&self) -> VmId {
         if self.test { test_vm(self.id) } else { self.replica.vm.id }
     }
@@ -65,7 +65,7 @@ impl Wanted {
         image.is_some_and(|image| image.raw)
     }
 
-    /// Whether it is still what the cluster wants.
+    /// Returns true if the committed state still requires this run.
     pub(in crate::failover) fn stands(&self, state: &State) -> bool {
         let vm = state.vm(self.replica.vm.id);
         match self.test {
@@ -78,7 +78,7 @@ impl Wanted {
     }
 }
 
-/// The UUID of the VM of a test.
+/// Returns the UUID of the VM for the test failover `id`.
 pub fn test_vm(id: PromotionId) -> VmId {
     VmId(uuid::Builder::from_random_bytes(id.0.to_be_bytes()).into_uuid())
 }
@@ -93,7 +93,7 @@ pub(in crate::failover) fn silent(what: &str) -> Refusal {
 }
 
 impl FailedOverVms {
-    /// Forgets having started the runs that are not to stay up, so that one that is wanted again is started again.
+    /// Forgets the runs that should no longer be up, so that they are restarted if they are required again.
     pub(in crate::failover) fn forget_runs(&self, state: &State) {
         let present: BTreeSet<_> = state.failovers().filter_map(|vm| Some(state.running(vm.id)?.id)).collect();
         self.first_starts.lock().retain(|id, _| present.contains(id));
@@ -123,7 +123,7 @@ impl FailedOverVms {
         }
     }
 
-    /// Shows the runs of `vm` that are up. A VM has one step, and that of its own move or restore counts more than its test's.
+    /// Reports the status of the started runs of `vm`. A VM has one status, so a move or restore overrides a test.
     pub(in crate::failover) fn watch_runs(&self, state: &State, vm: &VmRecord<'_>, facts: &HostFacts) {
         let is_busy =
             || vm.is_leaving_or_branched() || vm.returning.is_some() || state.site.restore_of(vm.id).is_some();
@@ -138,14 +138,14 @@ impl FailedOverVms {
         }
     }
 
-    /// What the test of `vm` is to run.
+    /// Returns the run that the test failover of `vm` requires, if any.
     pub(in crate::failover) fn wanted_test(&self, state: &State, vm: &VmRecord<'_>) -> Option<Wanted> {
         let &TestRun { id, point, .. } = vm.test?;
         let replica = state.replica_of_point(&self.replicas.known_history(state, vm.id)?, point);
         Some(Wanted { replica, id, failover: id, point, test: true, completed: false, verifies: false })
     }
 
-    /// What the failover of a VM is to run here. `None` also while the point of a restart is still to be found.
+    /// Returns the run that the VM's failover requires on this host. `None` until a restart has chosen its point.
     pub(in crate::failover) fn wanted_failover(&self, state: &State, record: &VmRecord<'_>) -> Option<Wanted> {
         let vm = record.id;
         let promotion = record.promotion.filter(|promotion| promotion.holder == self.node.me)?;
@@ -163,7 +163,7 @@ impl FailedOverVms {
         })
     }
 
-    /// Records what the VM service reports of `run_vm`, which is `vm` or its test.
+    /// Updates the status of `vm` from the VM service's report on `run_vm`, which is `vm` or its test copy.
     fn show(&self, vm: VmId, run_vm: VmId) {
         let Some(report) = self.node.vms.vm(run_vm) else { return };
         let step = match report.state {
@@ -171,12 +171,12 @@ impl FailedOverVms {
             VmState::Stopped => Step::Stopped,
         };
         self.tasks.step(vm, step, Some(run_vm));
-        // The fault of a VM that is off says why it is off.
+        // Show replication errors only for a running VM. A stopped VM's error must explain why it is off.
         let ahead = self.senders.figures_ahead(vm).filter(|_| step == Step::Running).and_then(|figures| figures.fault);
         self.tasks.fault(vm, Task::Watch, report.fault.or(ahead));
     }
 
-    /// Makes the images, registers the VM and starts it. Every part may be done again.
+    /// Creates the images, registers the VM and starts it. Idempotent.
     pub(in crate::failover) async fn bring_up(&self, run: Wanted) -> Result<(), Refusal> {
         let vm = run.replica.vm.id;
         self.replicas.chosen.forget(vm);
@@ -188,7 +188,7 @@ impl FailedOverVms {
         if !run.test {
             self.refuse_lost(vm).await?;
             if self.was_started(vm, run.id).await? && !self.local.runs_now(vm).await? {
-                // Home may have taken the VM over while this host was down.
+                // The home site may have taken the VM over while this host was down.
                 takeover::ask_home(&self.node, vm).await?;
             }
         }
@@ -203,7 +203,7 @@ impl FailedOverVms {
         let folder = self.shorten_chains(&run, &store, folder).await?;
         self.guard_points(vm).await?;
         if !test {
-            // A node that was cut off learns here that the failover was taken back meanwhile, or that the VM has moved.
+            // This commit tells a host that was partitioned whether the failover has been cancelled or moved.
             self.tasks.commit(vm, FailoverStep::Start { id: run.failover }).await?;
             if self.node.state().moves_in_as(vm).is_some() || !run.stands(&self.node.state()) {
                 return Ok(());
@@ -214,11 +214,11 @@ impl FailedOverVms {
         let own = folder.own_disks()?.unwrap_or_default();
         let completed = self.settle_points(&run, &store, &folder, &own).await?;
         if !test {
-            // It may have been locked here as a primary, before it came back as a replica.
+            // The VM may still be locked from when this site was its primary.
             self.restores.set_lock(vm, is_barred_by_takeover(&self.node.state(), vm)).await?;
         }
         self.tasks.step(vm, Step::Starting, Some(run.vm()));
-        // Its images are ready, so that it starts as soon as its order comes.
+        // The images are ready. Wait for the VM's turn in the boot order.
         let mut states = self.node.consensus.watch_state();
         drop(states.wait_for(|state| state.start_of(vm) != Start::Later || !run.stands(state)).await);
         if !run.stands(&self.node.state()) {
@@ -230,7 +230,8 @@ impl FailedOverVms {
         Ok(())
     }
 
-    /// Has the point of `run` read back or released, and removes the others if the failover is complete. Returns whether it is.
+    /// Starts verifying the run's recovery point, or unpins it if it was copied in full. If the failover is complete,
+    /// prunes the earlier points and returns true.
     async fn settle_points(
         &self,
         run: &Wanted,
@@ -261,9 +262,9 @@ impl FailedOverVms {
                 }
                 guard.release_run(id)?;
             }
-            // An older point may be the only whole one.
+            // If this point is damaged, an older point may be the only intact one.
             let is_whole = guard.manifest().point(point.sequence).is_none_or(|own| guard.damage_of(own).is_empty());
-            // A commit into a point's file may be under way.
+            // A modified file may mean that a `blockcommit` into a recovery point is in progress.
             if completed && is_whole && !guard.is_touched(point.sequence) {
                 guard.retain_only_and_from(point.sequence, first_own)
             } else {
@@ -277,14 +278,14 @@ impl FailedOverVms {
         Ok(completed)
     }
 
-    /// Whether this node has started `vm` for the failover `id`, in any boot.
+    /// Returns true if this host has ever started `vm` for the run `id`, even before a reboot.
     pub(in crate::failover) async fn was_started(&self, vm: VmId, id: PromotionId) -> Result<bool, Refusal> {
         let folders = self.replicas.folders(vm);
         blocking(move || Ok(folders.iter().any(|folder| run::was_started(folder, id)))).await
     }
 
-    /// Whether the VM of a failover has been started here, and runs on another host now. Before its first start, this
-    /// waits for the end of the old copies at this site.
+    /// Returns true if the VM was started here and now runs on another host. Before the first start, fails while an old
+    /// copy runs on another host, and archives the local old copy.
     async fn has_migrated(&self, run: &Wanted) -> Result<bool, Refusal> {
         let vm = run.replica.vm.id;
         let was_started = self.was_started(vm, run.id).await?;
@@ -333,13 +334,13 @@ impl FailedOverVms {
             self.track_from_start(vm.id, folder).await;
         }
         if self.local.is_left_off(run, folder, &boot).await? {
-            // Stopping it tells the service that it is not to be started when it becomes this node's own.
+            // Stopping tells the VM service not to start the VM when it becomes a regular VM of this host.
             self.stop(service.as_ref(), run.vm()).await?;
             folder.record_start(&boot)?;
         }
         let is_barred = !run.test && self.local.last_lock(vm.id) == Some(true);
         if startable && !is_barred && folder.started_in().as_ref() != Some(&boot) {
-            // It may have been taken back while it waited for its turn.
+            // The failover may be cancelled while this call is queued.
             let mut stands = false;
             let start = async {
                 stands = run.stands(&self.node.state());
@@ -357,7 +358,7 @@ impl FailedOverVms {
             );
             let event = Happening::info("failover_started", message).vm(run.replica.vm.id).node(&self.node.name);
             self.node.events.record(event);
-            // A report of before the start would raise the alarm that the VM has stopped.
+            // Wait for a fresh report. An older one would raise an alert that the VM has stopped.
             self.node.vms.until_reported(run.vm(), true).await;
         }
         Ok(())
@@ -398,7 +399,7 @@ fn spec_at_point(run: &Wanted, folder: &RunFolder) -> VmSpec {
     VmSpec { disks, ..run.replica.vm.clone().without(&absent) }
 }
 
-/// The name of a test's VM: that of the VM as far as there is room for it.
+/// Returns the name of a test VM, truncating the original name so that the suffix fits.
 fn test_name(vm: &VmName) -> Result<VmName, Refusal> {
     let kept: String = vm.as_str().chars().take(VM_NAME_MAX - TEST_NAME.len()).collect();
     format!("{}{TEST_NAME}", kept.trim_end()).parse()

@@ -1,5 +1,5 @@
-//! The image that tells a guest its addresses: a FAT volume called `cidata`, which cloud-init's NoCloud looks for on
-//! every disk.
+//! Builds the seed image that gives a guest its addresses: a FAT volume labelled `cidata`, which cloud-init's NoCloud
+//! data source looks for on every disk.
 
 use std::io::{self, Cursor, Write};
 use std::path::Path;
@@ -10,10 +10,10 @@ use landfall_proto::Refusal;
 use crate::decide::failover::seed::{LABEL, Seed};
 use landfall_replica::image::durable::{self, fault};
 
-/// The image's size: room for the longest configuration of all adapters many times over.
+/// Size of the image, many times the largest possible network configuration.
 const BYTES: usize = 1 << 20;
 
-/// The time of every file: the guest reads none, and the same seed gives the same image.
+/// Gives every file the same timestamp, which makes images reproducible. The guest ignores timestamps.
 #[derive(Debug)]
 struct Fixed;
 
@@ -27,7 +27,7 @@ impl TimeProvider for Fixed {
     }
 }
 
-/// Writes the image, whole or not at all.
+/// Writes the seed image atomically.
 pub(in crate::failover) fn write(path: &Path, seed: &Seed) -> Result<(), Refusal> {
     let bytes = image(seed).map_err(|error| fault("write", path, &error))?;
     durable::replace(path, &bytes)

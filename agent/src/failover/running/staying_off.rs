@@ -1,4 +1,4 @@
-//! Records whether a failed-over VM is off on purpose. Any other one starts with its host.
+//! Records whether a failed-over VM is off on purpose. All other failed-over VMs start when their host boots.
 
 use landfall_proto::id::VmId;
 use landfall_proto::model::StayChange;
@@ -12,7 +12,7 @@ use crate::decide::vms::verb::change_command;
 use crate::failover::hosts::LocalVms;
 use crate::node::Node;
 
-/// Does nothing unless `vm` is failed over, and every host knows such records.
+/// Commits whether `vm` should stay off. Does nothing unless it is failed over and all hosts support the record.
 pub(crate) async fn set_stays_off(node: &Node, vm: VmId, stays_off: bool) -> Result<(), Refusal> {
     let state = node.state();
     let is_due = state.level >= feature::FAILED_OVER_RECORDS && state.stays_off(vm) != stays_off;
@@ -21,13 +21,13 @@ pub(crate) async fn set_stays_off(node: &Node, vm: VmId, stays_off: bool) -> Res
 }
 
 impl LocalVms {
-    /// Whether `vm` runs here at this moment. The last report may be older than a stop.
+    /// Asks the VM service whether `vm` is running, because the cached report may predate a stop.
     pub(in crate::failover) async fn runs_now(&self, vm: VmId) -> Result<bool, Refusal> {
         let listed = self.node.vms.service()?.list().await?;
         Ok(listed.iter().any(|report| report.vm.id == vm && report.state == VmState::Running))
     }
 
-    /// Whether the VM of `run` is due to start in this `boot`, but has arrived off or was stopped on purpose.
+    /// Returns true if the VM should not be started in this `boot`, because it arrived off or was stopped on purpose.
     pub(super) async fn is_left_off(&self, run: &Wanted, folder: &RunFolder, boot: &str) -> Result<bool, Refusal> {
         let state = self.node.state();
         let vm = run.replica.vm.id;
@@ -38,7 +38,7 @@ impl LocalVms {
         Ok(is_meant && !run.test && !self.runs_now(vm).await?)
     }
 
-    /// Somebody has started `vm` without Landfall.
+    /// Clears the stay-off flag of a VM that was started outside Landfall.
     pub(in crate::failover) async fn record_start(&self, vm: VmId) -> Result<(), Refusal> {
         if self.runs_now(vm).await? { set_stays_off(&self.node, vm, false).await } else { Ok(()) }
     }

@@ -1,5 +1,5 @@
-//! The terms on which this site starts another site's VM: whether that site is trusted, and the definition that the VM
-//! had here if this is its home.
+//! Builds the `Terms` under which this site starts another site's VM: whether that site is trusted, which networks it
+//! may use, and the VM's archived definition if this site is its home.
 
 use landfall_proto::id::VmId;
 use landfall_proto::level::Form;
@@ -26,7 +26,7 @@ impl LocalVms {
         Ok(terms)
     }
 
-    /// Commits the definition with which `vm` has left this node, so that each node of its home can start it.
+    /// Commits the definition that `vm` had when it left this host, so that any host of its home site can start it.
     pub(in crate::failover) async fn share_definition(&self, vm: VmId) -> Result<(), Refusal> {
         let (state, own) = (self.node.state(), self.retired_here(vm).await?);
         let is_new = |own: &HomeDefinition| state.home_definition(vm).is_none_or(|known| known.left_by != own.left_by);
@@ -36,7 +36,7 @@ impl LocalVms {
         self.node.proposer.commit(Command::RetainDefinition { form: Form, vm, definition }).await.map(drop)
     }
 
-    /// What this node's VM service has set aside when `vm` last left its home.
+    /// Returns the definition that this host's VM service archived when `vm` last left its home site.
     async fn retired_here(&self, vm: VmId) -> Result<Option<HomeDefinition>, Refusal> {
         let (state, node) = (self.node.state(), self.node.name.clone());
         let path = self.node.config.vm_service.as_ref().map(|service| service.path.clone());

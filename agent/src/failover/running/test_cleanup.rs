@@ -1,6 +1,6 @@
-//! Ending test failovers that the cluster wants no more, wherever they were begun: VMs first, then their images.
+//! Cleans up test failovers that are no longer in the committed state: first their VMs, then their images.
 //!
-//! Each replica of the cluster has a folder to search for images, so a folder without a test is not searched each time.
+//! Any replica folder may hold test images, so folders found to have none are cached and skipped for a while.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -25,10 +25,10 @@ use crate::failover::{CHECK_INTERVAL, SERVICE_DEADLINE};
 use crate::node::blocking::blocking;
 use crate::node::changes::{Changed, Changes};
 
-/// How long a folder counts as free of tests. A test in a storage that was unavailable is found that much later.
+/// How long a folder is assumed to have no tests. Also delays finding a test on storage that was unavailable.
 const CLEAN_FOR: Duration = Duration::from_secs(60);
 
-/// Replicas in whose folders nothing of a test was found.
+/// A cache of the replicas whose folders had no test files.
 #[derive(Debug, Default)]
 struct Clean {
     since: Time,
@@ -36,19 +36,19 @@ struct Clean {
 }
 
 impl Clean {
-    /// Whether the folder of `vm` is due to be searched; `tested` says that a test may be there by now.
+    /// Returns true if the folder of `vm` needs scanning. `has_test` means that test files may have appeared.
     fn is_due(&self, vm: VmId, tested: bool) -> bool {
         tested || !self.vms.contains(&vm)
     }
 
-    /// Forgets expired entries.
+    /// Clears the cache if it has expired.
     fn forget(&mut self, now: Time) {
         if now.since(self.since) >= CLEAN_FOR {
             *self = Self { since: now, vms: BTreeSet::new() };
         }
     }
 
-    /// Records that the folders of `looked` have the tests `found`, by VM.
+    /// Caches the `scanned` VMs as clean, except those with tests in `found`.
     fn found(&mut self, looked: Vec<VmId>, found: &BTreeMap<VmId, Vec<PromotionId>>) {
         self.vms.extend(looked);
         self.vms.retain(|vm| !found.contains_key(vm));
@@ -60,7 +60,7 @@ impl FailedOverVms {
         vm.test.is_some_and(|test| self.settled.lock().contains(&(test.id, false)))
     }
 
-    /// Ends them, until nothing can change any more.
+    /// Cleans up finished test failovers in a loop, until the agent shuts down.
     pub(in crate::failover) async fn end_old_tests(&self) {
         let (mut changes, mut clean) = (Changes::at(&self.node, CHECK_INTERVAL), Clean::default());
         let mut last_found = BTreeMap::new();
@@ -86,7 +86,7 @@ impl FailedOverVms {
         }
     }
 
-    /// Whether this node still has files of the test failover `id`.
+    /// Returns true if this host still has files of the test failover `id`.
     pub(crate) async fn has_test_files(&self, vm: VmId, id: PromotionId) -> Result<bool, Refusal> {
         let folders = self.replicas.test_folders(&self.node.state(), |other| other == vm);
         blocking(move || Ok(folders.iter().any(|(_, folder)| has_test_files(folder, id)))).await
@@ -106,7 +106,7 @@ impl FailedOverVms {
         for (vm, tests) in found {
             let wanted = state.vm(vm).test.map(|test| test.id);
             let left: Vec<PromotionId> = tests.into_iter().filter(|left| Some(*left) != wanted).collect();
-            // The VM goes first.
+            // Delete images only after their test VM is gone.
             let runs = |id: &PromotionId| self.node.vms.vm(test_vm(*id)).is_some();
             if left.is_empty() || self.node.vms.vms().is_none() || left.iter().any(runs) {
                 continue;
@@ -119,7 +119,7 @@ impl FailedOverVms {
         }
     }
 
-    /// Whether the cluster no longer wants a test, by its current state rather than this node's possibly stale one.
+    /// Catches up with the committed state, and returns true if no test failover uses the test VM `vm`.
     async fn is_unwanted(&self, vm: VmId) -> Result<bool, Refusal> {
         self.node.proposer.commit(Command::Probe).await?;
         Ok(!self.node.state().failovers().filter_map(|vm| vm.test).any(|test| test_vm(test.id) == vm))
@@ -153,8 +153,8 @@ impl FailedOverVms {
     }
 }
 
-/// The tests that have files in the `folders` of replicas, by VM. A failed deletion leaves a folder whose name no longer
-/// identifies a test, so the tests that were found `earlier` are checked too.
+/// Returns the tests that have files in the replica `folders`, by VM. A failed deletion leaves a folder whose name no
+/// longer identifies its test, so the tests found `earlier` are checked too.
 fn with_tests(
     folders: &[(VmId, PathBuf)],
     earlier: &BTreeMap<VmId, Vec<PromotionId>>,

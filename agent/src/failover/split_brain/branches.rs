@@ -1,4 +1,4 @@
-//! The branches that are kept on this node: removing one, exporting one, and starting from one.
+//! Extends `Replicas` to delete, export and start from *branches*: saved versions of a VM's disks on this host.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -26,7 +26,7 @@ impl Replicas {
         blocking(move || Ok(folders.iter().flat_map(|folder| described(folder)).find(|branch| branch.id == id))).await
     }
 
-    /// A branch that no VM may be writing, with the replica that it belongs to.
+    /// Returns a branch with its replica. Fails if a VM uses the branch's files, and so might be writing them.
     async fn branch_at_rest(&self, vm: VmId, id: PromotionId) -> Result<(Branch, Replica, Host), Refusal> {
         let branch = self.branch(vm, id).await?.ok_or_else(|| Refusal::not_found("branch", &id.to_string()))?;
         let replica = self.history(vm).await?;
@@ -53,15 +53,15 @@ impl Replicas {
         Ok(files.iter().map(|file| file.to_string_lossy().into_owned()).collect())
     }
 
-    /// Has the test or failover `run`, which is about to be committed, begin with the disks of the branch `id`.
+    /// Prepares the test or failover `run`, which is about to be committed, to start from the disks of the branch `id`.
     pub async fn begin_from(&self, vm: VmId, id: PromotionId, run: PromotionId) -> Result<(), Refusal> {
         let (branch, replica, host) = self.branch_at_rest(vm, id).await?;
         let store = self.store(&replica).await?.lock_owned().await;
         blocking(move || store.begin_from(run, &branch, host.own_disks)).await
     }
 
-    /// Removes a branch of a VM from any storage location, at an operator's request; returns whether this node had it.
-    /// With `look`, nothing is removed.
+    /// Deletes a branch from any storage location at an operator's request. Returns true if this host had the branch.
+    /// With `dry_run`, nothing is deleted.
     pub async fn drop_branch(&self, vm: VmId, id: PromotionId, look: bool) -> Result<bool, Refusal> {
         let Some(branch) = self.branch(vm, id).await? else { return Ok(false) };
         if look {

@@ -1,9 +1,11 @@
-//! Two branches of one VM: each cluster notifies the other, and what was decided is carried out.
+//! Detects split brain after an unplanned failover, and applies the operator's resolution.
 //!
-//! The cluster that runs the branch notifies the VM's own cluster while the branch exists, and the latter asks if its
-//! change sets are refused. Once it knows, it stops sending and locks the VM at every node (`locks`); a running VM
-//! continues. An operator decides. If the other branch is kept, the VM is stopped here and the right given up. If this
-//! one is kept, the other cluster drops its own first, and replication resumes after a comparison.
+//! The recovery site keeps notifying the primary site of its *branch*, the diverged version of the VM. The primary site
+//! also asks when its change sets are rejected. Once it knows, it stops replicating and locks the VM on every host
+//! (`locks`), but leaves a running VM alone.
+//!
+//! If the operator keeps the recovery site's version, the primary site stops its VM and gives up the right to run it.
+//! Otherwise the recovery site ends its failover first, and replication resumes after a resync.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -25,14 +27,15 @@ use crate::decide::vms::verb::command_of;
 use crate::failover::Failover;
 use crate::node::{Node, peers, question};
 
-/// How often the other cluster is notified of a branch, or asked about one.
+/// How often the other site is notified of a branch, or asked about one.
 const TELL_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The VMs about which a notice or a question is under way.
+/// The VMs for which a branch notification or query is in flight.
 pub(in crate::failover) type Telling = Arc<Mutex<BTreeSet<VmId>>>;
 
 impl Failover {
-    /// Announces the branches that run here, and asks about those of the other site. That takes no VM's turn.
+    /// Announces the branches that run here, and asks about those at the other site. Does not occupy any VM's task
+    /// slot.
     pub(in crate::failover) fn exchange_branches(&self, state: &State) {
         for (vm, promotion) in state.failovers().filter_map(|vm| Some((vm.id, vm.promotion?))) {
             let mine = promotion.holder == self.node.me && stands(promotion) && !planted::is(Bug::BranchNotAnnounced);
@@ -60,13 +63,13 @@ impl Failover {
         }
     }
 
-    /// Whether the other cluster refuses what this node sends because the replica is failed over.
+    /// Returns true if the other site rejects the change sets of `vm` because it has failed the VM over.
     fn is_refused(&self, vm: VmId) -> bool {
         let fault = self.senders.figures(vm).and_then(|figures| figures.fault);
         fault.as_ref().and_then(Code::of) == Some(Code::FailedOver) && !planted::is(Bug::BranchNotAnnounced)
     }
 
-    /// Notifies the other cluster once, unless the branch ends first: a late notice would be false.
+    /// Sends one notification to the other site. Aborts if the branch ends first, because a late notice would be wrong.
     async fn tell_branch(&self, vm: VmId, promotion: Promotion) {
         let free = NoticeGuard { this: self.clone(), vm };
         let (state, mut states) = (self.node.state(), self.node.consensus.watch_state());
@@ -86,7 +89,7 @@ impl Failover {
                 _ = states.wait_for(is_over) => {}
             }
         }
-        // A run that an operator has just asked for starts first.
+        // Ask about a takeover only once the VM is up, so that a failover that was just requested starts first.
         let is_up = self
             .failed_over
             .wanted_failover(&state, &state.vm(vm))
@@ -111,7 +114,8 @@ impl Failover {
         Ok(())
     }
 
-    /// Carries out here what was decided about a branch at the other cluster.
+    /// Applies the operator's resolution of a split brain at the primary site, or polls the other site until there is
+    /// one.
     pub(in crate::failover) async fn apply_resolution(&self, vm: VmId, rival: Rival) -> Result<(), Refusal> {
         if self.node.state().is_locked(vm) {
             self.local.lock(vm, true).await?;
@@ -135,7 +139,7 @@ impl Failover {
         let peer = state.peers.get(&rival.from).ok_or_else(|| Refusal::not_found("peer", rival.from.as_str()))?;
         let answer = peers::first_answer(&self.node, peer, &question::abandon(vm, rival.id, look)).await?;
         if answer.as_ref().is_err_and(|refusal| refusal.code == ONLY_FROM_AWAY) && state.level >= feature::HISTORY {
-            // Otherwise this choice would stand for good, and bar the way home.
+            // Reopen the decision. Otherwise it would remain forever and block a failback.
             self.node.proposer.commit(command_of(vm, HistoryStep::Reopen(rival.id))).await?;
         }
         match answer? {
@@ -153,12 +157,13 @@ impl Failover {
     }
 }
 
-/// Commits a step that the other site asks for, unless that site is suspect and the step would end the VM here.
+/// Commits a step that the other site requested. Fails if that site is marked suspect and the step would end the VM
+/// here.
 pub(crate) async fn obey(node: &Node, vm: VmId, step: FailoverStep) -> Result<(), Refusal> {
     let command = match node.state().level >= feature::HISTORY {
         true => command_of(vm, HistoryStep::Obey(Box::new(step))),
         false => {
-            // The probe brings this node's state up to date: the older members cannot check this when they apply it.
+            // Catch up and check locally, because older hosts cannot run this check when they apply the step.
             node.proposer.commit(Command::Probe).await?;
             node.state().check_obeyed(vm, &step)?;
             Command::Failover { vm, step: Box::new(step) }
@@ -167,7 +172,7 @@ pub(crate) async fn obey(node: &Node, vm: VmId, step: FailoverStep) -> Result<()
     node.proposer.commit(command).await.map(drop)
 }
 
-/// Whether the branch is there and nobody has decided that it ends.
+/// Returns true if `promotion` created a branch (it had no handover) and is not being ended.
 pub(crate) fn stands(promotion: &Promotion) -> bool {
     promotion.order.is_none() && !promotion.state.is_over()
 }

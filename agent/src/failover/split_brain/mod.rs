@@ -1,4 +1,10 @@
-//! A VM of which both sites have a version, or may have: notifying the other site, and carrying out the choice.
+//! Handles split brain, in which two sites have, or may have, diverged versions of a VM.
+//!
+//! - `divergence` notifies the other site and applies the operator's resolution;
+//! - `old_copies` notifies former sites that still have an old copy of the VM;
+//! - `rights` determines which site may run a VM after `cluster recover`;
+//! - `takeover` detects that the home site started a VM during an interrupted failback;
+//! - `branches` manages the saved versions.
 
 pub mod branches;
 pub(crate) mod divergence;

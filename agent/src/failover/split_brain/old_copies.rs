@@ -14,23 +14,24 @@ use tokio::time::Instant;
 use crate::node::workers::Wake;
 use crate::node::{Node, peers, question};
 
-/// How often a silent site is tried.
+/// How often an unreachable site is retried.
 const TRY_INTERVAL: Duration = Duration::from_secs(3);
 /// How often a site that has answered is notified again: it may have been restored from a backup.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(600);
-/// The same where the VM runs: a lost site that returns says so too, until it has learned better.
+/// How often the site that runs the VM repeats its notice. Shorter, because a lost site that returns also claims the VM
+/// until it learns otherwise.
 const CLAIM_INTERVAL: Duration = Duration::from_secs(30);
 
-/// What one site is told about its old copy of one VM.
+/// A notification to one site about its old copy of one VM.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Notice {
     vm: VmId,
     site: Fqdn,
-    /// Whether the VM runs at this site. Sites that only know of the old copy notify its site too.
+    /// Whether the VM runs at this site. Sites that merely know of the old copy send notices too.
     runs_here: bool,
 }
 
-/// The old copies at paired sites that do not know of their failover by themselves.
+/// Returns a notice for each old copy at a paired site that may not know of the failover, because it was unplanned.
 fn due(state: &State) -> impl Iterator<Item = (Notice, &OldCopy)> {
     let all = state.old_copies().filter(|(_, old)| old.back.branch && state.peers.contains(&old.site));
     all.map(|(vm, old)| {
@@ -39,7 +40,7 @@ fn due(state: &State) -> impl Iterator<Item = (Notice, &OldCopy)> {
     })
 }
 
-/// Has the owner send the notices.
+/// Starts the worker that sends the notices while this host is the leader.
 pub(in crate::failover) fn start(node: &Node) {
     let wake = Wake::after(TRY_INTERVAL).while_owner().only_if(|state| due(state).next().is_some());
     node.start_worker("old-copies", wake, node, |node, answered| Box::pin(notify(node, answered)));
@@ -53,7 +54,7 @@ async fn notify(node: &Node, answered: &mut BTreeMap<Notice, Instant>) {
     answered.extend(done.into_iter().map(|notice| (notice, Instant::now())));
 }
 
-/// Returns those of `all` for which `peer` has given an answer that lasts.
+/// Sends `peer` its share of `notices`, and returns those that got a definitive response.
 async fn notify_site(node: &Node, peer: &Peer, all: &[(Notice, &OldCopy)]) -> Vec<Notice> {
     let mut done = Vec::new();
     for (notice, old) in all.iter().filter(|(notice, _)| notice.site == peer.list.cap) {
@@ -66,14 +67,14 @@ async fn notify_site(node: &Node, peer: &Peer, all: &[(Notice, &OldCopy)]) -> Ve
     done
 }
 
-/// The outer error says that `peer` has not answered.
+/// Sends one notice. The outer error means that `peer` did not respond.
 async fn tell(node: &Node, peer: &Peer, notice: &Notice, old: &OldCopy) -> Result<Result<(), Refusal>, Refusal> {
     let branch = question::branch(notice.vm, old.back.id, old.parent, old.back.point);
     let answer = peers::first_answer(node, peer, &branch).await?;
     if answer.is_err() || !notice.runs_here {
         return Ok(answer);
     }
-    // By this question the other site knows which of the sites that notify it has the VM.
+    // This dry-run reversal tells the other site which of the notifying sites has the VM.
     let way_back = question::reverse(notice.vm, old.back, old.parent, true);
     Ok(peers::first_answer(node, peer, &way_back).await?.map(drop))
 }

@@ -1,8 +1,8 @@
-//! After `cluster recover`: asking the other clusters where the right to run each VM is, and answering those that ask.
+//! Determines which site has the right to run each VM after `cluster recover`, and answers other sites that ask.
 //!
-//! The owner asks while a right is unknown, or the other cluster has not learned of an operator's decision. The
-//! answering cluster commits its answer, so the answer is no older than the question. It also closes the releases of
-//! earlier incarnations.
+//! The leader keeps asking while a right is unknown, or until the other site has learned of an operator's decision. The
+//! responding site commits its answer, so the answer is never older than the question. That commit also closes the
+//! handovers of the asking site's earlier incarnations.
 
 use std::time::Duration;
 
@@ -22,19 +22,19 @@ use crate::failover::Failover;
 use crate::node::workers::Wake;
 use crate::node::{Node, peers, question};
 
-/// How often the other cluster is asked: each time it commits an entry.
+/// How often the other site is queried. Each query costs that site a commit.
 const ASK_INTERVAL: Duration = Duration::from_secs(3);
 
-/// How long one round may ask before it begins anew: a cluster that is gone costs its deadline for every VM.
+/// Time limit for one pass over the VMs, after which the next pass starts from fresh state. Each query may time out.
 const ROUND_DEADLINE: Duration = Duration::from_secs(30);
 
-/// Has the owner ask about every right that is unknown.
+/// Starts the worker that resolves unknown rights while this host is the leader.
 pub fn start(node: &Node) {
     let wake = Wake::every(ASK_INTERVAL).while_owner().only_if(|state| unsettled(state).next().is_some());
     node.start_worker("unknown-rights", wake, node, |node, ()| Box::pin(reconcile(node)));
 }
 
-/// The VMs whose right is unknown, and those that this site has taken over without knowing whether the other site has them too.
+/// Returns the VMs whose right to run is unknown, and those taken over here that the other site may also be running.
 fn unsettled(state: &State) -> impl Iterator<Item = VmRecord<'_>> {
     let taken_over =
         takeovers(state).map(|vm| state.vm(vm)).filter(|vm| vm.unknown_right.is_none() && vm.rival.is_none());
@@ -74,7 +74,7 @@ async fn reconcile_one(node: &Node, state: &State, vm: VmId, mark: Option<&Unkno
     Ok(())
 }
 
-/// What the other cluster of a VM has committed about the right to run it.
+/// Asks the VM's other site what it has committed about the right to run the VM.
 pub async fn ask(node: &Node, state: &State, vm: VmId, contested: bool) -> Result<Right, Refusal> {
     let to = state.vm(vm).peer().cloned().ok_or_else(|| Refusal::not_found("vm", &vm.to_string()))?;
     let peer = state.peers.get(&to).ok_or_else(|| Refusal::not_found("peer", to.as_str()))?;
@@ -82,7 +82,7 @@ pub async fn ask(node: &Node, state: &State, vm: VmId, contested: bool) -> Resul
     peers::first_answer(node, peer, &question::rights(vm, before, contested)).await?
 }
 
-/// Answers `from`, as its certificate proved it, whose present incarnation began at `before`.
+/// Handles a query from the authenticated site `from`, whose current incarnation began at the log position `before`.
 pub async fn answer(node: &Node, from: &Fqdn, vm: VmId, before: Position, contested: bool) -> ControlAnswer {
     let step = FailoverStep::Account { before, from: from.clone(), contested };
     match node.proposer.commit(Command::Failover { vm, step: Box::new(step) }).await {

@@ -1,4 +1,5 @@
-//! The site of a failed-over VM asks the VM's home whether it has taken the VM over. See `store/src/state/takeover.rs`.
+//! Detects a *takeover*: the home site has started a VM during its failback, because the recovery site was unreachable.
+//! See `store/src/state/takeover.rs`.
 
 use landfall_proto::id::{Fqdn, UnixMillis, VmId};
 use landfall_proto::level::Form;
@@ -10,7 +11,7 @@ use landfall_store::internal::{may_be_taken_over, takeover_at_home, takeover_her
 
 use crate::node::{Node, confirm, peers, question};
 
-/// Asks home, and commits its answer if that is new. An unreachable home changes nothing.
+/// Asks the home site whether it took `vm` over, and commits any change. Does nothing if that site is unreachable.
 pub(in crate::failover) async fn ask_home(node: &Node, vm: VmId) -> Result<(), Refusal> {
     let state = node.state();
     let home = state.vm(vm).peer().filter(|home| state.level_with(home) >= feature::TAKEOVERS);
@@ -24,13 +25,14 @@ pub(in crate::failover) async fn ask_home(node: &Node, vm: VmId) -> Result<(), R
     }
 }
 
-/// Commits that home took `vm` over `at` that time, or that this no longer counts.
+/// Commits the time `at` which the home site took `vm` over. `None` clears the takeover.
 pub(crate) async fn record(node: &Node, state: &State, vm: VmId, at: Option<UnixMillis>) -> Result<(), Refusal> {
     let Some(run) = state.running(vm) else { return Ok(()) };
     node.proposer.commit(Command::Site(Form, Box::new(SiteChange::TakenOver(Form, vm, run.id, at)))).await.map(drop)
 }
 
-/// Answers the site `from`. If the takeover `is_known` there, a denial lifts its bar, and so must not come from an outdated state.
+/// Handles a takeover query from the site `from`. If the takeover `is_known` there, a denial unlocks the VM, so this
+/// host first catches up with the committed state.
 pub(crate) async fn answer(node: &Node, from: &Fqdn, vm: VmId, is_known: bool) -> Result<SiteAnswer, Refusal> {
     if is_known && takeover_here(&node.state(), vm).is_none() {
         confirm::catch_up(node).await?;

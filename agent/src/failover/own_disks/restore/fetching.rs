@@ -1,4 +1,5 @@
-//! Brings the differences of a restore into a log on this node. After a broken line it goes on where it was.
+//! Fetches the changed blocks of a legacy restore (below level 8) into the staging log. Resumes after a lost
+//! connection.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -34,22 +35,23 @@ use crate::failover::own_disks::restore::Restores;
 use crate::node::answers::mismatched;
 use crate::node::blocking::blocking;
 
-/// How long the holder may send nothing: it first reads the hashes of both points.
+/// Timeout for one frame from the replica host, which first has to read the hashes of both recovery points.
 const STALL: Duration = Duration::from_secs(300);
-/// Extents between the line and the log, 1 MiB at most.
+/// Maximum number of extents queued between the connection and the log (up to 1 MiB).
 const EXTENTS_AHEAD: usize = 16;
 
-/// A log that is not complete.
+/// A staging log that is still being written.
 struct OpenLog {
     path: PathBuf,
     writer: ChangeSetWriter,
     order: Order,
-    /// That of a part, whose size is known. Any other log reserves its room as it grows.
+    /// The disk space reserved for a part (batch), whose size is known. Other logs reserve space as they grow.
     _room: Option<Reservation>,
 }
 
 impl OpenLog {
-    /// The log at `path`; `None` if it is complete. That of a part begins anew, where the images are written. Blocks.
+    /// Opens the log at `path`, or returns `None` if it is complete. With `parts`, always starts a new log at the
+    /// position up to which the images are written. Performs blocking I/O.
     fn open(path: &Path, parts: Option<&Parts>) -> Result<Option<Self>, Refusal> {
         let mut order = Order::default();
         if let Some(Parts { bytes, written, .. }) = parts {
@@ -73,7 +75,7 @@ impl OpenLog {
 }
 
 impl Restores {
-    /// Completes the log that `prepared` needs next. If that is a part, returns where the next one begins.
+    /// Fetches the next log that `prepared` needs. For a part (batch), returns the position where the next part starts.
     pub(super) async fn fetch(&self, vm: VmId, prepared: &Prepared) -> Result<Option<FetchPlace>, Refusal> {
         let state = self.node.state();
         let primary = state.primaries.get(&vm).ok_or_else(has_ended)?;
@@ -102,7 +104,7 @@ impl Restores {
         let this = self.clone();
         let own = prepared.clone();
         let writing = blocking(move || this.fill_log(vm, log, &own, frames));
-        // Half written images need their parts also if the run is lost.
+        // Half-written images need their remaining data even if the restore is gone from the committed state.
         let is_wanted = |state: &State| {
             state.site.restore_of(vm).is_some_and(|(_, run, _)| run.token == prepared.token)
                 || state.site.half_restored.contains(&vm)
@@ -113,7 +115,7 @@ impl Restores {
         received.map(|()| next)
     }
 
-    /// Logs the `frames` until the last one, or until a part is full. Blocks.
+    /// Appends `frames` to the log until the stream ends or the part is full. Performs blocking I/O.
     fn fill_log(
         &self,
         vm: VmId,
@@ -126,7 +128,7 @@ impl Restores {
         let mut left_bytes = prepared.parts.as_ref().map_or(u64::MAX, |parts| parts.bytes);
         let mut is_first = true;
         let next = loop {
-            // The receiver says why the frames have ended.
+            // The receiving task reports why the stream ended early.
             let Some(frame) = wait(frames.recv()) else { return writer.flush().map(|()| None) };
             match unpacker.whole(frame)? {
                 DataRequest::Extent(extent) if logged_bytes(&extent) > left_bytes => break Some(order.place()),
@@ -135,7 +137,8 @@ impl Restores {
                     order.check(&extent)?;
                     writer.append(&extent)?;
                     left_bytes -= logged_bytes(&extent);
-                    // A percent of a large disk takes hours. A part's own trouble may come after its extents.
+                    // Clear the last error now, since one percent of a large disk can take hours. Not for a part, which
+                    // may fail again after its extents have arrived.
                     if std::mem::take(&mut is_first) && prepared.parts.is_none() {
                         self.tasks.fault(vm, Task::Restore, None);
                     }
@@ -151,7 +154,7 @@ impl Restores {
         writer.seal(None).map(|()| next).map_err(|why| if writer.lacks().is_some() { self.no_room(&path) } else { why })
     }
 
-    /// Of this class the restore ends immediately, because each try would fetch everything again.
+    /// Returns the error for a log that does not fit. Not retryable, because each attempt would fetch everything again.
     fn no_room(&self, log: &Path) -> Refusal {
         let message = format!(
             "{} does not have enough disk space in {} to stage the data for the restore",
@@ -161,7 +164,7 @@ impl Restores {
         Refusal::new(Class::Refused, codes::NO_ROOM, message).remedy(log_room::REMEDY)
     }
 
-    /// Passes the holder's frames on, up to their end.
+    /// Requests the changed blocks from the replica host, and forwards its frames to `to` until the stream ends.
     async fn receive(
         &self,
         primary: &Primary,
@@ -169,7 +172,7 @@ impl Restores {
         hello: Hello,
         to: mpsc::Sender<DataRequest>,
     ) -> Result<(), Refusal> {
-        // Another node may hold the replica by now, and lacks a point that was made of a tick.
+        // The replica may have moved to another host, which lacks a recovery point that was built from a rewind point.
         self.make_point_there(primary, Some(target)).await?;
         let mut session = self.disks.open_at_holder(primary).await?;
         let most = Alpn::Data.frame_max();

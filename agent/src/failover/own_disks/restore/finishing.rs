@@ -1,4 +1,4 @@
-//! The end of a restore: the VM gets its new images, and replication continues from the restored state.
+//! The last steps of a restore: attaches any new images to the VM, and resumes replication from the restored state.
 
 use landfall_proto::Refusal;
 use landfall_proto::internal::RestoreRequest;
@@ -15,7 +15,7 @@ use crate::send::source::marks;
 use crate::send::spool::record::PointContent;
 
 impl Restores {
-    /// The images are written. The VM stays barred meanwhile, so this can be repeated after a crash.
+    /// Completes a restore whose images are written. The VM stays locked, so this can be repeated after a crash.
     pub(super) async fn finish_restore(&self, job: &Job) -> Result<(), Refusal> {
         let vm = job.vm;
         let images = job
@@ -38,7 +38,7 @@ impl Restores {
         self.restart_sender(job, &primary).await
     }
 
-    /// Drops what the sender has queued, which would bring the replaced state back, and has it begin at the target.
+    /// Resets the sender to the restore's target. Drops its queued changes, which would bring back the replaced state.
     async fn restart_sender(&self, job: &Job, primary: &Primary) -> Result<(), Refusal> {
         let target = job.record.target;
         let tip = Tip { sequence: target.sequence, root: target.root };
@@ -53,7 +53,7 @@ impl Restores {
         if job.record.relisted.is_none() {
             return Ok(());
         }
-        // The VM needs neither step. Without them the sender compares the disks, and sends what differs.
+        // Both steps are optimizations. If they fail, the sender resyncs the disks.
         let relisting = timeout(2 * PEER_DEADLINE, rewind::tell(&self.node, primary, RestoreRequest::Relist(target)));
         let tracking = async {
             self.node.vms.service()?.forget_marks(job.vm).await?;
@@ -66,7 +66,7 @@ impl Restores {
         Ok(())
     }
 
-    /// Waits for the first point of the restored VM. Every copy of the replica has followed by then, so the pin can end.
+    /// Waits for the restored VM's first recovery point, then unpins the target, which no replica copy needs any more.
     pub(super) async fn protect_restored(&self, restore: &Restore) -> Result<(), Refusal> {
         let is_paused = restore.choices.no_undo && self.senders.refuse_paused(restore.vm()).is_err();
         if !is_paused {

@@ -1,4 +1,5 @@
-//! The images of a restore: barring and writing them, and the record that outlasts a crash.
+//! Recovers interrupted restores and cleans up after finished ones. Also holds the persistent record of a legacy
+//! restore (below level 8), and checks and writes its images.
 
 use std::path::Path;
 
@@ -29,50 +30,51 @@ use crate::node::half_written::{WRITING, folder_of, half_written, is_half_writte
 
 const RECORD: &str = "restore.json";
 
-/// What a restore is to write, once its VM is off.
+/// The persistent plan of a legacy restore: what to write once the VM is off.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Prepared {
     pub(super) token: PromotionId,
-    /// The point that undoes it.
+    /// The undo point, which holds the VM's state before the restore.
     pub(super) from: PointName,
     pub(super) to: PointName,
     pub(super) disks: Vec<RestoredDisk>,
-    /// What is said of the disks that it does not set back.
+    /// Notes about the disks that are not restored.
     #[serde(default)]
     pub(super) left_alone: Vec<String>,
-    /// The point from which its log was fetched while the VM ran. A late log then leads from `from` back to that point.
+    /// The recovery point against which the log was prefetched while the VM ran. A second, *late* log then leads from
+    /// `from` back to this point.
     #[serde(default)]
     pub(super) ahead: Option<PointName>,
-    /// How far it is, if it writes in place.
+    /// The progress of an in-place restore.
     #[serde(default)]
     pub(super) parts: Option<Parts>,
 }
 
 impl Prepared {
-    /// The same on top of the log of `earlier`, if that has the same images in their full sizes.
+    /// Returns this plan adapted to reuse the log of `earlier`, or `None` if an image has been replaced or has grown.
     pub(super) fn after(&self, earlier: &Self) -> Option<Self> {
         let mut others = self.disks.clone();
         let mut disks = Vec::new();
         for logged in &earlier.disks {
             disks.push(others.extract_if(.., |disk| disk.image == logged.image && disk.to == logged.to).next()?);
         }
-        // Those that the guest has changed only since then.
+        // Append the disks that the guest changed only after the prefetch.
         disks.extend(others);
         (0..).zip(&mut disks).for_each(|(number, disk)| disk.number = number);
         Some(Self { disks, ahead: earlier.ahead, ..self.clone() }).filter(|after| !after.has_grown_disk())
     }
 
-    /// The same with a part that takes nothing. Fetching that shows whether the other site would serve real ones.
+    /// Returns this plan with an empty part (batch). Fetching it tests whether the other site would serve real parts.
     pub(super) fn with_empty_part(self) -> Self {
         Self { ahead: None, parts: Some(Parts::default()), ..self }
     }
 
-    /// Whether a disk is larger than it was at the point. A late log would then reach beyond what is restored.
+    /// Returns true if a disk has grown since the target point. A late log would then extend past the restored range.
     pub(super) fn has_grown_disk(&self) -> bool {
         self.disks.iter().any(|disk| disk.bytes != disk.image.bytes)
     }
 
-    /// How far into all disks `offset` of one is.
+    /// Converts `offset` within `disk` to a percentage of the total size of all disks.
     pub(super) fn percent(&self, disk: u16, offset: u64) -> u8 {
         let bytes = |count: usize| self.disks.iter().take(count).map(|disk| disk.bytes).sum::<u64>();
         ((bytes(disk.into()) + offset) * 100 / bytes(usize::MAX).max(1)) as u8
@@ -83,13 +85,14 @@ pub(super) fn images_of(disks: &[RestoredDisk]) -> Vec<Image> {
     disks.iter().map(|disk| disk.image.clone()).collect()
 }
 
-/// Blocks.
+/// Atomically writes `prepared` to the record file in `folder`. Performs blocking I/O.
 fn write_record(folder: &Path, prepared: &Prepared) -> Result<(), Refusal> {
     let bytes = serde_json::to_vec(prepared).map_err(|error| fault("write", folder, &error.into()))?;
     durable::replace(&folder.join(RECORD), &bytes)
 }
 
-/// The log goes first, and durably: the next restore would take it for its own. Blocks.
+/// Deletes a restore's files. The log is deleted first and durably, so that the next restore cannot mistake it for its
+/// own. Performs blocking I/O.
 pub(super) fn remove_restore(folder: &Path, log: &Path) -> Result<(), Refusal> {
     if log.exists() {
         durable::remove(&late_log(log))?;
@@ -100,7 +103,7 @@ pub(super) fn remove_restore(folder: &Path, log: &Path) -> Result<(), Refusal> {
 }
 
 impl Restores {
-    /// Keeps every VM of the site from starting with the images, and opens them. Refused if anything but `vm` uses one.
+    /// Blocks all VMs of the site from starting with the images, and opens them. Fails if anything but `vm` uses one.
     async fn take_images(&self, vm: VmId, prepared: &Prepared) -> Result<(Uses, Volumes), Refusal> {
         let mut terms = Terms::default();
         terms.in_place = true;
@@ -114,7 +117,7 @@ impl Restores {
             .await
     }
 
-    /// All that must hold before the first write.
+    /// Checks all preconditions of the first write, and reserves the disk space for it.
     pub(super) async fn check_images(&self, restore: &Restore, prepared: &Prepared) -> Result<(), Refusal> {
         let vm = restore.vm();
         let report = self.local.stopped(vm).await?;
@@ -127,7 +130,7 @@ impl Restores {
             .remedy("repeat the restore"));
         }
         let (_, volumes) = self.take_images(vm, prepared).await?;
-        // It may have been saved instead of shut down. Its memory would be resumed on the older disks.
+        // The VM may have been saved instead of shut down, and would resume its memory on the restored disks.
         self.local.obstacle_to_stop(&restore.primary.vm).await?.map_or(Ok(()), Err)?;
         if prepared.parts.is_some() {
             return self.prepare_part(vm, prepared.clone(), &volumes).await.map(drop);
@@ -158,7 +161,7 @@ impl Restores {
         Ok(())
     }
 
-    /// Writes what is `prepared`.
+    /// Marks the images as half written, applies `prepared`, and clears the marker.
     pub(super) async fn write_images(&self, vm: VmId, prepared: Prepared) -> Result<(), Refusal> {
         let (uses, volumes) = self.take_images(vm, &prepared).await?;
         let token = prepared.token;
@@ -171,7 +174,7 @@ impl Restores {
         self.end_writing(vm, token).await
     }
 
-    /// Tells the guest that the restore `token` has set it back, and records that the images are whole.
+    /// Signals the restore to the guest through a new VM generation ID, and clears the half-written marker.
     pub(super) async fn end_writing(&self, vm: VmId, token: PromotionId) -> Result<(), Refusal> {
         let generation = uuid::Builder::from_random_bytes(token.0.to_be_bytes()).into_uuid();
         let service = self.node.vms.service()?;
@@ -201,15 +204,17 @@ impl Restores {
         [RECORD, PLAN].iter().any(|name| folder_of(&self.node, vm).join(name).exists())
     }
 
-    /// Whether this node has the record of a restore of `vm` that still holds. Once the cluster has lifted the bar, as by
-    /// `vm unbar` while this node was away, the VM may have written its images since.
+    /// Returns true if this host has a valid record of a restore of `vm`. The record is invalid once the site has
+    /// lifted the start block, as `vm unbar` can while this host is down, because the VM may have written its images
+    /// since.
     pub(in crate::failover) fn can_complete_restore(&self, vm: VmId) -> bool {
         let state = self.node.state();
         let is_barred = state.level < feature::HALF_RESTORED || state.site.half_restored.contains(&vm);
         is_barred && self.has_record(vm)
     }
 
-    /// Makes the images of a restore whole whose run is lost, as after `cluster recover`. They have no way but forward.
+    /// Finishes a restore that is gone from the committed state, for example after `cluster recover`. Half-written
+    /// images cannot be rolled back.
     pub(in crate::failover) async fn complete_restore(&self, vm: VmId) -> Result<(), Refusal> {
         self.node.proposer.commit(Command::Probe).await?;
         let state = self.node.state();
@@ -233,13 +238,13 @@ impl Restores {
         self.clear_restore(vm).await
     }
 
-    /// Forgets a restore of `vm` whose half written images an operator gives up.
+    /// Clears the half-written marker of `vm`, because an operator has abandoned its restore.
     pub(crate) async fn give_restore_up(&self, vm: VmId) -> Result<(), Refusal> {
         let folder = folder_of(&self.node, vm);
         blocking(move || durable::remove(&folder.join(WRITING))).await
     }
 
-    /// Begins the record anew, without the differences of an earlier try.
+    /// Writes a new record, and deletes the log of any earlier attempt.
     pub(super) async fn save_prepared(&self, vm: VmId, prepared: Prepared) -> Result<(), Refusal> {
         let folder = folder_of(&self.node, vm);
         let this = self.clone();
@@ -278,22 +283,23 @@ impl Restores {
         Err(fault("read", &file, &std::io::Error::other("the file belongs to another restore")))
     }
 
-    /// Whether a restore has ended before it locked `vm`. Unlocking the VM once more removes its log.
+    /// Returns true if a restore ended before it locked `vm` and left files behind. Unlocking the VM again deletes
+    /// them.
     pub(in crate::failover) fn has_log_left(&self, state: &State, vm: VmId) -> bool {
         let is_over = state.site.restore_of(vm).is_none() && !state.site.is_being_restored(vm);
         is_over && state.primaries.contains(&vm) && self.has_record(vm)
     }
 
-    /// Lifts the bars of a restore and removes its files, before `vm` is unlocked: that starts it.
+    /// Releases a restore's images and deletes its files. Must run before `vm` is unlocked, which can start it.
     pub(in crate::failover) async fn clear_restore(&self, vm: VmId) -> Result<(), Refusal> {
         let folder = folder_of(&self.node, vm);
         let state = self.node.state();
-        // An agent that has just started unlocks the VM, whose differences are being logged.
+        // A restarted agent unlocks the VM even while a restore is prefetching. Keep that restore's log.
         let is_logging = state.site.restore_of(vm).is_some_and(|(.., row)| row.progress.step == RunStep::Waiting);
         if !folder.exists() || is_logging {
             return Ok(());
         }
-        // The old disks of a VM that has left are barred by other means.
+        // If the VM has left this site, its old disks are blocked by other means.
         if is_half_written(&self.node, vm) && !state.replicas.contains(&vm) {
             return Err(half_written(vm));
         }

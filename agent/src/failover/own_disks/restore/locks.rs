@@ -1,4 +1,5 @@
-//! Lifts the bar on a VM. That happens only here, because a restore may have left its images half written.
+//! Reconciles a VM's start lock with the committed state. This is part of `Restores` because a restore may have left
+//! the images half written, and must be completed or cleaned up before the VM is unlocked.
 
 use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
@@ -21,7 +22,7 @@ impl Restores {
         self.set_lock(vm, stays_half_written || is_barred(&state, vm, self.node.me)).await
     }
 
-    /// Notifies the VM service. Only ever called by the one task that works on the VM.
+    /// Locks or unlocks `vm`, cleaning up any restore before unlocking. Must be called from the VM's current task.
     pub(in crate::failover) async fn set_lock(&self, vm: VmId, locked: bool) -> Result<(), Refusal> {
         if !locked {
             self.clear_restore(vm).await?;

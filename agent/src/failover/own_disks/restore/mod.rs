@@ -1,14 +1,15 @@
-//! A restore at the node that has the VM. Each step ends in a commit, and is done again from its beginning after a crash.
+//! `Restores` carries out `vm restore` on the VM's host. Each step ends in a commit, and restarts from its beginning
+//! after a crash.
 //!
-//! | step | what this node does |
+//! | step | what this host does |
 //! |---|---|
-//! | `Preparing` | has the other site make the point, and logs the differences while the VM runs |
-//! | `Stopping` | shuts the VM down, and has its last state kept as the point that undoes the restore |
-//! | `Fetching` | fetches what the log still lacks, bars the images, and checks both against each other |
-//! | `Writing` | writes them; the other site is needed for that only if they come in parts |
-//! | `Starting`, `Sending` | starts the VM, and sends its first point |
+//! | `Preparing` | asks the other site to build the target point, and stages the changes while the VM runs |
+//! | `Stopping` | shuts the VM down, and saves its final state as the *undo point* |
+//! | `Fetching` | stages the remaining changes, reserves the images, and verifies the staging log against them |
+//! | `Writing` | writes the images; needs the other site only if the data comes in parts (batches) |
+//! | `Starting`, `Sending` | starts the VM, and sends its first recovery point |
 //!
-//! It fetches and writes as a failback does, through `HomeDisks`. `older` has the steps of a run below level 8.
+//! Like a failback, a restore fetches and writes through `HomeDisks`. `legacy` handles restores below format level 8.
 
 mod fetching;
 mod finishing;
@@ -48,14 +49,14 @@ use crate::node::rewind::{self, Made};
 use crate::send::schedule::demand::Taken;
 use crate::send::senders::Senders;
 
-/// A restore as it was committed when a step began.
+/// A snapshot of a restore's committed state, taken at the start of a step.
 pub(in crate::failover) struct Restore {
     number: u64,
     token: PromotionId,
     primary: Primary,
     progress: Progress,
     choices: RunChoices,
-    /// Whether it began below level 8.
+    /// Whether the restore started below format level 8.
     is_older: bool,
 }
 
@@ -119,7 +120,7 @@ impl Restores {
 
     pub(in crate::failover) async fn restore(&self, restore: &Restore) -> Result<(), Refusal> {
         let (vm, before) = (restore.vm(), &restore.progress);
-        // A node that replays its log meets steps that are long done, and the VM has run since.
+        // Catch up first: a host that replays the consensus log sees old steps, and the VM has run since.
         self.node.proposer.commit(Command::Probe).await?;
         if !restore.stands(&self.node.state()) {
             return Ok(());
@@ -175,14 +176,14 @@ impl Restores {
                 self.protect_restored(restore).await?;
                 before.at(last_step(before), self.node.outside.clock.wall())
             }
-            // The owner watches the guest.
+            // The leader monitors the guest's boot.
             RestoreStep::Booting | RestoreStep::Booted => return Ok(()),
         };
         let change = SiteChange::Restored(Form, self.node.me, restore.number, before.step, Box::new(next));
         self.node.proposer.commit(Command::Site(Form, Box::new(change))).await.map(drop)
     }
 
-    /// Waits for the other site only until the restore is cancelled or given up: then the VM is to start again.
+    /// Runs `work`, but aborts it if the restore is cancelled or abandoned, so that the VM can restart promptly.
     async fn while_wanted<T>(
         &self,
         restore: &Restore,
@@ -204,12 +205,13 @@ impl Restores {
         }
     }
 
-    /// The point of the plan, and no other (R16).
+    /// Asks the other site for exactly the recovery point that the confirmed plan named (R16).
     async fn target(&self, restore: &Restore) -> Result<Made, Refusal> {
         self.make_point_there(&restore.primary, restore.progress.point).await
     }
 
-    /// Has the other site make exactly the `planned` point, and keep it for a while.
+    /// Asks the other site to build the `planned` recovery point and retain it for a while. Fails if the content
+    /// differs.
     async fn make_point_there(&self, primary: &Primary, planned: Option<PointName>) -> Result<Made, Refusal> {
         let number = planned.map_or(0, |point| point.sequence);
         let ask = |asked| rewind::ask(&self.node, primary, asked);
@@ -220,7 +222,7 @@ impl Restores {
         Err(crate::decide::site::way_back::other_content(number))
     }
 
-    /// Shuts the VM down, and returns the target.
+    /// Shuts the VM down and returns the target recovery point.
     async fn stop_for_restore(&self, restore: &Restore) -> Result<Made, Refusal> {
         let vm = restore.vm();
         self.local.lock(vm, true).await?;
@@ -229,7 +231,7 @@ impl Restores {
         }
         self.local.stop_primary(vm).await?;
         let target = self.while_wanted(restore, self.target(restore)).await?;
-        // A fault that lasts must stay in sight, or the restore would never be given up.
+        // Keep a persistent sender error visible, or the restore would never be abandoned.
         if self.senders.figures(vm).is_some_and(|figures| figures.fault.is_none()) {
             self.tasks.fault(vm, Task::Restore, None);
         }
@@ -242,10 +244,10 @@ impl Restores {
         self.senders.label(&restore.primary, taken, (text, true), Label::DAYS * self.node.config.testing.day_ms()).await
     }
 
-    /// A point of the stopped VM that nothing can have been written after.
+    /// Takes a recovery point of the stopped VM, and verifies that nothing was written after it.
     async fn last_point(&self, restore: &Restore) -> Result<(VmReport, Taken), Refusal> {
         let vm = restore.vm();
-        // A VM service may notice the last writes only after the end of their VM.
+        // Try twice, because the VM service may notice the final writes only after the VM has exited.
         for _ in 0..2 {
             let report = self.local.stopped(vm).await?;
             let taken = self.while_wanted(restore, self.senders.point_now(vm, false)).await?;

@@ -1,4 +1,5 @@
-//! The steps of a restore that began below level 8. It fetches the differences between two points, with `fetching` and `parts`.
+//! The steps of a restore that started below format level 8. It fetches the differences between two recovery points
+//! through `legacy_fetch` and `legacy_parts`.
 
 use landfall_proto::id::Root;
 use landfall_proto::model::DiskSpec;
@@ -15,23 +16,23 @@ impl Restores {
     pub(super) async fn prepare_older(&self, restore: &Restore) -> Result<(), Refusal> {
         let (_, disks) = self.while_wanted(restore, self.target(restore)).await?;
         self.plan_restore(restore.vm(), &disks).await?;
-        // The VM is stopped only once the other site has shown that it takes a point.
+        // Stop the VM only after the other site has shown that it accepts recovery points.
         let taken = self.while_wanted(restore, self.senders.point_now(restore.vm(), false)).await?;
         Box::pin(self.fetch_ahead(restore, taken, &disks)).await
     }
 
-    /// Returns the notes for the run.
+    /// Completes and verifies the staging log. Returns the notes for the operator.
     pub(super) async fn fetch_older(&self, restore: &Restore) -> Result<Vec<String>, Refusal> {
         let prepared = self.prepared(restore).await?;
         Box::pin(self.complete_log(restore, &prepared)).await?;
         Ok([prepared.left_alone, vec![restore.undo_note(prepared.from.sequence)]].concat())
     }
 
-    /// Logs the differences between the point that was just `taken` and the `wanted` disks, while the VM runs.
+    /// Stages the differences between the recovery point just `taken` and the `wanted` disks while the VM is running.
     async fn fetch_ahead(&self, restore: &Restore, taken: Taken, wanted: &[(DiskSpec, Root)]) -> Result<(), Refusal> {
         let vm = restore.vm();
         let Some(to) = restore.progress.point else { return Ok(()) };
-        // Asking for a point keeps it for a while.
+        // Requesting a recovery point also retains it for a while.
         let hold = |point| self.while_wanted(restore, self.make_point_there(&restore.primary, Some(point)));
         if let Ok(begun) = self.prepared(restore).await {
             match hold(begun.from).await {
@@ -62,7 +63,7 @@ impl Restores {
         self.log_ahead(restore, prepared).await
     }
 
-    /// If the log runs out of room, a restore in place turns to parts.
+    /// Prefetches the log. If disk space runs out, an in-place restore switches to parts (batches).
     async fn log_ahead(&self, restore: &Restore, prepared: Prepared) -> Result<(), Refusal> {
         match self.fetch(restore.vm(), &prepared).await {
             Err(why) if why.code == codes::NO_ROOM && restore.choices.in_place && prepared.parts.is_none() => {
@@ -74,10 +75,10 @@ impl Restores {
         }
     }
 
-    /// Fetches what the log lacks, and checks it. If what was fetched ahead is of no use any more, all is fetched again.
+    /// Fetches the rest of the log and verifies it. Starts over if the prefetched data is outdated.
     async fn complete_log(&self, restore: &Restore, prepared: &Prepared) -> Result<(), Refusal> {
         let complete = async |prepared: &Prepared| {
-            // A part is fetched with its check, once the images are open.
+            // Parts are fetched later, by `check_images`, once the images are open.
             let fetched = if prepared.parts.is_none() { self.fetch(restore.vm(), prepared).await } else { Ok(None) };
             match fetched {
                 Err(why) if why.code == codes::NO_ROOM && restore.choices.in_place => {
@@ -99,7 +100,7 @@ impl Restores {
         }
     }
 
-    /// Stops the VM, and has the other site keep all that it wrote.
+    /// Stops the VM, saves its final state at the other site as the undo point, and records the final plan.
     pub(super) async fn keep_present(&self, restore: &Restore) -> Result<(), Refusal> {
         let vm = restore.vm();
         let (target, wanted) = self.stop_for_restore(restore).await?;

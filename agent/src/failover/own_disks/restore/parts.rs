@@ -1,6 +1,7 @@
-//! A restore whose log fits nowhere. With `--in-place` it is fetched, checked and written in parts, while the VM is off.
+//! Legacy in-place restore (below level 8), for changes too large to stage at once. With `--in-place` they are fetched,
+//! verified and written in parts (batches) while the VM is off.
 //!
-//! The sender's indexes follow each part, so the next one is checked against what the images hold by then.
+//! The sender's hash indexes are updated with each part, so the next part is verified against the current images.
 
 use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
@@ -20,26 +21,26 @@ use crate::failover::own_disks::growth::Growth;
 use crate::failover::own_disks::restore::Restores;
 use crate::node::blocking::blocking;
 
-/// How far a restore in place is.
+/// The progress of an in-place restore.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Parts {
-    /// The most content of one part.
+    /// Maximum amount of data in one part.
     pub(super) bytes: u64,
-    /// Up to where the images are written.
+    /// The position up to which the images are written.
     pub(super) written: FetchPlace,
-    /// The part in the log, once it has passed its check. Its writing may have begun.
+    /// The staged part, once it is verified. It may already be partly written.
     checked: Option<CheckedPart>,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 struct CheckedPart {
-    /// What it makes of each disk.
+    /// The state of each disk after this part is applied.
     disks: Vec<RestoredDisk>,
     /// Where the next part begins; `None` if this is the last.
     next: Option<FetchPlace>,
 }
 
-/// Checks the part in `log` against the image of `disk`, and returns what it makes of that. Blocks.
+/// Verifies the part in `log` against the image of `disk`, and returns the resulting state. Performs blocking I/O.
 fn check(
     disk: &RestoredDisk,
     log: &std::path::Path,
@@ -52,14 +53,15 @@ fn check(
         let index = index.ok_or_else(|| Refusal::not_found("index", disk.image.target.as_str()))?;
         return disk.check(log, &index, volumes).map(|()| disk.clone());
     }
-    // An index describes the whole image, also what that has grown by since the point.
+    // An index covers the whole image, including any growth since the target point.
     let whole = RestoredDisk { bytes: disk.image.bytes, ..disk.clone() };
     Ok(RestoredDisk { to: whole.index_after(log, indexes, volumes)?, ..disk.clone() })
 }
 
 impl Restores {
-    /// The parts in which `restore` writes what is `prepared` by `plan`, if it needs any. Refused if no log can fit.
-    /// Differences of unknown size are first logged, unless that `has_failed` or would keep the VM off.
+    /// Decides whether `restore` writes in parts. Fails if the log cannot fit and `--in-place` was not given.
+    ///
+    /// Changes of unknown size are first tried as a single log, unless that `has_failed` or would keep the VM off.
     pub(super) async fn plan_parts(
         &self,
         restore: &Restore,
@@ -76,7 +78,7 @@ impl Restores {
         self.parts_of(prepared).await.map(Some)
     }
 
-    /// Gives up the log of `prepared`, and records parts for the room that this frees.
+    /// Deletes the log of `prepared` and switches to parts, sized for the disk space that is then free.
     pub(super) async fn turn_to_parts(&self, vm: VmId, prepared: &Prepared) -> Result<Prepared, Refusal> {
         let mut anew = Prepared { ahead: None, ..prepared.clone() };
         self.save_prepared(vm, anew.clone()).await?;
@@ -84,9 +86,9 @@ impl Restores {
         self.update_prepared(vm, anew.clone()).await.map(|()| anew)
     }
 
-    /// The parts for the room that this host has now.
+    /// Sizes the parts for the disk space that is currently free on this host.
     async fn parts_of(&self, prepared: &Prepared) -> Result<Parts, Refusal> {
-        // A short block amid an image has no entry of its own in the index.
+        // A partial block in the middle of an image has no index entry of its own.
         let is_odd = |disk: &&RestoredDisk| disk.bytes != disk.image.bytes && !disk.bytes.is_multiple_of(BLOCK_BYTES);
         if let Some(disk) = prepared.disks.iter().find(is_odd) {
             let why = format!(
@@ -103,7 +105,7 @@ impl Restores {
         Ok(Parts { bytes: place.part_bytes(), ..Parts::default() })
     }
 
-    /// Has the next part in the log, checked and recorded.
+    /// Fetches, verifies and records the next part, unless one is already staged.
     pub(super) async fn prepare_part(
         &self,
         vm: VmId,
@@ -124,7 +126,7 @@ impl Restores {
         self.update_prepared(vm, prepared.clone()).await.map(|()| prepared)
     }
 
-    /// Writes all parts that are left. The record keeps the last one, which may be written again.
+    /// Writes all remaining parts. The last part stays in the record, so it can be written again after a crash.
     pub(super) async fn write_parts(
         &self,
         vm: VmId,

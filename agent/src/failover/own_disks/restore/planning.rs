@@ -1,4 +1,4 @@
-//! Which image gets which disk of the point of a restore. Its paths are this host's own (R14).
+//! Maps the disks of a restore's target point to the VM's current images. All paths come from this host (R14).
 
 use std::time::Duration;
 
@@ -27,7 +27,7 @@ use crate::node::blocking::blocking;
 use crate::node::rewind;
 use crate::send::spool::record::{PointContent, Record};
 
-/// How long a plan waits for a point that has the VM's present disks.
+/// How long planning waits for a recovery point that includes the VM's current disks.
 pub(super) const POINT_DEADLINE: Duration = Duration::from_secs(30);
 
 pub(super) fn request(primary: &Primary, disks: Vec<Disk>) -> Request {
@@ -42,14 +42,14 @@ pub(super) fn request(primary: &Primary, disks: Vec<Disk>) -> Request {
     }
 }
 
-/// The disks of a VM, of its newest point, and of the point that it is to get.
+/// The correspondence between a VM's images, the disks of its newest recovery point and those of the target point.
 pub(super) struct Matching<'a> {
     primary: &'a Primary,
     images: Vec<Image>,
     present: PointContent,
     wanted: &'a [(DiskSpec, Root)],
     same: Vec<SameDisk>,
-    /// The disks that get new images.
+    /// The damaged disks, which get new images.
     pub(super) damaged: Objections,
 }
 
@@ -62,7 +62,7 @@ impl Matching<'_> {
         self.primary.excluded.contains(&image.target) || self.present_root(&image.target).is_some()
     }
 
-    /// Whether the newest point was read from the images that the VM has now.
+    /// Returns true if the newest recovery point was read from the VM's current images.
     fn is_current(&self) -> bool {
         let is_its = |same: &SameDisk, image: &Image| {
             image.target == same.now && same.image.is_none_or(|name| name == ImageName::of(&image.path, image.bytes))
@@ -71,7 +71,7 @@ impl Matching<'_> {
         self.same.iter().all(has_image) && self.images.iter().all(|image| self.is_sent(image))
     }
 
-    /// What `image` is to get, and how that differs from what it holds.
+    /// Returns the content to restore into `image`, and how much it differs from the current content.
     fn pair(&self, image: &Image) -> Option<(RestoredDisk, Change)> {
         let same = self.same.iter().find(|same| same.now == image.target)?;
         let (then, to) = self.wanted.iter().find(|(disk, _)| disk.target == same.then)?;
@@ -99,20 +99,20 @@ impl Matching<'_> {
             wanted: Some(Content { bytes: disk.bytes, change: Change::Unknown }),
             image: None,
         });
-        // It may be one of those that seem gone, under a new name.
+        // An unreplicated disk may be one of the missing disks under a new name.
         if let Some(unsent) = self.images.iter().find(|image| !self.is_sent(image) && gone.clone().next().is_some()) {
             return Err(not_sent(&format!("the VM's disk {} is not replicated yet", unsent.target)));
         }
         Ok(present.chain(gone).collect())
     }
 
-    /// The name of the disk `target` in the point, with its image and what that is to get.
+    /// Returns the name that disk `target` has in the recovery point, with its image and the content to restore.
     pub(super) fn source_of(&self, target: &DiskTarget) -> Option<(DiskTarget, RestoredDisk)> {
         let same = self.same.iter().find(|same| same.now == *target)?;
         Some((same.then.clone(), self.pair(self.images.iter().find(|image| image.target == *target)?)?.0))
     }
 
-    /// Whether the VM replicates exactly the disks of the point, under the same names and with the same sizes.
+    /// Returns true if the VM replicates exactly the disks of the target point, with the same names and sizes.
     pub(super) fn has_same_disks(&self) -> bool {
         let sent = self.images.iter().filter(|image| !self.primary.excluded.contains(&image.target));
         let is_same = |image: &Image| {
@@ -122,7 +122,7 @@ impl Matching<'_> {
             && sent.count() == self.wanted.iter().filter(|(disk, _)| is_disk_of_guest(disk.target.as_str())).count()
     }
 
-    /// The disks that are written by `plan`, in the order of the log.
+    /// Returns the disks that `plan` writes, in log order.
     pub(super) fn restored(&self, plan: &Plan) -> Vec<RestoredDisk> {
         let paired = plan.written().filter_map(|image| self.pair(image));
         (0..).zip(paired).map(|(number, (disk, _))| RestoredDisk { number, ..disk }).collect()
@@ -135,7 +135,8 @@ fn not_sent(why: &str) -> Refusal {
 }
 
 impl Restores {
-    /// Asks the other site which of the `wanted` disks its newest point has. That point has the `present` content.
+    /// Asks the other site how the `wanted` disks map to those of its newest recovery point, whose content is
+    /// `present`.
     pub(super) async fn match_disks<'a>(
         &self,
         primary: &'a Primary,
@@ -158,7 +159,8 @@ impl Restores {
         Ok(Matching { primary, images, present, wanted, same, damaged: Objections::new() })
     }
 
-    /// The same without a point of the VM's present state. About `unsent_bytes` have changed since its newest point.
+    /// Like `match_disks`, but without a recovery point of the VM's current state. About `unsent_bytes` have changed
+    /// since the newest point.
     pub(super) async fn match_unsent<'a>(
         &self,
         primary: &'a Primary,
@@ -171,7 +173,7 @@ impl Restores {
         let present = PointContent { tip: Tip { sequence: 0, root: unknown }, disks: Vec::new() };
         let mut matching = self.match_disks(primary, report, present, wanted).await?;
         let Matching { images, same, present, .. } = &mut matching;
-        // The VM service lists no image that it cannot open.
+        // Add the damaged images, because the VM service omits images that it cannot open.
         for DiskSpec { target, bytes } in
             primary.vm.disks.iter().filter(|disk| damaged.contains_key(&disk.target)).cloned()
         {
@@ -186,7 +188,7 @@ impl Restores {
                 images.push(Image { target, path: path.unwrap_or_default().into(), format: ImageFormat::Qcow2, bytes });
             }
         }
-        // Disks may have been renamed since the newest point, so an image counts before a name.
+        // Disks may have been renamed since the newest point, so prefer a match by image over a match by name.
         let image_of =
             |same: &SameDisk| images.iter().find(|image| same.image == Some(ImageName::of(&image.path, image.bytes)));
         same.sort_by_key(|same| image_of(same).is_none());
@@ -210,7 +212,8 @@ impl Restores {
         self.disks.plan_disks(request, Volumes::default()).await.map(|planned| planned.plan)
     }
 
-    /// Below level 8: what a restore of `vm` to the `wanted` disks would do, or why it is refused. The dry run and the run both ask this.
+    /// Describes a legacy restore (below level 8) of `vm` to the `wanted` disks, or fails if it is not possible. Used
+    /// by both the dry run and the restore.
     pub async fn plan_restore(&self, vm: VmId, wanted: &[(DiskSpec, Root)]) -> Result<Vec<String>, Refusal> {
         let state = self.node.state();
         let primary = state.primaries.get(&vm).ok_or_else(|| Refusal::not_found("vm", &vm.to_string()))?;
@@ -248,7 +251,7 @@ impl Restores {
     }
 }
 
-/// A site of version 0.3.0 knows disks only by their names.
+/// Matches disks by target name, which is the only identity that a site of version 0.3.0 knows.
 fn by_name(present: &PointContent, wanted: &[(DiskSpec, Root)]) -> Vec<SameDisk> {
     let targets = wanted.iter().map(|(disk, _)| &disk.target).filter(|target| is_disk_of_guest(target.as_str()));
     let both = targets.filter(|target| present.disks.iter().any(|(disk, _)| disk == *target));

@@ -1,4 +1,4 @@
-//! A restore until its VM is off: the plan, the undo point, and the log that is fetched meanwhile.
+//! The steps of a restore up to the VM's shutdown: planning, prefetching the changes, and taking the undo point.
 
 use std::time::Duration;
 
@@ -29,10 +29,10 @@ use crate::node::blocking::blocking;
 use crate::node::rewind::Made;
 use crate::send::schedule::demand::Taken;
 
-/// For how long the speed of an upload is measured. A point that takes longer is reported as pending.
+/// How long the upload rate is sampled. A recovery point that takes longer is reported as pending.
 const SAMPLE: Duration = Duration::from_secs(5);
 
-/// What the sender is still uploading, as far as it has found that.
+/// Returns the bytes that the sender still has to upload, counting only the changes that it has found so far.
 fn unsent_bytes(figures: &SenderFigures) -> u64 {
     let in_parts = figures.reading.0.copy.map_or(0, |copy| copy.total_bytes.saturating_sub(copy.done_bytes));
     in_parts.max(figures.in_flight.map_or(0, |flight| flight.bytes))
@@ -59,7 +59,7 @@ fn pending_undo(before: &SenderFigures, after: &SenderFigures) -> String {
 }
 
 impl Restores {
-    /// Refuses a restore that cannot begin, and returns the damaged disks.
+    /// Checks that the restore can start, and returns the damaged disks.
     async fn admit_restore(
         &self,
         primary: &Primary,
@@ -104,7 +104,7 @@ impl Restores {
         self.local.obstacle_to_stop(&primary.vm).await?.map_or(Ok(damaged), Err)
     }
 
-    /// Takes a point of `vm`, so that a plan can compare its present disks. Otherwise says why that takes longer.
+    /// Takes a recovery point of `vm` for the plan to compare against. If that takes too long, returns an explanation.
     async fn point_for_plan(&self, vm: VmId) -> Result<Taken, String> {
         let figures = || self.senders.figures(vm).unwrap_or_default();
         let late = async {
@@ -124,7 +124,7 @@ impl Restores {
         }
     }
 
-    /// What a restore of `vm` to the `wanted` disks would do, or why it is refused.
+    /// Describes what a restore of `vm` to the `wanted` disks would do, or fails if it is not possible.
     pub(crate) async fn describe_restore(
         &self,
         vm: VmId,
@@ -161,7 +161,7 @@ impl Restores {
         Ok([of_disks, notes, self.warnings_of_restore(&report, &plan).await?].concat())
     }
 
-    /// The plan of `restore` for the VM of `report`, whose present state was `taken`, or is unknown.
+    /// Builds the plan of `restore`. `taken` is a recovery point of the VM's current state, if there is one.
     async fn plan_record(
         &self,
         restore: &Restore,
@@ -190,7 +190,8 @@ impl Restores {
         }
         let damaged = self.admit_restore(&restore.primary, &self.local.own_report(vm).await?, &restore.choices).await?;
         let has_undo = damaged.is_empty() && !restore.choices.no_undo;
-        // The sender's read errors are forgotten when it stops, and a cancel needs a record to release the pin.
+        // Save a record now: the sender forgets its read errors when it stops, and a cancel needs it to unpin the
+        // target.
         let record = Record {
             token: restore.token,
             target: name_of(&target.0),
@@ -222,7 +223,7 @@ impl Restores {
         if has_indexes { self.log_while_running(restore, &job).await } else { Ok(()) }
     }
 
-    /// Waits for a point of the running VM, so that the undo point takes little time once the VM is off.
+    /// Waits for a recovery point of the running VM, so that the undo point is quick to take once the VM is off.
     async fn upload_present(&self, restore: &Restore) -> Result<Taken, Refusal> {
         let vm = restore.vm();
         let skip = format!(
@@ -253,7 +254,7 @@ impl Restores {
         Ok(taken)
     }
 
-    /// Shuts the VM down, has the other site keep its last state, and makes the final plan.
+    /// Shuts the VM down, saves its final state at the other site as the undo point, and records the final plan.
     pub(super) async fn stop_and_record(&self, restore: &Restore) -> Result<(), Refusal> {
         let job = self.job_of(restore).await?;
         let target = self.stop_for_restore(restore).await?;
@@ -266,7 +267,7 @@ impl Restores {
         let mut record = self.plan_record(restore, &target, &report, Some(&taken), damaged).await?;
         self.label_undo_point(restore, &taken).await?;
         record.undo = Some(taken.point.sequence);
-        // The log stays valid if its disks keep their places.
+        // The prefetched log remains valid as long as its disks keep their positions.
         let place = |disk: &RestoredDisk| {
             job.record.written().position(|logged| (&logged.image, logged.to) == (&disk.image, disk.to))
         };

@@ -1,4 +1,4 @@
-//! What a restore has decided, in a file that outlasts a crash. `HomeDisks` records how far its images are written.
+//! Persists the plan of a restore, so that it survives a crash. `HomeDisks` separately records the write progress.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,9 +29,9 @@ use crate::node::rewind;
 use crate::node::rewind::Made;
 
 pub(super) const PLAN: &str = "plan.json";
-/// The folder of its indexes, within that of the VM's sender.
+/// Subdirectory of the VM's sender folder that holds the restore's hash indexes.
 const INDEXES: &str = "restore";
-/// How long the start of a VM waits for the other site, which it does not need.
+/// Timeout for optional requests to the other site that delay the VM's start.
 pub(super) const PEER_DEADLINE: Duration = Duration::from_secs(3);
 
 /// The plan of a restore.
@@ -39,13 +39,14 @@ pub(super) const PEER_DEADLINE: Duration = Duration::from_secs(3);
 pub(super) struct Record {
     pub(super) token: PromotionId,
     pub(super) target: PointName,
-    /// The disks that are written, in the order of the log, each with its name in the target.
+    /// The disks to write, in log order, each with its name in the target point.
     pub(super) disks: Vec<(DiskTarget, RestoredDisk)>,
-    /// The roots of all disks of the target, if the VM has the same disks, so that the target can become its newest point.
+    /// The root hashes of the target's disks. Set if the VM has the same disks, so that the target can be listed again
+    /// as the newest recovery point.
     pub(super) relisted: Option<Vec<(DiskTarget, Root)>>,
-    /// The number of the undo point, once there is one. Only then are the disks' `from` roots known.
+    /// The number of the undo point, once taken. Only then are the disks' `from` hashes known.
     pub(super) undo: Option<u64>,
-    /// The disks that get new images.
+    /// The damaged disks, which get new images.
     pub(super) damaged: Objections,
     pub(super) notes: Vec<String>,
 }
@@ -73,7 +74,7 @@ impl Record {
         self.disks.iter().map(|(_, disk)| disk)
     }
 
-    /// The disks of the target under their present names.
+    /// Returns the target point, with its disks under their current names.
     pub(super) fn point(&self, vm: &VmSpec, has_all_copies: bool) -> OfferedPoint {
         OfferedPoint {
             round: Round { point: self.target, taken_at: UnixMillis::default() },
@@ -89,7 +90,7 @@ impl Record {
     }
 }
 
-/// A restore on this host. It stays in memory between steps, because a volume that was released is read again.
+/// A restore in progress. It stays in memory between steps, because a released volume would have to be read again.
 #[derive(Clone)]
 pub(in crate::failover::own_disks) struct Job {
     pub(super) vm: VmId,
@@ -98,7 +99,7 @@ pub(in crate::failover::own_disks) struct Job {
 }
 
 impl Job {
-    /// Does blocking `work` on its images.
+    /// Locks the restore's disks and runs `work` on a blocking thread.
     pub(super) async fn with<T: Send + 'static>(
         &self,
         work: impl FnOnce(&mut HomeDisks, &Self) -> Result<T, Refusal> + Send + 'static,
@@ -109,7 +110,7 @@ impl Job {
 }
 
 impl Restores {
-    /// The restore that this host has recorded for `vm`.
+    /// Loads the restore that this host has recorded for `vm`.
     pub(super) async fn open_job(&self, vm: VmId) -> Result<Job, Refusal> {
         let folder = folder_of(&self.node, vm);
         let indexes = self.senders.folder(vm).join(INDEXES);
@@ -133,7 +134,7 @@ impl Restores {
         Some(self.open_job(restore.vm()).await?).filter(|job| job.record.token == restore.token).ok_or_else(has_ended)
     }
 
-    /// Saves the `record` of `restore`, and removes what another restore has left.
+    /// Saves the `record` of `restore`, and deletes any files left by another restore.
     pub(super) async fn save_job(&self, restore: &Restore, record: Record) -> Result<Job, Refusal> {
         let vm = restore.vm();
         let is_new = self.job_of(restore).await.is_err();
@@ -151,7 +152,7 @@ impl Restores {
         self.job_of(restore).await
     }
 
-    /// Removes the indexes of the restore of `vm`, and the new images that it has not completed.
+    /// Deletes the hash indexes of the restore of `vm`, and any new images that were not completed.
     pub(super) async fn close_job(&self, vm: VmId) -> Result<(), Refusal> {
         let Ok(job) = self.open_job(vm).await else { return Ok(()) };
         self.disks.change_home(vm, |home| home.restore = None);

@@ -1,4 +1,4 @@
-//! Fetches the differences of a restore into a log, checks them, and writes them into the images.
+//! Fetches a restore's changed blocks into the staging log, verifies them, and writes them to the images.
 
 use landfall_proto::id::VmId;
 use landfall_proto::internal::RestoreRequest;
@@ -34,13 +34,13 @@ use crate::node::answers::mismatched;
 use crate::node::half_written::{WRITING, folder_of};
 use crate::node::rewind;
 
-/// The session with the holder, which has opened the target.
+/// A session in which the replica host has opened the restore's target point.
 struct Target {
     line: Line,
     point: OfferedPoint,
 }
 
-/// Half-written images need their data even if the run is lost.
+/// Returns true while the restore `token` is active, or half-written images still need its data.
 fn is_wanted(state: &State, vm: VmId, token: PromotionId) -> bool {
     state.site.restore_of(vm).is_some_and(|(_, run, _)| run.token == token) || state.site.half_restored.contains(&vm)
 }
@@ -50,7 +50,7 @@ fn changed() -> Refusal {
         .remedy("repeat the restore")
 }
 
-/// Reserves the space by which the images of `job` grow. Blocks.
+/// Reserves the disk space by which the images of `job` will grow. Performs blocking I/O.
 fn reserve(job: &Job, growth: Vec<(Image, u64)>) -> Result<Growth, Refusal> {
     Growth::of_images(growth).map_err(|why| if job.record.damaged.is_empty() { why } else { why.remedy(OTHER_PLACE) })
 }
@@ -78,13 +78,14 @@ impl Restores {
         .await
     }
 
-    /// Shows that a long step has come to `done` of `all` bytes. Refused once the restore has ended.
+    /// Reports that `done` of `total` bytes are processed. Fails once the restore has ended.
     fn show_restore(&self, job: &Job, done: u64, all: u64) -> Result<(), Refusal> {
         self.disks.show_restored(job.vm, (done / (all / 100).max(1)).min(99) as u8);
         is_wanted(&self.node.state(), job.vm, job.record.token).then_some(()).ok_or_else(has_ended)
     }
 
-    /// Logs all differences, or goes on with that. Returns `false` if they need parts, which `in_place` allows. Blocks.
+    /// Stages all changes in one log, resuming an earlier attempt. Returns false if they must be written in parts
+    /// (batches), which requires `in_place` unless all images are new. Performs blocking I/O.
     fn log_whole(
         &self,
         disks: &mut HomeDisks,
@@ -102,7 +103,7 @@ impl Restores {
             let place = self.disks.place_round(disks, point, line, &mut bytes)?;
             drop(growth);
             if bytes > place.bytes {
-                // Parts put nothing at risk in a new image.
+                // Writing in parts puts no data at risk if all images are new.
                 if are_new {
                     return Ok(false);
                 }
@@ -126,7 +127,7 @@ impl Restores {
         Ok(true)
     }
 
-    /// Logs the next part. Blocks.
+    /// Stages the next part (batch) in the log. Performs blocking I/O.
     fn log_part(&self, disks: &mut HomeDisks, job: &Job, Target { line, point }: &mut Target) -> Result<(), Refusal> {
         if disks.open_round().is_none() {
             let place = self.disks.roomiest(&Vec::from_iter(disks.disks().iter().map(|disk| disk.image.clone())))?;
@@ -141,7 +142,7 @@ impl Restores {
         job.with(move |disks, job| this.log_whole(disks, job, &mut target, in_place).map(drop)).await
     }
 
-    /// Gives each damaged disk a new image, and takes the images of the others as they are.
+    /// Creates a new image for each damaged disk, and selects the existing images of the other disks.
     async fn choose_restored(&self, restore: &Restore, job: &Job) -> Result<(), Refusal> {
         let report = self.local.stopped(job.vm).await?;
         let mut objections = job.record.damaged.clone();
@@ -166,7 +167,7 @@ impl Restores {
                 ..super::planning::request(&restore.primary, vec![disk])
             };
             let mut planned = self.disks.plan_disks(request, Volumes::default()).await?;
-            // Only the images that the confirmed plan has named.
+            // Delete only the images that the confirmed plan listed.
             let discards = restore.choices.discard_damaged && job.record.damaged.contains_key(&image.target);
             if discards {
                 planned.uses =
@@ -200,7 +201,7 @@ impl Restores {
         .await
     }
 
-    /// Keeps every VM of the site from starting with the images, and opens them.
+    /// Blocks all VMs of the site from starting with the images, and opens them.
     async fn hold_restored(&self, job: &Job) -> Result<Uses, Refusal> {
         let (images, volumes) = job
             .with(|disks, job| {
@@ -217,7 +218,7 @@ impl Restores {
             .map(|(uses, _)| uses)
     }
 
-    /// Reads the images whose content is not known. Blocks.
+    /// Reads and hashes the images whose content is unknown. Performs blocking I/O.
     fn read_restored(&self, disks: &mut HomeDisks, job: &Job) -> Result<(), Refusal> {
         for RestoredDisk { image, .. } in job.record.written() {
             self.disks
@@ -226,14 +227,14 @@ impl Restores {
         disks.allow_overwrite()
     }
 
-    /// Does all that must come before the first write. Returns the notes for the run.
+    /// Stages and verifies everything that the first write needs. Returns the notes for the operator.
     pub(super) async fn fetch_restore(&self, restore: &Restore) -> Result<Vec<String>, Refusal> {
         let job = self.job_of(restore).await?;
-        // First, so that no damaged image is deleted unless the target can be read.
+        // Open the target first, so that no damaged image is deleted unless the target is readable.
         let mut target = self.open_target(&job).await?;
         self.choose_restored(restore, &job).await?;
         drop(self.hold_restored(&job).await?);
-        // It may have been saved instead of shut down. Its memory would be resumed on the older disks.
+        // The VM may have been saved instead of shut down, and would resume its memory on the restored disks.
         self.local.obstacle_to_stop(&restore.primary.vm).await?.map_or(Ok(()), Err)?;
         self.disks.change_home(job.vm, |home| home.growth = Growth::default());
         let (this, in_place) = (self.clone(), restore.choices.in_place);
@@ -279,7 +280,7 @@ impl Restores {
         Ok([new_images, job.record.notes, vec![undo]].concat())
     }
 
-    /// Refuses unless the VM would start from the images that are written.
+    /// Fails unless the VM's definition still points to the images being restored.
     pub(super) async fn check_restored(&self, job: &Job) -> Result<(), Refusal> {
         let report = self.local.stopped(job.vm).await?;
         job.with(move |disks, job| {
@@ -295,7 +296,7 @@ impl Restores {
         .await
     }
 
-    /// Writes the log and any further parts, and has replication continue from the result.
+    /// Applies the log and any remaining parts, then resumes replication from the result.
     pub(super) async fn write_restore(&self, job: Job) -> Result<(), Refusal> {
         if job.with(|disks, _| Ok(disks.holds().is_none())).await? {
             let uses = self.hold_restored(&job).await?;
@@ -319,7 +320,7 @@ impl Restores {
         self.finish_restore(&job).await
     }
 
-    /// Blocks.
+    /// Fetches, verifies and writes parts until the images match the target. Performs blocking I/O.
     fn write_further_parts(
         &self,
         disks: &mut HomeDisks,
@@ -342,9 +343,9 @@ impl Restores {
     }
 }
 
-/// Refuses to overwrite the images of `job` in parts.
+/// Fails if the images cannot safely be overwritten in parts: a disk is unaligned, or a replica copy is missing.
 fn refuse_parts(job: &Job, point: &OfferedPoint) -> Result<(), Refusal> {
-    // A short block amid an image has no entry of its own in the index.
+    // A partial block in the middle of an image has no index entry of its own.
     if let Some(disk) =
         job.record.written().find(|disk| disk.bytes != disk.image.bytes && !disk.bytes.is_multiple_of(BLOCK_BYTES))
     {

@@ -1,6 +1,6 @@
-//! The end of a failback in rounds: the VM gets the definition of its last round, and starts if its run says so.
+//! Completes a failback in rounds: applies the VM definition from the last round, and starts the VM if requested.
 //!
-//! Marks beside the record say how far that is, so that after a crash no VM is defined twice, or refused after it has run.
+//! Marker files record the progress, so that after a crash no VM is defined twice, or rolled back after it has run.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -31,16 +31,16 @@ use crate::node::vm_locations;
 use crate::send::source::marks;
 use crate::send::spool::record::PointContent;
 
-/// The file with what is decided of the adapters.
+/// Name of the file that stores the chosen network configuration.
 const NETWORK: &str = "network";
 
-/// The marks of one run's arrival.
+/// The paths of the marker files of one failback.
 struct Marks {
-    /// The VM has its new definition.
+    /// Exists once the VM has its new definition.
     defined: PathBuf,
-    /// It is not barred, or was not seen to be off afterwards.
+    /// Exists if the VM was unlocked for a start and not confirmed to be off afterwards.
     may_have_run: PathBuf,
-    /// Its refusal is proposed, for the reason in this file. A commit without an answer may still count.
+    /// Holds the reason for a proposed rollback. The proposal may have been committed even if no response arrived.
     refused: PathBuf,
 }
 
@@ -82,7 +82,7 @@ impl Failbacks {
             for Image { path, .. } in own_files {
                 durable::remove(&path)?;
                 durable::remove(&path.with_file_name(NETWORK))?;
-                // It stays if the VM has got a file there.
+                // The directory remains if it holds a file that the VM uses.
                 _ = std::fs::remove_dir(durable::folder_of(&path));
             }
             Ok(())
@@ -90,7 +90,7 @@ impl Failbacks {
         .await
     }
 
-    /// Defines and starts the VM. Returns why it goes back to the other site, if it does.
+    /// Defines and starts the VM, with retries. Returns the reason if the VM must be rolled back to the other site.
     async fn bring_home(
         &self,
         rounds: &Rounds,
@@ -123,7 +123,7 @@ impl Failbacks {
         if !marks.defined.exists() {
             return Err(why);
         }
-        // It is an ordinary VM from now on, which a person can mend and start.
+        // From now on this is a regular VM, which an operator can repair and start.
         self.node.events.record(
             Happening::critical("vm_power", format!("VM {vm} failed to start after the failback: {why}"))
                 .vm(vm)
@@ -132,7 +132,7 @@ impl Failbacks {
         Ok(None)
     }
 
-    /// Whether a failback starts `vm`, so that the other site can start it again if that fails.
+    /// Returns true if `vm` arrives through a regular failback, so the other site can restart it if the start fails.
     pub(super) fn was_handed_back(&self, vm: VmId) -> bool {
         self.node.state().site.run_of(vm).is_some_and(|(run, _)| run.goal == Goal::Failback)
     }
@@ -166,7 +166,7 @@ impl Failbacks {
         {
             self.replace_definition(rounds, whole).await?;
             self.disks.release_images(vm).await?;
-            // Without this the first cycle reads the disks whole.
+            // Without change tracking, the first replication cycle reads the disks in full.
             if let Some(root) = known
                 && let Err(refusal) = marks::track_as(&self.node, vm, root, || true).await
             {
@@ -177,7 +177,7 @@ impl Failbacks {
         set(&marks.defined, Vec::new()).await
     }
 
-    /// Sets the old definition aside, and derives the new one from both (R14).
+    /// Archives the old definition, and derives the new one from it and from the fetched definition (R14).
     async fn replace_definition(&self, rounds: &Rounds, whole: &WholeRound) -> Result<(), Refusal> {
         let Rounds { vm, id, .. } = *rounds;
         let service = self.node.vms.service()?;
@@ -191,7 +191,7 @@ impl Failbacks {
         let mut terms = self.terms_at_home(rounds, &replica).await?;
         let (old, new): (Vec<_>, Vec<_>) = whole.disks.iter().partition(|disk| disk.new_because.is_none());
         terms.own_disks = old.iter().map(|disk| disk.image.target.clone()).collect();
-        // This removes the bitmaps of the old definition.
+        // Reserving the images also removes the old definition's dirty bitmaps.
         let images = old.iter().map(|disk| disk.image.clone()).collect();
         service.reserve_images(vm, &Reservation { images, terms: terms.clone() }).await?;
         let images = new

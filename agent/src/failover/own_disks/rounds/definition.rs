@@ -1,7 +1,8 @@
-//! Compares a VM's definition at home with the images that its failback has written.
+//! Checks that a VM's definition at its home site still points to the images that the failback has written.
 //!
-//! The definition supplies the paths at the start, and an administrator can edit it or take a snapshot at any time. So it is
-//! compared in every round, whenever the owner asks for the run's progress, and before the start.
+//! The VM starts from the paths in its definition, which an administrator can change at any time by editing it or
+//! taking a snapshot. The check therefore runs in every round, whenever the leader polls progress, and before the
+//! start.
 
 use landfall_api::events::Happening;
 use landfall_proto::{Class, Refusal};
@@ -14,12 +15,12 @@ use super::Rounds;
 use crate::codes;
 use crate::failover::own_disks::failback::Failbacks;
 
-/// The images of a failback.
+/// The images that a failback has selected.
 #[derive(Clone, Default)]
 pub(super) struct Choice {
-    /// Those that the next round writes.
+    /// The images that the next round will write.
     pub(super) chosen: Vec<HomeDisk>,
-    /// Those that hold the last complete round.
+    /// The images that hold the last complete round.
     written: Vec<HomeDisk>,
 }
 
@@ -31,13 +32,14 @@ impl Choice {
         }
     }
 
-    /// Whether no disk has got another image since the last complete round.
+    /// Returns true if no disk has switched to another image since the last complete round.
     pub(super) fn is_written(&self) -> bool {
         self.written.iter().all(|written| self.chosen.iter().any(|chosen| chosen.image.path == written.image.path))
     }
 }
 
-/// Whether the VM of `report` would start from the image of `disk`. Landfall itself adds a new image to the definition.
+/// Returns true if the VM of `report` would start from the image of `disk`. Always true for a new image, which Landfall
+/// adds to the definition itself.
 pub(in crate::failover::own_disks) fn is_defined(disk: &HomeDisk, report: &VmReport) -> bool {
     let Image { target, path, format, .. } = &disk.image;
     match report.images.iter().find(|image| image.target == *target) {
@@ -72,7 +74,7 @@ fn with_revert_remedy(disk: &HomeDisk, report: &VmReport) -> Refusal {
 }
 
 impl Rounds {
-    /// Refuses unless the VM of `report` would start from the images of the last complete round.
+    /// Fails unless the VM of `report` would start from the images of the last complete round.
     pub(in crate::failover::own_disks) fn check_report(&self, report: &VmReport) -> Result<(), Refusal> {
         let choice = self.choice.lock();
         choice.written.iter().find(|disk| !is_defined(disk, report)).map_or(Ok(()), |disk| Err(redefined(disk, report)))
@@ -80,12 +82,13 @@ impl Rounds {
 }
 
 impl Failbacks {
-    /// The same for the VM as it is defined now.
+    /// Fails unless the VM's current definition points to the images of the last complete round.
     pub(super) async fn check_definition(&self, rounds: &Rounds) -> Result<(), Refusal> {
         self.old_copy(rounds.vm).await?.map_or(Ok(()), |report| rounds.check_report(&report))
     }
 
-    /// The check before the VM gets its new definition, and again before its start.
+    /// Checks that the VM would start from the written images, and that they are unchanged. Runs before the VM is
+    /// redefined, and again before it starts.
     pub(super) async fn check_before_start(&self, rounds: &Rounds) -> Result<(), Refusal> {
         let listed = self.node.vms.service()?.list().await?;
         let Some(report) = listed.iter().find(|report| report.vm.id == rounds.vm && report.role != VmRole::Replica)
@@ -93,7 +96,7 @@ impl Failbacks {
             return Ok(());
         };
         if !self.was_handed_back(rounds.vm) {
-            // The other site is lost. If the written image is gone too, the definition names the best that is left.
+            // The other site is lost. If the written image is gone too, the defined image is the best remaining copy.
             let written = rounds.choice.lock().written.clone();
             let exists =
                 |disk: &HomeDisk| network_name(&disk.image.path).is_some() || stored_in(&disk.image.path).exists();
@@ -102,14 +105,14 @@ impl Failbacks {
         } else {
             rounds.check_report(report)?;
         }
-        // Once the old definition is set aside, Landfall itself changes the files: it replaces their bitmaps.
+        // Once the old definition is archived, Landfall itself modifies the files by replacing their dirty bitmaps.
         if report.role != VmRole::Primary {
             return Ok(());
         }
         let checked = rounds
             .with(|disks| {
                 let mut written = disks.holds().into_iter().flat_map(|whole| &whole.disks).map(|disk| &disk.image);
-                // A volume is barred, and has no times to compare.
+                // Skip volumes: VMs are blocked from using them, and they have no modification time.
                 let is_file = |image: &Image| image.path.is_absolute() && !links::is_on_volume(&image.path);
                 let Some(changed) = written.find(|image| is_file(image) && !disks.is_known(&image.target)) else {
                     return Ok(());
@@ -130,7 +133,7 @@ impl Failbacks {
         }
     }
 
-    /// Improves `why` a half-written round cannot be completed, if the cause is a changed definition.
+    /// Replaces `why` with a more specific error if a changed definition is what blocks a half-written round.
     pub(super) async fn explain_blocked_round(&self, rounds: &Rounds, why: Refusal) -> Refusal {
         let Ok(Some(report)) = self.old_copy(rounds.vm).await else { return why };
         let choice = rounds.choice.lock();

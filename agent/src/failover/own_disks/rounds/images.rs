@@ -1,4 +1,5 @@
-//! What comes before a round: this host alone chooses the images, bars and reads them, and tries the VM's definition.
+//! Prepares a failback round: selects, reserves and reads the images, and runs the preflight check on the VM's
+//! definition. The other site has no say in which images are used.
 
 use std::path::PathBuf;
 
@@ -34,7 +35,8 @@ fn is_of_guest(image: &Image) -> bool {
     is_disk_of_guest(image.target.as_str())
 }
 
-/// A disk leaves an image that is still there only for a place that can take all of it. Blocks.
+/// Fails if `plan` replaces an existing image with a new one whose directory lacks space for the whole disk. Performs
+/// blocking I/O.
 fn refuse_leaving_images(plan: &Plan, images: &[Image]) -> Result<(), Refusal> {
     for (target, action) in &plan.actions {
         let DiskAction::New { path, bytes, why } = action else { continue };
@@ -52,7 +54,8 @@ fn refuse_leaving_images(plan: &Plan, images: &[Image]) -> Result<(), Refusal> {
 }
 
 impl Failbacks {
-    /// Refuses unless this host could write the `wanted` disks of `vm` in rounds. Without any, the VM may still run here.
+    /// Fails unless this host could write the `wanted` disks of `vm` in rounds. If `wanted` is empty, the images are
+    /// not inspected, so the VM may still be running here.
     pub(crate) async fn check_rounds(&self, vm: VmId, wanted: Vec<DiskSpec>) -> Result<(), Refusal> {
         if !self.node.vms.defines_vms().await? {
             return Err(Refusal::new(Class::Refused, codes::NOT_SUPPORTED, "the host's VM service cannot define VMs"));
@@ -61,7 +64,7 @@ impl Failbacks {
         if state.site.transient.contains(&vm) {
             return Err(unusable("the VM is transient, so its definition is lost whenever it stops".to_owned()));
         }
-        // Only further rounds can complete its disks.
+        // Once writing has started, only further rounds can complete the disks.
         let has_begun = state.site.inbound.get(&vm).is_some_and(|inbound| inbound.content != HomeContent::Old);
         if has_begun || wanted.is_empty() {
             return self.refuse_stand_ins(vm, &wanted);
@@ -70,7 +73,8 @@ impl Failbacks {
         self.plan_rounds(vm, &wanted).await.map(drop)
     }
 
-    /// What stood in for an excluded disk stays as a branch of a replica.
+    /// Fails if `wanted` includes the temporary replacement of an excluded disk. Keeping it as a branch needs a
+    /// replica.
     fn refuse_stand_ins(&self, vm: VmId, wanted: &[DiskSpec]) -> Result<(), Refusal> {
         let state = self.node.state();
         let Some(disk) = wanted.iter().find(|disk| excluded(&state, vm).contains(&disk.target)) else { return Ok(()) };
@@ -78,8 +82,8 @@ impl Failbacks {
             .remedy("repeat the failback"))
     }
 
-    /// Plans the `wanted` disks, for a dry run and for a round. A disk keeps a new image that an earlier attempt has created.
-    /// Any other disk gets the image that the VM's definition names now.
+    /// Plans writing the `wanted` disks, for a dry run or a round. A disk keeps any new image that an earlier attempt
+    /// created. Other disks use the images in the VM's current definition.
     pub(in crate::failover::own_disks) async fn plan_rounds(
         &self,
         vm: VmId,
@@ -101,7 +105,7 @@ impl Failbacks {
             if let Some(waiting) = report.fault.filter(|fault| Code::of(fault) == Some(Code::NotMeasured)) {
                 return Err(Refusal { class: Class::Failed, ..waiting });
             }
-            // A disk that was never sent is not the one of that name at the other site.
+            // A local disk that was never replicated is unrelated to a disk of the same name at the other site.
             let mut old = report.images;
             old.retain(|image| is_of_guest(image) && spec.disks.iter().any(|disk| disk.target == image.target));
             if self.disks.own_images(vm, &old) != old {
@@ -114,7 +118,7 @@ impl Failbacks {
             old.retain(|old| images.iter().all(|chosen| chosen.target != old.target));
             images.extend(old);
         }
-        // A host that is down for a while is no reason to leave a volume.
+        // Retry instead of replacing the volume, because the host may be down only briefly.
         if let Some(silent) = self.disks.unbarrable(self.disks.shared(&images).await?).into_values().next() {
             return Err(Refusal { class: Class::Unreachable, ..silent });
         }
@@ -123,13 +127,13 @@ impl Failbacks {
         blocking(move || refuse_leaving_images(&plan, &images)).await.map(|()| planned)
     }
 
-    /// The VM as this host has it, unless its definition is set aside.
+    /// Returns the report of this host's old copy of `vm`, or `None` if its definition is archived or missing.
     pub(super) async fn old_copy(&self, vm: VmId) -> Result<Option<VmReport>, Refusal> {
         let listed = self.node.vms.service()?.list().await?;
         Ok(listed.into_iter().find(|report| report.vm.id == vm && report.role == VmRole::Primary))
     }
 
-    /// Gives each disk of the round an image whose content is known, and kept at the other site.
+    /// Ensures that each disk of the round has an image whose content is hashed and saved at the other site.
     pub(super) async fn prepare_round(&self, fetch: &Fetch) -> Result<(), Refusal> {
         let Fetch { rounds, point, .. } = fetch;
         let wanted = specs(point);
@@ -174,7 +178,8 @@ impl Failbacks {
         let mut chosen = rounds.choice.lock().chosen.clone();
         chosen.retain(|disk| old_copy.as_ref().is_none_or(|report| is_defined(disk, report)));
         chosen.retain(|disk| self.disks.read_error(rounds.vm, &disk.image.path).is_none());
-        // Any other objection to an image that is chosen may pass, and the round waits for that.
+        // Keep a selected image that exists and has the right size. Other problems may be temporary, so the round
+        // waits.
         let is_settled = |disk: &DiskSpec| {
             let is_there =
                 |image: &Image| !image.path.is_absolute() || image.path.exists() || links::is_on_volume(&image.path);
@@ -195,7 +200,7 @@ impl Failbacks {
                     DiskAction::Written { image, .. } if disks.disk(&target).is_none_or(|disk| disk.image != image) => {
                         disks.add_old(image)?;
                     }
-                    // A torn image would no longer be barred.
+                    // Replacing a half-written image would lift its start block.
                     DiskAction::New { why, .. }
                         if !is_whole && disks.disk(&target).is_some_and(|disk| disk.image.path.exists()) =>
                     {
@@ -210,7 +215,7 @@ impl Failbacks {
         choosing.await
     }
 
-    /// Sees that the VM is off on every host, and bars and opens its images.
+    /// Confirms that the VM is off on every host, then reserves and opens its images.
     pub(super) async fn hold_rounds(&self, rounds: &Rounds) -> Result<Uses, Refusal> {
         let vm = rounds.vm;
         let mut terms = Terms::default();
@@ -220,7 +225,8 @@ impl Failbacks {
             None => {
                 terms.retired = self.retired_for(rounds).await?;
                 let is_old = |disk: &HomeDisk| disk.new_because.is_none();
-                // Only its old definition may name the old images, and without that the VM would be given back.
+                // The old images can only be attached through the old definition. Without it the VM would be rolled
+                // back.
                 if terms.retired.is_none() && rounds.disks.lock().disks().iter().any(is_old) {
                     return Err(unusable("the VM is no longer defined in libvirt at the home site".to_owned())
                         .remedy("define the VM again with `virsh define`, then repeat the failback"));
@@ -239,7 +245,7 @@ impl Failbacks {
         blocking(move || Ok(path.and_then(|path| retired_definition(&path, vm, id)))).await
     }
 
-    /// The terms on which the VM of `replica` is defined here again.
+    /// Returns the `Terms` for redefining the VM of `replica` on this host, including its archived definition.
     pub(super) async fn terms_at_home(&self, rounds: &Rounds, replica: &Replica) -> Result<Terms, Refusal> {
         let mut terms = self.local.terms(replica).await?;
         terms.retired = self.retired_for(rounds).await?;
@@ -248,13 +254,13 @@ impl Failbacks {
         Ok(terms)
     }
 
-    /// Where the definition of the VM of `replica` is fetched to. The VM may keep files there that it boots from.
+    /// Returns the directory into which the VM's definition is fetched. It may also hold files that the VM boots from.
     pub(super) fn own_files(&self, rounds: &Rounds, replica: &Replica) -> Result<PathBuf, Refusal> {
         let beside = self.replicas.folder(&replica.storage, rounds.vm)?;
         Ok(beside.with_file_name(format!("home-{}-{}", rounds.vm, rounds.id)))
     }
 
-    /// Makes the images of the disks that are no guest's.
+    /// Creates images for the metadata disks, which carry the VM's definition and boot files instead of guest data.
     async fn add_own_files(&self, Fetch { rounds, point, .. }: &Fetch) -> Result<(), Refusal> {
         let folder = self.own_files(rounds, &self.node.state().as_replica(point.vm.clone(), self.node.me)?)?;
         let mut wanted = specs(point);
@@ -274,7 +280,8 @@ impl Failbacks {
         adding.await
     }
 
-    /// A VM that would not start here is found out before its old copy is read or overwritten.
+    /// Fetches only the VM's definition, so that the preflight check can run before the old copy is read or
+    /// overwritten.
     async fn fetch_definition(&self, fetch: &Fetch) -> Result<(), Refusal> {
         let this = self.clone();
         let Fetch { rounds, point, mut line, .. } = fetch.clone();
@@ -293,7 +300,7 @@ impl Failbacks {
         fetching.await
     }
 
-    /// Refuses unless this host admits the VM with the definition of the round (R19).
+    /// Runs the preflight check with the definition from the current round (R19).
     pub(super) async fn try_definition(&self, Fetch { rounds, point, .. }: &Fetch) -> Result<(), Refusal> {
         let vm = rounds.vm;
         let replica = self.node.state().as_replica(point.vm.clone(), self.node.me)?;
@@ -309,7 +316,7 @@ impl Failbacks {
         self.disks.change_home(vm, |home| {
             is_same = home.candidate.replace(candidate.clone()) == Some(candidate) && home.signs.fault.is_none()
         });
-        // Once the VM is off, its start is the quicker trial.
+        // Once the VM is stopping, attempting the real start is quicker than another check.
         if (is_same && self.was_admitted_lately(vm)) || self.node.state().inbound_step(vm) >= Some(RunStep::Stopping) {
             self.disks.change_home(vm, |home| home.signs.fault = None);
             return Ok(());
@@ -319,7 +326,7 @@ impl Failbacks {
         Ok(())
     }
 
-    /// Has the run say which images are new, and where the old copy is kept.
+    /// Adds notes to the failback's status on which images are new and where the old copy is saved.
     pub(super) fn show_notes(&self, rounds: &Rounds) {
         let disks = rounds.disks.lock();
         let held = disks.holds().into_iter().flat_map(|whole| &whole.disks).filter(|disk| is_of_guest(&disk.image));

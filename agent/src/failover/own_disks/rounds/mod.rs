@@ -1,7 +1,11 @@
-//! A failback at the host that has the VM's disks: it fetches the differences in rounds, while the VM runs at the other site.
+//! Direct failback, run by `Failbacks` on the host that has the VM's original disks. As in live migration, it fetches
+//! changes in *rounds* while the VM runs at the other site.
 //!
-//! `images` chooses and reads the images, this file logs and writes a round, and `arrival` ends the failback. What the
-//! disks hold is committed before and after each writing, and the mark of a restore says the same to this host alone.
+//! `images` selects and reads the images, this module stages and writes each round, `definition` checks that the VM
+//! still uses the images, and `arrival` starts the VM.
+//!
+//! The state of the disks is committed before and after each write, and is also recorded locally in the half-written
+//! marker that restores use. Disks are *torn* if they match no recovery point and cannot be completed from the log.
 
 mod arrival;
 pub(super) mod definition;
@@ -42,23 +46,23 @@ use crate::node::answers::mismatched;
 use crate::node::blocking::blocking;
 use crate::node::half_written::{WRITING, folder_of, is_half_written};
 
-/// After a round that has taken less, the VM may shut down.
+/// The VM is ready to shut down once a round takes less than this.
 const SHORT: Duration = Duration::from_secs(60);
 
-/// The pause between rounds while the VM runs, and while it shuts down.
+/// Delay between rounds while the VM is running. `FINAL_ROUND_DELAY` applies once it is shutting down.
 const PAUSE: Duration = Duration::from_secs(10);
 const LAST_PAUSE: Duration = Duration::from_millis(300);
 
-/// The disks of one VM. Only the VM's one task uses them.
+/// The disk state of one VM's failback. Only the VM's current task writes the disks.
 #[derive(Clone)]
 pub(in crate::failover) struct Rounds {
     vm: VmId,
-    /// That of its committed row.
+    /// The ID of the failback's committed `Inbound` row.
     id: PromotionId,
     disks: Arc<Mutex<HomeDisks>>,
-    /// Those of `disks`. They stay held through a failure, because a volume that was let go is read again.
+    /// The volumes of `disks`. They stay open after an error, because a released volume would have to be read again.
     volumes: Volumes,
-    /// A copy of what `disks` has recorded. A round can keep `disks` locked for hours.
+    /// A copy of the image selection in `disks`, which a round can keep locked for hours.
     choice: Arc<Mutex<Choice>>,
 }
 
@@ -83,7 +87,7 @@ impl Rounds {
     }
 }
 
-/// The round under way.
+/// The failback round in progress.
 #[derive(Clone)]
 struct Fetch {
     rounds: Rounds,
@@ -106,7 +110,7 @@ impl Failbacks {
         if let Some(known) = known.filter(|known| self.inbound(vm).is_ok_and(|inbound| inbound.id == known.id)) {
             return Ok(known);
         }
-        // A node that replays its log meets failbacks that are long done.
+        // Catch up first: a host that replays the consensus log sees failbacks that finished long ago.
         self.node.proposer.commit(Command::Probe).await?;
         let id = self.inbound(vm)?.id;
         let folder = folder_of(&self.node, vm);
@@ -120,7 +124,7 @@ impl Failbacks {
         let disks = disks.await?;
         let choice = Arc::new(Mutex::new(Choice::of(&disks)));
         let mut rounds = Rounds { vm, id, choice, volumes: disks.volumes.clone(), disks: Arc::new(Mutex::new(disks)) };
-        // A dry run may have opened them meanwhile.
+        // A dry run may have opened the disks in the meantime.
         self.disks.change_home(vm, |home| match &home.rounds {
             Some(known) if known.id == id => rounds = known.clone(),
             _ => home.rounds = Some(rounds.clone()),
@@ -128,14 +132,14 @@ impl Failbacks {
         Ok(rounds)
     }
 
-    /// Brings the disks of `vm` to its newest point, and pauses if that was quick.
+    /// Updates the disks of `vm` to its newest recovery point, then pauses if the round was short.
     pub(in crate::failover) async fn fetch_round(&self, vm: VmId) -> Result<(), Refusal> {
         self.tasks.step(vm, Step::Returning, None);
         self.complete_round(vm).await?;
         let begun = Instant::now();
         match Box::pin(self.next_round(vm, begun)).await {
             _ if !self.node.state().fetches_rounds(vm) => return Ok(()),
-            // Its point is gone, so the next round takes a newer one.
+            // The round's recovery point is gone, so the next round uses a newer one.
             Err(why) if why.code == codes::RUN_MOVED_ON => return Ok(()),
             done => done.inspect_err(|_| self.disks.change_home(vm, |home| home.signs.written_percent = None))?,
         }
@@ -179,10 +183,10 @@ impl Failbacks {
         self.try_definition(&fetch).await
     }
 
-    /// Logs and writes the round, or its next part. Returns whether the round is complete.
+    /// Stages and writes the round, or its next part (batch). Returns true if the round is complete.
     async fn write_log(&self, fetch: &mut Fetch, left_bytes: &mut Option<u64>) -> Result<bool, Refusal> {
         let vm = fetch.rounds.vm;
-        // The copies of the other site may have changed since the last part.
+        // Reopen the point: the other site may have lost or gained a replica copy since the last part.
         let offered = open_point(&fetch.rounds, fetch.line.clone(), Some(fetch.point.round.point)).await?;
         if offered.round != fetch.point.round {
             return Err(Refusal::new(
@@ -197,9 +201,9 @@ impl Failbacks {
         let known = *left_bytes;
         let logged = fetch.rounds.with(move |disks| this.log_round(disks, &mut own, known)).await?;
         *left_bytes = Some(logged.left_bytes);
-        // Somebody may have begun to use an image while the log was fetched.
+        // Check again: another VM may have started to use an image while the log was fetched.
         let uses = self.hold_rounds(&fetch.rounds).await?;
-        // An image that was chosen later needs its branch just as much.
+        // An image that was selected after the first round also needs its old content saved as a branch.
         let is_first = self.inbound(vm)?.content == HomeContent::Old || !fetch.rounds.choice.lock().is_written();
         let mut line = fetch.line.clone();
         let checking = fetch.rounds.with(|disks| Ok((Growth::of_images(disks.check()?)?, disks.is_round_whole())));
@@ -215,7 +219,8 @@ impl Failbacks {
         self.write_checked(&fetch.rounds, uses, growth).await.map(|()| logged.is_whole)
     }
 
-    /// Finds room for the log, and fetches it. An earlier part has left `known_bytes`. Blocks.
+    /// Finds disk space for the log and fetches it. `known_bytes` is the amount remaining after the previous part, if
+    /// there was one. Performs blocking I/O.
     fn log_round(&self, disks: &mut HomeDisks, fetch: &mut Fetch, known_bytes: Option<u64>) -> Result<Logged, Refusal> {
         let vm = fetch.rounds.vm;
         let mut bytes = known_bytes.map_or_else(|| disks.estimate(&fetch.point, &mut fetch.line), Ok)?;
@@ -225,13 +230,13 @@ impl Failbacks {
                 Some(_) => self.disks.roomiest(&fetch.rounds.images())?,
                 None => self.disks.place_round(disks, &fetch.point, &mut fetch.line, &mut bytes)?,
             };
-            // The other VMs wait for one that is torn.
+            // A VM with torn disks has priority, so it does not wait for other VMs' logs.
             if bytes > place.bytes && self.has_other_log(vm) && self.inbound(vm)?.content != HomeContent::Torn {
                 let message = "the failback is waiting for disk space, and continues once another VM's staged data has \
                      been written";
                 return Err(Refusal::new(Class::Unreachable, codes::NO_ROOM, message));
             }
-            // Thin images may grow on the same file system, by as much again.
+            // Thin images on the same file system may grow by as much as the log's size.
             let is_tight = bytes > place.bytes / 2 && self.refuse_tearing(fetch, bytes, None).is_ok();
             let scope = if bytes <= place.bytes && !is_tight {
                 Scope::Whole
@@ -252,7 +257,8 @@ impl Failbacks {
         Ok(Logged { is_whole: fetched?, left_bytes: bytes.saturating_sub(logged_bytes) })
     }
 
-    /// Whether a broken line has left the log of another VM, which goes on by itself. Blocks.
+    /// Returns true if an interrupted transfer left a log for another VM, which will resume automatically. Performs
+    /// blocking I/O.
     fn has_other_log(&self, vm: VmId) -> bool {
         let state = self.node.state();
         let is_logging =
@@ -260,10 +266,10 @@ impl Failbacks {
         state.site.inbound.keys().any(is_logging)
     }
 
-    /// Refuses to write a round of `bytes` in place, unless an operator has allowed it and the VM has all its copies.
+    /// Fails unless an operator has allowed in-place writes and the other site has all copies of the replica.
     fn refuse_tearing(&self, fetch: &Fetch, bytes: u64, place: Option<&super::log::LogPlace>) -> Result<(), Refusal> {
         let inbound = self.inbound(fetch.rounds.vm)?;
-        // Disks that are torn already have nothing more to lose.
+        // If the disks are already torn, writing in place adds no risk.
         if inbound.content == HomeContent::Torn {
             return Ok(());
         }
@@ -294,7 +300,7 @@ impl Failbacks {
         if fetch.point.has_all_copies { Ok(()) } else { Err(single_copy()) }
     }
 
-    /// Shows that a long step has come to `done` of `all` bytes. Refused once the rounds have ended.
+    /// Reports that `done` of `total` bytes are processed. Fails once the failback has stopped fetching rounds.
     fn show_round(&self, fetch: &Fetch, done: u64, all: u64) -> Result<(), Refusal> {
         let vm = fetch.rounds.vm;
         let percent = Some((done / (all / 100).max(1)).min(99) as u8);
@@ -307,12 +313,12 @@ impl Failbacks {
         if self.node.state().fetches_rounds(vm) { Ok(()) } else { Err(run_ended()) }
     }
 
-    /// Writes a round or a part whose writing may have begun. The other site is not needed for that.
+    /// Finishes writing a staged round or part after an interruption. Does not need the other site.
     pub(in crate::failover) async fn complete_round(&self, vm: VmId) -> Result<(), Refusal> {
         let rounds = self.rounds_of(vm).await?;
         let is_checked = rounds.disks.lock().is_checked();
         if is_checked {
-            // A commit without an answer may have counted.
+            // Catch up first: a proposal may have been committed even though no response arrived.
             self.node.proposer.commit(Command::Probe).await?;
         }
         let content = self.inbound(vm)?.content;
@@ -352,15 +358,15 @@ impl Failbacks {
     }
 }
 
-/// What fetching has left in the log.
+/// The result of fetching changes into the staging log.
 struct Logged {
-    /// Whether that is all that differs.
+    /// Whether the log holds all remaining changes.
     is_whole: bool,
-    /// About how much differs beside it.
+    /// The approximate amount of changed data that is not in the log.
     left_bytes: u64,
 }
 
-/// Opens the point that is `wanted`, or that of the round that is begun. If it is gone, the newest.
+/// Opens the `wanted` recovery point, or else that of the open round. Falls back to the newest point if it is gone.
 async fn open_point(rounds: &Rounds, mut line: Line, wanted: Option<PointName>) -> Result<OfferedPoint, Refusal> {
     let vm = rounds.vm;
     let opening = rounds.with(move |disks| {

@@ -1,4 +1,4 @@
-//! The connections of `site connect` to the copies of this node.
+//! TCP connections from `site connect` to a drill's test VMs on this host.
 
 use std::net::SocketAddrV4;
 use std::ops::Range;
@@ -19,18 +19,18 @@ use super::{Network, QUEUE, TestNetworks, tcp};
 use crate::codes;
 use crate::decide::failover::switch::Way;
 
-/// The most connections at a time. Each keeps up to two of the 32 requests between two nodes waiting.
+/// Maximum number of open connections. Each occupies up to two of the 32 request slots between two hosts.
 const CONNECTIONS_MAX: usize = 8;
-/// Their ports at this end: below those that a guest gives to its own connections.
+/// The local ports of connections, chosen below the guests' ephemeral port range.
 const PORTS: Range<u16> = 8_192..10_000;
-/// How long a request waits for the copy.
+/// How long one request waits for the test VM.
 const PATIENCE: Duration = Duration::from_secs(1);
-/// How often a port is tried before the copy counts as silent.
+/// How many times a port is probed before the test VM counts as unreachable.
 const TRIES: u32 = 10;
-/// A connection that no request has named for so long ends: the first if another one needs its place.
+/// Idle times after which a connection may be closed: the first at the connection limit, the second otherwise.
 const FORSAKEN: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(120));
 
-/// One connection. Each direction has the number of its bytes so far.
+/// A connection to a test VM. Each direction counts the bytes transferred so far.
 pub(super) struct Connection {
     number: u64,
     pub(super) arrivals: mpsc::Sender<Vec<u8>>,
@@ -49,7 +49,8 @@ fn broken() -> Refusal {
 }
 
 impl TestNetworks {
-    /// Does `verb` with the copy of `vm` in `drill`. A new connection gets the number `random`.
+    /// Performs `verb` on a connection to the test copy of `vm` in `drill`. A new connection's ID derives from
+    /// `random`.
     pub async fn connection(
         &self,
         drill: PromotionId,
@@ -93,7 +94,7 @@ impl Network {
     }
 }
 
-/// Finds the addresses between which `port` accepts a connection.
+/// Probes the test VM for a source and destination address at which `port` accepts connections.
 async fn way(network: &Mutex<Network>, vm: VmId, port: u16) -> Result<Way, Refusal> {
     let mut heard = network.lock().heard.subscribe();
     network.lock().switch.doubt(vm, port);

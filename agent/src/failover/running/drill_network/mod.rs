@@ -1,4 +1,7 @@
-//! The sockets of each drill's switch on this node: cables to the VM service, and requests to the other nodes.
+//! Connects a drill's test VMs through an isolated virtual switch.
+//!
+//! This module does the I/O for `decide::failover::switch`. A *cable* is a socket to the VM service that carries one
+//! adapter's Ethernet frames. Frames for test VMs on other hosts are forwarded in requests.
 
 mod connections;
 mod tcp;
@@ -30,32 +33,32 @@ use crate::decide::replica_host::former::stand_in;
 use crate::failover::test_vm;
 use crate::node::{Node, member_view, question};
 
-/// The longest frame for another node: a jumbo frame with its header.
+/// Maximum size of a frame forwarded to another host: a jumbo frame with its header.
 const FRAME_MAX: usize = 9_216;
-/// The pause before a cable is connected again: the VM service has it only once the copy is registered.
+/// Delay before reconnecting an adapter's socket, which is available only once the test VM is registered.
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
-/// Frames that wait for an adapter, or for the other nodes. Further ones are dropped, as by any switch.
+/// Maximum number of frames queued for an adapter or for the other hosts. Excess frames are dropped.
 const QUEUE: usize = 512;
-/// The bytes of frames at which a request to another node is full.
+/// The size at which a batch of frames for other hosts is full.
 const BATCH_BYTES: usize = 40 << 10;
-/// How long another node may take to accept frames.
+/// Timeout for another host to accept a batch of frames.
 const DEADLINE: Duration = Duration::from_secs(1);
 
-/// The test networks of this node, by their drills.
+/// This host's test networks, by drill.
 #[derive(Clone, Default)]
 pub struct TestNetworks(Arc<Mutex<BTreeMap<PromotionId, Arc<Mutex<Network>>>>>);
 
 struct Network {
     switch: Switch,
-    /// The VMs with an adapter that run here.
+    /// The local VMs that have an adapter on this network.
     plugged: BTreeSet<VmId>,
     cables: BTreeMap<usize, mpsc::Sender<Vec<u8>>>,
-    /// By their ports at this end.
+    /// Open `site connect` connections, by local port.
     connections: BTreeMap<u16, Arc<Connection>>,
-    /// Changes with each frame of an adapter.
+    /// Notified whenever an adapter sends a frame.
     heard: watch::Sender<()>,
     to_nodes: mpsc::Sender<(String, Vec<u8>)>,
-    /// They end with the network.
+    /// Background tasks, aborted when the network is dropped.
     tasks: JoinSet<()>,
 }
 
@@ -81,10 +84,10 @@ fn ipv4(addresses: impl IntoIterator<Item = IpAddr>) -> Vec<Ipv4Addr> {
         .collect()
 }
 
-/// Every adapter of the run's VMs, with its failover addresses and those that it has at its own site.
+/// Returns the adapters of all VMs in the drill, with their failover addresses and their addresses at the primary site.
 fn adapters(state: &State, run: &SiteRun) -> Vec<Adapter> {
     let mut all = Vec::new();
-    // Of a VM that has moved here only the adapters and the other site count.
+    // A VM that has moved here has no replica. Use a placeholder, of which only the adapters and peer site matter.
     let former = |vm| stand_in(state, vm, Found::FOUNDER, "default".parse().ok()?, Epoch::default());
     for row in run.taking_part() {
         let Some(replica) = &state.replicas.get(&row.vm).cloned().or_else(|| former(row.vm)) else { continue };
@@ -114,7 +117,7 @@ fn adapters(state: &State, run: &SiteRun) -> Vec<Adapter> {
 }
 
 impl TestNetworks {
-    /// Connects the adapters of the test of `vm`. Whether that belongs to a drill.
+    /// Connects the adapters of the test copy of `vm`. Returns false if `test` is not part of a drill.
     pub(super) async fn plug(&self, node: &Node, vm: VmId, test: PromotionId) -> Result<bool, Refusal> {
         let state = node.state();
         let has_it = |run: &SiteRun| run.row(vm).is_some_and(|row| row.progress.failover == Some(test));
@@ -153,12 +156,12 @@ impl TestNetworks {
         Ok(true)
     }
 
-    /// Ends the networks whose drills have ended.
+    /// Drops the networks of drills that have ended.
     pub(in crate::failover) fn retain(&self, state: &State) {
         self.0.lock().retain(|token, _| state.site.active().any(|(_, run)| run.token == *token));
     }
 
-    /// Passes on what another node has sent.
+    /// Delivers frames that another host has forwarded.
     pub fn take(&self, drill: PromotionId, frames: &[(String, Vec<u8>)]) {
         let Some(network) = self.0.lock().get(&drill).cloned() else { return };
         let mut network = network.lock();
@@ -168,7 +171,8 @@ impl TestNetworks {
         }
     }
 
-    /// The first of `ports` that has answered so far; if none has, they are tried again. `None` without an adapter.
+    /// Returns the first of `ports` known to be open, and probes them again if there is none. The outer `None` means
+    /// that the VM is not connected to the test network.
     pub fn probe(&self, drill: PromotionId, vm: VmId, ports: &[u16]) -> Option<Option<u16>> {
         let network = self.0.lock().get(&drill).cloned()?;
         let mut network = network.lock();
@@ -182,7 +186,7 @@ impl TestNetworks {
     }
 }
 
-/// Keeps the cable of the adapter `number` connected.
+/// Relays frames between the switch and the adapter `number`, reconnecting as needed.
 async fn carry(
     network: Weak<Mutex<Network>>,
     number: usize,

@@ -1,4 +1,4 @@
-//! One TCP connection to a copy, spoken by the agent itself: the host's own network never sees a packet of a drill.
+//! A user-space TCP client for test VMs, so that a drill's packets never reach the host's network stack.
 
 use std::collections::VecDeque;
 use std::net::SocketAddrV4;
@@ -12,12 +12,12 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 
-/// The bytes that wait in each direction.
+/// Buffer size for each direction.
 pub(super) const WINDOW: usize = 128 << 10;
-/// After so long without an answer the copy is gone.
+/// How long the test VM may be unresponsive before the connection is dropped.
 const SILENCE: Duration = Duration::from_secs(60);
 
-/// The packets that have come, and the way for those that go.
+/// A smoltcp device made of a queue of received packets and a function that sends packets.
 struct Wire<F>(VecDeque<Vec<u8>>, F);
 struct Arrived(Vec<u8>);
 struct Leaving<'a, F>(&'a F);
@@ -63,8 +63,7 @@ impl<F: Fn(&[u8])> phy::Device for Wire<F> {
     }
 }
 
-/// Connects `from` to `to`, and passes bytes between the copy and `user` until both have ended, or no packets can arrive
-/// any more.
+/// Connects `from` to `to`, and relays bytes between the test VM and `user` until both sides or `arrivals` close.
 pub(super) async fn speak(
     (from, to): (SocketAddrV4, SocketAddrV4),
     seed: u64,
@@ -83,7 +82,7 @@ pub(super) async fn speak(
     socket.set_timeout(Some(SILENCE.into()));
     socket.set_keep_alive(Some((SILENCE / 3).into()));
     socket.set_nagle_enabled(false);
-    // It stays closed if that fails.
+    // On failure the socket stays closed, which ends the loop below.
     _ = socket.connect(interface.context(), to, from);
     let mut sockets = SocketSet::new(Vec::new());
     let handle = sockets.add(socket);
