@@ -101,7 +101,7 @@ impl Failover {
         let admissions = Admissions::new(&node, &replicas, &local, &disks);
         let restores = Restores::new(&node, &senders, &tasks, &local, &disks);
         let failbacks = Failbacks::new(&node, &replicas, &senders, &tasks, &local, &disks, &admissions);
-        let failed_over = FailedOverVms::new(&node, &replicas, &senders, &tasks, &local, &disks, &restores, &failbacks);
+        let failed_over = FailedOverVms::new(&node, &replicas, &senders, &tasks, &local, &restores, &failbacks);
         Self {
             node,
             replicas,

@@ -14,6 +14,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
+use landfall_api::shapes::doctor::{Finding, Level};
 use landfall_proto::id::{MemberId, NodeName, UnixMillis};
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::seam::Time;
@@ -21,7 +22,6 @@ use serde::{Deserialize, Serialize};
 
 use super::node_loss::SELF_DOUBT;
 use crate::codes;
-use landfall_api::shapes::doctor::{Finding, Level};
 
 /// Number of failures within [`WINDOW`] that count as flapping. One or two may just be restarts.
 pub const LOSSES: usize = 3;
@@ -212,7 +212,7 @@ pub fn findings(held: &[(NodeName, Quarantined)]) -> Vec<Finding> {
         code: codes::NODE_QUARANTINED.to_owned(),
         about: node.to_string(),
         message: format!(
-            "the host {}; until then it gets no new replicas or copies, and cannot vote or lead the site",
+            "the host {}; until then other hosts are preferred for replicas, copies and leadership",
             held.reason()
         ),
         remedy: format!(

@@ -41,7 +41,6 @@ use parking_lot::Mutex;
 
 use crate::failover::hosts::LocalVms;
 use crate::failover::hosts::strays::Strays;
-use crate::failover::own_disks::OwnImages;
 use crate::failover::own_disks::failback::Failbacks;
 use crate::failover::own_disks::restore::Restores;
 use crate::failover::running::blockcommit_guard::Guards;
@@ -60,7 +59,6 @@ pub struct FailedOverVms {
     pub(super) senders: Senders,
     pub(super) tasks: Arc<VmTasks>,
     pub(super) local: Arc<LocalVms>,
-    pub(super) disks: Arc<OwnImages>,
     restores: Arc<Restores>,
     pub(super) failbacks: Arc<Failbacks>,
     /// The runs that have reached their desired state, each with whether its failover was complete at the time.
@@ -81,7 +79,6 @@ impl FailedOverVms {
         senders: &Senders,
         tasks: &Arc<VmTasks>,
         local: &Arc<LocalVms>,
-        disks: &Arc<OwnImages>,
         restores: &Arc<Restores>,
         failbacks: &Arc<Failbacks>,
     ) -> Arc<Self> {
@@ -91,7 +88,6 @@ impl FailedOverVms {
             senders: senders.clone(),
             tasks: tasks.clone(),
             local: local.clone(),
-            disks: disks.clone(),
             restores: restores.clone(),
             failbacks: failbacks.clone(),
             settled: Default::default(),
