@@ -14,19 +14,18 @@ use landfall_proto::Refusal;
 use landfall_proto::id::DiskTarget;
 
 use crate::folder::chains::chain::{self, OwnClusters, PointDisk};
-use crate::folder::damage::proofs::{Damage, RANGES_MAX};
+use crate::folder::damage::proofs::Damage;
 use crate::folder::damage::verify::{examine_disk, push, range_of};
 use crate::folder::layout::{Layout, spare_name};
 use crate::folder::manifest::{DiskEntry, Manifest, PointEntry};
 use crate::folder::reading::read_back::sound_leaves;
 use crate::folder::receiving::fill::make_index;
-use crate::image::block_hashes;
-use crate::image::durable;
 use crate::image::index::{HashIndex, UNKNOWN};
 use crate::image::leaves::{LeafWriter, PAGE_LEAVES};
 use crate::image::regions::REGION_BYTES;
 use crate::image::source::Readable;
 use crate::image::tree::{self, BLOCK_BYTES, LEAF_BYTES};
+use crate::image::{block_hashes, durable};
 
 /// The verification results so far. Valid only while no file of the copy is changed or removed.
 #[derive(Debug, Default)]
@@ -61,9 +60,10 @@ impl Checked {
             }
             let mut damage = Vec::new();
             for disk in &point.disks {
-                damage.extend(self.check_disk(layout, disk)?);
+                for part in self.check_disk(layout, disk)? {
+                    crate::folder::damage::verify::push(&mut damage, disk, part.start..part.end);
+                }
             }
-            damage.truncate(RANGES_MAX);
             if !damage.is_empty() {
                 self.damage.insert(point.sequence, damage);
             }

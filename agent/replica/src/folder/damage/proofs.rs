@@ -18,6 +18,7 @@ use crate::image::durable;
 use crate::image::skip::FileStamp;
 
 /// Maximum damaged ranges recorded per point: enough for a diagnosis, and to repair a bad sector's damage.
+/// Beyond it, each disk gets one range that covers the rest of its damage.
 pub const RANGES_MAX: usize = 256;
 
 /// The verification state of a replica's files.

@@ -76,13 +76,14 @@ pub(in crate::folder) fn range_of(entry: &DiskEntry, leaf: u64) -> Range<u64> {
     start..start + tree::node_length(entry.bytes, LEAF_BYTES, leaf)
 }
 
-/// Appends a range, joining it with an adjacent last range. When the list is full, extends the last range if that is on
-/// the same disk, and otherwise drops the new range.
+/// Appends a range, joining it with an adjacent last range. When the list is full, extends the disk's last range.
+///
+/// No range is dropped, because a repair fixes only the listed ranges.
 pub(in crate::folder) fn push(damage: &mut Vec<Damage>, entry: &DiskEntry, range: Range<u64>) {
     let full = damage.len() >= RANGES_MAX;
     match damage.last_mut().filter(|last| last.disk == entry.target && (last.end == range.start || full)) {
-        Some(last) => last.end = range.end,
-        None if full => {}
+        Some(last) => (last.start, last.end) = (last.start.min(range.start), last.end.max(range.end)),
+
         None => damage.push(Damage { disk: entry.target.clone(), start: range.start, end: range.end }),
     }
 }
@@ -218,5 +219,29 @@ impl ReplicaStore {
         });
         let lines: Vec<String> = points.collect();
         (!lines.is_empty()).then(|| lines.join("; "))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use landfall_proto::message::data::Root;
+
+    use super::*;
+
+    #[test]
+    fn a_full_list_still_covers_the_damage_of_further_disks() {
+        let mut damage = Vec::new();
+        for target in ["vda", "vdb"] {
+            let disk = DiskEntry {
+                target: target.parse().unwrap(),
+                bytes: 1 << 30,
+                root: Root([0; 32]),
+                file: String::new(),
+                leaves: String::new(),
+            };
+            (0..=RANGES_MAX as u64).for_each(|leaf| push(&mut damage, &disk, range_of(&disk, 2 * leaf)));
+        }
+        let end = (2 * RANGES_MAX as u64 + 1) * LEAF_BYTES;
+        assert_eq!(damage[RANGES_MAX..], [Damage { disk: "vdb".parse().unwrap(), start: 0, end }]);
     }
 }
