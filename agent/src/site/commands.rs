@@ -232,7 +232,7 @@ async fn plan_start(
     plan.blockers.extend(repeating::time_within_outage(&state, &plan.run));
     if check && plan.run.goal == Goal::Failover {
         // Skip the memory check, which was done when the hosts were chosen.
-        plan.notes.extend(context.failover.forewarn(&failover::starts(&state, &plan.run), true).await);
+        plan.notes.extend(context.failover.admissions.forewarn(&failover::starts(&state, &plan.run), true).await);
     }
     plan
 }

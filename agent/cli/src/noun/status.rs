@@ -74,6 +74,11 @@ fn with_first_reason(one: &Readiness) -> String {
     one.reasons.first().map_or(one.sentence.clone(), |why| format!("{}: {}", one.sentence, why.message))
 }
 
+/// Returns true if `remedy` already names every command that `advice` names.
+fn repeats(advice: &str, remedy: &str) -> bool {
+    advice.contains('`') && advice.split('`').skip(1).step_by(2).all(|command| remedy.contains(command))
+}
+
 pub(crate) async fn run(session: &mut Session<'_>) -> Result<(), Ended> {
     let overview = Overview::fetch(session).await?;
     session.show(&overview)

@@ -54,7 +54,7 @@ pub(in crate::site) fn of(context: &AgentContext, vm: VmId) -> Signs {
     let BootingGuest { signs: guest, unaddressed, unplugged } =
         row.progress.failover.and_then(|id| context.watch.lock().guests.get(&id).cloned()).unwrap_or_default();
     let is_about_to_stop = !run.arrives && row.progress.step == RunStep::Prepared;
-    let may_start_again = is_about_to_stop && !context.failover.has_unlocked(vm);
+    let may_start_again = is_about_to_stop && !context.failover.local.has_unlocked(vm);
     // A VM that Landfall shut down and has yet to restart counts as running, so that this run starts it.
     let is_owed = row.progress.step == RunStep::Prepared && state.site.debts.contains(&vm);
     let running = context.node.vms.vms().map(|reports| is_owed || reports.iter().any(runs));

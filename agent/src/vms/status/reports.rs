@@ -29,7 +29,12 @@ pub(super) async fn of(context: &AgentContext, state: &State, vm: &VmRecord<'_>)
         run_figures(context, state, member, vm.id).await.ok()?
     };
     let way_back = async {
-        let promotion = vm.promotion.filter(|_| WayBack::matters(vm))?;
+        let promotion = vm.promotion?;
+        if !WayBack::matters(vm) {
+            let runs_there =
+                silent_since.is_none() && !promotion.state.is_over() && runs_at_peer(context, state, vm).await;
+            return Some((runs_there, WayBack::default()));
+        }
         // A site still counts as unreachable for a few seconds after it returns, so ask anyway with a short timeout.
         let deadline = if silent_since.is_some() { WAY_BACK_DEADLINE / 3 } else { WAY_BACK_DEADLINE };
         match timeout(deadline, ask_to_keep(&context.node, state, vm.id, promotion, true)).await.ok()? {

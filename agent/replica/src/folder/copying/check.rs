@@ -61,7 +61,7 @@ impl Checked {
             let mut damage = Vec::new();
             for disk in &point.disks {
                 for part in self.check_disk(layout, disk)? {
-                    crate::folder::damage::verify::push(&mut damage, disk, part.start..part.end);
+                    push(&mut damage, disk, part.start..part.end);
                 }
             }
             if !damage.is_empty() {

@@ -224,7 +224,7 @@ impl ReplicaStore {
 
 #[cfg(test)]
 mod tests {
-    use landfall_proto::message::data::Root;
+    use landfall_proto::id::Root;
 
     use super::*;
 
