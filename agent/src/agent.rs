@@ -34,8 +34,8 @@ use crate::cluster::membership::enrolment::{Enrolment, IdentityFiles, STORE_FOLD
 use crate::cluster::membership::{enrolment, join};
 use crate::cluster::owner;
 use crate::member::{MemberSetup, Membership};
-use crate::node::answers::mismatched;
-use crate::node::vm_side::VmSide;
+use crate::node::answers::unexpected_response_error;
+use crate::node::vm_side::VmServiceHandle;
 use crate::node::workers::Supervisor;
 use crate::seams::Seams;
 use crate::{cap_address, codes};
@@ -45,7 +45,7 @@ use crate::{cap_address, codes};
 const HAND_OVER_DEADLINE: Duration = Duration::from_secs(5);
 
 /// How long to wait for a new cluster's first leader. Allows for the first election on a slow disk.
-const OWNED_WITHIN: Duration = Duration::from_secs(15);
+const FIRST_LEADER_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// A running agent. Dropping the last handle stops it.
 #[derive(Clone)]
@@ -63,13 +63,13 @@ struct Inner {
     trust: Trust,
     control: Endpoint,
     calls: Calls,
-    vms: VmSide,
+    vms: VmServiceHandle,
     events: Events,
     supervisor: Supervisor,
     membership: watch::Sender<Option<Arc<Membership>>>,
     /// Serializes membership changes: init, join, recover and leave.
-    enrolling: Mutex<()>,
-    _state_room: StateRoom,
+    enrolment_lock: Mutex<()>,
+    _state_reservation: StateRoom,
 }
 
 impl Agent {
@@ -90,7 +90,7 @@ impl Agent {
         let external = External { address, tcp_port: tcp_listen.map(|listen| listen.port()), is_given: false };
         let files: Arc<dyn Files> = seams.storage.files(&config.data_dir)?;
         let identity_files = IdentityFiles::new(Arc::clone(&files));
-        let key = Arc::new(identity_files.key(seams.outside.random.as_ref())?);
+        let key = Arc::new(identity_files.load_or_create_key(seams.outside.random.as_ref())?);
         let enrolment = identity_files.enrolment(&config.node)?;
         // Start without a member identity: a member must restore its trust settings before it accepts connections.
         let (trust, identity) = (Trust::default(), Identity::stranger(Arc::clone(&key)));
@@ -104,11 +104,11 @@ impl Agent {
         }
         let clock = Arc::clone(&seams.outside.clock);
         let inner = Inner {
-            _state_room: StateRoom::keep(&config.data_dir)?,
+            _state_reservation: StateRoom::keep(&config.data_dir)?,
             config: Arc::new(config),
             external,
             work_dir,
-            vms: VmSide::new(service, Arc::clone(&clock)).with_steps(steps),
+            vms: VmServiceHandle::new(service, Arc::clone(&clock)).with_hooks_dir(steps),
             events: Events::new(clock),
             supervisor: Supervisor::default(),
             seams,
@@ -118,11 +118,11 @@ impl Agent {
             control,
             calls,
             membership: watch::Sender::new(None),
-            enrolling: Mutex::default(),
+            enrolment_lock: Mutex::default(),
         };
         let agent = Self { inner: Arc::new(inner) };
         if let Some(enrolment) = enrolment {
-            agent.take_up(enrolment, false).await?;
+            agent.start_membership(enrolment, false).await?;
         }
         Ok(agent)
     }
@@ -149,7 +149,7 @@ impl Agent {
     }
 
     /// Returns the handle to the node's VM service and its latest report.
-    pub fn vms(&self) -> &VmSide {
+    pub fn vms(&self) -> &VmServiceHandle {
         &self.inner.vms
     }
 
@@ -170,11 +170,11 @@ impl Agent {
     pub async fn broken(&self) -> Refusal {
         let mut membership = self.inner.membership.subscribe();
         loop {
-            let present = membership.borrow_and_update().clone();
+            let current = membership.borrow_and_update().clone();
             tokio::select! {
                 refusal = async {
-                    match present {
-                        Some(membership) => membership.broken().await,
+                    match current {
+                        Some(membership) => membership.wait_for_failure().await,
                         None => std::future::pending().await,
                     }
                 } => return refusal,
@@ -193,9 +193,9 @@ impl Agent {
         address: Option<(Vec<HostAddress>, InterfaceName)>,
     ) -> Result<(), Refusal> {
         let inner = &self.inner;
-        let _enrolling = inner.enrolling.lock().await;
-        self.must_be_free()?;
-        self.clear()?;
+        let _guard = inner.enrolment_lock.lock().await;
+        self.ensure_not_member()?;
+        self.clear_unfinished_enrolment()?;
         let config = &inner.config;
         if config.witness {
             return Err(Refusal::new(
@@ -211,13 +211,13 @@ impl Agent {
         }
         let cap_address = match address {
             Some((addresses, interface)) => {
-                Some(self.checked(CapAddress::new(addresses, interface, config.listen.port())?)?)
+                Some(self.check_cap_address(CapAddress::new(addresses, interface, config.listen.port())?)?)
             }
             None => None,
         };
         let outside = &inner.seams.outside;
         let authority = Authority::found(&cap, outside.random.as_ref(), outside.clock.as_ref())?;
-        let fqdn = join::fqdn_of(&cap, config.fqdn.as_ref(), &config.node);
+        let fqdn = join::node_fqdn(&cap, config.fqdn.as_ref(), &config.node);
         let (id, key) = (Found::FOUNDER, inner.key.load_full());
         let certificate =
             authority.issue(&fqdn, id, key.public_key(), outside.random.as_ref(), outside.clock.as_ref())?;
@@ -244,24 +244,25 @@ impl Agent {
         let cap_addresses = found.cap_address.iter().flat_map(CapAddress::sockets).collect();
         let members =
             MemberList { cap, position: id.0, members: vec![founder], cap_addresses, level: Default::default() };
-        let line = CaLine::of(found.ca.clone());
-        let enrolment = Enrolment { node: config.node.clone(), fqdn, member: id, certificate, found, members, line };
-        inner.identity_files.enrol(&enrolment, &[CaKey(authority.pkcs8().to_vec())])?;
-        self.take_up(enrolment, true).await?;
+        let ca_chain = CaLine::of(found.ca.clone());
+        let enrolment =
+            Enrolment { node: config.node.clone(), fqdn, member: id, certificate, found, members, line: ca_chain };
+        inner.identity_files.save_enrolment(&enrolment, &[CaKey(authority.pkcs8().to_vec())])?;
+        self.start_membership(enrolment, true).await?;
         // Wait for a leader, so that the caller's next request can be served.
         let mut tenure = self.member()?.control.node.owner.watch();
-        drop(timeout(OWNED_WITHIN, tenure.wait_for(Option::is_some)).await);
+        drop(timeout(FIRST_LEADER_TIMEOUT, tenure.wait_for(Option::is_some)).await);
         Ok(())
     }
 
     /// Joins the cluster that issued `token`. Also renews the expired certificate of an existing member.
     pub async fn join(&self, token: &str) -> Result<(), Refusal> {
         let inner = &self.inner;
-        let _enrolling = inner.enrolling.lock().await;
+        let _guard = inner.enrolment_lock.lock().await;
         let lapsed = self.membership().filter(|membership| membership.has_lapsed());
         if lapsed.is_none() {
-            self.must_be_free()?;
-            self.clear()?;
+            self.ensure_not_member()?;
+            self.clear_unfinished_enrolment()?;
         }
         let config = &inner.config;
         let invitation = invitation::from_text(Purpose::Join, token)?;
@@ -273,27 +274,27 @@ impl Agent {
             data: config.data_advertise,
             witness: config.witness,
         };
-        let JoinAnswer::Member(welcome) = join::ask(&inner.control, &invitation, &ask).await? else {
-            return Err(mismatched("the member"));
+        let JoinAnswer::Member(welcome) = join::send_request(&inner.control, &invitation, &ask).await? else {
+            return Err(unexpected_response_error("the member"));
         };
         if let Some(membership) = lapsed {
-            return membership.come_back(&inner.identity_files, *welcome);
+            return membership.rejoin(&inner.identity_files, *welcome);
         }
-        let fqdn = join::fqdn_of(&welcome.found.cap, config.fqdn.as_ref(), &config.node);
+        let fqdn = join::node_fqdn(&welcome.found.cap, config.fqdn.as_ref(), &config.node);
         let ca_keys = welcome.ca_keys.clone();
-        let enrolment = Enrolment::of(config.node.clone(), fqdn, *welcome);
-        inner.identity_files.enrol(&enrolment, &ca_keys)?;
-        self.take_up(enrolment, true).await
+        let enrolment = Enrolment::from_welcome(config.node.clone(), fqdn, *welcome);
+        inner.identity_files.save_enrolment(&enrolment, &ca_keys)?;
+        self.start_membership(enrolment, true).await
     }
 
-    fn clear(&self) -> Result<(), Refusal> {
+    fn clear_unfinished_enrolment(&self) -> Result<(), Refusal> {
         let inner = &self.inner;
-        let aside = format!("left-unfinished-{}", inner.seams.outside.clock.wall().0);
-        IdentityFiles::clear(&*inner.seams.storage, &inner.config.data_dir, &aside)
+        let archive_name = format!("left-unfinished-{}", inner.seams.outside.clock.wall().0);
+        IdentityFiles::archive_leftovers(&*inner.seams.storage, &inner.config.data_dir, &archive_name)
     }
 
     /// Checks that this node can hold the CAP's address, so that `cluster init` reports a problem immediately.
-    fn checked(&self, cap: CapAddress) -> Result<CapAddress, Refusal> {
+    fn check_cap_address(&self, cap: CapAddress) -> Result<CapAddress, Refusal> {
         let config = &self.inner.config;
         for (field, own) in [("advertise", config.advertise), ("data_advertise", config.data_advertise)] {
             if cap.has(&own.ip()) {
@@ -303,11 +304,11 @@ impl Agent {
             }
         }
         let interface = config.cap_interface.as_ref().unwrap_or(cap.interface());
-        cap_address::check(&*self.inner.seams.hosts, interface, &cap)?;
+        cap_address::check_interface(&*self.inner.seams.hosts, interface, &cap)?;
         Ok(cap)
     }
 
-    fn must_be_free(&self) -> Result<(), Refusal> {
+    fn ensure_not_member(&self) -> Result<(), Refusal> {
         match self.membership() {
             None => Ok(()),
             Some(membership) => {
@@ -322,23 +323,29 @@ impl Agent {
     }
 
     /// Opens the store and starts the membership. `new` is true if the node has just created or joined the cluster.
-    async fn take_up(&self, enrolment: Enrolment, new: bool) -> Result<(), Refusal> {
+    async fn start_membership(&self, enrolment: Enrolment, new: bool) -> Result<(), Refusal> {
         let (inner, folder) = (&self.inner, self.inner.config.data_dir.join(STORE_FOLDER));
         if !new && inner.identity_files.members()?.is_some() && !inner.seams.storage.has_store(&folder) {
-            return Err(enrolment::store_missing(&folder, &enrolment));
+            return Err(enrolment::store_missing_error(&folder, &enrolment));
         }
         let kv = inner.seams.storage.store(&folder, &inner.config.node)?;
-        if !new && inner.identity_files.members()?.is_some() && enrolment::is_empty(&*kv)? {
-            return Err(enrolment::emptied(&folder, &enrolment));
+        if !new && inner.identity_files.members()?.is_some() && enrolment::is_store_empty(&*kv)? {
+            return Err(enrolment::store_empty_error(&folder, &enrolment));
         }
-        crate::node::work_dir::follow(&inner.config, inner.work_dir.as_deref(), &inner.events).await;
-        self.take_up_on(kv, enrolment, new).await
+        crate::node::work_dir::relocate_dirs(&inner.config, inner.work_dir.as_deref(), &inner.events).await;
+        self.start_membership_with_store(kv, enrolment, new).await
     }
 
-    async fn take_up_on(&self, kv: Arc<dyn Kv>, enrolment: Enrolment, new: bool) -> Result<(), Refusal> {
+    async fn start_membership_with_store(
+        &self,
+        kv: Arc<dyn Kv>,
+        enrolment: Enrolment,
+        new: bool,
+    ) -> Result<(), Refusal> {
         let inner = &self.inner;
-        let line = &enrolment.line;
-        let identity = Identity::member(inner.key.load_full(), &enrolment.certificate, &line.first)?.following(line);
+        let ca_chain = &enrolment.line;
+        let identity =
+            Identity::member(inner.key.load_full(), &enrolment.certificate, &ca_chain.first)?.following(ca_chain);
         let setup = MemberSetup {
             identity,
             config: Arc::clone(&inner.config),
@@ -354,7 +361,7 @@ impl Agent {
             hosts: Arc::clone(&inner.seams.hosts),
             new,
         };
-        let membership = Membership::take_up(setup, enrolment).await?;
+        let membership = Membership::start(setup, enrolment).await?;
         inner.membership.send_replace(Some(Arc::new(membership)));
         Ok(())
     }
@@ -365,10 +372,10 @@ impl Agent {
         let Some(membership) = self.membership() else { return };
         let node = &membership.control.node;
         node.consensus.set_succeeds(false);
-        if node.owner.acting().is_none() {
+        if node.owner.active_term().is_none() {
             return;
         }
-        match timeout(HAND_OVER_DEADLINE, owner::order(node, None)).await {
+        match timeout(HAND_OVER_DEADLINE, owner::transfer_leadership(node, None)).await {
             Ok(Ok(_)) => {}
             Ok(Err(refusal)) => tracing::info!(%refusal, "the agent is stopping without handing over the leader role"),
             Err(_) => tracing::warn!("handing over the leader role timed out; the other hosts will elect a new leader"),
@@ -381,7 +388,7 @@ impl Agent {
     /// initial state. On failure, the node continues in the old incarnation.
     pub async fn begin_next_life(&self, survivor: Survivor) -> Result<Arc<State>, Refusal> {
         let inner = &self.inner;
-        let _enrolling = inner.enrolling.lock().await;
+        let _guard = inner.enrolment_lock.lock().await;
         let membership = inner.membership.send_replace(None).ok_or_else(|| {
             Refusal::new(Class::Refused, codes::NO_CLUSTER, format!("host {} is not part of a site", inner.config.node))
         })?;
@@ -392,42 +399,43 @@ impl Agent {
             let links = inner.calls.endpoint(alpn).links();
             links.iter().for_each(|link| link.close(Close::Done, "this host's site is being recovered"));
         }
-        let begun = consensus::recover(Arc::clone(&kv), &survivor).await;
+        let recovered = consensus::recover(Arc::clone(&kv), &survivor).await;
         // Reload the identity files, which may hold a renewed certificate. I/O errors must not abort the recovery: a
         // node left between two incarnations would create a second cluster.
         let mut enrolment = inner.identity_files.enrolment(&inner.config.node).ok().flatten().unwrap_or(enrolment);
-        if let Ok(state) = &begun {
+        if let Ok(state) = &recovered {
             enrolment.line = state.ca.line.clone();
-            let listed = state.member_list().map_or(Ok(()), |list| inner.identity_files.remember(&list));
-            if let Err(refusal) = listed.and_then(|()| inner.identity_files.enrol(&enrolment, &[])) {
+            let saved = state.member_list().map_or(Ok(()), |list| inner.identity_files.save_members(&list));
+            if let Err(refusal) = saved.and_then(|()| inner.identity_files.save_enrolment(&enrolment, &[])) {
                 tracing::error!(%refusal, "failed to record the site's recovery in this host's data directory");
             }
         }
-        self.take_up_on(kv, enrolment, false).await?;
-        begun.map_err(|error| Refusal::new(Class::Failed, codes::CONSENSUS, error.to_string()).field("data_dir"))
+        self.start_membership_with_store(kv, enrolment, false).await?;
+        recovered.map_err(|error| Refusal::new(Class::Failed, codes::CONSENSUS, error.to_string()).field("data_dir"))
     }
 
     /// Leaves the cluster locally: archives the node's membership data and generates a new key. The agent then waits
     /// for [`Agent::found`] or [`Agent::join`]. Returns the archive directory.
     pub async fn forget(&self) -> Result<PathBuf, Refusal> {
         let inner = &self.inner;
-        let _enrolling = inner.enrolling.lock().await;
+        let _guard = inner.enrolment_lock.lock().await;
         let membership = inner.membership.send_replace(None);
         let cluster = membership.as_ref().map_or(String::new(), |member| member.enrolment.found.cluster.to_string());
         if let Some(membership) = membership {
             membership.stop().await;
         }
         inner.trust.set(TrustView::default());
-        let aside = format!("left-{cluster}-{}", inner.seams.outside.clock.wall().0);
-        let set_aside = IdentityFiles::set_aside(&*inner.seams.storage, &inner.config.data_dir, &aside)?;
-        let key = Arc::new(inner.identity_files.key(inner.seams.outside.random.as_ref())?);
+        let archive_name = format!("left-{cluster}-{}", inner.seams.outside.clock.wall().0);
+        let archive_dir =
+            IdentityFiles::archive_membership(&*inner.seams.storage, &inner.config.data_dir, &archive_name)?;
+        let key = Arc::new(inner.identity_files.load_or_create_key(inner.seams.outside.random.as_ref())?);
         inner.key.store(Arc::clone(&key));
         for alpn in [Alpn::Control, Alpn::Data] {
             let endpoint = inner.calls.endpoint(alpn);
             endpoint.set_identity(Identity::stranger(Arc::clone(&key)))?;
             endpoint.links().iter().for_each(|link| link.close(Close::Done, "this host has left its site"));
         }
-        Ok(set_aside)
+        Ok(archive_dir)
     }
 
     /// Shuts the agent down gracefully, notifying its peers and releasing its addresses. The VM service and the VMs

@@ -8,9 +8,9 @@ use landfall_agent::daemon;
 use landfall_cli::{Console, Demo, Hooks, demo};
 use landfall_proto::Refusal;
 
-struct Here;
+struct DaemonHooks;
 
-impl Hooks for Here {
+impl Hooks for DaemonHooks {
     fn agent(&self, config: &Path) -> Result<(), Vec<Refusal>> {
         daemon::agent(config)
     }
@@ -23,12 +23,12 @@ impl Hooks for Here {
         daemon::vm_service(config)
     }
 
-    fn demo(&self, asked: &Demo) -> Result<(), Vec<Refusal>> {
-        demo::run(asked)
+    fn demo(&self, options: &Demo) -> Result<(), Vec<Refusal>> {
+        demo::run(options)
     }
 
     fn config_check(&self, file: &Path) -> Result<(), Vec<Refusal>> {
-        daemon::check(file)
+        daemon::check_config(file)
     }
 
     fn guest(&self, arguments: &[OsString]) -> Result<(), Vec<Refusal>> {
@@ -54,9 +54,9 @@ fn main() -> ExitCode {
     if let [_, verb, file] = arguments.as_slice()
         && verb == "vm-shutdown"
     {
-        let faults = daemon::shut_down_guests(file.as_ref()).err().unwrap_or_default();
-        faults.iter().for_each(|fault| eprintln!("{fault}"));
-        return ExitCode::from(u8::from(!faults.is_empty()));
+        let errors = daemon::shut_down_guests(file.as_ref()).err().unwrap_or_default();
+        errors.iter().for_each(|error| eprintln!("{error}"));
+        return ExitCode::from(u8::from(!errors.is_empty()));
     }
-    ExitCode::from(landfall_cli::run(arguments, &mut Console::process(), &Here))
+    ExitCode::from(landfall_cli::run(arguments, &mut Console::process(), &DaemonHooks))
 }

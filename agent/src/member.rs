@@ -40,14 +40,14 @@ use crate::decide::cluster::node_loss::DownSince;
 use crate::failover::Failover;
 use crate::failover::split_brain::rights;
 use crate::gossip::GossipInbox;
-use crate::node::confirm::Confirmed;
+use crate::node::confirm::StateFreshness;
 use crate::node::exclusion::Exclusion;
-use crate::node::gate::Gate;
+use crate::node::gate::ConsensusGate;
 use crate::node::lease::Owner;
 use crate::node::placements::Placements;
 use crate::node::propose::Proposer;
 use crate::node::tasks::TaskSet;
-use crate::node::vm_side::VmSide;
+use crate::node::vm_side::VmServiceHandle;
 use crate::node::workers::Supervisor;
 use crate::node::{Handles, Node, peers};
 use crate::replica_host::receive::Receiver;
@@ -75,7 +75,7 @@ pub struct MemberSetup {
     /// Which certificates are trusted.
     pub trust: Trust,
     /// The handle to the node's VM service.
-    pub vms: VmSide,
+    pub vms: VmServiceHandle,
     /// The log of recent events.
     pub events: Events,
     /// Restarts workers that panic.
@@ -90,16 +90,16 @@ pub struct MemberSetup {
 
 impl MemberSetup {
     /// Creates the manager of the CAP's floating IP address, if the cluster has such an address.
-    async fn cap_address(&self, found: &Found) -> Result<Option<Arc<CapAddressKeeper>>, Refusal> {
+    async fn cap_address_keeper(&self, found: &Found) -> Result<Option<Arc<CapAddressKeeper>>, Refusal> {
         let Self { hosts, outside, config, events, .. } = self;
         let (hosts, clock, events) = (hosts.as_ref(), Arc::clone(&outside.clock), events.clone());
-        let keeping = cap_address::KeeperSetup { hosts, clock, lease: found.timing.lease(), config, events };
-        CapAddressKeeper::of(keeping, found.cap_address.clone()).await
+        let setup = cap_address::KeeperSetup { hosts, clock, lease: found.timing.lease(), config, events };
+        CapAddressKeeper::start_if_needed(setup, found.cap_address.clone()).await
     }
 }
 
 /// Bundles the handlers for incoming connections.
-fn services_of(
+fn build_services(
     context: AgentContext,
     gossip: &GossipInbox,
     receiver: &Receiver,
@@ -113,7 +113,7 @@ fn services_of(
     })
 }
 
-fn context_of(node: &Node, identity_files: &IdentityFiles) -> AgentContext {
+fn build_context(node: &Node, identity_files: &IdentityFiles) -> AgentContext {
     let replicas = Replicas::new(node.clone());
     let senders = Senders::new(node.clone(), replicas.clone());
     let failover = Failover::new(node.clone(), replicas.clone(), senders.clone());
@@ -125,11 +125,11 @@ fn context_of(node: &Node, identity_files: &IdentityFiles) -> AgentContext {
         failover,
         placements,
         identity_files: identity_files.clone(),
-        watch: Default::default(),
+        monitor: Default::default(),
     }
 }
 
-async fn consensus_of(
+async fn open_consensus(
     enrolment: &Enrolment,
     kv: Arc<dyn Kv>,
     wire: RaftWire,
@@ -149,29 +149,30 @@ pub struct Membership {
     pub control: AgentContext,
     kv: Arc<dyn Kv>,
     tasks: TaskSet,
-    broken: watch::Sender<Option<Refusal>>,
+    fatal_error: watch::Sender<Option<Refusal>>,
 }
 
 impl Membership {
     /// Opens the consensus log and starts all of the member's workers.
-    pub async fn take_up(setup: MemberSetup, enrolment: Enrolment) -> Result<Self, Refusal> {
+    pub async fn start(setup: MemberSetup, enrolment: Enrolment) -> Result<Self, Refusal> {
         // Remove any leftover CAP address before consensus starts and this node votes again.
-        let cap_address = setup.cap_address(&enrolment.found).await?;
+        let cap_address = setup.cap_address_keeper(&enrolment.found).await?;
         let MemberSetup { config, outside, identity, identity_files, calls, trust, vms, events, kv, new, .. } = setup;
         let (me, timing) = (enrolment.member, enrolment.found.timing);
-        let remembered = trust_view::restore_trust(&trust, &identity_files, &enrolment, &kv).await?;
+        let saved_members = trust_view::restore_trust(&trust, &identity_files, &enrolment, &kv).await?;
         // Accept connections only now that trust is restored. Earlier, members would be rejected as unknown.
         for alpn in [Alpn::Control, Alpn::Data] {
             calls.endpoint(alpn).set_identity(identity.clone())?;
         }
-        let wire = RaftWire::new(calls.clone(), remembered.clone());
+        let wire = RaftWire::new(calls.clone(), saved_members.clone());
         let (health, store) = (kv.health(), Arc::clone(&kv));
-        let consensus = consensus_of(&enrolment, kv, wire.clone(), &outside).await?;
+        let consensus = open_consensus(&enrolment, kv, wire.clone(), &outside).await?;
         let down = watch::Sender::new(DownSince::new());
         let owner = Owner::new(me, config.witness, timing.lease(), consensus.clone(), Arc::clone(&outside.clock));
-        let (view, seen) = watch::channel(Arc::default());
-        let hears = (down.subscribe(), seen.clone());
-        let proposer = Proposer::new(me, consensus.clone(), owner.clone(), calls.clone(), &outside, hears.0, hears.1);
+        let (view, view_rx) = watch::channel(Arc::default());
+        let liveness = (down.subscribe(), view_rx.clone());
+        let proposer =
+            Proposer::new(me, consensus.clone(), owner.clone(), calls.clone(), &outside, liveness.0, liveness.1);
         let (twins, tasks) = (watch::Sender::new(Vec::new()), TaskSet::default());
         let node = Node::from(Handles {
             me,
@@ -179,51 +180,51 @@ impl Membership {
             config,
             external: setup.external,
             outside,
-            gate: Gate::new(new, &consensus),
+            gate: ConsensusGate::new(new, &consensus),
             consensus,
             owner,
             proposer,
             calls,
             trust,
-            view: seen,
+            view: view_rx,
             down: down.subscribe(),
             vms,
-            twins: twins.subscribe(),
+            duplicate_keys: twins.subscribe(),
             registered: watch::Sender::new(Arc::default()),
             cap_address,
             events,
-            known: Arc::new(ArcSwap::from_pointee(enrolment.line.clone())),
+            stored_ca_chain: Arc::new(ArcSwap::from_pointee(enrolment.line.clone())),
             exclusion: Exclusion::default(),
             quarantines: Default::default(),
-            sightings: Default::default(),
-            heard: Default::default(),
-            runs: Arc::default(),
+            vm_lists: Default::default(),
+            last_contacts: Default::default(),
+            failover_progress: Arc::default(),
             exports: Default::default(),
             zeroes: Default::default(),
-            largest_files: Default::default(),
-            tasks: tasks.tasks(),
+            file_size_limits: Default::default(),
+            tasks: tasks.spawner(),
             supervisor: setup.supervisor,
-            since: Instant::now(),
+            started_at: Instant::now(),
         });
-        renewal::know_the_time(&node);
-        let control = context_of(&node, &identity_files);
+        renewal::set_clock_floor(&node);
+        let control = build_context(&node, &identity_files);
         let membership =
-            Self { enrolment, control: control.clone(), kv: store, tasks, broken: watch::Sender::new(None) };
-        let confirmed = Confirmed::new(Arc::clone(&node.outside.clock), timing.lease());
+            Self { enrolment, control: control.clone(), kv: store, tasks, fatal_error: watch::Sender::new(None) };
+        let confirmed = StateFreshness::new(Arc::clone(&node.outside.clock), timing.lease());
         let receiver =
             Receiver::new(node.clone(), control.replicas.clone(), Arc::new(control.senders.clone()), confirmed.clone());
         let gossip = GossipInbox::new(Arc::clone(&node.outside.clock));
-        let services = services_of(control, &gossip, &receiver, &identity_files);
+        let services = build_services(control, &gossip, &receiver, &identity_files);
         membership.start_vital_workers(health);
-        membership.keep_membership(wire, remembered);
-        own(&node, down);
+        membership.start_membership_workers(wire, saved_members);
+        start_leader_workers(&node, down);
         twins::start(&node, twins);
         node.start_loop("gossip", &node, move |node| gossiping::run(node, gossip.clone(), view.clone()));
         confirmed.start(&node);
         node.start_loop("zeroes", &node, crate::node::zeroes::keep);
         crate::node::largest_files::start_worker(&node);
-        node.tasks.spawn(act_once_caught_up(membership.control.clone(), receiver));
-        listen(&node, &services);
+        node.tasks.spawn(start_workers_when_caught_up(membership.control.clone(), receiver));
+        start_listeners(&node, &services);
         Ok(membership)
     }
 
@@ -231,42 +232,42 @@ impl Membership {
     /// process, because the promises that it made are unknown.
     fn start_vital_workers(&self, health: watch::Receiver<Health>) {
         let node = &self.control.node;
-        let broken = self.broken.clone();
+        let fatal_error = self.fatal_error.clone();
         let lease = Supervisor::run_once("lease", Box::pin(node.owner.clone().run()));
         node.tasks.spawn(async move {
             if let Err(panic) = lease.await {
-                broken.send_replace(Some(cannot_go_on("lease", &panic.message)));
+                fatal_error.send_replace(Some(fatal_component_error("lease", &panic.message)));
             }
         });
-        let broken = self.broken.clone();
-        node.start_loop("store", node, move |node| watch_store(node, health.clone(), broken.clone()));
+        let fatal_error = self.fatal_error.clone();
+        node.start_loop("store", node, move |node| watch_store(node, health.clone(), fatal_error.clone()));
     }
 
     /// Starts the workers that maintain this node's certificate, trust settings and addresses. `saved_members` is the
     /// member list that was loaded at startup.
-    fn keep_membership(&self, wire: RaftWire, remembered: MemberList) {
+    fn start_membership_workers(&self, wire: RaftWire, saved_members: MemberList) {
         let AgentContext { node, identity_files, .. } = &self.control;
         let files = identity_files.clone();
         node.start_loop("certificate", node, move |node| renewal::run(node, files.clone()));
         let files = identity_files.clone();
-        node.start_loop("trust", node, move |node| trust_view::follow_lists(node, wire.clone(), files.clone()));
+        node.start_loop("trust", node, move |node| trust_view::sync_with_state(node, wire.clone(), files.clone()));
         // If the founder has ever had other members, an empty log means data loss. Do not create a second cluster.
-        if node.me == Found::FOUNDER && remembered.members.iter().all(|member| member.id == node.me) {
+        if node.me == Found::FOUNDER && saved_members.members.iter().all(|member| member.id == node.me) {
             let command = self.enrolment.found.clone();
-            node.start_loop("founding", node, move |node| found(node, command.clone()));
+            node.start_loop("founding", node, move |node| bootstrap_cluster(node, command.clone()));
         }
-        node.start_loop("rollback-check", node, move |node| rollback::ask_after_start(node, remembered.clone()));
+        node.start_loop("rollback-check", node, move |node| rollback::check_at_startup(node, saved_members.clone()));
         readdressing::start(node);
     }
 
     /// Waits until the store, consensus or lease fails, and returns the error.
-    pub async fn broken(&self) -> Refusal {
-        let mut broken = self.broken.subscribe();
+    pub async fn wait_for_failure(&self) -> Refusal {
+        let mut fatal_error = self.fatal_error.subscribe();
         loop {
-            if let Some(refusal) = broken.borrow_and_update().clone() {
+            if let Some(refusal) = fatal_error.borrow_and_update().clone() {
                 return refusal;
             }
-            if broken.changed().await.is_err() {
+            if fatal_error.changed().await.is_err() {
                 return std::future::pending().await;
             }
         }
@@ -276,12 +277,12 @@ impl Membership {
     /// the other members have retired its CA.
     pub fn has_lapsed(&self) -> bool {
         let node = &self.control.node;
-        renewal::has_lapsed(node) || !owner::hears(node)
+        renewal::has_expired(node) || !owner::has_leader(node)
     }
 
     /// Installs the new certificate from `welcome`. Fails if it was issued to another member.
-    pub fn come_back(&self, identity_files: &IdentityFiles, welcome: Welcome) -> Result<(), Refusal> {
-        returning::take_in(&self.control.node, identity_files, welcome)
+    pub fn rejoin(&self, identity_files: &IdentityFiles, welcome: Welcome) -> Result<(), Refusal> {
+        returning::apply_welcome(&self.control.node, identity_files, welcome)
     }
 
     /// The consensus store.
@@ -290,30 +291,30 @@ impl Membership {
     }
 
     /// Returns the state that `cluster recover` would start from on this node, with all local log entries applied.
-    pub async fn foresee(&self) -> Result<Arc<State>, Refusal> {
-        let foreseen = consensus::foresee(self.store(), self.enrolment.member).await;
-        foreseen.map_err(|error| Refusal::new(Class::Failed, codes::CONSENSUS, error.to_string()).field("data_dir"))
+    pub async fn preview_recovery(&self) -> Result<Arc<State>, Refusal> {
+        let state = consensus::foresee(self.store(), self.enrolment.member).await;
+        state.map_err(|error| Refusal::new(Class::Failed, codes::CONSENSUS, error.to_string()).field("data_dir"))
     }
 
     /// Stops the tasks and then consensus. Acknowledged data is already durable.
     pub async fn stop(&self) {
         if let Some(keeper) = &self.control.node.cap_address
-            && let Err(refusal) = keeper.give_up().await
+            && let Err(refusal) = keeper.release().await
         {
             tracing::error!(%refusal, "the agent is stopping but failed to release the CAP's address");
         }
-        self.tasks.end().await;
+        self.tasks.shutdown().await;
         self.control.replicas.close_all().await;
         self.control.node.consensus.shutdown().await;
     }
 }
 
 /// Starts the workers for elections and for the leader's duties.
-fn own(node: &Node, down: watch::Sender<DownSince>) {
-    node.start_loop("elections", node, owner::stand_when_due);
-    owner::hold_address(node);
+fn start_leader_workers(node: &Node, down: watch::Sender<DownSince>) {
+    node.start_loop("elections", node, owner::run_election_timer);
+    owner::start_address_workers(node);
     group::start(node);
-    node.start_loop("lost-hosts", node, move |node| loss::watch_over(node, down.clone()));
+    node.start_loop("lost-hosts", node, move |node| loss::monitor_members(node, down.clone()));
     peers::start(node);
     rotation::start(node);
     farewells::start(node);
@@ -327,7 +328,7 @@ fn own(node: &Node, down: watch::Sender<DownSince>) {
 /// Starts the workers that act on the committed state, once that state is as recent as at the last shutdown.
 ///
 /// The last log entries may contain a pause or a replica move, and take effect only after a leader commits them.
-async fn act_once_caught_up(context: AgentContext, receiver: Receiver) {
+async fn start_workers_when_caught_up(context: AgentContext, receiver: Receiver) {
     let AgentContext { node, replicas, senders, failover, .. } = &context;
     node.consensus.caught_up().await;
     replicas.start_workers();
@@ -339,17 +340,20 @@ async fn act_once_caught_up(context: AgentContext, receiver: Receiver) {
     crate::site::start_workers(context).await;
 }
 
-fn listen(node: &Node, services: &Arc<Services>) {
+fn start_listeners(node: &Node, services: &Arc<Services>) {
     for (name, alpn) in [("control-port", Alpn::Control), ("data-port", Alpn::Data)] {
         node.start_loop(name, services, move |services| async move {
             let node = services.context.node.clone();
-            tokio::join!(serve::accept(node.calls.endpoint(alpn).clone(), services), turned_away(node, alpn));
+            tokio::join!(
+                serve::accept_connections(node.calls.endpoint(alpn).clone(), services),
+                report_rejected_connections(node, alpn)
+            );
         });
     }
 }
 
-fn cannot_go_on(part: &str, why: &str) -> Refusal {
-    Refusal::new(Class::Failed, codes::INTERNAL, format!("the agent is exiting because its {part} failed: {why}"))
+fn fatal_component_error(component: &str, why: &str) -> Refusal {
+    Refusal::new(Class::Failed, codes::INTERNAL, format!("the agent is exiting because its {component} failed: {why}"))
         .remedy(
             "restart the agent unless systemd has done so, and report this bug with the agent's log; the VMs \
              keep running",
@@ -357,7 +361,7 @@ fn cannot_go_on(part: &str, why: &str) -> Refusal {
 }
 
 /// Runs on the founder until the cluster's first command is committed. Safe to repeat after a crash.
-async fn found(node: Node, found: Found) {
+async fn bootstrap_cluster(node: Node, found: Found) {
     while node.state().found.is_none() {
         if node.consensus.status().last_log.is_none()
             && let Err(error) = node.consensus.found(BTreeSet::from([node.me])).await
@@ -378,7 +382,7 @@ async fn found(node: Node, found: Found) {
 
 /// Reports a fatal error if the store or consensus fails. After a failed sync, the node must not vote or lead, because
 /// its promises might not be durable (R8).
-async fn watch_store(node: Node, mut health: watch::Receiver<Health>, broken: watch::Sender<Option<Refusal>>) {
+async fn watch_store(node: Node, mut health: watch::Receiver<Health>, fatal_error: watch::Sender<Option<Refusal>>) {
     let poisoned = async {
         let failed = health.wait_for(|health| matches!(health, Health::Poisoned(_))).await;
         failed.map(|health| format!("{:?}", *health))
@@ -387,7 +391,7 @@ async fn watch_store(node: Node, mut health: watch::Receiver<Health>, broken: wa
         biased;
         Ok(failed) = poisoned => failed,
         why = node.consensus.died() => {
-            broken.send_replace(Some(cannot_go_on("consensus", &why)));
+            fatal_error.send_replace(Some(fatal_component_error("consensus", &why)));
             return;
         }
     };
@@ -397,14 +401,14 @@ async fn watch_store(node: Node, mut health: watch::Receiver<Health>, broken: wa
     node.events.record(Happening::critical("store_failed", message.clone()).node(&node.name));
     node.consensus.set_heartbeats(false);
     node.consensus.shutdown().await;
-    broken.send_replace(Some(Refusal::new(Class::Failed, codes::STORE_FAILED, message).field("data_dir").remedy(
+    fatal_error.send_replace(Some(Refusal::new(Class::Failed, codes::STORE_FAILED, message).field("data_dir").remedy(
         "free up disk space on the file system of data_dir, or repair the file system, then restart the \
                  agent",
     )));
 }
 
 /// Records an event for connections that the endpoint for `alpn` rejects.
-async fn turned_away(node: Node, alpn: Alpn) {
+async fn report_rejected_connections(node: Node, alpn: Alpn) {
     let endpoint = node.calls.endpoint(alpn).clone();
     loop {
         let TurnedAway { remote, who, mut why } = endpoint.turned_away().await;

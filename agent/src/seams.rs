@@ -34,30 +34,31 @@ pub struct Seams {
 impl Seams {
     /// Returns the implementations for a real machine.
     pub fn machine() -> Self {
-        Self { outside: Outside::machine(), storage: Arc::new(Disk), hosts: Arc::new(MachineHosts) }
+        Self { outside: Outside::machine(), storage: Arc::new(DiskStorage), hosts: Arc::new(MachineHosts) }
     }
 }
 
 /// Storage on the local file system.
-struct Disk;
+struct DiskStorage;
 
-impl Storage for Disk {
+impl Storage for DiskStorage {
     fn has_store(&self, folder: &Path) -> bool {
         DurableSled::is_in(folder)
     }
 
     fn store(&self, folder: &Path, owner: &NodeName) -> Result<Arc<dyn Kv>, Refusal> {
         let senders = folder.with_file_name(enrolment::SENDERS_FOLDER);
-        let make_room = || {
+        let free_disk_space = || {
             if let Err(refusal) = clear_spools(&senders) {
                 tracing::warn!(%refusal, "unfinished change sets could not be removed");
             }
         };
-        let store =
-            DurableSled::open_after(folder, owner, make_room).map_err(|error| match (&error, error.refusal()) {
-                (OpenError::Damaged { .. }, refusal) => enrolment::or_start_over(refusal, folder, owner),
+        let store = DurableSled::open_after(folder, owner, free_disk_space).map_err(|error| {
+            match (&error, error.refusal()) {
+                (OpenError::Damaged { .. }, refusal) => enrolment::with_rejoin_remedy(refusal, folder, owner),
                 (_, refusal) => refusal,
-            })?;
+            }
+        })?;
         Ok(Arc::new(store))
     }
 
@@ -74,8 +75,8 @@ impl Storage for Disk {
     fn set_aside(&self, folder: &Path, names: &[&str], aside: &str) -> Result<PathBuf, Refusal> {
         let to = folder.join(aside);
         let copies: Vec<String> = names.iter().map(|name| format!("{name}{COPY}")).collect();
-        let all: Vec<&str> = names.iter().copied().chain(copies.iter().map(String::as_str)).collect();
-        move_into(folder, &all, &to).map_err(|error| {
+        let entries: Vec<&str> = names.iter().copied().chain(copies.iter().map(String::as_str)).collect();
+        move_into(folder, &entries, &to).map_err(|error| {
             let message = format!("{} cannot be moved into {}: {error}", names.join(", "), to.display());
             Refusal::new(Class::Failed, codes::DATA_FOLDER, message)
                 .field("data_dir")

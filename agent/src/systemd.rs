@@ -15,7 +15,7 @@ use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields};
 use tracing_subscriber::registry::LookupSpan;
 
 /// How often the status line in `systemctl status` is updated.
-const STATUS_EVERY: Duration = Duration::from_secs(10);
+const STATUS_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A client for systemd's notification socket.
 struct Notifier {
@@ -47,24 +47,24 @@ pub async fn feed_watchdog() {
     let limit = std::env::var("WATCHDOG_USEC").ok().and_then(|micros| micros.parse().ok()).map(Duration::from_micros);
     loop {
         _ = systemd.send("WATCHDOG=1");
-        sleep(limit.map_or(STATUS_EVERY, |limit| limit / 3)).await;
+        sleep(limit.map_or(STATUS_INTERVAL, |limit| limit / 3)).await;
     }
 }
 
 /// Reports that the agent is ready, and then its status. Returns immediately without systemd.
-pub async fn report(operations: Arc<dyn Operations>) {
+pub async fn report_status(operations: Arc<dyn Operations>) {
     let Some(systemd) = Notifier::open() else { return };
     // Report readiness without waiting for a quorum, so that the host can boot while the other hosts are off.
     while systemd.send("READY=1").is_err() {
         sleep(Duration::from_millis(100)).await;
     }
     loop {
-        _ = systemd.send(&format!("STATUS={}", status(operations.as_ref()).await.replace('\n', " ")));
-        sleep(STATUS_EVERY).await;
+        _ = systemd.send(&format!("STATUS={}", status_line(operations.as_ref()).await.replace('\n', " ")));
+        sleep(STATUS_INTERVAL).await;
     }
 }
 
-async fn status(operations: &dyn Operations) -> String {
+async fn status_line(operations: &dyn Operations) -> String {
     let cluster = match operations.cluster_status().await {
         Ok(cluster) => cluster,
         Err(refusal) => return refusal.message,
@@ -74,27 +74,30 @@ async fn status(operations: &dyn Operations) -> String {
         .filter(|_| cluster.quorate)
         .map_or_else(|| "no leader".to_owned(), |owner| format!("leader {owner}"));
     let vms = operations.vm_list().await.unwrap_or_default();
-    let worst = match vms.iter().filter_map(|vm| Some((vm.exposure()?, &vm.name))).max() {
+    let worst_rpo = match vms.iter().filter_map(|vm| Some((vm.exposure()?, &vm.name))).max() {
         None => String::new(),
         Some((u64::MAX, name)) => format!(", no recovery point of {name}"),
         Some((seconds, name)) => format!(", worst RPO {seconds} s ({name})"),
     };
-    let unwell = if vms.iter().any(|vm| vm.health > Health::Normal) { "; see `landfall status`" } else { "" };
-    format!("{}: {owner}{worst}{unwell}", cluster.cluster)
+    let hint = if vms.iter().any(|vm| vm.health > Health::Normal) { "; see `landfall status`" } else { "" };
+    format!("{}: {owner}{worst_rpo}{hint}", cluster.cluster)
 }
 
 /// Formats each log event for the journal: a single line with a priority prefix and no timestamp.
-pub struct Journal;
+pub struct JournalFormat;
 
-impl Journal {
+impl JournalFormat {
     /// Returns true if stderr is connected to the journal. `JOURNAL_STREAM` alone may be inherited (systemd.exec(5)).
     pub fn is_connected() -> bool {
-        let own = rustix::fs::fstat(std::io::stderr()).map(|own| format!("{}:{}", own.st_dev, own.st_ino));
-        std::env::var("JOURNAL_STREAM").is_ok_and(|stream| Ok(stream) == own)
+        let stderr_id =
+            rustix::fs::fstat(std::io::stderr()).map(|stderr_id| format!("{}:{}", stderr_id.st_dev, stderr_id.st_ino));
+        std::env::var("JOURNAL_STREAM").is_ok_and(|stream| Ok(stream) == stderr_id)
     }
 }
 
-impl<S: Subscriber + for<'a> LookupSpan<'a>, N: for<'a> FormatFields<'a> + 'static> FormatEvent<S, N> for Journal {
+impl<S: Subscriber + for<'a> LookupSpan<'a>, N: for<'a> FormatFields<'a> + 'static> FormatEvent<S, N>
+    for JournalFormat
+{
     fn format_event(&self, context: &FmtContext<'_, S, N>, mut writer: Writer<'_>, event: &Event<'_>) -> fmt::Result {
         let priority = match *event.metadata().level() {
             Level::ERROR => 3,

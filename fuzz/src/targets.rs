@@ -11,10 +11,10 @@ use std::net::IpAddr;
 use std::path::Path;
 use std::sync::OnceLock;
 
-use landfall_agent::cap_address::frame::claimant;
-use landfall_agent::gossip::sieve::Sieve;
+use landfall_agent::cap_address::frame::parse_claim;
+use landfall_agent::gossip::sieve::MessageFilter;
 use landfall_agent::gossip::wire::{ChitchatId, Message};
-use landfall_agent::send::spool::record::Record;
+use landfall_agent::send::spool::record::SenderRecord;
 use landfall_proto::endpoint::framing;
 use landfall_proto::id::{DiskTarget, Fqdn, MemberId, NodeName, StorageName, VmId};
 use landfall_proto::invitation::{self, Purpose};
@@ -154,12 +154,12 @@ fn state(bytes: &[u8]) {
 /// What passes the sieve is a message for chitchat too.
 fn gossip(bytes: &[u8]) {
     let address = std::net::SocketAddr::from(([10, 0, 0, 2], 7443));
-    let mut sieve = Sieve::default();
-    sieve.begin(ChitchatId::new("1", 7, address), "r.test".to_owned());
-    if let Ok(Some(left)) = sieve.sift(MemberId::from_number(2), address, bytes, Time::default()) {
-        let read = Message::read(&left);
-        assert!(read.is_some_and(|message| message.write() == left), "what is left is a message");
-        assert!(landfall_agent::gossip::is_understood(&left), "chitchat does not understand what was left");
+    let mut sieve = MessageFilter::default();
+    sieve.reset(ChitchatId::new("1", 7, address), "r.test".to_owned());
+    if let Ok(Some(left)) = sieve.filter_message(MemberId::from_number(2), address, bytes, Time::default()) {
+        let read = Message::decode(&left);
+        assert!(read.is_some_and(|message| message.encode() == left), "what is left is a message");
+        assert!(landfall_agent::gossip::is_decodable(&left), "chitchat does not understand what was left");
     }
 }
 
@@ -250,7 +250,7 @@ fn qcow2(bytes: &[u8]) {
 }
 
 fn record(bytes: &[u8]) {
-    drop(codec::decode::<Record>(bytes));
+    drop(codec::decode::<SenderRecord>(bytes));
 }
 
 fn config(bytes: &[u8]) {
@@ -270,7 +270,7 @@ fn vm_file(bytes: &[u8]) {
 /// Frames of the local network, which anybody on it can send.
 fn lan(bytes: &[u8]) {
     for ip in [IpAddr::from([10, 0, 0, 9]), IpAddr::from([0xfe80, 0, 0, 0, 0, 0, 0, 9])] {
-        if let Some(mac) = claimant(bytes, ip) {
+        if let Some(mac) = parse_claim(bytes, ip) {
             assert!(bytes.windows(6).any(|part| part == mac.0), "{mac} is not in the frame");
         }
     }

@@ -16,38 +16,38 @@ pub struct Quota {
 /// A token bucket: the unused part of a quota.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Allowance {
-    left: u32,
-    counted: Time,
+    tokens: u32,
+    refilled_at: Time,
 }
 
 impl Allowance {
     /// Creates a bucket that is full at `now`.
     pub fn full(quota: Quota, now: Time) -> Self {
-        Self { left: quota.at_once, counted: now }
+        Self { tokens: quota.at_once, refilled_at: now }
     }
 
     /// Takes one token. Returns false if the bucket is empty.
     pub fn take(&mut self, quota: Quota, now: Time) -> bool {
         self.refill(quota, now);
-        let may = self.left > 0;
-        self.left = self.left.saturating_sub(1);
-        may
+        let is_allowed = self.tokens > 0;
+        self.tokens = self.tokens.saturating_sub(1);
+        is_allowed
     }
 
     /// Returns true if the bucket has refilled completely, so the caller can discard it.
     pub fn is_full(&mut self, quota: Quota, now: Time) -> bool {
         self.refill(quota, now);
-        self.left == quota.at_once
+        self.tokens == quota.at_once
     }
 
     fn refill(&mut self, quota: Quota, now: Time) {
-        let steps = now.since(self.counted).as_nanos() / quota.every.as_nanos().max(1);
-        let missing = u128::from(quota.at_once.saturating_sub(self.left));
+        let steps = now.since(self.refilled_at).as_nanos() / quota.every.as_nanos().max(1);
+        let missing = u128::from(quota.at_once.saturating_sub(self.tokens));
         if steps >= missing {
-            (self.left, self.counted) = (quota.at_once, now.max(self.counted));
+            (self.tokens, self.refilled_at) = (quota.at_once, now.max(self.refilled_at));
         } else if let Ok(steps) = u32::try_from(steps) {
-            self.left += steps;
-            self.counted = self.counted.after(quota.every * steps);
+            self.tokens += steps;
+            self.refilled_at = self.refilled_at.after(quota.every * steps);
         }
     }
 }

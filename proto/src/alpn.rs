@@ -57,7 +57,7 @@ impl Alpn {
     }
 
     /// Parses the level at the end of an ALPN name.
-    fn level_in(name: &[u8]) -> Option<Level> {
+    fn parse_level(name: &[u8]) -> Option<Level> {
         std::str::from_utf8(name).ok()?.rsplit('/').next()?.parse().ok().map(Level)
     }
 
@@ -71,10 +71,10 @@ impl Alpn {
     }
 
     /// Returns the protocol and level that a connection negotiated, or `None` if it is not a Landfall protocol.
-    pub(crate) fn of(connection: &quinn::Connection) -> Option<(Self, Level)> {
+    pub(crate) fn negotiated(connection: &quinn::Connection) -> Option<(Self, Level)> {
         let data = connection.handshake_data()?.downcast::<quinn::crypto::rustls::HandshakeData>().ok()?;
         let name = data.protocol.as_deref()?;
-        Self::from_name(name).zip(Self::level_in(name))
+        Self::from_name(name).zip(Self::parse_level(name))
     }
 }
 

@@ -43,7 +43,7 @@ pub fn replace(
     [path, temporary]: [&Path; 2],
     bytes: &[u8],
     mode: u32,
-    leaves: AfterPowerCut,
+    durability: AfterPowerCut,
     mut before: impl FnMut(Step) -> io::Result<()>,
 ) -> io::Result<()> {
     before(Step::Create)?;
@@ -57,13 +57,13 @@ pub fn replace(
     }?;
     before(Step::Write)?;
     file.write_all(bytes)?;
-    if leaves != AfterPowerCut::Anything {
+    if durability != AfterPowerCut::Anything {
         before(Step::Sync)?;
         file.sync_all()?;
     }
     before(Step::Rename)?;
     fs::rename(temporary, path)?;
-    if leaves == AfterPowerCut::New {
+    if durability == AfterPowerCut::New {
         before(Step::SyncFolder)?;
         File::open(folder_of(path))?.sync_all()?;
     }

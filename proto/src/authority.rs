@@ -35,31 +35,32 @@ impl Authority {
     /// Creates the CA of a new cluster.
     pub fn found(cap: &Fqdn, random: &dyn Random, clock: &dyn Clock) -> Result<Self, Refusal> {
         let key = NodeKey::generate(random)?;
-        let mut params = certificate::params(clock, random, CA_LIFE);
+        let mut params = certificate::base_params(clock, random, CA_LIFE);
         params.distinguished_name = subject(cap);
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         params.subject_alt_names = vec![dns_name(cap)?];
-        let certificate = params.self_signed(key.pair()).map_err(|error| certificate::unsigned(&error))?;
+        let certificate = params.self_signed(key.pair()).map_err(|error| certificate::creation_error(&error))?;
         Self::from_parts(key.pkcs8(), certificate.der())
     }
 
     /// Restores a CA from the output of [`Authority::pkcs8`] and [`Authority::certificate`].
     pub fn from_parts(pkcs8: &[u8], certificate: &[u8]) -> Result<Self, Refusal> {
-        let broken = |why: &str| {
+        let unusable_error = |why: &str| {
             Refusal::new(Class::Failed, codes::BAD_AUTHORITY, format!("the site's CA cannot be used: {why}"))
                 .remedy("copy ca.key and the CA's certificate from another host that can run VMs")
         };
-        let key = NodeKey::from_pkcs8(pkcs8).map_err(|_| broken("its key is malformed"))?;
+        let key = NodeKey::from_pkcs8(pkcs8).map_err(|_| unusable_error("its key is malformed"))?;
         let der = CertificateDer::from(certificate);
-        let parsed = webpki::EndEntityCert::try_from(&der).map_err(|_| broken("its certificate is malformed"))?;
-        if certificate::key_of(&parsed) != key.fingerprint() {
-            return Err(broken("its key belongs to another certificate"));
+        let parsed =
+            webpki::EndEntityCert::try_from(&der).map_err(|_| unusable_error("its certificate is malformed"))?;
+        if certificate::key_fingerprint(&parsed) != key.fingerprint() {
+            return Err(unusable_error("its key belongs to another certificate"));
         }
         let mut names = parsed.valid_dns_names();
         let cap = match (names.next().map(str::parse), names.next()) {
             (Some(Ok(cap)), None) => cap,
-            _ => return Err(broken("its certificate does not name exactly one CAP")),
+            _ => return Err(unusable_error("its certificate does not name exactly one CAP")),
         };
         Ok(Self { cap, key, certificate: certificate.to_vec() })
     }
@@ -100,13 +101,16 @@ impl Authority {
         let subject_key = PublicKey::from_der(public_key)?;
         let mut params = certificate::node_params(clock, random, certificate::LEAF_LIFE);
         params.distinguished_name.push(DnType::CommonName, common_name(fqdn));
-        let uri = certificate::member_uri(member).try_into().map_err(|error| certificate::unsigned(&error))?;
+        let uri = certificate::member_uri(member).try_into().map_err(|error| certificate::creation_error(&error))?;
         params.subject_alt_names = vec![dns_name(fqdn)?, dns_name(&self.cap)?, SanType::URI(uri)];
         let mut issuer = rcgen::CertificateParams::default();
         issuer.distinguished_name = subject(&self.cap);
         let issuer: Issuer<'_, &KeyPair> = Issuer::new(issuer, self.key.pair());
-        let der =
-            params.signed_by(&subject_key, &issuer).map_err(|error| certificate::unsigned(&error))?.der().to_vec();
+        let der = params
+            .signed_by(&subject_key, &issuer)
+            .map_err(|error| certificate::creation_error(&error))?
+            .der()
+            .to_vec();
         // Some valid host names are not valid in X.509. Detect that now instead of at the first handshake.
         let expected =
             Leaf { fqdn: fqdn.clone(), cap: self.cap.clone(), member, key: certificate::fingerprint(public_key) };

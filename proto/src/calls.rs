@@ -49,18 +49,18 @@ pub struct Calls(Arc<Pool>);
 struct Pool {
     control: Endpoint,
     data: Endpoint,
-    slots: Mutex<BTreeMap<Key, Slot>>,
+    slots: Mutex<BTreeMap<PoolKey, Slot>>,
     redirects: Redirects,
     /// Whether to also dial nodes of other sites at the source address of their incoming connections.
-    calls_back: AtomicBool,
+    dials_observed: AtomicBool,
 }
 
-type Key = (Target, Alpn);
-type Dialled = Option<Result<Link, DialError>>;
+type PoolKey = (Target, Alpn);
+type DialOutcome = Option<Result<Link, DialError>>;
 
 #[derive(Debug)]
 enum Slot {
-    Dialling(watch::Receiver<Dialled>),
+    Dialling(watch::Receiver<DialOutcome>),
     Open(Link, Route),
 }
 
@@ -72,7 +72,7 @@ impl Calls {
             data,
             slots: Mutex::default(),
             redirects: Redirects::default(),
-            calls_back: true.into(),
+            dials_observed: true.into(),
         }))
     }
 
@@ -96,8 +96,8 @@ impl Calls {
 
     /// Removes the redirects for which `keep` returns false, such as when the member list has caught up or no longer
     /// has the node.
-    pub fn retain_redirects(&self, stays: impl Fn(&Fingerprint, &NodeAddresses) -> bool) {
-        self.0.redirects.retain(stays);
+    pub fn retain_redirects(&self, keep: impl Fn(&Fingerprint, &NodeAddresses) -> bool) {
+        self.0.redirects.retain(keep);
     }
 
     /// Sends a request and returns its response, within a total of `deadline`.
@@ -117,13 +117,13 @@ impl Calls {
     /// higher level than the request that carries it.
     pub async fn call_at<Q: Serialize, A: DeserializeOwned>(
         &self,
-        least: Level,
+        min_level: Level,
         to: &Target,
         alpn: Alpn,
         request: &Q,
         deadline: Duration,
     ) -> Result<A, CallError> {
-        self.call_within(least, to, (alpn, alpn.frame_max()), request, deadline).await
+        self.call_with_limit(min_level, to, (alpn, alpn.frame_max()), request, deadline).await
     }
 
     /// Like [`Calls::call`], but for a control request whose response may be as large as the record of a site run.
@@ -133,31 +133,31 @@ impl Calls {
         request: &Q,
         deadline: Duration,
     ) -> Result<A, CallError> {
-        self.call_within(Level::FIRST, to, (Alpn::Control, crate::limits::RUN_FRAME_MAX), request, deadline).await
+        self.call_with_limit(Level::FIRST, to, (Alpn::Control, crate::limits::RUN_FRAME_MAX), request, deadline).await
     }
 
     /// Sends a request, accepting a response of up to `max` bytes.
-    async fn call_within<Q: Serialize, A: DeserializeOwned>(
+    async fn call_with_limit<Q: Serialize, A: DeserializeOwned>(
         &self,
-        least: Level,
+        min_level: Level,
         to: &Target,
         (alpn, max): (Alpn, usize),
         request: &Q,
         deadline: Duration,
     ) -> Result<A, CallError> {
         let frame = frame::encode(request, alpn.frame_max()).map_err(|error| CallError::Protocol(error.to_string()))?;
-        let needs = frame::level(&frame).max(least);
+        let needs = frame::level(&frame).max(min_level);
         let end = Instant::now() + deadline;
         let attempts = async {
-            let (link, kept) = self.link_or_dial(to, alpn).await?;
+            let (link, was_pooled) = self.link_or_dial(to, alpn).await?;
             check_level(&link, needs)?;
             let answer = tokio::select! {
                 answer = exchange(&link, &frame, max) => answer,
-                () = fell_silent(&link), if kept => Err(CallError::Silent),
+                () = wait_until_unresponsive(&link), if was_pooled => Err(CallError::Silent),
             };
             match answer {
-                Err(error) if kept && is_worth_another(&link, &error) => {
-                    self.forget(to, alpn, &link);
+                Err(error) if was_pooled && should_redial(&link, &error) => {
+                    self.remove_from_pool(to, alpn, &link);
                     let (link, _) = self.link_or_dial(to, alpn).await?;
                     check_level(&link, needs)?;
                     exchange(&link, &frame, max).await
@@ -173,19 +173,19 @@ impl Calls {
     pub async fn open(&self, to: &Target, alpn: Alpn, deadline: Duration) -> Result<Session, CallError> {
         let end = Instant::now() + deadline;
         let attempts = async {
-            let (link, kept) = self.link_or_dial(to, alpn).await?;
+            let (link, was_pooled) = self.link_or_dial(to, alpn).await?;
             match link.connection().open_bi().await {
                 Ok((send, receive)) => Ok(Session { send, receive, link }),
                 Err(error) => {
-                    let error = lost(&link, &error.to_string());
-                    if !kept || !is_worth_another(&link, &error) {
+                    let error = connection_lost_error(&link, &error.to_string());
+                    if !was_pooled || !should_redial(&link, &error) {
                         return Err(error);
                     }
-                    self.forget(to, alpn, &link);
+                    self.remove_from_pool(to, alpn, &link);
                     let (link, _) = self.link_or_dial(to, alpn).await?;
                     match link.connection().open_bi().await {
                         Ok((send, receive)) => Ok(Session { send, receive, link }),
-                        Err(error) => Err(lost(&link, &error.to_string())),
+                        Err(error) => Err(connection_lost_error(&link, &error.to_string())),
                     }
                 }
             }
@@ -216,21 +216,21 @@ impl Calls {
 
     /// Opens an unpooled connection to `to` over the first route that works.
     pub async fn dial(&self, to: &Target, alpn: Alpn) -> Result<(Link, Route), DialError> {
-        dial(self.endpoint(alpn), self.ways(to, alpn), to, alpn).await
+        dial(self.endpoint(alpn), self.candidate_routes(to, alpn), to, alpn).await
     }
 
     /// Stops dialling nodes at their observed source addresses, like versions before level 4. For tests of one-way
     /// links.
     pub fn never_call_back(&self) {
-        self.0.calls_back.store(false, Ordering::Relaxed);
+        self.0.dials_observed.store(false, Ordering::Relaxed);
     }
 
     /// Replaces each pooled connection over TCP with a UDP connection, if UDP now works.
     pub async fn return_to_udp(&self) {
-        let over_tcp = |(key, slot): (&Key, &Slot)| matches!(slot, Slot::Open(_, Route::Tcp)).then(|| key.clone());
-        let keys: Vec<Key> = self.0.slots.lock().iter().filter_map(over_tcp).collect();
+        let over_tcp = |(key, slot): (&PoolKey, &Slot)| matches!(slot, Slot::Open(_, Route::Tcp)).then(|| key.clone());
+        let keys: Vec<PoolKey> = self.0.slots.lock().iter().filter_map(over_tcp).collect();
         let tries = keys.into_iter().map(async |(to, alpn)| {
-            let dialled = dial(self.endpoint(alpn), self.ways(&to, alpn).without_tcp(), &to, alpn).await;
+            let dialled = dial(self.endpoint(alpn), self.candidate_routes(&to, alpn).without_tcp(), &to, alpn).await;
             let Some((link, route)) = dialled.ok().filter(|(_, route)| *route != Route::Tcp) else { return };
             let old = self.0.slots.lock().insert((to, alpn), Slot::Open(link, route));
             if let Some(Slot::Open(old, _)) = old {
@@ -240,18 +240,20 @@ impl Calls {
         futures_util::future::join_all(tries).await;
     }
 
-    fn ways(&self, to: &Target, alpn: Alpn) -> Ways {
-        let (role, calls_back) = (Role::of(alpn), self.0.calls_back.load(Ordering::Relaxed));
+    fn candidate_routes(&self, to: &Target, alpn: Alpn) -> Ways {
+        let (role, calls_back) = (Role::of(alpn), self.0.dials_observed.load(Ordering::Relaxed));
         Ways::to_peer(self.endpoint(alpn), role, to, calls_back).unwrap_or_else(|| {
-            Ways::listed(self.0.redirects.other(to.key.as_ref(), role, to.address).into_iter().chain([to.address]))
+            Ways::listed(
+                self.0.redirects.alternate_address(to.key.as_ref(), role, to.address).into_iter().chain([to.address]),
+            )
         })
     }
 
     /// Closes the pooled connections whose remote end matches `predicate`.
-    pub fn drop_where(&self, of: impl Fn(&Caller) -> bool) {
+    pub fn drop_where(&self, predicate: impl Fn(&Caller) -> bool) {
         let mut dropped = Vec::new();
         self.0.slots.lock().retain(|_, slot| match slot {
-            Slot::Open(link, _) if of(&link.caller()) => {
+            Slot::Open(link, _) if predicate(&link.caller()) => {
                 dropped.push(link.clone());
                 false
             }
@@ -264,7 +266,7 @@ impl Calls {
 
     /// Returns a connection to `to`, and true if it was already in the pool.
     async fn link_or_dial(&self, to: &Target, alpn: Alpn) -> Result<(Link, bool), CallError> {
-        match self.slot(to, alpn)? {
+        match self.slot_or_dial(to, alpn)? {
             Slot::Open(link, _) => Ok((link, true)),
             Slot::Dialling(mut result) => {
                 let dialled = result.wait_for(Option::is_some).await.map(|dialled| dialled.clone());
@@ -278,7 +280,7 @@ impl Calls {
     }
 
     /// Returns the pool slot for `to`. Starts dialling if there is no open connection or pending dial. Never waits.
-    fn slot(&self, to: &Target, alpn: Alpn) -> Result<Slot, CallError> {
+    fn slot_or_dial(&self, to: &Target, alpn: Alpn) -> Result<Slot, CallError> {
         let key = (to.clone(), alpn);
         let mut slots = self.0.slots.lock();
         match slots.get(&key) {
@@ -303,19 +305,19 @@ impl Calls {
     }
 
     /// Dials in a separate task, so that a cancelled caller does not abort the dial for the other callers.
-    fn start_dialling(&self, to: Target, alpn: Alpn, result: watch::Sender<Dialled>) {
+    fn start_dialling(&self, to: Target, alpn: Alpn, result: watch::Sender<DialOutcome>) {
         let endpoint = self.endpoint(alpn).clone();
         let pool = Arc::downgrade(&self.0);
         let runtime = endpoint.outside().net.runtime();
-        let ways = self.ways(&to, alpn);
+        let routes = self.candidate_routes(&to, alpn);
         runtime.spawn(Box::pin(async move {
-            let dialled = dial(&endpoint, ways, &to, alpn).await;
+            let dialled = dial(&endpoint, routes, &to, alpn).await;
             if let Some(pool) = pool.upgrade() {
                 let mut slots = pool.slots.lock();
                 let key = (to, alpn);
-                let mine =
-                    matches!(slots.get(&key), Some(Slot::Dialling(now)) if now.same_channel(&result.subscribe()));
-                if mine {
+                let owns_slot =
+                    matches!(slots.get(&key), Some(Slot::Dialling(current)) if current.same_channel(&result.subscribe()));
+                if owns_slot {
                     match &dialled {
                         Ok((link, route)) => drop(slots.insert(key, Slot::Open(link.clone(), *route))),
                         Err(_) => drop(slots.remove(&key)),
@@ -326,11 +328,11 @@ impl Calls {
         }));
     }
 
-    fn forget(&self, to: &Target, alpn: Alpn, link: &Link) {
+    fn remove_from_pool(&self, to: &Target, alpn: Alpn, link: &Link) {
         let key = (to.clone(), alpn);
         let mut slots = self.0.slots.lock();
         let removed = match slots.get(&key) {
-            Some(Slot::Open(kept, _)) if kept.is(link) => slots.remove(&key),
+            Some(Slot::Open(pooled, _)) if pooled.is(link) => slots.remove(&key),
             _ => None,
         };
         drop(slots);
@@ -338,9 +340,9 @@ impl Calls {
     }
 }
 
-async fn dial(endpoint: &Endpoint, ways: Ways, to: &Target, alpn: Alpn) -> Result<(Link, Route), DialError> {
-    let at = |address| async move { endpoint.dial(&Target { address, ..to.clone() }, alpn).await };
-    ways.race(endpoint, to.address, at).await
+async fn dial(endpoint: &Endpoint, routes: Ways, to: &Target, alpn: Alpn) -> Result<(Link, Route), DialError> {
+    let dial_address = |address| async move { endpoint.dial(&Target { address, ..to.clone() }, alpn).await };
+    routes.race(endpoint, to.address, dial_address).await
 }
 
 fn check_level(link: &Link, needs: Level) -> Result<(), CallError> {
@@ -352,8 +354,9 @@ fn check_level(link: &Link, needs: Level) -> Result<(), CallError> {
 
 /// Sends one request on a new stream and reads its response.
 async fn exchange(link: &Link, frame: &[u8], max: usize) -> Result<Vec<u8>, CallError> {
-    let (mut send, mut receive) = link.connection().open_bi().await.map_err(|error| lost(link, &error.to_string()))?;
-    send.write_all(frame).await.map_err(|error| lost(link, &error.to_string()))?;
+    let (mut send, mut receive) =
+        link.connection().open_bi().await.map_err(|error| connection_lost_error(link, &error.to_string()))?;
+    send.write_all(frame).await.map_err(|error| connection_lost_error(link, &error.to_string()))?;
     let _ = send.finish();
     let mut answer = Vec::new();
     match frame::read(&mut receive, &mut answer, max).await {
@@ -362,7 +365,7 @@ async fn exchange(link: &Link, frame: &[u8], max: usize) -> Result<Vec<u8>, Call
             Ok(answer)
         }
         Err(FrameError::Ended | FrameError::Cut | FrameError::Io(_)) if link.is_closed() => {
-            Err(lost(link, "it was closed before the answer"))
+            Err(connection_lost_error(link, "it was closed before the answer"))
         }
         // The peer has the same level and can decode the request, so this is not a protocol error.
         Err(FrameError::Ended | FrameError::Cut | FrameError::Io(_)) if link.level() == Level::OWN => {
@@ -372,15 +375,15 @@ async fn exchange(link: &Link, frame: &[u8], max: usize) -> Result<Vec<u8>, Call
     }
 }
 
-fn lost(link: &Link, what: &str) -> CallError {
-    let ended = link.connection().close_reason();
+fn connection_lost_error(link: &Link, detail: &str) -> CallError {
+    let close_reason = link.connection().close_reason();
     // In TLS 1.3 a client learns of a rejection only after finishing its handshake. No request was served.
-    if let Some(alert) = ended.as_ref().and_then(Alert::of) {
+    if let Some(alert) = close_reason.as_ref().and_then(Alert::of) {
         return DialError::Unwanted { address: link.remote(), alert }.into();
     }
-    match ended.as_ref().and_then(Close::of) {
+    match close_reason.as_ref().and_then(Close::of) {
         Some((close, reason)) => CallError::Closed { close, reason },
-        None => CallError::Lost(what.to_owned()),
+        None => CallError::Lost(detail.to_owned()),
     }
 }
 
@@ -390,21 +393,21 @@ fn lost(link: &Link, what: &str) -> CallError {
 ///
 /// A response may take hours, during which only keep-alives are acknowledged. Later checks therefore add [`KEEP_ALIVE`]
 /// to the timeout: a false alarm would make the peer execute the request twice.
-async fn fell_silent(link: &Link) {
+async fn wait_until_unresponsive(link: &Link) {
     let received = || link.connection().stats().udp_rx.datagrams;
-    let (mut before, mut patience) = (received(), SILENT_AFTER);
+    let (mut before, mut timeout) = (received(), SILENT_AFTER);
     loop {
-        sleep(patience + 2 * link.connection().rtt()).await;
+        sleep(timeout + 2 * link.connection().rtt()).await;
         match received() {
             now if now == before => return,
             now => before = now,
         }
-        patience = KEEP_ALIVE + SILENT_AFTER;
+        timeout = KEEP_ALIVE + SILENT_AFTER;
     }
 }
 
 /// Returns true if a new connection may succeed: the old connection is dead, but this node was not rejected.
-fn is_worth_another(link: &Link, error: &CallError) -> bool {
+fn should_redial(link: &Link, error: &CallError) -> bool {
     match error {
         CallError::Silent => true,
         CallError::Closed { close, .. } => link.is_closed() && close.is_passing(),

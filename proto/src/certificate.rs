@@ -22,7 +22,7 @@ pub const LEAF_LIFE: Duration = Duration::from_secs(7 * 24 * 3600);
 pub const BACKDATED: Duration = Duration::from_secs(3600);
 
 /// The prefix of the URI name that carries the member ID.
-const MEMBER_URI: &str = "landfall:member:";
+const MEMBER_URI_PREFIX: &str = "landfall:member:";
 
 /// The bytes before the seed in a PKCS #8 version 1 Ed25519 key (RFC 8410).
 const PKCS8_PREFIX: [u8; 16] = [0x30, 0x2e, 2, 1, 0, 0x30, 5, 6, 3, 0x2b, 0x65, 0x70, 4, 0x22, 4, 0x20];
@@ -52,8 +52,8 @@ impl NodeKey {
 
     /// Restores a key from the output of [`NodeKey::pkcs8`].
     pub fn from_pkcs8(pkcs8: &[u8]) -> Result<Self, Refusal> {
-        let ours = pkcs8.len() == PKCS8_PREFIX.len() + 32 && pkcs8.starts_with(&PKCS8_PREFIX);
-        let pair = ours
+        let has_own_format = pkcs8.len() == PKCS8_PREFIX.len() + 32 && pkcs8.starts_with(&PKCS8_PREFIX);
+        let pair = has_own_format
             .then(|| KeyPair::from_pkcs8_der_and_sign_algo(&PrivatePkcs8KeyDer::from(pkcs8), &PKCS_ED25519).ok())
             .flatten()
             .ok_or_else(|| {
@@ -82,7 +82,7 @@ impl NodeKey {
     }
 
     /// Derives a secret for `purpose` from the private key. The result is stable across restarts.
-    pub(crate) fn derive(&self, purpose: &str) -> [u8; 32] {
+    pub(crate) fn derive_secret(&self, purpose: &str) -> [u8; 32] {
         blake3::derive_key(purpose, &self.pkcs8)
     }
 
@@ -90,7 +90,7 @@ impl NodeKey {
     pub fn self_signed(&self, clock: &dyn Clock, random: &dyn Random) -> Result<Vec<u8>, Refusal> {
         let mut params = node_params(clock, random, LEAF_LIFE);
         params.distinguished_name.push(DnType::CommonName, "Landfall node");
-        Ok(params.self_signed(&self.pair).map_err(|error| unsigned(&error))?.der().to_vec())
+        Ok(params.self_signed(&self.pair).map_err(|error| creation_error(&error))?.der().to_vec())
     }
 
     pub(crate) fn pair(&self) -> &KeyPair {
@@ -105,21 +105,21 @@ impl fmt::Debug for NodeKey {
 }
 
 /// Returns the error for a certificate that could not be created.
-pub(crate) fn unsigned(error: &rcgen::Error) -> Refusal {
+pub(crate) fn creation_error(error: &rcgen::Error) -> Refusal {
     Refusal::new(Class::Failed, codes::CERTIFICATE_FAILED, format!("cannot create the certificate: {error}"))
 }
 
 /// The latest issue time whose expiry date X.509 can still express. Clamping to it keeps a wrong clock from causing a
 /// panic.
-const LATEST_SECOND: u64 = 200_000_000_000;
+const ISSUE_TIME_MAX_SECS: u64 = 200_000_000_000;
 
 /// Returns the parameters that CA and node certificates share.
-pub(crate) fn params(clock: &dyn Clock, random: &dyn Random, life: Duration) -> CertificateParams {
+pub(crate) fn base_params(clock: &dyn Clock, random: &dyn Random, life: Duration) -> CertificateParams {
     let mut serial = [0; 16];
     random.fill(&mut serial);
     // Make the serial number positive and of fixed length.
     serial[0] = (serial[0] & 0x7f) | 0x40;
-    let now = Duration::from_secs((clock.wall().0 / 1000).min(LATEST_SECOND));
+    let now = Duration::from_secs((clock.wall().0 / 1000).min(ISSUE_TIME_MAX_SECS));
     let epoch = rcgen::date_time_ymd(1970, 1, 1);
     let mut params = CertificateParams::default();
     params.serial_number = Some(SerialNumber::from_slice(&serial));
@@ -132,7 +132,7 @@ pub(crate) fn params(clock: &dyn Clock, random: &dyn Random, life: Duration) -> 
 
 /// Returns the parameters that all node certificates share.
 pub(crate) fn node_params(clock: &dyn Clock, random: &dyn Random, life: Duration) -> CertificateParams {
-    let mut params = params(clock, random, life);
+    let mut params = base_params(clock, random, life);
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth, ExtendedKeyUsagePurpose::ServerAuth];
     params
@@ -165,7 +165,7 @@ impl PublicKeyData for PublicKey {
 
 /// Returns the URI name that carries a member ID in a certificate.
 pub(crate) fn member_uri(member: MemberId) -> String {
-    format!("{MEMBER_URI}{}", member.number())
+    format!("{MEMBER_URI_PREFIX}{}", member.number())
 }
 
 /// The identity that a node certificate claims. Parsing does not verify it.
@@ -192,7 +192,7 @@ impl Leaf {
             return Err(format!("it has {} DNS names and {} URI names, not 2 and 1", names.len(), uris.len()));
         };
         let member = uri
-            .strip_prefix(MEMBER_URI)
+            .strip_prefix(MEMBER_URI_PREFIX)
             .filter(|digits| digits.bytes().all(|b| b.is_ascii_digit()) && !digits.starts_with('0'))
             .and_then(|digits| digits.parse().ok())
             .ok_or("its URI name is not a member ID")?;
@@ -200,12 +200,12 @@ impl Leaf {
             fqdn: fqdn.parse().map_err(|_| "its first DNS name is malformed")?,
             cap: cap.parse().map_err(|_| "its second DNS name is malformed")?,
             member: MemberId::from_number(member),
-            key: key_of(&certificate),
+            key: key_fingerprint(&certificate),
         })
     }
 }
 
 /// Returns the fingerprint of a parsed certificate's key.
-pub(crate) fn key_of(certificate: &webpki::EndEntityCert<'_>) -> Fingerprint {
+pub(crate) fn key_fingerprint(certificate: &webpki::EndEntityCert<'_>) -> Fingerprint {
     fingerprint(&certificate.subject_public_key_info())
 }

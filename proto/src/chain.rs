@@ -21,22 +21,24 @@ pub fn prove_invited(
     ca: &Fingerprint,
     now: UnixMillis,
 ) -> Result<Proven, Distrust> {
-    let named = chain.iter().take(1 + 2 * succession::CHAIN_MAX).find(|one| ca_fingerprint(one) == *ca);
+    let named = chain.iter().take(1 + 2 * succession::CHAIN_MAX).find(|cert| ca_fingerprint(cert) == *ca);
     let authority = named.ok_or(Distrust::UnknownIssuer)?;
     let leaf = CertificateDer::from(leaf);
     let parsed = EndEntityCert::try_from(&leaf).map_err(|error| Distrust::Malformed(error.to_string()))?;
-    let line = succession::shown(chain, cap);
-    for ca in std::iter::once(authority.as_ref()).chain(succession::follow(authority, &line, cap, now)) {
-        match verify(&parsed, ca, Side::Server, now) {
+    let successions = succession::parse_successions(chain, cap);
+    for ca in
+        std::iter::once(authority.as_ref()).chain(succession::verified_successors(authority, &successions, cap, now))
+    {
+        match verify_leaf(&parsed, ca, Side::Server, now) {
             Err(Distrust::UnknownIssuer) => {}
             Err(distrust) => return Err(distrust),
-            Ok(()) => return Ok(Proven::Invited { leaf: pinned_leaf(&leaf, cap)? }),
+            Ok(()) => return Ok(Proven::Invited { leaf: read_pinned_leaf(&leaf, cap)? }),
         }
     }
     Err(Distrust::UnknownIssuer)
 }
 
-pub(crate) fn pinned_leaf(der: &[u8], pinned: &Fqdn) -> Result<Leaf, Distrust> {
+pub(crate) fn read_pinned_leaf(der: &[u8], pinned: &Fqdn) -> Result<Leaf, Distrust> {
     let leaf = Leaf::read(der).map_err(Distrust::Malformed)?;
     match leaf.cap == *pinned {
         true => Ok(leaf),
@@ -52,17 +54,17 @@ pub fn expires_at(der: &[u8], ca: &[u8]) -> Option<UnixMillis> {
     let (der, ca) = (CertificateDer::from(der), CertificateDer::from(ca));
     let leaf = EndEntityCert::try_from(&der).ok()?;
     let anchor = [webpki::anchor_from_trusted_cert(&ca).ok()?];
-    let at = |now| {
+    let verify_at = |now| {
         let usage = KeyUsage::server_auth();
         leaf.verify_for_usage(&[webpki::ring::ED25519], &anchor, &[], now, usage, None, None).map(drop)
     };
-    let never = UnixTime::since_unix_epoch(std::time::Duration::from_secs(u64::from(u32::MAX) * 50));
-    let Err(webpki::Error::CertExpired { not_after, .. }) = at(never) else { return None };
-    at(not_after).is_ok().then(|| UnixMillis(not_after.as_secs().saturating_mul(1000)))
+    let far_future = UnixTime::since_unix_epoch(std::time::Duration::from_secs(u64::from(u32::MAX) * 50));
+    let Err(webpki::Error::CertExpired { not_after, .. }) = verify_at(far_future) else { return None };
+    verify_at(not_after).is_ok().then(|| UnixMillis(not_after.as_secs().saturating_mul(1000)))
 }
 
 /// Verifies that `ca` signed `leaf` directly, and that `leaf` is valid for `side` at `now`.
-pub(crate) fn verify(leaf: &EndEntityCert<'_>, ca: &[u8], side: Side, now: UnixMillis) -> Result<(), Distrust> {
+pub(crate) fn verify_leaf(leaf: &EndEntityCert<'_>, ca: &[u8], side: Side, now: UnixMillis) -> Result<(), Distrust> {
     let ca = CertificateDer::from(ca);
     let anchor: TrustAnchor<'_> = webpki::anchor_from_trusted_cert(&ca).map_err(|_| Distrust::UnknownIssuer)?;
     let usage = match side {

@@ -52,14 +52,14 @@ pub struct BrokerClient {
     state: Mutex<ClientState>,
     /// The last request ID. The lock serializes mutating requests, because the cluster rejects a sequence number below
     /// one it has seen.
-    turn: tokio::sync::Mutex<RequestId>,
+    request_id: tokio::sync::Mutex<RequestId>,
 }
 
 /// The state that the client has learned from responses.
 #[derive(Debug, Default)]
 struct ClientState {
     /// The initial agent addresses, retained so that a wrong agent list cannot cut the client off.
-    first: Vec<SocketAddr>,
+    initial_agents: Vec<SocketAddr>,
     agents: Vec<SocketAddr>,
     /// The agent that answered last, or that was named as owner.
     preferred: Option<SocketAddr>,
@@ -68,7 +68,7 @@ struct ClientState {
 }
 
 /// The outcome of sending a request to one agent.
-enum Step<T> {
+enum AttemptOutcome<T> {
     Done(T),
     /// The agent referred the client to the owner at this address.
     Refer(SocketAddr),
@@ -80,9 +80,9 @@ impl BrokerClient {
     /// Creates a client for the cluster `cap`, given the control addresses of its agents.
     pub fn new(calls: Calls, cap: Fqdn, agents: Vec<SocketAddr>) -> Self {
         let random = Arc::clone(&calls.endpoint(Alpn::Broker).outside().random);
-        let state = Mutex::new(ClientState { first: agents, ..ClientState::default() });
-        let turn = tokio::sync::Mutex::new(RequestId { session: random.u128(), sequence: 0 });
-        Self { calls, random, cap, state, turn }
+        let state = Mutex::new(ClientState { initial_agents: agents, ..ClientState::default() });
+        let request_id = tokio::sync::Mutex::new(RequestId { session: random.u128(), sequence: 0 });
+        Self { calls, random, cap, state, request_id }
     }
 
     /// Returns the cluster's CAP name.
@@ -117,13 +117,13 @@ impl BrokerClient {
     }
 
     /// Records a location that was learned elsewhere, such as from a Moved notification.
-    pub fn record_location(&self, vm: VmId, at: &Location) {
-        self.state.lock().record_location(vm, at);
+    pub fn record_location(&self, vm: VmId, location: &Location) {
+        self.state.lock().record_location(vm, location);
     }
 
     /// Checks whether the remote cluster accepts replication from this cluster.
     pub async fn probe(&self, deadline: Duration) -> Result<Probed, Refusal> {
-        self.ask(&|_| BrokerRequest::Probe, deadline, |answer| match answer {
+        self.send_with_retries(&|_| BrokerRequest::Probe, deadline, |answer| match answer {
             BrokerAnswer::Ready { cap, agents, authorized } if cap == self.cap => {
                 self.state.lock().set_agents(&agents);
                 Ok(Probed { agents, authorized })
@@ -136,7 +136,7 @@ impl BrokerClient {
     /// Returns the location of the VM's replica. Rejects responses older than `at_least` or than the client has seen.
     pub async fn locate(&self, vm: VmId, at_least: Position, deadline: Duration) -> Result<Location, Refusal> {
         let make = |position: Position| BrokerRequest::Locate { vm, at_least: at_least.max(position) };
-        self.ask(&make, deadline, |answer| match answer {
+        self.send_with_retries(&make, deadline, |answer| match answer {
             BrokerAnswer::Located(at) => {
                 let mut state = self.state.lock();
                 if state.epochs.get(&vm).is_some_and(|seen| at.epoch < *seen) || at.position < at_least {
@@ -160,37 +160,44 @@ impl BrokerClient {
     /// Use this if the preferred agent may be partitioned from the others. Agents respond without waiting to catch up.
     pub async fn locate_newest(&self, vm: VmId, deadline: Duration) -> Result<Location, Refusal> {
         let request = BrokerRequest::Locate { vm, at_least: Position::default() };
-        let take = |answer| match answer {
+        let parse = |answer| match answer {
             BrokerAnswer::Located(at) => Ok(at),
             other => Err(Box::new(other)),
         };
         let agents = self.agents();
-        let asked = agents.iter().map(|agent| self.attempt(*agent, &request, deadline.min(ATTEMPT_TIME), &take));
-        let (mut newest, mut last) = (None::<Location>, None);
-        for answer in futures_util::future::join_all(asked).await {
+        let attempts = agents.iter().map(|agent| self.ask_agent(*agent, &request, deadline.min(ATTEMPT_TIME), &parse));
+        let (mut newest, mut last_error) = (None::<Location>, None);
+        for answer in futures_util::future::join_all(attempts).await {
             match answer {
-                Ok(Step::Done(at)) if newest.as_ref().is_none_or(|newest| newest.epoch < at.epoch) => newest = Some(at),
-                Ok(Step::Done(_) | Step::Refer(_)) => {}
-                Ok(Step::Failed(refusal)) | Err(refusal) => last = Some(refusal),
+                Ok(AttemptOutcome::Done(at)) if newest.as_ref().is_none_or(|newest| newest.epoch < at.epoch) => {
+                    newest = Some(at)
+                }
+                Ok(AttemptOutcome::Done(_) | AttemptOutcome::Refer(_)) => {}
+                Ok(AttemptOutcome::Failed(refusal)) | Err(refusal) => last_error = Some(refusal),
             }
         }
-        let newest = newest.ok_or_else(|| last.unwrap_or_else(|| self.unreachable(None, deadline)))?;
+        let newest = newest.ok_or_else(|| last_error.unwrap_or_else(|| self.unreachable_error(None, deadline)))?;
         self.state.lock().record_location(vm, &newest);
         Ok(newest)
     }
 
     /// Ends the VM's replication relationship. Returns the log position of the commit.
     pub async fn remove(&self, vm: VmId, deadline: Duration) -> Result<Position, Refusal> {
-        self.change(|request| BrokerRequest::Remove { request, vm }, deadline, |answer| self.committed(answer)).await
+        self.send_mutation(
+            |request| BrokerRequest::Remove { request, vm },
+            deadline,
+            |answer| self.parse_commit(answer),
+        )
+        .await
     }
 
     /// Reports that the VM's disks or adapters changed. Returns the log position of the commit.
     pub async fn respecify(&self, vm: &VmSpec, deadline: Duration) -> Result<Position, Refusal> {
         let make = |request| BrokerRequest::Respecify { request, vm: Box::new(vm.clone()) };
-        self.change(make, deadline, |answer| self.committed(answer)).await
+        self.send_mutation(make, deadline, |answer| self.parse_commit(answer)).await
     }
 
-    fn committed(&self, answer: BrokerAnswer) -> Result<Position, Box<BrokerAnswer>> {
+    fn parse_commit(&self, answer: BrokerAnswer) -> Result<Position, Box<BrokerAnswer>> {
         match answer {
             BrokerAnswer::Done { position } => {
                 self.state.lock().record_position(position);
@@ -201,25 +208,27 @@ impl BrokerClient {
     }
 
     /// Sends a mutating request. Such requests are serialized, and retries reuse the request ID.
-    async fn change<T>(
+    async fn send_mutation<T>(
         &self,
         make: impl Fn(RequestId) -> BrokerRequest,
         deadline: Duration,
-        take: impl Fn(BrokerAnswer) -> Result<T, Box<BrokerAnswer>>,
+        parse: impl Fn(BrokerAnswer) -> Result<T, Box<BrokerAnswer>>,
     ) -> Result<T, Refusal> {
         let end = Instant::now() + deadline;
-        let mut turn = timeout_at(end, self.turn.lock()).await.map_err(|_| self.unreachable(None, deadline))?;
-        turn.sequence += 1;
+        let mut request_id =
+            timeout_at(end, self.request_id.lock()).await.map_err(|_| self.unreachable_error(None, deadline))?;
+        request_id.sequence += 1;
         let sent = AtomicU32::new(0);
         let send = |_| {
             sent.fetch_add(1, Ordering::Relaxed);
-            make(*turn)
+            make(*request_id)
         };
-        let answer = self.ask(&send, end.saturating_duration_since(Instant::now()), &take).await;
+        let answer = self.send_with_retries(&send, end.saturating_duration_since(Instant::now()), &parse).await;
         match answer {
             Err(refusal) if refusal.never_applied(sent.into_inner()) => {
-                *turn = RequestId { session: self.random.u128(), sequence: 1 };
-                self.ask(&|_| make(*turn), end.saturating_duration_since(Instant::now()), &take).await
+                *request_id = RequestId { session: self.random.u128(), sequence: 1 };
+                self.send_with_retries(&|_| make(*request_id), end.saturating_duration_since(Instant::now()), &parse)
+                    .await
             }
             answer => answer,
         }
@@ -229,35 +238,35 @@ impl BrokerClient {
     /// error, or `deadline` passes.
     ///
     /// `make` builds the request from the highest position seen. If an agent is slow, the next is asked in parallel.
-    async fn ask<T>(
+    async fn send_with_retries<T>(
         &self,
         make: &impl Fn(Position) -> BrokerRequest,
         deadline: Duration,
-        take: impl Fn(BrokerAnswer) -> Result<T, Box<BrokerAnswer>>,
+        parse: impl Fn(BrokerAnswer) -> Result<T, Box<BrokerAnswer>>,
     ) -> Result<T, Refusal> {
         let end = Instant::now() + deadline;
-        let mut last = None;
+        let mut last_error = None;
         let (mut wait, mut referrals) = (RETRY_WAIT, 0);
-        let (mut asked, mut under_way) = (FuturesUnordered::new(), BTreeSet::new());
+        let (mut attempts, mut in_flight) = (FuturesUnordered::new(), BTreeSet::new());
         // When to ask the next agent. `None` means immediately, which avoids waiting for a timer tick.
-        let (mut round, mut next_at) = (self.round(), None);
+        let (mut untried, mut next_at) = (self.shuffled_agents(), None);
         loop {
             let (agent, step, was_cut_short) = tokio::select! {
                 biased;
-                Some(answered) = asked.next() => answered,
-                () = until(next_at.map(|at: Instant| at.min(end))) => {
+                Some(answered) = attempts.next() => answered,
+                () = sleep_until_some(next_at.map(|at: Instant| at.min(end))) => {
                     let now = Instant::now();
                     let left = end.saturating_duration_since(now);
                     if left.is_zero() {
-                        return Err(self.unreachable(last, deadline));
+                        return Err(self.unreachable_error(last_error, deadline));
                     }
-                    match round.pop() {
-                        Some(agent) if under_way.insert(agent) => {
+                    match untried.pop() {
+                        Some(agent) if in_flight.insert(agent) => {
                             // Give an unresponsive agent at most half of the remaining time, so it can be retried.
                             let share = (left / 2).clamp(ATTEMPT_TIME_MIN, ATTEMPT_TIME).min(left);
-                            let (request, take) = (make(self.position()), &take);
-                            asked.push(async move {
-                                let step = self.attempt(agent, &request, share, take).await;
+                            let (request, parse) = (make(self.position()), &parse);
+                            attempts.push(async move {
+                                let step = self.ask_agent(agent, &request, share, parse).await;
                                 (agent, step, share < ATTEMPT_TIME && now.elapsed() >= share)
                             });
                             next_at = Some(now + HEDGE_AFTER);
@@ -265,7 +274,7 @@ impl BrokerClient {
                         // Skip an agent that already has a request in flight.
                         Some(_) => next_at = None,
                         None => {
-                            (round, referrals) = (self.round(), 0);
+                            (untried, referrals) = (self.shuffled_agents(), 0);
                             next_at = Some(now + self.jittered(wait));
                             wait = (wait * 2).min(RETRY_WAIT_MAX);
                         }
@@ -273,57 +282,57 @@ impl BrokerClient {
                     continue;
                 }
             };
-            under_way.remove(&agent);
+            in_flight.remove(&agent);
             next_at = None;
             match step? {
-                Step::Done(value) => {
+                AttemptOutcome::Done(value) => {
                     self.state.lock().preferred = Some(agent);
                     return Ok(value);
                 }
-                Step::Refer(owner) if referrals < REFERRALS_MAX && owner != agent => {
+                AttemptOutcome::Refer(owner) if referrals < REFERRALS_MAX && owner != agent => {
                     referrals += 1;
                     self.state.lock().preferred = Some(owner);
-                    round.push(owner);
+                    untried.push(owner);
                 }
-                Step::Refer(_) => {}
-                Step::Failed(refusal) => {
+                AttemptOutcome::Refer(_) => {}
+                AttemptOutcome::Failed(refusal) => {
                     self.state.lock().record_failure(agent);
                     // The last attempts have short timeouts, which must not hide an earlier error.
-                    last = last.filter(|_| was_cut_short).or(Some(refusal));
+                    last_error = last_error.filter(|_| was_cut_short).or(Some(refusal));
                 }
             }
         }
     }
 
     /// Sends the request to one agent. Returns `Err` only for a permanent error that every agent would repeat.
-    async fn attempt<T>(
+    async fn ask_agent<T>(
         &self,
         agent: SocketAddr,
         request: &BrokerRequest,
         deadline: Duration,
-        take: &impl Fn(BrokerAnswer) -> Result<T, Box<BrokerAnswer>>,
-    ) -> Result<Step<T>, Refusal> {
+        parse: &impl Fn(BrokerAnswer) -> Result<T, Box<BrokerAnswer>>,
+    ) -> Result<AttemptOutcome<T>, Refusal> {
         let target = Target { cap: self.cap.clone(), address: agent, key: None };
         let answer: Result<BrokerAnswer, CallError> = self.calls.call(&target, Alpn::Broker, request, deadline).await;
-        let other = match answer.map(take) {
-            Ok(Ok(value)) => return Ok(Step::Done(value)),
+        let other = match answer.map(parse) {
+            Ok(Ok(value)) => return Ok(AttemptOutcome::Done(value)),
             Ok(Err(other)) => *other,
             // Even "not on the member list" may come from one agent's stale list, so try the other agents too.
-            Err(error) => return Ok(Step::Failed(error.into())),
+            Err(error) => return Ok(AttemptOutcome::Failed(error.into())),
         };
         match other {
-            BrokerAnswer::Owner { control } => Ok(Step::Refer(control)),
-            BrokerAnswer::Refused(refusal) if refusal.is_retryable() => Ok(Step::Failed(refusal)),
+            BrokerAnswer::Owner { control } => Ok(AttemptOutcome::Refer(control)),
+            BrokerAnswer::Refused(refusal) if refusal.is_retryable() => Ok(AttemptOutcome::Failed(refusal)),
             BrokerAnswer::Refused(refusal) => Err(refusal),
             _ => {
                 let text = format!("{agent} sent an answer that does not match the request");
-                Ok(Step::Failed(Refusal::new(Class::Failed, codes::PROTOCOL, text)))
+                Ok(AttemptOutcome::Failed(Refusal::new(Class::Failed, codes::PROTOCOL, text)))
             }
         }
     }
 
     /// Returns the agents to try as a stack: the preferred agent on top, the others in random order.
-    fn round(&self) -> Vec<SocketAddr> {
+    fn shuffled_agents(&self) -> Vec<SocketAddr> {
         let state = self.state.lock();
         let preferred = state.preferred;
         let mut agents: Vec<SocketAddr> =
@@ -344,20 +353,20 @@ impl BrokerClient {
         half + Duration::from_micros(self.random.u64() % span)
     }
 
-    fn unreachable(&self, last: Option<Refusal>, deadline: Duration) -> Refusal {
+    fn unreachable_error(&self, last_error: Option<Refusal>, deadline: Duration) -> Refusal {
         let code = codes::BROKER_UNREACHABLE;
         let within = format!("{:.1} s", deadline.as_secs_f32());
-        let text = match &last {
+        let text = match &last_error {
             Some(refusal) => {
                 format!("no agent of {} answered within {within}: {}", self.cap, refusal.message)
             }
             None => format!("no agent of {} answered within {within}", self.cap),
         };
-        match last {
+        match last_error {
             // If the last attempt was rejected outright, keep its code and remedy: the user must act on them.
             Some(refusal) if refusal.class == Class::Refused => Refusal { message: text, ..refusal },
             other => {
-                let general = || {
+                let default_remedy = || {
                     format!(
                         "check that an agent is running at that site and that this host can reach its control \
                          address; if the hosts of both sites have new addresses, run `landfall peer connect {} \
@@ -365,15 +374,15 @@ impl BrokerClient {
                         self.cap
                     )
                 };
-                let own = other.and_then(|refusal| refusal.remedy);
-                Refusal::new(Class::Unreachable, code, text).remedy(own.unwrap_or_else(general))
+                let remedy = other.and_then(|refusal| refusal.remedy);
+                Refusal::new(Class::Unreachable, code, text).remedy(remedy.unwrap_or_else(default_remedy))
             }
         }
     }
 }
 
 /// Sleeps until `at`. Returns immediately for `None`, without waiting for a timer tick.
-async fn until(at: Option<Instant>) {
+async fn sleep_until_some(at: Option<Instant>) {
     if let Some(at) = at {
         sleep_until(at).await;
     }
@@ -382,7 +391,7 @@ async fn until(at: Option<Instant>) {
 impl ClientState {
     fn candidates(&self) -> Vec<SocketAddr> {
         let mut all = self.agents.clone();
-        all.extend(self.first.iter().filter(|agent| !self.agents.contains(agent)));
+        all.extend(self.initial_agents.iter().filter(|agent| !self.agents.contains(agent)));
         all
     }
 
@@ -402,12 +411,12 @@ impl ClientState {
         self.position = self.position.max(position);
     }
 
-    fn record_location(&mut self, vm: VmId, at: &Location) {
-        self.record_position(at.position);
+    fn record_location(&mut self, vm: VmId, location: &Location) {
+        self.record_position(location.position);
         if self.epochs.len() >= EPOCHS_REMEMBERED && !self.epochs.contains_key(&vm) {
             self.epochs.pop_first();
         }
-        let epoch = self.epochs.entry(vm).or_insert(at.epoch);
-        *epoch = (*epoch).max(at.epoch);
+        let epoch = self.epochs.entry(vm).or_insert(location.epoch);
+        *epoch = (*epoch).max(location.epoch);
     }
 }

@@ -23,10 +23,10 @@ pub const FORMAT: u8 = Level::FIRST.0;
 pub const VALUE_MAX: usize = 64 * 1024 * 1024;
 
 /// The decoder's memory budget per input byte. An integer encoded in one byte can take up to 16 in memory.
-const CLAIM_PER_BYTE: usize = 16;
+const DECODE_BUDGET_PER_BYTE: usize = 16;
 
 /// The decoder's memory budget for a value of the maximum size.
-const CLAIM_MAX: usize = CLAIM_PER_BYTE * VALUE_MAX;
+const DECODE_BUDGET_MAX: usize = DECODE_BUDGET_PER_BYTE * VALUE_MAX;
 
 /// An error from encoding or decoding a value.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
@@ -60,16 +60,16 @@ pub fn encode<T: Serialize + ?Sized>(value: &T) -> Result<Vec<u8>, CodecError> {
 }
 
 /// Encodes a response for an agent that supports up to `max_level`, omitting the fields of higher levels.
-pub fn encode_answer<T: Serialize + ?Sized>(value: &T, most: Level) -> Result<Vec<u8>, CodecError> {
+pub fn encode_answer<T: Serialize + ?Sized>(value: &T, max_level: Level) -> Result<Vec<u8>, CodecError> {
     let bytes = encode(value)?;
-    if level_of(&bytes) <= most {
+    if level_of(&bytes) <= max_level {
         return Ok(bytes);
     }
     let mut bytes = Vec::with_capacity(128);
-    match write(value, most, true, &mut bytes)? {
-        needed if needed <= most => Ok(bytes),
+    match encode_at_level(value, max_level, true, &mut bytes)? {
+        needed if needed <= max_level => Ok(bytes),
         needed => Err(CodecError::Unencodable(format!(
-            "it needs format level {needed}, but the other host only supports level {most}"
+            "it needs format level {needed}, but the other host only supports level {max_level}"
         ))),
     }
 }
@@ -83,25 +83,25 @@ pub fn level_of(bytes: &[u8]) -> Level {
 pub fn encode_into<T: Serialize + ?Sized>(value: &T, bytes: &mut Vec<u8>) -> Result<(), CodecError> {
     let start = bytes.len();
     // The required level is only known after encoding. Try level 1 first, which suffices for most values.
-    let needed = write(value, Level::FIRST, false, bytes)?;
+    let needed = encode_at_level(value, Level::FIRST, false, bytes)?;
     if needed > Level::FIRST {
         bytes.truncate(start);
-        write(value, needed, false, bytes)?;
+        encode_at_level(value, needed, false, bytes)?;
     }
     Ok(())
 }
 
 /// Appends `value`, encoded at `level`. Returns the level that the value requires.
-fn write<T: Serialize + ?Sized>(
+fn encode_at_level<T: Serialize + ?Sized>(
     value: &T,
     level: Level,
-    leaves_out: bool,
+    omit_newer: bool,
     bytes: &mut Vec<u8>,
 ) -> Result<Level, CodecError> {
     let start = bytes.len();
     bytes.push(level.0);
-    let work = || bincode::serde::encode_into_std_write(value, bytes, bincode::config::standard());
-    let (written, needed) = level::at(level, leaves_out, work);
+    let serialize = || bincode::serde::encode_into_std_write(value, bytes, bincode::config::standard());
+    let (written, needed) = level::with_level(level, omit_newer, serialize);
     match written.map_err(|error| CodecError::Unencodable(error.to_string())) {
         Ok(_) if bytes.len() - start <= VALUE_MAX => Ok(needed),
         Ok(_) => {
@@ -128,10 +128,10 @@ pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError> {
     }
     // bincode's limit is a const generic, so each distinct limit would duplicate the decoding code of every message.
     // Use a single limit instead, and spend the excess budget of a shorter input up front.
-    let config = bincode::config::standard().with_limit::<CLAIM_MAX>();
-    let mut decoder = DecoderImpl::new(Rest(body), config, ());
-    let claimed = decoder.claim_bytes_read(CLAIM_MAX - CLAIM_PER_BYTE * body.len());
-    let (decoded, _) = level::at(level, false, || claimed.and_then(|()| Compat::decode(&mut decoder)));
+    let config = bincode::config::standard().with_limit::<DECODE_BUDGET_MAX>();
+    let mut decoder = DecoderImpl::new(SliceReader(body), config, ());
+    let claimed = decoder.claim_bytes_read(DECODE_BUDGET_MAX - DECODE_BUDGET_PER_BYTE * body.len());
+    let (decoded, _) = level::with_level(level, false, || claimed.and_then(|()| Compat::decode(&mut decoder)));
     let Compat(value) = decoded.map_err(|error| CodecError::Malformed(crate::refusal::quoted(&error.to_string())))?;
     match decoder.reader().0.len() {
         0 => Ok(value),
@@ -141,9 +141,9 @@ pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError> {
 }
 
 /// A bincode reader over the bytes that are not yet decoded.
-struct Rest<'a>(&'a [u8]);
+struct SliceReader<'a>(&'a [u8]);
 
-impl Reader for Rest<'_> {
+impl Reader for SliceReader<'_> {
     fn read(&mut self, bytes: &mut [u8]) -> Result<(), DecodeError> {
         let Some((taken, rest)) = self.0.split_at_checked(bytes.len()) else {
             return Err(DecodeError::UnexpectedEnd { additional: bytes.len() - self.0.len() });
@@ -177,12 +177,12 @@ pub mod bytes {
 
     /// Decodes the output of [`serialize`].
     pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<u8>, D::Error> {
-        deserializer.deserialize_byte_buf(Bytes)
+        deserializer.deserialize_byte_buf(BytesVisitor)
     }
 
-    struct Bytes;
+    struct BytesVisitor;
 
-    impl<'de> Visitor<'de> for Bytes {
+    impl<'de> Visitor<'de> for BytesVisitor {
         type Value = Vec<u8>;
 
         fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

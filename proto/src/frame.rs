@@ -18,7 +18,7 @@ use crate::planted::{self, Bug};
 use crate::refusal::{Class, Refusal};
 
 /// The size of the length prefix in bytes.
-const PREFIX: usize = 4;
+const PREFIX_LEN: usize = 4;
 
 /// An error from reading or writing a frame.
 #[derive(Debug, Error)]
@@ -72,13 +72,13 @@ impl From<&FrameError> for Refusal {
 
 /// Reads one frame's payload into `buffer`, replacing the buffer's contents.
 pub async fn read<R: AsyncRead + Unpin>(stream: &mut R, buffer: &mut Vec<u8>, max: usize) -> Result<(), FrameError> {
-    let mut prefix = [0; PREFIX];
-    let mut have = 0;
-    while have < PREFIX {
-        match stream.read(&mut prefix[have..]).await? {
-            0 if have == 0 => return Err(FrameError::Ended),
+    let mut prefix = [0; PREFIX_LEN];
+    let mut filled = 0;
+    while filled < PREFIX_LEN {
+        match stream.read(&mut prefix[filled..]).await? {
+            0 if filled == 0 => return Err(FrameError::Ended),
             0 => return Err(FrameError::Cut),
-            more => have += more,
+            count => filled += count,
         }
     }
     let length = u32::from_be_bytes(prefix) as usize;
@@ -127,7 +127,7 @@ pub async fn receive_sized<T: DeserializeOwned, R: AsyncRead + Unpin>(
 ) -> Result<Option<(T, u64)>, FrameError> {
     let mut buffer = Vec::new();
     match read(stream, &mut buffer, max).await {
-        Ok(()) => Ok(Some((codec::decode(&buffer)?, (PREFIX + buffer.len()) as u64))),
+        Ok(()) => Ok(Some((codec::decode(&buffer)?, (PREFIX_LEN + buffer.len()) as u64))),
         Err(FrameError::Ended) => Ok(None),
         Err(error) => Err(error),
     }
@@ -140,13 +140,13 @@ pub fn encode<T: Serialize>(message: &T, max: usize) -> Result<Vec<u8>, FrameErr
 
 /// Like `encode`, but preallocates `expected` bytes to avoid copying as the frame grows.
 pub fn encode_about<T: Serialize>(expected: usize, message: &T, max: usize) -> Result<Vec<u8>, FrameError> {
-    let mut bytes = Vec::with_capacity(PREFIX + expected);
-    bytes.resize(PREFIX, 0);
+    let mut bytes = Vec::with_capacity(PREFIX_LEN + expected);
+    bytes.resize(PREFIX_LEN, 0);
     codec::encode_into(message, &mut bytes)?;
-    let length = bytes.len() - PREFIX;
+    let length = bytes.len() - PREFIX_LEN;
     match u32::try_from(length) {
         Ok(prefix) if length <= max => {
-            bytes[..PREFIX].copy_from_slice(&prefix.to_be_bytes());
+            bytes[..PREFIX_LEN].copy_from_slice(&prefix.to_be_bytes());
             Ok(bytes)
         }
         _ => Err(FrameError::TooLong { length, max }),
@@ -155,7 +155,7 @@ pub fn encode_about<T: Serialize>(expected: usize, message: &T, max: usize) -> R
 
 /// Returns the level required to decode `frame`, which includes its length prefix.
 pub fn level(frame: &[u8]) -> Level {
-    codec::level_of(frame.get(PREFIX..).unwrap_or_default())
+    codec::level_of(frame.get(PREFIX_LEN..).unwrap_or_default())
 }
 
 /// Writes a response to an agent that supports up to `max_level`, omitting the fields of higher levels.
@@ -163,9 +163,9 @@ pub async fn answer<T: Serialize, W: AsyncWrite + Unpin>(
     stream: &mut W,
     message: &T,
     max: usize,
-    most: Level,
+    max_level: Level,
 ) -> Result<(), FrameError> {
-    let bytes = codec::encode_answer(message, most)?;
+    let bytes = codec::encode_answer(message, max_level)?;
     match u32::try_from(bytes.len()) {
         Ok(prefix) if bytes.len() <= max => {
             stream.write_all(&prefix.to_be_bytes()).await?;

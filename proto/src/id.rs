@@ -199,41 +199,41 @@ macro_rules! names {
 
 names! {
     /// A node's short name, unique in its cluster: one DNS label.
-    NodeName, "node", label,
+    NodeName, "node", parse_dns_label,
     "use 1 to 63 letters, digits and hyphens, beginning and ending with a letter or digit";
     /// A fully qualified domain name: of a node, or of a cluster's client access point (RFC 1123, at least two labels).
-    Fqdn, "name", fqdn,
+    Fqdn, "name", parse_fqdn,
     "use a fully qualified name such as r-broker-cap.contoso.com";
     /// An allowed primary: a name, or `*` as the whole first label (`*.contoso.com`), or `*` alone for any server.
-    PrimaryPattern, "primary", pattern,
+    PrimaryPattern, "primary", parse_pattern,
     "use a fully qualified name, or * as the whole first label (*.contoso.com)";
     /// The name of a storage location: a `[[storage]]` section of the configuration file, never a path.
-    StorageName, "storage", word,
+    StorageName, "storage", parse_identifier,
     "use the name of a [[storage]] section in the configuration file (1 to 64 letters, digits, dots, hyphens and \
      underscores, no leading dot)";
     /// A trust group. A replica only accepts data from primaries that are authorized with the same group.
-    TrustGroup, "trust_group", word,
+    TrustGroup, "trust_group", parse_identifier,
     "use 1 to 64 letters, digits, dots, hyphens and underscores, no leading dot";
     /// A cluster's display name.
-    ClusterName, "name", word,
+    ClusterName, "name", parse_identifier,
     "use 1 to 64 letters, digits, dots, hyphens and underscores, no leading dot";
     /// A disk within its VM, such as `vda`.
-    DiskTarget, "disk.target", word,
+    DiskTarget, "disk.target", parse_identifier,
     "use 1 to 64 letters, digits, dots, hyphens and underscores, no leading dot";
     /// The format of a disk's image, as `vm.toml` and qemu-img name it: `raw`, `qcow2`.
-    DiskFormat, "disk.format", word, "use raw or qcow2";
+    DiskFormat, "disk.format", parse_identifier, "use raw or qcow2";
     /// The name of a Linux network interface.
-    InterfaceName, "cap_interface", interface,
+    InterfaceName, "cap_interface", parse_interface_name,
     "use the name of a network interface as `ip link` shows it: 1 to 15 characters without spaces, slashes and colons";
     /// A VM's display name. It is never used in a path.
-    VmName, "name", vm_name,
+    VmName, "name", parse_vm_name,
     "use 1 to 100 characters without control characters or slashes, other than '.' and '..'";
 }
 
 /// The maximum length of a VM name in characters, the same as in Hyper-V.
 pub const VM_NAME_MAX: usize = 100;
 
-fn label(text: &str) -> Option<String> {
+fn parse_dns_label(text: &str) -> Option<String> {
     let bytes = text.as_bytes();
     let inner = |b: &u8| b.is_ascii_alphanumeric() || *b == b'-';
     let outer = |b: &u8| b.is_ascii_alphanumeric();
@@ -244,24 +244,25 @@ fn label(text: &str) -> Option<String> {
     ok.then(|| text.to_ascii_lowercase())
 }
 
-fn fqdn(text: &str) -> Option<String> {
-    let ok = text.len() <= 253 && text.split('.').count() >= 2 && text.split('.').all(|part| label(part).is_some());
+fn parse_fqdn(text: &str) -> Option<String> {
+    let ok = text.len() <= 253
+        && text.split('.').count() >= 2
+        && text.split('.').all(|part| parse_dns_label(part).is_some());
     ok.then(|| text.to_ascii_lowercase())
 }
 
-fn pattern(text: &str) -> Option<String> {
+fn parse_pattern(text: &str) -> Option<String> {
     if text == "*" {
         return Some(text.to_owned());
     }
     match text.strip_prefix("*.") {
-        Some(rest) => {
-            (rest.split('.').all(|part| label(part).is_some()) && rest.len() <= 251).then(|| text.to_ascii_lowercase())
-        }
-        None => fqdn(text),
+        Some(rest) => (rest.split('.').all(|part| parse_dns_label(part).is_some()) && rest.len() <= 251)
+            .then(|| text.to_ascii_lowercase()),
+        None => parse_fqdn(text),
     }
 }
 
-fn word(text: &str) -> Option<String> {
+fn parse_identifier(text: &str) -> Option<String> {
     let ok = (1..=64).contains(&text.len())
         && !text.starts_with('.')
         && text.bytes().all(|b| b.is_ascii_alphanumeric() || b"._-".contains(&b));
@@ -269,7 +270,7 @@ fn word(text: &str) -> Option<String> {
 }
 
 /// Validates an interface name like the kernel's `dev_valid_name`: at most 15 bytes, and a valid sysfs directory name.
-fn interface(text: &str) -> Option<String> {
+fn parse_interface_name(text: &str) -> Option<String> {
     let ok = (1..=15).contains(&text.len())
         && text.bytes().all(|b| b.is_ascii_graphic() && b != b'/' && b != b':')
         && text != "."
@@ -277,7 +278,7 @@ fn interface(text: &str) -> Option<String> {
     ok.then(|| text.to_owned())
 }
 
-fn vm_name(text: &str) -> Option<String> {
+fn parse_vm_name(text: &str) -> Option<String> {
     let length = text.chars().count();
     let ok = (1..=VM_NAME_MAX).contains(&length)
         && !text.chars().any(|c| c.is_control() || c == '/' || c == '\\')

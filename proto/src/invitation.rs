@@ -43,7 +43,7 @@ impl Purpose {
 }
 
 /// The length of the trailing checksum in bytes. It misses one typo in four billion.
-const CHECKSUM: usize = 4;
+const CHECKSUM_LEN: usize = 4;
 
 /// Encodes `invitation` as a join token or pairing code.
 pub fn to_text(purpose: Purpose, invitation: &Invitation) -> Result<String, Refusal> {
@@ -58,13 +58,13 @@ pub fn to_text(purpose: Purpose, invitation: &Invitation) -> Result<String, Refu
 /// text, which is secret.
 pub fn from_text(purpose: Purpose, text: &str) -> Result<Invitation, Refusal> {
     let (field, command) = (purpose.field(), purpose.command());
-    let (whole, another) =
+    let (paste_remedy, recreate_remedy) =
         (format!("paste the complete text that {command} printed"), format!("create a new one with {command}"));
-    let refuse = |what: &str, remedy: &str| {
-        Refusal::new(Class::Usage, codes::INVALID_VALUE, format!("{field}: {what}")).field(field).remedy(remedy)
+    let refuse = |problem: &str, remedy: &str| {
+        Refusal::new(Class::Usage, codes::INVALID_VALUE, format!("{field}: {problem}")).field(field).remedy(remedy)
     };
     if text.len() > CONTROL_FRAME_MAX {
-        return Err(refuse("the text is too long", &whole));
+        return Err(refuse("the text is too long", &paste_remedy));
     }
     let text: String = text.chars().filter(|c| !c.is_whitespace()).collect();
     let Some(body) = text.strip_prefix(purpose.prefix()) else {
@@ -76,30 +76,30 @@ pub fn from_text(purpose: Purpose, text: &str) -> Result<Invitation, Refusal> {
                 (Purpose::Join, _, true) => {
                     refuse("this is a pairing code, not a join token", "use it with `landfall peer accept`")
                 }
-                _ => refuse(&format!("the text does not begin with {}", purpose.prefix()), &whole),
+                _ => refuse(&format!("the text does not begin with {}", purpose.prefix()), &paste_remedy),
             },
         );
     };
-    let mistyped = || refuse("the text is mistyped or cut short", &whole);
+    let mistyped = || refuse("the text is mistyped or cut short", &paste_remedy);
     let bytes = BASE64URL_NOPAD.decode(body.as_bytes()).map_err(|_| mistyped())?;
-    let (bytes, sum) = bytes.split_last_chunk::<CHECKSUM>().ok_or_else(mistyped)?;
+    let (bytes, sum) = bytes.split_last_chunk::<CHECKSUM_LEN>().ok_or_else(mistyped)?;
     if checksum(purpose, bytes) != *sum {
         return Err(mistyped());
     }
     let invitation: Invitation = codec::decode(bytes).map_err(|error| {
-        refuse(&error.to_string(), &format!("{another} on a host that runs this version of Landfall"))
+        refuse(&error.to_string(), &format!("{recreate_remedy} on a host that runs this version of Landfall"))
     })?;
     match invitation.agents.len() {
         1..=INVITATION_AGENTS => Ok(invitation),
-        _ => Err(refuse("the text lists no agent addresses, or too many", &another)),
+        _ => Err(refuse("the text lists no agent addresses, or too many", &recreate_remedy)),
     }
 }
 
-fn checksum(purpose: Purpose, bytes: &[u8]) -> [u8; CHECKSUM] {
+fn checksum(purpose: Purpose, bytes: &[u8]) -> [u8; CHECKSUM_LEN] {
     let mut hasher = blake3::Hasher::new();
     hasher.update(purpose.prefix().as_bytes());
     hasher.update(bytes);
-    let mut sum = [0; CHECKSUM];
+    let mut sum = [0; CHECKSUM_LEN];
     hasher.finalize_xof().fill(&mut sum);
     sum
 }
@@ -109,7 +109,7 @@ const EXPORTER_LABEL: &[u8] = b"EXPORTER-landfall-join-1";
 
 /// Computes a proof of knowing the ticket's secret. The proof is only valid on this connection.
 pub fn proof(connection: &quinn::Connection, ticket: u64, secret: &[u8; 32]) -> Result<[u8; 32], Refusal> {
-    let material = exported(connection, ticket)?;
+    let material = export_key_material(connection, ticket)?;
     let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, secret), &material);
     let mut proof = [0; 32];
     proof.copy_from_slice(tag.as_ref());
@@ -123,11 +123,11 @@ pub fn is_proven(
     secret: &[u8; 32],
     proof: &[u8; 32],
 ) -> Result<bool, Refusal> {
-    let material = exported(connection, ticket)?;
+    let material = export_key_material(connection, ticket)?;
     Ok(hmac::verify(&hmac::Key::new(hmac::HMAC_SHA256, secret), &material, proof).is_ok())
 }
 
-fn exported(connection: &quinn::Connection, ticket: u64) -> Result<[u8; 32], Refusal> {
+fn export_key_material(connection: &quinn::Connection, ticket: u64) -> Result<[u8; 32], Refusal> {
     let mut material = [0; 32];
     connection.export_keying_material(&mut material, EXPORTER_LABEL, &ticket.to_be_bytes()).map_err(|_| {
         Refusal::new(Class::Failed, codes::EXPORTER_FAILED, "cannot export TLS keying material from the connection")

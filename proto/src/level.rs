@@ -46,40 +46,40 @@ impl fmt::Display for Level {
 
 /// The state of the current encoding or decoding. It is thread-local because serde cannot pass a context.
 #[derive(Clone, Copy)]
-struct Passage {
+struct CodecContext {
     level: Level,
     needed: Level,
     /// Whether to omit fields newer than `level`, instead of requiring a higher level.
-    leaves_out: bool,
+    omit_newer: bool,
 }
 
 thread_local! {
-    static PASSAGE: Cell<Passage> =
-        const { Cell::new(Passage { level: Level::FIRST, needed: Level::FIRST, leaves_out: false }) };
+    static CONTEXT: Cell<CodecContext> =
+        const { Cell::new(CodecContext { level: Level::FIRST, needed: Level::FIRST, omit_newer: false }) };
 }
 
 /// Runs `work`, which encodes or decodes one value at `level`. Also returns the level that the value requires.
-pub(crate) fn at<R>(level: Level, leaves_out: bool, work: impl FnOnce() -> R) -> (R, Level) {
-    struct Before(Passage);
-    impl Drop for Before {
+pub(crate) fn with_level<R>(level: Level, omit_newer: bool, work: impl FnOnce() -> R) -> (R, Level) {
+    struct RestoreGuard(CodecContext);
+    impl Drop for RestoreGuard {
         fn drop(&mut self) {
-            PASSAGE.set(self.0);
+            CONTEXT.set(self.0);
         }
     }
-    let _before = Before(PASSAGE.replace(Passage { level, needed: Level::FIRST, leaves_out }));
+    let _guard = RestoreGuard(CONTEXT.replace(CodecContext { level, needed: Level::FIRST, omit_newer }));
     let result = work();
-    (result, PASSAGE.get().needed)
+    (result, CONTEXT.get().needed)
 }
 
 /// Records that the value being encoded requires `level`.
-pub(crate) fn need(level: Level) {
-    let passage = PASSAGE.get();
-    PASSAGE.set(Passage { needed: passage.needed.max(level), ..passage });
+pub(crate) fn require(level: Level) {
+    let context = CONTEXT.get();
+    CONTEXT.set(CodecContext { needed: context.needed.max(level), ..context });
 }
 
 /// Fails if the value being decoded has a lower level than `needed`.
-pub(crate) fn check<E: serde::de::Error>(needed: Level) -> Result<(), E> {
-    match PASSAGE.get().level {
+pub(crate) fn check_decodable<E: serde::de::Error>(needed: Level) -> Result<(), E> {
+    match CONTEXT.get().level {
         level if level >= needed => Ok(()),
         level => Err(E::custom(format!("a form of level {needed} in a message of level {level}"))),
     }
@@ -87,11 +87,11 @@ pub(crate) fn check<E: serde::de::Error>(needed: Level) -> Result<(), E> {
 
 /// Records that the value being encoded requires `level`, and returns true. Returns false if the reader is too old for
 /// `level`, in which case the caller must encode a fallback.
-pub(crate) fn admits(level: Level) -> bool {
-    let passage = PASSAGE.get();
-    let admitted = passage.level >= level || !passage.leaves_out;
+pub(crate) fn try_require(level: Level) -> bool {
+    let context = CONTEXT.get();
+    let admitted = context.level >= level || !context.omit_newer;
     if admitted {
-        need(level);
+        require(level);
     }
     admitted
 }
@@ -102,12 +102,12 @@ pub struct Since<const N: u8, T>(pub T);
 
 impl<const N: u8, T: Serialize + Default + PartialEq> Serialize for Since<N, T> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let passage = PASSAGE.get();
-        if serializer.is_human_readable() || passage.level >= Level(N) {
+        let context = CONTEXT.get();
+        if serializer.is_human_readable() || context.level >= Level(N) {
             return self.0.serialize(serializer);
         }
-        if !passage.leaves_out && self.0 != T::default() {
-            need(Level(N));
+        if !context.omit_newer && self.0 != T::default() {
+            require(Level(N));
         }
         serializer.serialize_unit()
     }
@@ -115,7 +115,7 @@ impl<const N: u8, T: Serialize + Default + PartialEq> Serialize for Since<N, T> 
 
 impl<'de, const N: u8, T: Deserialize<'de> + Default> Deserialize<'de> for Since<N, T> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        match deserializer.is_human_readable() || PASSAGE.get().level >= Level(N) {
+        match deserializer.is_human_readable() || CONTEXT.get().level >= Level(N) {
             true => T::deserialize(deserializer).map(Self),
             false => Ok(Self::default()),
         }
@@ -128,7 +128,7 @@ pub struct Form<const N: u8>;
 
 impl<const N: u8> Serialize for Form<N> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        need(Level(N));
+        require(Level(N));
         serializer.serialize_unit()
     }
 }
@@ -136,7 +136,7 @@ impl<const N: u8> Serialize for Form<N> {
 impl<'de, const N: u8> Deserialize<'de> for Form<N> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         <()>::deserialize(deserializer)?;
-        check(Level(N)).map(|()| Self)
+        check_decodable(Level(N)).map(|()| Self)
     }
 }
 

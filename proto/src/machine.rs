@@ -116,12 +116,12 @@ impl Net for MachineNet {
         socket.listen(GREETINGS_MAX as i32)?;
         let listener = TcpListener::from_std(socket.into())?;
         Ok(Box::pin(futures_util::stream::poll_fn(move |cx| {
-            listener.poll_accept(cx).map_ok(|(stream, remote)| (for_datagrams(stream), remote)).map(Some)
+            listener.poll_accept(cx).map_ok(|(stream, remote)| (tune_for_datagrams(stream), remote)).map(Some)
         })))
     }
 
     fn connect_tcp(&self, address: SocketAddr) -> Connecting {
-        Box::pin(async move { TcpStream::connect(address).await.map(for_datagrams) })
+        Box::pin(async move { TcpStream::connect(address).await.map(tune_for_datagrams) })
     }
 
     fn runtime(&self) -> Arc<dyn Runtime> {
@@ -130,8 +130,8 @@ impl Net for MachineNet {
 
     fn addresses(&self) -> Vec<IpAddr> {
         let read = |file: &str| std::fs::read_to_string(file).unwrap_or_default();
-        let mut found = addresses_v4(&read("/proc/net/fib_trie"));
-        found.extend(addresses_v6(&read("/proc/net/if_inet6")));
+        let mut found = parse_ipv4_addresses(&read("/proc/net/fib_trie"));
+        found.extend(parse_ipv6_addresses(&read("/proc/net/if_inet6")));
         found
     }
 
@@ -141,7 +141,7 @@ impl Net for MachineNet {
 }
 
 /// Minimizes the kernel's send buffering, which QUIC would mistake for a slow link. Failures are harmless.
-fn for_datagrams(stream: TcpStream) -> Box<dyn ByteStream> {
+fn tune_for_datagrams(stream: TcpStream) -> Box<dyn ByteStream> {
     let _ = stream.set_nodelay(true);
     let _ = SockRef::from(&stream).set_tcp_notsent_lowat(STREAM_UNSENT);
     Box::new(stream)
@@ -149,7 +149,7 @@ fn for_datagrams(stream: TcpStream) -> Box<dyn ByteStream> {
 
 /// Parses the distinct local addresses from `/proc/net/fib_trie`. Each is an address line followed by a `host LOCAL`
 /// line (see fib_trie_seq_show in net/ipv4/fib_trie.c).
-fn addresses_v4(table: &str) -> Vec<IpAddr> {
+fn parse_ipv4_addresses(table: &str) -> Vec<IpAddr> {
     let mut found: Vec<IpAddr> = Vec::new();
     for (line, next) in table.lines().zip(table.lines().skip(1)) {
         let address = line.trim().strip_prefix("|-- ").and_then(|address| address.parse().ok());
@@ -160,7 +160,7 @@ fn addresses_v4(table: &str) -> Vec<IpAddr> {
 
 /// Parses the addresses from `/proc/net/if_inet6`, where each line starts with 32 hex digits (see if6_seq_show in
 /// net/ipv6/addrconf.c). Skips link-local addresses, which are meaningless without their interface.
-fn addresses_v6(table: &str) -> Vec<IpAddr> {
+fn parse_ipv6_addresses(table: &str) -> Vec<IpAddr> {
     let digits = table.lines().filter_map(|line| line.split(' ').next().filter(|digits| digits.len() == 32));
     let addresses = digits.filter_map(|digits| u128::from_str_radix(digits, 16).ok()).map(Ipv6Addr::from);
     addresses.filter(|address| !address.is_unicast_link_local()).map(IpAddr::V6).collect()
@@ -196,10 +196,10 @@ mod tests {
         let routes = "Main:\n  +-- 0.0.0.0/0 3 0 5\n     |-- 192.0.2.0\n        /24 link UNICAST\n     |-- 192.0.2.2\n        \
                       /32 host LOCAL\nLocal:\n     |-- 192.0.2.2\n        /32 host LOCAL\n     |-- 192.0.2.255\n        \
                       /32 link BROADCAST\n";
-        assert_eq!(addresses_v4(routes), ["192.0.2.2".parse::<IpAddr>().unwrap()]);
+        assert_eq!(parse_ipv4_addresses(routes), ["192.0.2.2".parse::<IpAddr>().unwrap()]);
         let interfaces = "fd000000000000000000000000000002 04 40 00 82     eth0\n\
                           fe8000000000000000fc00fffe000001 04 40 20 80     eth0\n";
-        assert_eq!(addresses_v6(interfaces), ["fd00::2".parse::<IpAddr>().unwrap()]);
+        assert_eq!(parse_ipv6_addresses(interfaces), ["fd00::2".parse::<IpAddr>().unwrap()]);
         let here = MachineNet.addresses();
         assert!(here.contains(&IpAddr::from([127, 0, 0, 1])), "{here:?}");
         for address in here {

@@ -267,11 +267,11 @@ pub const fn is(_bug: Bug) -> bool {
 #[cfg(feature = "planted")]
 pub fn is(bug: Bug) -> bool {
     static PLANTED: std::sync::OnceLock<Option<Bug>> = std::sync::OnceLock::new();
-    *PLANTED.get_or_init(chosen) == Some(bug)
+    *PLANTED.get_or_init(bug_from_env) == Some(bug)
 }
 
 #[cfg(feature = "planted")]
-fn chosen() -> Option<Bug> {
+fn bug_from_env() -> Option<Bug> {
     let name = std::env::var(VARIABLE).ok()?;
     let Some(bug) = Bug::ALL.iter().copied().find(|bug| bug.name() == name) else {
         eprintln!("{VARIABLE}={name}: there is no such bug");
@@ -285,8 +285,8 @@ fn chosen() -> Option<Bug> {
 #[doc(hidden)]
 pub fn panic_in(worker: &'static str) {
     static STARTED: parking_lot::Mutex<Vec<&str>> = parking_lot::Mutex::new(Vec::new());
-    let is_meant = |wanted: String| wanted.strip_prefix('!').map_or(wanted == worker, |spared| spared != worker);
-    if cfg!(feature = "planted") && std::env::var("LANDFALL_PLANTED_PANIC").is_ok_and(is_meant) {
+    let is_selected = |wanted: String| wanted.strip_prefix('!').map_or(wanted == worker, |spared| spared != worker);
+    if cfg!(feature = "planted") && std::env::var("LANDFALL_PLANTED_PANIC").is_ok_and(is_selected) {
         let mut started = STARTED.lock();
         let is_restart = started.contains(&worker);
         started.push(worker);

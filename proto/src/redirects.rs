@@ -27,9 +27,9 @@ pub(crate) struct Redirects(Mutex<BTreeMap<Fingerprint, NodeAddresses>>);
 
 impl Redirects {
     pub(crate) fn insert(&self, key: Fingerprint, addresses: NodeAddresses) {
-        let mut all = self.0.lock();
-        if all.len() < MEMBERS_MAX || all.contains_key(&key) {
-            all.insert(key, addresses);
+        let mut redirects = self.0.lock();
+        if redirects.len() < MEMBERS_MAX || redirects.contains_key(&key) {
+            redirects.insert(key, addresses);
         }
     }
 
@@ -38,12 +38,17 @@ impl Redirects {
     }
 
     /// Removes the entries for which `keep` returns false.
-    pub(crate) fn retain(&self, stays: impl Fn(&Fingerprint, &NodeAddresses) -> bool) {
-        self.0.lock().retain(|key, addresses| stays(key, addresses));
+    pub(crate) fn retain(&self, keep: impl Fn(&Fingerprint, &NodeAddresses) -> bool) {
+        self.0.lock().retain(|key, addresses| keep(key, addresses));
     }
 
     /// Returns the announced address of the node's `role` endpoint, if it differs from `listed`.
-    pub(crate) fn other(&self, key: Option<&Fingerprint>, role: Role, listed: SocketAddr) -> Option<SocketAddr> {
+    pub(crate) fn alternate_address(
+        &self,
+        key: Option<&Fingerprint>,
+        role: Role,
+        listed: SocketAddr,
+    ) -> Option<SocketAddr> {
         let addresses = self.get(key?)?;
         let announced = match role {
             Role::Control => addresses.control,
@@ -61,12 +66,12 @@ mod tests {
     fn a_node_is_dialled_elsewhere_only_where_it_has_announced_another_address() {
         let at = |port| SocketAddr::from(([127, 0, 0, 1], port));
         let (redirects, key, other) = (Redirects::default(), Fingerprint([1; 32]), Fingerprint([2; 32]));
-        assert_eq!(redirects.other(Some(&key), Role::Control, at(1)), None);
+        assert_eq!(redirects.alternate_address(Some(&key), Role::Control, at(1)), None);
         redirects.insert(key, NodeAddresses { control: at(3), data: at(2) });
-        assert_eq!(redirects.other(Some(&key), Role::Control, at(1)), Some(at(3)));
-        assert_eq!(redirects.other(Some(&key), Role::Data, at(2)), None, "the list has that one");
-        assert_eq!(redirects.other(Some(&other), Role::Control, at(1)), None);
-        assert_eq!(redirects.other(None, Role::Control, at(1)), None, "any host at that address will do");
+        assert_eq!(redirects.alternate_address(Some(&key), Role::Control, at(1)), Some(at(3)));
+        assert_eq!(redirects.alternate_address(Some(&key), Role::Data, at(2)), None, "the list has that one");
+        assert_eq!(redirects.alternate_address(Some(&other), Role::Control, at(1)), None);
+        assert_eq!(redirects.alternate_address(None, Role::Control, at(1)), None, "any host at that address will do");
         redirects.retain(|_, addresses| addresses.control != at(3));
         assert_eq!(redirects.get(&key), None);
     }

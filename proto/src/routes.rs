@@ -19,9 +19,9 @@ use crate::refusal::{Class, Refusal};
 use crate::trust::{Caller, Distrust};
 
 /// The delay before the next route is tried in parallel (RFC 8305).
-const STAGGER: Duration = Duration::from_millis(250);
+const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 /// The delay before the TCP fallback is tried.
-const TCP_AFTER: Duration = Duration::from_secs(1);
+const TCP_FALLBACK_DELAY: Duration = Duration::from_secs(1);
 /// The maximum number of addresses tried per DNS name, and of observed source addresses per node.
 const ADDRESSES_MAX: usize = 3;
 
@@ -55,15 +55,15 @@ impl Route {
 
 /// The candidate routes to one endpoint, in the order in which they are tried.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Ways(Vec<(Route, Place)>);
+pub struct Ways(Vec<(Route, Destination)>);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Place {
+enum Destination {
     Address(SocketAddr),
     Host(HostPort),
 }
 
-impl From<HostPort> for Place {
+impl From<HostPort> for Destination {
     fn from(host: HostPort) -> Self {
         host.address().map_or(Self::Host(host), Self::Address)
     }
@@ -74,51 +74,58 @@ impl Ways {
     ///
     /// `observed` are the source addresses of the node's connections. Pass `None` for `listed` if that address would
     /// reach a different machine; TCP then requires an external address.
-    pub fn new(role: Role, listed: Option<SocketAddr>, outside: &External, heard: &[SocketAddr]) -> Self {
-        let mut ways = Self::default();
+    pub fn new(role: Role, listed: Option<SocketAddr>, outside: &External, observed: &[SocketAddr]) -> Self {
+        let mut routes = Self::default();
         if let Some(address) = &outside.address {
-            ways.add(Route::Outside, address.at(address.port().saturating_add((role == Role::Data).into())).into());
+            routes.push_unique(
+                Route::Outside,
+                address.at(address.port().saturating_add((role == Role::Data).into())).into(),
+            );
         }
-        listed.into_iter().for_each(|listed| ways.add(Route::Listed, Place::Address(listed)));
-        heard.iter().take(ADDRESSES_MAX).for_each(|heard| ways.add(Route::Heard, Place::Address(*heard)));
+        listed.into_iter().for_each(|listed| routes.push_unique(Route::Listed, Destination::Address(listed)));
+        observed
+            .iter()
+            .take(ADDRESSES_MAX)
+            .for_each(|observed| routes.push_unique(Route::Heard, Destination::Address(*observed)));
         if let Some((host, port)) = outside.address.clone().or(listed.map(HostPort::from)).zip(outside.tcp_port) {
-            ways.0.push((Route::Tcp, host.at(port).into()));
+            routes.0.push((Route::Tcp, host.at(port).into()));
         }
-        ways
+        routes
     }
 
     /// Builds UDP routes to `addresses`, in order.
     pub fn listed(addresses: impl IntoIterator<Item = SocketAddr>) -> Self {
-        Self(addresses.into_iter().map(|address| (Route::Listed, Place::Address(address))).collect())
+        Self(addresses.into_iter().map(|address| (Route::Listed, Destination::Address(address))).collect())
     }
 
     /// Builds the routes to `target`, or returns `None` unless it is a listed node of a paired site.
-    pub(crate) fn to_peer(endpoint: &Endpoint, role: Role, target: &Target, calls_back: bool) -> Option<Self> {
+    pub(crate) fn to_peer(endpoint: &Endpoint, role: Role, target: &Target, dials_observed: bool) -> Option<Self> {
         let address_of = |member: &Member| if role == Role::Data { member.data } else { member.control };
         let view = endpoint.trust().view();
         let list = &view.peers.iter().find(|peer| peer.cap == target.cap)?.list;
-        let is_meant =
+        let is_target =
             |member: &&Member| target.key.map_or(address_of(member) == target.address, |key| key == member.key);
-        let member = list.members.iter().find(is_meant)?;
-        let is_its = |link: &&Link| {
+        let member = list.members.iter().find(is_target)?;
+        let is_from_target = |link: &&Link| {
             let is_from = matches!(&*link.caller(), Caller::PeerNode { member: from, .. } if from.key == member.key);
-            calls_back && is_from && link.direction() == Direction::Inbound
+            dials_observed && is_from && link.direction() == Direction::Inbound
         };
-        let mut heard: Vec<SocketAddr> = endpoint.links().iter().rev().filter(is_its).map(Link::remote).collect();
-        heard.dedup();
+        let mut observed: Vec<SocketAddr> =
+            endpoint.links().iter().rev().filter(is_from_target).map(Link::remote).collect();
+        observed.dedup();
         // If both sites use the same subnet, the listed address may belong to a local node.
         let is_own = view.own.iter().flat_map(|own| &own.list.members).any(|own| address_of(own) == target.address);
-        Some(Self::new(role, (!is_own).then_some(target.address), &member.outside.0, &heard))
+        Some(Self::new(role, (!is_own).then_some(target.address), &member.outside.0, &observed))
     }
 
-    fn add(&mut self, route: Route, place: Place) {
+    fn push_unique(&mut self, route: Route, destination: Destination) {
         // A dual-stack socket reports IPv4 addresses as IPv4-mapped IPv6.
-        let plain = |place: &Place| match place {
-            Place::Address(address) => Place::Address((address.ip().to_canonical(), address.port()).into()),
-            host @ Place::Host(_) => host.clone(),
+        let canonical = |destination: &Destination| match destination {
+            Destination::Address(address) => Destination::Address((address.ip().to_canonical(), address.port()).into()),
+            host @ Destination::Host(_) => host.clone(),
         };
-        if self.0.iter().all(|(_, known)| plain(known) != plain(&place)) {
-            self.0.push((route, place));
+        if self.0.iter().all(|(_, known)| canonical(known) != canonical(&destination)) {
+            self.0.push((route, destination));
         }
     }
 
@@ -136,9 +143,9 @@ impl Ways {
         listed: SocketAddr,
         dial: impl Fn(SocketAddr) -> F,
     ) -> Result<(Link, Route), DialError> {
-        let (dial, is_alone) = (&dial, self.0.len() == 1);
-        let attempts = self.0.into_iter().enumerate().map(|(number, (route, place))| {
-            let one = async move |address| match route {
+        let (dial, is_only_route) = (&dial, self.0.len() == 1);
+        let attempts = self.0.into_iter().enumerate().map(|(number, (route, destination))| {
+            let dial_address = async move |address| match route {
                 Route::Tcp => dial(endpoint.stream_to(address).await?).await.map_err(|error| match error {
                     DialError::Silent(_) => DialError::Silent(address),
                     other => other,
@@ -146,36 +153,38 @@ impl Ways {
                 _ => dial(address).await,
             };
             let attempt = async move {
-                let addresses = addresses(endpoint, place).await?.into_iter().zip(0..);
-                let link = first(addresses.map(|(address, number)| (STAGGER * number, one(address)))).await;
-                let link = link.map_err(|errors| telling(errors).unwrap_or(DialError::Silent(listed)))?;
+                let addresses = resolve_destination(endpoint, destination).await?.into_iter().zip(0..);
+                let link =
+                    first_success(addresses.map(|(address, number)| (ATTEMPT_DELAY * number, dial_address(address))))
+                        .await;
+                let link = link.map_err(|errors| most_informative(errors).unwrap_or(DialError::Silent(listed)))?;
                 let route = if link.is_over_tcp() { Route::Tcp } else { route };
                 Ok((link, route))
             };
-            (if route == Route::Tcp { TCP_AFTER } else { STAGGER * number as u32 }, attempt)
+            (if route == Route::Tcp { TCP_FALLBACK_DELAY } else { ATTEMPT_DELAY * number as u32 }, attempt)
         });
-        first(attempts).await.map_err(|errors| {
+        first_success(attempts).await.map_err(|errors| {
             let errors = errors.into_iter().map(|error| match error {
                 // An unrelated machine has that address on this network, so report the node as unreachable.
-                DialError::Untrusted { address, distrust } if !is_alone && is_foreign(&distrust) => {
+                DialError::Untrusted { address, distrust } if !is_only_route && is_other_machine(&distrust) => {
                     DialError::Silent(address)
                 }
                 other => other,
             });
-            telling(errors.collect()).unwrap_or(DialError::Silent(listed))
+            most_informative(errors.collect()).unwrap_or(DialError::Silent(listed))
         })
     }
 }
 
-fn is_foreign(distrust: &Distrust) -> bool {
+fn is_other_machine(distrust: &Distrust) -> bool {
     !matches!(distrust, Distrust::Expired | Distrust::NotValidYet)
 }
 
 /// Resolves a destination to socket addresses. Names are not cached, because their addresses may change.
-async fn addresses(endpoint: &Endpoint, place: Place) -> Result<Vec<SocketAddr>, DialError> {
-    let host = match place {
-        Place::Address(address) => return Ok(vec![address]),
-        Place::Host(host) => host,
+async fn resolve_destination(endpoint: &Endpoint, destination: Destination) -> Result<Vec<SocketAddr>, DialError> {
+    let host = match destination {
+        Destination::Address(address) => return Ok(vec![address]),
+        Destination::Host(host) => host,
     };
     let found = timeout(HANDSHAKE_TIME, endpoint.outside().net.resolve(host.host())).await.unwrap_or_default();
     if found.is_empty() {
@@ -192,7 +201,7 @@ async fn addresses(endpoint: &Endpoint, place: Place) -> Result<Vec<SocketAddr>,
 }
 
 /// Returns the most informative error: a rejection, then a timeout, then a route that could not be tried.
-fn telling(errors: Vec<DialError>) -> Option<DialError> {
+fn most_informative(errors: Vec<DialError>) -> Option<DialError> {
     errors.into_iter().min_by_key(|error| match error {
         DialError::Failed { .. } => 2,
         DialError::Silent(_) => 1,
@@ -202,25 +211,25 @@ fn telling(errors: Vec<DialError>) -> Option<DialError> {
 
 /// Runs staggered attempts and returns the first success, or all errors in order. Each attempt starts after its delay,
 /// or as soon as all earlier attempts have failed.
-async fn first<T, E, F: Future<Output = Result<T, E>>>(
+async fn first_success<T, E, F: Future<Output = Result<T, E>>>(
     attempts: impl Iterator<Item = (Duration, F)>,
 ) -> Result<T, Vec<E>> {
-    let mut left: Vec<_> = attempts.enumerate().collect();
-    left.reverse();
-    let (began, mut under_way, mut errors) = (Instant::now(), FuturesUnordered::new(), Vec::new());
+    let mut waiting: Vec<_> = attempts.enumerate().collect();
+    waiting.reverse();
+    let (start, mut running, mut errors) = (Instant::now(), FuturesUnordered::new(), Vec::new());
     loop {
-        if under_way.is_empty() || left.last().is_some_and(|(_, (after, _))| began + *after <= Instant::now()) {
-            let Some((number, (_, attempt))) = left.pop() else { break };
-            under_way.push(async move { attempt.await.map_err(|error| (number, error)) });
+        if running.is_empty() || waiting.last().is_some_and(|(_, (after, _))| start + *after <= Instant::now()) {
+            let Some((number, (_, attempt))) = waiting.pop() else { break };
+            running.push(async move { attempt.await.map_err(|error| (number, error)) });
         }
-        let next = left.last().map(|(_, (after, _))| began + *after);
+        let next = waiting.last().map(|(_, (after, _))| start + *after);
         tokio::select! {
             biased;
-            Some(ended) = under_way.next() => match ended {
+            Some(ended) = running.next() => match ended {
                 Ok(done) => return Ok(done),
                 Err(error) => errors.push(error),
             },
-            () = sleep_until(next.unwrap_or(began)), if next.is_some() => {}
+            () = sleep_until(next.unwrap_or(start)), if next.is_some() => {}
         }
     }
     errors.sort_by_key(|(number, _)| *number);
@@ -235,7 +244,7 @@ mod tests {
 
     #[test]
     fn announced_ways_come_first_then_heard_ones_then_tcp_and_none_twice() {
-        let at = |text: &str| Place::from(text.parse::<HostPort>().unwrap());
+        let at = |text: &str| Destination::from(text.parse::<HostPort>().unwrap());
         let [listed, mapped, heard] =
             ["10.0.0.2:7444", "[::ffff:10.0.0.2]:7444", "198.51.100.7:40000"].map(|text| text.parse().unwrap());
         let outside = External { address: "hub.example.net:7453".parse().ok(), tcp_port: Some(443), is_given: false };
@@ -255,12 +264,12 @@ mod tests {
         let race = async |ends: &[(u64, bool)]| {
             let began = Instant::now();
             let attempts = ends.iter().zip(0..).map(|((millis, works), number)| {
-                (STAGGER * number, async move {
+                (ATTEMPT_DELAY * number, async move {
                     sleep(Duration::from_millis(*millis)).await;
                     if *works { Ok(number) } else { Err(number) }
                 })
             });
-            (first(attempts).await, began.elapsed().as_millis())
+            (first_success(attempts).await, began.elapsed().as_millis())
         };
         assert_eq!(race(&[(100, true), (1, true)]).await, (Ok(0), 100));
         assert_eq!(race(&[(3000, false), (3000, false), (10, true)]).await, (Ok(2), 510));

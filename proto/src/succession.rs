@@ -27,7 +27,7 @@ pub const CHAIN_MAX: usize = 4;
 pub const SUCCESSION_CERTIFICATE: usize = 1 << 10;
 
 /// The prefix of a warrant's URI name, which continues with the log position and the fingerprint.
-const WARRANT_URI: &str = "landfall:ca:";
+const WARRANT_URI_PREFIX: &str = "landfall:ca:";
 
 /// The extended key usage of a warrant (OID 2.25.7443), which keeps TLS from accepting it as a node certificate.
 const WARRANT_USAGE: [u64; 3] = [2, 25, 7443];
@@ -80,7 +80,7 @@ struct Warrant {
     next: Fingerprint,
 }
 
-fn read(der: &CertificateDer<'_>) -> Result<Warrant, Unfit> {
+fn parse_warrant(der: &CertificateDer<'_>) -> Result<Warrant, Unfit> {
     let malformed = |why: &str| Unfit::Malformed(why.to_owned());
     let parsed = EndEntityCert::try_from(der).map_err(|error| malformed(&error.to_string()))?;
     let names: Vec<&str> = parsed.valid_dns_names().collect();
@@ -88,8 +88,8 @@ fn read(der: &CertificateDer<'_>) -> Result<Warrant, Unfit> {
     let ([cap], [uri]) = (names.as_slice(), uris.as_slice()) else {
         return Err(malformed("it does not have one DNS name and one URI name"));
     };
-    let said = uri.strip_prefix(WARRANT_URI).and_then(|said| said.split_once(':'));
-    let (at, next) = said.ok_or_else(|| malformed("its URI name names no CA"))?;
+    let fields = uri.strip_prefix(WARRANT_URI_PREFIX).and_then(|fields| fields.split_once(':'));
+    let (at, next) = fields.ok_or_else(|| malformed("its URI name names no CA"))?;
     let next = data_encoding::HEXLOWER.decode(next.as_bytes()).ok().and_then(|bytes| bytes.try_into().ok());
     Ok(Warrant {
         cap: cap.parse().map_err(|_| malformed("its DNS name is malformed"))?,
@@ -101,11 +101,11 @@ fn read(der: &CertificateDer<'_>) -> Result<Warrant, Unfit> {
 /// Verifies that the CA `before` (DER) of `cap` endorsed `step` as its successor. Returns the warrant's log position.
 pub fn verify(before: &[u8], step: &Succession, cap: &Fqdn, now: UnixMillis) -> Result<Position, Unfit> {
     let warrant = CertificateDer::from(step.warrant.as_slice());
-    let said = read(&warrant)?;
-    if said.cap != *cap {
-        return Err(Unfit::OtherCap { cap: cap.clone(), claimed: said.cap });
+    let claims = parse_warrant(&warrant)?;
+    if claims.cap != *cap {
+        return Err(Unfit::OtherCap { cap: cap.clone(), claimed: claims.cap });
     }
-    if said.next != ca_fingerprint(&step.ca) {
+    if claims.next != ca_fingerprint(&step.ca) {
         return Err(Unfit::OtherCa);
     }
     let ca = CertificateDer::from(step.ca.as_slice());
@@ -119,30 +119,37 @@ pub fn verify(before: &[u8], step: &Succession, cap: &Fqdn, now: UnixMillis) -> 
     let now = UnixTime::since_unix_epoch(std::time::Duration::from_millis(now.0));
     let usage = KeyUsage::required(WARRANT_USAGE_DER);
     match parsed.verify_for_usage(&[webpki::ring::ED25519], &[anchor], &[], now, usage, None, None) {
-        Ok(_) => Ok(said.at),
-        Err(_) if planted::is(Bug::SuccessorUnsigned) => Ok(said.at),
+        Ok(_) => Ok(claims.at),
+        Err(_) if planted::is(Bug::SuccessorUnsigned) => Ok(claims.at),
         Err(webpki::Error::UnknownIssuer | webpki::Error::InvalidSignatureForPublicKey) => Err(Unfit::Unsigned),
         Err(error) => Err(Unfit::Malformed(error.to_string())),
     }
 }
 
 /// Returns the verified successors of the CA `from`, in order. Skips steps that do not extend the chain.
-pub(crate) fn follow<'a>(from: &[u8], line: &'a [Succession], cap: &Fqdn, now: UnixMillis) -> Vec<&'a [u8]> {
-    let mut reached: Vec<&[u8]> = Vec::new();
-    for step in line.iter().take(CHAIN_MAX) {
-        let before = reached.last().copied().unwrap_or(from);
+pub(crate) fn verified_successors<'a>(
+    from: &[u8],
+    steps: &'a [Succession],
+    cap: &Fqdn,
+    now: UnixMillis,
+) -> Vec<&'a [u8]> {
+    let mut successors: Vec<&[u8]> = Vec::new();
+    for step in steps.iter().take(CHAIN_MAX) {
+        let before = successors.last().copied().unwrap_or(from);
         if verify(before, step, cap, now).is_ok() {
-            reached.push(&step.ca);
+            successors.push(&step.ca);
         }
     }
-    reached
+    successors
 }
 
 /// Extracts the pairs of CA and warrant for `cap` from a presented chain, ignoring other certificates.
-pub(crate) fn shown(chain: &[CertificateDer<'_>], cap: &Fqdn) -> Vec<Succession> {
+pub(crate) fn parse_successions(chain: &[CertificateDer<'_>], cap: &Fqdn) -> Vec<Succession> {
     let pairs = chain.windows(2).take(2 * CHAIN_MAX + 1);
     let named = pairs.filter(|pair| match pair {
-        [ca, warrant] => read(warrant).is_ok_and(|said| said.cap == *cap && said.next == ca_fingerprint(ca)),
+        [ca, warrant] => {
+            parse_warrant(warrant).is_ok_and(|claims| claims.cap == *cap && claims.next == ca_fingerprint(ca))
+        }
         _ => false,
     });
     named.map(|pair| Succession { ca: pair[0].to_vec(), warrant: pair[1].to_vec() }).collect()
@@ -161,22 +168,22 @@ pub fn check(known: &CaLine, received: &CaLine, cap: &Fqdn, now: UnixMillis) -> 
     }
     let trusted = known.trusted();
     let mut before: Option<&[u8]> = None;
-    let mut counts = Vec::new();
+    let mut accepted = Vec::new();
     let mut signed = Ok(());
     for (index, ca) in received.all().enumerate() {
-        let led = match (before, index.checked_sub(1).and_then(|step| received.after.get(step))) {
+        let verified = match (before, index.checked_sub(1).and_then(|step| received.after.get(step))) {
             (Some(before), Some(step)) => verify(before, step, cap, now).map(drop),
             _ => Err(Unfit::Unconnected),
         };
-        let good = led.is_ok() || trusted.iter().any(|one| one == ca);
-        if let (Err(unfit), false) = (led, good) {
+        let is_accepted = verified.is_ok() || trusted.iter().any(|known_ca| known_ca == ca);
+        if let (Err(unfit), false) = (verified, is_accepted) {
             signed = Err(unfit);
         }
-        counts.push(good);
-        before = good.then_some(ca);
+        accepted.push(is_accepted);
+        before = is_accepted.then_some(ca);
     }
     let wanted = 1 + usize::from(received.rotating);
-    if counts.len() < wanted || !counts.iter().rev().take(wanted).all(|good| *good) {
+    if accepted.len() < wanted || !accepted.iter().rev().take(wanted).all(|is_accepted| *is_accepted) {
         return Err(signed.err().unwrap_or(Unfit::Unconnected));
     }
     let next = known.next().filter(|next| received.all().all(|ca| ca != next.ca));
@@ -195,16 +202,16 @@ impl Authority {
         random: &dyn Random,
         clock: &dyn Clock,
     ) -> Result<Succession, Refusal> {
-        let mut params = certificate::params(clock, random, crate::authority::CA_LIFE);
+        let mut params = certificate::base_params(clock, random, crate::authority::CA_LIFE);
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::Other(WARRANT_USAGE.to_vec())];
-        let uri = format!("{WARRANT_URI}{}:{}", at.number(), next.fingerprint());
-        let uri = uri.try_into().map_err(|error| certificate::unsigned(&error))?;
+        let uri = format!("{WARRANT_URI_PREFIX}{}:{}", at.number(), next.fingerprint());
+        let uri = uri.try_into().map_err(|error| certificate::creation_error(&error))?;
         params.subject_alt_names = vec![dns_name(self.cap())?, SanType::URI(uri)];
         let mut issuer = rcgen::CertificateParams::default();
         issuer.distinguished_name = subject(self.cap());
         let issuer: Issuer<'_, &KeyPair> = Issuer::new(issuer, self.pair());
-        let warrant = params.signed_by(next.pair(), &issuer).map_err(|error| certificate::unsigned(&error))?;
+        let warrant = params.signed_by(next.pair(), &issuer).map_err(|error| certificate::creation_error(&error))?;
         Ok(Succession { ca: next.certificate().to_vec(), warrant: warrant.der().to_vec() })
     }
 }

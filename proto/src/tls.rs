@@ -44,7 +44,7 @@ struct Membership {
     /// The cluster's CA or, after [`Identity::following`], its oldest retained CA.
     ca: Vec<u8>,
     /// The successors of `ca`.
-    after: Vec<Succession>,
+    successors: Vec<Succession>,
 }
 
 impl Membership {
@@ -52,7 +52,7 @@ impl Membership {
     /// adds the oldest CA, for a joining node that only knows a fingerprint.
     fn chain(&self, with_first: bool) -> Vec<&[u8]> {
         let first = with_first.then_some(self.ca.as_slice());
-        let after = self.after.iter().flat_map(|step| [step.ca.as_slice(), step.warrant.as_slice()]);
+        let after = self.successors.iter().flat_map(|step| [step.ca.as_slice(), step.warrant.as_slice()]);
         std::iter::once(self.certificate.as_slice()).chain(first).chain(after).collect()
     }
 }
@@ -65,21 +65,21 @@ impl Identity {
 
     /// Creates a member's identity from its certificate and its cluster's CA, both DER-encoded.
     pub fn member(key: Arc<NodeKey>, certificate: &[u8], ca: &[u8]) -> Result<Self, Refusal> {
-        let broken = |why: String| {
+        let unusable_error = |why: String| {
             Refusal::new(Class::Failed, codes::BAD_CERTIFICATE, format!("the host's certificate cannot be used: {why}"))
         };
-        let leaf = Leaf::read(certificate).map_err(broken)?;
+        let leaf = Leaf::read(certificate).map_err(unusable_error)?;
         if leaf.key != key.fingerprint() {
-            return Err(broken("it was issued for a different key than this host's".to_owned()));
+            return Err(unusable_error("it was issued for a different key than this host's".to_owned()));
         }
         let (certificate, ca) = (certificate.to_vec(), ca.to_vec());
-        Ok(Self { key, membership: Some(Membership { leaf, certificate, ca, after: Vec::new() }) })
+        Ok(Self { key, membership: Some(Membership { leaf, certificate, ca, successors: Vec::new() }) })
     }
 
     /// Adds the cluster's CA rotation history to the chain that this identity presents.
     pub fn following(mut self, line: &CaLine) -> Self {
         if let Some(membership) = &mut self.membership {
-            (membership.ca, membership.after) = (line.first.clone(), line.after.clone());
+            (membership.ca, membership.successors) = (line.first.clone(), line.after.clone());
         }
         self
     }
@@ -102,7 +102,7 @@ impl Identity {
 
 /// The identity that a client expects from the server.
 #[derive(Clone, Debug)]
-pub(crate) enum Expect {
+pub(crate) enum ExpectedServer {
     /// A node of a known cluster, optionally with a specific key.
     Node { cap: Fqdn, key: Option<Fingerprint> },
     /// A node of the cluster that an invitation names.
@@ -110,7 +110,7 @@ pub(crate) enum Expect {
 }
 
 /// Returns the error for a TLS configuration that could not be built.
-pub(crate) fn unconfigured(error: &dyn fmt::Display) -> Refusal {
+pub(crate) fn config_error(error: &dyn fmt::Display) -> Refusal {
     Refusal::new(Class::Failed, codes::TLS_FAILED, format!("TLS could not be configured: {error}"))
 }
 
@@ -141,8 +141,8 @@ pub(crate) fn listener(
 ) -> Result<Option<Listener>, Refusal> {
     let Some(membership) = &identity.membership else { return Ok(None) };
     let certificates = ServerCertificates {
-        plain: certified(outside, &identity.key, &membership.chain(false))?,
-        with_ca: certified(outside, &identity.key, &membership.chain(true))?,
+        plain: certified_key(outside, &identity.key, &membership.chain(false))?,
+        with_ca: certified_key(outside, &identity.key, &membership.chain(true))?,
     };
     let (outside, trust, certificates) = (outside.clone(), trust.clone(), Arc::new(certificates));
     Ok(Some(Listener { outside, trust, certificates, alpns }))
@@ -161,37 +161,37 @@ impl Listener {
         let resolver =
             Resolver { certificates: Arc::clone(&self.certificates), alpns: self.alpns, details: Arc::clone(details) };
         let mut config =
-            rustls::ServerConfig::builder_with_details(Arc::clone(crypto), time(&self.outside, &self.trust))
+            rustls::ServerConfig::builder_with_details(Arc::clone(crypto), time_provider(&self.outside, &self.trust))
                 .with_protocol_versions(&[&rustls::version::TLS13])
-                .map_err(|error| unconfigured(&error))?
+                .map_err(|error| config_error(&error))?
                 .with_client_cert_verifier(Arc::new(verifier))
                 .with_cert_resolver(Arc::new(resolver));
         config.alpn_protocols = self.alpns.iter().flat_map(|alpn| alpn.names()).collect();
         config.send_tls13_tickets = 0;
         config.session_storage = Arc::new(rustls::server::NoServerSessionStorage {});
         config.max_early_data_size = 0;
-        Ok(Arc::new(QuicServerConfig::try_from(config).map_err(|error| unconfigured(&error))?))
+        Ok(Arc::new(QuicServerConfig::try_from(config).map_err(|error| config_error(&error))?))
     }
 }
 
 /// Builds the client configuration for one protocol. `verdict` receives the reason if the server is rejected.
 ///
 /// A join always presents a self-signed certificate, because the server cannot know this node's CA yet.
-pub(crate) fn client(
+pub(crate) fn client_config(
     outside: &Outside,
     trust: &Trust,
     identity: &Identity,
     alpn: Alpn,
-    expect: Expect,
+    expect: ExpectedServer,
     verdict: Arc<OnceLock<Distrust>>,
 ) -> Result<Arc<QuicClientConfig>, Refusal> {
-    let shown = match (&identity.membership, alpn) {
+    let presented = match (&identity.membership, alpn) {
         (Some(membership), Alpn::Gossip | Alpn::Raft | Alpn::Control | Alpn::Broker | Alpn::Data) => {
-            certified(outside, &identity.key, &membership.chain(false))?
+            certified_key(outside, &identity.key, &membership.chain(false))?
         }
         (_, Alpn::Join) => {
-            let own = identity.key.self_signed(&trust.clock(Arc::clone(&outside.clock)), &*outside.random)?;
-            certified(outside, &identity.key, &[&own])?
+            let self_signed = identity.key.self_signed(&trust.clock(Arc::clone(&outside.clock)), &*outside.random)?;
+            certified_key(outside, &identity.key, &[&self_signed])?
         }
         (None, _) => {
             return Err(Refusal::new(Class::Failed, codes::NO_CLUSTER, "this host belongs to no site yet")
@@ -200,30 +200,31 @@ pub(crate) fn client(
     };
     let verifier =
         Verifier { trust: trust.clone(), crypto: Arc::clone(&outside.crypto), expect: Some(expect), verdict };
-    let mut config = rustls::ClientConfig::builder_with_details(Arc::clone(&outside.crypto), time(outside, trust))
-        .with_protocol_versions(&[&rustls::version::TLS13])
-        .map_err(|error| unconfigured(&error))?
-        .dangerous()
-        .with_custom_certificate_verifier(Arc::new(verifier))
-        .with_client_cert_resolver(Arc::new(ClientCertificate(shown)));
+    let mut config =
+        rustls::ClientConfig::builder_with_details(Arc::clone(&outside.crypto), time_provider(outside, trust))
+            .with_protocol_versions(&[&rustls::version::TLS13])
+            .map_err(|error| config_error(&error))?
+            .dangerous()
+            .with_custom_certificate_verifier(Arc::new(verifier))
+            .with_client_cert_resolver(Arc::new(ClientCertificate(presented)));
     config.alpn_protocols = alpn.names().collect();
     config.resumption = rustls::client::Resumption::disabled();
     config.enable_early_data = false;
     config.enable_sni = false;
-    Ok(Arc::new(QuicClientConfig::try_from(config).map_err(|error| unconfigured(&error))?))
+    Ok(Arc::new(QuicClientConfig::try_from(config).map_err(|error| config_error(&error))?))
 }
 
-fn certified(outside: &Outside, key: &NodeKey, chain: &[&[u8]]) -> Result<Arc<CertifiedKey>, Refusal> {
+fn certified_key(outside: &Outside, key: &NodeKey, chain: &[&[u8]]) -> Result<Arc<CertifiedKey>, Refusal> {
     let signing = outside
         .crypto
         .key_provider
         .load_private_key(PrivatePkcs8KeyDer::from(key.pkcs8().to_vec()).into())
-        .map_err(|error| unconfigured(&error))?;
+        .map_err(|error| config_error(&error))?;
     let chain = chain.iter().map(|der| CertificateDer::from(der.to_vec())).collect();
     Ok(Arc::new(CertifiedKey::new(chain, signing)))
 }
 
-fn time(outside: &Outside, trust: &Trust) -> Arc<dyn TimeProvider> {
+fn time_provider(outside: &Outside, trust: &Trust) -> Arc<dyn TimeProvider> {
     Arc::new(WallClock(trust.clock(Arc::clone(&outside.clock))))
 }
 
@@ -266,13 +267,13 @@ struct Resolver {
 
 impl ResolvesServerCert for Resolver {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        let asked: Vec<&[u8]> = hello.alpn()?.collect();
-        let of = |alpn: &Alpn| asked.iter().any(|name| Alpn::from_name(name) == Some(*alpn));
-        if !self.alpns.iter().any(of) {
-            let _ = self.details.requested.set(quoted(&String::from_utf8_lossy(&asked.join(&b", "[..]))));
+        let requested: Vec<&[u8]> = hello.alpn()?.collect();
+        let is_requested = |alpn: &Alpn| requested.iter().any(|name| Alpn::from_name(name) == Some(*alpn));
+        if !self.alpns.iter().any(is_requested) {
+            let _ = self.details.requested.set(quoted(&String::from_utf8_lossy(&requested.join(&b", "[..]))));
         }
-        let joins = of(&Alpn::Join);
-        Some(Arc::clone(if joins { &self.certificates.with_ca } else { &self.certificates.plain }))
+        let is_join = is_requested(&Alpn::Join);
+        Some(Arc::clone(if is_join { &self.certificates.with_ca } else { &self.certificates.plain }))
     }
 }
 
@@ -281,21 +282,21 @@ impl ResolvesServerCert for Resolver {
 struct Verifier {
     trust: Trust,
     crypto: Arc<CryptoProvider>,
-    expect: Option<Expect>,
+    expect: Option<ExpectedServer>,
     verdict: Arc<OnceLock<Distrust>>,
 }
 
 /// Verifies a server's `leaf` and `chain` against `expect`, and returns the verified identity.
-pub(crate) fn judge_server(
+pub(crate) fn verify_server(
     trust: &Trust,
-    expect: &Expect,
+    expect: &ExpectedServer,
     leaf: &[u8],
     chain: &[CertificateDer<'_>],
     now: UnixMillis,
 ) -> Result<Proven, Distrust> {
     match expect {
-        Expect::Invited { cap, ca } => prove_invited(leaf, chain, cap, ca, now),
-        Expect::Node { cap, key } => {
+        ExpectedServer::Invited { cap, ca } => prove_invited(leaf, chain, cap, ca, now),
+        ExpectedServer::Node { cap, key } => {
             let view = trust.view();
             let proven = view.prove(leaf, chain, Side::Server, now)?;
             match proven.cap() {
@@ -314,12 +315,12 @@ pub(crate) fn judge_server(
 
 impl Verifier {
     /// Records the reason for a rejection, which TLS would reduce to an alert, and returns the rustls error.
-    fn refuse(&self, distrust: Distrust) -> rustls::Error {
+    fn reject(&self, distrust: Distrust) -> rustls::Error {
         let _ = self.verdict.set(distrust.clone());
-        refused(distrust)
+        to_rustls_error(distrust)
     }
 
-    fn signature(
+    fn verify_signature(
         &self,
         message: &[u8],
         certificate: &CertificateDer<'_>,
@@ -335,11 +336,11 @@ impl Verifier {
     }
 }
 
-fn millis(now: UnixTime) -> UnixMillis {
+fn to_unix_millis(now: UnixTime) -> UnixMillis {
     UnixMillis(now.as_secs().saturating_mul(1000))
 }
 
-fn refused(distrust: Distrust) -> rustls::Error {
+fn to_rustls_error(distrust: Distrust) -> rustls::Error {
     rustls::Error::InvalidCertificate(match distrust {
         Distrust::Malformed(_) => CertificateError::BadEncoding,
         Distrust::UnknownIssuer => CertificateError::UnknownIssuer,
@@ -364,8 +365,9 @@ impl ServerCertVerifier for Verifier {
         _ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
-        let expect = self.expect.as_ref().ok_or_else(|| refused(Distrust::OtherNode))?;
-        judge_server(&self.trust, expect, leaf, chain, millis(now)).map_err(|distrust| self.refuse(distrust))?;
+        let expect = self.expect.as_ref().ok_or_else(|| to_rustls_error(Distrust::OtherNode))?;
+        verify_server(&self.trust, expect, leaf, chain, to_unix_millis(now))
+            .map_err(|distrust| self.reject(distrust))?;
         Ok(ServerCertVerified::assertion())
     }
 
@@ -384,7 +386,7 @@ impl ServerCertVerifier for Verifier {
         certificate: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        self.signature(message, certificate, signed)
+        self.verify_signature(message, certificate, signed)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
@@ -405,8 +407,8 @@ impl ClientCertVerifier for Verifier {
         chain: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, rustls::Error> {
-        let proven = self.trust.view().prove(leaf, chain, Side::Client, millis(now));
-        proven.map_err(|distrust| self.refuse(distrust))?;
+        let proven = self.trust.view().prove(leaf, chain, Side::Client, to_unix_millis(now));
+        proven.map_err(|distrust| self.reject(distrust))?;
         Ok(ClientCertVerified::assertion())
     }
 
@@ -425,7 +427,7 @@ impl ClientCertVerifier for Verifier {
         certificate: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        self.signature(message, certificate, signed)
+        self.verify_signature(message, certificate, signed)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {

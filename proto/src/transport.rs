@@ -21,7 +21,7 @@ use crate::limits;
 use crate::seam::{Clock, Random};
 
 /// Returns the transport settings that an endpoint's inbound and outbound connections share.
-fn transport(role: Role) -> TransportConfig {
+fn transport_config(role: Role) -> TransportConfig {
     let mut config = TransportConfig::default();
     let idle = u32::try_from(limits::IDLE_TIME.as_millis()).unwrap_or(u32::MAX);
     config
@@ -51,7 +51,7 @@ fn transport(role: Role) -> TransportConfig {
 
 /// Returns a reduced ACK frequency for gossip. Gossip is one-way and never retransmitted, so each ACK would be an extra
 /// packet that needlessly wakes both ends.
-fn seldom_acknowledged() -> AckFrequencyConfig {
+fn gossip_ack_frequency() -> AckFrequencyConfig {
     let mut config = AckFrequencyConfig::default();
     config.ack_eliciting_threshold(VarInt::from_u32(limits::GOSSIP_UNACKNOWLEDGED));
     config
@@ -59,32 +59,32 @@ fn seldom_acknowledged() -> AckFrequencyConfig {
 
 /// Builds an endpoint's configuration. The stateless reset and connection ID keys derive from the node's key, so a
 /// restarted agent can immediately reset its peers' stale connections.
-pub(crate) fn endpoint(role: Role, key: &NodeKey, random: &dyn Random) -> EndpointConfig {
+pub(crate) fn endpoint_config(role: Role, key: &NodeKey, random: &dyn Random) -> EndpointConfig {
     let (reset_purpose, cid_purpose) = match role {
         Role::Control => ("landfall 2026 control stateless reset", "landfall 2026 control connection ids"),
         Role::Data => ("landfall 2026 data stateless reset", "landfall 2026 data connection ids"),
     };
-    let reset = ring::hmac::Key::new(ring::hmac::HMAC_SHA256, &key.derive(reset_purpose));
-    let cid_key = key.derive(cid_purpose);
-    let cid_seed = seed(random);
+    let reset = ring::hmac::Key::new(ring::hmac::HMAC_SHA256, &key.derive_secret(reset_purpose));
+    let cid_key = key.derive_secret(cid_purpose);
+    let cid_seed = random_seed(random);
     let mut config = EndpointConfig::new(Arc::new(reset));
     config
-        .rng_seed(Some(seed(random)))
+        .rng_seed(Some(random_seed(random)))
         .cid_generator(move || Box::new(ConnectionIds { key: cid_key, nonces: ChaCha20Rng::from_seed(cid_seed) }));
     config
 }
 
 /// Builds the configuration for inbound connections.
-pub(crate) fn server(
+pub(crate) fn server_config(
     role: Role,
     crypto: Arc<QuicServerConfig>,
     random: &dyn Random,
     clock: &Arc<dyn Clock>,
 ) -> quinn::ServerConfig {
     let salt = ring::hkdf::Salt::new(ring::hkdf::HKDF_SHA256, &[]);
-    let token_key = salt.extract(&seed(random));
+    let token_key = salt.extract(&random_seed(random));
     // The client's keep-alives are enough to keep both sides open.
-    let mut transport = transport(role);
+    let mut transport = transport_config(role);
     transport.keep_alive_interval(None);
     let mut config = quinn::ServerConfig::new(crypto, Arc::new(token_key));
     config
@@ -100,12 +100,16 @@ pub(crate) fn server(
 }
 
 /// Builds the configuration for an outbound connection with protocol `alpn`.
-pub(crate) fn client(alpn: Alpn, crypto: Arc<QuicClientConfig>, random: &Arc<dyn Random>) -> quinn::ClientConfig {
+pub(crate) fn client_config(
+    alpn: Alpn,
+    crypto: Arc<QuicClientConfig>,
+    random: &Arc<dyn Random>,
+) -> quinn::ClientConfig {
     let mut config = quinn::ClientConfig::new(crypto);
     let random = Arc::clone(random);
-    let mut transport = transport(Role::of(alpn));
+    let mut transport = transport_config(Role::of(alpn));
     if alpn == Alpn::Gossip {
-        transport.ack_frequency_config(Some(seldom_acknowledged()));
+        transport.ack_frequency_config(Some(gossip_ack_frequency()));
     }
     config.transport_config(Arc::new(transport)).token_store(Arc::new(quinn::NoneTokenStore)).initial_dst_cid_provider(
         Arc::new(move || {
@@ -117,7 +121,7 @@ pub(crate) fn client(alpn: Alpn, crypto: Arc<QuicClientConfig>, random: &Arc<dyn
     config
 }
 
-fn seed(random: &dyn Random) -> [u8; 32] {
+fn random_seed(random: &dyn Random) -> [u8; 32] {
     let mut seed = [0; 32];
     random.fill(&mut seed);
     seed
@@ -132,8 +136,8 @@ impl quinn::TimeSource for WallClock {
     }
 }
 
-const NONCE: usize = 6;
-const TAG: usize = 4;
+const NONCE_LEN: usize = 6;
+const TAG_LEN: usize = 4;
 
 /// Generates authenticated connection IDs, so that a garbage packet costs one hash and gets no response.
 struct ConnectionIds {
@@ -142,32 +146,32 @@ struct ConnectionIds {
 }
 
 impl ConnectionIds {
-    fn tag(&self, nonce: &[u8]) -> [u8; TAG] {
+    fn tag(&self, nonce: &[u8]) -> [u8; TAG_LEN] {
         let hash = blake3::keyed_hash(&self.key, nonce);
-        let mut tag = [0; TAG];
-        tag.copy_from_slice(&hash.as_bytes()[..TAG]);
+        let mut tag = [0; TAG_LEN];
+        tag.copy_from_slice(&hash.as_bytes()[..TAG_LEN]);
         tag
     }
 }
 
 impl ConnectionIdGenerator for ConnectionIds {
     fn generate_cid(&mut self) -> ConnectionId {
-        let mut id = [0; NONCE + TAG];
-        self.nonces.fill_bytes(&mut id[..NONCE]);
-        let tag = self.tag(&id[..NONCE]);
-        id[NONCE..].copy_from_slice(&tag);
+        let mut id = [0; NONCE_LEN + TAG_LEN];
+        self.nonces.fill_bytes(&mut id[..NONCE_LEN]);
+        let tag = self.tag(&id[..NONCE_LEN]);
+        id[NONCE_LEN..].copy_from_slice(&tag);
         ConnectionId::new(&id)
     }
 
     fn validate(&self, id: &ConnectionId) -> Result<(), InvalidCid> {
-        match id.split_at_checked(NONCE) {
+        match id.split_at_checked(NONCE_LEN) {
             Some((nonce, tag)) if self.tag(nonce) == tag => Ok(()),
             _ => Err(InvalidCid),
         }
     }
 
     fn cid_len(&self) -> usize {
-        NONCE + TAG
+        NONCE_LEN + TAG_LEN
     }
 
     fn cid_lifetime(&self) -> Option<Duration> {

@@ -16,7 +16,7 @@ use crate::alpn::Alpn;
 use crate::authority::ca_fingerprint;
 use crate::certificate::{self, Leaf};
 pub use crate::chain::{expires_at, prove_invited};
-use crate::chain::{pinned_leaf, verify};
+use crate::chain::{read_pinned_leaf, verify_leaf};
 pub use crate::distrust::Distrust;
 use crate::id::{Fingerprint, Fqdn, MemberId, UnixMillis};
 use crate::model::{Member, MemberList};
@@ -53,12 +53,12 @@ struct Shared {
     view: ArcSwap<TrustView>,
     changes: watch::Sender<u64>,
     /// A lower bound on the current time, in Unix milliseconds.
-    floor: AtomicU64,
+    earliest_time: AtomicU64,
 }
 
 impl ClusterTrust {
     /// Returns the newest trusted CA.
-    fn newest(&self) -> &[u8] {
+    fn newest_ca(&self) -> &[u8] {
         self.cas.last().map_or(&[], Vec::as_slice)
     }
 }
@@ -73,18 +73,18 @@ impl Trust {
     /// Creates the trust state with an initial `view`.
     pub fn new(view: TrustView) -> Self {
         let (view, changes) = (ArcSwap::from_pointee(view), watch::Sender::new(0));
-        Self(Arc::new(Shared { view, changes, floor: AtomicU64::new(0) }))
+        Self(Arc::new(Shared { view, changes, earliest_time: AtomicU64::new(0) }))
     }
 
     /// Sets a lower bound on the current time, replacing the previous bound. Machines without a clock battery boot in
     /// 1970.
     pub fn not_before(&self, at: UnixMillis) {
-        self.0.floor.store(at.0, Ordering::Relaxed);
+        self.0.earliest_time.store(at.0, Ordering::Relaxed);
     }
 
     /// Returns the time for certificate validation: `wall`, raised to the lower bound.
     pub fn time(&self, wall: UnixMillis) -> UnixMillis {
-        wall.max(UnixMillis(self.0.floor.load(Ordering::Relaxed)))
+        wall.max(UnixMillis(self.0.earliest_time.load(Ordering::Relaxed)))
     }
 
     /// Wraps `clock` so that its wall time respects the lower bound.
@@ -285,25 +285,25 @@ impl TrustView {
         let der = CertificateDer::from(der);
         let parsed = EndEntityCert::try_from(&der).map_err(|error| Distrust::Malformed(error.to_string()))?;
         for (cluster, ca) in self.clusters().flat_map(|cluster| cluster.cas.iter().map(move |ca| (cluster, ca))) {
-            match verify(&parsed, ca, side, now) {
+            match verify_leaf(&parsed, ca, side, now) {
                 Err(Distrust::UnknownIssuer) => {}
                 Err(distrust) => return Err(distrust),
                 Ok(()) => {
-                    let (leaf, ca) = (pinned_leaf(&der, &cluster.cap)?, ca_fingerprint(ca));
+                    let (leaf, ca) = (read_pinned_leaf(&der, &cluster.cap)?, ca_fingerprint(ca));
                     return Ok(Proven::Node { leaf, ca, under: ca });
                 }
             }
         }
-        if let Some(proven) = self.prove_followed(&der, &parsed, chain, side, now)? {
+        if let Some(proven) = self.verify_by_successor(&der, &parsed, chain, side, now)? {
             return Ok(proven);
         }
         // With the certificate as its own trust anchor, only a self-signed certificate verifies.
-        verify(&parsed, &der, side, now)?;
-        Ok(Proven::Stranger { key: certificate::key_of(&parsed) })
+        verify_leaf(&parsed, &der, side, now)?;
+        Ok(Proven::Stranger { key: certificate::key_fingerprint(&parsed) })
     }
 
     /// Like [`TrustView::prove`], but only against the successors of the newest trusted CA.
-    fn prove_followed(
+    fn verify_by_successor(
         &self,
         der: &CertificateDer<'_>,
         leaf: &EndEntityCert<'_>,
@@ -313,13 +313,13 @@ impl TrustView {
     ) -> Result<Option<Proven>, Distrust> {
         let claimed = (!chain.is_empty()).then(|| Leaf::read(der).ok()).flatten();
         let Some(cluster) = claimed.as_ref().and_then(|claimed| self.cluster(&claimed.cap)) else { return Ok(None) };
-        let line = succession::shown(chain, &cluster.cap);
-        for ca in succession::follow(cluster.newest(), &line, &cluster.cap, now) {
-            match verify(leaf, ca, side, now) {
+        let successions = succession::parse_successions(chain, &cluster.cap);
+        for ca in succession::verified_successors(cluster.newest_ca(), &successions, &cluster.cap, now) {
+            match verify_leaf(leaf, ca, side, now) {
                 Err(Distrust::UnknownIssuer) => {}
                 Err(distrust) => return Err(distrust),
                 Ok(()) => {
-                    let (leaf, under) = (pinned_leaf(der, &cluster.cap)?, ca_fingerprint(cluster.newest()));
+                    let (leaf, under) = (read_pinned_leaf(der, &cluster.cap)?, ca_fingerprint(cluster.newest_ca()));
                     return Ok(Some(Proven::Node { leaf, ca: ca_fingerprint(ca), under }));
                 }
             }
@@ -342,12 +342,12 @@ impl TrustView {
     pub fn identify(&self, proven: &Proven) -> Result<Caller, Distrust> {
         let (leaf, ca, under) = match proven {
             Proven::Stranger { key } => return Ok(Caller::Stranger { key: *key }),
-            Proven::Invited { leaf } => return Ok(unlisted(leaf)),
+            Proven::Invited { leaf } => return Ok(unlisted_caller(leaf)),
             Proven::Node { leaf, ca, under } => (leaf, ca, under),
         };
         let cluster = self.cluster(&leaf.cap).ok_or_else(|| Distrust::Unpaired { cap: leaf.cap.clone() })?;
-        let counts = cluster.cas.iter().any(|one| ca_fingerprint(one) == *ca);
-        if !counts && ca_fingerprint(cluster.newest()) != *under {
+        let is_trusted = cluster.cas.iter().any(|cert| ca_fingerprint(cert) == *ca);
+        if !is_trusted && ca_fingerprint(cluster.newest_ca()) != *under {
             return Err(Distrust::Retired { cap: leaf.cap.clone() });
         }
         let mismatch = |what| {
@@ -360,7 +360,9 @@ impl TrustView {
             Some(member) if self.is_own(&leaf.cap) => Ok(Caller::Member { member: member.clone() }),
             Some(member) => Ok(Caller::PeerNode { cap: leaf.cap.clone(), member: member.clone() }),
             None if cluster.list.by_key(&leaf.key).is_some() => mismatch("the member id"),
-            None if leaf.member.0 > cluster.list.position || planted::is(Bug::RemovedComesBack) => Ok(unlisted(leaf)),
+            None if leaf.member.0 > cluster.list.position || planted::is(Bug::RemovedComesBack) => {
+                Ok(unlisted_caller(leaf))
+            }
             None => {
                 let Leaf { fqdn, cap, member, .. } = leaf.clone();
                 Err(Distrust::Removed { cap, fqdn, member })
@@ -376,21 +378,21 @@ impl TrustView {
     /// Returns true if `caller` may connect with protocol `alpn`. An unlisted node of this cluster may use Raft, so
     /// that a lagging follower can catch up from a leader that joined later.
     pub fn admits(&self, alpn: Alpn, caller: &Caller) -> bool {
-        let own = match caller {
+        let is_local = match caller {
             Caller::Stranger { .. } => return alpn == Alpn::Join,
             Caller::Member { .. } => true,
             Caller::PeerNode { .. } => false,
             Caller::Unlisted { cap, .. } => self.is_own(cap),
         };
         match alpn {
-            Alpn::Gossip | Alpn::Raft => own,
-            Alpn::Broker => !own,
+            Alpn::Gossip | Alpn::Raft => is_local,
+            Alpn::Broker => !is_local,
             Alpn::Control | Alpn::Data | Alpn::Join => true,
         }
     }
 }
 
-fn unlisted(leaf: &Leaf) -> Caller {
+fn unlisted_caller(leaf: &Leaf) -> Caller {
     let Leaf { fqdn, cap, member, key } = leaf.clone();
     Caller::Unlisted { cap, fqdn, key, member_id: member }
 }

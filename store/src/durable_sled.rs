@@ -33,8 +33,8 @@ use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot, watch};
 
 use self::journal::Journal;
-use self::opening::Opened;
-use self::proof::{Changes, Proof};
+use self::opening::OpenStore;
+use self::proof::{Changes, CommitStamp};
 use crate::kv::{Batch, Change, Health, Kv, KvError, Pair};
 use crate::limits;
 pub use crate::unopened::OpenError;
@@ -47,12 +47,12 @@ const NODE_KEY: &[u8] = b"!node";
 const LOCK_FILE: &str = "landfall.lock";
 /// How long a flush may run before the watchdog issues another. If writing a full buffer fails, sled never wakes the
 /// waiting flush. This interval bounds the delay in reporting the failure.
-const NUDGE_AFTER: Duration = Duration::from_millis(500);
+const WATCHDOG_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The function that syncs a file after a commit. Tests substitute one that fails.
-type Sync = Arc<dyn Fn(&File) -> io::Result<()> + Send + std::marker::Sync>;
+type SyncFn = Arc<dyn Fn(&File) -> io::Result<()> + Send + Sync>;
 
-struct Work {
+struct CommitRequest {
     batch: Batch,
     done: oneshot::Sender<Result<(), KvError>>,
 }
@@ -61,10 +61,10 @@ struct Work {
 #[derive(Debug)]
 pub struct DurableSled {
     db: Option<sled::Db>,
-    work: Option<mpsc::Sender<Work>>,
+    work: Option<mpsc::Sender<CommitRequest>>,
     health: watch::Receiver<Health>,
     thread: Mutex<Option<thread::JoinHandle<()>>>,
-    nudger: Mutex<Option<Nudger>>,
+    watchdog: Mutex<Option<FlushWatchdog>>,
     /// Declared last, so that the directory is unlocked only after all files are closed.
     _lock: File,
 }
@@ -87,23 +87,25 @@ impl DurableSled {
         Self::open_with(folder, node, || (), Arc::new(|_| Ok(())))
     }
 
-    fn open_with(folder: &Path, node: &NodeName, make_room: impl FnOnce(), sync: Sync) -> Result<Self, OpenError> {
-        let failed = |error: io::Error| OpenError::Unusable { folder: folder.to_owned(), why: error.to_string() };
-        fs::create_dir_all(folder).map_err(failed)?;
-        let lock = lock(folder)?;
+    fn open_with(folder: &Path, node: &NodeName, make_room: impl FnOnce(), sync: SyncFn) -> Result<Self, OpenError> {
+        let unusable_error =
+            |error: io::Error| OpenError::Unusable { folder: folder.to_owned(), why: error.to_string() };
+        fs::create_dir_all(folder).map_err(unusable_error)?;
+        let lock = lock_folder(folder)?;
         make_room();
         let fresh = is_fresh(folder)?;
-        let Opened { db, log, proof, journal } = opening::open(folder, node, fresh)?;
+        let OpenStore { db, log, stamp, journal } = opening::open(folder, node, fresh)?;
 
         let (work, waiting) = mpsc::channel(limits::COMMITS_WAITING);
         let (health_in, health) = watch::channel(Health::Good);
         let flushes = Arc::new(AtomicU64::new(0));
-        let nudger = Nudger::start(db.clone(), flushes.clone()).map_err(failed)?;
+        let watchdog = FlushWatchdog::start(db.clone(), flushes.clone()).map_err(unusable_error)?;
         let folder = folder.to_owned();
-        let writer = Writer { db: db.clone(), log, proof, journal, folder, sync, flushes, health: health_in };
-        let thread = thread::Builder::new().name("store".into()).spawn(move || writer.run(waiting)).map_err(failed)?;
-        let (thread, nudger) = (Mutex::new(Some(thread)), Mutex::new(Some(nudger)));
-        Ok(Self { db: Some(db), work: Some(work), health, thread, nudger, _lock: lock })
+        let writer = Writer { db: db.clone(), log, stamp, journal, folder, sync, flushes, health: health_in };
+        let thread =
+            thread::Builder::new().name("store".into()).spawn(move || writer.run(waiting)).map_err(unusable_error)?;
+        let (thread, watchdog) = (Mutex::new(Some(thread)), Mutex::new(Some(watchdog)));
+        Ok(Self { db: Some(db), work: Some(work), health, thread, watchdog, _lock: lock })
     }
 
     /// Returns true if `folder` contains a store, even a damaged one.
@@ -128,27 +130,27 @@ impl Drop for DurableSled {
             tracing::error!("the state database's writer thread panicked");
         }
         // Stop the watchdog last, because the writer may need it to get out of a hung flush.
-        let nudger = self.nudger.lock().take();
-        if let Some(nudger) = nudger {
-            nudger.stop();
+        let watchdog = self.watchdog.lock().take();
+        if let Some(watchdog) = watchdog {
+            watchdog.stop();
         }
     }
 }
 
 /// Unblocks a hung flush by issuing a second flush, which sees the write error and wakes the first.
 #[derive(Debug)]
-struct Nudger {
+struct FlushWatchdog {
     stop: threads::Sender<()>,
     thread: thread::JoinHandle<()>,
 }
 
-impl Nudger {
+impl FlushWatchdog {
     /// Spawns the watchdog thread. `flushes` is odd while a flush is in progress.
     fn start(db: sled::Db, flushes: Arc<AtomicU64>) -> io::Result<Self> {
         let (stop, stopped) = threads::channel::<()>();
         let thread = thread::Builder::new().name("store-nudger".into()).spawn(move || {
             let mut seen = 0;
-            while stopped.recv_timeout(NUDGE_AFTER) == Err(RecvTimeoutError::Timeout) {
+            while stopped.recv_timeout(WATCHDOG_INTERVAL) == Err(RecvTimeoutError::Timeout) {
                 let now = flushes.load(Ordering::SeqCst);
                 if now == seen && now % 2 == 1 {
                     // The hung flush reports the same error.
@@ -168,7 +170,7 @@ impl Nudger {
     }
 }
 
-fn lock(folder: &Path) -> Result<File, OpenError> {
+fn lock_folder(folder: &Path) -> Result<File, OpenError> {
     let file = File::options().create(true).truncate(false).write(true).open(folder.join(LOCK_FILE));
     let file = file.map_err(|error| OpenError::Unusable { folder: folder.to_owned(), why: error.to_string() })?;
     rustix::fs::flock(&file, rustix::fs::FlockOperation::NonBlockingLockExclusive)
@@ -186,13 +188,13 @@ fn is_fresh(folder: &Path) -> Result<bool, OpenError> {
 }
 
 /// A thread that writes the journal while sled writes its log, so that the two syncs overlap.
-struct Scribe {
+struct JournalWriter {
     records: threads::Sender<(File, Vec<u8>)>,
     written: threads::Receiver<io::Result<()>>,
 }
 
-impl Scribe {
-    fn start<'scope>(scope: &'scope thread::Scope<'scope, '_>, sync: Sync) -> Self {
+impl JournalWriter {
+    fn start<'scope>(scope: &'scope thread::Scope<'scope, '_>, sync: SyncFn) -> Self {
         let (records, to_write) = threads::channel::<(File, Vec<u8>)>();
         let (outcome, written) = threads::channel();
         scope.spawn(move || {
@@ -206,16 +208,16 @@ impl Scribe {
         Self { records, written }
     }
 
-    fn begin(&self, file: File, record: Vec<u8>) -> io::Result<()> {
+    fn begin_write(&self, file: File, record: Vec<u8>) -> io::Result<()> {
         self.records.send((file, record)).map_err(|_| io::Error::other("the journal thread has stopped"))
     }
 
-    fn finish(&self) -> io::Result<()> {
+    fn wait_written(&self) -> io::Result<()> {
         self.written.recv().unwrap_or_else(|_| Err(io::Error::other("the journal thread has stopped")))
     }
 }
 
-fn make_durable(sync: &Sync, file: &File) -> io::Result<()> {
+fn make_durable(sync: &SyncFn, file: &File) -> io::Result<()> {
     if planted::is(Bug::StoreSyncSkipped) { Ok(()) } else { sync(file) }
 }
 
@@ -224,10 +226,10 @@ struct Writer {
     db: sled::Db,
     log: File,
     /// The stamp of the last commit.
-    proof: Proof,
+    stamp: CommitStamp,
     journal: Journal,
     folder: PathBuf,
-    sync: Sync,
+    sync: SyncFn,
     /// Odd while a flush is under way.
     flushes: Arc<AtomicU64>,
     health: watch::Sender<Health>,
@@ -242,10 +244,10 @@ impl Drop for Writer {
 }
 
 impl Writer {
-    fn run(mut self, mut waiting: mpsc::Receiver<Work>) {
+    fn run(mut self, mut waiting: mpsc::Receiver<CommitRequest>) {
         let sync = Arc::clone(&self.sync);
         thread::scope(|scope| {
-            let scribe = Scribe::start(scope, sync);
+            let journal_writer = JournalWriter::start(scope, sync);
             let mut failure: Option<KvError> = None;
             let mut answers = Vec::new();
             while let Some(first) = waiting.blocking_recv() {
@@ -259,30 +261,33 @@ impl Writer {
                     next = if answers.len() < limits::COMMITS_TOGETHER { waiting.try_recv().ok() } else { None };
                 }
                 if failure.is_none() {
-                    failure = self.commit(&changes, &scribe).err().map(|why| self.poison(&why));
+                    failure = self.commit(&changes, &journal_writer).err().map(|why| self.poison(&why));
                 }
                 for answer in answers.drain(..) {
                     // The caller may have stopped waiting, which does not affect the commit.
                     let _ = answer.send(failure.clone().map_or(Ok(()), Err));
                 }
-                if failure.is_none() && self.journal.is_long() {
-                    self.replace_journal();
+                if failure.is_none() && self.journal.needs_compaction() {
+                    self.compact_journal();
                 }
             }
         });
     }
 
     /// Writes `changes` atomically to sled and to the journal, and syncs both.
-    fn commit(&mut self, changes: &Changes, scribe: &Scribe) -> Result<(), String> {
-        let unwritten = |error: &dyn std::fmt::Display| format!("write failed: {error}");
-        let mut proof = Proof { number: self.proof.number + 1, ..self.proof };
-        opening::follow(&mut proof.digest, &self.db, changes).map_err(|error| unwritten(&error))?;
-        let record = self.journal.next(&proof, changes).map_err(|error| unwritten(&error))?;
-        self.journal.file().and_then(|file| scribe.begin(file, record)).map_err(|error| unwritten(&error))?;
-        opening::commit(&self.db, changes, &proof).map_err(|error| unwritten(&error))?;
+    fn commit(&mut self, changes: &Changes, journal_writer: &JournalWriter) -> Result<(), String> {
+        let write_error = |error: &dyn std::fmt::Display| format!("write failed: {error}");
+        let mut stamp = CommitStamp { number: self.stamp.number + 1, ..self.stamp };
+        opening::update_digest(&mut stamp.digest, &self.db, changes).map_err(|error| write_error(&error))?;
+        let record = self.journal.encode_commit(&stamp, changes).map_err(|error| write_error(&error))?;
+        self.journal
+            .file()
+            .and_then(|file| journal_writer.begin_write(file, record))
+            .map_err(|error| write_error(&error))?;
+        opening::commit(&self.db, changes, &stamp).map_err(|error| write_error(&error))?;
         self.flush().map_err(|why| format!("sync failed: {why}"))?;
-        scribe.finish().map_err(|error| format!("sync of the journal failed: {error}"))?;
-        self.proof = proof;
+        journal_writer.wait_written().map_err(|error| format!("sync of the journal failed: {error}"))?;
+        self.stamp = stamp;
         Ok(())
     }
 
@@ -294,12 +299,12 @@ impl Writer {
         make_durable(&self.sync, &self.log).map_err(|error| error.to_string())
     }
 
-    fn replace_journal(&mut self) {
-        match opening::begin_journal(&self.folder, &self.db, &self.proof) {
+    fn compact_journal(&mut self) {
+        match opening::rewrite_journal(&self.folder, &self.db, &self.stamp) {
             Ok(journal) => self.journal = journal,
             Err(error) => {
                 tracing::warn!(%error, "cannot compact the state database's journal; Landfall will retry later");
-                self.journal.put_off();
+                self.journal.postpone_compaction();
             }
         }
     }
@@ -344,7 +349,7 @@ impl Kv for DurableSled {
         }
         let (done, answer) = oneshot::channel();
         let work = self.work.as_ref().ok_or(KvError::Closed)?;
-        work.send(Work { batch, done }).await.map_err(|_| KvError::Closed)?;
+        work.send(CommitRequest { batch, done }).await.map_err(|_| KvError::Closed)?;
         answer.await.map_err(|_| KvError::Closed)?
     }
 

@@ -82,7 +82,7 @@ impl Watcher {
                 return Ok(Notice::Changed(changed));
             }
             let state = self.state.borrow_and_update().clone();
-            if let Some(notice) = self.advance(&state) {
+            if let Some(notice) = self.queue_next_revision(&state) {
                 return Ok(notice);
             }
             if self.ready.is_empty() {
@@ -97,7 +97,7 @@ impl Watcher {
     }
 
     /// Queues the next revision in `state`. Returns a resync notice if the history has a gap.
-    fn advance(&mut self, state: &State) -> Option<Notice> {
+    fn queue_next_revision(&mut self, state: &State) -> Option<Notice> {
         let settings = &state.settings;
         let other_incarnation = self.sent.0.incarnation() != state.incarnation && self.sent != Revision::default();
         if (self.sent < settings.floor || other_incarnation) && !planted::is(Bug::FeedHidesGap) {

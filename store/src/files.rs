@@ -15,7 +15,7 @@ use landfall_proto::atomic_file::{self, AfterPowerCut, Step};
 use parking_lot::Mutex;
 
 use crate::limits;
-use crate::twin::{self, COPY, Identity};
+use crate::twin::{self, COPY, FileIdentity};
 
 /// The mode for files that only the agent may read, such as keys.
 pub const SECRET: u32 = 0o600;
@@ -23,7 +23,7 @@ pub const SECRET: u32 = 0o600;
 pub const PUBLIC: u32 = 0o644;
 
 /// The name suffix of a file that is still being written.
-const UNFINISHED: &str = ".unfinished";
+const TEMP_SUFFIX: &str = ".unfinished";
 
 /// A folder of small files.
 pub trait Files: Send + Sync + fmt::Debug {
@@ -41,18 +41,18 @@ pub trait Files: Send + Sync + fmt::Debug {
 }
 
 /// Returns true if `name` is reserved for a temporary file or a backup copy.
-fn is_own(name: &str) -> bool {
-    name.ends_with(UNFINISHED) || name.ends_with(COPY)
+fn is_reserved_name(name: &str) -> bool {
+    name.ends_with(TEMP_SUFFIX) || name.ends_with(COPY)
 }
 
 /// Returns the path of a file's backup copy.
-fn copy_of(path: &Path) -> PathBuf {
-    with_end(path, COPY)
+fn backup_path(path: &Path) -> PathBuf {
+    with_suffix(path, COPY)
 }
 
-fn with_end(path: &Path, end: &str) -> PathBuf {
+fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
-    name.push(end);
+    name.push(suffix);
     PathBuf::from(name)
 }
 
@@ -61,19 +61,19 @@ fn read_bounded(path: &Path, bound: u64) -> io::Result<Option<(Vec<u8>, fs::Meta
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         other => other?,
     };
-    let (mut content, found) = (Vec::new(), file.metadata()?);
+    let (mut content, metadata) = (Vec::new(), file.metadata()?);
     file.take(bound + 1).read_to_end(&mut content)?;
     if content.len() as u64 > bound {
         let text = format!("{} is larger than {bound} bytes", path.display());
         return Err(io::Error::new(io::ErrorKind::FileTooLarge, text));
     }
-    Ok(Some((content, found)))
+    Ok(Some((content, metadata)))
 }
 
-fn checked(name: &str) -> io::Result<&Path> {
+fn validate_name(name: &str) -> io::Result<&Path> {
     let path = Path::new(name);
     let plain = path.components().all(|part| matches!(part, Component::Normal(_)));
-    if name.is_empty() || !plain || name.ends_with('/') || is_own(name) {
+    if name.is_empty() || !plain || name.ends_with('/') || is_reserved_name(name) {
         return Err(io::Error::new(
             io::ErrorKind::InvalidInput,
             format!("'{}' is not a plain name", name.escape_debug()),
@@ -96,7 +96,7 @@ impl DiskFiles {
     }
 
     fn folder(&self, name: &str) -> io::Result<PathBuf> {
-        if name.is_empty() { Ok(self.root.clone()) } else { Ok(self.root.join(checked(name)?)) }
+        if name.is_empty() { Ok(self.root.clone()) } else { Ok(self.root.join(validate_name(name)?)) }
     }
 }
 
@@ -116,8 +116,13 @@ fn make_folder(folder: &Path) -> io::Result<()> {
 }
 
 /// Replaces `path` durably. `before` gets the new file's metadata before the rename.
-fn replace(path: &Path, content: &[u8], mode: u32, before: impl Fn(&fs::Metadata) -> io::Result<()>) -> io::Result<()> {
-    let unfinished = with_end(path, UNFINISHED);
+fn replace_file(
+    path: &Path,
+    content: &[u8],
+    mode: u32,
+    before: impl Fn(&fs::Metadata) -> io::Result<()>,
+) -> io::Result<()> {
+    let unfinished = with_suffix(path, TEMP_SUFFIX);
     atomic_file::replace([path, &unfinished], content, mode, AfterPowerCut::New, |step| match step {
         // Set the mode explicitly to override the umask.
         Step::Write => fs::set_permissions(&unfinished, fs::Permissions::from_mode(mode)),
@@ -128,12 +133,12 @@ fn replace(path: &Path, content: &[u8], mode: u32, before: impl Fn(&fs::Metadata
 
 impl Files for DiskFiles {
     fn read(&self, name: &str) -> io::Result<Option<Vec<u8>>> {
-        let path = self.root.join(checked(name)?);
-        let Some((content, found)) = read_bounded(&path, limits::FILE_BYTES)? else { return Ok(None) };
-        let Some(identity) = Identity::of(&found) else { return Ok(Some(content)) };
-        let mode = found.permissions().mode() & 0o7777;
+        let path = self.root.join(validate_name(name)?);
+        let Some((content, metadata)) = read_bounded(&path, limits::FILE_BYTES)? else { return Ok(None) };
+        let Some(identity) = FileIdentity::from_metadata(&metadata) else { return Ok(Some(content)) };
+        let mode = metadata.permissions().mode() & 0o7777;
         // Treat an unreadable backup as missing, and trust the file.
-        let copy = read_bounded(&copy_of(&path), 2 * limits::FILE_BYTES).ok().flatten();
+        let copy = read_bounded(&backup_path(&path), 2 * limits::FILE_BYTES).ok().flatten();
         match copy.and_then(|(copy, _)| twin::decode(copy, identity)) {
             Some(copy) if copy == content => Ok(Some(content)),
             Some(copy) => {
@@ -142,7 +147,7 @@ impl Files for DiskFiles {
                 Ok(Some(copy))
             }
             None => {
-                let copied = replace(&copy_of(&path), &twin::encode(identity, &content), mode, |_| Ok(()));
+                let copied = replace_file(&backup_path(&path), &twin::encode(identity, &content), mode, |_| Ok(()));
                 if let Err(error) = copied {
                     tracing::debug!(file = %path.display(), %error, "the file has no copy yet");
                 }
@@ -158,23 +163,23 @@ impl Files for DiskFiles {
                 format!("{name} is larger than {} bytes", limits::FILE_BYTES),
             ));
         }
-        let path = self.root.join(checked(name)?);
+        let path = self.root.join(validate_name(name)?);
         make_folder(path.parent().unwrap_or(&self.root))?;
         // Write the backup before the rename. It identifies the new inode, so it cannot match the old file.
-        replace(&path, content, mode, |made| match Identity::of(made) {
-            Some(identity) => replace(&copy_of(&path), &twin::encode(identity, content), mode, |_| Ok(())),
+        replace_file(&path, content, mode, |metadata| match FileIdentity::from_metadata(metadata) {
+            Some(identity) => replace_file(&backup_path(&path), &twin::encode(identity, content), mode, |_| Ok(())),
             None => Ok(()),
         })
     }
 
     fn remove(&self, name: &str) -> io::Result<bool> {
-        let path = self.root.join(checked(name)?);
+        let path = self.root.join(validate_name(name)?);
         match fs::remove_file(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
             other => other?,
         }
         // A copy without its file is ignored.
-        drop(fs::remove_file(copy_of(&path)));
+        drop(fs::remove_file(backup_path(&path)));
         File::open(path.parent().unwrap_or(&self.root))?.sync_all()?;
         Ok(true)
     }
@@ -188,7 +193,7 @@ impl Files for DiskFiles {
         for entry in entries {
             let entry = entry?;
             let name = entry.file_name().to_string_lossy().into_owned();
-            if entry.file_type()?.is_file() && !is_own(&name) {
+            if entry.file_type()?.is_file() && !is_reserved_name(&name) {
                 names.push(name);
             }
             if names.len() > limits::FILES_LISTED {
@@ -216,23 +221,23 @@ impl MemoryFiles {
 
 impl Files for MemoryFiles {
     fn read(&self, name: &str) -> io::Result<Option<Vec<u8>>> {
-        checked(name)?;
+        validate_name(name)?;
         Ok(self.files.lock().get(name).cloned())
     }
 
     fn write(&self, name: &str, content: &[u8], _mode: u32) -> io::Result<()> {
-        checked(name)?;
+        validate_name(name)?;
         self.files.lock().insert(name.to_owned(), content.to_owned());
         Ok(())
     }
 
     fn remove(&self, name: &str) -> io::Result<bool> {
-        checked(name)?;
+        validate_name(name)?;
         Ok(self.files.lock().remove(name).is_some())
     }
 
     fn list(&self, folder: &str) -> io::Result<Vec<String>> {
-        let prefix = if folder.is_empty() { String::new() } else { format!("{}/", checked(folder)?.display()) };
+        let prefix = if folder.is_empty() { String::new() } else { format!("{}/", validate_name(folder)?.display()) };
         let files = self.files.lock();
         let below = files.keys().filter_map(|name| name.strip_prefix(&prefix));
         Ok(below.filter(|rest| !rest.contains('/')).map(str::to_owned).collect())
@@ -285,7 +290,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let files = DiskFiles::open(folder.path()).unwrap();
         let path = folder.path().join("node.key");
-        if Identity::of(&fs::metadata(folder.path()).unwrap()).is_none() {
+        if FileIdentity::from_metadata(&fs::metadata(folder.path()).unwrap()).is_none() {
             println!("SKIPPED: this file system does not say when a file was made");
             return;
         }
@@ -298,7 +303,7 @@ mod tests {
             }
             assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
         }
-        damage(&copy_of(&path), b"rubbish");
+        damage(&backup_path(&path), b"rubbish");
         assert_eq!(files.read("node.key").unwrap().unwrap(), b"0123456789");
         damage(&path, b"gone");
         assert_eq!(files.read("node.key").unwrap().unwrap(), b"0123456789", "the copy was made anew");

@@ -29,11 +29,11 @@ struct Inner {
     /// The content that survives a power failure.
     durable: Map,
     /// Unsynced batches in order, each with its ticket (sequence number).
-    waiting: VecDeque<(u64, Batch)>,
+    unsynced: VecDeque<(u64, Batch)>,
     /// The ticket of the next commit.
-    next: u64,
+    next_ticket: u64,
     /// The number of power failures so far. A commit fails if this changes while it waits.
-    cuts: u64,
+    power_failures: u64,
     /// How long a sync takes.
     latency: Duration,
     /// Syncs that succeed before one fails.
@@ -67,12 +67,12 @@ impl MemoryKv {
     pub fn cut_keeping(&self, kept: usize) {
         let mut inner = self.inner.lock();
         for _ in 0..kept {
-            let Some((_, batch)) = inner.waiting.pop_front() else { break };
-            apply(&mut inner.durable, batch);
+            let Some((_, batch)) = inner.unsynced.pop_front() else { break };
+            apply_batch(&mut inner.durable, batch);
         }
         inner.live = inner.durable.clone();
-        inner.waiting.clear();
-        inner.cuts += 1;
+        inner.unsynced.clear();
+        inner.power_failures += 1;
         inner.fail_after = None;
         inner.poisoned = None;
         drop(inner);
@@ -97,7 +97,7 @@ impl MemoryKv {
 
     /// Returns the number of unsynced batches.
     pub fn waiting(&self) -> usize {
-        self.inner.lock().waiting.len()
+        self.inner.lock().unsynced.len()
     }
 
     /// Returns the content that would survive a power failure.
@@ -113,7 +113,7 @@ impl MemoryKv {
 }
 
 impl Inner {
-    fn check(&self) -> Result<(), KvError> {
+    fn check_health(&self) -> Result<(), KvError> {
         match &self.poisoned {
             Some(why) => Err(KvError::Poisoned(why.clone())),
             None => Ok(()),
@@ -121,28 +121,28 @@ impl Inner {
     }
 
     /// Makes all batches up to ticket `own_ticket` durable, unless an injected failure is due.
-    fn synced(&mut self, mine: u64) -> Result<(), KvError> {
-        self.check()?;
+    fn complete_sync(&mut self, own_ticket: u64) -> Result<(), KvError> {
+        self.check_health()?;
         match &mut self.fail_after {
             Some(0) => {
                 self.poisoned = Some("sync failed: Input/output error".to_owned());
-                self.check()?;
+                self.check_health()?;
             }
             Some(left) => *left -= 1,
             None => {}
         }
-        while let Some((ticket, batch)) = self.waiting.pop_front() {
-            if ticket > mine {
-                self.waiting.push_front((ticket, batch));
+        while let Some((ticket, batch)) = self.unsynced.pop_front() {
+            if ticket > own_ticket {
+                self.unsynced.push_front((ticket, batch));
                 break;
             }
-            apply(&mut self.durable, batch);
+            apply_batch(&mut self.durable, batch);
         }
         Ok(())
     }
 }
 
-fn apply(map: &mut Map, batch: Batch) {
+fn apply_batch(map: &mut Map, batch: Batch) {
     for change in batch.into_changes() {
         match change {
             Change::Put(key, value) => drop(map.insert(key, value)),
@@ -175,14 +175,14 @@ impl Kv for MemoryKv {
     }
 
     async fn commit(&self, batch: Batch) -> Result<(), KvError> {
-        let (cuts, mine, latency) = {
+        let (cuts, own_ticket, latency) = {
             let mut inner = self.inner.lock();
-            inner.check()?;
-            let mine = inner.next;
-            inner.next += 1;
-            apply(&mut inner.live, batch.clone());
-            inner.waiting.push_back((mine, batch));
-            (inner.cuts, mine, inner.latency)
+            inner.check_health()?;
+            let own_ticket = inner.next_ticket;
+            inner.next_ticket += 1;
+            apply_batch(&mut inner.live, batch.clone());
+            inner.unsynced.push_back((own_ticket, batch));
+            (inner.power_failures, own_ticket, inner.latency)
         };
         if latency > Duration::ZERO {
             tokio::time::sleep(latency).await;
@@ -194,10 +194,10 @@ impl Kv for MemoryKv {
             return Err(KvError::Closed);
         }
         let mut inner = self.inner.lock();
-        if inner.cuts != cuts {
+        if inner.power_failures != cuts {
             return Err(KvError::Closed);
         }
-        let result = inner.synced(mine);
+        let result = inner.complete_sync(own_ticket);
         if let (Err(_), Some(why)) = (&result, &inner.poisoned) {
             self.health.send_replace(Health::Poisoned(why.clone()));
         }

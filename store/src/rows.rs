@@ -6,7 +6,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 /// The size of a row's length prefix.
-const LENGTH: usize = 4;
+const PREFIX_BYTES: usize = 4;
 
 /// An error in encoding or decoding rows.
 #[derive(Debug, thiserror::Error)]
@@ -69,7 +69,7 @@ impl<'a> RowReader<'a> {
 
     /// Returns the raw bytes of the next row.
     pub(crate) fn next_raw(&mut self) -> Result<&'a [u8], RowError> {
-        let (length, rest) = self.rest.split_first_chunk::<LENGTH>().ok_or(RowError::Short)?;
+        let (length, rest) = self.rest.split_first_chunk::<PREFIX_BYTES>().ok_or(RowError::Short)?;
         let (row, rest) = rest.split_at_checked(u32::from_le_bytes(*length) as usize).ok_or(RowError::Short)?;
         self.rest = rest;
         Ok(row)
@@ -81,7 +81,7 @@ impl<'a> RowReader<'a> {
     }
 
     /// Fails if any bytes remain unread.
-    pub(crate) fn end(self) -> Result<(), RowError> {
+    pub(crate) fn expect_end(self) -> Result<(), RowError> {
         if self.rest.is_empty() { Ok(()) } else { Err(RowError::Trailing) }
     }
 }
@@ -99,7 +99,7 @@ mod tests {
         let mut reader = RowReader::new(&bytes);
         assert_eq!(reader.next::<u64>().unwrap(), 7);
         assert_eq!(reader.next_raw().unwrap(), b"raw");
-        reader.end().unwrap();
+        reader.expect_end().unwrap();
         for cut in 0..bytes.len() {
             let mut reader = RowReader::new(&bytes[..cut]);
             let read = reader.next::<u64>().and_then(|_| reader.next_raw().map(<[u8]>::to_vec));

@@ -6,7 +6,7 @@ use serde_json::Value;
 use crate::stage::{LONG, R_CAP, WORK, findings, found, holder, join_up, owner, primaries, replicas, text};
 
 /// Losses that make a node one that comes and goes (`landfall_agent::decide::cluster::flapping`).
-const LOSSES: usize = landfall_agent::decide::cluster::flapping::LOSSES;
+const LOSSES: usize = landfall_agent::decide::cluster::flapping::FAILURE_THRESHOLD;
 
 /// What `asked` lists of `node`.
 fn listed(asked: &Node, node: &Node) -> Result<Value, String> {

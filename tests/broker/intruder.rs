@@ -40,7 +40,7 @@ impl Intruder {
         let (papers, enrolment, own) = cluster_of(node);
         let (_, _, theirs) = cluster_of(other);
         let cap = theirs.cap.clone();
-        let key = Arc::new(papers.key(outside.random.as_ref()).unwrap());
+        let key = Arc::new(papers.load_or_create_key(outside.random.as_ref()).unwrap());
         let identity = Identity::member(key, &enrolment.certificate, &enrolment.line.first).unwrap();
         let peers = if own.cap == cap { Vec::new() } else { vec![theirs] };
         let trust = Trust::new(TrustView { own: Some(own), peers });

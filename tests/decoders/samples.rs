@@ -4,8 +4,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use landfall_agent::cap_address::frame;
-use landfall_agent::gossip::wire::{ChitchatId, Message, News, NodeDigest, Step, Value};
-use landfall_agent::send::spool::record::Record;
+use landfall_agent::gossip::wire::{ChitchatId, Message, MessageKind, NodeDelta, NodeDigest, Value};
+use landfall_agent::send::spool::record::SenderRecord;
 use landfall_proto::codec;
 use landfall_proto::endpoint::{Role, framing};
 use landfall_proto::id::{Fingerprint, Position, RequestId, SenderEpoch, UnixMillis, VmId};
@@ -87,17 +87,17 @@ fn stream(role: Role) -> Vec<u8> {
 
 fn gossip() -> Vec<Vec<u8>> {
     let id = |node: &str| ChitchatId::new(node, 7, ([10, 0, 0, 2], 7443).into());
-    let known = |node| NodeDigest { id: id(node), heartbeat: 3, collected: 0, version: 9 };
+    let known = |node| NodeDigest { id: id(node), heartbeat: 3, last_gc_version: 0, version: 9 };
     let value = Value { key: "facts".into(), text: "{}".repeat(40), version: 9, status: 0 };
-    let news = |node| News { id: id(node), collected: 0, from: 0, values: vec![value.clone()] };
+    let news = |node| NodeDelta { id: id(node), last_gc_version: 0, from_version: 0, values: vec![value.clone()] };
     let digest = vec![known("1"), known("2"), known("3")];
     [
-        Message { step: Step::Syn, digest: digest.clone(), news: Vec::new(), cluster: "r.test".into() },
-        Message { step: Step::SynAck, digest, news: vec![news("2"), news("3")], cluster: String::new() },
-        Message { step: Step::Ack, digest: Vec::new(), news: vec![news("2")], cluster: String::new() },
+        Message { kind: MessageKind::Syn, digest: digest.clone(), deltas: Vec::new(), cluster: "r.test".into() },
+        Message { kind: MessageKind::SynAck, digest, deltas: vec![news("2"), news("3")], cluster: String::new() },
+        Message { kind: MessageKind::Ack, digest: Vec::new(), deltas: vec![news("2")], cluster: String::new() },
     ]
     .iter()
-    .map(Message::write)
+    .map(Message::encode)
     .collect()
 }
 
@@ -204,7 +204,7 @@ pub fn of(target: &str) -> Vec<Vec<u8>> {
         "change_set" => change_sets(),
         "manifest" => manifests(),
         "index" => indexes(),
-        "record" => vec![codec::encode(&Record::default()).unwrap()],
+        "record" => vec![codec::encode(&SenderRecord::default()).unwrap()],
         "config" => vec![CONFIG.as_bytes().to_vec()],
         "domain" => vec![DOMAIN.as_bytes().to_vec()],
         "machine" => machines(),

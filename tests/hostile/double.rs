@@ -35,7 +35,7 @@ impl Double {
         let (papers, enrolment, own) = cluster_of(node);
         let (_, _, theirs) = cluster_of(other);
         let (list, cap) = (own.list.clone(), theirs.cap.clone());
-        let key = Arc::new(papers.key(Outside::machine().random.as_ref()).unwrap());
+        let key = Arc::new(papers.load_or_create_key(Outside::machine().random.as_ref()).unwrap());
         let identity = Identity::member(key, &enrolment.certificate, &enrolment.line.first).unwrap();
         let own_name = identity.leaf().unwrap().fqdn.to_string();
         let peers = if theirs.cap == own.cap { Vec::new() } else { vec![theirs] };

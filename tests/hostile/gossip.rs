@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use landfall_agent::gossip::wire::{ChitchatId, Message, News, NodeDigest, Step, Value};
+use landfall_agent::gossip::wire::{ChitchatId, Message, MessageKind, NodeDelta, NodeDigest, Value};
 use landfall_kit::process::{Node, VmFolder, entry, eventually, pair};
 use landfall_proto::alpn::Alpn;
 use landfall_proto::id::MemberId;
@@ -136,7 +136,7 @@ impl Liar {
                 let into = Arc::clone(&into);
                 tokio::spawn(async move {
                     while let Ok(bytes) = link.connection().read_datagram().await {
-                        let known = Message::read(&bytes).map(|message| message.digest).unwrap_or_default();
+                        let known = Message::decode(&bytes).map(|message| message.digest).unwrap_or_default();
                         let named = known.into_iter().filter_map(|known| {
                             Some((MemberId::from_number(known.id.node_id.parse().ok()?), known.id))
                         });
@@ -175,20 +175,21 @@ impl Liar {
     fn forged(&self, number: usize) -> Vec<u8> {
         let n = number as u64;
         let value = |key: &str, text: &str, version| Value { key: key.into(), text: text.into(), version, status: 0 };
-        let known = |id: &ChitchatId, heartbeat| NodeDigest { id: id.clone(), heartbeat, collected: 0, version: 0 };
+        let known =
+            |id: &ChitchatId, heartbeat| NodeDigest { id: id.clone(), heartbeat, last_gc_version: 0, version: 0 };
         let dead = r#"{"vm_service":{"state":"stopped","reason":"forged"},"storage":[],"settings_revision":0,"#
             .to_owned()
             + r#""applied":0,"replicas":0,"version":"0"}"#;
-        let about = |id: &ChitchatId, collected, version| News {
+        let about = |id: &ChitchatId, collected, version| NodeDelta {
             id: id.clone(),
-            collected,
-            from: 0,
+            last_gc_version: collected,
+            from_version: 0,
             values: vec![value("facts", &dead, version)],
         };
-        let message = |digest: Vec<NodeDigest>, news: Vec<News>| Message {
-            step: Step::SynAck,
+        let message = |digest: Vec<NodeDigest>, news: Vec<NodeDelta>| Message {
+            kind: MessageKind::SynAck,
             digest,
-            news,
+            deltas: news,
             cluster: String::new(),
         };
         let later = |id: &ChitchatId| ChitchatId { generation_id: id.generation_id + n + 1, ..id.clone() };
@@ -222,16 +223,22 @@ impl Liar {
             ),
             9 => {
                 let values = (0..500).map(|key| value(&format!("{n}-{key}"), "x", n * 500 + key + 1)).collect();
-                message(vec![known(&mine, n + 1)], vec![News { id: mine, collected: 0, from: 0, values }])
+                message(
+                    vec![known(&mine, n + 1)],
+                    vec![NodeDelta { id: mine, last_gc_version: 0, from_version: 0, values }],
+                )
             }
             10 => {
                 let values = vec![value("facts", &"x".repeat(60_000), n + 1)];
-                message(vec![known(&mine, n + 1)], vec![News { id: mine, collected: 0, from: 0, values }])
+                message(
+                    vec![known(&mine, n + 1)],
+                    vec![NodeDelta { id: mine, last_gc_version: 0, from_version: 0, values }],
+                )
             }
             // No message; the bytes that chitchat's own assertion falls over; one beyond the bound.
             _ => return self.broken(n),
         };
-        forged.write()
+        forged.encode()
     }
 
     fn broken(&self, n: u64) -> Vec<u8> {
@@ -242,8 +249,10 @@ impl Liar {
                 // A value of version 1,000 and more, after which the node's newest version is said to be 999.
                 let life = self.lives.values().next().unwrap();
                 let values = vec![Value { key: "x".into(), text: "x".into(), version: 1000 + n, status: 0 }];
-                let news = vec![News { id: life.clone(), collected: 0, from: 0, values }];
-                let mut bytes = Message { step: Step::Ack, digest: Vec::new(), news, cluster: String::new() }.write();
+                let news = vec![NodeDelta { id: life.clone(), last_gc_version: 0, from_version: 0, values }];
+                let mut bytes =
+                    Message { kind: MessageKind::Ack, digest: Vec::new(), deltas: news, cluster: String::new() }
+                        .encode();
                 bytes.pop();
                 bytes.push(2);
                 bytes.extend(999u64.to_le_bytes());

@@ -48,7 +48,7 @@ fn kinds(r1: &Node, p1: &Node, gone: &Node) -> Vec<Kind> {
     let p_ca = p_papers.authority(&p_enrolment.found.ca).unwrap().expect("a data host has the CA's key");
     let foreign = Authority::found(&own.cap, &random, &*outside.clock).unwrap();
     let (gone_papers, gone_enrolment, _) = cluster_of(gone);
-    let gone_key = Arc::new(gone_papers.key(&random).unwrap());
+    let gone_key = Arc::new(gone_papers.load_or_create_key(&random).unwrap());
     let cap = own.cap.as_str().to_owned();
     let founder = own.list.members[0].clone();
     let (name, member) = (founder.fqdn.as_str().to_owned(), founder.id.number().to_string());
@@ -61,7 +61,7 @@ fn kinds(r1: &Node, p1: &Node, gone: &Node) -> Vec<Kind> {
     let key = new_key();
     let self_signed = |key: &NodeKey| key.self_signed(&*outside.clock, &random).unwrap();
     let shown = |der: Vec<u8>, key: &Arc<NodeKey>| Some((der, Arc::clone(key)));
-    let p_key = Arc::new(p_papers.key(&random).unwrap());
+    let p_key = Arc::new(p_papers.load_or_create_key(&random).unwrap());
     let kind = |name, shown, alpn: &str| Kind { name, shown, alpn: alpn.to_owned() };
     vec![
         kind("no certificate", None, Alpn::Control.name()),

@@ -67,7 +67,7 @@ pub struct Count {
 }
 
 impl Client {
-    /// Pairs with the cluster that made `code`, from `namespace`, and knocks at `at`. [`Client::ask`] begins the rest.
+    /// Pairs with the cluster that made `code`, from `namespace`, and knocks at `at`. [`Client::send_encoded`] begins the rest.
     pub fn start(namespace: String, code: String, at: SocketAddr, agents: Vec<SocketAddr>) -> Self {
         let (told, asks, stop) =
             (Arc::<Mutex<Told>>::default(), Arc::<AtomicBool>::default(), Arc::<AtomicBool>::default());
@@ -254,7 +254,7 @@ async fn pair(code: &str, at: SocketAddr) -> (Endpoint, Calls, BrokerClient) {
     let mut invitation = from_text(Purpose::Pair, code).expect("a pairing code");
     assert!(invitation.agents.contains(&at), "the invitation names the CAP's address: {:?}", invitation.agents);
     invitation.agents = vec![at];
-    let answer = join::ask(&control, &invitation, &Ask::Pair { peer: Box::new(peer) }).await;
+    let answer = join::send_request(&control, &invitation, &Ask::Pair { peer: Box::new(peer) }).await;
     let JoinAnswer::Paired(r) = answer.expect("a site that pairs") else { panic!("not paired") };
     assert!(r.list.cap_addresses.contains(&at), "the member list has it: {:?}", r.list.cap_addresses);
     let theirs = ClusterTrust { cap: r.list.cap.clone(), cas: r.line.trusted(), list: r.list.clone() };

@@ -95,7 +95,7 @@ impl Audit {
         seen.looks += 1;
         let (mut acting, mut faults) = (Vec::new(), Vec::new());
         for (name, node) in &seen.nodes {
-            let Some(term) = node.owner.acting() else { continue };
+            let Some(term) = node.owner.active_term() else { continue };
             let lacks = seen.committed.owned(&node.state());
             faults.extend(lacks.map(|lacks| format!("{at:?}: {name} owns the CAP, but {lacks}")));
             acting.push((name.clone(), term));
@@ -117,7 +117,7 @@ impl Audit {
 
     /// The node that acts now.
     pub fn acting(&self) -> Option<String> {
-        self.lock().nodes.iter().find(|(_, node)| node.owner.acting().is_some()).map(|(name, _)| name.clone())
+        self.lock().nodes.iter().find(|(_, node)| node.owner.active_term().is_some()).map(|(name, _)| name.clone())
     }
 
     /// What broke a rule.

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use landfall_agent::cluster::membership::renewal::ends_at;
+use landfall_agent::cluster::membership::renewal::certificate_expiry;
 use landfall_agent::decide::cluster::renewal::is_due;
 use landfall_kit::sim::{WALL_START, Weather};
 use landfall_proto::alpn::Alpn;
@@ -19,7 +19,7 @@ const DAY: i64 = 24 * 3600 * 1000;
 const RENEWAL_DEADLINE: Duration = Duration::from_secs(90);
 
 fn end(world: &World, at: usize) -> UnixMillis {
-    ends_at(&world.node(at)).unwrap()
+    certificate_expiry(&world.node(at)).unwrap()
 }
 
 async fn renewed(world: &World, nodes: &[usize]) {

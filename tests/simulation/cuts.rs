@@ -36,7 +36,7 @@ async fn cut(seed: u64, how: Cut) -> String {
     let other = |world: &World| world.owner().is_some_and(|owner| owner != first);
     let took = world.until("other owner", deadline, other).await;
     world.record.note("--", format!("the next owner acts after {took:?}"));
-    assert!(world.node(first).owner.acting().is_none(), "{:?}", world.audit.turns());
+    assert!(world.node(first).owner.active_term().is_none(), "{:?}", world.audit.turns());
     let next = world.owner().expect("it acts");
     let vacant = world.node(next).owner.watch().borrow().unwrap().vacant;
     assert!(!vacant, "nobody knows what an owner that was lost still has");
@@ -119,7 +119,7 @@ async fn stood_still(seed: u64) -> String {
         world.pass(Duration::from_millis(3000 + (seed * 137 + round * 71) % 500)).await;
         let owner = world.owner().expect("somebody owns the CAP");
         world.stand_still(owner, Duration::from_secs(2));
-        assert_eq!(world.node(owner).owner.acting(), None, "seed {seed}: it acts before it has asked anybody");
+        assert_eq!(world.node(owner).owner.active_term(), None, "seed {seed}: it acts before it has asked anybody");
         world.until("an owner", OWNER_DEADLINE, |world| world.owner().is_some()).await;
     }
     world.check();

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use landfall_agent::cluster::membership::renewal::has_lapsed;
+use landfall_agent::cluster::membership::renewal::has_expired;
 use landfall_api::shapes::ca::ClusterRotateCa;
 use landfall_api::shapes::operations::Operations;
 use landfall_kit::sim::Weather;
@@ -28,10 +28,10 @@ async fn holidays(seed: u64) -> String {
     (0..NODES).for_each(|at| world.set_date(at, 21 * DAY));
     world.revive(WITNESS).await;
     world.pass(Duration::from_secs(5)).await;
-    assert!(has_lapsed(&world.node(WITNESS)), "nobody is there who could issue one");
+    assert!(has_expired(&world.node(WITNESS)), "nobody is there who could issue one");
     world.revive(1).await;
     world.until("owner with the witness's vote", RETURN_DEADLINE, |world| world.owner() == Some(1)).await;
-    assert!(!has_lapsed(&world.node(WITNESS)));
+    assert!(!has_expired(&world.node(WITNESS)));
     world.revive(0).await;
     let follows = |world: &World| world.node(0).state().applied == world.node(1).state().applied;
     world.until("return of the last host", RETURN_DEADLINE, follows).await;
@@ -56,7 +56,7 @@ async fn removed(seed: u64) -> String {
     (0..NODES).for_each(|at| world.set_date(at, 14 * DAY));
     world.revive(WITNESS).await;
     world.pass(RETURN_DEADLINE * 3).await;
-    assert!(has_lapsed(&world.node(WITNESS)), "seed {seed}: a removed member got a certificate");
+    assert!(has_expired(&world.node(WITNESS)), "seed {seed}: a removed member got a certificate");
     world.check();
     world.trace()
 }

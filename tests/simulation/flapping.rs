@@ -24,7 +24,7 @@ fn live(world: &World, from: usize, member: MemberId) -> bool {
 }
 
 fn holds(world: &World, from: usize, member: MemberId) -> bool {
-    world.node(from).quarantines.held().contains_key(&member)
+    world.node(from).quarantines.snapshot().contains_key(&member)
 }
 
 /// Cuts a node off, so often, each time until the others have lost it and see it again.
@@ -50,8 +50,9 @@ async fn comes_and_goes(seed: u64) -> String {
     let (victim, third) = ((owner + 1) % NODES, (owner + 2) % NODES);
     let (it, other) = (world.node(victim).me, world.node(third).me);
     let heir = |world: &World, member: MemberId| {
-        let heirs = owner::heirs(&world.node(owner));
-        succession::check(heirs.iter().find(|heir| heir.member == member).unwrap()).map_err(|refusal| refusal.code)
+        let heirs = owner::successor_candidates(&world.node(owner));
+        succession::check_successor(heirs.iter().find(|heir| heir.member == member).unwrap())
+            .map_err(|refusal| refusal.code)
     };
 
     flap(&world, victim, 2).await;
@@ -60,7 +61,7 @@ async fn comes_and_goes(seed: u64) -> String {
     flap(&world, victim, 1).await;
     world.until("quarantine", SETTLED, |world| holds(world, owner, it) && holds(world, third, it)).await;
     assert_eq!((heir(&world, it).unwrap_err().as_str(), heir(&world, other)), ("quarantined", Ok(())));
-    let candidates = member_view::candidates(&world.node(owner), VmId(uuid::Uuid::nil()));
+    let candidates = member_view::placement_candidates(&world.node(owner), VmId(uuid::Uuid::nil()));
     let held: Vec<MemberId> = candidates.iter().filter(|one| one.quarantine.is_some()).map(|one| one.member).collect();
     assert_eq!(held, [it], "nobody else");
     for at in [victim, third] {
@@ -94,7 +95,7 @@ async fn comes_and_goes(seed: u64) -> String {
     // A relapse takes longer, and an operator ends it everywhere.
     flap(&world, victim, 3).await;
     world.until("quarantine", SETTLED, |world| holds(world, owner, it) && holds(world, third, it)).await;
-    assert_eq!(world.node(owner).quarantines.held()[&it].steady_seconds, 600);
+    assert_eq!(world.node(owner).quarantines.snapshot()[&it].steady_seconds, 600);
     let name = world.node(victim).name.clone();
     Box::pin(world.agent(third).clone().node_restore(name)).await.unwrap();
     world.until("end of the quarantine", OWNER_DEADLINE, free).await;
@@ -121,7 +122,7 @@ async fn all_others(seed: u64) -> String {
     let named = BrokerMove { to: world.node(one).name.clone() };
     let refusal = Box::pin(world.agent(owner).broker_move(named)).await.unwrap_err();
     assert_eq!(refusal.code, "quarantined", "{refusal}");
-    let given = Box::pin(owner::order(&world.node(owner), None)).await.unwrap();
+    let given = Box::pin(owner::transfer_leadership(&world.node(owner), None)).await.unwrap();
     assert_eq!(world.owner().map(|at| world.node(at).me), Some(given.owner));
     assert_ne!(world.owner(), Some(owner), "it went to one of them");
     world.check();

@@ -4,7 +4,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use landfall_agent::node::lease::GiveBack;
+use landfall_agent::node::lease::LeaderResource;
 use landfall_api::shapes::broker::{BrokerMove, BrokerMoved};
 use landfall_api::shapes::operations::Operations;
 use landfall_kit::sim::Weather;
@@ -30,7 +30,7 @@ const SETTLED: Duration = Duration::from_millis(2_500);
 struct Held(Arc<Mutex<Vec<Term>>>);
 
 #[async_trait]
-impl GiveBack for Held {
+impl LeaderResource for Held {
     async fn give_back(&self, term: Term) -> Result<(), Refusal> {
         self.0.lock().unwrap().push(term);
         Ok(())
@@ -41,12 +41,12 @@ impl GiveBack for Held {
 async fn moves(seed: u64) -> String {
     let world = World::founded(seed, Weather::CALM).await;
     let held = Held::default();
-    (0..NODES).for_each(|at| world.node(at).owner.gives_back(Arc::new(held.clone())));
+    (0..NODES).for_each(|at| world.node(at).owner.register_resource(Arc::new(held.clone())));
     for round in 0..6 {
         world.pass(SETTLED).await;
         let owner = world.owner().expect("somebody owns the CAP");
         let next = (owner + 1 + (seed as usize + round) % 2) % NODES;
-        let before = world.node(owner).owner.acting().unwrap();
+        let before = world.node(owner).owner.active_term().unwrap();
         let request = BrokerMove { to: world.node(next).name.clone() };
         let moved = Box::pin(world.agent(round % NODES).broker_move(request.clone())).await.unwrap();
         assert_eq!((moved.owner, world.owner()), (request.to, Some(next)));

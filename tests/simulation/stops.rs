@@ -22,7 +22,7 @@ async fn all_in_turn(seed: u64) -> String {
     for at in (0..NODES).map(|turn| (turn + seed as usize) % NODES) {
         let (name, other) = (world.node(at).name.clone(), (at + 1) % NODES);
         let standing = |world: &World| {
-            let candidates = member_view::candidates(&world.node(other), VmId(uuid::Uuid::nil()));
+            let candidates = member_view::placement_candidates(&world.node(other), VmId(uuid::Uuid::nil()));
             candidates.into_iter().find(|one| one.node == name).expect("it is a member").state
         };
         world.until("host that can be given replicas", KNOWN_WITHIN, |world| standing(world) == NodeState::Up).await;

@@ -20,19 +20,19 @@ use crate::server::{InProcess, KEEP_ALIVE};
 use crate::shapes::{Failure, Operations};
 
 /// The timeout for a request that does not wait. An agent without quorum reports that well within this time.
-const QUICK: Duration = Duration::from_secs(30);
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Extra time beyond a requested wait, so that the agent's own timeout response arrives first.
-const MARGIN: Duration = Duration::from_secs(10);
+const WAIT_MARGIN: Duration = Duration::from_secs(10);
 
 /// The maximum size of a response in bytes, enough for 8,000 VMs at 4 KiB each.
-const ANSWER_MAX: usize = 32 * 1024 * 1024;
+const RESPONSE_BYTES_MAX: usize = 32 * 1024 * 1024;
 
 /// The maximum size of one stream event in bytes, enough for a snapshot of all settings.
-const EVENT_MAX: usize = 1024 * 1024;
+const EVENT_BYTES_MAX: usize = 1024 * 1024;
 
 /// An event stream fails after this long without data: three missed keep-alives.
-const SILENCE: Duration = Duration::from_secs(3 * KEEP_ALIVE.as_secs());
+const IDLE_TIMEOUT: Duration = Duration::from_secs(3 * KEEP_ALIVE.as_secs());
 
 /// How long the client waits for a response.
 #[derive(Clone, Copy, Debug)]
@@ -77,33 +77,39 @@ impl Client {
             Some(Ok(text)) => text.into(),
             Some(Err(error)) => return Err(Refusal::new(Class::Failed, codes::NO_REQUEST, error.to_string())),
         };
-        self.ask(method, path, body, patience).await
+        self.send_encoded(method, path, body, patience).await
     }
 
     /// Like [`Client::send`], with an encoded body. Not generic, so that it is compiled only once.
-    async fn ask(&self, method: Method, path: &str, body: Bytes, patience: Patience) -> Result<Answer, Refusal> {
-        let asked = async {
+    async fn send_encoded(
+        &self,
+        method: Method,
+        path: &str,
+        body: Bytes,
+        patience: Patience,
+    ) -> Result<Answer, Refusal> {
+        let exchange = async {
             let (response, _connection) = self.open(method, path, body).await?;
             let failed = !response.status().is_success();
-            let answer = Answer { bytes: self.collect(response).await? };
-            if failed { Err(answer.refusal()) } else { Ok(answer) }
+            let answer = Answer { bytes: self.read_body(response).await? };
+            if failed { Err(answer.to_refusal()) } else { Ok(answer) }
         };
         let limit = match patience {
-            Patience::Quick => QUICK,
-            Patience::Waiting(wait) => wait + MARGIN,
-            Patience::Endless => return asked.await,
+            Patience::Quick => DEFAULT_TIMEOUT,
+            Patience::Waiting(wait) => wait + WAIT_MARGIN,
+            Patience::Endless => return exchange.await,
         };
-        tokio::time::timeout(limit, asked).await.unwrap_or_else(|_| Err(self.silent(limit)))
+        tokio::time::timeout(limit, exchange).await.unwrap_or_else(|_| Err(self.timeout_error(limit)))
     }
 
     /// Opens an event stream.
     pub async fn feed(&self, path: &str) -> Result<Feed, Refusal> {
-        let opened = tokio::time::timeout(QUICK, self.open(Method::GET, path, Bytes::new())).await;
-        let (response, connection) = opened.unwrap_or_else(|_| Err(self.silent(QUICK)))?;
+        let opened = tokio::time::timeout(DEFAULT_TIMEOUT, self.open(Method::GET, path, Bytes::new())).await;
+        let (response, connection) = opened.unwrap_or_else(|_| Err(self.timeout_error(DEFAULT_TIMEOUT)))?;
         if !response.status().is_success() {
-            return Err(Answer { bytes: self.collect(response).await? }.refusal());
+            return Err(Answer { bytes: self.read_body(response).await? }.to_refusal());
         }
-        Ok(Feed { events: EventStream::new(response, connection, EVENT_MAX), client: self.clone() })
+        Ok(Feed { events: EventStream::new(response, connection, EVENT_BYTES_MAX), client: self.clone() })
     }
 
     pub(crate) async fn open(
@@ -119,19 +125,19 @@ impl Client {
                 None => transport::send(&self.socket, request).await,
             }
         };
-        sent.await.map_err(|fault| self.failed(fault))
+        sent.await.map_err(|error| self.transport_error(error))
     }
 
-    async fn collect(&self, response: Response<Incoming>) -> Result<Bytes, Refusal> {
-        transport::collect(response, ANSWER_MAX).await.map_err(|fault| self.failed(fault))
+    async fn read_body(&self, response: Response<Incoming>) -> Result<Bytes, Refusal> {
+        transport::collect(response, RESPONSE_BYTES_MAX).await.map_err(|error| self.transport_error(error))
     }
 
-    fn failed(&self, fault: Fault) -> Refusal {
+    fn transport_error(&self, fault: Fault) -> Refusal {
         match fault {
             Fault::Request(error) => Refusal::new(Class::Usage, codes::NO_REQUEST, error.to_string()),
-            Fault::Connect(error) => self.no_agent(&error),
-            Fault::Broken(error) => self.broken(&error),
-            Fault::Silent(limit) => self.silent(limit),
+            Fault::Connect(error) => self.connect_error(&error),
+            Fault::Broken(error) => self.disconnect_error(&error),
+            Fault::Silent(limit) => self.timeout_error(limit),
             Fault::TooLarge(limit) => {
                 let message = format!("the agent's response exceeds the limit of {limit} bytes");
                 Refusal::new(Class::Failed, codes::ANSWER_TOO_LARGE, message)
@@ -139,15 +145,15 @@ impl Client {
         }
     }
 
-    fn no_agent(&self, error: &std::io::Error) -> Refusal {
+    fn connect_error(&self, error: &std::io::Error) -> Refusal {
         let socket = quoted(&self.socket.display().to_string());
         let refusal = match error.kind() {
             ErrorKind::PermissionDenied => {
                 let message = format!("you do not have permission to open the agent's socket {socket}");
-                unreachable(message)
+                unreachable_error(message)
                     .remedy("run the command as root or as the agent's user, or join the group `landfall`")
             }
-            _ => unreachable(format!("no agent is responding at {socket}: {error}")).remedy(
+            _ => unreachable_error(format!("no agent is responding at {socket}: {error}")).remedy(
                 "start the agent with `systemctl start landfall` (on a new host, run `landfall config new` \
                  first). For an agent started with `landfall agent --config FILE`, specify the socket with \
                  --socket or LANDFALL_SOCKET",
@@ -156,17 +162,17 @@ impl Client {
         refusal.field("socket")
     }
 
-    fn broken(&self, error: &str) -> Refusal {
+    fn disconnect_error(&self, error: &str) -> Refusal {
         let socket = quoted(&self.socket.display().to_string());
-        unreachable(format!("the connection to the agent at {socket} was lost: {error}")).remedy(
+        unreachable_error(format!("the connection to the agent at {socket} was lost: {error}")).remedy(
             "run `landfall cluster status` to check that the agent is running; the request may have been \
                  carried out",
         )
     }
 
-    fn silent(&self, limit: Duration) -> Refusal {
+    fn timeout_error(&self, limit: Duration) -> Refusal {
         let socket = quoted(&self.socket.display().to_string());
-        unreachable(format!("the agent at {socket} did not respond within {} s", limit.as_secs())).remedy(
+        unreachable_error(format!("the agent at {socket} did not respond within {} s", limit.as_secs())).remedy(
             "run `landfall cluster status` to check that the agent is running; the request may have been \
                  carried out",
         )
@@ -178,7 +184,7 @@ impl Client {
     }
 }
 
-fn unreachable(message: String) -> Refusal {
+fn unreachable_error(message: String) -> Refusal {
     Refusal::new(Class::Unreachable, codes::UNREACHABLE, message)
 }
 
@@ -198,15 +204,15 @@ impl Answer {
 
     /// Deserializes the body from JSON.
     pub fn shape<T: DeserializeOwned>(&self) -> Result<T, Refusal> {
-        serde_json::from_slice(&self.bytes).map_err(|error| misunderstood(&error))
+        serde_json::from_slice(&self.bytes).map_err(|error| parse_error(&error))
     }
 
-    fn refusal(&self) -> Refusal {
+    fn to_refusal(&self) -> Refusal {
         self.shape::<Failure>().map_or_else(|refusal| refusal, Refusal::from)
     }
 }
 
-fn misunderstood(error: &serde_json::Error) -> Refusal {
+fn parse_error(error: &serde_json::Error) -> Refusal {
     Refusal::new(Class::Failed, codes::ANSWER_NOT_UNDERSTOOD, format!("cannot parse the agent's response: {error}"))
         .remedy("use the same version of `landfall` as the agent, or print the raw response with -o json")
 }
@@ -225,7 +231,7 @@ pub struct Message {
 impl Message {
     /// Deserializes the payload from JSON.
     pub fn shape<T: DeserializeOwned>(&self) -> Result<T, Refusal> {
-        serde_json::from_str(&self.data).map_err(|error| misunderstood(&error))
+        serde_json::from_str(&self.data).map_err(|error| parse_error(&error))
     }
 }
 
@@ -239,7 +245,7 @@ pub struct Feed {
 impl Feed {
     /// Returns the next event, or `None` once the agent closes the stream. Fails if keep-alives stop arriving.
     pub async fn next(&mut self) -> Result<Option<Message>, Refusal> {
-        let event = self.events.next(SILENCE).await.map_err(|fault| self.client.failed(fault))?;
+        let event = self.events.next(IDLE_TIMEOUT).await.map_err(|error| self.client.transport_error(error))?;
         match event.map(|Event { name, data, id }| Message { event: name, data, id }) {
             Some(message) if message.event == "error" => {
                 Err(message.shape::<Failure>().map_or_else(|refusal| refusal, Refusal::from))

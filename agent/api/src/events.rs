@@ -13,40 +13,40 @@ use crate::refusal_limit::RefusalLimit;
 use crate::shapes::event::{Event, RECENT_MAX, Severity};
 
 /// The number of events queued per subscriber. A slow subscriber loses the oldest, and sees a gap in the IDs.
-const READER_QUEUE: usize = 256;
+const SUBSCRIBER_QUEUE_LEN: usize = 256;
 
 /// The maximum number of characters of a peer name or reason in an event. Both may be controlled by the peer.
-const TEXT_MAX: usize = 256;
+const PEER_TEXT_MAX: usize = 256;
 
 /// How long a repeated event about a VM is suppressed. After an hour, the repetition is worth recording.
-const REPEATED_AFTER_MS: u64 = 3600 * 1000;
+const REPEAT_WINDOW_MS: u64 = 3600 * 1000;
 
 /// The event log: recent events, and a channel for subscribers.
 #[derive(Clone)]
 pub struct Events {
     clock: Arc<dyn Clock>,
-    kept: Arc<Mutex<Recent>>,
-    followers: broadcast::Sender<Event>,
+    history: Arc<Mutex<EventHistory>>,
+    subscribers: broadcast::Sender<Event>,
 }
 
 #[derive(Default)]
-struct Recent {
+struct EventHistory {
     recent: VecDeque<Event>,
     last_id: u64,
     limit: RefusalLimit,
 }
 
-impl Recent {
+impl EventHistory {
     /// Returns true if `event` is informational and repeats the latest event about its VM. Frequent retries would
     /// otherwise push their own cause out of the log.
-    fn repeats(&self, event: &Event) -> bool {
-        let last = self.recent.iter().rev().find(|before| before.vm == event.vm);
-        let is_recent = |before: &Event| event.at.0.0.saturating_sub(before.at.0.0) < REPEATED_AFTER_MS;
+    fn is_repeat(&self, event: &Event) -> bool {
+        let last = self.recent.iter().rev().find(|previous| previous.vm == event.vm);
+        let is_recent = |previous: &Event| event.at.0.0.saturating_sub(previous.at.0.0) < REPEAT_WINDOW_MS;
         event.vm.is_some()
             && event.severity == Severity::Info
-            && last.is_some_and(|before| {
-                let said = |event: &Event| (event.kind.clone(), event.message.clone(), event.fields.clone());
-                is_recent(before) && said(before) == said(event)
+            && last.is_some_and(|previous| {
+                let content = |event: &Event| (event.kind.clone(), event.message.clone(), event.fields.clone());
+                is_recent(previous) && content(previous) == content(event)
             })
     }
 }
@@ -104,28 +104,28 @@ impl Happening {
 impl Events {
     /// Creates an empty event log.
     pub fn new(clock: Arc<dyn Clock>) -> Self {
-        Self { clock, kept: Arc::default(), followers: broadcast::Sender::new(READER_QUEUE) }
+        Self { clock, history: Arc::default(), subscribers: broadcast::Sender::new(SUBSCRIBER_QUEUE_LEN) }
     }
 
     /// Records an event and writes it to the tracing log.
     pub fn record(&self, happening: Happening) {
         let Happening { severity, kind, message, node, vm, fields } = happening;
 
-        let mut kept = self.kept.lock();
-        let (id, at) = (kept.last_id + 1, self.clock.wall().into());
+        let mut history = self.history.lock();
+        let (id, at) = (history.last_id + 1, self.clock.wall().into());
         let event = Event { id, at, severity, kind: kind.to_owned(), node, vm, message, fields };
-        let repeats = kept.repeats(&event);
-        log(&event, repeats || kept.recent.back().is_some_and(|last| last.message == event.message));
+        let repeats = history.is_repeat(&event);
+        log_event(&event, repeats || history.recent.back().is_some_and(|last| last.message == event.message));
         if repeats {
             return;
         }
-        kept.last_id = id;
-        if kept.recent.len() >= RECENT_MAX as usize {
-            kept.recent.pop_front();
+        history.last_id = id;
+        if history.recent.len() >= RECENT_MAX as usize {
+            history.recent.pop_front();
         }
-        kept.recent.push_back(event.clone());
+        history.recent.push_back(event.clone());
         // Sending fails if there are no subscribers, which is normal.
-        drop(self.followers.send(event));
+        drop(self.subscribers.send(event));
     }
 
     /// Records that `peer` was refused and why. `kind` is a stable identifier.
@@ -142,37 +142,37 @@ impl Events {
 
     fn record_refusal(&self, kind: &'static str, peer: &str, why: &str, field: Option<&str>, remedy: Option<&str>) {
         let admitted = {
-            let mut kept = self.kept.lock();
-            kept.limit.admit(kind, peer, self.clock.now())
+            let mut history = self.history.lock();
+            history.limit.admit(kind, peer, self.clock.now())
         };
-        let Some(left_out) = admitted else { return };
-        let plain = |text: &str| text.chars().filter(|c| !c.is_control()).take(TEXT_MAX).collect::<String>();
-        let (peer, why) = (plain(peer), plain(why));
-        let remedy = remedy.map(plain);
-        let what_helps = remedy.as_ref().map(|remedy| format!("; {remedy}")).unwrap_or_default();
-        let mut happening = Happening::warning(kind, format!("{peer} was refused: {why}{what_helps}"));
+        let Some(suppressed) = admitted else { return };
+        let sanitize = |text: &str| text.chars().filter(|c| !c.is_control()).take(PEER_TEXT_MAX).collect::<String>();
+        let (peer, why) = (sanitize(peer), sanitize(why));
+        let remedy = remedy.map(sanitize);
+        let remedy_suffix = remedy.as_ref().map(|remedy| format!("; {remedy}")).unwrap_or_default();
+        let mut happening = Happening::warning(kind, format!("{peer} was refused: {why}{remedy_suffix}"));
         happening = happening.with("peer", &peer).with("why", &why);
         for (name, value) in [("field", field), ("remedy", remedy.as_deref())] {
             if let Some(value) = value {
                 happening = happening.with(name, value);
             }
         }
-        if left_out > 0 {
-            happening = happening.with("left_out", &left_out);
+        if suppressed > 0 {
+            happening = happening.with("left_out", &suppressed);
         }
         self.record(happening);
     }
 
     /// Returns the last `recent` events, oldest first, and a receiver that continues from them without a gap.
     pub fn follow(&self, recent: usize) -> (Vec<Event>, broadcast::Receiver<Event>) {
-        let kept = self.kept.lock();
-        let skip = kept.recent.len().saturating_sub(recent);
-        (kept.recent.iter().skip(skip).cloned().collect(), self.followers.subscribe())
+        let history = self.history.lock();
+        let skip = history.recent.len().saturating_sub(recent);
+        (history.recent.iter().skip(skip).cloned().collect(), self.subscribers.subscribe())
     }
 }
 
 /// Logs an event at its severity, or at info level if it is a repetition.
-fn log(event: &Event, repeats: bool) {
+fn log_event(event: &Event, repeats: bool) {
     let Event { kind, message, .. } = event;
     let vm = event.vm.map(tracing::field::display);
     // Omit fields whose text is already part of the message.

@@ -12,15 +12,15 @@ use crate::shapes::table::{operations, site_operations};
 
 /// The OpenAPI document under construction. Requests and responses have separate schemas, because a field that is
 /// optional in a request is always present in a response.
-struct Description {
+struct SpecBuilder {
     requests: SchemaGenerator,
-    answers: SchemaGenerator,
+    responses: SchemaGenerator,
     paths: Value,
     /// The operation that is being described.
     operation: Value,
 }
 
-impl Description {
+impl SpecBuilder {
     fn begin(&mut self, name: &str, doc: &[&str], command: &[&str]) {
         let command = command.iter().map(|command| format!(" The command is `landfall {command}`."));
         let text: String = doc.iter().map(ToString::to_string).chain(command).collect();
@@ -28,7 +28,7 @@ impl Description {
         self.operation = json!({"operationId": name, "description": text.trim(), "responses": {"default": failure}});
     }
 
-    fn parameter(&mut self, parameter: Value) {
+    fn add_parameter(&mut self, parameter: Value) {
         match &mut self.operation["parameters"] {
             Value::Array(parameters) => parameters.push(parameter),
             none => *none = json!([parameter]),
@@ -36,13 +36,15 @@ impl Description {
     }
 
     fn path(&mut self, name: &str) {
-        self.parameter(json!({"name": name, "in": "path", "required": true, "schema": {"type": "string"}}));
+        self.add_parameter(json!({"name": name, "in": "path", "required": true, "schema": {"type": "string"}}));
     }
 
     fn query<T: FromQuery>(&mut self) {
-        for one in T::PARAMETERS {
-            let schema = json!({"type": one.kind});
-            self.parameter(json!({"name": one.name, "in": "query", "description": one.meaning, "schema": schema}));
+        for parameter in T::PARAMETERS {
+            let schema = json!({"type": parameter.kind});
+            self.add_parameter(
+                json!({"name": parameter.name, "in": "query", "description": parameter.description, "schema": schema}),
+            );
         }
     }
 
@@ -52,7 +54,7 @@ impl Description {
     }
 
     fn call<T: JsonSchema>(&mut self) {
-        self.answer("Done.", "application/json", SchemaGenerator::subschema_for::<T>);
+        self.set_response("Done.", "application/json", SchemaGenerator::subschema_for::<T>);
     }
 
     fn read<T: JsonSchema>(&mut self) {
@@ -61,11 +63,11 @@ impl Description {
 
     fn feed<T: Events>(&mut self) {
         let meaning = "Server-sent events. The schema is that of each event's data.";
-        self.answer(meaning, "text/event-stream", SchemaGenerator::subschema_for::<T::Item>);
+        self.set_response(meaning, "text/event-stream", SchemaGenerator::subschema_for::<T::Item>);
     }
 
-    fn answer(&mut self, meaning: &str, media: &str, schema: fn(&mut SchemaGenerator) -> schemars::Schema) {
-        let content = json!({media: {"schema": schema(&mut self.answers)}});
+    fn set_response(&mut self, meaning: &str, media: &str, schema: fn(&mut SchemaGenerator) -> schemars::Schema) {
+        let content = json!({media: {"schema": schema(&mut self.responses)}});
         self.operation["responses"]["200"] = json!({"description": meaning, "content": content});
     }
 
@@ -100,7 +102,7 @@ macro_rules! argument {
 macro_rules! describe {
     ($this:ident; $($(#[doc = $doc:literal])* $method:ident $path:literal $(=> $command:literal)?
         $how:ident $name:ident($($kind:ident $argument:ident: $shape:ty),*) -> Result<$answer:ty, Refusal> $default:tt)*) => {
-        |all: &mut Description| {$(
+        |all: &mut SpecBuilder| {$(
             all.begin(stringify!($name), &[$($doc),*], &[$($command)?]);
             $(argument!(all, $kind $argument: $shape);)*
             all.$how::<$answer>();
@@ -112,23 +114,23 @@ macro_rules! describe {
 /// Returns the OpenAPI 3.1 description of the local API.
 pub fn description() -> Value {
     let settings = SchemaSettings::draft2020_12().with(|it| it.definitions_path = "/components/schemas".into());
-    let mut all = Description {
+    let mut spec = SpecBuilder {
         requests: settings.clone().for_deserialize().into_generator(),
-        answers: settings.for_serialize().into_generator(),
+        responses: settings.for_serialize().into_generator(),
         paths: Value::Null,
         operation: Value::Null,
     };
-    let tables: [fn(&mut Description); 2] = [operations!(describe), site_operations!(describe)];
-    tables.iter().for_each(|describe| describe(&mut all));
-    let failure = json!({"application/json": {"schema": all.answers.subschema_for::<Failure>()}});
+    let tables: [fn(&mut SpecBuilder); 2] = [operations!(describe), site_operations!(describe)];
+    tables.iter().for_each(|describe| describe(&mut spec));
+    let failure = json!({"application/json": {"schema": spec.responses.subschema_for::<Failure>()}});
     // A type used in both directions gets its request schema, which requires fewer fields.
-    let mut schemas = all.answers.take_definitions(true);
-    schemas.extend(all.requests.take_definitions(true));
+    let mut schemas = spec.responses.take_definitions(true);
+    schemas.extend(spec.requests.take_definitions(true));
     let about = "Served on a unix socket, and by `landfall web`. docs/api.md has the conventions.";
     json!({
         "openapi": "3.1.0",
         "info": {"title": "Landfall", "version": env!("CARGO_PKG_VERSION"), "description": about},
-        "paths": all.paths,
+        "paths": spec.paths,
         "components": {
             "schemas": schemas,
             "responses": {"Failure": {"description": "The request was refused or failed.", "content": failure}},

@@ -22,20 +22,20 @@ pub const REMEMBERED_MAX: usize = 512;
 /// The state of the rate limits, per peer and per kind.
 #[derive(Clone, Debug, Default)]
 pub struct RefusalLimit {
-    peers: BTreeMap<(&'static str, String), Recorded>,
-    kinds: BTreeMap<&'static str, Recorded>,
+    peers: BTreeMap<(&'static str, String), Bucket>,
+    kinds: BTreeMap<&'static str, Bucket>,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Recorded {
+struct Bucket {
     allowance: Allowance,
-    left_out: u64,
-    last: Time,
+    suppressed: u64,
+    last_refused: Time,
 }
 
-impl Recorded {
+impl Bucket {
     fn new(quota: Quota, now: Time) -> Self {
-        Self { allowance: Allowance::full(quota, now), left_out: 0, last: now }
+        Self { allowance: Allowance::full(quota, now), suppressed: 0, last_refused: now }
     }
 }
 
@@ -45,17 +45,17 @@ impl RefusalLimit {
     pub fn admit(&mut self, kind: &'static str, peer: &str, now: Time) -> Option<u64> {
         let key = (kind, peer.to_owned());
         if !self.peers.contains_key(&key) && self.peers.len() >= REMEMBERED_MAX {
-            let oldest = self.peers.iter().min_by_key(|(_, recorded)| recorded.last).map(|(key, _)| key.clone());
+            let oldest = self.peers.iter().min_by_key(|(_, bucket)| bucket.last_refused).map(|(key, _)| key.clone());
             oldest.and_then(|oldest| self.peers.remove(&oldest));
         }
-        let of_peer = self.peers.entry(key).or_insert_with(|| Recorded::new(OF_PEER, now));
-        let of_kind = self.kinds.entry(kind).or_insert_with(|| Recorded::new(OF_KIND, now));
-        of_peer.last = now;
+        let peer_bucket = self.peers.entry(key).or_insert_with(|| Bucket::new(OF_PEER, now));
+        let kind_bucket = self.kinds.entry(kind).or_insert_with(|| Bucket::new(OF_KIND, now));
+        peer_bucket.last_refused = now;
         // Check the peer's limit first, so that a peer over its limit does not consume the shared quota.
-        if of_peer.allowance.take(OF_PEER, now) && of_kind.allowance.take(OF_KIND, now) {
-            return Some(std::mem::take(&mut of_kind.left_out));
+        if peer_bucket.allowance.take(OF_PEER, now) && kind_bucket.allowance.take(OF_KIND, now) {
+            return Some(std::mem::take(&mut kind_bucket.suppressed));
         }
-        of_kind.left_out += 1;
+        kind_bucket.suppressed += 1;
         None
     }
 }
@@ -103,7 +103,7 @@ mod tests {
                 if let Some(left_out) = limit.admit("verb_refused", &format!("p{peer}"), Time(Duration::from_millis(now))) {
                     (told, counted) = (told + 1, counted + left_out);
                 }
-                prop_assert_eq!(told + counted + limit.kinds["verb_refused"].left_out, number);
+                prop_assert_eq!(told + counted + limit.kinds["verb_refused"].suppressed, number);
                 prop_assert!(told <= 10 + now / 10_000, "{} told within {} ms", told, now);
             }
         }

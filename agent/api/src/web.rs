@@ -19,27 +19,27 @@ use tokio::net::TcpListener;
 
 use crate::client::Client;
 use crate::codes;
-use crate::server::answer::Refused;
+use crate::server::answer::ErrorResponse;
 
-const SCRIPT: &str = "text/javascript; charset=utf-8";
+const JAVASCRIPT_TYPE: &str = "text/javascript; charset=utf-8";
 /// The path, content type and content of each static file. The Cockpit package uses the same files.
-const FILES: [(&str, &str, &str); 14] = [
+const STATIC_FILES: [(&str, &str, &str); 14] = [
     ("/", "text/html; charset=utf-8", include_str!("../page/index.html")),
     ("/page.css", "text/css", include_str!("../page/page.css")),
-    ("/page.js", SCRIPT, include_str!("../page/page.js")),
-    ("/agent.js", SCRIPT, include_str!("../page/agent.js")),
-    ("/elements.js", SCRIPT, include_str!("../page/elements.js")),
-    ("/failover.js", SCRIPT, include_str!("../page/failover.js")),
-    ("/overview.js", SCRIPT, include_str!("../page/overview.js")),
-    ("/charts.js", SCRIPT, include_str!("../page/charts.js")),
-    ("/dialog.js", SCRIPT, include_str!("../page/dialog.js")),
-    ("/site.js", SCRIPT, include_str!("../page/site.js")),
-    ("/vm.js", SCRIPT, include_str!("../page/vm.js")),
-    ("/trail.js", SCRIPT, include_str!("../page/trail.js")),
-    ("/settings.js", SCRIPT, include_str!("../page/settings.js")),
-    ("/base1/cockpit.js", SCRIPT, ""),
+    ("/page.js", JAVASCRIPT_TYPE, include_str!("../page/page.js")),
+    ("/agent.js", JAVASCRIPT_TYPE, include_str!("../page/agent.js")),
+    ("/elements.js", JAVASCRIPT_TYPE, include_str!("../page/elements.js")),
+    ("/failover.js", JAVASCRIPT_TYPE, include_str!("../page/failover.js")),
+    ("/overview.js", JAVASCRIPT_TYPE, include_str!("../page/overview.js")),
+    ("/charts.js", JAVASCRIPT_TYPE, include_str!("../page/charts.js")),
+    ("/dialog.js", JAVASCRIPT_TYPE, include_str!("../page/dialog.js")),
+    ("/site.js", JAVASCRIPT_TYPE, include_str!("../page/site.js")),
+    ("/vm.js", JAVASCRIPT_TYPE, include_str!("../page/vm.js")),
+    ("/trail.js", JAVASCRIPT_TYPE, include_str!("../page/trail.js")),
+    ("/settings.js", JAVASCRIPT_TYPE, include_str!("../page/settings.js")),
+    ("/base1/cockpit.js", JAVASCRIPT_TYPE, ""),
 ];
-const POLICY: &str = "default-src 'self'; img-src data:; frame-ancestors 'none'";
+const SECURITY_POLICY: &str = "default-src 'self'; img-src data:; frame-ancestors 'none'";
 
 /// The web interface of one agent, bound to a port and ready to serve.
 #[derive(Debug)]
@@ -55,14 +55,14 @@ pub struct Page {
 impl Page {
     /// Listens on `port` of the loopback interface, or on a free port if `port` is 0.
     pub async fn open(agent: Client, port: u16) -> Result<Self, Refusal> {
-        let failed = |error| {
+        let listen_error = |error| {
             Refusal::new(Class::Failed, codes::PORT_IN_USE, format!("cannot listen on 127.0.0.1:{port}: {error}"))
                 .field("port")
                 .remedy("run `landfall web --port 0` to use a free port")
         };
-        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await.map_err(failed)?;
-        let (port, token) = (listener.local_addr().map_err(failed)?.port(), uuid::Uuid::new_v4());
-        let router = Router::new().fallback(answer).with_state(Arc::new((agent, token.as_u128())));
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await.map_err(listen_error)?;
+        let (port, token) = (listener.local_addr().map_err(listen_error)?.port(), uuid::Uuid::new_v4());
+        let router = Router::new().fallback(handle_request).with_state(Arc::new((agent, token.as_u128())));
         Ok(Self { address: format!("http://127.0.0.1:{port}/#token={}", token.simple()), port, listener, router })
     }
 
@@ -72,38 +72,38 @@ impl Page {
     }
 }
 
-async fn answer(
+async fn handle_request(
     State(state): State<Arc<(Client, u128)>>,
     method: Method,
     uri: Uri,
     headers: HeaderMap,
     body: Bytes,
-) -> Result<Response, Refused> {
+) -> Result<Response, ErrorResponse> {
     let (agent, token) = &*state;
-    let given = |name| headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
-    let denied = |why: &str| {
+    let header_value = |name| headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
+    let forbidden_error = |why: &str| {
         let refusal = Refusal::new(Class::Refused, codes::NO_TOKEN, why)
             .remedy("open the full URL that `landfall web` printed, including the token");
-        Refused::under(StatusCode::FORBIDDEN, refusal)
+        ErrorResponse::with_status(StatusCode::FORBIDDEN, refusal)
     };
     // Reject other host names, so that a foreign website cannot gain access through DNS rebinding.
-    let host = given(header::HOST).trim_end_matches(|digit: char| digit.is_ascii_digit());
+    let host = header_value(header::HOST).trim_end_matches(|digit: char| digit.is_ascii_digit());
     if !["127.0.0.1:", "localhost:", "[::1]:"].contains(&host) {
-        return Err(denied("the page is served only as localhost or 127.0.0.1"));
+        return Err(forbidden_error("the page is served only as localhost or 127.0.0.1"));
     }
-    if let Some((_, kind, text)) = FILES.into_iter().find(|(path, ..)| *path == uri.path()) {
+    if let Some((_, kind, text)) = STATIC_FILES.into_iter().find(|(path, ..)| *path == uri.path()) {
         let headers = [
             (header::CONTENT_TYPE, kind),
-            (header::CONTENT_SECURITY_POLICY, POLICY),
+            (header::CONTENT_SECURITY_POLICY, SECURITY_POLICY),
             (header::CACHE_CONTROL, "no-store"),
         ];
         return Ok((headers, text).into_response());
     }
     // Compare the token as a single integer, so that timing does not reveal a partial match.
-    if given(header::AUTHORIZATION).strip_prefix("Bearer ").and_then(|hex| u128::from_str_radix(hex, 16).ok())
+    if header_value(header::AUTHORIZATION).strip_prefix("Bearer ").and_then(|hex| u128::from_str_radix(hex, 16).ok())
         != Some(*token)
     {
-        return Err(denied("the page's token is missing or no longer valid"));
+        return Err(forbidden_error("the page's token is missing or no longer valid"));
     }
     let (response, connection) =
         agent.open(method, uri.path_and_query().map_or("/", |path| path.as_str()), body).await?;

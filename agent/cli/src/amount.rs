@@ -11,14 +11,14 @@ use landfall_proto::{Class, Refusal};
 use crate::codes;
 
 /// Parses a duration, such as 30s, 15 min, 1h30m or 7d.
-pub(super) fn duration(text: &str) -> Result<Duration, Refusal> {
+pub(super) fn parse_duration(text: &str) -> Result<Duration, Refusal> {
     landfall_api::duration::parse(text)
         .ok_or_else(|| Refusal::invalid("duration", text, "give a number with a unit: 30s, 15m, 1h30m or 7d"))
 }
 
 /// Parses the value of `--timeout`, which must be between one second and seven days.
-pub(super) fn timeout(text: &str) -> Result<WaitSeconds, Refusal> {
-    WaitSeconds::try_from(duration(text)?.as_secs())
+pub(super) fn parse_timeout(text: &str) -> Result<WaitSeconds, Refusal> {
+    WaitSeconds::try_from(parse_duration(text)?.as_secs())
         .map_err(|_| Refusal::invalid("timeout", text, "use a duration from 1s to 7d"))
 }
 
@@ -27,34 +27,34 @@ pub(super) const HOUR: u64 = 3600;
 
 /// `--wait` and `--timeout`, with the default timeout in seconds.
 #[derive(Clone, Copy, Debug, Args)]
-pub(super) struct Waiting<const DEFAULT: u64> {
+pub(super) struct WaitArgs<const DEFAULT: u64> {
     /// Wait for the operation to finish. Default: return as soon as it starts.
     #[arg(long)]
     wait: bool,
-    #[arg(long, value_name = "DURATION", value_parser = timeout)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_timeout)]
     #[arg(help = format!("Like --wait, with this time limit (s, m, h, d). Default: {}", whole_units(DEFAULT)))]
     timeout: Option<WaitSeconds>,
 }
 
-impl<const DEFAULT: u64> Waiting<DEFAULT> {
+impl<const DEFAULT: u64> WaitArgs<DEFAULT> {
     /// Returns how long to wait, or `None` if neither option was given.
     pub(super) fn limit(self) -> Option<WaitSeconds> {
-        self.or(DEFAULT)
+        self.limit_or(DEFAULT)
     }
 
     /// Returns how long to wait for a transfer, which can take days. On a terminal, the default is the maximum, because
     /// the user sees the progress and can press Ctrl-C.
-    pub(super) fn for_transfer(self, is_terminal: bool) -> Option<WaitSeconds> {
-        self.or(if is_terminal { WaitSeconds::MAX } else { DEFAULT })
+    pub(super) fn transfer_limit(self, is_terminal: bool) -> Option<WaitSeconds> {
+        self.limit_or(if is_terminal { WaitSeconds::MAX } else { DEFAULT })
     }
 
     /// Returns how long to wait, with `default_seconds` as the timeout of a plain `--wait`.
-    pub(super) fn or(self, default_seconds: u64) -> Option<WaitSeconds> {
+    pub(super) fn limit_or(self, default_seconds: u64) -> Option<WaitSeconds> {
         self.timeout.or_else(|| WaitSeconds::try_from(default_seconds).ok().filter(|_| self.wait))
     }
 }
 
-/// Formats seconds in the largest unit that divides them, as [`duration`] accepts: 30s, 5m, 1h.
+/// Formats seconds in the largest unit that divides them, as [`parse_duration`] accepts: 30s, 5m, 1h.
 pub(super) fn whole_units(count: u64) -> String {
     match (count % HOUR, count % MINUTE) {
         (0, _) => format!("{}h", count / HOUR),
@@ -64,14 +64,14 @@ pub(super) fn whole_units(count: u64) -> String {
 }
 
 /// Makes a path absolute for use in a request, because the agent has a different working directory.
-pub(super) fn folder(dir: &Path) -> Result<PathBuf, Refusal> {
+pub(super) fn absolute_dir(dir: &Path) -> Result<PathBuf, Refusal> {
     std::path::absolute(dir).map_err(|error| {
         Refusal::new(Class::Usage, codes::INVALID_VALUE, format!("{}: {error}", dir.display())).field("dir")
     })
 }
 
 /// Returns the `?wait_seconds=` query string for a request that has no body.
-pub(super) fn query(wait: Option<WaitSeconds>) -> String {
+pub(super) fn wait_query(wait: Option<WaitSeconds>) -> String {
     wait.map_or(String::new(), |wait| format!("?wait_seconds={}", u64::from(wait)))
 }
 
@@ -99,7 +99,7 @@ pub(super) fn seconds(count: u64) -> String {
 }
 
 /// Formats the average rate of `count` bytes over `millis` in bits per second, like bandwidth limits.
-pub(super) fn rate(count: u64, millis: u64) -> Option<String> {
+pub(super) fn format_rate(count: u64, millis: u64) -> Option<String> {
     Some(match count.saturating_mul(8).checked_div(millis)? {
         0 if count > 0 => "below 1 kbit/s".to_owned(),
         kbit @ 0..1000 => format!("{kbit} kbit/s"),
@@ -108,12 +108,15 @@ pub(super) fn rate(count: u64, millis: u64) -> Option<String> {
 }
 
 /// Formats a progress line for a copy, with its rate and the estimated time left.
-pub(super) fn progress(what: &str, CopyProgress { done_bytes, total_bytes, bytes_per_second }: CopyProgress) -> String {
+pub(super) fn format_progress(
+    label: &str,
+    CopyProgress { done_bytes, total_bytes, bytes_per_second }: CopyProgress,
+) -> String {
     // The rate of the first second is too low for an estimate.
     let left = total_bytes.saturating_sub(done_bytes).checked_div(bytes_per_second);
     let left = left.filter(|_| done_bytes > bytes_per_second);
     let left = left.map(|left| format!(", about {} left", seconds(left))).unwrap_or_default();
-    format!("{what}: {} of {}, {}/s{left}", bytes(done_bytes), bytes(total_bytes), bytes(bytes_per_second))
+    format!("{label}: {} of {}, {}/s{left}", bytes(done_bytes), bytes(total_bytes), bytes(bytes_per_second))
 }
 
 #[cfg(test)]
@@ -123,13 +126,13 @@ mod tests {
     #[test]
     fn a_duration_is_a_number_with_a_unit() {
         for (text, seconds) in [("30s", 30), ("15m", 900), ("5min", 300), ("12h", 43200), ("7d", 604_800), ("0s", 0)] {
-            assert_eq!(duration(text).unwrap(), Duration::from_secs(seconds), "{text}");
+            assert_eq!(parse_duration(text).unwrap(), Duration::from_secs(seconds), "{text}");
         }
         for bad in ["", "30", "s", "-5s", "+5s", "99999999999999999999s", "9999999999999999d", "5µ"] {
-            let refusal = duration(bad).unwrap_err();
+            let refusal = parse_duration(bad).unwrap_err();
             assert!(refusal.remedy.unwrap().contains("15m"), "{bad}");
         }
-        assert!(timeout("0s").is_err() && timeout("8d").is_err());
+        assert!(parse_timeout("0s").is_err() && parse_timeout("8d").is_err());
     }
 
     #[test]

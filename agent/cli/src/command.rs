@@ -47,7 +47,7 @@ pub(super) struct Cli {
 
 /// The configuration file of one host.
 #[derive(Debug, Args)]
-pub(super) struct NodeFile {
+pub(super) struct ConfigFileArg {
     /// Path to the host's configuration file (TOML). Example: --config /etc/landfall/r1.toml
     #[arg(long, value_name = "FILE", default_value = noun::config_new::DEFAULT_FILE)]
     pub(super) config: PathBuf,
@@ -87,13 +87,13 @@ pub(super) enum Command {
     /// Run the Landfall daemon. Also starts the host's VM service if it is not running.
     Agent {
         #[command(flatten)]
-        file: NodeFile,
+        file: ConfigFileArg,
         /// Do not start the VM service (use when systemd manages it). Default: off.
         #[arg(long)]
         no_vm_service: bool,
     },
     /// Run only the VM service, which starts VMs and reads their disks.
-    VmService(NodeFile),
+    VmService(ConfigFileArg),
     /// Create or check a host's configuration file.
     Config {
         #[command(subcommand)]
@@ -182,7 +182,7 @@ pub(super) enum Command {
 }
 
 /// Converts a clap parse error into a usage error.
-pub(super) fn usage(error: &clap::Error) -> Refusal {
+pub(super) fn usage_error(error: &clap::Error) -> Refusal {
     let text = error.render().to_string();
     // Keep the first paragraph, which states the problem, and drop the usage text after it.
     let message = text.trim_start_matches("error: ").split("\n\n").next().unwrap_or_default();

@@ -50,7 +50,7 @@ impl fmt::Debug for Console {
 }
 
 /// The maximum length in bytes of a line from standard input. Far more than the longest token needs.
-const SECRET_MAX: u64 = 16 * 1024;
+const INPUT_LINE_MAX: u64 = 16 * 1024;
 
 impl Console {
     /// Creates a console on the standard streams of this process.
@@ -59,7 +59,7 @@ impl Console {
         let terminals = (stdout.is_terminal(), stderr.is_terminal());
         let interactive = io::stdin().is_terminal() && terminals == (true, true);
         let stdin = Box::new(BufReader::new(io::stdin()));
-        let style = if terminals.0 { Style::of_terminal() } else { Style::default() };
+        let style = if terminals.0 { Style::for_terminal() } else { Style::default() };
         Self { interactive, style, ..Self::new(stdin, Box::new(stdout), Box::new(stderr), terminals) }
     }
 
@@ -100,7 +100,7 @@ impl Console {
     }
 
     /// Writes to standard output and flushes it.
-    pub(super) fn data(&mut self, bytes: &[u8]) -> io::Result<()> {
+    pub(super) fn write_data(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.stdout.write_all(bytes)?;
         self.stdout.flush()
     }
@@ -122,13 +122,13 @@ impl Console {
         if self.stderr_is_terminal {
             // Truncate to the terminal width, because a wrapped line cannot be overwritten.
             let text: String =
-                printable(text).chars().take(self.style.width.map_or(usize::MAX, |all| all - 1)).collect();
+                printable(text).chars().take(self.style.width.map_or(usize::MAX, |width| width - 1)).collect();
             self.message(&format!("\r\x1b[K{text}"));
         }
     }
 
     /// Returns true if the user can be prompted: all streams are terminals, and JSON was not requested.
-    pub(super) fn can_ask(&self) -> bool {
+    pub(super) fn can_prompt(&self) -> bool {
         self.interactive && self.failure_format == FailureFormat::Plain
     }
 
@@ -136,7 +136,7 @@ impl Console {
     pub(super) fn prompt(&mut self, question: &str) -> String {
         self.message(&format!("{question} "));
         let mut line = String::new();
-        _ = (&mut self.stdin).take(SECRET_MAX).read_line(&mut line);
+        _ = (&mut self.stdin).take(INPUT_LINE_MAX).read_line(&mut line);
         line.trim().to_owned()
     }
 
@@ -150,7 +150,7 @@ impl Console {
     }
 
     /// Prints an error and its remedy to standard error.
-    pub(super) fn failure(&mut self, refusal: &Refusal) {
+    pub(super) fn print_error(&mut self, refusal: &Refusal) {
         let text = match self.failure_format {
             FailureFormat::Json => serde_json::to_string(&Failure::from(refusal.clone())).unwrap_or_default() + "\n",
             FailureFormat::Plain => {
@@ -163,12 +163,12 @@ impl Console {
     }
 
     /// Returns `argument`, or the first line of standard input if `argument` is `-`.
-    pub(super) fn secret(&mut self, argument: String) -> Result<String, Refusal> {
+    pub(super) fn read_secret(&mut self, argument: String) -> Result<String, Refusal> {
         if argument != "-" {
             return Ok(argument);
         }
         let mut line = String::new();
-        let read = (&mut self.stdin).take(SECRET_MAX).read_line(&mut line);
+        let read = (&mut self.stdin).take(INPUT_LINE_MAX).read_line(&mut line);
         read.map_err(|error| {
             Refusal::new(Class::Failed, codes::NO_INPUT, format!("cannot read standard input: {error}"))
         })?;

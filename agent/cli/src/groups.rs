@@ -15,20 +15,22 @@ const GROUPS: [(&str, &[&str]); 5] = [
 ];
 
 /// Formats the name of `command` and the first sentence of its help.
-fn line(command: &Command) -> String {
+fn help_line(command: &Command) -> String {
     let about = command.get_about().map(ToString::to_string).unwrap_or_default();
     format!("  {:<15}{}\n", command.get_name(), about.split(". ").next().unwrap_or_default())
 }
 
 /// Sets a help template on `program` that lists its commands by group.
-pub(crate) fn grouped(program: Command) -> Command {
+pub(crate) fn with_grouped_help(program: Command) -> Command {
     let mut listed = String::new();
     for (heading, names) in GROUPS {
         listed += &format!("\n{heading}:\n");
-        listed.extend(names.iter().filter_map(|name| program.find_subcommand(name)).map(line));
+        listed.extend(names.iter().filter_map(|name| program.find_subcommand(name)).map(help_line));
     }
     let has_group = |command: &Command| GROUPS.iter().any(|(_, names)| names.contains(&command.get_name()));
-    listed.extend(program.get_subcommands().filter(|command| !command.is_hide_set() && !has_group(command)).map(line));
+    listed.extend(
+        program.get_subcommands().filter(|command| !command.is_hide_set() && !has_group(command)).map(help_line),
+    );
     program.help_template(format!(
         "{{about-with-newline}}\n{{usage-heading}} {{usage}}\n{listed}\nOptions:\n{{options}}{{after-help}}"
     ))
@@ -43,7 +45,7 @@ mod tests {
     #[test]
     fn the_help_begins_with_status_and_lists_each_command_once() {
         let program = crate::command::Cli::command();
-        let help = grouped(program.clone()).render_help().to_string();
+        let help = with_grouped_help(program.clone()).render_help().to_string();
         assert!(help.contains("Every day:\n  status "), "{help}");
         for command in program.get_subcommands() {
             let count = help.matches(&format!("\n  {:<15}", command.get_name())).count();

@@ -36,12 +36,12 @@ use console::FailureFormat;
 pub use hooks::{Demo, Hooks};
 use landfall_api::client::Client;
 use landfall_proto::{Class, Refusal};
-use session::{Ended, Session};
+use session::{EarlyExit, Session};
 
 /// Builds the clap command, including the list of settings in the help of `settings set`.
 pub fn command(hooks: &dyn Hooks) -> clap::Command {
     let settings = hooks.settings_help();
-    groups::grouped(Cli::command()).mut_subcommand("settings", |noun| {
+    groups::with_grouped_help(Cli::command()).mut_subcommand("settings", |noun| {
         noun.mut_subcommand("set", |verb| verb.after_help(settings.trim_end().to_owned()))
     })
 }
@@ -50,47 +50,51 @@ pub fn command(hooks: &dyn Hooks) -> clap::Command {
 pub fn run(arguments: impl IntoIterator<Item = OsString>, console: &mut Console, hooks: &dyn Hooks) -> u8 {
     let arguments: Vec<OsString> = arguments.into_iter().collect();
     // Choose the format before parsing, because it also applies to parse errors.
-    console.choose_failure_format(asks_for_json(&arguments));
+    console.choose_failure_format(requests_json(&arguments));
     let parsed = command(hooks).try_get_matches_from(&arguments).and_then(|matches| Cli::from_arg_matches(&matches));
     let outcome = match parsed {
         Ok(cli) => dispatch(cli, console, hooks),
         // The output of `--help` and `--version` goes to standard output.
-        Err(text) if !text.use_stderr() => console.data(text.render().to_string().as_bytes()).map_err(Ended::from),
-        Err(error) if is_check(&arguments) => noun::check::unknown(console, &command::usage(&error)),
+        Err(text) if !text.use_stderr() => {
+            console.write_data(text.render().to_string().as_bytes()).map_err(EarlyExit::from)
+        }
+        Err(error) if is_check(&arguments) => noun::check::report_unknown(console, &command::usage_error(&error)),
         Err(error) if console.failure_format == FailureFormat::Plain => {
             console.message(&error.render().to_string());
             return Class::Usage.exit_code();
         }
-        Err(error) => Err(command::usage(&error).into()),
+        Err(error) => Err(command::usage_error(&error).into()),
     };
-    finish(console, outcome)
+    report_outcome(console, outcome)
 }
 
 /// Like [`run`], but uses the caller's runtime and `client`. Supports only commands that are sent to an agent.
 pub async fn run_with(client: Client, arguments: Vec<OsString>, console: &mut Console) -> u8 {
-    console.choose_failure_format(asks_for_json(&arguments));
+    console.choose_failure_format(requests_json(&arguments));
     let outcome = match Cli::try_parse_from(arguments) {
-        Ok(Cli { output, command, .. }) => Box::pin(ask(command, Session::new(client, output, console))).await,
-        Err(error) => Err(command::usage(&error).into()),
+        Ok(Cli { output, command, .. }) => {
+            Box::pin(run_agent_command(command, Session::new(client, output, console))).await
+        }
+        Err(error) => Err(command::usage_error(&error).into()),
     };
-    finish(console, outcome)
+    report_outcome(console, outcome)
 }
 
-fn finish(console: &mut Console, outcome: Result<(), Ended>) -> u8 {
+fn report_outcome(console: &mut Console, outcome: Result<(), EarlyExit>) -> u8 {
     match outcome {
         // A closed pipe, as with `| head`, is not an error.
-        Ok(()) | Err(Ended::OutputClosed) => 0,
-        Err(Ended::Exit(code)) => code,
-        Err(Ended::Failed(faults)) => {
-            for fault in &faults {
-                console.failure(fault);
+        Ok(()) | Err(EarlyExit::OutputClosed) => 0,
+        Err(EarlyExit::Exit(code)) => code,
+        Err(EarlyExit::Failed(errors)) => {
+            for error in &errors {
+                console.print_error(error);
             }
-            faults.first().map_or(Class::Failed, |first| first.class).exit_code()
+            errors.first().map_or(Class::Failed, |first| first.class).exit_code()
         }
     }
 }
 
-fn dispatch(cli: Cli, console: &mut Console, hooks: &dyn Hooks) -> Result<(), Ended> {
+fn dispatch(cli: Cli, console: &mut Console, hooks: &dyn Hooks) -> Result<(), EarlyExit> {
     let Cli { socket, output, wide, command } = cli;
     console.style.width.take_if(|_| wide);
     match command {
@@ -104,21 +108,21 @@ fn dispatch(cli: Cli, console: &mut Console, hooks: &dyn Hooks) -> Result<(), En
             let mut script = Vec::new();
             clap_complete::generate(shell, &mut self::command(hooks), "landfall", &mut script);
             script.extend(noun::names::script(shell).bytes());
-            Ok(console.data(&script)?)
+            Ok(console.write_data(&script)?)
         }
         Command::Manual { folder } => Ok(clap_mangen::generate_to(self::command(hooks), folder)?),
-        asked => {
+        other => {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
             let runtime = runtime.map_err(|error| {
                 Refusal::new(Class::Failed, codes::NO_RUNTIME, format!("the async runtime cannot start: {error}"))
             })?;
-            runtime.block_on(ask(asked, Session::new(Client::new(socket), output, console)))
+            runtime.block_on(run_agent_command(other, Session::new(Client::new(socket), output, console)))
         }
     }
 }
 
 /// Runs a command that needs an agent. Does nothing for commands that run in this process.
-async fn ask(command: Command, mut session: Session<'_>) -> Result<(), Ended> {
+async fn run_agent_command(command: Command, mut session: Session<'_>) -> Result<(), EarlyExit> {
     let session = &mut session;
     match command {
         Command::Cluster { verb } => noun::cluster::run(verb, session).await,
@@ -134,13 +138,13 @@ async fn ask(command: Command, mut session: Session<'_>) -> Result<(), Ended> {
         Command::Storage { verb } => noun::storage::run(verb, session).await,
         Command::Event { verb } => noun::event::run(verb, session).await,
         Command::Failover { verb } => noun::failover::run(verb, session).await,
-        Command::Doctor(asked) => noun::doctor::run(asked, session).await,
+        Command::Doctor(other) => noun::doctor::run(other, session).await,
         Command::Network { verb } => noun::network::run(verb, session).await,
         Command::Status => noun::status::run(session).await,
-        Command::Web { port } => noun::status::web(port, session).await,
-        Command::Metrics => noun::check::metrics(session).await,
-        Command::Check(asked) => noun::check::run(&asked, session).await,
-        Command::Notify(asked) => noun::notify::run(&asked, session).await,
+        Command::Web { port } => noun::status::serve_web(port, session).await,
+        Command::Metrics => noun::check::print_metrics(session).await,
+        Command::Check(other) => noun::check::run(&other, session).await,
+        Command::Notify(other) => noun::notify::run(&other, session).await,
         Command::Names { words } => noun::names::run(Cli::command(), &words, session).await,
         Command::Agent { .. }
         | Command::Manual { .. }
@@ -159,10 +163,10 @@ fn is_check(arguments: &[OsString]) -> bool {
 }
 
 /// Returns true if the arguments contain `-o json` in any spelling.
-fn asks_for_json(arguments: &[OsString]) -> bool {
-    let spelled = |argument: &OsString| matches!(argument.to_str(), Some("-ojson" | "-o=json" | "--output=json"));
-    let apart = |pair: &[OsString]| matches!(pair[0].to_str(), Some("-o" | "--output")) && pair[1] == "json";
-    arguments.iter().any(spelled) || arguments.windows(2).any(apart)
+fn requests_json(arguments: &[OsString]) -> bool {
+    let is_joined = |argument: &OsString| matches!(argument.to_str(), Some("-ojson" | "-o=json" | "--output=json"));
+    let is_split = |pair: &[OsString]| matches!(pair[0].to_str(), Some("-o" | "--output")) && pair[1] == "json";
+    arguments.iter().any(is_joined) || arguments.windows(2).any(is_split)
 }
 
 #[cfg(test)]

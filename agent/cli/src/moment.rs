@@ -6,40 +6,40 @@ use landfall_api::shapes::Utc;
 use landfall_proto::Refusal;
 use landfall_proto::id::UnixMillis;
 
-use crate::amount::duration;
+use crate::amount::parse_duration;
 use crate::pasted_time;
 
 /// Parses a time, reading a bare duration or time of day as being in the future.
-pub(super) fn coming(text: &str) -> Result<Utc, Refusal> {
+pub(super) fn parse_future(text: &str) -> Result<Utc, Refusal> {
     let remedy = "use a time of day (22:00), a date and time (2026-11-22 22:00), or a duration from now (+8h)";
     let now = Zoned::now();
-    read(&usual_form(text, &now, 1), &now, 1).ok_or_else(|| Refusal::invalid("start", text, remedy))
+    parse_time(&normalize(text, &now, 1), &now, 1).ok_or_else(|| Refusal::invalid("start", text, remedy))
 }
 
 /// Parses a time, reading a bare duration or time of day as being in the past.
-pub(super) fn past(text: &str) -> Result<Utc, Refusal> {
-    past_from(text, &Zoned::now())
+pub(super) fn parse_past(text: &str) -> Result<Utc, Refusal> {
+    parse_past_at(text, &Zoned::now())
 }
 
-fn past_from(text: &str, now: &Zoned) -> Result<Utc, Refusal> {
+fn parse_past_at(text: &str, now: &Zoned) -> Result<Utc, Refusal> {
     let remedy = "use a time of day (22:00), a date with an optional time (2026-11-22 22:00), or an age (3d); for a time \
          zone other than this host's, add UTC or an offset (+01:00)";
-    let usual = usual_form(text, now, -1);
-    refuse_ambiguous(&usual, now)?;
-    read(&usual, now, -1).ok_or_else(|| Refusal::invalid("before", text, remedy))
+    let normalized = normalize(text, now, -1);
+    check_unambiguous(&normalized, now)?;
+    parse_time(&normalized, now, -1).ok_or_else(|| Refusal::invalid("before", text, remedy))
 }
 
-/// Rewrites `text` into a format that [`read`] accepts. Returns it unchanged if that is unnecessary or impossible.
-fn usual_form(text: &str, now: &Zoned, way: i16) -> String {
-    let pasted = || pasted_time::rewritten(text, now.date(), way);
-    read(text, now, way.into()).is_none().then(pasted).flatten().unwrap_or_else(|| text.to_owned())
+/// Rewrites `text` into a format that [`parse_time`] accepts. Returns it unchanged if that is unnecessary or impossible.
+fn normalize(text: &str, now: &Zoned, direction: i16) -> String {
+    let pasted = || pasted_time::normalize(text, now.date(), direction);
+    parse_time(text, now, direction.into()).is_none().then(pasted).flatten().unwrap_or_else(|| text.to_owned())
 }
 
 /// Fails for a past local time that a daylight saving change repeated or skipped. A guess could be an hour off.
-fn refuse_ambiguous(text: &str, now: &Zoned) -> Result<(), Refusal> {
-    let Some(local) = local(text.trim(), now, -1) else { return Ok(()) };
-    let both = now.time_zone().to_ambiguous_zoned(local);
-    match (both.clone().earlier(), both.later()) {
+fn check_unambiguous(text: &str, now: &Zoned) -> Result<(), Refusal> {
+    let Some(local) = parse_local(text.trim(), now, -1) else { return Ok(()) };
+    let ambiguous = now.time_zone().to_ambiguous_zoned(local);
+    match (ambiguous.clone().earlier(), ambiguous.later()) {
         (Ok(earlier), Ok(later)) if earlier != later && later <= *now => {
             let [earlier, later] = [earlier, later].map(|time| time.strftime("%FT%T%:z").to_string());
             Err(Refusal::invalid(
@@ -53,35 +53,39 @@ fn refuse_ambiguous(text: &str, now: &Zoned) -> Result<(), Refusal> {
 }
 
 /// Parses `text` as a local date and time. Returns `None` if `text` has a UTC offset.
-fn local(text: &str, now: &Zoned, way: i64) -> Option<DateTime> {
+fn parse_local(text: &str, now: &Zoned, direction: i64) -> Option<DateTime> {
     let iso = Some(as_iso(text)).filter(|iso| iso.parse::<Timestamp>().is_err())?;
     iso.parse().ok().or_else(|| {
         // Reject a time of day with an offset, because jiff would silently ignore the offset.
         let (hour, rest) = text.split_once(':').filter(|_| !text.contains(['+', '-']))?;
         let today = now.date().to_datetime(format!("{hour:0>2}:{rest}").parse::<Time>().ok()?);
-        let is_that_way = (today.to_zoned(now.time_zone().clone()).ok()? > *now) == (way > 0);
-        if is_that_way { Some(today) } else { today.checked_add(way.days()).ok() }
+        let is_today = (today.to_zoned(now.time_zone().clone()).ok()? > *now) == (direction > 0);
+        if is_today { Some(today) } else { today.checked_add(direction.days()).ok() }
     })
 }
 
 /// Parses a time. `direction` is 1 if a bare duration or time of day is after `now`, and -1 if before.
-fn read(text: &str, now: &Zoned, way: i64) -> Option<Utc> {
-    let (text, sign) = (text.trim(), if way > 0 { '+' } else { '-' });
+fn parse_time(text: &str, now: &Zoned, direction: i64) -> Option<Utc> {
+    let (text, sign) = (text.trim(), if direction > 0 { '+' } else { '-' });
     let relative = || {
-        let seconds = duration(text.trim_start_matches(sign).trim_end_matches(" ago")).ok()?.as_secs();
+        let seconds = parse_duration(text.trim_start_matches(sign).trim_end_matches(" ago")).ok()?.as_secs();
         now.timestamp()
-            .checked_add(i64::try_from(seconds).ok().map(|seconds| jiff::SignedDuration::from_secs(seconds * way))?)
+            .checked_add(
+                i64::try_from(seconds).ok().map(|seconds| jiff::SignedDuration::from_secs(seconds * direction))?,
+            )
             .ok()
     };
-    let on_the_wall = || Some(local(text, now, way)?.to_zoned(now.time_zone().clone()).ok()?.timestamp());
+    let local_time = || Some(parse_local(text, now, direction)?.to_zoned(now.time_zone().clone()).ok()?.timestamp());
     // The format that Landfall prints on a terminal: 2026-10-25 02:30:00 CEST.
-    let printed = || {
+    let with_zone_name = || {
         let (time, zone) = text.rsplit_once(' ')?;
-        let both = now.time_zone().to_ambiguous_zoned(local(time, now, way)?);
-        let mut readings = [both.clone().earlier(), both.later()].into_iter().flatten();
-        readings.find(|one| one.strftime("%Z").to_string().eq_ignore_ascii_case(zone)).map(|one| one.timestamp())
+        let ambiguous = now.time_zone().to_ambiguous_zoned(parse_local(time, now, direction)?);
+        let mut candidates = [ambiguous.clone().earlier(), ambiguous.later()].into_iter().flatten();
+        candidates
+            .find(|zoned| zoned.strftime("%Z").to_string().eq_ignore_ascii_case(zone))
+            .map(|zoned| zoned.timestamp())
     };
-    let time = as_iso(text).parse::<Timestamp>().ok().or_else(relative).or_else(on_the_wall).or_else(printed)?;
+    let time = as_iso(text).parse::<Timestamp>().ok().or_else(relative).or_else(local_time).or_else(with_zone_name)?;
     u64::try_from(time.as_millisecond()).ok().map(|millis| Utc(UnixMillis(millis)))
 }
 
@@ -115,7 +119,7 @@ mod tests {
     fn a_time_at_which_the_clocks_were_changed_is_refused_with_both_readings() {
         let zone = jiff::tz::TimeZone::posix("CET-1CEST,M3.5.0,M10.5.0/3").unwrap();
         let refused = |text, now: &str| {
-            refuse_ambiguous(text, &now.parse::<Timestamp>().unwrap().to_zoned(zone.clone())).err()?.remedy
+            check_unambiguous(text, &now.parse::<Timestamp>().unwrap().to_zoned(zone.clone())).err()?.remedy
         };
         for text in ["2:30", "2026-10-25 02:30", "25.10.2026 2:30:00"] {
             let remedy = refused(text, "2026-10-25T08:00Z").unwrap();
@@ -124,7 +128,7 @@ mod tests {
         assert!(refused("2:30", "2026-03-29T08:00Z").is_some(), "that time was skipped");
         assert_eq!(refused("2:30", "2026-10-25T01:10Z"), None, "its second time is yet to come");
         let now = "2026-10-25T08:00Z".parse::<Timestamp>().unwrap().to_zoned(zone.clone());
-        assert_eq!(read("2026-10-25 02:30:00 CET", &now, -1), "2026-10-25T01:30Z".parse().ok());
+        assert_eq!(parse_time("2026-10-25 02:30:00 CET", &now, -1), "2026-10-25T01:30Z".parse().ok());
         for text in ["3:30", "2026-10-25 02:30:00 CET", "2026-10-25T02:30:00+01:00", "6h ago"] {
             assert_eq!(refused(text, "2026-10-25T08:00Z"), None, "{text}");
         }
@@ -155,7 +159,7 @@ mod tests {
             ("@1798530938", "2026-12-29T07:55:38Z"),
             ("@1798530938.25", "2026-12-29T07:55:38.250Z"),
         ] {
-            assert_eq!(past_from(text, &now).ok(), Some(expected.parse().unwrap()), "{text}");
+            assert_eq!(parse_past_at(text, &now).ok(), Some(expected.parse().unwrap()), "{text}");
         }
         for text in [
             "Mon 2026-12-29 07:55:38 UTC",
@@ -171,14 +175,14 @@ mod tests {
             "7:55+01",
             "7é 7:55é",
         ] {
-            assert!(past_from(text, &now).is_err(), "{text}");
+            assert!(parse_past_at(text, &now).is_err(), "{text}");
         }
     }
 
     #[test]
     fn times_are_local_and_lie_on_the_side_that_is_meant() {
         let now = "2026-11-22T18:30:00+01:00[+01:00]".parse().unwrap();
-        let read = |text, way| read(text, &now, way).map(|time| format!("{:.16}", time.to_string()));
+        let read = |text, way| parse_time(text, &now, way).map(|time| format!("{:.16}", time.to_string()));
         for (text, way, expected) in [
             ("22:00", 1, "2026-11-22T21:00"),
             ("22:00", -1, "2026-11-21T21:00"),

@@ -33,8 +33,8 @@ impl<T: FromStr<Err = Refusal>> PeerName<T> {
             Self::Cap(cap) => Ok(cap),
             Self::Cluster(name) => {
                 let peers: Vec<PeerStatus> = session.fetch("/v1/peers").await?;
-                let cap = by_name(name.as_str(), field, &peers)?;
-                cap.ok_or_else(|| unknown(name.as_str(), field, &peers))?.as_str().parse()
+                let cap = find_by_name(name.as_str(), field, &peers)?;
+                cap.ok_or_else(|| unknown_peer_error(name.as_str(), field, &peers))?.as_str().parse()
             }
         }
     }
@@ -46,19 +46,19 @@ impl PeerName {
         let Self::Cap(cap) = self else { return self.any_cap(field, session).await };
         // Ignore errors here. The command's own request will report them.
         let peers: Vec<PeerStatus> = session.fetch("/v1/peers").await.unwrap_or_default();
-        by_cap_or_name(cap, field, &peers)
+        resolve_cap_or_name(cap, field, &peers)
     }
 }
 
-fn by_cap_or_name(text: Fqdn, field: &str, peers: &[PeerStatus]) -> Result<Fqdn, Refusal> {
+fn resolve_cap_or_name(text: Fqdn, field: &str, peers: &[PeerStatus]) -> Result<Fqdn, Refusal> {
     if peers.iter().any(|peer| peer.cap == text) {
         return Ok(text);
     }
-    Ok(by_name(text.as_str(), field, peers)?.unwrap_or(text))
+    Ok(find_by_name(text.as_str(), field, peers)?.unwrap_or(text))
 }
 
 /// Returns the CAP of the peer called `name`, ignoring case. Fails if several peers have that name.
-fn by_name(name: &str, field: &str, peers: &[PeerStatus]) -> Result<Option<Fqdn>, Refusal> {
+fn find_by_name(name: &str, field: &str, peers: &[PeerStatus]) -> Result<Option<Fqdn>, Refusal> {
     let named = peers.iter().filter(|peer| peer.cluster.as_str().eq_ignore_ascii_case(name));
     let mut caps: Vec<Fqdn> = named.map(|peer| peer.cap.clone()).collect();
     if caps.len() > 1 {
@@ -69,7 +69,7 @@ fn by_name(name: &str, field: &str, peers: &[PeerStatus]) -> Result<Option<Fqdn>
     Ok(caps.pop())
 }
 
-fn unknown(name: &str, field: &str, peers: &[PeerStatus]) -> Refusal {
+fn unknown_peer_error(name: &str, field: &str, peers: &[PeerStatus]) -> Refusal {
     let choices: Vec<String> = peers.iter().map(|peer| format!("{} ({})", peer.cluster, peer.cap)).collect();
     let remedy = match choices.is_empty() {
         true => "no site is paired yet; run `landfall peer invite` to pair one".to_owned(),
@@ -90,9 +90,9 @@ mod tests {
         let (home, cap) = (peer_status(), |text: &str| text.parse::<Fqdn>().unwrap());
         let named =
             |name: &str| PeerStatus { cap: cap("b.contoso.com"), cluster: name.parse().unwrap(), ..peer_status() };
-        assert_eq!(by_cap_or_name(cap("dc1.berlin"), "to", &[named("DC1.Berlin")]).unwrap(), cap("b.contoso.com"));
+        assert_eq!(resolve_cap_or_name(cap("dc1.berlin"), "to", &[named("DC1.Berlin")]).unwrap(), cap("b.contoso.com"));
         assert_eq!(
-            by_cap_or_name(home.cap.clone(), "to", &[named(home.cap.as_str()), peer_status()]).unwrap(),
+            resolve_cap_or_name(home.cap.clone(), "to", &[named(home.cap.as_str()), peer_status()]).unwrap(),
             home.cap
         );
     }
@@ -100,7 +100,7 @@ mod tests {
     #[test]
     fn a_name_of_two_peers_is_refused_with_both_caps() {
         let twin = PeerStatus { cap: "twin.contoso.com".parse().unwrap(), ..peer_status() };
-        let refusal = by_name("cluster-p", "to", &[peer_status(), twin]).unwrap_err();
+        let refusal = find_by_name("cluster-p", "to", &[peer_status(), twin]).unwrap_err();
         assert!(refusal.remedy.unwrap().ends_with("p-broker-cap.contoso.com, twin.contoso.com"));
     }
 }

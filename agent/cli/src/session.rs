@@ -19,7 +19,7 @@ use crate::table::ToText;
 
 /// The reason why a command returned early.
 #[derive(Debug)]
-pub(super) enum Ended {
+pub(super) enum EarlyExit {
     /// The command failed with these errors.
     Failed(Vec<Refusal>),
     /// Standard output was closed by its reader.
@@ -28,19 +28,19 @@ pub(super) enum Ended {
     Exit(u8),
 }
 
-impl From<Refusal> for Ended {
+impl From<Refusal> for EarlyExit {
     fn from(refusal: Refusal) -> Self {
         Self::Failed(vec![refusal])
     }
 }
 
-impl From<Vec<Refusal>> for Ended {
-    fn from(faults: Vec<Refusal>) -> Self {
-        Self::Failed(faults)
+impl From<Vec<Refusal>> for EarlyExit {
+    fn from(errors: Vec<Refusal>) -> Self {
+        Self::Failed(errors)
     }
 }
 
-impl From<io::Error> for Ended {
+impl From<io::Error> for EarlyExit {
     fn from(error: io::Error) -> Self {
         if error.kind() == io::ErrorKind::BrokenPipe {
             return Self::OutputClosed;
@@ -56,7 +56,7 @@ pub(super) struct Session<'a> {
     format: Format,
     console: &'a mut Console,
     /// The route to poll while waiting, and the function that turns its response into a progress line.
-    watched: Option<(String, ProgressLine)>,
+    progress_source: Option<(String, ProgressLine)>,
     /// The hint printed after Ctrl-C, which says how to keep following the progress.
     progress_hint: &'static str,
 }
@@ -66,7 +66,7 @@ type ProgressLine = fn(&Answer) -> Option<String>;
 impl<'a> Session<'a> {
     pub(super) fn new(client: Client, format: Format, console: &'a mut Console) -> Self {
         let progress_hint = "Run `landfall vm list` or `landfall event tail` to see the progress";
-        Self { client, format, console, watched: None, progress_hint }
+        Self { client, format, console, progress_source: None, progress_hint }
     }
 
     /// Returns the client for the agent's API.
@@ -75,12 +75,12 @@ impl<'a> Session<'a> {
     }
 
     /// Prints a value as JSON or text, depending on the output format.
-    pub(super) fn show<T: Serialize + ToText>(&mut self, shape: &T) -> Result<(), Ended> {
+    pub(super) fn print_value<T: Serialize + ToText>(&mut self, value: &T) -> Result<(), EarlyExit> {
         let text = match self.format {
-            Format::Json => serde_json::to_string(shape).unwrap_or_default() + "\n",
-            Format::Table => shape.text(&self.console.style),
+            Format::Json => serde_json::to_string(value).unwrap_or_default() + "\n",
+            Format::Table => value.text(&self.console.style),
         };
-        Ok(self.console.data(text.as_bytes())?)
+        Ok(self.console.write_data(text.as_bytes())?)
     }
 
     /// Returns the command's console.
@@ -94,11 +94,11 @@ impl<'a> Session<'a> {
     }
 
     async fn get(&self, path: &str) -> Result<Answer, Refusal> {
-        self.learn_vm_names(self.client.send(Method::GET, path, None::<&()>, Patience::Quick).await).await
+        self.prefetch_vm_names(self.client.send(Method::GET, path, None::<&()>, Patience::Quick).await).await
     }
 
     /// Returns `reply` unchanged, after fetching the VM names needed to display it on a terminal.
-    async fn learn_vm_names(&self, reply: Result<Answer, Refusal>) -> Result<Answer, Refusal> {
+    async fn prefetch_vm_names(&self, reply: Result<Answer, Refusal>) -> Result<Answer, Refusal> {
         if self.is_brief() {
             let text = match &reply {
                 Ok(answer) => String::from_utf8_lossy(&answer.line()).into_owned(),
@@ -120,49 +120,49 @@ impl<'a> Session<'a> {
     }
 
     /// Sends a GET request to `path` and prints the response.
-    pub(super) async fn read<T: DeserializeOwned + ToText>(&mut self, path: &str) -> Result<(), Ended> {
+    pub(super) async fn fetch_and_print<T: DeserializeOwned + ToText>(&mut self, path: &str) -> Result<(), EarlyExit> {
         let answer = self.get(path).await?;
         self.print::<T>(&answer)
     }
 
     /// Sends a request, showing `label` as progress. Without `wait`, the client's default timeout applies.
-    pub(super) async fn ask<B: Serialize>(
+    pub(super) async fn request<B: Serialize>(
         &mut self,
         method: Method,
         path: &str,
         body: Option<&B>,
         wait: Option<WaitSeconds>,
-        doing: &str,
-    ) -> Result<Answer, Ended> {
+        label: &str,
+    ) -> Result<Answer, EarlyExit> {
         let patience = wait.map_or(Patience::Quick, |wait| Patience::Waiting(wait.duration()));
-        self.send(method, path, body, patience, doing).await
+        self.send(method, path, body, patience, label).await
     }
 
     /// Sends a request that has no time limit unless `wait` sets one.
-    pub(super) async fn ask_to_end<B: Serialize>(
+    pub(super) async fn request_long<B: Serialize>(
         &mut self,
         method: Method,
         path: &str,
         body: Option<&B>,
         wait: Option<WaitSeconds>,
-        doing: &str,
-    ) -> Result<Answer, Ended> {
+        label: &str,
+    ) -> Result<Answer, EarlyExit> {
         let patience = wait.map_or(Patience::Endless, |wait| Patience::Waiting(wait.duration()));
-        self.send(method, path, body, patience, doing).await
+        self.send(method, path, body, patience, label).await
     }
 
     /// Requests an export or a seed, which has no time limit unless `wait` gives one.
-    pub(super) async fn ask_for_export<B: Serialize>(
+    pub(super) async fn request_export<B: Serialize>(
         &mut self,
         path: &str,
         body: &B,
         wait: Option<WaitSeconds>,
-        doing: &str,
-    ) -> Result<Answer, Ended> {
+        label: &str,
+    ) -> Result<Answer, EarlyExit> {
         let patience = wait.map_or(Patience::Endless, |wait| Patience::Waiting(wait.duration()));
         let client = self.client.clone();
         self.progress_hint = "Run `landfall vm exports VM` to see the progress, and add --stop to cancel";
-        Ok(self.wait_for(client.send(Method::POST, path, Some(body), patience), true, doing).await??)
+        Ok(self.wait_for(client.send(Method::POST, path, Some(body), patience), true, label).await??)
     }
 
     async fn send<B: Serialize>(
@@ -171,17 +171,17 @@ impl<'a> Session<'a> {
         path: &str,
         body: Option<&B>,
         patience: Patience,
-        doing: &str,
-    ) -> Result<Answer, Ended> {
+        label: &str,
+    ) -> Result<Answer, EarlyExit> {
         let (client, in_background) =
             (self.client.clone(), method != Method::GET && matches!(patience, Patience::Waiting(_)));
-        let reply = self.wait_for(client.send(method, path, body, patience), in_background, doing).await?;
-        Ok(self.learn_vm_names(reply).await?)
+        let reply = self.wait_for(client.send(method, path, body, patience), in_background, label).await?;
+        Ok(self.prefetch_vm_names(reply).await?)
     }
 
     /// Makes later waits poll `route` and show the progress line that `line` derives from each response.
     pub(super) fn watch(&mut self, route: String, line: ProgressLine) {
-        self.watched = Some((route, line));
+        self.progress_source = Some((route, line));
     }
 
     /// Shows progress until `work` completes. If `in_background` is set, Ctrl-C notes that the agent keeps working.
@@ -189,29 +189,29 @@ impl<'a> Session<'a> {
         &mut self,
         work: impl Future<Output = T>,
         in_background: bool,
-        doing: &str,
-    ) -> Result<T, Ended> {
-        let (catches_ctrl_c, begun) = (in_background && self.console.can_ask(), Instant::now());
+        label: &str,
+    ) -> Result<T, EarlyExit> {
+        let (catches_ctrl_c, started) = (in_background && self.console.can_prompt(), Instant::now());
         let done = tokio::select! {
             done = work => Some(done),
-            never = self.show_progress(doing) => match never {},
+            never = self.show_progress(label) => match never {},
             Ok(()) = tokio::signal::ctrl_c(), if catches_ctrl_c => None,
         };
-        if begun.elapsed() >= TICK {
+        if started.elapsed() >= PROGRESS_INTERVAL {
             self.console.progress("");
         }
         done.ok_or_else(|| {
             self.console
                 .hint(&format!("Stopped waiting, but the agent continues in the background. {}.", self.progress_hint));
-            Ended::Exit(INTERRUPTED)
+            EarlyExit::Exit(EXIT_INTERRUPTED)
         })
     }
 
-    async fn show_progress(&mut self, doing: &str) -> std::convert::Infallible {
-        let begun = Instant::now();
+    async fn show_progress(&mut self, label: &str) -> std::convert::Infallible {
+        let started = Instant::now();
         loop {
-            tokio::time::sleep(TICK).await;
-            let line = match self.watched.as_ref().filter(|_| self.console.can_ask()) {
+            tokio::time::sleep(PROGRESS_INTERVAL).await;
+            let line = match self.progress_source.as_ref().filter(|_| self.console.can_prompt()) {
                 Some((route, line)) => self
                     .client
                     .send(Method::GET, route, None::<&()>, Patience::Quick)
@@ -223,8 +223,8 @@ impl<'a> Session<'a> {
             };
             self.console.progress(&format!(
                 "{} ({})",
-                line.as_deref().unwrap_or(doing),
-                seconds(begun.elapsed().as_secs())
+                line.as_deref().unwrap_or(label),
+                seconds(started.elapsed().as_secs())
             ));
         }
     }
@@ -234,27 +234,27 @@ impl<'a> Session<'a> {
         &mut self,
         answer: &Answer,
         summary: impl FnOnce(T) -> Summary,
-    ) -> Result<(), Ended> {
+    ) -> Result<(), EarlyExit> {
         if !self.is_brief() {
             return self.print::<T>(answer);
         }
         let text = summary(answer.shape()?).text(&self.console.style);
-        Ok(self.console.data(text.as_bytes())?)
+        Ok(self.console.write_data(text.as_bytes())?)
     }
 
     /// Prints a response, either as the original JSON or as text.
-    pub(super) fn print<T: DeserializeOwned + ToText>(&mut self, answer: &Answer) -> Result<(), Ended> {
+    pub(super) fn print<T: DeserializeOwned + ToText>(&mut self, answer: &Answer) -> Result<(), EarlyExit> {
         match self.format {
-            Format::Json => Ok(self.console.data(&answer.line())?),
+            Format::Json => Ok(self.console.write_data(&answer.line())?),
             Format::Table => {
                 let text = answer.shape::<T>()?.text(&self.console.style);
-                Ok(self.console.data(text.as_bytes())?)
+                Ok(self.console.write_data(text.as_bytes())?)
             }
         }
     }
 
     /// Opens an event stream.
-    pub(super) async fn feed(&mut self, path: &str) -> Result<Feed, Ended> {
+    pub(super) async fn open_feed(&mut self, path: &str) -> Result<Feed, EarlyExit> {
         Ok(self.client.feed(path).await?)
     }
 
@@ -263,17 +263,17 @@ impl<'a> Session<'a> {
         &mut self,
         message: &Message,
         text: impl FnOnce(&T) -> String,
-    ) -> Result<(), Ended> {
+    ) -> Result<(), EarlyExit> {
         let line = match self.format {
             Format::Json => message.data.clone(),
-            Format::Table => self.console.style.times(&text(&message.shape::<T>()?)),
+            Format::Table => self.console.style.localize_times(&text(&message.shape::<T>()?)),
         };
-        Ok(self.console.data(format!("{line}\n").as_bytes())?)
+        Ok(self.console.write_data(format!("{line}\n").as_bytes())?)
     }
 }
 
 /// The interval at which the progress line is updated.
-const TICK: Duration = Duration::from_secs(1);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The conventional exit code after SIGINT.
-const INTERRUPTED: u8 = 130;
+const EXIT_INTERRUPTED: u8 = 130;

@@ -6,10 +6,10 @@ use jiff::tz::TimeZone;
 use crate::vm_names::VmNames;
 
 /// An example of the agent's timestamp format, used for its length.
-const UTC: &str = "2026-01-01T00:00:00.000Z";
+const UTC_EXAMPLE: &str = "2026-01-01T00:00:00.000Z";
 
 /// Pairs of a heading in piped output and its replacement on a terminal.
-const PLAIN_HEADINGS: [(&str, &str); 10] = [
+const TERMINAL_HEADINGS: [(&str, &str); 10] = [
     ("NODE", "HOST"),
     ("CLUSTER", "SITE"),
     ("TICKS", "POINTS"),
@@ -35,7 +35,7 @@ pub(super) struct Style {
 
 impl Style {
     /// Returns the style for the terminal on standard output, assuming 80 columns if it reports no width.
-    pub(super) fn of_terminal() -> Self {
+    pub(super) fn for_terminal() -> Self {
         let columns = rustix::termios::tcgetwinsize(std::io::stdout()).map_or(0, |size| size.ws_col);
         Self {
             width: Some(if columns == 0 { 80 } else { columns.into() }),
@@ -51,14 +51,14 @@ impl Style {
 
     /// Returns the heading to display for `name`. Piped output keeps the older headings, which scripts may depend on.
     pub(super) fn heading<'a>(&self, name: &'a str) -> &'a str {
-        let plain = PLAIN_HEADINGS.iter().find(|(older, _)| *older == name);
+        let plain = TERMINAL_HEADINGS.iter().find(|(older, _)| *older == name);
         plain.filter(|_| self.zone.is_some()).map_or(name, |(_, plain)| plain)
     }
 
     /// Converts the UTC timestamps in `text` to local time. Works on text because the agent's messages contain times.
-    pub(super) fn times(&self, text: &str) -> String {
+    pub(super) fn localize_times(&self, text: &str) -> String {
         let local = |word: &str| {
-            let (time, rest) = word.split_at_checked(UTC.len())?;
+            let (time, rest) = word.split_at_checked(UTC_EXAMPLE.len())?;
             let time: Timestamp = time.parse().ok().filter(|_| !rest.contains(char::is_alphanumeric))?;
             Some(format!("{}{rest}", time.to_zoned(self.zone.clone()?).strftime("%F %T %Z")))
         };
@@ -68,7 +68,7 @@ impl Style {
     /// Wraps `text` after `label` with a hanging indent. Words and backquoted commands are never split, so that they
     /// can be copied. If one is too long, its indent is reduced.
     pub(super) fn paragraph(&self, label: &str, text: &str) -> String {
-        let (text, indent) = (self.times(&self.vm_names.substitute(text)), label.chars().count());
+        let (text, indent) = (self.localize_times(&self.vm_names.substitute(text)), label.chars().count());
         let Some(width) = self.width else { return format!("{}\n", format!("{label}{text}").trim_end()) };
         let (mut out, mut used, mut quoted) = (label.to_owned(), indent, false);
         let ends_word = |letter: char| {
@@ -105,8 +105,8 @@ mod tests {
     #[test]
     fn only_a_time_that_is_a_whole_word_becomes_local() {
         let style = Style { zone: TimeZone::get("Europe/Berlin").ok(), ..Style::default() };
-        let text = format!("since {UTC}; {UTC}.raw /{UTC}");
-        assert_eq!(style.times(&text), format!("since 2026-01-01 01:00:00 CET; {UTC}.raw /{UTC}"));
-        assert_eq!(Style::default().times(&text), text);
+        let text = format!("since {UTC_EXAMPLE}; {UTC}.raw /{UTC}");
+        assert_eq!(style.localize_times(&text), format!("since 2026-01-01 01:00:00 CET; {UTC_EXAMPLE}.raw /{UTC}"));
+        assert_eq!(Style::default().localize_times(&text), text);
     }
 }

@@ -15,7 +15,7 @@ pub(super) struct Summary(Vec<(&'static str, String)>);
 
 impl Summary {
     /// Creates a summary whose first sentence says what happened.
-    pub(super) fn of(sentence: impl Display) -> Self {
+    pub(super) fn new(sentence: impl Display) -> Self {
         Self(Vec::new()).and([sentence])
     }
 
@@ -51,17 +51,17 @@ pub(super) fn vm_argument(typed: &VmSelector, uuid: VmId) -> String {
 }
 
 /// Formats a count with its noun: 1 host, 2 hosts.
-pub(super) fn counted(count: usize, noun: &str) -> String {
+pub(super) fn pluralize(count: usize, noun: &str) -> String {
     format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }
 
 /// The maximum number of VMs listed by name in one sentence.
-const NAMED_MAX: usize = 8;
+const NAMES_SHOWN_MAX: usize = 8;
 
 /// Joins VM names for use in a sentence, abbreviating long lists. Returns `None` if there are no VMs.
 pub(super) fn vm_names<'a>(vms: impl IntoIterator<Item = &'a String>) -> Option<String> {
     let mut vms = vms.into_iter();
-    let names: Vec<String> = vms.by_ref().take(NAMED_MAX).map(|name| printable(name)).collect();
+    let names: Vec<String> = vms.by_ref().take(NAMES_SHOWN_MAX).map(|name| printable(name)).collect();
     match vms.count() {
         _ if names.is_empty() => None,
         0 => Some(names.join(", ")),

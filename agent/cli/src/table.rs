@@ -11,7 +11,7 @@ pub(super) trait ToText {
 }
 
 /// The columns that are dropped, in this order, if a table is too wide for the terminal.
-const SPARE: [&str; 6] = ["UUID", "ROOT", "LAG", "IN SYNC", "SETTINGS", "ROLE"];
+const OPTIONAL_COLUMNS: [&str; 6] = ["UUID", "ROOT", "LAG", "IN SYNC", "SETTINGS", "ROLE"];
 
 /// A table with a header row.
 #[derive(Debug)]
@@ -39,7 +39,7 @@ impl Table {
     /// then the widest columns are printed below their rows.
     pub(super) fn text(&self, style: &Style) -> String {
         let mut rows: Vec<Vec<String>> =
-            self.rows.iter().map(|row| row.iter().map(|cell| style.times(cell)).collect()).collect();
+            self.rows.iter().map(|row| row.iter().map(|cell| style.localize_times(cell)).collect()).collect();
         rows[0] = self.rows[0].iter().map(|name| style.heading(name).to_owned()).collect();
         let head = &rows[0];
         let width =
@@ -47,10 +47,13 @@ impl Table {
         let mut columns: Vec<(usize, usize)> =
             (0..head.len()).map(|column| (column, width(column).unwrap_or(0))).collect();
         let mut below = Vec::new();
-        while style.width.is_some_and(|most| columns.iter().map(|(_, width)| width + 2).sum::<usize>() > most + 2) {
-            let place = |name: &&str| columns.iter().position(|(column, _)| head[*column] == *name);
-            match (SPARE.iter().find_map(place), (1..columns.len()).max_by_key(|at| columns[*at].1)) {
-                (Some(spare), _) => _ = columns.remove(spare),
+        while style
+            .width
+            .is_some_and(|max_width| columns.iter().map(|(_, width)| width + 2).sum::<usize>() > max_width + 2)
+        {
+            let position_of = |name: &&str| columns.iter().position(|(column, _)| head[*column] == *name);
+            match (OPTIONAL_COLUMNS.iter().find_map(position_of), (1..columns.len()).max_by_key(|at| columns[*at].1)) {
+                (Some(optional), _) => _ = columns.remove(optional),
                 (None, Some(widest)) => below.push(columns.remove(widest).0),
                 (None, None) => break,
             }
@@ -93,7 +96,7 @@ impl Facts {
 
     /// Drops the rows that have no value, unless output is piped or `--wide` is given.
     #[must_use]
-    pub(super) fn known_only(mut self, style: &Style) -> Self {
+    pub(super) fn without_empty(mut self, style: &Style) -> Self {
         self.facts.retain(|(_, value)| !style.is_brief() || value != "-");
         self
     }
@@ -120,7 +123,7 @@ pub(super) fn joined<T: Display>(values: &[T]) -> String {
 }
 
 /// Returns the name of an enum variant as it appears in JSON.
-pub(super) fn word<T: serde::Serialize>(value: &T) -> String {
+pub(super) fn json_name<T: serde::Serialize>(value: &T) -> String {
     match serde_json::to_value(value) {
         Ok(serde_json::Value::String(word)) => word,
         Ok(other) => other.to_string(),

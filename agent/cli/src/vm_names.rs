@@ -12,14 +12,14 @@ use landfall_api::shapes::vm::VmStatus;
 use landfall_proto::id::VmId;
 
 /// The timeout for fetching VM names, after which UUIDs are shown instead.
-const DEADLINE: Duration = Duration::from_secs(3);
+const FETCH_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The names that select exactly one VM and need no shell quoting. They are fetched at most once.
 #[derive(Clone, Debug, Default)]
 pub(super) struct VmNames(OnceLock<BTreeMap<VmId, String>>);
 
 /// Returns the VM UUID in `command`. Skips `storage` commands, which refer to former VMs whose names may be reused.
-fn vm_in(command: &str) -> Option<VmId> {
+fn find_vm_id(command: &str) -> Option<VmId> {
     let words = command.strip_prefix("landfall ").filter(|words| !words.starts_with("storage"))?;
     words.split(' ').find_map(|word| word.parse().ok())
 }
@@ -27,16 +27,16 @@ fn vm_in(command: &str) -> Option<VmId> {
 impl VmNames {
     /// Fetches the names if `text` suggests a command with a UUID.
     pub(super) async fn fetch_for(&self, text: &str, client: &Client) {
-        if self.0.get().is_some() || text.split('`').find_map(vm_in).is_none() {
+        if self.0.get().is_some() || text.split('`').find_map(find_vm_id).is_none() {
             return;
         }
         let list = async { client.send(Method::GET, "/v1/vms", None::<&()>, Patience::Quick).await?.shape() };
         let vms: Vec<VmStatus> =
-            tokio::time::timeout(DEADLINE, list).await.ok().and_then(Result::ok).unwrap_or_default();
-        self.learn(vms.into_iter().map(|vm| (vm.uuid, vm.name)));
+            tokio::time::timeout(FETCH_TIMEOUT, list).await.ok().and_then(Result::ok).unwrap_or_default();
+        self.store_names(vms.into_iter().map(|vm| (vm.uuid, vm.name)));
     }
 
-    fn learn(&self, vms: impl Iterator<Item = (VmId, String)>) {
+    fn store_names(&self, vms: impl Iterator<Item = (VmId, String)>) {
         let mut by_name = BTreeMap::<String, Vec<_>>::new();
         vms.for_each(|vm| by_name.entry(vm.1.to_lowercase()).or_default().push(vm));
         let unique = by_name.into_values().filter(|namesakes| namesakes.len() == 1).flatten();
@@ -46,7 +46,7 @@ impl VmNames {
     /// Replaces the UUIDs in the commands that `text` quotes.
     pub(super) fn substitute(&self, text: &str) -> String {
         let named = |command: &str| {
-            let (vm, name) = self.0.get()?.get_key_value(&vm_in(command)?)?;
+            let (vm, name) = self.0.get()?.get_key_value(&find_vm_id(command)?)?;
             Some(command.replace(&format!(" {vm}"), &format!(" {name}")))
         };
         text.split('`').map(|part| named(part).unwrap_or_else(|| part.to_owned())).collect::<Vec<_>>().join("`")
@@ -66,7 +66,7 @@ mod tests {
     fn only_a_unique_plain_name_replaces_a_uuid() {
         let id = |number| VmId(uuid::Uuid::from_u128(number));
         let names = VmNames::default();
-        names.learn((1..).map(id).zip(["web", "db", "DB", "a; reboot", "--all"].map(String::from)));
+        names.store_names((1..).map(id).zip(["web", "db", "DB", "a; reboot", "--all"].map(String::from)));
         let advice = |number| format!("run `landfall vm start {}`", id(number));
         assert_eq!(names.substitute(&advice(1)), "run `landfall vm start web`");
         for unchanged in (2..7).map(advice).chain([format!("`landfall storage remove {0}` or `ls {0}`", id(1))]) {

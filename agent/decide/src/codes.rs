@@ -4,7 +4,7 @@ pub use landfall_api::codes::*;
 pub use landfall_store::codes::*;
 
 /// Returns true if this crate or a dependency declares the code `word` as a condition that clears by itself.
-pub fn passes(word: &str) -> bool {
+pub fn is_transient(word: &str) -> bool {
     let crates = [
         landfall_proto::codes::DECLARED,
         landfall_store::codes::DECLARED,

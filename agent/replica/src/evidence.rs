@@ -55,14 +55,14 @@ impl FileUse {
 
     /// Lists the files that `by` uses through the image at `path`: the image, its data file and its backing files.
     pub fn of_image(path: &Path, by: &User) -> Result<Vec<Self>, Refusal> {
-        let (own, bases) = match links::written(path).and_then(|own| Ok((own, links::bases(path)?))) {
+        let (own_files, bases) = match links::written(path).and_then(|own_files| Ok((own_files, links::bases(path)?))) {
             // One VM on failed storage must not block the recovery of all others.
             Err(why) if why.code == codes::IO_ERROR => (vec![path.to_owned()], Vec::new()),
             found => found?,
         };
-        let own = own.into_iter().map(|path| Self::named(path, by));
+        let own_files = own_files.into_iter().map(|path| Self::named(path, by));
         let bases = bases.into_iter().map(|path| Self { is_base: true, ..Self::named(path, by) });
-        Ok(own.chain(bases).collect())
+        Ok(own_files.chain(bases).collect())
     }
 }
 
@@ -108,7 +108,7 @@ impl Evidence {
         if self.0.iter().any(|file| file == path) {
             Ok(())
         } else {
-            Err(only_copy(path, "has data that is not in any recovery point"))
+            Err(only_copy_error(path, "has data that is not in any recovery point"))
         }
     }
 }
@@ -130,7 +130,7 @@ pub fn decide(files: Vec<(PathBuf, Data)>, uses: &Uses) -> Result<Evidence, Refu
             Data::Unique => "has data that is not in any recovery point",
             _ => continue,
         };
-        return Err(only_copy(path, why));
+        return Err(only_copy_error(path, why));
     }
     Ok(Evidence(files.into_iter().map(|(path, _)| path).collect()))
 }
@@ -145,11 +145,11 @@ pub fn refuse_used(path: &Path, uses: &Uses, counts: impl Fn(&User) -> bool) -> 
     })?;
     let Some(file) = links::identity(path) else { return Ok(()) };
     // The file system of `path` has just responded, so a path that hangs is a different file.
-    start_probes(uses.iter().map(|one| one.path.as_path()));
+    start_probes(uses.iter().map(|file_use| file_use.path.as_path()));
     let is_same_file =
         |other: &Path| other == path || (check_responds(other).is_ok() && links::identity(other) == Some(file));
-    let mut uses = uses.iter().filter(|one| !(one.is_base && planted::is(Bug::BaseImageOverwritten)));
-    let Some(FileUse { by, .. }) = uses.find(|one| counts(&one.by) && is_same_file(&one.path)) else {
+    let mut uses = uses.iter().filter(|file_use| !(file_use.is_base && planted::is(Bug::BaseImageOverwritten)));
+    let Some(FileUse { by, .. }) = uses.find(|file_use| counts(&file_use.by) && is_same_file(&file_use.path)) else {
         return Ok(());
     };
     let message = match by {
@@ -159,7 +159,7 @@ pub fn refuse_used(path: &Path, uses: &Uses, counts: impl Fn(&User) -> bool) -> 
     Err(Refusal::new(Class::Refused, IN_USE, message))
 }
 
-fn only_copy(path: &Path, why: &str) -> Refusal {
+fn only_copy_error(path: &Path, why: &str) -> Refusal {
     Refusal::new(Class::Refused, ONLY_COPY, format!("the image {} {why}", quoted(&path.to_string_lossy())))
 }
 

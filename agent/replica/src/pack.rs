@@ -12,7 +12,7 @@ use crate::codes;
 use crate::packing::{self, Packing, Plain};
 
 /// The fastest regular zstd level, which saves bandwidth at little CPU cost.
-const LEVEL: i32 = 1;
+const ZSTD_LEVEL: i32 = 1;
 
 /// An extent in the form in which it is transferred.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -57,7 +57,7 @@ impl Packer {
     /// Prepares `extent` for transfer, compressing it if worthwhile.
     pub fn pack(&mut self, extent: Extent) -> Carried {
         let Content::Data(data, hash) = &extent.content else { return Carried::Plain(extent) };
-        match self.smaller(data) {
+        match self.try_compress(data) {
             Ok(frame) => {
                 self.counts.packed += 1;
                 let length = data.len() as u32;
@@ -74,7 +74,7 @@ impl Packer {
         }
     }
 
-    fn smaller(&mut self, data: &[u8]) -> Result<Vec<u8>, Plain> {
+    fn try_compress(&mut self, data: &[u8]) -> Result<Vec<u8>, Plain> {
         if let Some(why) = packing::by_setting(self.compression) {
             return Err(why);
         }
@@ -94,14 +94,14 @@ impl Packer {
     }
 
     /// Compresses `data` into `self.out`. Returns `None` on failure, or if the result exceeds `max_bytes`.
-    fn compress(&mut self, data: &[u8], most: usize) -> Option<()> {
+    fn compress(&mut self, data: &[u8], max_bytes: usize) -> Option<()> {
         if self.zstd.is_none() {
-            self.zstd = Compressor::new(LEVEL).ok();
+            self.zstd = Compressor::new(ZSTD_LEVEL).ok();
         }
         self.out.clear();
-        self.out.reserve(most);
+        self.out.reserve(max_bytes);
         self.zstd.as_mut()?.compress_to_buffer(data, &mut self.out).ok()?;
-        (self.out.len() <= most).then_some(())
+        (self.out.len() <= max_bytes).then_some(())
     }
 }
 
@@ -125,26 +125,26 @@ impl Unpacker {
     /// must verify the hash, as for any other extent.
     pub fn unpack(&mut self, packed: &Packed) -> Result<Extent, Refusal> {
         let length = packed.length as usize;
-        let bad = |why: &str| {
+        let extent_error = |why: &str| {
             let message = format!("compressed extent of disk {} at {} (+{length}) {why}", packed.disk, packed.offset);
             Refusal::new(Class::Refused, codes::BAD_EXTENT, message)
                 .field("extent")
                 .remedy("send the extent as one zstd frame")
         };
         if length == 0 || length > EXTENT_MAX {
-            return Err(bad(&format!("does not have 1 to {EXTENT_MAX} bytes")));
+            return Err(extent_error(&format!("does not have 1 to {EXTENT_MAX} bytes")));
         }
         if self.zstd.is_none() {
             self.zstd = Decompressor::new().ok();
         }
         let Some(zstd) = self.zstd.as_mut() else {
-            return Err(bad("cannot be decompressed because the host is out of memory"));
+            return Err(extent_error("cannot be decompressed because the host is out of memory"));
         };
         let mut data = Vec::with_capacity(length);
         match zstd.decompress_to_buffer(&packed.frame, &mut data) {
             Ok(_) if data.len() == length => {}
-            Ok(_) => return Err(bad(&format!("has {} bytes", data.len()))),
-            Err(error) => return Err(bad(&format!("is not a zstd frame of that length: {error}"))),
+            Ok(_) => return Err(extent_error(&format!("has {} bytes", data.len()))),
+            Err(error) => return Err(extent_error(&format!("is not a zstd frame of that length: {error}"))),
         }
         Ok(Extent { disk: packed.disk, offset: packed.offset, content: Content::Data(data, packed.hash) })
     }
@@ -227,7 +227,7 @@ mod tests {
         let mut unpacker = Unpacker::default();
         let good = packed(&mut Packer::new(Compression::Auto), text(EXTENT_MAX)).unwrap();
         // 64 MiB of zeroes in a few kilobytes.
-        let bomb = zstd::bulk::compress(&vec![0; 64 << 20], LEVEL).unwrap();
+        let bomb = zstd::bulk::compress(&vec![0; 64 << 20], ZSTD_LEVEL).unwrap();
         let cut = good.frame[..good.frame.len() - 1].to_vec();
         for (length, frame) in [
             (EXTENT_MAX as u32, bomb.clone()),

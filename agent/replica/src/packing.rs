@@ -5,16 +5,16 @@ use std::ops::Range;
 use landfall_proto::model::Compression;
 
 /// Minimum sample size. In a smaller sample, the zstd frame overhead would hide any gain.
-const SAMPLE_LEAST: usize = 1024;
+const MIN_SAMPLE_BYTES: usize = 1024;
 
 /// Maximum sample size: 1/32 of the largest extent, which costs a few percent of the time to hash that extent.
-const SAMPLE_MOST: usize = 16 * 1024;
+const MAX_SAMPLE_BYTES: usize = 16 * 1024;
 
 /// The ratio of an extent's size to its sample's size.
-const SAMPLE_SHARE: usize = 32;
+const SAMPLE_DIVISOR: usize = 32;
 
 /// Size of one chunk of a sample. Chunks come from several offsets, since the kind of data can vary within an extent.
-const PIECE: usize = 4 * 1024;
+const SAMPLE_CHUNK_BYTES: usize = 4 * 1024;
 
 /// The reason why an extent is sent uncompressed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,8 +41,8 @@ pub enum Packing {
 
 /// Returns the ranges to sample from an extent of `length` bytes: evenly spread, sorted and disjoint.
 pub fn sample(length: usize) -> impl Iterator<Item = Range<usize>> {
-    let total = (length / SAMPLE_SHARE).clamp(SAMPLE_LEAST, SAMPLE_MOST).min(length);
-    let pieces = total.div_ceil(PIECE).max(1);
+    let total = (length / SAMPLE_DIVISOR).clamp(MIN_SAMPLE_BYTES, MAX_SAMPLE_BYTES).min(length);
+    let pieces = total.div_ceil(SAMPLE_CHUNK_BYTES).max(1);
     let (piece, stride) = (total / pieces, length / pieces);
     (0..pieces).map(move |number| number * stride..number * stride + piece)
 }
@@ -77,8 +77,8 @@ mod tests {
             assert!(ranges.windows(2).all(|pair| pair[0].end <= pair[1].start), "{length}: {ranges:?}");
             assert!(ranges.last().unwrap().end <= length, "{length}: {ranges:?}");
             let total: usize = ranges.iter().map(ExactSizeIterator::len).sum();
-            let most = if length <= SAMPLE_LEAST { length } else { (length / 2).max(SAMPLE_LEAST) };
-            assert!(total > 0 && total <= most && total <= SAMPLE_MOST, "{length}: {total}");
+            let most = if length <= MIN_SAMPLE_BYTES { length } else { (length / 2).max(MIN_SAMPLE_BYTES) };
+            assert!(total > 0 && total <= most && total <= MAX_SAMPLE_BYTES, "{length}: {total}");
         }
         let longest: Vec<_> = sample(EXTENT_MAX).collect();
         assert_eq!((longest.len(), longest[3].start), (4, EXTENT_MAX / 4 * 3));
@@ -102,7 +102,7 @@ mod tests {
             prop_assert!(ranges.windows(2).all(|pair| pair[0].end <= pair[1].start));
             prop_assert!(ranges.last().is_some_and(|last| last.end <= length));
             let sampled: usize = ranges.iter().map(ExactSizeIterator::len).sum();
-            prop_assert!((1..=SAMPLE_MOST).contains(&sampled));
+            prop_assert!((1..=MAX_SAMPLE_BYTES).contains(&sampled));
             match by_sample(length, sampled, packed) {
                 Packing::Try { most } => prop_assert!(packed < sampled && (most < length || length < 16)),
                 Packing::Plain(_) => prop_assert!(packed * 8 > sampled * 7),

@@ -40,7 +40,7 @@ const NEIGHBOUR_ADVERTISEMENT: u8 = 136;
 /// The hop limit required of neighbour discovery messages. A lower value means that a router forwarded the packet.
 const HOP_LIMIT: u8 = 255;
 /// The Override flag of a neighbour advertisement, which makes receivers replace their cache entry.
-const OVERRIDE: u32 = 0x2000_0000;
+const OVERRIDE_FLAG: u32 = 0x2000_0000;
 
 /// Builds a frame announcing that `mac` has `ip`: a gratuitous ARP request, or an unsolicited neighbour advertisement
 /// to all nodes. Every host accepts an ARP request, whereas 40 of 60 hosts that had just learned the address ignored a
@@ -51,12 +51,12 @@ pub fn announcement(mac: Mac, ip: IpAddr) -> Vec<u8> {
         IpAddr::V6(ip) => {
             let all_nodes = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
             let mut body = Vec::from([NEIGHBOUR_ADVERTISEMENT, 0, 0, 0]);
-            body.extend_from_slice(&OVERRIDE.to_be_bytes());
+            body.extend_from_slice(&OVERRIDE_FLAG.to_be_bytes());
             body.extend_from_slice(&ip.octets());
             // Option: the target's link-layer address, one unit of eight bytes.
             body.extend_from_slice(&[2, 1]);
             body.extend_from_slice(&mac.0);
-            icmpv6(mac, ip, all_nodes, body)
+            icmpv6_frame(mac, ip, all_nodes, body)
         }
     }
 }
@@ -68,38 +68,38 @@ pub fn probe(mac: Mac, ip: IpAddr) -> Vec<u8> {
         IpAddr::V6(ip) => {
             let mut body = Vec::from([NEIGHBOUR_SOLICITATION, 0, 0, 0, 0, 0, 0, 0]);
             body.extend_from_slice(&ip.octets());
-            icmpv6(mac, Ipv6Addr::UNSPECIFIED, solicited_node(ip), body)
+            icmpv6_frame(mac, Ipv6Addr::UNSPECIFIED, solicited_node(ip), body)
         }
     }
 }
 
 /// Returns the MAC address that claims `ip` in this frame, if any.
-pub fn claimant(frame: &[u8], ip: IpAddr) -> Option<Mac> {
-    let kind = u16::from_be_bytes(frame.get(12..14)?.try_into().ok()?);
+pub fn parse_claim(frame: &[u8], ip: IpAddr) -> Option<Mac> {
+    let ether_type = u16::from_be_bytes(frame.get(12..14)?.try_into().ok()?);
     let body = &frame[ETHER_HEADER..];
     match ip {
         // Any ARP packet whose sender address is `ip` counts as a claim.
         IpAddr::V4(ip) => {
-            let right = kind == ETHER_ARP && body.len() >= ARP_LENGTH && body[..6] == [0, 1, 8, 0, 6, 4];
-            let claims = right && body[14..18] == ip.octets();
-            claims.then(|| mac(&body[8..14])).flatten()
+            let is_valid = ether_type == ETHER_ARP && body.len() >= ARP_LENGTH && body[..6] == [0, 1, 8, 0, 6, 4];
+            let claims = is_valid && body[14..18] == ip.octets();
+            claims.then(|| parse_mac(&body[8..14])).flatten()
         }
         IpAddr::V6(ip) => {
-            let right = kind == ETHER_IPV6 && body.len() >= IPV6_HEADER + 24 && body[6] == NEXT_ICMPV6;
-            let claims = right
+            let is_valid = ether_type == ETHER_IPV6 && body.len() >= IPV6_HEADER + 24 && body[6] == NEXT_ICMPV6;
+            let claims = is_valid
                 && body[7] == HOP_LIMIT
                 && body[IPV6_HEADER] == NEIGHBOUR_ADVERTISEMENT
                 && body[IPV6_HEADER + 8..IPV6_HEADER + 24] == ip.octets();
-            claims.then(|| mac(&frame[6..12])).flatten()
+            claims.then(|| parse_mac(&frame[6..12])).flatten()
         }
     }
 }
 
-fn mac(bytes: &[u8]) -> Option<Mac> {
+fn parse_mac(bytes: &[u8]) -> Option<Mac> {
     bytes.try_into().ok().map(Mac)
 }
 
-fn ether(to: Mac, from: Mac, kind: u16) -> Vec<u8> {
+fn ethernet_header(to: Mac, from: Mac, kind: u16) -> Vec<u8> {
     let mut frame = Vec::with_capacity(ETHER_HEADER + IPV6_HEADER + 32);
     frame.extend_from_slice(&to.0);
     frame.extend_from_slice(&from.0);
@@ -108,7 +108,7 @@ fn ether(to: Mac, from: Mac, kind: u16) -> Vec<u8> {
 }
 
 fn arp_request(from: Mac, sender: Ipv4Addr, target: Ipv4Addr) -> Vec<u8> {
-    let mut frame = ether(BROADCAST, from, ETHER_ARP);
+    let mut frame = ethernet_header(BROADCAST, from, ETHER_ARP);
     // Hardware type Ethernet, protocol IPv4, address lengths 6 and 4, opcode "request".
     frame.extend_from_slice(&[0, 1, 8, 0, 6, 4, 0, 1]);
     frame.extend_from_slice(&from.0);
@@ -125,7 +125,7 @@ fn solicited_node(ip: Ipv6Addr) -> Ipv6Addr {
 }
 
 /// Builds a frame that carries an ICMPv6 message to a multicast group, and fills in the checksum.
-fn icmpv6(mac: Mac, from: Ipv6Addr, group: Ipv6Addr, mut body: Vec<u8>) -> Vec<u8> {
+fn icmpv6_frame(mac: Mac, from: Ipv6Addr, group: Ipv6Addr, mut body: Vec<u8>) -> Vec<u8> {
     let length = u16::try_from(body.len()).unwrap_or(u16::MAX);
     let mut sum: u32 = 0;
     let pseudo = [0, 0, length.to_be_bytes()[0], length.to_be_bytes()[1], 0, 0, 0, NEXT_ICMPV6];
@@ -139,7 +139,7 @@ fn icmpv6(mac: Mac, from: Ipv6Addr, group: Ipv6Addr, mut body: Vec<u8>) -> Vec<u
     let checksum = !u16::try_from(sum).unwrap_or(0);
     body[2..4].copy_from_slice(&checksum.to_be_bytes());
     let [.., a, b, c, d] = group.octets();
-    let mut frame = ether(Mac([0x33, 0x33, a, b, c, d]), mac, ETHER_IPV6);
+    let mut frame = ethernet_header(Mac([0x33, 0x33, a, b, c, d]), mac, ETHER_IPV6);
     frame.extend_from_slice(&[0x60, 0, 0, 0]);
     frame.extend_from_slice(&length.to_be_bytes());
     frame.extend_from_slice(&[NEXT_ICMPV6, HOP_LIMIT]);
@@ -165,8 +165,8 @@ mod tests {
         let expected = "ffffffffffff525400aabb01080600010800060400015254\
                         00aabb010a0000320000000000000a000032";
         assert_eq!(hex(&frame), expected);
-        assert_eq!(claimant(&frame, "10.0.0.50".parse().unwrap()), Some(ME));
-        assert_eq!(claimant(&frame, "10.0.0.51".parse().unwrap()), None);
+        assert_eq!(parse_claim(&frame, "10.0.0.50".parse().unwrap()), Some(ME));
+        assert_eq!(parse_claim(&frame, "10.0.0.51".parse().unwrap()), None);
     }
 
     #[test]
@@ -175,7 +175,7 @@ mod tests {
         let frame = announcement(ME, ip);
         assert_eq!(hex(&frame[..14]), "333300000001525400aabb0186dd");
         assert_eq!((frame[14 + 6], frame[14 + 7], frame[54], frame[58]), (58, 255, 136, 0x20));
-        assert_eq!(claimant(&frame, ip), Some(ME));
+        assert_eq!(parse_claim(&frame, ip), Some(ME));
         // What carries its own checksum sums up to all ones.
         let body = &frame[54..];
         let pseudo = [&frame[22..54], &[0, 0, 0, 32, 0, 0, 0, 58], body].concat();
@@ -188,7 +188,7 @@ mod tests {
     fn a_probe_claims_nothing_and_asks_the_holder_alone() {
         for ip in ["10.0.0.50", "fd00::12:3456"] {
             let ip = ip.parse().unwrap();
-            assert_eq!(claimant(&probe(ME, ip), ip), None, "{ip}");
+            assert_eq!(parse_claim(&probe(ME, ip), ip), None, "{ip}");
         }
         let frame = probe(ME, "fd00::12:3456".parse().unwrap());
         assert_eq!(hex(&frame[..6]), "3333ff123456");
@@ -201,7 +201,7 @@ mod tests {
             let ip = ip.parse().unwrap();
             let frame = announcement(ME, ip);
             for end in 0..frame.len() {
-                assert_eq!(claimant(&frame[..end], ip).is_some(), ip.is_ipv6() && end >= 78, "{end} bytes of {ip}");
+                assert_eq!(parse_claim(&frame[..end], ip).is_some(), ip.is_ipv6() && end >= 78, "{end} bytes of {ip}");
             }
         }
     }

@@ -12,7 +12,7 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use super::host::Hosts;
-use super::keeper::{Dropped, Keeper, Orders};
+use super::keeper::{DropResult, Keeper, Mailbox};
 use super::stands::AddressState;
 use crate::codes;
 use crate::decide::cluster::cap_address;
@@ -25,16 +25,16 @@ use landfall_vm::config::NodeConfig;
 const DROP_DEADLINE: Duration = Duration::from_millis(400);
 
 /// Pause between attempts to delete a leftover address, which eventually expires by itself.
-const LEFT_OVER_PAUSE: Duration = Duration::from_millis(50);
+const CLEANUP_RETRY_PAUSE: Duration = Duration::from_millis(50);
 
 /// Handle to the thread that adds, renews and removes the CAP's address on this host.
 #[derive(Debug)]
 pub struct CapAddressKeeper {
     cap: CapAddress,
     interface: InterfaceName,
-    pub(crate) orders: Arc<Orders>,
-    standing: watch::Receiver<AddressState>,
-    dropped: watch::Receiver<Dropped>,
+    pub(crate) mailbox: Arc<Mailbox>,
+    state: watch::Receiver<AddressState>,
+    dropped: watch::Receiver<DropResult>,
     pub(crate) lease: Duration,
 }
 
@@ -54,7 +54,10 @@ pub struct KeeperSetup<'a> {
 
 impl CapAddressKeeper {
     /// Starts the keeper thread. Returns `None` if the CAP has no address or this host is a witness.
-    pub async fn of(setup: KeeperSetup<'_>, cap: Option<CapAddress>) -> Result<Option<Arc<Self>>, Refusal> {
+    pub async fn start_if_needed(
+        setup: KeeperSetup<'_>,
+        cap: Option<CapAddress>,
+    ) -> Result<Option<Arc<Self>>, Refusal> {
         match cap.filter(|_| !setup.config.witness) {
             Some(cap) => Ok(Some(Arc::new(Self::start(setup, cap).await?))),
             None => Ok(None),
@@ -65,41 +68,41 @@ impl CapAddressKeeper {
     async fn start(setup: KeeperSetup<'_>, cap: CapAddress) -> Result<Self, Refusal> {
         let KeeperSetup { hosts, clock, lease, config, events } = setup;
         let interface = config.cap_interface.clone().unwrap_or_else(|| cap.interface().clone());
-        let mut host = hosts.host(&interface, &cap).map_err(|error| untold(&error))?;
+        let mut host = hosts.host(&interface, &cap).map_err(|error| netlink_error(&error))?;
         // A leftover address must be gone before this host can vote for another leader.
-        let patience = clock.now().after(cap_address::LIFETIME + cap_address::LATE);
+        let deadline = clock.now().after(cap_address::LIFETIME + cap_address::EXPIRY_DELAY_MAX);
         while let Err(error) = host.clear() {
-            if clock.now() >= patience {
+            if clock.now() >= deadline {
                 tracing::error!(%error, "a leftover CAP address could not be deleted, so this host waited until it expired");
                 break;
             }
-            sleep(LEFT_OVER_PAUSE).await;
+            sleep(CLEANUP_RETRY_PAUSE).await;
         }
-        let (standing, seen) = watch::channel(AddressState::default());
-        let (done, dropped) = watch::channel(Dropped::default());
-        let unanswered = cap_address::unanswered((config.listen.ip(), config.listen.port()), &cap);
+        let (state_tx, state_rx) = watch::channel(AddressState::default());
+        let (dropped_tx, dropped) = watch::channel(DropResult::default());
+        let listen_error = cap_address::listen_problem((config.listen.ip(), config.listen.port()), &cap);
         let mut keeper = Keeper {
             host,
             clock,
             lease,
             interface: interface.clone(),
             cap: cap.clone(),
-            unanswered,
+            listen_error,
             events,
             node: config.node.clone(),
-            standing,
-            dropped: done,
-            having: None,
-            waiting: None,
+            state: state_tx,
+            dropped: dropped_tx,
+            held: None,
+            deferred: None,
         };
         // Find out whether this host can hold the address before it stands for election.
-        keeper.check();
-        let orders = Arc::new(Orders::default());
-        let given = Arc::clone(&orders);
-        std::thread::Builder::new().name("cap-address".to_owned()).spawn(move || keeper.run(&given)).map_err(
+        keeper.check_eligibility();
+        let mailbox = Arc::new(Mailbox::default());
+        let thread_mailbox = Arc::clone(&mailbox);
+        std::thread::Builder::new().name("cap-address".to_owned()).spawn(move || keeper.run(&thread_mailbox)).map_err(
             |error| Refusal::new(Class::Failed, codes::CAP_ADDRESS, format!("cannot start a thread: {error}")),
         )?;
-        Ok(Self { cap, interface, orders, standing: seen, dropped, lease })
+        Ok(Self { cap, interface, mailbox, state: state_rx, dropped, lease })
     }
 
     /// Returns the CAP's address configuration.
@@ -114,25 +117,25 @@ impl CapAddressKeeper {
 
     /// Subscribes to changes of the address's state.
     pub fn watch(&self) -> watch::Receiver<AddressState> {
-        self.standing.clone()
+        self.state.clone()
     }
 
     /// Returns the address's current state.
-    pub fn standing(&self) -> AddressState {
-        self.standing.borrow().clone()
+    pub fn state(&self) -> AddressState {
+        self.state.borrow().clone()
     }
 
     /// Returns the address's state in the form published by gossip.
     pub fn facts(&self) -> CapAddressFacts {
-        let AddressState { held, fault, rival, unannounced } = self.standing();
+        let AddressState { held, fault, conflicting_mac: rival, announce_error: unannounced } = self.state();
         CapAddressFacts { held, fault, foreign: rival, unannounced }
     }
 
     /// Removes the address from the interface, and waits until it is gone.
-    pub async fn give_up(&self) -> Result<(), Refusal> {
-        let which = self.orders.drop_address();
+    pub async fn release(&self) -> Result<(), Refusal> {
+        let sequence = self.mailbox.drop_address();
         let mut dropped = self.dropped.clone();
-        let done = timeout(DROP_DEADLINE, dropped.wait_for(|done| done.which >= which)).await;
+        let done = timeout(DROP_DEADLINE, dropped.wait_for(|done| done.sequence >= sequence)).await;
         let fault = match done {
             Ok(Ok(done)) => done.fault.clone(),
             Ok(Err(_)) => None,
@@ -147,11 +150,12 @@ impl CapAddressKeeper {
 }
 
 /// Fails if this host could not hold `cap` on `interface`. An interface that is merely down is accepted.
-pub fn check(hosts: &dyn Hosts, interface: &InterfaceName, cap: &CapAddress) -> Result<(), Refusal> {
-    let means = hosts.host(interface, cap).and_then(|mut host| host.means()).map_err(|error| untold(&error))?;
-    let field = if means.fixed.is_some() { "cap_address" } else { "cap_interface" };
-    let passing = means.permitted && means.fixed.is_none() && means.link.is_some();
-    match cap_address::fault(interface, &means).filter(|_| !passing) {
+pub fn check_interface(hosts: &dyn Hosts, interface: &InterfaceName, cap: &CapAddress) -> Result<(), Refusal> {
+    let host_state =
+        hosts.host(interface, cap).and_then(|mut host| host.means()).map_err(|error| netlink_error(&error))?;
+    let field = if host_state.static_address.is_some() { "cap_address" } else { "cap_interface" };
+    let is_transient = host_state.permitted && host_state.static_address.is_none() && host_state.link.is_some();
+    match cap_address::interface_problem(interface, &host_state).filter(|_| !is_transient) {
         None => Ok(()),
         Some(why) => {
             let message = format!("{field}: this host cannot hold the CAP's address on {interface}");
@@ -160,7 +164,7 @@ pub fn check(hosts: &dyn Hosts, interface: &InterfaceName, cap: &CapAddress) -> 
     }
 }
 
-fn untold(error: &io::Error) -> Refusal {
+fn netlink_error(error: &io::Error) -> Refusal {
     let message = format!("cannot list this host's IP addresses: {error}");
     Refusal::new(Class::Failed, codes::CAP_ADDRESS, message)
         .field("cap_interface")
@@ -169,6 +173,6 @@ fn untold(error: &io::Error) -> Refusal {
 
 impl Drop for CapAddressKeeper {
     fn drop(&mut self) {
-        self.orders.stop();
+        self.mailbox.stop();
     }
 }

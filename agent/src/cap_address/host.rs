@@ -7,7 +7,7 @@ use landfall_proto::model::{CapAddress, HostAddress};
 use rustix::thread::{CapabilitySet, capabilities};
 
 use super::kernel::{InterfaceAddress, Rtnetlink};
-use super::wire::Wire;
+use super::wire::Announcer;
 use crate::decide::cluster::cap_address::{HostState, Link};
 
 /// The network stack of a host that can hold the CAP's address.
@@ -45,33 +45,39 @@ pub struct MachineHosts;
 impl Hosts for MachineHosts {
     fn host(&self, interface: &InterfaceName, cap: &CapAddress) -> io::Result<Box<dyn Host>> {
         let kernel = Rtnetlink::open()?;
-        Ok(Box::new(Machine { kernel, interface: interface.clone(), cap: cap.clone(), wire: None, routed: Vec::new() }))
+        Ok(Box::new(LinuxHost {
+            kernel,
+            interface: interface.clone(),
+            cap: cap.clone(),
+            announcer: None,
+            has_route: Vec::new(),
+        }))
     }
 }
 
-struct Machine {
+struct LinuxHost {
     kernel: Rtnetlink,
     interface: InterfaceName,
     cap: CapAddress,
     /// Sends and receives frames. `None` if the interface is not open or is not Ethernet.
-    wire: Option<Wire>,
+    announcer: Option<Announcer>,
     /// For each CAP address, whether the interface has another address in the same subnet, and therefore a route.
-    routed: Vec<bool>,
+    has_route: Vec<bool>,
 }
 
-impl Machine {
-    fn is_ours(&self, standing: &InterfaceAddress) -> bool {
-        self.cap.has(&standing.ip)
+impl LinuxHost {
+    fn is_cap_address(&self, address: &InterfaceAddress) -> bool {
+        self.cap.has(&address.ip)
     }
 }
 
-impl Host for Machine {
+impl Host for LinuxHost {
     fn means(&mut self) -> io::Result<HostState> {
-        let standing = self.kernel.addresses()?;
+        let assigned = self.kernel.addresses()?;
         let permitted = capabilities(None).is_ok_and(|sets| sets.effective.contains(CapabilitySet::NET_ADMIN));
-        let fixed = standing.iter().find(|standing| standing.permanent && self.is_ours(standing));
-        let fixed = fixed.map(|standing| format!("{}/{}", standing.ip, standing.length));
-        Ok(HostState { link: self.kernel.link(&self.interface)?, permitted, fixed })
+        let fixed = assigned.iter().find(|assigned| assigned.permanent && self.is_cap_address(assigned));
+        let fixed = fixed.map(|assigned| format!("{}/{}", assigned.ip, assigned.prefix_len));
+        Ok(HostState { link: self.kernel.link(&self.interface)?, permitted, static_address: fixed })
     }
 
     fn link(&mut self) -> io::Result<Option<Link>> {
@@ -79,55 +85,55 @@ impl Host for Machine {
     }
 
     fn put(&mut self, link: &Link, address: &HostAddress) -> io::Result<()> {
-        let at = self.cap.addresses().iter().position(|own| own == address);
-        let routed = at.and_then(|at| self.routed.get(at)).copied().unwrap_or(true);
-        self.kernel.put(link.index, address, routed)
+        let index = self.cap.addresses().iter().position(|own| own == address);
+        let has_route = index.and_then(|index| self.has_route.get(index)).copied().unwrap_or(true);
+        self.kernel.add_address(link.index, address, has_route)
     }
 
     fn clear(&mut self) -> io::Result<usize> {
         let mut ours = self.kernel.addresses()?;
-        ours.retain(|found| !found.permanent && self.is_ours(found));
+        ours.retain(|found| !found.permanent && self.is_cap_address(found));
         let mut cleared = 0;
         for found in ours {
-            let address = HostAddress::new(found.ip, found.length).map_err(io::Error::other)?;
-            cleared += usize::from(self.kernel.delete(found.index, &address)?);
+            let address = HostAddress::new(found.ip, found.prefix_len).map_err(io::Error::other)?;
+            cleared += usize::from(self.kernel.delete_address(found.index, &address)?);
         }
         Ok(cleared)
     }
 
     fn attend(&mut self) -> io::Result<()> {
-        let standing = self.kernel.addresses()?;
+        let assigned = self.kernel.addresses()?;
         let index = self.kernel.link(&self.interface)?.map(|link| link.index);
-        let beside = |address: &HostAddress| {
-            let others = standing.iter().filter(|other| Some(other.index) == index && !self.is_ours(other));
+        let shares_subnet = |address: &HostAddress| {
+            let others = assigned.iter().filter(|other| Some(other.index) == index && !self.is_cap_address(other));
             others.into_iter().any(|other| address.subnet().contains(&other.ip))
         };
-        self.routed = self.cap.addresses().iter().map(beside).collect();
-        match &self.wire {
+        self.has_route = self.cap.addresses().iter().map(shares_subnet).collect();
+        match &self.announcer {
             // Discard queued claims, which came from the previous leader.
-            Some(wire) if Some(wire.interface()) == index => drop(wire.claimants()),
+            Some(announcer) if Some(announcer.interface()) == index => drop(announcer.claimants()),
             _ => {
                 self.leave();
-                self.wire = Wire::open(&self.interface, &self.cap)?;
+                self.announcer = Announcer::open(&self.interface, &self.cap)?;
             }
         }
         Ok(())
     }
 
     fn announce(&mut self) -> io::Result<()> {
-        self.wire.as_ref().map_or(Ok(()), Wire::announce)
+        self.announcer.as_ref().map_or(Ok(()), Announcer::announce)
     }
 
     fn probe(&mut self) -> io::Result<()> {
-        self.wire.as_ref().map_or(Ok(()), Wire::probe)
+        self.announcer.as_ref().map_or(Ok(()), Announcer::probe)
     }
 
     fn claimants(&mut self) -> Vec<String> {
-        let found = self.wire.as_ref().map(Wire::claimants).unwrap_or_default();
+        let found = self.announcer.as_ref().map(Announcer::claimants).unwrap_or_default();
         found.iter().map(ToString::to_string).collect()
     }
 
     fn leave(&mut self) {
-        self.wire = None;
+        self.announcer = None;
     }
 }

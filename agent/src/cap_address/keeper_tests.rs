@@ -10,7 +10,7 @@ use landfall_proto::model::HostAddress;
 use super::super::host::Hosts;
 use super::super::{CapAddressKeeper, KeeperSetup};
 use super::*;
-use crate::decide::cluster::cap_address::{HostState, LATE, LIFETIME};
+use crate::decide::cluster::cap_address::{EXPIRY_DELAY_MAX, HostState, LIFETIME};
 use landfall_vm::config::NodeConfig;
 
 const L: Duration = Duration::from_secs(2);
@@ -75,7 +75,7 @@ impl Clock for Model {
 
 impl Host for Model {
     fn means(&mut self) -> io::Result<HostState> {
-        Ok(HostState { link: self.change(|state| state.link), permitted: true, fixed: None })
+        Ok(HostState { link: self.change(|state| state.link), permitted: true, static_address: None })
     }
 
     fn link(&mut self) -> io::Result<Option<Link>> {
@@ -88,7 +88,7 @@ impl Host for Model {
                 return Err(io::Error::from_raw_os_error(nix::libc::EPERM));
             }
             state.now = state.now.after(std::mem::take(&mut state.slow));
-            state.has.insert(address.ip(), state.now.after(LIFETIME + LATE));
+            state.has.insert(address.ip(), state.now.after(LIFETIME + EXPIRY_DELAY_MAX));
             Ok(())
         })
     }
@@ -134,13 +134,13 @@ fn keeper(model: &Model) -> (Keeper, Events) {
         lease: L,
         interface: "eth0".parse().unwrap(),
         cap: cap(),
-        unanswered: None,
+        listen_error: None,
         events: events.clone(),
         node: "r1".parse().unwrap(),
-        standing: watch::Sender::new(AddressState::default()),
-        dropped: watch::Sender::new(Dropped::default()),
-        having: None,
-        waiting: None,
+        state: watch::Sender::new(AddressState::default()),
+        dropped: watch::Sender::new(DropResult::default()),
+        held: None,
+        deferred: None,
     };
     (keeper, events)
 }
@@ -153,19 +153,19 @@ fn kinds(events: &Events) -> Vec<String> {
 fn it_is_held_from_when_it_is_free_and_goes_when_it_is_dropped() {
     let model = Model::new();
     let (mut keeper, events) = keeper(&model);
-    let hold = Hold { t0: at(10_000), from: at(10_300) };
+    let hold = AddressLease { requested_at: at(10_000), not_before: at(10_300) };
     keeper.renew(hold);
-    assert_eq!((model.has(), keeper.waiting), (0, Some(hold)), "the predecessor may still have it");
+    assert_eq!((model.has(), keeper.deferred), (0, Some(hold)), "the predecessor may still have it");
     model.pass(300);
     keeper.renew(hold);
     assert_eq!(model.has(), 2);
-    assert!(keeper.standing.borrow().held);
-    keeper.tend();
+    assert!(keeper.state.borrow().held);
+    keeper.announce_and_probe();
     model.pass(100);
-    keeper.tend();
+    keeper.announce_and_probe();
     assert_eq!(model.change(|state| state.announced), 2);
     assert!(keeper.release().is_ok());
-    assert_eq!((model.has(), keeper.standing.borrow().held), (0, false));
+    assert_eq!((model.has(), keeper.state.borrow().held), (0, false));
     assert_eq!(kinds(&events), ["cap_address_taken", "cap_address_dropped"]);
 }
 
@@ -173,18 +173,18 @@ fn it_is_held_from_when_it_is_free_and_goes_when_it_is_dropped() {
 fn a_renewal_that_is_late_is_not_sent_and_one_that_became_late_is_taken_back() {
     let model = Model::new();
     let (mut keeper, _) = keeper(&model);
-    let old = Hold { t0: at(9_500), from: at(0) };
+    let old = AddressLease { requested_at: at(9_500), not_before: at(0) };
     keeper.renew(old);
     assert_eq!(model.has(), 0);
     // The process stalled between reading the clock and the kernel's answer.
     model.change(|state| state.slow = Duration::from_millis(500));
-    keeper.renew(Hold { t0: at(10_000), from: at(0) });
-    assert_eq!((model.has(), keeper.standing.borrow().held), (0, false));
+    keeper.renew(AddressLease { requested_at: at(10_000), not_before: at(0) });
+    assert_eq!((model.has(), keeper.state.borrow().held), (0, false));
     // What was sent in time stays, when the next is late, until the kernel ends it.
-    keeper.renew(Hold { t0: at(10_400), from: at(0) });
+    keeper.renew(AddressLease { requested_at: at(10_400), not_before: at(0) });
     assert_eq!(model.has(), 2);
     model.pass(700);
-    keeper.renew(Hold { t0: at(10_500), from: at(0) });
+    keeper.renew(AddressLease { requested_at: at(10_500), not_before: at(0) });
     assert_eq!(model.has(), 2);
     model.pass(1300);
     assert_eq!(model.has(), 0);
@@ -200,18 +200,18 @@ fn an_interface_that_goes_and_a_kernel_that_refuses_are_told_and_the_address_is_
     ] {
         let model = Model::new();
         let (mut keeper, events) = keeper(&model);
-        keeper.renew(Hold { t0: at(10_000), from: at(0) });
+        keeper.renew(AddressLease { requested_at: at(10_000), not_before: at(0) });
         assert_eq!(model.has(), 2);
         model.change(spoil);
-        keeper.renew(Hold { t0: at(10_000), from: at(0) });
-        let standing = keeper.standing.borrow().clone();
+        keeper.renew(AddressLease { requested_at: at(10_000), not_before: at(0) });
+        let standing = keeper.state.borrow().clone();
         assert_eq!((model.has(), standing.held), (0, false), "{word}");
         assert!(standing.fault.as_ref().unwrap().contains(word), "{standing:?}");
         assert_eq!(kinds(&events), ["cap_address_taken", "cap_address_lost"]);
         // It comes back automatically when all is well again.
         model.change(|state| (state.link, state.refuses) = (Some(GOOD), false));
-        keeper.renew(Hold { t0: at(10_000), from: at(0) });
-        assert_eq!((model.has(), keeper.standing.borrow().fault.clone()), (2, None));
+        keeper.renew(AddressLease { requested_at: at(10_000), not_before: at(0) });
+        assert_eq!((model.has(), keeper.state.borrow().fault.clone()), (2, None));
     }
 }
 
@@ -219,18 +219,18 @@ fn an_interface_that_goes_and_a_kernel_that_refuses_are_told_and_the_address_is_
 fn a_look_finds_a_lost_link_between_renewals_and_a_node_that_could_not_hold_it() {
     let model = Model::new();
     let (mut holder, _) = keeper(&model);
-    holder.renew(Hold { t0: at(10_000), from: at(0) });
+    holder.renew(AddressLease { requested_at: at(10_000), not_before: at(0) });
     model.change(|state| state.link = Some(Link { running: false, ..GOOD }));
-    holder.check();
+    holder.check_eligibility();
     assert_eq!(model.has(), 0);
     let (mut idle, events) = keeper(&model);
-    idle.check();
-    idle.check();
+    idle.check_eligibility();
+    idle.check_eligibility();
     model.change(|state| state.link = Some(GOOD));
-    idle.check();
+    idle.check_eligibility();
     assert_eq!(kinds(&events), ["cap_address_unfit", "cap_address_fit"]);
-    idle.unanswered = Some("listen has 10.0.0.11".to_owned());
-    idle.renew(Hold { t0: at(10_000), from: at(0) });
+    idle.listen_error = Some("listen has 10.0.0.11".to_owned());
+    idle.renew(AddressLease { requested_at: at(10_000), not_before: at(0) });
     assert_eq!(model.has(), 0);
 }
 
@@ -238,19 +238,19 @@ fn a_look_finds_a_lost_link_between_renewals_and_a_node_that_could_not_hold_it()
 fn another_holder_is_an_alarm_and_announcements_and_no_resignation() {
     let model = Model::new();
     let (mut keeper, events) = keeper(&model);
-    keeper.renew(Hold { t0: at(10_000), from: at(0) });
-    keeper.tend();
+    keeper.renew(AddressLease { requested_at: at(10_000), not_before: at(0) });
+    keeper.announce_and_probe();
     let before = model.change(|state| state.announced);
     for _ in 0..4 {
         model.change(|state| state.claimants = vec!["52:54:00:00:00:01".to_owned()]);
-        keeper.tend();
+        keeper.announce_and_probe();
     }
     assert_eq!(model.change(|state| state.announced), before + 1, "at a limited rate");
-    let standing = keeper.standing.borrow().clone();
-    assert_eq!((standing.held, standing.rival.as_deref()), (true, Some("52:54:00:00:00:01")));
+    let standing = keeper.state.borrow().clone();
+    assert_eq!((standing.held, standing.conflicting_mac.as_deref()), (true, Some("52:54:00:00:00:01")));
     model.pass(8000);
-    keeper.tend();
-    assert_eq!(keeper.standing.borrow().rival, None);
+    keeper.announce_and_probe();
+    assert_eq!(keeper.state.borrow().conflicting_mac, None);
     assert_eq!(kinds(&events), ["cap_address_taken", "cap_address_foreign", "cap_address_foreign_gone"]);
 }
 
@@ -270,7 +270,7 @@ async fn what_an_earlier_life_left_is_gone_before_the_node_stands_ready() {
     let clock = Arc::new(model.clone());
     let events = Events::new(clock.clone());
     let setup = KeeperSetup { hosts: &model, clock, lease: L, config: &config, events };
-    let kept = CapAddressKeeper::of(setup, Some(cap())).await.unwrap().unwrap();
+    let kept = CapAddressKeeper::start_if_needed(setup, Some(cap())).await.unwrap().unwrap();
     assert_eq!(model.has(), 0);
-    assert!(kept.give_up().await.is_ok());
+    assert!(kept.release().await.is_ok());
 }

@@ -25,10 +25,10 @@ use nix::sys::socket::{MsgFlags, NetlinkAddr, SockFlag, SockProtocol, SockType, 
 use crate::decide::cluster::cap_address::{LIFETIME, Link};
 
 /// Size of the receive buffer: twice the kernel's limit for one datagram of a dump.
-const ANSWER_MAX: usize = 64 * 1024;
+const REPLY_BUFFER_BYTES: usize = 64 * 1024;
 
 /// Maximum number of datagrams in one reply. A machine with a thousand addresses needs a few dozen.
-const PARTS_MAX: usize = 4096;
+const REPLY_DATAGRAMS_MAX: usize = 4096;
 
 /// The metric of the route to the CAP's subnet, high enough for other routes to take precedence.
 const ROUTE_METRIC: u32 = 7443;
@@ -41,7 +41,7 @@ pub struct InterfaceAddress {
     /// The address.
     pub ip: IpAddr,
     /// The prefix length.
-    pub length: u8,
+    pub prefix_len: u8,
     /// Whether the address never expires. Addresses added by the agent always have a lifetime.
     pub permanent: bool,
 }
@@ -65,14 +65,14 @@ impl Rtnetlink {
     /// Looks up an interface by name.
     pub fn link(&mut self, interface: &InterfaceName) -> io::Result<Option<Link>> {
         let mut found = None;
-        let asked = self.ask(libc::RTM_GETLINK, NLM_F_REQUEST, &ByName(interface), |kind, payload| {
+        let result = self.request(libc::RTM_GETLINK, NLM_F_REQUEST, &LinkQuery(interface), |kind, payload| {
             if kind == libc::RTM_NEWLINK {
                 found = LinkHeader::parse(payload).ok();
             }
         });
-        match asked {
+        match result {
             Err(error) if error.raw_os_error() == Some(libc::ENODEV) => return Ok(None),
-            asked => asked?,
+            result => result?,
         }
         Ok(found.map(|header| Link {
             index: header.index,
@@ -85,11 +85,11 @@ impl Rtnetlink {
     pub fn addresses(&mut self) -> io::Result<Vec<InterfaceAddress>> {
         let mut found = Vec::new();
         let all = AddressMessage::default();
-        self.ask(libc::RTM_GETADDR, NLM_F_REQUEST | NLM_F_DUMP, &all, |kind, payload| {
+        self.request(libc::RTM_GETADDR, NLM_F_REQUEST | NLM_F_DUMP, &all, |kind, payload| {
             if kind == libc::RTM_NEWADDR
                 && let Ok(message) = AddressMessage::parse(payload)
             {
-                found.extend(interface_address(&message));
+                found.extend(parse_address(&message));
             }
         })?;
         Ok(found)
@@ -100,33 +100,33 @@ impl Rtnetlink {
     ///
     /// An IPv4 address is added as a /32. Otherwise, if added before the host's own address, it would become the
     /// subnet's primary address, and removing it would remove the host's too (`promote_secondaries` in ip-sysctl.rst).
-    pub fn put(&mut self, index: u32, address: &HostAddress, routed: bool) -> io::Result<()> {
+    pub fn add_address(&mut self, index: u32, address: &HostAddress, has_route: bool) -> io::Result<()> {
         let flags = NLM_F_REQUEST | NLM_F_ACK | NLM_F_CREATE | NLM_F_REPLACE;
-        let mut message = message(index, address);
+        let mut message = address_message(index, address);
         let seconds = u32::try_from(LIFETIME.as_secs()).unwrap_or(1);
-        let mut life = CacheInfo::default();
-        (life.ifa_valid, life.ifa_preferred) = (seconds, seconds);
-        let mut wanted = AddressFlags::empty();
+        let mut lifetime = CacheInfo::default();
+        (lifetime.ifa_valid, lifetime.ifa_preferred) = (seconds, seconds);
+        let mut address_flags = AddressFlags::empty();
         if address.ip().is_ipv6() {
             // Deprecate the address, so that outgoing connections never use it: they would break when it moves.
-            life.ifa_preferred = 0;
+            lifetime.ifa_preferred = 0;
             // Duplicate address detection would leave the address unusable for a second, or forever after a conflict.
-            wanted |= AddressFlags::Nodad;
+            address_flags |= AddressFlags::Nodad;
             message.header.flags = AddressHeaderFlags::Nodad;
-            if routed {
-                wanted |= AddressFlags::Noprefixroute;
+            if has_route {
+                address_flags |= AddressFlags::Noprefixroute;
             }
         }
-        message.attributes.extend([AddressAttribute::CacheInfo(life), AddressAttribute::Flags(wanted)]);
-        let IpAddr::V4(ip) = address.ip() else { return self.ask(libc::RTM_NEWADDR, flags, &message, |_, _| {}) };
+        message.attributes.extend([AddressAttribute::CacheInfo(lifetime), AddressAttribute::Flags(address_flags)]);
+        let IpAddr::V4(ip) = address.ip() else { return self.request(libc::RTM_NEWADDR, flags, &message, |_, _| {}) };
         message.header.prefix_len = Family::Ipv4.bits();
-        self.ask(libc::RTM_NEWADDR, flags, &message, |_, _| {})?;
-        if routed || address.length() == Family::Ipv4.bits() { Ok(()) } else { self.route(index, address, ip) }
+        self.request(libc::RTM_NEWADDR, flags, &message, |_, _| {})?;
+        if has_route || address.length() == Family::Ipv4.bits() { Ok(()) } else { self.add_route(index, address, ip) }
     }
 
     /// Adds a route to the subnet of `address`, with `ip` as the preferred source. The kernel therefore removes the
     /// route together with the address (fib_sync_down_addr in net/ipv4/fib_semantics.c).
-    fn route(&mut self, index: u32, address: &HostAddress, ip: Ipv4Addr) -> io::Result<()> {
+    fn add_route(&mut self, index: u32, address: &HostAddress, ip: Ipv4Addr) -> io::Result<()> {
         let mut message = RouteMessage::default();
         message.header.address_family = AddressFamily::Inet;
         message.header.destination_prefix_length = address.length();
@@ -141,16 +141,16 @@ impl Rtnetlink {
             RouteAttribute::Priority(ROUTE_METRIC),
         ];
         let flags = NLM_F_REQUEST | NLM_F_ACK | NLM_F_CREATE | NLM_F_EXCL;
-        match self.ask(libc::RTM_NEWROUTE, flags, &message, |_, _| {}) {
+        match self.request(libc::RTM_NEWROUTE, flags, &message, |_, _| {}) {
             Err(error) if error.raw_os_error() == Some(libc::EEXIST) => Ok(()),
-            done => done,
+            result => result,
         }
     }
 
     /// Removes `address` from the interface. Returns false if it was not assigned.
-    pub fn delete(&mut self, index: u32, address: &HostAddress) -> io::Result<bool> {
-        let message = message(index, address);
-        match self.ask(libc::RTM_DELADDR, NLM_F_REQUEST | NLM_F_ACK, &message, |_, _| {}) {
+    pub fn delete_address(&mut self, index: u32, address: &HostAddress) -> io::Result<bool> {
+        let message = address_message(index, address);
+        match self.request(libc::RTM_DELADDR, NLM_F_REQUEST | NLM_F_ACK, &message, |_, _| {}) {
             Ok(()) => Ok(true),
             Err(error) if matches!(error.raw_os_error(), Some(libc::EADDRNOTAVAIL | libc::ENODEV)) => Ok(false),
             Err(error) => Err(error),
@@ -158,12 +158,12 @@ impl Rtnetlink {
     }
 
     /// Sends a request and calls `on_message` for each message of the reply.
-    pub(super) fn ask(
+    pub(super) fn request(
         &mut self,
         kind: u16,
         flags: u16,
         body: &impl Emitable,
-        mut take: impl FnMut(u16, &[u8]),
+        mut on_message: impl FnMut(u16, &[u8]),
     ) -> io::Result<()> {
         self.sequence = self.sequence.wrapping_add(1);
         let mut header = NetlinkHeader::default();
@@ -175,10 +175,10 @@ impl Rtnetlink {
         body.emit(&mut bytes[header.buffer_len()..]);
         let socket = self.socket.as_raw_fd();
         send(socket, &bytes, MsgFlags::empty())?;
-        let mut answer = vec![0; ANSWER_MAX];
-        for _ in 0..PARTS_MAX {
-            let length = recv(socket, &mut answer, MsgFlags::empty())?;
-            if self.part(&answer[..length], flags, &mut take)? {
+        let mut reply = vec![0; REPLY_BUFFER_BYTES];
+        for _ in 0..REPLY_DATAGRAMS_MAX {
+            let length = recv(socket, &mut reply, MsgFlags::empty())?;
+            if self.parse_datagram(&reply[..length], flags, &mut on_message)? {
                 return Ok(());
             }
         }
@@ -186,7 +186,7 @@ impl Rtnetlink {
     }
 
     /// Parses one datagram of a reply. Returns true if the reply is complete.
-    fn part(&self, mut rest: &[u8], flags: u16, take: &mut impl FnMut(u16, &[u8])) -> io::Result<bool> {
+    fn parse_datagram(&self, mut rest: &[u8], flags: u16, on_message: &mut impl FnMut(u16, &[u8])) -> io::Result<bool> {
         let malformed = |error: &dyn std::fmt::Display| io::Error::new(io::ErrorKind::InvalidData, error.to_string());
         while !rest.is_empty() {
             let message = NetlinkBuffer::new_checked(rest).map_err(|error| malformed(&error))?;
@@ -203,7 +203,7 @@ impl Rtnetlink {
                     return if code == 0 { Ok(true) } else { Err(io::Error::from_raw_os_error(code.saturating_abs())) };
                 }
                 libc::NLMSG_DONE => return Ok(true),
-                _ => take(message.message_type(), message.payload()),
+                _ => on_message(message.message_type(), message.payload()),
             }
             if flags & (NLM_F_DUMP | NLM_F_ACK) == 0 {
                 return Ok(true);
@@ -214,15 +214,15 @@ impl Rtnetlink {
 }
 
 /// The body of an `RTM_GETLINK` request by name: the fixed header, then `IFLA_IFNAME`.
-struct ByName<'a>(&'a InterfaceName);
+struct LinkQuery<'a>(&'a InterfaceName);
 
-impl ByName<'_> {
+impl LinkQuery<'_> {
     fn name(&self) -> DefaultNla {
         DefaultNla::new(libc::IFLA_IFNAME, self.0.as_str().bytes().chain([0]).collect())
     }
 }
 
-impl Emitable for ByName<'_> {
+impl Emitable for LinkQuery<'_> {
     fn buffer_len(&self) -> usize {
         LinkHeader::default().buffer_len() + self.name().buffer_len()
     }
@@ -234,7 +234,7 @@ impl Emitable for ByName<'_> {
     }
 }
 
-fn message(index: u32, address: &HostAddress) -> AddressMessage {
+fn address_message(index: u32, address: &HostAddress) -> AddressMessage {
     let mut message = AddressMessage::default();
     message.header.family = if address.ip().is_ipv4() { AddressFamily::Inet } else { AddressFamily::Inet6 };
     message.header.prefix_len = address.length();
@@ -247,17 +247,17 @@ fn message(index: u32, address: &HostAddress) -> AddressMessage {
 
 /// Parses one message of an address dump. Prefers `Local`, because `Address` is the remote end of a point-to-point
 /// link.
-fn interface_address(message: &AddressMessage) -> Option<InterfaceAddress> {
+fn parse_address(message: &AddressMessage) -> Option<InterfaceAddress> {
     let mut permanent = message.header.flags.contains(AddressHeaderFlags::Permanent);
-    let (mut local, mut far) = (None, None);
+    let (mut local, mut remote) = (None, None);
     for attribute in &message.attributes {
         match attribute {
             AddressAttribute::Local(ip) => local = Some(*ip),
-            AddressAttribute::Address(ip) => far = Some(*ip),
+            AddressAttribute::Address(ip) => remote = Some(*ip),
             AddressAttribute::Flags(flags) => permanent = flags.contains(AddressFlags::Permanent),
             _ => {}
         }
     }
-    let ip = local.or(far)?;
-    Some(InterfaceAddress { index: message.header.index, ip, length: message.header.prefix_len, permanent })
+    let ip = local.or(remote)?;
+    Some(InterfaceAddress { index: message.header.index, ip, prefix_len: message.header.prefix_len, permanent })
 }

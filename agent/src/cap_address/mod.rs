@@ -19,5 +19,5 @@ mod stands;
 mod traffic;
 mod wire;
 
-pub use holding::{CapAddressKeeper, KeeperSetup, check};
-pub use stands::{AddressState, Hold};
+pub use holding::{CapAddressKeeper, KeeperSetup, check_interface};
+pub use stands::{AddressLease, AddressState};

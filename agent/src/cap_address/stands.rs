@@ -4,11 +4,11 @@ use landfall_proto::seam::Time;
 
 /// The lease times that determine when this host may hold the address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Hold {
+pub struct AddressLease {
     /// When the leader sent the lease request that a quorum confirmed.
-    pub t0: Time,
+    pub requested_at: Time,
     /// When the previous leader's address is certain to be gone.
-    pub from: Time,
+    pub not_before: Time,
 }
 
 /// The address's state on this node.
@@ -19,7 +19,7 @@ pub struct AddressState {
     /// Why this host cannot hold the address.
     pub fault: Option<String>,
     /// The MAC address of another machine that also claims the address.
-    pub rival: Option<String>,
+    pub conflicting_mac: Option<String>,
     /// Why announcing the address failed.
-    pub unannounced: Option<String>,
+    pub announce_error: Option<String>,
 }

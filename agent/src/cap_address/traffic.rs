@@ -13,30 +13,30 @@ use nix::libc;
 
 use super::kernel::Rtnetlink;
 
-const CHANGE: u16 = NLM_F_REQUEST | NLM_F_ACK;
-const ADD: u16 = CHANGE | NLM_F_CREATE | NLM_F_EXCL;
+const CHANGE_FLAGS: u16 = NLM_F_REQUEST | NLM_F_ACK;
+const ADD_FLAGS: u16 = CHANGE_FLAGS | NLM_F_CREATE | NLM_F_EXCL;
 
 /// The parent of the filters for incoming frames, under either hook (`ingress` or `clsact`).
-const INCOMING: TcHandle = TcHandle { major: u16::MAX, minor: TcHandle::MIN_INGRESS };
+const INGRESS_PARENT: TcHandle = TcHandle { major: u16::MAX, minor: TcHandle::MIN_INGRESS };
 
 /// A `u32` filter that selects incoming frames.
 #[derive(Clone, Copy, Debug)]
-pub struct Frames {
+pub struct FrameFilter {
     /// The filter's priority, which must be unique on the interface.
-    pub turn: u16,
+    pub priority: u16,
     /// The EtherType to match.
     pub protocol: u16,
     /// The 32-bit words to match, as (offset from the end of the Ethernet header, mask, value).
-    pub words: &'static [(i32, u32, u32)],
+    pub keys: &'static [(i32, u32, u32)],
 }
 
 impl Rtnetlink {
     /// Adds the ingress hook to the interface `index`; returns whether it was missing.
     pub fn add_ingress(&mut self, index: u32) -> io::Result<bool> {
-        let mut message = at(index);
+        let mut message = tc_message(index);
         (message.header.handle, message.header.parent) = (TcHandle { major: u16::MAX, minor: 0 }, TcHandle::INGRESS);
         message.attributes.push(TcAttribute::Kind("ingress".to_owned()));
-        match self.ask(libc::RTM_NEWQDISC, ADD, &message, |_, _| {}) {
+        match self.request(libc::RTM_NEWQDISC, ADD_FLAGS, &message, |_, _| {}) {
             Err(error) if error.raw_os_error() == Some(libc::EEXIST) => Ok(false),
             done => done.map(|()| true),
         }
@@ -44,42 +44,42 @@ impl Rtnetlink {
 
     /// Removes the ingress qdisc from the interface `index`, unless it still has filters.
     pub fn remove_ingress(&mut self, index: u32) -> io::Result<()> {
-        let mut message = at(index);
-        message.header.parent = INCOMING;
+        let mut message = tc_message(index);
+        message.header.parent = INGRESS_PARENT;
         let mut filters = 0;
-        self.ask(libc::RTM_GETTFILTER, NLM_F_REQUEST | NLM_F_DUMP, &message, |_, _| filters += 1)?;
+        self.request(libc::RTM_GETTFILTER, NLM_F_REQUEST | NLM_F_DUMP, &message, |_, _| filters += 1)?;
         message.header.parent = TcHandle::INGRESS;
-        if filters == 0 { self.ask(libc::RTM_DELQDISC, CHANGE, &message, |_, _| {}) } else { Ok(()) }
+        if filters == 0 { self.request(libc::RTM_DELQDISC, CHANGE_FLAGS, &message, |_, _| {}) } else { Ok(()) }
     }
 
     /// Redirects matching frames that arrive on the interface `from` to the egress of the interface `to`.
-    pub fn redirect(&mut self, frames: &Frames, from: u32, to: u32) -> io::Result<()> {
-        self.pass(frames, from, to, (TcMirrorActionType::EgressRedir, TcActionType::Stolen))
+    pub fn add_redirect(&mut self, frames: &FrameFilter, from: u32, to: u32) -> io::Result<()> {
+        self.add_mirred_filter(frames, from, to, (TcMirrorActionType::EgressRedir, TcActionType::Stolen))
     }
 
     /// Mirrors matching frames that arrive on the interface `from` to the egress of the interface `to`. Later filters
     /// see the frames unchanged.
-    pub fn copy(&mut self, frames: &Frames, from: u32, to: u32) -> io::Result<()> {
-        self.pass(frames, from, to, (TcMirrorActionType::EgressMirror, TcActionType::Unspec))
+    pub fn add_mirror(&mut self, frames: &FrameFilter, from: u32, to: u32) -> io::Result<()> {
+        self.add_mirred_filter(frames, from, to, (TcMirrorActionType::EgressMirror, TcActionType::Unspec))
     }
 
-    /// Removes a filter added by [`Rtnetlink::copy`], even by an earlier process. Returns false if there was none.
-    pub fn copy_no_more(&mut self, frames: &Frames, from: u32) -> io::Result<bool> {
-        match self.ask(libc::RTM_DELTFILTER, CHANGE, &filter(frames, from), |_, _| {}) {
+    /// Removes a filter added by [`Rtnetlink::add_mirror`], even by an earlier process. Returns false if there was none.
+    pub fn remove_mirror(&mut self, frames: &FrameFilter, from: u32) -> io::Result<bool> {
+        match self.request(libc::RTM_DELTFILTER, CHANGE_FLAGS, &filter_message(frames, from), |_, _| {}) {
             Err(error) if matches!(error.raw_os_error(), Some(libc::ENOENT | libc::EINVAL | libc::ENODEV)) => Ok(false),
             done => done.map(|()| true),
         }
     }
 
-    fn pass(
+    fn add_mirred_filter(
         &mut self,
-        frames: &Frames,
+        frames: &FrameFilter,
         from: u32,
         to: u32,
-        (how, then): (TcMirrorActionType, TcActionType),
+        (mode, verdict): (TcMirrorActionType, TcActionType),
     ) -> io::Result<()> {
         let mut target = TcMirror::default();
-        (target.eaction, target.ifindex, target.generic.action) = (how, to, then);
+        (target.eaction, target.ifindex, target.generic.action) = (mode, to, verdict);
         let mut action = TcAction::default();
         action.attributes = vec![
             TcActionAttribute::Kind(TcActionMirror::KIND.to_owned()),
@@ -87,32 +87,32 @@ impl Rtnetlink {
         ];
         let mut selector = TcU32Selector::default();
         selector.flags = TcU32SelectorFlags::Terminal;
-        selector.keys = frames.words.iter().map(|word| key(*word)).collect();
+        selector.keys = frames.keys.iter().map(|word| u32_key(*word)).collect();
         selector.nkeys = u8::try_from(selector.keys.len()).map_err(io::Error::other)?;
         let options = [TcFilterU32Option::Selector(selector), TcFilterU32Option::Action(vec![action])];
-        let mut message = filter(frames, from);
+        let mut message = filter_message(frames, from);
         message.attributes = vec![
             TcAttribute::Kind(TcFilterU32::KIND.to_owned()),
             TcAttribute::Options(options.map(TcOption::U32).to_vec()),
         ];
-        self.ask(libc::RTM_NEWTFILTER, ADD, &message, |_, _| {})
+        self.request(libc::RTM_NEWTFILTER, ADD_FLAGS, &message, |_, _| {})
     }
 }
 
-fn at(index: u32) -> TcMessage {
+fn tc_message(index: u32) -> TcMessage {
     TcMessage::with_index(index.cast_signed())
 }
 
 /// Builds the message that identifies the filter `frames` on the interface `index`.
-fn filter(frames: &Frames, index: u32) -> TcMessage {
-    let mut message = at(index);
-    message.header.parent = INCOMING;
-    message.header.info = u32::from(frames.turn) << 16 | u32::from(frames.protocol.to_be());
+fn filter_message(frames: &FrameFilter, index: u32) -> TcMessage {
+    let mut message = tc_message(index);
+    message.header.parent = INGRESS_PARENT;
+    message.header.info = u32::from(frames.priority) << 16 | u32::from(frames.protocol.to_be());
     message
 }
 
-fn key((at, mask, value): (i32, u32, u32)) -> TcU32Key {
+fn u32_key((offset, mask, value): (i32, u32, u32)) -> TcU32Key {
     let mut key = TcU32Key::default();
-    (key.off, key.mask, key.val) = (at, mask, value);
+    (key.off, key.mask, key.val) = (offset, mask, value);
     key
 }

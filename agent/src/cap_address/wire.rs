@@ -9,51 +9,51 @@ use nix::ifaddrs::getifaddrs;
 use nix::libc;
 use nix::sys::socket::LinkAddr;
 
-use super::detour::Detour;
+use super::detour::TapTransport;
 use super::frame::{self, Mac};
-use super::sockets::Sockets;
+use super::sockets::PacketSockets;
 
 /// Maximum number of frames read per address in one check, so that with packet sockets an ARP flood cannot hide an IPv6
 /// conflict. Further frames wait for the next check, or are dropped when the kernel's buffer is full.
-const FRAMES_MAX: usize = 64;
+const FRAMES_PER_CHECK: usize = 64;
 
 /// Number of bytes read of each frame. An address claim is within the first hundred.
-pub(super) const FRAME_MAX: usize = 256;
+pub(super) const FRAME_BYTES_MAX: usize = 256;
 
 /// Sends and receives raw Ethernet frames. Must support at least ARP and neighbour discovery.
-pub(super) trait Line: Send {
+pub(super) trait FrameTransport: Send {
     /// Sends an announcement or probe for `ip`.
     fn send(&self, ip: IpAddr, frame: &[u8]) -> io::Result<()>;
     /// Copies the start of the next queued frame that may concern `ip` into `bytes`, and returns the length read.
-    fn receive(&self, ip: IpAddr, bytes: &mut [u8; FRAME_MAX]) -> Option<usize>;
+    fn receive(&self, ip: IpAddr, bytes: &mut [u8; FRAME_BYTES_MAX]) -> Option<usize>;
 }
 
 /// Sends announcements and probes on one interface, and receives other hosts' claims.
-pub struct Wire {
+pub struct Announcer {
     interface: u32,
     mac: Mac,
     ips: Vec<IpAddr>,
-    line: Box<dyn Line>,
+    transport: Box<dyn FrameTransport>,
 }
 
-impl Wire {
+impl Announcer {
     /// Opens `interface` for the addresses of `cap`. Returns `None` if the interface is missing or not Ethernet.
     pub fn open(interface: &InterfaceName, cap: &CapAddress) -> io::Result<Option<Self>> {
         let Some(link) = link_address(interface)? else { return Ok(None) };
         let Some(mac) = link.addr().filter(|_| link.hatype() == libc::ARPHRD_ETHER).map(Mac) else { return Ok(None) };
         let interface = u32::try_from(link.ifindex()).map_err(io::Error::other)?;
         let ips: Vec<IpAddr> = cap.addresses().iter().map(|address| address.ip()).collect();
-        let line: Box<dyn Line> = match Sockets::open(&ips, &link) {
+        let transport: Box<dyn FrameTransport> = match PacketSockets::open(&ips, &link) {
             Ok(sockets) => Box::new(sockets),
             Err(denied) if is_denied(&denied) => {
-                Box::new(Detour::open(interface).map_err(|error| neither(&denied, &error))?)
+                Box::new(TapTransport::open(interface).map_err(|error| no_transport_error(&denied, &error))?)
             }
             Err(error) => return Err(error),
         };
-        let wire = Self { interface, mac, ips, line };
+        let announcer = Self { interface, mac, ips, transport };
         // Discard frames that a socket received from other interfaces before it was bound.
-        wire.claimants();
-        Ok(Some(wire))
+        announcer.claimants();
+        Ok(Some(announcer))
     }
 
     /// Returns the interface index.
@@ -63,31 +63,31 @@ impl Wire {
 
     /// Announces on the segment that this interface has the addresses.
     pub fn announce(&self) -> io::Result<()> {
-        self.say(frame::announcement)
+        self.send_frames(frame::announcement)
     }
 
     /// Probes for the addresses. Only a host with a conflicting address replies.
     pub fn probe(&self) -> io::Result<()> {
-        self.say(frame::probe)
+        self.send_frames(frame::probe)
     }
 
-    fn say(&self, what: fn(Mac, IpAddr) -> Vec<u8>) -> io::Result<()> {
-        self.ips.iter().try_for_each(|ip| self.line.send(*ip, &what(self.mac, *ip)))
+    fn send_frames(&self, build_frame: fn(Mac, IpAddr) -> Vec<u8>) -> io::Result<()> {
+        self.ips.iter().try_for_each(|ip| self.transport.send(*ip, &build_frame(self.mac, *ip)))
     }
 
     /// Returns the other hosts that have claimed one of the addresses since the last call.
     pub fn claimants(&self) -> Vec<Mac> {
-        let mut bytes = [0; FRAME_MAX];
+        let mut bytes = [0; FRAME_BYTES_MAX];
         let mut found = Vec::new();
         for ip in &self.ips {
-            for _ in 0..FRAMES_MAX {
-                let Some(length) = self.line.receive(*ip, &mut bytes) else { break };
-                let frame = &bytes[..length.min(FRAME_MAX)];
+            for _ in 0..FRAMES_PER_CHECK {
+                let Some(length) = self.transport.receive(*ip, &mut bytes) else { break };
+                let frame = &bytes[..length.min(FRAME_BYTES_MAX)];
                 // A transport may deliver both address families through one queue.
-                found.extend(self.ips.iter().filter_map(|ip| frame::claimant(frame, *ip)));
+                found.extend(self.ips.iter().filter_map(|ip| frame::parse_claim(frame, *ip)));
             }
         }
-        found.retain(|who| *who != self.mac);
+        found.retain(|mac| *mac != self.mac);
         found.sort();
         found.dedup();
         found
@@ -100,7 +100,7 @@ fn is_denied(error: &io::Error) -> bool {
     error.kind() == io::ErrorKind::PermissionDenied || error.raw_os_error() == Some(libc::EAFNOSUPPORT)
 }
 
-fn neither(denied: &io::Error, error: &io::Error) -> io::Error {
+fn no_transport_error(denied: &io::Error, error: &io::Error) -> io::Error {
     let why = format!(
         "the agent may not open packet sockets (CAP_NET_RAW): {denied}; the alternative, a tap device, fails too: \
          {error}"
@@ -110,10 +110,10 @@ fn neither(denied: &io::Error, error: &io::Error) -> io::Error {
 
 /// Returns the link-layer socket address of `interface`, for binding a packet socket.
 fn link_address(interface: &InterfaceName) -> io::Result<Option<LinkAddr>> {
-    let of = |found: nix::ifaddrs::InterfaceAddress| {
+    let matching_address = |found: nix::ifaddrs::InterfaceAddress| {
         (found.interface_name == interface.as_str()).then_some(found.address).flatten()?.as_link_addr().copied()
     };
-    Ok(getifaddrs()?.find_map(of))
+    Ok(getifaddrs()?.find_map(matching_address))
 }
 
 #[cfg(test)]

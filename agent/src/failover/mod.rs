@@ -46,10 +46,10 @@ mod vm_tasks;
 use std::sync::Arc;
 use std::time::Duration;
 
-pub(crate) use own_disks::pending_starts::settle as end_pending_start;
+pub(crate) use own_disks::pending_starts::clear_pending_start as end_pending_start;
 pub(crate) use reversal::where_it_ran::last_written;
-pub(crate) use reversal::where_it_runs::ask_to_keep;
-pub use running::runs::test_vm;
+pub(crate) use reversal::where_it_runs::request_reverse_replica;
+pub use running::runs::test_vm_id;
 pub(crate) use running::staying_off::set_stays_off;
 
 use crate::failover::admission::Admissions;
@@ -82,7 +82,7 @@ pub struct Failover {
     node: Node,
     replicas: Replicas,
     senders: Senders,
-    telling: split_brain::divergence::Telling,
+    branch_requests: split_brain::divergence::BranchRequests,
     tasks: Arc<VmTasks>,
     pub(crate) local: Arc<LocalVms>,
     pub(crate) disks: Arc<OwnImages>,
@@ -106,7 +106,7 @@ impl Failover {
             node,
             replicas,
             senders,
-            telling: Default::default(),
+            branch_requests: Default::default(),
             tasks,
             local,
             disks,
@@ -123,13 +123,13 @@ impl Failover {
             // A witness has neither VMs nor replicas.
             return;
         }
-        self.node.start_loop("old-tests", self, |this| async move { this.failed_over.end_old_tests().await });
-        self.admissions.start_finding_obstacles();
-        self.failed_over.start_sweeping();
+        self.node.start_loop("old-tests", self, |this| async move { this.failed_over.run_test_cleanup().await });
+        self.admissions.start_obstacle_worker();
+        self.failed_over.start_cleanup_worker();
         self.start_watching_bars();
         self.failed_over.start_watching_points();
-        self.local.start_barring_replicas();
-        self.failed_over.start_forking();
+        self.local.start_replica_lock_worker();
+        self.failed_over.start_fork_worker();
         split_brain::old_copies::start(&self.node);
         self.node
             .start_worker("failovers", Wake::on_commit(CHECK_INTERVAL), self, |this, ()| Box::pin(this.reconcile()));

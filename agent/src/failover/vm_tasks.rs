@@ -19,7 +19,7 @@ use crate::failover::RETRY_PAUSE;
 use crate::node::Node;
 
 /// Maximum number of concurrent `call_service` calls. Hundreds at once would time out in the VM service's queue.
-const SERVICE_TURNS: usize = 24;
+const MAX_SERVICE_CALLS: usize = 24;
 
 /// Holds a VM's task slot, and releases it on drop.
 pub(super) struct BusyGuard {
@@ -41,8 +41,8 @@ pub(super) struct VmTasks {
     /// The VMs whose task slot a request is waiting for.
     awaited: Arc<Mutex<BTreeMap<VmId, Weak<()>>>>,
     /// The task that caused each VM's currently reported error.
-    fault_owners: Arc<Mutex<BTreeMap<VmId, Task>>>,
-    turns: Arc<Semaphore>,
+    error_sources: Arc<Mutex<BTreeMap<VmId, Task>>>,
+    service_permits: Arc<Semaphore>,
 }
 
 impl VmTasks {
@@ -51,55 +51,57 @@ impl VmTasks {
             node: node.clone(),
             busy: Default::default(),
             awaited: Default::default(),
-            fault_owners: Default::default(),
-            turns: Arc::new(Semaphore::new(SERVICE_TURNS)),
+            error_sources: Default::default(),
+            service_permits: Arc::new(Semaphore::new(MAX_SERVICE_CALLS)),
         })
     }
 
     /// Calls the VM service within the concurrency limit. The timeout starts once the call has a permit. `action`
     /// completes the message "timed out waiting for the VM service to ...".
-    pub(in crate::failover) async fn in_turn(
+    pub(in crate::failover) async fn call_service(
         &self,
-        what: &str,
+        action: &str,
         call: impl Future<Output = Result<(), Refusal>>,
     ) -> Result<(), Refusal> {
-        let _turn = self.turns.acquire().await;
-        tokio::time::timeout(SERVICE_DEADLINE, call).await.unwrap_or_else(|_| Err(super::running::runs::silent(what)))
+        let _permit = self.service_permits.acquire().await;
+        tokio::time::timeout(SERVICE_DEADLINE, call)
+            .await
+            .unwrap_or_else(|_| Err(super::running::runs::service_timeout_error(action)))
     }
 
-    pub(in crate::failover) fn step(&self, vm: VmId, step: Step, run_vm: Option<VmId>) {
-        let mut figures = self.node.runs.lock();
+    pub(in crate::failover) fn set_step(&self, vm: VmId, step: Step, run_vm: Option<VmId>) {
+        let mut figures = self.node.failover_progress.lock();
         let figures = figures.entry(vm).or_default();
         step.word().clone_into(&mut figures.step);
         figures.run_vm = run_vm;
     }
 
-    pub(in crate::failover) async fn commit(&self, vm: VmId, step: FailoverStep) -> Result<Outcome, Refusal> {
+    pub(in crate::failover) async fn commit_step(&self, vm: VmId, step: FailoverStep) -> Result<Outcome, Refusal> {
         let command = Command::Failover { vm, step: Box::new(step) };
         self.node.proposer.commit(command).await.map(|(outcome, _)| outcome)
     }
 
-    pub(in crate::failover) fn retain_faults(&self, vms: &BTreeSet<VmId>) {
-        self.fault_owners.lock().retain(|vm, _| vms.contains(vm));
+    pub(in crate::failover) fn retain_errors(&self, vms: &BTreeSet<VmId>) {
+        self.error_sources.lock().retain(|vm, _| vms.contains(vm));
     }
 
     pub(in crate::failover) fn is_busy(&self, vm: VmId) -> bool {
         self.busy.lock().contains(&vm)
     }
 
-    pub(in crate::failover) fn forget_waiters(&self) {
+    pub(in crate::failover) fn prune_waiters(&self) {
         self.awaited.lock().retain(|_, waiter| waiter.strong_count() > 0);
     }
 
     /// Spawns a maintenance task for `vm`, unless the VM is busy.
-    pub(in crate::failover) fn work<T: Clone, F>(&self, worker: &T, vm: VmId, work: impl FnOnce(T) -> F)
+    pub(in crate::failover) fn spawn_upkeep<T: Clone, F>(&self, worker: &T, vm: VmId, work: impl FnOnce(T) -> F)
     where
         F: Future<Output = Result<(), Refusal>> + Send + 'static,
     {
-        self.begin_task(worker, vm, Task::Upkeep, work);
+        self.spawn_task(worker, vm, Task::Upkeep, work);
     }
 
-    pub(in crate::failover) fn begin_task<T: Clone, F>(
+    pub(in crate::failover) fn spawn_task<T: Clone, F>(
         &self,
         worker: &T,
         vm: VmId,
@@ -108,29 +110,29 @@ impl VmTasks {
     ) where
         F: Future<Output = Result<(), Refusal>> + Send + 'static,
     {
-        if let Some(turn) = self.turn_of(vm) {
-            self.node.tasks.spawn(turn.run(task, work(worker.clone()).boxed()));
+        if let Some(guard) = self.try_acquire(vm) {
+            self.node.tasks.spawn(guard.run(task, work(worker.clone()).boxed()));
         }
     }
 
     /// Acquires the task slot of `vm`. Returns `None` if it is taken, or if a request is waiting for it.
-    pub(in crate::failover) fn turn_of(&self, vm: VmId) -> Option<BusyGuard> {
+    pub(in crate::failover) fn try_acquire(&self, vm: VmId) -> Option<BusyGuard> {
         let is_awaited = self.awaited.lock().get(&vm).is_some_and(|waiter| waiter.strong_count() > 0);
-        if is_awaited { None } else { self.free_turn(vm) }
+        if is_awaited { None } else { self.acquire_if_free(vm) }
     }
 
-    fn free_turn(&self, vm: VmId) -> Option<BusyGuard> {
+    fn acquire_if_free(&self, vm: VmId) -> Option<BusyGuard> {
         let is_free = self.busy.lock().insert(vm);
         is_free.then(|| BusyGuard { this: self.clone(), vm })
     }
 
     /// Waits for the task slot of `vm`, ahead of new tasks. A task that keeps failing would otherwise starve the
     /// caller.
-    pub(in crate::failover) async fn next_turn_of(&self, vm: VmId) -> BusyGuard {
+    pub(in crate::failover) async fn acquire(&self, vm: VmId) -> BusyGuard {
         let waiter = Arc::new(());
         loop {
-            if let Some(turn) = self.free_turn(vm) {
-                return turn;
+            if let Some(guard) = self.acquire_if_free(vm) {
+                return guard;
             }
             self.awaited.lock().insert(vm, Arc::downgrade(&waiter));
             tokio::time::sleep(RETRY_PAUSE / 10).await;
@@ -138,23 +140,23 @@ impl VmTasks {
     }
 
     /// Sets or clears the error that `task` reports for `vm`, unless another task's error takes precedence.
-    pub(in crate::failover) fn fault(&self, vm: VmId, task: Task, fault: Option<Refusal>) {
-        let mut owners = self.fault_owners.lock();
-        if owners.get(&vm).is_some_and(|owner| !task.replaces_fault_of(*owner, fault.is_some())) {
+    pub(in crate::failover) fn set_error(&self, vm: VmId, task: Task, fault: Option<Refusal>) {
+        let mut sources = self.error_sources.lock();
+        if sources.get(&vm).is_some_and(|source| !task.replaces_fault_of(*source, fault.is_some())) {
             return;
         }
-        owners.remove(&vm);
-        if let Some(figures) = self.node.runs.lock().get_mut(&vm) {
-            owners.extend(fault.is_some().then_some((vm, task)));
+        sources.remove(&vm);
+        if let Some(figures) = self.node.failover_progress.lock().get_mut(&vm) {
+            sources.extend(fault.is_some().then_some((vm, task)));
             figures.fault = fault;
         }
     }
 
     /// Lets any task replace the VM's error if the task that caused it is no longer `due`, and so can never clear it.
-    pub(in crate::failover) fn release_fault(&self, vm: VmId, due: &[Task]) {
-        let mut owners = self.fault_owners.lock();
-        if owners.get(&vm).is_some_and(|owner| !due.contains(owner)) {
-            owners.remove(&vm);
+    pub(in crate::failover) fn release_stale_error(&self, vm: VmId, due: &[Task]) {
+        let mut sources = self.error_sources.lock();
+        if sources.get(&vm).is_some_and(|source| !due.contains(source)) {
+            sources.remove(&vm);
         }
     }
 }
@@ -163,8 +165,8 @@ impl BusyGuard {
     /// Runs `work` and records its error, treating a panic like any other. After an error, holds the slot until the
     /// retry.
     async fn run(self, task: Task, work: BoxFuture<'static, Result<(), Refusal>>) {
-        let fault = self.this.node.supervisor.contain("failovers", work).await.flatten().err();
-        self.this.fault(self.vm, task, fault.clone());
+        let fault = self.this.node.supervisor.isolate_panic("failovers", work).await.flatten().err();
+        self.this.set_error(self.vm, task, fault.clone());
         if let Some(refusal) = fault {
             tracing::info!(vm = %self.vm, ?task, %refusal, "a failover step failed; retrying");
             tokio::time::sleep(RETRY_PAUSE).await;

@@ -8,16 +8,16 @@ use landfall_proto::id::{MemberId, Position, Revision, StorageName};
 use landfall_proto::level::Level;
 use serde::{Deserialize, Serialize};
 
-use crate::decide::cluster::flapping::Quarantined;
-use crate::decide::cluster::rollback::Loss;
-use crate::decide::cluster::twins::Twin;
-use crate::decide::site::capacity::Offer;
+use crate::decide::cluster::flapping::QuarantineReport;
+use crate::decide::cluster::rollback::LogLoss;
+use crate::decide::cluster::twins::DuplicateKey;
+use crate::decide::site::capacity::NodeCapacity;
 
 /// Longer status documents are ignored. A normal one has a few hundred bytes.
 pub(super) const FACTS_MAX_BYTES: usize = 16 * 1024;
 
 /// Free space is rounded down to a multiple of this size, so that ordinary writes do not cause constant gossip.
-const ROOM_STEP_BYTES: u64 = 16 * 1024 * 1024;
+const FREE_SPACE_STEP_BYTES: u64 = 16 * 1024 * 1024;
 
 /// The status that a node reports about itself.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -45,16 +45,16 @@ pub struct Facts {
     pub lost: Vec<MemberId>,
     /// Keys of other nodes that this node has seen in use at two addresses.
     #[serde(default)]
-    pub twins: Vec<Twin>,
+    pub twins: Vec<DuplicateKey>,
     /// The entries that the node's consensus log has lost, if the log was rolled back.
     #[serde(default)]
-    pub rolled_back: Option<Loss>,
+    pub rolled_back: Option<LogLoss>,
     /// The members in quarantine. Only the owner (leader) sets this field.
     #[serde(default)]
-    pub quarantined: Vec<Quarantined>,
+    pub quarantined: Vec<QuarantineReport>,
     /// The resources that the node offers for running VMs of other sites.
     #[serde(default)]
-    pub offer: Option<Offer>,
+    pub offer: Option<NodeCapacity>,
     /// The largest disk size that the node's table of zero hashes covers, or `None` if building the table failed.
     #[serde(default)]
     pub zeroes_bytes: Option<u64>,
@@ -99,13 +99,13 @@ pub struct StorageFacts {
 impl StorageFacts {
     /// Creates the status of a storage location, rounding `free_bytes` down.
     pub fn new(name: StorageName, free_bytes: u64, fault: Option<String>) -> Self {
-        Self { name, free_bytes: free_bytes / ROOM_STEP_BYTES * ROOM_STEP_BYTES, fault }
+        Self { name, free_bytes: free_bytes / FREE_SPACE_STEP_BYTES * FREE_SPACE_STEP_BYTES, fault }
     }
 }
 
 impl Facts {
     /// Parses another node's status. Returns `None` for invalid input, which is harmless because gossip is only a hint.
-    pub fn read(text: &str) -> Option<Self> {
+    pub fn parse(text: &str) -> Option<Self> {
         (text.len() <= FACTS_MAX_BYTES).then(|| serde_json::from_str(text).ok()).flatten()
     }
 }

@@ -30,20 +30,20 @@ use landfall_vm::config::Pace;
 use crate::codes;
 
 pub use facts::{CapAddressFacts, Facts, StorageFacts, VmServiceFacts};
-pub use greeting::Greeting;
-pub use sieve::{LastContact, Unfit};
+pub use greeting::ContactSchedule;
+pub use sieve::{LastContact, RejectReason};
 pub use transport::{GossipInbox, GossipLinks};
-pub use view::{Seen, View, programs};
+pub use view::{MemberStatus, View, member_versions};
 
 /// A member counts as unreachable after this many rounds without a message, even before the failure detector reports
 /// it. A single lost round is tolerated.
-const SILENT_ROUNDS: u32 = 2;
+const UNREACHABLE_AFTER_ROUNDS: u32 = 2;
 
 /// The longest gap between heartbeats that the failure detector treats as normal.
 const HEARTBEAT_PAUSE_MAX: Duration = Duration::from_secs(5);
 
 /// How long dead generations and deleted keys are remembered. Frequent restarts must not fill the digest.
-const GRACE: Duration = Duration::from_secs(15 * 60);
+const GC_GRACE_PERIOD: Duration = Duration::from_secs(15 * 60);
 
 /// The chitchat key under which a node publishes its status.
 const FACTS_KEY: &str = "facts";
@@ -54,7 +54,7 @@ pub struct Gossip {
     inbox: GossipInbox,
     view: watch::Sender<Arc<View>>,
     /// The time without a message after which a member counts as unreachable.
-    silence: Duration,
+    unreachable_after: Duration,
 }
 
 impl Gossip {
@@ -69,7 +69,7 @@ impl Gossip {
         inbox: GossipInbox,
     ) -> Result<Self, Refusal> {
         let own = ChitchatId::new(me.number().to_string(), started.0, address);
-        inbox.sieve().begin(own.clone(), cluster.to_string());
+        inbox.lock_filter().reset(own.clone(), cluster.to_string());
         let config = ChitchatConfig {
             chitchat_id: own,
             cluster_id: cluster.to_string(),
@@ -80,10 +80,10 @@ impl Gossip {
                 phi_threshold: pace.phi.into(),
                 initial_interval: pace.round,
                 max_interval: HEARTBEAT_PAUSE_MAX,
-                dead_node_grace_period: GRACE,
+                dead_node_grace_period: GC_GRACE_PERIOD,
                 ..FailureDetectorConfig::default()
             },
-            marked_for_deletion_grace_period: GRACE,
+            marked_for_deletion_grace_period: GC_GRACE_PERIOD,
             catchup_callback: None,
             extra_liveness_predicate: None,
         };
@@ -95,7 +95,12 @@ impl Gossip {
                 format!("failed to start the exchange of status messages between hosts (gossip): {error}"),
             )
         })?;
-        Ok(Self { handle, inbox, view: watch::Sender::new(Arc::default()), silence: pace.round * SILENT_ROUNDS })
+        Ok(Self {
+            handle,
+            inbox,
+            view: watch::Sender::new(Arc::default()),
+            unreachable_after: pace.round * UNREACHABLE_AFTER_ROUNDS,
+        })
     }
 
     /// Subscribes to the view of all members.
@@ -110,32 +115,32 @@ impl Gossip {
     }
 
     /// Starts a gossip round with `address` immediately, for example because that node has just joined.
-    pub fn greet(&self, address: SocketAddr) {
+    pub fn start_round_with(&self, address: SocketAddr) {
         if let Err(error) = self.handle.gossip(address) {
             tracing::debug!(%address, %error, "gossip loop is gone");
         }
     }
 
     /// Starts a gossip round with each of `members` that is due for an extra round.
-    pub fn keep_in_touch<'a>(&self, greeting: &mut Greeting, members: impl Iterator<Item = &'a Member>) {
+    pub fn contact_due_members<'a>(&self, schedule: &mut ContactSchedule, members: impl Iterator<Item = &'a Member>) {
         let now = self.inbox.clock().now();
         let due = {
-            let sieve = self.inbox.sieve();
-            greeting.due(members.map(|member| (member.control, sieve.silent_for(member.id, now))), now)
+            let filter = self.inbox.lock_filter();
+            schedule.due_members(members.map(|member| (member.control, filter.time_since_contact(member.id, now))), now)
         };
-        due.into_iter().for_each(|address| self.greet(address));
+        due.into_iter().for_each(|address| self.start_round_with(address));
     }
 
     /// Updates the view from chitchat's state, ignoring nodes that are not in `members`.
     pub async fn refresh(&self, members: &BTreeSet<MemberId>) {
         let heard: BTreeMap<MemberId, LastContact> = {
-            let mut sieve = self.inbox.sieve();
-            sieve.retain(members);
-            members.iter().filter_map(|member| Some((*member, sieve.heard(*member)?.clone()))).collect()
+            let mut filter = self.inbox.lock_filter();
+            filter.retain(members);
+            members.iter().filter_map(|member| Some((*member, filter.last_contact(*member)?.clone()))).collect()
         };
         let now = self.inbox.clock().now();
-        let is_silent = |heard: &LastContact| now.since(heard.at) >= self.silence;
-        let fresh = self.handle.with_chitchat(|state| view_of(state, &heard, is_silent)).await;
+        let is_unreachable = |heard: &LastContact| now.since(heard.at) >= self.unreachable_after;
+        let fresh = self.handle.with_chitchat(|state| build_view(state, &heard, is_unreachable)).await;
         self.view.send_if_modified(|view| {
             let changed = **view != fresh;
             if changed {
@@ -146,12 +151,12 @@ impl Gossip {
     }
 
     /// Waits until a member announces its shutdown, which changes the view.
-    pub async fn a_member_stops(&self) {
-        self.inbox.a_member_stops().await;
+    pub async fn wait_for_member_shutdown(&self) {
+        self.inbox.wait_for_member_shutdown().await;
     }
 
     /// Waits until the gossip loop exits. Unless the loop is stopped, that happens only when its transport fails.
-    pub async fn ended(&self) {
+    pub async fn wait_for_exit(&self) {
         if let Err(error) = self.handle.termination_watcher().await {
             tracing::warn!(%error, "gossip ended");
         }
@@ -164,25 +169,33 @@ impl Gossip {
 }
 
 /// Returns true if chitchat can decode `bytes`, which must hold for all output of the message filter.
-pub fn is_understood(bytes: &[u8]) -> bool {
+pub fn is_decodable(bytes: &[u8]) -> bool {
     ChitchatMessage::deserialize(&mut &bytes[..]).is_ok()
 }
 
 /// Builds the view from each member's liveness and the status published by its current generation.
-fn view_of(
+fn build_view(
     state: &chitchat::Chitchat,
     heard: &BTreeMap<MemberId, LastContact>,
-    is_silent: impl Fn(&LastContact) -> bool,
+    is_unreachable: impl Fn(&LastContact) -> bool,
 ) -> View {
     let live: BTreeSet<&ChitchatId> = state.live_nodes().collect();
     let own = state.self_chitchat_id();
     let me = own.node_id.parse().ok().map(MemberId::from_number);
-    let facts = |id: &ChitchatId| state.node_state(id).and_then(|node| node.get(FACTS_KEY)).and_then(Facts::read);
+    let facts = |id: &ChitchatId| state.node_state(id).and_then(|node| node.get(FACTS_KEY)).and_then(Facts::parse);
     let others = heard.iter().map(|(member, heard)| {
-        let live = live.contains(&heard.life);
-        let silent_since = (!live || is_silent(heard)).then_some(heard.at);
-        (*member, Seen { live, silent_since, stops: heard.stops, facts: facts(&heard.life) })
+        let live = live.contains(&heard.generation);
+        let silent_since = (!live || is_unreachable(heard)).then_some(heard.at);
+        (
+            *member,
+            MemberStatus {
+                live,
+                unreachable_since: silent_since,
+                is_stopping: heard.is_stopping,
+                facts: facts(&heard.generation),
+            },
+        )
     });
-    let own = Seen { live: live.contains(own), facts: facts(own), ..Seen::default() };
+    let own = MemberStatus { live: live.contains(own), facts: facts(own), ..MemberStatus::default() };
     others.chain(me.map(|me| (me, own))).collect()
 }

@@ -18,25 +18,25 @@ use landfall_proto::seam::Time;
 
 use super::FACTS_KEY;
 use super::facts::FACTS_MAX_BYTES;
-use super::wire::{Message, News, NodeDigest, Step, Value};
+use super::wire::{Message, MessageKind, NodeDelta, NodeDigest, Value};
 use landfall_proto::allowance::{Allowance, Quota};
 
 /// The message rate limit per member. It allows for two concurrent rounds, and for a suspended node catching up.
-const MESSAGES: Quota = Quota { at_once: 64, every: Duration::from_millis(25) };
+const MESSAGE_QUOTA: Quota = Quota { at_once: 64, every: Duration::from_millis(25) };
 
 /// The rate limit for new generations per member. chitchat keeps each generation for [`super::GRACE`], so constant
 /// restarts would fill its memory. A node that restarts at this rate is always accepted.
-const LIVES: Quota = Quota { at_once: 16, every: Duration::from_secs(10) };
+const GENERATION_QUOTA: Quota = Quota { at_once: 16, every: Duration::from_secs(10) };
 
 /// A generation expires after this long without a message. A lower number is then accepted, as clocks can go back.
-const LIFE_OVER_AFTER: Duration = Duration::from_secs(15);
+const GENERATION_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The maximum heartbeat or version. It allows one increment per microsecond for nine years, and is far from overflow.
-const COUNT_MAX: u64 = 1 << 48;
+const COUNTER_MAX: u64 = 1 << 48;
 
 /// The reason why a gossip message was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Unfit {
+pub enum RejectReason {
     /// The message cannot be parsed, or exceeds a size limit.
     Malformed,
     /// The sender has exceeded the message rate limit.
@@ -49,9 +49,9 @@ pub enum Unfit {
     Beyond,
 }
 
-impl Unfit {
+impl RejectReason {
     /// Returns a description for the event log.
-    pub fn why(self) -> &'static str {
+    pub fn description(self) -> &'static str {
         match self {
             Self::Malformed => "the message is malformed or too large",
             Self::TooMany => "the host is sending too many status messages",
@@ -66,114 +66,114 @@ impl Unfit {
 #[derive(Clone, Debug)]
 pub struct LastContact {
     /// The member's generation in its last message.
-    pub life: ChitchatId,
+    pub generation: ChitchatId,
     /// When the last message arrived.
     pub at: Time,
     /// Whether the member has announced its shutdown since that message.
-    pub stops: bool,
+    pub is_stopping: bool,
 }
 
 /// The last contact and the rate limits of one member.
 #[derive(Clone, Debug)]
-struct Sender {
-    heard: Option<LastContact>,
+struct SenderState {
+    last_contact: Option<LastContact>,
     messages: Allowance,
-    lives: Allowance,
+    generations: Allowance,
 }
 
 /// Filters incoming gossip messages for this node's current generation.
 #[derive(Clone, Debug, Default)]
-pub struct Sieve {
-    own: Option<ChitchatId>,
+pub struct MessageFilter {
+    own_id: Option<ChitchatId>,
     cluster: String,
-    senders: BTreeMap<MemberId, Sender>,
+    senders: BTreeMap<MemberId, SenderState>,
 }
 
-impl Sieve {
+impl MessageFilter {
     /// Resets the filter for the local generation `own` in `cluster`.
-    pub fn begin(&mut self, own: ChitchatId, cluster: String) {
-        *self = Self { own: Some(own), cluster, senders: BTreeMap::new() };
+    pub fn reset(&mut self, own: ChitchatId, cluster: String) {
+        *self = Self { own_id: Some(own), cluster, senders: BTreeMap::new() };
     }
 
     /// Filters a message from `member`, whose listed address is `address`, and re-encodes the accepted part for
     /// chitchat. Returns `None` if gossip has not started on this node.
-    pub fn sift(
+    pub fn filter_message(
         &mut self,
         member: MemberId,
         address: std::net::SocketAddr,
         bytes: &[u8],
         now: Time,
-    ) -> Result<Option<Vec<u8>>, Unfit> {
-        let Some(own) = self.own.clone() else { return Ok(None) };
-        let sender = self.senders.entry(member).or_insert_with(|| Sender {
-            heard: None,
-            messages: Allowance::full(MESSAGES, now),
-            lives: Allowance::full(LIVES, now),
+    ) -> Result<Option<Vec<u8>>, RejectReason> {
+        let Some(own) = self.own_id.clone() else { return Ok(None) };
+        let sender = self.senders.entry(member).or_insert_with(|| SenderState {
+            last_contact: None,
+            messages: Allowance::full(MESSAGE_QUOTA, now),
+            generations: Allowance::full(GENERATION_QUOTA, now),
         });
-        if !sender.messages.take(MESSAGES, now) {
-            return Err(Unfit::TooMany);
+        if !sender.messages.take(MESSAGE_QUOTA, now) {
+            return Err(RejectReason::TooMany);
         }
-        let message = Message::read(bytes).ok_or(Unfit::Malformed)?;
-        if message.step == Step::Syn && message.cluster != self.cluster {
-            return Err(Unfit::OtherCluster);
+        let message = Message::decode(bytes).ok_or(RejectReason::Malformed)?;
+        if message.kind == MessageKind::Syn && message.cluster != self.cluster {
+            return Err(RejectReason::OtherCluster);
         }
         let name = member.number().to_string();
         let is_sender = |id: &ChitchatId| *id.node_id == *name && id.gossip_advertise_addr == address;
         // Take the sender's newest generation in the message as its current one.
-        let named = message.digest.iter().map(|known| &known.id).chain(message.news.iter().map(|news| &news.id));
-        if let Some(life) = named.filter(|id| is_sender(id)).max_by_key(|id| id.generation_id) {
-            sender.speaks_in(life, now)?;
+        let node_ids = message.digest.iter().map(|entry| &entry.id).chain(message.deltas.iter().map(|delta| &delta.id));
+        if let Some(generation) = node_ids.filter(|id| is_sender(id)).max_by_key(|id| id.generation_id) {
+            sender.record_contact(generation, now)?;
         }
-        let speaker = sender.heard.as_ref().map(|heard| heard.life.clone());
-        let digest = self.digest(&own, speaker.as_ref(), message.digest)?;
-        let news = match message.news.into_iter().find(|news| Some(&news.id) == speaker.as_ref()) {
-            Some(news) => own_words(news)?,
+        let sender_id = sender.last_contact.as_ref().map(|contact| contact.generation.clone());
+        let digest = self.filter_digest(&own, sender_id.as_ref(), message.digest)?;
+        let delta = match message.deltas.into_iter().find(|delta| Some(&delta.id) == sender_id.as_ref()) {
+            Some(delta) => filter_delta(delta)?,
             None => Vec::new(),
         };
-        Ok(Some(Message { step: message.step, digest, news, cluster: message.cluster }.write()))
+        Ok(Some(Message { kind: message.kind, digest, deltas: delta, cluster: message.cluster }.encode()))
     }
 
     /// Reduces `digest` to at most one entry per known node. Only the sender's entry keeps its heartbeat; the other
     /// entries just tell chitchat what not to resend.
-    fn digest(
+    fn filter_digest(
         &self,
         own: &ChitchatId,
-        speaker: Option<&ChitchatId>,
+        sender_id: Option<&ChitchatId>,
         digest: Vec<NodeDigest>,
-    ) -> Result<Vec<NodeDigest>, Unfit> {
-        let lives = self.senders.values().filter_map(|sender| sender.heard.as_ref());
-        let heard: BTreeSet<&ChitchatId> = lives.map(|heard| &heard.life).collect();
+    ) -> Result<Vec<NodeDigest>, RejectReason> {
+        let contacts = self.senders.values().filter_map(|sender| sender.last_contact.as_ref());
+        let heard: BTreeSet<&ChitchatId> = contacts.map(|heard| &heard.generation).collect();
         let mut kept: BTreeMap<ChitchatId, NodeDigest> = BTreeMap::new();
-        for mut known in digest {
-            if Some(&known.id) == speaker {
-                if known.heartbeat > COUNT_MAX || known.version > COUNT_MAX || known.collected != 0 {
-                    return Err(Unfit::Beyond);
+        for mut entry in digest {
+            if Some(&entry.id) == sender_id {
+                if entry.heartbeat > COUNTER_MAX || entry.version > COUNTER_MAX || entry.last_gc_version != 0 {
+                    return Err(RejectReason::Beyond);
                 }
-            } else if known.id == *own || heard.contains(&known.id) {
-                known.heartbeat = 0;
+            } else if entry.id == *own || heard.contains(&entry.id) {
+                entry.heartbeat = 0;
             } else {
                 continue;
             }
-            kept.insert(known.id.clone(), known);
+            kept.insert(entry.id.clone(), entry);
         }
         Ok(kept.into_values().collect())
     }
 
     /// Records that `member` has announced its shutdown.
-    pub fn stops(&mut self, member: MemberId) {
-        if let Some(heard) = self.senders.get_mut(&member).and_then(|sender| sender.heard.as_mut()) {
-            heard.stops = true;
+    pub fn record_shutdown(&mut self, member: MemberId) {
+        if let Some(contact) = self.senders.get_mut(&member).and_then(|sender| sender.last_contact.as_mut()) {
+            contact.is_stopping = true;
         }
     }
 
     /// Returns the last direct contact with `member`.
-    pub fn heard(&self, member: MemberId) -> Option<&LastContact> {
-        self.senders.get(&member)?.heard.as_ref()
+    pub fn last_contact(&self, member: MemberId) -> Option<&LastContact> {
+        self.senders.get(&member)?.last_contact.as_ref()
     }
 
     /// Returns the time since the last message from `member`, or `None` if none has arrived.
-    pub fn silent_for(&self, member: MemberId, now: Time) -> Option<Duration> {
-        Some(now.since(self.heard(member)?.at))
+    pub fn time_since_contact(&self, member: MemberId, now: Time) -> Option<Duration> {
+        Some(now.since(self.last_contact(member)?.at))
     }
 
     /// Removes the state of all nodes that are not in `members`.
@@ -182,17 +182,19 @@ impl Sieve {
     }
 }
 
-impl Sender {
-    fn speaks_in(&mut self, life: &ChitchatId, now: Time) -> Result<(), Unfit> {
-        match &mut self.heard {
-            Some(heard) if heard.life == *life => (heard.at, heard.stops) = (now, false),
+impl SenderState {
+    fn record_contact(&mut self, generation: &ChitchatId, now: Time) -> Result<(), RejectReason> {
+        match &mut self.last_contact {
+            Some(contact) if contact.generation == *generation => (contact.at, contact.is_stopping) = (now, false),
             // A delayed message from an earlier generation must not replace the current generation.
-            Some(heard) if heard.life.generation_id > life.generation_id && now.since(heard.at) < LIFE_OVER_AFTER => {}
-            heard => {
-                if !self.lives.take(LIVES, now) {
-                    return Err(Unfit::TooManyLives);
+            Some(contact)
+                if contact.generation.generation_id > generation.generation_id
+                    && now.since(contact.at) < GENERATION_TIMEOUT => {}
+            contact => {
+                if !self.generations.take(GENERATION_QUOTA, now) {
+                    return Err(RejectReason::TooManyLives);
                 }
-                *heard = Some(LastContact { life: life.clone(), at: now, stops: false });
+                *contact = Some(LastContact { generation: generation.clone(), at: now, is_stopping: false });
             }
         }
         Ok(())
@@ -200,14 +202,18 @@ impl Sender {
 }
 
 /// Reduces a node's delta to the newest version of its status key.
-fn own_words(news: News) -> Result<Vec<News>, Unfit> {
-    let facts = news.values.into_iter().filter(|value| value.key == FACTS_KEY && value.status == 0);
+fn filter_delta(delta: NodeDelta) -> Result<Vec<NodeDelta>, RejectReason> {
+    let facts = delta.values.into_iter().filter(|value| value.key == FACTS_KEY && value.status == 0);
     let Some(newest) = facts.max_by_key(|value: &Value| value.version) else { return Ok(Vec::new()) };
     // Versions start at 1, and chitchat cannot handle version 0.
-    if newest.version == 0 || newest.version > COUNT_MAX || news.collected != 0 || newest.text.len() > FACTS_MAX_BYTES {
-        return Err(Unfit::Beyond);
+    if newest.version == 0
+        || newest.version > COUNTER_MAX
+        || delta.last_gc_version != 0
+        || newest.text.len() > FACTS_MAX_BYTES
+    {
+        return Err(RejectReason::Beyond);
     }
-    Ok(vec![News { id: news.id, collected: 0, from: news.from, values: vec![newest] }])
+    Ok(vec![NodeDelta { id: delta.id, last_gc_version: 0, from_version: delta.from_version, values: vec![newest] }])
 }
 
 #[cfg(test)]

@@ -17,28 +17,28 @@ fn id(member: u64, life: u64) -> ChitchatId {
 }
 
 fn known(id: ChitchatId, heartbeat: u64) -> NodeDigest {
-    NodeDigest { id, heartbeat, collected: 0, version: 4 }
+    NodeDigest { id, heartbeat, last_gc_version: 0, version: 4 }
 }
 
-fn news(id: ChitchatId, version: u64, text: &str) -> News {
+fn news(id: ChitchatId, version: u64, text: &str) -> NodeDelta {
     let value = Value { key: FACTS_KEY.into(), text: text.into(), version, status: 0 };
-    News { id, collected: 0, from: 0, values: vec![value] }
+    NodeDelta { id, last_gc_version: 0, from_version: 0, values: vec![value] }
 }
 
-fn message(digest: Vec<NodeDigest>, news: Vec<News>) -> Message {
-    Message { step: Step::SynAck, digest, news, cluster: String::new() }
+fn message(digest: Vec<NodeDigest>, news: Vec<NodeDelta>) -> Message {
+    Message { kind: MessageKind::SynAck, digest, deltas: news, cluster: String::new() }
 }
 
 /// A sieve that has received messages of both others, and a virtual clock.
 struct Stand {
-    sieve: Sieve,
+    sieve: MessageFilter,
     now: Time,
 }
 
 impl Stand {
     fn new() -> Self {
-        let mut sieve = Sieve::default();
-        sieve.begin(id(ME, 100), "r.test".into());
+        let mut sieve = MessageFilter::default();
+        sieve.reset(id(ME, 100), "r.test".into());
         let mut stand = Self { sieve, now: Time(Duration::from_secs(1000)) };
         for member in [BAD, OTHER] {
             stand.hear(member, &message(vec![known(id(member, 50), 7)], Vec::new())).unwrap();
@@ -46,15 +46,15 @@ impl Stand {
         stand
     }
 
-    fn hear(&mut self, from: u64, message: &Message) -> Result<Message, Unfit> {
+    fn hear(&mut self, from: u64, message: &Message) -> Result<Message, RejectReason> {
         self.now = self.now.after(Duration::from_millis(100));
         let member = MemberId::from_number(from);
-        let sifted = self.sieve.sift(member, address(from), &message.write(), self.now)?;
-        Ok(Message::read(&sifted.expect("the host takes part")).expect("what is left is a message"))
+        let sifted = self.sieve.filter_message(member, address(from), &message.encode(), self.now)?;
+        Ok(Message::decode(&sifted.expect("the host takes part")).expect("what is left is a message"))
     }
 
     fn life(&self, member: u64) -> Option<u64> {
-        self.sieve.heard(MemberId::from_number(member)).map(|heard| heard.life.generation_id)
+        self.sieve.last_contact(MemberId::from_number(member)).map(|heard| heard.generation.generation_id)
     }
 }
 
@@ -83,7 +83,7 @@ fn a_sender_speaks_for_itself_only() {
     ];
     let left = stand.hear(BAD, &message(forged, words)).unwrap();
     assert_eq!(left.digest, [known(id(ME, 100), 0), own, known(id(OTHER, 50), 0)]);
-    assert_eq!(left.news, [news(id(BAD, 50), 5, "own")]);
+    assert_eq!(left.deltas, [news(id(BAD, 50), 5, "own")]);
     assert_eq!((stand.life(BAD), stand.life(OTHER), stand.life(77)), (Some(50), Some(50), None));
 }
 
@@ -94,14 +94,14 @@ fn a_sender_is_bounded_in_what_it_says_of_itself() {
     let beyond = [
         message(vec![known(id(BAD, 50), u64::MAX)], Vec::new()),
         message(vec![NodeDigest { version: u64::MAX, ..me() }], Vec::new()),
-        message(vec![NodeDigest { collected: 1, ..me() }], Vec::new()),
+        message(vec![NodeDigest { last_gc_version: 1, ..me() }], Vec::new()),
         message(vec![me()], vec![news(id(BAD, 50), u64::MAX, "x")]),
         message(vec![me()], vec![news(id(BAD, 50), 0, "x")]),
-        message(vec![me()], vec![News { collected: 9, ..news(id(BAD, 50), 5, "x") }]),
+        message(vec![me()], vec![NodeDelta { last_gc_version: 9, ..news(id(BAD, 50), 5, "x") }]),
         message(vec![me()], vec![news(id(BAD, 50), 5, &"x".repeat(FACTS_MAX_BYTES + 1))]),
     ];
     for message in beyond {
-        assert_eq!(stand.hear(BAD, &message), Err(Unfit::Beyond), "{message:?}");
+        assert_eq!(stand.hear(BAD, &message), Err(RejectReason::Beyond), "{message:?}");
     }
     // Keys that nobody reads and values on their way out are left away; of two versions the newer one stays.
     let mut words = news(id(BAD, 50), 5, "older");
@@ -111,7 +111,7 @@ fn a_sender_is_bounded_in_what_it_says_of_itself() {
     words.values.push(Value { key: FACTS_KEY.into(), text: "gone".into(), version: 2000, status: 1 });
     words.values.push(Value { key: FACTS_KEY.into(), text: "newer".into(), version: 1500, status: 0 });
     let left = stand.hear(BAD, &message(vec![me()], vec![words])).unwrap();
-    assert_eq!(left.news, [news(id(BAD, 50), 1500, "newer")]);
+    assert_eq!(left.deltas, [news(id(BAD, 50), 1500, "newer")]);
 }
 
 #[test]
@@ -122,7 +122,7 @@ fn lives_and_messages_are_counted() {
     assert!((970..=980).contains(&refused.count()));
     let mut flood = (0..1000).filter(|_| {
         let member = MemberId::from_number(OTHER);
-        stand.sieve.sift(member, address(OTHER), b"no message", stand.now) == Err(Unfit::TooMany)
+        stand.sieve.filter_message(member, address(OTHER), b"no message", stand.now) == Err(RejectReason::TooMany)
     });
     assert!(flood.next().is_some() && flood.count() > 900);
     stand.now = stand.now.after(Duration::from_secs(5));
@@ -133,13 +133,13 @@ fn lives_and_messages_are_counted() {
 fn a_node_that_starts_again_is_heard_in_its_new_life_even_where_its_clock_went_back() {
     let mut stand = Stand::new();
     let says = |life| message(vec![known(id(BAD, life), 3)], vec![news(id(BAD, life), 1, "new")]);
-    assert_eq!(stand.hear(BAD, &says(60)).unwrap().news.len(), 1);
+    assert_eq!(stand.hear(BAD, &says(60)).unwrap().deltas.len(), 1);
     assert_eq!(stand.life(BAD), Some(60));
     // A late message of the previous generation.
     let late = stand.hear(BAD, &says(50)).unwrap();
-    assert!(late.news.is_empty() && late.digest.is_empty() && stand.life(BAD) == Some(60));
-    stand.now = stand.now.after(LIFE_OVER_AFTER);
-    assert_eq!(stand.hear(BAD, &says(4)).unwrap().news.len(), 1);
+    assert!(late.deltas.is_empty() && late.digest.is_empty() && stand.life(BAD) == Some(60));
+    stand.now = stand.now.after(GENERATION_TIMEOUT);
+    assert_eq!(stand.hear(BAD, &says(4)).unwrap().deltas.len(), 1);
     assert_eq!(stand.life(BAD), Some(4));
 }
 
@@ -147,27 +147,31 @@ fn a_node_that_starts_again_is_heard_in_its_new_life_even_where_its_clock_went_b
 fn another_cluster_and_garbage_are_refused() {
     let mut stand = Stand::new();
     let syn = |cluster: &str| Message {
-        step: Step::Syn,
+        kind: MessageKind::Syn,
         digest: vec![known(id(BAD, 50), 9)],
-        news: Vec::new(),
+        deltas: Vec::new(),
         cluster: cluster.into(),
     };
-    assert_eq!(stand.hear(BAD, &syn("p.test")), Err(Unfit::OtherCluster));
+    assert_eq!(stand.hear(BAD, &syn("p.test")), Err(RejectReason::OtherCluster));
     assert!(stand.hear(BAD, &syn("r.test")).is_ok());
     let member = MemberId::from_number(BAD);
-    assert_eq!(stand.sieve.sift(member, address(BAD), &[0x53, 0xb0, 0, 3], stand.now), Err(Unfit::Malformed));
+    assert_eq!(
+        stand.sieve.filter_message(member, address(BAD), &[0x53, 0xb0, 0, 3], stand.now),
+        Err(RejectReason::Malformed)
+    );
 }
 
 #[test]
 fn whoever_says_that_it_stops_has_stopped_until_it_is_heard_again() {
     let mut stand = Stand::new();
-    let stops = |stand: &Stand, member| stand.sieve.heard(MemberId::from_number(member)).map(|heard| heard.stops);
+    let stops =
+        |stand: &Stand, member| stand.sieve.last_contact(MemberId::from_number(member)).map(|heard| heard.is_stopping);
     assert_eq!(stops(&stand, OTHER), Some(false));
-    stand.sieve.stops(MemberId::from_number(OTHER));
+    stand.sieve.record_shutdown(MemberId::from_number(OTHER));
     assert_eq!((stops(&stand, OTHER), stops(&stand, BAD)), (Some(true), Some(false)));
     for life in [50, 51] {
         stand.hear(OTHER, &message(vec![known(id(OTHER, life), 8)], Vec::new())).unwrap();
         assert_eq!(stops(&stand, OTHER), Some(false), "life {life}");
-        stand.sieve.stops(MemberId::from_number(OTHER));
+        stand.sieve.record_shutdown(MemberId::from_number(OTHER));
     }
 }

@@ -20,18 +20,18 @@ use landfall_proto::seam::Clock;
 use parking_lot::MutexGuard;
 use tokio::sync::{Mutex, Notify, mpsc, watch};
 
-use super::sieve::{Sieve, Unfit};
+use super::sieve::{MessageFilter, RejectReason};
 
 /// The capacity of a peer's send queue: about a second of gossip. The queue fills only if the peer is unresponsive, and
 /// the next round repeats whatever is dropped.
-const LINK_QUEUE: usize = 16;
+const SEND_QUEUE_CAPACITY: usize = 16;
 
 /// The capacity of the receive queue: a full round of the largest cluster. A filtered message holds a few dozen bytes
 /// per member, plus one node's status.
-const INBOX_QUEUE: usize = 256;
+const INBOX_CAPACITY: usize = 256;
 
 /// chitchat's maximum message size.
-const MESSAGE_MAX: usize = 65_507;
+const MESSAGE_MAX_BYTES: usize = 65_507;
 
 /// The destinations of outgoing gossip. Messages to addresses outside the member list are dropped.
 #[derive(Clone)]
@@ -57,69 +57,75 @@ impl GossipLinks {
 pub struct GossipInbox {
     sender: mpsc::Sender<(SocketAddr, ChitchatMessage)>,
     receiver: Arc<Mutex<mpsc::Receiver<(SocketAddr, ChitchatMessage)>>>,
-    sieve: Arc<parking_lot::Mutex<Sieve>>,
+    filter: Arc<parking_lot::Mutex<MessageFilter>>,
     clock: Arc<dyn Clock>,
-    stopped: Arc<Notify>,
+    member_stopped: Arc<Notify>,
 }
 
 impl GossipInbox {
     /// Creates an empty inbox. Messages are dropped until gossip has started.
     pub fn new(clock: Arc<dyn Clock>) -> Self {
-        let (sender, receiver) = mpsc::channel(INBOX_QUEUE);
-        Self { sender, receiver: Arc::new(Mutex::new(receiver)), sieve: Arc::default(), clock, stopped: Arc::default() }
+        let (sender, receiver) = mpsc::channel(INBOX_CAPACITY);
+        Self {
+            sender,
+            receiver: Arc::new(Mutex::new(receiver)),
+            filter: Arc::default(),
+            clock,
+            member_stopped: Arc::default(),
+        }
     }
 
     /// Receives gossip from `link` until the connection closes, and reports rejected messages to `on_reject`. The
     /// member is looked up for each message, because its listed address may change.
-    pub async fn feed(&self, link: &Link, unfit: impl Fn(Unfit)) {
+    pub async fn receive_from(&self, link: &Link, on_reject: impl Fn(RejectReason)) {
         let connection = link.connection();
-        let end = loop {
+        let close_reason = loop {
             let bytes = tokio::select! {
                 datagram = connection.read_datagram() => match datagram {
                     Ok(bytes) => bytes,
-                    Err(end) => break end,
+                    Err(close_reason) => break close_reason,
                 },
                 stream = connection.accept_uni() => match stream {
-                    Ok(mut stream) => match stream.read_to_end(MESSAGE_MAX).await {
+                    Ok(mut stream) => match stream.read_to_end(MESSAGE_MAX_BYTES).await {
                         Ok(bytes) => Bytes::from(bytes),
                         Err(error) => {
                             tracing::debug!(from = %link.remote(), %error, "gossip message dropped");
-                            unfit(Unfit::Malformed);
+                            on_reject(RejectReason::Malformed);
                             continue;
                         }
                     },
-                    Err(end) => break end,
+                    Err(close_reason) => break close_reason,
                 },
             };
             let caller = link.caller();
             let Some(from) = caller.member() else { continue };
-            let sifted = self.sieve().sift(from.id, from.control, &bytes, self.clock.now());
-            match sifted.map(|sifted| sifted.map(|bytes| ChitchatMessage::deserialize(&mut &bytes[..]))) {
+            let filtered = self.lock_filter().filter_message(from.id, from.control, &bytes, self.clock.now());
+            match filtered.map(|filtered| filtered.map(|bytes| ChitchatMessage::deserialize(&mut &bytes[..]))) {
                 // A full inbox drops the message: the loop is behind, and the next round repeats everything.
                 Ok(Some(Ok(message))) => drop(self.sender.try_send((from.control, message))),
                 Ok(None) => {}
                 Ok(Some(Err(error))) => {
                     tracing::warn!(from = %from.node, %error, "a status message from another host cannot be decoded")
                 }
-                Err(why) => unfit(why),
+                Err(why) => on_reject(why),
             }
         };
-        if let Some((Close::Stops, _)) = Close::of(&end)
+        if let Some((Close::Stops, _)) = Close::of(&close_reason)
             && let Some(member) = link.caller().member_id()
         {
-            self.sieve().stops(member);
-            self.stopped.notify_one();
+            self.lock_filter().record_shutdown(member);
+            self.member_stopped.notify_one();
         }
     }
 
     /// Waits for a member to announce its shutdown. Returns immediately if one has done so since the last call.
-    pub async fn a_member_stops(&self) {
-        self.stopped.notified().await;
+    pub async fn wait_for_member_shutdown(&self) {
+        self.member_stopped.notified().await;
     }
 
     /// Locks the filter for incoming messages.
-    pub(super) fn sieve(&self) -> MutexGuard<'_, Sieve> {
-        self.sieve.lock()
+    pub(super) fn lock_filter(&self) -> MutexGuard<'_, MessageFilter> {
+        self.filter.lock()
     }
 
     /// Returns the clock that timestamps incoming messages.
@@ -169,8 +175,8 @@ impl Socket for QuicSocket {
         }
         let calls = &self.links.calls;
         let (_, queue) = self.queues.entry(to).or_insert_with(|| {
-            let (sender, receiver) = mpsc::channel(LINK_QUEUE);
-            tokio::spawn(carry(calls.clone(), target.clone(), receiver));
+            let (sender, receiver) = mpsc::channel(SEND_QUEUE_CAPACITY);
+            tokio::spawn(send_queued(calls.clone(), target.clone(), receiver));
             (target, sender)
         });
         // If the queue is full, drop the message. The next round repeats its content.
@@ -185,7 +191,7 @@ impl Socket for QuicSocket {
 }
 
 /// Sends one peer's queued messages: as a datagram if the message fits, otherwise on a new stream.
-async fn carry(calls: Calls, target: Target, mut queue: mpsc::Receiver<Bytes>) {
+async fn send_queued(calls: Calls, target: Target, mut queue: mpsc::Receiver<Bytes>) {
     while let Some(bytes) = queue.recv().await {
         let link = match calls.link(&target, Alpn::Gossip).await {
             Ok(link) => link,
@@ -195,7 +201,7 @@ async fn carry(calls: Calls, target: Target, mut queue: mpsc::Receiver<Bytes>) {
             }
         };
         let connection = link.connection();
-        if connection.max_datagram_size().is_some_and(|most| bytes.len() <= most) {
+        if connection.max_datagram_size().is_some_and(|max_bytes| bytes.len() <= max_bytes) {
             drop(connection.send_datagram(bytes));
         } else if let Ok(mut stream) = connection.open_uni().await {
             drop(stream.write_all(&bytes).await);

@@ -7,29 +7,29 @@ use landfall_proto::seam::Time;
 use landfall_store::State;
 
 use super::facts::Facts;
-use crate::decide::cluster::levels::Program;
+use crate::decide::cluster::levels::MemberVersion;
 
 /// This node's view of one member.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Seen {
+pub struct MemberStatus {
     /// Whether the failure detector considers the member alive.
     pub live: bool,
     /// The time of the member's last message, if it is unreachable. May be set while `live` is still true.
-    pub silent_since: Option<Time>,
+    pub unreachable_since: Option<Time>,
     /// Whether the member has announced its shutdown. The failure detector takes about three seconds longer to notice.
-    pub stops: bool,
+    pub is_stopping: bool,
     /// The member's last published status.
     pub facts: Option<Facts>,
 }
 
 /// The state of this node and of every member from which a message has arrived.
-pub type View = BTreeMap<MemberId, Seen>;
+pub type View = BTreeMap<MemberId, MemberStatus>;
 
 /// Returns the Landfall version and protocol level of each member that has published its status.
-pub fn programs(state: &State, view: &View) -> Vec<Program> {
-    let program = |(id, seen): (&MemberId, &Seen)| {
-        let (member, facts) = (state.members.get(id)?, seen.facts.as_ref()?);
-        Some(Program { node: member.node.clone(), version: facts.version.clone(), level: facts.level })
+pub fn member_versions(state: &State, view: &View) -> Vec<MemberVersion> {
+    let program = |(id, status): (&MemberId, &MemberStatus)| {
+        let (member, facts) = (state.members.get(id)?, status.facts.as_ref()?);
+        Some(MemberVersion { node: member.node.clone(), version: facts.version.clone(), level: facts.level })
     };
     view.iter().filter_map(program).collect()
 }

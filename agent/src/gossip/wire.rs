@@ -12,7 +12,7 @@ pub use chitchat::ChitchatId;
 use landfall_replica::pack;
 
 /// The maximum size of a message's deltas after decompression: 2 KiB per member of the largest cluster.
-const NEWS_MAX_BYTES: usize = 256 * 1024;
+const DELTAS_MAX_BYTES: usize = 256 * 1024;
 
 /// The maximum size of a block of deltas, whose length field has two bytes.
 const BLOCK_MAX_BYTES: usize = u16::MAX as usize;
@@ -25,7 +25,7 @@ const NAME_MAX_BYTES: usize = 255;
 
 /// The position of a message in chitchat's three-way exchange.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Step {
+pub enum MessageKind {
     /// Starts a round with the initiator's digest.
     Syn = 0,
     /// The responder's digest, and the deltas that the initiator lacks.
@@ -42,7 +42,7 @@ pub struct NodeDigest {
     /// The node's latest known heartbeat.
     pub heartbeat: u64,
     /// Deletions before this version have been garbage-collected and are no longer sent.
-    pub collected: u64,
+    pub last_gc_version: u64,
     /// The latest known version of the node's state.
     pub version: u64,
 }
@@ -62,13 +62,13 @@ pub struct Value {
 
 /// The changes to one node's state.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct News {
+pub struct NodeDelta {
     /// The node and its generation.
     pub id: ChitchatId,
     /// Deletions before this version have been garbage-collected and are no longer sent.
-    pub collected: u64,
+    pub last_gc_version: u64,
     /// The delta contains the changes after this version.
-    pub from: u64,
+    pub from_version: u64,
     /// The changed values.
     pub values: Vec<Value>,
 }
@@ -77,11 +77,11 @@ pub struct News {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Message {
     /// The message type.
-    pub step: Step,
+    pub kind: MessageKind,
     /// The sender's knowledge about each node. Empty in an `Ack`.
     pub digest: Vec<NodeDigest>,
     /// The changes that the receiver lacks. Empty in a `Syn`.
-    pub news: Vec<News>,
+    pub deltas: Vec<NodeDelta>,
     /// The cluster name. Set only in a `Syn`.
     pub cluster: String,
 }
@@ -89,47 +89,49 @@ pub struct Message {
 impl Message {
     /// Parses a message, or returns `None` if it is invalid or exceeds a limit. Skips entries that have a version but
     /// no value, which Landfall never sends.
-    pub fn read(bytes: &[u8]) -> Option<Self> {
-        let mut bytes = Bytes(bytes.strip_prefix(&PREAMBLE)?);
-        let step = match bytes.byte()? {
-            0 => Step::Syn,
-            1 => Step::SynAck,
-            2 => Step::Ack,
+    pub fn decode(bytes: &[u8]) -> Option<Self> {
+        let mut bytes = ByteReader(bytes.strip_prefix(&PREAMBLE)?);
+        let kind = match bytes.read_u8()? {
+            0 => MessageKind::Syn,
+            1 => MessageKind::SynAck,
+            2 => MessageKind::Ack,
             _ => return None,
         };
-        let digest = if step == Step::Ack { Vec::new() } else { bytes.digest()? };
-        let news = if step == Step::Syn { Vec::new() } else { news(&bytes.unpacked()?)? };
-        let cluster = if step == Step::Syn { bytes.text(NAME_MAX_BYTES)? } else { String::new() };
-        bytes.0.is_empty().then_some(Self { step, digest, news, cluster })
+        let digest = if kind == MessageKind::Ack { Vec::new() } else { bytes.read_digest()? };
+        let news = if kind == MessageKind::Syn { Vec::new() } else { parse_deltas(&bytes.read_blocks()?)? };
+        let cluster = if kind == MessageKind::Syn { bytes.read_string(NAME_MAX_BYTES)? } else { String::new() };
+        bytes.0.is_empty().then_some(Self { kind, digest, deltas: news, cluster })
     }
 
     /// Encodes the message in chitchat's wire format.
-    pub fn write(&self) -> Vec<u8> {
+    pub fn encode(&self) -> Vec<u8> {
         let mut out = PREAMBLE.to_vec();
-        out.push(self.step as u8);
-        if self.step != Step::Ack {
+        out.push(self.kind as u8);
+        if self.kind != MessageKind::Ack {
             // Lists, strings and blocks have 16-bit lengths. The casts cannot truncate a message that was parsed.
             out.extend((self.digest.len() as u16).to_le_bytes());
-            for known in &self.digest {
-                put_id(&mut out, &known.id);
-                [known.heartbeat, known.collected, known.version].iter().for_each(|n| out.extend(n.to_le_bytes()));
+            for entry in &self.digest {
+                put_id(&mut out, &entry.id);
+                [entry.heartbeat, entry.last_gc_version, entry.version]
+                    .iter()
+                    .for_each(|n| out.extend(n.to_le_bytes()));
             }
         }
-        if self.step == Step::Syn {
+        if self.kind == MessageKind::Syn {
             put_text(&mut out, &self.cluster);
         } else {
-            put_news(&mut out, &self.news);
+            put_deltas(&mut out, &self.deltas);
         }
         out
     }
 }
 
-fn put_news(out: &mut Vec<u8>, news: &[News]) {
+fn put_deltas(out: &mut Vec<u8>, news: &[NodeDelta]) {
     let mut plain = Vec::new();
     for news in news {
         plain.push(0);
         put_id(&mut plain, &news.id);
-        [news.collected, news.from].iter().for_each(|n| plain.extend(n.to_le_bytes()));
+        [news.last_gc_version, news.from_version].iter().for_each(|n| plain.extend(n.to_le_bytes()));
         for value in &news.values {
             plain.push(1);
             put_text(&mut plain, &value.key);
@@ -167,90 +169,90 @@ fn put_text(out: &mut Vec<u8>, text: &str) {
     out.extend(text.as_bytes());
 }
 
-fn news(plain: &[u8]) -> Option<Vec<News>> {
-    let mut bytes = Bytes(plain);
-    let mut all: Vec<News> = Vec::new();
+fn parse_deltas(plain: &[u8]) -> Option<Vec<NodeDelta>> {
+    let mut bytes = ByteReader(plain);
+    let mut deltas: Vec<NodeDelta> = Vec::new();
     while !bytes.0.is_empty() {
-        match bytes.byte()? {
-            0 => all.push(News {
-                id: bytes.id()?,
-                collected: bytes.number()?,
-                from: bytes.number()?,
+        match bytes.read_u8()? {
+            0 => deltas.push(NodeDelta {
+                id: bytes.read_id()?,
+                last_gc_version: bytes.read_u64()?,
+                from_version: bytes.read_u64()?,
                 values: Vec::new(),
             }),
             1 => {
-                let (key, text) = (bytes.text(BLOCK_MAX_BYTES)?, bytes.text(BLOCK_MAX_BYTES)?);
-                let (version, status) = (bytes.number()?, bytes.byte()?);
-                all.last_mut()?.values.push(Value { key, text, version, status });
+                let (key, text) = (bytes.read_string(BLOCK_MAX_BYTES)?, bytes.read_string(BLOCK_MAX_BYTES)?);
+                let (version, status) = (bytes.read_u64()?, bytes.read_u8()?);
+                deltas.last_mut()?.values.push(Value { key, text, version, status });
             }
-            2 => drop(bytes.number()?),
+            2 => drop(bytes.read_u64()?),
             _ => return None,
         }
     }
-    Some(all)
+    Some(deltas)
 }
 
 /// A cursor over the unparsed rest of a message.
-struct Bytes<'a>(&'a [u8]);
+struct ByteReader<'a>(&'a [u8]);
 
-impl<'a> Bytes<'a> {
+impl<'a> ByteReader<'a> {
     fn take(&mut self, length: usize) -> Option<&'a [u8]> {
         let (taken, rest) = self.0.split_at_checked(length)?;
         self.0 = rest;
         Some(taken)
     }
 
-    fn array<const N: usize>(&mut self) -> Option<[u8; N]> {
+    fn read_array<const N: usize>(&mut self) -> Option<[u8; N]> {
         self.take(N)?.try_into().ok()
     }
 
-    fn byte(&mut self) -> Option<u8> {
-        self.array().map(|[byte]| byte)
+    fn read_u8(&mut self) -> Option<u8> {
+        self.read_array().map(|[byte]| byte)
     }
 
-    fn short(&mut self) -> Option<u16> {
-        self.array().map(u16::from_le_bytes)
+    fn read_u16(&mut self) -> Option<u16> {
+        self.read_array().map(u16::from_le_bytes)
     }
 
-    fn number(&mut self) -> Option<u64> {
-        self.array().map(u64::from_le_bytes)
+    fn read_u64(&mut self) -> Option<u64> {
+        self.read_array().map(u64::from_le_bytes)
     }
 
-    fn text(&mut self, most: usize) -> Option<String> {
-        let length = usize::from(self.short()?);
+    fn read_string(&mut self, max_bytes: usize) -> Option<String> {
+        let length = usize::from(self.read_u16()?);
         let text = std::str::from_utf8(self.take(length)?).ok()?;
-        (length <= most).then(|| text.to_owned())
+        (length <= max_bytes).then(|| text.to_owned())
     }
 
-    fn id(&mut self) -> Option<ChitchatId> {
-        let (node, life) = (self.text(NAME_MAX_BYTES)?, self.number()?);
-        let ip = match self.byte()? {
-            4 => IpAddr::V4(Ipv4Addr::from(self.array::<4>()?)),
-            6 => IpAddr::V6(Ipv6Addr::from(self.array::<16>()?)),
+    fn read_id(&mut self) -> Option<ChitchatId> {
+        let (node, generation) = (self.read_string(NAME_MAX_BYTES)?, self.read_u64()?);
+        let ip = match self.read_u8()? {
+            4 => IpAddr::V4(Ipv4Addr::from(self.read_array::<4>()?)),
+            6 => IpAddr::V6(Ipv6Addr::from(self.read_array::<16>()?)),
             _ => return None,
         };
-        Some(ChitchatId::new(node, life, SocketAddr::new(ip, self.short()?)))
+        Some(ChitchatId::new(node, generation, SocketAddr::new(ip, self.read_u16()?)))
     }
 
-    fn digest(&mut self) -> Option<Vec<NodeDigest>> {
-        let count = self.short()?;
-        let mut known = Vec::new();
+    fn read_digest(&mut self) -> Option<Vec<NodeDigest>> {
+        let count = self.read_u16()?;
+        let mut entries = Vec::new();
         for _ in 0..count {
-            let id = self.id()?;
-            let (heartbeat, collected, version) = (self.number()?, self.number()?, self.number()?);
-            known.push(NodeDigest { id, heartbeat, collected, version });
+            let id = self.read_id()?;
+            let (heartbeat, collected, version) = (self.read_u64()?, self.read_u64()?, self.read_u64()?);
+            entries.push(NodeDigest { id, heartbeat, last_gc_version: collected, version });
         }
-        Some(known)
+        Some(entries)
     }
 
     /// Reads, decompresses and concatenates the blocks that contain a message's deltas.
-    fn unpacked(&mut self) -> Option<Vec<u8>> {
+    fn read_blocks(&mut self) -> Option<Vec<u8>> {
         let mut plain = Vec::new();
         loop {
-            match self.byte()? {
+            match self.read_u8()? {
                 0 => return Some(plain),
                 kind @ (1 | 2) => {
-                    let length = usize::from(self.short()?);
+                    let length = usize::from(self.read_u16()?);
                     let block = self.take(length)?;
                     if kind == 2 {
                         plain.extend_from_slice(block);
@@ -260,7 +262,7 @@ impl<'a> Bytes<'a> {
                 }
                 _ => return None,
             }
-            if plain.len() > NEWS_MAX_BYTES {
+            if plain.len() > DELTAS_MAX_BYTES {
                 return None;
             }
         }
@@ -279,13 +281,18 @@ mod tests {
 
     fn messages() -> Vec<Message> {
         let value = |version, text: &str| Value { key: "facts".into(), text: text.into(), version, status: 0 };
-        let news = |node| News { id: id(node), collected: 0, from: 0, values: vec![value(1, "{}"), value(9, "a")] };
-        let known = |node| NodeDigest { id: id(node), heartbeat: 3, collected: 0, version: 9 };
+        let news = |node| NodeDelta {
+            id: id(node),
+            last_gc_version: 0,
+            from_version: 0,
+            values: vec![value(1, "{}"), value(9, "a")],
+        };
+        let known = |node| NodeDigest { id: id(node), heartbeat: 3, last_gc_version: 0, version: 9 };
         let digest = vec![known("1"), known("200")];
         vec![
-            Message { step: Step::Syn, digest: digest.clone(), news: Vec::new(), cluster: "r.test".into() },
-            Message { step: Step::SynAck, digest, news: vec![news("1"), news("2")], cluster: String::new() },
-            Message { step: Step::Ack, digest: Vec::new(), news: vec![news("3")], cluster: String::new() },
+            Message { kind: MessageKind::Syn, digest: digest.clone(), deltas: Vec::new(), cluster: "r.test".into() },
+            Message { kind: MessageKind::SynAck, digest, deltas: vec![news("1"), news("2")], cluster: String::new() },
+            Message { kind: MessageKind::Ack, digest: Vec::new(), deltas: vec![news("3")], cluster: String::new() },
         ]
     }
 
@@ -293,19 +300,19 @@ mod tests {
     #[test]
     fn chitchat_and_this_file_understand_each_other() {
         for message in messages() {
-            let ours = message.write();
-            assert_eq!(Message::read(&ours), Some(message.clone()));
+            let ours = message.encode();
+            assert_eq!(Message::decode(&ours), Some(message.clone()));
             let theirs = ChitchatMessage::deserialize(&mut &ours[..]).expect("chitchat reads it");
-            if message.step == Step::Syn {
+            if message.kind == MessageKind::Syn {
                 assert_eq!(theirs.serialize_to_vec(), ours);
             }
         }
         // A packed block, as chitchat writes them.
         let mut message = messages().remove(2);
         let text = "the same again, ".repeat(900);
-        message.news[0].values.truncate(1);
-        message.news[0].values[0].text = text;
-        let plain = message.write();
+        message.deltas[0].values.truncate(1);
+        message.deltas[0].values[0].text = text;
+        let plain = message.encode();
         let mut packed = PREAMBLE.to_vec();
         let block = zstd_of(&plain[7..plain.len() - 1]);
         packed.extend([2, 1]);
@@ -313,7 +320,7 @@ mod tests {
         packed.extend(&block);
         packed.push(0);
         assert!(packed.len() < plain.len() / 4);
-        assert_eq!(Message::read(&packed), Some(message));
+        assert_eq!(Message::decode(&packed), Some(message));
         assert!(ChitchatMessage::deserialize(&mut &packed[..]).is_ok());
     }
 
@@ -324,9 +331,9 @@ mod tests {
     #[test]
     fn bytes_that_are_no_message_or_too_much_of_one_are_not_read() {
         for message in messages() {
-            let good = message.write();
-            (0..good.len()).for_each(|end| assert_eq!(Message::read(&good[..end]), None, "{end} of {}", good.len()));
-            assert_eq!(Message::read(&[&good[..], &[0]].concat()), None, "more than a message");
+            let good = message.encode();
+            (0..good.len()).for_each(|end| assert_eq!(Message::decode(&good[..end]), None, "{end} of {}", good.len()));
+            assert_eq!(Message::decode(&[&good[..], &[0]].concat()), None, "more than a message");
         }
         // Sixty kilobytes that would unpack to sixteen times what is allowed.
         let block = zstd_of(&vec![0; BLOCK_MAX_BYTES]);
@@ -337,6 +344,6 @@ mod tests {
             bomb.extend(&block);
         }
         bomb.push(0);
-        assert_eq!(Message::read(&bomb), None);
+        assert_eq!(Message::decode(&bomb), None);
     }
 }

@@ -14,16 +14,16 @@ use crate::decide::failover::own_points::next_destination;
 use crate::node::Node;
 
 /// Returns the roles that the committed state gives `caller` in a request about `vm`.
-pub fn parties(state: &State, caller: &Caller, vm: Option<VmId>) -> Vec<Party> {
-    let own = |witness: bool| vec![if witness { Party::Witness } else { Party::Member }];
+pub fn caller_roles(state: &State, caller: &Caller, vm: Option<VmId>) -> Vec<Party> {
+    let member_roles = |witness: bool| vec![if witness { Party::Witness } else { Party::Member }];
     let cap = match caller {
-        Caller::Member { member } => return own(member.witness),
+        Caller::Member { member } => return member_roles(member.witness),
         Caller::Stranger { .. } => return vec![Party::Stranger],
         Caller::PeerNode { cap, .. } => cap,
         // The caller may have been added to a member list since it connected. Its connection is rechecked shortly.
         Caller::Unlisted { cap, key, .. } => {
             if let Some(member) = state.members.values().find(|member| member.key == *key) {
-                return own(member.witness);
+                return member_roles(member.witness);
             }
             match state.peers.get(cap) {
                 Some(peer) if peer.list.by_key(key).is_some() => cap,
@@ -32,20 +32,20 @@ pub fn parties(state: &State, caller: &Caller, vm: Option<VmId>) -> Vec<Party> {
         }
     };
     let Some(vm) = vm else { return vec![Party::Paired] };
-    let (sent_here, kept_there) = (state.replicas.get(&vm), state.primaries.get(&vm));
-    let primary = sent_here.is_some_and(|replica| replica.primary == *cap).then_some(Party::Primary);
-    let keeper = kept_there.is_some_and(|primary| primary.to == *cap).then_some(Party::Keeper);
+    let (incoming, outgoing) = (state.replicas.get(&vm), state.primaries.get(&vm));
+    let primary = incoming.is_some_and(|replica| replica.primary == *cap).then_some(Party::Primary);
+    let keeper = outgoing.is_some_and(|primary| primary.to == *cap).then_some(Party::Keeper);
     match (primary, keeper) {
-        (None, None) if sent_here.is_none() && kept_there.is_none() => vec![Party::Paired],
+        (None, None) if incoming.is_none() && outgoing.is_none() => vec![Party::Paired],
         (None, None) => vec![Party::Outsider],
         (primary, keeper) => primary.into_iter().chain(keeper).collect(),
     }
 }
 
 /// Fails and records an event unless `caller` is allowed to perform `verb`.
-pub fn admit(node: &Node, caller: &Caller, verb: Verb, vm: Option<VmId>) -> Result<(), Refusal> {
+pub fn authorize(node: &Node, caller: &Caller, verb: Verb, vm: Option<VmId>) -> Result<(), Refusal> {
     let state = node.state();
-    let is_concerned = |(vm, cap)| match verb {
+    let is_involved = |(vm, cap)| match verb {
         // After a second failover the VM runs at a site that its old copy has never replicated to.
         Verb::Branch => state.may_have_branch(vm, cap) || state.may_claim_branch(vm, cap),
         Verb::Return => state.may_claim_branch(vm, cap),
@@ -54,22 +54,22 @@ pub fn admit(node: &Node, caller: &Caller, verb: Verb, vm: Option<VmId>) -> Resu
         _ => false,
     };
     let site = if let Caller::PeerNode { cap, .. } = caller { Some(cap) } else { None };
-    if verb.is_allowed(&parties(&state, caller, vm)) || vm.zip(site).is_some_and(is_concerned) {
+    if verb.is_allowed(&caller_roles(&state, caller, vm)) || vm.zip(site).is_some_and(is_involved) {
         return Ok(());
     }
-    let refusal = not_allowed(caller, verb)
+    let refusal = not_allowed_error(caller, verb)
         .remedy("only hosts of this site, or of the VM's primary or replica site, may send this request");
-    node.events.turn_away("request_refused", &who(caller), &refusal);
+    node.events.turn_away("request_refused", &caller_name(caller), &refusal);
     Err(refusal)
 }
 
 /// Returns the error for a `caller` that may not perform `verb`.
-pub fn not_allowed(caller: &Caller, verb: Verb) -> Refusal {
-    Refusal::new(Class::Refused, codes::NOT_ALLOWED, format!("{} may not {} here", who(caller), verb.what()))
+pub fn not_allowed_error(caller: &Caller, verb: Verb) -> Refusal {
+    Refusal::new(Class::Refused, codes::NOT_ALLOWED, format!("{} may not {} here", caller_name(caller), verb.what()))
 }
 
 /// Returns the caller's name for use in messages.
-pub fn who(caller: &Caller) -> String {
+pub fn caller_name(caller: &Caller) -> String {
     match caller {
         Caller::Member { member } => member.node.to_string(),
         Caller::PeerNode { member, .. } => member.fqdn.to_string(),
@@ -79,9 +79,9 @@ pub fn who(caller: &Caller) -> String {
 }
 
 /// Records an event for an invalid or overdue frame. Also closes the connection after a protocol violation.
-pub fn hold_against(node: &Node, link: &Link, error: &FrameError) {
+pub fn report_frame_error(node: &Node, link: &Link, error: &FrameError) {
     if error.breaks_protocol() || matches!(error, FrameError::Late(_)) {
-        node.events.turn_away("request_refused", &other_end(link), &Refusal::from(error));
+        node.events.turn_away("request_refused", &remote_name(link), &Refusal::from(error));
     }
     if error.breaks_protocol() {
         link.close(Close::Protocol, &error.to_string());
@@ -89,10 +89,10 @@ pub fn hold_against(node: &Node, link: &Link, error: &FrameError) {
 }
 
 /// Returns the remote end's name for messages. Unknown callers are named by address, since anyone can generate keys.
-fn other_end(link: &Link) -> String {
+fn remote_name(link: &Link) -> String {
     let caller = link.caller();
     match caller.as_ref() {
         Caller::Stranger { .. } => link.remote().ip().to_canonical().to_string(),
-        caller => who(caller),
+        caller => caller_name(caller),
     }
 }

@@ -11,26 +11,26 @@ use landfall_store::State;
 use crate::codes;
 
 /// Returns the replica of `vm` if `primary` is its primary site or belongs to its trust group.
-pub fn replica_of<'a>(state: &'a State, primary: &Fqdn, vm: VmId) -> Result<&'a Replica, Refusal> {
-    let none = || {
+pub fn replica_visible_to<'a>(state: &'a State, primary: &Fqdn, vm: VmId) -> Result<&'a Replica, Refusal> {
+    let not_found = || {
         Refusal::new(Class::NotFound, Code::NoReplica.word(), format!("this site has no replica of {vm} for {primary}"))
             .field("vm")
             .remedy("run `landfall vm disable VM`, then `landfall vm enable VM --to CAP` at the VM's primary site")
     };
-    let replica = state.replicas.get(&vm).ok_or_else(none)?;
+    let replica = state.replicas.get(&vm).ok_or_else(not_found)?;
     if replica.primary == *primary {
         return Ok(replica);
     }
     // A VM may move between sites of one trust group, so any of them may learn who owns the replica.
     match state.permit(primary) {
         Ok(entry) if entry.trust_group == replica.trust_group => Ok(replica),
-        _ => Err(none()),
+        _ => Err(not_found()),
     }
 }
 
 /// Returns the replica of `vm` if `primary` is its primary site. Other sites in the trust group may only locate it.
 pub fn replica_sent_by<'a>(state: &'a State, primary: &Fqdn, vm: VmId) -> Result<&'a Replica, Refusal> {
-    let replica = replica_of(state, primary, vm)?;
+    let replica = replica_visible_to(state, primary, vm)?;
     if replica.primary == *primary {
         return Ok(replica);
     }
@@ -44,7 +44,7 @@ pub fn replica_sent_by<'a>(state: &'a State, primary: &Fqdn, vm: VmId) -> Result
 
 /// Returns the replica of `vm` if `primary` may read its recovery points. Fails if `primary` is not its primary site,
 /// if the replica is stopped, or if a failover is using it.
-pub fn replica_to_read<'a>(state: &'a State, primary: &Fqdn, vm: VmId) -> Result<&'a Replica, Refusal> {
+pub fn replica_readable_by<'a>(state: &'a State, primary: &Fqdn, vm: VmId) -> Result<&'a Replica, Refusal> {
     let replica = replica_sent_by(state, primary, vm)?;
     let why = match &replica.stopped {
         _ if state.vm(vm).is_pinned() || state.site.awaits_start(vm) || state.must_fork_back(vm) => {
@@ -59,19 +59,19 @@ pub fn replica_to_read<'a>(state: &'a State, primary: &Fqdn, vm: VmId) -> Result
 
 /// Returns the CA fingerprint of the paired site `primary` if `key` belongs to one of its members. The fingerprint
 /// distinguishes clusters that have the same name.
-pub fn cluster_of(state: &State, primary: &Fqdn, key: &Fingerprint) -> Option<Fingerprint> {
+pub fn peer_ca_fingerprint(state: &State, primary: &Fqdn, key: &Fingerprint) -> Option<Fingerprint> {
     let peer = state.peers.get(primary).filter(|peer| peer.list.by_key(key).is_some())?;
     Some(ca_fingerprint(&peer.ca))
 }
 
 /// Returns the epochs to use when this cluster itself sends to `replica`.
-pub fn own_epochs(state: &State, replica: &Replica) -> Result<Epochs, Refusal> {
+pub fn local_sender_epochs(state: &State, replica: &Replica) -> Result<Epochs, Refusal> {
     let found = state.found.as_ref().ok_or_else(|| Refusal::not_found("cluster", "of this host"))?;
     Ok(Epochs { assignment: replica.epoch, cluster: ca_fingerprint(&found.ca), sender: SenderEpoch(replica.epoch.0) })
 }
 
 /// Returns the location of the node that receives data for `replica`.
-pub fn location(state: &State, replica: &Replica) -> Result<Location, Refusal> {
+pub fn receiver_location(state: &State, replica: &Replica) -> Result<Location, Refusal> {
     let id = replica.receiver();
     let member = state.members.get(&id).ok_or_else(|| {
         Refusal::new(

@@ -86,7 +86,7 @@ impl Site {
     }
 
     fn cluster(&self, cap: &str, key: u8) -> Option<Fingerprint> {
-        cluster_of(&self.state, &cap.parse().unwrap(), &member(key).key)
+        peer_ca_fingerprint(&self.state, &cap.parse().unwrap(), &member(key).key)
     }
 }
 
@@ -111,7 +111,7 @@ fn a_replica_takes_data_from_its_own_primary_until_that_has_disabled_it() {
     site.pair(q, 3);
     site.place(p);
     assert_eq!(site.sent_by(p), Ok(()));
-    let found = replica_of(&site.state, &q.parse().unwrap(), VM);
+    let found = replica_visible_to(&site.state, &q.parse().unwrap(), VM);
     assert!(found.is_ok(), "one of its trust group may ask where it is");
     assert_eq!(site.sent_by(q), Err("other_primary".to_owned()));
     let refused = site.state.refuse_other_primary(VM, &q.parse().unwrap()).unwrap_err();

@@ -10,7 +10,7 @@ use crate::codes;
 use crate::node::Node;
 
 /// The timeout for each wait. It is shorter than the callers' deadlines, so that they receive the specific error.
-const WAIT_MAX: Duration = Duration::from_secs(4);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Waits until this node's VM service has registered the replica at `epoch`.
 pub async fn await_registered(
@@ -20,18 +20,18 @@ pub async fn await_registered(
     epoch: Epoch,
     position: Position,
 ) -> Result<(), Refusal> {
-    node.proposer.applied(position, Instant::now() + WAIT_MAX).await?;
+    node.proposer.wait_applied(position, Instant::now() + WAIT_TIMEOUT).await?;
     node.check_term(term)?;
     let mut registered = node.registered.subscribe();
     let done = registered.wait_for(|registered| registered.get(&vm).is_some_and(|at| *at >= epoch));
-    match timeout(WAIT_MAX, done).await {
+    match timeout(WAIT_TIMEOUT, done).await {
         Ok(Ok(_)) => Ok(()),
         _ => Err(Refusal::new(
             Class::Failed,
             codes::NOT_REGISTERED,
             format!(
                 "the VM service {}",
-                node.vms.state().fault().unwrap_or_else(|| "did not register the replica".into())
+                node.vms.state().problem().unwrap_or_else(|| "did not register the replica".into())
             ),
         )),
     }
@@ -41,14 +41,14 @@ pub async fn await_registered(
 pub async fn await_settings(node: &Node, revision: Revision) -> Result<(), Refusal> {
     let mut reported = node.vms.watch();
     let done = reported.wait_for(|reported| reported.applied >= revision);
-    match timeout(WAIT_MAX, done).await {
+    match timeout(WAIT_TIMEOUT, done).await {
         Ok(Ok(_)) => Ok(()),
         _ => Err(Refusal::new(
             Class::Failed,
             codes::NOT_APPLIED,
             format!(
                 "the host's VM service {}",
-                node.vms.state().fault().unwrap_or_else(|| "has not confirmed the new settings".to_owned())
+                node.vms.state().problem().unwrap_or_else(|| "has not confirmed the new settings".to_owned())
             ),
         )),
     }

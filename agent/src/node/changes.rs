@@ -9,7 +9,7 @@ use tokio::sync::watch;
 use tokio::time::Interval;
 
 use crate::node::Node;
-use crate::node::vm_side::Reported;
+use crate::node::vm_side::ServiceReport;
 
 /// The reason for a wake-up.
 #[derive(Clone, Debug)]
@@ -22,25 +22,25 @@ pub enum Changed {
 
 /// A stream of change notifications for one task.
 pub struct Changes {
-    look: Interval,
-    seen: Arc<State>,
+    interval: Interval,
+    last_state: Arc<State>,
     state: watch::Receiver<Arc<State>>,
-    reported: watch::Receiver<Arc<Reported>>,
+    reports: watch::Receiver<Arc<ServiceReport>>,
     /// The VMs in the last report that caused a wake-up.
-    listed: Option<Arc<[VmReport]>>,
+    last_vms: Option<Arc<[VmReport]>>,
     follows_reports: bool,
 }
 
 impl Changes {
     /// Subscribes to changes on `node`, with an additional wake-up every `period`.
-    pub fn at(node: &Node, every: Duration) -> Self {
-        let (look, reported) = (node.interval(every), node.vms.watch());
+    pub fn subscribe(node: &Node, period: Duration) -> Self {
+        let (interval, reports) = (node.interval(period), node.vms.watch());
         Self {
-            look,
-            seen: Arc::default(),
+            interval,
+            last_state: Arc::default(),
             state: node.consensus.watch_state(),
-            reported,
-            listed: None,
+            reports,
+            last_vms: None,
             follows_reports: true,
         }
     }
@@ -55,21 +55,21 @@ impl Changes {
         // The service reports at least once a second, mostly without a change.
         let new_list = async {
             loop {
-                self.reported.changed().await.ok()?;
-                let vms = Some(Arc::clone(&self.reported.borrow_and_update().vms));
-                if vms != self.listed {
-                    self.listed = vms;
+                self.reports.changed().await.ok()?;
+                let vms = Some(Arc::clone(&self.reports.borrow_and_update().vms));
+                if vms != self.last_vms {
+                    self.last_vms = vms;
                     return Some(Changed::Anything);
                 }
             }
         };
         tokio::select! {
-            _ = self.look.tick() => Some(Changed::Anything),
+            _ = self.interval.tick() => Some(Changed::Anything),
             changed = new_list, if self.follows_reports => changed,
             changed = self.state.changed() => {
                 changed.ok()?;
-                let now = Arc::clone(&self.state.borrow_and_update());
-                Some(Changed::Committed(std::mem::replace(&mut self.seen, now)))
+                let current = Arc::clone(&self.state.borrow_and_update());
+                Some(Changed::Committed(std::mem::replace(&mut self.last_state, current)))
             }
         }
     }

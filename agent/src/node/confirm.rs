@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::node::Node;
-use crate::node::no_quorum::no_quorum;
+use crate::node::no_quorum::no_quorum_error;
 use crate::node::propose::COMMIT_DEADLINE;
 use crate::node::question;
 use crate::node::workers::Wake;
@@ -25,27 +25,27 @@ const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 /// Tracks when this node's committed state was last confirmed as current.
 #[derive(Clone)]
-pub struct Confirmed {
+pub struct StateFreshness {
     clock: Arc<dyn Clock>,
     lease: Duration,
-    at: Arc<Mutex<Option<Time>>>,
+    confirmed_at: Arc<Mutex<Option<Time>>>,
 }
 
-impl Confirmed {
+impl StateFreshness {
     /// Creates a tracker whose state is not confirmed yet.
     pub fn new(clock: Arc<dyn Clock>, lease: Duration) -> Self {
-        Self { clock, lease, at: Arc::default() }
+        Self { clock, lease, confirmed_at: Arc::default() }
     }
 
     /// Returns true if the state was confirmed within the last two lease periods.
     pub fn is_fresh(&self) -> bool {
-        let at = *self.at.lock();
-        at.is_some_and(|at| self.clock.now().since(at) < self.lease * 2)
+        let confirmed_at = *self.confirmed_at.lock();
+        confirmed_at.is_some_and(|confirmed_at| self.clock.now().since(confirmed_at) < self.lease * 2)
     }
 
     /// Returns true if the state is confirmed, asking the leader first if necessary. The background worker may not have
     /// asked yet if this node has only just been assigned a replica.
-    pub async fn ensure(&self, node: &Node) -> bool {
+    pub async fn ensure_fresh(&self, node: &Node) -> bool {
         if !self.is_fresh() {
             self.renew(node).await;
         }
@@ -53,9 +53,9 @@ impl Confirmed {
     }
 
     async fn renew(&self, node: &Node) {
-        if let Some(asked) = ask(node).await {
-            let mut at = self.at.lock();
-            *at = (*at).max(Some(asked));
+        if let Some(requested_at) = sync_with_leader(node).await {
+            let mut confirmed_at = self.confirmed_at.lock();
+            *confirmed_at = (*confirmed_at).max(Some(requested_at));
         }
     }
 
@@ -75,7 +75,7 @@ impl Confirmed {
 
 /// Returns true if this node could apply everything that was committed before the call.
 pub async fn is_current(node: &Node) -> bool {
-    ask(node).await.is_some()
+    sync_with_leader(node).await.is_some()
 }
 
 /// Waits until this node knows the current leader and has applied all committed entries. A leader change needs only a
@@ -86,17 +86,17 @@ pub async fn catch_up(node: &Node) -> Result<(), Refusal> {
             sleep(RETRY_PAUSE).await;
         }
     };
-    timeout(COMMIT_DEADLINE, caught_up).await.map_err(|_| no_quorum())
+    timeout(COMMIT_DEADLINE, caught_up).await.map_err(|_| no_quorum_error())
 }
 
 /// Asks the leader for its commit position and waits until that is applied locally. Returns the time of the request.
-async fn ask(node: &Node) -> Option<Time> {
-    let asked = node.outside.clock.now();
-    if node.owner.acting().is_some() {
-        return Some(asked);
+async fn sync_with_leader(node: &Node) -> Option<Time> {
+    let requested_at = node.outside.clock.now();
+    if node.owner.active_term().is_some() {
+        return Some(requested_at);
     }
     let leader = node.consensus.status().leader?;
-    let (_, position) = question::confirm().answer_of(node, leader, CONFIRM_DEADLINE).await?;
-    node.proposer.applied(position, Instant::now() + CONFIRM_DEADLINE).await.ok()?;
-    Some(asked)
+    let (_, position) = question::confirm().try_ask_member(node, leader, CONFIRM_DEADLINE).await?;
+    node.proposer.wait_applied(position, Instant::now() + CONFIRM_DEADLINE).await.ok()?;
+    Some(requested_at)
 }

@@ -15,12 +15,12 @@ use landfall_vm::attach::status::VmServiceStatus;
 use landfall_vm::service::{KnownImage, VmRole};
 use parking_lot::Mutex;
 
-use crate::decide::send::disk_format::{committed, is_misread, unrecorded};
+use crate::decide::send::disk_format::{committed_images, has_format_mismatch, uncommitted_formats};
 use crate::node::Node;
 
 /// The committed formats that the VM service has accepted. Clones share the same state.
 #[derive(Clone, Debug, Default)]
-pub struct Retained(Arc<Mutex<Inner>>);
+pub struct RetainedFormats(Arc<Mutex<Inner>>);
 
 #[derive(Debug, Default)]
 struct Inner {
@@ -33,15 +33,15 @@ struct Inner {
 
 /// The formats to send to the VM service and to commit after a report.
 #[derive(Default)]
-struct News {
-    retain: Vec<(VmId, Vec<KnownImage>)>,
-    record: Vec<(VmId, BTreeMap<DiskTarget, DiskFormat>)>,
+struct FormatUpdates {
+    to_send: Vec<(VmId, Vec<KnownImage>)>,
+    to_commit: Vec<(VmId, BTreeMap<DiskTarget, DiskFormat>)>,
 }
 
 /// Clears the `busy` flag on drop.
-struct Busy(Retained);
+struct BusyGuard(RetainedFormats);
 
-impl Drop for Busy {
+impl Drop for BusyGuard {
     fn drop(&mut self) {
         self.0.0.lock().busy = false;
     }
@@ -49,65 +49,67 @@ impl Drop for Busy {
 
 /// Flags reported VMs whose images were read in the wrong format, and spawns a task that supplies missing formats to
 /// the VM service and the committed state.
-pub fn follow(node: &Node, status: &mut VmServiceStatus) {
-    let retained = node.vms.retained.clone();
-    let news = judge(node, &mut retained.0.lock(), status);
-    if (news.retain.is_empty() && news.record.is_empty()) || std::mem::replace(&mut retained.0.lock().busy, true) {
+pub fn sync_formats(node: &Node, status: &mut VmServiceStatus) {
+    let retained = node.vms.retained_formats.clone();
+    let updates = plan_updates(node, &mut retained.0.lock(), status);
+    if (updates.to_send.is_empty() && updates.to_commit.is_empty())
+        || std::mem::replace(&mut retained.0.lock().busy, true)
+    {
         return;
     }
-    let (node, busy) = (node.clone(), Busy(retained));
+    let (node, busy) = (node.clone(), BusyGuard(retained));
     node.tasks.clone().spawn(async move {
-        carry_out(&node, news).await;
+        apply_updates(&node, updates).await;
         drop(busy);
     });
 }
 
-fn judge(node: &Node, retained: &mut Inner, status: &mut VmServiceStatus) -> News {
-    let (state, mut news) = (node.state(), News::default());
+fn plan_updates(node: &Node, retained: &mut Inner, status: &mut VmServiceStatus) -> FormatUpdates {
+    let (state, mut updates) = (node.state(), FormatUpdates::default());
     if retained.pid != status.pid {
         (retained.pid, retained.images) = (status.pid, BTreeMap::new());
     }
     for report in status.vms.iter_mut().filter(|report| report.role == VmRole::Primary) {
         let id = report.vm.id;
         let primary = state.primaries.get(&id);
-        let known = primary.map(committed).unwrap_or_default();
-        let counts = match retained.images.get_mut(&id) {
+        let known = primary.map(committed_images).unwrap_or_default();
+        let is_trusted = match retained.images.get_mut(&id) {
             Some((before, reported)) if *before == known => std::mem::replace(reported, true),
             None if known.is_empty() => true,
             _ => {
-                news.retain.push((id, known.clone()));
+                updates.to_send.push((id, known.clone()));
                 false
             }
         };
-        if !counts && is_misread(report, &known) {
-            report.fault.get_or_insert_with(not_read_yet);
+        if !is_trusted && has_format_mismatch(report, &known) {
+            report.fault.get_or_insert_with(unchecked_images_error);
         }
         let sent = primary
-            .filter(|primary| counts && primary.sender == Some(node.me) && state.level >= feature::IMAGE_FORMATS);
-        let formats = sent.map(|primary| unrecorded(primary, report)).filter(|formats| !formats.is_empty());
-        news.record.extend(formats.map(|formats| (id, formats)));
+            .filter(|primary| is_trusted && primary.sender == Some(node.me) && state.level >= feature::IMAGE_FORMATS);
+        let formats = sent.map(|primary| uncommitted_formats(primary, report)).filter(|formats| !formats.is_empty());
+        updates.to_commit.extend(formats.map(|formats| (id, formats)));
     }
-    news
+    updates
 }
 
-async fn carry_out(node: &Node, news: News) {
+async fn apply_updates(node: &Node, updates: FormatUpdates) {
     let Ok(service) = node.vms.service() else { return };
-    for (vm, images) in news.retain {
+    for (vm, images) in updates.to_send {
         match service.retain_formats(vm, &images).await {
-            Ok(()) => _ = node.vms.retained.0.lock().images.insert(vm, (images, false)),
+            Ok(()) => _ = node.vms.retained_formats.0.lock().images.insert(vm, (images, false)),
             Err(refusal) => {
                 tracing::debug!(%vm, %refusal, "the VM service does not accept the recorded formats of the images")
             }
         }
     }
-    for (vm, formats) in news.record {
+    for (vm, formats) in updates.to_commit {
         if let Err(refusal) = node.proposer.commit(Command::RecordFormats { form: Form, vm, formats }).await {
             tracing::debug!(%vm, %refusal, "the formats of the disks are not committed yet");
         }
     }
 }
 
-fn not_read_yet() -> Refusal {
+fn unchecked_images_error() -> Refusal {
     let message = "the VM is new on this host, and its disk images have not been checked yet";
     Refusal::new(Class::Failed, Code::NotMeasured.word(), message).field("disk").remedy("try again in a second")
 }

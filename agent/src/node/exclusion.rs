@@ -9,7 +9,7 @@ use tokio::sync::watch;
 use landfall_api::events::{Events, Happening};
 
 /// Advice for the operator of an excluded node.
-const REMEDY: &str = "to rejoin, run `landfall cluster leave --force` here, then `landfall cluster join TOKEN` with a token \
+const REJOIN_REMEDY: &str = "to rejoin, run `landfall cluster leave --force` here, then `landfall cluster join TOKEN` with a token \
      created on a member; the data on this host's disks is kept";
 
 /// The reason why this node is excluded from its cluster, if it is.
@@ -23,26 +23,26 @@ impl Exclusion {
     }
 
     /// Clears the exclusion. Called when a message from a leader shows that this node is a member.
-    pub fn lift(&self) {
+    pub fn clear(&self) {
         self.0.send_if_modified(|reason| reason.take().is_some());
     }
 
     /// Marks this node as excluded if `error`, from a call to the voter `other`, says that the node was removed.
-    pub fn record(&self, node: &NodeName, other: &NodeName, error: &CallError, events: &Events) {
+    pub fn record_call_error(&self, node: &NodeName, other: &NodeName, error: &CallError, events: &Events) {
         let (CallError::Closed { close: Close::Removed, reason }
         | CallError::Dial(DialError::Refused { close: Close::Removed, reason, .. })) = error
         else {
             return;
         };
-        let message = format!("{other} no longer accepts {node} as a member ({reason}); {REMEDY}");
-        let new = self.0.send_if_modified(|present| {
-            let new = present.is_none();
-            if new {
-                *present = Some(message.clone());
+        let message = format!("{other} no longer accepts {node} as a member ({reason}); {REJOIN_REMEDY}");
+        let is_new = self.0.send_if_modified(|current| {
+            let is_new = current.is_none();
+            if is_new {
+                *current = Some(message.clone());
             }
-            new
+            is_new
         });
-        if new {
+        if is_new {
             events.record(Happening::critical("excluded", message).node(node));
         }
     }

@@ -13,30 +13,32 @@ use crate::node::blocking::blocking;
 use crate::node::workers::Wake;
 
 /// The probe is repeated because a storage location may be created or mounted later.
-const INTERVAL: Duration = Duration::from_secs(60);
+const PROBE_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Keeps [`super::Handles::largest_files`] current.
+/// Keeps [`super::Handles::file_size_limits`] current.
 pub fn start_worker(node: &Node) {
-    node.start_worker("largest-files", Wake::every(INTERVAL), node, |node, by_device| Box::pin(probe(node, by_device)));
+    node.start_worker("largest-files", Wake::every(PROBE_INTERVAL), node, |node, by_device| {
+        Box::pin(probe_limits(node, by_device))
+    });
 }
 
 /// Probes each file system once, caching the result in `by_device`. A missing location is probed through its nearest
 /// existing ancestor. An unwritable location is skipped, since it is reported separately.
-async fn probe(node: &Node, by_device: &mut BTreeMap<u64, u64>) -> Result<(), Refusal> {
+async fn probe_limits(node: &Node, by_device: &mut BTreeMap<u64, u64>) -> Result<(), Refusal> {
     let config = Arc::clone(&node.config);
-    let largest_files = Arc::clone(&node.largest_files);
-    let known = std::mem::take(by_device);
-    let probing = blocking(move || {
-        let mut found = BTreeMap::new();
+    let largest_files = Arc::clone(&node.file_size_limits);
+    let cached = std::mem::take(by_device);
+    let task = blocking(move || {
+        let mut limits = BTreeMap::new();
         for storage in &config.storage {
             let Some(folder) = storage.path.ancestors().find(|folder| folder.exists()) else { continue };
             let Ok(device) = folder.metadata().map(|folder| folder.dev()) else { continue };
-            let Some(largest) = known.get(&device).copied().or_else(|| largest_file(folder).ok()) else { continue };
-            found.insert(device, largest);
+            let Some(largest) = cached.get(&device).copied().or_else(|| largest_file(folder).ok()) else { continue };
+            limits.insert(device, largest);
             largest_files.lock().insert(storage.name.clone(), largest);
         }
-        Ok(found)
+        Ok(limits)
     });
-    *by_device = probing.await?;
+    *by_device = task.await?;
     Ok(())
 }

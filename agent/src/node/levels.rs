@@ -7,18 +7,18 @@ use landfall_proto::{Class, Refusal};
 
 use super::Node;
 use crate::codes;
-use crate::decide::cluster::levels::too_old;
-use crate::gossip::programs;
+use crate::decide::cluster::levels::describe_outdated;
+use crate::gossip::member_versions;
 
 /// Fails if the cluster's compatibility level is below `needed`. `what` names the feature in the error.
-pub(crate) fn known_everywhere(node: &Node, what: &str, needed: Level) -> Result<(), Refusal> {
+pub(crate) fn require_level(node: &Node, what: &str, needed: Level) -> Result<(), Refusal> {
     let state = node.state();
     if state.level >= needed {
         return Ok(());
     }
-    let old = too_old(&programs(&state, &node.view.borrow()), needed);
-    let old = if old.is_empty() { format!("the site uses compatibility level {}", state.level) } else { old };
-    let message = format!("{old}, but {what} needs level {needed} on every host");
+    let reason = describe_outdated(&member_versions(&state, &node.view.borrow()), needed);
+    let reason = if reason.is_empty() { format!("the site uses compatibility level {}", state.level) } else { reason };
+    let message = format!("{reason}, but {what} needs level {needed} on every host");
     Err(Refusal::new(Class::Refused, codes::OLDER_VERSION, message)
         .remedy("run `landfall cluster status` to find the hosts with an older version of Landfall, and upgrade them"))
 }
@@ -26,9 +26,9 @@ pub(crate) fn known_everywhere(node: &Node, what: &str, needed: Level) -> Result
 /// Fails if this cluster or the paired site `to` is too old to support `frequency`.
 pub(crate) fn check_frequency(node: &Node, to: &Fqdn, frequency: Frequency) -> Result<(), Refusal> {
     let (what, needed) = (format!("a frequency of {} s", u32::from(frequency)), frequency.level());
-    known_everywhere(node, &what, needed).map_err(|refusal| refusal.field("frequency"))?;
-    let theirs = node.state().peers.get(to).map(|peer| peer.list.level.0);
-    let Some(level) = theirs.filter(|level| *level < needed) else { return Ok(()) };
+    require_level(node, &what, needed).map_err(|refusal| refusal.field("frequency"))?;
+    let peer_level = node.state().peers.get(to).map(|peer| peer.list.level.0);
+    let Some(level) = peer_level.filter(|level| *level < needed) else { return Ok(()) };
     let message = format!("{to} uses compatibility level {level}, but {what} needs level {needed} at both sites");
     Err(Refusal::new(Class::Refused, codes::OLDER_VERSION, message).field("frequency").remedy(format!(
         "use --frequency 30, or upgrade Landfall at {to} (run `landfall cluster status` at that site to find the \

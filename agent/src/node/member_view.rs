@@ -6,15 +6,15 @@ use landfall_proto::id::{MemberId, VmId};
 use landfall_proto::seam::Time;
 use landfall_store::State;
 
-use crate::decide::cluster::flapping::Quarantined;
-use crate::decide::replica_host::placement::{Candidate, NodeState, Room, promised_bytes};
+use crate::decide::cluster::flapping::QuarantineReport;
+use crate::decide::replica_host::placement::{Candidate, NodeState, StorageSpace, promised_bytes};
 use crate::decide::replica_host::reserve;
-use crate::decide::site::capacity::Offers;
-use crate::gossip::view::Seen;
+use crate::decide::site::capacity::NodeCapacities;
+use crate::gossip::view::MemberStatus;
 use crate::node::Node;
 
 /// Returns the seed for a random choice about `vm`. It changes with each commit, and differs for each `purpose`.
-pub fn draw(state: &State, vm: VmId, purpose: &str) -> [u8; 32] {
+pub fn random_seed(state: &State, vm: VmId, purpose: &str) -> [u8; 32] {
     let mut hasher = blake3::Hasher::new_derive_key(purpose);
     hasher.update(&state.found.as_ref().map_or(0, |found| found.cluster_id).to_le_bytes());
     hasher.update(vm.0.as_bytes());
@@ -23,10 +23,10 @@ pub fn draw(state: &State, vm: VmId, purpose: &str) -> [u8; 32] {
 }
 
 /// Returns every member as a placement candidate for the replica of `vm`, ordered by member ID.
-pub fn candidates(node: &Node, vm: VmId) -> Vec<Candidate> {
+pub fn placement_candidates(node: &Node, vm: VmId) -> Vec<Candidate> {
     let state = node.state();
     let view = node.view.borrow().clone();
-    let (nothing, quarantined) = (Seen::default(), node.quarantines.held());
+    let (unseen, quarantined) = (MemberStatus::default(), node.quarantines.snapshot());
     // Gossip takes about 3 s to detect a failure. A failed leader shows sooner: it never responds to its successor.
     let followers = node.consensus.status().followers;
     let has_answered = |member| followers.get(member).is_none_or(|progress| progress.matched.is_some());
@@ -34,9 +34,9 @@ pub fn candidates(node: &Node, vm: VmId) -> Vec<Candidate> {
         .members
         .values()
         .map(|member| {
-            let seen = view.get(&member.id).unwrap_or(&nothing);
+            let seen = view.get(&member.id).unwrap_or(&unseen);
             let facts = seen.facts.clone().unwrap_or_default();
-            let fault = match facts.vm_service.state.as_str() {
+            let service_error = match facts.vm_service.state.as_str() {
                 "running" => None,
                 "" => Some("has not reported yet".to_owned()),
                 other => Some(match &facts.vm_service.reason {
@@ -44,30 +44,30 @@ pub fn candidates(node: &Node, vm: VmId) -> Vec<Candidate> {
                     None => format!("is {other}"),
                 }),
             };
-            let up = seen.live && !seen.stops && has_answered(&member.id);
+            let is_up = seen.live && !seen.is_stopping && has_answered(&member.id);
             Candidate {
                 member: member.id,
                 node: member.node.clone(),
                 witness: member.witness,
-                state: if up { NodeState::Up } else { NodeState::Suspect },
+                state: if is_up { NodeState::Up } else { NodeState::Suspect },
                 drained: state.drained.contains(&member.id),
-                kept_out: facts
+                exclusion_reason: facts
                     .rolled_back
                     .map(|_| "was rolled back to an older state and is excluded from the site".to_owned()),
-                quarantine: quarantined.get(&member.id).map(Quarantined::reason),
-                vm_service_fault: fault,
-                rooms: facts
+                quarantine: quarantined.get(&member.id).map(QuarantineReport::reason),
+                vm_service_fault: service_error,
+                locations: facts
                     .storage
                     .into_iter()
-                    .map(|room| Room {
-                        promised_bytes: promised_bytes(state.replicas.values(), vm, member.id, &room.name),
-                        largest_file: facts.largest_files.get(&room.name).copied(),
-                        name: room.name,
+                    .map(|storage| StorageSpace {
+                        promised_bytes: promised_bytes(state.replicas.values(), vm, member.id, &storage.name),
+                        max_file_size: facts.largest_files.get(&storage.name).copied(),
+                        name: storage.name,
                         // Gossip omits the total size, so use the free space as a lower bound.
-                        free_bytes: room
+                        free_bytes: storage
                             .free_bytes
-                            .saturating_sub(reserve::of(state.settings_values(), room.free_bytes)),
-                        fault: room.fault,
+                            .saturating_sub(reserve::reserve_bytes(state.settings_values(), storage.free_bytes)),
+                        fault: storage.fault,
                     })
                     .collect(),
             }
@@ -76,7 +76,7 @@ pub fn candidates(node: &Node, vm: VmId) -> Vec<Candidate> {
 }
 
 /// Returns whether gossip considers each member live. This node always counts as live.
-pub fn live(node: &Node) -> BTreeMap<MemberId, bool> {
+pub fn liveness(node: &Node) -> BTreeMap<MemberId, bool> {
     let view = node.view.borrow();
     node.state()
         .members
@@ -86,8 +86,8 @@ pub fn live(node: &Node) -> BTreeMap<MemberId, bool> {
 }
 
 /// Returns the capacity that each live member offers for the VMs of other sites.
-pub fn offers(node: &Node) -> Offers {
-    let up: Vec<MemberId> = live(node).into_iter().filter(|(_, live)| *live).map(|(member, _)| member).collect();
+pub fn capacity_offers(node: &Node) -> NodeCapacities {
+    let up: Vec<MemberId> = liveness(node).into_iter().filter(|(_, live)| *live).map(|(member, _)| member).collect();
     let view = node.view.borrow();
     let offer =
         |member| if member == node.me { *node.vms.offer.lock() } else { view.get(&member)?.facts.as_ref()?.offer };
@@ -95,6 +95,6 @@ pub fn offers(node: &Node) -> Offers {
 }
 
 /// Returns the time since which each unresponsive member has sent nothing, even if gossip still considers it live.
-pub fn silent_since(node: &Node) -> BTreeMap<MemberId, Time> {
-    node.view.borrow().iter().filter_map(|(member, seen)| Some((*member, seen.silent_since?))).collect()
+pub fn unresponsive_since(node: &Node) -> BTreeMap<MemberId, Time> {
+    node.view.borrow().iter().filter_map(|(member, seen)| Some((*member, seen.unreachable_since?))).collect()
 }

@@ -61,17 +61,17 @@ use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at};
 use crate::cap_address::holding::CapAddressKeeper;
 use crate::decide::cluster::node_loss::DownSince;
 use crate::decide::cluster::proposing;
-use crate::decide::cluster::twins::Twin;
+use crate::decide::cluster::twins::DuplicateKey;
 use crate::gossip::view::View;
 use crate::node::exclusion::Exclusion;
-use crate::node::gate::Gate;
+use crate::node::gate::ConsensusGate;
 use crate::node::lease::Owner;
-use crate::node::no_quorum::no_quorum;
+use crate::node::no_quorum::no_quorum_error;
 use crate::node::propose::Proposer;
 use crate::node::quarantines::Quarantines;
 use crate::node::targets::control_target;
-use crate::node::tasks::Tasks;
-use crate::node::vm_side::VmSide;
+use crate::node::tasks::TaskSpawner;
+use crate::node::vm_side::VmServiceHandle;
 
 /// A cheaply cloneable handle to this node as a cluster member.
 #[derive(Clone)]
@@ -118,41 +118,41 @@ pub struct Handles {
     /// The members that this node considers down. Maintained only while it is the leader.
     pub down: watch::Receiver<DownSince>,
     /// This node's VM service and its latest report.
-    pub vms: VmSide,
+    pub vms: VmServiceHandle,
     /// Other nodes' keys that are in use at two addresses at once, as with a cloned host.
-    pub twins: watch::Receiver<Vec<Twin>>,
+    pub duplicate_keys: watch::Receiver<Vec<DuplicateKey>>,
     /// The replicas that this node's VM service has registered, with their assignment epochs.
     pub registered: watch::Sender<Arc<BTreeMap<VmId, Epoch>>>,
     /// Manages the CAP's floating IP address. `None` if there is no such address, and on a witness.
     pub cap_address: Option<Arc<CapAddressKeeper>>,
     /// The log of recent events.
     pub events: Events,
-    /// The cluster's CA chain as last stored in this node's enrolment. See [`Node::cas`].
-    pub known: Arc<ArcSwap<CaLine>>,
+    /// The cluster's CA chain as last stored in this node's enrolment. See [`Node::ca_chain`].
+    pub stored_ca_chain: Arc<ArcSwap<CaLine>>,
     /// Records whether the other members reject this node as removed.
     pub exclusion: Exclusion,
     /// Controls whether this node participates in consensus.
-    pub gate: Gate,
+    pub gate: ConsensusGate,
     /// The members that are quarantined for repeatedly going down and up.
     pub quarantines: Quarantines,
     /// The VM list that each host last reported.
-    pub sightings: vm_locations::Sightings,
+    pub vm_lists: vm_locations::VmObservations,
     /// When each paired site last sent a message to this node.
-    pub heard: heard::Heard,
+    pub last_contacts: heard::LastContacts,
     /// The current step and error of each failover that this node is involved in.
-    pub runs: Arc<Mutex<BTreeMap<VmId, RunFigures>>>,
+    pub failover_progress: Arc<Mutex<BTreeMap<VmId, RunFigures>>>,
     /// The progress of precomputing the hashes of all-zero disk regions.
     pub zeroes: zeroes::Coverage,
     /// The maximum file size at each storage location.
-    pub largest_files: Arc<Mutex<BTreeMap<landfall_proto::id::StorageName, u64>>>,
+    pub file_size_limits: Arc<Mutex<BTreeMap<landfall_proto::id::StorageName, u64>>>,
     /// The exports and seeds that are running on this node.
     pub exports: exports::Exports,
     /// Spawns background tasks, which are aborted when this node leaves or recovers its cluster.
-    pub tasks: Tasks,
+    pub tasks: TaskSpawner,
     /// Restarts this node's workers and tracks their health.
     pub supervisor: workers::Supervisor,
     /// When this membership started. Periodic timers are aligned to this instant.
-    pub since: Instant,
+    pub started_at: Instant,
 }
 
 impl Node {
@@ -162,16 +162,16 @@ impl Node {
     }
 
     /// Returns the cluster's CA chain: the committed one, unless this node received a newer one when it rejoined.
-    pub fn cas(&self) -> CaLine {
-        let (known, state) = (self.known.load_full(), self.state());
-        let line = &state.ca.line;
-        if line.changed > known.changed { line.clone() } else { CaLine::clone(&known) }
+    pub fn ca_chain(&self) -> CaLine {
+        let (stored, state) = (self.stored_ca_chain.load_full(), self.state());
+        let committed = &state.ca.line;
+        if committed.changed > stored.changed { committed.clone() } else { CaLine::clone(&stored) }
     }
 
     /// Returns the consensus leader's control endpoint. Fails if there is no leader or this node is the leader.
     pub fn owner_target(&self) -> Result<Target, Refusal> {
-        let leader = self.consensus.status().leader.filter(|leader| *leader != self.me).ok_or_else(no_quorum)?;
-        control_target(&self.state(), leader).ok_or_else(no_quorum)
+        let leader = self.consensus.status().leader.filter(|leader| *leader != self.me).ok_or_else(no_quorum_error)?;
+        control_target(&self.state(), leader).ok_or_else(no_quorum_error)
     }
 
     /// Fails if `term` is older than the newest leader term that this node has applied (R1).
@@ -180,25 +180,25 @@ impl Node {
     }
 
     /// Updates the in-memory copy of the stored CA chain.
-    pub fn know(&self, line: CaLine) {
-        self.known.store(Arc::new(line));
+    pub fn set_ca_chain(&self, chain: CaLine) {
+        self.stored_ca_chain.store(Arc::new(chain));
     }
 
     /// Returns a timer that ticks immediately and then at multiples of `period` since this node's start. Timers with
     /// the same period tick together, so an idle node wakes only once for all of them.
-    pub fn interval(&self, every: Duration) -> Interval {
-        let lived = self.since.elapsed();
-        let passed = lived.as_nanos().checked_rem(every.as_nanos()).unwrap_or_default();
-        let last = lived.saturating_sub(Duration::from_nanos(u64::try_from(passed).unwrap_or_default()));
-        let mut ticks = interval_at(self.since + last, every);
+    pub fn interval(&self, period: Duration) -> Interval {
+        let uptime = self.started_at.elapsed();
+        let since_tick = uptime.as_nanos().checked_rem(period.as_nanos()).unwrap_or_default();
+        let last_tick = uptime.saturating_sub(Duration::from_nanos(u64::try_from(since_tick).unwrap_or_default()));
+        let mut ticks = interval_at(self.started_at + last_tick, period);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
         ticks
     }
 
     /// Waits until this node holds the leader lease.
-    pub async fn owning(&self) {
+    pub async fn wait_until_leader(&self) {
         let mut tenure = self.owner.watch();
-        while self.owner.acting().is_none() {
+        while self.owner.active_term().is_none() {
             if tenure.changed().await.is_err() {
                 std::future::pending::<()>().await;
             }

@@ -3,7 +3,7 @@
 use landfall_proto::{Class, Code, Refusal};
 
 /// Returns the error for a cluster without a reachable leader.
-pub fn no_quorum() -> Refusal {
+pub fn no_quorum_error() -> Refusal {
     Refusal::new(
         Class::Unreachable,
         Code::NoQuorum.word(),

@@ -11,20 +11,20 @@ use crate::codes;
 
 /// Returns the notes of `member` about `vm`, or its host-wide findings if `vm` is `None`. The list is empty if the
 /// member is down or does not respond in time.
-pub async fn of_member(node: &Node, member: MemberId, vm: Option<VmId>, deadline: Duration) -> Vec<Note> {
+pub async fn fetch_from_member(node: &Node, member: MemberId, vm: Option<VmId>, deadline: Duration) -> Vec<Note> {
     if member == node.me {
-        return timeout(deadline, here(node, vm)).await.unwrap_or_default();
+        return timeout(deadline, collect_local(node, vm)).await.unwrap_or_default();
     }
     if node.view.borrow().get(&member).is_some_and(|seen| !seen.live) {
         return Vec::new();
     }
-    question::notes(vm).answer_of(node, member, deadline).await.unwrap_or_default()
+    question::notes(vm).try_ask_member(node, member, deadline).await.unwrap_or_default()
 }
 
 /// Returns this node's notes about `vm`, or its host-wide findings if `vm` is `None`.
-pub async fn here(node: &Node, vm: Option<VmId>) -> Vec<Note> {
-    let of_workers = if vm.is_none() { node.supervisor.notes() } else { Vec::new() };
-    let mut notes = [of_workers, node.vms.notes(vm).await].concat();
+pub async fn collect_local(node: &Node, vm: Option<VmId>) -> Vec<Note> {
+    let worker_notes = if vm.is_none() { node.supervisor.notes() } else { Vec::new() };
+    let mut notes = [worker_notes, node.vms.notes(vm).await].concat();
     notes.retain(|note| !is_outdated(node, note));
     notes
 }

@@ -19,9 +19,9 @@ use tokio::time::{Instant, timeout};
 use crate::codes;
 use crate::decide::cluster::peer_list;
 use crate::node::Node;
-use crate::node::answers::mismatched;
+use crate::node::answers::unexpected_response_error;
 use crate::node::assignment;
-use crate::node::no_quorum::no_quorum;
+use crate::node::no_quorum::no_quorum_error;
 use crate::node::question;
 use crate::node::question::{Question, Reply};
 use crate::node::reach;
@@ -39,34 +39,34 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const PEER_DEADLINE: Duration = Duration::from_secs(3);
 
 /// Commits the member list and CA chain that the peer `cap` sent, and responds with this cluster's.
-pub async fn exchange(node: &Node, cap: &Fqdn, news: News) -> ControlAnswer {
-    let taken = match *cap == news.list.cap {
-        true => take_in(node, news).await,
+pub async fn handle_exchange(node: &Node, cap: &Fqdn, news: News) -> ControlAnswer {
+    let applied = match *cap == news.list.cap {
+        true => apply_peer_update(node, news).await,
         false => Err(Refusal::invalid("cap", news.list.cap.as_str(), "a site may send only its own member list")),
     };
-    match taken.and_then(|()| own_news(&node.state(), cap)) {
+    match applied.and_then(|()| local_update(&node.state(), cap)) {
         Ok(own) => ControlAnswer::Members(Box::new(own)),
         Err(refusal) => ControlAnswer::Refused(refusal),
     }
 }
 
 /// Returns this cluster's member list and CA chain, for sending to the peer `cap`.
-fn own_news(state: &State, cap: &Fqdn) -> Result<News, Refusal> {
+fn local_update(state: &State, cap: &Fqdn) -> Result<News, Refusal> {
     let peer = state.peers.get(cap).ok_or_else(|| Refusal::not_found("peer", cap.as_str()))?;
-    let list = state.member_list().ok_or_else(no_quorum)?;
+    let list = state.member_list().ok_or_else(no_quorum_error)?;
     Ok(News { list, line: state.ca.line.clone(), follows: ca_fingerprint(peer.line.newest()) })
 }
 
 /// Commits changes to a peer's member list and CA chain, and its acknowledgement of this cluster's newest CA.
-async fn take_in(node: &Node, news: News) -> Result<(), Refusal> {
-    let News { list, line, follows } = news;
+async fn apply_peer_update(node: &Node, news: News) -> Result<(), Refusal> {
+    let News { list, line: ca_chain, follows } = news;
     let cap = list.cap.clone();
-    relist(node, list).await?;
-    follow(node, &cap, line).await;
+    update_member_list(node, list).await?;
+    adopt_ca_chain(node, &cap, ca_chain).await;
     let state = node.state();
     let newest = ca_fingerprint(state.ca.line.newest());
-    let waited_for = state.waits_for_peer(&cap);
-    if waited_for && follows == newest {
+    let awaits_ca_ack = state.waits_for_peer(&cap);
+    if awaits_ca_ack && follows == newest {
         node.proposer.commit(Command::Followed { cap, ca: newest }).await?;
     }
     Ok(())
@@ -74,14 +74,14 @@ async fn take_in(node: &Node, news: News) -> Result<(), Refusal> {
 
 /// Adopts a peer's newer CA chain if the pinned CA vouches for it. A rejected chain is only reported: the peer's
 /// members remain accepted, because the pinned CA has authenticated them.
-async fn follow(node: &Node, cap: &Fqdn, line: CaLine) {
-    let changed = line.changed;
-    let has = |state: &State| state.peers.get(cap).is_none_or(|peer| changed <= peer.line.changed);
-    if has(&node.state()) {
+async fn adopt_ca_chain(node: &Node, cap: &Fqdn, ca_chain: CaLine) {
+    let changed = ca_chain.changed;
+    let is_adopted = |state: &State| state.peers.get(cap).is_none_or(|peer| changed <= peer.line.changed);
+    if is_adopted(&node.state()) {
         return;
     }
-    let (ca, rotating) = (ca_fingerprint(line.newest()), line.rotating);
-    match node.proposer.commit(Command::Follow { cap: cap.clone(), line: Box::new(line) }).await {
+    let (ca, rotating) = (ca_fingerprint(ca_chain.newest()), ca_chain.rotating);
+    match node.proposer.commit(Command::Follow { cap: cap.clone(), line: Box::new(ca_chain) }).await {
         Ok(_) => {
             let message = match rotating {
                 true => format!("{cap} is switching to the new CA {ca}, signed by its old CA"),
@@ -89,23 +89,23 @@ async fn follow(node: &Node, cap: &Fqdn, line: CaLine) {
             };
             node.events.record(Happening::info("peer_ca", message).with("cap", cap).with("ca", &ca));
         }
-        Err(refusal) if has(&node.state()) => {
+        Err(refusal) if is_adopted(&node.state()) => {
             tracing::debug!(%cap, %refusal, "another host has already committed the other site's new CA")
         }
         Err(refusal) => node.events.refuse("peer_ca_refused", cap.as_str(), &refusal.to_string()),
     }
 }
 
-/// Returns an error if the member list of `cap` has expired. Its nodes may then only call [`exchange`].
-pub fn outdated(node: &Node, cap: &Fqdn) -> Option<Refusal> {
-    node.state().peers.get(cap).and_then(|peer| peer_list::refusal(peer, node.outside.clock.wall()))
+/// Returns an error if the member list of `cap` has expired. Its nodes may then only call [`handle_exchange`].
+pub fn expired_list_error(node: &Node, cap: &Fqdn) -> Option<Refusal> {
+    node.state().peers.get(cap).and_then(|peer| peer_list::expired_error(peer, node.outside.clock.wall()))
 }
 
 /// Commits a peer's member list if it is newer than the committed list, or if that is due for reconfirmation.
-pub async fn relist(node: &Node, list: MemberList) -> Result<(), Refusal> {
+pub async fn update_member_list(node: &Node, list: MemberList) -> Result<(), Refusal> {
     let state = node.state();
     let peer = state.peers.get(&list.cap).ok_or_else(|| Refusal::not_found("peer", list.cap.as_str()))?;
-    let list = with_given(list.known_at(state.level), &peer.list);
+    let list = with_manual_addresses(list.known_at(state.level), &peer.list);
     let age = node.outside.clock.wall().0.saturating_sub(peer.confirmed_at.0);
     let stale = u128::from(age) >= REFRESH_INTERVAL.as_millis() / 2;
     if list.position > peer.list.position
@@ -126,10 +126,10 @@ pub async fn relist(node: &Node, list: MemberList) -> Result<(), Refusal> {
 }
 
 /// Copies addresses set with `peer connect` from `previous` into `list`, except for members that now announce others.
-pub fn with_given(mut list: MemberList, before: &MemberList) -> MemberList {
+pub fn with_manual_addresses(mut list: MemberList, previous: &MemberList) -> MemberList {
     for member in list.members.iter_mut().filter(|member| member.outside.0.address.is_none()) {
-        let given = before.by_key(&member.key).filter(|old| old.outside.0.is_given && old.control == member.control);
-        if let Some(old) = given {
+        let manual = previous.by_key(&member.key).filter(|old| old.outside.0.is_given && old.control == member.control);
+        if let Some(old) = manual {
             member.outside.0 = External { tcp_port: member.outside.0.tcp_port, ..old.outside.0.clone() };
         }
     }
@@ -138,55 +138,57 @@ pub fn with_given(mut list: MemberList, before: &MemberList) -> MemberList {
 
 /// The state of the member list worker.
 #[derive(Default)]
-struct Memory {
+struct SyncState {
     sent: BTreeMap<Fqdn, ((Position, Position, Level), Time)>,
-    silence: Silence,
+    unreachable: UnreachablePeers,
 }
 
 /// Starts the leader's worker that sends the member list to every peer after each change, and hourly.
 pub fn start(node: &Node) {
     let wake = Wake::every(CHECK_INTERVAL).per_tenure();
-    node.start_worker("member-lists", wake, node, |node, memory| Box::pin(keep_fresh(node, memory)));
+    node.start_worker("member-lists", wake, node, |node, sync_state| Box::pin(sync_peers(node, sync_state)));
 }
 
-async fn keep_fresh(node: &Node, memory: &mut Memory) {
-    let Memory { sent, silence } = memory;
+async fn sync_peers(node: &Node, sync_state: &mut SyncState) {
+    let SyncState { sent, unreachable } = sync_state;
     let state = node.state();
     sent.retain(|cap, _| state.peers.contains(cap));
     for (cap, peer) in state.peers.iter() {
         let now = node.outside.clock.now();
         // The list is downgraded to the peer's compatibility level, so resend it when that level changes.
-        let news = (state.members_changed, state.ca.line.changed, peer.list.level.0);
-        let fresh = sent.get(cap).is_some_and(|(told, at)| *told == news && now.since(*at) < REFRESH_INTERVAL);
-        let waited_for = state.waits_for_peer(cap);
+        let version = (state.members_changed, state.ca.line.changed, peer.list.level.0);
+        let fresh = sent
+            .get(cap)
+            .is_some_and(|(sent_version, at)| *sent_version == version && now.since(*at) < REFRESH_INTERVAL);
+        let awaits_ca_ack = state.waits_for_peer(cap);
         // If the peer's list has expired, keep requesting it regardless of earlier exchanges.
-        let believed = !peer_list::is_old(peer, node.outside.clock.wall());
-        if fresh && believed && !waited_for {
+        let is_list_valid = !peer_list::is_expired(peer, node.outside.clock.wall());
+        if fresh && is_list_valid && !awaits_ca_ack {
             continue;
         }
-        match tell(node, peer).await {
+        match sync_with_peer(node, peer).await {
             Ok(()) => {
-                silence.0.remove(cap);
-                sent.insert(cap.clone(), (news, now));
+                unreachable.0.remove(cap);
+                sent.insert(cap.clone(), (version, now));
             }
-            Err(refusal) => silence.report(node, cap, &refusal),
+            Err(refusal) => unreachable.record_failure(node, cap, &refusal),
         }
     }
 }
 
 /// How long a peer may be unreachable before a warning is recorded. Longer than a node takes to restart.
-const PEER_PATIENCE: Duration = Duration::from_secs(60);
+const UNREACHABLE_WARNING_DELAY: Duration = Duration::from_secs(60);
 
 /// For each unreachable peer, the time of the first failure and whether it was reported.
 #[derive(Default)]
-struct Silence(BTreeMap<Fqdn, (Time, bool)>);
+struct UnreachablePeers(BTreeMap<Fqdn, (Time, bool)>);
 
-impl Silence {
+impl UnreachablePeers {
     /// Records a failed exchange with `cap`, and warns once if the peer stays unreachable.
-    fn report(&mut self, node: &Node, cap: &Fqdn, refusal: &Refusal) {
+    fn record_failure(&mut self, node: &Node, cap: &Fqdn, refusal: &Refusal) {
         let now = node.outside.clock.now();
         let (since, reported) = self.0.entry(cap.clone()).or_insert((now, false));
-        if *reported || now.since(*since) < PEER_PATIENCE {
+        if *reported || now.since(*since) < UNREACHABLE_WARNING_DELAY {
             return;
         }
         *reported = true;
@@ -200,28 +202,28 @@ impl Silence {
 }
 
 /// Exchanges members and CAs with one peer, through the first of its nodes that answers.
-pub async fn tell(node: &Node, peer: &Peer) -> Result<(), Refusal> {
-    let mut own = own_news(&node.state(), &peer.list.cap)?;
+pub async fn sync_with_peer(node: &Node, peer: &Peer) -> Result<(), Refusal> {
+    let mut own = local_update(&node.state(), &peer.list.cap)?;
     own.list = own.list.known_at(peer.list.level.0);
-    let theirs = first_answer(node, peer, &question::members(own)).await??;
+    let theirs = ask_peer(node, peer, &question::members(own)).await??;
     if theirs.list.cap != peer.list.cap {
-        return Err(mismatched("the other site"));
+        return Err(unexpected_response_error("the other site"));
     }
-    take_in(node, theirs).await
+    apply_peer_update(node, theirs).await
 }
 
 /// Refreshes the member list of `cap` to look for an unknown `key`. Returns true if the key is now listed.
-pub async fn vouches(node: &Node, cap: &Fqdn, key: &Fingerprint) -> bool {
+pub async fn confirm_member_key(node: &Node, cap: &Fqdn, key: &Fingerprint) -> bool {
     let state = node.state();
     let Some(peer) = state.peers.get(cap) else { return false };
-    if let Err(refusal) = tell(node, peer).await {
+    if let Err(refusal) = sync_with_peer(node, peer).await {
         tracing::debug!(%cap, %refusal, "the peer was asked about an unknown key, and did not confirm it");
     }
     node.state().peers.get(cap).is_some_and(|peer| peer.list.by_key(key).is_some())
 }
 
 /// Sends `notice` to every host of the site `primary`. A lost notice is harmless: the primary also queries the CAP.
-pub async fn announce_moved(node: &Node, state: &State, primary: &Fqdn, notice: Question<()>) {
+pub async fn notify_primary(node: &Node, state: &State, primary: &Fqdn, notice: Question<()>) {
     let Some(peer) = state.peers.get(primary) else { return };
     for target in peer_targets(&peer.list) {
         if let Err(error) = notice.ask(&node.calls, &target, PEER_DEADLINE).await {
@@ -235,60 +237,60 @@ pub(crate) fn announce_resumed(node: &Node, vm: VmId) {
     let state = node.state();
     let Some(primary) = state.replicas.get(&vm).map(|replica| replica.primary.clone()) else { return };
     let from = node.clone();
-    node.tasks.spawn(async move { announce_moved(&from, &state, &primary, question::resumed(vm)).await });
+    node.tasks.spawn(async move { notify_primary(&from, &state, &primary, question::resumed(vm)).await });
 }
 
 /// A request is also sent to a peer's next node after the deadline divided by this value.
-const PEER_PATIENCE_PARTS: u32 = 6;
+const HEDGE_DELAY_DIVISOR: u32 = 6;
 
 /// Sends `question` to a peer's nodes in turn, and to the CAP's address last. Returns the first response.
 ///
 /// If a node is slow, the next one is asked in parallel. Two nodes may thus receive the request, and both commit it as
 /// the same request.
-pub async fn first_answer<A>(node: &Node, peer: &Peer, question: &Question<A>) -> Result<Reply<A>, Refusal> {
-    first_answer_within(node, peer, question, PEER_DEADLINE).await
+pub async fn ask_peer<A>(node: &Node, peer: &Peer, question: &Question<A>) -> Result<Reply<A>, Refusal> {
+    ask_peer_within(node, peer, question, PEER_DEADLINE).await
 }
 
-/// Like [`first_answer`], but gives each node `deadline` to respond.
-pub async fn first_answer_within<A>(
+/// Like [`ask_peer`], but gives each node `deadline` to respond.
+pub async fn ask_peer_within<A>(
     node: &Node,
     peer: &Peer,
     question: &Question<A>,
     deadline: Duration,
 ) -> Result<Reply<A>, Refusal> {
     let unreachable = |why: String| Refusal::new(Class::Unreachable, codes::PEER_UNREACHABLE, why);
-    let own = peer.list.cap_addresses.iter();
-    let own = own.map(|address| Target { cap: peer.list.cap.clone(), address: *address, key: None });
+    let cap_targets = peer.list.cap_addresses.iter();
+    let cap_targets = cap_targets.map(|address| Target { cap: peer.list.cap.clone(), address: *address, key: None });
     let mut targets = peer_targets(&peer.list);
     // Prefer nodes with an open connection, since they have responded recently.
     targets.sort_by_key(|target| node.calls.open_link(target, Alpn::Control).is_none());
-    let asks = targets.into_iter().chain(own).map(|target| async move {
-        let answer = question.ask(&node.calls, &target, reach::allowing(node, &target, deadline)).await;
+    let requests = targets.into_iter().chain(cap_targets).map(|target| async move {
+        let answer = question.ask(&node.calls, &target, reach::deadline_with_rtt(node, &target, deadline)).await;
         answer.map_err(|error| unreachable(format!("{}: {error}", target.address)))
     });
-    let answer = first_of(asks, deadline / PEER_PATIENCE_PARTS).await;
+    let answer = first_success(requests, deadline / HEDGE_DELAY_DIVISOR).await;
     answer.map_err(|last| last.unwrap_or_else(|| unreachable(format!("no hosts of site {} are known", peer.list.cap))))
 }
 
 /// Starts `requests` one by one, adding the next whenever one fails or `hedge_delay` elapses. Returns the first
 /// success, or the last error if all fail.
-async fn first_of<A, E, F: Future<Output = Result<A, E>>>(
-    asks: impl Iterator<Item = F>,
-    patience: Duration,
+async fn first_success<A, E, F: Future<Output = Result<A, E>>>(
+    requests: impl Iterator<Item = F>,
+    hedge_delay: Duration,
 ) -> Result<A, Option<E>> {
-    let (mut asks, mut under_way, mut last) = (asks.fuse(), FuturesUnordered::new(), None);
+    let (mut requests, mut in_flight, mut last_error) = (requests.fuse(), FuturesUnordered::new(), None);
     loop {
-        let next = asks.next();
+        let next = requests.next();
         let is_last = next.is_none();
-        under_way.extend(next);
-        let answered = match is_last {
-            true if under_way.is_empty() => return Err(last),
-            true => under_way.next().await,
-            false => timeout(patience, under_way.next()).await.ok().flatten(),
+        in_flight.extend(next);
+        let result = match is_last {
+            true if in_flight.is_empty() => return Err(last_error),
+            true => in_flight.next().await,
+            false => timeout(hedge_delay, in_flight.next()).await.ok().flatten(),
         };
-        match answered {
+        match result {
             Some(Ok(answer)) => return Ok(answer),
-            Some(Err(error)) => last = Some(error),
+            Some(Err(error)) => last_error = Some(error),
             None => {}
         }
     }
@@ -302,11 +304,11 @@ pub async fn announce_holder(node: Node, vm: VmId, epoch: Epoch) {
     if node.config.testing.drop_moved_notices {
         return;
     }
-    let Ok(state) = node.proposer.applied(epoch.0, Instant::now() + APPLY_DEADLINE).await else { return };
+    let Ok(state) = node.proposer.wait_applied(epoch.0, Instant::now() + APPLY_DEADLINE).await else { return };
     if let Some(replica) = state.replicas.get(&vm)
-        && let Ok(at) = assignment::location(&state, replica)
+        && let Ok(location) = assignment::receiver_location(&state, replica)
     {
-        announce_moved(&node, &state, &replica.primary, question::moved(vm, at)).await;
+        notify_primary(&node, &state, &replica.primary, question::moved(vm, location)).await;
     }
 }
 
@@ -323,12 +325,12 @@ mod tests {
     #[tokio::test]
     async fn a_silent_node_is_waited_for_only_until_the_next_one_answers() {
         let asks: Vec<Ask> = vec![Box::pin(pending()), Box::pin(ready(Err("refused"))), Box::pin(ready(Ok("r3")))];
-        assert_eq!(first_of(asks.into_iter(), Duration::from_millis(1)).await, Ok("r3"));
+        assert_eq!(first_success(asks.into_iter(), Duration::from_millis(1)).await, Ok("r3"));
         // Nobody else is asked while the first one has time left.
         let asks: Vec<Ask> = vec![Box::pin(ready(Ok("r1"))), Box::pin(ready(Ok("r2")))];
-        assert_eq!(first_of(asks.into_iter(), Duration::from_secs(3600)).await, Ok("r1"));
+        assert_eq!(first_success(asks.into_iter(), Duration::from_secs(3600)).await, Ok("r1"));
         let asks: Vec<Ask> = vec![Box::pin(ready(Err("one"))), Box::pin(ready(Err("two")))];
-        assert_eq!(first_of(asks.into_iter(), Duration::from_secs(3600)).await, Err(Some("two")));
-        assert_eq!(first_of(Vec::<Ask>::new().into_iter(), Duration::ZERO).await, Err(None));
+        assert_eq!(first_success(asks.into_iter(), Duration::from_secs(3600)).await, Err(Some("two")));
+        assert_eq!(first_success(Vec::<Ask>::new().into_iter(), Duration::ZERO).await, Err(None));
     }
 }

@@ -16,13 +16,13 @@ pub struct Placements(Arc<Mutex<BTreeMap<VmId, Vec<PassedOver>>>>);
 impl Placements {
     /// Stores the skipped hosts for `vm`, and drops the entries of VMs that are no longer replicated.
     pub fn record(&self, state: &State, vm: VmId, passed_over: Vec<PassedOver>) {
-        let mut all = self.0.lock();
-        all.retain(|vm, _| state.primaries.contains(vm));
-        all.insert(vm, passed_over);
+        let mut by_vm = self.0.lock();
+        by_vm.retain(|vm, _| state.primaries.contains(vm));
+        by_vm.insert(vm, passed_over);
     }
 
     /// Returns the hosts that were skipped when the replica of `vm` was placed.
-    pub fn of(&self, vm: VmId) -> Option<Vec<PassedOver>> {
+    pub fn skipped_hosts(&self, vm: VmId) -> Option<Vec<PassedOver>> {
         self.0.lock().get(&vm).cloned()
     }
 }

@@ -22,9 +22,9 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use crate::codes;
 use crate::decide::cluster::levels;
 use crate::decide::cluster::node_loss::DownSince;
-use crate::gossip::view::{View, programs};
+use crate::gossip::view::{View, member_versions};
 use crate::node::lease::Owner;
-use crate::node::no_quorum::no_quorum;
+use crate::node::no_quorum::no_quorum_error;
 use crate::node::question;
 use crate::node::targets::control_target;
 
@@ -38,7 +38,7 @@ const ATTEMPT_DEADLINE: Duration = Duration::from_secs(5);
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 /// The maximum number of concurrent commits. Each uses its own request session, which is strictly ordered.
-const LANES: usize = 16;
+const REQUEST_SESSIONS: usize = 16;
 
 /// Commits commands to the consensus log through the current leader.
 #[derive(Clone)]
@@ -49,10 +49,10 @@ pub struct Proposer {
     calls: Calls,
     clock: Arc<dyn Clock>,
     random: Arc<dyn Random>,
-    lanes: Arc<Vec<Mutex<RequestId>>>,
+    sessions: Arc<Vec<Mutex<RequestId>>>,
     down: watch::Receiver<DownSince>,
     view: watch::Receiver<Arc<View>>,
-    grouping: Arc<Mutex<()>>,
+    voter_lock: Arc<Mutex<()>>,
 }
 
 impl Proposer {
@@ -67,21 +67,21 @@ impl Proposer {
         view: watch::Receiver<Arc<View>>,
     ) -> Self {
         let random = Arc::clone(&outside.random);
-        let lane = || Mutex::new(RequestId { session: random.u128(), sequence: 0 });
-        let lanes = Arc::new((0..LANES).map(|_| lane()).collect());
+        let session = || Mutex::new(RequestId { session: random.u128(), sequence: 0 });
+        let sessions = Arc::new((0..REQUEST_SESSIONS).map(|_| session()).collect());
         let clock = Arc::clone(&outside.clock);
-        Self { me, consensus, owner, calls, clock, random, lanes, down, view, grouping: Arc::default() }
+        Self { me, consensus, owner, calls, clock, random, sessions, down, view, voter_lock: Arc::default() }
     }
 
     /// Commits `command` and waits until this node has applied it. Returns the outcome and log position.
     pub async fn commit(&self, command: Command) -> Result<(Outcome, Position), Refusal> {
-        let mut lane = self.free_lane().await;
-        lane.sequence += 1;
+        let mut session = self.acquire_session().await;
+        session.sequence += 1;
         let mut attempts = 0;
-        match self.commit_counted(*lane, command.clone(), &mut attempts).await {
+        match self.commit_counted(*session, command.clone(), &mut attempts).await {
             Err(refusal) if refusal.never_applied(attempts) => {
-                *lane = RequestId { session: self.random.u128(), sequence: 1 };
-                self.commit_as(*lane, command).await
+                *session = RequestId { session: self.random.u128(), sequence: 1 };
+                self.commit_as(*session, command).await
             }
             other => other,
         }
@@ -100,21 +100,21 @@ impl Proposer {
         attempts: &mut u32,
     ) -> Result<(Outcome, Position), Refusal> {
         let deadline = Instant::now() + COMMIT_DEADLINE;
-        let mut handed_in = false;
+        let mut submitted = false;
         loop {
             *attempts += 1;
-            let attempt = timeout(ATTEMPT_DEADLINE, self.attempt(request, command.clone(), &mut handed_in));
+            let attempt = timeout(ATTEMPT_DEADLINE, self.try_commit(request, command.clone(), &mut submitted));
             let failure = match timeout_at(deadline, attempt).await {
                 Ok(Ok(Ok((answer, position)))) => {
                     let outcome = answer?;
-                    self.applied(position, deadline).await?;
+                    self.wait_applied(position, deadline).await?;
                     return Ok((outcome, position));
                 }
                 Ok(Ok(Err(refusal))) => refusal,
-                Ok(Err(_)) | Err(_) => no_quorum(),
+                Ok(Err(_)) | Err(_) => no_quorum_error(),
             };
             if Instant::now() + RETRY_PAUSE >= deadline {
-                return Err(if handed_in { perhaps_done(failure) } else { failure });
+                return Err(if submitted { unknown_outcome_error(failure) } else { failure });
             }
             sleep(RETRY_PAUSE).await;
         }
@@ -122,30 +122,31 @@ impl Proposer {
 
     /// Makes one commit attempt. `Err` means that the command is not known to be applied and should be retried. Sets
     /// `submitted` before the command can reach any log.
-    async fn attempt(
+    async fn try_commit(
         &self,
         request: RequestId,
         command: Command,
-        handed_in: &mut bool,
+        submitted: &mut bool,
     ) -> Result<(Answer, Position), Refusal> {
-        if let Some(term) = self.owner.acting() {
-            *handed_in = true;
-            return self.commit_here(Some(request), term, command).await;
+        if let Some(term) = self.owner.active_term() {
+            *submitted = true;
+            return self.commit_as_leader(Some(request), term, command).await;
         }
         let state = self.consensus.state();
         let mut status = self.consensus.watch_status();
-        let leader = status.borrow_and_update().leader.filter(|leader| *leader != self.me).ok_or_else(no_quorum)?;
-        let target = control_target(&state, leader).ok_or_else(no_quorum)?;
+        let leader =
+            status.borrow_and_update().leader.filter(|leader| *leader != self.me).ok_or_else(no_quorum_error)?;
+        let target = control_target(&state, leader).ok_or_else(no_quorum_error)?;
         let question = question::propose(Some(request), command);
-        *handed_in = true;
-        let answered = tokio::select! {
-            answered = question.ask(&self.calls, &target, ATTEMPT_DEADLINE) => answered,
+        *submitted = true;
+        let response = tokio::select! {
+            response = question.ask(&self.calls, &target, ATTEMPT_DEADLINE) => response,
             // A failed leader never responds, so retry the same request with its successor.
-            _ = status.wait_for(|status| status.leader != Some(leader)) => return Err(no_quorum()),
+            _ = status.wait_for(|status| status.leader != Some(leader)) => return Err(no_quorum_error()),
         };
-        answered.map_err(|error| match error {
+        response.map_err(|error| match error {
             // The leader is unresponsive and has no successor yet. Report this like a timeout.
-            CallError::Dial(DialError::Silent(_)) | CallError::Silent | CallError::Late(_) => no_quorum(),
+            CallError::Dial(DialError::Silent(_)) | CallError::Silent | CallError::Late(_) => no_quorum_error(),
             error => Refusal::new(Class::Unreachable, codes::OWNER_UNREACHABLE, error.to_string()).remedy(
                 "run `landfall node list` on another host to check that the site's leader is up and that this \
                  host is a member",
@@ -154,7 +155,7 @@ impl Proposer {
     }
 
     /// Commits `command` as the leader of `term`. Returns `Err` if the command is not known to be applied.
-    pub async fn commit_here(
+    pub async fn commit_as_leader(
         &self,
         request: Option<RequestId>,
         term: Term,
@@ -165,13 +166,13 @@ impl Proposer {
             let state = self.consensus.state();
             let sender = state.primaries.get(vm).and_then(|primary| primary.sender);
             if let Some(sender) = sender.filter(|sender| !self.down.borrow().contains_key(sender)) {
-                return Ok((Err(sender_not_down(&state, sender)), state.applied));
+                return Ok((Err(sender_not_down_error(&state, sender)), state.applied));
             }
         }
-        let mut _grouping = None;
-        if let Some(member) = leaving(&self.consensus.state(), &command) {
-            _grouping = Some(self.grouping.lock().await);
-            if let Err(refusal) = self.spare_vote(member).await? {
+        let mut _voter_guard = None;
+        if let Some(member) = removed_member(&self.consensus.state(), &command) {
+            _voter_guard = Some(self.voter_lock.lock().await);
+            if let Err(refusal) = self.ensure_quorum_without(member).await? {
                 return Ok((Err(refusal), self.consensus.state().applied));
             }
         }
@@ -184,7 +185,7 @@ impl Proposer {
             // A retry would be refused again, so this is the final answer.
             Err(error @ ProposeError::OldMembers { needs, .. }) => {
                 let state = self.consensus.state();
-                let old = levels::too_old(&programs(&state, &self.view.borrow()), needs);
+                let old = levels::describe_outdated(&member_versions(&state, &self.view.borrow()), needs);
                 let mut refusal = error.refusal().remedy(
                     "run `landfall cluster status` to find the hosts with an older version of Landfall, and \
                          upgrade them",
@@ -199,13 +200,13 @@ impl Proposer {
     }
 
     /// Returns the lock that must be held while planning or making a change to the voter set.
-    pub fn grouping(&self) -> &Mutex<()> {
-        &self.grouping
+    pub fn voter_lock(&self) -> &Mutex<()> {
+        &self.voter_lock
     }
 
     /// Ensures that the cluster keeps a quorum once `leaving` is removed, shrinking the voter set first if necessary.
     /// Returns `Err` for a retryable failure, and `Ok(Err)` if too few other voters are up.
-    async fn spare_vote(&self, leaving: MemberId) -> Result<Result<(), Refusal>, Refusal> {
+    async fn ensure_quorum_without(&self, leaving: MemberId) -> Result<Result<(), Refusal>, Refusal> {
         let voters = self.consensus.status().voters;
         if leaving == self.me || !voters.contains(&leaving) {
             return Ok(Ok(()));
@@ -235,10 +236,10 @@ impl Proposer {
     }
 
     /// Waits until this agent has applied `position`.
-    pub async fn applied(&self, position: Position, deadline: Instant) -> Result<Arc<State>, Refusal> {
-        let now = self.consensus.state();
-        if now.applied >= position {
-            return Ok(now);
+    pub async fn wait_applied(&self, position: Position, deadline: Instant) -> Result<Arc<State>, Refusal> {
+        let current = self.consensus.state();
+        if current.applied >= position {
+            return Ok(current);
         }
         let mut state = self.consensus.watch_state();
         let reached =
@@ -246,22 +247,22 @@ impl Proposer {
                 .await;
         match reached {
             Ok(Ok(state)) => Ok(Arc::clone(&state)),
-            _ => Err(no_quorum()),
+            _ => Err(no_quorum_error()),
         }
     }
 
-    async fn free_lane(&self) -> tokio::sync::MutexGuard<'_, RequestId> {
-        for lane in self.lanes.iter() {
-            if let Ok(free) = lane.try_lock() {
+    async fn acquire_session(&self) -> tokio::sync::MutexGuard<'_, RequestId> {
+        for session in self.sessions.iter() {
+            if let Ok(free) = session.try_lock() {
                 return free;
             }
         }
-        self.lanes[0].lock().await
+        self.sessions[0].lock().await
     }
 }
 
 /// Returns the member that `command` removes or replaces.
-fn leaving(state: &State, command: &Command) -> Option<MemberId> {
+fn removed_member(state: &State, command: &Command) -> Option<MemberId> {
     match command {
         Command::Remove(member) => Some(*member),
         Command::Join { ticket, .. } => match &state.tickets.get(ticket)?.kind {
@@ -273,13 +274,13 @@ fn leaving(state: &State, command: &Command) -> Option<MemberId> {
 }
 
 /// Adds to `failure` that the command may still take effect, since a later leader may find it in its log.
-fn perhaps_done(failure: Refusal) -> Refusal {
+fn unknown_outcome_error(failure: Refusal) -> Refusal {
     let message = format!("{}; the request may still be carried out once a leader is reachable", failure.message);
     Refusal { message, ..failure }
 }
 
 /// Returns the error for a claim to replace a `sender` that the leader does not consider down.
-fn sender_not_down(state: &State, sender: MemberId) -> Refusal {
+fn sender_not_down_error(state: &State, sender: MemberId) -> Refusal {
     let name = state.members.get(&sender).map_or_else(|| sender.to_string(), |member| member.node.to_string());
     Refusal::new(
         Class::Failed,

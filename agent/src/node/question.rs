@@ -32,13 +32,13 @@ type Disks = Vec<(String, u64, Root)>;
 /// A control request whose answer is an `A`.
 pub struct Question<A> {
     request: ControlRequest,
-    read: fn(ControlAnswer) -> Option<A>,
+    extract: fn(ControlAnswer) -> Option<A>,
 }
 
 impl<A> Question<A> {
     /// Sends the request to the agent at `to`. A response of the wrong type is a protocol error.
     pub async fn ask(&self, calls: &Calls, to: &Target, deadline: Duration) -> Result<Reply<A>, CallError> {
-        self.reply(match self.request {
+        self.parse_reply(match self.request {
             ControlRequest::Site(..) => calls.call_for_run(to, &self.request, deadline).await?,
             _ => calls.call(to, Alpn::Control, &self.request, deadline).await?,
         })
@@ -50,27 +50,29 @@ impl<A> Question<A> {
         node: &Node,
         member: MemberId,
         deadline: Duration,
-        unreachable: &'static str,
+        unreachable_code: &'static str,
     ) -> Result<A, Refusal> {
         let target = control_target(&node.state(), member);
         let target = target.ok_or_else(|| Refusal::not_found("node", &member.to_string()))?;
         self.ask(&node.calls, &target, deadline).await.map_err(|error| match error {
             CallError::Protocol(_) => error.into(),
-            _ => Refusal::new(Class::Unreachable, unreachable, error.to_string()),
+            _ => Refusal::new(Class::Unreachable, unreachable_code, error.to_string()),
         })?
     }
 
     /// Sends the request to a member of this cluster. Returns `None` on any error.
-    pub async fn answer_of(&self, node: &Node, member: MemberId, deadline: Duration) -> Option<A> {
+    pub async fn try_ask_member(&self, node: &Node, member: MemberId, deadline: Duration) -> Option<A> {
         let target = control_target(&node.state(), member)?;
         self.ask(&node.calls, &target, deadline).await.ok()?.ok()
     }
 
-    fn reply(&self, answer: ControlAnswer) -> Result<Reply<A>, CallError> {
+    fn parse_reply(&self, answer: ControlAnswer) -> Result<Reply<A>, CallError> {
         if let ControlAnswer::Refused(refusal) = answer {
             return Ok(Err(refusal));
         }
-        (self.read)(answer).map(Ok).ok_or_else(|| CallError::Protocol("the answer does not match the request".into()))
+        (self.extract)(answer)
+            .map(Ok)
+            .ok_or_else(|| CallError::Protocol("the answer does not match the request".into()))
     }
 }
 
@@ -80,7 +82,7 @@ macro_rules! questions {
         #[doc = concat!("Asks `", stringify!($request), "`.")]
         pub fn $name($($argument: $type),*) -> Question<$answer> {
             use {ControlAnswer as A, ControlRequest as Q};
-            Question { request: $request, read: |answer| if let $pattern = answer { Some($value) } else { None } }
+            Question { request: $request, extract: |answer| if let $pattern = answer { Some($value) } else { None } }
         }
     )*};
 }
@@ -172,9 +174,9 @@ mod tests {
 
     #[test]
     fn an_answer_is_read_a_refusal_is_passed_on_and_another_kind_breaks_the_protocol() {
-        assert_eq!(hears().reply(ControlAnswer::Hears(true)).unwrap(), Ok(true));
+        assert_eq!(hears().parse_reply(ControlAnswer::Hears(true)).unwrap(), Ok(true));
         let refusal = Refusal::not_found("vm", "web");
-        assert_eq!(hears().reply(ControlAnswer::Refused(refusal.clone())).unwrap(), Err(refusal));
-        assert_eq!(Refusal::from(hears().reply(ControlAnswer::Reached(true)).unwrap_err()).code, "protocol");
+        assert_eq!(hears().parse_reply(ControlAnswer::Refused(refusal.clone())).unwrap(), Err(refusal));
+        assert_eq!(Refusal::from(hears().parse_reply(ControlAnswer::Reached(true)).unwrap_err()).code, "protocol");
     }
 }

@@ -12,23 +12,24 @@ use landfall_proto::model::{DiskSpec, Primary};
 use landfall_proto::{Class, Refusal};
 use tokio::time::sleep;
 
-use super::answers::mismatched;
+use super::answers::unexpected_response_error;
 use super::{Node, peers, question};
 use crate::codes;
 
 /// The timeout for one request.
-pub const DEADLINE: Duration = Duration::from_secs(10);
+pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// The pause between polls for a point that is being built. It is short because the replica host also waits.
-const PAUSE: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A recovery point, with its disks and their root hashes.
-pub type Made = (Point, Vec<(DiskSpec, Root)>);
+pub type BuiltPoint = (Point, Vec<(DiskSpec, Root)>);
 
-pub async fn ask(node: &Node, primary: &Primary, asked: RewindRequest) -> Result<RewindAnswer, Refusal> {
+pub async fn ask_replica_site(node: &Node, primary: &Primary, request: RewindRequest) -> Result<RewindAnswer, Refusal> {
     let (state, to) = (node.state(), &primary.to);
     let peer = state.peers.get(to).ok_or_else(|| Refusal::not_found("peer", to.as_str()))?;
-    let is_new = matches!(asked, RewindRequest::Disks(..) | RewindRequest::SameDisks(..) | RewindRequest::Holds(_));
-    if peer.list.level.0 < Level(if is_new { 6 } else { 5 }) {
+    let needs_level_6 =
+        matches!(request, RewindRequest::Disks(..) | RewindRequest::SameDisks(..) | RewindRequest::Holds(_));
+    if peer.list.level.0 < Level(if needs_level_6 { 6 } else { 5 }) {
         return Err(Refusal::new(
             Class::Refused,
             codes::OLDER_VERSION,
@@ -36,34 +37,35 @@ pub async fn ask(node: &Node, primary: &Primary, asked: RewindRequest) -> Result
         )
         .remedy("run `landfall cluster status` at that site to find the older hosts, and upgrade them"));
     }
-    let question = question::site(SiteRequest::Rewind(Form, primary.vm.id, asked));
-    let silent = |why: Refusal| {
+    let question = question::site(SiteRequest::Rewind(Form, primary.vm.id, request));
+    let unreachable_error = |why: Refusal| {
         let message = format!("{to}, which stores the VM's recovery points, does not answer: {}", why.message);
         Refusal { message, ..why }.remedy("try again once `landfall status` shows that the site is reachable")
     };
-    match peers::first_answer_within(node, peer, &question, DEADLINE).await.map_err(silent)?? {
+    match peers::ask_peer_within(node, peer, &question, REQUEST_TIMEOUT).await.map_err(unreachable_error)?? {
         SiteAnswer::Rewind(_, answer) => Ok(answer),
-        _ => Err(mismatched(to.as_str())),
+        _ => Err(unexpected_response_error(to.as_str())),
     }
 }
 
 /// Requests the recovery point `which` through `send`, and polls until the replica host has built it.
-pub async fn made<F>(which: Which, ask: impl Fn(RewindRequest) -> F) -> Result<Made, Refusal>
+pub async fn build_point<F>(which: Which, send: impl Fn(RewindRequest) -> F) -> Result<BuiltPoint, Refusal>
 where
     F: Future<Output = Result<RewindAnswer, Refusal>>,
 {
     loop {
-        match ask(RewindRequest::Make(which)).await? {
-            RewindAnswer::Making => sleep(PAUSE).await,
-            RewindAnswer::Point(point, disks) if !matches!(which, Which::Number(asked) if asked != point.sequence) => {
+        match send(RewindRequest::Make(which)).await? {
+            RewindAnswer::Making => sleep(POLL_INTERVAL).await,
+            RewindAnswer::Point(point, disks) if !matches!(which, Which::Number(requested) if requested != point.sequence) =>
+            {
                 return Ok((point, disks));
             }
-            _ => return Err(mismatched("the replica host")),
+            _ => return Err(unexpected_response_error("the replica host")),
         }
     }
 }
 
 /// Notifies the replica site of a step in the VM's restore.
-pub async fn tell(node: &Node, primary: &Primary, step: RestoreRequest) -> Result<(), Refusal> {
-    ask(node, primary, RewindRequest::Restore(Form, step)).await.map(drop)
+pub async fn notify_restore_step(node: &Node, primary: &Primary, step: RestoreRequest) -> Result<(), Refusal> {
+    ask_replica_site(node, primary, RewindRequest::Restore(Form, step)).await.map(drop)
 }

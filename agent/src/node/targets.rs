@@ -8,13 +8,13 @@ use landfall_store::State;
 /// Returns the control endpoint of a member of this cluster.
 pub fn control_target(state: &State, member: MemberId) -> Option<Target> {
     let member = state.members.get(&member)?;
-    Some(target_of(state.cap()?, member, member.control))
+    Some(member_target(state.cap()?, member, member.control))
 }
 
 /// Returns the data endpoint of a member of this cluster.
 pub fn data_target(state: &State, member: MemberId) -> Option<Target> {
     let member = state.members.get(&member)?;
-    Some(target_of(state.cap()?, member, member.data))
+    Some(member_target(state.cap()?, member, member.data))
 }
 
 /// Returns the other members that may hold the cluster's CA keys, which excludes witnesses.
@@ -24,9 +24,9 @@ pub fn issuers(state: &State, me: MemberId) -> impl Iterator<Item = &Member> {
 
 /// Returns the control endpoints of a paired site's members.
 pub fn peer_targets(list: &MemberList) -> Vec<Target> {
-    list.members.iter().map(|member| target_of(&list.cap, member, member.control)).collect()
+    list.members.iter().map(|member| member_target(&list.cap, member, member.control)).collect()
 }
 
-fn target_of(cap: &Fqdn, member: &Member, address: std::net::SocketAddr) -> Target {
+fn member_target(cap: &Fqdn, member: &Member, address: std::net::SocketAddr) -> Target {
     Target { cap: cap.clone(), address, key: Some(member.key) }
 }

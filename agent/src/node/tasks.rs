@@ -9,11 +9,11 @@ use parking_lot::Mutex;
 use tokio::task::JoinSet;
 
 /// The running tasks, or `None` after shutdown.
-type Running = Mutex<Option<JoinSet<()>>>;
+type RunningTasks = Mutex<Option<JoinSet<()>>>;
 
 /// All tasks of one membership. Dropping the set aborts them.
 #[derive(Debug)]
-pub struct TaskSet(Arc<Running>);
+pub struct TaskSet(Arc<RunningTasks>);
 
 impl Default for TaskSet {
     fn default() -> Self {
@@ -23,12 +23,12 @@ impl Default for TaskSet {
 
 impl TaskSet {
     /// Returns a weak handle for spawning tasks into this set.
-    pub fn tasks(&self) -> Tasks {
-        Tasks(Arc::downgrade(&self.0))
+    pub fn spawner(&self) -> TaskSpawner {
+        TaskSpawner(Arc::downgrade(&self.0))
     }
 
     /// Aborts all tasks and waits for them to exit. Later spawns are ignored.
-    pub async fn end(&self) {
+    pub async fn shutdown(&self) {
         let running = self.0.lock().take();
         if let Some(mut running) = running {
             running.shutdown().await;
@@ -38,9 +38,9 @@ impl TaskSet {
 
 /// A handle for spawning tasks that are aborted when the membership stops.
 #[derive(Clone, Debug, Default)]
-pub struct Tasks(Weak<Running>);
+pub struct TaskSpawner(Weak<RunningTasks>);
 
-impl Tasks {
+impl TaskSpawner {
     /// Runs `task` in the background, unless the membership has ended.
     pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         let Some(running) = self.0.upgrade() else { return };
@@ -60,7 +60,7 @@ mod tests {
     #[tokio::test]
     async fn what_waits_for_ever_lets_go_of_what_it_holds_when_its_set_ends() {
         let (set, held) = (TaskSet::default(), Arc::new(()));
-        let tasks = set.tasks();
+        let tasks = set.spawner();
         let begin = || {
             let holds = Arc::clone(&held);
             tasks.spawn(async move {
@@ -70,7 +70,7 @@ mod tests {
         };
         begin();
         assert_eq!(Arc::strong_count(&held), 2);
-        set.end().await;
+        set.shutdown().await;
         assert_eq!(Arc::strong_count(&held), 1);
         begin();
         assert_eq!(Arc::strong_count(&held), 1, "nothing begins after the end");

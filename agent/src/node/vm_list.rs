@@ -7,37 +7,37 @@ use landfall_proto::id::{MemberId, VmId};
 use landfall_proto::message::control::LocalVm;
 
 use super::Node;
-use super::answers::fits;
+use super::answers::count_fitting;
 use super::targets::control_target;
 use crate::node::question;
 
 /// Returns the page of `vms` that follows `after` in UUID order, and whether more pages follow.
-pub fn page(mut all: Vec<LocalVm>, after: Option<VmId>) -> (Vec<LocalVm>, bool) {
-    all.retain(|local| after.is_none_or(|after| local.vm.id > after));
-    all.sort_by_key(|local| local.vm.id);
+pub fn page_after(mut vms: Vec<LocalVm>, after: Option<VmId>) -> (Vec<LocalVm>, bool) {
+    vms.retain(|local| after.is_none_or(|after| local.vm.id > after));
+    vms.sort_by_key(|local| local.vm.id);
     // Send at least one VM, even if it exceeds the page size. The size of its vm.toml is bounded.
-    let length = fits(&all).max(1).min(all.len());
-    let more = length < all.len();
-    all.truncate(length);
-    (all, more)
+    let length = count_fitting(&vms).max(1).min(vms.len());
+    let more = length < vms.len();
+    vms.truncate(length);
+    (vms, more)
 }
 
 /// Fetches the VM list of `member`. Returns `None` if any request fails or exceeds `deadline`.
-pub async fn of_member(node: &Node, member: MemberId, deadline: Duration) -> Option<Vec<LocalVm>> {
+pub async fn fetch_from_member(node: &Node, member: MemberId, deadline: Duration) -> Option<Vec<LocalVm>> {
     let target = control_target(&node.state(), member)?;
-    let (mut all, mut after) = (Vec::new(), None);
+    let (mut vms, mut after) = (Vec::new(), None);
     loop {
-        let (part, more) = match question::vms_after(after).ask(&node.calls, &target, deadline).await {
+        let (page, more) = match question::vms_after(after).ask(&node.calls, &target, deadline).await {
             Ok(reply) => reply.ok()?,
             // An older member can only send its whole list in one response.
-            Err(CallError::TooOld { .. }) => return question::vms().answer_of(node, member, deadline).await,
+            Err(CallError::TooOld { .. }) => return question::vms().try_ask_member(node, member, deadline).await,
             Err(_) => return None,
         };
-        let last = part.last().map(|local| local.vm.id);
-        all.extend(part);
+        let last = page.last().map(|local| local.vm.id);
+        vms.extend(page);
         // Also stop if the member repeats a page.
         if !more || last <= after {
-            return Some(all);
+            return Some(vms);
         }
         after = last;
     }
@@ -50,7 +50,7 @@ mod tests {
     use uuid::Uuid;
 
     use super::*;
-    use crate::node::answers::LIST_BYTES;
+    use crate::node::answers::LIST_BYTES_MAX;
 
     #[test]
     fn a_list_of_any_length_goes_in_parts_that_fit() {
@@ -69,8 +69,8 @@ mod tests {
         let all: Vec<LocalVm> = (0..5000).rev().map(vm).collect();
         let (mut seen, mut after, mut parts) = (Vec::new(), None, 0);
         loop {
-            let (part, more) = page(all.clone(), after);
-            assert!(codec::encode(&part).unwrap().len() <= LIST_BYTES + 16);
+            let (part, more) = page_after(all.clone(), after);
+            assert!(codec::encode(&part).unwrap().len() <= LIST_BYTES_MAX + 16);
             after = part.last().map(|local| local.vm.id);
             seen.extend(part);
             parts += 1;
@@ -80,6 +80,6 @@ mod tests {
         }
         assert!(parts > 2);
         assert_eq!(seen, (0..5000).map(vm).collect::<Vec<_>>());
-        assert_eq!(page(Vec::new(), None), (Vec::new(), false));
+        assert_eq!(page_after(Vec::new(), None), (Vec::new(), false));
     }
 }

@@ -16,9 +16,9 @@ use parking_lot::Mutex;
 use tokio::sync::{OnceCell, watch};
 
 use crate::codes;
-use crate::decide::send::sender::Here;
-use crate::decide::site::capacity::Offer;
-use crate::node::disk_formats::Retained;
+use crate::decide::send::sender::VmPresence;
+use crate::decide::site::capacity::NodeCapacity;
+use crate::node::disk_formats::RetainedFormats;
 use landfall_vm::attach::status::{Condition, VmServiceStatus};
 use landfall_vm::instant::{Abilities, Note};
 use landfall_vm::service::{StorageReport, VmReport, VmRole, VmService, VmState};
@@ -28,15 +28,15 @@ use landfall_vm::service::{StorageReport, VmReport, VmRole, VmService, VmState};
 pub const STATUS_LIFETIME: Duration = Duration::from_secs(4);
 
 /// How long a power change waits while the VM's disks are being read for a recovery point.
-const START_PATIENCE: Duration = Duration::from_secs(100);
+const FROZEN_VM_TIMEOUT: Duration = Duration::from_secs(100);
 
 /// How long the service may take to list its VMs before its last report is used instead.
-const LIST_PATIENCE: Duration = Duration::from_millis(500);
+const LIST_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The VM service's latest report.
 #[derive(Clone, Debug, Default)]
-pub struct Reported {
-    at: Option<Time>,
+pub struct ServiceReport {
+    received_at: Option<Time>,
     degraded: Option<String>,
     pub(super) vms: Arc<[VmReport]>,
     storage: Vec<StorageReport>,
@@ -60,7 +60,7 @@ pub enum VmServiceState {
 
 impl VmServiceState {
     /// Returns why the service cannot accept replicas, or `None` if it is healthy.
-    pub fn fault(&self) -> Option<String> {
+    pub fn problem(&self) -> Option<String> {
         match self {
             Self::Running => None,
             Self::Degraded(reason) => Some(format!("is degraded: {reason}")),
@@ -70,7 +70,7 @@ impl VmServiceState {
     }
 
     /// Returns the state's label in `node list`, and the reason if there is one.
-    pub fn words(&self) -> (&'static str, Option<String>) {
+    pub fn label_and_reason(&self) -> (&'static str, Option<String>) {
         match self {
             Self::Running => ("running", None),
             Self::Degraded(reason) => ("degraded", Some(reason.clone())),
@@ -82,53 +82,53 @@ impl VmServiceState {
 
 /// The agent's handle to this node's VM service and its latest report.
 #[derive(Clone)]
-pub struct VmSide {
+pub struct VmServiceHandle {
     service: Option<Arc<dyn VmService>>,
     clock: Arc<dyn Clock>,
-    reported: watch::Sender<Arc<Reported>>,
+    last_report: watch::Sender<Arc<ServiceReport>>,
     /// The committed image formats that the service has accepted.
-    pub retained: Retained,
+    pub retained_formats: RetainedFormats,
     /// The last computed capacity that this node offers for the VMs of other sites.
-    pub offer: Arc<Mutex<Option<Offer>>>,
+    pub offer: Arc<Mutex<Option<NodeCapacity>>>,
     /// Findings about bars (start blocks) on this host's VMs.
-    pub bars: Arc<Mutex<Vec<Note>>>,
+    pub bar_notes: Arc<Mutex<Vec<Note>>>,
     /// Findings about VMs that are on this host although the site's records place them elsewhere.
-    pub strays: Arc<Mutex<Vec<Note>>>,
+    pub stray_notes: Arc<Mutex<Vec<Note>>>,
     /// Findings about failed-over VMs on this host that get no new recovery points.
-    pub own_points: Arc<Mutex<Vec<Note>>>,
+    pub own_point_notes: Arc<Mutex<Vec<Note>>>,
     /// Findings about this host's trails (rewind journals).
-    pub trails: Arc<Mutex<Vec<Note>>>,
+    pub trail_notes: Arc<Mutex<Vec<Note>>>,
     /// Notes on how each replica's VM would be altered if it started on this host.
-    pub forecasts: Arc<Mutex<Vec<Note>>>,
+    pub forecast_notes: Arc<Mutex<Vec<Note>>>,
     /// The directory of the operator's hook scripts.
-    pub steps: Option<std::path::PathBuf>,
+    pub hooks_dir: Option<std::path::PathBuf>,
     abilities: Arc<OnceCell<Abilities>>,
 }
 
-impl VmSide {
+impl VmServiceHandle {
     /// Creates a handle with no report yet. `service` is `None` on a witness.
     pub fn new(service: Option<Arc<dyn VmService>>, clock: Arc<dyn Clock>) -> Self {
-        let (reported, retained) = (watch::Sender::new(Arc::default()), Retained::default());
+        let (reported, retained) = (watch::Sender::new(Arc::default()), RetainedFormats::default());
         Self {
             service,
             clock,
-            reported,
-            retained,
+            last_report: reported,
+            retained_formats: retained,
             offer: Arc::default(),
-            bars: Arc::default(),
-            strays: Arc::default(),
-            own_points: Arc::default(),
-            trails: Arc::default(),
-            forecasts: Arc::default(),
-            steps: None,
+            bar_notes: Arc::default(),
+            stray_notes: Arc::default(),
+            own_point_notes: Arc::default(),
+            trail_notes: Arc::default(),
+            forecast_notes: Arc::default(),
+            hooks_dir: None,
             abilities: Arc::default(),
         }
     }
 
     /// Sets the directory of the hook scripts.
     #[must_use]
-    pub fn with_steps(self, steps: Option<std::path::PathBuf>) -> Self {
-        Self { steps, ..self }
+    pub fn with_hooks_dir(self, steps: Option<std::path::PathBuf>) -> Self {
+        Self { hooks_dir: steps, ..self }
     }
 
     /// Returns the VM service. Fails on a witness.
@@ -151,20 +151,22 @@ impl VmSide {
     }
 
     /// Fetches the service's capabilities in the background, because it may be busy or stopped when they are needed.
-    pub fn learn_abilities(&self) {
+    pub fn prefetch_abilities(&self) {
         if !self.abilities.initialized() {
-            let side = self.clone();
-            tokio::spawn(async move { side.abilities().await });
+            let handle = self.clone();
+            tokio::spawn(async move { handle.abilities().await });
         }
     }
 
     /// Returns this host's notes about `vm`, or all findings if `vm` is `None`. Truncated to fit into a response.
     pub async fn notes(&self, vm: Option<VmId>) -> Vec<Note> {
-        let Some(service) = self.service.as_ref().filter(|_| self.fresh().is_some()) else { return Vec::new() };
-        let bars = [self.strays.lock().clone(), self.bars.lock().clone(), self.own_points.lock().clone()].concat();
-        let trails = self.trails.lock().clone();
-        let notes = bars.into_iter().chain(service.notes().await.unwrap_or_default()).chain(trails);
-        let notes = notes.chain(self.forecasts.lock().clone());
+        let Some(service) = self.service.as_ref().filter(|_| self.valid_report().is_some()) else { return Vec::new() };
+        let agent_notes =
+            [self.stray_notes.lock().clone(), self.bar_notes.lock().clone(), self.own_point_notes.lock().clone()]
+                .concat();
+        let trails = self.trail_notes.lock().clone();
+        let notes = agent_notes.into_iter().chain(service.notes().await.unwrap_or_default()).chain(trails);
+        let notes = notes.chain(self.forecast_notes.lock().clone());
         let is_finding = |note: &Note| note.is_finding() || is_loss(note) || note.code == codes::REPLICA_NOT_STARTABLE;
         let mut bytes = 0;
         let fits = |note: &Note| {
@@ -175,52 +177,52 @@ impl VmSide {
     }
 
     /// Starts or shuts down a VM, and waits briefly until a report shows the new state.
-    pub async fn power(&self, vm: VmId, on: bool) -> Result<(), Refusal> {
+    pub async fn set_power(&self, vm: VmId, on: bool) -> Result<(), Refusal> {
         let service = self.service()?;
-        let began = self.clock.now();
+        let started_at = self.clock.now();
         while let Err(refusal) = if on { service.start(vm).await } else { service.shut_down(vm).await } {
             // A VM is kept off while its disks are read.
-            if refusal.code != codes::VM_FROZEN || self.clock.now().since(began) > START_PATIENCE {
+            if refusal.code != codes::VM_FROZEN || self.clock.now().since(started_at) > FROZEN_VM_TIMEOUT {
                 return Err(refusal);
             }
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
-        self.until_reported(vm, on).await;
+        self.wait_for_power_state(vm, on).await;
         Ok(())
     }
 
     /// Waits until a report shows `vm` in the power state `on`. Times out soon, since the state may change again.
-    pub async fn until_reported(&self, vm: VmId, on: bool) {
-        let shows = |report: &VmReport| report.vm.id == vm && (report.state == VmState::Running) == on;
-        self.until_shown(|reports| reports.iter().any(shows)).await;
+    pub async fn wait_for_power_state(&self, vm: VmId, on: bool) {
+        let is_expected = |report: &VmReport| report.vm.id == vm && (report.state == VmState::Running) == on;
+        self.wait_for_report(|reports| reports.iter().any(is_expected)).await;
     }
 
     /// Waits briefly until `vm` is reported with the primary role.
-    pub async fn until_own(&self, vm: VmId) {
-        self.until_shown(|reports| has_own(reports, vm)).await;
+    pub async fn wait_until_primary(&self, vm: VmId) {
+        self.wait_for_report(|reports| has_primary(reports, vm)).await;
     }
 
     /// Waits briefly until `vm` is no longer reported with the primary role.
-    pub(crate) async fn until_set_aside(&self, vm: VmId) {
-        self.until_shown(|reports| !has_own(reports, vm)).await;
+    pub(crate) async fn wait_until_not_primary(&self, vm: VmId) {
+        self.wait_for_report(|reports| !has_primary(reports, vm)).await;
     }
 
-    async fn until_shown(&self, shows: impl Fn(&[VmReport]) -> bool) {
+    async fn wait_for_report(&self, is_expected: impl Fn(&[VmReport]) -> bool) {
         let mut reports = self.watch();
-        _ = tokio::time::timeout(STATUS_LIFETIME, reports.wait_for(|reported| shows(&reported.vms))).await;
+        _ = tokio::time::timeout(STATUS_LIFETIME, reports.wait_for(|reported| is_expected(&reported.vms))).await;
     }
 
     /// Stores a new report from the service.
-    pub fn report(&self, status: VmServiceStatus) {
+    pub fn record_report(&self, status: VmServiceStatus) {
         let now = self.clock.now();
-        self.reported.send_modify(|reported| {
+        self.last_report.send_modify(|reported| {
             let first_seen = status
                 .vms
                 .iter()
                 .map(|vm| (vm.vm.id, reported.first_seen.get(&vm.vm.id).copied().unwrap_or(now)))
                 .collect();
-            *reported = Arc::new(Reported {
-                at: Some(now),
+            *reported = Arc::new(ServiceReport {
+                received_at: Some(now),
                 degraded: (status.state == Condition::Degraded)
                     .then(|| status.reason.unwrap_or_else(|| "no reason was reported".to_owned())),
                 vms: status.vms.into(),
@@ -232,8 +234,8 @@ impl VmSide {
     }
 
     /// Records that the service has applied the settings at `revision`.
-    pub fn applied(&self, revision: Revision) {
-        self.reported.send_modify(|reported| {
+    pub fn record_applied(&self, revision: Revision) {
+        self.last_report.send_modify(|reported| {
             if reported.applied < revision {
                 Arc::make_mut(reported).applied = revision;
             }
@@ -241,8 +243,8 @@ impl VmSide {
     }
 
     /// Subscribes to the service's reports.
-    pub fn watch(&self) -> watch::Receiver<Arc<Reported>> {
-        self.reported.subscribe()
+    pub fn watch(&self) -> watch::Receiver<Arc<ServiceReport>> {
+        self.last_report.subscribe()
     }
 
     /// Returns the service's current health.
@@ -250,14 +252,14 @@ impl VmSide {
         if self.service.is_none() {
             return VmServiceState::Absent;
         }
-        let reported = self.reported.borrow();
-        match reported.at {
+        let reported = self.last_report.borrow();
+        match reported.received_at {
             None => VmServiceState::Stopped("it has not reported to this agent yet".to_owned()),
             Some(at) => {
-                let silent = self.clock.now().since(at);
+                let age = self.clock.now().since(at);
                 match &reported.degraded {
-                    _ if silent >= STATUS_LIFETIME => {
-                        VmServiceState::Stopped(format!("no report for {} s", silent.as_secs()))
+                    _ if age >= STATUS_LIFETIME => {
+                        VmServiceState::Stopped(format!("no report for {} s", age.as_secs()))
                     }
                     Some(reason) => VmServiceState::Degraded(reason.clone()),
                     None => VmServiceState::Running,
@@ -268,7 +270,7 @@ impl VmSide {
 
     /// Returns this host's VMs, or `None` if there is no valid report.
     pub fn vms(&self) -> Option<Arc<[VmReport]>> {
-        self.fresh().map(|reported| Arc::clone(&reported.vms))
+        self.valid_report().map(|reported| Arc::clone(&reported.vms))
     }
 
     /// Returns this host's VMs in the form sent to other nodes. Empty if there is no valid report.
@@ -278,13 +280,13 @@ impl VmSide {
 
     /// Queries the service for this host's VMs, since one may have arrived after the last report. Returns `None` if the
     /// service is unavailable.
-    pub async fn local_now(&self) -> Option<Vec<LocalVm>> {
+    pub async fn query_local_vms(&self) -> Option<Vec<LocalVm>> {
         let reported = self.vms()?;
         // Only a hypervisor's VMs can appear at any moment. A new directory is not a VM until it has been reported.
         if !self.abilities.get().is_some_and(|abilities| abilities.defines_vms) {
             return Some(reported.iter().map(local).collect());
         }
-        match tokio::time::timeout(LIST_PATIENCE, self.service.as_ref()?.list()).await {
+        match tokio::time::timeout(LIST_TIMEOUT, self.service.as_ref()?.list()).await {
             Ok(listed) => Some(listed.ok()?.iter().map(local).collect()),
             Err(_) => (self.state() == VmServiceState::Running).then(|| reported.iter().map(local).collect()),
         }
@@ -292,19 +294,19 @@ impl VmSide {
 
     /// Returns the report for `vm`, or `None` if the VM is not on this host or there is no valid report.
     pub fn vm(&self, vm: VmId) -> Option<VmReport> {
-        self.fresh()?.vms.iter().find(|report| report.vm.id == vm).cloned()
+        self.valid_report()?.vms.iter().find(|report| report.vm.id == vm).cloned()
     }
 
     /// Returns the VM's presence on this host for sender selection: `Some(None)` if absent, `None` if unknown.
-    pub fn here(&self, vm: VmId) -> Option<Option<Here>> {
-        let reported = self.fresh()?;
+    pub fn presence(&self, vm: VmId) -> Option<Option<VmPresence>> {
+        let reported = self.valid_report()?;
         let found = reported.vms.iter().find(|report| report.vm.id == vm && report.role == VmRole::Primary);
         let is_definition = self.abilities.get().is_some_and(|abilities| abilities.defines_vms);
         if found.is_none() && is_definition && reported.degraded.is_some() {
             // A service that cannot reach its hypervisor lists no VMs, although they may still be running.
             return None;
         }
-        Some(found.map(|report| Here {
+        Some(found.map(|report| VmPresence {
             since: reported.first_seen.get(&vm).copied().unwrap_or_default(),
             running: report.state == VmState::Running,
             is_definition,
@@ -313,24 +315,24 @@ impl VmSide {
 
     /// Returns the storage locations and their free space, as last reported.
     pub fn storage(&self) -> Vec<StorageReport> {
-        self.reported.borrow().storage.clone()
+        self.last_report.borrow().storage.clone()
     }
 
     /// Returns each unusable storage location with its error. Empty if there is no valid report.
-    pub fn storage_faults(&self) -> Vec<(StorageName, String)> {
-        let reported = self.fresh();
+    pub fn storage_errors(&self) -> Vec<(StorageName, String)> {
+        let reported = self.valid_report();
         let storage = reported.iter().flat_map(|reported| &reported.storage);
         storage.filter_map(|location| Some((location.name.clone(), location.fault.clone()?))).collect()
     }
 
-    fn fresh(&self) -> Option<Arc<Reported>> {
-        let reported = Arc::clone(&self.reported.borrow());
-        let at = reported.at?;
+    fn valid_report(&self) -> Option<Arc<ServiceReport>> {
+        let reported = Arc::clone(&self.last_report.borrow());
+        let at = reported.received_at?;
         (self.clock.now().since(at) < STATUS_LIFETIME).then_some(reported)
     }
 }
 
-fn has_own(reports: &[VmReport], vm: VmId) -> bool {
+fn has_primary(reports: &[VmReport], vm: VmId) -> bool {
     reports.iter().any(|report| report.vm.id == vm && report.role == VmRole::Primary)
 }
 
@@ -338,13 +340,13 @@ fn local(report: &VmReport) -> LocalVm {
     LocalVm {
         replica: report.role == VmRole::Replica,
         running: report.state == VmState::Running,
-        fault: report.fault.clone().or_else(|| (report.role == VmRole::Test).then(test_vm)),
+        fault: report.fault.clone().or_else(|| (report.role == VmRole::Test).then(test_vm_error)),
         vm: report.vm.clone(),
     }
 }
 
 /// Returns the error that explains why a test failover's VM cannot be replicated.
-fn test_vm() -> Refusal {
+fn test_vm_error() -> Refusal {
     Refusal::new(
         Class::Refused,
         codes::TEST_VM,

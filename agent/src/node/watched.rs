@@ -9,11 +9,11 @@ use landfall_proto::message::site::{GuestSigns, Sample};
 use landfall_proto::model::PromotionId;
 use parking_lot::{Mutex, MutexGuard};
 
-use crate::decide::operations::notice::Watcher;
+use crate::decide::operations::notice::AlertTracker;
 
 /// A shared handle to this node's monitoring state.
 #[derive(Clone, Debug, Default)]
-pub struct Watch(Arc<Mutex<Watched>>);
+pub struct Monitor(Arc<Mutex<MonitorState>>);
 
 /// The probe results for a booting guest.
 #[derive(Clone, Debug, Default)]
@@ -21,36 +21,36 @@ pub struct BootingGuest {
     /// The guest's signs of life.
     pub signs: GuestSigns,
     /// The error if the guest's new IP addresses could not be set.
-    pub unaddressed: Option<Refusal>,
+    pub address_error: Option<Refusal>,
     /// A warning about an adapter that has no network on this host.
-    pub unplugged: Option<String>,
+    pub adapter_warning: Option<String>,
 }
 
 /// This node's monitoring state.
 #[derive(Debug, Default)]
-pub struct Watched {
+pub struct MonitorState {
     /// The paired sites that show no sign of life, and since when.
-    pub silent: BTreeMap<Fqdn, UnixMillis>,
+    pub unreachable: BTreeMap<Fqdn, UnixMillis>,
     /// The paired sites that do not respond to requests but still send messages.
     pub one_way: BTreeSet<Fqdn>,
     /// The site's alert conditions, tracked while this node is the leader.
-    pub site: Watcher,
+    pub site_alerts: AlertTracker,
     /// The alert condition for a missing leader, which each node tracks on its own.
-    pub alone: Watcher,
+    pub leaderless_alert: AlertTracker,
     /// The guests that are booting on this node for a site run, keyed by failover ID.
     pub guests: BTreeMap<PromotionId, BootingGuest>,
     /// The last day's statistics for each VM that this node sends or receives, oldest first.
     pub history: BTreeMap<VmId, VecDeque<Sample>>,
 }
 
-impl Watch {
+impl Monitor {
     /// Locks the state. Do not hold the guard across an `.await`.
-    pub fn lock(&self) -> MutexGuard<'_, Watched> {
+    pub fn lock(&self) -> MutexGuard<'_, MonitorState> {
         self.0.lock()
     }
 
     /// Returns when `peer` became unreachable, or `None` if it is reachable.
-    pub fn silent_since(&self, peer: &Fqdn) -> Option<UnixMillis> {
-        self.lock().silent.get(peer).copied()
+    pub fn unreachable_since(&self, peer: &Fqdn) -> Option<UnixMillis> {
+        self.lock().unreachable.get(peer).copied()
     }
 }

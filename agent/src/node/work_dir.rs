@@ -13,12 +13,12 @@ use landfall_vm::config::NodeConfig;
 use super::blocking::blocking;
 
 /// The directory for the senders' indexes and spools.
-pub(crate) const SENDERS: &str = "senders";
+pub(crate) const SENDERS_DIR: &str = "senders";
 /// The directory for restore logs. Exists only on a node that has had a `work_dir`.
-pub(crate) const RESTORES: &str = "restores";
+pub(crate) const RESTORES_DIR: &str = "restores";
 
 /// Fails if `work_dir` does not exist. It is never created, because its file system may not be mounted yet.
-pub(crate) fn check(folder: &Path) -> Result<(), Refusal> {
+pub(crate) fn check_exists(folder: &Path) -> Result<(), Refusal> {
     if folder.is_dir() {
         return Ok(());
     }
@@ -28,8 +28,8 @@ pub(crate) fn check(folder: &Path) -> Result<(), Refusal> {
 /// Moves the directories if `work_dir` has changed. The caller must have the store open, which locks out other agents.
 ///
 /// A failure is only recorded as an event, because the site may need this node's vote and replicas.
-pub(crate) async fn follow(config: &NodeConfig, work_dir: Option<&Path>, events: &Events) {
-    for name in [SENDERS, RESTORES] {
+pub(crate) async fn relocate_dirs(config: &NodeConfig, work_dir: Option<&Path>, events: &Events) {
+    for name in [SENDERS_DIR, RESTORES_DIR] {
         // Include the node name, because hosts may share a file system.
         let relocation = Relocation::new(config.data_dir.join(name), work_dir, format!("{name}-of-{}", config.node));
         if !relocation.is_done()

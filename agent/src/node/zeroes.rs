@@ -17,7 +17,7 @@ use tokio::time::sleep;
 
 use crate::codes;
 use crate::decide::replica_host::placement;
-use crate::decide::send::disk_size::ORDINARY_BYTES;
+use crate::decide::send::disk_size::ORDINARY_DISK_BYTES_MAX;
 use crate::decide::site::estimate::preparation_minutes;
 use crate::node::Node;
 use crate::node::blocking::blocking;
@@ -32,30 +32,30 @@ const RETRY_PAUSE: Duration = Duration::from_secs(60);
 
 /// The disk size that the zero table covers, and any error that stops its growth. Clones share the same state.
 #[derive(Clone, Debug, Default)]
-pub struct Coverage(Arc<Mutex<Covered>>);
+pub struct Coverage(Arc<Mutex<CoverageState>>);
 
 #[derive(Debug, Default)]
-struct Covered {
+struct CoverageState {
     bytes: u64,
-    fault: Option<Refusal>,
+    error: Option<Refusal>,
 }
 
 impl Coverage {
     /// Returns the covered disk size, or `None` while an error prevents the table from growing.
     pub fn bytes(&self) -> Option<u64> {
         let covered = self.0.lock();
-        covered.fault.is_none().then_some(covered.bytes)
+        covered.error.is_none().then_some(covered.bytes)
     }
 }
 
 /// Fails while this node's zero table is far from covering `disk`. Computing the rest on demand would lock a replica's
 /// store or a sender's directory for hours, and block failovers.
-pub fn check(node: &Node, disk: &DiskSpec) -> Result<(), Refusal> {
+pub fn check_local(node: &Node, disk: &DiskSpec) -> Result<(), Refusal> {
     let covered = node.zeroes.0.lock();
-    match &covered.fault {
+    match &covered.error {
         // If the file is unusable, an in-memory table covers disks up to this size.
-        Some(_) if disk.bytes <= ORDINARY_BYTES.max(covered.bytes) => Ok(()),
-        Some(fault) => Err(Refusal { message: format!("on {}, {}", node.name, fault.message), ..fault.clone() }),
+        Some(_) if disk.bytes <= ORDINARY_DISK_BYTES_MAX.max(covered.bytes) => Ok(()),
+        Some(error) => Err(Refusal { message: format!("on {}, {}", node.name, error.message), ..error.clone() }),
         None => check_covered(&node.name, covered.bytes, disk),
     }
 }
@@ -97,8 +97,8 @@ pub async fn keep(node: Node) {
         if largest_disk(&node) > node.zeroes.0.lock().bytes.max(PART_BYTES) {
             let path = node.config.data_dir.join(FILE);
             let task = Arc::downgrade(&task);
-            if let Err(refusal) = blocking(move || grow(&path, &task)).await {
-                if node.zeroes.0.lock().fault.replace(refusal.clone()).is_none() {
+            if let Err(refusal) = blocking(move || grow_table(&path, &task)).await {
+                if node.zeroes.0.lock().error.replace(refusal.clone()).is_none() {
                     tracing::warn!(%refusal, "cannot save the precomputed checksums for empty disk space, so thin disks will be slow \
                          to replicate after each restart");
                 }
@@ -115,14 +115,14 @@ pub async fn keep(node: Node) {
 }
 
 /// Grows the file at `path` until it covers the largest disk or `task` is dropped. Performs blocking I/O.
-fn grow(path: &Path, task: &Weak<Node>) -> Result<(), Refusal> {
+fn grow_table(path: &Path, task: &Weak<Node>) -> Result<(), Refusal> {
     let mut file = ZeroFile::open(path)?;
     let Some(coverage) = task.upgrade().map(|node| node.zeroes.clone()) else { return Ok(()) };
     coverage.0.lock().bytes = file.covered_bytes();
-    let wanted = || task.upgrade().map_or(0, |node| largest_disk(&node));
-    while wanted() > file.covered_bytes() {
-        file.grow(wanted().min(file.covered_bytes() + STEP_BYTES), &|| task.strong_count() > 0)?;
-        *coverage.0.lock() = Covered { bytes: file.covered_bytes(), fault: None };
+    let needed_bytes = || task.upgrade().map_or(0, |node| largest_disk(&node));
+    while needed_bytes() > file.covered_bytes() {
+        file.grow(needed_bytes().min(file.covered_bytes() + STEP_BYTES), &|| task.strong_count() > 0)?;
+        *coverage.0.lock() = CoverageState { bytes: file.covered_bytes(), error: None };
     }
     Ok(())
 }
@@ -131,11 +131,11 @@ fn grow(path: &Path, task: &Weak<Node>) -> Result<(), Refusal> {
 /// Ignores huge disks of unprotected VMs, which would take hours to cover.
 fn largest_disk(node: &Node) -> u64 {
     let state = node.state();
-    let here = node.vms.vms().unwrap_or_default();
+    let reports = node.vms.vms().unwrap_or_default();
 
-    let local = here.iter().flat_map(|report| {
-        let most = if state.makes_own_points(report.vm.id) { MAX_DISK_BYTES } else { ORDINARY_BYTES };
-        report.vm.disks.iter().filter(move |disk| disk.bytes <= most)
+    let local = reports.iter().flat_map(|report| {
+        let max_bytes = if state.makes_own_points(report.vm.id) { MAX_DISK_BYTES } else { ORDINARY_DISK_BYTES_MAX };
+        report.vm.disks.iter().filter(move |disk| disk.bytes <= max_bytes)
     });
     let sent = state.primaries.values().flat_map(|primary| &primary.vm.disks);
     placement::largest_disk(sent.chain(state.replicas.values().flat_map(|replica| &replica.vm.disks)).chain(local))

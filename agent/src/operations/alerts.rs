@@ -19,41 +19,43 @@ use tokio::time::{Instant, MissedTickBehavior, interval_at};
 use super::{clusters, doctor};
 use crate::agent::Agent;
 use crate::codes;
-use crate::decide::operations::silence::{self, ASK_EVERY, Unanswered};
+use crate::decide::operations::silence::{self, PING_INTERVAL, UnresponsivePeer};
 use crate::decide::operations::{causes, notice_text};
-use crate::node::peers::first_answer;
+use crate::node::peers::ask_peer;
 use crate::node::{heard, question};
 use crate::vms::context::AgentContext;
 
 /// Tracks which peers are unreachable. Never returns.
 pub async fn watch_peers(agent: Agent) {
-    let mut failing = BTreeMap::new();
+    let mut failing_since = BTreeMap::new();
     // Tick at a fixed rate, so that the timeout of a dead peer does not delay probing the others.
-    let mut rounds = interval_at(Instant::now() + ASK_EVERY, ASK_EVERY);
-    rounds.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut ticker = interval_at(Instant::now() + PING_INTERVAL, PING_INTERVAL);
+    ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
-        rounds.tick().await;
-        let Ok(AgentContext { node, watch, .. }) = &agent.context() else { continue };
-        let (state, asked_at) = (node.state(), node.outside.clock.wall());
+        ticker.tick().await;
+        let Ok(AgentContext { node, monitor: watch, .. }) = &agent.context() else { continue };
+        let (state, probed_at) = (node.state(), node.outside.clock.wall());
         let in_use = |cap| {
-            state.replicas.values().any(|one| one.primary == cap) || state.primaries.values().any(|one| one.to == cap)
+            state.replicas.values().any(|record| record.primary == cap)
+                || state.primaries.values().any(|record| record.to == cap)
         };
-        let asked = state.peers.values().filter(|peer| in_use(peer.list.cap.clone())).map(|peer| async {
-            first_answer(node, peer, &question::clock()).await.err()?;
+        let probes = state.peers.values().filter(|peer| in_use(peer.list.cap.clone())).map(|peer| async {
+            ask_peer(node, peer, &question::clock()).await.err()?;
             let cap = &peer.list.cap;
-            let (since, heard) = (failing.get(cap).copied().unwrap_or(asked_at), heard::anywhere(node, cap).await);
-            Some((cap.clone(), since, silence::judge(since, heard, node.outside.clock.wall())))
+            let (since, last_heard) =
+                (failing_since.get(cap).copied().unwrap_or(probed_at), heard::elapsed_in_cluster(node, cap).await);
+            Some((cap.clone(), since, silence::classify_peer(since, last_heard, node.outside.clock.wall())))
         });
-        let failed: Vec<_> = join_all(asked).await.into_iter().flatten().collect();
-        failing = failed.iter().map(|(cap, since, _)| (cap.clone(), *since)).collect();
+        let failed: Vec<_> = join_all(probes).await.into_iter().flatten().collect();
+        failing_since = failed.iter().map(|(cap, since, _)| (cap.clone(), *since)).collect();
         let mut watched = watch.lock();
-        let before = std::mem::take(&mut watched.silent);
+        let before = std::mem::take(&mut watched.unreachable);
         watched.one_way.clear();
         for (cap, _, verdict) in failed {
             match verdict {
-                Unanswered::Lately => {}
-                Unanswered::OneWay => drop(watched.one_way.insert(cap)),
-                Unanswered::Silent(since) => {
+                UnresponsivePeer::Lately => {}
+                UnresponsivePeer::OneWay => drop(watched.one_way.insert(cap)),
+                UnresponsivePeer::Silent(since) => {
                     if !before.contains_key(&cap) {
                         node.events.record(Happening::warning(
                             codes::PEER_SILENT,
@@ -65,7 +67,7 @@ pub async fn watch_peers(agent: Agent) {
                     }
                     // Never move the time back: the only host that received the peer's last message may be down now.
                     let since = before.get(&cap).map_or(since, |known| since.max(*known));
-                    watched.silent.insert(cap, since);
+                    watched.unreachable.insert(cap, since);
                 }
             }
         }
@@ -75,8 +77,13 @@ pub async fn watch_peers(agent: Agent) {
 /// Returns the `doctor` findings about unreachable peers and this host's installation.
 pub(super) fn findings(context: &AgentContext) -> Vec<Finding> {
     let state = context.node.state();
-    let mut found: Vec<Finding> =
-        context.watch.lock().silent.iter().map(|(cap, since)| causes::silent_peer(&state, cap, *since)).collect();
+    let mut found: Vec<Finding> = context
+        .monitor
+        .lock()
+        .unreachable
+        .iter()
+        .map(|(cap, since)| causes::unreachable_peer_finding(&state, cap, *since))
+        .collect();
     let mut warn = |code: &str, message: &str, remedy: &str| {
         let about = context.node.name.to_string();
         found.push(Finding {
@@ -98,23 +105,23 @@ pub(super) fn findings(context: &AgentContext) -> Vec<Finding> {
 }
 
 /// Records the previous delivery, and returns the notice that this host should deliver now, if any.
-pub(super) async fn poll(context: &AgentContext, asked: NoticePoll) -> Result<NoticeDue, Refusal> {
-    let AgentContext { node, watch, .. } = context;
+pub(super) async fn poll_notice(context: &AgentContext, request: NoticePoll) -> Result<NoticeDue, Refusal> {
+    let AgentContext { node, monitor: watch, .. } = context;
     let (settings, cluster) = (node.state().resolved_settings(), clusters::status(node)?);
     let again_seconds = (settings.notify_after.as_secs() / 10).clamp(1, 30);
     let mut due = NoticeDue { notice: None, mail: settings.notify_mail.clone(), again_seconds };
-    let from = notice_text::Origin { cluster: cluster.cluster.to_string(), node: node.name.to_string() };
-    if asked.test {
-        return Ok(NoticeDue { notice: Some(notice_text::trial(&from)), ..due });
+    let origin = notice_text::Origin { cluster: cluster.cluster.to_string(), node: node.name.to_string() };
+    if request.test {
+        return Ok(NoticeDue { notice: Some(notice_text::test_notice(&origin)), ..due });
     }
-    let (owns, committed) = (node.owner.acting().is_some(), node.state().notified.clone());
+    let (is_leader, committed) = (node.owner.active_term().is_some(), node.state().notified.clone());
     let (site, has_reported_alone) = {
         let mut watched = watch.lock();
-        watched.site.conclude(asked.delivered, &committed);
-        watched.alone.conclude(asked.delivered, &Notified::default());
-        (watched.site.notified.clone(), watched.alone.is_concerned())
+        watched.site_alerts.record_delivery(request.delivered, &committed);
+        watched.leaderless_alert.record_delivery(request.delivered, &Notified::default());
+        (watched.site_alerts.notified.clone(), watched.leaderless_alert.has_conditions())
     };
-    if owns && site != *committed {
+    if is_leader && site != *committed {
         let message = format!("a notification was sent; {} alerts are active", site.conditions.len());
         match node.proposer.commit(Command::Notified(Form, site)).await {
             Ok(_) => node.events.record(Happening::info("notified", message)),
@@ -123,20 +130,20 @@ pub(super) async fn poll(context: &AgentContext, asked: NoticePoll) -> Result<No
             }
         }
     }
-    if !owns {
-        watch.lock().site.forget_sightings();
+    if !is_leader {
+        watch.lock().site_alerts.reset_timers();
     }
-    let speaks = owns || has_reported_alone || !cluster.quorate || cluster.owner.is_none();
-    if !speaks || (due.mail.is_none() && !asked.hook) {
+    let should_notify = is_leader || has_reported_alone || !cluster.quorate || cluster.owner.is_none();
+    if !should_notify || (due.mail.is_none() && !request.hook) {
         return Ok(due);
     }
-    let report = doctor::examine(context, None).await?;
+    let report = doctor::run_checks(context, None).await?;
     let (now, after) = (node.outside.clock.wall(), settings.notify_after);
     let is_ownerless = |finding: &Finding| matches!(finding.code.as_str(), codes::NO_QUORUM | codes::NO_OWNER);
     let (ownerless, causes): (Vec<_>, Vec<_>) = report.causes.into_iter().partition(is_ownerless);
     let mut watched = watch.lock();
-    let news = watched.alone.check(&ownerless, &ownerless, after, now);
-    let news = news.or_else(|| owns.then(|| watched.site.check(&report.findings, &causes, after, now))?);
-    due.notice = news.map(|news| notice_text::of(&from, news));
+    let news = watched.leaderless_alert.check(&ownerless, &ownerless, after, now);
+    let news = news.or_else(|| is_leader.then(|| watched.site_alerts.check(&report.findings, &causes, after, now))?);
+    due.notice = news.map(|news| notice_text::alert_notice(&origin, news));
     Ok(due)
 }

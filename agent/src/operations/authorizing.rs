@@ -13,18 +13,18 @@ use landfall_proto::model::{Allowance, Command, Outcome, Proposal};
 use landfall_proto::{Refusal, feature};
 use landfall_store::State;
 
-use crate::decide::operations::storage_name::{self, Host, Named};
-use crate::decide::replica_host::share::size;
+use crate::decide::operations::storage_name::{self, HostStorage, UnknownStorage};
+use crate::decide::replica_host::share::format_size;
 use crate::node::Node;
-use crate::node::no_quorum::no_quorum;
+use crate::node::no_quorum::no_quorum_error;
 
 /// Returns the authorization entries, ordered by primary site.
 pub fn list(node: &Node) -> Vec<AuthorizationStatus> {
     let state = node.state();
-    state.authorization.values().map(|entry| status(&state, entry.clone().into())).collect()
+    state.authorization.values().map(|entry| entry_status(&state, entry.clone().into())).collect()
 }
 
-fn status(state: &State, entry: Authorization) -> AuthorizationStatus {
+fn entry_status(state: &State, entry: Authorization) -> AuthorizationStatus {
     let (trusted, Allowance { quota, networks }) = state.present_terms(&entry.primary);
     AuthorizationStatus { entry, trusted, quota_bytes: quota.0, networks: networks.0 }
 }
@@ -33,7 +33,7 @@ fn status(state: &State, entry: Authorization) -> AuthorizationStatus {
 pub async fn add(node: &Node, entry: Authorization) -> Result<Authorization, Refusal> {
     check_storage(node, &entry.storage)?;
     let (outcome, _) = node.proposer.commit(Command::Authorize(entry.clone().into())).await?;
-    record(node, &entry.clone().into(), &outcome);
+    record_authorized(node, &entry.clone().into(), &outcome);
     Ok(entry)
 }
 
@@ -54,35 +54,35 @@ pub async fn allow_peer(node: &Node, cap: &Fqdn, caller: Caller) -> Result<(), R
 pub async fn change(
     node: &Node,
     primary: PrimaryPattern,
-    to: AuthorizationChange,
+    update: AuthorizationChange,
 ) -> Result<AuthorizationStatus, Refusal> {
-    let what = match (&to.quota_bytes, &to.networks) {
+    let what = match (&update.quota_bytes, &update.networks) {
         (Some(_), _) => "a quota",
         (None, Some(_)) => "a list of networks",
         (None, None) => "trusting a primary site",
     };
-    crate::node::levels::known_everywhere(node, what, feature::ALLOWANCES)?;
+    crate::node::levels::require_level(node, what, feature::ALLOWANCES)?;
     let state = node.state();
     // Check only a new storage location, so that trust can be withdrawn even if the old location is gone.
-    if to.storage.is_some() || !state.authorization.contains(&primary) {
-        check_storage(node, to.storage.as_ref().unwrap_or(&state.present_entry(&primary)?.storage))?;
+    if update.storage.is_some() || !state.authorization.contains(&primary) {
+        check_storage(node, update.storage.as_ref().unwrap_or(&state.present_entry(&primary)?.storage))?;
     }
-    let (outcome, _) = node.proposer.commit(Command::Amend(Form, primary.clone(), Box::new(to.into()))).await?;
+    let (outcome, _) = node.proposer.commit(Command::Amend(Form, primary.clone(), Box::new(update.into()))).await?;
     let state = node.state();
-    let status = status(&state, state.present_entry(&primary)?.into());
-    record(node, &status, &outcome);
+    let status = entry_status(&state, state.present_entry(&primary)?.into());
+    record_authorized(node, &status, &outcome);
     Ok(status)
 }
 
 /// Fails if no host has the storage location.
 pub fn check_storage(node: &Node, storage: &StorageName) -> Result<(), Refusal> {
-    let absent = storage_name::absent(storage, &hosts(node, &node.state()));
-    absent.map_or(Ok(()), |there| Err(storage_name::refusal(storage, &there)))
+    let absent = storage_name::alternatives_if_unknown(storage, &storage_hosts(node, &node.state()));
+    absent.map_or(Ok(()), |available| Err(storage_name::unknown_storage_error(storage, &available)))
 }
 
-fn record(node: &Node, status: &AuthorizationStatus, outcome: &Outcome) {
+fn record_authorized(node: &Node, status: &AuthorizationStatus, outcome: &Outcome) {
     let AuthorizationStatus { entry, trusted, quota_bytes, networks } = status;
-    let quota = quota_bytes.map(|bytes| format!(", up to {} per host", size(bytes))).unwrap_or_default();
+    let quota = quota_bytes.map(|bytes| format!(", up to {} per host", format_size(bytes))).unwrap_or_default();
     let networks =
         networks.as_ref().map(|names| format!(", with the networks {:?}", Vec::from_iter(names))).unwrap_or_default();
     let trust = if *trusted { ", and its VM definitions are trusted" } else { "" };
@@ -99,20 +99,20 @@ fn record(node: &Node, status: &AuthorizationStatus, outcome: &Outcome) {
 }
 
 /// Returns the VMs that would stop replicating without the entry, by removing it from a copy of the state.
-pub fn preview(node: &Node, primary: PrimaryPattern) -> Result<AuthorizationRemoved, Refusal> {
+pub fn preview_removal(node: &Node, primary: PrimaryPattern) -> Result<AuthorizationRemoved, Refusal> {
     let before = node.state();
-    let term = before.claim.map(|claim| claim.term).ok_or_else(no_quorum)?;
+    let term = before.claim.map(|claim| claim.term).ok_or_else(no_quorum_error)?;
     let mut after = (*before).clone();
     let command = Command::Deauthorize(primary.clone());
     let proposal = Proposal { request: None, at: node.outside.clock.wall(), term: Some(term), command };
     after.apply(before.applied, &proposal)?;
-    Ok(AuthorizationRemoved { primary, stopped: stopped_between(&before, &after) })
+    Ok(AuthorizationRemoved { primary, stopped: newly_stopped(&before, &after) })
 }
 
 /// Returns the VMs whose replication is active in `before` and stopped in `after`.
-fn stopped_between(before: &State, after: &State) -> Vec<NamedVm> {
-    let runs = |vm| before.replicas.get(vm).is_some_and(|replica| replica.stopped.is_none());
-    let stopped = after.replicas.iter().filter(|(vm, replica)| replica.stopped.is_some() && runs(*vm));
+fn newly_stopped(before: &State, after: &State) -> Vec<NamedVm> {
+    let was_active = |vm| before.replicas.get(vm).is_some_and(|replica| replica.stopped.is_none());
+    let stopped = after.replicas.iter().filter(|(vm, replica)| replica.stopped.is_some() && was_active(*vm));
     stopped.map(|(vm, replica)| NamedVm { uuid: *vm, name: replica.vm.name.to_string() }).collect()
 }
 
@@ -136,7 +136,7 @@ pub async fn remove(node: &Node, primary: PrimaryPattern) -> Result<Authorizatio
 }
 
 /// Returns the non-witness hosts and their storage locations, from gossip or this host's configuration file.
-fn hosts(node: &Node, state: &State) -> Vec<Host> {
+fn storage_hosts(node: &Node, state: &State) -> Vec<HostStorage> {
     let view = node.view.borrow();
     let storage = |member| {
         if member == node.me {
@@ -148,17 +148,25 @@ fn hosts(node: &Node, state: &State) -> Vec<Host> {
         known.then(|| facts.storage.iter().map(|location| location.name.clone()).collect())
     };
     let hosts = state.members.values().filter(|member| !member.witness);
-    hosts.map(|member| Host { node: member.node.clone(), storage: storage(member.id) }).collect()
+    hosts.map(|member| HostStorage { node: member.node.clone(), storage: storage(member.id) }).collect()
 }
 
 /// Returns the authorization entries and the default storage setting whose storage location no host has.
-pub fn unknown_storage(node: &Node, state: &State) -> Vec<Named> {
-    let hosts = hosts(node, state);
+pub fn unknown_storage(node: &Node, state: &State) -> Vec<UnknownStorage> {
+    let hosts = storage_hosts(node, state);
     let settings = state.resolved_settings();
     let entries = state.authorization.values().map(|entry| (entry.primary.to_string(), entry.storage.clone()));
     // The default location only applies if `allowed_from_any_server` is set.
     let setting = settings.default_storage_location.clone().filter(|_| settings.allowed_from_any_server);
     let setting = setting.map(|name| ("default_storage_location".to_owned(), name));
     let named = entries.chain(setting);
-    named.filter_map(|(by, name)| Some(Named { there: storage_name::absent(&name, &hosts)?, by, name })).collect()
+    named
+        .filter_map(|(by, name)| {
+            Some(UnknownStorage {
+                available: storage_name::alternatives_if_unknown(&name, &hosts)?,
+                referenced_by: by,
+                name,
+            })
+        })
+        .collect()
 }

@@ -7,10 +7,10 @@ use landfall_proto::Refusal;
 use landfall_proto::id::{MemberId, Term};
 use tokio::time::{Instant, timeout};
 
-use super::clusters::find;
+use super::clusters::find_member;
 use crate::cluster::owner;
 use crate::codes;
-use crate::node::no_quorum::no_quorum;
+use crate::node::no_quorum::no_quorum_error;
 use crate::node::{Node, confirm, question};
 
 /// Timeout for a leadership transfer. Covers the leader's first lease, starting the transfer, another election if the
@@ -21,8 +21,8 @@ const MOVE_DEADLINE: Duration = Duration::from_secs(25);
 pub async fn broker_move(node: &Node, request: BrokerMove) -> Result<BrokerMoved, Refusal> {
     confirm::catch_up(node).await?;
     let state = node.state();
-    let to = find(&state, &request.to).map_err(|refusal| refusal.field("to"))?;
-    let cap = state.cap().ok_or_else(no_quorum)?.clone();
+    let to = find_member(&state, &request.to).map_err(|refusal| refusal.field("to"))?;
+    let cap = state.cap().ok_or_else(no_quorum_error)?.clone();
     let (owner, term, gap_ms) = match change_owner(node, Some(to.id)).await {
         // A request is resent if its connection closes, as after a CA rotation, and may find its first attempt running.
         Err(busy) if busy.code == codes::BUSY => wait_for_owner(node, to.id).await.ok_or(busy)?,
@@ -36,8 +36,8 @@ pub async fn broker_move(node: &Node, request: BrokerMove) -> Result<BrokerMoved
 pub async fn change_owner(node: &Node, to: Option<MemberId>) -> Result<(MemberId, Term, u64), Refusal> {
     let gap_ms = |gap: Duration| u64::try_from(gap.as_millis()).unwrap_or(u64::MAX);
     confirm::catch_up(node).await?;
-    if node.owner.acting().is_some() {
-        let done = owner::order(node, to).await?;
+    if node.owner.active_term().is_some() {
+        let done = owner::transfer_leadership(node, to).await?;
         return Ok((done.owner, done.term, gap_ms(done.gap)));
     }
     let target = node.owner_target()?;

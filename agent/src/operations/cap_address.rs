@@ -11,11 +11,11 @@ use tokio::time::{Instant, timeout_at};
 use crate::decide::operations::cap_address_findings::CapAddressFact;
 use crate::gossip::CapAddressFacts;
 use crate::node::Node;
-use crate::node::reach::{self, Way};
+use crate::node::reach::{self, AgentPort};
 use landfall_api::shapes::cap_address::CapAddressStatus;
 
 /// Returns the address's state on `member`: read directly for this host, or from gossip for another live host.
-pub fn facts(node: &Node, member: MemberId) -> Option<CapAddressFacts> {
+pub fn member_facts(node: &Node, member: MemberId) -> Option<CapAddressFacts> {
     match &node.cap_address {
         Some(keeper) if member == node.me => Some(keeper.facts()),
         _ => {
@@ -30,20 +30,20 @@ pub fn facts(node: &Node, member: MemberId) -> Option<CapAddressFacts> {
 pub fn status(node: &Node, state: &State, owner: Option<&NodeName>) -> Option<CapAddressStatus> {
     let cap = state.found.as_ref()?.cap_address.as_ref()?;
     let member = owner.and_then(|owner| state.member_named(owner)).map(|member| member.id);
-    let said = member.and_then(|member| facts(node, member)).unwrap_or_default();
+    let reported = member.and_then(|member| member_facts(node, member)).unwrap_or_default();
     let configured = node.config.cap_interface.as_ref().unwrap_or(cap.interface());
     Some(CapAddressStatus {
         addresses: cap.addresses().to_vec(),
         port: cap.port(),
         interface: configured.clone(),
-        holder: owner.filter(|_| said.held).cloned(),
-        fault: said.fault,
-        foreign: said.foreign,
+        holder: owner.filter(|_| reported.held).cloned(),
+        fault: reported.fault,
+        foreign: reported.foreign,
     })
 }
 
 /// Collects the information about the CAP's address that `doctor` evaluates.
-pub fn fact(node: &Node, state: &State, owner: Option<&NodeName>) -> Option<CapAddressFact> {
+pub fn doctor_fact(node: &Node, state: &State, owner: Option<&NodeName>) -> Option<CapAddressFact> {
     let status = status(node, state, owner)?;
     let member = owner.and_then(|owner| state.member_named(owner)).map(|member| member.id);
     Some(CapAddressFact {
@@ -51,25 +51,25 @@ pub fn fact(node: &Node, state: &State, owner: Option<&NodeName>) -> Option<CapA
         addresses: status.addresses.iter().map(ToString::to_string).collect::<Vec<_>>().join(","),
         owner: owner.map(|owner| (owner.to_string(), status.holder.is_some())),
         fault: status.fault,
-        foreign: status.foreign,
-        unannounced: member.and_then(|member| facts(node, member)?.unannounced),
-        unfit: unfit(node, state)
+        conflicting_mac: status.foreign,
+        announce_error: member.and_then(|member| member_facts(node, member)?.unannounced),
+        unfit_members: ineligible_hosts(node, state)
             .into_iter()
             .filter(|(name, _)| Some(name) != owner)
             .map(|(name, why)| (name.to_string(), why))
             .collect(),
-        dialled: Vec::new(),
+        connect_results: Vec::new(),
     })
 }
 
 /// Connects to each CAP address, accepting any host of the site. Returns each address with its error, if any.
-pub async fn dial(node: &Node, state: &State, end: Instant) -> Vec<(String, Option<String>)> {
+pub async fn probe_addresses(node: &Node, state: &State, deadline: Instant) -> Vec<(String, Option<String>)> {
     let Some(found) = &state.found else { return Vec::new() };
     let mut dialled = Vec::new();
     for address in found.cap_address.iter().flat_map(CapAddress::sockets) {
         let target = Target { cap: found.cap.clone(), address, key: None };
-        let way = Way { target, alpn: Alpn::Control };
-        let why = match timeout_at(end, reach::dial(node, &way)).await {
+        let way = AgentPort { target, alpn: Alpn::Control };
+        let why = match timeout_at(deadline, reach::test_connection(node, &way)).await {
             Ok(reached) => reached.err(),
             Err(_) => Some("there was no answer in time".to_owned()),
         };
@@ -79,8 +79,8 @@ pub async fn dial(node: &Node, state: &State, end: Instant) -> Vec<(String, Opti
 }
 
 /// Returns the hosts that cannot hold the CAP's address, each with the reason.
-pub fn unfit(node: &Node, state: &State) -> Vec<(NodeName, String)> {
-    let has_one = state.found.as_ref().is_some_and(|found| found.cap_address.is_some());
-    let hosts = state.members.values().filter(|member| has_one && !member.witness);
-    hosts.filter_map(|member| Some((member.node.clone(), facts(node, member.id)?.fault?))).collect()
+pub fn ineligible_hosts(node: &Node, state: &State) -> Vec<(NodeName, String)> {
+    let has_address = state.found.as_ref().is_some_and(|found| found.cap_address.is_some());
+    let hosts = state.members.values().filter(|member| has_address && !member.witness);
+    hosts.filter_map(|member| Some((member.node.clone(), member_facts(node, member.id)?.fault?))).collect()
 }

@@ -22,16 +22,16 @@ use crate::cluster::membership::{join, readdressing, rollback};
 use crate::cluster::owner::flapping;
 use crate::codes;
 use crate::decide::cluster::rollback as decided;
-use crate::decide::vms::next_step::without_host;
-use crate::gossip::{Facts, programs};
-use crate::node::no_quorum::no_quorum;
+use crate::decide::vms::next_step::lost_host_remedy;
+use crate::gossip::{Facts, member_versions};
+use crate::node::no_quorum::no_quorum_error;
 use crate::node::{Node, member_view};
 use crate::vms::context::AgentContext;
 
 /// Returns the site's status as this agent sees it.
 pub fn status(node: &Node) -> Result<ClusterStatus, Refusal> {
     let state = node.state();
-    let found = state.found.as_ref().ok_or_else(no_quorum)?;
+    let found = state.found.as_ref().ok_or_else(no_quorum_error)?;
     let consensus = node.consensus.status();
     let voters = consensus.voters.len();
     let mut warnings = Vec::new();
@@ -43,13 +43,14 @@ pub fn status(node: &Node) -> Result<ClusterStatus, Refusal> {
         );
     }
     warnings.extend(node.exclusion.reason());
-    warnings.extend(rollback::known(node).iter().map(|(name, loss)| decided::told(name, loss)));
-    warnings.extend(unanswered(node, &state));
-    for (unfit, why) in cap_address::unfit(node, &state) {
+    warnings
+        .extend(rollback::rolled_back_nodes(node).iter().map(|(name, loss)| decided::message_with_remedy(name, loss)));
+    warnings.extend(no_majority_warnings(node, &state));
+    for (unfit, why) in cap_address::ineligible_hosts(node, &state) {
         warnings.push(format!("{unfit} cannot hold the CAP's address: {why}"));
     }
-    let owner = owner(node, &state);
-    let programs = programs(&state, &node.view.borrow());
+    let owner = current_leader(node, &state);
+    let programs = member_versions(&state, &node.view.borrow());
     let program = |name: &NodeName| programs.iter().find(|program| program.node == *name);
     let members = state
         .members
@@ -57,8 +58,8 @@ pub fn status(node: &Node) -> Result<ClusterStatus, Refusal> {
         .map(|member| MemberStatus {
             node: member.node.clone(),
             id: member.id,
-            role: role(node, member),
-            state: standing(node, member.id),
+            role: member_role(node, member),
+            state: member_state(node, member.id),
             address: member.control,
             version: program(&member.node).map(|program| program.version.clone()),
             level: program(&member.node).map(|program| program.level),
@@ -68,11 +69,11 @@ pub fn status(node: &Node) -> Result<ClusterStatus, Refusal> {
         cluster: found.cluster.clone(),
         cap: found.cap.clone(),
         node: node.name.clone(),
-        role: state.members.get(&node.me).map_or(MemberRole::Learner, |member| role(node, member)),
+        role: state.members.get(&node.me).map_or(MemberRole::Learner, |member| member_role(node, member)),
         term: owner.as_ref().and(state.claim.as_ref().map(|claim| claim.term)),
         cap_address: cap_address::status(node, &state, owner.as_ref()),
         owner,
-        quorate: quorate(node),
+        quorate: has_quorum(node),
         level: state.level,
         settings_revision: state.settings.revision,
         members,
@@ -83,93 +84,95 @@ pub fn status(node: &Node) -> Result<ClusterStatus, Refusal> {
 }
 
 /// How long after startup the agent waits before it warns about a missing majority.
-const HEARD_WITHIN: Duration = Duration::from_secs(10);
+const STARTUP_GRACE: Duration = Duration::from_secs(10);
 
 /// Returns warnings with remedies if unreachable members leave the site without a majority.
-fn unanswered(node: &Node, state: &State) -> Vec<String> {
-    if has_majority(node) || node.since.elapsed() < HEARD_WITHIN {
+fn no_majority_warnings(node: &Node, state: &State) -> Vec<String> {
+    if has_majority(node) || node.started_at.elapsed() < STARTUP_GRACE {
         return Vec::new();
     }
-    let is_silent = |member: &&Member| !matches!(standing(node, member.id), NodeState::Up | NodeState::Drained);
-    let silent: Vec<&str> = state.members.values().filter(is_silent).map(|member| member.node.as_str()).collect();
-    if silent.is_empty() {
+    let is_unreachable =
+        |member: &&Member| !matches!(member_state(node, member.id), NodeState::Up | NodeState::Drained);
+    let unreachable: Vec<&str> =
+        state.members.values().filter(is_unreachable).map(|member| member.node.as_str()).collect();
+    if unreachable.is_empty() {
         return Vec::new();
     }
     let message = format!(
         "the site has no majority because {} {} not answer; check that the agent is running on each host. If all \
          hosts have new addresses, run `landfall cluster connect ADDRESS` here with the new address of another \
          host",
-        silent.join(", "),
-        if silent.len() == 1 { "does" } else { "do" }
+        unreachable.join(", "),
+        if unreachable.len() == 1 { "does" } else { "do" }
     );
-    std::iter::once(message).chain(readdressing::not_here(node)).collect()
+    std::iter::once(message).chain(readdressing::nonlocal_address_warning(node)).collect()
 }
 
 /// Returns the leader as this host sees it. Returns `None` if no majority is reachable, or if this host was the leader
 /// and its lease has expired.
-fn owner(node: &Node, state: &State) -> Option<NodeName> {
+fn current_leader(node: &Node, state: &State) -> Option<NodeName> {
     let claim = state.claim.as_ref()?;
     // A host that is excluded from consensus would not learn of a new leader.
-    let leads = node.gate.is_open() && node.consensus.status().leader == Some(claim.member);
-    let acts = claim.member != node.me || node.owner.acting().is_some();
-    (leads && acts && has_majority(node))
+    let is_elected = node.gate.is_open() && node.consensus.status().leader == Some(claim.member);
+    let has_lease = claim.member != node.me || node.owner.active_term().is_some();
+    (is_elected && has_lease && has_majority(node))
         .then(|| state.members.get(&claim.member).map(|member| member.node.clone()))
         .flatten()
 }
 
 /// Returns the status of the broker, which is the leader in its role of answering other sites.
-pub fn broker(node: &Node) -> Result<BrokerStatus, Refusal> {
+pub fn broker_status(node: &Node) -> Result<BrokerStatus, Refusal> {
     let state = node.state();
-    let cap = state.cap().ok_or_else(no_quorum)?.clone();
-    let owner = owner(node, &state);
+    let cap = state.cap().ok_or_else(no_quorum_error)?.clone();
+    let owner = current_leader(node, &state);
     let claim = state.claim.as_ref().filter(|_| owner.is_some());
     Ok(BrokerStatus {
         cap,
         owner_since: claim.map(|claim| claim.since.into()),
         term: claim.map(|claim| claim.term),
-        address: state.found.as_ref().and_then(|found| found.cap_address.as_ref()).and_then(first),
+        address: state.found.as_ref().and_then(|found| found.cap_address.as_ref()).and_then(first_address),
         cap_address: cap_address::status(node, &state, owner.as_ref()),
         owner,
     })
 }
 
 /// Returns the CAP's first address, for the status field that holds only one.
-fn first(cap: &CapAddress) -> Option<IpAddr> {
+fn first_address(cap: &CapAddress) -> Option<IpAddr> {
     cap.addresses().first().map(HostAddress::ip)
 }
 
 /// Returns true if this host takes part in consensus, knows a leader and hears from a majority of the voters.
-pub(super) fn quorate(node: &Node) -> bool {
+pub(super) fn has_quorum(node: &Node) -> bool {
     node.gate.is_open() && node.consensus.status().leader.is_some() && has_majority(node)
 }
 
 fn has_majority(node: &Node) -> bool {
-    live_voters(node) * 2 > node.consensus.status().voters.len()
+    count_live_voters(node) * 2 > node.consensus.status().voters.len()
 }
 
 /// Returns true if a majority of the remaining voters would be active after `leaving` is removed.
-pub(super) fn quorate_without(node: &Node, leaving: MemberId) -> bool {
+pub(super) fn has_quorum_without(node: &Node, leaving: MemberId) -> bool {
     let voters = node.consensus.status().voters;
-    let live = |voter: &&MemberId| takes_part(node, **voter);
+    let live = |voter: &&MemberId| is_active_voter(node, **voter);
     let rest = || voters.iter().filter(|voter| **voter != leaving);
     rest().filter(live).count() * 2 > rest().count()
 }
 
 /// Counts the voters that are reachable and take part in consensus.
-fn live_voters(node: &Node) -> usize {
-    node.consensus.status().voters.iter().filter(|voter| takes_part(node, **voter)).count()
+fn count_live_voters(node: &Node) -> usize {
+    node.consensus.status().voters.iter().filter(|voter| is_active_voter(node, **voter)).count()
 }
 
 /// Returns true if `voter` is reachable and its consensus log has not been rolled back.
-fn takes_part(node: &Node, voter: MemberId) -> bool {
+fn is_active_voter(node: &Node, voter: MemberId) -> bool {
     if voter == node.me {
         return node.gate.is_open();
     }
-    let lost = |facts: &Facts| facts.rolled_back.is_some();
-    node.view.borrow().get(&voter).is_some_and(|seen| seen.live && !seen.facts.as_ref().is_some_and(lost))
+    let is_rolled_back = |facts: &Facts| facts.rolled_back.is_some();
+    node.view.borrow().get(&voter).is_some_and(|seen| seen.live && !seen.facts.as_ref().is_some_and(is_rolled_back))
 }
 
-fn role(node: &Node, member: &Member) -> MemberRole {
+fn member_role(node: &Node, member: &Member) -> MemberRole {
     match (member.witness, node.consensus.status().voters.contains(&member.id)) {
         (true, _) => MemberRole::Witness,
         (false, true) => MemberRole::Voter,
@@ -177,9 +180,9 @@ fn role(node: &Node, member: &Member) -> MemberRole {
     }
 }
 
-pub(super) fn standing(node: &Node, member: MemberId) -> NodeState {
+pub(super) fn member_state(node: &Node, member: MemberId) -> NodeState {
     let live = member == node.me || node.view.borrow().get(&member).is_some_and(|seen| seen.live);
-    match (live, lost(node, member)) {
+    match (live, is_declared_down(node, member)) {
         (true, _) if node.state().drained.contains(&member) => NodeState::Drained,
         (true, _) => NodeState::Up,
         (false, true) => NodeState::Down,
@@ -188,7 +191,7 @@ pub(super) fn standing(node: &Node, member: MemberId) -> NodeState {
 }
 
 /// Returns true if the leader has declared `member` down. Other hosts learn this from the leader's gossip.
-fn lost(node: &Node, member: MemberId) -> bool {
+fn is_declared_down(node: &Node, member: MemberId) -> bool {
     let Some(owner) = node.state().claim.as_ref().map(|claim| claim.member).filter(|owner| *owner != node.me) else {
         return node.down.borrow().contains_key(&member);
     };
@@ -198,17 +201,17 @@ fn lost(node: &Node, member: MemberId) -> bool {
 }
 
 /// Returns the status of every member, based on gossip.
-pub fn list(node: &Node) -> Vec<NodeStatus> {
+pub fn list_nodes(node: &Node) -> Vec<NodeStatus> {
     node.state().members.values().map(|member| node_status(node, member)).collect()
 }
 
-fn facts(node: &Node, member: MemberId) -> Option<Facts> {
+fn gossip_facts(node: &Node, member: MemberId) -> Option<Facts> {
     node.view.borrow().get(&member).and_then(|seen| seen.facts.clone())
 }
 
 fn node_status(node: &Node, member: &Member) -> NodeStatus {
-    let facts = facts(node, member.id);
-    let state = standing(node, member.id);
+    let facts = gossip_facts(node, member.id);
+    let state = member_state(node, member.id);
     let (vm_service, reason) = match facts.as_ref().map(|facts| facts.vm_service.clone()) {
         _ if member.witness => (VmServiceState::None, None),
         _ if !matches!(state, NodeState::Up | NodeState::Drained) => {
@@ -225,28 +228,31 @@ fn node_status(node: &Node, member: &Member) -> NodeStatus {
     NodeStatus {
         node: member.node.clone(),
         id: member.id,
-        role: role(node, member),
+        role: member_role(node, member),
         state,
         vm_service,
         vm_service_reason: reason,
         settings_revision: facts.as_ref().filter(|_| !member.witness).map(|facts| facts.settings_revision),
-        replicas: replicas_of(&node.state(), member.id),
+        replicas: count_replicas(&node.state(), member.id),
         free_bytes: facts
             .filter(|_| !member.witness)
-            .map(|facts| facts.storage.iter().map(|room| room.free_bytes).sum()),
-        quarantine: flapping::known(node)
+            .map(|facts| facts.storage.iter().map(|location| location.free_bytes).sum()),
+        quarantine: flapping::quarantined_nodes(node)
             .into_iter()
-            .find(|(_, held)| held.member == member.id)
-            .map(|(_, held)| NodeQuarantine { reason: held.reason(), until: held.until.map(Into::into) }),
+            .find(|(_, quarantine)| quarantine.member == member.id)
+            .map(|(_, quarantine)| NodeQuarantine {
+                reason: quarantine.reason(),
+                until: quarantine.until.map(Into::into),
+            }),
     }
 }
 
-fn replicas_of(state: &State, member: MemberId) -> u32 {
+fn count_replicas(state: &State, member: MemberId) -> u32 {
     let count = state.replicas.values().filter(|replica| replica.receiver() == member).count();
     u32::try_from(count).unwrap_or(u32::MAX)
 }
 
-pub(super) fn find(state: &State, name: &NodeName) -> Result<Member, Refusal> {
+pub(super) fn find_member(state: &State, name: &NodeName) -> Result<Member, Refusal> {
     let found = state.members.values().find(|member| member.node == *name);
     found.cloned().ok_or_else(|| {
         let known: Vec<&str> = state.members.values().map(|member| member.node.as_str()).collect();
@@ -256,18 +262,18 @@ pub(super) fn find(state: &State, name: &NodeName) -> Result<Member, Refusal> {
 }
 
 /// Returns the details of the member called `name`.
-pub fn show(node: &Node, name: &NodeName) -> Result<NodeDetail, Refusal> {
+pub fn show_node(node: &Node, name: &NodeName) -> Result<NodeDetail, Refusal> {
     let state = node.state();
-    let member = find(&state, name)?;
-    let facts = facts(node, member.id);
+    let member = find_member(&state, name)?;
+    let facts = gossip_facts(node, member.id);
     let paths = |name| {
         node.config.storage.iter().find(|storage| member.id == node.me && storage.name == name).map(|s| s.path.clone())
     };
-    let storage = facts.iter().flat_map(|facts| facts.storage.clone()).map(|room| StorageRoom {
-        path: paths(room.name.clone()),
-        name: room.name,
-        free_bytes: room.free_bytes,
-        fault: room.fault,
+    let storage = facts.iter().flat_map(|facts| facts.storage.clone()).map(|location| StorageRoom {
+        path: paths(location.name.clone()),
+        name: location.name,
+        free_bytes: location.free_bytes,
+        fault: location.fault,
     });
     Ok(NodeDetail {
         status: node_status(node, &member),
@@ -283,15 +289,16 @@ pub fn show(node: &Node, name: &NodeName) -> Result<NodeDetail, Refusal> {
 
 /// Fails if `member` runs a failed-over VM. The commit checks this too, but cannot tailor the remedy to whether the
 /// host is reachable.
-fn refuse_failed_over(node: &Node, member: &Member) -> Result<(), Refusal> {
+fn ensure_no_failovers(node: &Node, member: &Member) -> Result<(), Refusal> {
     let state = node.state();
-    let mut there = state.failovers().filter(|vm| vm.promotion.is_some_and(|one| one.holder == member.id));
-    let Some(spec) = there.find_map(|vm| vm.spec()) else { return Ok(()) };
-    let first = match member_view::live(node).get(&member.id) {
+    let mut failed_over =
+        state.failovers().filter(|vm| vm.promotion.is_some_and(|promotion| promotion.holder == member.id));
+    let Some(spec) = failed_over.find_map(|vm| vm.spec()) else { return Ok(()) };
+    let first = match member_view::liveness(node).get(&member.id) {
         Some(true) => {
             format!("run `landfall node drain {} --restart --wait` to move the VM without data loss", member.node)
         }
-        _ => without_host(&state, spec.id),
+        _ => lost_host_remedy(&state, spec.id),
     };
     let message = format!("{} is failed over to {}", spec.name, member.node);
     Err(Refusal::new(Class::Refused, codes::FAILED_OVER, message)
@@ -300,9 +307,9 @@ fn refuse_failed_over(node: &Node, member: &Member) -> Result<(), Refusal> {
 }
 
 /// Permanently removes a member from the site.
-pub async fn remove(node: &Node, name: &NodeName) -> Result<NodeRemoved, Refusal> {
-    let member = find(&node.state(), name)?;
-    refuse_failed_over(node, &member)?;
+pub async fn remove_node(node: &Node, name: &NodeName) -> Result<NodeRemoved, Refusal> {
+    let member = find_member(&node.state(), name)?;
+    ensure_no_failovers(node, &member)?;
     node.proposer.commit(Command::Remove(member.id)).await?;
     node.events.record(
         Happening::info("node_removed", format!("{name} was removed and is no longer a member of the site")).node(name),
@@ -312,9 +319,9 @@ pub async fn remove(node: &Node, name: &NodeName) -> Result<NodeRemoved, Refusal
 
 /// Creates a join token.
 pub async fn token_create(context: &AgentContext, request: TokenCreate) -> Result<TokenCreated, Refusal> {
-    let life = Duration::from_secs(ttl(request.ttl_seconds)?);
+    let lifetime = Duration::from_secs(ttl(request.ttl_seconds)?);
     let kind = TicketKind::Join { witness: request.witness, replaces: request.replaces };
-    let (invitation, ticket) = join::invite(&context.node, kind, life).await?;
+    let (invitation, ticket) = join::create_invitation(&context.node, kind, lifetime).await?;
     Ok(TokenCreated {
         token: invitation::to_text(Purpose::Join, &invitation)?,
         expires_at: ticket.expires_at.into(),
@@ -361,16 +368,16 @@ pub async fn token_revoke(node: &Node, id: TokenId) -> Result<TokenRevoked, Refu
 }
 
 /// How long `cluster init` and `cluster join` wait for this host to be a member of a site with a leader.
-const SETTLE: Duration = Duration::from_secs(15);
+const QUORUM_TIMEOUT: Duration = Duration::from_secs(15);
 /// Polling interval while waiting for a leader and a quorum.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Waits until the site has a leader and a quorum, or until a timeout, and returns the site's status.
-pub(super) async fn formed_status(node: &Node) -> Result<ClusterStatus, Refusal> {
-    let deadline = Instant::now() + SETTLE;
+pub(super) async fn wait_for_quorum(node: &Node) -> Result<ClusterStatus, Refusal> {
+    let deadline = Instant::now() + QUORUM_TIMEOUT;
     let mut states = node.consensus.watch_state();
     let known = states.wait_for(|state| state.claim.is_some() && state.members.contains(&node.me));
-    drop(timeout(SETTLE, known).await);
+    drop(timeout(QUORUM_TIMEOUT, known).await);
     let mut consensus = node.consensus.watch_status();
     drop(tokio::time::timeout_at(deadline, consensus.wait_for(|status| status.leader.is_some())).await);
     loop {
@@ -383,7 +390,7 @@ pub(super) async fn formed_status(node: &Node) -> Result<ClusterStatus, Refusal>
 }
 
 /// Returns the DNS name of a new site: `cap` if given, or else the host's own name, as for a standalone server.
-pub(super) fn connection_point(config: &NodeConfig, cap: Option<Fqdn>) -> Result<Fqdn, Refusal> {
+pub(super) fn choose_cap(config: &NodeConfig, cap: Option<Fqdn>) -> Result<Fqdn, Refusal> {
     cap.or_else(|| config.fqdn.clone()).ok_or_else(|| {
         let node = &config.node;
         Refusal::new(

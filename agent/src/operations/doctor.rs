@@ -14,19 +14,19 @@ use landfall_store::State;
 use landfall_vm::config::VmServiceKind;
 use tokio::time::{Instant, timeout_at};
 
-use super::lines::try_all;
+use super::lines::probe_all_hosts;
 use super::{authorizing, cap_address, clusters, storage};
 use crate::cluster::membership::rollback;
 use crate::cluster::owner::flapping;
 use crate::codes;
-use crate::decide::failover::network::planned;
-use crate::decide::operations::doctor::{ClusterFact, Facts, LineFact, NodeFact, RoomFact, findings};
+use crate::decide::failover::network::plan_for_replica;
+use crate::decide::operations::doctor::{ClusterFact, Facts, LinkFact, NodeFact, StorageFact, findings};
 use crate::decide::operations::rotation_findings::RotationFact;
 use crate::decide::operations::{forgotten, silence};
 use crate::decide::replica_host::placement::Candidate;
 use crate::decide::site;
 use crate::gossip::facts::Facts as NodeFacts;
-use crate::gossip::programs;
+use crate::gossip::member_versions;
 use crate::node::{Node, member_view};
 use crate::site::plan::space_check;
 use crate::site::protection::estimate;
@@ -37,68 +37,75 @@ use crate::vms::status;
 use crate::vms::status::notes;
 
 /// The default time limit, enough for two failed handshakes in a row plus a margin.
-pub const DEFAULT_SECONDS: u64 = 10;
+pub const DEFAULT_TIMEOUT_SECONDS: u64 = 10;
 
 /// How long new settings normally take to reach every VM service, and to show in gossip.
 const SETTINGS_GRACE_MS: u64 = 10_000;
 
 /// Runs all checks. Checks that take longer than `wait` are abandoned.
-pub async fn examine(context: &AgentContext, wait: Option<WaitSeconds>) -> Result<DoctorReport, Refusal> {
-    let end = Instant::now() + wait.map_or(Duration::from_secs(DEFAULT_SECONDS), WaitSeconds::duration);
+pub async fn run_checks(context: &AgentContext, wait: Option<WaitSeconds>) -> Result<DoctorReport, Refusal> {
+    let deadline = Instant::now() + wait.map_or(Duration::from_secs(DEFAULT_TIMEOUT_SECONDS), WaitSeconds::duration);
     let node = &context.node;
     let state = node.state();
-    let mut facts = committed(node, &state)?;
+    let mut facts = local_facts(node, &state)?;
     // Read peer reachability before listing VMs, so that an outage that ends meanwhile still explains their health.
-    let watched = super::alerts::findings(context);
-    let dialled = cap_address::dial(node, &state, end);
-    let (estimated, of_steps, short, unfit, site, noted, others, listed, dialled, left) = tokio::join!(
-        timeout_at(end, Box::pin(estimate::advice(context))),
-        timeout_at(end, Box::pin(hook_scripts::findings(context))),
-        timeout_at(end, Box::pin(free_space::findings(context))),
-        timeout_at(end, Box::pin(space_check::findings(context))),
-        timeout_at(end, overview::status(context)),
-        timeout_at(end, notes::findings(node)),
-        try_all(node, &state, end),
-        timeout_at(end, status::list(context)),
+    let alerts = super::alerts::findings(context);
+    let dialled = cap_address::probe_addresses(node, &state, deadline);
+    let (estimated, hooks, low_space, run_space, site, noted, probes, vms, dialled, leftovers) = tokio::join!(
+        timeout_at(deadline, Box::pin(estimate::advice(context))),
+        timeout_at(deadline, Box::pin(hook_scripts::findings(context))),
+        timeout_at(deadline, Box::pin(free_space::findings(context))),
+        timeout_at(deadline, Box::pin(space_check::findings(context))),
+        timeout_at(deadline, overview::status(context)),
+        timeout_at(deadline, notes::findings(node)),
+        probe_all_hosts(node, &state, deadline),
+        timeout_at(deadline, status::list(context)),
         dialled,
-        timeout_at(end, storage::ended(context))
+        timeout_at(deadline, storage::leftover_replicas(context))
     );
-    facts.noted =
-        [noted.unwrap_or_default(), watched, short.unwrap_or_default(), of_steps.unwrap_or_default()].concat();
-    facts.noted.extend(unfit.unwrap_or_default());
-    facts.noted.extend(forgotten::findings(&state, facts.now, node.config.testing.day_ms()));
-    let advice = [of_site(node, &state, site.ok().as_ref(), &mut facts), estimated.unwrap_or_default()].concat();
-    match left {
-        Ok(Ok(left)) => facts.left = left,
-        Ok(Err(_)) | Err(_) => facts.unfinished.push("storage list".to_owned()),
+    facts.vm_service_findings =
+        [noted.unwrap_or_default(), alerts, low_space.unwrap_or_default(), hooks.unwrap_or_default()].concat();
+    facts.vm_service_findings.extend(run_space.unwrap_or_default());
+    facts.vm_service_findings.extend(forgotten::findings(&state, facts.now, node.config.testing.day_ms()));
+    let advice =
+        [add_site_findings(node, &state, site.ok().as_ref(), &mut facts), estimated.unwrap_or_default()].concat();
+    match leftovers {
+        Ok(Ok(leftovers)) => facts.leftovers = leftovers,
+        Ok(Err(_)) | Err(_) => facts.timed_out.push("storage list".to_owned()),
     }
     if let Some(fact) = &mut facts.cap_address {
-        fact.dialled = dialled;
+        fact.connect_results = dialled;
     }
     let mut routes = Vec::new();
-    for (label, cap, tried) in others {
-        match tried {
-            Some(mut tried) => {
-                let one_way = one_way(context, &state, &cap, &mut tried.lines);
-                facts.noted.extend(one_way.filter(|finding| !facts.noted.contains(finding)));
-                facts.lines.extend(tried.lines);
-                routes.extend(tried.routes);
-                facts.noted.extend(tried.round_trip.and_then(|(line, time)| silence::slow_line(line, time)));
-                facts.clocks.extend(tried.clock);
-                facts.certificates.extend(tried.certificate);
+    for (label, cap, probe) in probes {
+        match probe {
+            Some(mut probe) => {
+                let one_way = one_way_finding(context, &state, &cap, &mut probe.links);
+                facts
+                    .vm_service_findings
+                    .extend(one_way.filter(|finding| !facts.vm_service_findings.contains(finding)));
+                facts.links.extend(probe.links);
+                routes.extend(probe.routes);
+                facts
+                    .vm_service_findings
+                    .extend(probe.round_trip.and_then(|(link, time)| silence::slow_link_finding(link, time)));
+                facts.clocks.extend(probe.clock);
+                facts.certificates.extend(probe.certificate);
             }
-            None => facts.unfinished.push(label),
+            None => facts.timed_out.push(label),
         }
     }
-    match listed {
-        Ok(listed) => {
-            let worrying = |severity| matches!(severity, Health::Warning | Health::Critical);
-            facts.vms = listed
+    match vms {
+        Ok(vms) => {
+            let is_unhealthy = |severity| matches!(severity, Health::Warning | Health::Critical);
+            facts.vms = vms
                 .into_iter()
-                .map(|vm| (vm.name, vm.health_details.into_iter().filter(|reason| worrying(reason.severity)).collect()))
+                .map(|vm| {
+                    (vm.name, vm.health_details.into_iter().filter(|reason| is_unhealthy(reason.severity)).collect())
+                })
                 .collect();
         }
-        Err(_) => facts.unfinished.push("vm list".to_owned()),
+        Err(_) => facts.timed_out.push("vm list".to_owned()),
     }
     let found = findings(&facts);
     routes.sort();
@@ -106,8 +113,8 @@ pub async fn examine(context: &AgentContext, wait: Option<WaitSeconds>) -> Resul
         node: node.name.clone(),
         at: facts.now.into(),
         level: found.first().map_or(Level::Ok, |worst| worst.level),
-        checks: facts.checks(),
-        causes: crate::decide::operations::causes::causes(&state, &found),
+        checks: facts.check_count(),
+        causes: crate::decide::operations::causes::root_causes(&state, &found),
         findings: found,
         routes,
         advice,
@@ -116,22 +123,22 @@ pub async fn examine(context: &AgentContext, wait: Option<WaitSeconds>) -> Resul
 
 /// Adds site-wide findings to `facts` and returns advice. Being unable to fail back is a finding if `site protect` is
 /// enabled, and advice otherwise.
-fn of_site(node: &Node, state: &State, status: Option<&SiteStatus>, facts: &mut Facts) -> Vec<Finding> {
-    let mut advice = ways_home(state);
+fn add_site_findings(node: &Node, state: &State, status: Option<&SiteStatus>, facts: &mut Facts) -> Vec<Finding> {
+    let mut advice = failback_findings(state);
     if state.site.protection.is_some() {
-        facts.noted.append(&mut advice);
+        facts.vm_service_findings.append(&mut advice);
     }
     if let Some(status) = status {
         let runs_commands =
             node.config.vm_service.as_ref().is_some_and(|service| service.kind == VmServiceKind::Directory);
-        facts.noted.extend(site::findings(state, status, facts.now));
+        facts.vm_service_findings.extend(site::findings(state, status, facts.now));
         advice.extend(site::advice(state, status, runs_commands));
     }
     advice
 }
 
 /// Returns a finding for each replica site that is not authorized to fail VMs back to this site.
-fn ways_home(state: &State) -> Vec<Finding> {
+fn failback_findings(state: &State) -> Vec<Finding> {
     let sites: BTreeSet<&Fqdn> = state.primaries.values().map(|primary| &primary.to).collect();
     let missing = sites.into_iter().filter(|cap| state.peers.contains(cap)).filter_map(|cap| {
         let refusal = state.permit(cap).err()?;
@@ -148,30 +155,30 @@ fn ways_home(state: &State) -> Vec<Finding> {
 
 /// Replaces failed connections towards a site behind NAT with one finding, if no replication needs that direction.
 /// `links` are the probe results between this host and one host of `peer`.
-fn one_way(context: &AgentContext, state: &State, peer: &Fqdn, lines: &mut Vec<LineFact>) -> Option<Finding> {
+fn one_way_finding(context: &AgentContext, state: &State, peer: &Fqdn, links: &mut Vec<LinkFact>) -> Option<Finding> {
     let (own, me) = (state.cap()?, context.node.name.as_str());
     let sends = state.primaries.values().any(|primary| primary.to == *peer);
-    let keeps = state.replicas.values().any(|replica| replica.primary == *peer);
-    let is_not_called_back = lines.iter().any(|line| line.to == me && line.port == "control" && line.outcome.is_err());
-    if keeps && !sends && context.watch.lock().one_way.contains(peer) {
-        lines.retain(|line| line.from != me || line.outcome.is_ok());
-        Some(silence::one_way(peer, own))
-    } else if sends && !keeps && is_not_called_back {
-        lines.retain(|line| line.to != me || line.outcome.is_ok());
-        Some(silence::one_way(own, peer))
+    let receives = state.replicas.values().any(|replica| replica.primary == *peer);
+    let dial_back_failed = links.iter().any(|link| link.to == me && link.port == "control" && link.outcome.is_err());
+    if receives && !sends && context.monitor.lock().one_way.contains(peer) {
+        links.retain(|link| link.from != me || link.outcome.is_ok());
+        Some(silence::one_way_finding(peer, own))
+    } else if sends && !receives && dial_back_failed {
+        links.retain(|link| link.to != me || link.outcome.is_ok());
+        Some(silence::one_way_finding(own, peer))
     } else {
         None
     }
 }
 
 /// Collects the facts that are available locally, from the committed state and gossip.
-fn committed(node: &Node, state: &State) -> Result<Facts, Refusal> {
+fn local_facts(node: &Node, state: &State) -> Result<Facts, Refusal> {
     let status = clusters::status(node)?;
-    let live = member_view::live(node);
+    let live = member_view::liveness(node);
     let is_live = |member: &MemberId| live.get(member).copied().unwrap_or_default();
     let voters = node.consensus.status().voters;
-    let candidates = member_view::candidates(node, VmId(uuid::Uuid::nil()));
-    let own = certificate_expiry(node);
+    let candidates = member_view::placement_candidates(node, VmId(uuid::Uuid::nil()));
+    let own_expiry = certificate_expiry(node);
     let facts_of = |member: MemberId| node.view.borrow().get(&member).and_then(|seen| seen.facts.clone());
     let now = node.outside.clock.wall();
     let are_settings_new = state.settings.history.iter().any(|change| now.0.abs_diff(change.at.0) < SETTINGS_GRACE_MS);
@@ -179,7 +186,7 @@ fn committed(node: &Node, state: &State) -> Result<Facts, Refusal> {
         now,
         cluster: ClusterFact {
             cap: status.cap.to_string(),
-            owned: status.owner.is_some(),
+            has_leader: status.owner.is_some(),
             quorate: status.quorate,
             voters: voters.len(),
             live_voters: voters.iter().filter(|voter| is_live(voter)).count(),
@@ -198,31 +205,33 @@ fn committed(node: &Node, state: &State) -> Result<Facts, Refusal> {
             nodes: rotation
                 .waits_for_nodes
                 .iter()
-                .map(|name| (name.to_string(), answers(state, name, is_live)))
+                .map(|name| (name.to_string(), is_host_live(state, name, is_live)))
                 .collect(),
             peers: rotation.waits_for_peers.iter().map(ToString::to_string).collect(),
         }),
-        cap_address: cap_address::fact(node, state, status.owner.as_ref()),
-        twins: state
+        cap_address: cap_address::doctor_fact(node, state, status.owner.as_ref()),
+        duplicate_keys: state
             .members
             .values()
             .filter_map(|member| Some((member.node.to_string(), facts_of(member.id)?)))
             .flat_map(|(node, facts)| facts.twins.into_iter().map(move |twin| (node.clone(), twin)))
             .collect(),
-        rolled_back: rollback::known(node),
-        programs: (node.state().level, programs(&node.state(), &node.view.borrow())),
-        quarantined: flapping::known(node),
-        farewells: state.farewells.iter().map(|((_, cap), row)| (row.name.to_string(), cap.clone())).collect(),
+        rolled_back: rollback::rolled_back_nodes(node),
+        versions: (node.state().level, member_versions(&node.state(), &node.view.borrow())),
+        quarantined: flapping::quarantined_nodes(node),
+        pending_notices: state.farewells.iter().map(|((_, cap), row)| (row.name.to_string(), cap.clone())).collect(),
         unknown_storage: authorizing::unknown_storage(node, state),
-        certificates: own.map(|until| (node.name.to_string(), until)).into_iter().collect(),
+        certificates: own_expiry.map(|until| (node.name.to_string(), until)).into_iter().collect(),
         peers: state.peers.iter().map(|(cap, peer)| (cap.clone(), peer.confirmed_at)).collect(),
-        left_static: state
+        unmapped_adapters: state
             .replicas
             .values()
-            .flat_map(|replica| planned(state, replica).into_iter().map(|plan| (replica.vm.name.to_string(), plan)))
+            .flat_map(|replica| {
+                plan_for_replica(state, replica).into_iter().map(|plan| (replica.vm.name.to_string(), plan))
+            })
             .flat_map(|(vm, plan)| {
                 let adapter = plan.adapter.name.clone();
-                plan.left_static().map(|family| (vm.clone(), adapter.clone(), family)).collect::<Vec<_>>()
+                plan.unmapped_families().map(|family| (vm.clone(), adapter.clone(), family)).collect::<Vec<_>>()
             })
             .collect(),
         ..Facts::default()
@@ -235,7 +244,7 @@ pub(super) fn certificate_expiry(node: &Node) -> Option<UnixMillis> {
     identity.certificate().and_then(|certificate| node.trust.view().expires_at(certificate))
 }
 
-fn answers(state: &State, name: &NodeName, live: impl Fn(&MemberId) -> bool) -> bool {
+fn is_host_live(state: &State, name: &NodeName, live: impl Fn(&MemberId) -> bool) -> bool {
     state.member_named(name).is_some_and(|member| live(&member.id))
 }
 
@@ -250,24 +259,24 @@ fn node_fact(
     let level =
         if facts.is_some_and(|facts| facts.vm_service.state == "degraded") { Level::Warning } else { Level::Critical };
     let service = candidate.vm_service_fault.filter(|_| !candidate.witness).map(|why| (level, why));
-    let rooms = candidate.rooms.into_iter().map(|room| RoomFact {
-        held: state
+    let locations = candidate.locations.into_iter().map(|location| StorageFact {
+        replica_bytes: state
             .replicas
             .values()
-            .filter(|replica| replica.storage == room.name)
+            .filter(|replica| replica.storage == location.name)
             .filter(|replica| replica.receiver() == member || replica.in_sync.contains(&member))
-            .map(crate::decide::replica_host::placement::held_bytes)
+            .map(crate::decide::replica_host::placement::allocated_bytes)
             .fold(0, u64::saturating_add),
-        name: room.name,
-        free: room.free_bytes,
-        promised: room.promised_bytes,
-        fault: room.fault,
+        name: location.name,
+        free: location.free_bytes,
+        promised: location.promised_bytes,
+        fault: location.fault,
     });
     NodeFact {
         node: candidate.node,
         live: live(&member),
         vm_service: service,
         settings_behind: behind && !candidate.witness,
-        rooms: rooms.collect(),
+        locations: locations.collect(),
     }
 }

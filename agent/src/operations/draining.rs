@@ -11,10 +11,10 @@ use landfall_proto::model::{Command, Member};
 use landfall_proto::{Class, Refusal};
 use tokio::time::{Instant, sleep};
 
-use super::clusters::{find, standing};
+use super::clusters::{find_member, member_state};
 use crate::cluster::owner::draining;
 use crate::codes;
-use crate::decide::cluster::drain::{self, Tie};
+use crate::decide::cluster::drain::{self, DrainAction};
 use crate::node::{Node, member_view};
 use crate::vms::status::census;
 
@@ -22,36 +22,37 @@ use crate::vms::status::census;
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
 /// How long all remaining replicas must be unmovable before the wait ends. Allows for a target host that reports late.
-const STAYS_FOR: Duration = Duration::from_secs(5);
+const STUCK_AFTER: Duration = Duration::from_secs(5);
 
 /// Maximum number of names listed in an error message. `node drain` without `--wait` lists all replicas.
-const NAMED_MAX: usize = 8;
+const LISTED_NAMES_MAX: usize = 8;
 
 /// Drains a host. With `wait`, returns once no more replicas can be moved.
 pub async fn drain(node: &Node, name: &NodeName, wait: Option<WaitSeconds>) -> Result<NodeDrained, Refusal> {
-    let member = set(node, name, true).await?;
-    let Some(wait) = wait else { return Ok(complete(node, &member).await) };
+    let member = set_drained(node, name, true).await?;
+    let Some(wait) = wait else { return Ok(full_drain_status(node, &member).await) };
     let deadline = Instant::now() + wait.duration();
-    let mut only_stays: Option<Instant> = None;
+    let mut stuck_since: Option<Instant> = None;
     loop {
-        let now = answer(node, &member);
-        let staying = now.remaining.iter().all(|replica| replica.stays.is_some());
-        if now.remaining.is_empty() && !now.owner {
-            return Ok(complete(node, &member).await);
+        let status = drain_status(node, &member);
+        let all_stuck = status.remaining.iter().all(|replica| replica.stays.is_some());
+        if status.remaining.is_empty() && !status.owner {
+            return Ok(full_drain_status(node, &member).await);
         }
-        if !staying || (now.remaining.is_empty() && now.owner) {
-            only_stays = None;
-        } else if only_stays.get_or_insert_with(Instant::now).elapsed() >= STAYS_FOR {
+        if !all_stuck || (status.remaining.is_empty() && status.owner) {
+            stuck_since = None;
+        } else if stuck_since.get_or_insert_with(Instant::now).elapsed() >= STUCK_AFTER {
             // The host is not needed if each replica that cannot be moved also has a copy elsewhere.
-            let spare = !now.owner && now.remaining.iter().all(|replica| replica.kept_by.is_some());
-            return match spare && decides_without(node, member.id) {
-                true => Ok(complete(node, &member).await),
-                false => Err(not_empty(&now, spare)),
+            let redundant = !status.owner && status.remaining.iter().all(|replica| replica.kept_by.is_some());
+            return match redundant && has_quorum_without(node, member.id) {
+                true => Ok(full_drain_status(node, &member).await),
+                false => Err(incomplete_drain_error(&status, redundant)),
             };
         }
         if Instant::now() >= deadline {
-            let owns = if now.owner { " and the leader role" } else { "" };
-            let missing = format!("{} replicas{owns} have not moved to another host yet", now.remaining.len());
+            let leader_note = if status.owner { " and the leader role" } else { "" };
+            let missing =
+                format!("{} replicas{leader_note} have not moved to another host yet", status.remaining.len());
             return Err(timed_out(&format!("{name} is drained"), &missing, wait));
         }
         sleep(CHECK_INTERVAL).await;
@@ -60,13 +61,13 @@ pub async fn drain(node: &Node, name: &NodeName, wait: Option<WaitSeconds>) -> R
 
 /// Ends a drain. Replicas that were moved away are not moved back.
 pub async fn restore(node: &Node, name: &NodeName) -> Result<NodeDrained, Refusal> {
-    let member = set(node, name, false).await?;
-    Ok(complete(node, &member).await)
+    let member = set_drained(node, name, false).await?;
+    Ok(full_drain_status(node, &member).await)
 }
 
-async fn set(node: &Node, name: &NodeName, on: bool) -> Result<Member, Refusal> {
+async fn set_drained(node: &Node, name: &NodeName, on: bool) -> Result<Member, Refusal> {
     let state = node.state();
-    let member = find(&state, name)?;
+    let member = find_member(&state, name)?;
     node.proposer.commit(Command::Drain { member: member.id, on }).await?;
     if state.drained.contains(&member.id) != on {
         let (kind, what) = match on {
@@ -78,22 +79,24 @@ async fn set(node: &Node, name: &NodeName, on: bool) -> Result<Member, Refusal> 
     Ok(member)
 }
 
-fn answer(node: &Node, member: &Member) -> NodeDrained {
+fn drain_status(node: &Node, member: &Member) -> NodeDrained {
     let state = node.state();
     let drained = state.drained.contains(&member.id);
-    let ties = if drained { draining::ties(node, &state, member.id) } else { Vec::new() };
-    let (candidates, down) = (member_view::candidates(node, VmId(uuid::Uuid::nil())), node.down.borrow().clone());
+    let ties = if drained { draining::remaining_replicas(node, &state, member.id) } else { Vec::new() };
+    let (candidates, down) =
+        (member_view::placement_candidates(node, VmId(uuid::Uuid::nil())), node.down.borrow().clone());
     let down = down.keys().copied().collect();
     let remaining = ties.into_iter().map(|(replica, tie)| RemainingReplica {
         uuid: replica.vm.id,
         name: replica.vm.name.to_string(),
-        stays: if let Tie::Stays(why) = tie { Some(why) } else { None },
-        kept_by: drain::kept_by(replica, member.id, &candidates, &down).map(|at| census::name(&state, at)),
+        stays: if let DrainAction::Stays(why) = tie { Some(why) } else { None },
+        kept_by: drain::other_healthy_holder(replica, member.id, &candidates, &down)
+            .map(|at| census::member_name(&state, at)),
     });
     NodeDrained {
         node: member.node.clone(),
         id: member.id,
-        state: standing(node, member.id),
+        state: member_state(node, member.id),
         owner: state.claim.is_some_and(|claim| claim.member == member.id),
         remaining: remaining.collect(),
         may_be_off: false,
@@ -102,51 +105,52 @@ fn answer(node: &Node, member: &Member) -> NodeDrained {
 }
 
 /// Returns the drain status, including the host's running VMs and whether the host can be shut down.
-async fn complete(node: &Node, member: &Member) -> NodeDrained {
-    let running = census::of_node(node, member).await.map(|vms| {
+async fn full_drain_status(node: &Node, member: &Member) -> NodeDrained {
+    let running = census::list_member_vms(node, member).await.map(|vms| {
         let running = vms.into_iter().filter(|vm| vm.running && !vm.replica);
         running.map(|vm| NamedVm { uuid: vm.vm.id, name: vm.vm.name.to_string() }).collect::<Vec<_>>()
     });
-    let now = answer(node, member);
-    let spare = !now.owner && now.remaining.iter().all(|replica| replica.kept_by.is_some());
+    let status = drain_status(node, member);
+    let redundant = !status.owner && status.remaining.iter().all(|replica| replica.kept_by.is_some());
     let idle = running.as_ref().is_some_and(Vec::is_empty);
-    let may_be_off = spare && idle && node.state().drained.contains(&member.id) && decides_without(node, member.id);
-    NodeDrained { may_be_off, running, ..now }
+    let may_be_off =
+        redundant && idle && node.state().drained.contains(&member.id) && has_quorum_without(node, member.id);
+    NodeDrained { may_be_off, running, ..status }
 }
 
-fn decides_without(node: &Node, member: MemberId) -> bool {
-    let live = member_view::live(node);
+fn has_quorum_without(node: &Node, member: MemberId) -> bool {
+    let live = member_view::liveness(node);
     let voters = node.consensus.status().voters;
     let voters: Vec<_> = voters.iter().map(|voter| (*voter, live.get(voter) == Some(&true))).collect();
-    drain::decides_without(member, &voters)
+    drain::has_quorum_without(member, &voters)
 }
 
 /// Joins the first few `names` with commas, followed by the number omitted.
-pub(super) fn named(names: &[String]) -> String {
-    let more = names.len().saturating_sub(NAMED_MAX);
-    let shown = names.iter().take(NAMED_MAX).cloned().collect::<Vec<_>>().join(", ");
+pub(super) fn format_names(names: &[String]) -> String {
+    let more = names.len().saturating_sub(LISTED_NAMES_MAX);
+    let shown = names.iter().take(LISTED_NAMES_MAX).cloned().collect::<Vec<_>>().join(", ");
     if more > 0 { format!("{shown} and {more} more") } else { shown }
 }
 
 /// Builds the error for an incomplete drain. If `redundant`, every VM has a copy elsewhere, and the host is needed only
 /// for the quorum.
-fn not_empty(left: &NodeDrained, spare: bool) -> Refusal {
-    if spare {
+fn incomplete_drain_error(status: &NodeDrained, redundant: bool) -> Refusal {
+    if redundant {
         let message = format!(
             "{} is drained and every VM has a copy on another host, but shutting down {} would leave the site \
              without quorum and stop replication",
-            left.node, left.node
+            status.node, status.node
         );
         return Refusal::new(Class::Failed, codes::VOTE_NEEDED, message)
             .field("node")
             .remedy("start the voting hosts that are down, or add a witness: landfall token create --witness");
     }
-    let reasons = left.remaining.iter().filter_map(|replica| Some((&replica.name, replica.stays.as_ref()?)));
+    let reasons = status.remaining.iter().filter_map(|replica| Some((&replica.name, replica.stays.as_ref()?)));
     let kept: Vec<String> = reasons.map(|(name, why)| format!("{name} ({why})")).collect();
-    let message = format!("{} is drained, but still stores the replicas of {}", left.node, named(&kept));
+    let message = format!("{} is drained, but still stores the replicas of {}", status.node, format_names(&kept));
     Refusal::new(Class::Failed, codes::NOT_EMPTY, message).field("node").remedy(format!(
         "Landfall moves the remaining replicas automatically as soon as it can; to cancel the drain, run \
          `landfall node restore {}`",
-        left.node
+        status.node
     ))
 }

@@ -11,7 +11,7 @@ use crate::agent::Agent;
 use crate::codes;
 
 /// How long the VM service may take to list its findings.
-const DEADLINE: Duration = Duration::from_secs(5);
+const VM_SERVICE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Checks the host. `no_site` becomes the last finding, because a host that has lost its `data_dir` must not look healthy.
 pub(super) async fn check_host(agent: &Agent, no_site: Refusal) -> DoctorReport {
@@ -27,11 +27,11 @@ pub(super) async fn check_host(agent: &Agent, no_site: Refusal) -> DoctorReport 
             remedy: remedy.to_owned(),
         });
     };
-    if let Some(why) = service.state().fault().filter(|_| !agent.config().witness) {
+    if let Some(why) = service.state().problem().filter(|_| !agent.config().witness) {
         let remedy = "check that libvirt is running, and read the log with `journalctl -u 'landfall*'`";
         add(Level::Critical, codes::VM_SERVICE, host.as_str(), format!("the VM service {why}"), remedy);
     }
-    for (storage, why) in service.storage_faults() {
+    for (storage, why) in service.storage_errors() {
         add(
             Level::Critical,
             codes::STORAGE_FAULT,
@@ -50,7 +50,7 @@ pub(super) async fn check_host(agent: &Agent, no_site: Refusal) -> DoctorReport 
             fault.remedy.as_deref().unwrap_or_default(),
         );
     }
-    for note in timeout(DEADLINE, service.notes(None)).await.unwrap_or_default() {
+    for note in timeout(VM_SERVICE_TIMEOUT, service.notes(None)).await.unwrap_or_default() {
         if note.vm == Note::HOST {
             add(Level::Warning, &note.code, host.as_str(), note.message, &note.remedy);
         }

@@ -19,7 +19,7 @@ use landfall_store::State;
 use tokio::time::{Instant, sleep};
 
 use super::{broker_move, clusters, draining};
-use crate::decide::cluster::drain::Tie;
+use crate::decide::cluster::drain::DrainAction;
 use crate::node::{Node, question};
 use crate::{Agent, codes};
 
@@ -33,30 +33,30 @@ const ATTEMPT_DEADLINE: Duration = Duration::from_secs(5);
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
 /// Default timeout for moving the host's replicas away.
-const DRAIN_SECONDS: u64 = 3600;
+const DRAIN_TIMEOUT_SECONDS: u64 = 3600;
 
 /// Removes this host from its site and moves its membership files aside.
 pub async fn leave(agent: &Agent, request: ClusterLeave) -> Result<ClusterLeft, Refusal> {
     let membership = agent.member()?;
     let node = &membership.control.node;
     let (cluster, name) = (membership.enrolment.found.cluster.clone(), node.name.clone());
-    may_go_at_all(node)?;
+    ensure_not_last_host(node)?;
     let mut warnings = Vec::new();
-    let blocked = blockers(node);
+    let blocked = leave_blockers(node);
     match (request.force, blocked.into_iter().next()) {
         (false, Some(refusal)) => return Err(refusal),
         (false, None) => {
-            empty(node, request.wait_seconds).await?;
-            removed(node).await?;
+            drain_self(node, request.wait_seconds).await?;
+            remove_self(node).await?;
         }
         (true, _) => {
             // With `--force`, failing to hand over or to commit the removal is only a warning.
-            if node.owner.acting().is_some()
+            if node.owner.active_term().is_some()
                 && let Err(refusal) = broker_move::change_owner(node, None).await
             {
                 warnings.push(format!("could not transfer the leader role to another host: {refusal}"));
             }
-            if let Err(refusal) = removed(node).await {
+            if let Err(refusal) = remove_self(node).await {
                 warnings.push(format!(
                     "the site still lists {name} as a member ({refusal}); once that is fixed, run `landfall node \
                      remove {name}` on a remaining host"
@@ -70,16 +70,19 @@ pub async fn leave(agent: &Agent, request: ClusterLeave) -> Result<ClusterLeft, 
 }
 
 /// Fails, even with `--force`, if no other member could lead the site.
-fn may_go_at_all(node: &Node) -> Result<(), Refusal> {
+fn ensure_not_last_host(node: &Node) -> Result<(), Refusal> {
     let state = node.state();
-    let others: Vec<bool> =
+    let witness_flags: Vec<bool> =
         state.members.values().filter(|member| member.id != node.me).map(|member| member.witness).collect();
     // A host whose log was rolled back may not know the other members, and is excluded from consensus anyway.
-    if node.config.witness || others.contains(&false) || node.gate.loss().is_some() {
+    if node.config.witness || witness_flags.contains(&false) || node.gate.loss().is_some() {
         return Ok(());
     }
-    let what =
-        if others.is_empty() { "the last member of its site" } else { "the only host that can be the site's leader" };
+    let what = if witness_flags.is_empty() {
+        "the last member of its site"
+    } else {
+        "the only host that can be the site's leader"
+    };
     Err(Refusal::new(Class::Refused, codes::LAST_NODE, format!("{} cannot leave because it is {what}", node.name))
         .remedy(
             "to replace this host, join another host first. To dissolve the site, stop its agents and move only \
@@ -88,12 +91,12 @@ fn may_go_at_all(node: &Node) -> Result<(), Refusal> {
 }
 
 /// Returns the reasons why this host cannot leave without `--force`.
-fn blockers(node: &Node) -> Vec<Refusal> {
+fn leave_blockers(node: &Node) -> Vec<Refusal> {
     let state = node.state();
     let refused =
         |code: &str, message: String, remedy: &str| Refusal::new(Class::Refused, code, message).remedy(remedy);
     let mut blockers = Vec::new();
-    if !clusters::quorate_without(node, node.me) {
+    if !clusters::has_quorum_without(node, node.me) {
         blockers.push(refused(
             codes::VOTE_NEEDED,
             "the site would lose quorum without this host".to_owned(),
@@ -101,27 +104,27 @@ fn blockers(node: &Node) -> Vec<Refusal> {
              anyway",
         ));
     }
-    let sends = sent_here(&state, node);
-    if !sends.is_empty() {
+    let sent_vms = replicated_vm_names(&state, node);
+    if !sent_vms.is_empty() {
         blockers.push(refused(
             codes::SENDS_VMS,
-            format!("this host is still replicating {}", draining::named(&sends)),
+            format!("this host is still replicating {}", draining::format_names(&sent_vms)),
             "first migrate these VMs to another host or stop replicating them with `landfall vm disable`, or add \
              --force to leave anyway",
         ));
     }
-    let stays: Vec<String> = crate::cluster::owner::draining::ties(node, &state, node.me)
+    let unmovable: Vec<String> = crate::cluster::owner::draining::remaining_replicas(node, &state, node.me)
         .into_iter()
         .filter(|(replica, _)| replica.in_sync.iter().all(|member| *member == node.me) || replica.receiver() == node.me)
         .filter_map(|(replica, tie)| match tie {
-            Tie::Stays(why) => Some(format!("{}: {why}", replica.vm.name)),
+            DrainAction::Stays(why) => Some(format!("{}: {why}", replica.vm.name)),
             _ => None,
         })
         .collect();
-    if !stays.is_empty() {
+    if !unmovable.is_empty() {
         blockers.push(refused(
             codes::ONLY_COPY,
-            format!("these replicas cannot be moved to another host: {}", draining::named(&stays)),
+            format!("these replicas cannot be moved to another host: {}", draining::format_names(&unmovable)),
             "make sure that another host can store the replicas, or add --force to leave anyway and risk losing \
              their recovery points",
         ));
@@ -129,23 +132,23 @@ fn blockers(node: &Node) -> Vec<Refusal> {
     blockers
 }
 
-fn sent_here(state: &State, node: &Node) -> Vec<String> {
+fn replicated_vm_names(state: &State, node: &Node) -> Vec<String> {
     let sent = state.primaries.values().filter(|primary| primary.sender == Some(node.me));
     sent.map(|primary| primary.vm.name.to_string()).collect()
 }
 
 /// Moves all replicas and the leader role off this host. On failure, restores the previous drain state.
-async fn empty(node: &Node, wait: Option<WaitSeconds>) -> Result<(), Refusal> {
+async fn drain_self(node: &Node, wait: Option<WaitSeconds>) -> Result<(), Refusal> {
     if node.config.witness {
         return Ok(());
     }
-    let before = node.state().drained.contains(&node.me);
+    let was_drained = node.state().drained.contains(&node.me);
     let wait = match wait {
         Some(wait) => wait,
-        None => WaitSeconds::try_from(DRAIN_SECONDS)?,
+        None => WaitSeconds::try_from(DRAIN_TIMEOUT_SECONDS)?,
     };
     if let Err(refusal) = draining::drain(node, &node.name, Some(wait)).await {
-        if !before {
+        if !was_drained {
             drop(draining::restore(node, &node.name).await);
         }
         return Err(refusal);
@@ -154,11 +157,11 @@ async fn empty(node: &Node, wait: Option<WaitSeconds>) -> Result<(), Refusal> {
 }
 
 /// Asks the leader to remove this host, with retries. Removal disconnects at once, so the close code may be the reply.
-async fn removed(node: &Node) -> Result<(), Refusal> {
+async fn remove_self(node: &Node) -> Result<(), Refusal> {
     let request = RequestId { session: node.outside.random.u128(), sequence: 1 };
     let deadline = Instant::now() + REMOVE_DEADLINE;
     loop {
-        let failure = match ask(node, request).await {
+        let failure = match request_removal(node, request).await {
             Ok(Ok(())) => return Ok(()),
             Ok(Err(refusal)) => return Err(refusal),
             Err(failure) => failure,
@@ -171,7 +174,7 @@ async fn removed(node: &Node) -> Result<(), Refusal> {
 }
 
 /// Sends one removal request. The outer `Err` means that the outcome is unknown.
-async fn ask(node: &Node, request: RequestId) -> Result<Result<(), Refusal>, Refusal> {
+async fn request_removal(node: &Node, request: RequestId) -> Result<Result<(), Refusal>, Refusal> {
     let target = node.owner_target()?;
     match question::propose(Some(request), Command::Remove(node.me)).ask(&node.calls, &target, ATTEMPT_DEADLINE).await {
         Ok(reply) => reply.map(|(answer, _)| answer.map(drop)),

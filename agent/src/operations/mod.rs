@@ -78,7 +78,7 @@ impl Agent {
     }
 
     /// Starts the workers that label replica folders with VM names and measure their size, if this host is a member.
-    fn name_replicas(&self) {
+    fn start_storage_workers(&self) {
         if let Some(membership) = self.membership() {
             files::start(&membership.control.replicas);
             stored::start(&membership.control.replicas);
@@ -102,18 +102,18 @@ impl Operations for Agent {
                 return Err(Refusal::invalid("cap_address", &given.join(","), "specify cap_interface as well"));
             }
         };
-        self.found(name, clusters::connection_point(self.config(), cap)?, address).await?;
-        self.name_replicas();
+        self.found(name, clusters::choose_cap(self.config(), cap)?, address).await?;
+        self.start_storage_workers();
         let membership = self.member()?;
-        clusters::formed_status(&membership.control.node).await?;
-        time_zone::adopt(&membership.control.node).await;
+        clusters::wait_for_quorum(&membership.control.node).await?;
+        time_zone::init_from_host(&membership.control.node).await;
         clusters::status(&membership.control.node)
     }
 
     async fn cluster_join(&self, request: ClusterJoin) -> Result<ClusterStatus, Refusal> {
         self.join(&request.token).await?;
-        self.name_replicas();
-        clusters::formed_status(&self.member()?.control.node).await
+        self.start_storage_workers();
+        clusters::wait_for_quorum(&self.member()?.control.node).await
     }
 
     async fn cluster_status(&self) -> Result<ClusterStatus, Refusal> {
@@ -145,15 +145,15 @@ impl Operations for Agent {
     }
 
     async fn node_list(&self) -> Result<Vec<NodeStatus>, Refusal> {
-        Ok(clusters::list(&self.context()?.node))
+        Ok(clusters::list_nodes(&self.context()?.node))
     }
 
     async fn node_show(&self, node: NodeName) -> Result<NodeDetail, Refusal> {
-        clusters::show(&self.context()?.node, &node)
+        clusters::show_node(&self.context()?.node, &node)
     }
 
     async fn node_remove(&self, node: NodeName, _wait: Option<WaitSeconds>) -> Result<NodeRemoved, Refusal> {
-        clusters::remove(&self.context()?.node, &node).await
+        clusters::remove_node(&self.context()?.node, &node).await
     }
 
     async fn node_drain(&self, node: NodeName, wait: Option<WaitSeconds>) -> Result<NodeDrained, Refusal> {
@@ -165,7 +165,7 @@ impl Operations for Agent {
     }
 
     async fn broker_status(&self) -> Result<BrokerStatus, Refusal> {
-        clusters::broker(&self.context()?.node)
+        clusters::broker_status(&self.context()?.node)
     }
 
     async fn broker_move(&self, request: BrokerMove) -> Result<BrokerMoved, Refusal> {
@@ -198,10 +198,10 @@ impl Operations for Agent {
 
     async fn authorization_change(
         &self,
-        of: PrimaryPattern,
-        to: AuthorizationChange,
+        primary: PrimaryPattern,
+        change: AuthorizationChange,
     ) -> Result<AuthorizationStatus, Refusal> {
-        authorizing::change(&self.context()?.node, of, to).await
+        authorizing::change(&self.context()?.node, primary, change).await
     }
 
     async fn authorization_add(&self, entry: Authorization) -> Result<Authorization, Refusal> {
@@ -209,7 +209,7 @@ impl Operations for Agent {
     }
 
     async fn authorization_preview(&self, primary: PrimaryPattern) -> Result<AuthorizationRemoved, Refusal> {
-        authorizing::preview(&self.context()?.node, primary)
+        authorizing::preview_removal(&self.context()?.node, primary)
     }
 
     async fn authorization_remove(&self, primary: PrimaryPattern) -> Result<AuthorizationRemoved, Refusal> {
@@ -257,7 +257,7 @@ impl Operations for Agent {
     async fn vm_enable(&self, vm: VmSelector, request: VmEnable) -> Result<VmDetail, Refusal> {
         let context = self.context()?;
         match relationships::enable(&context, &vm, request).await {
-            Err(refusal) => Err(reaching::with_remedy(&context, &vm, refusal).await),
+            Err(refusal) => Err(reaching::with_health_remedy(&context, &vm, refusal).await),
             enabled => enabled,
         }
     }
@@ -267,15 +267,15 @@ impl Operations for Agent {
     }
 
     async fn vm_move(&self, vm: VmSelector, request: VmMove) -> Result<VmLocation, Refusal> {
-        relationships::transfer(&self.context()?, &vm, request).await
+        relationships::move_replica(&self.context()?, &vm, request).await
     }
 
     async fn vm_start(&self, vm: VmSelector) -> Result<Vec<VmPower>, Refusal> {
-        power::set(&self.context()?, &vm, true).await
+        power::set_power(&self.context()?, &vm, true).await
     }
 
     async fn vm_stop(&self, vm: VmSelector) -> Result<Vec<VmPower>, Refusal> {
-        power::set(&self.context()?, &vm, false).await
+        power::set_power(&self.context()?, &vm, false).await
     }
 
     async fn vm_stop_all(&self) -> Result<Vec<VmPower>, Refusal> {
@@ -283,7 +283,7 @@ impl Operations for Agent {
     }
 
     async fn notice_poll(&self, request: NoticePoll) -> Result<NoticeDue, Refusal> {
-        alerts::poll(&self.context()?, request).await
+        alerts::poll_notice(&self.context()?, request).await
     }
 
     fn site(&self) -> Result<&dyn SiteOperations, Refusal> {
@@ -303,7 +303,7 @@ impl Operations for Agent {
     }
 
     async fn vm_set(&self, vm: VmSelector, request: VmSet) -> Result<VmDetail, Refusal> {
-        adjusting::set(&self.context()?, &vm, request).await
+        adjusting::set_options(&self.context()?, &vm, request).await
     }
 
     async fn vm_resync(&self, vm: VmSelector) -> Result<VmDetail, Refusal> {
@@ -335,7 +335,7 @@ impl Operations for Agent {
     }
 
     async fn failover(&self, vm: VmSelector, request: FailoverRequest) -> Result<FailoverAnswer, Refusal> {
-        failover::verb(&self.context()?, &vm, request).await
+        failover::run_action(&self.context()?, &vm, request).await
     }
 
     async fn failover_status(&self, vm: VmSelector) -> Result<FailoverStatus, Refusal> {
@@ -387,28 +387,28 @@ impl Operations for Agent {
 
     async fn doctor(&self, wait: Option<WaitSeconds>) -> Result<DoctorReport, Refusal> {
         match self.context() {
-            Ok(context) => doctor::examine(&context, wait).await,
+            Ok(context) => doctor::run_checks(&context, wait).await,
             Err(no_site) => Ok(host_check::check_host(self, no_site).await),
         }
     }
 
     async fn event_tail(&self, query: EventQuery) -> Result<Stream<Event>, Refusal> {
-        let (recent, following) = self.events().follow(query.recent as usize);
+        let (recent, receiver) = self.events().follow(query.recent as usize);
         let past = stream::iter(recent.into_iter().map(Ok));
         if !query.follow {
             return Ok(past.boxed());
         }
-        let to_come = stream::unfold(following, |mut following| async move {
+        let live = stream::unfold(receiver, |mut receiver| async move {
             loop {
-                match following.recv().await {
-                    Ok(event) => return Some((Ok(event), following)),
+                match receiver.recv().await {
+                    Ok(event) => return Some((Ok(event), receiver)),
                     // The client can detect the gap from the events' sequence numbers.
                     Err(RecvError::Lagged(_)) => {}
                     Err(RecvError::Closed) => return None,
                 }
             }
         });
-        Ok(past.chain(to_come).boxed())
+        Ok(past.chain(live).boxed())
     }
 
     fn stranger_refused(&self, stranger: Caller) {
@@ -419,28 +419,28 @@ impl Operations for Agent {
         );
     }
     async fn vm_service_applied(&self, applied: VmServiceApplied) -> Result<(), Refusal> {
-        self.vms().applied(applied.revision);
+        self.vms().record_applied(applied.revision);
         Ok(())
     }
 
     async fn vm_service_status(&self, mut status: VmServiceStatus) -> Result<(), Refusal> {
         if let Some(membership) = self.membership() {
-            disk_formats::follow(&membership.control.node, &mut status);
+            disk_formats::sync_formats(&membership.control.node, &mut status);
         }
-        self.vms().report(status);
-        self.vms().learn_abilities();
+        self.vms().record_report(status);
+        self.vms().prefetch_abilities();
         Ok(())
     }
 }
 
 /// Starts the storage workers, and returns the agent as a handler for the local API.
-pub fn of(agent: &Agent) -> Arc<dyn Operations> {
-    agent.name_replicas();
+pub fn api_handler(agent: &Agent) -> Arc<dyn Operations> {
+    agent.start_storage_workers();
     Arc::new(agent.clone())
 }
 
 /// Monitors the paired sites, keeps this host reachable for them, and records findings after runs. Never returns.
-pub async fn watch(agent: Agent) {
+pub async fn run_monitors(agent: Agent) {
     tokio::join!(
         agent.supervisor().supervise("silent-sites", &agent, watch_peers),
         agent.supervisor().supervise("reachability", &agent, stay_reachable),

@@ -20,44 +20,44 @@ use tokio::time::timeout;
 
 use super::policy::peer_status;
 use crate::cluster::membership::join;
-use crate::cluster::membership::readdressing::until_announced;
+use crate::cluster::membership::readdressing::wait_until_announced;
 use crate::codes;
-use crate::node::answers::mismatched;
-use crate::node::levels::known_everywhere;
-use crate::node::no_quorum::no_quorum;
-use crate::node::reach::{self, Way};
+use crate::node::answers::unexpected_response_error;
+use crate::node::levels::require_level;
+use crate::node::no_quorum::no_quorum_error;
+use crate::node::reach::{self, AgentPort};
 use crate::node::{Node, peers};
 
 /// How long to wait for a new site to raise its format level, or for this host to apply a commit.
-const MOMENT: Duration = Duration::from_secs(5);
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The usual `tcp_listen` port, which most firewalls allow.
 const USUAL_TCP_PORT: u16 = 443;
 
 /// Creates a pairing code.
 pub async fn peer_invite(node: &Node, request: PeerInvite) -> Result<PeerInvited, Refusal> {
-    invite(node, request, TicketKind::Pair).await
+    create_code(node, request, TicketKind::Pair).await
 }
 
 /// Creates a pairing code that also authorizes the accepting site to replicate here.
 pub async fn peer_invite_authorized(node: &Node, request: PeerInvite) -> Result<PeerInvited, Refusal> {
-    needs_level(node, "a pairing code with --authorize", feature::ALLOWANCES).await?;
+    await_level(node, "a pairing code with --authorize", feature::ALLOWANCES).await?;
     super::authorizing::check_storage(node, &"default".parse()?).map_err(|refusal| {
         refusal.remedy("omit --authorize, and after pairing run `landfall authorization add PEER --storage NAME`")
     })?;
-    invite(node, request, TicketKind::PairAndAuthorize(Form)).await
+    create_code(node, request, TicketKind::PairAndAuthorize(Form)).await
 }
 
 /// Fails unless the site has the format level that `what` requires. Waits briefly for a new site to reach the level.
-async fn needs_level(node: &Node, what: &str, level: Level) -> Result<(), Refusal> {
-    drop(timeout(MOMENT, node.consensus.watch_state().wait_for(|state| state.level >= level)).await);
-    known_everywhere(node, what, level)
+async fn await_level(node: &Node, what: &str, level: Level) -> Result<(), Refusal> {
+    drop(timeout(SETTLE_TIMEOUT, node.consensus.watch_state().wait_for(|state| state.level >= level)).await);
+    require_level(node, what, level)
 }
 
-async fn invite(node: &Node, request: PeerInvite, kind: TicketKind) -> Result<PeerInvited, Refusal> {
-    let life = Duration::from_secs(ttl(request.ttl_seconds)?);
-    until_announced(node).await?;
-    let (invitation, ticket) = join::invite(node, kind, life).await?;
+async fn create_code(node: &Node, request: PeerInvite, kind: TicketKind) -> Result<PeerInvited, Refusal> {
+    let lifetime = Duration::from_secs(ttl(request.ttl_seconds)?);
+    wait_until_announced(node).await?;
+    let (invitation, ticket) = join::create_invitation(node, kind, lifetime).await?;
     Ok(PeerInvited { code: invitation::to_text(Purpose::Pair, &invitation)?, expires_at: ticket.expires_at.into() })
 }
 
@@ -74,19 +74,20 @@ pub async fn peer_accept(node: &Node, endpoint: &Endpoint, request: PeerAccept) 
         .remedy("run `landfall peer accept CODE` at the other site"));
     }
     if !invitation.outside.0.is_empty() {
-        needs_level(node, &format!("the outside address of {}", invitation.cap), feature::OUTSIDE_ADDRESSES).await?;
+        await_level(node, &format!("the outside address of {}", invitation.cap), feature::OUTSIDE_ADDRESSES).await?;
     }
-    until_announced(node).await?;
-    let own = Box::new(join::own_record(node)?);
-    let (JoinAnswer::Paired(mut peer), key) = ask_any_way(endpoint, &invitation, &Ask::Pair { peer: own }).await?
+    wait_until_announced(node).await?;
+    let own = Box::new(join::own_peer_record(node)?);
+    let (JoinAnswer::Paired(mut peer), key) =
+        ask_with_tcp_fallback(endpoint, &invitation, &Ask::Pair { peer: own }).await?
     else {
-        return Err(mismatched("the peer"));
+        return Err(unexpected_response_error("the peer"));
     };
-    let (cap, given) = (peer.list.cap.clone(), given_address(&invitation));
+    let (cap, given) = (peer.list.cap.clone(), manual_address(&invitation));
     if let Some(before) = node.state().peers.get(&cap) {
-        peer.list = peers::with_given(peer.list, &before.list);
+        peer.list = peers::with_manual_addresses(peer.list, &before.list);
     }
-    given.iter().for_each(|given| record_given(&mut peer.list, &key, given));
+    given.iter().for_each(|given| record_manual_address(&mut peer.list, &key, given));
     let peer = peer.known_at(node.state().level);
     node.proposer.commit(Command::Pair { peer: Box::new(peer.clone()), ticket: None }).await?;
     node.events.record(Happening::info("peer_paired", format!("paired with {cap}")).with("cap", &cap));
@@ -94,38 +95,39 @@ pub async fn peer_accept(node: &Node, endpoint: &Endpoint, request: PeerAccept) 
         check_connected(node, &peer.list, &key, &given).await?;
     }
     let state = node.state();
-    Ok(peer_status(node, state.peers.get(&cap).ok_or_else(no_quorum)?))
+    Ok(peer_status(node, state.peers.get(&cap).ok_or_else(no_quorum_error)?))
 }
 
 /// Sends a request to the hosts in `invitation`. For `peer connect`, falls back to TCP, which the peer may have enabled
 /// since the last contact.
-async fn ask_any_way(
+async fn ask_with_tcp_fallback(
     endpoint: &Endpoint,
     invitation: &Invitation,
     ask: &Ask,
 ) -> Result<(JoinAnswer, Fingerprint), Refusal> {
-    let (silent, given) = match (join::ask_which(endpoint, invitation, ask).await, given_address(invitation)) {
-        (Err(silent), Some(given)) if silent.class == Class::Unreachable => (silent, given),
-        (answer, _) => return answer,
-    };
+    let (udp_error, given) =
+        match (join::request_with_responder(endpoint, invitation, ask).await, manual_address(invitation)) {
+            (Err(udp_error), Some(given)) if udp_error.class == Class::Unreachable => (udp_error, given),
+            (answer, _) => return answer,
+        };
     let over_tcp = |port| {
         let outside = External { tcp_port: Some(port), ..invitation.outside.0.first().cloned().unwrap_or_default() };
         let invitation = Invitation { outside: Since(vec![outside]), ..invitation.clone() };
-        Box::pin(async move { join::ask_which(endpoint, &invitation, ask).await })
+        Box::pin(async move { join::request_with_responder(endpoint, &invitation, ask).await })
     };
-    let tries = BTreeSet::from([given.port(), USUAL_TCP_PORT]).into_iter().map(over_tcp);
-    select_ok(tries).await.map(|(answer, _)| answer).map_err(|_| silent)
+    let attempts = BTreeSet::from([given.port(), USUAL_TCP_PORT]).into_iter().map(over_tcp);
+    select_ok(attempts).await.map(|(answer, _)| answer).map_err(|_| udp_error)
 }
 
 /// Returns the address that the operator passed to `peer connect`, if any.
-fn given_address(invitation: &Invitation) -> Option<HostPort> {
+fn manual_address(invitation: &Invitation) -> Option<HostPort> {
     let agent = *invitation.agents.first().filter(|_| invitation.ticket == BY_KEY)?;
     Some(invitation.outside_of(agent).address.unwrap_or_else(|| agent.into()))
 }
 
 /// Records `given` as the outside address of the host with `key`, unless `given` is already in the list or the host
 /// advertises its own outside address.
-fn record_given(list: &mut MemberList, key: &Fingerprint, given: &HostPort) {
+fn record_manual_address(list: &mut MemberList, key: &Fingerprint, given: &HostPort) {
     let is_listed = given.address().is_some_and(|given| list.dialled().any(|listed| listed == given));
     for member in list.members.iter_mut().filter(|member| member.key == *key && !is_listed) {
         let outside = &mut member.outside.0;
@@ -139,9 +141,12 @@ fn record_given(list: &mut MemberList, key: &Fingerprint, given: &HostPort) {
 async fn check_connected(node: &Node, list: &MemberList, key: &Fingerprint, given: &HostPort) -> Result<(), Refusal> {
     let Some(member) = list.by_key(key) else { return Ok(()) };
     let mut changes = node.trust.changes();
-    drop(timeout(MOMENT, changes.wait_for(|_| node.trust.view().peers.iter().any(|peer| peer.list == *list))).await);
-    let [control, data] = [Alpn::Control, Alpn::Data].map(|alpn| Way::to(&list.cap, member, alpn));
-    let (port, why) = match tokio::join!(reach::dial(node, &control), reach::dial(node, &data)) {
+    drop(
+        timeout(SETTLE_TIMEOUT, changes.wait_for(|_| node.trust.view().peers.iter().any(|peer| peer.list == *list)))
+            .await,
+    );
+    let [control, data] = [Alpn::Control, Alpn::Data].map(|alpn| AgentPort::for_member(&list.cap, member, alpn));
+    let (port, why) = match tokio::join!(reach::test_connection(node, &control), reach::test_connection(node, &data)) {
         (Err(why), _) => ("control", why),
         (_, Err(why)) => ("data", why),
         _ => return Ok(()),

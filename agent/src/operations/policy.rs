@@ -18,10 +18,10 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::decide::cluster::peer_list;
 use crate::decide::operations::typed_settings;
-use crate::gossip::Seen;
+use crate::gossip::MemberStatus;
 use crate::node::Node;
-use crate::node::answers::mismatched;
-use crate::node::levels::known_everywhere;
+use crate::node::answers::unexpected_response_error;
+use crate::node::levels::require_level;
 use crate::node::question;
 use crate::node::question::Reply;
 use crate::node::targets::control_target;
@@ -35,25 +35,25 @@ use landfall_api::shapes::wait::{WaitSeconds, timed_out};
 use landfall_vm::service::SettingsView;
 
 /// Timeout for one request that waits for a host's VM service to apply a settings revision.
-const ASK_DEADLINE: Duration = Duration::from_secs(6);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// Pause before retrying a host that has not applied the settings or did not answer.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 /// Returns all settings.
 pub fn settings_show(node: &Node) -> Settings {
-    shown(&node.state())
+    settings_json(&node.state())
 }
 
 /// Returns the effective settings as strings, the form that a VM service receives. Omits settings without a value.
-fn plain(state: &State) -> SettingsView {
+fn settings_view(state: &State) -> SettingsView {
     let values = state.settings_values();
     let value =
         |declaration: &Declaration| Some((declaration.key.to_owned(), settings::effective(values, declaration.key)?));
     SettingsView { revision: state.revision(), settings: DECLARATIONS.iter().filter_map(value).collect() }
 }
 
-fn shown(state: &State) -> Settings {
+fn settings_json(state: &State) -> Settings {
     let value = |(key, shown): (&str, Shown)| {
         let value = match shown {
             Shown::Flag(flag) => Value::Bool(flag),
@@ -71,29 +71,29 @@ fn shown(state: &State) -> Settings {
 /// fails with the names of the hosts that have not.
 pub async fn settings_set(node: &Node, request: SettingsSet, caller: Caller) -> Result<Settings, Refusal> {
     let by = format!("{caller} at {}", node.name);
-    let changes = settings::zone::named(typed_settings::plain(request.settings))?;
+    let changes = settings::zone::named(typed_settings::normalize(request.settings))?;
     let command = Command::Set { changes, expect: request.expect, by };
-    known_everywhere(node, "this setting", settings::level_of(&command))?;
+    require_level(node, "this setting", settings::level_of(&command))?;
     let (outcome, _) = node.proposer.commit(command).await?;
     let Outcome::Set(revision) = outcome else {
-        return Err(mismatched("the site's leader"));
+        return Err(unexpected_response_error("the site's leader"));
     };
     if let Some(wait) = request.wait_seconds {
-        everywhere(node, revision, wait).await?;
+        wait_for_all_hosts(node, revision, wait).await?;
     }
-    Ok(shown(&node.state()))
+    Ok(settings_json(&node.state()))
 }
 
 /// Waits until the VM service of every live host has acknowledged `revision`. Asks each host directly, because gossip
 /// may be stale.
-async fn everywhere(node: &Node, revision: Revision, wait: WaitSeconds) -> Result<(), Refusal> {
+async fn wait_for_all_hosts(node: &Node, revision: Revision, wait: WaitSeconds) -> Result<(), Refusal> {
     let deadline = Instant::now() + wait.duration();
     let state = node.state();
     let data_nodes: Vec<Member> = state.members.values().filter(|member| !member.witness).cloned().collect();
-    let asked = data_nodes.iter().map(|member| has_applied(node, member, revision, deadline));
+    let waits = data_nodes.iter().map(|member| wait_for_host(node, member, revision, deadline));
     let missing: Vec<String> = data_nodes
         .iter()
-        .zip(join_all(asked).await)
+        .zip(join_all(waits).await)
         .filter_map(|(member, outcome)| outcome.err().map(|why| format!("{} ({why})", member.node)))
         .collect();
     match missing.is_empty() {
@@ -107,7 +107,7 @@ async fn everywhere(node: &Node, revision: Revision, wait: WaitSeconds) -> Resul
 }
 
 /// Waits until the VM service of `member` has applied `revision`. Fails with the reason at `deadline`.
-async fn has_applied(node: &Node, member: &Member, revision: Revision, deadline: Instant) -> Result<(), String> {
+async fn wait_for_host(node: &Node, member: &Member, revision: Revision, deadline: Instant) -> Result<(), String> {
     if member.id == node.me {
         let mut reported = node.vms.watch();
         let done = reported.wait_for(|reported| reported.applied >= revision);
@@ -116,49 +116,49 @@ async fn has_applied(node: &Node, member: &Member, revision: Revision, deadline:
             _ => Err(node
                 .vms
                 .state()
-                .fault()
+                .problem()
                 .unwrap_or_else(|| "the VM service has not acknowledged the settings".to_owned())),
         };
     }
-    let ask = |left: Duration| {
+    let ask = |remaining: Duration| {
         let (node, member) = (node.clone(), member.id);
         async move {
             let target = control_target(&node.state(), member)?;
-            let asked = question::await_settings(revision).ask(&node.calls, &target, left).await;
-            Some(asked.map_err(|error| error.to_string()))
+            let reply = question::await_settings(revision).ask(&node.calls, &target, remaining).await;
+            Some(reply.map_err(|error| error.to_string()))
         }
     };
     let gone_after = node.state().resolved_settings().node_down_after;
     let live = || {
         let (view, now) = (node.view.borrow(), node.outside.clock.now());
-        may_live(view.get(&member.id), now, node.since.elapsed(), gone_after)
+        may_be_alive(view.get(&member.id), now, node.started_at.elapsed(), gone_after)
     };
-    until_applied(ask, live, deadline).await
+    poll_until_applied(ask, live, deadline).await
 }
 
 /// Returns true if a host may still be alive, judging by its last gossip message. `gone_after` is the failure detection
 /// time, so a host that was never seen counts as alive until this agent has been up that long.
-fn may_live(seen: Option<&Seen>, now: Time, up_for: Duration, gone_after: Duration) -> bool {
+fn may_be_alive(seen: Option<&MemberStatus>, now: Time, uptime: Duration, gone_after: Duration) -> bool {
     match seen {
-        Some(seen) => seen.live || seen.silent_since.is_none_or(|at| now.since(at) < gone_after),
-        None => up_for < gone_after,
+        Some(seen) => seen.live || seen.unreachable_since.is_none_or(|at| now.since(at) < gone_after),
+        None => uptime < gone_after,
     }
 }
 
 /// Calls `ask` until the host confirms the settings or `deadline` passes. Also succeeds if the host is no longer a
 /// member (`ask` returns `None`), or is both unreachable and considered dead.
-async fn until_applied<F: Future<Output = Option<Result<Reply<()>, String>>>>(
+async fn poll_until_applied<F: Future<Output = Option<Result<Reply<()>, String>>>>(
     ask: impl Fn(Duration) -> F,
     live: impl Fn() -> bool,
     deadline: Instant,
 ) -> Result<(), String> {
     let mut why = "the host does not answer".to_owned();
     loop {
-        let left = deadline.saturating_duration_since(Instant::now()).min(ASK_DEADLINE);
-        if left.is_zero() {
+        let remaining = deadline.saturating_duration_since(Instant::now()).min(REQUEST_TIMEOUT);
+        if remaining.is_zero() {
             return Err(why);
         }
-        match ask(left).await {
+        match ask(remaining).await {
             None | Some(Ok(Ok(()))) => return Ok(()),
             Some(Ok(Err(refusal))) => why = refusal.message,
             Some(Err(_)) if !live() => return Ok(()),
@@ -187,28 +187,28 @@ pub fn settings_watch(node: &Node, from: Option<Revision>) -> Stream<SettingsEve
     let state = node.state();
     let (begins_at, first) = match from {
         Some(from) => (from, VecDeque::new()),
-        None => (state.revision(), VecDeque::from([SettingsEvent::Settings(plain(&state))])),
+        None => (state.revision(), VecDeque::from([SettingsEvent::Settings(settings_view(&state))])),
     };
-    let watching =
-        Watching { node: node.clone(), watcher: node.consensus.settings_feed().watch(begins_at), ready: first };
-    stream::unfold(watching, |mut watching| async move {
-        let event = watching.next().await?;
-        Some((Ok(event), watching))
+    let events =
+        SettingsStream { node: node.clone(), watcher: node.consensus.settings_feed().watch(begins_at), queued: first };
+    stream::unfold(events, |mut events| async move {
+        let event = events.next().await?;
+        Some((Ok(event), events))
     })
     .boxed()
 }
 
-struct Watching {
+struct SettingsStream {
     node: Node,
     watcher: Watcher,
     /// Events to send before the feed is read again: at most one revision's changes.
-    ready: VecDeque<SettingsEvent>,
+    queued: VecDeque<SettingsEvent>,
 }
 
-impl Watching {
+impl SettingsStream {
     async fn next(&mut self) -> Option<SettingsEvent> {
         loop {
-            if let Some(event) = self.ready.pop_front() {
+            if let Some(event) = self.queued.pop_front() {
                 return Some(event);
             }
             match self.watcher.next().await.ok()? {
@@ -220,11 +220,11 @@ impl Watching {
                         .into_iter()
                         .map(|change| SettingChange { key: change.key, old: change.old, new: change.new })
                         .collect();
-                    self.ready.extend(SettingsEvent::of_revision(revision, changes));
+                    self.queued.extend(SettingsEvent::of_revision(revision, changes));
                 }
                 Notice::Resync { from } => {
-                    self.ready.push_back(SettingsEvent::Resync { from });
-                    self.ready.push_back(SettingsEvent::Settings(plain(&self.node.state())));
+                    self.queued.push_back(SettingsEvent::Resync { from });
+                    self.queued.push_back(SettingsEvent::Settings(settings_view(&self.node.state())));
                 }
             }
         }
@@ -232,14 +232,15 @@ impl Watching {
 }
 
 /// Returns the status of all paired sites, ordered by CAP.
-pub fn peer_list(AgentContext { node, watch, .. }: &AgentContext) -> Vec<PeerStatus> {
+pub fn peer_list(AgentContext { node, monitor: watch, .. }: &AgentContext) -> Vec<PeerStatus> {
     let status = |peer: &Peer| {
         let mut status = peer_status(node, peer);
-        if let Some(since) = watch.silent_since(&peer.list.cap) {
+        if let Some(since) = watch.unreachable_since(&peer.list.cap) {
             (status.health, status.silent_since) = (Health::Critical, Some(since.into()));
-            status
-                .health_reasons
-                .push(crate::decide::operations::causes::silent_peer(&node.state(), &peer.list.cap, since).message);
+            status.health_reasons.push(
+                crate::decide::operations::causes::unreachable_peer_finding(&node.state(), &peer.list.cap, since)
+                    .message,
+            );
         }
         status
     };
@@ -247,7 +248,7 @@ pub fn peer_list(AgentContext { node, watch, .. }: &AgentContext) -> Vec<PeerSta
 }
 
 pub(super) fn peer_status(node: &Node, peer: &Peer) -> PeerStatus {
-    let refusal = peer_list::refusal(peer, node.outside.clock.wall());
+    let refusal = peer_list::expired_error(peer, node.outside.clock.wall());
     PeerStatus {
         cap: peer.list.cap.clone(),
         cluster: peer.cluster.clone(),
@@ -308,16 +309,22 @@ mod tests {
                 Some(Err("no answer".to_owned()))
             }
         };
-        let applied = until_applied(ask, || calls.get() <= live, Instant::now() + WAIT).await;
+        let applied = poll_until_applied(ask, || calls.get() <= live, Instant::now() + WAIT).await;
         (applied, calls.get())
     }
 
     #[test]
     fn nobody_is_taken_for_dead_by_an_agent_that_has_just_begun() {
         let (at, gone_after) = (|millis| Time::default().after(Duration::from_millis(millis)), Duration::from_secs(5));
-        let heard = |live, since: Option<u64>| Seen { live, silent_since: since.map(at), stops: false, facts: None };
-        let live =
-            |seen: Option<Seen>, up_for| may_live(seen.as_ref(), at(60_000), Duration::from_secs(up_for), gone_after);
+        let heard = |live, since: Option<u64>| MemberStatus {
+            live,
+            unreachable_since: since.map(at),
+            is_stopping: false,
+            facts: None,
+        };
+        let live = |seen: Option<MemberStatus>, up_for| {
+            may_be_alive(seen.as_ref(), at(60_000), Duration::from_secs(up_for), gone_after)
+        };
         assert!(live(None, 3) && !live(None, 60), "never heard");
         // One message was received, which gossip does not count as live yet.
         assert!(live(Some(heard(false, Some(58_000))), 3));
@@ -346,7 +353,7 @@ mod tests {
             let refusal = Refusal::new(landfall_proto::Class::Failed, "not_applied", "not yet");
             std::future::ready((calls.get() < 3).then_some(Ok(Err(refusal))))
         };
-        assert_eq!(until_applied(ask, || true, Instant::now() + WAIT).await, Ok(()));
+        assert_eq!(poll_until_applied(ask, || true, Instant::now() + WAIT).await, Ok(()));
         assert_eq!(calls.get(), 3);
     }
 }

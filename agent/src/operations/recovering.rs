@@ -29,25 +29,26 @@ pub async fn recover(agent: &Agent, request: ClusterRecover) -> Result<ClusterRe
     let membership = agent.member()?;
     let context = &membership.control;
     let node = &context.node;
-    let state = membership.foresee().await?;
+    let state = membership.preview_recovery().await?;
     let conditions = RecoveryConditions {
         node: node.name.to_string(),
         witness: node.config.witness,
-        quorate: clusters::quorate(node),
-        answering: answering(context, &state).await,
-        others: state.members.keys().filter(|member| **member != node.me).count(),
+        quorate: clusters::has_quorum(node),
+        reachable: reachable_members(context, &state).await,
+        other_members: state.members.keys().filter(|member| **member != node.me).count(),
     };
     let blockers = recovery::blockers(&conditions);
-    let survivor = Survivor { member: node.me, points: points(context, &state).await, at: node.outside.clock.wall() };
-    let given_up = state.given_up(&survivor);
+    let survivor =
+        Survivor { member: node.me, points: vms_with_points(context, &state).await, at: node.outside.clock.wall() };
+    let losses = state.given_up(&survivor);
     let mut answer = ClusterRecovered {
         node: node.name.clone(),
         cluster: membership.enrolment.found.cluster.clone(),
         recovered: false,
         incarnation: state.incarnation.saturating_add(1),
-        removed: given_up.members.clone(),
-        lost: recovery::lost(&given_up),
-        next: recovery::next(&given_up),
+        removed: losses.members.clone(),
+        lost: recovery::describe_losses(&losses),
+        next: recovery::follow_up_steps(&losses),
         blockers: Vec::new(),
     };
     if request.dry_run {
@@ -84,30 +85,30 @@ pub async fn recover(agent: &Agent, request: ClusterRecover) -> Result<ClusterRe
 }
 
 /// Returns the other members that are alive according to gossip or that answer a probe, even with an error.
-async fn answering(context: &AgentContext, state: &State) -> Vec<NodeName> {
+async fn reachable_members(context: &AgentContext, state: &State) -> Vec<NodeName> {
     let node = &context.node;
     let live: BTreeSet<MemberId> =
         node.view.borrow().iter().filter(|(_, seen)| seen.live).map(|(member, _)| *member).collect();
-    let asked = state.members.values().filter(|member| member.id != node.me).map(|member| async {
+    let probes = state.members.values().filter(|member| member.id != node.me).map(|member| async {
         if live.contains(&member.id) {
             return Some(member.node.clone());
         }
         let target = control_target(state, member.id)?;
         question::probe().ask(&node.calls, &target, PROBE_DEADLINE).await.is_ok().then(|| member.node.clone())
     });
-    join_all(asked).await.into_iter().flatten().collect()
+    join_all(probes).await.into_iter().flatten().collect()
 }
 
 /// Returns the VMs that have at least one complete recovery point on this host.
-async fn points(context: &AgentContext, state: &State) -> BTreeSet<VmId> {
-    let mut points = BTreeSet::new();
+async fn vms_with_points(context: &AgentContext, state: &State) -> BTreeSet<VmId> {
+    let mut vms = BTreeSet::new();
     for replica in state.replicas.values() {
         let vm = replica.vm.id;
         let Ok(folder) = context.replicas.folder(&replica.storage, vm) else { continue };
         let found = blocking(move || Ok(leftover::manifest_of(&folder, vm))).await;
         if found.ok().flatten().is_some_and(|manifest| !manifest.points.is_empty()) {
-            points.insert(vm);
+            vms.insert(vm);
         }
     }
-    points
+    vms
 }

@@ -35,10 +35,10 @@ use landfall_vm::launching::Starter;
 
 use super::doctor;
 use crate::decide::site::report::Report;
-use crate::decide::site::run_view::{self, state_of};
-use crate::decide::vms::verb::no_failover;
-use crate::failover::test_vm;
-use crate::node::answers::mismatched;
+use crate::decide::site::run_view::{self, run_state};
+use crate::decide::vms::verb::no_failover_error;
+use crate::failover::test_vm_id;
+use crate::node::answers::unexpected_response_error;
 use crate::site::protection::{rule, vm_profiles};
 use crate::site::report::overview;
 use crate::site::run::screenshots;
@@ -46,43 +46,45 @@ use crate::site::{ask_node, commands};
 use crate::vms::actions::points::with_point;
 use crate::vms::actions::{adjusting, rewinding};
 use crate::vms::context::AgentContext;
-use crate::vms::status::census::{name, resolve};
+use crate::vms::status::census::{member_name, resolve};
 use crate::vms::status::history;
 use crate::{Agent, codes, site};
 
 /// Timeout for a request to another host.
-const DEADLINE: Duration = Duration::from_secs(15);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 /// How often the leader checks for a finished run whose findings are not yet recorded.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum number of findings in a run's report.
 const FINDINGS_MAX: usize = 30;
-const LETTERS_MAX: usize = 250;
+const FINDING_CHARS_MAX: usize = 250;
 
 fn has_result(run: &SiteRun) -> bool {
-    state_of(run) != RunState::Running
+    run_state(run) != RunState::Running
 }
 
 /// Records the findings of `doctor` after each run, while this host is the leader. Never returns.
 pub async fn record_findings(agent: Agent) {
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
-        let Some(context) = agent.context().ok().filter(|context| context.node.owner.acting().is_some()) else {
+        let Some(context) = agent.context().ok().filter(|context| context.node.owner.active_term().is_some()) else {
             continue;
         };
         let state = context.node.state();
         if let Ok((number, _)) =
-            commands::find(&state, RunSelector(None), |run| has_result(run) && run.findings.is_none())
+            commands::find_run(&state, RunSelector(None), |run| has_result(run) && run.findings.is_none())
         {
-            drop(Box::pin(find_after(&context, number)).await);
+            drop(Box::pin(record_run_findings(&context, number)).await);
         }
     }
 }
 
-async fn find_after(context: &AgentContext, run: u64) -> Result<Vec<(String, String)>, Refusal> {
-    let report = doctor::examine(context, None).await?;
-    let short = |text: String| text.chars().take(LETTERS_MAX).collect::<String>();
+async fn record_run_findings(context: &AgentContext, run: u64) -> Result<Vec<(String, String)>, Refusal> {
+    let report = doctor::run_checks(context, None).await?;
+    let truncate = |text: String| text.chars().take(FINDING_CHARS_MAX).collect::<String>();
     let found = report.causes.into_iter().chain(report.advice).take(FINDINGS_MAX);
-    let found: Vec<_> = found.map(|one| (short(format!("{} ({})", one.about, one.code)), short(one.message))).collect();
+    let found: Vec<_> = found
+        .map(|finding| (truncate(format!("{} ({})", finding.about, finding.code)), truncate(finding.message)))
+        .collect();
     // Ignore a failed commit, so that the report is available even without a quorum.
     drop(site::commit(&context.node, SiteChange::Findings(run, found.clone())).await);
     Ok(found)
@@ -95,7 +97,7 @@ impl SiteOperations for Agent {
     }
 
     async fn site_overview(&self) -> Result<SiteOverview, Refusal> {
-        Ok(overview::with_verdicts(&self.context()?).await)
+        Ok(overview::status_with_readiness(&self.context()?).await)
     }
 
     async fn site_adopt(&self, request: SiteAdopt) -> Result<SiteAdopted, Refusal> {
@@ -107,7 +109,7 @@ impl SiteOperations for Agent {
     }
 
     async fn site_estimate(&self, request: EstimateRequest) -> Result<SiteEstimate, Refusal> {
-        site::protection::estimate::of_site(&self.context()?, request).await
+        site::protection::estimate::estimate_site(&self.context()?, request).await
     }
 
     async fn vm_pause_with(&self, vm: VmSelector, request: VmPause) -> Result<VmDetail, Refusal> {
@@ -125,7 +127,7 @@ impl SiteOperations for Agent {
 
     async fn run_start(&self, start: RunStart, caller: Caller) -> Result<RunStatus, Refusal> {
         let context = self.context()?;
-        commands::begin(&context, start, RunChoices::default(), format!("{caller} at {}", context.node.name)).await
+        commands::start_run(&context, start, RunChoices::default(), format!("{caller} at {}", context.node.name)).await
     }
 
     async fn failback_start(&self, request: FailbackStart, caller: Caller) -> Result<RunStatus, Refusal> {
@@ -135,7 +137,8 @@ impl SiteOperations for Agent {
 
     async fn host_lost(&self, request: LostHost, caller: Caller) -> Result<RunStatus, Refusal> {
         let context = self.context()?;
-        Box::pin(site::plan::lost_host::begin(&context, request, format!("{caller} at {}", context.node.name))).await
+        Box::pin(site::plan::lost_host::fail_over(&context, request, format!("{caller} at {}", context.node.name)))
+            .await
     }
 
     async fn vms_restart(&self, request: Restart) -> Result<Vec<RestartedVm>, Refusal> {
@@ -165,7 +168,7 @@ impl SiteOperations for Agent {
     async fn run_report(&self, run: RunSelector) -> Result<RunReport, Refusal> {
         let context = &self.context()?;
         let state = context.node.state();
-        let (id, run) = commands::find(&state, run, has_result)?;
+        let (id, run) = commands::find_run(&state, run, has_result)?;
         if !has_result(run) {
             let refusal = Refusal::new(
                 Class::Refused,
@@ -176,23 +179,23 @@ impl SiteOperations for Agent {
         }
         let findings = match &run.findings {
             Some(findings) => findings.clone(),
-            None => Box::pin(find_after(context, id)).await?,
+            None => Box::pin(record_run_findings(context, id)).await?,
         };
         let earlier = state
             .site
             .runs_with(&run.peer)
             .filter(|(number, _)| *number < id)
             .find_map(|(_, run)| run.findings.as_deref());
-        let pictures =
+        let fetches =
             run.vms.iter().map(|row| async move { Some((row.vm, screenshots::fetch(context, run, row).await?)) });
-        let screenshots: BTreeMap<_, _> = join_all(pictures).await.into_iter().flatten().collect();
+        let screenshots: BTreeMap<_, _> = join_all(fetches).await.into_iter().flatten().collect();
         let report = Report {
-            run: &run_view::status(&state, Some(id), run, None),
+            run: &run_view::run_status(&state, Some(id), run, None),
             target_seconds: state.resolved_settings().recovery_target.map(|target| target.as_secs()),
             screenshots: &screenshots,
             steps: &Vec::from_iter(state.site.steps_of(id)),
             findings: &findings,
-            earlier: earlier.unwrap_or_default(),
+            previous_findings: earlier.unwrap_or_default(),
         };
         Ok(RunReport { id, html: report.html() })
     }
@@ -209,12 +212,13 @@ impl SiteOperations for Agent {
         let context = self.context()?;
         let state = context.node.state();
         let vm = state.vm(resolve(&context.node, &vm).await?);
-        let test = vm.test.ok_or_else(|| no_failover(vm.id))?;
-        let MemberAnswer::Guest(signs) = ask_node(&context, test.node, MemberRequest::Guest(vm.id), DEADLINE).await?
+        let test = vm.test.ok_or_else(|| no_failover_error(vm.id))?;
+        let MemberAnswer::Guest(signs) =
+            ask_node(&context, test.node, MemberRequest::Guest(vm.id), REQUEST_TIMEOUT).await?
         else {
-            return Err(mismatched("the VM's host"));
+            return Err(unexpected_response_error("the VM's host"));
         };
-        let (node, running) = (name(&state, test.node), test_vm(test.id));
+        let (node, running) = (member_name(&state, test.node), test_vm_id(test.id));
         let console = vm.spec().and_then(|spec| Starter::of(&spec.launch.command).console(running));
         Ok(GuestStatus {
             has_agent: signs != GuestSigns::Unaskable,
@@ -224,7 +228,7 @@ impl SiteOperations for Agent {
     }
 
     async fn vm_connection(&self, vm: VmSelector, request: ConnectionRequest) -> Result<ConnectionStatus, Refusal> {
-        site::run::drill_connections::ask(&self.context()?, &vm, request).await
+        site::run::drill_connections::forward_request(&self.context()?, &vm, request).await
     }
 
     async fn vm_screenshot(&self, vm: VmSelector) -> Result<Screenshot, Refusal> {
@@ -233,12 +237,12 @@ impl SiteOperations for Agent {
         let started = state.site.runs.iter().filter(|(_, run)| run.arrives);
         let started =
             started.filter_map(|(number, run)| Some((*number, run, run.row(id)?, run.row(id)?.progress.started_at?)));
-        let none = || {
+        let not_found = || {
             Refusal::not_found("screenshot", &vm.to_string())
                 .remedy("run `landfall site drill` to take a screenshot; the VM must have a video device")
         };
-        let (number, run, row, started_at) = started.last().ok_or_else(none)?;
-        let png = screenshots::fetch(&context, run, row).await.ok_or_else(none)?;
+        let (number, run, row, started_at) = started.last().ok_or_else(not_found)?;
+        let png = screenshots::fetch(&context, run, row).await.ok_or_else(not_found)?;
         Ok(Screenshot { run: number, started_at: started_at.into(), png: data_encoding::BASE64.encode(&png) })
     }
 
@@ -250,13 +254,13 @@ impl SiteOperations for Agent {
             return Ok(Vec::new());
         };
         let MemberAnswer::History(samples) =
-            ask_node(&context, member, MemberRequest::History(vm.id), DEADLINE).await?
+            ask_node(&context, member, MemberRequest::History(vm.id), REQUEST_TIMEOUT).await?
         else {
-            return Err(mismatched("the VM's host"));
+            return Err(unexpected_response_error("the VM's host"));
         };
         Ok(samples
             .into_iter()
-            .map(|one| HistorySample { at: one.at.into(), lag_seconds: one.lag_seconds, bytes: one.bytes })
+            .map(|sample| HistorySample { at: sample.at.into(), lag_seconds: sample.lag_seconds, bytes: sample.bytes })
             .collect())
     }
 
@@ -281,11 +285,11 @@ impl SiteOperations for Agent {
     }
 
     async fn point_make(&self, vm: VmSelector, request: PointChoice) -> Result<PointStatus, Refusal> {
-        rewinding::make(&self.context()?, &vm, request).await
+        rewinding::make_point(&self.context()?, &vm, request).await
     }
 
     async fn point_create(&self, vm: VmSelector, request: PointCreate) -> Result<PointStatus, Refusal> {
-        rewinding::create(&self.context()?, &vm, request).await
+        rewinding::create_point(&self.context()?, &vm, request).await
     }
 
     async fn vm_restore(&self, vm: VmSelector, request: VmRestore, caller: Caller) -> Result<RunStatus, Refusal> {
@@ -315,7 +319,7 @@ impl SiteOperations for Agent {
     }
 
     async fn point_holds(&self, vm: VmSelector) -> Result<Vec<PointHolds>, Refusal> {
-        rewinding::holds(&self.context()?, &vm).await
+        rewinding::list_holds(&self.context()?, &vm).await
     }
 
     async fn vm_unbar(&self, vm: VmSelector, request: VmUnbar) -> Result<VmUnbarred, Refusal> {
@@ -332,7 +336,7 @@ impl SiteOperations for Agent {
 
     async fn vm_branches(&self, vm: VmSelector) -> Result<Vec<BranchStatus>, Refusal> {
         let context = self.context()?;
-        Ok(history::branches(&context, resolve(&context.node, &vm).await?).await)
+        Ok(history::list_branches(&context, resolve(&context.node, &vm).await?).await)
     }
 
     async fn point_files(&self, vm: VmSelector, request: PointFiles) -> Result<GuestFiles, Refusal> {
@@ -341,11 +345,11 @@ impl SiteOperations for Agent {
         let (point, member, found) = with_point(context, &vm, point, |vm, member, point| {
             let (point, path, file_system, folder) =
                 (point.sequence, path.clone(), file_system.clone(), folder.clone());
-            let asked = MemberRequest::Files(FilesRequest { vm, point, path, file_system, folder });
+            let query = MemberRequest::Files(FilesRequest { vm, point, path, file_system, folder });
             async move {
-                match ask_node(context, member, asked, Duration::from_secs(WaitSeconds::MAX)).await? {
+                match ask_node(context, member, query, Duration::from_secs(WaitSeconds::MAX)).await? {
                     MemberAnswer::Files(found) => Ok((point, member, found)),
-                    _ => Err(mismatched("the replica host")),
+                    _ => Err(unexpected_response_error("the replica host")),
                 }
             }
         })
@@ -353,7 +357,7 @@ impl SiteOperations for Agent {
         let (file, bytes) = found.written.map(|(file, bytes)| (file.into(), bytes)).unzip();
         Ok(GuestFiles {
             point,
-            node: name(&context.node.state(), member),
+            node: member_name(&context.node.state(), member),
             lines: found.lines,
             left_out: found.left_out,
             file,

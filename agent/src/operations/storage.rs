@@ -16,36 +16,36 @@ use landfall_replica::folder::leftover::remove as remove_folder;
 use landfall_store::State;
 
 use crate::codes;
-use crate::decide::replica_host::leftover::{FileStatus, Left};
+use crate::decide::replica_host::leftover::{FileStatus, LeftoverSummary};
 use crate::node::blocking::blocking;
-use crate::node::no_quorum::no_quorum;
+use crate::node::no_quorum::no_quorum_error;
 use crate::node::{confirm, question};
-use crate::replica_host::replicas::inventory::stored::Stored;
+use crate::replica_host::replicas::inventory::stored::ReplicaFolder;
 use crate::vms::context::AgentContext;
-use crate::vms::status::census::ask;
+use crate::vms::status::census::query_live_member;
 
 /// How long a node may take to scan its storage.
-const STORED_DEADLINE: Duration = Duration::from_secs(5);
+const SCAN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Lists the replicas stored on all hosts of the site, largest first.
 pub(super) async fn list(context: &AgentContext) -> Result<StorageList, Refusal> {
     let state = context.node.state();
     let hosts = state.members.values().filter(|member| !member.witness);
-    let asked = hosts.map(|member| async { (member.node.clone(), stored_at(context, member).await) });
-    Ok(listed(&state, join_all(asked).await))
+    let requests = hosts.map(|member| async { (member.node.clone(), fetch_stored_files(context, member).await) });
+    Ok(merge_reports(&state, join_all(requests).await))
 }
 
 /// Fetches the list of replica files on `member`, page by page.
-async fn stored_at(context: &AgentContext, member: &Member) -> Result<Vec<StoredFiles>, String> {
+async fn fetch_stored_files(context: &AgentContext, member: &Member) -> Result<Vec<StoredFiles>, String> {
     let (mut all, mut after) = (Vec::new(), None);
     loop {
-        let (part, more) = if member.id == context.node.me {
-            context.replicas.stored_after(after).await.map_err(|refusal| refusal.message)?
+        let (page, more) = if member.id == context.node.me {
+            context.replicas.list_stored_page(after).await.map_err(|refusal| refusal.message)?
         } else {
-            ask(&context.node, member, &question::stored(after), STORED_DEADLINE).await?
+            query_live_member(&context.node, member, &question::stored(after), SCAN_TIMEOUT).await?
         };
-        let last = part.last().map(|files| files.vm);
-        all.extend(part);
+        let last = page.last().map(|files| files.vm);
+        all.extend(page);
         // Also stop if the cursor does not advance, so that a repeated page cannot cause an endless loop.
         if !more || last <= after {
             return Ok(all);
@@ -55,11 +55,11 @@ async fn stored_at(context: &AgentContext, member: &Member) -> Result<Vec<Stored
 }
 
 /// Merges the hosts' reports into one list, noting the hosts that could not be queried.
-fn listed(state: &State, reports: Vec<(NodeName, Result<Vec<StoredFiles>, String>)>) -> StorageList {
+fn merge_reports(state: &State, reports: Vec<(NodeName, Result<Vec<StoredFiles>, String>)>) -> StorageList {
     let (mut replicas, mut silent_nodes) = (Vec::new(), Vec::new());
     for (node, stored) in reports {
         match stored {
-            Ok(stored) => replicas.extend(stored.into_iter().map(|files| row(state, node.clone(), files))),
+            Ok(stored) => replicas.extend(stored.into_iter().map(|files| replica_row(state, node.clone(), files))),
             Err(reason) => silent_nodes.push(SilentNode { node, reason }),
         }
     }
@@ -67,8 +67,8 @@ fn listed(state: &State, reports: Vec<(NodeName, Result<Vec<StoredFiles>, String
     StorageList { replicas, not_asked: silent_nodes.iter().map(|silent| silent.node.clone()).collect(), silent_nodes }
 }
 
-fn row(state: &State, node: NodeName, files: StoredFiles) -> StoredReplica {
-    let (state_word, reason) = match files.usage {
+fn replica_row(state: &State, node: NodeName, files: StoredFiles) -> StoredReplica {
+    let (stored_state, reason) = match files.usage {
         FilesUse::Needed(why) => (StoredState::InUse, Some(why)),
         FilesUse::Superseded => (StoredState::Superseded, None),
         FilesUse::Ended => (StoredState::Ended, None),
@@ -82,7 +82,7 @@ fn row(state: &State, node: NodeName, files: StoredFiles) -> StoredReplica {
         path: files.path.into(),
         bytes: files.bytes,
         unchanged_since: files.changed.map(Into::into),
-        state: state_word,
+        state: stored_state,
         reason,
     }
 }
@@ -92,23 +92,23 @@ pub(super) async fn remove(context: &AgentContext, vm: &VmSelector) -> Result<St
     let node = &context.node;
     // A commit that this host has not applied yet may have put the replica back into use.
     if !confirm::is_current(node).await {
-        return Err(no_quorum());
+        return Err(no_quorum_error());
     }
-    let stored = context.replicas.stored().await?;
-    let id = named(vm, &stored)?;
+    let stored = context.replicas.list_stored().await?;
+    let id = resolve_stored_vm(vm, &stored)?;
     let (mut paths, mut freed_bytes) = (Vec::new(), 0);
-    for (stored, standing) in stored.into_iter().filter(|(stored, _)| stored.vm == id) {
+    for (stored, status) in stored.into_iter().filter(|(stored, _)| stored.vm == id) {
         let folder = stored.folder;
         let in_use = |why: &str| {
             let message =
                 format!("cannot remove the files of {vm} in {}, which are still needed: {why}", folder.display());
             Refusal::new(Class::Refused, codes::IN_USE, message).field("vm")
         };
-        if let FileStatus::Used(why) = standing {
-            return Err(in_use(why).remedy(what_frees(&node.state(), id)));
+        if let FileStatus::Used(why) = status {
+            return Err(in_use(why).remedy(in_use_remedy(&node.state(), id)));
         }
         let Some(manifest) = stored.manifest else { continue };
-        let aside = context.replicas.set_aside(id, folder.clone(), manifest).await?;
+        let aside = context.replicas.move_for_deletion(id, folder.clone(), manifest).await?;
         let aside =
             aside.ok_or_else(|| in_use("another command has just opened them").remedy("try again in a moment"))?;
         freed_bytes += blocking(move || remove_folder(&aside)).await?;
@@ -123,7 +123,7 @@ pub(super) async fn remove(context: &AgentContext, vm: &VmSelector) -> Result<St
     Ok(StorageRemoved { node: node.name.clone(), uuid: id, paths, freed_bytes })
 }
 
-fn what_frees(state: &State, vm: VmId) -> String {
+fn in_use_remedy(state: &State, vm: VmId) -> String {
     let Some((replica, here)) = state.replicas.get(&vm).zip(state.cap()) else {
         return "delete the directory manually once no VM uses the disks in it and you no longer need the recovery \
              points"
@@ -149,7 +149,7 @@ fn what_frees(state: &State, vm: VmId) -> String {
 }
 
 /// Resolves the selector `vm` among the VMs that have files on this host.
-fn named(vm: &VmSelector, stored: &[(Stored, FileStatus)]) -> Result<VmId, Refusal> {
+fn resolve_stored_vm(vm: &VmSelector, stored: &[(ReplicaFolder, FileStatus)]) -> Result<VmId, Refusal> {
     let names: BTreeSet<(VmId, &str)> =
         stored.iter().map(|(stored, _)| (stored.vm, stored.name.as_deref().unwrap_or_default())).collect();
     vm.resolve(names).map_err(|refusal| match refusal.class {
@@ -165,15 +165,15 @@ fn named(vm: &VmSelector, stored: &[(Stored, FileStatus)]) -> Result<VmId, Refus
 }
 
 /// Returns the number and size of this host's leftover replicas, whose replication has ended, per storage location.
-pub(super) async fn ended(context: &AgentContext) -> Result<Vec<Left>, Refusal> {
-    let mut left: BTreeMap<String, (usize, u64)> = BTreeMap::new();
+pub(super) async fn leftover_replicas(context: &AgentContext) -> Result<Vec<LeftoverSummary>, Refusal> {
+    let mut totals: BTreeMap<String, (usize, u64)> = BTreeMap::new();
     for (stored, _) in
-        context.replicas.stored().await?.into_iter().filter(|(_, standing)| *standing == FileStatus::Ended)
+        context.replicas.list_stored().await?.into_iter().filter(|(_, status)| *status == FileStatus::Ended)
     {
-        let at = left.entry(format!("{}:{}", context.node.name, stored.storage)).or_default();
+        let at = totals.entry(format!("{}:{}", context.node.name, stored.storage)).or_default();
         *at = (at.0 + 1, at.1.saturating_add(stored.bytes));
     }
-    Ok(left.into_iter().map(|(at, (replicas, bytes))| Left { at, replicas, bytes }).collect())
+    Ok(totals.into_iter().map(|(at, (replicas, bytes))| LeftoverSummary { location: at, replicas, bytes }).collect())
 }
 
 #[cfg(test)]
@@ -197,7 +197,7 @@ mod tests {
             (r2, Ok(vec![files(1, 7, FilesUse::Needed("it is read".to_owned()))])),
             (r3.clone(), Err("still runs 0.1.0 (level 1), which cannot say".to_owned())),
         ];
-        let list = listed(&State::default(), reports);
+        let list = merge_reports(&State::default(), reports);
         let rows: Vec<_> = list.replicas.iter().map(|row| (row.node.as_str(), row.bytes, row.state)).collect();
         let expected =
             [("r1", 9, StoredState::Ended), ("r2", 7, StoredState::InUse), ("r1", 5, StoredState::Superseded)];

@@ -14,7 +14,7 @@ use crate::node::Node;
 const LEVEL_DEADLINE: Duration = Duration::from_secs(10);
 
 /// Sets the site's time zone to this host's, unless the host's zone is UTC or unknown.
-pub(super) async fn adopt(node: &Node) {
+pub(super) async fn init_from_host(node: &Node) {
     let machine = jiff::tz::TimeZone::try_system().ok();
     let Some(zone) = machine.and_then(|zone| Zone::find(zone.iana_name()?)) else { return };
     if is_utc(zone) {
@@ -22,12 +22,12 @@ pub(super) async fn adopt(node: &Node) {
     }
     let changes = [(TIME_ZONE.to_owned(), Some(zone.name().to_owned()))].into();
     let command = Command::Set { changes, expect: None, by: format!("cluster init at {}", node.name) };
-    if let Err(refusal) = set(node, command).await {
+    if let Err(refusal) = commit_setting(node, command).await {
         tracing::warn!(%zone, %refusal, "could not set the site's time zone; set time_zone with `landfall settings set`");
     }
 }
 
-async fn set(node: &Node, command: Command) -> Result<(), Refusal> {
+async fn commit_setting(node: &Node, command: Command) -> Result<(), Refusal> {
     let needed = settings::level_of(&command);
     let mut states = node.consensus.watch_state();
     // After a timeout, the commit reports the reason.

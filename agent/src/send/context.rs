@@ -25,7 +25,7 @@ impl SenderContext {
         Self {
             node: node.clone(),
             primary: Arc::new(primary.clone()),
-            destination: Destination::of(state, primary),
+            destination: Destination::from_primary(state, primary),
             interval: node.config.testing.interval.unwrap_or_else(configured),
         }
     }

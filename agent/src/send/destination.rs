@@ -20,7 +20,7 @@ pub(crate) enum Destination {
 
 impl Destination {
     /// Returns the destination that `primary` names.
-    pub(super) fn of(state: &State, primary: &Primary) -> Self {
+    pub(super) fn from_primary(state: &State, primary: &Primary) -> Self {
         if state.cap() == Some(&primary.to) { Self::LocalReplica } else { Self::Peer(primary.to.clone()) }
     }
 

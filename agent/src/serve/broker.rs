@@ -20,25 +20,25 @@ use crate::codes;
 use crate::decide::replica_host::placement::{Candidate, PlacementRequest};
 use crate::decide::replica_host::{placement, take_over};
 use crate::decide::site::capacity;
-use crate::node::answers::mismatched;
-use crate::node::assignment::{location, replica_of};
+use crate::node::answers::unexpected_response_error;
+use crate::node::assignment::{receiver_location, replica_visible_to};
 use crate::node::awaiting::await_registered;
-use crate::node::no_quorum::no_quorum;
+use crate::node::no_quorum::no_quorum_error;
 use crate::node::targets::control_target;
 use crate::node::{Node, heard, member_view, peers, question, vm_locations};
 use crate::replica_host::replicas::Replicas;
 
 /// The maximum age of the hosts' VM reports when placing a replica. All VMs of a site are placed within seconds.
-const SIGHTING_AGE: Duration = Duration::from_secs(2);
+const MAX_REPORT_AGE: Duration = Duration::from_secs(2);
 
 /// How long a request waits for this agent to apply the log entries that the caller has already seen.
-const CATCH_UP: Duration = Duration::from_secs(2);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long the chosen node has to register the replica with its VM service before another is chosen.
 const REGISTER_DEADLINE: Duration = Duration::from_secs(5);
 
 /// The maximum number of nodes tried for one placement. Another is tried if a node fails to register the replica.
-const PLACE_TRIES: u32 = 3;
+const MAX_PLACE_ATTEMPTS: u32 = 3;
 
 /// How long a placement waits for a leader. Longer than an election, but shorter than the client's timeout per agent
 /// ([`landfall_proto::limits::ATTEMPT_TIME`]), so that the client receives the error.
@@ -51,28 +51,28 @@ const CLAIM_WAIT: Duration = Duration::from_secs(1);
 const FORWARD_DEADLINE: Duration = Duration::from_secs(20);
 
 /// The timeout for querying the replica host's recovery points. Shorter than the client's timeout per agent.
-const FIGURES_DEADLINE: Duration = Duration::from_secs(3);
+const STATUS_QUERY_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Answers one broker request. `primary` is the site name (CAP or FQDN) authenticated by the caller's certificate.
 pub async fn answer(node: &Node, primary: &Fqdn, request: BrokerRequest) -> BrokerAnswer {
-    answer_with(node, None, primary, request).await
+    answer_with_replicas(node, None, primary, request).await
 }
 
 /// Like [`answer`], but reads `local` replicas directly instead of querying this node over the network.
-pub(super) async fn answer_with(
+pub(super) async fn answer_with_replicas(
     node: &Node,
-    own: Option<&Replicas>,
+    local: Option<&Replicas>,
     primary: &Fqdn,
     request: BrokerRequest,
 ) -> BrokerAnswer {
-    if let Some(refusal) = peers::outdated(node, primary) {
+    if let Some(refusal) = peers::expired_list_error(node, primary) {
         node.events.refuse("primary_refused", primary.as_str(), &refusal.message);
         return BrokerAnswer::Refused(refusal);
     }
     let answered = match request {
         BrokerRequest::Probe => probe(node, primary),
         BrokerRequest::Place(place) => place_or_forward(node, primary, *place).await,
-        BrokerRequest::TakeOver(_, place) => take_over(node, own, primary, *place).await,
+        BrokerRequest::TakeOver(_, place) => take_over(node, local, primary, *place).await,
         BrokerRequest::Locate { vm, at_least } => locate(node, primary, vm, at_least).await,
         BrokerRequest::Remove { request, vm } => {
             let command = Command::RemoveReplica { vm, primary: Some(primary.clone()) };
@@ -93,36 +93,41 @@ pub(super) async fn answer_with(
 
 fn probe(node: &Node, primary: &Fqdn) -> Result<BrokerAnswer, Refusal> {
     let state = node.state();
-    let cap = state.cap().ok_or_else(no_quorum)?.clone();
-    let list = state.member_list().ok_or_else(no_quorum)?;
+    let cap = state.cap().ok_or_else(no_quorum_error)?.clone();
+    let list = state.member_list().ok_or_else(no_quorum_error)?;
     let agents = list.dialled().collect();
     Ok(BrokerAnswer::Ready { cap, agents, authorized: state.permit(primary).map(drop) })
 }
 
 async fn locate(node: &Node, primary: &Fqdn, vm: VmId, at_least: Position) -> Result<BrokerAnswer, Refusal> {
-    let state = node.proposer.applied(at_least, Instant::now() + CATCH_UP).await?;
-    let replica = replica_of(&state, primary, vm)?;
-    location(&state, replica).map(BrokerAnswer::Located)
+    let state = node.proposer.wait_applied(at_least, Instant::now() + CATCH_UP_TIMEOUT).await?;
+    let replica = replica_visible_to(&state, primary, vm)?;
+    receiver_location(&state, replica).map(BrokerAnswer::Located)
 }
 
 /// Makes `primary` the primary site of an existing replica, or places a new replica if there is none.
-async fn take_over(node: &Node, own: Option<&Replicas>, primary: &Fqdn, place: Place) -> Result<BrokerAnswer, Refusal> {
-    let state = node.proposer.applied(node.state().applied, Instant::now() + CATCH_UP).await?;
+async fn take_over(
+    node: &Node,
+    local: Option<&Replicas>,
+    primary: &Fqdn,
+    place: Place,
+) -> Result<BrokerAnswer, Refusal> {
+    let state = node.proposer.wait_applied(node.state().applied, Instant::now() + CATCH_UP_TIMEOUT).await?;
     let Some(replica) = state.replicas.get(&place.vm.id).filter(|replica| replica.primary != *primary) else {
         return place_or_forward(node, primary, place).await;
     };
-    let mut retains = None;
+    let mut retained = None;
     // A caller from another trust group is rejected when the command is applied.
     if state.permit(primary)?.trust_group == replica.trust_group {
-        let holder = holder_figures(node, own, replica).await?;
-        let here = state.cap().ok_or_else(no_quorum)?;
-        let heard_ago = heard::anywhere(node, &replica.primary).await;
-        take_over::check(replica, &holder, heard_ago, here, node.outside.clock.wall())?;
-        retains =
+        let holder = fetch_holder_status(node, local, replica).await?;
+        let local_site = state.cap().ok_or_else(no_quorum_error)?;
+        let since_contact = heard::elapsed_in_cluster(node, &replica.primary).await;
+        take_over::check_takeover(replica, &holder, since_contact, local_site, node.outside.clock.wall())?;
+        retained =
             holder.points.last().map(|newest| newest.sequence).filter(|_| state.level >= feature::RETAINED_POINTS);
     }
     let Place { request, vm, frequency, recovery_points, lineage, .. } = place;
-    let (name, primary, before) = (vm.name.clone(), primary.clone(), &replica.primary);
+    let (name, primary, old_primary) = (vm.name.clone(), primary.clone(), &replica.primary);
     let command = Command::TakeOver {
         form: Form,
         vm: Box::new(vm),
@@ -130,25 +135,32 @@ async fn take_over(node: &Node, own: Option<&Replicas>, primary: &Fqdn, place: P
         frequency,
         recovery_points,
         lineage,
-        retains: Since(retains),
+        retains: Since(retained),
     };
     let (Outcome::Placed { replica, .. }, _) = node.proposer.commit_as(request, command).await? else {
-        return Err(mismatched("the leader"));
+        return Err(unexpected_response_error("the leader"));
     };
-    let at = location(&node.state(), &replica)?;
-    let stays =
-        retains.map(|point| format!("; recovery point {point} from {before} is kept for a week")).unwrap_or_default();
-    let message = format!("{primary} is now the primary site of {name}{stays}");
+    let at = receiver_location(&node.state(), &replica)?;
+    let retention_note = retained
+        .map(|point| format!("; recovery point {point} from {old_primary} is kept for a week"))
+        .unwrap_or_default();
+    let message = format!("{primary} is now the primary site of {name}{retention_note}");
     node.events.record(Happening::warning("replica_taken_over", message).vm(replica.vm.id).node(&at.node));
     Ok(BrokerAnswer::Placed { at, passed_over: Vec::new() })
 }
 
 /// Fetches the status of `replica` from the node that receives it.
-async fn holder_figures(node: &Node, own: Option<&Replicas>, replica: &Replica) -> Result<HolderFigures, Refusal> {
+async fn fetch_holder_status(
+    node: &Node,
+    local: Option<&Replicas>,
+    replica: &Replica,
+) -> Result<HolderFigures, Refusal> {
     let (vm, receiver) = (replica.vm.id, replica.receiver());
-    let figures = match own.filter(|_| receiver == node.me) {
-        Some(own) => own.figures(vm).await,
-        None => question::figures(vm).answer_of(node, receiver, FIGURES_DEADLINE).await.and_then(|all| all.holder),
+    let figures = match local.filter(|_| receiver == node.me) {
+        Some(local) => local.stats(vm).await,
+        None => {
+            question::figures(vm).try_ask_member(node, receiver, STATUS_QUERY_TIMEOUT).await.and_then(|all| all.holder)
+        }
     };
     figures.ok_or_else(|| {
         let message = format!("the replica host of {} does not answer", replica.vm.name);
@@ -160,41 +172,41 @@ async fn holder_figures(node: &Node, own: Option<&Replicas>, replica: &Replica) 
 /// Places the replica if this node is the leader, and otherwise forwards the request. Waits if there is no leader,
 /// because an agent notices a new leader immediately whereas a client could only poll.
 async fn place_or_forward(node: &Node, primary: &Fqdn, place: Place) -> Result<BrokerAnswer, Refusal> {
-    let patience = Instant::now() + OWNER_WAIT;
+    let deadline = Instant::now() + OWNER_WAIT;
     let (mut status, mut tenure) = (node.consensus.watch_status(), node.owner.watch());
     let mut states = node.consensus.watch_state();
     loop {
         tenure.mark_unchanged();
         let (leader, claim) = (status.borrow_and_update().leader, states.borrow_and_update().claim);
-        if node.owner.acting().is_some() {
+        if node.owner.active_term().is_some() {
             return self::place(node, primary, place).await;
         }
         if let Some(leader) = leader.filter(|leader| *leader != node.me)
-            && let Some(answer) = forward(node, leader, primary, &place).await?
+            && let Some(answer) = forward_placement(node, leader, primary, &place).await?
         {
             return Ok(answer);
         }
-        let another = async {
+        let leader_changed = async {
             tokio::select! {
                 changed = status.wait_for(|status| status.leader != leader) => changed.is_ok(),
                 changed = states.wait_for(|state| state.claim != claim) => changed.is_ok(),
                 changed = tenure.changed() => changed.is_ok(),
             }
         };
-        if !matches!(timeout_at(patience, another).await, Ok(true)) {
-            return Err(no_quorum());
+        if !matches!(timeout_at(deadline, leader_changed).await, Ok(true)) {
+            return Err(no_quorum_error());
         }
     }
 }
 
 /// Forwards a placement to `leader`. Returns `None` if that node holds no lease or has been replaced.
-async fn forward(
+async fn forward_placement(
     node: &Node,
     leader: MemberId,
     primary: &Fqdn,
     place: &Place,
 ) -> Result<Option<BrokerAnswer>, Refusal> {
-    let target = control_target(&node.state(), leader).ok_or_else(no_quorum)?;
+    let target = control_target(&node.state(), leader).ok_or_else(no_quorum_error)?;
     let question = question::place(primary.clone(), place.clone());
     let mut status = node.consensus.watch_status();
     let answered = tokio::select! {
@@ -224,12 +236,12 @@ pub async fn place_forwarded(node: &Node, primary: &Fqdn, place: Place) -> Resul
 }
 
 /// Rejects a new replica of a VM that is running at this site, since every host would then block that VM from starting.
-async fn refuse_own_vm(node: &Node, primary: &Fqdn, vm: &VmSpec) -> Result<(), Refusal> {
+async fn ensure_not_running_here(node: &Node, primary: &Fqdn, vm: &VmSpec) -> Result<(), Refusal> {
     let state = node.state();
     if state.vm(vm.id).peer().is_some() || state.permit(primary).is_err() {
         return Ok(());
     }
-    let runs_on = vm_locations::recent(node, SIGHTING_AGE).await.of(vm.id).runs_on;
+    let runs_on = vm_locations::recent_survey(node, MAX_REPORT_AGE).await.locate(vm.id).runs_on;
     let Some(host) = runs_on.iter().find_map(|host| state.members.get(host)) else { return Ok(()) };
     let site = state.cap().unwrap_or(primary);
     let message = format!("a VM with the same UUID as {} is already running on {} at {site}", vm.name, host.node);
@@ -240,12 +252,12 @@ async fn refuse_own_vm(node: &Node, primary: &Fqdn, vm: &VmSpec) -> Result<(), R
 
 /// Places a replica as the leader: chooses a node, commits the choice, and waits for the node to register the replica.
 pub async fn place(node: &Node, primary: &Fqdn, place: Place) -> Result<BrokerAnswer, Refusal> {
-    refuse_own_vm(node, primary, &place.vm).await?;
+    ensure_not_running_here(node, primary, &place.vm).await?;
     let mut except: Option<MemberId> = None;
     let mut instead_of = place.instead_of;
-    let mut silent: Vec<NodeName> = Vec::new();
-    for attempt in 0..PLACE_TRIES {
-        let term = node.owner.acting().ok_or_else(no_quorum)?;
+    let mut unregistered: Vec<NodeName> = Vec::new();
+    for attempt in 0..MAX_PLACE_ATTEMPTS {
+        let term = node.owner.active_term().ok_or_else(no_quorum_error)?;
         let state = node.state();
         let storage = state.permit(primary)?.storage;
         // This is also checked when the entry is applied, but a cluster with older members applies the older rule.
@@ -253,19 +265,19 @@ pub async fn place(node: &Node, primary: &Fqdn, place: Place) -> Result<BrokerAn
         let existing = state.replicas.get(&place.vm.id);
         except = except.or_else(|| existing.filter(|r| Some(r.epoch) == instead_of).map(Replica::receiver));
         let bytes = place.vm.disks.iter().fold(0u64, |sum, disk| sum.saturating_add(disk.bytes));
-        let candidates = member_view::candidates(node, place.vm.id);
+        let candidates = member_view::placement_candidates(node, place.vm.id);
         // A request that is repeated because the first host was unreachable may omit the size.
         let allocated = place.allocated.0.or(existing.and_then(|replica| replica.allocated.0));
         let largest_disk = placement::largest_disk(&place.vm.disks);
         existing.map_or(Ok(()), |replica| placement::check_growth(replica, largest_disk, &candidates))?;
-        let request = PlacementRequest { storage, bytes, largest_disk, allocated, except, even_quarantined: false };
-        let (chosen, passed_over) = choose(node, &candidates, &request, seed(&state, &place, attempt));
+        let request = PlacementRequest { storage, bytes, largest_disk, allocated, except, allow_quarantined: false };
+        let (chosen, passed_over) = choose_host(node, &candidates, &request, placement_seed(&state, &place, attempt));
         let holder = match (chosen, existing) {
             (Some(holder), _) => holder,
             (None, Some(replica)) if instead_of.is_none() => replica.receiver(),
             (None, _) => {
                 placement::check_storable_somewhere(&candidates, &request)?;
-                return Err(placement::no_node(&passed_over));
+                return Err(placement::no_node_error(&passed_over));
             }
         };
         let command = Command::Place {
@@ -280,27 +292,27 @@ pub async fn place(node: &Node, primary: &Fqdn, place: Place) -> Result<BrokerAn
         };
         // Only the first attempt uses the client's request id. Each retry is a new decision by the leader.
         let request = (attempt == 0).then_some(place.request);
-        let (answer, position) = node.proposer.commit_here(request, term, command).await?;
+        let (answer, position) = node.proposer.commit_as_leader(request, term, command).await?;
         let Outcome::Placed { replica, created } = answer? else {
-            return Err(mismatched("the leader"));
+            return Err(unexpected_response_error("the leader"));
         };
-        let state = node.proposer.applied(position, Instant::now() + CATCH_UP).await?;
-        let at = location(&state, &replica)?;
+        let state = node.proposer.wait_applied(position, Instant::now() + CATCH_UP_TIMEOUT).await?;
+        let at = receiver_location(&state, &replica)?;
         if !created {
-            return Ok(BrokerAnswer::Placed { passed_over: kept(&passed_over, &at.node), at });
+            return Ok(BrokerAnswer::Placed { passed_over: explain_existing_replica(&passed_over, &at.node), at });
         }
-        match registered(node, &replica, position).await {
+        match wait_for_registration(node, &replica, position).await {
             Ok(()) => {
                 let message = format!("the replica of {} from {primary} was placed on {}", replica.vm.name, at.node);
                 node.events.record(Happening::info("replica_placed", message).vm(replica.vm.id).node(&at.node));
-                let passed_over = with_silent(passed_over, &silent);
+                let passed_over = explain_unregistered(passed_over, &unregistered);
                 return Ok(BrokerAnswer::Placed { at, passed_over });
             }
             Err(refusal) => {
                 let message = format!("{} did not register the replica of {}: {refusal}", at.node, replica.vm.name);
                 node.events
                     .record(Happening::warning("replica_not_registered", message).vm(replica.vm.id).node(&at.node));
-                silent.push(at.node);
+                unregistered.push(at.node);
                 except = Some(replica.receiver());
                 instead_of = Some(replica.epoch);
             }
@@ -315,23 +327,24 @@ pub async fn place(node: &Node, primary: &Fqdn, place: Place) -> Result<BrokerAn
 }
 
 /// Chooses the replica host, preferring nodes with enough free memory to start another VM.
-fn choose(
+fn choose_host(
     node: &Node,
     all: &[Candidate],
     request: &PlacementRequest,
     seed: [u8; 32],
 ) -> (Option<MemberId>, Vec<PassedOver>) {
-    let (full, mut roomy) = (capacity::full(&node.state(), &member_view::offers(node)), all.to_vec());
-    for candidate in roomy.iter_mut().filter(|candidate| full.contains(&candidate.member)) {
-        candidate.kept_out.get_or_insert_with(|| "has no memory left to start another VM".to_owned());
+    let (full, mut candidates) =
+        (capacity::full_nodes(&node.state(), &member_view::capacity_offers(node)), all.to_vec());
+    for candidate in candidates.iter_mut().filter(|candidate| full.contains(&candidate.member)) {
+        candidate.exclusion_reason.get_or_insert_with(|| "has no memory left to start another VM".to_owned());
     }
-    let preferred = placement::choose(&roomy, request, seed);
-    if preferred.0.is_some() { preferred } else { placement::choose(all, request, seed) }
+    let preferred = placement::choose_node(&candidates, request, seed);
+    if preferred.0.is_some() { preferred } else { placement::choose_node(all, request, seed) }
 }
 
 /// Waits until the node that receives `replica` has registered it with its VM service.
-async fn registered(node: &Node, replica: &Replica, position: Position) -> Result<(), Refusal> {
-    let Some(term) = node.owner.acting() else { return Err(no_quorum()) };
+async fn wait_for_registration(node: &Node, replica: &Replica, position: Position) -> Result<(), Refusal> {
+    let Some(term) = node.owner.active_term() else { return Err(no_quorum_error()) };
     let (vm, epoch, receiver) = (replica.vm.id, replica.epoch, replica.receiver());
     if receiver == node.me {
         return await_registered(node, term, vm, epoch, position).await;
@@ -341,7 +354,7 @@ async fn registered(node: &Node, replica: &Replica, position: Position) -> Resul
 }
 
 /// Derives the random seed of a placement attempt. The same request on the same cluster always gets the same seed.
-fn seed(state: &State, place: &Place, attempt: u32) -> [u8; 32] {
+fn placement_seed(state: &State, place: &Place, attempt: u32) -> [u8; 32] {
     let mut hasher = blake3::Hasher::new_derive_key("landfall 2026 placement draw");
     hasher.update(&state.found.as_ref().map_or(0, |found| found.cluster_id).to_le_bytes());
     hasher.update(&place.request.session.to_le_bytes());
@@ -350,18 +363,18 @@ fn seed(state: &State, place: &Place, attempt: u32) -> [u8; 32] {
     *hasher.finalize().as_bytes()
 }
 
-fn kept(passed_over: &[PassedOver], at: &NodeName) -> Vec<PassedOver> {
+fn explain_existing_replica(passed_over: &[PassedOver], holder: &NodeName) -> Vec<PassedOver> {
     passed_over
         .iter()
-        .filter(|node| node.node != *at)
+        .filter(|node| node.node != *holder)
         .map(|node| PassedOver { reason: "the replica already exists on another host".to_owned(), ..node.clone() })
         .collect()
 }
 
-fn with_silent(passed_over: Vec<PassedOver>, silent: &[NodeName]) -> Vec<PassedOver> {
+fn explain_unregistered(passed_over: Vec<PassedOver>, unregistered: &[NodeName]) -> Vec<PassedOver> {
     passed_over
         .into_iter()
-        .map(|node| match silent.contains(&node.node) {
+        .map(|node| match unregistered.contains(&node.node) {
             true => PassedOver { reason: "was chosen first, but did not register the replica".to_owned(), ..node },
             false => node,
         })

@@ -15,7 +15,7 @@ use crate::decide::cluster::proposing;
 use crate::failover::admission::peer;
 use crate::failover::split_brain::rights;
 use crate::node::awaiting::{await_registered, await_settings};
-use crate::node::no_quorum::no_quorum;
+use crate::node::no_quorum::no_quorum_error;
 use crate::node::{Node, admission, heard, notes, peers, reach, vm_list};
 use crate::send::seed;
 use crate::serve::broker;
@@ -27,72 +27,73 @@ impl AgentContext {
     /// Answers one request of an authenticated caller.
     pub async fn answer(&self, caller: &Caller, request: ControlRequest) -> ControlAnswer {
         let verb = Verb::of_control(&request);
-        if let Err(refusal) = admission::admit(&self.node, caller, verb, vm_between(&request)) {
+        if let Err(refusal) = admission::authorize(&self.node, caller, verb, vm_between(&request)) {
             return ControlAnswer::Refused(refusal);
         }
         if request == ControlRequest::ReachBack {
-            return reach::back(&self.node, caller).await;
+            return reach::handle_reverse_test(&self.node, caller).await;
         }
         match caller {
             Caller::Member { member } => match request {
                 ControlRequest::Renew { public_key } => {
-                    renewal::answer(&self.node, &self.identity_files, member, &public_key)
+                    renewal::handle_request(&self.node, &self.identity_files, member, &public_key)
                 }
-                ControlRequest::Recall => rollback::answer(&self.node, member.id),
+                ControlRequest::Recall => rollback::handle_query(&self.node, member.id),
                 ControlRequest::RotateCa { dry_run } => {
-                    match rotation::begin(&self.node, &self.identity_files, dry_run).await {
+                    match rotation::rotate_ca(&self.node, &self.identity_files, dry_run).await {
                         Ok((missed, position)) => ControlAnswer::Rotates { missed, position },
                         Err(refusal) => ControlAnswer::Refused(refusal),
                     }
                 }
                 ControlRequest::KeepCa { term, step, key } => {
-                    rotation::retain_key(&self.node, &self.identity_files, member.id, term, &step, &key)
+                    rotation::handle_new_key(&self.node, &self.identity_files, member.id, term, &step, &key)
                 }
-                ControlRequest::AskCa(ca) => rotation::give_key(&self.node, &self.identity_files, &ca),
-                ControlRequest::Job(_, asked) => {
-                    said(Box::pin(requests::to_member(self, *asked)).await, ControlAnswer::Job)
+                ControlRequest::AskCa(ca) => rotation::handle_key_request(&self.node, &self.identity_files, &ca),
+                ControlRequest::Job(_, details) => {
+                    wrap_answer(Box::pin(requests::handle_member(self, *details)).await, ControlAnswer::Job)
                 }
-                ControlRequest::Propose { request, command } => self.propose(member, request, *command).await,
+                ControlRequest::Propose { request, command } => self.answer_proposal(member, request, *command).await,
                 request => self.answer_member(request).await,
             },
             Caller::PeerNode { cap, .. } => match request {
-                ControlRequest::Moved { vm, to } => match peers::outdated(&self.node, cap) {
+                ControlRequest::Moved { vm, to } => match peers::expired_list_error(&self.node, cap) {
                     Some(refusal) => ControlAnswer::Refused(refusal),
                     None => {
-                        self.senders.moved(cap, vm, to);
+                        self.senders.handle_replica_moved(cap, vm, to);
                         ControlAnswer::Done
                     }
                 },
-                ControlRequest::Members(news) => peers::exchange(&self.node, cap, *news).await,
+                ControlRequest::Members(news) => peers::handle_exchange(&self.node, cap, *news).await,
                 ControlRequest::Resumed(vm) => {
-                    self.senders.resumed(cap, vm);
+                    self.senders.handle_replica_resumed(cap, vm);
                     ControlAnswer::Done
                 }
                 ControlRequest::HandOff { vm, id, order, point, wish } => {
-                    let asked = release::RightRequest { vm, id, order, point, wish };
-                    release::answer(self, cap, asked).await
+                    let details = release::RightRequest { vm, id, order, point, action: wish };
+                    release::handle_hand_off(self, cap, details).await
                 }
-                ControlRequest::Runs(vm) => release::runs(self, cap, vm).await,
-                ControlRequest::Rehearsal(_, vm) => peer::answer_older(&self.node, cap, vm).await,
+                ControlRequest::Runs(vm) => release::answer_is_running(self, cap, vm).await,
+                ControlRequest::Rehearsal(_, vm) => peer::handle_legacy_request(&self.node, cap, vm).await,
                 ControlRequest::Return { vm, back, parent, check } => {
-                    sibling::retain_replica(self, cap, sibling::ReturnRequest { vm, back, parent, check }).await
+                    sibling::handle_reversal(self, cap, sibling::ReversalRequest { vm, back, parent, dry_run: check })
+                        .await
                 }
                 ControlRequest::Branch { vm, id, parent, point } => {
-                    sibling::branch(self, cap, vm, id, parent, point).await
+                    sibling::handle_branch_notice(self, cap, vm, id, parent, point).await
                 }
-                ControlRequest::Branches(vm) => sibling::branch_of(self, cap, vm),
-                ControlRequest::Abandon { vm, id, look } => sibling::abandon(self, cap, vm, id, look).await,
-                ControlRequest::GiveUp { vm, id } => sibling::give_up(self, cap, vm, id).await,
+                ControlRequest::Branches(vm) => sibling::handle_branch_query(self, cap, vm),
+                ControlRequest::Abandon { vm, id, look } => sibling::handle_abandon(self, cap, vm, id, look).await,
+                ControlRequest::GiveUp { vm, id } => sibling::handle_give_up(self, cap, vm, id).await,
                 ControlRequest::Rights { vm, before, contested } => {
-                    rights::answer(&self.node, cap, vm, before, contested).await
+                    rights::handle_query(&self.node, cap, vm, before, contested).await
                 }
-                ControlRequest::Site(_, asked) => {
-                    said(Box::pin(requests::to_peer(self, cap, *asked)).await, ControlAnswer::Site)
+                ControlRequest::Site(_, details) => {
+                    wrap_answer(Box::pin(requests::handle_peer(self, cap, *details)).await, ControlAnswer::Site)
                 }
                 ControlRequest::Clock => ControlAnswer::Clock(self.node.outside.clock.wall()),
-                _ => ControlAnswer::Refused(not_for_peers()),
+                _ => ControlAnswer::Refused(members_only_error()),
             },
-            Caller::Unlisted { .. } | Caller::Stranger { .. } => ControlAnswer::Refused(not_for_peers()),
+            Caller::Unlisted { .. } | Caller::Stranger { .. } => ControlAnswer::Refused(members_only_error()),
         }
     }
 
@@ -105,17 +106,21 @@ impl AgentContext {
                     answer.unwrap_or_else(landfall_proto::message::broker::BrokerAnswer::Refused),
                 ))
             }
-            ControlRequest::Probe => ControlAnswer::Alive { faults: self.replicas.faults() },
+            ControlRequest::Probe => ControlAnswer::Alive { faults: self.replicas.staging_faults() },
             ControlRequest::ProbeFor(member) => ControlAnswer::Reached(reach::probe(node, member).await),
             // This node is excluded from consensus, so the caller must not count on its vote.
-            ControlRequest::Hears if !node.gate.is_open() => ControlAnswer::Refused(rollback::takes_no_part()),
-            ControlRequest::Hears => ControlAnswer::Hears(owner::hears(node)),
+            ControlRequest::Hears if !node.gate.is_open() => {
+                ControlAnswer::Refused(rollback::not_participating_error())
+            }
+            ControlRequest::Hears => ControlAnswer::Hears(owner::has_leader(node)),
             ControlRequest::HandOver { to } => change_owner(node, to).await,
             ControlRequest::AwaitRegistered { term, vm, epoch, position } => {
-                done(await_registered(node, term, vm, epoch, position).await)
+                done_or_refused(await_registered(node, term, vm, epoch, position).await)
             }
-            ControlRequest::Run(vm) => ControlAnswer::Run(self.failover.admissions.figures_now(vm).await.map(Box::new)),
-            ControlRequest::ResetStatistics(vm) => done(self.senders.reset_statistics(vm)),
+            ControlRequest::Run(vm) => {
+                ControlAnswer::Run(self.failover.admissions.fresh_run_status(vm).await.map(Box::new))
+            }
+            ControlRequest::ResetStatistics(vm) => done_or_refused(self.senders.reset_statistics(vm)),
             ControlRequest::Moved { .. }
             | ControlRequest::Members(_)
             | ControlRequest::HandOff { .. }
@@ -136,57 +141,57 @@ impl AgentContext {
             | ControlRequest::AskCa(_)
             | ControlRequest::Propose { .. }
             | ControlRequest::Rights { .. }
-            | ControlRequest::Resumed(_) => ControlAnswer::Refused(not_for_members()),
+            | ControlRequest::Resumed(_) => ControlAnswer::Refused(peers_only_error()),
             ControlRequest::Clock => ControlAnswer::Clock(node.outside.clock.wall()),
-            ControlRequest::CouldHoldAddress => owner::could_hold(node),
-            ControlRequest::Figures(vm) => ControlAnswer::Figures(Box::new(self.figures(vm).await)),
-            ControlRequest::AwaitSettings(revision) => done(await_settings(node, revision).await),
+            ControlRequest::CouldHoldAddress => owner::handle_address_query(node),
+            ControlRequest::Figures(vm) => ControlAnswer::Figures(Box::new(self.vm_stats(vm).await)),
+            ControlRequest::AwaitSettings(revision) => done_or_refused(await_settings(node, revision).await),
             ControlRequest::Vms => ControlAnswer::Vms(node.vms.local()),
-            ControlRequest::VmsAfter(_, after) => vms_after(node, after).await,
-            ControlRequest::Confirm => confirm(node),
+            ControlRequest::VmsAfter(_, after) => list_vms_after(node, after).await,
+            ControlRequest::Confirm => confirm_ownership(node),
             ControlRequest::Prove { vm, point, begin } => {
-                let proof = Box::pin(self.replicas.prove(vm, point, begin)).await;
+                let proof = Box::pin(self.replicas.verify_point(vm, point, begin)).await;
                 proof.map_or_else(ControlAnswer::Refused, ControlAnswer::Proof)
             }
-            ControlRequest::Export { vm, point, folder } => self.export(vm, point, folder).await,
+            ControlRequest::Export { vm, point, folder } => self.answer_export(vm, point, folder).await,
             ControlRequest::DropBranch { vm, id, look } => match self.replicas.drop_branch(vm, id, look).await {
                 Ok(true) => ControlAnswer::Done,
                 Ok(false) => ControlAnswer::Refused(Refusal::not_found("branch", &id.to_string())),
                 Err(refusal) => ControlAnswer::Refused(refusal),
             },
             ControlRequest::Difference { vm, from, to, limit } => {
-                let found = self.replicas.difference(vm, from, to, limit).await;
+                let found = self.replicas.diff_points(vm, from, to, limit).await;
                 found.map_or_else(ControlAnswer::Refused, ControlAnswer::Difference)
             }
-            ControlRequest::Seed { vm, folder, import } => self.seed(vm, folder, import).await,
-            ControlRequest::Files(_, vm) => ControlAnswer::Files(Form, Box::new(self.replicas.files_of(vm).await)),
-            ControlRequest::Heard(_, peer) => heard::answer(node, &peer),
-            ControlRequest::Power(_, vm, on) => done(node.vms.power(vm, on).await),
-            ControlRequest::Notes(_, vm) => ControlAnswer::Notes(Form, notes::here(node, vm).await),
-            ControlRequest::Index(_, vm, asked) => self.senders.lend(vm, asked).await,
-            ControlRequest::Stored(_, after) => self.stored(after).await,
+            ControlRequest::Seed { vm, folder, import } => self.answer_seed(vm, folder, import).await,
+            ControlRequest::Files(_, vm) => ControlAnswer::Files(Form, Box::new(self.replicas.list_vm_files(vm).await)),
+            ControlRequest::Heard(_, peer) => heard::answer_query(node, &peer),
+            ControlRequest::Power(_, vm, on) => done_or_refused(node.vms.set_power(vm, on).await),
+            ControlRequest::Notes(_, vm) => ControlAnswer::Notes(Form, notes::collect_local(node, vm).await),
+            ControlRequest::Index(_, vm, query) => self.senders.serve_index_request(vm, query).await,
+            ControlRequest::Stored(_, after) => self.answer_stored_files(after).await,
         }
     }
 
     /// Commits a command proposed by `from`, if that member is allowed to. An already committed request gets its
     /// original answer, even if it has since changed the proposer's rights (R6).
-    async fn propose(&self, from: &Member, request: Option<RequestId>, command: Command) -> ControlAnswer {
+    async fn answer_proposal(&self, from: &Member, request: Option<RequestId>, command: Command) -> ControlAnswer {
         let node = &self.node;
-        readdressing::take_in(node, from, &command);
-        let Some(term) = node.owner.acting() else { return ControlAnswer::Refused(no_quorum()) };
+        readdressing::record_announcement(node, from, &command);
+        let Some(term) = node.owner.active_term() else { return ControlAnswer::Refused(no_quorum_error()) };
         let state = node.state();
         let remembered = request.is_some_and(|request| state.remembers(request));
-        if !remembered && let Err(refusal) = proposing::check(&state, from, &command) {
+        if !remembered && let Err(refusal) = proposing::check_proposer(&state, from, &command) {
             node.events.turn_away("request_refused", from.node.as_str(), &refusal);
             return ControlAnswer::Applied { answer: Err(refusal), position: state.applied };
         }
-        match node.proposer.commit_here(request, term, command).await {
+        match node.proposer.commit_as_leader(request, term, command).await {
             Ok((answer, position)) => ControlAnswer::Applied { answer, position },
             Err(refusal) => ControlAnswer::Refused(refusal),
         }
     }
 
-    async fn export(&self, vm: VmId, point: Option<u64>, folder: String) -> ControlAnswer {
+    async fn answer_export(&self, vm: VmId, point: Option<u64>, folder: String) -> ControlAnswer {
         let exported = self.replicas.export(vm, point, folder.into()).await;
         let node = self.node.name.clone();
         exported.map_or_else(ControlAnswer::Refused, |done| ControlAnswer::Exported {
@@ -196,13 +201,13 @@ impl AgentContext {
         })
     }
 
-    async fn stored(&self, after: Option<VmId>) -> ControlAnswer {
-        let stored = self.replicas.stored_after(after).await;
+    async fn answer_stored_files(&self, after: Option<VmId>) -> ControlAnswer {
+        let stored = self.replicas.list_stored_page(after).await;
         stored.map_or_else(ControlAnswer::Refused, |(files, more)| ControlAnswer::Stored(Form, files, more))
     }
 
-    async fn seed(&self, vm: VmId, folder: String, import: bool) -> ControlAnswer {
-        match seed::here(&self.node, &self.replicas, vm, folder.into(), import).await {
+    async fn answer_seed(&self, vm: VmId, folder: String, import: bool) -> ControlAnswer {
+        match seed::export_or_import(&self.node, &self.replicas, vm, folder.into(), import).await {
             Ok(seeded) => {
                 ControlAnswer::Seeded { node: self.node.name.clone(), taken_at: seeded.taken_at, files: seeded.files() }
             }
@@ -212,7 +217,7 @@ impl AgentContext {
 }
 
 async fn change_owner(node: &Node, to: Option<MemberId>) -> ControlAnswer {
-    match owner::order(node, to).await {
+    match owner::transfer_leadership(node, to).await {
         Ok(owner::OwnerChanged { owner, term, gap }) => {
             let gap_ms = u64::try_from(gap.as_millis()).unwrap_or(u64::MAX);
             ControlAnswer::HandedOver { owner, term, gap_ms }
@@ -221,39 +226,40 @@ async fn change_owner(node: &Node, to: Option<MemberId>) -> ControlAnswer {
     }
 }
 
-fn not_for_peers() -> Refusal {
+fn members_only_error() -> Refusal {
     Refusal::new(Class::Refused, codes::NOT_ALLOWED, "only members of the site may send this request")
 }
 
-async fn vms_after(node: &Node, after: Option<VmId>) -> ControlAnswer {
+async fn list_vms_after(node: &Node, after: Option<VmId>) -> ControlAnswer {
     // Return an error, because an empty list would claim that no VM runs on this host.
-    let Some(all) = node.vms.local_now().await else {
+    let Some(all) = node.vms.query_local_vms().await else {
         return ControlAnswer::Refused(Refusal::new(
             Class::Failed,
             codes::VM_SERVICE_SILENT,
             "the host's VM service is not responding; check `systemctl status landfall-vms` on that host",
         ));
     };
-    let (vms, more) = vm_list::page(all, after);
+    let (vms, more) = vm_list::page_after(all, after);
     ControlAnswer::VmsAfter(Form, vms, more)
 }
 
-fn confirm(node: &Node) -> ControlAnswer {
-    match (node.owner.acting(), node.state().applied) {
+fn confirm_ownership(node: &Node) -> ControlAnswer {
+    match (node.owner.active_term(), node.state().applied) {
         (Some(term), position) => ControlAnswer::Confirmed { term, position },
-        (None, _) => ControlAnswer::Refused(no_quorum()),
+        (None, _) => ControlAnswer::Refused(no_quorum_error()),
     }
 }
 
-fn not_for_members() -> Refusal {
+fn peers_only_error() -> Refusal {
     Refusal::new(Class::Refused, codes::NOT_ALLOWED, "only other sites and joining hosts may send this request")
 }
 
-fn done(outcome: Result<(), Refusal>) -> ControlAnswer {
+fn done_or_refused(outcome: Result<(), Refusal>) -> ControlAnswer {
     outcome.map_or_else(ControlAnswer::Refused, |()| ControlAnswer::Done)
 }
 
-fn said<A>(outcome: Result<Option<A>, Refusal>, answer: fn(Form<4>, Box<A>) -> ControlAnswer) -> ControlAnswer {
-    outcome
-        .map_or_else(ControlAnswer::Refused, |said| said.map_or(ControlAnswer::Done, |said| answer(Form, said.into())))
+fn wrap_answer<A>(outcome: Result<Option<A>, Refusal>, answer: fn(Form<4>, Box<A>) -> ControlAnswer) -> ControlAnswer {
+    outcome.map_or_else(ControlAnswer::Refused, |value| {
+        value.map_or(ControlAnswer::Done, |value| answer(Form, value.into()))
+    })
 }

@@ -28,7 +28,7 @@ use tokio::time::{sleep, timeout};
 use crate::cluster::membership::enrolment::IdentityFiles;
 use crate::cluster::membership::join;
 use crate::cluster::membership::raft_wire::{self, RaftFrame};
-use crate::gossip::{GossipInbox, Unfit};
+use crate::gossip::{GossipInbox, RejectReason};
 use crate::node::{admission, heard, peers};
 use crate::replica_host::receive::Receiver;
 use crate::vms::context::AgentContext;
@@ -53,13 +53,13 @@ pub struct Services {
 
 /// Accepts connections until `endpoint` shuts down. A failed endpoint is restarted, which does not affect the node's
 /// consensus state or its ownership of the CAP.
-pub async fn accept(endpoint: Endpoint, services: Arc<Services>) {
+pub async fn accept_connections(endpoint: Endpoint, services: Arc<Services>) {
     loop {
         match endpoint.accept().await {
             Ok(link) => {
                 let services = services.clone();
                 let tasks = services.context.node.tasks.clone();
-                tasks.spawn(serve(link, services));
+                tasks.spawn(serve_connection(link, services));
             }
             Err(Gone::ShutDown) => return,
             Err(Gone::Lost) => {
@@ -73,22 +73,22 @@ pub async fn accept(endpoint: Endpoint, services: Arc<Services>) {
     }
 }
 
-async fn serve(link: Link, services: Arc<Services>) {
-    if !is_known(&link, &services).await {
+async fn serve_connection(link: Link, services: Arc<Services>) {
+    if !admit_caller(&link, &services).await {
         return;
     }
     tracing::debug!(caller = ?link.caller().key(), alpn = ?link.alpn(), from = %link.remote(), "connection");
     match link.alpn() {
         Alpn::Gossip => {
             if let Caller::Member { member } = link.caller().as_ref() {
-                let unfit = |why: Unfit| {
-                    services.context.node.events.refuse("gossip_refused", member.node.as_str(), why.why());
+                let on_reject = |why: RejectReason| {
+                    services.context.node.events.refuse("gossip_refused", member.node.as_str(), why.description());
                 };
-                services.gossip.feed(&link, unfit).await;
+                services.gossip.receive_from(&link, on_reject).await;
             }
         }
         Alpn::Data => services.receiver.serve(link).await,
-        Alpn::Raft | Alpn::Control | Alpn::Broker | Alpn::Join => streams(link, services).await,
+        Alpn::Raft | Alpn::Control | Alpn::Broker | Alpn::Join => serve_streams(link, services).await,
     }
 }
 
@@ -96,11 +96,11 @@ async fn serve(link: Link, services: Arc<Services>) {
 ///
 /// The caller's cluster is asked first, so that a new node works without waiting for a list update. An unlisted member
 /// of this cluster may use the consensus protocol, which is how this node learns about it.
-async fn is_known(link: &Link, services: &Services) -> bool {
+async fn admit_caller(link: &Link, services: &Services) -> bool {
     let node = &services.context.node;
     let caller = link.caller();
     let Caller::Unlisted { cap, key, fqdn, .. } = caller.as_ref() else { return true };
-    if link.alpn() == Alpn::Raft || peers::vouches(node, cap, key).await {
+    if link.alpn() == Alpn::Raft || peers::confirm_member_key(node, cap, key).await {
         return true;
     }
     let why = format!("{fqdn} is not on the member list of {cap}");
@@ -109,7 +109,7 @@ async fn is_known(link: &Link, services: &Services) -> bool {
     false
 }
 
-async fn streams(link: Link, services: Arc<Services>) {
+async fn serve_streams(link: Link, services: Arc<Services>) {
     let slots = Arc::new(Semaphore::new(CONTROL_STREAMS as usize));
     let mut requests = JoinSet::new();
     while let Ok((send, receive)) = link.connection().accept_bi().await {
@@ -117,9 +117,9 @@ async fn streams(link: Link, services: Arc<Services>) {
         while requests.try_join_next().is_some() {}
         let (services, link) = (services.clone(), link.clone());
         requests.spawn(async move {
-            if let Err(error) = one(&link, &services, send, receive).await {
+            if let Err(error) = serve_request(&link, &services, send, receive).await {
                 tracing::debug!(alpn = ?link.alpn(), from = %link.remote(), %error, "request dropped");
-                admission::hold_against(&services.context.node, &link, &error);
+                admission::report_frame_error(&services.context.node, &link, &error);
             }
             drop(slot);
         });
@@ -129,50 +129,57 @@ async fn streams(link: Link, services: Arc<Services>) {
 }
 
 /// Reads and answers one request. The caller is looked up each time, because the member lists may have changed.
-async fn one(link: &Link, services: &Services, send: SendStream, receive: RecvStream) -> Result<(), FrameError> {
+async fn serve_request(
+    link: &Link,
+    services: &Services,
+    send: SendStream,
+    receive: RecvStream,
+) -> Result<(), FrameError> {
     let node = &services.context.node;
     let caller = link.caller();
     if let Caller::PeerNode { cap, .. } = caller.as_ref() {
         heard::record(node, cap);
     }
-    let stream = Stream { alpn: link.alpn(), level: link.level(), send, receive };
+    let stream = RequestStream { alpn: link.alpn(), level: link.level(), send, receive };
     match link.alpn() {
         Alpn::Raft => {
-            if admission::admit(node, &caller, Verb::Consensus, None).is_err() {
+            if admission::authorize(node, &caller, Verb::Consensus, None).is_err() {
                 return Ok(());
             }
             stream.answer(async |call: RaftFrame| raft_wire::serve(node, &caller, call).await).await
         }
         Alpn::Control => {
-            let given_up = stream.send.stopped();
-            let ask = async |request: ControlRequest| {
+            let canceled = stream.send.stopped();
+            let handle = async |request: ControlRequest| {
                 // A file request is read-only and may take hours, so cancel it if the caller stops waiting.
-                let only_reads =
-                    matches!(&request, ControlRequest::Job(_, asked) if matches!(**asked, MemberRequest::Files(_)));
+                let is_read_only =
+                    matches!(&request, ControlRequest::Job(_, job) if matches!(**job, MemberRequest::Files(_)));
                 tokio::select! {
                     biased;
                     answer = services.context.answer(&caller, request) => Some(answer),
-                    _ = given_up, if only_reads => None,
+                    _ = canceled, if is_read_only => None,
                 }
             };
-            stream.answer(ask).await
+            stream.answer(handle).await
         }
         Alpn::Broker => match caller.cap() {
             Some(primary) => {
-                let ask = async |request: BrokerRequest| {
-                    Some(match admission::admit(node, &caller, Verb::of_broker(&request), None) {
-                        Ok(()) => broker::answer_with(node, Some(&services.context.replicas), primary, request).await,
+                let handle = async |request: BrokerRequest| {
+                    Some(match admission::authorize(node, &caller, Verb::of_broker(&request), None) {
+                        Ok(()) => {
+                            broker::answer_with_replicas(node, Some(&services.context.replicas), primary, request).await
+                        }
                         Err(refusal) => BrokerAnswer::Refused(refusal),
                     })
                 };
-                stream.answer(ask).await
+                stream.answer(handle).await
             }
             None => Ok(()),
         },
         Alpn::Join => {
             stream
                 .answer(async |request: JoinRequest| {
-                    Some(join::answer(node, &services.identity_files, link, request).await)
+                    Some(join::handle_request(node, &services.identity_files, link, request).await)
                 })
                 .await
         }
@@ -180,25 +187,25 @@ async fn one(link: &Link, services: &Services, send: SendStream, receive: RecvSt
     }
 }
 
-struct Stream {
+struct RequestStream {
     alpn: Alpn,
     level: Level,
     send: SendStream,
     receive: RecvStream,
 }
 
-impl Stream {
+impl RequestStream {
     async fn answer<Q: DeserializeOwned, A: Serialize>(
         mut self,
-        work: impl AsyncFnOnce(Q) -> Option<A>,
+        handler: impl AsyncFnOnce(Q) -> Option<A>,
     ) -> Result<(), FrameError> {
-        let most = self.alpn.frame_max();
-        let request = timeout(REQUEST_DEADLINE, frame::receive(&mut self.receive, most));
+        let max_bytes = self.alpn.frame_max();
+        let request = timeout(REQUEST_DEADLINE, frame::receive(&mut self.receive, max_bytes));
         let request = request.await.unwrap_or(Err(FrameError::Late(REQUEST_DEADLINE)))?;
         frame::take_end(&mut self.receive);
-        if let Some(answer) = work(request).await {
-            let most = if self.alpn == Alpn::Control { RUN_FRAME_MAX } else { most };
-            frame::answer(&mut self.send, &answer, most, self.level).await?;
+        if let Some(answer) = handler(request).await {
+            let max_bytes = if self.alpn == Alpn::Control { RUN_FRAME_MAX } else { max_bytes };
+            frame::answer(&mut self.send, &answer, max_bytes, self.level).await?;
         }
         drop(self.send.finish());
         Ok(())

@@ -16,47 +16,47 @@ use landfall_store::State;
 use landfall_store::state::check_start;
 use tokio::time::{sleep, timeout};
 
-use super::plan::failback::Homeward;
+use super::plan::failback::FailbackScope;
 use super::plan::failover::Selection;
-use super::plan::options::{DISCARD_WARNING, refuse_older, refuse_other_choices};
+use super::plan::options::{DISCARD_WARNING, ensure_no_new_options, ensure_supported};
 use super::plan::{failback, failover, planned_move};
 use super::report::overview;
 use super::run::batching;
 use super::{ask_peer, commit, minutes};
 use crate::codes;
 use crate::decide::site;
-use crate::decide::site::run::repeating::{self, Asked};
-use crate::decide::site::run_view::{self, exact, noun};
-use crate::node::levels::known_everywhere;
+use crate::decide::site::run::repeating::{self, RunSelection};
+use crate::decide::site::run_view::{self, format_duration, goal_noun};
+use crate::node::levels::require_level;
 use crate::node::workers::Wake;
 use crate::node::{Node, question};
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::resolve;
 
 /// Timeout for the other site's reply, or for a commit to appear in this host's state.
-const DEADLINE: Duration = Duration::from_secs(5);
+const SYNC_TIMEOUT: Duration = Duration::from_secs(5);
 
-fn is_called(text: &str, cap: &Fqdn, name: Option<&ClusterName>) -> bool {
+fn matches_name(text: &str, cap: &Fqdn, name: Option<&ClusterName>) -> bool {
     let text = text.trim().trim_end_matches('.');
     text.eq_ignore_ascii_case(cap.as_str()) || name.is_some_and(|name| text.eq_ignore_ascii_case(name.as_str()))
 }
 
-fn name_of<'a>(state: &'a State, cap: &Fqdn) -> Option<&'a ClusterName> {
+fn site_name<'a>(state: &'a State, cap: &Fqdn) -> Option<&'a ClusterName> {
     let own = state.found.as_ref().filter(|_| state.cap() == Some(cap)).map(|found| &found.cluster);
     own.or_else(|| state.peers.get(cap).map(|peer| &peer.cluster))
 }
 
 /// Returns true if `text` is the name or the CAP of the site `cap`.
-pub(super) fn is_site(state: &State, text: &str, cap: &Fqdn) -> bool {
-    is_called(text, cap, name_of(state, cap))
+pub(super) fn names_site(state: &State, text: &str, cap: &Fqdn) -> bool {
+    matches_name(text, cap, site_name(state, cap))
 }
 
-pub(super) fn listed<'a>(caps: impl Iterator<Item = &'a Fqdn>) -> String {
+pub(super) fn join_caps<'a>(caps: impl Iterator<Item = &'a Fqdn>) -> String {
     caps.map(Fqdn::as_str).collect::<Vec<_>>().join(", ")
 }
 
 /// Returns the `named` peer, or else the only peer that `fits`, or else the only peer. Fails if that is ambiguous.
-pub(super) fn the_peer(
+pub(super) fn pick_peer(
     state: &State,
     named: Option<&Fqdn>,
     option: &str,
@@ -72,7 +72,7 @@ pub(super) fn the_peer(
             Err(Refusal::new(Class::NotFound, codes::UNKNOWN_PEER, message).field(option).remedy(remedy))
         }
         _ => {
-            let remedy = format!("specify the other site with --{option}: {}", listed(all()));
+            let remedy = format!("specify the other site with --{option}: {}", join_caps(all()));
             Err(Refusal::new(Class::Usage, codes::AMBIGUOUS_PEER, "this site is paired with more than one site")
                 .field(option)
                 .remedy(remedy))
@@ -81,34 +81,34 @@ pub(super) fn the_peer(
 }
 
 /// Determines the run's goal and the other site. A failover that names this site is a planned move.
-fn aim(state: &State, request: &RunRequest, homeward: &Homeward) -> Result<(Goal, Fqdn), Refusal> {
+fn resolve_goal(state: &State, request: &RunRequest, scope: &FailbackScope) -> Result<(Goal, Fqdn), Refusal> {
     let named = request.peer.as_ref();
-    let keeps = |cap: &Fqdn| state.replicas.values().any(|replica| replica.primary == *cap);
+    let receives = |cap: &Fqdn| state.replicas.values().any(|replica| replica.primary == *cap);
     let sends = |cap: &Fqdn| state.primaries.values().any(|primary| primary.to == *cap);
-    let moved = || Ok((Goal::Move, the_peer(state, named, "peer", sends)?));
+    let moved = || Ok((Goal::Move, pick_peer(state, named, "peer", sends)?));
     match (request.goal, request.site.as_deref()) {
-        (Some(Goal::Failback), None) => Ok((Goal::Failback, homeward.peer(state)?)),
-        _ if homeward.to.is_some() || !homeward.with.is_empty() => {
+        (Some(Goal::Failback), None) => Ok((Goal::Failback, scope.peer(state)?)),
+        _ if scope.to.is_some() || !scope.with.is_empty() => {
             Err(Refusal::invalid("goal", "", "use --to and --with only for a failback"))
         }
-        (Some(Goal::Drill), None) => Ok((Goal::Drill, the_peer(state, named, "peer", keeps)?)),
+        (Some(Goal::Drill), None) => Ok((Goal::Drill, pick_peer(state, named, "peer", receives)?)),
         (Some(Goal::Failover), Some(site)) => {
             let sites = || state.peers.keys().chain(state.cap());
             // A match by CAP takes precedence, because a peer can choose any name for itself.
-            let by_cap = sites().find(|cap| is_called(site, cap, None));
-            let by_name: Vec<&Fqdn> = sites().filter(|cap| is_site(state, site, cap)).collect();
+            let by_cap = sites().find(|cap| matches_name(site, cap, None));
+            let by_name: Vec<&Fqdn> = sites().filter(|cap| names_site(state, site, cap)).collect();
             match by_cap.or(by_name.first().copied().filter(|_| by_name.len() == 1)) {
                 Some(cap) if state.cap() == Some(cap) => moved(),
                 Some(cap) => Ok((Goal::Failover, cap.clone())),
                 None => Err(Refusal::not_found("site", site)
-                    .remedy(format!("specify the site to fail over from: {}", listed(sites())))),
+                    .remedy(format!("specify the site to fail over from: {}", join_caps(sites())))),
             }
         }
         _ => Err(Refusal::invalid("goal", "", "specify either failover with a site, or failback or drill without one")),
     }
 }
 
-fn options(node: &Node, goal: Goal, request: &RunRequest, overcommit: bool) -> Result<RunOptions, Refusal> {
+fn run_options(node: &Node, goal: Goal, request: &RunRequest, overcommit: bool) -> Result<RunOptions, Refusal> {
     let RunRequest { force, skip_verify, keep, .. } = *request;
     let (before, start_at) = (request.before.map(|time| time.0), request.start_at.map(|time| time.0));
     let is_move = goal.has_two_halves();
@@ -118,7 +118,7 @@ fn options(node: &Node, goal: Goal, request: &RunRequest, overcommit: bool) -> R
         ("keep", keep && goal != Goal::Drill),
     ];
     if let Some((option, _)) = misplaced.iter().find(|(_, is)| *is) {
-        let message = format!("--{option} cannot be used for a {}", noun(goal));
+        let message = format!("--{option} cannot be used for a {}", goal_noun(goal));
         return Err(Refusal::new(Class::Usage, codes::INVALID_VALUE, message)
             .field(option)
             .remedy("repeat the command without that option"));
@@ -136,9 +136,9 @@ fn options(node: &Node, goal: Goal, request: &RunRequest, overcommit: bool) -> R
 }
 
 /// Fails unless the operator confirmed by typing the name of `site` or passing `--yes`.
-pub(super) fn confirm(state: &State, site: &Fqdn, typed: Option<&str>, yes: bool) -> Result<(), Refusal> {
+pub(super) fn confirm_site(state: &State, site: &Fqdn, typed: Option<&str>, yes: bool) -> Result<(), Refusal> {
     let message = match typed {
-        Some(typed) if is_called(typed, site, name_of(state, site)) => return Ok(()),
+        Some(typed) if matches_name(typed, site, site_name(state, site)) => return Ok(()),
         None if yes => return Ok(()),
         Some(typed) => format!("the site is called {site}, not {}", quoted(typed)),
         None => "this command needs confirmation".to_owned(),
@@ -156,41 +156,42 @@ pub(super) async fn resolve_all(node: &Node, vms: &[String]) -> Result<Vec<VmId>
 }
 
 /// Plans and starts a run. If an identical run is in progress, returns its status instead.
-pub async fn begin(
+pub async fn start_run(
     context: &AgentContext,
     RunStart { request, overcommit, to, with }: RunStart,
     choices: RunChoices,
     by: String,
 ) -> Result<RunStatus, Refusal> {
     let (node, state) = (&context.node, context.node.state());
-    known_everywhere(node, "a site-wide failover, failback or drill", feature::RUNS)?;
-    let homeward = Homeward { to, from: request.peer.clone(), with: resolve_all(node, &with).await?, is_called: false };
-    let (goal, peer) = aim(&state, &request, &homeward)?;
+    require_level(node, "a site-wide failover, failback or drill", feature::RUNS)?;
+    let scope =
+        FailbackScope { to, from: request.peer.clone(), with: resolve_all(node, &with).await?, is_remote: false };
+    let (goal, peer) = resolve_goal(&state, &request, &scope)?;
     let selection =
         Selection { only: resolve_all(node, &request.vms).await?, except: resolve_all(node, &request.except).await? };
-    let options = options(node, goal, &request, overcommit)?;
-    refuse_older(&state, &peer, &choices)?;
+    let options = run_options(node, goal, &request, overcommit)?;
+    ensure_supported(&state, &peer, &choices)?;
     let overcommit = overcommit || request.force;
     let begun_at = node.outside.clock.wall();
     let is_open = |run: &SiteRun| !run.cancelled && run.vms.iter().any(|row| !row.progress.step.is_over());
-    if let Some(under_way) = state.site.active().find(|(_, run)| run.goal == goal && run.peer == peer && is_open(run)) {
-        let asked = Asked { options, overcommit, only: &selection.only, except: &selection.except };
-        repeating::refuse_other(&state, under_way, &asked, begun_at)?;
-        refuse_other_choices(&state, under_way.0, &choices)?;
-        if homeward.with.iter().any(|vm| under_way.1.row(*vm).is_none()) {
+    if let Some(active) = state.site.active().find(|(_, run)| run.goal == goal && run.peer == peer && is_open(run)) {
+        let asked = RunSelection { options, overcommit, only: &selection.only, except: &selection.except };
+        repeating::check_same_request(&state, active, &asked, begun_at)?;
+        ensure_no_new_options(&state, active.0, &choices)?;
+        if scope.with.iter().any(|vm| active.1.row(*vm).is_none()) {
             state.refuse_run(&peer, goal)?;
         }
-        return status(context, RunSelector(Some(under_way.0)));
+        return status(context, RunSelector(Some(active.0)));
     }
     state.refuse_run(&peer, goal)?;
     let token = PromotionId(node.outside.random.u128());
-    let is_home = goal == Goal::Failback && homeward.to.is_none() && homeward.leaving(&state, &peer).is_empty();
+    let is_home = goal == Goal::Failback && scope.to.is_none() && scope.departing_vms(&state, &peer).is_empty();
     let named = if goal == Goal::Move || is_home { state.cap().unwrap_or(&peer) } else { &peer };
     let named = (goal != Goal::Drill).then(|| named.clone());
     if let Some(site) = named.as_ref().filter(|_| !request.dry_run) {
-        confirm(&state, site, request.name.as_deref(), request.yes)?;
+        confirm_site(&state, site, request.name.as_deref(), request.yes)?;
     }
-    let (vms, findings, check) = (Vec::new(), None, request.dry_run);
+    let (vms, findings, dry_run) = (Vec::new(), None, request.dry_run);
     let run = SiteRun {
         token,
         goal,
@@ -206,14 +207,14 @@ pub async fn begin(
         findings,
     };
     let plan = if is_home {
-        Box::pin(at_home(context, run, &selection, choices.clone(), check)).await?
+        Box::pin(failback_from_home(context, run, &selection, choices.clone(), dry_run)).await?
     } else if goal.has_two_halves() {
-        Box::pin(planned_move::leave(context, run, (&selection, &homeward), choices.clone(), check)).await?
+        Box::pin(planned_move::plan_departure(context, run, (&selection, &scope), choices.clone(), dry_run)).await?
     } else {
-        plan_start(context, run, &selection, overcommit, check).await
+        plan_start(context, run, &selection, overcommit, dry_run).await
     };
-    if check {
-        return Ok(RunStatus { confirm_with: named, ..planned(context, &state, plan) });
+    if dry_run {
+        return Ok(RunStatus { confirm_with: named, ..plan_status(context, &state, plan) });
     }
     commit_plan(context, plan, &choices).await
 }
@@ -224,36 +225,38 @@ async fn plan_start(
     run: SiteRun,
     selection: &Selection,
     overcommit: bool,
-    check: bool,
+    dry_run: bool,
 ) -> RunPlan {
     let state = context.node.state();
-    let mut plan = failover::plan(context, run, selection, overcommit).await;
-    plan.blockers.extend(started_too_late(context, &state, &plan.run).await);
-    plan.blockers.extend(repeating::time_within_outage(&state, &plan.run));
-    if check && plan.run.goal == Goal::Failover {
+    let mut plan = failover::plan_failover(context, run, selection, overcommit).await;
+    plan.blockers.extend(before_conflict_error(context, &state, &plan.run).await);
+    plan.blockers.extend(repeating::already_failed_over_error(&state, &plan.run));
+    if dry_run && plan.run.goal == Goal::Failover {
         // Skip the memory check, which was done when the hosts were chosen.
-        plan.notes.extend(context.failover.admissions.forewarn(&failover::starts(&state, &plan.run), true).await);
+        plan.notes.extend(
+            context.failover.admissions.cached_warnings(&failover::planned_starts(&state, &plan.run), true).await,
+        );
     }
     plan
 }
 
 /// Plans, and unless `dry_run` starts, a failback requested at the home site. VMs already running here come first.
-async fn at_home(
+async fn failback_from_home(
     context: &AgentContext,
     run: SiteRun,
     selection: &Selection,
     choices: RunChoices,
-    check: bool,
+    dry_run: bool,
 ) -> Result<RunPlan, Refusal> {
-    if let Some(plan) = failback::protect_again(context, &run, selection).await {
-        if !check && plan.blockers.is_empty() {
-            batching::begin(&context.node, plan.run.clone(), &choices).await?;
+    if let Some(plan) = failback::plan_reprotection(context, &run, selection).await {
+        if !dry_run && plan.blockers.is_empty() {
+            batching::commit_run(&context.node, plan.run.clone(), &choices).await?;
         }
         return Ok(plan);
     }
-    let asked = planned_move::from_home(&context.node.state(), &run, selection, choices, check);
-    let theirs = planned_move::ask_for_plan(context, &run.peer, asked).await?;
-    Ok(RunPlan { run: SiteRun { vms: theirs.run.vms, ..run }, ..theirs })
+    let asked = planned_move::failback_request(&context.node.state(), &run, selection, choices, dry_run);
+    let remote = planned_move::ask_for_plan(context, &run.peer, asked).await?;
+    Ok(RunPlan { run: SiteRun { vms: remote.run.vms, ..run }, ..remote })
 }
 
 pub(super) async fn commit_plan(
@@ -265,25 +268,27 @@ pub(super) async fn commit_plan(
     let node = &context.node;
     let SiteRun { goal, peer, token, .. } = plan.run.clone();
     if !goal.has_two_halves() {
-        batching::begin(node, plan.run, choices).await?;
+        batching::commit_run(node, plan.run, choices).await?;
     }
     // Another host may have committed this site's record of the run, so wait until it is applied here.
     drop(
-        timeout(DEADLINE, node.consensus.watch_state().wait_for(|state| state.site.half(&peer, token).is_some())).await,
+        timeout(SYNC_TIMEOUT, node.consensus.watch_state().wait_for(|state| state.site.half(&peer, token).is_some()))
+            .await,
     );
-    let number = node.state().site.half(&peer, token).map(|(number, _)| number).ok_or_else(no_run)?;
-    node.events
-        .record(Happening::info("run_begun", format!("a {} with {peer} started", noun(goal))).with("run", &number));
+    let number = node.state().site.half(&peer, token).map(|(number, _)| number).ok_or_else(no_run_error)?;
+    node.events.record(
+        Happening::info("run_begun", format!("a {} with {peer} started", goal_noun(goal))).with("run", &number),
+    );
     status(context, RunSelector(Some(number)))
 }
 
 /// Returns an error if a VM is already failed over from a later recovery point than `--before` allows.
-async fn started_too_late(context: &AgentContext, state: &State, run: &SiteRun) -> Option<Refusal> {
+async fn before_conflict_error(context: &AgentContext, state: &State, run: &SiteRun) -> Option<Refusal> {
     let before = run.options.before.filter(|_| run.goal == Goal::Failover)?;
-    let staying = run.taking_part().filter(|row| !repeating::may_go_back(state, run, row.vm));
+    let staying = run.taking_part().filter(|row| !repeating::may_rewind(state, run, row.vm));
     for vm in staying.map(|row| state.vm(row.vm)) {
         let (Some(promotion), Some(replica)) = (vm.promotion, vm.replica) else { continue };
-        let wanted = failover::point_of(context, state, replica, Some(before), None).await.unwrap_or_default();
+        let wanted = failover::find_point(context, state, replica, Some(before), None).await.unwrap_or_default();
         if wanted.is_none_or(|wanted| wanted.sequence < promotion.point.sequence) {
             let (name, point) = (&replica.vm.name, promotion.point.sequence);
             let message = format!(
@@ -306,21 +311,21 @@ async fn started_too_late(context: &AgentContext, state: &State, run: &SiteRun) 
     None
 }
 
-pub(super) fn planned(
+pub(super) fn plan_status(
     context: &AgentContext,
     state: &State,
     RunPlan { run, notes, mut warnings, blockers }: RunPlan,
 ) -> RunStatus {
-    let mut status = run_view::status(state, None, &run, context.watch.silent_since(&run.peer));
+    let mut status = run_view::run_status(state, None, &run, context.monitor.unreachable_since(&run.peer));
     for vm in &mut status.vms {
         vm.notes.extend(notes.iter().filter(|(of, _)| *of == vm.uuid).map(|(_, note)| note.clone()));
     }
     if matches!(run.goal, Goal::Failover | Goal::Drill) {
         status.memory =
-            overview::memory(context, state, run.taking_part().filter_map(|row| state.replicas.get(&row.vm))).0;
+            overview::memory_needs(context, state, run.taking_part().filter_map(|row| state.replicas.get(&row.vm))).0;
         let drill = site::last_drill(state, &run.peer)
-            .and_then(|(id, drill)| run_view::status(state, Some(id), drill, None).recovery_seconds);
-        status.summary.extend(drill.map(|took| format!(" The last drill took {}.", exact(took))));
+            .and_then(|(id, drill)| run_view::run_status(state, Some(id), drill, None).recovery_seconds);
+        status.summary.extend(drill.map(|took| format!(" The last drill took {}.", format_duration(took))));
     }
     if run.goal == Goal::Failback {
         let by_replica = run.taking_part().filter(|row| !run.plans_rounds(row)).count();
@@ -354,33 +359,33 @@ pub(super) fn planned(
     RunStatus { warnings, blockers: blockers.into_iter().map(Into::into).collect(), ..status }
 }
 
-fn no_run() -> Refusal {
+fn no_run_error() -> Refusal {
     Refusal::new(Class::NotFound, codes::NO_RUN, "this site has no matching failover, failback, drill or restore")
         .field("run")
         .remedy("run `landfall site status` to see the latest one")
 }
 
 /// Returns the run with the given number or, without a number, the latest run that `fits`.
-pub fn find(
+pub fn find_run(
     state: &State,
     RunSelector(number): RunSelector,
     fits: impl Fn(&SiteRun) -> bool,
 ) -> Result<(u64, &SiteRun), Refusal> {
-    let found = state.site.runs.iter().filter(|(at, run)| number.map_or_else(|| fits(run), |number| number == **at));
-    found.map(|(number, run)| (*number, run)).last().ok_or_else(no_run)
+    let found = state.site.runs.iter().filter(|(id, run)| number.map_or_else(|| fits(run), |number| number == **id));
+    found.map(|(number, run)| (*number, run)).last().ok_or_else(no_run_error)
 }
 
 /// Returns the progress of a run.
 pub fn status(context: &AgentContext, run: RunSelector) -> Result<RunStatus, Refusal> {
     let state = context.node.state();
-    let (number, run) = find(&state, run, |_| true)?;
-    Ok(run_view::status(&state, Some(number), run, context.watch.silent_since(&run.peer)))
+    let (number, run) = find_run(&state, run, |_| true)?;
+    Ok(run_view::run_status(&state, Some(number), run, context.monitor.unreachable_since(&run.peer)))
 }
 
 /// Allows a run to write directly into the VMs' disks (`--in-place`).
 pub async fn allow_in_place(context: &AgentContext, run: RunSelector) -> Result<RunStatus, Refusal> {
-    known_everywhere(&context.node, "--in-place", feature::ROUNDS)?;
-    let (number, _) = find(&context.node.state(), run, |_| true)?;
+    require_level(&context.node, "--in-place", feature::ROUNDS)?;
+    let (number, _) = find_run(&context.node.state(), run, |_| true)?;
     commit(&context.node, SiteChange::InPlace(Form, number)).await?;
     status(context, run)
 }
@@ -388,11 +393,11 @@ pub async fn allow_in_place(context: &AgentContext, run: RunSelector) -> Result<
 /// Cancels the selected run: by default the run in progress, or else a failover that is not final.
 pub async fn cancel(context: &AgentContext, selector: RunSelector, request: RunCancel) -> Result<RunStatus, Refusal> {
     let (node, state) = (&context.node, context.node.state());
-    let (number, run) = repeating::to_cancel(&state, selector.0)?;
+    let (number, run) = repeating::run_to_cancel(&state, selector.0)?;
     state.refuse_released(run)?;
     let (selector, discards) = (RunSelector(Some(number)), run.goal == Goal::Failover && !run.cancelled);
     if request.dry_run {
-        let begun = run.vms.iter().filter(|row| repeating::begun_by(&state, run, row).is_some());
+        let begun = run.vms.iter().filter(|row| repeating::failover_started_by(&state, run, row).is_some());
         let names = begun.map(|row| row.name.as_str()).collect::<Vec<_>>().join(", ");
         let warning = (discards && !names.is_empty()).then(|| {
             format!(
@@ -404,11 +409,11 @@ pub async fn cancel(context: &AgentContext, selector: RunSelector, request: RunC
         return Ok(RunStatus { warnings, confirm_with, ..status(context, selector)? });
     }
     if discards {
-        confirm(&state, &run.peer, request.name.as_deref(), request.yes)?;
+        confirm_site(&state, &run.peer, request.name.as_deref(), request.yes)?;
     }
     // Only the source site knows whether the VMs were handed over. If unreachable, it sees the cancellation later.
     if run.goal.has_two_halves() && run.arrives && !run.moves_in() {
-        let asked = ask_peer(node, &run.peer, &question::site_done(SiteRequest::Cancel(run.token)), DEADLINE).await;
+        let asked = ask_peer(node, &run.peer, &question::site_done(SiteRequest::Cancel(run.token)), SYNC_TIMEOUT).await;
         asked.or_else(|refusal| if refusal.class == Class::Unreachable { Ok(()) } else { Err(refusal) })?;
     }
     commit(node, SiteChange::Cancel(number, None)).await?;
@@ -430,7 +435,7 @@ async fn drill_on_schedule(context: &AgentContext) {
     for peer in state.peers.keys().filter(|peer| site::is_drill_due(&node.state(), peer, node.outside.clock.wall())) {
         let request = RunRequest { goal: Some(Goal::Drill), peer: Some(peer.clone()), ..RunRequest::default() };
         if let Err(refusal) =
-            Box::pin(begin(context, request.into(), RunChoices::default(), "the schedule".to_owned())).await
+            Box::pin(start_run(context, request.into(), RunChoices::default(), "the schedule".to_owned())).await
         {
             node.events.record(Happening::warning(
                 "drill_not_begun",

@@ -10,13 +10,13 @@ use landfall_proto::{Refusal, feature};
 
 use super::commit;
 use crate::node::Node;
-use crate::node::levels::known_everywhere;
+use crate::node::levels::require_level;
 use crate::vms::actions::failover::confirm_name;
 use crate::vms::status::census::resolve;
 
 /// Commits the consents in `request` for the VM's next failback.
 pub async fn allow(node: &Node, vm: &VmSelector, request: FailbackAllow) -> Result<FailbackAllowed, Refusal> {
-    known_everywhere(node, "`failover allow`", feature::CONSENTS)?;
+    require_level(node, "`failover allow`", feature::CONSENTS)?;
     let id = resolve(node, vm).await?;
     let name = node.state().vm(id).spec().map_or_else(|| vm.to_string(), |spec| spec.name.to_string());
     confirm_name(&name, request.name.as_deref(), request.yes)?;

@@ -37,18 +37,22 @@ use crate::vms::context::AgentContext;
 pub async fn start_workers(context: AgentContext) {
     let AgentContext { node, replicas, .. } = &context;
     drop(node.consensus.watch_state().wait_for(|state| state.level >= feature::RUNS).await);
-    node.start_loop("runs", &context, |context| async move { run::executor::drive_all(&context).await });
-    node.start_loop("booting-guests", &context, |context| async move { run::vm_probes::ask_guests(&context).await });
+    node.start_loop("runs", &context, |context| async move { run::executor::execute_runs(&context).await });
+    node.start_loop(
+        "booting-guests",
+        &context,
+        |context| async move { run::vm_probes::watch_booting_vms(&context).await },
+    );
     node.start_loop("trails", replicas, |replicas| async move { replicas.watch_trails().await });
-    node.start_loop("room-of-guests", replicas, |replicas| async move { replicas.watch_room_of_guests().await });
+    node.start_loop("room-of-guests", replicas, |replicas| async move { replicas.monitor_guest_space().await });
     commands::start_schedule(&context);
     protection::vm_profiles::start(&context);
     protection::pauses::start(&context);
     protection::guest_networks::start(node);
     protection::peer_sync::start(&context);
     protection::rule::start(&context);
-    points::retention::start_keeping(&context);
-    points::retention::start_dating(&context);
+    points::retention::start_retention_worker(&context);
+    points::retention::start_arrival_worker(&context);
     report::charts::start(&context);
 }
 
@@ -63,14 +67,14 @@ fn minutes(node: &Node, count: u64) -> Duration {
 }
 
 /// Returns true if the format level of `peer` supports site-wide runs.
-fn is_new_enough(node: &Node, peer: &Fqdn) -> bool {
+fn peer_supports_runs(node: &Node, peer: &Fqdn) -> bool {
     node.state().peers.get(peer).is_some_and(|peer| peer.list.level.0 >= feature::RUNS)
 }
 
 async fn ask_peer<A>(node: &Node, peer: &Fqdn, question: &Question<A>, deadline: Duration) -> Result<A, Refusal> {
     let state = node.state();
     let known = state.peers.get(peer).ok_or_else(|| Refusal::not_found("peer", peer.as_str()))?;
-    peers::first_answer_within(node, known, question, deadline).await.map_err(|refusal| {
+    peers::ask_peer_within(node, known, question, deadline).await.map_err(|refusal| {
         let message = format!("{peer} does not answer: {}", refusal.message);
         Refusal { message, ..refusal }
             .remedy("repeat the command once `landfall status` shows that the site is reachable")
@@ -81,13 +85,13 @@ async fn ask_peer<A>(node: &Node, peer: &Fqdn, question: &Question<A>, deadline:
 pub(crate) async fn ask_node(
     context: &AgentContext,
     member: MemberId,
-    asked: MemberRequest,
+    request: MemberRequest,
     deadline: Duration,
 ) -> Result<MemberAnswer, Refusal> {
     if member == context.node.me {
-        return Box::pin(requests::to_member(context, asked))
+        return Box::pin(requests::handle_member(context, request))
             .await?
-            .ok_or_else(|| crate::node::answers::mismatched("this host"));
+            .ok_or_else(|| crate::node::answers::unexpected_response_error("this host"));
     }
-    question::member(asked).ask_member(&context.node, member, deadline, codes::NODE_UNREACHABLE).await
+    question::member(request).ask_member(&context.node, member, deadline, codes::NODE_UNREACHABLE).await
 }

@@ -26,37 +26,37 @@ use crate::node::peers;
 use crate::vms::actions::rewinding;
 use crate::vms::context::AgentContext;
 
-fn unknown_request() -> Refusal {
+fn unsupported_error() -> Refusal {
     Refusal::new(Class::Refused, codes::OLDER_VERSION, "this host's version of Landfall does not support the request")
         .remedy("upgrade Landfall on the host")
 }
 
 /// Returns an empty success reply, for callers that require a reply value.
-fn done() -> MemberAnswer {
+fn empty_reply() -> MemberAnswer {
     MemberAnswer::Notes(Form, Vec::new())
 }
 
 /// Handles a request from a host of this site. Returns `None` on success if there is no reply value.
-pub async fn to_member(context: &AgentContext, asked: MemberRequest) -> Result<Option<MemberAnswer>, Refusal> {
-    Ok(Some(match asked {
+pub async fn handle_member(context: &AgentContext, request: MemberRequest) -> Result<Option<MemberAnswer>, Refusal> {
+    Ok(Some(match request {
         MemberRequest::Signs(vms) => {
-            MemberAnswer::Signs(vms.into_iter().map(|vm| vm_probes::of(context, vm)).collect())
+            MemberAnswer::Signs(vms.into_iter().map(|vm| vm_probes::observe_vm(context, vm)).collect())
         }
         MemberRequest::Screenshot { run, vm, offset } => {
-            MemberAnswer::Bytes(screenshots::part(&context.node, run, vm, offset).await?)
+            MemberAnswer::Bytes(screenshots::read_chunk(&context.node, run, vm, offset).await?)
         }
         MemberRequest::Frames(drill, frames) => {
-            context.failover.failed_over.test_networks.take(drill, &frames);
+            context.failover.failed_over.test_networks.deliver_frames(drill, &frames);
             return Ok(None);
         }
-        MemberRequest::History(vm) => MemberAnswer::History(charts::here(context, vm)),
-        MemberRequest::Guest(vm) => MemberAnswer::Guest(vm_probes::of_test(context, vm).await?),
-        MemberRequest::Files(asked) => MemberAnswer::Files(files(context, asked).await?),
-        MemberRequest::Choose(vm) => MemberAnswer::Chosen(context.replicas.choose_newest(vm).await?),
+        MemberRequest::History(vm) => MemberAnswer::History(charts::local_samples(context, vm)),
+        MemberRequest::Guest(vm) => MemberAnswer::Guest(vm_probes::probe_test_vm(context, vm).await?),
+        MemberRequest::Files(request) => MemberAnswer::Files(read_guest_files(context, request).await?),
+        MemberRequest::Choose(vm) => MemberAnswer::Chosen(context.replicas.pin_newest(vm).await?),
         MemberRequest::OldImages(_, vm, disks) => {
-            MemberAnswer::Notes(Form, context.failover.failbacks.plan_homecoming(vm, disks).await?)
+            MemberAnswer::Notes(Form, context.failover.failbacks.describe_failback(vm, disks).await?)
         }
-        MemberRequest::SeenBy(_, vm, time) => MemberAnswer::Chosen(context.replicas.seen_by(vm, time)?),
+        MemberRequest::SeenBy(_, vm, time) => MemberAnswer::Chosen(context.replicas.newest_arrived_by(vm, time)?),
         MemberRequest::Former(_, vm) => {
             let (storage, points) = context.replicas.former_points(vm).await?;
             MemberAnswer::Former(Form, storage, points)
@@ -64,54 +64,56 @@ pub async fn to_member(context: &AgentContext, asked: MemberRequest) -> Result<O
         MemberRequest::ExportBranch(_, vm, id, folder) => {
             MemberAnswer::Notes(Form, context.replicas.export_branch(vm, id, folder.into()).await?)
         }
-        MemberRequest::BeginFrom(_, vm, id, run) => context.replicas.begin_from(vm, id, run).await.map(|()| done())?,
-        MemberRequest::GiveUpRun(_, vm, to) => {
-            Box::pin(context.failover.failed_over.give_up_run(vm, to)).await.map(|()| done())?
+        MemberRequest::BeginFrom(_, vm, id, run) => {
+            context.replicas.begin_run_from_branch(vm, id, run).await.map(|()| empty_reply())?
         }
-        MemberRequest::Branches(_, vm) => MemberAnswer::Branches(Form, context.replicas.branches_of(vm).await?),
+        MemberRequest::GiveUpRun(_, vm, to) => {
+            Box::pin(context.failover.failed_over.abandon_lost_run(vm, to)).await.map(|()| empty_reply())?
+        }
+        MemberRequest::Branches(_, vm) => MemberAnswer::Branches(Form, context.replicas.list_branches(vm).await?),
         MemberRequest::RemovePoints(_, vm, points) => {
-            MemberAnswer::Freed(Form, removal::here(context, vm, points).await?)
+            MemberAnswer::Freed(Form, removal::remove_local(context, vm, points).await?)
         }
         MemberRequest::Room(_) => {
             let replicas = context.replicas.clone();
-            MemberAnswer::Room(Form, blocking(move || Ok(replicas.storage_rooms())).await?)
+            MemberAnswer::Room(Form, blocking(move || Ok(replicas.storage_space())).await?)
         }
-        MemberRequest::Exports(_, vm) => MemberAnswer::Exports(Form, context.node.exports.figures(vm)),
+        MemberRequest::Exports(_, vm) => MemberAnswer::Exports(Form, context.node.exports.progress(vm)),
         MemberRequest::StopExports(_, vm) => MemberAnswer::Exports(Form, context.node.exports.stop(vm)),
         MemberRequest::Steps(_) => MemberAnswer::Steps(Form, hook_scripts::list(&context.node).await),
         MemberRequest::Connection(_, vm, verb) => {
-            MemberAnswer::Connection(Form, drill_connections::here(context, vm, verb).await?)
+            MemberAnswer::Connection(Form, drill_connections::handle_request(context, vm, verb).await?)
         }
-        MemberRequest::Rewind(_, vm, asked) => {
-            MemberAnswer::Rewind(Form, Box::pin(rewinding::here(context, vm, asked)).await?)
+        MemberRequest::Rewind(_, vm, request) => {
+            MemberAnswer::Rewind(Form, Box::pin(rewinding::handle_member_request(context, vm, request)).await?)
         }
         MemberRequest::Departure(_, vm, to) => {
-            let (load, needs) = context.failover.disks.needs_of_departure(vm, to).await?;
+            let (load, needs) = context.failover.disks.space_for_departure(vm, to).await?;
             MemberAnswer::Departure(Form, load, needs)
         }
         MemberRequest::Verdict(_, vm, freshness) => {
-            MemberAnswer::Verdict(Form, Box::new(context.failover.admissions.verdict(vm, freshness).await))
+            MemberAnswer::Verdict(Form, Box::new(context.failover.admissions.check_local_start(vm, freshness).await))
         }
         MemberRequest::Arrival(_, load, from) => {
-            MemberAnswer::Arrival(Form, context.failover.disks.needs_of_arrival(load, from).await?)
+            MemberAnswer::Arrival(Form, context.failover.disks.space_for_arrival(load, from).await?)
         }
         MemberRequest::TakesRounds(_, vm, disks) => {
-            Box::pin(context.failover.failbacks.check_rounds(vm, disks)).await.map(|()| done())?
+            Box::pin(context.failover.failbacks.ensure_rounds_possible(vm, disks)).await.map(|()| empty_reply())?
         }
-        MemberRequest::IsFree(_, vm) => pauses::check_free(context, vm).await.map(|()| done())?,
-        MemberRequest::DropBitmaps(_, vm) => pauses::drop_bitmaps(context, vm).await.map(|()| done())?,
-        MemberRequest::Usage(_, vm) => MemberAnswer::Usage(Form, Box::pin(estimate::usage_here(context, vm)).await?),
-        MemberRequest::CheckStorage(_, vm) => context.failover.disks.check_storage(vm).await.map(|()| done())?,
-        MemberRequest::LastRun(_, vm) => super::plan::last_run::here(&context.node, vm).await?,
+        MemberRequest::IsFree(_, vm) => pauses::ensure_released(context, vm).await.map(|()| empty_reply())?,
+        MemberRequest::DropBitmaps(_, vm) => pauses::drop_bitmaps(context, vm).await.map(|()| empty_reply())?,
+        MemberRequest::Usage(_, vm) => MemberAnswer::Usage(Form, Box::pin(estimate::local_usage(context, vm)).await?),
+        MemberRequest::CheckStorage(_, vm) => context.failover.disks.check_storage(vm).await.map(|()| empty_reply())?,
+        MemberRequest::LastRun(_, vm) => super::plan::last_run::local_last_run(&context.node, vm).await?,
         MemberRequest::ImageUsers(_, vm, files) => context.failover.disks.image_users(vm, files).await?,
         MemberRequest::HasTestFiles(_, vm, id) => {
             MemberAnswer::HasTestFiles(Form, context.failover.failed_over.has_test_files(vm, id).await?)
         }
-        _ => return Err(unknown_request()),
+        _ => return Err(unsupported_error()),
     }))
 }
 
-async fn files(
+async fn read_guest_files(
     context: &AgentContext,
     FilesRequest { vm, point, path, file_system, folder }: FilesRequest,
 ) -> Result<FoundFiles, Refusal> {
@@ -119,69 +121,80 @@ async fn files(
     if let Some(folder) = folder.as_ref().filter(|folder| !folder.is_absolute()) {
         return Err(Refusal::invalid("dir", &folder.to_string_lossy(), "specify an absolute path"));
     }
-    let _reading = context.replicas.read(vm);
-    let replica = context.replicas.history(vm).await?;
+    let _reading = context.replicas.read_guard(vm);
+    let replica = context.replicas.find_replica(vm).await?;
     let pinned = context.replicas.store(&replica).await?.lock().await.pin(Some(point))?;
-    let of_guest = pinned.entry().disks.iter().filter(|disk| is_disk_of_guest(disk.target.as_str()));
-    let disks = of_guest.map(|disk| pinned.disk_file(&disk.target)).collect::<Result<_, _>>()?;
+    let guest_disks = pinned.entry().disks.iter().filter(|disk| is_disk_of_guest(disk.target.as_str()));
+    let disks = guest_disks.map(|disk| pinned.disk_file(&disk.target)).collect::<Result<_, _>>()?;
     context.node.vms.service()?.files(&FilesQuestion { disks, path, file_system, folder }).await
 }
 
-fn received<'a>(state: &'a State, from: &'a Fqdn) -> impl Iterator<Item = VmId> + Send + 'a {
+fn vms_received_from<'a>(state: &'a State, from: &'a Fqdn) -> impl Iterator<Item = VmId> + Send + 'a {
     state.replicas.values().filter(move |replica| replica.primary == *from).map(|replica| replica.vm.id)
 }
 
-fn not_replicated(vm: VmId, with: &Fqdn) -> Refusal {
+fn not_replicated_error(vm: VmId, with: &Fqdn) -> Refusal {
     Refusal::new(Class::NotFound, codes::NOT_REPLICATED, format!("VM {vm} is not replicated with {with}"))
 }
 
 /// Handles a request from the site `from`, as identified by its certificate. `None` is success without a reply value.
-pub async fn to_peer(context: &AgentContext, from: &Fqdn, asked: SiteRequest) -> Result<Option<SiteAnswer>, Refusal> {
+pub async fn handle_peer(
+    context: &AgentContext,
+    from: &Fqdn,
+    request: SiteRequest,
+) -> Result<Option<SiteAnswer>, Refusal> {
     let (node, state) = (&context.node, context.node.state());
-    peers::outdated(node, from).map_or(Ok(()), Err)?;
+    peers::expired_list_error(node, from).map_or(Ok(()), Err)?;
     let half = |token| state.site.half(from, token).filter(|(_, run)| run.goal.has_two_halves());
-    let change = match asked {
+    let change = match request {
         SiteRequest::Arrive { run, check } => {
-            return Ok(Some(SiteAnswer::Plan(arrival::arrive(context, from, *run, check.then(Vec::new)).await?)));
+            return Ok(Some(SiteAnswer::Plan(arrival::plan_arrival(context, from, *run, check.then(Vec::new)).await?)));
         }
         SiteRequest::Rehearse(_, run, disks) => {
-            return Ok(Some(SiteAnswer::Plan(arrival::arrive(context, from, *run, Some(disks)).await?)));
+            return Ok(Some(SiteAnswer::Plan(arrival::plan_arrival(context, from, *run, Some(disks)).await?)));
         }
         SiteRequest::Failback { run, check } => {
             return Ok(Some(SiteAnswer::Plan(
-                planned_move::called_home(context, from, &run, RunChoices::default(), check).await?,
+                planned_move::handle_failback(context, from, &run, RunChoices::default(), check).await?,
             )));
         }
         SiteRequest::FailbackWith(_, run, check, choices) => {
-            return Ok(Some(SiteAnswer::Plan(planned_move::called_home(context, from, &run, choices, check).await?)));
-        }
-        SiteRequest::Needs(_, loads) => {
-            return Ok(Some(SiteAnswer::Needs(Form, space_check::needs_here(context, from, loads).await?)));
-        }
-        SiteRequest::Readiness(_) => return Ok(Some(super::report::overview::takeover_obstacles(context, from).await)),
-        SiteRequest::Room(_) => return Ok(Some(SiteAnswer::Room(Form, estimate::room_for(node, from)?))),
-        SiteRequest::Admit { vm, overcommit, .. } => {
-            return admission::peer::answer(&context.failover, from, vm, overcommit).await.map(Some);
-        }
-        SiteRequest::Takeover(_, vm, is_known) => return takeover::answer(node, from, vm, is_known).await.map(Some),
-        SiteRequest::Half(token) => {
-            return Ok(Some(SiteAnswer::Half(
-                half(token).map(|(_, run)| super::plan::failback_rounds::as_told(&state, run)),
+            return Ok(Some(SiteAnswer::Plan(
+                planned_move::handle_failback(context, from, &run, choices, check).await?,
             )));
         }
-        SiteRequest::Rewind(_, vm, asked) => {
-            return Ok(Some(SiteAnswer::Rewind(Form, rewinding::for_primary(context, from, vm, asked).await?)));
+        SiteRequest::Needs(_, loads) => {
+            return Ok(Some(SiteAnswer::Needs(Form, space_check::local_needs(context, from, loads).await?)));
+        }
+        SiteRequest::Readiness(_) => return Ok(Some(super::report::overview::takeover_obstacles(context, from).await)),
+        SiteRequest::Room(_) => return Ok(Some(SiteAnswer::Room(Form, estimate::available_space(node, from)?))),
+        SiteRequest::Admit { vm, overcommit, .. } => {
+            return admission::peer::handle_request(&context.failover, from, vm, overcommit).await.map(Some);
+        }
+        SiteRequest::Takeover(_, vm, is_known) => {
+            return takeover::handle_query(node, from, vm, is_known).await.map(Some);
+        }
+        SiteRequest::Half(token) => {
+            return Ok(Some(SiteAnswer::Half(
+                half(token).map(|(_, run)| super::plan::failback_rounds::half_for_peer(&state, run)),
+            )));
+        }
+        SiteRequest::Rewind(_, vm, request) => {
+            return Ok(Some(SiteAnswer::Rewind(
+                Form,
+                rewinding::handle_primary_request(context, from, vm, request).await?,
+            )));
         }
         SiteRequest::Cancel(token) => half(token).map(|(number, _)| SiteChange::Cancel(number, None)),
         SiteRequest::Boot(vm, boot) if state.vm(vm).peer() == Some(from) => Some(SiteChange::Boot(vm, boot)),
-        SiteRequest::Boot(vm, _) => return Err(not_replicated(vm, from)),
+        SiteRequest::Boot(vm, _) => return Err(not_replicated_error(vm, from)),
         SiteRequest::Stuck(_, vms) => record_stuck(context, from, &vms).await.map(|()| None)?,
         SiteRequest::Obeys(_, vm) | SiteRequest::CheckStorage(_, vm) if state.vm(vm).peer() != Some(from) => None,
         SiteRequest::CheckStorage(_, vm) => {
-            return crate::vms::actions::storage_checks::damage(context, vm).await.map_or(Ok(None), Err);
+            return crate::vms::actions::storage_checks::local_disk_damage(context, vm).await.map_or(Ok(None), Err);
         }
         SiteRequest::Obeys(_, vm) => state.refuse_suspect_choice(vm).map(|()| None)?,
-        report => news_in(&state, from, report)?,
+        report => change_from_report(&state, from, report)?,
     };
     let Some(change) = change else { return Ok(None) };
     commit(node, change).await.map(|()| None)
@@ -189,7 +202,7 @@ pub async fn to_peer(context: &AgentContext, from: &Fqdn, asked: SiteRequest) ->
 
 /// Returns the change to commit for a `report` from the site `from`, or `None` if, as in an hourly resend, nothing is
 /// new.
-fn news_in(state: &State, from: &Fqdn, report: SiteRequest) -> Result<Option<SiteChange>, Refusal> {
+fn change_from_report(state: &State, from: &Fqdn, report: SiteRequest) -> Result<Option<SiteChange>, Refusal> {
     let site = &state.site;
     Ok(match report {
         SiteRequest::Plans(mut plans) => {
@@ -207,29 +220,31 @@ fn news_in(state: &State, from: &Fqdn, report: SiteRequest) -> Result<Option<Sit
         SiteRequest::Unexempt(_, count) => {
             (site.unexempt.get(from) != Some(&count)).then(|| SiteChange::Unexempt(Form, from.clone(), count))
         }
-        SiteRequest::HasRules(_, has) => {
-            (site.has_rules.get(from) != Some(&has)).then(|| SiteChange::HasRules(Form, from.clone(), has))
+        SiteRequest::HasRules(_, has_rules) => {
+            (site.has_rules.get(from) != Some(&has_rules)).then(|| SiteChange::HasRules(Form, from.clone(), has_rules))
         }
-        SiteRequest::Provenances(_, mut all) => {
-            all.retain(|said| state.is_new_provenance(from, said));
-            (!all.is_empty()).then(|| SiteChange::Provenances(Form, from.clone(), all))
+        SiteRequest::Provenances(_, mut entries) => {
+            entries.retain(|reported| state.is_new_provenance(from, reported));
+            (!entries.is_empty()).then(|| SiteChange::Provenances(Form, from.clone(), entries))
         }
-        SiteRequest::GuestNetworks(_, mut all) => {
-            all.retain(|(vm, said)| state.speaks_for_guest(from, *vm) && site.guest_networks.get(vm) != Some(said));
-            (!all.is_empty()).then(|| SiteChange::GuestNetworks(Form, from.clone(), all))
+        SiteRequest::GuestNetworks(_, mut entries) => {
+            entries.retain(|(vm, reported)| {
+                state.speaks_for_guest(from, *vm) && site.guest_networks.get(vm) != Some(reported)
+            });
+            (!entries.is_empty()).then(|| SiteChange::GuestNetworks(Form, from.clone(), entries))
         }
         SiteRequest::Gone(_, vms) => {
-            let is_new = received(state, from).any(|vm| state.gone_since(vm).is_some() != vms.contains(&vm));
+            let is_new = vms_received_from(state, from).any(|vm| state.gone_since(vm).is_some() != vms.contains(&vm));
             is_new.then(|| SiteChange::Gone(Form, from.clone(), vms))
         }
-        _ => return Err(unknown_request()),
+        _ => return Err(unsupported_error()),
     })
 }
 
 /// Marks `vms` as unable to replicate, and clears that flag on all other VMs of the site `from`.
 async fn record_stuck(context: &AgentContext, from: &Fqdn, vms: &[VmId]) -> Result<(), Refusal> {
     let state = context.node.state();
-    for vm in received(&state, from).filter(|vm| state.site.stuck.contains(vm) != vms.contains(vm)) {
+    for vm in vms_received_from(&state, from).filter(|vm| state.site.stuck.contains(vm) != vms.contains(vm)) {
         commit(&context.node, SiteChange::Stuck(Form, vm, vms.contains(&vm))).await?;
     }
     Ok(())

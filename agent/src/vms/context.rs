@@ -5,7 +5,7 @@ use landfall_proto::level::Since;
 use landfall_proto::message::control::Figures;
 
 use crate::cluster::membership::enrolment::IdentityFiles;
-use crate::decide::vms::health::failed_return;
+use crate::decide::vms::health::reversal_error;
 use crate::failover::Failover;
 use crate::node::Node;
 use crate::node::placements::Placements;
@@ -28,23 +28,24 @@ pub struct AgentContext {
     /// The files that store this node's key and enrolment.
     pub identity_files: IdentityFiles,
     /// The monitoring state behind alerts and status output.
-    pub watch: crate::node::watched::Watch,
+    pub monitor: crate::node::watched::Monitor,
 }
 
 impl AgentContext {
     /// Returns this node's statistics for `vm`, as its sender and as its replica host.
-    pub async fn figures(&self, vm: VmId) -> Figures {
-        let mut holder = self.replicas.figures(vm).await;
-        if let Some((holder, fault)) = holder.as_mut().zip(failed_return(self.failover.admissions.figures(vm).as_ref()))
+    pub async fn vm_stats(&self, vm: VmId) -> Figures {
+        let mut holder = self.replicas.stats(vm).await;
+        if let Some((holder, fault)) =
+            holder.as_mut().zip(reversal_error(self.failover.admissions.run_status(vm).as_ref()))
         {
             holder.fault = Some(fault.to_string());
         }
         Figures {
-            read_back_at: Since(holder.as_ref().and(self.replicas.unread(vm)).map(|unread| unread.since)),
+            read_back_at: Since(holder.as_ref().and(self.replicas.scrub_status(vm)).map(|unread| unread.verified_at)),
             holder,
             sender: match self.node.state().makes_own_points(vm) {
-                true => self.senders.any_figures(vm),
-                false => self.senders.figures(vm),
+                true => self.senders.sender_status(vm),
+                false => self.senders.peer_sender_status(vm),
             },
             traffic: self.senders.traffic(vm).await,
         }

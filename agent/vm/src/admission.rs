@@ -48,7 +48,7 @@ impl Candidate {
 
 /// Derives a verdict from [`VmService::can_run`], for a service without preflight checks. Success may only mean that
 /// the service cannot tell.
-pub(crate) async fn without_trial(
+pub(crate) async fn verdict_without_preflight(
     service: &(impl VmService + ?Sized),
     vm: VmId,
     candidate: &Candidate,
@@ -85,9 +85,9 @@ pub fn refusal(verdict: &Verdict) -> Option<Refusal> {
 
 /// Returns the notes of `verdict`, worded as predictions for `vm show` and `doctor`.
 pub fn forecast(verdict: &Verdict) -> Vec<Note> {
-    let later =
+    let as_prediction =
         |note: &Note| Note { message: format!("after a failover to this host: {}", note.message), ..note.clone() };
-    verdict.missing.iter().chain(&verdict.notes).map(later).collect()
+    verdict.missing.iter().chain(&verdict.notes).map(as_prediction).collect()
 }
 
 /// Returns true if `note` reports that a VM loses a device or feature that its guest may depend on.

@@ -11,7 +11,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::UnixStream;
 
 /// The maximum size of a frame that QEMU forwards.
-const FRAME_MAX: u32 = 69_632;
+const FRAME_BYTES_MAX: u32 = 69_632;
 
 /// Returns the cable socket of the VM service whose directory is `path`.
 pub fn socket(path: &Path) -> PathBuf {
@@ -33,7 +33,7 @@ pub async fn connect(socket: &Path, vm: VmId, mac: &str) -> io::Result<UnixStrea
 /// Reads one frame.
 pub async fn receive(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Vec<u8>> {
     let length = stream.read_u32().await?;
-    if length > FRAME_MAX {
+    if length > FRAME_BYTES_MAX {
         return Err(io::ErrorKind::InvalidData.into());
     }
     let mut frame = vec![0; length as usize];
@@ -50,18 +50,18 @@ pub async fn send(stream: &mut (impl AsyncWrite + Unpin), frame: &[u8]) -> io::R
 pub async fn carry(
     stream: impl AsyncRead + AsyncWrite,
     queued: &mut tokio::sync::mpsc::Receiver<Vec<u8>>,
-    mut take: impl FnMut(Vec<u8>),
+    mut on_frame: impl FnMut(Vec<u8>),
 ) {
-    let (reading, mut writing) = tokio::io::split(stream);
-    let mut reading = tokio::io::BufReader::new(reading);
+    let (reader, mut writer) = tokio::io::split(stream);
+    let mut reader = tokio::io::BufReader::new(reader);
     let read = async {
-        while let Ok(frame) = receive(&mut reading).await {
-            take(frame);
+        while let Ok(frame) = receive(&mut reader).await {
+            on_frame(frame);
         }
     };
     let write = async {
         while let Some(frame) = queued.recv().await
-            && send(&mut writing, &frame).await.is_ok()
+            && send(&mut writer, &frame).await.is_ok()
         {}
     };
     tokio::select! {

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use roxmltree::Node;
 
-use crate::xml::{child, content};
+use crate::xml::{child, text_content};
 
 /// The serial number of the seed disk that sets a guest's addresses. The disk belongs to a failover, not to the VM.
 pub const SEED: &str = "landfall-seed";
@@ -58,19 +58,19 @@ pub(crate) enum Source {
 }
 
 /// Returns the disks of `domain`, ordered by target, without CD-ROMs, floppies and the seed disk.
-pub(crate) fn of(domain: Node<'_, '_>) -> Vec<Disk> {
+pub(crate) fn parse_disks(domain: Node<'_, '_>) -> Vec<Disk> {
     let devices = domain.children().filter(|node| node.has_tag_name("devices")).flat_map(|node| node.children());
-    let mut disks: Vec<Disk> = devices.filter(|node| node.has_tag_name("disk")).filter_map(disk).collect();
+    let mut disks: Vec<Disk> = devices.filter(|node| node.has_tag_name("disk")).filter_map(parse_disk).collect();
     disks.sort_by(|a, b| a.target.cmp(&b.target));
     disks
 }
 
 /// Returns true if `disk` is the seed disk, which sets a failed-over guest's addresses.
 fn is_seed(disk: Node<'_, '_>) -> bool {
-    child(disk, "serial").is_some_and(|serial| content(serial) == SEED)
+    child(disk, "serial").is_some_and(|serial| text_content(serial) == SEED)
 }
 
-fn disk(node: Node<'_, '_>) -> Option<Disk> {
+fn parse_disk(node: Node<'_, '_>) -> Option<Disk> {
     let device = node.attribute("device").unwrap_or("disk");
     if !matches!(device, "disk" | "lun") {
         return None;
@@ -80,30 +80,31 @@ fn disk(node: Node<'_, '_>) -> Option<Disk> {
         return None;
     }
     let has = |name| child(node, name).is_some();
-    let place = child(node, "source");
+    let source_node = child(node, "source");
     Some(Disk {
         target: child(node, "target")?.attribute("dev")?.to_owned(),
-        source: source(node.attribute("type").unwrap_or("file"), place),
-        index: place.and_then(|place| place.attribute("index")?.parse().ok()),
+        source: parse_source(node.attribute("type").unwrap_or("file"), source_node),
+        index: source_node.and_then(|source_node| source_node.attribute("index")?.parse().ok()),
         // libvirt treats a disk without a driver type as raw.
         format: child(node, "driver").and_then(|driver| driver.attribute("type")).unwrap_or("raw").to_owned(),
         is_lun: device == "lun",
         shareable: has("shareable"),
         transient: has("transient"),
         read_only: has("readonly"),
-        encrypted: has("encryption") || place.is_some_and(|place| child(place, "encryption").is_some()),
+        encrypted: has("encryption")
+            || source_node.is_some_and(|source_node| child(source_node, "encryption").is_some()),
     })
 }
 
-fn source(kind: &str, place: Option<Node<'_, '_>>) -> Source {
-    let of = |name| place.and_then(|place| place.attribute(name));
-    match (kind, of("file"), of("dev"), of("pool"), of("volume")) {
+fn parse_source(kind: &str, source_node: Option<Node<'_, '_>>) -> Source {
+    let get_attribute = |name| source_node.and_then(|source_node| source_node.attribute(name));
+    match (kind, get_attribute("file"), get_attribute("dev"), get_attribute("pool"), get_attribute("volume")) {
         ("file", Some(file), ..) => Source::File(file.into()),
         ("block", _, Some(device), ..) => Source::Block(device.into()),
         ("volume", _, _, Some(pool), Some(volume)) => Source::Volume { pool: pool.into(), volume: volume.into() },
         ("network", ..) => Source::Network {
-            protocol: of("protocol").unwrap_or("network").to_owned(),
-            name: of("name").unwrap_or_default().to_owned(),
+            protocol: get_attribute("protocol").unwrap_or("network").to_owned(),
+            name: get_attribute("name").unwrap_or_default().to_owned(),
         },
         _ => Source::Elsewhere(kind.to_owned()),
     }

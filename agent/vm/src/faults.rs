@@ -6,7 +6,7 @@ use landfall_proto::model::VmSpec;
 use landfall_proto::{Code, Refusal};
 
 /// The suffix after a disk's name in an error's field, if the only problem is that the replica would be unencrypted.
-pub(crate) const ENCRYPTION: &str = ".encryption";
+pub(crate) const ENCRYPTION_SUFFIX: &str = ".encryption";
 
 /// Returns a VM's [`fault`](crate::service::VmReport::fault), unless it concerns only `excluded` disks. The error's
 /// field lists the affected disks, such as `disk.vda, disk.vdb`.
@@ -20,21 +20,21 @@ pub fn fault_beside_encrypted(
     excluded: &[DiskTarget],
     decrypted: Option<&VmSpec>,
 ) -> Option<Refusal> {
-    let is_settled = |field: &str| {
+    let is_waived = |field: &str| {
         let Some(disk) = field.strip_prefix("disk.") else { return false };
-        let encrypted = disk.strip_suffix(ENCRYPTION);
+        let encrypted = disk.strip_suffix(ENCRYPTION_SUFFIX);
         let mut accepted = decrypted.iter().flat_map(|vm| &vm.disks);
         excluded.iter().any(|target| target.as_str() == encrypted.unwrap_or(disk))
             || accepted.any(|accepted| Some(accepted.target.as_str()) == encrypted)
     };
-    fault.filter(|fault| !fault.field.as_ref().is_some_and(|fields| fields.split(", ").all(is_settled)))
+    fault.filter(|fault| !fault.field.as_ref().is_some_and(|fields| fields.split(", ").all(is_waived)))
 }
 
 /// Returns true if `fault` names `disk`.
 pub fn concerns(fault: &Refusal, disk: &DiskTarget) -> bool {
     let mut disks =
         fault.field.iter().flat_map(|fields| fields.split(", ")).filter_map(|field| field.strip_prefix("disk."));
-    disks.any(|named| named.strip_suffix(ENCRYPTION).unwrap_or(named) == disk.as_str())
+    disks.any(|named| named.strip_suffix(ENCRYPTION_SUFFIX).unwrap_or(named) == disk.as_str())
 }
 
 /// Like [`fault_without`], but also accepts large untracked disks, which are read in full for each recovery point.

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use landfall_proto::{Class, Code, Refusal};
 
 use crate::codes;
-use crate::processes::{Process, Processes, Shared, read_start};
+use crate::processes::{CoalescedRead, Process, Processes, read_first_kib};
 
 /// A file's identity, independent of its path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -33,7 +33,7 @@ impl From<&Metadata> for FileId {
 
 /// A process or loop device that has a file open or locked.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Holder {
+pub(crate) struct FileUser {
     /// The process ID, or `None` for a loop device.
     pub pid: Option<i32>,
     /// The process's Unix session, or `None` for a loop device or a process that has exited.
@@ -41,42 +41,42 @@ pub(crate) struct Holder {
     /// A description for messages, such as `process 12 (qemu)`.
     pub name: String,
     /// Whether the process holds a shared (read) lock.
-    pub shares: bool,
+    pub is_shared: bool,
 }
 
 /// The users of each file.
-pub(crate) type Holders = BTreeMap<FileId, Vec<Holder>>;
+pub(crate) type FileUsers = BTreeMap<FileId, Vec<FileUser>>;
 
 /// Returns the other processes and the loop devices that have any of `files` open for writing.
-pub(crate) fn writers(files: &BTreeSet<FileId>) -> Holders {
-    static WRITABLE: Shared<Arc<[Writable]>> = Shared::new();
-    let mut found = Holders::new();
+pub(crate) fn find_writers(files: &BTreeSet<FileId>) -> FileUsers {
+    static WRITABLE: CoalescedRead<Arc<[WritableFd]>> = CoalescedRead::new();
+    let mut found = FileUsers::new();
     if files.is_empty() {
         return found;
     }
     let inodes: BTreeSet<u64> = files.iter().map(|file| file.inode).collect();
-    let all = WRITABLE.fresh(writable).unwrap_or_default();
+    let descriptors = WRITABLE.read_fresh(list_writable_fds).unwrap_or_default();
     // Call `stat` only if the inode number matches, so that an unrelated hung disk cannot block the search.
-    for Writable { process, descriptor, .. } in
-        all.iter().filter(|one| one.inode.is_none_or(|its| inodes.contains(&its)))
+    for WritableFd { process, descriptor, .. } in
+        descriptors.iter().filter(|candidate| candidate.inode.is_none_or(|number| inodes.contains(&number)))
     {
         let file = fs::metadata(Path::new(&format!("/proc/{}/fd", process.pid)).join(descriptor));
         if let Some(file) = file.ok().as_ref().map(FileId::from).filter(|file| files.contains(file)) {
             let name = format!("process {} ({})", process.pid, Process::name(process.pid));
-            let holder = Holder { pid: Some(process.pid), session: Some(process.session), name, shares: false };
+            let holder = FileUser { pid: Some(process.pid), session: Some(process.session), name, is_shared: false };
             found.entry(file).or_default().push(holder);
         }
     }
     for (file, name) in loop_devices() {
         if files.contains(&file) {
-            found.entry(file).or_default().push(Holder { pid: None, session: None, name, shares: false });
+            found.entry(file).or_default().push(FileUser { pid: None, session: None, name, is_shared: false });
         }
     }
     found
 }
 
 /// A file descriptor that is open for writing.
-struct Writable {
+struct WritableFd {
     process: Process,
     descriptor: OsString,
     /// The file's inode number, which older kernels do not report.
@@ -84,24 +84,29 @@ struct Writable {
 }
 
 /// Lists the writable file descriptors of all other processes.
-fn writable() -> std::io::Result<Arc<[Writable]>> {
+fn list_writable_fds() -> std::io::Result<Arc<[WritableFd]>> {
     const ACCESS_MODE: u32 = 3;
     let read = |process: Process, entry: fs::DirEntry| {
-        let information = read_start(&entry.path()).ok()?;
+        let information = read_first_kib(&entry.path()).ok()?;
         let field = |name: &str| information.lines().find_map(|line| Some(line.strip_prefix(name)?.trim()));
         u32::from_str_radix(field("flags:")?, 8).ok().filter(|flags| flags & ACCESS_MODE != 0)?;
-        Some(Writable {
+        Some(WritableFd {
             process,
             descriptor: entry.file_name(),
             inode: field("ino:").and_then(|inode| inode.parse().ok()),
         })
     };
-    let of = |process: Process| {
+    let process_fds = |process: Process| {
         let entries = fs::read_dir(format!("/proc/{}/fdinfo", process.pid)).into_iter().flatten().flatten();
         entries.filter_map(move |entry| read(process, entry))
     };
-    let own = std::process::id() as i32;
-    Ok(Processes::read()?.iter().copied().filter(|process| process.alive && process.pid != own).flat_map(of).collect())
+    let own_pid = std::process::id() as i32;
+    Ok(Processes::read()?
+        .iter()
+        .copied()
+        .filter(|process| process.alive && process.pid != own_pid)
+        .flat_map(process_fds)
+        .collect())
 }
 
 /// Returns the backing files of writable loop devices, which the kernel holds open without any process.
@@ -120,36 +125,41 @@ fn loop_devices() -> Vec<(FileId, String)> {
 }
 
 /// Returns the first user of `file` outside `vm_session`.
-pub(crate) fn stranger(holders: &Holders, file: FileId, own: Option<i32>) -> Option<&Holder> {
-    strangers(holders, file, own).next()
+pub(crate) fn first_external(holders: &FileUsers, file: FileId, vm_session: Option<i32>) -> Option<&FileUser> {
+    external_users(holders, file, vm_session).next()
 }
 
-fn strangers(holders: &Holders, file: FileId, own: Option<i32>) -> impl Iterator<Item = &Holder> {
+fn external_users(holders: &FileUsers, file: FileId, vm_session: Option<i32>) -> impl Iterator<Item = &FileUser> {
     let all = holders.get(&file).into_iter().flatten();
-    all.filter(move |holder| own.is_none() || (holder.session != own && holder.pid != own))
+    all.filter(move |holder| vm_session.is_none() || (holder.session != vm_session && holder.pid != vm_session))
 }
 
 /// Returns true if a user of `file` outside `vm_session` is still alive. The table may be stale, and list the VM's own
 /// exited processes.
-pub(crate) fn still_held(holders: &Holders, file: FileId, own: Option<i32>) -> bool {
-    let lives = |pid| Process::read(pid).is_some_and(|process| process.alive);
-    strangers(holders, file, own).any(|holder| holder.pid.is_none_or(lives))
+pub(crate) fn has_live_external(holders: &FileUsers, file: FileId, vm_session: Option<i32>) -> bool {
+    let is_alive = |pid| Process::read(pid).is_some_and(|process| process.alive);
+    external_users(holders, file, vm_session).any(|holder| holder.pid.is_none_or(is_alive))
 }
 
 /// Returns the first lock holder on `file` outside `vm_session`, unless its lock is shared and the VM only reads.
-pub(crate) fn locker(holders: &Holders, file: FileId, own: Option<i32>, readonly: bool) -> Option<&Holder> {
-    stranger(holders, file, own).filter(|holder| !(readonly && holder.shares))
+pub(crate) fn conflicting_locker(
+    holders: &FileUsers,
+    file: FileId,
+    vm_session: Option<i32>,
+    readonly: bool,
+) -> Option<&FileUser> {
+    first_external(holders, file, vm_session).filter(|holder| !(readonly && holder.is_shared))
 }
 
 /// Returns all other processes that hold flock(2) locks, by file.
-pub(crate) fn lockers(processes: &Processes) -> Holders {
-    let mut found = Holders::new();
+pub(crate) fn find_lockers(processes: &Processes) -> FileUsers {
+    let mut found = FileUsers::new();
     let table = fs::read_to_string("/proc/locks").unwrap_or_default();
-    let own = std::process::id() as i32;
-    for (file, pid, shares) in table.lines().filter_map(parse_lock).filter(|(_, pid, _)| *pid != own) {
+    let own_pid = std::process::id() as i32;
+    for (file, pid, shares) in table.lines().filter_map(parse_lock).filter(|(_, pid, _)| *pid != own_pid) {
         let session = processes.get(pid).map(|process| process.session);
         let name = format!("process {pid} ({})", Process::name(pid));
-        found.entry(file).or_default().push(Holder { pid: Some(pid), session, name, shares });
+        found.entry(file).or_default().push(FileUser { pid: Some(pid), session, name, is_shared: shares });
     }
     found
 }
@@ -160,30 +170,30 @@ fn parse_lock(line: &str) -> Option<(FileId, i32, bool)> {
     if fields.get(1) != Some(&"FLOCK") {
         return None;
     }
-    let mut place = fields.get(5)?.split(':');
-    let major = u32::from_str_radix(place.next()?, 16).ok()?;
-    let minor = u32::from_str_radix(place.next()?, 16).ok()?;
-    let inode = place.next()?.parse().ok()?;
+    let mut id_parts = fields.get(5)?.split(':');
+    let major = u32::from_str_radix(id_parts.next()?, 16).ok()?;
+    let minor = u32::from_str_radix(id_parts.next()?, 16).ok()?;
+    let inode = id_parts.next()?.parse().ok()?;
     let file = FileId { device: rustix::fs::makedev(major, minor), inode };
     Some((file, fields.get(4)?.parse().ok()?, fields.get(3) == Some(&"READ")))
 }
 
 /// Returns the error for an image that cannot be used.
-pub(crate) fn unusable(image: &Path, why: &str) -> Refusal {
+pub(crate) fn image_error(image: &Path, why: &str) -> Refusal {
     Refusal::new(Class::Failed, codes::IMAGE_UNUSABLE, format!("image {}: {why}", image.display()))
         .field("disk.path")
         .remedy("put a readable raw or qcow2 image at that path, or correct the path in vm.toml")
 }
 
 /// Returns the error for an image that another process has locked.
-pub(crate) fn locked(image: &Path, holder: &str) -> Refusal {
+pub(crate) fn locked_error(image: &Path, holder: &str) -> Refusal {
     Refusal::new(Class::Failed, Code::ImageLocked.word(), format!("image {} is locked by {holder}", image.display()))
         .field("disk.path")
         .remedy("stop the process that uses the image; the VM can be used once the lock is released")
 }
 
 /// Returns the error for an image that another process has open for writing.
-pub(crate) fn written(image: &Path, holder: &str) -> Refusal {
+pub(crate) fn writer_error(image: &Path, holder: &str) -> Refusal {
     Refusal::new(
         Class::Refused,
         codes::STOPPED_ONLY,
@@ -223,7 +233,7 @@ mod tests {
                 .unwrap();
             let mut ready = [0];
             std::io::Read::read_exact(child.stdout.as_mut().unwrap(), &mut ready).unwrap();
-            let found = writers(&wanted);
+            let found = find_writers(&wanted);
             assert_eq!(found.get(&file).map_or(0, Vec::len), expected, "{redirect}");
             drop(child.stdin.take());
             child.wait().unwrap();

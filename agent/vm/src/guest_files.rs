@@ -16,73 +16,80 @@ use crate::codes;
 use crate::site::{FilesQuestion, FoundFiles};
 
 /// The maximum size of a directory listing, which must fit into one protocol frame.
-const LISTING_MAX: usize = 48 << 10;
+const LISTING_BYTES_MAX: usize = 48 << 10;
 
 /// The maximum number of bytes read from the output of `guestfish`.
-const OUTPUT_MAX: u64 = 32 << 20;
+const OUTPUT_BYTES_MAX: u64 = 32 << 20;
 
-const UNPACK: &str = "The archive includes owners, ACLs, extended attributes and SELinux labels. To restore them, run `tar -xpf \
+const UNPACK_HINT: &str = "The archive includes owners, ACLs, extended attributes and SELinux labels. To restore them, run `tar -xpf \
      FILE --acls --selinux --xattrs --xattrs-include='*' --numeric-owner` as root.";
-const CONTENT_ONLY: &str = "Only the file's content was copied. To keep its owner, ACL, extended attributes and SELinux label, copy its \
+const CONTENT_ONLY_HINT: &str = "Only the file's content was copied. To keep its owner, ACL, extended attributes and SELinux label, copy its \
      directory instead.";
 
 /// Lists or copies a guest file or directory. Dropping the future kills `guestfish`.
-pub(crate) async fn read(asked: &FilesQuestion) -> Result<FoundFiles, Refusal> {
-    let path = guest_path(&asked.path)?;
+pub(crate) async fn list_or_copy(query: &FilesQuestion) -> Result<FoundFiles, Refusal> {
+    let path = normalize_guest_path(&query.path)?;
     let name = Path::new(&path).file_name().map_or("root".into(), |name| name.to_string_lossy());
     // Copy a directory as a tar archive, because the guest controls its names, links and owners.
-    let places =
-        asked.folder.as_ref().map(|folder| (folder, [folder.join(&*name), folder.join(format!("{name}.tar"))]));
-    if let Some(there) = places.iter().flat_map(|(_, places)| places).find(|place| place.symlink_metadata().is_ok()) {
-        let message = format!("{} already exists", quoted(&there.to_string_lossy()));
+    let destinations =
+        query.folder.as_ref().map(|folder| (folder, [folder.join(&*name), folder.join(format!("{name}.tar"))]));
+    if let Some(existing) = destinations
+        .iter()
+        .flat_map(|(_, destinations)| destinations)
+        .find(|destination| destination.symlink_metadata().is_ok())
+    {
+        let message = format!("{} already exists", quoted(&existing.to_string_lossy()));
         let refusal = Refusal::new(Class::Refused, codes::FILE_EXISTS, message).field("dir");
         return Err(refusal.remedy("copy to another directory, or move the existing file away"));
     }
-    let mut fish = mounted(asked).await?;
-    let unreadable = |said: String| not_found(&path, &said);
-    let from = literal(&real_path(&mut fish, &path).await.map_err(unreadable)?);
-    let Some((folder, places)) = places else {
-        return Ok(listing(&fish.ask(&format!("ll {from}")).await.map_err(unreadable)?));
+    let mut guestfish = mount_guest(query).await?;
+    let unreadable = |stderr: String| not_found_error(&path, &stderr);
+    let from = quote_argument(&resolve_path(&mut guestfish, &path).await.map_err(unreadable)?);
+    let Some((folder, destinations)) = destinations else {
+        return Ok(parse_listing(&guestfish.run_commands(&format!("ll {from}")).await.map_err(unreadable)?));
     };
     fs::create_dir_all(folder).map_err(|error| fault("create", folder, &error))?;
     let work = tempfile::Builder::new().prefix(".landfall-").tempdir_in(folder);
     let work = work.map_err(|error| fault("create a directory in", folder, &error))?;
     let copy = work.path().join("copy");
-    let to = literal(&copy.to_string_lossy());
-    let (place, command, note) = match fish.ask(&format!("is-dir {from}")).await.map_err(unreadable)? == "true" {
-        true => {
-            (&places[1], format!("tar-out {from} {to} numericowner:true xattrs:true selinux:true acls:true"), UNPACK)
-        }
-        false => (&places[0], format!("download {from} {to}"), CONTENT_ONLY),
-    };
-    fish.ask(&command).await.map_err(unreadable)?;
-    Ok(FoundFiles { lines: vec![note.to_owned()], ..place_copy(&copy, place)? })
+    let to = quote_argument(&copy.to_string_lossy());
+    let (destination, command, note) =
+        match guestfish.run_commands(&format!("is-dir {from}")).await.map_err(unreadable)? == "true" {
+            true => (
+                &destinations[1],
+                format!("tar-out {from} {to} numericowner:true xattrs:true selinux:true acls:true"),
+                UNPACK_HINT,
+            ),
+            false => (&destinations[0], format!("download {from} {to}"), CONTENT_ONLY_HINT),
+        };
+    guestfish.run_commands(&command).await.map_err(unreadable)?;
+    Ok(FoundFiles { lines: vec![note.to_owned()], ..finish_copy(&copy, destination)? })
 }
 
 /// Resolves symlinks in `path` within the guest, because `ll` and `tar-out` would follow them out of the guest's root.
 /// Falls back to a case-insensitive lookup, as on Windows.
-async fn real_path(fish: &mut Guestfish, path: &str) -> Result<String, String> {
-    let exact = fish.ask(&format!("-realpath {}", literal(path))).await?;
+async fn resolve_path(guestfish: &mut Guestfish, path: &str) -> Result<String, String> {
+    let exact = guestfish.run_commands(&format!("-realpath {}", quote_argument(path))).await?;
     if !exact.is_empty() {
         return Ok(exact);
     }
-    let spelled = fish.ask(&format!("case-sensitive-path {}", literal(path))).await?;
-    fish.ask(&format!("realpath {}", literal(&spelled))).await
+    let spelled = guestfish.run_commands(&format!("case-sensitive-path {}", quote_argument(path))).await?;
+    guestfish.run_commands(&format!("realpath {}", quote_argument(&spelled))).await
 }
 
-fn place_copy(copy: &Path, place: &Path) -> Result<FoundFiles, Refusal> {
+fn finish_copy(copy: &Path, destination: &Path) -> Result<FoundFiles, Refusal> {
     let file = fs::File::open(copy).map_err(|error| fault("open", copy, &error))?;
     // The guest's file may be confidential.
     let private = std::os::unix::fs::PermissionsExt::from_mode(0o600);
     file.set_permissions(private).map_err(|error| fault("change", copy, &error))?;
     durable::sync(&file, copy)?;
-    durable::rename(copy, place)?;
+    durable::rename(copy, destination)?;
     let bytes = file.metadata().map_or(0, |found| found.len());
-    Ok(FoundFiles { written: Some((place.to_string_lossy().into_owned(), bytes)), ..FoundFiles::default() })
+    Ok(FoundFiles { written: Some((destination.to_string_lossy().into_owned(), bytes)), ..FoundFiles::default() })
 }
 
 /// Converts a Unix or Windows path to the form that `guestfish` expects.
-fn guest_path(text: &str) -> Result<String, Refusal> {
+fn normalize_guest_path(text: &str) -> Result<String, Refusal> {
     let path = match text.as_bytes() {
         [letter, b':', ..] if letter.eq_ignore_ascii_case(&b'c') => {
             format!("/{}", text[2..].replace('\\', "/").trim_start_matches('/'))
@@ -97,24 +104,24 @@ fn guest_path(text: &str) -> Result<String, Refusal> {
 }
 
 /// Quotes `text` as one argument of a `guestfish` command.
-fn literal(text: &str) -> String {
+fn quote_argument(text: &str) -> String {
     format!("\"{}\"", text.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n"))
 }
 
 /// Converts the output of `ll` into a listing of limited size.
-fn listing(output: &str) -> FoundFiles {
+fn parse_listing(output: &str) -> FoundFiles {
     let all = output.lines().filter(|line| !line.is_empty() && !line.starts_with("total "));
     let mut found = FoundFiles::default();
     let mut bytes = 0;
     for line in all.map(|line| line.replace(" /sysroot/", " /")) {
         bytes += line.len() + 8;
-        if bytes <= LISTING_MAX { found.lines.push(line) } else { found.left_out += 1 }
+        if bytes <= LISTING_BYTES_MAX { found.lines.push(line) } else { found.left_out += 1 }
     }
     found
 }
 
-fn not_found(path: &str, said: &str) -> Refusal {
-    let why = said.lines().next_back().unwrap_or_default().rsplit(": ").next().unwrap_or_default();
+fn not_found_error(path: &str, stderr: &str) -> Refusal {
+    let why = stderr.lines().next_back().unwrap_or_default().rsplit(": ").next().unwrap_or_default();
     Refusal::new(
         Class::NotFound,
         codes::NO_SUCH_FILE,
@@ -128,24 +135,26 @@ fn not_found(path: &str, said: &str) -> Refusal {
 }
 
 /// Starts `guestfish` with the guest's file systems mounted.
-async fn mounted(asked: &FilesQuestion) -> Result<Guestfish, Refusal> {
-    let mut fish = Guestfish::start(&asked.disks, asked.file_system.is_none())?;
-    let mount = asked.file_system.as_ref().map(|device| format!("run\nmount-ro {} /", literal(device)));
-    let Err(said) = fish.ask(&mount.unwrap_or_default()).await else { return Ok(fish) };
-    let listed = Guestfish::start(&asked.disks, false)?.ask("run\nlist-filesystems").await.map_err(|failure| {
-        let message = format!("guestfish failed to start: {:.500}", failure.trim().replace('\n', " "));
-        Refusal::new(Class::Failed, codes::GUESTFISH_FAILED, message)
-            .remedy("run `libguestfs-test-tool` on the replica host to find the cause")
-    })?;
-    Err(unmountable(&said, &listed))
+async fn mount_guest(query: &FilesQuestion) -> Result<Guestfish, Refusal> {
+    let mut guestfish = Guestfish::start(&query.disks, query.file_system.is_none())?;
+    let mount = query.file_system.as_ref().map(|device| format!("run\nmount-ro {} /", quote_argument(device)));
+    let Err(stderr) = guestfish.run_commands(&mount.unwrap_or_default()).await else { return Ok(guestfish) };
+    let file_systems =
+        Guestfish::start(&query.disks, false)?.run_commands("run\nlist-filesystems").await.map_err(|failure| {
+            let message = format!("guestfish failed to start: {:.500}", failure.trim().replace('\n', " "));
+            Refusal::new(Class::Failed, codes::GUESTFISH_FAILED, message)
+                .remedy("run `libguestfs-test-tool` on the replica host to find the cause")
+        })?;
+    Err(mount_error(&stderr, &file_systems))
 }
 
-fn unmountable(said: &str, listed: &str) -> Refusal {
+fn mount_error(stderr: &str, file_systems: &str) -> Refusal {
     const EXPORT: &str = "run `landfall point export` to export the whole disks";
     let found: Vec<&str> =
-        listed.lines().filter(|line| !line.ends_with(": unknown") && !line.ends_with(": swap")).collect();
+        file_systems.lines().filter(|line| !line.ends_with(": unknown") && !line.ends_with(": swap")).collect();
     let has_ntfs = found.iter().any(|line| line.ends_with(": ntfs"));
-    if has_ntfs && ["unsupported filesystem type", "unknown filesystem type"].iter().any(|words| said.contains(words)) {
+    if has_ntfs && ["unsupported filesystem type", "unknown filesystem type"].iter().any(|words| stderr.contains(words))
+    {
         let message = "guestfish on this host cannot read NTFS (RHEL builds it without NTFS support)";
         return Refusal::new(Class::Refused, codes::NTFS_UNSUPPORTED, message)
             .remedy(format!("{EXPORT}, then attach them to a VM"));
@@ -161,7 +170,7 @@ fn unmountable(said: &str, listed: &str) -> Refusal {
         }
         _ => format!("choose a file system with --file-system (found {:.1000})", found.join(", ")),
     };
-    let message = format!("cannot mount the guest's file systems: {:.300}", said.lines().next().unwrap_or_default());
+    let message = format!("cannot mount the guest's file systems: {:.300}", stderr.lines().next().unwrap_or_default());
     Refusal::new(Class::NotFound, codes::NO_FILE_SYSTEM, message).field("file_system").remedy(remedy)
 }
 
@@ -172,16 +181,16 @@ struct Guestfish {
     output: Option<BufReader<ChildStdout>>,
     errors: Option<JoinHandle<String>>,
     /// A random line that terminates each response, so that a guest cannot forge the terminator.
-    end: String,
+    terminator: String,
 }
 
 impl Guestfish {
-    fn start(disks: &[PathBuf], inspects: bool) -> Result<Self, Refusal> {
+    fn start(disks: &[PathBuf], auto_mount: bool) -> Result<Self, Refusal> {
         let mut command = Command::new("guestfish");
         // Specify the format, so that guest data cannot influence it. The libvirt backend would relabel the files.
         command.args(["--ro", "--format=qcow2"]).env("LIBGUESTFS_BACKEND", "direct").env("LC_ALL", "C");
         disks.iter().for_each(|disk| _ = command.arg("--add").arg(disk));
-        command.args(inspects.then_some("--inspector"));
+        command.args(auto_mount.then_some("--inspector"));
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
         let mut process = command.spawn().map_err(|error| {
             Refusal::new(Class::Failed, codes::GUESTFISH_MISSING, format!("guestfish cannot be run: {error}")).remedy(
@@ -192,23 +201,23 @@ impl Guestfish {
         let errors = process.stderr.take().map(|errors| {
             tokio::spawn(async move {
                 let mut bytes = Vec::new();
-                _ = errors.take(OUTPUT_MAX).read_to_end(&mut bytes).await;
+                _ = errors.take(OUTPUT_BYTES_MAX).read_to_end(&mut bytes).await;
                 String::from_utf8_lossy(&bytes).into_owned()
             })
         });
         let (input, output) = (process.stdin.take(), process.stdout.take().map(BufReader::new));
-        Ok(Self { _process: process, input, output, errors, end: format!("{}\n", uuid::Uuid::new_v4()) })
+        Ok(Self { _process: process, input, output, errors, terminator: format!("{}\n", uuid::Uuid::new_v4()) })
     }
 
     /// Runs `commands` and returns their output. On failure, returns everything written to standard error.
-    async fn ask(&mut self, commands: &str) -> Result<String, String> {
+    async fn run_commands(&mut self, commands: &str) -> Result<String, String> {
         let mut bytes = Vec::new();
         if let Some((input, output)) = self.input.as_mut().zip(self.output.as_mut()) {
             // Ignore write errors: if the process has exited, its standard error has the reason.
-            _ = input.write_all(format!("{commands}\necho {}", self.end).as_bytes()).await;
-            let mut output = output.take(OUTPUT_MAX);
+            _ = input.write_all(format!("{commands}\necho {}", self.terminator).as_bytes()).await;
+            let mut output = output.take(OUTPUT_BYTES_MAX);
             while let Ok(1..) = output.read_until(b'\n', &mut bytes).await {
-                if let Some(answer) = bytes.strip_suffix(self.end.as_bytes()) {
+                if let Some(answer) = bytes.strip_suffix(self.terminator.as_bytes()) {
                     return Ok(String::from_utf8_lossy(answer.strip_suffix(b"\n").unwrap_or(answer)).into_owned());
                 }
             }
@@ -226,18 +235,18 @@ mod tests {
     /// The words are those of the libguestfs FAQ.
     #[test]
     fn a_guestfish_that_refuses_ntfs_is_named_with_the_way_around_it() {
-        let refused = unmountable("libguestfs: error: mount: unsupported filesystem type", "/dev/sda2: ntfs");
-        let uninspected = unmountable("guestfish: no operating system was found on this disk", "/dev/sda2: ntfs");
+        let refused = mount_error("libguestfs: error: mount: unsupported filesystem type", "/dev/sda2: ntfs");
+        let uninspected = mount_error("guestfish: no operating system was found on this disk", "/dev/sda2: ntfs");
         assert_eq!(refused.code, "ntfs_unsupported");
         assert!([refused, uninspected].iter().all(|one| one.remedy.as_ref().unwrap().contains("point export")));
     }
 
     #[test]
     fn a_path_stays_one_argument_and_is_read_as_people_write_it() {
-        assert_eq!(literal(r#"/a "b" \ | !rm"#), r#""/a \"b\" \\ | !rm""#);
-        assert_eq!(guest_path(r"C:\Data\a b").unwrap(), "/Data/a b");
+        assert_eq!(quote_argument(r#"/a "b" \ | !rm"#), r#""/a \"b\" \\ | !rm""#);
+        assert_eq!(normalize_guest_path(r"C:\Data\a b").unwrap(), "/Data/a b");
         for text in ["etc/fstab", "", "/a\n!rm -rf /"] {
-            assert_eq!(guest_path(text).unwrap_err().field.as_deref(), Some("path"));
+            assert_eq!(normalize_guest_path(text).unwrap_err().field.as_deref(), Some("path"));
         }
     }
 }

@@ -34,7 +34,7 @@ impl Abilities {
     }
 
     /// Adds the abilities that the `libvirt` service has always had, but declares only since version 0.4.0.
-    pub(crate) fn with_those_of_libvirt(self) -> Self {
+    pub(crate) fn with_libvirt_defaults(self) -> Self {
         Self { defines_vms: true, connects_tests: true, ..self }
     }
 }

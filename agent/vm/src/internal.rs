@@ -2,5 +2,9 @@
 
 /// Returns the targets of the disks in a libvirt `definition` that QEMU encrypts.
 pub fn encrypted_disks(definition: &str) -> Vec<String> {
-    crate::retired::disks_of(definition).into_iter().filter(|disk| disk.encrypted).map(|disk| disk.target).collect()
+    crate::retired::definition_disks(definition)
+        .into_iter()
+        .filter(|disk| disk.encrypted)
+        .map(|disk| disk.target)
+        .collect()
 }

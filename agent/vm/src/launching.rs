@@ -70,7 +70,7 @@ pub fn is_libvirt(command: &[String]) -> bool {
 }
 
 /// Returns the error for a libvirt VM on a host with the `directory` service.
-pub(crate) fn needs_libvirt(node: &NodeName) -> Refusal {
+pub(crate) fn needs_libvirt_error(node: &NodeName) -> Refusal {
     let message = format!("the VM runs in libvirt, but host {node} is configured for directory-based VMs");
     Refusal::new(Class::Refused, codes::OTHER_VM_SERVICE, message).field("vm_service.kind").remedy(
         "install libvirt and QEMU on each host of this site and set kind = \"libvirt\" under [vm_service] in its \
@@ -79,7 +79,7 @@ pub(crate) fn needs_libvirt(node: &NodeName) -> Refusal {
 }
 
 /// Returns the error for a directory-based VM on a host with the `libvirt` service.
-pub(crate) fn needs_folders(command: &[String]) -> Refusal {
+pub(crate) fn needs_directory_error(command: &[String]) -> Refusal {
     let program = command.first().map_or("", String::as_str);
     let message = format!("the VM is started by the command {}, but this host runs only libvirt VMs", quoted(program));
     Refusal::new(Class::Refused, codes::OTHER_VM_SERVICE, message).field("vm_service.kind").remedy(
@@ -89,9 +89,9 @@ pub(crate) fn needs_folders(command: &[String]) -> Refusal {
 }
 
 /// Returns the error for a recovery point without the `machine` disk.
-pub(crate) fn no_description(command: &[String]) -> Refusal {
+pub(crate) fn no_definition_error(command: &[String]) -> Refusal {
     if Starter::of(command) != Starter::Libvirt {
-        return needs_folders(command);
+        return needs_directory_error(command);
     }
     let message =
         format!("the recovery point lacks the VM's libvirt definition, which is replicated as disk {MACHINE_DISK}");
@@ -114,7 +114,7 @@ mod tests {
         assert_eq!(Starter::of(&["qemu".to_owned()]).shown(), ["qemu"]);
         assert_eq!(naming::note(&launch), None);
         assert!(!is_libvirt(&["/usr/bin/libvirt".to_owned()]) && !is_libvirt(&[]));
-        assert_eq!(no_description(&launch.command).code, "no_description");
-        assert_eq!(no_description(&["qemu".to_owned()]).code, "other_vm_service");
+        assert_eq!(no_definition_error(&launch.command).code, "no_description");
+        assert_eq!(no_definition_error(&["qemu".to_owned()]).code, "other_vm_service");
     }
 }

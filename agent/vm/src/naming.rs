@@ -18,7 +18,7 @@ const SEPARATORS: [&[char]; 6] =
 
 /// An image file and the path that the command should use for it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Named {
+pub(crate) struct ImagePath {
     /// The file's device and inode numbers.
     pub file: (u64, u64),
     /// The path as written in the VM's definition.
@@ -27,18 +27,18 @@ pub(crate) struct Named {
 
 /// Returns `command` with every path that resolves to one of `images` replaced by that image's defined path. Relative
 /// paths are resolved against `folder`.
-pub(crate) fn respelled(command: &[String], folder: &Path, images: &[Named]) -> Vec<String> {
+pub(crate) fn normalize_image_paths(command: &[String], folder: &Path, images: &[ImagePath]) -> Vec<String> {
     let find = |text: &str| {
         let metadata = fs::metadata(folder.join(text)).ok().filter(|_| !text.is_empty())?;
         let image = images.iter().find(|image| image.file == (metadata.dev(), metadata.ino()))?;
         Some(image.path.clone())
     };
     let program = command.first().cloned();
-    program.into_iter().chain(command.iter().skip(1).map(|part| respell(part, &SEPARATORS, &find))).collect()
+    program.into_iter().chain(command.iter().skip(1).map(|part| replace_paths(part, &SEPARATORS, &find))).collect()
 }
 
 /// Replaces `text` if `find` recognizes it. Otherwise splits `text` at the next level of separators and recurses.
-fn respell(text: &str, separators: &[&[char]], find: &dyn Fn(&str) -> Option<String>) -> String {
+fn replace_paths(text: &str, separators: &[&[char]], find: &dyn Fn(&str) -> Option<String>) -> String {
     // Within an option, QEMU reads two commas as a literal comma.
     if let Some(path) = find(text).or_else(|| find(&text.replace(",,", ",")).filter(|_| text.contains(",,"))) {
         return path;
@@ -55,7 +55,7 @@ fn respell(text: &str, separators: &[&[char]], find: &dyn Fn(&str) -> Option<Str
         if letter == ',' && letters.next_if(|(_, next)| *next == ',').is_some() {
             continue;
         }
-        out += &respell(&text[begin..at], rest, find);
+        out += &replace_paths(&text[begin..at], rest, find);
         out.push(letter);
         begin = at + letter.len_utf8();
         if letter == '=' {
@@ -63,29 +63,32 @@ fn respell(text: &str, separators: &[&[char]], find: &dyn Fn(&str) -> Option<Str
             break;
         }
     }
-    out + &respell(&text[begin..], rest, find)
+    out + &replace_paths(&text[begin..], rest, find)
 }
 
 /// Replaces the format `word` with `qcow2` in the QEMU options of `command`, because a failover uses qcow2 images.
-pub(crate) fn as_qcow2(command: &[String], word: &str) -> Vec<String> {
+pub(crate) fn with_qcow2_format(command: &[String], word: &str) -> Vec<String> {
     const KEYS: [&str; 4] = ["format", "driver", "-f", "--format"];
-    let is_part = |letter: char| letter.is_alphanumeric() || matches!(letter, '/' | '.' | '-' | '_');
+    let is_path_char = |letter: char| letter.is_alphanumeric() || matches!(letter, '/' | '.' | '-' | '_');
     let mut after_key = false;
     let mut replace = |piece: &str| {
-        let token = piece.trim_end_matches(|letter| !is_part(letter));
+        let token = piece.trim_end_matches(|letter| !is_path_char(letter));
         let is_format = after_key && token == word;
         if !token.is_empty() {
             after_key = KEYS.contains(&token) || token.ends_with(".driver");
         }
         if is_format { piece.replacen(word, "qcow2", 1) } else { piece.to_owned() }
     };
-    command.iter().map(|part| part.split_inclusive(|letter| !is_part(letter)).map(&mut replace).collect()).collect()
+    command
+        .iter()
+        .map(|part| part.split_inclusive(|letter| !is_path_char(letter)).map(&mut replace).collect())
+        .collect()
 }
 
 /// Returns the disks whose image path does not appear in the command, so that a failover cannot substitute the path.
 /// Empty if `launch` has no command.
 pub fn unnamed(launch: &Launch) -> Vec<DiskTarget> {
-    let named = |path: &str| launch.command.iter().any(|part| names(part, path));
+    let named = |path: &str| launch.command.iter().any(|part| contains_path(part, path));
     let images = launch.images.iter().filter(|image| !launch.command.is_empty() && !named(&image.path));
     images.map(|image| image.target.clone()).collect()
 }
@@ -106,13 +109,13 @@ pub fn note(launch: &Launch) -> Option<String> {
 }
 
 /// Returns true if `text` contains `path` as a complete path, which a failover can replace.
-fn names(text: &str, path: &str) -> bool {
-    let is_part = |letter: char| letter.is_alphanumeric() || matches!(letter, '/' | '.' | '-' | '_' | '~');
+fn contains_path(text: &str, path: &str) -> bool {
+    let is_path_char = |letter: char| letter.is_alphanumeric() || matches!(letter, '/' | '.' | '-' | '_' | '~');
     !path.is_empty()
         && text.match_indices(path).any(|(at, _)| {
             let before = text[..at].chars().next_back();
             let after = text[at + path.len()..].chars().next();
-            !before.is_some_and(is_part) && !after.is_some_and(is_part)
+            !before.is_some_and(is_path_char) && !after.is_some_and(is_path_char)
         })
 }
 
@@ -131,13 +134,13 @@ mod tests {
                 ["-f", "F", "file=vmdk/a.vmdk,format=F,id=vmdk", r#"{"driver": "F"}"#, "qemu-io -f F vmdk", "vmdk"];
             parts.map(|part| part.replace('F', format))
         };
-        assert_eq!(as_qcow2(&command("vmdk"), "vmdk"), command("qcow2"));
-        assert_eq!(as_qcow2(&command("raw"), "vmdk"), command("raw"));
+        assert_eq!(with_qcow2_format(&command("vmdk"), "vmdk"), command("qcow2"));
+        assert_eq!(with_qcow2_format(&command("raw"), "vmdk"), command("raw"));
     }
 
-    fn named(folder: &Path, path: &str) -> Named {
+    fn named(folder: &Path, path: &str) -> ImagePath {
         let metadata = fs::metadata(folder.join(path)).unwrap();
-        Named { file: (metadata.dev(), metadata.ino()), path: path.to_owned() }
+        ImagePath { file: (metadata.dev(), metadata.ino()), path: path.to_owned() }
     }
 
     #[test]
@@ -177,7 +180,7 @@ mod tests {
             (String::new(), String::new()),
             ("=,\"' ünï=".to_owned(), "=,\"' ünï=".to_owned()),
         ] {
-            let command = respelled(&["./boot".to_owned(), written.clone()], &folder, &images);
+            let command = normalize_image_paths(&["./boot".to_owned(), written.clone()], &folder, &images);
             assert_eq!(command, ["./boot".to_owned(), wanted], "{written}");
         }
     }

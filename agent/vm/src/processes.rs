@@ -26,25 +26,25 @@ pub(crate) struct Process {
 }
 
 /// Shares one expensive read of host-wide state among concurrent callers, because hundreds of VMs may ask at once.
-pub(crate) struct Shared<T> {
-    begun: AtomicU64,
+pub(crate) struct CoalescedRead<T> {
+    reads_started: AtomicU64,
     /// The sequence number and result of the last read.
     last: Mutex<Option<(u64, T)>>,
 }
 
-impl<T: Clone> Shared<T> {
+impl<T: Clone> CoalescedRead<T> {
     pub(crate) const fn new() -> Self {
-        Self { begun: AtomicU64::new(0), last: Mutex::new(None) }
+        Self { reads_started: AtomicU64::new(0), last: Mutex::new(None) }
     }
 
     /// Returns the result of a read that started after this call began.
-    pub(crate) fn fresh(&self, read: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
-        let begun = self.begun.load(Ordering::SeqCst);
+    pub(crate) fn read_fresh(&self, read: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
+        let begun = self.reads_started.load(Ordering::SeqCst);
         let mut last = self.last.lock();
         if let Some((_, found)) = last.as_ref().filter(|(before, _)| *before >= begun) {
             return Ok(found.clone());
         }
-        let before = self.begun.fetch_add(1, Ordering::SeqCst);
+        let before = self.reads_started.fetch_add(1, Ordering::SeqCst);
         read().inspect(|found| *last = Some((before, found.clone())))
     }
 }
@@ -56,18 +56,18 @@ pub(crate) struct Processes(Arc<BTreeMap<i32, Process>>);
 impl Processes {
     /// Reads the whole process table.
     pub(crate) fn read() -> io::Result<Self> {
-        static TABLE: Shared<Processes> = Shared::new();
-        TABLE.fresh(|| Self::those(|_| true))
+        static TABLE: CoalescedRead<Processes> = CoalescedRead::new();
+        TABLE.read_fresh(|| Self::read_matching(|_| true))
     }
 
     /// Reads only the members of `session` and the process with that ID. `getsid` is much cheaper than reading `/proc`.
-    pub(crate) fn of_session(session: i32) -> io::Result<Self> {
-        Self::those(|pid| {
-            pid == session || getsid(Some(Pid::from_raw(pid))).map_or(true, |its| its.as_raw() == session)
+    pub(crate) fn read_session(session: i32) -> io::Result<Self> {
+        Self::read_matching(|pid| {
+            pid == session || getsid(Some(Pid::from_raw(pid))).map_or(true, |session_id| session_id.as_raw() == session)
         })
     }
 
-    fn those(is_wanted: impl Fn(i32) -> bool) -> io::Result<Self> {
+    fn read_matching(is_wanted: impl Fn(i32) -> bool) -> io::Result<Self> {
         let mut table = BTreeMap::new();
         for entry in fs::read_dir("/proc")? {
             let pid = entry?.file_name().to_str().and_then(|name| name.parse().ok()).filter(|pid| is_wanted(*pid));
@@ -97,23 +97,23 @@ impl Process {
 
     /// Reads the process `pid`. Returns `None` if it does not exist.
     pub(crate) fn read(pid: i32) -> Option<Self> {
-        let stat = Stat::parse(&read_start(format!("/proc/{pid}/stat").as_ref()).ok()?)?;
+        let stat = Stat::parse(&read_first_kib(format!("/proc/{pid}/stat").as_ref()).ok()?)?;
         // A process whose main thread has exited appears as a zombie, even if other threads are running.
         let alive = !matches!(stat.state, 'Z' | 'X') || stat.threads > 1;
         Some(Self { pid, group: stat.group, session: stat.session, start: stat.start, alive })
     }
 
     /// Returns true if every thread is stopped by a signal or has exited, so that none is in a system call.
-    pub(crate) fn is_still(pid: i32) -> bool {
+    pub(crate) fn is_paused(pid: i32) -> bool {
         let Ok(threads) = fs::read_dir(format!("/proc/{pid}/task")) else { return true };
-        threads.flatten().all(|thread| match read_start(&thread.path().join("stat")) {
+        threads.flatten().all(|thread| match read_first_kib(&thread.path().join("stat")) {
             Ok(text) => Stat::parse(&text).is_none_or(|stat| matches!(stat.state, 'T' | 't' | 'Z' | 'X')),
             Err(_) => true,
         })
     }
 
     /// Returns true if the process was started with `name=value` in its environment.
-    pub(crate) fn has_variable(pid: i32, name: &str, value: &str) -> bool {
+    pub(crate) fn has_env_variable(pid: i32, name: &str, value: &str) -> bool {
         let wanted = format!("{name}={value}");
         let environment = fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();
         environment.split(|byte| *byte == 0).any(|variable| variable == wanted.as_bytes())
@@ -128,14 +128,14 @@ impl Process {
 
 /// Reads the first KiB of a `/proc` file. Such files report no size, so `read_to_string` would need several system
 /// calls.
-pub(crate) fn read_start(path: &Path) -> io::Result<String> {
+pub(crate) fn read_first_kib(path: &Path) -> io::Result<String> {
     let mut start = [0; 1024];
     let length = fs::File::open(path)?.read(&mut start)?;
     Ok(String::from_utf8_lossy(&start[..length]).into_owned())
 }
 
 /// Returns the host's boot ID. Process IDs and start times are meaningful only within one boot.
-pub(crate) fn boot() -> io::Result<String> {
+pub(crate) fn read_boot_id() -> io::Result<String> {
     Ok(fs::read_to_string("/proc/sys/kernel/random/boot_id")?.trim().to_owned())
 }
 
@@ -167,10 +167,10 @@ mod tests {
 
     #[test]
     fn a_shared_reading_is_never_older_than_its_question() {
-        let (shared, clock) = (Shared::new(), AtomicU64::new(0));
+        let (shared, clock) = (CoalescedRead::new(), AtomicU64::new(0));
         let ask = || {
             let now = clock.fetch_add(1, Ordering::SeqCst);
-            assert!(shared.fresh(|| Ok(clock.load(Ordering::SeqCst))).unwrap() > now);
+            assert!(shared.read_fresh(|| Ok(clock.load(Ordering::SeqCst))).unwrap() > now);
         };
         std::thread::scope(|scope| (0..8).for_each(|_| _ = scope.spawn(|| (0..10_000).for_each(|_| ask()))));
     }
@@ -188,6 +188,6 @@ mod tests {
         let pid = std::process::id() as i32;
         let table = Processes::read().unwrap();
         assert!(table.get(pid).unwrap().alive);
-        assert!(!Process::is_still(pid));
+        assert!(!Process::is_paused(pid));
     }
 }

@@ -11,20 +11,20 @@ use landfall_proto::model::PromotionId;
 use landfall_replica::image::durable::fault;
 
 use crate::domain_disks::{self, Disk, Source};
-use crate::vm_path::owner::PRIVATE;
+use crate::vm_path::owner::PRIVATE_FOLDER;
 
 /// The subdirectory of the service's private directory that holds its state for replicas.
-pub(crate) const REPLICAS: &str = "replicas";
-const RETIRED: &str = "retired";
+pub(crate) const REPLICAS_FOLDER: &str = "replicas";
+const RETIRED_FOLDER: &str = "retired";
 
 /// Returns the path of the definition of `vm` that the failover `id` retired.
-pub(crate) fn file(replicas: &Path, vm: VmId, id: PromotionId) -> PathBuf {
-    replicas.join(RETIRED).join(format!("{vm}.{id}.xml"))
+pub(crate) fn definition_path(replicas: &Path, vm: VmId, id: PromotionId) -> PathBuf {
+    replicas.join(RETIRED_FOLDER).join(format!("{vm}.{id}.xml"))
 }
 
 /// Returns the path of the definition of `vm` that the service at `vm_path` retired for the failover `id`.
 pub fn definition_file(vm_path: &Path, vm: VmId, id: PromotionId) -> PathBuf {
-    file(&vm_path.join(PRIVATE).join(REPLICAS), vm, id)
+    definition_path(&vm_path.join(PRIVATE_FOLDER).join(REPLICAS_FOLDER), vm, id)
 }
 
 /// Reads the definition of `vm` that the service at `vm_path` retired for the failover `id`. Performs blocking I/O.
@@ -34,7 +34,7 @@ pub fn retired_definition(vm_path: &Path, vm: VmId, id: PromotionId) -> Option<S
 
 /// Reads the most recently retired definition of each VM. Performs blocking I/O.
 pub(crate) fn newest_definitions(replicas: &Path) -> Result<Vec<String>, Refusal> {
-    let files = fs::read_dir(replicas.join(RETIRED)).into_iter().flatten().flatten().map(|file| file.path());
+    let files = fs::read_dir(replicas.join(RETIRED_FOLDER)).into_iter().flatten().flatten().map(|file| file.path());
     let mut files: Vec<PathBuf> = files.filter(|file| file.extension().is_some_and(|end| end == "xml")).collect();
     files.sort_by_cached_key(|file| fs::metadata(file).and_then(|found| found.modified()).ok());
     let vm_of = |file: &Path| file.file_name()?.to_str()?.split('.').next()?.parse::<VmId>().ok();
@@ -42,14 +42,16 @@ pub(crate) fn newest_definitions(replicas: &Path) -> Result<Vec<String>, Refusal
     newest.values().map(|file| fs::read_to_string(file).map_err(|error| fault("read", file, &error))).collect()
 }
 
-pub(crate) fn disks_of(definition: &str) -> Vec<Disk> {
-    crate::xml::read(definition).map(|domain| domain_disks::of(domain.root_element())).unwrap_or_default()
+pub(crate) fn definition_disks(definition: &str) -> Vec<Disk> {
+    crate::xml::parse_domain(definition)
+        .map(|domain| domain_disks::parse_disks(domain.root_element()))
+        .unwrap_or_default()
 }
 
 /// Returns true if `definition` has the disk `target` and, for a file or device, its path exists on this host. Performs
 /// blocking I/O.
 pub fn has_disk(definition: &str, target: &str) -> bool {
-    disks_of(definition).into_iter().filter(|disk| disk.target == target).any(|disk| match disk.source {
+    definition_disks(definition).into_iter().filter(|disk| disk.target == target).any(|disk| match disk.source {
         Source::File(path) | Source::Block(path) => path.exists(),
         Source::Volume { .. } | Source::Network { .. } | Source::Elsewhere(_) => true,
     })
@@ -58,20 +60,20 @@ pub fn has_disk(definition: &str, target: &str) -> bool {
 /// Returns the target and path of each unshared, writable image file in the retired definitions of `vm`. Performs
 /// blocking I/O.
 pub fn retired_images(vm_path: &Path, vm: VmId) -> Vec<(String, PathBuf)> {
-    let (folder, prefix) = (vm_path.join(PRIVATE).join(REPLICAS).join(RETIRED), format!("{vm}."));
+    let (folder, prefix) = (vm_path.join(PRIVATE_FOLDER).join(REPLICAS_FOLDER).join(RETIRED_FOLDER), format!("{vm}."));
     let files = fs::read_dir(folder).into_iter().flatten().flatten();
-    let own = files.filter(|file| file.file_name().to_string_lossy().starts_with(&prefix));
-    own.filter_map(|file| images_of(&file.path())).flatten().collect()
+    let definitions = files.filter(|file| file.file_name().to_string_lossy().starts_with(&prefix));
+    definitions.filter_map(|file| unused_images(&file.path())).flatten().collect()
 }
 
 /// Returns the unused images of one retired definition. An image that is newer than the definition is in use again,
 /// perhaps on another host or as a snapshot's backing file.
-fn images_of(description: &Path) -> Option<Vec<(String, PathBuf)>> {
-    let written = |path: &Path| fs::metadata(path).and_then(|found| found.modified()).ok();
-    let disks = disks_of(&fs::read_to_string(description).ok()?);
-    let retired = written(description)?;
+fn unused_images(xml_file: &Path) -> Option<Vec<(String, PathBuf)>> {
+    let modified_at = |path: &Path| fs::metadata(path).and_then(|found| found.modified()).ok();
+    let disks = definition_disks(&fs::read_to_string(xml_file).ok()?);
+    let retired_at = modified_at(xml_file)?;
     let image = |Disk { target, source, shareable, read_only, .. }| match source {
-        Source::File(path) if !shareable && !read_only && written(&path)? <= retired => Some((target, path)),
+        Source::File(path) if !shareable && !read_only && modified_at(&path)? <= retired_at => Some((target, path)),
         _ => None,
     };
     Some(disks.into_iter().filter_map(image).collect())
@@ -87,8 +89,9 @@ mod tests {
     fn an_image_is_left_behind_until_somebody_writes_it_again() {
         let root = tempfile::tempdir().unwrap();
         let vm = VmId(uuid::Uuid::from_u128(1));
-        let (path, description) = (root.path().join("vda"), root.path().join(PRIVATE).join(REPLICAS));
-        let (image, description) = (fs::File::create(&path).unwrap(), file(&description, vm, PromotionId(1)));
+        let (path, description) = (root.path().join("vda"), root.path().join(PRIVATE_FOLDER).join(REPLICAS_FOLDER));
+        let (image, description) =
+            (fs::File::create(&path).unwrap(), definition_path(&description, vm, PromotionId(1)));
         fs::create_dir_all(description.parent().unwrap()).unwrap();
         let disk = format!("<disk><source file='{}'/><target dev='vda'/></disk>", path.display());
         fs::write(description, format!("<domain><devices>{disk}</devices></domain>")).unwrap();

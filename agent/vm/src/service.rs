@@ -34,10 +34,10 @@ pub const STOP_DEADLINE: Duration = Duration::from_secs(150);
 /// The maximum duration of a freeze: enough to resync a large disk at 1 GiB/s.
 pub const HOLD_MAX: Duration = Duration::from_secs(3600);
 /// How often a shutdown request is repeated, because a guest that is still booting ignores the power button.
-pub(crate) const ASK_AGAIN: Duration = Duration::from_secs(10);
+pub(crate) const SHUTDOWN_RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The file in which Linux exposes the ID of the current boot.
-const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
+const BOOT_ID_FILE: &str = "/proc/sys/kernel/random/boot_id";
 
 /// Manages the VMs on one host. The caller applies a timeout to every call. An error means that nothing was changed.
 #[async_trait]
@@ -73,21 +73,21 @@ pub trait VmService: Send + Sync + 'static {
     /// Handing a VM over to another site depends on this lock, so planned failovers require this method.
     async fn lock(&self, vm: VmId, locked: bool) -> Result<(), Refusal> {
         let _ = (vm, locked);
-        Err(not_supported("lock a VM", "VmService::lock"))
+        Err(unsupported_error("lock a VM", "VmService::lock"))
     }
 
     /// Makes a failed-over VM a primary on this host, whether or not it is running. The VM keeps its images and
     /// command, and from now on starts automatically like any other. Idempotent.
     async fn adopt(&self, vm: VmId) -> Result<(), Refusal> {
         let _ = vm;
-        Err(not_supported("make a failed-over VM a primary", "VmService::adopt"))
+        Err(unsupported_error("make a failed-over VM a primary", "VmService::adopt"))
     }
 
     /// Unregisters a stopped VM that the failover `id` has moved elsewhere. Keeps its images, and saves its definition
     /// under another name. Idempotent.
     async fn retire(&self, vm: VmId, id: PromotionId) -> Result<(), Refusal> {
         let _ = (vm, id);
-        Err(not_supported("unregister the old copy of a VM", "VmService::retire"))
+        Err(unsupported_error("unregister the old copy of a VM", "VmService::retire"))
     }
 
     /// Checks that the program of `command` can be executed for `vm` on this host. Relative paths are resolved against
@@ -108,7 +108,7 @@ pub trait VmService: Send + Sync + 'static {
     /// Checks that `vm` would start on this host, before it is stopped elsewhere. Must return within ten seconds; a
     /// longer check continues as [pending](Verdict::pending()). By default, plans report the VM as unchecked.
     async fn admit(&self, vm: VmId, candidate: &Candidate) -> Result<Verdict, Refusal> {
-        admission::without_trial(self, vm, candidate).await
+        admission::verdict_without_preflight(self, vm, candidate).await
     }
 
     /// Sets the formats that a VM's images had when replication started, or clears them if `images` is empty. These
@@ -147,8 +147,8 @@ pub trait VmService: Send + Sync + 'static {
     /// earlier mark. End the view with [`VmService::thaw`] or [`VmService::thaw_as`].
     ///
     /// An unknown mark is not an error: [`View::changed`](crate::instant::View::changed) is then `None`.
-    async fn instant(&self, vm: VmId, hold: Duration, asked: &Asked) -> Result<Instant, Refusal> {
-        let _ = asked;
+    async fn instant(&self, vm: VmId, hold: Duration, options: &Asked) -> Result<Instant, Refusal> {
+        let _ = options;
         self.freeze(vm, hold).await.map(Instant::from)
     }
 
@@ -176,7 +176,7 @@ pub trait VmService: Send + Sync + 'static {
     /// Returns the guest's disk latency, or `None` if the VM is not running on this host. Needed only for
     /// [direct](crate::instant::View::direct) views.
     async fn disk_waits(&self, _vm: VmId) -> Result<Option<crate::instant::DiskWaits>, Refusal> {
-        Err(not_supported("report a guest's disk latency", "VmService::disk_waits"))
+        Err(unsupported_error("report a guest's disk latency", "VmService::disk_waits"))
     }
 
     /// Returns the guest's write counters, for estimates. `None` if the VM is not running here or has no counters.
@@ -202,8 +202,8 @@ pub trait VmService: Send + Sync + 'static {
     }
 
     /// Queries the guest of a running VM. A service without guest access returns an empty result.
-    async fn guest(&self, vm: VmId, asked: &GuestQuestion) -> Result<Guest, Refusal> {
-        let _ = (vm, asked);
+    async fn guest(&self, vm: VmId, query: &GuestQuestion) -> Result<Guest, Refusal> {
+        let _ = (vm, query);
         Ok(Guest::default())
     }
 
@@ -222,21 +222,21 @@ pub trait VmService: Send + Sync + 'static {
     /// Runs one of the host's hook scripts.
     async fn run_step(&self, call: &StepCall) -> Result<StepOutcome, Refusal> {
         let _ = call;
-        Err(not_supported("run hook scripts", "VmService::run_step"))
+        Err(unsupported_error("run hook scripts", "VmService::run_step"))
     }
 
     /// Durably blocks every VM from starting with the old images of `vm`, replacing any earlier reservation. Fails if
     /// another VM uses one of the images, or if `vm` could not run from them on this host.
     async fn reserve_images(&self, vm: VmId, reservation: &Reservation) -> Result<(), Refusal> {
         let _ = (vm, reservation);
-        Err(not_supported("fail a VM back to its original images", "VmService::reserve_images"))
+        Err(unsupported_error("fail a VM back to its original images", "VmService::reserve_images"))
     }
 
-    /// Exports an [indirect](landfall_replica::image::indirect) disk of a VM that is off or retired. Repeated calls
+    /// Exports an [indirect](landfall_replica::image::describe_indirect) disk of a VM that is off or retired. Repeated calls
     /// return the same view, unless the export was interrupted.
     async fn open_image(&self, vm: VmId, opening: &Opening) -> Result<View, Refusal> {
         let _ = (vm, opening);
-        Err(not_supported("open a disk for the agent", "VmService::open_image"))
+        Err(unsupported_error("open a disk for the agent", "VmService::open_image"))
     }
 
     /// Closes the exports that [`VmService::open_image`] created for `vm`. [`VmService::thaw_all`] also closes them.
@@ -266,7 +266,7 @@ pub trait VmService: Send + Sync + 'static {
     /// overwrites or deletes these files, and treats all files as in use while this call fails.
     async fn file_uses(&self) -> Result<Vec<FileUse>, Refusal> {
         let vms = self.list().await?;
-        crate::aside::blocking(move || crate::site::uses_of(vms.iter())).await
+        crate::aside::blocking(move || crate::site::collect_file_uses(vms.iter())).await
     }
 
     /// Returns the directory, if any, in which to create images for a VM that has none on this host.
@@ -275,13 +275,13 @@ pub trait VmService: Send + Sync + 'static {
     }
 
     /// Lists or copies a file of a guest.
-    async fn files(&self, asked: &FilesQuestion) -> Result<FoundFiles, Refusal> {
-        crate::guest_files::read(asked).await
+    async fn files(&self, query: &FilesQuestion) -> Result<FoundFiles, Refusal> {
+        crate::guest_files::list_or_copy(query).await
     }
 
     /// Returns an ID that changes with each boot of this host. No VM started under an earlier ID is still running.
     fn boot_id(&self) -> String {
-        std::fs::read_to_string(BOOT_ID).unwrap_or_default().trim().to_owned()
+        std::fs::read_to_string(BOOT_ID_FILE).unwrap_or_default().trim().to_owned()
     }
 
     /// Ends all freezes because the agent is gone. Data that is still read from their views is inconsistent.
@@ -291,9 +291,9 @@ pub trait VmService: Send + Sync + 'static {
     async fn storage(&self) -> Result<Vec<StorageReport>, Refusal>;
 }
 
-fn not_supported(what: &str, call: &str) -> Refusal {
-    Refusal::new(Class::Refused, Code::NotSupported.word(), format!("this VM service cannot {what}"))
-        .remedy(format!("use a VM service that implements {call}"))
+fn unsupported_error(action: &str, method: &str) -> Refusal {
+    Refusal::new(Class::Refused, Code::NotSupported.word(), format!("this VM service cannot {action}"))
+        .remedy(format!("use a VM service that implements {method}"))
 }
 
 /// The replication settings at one revision, as sent to a VM service.

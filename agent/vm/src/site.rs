@@ -29,7 +29,7 @@ pub struct Resources {
 
 impl Resources {
     /// Reads this host's capacity, and combines it with `vms`.
-    pub(crate) fn of_this_host(vms: Vec<VmResources>) -> Self {
+    pub(crate) fn read_local(vms: Vec<VmResources>) -> Self {
         let information = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
         let total = information.lines().find_map(|line| line.strip_prefix("MemTotal:")?.split_whitespace().next());
         let memory = total.and_then(|kib| kib.parse::<u64>().ok()).unwrap_or_default() << 10;
@@ -140,7 +140,7 @@ impl Opening {
 }
 
 /// The error message for an attempt to start a VM with a reserved image.
-pub(crate) const HALF_WRITTEN: &str = "an image of this VM is being brought home, and is half written";
+pub(crate) const HALF_WRITTEN_MESSAGE: &str = "an image of this VM is being brought home, and is half written";
 
 /// The code of the finding about a partly written image.
 pub const HALF_WRITTEN_CODE: &str = codes::IMAGE_HALF_WRITTEN;
@@ -161,14 +161,14 @@ pub struct Bars {
 }
 
 /// Returns the image files and backing files that `vms` use. Performs blocking I/O.
-pub(crate) fn uses_of<'a>(vms: impl Iterator<Item = &'a VmReport>) -> Uses {
+pub(crate) fn collect_file_uses<'a>(vms: impl Iterator<Item = &'a VmReport>) -> Uses {
     let mut uses = Vec::new();
     for report in vms {
-        let by = User::Vm(report.vm.id, report.vm.name.to_string());
+        let user = User::Vm(report.vm.id, report.vm.name.to_string());
         for Image { path, format, .. } in &report.images {
             match format {
-                ImageFormat::Qcow2 => uses.extend(FileUse::of_image(path, &by)?),
-                _ => uses.push(FileUse::named(path.clone(), &by)),
+                ImageFormat::Qcow2 => uses.extend(FileUse::of_image(path, &user)?),
+                _ => uses.push(FileUse::named(path.clone(), &user)),
             }
         }
     }
@@ -176,17 +176,17 @@ pub(crate) fn uses_of<'a>(vms: impl Iterator<Item = &'a VmReport>) -> Uses {
 }
 
 /// Fails if a VM other than `vm` uses any of `images` as a disk or backing file. Performs blocking I/O.
-pub(crate) fn refuse_used<'a>(
+pub(crate) fn check_images_unused<'a>(
     vm: VmId,
     images: &[Image],
     others: impl Iterator<Item = &'a VmReport>,
 ) -> Result<(), Refusal> {
-    let uses = uses_of(others.filter(|other| other.vm.id != vm && !images.is_empty()));
+    let uses = collect_file_uses(others.filter(|other| other.vm.id != vm && !images.is_empty()));
     images.iter().try_for_each(|image| evidence::refuse_used(&image.path, &uses, |_| true))
 }
 
 /// Resolves the symlinks in `path`, or returns `path` unchanged on failure.
-pub(crate) fn real(path: &Path) -> PathBuf {
+pub(crate) fn canonical_path(path: &Path) -> PathBuf {
     std::fs::canonicalize(path).unwrap_or_else(|_| path.to_owned())
 }
 

@@ -14,42 +14,42 @@ use crate::instant::{Asked, Instant, Mark};
 use crate::service::{FreezeId, Thawed, VmService};
 
 /// The minimum freeze timeout for a scan of a VM's disks.
-const FREEZE_HOLD_LEAST: Duration = Duration::from_secs(5);
+const FREEZE_HOLD_MIN: Duration = Duration::from_secs(5);
 
 /// The maximum freeze timeout. Without reflinks, a VM whose disks take longer to read must be stopped for replication.
-const FREEZE_HOLD_MOST: Duration = Duration::from_secs(15 * 60);
+const FREEZE_HOLD_MAX: Duration = Duration::from_secs(15 * 60);
 
 /// The slowest read rate that the freeze timeout allows for, that of a worn hard disk.
 const FREEZE_BYTES_PER_SECOND: u64 = 64 * 1024 * 1024;
 
 /// The freeze timeout for reading only part of a VM's disks. A migration waits at most 30 s for a freeze to end.
-const SLICE: Duration = Duration::from_secs(10);
+const SLICE_HOLD: Duration = Duration::from_secs(10);
 
 /// How long the VM service may take to freeze or thaw. A hung guest agent causes two waits of 20 s each.
 const FREEZE_DEADLINE: Duration = Duration::from_secs(60);
 
 /// This process's open views, from the request until the thaw completes, keyed by service pointer and VM.
-static OPEN: Mutex<Vec<(usize, VmId)>> = Mutex::new(Vec::new());
+static OPEN_VIEWS: Mutex<Vec<(usize, VmId)>> = Mutex::new(Vec::new());
 
-/// A guard that removes its entry from [`OPEN`] on drop.
-struct Open((usize, VmId));
+/// A guard that removes its entry from [`OPEN_VIEWS`] on drop.
+struct OpenViewGuard((usize, VmId));
 
-impl Open {
+impl OpenViewGuard {
     fn key(service: &Arc<dyn VmService>, vm: VmId) -> (usize, VmId) {
         (Arc::as_ptr(service).cast::<()>().addr(), vm)
     }
 
-    fn enter(service: &Arc<dyn VmService>, vm: VmId) -> Self {
-        OPEN.lock().push(Self::key(service, vm));
+    fn register(service: &Arc<dyn VmService>, vm: VmId) -> Self {
+        OPEN_VIEWS.lock().push(Self::key(service, vm));
         Self(Self::key(service, vm))
     }
 }
 
-impl Drop for Open {
+impl Drop for OpenViewGuard {
     fn drop(&mut self) {
-        let mut open = OPEN.lock();
-        if let Some(place) = open.iter().position(|key| *key == self.0) {
-            open.swap_remove(place);
+        let mut open = OPEN_VIEWS.lock();
+        if let Some(index) = open.iter().position(|key| *key == self.0) {
+            open.swap_remove(index);
         }
     }
 }
@@ -57,13 +57,13 @@ impl Drop for Open {
 /// A freeze that is thawed on drop, so that no VM stays paused after its sender has stopped.
 pub struct Standstill {
     service: Arc<dyn VmService>,
-    freeze: Option<(FreezeId, Open)>,
+    freeze: Option<(FreezeId, OpenViewGuard)>,
 }
 
 impl Standstill {
     /// Returns true if a view of `vm` is open, opening or closing, even if its reader was dropped.
     pub fn is_open(service: &Arc<dyn VmService>, vm: VmId) -> bool {
-        OPEN.lock().contains(&Open::key(service, vm))
+        OPEN_VIEWS.lock().contains(&OpenViewGuard::key(service, vm))
     }
 
     /// Opens a point-in-time view with a timeout that is long enough to read all `disks`.
@@ -71,14 +71,14 @@ impl Standstill {
         service: &Arc<dyn VmService>,
         vm: VmId,
         disks: &[DiskSpec],
-        asked: Asked,
+        options: Asked,
     ) -> Result<(Self, Instant), Refusal> {
-        Self::hold(service, vm, hold_for(disks), asked).await
+        Self::hold(service, vm, hold_for(disks), options).await
     }
 
     /// Opens a short-lived point-in-time view, for reading part of the disks.
     pub async fn slice(service: &Arc<dyn VmService>, vm: VmId) -> Result<(Self, Instant), Refusal> {
-        Self::hold(service, vm, SLICE, Asked::default()).await
+        Self::hold(service, vm, SLICE_HOLD, Asked::default()).await
     }
 
     /// Opens a point-in-time view that the service ends automatically after `hold`.
@@ -86,28 +86,28 @@ impl Standstill {
         service: &Arc<dyn VmService>,
         vm: VmId,
         hold: Duration,
-        asked: Asked,
+        options: Asked,
     ) -> Result<(Self, Instant), Refusal> {
-        let open = Open::enter(service, vm);
+        let open = OpenViewGuard::register(service, vm);
         let service = Arc::clone(service);
         let begin = async move {
-            let instant = service.instant(vm, hold, &asked).await?;
+            let instant = service.instant(vm, hold, &options).await?;
             Ok((Self { service, freeze: Some((instant.id(), open)) }, instant))
         };
-        to_its_end("freeze", begin).await
+        run_to_completion("freeze", begin).await
     }
 
     /// Ends the view. Fails if the view became invalid earlier, in which case the data read is inconsistent.
     pub async fn end(self) -> Result<Thawed, Refusal> {
-        self.end_with(None).await
+        self.thaw_and_verify(None).await
     }
 
     /// Like [`Standstill::end`], but tracks later writes as `mark`, and keeps the earlier mark `keep`.
     pub async fn end_as(self, mark: Mark, keep: Option<Mark>) -> Result<Thawed, Refusal> {
-        self.end_with(Some((mark, keep))).await
+        self.thaw_and_verify(Some((mark, keep))).await
     }
 
-    async fn end_with(self, marks: Option<(Mark, Option<Mark>)>) -> Result<Thawed, Refusal> {
+    async fn thaw_and_verify(self, marks: Option<(Mark, Option<Mark>)>) -> Result<Thawed, Refusal> {
         let thawed = self.thaw(marks).await?;
         if thawed.held {
             return Ok(thawed);
@@ -121,7 +121,7 @@ impl Standstill {
     }
 
     async fn thaw(mut self, marks: Option<(Mark, Option<Mark>)>) -> Result<Thawed, Refusal> {
-        let Some((freeze, open)) = self.freeze.take() else { return Err(silent_service("thaw")) };
+        let Some((freeze, open)) = self.freeze.take() else { return Err(timeout_error("thaw")) };
         let service = Arc::clone(&self.service);
         let thaw = async move {
             let _open = open;
@@ -130,7 +130,7 @@ impl Standstill {
                 None => service.thaw(freeze).await,
             }
         };
-        to_its_end("thaw", thaw).await
+        run_to_completion("thaw", thaw).await
     }
 }
 
@@ -150,22 +150,22 @@ impl Drop for Standstill {
 /// limits the VM's pause if the agent dies.
 pub fn hold_for(disks: &[DiskSpec]) -> Duration {
     let bytes = disks.iter().fold(0u64, |sum, disk| sum.saturating_add(disk.bytes));
-    (FREEZE_HOLD_LEAST + Duration::from_secs(bytes / FREEZE_BYTES_PER_SECOND)).min(FREEZE_HOLD_MOST)
+    (FREEZE_HOLD_MIN + Duration::from_secs(bytes / FREEZE_BYTES_PER_SECOND)).min(FREEZE_HOLD_MAX)
 }
 
 /// Runs a VM service call in a separate task, so that the call completes even if the caller is dropped. The service
 /// freezes the VM regardless, and the thaw needs the ID from the response.
-async fn to_its_end<T: Send + 'static>(
+async fn run_to_completion<T: Send + 'static>(
     verb: &str,
     call: impl Future<Output = Result<T, Refusal>> + Send + 'static,
 ) -> Result<T, Refusal> {
     match timeout(FREEZE_DEADLINE, tokio::spawn(call)).await {
         Ok(Ok(answer)) => answer,
-        Ok(Err(_)) | Err(_) => Err(silent_service(verb)),
+        Ok(Err(_)) | Err(_) => Err(timeout_error(verb)),
     }
 }
 
-fn silent_service(verb: &str) -> Refusal {
+fn timeout_error(verb: &str) -> Refusal {
     Refusal::new(Class::Unreachable, codes::VM_SERVICE_SILENT, format!("the VM service did not {verb} the VM in time"))
         .remedy("check the state of the VM service with `landfall node list`")
 }

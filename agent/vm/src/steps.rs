@@ -21,9 +21,9 @@ use crate::codes;
 use crate::config::NodeFile;
 
 /// The suffixes of files that editors and package managers leave behind.
-const LEFTOVERS: [&str; 10] =
+const IGNORED_SUFFIXES: [&str; 10] =
     ["~", ".bak", ".orig", ".swp", ".disabled", ".dpkg-old", ".dpkg-dist", ".dpkg-new", ".rpmsave", ".rpmnew"];
-const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
+const SCRIPT_SEARCH_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
 /// One invocation of a hook script.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -41,7 +41,7 @@ pub struct StepCall {
 /// Lists the hook scripts in `folder`, sorted by name. Performs blocking I/O.
 pub fn list(folder: &Path) -> Vec<StepFile> {
     let unusable = |why: String, remedy: &str| {
-        let fault = Some(unusable(format!("{} {why}", quoted(&folder.to_string_lossy())), remedy));
+        let fault = Some(script_error(format!("{} {why}", quoted(&folder.to_string_lossy())), remedy));
         vec![StepFile { name: ".".to_owned(), hash: [0; 32], fault }]
     };
     let mut names: Vec<String> = match fs::read_dir(folder) {
@@ -49,9 +49,9 @@ pub fn list(folder: &Path) -> Vec<StepFile> {
         Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
         Err(error) => return unusable(format!("cannot be read: {error}"), "make it a directory that root can read"),
     };
-    names.retain(|name| !name.starts_with('.') && !LEFTOVERS.iter().any(|end| name.ends_with(end)));
+    names.retain(|name| !name.starts_with('.') && !IGNORED_SUFFIXES.iter().any(|end| name.ends_with(end)));
     names.sort();
-    let steps: Vec<StepFile> = names.into_iter().filter_map(|name| inspect(folder, name)).collect();
+    let steps: Vec<StepFile> = names.into_iter().filter_map(|name| inspect_script(folder, name)).collect();
     if steps.len() > StepOutcome::STEPS_MAX {
         return unusable(
             format!("contains {} hook scripts", steps.len()),
@@ -61,14 +61,14 @@ pub fn list(folder: &Path) -> Vec<StepFile> {
     steps
 }
 
-fn unusable(message: String, remedy: &str) -> Refusal {
+fn script_error(message: String, remedy: &str) -> Refusal {
     Refusal::new(Class::Refused, codes::STEP_UNUSABLE, message).remedy(remedy)
 }
 
 /// Hashes and validates a hook script. Returns `None` for a file that is not a program, such as a README or a key.
-fn inspect(folder: &Path, name: String) -> Option<StepFile> {
+fn inspect_script(folder: &Path, name: String) -> Option<StepFile> {
     let file = folder.join(&name);
-    let shown = quoted(&file.to_string_lossy());
+    let quoted_path = quoted(&file.to_string_lossy());
     let found = fs::metadata(&file);
     if found.as_ref().is_ok_and(|found| !found.is_file()) {
         return None;
@@ -77,80 +77,81 @@ fn inspect(folder: &Path, name: String) -> Option<StepFile> {
     let (hash, fault) = match fs::read(&file) {
         Ok(content) if !is_executable && !content.starts_with(b"#!") => return None,
         Ok(content) => {
-            let first = content.split(|byte| *byte == b'\n').next().unwrap_or_default();
+            let first_line = content.split(|byte| *byte == b'\n').next().unwrap_or_default();
             let fault = if !is_executable {
-                Some(unusable(format!("{shown} is not executable"), &format!("run `chmod +x {shown}`")))
-            } else if first.starts_with(b"#!") && first.ends_with(b"\r") {
-                Some(unusable(
-                    format!("{shown} has Windows (CRLF) line endings"),
-                    &format!("run `sed -i 's/\\r$//' {shown}`"),
+                Some(script_error(format!("{quoted_path} is not executable"), &format!("run `chmod +x {quoted_path}`")))
+            } else if first_line.starts_with(b"#!") && first_line.ends_with(b"\r") {
+                Some(script_error(
+                    format!("{quoted_path} has Windows (CRLF) line endings"),
+                    &format!("run `sed -i 's/\\r$//' {quoted_path}`"),
                 ))
             } else {
-                open_to_others(&file).map(|open| {
-                    let open = quoted(&open.to_string_lossy());
-                    let message = format!("{open} is writable by a user other than root");
-                    unusable(message, &format!("run `chown root {open}; chmod go-w {open}`"))
+                find_insecure_path(&file).map(|insecure| {
+                    let insecure = quoted(&insecure.to_string_lossy());
+                    let message = format!("{insecure} is writable by a user other than root");
+                    script_error(message, &format!("run `chown root {insecure}; chmod go-w {insecure}`"))
                 })
             };
             (blake3::hash(&content).into(), fault)
         }
-        Err(error) => {
-            ([0; 32], Some(unusable(format!("{shown} cannot be read: {error}"), "repair or remove the hook script")))
-        }
+        Err(error) => (
+            [0; 32],
+            Some(script_error(format!("{quoted_path} cannot be read: {error}"), "repair or remove the hook script")),
+        ),
     };
     Some(StepFile { name, hash, fault })
 }
 
 /// Returns the first path that another user can modify among `file`, its symlink target, and their ancestors.
-fn open_to_others(file: &Path) -> Option<PathBuf> {
-    let own = rustix::process::geteuid().as_raw();
-    let is_open = |path: &&Path| {
+fn find_insecure_path(file: &Path) -> Option<PathBuf> {
+    let own_uid = rustix::process::geteuid().as_raw();
+    let is_insecure = |path: &&Path| {
         fs::metadata(path).is_ok_and(|found| {
             // In a sticky directory, other users can add files but cannot replace existing ones.
             let is_guarded = found.is_dir() && found.mode() & 0o1000 != 0 && file.parent() != Some(path);
-            ![0, own].contains(&found.uid()) || (found.mode() & 0o022 != 0 && !is_guarded)
+            ![0, own_uid].contains(&found.uid()) || (found.mode() & 0o022 != 0 && !is_guarded)
         })
     };
-    let real = crate::site::real(file);
-    file.ancestors().chain(real.ancestors()).find(is_open).map(Path::to_owned)
+    let real = crate::site::canonical_path(file);
+    file.ancestors().chain(real.ancestors()).find(is_insecure).map(Path::to_owned)
 }
 
 /// Runs the host's hook scripts, and passes them the path of the agent's socket.
 #[derive(Clone, Debug)]
-pub(crate) struct Steps {
+pub(crate) struct HookRunner {
     node_file: PathBuf,
     folder: PathBuf,
     socket: PathBuf,
 }
 
 /// Kills a hook script's process group on drop, unless the script has exited by itself.
-struct Group(Option<Pid>);
+struct ProcessGroupGuard(Option<Pid>);
 
-impl Drop for Group {
+impl Drop for ProcessGroupGuard {
     fn drop(&mut self) {
         self.0.into_iter().for_each(|group| _ = kill_process_group(group, Signal::KILL));
     }
 }
 
-impl Steps {
+impl HookRunner {
     /// Reads the script directory and the agent's socket path from the configuration file.
-    pub(crate) fn of(node_file: &Path) -> Option<Self> {
+    pub(crate) fn from_config_file(node_file: &Path) -> Option<Self> {
         let NodeFile { steps, config, .. } = NodeFile::load(node_file).ok()?;
         Some(Self { node_file: node_file.to_owned(), folder: steps?, socket: config.socket })
     }
 
     /// Runs a hook script until it exits or times out.
     pub(crate) async fn run(self, call: &StepCall) -> StepOutcome {
-        let begun = Instant::now();
+        let started_at = Instant::now();
         let mut output = Vec::new();
         // Reread the configuration, because the agent may have started with a newer file than this service.
-        let ended = Self::of(&self.node_file).unwrap_or(self).start_and_wait(call, &mut output).await;
+        let exit_code = Self::from_config_file(&self.node_file).unwrap_or(self).start_and_wait(call, &mut output).await;
         let mut output = String::from_utf8_lossy(&output).into_owned();
-        if let Err(why) = &ended {
+        if let Err(why) = &exit_code {
             output += &format!("\n{why}");
         }
-        let millis = begun.elapsed().as_millis() as u64;
-        let mut outcome = StepOutcome { name: call.name.clone(), code: ended.ok(), millis, output };
+        let millis = started_at.elapsed().as_millis() as u64;
+        let mut outcome = StepOutcome { name: call.name.clone(), code: exit_code.ok(), millis, output };
         outcome.shorten(StepOutcome::OUTPUT_MAX);
         outcome
     }
@@ -163,19 +164,19 @@ impl Steps {
             return Err(format!("{message}: {}", remedy.unwrap_or_default()));
         }
         let failed = |error: std::io::Error| format!("the script cannot be run: {error}");
-        let (mut child, mut printed) = self.start(call).map_err(failed)?;
-        let mut group = Group(child.id().and_then(|id| Pid::from_raw(id.cast_signed())));
+        let (mut child, mut output_reader) = self.spawn_script(call).map_err(failed)?;
+        let mut group = ProcessGroupGuard(child.id().and_then(|id| Pid::from_raw(id.cast_signed())));
         let input = child.stdin.take();
-        let mut keep = |bytes: &[u8]| {
+        let mut append_output = |bytes: &[u8]| {
             output.extend(bytes);
             output.drain(..output.len().saturating_sub(StepOutcome::OUTPUT_MAX));
         };
         let mut buffer = vec![0; 1 << 16];
-        let talk = async {
+        let pump_io = async {
             let write = async { input?.write_all(call.input.as_bytes()).await.ok() };
             let read = async {
-                while let Ok(length @ 1..) = printed.read(&mut buffer).await {
-                    keep(&buffer[..length]);
+                while let Ok(length @ 1..) = output_reader.read(&mut buffer).await {
+                    append_output(&buffer[..length]);
                 }
             };
             tokio::join!(write, read);
@@ -184,27 +185,27 @@ impl Steps {
         let status = tokio::select! {
             status = child.wait() => status.map_err(failed)?,
             () = sleep(call.limit) => return Err(format!("the script timed out after {} s", call.limit.as_secs())),
-            never = talk => never,
+            never = pump_io => never,
         };
         group.0 = None;
         // Do not read to end of file: a background process of the script may keep the pipe open.
-        if let Ok(length) = rustix::io::read(&printed, &mut buffer[..]) {
-            keep(&buffer[..length]);
+        if let Ok(length) = rustix::io::read(&output_reader, &mut buffer[..]) {
+            append_output(&buffer[..length]);
         }
         status.code().ok_or_else(|| format!("the script was killed ({status})"))
     }
 
-    fn start(&self, call: &StepCall) -> std::io::Result<(tokio::process::Child, pipe::Receiver)> {
-        let (printing, printed) = pipe::pipe()?;
-        let printing = printing.into_blocking_fd()?;
+    fn spawn_script(&self, call: &StepCall) -> std::io::Result<(tokio::process::Child, pipe::Receiver)> {
+        let (output_writer, output_reader) = pipe::pipe()?;
+        let output_writer = output_writer.into_blocking_fd()?;
         // Let scripts find `landfall`, wherever it is installed.
         let program = std::env::current_exe()?;
-        let path = format!("{}:{PATH}", program.parent().unwrap_or(&program).display());
+        let path = format!("{}:{SCRIPT_SEARCH_PATH}", program.parent().unwrap_or(&program).display());
         let mut command = tokio::process::Command::new(self.folder.join(&call.name));
         command.args(&call.arguments).current_dir(&self.folder).process_group(0).kill_on_drop(true);
         command.env_clear().env("PATH", path).env("LANDFALL_SOCKET", &self.socket);
-        command.stdin(Stdio::piped()).stdout(printing.try_clone()?).stderr(printing);
-        Ok((command.spawn()?, printed))
+        command.stdin(Stdio::piped()).stdout(output_writer.try_clone()?).stderr(output_writer);
+        Ok((command.spawn()?, output_reader))
     }
 }
 
@@ -220,7 +221,7 @@ mod tests {
         fs::set_permissions(folder.path(), fs::Permissions::from_mode(0o755)).unwrap();
         // A link, since a file that was just written may be open in a process that another test is starting.
         std::os::unix::fs::symlink("/bin/sh", folder.path().join("shell")).unwrap();
-        let steps = Steps { node_file: PathBuf::new(), folder: folder.path().to_owned(), socket: PathBuf::new() };
+        let steps = HookRunner { node_file: PathBuf::new(), folder: folder.path().to_owned(), socket: PathBuf::new() };
         let run = async |script: &str, seconds| {
             let (arguments, limit) = (["-c", script].map(str::to_owned), Duration::from_secs(seconds));
             steps.clone().run(&StepCall { name: "shell".to_owned(), arguments, input: "told".to_owned(), limit }).await

@@ -8,7 +8,7 @@ use roxmltree::{Document, Node};
 use crate::codes;
 
 /// Parses `text`. Fails unless the root element is `<domain>`.
-pub(crate) fn read(text: &str) -> Result<Document<'_>, Refusal> {
+pub(crate) fn parse_domain(text: &str) -> Result<Document<'_>, Refusal> {
     let refused = |why: String| {
         Refusal::new(Class::Failed, codes::DOMAIN_UNREADABLE, format!("the VM's XML definition cannot be read: {why}"))
             .remedy("validate the definition with `virsh dumpxml VM > vm.xml; virt-xml-validate vm.xml domain`")
@@ -26,7 +26,7 @@ pub(crate) fn child<'a, 't>(element: Node<'a, 't>, name: &str) -> Option<Node<'a
 }
 
 /// Returns an element's text, joined across comments and CDATA sections.
-pub(crate) fn content(element: Node<'_, '_>) -> String {
+pub(crate) fn text_content(element: Node<'_, '_>) -> String {
     element.children().filter(Node::is_text).filter_map(|text| text.text()).collect()
 }
 
@@ -56,19 +56,19 @@ mod tests {
     fn a_text_is_the_same_once_it_is_read_again() {
         for text in ["a&b <c> 'd' \"e\"", "line\nbreak\ttab\rend", "&amp;", "ü"] {
             let xml = format!("<domain a='{0}' b=\"{0}\">{0}</domain>", escaped(text));
-            let document = read(&xml).unwrap();
+            let document = parse_domain(&xml).unwrap();
             let domain = document.root_element();
             assert_eq!([domain.attribute("a"), domain.attribute("b"), domain.text()], [Some(text); 3]);
         }
-        let parts = read("<domain>a<!-- b --><![CDATA[<c>]]>&amp;d</domain>").unwrap();
-        assert_eq!(content(parts.root_element()), "a<c>&d");
+        let parts = parse_domain("<domain>a<!-- b --><![CDATA[<c>]]>&amp;d</domain>").unwrap();
+        assert_eq!(text_content(parts.root_element()), "a<c>&d");
     }
 
     #[test]
     fn what_is_no_domain_is_refused_with_what_it_is() {
-        let refusal = read("<network/>").unwrap_err();
+        let refusal = parse_domain("<network/>").unwrap_err();
         assert!(refusal.message.contains("<network>") && refusal.remedy.is_some(), "{refusal}");
-        assert_eq!(read("<domain>").unwrap_err().code, "domain_unreadable");
-        assert_eq!(read("<!DOCTYPE d [<!ENTITY e 'x'>]><domain/>").unwrap_err().code, "domain_unreadable");
+        assert_eq!(parse_domain("<domain>").unwrap_err().code, "domain_unreadable");
+        assert_eq!(parse_domain("<!DOCTYPE d [<!ENTITY e 'x'>]><domain/>").unwrap_err().code, "domain_unreadable");
     }
 }

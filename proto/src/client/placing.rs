@@ -35,7 +35,7 @@ impl BrokerClient {
         replica: ReplicaRequest,
         deadline: Duration,
     ) -> Result<(Location, Vec<PassedOver>), Refusal> {
-        self.placed(replica, None, BrokerRequest::Place, deadline).await
+        self.request_placement(replica, None, BrokerRequest::Place, deadline).await
     }
 
     /// Like [`BrokerClient::place`], for thin disks with `allocated` bytes in use. A level 1 cluster does not support
@@ -46,7 +46,7 @@ impl BrokerClient {
         allocated: u64,
         deadline: Duration,
     ) -> Result<(Location, Vec<PassedOver>), Refusal> {
-        self.placed(replica, Some(allocated), BrokerRequest::Place, deadline).await
+        self.request_placement(replica, Some(allocated), BrokerRequest::Place, deadline).await
     }
 
     /// Like [`BrokerClient::place`], but takes over another cluster's replica along with its recovery points.
@@ -55,14 +55,14 @@ impl BrokerClient {
         replica: ReplicaRequest,
         deadline: Duration,
     ) -> Result<(Location, Vec<PassedOver>), Refusal> {
-        self.placed(replica, None, |place| BrokerRequest::TakeOver(Form, place), deadline).await
+        self.request_placement(replica, None, |place| BrokerRequest::TakeOver(Form, place), deadline).await
     }
 
-    async fn placed(
+    async fn request_placement(
         &self,
         replica: ReplicaRequest,
         allocated: Option<u64>,
-        ask: impl Fn(Box<Place>) -> BrokerRequest,
+        wrap_request: impl Fn(Box<Place>) -> BrokerRequest,
         deadline: Duration,
     ) -> Result<(Location, Vec<PassedOver>), Refusal> {
         let ReplicaRequest { vm, frequency, recovery_points, instead_of, lineage } = replica;
@@ -70,9 +70,9 @@ impl BrokerClient {
         let make = |request| {
             let vm = vm.clone();
             let place = Place { request, vm, frequency, recovery_points, instead_of, lineage, allocated };
-            ask(Box::new(place))
+            wrap_request(Box::new(place))
         };
-        self.change(make, deadline, |answer| match answer {
+        self.send_mutation(make, deadline, |answer| match answer {
             BrokerAnswer::Placed { at, passed_over } => {
                 self.state.lock().record_location(id, &at);
                 Ok((at, passed_over))

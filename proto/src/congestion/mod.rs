@@ -18,10 +18,10 @@ use quinn_proto::RttEstimator;
 use queue::QueueLimit;
 
 /// The window is capped at this multiple of the recent peak of bytes in flight. Matches slow start's growth rate.
-const GROWTH: u64 = 2;
+const WINDOW_GROWTH: u64 = 2;
 
 /// A peak of bytes in flight is remembered for one to two such periods, so a short pause causes no new slow start.
-const LATELY: Duration = Duration::from_secs(10);
+const PEAK_PERIOD: Duration = Duration::from_secs(10);
 
 /// Creates the congestion controller of each data connection.
 #[derive(Debug, Default)]
@@ -30,12 +30,18 @@ pub(crate) struct BoundedBbr(Arc<BbrConfig>);
 impl ControllerFactory for BoundedBbr {
     fn build(self: Arc<Self>, now: Instant, current_mtu: u16) -> Box<dyn Controller> {
         let bbr = Bbr::new(Arc::clone(&self.0), current_mtu);
-        Box::new(Bounded { bbr, queue: QueueLimit::new(now), acknowledged: 0, peaks: [0; 2], period: now })
+        Box::new(BoundedController {
+            bbr,
+            queue: QueueLimit::new(now),
+            acknowledged: 0,
+            peaks: [0; 2],
+            period_start: now,
+        })
     }
 }
 
 #[derive(Clone, Debug)]
-struct Bounded {
+struct BoundedController {
     bbr: Bbr,
     queue: QueueLimit,
     /// The bytes acknowledged by the current batch of ACKs.
@@ -43,20 +49,20 @@ struct Bounded {
     /// The peak bytes in flight in the current and the previous period.
     peaks: [u64; 2],
     /// The start of the current period.
-    period: Instant,
+    period_start: Instant,
 }
 
-impl Bounded {
-    fn in_flight(&mut self, now: Instant, bytes: u64) {
-        if now.saturating_duration_since(self.period) > LATELY {
+impl BoundedController {
+    fn record_in_flight(&mut self, now: Instant, bytes: u64) {
+        if now.saturating_duration_since(self.period_start) > PEAK_PERIOD {
             self.peaks = [0, self.peaks[0]];
-            self.period = now;
+            self.period_start = now;
         }
         self.peaks[0] = self.peaks[0].max(bytes);
     }
 }
 
-impl Controller for Bounded {
+impl Controller for BoundedController {
     fn on_sent(&mut self, now: Instant, bytes: u64, last_packet_number: u64) {
         self.bbr.on_sent(now, bytes, last_packet_number);
     }
@@ -69,7 +75,7 @@ impl Controller for Bounded {
 
     fn on_end_acks(&mut self, now: Instant, in_flight: u64, app_limited: bool, largest: Option<u64>) {
         let acknowledged = std::mem::take(&mut self.acknowledged);
-        self.in_flight(now, in_flight + acknowledged);
+        self.record_in_flight(now, in_flight + acknowledged);
         self.queue.on_end_acks(now, in_flight + acknowledged);
         self.bbr.on_end_acks(now, in_flight, app_limited, largest);
     }
@@ -83,7 +89,7 @@ impl Controller for Bounded {
     }
 
     fn window(&self) -> u64 {
-        let used = GROWTH * self.peaks[0].max(self.peaks[1]);
+        let used = WINDOW_GROWTH * self.peaks[0].max(self.peaks[1]);
         self.bbr.window().min(used.max(self.bbr.initial_window())).min(self.queue.window())
     }
 

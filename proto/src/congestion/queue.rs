@@ -2,24 +2,24 @@
 //!
 //! A router may queue seconds of packets before dropping any. Such a queue shows as round-trip times (RTTs) that stay
 //! above the link's base RTT. The window is then limited to the bytes that the link delivers in its base RTT plus
-//! [`QUEUE`], which still saturates the link.
+//! [`TARGET_DELAY`], which still saturates the link.
 
 use std::time::{Duration, Instant};
 
 /// The target queueing delay. Half of it is the threshold for detecting a queue, above the maximum ACK delay (25 ms).
-const QUEUE: Duration = Duration::from_millis(80);
+const TARGET_DELAY: Duration = Duration::from_millis(80);
 
 /// The minimum interval over which the delivery rate is measured.
-const INTERVAL: Duration = Duration::from_millis(100);
+const RATE_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The base RTT is the minimum over only the last one to two such periods, because routes change.
-const PERIOD: Duration = Duration::from_secs(10);
+const BASE_RTT_PERIOD: Duration = Duration::from_secs(10);
 
 /// The minimum window, so that replication continues while other traffic fills the queue.
-const FLOOR: u64 = 16 * 1024;
+const WINDOW_MIN: u64 = 16 * 1024;
 
 /// The minimum window while the queue is being drained: four packets.
-const DRAIN_FLOOR: u64 = 6000;
+const DRAIN_WINDOW_MIN: u64 = 6000;
 
 /// A limit on the congestion window, derived from the queueing delay.
 #[derive(Clone, Debug)]
@@ -27,13 +27,13 @@ pub(super) struct QueueLimit {
     /// The limit in bytes, or `None` until a queue is detected.
     limit: Option<u64>,
     /// The minimum RTT in the current and the previous period.
-    least: [Duration; 2],
-    period_began: Instant,
-    interval_began: Instant,
+    min_rtts: [Duration; 2],
+    period_start: Instant,
+    interval_start: Instant,
     /// Bytes that were acknowledged in this interval.
     delivered: u64,
     /// The peak bytes in flight in this interval.
-    used: u64,
+    peak_in_flight: u64,
     /// The start of the current unbroken series of late ACKs.
     late_since: Option<Instant>,
     /// Whether a packet sent after `late_since` was also late. This distinguishes a queue from a CPU stall, which only
@@ -47,11 +47,11 @@ impl QueueLimit {
     pub(super) fn new(now: Instant) -> Self {
         Self {
             limit: None,
-            least: [Duration::MAX; 2],
-            period_began: now,
-            interval_began: now,
+            min_rtts: [Duration::MAX; 2],
+            period_start: now,
+            interval_start: now,
             delivered: 0,
-            used: 0,
+            peak_in_flight: 0,
             late_since: None,
             is_queued: false,
             drains_until: None,
@@ -62,7 +62,9 @@ impl QueueLimit {
     pub(super) fn window(&self) -> u64 {
         let Some(limit) = self.limit else { return u64::MAX };
         match self.drains_until {
-            Some(_) => scaled(limit, self.base() * 3 / 4, self.base() + QUEUE).max(DRAIN_FLOOR),
+            Some(_) => {
+                scale_bytes(limit, self.base_rtt() * 3 / 4, self.base_rtt() + TARGET_DELAY).max(DRAIN_WINDOW_MIN)
+            }
             None => limit,
         }
     }
@@ -70,9 +72,9 @@ impl QueueLimit {
     /// Records the ACK of a packet of `bytes` that was sent at `sent`.
     pub(super) fn on_ack(&mut self, now: Instant, sent: Instant, bytes: u64) {
         let round_trip = now.saturating_duration_since(sent);
-        self.least[0] = self.least[0].min(round_trip);
+        self.min_rtts[0] = self.min_rtts[0].min(round_trip);
         self.delivered += bytes;
-        if round_trip > self.base() + QUEUE / 2 {
+        if round_trip > self.base_rtt() + TARGET_DELAY / 2 {
             self.is_queued |= sent > *self.late_since.get_or_insert(now);
         } else {
             (self.late_since, self.is_queued) = (None, false);
@@ -81,43 +83,43 @@ impl QueueLimit {
 
     /// Updates the limit after a batch of ACKs. `in_flight` is the number of bytes in flight before the batch.
     pub(super) fn on_end_acks(&mut self, now: Instant, in_flight: u64) {
-        self.used = self.used.max(in_flight);
+        self.peak_in_flight = self.peak_in_flight.max(in_flight);
         self.drains_until = self.drains_until.filter(|until| now < *until);
-        let elapsed = now.saturating_duration_since(self.interval_began);
-        if elapsed < INTERVAL.max(self.base()) {
+        let elapsed = now.saturating_duration_since(self.interval_start);
+        if elapsed < RATE_INTERVAL.max(self.base_rtt()) {
             return;
         }
         if self.drains_until.is_none() {
             self.limit = self.next_limit(elapsed);
         }
         // Extend the period until it has an RTT sample, or the base RTT would be lost.
-        if now.saturating_duration_since(self.period_began) > PERIOD && self.least[0] < Duration::MAX {
-            self.drains_until = self.is_queued.then(|| now + 2 * (self.base() + QUEUE));
-            (self.least, self.period_began) = ([Duration::MAX, self.least[0]], now);
+        if now.saturating_duration_since(self.period_start) > BASE_RTT_PERIOD && self.min_rtts[0] < Duration::MAX {
+            self.drains_until = self.is_queued.then(|| now + 2 * (self.base_rtt() + TARGET_DELAY));
+            (self.min_rtts, self.period_start) = ([Duration::MAX, self.min_rtts[0]], now);
         }
-        (self.interval_began, self.delivered, self.used) = (now, 0, 0);
+        (self.interval_start, self.delivered, self.peak_in_flight) = (now, 0, 0);
     }
 
     fn next_limit(&self, elapsed: Duration) -> Option<u64> {
         match self.late_since {
             // The measured rate is only valid if the link was saturated for the whole interval.
-            Some(since) if self.is_queued && since <= self.interval_began && self.used > FLOOR / 2 => {
-                let fitting = scaled(self.delivered, self.base() + QUEUE, elapsed);
-                Some(fitting.max(self.limit.unwrap_or(0) / 2).max(FLOOR))
+            Some(since) if self.is_queued && since <= self.interval_start && self.peak_in_flight > WINDOW_MIN / 2 => {
+                let target = scale_bytes(self.delivered, self.base_rtt() + TARGET_DELAY, elapsed);
+                Some(target.max(self.limit.unwrap_or(0) / 2).max(WINDOW_MIN))
             }
             Some(_) => self.limit,
-            None => self.limit.map(|limit| if self.used > limit / 2 { limit + limit / 4 } else { limit }),
+            None => self.limit.map(|limit| if self.peak_in_flight > limit / 2 { limit + limit / 4 } else { limit }),
         }
     }
 
     /// Returns the link's RTT without queueing delay.
-    fn base(&self) -> Duration {
-        self.least[0].min(self.least[1])
+    fn base_rtt(&self) -> Duration {
+        self.min_rtts[0].min(self.min_rtts[1])
     }
 }
 
 /// Returns `bytes * time / per`.
-fn scaled(bytes: u64, time: Duration, per: Duration) -> u64 {
+fn scale_bytes(bytes: u64, time: Duration, per: Duration) -> u64 {
     (bytes as f64 * time.div_duration_f64(per)) as u64
 }
 
@@ -210,11 +212,11 @@ mod tests {
     fn periods_without_an_acknowledged_packet_keep_the_round_trip_and_the_limit() {
         let mut line = Line::new(10.0, 40.0);
         line.run(5000);
-        let round_trip = line.limit.base();
+        let round_trip = line.limit.base_rtt();
         for periods in 1..=2 {
-            line.limit.on_end_acks(line.zero + 2 * periods * PERIOD, 0);
+            line.limit.on_end_acks(line.zero + 2 * periods * BASE_RTT_PERIOD, 0);
         }
-        assert_eq!(line.limit.base(), round_trip);
+        assert_eq!(line.limit.base_rtt(), round_trip);
         assert_eq!(Some(line.limit.window()), line.limit.limit);
     }
 }

@@ -12,11 +12,11 @@ use crate::refusal::Refusal;
 pub struct Alert(u8);
 
 /// The offset of TLS alerts within QUIC's error codes (RFC 9001, 4.8).
-const CRYPTO: u64 = 0x100;
+const CRYPTO_ERROR_BASE: u64 = 0x100;
 
-const PAIR: &str = "pair with the other site (`landfall peer invite` there, `landfall peer accept CODE` here), or join that \
+const PAIR_REMEDY: &str = "pair with the other site (`landfall peer invite` there, `landfall peer accept CODE` here), or join that \
      site (`landfall token create` there, `landfall cluster join TOKEN` here)";
-const JOIN_AGAIN: &str = "run `landfall cluster leave --force` here, then `landfall cluster join TOKEN`";
+const REJOIN_REMEDY: &str = "run `landfall cluster leave --force` here, then `landfall cluster join TOKEN`";
 
 impl Alert {
     /// The TLS alert `no_application_protocol`.
@@ -25,7 +25,7 @@ impl Alert {
     /// Returns the alert if the peer closed the connection with a TLS alert.
     pub fn of(error: &ConnectionError) -> Option<Self> {
         let ConnectionError::ConnectionClosed(close) = error else { return None };
-        u64::from(close.error_code).checked_sub(CRYPTO).and_then(|alert| u8::try_from(alert).ok()).map(Self)
+        u64::from(close.error_code).checked_sub(CRYPTO_ERROR_BASE).and_then(|alert| u8::try_from(alert).ok()).map(Self)
     }
 
     /// Returns the name of the rejected item, for an error's `field`.
@@ -43,8 +43,8 @@ impl Alert {
                 "compare the clocks of both hosts; a member that was off for a week gets a new certificate automatically \
                  once a host that can run VMs answers"
             }
-            46 | 51 => JOIN_AGAIN,
-            48 => PAIR,
+            46 | 51 => REJOIN_REMEDY,
+            48 => PAIR_REMEDY,
             116 => "run `landfall cluster init` or `landfall cluster join TOKEN` here",
             120 => Refusal::UPGRADE,
             _ => "run `landfall event tail --no-follow` on the other host to see why it refused the connection",

@@ -8,27 +8,27 @@ use tokio::time::timeout;
 
 use crate::alpn::Alpn;
 use crate::close::Close;
-use crate::endpoint::{Alert, DialError, Direction, Inner, Link, presented, socket};
+use crate::endpoint::{Alert, DialError, Direction, Inner, Link, peer_certificates, socket};
 use crate::limits::HANDSHAKE_TIME;
-use crate::tls::{self, Expect};
+use crate::tls::{self, ExpectedServer};
 use crate::transport;
 use crate::trust::{Caller, Distrust, Proven};
 
 impl Inner {
-    pub(super) async fn dial(&self, to: SocketAddr, alpn: Alpn, expect: Expect) -> Result<Link, DialError> {
+    pub(super) async fn dial(&self, to: SocketAddr, alpn: Alpn, expect: ExpectedServer) -> Result<Link, DialError> {
         let driver = self.driver.load_full();
-        if driver.is_lost() {
+        if driver.has_exited() {
             return Err(DialError::Lost);
         }
         let identity = self.identity.load_full();
         let distrust = Arc::new(OnceLock::new());
         let verdict = Arc::clone(&distrust);
-        let crypto = tls::client(&self.outside, &self.trust, &identity, alpn, expect.clone(), verdict)?;
-        let config = transport::client(alpn, crypto, &self.outside.random);
-        let address = socket::real(to);
+        let crypto = tls::client_config(&self.outside, &self.trust, &identity, alpn, expect.clone(), verdict)?;
+        let config = transport::client_config(alpn, crypto, &self.outside.random);
+        let address = socket::real_address(to);
         let failed = |error: String| DialError::Failed { address, error };
-        self.socket.reach(&*self.outside.net, to).map_err(failed)?;
-        self.choose_source(to);
+        self.socket.ensure_socket_for(&*self.outside.net, to).map_err(failed)?;
+        self.choose_source_address(to);
         let connection = match timeout(HANDSHAKE_TIME, driver.connect(&config, to)).await {
             Err(_) | Ok(Ok(Err(ConnectionError::TimedOut))) => return Err(DialError::Silent(address)),
             Ok(Err(error)) => return Err(failed(error.to_string())),
@@ -40,10 +40,10 @@ impl Inner {
             }
             Ok(Ok(Ok(connection))) => connection,
         };
-        let Some((_, level)) = Alpn::of(&connection).filter(|(agreed, _)| *agreed == alpn) else {
+        let Some((_, level)) = Alpn::negotiated(&connection).filter(|(agreed, _)| *agreed == alpn) else {
             return Err(DialError::Unwanted { address, alert: Alert::NO_PROTOCOL });
         };
-        let proven = self.server_proof(&connection, &expect).map_err(|distrust| {
+        let proven = self.verify_server(&connection, &expect).map_err(|distrust| {
             Close::NotAllowed.apply(&connection, "not the host that was called");
             DialError::Untrusted { address, distrust }
         })?;
@@ -52,7 +52,7 @@ impl Inner {
         let refused = |close: Close| DialError::Refused { address, close, reason: String::new() };
         let link =
             self.table.insert(connection, (alpn, level), Direction::Outbound, proven, caller).map_err(refused)?;
-        match link.examine(&self.trust.view()) {
+        match link.recheck_trust(&self.trust.view()) {
             None => Ok(link),
             Some(_) => Err(refused(Close::Removed)),
         }
@@ -60,25 +60,26 @@ impl Inner {
 
     /// Sets the source address for `to` to the local address that the remote node last connected to. The NAT of another
     /// site only admits packets from that address.
-    fn choose_source(&self, to: SocketAddr) {
-        if socket::is_made_up(to) || !self.socket.bound.ip().is_unspecified() {
+    fn choose_source_address(&self, to: SocketAddr) {
+        if socket::is_virtual(to) || !self.socket.bound.ip().is_unspecified() {
             return;
         }
-        let to = socket::real(to);
-        let links = self.table.with(to);
+        let to = socket::real_address(to);
+        let links = self.table.links_to(to);
         // Changing the source address would break existing outbound connections.
         if links.iter().any(|link| link.direction() == Direction::Outbound) {
             return;
         }
         // Ignore broker connections: they arrive at the CAP's address, which moves between nodes.
-        let counts = |link: &&Link| link.alpn() != Alpn::Broker && matches!(*link.caller(), Caller::PeerNode { .. });
-        let called = links.iter().rfind(counts).and_then(|link| link.connection().local_ip());
-        self.socket.send_from(to, called, |other| !self.table.with(other).is_empty());
+        let is_relevant =
+            |link: &&Link| link.alpn() != Alpn::Broker && matches!(*link.caller(), Caller::PeerNode { .. });
+        let local_ip = links.iter().rfind(is_relevant).and_then(|link| link.connection().local_ip());
+        self.socket.set_source_ip(to, local_ip, |other| !self.table.links_to(other).is_empty());
     }
 
-    fn server_proof(&self, connection: &quinn::Connection, expect: &Expect) -> Result<Proven, Distrust> {
-        let chain = presented(connection);
+    fn verify_server(&self, connection: &quinn::Connection, expect: &ExpectedServer) -> Result<Proven, Distrust> {
+        let chain = peer_certificates(connection);
         let (leaf, rest) = chain.split_first().ok_or(Distrust::UnknownIssuer)?;
-        tls::judge_server(&self.trust, expect, leaf, rest, self.trust.time(self.outside.clock.wall()))
+        tls::verify_server(&self.trust, expect, leaf, rest, self.trust.time(self.outside.clock.wall()))
     }
 }

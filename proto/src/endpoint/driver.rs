@@ -25,7 +25,7 @@ use crate::{tls, transport};
 #[derive(Debug)]
 pub(crate) struct Driver {
     pub(crate) quinn: quinn::Endpoint,
-    ended: watch::Receiver<bool>,
+    exited: watch::Receiver<bool>,
 }
 
 impl Driver {
@@ -38,10 +38,11 @@ impl Driver {
         socket: Arc<dyn AsyncUdpSocket>,
     ) -> std::io::Result<Self> {
         let (sender, ended) = watch::channel(false);
-        let runtime = Watched { inner: outside.net.runtime(), ended: sender, started: AtomicBool::new(false) };
-        let config = transport::endpoint(role, key, &*outside.random);
+        let runtime =
+            MonitoredRuntime { inner: outside.net.runtime(), exited: sender, started: AtomicBool::new(false) };
+        let config = transport::endpoint_config(role, key, &*outside.random);
         let quinn = quinn::Endpoint::new_with_abstract_socket(config, None, socket, Arc::new(runtime))?;
-        Ok(Self { quinn, ended })
+        Ok(Self { quinn, exited: ended })
     }
 
     /// Connects to `address`, periodically starting another attempt and returning the first result.
@@ -65,25 +66,25 @@ impl Driver {
     }
 
     /// Returns true if the endpoint task has exited.
-    pub(crate) fn is_lost(&self) -> bool {
-        *self.ended.borrow()
+    pub(crate) fn has_exited(&self) -> bool {
+        *self.exited.borrow()
     }
 
     /// Returns a channel that becomes `true` when the endpoint task exits.
-    pub(crate) fn ended(&self) -> watch::Receiver<bool> {
-        self.ended.clone()
+    pub(crate) fn watch_exit(&self) -> watch::Receiver<bool> {
+        self.exited.clone()
     }
 }
 
 /// A runtime wrapper that signals the exit of the first spawned task, which is the endpoint task.
 #[derive(Debug)]
-struct Watched {
+struct MonitoredRuntime {
     inner: Arc<dyn Runtime>,
-    ended: watch::Sender<bool>,
+    exited: watch::Sender<bool>,
     started: AtomicBool,
 }
 
-impl Runtime for Watched {
+impl Runtime for MonitoredRuntime {
     fn new_timer(&self, at: Instant) -> Pin<Box<dyn AsyncTimer>> {
         self.inner.new_timer(at)
     }
@@ -92,7 +93,7 @@ impl Runtime for Watched {
         if self.started.swap(true, Ordering::Relaxed) {
             return self.inner.spawn(future);
         }
-        let signal = EndSignal(self.ended.clone());
+        let signal = ExitGuard(self.exited.clone());
         self.inner.spawn(Box::pin(async move {
             future.await;
             drop(signal);
@@ -109,9 +110,9 @@ impl Runtime for Watched {
 }
 
 /// Signals the task's exit on drop, whether the task finishes or is aborted.
-struct EndSignal(watch::Sender<bool>);
+struct ExitGuard(watch::Sender<bool>);
 
-impl Drop for EndSignal {
+impl Drop for ExitGuard {
     fn drop(&mut self) {
         self.0.send_replace(true);
     }

@@ -65,7 +65,7 @@ pub enum DialError {
 impl DialError {
     /// Classifies the `error` of a connection to `address`, using the peer's alert or close code if there is one.
     pub fn of(address: SocketAddr, error: &ConnectionError) -> Self {
-        let address = super::socket::real(address);
+        let address = super::socket::real_address(address);
         match (Alert::of(error), Close::of(error)) {
             (Some(alert), _) => Self::Unwanted { address, alert },
             (None, Some((close, reason))) => Self::Refused { address, close, reason },
@@ -76,7 +76,7 @@ impl DialError {
 
 /// The remedy for other handshake failures. An upgrade cannot help: versions differ only in their application
 /// protocols, and that mismatch has its own error.
-const CHECK_THE_LINE: &str =
+const CHECK_LINK_REMEDY: &str =
     "if this happens again, run `landfall doctor` on both hosts to check the link between them";
 
 impl From<DialError> for Refusal {
@@ -89,7 +89,7 @@ impl From<DialError> for Refusal {
                 .remedy("check that the agent is running on that host and that UDP is allowed between the two hosts"),
             // This may be transient: a node that has just started or was partitioned has outdated trust lists.
             DialError::Unwanted { alert, .. } => unreachable(text).field(alert.field()).remedy(alert.remedy()),
-            DialError::Failed { .. } => unreachable(text).remedy(CHECK_THE_LINE),
+            DialError::Failed { .. } => unreachable(text).remedy(CHECK_LINK_REMEDY),
             DialError::Untrusted { distrust, .. } => Self { message: text, ..Self::from(&distrust) },
             DialError::Refused { close, .. } if close.is_passing() => unreachable(text).remedy(close.remedy()),
             DialError::Refused { close, .. } => {
@@ -102,25 +102,25 @@ impl From<DialError> for Refusal {
 }
 
 /// Returns the error for a failure to bind `address`. `local_ips` are this machine's addresses.
-pub(crate) fn not_bound(role: Role, address: SocketAddr, error: &std::io::Error, here: &[IpAddr]) -> Refusal {
+pub(crate) fn bind_error(role: Role, address: SocketAddr, error: &std::io::Error, local_ips: &[IpAddr]) -> Refusal {
     let field = if role == Role::Control { "listen" } else { "data_listen" };
-    let absent = error.kind() == std::io::ErrorKind::AddrNotAvailable && !here.is_empty();
-    let message = match absent {
+    let is_not_local = error.kind() == std::io::ErrorKind::AddrNotAvailable && !local_ips.is_empty();
+    let message = match is_not_local {
         true => format!("{field}: this machine does not have the address {}", address.ip()),
         false => format!("{field}: {address} cannot be bound: {error}"),
     };
     let refusal = Refusal::new(Class::Failed, codes::BIND_FAILED, message).field(field);
-    match absent {
+    match is_not_local {
         true => refusal.remedy(format!(
             "in the configuration file, use one of this machine's addresses ({}), or 0.0.0.0 for all",
-            listed(here)
+            format_addresses(local_ips)
         )),
         false => refusal.remedy("use an address of this machine and a free UDP port"),
     }
 }
 
 /// Returns the error for a failure to listen on the TCP `address`.
-pub(crate) fn not_listening(address: SocketAddr, error: &std::io::Error) -> Refusal {
+pub(crate) fn tcp_listen_error(address: SocketAddr, error: &std::io::Error) -> Refusal {
     let port = address.port();
     let remedy = match error.kind() {
         std::io::ErrorKind::PermissionDenied => {
@@ -136,7 +136,7 @@ pub(crate) fn not_listening(address: SocketAddr, error: &std::io::Error) -> Refu
 }
 
 /// Returns the error for a TCP port that is served by a program other than an agent.
-pub(crate) fn another_program(address: SocketAddr) -> Refusal {
+pub(crate) fn not_an_agent_error(address: SocketAddr) -> Refusal {
     Refusal::new(
         Class::Unreachable,
         codes::UNREACHABLE,
@@ -146,7 +146,7 @@ pub(crate) fn another_program(address: SocketAddr) -> Refusal {
 }
 
 /// Formats addresses as a comma-separated list.
-fn listed(addresses: &[IpAddr]) -> String {
+fn format_addresses(addresses: &[IpAddr]) -> String {
     addresses.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
 }
 
@@ -174,25 +174,25 @@ pub struct TurnedAway {
 
 /// An error from accepting an inbound connection.
 #[derive(Debug)]
-pub(crate) enum NotAccepted {
+pub(crate) enum AcceptError {
     /// The attempt was abandoned, usually by the peer.
     Gone(String),
     /// This node rejected the peer. Holds the name in the peer's certificate and the reason.
     Refused(Option<String>, Refusal),
 }
 
-impl NotAccepted {
+impl AcceptError {
     /// Classifies a handshake `error`. `details` preserves the cause, which TLS reduces to an alert.
     pub(crate) fn of(error: &ConnectionError, details: &HandshakeDetails) -> Self {
         let refusal = match error {
             ConnectionError::TransportError(_) | ConnectionError::VersionMismatch => {
                 match (details.distrust.get(), details.requested.get()) {
                     (Some(distrust), _) => distrust.into(),
-                    (None, Some(requested)) => unknown_protocol(requested),
-                    (None, None) if is_without_certificate(error) => no_certificate(),
+                    (None, Some(requested)) => unknown_protocol_error(requested),
+                    (None, None) if is_certificate_missing(error) => no_certificate_error(),
                     (None, None) => {
                         Refusal::new(Class::Refused, codes::HANDSHAKE_FAILED, format!("the handshake failed: {error}"))
-                            .remedy(CHECK_THE_LINE)
+                            .remedy(CHECK_LINK_REMEDY)
                     }
                 }
             }
@@ -203,44 +203,47 @@ impl NotAccepted {
 }
 
 /// Returns true for the TLS alert `certificate_required`.
-fn is_without_certificate(error: &ConnectionError) -> bool {
+fn is_certificate_missing(error: &ConnectionError) -> bool {
     let required = quinn::TransportErrorCode::crypto(116);
     matches!(error, ConnectionError::TransportError(error) if error.code == required)
 }
 
 /// Returns the error for a peer that requests only unsupported protocols.
-pub(crate) fn unknown_protocol(requested: &str) -> Refusal {
+pub(crate) fn unknown_protocol_error(requested: &str) -> Refusal {
     let message = format!("the other host requested the protocol {requested}, which this host does not support");
     Refusal::new(Class::Refused, codes::UNKNOWN_PROTOCOL, message).field("protocol").remedy(Refusal::UPGRADE)
 }
 
 /// Returns the error for a peer that sent no certificate.
-pub(crate) fn no_certificate() -> Refusal {
+pub(crate) fn no_certificate_error() -> Refusal {
     Refusal::new(Class::Refused, codes::UNTRUSTED, "it sent no certificate")
         .field("certificate")
         .remedy("only Landfall agents may connect here: check which program runs at that address")
 }
 
 /// Returns the error for a `caller` that may not use `alpn`.
-pub(crate) fn not_allowed(alpn: Alpn, caller: &Caller) -> Refusal {
+pub(crate) fn not_allowed_error(alpn: Alpn, caller: &Caller) -> Refusal {
     let (who, remedy) = match caller {
         Caller::Stranger { .. } => (
             "a host that belongs to no site".to_owned(),
             "to add the host to this site, run `landfall token create` here and `landfall cluster join TOKEN` on \
              that host",
         ),
-        Caller::Member { member } => (format!("{} of this site", member.node), STALE_ADDRESS),
-        Caller::PeerNode { cap, .. } | Caller::Unlisted { cap, .. } => (format!("a host of {cap}"), STALE_ADDRESS),
+        Caller::Member { member } => (format!("{} of this site", member.node), STALE_ADDRESS_REMEDY),
+        Caller::PeerNode { cap, .. } | Caller::Unlisted { cap, .. } => {
+            (format!("a host of {cap}"), STALE_ADDRESS_REMEDY)
+        }
     };
     Refusal::new(Class::Refused, codes::NOT_ALLOWED, format!("{who} may not use {alpn} here"))
         .field("protocol")
         .remedy(remedy)
 }
 
-const STALE_ADDRESS: &str = "check with `landfall peer list` that both sites know each other's current addresses";
+const STALE_ADDRESS_REMEDY: &str =
+    "check with `landfall peer list` that both sites know each other's current addresses";
 
 /// Returns the error for a connection limit that has been reached.
-pub(crate) fn busy(what: &str) -> Refusal {
-    Refusal::new(Class::Failed, codes::BUSY, what)
+pub(crate) fn busy_error(message: &str) -> Refusal {
+    Refusal::new(Class::Failed, codes::BUSY, message)
         .remedy("run `landfall event tail --no-follow` to see which hosts are opening the connections")
 }

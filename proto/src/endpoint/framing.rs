@@ -27,13 +27,13 @@ pub fn role_of(bytes: &[u8]) -> Option<Role> {
 #[error("a datagram of {0} bytes was announced, and 1 to {STREAM_DATAGRAM_MAX} are allowed")]
 pub struct BadLength(pub usize);
 
-fn checked(length: usize) -> Result<usize, BadLength> {
+fn check_length(length: usize) -> Result<usize, BadLength> {
     if (1..=STREAM_DATAGRAM_MAX).contains(&length) { Ok(length) } else { Err(BadLength(length)) }
 }
 
 /// Appends `datagram` to `stream`.
 pub fn put(datagram: &[u8], stream: &mut Vec<u8>) -> Result<(), BadLength> {
-    stream.extend((checked(datagram.len())? as u16).to_be_bytes());
+    stream.extend((check_length(datagram.len())? as u16).to_be_bytes());
     stream.extend_from_slice(datagram);
     Ok(())
 }
@@ -41,7 +41,7 @@ pub fn put(datagram: &[u8], stream: &mut Vec<u8>) -> Result<(), BadLength> {
 /// Removes and returns the first datagram in `stream`, or returns `None` if it is incomplete.
 pub fn take<'a>(stream: &mut &'a [u8]) -> Result<Option<&'a [u8]>, BadLength> {
     let Some((length, rest)) = stream.split_first_chunk() else { return Ok(None) };
-    let Some((datagram, rest)) = rest.split_at_checked(checked(u16::from_be_bytes(*length).into())?) else {
+    let Some((datagram, rest)) = rest.split_at_checked(check_length(u16::from_be_bytes(*length).into())?) else {
         return Ok(None);
     };
     *stream = rest;

@@ -27,15 +27,15 @@ pub(crate) struct Load {
     /// The number of handshakes in progress.
     pub(crate) handshakes: usize,
     /// The number of handshakes in progress from the client's IP address.
-    pub(crate) of_address: usize,
+    pub(crate) from_address: usize,
     /// The number of open connections.
     pub(crate) open: usize,
 }
 
 /// Decides whether to admit a connection attempt. `validated` is true if its source address is validated.
-pub(crate) fn verdict(load: Load, validated: bool) -> Verdict {
+pub(crate) fn decide_admission(load: Load, validated: bool) -> Verdict {
     let full = load.handshakes >= HANDSHAKES_MAX || load.open >= CONNECTIONS_MAX;
-    let crowded = load.of_address >= HANDSHAKES_PER_ADDRESS;
+    let crowded = load.from_address >= HANDSHAKES_PER_ADDRESS;
     match validated {
         true if full || crowded => Verdict::Refuse,
         true => Verdict::Accept,
@@ -49,11 +49,11 @@ pub(crate) fn verdict(load: Load, validated: bool) -> Verdict {
 /// Counts active handshakes or TCP streams, in total and per IP address.
 #[derive(Debug, Default)]
 pub(crate) struct Gate {
-    under_way: Mutex<UnderWay>,
+    counts: Mutex<Counts>,
 }
 
 #[derive(Debug, Default)]
-struct UnderWay {
+struct Counts {
     total: usize,
     by_address: BTreeMap<IpAddr, usize>,
 }
@@ -61,46 +61,46 @@ struct UnderWay {
 impl Gate {
     /// Returns the current load, in total and from `address`.
     pub(crate) fn load(&self, address: IpAddr, open: usize) -> Load {
-        let under_way = self.under_way.lock();
-        let of_address = under_way.by_address.get(&address).copied().unwrap_or(0);
-        Load { handshakes: under_way.total, of_address, open }
+        let counts = self.counts.lock();
+        let from_address = counts.by_address.get(&address).copied().unwrap_or(0);
+        Load { handshakes: counts.total, from_address, open }
     }
 
     /// Like [`Gate::enter`], but returns `None` if the total or the per-address limit is reached.
-    pub(crate) fn enter_below(
+    pub(crate) fn try_enter(
         self: &Arc<Self>,
         address: IpAddr,
-        most: usize,
-        most_of_address: usize,
-    ) -> Option<Handshake> {
+        max_total: usize,
+        max_per_address: usize,
+    ) -> Option<Permit> {
         let load = self.load(address, 0);
-        (load.handshakes < most && load.of_address < most_of_address).then(|| self.enter(address))
+        (load.handshakes < max_total && load.from_address < max_per_address).then(|| self.enter(address))
     }
 
     /// Counts a handshake or stream from `address` until the returned permit is dropped.
-    pub(crate) fn enter(self: &Arc<Self>, address: IpAddr) -> Handshake {
-        let mut under_way = self.under_way.lock();
-        under_way.total += 1;
-        *under_way.by_address.entry(address).or_default() += 1;
-        Handshake { gate: Arc::clone(self), address }
+    pub(crate) fn enter(self: &Arc<Self>, address: IpAddr) -> Permit {
+        let mut counts = self.counts.lock();
+        counts.total += 1;
+        *counts.by_address.entry(address).or_default() += 1;
+        Permit { gate: Arc::clone(self), address }
     }
 }
 
 /// A guard for one counted handshake or TCP stream.
 #[derive(Debug)]
-pub(crate) struct Handshake {
+pub(crate) struct Permit {
     gate: Arc<Gate>,
     address: IpAddr,
 }
 
-impl Drop for Handshake {
+impl Drop for Permit {
     fn drop(&mut self) {
-        let mut under_way = self.gate.under_way.lock();
-        under_way.total -= 1;
-        if let Some(count) = under_way.by_address.get_mut(&self.address) {
+        let mut counts = self.gate.counts.lock();
+        counts.total -= 1;
+        if let Some(count) = counts.by_address.get_mut(&self.address) {
             *count -= 1;
             if *count == 0 {
-                under_way.by_address.remove(&self.address);
+                counts.by_address.remove(&self.address);
             }
         }
     }
@@ -112,14 +112,20 @@ mod tests {
 
     #[test]
     fn under_load_an_unproven_address_must_prove_itself_and_past_the_bound_nobody_enters() {
-        let quiet = Load { handshakes: 0, of_address: 0, open: 0 };
-        assert_eq!(verdict(quiet, false), Verdict::Accept);
+        let quiet = Load { handshakes: 0, from_address: 0, open: 0 };
+        assert_eq!(decide_admission(quiet, false), Verdict::Accept);
         let busy = Load { handshakes: RETRY_ABOVE, ..quiet };
-        assert_eq!((verdict(busy, false), verdict(busy, true)), (Verdict::Retry, Verdict::Accept));
-        let crowded = Load { of_address: HANDSHAKES_PER_ADDRESS, ..quiet };
-        assert_eq!((verdict(crowded, false), verdict(crowded, true)), (Verdict::Retry, Verdict::Refuse));
+        assert_eq!((decide_admission(busy, false), decide_admission(busy, true)), (Verdict::Retry, Verdict::Accept));
+        let crowded = Load { from_address: HANDSHAKES_PER_ADDRESS, ..quiet };
+        assert_eq!(
+            (decide_admission(crowded, false), decide_admission(crowded, true)),
+            (Verdict::Retry, Verdict::Refuse)
+        );
         for full in [Load { handshakes: HANDSHAKES_MAX, ..quiet }, Load { open: CONNECTIONS_MAX, ..quiet }] {
-            assert_eq!((verdict(full, false), verdict(full, true)), (Verdict::Ignore, Verdict::Refuse));
+            assert_eq!(
+                (decide_admission(full, false), decide_admission(full, true)),
+                (Verdict::Ignore, Verdict::Refuse)
+            );
         }
     }
 
@@ -128,9 +134,9 @@ mod tests {
         let gate = Arc::new(Gate::default());
         let address = IpAddr::from([127, 0, 0, 1]);
         let one = gate.enter(address);
-        assert_eq!(gate.load(address, 0).of_address, 1);
+        assert_eq!(gate.load(address, 0).from_address, 1);
         drop(one);
         assert_eq!(gate.load(address, 0).handshakes, 0);
-        assert!(gate.under_way.lock().by_address.is_empty());
+        assert!(gate.counts.lock().by_address.is_empty());
     }
 }

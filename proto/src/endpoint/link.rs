@@ -31,10 +31,10 @@ pub enum Direction {
 /// Dropping the last clone closes it, even if clones of the `quinn::Connection` remain, so no open connection escapes
 /// the endpoint's table.
 #[derive(Clone, Debug)]
-pub struct Link(Arc<Open>);
+pub struct Link(Arc<LinkInner>);
 
 #[derive(Debug)]
-struct Open {
+struct LinkInner {
     number: u64,
     connection: quinn::Connection,
     remote: SocketAddr,
@@ -43,7 +43,7 @@ struct Open {
     direction: Direction,
     proven: Proven,
     caller: ArcSwap<Caller>,
-    table: Weak<Table>,
+    table: Weak<LinkTable>,
 }
 
 impl Link {
@@ -76,12 +76,12 @@ impl Link {
 
     /// Returns true if the connection is tunnelled through a TCP stream.
     pub fn is_over_tcp(&self) -> bool {
-        socket::is_made_up(self.0.remote)
+        socket::is_virtual(self.0.remote)
     }
 
     /// Returns the remote node's DER-encoded certificate.
     pub fn certificate(&self) -> Option<Vec<u8>> {
-        super::presented(&self.0.connection).first().map(|leaf| leaf.to_vec())
+        super::peer_certificates(&self.0.connection).first().map(|leaf| leaf.to_vec())
     }
 
     /// Returns which side opened the connection.
@@ -105,7 +105,7 @@ impl Link {
     }
 }
 
-impl Drop for Open {
+impl Drop for LinkInner {
     fn drop(&mut self) {
         if let Some(table) = self.table.upgrade() {
             table.open.lock().links.remove(&self.number);
@@ -115,11 +115,11 @@ impl Drop for Open {
 }
 
 /// The close reason when the limit on connections from unknown hosts is reached.
-pub(crate) const STRANGERS: &str = "too many unknown hosts are trying to join at the same time";
+pub(crate) const TOO_MANY_STRANGERS: &str = "too many unknown hosts are trying to join at the same time";
 
 /// The open connections of one endpoint.
 #[derive(Debug, Default)]
-pub(crate) struct Table {
+pub(crate) struct LinkTable {
     open: Mutex<Links>,
 }
 
@@ -131,15 +131,15 @@ struct Links {
 
 #[derive(Debug)]
 struct Entry {
-    link: Weak<Open>,
+    link: Weak<LinkInner>,
     remote: SocketAddr,
     alpn: Alpn,
     direction: Direction,
     key: Fingerprint,
-    stranger: bool,
+    is_stranger: bool,
 }
 
-impl Table {
+impl LinkTable {
     /// Registers an authenticated connection. If a limit is reached, closes the connection and returns the close code.
     pub(crate) fn insert(
         self: &Arc<Self>,
@@ -149,36 +149,37 @@ impl Table {
         proven: Proven,
         caller: Caller,
     ) -> Result<Link, Close> {
-        let stranger = matches!(proven, Proven::Stranger { .. });
+        let is_stranger = matches!(proven, Proven::Stranger { .. });
         let key = proven.key();
         // The remote address never changes, because connection migration is disabled.
         let remote = connection.remote_address();
-        let remote = if socket::is_made_up(remote) { remote } else { socket::real(remote) };
+        let remote = if socket::is_virtual(remote) { remote } else { socket::real_address(remote) };
         let mut older = Vec::new();
         let link = {
             let mut open = self.open.lock();
-            if stranger && direction == Direction::Inbound {
-                let strangers = open.links.values().filter(|entry| entry.stranger).count();
+            if is_stranger && direction == Direction::Inbound {
+                let strangers = open.links.values().filter(|entry| entry.is_stranger).count();
                 if strangers >= STRANGERS_MAX {
                     drop(open);
-                    Close::Busy.apply(&connection, STRANGERS);
+                    Close::Busy.apply(&connection, TOO_MANY_STRANGERS);
                     return Err(Close::Busy);
                 }
             }
             if direction == Direction::Inbound {
-                older = open.of(alpn, &key);
+                older = open.inbound_from(alpn, &key);
             }
             let number = open.next;
             open.next += 1;
             let caller = ArcSwap::from_pointee(caller);
             let table = Arc::downgrade(self);
-            let link = Arc::new(Open { number, connection, remote, alpn, level, direction, proven, caller, table });
-            let entry = Entry { link: Arc::downgrade(&link), remote, alpn, direction, key, stranger };
+            let link =
+                Arc::new(LinkInner { number, connection, remote, alpn, level, direction, proven, caller, table });
+            let entry = Entry { link: Arc::downgrade(&link), remote, alpn, direction, key, is_stranger };
             open.links.insert(number, entry);
             Link(link)
         };
         older.retain(|old| !old.is_closed());
-        let surplus = older.len().saturating_sub(kept_beside_a_new_one(alpn));
+        let surplus = older.len().saturating_sub(max_older_connections(alpn));
         for old in &older[..surplus] {
             old.close(Close::Replaced, "the same host has opened a newer connection");
         }
@@ -191,7 +192,7 @@ impl Table {
     }
 
     /// Returns the open connections with `remote`, oldest first.
-    pub(crate) fn with(&self, remote: SocketAddr) -> Vec<Link> {
+    pub(crate) fn links_to(&self, remote: SocketAddr) -> Vec<Link> {
         let of_remote = |entry: &Entry| (entry.remote == remote).then(|| entry.link.upgrade().map(Link))?;
         let mut links: Vec<Link> = self.open.lock().links.values().filter_map(of_remote).collect();
         links.retain(|link| !link.is_closed());
@@ -203,8 +204,8 @@ impl Table {
     }
 
     /// Rechecks all connections against the trust lists. Closes and reports those that are no longer allowed.
-    pub(crate) fn examine(&self, view: &TrustView) -> Vec<TurnedAway> {
-        self.links().iter().filter_map(|link| link.examine(view)).collect()
+    pub(crate) fn recheck_trust(&self, view: &TrustView) -> Vec<TurnedAway> {
+        self.links().iter().filter_map(|link| link.recheck_trust(view)).collect()
     }
 }
 
@@ -212,7 +213,7 @@ impl Links {
     /// Returns the inbound connections with this key and protocol, oldest first.
     ///
     /// Release the lock before dropping the result: dropping a last handle takes the lock.
-    fn of(&self, alpn: Alpn, key: &Fingerprint) -> Vec<Link> {
+    fn inbound_from(&self, alpn: Alpn, key: &Fingerprint) -> Vec<Link> {
         self.links
             .values()
             .filter(|entry| entry.direction == Direction::Inbound && entry.alpn == alpn && entry.key == *key)
@@ -222,7 +223,7 @@ impl Links {
 }
 
 /// Returns how many existing inbound connections an identity may keep when it opens another.
-const fn kept_beside_a_new_one(alpn: Alpn) -> usize {
+const fn max_older_connections(alpn: Alpn) -> usize {
     match alpn {
         Alpn::Gossip => 0,
         Alpn::Raft | Alpn::Control | Alpn::Broker | Alpn::Data | Alpn::Join => CONNECTIONS_PER_IDENTITY - 1,
@@ -231,7 +232,7 @@ const fn kept_beside_a_new_one(alpn: Alpn) -> usize {
 
 impl Link {
     /// Closes the connection if the other end is no longer allowed to have it, and returns why.
-    pub(crate) fn examine(&self, view: &TrustView) -> Option<TurnedAway> {
+    pub(crate) fn recheck_trust(&self, view: &TrustView) -> Option<TurnedAway> {
         let reason = match view.identify(&self.0.proven) {
             Ok(caller) if view.admits(self.0.alpn, &caller) => {
                 if *self.caller() != caller {
@@ -239,7 +240,7 @@ impl Link {
                 }
                 return None;
             }
-            Ok(caller) => failure::not_allowed(self.0.alpn, &caller),
+            Ok(caller) => failure::not_allowed_error(self.0.alpn, &caller),
             // Not a rejection: the node has a new certificate by now and may reconnect with it.
             Err(distrust @ Distrust::Retired { .. }) => {
                 tracing::debug!(remote = %self.remote(), alpn = %self.0.alpn, %distrust, "closing a connection");
@@ -249,9 +250,9 @@ impl Link {
             Err(distrust) => Refusal::from(&distrust),
         };
         tracing::info!(remote = %self.remote(), alpn = %self.0.alpn, %reason, "closing a connection");
-        let open = !self.is_closed();
+        let was_open = !self.is_closed();
         self.close(Close::Removed, &reason.message);
         let who = self.0.proven.fqdn().map(ToString::to_string);
-        open.then(|| TurnedAway { remote: socket::real(self.remote()), who, why: reason })
+        was_open.then(|| TurnedAway { remote: socket::real_address(self.remote()), who, why: reason })
     }
 }

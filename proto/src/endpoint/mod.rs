@@ -35,13 +35,13 @@ use crate::id::{Fingerprint, Fqdn};
 use crate::limits::{ACCEPT_QUEUE, SHUT_DOWN_TIME, TURNED_AWAY_QUEUE};
 use crate::refusal::{Class, Refusal};
 use crate::seam::Outside;
-use crate::tls::{self, Expect, Identity};
+use crate::tls::{self, ExpectedServer, Identity};
 use crate::trust::{Caller, Side, Trust};
 use driver::Driver;
-use failure::{NotAccepted, busy};
+use failure::{AcceptError, busy_error};
 use gate::{Gate, Verdict};
-use link::{STRANGERS, Table};
-use listening::Listening;
+use link::{LinkTable, TOO_MANY_STRANGERS};
+use listening::Acceptor;
 use socket::Socket;
 
 /// Selects one of an agent's two endpoints. They are separate so that bulk data never delays a heartbeat.
@@ -93,14 +93,14 @@ struct Inner {
     identity: ArcSwap<Identity>,
     socket: Arc<Socket>,
     driver: ArcSwap<Driver>,
-    listening: ArcSwapOption<Listening>,
-    table: Arc<Table>,
+    acceptor: ArcSwapOption<Acceptor>,
+    table: Arc<LinkTable>,
     gate: Arc<Gate>,
-    accepted: mpsc::Sender<Link>,
-    waiting: Mutex<mpsc::Receiver<Link>>,
-    shut: watch::Sender<bool>,
-    turned_away: mpsc::Sender<TurnedAway>,
-    reports: Mutex<mpsc::Receiver<TurnedAway>>,
+    accepted_tx: mpsc::Sender<Link>,
+    accepted_rx: Mutex<mpsc::Receiver<Link>>,
+    shutdown: watch::Sender<bool>,
+    rejected_tx: mpsc::Sender<TurnedAway>,
+    rejected_rx: Mutex<mpsc::Receiver<TurnedAway>>,
 }
 
 impl Endpoint {
@@ -112,11 +112,11 @@ impl Endpoint {
         trust: Trust,
         identity: Identity,
     ) -> Result<Self, Refusal> {
-        let not_bound = |error| failure::not_bound(role, address, &error, &outside.net.addresses());
-        let socket = Arc::new(Socket::bind(&*outside.net, address).map_err(not_bound)?);
-        let driver = Driver::start(outside, role, identity.key(), socket.clone()).map_err(not_bound)?;
-        let (accepted, waiting) = mpsc::channel(ACCEPT_QUEUE);
-        let (turned_away, reports) = mpsc::channel(TURNED_AWAY_QUEUE);
+        let bind_error = |error| failure::bind_error(role, address, &error, &outside.net.addresses());
+        let socket = Arc::new(Socket::bind(&*outside.net, address).map_err(bind_error)?);
+        let driver = Driver::start(outside, role, identity.key(), socket.clone()).map_err(bind_error)?;
+        let (accepted_tx, accepted_rx) = mpsc::channel(ACCEPT_QUEUE);
+        let (rejected_tx, rejected_rx) = mpsc::channel(TURNED_AWAY_QUEUE);
         let inner = Arc::new(Inner {
             outside: outside.clone(),
             role,
@@ -124,18 +124,18 @@ impl Endpoint {
             identity: ArcSwap::from_pointee(identity),
             socket,
             driver: ArcSwap::from_pointee(driver),
-            listening: ArcSwapOption::empty(),
+            acceptor: ArcSwapOption::empty(),
             table: Arc::default(),
             gate: Arc::default(),
-            accepted,
-            waiting: Mutex::new(waiting),
-            shut: watch::Sender::new(false),
-            turned_away,
-            reports: Mutex::new(reports),
+            accepted_tx,
+            accepted_rx: Mutex::new(accepted_rx),
+            shutdown: watch::Sender::new(false),
+            rejected_tx,
+            rejected_rx: Mutex::new(rejected_rx),
         });
-        inner.listen_as_identity(&inner.driver.load())?;
-        inner.clone().start_listening();
-        inner.start_examining();
+        inner.configure_listener(&inner.driver.load())?;
+        inner.clone().spawn_accept_loop();
+        inner.spawn_trust_watcher();
         Ok(Self(inner))
     }
 
@@ -162,27 +162,27 @@ impl Endpoint {
     /// Sets the identity for new connections. After init or join, this makes the endpoint start listening.
     pub fn set_identity(&self, identity: Identity) -> Result<(), Refusal> {
         self.0.identity.store(Arc::new(identity));
-        self.0.listen_as_identity(&self.0.driver.load())
+        self.0.configure_listener(&self.0.driver.load())
     }
 
     /// Waits for the next inbound connection that is authenticated and authorized for its protocol. The remote node may
     /// be newer than the local member list.
     pub async fn accept(&self) -> Result<Link, Gone> {
         let driver = self.0.driver.load_full();
-        let (mut ended, mut shut) = (driver.ended(), self.0.shut.subscribe());
-        let mut waiting = self.0.waiting.lock().await;
+        let (mut exited, mut shutdown) = (driver.watch_exit(), self.0.shutdown.subscribe());
+        let mut queue = self.0.accepted_rx.lock().await;
         tokio::select! {
             biased;
-            _ = shut.wait_for(|shut| *shut) => Err(Gone::ShutDown),
-            link = waiting.recv() => link.ok_or(Gone::ShutDown),
-            _ = ended.wait_for(|ended| *ended) => Err(Gone::Lost),
+            _ = shutdown.wait_for(|shutdown| *shutdown) => Err(Gone::ShutDown),
+            link = queue.recv() => link.ok_or(Gone::ShutDown),
+            _ = exited.wait_for(|exited| *exited) => Err(Gone::Lost),
         }
     }
 
     /// Waits for the next report of a node that was rejected before [`Endpoint::accept`], or disconnected by a trust
     /// change. Reports are dropped while [`TURNED_AWAY_QUEUE`] of them are unread.
     pub async fn turned_away(&self) -> TurnedAway {
-        match self.0.reports.lock().await.recv().await {
+        match self.0.rejected_rx.lock().await.recv().await {
             Some(turned_away) => turned_away,
             // Unreachable: this endpoint owns the sender.
             None => std::future::pending().await,
@@ -191,7 +191,7 @@ impl Endpoint {
 
     /// Closes all connections, stops accepting, and waits up to a second for the peers to be notified.
     pub async fn shut_down(&self) {
-        self.0.shut.send_replace(true);
+        self.0.shutdown.send_replace(true);
         let quinn = self.0.driver.load().quinn.clone();
         quinn.close(Close::Stops.code(), b"");
         let _ = timeout(SHUT_DOWN_TIME, quinn.wait_idle()).await;
@@ -199,22 +199,22 @@ impl Endpoint {
 
     /// Dials a node. The caller keeps the link; see [`crate::calls::Calls`] for a pool.
     pub async fn dial(&self, target: &Target, alpn: Alpn) -> Result<Link, DialError> {
-        let expect = Expect::Node { cap: target.cap.clone(), key: target.key };
+        let expect = ExpectedServer::Node { cap: target.cap.clone(), key: target.key };
         self.0.dial(target.address, alpn, expect).await
     }
 
     /// Dials an agent of the cluster that an invitation names, on `landfall-join/1`.
     pub async fn dial_join(&self, address: SocketAddr, cap: &Fqdn, ca: Fingerprint) -> Result<Link, DialError> {
-        self.0.dial(address, Alpn::Join, Expect::Invited { cap: cap.clone(), ca }).await
+        self.0.dial(address, Alpn::Join, ExpectedServer::Invited { cap: cap.clone(), ca }).await
     }
 
     /// Closes all connections whose remote end matches `predicate`, and returns their number.
-    pub fn close(&self, of: impl Fn(&Caller) -> bool, close: Close, reason: &str) -> usize {
-        let picked: Vec<Link> = self.0.table.links().into_iter().filter(|link| of(&link.caller())).collect();
-        for link in &picked {
+    pub fn close(&self, predicate: impl Fn(&Caller) -> bool, close: Close, reason: &str) -> usize {
+        let matching: Vec<Link> = self.0.table.links().into_iter().filter(|link| predicate(&link.caller())).collect();
+        for link in &matching {
             link.close(close, reason);
         }
-        picked.len()
+        matching.len()
     }
 
     /// Closes the connections that the trust lists no longer allow, and returns their number.
@@ -231,7 +231,7 @@ impl Endpoint {
 
     /// Returns true if quinn's endpoint task has exited.
     pub fn is_lost(&self) -> bool {
-        self.0.driver.load().is_lost()
+        self.0.driver.load().has_exited()
     }
 
     /// Restarts the endpoint task if it has exited. All connections are closed; trust and identity are retained.
@@ -244,12 +244,12 @@ impl Endpoint {
         let driver = driver.map_err(|error| {
             Refusal::new(Class::Failed, codes::BIND_FAILED, format!("the endpoint cannot be bound again: {error}"))
         })?;
-        inner.listen_as_identity(&driver)?;
+        inner.configure_listener(&driver)?;
         inner.driver.store(Arc::new(driver));
         for link in inner.table.links() {
             link.close(Close::Done, "the endpoint was restarted");
         }
-        inner.clone().start_listening();
+        inner.clone().spawn_accept_loop();
         Ok(())
     }
 }
@@ -261,33 +261,33 @@ impl Drop for Inner {
 }
 
 impl Inner {
-    fn listen_as_identity(&self, driver: &Driver) -> Result<(), Refusal> {
+    fn configure_listener(&self, driver: &Driver) -> Result<(), Refusal> {
         let identity = self.identity.load();
         let Some(tls) = tls::listener(&self.outside, &self.trust, &identity, self.role.alpns())? else {
             driver.quinn.set_server_config(None);
-            self.listening.store(None);
+            self.acceptor.store(None);
             return Ok(());
         };
-        let listening = Listening::new(self.role, tls, &self.outside)?;
-        driver.quinn.set_server_config(Some(listening.settings()));
-        self.listening.store(Some(Arc::new(listening)));
+        let acceptor = Acceptor::new(self.role, tls, &self.outside)?;
+        driver.quinn.set_server_config(Some(acceptor.server_config()));
+        self.acceptor.store(Some(Arc::new(acceptor)));
         Ok(())
     }
 
     /// Spawns the accept loop, which runs until quinn's task exits. The loop does not keep the endpoint alive.
-    fn start_listening(self: Arc<Self>) {
+    fn spawn_accept_loop(self: Arc<Self>) {
         let quinn = self.driver.load().quinn.clone();
         let inner = Arc::downgrade(&self);
         self.outside.net.runtime().spawn(Box::pin(async move {
             while let Some(incoming) = quinn.accept().await {
                 let Some(inner) = inner.upgrade() else { return };
-                inner.admit(incoming);
+                inner.admit_incoming(incoming);
             }
         }));
     }
 
     /// Spawns a task that rechecks open connections after each trust change.
-    fn start_examining(self: &Arc<Self>) {
+    fn spawn_trust_watcher(self: &Arc<Self>) {
         let mut changes = self.trust.changes();
         let inner: Weak<Self> = Arc::downgrade(self);
         self.outside.net.runtime().spawn(Box::pin(async move {
@@ -299,22 +299,22 @@ impl Inner {
     }
 
     fn examine(&self) -> usize {
-        let ended = self.table.examine(&self.trust.view());
+        let ended = self.table.recheck_trust(&self.trust.view());
         let count = ended.len();
-        ended.into_iter().for_each(|ended| self.report(ended));
+        ended.into_iter().for_each(|ended| self.report_rejection(ended));
         count
     }
 
-    fn report(&self, turned_away: TurnedAway) {
+    fn report_rejection(&self, turned_away: TurnedAway) {
         // If the queue is full, drop the report: the first reports of a flood are enough.
-        drop(self.turned_away.try_send(turned_away));
+        drop(self.rejected_tx.try_send(turned_away));
     }
 
-    fn admit(self: Arc<Self>, incoming: quinn::Incoming) {
-        let remote = socket::real(incoming.remote_address());
+    fn admit_incoming(self: Arc<Self>, incoming: quinn::Incoming) {
+        let remote = socket::real_address(incoming.remote_address());
         // The TCP handshake has already validated a stream's address.
-        let validated = incoming.remote_address_validated() || socket::is_made_up(incoming.remote_address());
-        match gate::verdict(self.gate.load(remote.ip(), self.table.len()), validated) {
+        let validated = incoming.remote_address_validated() || socket::is_virtual(incoming.remote_address());
+        match gate::decide_admission(self.gate.load(remote.ip(), self.table.len()), validated) {
             Verdict::Accept => {}
             Verdict::Retry => {
                 if let Err(error) = incoming.retry() {
@@ -323,10 +323,10 @@ impl Inner {
                 return;
             }
             Verdict::Refuse => {
-                self.report(TurnedAway {
+                self.report_rejection(TurnedAway {
                     remote,
                     who: None,
-                    why: busy("too many connections are open or being opened"),
+                    why: busy_error("too many connections are open or being opened"),
                 });
                 return incoming.refuse();
             }
@@ -335,70 +335,70 @@ impl Inner {
         let handshake = self.gate.enter(remote.ip());
         let runtime = self.outside.net.runtime();
         runtime.spawn(Box::pin(async move {
-            match Arc::clone(&self).welcome(incoming).await {
+            match Arc::clone(&self).authenticate_incoming(incoming).await {
                 Ok(()) => {}
-                Err(NotAccepted::Gone(why)) => tracing::debug!(%remote, %why, "a connection attempt was aborted"),
-                Err(NotAccepted::Refused(who, why)) => {
+                Err(AcceptError::Gone(why)) => tracing::debug!(%remote, %why, "a connection attempt was aborted"),
+                Err(AcceptError::Refused(who, why)) => {
                     tracing::debug!(%remote, %why, "refused a connection");
-                    self.report(TurnedAway { remote, who, why });
+                    self.report_rejection(TurnedAway { remote, who, why });
                 }
             }
             drop(handshake);
         }));
     }
 
-    async fn welcome(self: Arc<Self>, incoming: quinn::Incoming) -> Result<(), NotAccepted> {
-        let Some(listening) = self.listening.load_full() else {
+    async fn authenticate_incoming(self: Arc<Self>, incoming: quinn::Incoming) -> Result<(), AcceptError> {
+        let Some(acceptor) = self.acceptor.load_full() else {
             incoming.ignore();
-            return Err(NotAccepted::Gone("this host does not accept connections".to_owned()));
+            return Err(AcceptError::Gone("this host does not accept connections".to_owned()));
         };
-        let connection = listening.shake_hands(incoming).await?;
-        let mut who = None;
-        let refuse = |who: Option<String>, close: Close, reason: Refusal| {
+        let connection = acceptor.handshake(incoming).await?;
+        let mut name = None;
+        let refuse = |name: Option<String>, close: Close, reason: Refusal| {
             close.apply(&connection, &reason.message);
-            NotAccepted::Refused(who, reason)
+            AcceptError::Refused(name, reason)
         };
-        let Some((alpn, level)) = Alpn::of(&connection) else {
-            return Err(refuse(who, Close::Protocol, failure::unknown_protocol("''")));
+        let Some((alpn, level)) = Alpn::negotiated(&connection) else {
+            return Err(refuse(name, Close::Protocol, failure::unknown_protocol_error("''")));
         };
-        let chain = presented(&connection);
+        let chain = peer_certificates(&connection);
         let Some((leaf, rest)) = chain.split_first() else {
-            return Err(refuse(who, Close::NotAllowed, failure::no_certificate()));
+            return Err(refuse(name, Close::NotAllowed, failure::no_certificate_error()));
         };
         let view = self.trust.view();
         let proven = match view.prove(leaf, rest, Side::Client, self.trust.time(self.outside.clock.wall())) {
             Ok(proven) => proven,
-            Err(distrust) => return Err(refuse(who, Close::NotAllowed, Refusal::from(&distrust))),
+            Err(distrust) => return Err(refuse(name, Close::NotAllowed, Refusal::from(&distrust))),
         };
-        who = proven.fqdn().map(ToString::to_string);
+        name = proven.fqdn().map(ToString::to_string);
         let caller = match view.identify(&proven) {
             Ok(caller) => caller,
-            Err(distrust) => return Err(refuse(who, Close::Removed, Refusal::from(&distrust))),
+            Err(distrust) => return Err(refuse(name, Close::Removed, Refusal::from(&distrust))),
         };
         if !view.admits(alpn, &caller) {
-            return Err(refuse(who, Close::NotAllowed, failure::not_allowed(alpn, &caller)));
+            return Err(refuse(name, Close::NotAllowed, failure::not_allowed_error(alpn, &caller)));
         }
         let link = self
             .table
             .insert(connection, (alpn, level), Direction::Inbound, proven, caller)
-            .map_err(|_| NotAccepted::Refused(who.clone(), busy(STRANGERS)))?;
+            .map_err(|_| AcceptError::Refused(name.clone(), busy_error(TOO_MANY_STRANGERS)))?;
         // The lists may have changed before the insert. Later changes trigger a recheck of the whole table.
-        if let Some(TurnedAway { why, .. }) = link.examine(&self.trust.view()) {
-            return Err(NotAccepted::Refused(who, why));
+        if let Some(TurnedAway { why, .. }) = link.recheck_trust(&self.trust.view()) {
+            return Err(AcceptError::Refused(name, why));
         }
-        self.accepted.try_send(link).map_err(|error| {
+        self.accepted_tx.try_send(link).map_err(|error| {
             let link = match error {
                 mpsc::error::TrySendError::Full(link) | mpsc::error::TrySendError::Closed(link) => link,
             };
             let why = "too many connections are waiting to be served";
             link.close(Close::Busy, why);
-            NotAccepted::Refused(who, busy(why))
+            AcceptError::Refused(name, busy_error(why))
         })
     }
 }
 
 /// Returns the certificate chain that the peer presented in the handshake.
-fn presented(connection: &quinn::Connection) -> Vec<CertificateDer<'static>> {
+fn peer_certificates(connection: &quinn::Connection) -> Vec<CertificateDer<'static>> {
     connection
         .peer_identity()
         .and_then(|identity| identity.downcast::<Vec<CertificateDer<'static>>>().ok())

@@ -22,19 +22,19 @@ use crate::endpoint::stream::Streams;
 use crate::seam::Net;
 
 /// Returns the virtual address of TCP stream `number`, whose remote end is `real`.
-pub(crate) fn made_up(real: SocketAddr, number: NonZeroU32) -> SocketAddr {
+pub(crate) fn virtual_address(real: SocketAddr, number: NonZeroU32) -> SocketAddr {
     let mut address = as_v6(real);
     address.set_flowinfo(number.get());
     address.into()
 }
 
 /// Returns true if `address` is the virtual address of a TCP stream.
-pub(crate) fn is_made_up(address: SocketAddr) -> bool {
+pub(crate) fn is_virtual(address: SocketAddr) -> bool {
     matches!(address, SocketAddr::V6(address) if address.flowinfo() != 0)
 }
 
 /// Returns `address` without its stream number, converting an IPv4-mapped address to IPv4.
-pub(crate) fn real(address: SocketAddr) -> SocketAddr {
+pub(crate) fn real_address(address: SocketAddr) -> SocketAddr {
     let SocketAddr::V6(mut v6) = address else { return address };
     v6.set_flowinfo(0);
     v6.ip().to_ipv4_mapped().map_or(v6.into(), |ip| (ip, v6.port()).into())
@@ -56,12 +56,12 @@ pub(crate) struct Socket {
     /// An extra IPv6 socket. Bound on first use, so that a node configured for IPv4 has no idle IPv6 port.
     ipv6: OnceLock<Arc<dyn AsyncUdpSocket>>,
     /// Wakes the receiving task when `ipv6` is bound.
-    receiver: AtomicWaker,
+    recv_waker: AtomicWaker,
     pub(crate) streams: Arc<Streams>,
     /// The source address to use per destination, where packets from the kernel's default may not arrive.
     sources: ArcSwap<BTreeMap<SocketAddr, IpAddr>>,
     /// A round-robin counter for the transport to read first, so that a busy transport cannot starve the others.
-    turn: AtomicUsize,
+    next_transport: AtomicUsize,
 }
 
 impl Socket {
@@ -72,15 +72,20 @@ impl Socket {
             udp,
             bound,
             ipv6: OnceLock::new(),
-            receiver: AtomicWaker::new(),
+            recv_waker: AtomicWaker::new(),
             streams,
             sources: ArcSwap::default(),
-            turn: 0.into(),
+            next_transport: 0.into(),
         })
     }
 
     /// Sets the source IP for `address`; `None` lets the kernel choose. Removes other entries that are not `in_use`.
-    pub(crate) fn send_from(&self, address: SocketAddr, source: Option<IpAddr>, in_use: impl Fn(SocketAddr) -> bool) {
+    pub(crate) fn set_source_ip(
+        &self,
+        address: SocketAddr,
+        source: Option<IpAddr>,
+        in_use: impl Fn(SocketAddr) -> bool,
+    ) {
         self.sources.rcu(|sources| {
             let others = sources.iter().map(|(to, from)| (*to, *from)).filter(|(to, _)| *to != address && in_use(*to));
             others.chain(source.map(|source| (address, source))).collect::<BTreeMap<_, _>>()
@@ -88,8 +93,8 @@ impl Socket {
     }
 
     /// Binds the IPv6 socket if `address` needs it. Fails if this host cannot send to IPv6 addresses.
-    pub(crate) fn reach(&self, net: &dyn Net, address: SocketAddr) -> Result<(), String> {
-        if is_made_up(address) || self.bound.is_ipv6() || real(address).is_ipv4() || self.ipv6.get().is_some() {
+    pub(crate) fn ensure_socket_for(&self, net: &dyn Net, address: SocketAddr) -> Result<(), String> {
+        if is_virtual(address) || self.bound.is_ipv6() || real_address(address).is_ipv4() || self.ipv6.get().is_some() {
             return Ok(());
         }
         if !self.bound.ip().is_unspecified() {
@@ -97,7 +102,7 @@ impl Socket {
         }
         let socket = net.bind((Ipv6Addr::UNSPECIFIED, 0).into());
         let _ = self.ipv6.set(socket.map_err(|error| format!("this machine has no IPv6: {error}"))?);
-        self.receiver.wake();
+        self.recv_waker.wake();
         Ok(())
     }
 }
@@ -108,11 +113,11 @@ impl AsyncUdpSocket for Socket {
     }
 
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
-        if is_made_up(transmit.destination) {
+        if is_virtual(transmit.destination) {
             self.streams.send(transmit);
             return Ok(());
         }
-        let destination = real(transmit.destination);
+        let destination = real_address(transmit.destination);
         let src_ip = transmit.src_ip.or_else(|| self.sources.load().get(&destination).copied());
         let transmit = &Transmit { src_ip, ..*transmit };
         match destination {
@@ -128,12 +133,12 @@ impl AsyncUdpSocket for Socket {
         bufs: &mut [IoSliceMut<'_>],
         meta: &mut [RecvMeta],
     ) -> Poll<io::Result<usize>> {
-        self.receiver.register(cx.waker());
-        let first = self.turn.fetch_add(1, Ordering::Relaxed) % 3;
+        self.recv_waker.register(cx.waker());
+        let first = self.next_transport.fetch_add(1, Ordering::Relaxed) % 3;
         for source in first..first + 3 {
             let received = match (source % 3, self.ipv6.get()) {
-                (0, _) => receive(&*self.udp, cx, bufs, meta),
-                (1, Some(socket)) => receive(&**socket, cx, bufs, meta),
+                (0, _) => poll_recv_udp(&*self.udp, cx, bufs, meta),
+                (1, Some(socket)) => poll_recv_udp(&**socket, cx, bufs, meta),
                 (1, None) => Poll::Pending,
                 _ => self.streams.poll_recv(cx, bufs, meta).map(Ok),
             };
@@ -149,8 +154,8 @@ impl AsyncUdpSocket for Socket {
     }
 
     fn max_transmit_segments(&self) -> usize {
-        let most = self.udp.max_transmit_segments();
-        self.ipv6.get().map_or(most, |socket| socket.max_transmit_segments().min(most))
+        let max = self.udp.max_transmit_segments();
+        self.ipv6.get().map_or(max, |socket| socket.max_transmit_segments().min(max))
     }
 
     fn max_receive_segments(&self) -> usize {
@@ -162,7 +167,7 @@ impl AsyncUdpSocket for Socket {
     }
 }
 
-fn receive(
+fn poll_recv_udp(
     socket: &dyn AsyncUdpSocket,
     cx: &mut Context<'_>,
     bufs: &mut [IoSliceMut<'_>],
@@ -200,10 +205,10 @@ mod tests {
     #[test]
     fn a_made_up_address_keeps_the_real_one_and_none_from_udp_is_made_up() {
         for address in ["192.0.2.1:443", "[2001:db8::1]:443"].map(|text| text.parse().unwrap()) {
-            let [one, other] = [NonZeroU32::MIN, NonZeroU32::MAX].map(|number| made_up(address, number));
-            assert!(is_made_up(one) && one != other);
-            assert_eq!(real(one), address);
-            assert!(!is_made_up(address) && !is_made_up(as_v6(one).into()));
+            let [one, other] = [NonZeroU32::MIN, NonZeroU32::MAX].map(|number| virtual_address(address, number));
+            assert!(is_virtual(one) && one != other);
+            assert_eq!(real_address(one), address);
+            assert!(!is_virtual(address) && !is_virtual(as_v6(one).into()));
         }
     }
 }

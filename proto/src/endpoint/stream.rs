@@ -17,27 +17,27 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::{Notify, mpsc};
 use tokio::time::{Instant, sleep};
 
-use crate::endpoint::link::{Direction, Table};
+use crate::endpoint::link::{Direction, LinkTable};
 use crate::endpoint::{framing, socket};
 use crate::limits::{IDLE_TIME, STREAM_ARRIVALS, STREAM_CHUNK, STREAM_FRESH, STREAM_QUEUE, STREAMS_MAX};
 use crate::seam::ByteStream;
 
 /// How often a stream checks whether it is idle.
-const CHECK_EVERY: Duration = Duration::from_secs(1);
+const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A stream's virtual address, and complete length-prefixed datagrams received from that stream.
-type Arrival = (SocketAddr, Bytes);
+type ReceivedBatch = (SocketAddr, Bytes);
 
 /// The TCP streams of one endpoint, keyed by virtual address.
 #[derive(Debug)]
 pub(crate) struct Streams {
     open: Mutex<BTreeMap<SocketAddr, Arc<Stream>>>,
-    numbers: AtomicU32,
-    arrive: mpsc::Sender<Arrival>,
+    next_number: AtomicU32,
+    received_tx: mpsc::Sender<ReceivedBatch>,
     /// The queue of received batches, and the remainder of the batch that quinn is reading.
-    arrived: Mutex<(mpsc::Receiver<Arrival>, Option<Arrival>)>,
+    received_rx: Mutex<(mpsc::Receiver<ReceivedBatch>, Option<ReceivedBatch>)>,
     /// Serializes dials to the same address, so that they share a stream.
-    turns: Mutex<BTreeMap<SocketAddr, Weak<tokio::sync::Mutex<()>>>>,
+    dial_locks: Mutex<BTreeMap<SocketAddr, Weak<tokio::sync::Mutex<()>>>>,
 }
 
 #[derive(Debug)]
@@ -46,37 +46,37 @@ struct Stream {
     queue: Mutex<Vec<u8>>,
     queued: Notify,
     /// When the last datagram arrived.
-    heard: Mutex<Instant>,
+    last_received: Mutex<Instant>,
     /// When the stream last carried an authenticated connection or was reused for a dial.
-    needed: Mutex<Instant>,
+    last_used: Mutex<Instant>,
 }
 
 impl Streams {
     pub(crate) fn new() -> Self {
-        let (arrive, arrived) = mpsc::channel(STREAM_ARRIVALS);
-        let arrived = Mutex::new((arrived, None));
-        Self { open: Mutex::default(), numbers: 1.into(), arrive, arrived, turns: Mutex::default() }
+        let (received_tx, received_rx) = mpsc::channel(STREAM_ARRIVALS);
+        let received_rx = Mutex::new((received_rx, None));
+        Self { open: Mutex::default(), next_number: 1.into(), received_tx, received_rx, dial_locks: Mutex::default() }
     }
 
     /// Returns the lock to hold while dialling `address`.
-    pub(crate) fn turn(&self, address: SocketAddr) -> Arc<tokio::sync::Mutex<()>> {
-        let mut turns = self.turns.lock();
-        turns.retain(|_, turn| turn.strong_count() > 0);
-        let turn = turns.get(&address).and_then(Weak::upgrade).unwrap_or_default();
-        turns.insert(address, Arc::downgrade(&turn));
-        turn
+    pub(crate) fn dial_lock(&self, address: SocketAddr) -> Arc<tokio::sync::Mutex<()>> {
+        let mut locks = self.dial_locks.lock();
+        locks.retain(|_, lock| lock.strong_count() > 0);
+        let lock = locks.get(&address).and_then(Weak::upgrade).unwrap_or_default();
+        locks.insert(address, Arc::downgrade(&lock));
+        lock
     }
 
     /// Returns the virtual address of an outbound stream to `address` that recently received data.
-    pub(crate) fn reuse(&self, address: SocketAddr) -> Option<SocketAddr> {
+    pub(crate) fn reuse_stream(&self, address: SocketAddr) -> Option<SocketAddr> {
         let open = self.open.lock();
-        let (made_up, stream) = open.iter().rev().find(|(made_up, stream)| {
-            socket::real(**made_up) == socket::real(address)
+        let (virtual_address, stream) = open.iter().rev().find(|(virtual_address, stream)| {
+            socket::real_address(**virtual_address) == socket::real_address(address)
                 && stream.direction == Direction::Outbound
-                && stream.heard.lock().elapsed() < STREAM_FRESH
+                && stream.last_received.lock().elapsed() < STREAM_FRESH
         })?;
-        *stream.needed.lock() = Instant::now();
-        Some(*made_up)
+        *stream.last_used.lock() = Instant::now();
+        Some(*virtual_address)
     }
 
     /// Registers a stream to `remote` after the greetings. Returns `None` if too many streams are open.
@@ -88,12 +88,13 @@ impl Streams {
         bytes: Box<dyn ByteStream>,
         remote: SocketAddr,
         direction: Direction,
-        table: Weak<Table>,
+        table: Weak<LinkTable>,
     ) -> Option<(SocketAddr, impl Future<Output = ()> + use<>)> {
-        let number = NonZeroU32::new(self.numbers.fetch_add(1, Ordering::Relaxed)).unwrap_or(NonZeroU32::MAX);
-        let (address, now) = (socket::made_up(remote, number), Instant::now());
-        let (heard, needed) = (Mutex::new(now), Mutex::new(now));
-        let stream = Arc::new(Stream { direction, queue: Mutex::default(), queued: Notify::new(), heard, needed });
+        let number = NonZeroU32::new(self.next_number.fetch_add(1, Ordering::Relaxed)).unwrap_or(NonZeroU32::MAX);
+        let (address, now) = (socket::virtual_address(remote, number), Instant::now());
+        let (last_received, last_used) = (Mutex::new(now), Mutex::new(now));
+        let stream =
+            Arc::new(Stream { direction, queue: Mutex::default(), queued: Notify::new(), last_received, last_used });
         let mut open = self.open.lock();
         if open.values().filter(|stream| stream.direction == direction).count() >= STREAMS_MAX {
             return None;
@@ -101,11 +102,11 @@ impl Streams {
         open.insert(address, Arc::clone(&stream));
         let streams = Arc::clone(self);
         let task = async move {
-            let (from, to) = tokio::io::split(bytes);
+            let (reader, writer) = tokio::io::split(bytes);
             let Err(why) = tokio::select! {
-                ended = stream.read(from, address, &streams.arrive) => ended,
-                ended = stream.write(to) => ended,
-                ended = stream.watch(address, &table) => ended,
+                ended = stream.read_loop(reader, address, &streams.received_tx) => ended,
+                ended = stream.write_loop(writer) => ended,
+                ended = stream.fail_when_idle(address, &table) => ended,
             };
             streams.open.lock().remove(&address);
             tracing::debug!(%remote, %why, "a TCP stream closed");
@@ -133,17 +134,17 @@ impl Streams {
         bufs: &mut [IoSliceMut<'_>],
         meta: &mut [RecvMeta],
     ) -> Poll<usize> {
-        let (arrived, begun) = &mut *self.arrived.lock();
+        let (received_rx, partial) = &mut *self.received_rx.lock();
         let mut count = 0;
         while count < bufs.len().min(meta.len()) {
-            let Some((addr, bytes)) = begun else {
-                let Poll::Ready(Some(next)) = arrived.poll_recv(cx) else { break };
-                *begun = Some(next);
+            let Some((addr, bytes)) = partial else {
+                let Poll::Ready(Some(next)) = received_rx.poll_recv(cx) else { break };
+                *partial = Some(next);
                 continue;
             };
             let mut rest = &bytes[..];
             let Ok(Some(datagram)) = framing::take(&mut rest) else {
-                *begun = None;
+                *partial = None;
                 continue;
             };
             let len = datagram.len();
@@ -159,50 +160,50 @@ impl Streams {
 }
 
 impl Stream {
-    async fn read(
+    async fn read_loop(
         &self,
-        mut from: impl AsyncRead + Unpin,
+        mut reader: impl AsyncRead + Unpin,
         address: SocketAddr,
-        arrive: &mpsc::Sender<Arrival>,
+        received_tx: &mpsc::Sender<ReceivedBatch>,
     ) -> io::Result<Infallible> {
         let mut buffer = BytesMut::new();
         loop {
             if buffer.capacity() - buffer.len() < STREAM_CHUNK / 4 {
                 buffer.reserve(STREAM_CHUNK);
             }
-            if from.read_buf(&mut buffer).await? == 0 {
+            if reader.read_buf(&mut buffer).await? == 0 {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }
             let mut rest = &buffer[..];
             while framing::take(&mut rest).map_err(io::Error::other)?.is_some() {}
-            let whole = buffer.len() - rest.len();
-            if whole > 0 {
-                *self.heard.lock() = Instant::now();
-                arrive.send((address, buffer.split_to(whole).freeze())).await.map_err(io::Error::other)?;
+            let complete_len = buffer.len() - rest.len();
+            if complete_len > 0 {
+                *self.last_received.lock() = Instant::now();
+                received_tx.send((address, buffer.split_to(complete_len).freeze())).await.map_err(io::Error::other)?;
             }
         }
     }
 
-    async fn write(&self, mut to: impl AsyncWrite + Unpin) -> io::Result<Infallible> {
+    async fn write_loop(&self, mut writer: impl AsyncWrite + Unpin) -> io::Result<Infallible> {
         let mut batch = Vec::new();
         loop {
             self.queued.notified().await;
             std::mem::swap(&mut batch, &mut *self.queue.lock());
-            to.write_all(&batch).await?;
-            to.flush().await?;
+            writer.write_all(&batch).await?;
+            writer.flush().await?;
             batch.clear();
         }
     }
 
     /// Fails once the stream has had no authenticated connection for `IDLE_TIME`, regardless of traffic. If the peer
     /// has vanished, its connections time out first.
-    async fn watch(&self, address: SocketAddr, table: &Weak<Table>) -> io::Result<Infallible> {
+    async fn fail_when_idle(&self, address: SocketAddr, table: &Weak<LinkTable>) -> io::Result<Infallible> {
         loop {
-            sleep(CHECK_EVERY).await;
+            sleep(IDLE_CHECK_INTERVAL).await;
             let table = table.upgrade().ok_or_else(|| io::Error::other("the endpoint is closed"))?;
-            if !table.with(address).is_empty() {
-                *self.needed.lock() = Instant::now();
-            } else if self.needed.lock().elapsed() >= IDLE_TIME {
+            if !table.links_to(address).is_empty() {
+                *self.last_used.lock() = Instant::now();
+            } else if self.last_used.lock().elapsed() >= IDLE_TIME {
                 return Err(io::Error::other("the stream is idle"));
             }
         }

@@ -24,7 +24,7 @@ use crate::endpoint::{DialError, Direction, Endpoint, Inner, Role, failure};
 use crate::limits::{GREETINGS_MAX, GREETINGS_PER_ADDRESS, HANDSHAKE_TIME, STREAMS_MAX, STREAMS_PER_ADDRESS};
 use crate::refusal::Refusal;
 use crate::seam::{ByteStream, Outside};
-use crate::tls::unconfigured;
+use crate::tls::config_error;
 
 /// The delay after a failed accept, which avoids a busy loop when file descriptors run out.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
@@ -35,15 +35,15 @@ impl Endpoint {
     pub fn listen_on_tcp(&self, data: &Endpoint, address: SocketAddr) -> Result<(), Refusal> {
         let outside = self.outside();
         let listener = Arc::new(Listener {
-            tls: acceptor(outside)?,
+            tls: tls_acceptor(outside)?,
             control: Arc::downgrade(&self.0),
             data: Arc::downgrade(&data.0),
             greetings: Arc::default(),
             streams: Arc::default(),
         });
         let incoming = outside.net.listen_tcp(address);
-        let mut incoming = incoming.map_err(|error| failure::not_listening(address, &error))?;
-        let (runtime, mut shut) = (outside.net.runtime(), self.0.shut.subscribe());
+        let mut incoming = incoming.map_err(|error| failure::tcp_listen_error(address, &error))?;
+        let (runtime, mut shut) = (outside.net.runtime(), self.0.shutdown.subscribe());
         outside.net.runtime().spawn(Box::pin(async move {
             loop {
                 let next = tokio::select! {
@@ -53,7 +53,7 @@ impl Endpoint {
                 };
                 match next {
                     None => return,
-                    Some(Ok((bytes, remote))) => match listener.admit(bytes, remote) {
+                    Some(Ok((bytes, remote))) => match listener.admit_stream(bytes, remote) {
                         Some(task) => runtime.spawn(Box::pin(task)),
                         None => tracing::debug!(%remote, "refused a TCP stream: too many are open or being opened"),
                     },
@@ -72,23 +72,23 @@ impl Endpoint {
     pub async fn stream_to(&self, address: SocketAddr) -> Result<SocketAddr, DialError> {
         let streams = Arc::clone(&self.0.socket.streams);
         let opened = async {
-            let turn = streams.turn(address);
-            let _turn = turn.lock().await;
-            if let Some(made_up) = streams.reuse(address) {
-                return Ok(made_up);
+            let lock = streams.dial_lock(address);
+            let _guard = lock.lock().await;
+            if let Some(virtual_address) = streams.reuse_stream(address) {
+                return Ok(virtual_address);
             }
-            let bytes = Box::pin(open(self.outside(), self.0.role, address)).await?;
+            let bytes = Box::pin(open_stream(self.outside(), self.0.role, address)).await?;
             let added = streams.add(bytes, address, Direction::Outbound, Arc::downgrade(&self.0.table));
-            let (made_up, task) = added.ok_or_else(|| failure::busy("too many TCP streams are open"))?;
+            let (virtual_address, task) = added.ok_or_else(|| failure::busy_error("too many TCP streams are open"))?;
             self.outside().net.runtime().spawn(Box::pin(task));
-            Ok(made_up)
+            Ok(virtual_address)
         };
         timeout(HANDSHAKE_TIME, opened).await.unwrap_or(Err(DialError::Silent(address)))
     }
 }
 
-async fn open(outside: &Outside, role: Role, address: SocketAddr) -> Result<Box<dyn ByteStream>, DialError> {
-    let connector = connector(outside)?;
+async fn open_stream(outside: &Outside, role: Role, address: SocketAddr) -> Result<Box<dyn ByteStream>, DialError> {
+    let connector = tls_connector(outside)?;
     let greeted = async {
         let bytes = outside.net.connect_tcp(address).await?;
         let mut tls = connector.connect(ServerName::from(address.ip()), bytes).await?;
@@ -100,7 +100,7 @@ async fn open(outside: &Outside, role: Role, address: SocketAddr) -> Result<Box<
     };
     match greeted.await {
         Ok(tls) => Ok(Box::new(tls)),
-        Err(error) if error.kind() == io::ErrorKind::InvalidData => Err(failure::another_program(address).into()),
+        Err(error) if error.kind() == io::ErrorKind::InvalidData => Err(failure::not_an_agent_error(address).into()),
         Err(error) => {
             tracing::debug!(%address, %error, "no TCP stream could be opened");
             Err(DialError::Silent(address))
@@ -119,26 +119,26 @@ struct Listener {
 
 impl Listener {
     /// Returns the task that serves a new stream, or `None` if a limit is reached.
-    fn admit(
+    fn admit_stream(
         self: &Arc<Self>,
         bytes: Box<dyn ByteStream>,
         remote: SocketAddr,
     ) -> Option<impl Future<Output = ()> + use<>> {
-        let greeting = self.greetings.enter_below(remote.ip(), GREETINGS_MAX, GREETINGS_PER_ADDRESS)?;
-        let place = self.streams.enter_below(remote.ip(), STREAMS_MAX, STREAMS_PER_ADDRESS)?;
+        let greeting_permit = self.greetings.try_enter(remote.ip(), GREETINGS_MAX, GREETINGS_PER_ADDRESS)?;
+        let stream_permit = self.streams.try_enter(remote.ip(), STREAMS_MAX, STREAMS_PER_ADDRESS)?;
         let listener = Arc::clone(self);
         Some(async move {
-            let greeted = timeout(HANDSHAKE_TIME, Box::pin(listener.greet(bytes, remote))).await;
-            drop(greeting);
+            let greeted = timeout(HANDSHAKE_TIME, Box::pin(listener.exchange_greetings(bytes, remote))).await;
+            drop(greeting_permit);
             match greeted.unwrap_or_else(|late| Err(late.into())) {
                 Ok(task) => task.await,
                 Err(why) => tracing::debug!(%remote, %why, "a TCP stream was aborted"),
             }
-            drop(place);
+            drop(stream_permit);
         })
     }
 
-    async fn greet(
+    async fn exchange_greetings(
         &self,
         bytes: Box<dyn ByteStream>,
         remote: SocketAddr,
@@ -161,36 +161,36 @@ impl Listener {
 }
 
 /// Builds the outer TLS acceptor with a throwaway key, so that a port scan learns nothing about the node.
-fn acceptor(outside: &Outside) -> Result<TlsAcceptor, Refusal> {
+fn tls_acceptor(outside: &Outside) -> Result<TlsAcceptor, Refusal> {
     let key = NodeKey::generate(&*outside.random)?;
     let chain = vec![CertificateDer::from(key.self_signed(&*outside.clock, &*outside.random)?)];
     let mut config = rustls::ServerConfig::builder_with_provider(Arc::clone(&outside.crypto))
         .with_protocol_versions(&[&rustls::version::TLS13])
-        .map_err(|error| unconfigured(&error))?
+        .map_err(|error| config_error(&error))?
         .with_no_client_auth()
         .with_single_cert(chain, PrivatePkcs8KeyDer::from(key.pkcs8().to_vec()).into())
-        .map_err(|error| unconfigured(&error))?;
+        .map_err(|error| config_error(&error))?;
     config.send_tls13_tickets = 0;
     config.session_storage = Arc::new(rustls::server::NoServerSessionStorage {});
     Ok(Arc::new(config).into())
 }
 
 /// Builds the outer TLS connector. It accepts any certificate, so the stream must carry nothing but QUIC.
-fn connector(outside: &Outside) -> Result<TlsConnector, Refusal> {
+fn tls_connector(outside: &Outside) -> Result<TlsConnector, Refusal> {
     let mut config = rustls::ClientConfig::builder_with_provider(Arc::clone(&outside.crypto))
         .with_protocol_versions(&[&rustls::version::TLS13])
-        .map_err(|error| unconfigured(&error))?
+        .map_err(|error| config_error(&error))?
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(AnyServer(outside.crypto.signature_verification_algorithms)))
+        .with_custom_certificate_verifier(Arc::new(AcceptAnyServer(outside.crypto.signature_verification_algorithms)))
         .with_no_client_auth();
     config.resumption = rustls::client::Resumption::disabled();
     Ok(Arc::new(config).into())
 }
 
 #[derive(Debug)]
-struct AnyServer(WebPkiSupportedAlgorithms);
+struct AcceptAnyServer(WebPkiSupportedAlgorithms);
 
-impl ServerCertVerifier for AnyServer {
+impl ServerCertVerifier for AcceptAnyServer {
     fn verify_server_cert(
         &self,
         _leaf: &CertificateDer<'_>,

@@ -27,13 +27,13 @@ impl StagingFaults {
         replicas: impl IntoIterator<Item = (VmId, String)>,
     ) -> Self {
         Self {
-            storage: storage.into_iter().take(FAULTS_MAX).map(|(name, why)| (name, shortened(why))).collect(),
-            replicas: replicas.into_iter().take(FAULTS_MAX).map(|(vm, why)| (vm, shortened(why))).collect(),
+            storage: storage.into_iter().take(FAULTS_MAX).map(|(name, why)| (name, truncate_message(why))).collect(),
+            replicas: replicas.into_iter().take(FAULTS_MAX).map(|(vm, why)| (vm, truncate_message(why))).collect(),
         }
     }
 }
 
-fn shortened(mut text: String) -> String {
+fn truncate_message(mut text: String) -> String {
     let end = (0..=FAULT_TEXT_MAX.min(text.len())).rev().find(|end| text.is_char_boundary(*end));
     text.truncate(end.unwrap_or(0));
     text

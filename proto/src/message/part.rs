@@ -6,28 +6,28 @@
 use crate::message::data::Tip;
 
 /// The sequence numbers reserved for parts.
-const NUMBERS: std::ops::Range<u64> = 1 << 62..1 << 63;
+const PART_NUMBERS: std::ops::Range<u64> = 1 << 62..1 << 63;
 
 /// The number of low bits that count the parts of one point. The higher bits hold the point's number, and last 2,700
 /// years at the shortest interval.
-const COUNT_BITS: u32 = 28;
+const PART_COUNTER_BITS: u32 = 28;
 
 /// Returns the sequence number of the next part of recovery point `point`, given the replica's current `head`.
 pub fn next_number(point: u64, head: Option<Tip>) -> u64 {
-    let first = NUMBERS.start.saturating_add(point.saturating_mul(1 << COUNT_BITS));
+    let first = PART_NUMBERS.start.saturating_add(point.saturating_mul(1 << PART_COUNTER_BITS));
     let following = head.filter(Tip::is_part).map_or(first, |part| part.sequence + 1);
-    first.max(following).min(NUMBERS.end - 1)
+    first.max(following).min(PART_NUMBERS.end - 1)
 }
 
 impl Tip {
     /// Returns true if this is a batch (part) rather than a recovery point.
     pub fn is_part(&self) -> bool {
-        NUMBERS.contains(&self.sequence)
+        PART_NUMBERS.contains(&self.sequence)
     }
 
     /// Returns the number of this point, or of the point that this part leads to.
     pub fn point_number(&self) -> u64 {
-        if self.is_part() { (self.sequence - NUMBERS.start) >> COUNT_BITS } else { self.sequence }
+        if self.is_part() { (self.sequence - PART_NUMBERS.start) >> PART_COUNTER_BITS } else { self.sequence }
     }
 }
 
@@ -35,12 +35,12 @@ impl Tip {
 pub(super) mod leveled {
     use serde::{Deserialize, Deserializer, Serializer};
 
-    use super::NUMBERS;
+    use super::PART_NUMBERS;
     use crate::{feature, level};
 
     pub fn serialize<S: Serializer>(number: &u64, serializer: S) -> Result<S::Ok, S::Error> {
-        if NUMBERS.contains(number) {
-            level::need(feature::PARTS);
+        if PART_NUMBERS.contains(number) {
+            level::require(feature::PARTS);
         }
         serializer.serialize_u64(*number)
     }
@@ -48,8 +48,8 @@ pub(super) mod leveled {
     pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<u64, D::Error> {
         let has_levels = !deserializer.is_human_readable();
         let number = u64::deserialize(deserializer)?;
-        if has_levels && NUMBERS.contains(&number) {
-            level::check(feature::PARTS)?;
+        if has_levels && PART_NUMBERS.contains(&number) {
+            level::check_decodable(feature::PARTS)?;
         }
         Ok(number)
     }

@@ -50,7 +50,7 @@ impl Consistency {
 impl Serialize for Consistency {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let (number, word) = match self {
-            Self::Application if serializer.is_human_readable() || level::admits(Self::APPLICATION_SINCE) => {
+            Self::Application if serializer.is_human_readable() || level::try_require(Self::APPLICATION_SINCE) => {
                 (2, "application")
             }
             // Fallback for older agents: an application-consistent point is also crash-consistent.

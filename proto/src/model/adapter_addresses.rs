@@ -98,22 +98,22 @@ impl Addresses {
     }
 
     fn check_family(&self, family: Family) -> Result<(), AddressFault> {
-        let fault = |list, value: String, why: &str, remedy: &str| {
+        let fail = |list, value: String, why: &str, remedy: &str| {
             Err(AddressFault { list, family, value, why: why.to_owned(), remedy: remedy.to_owned() })
         };
-        for (list, count, most) in [
+        for (list, count, max) in [
             (AddressList::Addresses, self.addresses.len(), Self::ADDRESSES_MAX),
             (AddressList::Gateways, self.gateways.len(), Self::GATEWAYS_MAX),
             (AddressList::Dns, self.dns.len(), Self::DNS_MAX),
         ] {
-            if count > most {
-                let remedy = format!("specify at most {most} each for IPv4 and IPv6");
-                return fault(list, format!("{count} values"), "there are too many", &remedy);
+            if count > max {
+                let remedy = format!("specify at most {max} each for IPv4 and IPv6");
+                return fail(list, format!("{count} values"), "there are too many", &remedy);
             }
         }
-        for (at, address) in self.addresses.iter().enumerate() {
-            if self.addresses[..at].iter().any(|other| other.ip() == address.ip()) {
-                return fault(
+        for (index, address) in self.addresses.iter().enumerate() {
+            if self.addresses[..index].iter().any(|other| other.ip() == address.ip()) {
+                return fail(
                     AddressList::Addresses,
                     address.to_string(),
                     "it is given twice",
@@ -122,32 +122,32 @@ impl Addresses {
             }
         }
         for (list, values) in [(AddressList::Gateways, &self.gateways), (AddressList::Dns, &self.dns)] {
-            for (at, value) in values.iter().enumerate() {
-                if values[..at].contains(value) {
-                    return fault(list, value.to_string(), "it is given twice", "list each address only once");
+            for (index, value) in values.iter().enumerate() {
+                if values[..index].contains(value) {
+                    return fail(list, value.to_string(), "it is given twice", "list each address only once");
                 }
                 if let Some(why) = unusable(value) {
-                    return fault(list, value.to_string(), why, "specify a valid unicast host address");
+                    return fail(list, value.to_string(), why, "specify a valid unicast host address");
                 }
                 if self.addresses.is_empty() {
                     let remedy = format!("give an {family} address with its mask as well");
-                    return fault(list, value.to_string(), "the adapter has no address of its family", &remedy);
+                    return fail(list, value.to_string(), "the adapter has no address of its family", &remedy);
                 }
             }
         }
         for gateway in &self.gateways {
             if self.addresses.iter().any(|address| address.ip() == *gateway) {
-                return fault(
+                return fail(
                     AddressList::Gateways,
                     gateway.to_string(),
                     "it is the adapter's own address",
                     "give the address of the router in its subnet",
                 );
             }
-            if !self.reaches(gateway) {
+            if !self.is_on_link(gateway) {
                 let subnets: Vec<String> = self.addresses.iter().map(|address| address.subnet().to_string()).collect();
                 let remedy = format!("give the address of a router in {}", subnets.join(" or "));
-                return fault(
+                return fail(
                     AddressList::Gateways,
                     gateway.to_string(),
                     "it is in none of the adapter's subnets",
@@ -159,7 +159,7 @@ impl Addresses {
     }
 
     /// Returns true if `gateway` is link-local, or a valid host address in one of the adapter's subnets.
-    fn reaches(&self, gateway: &IpAddr) -> bool {
+    fn is_on_link(&self, gateway: &IpAddr) -> bool {
         let link_local = matches!(gateway, IpAddr::V6(v6) if v6.is_unicast_link_local());
         let in_subnet = |address: &HostAddress| {
             address.subnet().contains(gateway) && HostAddress::new(*gateway, address.length()).is_ok()

@@ -51,14 +51,14 @@ impl fmt::Display for Family {
 }
 
 /// Converts an address to an integer. IPv4 uses the low 32 bits.
-fn number(address: &IpAddr) -> u128 {
+fn ip_to_bits(address: &IpAddr) -> u128 {
     match address {
         IpAddr::V4(address) => u128::from(address.to_bits()),
         IpAddr::V6(address) => address.to_bits(),
     }
 }
 
-fn address(family: Family, number: u128) -> IpAddr {
+fn ip_from_bits(family: Family, number: u128) -> IpAddr {
     match family {
         // The cast is lossless: an IPv4 value has only 32 bits.
         Family::Ipv4 => IpAddr::V4(Ipv4Addr::from_bits(number as u32)),
@@ -110,7 +110,7 @@ impl HostAddress {
         if let Some(why) = unusable(&ip) {
             return refuse(why, "specify a valid unicast host address");
         }
-        let (host, mask) = (number(&ip) & host_mask(family, length), host_mask(family, length));
+        let (host, mask) = (ip_to_bits(&ip) & host_mask(family, length), host_mask(family, length));
         // Point-to-point subnets (/31, /127) have no network or broadcast address (RFC 3021, RFC 6164).
         if mask > 1 && host == 0 {
             return refuse("it is the subnet's own address", "give the address of a host in that subnet");
@@ -139,8 +139,8 @@ impl HostAddress {
     /// Returns the subnet that contains this address.
     pub fn subnet(&self) -> Subnet {
         let family = self.family();
-        let network = number(&self.ip) & !host_mask(family, self.length);
-        Subnet { network: address(family, network), length: self.length }
+        let network = ip_to_bits(&self.ip) & !host_mask(family, self.length);
+        Subnet { network: ip_from_bits(family, network), length: self.length }
     }
 }
 
@@ -151,19 +151,19 @@ impl fmt::Display for HostAddress {
 }
 
 /// Parses `address/bits`, or `address/255.255.255.0` for IPv4.
-fn split(field: &str, text: &str, example: &str) -> Result<(IpAddr, u8), Refusal> {
+fn parse_cidr(field: &str, text: &str, example: &str) -> Result<(IpAddr, u8), Refusal> {
     let refuse = |remedy: &str| Refusal::invalid(field, text, remedy);
     let Some((address, mask)) = text.split_once('/') else {
         return Err(refuse(&format!("give it with its mask, such as {example}")));
     };
     let address: IpAddr = address.parse().map_err(|_| refuse(&format!("write it as {example}")))?;
-    let plain = mask.bytes().all(|byte| byte.is_ascii_digit()) && mask.len() <= 3;
-    if plain && let Ok(length) = mask.parse() {
+    let is_numeric = mask.bytes().all(|byte| byte.is_ascii_digit()) && mask.len() <= 3;
+    if is_numeric && let Ok(length) = mask.parse() {
         return Ok((address, length));
     }
     let dotted = mask.parse::<Ipv4Addr>().ok().filter(|_| address.is_ipv4());
     match dotted.map(|mask| (mask.to_bits().leading_ones(), mask.to_bits().count_ones())) {
-        Some((leading, all)) if leading == all => Ok((address, leading as u8)),
+        Some((leading, total_ones)) if leading == total_ones => Ok((address, leading as u8)),
         _ => Err(refuse(&format!("give a contiguous mask, such as {example}"))),
     }
 }
@@ -171,7 +171,7 @@ fn split(field: &str, text: &str, example: &str) -> Result<(IpAddr, u8), Refusal
 impl FromStr for HostAddress {
     type Err = Refusal;
     fn from_str(text: &str) -> Result<Self, Refusal> {
-        let (ip, length) = split("address", text, "10.9.0.5/24 or fd00:9::5/64")?;
+        let (ip, length) = parse_cidr("address", text, "10.9.0.5/24 or fd00:9::5/64")?;
         Self::new(ip, length)
     }
 }
@@ -193,13 +193,17 @@ impl Subnet {
             let remedy = format!("use a mask of 1 to {} bits", family.bits());
             return Err(Refusal::invalid("subnet", &text, &remedy));
         }
-        let below = number(&network) & host_mask(family, length);
-        if below != 0 {
-            let own = address(family, number(&network) & !host_mask(family, length));
-            return Err(Refusal::invalid("subnet", &text, &format!("use {own}/{length}, the subnet of that address")));
+        let host_bits = ip_to_bits(&network) & host_mask(family, length);
+        if host_bits != 0 {
+            let masked = ip_from_bits(family, ip_to_bits(&network) & !host_mask(family, length));
+            return Err(Refusal::invalid(
+                "subnet",
+                &text,
+                &format!("use {masked}/{length}, the subnet of that address"),
+            ));
         }
         let subnet = Self { network, length };
-        match unusable(&subnet.last()).or_else(|| unusable(&network)) {
+        match unusable(&subnet.last_address()).or_else(|| unusable(&network)) {
             None => Ok(subnet),
             Some(_) => Err(Refusal::invalid("subnet", &text, "give a subnet of addresses that hosts can have")),
         }
@@ -220,15 +224,16 @@ impl Subnet {
         Family::of(&self.network)
     }
 
-    fn last(&self) -> IpAddr {
+    fn last_address(&self) -> IpAddr {
         let family = self.family();
-        address(family, number(&self.network) | host_mask(family, self.length))
+        ip_from_bits(family, ip_to_bits(&self.network) | host_mask(family, self.length))
     }
 
     /// Returns true if `address` is in this subnet.
     pub fn contains(&self, address: &IpAddr) -> bool {
         let family = self.family();
-        Family::of(address) == family && number(address) & !host_mask(family, self.length) == number(&self.network)
+        Family::of(address) == family
+            && ip_to_bits(address) & !host_mask(family, self.length) == ip_to_bits(&self.network)
     }
 
     /// Returns true if the subnets overlap, which means that one contains the other.
@@ -239,7 +244,7 @@ impl Subnet {
     /// Returns the address in this subnet that has the host bits of `from`.
     pub fn with_host_of(&self, from: &IpAddr) -> IpAddr {
         let family = self.family();
-        address(family, number(&self.network) | (number(from) & host_mask(family, self.length)))
+        ip_from_bits(family, ip_to_bits(&self.network) | (ip_to_bits(from) & host_mask(family, self.length)))
     }
 }
 
@@ -252,7 +257,7 @@ impl fmt::Display for Subnet {
 impl FromStr for Subnet {
     type Err = Refusal;
     fn from_str(text: &str) -> Result<Self, Refusal> {
-        let (network, length) = split("subnet", text, "10.1.0.0/16 or fd00:1::/48")?;
+        let (network, length) = parse_cidr("subnet", text, "10.1.0.0/16 or fd00:1::/48")?;
         Self::new(network, length)
     }
 }

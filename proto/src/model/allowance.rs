@@ -8,13 +8,13 @@ use serde::{Deserialize, Serialize};
 use crate::Refusal;
 
 /// The minimum quota. A smaller value most likely lacks its unit.
-const QUOTA_LEAST: u64 = 1 << 20;
+const QUOTA_MIN: u64 = 1 << 20;
 
 /// Limits on an entry's network count and name length, because the table can have a thousand entries.
 const NETWORKS_MAX: usize = 64;
 const NETWORK_NAME_MAX: usize = 64;
 
-const QUOTA_FORM: &str = "give a size of at least 1M with its unit, such as 500G or 1.5TiB, or unlimited";
+const QUOTA_FORMAT_HINT: &str = "give a size of at least 1M with its unit, such as 500G or 1.5TiB, or unlimited";
 
 /// The limits of an authorization entry. They apply to each primary that it covers.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -35,7 +35,7 @@ impl Quota {
     /// Fails if the quota is below 1 MiB.
     pub fn check(self) -> Result<(), Refusal> {
         match self.0 {
-            Some(bytes) if bytes < QUOTA_LEAST => Err(Refusal::invalid("quota", &bytes.to_string(), QUOTA_FORM)),
+            Some(bytes) if bytes < QUOTA_MIN => Err(Refusal::invalid("quota", &bytes.to_string(), QUOTA_FORMAT_HINT)),
             _ => Ok(()),
         }
     }
@@ -49,13 +49,13 @@ impl FromStr for Quota {
         if matches!(lower.as_str(), "unlimited" | "none") {
             return Ok(Self(None));
         }
-        let bytes = size(&lower).filter(|bytes| *bytes >= QUOTA_LEAST);
-        bytes.map(|bytes| Self(Some(bytes))).ok_or_else(|| Refusal::invalid("quota", text, QUOTA_FORM))
+        let bytes = parse_size(&lower).filter(|bytes| *bytes >= QUOTA_MIN);
+        bytes.map(|bytes| Self(Some(bytes))).ok_or_else(|| Refusal::invalid("quota", text, QUOTA_FORMAT_HINT))
     }
 }
 
 /// Parses a lower-case size into bytes. As in `truncate` and `dd`, `g` and `gib` are binary units and `gb` is decimal.
-fn size(text: &str) -> Option<u64> {
+fn parse_size(text: &str) -> Option<u64> {
     let (number, unit) = text.split_at(text.find(|letter: char| letter.is_ascii_alphabetic()).unwrap_or(text.len()));
     let unit = match unit.as_bytes() {
         [] | b"b" => 1,
@@ -69,9 +69,9 @@ fn size(text: &str) -> Option<u64> {
         }
     };
     let number = number.trim_end();
-    let (whole, part) = number.split_once('.').unwrap_or((number, ""));
-    let scaled: u64 = format!("{whole}{part}").parse().ok()?;
-    let divisor = 10_u128.checked_pow(part.len().try_into().ok()?)?;
+    let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
+    let scaled: u64 = format!("{whole}{fraction}").parse().ok()?;
+    let divisor = 10_u128.checked_pow(fraction.len().try_into().ok()?)?;
     (u128::from(scaled) * unit / divisor).try_into().ok()
 }
 
@@ -94,10 +94,10 @@ impl Networks {
             let remedy = format!("name at most {NETWORKS_MAX} networks");
             return Err(Refusal::invalid("networks", &format!("{} names", names.len()), &remedy));
         }
-        let is_odd = |letter: char| letter.is_control() || letter == ',';
-        let is_wrong = |name: &&String| !(1..=NETWORK_NAME_MAX).contains(&name.len()) || name.contains(is_odd);
+        let is_forbidden = |letter: char| letter.is_control() || letter == ',';
+        let is_invalid = |name: &&String| !(1..=NETWORK_NAME_MAX).contains(&name.len()) || name.contains(is_forbidden);
         let remedy = format!("give names of bridges or libvirt networks, of 1 to {NETWORK_NAME_MAX} bytes each");
-        names.iter().find(is_wrong).map_or(Ok(()), |name| Err(Refusal::invalid("networks", name, &remedy)))
+        names.iter().find(is_invalid).map_or(Ok(()), |name| Err(Refusal::invalid("networks", name, &remedy)))
     }
 }
 

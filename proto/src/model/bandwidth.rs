@@ -19,14 +19,14 @@ pub const WINDOWS_MAX: usize = 12;
 pub const TEXT_MAX: usize = 256;
 
 /// The minimum rate: 0.1 Mbit/s, at which a 4 KiB block takes a third of a second.
-const LEAST_KBIT: u32 = 100;
+const RATE_MIN_KBIT: u32 = 100;
 
 /// The maximum rate: 100 Gbit/s.
-const MOST_KBIT: u32 = 100_000_000;
+const RATE_MAX_KBIT: u32 = 100_000_000;
 
-const DAY: u16 = 24 * 60;
-const WEEK: usize = 7 * DAY as usize;
-const DAYS: [&str; 7] = ["mon", "tue", "wed", "thu", "fri", "sat", "sun"];
+const MINUTES_PER_DAY: u16 = 24 * 60;
+const MINUTES_PER_WEEK: usize = 7 * MINUTES_PER_DAY as usize;
+const DAY_NAMES: [&str; 7] = ["mon", "tue", "wed", "thu", "fri", "sat", "sun"];
 
 /// A rate limit in kbit/s, or no limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -50,19 +50,19 @@ impl Rate {
         if text == "unlimited" {
             return Ok(Self::UNLIMITED);
         }
-        let (whole, part) = text.split_once('.').unwrap_or((text, "0"));
-        let digits = |text: &str, most: usize| {
-            (1..=most).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_digit())
+        let (whole, fraction) = text.split_once('.').unwrap_or((text, "0"));
+        let is_digits = |text: &str, max_len: usize| {
+            (1..=max_len).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_digit())
         };
-        if !digits(whole, 6) || !digits(part, 3) {
+        if !is_digits(whole, 6) || !is_digits(fraction, 3) {
             return Err("a rate is a number of Mbit/s, such as 5 or 0.5, or unlimited");
         }
         let number = |text: &str| text.parse::<u32>().unwrap_or_default();
-        let kbit = number(whole) * 1000 + number(&format!("{part:0<3}"));
+        let kbit = number(whole) * 1000 + number(&format!("{fraction:0<3}"));
         if kbit == 0 {
             return Err("a limit of 0 would stop replication: pause it instead (landfall vm pause), or use unlimited");
         }
-        if !(LEAST_KBIT..=MOST_KBIT).contains(&kbit) {
+        if !(RATE_MIN_KBIT..=RATE_MAX_KBIT).contains(&kbit) {
             return Err("a limit is from 0.1 to 100000 Mbit/s, or unlimited");
         }
         Ok(Self(Some(kbit)))
@@ -113,17 +113,17 @@ impl Window {
     fn minutes(self) -> impl Iterator<Item = usize> {
         let (first, last) = self.days.unwrap_or((0, 6));
         let days = (last + 7 - first) % 7 + 1;
-        let (from, until) = self.hours.unwrap_or((0, DAY));
-        let length = if until > from { until - from } else { until + DAY - from };
+        let (from, until) = self.hours.unwrap_or((0, MINUTES_PER_DAY));
+        let length = if until > from { until - from } else { until + MINUTES_PER_DAY - from };
         (0..days).flat_map(move |day| {
-            let begin = usize::from((first + day) % 7) * usize::from(DAY) + usize::from(from);
-            (begin..begin + usize::from(length)).map(|minute| minute % WEEK)
+            let begin = usize::from((first + day) % 7) * usize::from(MINUTES_PER_DAY) + usize::from(from);
+            (begin..begin + usize::from(length)).map(|minute| minute % MINUTES_PER_WEEK)
         })
     }
 }
 
 fn parse_days(text: &str) -> Option<(u8, u8)> {
-    let day = |name: &str| DAYS.iter().position(|known| *known == name).and_then(|at| u8::try_from(at).ok());
+    let day = |name: &str| DAY_NAMES.iter().position(|known| *known == name).and_then(|at| u8::try_from(at).ok());
     match text.split_once('-') {
         Some((first, last)) => Some((day(first)?, day(last)?)),
         None => day(text).map(|day| (day, day)),
@@ -141,7 +141,7 @@ fn parse_hours(text: &str) -> Result<(u16, u16), &'static str> {
     };
     let (from, until) = text.split_once('-').ok_or(FORM)?;
     let (from, until) = (minute(from).ok_or(FORM)?, minute(until).ok_or(FORM)?);
-    if from == until || from == DAY {
+    if from == until || from == MINUTES_PER_DAY {
         return Err("a window that ends where it begins is empty: for whole days, leave the time out");
     }
     Ok((from, until))
@@ -150,9 +150,9 @@ fn parse_hours(text: &str) -> Result<(u16, u16), &'static str> {
 impl fmt::Display for Window {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if let Some((first, last)) = self.days {
-            f.write_str(DAYS[usize::from(first)])?;
+            f.write_str(DAY_NAMES[usize::from(first)])?;
             if first != last {
-                write!(f, "-{}", DAYS[usize::from(last)])?;
+                write!(f, "-{}", DAY_NAMES[usize::from(last)])?;
             }
         }
         if let Some((from, until)) = self.hours {
@@ -187,23 +187,23 @@ impl Bandwidth {
         if !text.contains('=') {
             return Ok(Self { windows: Vec::new(), otherwise: Rate::parse(text)? });
         }
-        let (mut windows, mut otherwise) = (Vec::new(), None);
-        let mut taken = vec![false; WEEK];
+        let (mut windows, mut default_rate) = (Vec::new(), None);
+        let mut covered = vec![false; MINUTES_PER_WEEK];
         for entry in text.split(',') {
             let Some((when, rate)) = entry.split_once('=') else {
                 return Err("each part of a calendar is WINDOW=RATE or else=RATE: 08:00-18:00=5, else=unlimited");
             };
             let (when, rate) = (when.trim(), Rate::parse(rate.trim())?);
-            if otherwise.is_some() {
+            if default_rate.is_some() {
                 return Err("else=RATE comes once, and last");
             }
             if when == "else" {
-                otherwise = Some(rate);
+                default_rate = Some(rate);
                 continue;
             }
             let window = Window::parse(when, rate)?;
             for minute in window.minutes() {
-                if std::mem::replace(&mut taken[minute], true) {
+                if std::mem::replace(&mut covered[minute], true) {
                     return Err("two windows overlap: give each minute of the week one limit");
                 }
             }
@@ -212,15 +212,15 @@ impl Bandwidth {
                 return Err("a calendar has at most 12 windows");
             }
         }
-        Ok(Self { windows, otherwise: otherwise.unwrap_or(Rate::UNLIMITED) })
+        Ok(Self { windows, otherwise: default_rate.unwrap_or(Rate::UNLIMITED) })
     }
 
     /// Returns the limit that applies at `now`.
     pub fn at(&self, now: crate::id::UnixMillis) -> Rate {
         let minutes = now.0 / 60_000;
         // 1970 began on a Thursday.
-        let day = (minutes / u64::from(DAY) + 3) % 7;
-        let now = (day * u64::from(DAY) + minutes % u64::from(DAY)) as usize;
+        let day = (minutes / u64::from(MINUTES_PER_DAY) + 3) % 7;
+        let now = (day * u64::from(MINUTES_PER_DAY) + minutes % u64::from(MINUTES_PER_DAY)) as usize;
         let window = self.windows.iter().find(|window| window.minutes().any(|minute| minute == now));
         window.map_or(self.otherwise, |window| window.rate)
     }

@@ -25,7 +25,7 @@ struct Unchecked {
 }
 
 /// The field name used in errors.
-const FIELD: &str = "cap_address";
+const ERROR_FIELD: &str = "cap_address";
 
 impl CapAddress {
     /// The maximum number of addresses per CAP: one per family.
@@ -35,17 +35,17 @@ impl CapAddress {
     pub fn new(addresses: Vec<HostAddress>, interface: InterfaceName, port: u16) -> Result<Self, Refusal> {
         let all = || addresses.iter().map(ToString::to_string).collect::<Vec<_>>().join(",");
         if addresses.is_empty() {
-            return Err(Refusal::invalid(FIELD, "", "give an address with its mask, such as 10.0.0.50/24"));
+            return Err(Refusal::invalid(ERROR_FIELD, "", "give an address with its mask, such as 10.0.0.50/24"));
         }
         for family in Family::BOTH {
             if addresses.iter().filter(|address| address.family() == family).count() > 1 {
                 let remedy = format!("give at most one {family} address, such as 10.0.0.50/24,fd00::50/64");
-                return Err(Refusal::invalid(FIELD, &all(), &remedy));
+                return Err(Refusal::invalid(ERROR_FIELD, &all(), &remedy));
             }
         }
         if let Some(address) = addresses.iter().find(|address| is_link_local(&address.ip())) {
             let remedy = "give an address that is not link-local: primaries cannot reach this one";
-            return Err(Refusal::invalid(FIELD, &address.to_string(), remedy));
+            return Err(Refusal::invalid(ERROR_FIELD, &address.to_string(), remedy));
         }
         if port == 0 {
             return Err(Refusal::invalid(

@@ -53,29 +53,33 @@ impl FromStr for HostPort {
     type Err = Refusal;
 
     fn from_str(text: &str) -> Result<Self, Refusal> {
-        let wrong = |remedy: &str| Refusal::invalid("address", text, remedy);
-        let form = "use a name or an IP address and a port, such as hub.example.net:7443 or [2001:db8::1]:7443";
-        let found = match text.trim().parse::<SocketAddr>() {
-            Ok(address) if address.ip().is_unspecified() || address.ip().is_multicast() => return Err(wrong(form)),
+        let invalid = |remedy: &str| Refusal::invalid("address", text, remedy);
+        let format_hint = "use a name or an IP address and a port, such as hub.example.net:7443 or [2001:db8::1]:7443";
+        let parsed = match text.trim().parse::<SocketAddr>() {
+            Ok(address) if address.ip().is_unspecified() || address.ip().is_multicast() => {
+                return Err(invalid(format_hint));
+            }
             Ok(address) => address.into(),
             Err(_) => {
-                let (host, port) = text.trim().rsplit_once(':').ok_or_else(|| wrong(form))?;
-                let host = Some(host.to_ascii_lowercase()).filter(|host| is_name(host)).ok_or_else(|| wrong(form))?;
-                Self { host, port: port.parse().map_err(|_| wrong(form))? }
+                let (host, port) = text.trim().rsplit_once(':').ok_or_else(|| invalid(format_hint))?;
+                let host = Some(host.to_ascii_lowercase())
+                    .filter(|host| is_valid_hostname(host))
+                    .ok_or_else(|| invalid(format_hint))?;
+                Self { host, port: port.parse().map_err(|_| invalid(format_hint))? }
             }
         };
-        match found {
-            Self { port: 0, .. } => Err(wrong("use a port from 1 to 65535")),
+        match parsed {
+            Self { port: 0, .. } => Err(invalid("use a port from 1 to 65535")),
             Self { host, .. } if host.len() > HOST_MAX => {
-                Err(wrong(&format!("use a name of {HOST_MAX} characters at most")))
+                Err(invalid(&format!("use a name of {HOST_MAX} characters at most")))
             }
-            found => Ok(found),
+            parsed => Ok(parsed),
         }
     }
 }
 
 /// Returns true for a valid RFC 1123 host name. A numeric last label is rejected as a mistyped IP address.
-fn is_name(host: &str) -> bool {
+fn is_valid_hostname(host: &str) -> bool {
     let is_label = |label: &str| {
         let is_plain = label.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
         is_plain && !label.is_empty() && !label.starts_with('-') && !label.ends_with('-')

@@ -3,7 +3,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::plan::shorten;
+use super::plan::truncate_text;
 use super::{Addresses, Family};
 
 /// How a guest can be given other addresses.
@@ -50,17 +50,17 @@ impl GuestNetwork {
     pub fn bounded(mut self) -> Self {
         self.adapters.truncate(16);
         for adapter in &mut self.adapters {
-            shorten(&mut adapter.mac, 17);
-            adapter.fixed = fitting(&adapter.fixed);
-            adapter.leased = fitting(&adapter.leased);
+            truncate_text(&mut adapter.mac, 17);
+            adapter.fixed = valid_entries(&adapter.fixed);
+            adapter.leased = valid_entries(&adapter.leased);
         }
         self
     }
 }
 
 /// Returns the entries of `all` that together pass [`Addresses::check`].
-fn fitting(all: &Addresses) -> Addresses {
-    fn take<T: Copy>(kept: &mut Addresses, values: &[T], list: fn(&mut Addresses) -> &mut Vec<T>) {
+fn valid_entries(all: &Addresses) -> Addresses {
+    fn push_valid<T: Copy>(kept: &mut Addresses, values: &[T], list: fn(&mut Addresses) -> &mut Vec<T>) {
         for value in values.iter().take(2 * Addresses::ADDRESSES_MAX) {
             list(kept).push(*value);
             if kept.check().is_err() {
@@ -70,9 +70,9 @@ fn fitting(all: &Addresses) -> Addresses {
     }
     let mut kept = Addresses::default();
     for given in Family::BOTH.map(|family| all.of(family)) {
-        take(&mut kept, &given.addresses, |kept| &mut kept.addresses);
-        take(&mut kept, &given.gateways, |kept| &mut kept.gateways);
-        take(&mut kept, &given.dns, |kept| &mut kept.dns);
+        push_valid(&mut kept, &given.addresses, |kept| &mut kept.addresses);
+        push_valid(&mut kept, &given.gateways, |kept| &mut kept.gateways);
+        push_valid(&mut kept, &given.dns, |kept| &mut kept.dns);
     }
     kept
 }

@@ -66,8 +66,8 @@ impl Profile {
     pub fn bounded(mut self) -> Self {
         self.adapters.truncate(16);
         for adapter in &mut self.adapters {
-            shorten(&mut adapter.mac, 17);
-            shorten(&mut adapter.network, 32);
+            truncate_text(&mut adapter.mac, 17);
+            truncate_text(&mut adapter.network, 32);
             adapter.addresses.truncate(4);
         }
         self
@@ -75,7 +75,7 @@ impl Profile {
 }
 
 /// Truncates `text` to at most `bytes`, at a character boundary.
-pub(super) fn shorten(text: &mut String, bytes: usize) {
+pub(super) fn truncate_text(text: &mut String, bytes: usize) {
     let end = (0..=bytes.min(text.len())).rfind(|end| text.is_char_boundary(*end));
     text.truncate(end.unwrap_or_default());
 }

@@ -40,7 +40,7 @@ impl Frequency {
 
 impl Serialize for Frequency {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        level::need(self.level());
+        level::require(self.level());
         serializer.serialize_u32((*self).into())
     }
 }
@@ -50,7 +50,7 @@ impl<'de> Deserialize<'de> for Frequency {
         let has_levels = !deserializer.is_human_readable();
         let frequency = Self::try_from(u32::deserialize(deserializer)?).map_err(serde::de::Error::custom)?;
         if has_levels {
-            level::check(frequency.level())?;
+            level::check_decodable(frequency.level())?;
         }
         Ok(frequency)
     }

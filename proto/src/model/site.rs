@@ -3,7 +3,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::plan::shorten;
+use super::plan::truncate_text;
 use crate::feature;
 use crate::id::{DiskTarget, Epoch, Fqdn, MemberId, NodeName, UnixMillis, VmId, VmName};
 use crate::level::{Form, Level};
@@ -38,8 +38,8 @@ impl Serialize for Goal {
     fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         match self {
             _ if serializer.is_human_readable() => {}
-            Self::Restore => crate::level::need(Level(5)),
-            Self::Rewind => crate::level::need(Level(6)),
+            Self::Restore => crate::level::require(Level(5)),
+            Self::Rewind => crate::level::require(Level(6)),
             Self::Failover | Self::Move | Self::Failback | Self::Drill => {}
         }
         serializer.serialize_unit_variant("Goal", *self as u32, self.word())
@@ -160,18 +160,18 @@ impl Progress {
     #[must_use]
     pub fn bounded(mut self, bytes: usize) -> Self {
         let proof = self.proof.as_mut().map(|(_, proof)| proof);
-        self.note.iter_mut().chain(proof).for_each(|text| shorten(text, bytes));
+        self.note.iter_mut().chain(proof).for_each(|text| truncate_text(text, bytes));
         let obstacle = self.obstacle.as_mut().map(|(refusal, _)| refusal);
-        self.fault.iter_mut().chain(obstacle).for_each(|refusal| shorten_refusal(refusal, bytes));
+        self.fault.iter_mut().chain(obstacle).for_each(|refusal| truncate_refusal(refusal, bytes));
         self
     }
 }
 
-fn shorten_refusal(refusal: &mut Refusal, bytes: usize) {
-    shorten(&mut refusal.code, 64);
-    shorten(&mut refusal.message, bytes);
+fn truncate_refusal(refusal: &mut Refusal, bytes: usize) {
+    truncate_text(&mut refusal.code, 64);
+    truncate_text(&mut refusal.message, bytes);
     refusal.field = None;
-    refusal.remedy.iter_mut().for_each(|remedy| shorten(remedy, bytes));
+    refusal.remedy.iter_mut().for_each(|remedy| truncate_text(remedy, bytes));
 }
 
 /// One VM of a run.
@@ -280,16 +280,16 @@ impl SiteRun {
     /// Drops the findings and truncates the texts so that the run fits one frame. More texts mean a shorter limit.
     #[must_use]
     pub fn bounded(mut self) -> Self {
-        let texts = |Progress { proof, note, obstacle, fault, .. }: &Progress| {
+        let count_texts = |Progress { proof, note, obstacle, fault, .. }: &Progress| {
             let refusals = usize::from(obstacle.is_some()) + usize::from(fault.is_some());
             usize::from(proof.is_some()) + usize::from(note.is_some()) + 2 * refusals
         };
-        let count: usize = self.vms.iter().map(|row| texts(&row.progress)).sum();
-        let all = if self.vms.len() > Self::VMS_MAX { 240 * self.vms.len() } else { 16_000 };
-        let bytes = (all / count.max(1)).min(Self::TEXT_MAX);
+        let count: usize = self.vms.iter().map(|row| count_texts(&row.progress)).sum();
+        let budget = if self.vms.len() > Self::VMS_MAX { 240 * self.vms.len() } else { 16_000 };
+        let bytes = (budget / count.max(1)).min(Self::TEXT_MAX);
         self.vms.iter_mut().for_each(|row| row.progress = std::mem::take(&mut row.progress).bounded(bytes));
-        self.fault.iter_mut().for_each(|fault| shorten_refusal(fault, Self::TEXT_MAX));
-        shorten(&mut self.by, 200);
+        self.fault.iter_mut().for_each(|fault| truncate_refusal(fault, Self::TEXT_MAX));
+        truncate_text(&mut self.by, 200);
         Self { findings: None, ..self }
     }
 }

@@ -13,7 +13,7 @@ use crate::durable_sled::{DurableSled, OpenError as StoreError};
 
 /// Cuts, power losses and proposals at random; nothing acknowledged may be missing at the end, nor differ anywhere.
 async fn chaos(seed: u64) {
-    let (mut lab, all) = Lab::three(seed, true).await;
+    let (mut lab, all) = Lab::with_three_voters(seed, true).await;
     let mut random = ChaCha8Rng::seed_from_u64(seed ^ 0xC0FFEE);
     for id in all {
         lab.kv(id).set_latency(Duration::from_millis(2 + seed % 7));
@@ -40,7 +40,7 @@ async fn chaos(seed: u64) {
     for id in all {
         lab.isolate(id, false);
     }
-    lab.settled(&all).await;
+    lab.wait_converged(&all).await;
     let state = lab.node(ONE).state();
     let kept: BTreeSet<_> = state.settings.history.iter().map(|change| change.revision).collect();
     assert!(acknowledged.is_subset(&kept), "seed {seed}: lost {:?}", acknowledged.difference(&kept));
@@ -76,17 +76,17 @@ async fn try_mark(lab: &Lab, id: MemberId) -> Option<()> {
 
 /// A node's disk is put back from a copy while nobody looks: what its leader makes of it.
 async fn put_back(id_at: usize, seed: u64) {
-    let (mut lab, all) = Lab::three(seed, true).await;
+    let (mut lab, all) = Lab::with_three_voters(seed, true).await;
     let id = all[id_at];
     lab.set(ONE, 5).await;
-    lab.settled(&all).await;
+    lab.wait_converged(&all).await;
     let copy = lab.kv(id).durable();
     for value in 6..40 {
         lab.set(ONE, value).await;
     }
-    lab.settled(&all).await;
+    lab.wait_converged(&all).await;
     lab.propose(ONE, Command::Mark(lab.node(ONE).status().marks(ONE))).await;
-    lab.settled(&all).await;
+    lab.wait_converged(&all).await;
     let marks = lab.node(ONE).state().marks.clone();
     assert_eq!(marks.len(), 3);
     lab.stop(id).await;
@@ -100,8 +100,8 @@ async fn put_back(id_at: usize, seed: u64) {
         .max_by_key(|mark| mark.index);
     assert!(kept.index < noted.unwrap().index, "its loss shows: {kept} of {noted:?}");
     // Here nobody asks it to stay away. The leader lives, and the node gets again what it has lost.
-    lab.settled(&all).await;
-    lab.leader(&all).await;
+    lab.wait_converged(&all).await;
+    lab.wait_for_leader(&all).await;
     assert!(all.iter().all(|id| lab.node(*id).status().fault.is_none()), "seed {seed}");
     assert_eq!(lab.node(id).state().marks.get(&id), marks.get(&id));
 }

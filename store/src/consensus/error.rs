@@ -94,11 +94,11 @@ pub enum OpenError {
     Store(String),
 }
 
-pub(super) fn stopped(error: &Fatal<u64>) -> ProposeError {
+pub(super) fn stopped_error(error: &Fatal<u64>) -> ProposeError {
     ProposeError::Stopped(error.to_string())
 }
 
-pub(super) fn serve_fault(error: &RaftError<u64>) -> ServeError {
+pub(super) fn serve_error(error: &RaftError<u64>) -> ServeError {
     ServeError::Stopped(error.to_string())
 }
 
@@ -113,6 +113,6 @@ pub(super) fn write_error(error: RaftError<u64, ClientWriteError<u64, EmptyNode>
         RaftError::APIError(ClientWriteError::ChangeMembershipError(error)) => {
             ProposeError::Membership(error.to_string())
         }
-        RaftError::Fatal(error) => stopped(&error),
+        RaftError::Fatal(error) => stopped_error(&error),
     }
 }

@@ -8,15 +8,19 @@ use super::error::ProposeError;
 use crate::{limits, settings};
 
 /// Fails if `proposal` is too large, or requires a format level above `cluster_level`.
-pub(super) fn check(proposal: &Proposal, speaks: Level) -> Result<(), ProposeError> {
+pub(super) fn check_proposal(proposal: &Proposal, cluster_level: Level) -> Result<(), ProposeError> {
     let bytes = codec::encode(proposal).map_err(|error| ProposeError::Membership(error.to_string()))?;
     if bytes.len() > limits::PROPOSAL_BYTES {
         return Err(ProposeError::TooLarge { size: bytes.len() });
     }
     let needs = codec::level_of(&bytes).max(settings::level_of(&proposal.command));
     // `Raise` may already use the new level, because every member has reported that it supports that level.
-    let raises = matches!(proposal.command, Command::Raise(_, level) if level >= needs);
-    if needs > speaks && !raises { Err(ProposeError::OldMembers { needs, speaks }) } else { Ok(()) }
+    let raises_level = matches!(proposal.command, Command::Raise(_, level) if level >= needs);
+    if needs > cluster_level && !raises_level {
+        Err(ProposeError::OldMembers { needs, speaks: cluster_level })
+    } else {
+        Ok(())
+    }
 }
 
 #[cfg(test)]
@@ -46,9 +50,9 @@ mod tests {
             };
             proposal(Command::Relist(list))
         };
-        assert_eq!(check(&list(old), old), Ok(()));
-        assert_eq!(check(&list(new), old), Err(ProposeError::OldMembers { needs: new, speaks: old }));
-        assert_eq!(check(&list(new), new), Ok(()));
-        assert_eq!(check(&proposal(Command::Raise(Form, new)), old), Ok(()));
+        assert_eq!(check_proposal(&list(old), old), Ok(()));
+        assert_eq!(check_proposal(&list(new), old), Err(ProposeError::OldMembers { needs: new, speaks: old }));
+        assert_eq!(check_proposal(&list(new), new), Ok(()));
+        assert_eq!(check_proposal(&proposal(Command::Raise(Form, new)), old), Ok(()));
     }
 }

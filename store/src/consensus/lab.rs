@@ -46,16 +46,16 @@ impl Random for LabRandom {
 pub(super) struct Net {
     nodes: Mutex<BTreeMap<MemberId, Consensus>>,
     /// The `(from, to)` pairs whose messages are dropped.
-    cut: Mutex<BTreeSet<(MemberId, MemberId)>>,
+    blocked_links: Mutex<BTreeSet<(MemberId, MemberId)>>,
     /// The largest payload so far.
-    pub(super) largest: AtomicU64,
+    pub(super) largest_payload: AtomicU64,
     /// The number of RPCs so far.
     pub(super) calls: AtomicU64,
 }
 
 impl Net {
-    fn open(&self, from: MemberId, to: MemberId) -> Result<(), WireError> {
-        if self.cut.lock().unwrap().contains(&(from, to)) {
+    fn check_link(&self, from: MemberId, to: MemberId) -> Result<(), WireError> {
+        if self.blocked_links.lock().unwrap().contains(&(from, to)) {
             return Err(WireError::Unreachable("cut".to_owned()));
         }
         Ok(())
@@ -71,16 +71,16 @@ struct LabWire {
 #[async_trait::async_trait]
 impl Wire for LabWire {
     async fn call(&self, to: MemberId, rpc: Rpc, payload: Vec<u8>, _: Duration) -> Result<Vec<u8>, WireError> {
-        self.net.largest.fetch_max(payload.len() as u64, Ordering::SeqCst);
+        self.net.largest_payload.fetch_max(payload.len() as u64, Ordering::SeqCst);
         self.net.calls.fetch_add(1, Ordering::SeqCst);
         assert_eq!(speaker(rpc, &payload), Some(self.me), "{rpc:?}: every call is its caller's own word");
         tokio::time::sleep(Duration::from_millis(1)).await;
-        self.net.open(self.me, to)?;
+        self.net.check_link(self.me, to)?;
         let node = self.net.nodes.lock().unwrap().get(&to).cloned();
         let node = node.ok_or_else(|| WireError::Unreachable("down".to_owned()))?;
         let answer = node.serve(rpc, &payload).await.map_err(|error| WireError::Unreachable(error.to_string()))?;
         tokio::time::sleep(Duration::from_millis(1)).await;
-        self.net.open(to, self.me)?;
+        self.net.check_link(to, self.me)?;
         Ok(answer)
     }
 }
@@ -91,7 +91,7 @@ pub(super) struct Lab {
     pub(super) clock: Arc<LabClock>,
     kvs: BTreeMap<MemberId, MemoryKv>,
     random: ChaCha8Rng,
-    holds: bool,
+    honours_vote_hold: bool,
 }
 
 pub(super) const ONE: MemberId = Found::FOUNDER;
@@ -103,23 +103,23 @@ impl Lab {
             clock: Arc::new(LabClock(Instant::now())),
             kvs: BTreeMap::new(),
             random: ChaCha8Rng::seed_from_u64(seed),
-            holds,
+            honours_vote_hold: holds,
         }
     }
 
     /// Creates a cluster of three voters, led by the first.
-    pub(super) async fn three(seed: u64, holds: bool) -> (Self, [MemberId; 3]) {
+    pub(super) async fn with_three_voters(seed: u64, holds: bool) -> (Self, [MemberId; 3]) {
         let mut lab = Self::new(seed, holds);
         lab.start(ONE).await;
         lab.node(ONE).found(BTreeSet::from([ONE])).await.unwrap();
-        lab.until("a first leader", |lab| lab.node(ONE).status().is_leader).await;
+        lab.wait_until("a first leader", |lab| lab.node(ONE).status().is_leader).await;
         lab.propose_as(ONE, None, Command::Found(Box::new(founding()))).await.unwrap().unwrap();
         lab.claim(ONE).await;
         let two = lab.admit("r2", false).await;
         let three = lab.admit("r3", false).await;
         let all = [ONE, two, three];
         lab.node(ONE).change_voters(BTreeSet::from(all)).await.unwrap();
-        lab.settled(&all).await;
+        lab.wait_converged(&all).await;
         (lab, all)
     }
 
@@ -140,7 +140,7 @@ impl Lab {
     /// Starts node `id`, or restarts it from its stored data.
     pub(super) async fn start(&mut self, id: MemberId) {
         let setup = self.setup(id);
-        let started = match self.holds {
+        let started = match self.honours_vote_hold {
             true => Consensus::open(setup).await,
             false => Consensus::open_without_vote_hold(setup).await,
         };
@@ -173,7 +173,7 @@ impl Lab {
     pub(super) fn isolate(&self, id: MemberId, cut: bool) {
         for other in self.kvs.keys().filter(|other| **other != id) {
             for direction in [(id, *other), (*other, id)] {
-                let mut cuts = self.net.cut.lock().unwrap();
+                let mut cuts = self.net.blocked_links.lock().unwrap();
                 if cut {
                     cuts.insert(direction)
                 } else {
@@ -184,7 +184,7 @@ impl Lab {
     }
 
     /// Waits, at most a virtual minute, until `condition` holds.
-    pub(super) async fn until(&self, what: &str, condition: impl Fn(&Self) -> bool) {
+    pub(super) async fn wait_until(&self, what: &str, condition: impl Fn(&Self) -> bool) {
         for _ in 0..6000 {
             if condition(self) {
                 return;
@@ -197,7 +197,7 @@ impl Lab {
     }
 
     /// Waits until a quorum confirms a node in `among` as the leader, and returns that node.
-    pub(super) async fn leader(&self, among: &[MemberId]) -> MemberId {
+    pub(super) async fn wait_for_leader(&self, among: &[MemberId]) -> MemberId {
         for _ in 0..600 {
             for id in among {
                 let node = self.node(*id);
@@ -213,9 +213,9 @@ impl Lab {
     }
 
     /// Waits until every node in `among` has applied the leader's whole log.
-    pub(super) async fn settled(&self, among: &[MemberId]) {
-        let leader = self.leader(among).await;
-        self.until("agreement", |lab| {
+    pub(super) async fn wait_converged(&self, among: &[MemberId]) {
+        let leader = self.wait_for_leader(among).await;
+        self.wait_until("agreement", |lab| {
             let last = lab.node(leader).status().last_log;
             among.iter().all(|id| {
                 lab.node(*id).status().applied == last
@@ -260,7 +260,7 @@ impl Lab {
         let expires_at = UnixMillis(self.clock.wall().0 + 3_600_000);
         let kind = TicketKind::Join { witness, replaces: None };
         let ticket = Ticket { id: number.into(), secret: [0; 32], kind, expires_at, used_by: None };
-        let leader = self.leader(&self.kvs.keys().copied().collect::<Vec<_>>()).await;
+        let leader = self.wait_for_leader(&self.kvs.keys().copied().collect::<Vec<_>>()).await;
         self.propose(leader, Command::AddTicket(ticket)).await;
         let node: NodeName = name.parse().unwrap();
         let join = Command::Join {

@@ -34,41 +34,41 @@ use super::types::{LogEntry, LogId, Membership, StorageError, StorageIOError, Ty
 use crate::kv::{Batch, Kv};
 use crate::limits;
 
-const ENTRY: &[u8] = b"log/";
+const ENTRY_PREFIX: &[u8] = b"log/";
 /// The exclusive upper bound of all entry keys.
 const ENTRY_END: &[u8] = b"log0";
-const VOTE: &[u8] = b"raft/vote";
-const PURGED: &[u8] = b"raft/purged";
+const VOTE_KEY: &[u8] = b"raft/vote";
+const PURGED_KEY: &[u8] = b"raft/purged";
 
 /// The number of entries fetched by one scan of the store.
-const READ_TOGETHER: usize = 64;
+const ENTRIES_PER_SCAN: usize = 64;
 
 fn entry_key(index: u64) -> Vec<u8> {
-    [ENTRY, &index.to_be_bytes()].concat()
+    [ENTRY_PREFIX, &index.to_be_bytes()].concat()
 }
 
-fn read_fault(error: impl std::error::Error + 'static) -> StorageError {
+fn read_error(error: impl std::error::Error + 'static) -> StorageError {
     StorageIOError::read_logs(AnyError::new(&error)).into()
 }
 
-fn write_fault(error: impl std::error::Error + 'static) -> StorageError {
+fn write_error(error: impl std::error::Error + 'static) -> StorageError {
     StorageIOError::write_logs(AnyError::new(&error)).into()
 }
 
 /// Reads and decodes the value of `key`.
 pub(super) fn read<T: DeserializeOwned>(kv: &dyn Kv, key: &[u8]) -> Result<Option<T>, StorageError> {
-    let Some(bytes) = kv.get(key).map_err(read_fault)? else { return Ok(None) };
-    codec::decode(&bytes).map(Some).map_err(read_fault)
+    let Some(bytes) = kv.get(key).map_err(read_error)? else { return Ok(None) };
+    codec::decode(&bytes).map(Some).map_err(read_error)
 }
 
 /// Encodes `value` and adds it to `batch` under `key`.
 pub(super) fn put<T: Serialize>(batch: &mut Batch, key: &[u8], value: &T) -> Result<(), StorageError> {
-    batch.put(key, codec::encode(value).map_err(write_fault)?);
+    batch.put(key, codec::encode(value).map_err(write_error)?);
     Ok(())
 }
 
 /// A log entry, with the last committed log ID known when it was appended.
-type Stored = (LogEntry, Option<LogId>);
+type StoredEntry = (LogEntry, Option<LogId>);
 
 /// The log of one node.
 #[derive(Clone, Debug)]
@@ -77,36 +77,36 @@ pub(super) struct LogStore {
     me: MemberId,
     tail: Arc<Tail>,
     /// Whether the last saved vote makes this node the leader.
-    leads: bool,
+    is_leader: bool,
     /// Whether this node may resume leading in the term that it had before the restart.
-    resumes: bool,
+    may_resume: bool,
     /// The last log ID known to be committed.
     committed: Option<LogId>,
 }
 
 impl LogStore {
     pub(super) fn new(kv: Arc<dyn Kv>, me: MemberId, tail: Arc<Tail>) -> Self {
-        Self { kv, me, tail, leads: false, resumes: false, committed: None }
+        Self { kv, me, tail, is_leader: false, may_resume: false, committed: None }
     }
 
     /// Decides whether this node may resume leading in its previous term. Call once at startup, with the snapshot's
     /// `members`.
     pub(super) fn check_resume(&mut self, members: &Membership) -> Result<bool, StorageError> {
-        self.resumes = self.is_alone(members)?;
+        self.may_resume = self.is_sole_member(members)?;
         // Until a leader sends the commit index, new entries are stored with the one from before the restart.
-        self.committed = self.last()?.and_then(|(_, committed)| committed);
-        Ok(self.resumes)
+        self.committed = self.last_entry()?.and_then(|(_, committed)| committed);
+        Ok(self.may_resume)
     }
 
     /// Returns the term of the stored vote, or 0 if there is no vote.
     pub(super) fn vote_term(&self) -> Result<u64, StorageError> {
-        let vote: Option<Vote> = read(&*self.kv, VOTE)?;
+        let vote: Option<Vote> = read(&*self.kv, VOTE_KEY)?;
         Ok(vote.map_or(0, |vote| vote.leader_id().get_term()))
     }
 
     /// Returns true if the latest membership in the log, or else `members`, has exactly one node.
-    fn is_alone(&self, members: &Membership) -> Result<bool, StorageError> {
-        let entries = self.entries(0, u64::MAX, usize::MAX)?;
+    fn is_sole_member(&self, members: &Membership) -> Result<bool, StorageError> {
+        let entries = self.read_entries(0, u64::MAX, usize::MAX)?;
         let last = entries.iter().rev().find_map(|entry| match &entry.payload {
             EntryPayload::Membership(members) => Some(members.nodes().count()),
             _ => None,
@@ -114,15 +114,15 @@ impl LogStore {
         Ok(last.unwrap_or_else(|| members.nodes().count()) == 1)
     }
 
-    fn last(&self) -> Result<Option<Stored>, StorageError> {
-        let last = self.kv.last(ENTRY, ENTRY_END).map_err(read_fault)?;
-        last.map(|(_, bytes)| codec::decode(&bytes).map_err(read_fault)).transpose()
+    fn last_entry(&self) -> Result<Option<StoredEntry>, StorageError> {
+        let last = self.kv.last(ENTRY_PREFIX, ENTRY_END).map_err(read_error)?;
+        last.map(|(_, bytes)| codec::decode(&bytes).map_err(read_error)).transpose()
     }
 
     /// Returns the proposer's timestamp of the newest command. Searches only the end of the log.
-    pub(super) fn last_time(&self) -> Result<Option<UnixMillis>, StorageError> {
+    pub(super) fn last_proposal_time(&self) -> Result<Option<UnixMillis>, StorageError> {
         let last = self.last_index()?.unwrap_or_default();
-        let entries = self.entries(last.saturating_sub(READ_TOGETHER as u64), u64::MAX, usize::MAX)?;
+        let entries = self.read_entries(last.saturating_sub(ENTRIES_PER_SCAN as u64), u64::MAX, usize::MAX)?;
         let time = |entry: &LogEntry| match &entry.payload {
             EntryPayload::Normal(proposal) => Some(proposal.at),
             _ => None,
@@ -131,64 +131,64 @@ impl LogStore {
     }
 
     fn last_index(&self) -> Result<Option<u64>, StorageError> {
-        Ok(self.last()?.map(|(entry, _)| entry.log_id.index))
+        Ok(self.last_entry()?.map(|(entry, _)| entry.log_id.index))
     }
 
     async fn commit(&self, batch: Batch) -> Result<(), StorageError> {
-        self.kv.commit(batch).await.map_err(write_fault)
+        self.kv.commit(batch).await.map_err(write_error)
     }
 
     /// Submits `batch`, which appends entries starting at index `first`, without waiting for the sync.
-    async fn commit_behind(&self, first: u64, batch: Batch) -> Result<(), StorageError> {
+    async fn commit_in_background(&self, first: u64, batch: Batch) -> Result<(), StorageError> {
         let (kv, tail) = (self.kv.clone(), self.tail.clone());
-        tail.begin(first);
+        tail.begin_append(first);
         let mut committing = Box::pin(async move { kv.commit(batch).await });
         // Poll once before spawning: the first poll fixes the batch's place in the write order.
         match poll!(pin!(&mut committing)) {
             Poll::Ready(result) => {
-                tail.end(result.clone().map_err(|error| error.to_string()));
-                result.map_err(write_fault)
+                tail.finish_append(result.clone().map_err(|error| error.to_string()));
+                result.map_err(write_error)
             }
             Poll::Pending => {
-                tokio::spawn(async move { tail.end(committing.await.map_err(|error| error.to_string())) });
+                tokio::spawn(async move { tail.finish_append(committing.await.map_err(|error| error.to_string())) });
                 Ok(())
             }
         }
     }
 
     /// Returns true if `vote` makes this node the leader.
-    fn is_leaders(&self, vote: &Vote) -> bool {
+    fn elects_this_node(&self, vote: &Vote) -> bool {
         vote.is_committed() && vote.leader_id().voted_for() == Some(self.me.number())
     }
 
     /// Waits until everything that was appended is durable.
     async fn wait_durable(&self) -> Result<(), StorageError> {
-        let durable = self.tail.durable(u64::MAX).await;
+        let durable = self.tail.wait_durable(u64::MAX).await;
         durable.map_err(|why| StorageIOError::write_logs(AnyError::error(why)).into())
     }
 
     /// Reads the entries in `start..end`, up to `bytes` in total. The first entry is returned even if it is larger.
-    fn entries(&self, start: u64, end: u64, bytes: usize) -> Result<Vec<LogEntry>, StorageError> {
+    fn read_entries(&self, start: u64, end: u64, bytes: usize) -> Result<Vec<LogEntry>, StorageError> {
         let mut entries: Vec<LogEntry> = Vec::new();
         let mut size = 0;
         let mut next = start;
         // Entries cached in the tail may not have reached the store yet.
-        let held = self.tail.first().unwrap_or(u64::MAX).min(end);
-        while next < held {
-            let pairs = self.kv.scan(&entry_key(next), &entry_key(held), READ_TOGETHER).map_err(read_fault)?;
+        let tail_start = self.tail.first_index().unwrap_or(u64::MAX).min(end);
+        while next < tail_start {
+            let pairs = self.kv.scan(&entry_key(next), &entry_key(tail_start), ENTRIES_PER_SCAN).map_err(read_error)?;
             for (_, value) in &pairs {
                 size += value.len();
                 if size > bytes && !entries.is_empty() {
                     return Ok(entries);
                 }
-                entries.push(codec::decode::<Stored>(value).map_err(read_fault)?.0);
+                entries.push(codec::decode::<StoredEntry>(value).map_err(read_error)?.0);
             }
             match entries.last() {
-                Some(last) if pairs.len() == READ_TOGETHER => next = last.log_id.index + 1,
+                Some(last) if pairs.len() == ENTRIES_PER_SCAN => next = last.log_id.index + 1,
                 _ => break,
             }
         }
-        self.tail.read(start.max(held), end, |entry, length| {
+        self.tail.read(start.max(tail_start), end, |entry, length| {
             size += length;
             let fits = size <= bytes || entries.is_empty();
             if fits {
@@ -201,8 +201,8 @@ impl LogStore {
 
     /// The index of the first entry.
     fn first_index(&self) -> Result<Option<u64>, StorageError> {
-        let first = self.kv.scan(ENTRY, ENTRY_END, 1).map_err(read_fault)?;
-        let index = first.first().and_then(|(key, _)| key.strip_prefix(ENTRY)?.try_into().ok());
+        let first = self.kv.scan(ENTRY_PREFIX, ENTRY_END, 1).map_err(read_error)?;
+        let index = first.first().and_then(|(key, _)| key.strip_prefix(ENTRY_PREFIX)?.try_into().ok());
         Ok(index.map(u64::from_be_bytes))
     }
 }
@@ -222,12 +222,12 @@ impl RaftLogReader<Types> for LogStore {
             Bound::Excluded(index) => *index,
             Bound::Unbounded => u64::MAX,
         };
-        self.entries(start, end, usize::MAX)
+        self.read_entries(start, end, usize::MAX)
     }
 
     /// Returns only as many entries as fit into one frame.
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<LogEntry>, StorageError> {
-        self.entries(start, end.min(start.saturating_add(limits::APPEND_ENTRIES)), limits::APPEND_BYTES)
+        self.read_entries(start, end.min(start.saturating_add(limits::APPEND_ENTRIES)), limits::APPEND_BYTES)
     }
 }
 
@@ -235,8 +235,8 @@ impl RaftLogStorage<Types> for LogStore {
     type LogReader = Self;
 
     async fn get_log_state(&mut self) -> Result<LogState<Types>, StorageError> {
-        let purged = read(&*self.kv, PURGED)?;
-        let last = self.last()?.map(|(entry, _)| entry.log_id).or(purged);
+        let purged = read(&*self.kv, PURGED_KEY)?;
+        let last = self.last_entry()?.map(|(entry, _)| entry.log_id).or(purged);
         Ok(LogState { last_purged_log_id: purged, last_log_id: last })
     }
 
@@ -246,22 +246,22 @@ impl RaftLogStorage<Types> for LogStore {
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), StorageError> {
         let mut batch = Batch::new();
-        put(&mut batch, VOTE, vote)?;
+        put(&mut batch, VOTE_KEY, vote)?;
         if !planted::is(Bug::VoteNotStored) {
             self.commit(batch).await?;
         }
-        self.leads = self.is_leaders(vote);
+        self.is_leader = self.elects_this_node(vote);
         Ok(())
     }
 
     async fn read_vote(&mut self) -> Result<Option<Vote>, StorageError> {
-        let vote: Option<Vote> = read(&*self.kv, VOTE)?;
+        let vote: Option<Vote> = read(&*self.kv, VOTE_KEY)?;
         let vote = vote.map(|mut vote| {
-            let resumes = self.resumes || planted::is(Bug::LeadsOnAfterLoss);
+            let resumes = self.may_resume || planted::is(Bug::LeadsOnAfterLoss);
             vote.committed &= resumes || vote.leader_id().voted_for() != Some(self.me.number());
             vote
         });
-        self.leads = vote.as_ref().is_some_and(|vote| self.is_leaders(vote));
+        self.is_leader = vote.as_ref().is_some_and(|vote| self.elects_this_node(vote));
         Ok(vote)
     }
 
@@ -271,7 +271,7 @@ impl RaftLogStorage<Types> for LogStore {
     }
 
     async fn read_committed(&mut self) -> Result<Option<LogId>, StorageError> {
-        Ok(self.last()?.and_then(|(_, committed)| committed))
+        Ok(self.last_entry()?.and_then(|(_, committed)| committed))
     }
 
     async fn append<I>(&mut self, entries: I, flushed: LogFlushed<Types>) -> Result<(), StorageError>
@@ -279,23 +279,23 @@ impl RaftLogStorage<Types> for LogStore {
         I: IntoIterator<Item = LogEntry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        let (mut batch, mut held) = (Batch::new(), Vec::new());
+        let (mut batch, mut appended) = (Batch::new(), Vec::new());
         for entry in entries {
-            let stored: Stored = (entry, self.committed);
-            let bytes = codec::encode(&stored).map_err(write_fault)?;
+            let stored: StoredEntry = (entry, self.committed);
+            let bytes = codec::encode(&stored).map_err(write_error)?;
             let (entry, length) = (stored.0, bytes.len());
             batch.put(entry_key(entry.log_id.index), bytes);
-            held.push((entry, length));
+            appended.push((entry, length));
         }
-        let members = held.iter().any(|(entry, _)| matches!(entry.payload, EntryPayload::Membership(_)));
-        match held.first().map(|(entry, _)| entry.log_id.index) {
-            Some(first) if (self.leads || planted::is(Bug::EntryNotSynced)) && !members => {
-                self.tail.push(held);
-                self.commit_behind(first, batch).await?;
+        let changes_members = appended.iter().any(|(entry, _)| matches!(entry.payload, EntryPayload::Membership(_)));
+        match appended.first().map(|(entry, _)| entry.log_id.index) {
+            Some(first) if (self.is_leader || planted::is(Bug::EntryNotSynced)) && !changes_members => {
+                self.tail.push(appended);
+                self.commit_in_background(first, batch).await?;
             }
             _ => {
                 self.commit(batch).await?;
-                self.tail.push(held);
+                self.tail.push(appended);
             }
         }
         flushed.log_io_completed(Ok(()));
@@ -309,13 +309,13 @@ impl RaftLogStorage<Types> for LogStore {
         for index in from.index..last {
             batch.delete(entry_key(index));
         }
-        self.tail.cut(from.index);
+        self.tail.truncate(from.index);
         self.commit(batch).await
     }
 
     async fn purge(&mut self, upto: LogId) -> Result<(), StorageError> {
         let mut batch = Batch::new();
-        put(&mut batch, PURGED, &upto)?;
+        put(&mut batch, PURGED_KEY, &upto)?;
         let last = self.last_index()?.unwrap_or_default();
         for index in self.first_index()?.unwrap_or(upto.index)..=upto.index.min(last) {
             batch.delete(entry_key(index));

@@ -24,21 +24,21 @@ use crate::kv::{Batch, Kv};
 use crate::limits;
 use crate::state::State;
 
-const META: &[u8] = b"snapshot/meta";
-const PART: &[u8] = b"snapshot/part/";
+const META_KEY: &[u8] = b"snapshot/meta";
+const CHUNK_PREFIX: &[u8] = b"snapshot/part/";
 /// The exclusive upper bound of all snapshot chunk keys.
-const PART_END: &[u8] = b"snapshot/part0";
+const CHUNK_END: &[u8] = b"snapshot/part0";
 
-fn fault(why: impl std::fmt::Display) -> StorageError {
+fn read_error(why: impl std::fmt::Display) -> StorageError {
     StorageIOError::read_snapshot(None, AnyError::error(why.to_string())).into()
 }
 
-fn write_fault(why: impl std::fmt::Display) -> StorageError {
+fn write_error(why: impl std::fmt::Display) -> StorageError {
     StorageIOError::write_snapshot(None, AnyError::error(why.to_string())).into()
 }
 
 #[derive(Clone, Serialize, Deserialize)]
-struct Stored {
+struct SnapshotHeader {
     meta: SnapshotMeta,
     bytes: u64,
 }
@@ -47,35 +47,40 @@ struct Stored {
 #[derive(Debug)]
 pub(super) struct SnapshotStore {
     kv: Arc<dyn Kv>,
-    writing: Mutex<()>,
+    write_lock: Mutex<()>,
 }
 
 impl SnapshotStore {
     fn load(&self) -> Result<Option<(SnapshotMeta, Vec<u8>)>, StorageError> {
-        let Some(stored) = read::<Stored>(&*self.kv, META)? else { return Ok(None) };
-        let parts = self.kv.scan(PART, PART_END, usize::MAX).map_err(fault)?;
+        let Some(stored) = read::<SnapshotHeader>(&*self.kv, META_KEY)? else { return Ok(None) };
+        let parts = self.kv.scan(CHUNK_PREFIX, CHUNK_END, usize::MAX).map_err(read_error)?;
         let bytes: Vec<u8> = parts.into_iter().flat_map(|(_, part)| part).collect();
         if bytes.len() as u64 != stored.bytes {
-            return Err(fault(format!("the snapshot has {} bytes, but {} were written", bytes.len(), stored.bytes)));
+            return Err(read_error(format!(
+                "the snapshot has {} bytes, but {} were written",
+                bytes.len(),
+                stored.bytes
+            )));
         }
         Ok(Some((stored.meta, bytes)))
     }
 
     /// Writes a snapshot, unless the stored snapshot is newer.
     async fn save(&self, meta: &SnapshotMeta, bytes: &[u8]) -> Result<(), StorageError> {
-        let _writing = self.writing.lock().await;
-        if read::<Stored>(&*self.kv, META)?.is_some_and(|stored| stored.meta.last_log_id > meta.last_log_id) {
+        let _writing = self.write_lock.lock().await;
+        if read::<SnapshotHeader>(&*self.kv, META_KEY)?.is_some_and(|stored| stored.meta.last_log_id > meta.last_log_id)
+        {
             return Ok(());
         }
         let mut batch = Batch::new();
-        for (key, _) in self.kv.scan(PART, PART_END, usize::MAX).map_err(fault)? {
+        for (key, _) in self.kv.scan(CHUNK_PREFIX, CHUNK_END, usize::MAX).map_err(read_error)? {
             batch.delete(key);
         }
-        put(&mut batch, META, &Stored { meta: meta.clone(), bytes: bytes.len() as u64 })?;
+        put(&mut batch, META_KEY, &SnapshotHeader { meta: meta.clone(), bytes: bytes.len() as u64 })?;
         for (number, part) in (0u32..).zip(bytes.chunks(limits::SNAPSHOT_VALUE)) {
-            batch.put([PART, &number.to_be_bytes()].concat(), part);
+            batch.put([CHUNK_PREFIX, &number.to_be_bytes()].concat(), part);
         }
-        self.kv.commit(batch).await.map_err(write_fault)
+        self.kv.commit(batch).await.map_err(write_error)
     }
 }
 
@@ -92,9 +97,9 @@ pub(super) struct Machine {
 impl Machine {
     /// Loads the state machine from the snapshot in `kv`.
     pub(super) fn open(kv: Arc<dyn Kv>, tail: Arc<Tail>) -> Result<Self, StorageError> {
-        let snapshots = Arc::new(SnapshotStore { kv, writing: Mutex::new(()) });
+        let snapshots = Arc::new(SnapshotStore { kv, write_lock: Mutex::new(()) });
         let (meta, state) = match snapshots.load()? {
-            Some((meta, bytes)) => (meta, State::from_archive(&bytes).map_err(fault)?),
+            Some((meta, bytes)) => (meta, State::from_archive(&bytes).map_err(read_error)?),
             None => (SnapshotMeta::default(), State::default()),
         };
         Ok(Self {
@@ -137,7 +142,7 @@ impl Machine {
     }
 
     /// Applies one entry to `state`.
-    fn apply_one(&mut self, state: &mut State, entry: LogEntry) -> Applied {
+    fn apply_entry(&mut self, state: &mut State, entry: LogEntry) -> Applied {
         let position = Position::new(state.incarnation, entry.log_id.index);
         self.applied = Some(entry.log_id);
         let answer = match entry.payload {
@@ -171,10 +176,13 @@ impl RaftStateMachine<Types> for Machine {
         let entries: Vec<LogEntry> = entries.into_iter().collect();
         if let Some(last) = entries.last().map(|entry| entry.log_id) {
             // The leader's local copy counts towards the quorum only after it is synced.
-            self.tail.durable(last.index).await.map_err(|why| StorageIOError::apply(last, AnyError::error(why)))?;
+            self.tail
+                .wait_durable(last.index)
+                .await
+                .map_err(|why| StorageIOError::apply(last, AnyError::error(why)))?;
         }
         let mut state = State::clone(&self.state.borrow());
-        let answers = entries.into_iter().map(|entry| self.apply_one(&mut state, entry)).collect();
+        let answers = entries.into_iter().map(|entry| self.apply_entry(&mut state, entry)).collect();
         self.state.send_replace(Arc::new(state));
         Ok(answers)
     }
@@ -198,7 +206,7 @@ impl RaftStateMachine<Types> for Machine {
         snapshot: Box<Cursor<Vec<u8>>>,
     ) -> Result<(), StorageError> {
         let bytes = snapshot.into_inner();
-        let state = State::from_archive(&bytes).map_err(fault)?;
+        let state = State::from_archive(&bytes).map_err(read_error)?;
         self.snapshots.save(meta, &bytes).await?;
         self.applied = meta.last_log_id;
         self.membership = meta.last_membership.clone();
@@ -223,9 +231,9 @@ pub(super) struct Builder {
 
 impl RaftSnapshotBuilder<Types> for Builder {
     async fn build_snapshot(&mut self) -> Result<Snapshot<Types>, StorageError> {
-        let bytes = self.state.archive().map_err(write_fault)?;
+        let bytes = self.state.archive().map_err(write_error)?;
         if bytes.len() as u64 > limits::SNAPSHOT_BYTES {
-            return Err(write_fault(format!("the state has {} bytes, too many for a snapshot", bytes.len())));
+            return Err(write_error(format!("the state has {} bytes, too many for a snapshot", bytes.len())));
         }
         let meta = SnapshotMeta {
             last_log_id: self.applied,

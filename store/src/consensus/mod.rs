@@ -39,7 +39,7 @@ use crate::kv::Kv;
 use crate::limits;
 use crate::state::State;
 pub use error::{OLDER_VERSION, OpenError, ProposeError, ServeError};
-use error::{serve_fault, stopped, write_error};
+use error::{serve_error, stopped_error, write_error};
 use log_store::LogStore;
 use machine::Machine;
 pub use recovery::{foresee, recover};
@@ -78,9 +78,9 @@ struct Inner {
     me: MemberId,
     raft: Raft,
     /// The ID of the last log entry at startup.
-    last: Option<LogId>,
+    startup_log_id: Option<LogId>,
     /// The stored vote term and last log index at startup.
-    kept: LogMark,
+    startup_mark: LogMark,
     /// Whether this node was the only member at startup.
     began_alone: bool,
     /// Set if the node restarted as the only member: how long to wait for members that a stale log does not list.
@@ -92,19 +92,19 @@ struct Inner {
     lease: Duration,
     tail: Arc<Tail>,
     /// The clock time, in nanoseconds, until which vote requests are rejected.
-    hold: AtomicU64,
+    vote_hold_until: AtomicU64,
     honours_hold: bool,
     /// The clock time, in nanoseconds, of the last message from a leader, or 0 if none has arrived.
-    heard: AtomicU64,
+    leader_seen_at: AtomicU64,
     /// Whether a voter had a longer log in this node's last election.
-    behind: Arc<AtomicBool>,
+    is_behind: Arc<AtomicBool>,
     /// The term in which this node was last asked to campaign, and the latest expiry of any earlier leader's lease.
-    stood: parking_lot::Mutex<Option<(u64, Time)>>,
+    requested_election: parking_lot::Mutex<Option<(u64, Time)>>,
     /// Whether this node campaigns when a leader asks it to take over.
-    succeeds: AtomicBool,
-    waiting: Semaphore,
+    accepts_leadership: AtomicBool,
+    proposal_permits: Semaphore,
     /// Allows one membership change at a time.
-    changing: Mutex<()>,
+    membership_lock: Mutex<()>,
     state: watch::Receiver<Arc<State>>,
     status: watch::Receiver<Status>,
 }
@@ -115,11 +115,11 @@ impl std::fmt::Debug for Consensus {
     }
 }
 
-fn nanos(time: Time) -> u64 {
+fn to_nanos(time: Time) -> u64 {
     u64::try_from(time.0.as_nanos()).unwrap_or(u64::MAX)
 }
 
-fn config(timing: Timing) -> Result<openraft::Config, OpenError> {
+fn raft_config(timing: Timing) -> Result<openraft::Config, OpenError> {
     let config = openraft::Config {
         cluster_name: "landfall".to_owned(),
         heartbeat_interval: timing.heartbeat_ms,
@@ -141,58 +141,63 @@ fn config(timing: Timing) -> Result<openraft::Config, OpenError> {
 impl Consensus {
     /// Starts consensus from the store in `setup`. Voting is suspended for one lease period, because the leader from
     /// before the restart may still rely on this node's vote.
-    pub async fn open(ground: ConsensusSetup) -> Result<Self, OpenError> {
-        Self::start(ground, true).await
+    pub async fn open(setup: ConsensusSetup) -> Result<Self, OpenError> {
+        Self::start(setup, true).await
     }
 
     /// Like [`Consensus::open`], but never suspends voting. Tests use this to show why the suspension is needed.
     #[doc(hidden)]
-    pub async fn open_without_vote_hold(ground: ConsensusSetup) -> Result<Self, OpenError> {
-        Self::start(ground, false).await
+    pub async fn open_without_vote_hold(setup: ConsensusSetup) -> Result<Self, OpenError> {
+        Self::start(setup, false).await
     }
 
-    async fn start(ground: ConsensusSetup, honours_hold: bool) -> Result<Self, OpenError> {
-        let store = |error: StorageError| OpenError::Store(error.to_string());
-        let config = Arc::new(config(ground.timing)?);
+    async fn start(setup: ConsensusSetup, honours_hold: bool) -> Result<Self, OpenError> {
+        let store_error = |error: StorageError| OpenError::Store(error.to_string());
+        let config = Arc::new(raft_config(setup.timing)?);
         let tail = Arc::<Tail>::default();
-        let machine = Machine::open(ground.kv.clone(), tail.clone()).map_err(store)?;
+        let machine = Machine::open(setup.kv.clone(), tail.clone()).map_err(store_error)?;
         let state = machine.watch();
-        let pause = Duration::from_millis(ground.timing.heartbeat_ms);
+        let pause = Duration::from_millis(setup.timing.heartbeat_ms);
         let behind = Arc::<AtomicBool>::default();
-        let network = wire::Network { wire: ground.wire.clone(), tail: tail.clone(), pause, behind: behind.clone() };
-        let mut log = LogStore::new(ground.kv, ground.me, tail.clone());
-        let began_alone = log.check_resume(machine.members()).map_err(store)?;
-        let last = log.get_log_state().await.map_err(store)?.last_log_id;
+        let network = wire::Network {
+            wire: setup.wire.clone(),
+            tail: tail.clone(),
+            retry_delay: pause,
+            is_behind: behind.clone(),
+        };
+        let mut log = LogStore::new(setup.kv, setup.me, tail.clone());
+        let began_alone = log.check_resume(machine.members()).map_err(store_error)?;
+        let last = log.get_log_state().await.map_err(store_error)?.last_log_id;
         let index = last.index().unwrap_or_default().max(machine.next_index().saturating_sub(1));
-        let kept = LogMark { vote: log.vote_term().map_err(store)?, index };
-        let last_time = log.last_time().map_err(store)?;
-        let started = Raft::new(ground.me.number(), config, network, log.clone(), machine);
+        let kept = LogMark { vote: log.vote_term().map_err(store_error)?, index };
+        let last_time = log.last_proposal_time().map_err(store_error)?;
+        let started = Raft::new(setup.me.number(), config, network, log.clone(), machine);
         // openraft's start-up future is large, and the caller's may be on a small stack.
-        let raft = runtime::with_random(ground.random, Box::pin(started)).await;
+        let raft = runtime::with_random(setup.random, Box::pin(started)).await;
         let raft = raft.map_err(|error| OpenError::Store(error.to_string()))?;
-        let a_lease_on = ground.clock.now().after(ground.timing.lease());
-        let hold = AtomicU64::new(nanos(a_lease_on));
+        let lease_end = setup.clock.now().after(setup.timing.lease());
+        let hold = AtomicU64::new(to_nanos(lease_end));
         let inner = Inner {
-            me: ground.me,
-            status: status::follow(&raft),
+            me: setup.me,
+            status: status::spawn_watcher(&raft),
             raft,
-            last,
-            kept,
+            startup_log_id: last,
+            startup_mark: kept,
             began_alone,
-            alone_until: Some(a_lease_on).filter(|_| began_alone && last.is_some()),
+            alone_until: Some(lease_end).filter(|_| began_alone && last.is_some()),
             last_time,
-            clock: ground.clock,
-            wire: parking_lot::Mutex::new(Some(ground.wire)),
-            lease: ground.timing.lease(),
+            clock: setup.clock,
+            wire: parking_lot::Mutex::new(Some(setup.wire)),
+            lease: setup.timing.lease(),
             tail,
-            hold,
+            vote_hold_until: hold,
             honours_hold: honours_hold && !planted::is(Bug::NoVoteHold),
-            heard: AtomicU64::new(0),
-            behind,
-            stood: parking_lot::Mutex::new(None),
-            succeeds: AtomicBool::new(true),
-            waiting: Semaphore::new(limits::PROPOSALS_WAITING),
-            changing: Mutex::new(()),
+            leader_seen_at: AtomicU64::new(0),
+            is_behind: behind,
+            requested_election: parking_lot::Mutex::new(None),
+            accepts_leadership: AtomicBool::new(true),
+            proposal_permits: Semaphore::new(limits::PROPOSALS_WAITING),
+            membership_lock: Mutex::new(()),
             state,
         };
         Ok(Self { inner: Arc::new(inner) })
@@ -205,7 +210,7 @@ impl Consensus {
 
     /// Returns the vote term and last log index that were on disk at startup.
     pub fn kept(&self) -> LogMark {
-        self.inner.kept
+        self.inner.startup_mark
     }
 
     /// Returns true if the log listed no other member at startup. Only such a node resumes leading immediately.
@@ -221,7 +226,7 @@ impl Consensus {
     /// Waits until this node has applied the last entry that its log had at startup, or an entry from a later leader.
     /// Until then the state may be older than before the restart, because only a leader knows the commit index.
     pub async fn caught_up(&self) {
-        let last = self.inner.last;
+        let last = self.inner.startup_log_id;
         let wait = self.inner.raft.wait(None);
         if let Err(error) = wait.metrics(move |metrics| metrics.last_applied >= last, "caught up").await {
             tracing::warn!(%error, "consensus stopped before this host had caught up");
@@ -231,7 +236,7 @@ impl Consensus {
 
     /// Returns true if [`Consensus::caught_up`] would return immediately.
     pub fn has_caught_up(&self) -> bool {
-        self.inner.raft.metrics().borrow().last_applied >= self.inner.last
+        self.inner.raft.metrics().borrow().last_applied >= self.inner.startup_log_id
     }
 
     /// Initializes a cluster with `members`, which must have empty logs, as voters. Does nothing if a log exists.
@@ -241,15 +246,15 @@ impl Consensus {
         match self.inner.raft.initialize(nodes).await {
             Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => Ok(()),
             Err(RaftError::APIError(error)) => Err(ProposeError::Membership(error.to_string())),
-            Err(RaftError::Fatal(error)) => Err(stopped(&error)),
+            Err(RaftError::Fatal(error)) => Err(stopped_error(&error)),
         }
     }
 
     /// Commits `proposal` and returns the result of applying it. Waits indefinitely for a majority. If the future is
     /// dropped, the proposal may or may not be committed.
     pub async fn propose(&self, proposal: Proposal) -> Result<Applied, ProposeError> {
-        fitting::check(&proposal, self.state().level)?;
-        let Ok(_place) = self.inner.waiting.try_acquire() else {
+        fitting::check_proposal(&proposal, self.state().level)?;
+        let Ok(_permit) = self.inner.proposal_permits.try_acquire() else {
             return Err(ProposeError::Busy("too many changes are waiting for quorum"));
         };
         match self.inner.raft.client_write(proposal).await {
@@ -270,13 +275,13 @@ impl Consensus {
                 Err(ProposeError::NotLeader { leader: forward.leader_id.map(MemberId::from_number) })
             }
             Err(RaftError::APIError(CheckIsLeaderError::QuorumNotEnough(_))) => Err(ProposeError::NoQuorum),
-            Err(RaftError::Fatal(error)) => Err(stopped(&error)),
+            Err(RaftError::Fatal(error)) => Err(stopped_error(&error)),
         }
     }
 
     /// Rejects all vote requests until `time`. An existing suspension is never shortened.
     pub fn hold_votes_until(&self, time: Time) {
-        self.inner.hold.fetch_max(nanos(time), Ordering::SeqCst);
+        self.inner.vote_hold_until.fetch_max(to_nanos(time), Ordering::SeqCst);
     }
 
     /// Handles an RPC that another member sent through its [`Wire`].
@@ -286,18 +291,20 @@ impl Consensus {
         let answer = match rpc {
             Rpc::Append => {
                 let request = wire::decode_append(payload).map_err(malformed)?;
-                let appended = raft.append_entries(request).await.map_err(|error| serve_fault(&error))?;
+                let appended = raft.append_entries(request).await.map_err(|error| serve_error(&error))?;
                 if !matches!(appended, AppendEntriesResponse::HigherVote(_)) {
-                    self.record_leader();
+                    self.record_leader_contact();
                 }
                 wire::encode_one(&appended)
             }
             Rpc::Vote => {
                 let request = wire::decode_one(payload).map_err(malformed)?;
-                if self.inner.honours_hold && nanos(self.inner.clock.now()) < self.inner.hold.load(Ordering::SeqCst) {
+                if self.inner.honours_hold
+                    && to_nanos(self.inner.clock.now()) < self.inner.vote_hold_until.load(Ordering::SeqCst)
+                {
                     return Err(ServeError::VotesHeld);
                 }
-                wire::encode_one(&raft.vote(request).await.map_err(|error| serve_fault(&error))?)
+                wire::encode_one(&raft.vote(request).await.map_err(|error| serve_error(&error))?)
             }
             Rpc::Snapshot => {
                 let request = wire::decode_snapshot(payload).map_err(malformed)?;
@@ -308,7 +315,7 @@ impl Consensus {
                 let answer: wire::SnapshotAnswer = match raft.install_snapshot(request).await {
                     Ok(installed) => {
                         if installed.vote == vote {
-                            self.record_leader();
+                            self.record_leader_contact();
                         }
                         Ok(installed)
                     }
@@ -325,13 +332,13 @@ impl Consensus {
 
     /// Starts an election if this node is a voter and not the leader. The result appears in the status.
     pub async fn stand(&self) -> Result<(), ProposeError> {
-        self.inner.behind.store(false, Ordering::SeqCst);
-        self.inner.raft.trigger().elect().await.map_err(|error| stopped(&error))
+        self.inner.is_behind.store(false, Ordering::SeqCst);
+        self.inner.raft.trigger().elect().await.map_err(|error| stopped_error(&error))
     }
 
     /// Returns true if a voter had a longer log in this node's last election, so that this node must catch up first.
     pub fn is_behind(&self) -> bool {
-        self.inner.behind.load(Ordering::SeqCst)
+        self.inner.is_behind.load(Ordering::SeqCst)
     }
 
     /// Enables or disables elections triggered by openraft's own timer. They are initially enabled.
@@ -346,7 +353,7 @@ impl Consensus {
 
     /// Returns the current consensus status.
     pub fn status(&self) -> Status {
-        Status::of(&self.inner.raft.metrics().borrow())
+        Status::from_metrics(&self.inner.raft.metrics().borrow())
     }
 
     /// Subscribes to the consensus status. Do not hold a borrow of the value across an await.
@@ -371,14 +378,14 @@ impl Consensus {
 
     /// Adds `member` as a non-voting learner. Returns once the change is committed, not once `member` has caught up.
     pub async fn add_learner(&self, member: MemberId) -> Result<(), ProposeError> {
-        let _changing = self.begin_change()?;
+        let _changing = self.lock_membership()?;
         let added = self.inner.raft.add_learner(member.number(), EmptyNode::default(), false).await;
         added.map(drop).map_err(write_error)
     }
 
     /// Replaces the voters with `voters`, which must already be members. Removed voters become learners.
     pub async fn change_voters(&self, voters: BTreeSet<MemberId>) -> Result<(), ProposeError> {
-        let _changing = self.begin_change()?;
+        let _changing = self.lock_membership()?;
         let ids = voters.into_iter().map(MemberId::number).collect();
         let change = ChangeMembers::ReplaceAllVoters(ids);
         self.inner.raft.change_membership(change, true).await.map(drop).map_err(write_error)
@@ -386,18 +393,18 @@ impl Consensus {
 
     /// Removes the voter or learner `member`. Does nothing if `member` is neither.
     pub async fn remove(&self, member: MemberId) -> Result<(), ProposeError> {
-        let _changing = self.begin_change()?;
-        let one = BTreeSet::from([member.number()]);
+        let _changing = self.lock_membership()?;
+        let ids = BTreeSet::from([member.number()]);
         if self.status().voters.contains(&member) {
-            let change = ChangeMembers::RemoveVoters(one.clone());
+            let change = ChangeMembers::RemoveVoters(ids.clone());
             self.inner.raft.change_membership(change, true).await.map_err(write_error)?;
         }
-        let change = ChangeMembers::RemoveNodes(one);
+        let change = ChangeMembers::RemoveNodes(ids);
         self.inner.raft.change_membership(change, false).await.map(drop).map_err(write_error)
     }
 
-    fn begin_change(&self) -> Result<tokio::sync::MutexGuard<'_, ()>, ProposeError> {
-        self.inner.changing.try_lock().map_err(|_| ProposeError::Busy("a membership change is in progress"))
+    fn lock_membership(&self) -> Result<tokio::sync::MutexGuard<'_, ()>, ProposeError> {
+        self.inner.membership_lock.try_lock().map_err(|_| ProposeError::Busy("a membership change is in progress"))
     }
 
     /// Waits until consensus stops without a call to [`Consensus::shutdown`], and returns the reason.

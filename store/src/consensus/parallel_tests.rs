@@ -27,10 +27,10 @@ fn transfers(node: &Consensus) -> usize {
 /// Three nodes of which the third is cut off, and an entry that sets 99: the second node has it on disk, the leader's own
 /// sync hangs.
 async fn half_committed(seed: u64) -> (Lab, [MemberId; 3], JoinHandle<Result<Applied, ProposeError>>) {
-    let (lab, all) = Lab::three(seed, true).await;
+    let (lab, all) = Lab::with_three_voters(seed, true).await;
     let [one, two, three] = all;
     lab.set(one, 5).await;
-    lab.settled(&all).await;
+    lab.wait_converged(&all).await;
     lab.isolate(three, true);
     lab.node(three).set_elections(false);
     let before = lab.node(one).status().last_log;
@@ -44,7 +44,7 @@ async fn half_committed(seed: u64) -> (Lab, [MemberId; 3], JoinHandle<Result<App
         lab.kv(two).durable().contains_key([&b"log/"[..], &u64::to_be_bytes(index)].concat().as_slice())
     };
     let index = before.unwrap() + 1;
-    lab.until("entry on the second host's disk", |lab| has(lab, index)).await;
+    lab.wait_until("entry on the second host's disk", |lab| has(lab, index)).await;
     // Long enough for heartbeats, which must not announce that it is committed either.
     tokio::time::sleep(Duration::from_secs(3)).await;
     assert!(!asked.is_finished(), "answered before the leader's own copy is on its disk");
@@ -60,7 +60,7 @@ async fn an_entry_that_the_leader_has_not_synced_counts_once_it_has() {
     lab.kv(all[0]).hang(false);
     assert!(asked.await.unwrap().unwrap().answer.is_ok());
     lab.isolate(all[2], false);
-    lab.settled(&all).await;
+    lab.wait_converged(&all).await;
     assert!(all.iter().all(|id| transfers(&lab.node(*id)) == 99));
 }
 
@@ -76,11 +76,11 @@ async fn an_entry_that_the_leader_lost_with_the_power_can_be_replaced() {
     lab.node(three).set_elections(true);
     lab.isolate(two, true);
     lab.start(one).await;
-    let leader = lab.leader(&[one, three]).await;
+    let leader = lab.wait_for_leader(&[one, three]).await;
     lab.claim(leader).await;
     lab.set(leader, 7).await;
     lab.isolate(two, false);
-    lab.settled(&all).await;
+    lab.wait_converged(&all).await;
     let archive = lab.node(one).state().archive().unwrap();
     for id in all {
         assert_eq!(transfers(&lab.node(id)), 7);
@@ -96,12 +96,12 @@ async fn a_leader_that_lost_entries_with_the_power_does_not_go_on_in_its_term() 
     assert!(asked.await.unwrap().is_err());
     lab.start(one).await;
     assert!(!goes_on(&lab, one).await, "it would give the lost entry's place to another one");
-    let leader = lab.leader(&[one, two]).await;
+    let leader = lab.wait_for_leader(&[one, two]).await;
     assert_eq!(leader, two, "only that host has the whole log");
     assert!(lab.node(leader).status().vote_term > term);
     lab.claim(leader).await;
     lab.isolate(three, false);
-    lab.settled(&[one, two, three]).await;
+    lab.wait_converged(&[one, two, three]).await;
     let archive = lab.node(one).state().archive().unwrap();
     for id in [one, two, three] {
         assert_eq!(transfers(&lab.node(id)), 99, "{id}: a majority had it, and nobody replaced it");
@@ -111,7 +111,7 @@ async fn a_leader_that_lost_entries_with_the_power_does_not_go_on_in_its_term() 
 
 #[tokio::test(start_paused = true)]
 async fn the_leaders_sync_and_its_followers_run_at_the_same_time() {
-    let (lab, all) = Lab::three(23, true).await;
+    let (lab, all) = Lab::with_three_voters(23, true).await;
     let sync = Duration::from_millis(100);
     all.into_iter().for_each(|id| lab.kv(id).set_latency(sync));
     for value in 5..15 {
@@ -120,40 +120,40 @@ async fn the_leaders_sync_and_its_followers_run_at_the_same_time() {
         let took = lab.clock.now().since(asked);
         assert!((sync..sync + sync / 2).contains(&took), "{took:?}");
     }
-    lab.settled(&all).await;
+    lab.wait_converged(&all).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_leader_that_others_follow_is_elected_anew_however_it_was_stopped() {
-    let (mut lab, all) = Lab::three(24, true).await;
+    let (mut lab, all) = Lab::with_three_voters(24, true).await;
     lab.set(ONE, 8).await;
     let term = lab.node(ONE).status().vote_term;
     // Its folder may be put back from a copy that was made meanwhile: the end of its log proves nothing.
     lab.stop(ONE).await;
     lab.start(ONE).await;
     assert!(!goes_on(&lab, ONE).await, "it would go on in its old term");
-    lab.leader(&all).await;
-    lab.settled(&all).await;
+    lab.wait_for_leader(&all).await;
+    lab.wait_converged(&all).await;
     assert!(lab.node(ONE).status().vote_term > term);
     assert!(all.iter().all(|id| transfers(&lab.node(*id)) == 8));
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_node_that_starts_alone_knows_what_it_knew_to_count_before() {
-    let (mut lab, all) = Lab::three(28, true).await;
+    let (mut lab, all) = Lab::with_three_voters(28, true).await;
     let three = all[2];
     lab.set(ONE, 7).await;
     lab.set(ONE, 8).await;
-    lab.settled(&all).await;
+    lab.wait_converged(&all).await;
     lab.stop(three).await;
     lab.set(ONE, 9).await;
     // Its first message is an entry, before it learns again how much counts.
     lab.start(three).await;
-    lab.until("the entry", |lab| lab.node(three).status().last_log == lab.node(ONE).status().last_log).await;
+    lab.wait_until("the entry", |lab| lab.node(three).status().last_log == lab.node(ONE).status().last_log).await;
     lab.stop(three).await;
     lab.isolate(three, true);
     lab.start(three).await;
-    lab.until("what it knew", |lab| transfers(&lab.node(three)) >= 7).await;
+    lab.wait_until("what it knew", |lab| transfers(&lab.node(three)) >= 7).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -161,25 +161,25 @@ async fn a_node_that_is_alone_goes_on_at_once_whatever_happened() {
     let mut lab = Lab::new(25, true);
     lab.start(ONE).await;
     lab.node(ONE).found(BTreeSet::from([ONE])).await.unwrap();
-    lab.until("a first leader", |lab| lab.node(ONE).status().is_leader).await;
+    lab.wait_until("a first leader", |lab| lab.node(ONE).status().is_leader).await;
     lab.propose_as(ONE, None, Command::Found(Box::new(founding()))).await.unwrap().unwrap();
     lab.claim(ONE).await;
     lab.set(ONE, 6).await;
     lab.power_off(ONE).await;
     lab.start(ONE).await;
     assert!(goes_on(&lab, ONE).await, "nobody has entries that it has lost");
-    lab.until("what it had acknowledged", |lab| transfers(&lab.node(ONE)) == 6).await;
+    lab.wait_until("what it had acknowledged", |lab| transfers(&lab.node(ONE)) == 6).await;
     // As soon as somebody follows, even without a vote, that is over.
     lab.admit("r2", false).await;
     lab.power_off(ONE).await;
     lab.start(ONE).await;
     assert!(!goes_on(&lab, ONE).await);
-    lab.leader(&[ONE]).await;
+    lab.wait_for_leader(&[ONE]).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn an_entry_counts_once_a_majority_has_it_on_disk() {
-    let (lab, [one, two, three]) = Lab::three(26, true).await;
+    let (lab, [one, two, three]) = Lab::with_three_voters(26, true).await;
     [two, three].into_iter().for_each(|id| lab.kv(id).hang(true));
     let proposal =
         Proposal { request: None, at: lab.clock.wall(), term: lab.node(one).state().term(), command: Command::Probe };
@@ -203,7 +203,7 @@ async fn votes_for(lab: &Lab, id: MemberId, candidate: MemberId, term: u64) -> b
 
 #[tokio::test(start_paused = true)]
 async fn a_voter_that_lost_its_power_does_not_vote_again_in_the_same_term() {
-    let (mut lab, [one, two, three]) = Lab::three(27, true).await;
+    let (mut lab, [one, two, three]) = Lab::with_three_voters(27, true).await;
     lab.isolate(three, true);
     lab.node(three).set_elections(false);
     assert!(votes_for(&lab, three, one, 100).await);

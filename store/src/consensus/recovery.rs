@@ -23,12 +23,12 @@ use super::types::{LogId, StorageError};
 use crate::kv::Kv;
 use crate::state::{State, Survivor};
 
-fn stored<T>(result: Result<T, StorageError>) -> Result<T, OpenError> {
+fn map_store_error<T>(result: Result<T, StorageError>) -> Result<T, OpenError> {
     result.map_err(|error| OpenError::Store(error.to_string()))
 }
 
 /// Applies every local log entry, committed or not, and returns the state machine and the log.
-async fn whole(kv: Arc<dyn Kv>, me: MemberId) -> Result<(Machine, LogStore), StorageError> {
+async fn replay_log(kv: Arc<dyn Kv>, me: MemberId) -> Result<(Machine, LogStore), StorageError> {
     let tail = Arc::<Tail>::default();
     let mut machine = Machine::open(kv.clone(), tail.clone())?;
     let mut log = LogStore::new(kv, me, tail);
@@ -39,7 +39,7 @@ async fn whole(kv: Arc<dyn Kv>, me: MemberId) -> Result<(Machine, LogStore), Sto
 
 /// Returns the state from which a recovery on node `me` would start. Read-only, so consensus may be running.
 pub async fn foresee(kv: Arc<dyn Kv>, me: MemberId) -> Result<Arc<State>, OpenError> {
-    let (machine, _) = stored(whole(kv, me).await)?;
+    let (machine, _) = map_store_error(replay_log(kv, me).await)?;
     let state = machine.watch().borrow().clone();
     Ok(state)
 }
@@ -47,8 +47,8 @@ pub async fn foresee(kv: Arc<dyn Kv>, me: MemberId) -> Result<Arc<State>, OpenEr
 /// Rewrites the store so that `survivor` is the only member of the cluster's next incarnation, and returns the new
 /// state. Consensus must be stopped. If the recovery is refused, nothing has changed.
 pub async fn recover(kv: Arc<dyn Kv>, survivor: &Survivor) -> Result<Arc<State>, OpenError> {
-    let (mut machine, mut log) = stored(whole(kv, survivor.member).await)?;
-    let Some(last) = stored(machine.applied_state().await)?.0 else {
+    let (mut machine, mut log) = map_store_error(replay_log(kv, survivor.member).await)?;
+    let Some(last) = map_store_error(machine.applied_state().await)?.0 else {
         return Err(OpenError::Store(
             "there is no log or saved state on this host to recover the site from".to_owned(),
         ));
@@ -61,7 +61,7 @@ pub async fn recover(kv: Arc<dyn Kv>, survivor: &Survivor) -> Result<Arc<State>,
             state.begin_next_incarnation(first.index, survivor)
         })
         .map_err(|refusal| OpenError::Store(refusal.message))?;
-    stored(machine.get_snapshot_builder().await.build_snapshot().await)?;
-    stored(log.purge(first).await)?;
+    map_store_error(machine.get_snapshot_builder().await.build_snapshot().await)?;
+    map_store_error(log.purge(first).await)?;
     Ok(state)
 }

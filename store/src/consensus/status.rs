@@ -49,14 +49,14 @@ pub struct Status {
 }
 
 impl Status {
-    pub(super) fn of(metrics: &RaftMetrics<u64, openraft::EmptyNode>) -> Self {
+    pub(super) fn from_metrics(metrics: &RaftMetrics<u64, openraft::EmptyNode>) -> Self {
         let member = MemberId::from_number;
         let membership = metrics.membership_config.membership();
         let is_leader = metrics.state == ServerState::Leader;
         let next = metrics.last_log_index.map_or(0, |index| index + 1);
         let progress =
             |matched: Option<u64>| Progress { matched, lag: next.saturating_sub(matched.map_or(0, |m| m + 1)) };
-        let survived = membership.get_joint_config().iter().map(|voters| voters.len().saturating_sub(1) / 2);
+        let tolerated = membership.get_joint_config().iter().map(|voters| voters.len().saturating_sub(1) / 2);
         let others = metrics.replication.iter().flatten().filter(|(id, _)| **id != metrics.id);
         Self {
             leader: metrics.current_leader.map(member),
@@ -67,7 +67,7 @@ impl Status {
             snapshot: metrics.snapshot.index(),
             voters: membership.voter_ids().map(member).collect(),
             learners: membership.learner_ids().map(member).collect(),
-            tolerates: survived.min().unwrap_or_default(),
+            tolerates: tolerated.min().unwrap_or_default(),
             changing: membership.get_joint_config().len() > 1,
             followers: others.map(|(id, matched)| (member(*id), progress(matched.index()))).collect(),
             fault: metrics.running_state.as_ref().err().map(ToString::to_string),
@@ -91,15 +91,15 @@ impl Status {
 }
 
 /// Spawns a task that publishes status changes until consensus stops.
-pub(super) fn follow(raft: &Raft) -> watch::Receiver<Status> {
+pub(super) fn spawn_watcher(raft: &Raft) -> watch::Receiver<Status> {
     let mut metrics = raft.metrics();
-    let (status, receiver) = watch::channel(Status::of(&metrics.borrow_and_update()));
+    let (status, receiver) = watch::channel(Status::from_metrics(&metrics.borrow_and_update()));
     tokio::spawn(async move {
         while metrics.changed().await.is_ok() {
-            let next = Status::of(&metrics.borrow_and_update());
-            status.send_if_modified(|present| {
-                let differs = *present != next;
-                *present = next;
+            let next = Status::from_metrics(&metrics.borrow_and_update());
+            status.send_if_modified(|current| {
+                let differs = *current != next;
+                *current = next;
                 differs
             });
             if status.is_closed() {

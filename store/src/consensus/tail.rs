@@ -16,7 +16,7 @@ use crate::limits;
 
 /// The sync progress of the log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-struct Durable {
+struct SyncProgress {
     /// The index of the first entry that is not yet durable.
     pending: Option<u64>,
     /// The error of a failed append. No entry becomes durable after a failure.
@@ -26,73 +26,74 @@ struct Durable {
 /// The newest log entries and their sync progress.
 #[derive(Debug, Default)]
 pub(super) struct Tail {
-    held: Mutex<Held>,
-    durable: watch::Sender<Durable>,
+    cache: Mutex<EntryCache>,
+    durable: watch::Sender<SyncProgress>,
 }
 
 #[derive(Debug, Default)]
-struct Held {
+struct EntryCache {
     /// Consecutive entries by index, each with its encoded length in bytes.
     entries: BTreeMap<u64, (LogEntry, usize)>,
     bytes: usize,
     /// The first index of each unsynced append, oldest first.
-    under_way: VecDeque<u64>,
+    pending_appends: VecDeque<u64>,
 }
 
 impl Tail {
-    fn held(&self) -> MutexGuard<'_, Held> {
-        self.held.lock()
+    fn lock_cache(&self) -> MutexGuard<'_, EntryCache> {
+        self.cache.lock()
     }
 
     /// Caches newly appended entries with their encoded lengths.
     pub(super) fn push(&self, entries: impl IntoIterator<Item = (LogEntry, usize)>) {
-        let mut held = self.held();
+        let mut cache = self.lock_cache();
         for (entry, length) in entries {
             let index = entry.log_id.index;
-            held.cut(index);
-            if held.entries.last_key_value().is_some_and(|(last, _)| last + 1 != index) {
-                held.cut(0);
+            cache.truncate(index);
+            if cache.entries.last_key_value().is_some_and(|(last, _)| last + 1 != index) {
+                cache.truncate(0);
             }
-            held.bytes += length;
-            held.entries.insert(index, (entry, length));
+            cache.bytes += length;
+            cache.entries.insert(index, (entry, length));
         }
-        held.forget_durable();
+        cache.evict_durable();
     }
 
     /// Records an unsynced append that starts at index `first`. Appends must complete in the order they began.
-    pub(super) fn begin(&self, first: u64) {
+    pub(super) fn begin_append(&self, first: u64) {
         if planted::is(Bug::OwnCopyNotSynced) {
             return;
         }
-        let mut held = self.held();
-        held.under_way.push_back(first);
-        let pending = held.under_way.front().copied();
+        let mut cache = self.lock_cache();
+        cache.pending_appends.push_back(first);
+        let pending = cache.pending_appends.front().copied();
         self.durable.send_modify(|durable| durable.pending = pending);
     }
 
     /// Records the result of the oldest unsynced append.
-    pub(super) fn end(&self, result: Result<(), String>) {
-        let mut held = self.held();
+    pub(super) fn finish_append(&self, result: Result<(), String>) {
+        let mut cache = self.lock_cache();
         if let Err(why) = result {
             self.durable.send_modify(|durable| durable.failed = Some(why));
             return;
         }
-        held.under_way.pop_front();
-        let pending = held.under_way.front().copied();
-        held.forget_durable();
+        cache.pending_appends.pop_front();
+        let pending = cache.pending_appends.front().copied();
+        cache.evict_durable();
         self.durable.send_modify(|durable| durable.pending = pending);
     }
 
     /// Removes the entries at index `from` and above.
-    pub(super) fn cut(&self, from: u64) {
-        self.held().cut(from);
+    pub(super) fn truncate(&self, from: u64) {
+        self.lock_cache().truncate(from);
     }
 
     /// Removes the entries at index `upto` and below.
     pub(super) fn purge(&self, upto: u64) {
-        let mut held = self.held();
-        while let Some(first) = held.entries.first_key_value().map(|(first, _)| *first).filter(|first| *first <= upto) {
-            held.drop_one(first);
+        let mut cache = self.lock_cache();
+        while let Some(first) = cache.entries.first_key_value().map(|(first, _)| *first).filter(|first| *first <= upto)
+        {
+            cache.remove_entry(first);
         }
     }
 
@@ -103,7 +104,7 @@ impl Tail {
     }
 
     /// Waits until every entry up to `index` is durable on this node. Fails if an append has failed.
-    pub(super) async fn durable(&self, index: u64) -> Result<(), String> {
+    pub(super) async fn wait_durable(&self, index: u64) -> Result<(), String> {
         let mut durable = self.durable.subscribe();
         let reached = durable
             .wait_for(|durable| durable.failed.is_some() || durable.pending.is_none_or(|pending| index < pending));
@@ -114,15 +115,15 @@ impl Tail {
     }
 
     /// Returns the index of the oldest cached entry.
-    pub(super) fn first(&self) -> Option<u64> {
-        self.held().entries.first_key_value().map(|(first, _)| *first)
+    pub(super) fn first_index(&self) -> Option<u64> {
+        self.lock_cache().entries.first_key_value().map(|(first, _)| *first)
     }
 
     /// Calls `visit` with each cached entry in `start..end` and its length, until `visit` returns false.
-    pub(super) fn read(&self, start: u64, end: u64, mut take: impl FnMut(&LogEntry, usize) -> bool) {
-        let held = self.held();
-        for (entry, length) in held.entries.range(start..end.max(start)).map(|(_, entry)| entry) {
-            if !take(entry, *length) {
+    pub(super) fn read(&self, start: u64, end: u64, mut visit: impl FnMut(&LogEntry, usize) -> bool) {
+        let cache = self.lock_cache();
+        for (entry, length) in cache.entries.range(start..end.max(start)).map(|(_, entry)| entry) {
+            if !visit(entry, *length) {
                 break;
             }
         }
@@ -132,33 +133,33 @@ impl Tail {
 impl Consensus {
     /// Waits until all entries that this node appended as leader are on disk, or a write has failed.
     pub async fn written(&self) {
-        if let Err(why) = self.inner.tail.durable(u64::MAX).await {
+        if let Err(why) = self.inner.tail.wait_durable(u64::MAX).await {
             tracing::warn!(%why, "the last entries of the consensus log could not be written to disk");
         }
     }
 }
 
-impl Held {
-    fn drop_one(&mut self, index: u64) {
+impl EntryCache {
+    fn remove_entry(&mut self, index: u64) {
         if let Some((_, length)) = self.entries.remove(&index) {
             self.bytes -= length;
         }
     }
 
-    fn cut(&mut self, from: u64) {
+    fn truncate(&mut self, from: u64) {
         for (_, (_, length)) in self.entries.split_off(&from) {
             self.bytes -= length;
         }
     }
 
     /// Evicts the oldest entries until the cache is within its limits. Unsynced entries are never evicted.
-    fn forget_durable(&mut self) {
+    fn evict_durable(&mut self) {
         while self.entries.len() > limits::TAIL_ENTRIES || self.bytes > limits::TAIL_BYTES {
             let Some(first) = self.entries.first_key_value().map(|(first, _)| *first) else { return };
-            if self.under_way.front().is_some_and(|pending| first >= *pending) {
+            if self.pending_appends.front().is_some_and(|pending| first >= *pending) {
                 return;
             }
-            self.drop_one(first);
+            self.remove_entry(first);
         }
     }
 }

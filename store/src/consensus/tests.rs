@@ -13,9 +13,9 @@ fn transfers(node: &Consensus) -> usize {
 
 #[tokio::test(start_paused = true)]
 async fn three_nodes_elect_propose_and_agree() {
-    let (lab, all) = Lab::three(1, true).await;
+    let (lab, all) = Lab::with_three_voters(1, true).await;
     lab.set(ONE, 7).await;
-    lab.settled(&all).await;
+    lab.wait_converged(&all).await;
     let archive = lab.node(ONE).state().archive().unwrap();
     for id in all {
         assert_eq!(transfers(&lab.node(id)), 7);
@@ -33,25 +33,25 @@ async fn three_nodes_elect_propose_and_agree() {
 
 #[tokio::test(start_paused = true)]
 async fn a_leader_that_is_cut_off_confirms_nothing_and_another_takes_over() {
-    let (lab, [one, two, three]) = Lab::three(2, true).await;
+    let (lab, [one, two, three]) = Lab::with_three_voters(2, true).await;
     lab.isolate(one, true);
     assert_eq!(lab.node(one).linearizable().await, Err(ProposeError::NoQuorum));
     assert!(lab.node(one).status().is_leader, "it goes on saying that it leads: that is no authority");
-    let next = lab.leader(&[two, three]).await;
+    let next = lab.wait_for_leader(&[two, three]).await;
     let term = lab.claim(next).await;
     lab.set(next, 9).await;
     lab.isolate(one, false);
-    lab.settled(&[one, two, three]).await;
+    lab.wait_converged(&[one, two, three]).await;
     assert_eq!(lab.node(one).state().term(), Some(term));
     assert_eq!(transfers(&lab.node(one)), 9);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_proposal_of_a_deposed_owner_is_refused_though_it_commits() {
-    let (lab, all) = Lab::three(3, true).await;
+    let (lab, all) = Lab::with_three_voters(3, true).await;
     let old = lab.node(ONE).state().term();
     lab.isolate(ONE, true);
-    let next = lab.leader(&all[1..]).await;
+    let next = lab.wait_for_leader(&all[1..]).await;
     lab.claim(next).await;
     lab.isolate(ONE, false);
     let answer = lab.propose_as(next, old, Command::Probe).await.unwrap();
@@ -60,7 +60,7 @@ async fn a_proposal_of_a_deposed_owner_is_refused_though_it_commits() {
 
 #[tokio::test(start_paused = true)]
 async fn a_node_that_missed_two_thousand_commits_catches_up_by_a_snapshot() {
-    let (lab, all) = Lab::three(4, true).await;
+    let (lab, all) = Lab::with_three_voters(4, true).await;
     let [_, _, three] = all;
     lab.isolate(three, true);
     lab.node(three).set_elections(false);
@@ -73,22 +73,22 @@ async fn a_node_that_missed_two_thousand_commits_catches_up_by_a_snapshot() {
     let first = u64::from_be_bytes(logs[0].0[4..].try_into().unwrap());
     assert!(first > missed + 1, "the entries that it lacks are gone from the leader's log");
     lab.isolate(three, false);
-    lab.settled(&all).await;
+    lab.wait_converged(&all).await;
     let (left, right) = (lab.node(ONE).state(), lab.node(three).state());
     assert_eq!(left.archive().unwrap(), right.archive().unwrap(), "replayed and through a snapshot: the same bytes");
     assert!(lab.node(three).status().snapshot.unwrap() > missed);
-    let largest = lab.net.largest.load(Ordering::SeqCst);
+    let largest = lab.net.largest_payload.load(Ordering::SeqCst);
     assert!(largest < 1 << 20, "a call of {largest} bytes");
 }
 
 #[tokio::test(start_paused = true)]
 async fn everything_acknowledged_is_there_after_all_nodes_lost_power() {
-    let (mut lab, all) = Lab::three(5, true).await;
+    let (mut lab, all) = Lab::with_three_voters(5, true).await;
     for id in all {
         lab.kv(id).set_latency(Duration::from_millis(5));
     }
     for round in 0..12u64 {
-        let leader = lab.leader(&all).await;
+        let leader = lab.wait_for_leader(&all).await;
         if lab.node(leader).state().claim.is_none_or(|claim| claim.member != leader) {
             lab.claim(leader).await;
         }
@@ -111,7 +111,7 @@ async fn everything_acknowledged_is_there_after_all_nodes_lost_power() {
         for id in all {
             lab.start(id).await;
         }
-        lab.settled(&all).await;
+        lab.wait_converged(&all).await;
         for id in all {
             let state = lab.node(id).state();
             assert_eq!(state.settings, acknowledged.settings, "round {round}");
@@ -123,7 +123,7 @@ async fn everything_acknowledged_is_there_after_all_nodes_lost_power() {
 
 /// What the returning voter of the next two tests could do: whether another node led while the owner's lease was alive.
 async fn second_leader_within_a_lease(seed: u64, holds: bool) -> bool {
-    let (lab, [owner, _, isolated]) = Lab::three(seed, holds).await;
+    let (lab, [owner, _, isolated]) = Lab::with_three_voters(seed, holds).await;
     let lease = Timing::STANDARD.lease();
     lab.isolate(isolated, true);
     let mut overlap = false;
@@ -144,7 +144,7 @@ async fn second_leader_within_a_lease(seed: u64, holds: bool) -> bool {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     // No hold is for ever: in the end there is one leader and it commits.
-    let leader = lab.leader(&[owner, isolated]).await;
+    let leader = lab.wait_for_leader(&[owner, isolated]).await;
     lab.claim(leader).await;
     overlap
 }
@@ -170,14 +170,14 @@ async fn an_entry_of_the_dead_leader_and_the_witness_heals_once_the_witness_may_
     let mut lab = Lab::new(6, true);
     lab.start(ONE).await;
     lab.node(ONE).found(BTreeSet::from([ONE])).await.unwrap();
-    lab.until("a first leader", |lab| lab.node(ONE).status().is_leader).await;
+    lab.wait_until("a first leader", |lab| lab.node(ONE).status().is_leader).await;
     lab.propose_as(ONE, None, Command::Found(Box::new(lab::founding()))).await.unwrap().unwrap();
     lab.claim(ONE).await;
     let two = lab.admit("r2", false).await;
     let witness = lab.admit("rw", true).await;
     lab.node(witness).set_elections(false);
     lab.node(ONE).change_voters(BTreeSet::from([ONE, two, witness])).await.unwrap();
-    lab.settled(&[ONE, two, witness]).await;
+    lab.wait_converged(&[ONE, two, witness]).await;
 
     lab.isolate(two, true);
     lab.set(ONE, 42).await;
@@ -188,11 +188,11 @@ async fn an_entry_of_the_dead_leader_and_the_witness_heals_once_the_witness_may_
     assert!(!leads(&lab, two) && !leads(&lab, witness), "the data host's log is too old, the witness does not stand");
 
     lab.node(witness).set_elections(true);
-    assert_eq!(lab.leader(&[two, witness]).await, witness);
-    lab.until("copy", |lab| lab.node(two).status().applied == lab.node(witness).status().last_log).await;
+    assert_eq!(lab.wait_for_leader(&[two, witness]).await, witness);
+    lab.wait_until("copy", |lab| lab.node(two).status().applied == lab.node(witness).status().last_log).await;
     lab.node(witness).set_elections(false);
     lab.node(witness).set_heartbeats(false);
-    lab.until("data host that leads", |lab| leads(lab, two)).await;
+    lab.wait_until("data host that leads", |lab| leads(lab, two)).await;
     lab.node(witness).set_heartbeats(true);
     lab.claim(two).await;
     assert_eq!(transfers(&lab.node(two)), 42);
@@ -202,21 +202,21 @@ async fn an_entry_of_the_dead_leader_and_the_witness_heals_once_the_witness_may_
 
 #[tokio::test(start_paused = true)]
 async fn a_node_whose_sync_failed_says_so_and_votes_no_more() {
-    let (lab, all) = Lab::three(7, true).await;
+    let (lab, all) = Lab::with_three_voters(7, true).await;
     let [one, two, three] = all;
     lab.kv(three).fail_sync_after(0);
     lab.set(one, 5).await;
-    lab.until("fault", |lab| lab.node(three).status().fault.is_some()).await;
+    lab.wait_until("fault", |lab| lab.node(three).status().fault.is_some()).await;
     lab.isolate(one, true);
     tokio::time::sleep(Duration::from_secs(20)).await;
     assert!(!lab.node(two).status().is_leader, "its only possible second vote is that of a host that has failed");
     lab.isolate(one, false);
-    lab.leader(&[one, two]).await;
+    lab.wait_for_leader(&[one, two]).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_consensus_that_has_failed_counts_as_dead_and_one_that_was_stopped_does_not() {
-    let (lab, [one, two, three]) = Lab::three(7, true).await;
+    let (lab, [one, two, three]) = Lab::with_three_voters(7, true).await;
     lab.kv(three).fail_sync_after(0);
     lab.set(one, 5).await;
     lab.node(two).shutdown().await;
@@ -228,10 +228,10 @@ async fn a_consensus_that_has_failed_counts_as_dead_and_one_that_was_stopped_doe
 
 #[tokio::test(start_paused = true)]
 async fn a_node_that_takes_no_entries_is_not_asked_without_a_pause() {
-    let (lab, [one, _, three]) = Lab::three(7, true).await;
+    let (lab, [one, _, three]) = Lab::with_three_voters(7, true).await;
     lab.kv(three).fail_sync_after(0);
     lab.set(one, 5).await;
-    lab.until("fault", |lab| lab.node(three).status().fault.is_some()).await;
+    lab.wait_until("fault", |lab| lab.node(three).status().fault.is_some()).await;
     let before = lab.net.calls.load(Ordering::SeqCst);
     tokio::time::sleep(Duration::from_secs(60)).await;
     let calls = lab.net.calls.load(Ordering::SeqCst) - before;
@@ -242,9 +242,9 @@ async fn a_node_that_takes_no_entries_is_not_asked_without_a_pause() {
 
 #[tokio::test(start_paused = true)]
 async fn voters_change_and_members_leave() {
-    let (mut lab, [one, two, three]) = Lab::three(8, true).await;
+    let (mut lab, [one, two, three]) = Lab::with_three_voters(8, true).await;
     let four = lab.admit("r4", false).await;
-    lab.until("learner", |lab| lab.node(one).status().followers.get(&four).is_some_and(|f| f.lag == 0)).await;
+    lab.wait_until("learner", |lab| lab.node(one).status().followers.get(&four).is_some_and(|f| f.lag == 0)).await;
     lab.node(one).change_voters(BTreeSet::from([one, two, four])).await.unwrap();
     let status = lab.node(one).status();
     assert_eq!((status.voters, status.learners), (BTreeSet::from([one, two, four]), BTreeSet::from([three])));
@@ -258,13 +258,13 @@ async fn voters_change_and_members_leave() {
 
 #[tokio::test(start_paused = true)]
 async fn a_third_voter_makes_up_for_a_loss_only_once_the_old_two_have_agreed() {
-    let (lab, [one, two, three]) = Lab::three(31, true).await;
+    let (lab, [one, two, three]) = Lab::with_three_voters(31, true).await;
     lab.node(one).change_voters(BTreeSet::from([one, two])).await.unwrap();
     assert_eq!(lab.node(one).status().tolerates, 0);
     lab.isolate(two, true);
     let leader = lab.node(one);
     let change = tokio::spawn(async move { leader.change_voters(BTreeSet::from([one, two, three])).await });
-    lab.until("change", |lab| lab.node(one).status().changing).await;
+    lab.wait_until("change", |lab| lab.node(one).status().changing).await;
     let status = lab.node(one).status();
     assert_eq!((status.voters.len(), status.tolerates), (3, 0), "{status:?}");
     lab.isolate(two, false);
@@ -274,7 +274,7 @@ async fn a_third_voter_makes_up_for_a_loss_only_once_the_old_two_have_agreed() {
 
 #[tokio::test(start_paused = true)]
 async fn large_entries_are_cut_into_calls_below_a_frame_and_larger_ones_refused() {
-    let (lab, all) = Lab::three(9, true).await;
+    let (lab, all) = Lab::with_three_voters(9, true).await;
     lab.isolate(all[2], true);
     lab.node(all[2]).set_elections(false);
     let large = |length: usize, value: u64| {
@@ -285,8 +285,8 @@ async fn large_entries_are_cut_into_calls_below_a_frame_and_larger_ones_refused(
         lab.propose(ONE, large(62 << 10, value)).await;
     }
     lab.isolate(all[2], false);
-    lab.settled(&all).await;
-    let largest = lab.net.largest.load(Ordering::SeqCst);
+    lab.wait_converged(&all).await;
+    let largest = lab.net.largest_payload.load(Ordering::SeqCst);
     assert!((500 << 10..1 << 20).contains(&largest), "the largest call has {largest} bytes");
     let refused = lab.propose_as(ONE, None, large(64 << 10, 1)).await;
     assert!(matches!(refused, Err(ProposeError::TooLarge { .. })), "{refused:?}");
@@ -294,9 +294,9 @@ async fn large_entries_are_cut_into_calls_below_a_frame_and_larger_ones_refused(
 
 #[tokio::test(start_paused = true)]
 async fn a_cluster_begins_its_next_life_with_one_node() {
-    let (mut lab, [one, two, three]) = Lab::three(10, true).await;
+    let (mut lab, [one, two, three]) = Lab::with_three_voters(10, true).await;
     lab.set(one, 6).await;
-    lab.settled(&[one, two, three]).await;
+    lab.wait_converged(&[one, two, three]).await;
     let before = lab.node(two).state();
     for id in [one, two, three] {
         lab.power_off(id).await;
@@ -304,7 +304,7 @@ async fn a_cluster_begins_its_next_life_with_one_node() {
     let survivor = Survivor { member: two, points: BTreeSet::new(), at: UnixMillis(9) };
     recover(Arc::new(lab.kv(two).clone()), &survivor).await.unwrap();
     lab.start(two).await;
-    assert_eq!(lab.leader(&[two]).await, two);
+    assert_eq!(lab.wait_for_leader(&[two]).await, two);
     let state = lab.node(two).state();
     assert_eq!((state.incarnation, state.claim), (1, None));
     assert_eq!(state.settings.values, before.settings.values);
@@ -317,9 +317,9 @@ async fn a_cluster_begins_its_next_life_with_one_node() {
 
 #[tokio::test(start_paused = true)]
 async fn a_crash_while_the_next_life_is_begun_leaves_either_life_whole() {
-    let (mut lab, [one, two, three]) = Lab::three(12, true).await;
+    let (mut lab, [one, two, three]) = Lab::with_three_voters(12, true).await;
     lab.set(one, 6).await;
-    lab.settled(&[one, two, three]).await;
+    lab.wait_converged(&[one, two, three]).await;
     for id in [one, two, three] {
         lab.power_off(id).await;
     }
@@ -333,7 +333,7 @@ async fn a_crash_while_the_next_life_is_begun_leaves_either_life_whole() {
         lab.start(two).await;
         let life = lab.node(two).state().incarnation;
         if life > 0 {
-            assert_eq!(lab.leader(&[two]).await, two);
+            assert_eq!(lab.wait_for_leader(&[two]).await, two);
             lab.claim(two).await;
             lab.set(two, 7).await;
         }
@@ -347,13 +347,13 @@ async fn a_crash_while_the_next_life_is_begun_leaves_either_life_whole() {
 async fn the_same_seed_gives_the_same_run() {
     let mut traces = BTreeSet::new();
     for _ in 0..3 {
-        let (lab, all) = Lab::three(11, true).await;
+        let (lab, all) = Lab::with_three_voters(11, true).await;
         let mut trace = Vec::new();
         for id in [0, 1, 2, 0] {
             lab.isolate(all[id], true);
             tokio::time::sleep(Duration::from_millis(5700)).await;
             lab.isolate(all[id], false);
-            let leader = lab.leader(&all).await;
+            let leader = lab.wait_for_leader(&all).await;
             trace.push((leader, lab.clock.now(), all.map(|id| lab.node(id).status().vote_term)));
         }
         traces.insert(format!("{trace:?}"));

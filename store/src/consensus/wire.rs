@@ -25,7 +25,7 @@ use openraft::{AnyError, EmptyNode};
 
 use super::tail::Tail;
 use super::types::{LogEntry, LogId, SnapshotMeta, Types, Vote};
-use super::yielding::Yielded;
+use super::yielding::TransferRequest;
 use crate::limits;
 use crate::rows::{RowError, RowReader, RowWriter};
 
@@ -93,7 +93,7 @@ pub(super) fn decode_snapshot(bytes: &[u8]) -> Result<InstallSnapshotRequest<Typ
     let mut rows = RowReader::new(bytes);
     let (vote, meta, offset, done): (Vote, SnapshotMeta, u64, bool) = rows.next()?;
     let data = rows.next_raw()?.to_vec();
-    rows.end()?;
+    rows.expect_end()?;
     Ok(InstallSnapshotRequest { vote, meta, offset, data, done })
 }
 
@@ -106,7 +106,7 @@ pub(super) fn encode_one<T: serde::Serialize>(value: &T) -> Result<Vec<u8>, RowE
 pub(super) fn decode_one<T: serde::de::DeserializeOwned>(bytes: &[u8]) -> Result<T, RowError> {
     let mut rows = RowReader::new(bytes);
     let value = rows.next()?;
-    rows.end()?;
+    rows.expect_end()?;
     Ok(value)
 }
 
@@ -139,7 +139,7 @@ pub fn speaker(rpc: Rpc, payload: &[u8]) -> Option<MemberId> {
         Rpc::Append => rows.next::<(Vote, Option<LogId>, Option<LogId>)>().ok()?.0,
         Rpc::Vote => rows.next::<VoteRequest<u64>>().ok()?.vote,
         Rpc::Snapshot => rows.next::<(Vote, SnapshotMeta, u64, bool)>().ok()?.0,
-        Rpc::Yield | Rpc::Stand => rows.next::<Yielded>().ok()?.from,
+        Rpc::Yield | Rpc::Stand => rows.next::<TransferRequest>().ok()?.from,
     };
     vote.leader_id().voted_for().map(MemberId::from_number)
 }
@@ -153,49 +153,49 @@ pub(super) struct Network {
     /// Tracks which local log entries are durable.
     pub(super) tail: Arc<Tail>,
     /// The delay before retrying an unreachable member.
-    pub(super) pause: Duration,
+    pub(super) retry_delay: Duration,
     /// Set when a vote response shows that the voter has a longer log.
-    pub(super) behind: Arc<AtomicBool>,
+    pub(super) is_behind: Arc<AtomicBool>,
 }
 
 impl RaftNetworkFactory<Types> for Network {
-    type Network = Link;
+    type Network = MemberClient;
 
-    async fn new_client(&mut self, target: u64, _: &EmptyNode) -> Link {
-        Link {
+    async fn new_client(&mut self, target: u64, _: &EmptyNode) -> MemberClient {
+        MemberClient {
             wire: self.wire.clone(),
             tail: self.tail.clone(),
             to: target,
-            told: None,
-            pause: self.pause,
-            behind: self.behind.clone(),
+            announced_commit: None,
+            retry_delay: self.retry_delay,
+            is_behind: self.is_behind.clone(),
         }
     }
 }
 
 /// The RPC client for one member.
-pub(super) struct Link {
+pub(super) struct MemberClient {
     wire: Arc<dyn Wire>,
     tail: Arc<Tail>,
     to: u64,
     /// The newest committed position that was announced to this follower.
-    told: Option<LogId>,
-    pause: Duration,
-    behind: Arc<AtomicBool>,
+    announced_commit: Option<LogId>,
+    retry_delay: Duration,
+    is_behind: Arc<AtomicBool>,
 }
 
-impl Link {
+impl MemberClient {
     /// Returns the commit index to announce, which only advances to locally durable entries. If `may_wait`, waits
     /// briefly for the local sync, which started before the follower's.
-    async fn may_tell(&mut self, committed: Option<LogId>, waits: bool) -> Option<LogId> {
-        let Some(id) = committed else { return self.told };
-        if waits && !self.tail.is_durable(id.index) {
-            _ = tokio::time::timeout(limits::COMMIT_NOTICE_WAIT, self.tail.durable(id.index)).await;
+    async fn commit_to_announce(&mut self, committed: Option<LogId>, may_wait: bool) -> Option<LogId> {
+        let Some(id) = committed else { return self.announced_commit };
+        if may_wait && !self.tail.is_durable(id.index) {
+            _ = tokio::time::timeout(limits::COMMIT_NOTICE_WAIT, self.tail.wait_durable(id.index)).await;
         }
         if self.tail.is_durable(id.index) {
-            self.told = Some(id);
+            self.announced_commit = Some(id);
         }
-        self.told
+        self.announced_commit
     }
 
     async fn call<E: std::error::Error>(
@@ -214,22 +214,22 @@ impl Link {
 }
 
 /// Reports an undecodable response as "unreachable": after any other error, openraft retries without backoff.
-fn unreadable<E: std::error::Error>(error: &RowError) -> RPCError<u64, EmptyNode, E> {
+fn decode_error<E: std::error::Error>(error: &RowError) -> RPCError<u64, EmptyNode, E> {
     RPCError::Unreachable(Unreachable::new(&AnyError::error(format!("the answer cannot be read: {error}"))))
 }
 
-impl RaftNetwork<Types> for Link {
+impl RaftNetwork<Types> for MemberClient {
     async fn append_entries(
         &mut self,
         mut request: AppendEntriesRequest<Types>,
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<u64>, RPCError<u64, EmptyNode, RaftError<u64>>> {
-        request.leader_commit = self.may_tell(request.leader_commit, request.entries.is_empty()).await;
+        request.leader_commit = self.commit_to_announce(request.leader_commit, request.entries.is_empty()).await;
         let answer = self.call(Rpc::Append, encode_append(&request), &option).await;
         if answer.is_err() && planted::is(Bug::CommitWithoutQuorum) {
             return Ok(AppendEntriesResponse::Success);
         }
-        decode_one(&answer?).map_err(|error| unreadable(&error))
+        decode_one(&answer?).map_err(|error| decode_error(&error))
     }
 
     async fn install_snapshot(
@@ -238,7 +238,7 @@ impl RaftNetwork<Types> for Link {
         option: RPCOption,
     ) -> Result<InstallSnapshotResponse<u64>, RPCError<u64, EmptyNode, RaftError<u64, InstallSnapshotError>>> {
         let answer = self.call(Rpc::Snapshot, encode_snapshot(&request), &option).await?;
-        let answer: SnapshotAnswer = decode_one(&answer).map_err(|error| unreadable(&error))?;
+        let answer: SnapshotAnswer = decode_one(&answer).map_err(|error| decode_error(&error))?;
         answer.map_err(|mismatch| {
             let error = RaftError::APIError(InstallSnapshotError::SnapshotMismatch(mismatch));
             RPCError::RemoteError(RemoteError::new(self.to, error))
@@ -251,14 +251,14 @@ impl RaftNetwork<Types> for Link {
         option: RPCOption,
     ) -> Result<VoteResponse<u64>, RPCError<u64, EmptyNode, RaftError<u64>>> {
         let answer = self.call(Rpc::Vote, encode_one(&request), &option).await?;
-        let answer: VoteResponse<u64> = decode_one(&answer).map_err(|error| unreadable(&error))?;
+        let answer: VoteResponse<u64> = decode_one(&answer).map_err(|error| decode_error(&error))?;
         if answer.last_log_id > request.last_log_id {
-            self.behind.store(true, Ordering::SeqCst);
+            self.is_behind.store(true, Ordering::SeqCst);
         }
         Ok(answer)
     }
 
     fn backoff(&self) -> Backoff {
-        Backoff::new(std::iter::repeat(self.pause))
+        Backoff::new(std::iter::repeat(self.retry_delay))
     }
 }

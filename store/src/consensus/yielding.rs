@@ -28,9 +28,9 @@ use parking_lot::MutexGuard;
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
-use super::error::stopped;
+use super::error::stopped_error;
 use super::types::{SnapshotMeta, Vote};
-use super::{Consensus, Progress, ProposeError, Rpc, ServeError, Wire, WireError, nanos, wire};
+use super::{Consensus, Progress, ProposeError, Rpc, ServeError, Wire, WireError, to_nanos, wire};
 
 /// How long a voter may take to persist the vote: ten times the p99 sync latency of a busy machine. The successor
 /// automatically asks slower voters again.
@@ -41,14 +41,14 @@ const CATCH_UP_DEADLINE: Duration = Duration::from_secs(1);
 
 /// A leadership transfer: the term that ends, and the successor.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub(super) struct Yielded {
+pub(super) struct TransferRequest {
     /// The outgoing leader's vote.
     pub(super) from: Vote,
     /// The successor.
     to: u64,
 }
 
-impl Yielded {
+impl TransferRequest {
     fn vote(&self) -> Vote {
         Vote::new(self.from.leader_id().get_term() + 1, self.to)
     }
@@ -58,15 +58,15 @@ impl Yielded {
 #[derive(Debug)]
 pub struct Yielding<'a> {
     consensus: &'a Consensus,
-    yielded: Yielded,
-    _changing: tokio::sync::MutexGuard<'a, ()>,
+    yielded: TransferRequest,
+    _membership_guard: tokio::sync::MutexGuard<'a, ()>,
 }
 
 impl Consensus {
     /// Prepares a leadership transfer to `to`, and blocks membership changes until the result is dropped. Fails unless
     /// this node is the leader and `to` is another voter with the complete log.
     pub async fn begin_to_yield(&self, to: MemberId) -> Result<Yielding<'_>, ProposeError> {
-        let changing = self.begin_change()?;
+        let changing = self.lock_membership()?;
         let from = self.vote().await?;
         let status = self.status();
         if !status.is_leader || from.leader_id().voted_for() != Some(self.me().number()) || !from.is_committed() {
@@ -75,11 +75,15 @@ impl Consensus {
         if to == self.me() || !status.voters.contains(&to) {
             return Err(ProposeError::Membership(format!("member {to} does not vote")));
         }
-        let lacks = |progress: &Progress| progress.lag > 0 && !planted::is(Bug::LaggardIsGivenLead);
-        if status.changing || status.followers.get(&to).is_none_or(lacks) {
+        let is_lagging = |progress: &Progress| progress.lag > 0 && !planted::is(Bug::LaggardIsGivenLead);
+        if status.changing || status.followers.get(&to).is_none_or(is_lagging) {
             return Err(ProposeError::Busy("the next leader does not have the whole log yet"));
         }
-        Ok(Yielding { consensus: self, yielded: Yielded { from, to: to.number() }, _changing: changing })
+        Ok(Yielding {
+            consensus: self,
+            yielded: TransferRequest { from, to: to.number() },
+            _membership_guard: changing,
+        })
     }
 
     /// Steps down after losing quorum, so that this node's heartbeats no longer prevent an election. Does nothing if
@@ -89,14 +93,14 @@ impl Consensus {
         let status = self.status();
         let leads = from.is_committed() && from.leader_id().voted_for() == Some(self.me().number());
         match status.voters.iter().find(|voter| **voter != self.me()) {
-            Some(other) if leads => self.take(Yielded { from, to: other.number() }.vote()).await,
+            Some(other) if leads => self.install_vote(TransferRequest { from, to: other.number() }.vote()).await,
             _ => Ok(()),
         }
     }
 
     /// Returns when the last message from the leader arrived, or `None` if none has or the leader has stepped down.
     pub fn heard_leader(&self) -> Option<Time> {
-        match self.inner.heard.load(Ordering::SeqCst) {
+        match self.inner.leader_seen_at.load(Ordering::SeqCst) {
             0 => None,
             nanos => Some(Time(Duration::from_nanos(nanos))),
         }
@@ -109,7 +113,7 @@ impl Consensus {
     /// restarting as the only member: its data directory may be a backup from before other members joined, in which
     /// case their leader will contact it within one lease period.
     pub fn counts_from(&self, vote_term: u64) -> Option<Time> {
-        let stood = *self.inner.stood.lock();
+        let stood = *self.inner.requested_election.lock();
         let stood = stood.filter(|(term, _)| *term != vote_term && !planted::is(Bug::HeirWaitsForNobody));
         let alone = self.inner.alone_until.filter(|_| !planted::is(Bug::LoneNodeActsAtOnce));
         stood.map(|(_, until)| until).max(alone)
@@ -121,65 +125,66 @@ impl Consensus {
 
     fn record_candidacy(&self, term: u64) {
         let until = self.inner.clock.now().after(self.inner.lease);
-        *self.inner.stood.lock() = Some((term, until));
+        *self.inner.requested_election.lock() = Some((term, until));
     }
 
-    pub(super) fn record_leader(&self) {
-        self.inner.heard.store(nanos(self.inner.clock.now()).max(1), Ordering::SeqCst);
+    pub(super) fn record_leader_contact(&self) {
+        self.inner.leader_seen_at.store(to_nanos(self.inner.clock.now()).max(1), Ordering::SeqCst);
     }
 
     async fn vote(&self) -> Result<Vote, ProposeError> {
-        self.inner.raft.with_raft_state(|state| *state.vote_ref()).await.map_err(|error| stopped(&error))
+        self.inner.raft.with_raft_state(|state| *state.vote_ref()).await.map_err(|error| stopped_error(&error))
     }
 
     /// Persists `vote` if it is greater than the current vote, which also ends this node's leadership.
-    async fn take(&self, vote: Vote) -> Result<(), ProposeError> {
-        let nothing = Snapshot { meta: SnapshotMeta::default(), snapshot: Box::new(Cursor::new(Vec::new())) };
-        self.inner.raft.install_full_snapshot(vote, nothing).await.map(drop).map_err(|error| stopped(&error))
+    async fn install_vote(&self, vote: Vote) -> Result<(), ProposeError> {
+        let empty = Snapshot { meta: SnapshotMeta::default(), snapshot: Box::new(Cursor::new(Vec::new())) };
+        self.inner.raft.install_full_snapshot(vote, empty).await.map(drop).map_err(|error| stopped_error(&error))
     }
 
     /// Handles [`Rpc::Yield`]: votes for the successor, unless this node has moved to another term.
     pub(super) async fn serve_yield(&self, payload: &[u8]) -> Result<Vec<u8>, ServeError> {
-        let yielded: Yielded = read(payload)?;
-        let hold = self.inner.hold.load(Ordering::SeqCst);
+        let yielded: TransferRequest = decode_request(payload)?;
+        let hold = self.inner.vote_hold_until.load(Ordering::SeqCst);
         let follows = self.still_follows(yielded).await?;
         if follows {
-            self.take(yielded.vote()).await.map_err(|error| fault(&error))?;
-            self.release(hold);
+            self.install_vote(yielded.vote()).await.map_err(|error| stopped_serve_error(&error))?;
+            self.release_vote_hold(hold);
         }
-        answer(follows)
+        encode_response(follows)
     }
 
     /// Handles [`Rpc::Stand`]: starts an election immediately, as the successor of the requesting leader.
     pub(super) async fn serve_stand(&self, payload: &[u8]) -> Result<Vec<u8>, ServeError> {
-        let yielded: Yielded = read(payload)?;
-        let hold = self.inner.hold.load(Ordering::SeqCst);
+        let yielded: TransferRequest = decode_request(payload)?;
+        let hold = self.inner.vote_hold_until.load(Ordering::SeqCst);
         let follows = self.still_follows(yielded).await?;
-        let stands = follows && yielded.to == self.me().number() && self.inner.succeeds.load(Ordering::SeqCst);
+        let stands =
+            follows && yielded.to == self.me().number() && self.inner.accepts_leadership.load(Ordering::SeqCst);
         if stands {
             self.record_candidacy(yielded.vote().leader_id().get_term());
-            self.release(hold);
+            self.release_vote_hold(hold);
             let elect = self.inner.raft.trigger().elect().await;
             elect.map_err(|error| ServeError::Stopped(error.to_string()))?;
         }
-        answer(stands)
+        encode_response(stands)
     }
 
     /// Returns true if this node still follows the outgoing leader.
-    async fn still_follows(&self, yielded: Yielded) -> Result<bool, ServeError> {
-        let vote = self.vote().await.map_err(|error| fault(&error))?;
+    async fn still_follows(&self, yielded: TransferRequest) -> Result<bool, ServeError> {
+        let vote = self.vote().await.map_err(|error| stopped_serve_error(&error))?;
         Ok(vote == yielded.from || planted::is(Bug::LateYieldTaken))
     }
 
     /// Sets whether this node accepts leadership transfers. Initially true; a node clears it before shutting down.
     pub fn set_succeeds(&self, allowed: bool) {
-        self.inner.succeeds.store(allowed, Ordering::SeqCst);
+        self.inner.accepts_leadership.store(allowed, Ordering::SeqCst);
     }
 
     /// Resumes voting after the leader has stepped down, unless the suspension was extended after `hold` was read.
-    fn release(&self, hold: u64) {
-        let _ = self.inner.hold.compare_exchange(hold, 0, Ordering::SeqCst, Ordering::SeqCst);
-        self.inner.heard.store(0, Ordering::SeqCst);
+    fn release_vote_hold(&self, hold: u64) {
+        let _ = self.inner.vote_hold_until.compare_exchange(hold, 0, Ordering::SeqCst, Ordering::SeqCst);
+        self.inner.leader_seen_at.store(0, Ordering::SeqCst);
     }
 }
 
@@ -193,22 +198,22 @@ impl Yielding<'_> {
     pub async fn finish(self, upto: u64) -> Result<(), ProposeError> {
         let (consensus, to) = (self.consensus, MemberId::from_number(self.yielded.to));
         let mut status = consensus.watch_status();
-        let whole = status.wait_for(|status| {
-            let has = |progress: &Progress| progress.matched >= Some(upto) && progress.lag == 0;
-            !status.is_leader || status.followers.get(&to).is_some_and(has)
+        let caught_up = status.wait_for(|status| {
+            let is_current = |progress: &Progress| progress.matched >= Some(upto) && progress.lag == 0;
+            !status.is_leader || status.followers.get(&to).is_some_and(is_current)
         });
-        if !matches!(timeout(CATCH_UP_DEADLINE, whole).await, Ok(Ok(_))) {
+        if !matches!(timeout(CATCH_UP_DEADLINE, caught_up).await, Ok(Ok(_))) {
             return Err(ProposeError::Busy("the next leader does not have the whole log yet"));
         }
         let voters = consensus.status().voters;
         consensus.set_heartbeats(false);
-        consensus.release(consensus.inner.hold.load(Ordering::SeqCst));
-        let stepped = consensus.take(self.yielded.vote()).await;
+        consensus.release_vote_hold(consensus.inner.vote_hold_until.load(Ordering::SeqCst));
+        let stepped = consensus.install_vote(self.yielded.vote()).await;
         consensus.set_heartbeats(true);
         stepped?;
         let payload = wire::encode_one(&self.yielded).map_err(|error| ProposeError::Membership(error.to_string()))?;
         self.release_voters(&voters, &payload).await;
-        match consensus.call(to, Rpc::Stand, payload).await {
+        match consensus.send_transfer_rpc(to, Rpc::Stand, payload).await {
             Ok(true) => Ok(()),
             Ok(false) => Err(ProposeError::Membership(format!("member {to} refuses to become the leader"))),
             Err(error) => Err(ProposeError::Membership(format!("member {to} cannot become the leader: {error}"))),
@@ -224,7 +229,7 @@ impl Yielding<'_> {
             .map(|voter| {
                 let (consensus, voter, payload) = (self.consensus.clone(), *voter, payload.to_vec());
                 // Spawned, so that the remaining calls complete after a majority has answered.
-                tokio::spawn(async move { consensus.call(voter, Rpc::Yield, payload).await })
+                tokio::spawn(async move { consensus.send_transfer_rpc(voter, Rpc::Yield, payload).await })
             })
             .collect();
         let mut released = usize::from(voters.contains(&me)) + 1;
@@ -237,7 +242,7 @@ impl Yielding<'_> {
 }
 
 impl Consensus {
-    async fn call(&self, to: MemberId, rpc: Rpc, payload: Vec<u8>) -> Result<bool, WireError> {
+    async fn send_transfer_rpc(&self, to: MemberId, rpc: Rpc, payload: Vec<u8>) -> Result<bool, WireError> {
         let wire = self.wire().clone().ok_or_else(|| WireError::Unreachable("this host has stopped".to_owned()))?;
         let call = wire.call(to, rpc, payload, VOTE_DEADLINE);
         let late = |_| WireError::NoAnswer("late".to_owned());
@@ -246,14 +251,14 @@ impl Consensus {
     }
 }
 
-fn read(payload: &[u8]) -> Result<Yielded, ServeError> {
+fn decode_request(payload: &[u8]) -> Result<TransferRequest, ServeError> {
     wire::decode_one(payload).map_err(|error| ServeError::Malformed(error.to_string()))
 }
 
-fn answer(done: bool) -> Result<Vec<u8>, ServeError> {
+fn encode_response(done: bool) -> Result<Vec<u8>, ServeError> {
     wire::encode_one(&done).map_err(|error| ServeError::Malformed(error.to_string()))
 }
 
-fn fault(error: &ProposeError) -> ServeError {
+fn stopped_serve_error(error: &ProposeError) -> ServeError {
     ServeError::Stopped(error.to_string())
 }

@@ -19,22 +19,22 @@ async fn give(lab: &Lab, from: MemberId, to: MemberId) -> Result<(), ProposeErro
 /// Waits until `id` leads and a majority confirms it, and returns how long that took.
 async fn leads(lab: &Lab, id: MemberId) -> Duration {
     let begun = lab.clock.now();
-    assert_eq!(lab.leader(&[id]).await, id);
+    assert_eq!(lab.wait_for_leader(&[id]).await, id);
     lab.clock.now().since(begun)
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_lead_is_given_at_once_and_back() {
-    let (lab, all) = Lab::three(21, true).await;
+    let (lab, all) = Lab::with_three_voters(21, true).await;
     let [one, two, three] = all;
     for (from, to) in [(one, three), (three, two), (two, one)] {
-        lab.settled(&all).await;
+        lab.wait_converged(&all).await;
         let term = lab.node(from).status().vote_term;
         // As an owner does: it refuses its own vote for a lease.
         lab.node(from).hold_votes_until(lab.clock.now().after(Timing::STANDARD.lease()));
         let begun = lab.clock.now();
         give(&lab, from, to).await.unwrap();
-        lab.until("the next leader", |lab| lab.node(to).status().is_leader).await;
+        lab.wait_until("the next leader", |lab| lab.node(to).status().is_leader).await;
         assert!(lab.clock.now().since(begun) < AT_ONCE, "{:?}", lab.clock.now().since(begun));
         assert_eq!(lab.node(to).status().vote_term, term + 1, "in the very next term");
         assert!(!lab.node(from).status().is_leader);
@@ -45,23 +45,23 @@ async fn a_lead_is_given_at_once_and_back() {
 
 #[tokio::test(start_paused = true)]
 async fn a_lead_is_given_while_a_voter_is_away() {
-    let (lab, [one, two, three]) = Lab::three(22, true).await;
-    lab.settled(&[one, two, three]).await;
+    let (lab, [one, two, three]) = Lab::with_three_voters(22, true).await;
+    lab.wait_converged(&[one, two, three]).await;
     lab.isolate(three, true);
     lab.node(three).set_elections(false);
     lab.set(one, 9).await;
-    lab.until("a copy", |lab| lab.node(one).status().followers[&two].lag == 0).await;
+    lab.wait_until("a copy", |lab| lab.node(one).status().followers[&two].lag == 0).await;
     give(&lab, one, two).await.unwrap();
     assert!(leads(&lab, two).await < AT_ONCE);
     lab.claim(two).await;
     lab.isolate(three, false);
-    lab.settled(&[one, two, three]).await;
+    lab.wait_converged(&[one, two, three]).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_node_that_lacks_an_entry_or_does_not_vote_is_given_nothing() {
-    let (mut lab, [one, two, three]) = Lab::three(23, true).await;
-    lab.settled(&[one, two, three]).await;
+    let (mut lab, [one, two, three]) = Lab::with_three_voters(23, true).await;
+    lab.wait_converged(&[one, two, three]).await;
     lab.isolate(two, true);
     lab.node(two).set_elections(false);
     lab.set(one, 9).await;
@@ -81,14 +81,14 @@ async fn a_node_that_lacks_an_entry_or_does_not_vote_is_given_nothing() {
     let upto = lab.node(one).status().last_log.unwrap() + 1;
     assert!(matches!(yielding.finish(upto).await, Err(ProposeError::Busy(_))));
     lab.isolate(three, false);
-    assert_eq!(lab.leader(&[one]).await, one);
+    assert_eq!(lab.wait_for_leader(&[one]).await, one);
 }
 
 #[tokio::test(start_paused = true)]
 async fn where_the_next_leader_is_gone_another_is_elected_soon() {
-    let (lab, all) = Lab::three(24, true).await;
+    let (lab, all) = Lab::with_three_voters(24, true).await;
     let [one, two, three] = all;
-    lab.settled(&all).await;
+    lab.wait_converged(&all).await;
     let owner = lab.node(one);
     let yielding = owner.begin_to_yield(two).await.unwrap();
     lab.isolate(two, true);
@@ -99,19 +99,19 @@ async fn where_the_next_leader_is_gone_another_is_elected_soon() {
     // As an owner does: the others stand before it.
     owner.set_elections(false);
     let begun = lab.clock.now();
-    let next = lab.leader(&[three]).await;
+    let next = lab.wait_for_leader(&[three]).await;
     assert!(lab.clock.now().since(begun) < Timing::STANDARD.lease() * 2, "{:?}", lab.clock.now().since(begun));
     lab.claim(next).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_node_that_is_about_to_stop_does_not_take_over() {
-    let (lab, all) = Lab::three(25, true).await;
-    lab.settled(&all).await;
+    let (lab, all) = Lab::with_three_voters(25, true).await;
+    lab.wait_converged(&all).await;
     lab.node(all[1]).set_succeeds(false);
     let given = give(&lab, all[0], all[1]).await;
     assert!(matches!(given, Err(ProposeError::Membership(_))), "{given:?}");
-    lab.claim(lab.leader(&all).await).await;
+    lab.claim(lab.wait_for_leader(&all).await).await;
 }
 
 /// The word of a leader of the past, as the wire would carry it.
@@ -122,15 +122,15 @@ fn late_word(from_term: u64, from: MemberId, to: MemberId) -> Vec<u8> {
 
 #[tokio::test(start_paused = true)]
 async fn a_late_word_of_a_lead_that_is_over_releases_nobody() {
-    let (lab, all) = Lab::three(26, true).await;
+    let (lab, all) = Lab::with_three_voters(26, true).await;
     let [one, two, three] = all;
-    lab.settled(&all).await;
+    lab.wait_converged(&all).await;
     let past = lab.node(one).status().vote_term;
     lab.isolate(one, true);
-    let next = lab.leader(&[two, three]).await;
+    let next = lab.wait_for_leader(&[two, three]).await;
     lab.claim(next).await;
     lab.isolate(one, false);
-    lab.settled(&all).await;
+    lab.wait_converged(&all).await;
     let now = lab.node(next).status();
     assert!(now.vote_term > past);
     for at in all {
@@ -148,9 +148,9 @@ async fn a_late_word_of_a_lead_that_is_over_releases_nobody() {
 
 #[tokio::test(start_paused = true)]
 async fn whoever_wins_another_term_than_it_was_to_stand_in_waits_for_the_lease_of_the_one_before() {
-    let (lab, all) = Lab::three(29, true).await;
+    let (lab, all) = Lab::with_three_voters(29, true).await;
     let [one, two, three] = all;
-    lab.settled(&all).await;
+    lab.wait_converged(&all).await;
     // It is asked to stand, and nobody receives its messages.
     let now = lab.node(one).status();
     lab.isolate(two, true);
@@ -161,7 +161,7 @@ async fn whoever_wins_another_term_than_it_was_to_stand_in_waits_for_the_lease_o
     lab.isolate(two, false);
     lab.isolate(one, true);
     [one, three].into_iter().for_each(|id| lab.node(id).set_elections(false));
-    lab.leader(&[two]).await;
+    lab.wait_for_leader(&[two]).await;
     let won = lab.node(two).status().vote_term;
     assert!(won > now.vote_term + 1);
     assert_eq!(lab.node(two).counts_from(won), Some(until), "it counts on its lease at once");
@@ -169,12 +169,12 @@ async fn whoever_wins_another_term_than_it_was_to_stand_in_waits_for_the_lease_o
 
 #[tokio::test(start_paused = true)]
 async fn a_leader_that_hears_nobody_steps_aside_and_is_elected_again() {
-    let (lab, all) = Lab::three(27, true).await;
-    lab.settled(&all).await;
+    let (lab, all) = Lab::with_three_voters(27, true).await;
+    lab.wait_converged(&all).await;
     // Its messages arrive, and it receives none.
     lab.node(ONE).step_aside().await.unwrap();
     assert!(!lab.node(ONE).status().is_leader);
-    let next = lab.leader(&all).await;
+    let next = lab.wait_for_leader(&all).await;
     lab.claim(next).await;
     // A node that does not lead has nothing to step aside from.
     let other = all.into_iter().find(|id| *id != next).unwrap();
@@ -187,8 +187,8 @@ async fn a_leader_that_hears_nobody_steps_aside_and_is_elected_again() {
 
 #[tokio::test(start_paused = true)]
 async fn what_was_heard_of_a_leader_is_forgotten_when_it_gives_up() {
-    let (lab, all) = Lab::three(28, true).await;
-    lab.settled(&all).await;
+    let (lab, all) = Lab::with_three_voters(28, true).await;
+    lab.wait_converged(&all).await;
     let heard = |id: MemberId| lab.node(id).heard_leader().map(|at| lab.clock.now().since(at));
     assert_eq!(heard(ONE), None, "it leads");
     assert!(all[1..].iter().all(|id| heard(*id).unwrap() < Duration::from_millis(500)));

@@ -196,7 +196,7 @@ async fn a_newer_journal_is_refused_untouched() {
     let path = folder.path().join("store");
     drop(open(&path).unwrap());
     let mut bytes = fs::read(path.join(journal::FILE)).unwrap();
-    journal::become_version(&mut bytes, 2);
+    journal::set_version(&mut bytes, 2);
     fs::write(path.join(journal::FILE), bytes).unwrap();
     let before = files(&path);
     let error = open(&path).unwrap_err();

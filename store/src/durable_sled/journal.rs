@@ -16,128 +16,128 @@ use std::io::{self, BufWriter, Write};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 
-use super::proof::{Changes, Digest, PROOF_BYTES, Proof};
-use crate::check::{CHECK_BYTES, check};
+use super::proof::{Changes, CommitStamp, Digest, STAMP_BYTES};
+use crate::check::{CHECKSUM_BYTES, checksum};
 
 /// The file name of the journal.
 pub(super) const FILE: &str = "journal";
 /// The file name of a new journal while it is being written.
-const UNFINISHED: &str = "journal.unfinished";
+const TEMP_FILE: &str = "journal.unfinished";
 const MAGIC: [u8; 8] = *b"LFJOURNL";
 /// The journal's format version. Any other version is rejected.
 const VERSION: u32 = 1;
 const HEADER_BYTES: usize = 32;
-const MARK: [u8; 8] = *b"LFCOMMIT";
+const RECORD_MAGIC: [u8; 8] = *b"LFCOMMIT";
 /// The size of a record header without its checksum.
-const FIELDS_BYTES: usize = 8 + 8 + PROOF_BYTES + 8;
-const HEAD_BYTES: usize = FIELDS_BYTES + CHECK_BYTES;
+const FIELDS_BYTES: usize = 8 + 8 + STAMP_BYTES + 8;
+const RECORD_HEADER_BYTES: usize = FIELDS_BYTES + CHECKSUM_BYTES;
 /// The target size of one record of the base copy, which bounds the write buffer.
-const PART_BYTES: usize = 1 << 20;
+const BASE_RECORD_BYTES: usize = 1 << 20;
 /// The value length that marks a deleted key.
-const REMOVED: u32 = u32::MAX;
+const TOMBSTONE: u32 = u32::MAX;
 /// The minimum size of the commits before compaction. It exceeds a cluster's whole state, and takes hours to reach at a
 /// few commits per second.
-const GROWS_BY: u64 = 8 << 20;
+const COMPACTION_MIN_BYTES: u64 = 8 << 20;
 /// The commits must also exceed this multiple of the base copy, so that compaction costs less than they did.
-const GROWS_TIMES: u64 = 2;
+const COMPACTION_RATIO: u64 = 2;
 
-fn header(version: u32) -> [u8; HEADER_BYTES] {
+fn encode_header(version: u32) -> [u8; HEADER_BYTES] {
     let mut bytes = [0; HEADER_BYTES];
     bytes[..8].copy_from_slice(&MAGIC);
     bytes[8..12].copy_from_slice(&version.to_le_bytes());
-    let sum = check(&bytes[..HEADER_BYTES - CHECK_BYTES]);
-    bytes[HEADER_BYTES - CHECK_BYTES..].copy_from_slice(&sum);
+    let sum = checksum(&bytes[..HEADER_BYTES - CHECKSUM_BYTES]);
+    bytes[HEADER_BYTES - CHECKSUM_BYTES..].copy_from_slice(&sum);
     bytes
 }
 
-fn put(bytes: &mut Vec<u8>, key: &[u8], value: Option<&[u8]>) -> io::Result<()> {
+fn encode_change(bytes: &mut Vec<u8>, key: &[u8], value: Option<&[u8]>) -> io::Result<()> {
     let length = |part: &[u8]| {
-        let length = u32::try_from(part.len()).ok().filter(|length| *length != REMOVED);
+        let length = u32::try_from(part.len()).ok().filter(|length| *length != TOMBSTONE);
         length.ok_or_else(|| io::Error::other(format!("a key or value of {} bytes is too long", part.len())))
     };
     bytes.extend_from_slice(&length(key)?.to_le_bytes());
-    bytes.extend_from_slice(&value.map_or(Ok(REMOVED), length)?.to_le_bytes());
+    bytes.extend_from_slice(&value.map_or(Ok(TOMBSTONE), length)?.to_le_bytes());
     bytes.extend_from_slice(key);
     bytes.extend_from_slice(value.unwrap_or_default());
     Ok(())
 }
 
 /// Encodes record number `index`. `stamp` describes the store after `changes`.
-fn record(place: u64, proof: &Proof, changes: &[u8]) -> Vec<u8> {
-    let mut bytes = Vec::with_capacity(HEAD_BYTES + changes.len());
-    bytes.extend_from_slice(&MARK);
-    bytes.extend_from_slice(&place.to_le_bytes());
-    bytes.extend_from_slice(&proof.encode());
+fn encode_record(index: u64, stamp: &CommitStamp, changes: &[u8]) -> Vec<u8> {
+    let mut bytes = Vec::with_capacity(RECORD_HEADER_BYTES + changes.len());
+    bytes.extend_from_slice(&RECORD_MAGIC);
+    bytes.extend_from_slice(&index.to_le_bytes());
+    bytes.extend_from_slice(&stamp.encode());
     bytes.extend_from_slice(&(changes.len() as u64).to_le_bytes());
-    let sum = check_of(&bytes, changes);
+    let sum = record_checksum(&bytes, changes);
     bytes.extend_from_slice(&sum);
     bytes.extend_from_slice(changes);
     bytes
 }
 
-fn check_of(fields: &[u8], changes: &[u8]) -> [u8; CHECK_BYTES] {
-    check(&[fields, &check(changes)].concat())
+fn record_checksum(fields: &[u8], changes: &[u8]) -> [u8; CHECKSUM_BYTES] {
+    checksum(&[fields, &checksum(changes)].concat())
 }
 
 /// A journal that is open for appending. Its methods perform blocking I/O.
 #[derive(Debug)]
 pub(super) struct Journal {
     file: File,
-    next: u64,
+    next_index: u64,
     /// The size of the base copy, in bytes.
-    content: u64,
-    commits: u64,
+    base_bytes: u64,
+    commit_bytes: u64,
 }
 
 impl Journal {
     /// Atomically replaces the journal in `folder` with one whose base copy is `pairs`, described by `stamp`.
-    pub(super) fn begin(
+    pub(super) fn create(
         folder: &Path,
-        proof: &Proof,
+        stamp: &CommitStamp,
         pairs: impl Iterator<Item = io::Result<(Vec<u8>, Vec<u8>)>>,
     ) -> io::Result<Self> {
-        let begun = Self::begin_as(&folder.join(UNFINISHED), proof, pairs).and_then(|journal| {
-            fs::rename(folder.join(UNFINISHED), folder.join(FILE))?;
+        let begun = Self::write_base(&folder.join(TEMP_FILE), stamp, pairs).and_then(|journal| {
+            fs::rename(folder.join(TEMP_FILE), folder.join(FILE))?;
             File::open(folder)?.sync_all()?;
             Ok(journal)
         });
         // Free the disk space of a partial file. If that fails, the next attempt overwrites the file.
-        begun.inspect_err(|_| drop(fs::remove_file(folder.join(UNFINISHED))))
+        begun.inspect_err(|_| drop(fs::remove_file(folder.join(TEMP_FILE))))
     }
 
-    fn begin_as(
+    fn write_base(
         path: &Path,
-        proof: &Proof,
+        stamp: &CommitStamp,
         pairs: impl Iterator<Item = io::Result<(Vec<u8>, Vec<u8>)>>,
     ) -> io::Result<Self> {
         let mut file = BufWriter::new(File::create(path)?);
-        file.write_all(&header(VERSION))?;
+        file.write_all(&encode_header(VERSION))?;
         let (mut next, mut part, mut content) = (0, Vec::new(), 0);
         for pair in pairs {
             let (key, value) = pair?;
-            put(&mut part, &key, Some(&value))?;
-            if part.len() >= PART_BYTES {
-                file.write_all(&record(next, proof, &part))?;
+            encode_change(&mut part, &key, Some(&value))?;
+            if part.len() >= BASE_RECORD_BYTES {
+                file.write_all(&encode_record(next, stamp, &part))?;
                 content += part.len() as u64;
                 next += 1;
                 part.clear();
             }
         }
         // Write the last record even if it is empty, so that the journal always contains a stamp.
-        file.write_all(&record(next, proof, &part))?;
+        file.write_all(&encode_record(next, stamp, &part))?;
         content += part.len() as u64;
         let file = file.into_inner().map_err(io::IntoInnerError::into_error)?;
         file.sync_all()?;
-        Ok(Self { file, next: next + 1, content, commits: 0 })
+        Ok(Self { file, next_index: next + 1, base_bytes: content, commit_bytes: 0 })
     }
 
     /// Encodes the next commit. The caller must append the result to [`Journal::file`].
-    pub(super) fn next(&mut self, proof: &Proof, changes: &Changes) -> io::Result<Vec<u8>> {
+    pub(super) fn encode_commit(&mut self, stamp: &CommitStamp, changes: &Changes) -> io::Result<Vec<u8>> {
         let mut bytes = Vec::new();
-        changes.iter().try_for_each(|(key, value)| put(&mut bytes, key, value.as_deref()))?;
-        let record = record(self.next, proof, &bytes);
-        self.next += 1;
-        self.commits += record.len() as u64;
+        changes.iter().try_for_each(|(key, value)| encode_change(&mut bytes, key, value.as_deref()))?;
+        let record = encode_record(self.next_index, stamp, &bytes);
+        self.next_index += 1;
+        self.commit_bytes += record.len() as u64;
         Ok(record)
     }
 
@@ -147,27 +147,27 @@ impl Journal {
     }
 
     /// Postpones compaction after a failed attempt, for example on a full disk.
-    pub(super) fn put_off(&mut self) {
-        self.commits = 0;
+    pub(super) fn postpone_compaction(&mut self) {
+        self.commit_bytes = 0;
     }
 
     /// Returns true if the commits have outgrown both compaction thresholds.
-    pub(super) fn is_long(&self) -> bool {
-        self.commits > GROWS_BY.max(GROWS_TIMES * self.content)
+    pub(super) fn needs_compaction(&self) -> bool {
+        self.commit_bytes > COMPACTION_MIN_BYTES.max(COMPACTION_RATIO * self.base_bytes)
     }
 }
 
 /// A record with a valid checksum.
 #[derive(Debug)]
 struct Entry {
-    place: u64,
-    proof: Proof,
+    index: u64,
+    stamp: CommitStamp,
     changes: Range<usize>,
 }
 
 /// A journal read from disk at startup.
 #[derive(Debug)]
-pub(super) struct Found {
+pub(super) struct LoadedJournal {
     path: PathBuf,
     bytes: Vec<u8>,
     entries: Vec<Entry>,
@@ -186,7 +186,7 @@ pub(super) enum ReadError {
     Newer(u32),
 }
 
-impl Found {
+impl LoadedJournal {
     /// Reads the journal in `folder`. Returns `None` if it does not exist.
     pub(super) fn read(folder: &Path) -> Result<Option<Self>, ReadError> {
         let path = folder.join(FILE);
@@ -194,18 +194,18 @@ impl Found {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             read => read?,
         };
-        let begins = bytes.get(..HEADER_BYTES).unwrap_or_default();
-        if begins.starts_with(&MAGIC)
-            && check(&begins[..HEADER_BYTES - CHECK_BYTES]) == begins[HEADER_BYTES - CHECK_BYTES..]
+        let header_bytes = bytes.get(..HEADER_BYTES).unwrap_or_default();
+        if header_bytes.starts_with(&MAGIC)
+            && checksum(&header_bytes[..HEADER_BYTES - CHECKSUM_BYTES]) == header_bytes[HEADER_BYTES - CHECKSUM_BYTES..]
         {
-            let version = begins[8..12].try_into().map_or(0, u32::from_le_bytes);
+            let version = header_bytes[8..12].try_into().map_or(0, u32::from_le_bytes);
             if version != VERSION {
                 return Err(ReadError::Newer(version));
             }
         }
         let mut found = Self { path, bytes, entries: Vec::new(), end: HEADER_BYTES };
         let mut at = HEADER_BYTES;
-        while let Some((entry, end)) = found.entry_from(at) {
+        while let Some((entry, end)) = found.find_entry(at) {
             found.entries.push(entry);
             (at, found.end) = (end, end);
         }
@@ -213,35 +213,35 @@ impl Found {
     }
 
     /// Returns the first valid record at or after offset `at`, and its end offset.
-    fn entry_from(&self, at: usize) -> Option<(Entry, usize)> {
-        self.entry(at).or_else(|| {
+    fn find_entry(&self, at: usize) -> Option<(Entry, usize)> {
+        self.parse_entry(at).or_else(|| {
             let rest = self.bytes.get(at..)?;
-            let marks = rest.windows(MARK.len()).enumerate().filter(|(_, bytes)| *bytes == MARK);
-            marks.map(|(offset, _)| at + offset).find_map(|begin| self.entry(begin))
+            let marks = rest.windows(RECORD_MAGIC.len()).enumerate().filter(|(_, bytes)| *bytes == RECORD_MAGIC);
+            marks.map(|(offset, _)| at + offset).find_map(|begin| self.parse_entry(begin))
         })
     }
 
-    fn entry(&self, at: usize) -> Option<(Entry, usize)> {
-        let head = self.bytes.get(at..at.checked_add(HEAD_BYTES)?)?;
+    fn parse_entry(&self, at: usize) -> Option<(Entry, usize)> {
+        let head = self.bytes.get(at..at.checked_add(RECORD_HEADER_BYTES)?)?;
         let (fields, sum) = head.split_at(FIELDS_BYTES);
         let number = |at: usize| fields[at..at + 8].try_into().map_or(0, u64::from_le_bytes);
-        let begin = at + HEAD_BYTES;
+        let begin = at + RECORD_HEADER_BYTES;
         let end = begin.checked_add(usize::try_from(number(FIELDS_BYTES - 8)).ok()?)?;
         let changes = self.bytes.get(begin..end)?;
-        if !fields.starts_with(&MARK) || check_of(fields, changes) != sum {
+        if !fields.starts_with(&RECORD_MAGIC) || record_checksum(fields, changes) != sum {
             return None;
         }
-        let proof = Proof::decode(&fields[16..16 + PROOF_BYTES])?;
-        Some((Entry { place: number(8), proof, changes: begin..end }, end))
+        let stamp = CommitStamp::decode(&fields[16..16 + STAMP_BYTES])?;
+        Some((Entry { index: number(8), stamp, changes: begin..end }, end))
     }
 
     /// Returns the stamp of the last valid record.
-    pub(super) fn last(&self) -> Option<Proof> {
-        self.entries.last().map(|entry| entry.proof)
+    pub(super) fn last_stamp(&self) -> Option<CommitStamp> {
+        self.entries.last().map(|entry| entry.stamp)
     }
 
     /// Decodes the changes in a valid record.
-    fn changes(&self, entry: &Entry) -> Option<Changes> {
+    fn decode_changes(&self, entry: &Entry) -> Option<Changes> {
         let (mut rest, mut changes) = (&self.bytes[entry.changes.clone()], Changes::new());
         while !rest.is_empty() {
             let (lengths, after) = rest.split_first_chunk::<8>()?;
@@ -249,7 +249,7 @@ impl Found {
             let value = u32::from_le_bytes(lengths[4..].try_into().ok()?);
             let (key, after) = after.split_at_checked(key)?;
             let (value, after) = match value {
-                REMOVED => (None, after),
+                TOMBSTONE => (None, after),
                 length => {
                     after.split_at_checked(length as usize).map(|(value, after)| (Some(value.to_vec()), after))?
                 }
@@ -261,14 +261,14 @@ impl Found {
     }
 
     /// Replays the journal and returns the store's content, or `None` if a record is damaged or missing.
-    pub(super) fn content(&self) -> Option<BTreeMap<Vec<u8>, Vec<u8>>> {
-        let last = self.last()?;
+    pub(super) fn replay(&self) -> Option<BTreeMap<Vec<u8>, Vec<u8>>> {
+        let last = self.last_stamp()?;
         let mut content = BTreeMap::new();
-        for (place, entry) in (0..).zip(&self.entries) {
-            if entry.place != place {
+        for (index, entry) in (0..).zip(&self.entries) {
+            if entry.index != index {
                 return None;
             }
-            for (key, value) in self.changes(entry)? {
+            for (key, value) in self.decode_changes(entry)? {
                 match value {
                     Some(value) => drop(content.insert(key, value)),
                     None => drop(content.remove(&key)),
@@ -276,18 +276,18 @@ impl Found {
             }
         }
         // All records of the base copy have the same stamp, so only the digest reveals a truncation among them.
-        (Digest::of(&content) == last.digest).then_some(content)
+        (Digest::from_pairs(&content) == last.digest).then_some(content)
     }
 
     /// Returns the merged changes of all commits after `number`, or `None` if one is damaged or missing.
-    pub(super) fn since(&self, mut number: u64) -> Option<Changes> {
+    pub(super) fn changes_since(&self, mut number: u64) -> Option<Changes> {
         let mut all = Changes::new();
-        for entry in self.entries.iter().filter(|entry| entry.proof.number > number).collect::<Vec<_>>() {
-            if entry.proof.number > number + 1 {
+        for entry in self.entries.iter().filter(|entry| entry.stamp.number > number).collect::<Vec<_>>() {
+            if entry.stamp.number > number + 1 {
                 return None;
             }
-            number = entry.proof.number;
-            all.extend(self.changes(entry)?);
+            number = entry.stamp.number;
+            all.extend(self.decode_changes(entry)?);
         }
         Some(all)
     }
@@ -296,21 +296,21 @@ impl Found {
     /// count as corruption, not as writes by an older version.
     pub(super) fn note_opening(&self) -> io::Result<()> {
         let Some(last) = self.entries.last() else { return Ok(()) };
-        let proof = Proof { opened: u64::MAX, ..last.proof };
-        if last.proof == proof {
+        let stamp = CommitStamp { index_position: u64::MAX, ..last.stamp };
+        if last.stamp == stamp {
             return Ok(());
         }
         let mut file = File::options().write(true).open(&self.path)?;
         // Discard a torn record at the end first.
         file.set_len(self.end as u64)?;
         io::Seek::seek(&mut file, io::SeekFrom::End(0))?;
-        file.write_all(&record(last.place + 1, &proof, &[]))?;
+        file.write_all(&encode_record(last.index + 1, &stamp, &[]))?;
         file.sync_all()
     }
 }
 
 /// Overwrites the format version in a journal's header.
 #[cfg(test)]
-pub(super) fn become_version(bytes: &mut [u8], version: u32) {
-    bytes[..HEADER_BYTES].copy_from_slice(&header(version));
+pub(super) fn set_version(bytes: &mut [u8], version: u32) {
+    bytes[..HEADER_BYTES].copy_from_slice(&encode_header(version));
 }

@@ -16,156 +16,163 @@ use std::path::Path;
 
 use landfall_proto::id::NodeName;
 
-use super::journal::{Found, Journal, ReadError};
-use super::proof::{Changes, Digest, PROOF_KEY, Proof};
-use super::sled_files::{self, Closed, LOG};
+use super::journal::{Journal, LoadedJournal, ReadError};
+use super::proof::{Changes, CommitStamp, Digest, STAMP_KEY};
+use super::sled_files::{self, LOG, OpenFailure};
 use super::{FORMAT, FORMAT_KEY, NODE_KEY};
 use crate::unopened::OpenError;
 
 /// The number of key-value pairs per batch when a store is rebuilt.
-const PAIRS_TOGETHER: usize = 1000;
+const PAIRS_PER_BATCH: usize = 1000;
 
 /// An open store whose content is verified and durable.
-pub(super) struct Opened {
+pub(super) struct OpenStore {
     pub db: sled::Db,
     /// sled's log, for syncing.
     pub log: File,
-    pub proof: Proof,
+    pub stamp: CommitStamp,
     pub journal: Journal,
 }
 
 /// Opens a store, using what was read from its directory before sled could modify it.
-struct Before<'a> {
+struct Opener<'a> {
     folder: &'a Path,
-    journal: Option<Found>,
-    /// See [`sled_files::mark`].
-    mark: u64,
+    journal: Option<LoadedJournal>,
+    /// See [`sled_files::index_position`].
+    index_position: u64,
 }
 
 /// The result of a successful verification: the store matches `stamp` once `missing` is applied.
-struct Sound {
-    proof: Proof,
+struct Verified {
+    stamp: CommitStamp,
     missing: Changes,
 }
 
 /// Opens the store of `node` in `folder`, or creates it if `fresh` is true.
-pub(super) fn open(folder: &Path, node: &NodeName, fresh: bool) -> Result<Opened, OpenError> {
+pub(super) fn open(folder: &Path, node: &NodeName, fresh: bool) -> Result<OpenStore, OpenError> {
     let failed = |error: io::Error| OpenError::Unusable { folder: folder.to_owned(), why: error.to_string() };
-    let journal = Found::read(folder).map_err(|error| match error {
+    let journal = LoadedJournal::read(folder).map_err(|error| match error {
         ReadError::Io(error) => failed(error),
         ReadError::Newer(_) => {
             OpenError::OtherFormat { folder: folder.to_owned(), found: format!("{FORMAT} with a journal of {error}") }
         }
     })?;
-    let before = Before { folder, journal, mark: sled_files::mark(folder).map_err(failed)? };
-    let (db, sound) = if fresh { before.create()? } else { before.open()? };
-    before.settle(db.clone(), sound, node).inspect_err(|_| sled_files::close(db))
+    let opener = Opener { folder, journal, index_position: sled_files::index_position(folder).map_err(failed)? };
+    let (db, verified) = if fresh { opener.create()? } else { opener.open()? };
+    opener.finish_open(db.clone(), verified, node).inspect_err(|_| sled_files::close(db))
 }
 
-impl Before<'_> {
-    fn failed(&self, error: &io::Error) -> OpenError {
+impl Opener<'_> {
+    fn unusable_error(&self, error: &io::Error) -> OpenError {
         OpenError::Unusable { folder: self.folder.to_owned(), why: error.to_string() }
     }
 
-    fn damaged(&self, why: String) -> OpenError {
+    fn damaged_error(&self, why: String) -> OpenError {
         OpenError::Damaged { folder: self.folder.to_owned(), why }
     }
 
-    fn create(&self) -> Result<(sled::Db, Sound), OpenError> {
-        let db = sled_files::open(self.folder).map_err(|closed| self.refused(closed))?;
-        Ok((db, Sound { proof: Proof::default(), missing: Changes::new() }))
+    fn create(&self) -> Result<(sled::Db, Verified), OpenError> {
+        let db = sled_files::open(self.folder).map_err(|failure| self.open_error(failure))?;
+        Ok((db, Verified { stamp: CommitStamp::default(), missing: Changes::new() }))
     }
 
     /// Returns true if a version that writes no journal has opened the store since the last journal record.
-    fn has_moved_on(&self) -> bool {
-        self.journal.as_ref().and_then(Found::last).is_some_and(|last| self.mark > last.opened)
+    fn was_used_without_journal(&self) -> bool {
+        self.journal
+            .as_ref()
+            .and_then(LoadedJournal::last_stamp)
+            .is_some_and(|last| self.index_position > last.index_position)
     }
 
-    fn open(&self) -> Result<(sled::Db, Sound), OpenError> {
-        let content = self.journal.as_ref().and_then(Found::content);
-        if self.has_moved_on() {
+    fn open(&self) -> Result<(sled::Db, Verified), OpenError> {
+        let content = self.journal.as_ref().and_then(LoadedJournal::replay);
+        if self.was_used_without_journal() {
             tracing::info!(folder = %self.folder.display(), "the state database was last used by a different version of Landfall");
         } else if let Some(journal) = self.journal.as_ref().filter(|_| content.is_some()) {
-            journal.note_opening().map_err(|error| self.failed(&error))?;
+            journal.note_opening().map_err(|error| self.unusable_error(&error))?;
         } else {
-            self.try_on_a_copy()?;
+            self.verify_copy()?;
         }
-        let why = match self.opened(self.folder) {
+        let why = match self.open_and_verify(self.folder) {
             Ok(opened) => return Ok(opened),
-            Err(Closed::Damage(why)) => why,
-            Err(closed) => return Err(self.refused(closed)),
+            Err(OpenFailure::Damage(why)) => why,
+            Err(failure) => return Err(self.open_error(failure)),
         };
-        match (content, self.journal.as_ref().and_then(Found::last)) {
-            (Some(content), Some(last)) if !self.has_moved_on() => self.restore(&content, last, &why),
-            _ => Err(self.damaged(why)),
+        match (content, self.journal.as_ref().and_then(LoadedJournal::last_stamp)) {
+            (Some(content), Some(last)) if !self.was_used_without_journal() => self.restore(&content, last, &why),
+            _ => Err(self.damaged_error(why)),
         }
     }
 
-    fn refused(&self, closed: Closed) -> OpenError {
-        match closed {
-            Closed::System(why) => OpenError::Unusable { folder: self.folder.to_owned(), why },
-            Closed::Damage(why) | Closed::Lost(why) => self.damaged(why),
+    fn open_error(&self, failure: OpenFailure) -> OpenError {
+        match failure {
+            OpenFailure::System(why) => OpenError::Unusable { folder: self.folder.to_owned(), why },
+            OpenFailure::Damage(why) | OpenFailure::Lost(why) => self.damaged_error(why),
         }
     }
 
     /// Opens sled's files in `folder` and verifies their content.
-    fn opened(&self, folder: &Path) -> Result<(sled::Db, Sound), Closed> {
+    fn open_and_verify(&self, folder: &Path) -> Result<(sled::Db, Verified), OpenFailure> {
         let db = sled_files::open(folder)?;
-        self.judge(&db).map(|sound| (db.clone(), sound)).inspect_err(|_| sled_files::close(db))
+        self.verify(&db).map(|verified| (db.clone(), verified)).inspect_err(|_| sled_files::close(db))
     }
 
     /// Verifies a copy of sled's files. sled modifies damaged files on opening, so this protects the originals when the
     /// journal cannot replace them.
-    fn try_on_a_copy(&self) -> Result<(), OpenError> {
-        let copy = sled_files::copy(self.folder).map_err(|error| self.failed(&error));
-        let tried = copy.and_then(|copy| self.opened(&copy).map_err(|closed| self.refused(closed)));
+    fn verify_copy(&self) -> Result<(), OpenError> {
+        let copy = sled_files::copy(self.folder).map_err(|error| self.unusable_error(&error));
+        let tried = copy.and_then(|copy| self.open_and_verify(&copy).map_err(|failure| self.open_error(failure)));
         let tried = tried.map(|(db, _)| sled_files::close(db));
-        sled_files::remove_copy(self.folder).map_err(|error| self.failed(&error))?;
+        sled_files::remove_copy(self.folder).map_err(|error| self.unusable_error(&error))?;
         tried
     }
 
-    fn judge(&self, db: &sled::Db) -> Result<Sound, Closed> {
+    fn verify(&self, db: &sled::Db) -> Result<Verified, OpenFailure> {
         let read = db.clone();
-        let (digest, proof) = sled_files::guarded(move || digest_of(&read))?;
-        let last = self.journal.as_ref().and_then(Found::last);
-        let accepted = |proof: Option<Proof>| {
-            let number = proof.map_or(0, |proof| proof.number).max(last.map_or(0, |last| last.number));
-            Ok(Sound { proof: Proof { number, digest, opened: 0 }, missing: Changes::new() })
+        let (digest, stamp) = sled_files::catch_panic(move || compute_digest(&read))?;
+        let last = self.journal.as_ref().and_then(LoadedJournal::last_stamp);
+        let accepted = |stamp: Option<CommitStamp>| {
+            let number = stamp.map_or(0, |stamp| stamp.number).max(last.map_or(0, |last| last.number));
+            Ok(Verified { stamp: CommitStamp { number, digest, index_position: 0 }, missing: Changes::new() })
         };
-        let lost = |why: &str| Err(Closed::Damage(why.to_owned()));
-        match (proof, last) {
-            (Some(found), Some(last)) if self.has_moved_on() && found.number + 1 >= last.number => accepted(proof),
-            _ if self.has_moved_on() => {
+        let lost = |why: &str| Err(OpenFailure::Damage(why.to_owned()));
+        match (stamp, last) {
+            (Some(found), Some(last)) if self.was_used_without_journal() && found.number + 1 >= last.number => {
+                accepted(stamp)
+            }
+            _ if self.was_used_without_journal() => {
                 lost("a different version of Landfall wrote to the database after it was damaged")
             }
             (None, None) if self.journal.is_none() => accepted(None),
-            (Some(proof), None) if self.journal.is_none() && self.mark > proof.opened => accepted(Some(proof)),
+            (Some(stamp), None) if self.journal.is_none() && self.index_position > stamp.index_position => {
+                accepted(Some(stamp))
+            }
             (Some(found), last) if found.digest == digest => {
-                let Some(last) = last.filter(|last| last.number > found.number) else { return accepted(proof) };
+                let Some(last) = last.filter(|last| last.number > found.number) else { return accepted(stamp) };
                 match self.commits_since(db, &found, &last) {
                     Some(missing) => {
                         // A power failure loses at most one commit, which was unacknowledged. Losing more means damage.
                         if last.number > found.number + 1 {
-                            self.tell_restored("the latest commits were missing");
+                            self.log_restored("the latest commits were missing");
                         }
-                        Ok(Sound { proof: last, missing })
+                        Ok(Verified { stamp: last, missing })
                     }
                     None => lost("committed changes are missing"),
                 }
             }
             // A power failure tears at most one journal record.
             (Some(found), Some(last)) if found.number > last.number + 1 => {
-                Err(Closed::Lost("the database is damaged, and its journal is truncated".to_owned()))
+                Err(OpenFailure::Lost("the database is damaged, and its journal is truncated".to_owned()))
             }
             _ => lost("some committed data is missing or damaged"),
         }
     }
 
     /// Returns the journaled changes that take `db` from stamp `found` to stamp `last`, if their digest matches.
-    fn commits_since(&self, db: &sled::Db, found: &Proof, last: &Proof) -> Option<Changes> {
-        let missing = self.journal.as_ref()?.since(found.number)?;
+    fn commits_since(&self, db: &sled::Db, found: &CommitStamp, last: &CommitStamp) -> Option<Changes> {
+        let missing = self.journal.as_ref()?.changes_since(found.number)?;
         let mut digest = found.digest;
-        follow(&mut digest, db, &missing).ok()?;
+        update_digest(&mut digest, db, &missing).ok()?;
         (digest == last.digest).then_some(missing)
     }
 
@@ -173,14 +180,14 @@ impl Before<'_> {
     fn restore(
         &self,
         content: &BTreeMap<Vec<u8>, Vec<u8>>,
-        last: Proof,
+        last: CommitStamp,
         why: &str,
-    ) -> Result<(sled::Db, Sound), OpenError> {
-        let aside = sled_files::set_aside(self.folder, last.number).map_err(|error| self.failed(&error))?;
-        let db = sled_files::open(self.folder).map_err(|closed| self.refused(closed))?;
+    ) -> Result<(sled::Db, Verified), OpenError> {
+        let aside = sled_files::set_aside(self.folder, last.number).map_err(|error| self.unusable_error(&error))?;
+        let db = sled_files::open(self.folder).map_err(|failure| self.open_error(failure))?;
         let written = || -> sled::Result<()> {
             let pairs: Vec<_> = content.iter().collect();
-            for pairs in pairs.chunks(PAIRS_TOGETHER) {
+            for pairs in pairs.chunks(PAIRS_PER_BATCH) {
                 let mut batch = sled::Batch::default();
                 pairs.iter().for_each(|(key, value)| batch.insert(key.as_slice(), value.as_slice()));
                 db.apply_batch(batch)?;
@@ -189,13 +196,13 @@ impl Before<'_> {
         };
         if let Err(error) = written() {
             sled_files::close(db);
-            return Err(self.damaged(error.to_string()));
+            return Err(self.damaged_error(error.to_string()));
         }
-        self.tell_restored(&format!("{why}; the damaged files are in {}", aside.display()));
-        Ok((db, Sound { proof: last, missing: Changes::new() }))
+        self.log_restored(&format!("{why}; the damaged files are in {}", aside.display()));
+        Ok((db, Verified { stamp: last, missing: Changes::new() }))
     }
 
-    fn tell_restored(&self, why: &str) {
+    fn log_restored(&self, why: &str) {
         tracing::warn!(
             folder = %self.folder.display(), %why,
             "the store was damaged and has been restored from its journal: nothing is lost; check the disk"
@@ -203,28 +210,28 @@ impl Before<'_> {
     }
 
     /// Checks that the store belongs to `node`, applies missing commits, syncs, and starts a new journal.
-    fn settle(&self, db: sled::Db, sound: Sound, node: &NodeName) -> Result<Opened, OpenError> {
-        let failed = |error: io::Error| self.failed(&error);
-        let unwritten = |error: sled::Error| self.damaged(error.to_string());
-        let Sound { mut proof, missing: mut changes } = sound;
+    fn finish_open(&self, db: sled::Db, verified: Verified, node: &NodeName) -> Result<OpenStore, OpenError> {
+        let failed = |error: io::Error| self.unusable_error(&error);
+        let write_error = |error: sled::Error| self.damaged_error(error.to_string());
+        let Verified { mut stamp, missing: mut changes } = verified;
         let owner = self.check_owner(&db, node)?;
-        follow(&mut proof.digest, &db, &owner).map_err(unwritten)?;
+        update_digest(&mut stamp.digest, &db, &owner).map_err(write_error)?;
         changes.extend(owner);
-        proof.number += 1;
-        proof.opened = sled_files::mark(self.folder).map_err(failed)?;
-        commit(&db, &changes, &proof).map_err(unwritten)?;
-        db.flush().map_err(unwritten)?;
+        stamp.number += 1;
+        stamp.index_position = sled_files::index_position(self.folder).map_err(failed)?;
+        commit(&db, &changes, &stamp).map_err(write_error)?;
+        db.flush().map_err(write_error)?;
         let log = File::open(self.folder.join(LOG)).map_err(failed)?;
         log.sync_all().map_err(failed)?;
-        sled_files::sync_names(self.folder).map_err(failed)?;
-        let journal = begin_journal(self.folder, &db, &proof).map_err(failed)?;
-        Ok(Opened { db, log, proof, journal })
+        sled_files::sync_folder(self.folder).map_err(failed)?;
+        let journal = rewrite_journal(self.folder, &db, &stamp).map_err(failed)?;
+        Ok(OpenStore { db, log, stamp, journal })
     }
 
     /// Fails if the store has another format or node name. For a new store, returns the changes that record both.
     fn check_owner(&self, db: &sled::Db, node: &NodeName) -> Result<Changes, OpenError> {
         let folder = self.folder.to_owned();
-        let read = |key| db.get(key).map_err(|error: sled::Error| self.damaged(error.to_string()));
+        let read = |key| db.get(key).map_err(|error: sled::Error| self.damaged_error(error.to_string()));
         match (read(FORMAT_KEY)?, read(NODE_KEY)?) {
             // An interrupted creation also leaves an empty store, which never acknowledged a commit.
             (None, None) if db.is_empty() => Ok(Changes::from([
@@ -248,21 +255,21 @@ impl Before<'_> {
 }
 
 /// Computes the digest of `db`, and returns it with the stamp stored in `db`.
-fn digest_of(db: &sled::Db) -> sled::Result<(Digest, Option<Proof>)> {
-    let (mut digest, mut proof) = (Digest::default(), None);
+fn compute_digest(db: &sled::Db) -> sled::Result<(Digest, Option<CommitStamp>)> {
+    let (mut digest, mut stamp) = (Digest::default(), None);
     for pair in db.iter() {
         let (key, value) = pair?;
-        if *key == *PROOF_KEY {
-            proof = Proof::decode(&value);
+        if *key == *STAMP_KEY {
+            stamp = CommitStamp::decode(&value);
         } else {
             digest.add(&key, &value);
         }
     }
-    Ok((digest, proof))
+    Ok((digest, stamp))
 }
 
 /// Updates `digest`, the current digest of `db`, to its value after `changes`. Does not modify `db`.
-pub(super) fn follow(digest: &mut Digest, db: &sled::Db, changes: &Changes) -> sled::Result<()> {
+pub(super) fn update_digest(digest: &mut Digest, db: &sled::Db, changes: &Changes) -> sled::Result<()> {
     for (key, value) in changes {
         if let Some(before) = db.get(key)? {
             digest.remove(key, &before);
@@ -275,7 +282,7 @@ pub(super) fn follow(digest: &mut Digest, db: &sled::Db, changes: &Changes) -> s
 }
 
 /// Atomically writes `changes` and the resulting `stamp` to `db`.
-pub(super) fn commit(db: &sled::Db, changes: &Changes, proof: &Proof) -> sled::Result<()> {
+pub(super) fn commit(db: &sled::Db, changes: &Changes, stamp: &CommitStamp) -> sled::Result<()> {
     let mut batch = sled::Batch::default();
     for (key, value) in changes {
         match value {
@@ -283,16 +290,16 @@ pub(super) fn commit(db: &sled::Db, changes: &Changes, proof: &Proof) -> sled::R
             None => batch.remove(key.as_slice()),
         }
     }
-    batch.insert(PROOF_KEY, &proof.encode());
+    batch.insert(STAMP_KEY, &stamp.encode());
     db.apply_batch(batch)
 }
 
 /// Replaces the journal in `folder` with a base copy of `db`, whose stamp is `stamp`.
-pub(super) fn begin_journal(folder: &Path, db: &sled::Db, proof: &Proof) -> io::Result<Journal> {
-    let pairs = db.iter().filter(|pair| !matches!(pair, Ok((key, _)) if **key == *PROOF_KEY));
+pub(super) fn rewrite_journal(folder: &Path, db: &sled::Db, stamp: &CommitStamp) -> io::Result<Journal> {
+    let pairs = db.iter().filter(|pair| !matches!(pair, Ok((key, _)) if **key == *STAMP_KEY));
     let pairs = pairs.map(|pair| match pair {
         Ok((key, value)) => Ok((key.to_vec(), value.to_vec())),
         Err(error) => Err(io::Error::other(error)),
     });
-    Journal::begin(folder, proof, pairs)
+    Journal::create(folder, stamp, pairs)
 }

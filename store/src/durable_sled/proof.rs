@@ -6,12 +6,12 @@
 
 use std::collections::BTreeMap;
 
-use crate::check::check;
+use crate::check::checksum;
 
 /// The key of the stamp in sled. Older versions neither read nor update it.
-pub(super) const PROOF_KEY: &[u8] = b"!proof";
+pub(super) const STAMP_KEY: &[u8] = b"!proof";
 /// The size of an encoded stamp, in bytes.
-pub(super) const PROOF_BYTES: usize = 32;
+pub(super) const STAMP_BYTES: usize = 32;
 
 /// New values by key. `None` deletes the key.
 pub(super) type Changes = BTreeMap<Vec<u8>, Option<Vec<u8>>>;
@@ -22,26 +22,26 @@ pub(super) type Changes = BTreeMap<Vec<u8>, Option<Vec<u8>>>;
 pub(super) struct Digest(u128);
 
 impl Digest {
-    fn of_pair(key: &[u8], value: &[u8]) -> u128 {
+    fn hash_pair(key: &[u8], value: &[u8]) -> u128 {
         let mut bytes = Vec::with_capacity(8 + key.len() + value.len());
         bytes.extend_from_slice(&(key.len() as u64).to_le_bytes());
         bytes.extend_from_slice(key);
         bytes.extend_from_slice(value);
-        u128::from_le_bytes(check(&bytes))
+        u128::from_le_bytes(checksum(&bytes))
     }
 
     /// Adds a key-value pair to the digest.
     pub(super) fn add(&mut self, key: &[u8], value: &[u8]) {
-        self.0 = self.0.wrapping_add(Self::of_pair(key, value));
+        self.0 = self.0.wrapping_add(Self::hash_pair(key, value));
     }
 
     /// Removes a previously added pair from the digest.
     pub(super) fn remove(&mut self, key: &[u8], value: &[u8]) {
-        self.0 = self.0.wrapping_sub(Self::of_pair(key, value));
+        self.0 = self.0.wrapping_sub(Self::hash_pair(key, value));
     }
 
     /// The digest of `pairs`.
-    pub(super) fn of<'a>(pairs: impl IntoIterator<Item = (&'a Vec<u8>, &'a Vec<u8>)>) -> Self {
+    pub(super) fn from_pairs<'a>(pairs: impl IntoIterator<Item = (&'a Vec<u8>, &'a Vec<u8>)>) -> Self {
         let mut digest = Self::default();
         pairs.into_iter().for_each(|(key, value)| digest.add(key, value));
         digest
@@ -50,30 +50,30 @@ impl Digest {
 
 /// Identifies the content of the store after a commit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Proof {
+pub(super) struct CommitStamp {
     /// The sequence number of the commit.
     pub number: u64,
     /// The digest of all pairs except the stamp itself.
     pub digest: Digest,
     /// The position of sled's index file after this version last opened the store. See [`super::opening`].
-    pub opened: u64,
+    pub index_position: u64,
 }
 
-impl Proof {
-    pub(super) fn encode(&self) -> [u8; PROOF_BYTES] {
-        let mut bytes = [0; PROOF_BYTES];
+impl CommitStamp {
+    pub(super) fn encode(&self) -> [u8; STAMP_BYTES] {
+        let mut bytes = [0; STAMP_BYTES];
         bytes[..8].copy_from_slice(&self.number.to_le_bytes());
         bytes[8..24].copy_from_slice(&self.digest.0.to_le_bytes());
-        bytes[24..].copy_from_slice(&self.opened.to_le_bytes());
+        bytes[24..].copy_from_slice(&self.index_position.to_le_bytes());
         bytes
     }
 
     pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
-        let bytes: &[u8; PROOF_BYTES] = bytes.try_into().ok()?;
+        let bytes: &[u8; STAMP_BYTES] = bytes.try_into().ok()?;
         Some(Self {
             number: u64::from_le_bytes(bytes[..8].try_into().ok()?),
             digest: Digest(u128::from_le_bytes(bytes[8..24].try_into().ok()?)),
-            opened: u64::from_le_bytes(bytes[24..].try_into().ok()?),
+            index_position: u64::from_le_bytes(bytes[24..].try_into().ok()?),
         })
     }
 }
@@ -97,8 +97,8 @@ mod tests {
         left.add(b"ab", b"c");
         right.add(b"a", b"bc");
         assert_ne!(left, right);
-        let proof = Proof { number: 7, digest: one, opened: 9 };
-        assert_eq!(Proof::decode(&proof.encode()), Some(proof));
-        assert_eq!(Proof::decode(&proof.encode()[1..]), None);
+        let proof = CommitStamp { number: 7, digest: one, index_position: 9 };
+        assert_eq!(CommitStamp::decode(&proof.encode()), Some(proof));
+        assert_eq!(CommitStamp::decode(&proof.encode()[1..]), None);
     }
 }

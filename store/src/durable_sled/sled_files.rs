@@ -14,27 +14,27 @@ pub(super) const LOG: &str = "db";
 const CONF: &str = "conf";
 const BLOBS: &str = "blobs";
 /// The name prefix of sled's index file. The log position follows in hexadecimal.
-const INDEX: &str = "snap.";
+const INDEX_PREFIX: &str = "snap.";
 /// The name prefix of the directory to which damaged files are moved.
-const ASIDE: &str = "damaged-";
+const DAMAGED_PREFIX: &str = "damaged-";
 /// The directory for a scratch copy, which is opened when the originals must not change.
-const COPY: &str = "copy";
+const COPY_DIR: &str = "copy";
 
 /// How long to wait for sled's file lock after a failed open. sled releases it on a background thread.
-const LET_GO: Duration = Duration::from_secs(2);
+const UNLOCK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The reason sled failed to open.
 #[derive(Debug)]
-pub(super) enum Closed {
+pub(super) enum OpenFailure {
     /// An environment problem: locked by another process, out of disk space, or no permission.
     System(String),
     /// sled's files are corrupt.
     Damage(String),
-    /// Like [`Closed::Damage`], but the journal is also missing commits, so it cannot restore the store.
+    /// Like [`OpenFailure::Damage`], but the journal is also missing commits, so it cannot restore the store.
     Lost(String),
 }
 
-impl From<sled::Error> for Closed {
+impl From<sled::Error> for OpenFailure {
     fn from(error: sled::Error) -> Self {
         use ErrorKind::{PermissionDenied, QuotaExceeded, ReadOnlyFilesystem, StorageFull};
         let why = error.to_string();
@@ -54,18 +54,18 @@ fn is_locked(why: &str) -> bool {
 }
 
 /// Runs `work` on a separate thread and reports a panic as corruption, because sled can panic on damaged files.
-pub(super) fn guarded<T: Send + 'static>(
+pub(super) fn catch_panic<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, sled::Error> + Send + 'static,
-) -> Result<T, Closed> {
+) -> Result<T, OpenFailure> {
     match thread::spawn(work).join() {
         Ok(done) => Ok(done?),
-        Err(_) => Err(Closed::Damage("reading its log failed unexpectedly".to_owned())),
+        Err(_) => Err(OpenFailure::Damage("reading its log failed unexpectedly".to_owned())),
     }
 }
 
 /// Opens sled in `folder`, retrying while it is locked. The caller holds Landfall's lock, so sled's lock can only
 /// belong to an instance in this process that is still closing.
-pub(super) fn open(folder: &Path) -> Result<sled::Db, Closed> {
+pub(super) fn open(folder: &Path) -> Result<sled::Db, OpenFailure> {
     let mut waited = Duration::ZERO;
     loop {
         let config = sled::Config::new()
@@ -74,8 +74,8 @@ pub(super) fn open(folder: &Path) -> Result<sled::Db, Closed> {
             .mode(sled::Mode::LowSpace)
             // Only the writer's thread flushes: the failure of a flush that no caller waits for would not be reported.
             .flush_every_ms(None);
-        match guarded(move || config.open()) {
-            Err(Closed::System(why)) if is_locked(&why) && waited < LET_GO => {
+        match catch_panic(move || config.open()) {
+            Err(OpenFailure::System(why)) if is_locked(&why) && waited < UNLOCK_TIMEOUT => {
                 let pause = Duration::from_millis(20);
                 thread::sleep(pause);
                 waited += pause;
@@ -92,25 +92,25 @@ pub(super) fn close(db: sled::Db) {
 
 /// Returns the log position in the name of sled's index file, or 0 if there is none. sled writes the index only on
 /// opening, so a position above the recorded one means that another program has opened the store.
-pub(super) fn mark(folder: &Path) -> io::Result<u64> {
+pub(super) fn index_position(folder: &Path) -> io::Result<u64> {
     let mut mark = 0;
     for entry in fs::read_dir(folder)? {
         let name = entry?.file_name();
-        let digits = name.to_str().and_then(|name| name.strip_prefix(INDEX));
+        let digits = name.to_str().and_then(|name| name.strip_prefix(INDEX_PREFIX));
         mark = digits.and_then(|digits| u64::from_str_radix(digits, 16).ok()).unwrap_or(0).max(mark);
     }
     Ok(mark)
 }
 
 /// Whether `name` is one of sled's files or folders.
-fn is_sleds(name: &str) -> bool {
-    matches!(name, LOG | CONF | BLOBS) || name.starts_with(INDEX)
+fn is_sled_file(name: &str) -> bool {
+    matches!(name, LOG | CONF | BLOBS) || name.starts_with(INDEX_PREFIX)
 }
 
-fn sleds(folder: &Path) -> io::Result<Vec<String>> {
+fn list_sled_files(folder: &Path) -> io::Result<Vec<String>> {
     let names = fs::read_dir(folder)?.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned()));
     let mut names: Vec<String> = names.collect::<io::Result<_>>()?;
-    names.retain(|name| is_sleds(name));
+    names.retain(|name| is_sled_file(name));
     // Sort the log last, so that a moved log implies that all files were moved.
     names.sort_by_key(|name| name == LOG);
     Ok(names)
@@ -119,9 +119,9 @@ fn sleds(folder: &Path) -> io::Result<Vec<String>> {
 /// Copies sled's files into a subdirectory of `folder`, which [`remove_copy`] deletes.
 pub(super) fn copy(folder: &Path) -> io::Result<PathBuf> {
     remove_copy(folder)?;
-    let to = folder.join(COPY);
+    let to = folder.join(COPY_DIR);
     fs::create_dir(&to)?;
-    for name in sleds(folder)? {
+    for name in list_sled_files(folder)? {
         let (from, to) = (folder.join(&name), to.join(&name));
         if !from.is_dir() {
             fs::copy(from, to)?;
@@ -138,10 +138,10 @@ pub(super) fn copy(folder: &Path) -> io::Result<PathBuf> {
 
 /// Deletes the directory created by [`copy`], including one left by a crash.
 pub(super) fn remove_copy(folder: &Path) -> io::Result<()> {
-    remove(&folder.join(COPY))
+    remove_if_exists(&folder.join(COPY_DIR))
 }
 
-fn remove(path: &Path) -> io::Result<()> {
+fn remove_if_exists(path: &Path) -> io::Result<()> {
     let removed = if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) };
     removed.or_else(|error| if error.kind() == ErrorKind::NotFound { Ok(()) } else { Err(error) })
 }
@@ -149,21 +149,21 @@ fn remove(path: &Path) -> io::Result<()> {
 /// Moves sled's damaged files to a subdirectory named after commit `number`, and deletes older such directories. If an
 /// interrupted restore has already moved them, deletes that restore's partial files instead.
 pub(super) fn set_aside(folder: &Path, number: u64) -> io::Result<PathBuf> {
-    let aside = format!("{ASIDE}{number}");
+    let aside = format!("{DAMAGED_PREFIX}{number}");
     for entry in fs::read_dir(folder)? {
         let name = entry?.file_name().to_string_lossy().into_owned();
-        if name.starts_with(ASIDE) && name != aside {
-            remove(&folder.join(name))?;
+        if name.starts_with(DAMAGED_PREFIX) && name != aside {
+            remove_if_exists(&folder.join(name))?;
         }
     }
     let aside = folder.join(aside);
-    let begun = aside.join(LOG).exists();
+    let already_moved = aside.join(LOG).exists();
     fs::create_dir_all(&aside)?;
-    for name in sleds(folder)? {
-        if begun {
-            remove(&folder.join(name))?;
+    for name in list_sled_files(folder)? {
+        if already_moved {
+            remove_if_exists(&folder.join(name))?;
         } else {
-            remove(&aside.join(&name))?;
+            remove_if_exists(&aside.join(&name))?;
             fs::rename(folder.join(&name), aside.join(&name))?;
         }
     }
@@ -173,7 +173,7 @@ pub(super) fn set_aside(folder: &Path, number: u64) -> io::Result<PathBuf> {
 }
 
 /// Syncs every file in `folder`, `folder` itself and its parent.
-pub(super) fn sync_names(folder: &Path) -> io::Result<()> {
+pub(super) fn sync_folder(folder: &Path) -> io::Result<()> {
     for entry in fs::read_dir(folder)? {
         File::open(entry?.path())?.sync_all()?;
     }

@@ -77,7 +77,7 @@ impl Declaration {
     }
 
     /// Returns the error for the invalid value `text`.
-    pub(crate) fn refuse(&self, text: &str) -> Refusal {
+    pub(crate) fn invalid_value_error(&self, text: &str) -> Refusal {
         Refusal::invalid(self.key, text, &format!("use {}", self.kind.allowed()))
     }
 }

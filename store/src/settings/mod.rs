@@ -46,7 +46,7 @@ pub enum Shown {
 /// Returns the declaration of `key`. The error for an unknown key suggests the closest match.
 pub fn declaration_of(key: &str) -> Result<&'static Declaration, Refusal> {
     DECLARATIONS.iter().find(|declaration| declaration.key == key).ok_or_else(|| {
-        let nearest = DECLARATIONS.iter().min_by_key(|declaration| distance(key, declaration.key));
+        let nearest = DECLARATIONS.iter().min_by_key(|declaration| edit_distance(key, declaration.key));
         let remedy = nearest.map_or(String::new(), |nearest| format!("did you mean {}?", nearest.key));
         Refusal::new(Class::Usage, codes::UNKNOWN_SETTING, format!("there is no setting {}", quoted(key)))
             .field("key")
@@ -66,12 +66,12 @@ pub fn level_of(command: &Command) -> Level {
 pub fn validate(key: &str, text: &str) -> Result<String, Refusal> {
     let declaration = declaration_of(key)?;
     if text.chars().count() > limits::SETTING_VALUE {
-        return Err(declaration.refuse(text));
+        return Err(declaration.invalid_value_error(text));
     }
-    declaration.kind.canonical(text).map_err(|why| match why {
-        value::Fault::NotAllowed => declaration.refuse(text),
-        value::Fault::Because(remedy) => Refusal::invalid(key, text, remedy),
-        value::Fault::Unsupported(remedy) => {
+    declaration.kind.canonicalize(text).map_err(|why| match why {
+        value::ValueError::NotAllowed => declaration.invalid_value_error(text),
+        value::ValueError::Because(remedy) => Refusal::invalid(key, text, remedy),
+        value::ValueError::Unsupported(remedy) => {
             Refusal::new(Class::Refused, codes::NOT_SUPPORTED, format!("{key}: {} is not supported", quoted(text)))
                 .field(key)
                 .remedy(remedy)
@@ -135,7 +135,7 @@ pub fn change(values: &Values, changes: &BTreeMap<String, Option<String>>) -> Re
 }
 
 /// Returns the Levenshtein distance between two strings.
-fn distance(left: &str, right: &str) -> usize {
+fn edit_distance(left: &str, right: &str) -> usize {
     let right: Vec<char> = right.chars().collect();
     let mut row: Vec<usize> = (0..=right.len()).collect();
     for (i, l) in left.chars().take(limits::SETTING_VALUE).enumerate() {

@@ -84,7 +84,7 @@ pub struct Settings {
 const MIB: u64 = 1 << 20;
 
 /// The limit used when `apply_disk_limit` is 0, as in Hyper-V.
-const DISK_LIMIT: usize = 4;
+const DEFAULT_DISK_LIMIT: usize = 4;
 
 impl Settings {
     /// Parses `values` and fills in the defaults. The values were validated before they were committed.
@@ -105,7 +105,7 @@ impl Settings {
             maximum_active_transfers: count("maximum_active_transfers").max(1),
             maximum_initial_copies: count("maximum_initial_copies").max(1),
             bandwidth_limit: Zoned { windows: Bandwidth::read(&text("bandwidth_limit")).unwrap_or_default(), zone },
-            apply_disk_limit: Some(count("apply_disk_limit")).filter(|limit| *limit > 0).unwrap_or(DISK_LIMIT),
+            apply_disk_limit: Some(count("apply_disk_limit")).filter(|limit| *limit > 0).unwrap_or(DEFAULT_DISK_LIMIT),
             apply_vm_limit: Some(count("apply_vm_limit")).filter(|limit| *limit > 0),
             copies: count("copies").max(1),
             point_interval: span("point_interval"),

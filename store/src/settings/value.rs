@@ -11,7 +11,7 @@ use super::zone;
 
 /// The reason a value is invalid.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Fault {
+pub(crate) enum ValueError {
     /// The value is malformed or out of range.
     NotAllowed,
     /// The value is recognized but unsupported. Contains advice for the user.
@@ -112,12 +112,12 @@ pub fn format_span(span: Duration) -> String {
 
 impl Kind {
     /// Checks `text` and returns its canonical form.
-    pub(crate) fn canonical(self, text: &str) -> Result<String, Fault> {
+    pub(crate) fn canonicalize(self, text: &str) -> Result<String, ValueError> {
         let checked = match self {
             Self::Flag => matches!(text, "true" | "false").then(|| text.to_owned()),
             Self::Choice { allowed, refused } => {
                 if let Some((_, remedy)) = refused.iter().find(|(word, _)| word.eq_ignore_ascii_case(text)) {
-                    return Err(Fault::Unsupported(remedy));
+                    return Err(ValueError::Unsupported(remedy));
                 }
                 allowed.contains(&text).then(|| text.to_owned())
             }
@@ -131,16 +131,16 @@ impl Kind {
             }
             Self::TimeOfDay => TimeOfDay::parse(text).map(|time| time.to_string()),
             // Check only the syntax; the `zone` module explains why.
-            Self::Zone => zone::is_name(text).then(|| text.to_owned()),
+            Self::Zone => zone::is_valid_name(text).then(|| text.to_owned()),
             Self::Daily => AutoResync::parse(text).map(|window| window.to_string()),
             Self::Bandwidth => {
-                return Bandwidth::read(text).map(|limit| limit.to_string()).map_err(Fault::Because);
+                return Bandwidth::read(text).map(|limit| limit.to_string()).map_err(ValueError::Because);
             }
-            Self::Recipients => recipients(text),
+            Self::Recipients => parse_recipients(text),
             Self::Schedule => super::Schedule::parse(text).map(|schedule| schedule.to_string()),
             Self::Storage => text.parse::<StorageName>().ok().map(|name| name.as_str().to_owned()),
         };
-        checked.ok_or(Fault::NotAllowed)
+        checked.ok_or(ValueError::NotAllowed)
     }
 
     /// Describes the allowed values for users.
@@ -169,7 +169,7 @@ impl Kind {
 
 /// Validates email addresses and joins them for a mail header. Rejects anything that sendmail could interpret as an
 /// option, file or program.
-fn recipients(text: &str) -> Option<String> {
+fn parse_recipients(text: &str) -> Option<String> {
     let all: Vec<&str> = text.split([',', ';', ' ']).filter(|address| !address.is_empty()).collect();
     let is_address = |address: &&str| {
         address.starts_with(|first: char| first.is_ascii_alphanumeric())

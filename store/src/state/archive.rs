@@ -196,13 +196,13 @@ impl State {
         state.settings.revision = head.revision;
         state.settings.floor = head.floor;
         while !rows.is_empty() {
-            state.take_row(rows.next()?)?;
+            state.load_row(rows.next()?)?;
         }
-        state.settings.resolve();
+        state.settings.refresh_resolved();
         Ok(state)
     }
 
-    fn take_row(&mut self, row: Row) -> Result<(), ArchiveError> {
+    fn load_row(&mut self, row: Row) -> Result<(), ArchiveError> {
         match row {
             Row::Member(row) => self.members.put(row.id, *row),
             Row::Ticket(row) => self.tickets.put(row.id, *row),

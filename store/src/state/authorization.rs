@@ -32,7 +32,7 @@ impl State {
     pub fn permit(&self, primary: &Fqdn) -> Result<Permit, Refusal> {
         let settings = self.resolved_settings();
         if !settings.replication_enabled {
-            let here = self.named();
+            let here = self.site_name();
             return Err(Refusal::new(
                 Class::Refused,
                 Code::ReplicationDisabled.word(),
@@ -42,7 +42,7 @@ impl State {
             .remedy(format!("run `landfall settings set replication_enabled=true` at {here}")));
         }
         if !self.peers.contains(primary) {
-            let message = format!("{primary} is not paired with {}", self.named());
+            let message = format!("{primary} is not paired with {}", self.site_name());
             return Err(Refusal::new(Class::Refused, Code::UnknownPeer.word(), message).field("primary").remedy(
                 "to pair the sites, run `landfall peer invite` at one and `landfall peer accept CODE` at the \
                      other",
@@ -53,43 +53,43 @@ impl State {
         {
             return Ok(Permit { storage, trust_group: ANY_SERVER_GROUP.parse()? });
         }
-        match self.entry_of(primary) {
+        match self.matching_entry(primary) {
             Some(entry) => Ok(Permit { storage: entry.storage.clone(), trust_group: entry.trust_group.clone() }),
             None => {
-                let message = format!("{primary} is not authorized to replicate to {}", self.named());
-                Err(Refusal::new(Class::Refused, Code::UnauthorizedPrimary.word(), message)
-                    .field("primary")
-                    .remedy(format!("run `landfall authorization add {primary} --storage NAME` at {}", self.named())))
+                let message = format!("{primary} is not authorized to replicate to {}", self.site_name());
+                Err(Refusal::new(Class::Refused, Code::UnauthorizedPrimary.word(), message).field("primary").remedy(
+                    format!("run `landfall authorization add {primary} --storage NAME` at {}", self.site_name()),
+                ))
             }
         }
     }
 
     /// Returns this site's name, for error messages that are shown at another site.
-    pub(super) fn named(&self) -> String {
+    pub(super) fn site_name(&self) -> String {
         self.cap().map_or_else(|| "the replica's site".to_owned(), ToString::to_string)
     }
 
     /// Returns the most specific entry that matches `primary`.
-    fn entry_of(&self, primary: &Fqdn) -> Option<&AuthorizationEntry> {
+    fn matching_entry(&self, primary: &Fqdn) -> Option<&AuthorizationEntry> {
         let matching = self.authorization.values().filter(|entry| entry.primary.matches(primary));
         matching.max_by_key(|entry| (entry.primary.is_exact(), entry.primary.as_str().len()))
     }
 
     /// Whether the paths, programs and devices in the definitions of `primary`'s VMs may be used on this cluster's hosts.
     pub fn is_trusted(&self, primary: &Fqdn) -> bool {
-        self.entry_of(primary).is_some_and(|entry| self.trusted.contains(&entry.primary))
+        self.matching_entry(primary).is_some_and(|entry| self.trusted.contains(&entry.primary))
     }
 
     /// Returns the quota and allowed networks of `primary`.
     pub fn allowance(&self, primary: &Fqdn) -> Allowance {
-        self.entry_of(primary).and_then(|entry| self.allowances.get(&entry.primary)).cloned().unwrap_or_default()
+        self.matching_entry(primary).and_then(|entry| self.allowances.get(&entry.primary)).cloned().unwrap_or_default()
     }
 
     /// Returns the trust flag and limits of `primary`, from its own entry or the wildcard that covers it.
     pub fn present_terms(&self, primary: &PrimaryPattern) -> (bool, Allowance) {
         // To find a wider wildcard that covers a wildcard, look up a sample name.
         let covering = || {
-            self.entry_of(&primary.as_str().replacen('*', "x", 1).parse().ok()?)
+            self.matching_entry(&primary.as_str().replacen('*', "x", 1).parse().ok()?)
                 .filter(|entry| !entry.primary.is_exact())
         };
         let Some(entry) = self.authorization.get(primary).or_else(covering) else { return Default::default() };
@@ -100,7 +100,7 @@ impl State {
     pub fn present_entry(&self, primary: &PrimaryPattern) -> Result<AuthorizationEntry, Refusal> {
         let settings = self.resolved_settings();
         let any = settings.default_storage_location.clone().filter(|_| settings.allowed_from_any_server);
-        let covering = || self.entry_of(&primary.as_str().parse().ok()?).filter(|_| any.is_none());
+        let covering = || self.matching_entry(&primary.as_str().parse().ok()?).filter(|_| any.is_none());
         let (storage, trust_group) = match self.authorization.get(primary).or_else(covering) {
             Some(entry) => (entry.storage.clone(), entry.trust_group.clone()),
             None => (any.map_or_else(|| DEFAULT_STORAGE.parse(), Ok)?, ANY_SERVER_GROUP.parse()?),
@@ -111,26 +111,29 @@ impl State {
     /// Adds or replaces an entry as untrusted. Keeps existing limits, so that rerunning a script does not lift them.
     pub(super) fn authorize(&mut self, entry: &AuthorizationEntry) -> Answer {
         self.refuse_any_server()?;
-        self.put_entry(entry, false, self.present_terms(&entry.primary).1)
+        self.put_authorization(entry, false, self.present_terms(&entry.primary).1)
     }
 
-    pub(super) fn amend(&mut self, primary: &PrimaryPattern, amendment: &Amendment) -> Answer {
+    pub(super) fn amend_authorization(&mut self, primary: &PrimaryPattern, amendment: &Amendment) -> Answer {
         let Amendment { trusted, storage, trust_group, quota, networks } = amendment.clone();
         if storage.is_some() || trust_group.is_some() {
             self.refuse_any_server()?;
         }
-        let (present, (was_trusted, had)) = (self.present_entry(primary)?, self.present_terms(primary));
-        let allowance = Allowance { quota: quota.unwrap_or(had.quota), networks: networks.unwrap_or(had.networks) };
+        let (present, (was_trusted, old_allowance)) = (self.present_entry(primary)?, self.present_terms(primary));
+        let allowance = Allowance {
+            quota: quota.unwrap_or(old_allowance.quota),
+            networks: networks.unwrap_or(old_allowance.networks),
+        };
         allowance.quota.check()?;
         allowance.networks.check()?;
         let (storage, trust_group) = (storage.unwrap_or(present.storage), trust_group.unwrap_or(present.trust_group));
         let entry = AuthorizationEntry { primary: present.primary, storage, trust_group };
-        self.put_entry(&entry, trusted.unwrap_or(was_trusted), allowance)
+        self.put_authorization(&entry, trusted.unwrap_or(was_trusted), allowance)
     }
 
     /// Returns the entry that must be added before `primary` can replicate here, if any.
     pub fn missing_entry(&self, primary: &Fqdn) -> Result<Option<AuthorizationEntry>, Refusal> {
-        let is_missing = self.entry_of(primary).is_none() && !self.resolved_settings().allowed_from_any_server;
+        let is_missing = self.matching_entry(primary).is_none() && !self.resolved_settings().allowed_from_any_server;
         is_missing.then(|| self.present_entry(&primary.as_str().parse()?)).transpose()
     }
 
@@ -140,7 +143,7 @@ impl State {
             self.authorize(&missing)?;
         }
         let enabled = [("replication_enabled".to_owned(), Some("true".to_owned()))];
-        self.set(entry, &enabled.into(), None, "peer invite --authorize")
+        self.change_settings(entry, &enabled.into(), None, "peer invite --authorize")
     }
 
     fn refuse_any_server(&self) -> Result<(), Refusal> {
@@ -155,9 +158,9 @@ impl State {
         ))
     }
 
-    fn put_entry(&mut self, entry: &AuthorizationEntry, trusted: bool, allowance: Allowance) -> Answer {
+    fn put_authorization(&mut self, entry: &AuthorizationEntry, trusted: bool, allowance: Allowance) -> Answer {
         if !self.authorization.contains(&entry.primary) {
-            Self::room(self.authorization.len(), limits::AUTHORIZATION_ENTRIES, "authorization entries")?;
+            Self::check_limit(self.authorization.len(), limits::AUTHORIZATION_ENTRIES, "authorization entries")?;
         }
         self.authorization.put(entry.primary.clone(), entry.clone());
         match trusted {
@@ -187,12 +190,12 @@ impl State {
     /// Stops or resumes every replication to match the peers, entries and settings. Returns the newly stopped VMs, up
     /// to `STOPPED_LISTED`.
     pub(super) fn reconcile_stops(&mut self) -> Vec<VmId> {
-        let any = self.resolved_settings().allowed_from_any_server;
+        let allows_any = self.resolved_settings().allowed_from_any_server;
         let mut stopped = Vec::new();
         let replicas: Vec<(VmId, Option<Stop>)> = self
             .replicas
             .iter()
-            .map(|(vm, replica)| (*vm, self.replica_stop(replica, any)))
+            .map(|(vm, replica)| (*vm, self.replica_stop_reason(replica, allows_any)))
             .filter(|(vm, stop)| self.replicas.get(vm).is_some_and(|replica| replica.stopped != *stop))
             .collect();
         for (vm, stop) in replicas {
@@ -224,14 +227,16 @@ impl State {
 
     /// Stops or resumes the replica of `vm` to match the peers, entries and settings.
     pub(super) fn reconcile_stop(&mut self, vm: VmId) {
-        let any = self.resolved_settings().allowed_from_any_server;
-        let Some(stop) = self.replicas.get(&vm).map(|replica| self.replica_stop(replica, any)) else { return };
+        let allows_any = self.resolved_settings().allowed_from_any_server;
+        let Some(stop) = self.replicas.get(&vm).map(|replica| self.replica_stop_reason(replica, allows_any)) else {
+            return;
+        };
         if let Some(replica) = self.replicas.edit(&vm) {
             replica.stopped = stop;
         }
     }
 
-    fn replica_stop(&self, replica: &Replica, any: bool) -> Option<Stop> {
+    fn replica_stop_reason(&self, replica: &Replica, any: bool) -> Option<Stop> {
         let entries = || self.authorization.values();
         let allows = |entry: &AuthorizationEntry| {
             entry.trust_group == replica.trust_group && entry.primary.matches(&replica.primary)

@@ -31,7 +31,7 @@ impl State {
         self.site.origins.get(&vm)?.lineage.0
     }
 
-    fn change_belongings(&mut self, vm: VmId, change: impl FnOnce(&mut Origin)) {
+    fn update_retained_records(&mut self, vm: VmId, change: impl FnOnce(&mut Origin)) {
         if self.level >= feature::BELONGINGS {
             self.change_origin(vm, change);
         }
@@ -40,22 +40,22 @@ impl State {
     /// Records that `vm` leaves its home by failover `id`.
     pub(super) fn record_leaving(&mut self, vm: VmId, id: PromotionId) {
         let left_by = Since(self.homes.contains(&vm).then_some(id));
-        self.change_belongings(vm, |origin| origin.left_by = left_by);
+        self.update_retained_records(vm, |origin| origin.left_by = left_by);
     }
 
     /// Records that `vm` is no longer away from this site.
     pub(super) fn record_return(&mut self, vm: VmId) {
-        self.change_belongings(vm, |origin| origin.left_by = Since(None));
+        self.update_retained_records(vm, |origin| origin.left_by = Since(None));
     }
 
     /// Saves the lineage of a VM from another site before its replication is disabled.
     pub(super) fn retain_lineage(&mut self, vm: VmId) {
         let lineage = Since(self.home_of(vm).and(self.lineage(vm)));
-        self.change_belongings(vm, |origin| origin.lineage = lineage);
+        self.update_retained_records(vm, |origin| origin.lineage = lineage);
     }
 
     /// Restores the saved lineage of `vm` when its replication is enabled again.
-    pub(super) fn restore_belongings(&mut self, vm: VmId) {
+    pub(super) fn restore_retained_records(&mut self, vm: VmId) {
         if let Some(lineage) = self.retained_lineage(vm).filter(|_| !self.has_no_other_home(vm)) {
             self.lineages.put(vm, lineage);
         }
@@ -63,31 +63,31 @@ impl State {
             // The VM was redefined at its home without a failback, so its saved options are stale.
             self.site.sent_as.take(&vm);
         }
-        self.change_belongings(vm, |origin| {
+        self.update_retained_records(vm, |origin| {
             origin.lineage = Since(None);
             origin.left_by = Since(None);
         });
     }
 
     /// Keeps only the departure and old copies in the origin record of `vm`. Call before removing its replica.
-    pub(super) fn retain_belongings(&mut self, vm: VmId) {
+    pub(super) fn retain_records(&mut self, vm: VmId) {
         let left_by = Since(self.left_by(vm).filter(|_| self.homes.contains(&vm)));
         let old_copies = self.site.origins.take(&vm).map(|origin| origin.old_copies.clone()).unwrap_or_default();
-        self.change_belongings(vm, |origin| *origin = Origin { left_by, old_copies, ..Origin::default() });
+        self.update_retained_records(vm, |origin| *origin = Origin { left_by, old_copies, ..Origin::default() });
     }
 
     /// Deletes the retained records of `vm` if site `from` has adopted it. A placement request without a lineage
     /// implies adoption, provided that `from` is new enough to retain lineages.
-    pub(super) fn learn_adoption(&mut self, vm: VmId, from: &Fqdn, lineage: Option<PromotionId>) {
+    pub(super) fn detect_adoption(&mut self, vm: VmId, from: &Fqdn, lineage: Option<PromotionId>) {
         let keeps_lineages = self.peers.get(from).is_some_and(|peer| peer.list.level.0 >= feature::BELONGINGS);
         if self.awaits_unreplicated(vm) && keeps_lineages && lineage.is_none() {
             self.record_return(vm);
-            self.forget_belongings(vm);
+            self.forget_retained_records(vm);
         }
     }
 
     /// Deletes the records of `vm` that are not needed after its replication has ended.
-    pub(super) fn forget_belongings(&mut self, vm: VmId) {
+    pub(super) fn forget_retained_records(&mut self, vm: VmId) {
         if self.retained_lineage(vm).is_none() {
             self.site.recovered.take(&vm);
         }
@@ -107,12 +107,12 @@ impl State {
         let only_recorded = |vm: &VmId| self.replicated(*vm).is_none() && !self.is_detached(*vm);
         let vms: Vec<VmId> = self.site.origins.keys().copied().filter(only_recorded).collect();
         for vm in vms {
-            self.change_belongings(vm, |origin| origin.old_copies.retain(|old| old.site != *site));
+            self.update_retained_records(vm, |origin| origin.old_copies.retain(|old| old.site != *site));
         }
     }
 
     /// Lifts the start block on the half-written images of `vm`, which have been completed or abandoned.
-    pub(super) fn unbar(&mut self, entry: Entry, vm: VmId) -> Result<(), Refusal> {
+    pub(super) fn lift_start_block(&mut self, entry: Entry, vm: VmId) -> Result<(), Refusal> {
         if self.replicas.contains(&vm) {
             let message = format!("VM {vm} is replicated to this site, so a failback can still complete its images");
             let remedy = format!(
@@ -125,7 +125,7 @@ impl State {
             self.site.refuse_restoring(vm)?;
         }
         if let Some((number, ..)) = self.site.restore_of(vm) {
-            self.give_run_up(entry, number, None);
+            self.abort_run(entry, number, None);
         }
         self.refuse_inbound_run(vm)?;
         if self.refuse_torn(vm).is_err() {
@@ -134,7 +134,7 @@ impl State {
         self.site.half_restored.take(&vm);
         if self.replicated(vm).is_none() {
             self.record_return(vm);
-            self.forget_belongings(vm);
+            self.forget_retained_records(vm);
         }
         Ok(())
     }

@@ -40,14 +40,14 @@ pub struct CaState {
     pub rotation: Option<Rotation>,
 }
 
-fn no_rotation() -> Refusal {
+fn no_rotation_error() -> Refusal {
     Refusal::new(Class::Refused, codes::NO_ROTATION, "no rotation to this CA is in progress").field("ca").remedy(
         "run `landfall cluster status` to see the current CA, or `landfall cluster rotate-ca` to start a \
              rotation",
     )
 }
 
-fn unfit(cap: &Fqdn, unfit: &Unfit) -> Refusal {
+fn rejected_ca_error(cap: &Fqdn, unfit: &Unfit) -> Refusal {
     Refusal::new(Class::Refused, codes::CA_NOT_FOLLOWED, format!("the CA that {cap} presents is not accepted: {unfit}"))
         .field("ca")
         .remedy(format!(
@@ -58,11 +58,11 @@ fn unfit(cap: &Fqdn, unfit: &Unfit) -> Refusal {
 }
 
 fn check_sizes(line: &CaLine) -> Result<(), Refusal> {
-    let most = line.all().chain(line.after.iter().map(|step| step.warrant.as_slice())).map(<[u8]>::len).max();
-    match most {
+    let largest = line.all().chain(line.after.iter().map(|step| step.warrant.as_slice())).map(<[u8]>::len).max();
+    match largest {
         Some(1..=SUCCESSION_CERTIFICATE) if line.after.len() <= CHAIN_MAX => Ok(()),
-        most => {
-            let value = format!("{} certificates, of {} bytes at most", 1 + line.after.len(), most.unwrap_or(0));
+        largest => {
+            let value = format!("{} certificates, of {} bytes at most", 1 + line.after.len(), largest.unwrap_or(0));
             Err(Refusal::invalid("ca", &value, "a CA chain has 1 to 5 CAs, each a certificate in DER of at most 1 KiB"))
         }
     }
@@ -74,12 +74,13 @@ impl State {
         if let Some(refusal) = self.rotation_under_way() {
             return Err(refusal);
         }
-        let cap = self.cap().cloned().ok_or_else(no_rotation)?;
+        let cap = self.cap().cloned().ok_or_else(no_rotation_error)?;
         let line = &self.ca.line;
-        let at = succession::verify(line.newest(), step, &cap, entry.at).map_err(|why| unfit(&cap, &why))?;
+        let at =
+            succession::verify(line.newest(), step, &cap, entry.at).map_err(|why| rejected_ca_error(&cap, &why))?;
         if at.incarnation() != self.incarnation || at < line.changed {
             let why = Unfit::Stale { told: at, known: line.changed };
-            return Err(unfit(&cap, &why));
+            return Err(rejected_ca_error(&cap, &why));
         }
         let mut line = line.clone();
         line.after.push(step.clone());
@@ -90,31 +91,31 @@ impl State {
         check_sizes(&line)?;
         let known = self.peers.values().find(|peer| peer.line.all().any(|ca| ca == step.ca));
         if let Some(peer) = known {
-            return Err(ca_in_use(&cap, peer));
+            return Err(ca_in_use_error(&cap, peer));
         }
         let rotation = Rotation { begun_at: entry.at, renewed: BTreeSet::new(), followed: BTreeSet::new() };
         self.ca = CaState { line, rotation: Some(rotation) };
         Ok(Outcome::Done)
     }
 
-    fn rotation_to(&mut self, ca: &Fingerprint) -> Result<&mut Rotation, Refusal> {
+    fn require_rotation(&mut self, ca: &Fingerprint) -> Result<&mut Rotation, Refusal> {
         let newest = ca_fingerprint(self.ca.line.newest());
-        self.ca.rotation.as_mut().filter(|_| newest == *ca).ok_or_else(no_rotation)
+        self.ca.rotation.as_mut().filter(|_| newest == *ca).ok_or_else(no_rotation_error)
     }
 
     /// Records that `member` has a certificate from the new CA.
-    pub(super) fn renewed(&mut self, member: MemberId, ca: &Fingerprint) -> Answer {
+    pub(super) fn record_renewal(&mut self, member: MemberId, ca: &Fingerprint) -> Answer {
         self.require_member(member)?;
-        self.rotation_to(ca)?.renewed.insert(member);
+        self.require_rotation(ca)?.renewed.insert(member);
         Ok(Outcome::Done)
     }
 
     /// Records that peer `cap` has committed the new CA.
-    pub(super) fn followed(&mut self, cap: &Fqdn, ca: &Fingerprint) -> Answer {
+    pub(super) fn record_ca_accepted(&mut self, cap: &Fqdn, ca: &Fingerprint) -> Answer {
         if !self.peers.contains(cap) {
             return Err(Refusal::not_found("peer", cap.as_str()));
         }
-        self.rotation_to(ca)?.followed.insert(cap.clone());
+        self.require_rotation(ca)?.followed.insert(cap.clone());
         Ok(Outcome::Done)
     }
 
@@ -150,8 +151,8 @@ impl State {
 
     /// Finishes the rotation, after which only the new CA is trusted.
     pub(super) fn retire_ca(&mut self, entry: Entry, ca: &Fingerprint, give_up: bool) -> Answer {
-        let begun_at = self.rotation_to(ca)?.begun_at;
-        let (members, peers) = self.waits_for().ok_or_else(no_rotation)?;
+        let begun_at = self.require_rotation(ca)?.begun_at;
+        let (members, peers) = self.waits_for().ok_or_else(no_rotation_error)?;
         if 2 * members.len() >= self.members.len() {
             let message =
                 "the CA rotation cannot finish until a majority of the hosts have a certificate from the new CA";
@@ -160,10 +161,10 @@ impl State {
                  cluster status` to list them",
             ));
         }
-        let over =
+        let timed_out =
             entry.at.0 >= begun_at.0.saturating_add(u64::try_from(ROTATION_MOST.as_millis()).unwrap_or(u64::MAX));
         let complete = members.is_empty() && peers.is_empty();
-        if !(complete || over || give_up) {
+        if !(complete || timed_out || give_up) {
             let message =
                 format!("these hosts or sites do not use the new CA yet: {}", self.names_waited_for().join(", "));
             return Err(Refusal::new(Class::Refused, codes::NOT_FOLLOWED, message).field("ca").remedy(
@@ -177,15 +178,15 @@ impl State {
     }
 
     /// Updates the CA chain of peer `cap`. The new chain must descend from the pinned CA.
-    pub(super) fn follow(&mut self, entry: Entry, cap: &Fqdn, line: &CaLine) -> Answer {
+    pub(super) fn update_peer_ca(&mut self, entry: Entry, cap: &Fqdn, line: &CaLine) -> Answer {
         let peer = self.peers.get(cap).ok_or_else(|| Refusal::not_found("peer", cap.as_str()))?;
         // Several of the peer's hosts may report the same chain.
         if peer.line == *line {
             return Ok(Outcome::Done);
         }
         check_sizes(line)?;
-        succession::check(&peer.line, line, cap, entry.at).map_err(|why| unfit(cap, &why))?;
-        self.check_unused(cap, line)?;
+        succession::check(&peer.line, line, cap, entry.at).map_err(|why| rejected_ca_error(cap, &why))?;
+        self.check_ca_unused(cap, line)?;
         if let Some(peer) = self.peers.edit(cap) {
             peer.line = line.clone();
         }
@@ -193,11 +194,11 @@ impl State {
     }
 
     /// Fails if a CA in the chain of `cap` belongs to this site or to another peer.
-    pub(super) fn check_unused(&self, cap: &Fqdn, line: &CaLine) -> Result<(), Refusal> {
+    pub(super) fn check_ca_unused(&self, cap: &Fqdn, line: &CaLine) -> Result<(), Refusal> {
         let taken =
             |peer: &&Peer| peer.list.cap != *cap && peer.line.all().any(|known| line.all().any(|ca| ca == known));
         match self.peers.values().find(taken) {
-            Some(other) => Err(ca_in_use(cap, other)),
+            Some(other) => Err(ca_in_use_error(cap, other)),
             None if self.ca.line.all().any(|known| line.all().any(|ca| ca == known)) => Err(Refusal::new(
                 Class::Refused,
                 codes::SAME_CLUSTER,
@@ -210,26 +211,26 @@ impl State {
 
     /// Returns the CA chain to store when pairing with `peer`. A known peer's chain must still descend from its pinned
     /// CA: a pairing code authorizes the pairing, not a change of CA.
-    pub(super) fn paired_line(&self, entry: Entry, peer: &Peer) -> Result<CaLine, Refusal> {
+    pub(super) fn ca_chain_for_pairing(&self, entry: Entry, peer: &Peer) -> Result<CaLine, Refusal> {
         let (cap, line) = (&peer.list.cap, &peer.line);
         check_sizes(line)?;
-        self.check_unused(cap, line)?;
+        self.check_ca_unused(cap, line)?;
         let Some(known) = self.peers.get(cap) else {
             let steps = line.all().zip(&line.after);
             let good = steps.map(|(before, step)| succession::verify(before, step, cap, entry.at));
-            good.collect::<Result<Vec<Position>, Unfit>>().map_err(|why| unfit(cap, &why))?;
+            good.collect::<Result<Vec<Position>, Unfit>>().map_err(|why| rejected_ca_error(cap, &why))?;
             return Ok(line.clone());
         };
         if line.changed <= known.line.changed {
             return Ok(known.line.clone());
         }
-        succession::check(&known.line, line, cap, entry.at).map_err(|why| unfit(cap, &why))?;
+        succession::check(&known.line, line, cap, entry.at).map_err(|why| rejected_ca_error(cap, &why))?;
         Ok(line.clone())
     }
 
     /// Continues a rotation after `cluster recover` if `survivor` has renewed its certificate. Otherwise rolls it back,
     /// because `survivor` may not have the new CA's key.
-    pub(super) fn retain_ca(&mut self, now: Position, survivor: MemberId) {
+    pub(super) fn recover_ca(&mut self, now: Position, survivor: MemberId) {
         self.ca.line.changed = now;
         let Some(rotation) = &mut self.ca.rotation else { return };
         if rotation.renewed.contains(&survivor) {
@@ -242,7 +243,7 @@ impl State {
     }
 }
 
-fn ca_in_use(cap: &Fqdn, other: &Peer) -> Refusal {
+fn ca_in_use_error(cap: &Fqdn, other: &Peer) -> Refusal {
     let message = format!("the CA of {cap} is already registered for the paired site {}", other.list.cap);
     Refusal::new(Class::Refused, codes::CA_IN_USE, message)
         .field("ca")

@@ -14,7 +14,11 @@ use crate::codes;
 use crate::limits;
 
 /// Fails if a node advertises the CAP's floating address, which it loses whenever another node leads.
-pub(super) fn check_own(cap: Option<&CapAddress>, control: SocketAddr, data: SocketAddr) -> Result<(), Refusal> {
+pub(super) fn check_not_cap_address(
+    cap: Option<&CapAddress>,
+    control: SocketAddr,
+    data: SocketAddr,
+) -> Result<(), Refusal> {
     let taken = |(_, own): &(&str, SocketAddr)| cap.is_some_and(|cap| cap.has(&own.ip()));
     match [("advertise", control), ("data_advertise", data)].into_iter().find(taken) {
         None => Ok(()),
@@ -38,7 +42,7 @@ impl State {
     }
 
     /// Initializes the cluster. Repeating the same command has no effect.
-    pub(super) fn found_cluster(&mut self, entry: Entry, found: &Found) -> Answer {
+    pub(super) fn init_cluster(&mut self, entry: Entry, found: &Found) -> Answer {
         if let Some(present) = &self.found {
             if present == found {
                 return Ok(Outcome::Done);
@@ -68,7 +72,7 @@ impl State {
                  the maximum",
             ));
         }
-        check_own(found.cap_address.as_ref(), found.founder.control, found.founder.data)?;
+        check_not_cap_address(found.cap_address.as_ref(), found.founder.control, found.founder.data)?;
         self.members.put(found.founder.id, found.founder.clone());
         self.members_changed = entry.position;
         self.ca.line = CaLine::of(found.ca.clone());
@@ -77,7 +81,7 @@ impl State {
     }
 
     /// Raises the cluster's format level, which peers receive with the member list.
-    pub(super) fn raise(&mut self, entry: Entry, level: Level) -> Answer {
+    pub(super) fn raise_level(&mut self, entry: Entry, level: Level) -> Answer {
         if level > self.level {
             self.level = level;
             self.members_changed = entry.position;
@@ -99,7 +103,7 @@ impl State {
     }
 
     /// Releases the CAP. No term is current afterwards, so any late proposal from the old term is rejected.
-    pub(super) fn yield_cap(&mut self, member: MemberId) -> Answer {
+    pub(super) fn release_cap(&mut self, member: MemberId) -> Answer {
         match self.claim {
             Some(claim) if claim.member == member => {
                 self.claim = None;

@@ -14,13 +14,13 @@ pub fn has_consent(state: &State, vm: VmId, consent: Consent) -> bool {
 }
 
 impl State {
-    pub(super) fn allow(&mut self, vm: VmId, consent: Consent) -> Result<(), Refusal> {
+    pub(super) fn grant_consent(&mut self, vm: VmId, consent: Consent) -> Result<(), Refusal> {
         let record = self.vm(vm);
         let is_away = record.is_leaving_or_branched() || record.replica.is_some() || self.site.inbound.contains(&vm);
         // A restore may have to replace a damaged image too.
         let may_restore = consent == Consent::Unencrypted && record.primary.is_some() && self.home_of(vm).is_none();
         if !(may_restore || (record.is_home && is_away)) {
-            let message = format!("VM {vm} is not failed over from {}", self.named());
+            let message = format!("VM {vm} is not failed over from {}", self.site_name());
             return Err(Refusal::new(Class::Refused, codes::NO_FAILOVER, message)
                 .field("vm")
                 .remedy("run the command at the VM's home site, while the VM is failed over to the other site"));

@@ -44,7 +44,13 @@ impl State {
             || self.site.restore_of(vm).is_some()
     }
 
-    pub(super) fn owe_start(&mut self, entry: Entry, host: MemberId, vm: VmId, by: PromotionId) -> Result<(), Refusal> {
+    pub(super) fn record_pending_start(
+        &mut self,
+        entry: Entry,
+        host: MemberId,
+        vm: VmId,
+        by: PromotionId,
+    ) -> Result<(), Refusal> {
         if self.awaits_shutdown(vm) != Some(by) {
             return Err(Refusal::new(
                 Class::Refused,
@@ -59,7 +65,7 @@ impl State {
     }
 
     /// Clears the pending start of `vm` if it belongs to `by`, so that a late report cannot clear a newer one.
-    pub(super) fn settle_debt(&mut self, vm: VmId, by: PromotionId) {
+    pub(super) fn clear_pending_start(&mut self, vm: VmId, by: PromotionId) {
         if self.site.debts.get(&vm).is_some_and(|debt| debt.by == by) {
             self.site.debts.take(&vm);
         }

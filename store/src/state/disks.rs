@@ -20,17 +20,17 @@ pub struct DiskRow<'a> {
 }
 
 /// Assigns each disk in `seen` the ID of the matching disk in `before`, or a new ID.
-fn identify(before: &[KnownDisk], seen: &[SeenDisk], now: Position) -> Vec<KnownDisk> {
+fn assign_disk_ids(before: &[KnownDisk], seen: &[SeenDisk], now: Position) -> Vec<KnownDisk> {
     let has_image = |old: &KnownDisk, disk: &SeenDisk| old.image.is_some() && old.image == disk.image;
-    let mut given = Vec::new();
+    let mut used_ids = Vec::new();
     let mut identified = Vec::new();
     for (place, disk) in (0..).zip(seen) {
         let by_image = before.iter().find(|old| has_image(old, disk));
         let has_moved = |old: &&KnownDisk| seen.iter().any(|other| has_image(old, other));
         let by_data = before.iter().find(|old| old.target == disk.target && disk.keeps_data && !has_moved(old));
-        let known = by_image.or(by_data).map(|old| old.id).filter(|id| !given.contains(id));
+        let known = by_image.or(by_data).map(|old| old.id).filter(|id| !used_ids.contains(id));
         let id = known.unwrap_or(DiskId { first_seen: now, place });
-        given.push(id);
+        used_ids.push(id);
         identified.push(KnownDisk { id, target: disk.target.clone(), image: disk.image });
     }
     identified
@@ -50,15 +50,15 @@ impl SiteState {
     /// Records the disks that are `seen` in `point`, which descends from the point `parent`.
     pub(super) fn record_disks(&mut self, entry: Entry, vm: VmId, point: u64, parent: u64, seen: &[SeenDisk]) {
         let before = self.disks_at(vm, parent).map_or(&[][..], |row| row.disks);
-        let disks = identify(before, seen, entry.position);
+        let disks = assign_disk_ids(before, seen, entry.position);
         // Rows from `point` on are stale: their numbers are being reused, or their change set was abandoned.
-        let void: Vec<u64> = self.disk_rows(vm).map(|row| row.first).filter(|first| *first >= point).collect();
-        void.into_iter().for_each(|first| _ = self.disks.take(&(vm, first)));
+        let stale: Vec<u64> = self.disk_rows(vm).map(|row| row.first).filter(|first| *first >= point).collect();
+        stale.into_iter().for_each(|first| _ = self.disks.take(&(vm, first)));
         let is_same = |old: &KnownDisk, new: &KnownDisk| old.id == new.id && old.target == new.target;
-        let goes_on = |row: &DiskRow<'_>| {
+        let has_same_disks = |row: &DiskRow<'_>| {
             row.disks.len() == disks.len() && row.disks.iter().zip(&disks).all(|(old, new)| is_same(old, new))
         };
-        let first = self.disks_at(vm, point).filter(goes_on).map_or(point, |row| row.first);
+        let first = self.disks_at(vm, point).filter(has_same_disks).map_or(point, |row| row.first);
         self.disks.put((vm, first), disks);
         let rows: Vec<u64> = self.disk_rows(vm).map(|row| row.first).filter(|first| *first > 0).collect();
         if let Some(oldest) = rows.first().filter(|_| rows.len() > limits::DISK_CHANGES) {
@@ -71,32 +71,39 @@ impl SiteState {
 impl State {
     /// Returns true if recording the disks `seen` for `point` would change the state.
     pub fn are_new_disks(&self, vm: VmId, point: u64, seen: &[SeenDisk]) -> bool {
-        let is_known = |row: DiskRow<'_>| row.first <= point && identify(row.disks, seen, self.applied) == row.disks;
+        let is_known =
+            |row: DiskRow<'_>| row.first <= point && assign_disk_ids(row.disks, seen, self.applied) == row.disks;
         !self.site.disk_rows(vm).next_back().is_some_and(is_known) || self.site.has_stay_beyond(vm, point)
     }
 
-    pub(super) fn learn_disks(&mut self, entry: Entry, vm: VmId, point: u64, seen: &[SeenDisk]) -> Result<(), Refusal> {
+    pub(super) fn record_primary_disks(
+        &mut self,
+        entry: Entry,
+        vm: VmId,
+        point: u64,
+        seen: &[SeenDisk],
+    ) -> Result<(), Refusal> {
         self.require_replica(vm)?;
         self.refuse_promoted(vm)?;
         self.refuse_returning(vm)?;
         if seen.len() > limits::DISKS || point == 0 {
             return Err(Refusal::invalid("disks", &seen.len().to_string(), "name at most 128 disks of a point"));
         }
-        self.forget_unreplicated_points();
-        self.site.resume_points(vm, point);
+        self.prune_point_history();
+        self.site.end_stays_at(vm, point);
         self.site.record_disks(entry, vm, point, point - 1, seen);
         Ok(())
     }
 
     /// Prunes the disk history and stays of unreplicated VMs once the tables are large. Until then these records
     /// outlive the replica, as its files do.
-    pub(super) fn forget_unreplicated_points(&mut self) {
+    pub(super) fn prune_point_history(&mut self) {
         if self.site.disks.len() + self.site.stays.len() < 4 * limits::REPLICAS {
             return;
         }
-        let is_over = |vm: &VmId| self.replicated(*vm).is_none();
-        let rows: Vec<(VmId, u64)> = self.site.disks.keys().filter(|(vm, _)| is_over(vm)).copied().collect();
-        let stays: Vec<VmId> = self.site.stays.keys().copied().filter(is_over).collect();
+        let is_unreplicated = |vm: &VmId| self.replicated(*vm).is_none();
+        let rows: Vec<(VmId, u64)> = self.site.disks.keys().filter(|(vm, _)| is_unreplicated(vm)).copied().collect();
+        let stays: Vec<VmId> = self.site.stays.keys().copied().filter(is_unreplicated).collect();
         rows.iter().for_each(|row| _ = self.site.disks.take(row));
         stays.iter().for_each(|vm| _ = self.site.stays.take(vm));
     }

@@ -8,11 +8,11 @@ use super::{Entry, State};
 
 /// Returns the longest downtime in run `number`: from a VM's shutdown until its guest responded, or else it started.
 pub fn downtime_seconds(state: &State, number: u64) -> Option<u64> {
-    let of_vm = |row: &RunVm| {
+    let vm_downtime = |row: &RunVm| {
         let up = row.progress.proof.as_ref().map(|(at, _)| *at).or(row.progress.started_at)?;
         Some(up.0.saturating_sub(state.site.shutdowns.get(&(number, row.vm))?.0).div_ceil(1000))
     };
-    state.site.runs.get(&number)?.taking_part().filter_map(of_vm).max()
+    state.site.runs.get(&number)?.taking_part().filter_map(vm_downtime).max()
 }
 
 impl State {

@@ -44,7 +44,8 @@ impl State {
     /// Returns the host that ran `vm` before `cluster recover`, until an operator decides about that run.
     pub fn left_behind_on(&self, vm: VmId) -> Option<&NodeName> {
         self.vm(vm).unknown_right.filter(|mark| mark.lost_run)?;
-        let undecided = self.site.ended_runs.iter().filter(|((of, _), run)| *of == vm && run.end == RunEnd::Undecided);
+        let undecided =
+            self.site.ended_runs.iter().filter(|((row_vm, _), run)| *row_vm == vm && run.end == RunEnd::Undecided);
         undecided.max_by_key(|(_, run)| run.since).map(|((_, host), _)| host)
     }
 
@@ -57,8 +58,8 @@ impl State {
     pub(super) fn end_run_on_host(&mut self, vm: VmId, end: RunEnd, since: UnixMillis) {
         let host = self.promotions.get(&vm).and_then(|promotion| self.members.get(&promotion.holder));
         let Some(host) = host.map(|member| member.node.clone()) else { return };
-        let is_known = self.level >= feature::ENDED_RUNS && !planted::is(Bug::LostRunForgotten);
-        let Some(running) = self.running(vm).filter(|_| is_known) else { return };
+        let is_supported = self.level >= feature::ENDED_RUNS && !planted::is(Bug::LostRunForgotten);
+        let Some(running) = self.running(vm).filter(|_| is_supported) else { return };
         // Keep `Lost`: the host still has writes from an earlier run that are in no recovery point.
         let end = self.ended_run(vm, &host).map(|run| run.end).filter(|end| *end == RunEnd::Lost).unwrap_or(end);
         let rows = &mut self.site.ended_runs;
@@ -72,8 +73,9 @@ impl State {
     }
 
     /// Marks the undecided runs of `vm` as lost, after an operator chose to continue without their hosts.
-    pub(super) fn lose_undecided_runs(&mut self, vm: VmId) {
-        let undecided = self.site.ended_runs.iter().filter(|((of, _), run)| *of == vm && run.end == RunEnd::Undecided);
+    pub(super) fn mark_undecided_runs_lost(&mut self, vm: VmId) {
+        let undecided =
+            self.site.ended_runs.iter().filter(|((row_vm, _), run)| *row_vm == vm && run.end == RunEnd::Undecided);
         for key in undecided.map(|(key, _)| key.clone()).collect::<Vec<_>>() {
             if let Some(run) = self.site.ended_runs.edit(&key) {
                 run.end = RunEnd::Lost;
@@ -82,7 +84,7 @@ impl State {
     }
 
     /// Records that `host` has stopped run `id` of `vm`. Ignores a late report about an earlier run.
-    pub(super) fn vacate(&mut self, vm: VmId, id: PromotionId, host: &NodeName) {
+    pub(super) fn record_run_stopped(&mut self, vm: VmId, id: PromotionId, host: &NodeName) {
         if self.ended_run(vm, host).is_some_and(|run| run.id == id) {
             self.site.ended_runs.take(&(vm, host.clone()));
         }

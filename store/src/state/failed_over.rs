@@ -8,7 +8,7 @@ use landfall_proto::model::{Frequency, Primary, PromotionId, StayChange};
 use landfall_proto::{Refusal, feature};
 use serde::{Deserialize, Serialize};
 
-use super::forks::moved_on;
+use super::forks::failover_changed_error;
 use super::vm::check_vm;
 use super::{Entry, State};
 
@@ -29,7 +29,7 @@ impl State {
     /// Returns the outgoing replication of `vm`: to another site or, while failed over, to its replica here.
     pub fn sending(&self, vm: VmId) -> Option<Primary> {
         let Some(replica) = self.replicas.get(&vm) else { return self.primaries.get(&vm).cloned() };
-        let recorded = self.failed_over(vm)?.sending;
+        let recorded = self.failed_over_record(vm)?.sending;
         Some(Primary {
             sender: Some(replica.holder).filter(|_| self.makes_own_points(vm)),
             sender_epoch: SenderEpoch(replica.epoch.0),
@@ -49,7 +49,7 @@ impl State {
     }
 
     /// Returns the stored record of the failed-over `vm`, or builds the initial one from its replica.
-    fn failed_over(&self, vm: VmId) -> Option<FailedOver> {
+    fn failed_over_record(&self, vm: VmId) -> Option<FailedOver> {
         let promotion = self.promotions.get(&vm)?;
         if let Some(record) = self.site.failed_over.get(&vm) {
             return Some(record.clone());
@@ -84,13 +84,13 @@ impl State {
 
     /// Returns the record for editing, or `None` if `vm` is not failed over or the cluster's level is too low.
     pub(super) fn edit_failed_over(&mut self, vm: VmId) -> Option<&mut FailedOver> {
-        let record = self.failed_over(vm).filter(|_| self.level >= feature::FAILED_OVER_RECORDS)?;
+        let record = self.failed_over_record(vm).filter(|_| self.level >= feature::FAILED_OVER_RECORDS)?;
         self.site.failed_over.put(vm, record);
         self.site.failed_over.edit(&vm)
     }
 
     /// Resumes replication of the failed-over `vm`, whose recovery points are needed to send it to another site.
-    pub(super) fn end_pause(&mut self, vm: VmId) {
+    pub(super) fn resume_failed_over(&mut self, vm: VmId) {
         let Some(record) = self.edit_failed_over(vm) else { return };
         record.sending.paused = None;
         self.replicas.edit(&vm).into_iter().for_each(|replica| replica.paused = None);
@@ -105,38 +105,38 @@ impl State {
         sending.ok_or_else(|| Refusal::not_found("replicated vm", &vm.to_string()).field("vm"))
     }
 
-    pub(super) fn change_stay(
+    pub(super) fn apply_stay_change(
         &mut self,
         entry: Entry,
         vm: VmId,
         run: PromotionId,
         change: &StayChange,
     ) -> Result<(), Refusal> {
-        self.running(vm).filter(|running| running.id == run).ok_or_else(|| moved_on(vm))?;
+        self.running(vm).filter(|running| running.id == run).ok_or_else(|| failover_changed_error(vm))?;
         match change {
             StayChange::Describe(spec) if spec.id == vm => {
                 check_vm(spec)?;
                 self.edit_sending(vm)?.vm.clone_from(spec);
             }
             StayChange::StayOff(stays_off) => {
-                self.edit_failed_over(vm).ok_or_else(|| moved_on(vm))?.stays_off = *stays_off;
+                self.edit_failed_over(vm).ok_or_else(|| failover_changed_error(vm))?.stays_off = *stays_off;
                 if let Some(running) = self.site.restarts.edit(&vm) {
                     running.stays_off &= *stays_off;
                 }
             }
             StayChange::HandOver(id) => {
                 let planned = self.planned_restart(vm).filter(|planned| planned.id == *id);
-                let to = planned.ok_or_else(|| moved_on(vm))?.to;
-                self.restart(entry, vm, self.require_replica(vm)?.epoch, *id, to)?;
+                let to = planned.ok_or_else(|| failover_changed_error(vm))?.to;
+                self.restart_on_host(entry, vm, self.require_replica(vm)?.epoch, *id, to)?;
             }
-            StayChange::GiveBack(why) => self.give_back(entry, vm, why)?,
+            StayChange::GiveBack(why) => self.roll_back_move(entry, vm, why)?,
             _ => return Err(Refusal::invalid("step", "unknown", "upgrade Landfall on this host")),
         }
         Ok(())
     }
 
     /// Resets the record for a new run of `vm`. Its disks equal a recovery point, so no resync is needed.
-    pub(super) fn renew_record(&mut self, vm: VmId, stays_off: bool) {
+    pub(super) fn reset_failed_over(&mut self, vm: VmId, stays_off: bool) {
         if let Some(record) = self.edit_failed_over(vm) {
             record.stays_off = stays_off;
             record.given_back = None;
@@ -145,7 +145,7 @@ impl State {
     }
 
     /// Deletes the record and restores the replica's original settings, unless a restore has failed `vm` over again.
-    pub(super) fn end_record(&mut self, vm: VmId) {
+    pub(super) fn remove_failed_over(&mut self, vm: VmId) {
         if !self.promotions.contains(&vm) {
             self.site.overwritten.take(&vm);
             self.site.taken_over.take(&vm);

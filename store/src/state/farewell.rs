@@ -23,7 +23,7 @@ pub struct Farewell {
 impl State {
     /// Queues a notice for the replica site of `primary`. If that site is unpaired or the queue is full, an operator
     /// has to remove the replica.
-    pub(super) fn remember_farewell(&mut self, entry: Entry, primary: &Primary) {
+    pub(super) fn queue_disable_notice(&mut self, entry: Entry, primary: &Primary) {
         if self.peers.contains(&primary.to) && self.farewells.len() < limits::FAREWELLS {
             let farewell = Farewell { name: primary.vm.name.clone(), at: entry.position };
             self.farewells.put((primary.vm.id, primary.to.clone()), farewell);
@@ -31,7 +31,7 @@ impl State {
     }
 
     /// Deletes the notice with position `at`, which site `cap` has processed or never will.
-    pub(super) fn half_ended(&mut self, vm: VmId, cap: &Fqdn, at: Position) -> Answer {
+    pub(super) fn complete_disable_notice(&mut self, vm: VmId, cap: &Fqdn, at: Position) -> Answer {
         let key = (vm, cap.clone());
         if self.farewells.get(&key).is_some_and(|farewell| farewell.at == at) {
             self.farewells.take(&key);
@@ -40,14 +40,14 @@ impl State {
     }
 
     /// Cancels the notice to `cap`, because `vm` replicates to that site again.
-    pub(super) fn take_farewell_back(&mut self, vm: VmId, cap: &Fqdn) {
+    pub(super) fn cancel_disable_notice(&mut self, vm: VmId, cap: &Fqdn) {
         if !planted::is(Bug::OldFarewellKept) {
             self.farewells.take(&(vm, cap.clone()));
         }
     }
 
     /// Deletes all notices for `cap`, which is no longer paired.
-    pub(super) fn forget_farewells(&mut self, cap: &Fqdn) {
+    pub(super) fn drop_disable_notices(&mut self, cap: &Fqdn) {
         let waiting: Vec<_> = self.farewells.keys().filter(|(_, to)| to == cap).cloned().collect();
         for key in waiting {
             self.farewells.take(&key);

@@ -36,14 +36,14 @@ pub struct Fork {
 
 /// The range of recovery points created during a failover that was later cancelled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Cancelled {
+pub(super) struct CancelledPoints {
     first: u64,
     /// The exclusive end of the range.
     end: u64,
     at: UnixMillis,
 }
 
-pub(super) fn moved_on(vm: VmId) -> Refusal {
+pub(super) fn failover_changed_error(vm: VmId) -> Refusal {
     Refusal::new(
         Class::Refused,
         codes::RUN_MOVED_ON,
@@ -53,18 +53,18 @@ pub(super) fn moved_on(vm: VmId) -> Refusal {
 }
 
 impl State {
-    pub(super) fn stay_step(&mut self, entry: Entry, vm: VmId, step: &StayStep) -> Answer {
+    pub(super) fn apply_stay_step(&mut self, entry: Entry, vm: VmId, step: &StayStep) -> Answer {
         match *step {
             StayStep::Fork { epoch, run, from, number } => {
-                self.fork(entry, vm, epoch, Fork { from, number, run, first: number, at: entry.at })?;
+                self.commit_fork(entry, vm, epoch, Fork { from, number, run, first: number, at: entry.at })?;
             }
-            StayStep::Disks { point, ref seen } => self.learn_own_disks(entry, vm, point, seen)?,
+            StayStep::Disks { point, ref seen } => self.record_failed_over_disks(entry, vm, point, seen)?,
             StayStep::PlanRestart { id, to } => self.plan_restart(vm, id, to)?,
-            StayStep::RecallRestart(id) => self.recall_restart(vm, id),
-            StayStep::Restart { epoch, id, to } => self.restart(entry, vm, epoch, id, to)?,
-            StayStep::RestartFrom(id, point) => self.restart_from(vm, id, point)?,
-            StayStep::Change(_, run, ref change) => self.change_stay(entry, vm, run, change)?,
-            StayStep::Vacated(_, run, ref host) => self.vacate(vm, run, host),
+            StayStep::RecallRestart(id) => self.cancel_restart(vm, id),
+            StayStep::Restart { epoch, id, to } => self.restart_on_host(entry, vm, epoch, id, to)?,
+            StayStep::RestartFrom(id, point) => self.set_restart_point(vm, id, point)?,
+            StayStep::Change(_, run, ref change) => self.apply_stay_change(entry, vm, run, change)?,
+            StayStep::Vacated(_, run, ref host) => self.record_run_stopped(vm, run, host),
             _ => return Err(Refusal::invalid("step", "unknown", "upgrade Landfall on this host")),
         }
         Ok(Outcome::Done)
@@ -113,20 +113,20 @@ impl State {
         self.first_own_point(vm).is_some_and(|first| point >= first) || self.cancelled_at(vm, point).is_some()
     }
 
-    fn fork(&mut self, entry: Entry, vm: VmId, epoch: Epoch, new: Fork) -> Result<(), Refusal> {
-        self.replica_at(vm, epoch)?;
+    fn commit_fork(&mut self, entry: Entry, vm: VmId, epoch: Epoch, new: Fork) -> Result<(), Refusal> {
+        self.require_replica_epoch(vm, epoch)?;
         let is_due = match self.running(vm) {
             Some(running) => new.run == Some(running.id) && running.point.is_some() && !self.has_forked(vm),
             None => new.run.is_none() && self.must_fork_back(vm),
         };
         if !is_due || new.number <= new.from.sequence {
-            return Err(moved_on(vm));
+            return Err(failover_changed_error(vm));
         }
         let first = self.first_own_point(vm).unwrap_or(new.number);
         if new.run.is_none() {
             let mut all = self.site.cancelled.get(&vm).cloned().unwrap_or_default();
             all.drain(..all.len().saturating_sub(limits::CANCELLED_FAILOVERS - 1));
-            all.push(Cancelled { first, end: new.number, at: entry.at });
+            all.push(CancelledPoints { first, end: new.number, at: entry.at });
             self.site.cancelled.put(vm, all);
         }
         self.fork_stay(entry, vm, new.from.sequence, new.number);
@@ -134,10 +134,16 @@ impl State {
         Ok(())
     }
 
-    fn learn_own_disks(&mut self, entry: Entry, vm: VmId, point: u64, seen: &[SeenDisk]) -> Result<(), Refusal> {
+    fn record_failed_over_disks(
+        &mut self,
+        entry: Entry,
+        vm: VmId,
+        point: u64,
+        seen: &[SeenDisk],
+    ) -> Result<(), Refusal> {
         let follows_fork = self.fork_of(vm).is_some_and(|fork| point > fork.number);
         if !self.makes_own_points(vm) || !follows_fork || seen.len() > limits::DISKS {
-            return Err(moved_on(vm));
+            return Err(failover_changed_error(vm));
         }
         self.site.record_disks(entry, vm, point, point - 1, seen);
         Ok(())

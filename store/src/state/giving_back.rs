@@ -4,7 +4,7 @@ use landfall_proto::id::VmId;
 use landfall_proto::model::{FailoverKind, Progress, PromotionId, PromotionState, RunStep, SiteRun};
 use landfall_proto::{Refusal, feature};
 
-use super::forks::moved_on;
+use super::forks::failover_changed_error;
 use super::{Entry, State};
 
 impl State {
@@ -28,8 +28,8 @@ impl State {
         self.level >= feature::ENDED_RUNS && has_origin && !self.has_forked(vm) && !self.is_right_unknown(vm)
     }
 
-    pub(super) fn give_back(&mut self, entry: Entry, vm: VmId, why: &Refusal) -> Result<(), Refusal> {
-        let running = self.running(vm).filter(|_| self.may_give_back(vm)).ok_or_else(|| moved_on(vm))?;
+    pub(super) fn roll_back_move(&mut self, entry: Entry, vm: VmId, why: &Refusal) -> Result<(), Refusal> {
+        let running = self.running(vm).filter(|_| self.may_give_back(vm)).ok_or_else(|| failover_changed_error(vm))?;
         let Some(former_host) = running.handed_over_by else {
             self.fail_in_site_run(entry, vm, why);
             return self.set_promotion(vm, PromotionState::Withdrawing).map(drop);

@@ -17,12 +17,13 @@ impl State {
 
     /// Returns true if the primary `vm` has lost its sending host. Excludes transient VMs, which vanish when off.
     pub fn may_be_gone(&self, vm: VmId) -> bool {
-        let is_left = |primary: &Primary| primary.sender.is_none() && primary.sender_epoch != Default::default();
-        self.primaries.get(&vm).is_some_and(is_left) && !self.site.transient.contains(&vm)
+        let has_lost_sender =
+            |primary: &Primary| primary.sender.is_none() && primary.sender_epoch != Default::default();
+        self.primaries.get(&vm).is_some_and(has_lost_sender) && !self.site.transient.contains(&vm)
     }
 
     /// Sets the gone VMs of `site`, which may be this site, to exactly `vms`.
-    pub(super) fn record_gone(&mut self, entry: Entry, site: &Fqdn, vms: &[VmId]) {
+    pub(super) fn record_missing_vms(&mut self, entry: Entry, site: &Fqdn, vms: &[VmId]) {
         let concerns = |state: &Self, vm: VmId| match state.cap() == Some(site) {
             true => state.may_be_gone(vm),
             false => state.replicas.get(&vm).is_some_and(|replica| replica.primary == *site),

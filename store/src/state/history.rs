@@ -14,14 +14,14 @@ use serde::{Deserialize, Serialize};
 
 use super::authorization::Permit;
 use super::promotion::NewPromotion;
-use super::replica::first_assignment;
+use super::replica::new_replica;
 use super::{Entry, State};
 use crate::codes;
 use crate::limits;
 
 /// The state of a rewind in progress.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Rewinding {
+pub(super) struct PendingRewind {
     /// The failover that begins once the VM has stopped.
     next: Option<Rewind>,
     /// The lineage of the other site's replica, if the VM was or was becoming a primary here. This site keeps the right
@@ -29,38 +29,40 @@ pub(super) struct Rewinding {
     under: Option<PromotionId>,
 }
 
-fn refused(code: &str, message: String, remedy: String) -> Refusal {
+fn vm_error(code: &str, message: String, remedy: String) -> Refusal {
     Refusal::new(Class::Refused, code, message).field("vm").remedy(remedy)
 }
 
 impl State {
-    pub(super) fn history(&mut self, entry: Entry, vm: VmId, step: &HistoryStep) -> Answer {
+    pub(super) fn apply_history_step(&mut self, entry: Entry, vm: VmId, step: &HistoryStep) -> Answer {
         match step {
             HistoryStep::Recover(step) => self.recover_vm(entry, vm, step),
-            HistoryStep::Obey(step) => self.check_obeyed(vm, step).and_then(|()| self.single_failover(entry, vm, step)),
-            HistoryStep::Reopen(id) => self.reopen(vm, *id),
-            HistoryStep::DepartOvercommitted(_, id) => self
-                .single_failover(entry, vm, &FailoverStep::Depart { id: *id })
-                .inspect(|_| self.site.overcommitted.put(vm, *id)),
-            HistoryStep::Test { id, point, node } => self.test_beside(entry, vm, *id, *point, *node),
-            HistoryStep::Rewind(rewind) => self.rewind(entry, vm, rewind),
-            HistoryStep::Redirect(to) => self.redirect(entry, vm, to, false),
-            HistoryStep::Rehome(to) => self.redirect(entry, vm, to, true),
-            HistoryStep::Adopt => self.adopt(entry, vm),
-            HistoryStep::ReturnEmpty { back, parent, from, holder } => {
-                self.return_empty(entry, vm, from, (*back, *parent), *holder)
+            HistoryStep::Obey(step) => {
+                self.check_obeyed(vm, step).and_then(|()| self.apply_standalone_step(entry, vm, step))
             }
-            HistoryStep::MoveIn(point) => self.move_in(entry, vm, *point),
-            HistoryStep::TakenIn(_, id, taken) => self.taken_in(entry, vm, *id, taken),
-            HistoryStep::Stay(_, step) => self.stay_step(entry, vm, step),
-            HistoryStep::Failback(_, step) => self.failback_step(entry, vm, step).map(|()| Outcome::Done),
+            HistoryStep::Reopen(id) => self.reopen_split_brain(vm, *id),
+            HistoryStep::DepartOvercommitted(_, id) => self
+                .apply_standalone_step(entry, vm, &FailoverStep::Depart { id: *id })
+                .inspect(|_| self.site.overcommitted.put(vm, *id)),
+            HistoryStep::Test { id, point, node } => self.begin_test_on_host(entry, vm, *id, *point, *node),
+            HistoryStep::Rewind(rewind) => self.begin_rewind(entry, vm, rewind),
+            HistoryStep::Redirect(to) => self.redirect_replication(entry, vm, to, false),
+            HistoryStep::Rehome(to) => self.redirect_replication(entry, vm, to, true),
+            HistoryStep::Adopt => self.adopt_vm(entry, vm),
+            HistoryStep::ReturnEmpty { back, parent, from, holder } => {
+                self.demote_without_disks(entry, vm, from, (*back, *parent), *holder)
+            }
+            HistoryStep::MoveIn(point) => self.move_to_original_images(entry, vm, *point),
+            HistoryStep::TakenIn(_, id, taken) => self.finish_disk_import(entry, vm, *id, taken),
+            HistoryStep::Stay(_, step) => self.apply_stay_step(entry, vm, step),
+            HistoryStep::Failback(_, step) => self.apply_failback_step(entry, vm, step).map(|()| Outcome::Done),
             _ => Err(Refusal::invalid("step", "unknown", "upgrade Landfall on this host")),
         }
     }
 
     /// Checks whether `step` would be accepted, by applying it to a copy of the state.
     pub fn check_history(&self, vm: VmId, step: &HistoryStep) -> Result<(), Refusal> {
-        self.clone().history(Entry { position: self.applied, at: Default::default() }, vm, step).map(drop)
+        self.clone().apply_history_step(Entry { position: self.applied, at: Default::default() }, vm, step).map(drop)
     }
 
     /// Returns true if `vm` is a primary or is failed over at this site, rather than only a replica.
@@ -78,7 +80,7 @@ impl State {
         self.site.rewinds.get(&vm)?.under
     }
 
-    pub(super) fn test_beside(
+    pub(super) fn begin_test_on_host(
         &mut self,
         entry: Entry,
         vm: VmId,
@@ -93,7 +95,7 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    pub(super) fn rewind(&mut self, entry: Entry, vm: VmId, rewind: &Rewind) -> Answer {
+    pub(super) fn begin_rewind(&mut self, entry: Entry, vm: VmId, rewind: &Rewind) -> Answer {
         self.refuse_unknown(vm)?;
         self.refuse_tested(vm)?;
         let under = match self.promotions.get(&vm).map(|promotion| (promotion.id, promotion.state)) {
@@ -104,14 +106,14 @@ impl State {
                 // The other site has agreed to keep its replica under that failover, and may do so already.
                 self.rewound_under(vm).or(is_agreed.then_some(id))
             }
-            None => Some(self.make_own_replica(entry, vm, rewind)?),
+            None => Some(self.demote_for_rewind(entry, vm, rewind)?),
         };
-        self.site.rewinds.put(vm, Rewinding { next: Some(rewind.clone()), under });
+        self.site.rewinds.put(vm, PendingRewind { next: Some(rewind.clone()), under });
         Ok(Outcome::Done)
     }
 
     /// Converts the primary `vm` to a replica, whose host stops the VM and imports its disks. Returns the lineage.
-    fn make_own_replica(&mut self, entry: Entry, vm: VmId, rewind: &Rewind) -> Result<PromotionId, Refusal> {
+    fn demote_for_rewind(&mut self, entry: Entry, vm: VmId, rewind: &Rewind) -> Result<PromotionId, Refusal> {
         let primary = self.require_primary(vm)?.clone();
         let (name, export) =
             (&primary.vm.name, format!("run `landfall point export {vm} DIR --point N` to export the disks"));
@@ -119,7 +121,7 @@ impl State {
             let message = format!(
                 "{name} cannot be failed over at its home site, because it would stop using its original disk images"
             );
-            return Err(refused(codes::AT_HOME, message, format!("fail over at {}; or {export}", primary.to)));
+            return Err(vm_error(codes::AT_HOME, message, format!("fail over at {}; or {export}", primary.to)));
         };
         if primary.sender != Some(rewind.node) {
             let node = self.node_name(rewind.node);
@@ -127,17 +129,17 @@ impl State {
                 "recovery point {} is stored on {node}, but {name} is on a different host",
                 rewind.point.sequence
             );
-            return Err(refused(codes::OTHER_NODE, message, format!("migrate the VM to {node}; or {export}")));
+            return Err(vm_error(codes::OTHER_NODE, message, format!("migrate the VM to {node}; or {export}")));
         }
         self.refuse_departing(vm)?;
         if self.rivals.get(&vm).is_some_and(|rival| rival.keep == Some(Side::There)) {
             self.refuse_branched(vm)?;
         }
-        Self::room(self.replicas.len(), limits::REPLICAS, "replicas")?;
+        Self::check_limit(self.replicas.len(), limits::REPLICAS, "replicas")?;
         let permit = Permit { storage: rewind.storage.clone(), trust_group: rewind.trust_group.clone() };
-        let often = (primary.frequency, primary.recovery_points);
-        self.retain_sent_as(&primary);
-        self.replicas.put(vm, first_assignment(entry, primary.vm, primary.to, permit, often, rewind.node));
+        let schedule = (primary.frequency, primary.recovery_points);
+        self.save_send_options(&primary);
+        self.replicas.put(vm, new_replica(entry, primary.vm, primary.to, permit, schedule, rewind.node));
         self.primaries.take(&vm);
         self.site.debts.take(&vm);
         self.forget_lineage(vm);
@@ -149,7 +151,8 @@ impl State {
 
     /// Begins the failover of a pending rewind, now that `vm` has stopped and is a replica.
     pub(super) fn resume_rewind(&mut self, entry: Entry, vm: VmId) {
-        let Some(Rewind { id, point, loss, .. }) = self.site.rewinds.edit(&vm).and_then(|one| one.next.take()) else {
+        let Some(Rewind { id, point, loss, .. }) = self.site.rewinds.edit(&vm).and_then(|pending| pending.next.take())
+        else {
             return;
         };
         if self.rewound_under(vm).is_none() {
@@ -172,7 +175,7 @@ impl State {
 
     /// Finishes any rewind when promotion `id` becomes a primary. Returns the primary's lineage.
     pub(super) fn end_rewind(&mut self, vm: VmId, id: PromotionId) -> PromotionId {
-        let Some(under) = self.site.rewinds.take(&vm).and_then(|one| one.under) else { return id };
+        let Some(under) = self.site.rewinds.take(&vm).and_then(|pending| pending.under) else { return id };
         self.site.recovered.put(vm, under);
         under
     }

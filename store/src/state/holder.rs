@@ -15,12 +15,12 @@ use super::{Entry, State};
 use crate::codes;
 
 /// The advice shown when a replica was reassigned after the caller looked it up.
-pub(super) const ASSIGNED_AGAIN: &str =
+pub(super) const REASSIGNED_REMEDY: &str =
     "check the replica's current host with `landfall vm show VM`, then repeat the command";
 
 impl State {
     /// Returns the replica of `vm`. Fails if `epoch` is stale.
-    pub(super) fn replica_at(&self, vm: VmId, epoch: Epoch) -> Result<&Replica, Refusal> {
+    pub(super) fn require_replica_epoch(&self, vm: VmId, epoch: Epoch) -> Result<&Replica, Refusal> {
         let replica = self.require_replica(vm)?;
         if replica.epoch == epoch || planted::is(Bug::EpochNotCompared) {
             return Ok(replica);
@@ -29,7 +29,7 @@ impl State {
             "the replica of {} was reassigned in the meantime (epoch {}, expected {epoch})",
             replica.vm.name, replica.epoch
         );
-        Err(Refusal::new(Class::Refused, Code::StaleEpoch.word(), message).field("epoch").remedy(ASSIGNED_AGAIN))
+        Err(Refusal::new(Class::Refused, Code::StaleEpoch.word(), message).field("epoch").remedy(REASSIGNED_REMEDY))
     }
 
     fn refuse_seeding(&self, replica: &Replica) -> Result<(), Refusal> {
@@ -46,12 +46,12 @@ impl State {
     }
 
     /// Assigns host `to` to make a second copy of the replica. `None` cancels the assignment.
-    pub(super) fn copy(&mut self, entry: Entry, vm: VmId, epoch: Epoch, to: Option<MemberId>) -> Answer {
-        let replica = self.replica_at(vm, epoch)?;
+    pub(super) fn assign_copy(&mut self, entry: Entry, vm: VmId, epoch: Epoch, to: Option<MemberId>) -> Answer {
+        let replica = self.require_replica_epoch(vm, epoch)?;
         let next = match to {
             None => None,
             Some(to) => {
-                self.require_taker(to)?;
+                self.require_undrained_host(to)?;
                 self.refuse_unforked(vm)?;
                 self.refuse_seeding(replica)?;
                 let name = &replica.vm.name;
@@ -82,8 +82,8 @@ impl State {
 
     /// Adds `member` to the in-sync set after it has copied the replica. Fails unless the assignment made at `begun` is
     /// still current.
-    pub(super) fn admit(&mut self, vm: VmId, epoch: Epoch, member: MemberId, begun: Position) -> Answer {
-        let replica = self.replica_at(vm, epoch)?;
+    pub(super) fn add_in_sync(&mut self, vm: VmId, epoch: Epoch, member: MemberId, begun: Position) -> Answer {
+        let replica = self.require_replica_epoch(vm, epoch)?;
         self.refuse_seeding(replica)?;
         self.require_host(member)?;
         if replica.in_sync.contains(&member) {
@@ -103,8 +103,8 @@ impl State {
     }
 
     /// Removes `member` from the in-sync set, or cancels its copy in progress. Fails for the holder.
-    pub(super) fn leave(&mut self, vm: VmId, epoch: Epoch, member: MemberId) -> Answer {
-        let replica = self.replica_at(vm, epoch)?;
+    pub(super) fn remove_in_sync(&mut self, vm: VmId, epoch: Epoch, member: MemberId) -> Answer {
+        let replica = self.require_replica_epoch(vm, epoch)?;
         self.refuse_seeding(replica)?;
         if member == replica.holder {
             let message = format!("the copy of {} on its active replica host cannot be dropped", replica.vm.name);
@@ -118,8 +118,8 @@ impl State {
     }
 
     /// Records that the holder has its first recovery point.
-    pub(super) fn acknowledged(&mut self, vm: VmId, epoch: Epoch) -> Answer {
-        let replica = self.replica_at(vm, epoch)?;
+    pub(super) fn record_first_point(&mut self, vm: VmId, epoch: Epoch) -> Answer {
+        let replica = self.require_replica_epoch(vm, epoch)?;
         self.refuse_seeding(replica)?;
         if let Some(replica) = self.replicas.edit(&vm) {
             replica.acknowledged = true;
@@ -129,8 +129,8 @@ impl State {
     }
 
     /// Records the disk space that the replica uses.
-    pub(super) fn measured(&mut self, vm: VmId, epoch: Epoch, bytes: u64) -> Answer {
-        self.replica_at(vm, epoch)?;
+    pub(super) fn record_replica_size(&mut self, vm: VmId, epoch: Epoch, bytes: u64) -> Answer {
+        self.require_replica_epoch(vm, epoch)?;
         if let Some(replica) = self.replicas.edit(&vm) {
             replica.allocated.0 = Some(bytes);
         }
@@ -138,12 +138,12 @@ impl State {
     }
 
     /// Starts moving the replica to host `to`. `None` cancels the move.
-    pub(super) fn handover(&mut self, entry: Entry, vm: VmId, epoch: Epoch, to: Option<MemberId>) -> Answer {
-        let replica = self.replica_at(vm, epoch)?;
+    pub(super) fn set_handover(&mut self, entry: Entry, vm: VmId, epoch: Epoch, to: Option<MemberId>) -> Answer {
+        let replica = self.require_replica_epoch(vm, epoch)?;
         let next = match to {
             None => None,
             Some(to) => {
-                self.require_taker(to)?;
+                self.require_undrained_host(to)?;
                 self.refuse_promoted(vm)?;
                 self.refuse_returning(vm)?;
                 if self.tests.contains(&vm) {
@@ -158,7 +158,7 @@ impl State {
                     return Err(Refusal::new(Class::Refused, codes::ALREADY_HOLDER, message).field("to"));
                 }
                 if replica.in_sync.contains(&to) {
-                    return self.assign(entry, vm, epoch, to);
+                    return self.assign_holder(entry, vm, epoch, to);
                 }
                 match &replica.handover {
                     Some(under_way) if under_way.to == to => Some(under_way.clone()),
@@ -182,8 +182,8 @@ impl State {
     }
 
     /// Makes a member of the in-sync set the holder.
-    pub(super) fn assign(&mut self, entry: Entry, vm: VmId, epoch: Epoch, to: MemberId) -> Answer {
-        let replica = self.replica_at(vm, epoch)?;
+    pub(super) fn assign_holder(&mut self, entry: Entry, vm: VmId, epoch: Epoch, to: MemberId) -> Answer {
+        let replica = self.require_replica_epoch(vm, epoch)?;
         self.require_host(to)?;
         self.refuse_promoted(vm)?;
         if to == replica.holder && replica.seeding.is_none() {
@@ -211,9 +211,9 @@ impl State {
     }
 
     /// Starts rebuilding the replica on `to` from the primary. The holder and in-sync set change only on completion.
-    pub(super) fn seed(&mut self, entry: Entry, vm: VmId, epoch: Epoch, to: MemberId) -> Answer {
-        let replica = self.replica_at(vm, epoch)?;
-        self.require_taker(to)?;
+    pub(super) fn begin_seeding(&mut self, entry: Entry, vm: VmId, epoch: Epoch, to: MemberId) -> Answer {
+        let replica = self.require_replica_epoch(vm, epoch)?;
+        self.require_undrained_host(to)?;
         self.refuse_promoted(vm)?;
         self.refuse_returning(vm)?;
         if replica.in_sync.contains(&to) || replica.holder == to {
@@ -234,8 +234,8 @@ impl State {
     }
 
     /// Completes a rebuild: the seeded host becomes the holder and the only in-sync host.
-    pub(super) fn seeded(&mut self, vm: VmId, epoch: Epoch) -> Answer {
-        let replica = self.replica_at(vm, epoch)?;
+    pub(super) fn finish_seeding(&mut self, vm: VmId, epoch: Epoch) -> Answer {
+        let replica = self.require_replica_epoch(vm, epoch)?;
         let Some(node) = replica.seeding else {
             // A retry after a lost response. Completing the rebuild did not change the epoch.
             if replica.acknowledged && replica.in_sync == BTreeSet::from([replica.holder]) {

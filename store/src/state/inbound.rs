@@ -10,9 +10,9 @@ use landfall_proto::model::{
 use landfall_proto::{Class, Refusal, feature};
 use serde::{Deserialize, Serialize};
 
-use super::forks::moved_on;
-use super::replica::first_assignment;
-use super::run::{departure_in, overtaken};
+use super::forks::failover_changed_error;
+use super::replica::new_replica;
+use super::run::{departure_in, stale_run_error};
 use super::vm::check_vm;
 use super::{Entry, SiteState, State};
 use crate::codes;
@@ -91,8 +91,8 @@ impl State {
         check_vm(&spec)?;
         let primary = self.require_primary(spec.id)?;
         let entry = Entry { position: self.applied, at: UnixMillis(0) };
-        let often = (primary.frequency, primary.recovery_points);
-        Ok(first_assignment(entry, spec, primary.to.clone(), self.permit(&primary.to)?, often, host))
+        let schedule = (primary.frequency, primary.recovery_points);
+        Ok(new_replica(entry, spec, primary.to.clone(), self.permit(&primary.to)?, schedule, host))
     }
 
     /// Fails if a failback has left the disks of `vm` half written.
@@ -104,7 +104,7 @@ impl State {
         if self.site.inbound.get(&vm).filter(is_torn).is_none() {
             return Ok(());
         }
-        let message = format!("a failback has left the disks of VM {vm} at {} half written", self.named());
+        let message = format!("a failback has left the disks of VM {vm} at {} half written", self.site_name());
         Err(Refusal::new(Class::Refused, codes::IMAGE_HALF_WRITTEN, message).remedy(
             "when the other site is reachable and the VM is failed over to it, run `landfall site failback \
                  --in-place` to finish writing the disks",
@@ -113,10 +113,10 @@ impl State {
 
     /// Fails while a failback is writing the disks of `vm`.
     pub(super) fn refuse_inbound_run(&self, vm: VmId) -> Result<(), Refusal> {
-        let is_completed = |inbound: &Inbound| {
+        let is_applying_log = |inbound: &Inbound| {
             matches!(inbound.content, HomeContent::Logged(_)) && self.members.contains(&inbound.host)
         };
-        if self.inbound_step(vm).is_none() && !self.site.inbound.get(&vm).is_some_and(is_completed) {
+        if self.inbound_step(vm).is_none() && !self.site.inbound.get(&vm).is_some_and(is_applying_log) {
             return Ok(());
         }
         Err(Refusal::new(Class::Refused, codes::SITE_RUN, format!("a failback is writing the disks of VM {vm}"))
@@ -132,17 +132,17 @@ impl State {
         if self.refuse_torn(vm).is_err() {
             inbound.content = HomeContent::Torn;
         }
-        self.leave_home(&primary.vm);
+        self.save_home_adapters(&primary.vm);
         self.site.inbound.put(vm, Inbound { token: run.token, host, ..inbound });
     }
 
     /// Lets the failover `run` start `vm` from its last complete round. If the other site returns, this causes a split
     /// brain.
-    pub(super) fn claim_inbound(&mut self, entry: Entry, run: &SiteRun, vm: VmId) {
+    pub(super) fn take_over_inbound(&mut self, entry: Entry, run: &SiteRun, vm: VmId) {
         let is_usable = self.refuse_torn(vm).is_ok();
         let Some(inbound) = self.site.inbound.edit(&vm).filter(|_| is_usable) else { return };
         inbound.token = run.token;
-        self.end_refusal(vm);
+        self.clear_inbound_refusal(vm);
         self.rivals.take(&vm);
         if self.level >= feature::TAKEOVERS {
             self.site.takeovers.put(vm, entry.at);
@@ -154,14 +154,14 @@ impl State {
     }
 
     /// Leaves the `Refused` stage, once another record prevents `vm` from running at both sites.
-    pub(super) fn end_refusal(&mut self, vm: VmId) {
+    pub(super) fn clear_inbound_refusal(&mut self, vm: VmId) {
         if let Some(inbound) = self.site.inbound.edit(&vm).filter(|inbound| inbound.stage == InboundStage::Refused) {
             inbound.stage = InboundStage::Following;
         }
     }
 
     /// Marks disks as torn if `cluster recover` removed their host during a failback: it may have begun writing.
-    pub(super) fn doubt_inbound(&mut self) {
+    pub(super) fn mark_lost_inbound_torn(&mut self) {
         let is_lost = |(vm, inbound): &(&VmId, &Inbound)| {
             !self.members.contains(&inbound.host) && self.inbound_step(**vm).is_some()
         };
@@ -171,7 +171,7 @@ impl State {
     }
 
     pub(super) fn allow_in_place(&mut self, number: u64) -> Result<(), Refusal> {
-        let run = self.site.runs.get(&number).ok_or_else(|| overtaken(number))?;
+        let run = self.site.runs.get(&number).ok_or_else(|| stale_run_error(number))?;
         if !matches!(run.goal, Goal::Failback) {
             return Err(Refusal::invalid("run", &number.to_string(), "name a failback"));
         }
@@ -181,30 +181,36 @@ impl State {
         Ok(())
     }
 
-    pub(super) fn home_step(&mut self, entry: Entry, vm: VmId, host: MemberId, step: &HomeStep) -> Result<(), Refusal> {
+    pub(super) fn apply_home_step(
+        &mut self,
+        entry: Entry,
+        vm: VmId,
+        host: MemberId,
+        step: &HomeStep,
+    ) -> Result<(), Refusal> {
         let own = self.site.inbound.get(&vm).filter(|_| self.inbound_host(vm) == Some(host));
-        let mut inbound = *own.ok_or_else(|| moved_on(vm))?;
+        let mut inbound = *own.ok_or_else(|| failover_changed_error(vm))?;
         match step {
             HomeStep::Holds(content @ HomeContent::Written(_)) => inbound.content = *content,
             HomeStep::Holds(HomeContent::Torn) if !inbound.content.is_whole() => inbound.content = HomeContent::Torn,
             HomeStep::Holds(content) if self.fetches_rounds(vm) => {
-                self.refuse_second_tear(vm, *content)?;
+                self.refuse_second_in_place(vm, *content)?;
                 inbound.content = *content;
             }
             HomeStep::Define if self.is_back(vm) => inbound.stage = InboundStage::Defining,
-            HomeStep::Arrive(spec) if self.is_back(vm) => return self.arrive(vm, spec.as_deref()),
+            HomeStep::Arrive(spec) if self.is_back(vm) => return self.finish_inbound(vm, spec.as_deref()),
             HomeStep::Refuse(why) if inbound.stage == InboundStage::Defining => {
                 inbound.stage = if self.rivals.contains(&vm) { InboundStage::Following } else { InboundStage::Refused };
                 self.fail_in_site_run(entry, vm, why);
             }
-            _ => return Err(moved_on(vm)),
+            _ => return Err(failover_changed_error(vm)),
         }
         self.site.inbound.put(vm, Inbound { host, ..inbound });
         Ok(())
     }
 
     /// Allows only one VM at a time to be written in place, so that losing the other site damages at most one.
-    fn refuse_second_tear(&self, vm: VmId, content: HomeContent) -> Result<(), Refusal> {
+    fn refuse_second_in_place(&self, vm: VmId, content: HomeContent) -> Result<(), Refusal> {
         let is_torn = |vm: &VmId| self.site.inbound.get(vm).is_some_and(|inbound| inbound.content == HomeContent::Torn);
         let other = self.site.inbound.keys().find(|other| is_torn(other) && self.fetches_rounds(**other));
         match other.filter(|_| content == HomeContent::Torn && !is_torn(&vm)) {
@@ -217,10 +223,10 @@ impl State {
         }
     }
 
-    fn arrive(&mut self, vm: VmId, spec: Option<&VmSpec>) -> Result<(), Refusal> {
+    fn finish_inbound(&mut self, vm: VmId, spec: Option<&VmSpec>) -> Result<(), Refusal> {
         if let Some(spec) = spec.filter(|spec| spec.id == vm) {
             check_vm(spec)?;
-            let spec = self.at_home(spec.clone());
+            let spec = self.with_home_addresses(spec.clone());
             // Otherwise the first replication cycle would drop disks that were added while the VM was away.
             if let Some(primary) = self.primaries.edit(&vm).filter(|primary| primary.vm.disks != spec.disks) {
                 primary.vm = spec;

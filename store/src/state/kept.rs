@@ -71,7 +71,7 @@ impl State {
 
     /// Records arrival times, never overwriting one. A former holder's report is ignored, so that it does not fail the
     /// rest of the batch.
-    pub(super) fn date(&mut self, holder: MemberId, Dating { vm, epoch, add, drop }: &Dating) {
+    pub(super) fn record_point_dates(&mut self, holder: MemberId, Dating { vm, epoch, add, drop }: &Dating) {
         if !self.replicas.get(vm).is_some_and(|replica| replica.holder == holder && replica.epoch == *epoch) {
             return;
         }
@@ -104,7 +104,7 @@ impl State {
         let kept = KeptPoint { root: point.root, at: entry.at, vm: replica.vm.clone() };
         if keep {
             let staying = self.site.kept_of(vm).filter(|(sequence, _)| !drop.contains(sequence)).count();
-            Self::room(staying, limits::RECOVERY_POINTS.into(), "kept points")?;
+            Self::check_limit(staying, limits::RECOVERY_POINTS.into(), "kept points")?;
         }
         self.site.arrive(vm, (point.sequence, entry.at), keep.then_some(kept), drop);
         Ok(())

@@ -12,17 +12,19 @@ use crate::codes;
 use crate::settings::value::parse_span;
 
 /// The maximum number of labelled points per VM. Each adds one layer to the VM's overlay chains.
-const LABELS: usize = 8;
+const MAX_LABELS: usize = 8;
 /// The maximum number of labels that operators may create. The rest are reserved for undoing restores.
-const ASKED: usize = 5;
+const MAX_OPERATOR_LABELS: usize = 5;
 
 /// Fails if `labels` has reached its limit. Labels are never evicted, because each may be the only way to roll back.
 pub fn check_room_for_label(vm: VmId, labels: &[Label], undoes: bool) -> Result<(), Refusal> {
     let labels: Vec<&Label> = labels.iter().filter(|label| !is_reserved(label)).collect();
-    let asked = || labels.iter().filter(|label| !label.undoes);
+    let operator_labels = || labels.iter().filter(|label| !label.undoes);
     let (count, first) = match labels.len() {
-        _ if !undoes && asked().count() >= ASKED => (ASKED, asked().next()),
-        LABELS.. => (LABELS, labels.first()),
+        _ if !undoes && operator_labels().count() >= MAX_OPERATOR_LABELS => {
+            (MAX_OPERATOR_LABELS, operator_labels().next())
+        }
+        MAX_LABELS.. => (MAX_LABELS, labels.first()),
         _ => return Ok(()),
     };
     let oldest = first.map_or(0, |label| label.point.sequence);
@@ -39,7 +41,7 @@ impl SiteState {
         self.labels.get(&vm).into_iter().flatten().filter(move |label| now < label.until)
     }
 
-    pub(super) fn unlabel(&mut self, vm: VmId, points: &[PointName]) {
+    pub(super) fn remove_labels(&mut self, vm: VmId, points: &[PointName]) {
         if let Some(labels) = self.labels.edit(&vm) {
             labels.retain(|label| !points.contains(&label.point));
         }
@@ -52,14 +54,14 @@ impl State {
         parse_span(self.settings_values().get("rewind")?)
     }
 
-    pub(super) fn label(&mut self, entry: Entry, vm: VmId, label: &Label) -> Result<(), Refusal> {
+    pub(super) fn add_label(&mut self, entry: Entry, vm: VmId, label: &Label) -> Result<(), Refusal> {
         self.require_replica(vm)?;
         Label::check(&label.text, label.until.0.saturating_sub(entry.at.0) / 1000)?;
         let mut labels: Vec<Label> = self.site.labels_of(vm, entry.at).cloned().collect();
         // A resumed restore labels the same content again.
         let is_same = |old: &Label| {
-            let is_again = old.point == label.point || (label.undoes && old.point.root == label.point.root);
-            is_again && old.text == label.text
+            let is_same_point = old.point == label.point || (label.undoes && old.point.root == label.point.root);
+            is_same_point && old.text == label.text
         };
         let until = labels.iter().filter(|old| is_same(old)).map(|old| old.until).fold(label.until, Ord::max);
         labels.retain(|old| !is_same(old));

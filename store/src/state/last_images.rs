@@ -10,7 +10,7 @@ use landfall_proto::planted::Bug;
 use landfall_proto::{Refusal, planted};
 use serde::{Deserialize, Serialize};
 
-use super::forks::moved_on;
+use super::forks::failover_changed_error;
 use super::{Entry, State};
 
 /// The disk images that a VM left here after a failback without recovery points.
@@ -54,7 +54,7 @@ impl State {
     pub(super) fn serve_disks(&mut self, vm: VmId, token: PromotionId, newest: u64) -> Result<(), Refusal> {
         self.outbound(vm)
             .filter(|outbound| outbound.token == token && !outbound.is_last)
-            .ok_or_else(|| moved_on(vm))?;
+            .ok_or_else(|| failover_changed_error(vm))?;
         self.site.served_disks.put(vm, (token, newest));
         Ok(())
     }

@@ -12,7 +12,7 @@ use super::State;
 
 impl State {
     /// Raises the stored marks to `marks`, ignoring nodes that are not members.
-    pub(super) fn mark(&mut self, marks: &BTreeMap<MemberId, LogMark>) -> Outcome {
+    pub(super) fn raise_log_marks(&mut self, marks: &BTreeMap<MemberId, LogMark>) -> Outcome {
         for (member, mark) in marks.iter().filter(|(member, _)| self.members.contains(member)) {
             let before = self.marks.get(member).copied();
             let now = before.map_or(*mark, |before| before.highest(*mark));

@@ -7,14 +7,14 @@ use landfall_proto::model::{Answer, External, Member, Outcome, Replica, TicketKi
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Class, Refusal};
 
-use super::cluster::check_own;
+use super::cluster::check_not_cap_address;
 use super::ticket::Purpose;
 use super::{Entry, State};
 use crate::codes;
 use crate::limits;
 
 /// A node's request to join the cluster.
-pub(super) struct Newcomer<'a> {
+pub(super) struct JoinRequest<'a> {
     pub(super) key: Fingerprint,
     pub(super) node: &'a NodeName,
     pub(super) fqdn: &'a Fqdn,
@@ -51,7 +51,7 @@ impl State {
     }
 
     /// Returns member `id`. Fails unless it can accept new replicas.
-    pub(super) fn require_taker(&self, id: MemberId) -> Result<&Member, Refusal> {
+    pub(super) fn require_undrained_host(&self, id: MemberId) -> Result<&Member, Refusal> {
         let member = self.require_host(id)?;
         if self.drained.contains(&id) {
             let message = format!("{} is drained and takes no new replicas", member.node);
@@ -64,7 +64,7 @@ impl State {
     }
 
     /// Drains member `id`, or restores it to service if `on` is false. A witness can be restored but not drained.
-    pub(super) fn drain(&mut self, entry: Entry, id: MemberId, on: bool) -> Answer {
+    pub(super) fn set_drained(&mut self, entry: Entry, id: MemberId, on: bool) -> Answer {
         if on {
             self.require_host(id)?;
             self.drained.insert(id);
@@ -77,17 +77,17 @@ impl State {
     }
 
     /// Adds a node that presented a valid token. A retry with the same key returns the same ID.
-    pub(super) fn join(&mut self, entry: Entry, ticket: u64, newcomer: &Newcomer<'_>) -> Answer {
-        let kept = self.usable_ticket(entry, ticket, &newcomer.key, Purpose::Join)?;
-        self.check_announced(newcomer.control, newcomer.data)?;
-        let used = kept.used_by.is_some() && !planted::is(Bug::TokenTakesSecondKey);
-        let TicketKind::Join { witness, replaces } = kept.kind.clone() else {
+    pub(super) fn join_member(&mut self, entry: Entry, ticket: u64, newcomer: &JoinRequest<'_>) -> Answer {
+        let token = self.usable_ticket(entry, ticket, &newcomer.key, Purpose::Join)?;
+        self.check_advertised(newcomer.control, newcomer.data)?;
+        let used = token.used_by.is_some() && !planted::is(Bug::TokenTakesSecondKey);
+        let TicketKind::Join { witness, replaces } = token.kind.clone() else {
             return Err(Refusal::new(Class::Refused, codes::UNKNOWN_TICKET, "this token cannot be used to add a host")
                 .field("token"));
         };
         let admitted = self.members.values().find(|member| member.key == newcomer.key).cloned();
         if let Some(member) = admitted {
-            return self.join_again(entry, ticket, witness, &member, newcomer);
+            return self.rejoin_member(entry, ticket, witness, &member, newcomer);
         }
         if used {
             let message = "this token was already used by a host that has since been removed";
@@ -95,7 +95,7 @@ impl State {
                 .field("token")
                 .remedy("create a new token with `landfall token create`"));
         }
-        let replaced = self.replaced(replaces.as_ref(), newcomer)?;
+        let replaced = self.find_replaced_member(replaces.as_ref(), newcomer)?;
         let taken = |member: &Member| member.fqdn == *newcomer.fqdn && Some(member.id) != replaced;
         if let Some(other) = self.members.values().find(|member| taken(member)) {
             let message = format!("the name {} already belongs to {}", newcomer.fqdn, other.node);
@@ -108,10 +108,10 @@ impl State {
                 self.refuse_owner(old)?;
                 self.check_removable(old, !witness)?;
             }
-            None => Self::room(self.members.len(), limits::MEMBERS, "members")?,
+            None => Self::check_limit(self.members.len(), limits::MEMBERS, "members")?,
         }
         if let Some(old) = replaced {
-            self.take_member(entry, old);
+            self.purge_member(entry, old);
         }
         let free = (1..).map(MemberId::from_number).find(|id| !self.members.contains(id));
         let id = free.filter(|_| planted::is(Bug::IdReused)).unwrap_or(MemberId(entry.position));
@@ -133,13 +133,13 @@ impl State {
 
     /// Handles a join with an existing member's key. This is either a retry after a lost response, or a node that uses
     /// a new token because its certificate expired while it was offline.
-    fn join_again(
+    fn rejoin_member(
         &mut self,
         entry: Entry,
         ticket: u64,
         witness: bool,
         member: &Member,
-        newcomer: &Newcomer<'_>,
+        newcomer: &JoinRequest<'_>,
     ) -> Answer {
         if member.witness != witness || member.node != *newcomer.node || member.fqdn != *newcomer.fqdn {
             let message = format!("the key of {} already belongs to {}", newcomer.node, member.node);
@@ -148,13 +148,17 @@ impl State {
                  join again",
             ));
         }
-        self.readdress(entry, member.id, (newcomer.control, newcomer.data), &member.outside.0)?;
+        self.update_member_address(entry, member.id, (newcomer.control, newcomer.data), &member.outside.0)?;
         self.use_ticket(ticket, newcomer.key);
         Ok(Outcome::Joined(member.id))
     }
 
     /// Returns the member that `newcomer` replaces, if any. Fails if its name conflicts with the token or a member.
-    fn replaced(&self, replaces: Option<&NodeName>, newcomer: &Newcomer<'_>) -> Result<Option<MemberId>, Refusal> {
+    fn find_replaced_member(
+        &self,
+        replaces: Option<&NodeName>,
+        newcomer: &JoinRequest<'_>,
+    ) -> Result<Option<MemberId>, Refusal> {
         let namesake = self.member_named(newcomer.node).map(|member| member.id);
         match replaces {
             Some(name) if name != newcomer.node => {
@@ -177,7 +181,7 @@ impl State {
         }
     }
 
-    pub(super) fn readdress(
+    pub(super) fn update_member_address(
         &mut self,
         entry: Entry,
         id: MemberId,
@@ -185,7 +189,7 @@ impl State {
         outside: &External,
     ) -> Answer {
         let member = self.require_member(id)?;
-        self.check_announced(control, data)?;
+        self.check_advertised(control, data)?;
         if (member.control, member.data, &member.outside.0) != (control, data, outside)
             && let Some(member) = self.members.edit(&id)
         {
@@ -195,15 +199,15 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    fn check_announced(&self, control: SocketAddr, data: SocketAddr) -> Result<(), Refusal> {
-        check_own(self.found.as_ref().and_then(|found| found.cap_address.as_ref()), control, data)
+    fn check_advertised(&self, control: SocketAddr, data: SocketAddr) -> Result<(), Refusal> {
+        check_not_cap_address(self.found.as_ref().and_then(|found| found.cap_address.as_ref()), control, data)
     }
 
     pub(super) fn remove_member(&mut self, entry: Entry, id: MemberId) -> Answer {
         self.require_member(id).map_err(|_| Refusal::not_found("node", &id.to_string()))?;
         self.check_removable(id, false)?;
         self.refuse_owner(id)?;
-        self.take_member(entry, id);
+        self.purge_member(entry, id);
         Ok(Outcome::Done)
     }
 
@@ -222,10 +226,10 @@ impl State {
 
     /// Fails if member `id` has the only copy of a replica, runs a failed-over VM, or is the last host that can lead.
     /// `has_replacement` means that a host that can lead is taking its place.
-    fn check_removable(&self, id: MemberId, another: bool) -> Result<(), Refusal> {
+    fn check_removable(&self, id: MemberId, has_replacement: bool) -> Result<(), Refusal> {
         let name = self.node_name(id);
         let hosts = self.members.values().filter(|member| member.id != id && !member.witness).count();
-        if hosts == 0 && !another {
+        if hosts == 0 && !has_replacement {
             return Err(Refusal::new(
                 Class::Refused,
                 codes::LAST_NODE,
@@ -245,7 +249,7 @@ impl State {
                 replica.vm.id
             )));
         }
-        if let Some(vm) = self.runs_promotion(id) {
+        if let Some(vm) = self.failed_over_vm_on(id) {
             let message = format!("VM {vm} is failed over to {name}");
             return Err(Refusal::new(Class::Refused, codes::FAILED_OVER, message).field("node").remedy(format!(
                 "run `landfall failover status {vm}` to see the next step, and repeat this command once the VM \
@@ -256,24 +260,24 @@ impl State {
     }
 
     /// Removes member `id` from the member tables, replicas and primaries.
-    fn take_member(&mut self, entry: Entry, id: MemberId) {
+    fn purge_member(&mut self, entry: Entry, id: MemberId) {
         self.members.take(&id);
         self.drained.remove(&id);
         self.marks.take(&id);
         self.restored.take(&id);
         self.members_changed = entry.position;
         let spare = self.members.values().find(|member| !member.witness).map(|member| member.id);
-        let named = |replica: &Replica| {
+        let involves_member = |replica: &Replica| {
             replica.holder == id
                 || replica.in_sync.contains(&id)
                 || replica.seeding == Some(id)
                 || replica.copying_since(id).is_some()
         };
         let replicas: Vec<VmId> =
-            self.replicas.iter().filter(|(_, replica)| named(replica)).map(|(vm, _)| *vm).collect();
+            self.replicas.iter().filter(|(_, replica)| involves_member(replica)).map(|(vm, _)| *vm).collect();
         for vm in replicas {
             if let Some(replica) = self.replicas.edit(&vm) {
-                leave_replica(replica, entry, id, spare);
+                remove_from_replica(replica, entry, id, spare);
             }
         }
         let primaries: Vec<VmId> = self
@@ -293,11 +297,11 @@ impl State {
 
 /// Removes member `id` from `replica`. If it was the holder, an in-sync host takes over. A replica without data goes to
 /// the seeding host or to `spare`, from which the leader may move it immediately.
-fn leave_replica(replica: &mut Replica, entry: Entry, id: MemberId, spare: Option<MemberId>) {
+fn remove_from_replica(replica: &mut Replica, entry: Entry, id: MemberId, spare: Option<MemberId>) {
     replica.in_sync.remove(&id);
     replica.handover = replica.handover.take().filter(|handover| handover.to != id);
     replica.joiner = replica.joiner.filter(|joiner| joiner.member != id);
-    let received = replica.receiver() == id;
+    let was_receiver = replica.receiver() == id;
     if replica.seeding == Some(id) {
         replica.seeding = None;
     }
@@ -320,7 +324,7 @@ fn leave_replica(replica: &mut Replica, entry: Entry, id: MemberId, spare: Optio
             (None, None) => replica.holder = spare.unwrap_or(id),
         }
     }
-    if received {
+    if was_receiver {
         replica.epoch = Epoch(entry.position);
     }
 }

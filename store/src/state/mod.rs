@@ -93,7 +93,7 @@ use landfall_proto::{Class, Code, Refusal};
 pub use options::FormerOptions;
 pub use outbound::Outbound;
 pub use pause::check_start;
-use primary::Enabling;
+use primary::EnableRequest;
 pub use promotion::{FILLED_BY, KEEP_OR_CANCEL};
 pub use record::{Phase, VmRecord};
 pub use recovery::{GivenUp, Survivor};
@@ -217,7 +217,7 @@ impl State {
     pub fn apply(&mut self, position: Position, proposal: &Proposal) -> Answer {
         self.pass(position);
         if let Some(request) = proposal.request
-            && let Some(answer) = self.answered(request, position)
+            && let Some(answer) = self.cached_answer(request, position)
         {
             return answer;
         }
@@ -226,9 +226,9 @@ impl State {
         if let Some(request) = proposal.request {
             self.check_session(request)?;
         }
-        let answer = self.run(Entry { position, at: proposal.at }, &proposal.command);
+        let answer = self.apply_command(Entry { position, at: proposal.at }, &proposal.command);
         if let Some(request) = proposal.request {
-            self.remember(request, position, &answer);
+            self.cache_answer(request, position, &answer);
         }
         answer
     }
@@ -261,75 +261,83 @@ impl State {
         Err(Refusal::new(Class::Failed, Code::StaleTerm.word(), message).field("term").remedy("try again"))
     }
 
-    fn run(&mut self, entry: Entry, command: &Command) -> Answer {
+    fn apply_command(&mut self, entry: Entry, command: &Command) -> Answer {
         match command {
-            Command::Found(found) => self.found_cluster(entry, found),
+            Command::Found(found) => self.init_cluster(entry, found),
             Command::Claim(member) => self.claim_cap(entry, *member),
-            Command::Raise(_, level) => self.raise(entry, *level),
+            Command::Raise(_, level) => self.raise_level(entry, *level),
             Command::Probe => Ok(Outcome::Done),
             Command::AddTicket(ticket) => self.add_ticket(entry, ticket),
             Command::RevokeTicket(id) => self.revoke_ticket(*id),
-            Command::Join { ticket, key, node, fqdn, control, data } => {
-                self.join(entry, *ticket, &member::Newcomer { key: *key, node, fqdn, control: *control, data: *data })
-            }
+            Command::Join { ticket, key, node, fqdn, control, data } => self.join_member(
+                entry,
+                *ticket,
+                &member::JoinRequest { key: *key, node, fqdn, control: *control, data: *data },
+            ),
             Command::Readdress { member, control, data, outside } => {
-                self.readdress(entry, *member, (*control, *data), &outside.0)
+                self.update_member_address(entry, *member, (*control, *data), &outside.0)
             }
             Command::Remove(member) => self.remove_member(entry, *member),
-            Command::Set { changes, expect, by } => self.set(entry, changes, *expect, by),
+            Command::Set { changes, expect, by } => self.change_settings(entry, changes, *expect, by),
             Command::Authorize(row) => self.authorize(row),
-            Command::Amend(_, primary, amendment) => self.amend(primary, amendment),
+            Command::Amend(_, primary, amendment) => self.amend_authorization(primary, amendment),
             Command::Deauthorize(pattern) => self.deauthorize(pattern),
             Command::Pair { peer, ticket } => self.pair(entry, peer, *ticket),
-            Command::Relist(list) => self.relist(entry, list),
+            Command::Relist(list) => self.update_peer_members(entry, list),
             Command::Unpair(cap) => self.unpair(cap),
             Command::Place { vm, primary, holder, frequency, recovery_points, instead_of, lineage, allocated } => {
                 let request = PlaceRequest::new(vm, primary, *frequency, *recovery_points, *lineage);
-                self.place(entry, &PlaceRequest { allocated: allocated.0, ..request }, *holder, *instead_of)
+                self.place_replica(entry, &PlaceRequest { allocated: allocated.0, ..request }, *holder, *instead_of)
             }
             Command::TakeOver { form: _, vm, primary, frequency, recovery_points, lineage, retains } => {
                 let request = PlaceRequest::new(vm, primary, *frequency, *recovery_points, *lineage);
-                self.take_replica_over(entry, &request, retains.0)
+                self.take_over_replica(entry, &request, retains.0)
             }
-            Command::Respecify { vm, primary } => self.respecify(vm, primary),
-            Command::Copy { vm, epoch, to } => self.copy(entry, *vm, *epoch, *to),
-            Command::Admit { vm, epoch, member, begun } => self.admit(*vm, *epoch, *member, *begun),
-            Command::Leave { vm, epoch, member } => self.leave(*vm, *epoch, *member),
-            Command::Acknowledged { vm, epoch } => self.acknowledged(*vm, *epoch),
-            Command::Handover { vm, epoch, to } => self.handover(entry, *vm, *epoch, *to),
-            Command::Assign { vm, epoch, to } => self.assign(entry, *vm, *epoch, *to),
-            Command::Seed { vm, epoch, to } => self.seed(entry, *vm, *epoch, *to),
-            Command::Seeded { vm, epoch } => self.seeded(*vm, *epoch),
+            Command::Respecify { vm, primary } => self.update_replica_spec(vm, primary),
+            Command::Copy { vm, epoch, to } => self.assign_copy(entry, *vm, *epoch, *to),
+            Command::Admit { vm, epoch, member, begun } => self.add_in_sync(*vm, *epoch, *member, *begun),
+            Command::Leave { vm, epoch, member } => self.remove_in_sync(*vm, *epoch, *member),
+            Command::Acknowledged { vm, epoch } => self.record_first_point(*vm, *epoch),
+            Command::Handover { vm, epoch, to } => self.set_handover(entry, *vm, *epoch, *to),
+            Command::Assign { vm, epoch, to } => self.assign_holder(entry, *vm, *epoch, *to),
+            Command::Seed { vm, epoch, to } => self.begin_seeding(entry, *vm, *epoch, *to),
+            Command::Seeded { vm, epoch } => self.finish_seeding(*vm, *epoch),
             Command::RemoveReplica { vm, primary } => self.remove_replica(entry, *vm, primary.as_ref()),
             Command::Enable { vm, to, frequency, recovery_points, starts_at, limit, excluded, formats } => {
                 let (frequency, recovery_points, starts_at) = (*frequency, *recovery_points, *starts_at);
                 let (limit, formats) = (limit.as_ref(), &formats.0);
-                self.enable(entry, to, Enabling { vm, frequency, recovery_points, starts_at, limit, excluded, formats })
+                self.enable_replication(
+                    entry,
+                    to,
+                    EnableRequest { vm, frequency, recovery_points, starts_at, limit, excluded, formats },
+                )
             }
-            Command::Measured { form: _, vm, epoch, bytes } => self.measured(*vm, *epoch, *bytes),
+            Command::Measured { form: _, vm, epoch, bytes } => self.record_replica_size(*vm, *epoch, *bytes),
             Command::Notified(_, notified) => self.record_notified(notified),
             Command::RecordFormats { form: _, vm, formats } => self.record_formats(*vm, formats),
-            Command::Adjust { vm, frequency, recovery_points: n, limit } => self.adjust(*vm, *frequency, *n, limit),
-            Command::Disable(vm) => self.disable(entry, *vm),
-            Command::Reshape(vm) => self.reshape(vm),
+            Command::Adjust { vm, frequency, recovery_points: n, limit } => {
+                self.adjust_replication(*vm, *frequency, *n, limit)
+            }
+            Command::Disable(vm) => self.disable_replication(entry, *vm),
+            Command::Reshape(vm) => self.update_primary_spec(vm),
             Command::ClaimSender { vm, member, epoch, down } => self.claim_sender(entry, *vm, *member, *epoch, *down),
             Command::ReleaseSender { vm, member } => self.release_sender(*vm, *member),
-            Command::Pause(vm) => self.pause(entry, *vm),
-            Command::Resume(vm) => self.resume(*vm),
-            Command::Resync(vm) => self.resync(entry, *vm),
-            Command::Failover { vm, step } => self.single_failover(entry, *vm, step),
-            Command::Site(_, change) => self.change_site(entry, change),
+            Command::Pause(vm) => self.pause_replication(entry, *vm),
+            Command::Resume(vm) => self.resume_replication(*vm),
+            Command::Resync(vm) => self.request_resync(entry, *vm),
+            Command::Failover { vm, step } => self.apply_standalone_step(entry, *vm, step),
+            Command::Site(_, change) => self.apply_site_change(entry, change),
             Command::Network(change) => self.change_network(change),
             Command::RetainDefinition { form: _, vm, definition } => self.retain_definition(*vm, definition),
-            Command::Yield(member) => self.yield_cap(*member),
-            Command::Drain { member, on } => self.drain(entry, *member, *on),
-            Command::Mark(marks) => Ok(self.mark(marks)),
+            Command::Yield(member) => self.release_cap(*member),
+            Command::Drain { member, on } => self.set_drained(entry, *member, *on),
+            Command::Mark(marks) => Ok(self.raise_log_marks(marks)),
             Command::RotateCa(step) => self.rotate_ca(entry, step),
-            Command::Renewed { member, ca } => self.renewed(*member, ca),
-            Command::Followed { cap, ca } => self.followed(cap, ca),
+            Command::Renewed { member, ca } => self.record_renewal(*member, ca),
+            Command::Followed { cap, ca } => self.record_ca_accepted(cap, ca),
             Command::RetireCa { ca, give_up } => self.retire_ca(entry, ca, *give_up),
-            Command::Follow { cap, line } => self.follow(entry, cap, line),
-            Command::HalfEnded { vm, cap, at } => self.half_ended(*vm, cap, *at),
+            Command::Follow { cap, line } => self.update_peer_ca(entry, cap, line),
+            Command::HalfEnded { vm, cap, at } => self.complete_disable_notice(*vm, cap, *at),
         }
     }
 
@@ -388,7 +396,7 @@ impl State {
     }
 
     /// Fails if `count` has reached `limit`. `what` names the counted items in the error.
-    fn room(count: usize, limit: usize, what: &str) -> Result<(), Refusal> {
+    fn check_limit(count: usize, limit: usize, what: &str) -> Result<(), Refusal> {
         if count < limit || planted::is(Bug::TableUnbounded) {
             return Ok(());
         }

@@ -30,7 +30,7 @@ impl State {
         (is_open && is_due).then(|| departure_in(run, vm))
     }
 
-    pub(super) fn move_in(&mut self, entry: Entry, vm: VmId, point: PointName) -> Answer {
+    pub(super) fn move_to_original_images(&mut self, entry: Entry, vm: VmId, point: PointName) -> Answer {
         let Some(id) = self.moves_in_as(vm) else {
             let message = format!("no failback is waiting to move VM {vm} back to its original disk images");
             return Err(Refusal::new(Class::Refused, codes::RUN_MOVED_ON, message).remedy("see `landfall site status`"));

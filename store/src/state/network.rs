@@ -42,12 +42,15 @@ impl State {
 
     /// The failover addresses of a VM's adapters, by name.
     pub fn addresses_of(&self, vm: VmId) -> impl Iterator<Item = (&str, &Addresses)> {
-        self.failover_addresses.iter().filter(move |((of, _), _)| *of == vm).map(|((_, name), row)| (&**name, row))
+        self.failover_addresses
+            .iter()
+            .filter(move |((row_vm, _), _)| *row_vm == vm)
+            .map(|((_, name), row)| (&**name, row))
     }
 
     fn set_addresses(&mut self, vm: VmId, adapter: &str, given: &Addresses) -> Answer {
         let spec = self.require_replicated(vm)?;
-        let found = find(spec, adapter).ok_or_else(|| unknown(spec, adapter))?;
+        let found = find_adapter(spec, adapter).ok_or_else(|| unknown_adapter_error(spec, adapter))?;
         if found.kind == AdapterKind::Legacy {
             let message =
                 format!("adapter {} of {} is a legacy adapter, which cannot be given addresses", found.name, spec.name);
@@ -86,10 +89,10 @@ impl State {
         }
         let key = (vm, name);
         if !self.failover_addresses.contains(&key) {
-            Self::room(self.failover_addresses.len(), limits::FAILOVER_ADDRESSES, "failover addresses")?;
-            let of_vm = self.addresses_of(vm).count();
+            Self::check_limit(self.failover_addresses.len(), limits::FAILOVER_ADDRESSES, "failover addresses")?;
+            let adapter_count = self.addresses_of(vm).count();
             // The count includes adapters that were since removed from the VM.
-            Self::room(of_vm, limits::ADAPTERS, "adapters of this VM with failover addresses")?;
+            Self::check_limit(adapter_count, limits::ADAPTERS, "adapters of this VM with failover addresses")?;
         }
         let before = self.failover_addresses.get(&key).cloned().unwrap_or_default();
         let mut after = Addresses::default();
@@ -103,11 +106,11 @@ impl State {
     fn clear_addresses(&mut self, vm: VmId, adapter: &str, families: &[Family]) -> Answer {
         let spec = self.require_replicated(vm)?;
         // A removed adapter can be identified only by name.
-        let name = find(spec, adapter).map_or(adapter, |found| &found.name).to_owned();
+        let name = find_adapter(spec, adapter).map_or(adapter, |found| &found.name).to_owned();
         let key = (vm, name);
         let before = self.failover_addresses.get(&key);
-        if before.is_none() && find(spec, adapter).is_none() {
-            return Err(unknown(spec, adapter));
+        if before.is_none() && find_adapter(spec, adapter).is_none() {
+            return Err(unknown_adapter_error(spec, adapter));
         }
         let Some(before) = before.cloned() else { return Ok(Outcome::Done) };
         let mut after = Addresses::default();
@@ -122,7 +125,7 @@ impl State {
     }
 
     /// Saves the adapters of `vm` as it leaves. Does nothing unless this site is its home.
-    pub(super) fn leave_home(&mut self, vm: &VmSpec) {
+    pub(super) fn save_home_adapters(&mut self, vm: &VmSpec) {
         if let Some(adapters) = self.homes.edit(&vm.id) {
             adapters.clone_from(&vm.adapters);
         }
@@ -150,7 +153,7 @@ impl State {
 
     /// Returns `vm` with the network settings that it had when it left home. If it was given other addresses here, its
     /// sender commits them once it has observed them.
-    pub(super) fn at_home(&self, mut vm: VmSpec) -> VmSpec {
+    pub(super) fn with_home_addresses(&self, mut vm: VmSpec) -> VmSpec {
         for before in self.homes.get(&vm.id).into_iter().flatten() {
             if let Some(adapter) = vm.adapters.iter_mut().find(|adapter| adapter.name == before.name) {
                 adapter.network = before.network.clone();
@@ -160,7 +163,7 @@ impl State {
     }
 
     /// Deletes the failover addresses and other per-VM records if `vm` is no longer a primary or replica here.
-    pub(super) fn reconcile_failover_addresses(&mut self, vm: VmId) {
+    pub(super) fn clean_up_unreplicated(&mut self, vm: VmId) {
         if self.replicated(vm).is_some() {
             return;
         }
@@ -168,8 +171,8 @@ impl State {
         for name in names {
             self.failover_addresses.take(&(vm, name));
         }
-        self.forget_belongings(vm);
-        self.site.forget(vm);
+        self.forget_retained_records(vm);
+        self.site.forget_vm(vm);
     }
 
     fn add_network_rule(&mut self, rule: &NetworkRule) -> Answer {
@@ -189,7 +192,7 @@ impl State {
                 .field("from")
                 .remedy(format!("first remove that rule with `landfall network map remove {from} --peer {peer}`")));
         }
-        let overlaps = |((of, _), target): &(&(Fqdn, Subnet), &Subnet)| of == peer && target.overlaps(to);
+        let overlaps = |((rule_peer, _), target): &(&(Fqdn, Subnet), &Subnet)| rule_peer == peer && target.overlaps(to);
         if let Some(((_, other), target)) = self.network_rules.iter().find(overlaps) {
             let message =
                 format!("{to} overlaps {target}, to which {other} is mapped: two VMs could get the same address");
@@ -197,12 +200,12 @@ impl State {
                 .field("to")
                 .remedy("choose a target subnet that no other rule for this site uses"));
         }
-        Self::room(self.network_rules.len(), limits::NETWORK_RULES, "subnet mapping rules")?;
+        Self::check_limit(self.network_rules.len(), limits::NETWORK_RULES, "subnet mapping rules")?;
         self.network_rules.put((peer.clone(), *from), *to);
         Ok(Outcome::Done)
     }
 
-    pub(super) fn add_rule_with(&mut self, rule: &NetworkRule, servers: &RuleServers) -> Answer {
+    pub(super) fn add_rule_with_servers(&mut self, rule: &NetworkRule, servers: &RuleServers) -> Answer {
         let (to, family) = (rule.to, rule.to.family());
         let lists = [("gateway", &servers.gateways, limits::RULE_GATEWAYS), ("dns", &servers.dns, Addresses::DNS_MAX)];
         for (field, values, most) in lists {
@@ -242,7 +245,7 @@ impl State {
         }
     }
 
-    pub(super) fn learn_guest_networks(&mut self, site: &Fqdn, all: &[(VmId, GuestNetwork)]) {
+    pub(super) fn record_guest_networks(&mut self, site: &Fqdn, all: &[(VmId, GuestNetwork)]) {
         for (vm, network) in all {
             if self.speaks_for_guest(site, *vm) {
                 self.site.guest_networks.put(*vm, network.clone().bounded());
@@ -261,7 +264,11 @@ impl State {
 
     /// Returns the subnet mappings for `peer` as `(remote, local)`, sorted by remote subnet.
     pub fn rules_for(&self, peer: &Fqdn) -> Vec<(Subnet, Subnet)> {
-        self.network_rules.iter().filter(|((of, _), _)| of == peer).map(|((_, from), to)| (*from, *to)).collect()
+        self.network_rules
+            .iter()
+            .filter(|((rule_peer, _), _)| rule_peer == peer)
+            .map(|((_, from), to)| (*from, *to))
+            .collect()
     }
 }
 
@@ -270,17 +277,17 @@ fn same_ip(left: &landfall_proto::model::HostAddress, right: &landfall_proto::mo
 }
 
 /// Finds an adapter by name, or else by MAC address.
-fn find<'a>(spec: &'a VmSpec, name: &str) -> Option<&'a Adapter> {
+fn find_adapter<'a>(spec: &'a VmSpec, name: &str) -> Option<&'a Adapter> {
     let named = spec.adapters.iter().find(|adapter| adapter.name == name);
     named.or_else(|| spec.adapters.iter().find(|adapter| adapter.mac.eq_ignore_ascii_case(name)))
 }
 
-fn unknown(spec: &VmSpec, adapter: &str) -> Refusal {
-    let there: Vec<String> =
+fn unknown_adapter_error(spec: &VmSpec, adapter: &str) -> Refusal {
+    let adapters: Vec<String> =
         spec.adapters.iter().map(|adapter| format!("{} ({})", adapter.name, adapter.mac)).collect();
-    Refusal::not_found("adapter", adapter).remedy(match there.is_empty() {
+    Refusal::not_found("adapter", adapter).remedy(match adapters.is_empty() {
         true => format!("{} has no adapter: add [[adapter]] to its vm.toml", spec.name),
-        false => format!("{} has {}", spec.name, there.join(", ")),
+        false => format!("{} has {}", spec.name, adapters.join(", ")),
     })
 }
 

@@ -30,7 +30,7 @@ impl State {
     /// Saves the options of `vm`, which remains at this site, before its replication ends.
     pub(super) fn retain_options(&mut self, vm: VmId) {
         let record = self.vm(vm);
-        let points = record.primary.map(|one| one.recovery_points).or(record.replica.map(|one| one.recovery_points));
+        let points = record.primary.map(|row| row.recovery_points).or(record.replica.map(|row| row.recovery_points));
         let Some(recovery_points) = points.filter(|_| self.level >= feature::FORMER_OPTIONS) else { return };
         let options = FormerOptions {
             boot: self.site.boot(vm),

@@ -33,7 +33,7 @@ pub(super) struct Origin {
     pub(super) left_by: Since<6, Option<PromotionId>>,
 }
 
-fn not_here(vm: VmId) -> Refusal {
+fn not_here_error(vm: VmId) -> Refusal {
     Refusal::new(Class::NotFound, codes::NOT_HERE, format!("VM {vm} does not run at this site"))
         .field("vm")
         .remedy("run `landfall site status` to see where the VM is running")
@@ -46,8 +46,12 @@ impl State {
         if record.is_home || (record.replica.is_some() && !record.is_failed_over()) {
             return None;
         }
-        let has_come = record.is_failed_over() || record.lineage.is_some();
-        self.site.origins.get(&vm).and_then(|origin| origin.home.as_ref()).or(record.peer().filter(|_| has_come))
+        let came_by_failover = record.is_failed_over() || record.lineage.is_some();
+        self.site
+            .origins
+            .get(&vm)
+            .and_then(|origin| origin.home.as_ref())
+            .or(record.peer().filter(|_| came_by_failover))
     }
 
     /// Returns each replicated VM that runs here away from its home, with its home site.
@@ -66,26 +70,28 @@ impl State {
     /// notifying their sites until the copies are retired, because the site that runs the VM may not be paired with
     /// them.
     pub fn old_copies(&self) -> impl Iterator<Item = (VmId, &OldCopy)> {
-        let counts = |vm: &VmId| self.level >= feature::THIRD_SITES || self.is_here(*vm) || self.replicas.contains(vm);
-        let known = self.site.origins.iter().filter(move |(vm, _)| counts(vm));
+        let is_relevant =
+            |vm: &VmId| self.level >= feature::THIRD_SITES || self.is_vm_local(*vm) || self.replicas.contains(vm);
+        let known = self.site.origins.iter().filter(move |(vm, _)| is_relevant(vm));
         known.flat_map(|(vm, origin)| origin.old_copies.iter().map(|old| (*vm, old)))
     }
 
     /// Whether `site` has an old copy of `vm` that the failover `id` has left there.
     pub fn knows_old_copy(&self, vm: VmId, site: &Fqdn, id: PromotionId) -> bool {
-        let is_it = |old: &OldCopy| old.site == *site && old.back.id == id;
-        self.left_behind(vm).iter().any(is_it) || self.old_copies().any(|(of, old)| of == vm && is_it(old))
+        let matches_copy = |old: &OldCopy| old.site == *site && old.back.id == id;
+        self.current_old_copy(vm).iter().any(matches_copy)
+            || self.old_copies().any(|(row_vm, old)| row_vm == vm && matches_copy(old))
     }
 
-    fn is_here(&self, vm: VmId) -> bool {
+    fn is_vm_local(&self, vm: VmId) -> bool {
         self.has_vm_itself(vm) || self.is_detached(vm) || self.retained_lineage(vm).is_some()
     }
 
     /// Returns the old copy of `vm` at `site`, whether its failover is active or finished.
     pub fn old_copy_at(&self, vm: VmId, site: &Fqdn) -> Option<OldCopy> {
-        let recorded = self.site.origins.get(&vm).filter(|_| self.is_here(vm)).into_iter();
+        let recorded = self.site.origins.get(&vm).filter(|_| self.is_vm_local(vm)).into_iter();
         let recorded = recorded.flat_map(|origin| origin.old_copies.iter().cloned());
-        self.left_behind(vm).into_iter().chain(recorded).find(|old| old.site == *site)
+        self.current_old_copy(vm).into_iter().chain(recorded).find(|old| old.site == *site)
     }
 
     /// Returns the home and old copies to report to the replica site, or `None` if `vm` was never failed over.
@@ -96,17 +102,17 @@ impl State {
     }
 
     /// Merges a report from site `from` into the VM's origin record. Returns `None` if nothing would change.
-    fn origin_by(&self, from: &Fqdn, said: &Provenance) -> Option<Origin> {
-        let vm = self.vm(said.vm);
+    fn merge_provenance(&self, from: &Fqdn, report: &Provenance) -> Option<Origin> {
+        let vm = self.vm(report.vm);
         vm.replica.filter(|replica| replica.primary == *from && !vm.is_failed_over())?;
         let known = self.site.origins.get(&vm.id).cloned().unwrap_or_default();
         let is_other = |site: &Fqdn| Some(site) != self.cap() && site != from;
-        let home = said.home.clone().filter(|home| is_other(home) && !vm.is_home);
+        let home = report.home.clone().filter(|home| is_other(home) && !vm.is_home);
         // Keep old copies that the report omits: the VM may have left before `from` learned of them.
-        let is_unheard = |old: &&OldCopy| {
-            self.level >= feature::THIRD_SITES && said.old_copies.iter().all(|one| one.site != old.site)
+        let is_unreported = |old: &&OldCopy| {
+            self.level >= feature::THIRD_SITES && report.old_copies.iter().all(|reported| reported.site != old.site)
         };
-        let old_copies = said.old_copies.iter().chain(known.old_copies.iter().filter(is_unheard));
+        let old_copies = report.old_copies.iter().chain(known.old_copies.iter().filter(is_unreported));
         let old_copies = old_copies.filter(|old| is_other(&old.site)).take(limits::OLD_COPIES);
         let home_ca = known.home_ca.filter(|_| known.home == home);
         let origin = Origin { home, home_ca, old_copies: old_copies.cloned().collect(), ..known.clone() };
@@ -114,18 +120,18 @@ impl State {
     }
 
     /// Returns true if the report from site `from` would change the state.
-    pub fn is_new_provenance(&self, from: &Fqdn, said: &Provenance) -> bool {
-        self.origin_by(from, said).is_some()
+    pub fn is_new_provenance(&self, from: &Fqdn, report: &Provenance) -> bool {
+        self.merge_provenance(from, report).is_some()
     }
 
-    pub(super) fn learn_provenance(&mut self, from: &Fqdn, said: &Provenance) {
-        if let Some(learned) = self.origin_by(from, said) {
-            self.change_origin(said.vm, |origin| *origin = learned);
+    pub(super) fn record_provenance(&mut self, from: &Fqdn, report: &Provenance) {
+        if let Some(learned) = self.merge_provenance(from, report) {
+            self.change_origin(report.vm, |origin| *origin = learned);
         }
     }
 
     /// Returns the old copy that the current failover of `vm` left at its primary site.
-    fn left_behind(&self, vm: VmId) -> Option<OldCopy> {
+    fn current_old_copy(&self, vm: VmId) -> Option<OldCopy> {
         let (promotion, replica) = self.promotions.get(&vm).zip(self.replicas.get(&vm))?;
         let id = self.rewound_under(vm).unwrap_or(promotion.id);
         let back = Return { id, point: promotion.point, branch: promotion.order.is_none() };
@@ -134,7 +140,7 @@ impl State {
 
     /// Returns the lineage that a replica of `vm` at `site` must have.
     pub fn lineage_for(&self, vm: VmId, site: &Fqdn) -> Option<PromotionId> {
-        let old = self.old_copy_at(vm, site).or_else(|| self.left_behind(vm));
+        let old = self.old_copy_at(vm, site).or_else(|| self.current_old_copy(vm));
         old.map(|old| old.back.id).or(self.lineage(vm)).or(self.retained_lineage(vm))
     }
 
@@ -150,9 +156,9 @@ impl State {
     }
 
     /// Cancels the initial replication to a third site. `vm` remains failed over.
-    pub(super) fn give_third_destination_up(&mut self, entry: Entry, vm: VmId) {
+    pub(super) fn cancel_third_destination(&mut self, entry: Entry, vm: VmId) {
         let Some((to, sending)) = self.third_destination(vm).cloned().zip(self.sending(vm)) else { return };
-        self.remember_farewell(entry, &Primary { to, ..sending });
+        self.queue_disable_notice(entry, &Primary { to, ..sending });
         self.change_origin(vm, |origin| origin.destination = None);
         self.promotions.edit(&vm).into_iter().for_each(|promotion| promotion.state = PromotionState::Running);
     }
@@ -174,15 +180,17 @@ impl State {
     fn is_third_site(&self, vm: VmId, site: &Fqdn) -> bool {
         let group = |site| self.permit(site).ok().map(|permit| permit.trust_group);
         let Some(primary) = self.primaries.get(&vm).filter(|primary| primary.to != *site) else { return false };
-        let is_alike = self.level >= feature::ORIGINS && group(site).is_some() && group(site) == group(&primary.to);
-        is_alike || self.has_idle_replica(vm, site)
+        let shares_trust_group =
+            self.level >= feature::ORIGINS && group(site).is_some() && group(site) == group(&primary.to);
+        shares_trust_group || self.has_idle_replica(vm, site)
     }
 
     /// Returns true if `site` may have a replica of the primary `vm` that no longer receives changes.
     pub fn has_idle_replica(&self, vm: VmId, site: &Fqdn) -> bool {
-        let is_it = |origin: &Origin| [&origin.home, &origin.spare].iter().any(|one| one.as_ref() == Some(site));
+        let names_site =
+            |origin: &Origin| [&origin.home, &origin.spare].iter().any(|known| known.as_ref() == Some(site));
         self.primaries.get(&vm).is_some_and(|primary| primary.to != *site)
-            && self.site.origins.get(&vm).is_some_and(is_it)
+            && self.site.origins.get(&vm).is_some_and(names_site)
     }
 
     /// Returns true if enabling replication would make this site the home of `vm`.
@@ -206,7 +214,7 @@ impl State {
     }
 
     /// Saves the CA of `peer` for the VMs whose home it is. Called when `peer` is unpaired.
-    pub(super) fn retain_ca_of(&mut self, peer: &Peer) {
+    pub(super) fn retain_home_ca(&mut self, peer: &Peer) {
         let guests: Vec<VmId> = self.guests().filter(|(_, home)| **home == peer.list.cap).map(|(vm, _)| vm).collect();
         for vm in guests {
             self.retain_home(vm);
@@ -217,7 +225,7 @@ impl State {
     /// Records the old copy of `vm` before its failover ends. Omits any copy at `to`, the new replica site.
     pub(super) fn retain_old_copy(&mut self, vm: VmId, to: Option<&Fqdn>) {
         // After a rewind, the other site has a replica instead of an old copy.
-        let old = self.left_behind(vm).filter(|_| self.rewound_under(vm).is_none());
+        let old = self.current_old_copy(vm).filter(|_| self.rewound_under(vm).is_none());
         self.change_origin(vm, |origin| {
             origin.destination = None;
             origin.old_copies.retain(|known| old.as_ref().is_none_or(|old| old.site != known.site));
@@ -237,37 +245,37 @@ impl State {
     }
 
     /// Updates the origin of `vm` before its primary is removed. `runs_at` is the VM's new site, if it has left.
-    pub(super) fn end_primary(&mut self, entry: Entry, vm: VmId, runs_at: Option<&Fqdn>) {
-        self.dismiss_spare(entry, vm, runs_at);
+    pub(super) fn prepare_primary_removal(&mut self, entry: Entry, vm: VmId, runs_at: Option<&Fqdn>) {
+        self.release_spare_replica(entry, vm, runs_at);
         match runs_at {
             Some(site) if self.home_of(vm) == Some(site) => self.forget_home(vm),
             _ => self.retain_home(vm),
         }
     }
 
-    fn dismiss_spare(&mut self, entry: Entry, vm: VmId, except: Option<&Fqdn>) {
+    fn release_spare_replica(&mut self, entry: Entry, vm: VmId, except: Option<&Fqdn>) {
         let mut spare = None;
         self.change_origin(vm, |origin| spare = origin.spare.take());
         let spare = spare.filter(|spare| Some(spare) != except && Some(spare) != self.home_of(vm));
         if let Some((to, primary)) = spare.zip(self.primaries.get(&vm).cloned()) {
-            self.remember_farewell(entry, &Primary { to, ..primary });
+            self.queue_disable_notice(entry, &Primary { to, ..primary });
         }
     }
 
     /// Redirects the replication of `vm` to site `to`, which also becomes its home if `is_home` is true.
-    pub(super) fn redirect(&mut self, entry: Entry, vm: VmId, to: &Fqdn, is_home: bool) -> Answer {
+    pub(super) fn redirect_replication(&mut self, entry: Entry, vm: VmId, to: &Fqdn, is_home: bool) -> Answer {
         self.peers.get(to).ok_or_else(|| Refusal::not_found("peer", to.as_str()))?;
         self.refuse_unknown(vm)?;
         if !self.site.origins.contains(&vm) {
-            Self::room(self.site.origins.len(), limits::ORIGINS, "VMs of other sites")?;
+            Self::check_limit(self.site.origins.len(), limits::ORIGINS, "VMs of other sites")?;
         }
         if let Some((run, _)) = self.site.run_of(vm).filter(|(run, _)| run.goal.has_two_halves() && run.peer != *to) {
             self.refuse_run(&run.peer, run.goal)?;
         }
         let promotion = self.promotions.get(&vm).map(|promotion| promotion.id);
         match promotion {
-            Some(id) => self.may_start(vm, id).map(drop)?,
-            None if !self.primaries.contains(&vm) => return Err(not_here(vm)),
+            Some(id) => self.check_may_start(vm, id).map(drop)?,
+            None if !self.primaries.contains(&vm) => return Err(not_here_error(vm)),
             None => self.refuse_departing(vm).and_then(|()| self.refuse_branched(vm))?,
         }
         self.retain_home(vm);
@@ -276,21 +284,21 @@ impl State {
             self.home_definitions.take(&vm);
             self.change_origin(vm, |origin| (origin.home, origin.home_ca) = (Some(to.clone()), None));
         }
-        self.take_farewell_back(vm, to);
+        self.cancel_disable_notice(vm, to);
         let Some(id) = promotion else {
-            self.send_to(entry, vm, to);
+            self.switch_replica_site(entry, vm, to);
             return Ok(Outcome::Done);
         };
         self.change_origin(vm, |origin| origin.destination = Some((id, to.clone())));
-        self.end_pause(vm);
+        self.resume_failed_over(vm);
         self.set_promotion(vm, PromotionState::Reversing)
     }
 
     /// Switches the primary `vm` to replica site `to`, updating its lineage and resetting its sender.
-    pub(super) fn send_to(&mut self, entry: Entry, vm: VmId, to: &Fqdn) {
+    pub(super) fn switch_replica_site(&mut self, entry: Entry, vm: VmId, to: &Fqdn) {
         self.set_lineage(vm, self.lineage_for(vm, to));
         let is_new = self.primaries.get(&vm).is_some_and(|primary| primary.to != *to);
-        self.turn_to(entry, vm, to);
+        self.set_primary_peer(entry, vm, to);
         if is_new && let Some(primary) = self.primaries.edit(&vm) {
             primary.sender = None;
             primary.sender_epoch = Default::default();
@@ -298,13 +306,13 @@ impl State {
     }
 
     /// Sets the peer of the primary `vm` to `to`. Keeps its lineage and its sender, which may be unreachable.
-    pub(super) fn turn_to(&mut self, entry: Entry, vm: VmId, to: &Fqdn) {
+    pub(super) fn set_primary_peer(&mut self, entry: Entry, vm: VmId, to: &Fqdn) {
         self.change_origin(vm, |origin| origin.old_copies.retain(|old| old.site != *to));
         let Some(before) = self.primaries.get(&vm).map(|primary| primary.to.clone()).filter(|before| before != to)
         else {
             return;
         };
-        self.dismiss_spare(entry, vm, Some(to));
+        self.release_spare_replica(entry, vm, Some(to));
         self.change_origin(vm, |origin| origin.spare = Some(before));
         if let Some(primary) = self.primaries.edit(&vm) {
             primary.to = to.clone();
@@ -318,10 +326,10 @@ impl State {
     }
 
     /// Makes this site the home of `vm`.
-    pub(super) fn adopt(&mut self, entry: Entry, vm: VmId) -> Answer {
+    pub(super) fn adopt_vm(&mut self, entry: Entry, vm: VmId) -> Answer {
         self.refuse_unknown(vm)?;
         if let Some(id) = self.promotions.get(&vm).map(|promotion| promotion.id) {
-            self.may_start(vm, id)?;
+            self.check_may_start(vm, id)?;
             if let Some(to) = self.third_destination(vm).filter(|to| self.peers.contains(*to)) {
                 let message =
                     format!("adopting VM {vm} during its initial replication to {to} would stop its recovery points");
@@ -330,12 +338,12 @@ impl State {
                      site is also lost, first run `landfall peer remove {to}`"
                 )));
             }
-            self.refuse_detaching()?;
+            self.check_detached_limit()?;
             self.set_promotion(vm, PromotionState::Completed)?;
-            return self.detach(entry, vm, id);
+            return self.detach_vm(entry, vm, id);
         }
         if self.replicas.contains(&vm) {
-            return Err(not_here(vm));
+            return Err(not_here_error(vm));
         }
         self.refuse_departing(vm)?;
         self.forget_home(vm);

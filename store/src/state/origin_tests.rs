@@ -57,7 +57,7 @@ fn a_vm_keeps_its_home_and_its_old_copy_through_any_order_of_steps() {
             let (state, is_replicated) = (&bench.state, bench.state.vm(it()).peer().is_some());
             assert!(!is_replicated || state.home_of(it()) == (!is_adopted).then_some(&cap('p')), "{order}");
             let old = state.old_copy_at(it(), &cap('p')).map(|old| old.back.id);
-            assert!(old == Some(id(1)) || !state.is_here(it()), "{order}");
+            assert!(old == Some(id(1)) || !state.is_vm_local(it()), "{order}");
         }
     }
 }

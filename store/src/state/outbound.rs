@@ -10,7 +10,7 @@ use landfall_proto::{Class, Refusal};
 use serde::{Deserialize, Serialize};
 
 use super::ended_runs::RunEnd;
-use super::forks::moved_on;
+use super::forks::failover_changed_error;
 use super::{Entry, State};
 use crate::codes;
 
@@ -49,8 +49,8 @@ impl State {
     /// Returns the failback of `vm`, unless the VM was handed back or another command superseded the failback.
     pub fn outbound(&self, vm: VmId) -> Option<Outbound> {
         let outbound = *self.site.outbound.get(&vm)?;
-        let stands = self.running(vm)?.id == outbound.run && self.may_leave_in_rounds(vm);
-        (stands && self.site.holds_release(vm)).then_some(outbound)
+        let is_current = self.running(vm)?.id == outbound.run && self.may_leave_in_rounds(vm);
+        (is_current && self.site.holds_release(vm)).then_some(outbound)
     }
 
     /// Returns the failback of `vm` if it has reached the step that shuts the VM down.
@@ -93,22 +93,24 @@ impl State {
     pub(super) fn begin_outbound(&mut self, entry: Entry, vm: VmId, token: PromotionId) {
         let run = self.running(vm).map_or(token, |running| running.id);
         self.site.outbound.put(vm, Outbound { token, run, point: None, is_last: false });
-        self.end_pause(vm);
-        self.give_third_destination_up(entry, vm);
+        self.resume_failed_over(vm);
+        self.cancel_third_destination(entry, vm);
     }
 
-    pub(super) fn failback_step(&mut self, entry: Entry, vm: VmId, step: &FailbackStep) -> Result<(), Refusal> {
+    pub(super) fn apply_failback_step(&mut self, entry: Entry, vm: VmId, step: &FailbackStep) -> Result<(), Refusal> {
         match *step {
             FailbackStep::Offer { token, point, is_last } => {
                 let open = if is_last { self.stops_for_failback(vm) } else { self.outbound(vm) };
-                let open = open.filter(|open| open.token == token && !open.is_last).ok_or_else(|| moved_on(vm))?;
+                let open = open
+                    .filter(|open| open.token == token && !open.is_last)
+                    .ok_or_else(|| failover_changed_error(vm))?;
                 self.site.outbound.put(vm, Outbound { point: Some(point), is_last, ..open });
             }
             FailbackStep::Overwrite(branch) => {
-                self.outbound(vm).ok_or_else(|| moved_on(vm))?;
+                self.outbound(vm).ok_or_else(|| failover_changed_error(vm))?;
                 self.site.overwritten.put(vm, branch);
             }
-            FailbackStep::Home(host, ref step) => self.home_step(entry, vm, host, step)?,
+            FailbackStep::Home(host, ref step) => self.apply_home_step(entry, vm, host, step)?,
             _ => return Err(Refusal::invalid("step", "unknown", "upgrade Landfall on this host")),
         }
         Ok(())
@@ -116,7 +118,7 @@ impl State {
 
     /// Cancels any failback of `vm`, which is about to restart from a recovery point.
     pub(super) fn cancel_failback(&mut self, entry: Entry, vm: VmId) {
-        self.failback_of(vm).into_iter().for_each(|number| self.give_run_up(entry, number, None));
+        self.failback_of(vm).into_iter().for_each(|number| self.abort_run(entry, number, None));
     }
 
     /// Ends the failover once the home site has all writes of `vm`. The replica then receives from home again.
@@ -133,6 +135,6 @@ impl State {
         }
         self.site.debts.take(&vm);
         self.forget_promotion(vm);
-        self.end_record(vm);
+        self.remove_failed_over(vm);
     }
 }

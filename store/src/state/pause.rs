@@ -9,24 +9,24 @@ use super::{Entry, State};
 use crate::codes;
 
 /// The maximum delay of an initial replication: seven days, as in Hyper-V.
-const START_MOST_MS: u64 = 7 * 24 * 3600 * 1000;
+const MAX_START_DELAY_MS: u64 = 7 * 24 * 3600 * 1000;
 
 /// How far in the past a start time may be, to allow for request latency and clock skew.
-const START_PAST_MS: u64 = 60 * 1000;
+const START_TOLERANCE_MS: u64 = 60 * 1000;
 
 /// Fails if the start time of an initial replication is in the past or too far ahead.
 pub fn check_start(now: UnixMillis, starts_at: Option<UnixMillis>) -> Result<(), Refusal> {
     let Some(starts_at) = starts_at else { return Ok(()) };
-    let wrong = |why: &str| {
+    let start_error = |why: &str| {
         Refusal::new(Class::Usage, codes::INVALID_VALUE, format!("start_at: initial replication cannot start {why}"))
             .field("start_at")
             .remedy("specify a time within the next seven days, or omit it to start immediately")
     };
-    if starts_at.0.saturating_add(START_PAST_MS) < now.0 {
-        return Err(wrong("in the past"));
+    if starts_at.0.saturating_add(START_TOLERANCE_MS) < now.0 {
+        return Err(start_error("in the past"));
     }
-    if starts_at.0 > now.0.saturating_add(START_MOST_MS) {
-        return Err(wrong("more than seven days from now"));
+    if starts_at.0 > now.0.saturating_add(MAX_START_DELAY_MS) {
+        return Err(start_error("more than seven days from now"));
     }
     Ok(())
 }
@@ -65,7 +65,7 @@ impl State {
         if self.paused_since(vm).is_some() && earlier_end.is_none() {
             return Ok(Outcome::Done);
         }
-        self.pause(entry, vm)?;
+        self.pause_replication(entry, vm)?;
         let since = self.paused_since(vm).unwrap_or(entry.at);
         let until = UnixMillis(entry.at.0.saturating_add(millis)).max(earlier_end.unwrap_or_default());
         self.site.timed_pauses.put(vm, TimedPause { since, until });
@@ -75,7 +75,7 @@ impl State {
     /// Resumes `vm` if its pause has expired. The pause may have been extended since this command was proposed.
     pub(super) fn end_timed_pause(&mut self, entry: Entry, vm: VmId) -> Answer {
         match self.paused_until(vm) {
-            Some(until) if until <= entry.at => return self.resume(vm),
+            Some(until) if until <= entry.at => return self.resume_replication(vm),
             Some(_) => {}
             None => {
                 // A failover hides the replica's pause. Clear it, or a cancel would restore it with no expiry.
@@ -90,7 +90,7 @@ impl State {
     }
 
     /// Pauses replication at this site indefinitely. An existing pause keeps its start time.
-    pub(super) fn pause(&mut self, entry: Entry, vm: VmId) -> Answer {
+    pub(super) fn pause_replication(&mut self, entry: Entry, vm: VmId) -> Answer {
         match self.edit_sending(vm) {
             Ok(sending) => sending.paused = sending.paused.or(Some(entry.at)),
             Err(_) => _ = self.require_replica(vm)?,
@@ -103,7 +103,7 @@ impl State {
     }
 
     /// Resumes replication. If `vm` is not paused, starts a delayed initial replication now.
-    pub(super) fn resume(&mut self, vm: VmId) -> Answer {
+    pub(super) fn resume_replication(&mut self, vm: VmId) -> Answer {
         match self.edit_sending(vm) {
             Ok(sending) if sending.paused.is_some() => sending.paused = None,
             Ok(sending) => sending.starts_at = None,
@@ -117,7 +117,7 @@ impl State {
     }
 
     /// Requests a resync before the next change set is sent.
-    pub(super) fn resync(&mut self, entry: Entry, vm: VmId) -> Answer {
+    pub(super) fn request_resync(&mut self, entry: Entry, vm: VmId) -> Answer {
         self.edit_sending(vm)?.resync = Some(entry.position);
         Ok(Outcome::Done)
     }

@@ -11,7 +11,7 @@ use super::{Entry, State};
 use crate::codes;
 use crate::limits;
 
-fn check_list(list: &MemberList) -> Result<(), Refusal> {
+fn check_member_list(list: &MemberList) -> Result<(), Refusal> {
     let mut ids: Vec<_> = list.members.iter().map(|member| member.id).collect();
     ids.sort();
     ids.dedup();
@@ -39,7 +39,7 @@ impl State {
         let authorizes =
             code.is_some_and(|code| code.used_by.is_none() && matches!(code.kind, TicketKind::PairAndAuthorize(_)));
         let cap = &peer.list.cap;
-        check_list(&peer.list)?;
+        check_member_list(&peer.list)?;
         if peer.ca.is_empty() || peer.ca.len() > limits::CA_CERTIFICATE {
             return Err(Refusal::invalid("ca", &format!("{} bytes", peer.ca.len()), "give a certificate in DER"));
         }
@@ -59,16 +59,16 @@ impl State {
                 "if {cap} was reinitialized, run `landfall peer remove {cap}` at the other site, then pair again"
             )));
         }
-        let mut kept = Peer { confirmed_at: entry.at, line: self.paired_line(entry, peer)?, ..peer.clone() };
+        let mut stored = Peer { confirmed_at: entry.at, line: self.ca_chain_for_pairing(entry, peer)?, ..peer.clone() };
         match self.peers.get(cap) {
-            Some(known) if known.list.position >= peer.list.position => kept.list = known.list.clone(),
+            Some(known) if known.list.position >= peer.list.position => stored.list = known.list.clone(),
             Some(_) => {}
-            None => Self::room(self.peers.len(), limits::PEERS, "peers")?,
+            None => Self::check_limit(self.peers.len(), limits::PEERS, "peers")?,
         }
         if authorizes {
             self.accept_replicas_of(entry, cap)?;
         }
-        self.peers.put(cap.clone(), kept);
+        self.peers.put(cap.clone(), stored);
         if let Some((id, key)) = ticket {
             self.use_ticket(id, key);
         }
@@ -77,9 +77,9 @@ impl State {
     }
 
     /// Updates a peer's member list. Fails if `list` is older than the stored list.
-    pub(super) fn relist(&mut self, entry: Entry, list: &MemberList) -> Answer {
+    pub(super) fn update_peer_members(&mut self, entry: Entry, list: &MemberList) -> Answer {
         let known = self.peers.get(&list.cap).ok_or_else(|| Refusal::not_found("peer", list.cap.as_str()))?;
-        check_list(list)?;
+        check_member_list(list)?;
         let present = known.list.position;
         let older = list.position < present && !planted::is(Bug::PeerListGoesBack);
         if older || (list.position == present && list.clone().known_at(known.list.level.0) != known.list) {
@@ -102,11 +102,11 @@ impl State {
             let remedy = "run `landfall peer list` to see the paired sites";
             return Err(Refusal::not_found("peer", cap.as_str()).remedy(remedy));
         };
-        self.retain_ca_of(&peer);
+        self.retain_home_ca(&peer);
         self.site.unexempt.take(cap);
         self.site.has_rules.take(cap);
         self.site.beginning.0.take(cap);
-        self.forget_farewells(cap);
+        self.drop_disable_notices(cap);
         self.forget_old_copies_at(cap);
         self.site.unprotected.take(cap);
         if self.site.protection.as_ref().is_some_and(|rule| rule.to == *cap) {

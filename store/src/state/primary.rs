@@ -15,7 +15,7 @@ use crate::{codes, limits};
 
 /// The options for enabling a VM's replication.
 #[derive(Clone, Copy)]
-pub(super) struct Enabling<'a> {
+pub(super) struct EnableRequest<'a> {
     pub(super) vm: &'a VmSpec,
     pub(super) frequency: Frequency,
     pub(super) recovery_points: u8,
@@ -31,9 +31,9 @@ impl State {
     }
 
     /// Enables replication, or updates its options if the VM already replicates to `to`.
-    pub(super) fn enable(&mut self, entry: Entry, to: &Fqdn, request: Enabling<'_>) -> Answer {
-        let Enabling { vm, frequency, recovery_points, starts_at, limit, excluded, formats } = request;
-        let formats = Since(of_disks(formats, vm));
+    pub(super) fn enable_replication(&mut self, entry: Entry, to: &Fqdn, request: EnableRequest<'_>) -> Answer {
+        let EnableRequest { vm, frequency, recovery_points, starts_at, limit, excluded, formats } = request;
+        let formats = Since(filter_formats(formats, vm));
         let limit = limit.filter(|limit| !limit.is_unlimited()).cloned();
         check_vm(vm)?;
         check_excluded(vm, excluded)?;
@@ -49,7 +49,7 @@ impl State {
             primary.formats = formats;
             return Ok(Outcome::Done);
         }
-        Self::room(self.primaries.len(), limits::PRIMARIES, "replicated VMs")?;
+        Self::check_limit(self.primaries.len(), limits::PRIMARIES, "replicated VMs")?;
         let primary = Primary {
             vm: vm.clone(),
             to: to.clone(),
@@ -71,10 +71,10 @@ impl State {
         if self.has_no_other_home(vm.id) {
             self.homes.put(vm.id, Vec::new());
         }
-        self.restore_belongings(vm.id);
+        self.restore_retained_records(vm.id);
         self.restore_options(vm.id);
         self.site.exempt.take(&vm.id);
-        self.take_farewell_back(vm.id, to);
+        self.cancel_disable_notice(vm.id, to);
         Ok(Outcome::Done)
     }
 
@@ -112,7 +112,7 @@ impl State {
     }
 
     /// Changes the frequency, point count or bandwidth limit of a replicated VM.
-    pub(super) fn adjust(
+    pub(super) fn adjust_replication(
         &mut self,
         vm: VmId,
         frequency: Option<Frequency>,
@@ -155,7 +155,7 @@ impl State {
         Ok(())
     }
 
-    pub(super) fn disable(&mut self, entry: Entry, vm: VmId) -> Answer {
+    pub(super) fn disable_replication(&mut self, entry: Entry, vm: VmId) -> Answer {
         let gone = self.require_primary(vm)?.sender.is_none();
         self.refuse_inbound_run(vm)?;
         self.refuse_unknown(vm)?;
@@ -163,35 +163,35 @@ impl State {
         if !gone {
             self.refuse_departing(vm)?;
             if self.rivals.get(&vm).is_none_or(|rival| !rival.yielded)
-                && !(self.level >= feature::SUSPECT_SITES && self.overrules(vm))
+                && !(self.level >= feature::SUSPECT_SITES && self.overrules_rival(vm))
             {
                 self.refuse_branched(vm)?;
             }
         }
         self.retain_options(vm);
-        self.end_primary(entry, vm, None);
+        self.prepare_primary_removal(entry, vm, None);
         self.retain_lineage(vm);
         self.departures.take(&vm);
         if self.level >= feature::HISTORY {
             self.tests.take(&vm);
         }
         if let Some(primary) = self.primaries.take(&vm) {
-            self.remember_farewell(entry, &primary);
+            self.queue_disable_notice(entry, &primary);
             if self.site.protection.is_some() {
-                self.site.exempt(vm);
+                self.site.add_exemption(vm);
             }
         }
-        self.reconcile_failover_addresses(vm);
+        self.clean_up_unreplicated(vm);
         self.forget_lineage(vm);
         Ok(Outcome::Done)
     }
 
-    pub(super) fn reshape(&mut self, vm: &VmSpec) -> Answer {
+    pub(super) fn update_primary_spec(&mut self, vm: &VmSpec) -> Answer {
         self.require_primary(vm.id)?;
         check_vm(vm)?;
         if let Some(primary) = self.primaries.edit(&vm.id) {
             primary.vm = vm.clone();
-            primary.formats.0 = of_disks(&primary.formats.0, vm);
+            primary.formats.0 = filter_formats(&primary.formats.0, vm);
         }
         Ok(Outcome::Done)
     }
@@ -200,7 +200,7 @@ impl State {
     pub(super) fn record_formats(&mut self, vm: VmId, formats: &BTreeMap<DiskTarget, DiskFormat>) -> Answer {
         self.require_primary(vm)?;
         if let Some(primary) = self.primaries.edit(&vm) {
-            for (target, format) in of_disks(formats, &primary.vm) {
+            for (target, format) in filter_formats(formats, &primary.vm) {
                 primary.formats.0.entry(target).or_insert(format);
             }
         }
@@ -252,7 +252,7 @@ impl State {
 }
 
 /// Returns the entries of `formats` for the disks that `vm` has.
-fn of_disks(formats: &BTreeMap<DiskTarget, DiskFormat>, vm: &VmSpec) -> BTreeMap<DiskTarget, DiskFormat> {
-    let of = |target: &DiskTarget| Some((target.clone(), formats.get(target)?.clone()));
-    vm.disks.iter().filter_map(|disk| of(&disk.target)).collect()
+fn filter_formats(formats: &BTreeMap<DiskTarget, DiskFormat>, vm: &VmSpec) -> BTreeMap<DiskTarget, DiskFormat> {
+    let lookup = |target: &DiskTarget| Some((target.clone(), formats.get(target)?.clone()));
+    vm.disks.iter().filter_map(|disk| lookup(&disk.target)).collect()
 }

@@ -14,7 +14,7 @@ use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Class, Code, Refusal};
 
 use super::ended_runs::RunEnd;
-use super::holder::ASSIGNED_AGAIN;
+use super::holder::REASSIGNED_REMEDY;
 use super::{Entry, State};
 use crate::{codes, limits};
 
@@ -38,7 +38,7 @@ pub(super) struct NewPromotion {
 }
 
 impl State {
-    pub(super) fn failover(&mut self, entry: Entry, vm: VmId, step: &FailoverStep) -> Answer {
+    pub(super) fn apply_failover_step(&mut self, entry: Entry, vm: VmId, step: &FailoverStep) -> Answer {
         self.check_right(vm, step)?;
         match step {
             FailoverStep::Test { epoch, id, point } => self.begin_test(entry, vm, *epoch, *id, *point),
@@ -52,36 +52,36 @@ impl State {
                 }
                 Ok(Outcome::Done)
             }
-            FailoverStep::Start { id } => self.may_start(vm, *id),
-            FailoverStep::Complete { id } => self.complete(vm, *id),
-            FailoverStep::Withdraw { id } => self.withdraw(vm, *id),
-            FailoverStep::Withdrawn { id } => self.withdrawn(entry, vm, *id),
-            FailoverStep::Depart { id } => self.depart(entry, vm, *id),
-            FailoverStep::Release { id, point } => self.release(vm, *id, *point),
-            FailoverStep::Recall { id } => self.recall(vm, *id),
-            FailoverStep::Departed { id } => self.departed(vm, *id),
-            FailoverStep::Reinstate { id } => self.reinstate(vm, *id),
+            FailoverStep::Start { id } => self.check_may_start(vm, *id),
+            FailoverStep::Complete { id } => self.complete_failover(vm, *id),
+            FailoverStep::Withdraw { id } => self.begin_withdrawal(vm, *id),
+            FailoverStep::Withdrawn { id } => self.finish_withdrawal(entry, vm, *id),
+            FailoverStep::Depart { id } => self.begin_departure(entry, vm, *id),
+            FailoverStep::Release { id, point } => self.release_departure(vm, *id, *point),
+            FailoverStep::Recall { id } => self.recall_departure(vm, *id),
+            FailoverStep::Departed { id } => self.confirm_departure(vm, *id),
+            FailoverStep::Reinstate { id } => self.remove_departure(vm, *id),
             FailoverStep::Take { epoch, id, order, from, point } => {
                 let loss = Loss::default();
                 let new =
                     NewPromotion { id: *id, kind: FailoverKind::Planned, point: *point, order: Some(*order), loss };
-                self.take(entry, vm, *epoch, from, new)
+                self.accept_handover(entry, vm, *epoch, from, new)
             }
-            FailoverStep::Decline { id, order, from } => self.decline(vm, *id, *order, from),
-            FailoverStep::Reverse { id } => self.reverse(vm, *id),
-            FailoverStep::Reversed { id } => self.reversed(entry, vm, *id),
-            FailoverStep::Return { back, parent, from } => self.return_home(entry, vm, from, *back, *parent),
-            FailoverStep::Returned { id } => self.returned(entry, vm, *id),
-            FailoverStep::Branch(rival) => self.learn_rival(entry, vm, rival),
-            FailoverStep::Resolve { id, keep } => self.resolve(vm, *id, *keep),
-            FailoverStep::Yielded { id } => self.yielded(vm, *id),
-            FailoverStep::Merged { id } => self.merged(entry, vm, *id),
-            FailoverStep::Detach { id } => self.detach(entry, vm, *id),
-            FailoverStep::Abandon { id, decided_there } => self.abandon(vm, *id, *decided_there),
-            FailoverStep::Account { before, from, contested } => self.account(vm, *before, from, *contested),
-            FailoverStep::Learn { right } => self.learn_right(entry, vm, right),
+            FailoverStep::Decline { id, order, from } => self.decline_handover(vm, *id, *order, from),
+            FailoverStep::Reverse { id } => self.begin_reversal(vm, *id),
+            FailoverStep::Reversed { id } => self.finish_reversal(entry, vm, *id),
+            FailoverStep::Return { back, parent, from } => self.begin_demotion(entry, vm, from, *back, *parent),
+            FailoverStep::Returned { id } => self.finish_demotion(entry, vm, *id),
+            FailoverStep::Branch(rival) => self.record_rival(entry, vm, rival),
+            FailoverStep::Resolve { id, keep } => self.resolve_split_brain(vm, *id, *keep),
+            FailoverStep::Yielded { id } => self.yield_to_rival(vm, *id),
+            FailoverStep::Merged { id } => self.drop_rival(entry, vm, *id),
+            FailoverStep::Detach { id } => self.detach_vm(entry, vm, *id),
+            FailoverStep::Abandon { id, decided_there } => self.abandon_failover(vm, *id, *decided_there),
+            FailoverStep::Account { before, from, contested } => self.answer_right_query(vm, *before, from, *contested),
+            FailoverStep::Learn { right } => self.apply_right_answer(entry, vm, right),
             FailoverStep::Decide { keep, right, begin } => self.decide_right(entry, vm, *keep, right, *begin),
-            FailoverStep::GiveUp { id } => self.give_up(entry, vm, *id),
+            FailoverStep::GiveUp { id } => self.force_end_failover(entry, vm, *id),
         }
     }
 
@@ -139,7 +139,7 @@ impl State {
     }
 
     /// Returns the replica of `vm` if it has a recovery point, is not being moved or rebuilt, and is at `epoch`.
-    fn failable(&self, vm: VmId, epoch: Epoch) -> Result<&Replica, Refusal> {
+    fn require_startable(&self, vm: VmId, epoch: Epoch) -> Result<&Replica, Refusal> {
         let replica = self.require_replica(vm)?;
         let name = &replica.vm.name;
         let refuse =
@@ -149,7 +149,7 @@ impl State {
                 "the replica of {name} was reassigned in the meantime (epoch {}, expected {epoch})",
                 replica.epoch
             );
-            return refuse(codes::STALE_EPOCH, why, ASSIGNED_AGAIN);
+            return refuse(codes::STALE_EPOCH, why, REASSIGNED_REMEDY);
         }
         if !replica.acknowledged {
             let why = format!("the replica of {name} has no complete recovery point yet");
@@ -180,7 +180,7 @@ impl State {
         if self.tests.get(&vm).is_some_and(|test| test.id == id) {
             return Ok(Outcome::Done);
         }
-        let node = self.failable(vm, epoch)?.holder;
+        let node = self.require_startable(vm, epoch)?.holder;
         self.refuse_promoted(vm)?;
         self.refuse_tested(vm)?;
         self.tests.put(vm, TestRun { id, point, node, started_at: entry.at });
@@ -207,11 +207,11 @@ impl State {
     }
 
     pub(super) fn promote(&mut self, entry: Entry, vm: VmId, epoch: Epoch, new: NewPromotion) -> Result<(), Refusal> {
-        if self.promotions.get(&vm).is_some_and(|standing| standing.id == new.id) {
+        if self.promotions.get(&vm).is_some_and(|existing| existing.id == new.id) {
             return Ok(());
         }
         self.refuse_promoted(vm)?;
-        let holder = self.failable(vm, epoch)?.holder;
+        let holder = self.require_startable(vm, epoch)?.holder;
         let NewPromotion { id, kind, point, order, loss } = new;
         let point = self.resume_last_images(vm, id, point);
         if order.is_some() {
@@ -223,7 +223,7 @@ impl State {
         let promotion = Promotion { id, parent, kind, point, holder, order, state, started_at: entry.at, loss };
         self.promotions.put(vm, promotion);
         self.begin_stay(entry, vm, point.sequence);
-        self.renew_record(vm, false);
+        self.reset_failed_over(vm, false);
         self.forget_undecided_run(vm);
         Ok(())
     }
@@ -256,7 +256,7 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    pub(super) fn may_start(&self, vm: VmId, id: PromotionId) -> Answer {
+    pub(super) fn check_may_start(&self, vm: VmId, id: PromotionId) -> Answer {
         match self.require_promotion(vm, id)?.state {
             PromotionState::Running | PromotionState::Completed | PromotionState::Reversing => Ok(Outcome::Done),
             PromotionState::Withdrawing | PromotionState::Abandoning => Err(Refusal::new(
@@ -267,16 +267,16 @@ impl State {
         }
     }
 
-    fn complete(&mut self, vm: VmId, id: PromotionId) -> Answer {
+    fn complete_failover(&mut self, vm: VmId, id: PromotionId) -> Answer {
         match self.require_promotion(vm, id)?.state {
             PromotionState::Running | PromotionState::Completed => self.set_promotion(vm, PromotionState::Completed),
             // A failover that is being reversed is already final.
             PromotionState::Reversing => Ok(Outcome::Done),
-            PromotionState::Withdrawing | PromotionState::Abandoning => self.may_start(vm, id),
+            PromotionState::Withdrawing | PromotionState::Abandoning => self.check_may_start(vm, id),
         }
     }
 
-    fn withdraw(&mut self, vm: VmId, id: PromotionId) -> Answer {
+    fn begin_withdrawal(&mut self, vm: VmId, id: PromotionId) -> Answer {
         self.refuse_overwritten(vm)?;
         match self.require_promotion(vm, id)?.state {
             PromotionState::Running | PromotionState::Withdrawing => {
@@ -306,7 +306,7 @@ impl State {
         }
     }
 
-    fn withdrawn(&mut self, entry: Entry, vm: VmId, id: PromotionId) -> Answer {
+    fn finish_withdrawal(&mut self, entry: Entry, vm: VmId, id: PromotionId) -> Answer {
         let Some(promotion) = self.promotions.get(&vm).filter(|promotion| promotion.id == id) else {
             return Ok(Outcome::Done);
         };
@@ -316,22 +316,22 @@ impl State {
         }
         self.drop_promotion(vm);
         self.resume_rewind(entry, vm);
-        self.end_record(vm);
+        self.remove_failed_over(vm);
         Ok(Outcome::Done)
     }
 
     /// Ends a failover in any state, when no host is left to report that the VM has stopped.
-    fn give_up(&mut self, entry: Entry, vm: VmId, id: PromotionId) -> Answer {
+    fn force_end_failover(&mut self, entry: Entry, vm: VmId, id: PromotionId) -> Answer {
         if self.promotions.get(&vm).is_some_and(|promotion| promotion.id == id) {
             self.end_run_on_host(vm, RunEnd::Lost, entry.at);
             self.drop_promotion(vm);
             self.drop_rewind(vm);
-            self.end_record(vm);
+            self.remove_failed_over(vm);
         }
         Ok(Outcome::Done)
     }
 
-    fn depart(&mut self, entry: Entry, vm: VmId, id: PromotionId) -> Answer {
+    fn begin_departure(&mut self, entry: Entry, vm: VmId, id: PromotionId) -> Answer {
         if self.departures.get(&vm).is_some_and(|departure| departure.id == id) {
             return Ok(Outcome::Done);
         }
@@ -368,7 +368,7 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    fn release(&mut self, vm: VmId, id: PromotionId, point: PointName) -> Answer {
+    fn release_departure(&mut self, vm: VmId, id: PromotionId, point: PointName) -> Answer {
         match self.require_departure(vm, id)?.state {
             DepartureState::Preparing => self.set_departure(vm, DepartureState::Released(point)),
             // A retry after a lost response. The departure may have advanced since.
@@ -376,7 +376,7 @@ impl State {
         }
     }
 
-    fn recall(&mut self, vm: VmId, id: PromotionId) -> Answer {
+    fn recall_departure(&mut self, vm: VmId, id: PromotionId) -> Answer {
         match self.require_departure(vm, id)?.state {
             DepartureState::Preparing => {
                 self.departures.take(&vm);
@@ -398,7 +398,7 @@ impl State {
         }
     }
 
-    fn departed(&mut self, vm: VmId, id: PromotionId) -> Answer {
+    fn confirm_departure(&mut self, vm: VmId, id: PromotionId) -> Answer {
         match self.require_departure(vm, id)?.state.released() {
             Some(point) => self.set_departure(vm, DepartureState::Departed(point)),
             None => Err(Refusal::new(
@@ -410,7 +410,7 @@ impl State {
         }
     }
 
-    fn reinstate(&mut self, vm: VmId, id: PromotionId) -> Answer {
+    fn remove_departure(&mut self, vm: VmId, id: PromotionId) -> Answer {
         if self.departures.get(&vm).is_some_and(|departure| departure.id == id) {
             self.departures.take(&vm);
             self.site.consents.take(&vm);
@@ -418,7 +418,7 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    fn take(&mut self, entry: Entry, vm: VmId, epoch: Epoch, from: &Fqdn, new: NewPromotion) -> Answer {
+    fn accept_handover(&mut self, entry: Entry, vm: VmId, epoch: Epoch, from: &Fqdn, new: NewPromotion) -> Answer {
         let order = new.order.unwrap_or_default();
         match self.hand_off(vm, from, new.id, order) {
             HandOff::Open => {}
@@ -429,16 +429,16 @@ impl State {
             let message = format!("the replica of {} belongs to {}, not to {from}", replica.vm.name, replica.primary);
             return Err(Refusal::new(Class::Refused, codes::WRONG_PRIMARY, message).field("vm"));
         }
-        self.room_for_floor(vm, from)?;
+        self.check_floor_limit(vm, from)?;
         self.promote(entry, vm, epoch, new)?;
         self.hand_off_floors.put((vm, from.clone()), order);
         Ok(Outcome::HandOff(HandOff::Taken))
     }
 
-    fn decline(&mut self, vm: VmId, id: PromotionId, order: Position, from: &Fqdn) -> Answer {
+    fn decline_handover(&mut self, vm: VmId, id: PromotionId, order: Position, from: &Fqdn) -> Answer {
         match self.hand_off(vm, from, id, order) {
             HandOff::Open => {
-                self.room_for_floor(vm, from)?;
+                self.check_floor_limit(vm, from)?;
                 self.hand_off_floors.put((vm, from.clone()), order);
                 Ok(Outcome::HandOff(HandOff::Declined))
             }
@@ -446,15 +446,15 @@ impl State {
         }
     }
 
-    pub(super) fn room_for_floor(&self, vm: VmId, from: &Fqdn) -> Result<(), Refusal> {
+    pub(super) fn check_floor_limit(&self, vm: VmId, from: &Fqdn) -> Result<(), Refusal> {
         if self.hand_off_floors.contains(&(vm, from.clone())) {
             return Ok(());
         }
-        Self::room(self.hand_off_floors.len(), limits::HAND_OFF_FLOORS, "records of planned failovers")
+        Self::check_limit(self.hand_off_floors.len(), limits::HAND_OFF_FLOORS, "records of planned failovers")
     }
 
     /// Returns a VM that is failed over to `member`, if any.
-    pub(super) fn runs_promotion(&self, member: MemberId) -> Option<VmId> {
+    pub(super) fn failed_over_vm_on(&self, member: MemberId) -> Option<VmId> {
         self.promotions.iter().find(|(_, promotion)| promotion.holder == member).map(|(vm, _)| *vm)
     }
 }

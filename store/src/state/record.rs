@@ -192,6 +192,6 @@ impl State {
 
     /// Checks whether `step` would be accepted, by applying it to a copy of the state.
     pub fn check(&self, vm: VmId, step: &FailoverStep) -> Result<(), Refusal> {
-        self.clone().single_failover(Entry { position: self.applied, at: UnixMillis(0) }, vm, step).map(drop)
+        self.clone().apply_standalone_step(Entry { position: self.applied, at: UnixMillis(0) }, vm, step).map(drop)
     }
 }

@@ -48,7 +48,7 @@ impl State {
         self.settings.floor = Revision(now);
         self.settings.history.clear();
         self.claim = None;
-        self.retain_ca(now, me);
+        self.recover_ca(now, me);
         // A lost commit may have revoked any of the tickets.
         self.tickets = Default::default();
         self.drained.clear();
@@ -62,10 +62,10 @@ impl State {
         let others: Vec<MemberId> = self.members.keys().copied().filter(|id| *id != me).collect();
         others.iter().for_each(|id| drop(self.members.take(id)));
         // This must run before the replicas are reassigned.
-        self.mark_rights(survivor);
-        self.retain_replicas(now, survivor);
-        self.retain_primaries(now, me);
-        self.doubt_restores();
+        self.mark_rights_unknown(survivor);
+        self.recover_replicas(now, survivor);
+        self.recover_primaries(now, me);
+        self.mark_lost_restores_torn();
         let tests: Vec<VmId> = self.tests.iter().filter(|(_, test)| test.node != me).map(|(vm, _)| *vm).collect();
         tests.iter().for_each(|vm| drop(self.tests.take(vm)));
         Ok(())
@@ -73,7 +73,7 @@ impl State {
 
     /// Marks the right to run each VM as unknown. An unplanned failover never had that right, so it is marked only if
     /// its host was removed and may still be running the VM.
-    fn mark_rights(&mut self, survivor: &Survivor) {
+    fn mark_rights_unknown(&mut self, survivor: &Survivor) {
         let mark = |lost_run| UnknownRight { since: survivor.at, lost_run, decided: None };
         let primaries: Vec<VmId> = self.primaries.keys().copied().collect();
         primaries.into_iter().for_each(|vm| self.unknown_rights.put(vm, mark(false)));
@@ -97,23 +97,23 @@ impl State {
     }
 
     /// Assigns every replica to the survivor under a new epoch. Replicas of which it has no point start empty.
-    fn retain_replicas(&mut self, now: Position, survivor: &Survivor) {
+    fn recover_replicas(&mut self, now: Position, survivor: &Survivor) {
         let me = survivor.member;
         let vms: Vec<VmId> = self.replicas.keys().copied().collect();
         for vm in vms {
             // A run whose storage is lost keeps its fork: a host that returns may have the points that follow it.
             let makes_own_points = self.makes_own_points(vm);
             let Some(replica) = self.replicas.edit(&vm) else { continue };
-            let has = survivor.points.contains(&vm) || (replica.holder == me && makes_own_points);
-            if !has {
+            let has_points = survivor.points.contains(&vm) || (replica.holder == me && makes_own_points);
+            if !has_points {
                 self.site.forks.take(&vm);
             }
             if replica.holder != me {
                 self.returns.take(&vm);
             }
             replica.holder = me;
-            replica.in_sync = if has { BTreeSet::from([me]) } else { BTreeSet::new() };
-            replica.acknowledged = has;
+            replica.in_sync = if has_points { BTreeSet::from([me]) } else { BTreeSet::new() };
+            replica.acknowledged = has_points;
             replica.epoch = Epoch(now);
             replica.seeding = None;
             replica.handover = None;
@@ -121,7 +121,7 @@ impl State {
         }
     }
 
-    fn retain_primaries(&mut self, now: Position, me: MemberId) {
+    fn recover_primaries(&mut self, now: Position, me: MemberId) {
         let vms: Vec<VmId> = self.primaries.keys().copied().collect();
         for vm in vms {
             let Some(primary) = self.primaries.edit(&vm) else { continue };
@@ -134,14 +134,15 @@ impl State {
     /// Returns what a recovery from `survivor` would lose, for the operator to confirm.
     pub fn given_up(&self, survivor: &Survivor) -> GivenUp {
         let me = survivor.member;
-        let named = |replica: &&Replica| replica.acknowledged && !survivor.points.contains(&replica.vm.id);
-        let elsewhere = |replica: &&Replica| !replica.in_sync.contains(&me) && survivor.points.contains(&replica.vm.id);
+        let has_no_points = |replica: &&Replica| replica.acknowledged && !survivor.points.contains(&replica.vm.id);
+        let is_outdated =
+            |replica: &&Replica| !replica.in_sync.contains(&me) && survivor.points.contains(&replica.vm.id);
         let names = |replicas: Vec<&Replica>| replicas.into_iter().map(|replica| replica.vm.name.to_string()).collect();
         let runs = self.promotions.iter().filter(|(_, promotion)| promotion.holder != me);
         GivenUp {
             members: self.members.values().filter(|member| member.id != me).map(|member| member.node.clone()).collect(),
-            without_points: names(self.replicas.values().filter(named).collect()),
-            older_points: names(self.replicas.values().filter(elsewhere).collect()),
+            without_points: names(self.replicas.values().filter(has_no_points).collect()),
+            older_points: names(self.replicas.values().filter(is_outdated).collect()),
             runs: runs
                 .map(|(vm, _)| self.replicas.get(vm).map_or_else(|| vm.to_string(), |one| one.vm.name.to_string()))
                 .collect(),

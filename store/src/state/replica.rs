@@ -15,7 +15,7 @@ use crate::codes;
 use crate::limits;
 
 /// The maximum number of former primaries' points that a replica retains. Each lengthens its overlay chains.
-const REPLACED_MAX: usize = 4;
+const MAX_REPLACED_POINTS: usize = 4;
 
 /// A primary site's request to create or update a replica.
 pub(super) struct PlaceRequest<'a> {
@@ -41,7 +41,7 @@ impl<'a> PlaceRequest<'a> {
 }
 
 /// Creates the record of an empty replica on `holder`.
-pub(super) fn first_assignment(
+pub(super) fn new_replica(
     entry: Entry,
     vm: VmSpec,
     primary: Fqdn,
@@ -101,10 +101,11 @@ impl State {
         };
         Self::check_trust(replica, primary, &self.permit(primary)?)?;
         // The error is shown at the requesting site, which may run an older version.
-        let (here, owner) = (self.named(), &replica.primary);
+        let (here, owner) = (self.site_name(), &replica.primary);
         let message = format!("{here} already has a replica with this UUID from {owner}: {}", replica.vm.name);
-        let knows = self.peers.get(primary).is_some_and(|peer| peer.list.level.0 >= feature::FIXED_PRIMARY);
-        let moved = match knows {
+        let supports_take_over =
+            self.peers.get(primary).is_some_and(|peer| peer.list.level.0 >= feature::FIXED_PRIMARY);
+        let moved = match supports_take_over {
             true => "add `--take-over` to reuse the replica and its recovery points".to_owned(),
             false => format!("run `landfall vm disable {vm}` there first, or at {here} if {owner} is gone"),
         };
@@ -115,7 +116,7 @@ impl State {
 
     /// Creates a replica, or updates and returns the existing one. If the holder at epoch `instead_of` did not respond
     /// and no data was acknowledged, reassigns the replica to `holder`.
-    pub(super) fn place(
+    pub(super) fn place_replica(
         &mut self,
         entry: Entry,
         request: &PlaceRequest<'_>,
@@ -127,7 +128,7 @@ impl State {
         check_points(request.recovery_points)?;
         let id = request.vm.id;
         // These errors are shown at the primary site, so they name this site.
-        let here = self.named();
+        let here = self.site_name();
         if self.primaries.contains(&id) {
             let message = format!("{here} is already the primary site of {}", request.vm.name);
             return Err(Refusal::new(Class::Refused, codes::IS_PRIMARY_HERE, message).field("vm").remedy(format!(
@@ -149,17 +150,17 @@ impl State {
                 self.refuse_other_primary(id, request.primary)?;
             }
             let elsewhere = replica.receiver() != holder && !self.returns.contains(&id);
-            let again = instead_of == Some(replica.epoch) && !replica.acknowledged && elsewhere;
-            if again {
-                self.require_taker(holder)?;
+            let should_reassign = instead_of == Some(replica.epoch) && !replica.acknowledged && elsewhere;
+            if should_reassign {
+                self.require_undrained_host(holder)?;
             }
-            return self.place_again(entry, request, again.then_some(holder));
+            return self.update_placement(entry, request, should_reassign.then_some(holder));
         }
-        self.require_taker(holder)?;
-        Self::room(self.replicas.len(), limits::REPLICAS, "replicas")?;
-        self.learn_adoption(id, request.primary, request.lineage);
-        let often = (request.frequency, request.recovery_points);
-        let mut replica = first_assignment(entry, request.vm.clone(), request.primary.clone(), permit, often, holder);
+        self.require_undrained_host(holder)?;
+        Self::check_limit(self.replicas.len(), limits::REPLICAS, "replicas")?;
+        self.detect_adoption(id, request.primary, request.lineage);
+        let schedule = (request.frequency, request.recovery_points);
+        let mut replica = new_replica(entry, request.vm.clone(), request.primary.clone(), permit, schedule, holder);
         replica.allocated = Since(request.allocated);
         self.replicas.put(id, replica.clone());
         self.set_lineage(id, request.lineage);
@@ -167,7 +168,7 @@ impl State {
     }
 
     /// Makes another cluster the primary of a replica, which keeps its holder and its points.
-    pub(super) fn take_replica_over(
+    pub(super) fn take_over_replica(
         &mut self,
         entry: Entry,
         request: &PlaceRequest<'_>,
@@ -196,15 +197,15 @@ impl State {
         if let Some(sequence) = retains {
             let mut points = self.replaced.get(&request.vm.id).cloned().unwrap_or_default();
             points.retain(|(known, _)| *known != sequence);
-            points.drain(..points.len().saturating_sub(REPLACED_MAX - 1));
+            points.drain(..points.len().saturating_sub(MAX_REPLACED_POINTS - 1));
             points.push((sequence, entry.at));
             self.replaced.put(request.vm.id, points);
         }
-        self.place_again(entry, request, None)
+        self.update_placement(entry, request, None)
     }
 
     /// Updates an existing replica from `request`, and reassigns it to `holder` if given.
-    fn place_again(&mut self, entry: Entry, request: &PlaceRequest<'_>, holder: Option<MemberId>) -> Answer {
+    fn update_placement(&mut self, entry: Entry, request: &PlaceRequest<'_>, holder: Option<MemberId>) -> Answer {
         if let Some(replica) = self.replicas.edit(&request.vm.id) {
             replica.primary = request.primary.clone();
             replica.vm = request.vm.clone();
@@ -230,7 +231,7 @@ impl State {
         Ok(Outcome::Placed { replica: Box::new(replica), created: holder.is_some() })
     }
 
-    pub(super) fn respecify(&mut self, vm: &VmSpec, primary: &Fqdn) -> Answer {
+    pub(super) fn update_replica_spec(&mut self, vm: &VmSpec, primary: &Fqdn) -> Answer {
         let replica = self.require_replica(vm.id)?;
         self.refuse_promoted(vm.id)?;
         Self::check_trust(replica, primary, &self.permit(primary)?)?;
@@ -264,10 +265,10 @@ impl State {
             return Ok(Outcome::Done);
         }
         self.tests.take(&vm);
-        self.retain_belongings(vm);
+        self.retain_records(vm);
         self.replicas.take(&vm);
         self.forget_forks(vm);
-        self.reconcile_failover_addresses(vm);
+        self.clean_up_unreplicated(vm);
         self.forget_lineage(vm);
         Ok(Outcome::Done)
     }

@@ -11,7 +11,7 @@ use landfall_proto::{Class, Refusal};
 use serde::{Deserialize, Serialize};
 
 use super::ended_runs::RunEnd;
-use super::forks::moved_on;
+use super::forks::failover_changed_error;
 use super::{Entry, State};
 use crate::codes;
 
@@ -69,8 +69,8 @@ impl State {
     /// Fails unless the failed-over `vm` can start on `to`. An unplanned restart accepts an out-of-date copy.
     fn check_restart(&self, vm: VmId, to: MemberId, is_planned: bool) -> Result<(), Refusal> {
         let replica = self.require_replica(vm)?;
-        let promotion = self.promotions.get(&vm).ok_or_else(|| moved_on(vm))?;
-        self.may_start(vm, promotion.id)?;
+        let promotion = self.promotions.get(&vm).ok_or_else(|| failover_changed_error(vm))?;
+        self.check_may_start(vm, promotion.id)?;
         self.refuse_unknown(vm)?;
         self.require_host(to)?;
         // A host that has lost only the images of the run still has the points.
@@ -102,13 +102,13 @@ impl State {
         Ok(())
     }
 
-    pub(super) fn recall_restart(&mut self, vm: VmId, id: PromotionId) {
+    pub(super) fn cancel_restart(&mut self, vm: VmId, id: PromotionId) {
         if self.site.planned_restarts.get(&vm).is_some_and(|planned| planned.id == id) {
             self.site.planned_restarts.take(&vm);
         }
     }
 
-    pub(super) fn restart(
+    pub(super) fn restart_on_host(
         &mut self,
         entry: Entry,
         vm: VmId,
@@ -119,11 +119,11 @@ impl State {
         if self.running(vm).is_some_and(|running| running.id == id) {
             return Ok(());
         }
-        self.replica_at(vm, epoch)?;
+        self.require_replica_epoch(vm, epoch)?;
         let planned = self.site.planned_restarts.get(&vm).filter(|planned| planned.id == id).copied();
         let is_planned = planned.is_some();
         if is_planned && self.planned_restart(vm) != Some(PlannedRestart { id, to }) {
-            return Err(moved_on(vm));
+            return Err(failover_changed_error(vm));
         }
         self.move_run(entry, vm, id, to, is_planned)
     }
@@ -171,14 +171,19 @@ impl State {
         let was_off =
             if self.has_forked(vm) { !was_running } else { self.running(vm).is_some_and(|run| run.stays_off) };
         let is_on_purpose = self.stays_off(vm) && !was_running;
-        self.renew_record(vm, is_on_purpose);
+        self.reset_failed_over(vm, is_on_purpose);
         let stays_off = is_on_purpose || (handed_over_by.is_some() && was_off);
         self.site.planned_restarts.take(&vm);
         self.site.restarts.put(vm, Running { id, point, handed_over_by, stays_off });
     }
 
-    pub(super) fn restart_from(&mut self, vm: VmId, id: PromotionId, point: PointName) -> Result<(), Refusal> {
-        let running = self.site.restarts.edit(&vm).filter(|running| running.id == id).ok_or_else(|| moved_on(vm))?;
+    pub(super) fn set_restart_point(&mut self, vm: VmId, id: PromotionId, point: PointName) -> Result<(), Refusal> {
+        let running = self
+            .site
+            .restarts
+            .edit(&vm)
+            .filter(|running| running.id == id)
+            .ok_or_else(|| failover_changed_error(vm))?;
         running.point.get_or_insert(point);
         Ok(())
     }

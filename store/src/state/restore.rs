@@ -27,7 +27,7 @@ impl SiteState {
         self.restores().find(|(.., row)| row.vm == vm)
     }
 
-    fn restore_is_past(&self, vm: VmId, first: RunStep) -> bool {
+    fn restore_has_reached(&self, vm: VmId, first: RunStep) -> bool {
         let is_past = |row: &RunVm| (first..=RunStep::Released).contains(&row.progress.step);
         self.inbound.contains(&vm)
             || self.half_restored.contains(&vm)
@@ -36,12 +36,12 @@ impl SiteState {
 
     /// Returns true if a restore or failback blocks `vm` from starting.
     pub(super) fn is_locked_for_restore(&self, vm: VmId) -> bool {
-        self.restore_is_past(vm, RunStep::Stopping)
+        self.restore_has_reached(vm, RunStep::Stopping)
     }
 
     /// Returns true if a restore or failback is using the disks of `vm`, which must then not be replicated.
     pub fn is_being_restored(&self, vm: VmId) -> bool {
-        self.restore_is_past(vm, RunStep::Stopped) && !planted::is(Bug::HalfRestoredSent)
+        self.restore_has_reached(vm, RunStep::Stopped) && !planted::is(Bug::HalfRestoredSent)
     }
 
     /// Fails if `vm` is being restored.
@@ -69,7 +69,7 @@ impl State {
     }
 
     /// Checks that a restore or rewind of `vm` can begin, and ends the runs that it supersedes.
-    pub(super) fn admit_restore(
+    pub(super) fn prepare_restore(
         &mut self,
         entry: Entry,
         goal: Goal,
@@ -100,7 +100,7 @@ impl State {
             );
         }
         let Some(promotion) = self.promotions.get(&vm) else { return self.refuse_branched(vm) };
-        self.may_start(vm, promotion.id)?;
+        self.check_may_start(vm, promotion.id)?;
         // The previous site would mistake the end of this failover for a cancel, and start the VM again.
         if promotion.order.is_some() && self.rewound_under(vm).is_none() {
             let remedy = format!(
@@ -117,8 +117,8 @@ impl State {
     }
 
     /// Marks images as half written if `cluster recover` removed their host mid-restore: it may have begun writing.
-    pub(super) fn doubt_restores(&mut self) {
-        self.doubt_inbound();
+    pub(super) fn mark_lost_restores_torn(&mut self) {
+        self.mark_lost_inbound_torn();
         let may_write = |row: &&RunVm| {
             let has_lost_node = row.progress.node.as_ref().is_none_or(|node| self.member_named(node).is_none());
             has_lost_node && (RunStep::Stopped..=RunStep::Released).contains(&row.progress.step)
@@ -176,7 +176,7 @@ impl State {
                 format!("run `landfall vm show {vm}` to see why"),
             );
         }
-        Self::room(self.site.restores().count(), limits::SITE_RUNS / 4, "concurrent restores")
+        Self::check_limit(self.site.restores().count(), limits::SITE_RUNS / 4, "concurrent restores")
     }
 
     /// Advances restore `number` from step `from`. Fails unless `by` is the restoring host.
@@ -186,13 +186,13 @@ impl State {
         (by, number, from): (MemberId, u64, RunStep),
         progress: &Progress,
     ) -> Result<(), Refusal> {
-        let is_its = |row: &RunVm| row.progress.node.as_ref() == self.members.get(&by).map(|member| &member.node);
-        let row = self.site.restores().find(|(at, _, row)| *at == number && is_its(row));
-        let vm = row.map(|(.., row)| row.vm).ok_or_else(|| super::run::overtaken(number))?;
+        let is_on_host = |row: &RunVm| row.progress.node.as_ref() == self.members.get(&by).map(|member| &member.node);
+        let row = self.site.restores().find(|(at, _, row)| *at == number && is_on_host(row));
+        let vm = row.map(|(.., row)| row.vm).ok_or_else(|| super::run::stale_run_error(number))?;
         if progress.step == RunStep::Released {
             self.refuse_branched(vm)?;
         }
-        self.advance(entry, (number, vm, from), progress, None)?;
+        self.advance_run(entry, (number, vm, from), progress, None)?;
         match progress.step {
             RunStep::Released if self.level >= feature::HALF_RESTORED => self.site.half_restored.put(vm, ()),
             RunStep::Starting => {

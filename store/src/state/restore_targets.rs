@@ -8,22 +8,22 @@ use landfall_proto::id::{UnixMillis, VmId};
 use landfall_proto::internal::RecoveryStep;
 use landfall_proto::model::{Label, PointName};
 
-use super::forks::{Fork, moved_on};
+use super::forks::{Fork, failover_changed_error};
 use super::{Entry, State};
 
-const TARGET: &str = "the target of a restore";
-const PREVIOUS: &str = "the last point before a restore";
+const TARGET_LABEL: &str = "the target of a restore";
+const PREVIOUS_LABEL: &str = "the last point before a restore";
 /// The maximum number of labels per VM with each reserved text.
-const SLOTS: usize = 2;
+const RESERVED_SLOTS: usize = 2;
 
 /// Returns true if `label` uses a slot that is reserved for restores.
 pub(super) fn is_reserved(label: &Label) -> bool {
-    [TARGET, PREVIOUS].contains(&label.text.as_str())
+    [TARGET_LABEL, PREVIOUS_LABEL].contains(&label.text.as_str())
 }
 
 /// Returns the points pinned by restores of `vm`, in the order they were pinned.
 pub fn pinned_points(state: &State, vm: VmId) -> impl Iterator<Item = PointName> {
-    state.site.labels.get(&vm).into_iter().flatten().filter(|label| label.text == TARGET).map(|label| label.point)
+    state.site.labels.get(&vm).into_iter().flatten().filter(|label| label.text == TARGET_LABEL).map(|label| label.point)
 }
 
 /// Returns true if `fork` relists a restore's target. Other forks to the primary always follow a failover's fork.
@@ -32,12 +32,12 @@ pub fn is_relisting(fork: &Fork) -> bool {
 }
 
 impl State {
-    pub(super) fn recovery_step(&mut self, entry: Entry, vm: VmId, step: RecoveryStep) -> Result<(), Refusal> {
+    pub(super) fn apply_recovery_step(&mut self, entry: Entry, vm: VmId, step: RecoveryStep) -> Result<(), Refusal> {
         self.require_replica(vm)?;
         match step {
-            RecoveryStep::Pin(point, until) => self.pin_target(entry, vm, point, until),
+            RecoveryStep::Pin(point, until) => self.pin_restore_target(entry, vm, point, until),
             RecoveryStep::Relist { epoch, from, number, previous, until } => {
-                let replica = self.replica_at(vm, epoch)?;
+                let replica = self.require_replica_epoch(vm, epoch)?;
                 let is_receiving = replica.paused.is_none() && replica.seeding.is_none() && replica.handover.is_none();
                 let is_in_failover = self.vm(vm).is_pinned()
                     || self.first_own_point(vm).is_some()
@@ -47,9 +47,9 @@ impl State {
                     || number <= previous.sequence
                     || pinned_points(self, vm).all(|pinned| pinned != from)
                 {
-                    return Err(moved_on(vm));
+                    return Err(failover_changed_error(vm));
                 }
-                self.keep_previous(entry, vm, previous, until)?;
+                self.label_previous_point(entry, vm, previous, until)?;
                 self.inherit_disks(entry, vm, from.sequence, number);
                 self.site.forks.put(vm, Fork { from, number, run: None, first: number, at: entry.at });
             }
@@ -59,12 +59,12 @@ impl State {
         Ok(())
     }
 
-    fn pin_target(&mut self, entry: Entry, vm: VmId, point: PointName, until: UnixMillis) {
+    fn pin_restore_target(&mut self, entry: Entry, vm: VmId, point: PointName, until: UnixMillis) {
         let (mut pins, others): (Vec<Label>, Vec<Label>) =
-            self.site.labels_of(vm, entry.at).cloned().partition(|label| label.text == TARGET);
+            self.site.labels_of(vm, entry.at).cloned().partition(|label| label.text == TARGET_LABEL);
         pins.retain(|pin| pin.point != point);
-        pins.extend((until > entry.at).then(|| Label { point, text: TARGET.to_owned(), until, undoes: false }));
-        pins.drain(..pins.len().saturating_sub(SLOTS));
+        pins.extend((until > entry.at).then(|| Label { point, text: TARGET_LABEL.to_owned(), until, undoes: false }));
+        pins.drain(..pins.len().saturating_sub(RESERVED_SLOTS));
         // Drop a fork whose target is unpinned. A copy that has not applied it is out of sync and will be recopied.
         if self.fork_of(vm).is_some_and(|fork| is_relisting(&fork) && pins.iter().all(|pin| pin.point != fork.from)) {
             self.site.forks.take(&vm);
@@ -73,15 +73,21 @@ impl State {
     }
 
     /// Labels the newest `point` unless its content has a label. Without an undo point, it is the only recent state.
-    fn keep_previous(&mut self, entry: Entry, vm: VmId, point: PointName, until: UnixMillis) -> Result<(), Refusal> {
+    fn label_previous_point(
+        &mut self,
+        entry: Entry,
+        vm: VmId,
+        point: PointName,
+        until: UnixMillis,
+    ) -> Result<(), Refusal> {
         let mut labels: Vec<Label> = self.site.labels_of(vm, entry.at).cloned().collect();
         if labels.iter().all(|label| label.point.root != point.root) {
-            Self::room(
-                labels.iter().filter(|label| label.text == PREVIOUS).count(),
-                SLOTS,
+            Self::check_limit(
+                labels.iter().filter(|label| label.text == PREVIOUS_LABEL).count(),
+                RESERVED_SLOTS,
                 "recovery points saved before restores",
             )?;
-            labels.push(Label { point, text: PREVIOUS.to_owned(), until, undoes: true });
+            labels.push(Label { point, text: PREVIOUS_LABEL.to_owned(), until, undoes: true });
             self.site.labels.put(vm, labels);
         }
         Ok(())

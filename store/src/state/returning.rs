@@ -5,8 +5,8 @@ use landfall_proto::model::{Answer, FailoverStep, Outcome, Promotion, PromotionI
 use landfall_proto::{Class, Code, Refusal};
 
 use super::InboundStage;
-use super::replica::first_assignment;
-use super::reversal::{COMPARE_STATUS, keep_what_runs_at, refused};
+use super::replica::new_replica;
+use super::reversal::{COMPARE_STATUS_REMEDY, keep_what_runs_at, vm_error};
 use super::{Entry, State};
 use crate::codes;
 use crate::limits;
@@ -19,9 +19,9 @@ impl State {
     pub fn return_blockers(&self, vm: VmId, id: PromotionId, parent: Option<PromotionId>, from: &Fqdn) -> Vec<Refusal> {
         let mut blockers: Vec<Refusal> = self.permit(from).err().into_iter().collect();
         // These errors are shown at the other site, so they name this site.
-        let here = self.named();
+        let here = self.site_name();
         if let Some(promotion) = self.promotions.get(&vm) {
-            blockers.push(self.failed_over_too(vm, promotion));
+            blockers.push(self.double_failover_error(vm, promotion));
             return blockers;
         }
         let Some(primary) = self.primaries.get(&vm) else {
@@ -30,14 +30,14 @@ impl State {
                 "run `landfall site failback {vm}` at the site where the VM is running to send its disks back in \
                  full"
             );
-            blockers.push(refused(NO_PRIMARY, message, &remedy));
+            blockers.push(vm_error(NO_PRIMARY, message, &remedy));
             return blockers;
         };
         let name = &primary.vm.name;
         if primary.to != *from {
             let message = format!("{name} replicates to {}, not to {from}", primary.to);
             let remedy = format!("run `landfall vm disable {vm}` at {here} first");
-            blockers.push(refused(codes::OTHER_PEER, message, &remedy));
+            blockers.push(vm_error(codes::OTHER_PEER, message, &remedy));
         }
         if primary.sender.is_none() {
             let message = format!("no host of {here} has the disks of {name}");
@@ -46,30 +46,30 @@ impl State {
                  list`). If the disks are gone, run `landfall vm disable {vm}` at that site to allow a new \
                  initial replication"
             );
-            blockers.push(refused(codes::NO_DISKS, message, &remedy));
+            blockers.push(vm_error(codes::NO_DISKS, message, &remedy));
         }
         if self.lineage(vm) != parent {
             let message =
                 format!("{here} has a newer or different version of {name} than the one that was failed over");
-            blockers.push(refused(codes::OTHER_PROMOTION, message, COMPARE_STATUS));
+            blockers.push(vm_error(codes::OTHER_PROMOTION, message, COMPARE_STATUS_REMEDY));
         }
-        if let Err(blocker) = self.has_yielded(vm, id, name.as_str(), from) {
+        if let Err(blocker) = self.check_yielded(vm, id, name.as_str(), from) {
             blockers.push(blocker);
         }
-        blockers.extend(Self::room(self.replicas.len(), limits::REPLICAS, "replicas").err());
+        blockers.extend(Self::check_limit(self.replicas.len(), limits::REPLICAS, "replicas").err());
         blockers
     }
 
     /// Returns the error for a VM that this site has rewound while the other site has also failed it over.
-    fn failed_over_too(&self, vm: VmId, promotion: &Promotion) -> Refusal {
-        let here = self.named();
+    fn double_failover_error(&self, vm: VmId, promotion: &Promotion) -> Refusal {
+        let here = self.site_name();
         let command = match promotion.state {
             PromotionState::Running => format!("landfall failover complete {vm}"),
             _ => format!("landfall failover reverse {vm} --wait"),
         };
         let remedy =
             format!("run `{command}` at {here}, then `landfall status` at that site to see how to choose a version");
-        refused(
+        vm_error(
             codes::BRANCHED,
             format!("VM {vm} is also failed over at {here}, so each site has its own version (split brain)"),
             &remedy,
@@ -77,38 +77,38 @@ impl State {
     }
 
     /// Fails unless this site has given up the right to run `vm` in favour of failover `id`.
-    fn has_yielded(&self, vm: VmId, id: PromotionId, name: &str, from: &Fqdn) -> Result<(), Refusal> {
+    fn check_yielded(&self, vm: VmId, id: PromotionId, name: &str, from: &Fqdn) -> Result<(), Refusal> {
         if let Some(departure) = self.departures.get(&vm) {
             if departure.id == id && departure.state.released().is_some() {
                 return Ok(());
             }
-            let here = self.named();
+            let here = self.site_name();
             let message = format!("another planned failover of {name} is under way");
             let remedy = format!(
                 "wait for that failover to finish, or cancel it with `landfall failover cancel {vm}` at {here}"
             );
-            return Err(refused(codes::FAILING_OVER, message, &remedy));
+            return Err(vm_error(codes::FAILING_OVER, message, &remedy));
         }
         match self.rivals.get(&vm).filter(|rival| rival.id == id) {
             Some(rival) if rival.yielded => Ok(()),
             Some(rival) if rival.keep == Some(Side::Here) => {
                 let message =
-                    format!("the split brain of {name} was resolved by keeping the version at {}", self.named());
-                Err(refused(
+                    format!("the split brain of {name} was resolved by keeping the version at {}", self.site_name());
+                Err(vm_error(
                     codes::KEPT_HERE,
                     message,
                     "no reversal is needed; replication continues in the original direction",
                 ))
             }
             _ => {
-                let message = format!("{} has not handed {name} over", self.named());
-                Err(refused(Code::NotYielded.word(), message, &keep_what_runs_at(from)))
+                let message = format!("{} has not handed {name} over", self.site_name());
+                Err(vm_error(Code::NotYielded.word(), message, &keep_what_runs_at(from)))
             }
         }
     }
 
     /// Converts the primary `vm` into a replica on the host that has its disks.
-    pub(super) fn return_home(
+    pub(super) fn begin_demotion(
         &mut self,
         entry: Entry,
         vm: VmId,
@@ -141,7 +141,7 @@ impl State {
         }
         let holder = self.require_primary(vm)?.sender.ok_or_else(|| Refusal::not_found("node", "sender"))?;
         let branch = !self.departures.contains(&vm);
-        self.make_replica(entry, vm, from, back.id, holder)?;
+        self.convert_to_replica(entry, vm, from, back.id, holder)?;
         self.returns.put(vm, Return { branch, ..back });
         Ok(Outcome::Epoch(Epoch(entry.position)))
     }
@@ -155,8 +155,8 @@ impl State {
         from: &Fqdn,
     ) -> Vec<Refusal> {
         let mut blockers = self.return_blockers(vm, id, parent, from);
-        if blockers.iter().any(|one| one.code == codes::NO_DISKS) {
-            blockers.retain(|one| one.code != codes::NO_DISKS && Code::of(one) != Some(Code::NotYielded));
+        if blockers.iter().any(|blocker| blocker.code == codes::NO_DISKS) {
+            blockers.retain(|blocker| blocker.code != codes::NO_DISKS && Code::of(blocker) != Some(Code::NotYielded));
         }
         blockers.extend(self.refuse_unknown(vm).err());
         if !self.departures.contains(&vm) {
@@ -166,7 +166,7 @@ impl State {
     }
 
     /// Converts the primary `vm`, whose disks are gone, into an empty replica on `holder`.
-    pub(super) fn return_empty(
+    pub(super) fn demote_without_disks(
         &mut self,
         entry: Entry,
         vm: VmId,
@@ -175,18 +175,18 @@ impl State {
         holder: MemberId,
     ) -> Answer {
         if self.require_primary(vm)?.sender.is_some() {
-            return Err(refused(
+            return Err(vm_error(
                 codes::STALE_EPOCH,
                 format!("VM {vm} has reappeared on a host of its original site"),
                 "repeat the command",
             ));
         }
         self.empty_return_blockers(vm, back.id, parent, from).into_iter().next().map_or(Ok(()), Err)?;
-        self.require_taker(holder)?;
-        self.make_replica(entry, vm, from, back.id, holder).map(|()| Outcome::Epoch(Epoch(entry.position)))
+        self.require_undrained_host(holder)?;
+        self.convert_to_replica(entry, vm, from, back.id, holder).map(|()| Outcome::Epoch(Epoch(entry.position)))
     }
 
-    fn make_replica(
+    fn convert_to_replica(
         &mut self,
         entry: Entry,
         vm: VmId,
@@ -196,10 +196,10 @@ impl State {
     ) -> Result<(), Refusal> {
         let permit = self.permit(from)?;
         let primary = self.require_primary(vm)?.clone();
-        self.retain_sent_as(&primary);
-        self.leave_home(&primary.vm);
-        self.end_primary(entry, vm, Some(from));
-        let often = (primary.frequency, primary.recovery_points);
+        self.save_send_options(&primary);
+        self.save_home_adapters(&primary.vm);
+        self.prepare_primary_removal(entry, vm, Some(from));
+        let schedule = (primary.frequency, primary.recovery_points);
         self.primaries.take(&vm);
         self.departures.take(&vm);
         self.site.gone.take(&vm);
@@ -209,13 +209,13 @@ impl State {
         self.site.inbound.take(&vm);
         self.record_leaving(vm, id);
         self.forget_lineage(vm);
-        self.replicas.put(vm, first_assignment(entry, primary.vm, from.clone(), permit, often, holder));
+        self.replicas.put(vm, new_replica(entry, primary.vm, from.clone(), permit, schedule, holder));
         self.lineages.put(vm, id);
         Ok(())
     }
 
     /// Records that the holder has converted the VM's old disks into a recovery point.
-    pub(super) fn returned(&mut self, entry: Entry, vm: VmId, id: PromotionId) -> Answer {
+    pub(super) fn finish_demotion(&mut self, entry: Entry, vm: VmId, id: PromotionId) -> Answer {
         if self.returns.get(&vm).is_none_or(|back| back.id != id) {
             return Ok(Outcome::Done);
         }

@@ -15,7 +15,7 @@ use landfall_proto::model::{
 };
 use landfall_proto::{Class, Refusal, feature};
 
-use super::site::SentAs;
+use super::site::SavedSendOptions;
 use super::{Entry, Phase, State};
 use crate::{codes, limits};
 
@@ -28,9 +28,9 @@ pub fn keep_what_runs_at(from: &Fqdn) -> String {
 }
 
 /// The advice shown when two sites disagree about a VM.
-pub(super) const COMPARE_STATUS: &str = "compare `landfall failover status VM` at both sites";
+pub(super) const COMPARE_STATUS_REMEDY: &str = "compare `landfall failover status VM` at both sites";
 
-pub(super) fn refused(code: &str, message: String, remedy: &str) -> Refusal {
+pub(super) fn vm_error(code: &str, message: String, remedy: &str) -> Refusal {
     Refusal::new(Class::Refused, code, message).field("vm").remedy(remedy)
 }
 
@@ -63,7 +63,7 @@ impl State {
     pub(super) fn refuse_returning(&self, vm: VmId) -> Result<(), Refusal> {
         match self.returns.contains(&vm) {
             false => Ok(()),
-            true => Err(refused(
+            true => Err(vm_error(
                 codes::RETURNING,
                 format!("the disks that VM {vm} had before its failover are still being turned into a replica"),
                 "wait for the conversion to finish; run `landfall failover status VM` to see the progress",
@@ -75,7 +75,7 @@ impl State {
     pub(super) fn refuse_branched(&self, vm: VmId) -> Result<(), Refusal> {
         match self.rivals.get(&vm) {
             None => Ok(()),
-            Some(rival) => Err(refused(
+            Some(rival) => Err(vm_error(
                 codes::BRANCHED,
                 format!("{} is running its own version of VM {vm} (split brain)", rival.from),
                 "choose the version to keep with `landfall failover resolve VM --keep here` or `--keep there`",
@@ -84,16 +84,16 @@ impl State {
     }
 
     /// Begins reversing the replication of `vm`. Applied at the recovery site.
-    pub(super) fn reverse(&mut self, vm: VmId, id: PromotionId) -> Answer {
+    pub(super) fn begin_reversal(&mut self, vm: VmId, id: PromotionId) -> Answer {
         if self.is_reversed(vm, id) {
             return Ok(Outcome::Done);
         }
         let promotion = self.require_promotion(vm, id)?;
-        let is_of_failback = promotion.state == PromotionState::Running && self.keeps_earlier_points(vm);
-        if let Some(blocker) = Self::not_final(promotion).filter(|_| !is_of_failback) {
+        let is_failback = promotion.state == PromotionState::Running && self.keeps_earlier_points(vm);
+        if let Some(blocker) = Self::not_final(promotion).filter(|_| !is_failback) {
             return Err(blocker);
         }
-        self.end_pause(vm);
+        self.resume_failed_over(vm);
         self.set_promotion(vm, PromotionState::Reversing)
     }
 
@@ -107,23 +107,23 @@ impl State {
     }
 
     /// Makes `vm` a primary at the recovery site, once the other site has created its replica.
-    pub(super) fn reversed(&mut self, entry: Entry, vm: VmId, id: PromotionId) -> Answer {
+    pub(super) fn finish_reversal(&mut self, entry: Entry, vm: VmId, id: PromotionId) -> Answer {
         if self.is_reversed(vm, id) {
             return Ok(Outcome::Done);
         }
         if self.require_promotion(vm, id)?.state != PromotionState::Reversing {
             let message = format!("the replication of VM {vm} is not being reversed");
-            return Err(refused(codes::NOT_REVERSING, message, "see `landfall failover status VM`"));
+            return Err(vm_error(codes::NOT_REVERSING, message, "see `landfall failover status VM`"));
         }
         let replica = self.require_replica(vm)?.clone();
-        Self::room(self.primaries.len(), limits::PRIMARIES, "replicated VMs")?;
+        Self::check_limit(self.primaries.len(), limits::PRIMARIES, "replicated VMs")?;
         let to = self.destination(vm).unwrap_or(&replica.primary).clone();
         // If the VM left `to` in an earlier failover, that failover is the lineage of the replica at `to`.
         let earlier = self.old_copy_at(vm, &to).filter(|_| to != replica.primary).map(|old| old.back.id);
         self.retain_old_copy(vm, Some(&to));
         self.site.gone.take(&vm);
         let limit = self.sending(vm).and_then(|sending| sending.limit);
-        let SentAs { mut excluded, regained, .. } = self.site.take_sent_as(vm);
+        let SavedSendOptions { mut excluded, regained, .. } = self.site.take_send_options(vm);
         let regained = regained.0.filter(|(by, _)| *by == id).map(|(_, disks)| disks).unwrap_or_default();
         // The destination may already have a point with disks that were added since the failover.
         let present = self.sending(vm).map(|sending| sending.vm).filter(|spec| spec.disks != replica.vm.disks);
@@ -131,7 +131,7 @@ impl State {
         // The other site may have given a new disk the target of an excluded one.
         excluded.retain(|target| spec.disks.iter().all(|disk| disk.target != *target));
         let primary = Primary {
-            vm: self.at_home(spec),
+            vm: self.with_home_addresses(spec),
             to,
             frequency: replica.frequency,
             recovery_points: replica.recovery_points,
@@ -151,7 +151,7 @@ impl State {
         self.end_own_points(entry, vm);
         self.forget_promotion(vm);
         self.replicas.take(&vm);
-        self.end_record(vm);
+        self.remove_failed_over(vm);
         self.forget_lineage(vm);
         self.primaries.put(vm, primary);
         self.site.consents.take(&vm);
@@ -164,15 +164,15 @@ impl State {
 
     /// Ends the replication and keeps the failed-over `vm` at this site. The lineage remains, so that the other site
     /// cannot place a replica of the VM here if it returns.
-    pub(super) fn detach(&mut self, entry: Entry, vm: VmId, id: PromotionId) -> Answer {
+    pub(super) fn detach_vm(&mut self, entry: Entry, vm: VmId, id: PromotionId) -> Answer {
         if self.is_detached(vm) && self.lineage(vm) == Some(id) {
             return Ok(Outcome::Done);
         }
         if self.require_promotion(vm, id)?.state != PromotionState::Completed {
             let message = format!("the failover of VM {vm} has not been made final");
-            return Err(refused(codes::NOT_COMPLETED, message, "run `landfall failover complete VM` first"));
+            return Err(vm_error(codes::NOT_COMPLETED, message, "run `landfall failover complete VM` first"));
         }
-        self.refuse_detaching()?;
+        self.check_detached_limit()?;
         self.retain_old_copy(vm, None);
         self.retain_options(vm);
         self.forget_home(vm);
@@ -181,17 +181,17 @@ impl State {
         self.forget_promotion(vm);
         self.tests.take(&vm);
         self.replicas.take(&vm);
-        self.end_record(vm);
+        self.remove_failed_over(vm);
         self.forget_lineage(vm);
         self.lineages.put(vm, id);
-        self.reconcile_failover_addresses(vm);
+        self.clean_up_unreplicated(vm);
         Ok(Outcome::Done)
     }
 
-    pub(super) fn refuse_detaching(&self) -> Result<(), Refusal> {
+    pub(super) fn check_detached_limit(&self) -> Result<(), Refusal> {
         let detached = self.lineages.keys().filter(|vm| self.replicated(**vm).is_none()).count();
         let most = if self.level >= feature::ORIGINS { limits::ORIGINS } else { limits::DETACHED };
-        Self::room(detached, most, "VMs adopted from other sites")
+        Self::check_limit(detached, most, "VMs adopted from other sites")
     }
 
     /// Returns true if `vm` arrived by failover and is no longer replicated in either direction.
@@ -200,11 +200,11 @@ impl State {
     }
 
     /// Records a split brain at the primary site. Fails unless the parent of `rival` is the VM's lineage.
-    pub(super) fn learn_rival(&mut self, entry: Entry, vm: VmId, rival: &Rival) -> Answer {
+    pub(super) fn record_rival(&mut self, entry: Entry, vm: VmId, rival: &Rival) -> Answer {
         if let Some(known) = self.rivals.get(&vm).filter(|known| known.id == rival.id).cloned() {
             // Only a claim repeats the recorded `since`, which distinguishes it from a delayed notification.
             if rival.since == known.since && self.may_claim_branch(vm, &rival.from) {
-                self.turn_to(entry, vm, &rival.from);
+                self.set_primary_peer(entry, vm, &rival.from);
                 self.rivals.put(vm, Rival { from: rival.from.clone(), ..known });
             }
             return Ok(Outcome::Done);
@@ -217,17 +217,17 @@ impl State {
         let stale = (primary.to != rival.from && !is_third) || other || dropped;
         if stale {
             let message = format!("the two sites disagree about the failover history of {}", primary.vm.name);
-            return Err(refused(codes::OTHER_PROMOTION, message, COMPARE_STATUS));
+            return Err(vm_error(codes::OTHER_PROMOTION, message, COMPARE_STATUS_REMEDY));
         }
         // The split brain must be resolved with the site that runs the branch.
         if is_third && self.level >= feature::THIRD_SITES {
-            self.turn_to(entry, vm, &rival.from);
+            self.set_primary_peer(entry, vm, &rival.from);
         } else if is_third {
-            self.send_to(entry, vm, &rival.from);
+            self.switch_replica_site(entry, vm, &rival.from);
         }
         let fresh = Rival { since: entry.at, keep: None, yielded: false, ..rival.clone() };
         self.rivals.put(vm, fresh);
-        self.end_refusal(vm);
+        self.clear_inbound_refusal(vm);
         Ok(Outcome::Done)
     }
 
@@ -241,7 +241,7 @@ impl State {
 
     /// Records at the primary site which version to keep. `Here` is final, because the other site then drops its
     /// branch.
-    pub(super) fn resolve(&mut self, vm: VmId, id: PromotionId, keep: Side) -> Answer {
+    pub(super) fn resolve_split_brain(&mut self, vm: VmId, id: PromotionId, keep: Side) -> Answer {
         let rival = self.require_rival(vm, id)?;
         let is_overwritten = self.site.inbound.get(&vm).is_some_and(|inbound| inbound.content != HomeContent::Old);
         if keep == Side::Here && is_overwritten && !self.site.takeovers.contains(&vm) {
@@ -254,12 +254,12 @@ impl State {
                 "run `landfall site failback` to fail back with the current data, or `landfall failover status \
                  {vm}` at the other site to find the branch"
             );
-            return Err(refused(codes::OLD_COPY_OVERWRITTEN, message, &remedy));
+            return Err(vm_error(codes::OLD_COPY_OVERWRITTEN, message, &remedy));
         }
         let settled = rival.yielded || rival.keep == Some(Side::Here);
         if settled && rival.keep != Some(keep) {
             let message = format!("the split brain of VM {vm} was already resolved in favour of the other version");
-            return Err(refused(codes::RESOLVED, message, "see `landfall failover status VM`"));
+            return Err(vm_error(codes::RESOLVED, message, "see `landfall failover status VM`"));
         }
         if let Some(rival) = self.rivals.edit(&vm) {
             rival.keep = Some(keep);
@@ -268,10 +268,14 @@ impl State {
     }
 
     /// Records that the primary site has stopped `vm` and gives up the right to run it.
-    pub(super) fn yielded(&mut self, vm: VmId, id: PromotionId) -> Answer {
+    pub(super) fn yield_to_rival(&mut self, vm: VmId, id: PromotionId) -> Answer {
         if self.require_rival(vm, id)?.keep != Some(Side::There) {
             let message = format!("the split brain of VM {vm} has not been resolved in favour of the other site");
-            return Err(refused(codes::NOT_RESOLVED, message, "run `landfall failover resolve VM --keep there` first"));
+            return Err(vm_error(
+                codes::NOT_RESOLVED,
+                message,
+                "run `landfall failover resolve VM --keep there` first",
+            ));
         }
         if let Some(rival) = self.rivals.edit(&vm) {
             rival.yielded = true;
@@ -281,7 +285,7 @@ impl State {
     }
 
     /// Ends a split brain at the primary site after the other site has dropped its branch, and requests a resync.
-    pub(super) fn merged(&mut self, entry: Entry, vm: VmId, id: PromotionId) -> Answer {
+    pub(super) fn drop_rival(&mut self, entry: Entry, vm: VmId, id: PromotionId) -> Answer {
         if self.rivals.get(&vm).is_some_and(|rival| rival.id == id) {
             self.rivals.take(&vm);
             self.site.takeovers.take(&vm);
@@ -301,7 +305,7 @@ impl State {
 
     /// Abandons an unplanned failover at the recovery site; its writes are saved as a branch. During a reversal only
     /// the other site may decide this, because it may already have become the replica site.
-    pub(super) fn abandon(&mut self, vm: VmId, id: PromotionId, decided_there: bool) -> Answer {
+    pub(super) fn abandon_failover(&mut self, vm: VmId, id: PromotionId, decided_there: bool) -> Answer {
         let Some(promotion) = self.promotions.get(&vm).filter(|promotion| promotion.id == id) else {
             return Ok(Outcome::Done);
         };
@@ -309,11 +313,11 @@ impl State {
             let message =
                 format!("VM {vm} was moved here by a planned failover, so there is no split brain to resolve");
             let remedy = "use `landfall failover cancel VM` or `landfall failover reverse VM` instead";
-            return Err(refused(codes::NO_BRANCH, message, remedy));
+            return Err(vm_error(codes::NO_BRANCH, message, remedy));
         }
         if promotion.state == PromotionState::Reversing && !decided_there {
             let message = format!("the replication of VM {vm} is being reversed");
-            return Err(refused(
+            return Err(vm_error(
                 codes::REVERSING,
                 message,
                 "wait for the reversal to finish, then run `landfall failover planned VM`",
@@ -342,12 +346,12 @@ impl State {
             PromotionState::Reversing | PromotionState::Completed => None,
             // After a planned failover, no other site has a claim to the VM.
             PromotionState::Running if promotion.order.is_some() => None,
-            PromotionState::Running => Some(refused(
+            PromotionState::Running => Some(vm_error(
                 codes::NOT_COMPLETED,
                 "the failover is not completed, so a different recovery point could still be chosen".to_owned(),
                 "run `landfall failover complete VM` first",
             )),
-            PromotionState::Withdrawing | PromotionState::Abandoning => Some(refused(
+            PromotionState::Withdrawing | PromotionState::Abandoning => Some(vm_error(
                 codes::WITHDRAWN,
                 "the failover is being cancelled".to_owned(),
                 "wait until replication resumes in the original direction",

@@ -36,7 +36,7 @@ enum Resolution {
 }
 
 /// Returns true if `step` acquires, releases or relies on the right to run the VM.
-fn uses_the_right(step: &FailoverStep) -> bool {
+fn needs_right_to_run(step: &FailoverStep) -> bool {
     use FailoverStep::{Account, Branch, Decide, EndTest, Learn, Merged, Resolve, Returned, Test, Withdrawn, Yielded};
     !matches!(
         step,
@@ -76,7 +76,7 @@ impl State {
 
     /// Like [`State::refuse_unknown`], but only if `step` depends on the right to run.
     pub(super) fn check_right(&self, vm: VmId, step: &FailoverStep) -> Result<(), Refusal> {
-        if uses_the_right(step) { self.refuse_unknown(vm) } else { Ok(()) }
+        if needs_right_to_run(step) { self.refuse_unknown(vm) } else { Ok(()) }
     }
 
     /// Returns this cluster's view of the right to run `vm`, to be reported to cluster `from`.
@@ -105,11 +105,11 @@ impl State {
     }
 
     /// Answers the recovered cluster `from`, after declining its open handovers up to position `before`.
-    pub(super) fn account(&mut self, vm: VmId, before: Position, from: &Fqdn, contested: bool) -> Answer {
+    pub(super) fn answer_right_query(&mut self, vm: VmId, before: Position, from: &Fqdn, contested: bool) -> Answer {
         if self.is_right_unknown(vm) || self.replicas.get(&vm).is_none_or(|replica| replica.primary != *from) {
             return Ok(Outcome::Right(self.right_for(vm, from)));
         }
-        self.room_for_floor(vm, from)?;
+        self.check_floor_limit(vm, from)?;
         let floor = self.hand_off_floors.get(&(vm, from.clone())).copied().unwrap_or_default();
         self.hand_off_floors.put((vm, from.clone()), floor.max(before));
         if contested
@@ -121,7 +121,7 @@ impl State {
         Ok(Outcome::Right(self.right_for(vm, from)))
     }
 
-    fn resolution(&self, vm: VmId, right: &Right) -> Option<Resolution> {
+    fn resolve_right(&self, vm: VmId, right: &Right) -> Option<Resolution> {
         let mark = self.unknown_rights.get(&vm)?;
         if self.primaries.contains(&vm) {
             return match (*right, mark.decided) {
@@ -149,19 +149,19 @@ impl State {
 
     /// Whether the other cluster's answer settles the right to run `vm`.
     pub fn is_settled_by(&self, vm: VmId, right: &Right) -> bool {
-        self.resolution(vm, right).is_some()
+        self.resolve_right(vm, right).is_some()
     }
 
     /// Applies the other cluster's answer about the right to run `vm`.
-    pub(super) fn learn_right(&mut self, entry: Entry, vm: VmId, right: &Right) -> Answer {
+    pub(super) fn apply_right_answer(&mut self, entry: Entry, vm: VmId, right: &Right) -> Answer {
         if *right == Right::NotTaken && !self.rivals.contains(&vm) {
             // The other site had handed the VM back already, so there is only one version.
             self.site.takeovers.take(&vm);
         }
-        let Some(resolution) = self.resolution(vm, right) else { return Ok(Outcome::Done) };
+        let Some(resolution) = self.resolve_right(vm, right) else { return Ok(Outcome::Done) };
         if let Right::Kept { at } = *right {
             // The commit that declined a handover may be lost, and the offer may still be in transit.
-            self.never_take(vm, at)?;
+            self.raise_handover_floor(vm, at)?;
         }
         let mark = self.unknown_rights.take(&vm);
         match resolution {
@@ -180,8 +180,8 @@ impl State {
                 self.rivals.take(&vm);
             }
             Resolution::Theirs | Resolution::Stands => {}
-            Resolution::Contested => self.make_branch(vm, None),
-            Resolution::Over => self.make_branch(vm, Some(PromotionState::Abandoning)),
+            Resolution::Contested => self.revoke_right(vm, None),
+            Resolution::Over => self.revoke_right(vm, Some(PromotionState::Abandoning)),
             Resolution::Reversed => drop(self.set_promotion(vm, PromotionState::Reversing)),
         }
         Ok(Outcome::Done)
@@ -193,11 +193,11 @@ impl State {
         let Some(from) = self.primaries.get(&vm).map(|primary| primary.to.clone()) else { return };
         let rival = Rival { id, parent, from, point, since: entry.at, keep: None, yielded: false };
         // Ignore the error: a branch with a different parent does not conflict with this VM.
-        drop(self.learn_rival(entry, vm, &rival));
+        drop(self.record_rival(entry, vm, &rival));
     }
 
     /// Revokes the local failover's right to run `vm`, and optionally sets its state.
-    fn make_branch(&mut self, vm: VmId, state: Option<PromotionState>) {
+    fn revoke_right(&mut self, vm: VmId, state: Option<PromotionState>) {
         if let Some(promotion) = self.promotions.edit(&vm) {
             promotion.order = None;
             promotion.state = state.unwrap_or(promotion.state);
@@ -229,7 +229,7 @@ impl State {
         match (keep, self.promotions.contains(&vm), *right) {
             (Side::Here, true, _) => {}
             (Side::Here, false, Right::Released { id, order, .. }) => {
-                return self.take_over(entry, vm, id, order, begin);
+                return self.take_released_vm(entry, vm, id, order, begin);
             }
             (Side::Here, false, _) => {
                 let message = format!("VM {vm} does not run here, and the other site has not confirmed a handover");
@@ -238,19 +238,19 @@ impl State {
                      `landfall failover unplanned VM` to start the VM here",
                 ));
             }
-            (Side::There, true, _) => self.make_branch(vm, Some(PromotionState::Abandoning)),
+            (Side::There, true, _) => self.revoke_right(vm, Some(PromotionState::Abandoning)),
             (Side::There, false, Right::Released { order, .. } | Right::Kept { at: order }) => {
-                self.never_take(vm, order)?;
+                self.raise_handover_floor(vm, order)?;
             }
             (Side::There, false, _) => {}
         }
-        self.lose_undecided_runs(vm);
+        self.mark_undecided_runs_lost(vm);
         self.unknown_rights.take(&vm);
         Ok(Outcome::Done)
     }
 
     /// Accepts the other cluster's release of `vm`, and fails over from the newest local point.
-    fn take_over(
+    fn take_released_vm(
         &mut self,
         entry: Entry,
         vm: VmId,
@@ -265,7 +265,7 @@ impl State {
                 .field("vm")
                 .remedy("run `landfall failover resolve VM --keep there` to leave the VM at the other site"));
         };
-        self.room_for_floor(vm, &from)?;
+        self.check_floor_limit(vm, &from)?;
         let loss = Loss::default();
         self.promote(
             entry,
@@ -273,15 +273,15 @@ impl State {
             epoch,
             NewPromotion { id, kind: FailoverKind::Planned, point, order: Some(order), loss },
         )?;
-        self.never_take(vm, order)?;
+        self.raise_handover_floor(vm, order)?;
         self.unknown_rights.take(&vm);
         Ok(Outcome::Done)
     }
 
     /// Permanently declines the primary's handovers of `vm` up to position `order`.
-    fn never_take(&mut self, vm: VmId, order: Position) -> Result<(), Refusal> {
+    fn raise_handover_floor(&mut self, vm: VmId, order: Position) -> Result<(), Refusal> {
         let from = self.require_replica(vm)?.primary.clone();
-        self.room_for_floor(vm, &from)?;
+        self.check_floor_limit(vm, &from)?;
         let floor = self.hand_off_floors.get(&(vm, from.clone())).copied().unwrap_or_default();
         self.hand_off_floors.put((vm, from), floor.max(order));
         Ok(())

@@ -75,12 +75,12 @@ pub fn departure_in(run: &SiteRun, vm: VmId) -> PromotionId {
     PromotionId(run.token.0 ^ vm.0.as_u128())
 }
 
-fn refused(code: &str, message: String, remedy: &str) -> Refusal {
+fn run_error(code: &str, message: String, remedy: &str) -> Refusal {
     Refusal::new(Class::Refused, code, message).remedy(remedy)
 }
 
-pub(super) fn overtaken(run: u64) -> Refusal {
-    refused(
+pub(super) fn stale_run_error(run: u64) -> Refusal {
+    run_error(
         codes::RUN_MOVED_ON,
         format!("site run {run} changed state while this request was being processed"),
         "see `landfall site status`",
@@ -90,10 +90,10 @@ pub(super) fn overtaken(run: u64) -> Refusal {
 impl State {
     /// Returns when the failed-over `vm` should start.
     pub fn start_of(&self, vm: VmId) -> Start {
-        let is_by = |run: &SiteRun| {
+        let came_by = |run: &SiteRun| {
             self.promotions.get(&vm).is_some_and(|one| one.order.is_some() || one.id == departure_in(run, vm))
         };
-        match self.site.run_of(vm).filter(|(run, _)| run.arrives && run.goal.has_two_halves() && is_by(run)) {
+        match self.site.run_of(vm).filter(|(run, _)| run.arrives && run.goal.has_two_halves() && came_by(run)) {
             Some((_, row)) if row.progress.stays_off => Start::Never,
             Some((_, row)) if row.progress.step < RunStep::Starting => Start::Later,
             _ if self.site.restarts.contains(&vm) => match self.running(vm) {
@@ -113,12 +113,12 @@ impl State {
     }
 
     /// Applies a failover step outside a site run. Rejects a planned failover of a VM that a run is moving.
-    pub(super) fn single_failover(&mut self, entry: Entry, vm: VmId, step: &FailoverStep) -> Answer {
+    pub(super) fn apply_standalone_step(&mut self, entry: Entry, vm: VmId, step: &FailoverStep) -> Answer {
         if !matches!(step, FailoverStep::Depart { .. }) || !self.site.holds_release(vm) {
-            return self.failover(entry, vm, step);
+            return self.apply_failover_step(entry, vm, step);
         }
         let remedy = "run `landfall site status` to see the progress, or `landfall site cancel` to cancel the move";
-        Err(refused(codes::SITE_RUN, format!("VM {vm} is already being moved together with its whole site"), remedy)
+        Err(run_error(codes::SITE_RUN, format!("VM {vm} is already being moved together with its whole site"), remedy)
             .field("vm"))
     }
 
@@ -131,19 +131,19 @@ impl State {
         let Some((number, other)) = self.site.active().find(rewinds).or(self.site.active_with(peer)) else {
             return Ok(());
         };
-        let gives_way = match other.goal {
+        let is_superseded = match other.goal {
             Goal::Drill => goal != Goal::Drill,
             Goal::Move | Goal::Failback => goal == Goal::Failover && other.arrives,
             _ => false,
         };
-        if gives_way {
+        if is_superseded {
             return Ok(());
         }
         let remedy = match self.refuse_released(other) {
             Ok(()) => "run `landfall site status` to see its progress, or `landfall site cancel` to cancel it",
             Err(_) => "repeat this command once `landfall site status` shows that it has ended",
         };
-        Err(refused(
+        Err(run_error(
             codes::SITE_RUN,
             format!("another operation (site run {number} with {peer}) is still in progress"),
             remedy,
@@ -160,7 +160,7 @@ impl State {
             return Ok(());
         }
         self.peers.get(&run.peer).ok_or_else(|| Refusal::not_found("peer", run.peer.as_str()))?;
-        Self::room(run.vms.len().saturating_sub(1), SiteRun::vms_max(self.level), "VMs in one run")?;
+        Self::check_limit(run.vms.len().saturating_sub(1), SiteRun::vms_max(self.level), "VMs in one run")?;
         let is_failback = run.goal == Goal::Failback && self.level >= feature::MOVING_IN;
         let mut seen = BTreeSet::new();
         let is_foreign = |row: &&RunVm| {
@@ -173,17 +173,17 @@ impl State {
         }
         if run.goal.is_restore() {
             run.vms.iter().try_for_each(|row| {
-                self.admit_restore(entry, run.goal, row.vm, &choices.cloned().unwrap_or_default())
+                self.prepare_restore(entry, run.goal, row.vm, &choices.cloned().unwrap_or_default())
             })?;
         } else {
             self.refuse_run(&run.peer, run.goal)?;
             let other = self.site.active_with(&run.peer).map(|(number, _)| number);
-            other.into_iter().for_each(|number| self.give_run_up(entry, number, None));
+            other.into_iter().for_each(|number| self.abort_run(entry, number, None));
         }
         let number = self.site.runs.keys().max().map_or(1, |last| last + 1);
         let mut run = SiteRun { begun_at: entry.at, ended_at: None, cancelled: false, ..run.clone().bounded() };
         run.vms.iter_mut().for_each(|row| row.progress.since = entry.at);
-        self.make_room_for(&run);
+        self.prune_runs_for(&run);
         for vm in run.taking_part().map(|row| row.vm).filter(|_| is_failback && run.arrives) {
             self.forget_home(vm);
             if !self.homes.contains(&vm) {
@@ -201,7 +201,7 @@ impl State {
         let knows_rounds = self.level >= feature::ROUNDS;
         for row in run.vms.iter().filter(|row| knows_rounds && row.progress.step == RunStep::Waiting) {
             match run.goal {
-                Goal::Failover => self.claim_inbound(entry, run, row.vm),
+                Goal::Failover => self.take_over_inbound(entry, run, row.vm),
                 _ if !run.plans_rounds(row) => {}
                 _ if run.arrives => self.begin_inbound(run, row.vm),
                 _ => self.begin_outbound(entry, row.vm, run.token),
@@ -210,7 +210,7 @@ impl State {
     }
 
     /// Deletes the oldest finished runs until `run` fits within the limits.
-    fn make_room_for(&mut self, run: &SiteRun) {
+    fn prune_runs_for(&mut self, run: &SiteRun) {
         let rows = |state: &Self| state.site.runs.values().map(|old| old.vms.len()).sum::<usize>() + run.vms.len();
         let mut is_full = self.site.runs.len() >= limits::SITE_RUNS;
         while is_full || (self.level >= feature::LARGE_RUNS && rows(self) > limits::RUN_ROWS) {
@@ -218,16 +218,17 @@ impl State {
             let own = || self.site.runs_with(&run.peer).map(|(_, old)| old.vms.len());
             let has_many =
                 own().count() > limits::SITE_RUNS / 4 || (!is_full && own().sum::<usize>() > limits::RUN_ROWS / 4);
-            let goes = |old: &SiteRun| old.ended_at.is_some() && (!has_many || old.peer == run.peer);
-            let oldest = self.site.runs.iter().find(|(_, old)| goes(old)).map(|(number, _)| *number);
-            oldest.into_iter().for_each(|oldest| self.site.forget_steps(oldest));
-            let Some(gone) = oldest.and_then(|oldest| self.site.runs.take(&oldest)) else { return };
-            gone.vms
+            let is_prunable = |old: &SiteRun| old.ended_at.is_some() && (!has_many || old.peer == run.peer);
+            let oldest = self.site.runs.iter().find(|(_, old)| is_prunable(old)).map(|(number, _)| *number);
+            oldest.into_iter().for_each(|oldest| self.site.forget_hook_results(oldest));
+            let Some(pruned) = oldest.and_then(|oldest| self.site.runs.take(&oldest)) else { return };
+            pruned
+                .vms
                 .iter()
                 .filter_map(|row| Some((oldest?, row.vm)))
                 .for_each(|row| _ = self.site.shutdowns.take(&row));
             if self.level >= feature::LARGE_RUNS {
-                self.retain_recovered(&gone);
+                self.retain_recovered(&pruned);
             }
             is_full = false;
         }
@@ -235,7 +236,7 @@ impl State {
 
     /// Adds a batch of VM rows at offset `before`, and begins the run once it has `all` rows. Skips duplicates, because
     /// a request may have reached two nodes.
-    pub(super) fn begin_part(
+    pub(super) fn add_run_batch(
         &mut self,
         entry: Entry,
         part: &SiteRun,
@@ -247,12 +248,12 @@ impl State {
             return Ok(());
         }
         self.peers.get(&part.peer).ok_or_else(|| Refusal::not_found("peer", part.peer.as_str()))?;
-        Self::room(all.saturating_sub(1), SiteRun::vms_max(self.level), "VMs in one run")?;
+        Self::check_limit(all.saturating_sub(1), SiteRun::vms_max(self.level), "VMs in one run")?;
         let known = self.site.beginning.0.get(&part.peer).filter(|known| known.token == part.token);
         let mut vms = known.map(|known| known.vms.clone()).unwrap_or_default();
         let Some(repeated) = vms.len().checked_sub(before) else {
             let message = format!("another failover, failback or drill with {} is starting", part.peer);
-            return Err(refused(codes::SITE_RUN, message, "run `landfall site status` to see its progress"));
+            return Err(run_error(codes::SITE_RUN, message, "run `landfall site status` to see its progress"));
         };
         vms.extend(part.vms.iter().skip(repeated).cloned());
         let run = SiteRun { vms, ..part.clone() };
@@ -265,26 +266,27 @@ impl State {
         Ok(())
     }
 
-    pub(super) fn advance(
+    pub(super) fn advance_run(
         &mut self,
         entry: Entry,
         (number, vm, from): (u64, VmId, RunStep),
         progress: &Progress,
         step: Option<&FailoverStep>,
     ) -> Result<(), Refusal> {
-        let run = self.site.runs.get(&number).filter(|run| run.ended_at.is_none()).ok_or_else(|| overtaken(number))?;
+        let run =
+            self.site.runs.get(&number).filter(|run| run.ended_at.is_none()).ok_or_else(|| stale_run_error(number))?;
         let (is_current, goal) = (run.row(vm).is_some_and(|row| row.progress.step == from), run.goal);
-        let takes_back = matches!(step, None | Some(FailoverStep::Withdraw { .. }));
-        if !is_current || progress.step < from || (run.cancelled && !takes_back) {
-            return Err(overtaken(number));
+        let is_rollback = matches!(step, None | Some(FailoverStep::Withdraw { .. }));
+        if !is_current || progress.step < from || (run.cancelled && !is_rollback) {
+            return Err(stale_run_error(number));
         }
         let mut progress = progress.clone().bounded(SiteRun::TEXT_MAX);
         let named = progress.node.as_ref().and_then(|node| self.member_named(node)).map(|member| member.id);
         match (step, named.filter(|_| self.level >= feature::HISTORY && self.has_vm_itself(vm))) {
             (Some(FailoverStep::Test { id, point, .. }), Some(node)) => {
-                drop(self.test_beside(entry, vm, *id, *point, node)?)
+                drop(self.begin_test_on_host(entry, vm, *id, *point, node)?)
             }
-            (Some(step), _) => drop(self.failover(entry, vm, step)?),
+            (Some(step), _) => drop(self.apply_failover_step(entry, vm, step)?),
             (None, _) => {}
         }
         match step {
@@ -307,7 +309,7 @@ impl State {
     }
 
     /// Begins a rewind of `vm` and records its progress in the same entry.
-    pub(super) fn go_back(
+    pub(super) fn rewind_in_run(
         &mut self,
         entry: Entry,
         number: u64,
@@ -317,11 +319,11 @@ impl State {
     ) -> Result<(), Refusal> {
         let run = self.site.runs.get(&number).filter(|run| run.ended_at.is_none() && !run.cancelled);
         if run.and_then(|run| run.row(vm)).is_none_or(|row| row.progress.step != RunStep::Waiting) {
-            return Err(overtaken(number));
+            return Err(stale_run_error(number));
         }
-        self.rewind(entry, vm, rewind)?;
+        self.begin_rewind(entry, vm, rewind)?;
         let progress = Progress { failover: Some(rewind.id), point: Some(rewind.point), ..progress.clone() };
-        self.advance(entry, (number, vm, RunStep::Waiting), &progress, None)
+        self.advance_run(entry, (number, vm, RunStep::Waiting), &progress, None)
     }
 
     pub(super) fn release_run(&mut self, entry: Entry, number: u64) -> Result<(), Refusal> {
@@ -332,7 +334,7 @@ impl State {
                 && (is_at_home || (departure.is_some() && departure == row.progress.failover))
         };
         let run = self.site.runs.get(&number).filter(|run| run.ended_at.is_none() && run.taking_part().all(is_held));
-        let held = run.ok_or_else(|| overtaken(number))?.clone();
+        let held = run.ok_or_else(|| stale_run_error(number))?.clone();
         let mut run = held.clone();
         for row in run.vms.iter_mut().filter(|row| row.progress.step == RunStep::Stopped) {
             row.progress = row.progress.at(RunStep::Released, entry.at);
@@ -355,7 +357,7 @@ impl State {
         };
         if run.goal == Goal::Restore && run.vms.iter().any(has_left) {
             let remedy = "wait for the restore to finish, then run `landfall site status` to see how to undo it";
-            return Err(refused(
+            return Err(run_error(
                 codes::RELEASED,
                 "the restore is already writing the VM's images and cannot be cancelled".to_owned(),
                 remedy,
@@ -363,7 +365,7 @@ impl State {
         }
         if run.goal == Goal::Rewind && run.vms.iter().any(has_left) {
             let remedy = "wait for the restore to finish; the VM's previous disks are saved as a branch";
-            return Err(refused(
+            return Err(run_error(
                 codes::RELEASED,
                 "the restore is already stopping the VM and cannot be cancelled".to_owned(),
                 remedy,
@@ -374,7 +376,7 @@ impl State {
         }
         let remedy = "wait for the move to finish, then run `landfall site failover SITE` at the VMs' new site to move \
              them back without data loss";
-        Err(refused(
+        Err(run_error(
             codes::RELEASED,
             "the VMs are already handed over, so the move cannot be cancelled".to_owned(),
             remedy,
@@ -386,7 +388,7 @@ impl State {
         if run.goal != Goal::Failover {
             if run.ended_at.is_none() {
                 self.refuse_released(run)?;
-                self.give_run_up(entry, number, why);
+                self.abort_run(entry, number, why);
             }
             return Ok(());
         }
@@ -395,7 +397,7 @@ impl State {
         let other = self.site.active_with(&run.peer).filter(|(other, _)| *other != number);
         if let Some((other, _)) = other {
             let remedy = "cancel that operation first with `landfall site cancel`";
-            return Err(refused(
+            return Err(run_error(
                 codes::SITE_RUN,
                 format!("another operation (site run {other}) is still in progress"),
                 remedy,
@@ -409,7 +411,7 @@ impl State {
     }
 
     /// Aborts a run. VMs that it shut down but has not handed over are started again.
-    pub(super) fn give_run_up(&mut self, entry: Entry, number: u64, why: Option<&Refusal>) {
+    pub(super) fn abort_run(&mut self, entry: Entry, number: u64, why: Option<&Refusal>) {
         let Some(run) = self.site.runs.edit(&number) else { return };
         // A finished drill that is only keeping its VMs running does not count as cancelled.
         run.cancelled = run.vms.iter().any(|row| !row.progress.step.is_over()) || why.is_some();

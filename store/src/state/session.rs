@@ -35,7 +35,7 @@ impl State {
     }
 
     /// Returns the cached response to `request`, and marks its session as used.
-    pub(super) fn answered(&mut self, request: RequestId, position: Position) -> Option<Answer> {
+    pub(super) fn cached_answer(&mut self, request: RequestId, position: Position) -> Option<Answer> {
         if planted::is(Bug::RequestRunsTwice) {
             return None;
         }
@@ -62,7 +62,7 @@ impl State {
     }
 
     /// Caches the response to an executed request.
-    pub(super) fn remember(&mut self, request: RequestId, position: Position, answer: &Answer) {
+    pub(super) fn cache_answer(&mut self, request: RequestId, position: Position, answer: &Answer) {
         if !self.sessions.contains(&request.session) {
             if self.sessions.len() >= limits::SESSIONS {
                 let oldest = self.sessions.iter().min_by_key(|(_, session)| session.used).map(|(id, _)| *id);

@@ -45,7 +45,7 @@ pub struct SettingsState {
 
 impl SettingsState {
     /// Rebuilds the typed settings after `values` has changed.
-    pub(super) fn resolve(&mut self) {
+    pub(super) fn refresh_resolved(&mut self) {
         self.resolved = Arc::new(Settings::resolve(&self.values));
     }
 
@@ -55,7 +55,7 @@ impl SettingsState {
 }
 
 impl State {
-    pub(super) fn set(
+    pub(super) fn change_settings(
         &mut self,
         entry: Entry,
         changes: &BTreeMap<String, Option<String>>,
@@ -86,7 +86,7 @@ impl State {
         let revision = Revision(entry.position);
         let by = by.chars().take(limits::ASKER).collect();
         self.settings.values = values;
-        self.settings.resolve();
+        self.settings.refresh_resolved();
         self.settings.revision = revision;
         self.settings.history.push_back(Arc::new(SettingsChange { revision, at: entry.at, by, changes: changed }));
         while self.settings.history.len() > limits::SETTINGS_HISTORY {

@@ -14,8 +14,8 @@ use serde::{Deserialize, Serialize};
 
 use super::ended_runs::EndedRun;
 use super::failed_over::FailedOver;
-use super::forks::Cancelled;
-use super::history::Rewinding;
+use super::forks::CancelledPoints;
+use super::history::PendingRewind;
 use super::inbound::Inbound;
 use super::last_images::LastImages;
 use super::options::FormerOptions;
@@ -41,7 +41,7 @@ site_tables! {
     /// The names of each peer's VMs that have no replica.
     4, level 4: pub unprotected: Table<Fqdn, Vec<VmName>>,
     /// The replication options that each VM had before it left this site.
-    5, level 4: pub(super) sent_as: Table<VmId, SentAs>,
+    5, level 4: pub(super) sent_as: Table<VmId, SavedSendOptions>,
     /// The latest runs, by number.
     6, level 4: pub runs: Table<u64, SiteRun>,
     /// Kept points, by VM and sequence number.
@@ -55,7 +55,7 @@ site_tables! {
     /// Failovers from a possibly compromised site, in addition to those recorded in `runs`.
     11, level 5: pub(super) recovered: Table<VmId, PromotionId>,
     /// VMs that are being rewound to an older point, until they are primaries again.
-    12, level 5: pub(super) rewinds: Table<VmId, Rewinding>,
+    12, level 5: pub(super) rewinds: Table<VmId, PendingRewind>,
     /// The home site and old copies of each VM whose replication record does not imply them.
     13, level 5: pub(super) origins: Table<VmId, Origin>,
     /// The options of VMs whose replication has ended.
@@ -93,7 +93,7 @@ site_tables! {
     /// The latest fork of each replica that has been failed over.
     30, level 6: pub(super) forks: Table<VmId, Fork>,
     /// The ranges of points created during cancelled failovers, oldest first.
-    31, level 6: pub(super) cancelled: Table<VmId, Vec<Cancelled>>,
+    31, level 6: pub(super) cancelled: Table<VmId, Vec<CancelledPoints>>,
     /// The current run of each failed-over VM that was restarted.
     32, level 6: pub(super) restarts: Table<VmId, Running>,
     /// Planned moves of failed-over VMs to another host.
@@ -132,7 +132,7 @@ site_tables! {
 
 /// The options of a primary that a replica record cannot store.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct SentAs {
+pub(super) struct SavedSendOptions {
     pub(super) limit: Option<Bandwidth>,
     pub(super) excluded: Vec<DiskTarget>,
     /// The failover that brought the VM home, and the excluded disks that it reattached.
@@ -151,7 +151,7 @@ impl SiteState {
     }
 
     /// Exempts `vm` from the protection rule.
-    pub(super) fn exempt(&mut self, vm: VmId) {
+    pub(super) fn add_exemption(&mut self, vm: VmId) {
         if self.exempt.len() < limits::PRIMARIES {
             self.exempt.put(vm, ());
         }
@@ -163,12 +163,12 @@ impl SiteState {
     }
 
     /// Removes and returns the replication options that `vm` had when it left this site.
-    pub(super) fn take_sent_as(&mut self, vm: VmId) -> SentAs {
-        self.sent_as.take(&vm).map(|options| SentAs::clone(&options)).unwrap_or_default()
+    pub(super) fn take_send_options(&mut self, vm: VmId) -> SavedSendOptions {
+        self.sent_as.take(&vm).map(|options| SavedSendOptions::clone(&options)).unwrap_or_default()
     }
 
     /// Deletes the rows of `vm` after its replication has ended.
-    pub(super) fn forget(&mut self, vm: VmId) {
+    pub(super) fn forget_vm(&mut self, vm: VmId) {
         self.drop_inbound(vm);
         self.plans.take(&vm);
         self.proven.take(&vm);
@@ -192,25 +192,25 @@ impl SiteState {
 }
 
 impl State {
-    pub(super) fn change_site(&mut self, entry: Entry, change: &SiteChange) -> Answer {
+    pub(super) fn apply_site_change(&mut self, entry: Entry, change: &SiteChange) -> Answer {
         match change {
-            SiteChange::Protect(rule) => self.protect(rule.as_ref())?,
-            SiteChange::Exempt(vm) => self.site.exempt(*vm),
+            SiteChange::Protect(rule) => self.set_protection(rule.as_ref())?,
+            SiteChange::Exempt(vm) => self.site.add_exemption(*vm),
             SiteChange::Boot(vm, boot) => {
                 boot.check().and_then(|()| self.change_plan(*vm, |plan| plan.boot = *boot))?
             }
             SiteChange::Profile(vm, profile) => {
                 self.change_plan(*vm, |plan| plan.profile = profile.clone().bounded())?
             }
-            SiteChange::Plans(from, plans) => self.take_plans(from, plans),
-            SiteChange::Unprotected(from, names) => self.learn_unprotected(from, names)?,
-            SiteChange::Proofs(from, proofs) => self.take_proofs(from, proofs),
+            SiteChange::Plans(from, plans) => self.record_peer_plans(from, plans),
+            SiteChange::Unprotected(from, names) => self.record_unprotected(from, names)?,
+            SiteChange::Proofs(from, proofs) => self.record_drill_results(from, proofs),
             SiteChange::Begin(run) => self.begin_run(entry, run, None)?,
             SiteChange::BeginWith(_, part, before, all, choices) => {
-                self.begin_part(entry, part, *before as usize, *all as usize, Some(choices))?
+                self.add_run_batch(entry, part, *before as usize, *all as usize, Some(choices))?
             }
             SiteChange::Advance { run, vm, from, progress, step } => {
-                self.advance(entry, (*run, *vm, *from), progress, step.as_deref())?;
+                self.advance_run(entry, (*run, *vm, *from), progress, step.as_deref())?;
             }
             SiteChange::Release(run) => self.release_run(entry, *run)?,
             SiteChange::Cancel(run, why) => self.cancel_run(entry, *run, why.as_ref())?,
@@ -224,36 +224,42 @@ impl State {
                     options.regained = Since(Some((*id, disks.clone())));
                 }
             }
-            SiteChange::Dated(_, holder, datings) => datings.iter().for_each(|dating| self.date(*holder, dating)),
-            SiteChange::History(_, vm, step) => return self.history(entry, *vm, step),
-            SiteChange::GoBack(_, run, vm, progress, rewind) => self.go_back(entry, *run, *vm, progress, rewind)?,
-            SiteChange::BeginPart(_, part, before, all) => {
-                self.begin_part(entry, part, *before as usize, *all as usize, None)?;
+            SiteChange::Dated(_, holder, datings) => {
+                datings.iter().for_each(|dating| self.record_point_dates(*holder, dating))
             }
-            SiteChange::Gone(_, site, vms) => self.record_gone(entry, site, vms),
+            SiteChange::History(_, vm, step) => return self.apply_history_step(entry, *vm, step),
+            SiteChange::GoBack(_, run, vm, progress, rewind) => {
+                self.rewind_in_run(entry, *run, *vm, progress, rewind)?
+            }
+            SiteChange::BeginPart(_, part, before, all) => {
+                self.add_run_batch(entry, part, *before as usize, *all as usize, None)?;
+            }
+            SiteChange::Gone(_, site, vms) => self.record_missing_vms(entry, site, vms),
             SiteChange::Transient(_, vm, true) if self.primaries.contains(vm) => self.site.transient.put(*vm, ()),
             SiteChange::Transient(_, vm, _) => _ = self.site.transient.take(vm),
             SiteChange::Stuck(_, vm, true) if self.replicated(*vm).is_some() => self.site.stuck.put(*vm, ()),
             SiteChange::Stuck(_, vm, _) => _ = self.site.stuck.take(vm),
             SiteChange::Bar(_, by, vm, left_by, volumes) => self.bar_volumes((*by, *vm, *left_by), volumes)?,
-            SiteChange::Barred(_, member, vm, volumes, why) => self.answer_bar(*member, *vm, volumes, why.as_ref()),
-            SiteChange::Provenances(_, from, all) => all.iter().for_each(|said| self.learn_provenance(from, said)),
-            SiteChange::Unexempt(_, from, count) => self.site_of_peer(from)?.unexempt.put(from.clone(), *count),
-            SiteChange::HasRules(_, from, has) => self.site_of_peer(from)?.has_rules.put(from.clone(), *has),
-            SiteChange::GuestNetworks(_, site, all) => self.learn_guest_networks(site, all),
-            SiteChange::AddRule(_, rule, servers) => return self.add_rule_with(rule, servers),
-            SiteChange::Steps(_, run, moment, outcomes) => self.record_steps(*run, *moment, outcomes),
-            SiteChange::Label(_, vm, label) => self.label(entry, *vm, label)?,
-            SiteChange::Unlabel(_, vm, points) => self.site.unlabel(*vm, points),
+            SiteChange::Barred(_, member, vm, volumes, why) => {
+                self.record_bar_answer(*member, *vm, volumes, why.as_ref())
+            }
+            SiteChange::Provenances(_, from, all) => all.iter().for_each(|report| self.record_provenance(from, report)),
+            SiteChange::Unexempt(_, from, count) => self.site_mut_if_paired(from)?.unexempt.put(from.clone(), *count),
+            SiteChange::HasRules(_, from, has) => self.site_mut_if_paired(from)?.has_rules.put(from.clone(), *has),
+            SiteChange::GuestNetworks(_, site, all) => self.record_guest_networks(site, all),
+            SiteChange::AddRule(_, rule, servers) => return self.add_rule_with_servers(rule, servers),
+            SiteChange::Steps(_, run, moment, outcomes) => self.record_hook_results(*run, *moment, outcomes),
+            SiteChange::Label(_, vm, label) => self.add_label(entry, *vm, label)?,
+            SiteChange::Unlabel(_, vm, points) => self.site.remove_labels(*vm, points),
             SiteChange::Restored(_, by, run, from, to) => self.advance_restore(entry, (*by, *run, *from), to)?,
-            SiteChange::Disks(_, vm, point, seen) => self.learn_disks(entry, *vm, *point, seen)?,
-            SiteChange::Owe(_, host, vm, by) => self.owe_start(entry, *host, *vm, *by)?,
-            SiteChange::Settle(_, vm, by) => self.settle_debt(*vm, *by),
-            SiteChange::Unbar(_, vm) => self.unbar(entry, *vm)?,
-            SiteChange::TakenOver(_, vm, run, at) => self.learn_takeover(*vm, *run, *at)?,
-            SiteChange::Recovery(_, vm, step) => self.recovery_step(entry, *vm, *step)?,
+            SiteChange::Disks(_, vm, point, seen) => self.record_primary_disks(entry, *vm, *point, seen)?,
+            SiteChange::Owe(_, host, vm, by) => self.record_pending_start(entry, *host, *vm, *by)?,
+            SiteChange::Settle(_, vm, by) => self.clear_pending_start(*vm, *by),
+            SiteChange::Unbar(_, vm) => self.lift_start_block(entry, *vm)?,
+            SiteChange::TakenOver(_, vm, run, at) => self.record_takeover(*vm, *run, *at)?,
+            SiteChange::Recovery(_, vm, step) => self.apply_recovery_step(entry, *vm, *step)?,
             SiteChange::Exclude(_, vm, disks) => self.set_excluded(*vm, disks)?,
-            SiteChange::Allow(_, vm, consent) => self.allow(*vm, *consent)?,
+            SiteChange::Allow(_, vm, consent) => self.grant_consent(*vm, *consent)?,
             SiteChange::InPlace(_, run) => self.allow_in_place(*run)?,
             SiteChange::PauseFor(_, vm, millis) => return self.pause_for(entry, *vm, *millis),
             SiteChange::EndPause(_, vm) => return self.end_timed_pause(entry, *vm),
@@ -268,18 +274,20 @@ impl State {
         }
     }
 
-    fn learn_unprotected(&mut self, peer: &Fqdn, names: &[VmName]) -> Result<(), Refusal> {
-        self.site_of_peer(peer)?.unprotected.put(peer.clone(), names.iter().take(SiteRun::VMS_MAX).cloned().collect());
+    fn record_unprotected(&mut self, peer: &Fqdn, names: &[VmName]) -> Result<(), Refusal> {
+        self.site_mut_if_paired(peer)?
+            .unprotected
+            .put(peer.clone(), names.iter().take(SiteRun::VMS_MAX).cloned().collect());
         Ok(())
     }
 
     /// Returns the site tables for applying a report from `peer`. Fails if `peer` is not paired.
-    fn site_of_peer(&mut self, peer: &Fqdn) -> Result<&mut SiteState, Refusal> {
+    fn site_mut_if_paired(&mut self, peer: &Fqdn) -> Result<&mut SiteState, Refusal> {
         self.peers.get(peer).ok_or_else(|| Refusal::not_found("peer", peer.as_str()))?;
         Ok(&mut self.site)
     }
 
-    fn protect(&mut self, rule: Option<&Protection>) -> Result<(), Refusal> {
+    fn set_protection(&mut self, rule: Option<&Protection>) -> Result<(), Refusal> {
         if let Some(rule) = rule {
             check_points(rule.recovery_points)?;
             self.peers.get(&rule.to).ok_or_else(|| Refusal::not_found("peer", rule.to.as_str()))?;
@@ -296,7 +304,7 @@ impl State {
         Ok(())
     }
 
-    fn take_plans(&mut self, from: &Fqdn, plans: &[(VmId, VmPlan)]) {
+    fn record_peer_plans(&mut self, from: &Fqdn, plans: &[(VmId, VmPlan)]) {
         for (vm, VmPlan { boot, profile }) in plans {
             if self.replicas.get(vm).is_some_and(|replica| replica.primary == *from) && boot.check().is_ok() {
                 self.site.plans.put(*vm, VmPlan { boot: *boot, profile: profile.clone().bounded() });
@@ -304,7 +312,7 @@ impl State {
         }
     }
 
-    fn take_proofs(&mut self, from: &Fqdn, proofs: &[(VmId, Proven)]) {
+    fn record_drill_results(&mut self, from: &Fqdn, proofs: &[(VmId, Proven)]) {
         for (vm, proven) in proofs {
             if self.primaries.get(vm).is_some_and(|primary| primary.to == *from) {
                 self.site.proven.put(*vm, *proven);
@@ -313,10 +321,13 @@ impl State {
     }
 
     /// Saves the options of `primary`, to be restored when the VM returns.
-    pub(super) fn retain_sent_as(&mut self, primary: &Primary) {
-        let options =
-            SentAs { limit: primary.limit.clone(), excluded: primary.excluded.clone(), regained: Since(None) };
-        if self.level >= feature::RUNS && options != SentAs::default() {
+    pub(super) fn save_send_options(&mut self, primary: &Primary) {
+        let options = SavedSendOptions {
+            limit: primary.limit.clone(),
+            excluded: primary.excluded.clone(),
+            regained: Since(None),
+        };
+        if self.level >= feature::RUNS && options != SavedSendOptions::default() {
             self.site.sent_as.put(primary.vm.id, options);
         }
     }

@@ -61,7 +61,7 @@ impl SiteState {
     }
 
     /// Ends all stays at `point`, which the primary has sent. The primary may have restarted its numbering.
-    pub(super) fn resume_points(&mut self, vm: VmId, point: u64) {
+    pub(super) fn end_stays_at(&mut self, vm: VmId, point: u64) {
         self.change_stays(vm, |stays| {
             stays.retain(|stay| stay.from < point);
             stays.iter_mut().for_each(|stay| stay.next = Some(stay.next.map_or(point, |next| next.min(point))));
@@ -90,9 +90,9 @@ impl State {
     /// current period at this site, in which an operator may yet find that the chosen point was too old.
     pub fn own_stays_at(&self, vm: VmId, time: UnixMillis) -> Vec<Stay> {
         let first_own = self.first_own_point(vm).unwrap_or(u64::MAX);
-        let counts = |stay: &Stay| stay.since <= time || stay.next.is_some_and(|next| next < first_own);
-        let mut own = Vec::from_iter(self.present_stay(vm).filter(counts));
-        for stay in self.site.stays_of(vm).iter().rev().filter(|stay| counts(stay)) {
+        let is_included = |stay: &Stay| stay.since <= time || stay.next.is_some_and(|next| next < first_own);
+        let mut own = Vec::from_iter(self.present_stay(vm).filter(is_included));
+        for stay in self.site.stays_of(vm).iter().rev().filter(|stay| is_included(stay)) {
             if stay.next.is_some_and(|next| own.last().is_none_or(|later| next <= later.from)) {
                 own.push(*stay);
             }
@@ -112,7 +112,7 @@ impl State {
     /// Records that `vm` starts at this site from point `from`.
     pub(super) fn begin_stay(&mut self, entry: Entry, vm: VmId, from: u64) {
         if self.level >= feature::STAYS {
-            self.forget_unreplicated_points();
+            self.prune_point_history();
             self.site.cancel_stay(vm);
             self.site.change_stays(vm, |stays| stays.push(Stay { from, since: entry.at, next: None }));
         }
@@ -151,11 +151,11 @@ impl State {
     }
 
     /// Ends the stay of `vm` after the holder has imported the disks left by failover `id` as a recovery point.
-    pub(super) fn taken_in(&mut self, entry: Entry, vm: VmId, id: PromotionId, taken: &TakenIn) -> Answer {
+    pub(super) fn finish_disk_import(&mut self, entry: Entry, vm: VmId, id: PromotionId, taken: &TakenIn) -> Answer {
         if self.returns.get(&vm).is_some_and(|back| back.id == id) {
             self.end_stay(entry, vm, taken);
         }
-        self.returned(entry, vm, id)
+        self.finish_demotion(entry, vm, id)
     }
 
     /// Ends the current stay at `point`, which contains the VM's writes, and begins a new stay from that point.
@@ -166,7 +166,7 @@ impl State {
         let disks = known.iter().map(|disk| SeenDisk { target: disk.target.clone(), image: None, keeps_data: true });
         let taken = TakenIn { point, is_abandoned: false, disks: disks.collect() };
         if taken.disks.is_empty() {
-            self.site.resume_points(vm, point);
+            self.site.end_stays_at(vm, point);
         } else {
             self.end_stay(entry, vm, &taken);
         }

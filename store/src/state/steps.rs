@@ -21,7 +21,7 @@ impl SiteState {
         self.has_stepped(run, Moment::Begin) && !self.has_stepped(run, Moment::End)
     }
 
-    pub(super) fn forget_steps(&mut self, run: u64) {
+    pub(super) fn forget_hook_results(&mut self, run: u64) {
         let moments: Vec<Moment> = self.steps_of(run).map(|(moment, _)| moment).collect();
         moments.into_iter().for_each(|moment| drop(self.steps.take(&(run, moment))));
     }
@@ -29,7 +29,7 @@ impl SiteState {
 
 impl State {
     /// Records the hook results for `moment`, ignoring repeats. A failed script becomes the error of its VM or run.
-    pub(super) fn record_steps(&mut self, number: u64, moment: Moment, outcomes: &[StepOutcome]) {
+    pub(super) fn record_hook_results(&mut self, number: u64, moment: Moment, outcomes: &[StepOutcome]) {
         if !self.site.runs.contains(&number) || self.site.has_stepped(number, moment) {
             return;
         }
@@ -38,18 +38,18 @@ impl State {
         outcomes.iter_mut().for_each(|outcome| outcome.shorten(share));
         let fault = outcomes.iter().find_map(|outcome| outcome.fault(moment));
         let run = self.site.runs.edit(&number).filter(|run| run.ended_at.is_none() && !run.cancelled);
-        let place = run.and_then(|run| match moment {
+        let error_slot = run.and_then(|run| match moment {
             Moment::VmReady(vm) => run.vms.iter_mut().find(|row| row.vm == vm).map(|row| &mut row.progress.fault),
             Moment::Begin | Moment::End => Some(&mut run.fault),
         });
-        if let Some(place) = place {
-            *place = place.take().or(fault);
+        if let Some(error_slot) = error_slot {
+            *error_slot = error_slot.take().or(fault);
         }
         self.site.steps.put((number, moment), outcomes);
         if self.site.steps.len() > limits::STEP_MOMENTS {
             let has_ended = |run: &u64| self.site.runs.get(run).is_none_or(|run| run.ended_at.is_some());
             let oldest = self.site.steps.keys().map(|(run, _)| *run).find(has_ended);
-            oldest.into_iter().for_each(|oldest| self.site.forget_steps(oldest));
+            oldest.into_iter().for_each(|oldest| self.site.forget_hook_results(oldest));
         }
     }
 }

@@ -22,16 +22,16 @@ fn recovered_by(run: &SiteRun) -> impl Iterator<Item = (VmId, PromotionId)> {
 
 impl State {
     /// Returns the ID of the failover that brought `vm` to this site.
-    fn here_under(&self, vm: VmId) -> Option<PromotionId> {
+    fn arrival_failover(&self, vm: VmId) -> Option<PromotionId> {
         let vm = self.vm(vm);
         vm.promotion.map(|promotion| promotion.id).or(vm.primary.and(vm.lineage))
     }
 
     /// Returns true if `vm` was failed over to this site from a site that may be compromised.
     pub fn is_recovered(&self, vm: VmId) -> bool {
-        let Some(id) = self.here_under(vm).filter(|_| !planted::is(Bug::SuspectSiteObeyed)) else { return false };
+        let Some(id) = self.arrival_failover(vm).filter(|_| !planted::is(Bug::SuspectSiteObeyed)) else { return false };
         self.site.recovered.get(&vm) == Some(&id)
-            || self.site.runs.values().flat_map(recovered_by).any(|one| one == (vm, id))
+            || self.site.runs.values().flat_map(recovered_by).any(|recovered| recovered == (vm, id))
     }
 
     /// Rejects the peer's request if `vm` was recovered from it. The error suggests running `command` here instead.
@@ -40,7 +40,7 @@ impl State {
         let Some((spec, peer)) = record.spec().zip(record.peer()).filter(|_| self.is_recovered(vm)) else {
             return Ok(());
         };
-        let here = self.named();
+        let here = self.site_name();
         let message = format!(
             "{} was failed over to {here} with --force or from an older point, so {peer} may be compromised",
             spec.name
@@ -57,7 +57,7 @@ impl State {
     /// already require a local decision.
     pub fn check_obeyed(&self, vm: VmId, step: &FailoverStep) -> Result<(), Refusal> {
         let record = self.vm(vm);
-        let ends_it = match step {
+        let stops_vm = match step {
             FailoverStep::Abandon { .. } => true,
             FailoverStep::Resolve { keep, .. } => record.rival.is_none_or(|rival| rival.keep != Some(*keep)),
             // After `cluster recover`, the peer could falsely claim that the VM was handed to it.
@@ -66,25 +66,25 @@ impl State {
             }
             _ => false,
         };
-        if ends_it { self.refuse_suspect_choice(vm) } else { Ok(()) }
+        if stops_vm { self.refuse_suspect_choice(vm) } else { Ok(()) }
     }
 
     /// Returns true if no host may start the primary `vm`. A suspect site may never drop its branch, so that branch
     /// blocks the start only until an operator chooses the local version.
     pub fn is_locked(&self, vm: VmId) -> bool {
         let record = self.vm(vm);
-        let is_disputed = record.is_right_unknown() || (record.rival.is_some() && !self.overrules(vm));
+        let is_disputed = record.is_right_unknown() || (record.rival.is_some() && !self.overrules_rival(vm));
         record.departure.is_some() || is_disputed || self.site.is_locked_for_restore(vm)
     }
 
     /// Returns true if an operator chose the local `vm` over the branch of a suspect site, or after a takeover.
-    pub(super) fn overrules(&self, vm: VmId) -> bool {
+    pub(super) fn overrules_rival(&self, vm: VmId) -> bool {
         self.rivals.get(&vm).is_some_and(|rival| rival.keep == Some(Side::Here))
             && (self.is_recovered(vm) || self.site.takeovers.contains(&vm))
     }
 
     pub(super) fn recover_vm(&mut self, entry: Entry, vm: VmId, step: &FailoverStep) -> Answer {
-        let outcome = self.single_failover(entry, vm, step)?;
+        let outcome = self.apply_standalone_step(entry, vm, step)?;
         if let FailoverStep::Promote { id, .. } = step {
             self.site.recovered.put(vm, *id);
         }
@@ -93,13 +93,13 @@ impl State {
 
     /// Keeps protecting the VMs that `run` recovered, after the run is pruned from the history.
     pub(super) fn retain_recovered(&mut self, run: &SiteRun) {
-        let standing: Vec<_> = recovered_by(run).filter(|(vm, id)| self.here_under(*vm) == Some(*id)).collect();
-        standing.into_iter().for_each(|(vm, id)| self.site.recovered.put(vm, id));
+        let current: Vec<_> = recovered_by(run).filter(|(vm, id)| self.arrival_failover(*vm) == Some(*id)).collect();
+        current.into_iter().for_each(|(vm, id)| self.site.recovered.put(vm, id));
     }
 
     /// Withdraws the choice to keep the local version, after the other site has permanently refused to drop branch
     /// `id`. This is safe because no earlier request can still take effect at that site.
-    pub(super) fn reopen(&mut self, vm: VmId, id: PromotionId) -> Answer {
+    pub(super) fn reopen_split_brain(&mut self, vm: VmId, id: PromotionId) -> Answer {
         if !self.is_recovered(vm)
             && let Some(rival) = self.rivals.edit(&vm).filter(|rival| rival.id == id)
         {

@@ -42,10 +42,11 @@ impl<K: Ord + Clone, V: Clone> Table<K, V> {
                 (None, Some(_)) => Ordering::Greater,
                 (Some((old, _)), Some((new, _))) => old.cmp(new),
             };
-            let gone = if order.is_le() { old.next() } else { None };
-            let come = if order.is_ge() { new.next() } else { None };
-            if !matches!((gone, come), (Some((_, gone)), Some((_, come))) if Arc::ptr_eq(gone, come)) {
-                changed.extend(gone.or(come).map(|(key, _)| key.clone()));
+            let old_row = if order.is_le() { old.next() } else { None };
+            let new_row = if order.is_ge() { new.next() } else { None };
+            if !matches!((old_row, new_row), (Some((_, old_row)), Some((_, new_row))) if Arc::ptr_eq(old_row, new_row))
+            {
+                changed.extend(old_row.or(new_row).map(|(key, _)| key.clone()));
             }
         }
     }

@@ -9,7 +9,7 @@ use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Class, Refusal, feature};
 
 use super::State;
-use super::forks::moved_on;
+use super::forks::failover_changed_error;
 use super::run::departure_in;
 use crate::codes;
 
@@ -54,12 +54,12 @@ pub fn is_barred_by_takeover(state: &State, vm: VmId) -> bool {
 /// Whether a failback of the failed-over `vm` has begun, so that its home could take it over.
 pub fn may_be_taken_over(state: &State, vm: VmId) -> bool {
     let Some(promotion) = state.promotions.get(&vm) else { return false };
-    let is_its_failback = |run: &SiteRun| {
+    let is_vm_failback = |run: &SiteRun| {
         run.goal == Goal::Failback && run.row(vm).is_some() && run.ended_at.is_none_or(|at| at >= promotion.started_at)
     };
     state.site.overwritten.contains(&vm)
         || state.site.taken_over.contains(&vm)
-        || state.site.runs.values().any(is_its_failback)
+        || state.site.runs.values().any(is_vm_failback)
 }
 
 /// Fails if this site took `vm` over, so that its disks are not an old copy, unless an operator chose the other
@@ -68,7 +68,7 @@ pub fn refuse_takeover(state: &State, vm: VmId) -> Result<(), Refusal> {
     let is_given_up = state.rivals.get(&vm).is_some_and(|rival| rival.keep == Some(Side::There));
     let taken_over = takeover_here(state, vm).filter(|_| !is_given_up && !planted::is(Bug::TakeoverIsOldCopy));
     let Some(primary) = taken_over.and(state.primaries.get(&vm)) else { return Ok(()) };
-    let here = state.named();
+    let here = state.site_name();
     let message = format!(
         "{} has two versions (split brain), because {here} started it while {} was unreachable",
         primary.vm.name, primary.to
@@ -79,8 +79,13 @@ pub fn refuse_takeover(state: &State, vm: VmId) -> Result<(), Refusal> {
 }
 
 impl State {
-    pub(super) fn learn_takeover(&mut self, vm: VmId, run: PromotionId, at: Option<UnixMillis>) -> Result<(), Refusal> {
-        self.running(vm).filter(|running| running.id == run).ok_or_else(|| moved_on(vm))?;
+    pub(super) fn record_takeover(
+        &mut self,
+        vm: VmId,
+        run: PromotionId,
+        at: Option<UnixMillis>,
+    ) -> Result<(), Refusal> {
+        self.running(vm).filter(|running| running.id == run).ok_or_else(|| failover_changed_error(vm))?;
         match at {
             Some(at) => self.site.taken_over.put(vm, (run, at)),
             None => _ = self.site.taken_over.take(&vm),

@@ -31,9 +31,9 @@ impl State {
                 Refusal::not_found("node", node.as_str()).remedy("omit --replaces to add a host with a new name")
             );
         }
-        let live = self.tickets.values().filter(|kept| kept.expires_at > entry.at);
-        Self::room(live.count(), limits::TICKETS, "tickets")?;
-        if self.tickets.get(&ticket.id).is_some_and(|kept| kept.expires_at > entry.at) {
+        let live = self.tickets.values().filter(|stored| stored.expires_at > entry.at);
+        Self::check_limit(live.count(), limits::TICKETS, "tickets")?;
+        if self.tickets.get(&ticket.id).is_some_and(|stored| stored.expires_at > entry.at) {
             return Err(Refusal::new(Class::Failed, codes::TICKET_EXISTS, "a token with this number already exists"));
         }
         self.purge_tickets(entry.at);
@@ -53,9 +53,9 @@ impl State {
 
     /// Forgets tickets that have expired.
     pub(super) fn purge_tickets(&mut self, at: UnixMillis) {
-        let gone: Vec<u64> =
+        let expired: Vec<u64> =
             self.tickets.iter().filter(|(_, ticket)| ticket.expires_at <= at).map(|(id, _)| *id).collect();
-        for id in gone {
+        for id in expired {
             self.tickets.take(&id);
         }
     }

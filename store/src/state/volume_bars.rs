@@ -42,7 +42,7 @@ impl State {
         if self.replicated(vm).is_none() && !self.site.half_restored.contains(&vm) {
             return Err(Refusal::not_found("replica", &vm.to_string()));
         }
-        if volumes.len() > limits::DISKS || volumes.iter().map(|one| one.path.len()).sum::<usize>() > PATHS_MAX {
+        if volumes.len() > limits::DISKS || volumes.iter().map(|volume| volume.path.len()).sum::<usize>() > PATHS_MAX {
             return Err(Refusal::invalid("volumes", &volumes.len().to_string(), "give the VM's volumes shorter paths"));
         }
         let known = self.site.bars.get(&vm).filter(|known| known.left_by == left_by && known.volumes == volumes);
@@ -53,14 +53,20 @@ impl State {
         Ok(())
     }
 
-    pub(super) fn answer_bar(&mut self, member: MemberId, vm: VmId, volumes: &[LaunchImage], why: Option<&Refusal>) {
-        let short = |why: &Refusal| {
+    pub(super) fn record_bar_answer(
+        &mut self,
+        member: MemberId,
+        vm: VmId,
+        volumes: &[LaunchImage],
+        why: Option<&Refusal>,
+    ) {
+        let truncate = |why: &Refusal| {
             let fits = why.message.char_indices().take_while(|(at, _)| *at < REASON_MAX);
             Refusal::new(why.class, "", fits.map(|(_, letter)| letter).collect::<String>())
         };
         let members = self.members.clone();
         if let Some(bar) = self.site.bars.edit(&vm).filter(|bar| bar.volumes == volumes) {
-            bar.answers.insert(member, why.map(short));
+            bar.answers.insert(member, why.map(truncate));
             bar.answers.retain(|member, _| members.contains(member));
         }
     }

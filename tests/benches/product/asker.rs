@@ -69,7 +69,7 @@ impl Asker {
             confirmed_at: outside.clock.wall(),
         };
         let invitation = from_text(Purpose::Pair, code).expect("a pairing code");
-        let answer = join::ask(&nodes[0].0, &invitation, &Ask::Pair { peer: Box::new(peer) }).await;
+        let answer = join::send_request(&nodes[0].0, &invitation, &Ask::Pair { peer: Box::new(peer) }).await;
         let JoinAnswer::Paired(r) = answer.expect("a cluster that pairs") else { panic!("not paired") };
         let theirs = ClusterTrust { cap: r.list.cap.clone(), cas: r.line.trusted(), list: r.list.clone() };
         trust.set(TrustView { own: Some(own), peers: vec![theirs] });

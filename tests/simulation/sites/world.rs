@@ -138,7 +138,7 @@ impl World {
     pub fn state(&self, site: usize) -> Option<Arc<State>> {
         let lives = self.nodes.iter().filter(|node| node.site == site).filter_map(|node| node.life.as_ref());
         let mut nodes = lives.filter_map(|life| Some(life.agent.membership()?.control.node.clone()));
-        nodes.find(|node| node.owner.acting().is_some()).map(|node| node.state())
+        nodes.find(|node| node.owner.active_term().is_some()).map(|node| node.state())
     }
 
     pub async fn start_agent(&mut self, host: usize) {
@@ -160,9 +160,9 @@ impl World {
         let service = Arc::new(Service { hypervisors: self.hypervisors.clone(), host, agent_life });
         let agent = Box::pin(Agent::start(config, seams, Some(service.clone()))).await.unwrap();
         let (link, mut tasks) = (Link::new(service, Arc::new(agent.clone())), JoinSet::new());
-        let client = Client::in_process(operations::of(&agent));
+        let client = Client::in_process(operations::api_handler(&agent));
         tasks.spawn(async move { link.run().await });
-        tasks.spawn(operations::watch(agent.clone()));
+        tasks.spawn(operations::run_monitors(agent.clone()));
         self.nodes[host].life = Some(Life { agent, client, alive: watch::Sender::new(()), _tasks: tasks });
         self.rewire();
     }

@@ -17,8 +17,8 @@ use tokio::io::{AsyncRead, AsyncWrite, DuplexStream, duplex};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::task::JoinSet;
 
-use super::answer::Refused;
-use super::limits::{ACCEPT_PAUSE, CONNECTIONS_MAX, GRACE, HEAD_MAX, HEAD_TIMEOUT, TURNED_AWAY_MAX};
+use super::answer::ErrorResponse;
+use super::limits::{ACCEPT_RETRY_DELAY, CONNECTIONS_MAX, HEAD_MAX, HEAD_TIMEOUT, REJECTED_MAX, SHUTDOWN_GRACE};
 use super::routes;
 use super::socket::LocalSocket;
 use crate::shapes::{Caller, Operations};
@@ -26,12 +26,12 @@ use crate::shapes::{Caller, Operations};
 /// Serves the API on `socket` until `shutdown` completes. Then stops accepting, closes event streams, and gives
 /// requests in progress a few seconds to finish. Removes the socket file before returning.
 pub async fn serve(socket: LocalSocket, operations: Arc<dyn Operations>, shutdown: impl Future<Output = ()> + Send) {
-    let (end, ending) = watch::channel(false);
-    let router = routes::router(Arc::clone(&operations), ending.clone());
+    let (stop, stopping) = watch::channel(false);
+    let router = routes::router(Arc::clone(&operations), stopping.clone());
     let slots = ConnectionSlots::default();
     let mut connections = JoinSet::new();
     let mut shutdown = pin!(shutdown);
-    let mut complained = false;
+    let mut has_warned = false;
     loop {
         let accepted = tokio::select! {
             () = &mut shutdown => break,
@@ -40,28 +40,28 @@ pub async fn serve(socket: LocalSocket, operations: Arc<dyn Operations>, shutdow
         };
         match accepted {
             Ok((stream, _)) => {
-                complained = false;
-                let (Some(slot), Ok(peer)) = (slots.open(), stream.peer_cred()) else { continue };
+                has_warned = false;
+                let (Some(slot), Ok(peer)) = (slots.try_acquire(), stream.peer_cred()) else { continue };
                 let caller = Caller { uid: peer.uid(), pid: peer.pid() };
                 if socket.is_shared || is_allowed(&caller) {
-                    connections.spawn(connection(stream, slot, caller, router.clone(), ending.clone()));
+                    connections.spawn(serve_connection(stream, slot, caller, router.clone(), stopping.clone()));
                 } else {
                     operations.stranger_refused(caller);
                 }
             }
             Err(error) => {
                 // Log only the first of consecutive failures.
-                if !std::mem::replace(&mut complained, true) {
+                if !std::mem::replace(&mut has_warned, true) {
                     tracing::warn!(socket = %socket.path().display(), err = %error, "failed to accept a connection on the agent's socket; retrying");
                 }
-                tokio::time::sleep(ACCEPT_PAUSE).await;
+                tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
             }
         }
     }
     drop(socket);
-    end.send_replace(true);
+    stop.send_replace(true);
     let drained = async { while connections.join_next().await.is_some() {} };
-    if tokio::time::timeout(GRACE, drained).await.is_err() {
+    if tokio::time::timeout(SHUTDOWN_GRACE, drained).await.is_err() {
         connections.shutdown().await;
     }
 }
@@ -71,21 +71,21 @@ pub async fn serve(socket: LocalSocket, operations: Arc<dyn Operations>, shutdow
 pub(crate) struct InProcess {
     router: Router,
     slots: ConnectionSlots,
-    end: watch::Sender<bool>,
+    shutdown: watch::Sender<bool>,
 }
 
 impl InProcess {
     pub(crate) fn new(operations: Arc<dyn Operations>) -> Self {
-        let end = watch::Sender::new(false);
-        Self { router: routes::router(operations, end.subscribe()), slots: ConnectionSlots::default(), end }
+        let stop = watch::Sender::new(false);
+        Self { router: routes::router(operations, stop.subscribe()), slots: ConnectionSlots::default(), shutdown: stop }
     }
 
     /// Opens a connection, which is closed immediately if no slot is free.
     pub(crate) fn connect(&self) -> DuplexStream {
         let (client, server) = duplex(HEAD_MAX);
-        if let Some(slot) = self.slots.open() {
+        if let Some(slot) = self.slots.try_acquire() {
             let caller = Caller { uid: 0, pid: None };
-            tokio::spawn(connection(server, slot, caller, self.router.clone(), self.end.subscribe()));
+            tokio::spawn(serve_connection(server, slot, caller, self.router.clone(), self.shutdown.subscribe()));
         }
         client
     }
@@ -95,15 +95,12 @@ impl InProcess {
 #[derive(Debug)]
 struct ConnectionSlots {
     served: Arc<Semaphore>,
-    turned_away: Arc<Semaphore>,
+    rejected: Arc<Semaphore>,
 }
 
 impl Default for ConnectionSlots {
     fn default() -> Self {
-        Self {
-            served: Arc::new(Semaphore::new(CONNECTIONS_MAX)),
-            turned_away: Arc::new(Semaphore::new(TURNED_AWAY_MAX)),
-        }
+        Self { served: Arc::new(Semaphore::new(CONNECTIONS_MAX)), rejected: Arc::new(Semaphore::new(REJECTED_MAX)) }
     }
 }
 
@@ -118,9 +115,9 @@ enum ConnectionSlot {
 
 impl ConnectionSlots {
     /// Acquires a slot for a new connection, or returns `None` if all are taken.
-    fn open(&self) -> Option<ConnectionSlot> {
+    fn try_acquire(&self) -> Option<ConnectionSlot> {
         let served = Arc::clone(&self.served).try_acquire_owned().map(ConnectionSlot::Served);
-        served.or_else(|_| Arc::clone(&self.turned_away).try_acquire_owned().map(ConnectionSlot::TurnedAway)).ok()
+        served.or_else(|_| Arc::clone(&self.rejected).try_acquire_owned().map(ConnectionSlot::TurnedAway)).ok()
     }
 }
 
@@ -130,12 +127,12 @@ fn is_allowed(caller: &Caller) -> bool {
 }
 
 /// Serves one connection of `caller`.
-async fn connection(
+async fn serve_connection(
     stream: impl AsyncRead + AsyncWrite + Unpin,
     slot: ConnectionSlot,
     caller: Caller,
     router: Router,
-    mut ending: watch::Receiver<bool>,
+    mut stopping: watch::Receiver<bool>,
 ) {
     let served = matches!(slot, ConnectionSlot::Served(_));
     let routes = TowerToHyperService::new(router);
@@ -145,29 +142,29 @@ async fn connection(
         async move {
             Ok::<Response, Infallible>(match answer {
                 Some(answer) => answer.await?,
-                None => turned_away(),
+                None => busy_response(),
             })
         }
     });
     let mut http = http1::Builder::new();
     http.timer(TokioTimer::new()).header_read_timeout(HEAD_TIMEOUT).max_buf_size(HEAD_MAX);
     let mut connection = pin!(http.serve_connection(TokioIo::new(stream), service));
-    let ended = tokio::select! {
-        ended = connection.as_mut() => ended,
-        () = async { let _ = ending.wait_for(|ending| *ending).await; } => {
+    let result = tokio::select! {
+        result = connection.as_mut() => result,
+        () = async { let _ = stopping.wait_for(|stopping| *stopping).await; } => {
             connection.as_mut().graceful_shutdown();
             connection.await
         }
     };
-    if let Err(error) = ended {
+    if let Err(error) = result {
         // Not a server problem: the client disconnected or did not speak HTTP.
         tracing::debug!(err = %error, "local connection ended");
     }
     drop(slot);
 }
 
-fn turned_away() -> Response {
-    let mut response = Refused::busy(&format!("{CONNECTIONS_MAX} local connections")).into_response();
+fn busy_response() -> Response {
+    let mut response = ErrorResponse::busy(&format!("{CONNECTIONS_MAX} local connections")).into_response();
     response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
     response
 }

@@ -13,7 +13,7 @@ use landfall_proto::{Class, Refusal};
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 
-use super::answer::Refused;
+use super::answer::ErrorResponse;
 use super::limits::{BODY_MAX, BODY_TIMEOUT, REPORT_MAX};
 use crate::codes;
 use crate::shapes::event::EventQuery;
@@ -21,21 +21,21 @@ use crate::shapes::run::RunStart;
 use crate::shapes::{Caller, WaitSeconds};
 
 /// A request, with one method for each place that an operation's argument can come from.
-pub(super) struct Asked {
+pub(super) struct Extractor {
     head: Parts,
     body: Body,
 }
 
-impl From<Request> for Asked {
+impl From<Request> for Extractor {
     fn from(request: Request) -> Self {
         let (head, body) = request.into_parts();
         Self { head, body }
     }
 }
 
-impl Asked {
+impl Extractor {
     /// Parses the percent-decoded parameter of a route such as `/v1/vms/{vm}`.
-    pub(super) async fn path<T: FromStr<Err = Refusal>>(&mut self) -> Result<T, Refused> {
+    pub(super) async fn path<T: FromStr<Err = Refusal>>(&mut self) -> Result<T, ErrorResponse> {
         let Path(name) = Path::<String>::from_request_parts(&mut self.head, &()).await.map_err(|rejection| {
             Refusal::new(Class::Usage, codes::INVALID_PATH, rejection.body_text())
                 .remedy("write the name in UTF-8 with percent-encoding")
@@ -44,43 +44,43 @@ impl Asked {
     }
 
     /// Parses the query string, rejecting unknown parameters.
-    pub(super) async fn query<T: FromQuery>(&mut self) -> Result<T, Refused> {
-        let mut parameters = Parameters::of(&self.head.uri)?;
+    pub(super) async fn query<T: FromQuery>(&mut self) -> Result<T, ErrorResponse> {
+        let mut parameters = Parameters::from_uri(&self.head.uri)?;
         let read = T::take(&mut parameters)?;
         let known: Vec<&str> = T::PARAMETERS.iter().map(|parameter| parameter.name).collect();
-        parameters.end(&format!("this route accepts {}", known.join(" and ")))?;
+        parameters.reject_unknown(&format!("this route accepts {}", known.join(" and ")))?;
         Ok(read)
     }
 
     /// Returns the identity of the process that opened the connection.
-    pub(super) async fn caller(&mut self) -> Result<Caller, Refused> {
+    pub(super) async fn caller(&mut self) -> Result<Caller, ErrorResponse> {
         let unknown = || Refusal::new(Class::Failed, codes::INTERNAL, "the caller of this request is not known").into();
         self.head.extensions.get().copied().ok_or_else(unknown)
     }
 
     /// Parses the JSON body. An empty body counts as `{}`, so a request that uses only defaults needs none.
-    pub(super) async fn body<T: DeserializeOwned>(&mut self) -> Result<T, Refused> {
+    pub(super) async fn body<T: DeserializeOwned>(&mut self) -> Result<T, ErrorResponse> {
         body(std::mem::take(&mut self.body), BODY_MAX).await
     }
 
     /// Parses the JSON body of a VM service's status report, which has a higher size limit.
-    pub(super) async fn report<T: DeserializeOwned>(&mut self) -> Result<T, Refused> {
+    pub(super) async fn report<T: DeserializeOwned>(&mut self) -> Result<T, ErrorResponse> {
         body(std::mem::take(&mut self.body), REPORT_MAX).await
     }
 
     /// Parses a `RunStart` body in two halves, because serde's `flatten` would accept unknown fields.
-    pub(super) async fn joined(&mut self) -> Result<RunStart, Refused> {
+    pub(super) async fn joined(&mut self) -> Result<RunStart, ErrorResponse> {
         #[derive(Default, serde::Deserialize)]
         #[serde(default)]
-        struct Further {
+        struct ExtraOptions {
             overcommit: bool,
             to: Option<Fqdn>,
             with: Vec<String>,
         }
         let mut fields: Map<String, Value> = self.body().await?;
-        let further = ["overcommit", "to", "with"].into_iter().filter_map(|name| fields.remove_entry(name)).collect();
-        let Further { overcommit, to, with } = parse(Value::Object(further).to_string().as_bytes())?;
-        Ok(RunStart { request: parse(Value::Object(fields).to_string().as_bytes())?, overcommit, to, with })
+        let extra = ["overcommit", "to", "with"].into_iter().filter_map(|name| fields.remove_entry(name)).collect();
+        let ExtraOptions { overcommit, to, with } = parse_json(Value::Object(extra).to_string().as_bytes())?;
+        Ok(RunStart { request: parse_json(Value::Object(fields).to_string().as_bytes())?, overcommit, to, with })
     }
 }
 
@@ -90,7 +90,7 @@ pub(crate) struct Parameter {
     pub(crate) name: &'static str,
     /// The parameter's JSON Schema type.
     pub(crate) kind: &'static str,
-    pub(crate) meaning: &'static str,
+    pub(crate) description: &'static str,
 }
 
 /// An operation argument that is parsed from query parameters.
@@ -103,20 +103,20 @@ impl FromQuery for Option<WaitSeconds> {
     const PARAMETERS: &[Parameter] = &[Parameter {
         name: "wait_seconds",
         kind: "integer",
-        meaning: "Maximum time to wait, in seconds: 1 to 604800.",
+        description: "Maximum time to wait, in seconds: 1 to 604800.",
     }];
 
     fn take(parameters: &mut Parameters) -> Result<Self, Refusal> {
-        parameters.number("wait_seconds")?.map(WaitSeconds::try_from).transpose()
+        parameters.take_number("wait_seconds")?.map(WaitSeconds::try_from).transpose()
     }
 }
 
 impl FromQuery for Option<Revision> {
     const PARAMETERS: &[Parameter] =
-        &[Parameter { name: "from", kind: "integer", meaning: "The last revision that the client has seen." }];
+        &[Parameter { name: "from", kind: "integer", description: "The last revision that the client has seen." }];
 
     fn take(parameters: &mut Parameters) -> Result<Self, Refusal> {
-        Ok(parameters.number("from")?.map(Revision::from_number))
+        Ok(parameters.take_number("from")?.map(Revision::from_number))
     }
 }
 
@@ -125,31 +125,35 @@ impl FromQuery for EventQuery {
         Parameter {
             name: "recent",
             kind: "integer",
-            meaning: "Number of past events to send first: 0 to 1000. Default: 20.",
+            description: "Number of past events to send first: 0 to 1000. Default: 20.",
         },
-        Parameter { name: "follow", kind: "boolean", meaning: "If false, the stream closes after the past events." },
+        Parameter {
+            name: "follow",
+            kind: "boolean",
+            description: "If false, the stream closes after the past events.",
+        },
     ];
 
     fn take(parameters: &mut Parameters) -> Result<Self, Refusal> {
         // Saturate, so that `EventQuery::new` reports the value as out of range.
-        let recent = parameters.number("recent")?.map(|recent| u32::try_from(recent).unwrap_or(u32::MAX));
-        Self::new(recent, parameters.flag("follow")?.unwrap_or(true))
+        let recent = parameters.take_number("recent")?.map(|recent| u32::try_from(recent).unwrap_or(u32::MAX));
+        Self::new(recent, parameters.take_flag("follow")?.unwrap_or(true))
     }
 }
 
-async fn body<T: DeserializeOwned>(body: Body, max: usize) -> Result<T, Refused> {
+async fn body<T: DeserializeOwned>(body: Body, max: usize) -> Result<T, ErrorResponse> {
     let collected = tokio::time::timeout(BODY_TIMEOUT, Limited::new(body, max).collect()).await;
     let bytes = match collected {
         Err(_) => {
             let message = format!("the request's body did not arrive within {} s", BODY_TIMEOUT.as_secs());
-            return Err(Refused::under(
+            return Err(ErrorResponse::with_status(
                 StatusCode::REQUEST_TIMEOUT,
                 Refusal::new(Class::Usage, codes::BODY_TOO_SLOW, message),
             ));
         }
         Ok(Err(error)) if error.is::<LengthLimitError>() => {
             let message = format!("the request's body is longer than {max} bytes");
-            return Err(Refused::under(
+            return Err(ErrorResponse::with_status(
                 StatusCode::PAYLOAD_TOO_LARGE,
                 Refusal::new(Class::Usage, codes::BODY_TOO_LARGE, message),
             ));
@@ -160,18 +164,18 @@ async fn body<T: DeserializeOwned>(body: Body, max: usize) -> Result<T, Refused>
         }
         Ok(Ok(collected)) => collected.to_bytes(),
     };
-    parse(if bytes.is_empty() { b"{}" } else { &bytes })
+    parse_json(if bytes.is_empty() { b"{}" } else { &bytes })
 }
 
 /// Deserializes `text` as JSON, rejecting trailing data.
-fn parse<T: DeserializeOwned>(text: &[u8]) -> Result<T, Refused> {
+fn parse_json<T: DeserializeOwned>(text: &[u8]) -> Result<T, ErrorResponse> {
     let mut reader = serde_json::Deserializer::from_slice(text);
-    let shape = serde_path_to_error::deserialize::<_, T>(&mut reader).map_err(|error| {
-        let (path, fault) = (error.path().to_string(), error.into_inner());
-        let message = fault.to_string();
+    let value = serde_path_to_error::deserialize::<_, T>(&mut reader).map_err(|error| {
+        let (path, cause) = (error.path().to_string(), error.into_inner());
+        let message = cause.to_string();
         // Syntax errors have no field. The name of a missing field is only in the message, not in the path.
         let missing = message.strip_prefix("missing field `").and_then(|rest| rest.split('`').next());
-        let field = missing.map(str::to_owned).or_else(|| (fault.is_data() && path != ".").then_some(path));
+        let field = missing.map(str::to_owned).or_else(|| (cause.is_data() && path != ".").then_some(path));
         let refusal = Refusal::new(Class::Usage, codes::INVALID_BODY, message.clone());
         match field {
             Some(field) => refusal.field(&field),
@@ -179,7 +183,7 @@ fn parse<T: DeserializeOwned>(text: &[u8]) -> Result<T, Refused> {
         }
     })?;
     reader.end().map_err(|error| Refusal::new(Class::Usage, codes::INVALID_BODY, error.to_string()))?;
-    Ok(shape)
+    Ok(value)
 }
 
 /// The query parameters that have not been consumed yet.
@@ -187,7 +191,7 @@ pub(crate) struct Parameters(Vec<(String, String)>);
 
 impl Parameters {
     /// Parses the query string of `uri`.
-    fn of(uri: &Uri) -> Result<Self, Refusal> {
+    fn from_uri(uri: &Uri) -> Result<Self, Refusal> {
         let query = Query::<Vec<(String, String)>>::try_from_uri(uri);
         query
             .map(|Query(pairs)| Self(pairs))
@@ -205,19 +209,19 @@ impl Parameters {
     }
 
     /// Removes and parses an integer parameter.
-    fn number(&mut self, name: &str) -> Result<Option<u64>, Refusal> {
+    fn take_number(&mut self, name: &str) -> Result<Option<u64>, Refusal> {
         self.take(name, |text| {
             text.parse().map_err(|_| Refusal::invalid(name, text, "specify a whole number, 0 or more"))
         })
     }
 
     /// Removes and parses a boolean parameter.
-    fn flag(&mut self, name: &str) -> Result<Option<bool>, Refusal> {
+    fn take_flag(&mut self, name: &str) -> Result<Option<bool>, Refusal> {
         self.take(name, |text| text.parse().map_err(|_| Refusal::invalid(name, text, "specify true or false")))
     }
 
     /// Fails if any parameter was not consumed. `known` lists the valid parameters for the error's remedy.
-    fn end(self, known: &str) -> Result<(), Refusal> {
+    fn reject_unknown(self, known: &str) -> Result<(), Refusal> {
         match self.0.first() {
             None => Ok(()),
             Some((key, _)) => {

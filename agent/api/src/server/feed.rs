@@ -15,14 +15,14 @@ use crate::shapes::settings::SettingsEvent;
 use crate::shapes::{Failure, Stream};
 
 /// A value that can be sent as a server-sent event.
-pub(super) trait Feed: Serialize {
+pub(super) trait StreamEvent: Serialize {
     /// Returns the event's name.
     fn name(&self) -> &'static str;
     /// Returns the position that a client has reached after this event, such as a revision or an event ID.
     fn mark(&self) -> Option<u64>;
 }
 
-impl Feed for SettingsEvent {
+impl StreamEvent for SettingsEvent {
     fn name(&self) -> &'static str {
         Self::name(self)
     }
@@ -31,7 +31,7 @@ impl Feed for SettingsEvent {
     }
 }
 
-impl Feed for Event {
+impl StreamEvent for Event {
     fn name(&self) -> &'static str {
         "event"
     }
@@ -44,27 +44,27 @@ impl Feed for Event {
 ///
 /// hyper polls for an event only after sending the previous one, so at most one is buffered here. The producer of the
 /// stream must bound its own queue.
-pub(super) fn response<T: Feed + Send + 'static>(
+pub(super) fn response<T: StreamEvent + Send + 'static>(
     events: Stream<T>,
-    mut ending: watch::Receiver<bool>,
+    mut stopping: watch::Receiver<bool>,
     slot: OwnedSemaphorePermit,
 ) -> Response {
-    let ended = async move {
+    let stopped = async move {
         // An error means that the server was dropped, which also closes the stream.
-        let _ = ending.wait_for(|ending| *ending).await;
+        let _ = stopping.wait_for(|stopping| *stopping).await;
     };
     let events = stream::unfold(Some((events, slot)), |state| async move {
         let (mut events, slot) = state?;
         match events.next().await? {
-            Ok(event) => Some((frame(&event), Some((events, slot)))),
-            Err(refusal) => Some((failure(refusal), None)),
+            Ok(event) => Some((event_frame(&event), Some((events, slot)))),
+            Err(refusal) => Some((error_frame(refusal), None)),
         }
     });
-    let frames = events.take_until(Box::pin(ended)).map(Ok::<_, Infallible>);
+    let frames = events.take_until(Box::pin(stopped)).map(Ok::<_, Infallible>);
     Sse::new(frames).keep_alive(KeepAlive::new().interval(KEEP_ALIVE)).into_response()
 }
 
-fn frame<T: Feed>(event: &T) -> Frame {
+fn event_frame<T: StreamEvent>(event: &T) -> Frame {
     // Compact JSON contains no line breaks, so it fits in a single `data` line.
     let frame = Frame::default().event(event.name()).data(serde_json::to_string(event).unwrap_or_default());
     match event.mark() {
@@ -73,6 +73,6 @@ fn frame<T: Feed>(event: &T) -> Frame {
     }
 }
 
-fn failure(refusal: Refusal) -> Frame {
+fn error_frame(refusal: Refusal) -> Frame {
     Frame::default().event("error").data(serde_json::to_string(&Failure::from(refusal)).unwrap_or_default())
 }

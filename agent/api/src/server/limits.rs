@@ -6,7 +6,7 @@ use std::time::Duration;
 pub(super) const CONNECTIONS_MAX: usize = 64;
 
 /// The number of connections beyond [`CONNECTIONS_MAX`] that get a `busy` error. Any more are simply closed.
-pub(super) const TURNED_AWAY_MAX: usize = 16;
+pub(super) const REJECTED_MAX: usize = 16;
 
 /// The maximum number of concurrent requests, including those whose client has disconnected.
 pub(super) const REQUESTS_MAX: usize = 64;
@@ -33,10 +33,10 @@ pub(super) const BODY_TIMEOUT: Duration = Duration::from_secs(10);
 pub const KEEP_ALIVE: Duration = Duration::from_secs(5);
 
 /// How long requests may continue after the server was asked to stop.
-pub(super) const GRACE: Duration = Duration::from_secs(5);
+pub(super) const SHUTDOWN_GRACE: Duration = Duration::from_secs(5);
 
 /// The delay after `accept` fails, for example for lack of file descriptors, so that the loop does not spin.
-pub(super) const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+pub(super) const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The length of the socket's listen backlog.
-pub(super) const BACKLOG: i32 = 64;
+pub(super) const LISTEN_BACKLOG: i32 = 64;

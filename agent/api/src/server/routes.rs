@@ -14,9 +14,9 @@ use landfall_proto::refusal::quoted;
 use serde::Serialize;
 use tokio::sync::{Semaphore, watch};
 
-use super::answer::{Refused, json};
-use super::ask::Asked;
-use super::feed::{self, Feed};
+use super::answer::{ErrorResponse, json};
+use super::ask::Extractor;
+use super::feed::{self, StreamEvent};
 use super::limits::{FEEDS_MAX, REQUESTS_MAX};
 use crate::codes;
 use crate::shapes::Operations;
@@ -29,22 +29,22 @@ struct Api {
     operations: Arc<dyn Operations>,
     requests: Arc<Semaphore>,
     feeds: Arc<Semaphore>,
-    ending: watch::Receiver<bool>,
+    stopping: watch::Receiver<bool>,
 }
 
-type Answer = Result<Response, Refused>;
+type HandlerResult = Result<Response, ErrorResponse>;
 
 impl Api {
     /// Runs an operation to completion in its own task, even if the client disconnects.
-    async fn call<T, F>(self, operation: impl FnOnce(Arc<dyn Operations>) -> F) -> Answer
+    async fn call<T, F>(self, operation: impl FnOnce(Arc<dyn Operations>) -> F) -> HandlerResult
     where
         F: Future<Output = Result<T, Refusal>> + Send + 'static,
         T: Serialize + Send + 'static,
     {
         let slot = Arc::clone(&self.requests).try_acquire_owned();
-        let slot = slot.map_err(|_| Refused::busy(&format!("{REQUESTS_MAX} concurrent requests")))?;
+        let slot = slot.map_err(|_| ErrorResponse::busy(&format!("{REQUESTS_MAX} concurrent requests")))?;
         let work = operation(self.operations);
-        Self::finish(Box::pin(async move {
+        Self::spawn_request(Box::pin(async move {
             let answer = work.await;
             drop(slot);
             Ok(json(StatusCode::OK, &answer?))
@@ -53,7 +53,7 @@ impl Api {
     }
 
     /// Spawns `work` and awaits it. The future is boxed because each spawned type adds kilobytes of code.
-    async fn finish(work: BoxFuture<'static, Result<Response, Refusal>>) -> Answer {
+    async fn spawn_request(work: BoxFuture<'static, Result<Response, Refusal>>) -> HandlerResult {
         match tokio::spawn(work).await {
             Ok(answer) => Ok(answer?),
             Err(error) => {
@@ -66,18 +66,18 @@ impl Api {
     }
 
     /// Runs an operation that is safe to cancel, and cancels it if the client disconnects.
-    async fn read<T, F>(self, operation: impl FnOnce(Arc<dyn Operations>) -> F) -> Answer
+    async fn read<T, F>(self, operation: impl FnOnce(Arc<dyn Operations>) -> F) -> HandlerResult
     where
         F: Future<Output = Result<T, Refusal>> + Send + 'static,
         T: Serialize + Send + 'static,
     {
-        let (_listening, gone) = tokio::sync::oneshot::channel::<()>();
+        let (_listening, disconnected) = tokio::sync::oneshot::channel::<()>();
         self.call(|agent| {
             let work = operation(agent);
             async {
                 tokio::select! {
                     answer = work => answer,
-                    _ = gone => Err(Refusal::new(Class::Failed, codes::INTERNAL, "the client disconnected")),
+                    _ = disconnected => Err(Refusal::new(Class::Failed, codes::INTERNAL, "the client disconnected")),
                 }
             }
         })
@@ -85,26 +85,26 @@ impl Api {
     }
 
     /// Opens an event stream.
-    async fn feed<T, F>(self, operation: impl FnOnce(Arc<dyn Operations>) -> F) -> Answer
+    async fn feed<T, F>(self, operation: impl FnOnce(Arc<dyn Operations>) -> F) -> HandlerResult
     where
         F: Future<Output = Result<Stream<T>, Refusal>>,
-        T: Feed + Send + 'static,
+        T: StreamEvent + Send + 'static,
     {
         let slot = Arc::clone(&self.feeds).try_acquire_owned();
-        let slot = slot.map_err(|_| Refused::busy(&format!("{FEEDS_MAX} event streams")))?;
+        let slot = slot.map_err(|_| ErrorResponse::busy(&format!("{FEEDS_MAX} event streams")))?;
         let events = operation(self.operations).await?;
-        Ok(feed::response(events, self.ending, slot))
+        Ok(feed::response(events, self.stopping, slot))
     }
 }
 
 /// An HTTP method, a path and their handler.
-type Route = (MethodFilter, &'static str, fn(Api, Asked) -> BoxFuture<'static, Answer>);
+type Route = (MethodFilter, &'static str, fn(Api, Extractor) -> BoxFuture<'static, HandlerResult>);
 
 /// Builds the routes of an operation table. The caller defines `reach`, which maps an agent to the table's trait.
 macro_rules! routes {
     ($this:ident; $($(#[doc = $doc:literal])* $method:ident $path:literal $(=> $command:literal)?
         $how:ident $name:ident($($kind:ident $argument:ident: $shape:ty),*) -> Result<$answer:ty, Refusal> $default:tt)*) => {
-        vec![$((MethodFilter::$method, $path, |api: Api, #[allow(unused, reason = "not all take arguments")] mut asked: Asked| {
+        vec![$((MethodFilter::$method, $path, |api: Api, #[allow(unused, reason = "not all take arguments")] mut asked: Extractor| {
             Box::pin(async move {
                 $(let $argument: $shape = asked.$kind().await?;)*
                 api.$how(move |agent| async move { reach(&*agent)?.$name($($argument),*).await }).await
@@ -128,29 +128,32 @@ fn site_routes() -> Vec<Route> {
 }
 
 /// Builds the router for the whole local API.
-pub(super) fn router(operations: Arc<dyn Operations>, ending: watch::Receiver<bool>) -> Router {
+pub(super) fn router(operations: Arc<dyn Operations>, stopping: watch::Receiver<bool>) -> Router {
     let requests = Arc::new(Semaphore::new(REQUESTS_MAX));
     let feeds = Arc::new(Semaphore::new(FEEDS_MAX));
-    let add = |router: Router<Api>, (method, path, answer): Route| {
-        router.route(path, on(method, move |State(api): State<Api>, request: Request| answer(api, request.into())))
+    let add = |router: Router<Api>, (method, path, handler): Route| {
+        router.route(path, on(method, move |State(api): State<Api>, request: Request| handler(api, request.into())))
     };
     let router = agent_routes().into_iter().chain(site_routes()).fold(Router::new(), add);
     router
-        .route("/metrics", get(async |State(api): State<Api>| crate::metrics::answer(State(api.operations)).await))
+        .route(
+            "/metrics",
+            get(async |State(api): State<Api>| crate::metrics::handle_scrape(State(api.operations)).await),
+        )
         .fallback(no_such_route)
         .method_not_allowed_fallback(wrong_method)
-        .with_state(Api { operations, requests, feeds, ending })
+        .with_state(Api { operations, requests, feeds, stopping })
 }
 
-async fn no_such_route(uri: Uri) -> Refused {
+async fn no_such_route(uri: Uri) -> ErrorResponse {
     let refusal =
         Refusal::new(Class::NotFound, codes::NO_SUCH_ROUTE, format!("there is no route {}", quoted(uri.path())));
     refusal.remedy("see docs/openapi.json for the API routes, which start with /v1/").into()
 }
 
-async fn wrong_method(method: Method, uri: Uri) -> Refused {
+async fn wrong_method(method: Method, uri: Uri) -> ErrorResponse {
     let message = format!("{} does not support the {method} method", quoted(uri.path()));
     let refusal = Refusal::new(Class::Usage, codes::WRONG_METHOD, message)
         .remedy("see docs/openapi.json for the methods that each route supports");
-    Refused::under(StatusCode::METHOD_NOT_ALLOWED, refusal)
+    ErrorResponse::with_status(StatusCode::METHOD_NOT_ALLOWED, refusal)
 }

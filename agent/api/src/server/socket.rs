@@ -14,7 +14,7 @@ use rustix::io::Errno;
 use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, bind, connect, listen, socket_with};
 use tokio::net::UnixListener;
 
-use super::limits::BACKLOG;
+use super::limits::LISTEN_BACKLOG;
 use crate::codes;
 
 /// The agent's listening socket. Dropping it removes the socket file.
@@ -40,17 +40,18 @@ impl LocalSocket {
             Refusal::invalid("socket", &shown, "use a path of at most 107 bytes, the limit of the kernel")
         })?;
         if let Some(folder) = path.parent() {
-            let made = DirBuilder::new().recursive(true).mode(0o700).create(folder);
-            made.map_err(|error| failed("create the directory for", path, &error))?;
+            let created = DirBuilder::new().recursive(true).mode(0o700).create(folder);
+            created.map_err(|error| socket_error("create the directory for", path, &error))?;
         }
-        let lock = lock(path)?;
-        clear(path, &address)?;
-        let socket = socket().map_err(|error| failed("make", path, &error.into()))?;
-        bind(&socket, &address).map_err(|error| failed("bind", path, &error.into()))?;
-        fs::set_permissions(path, Permissions::from_mode(0o600)).map_err(|error| failed("protect", path, &error))?;
-        listen(&socket, BACKLOG).map_err(|error| failed("listen on", path, &error.into()))?;
-        let file = fs::symlink_metadata(path).map_err(|error| failed("inspect", path, &error))?;
-        let listener = UnixListener::from_std(socket.into()).map_err(|error| failed("serve", path, &error))?;
+        let lock = acquire_lock(path)?;
+        remove_stale_socket(path, &address)?;
+        let socket = new_socket().map_err(|error| socket_error("make", path, &error.into()))?;
+        bind(&socket, &address).map_err(|error| socket_error("bind", path, &error.into()))?;
+        fs::set_permissions(path, Permissions::from_mode(0o600))
+            .map_err(|error| socket_error("protect", path, &error))?;
+        listen(&socket, LISTEN_BACKLOG).map_err(|error| socket_error("listen on", path, &error.into()))?;
+        let file = fs::symlink_metadata(path).map_err(|error| socket_error("inspect", path, &error))?;
+        let listener = UnixListener::from_std(socket.into()).map_err(|error| socket_error("serve", path, &error))?;
         Ok(Self { listener, path: path.to_owned(), identity: (file.dev(), file.ino()), _lock: lock, is_shared: false })
     }
 
@@ -58,11 +59,11 @@ impl LocalSocket {
     pub fn share_with(&mut self, name: &str) -> Result<(), Refusal> {
         // Parse the file directly, because a statically linked program cannot use the C library's lookups.
         let groups = fs::read_to_string("/etc/group").unwrap_or_default();
-        let number = |line: &str| line.strip_prefix(name)?.strip_prefix(':')?.split(':').nth(1)?.parse().ok();
-        let Some(group) = groups.lines().find_map(number) else { return Ok(()) };
+        let parse_gid = |line: &str| line.strip_prefix(name)?.strip_prefix(':')?.split(':').nth(1)?.parse().ok();
+        let Some(group) = groups.lines().find_map(parse_gid) else { return Ok(()) };
         std::os::unix::fs::chown(&self.path, None, Some(group))
             .and_then(|()| fs::set_permissions(&self.path, Permissions::from_mode(0o660)))
-            .map_err(|error| failed("share", &self.path, &error))?;
+            .map_err(|error| socket_error("share", &self.path, &error))?;
         self.is_shared = true;
         Ok(())
     }
@@ -82,31 +83,31 @@ impl Drop for LocalSocket {
     }
 }
 
-fn socket() -> Result<rustix::fd::OwnedFd, Errno> {
+fn new_socket() -> Result<rustix::fd::OwnedFd, Errno> {
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
     socket_with(AddressFamily::UNIX, SocketType::STREAM, flags, None)
 }
 
 /// Locks `<path>.lock`, which makes this agent the owner of the socket.
-fn lock(path: &Path) -> Result<File, Refusal> {
-    let mut beside = path.as_os_str().to_owned();
-    beside.push(".lock");
-    let beside = PathBuf::from(beside);
-    let opened = OpenOptions::new().create(true).truncate(false).write(true).mode(0o600).open(&beside);
-    let file = opened.map_err(|error| failed("open the lock file for", path, &error))?;
+fn acquire_lock(path: &Path) -> Result<File, Refusal> {
+    let mut lock_path = path.as_os_str().to_owned();
+    lock_path.push(".lock");
+    let lock_path = PathBuf::from(lock_path);
+    let opened = OpenOptions::new().create(true).truncate(false).write(true).mode(0o600).open(&lock_path);
+    let file = opened.map_err(|error| socket_error("open the lock file for", path, &error))?;
     match file.try_lock() {
         Ok(()) => Ok(file),
-        Err(TryLockError::WouldBlock) => Err(in_use(path)),
-        Err(TryLockError::Error(error)) => Err(failed("lock", path, &error)),
+        Err(TryLockError::WouldBlock) => Err(in_use_error(path)),
+        Err(TryLockError::Error(error)) => Err(socket_error("lock", path, &error)),
     }
 }
 
 /// Removes the socket file of a dead agent. Holding the lock rules out another agent, but not another program, so this
 /// first checks that nothing accepts connections.
-fn clear(path: &Path, address: &SocketAddrUnix) -> Result<(), Refusal> {
+fn remove_stale_socket(path: &Path, address: &SocketAddrUnix) -> Result<(), Refusal> {
     let file = match fs::symlink_metadata(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
-        Err(error) => return Err(failed("inspect", path, &error)),
+        Err(error) => return Err(socket_error("inspect", path, &error)),
         Ok(file) => file,
     };
     if !file.file_type().is_socket() {
@@ -115,27 +116,27 @@ fn clear(path: &Path, address: &SocketAddrUnix) -> Result<(), Refusal> {
             .field("socket")
             .remedy("move the file away, or set a different `socket` in the configuration file"));
     }
-    let probe = socket().map_err(|error| failed("probe", path, &error.into()))?;
+    let probe = new_socket().map_err(|error| socket_error("probe", path, &error.into()))?;
     match connect(&probe, address) {
         Err(Errno::CONNREFUSED | Errno::NOENT) => {}
         // A full backlog (EAGAIN) also means that a process is listening.
-        Ok(()) | Err(Errno::AGAIN) => return Err(in_use(path)),
-        Err(error) => return Err(failed("probe", path, &error.into())),
+        Ok(()) | Err(Errno::AGAIN) => return Err(in_use_error(path)),
+        Err(error) => return Err(socket_error("probe", path, &error.into())),
     }
     match fs::remove_file(path) {
-        Err(error) if error.kind() != ErrorKind::NotFound => Err(failed("replace", path, &error)),
+        Err(error) if error.kind() != ErrorKind::NotFound => Err(socket_error("replace", path, &error)),
         _ => Ok(()),
     }
 }
 
-fn in_use(path: &Path) -> Refusal {
+fn in_use_error(path: &Path) -> Refusal {
     let message = format!("the socket {} is in use by a running agent", quoted(&path.display().to_string()));
     Refusal::new(Class::Refused, codes::SOCKET_IN_USE, message)
         .field("socket")
         .remedy("stop that agent, or set a different `socket` in the configuration file")
 }
 
-fn failed(what: &str, path: &Path, error: &io::Error) -> Refusal {
-    let message = format!("cannot {what} the socket {}: {error}", quoted(&path.display().to_string()));
+fn socket_error(action: &str, path: &Path, error: &io::Error) -> Refusal {
+    let message = format!("cannot {action} the socket {}: {error}", quoted(&path.display().to_string()));
     Refusal::new(Class::Failed, codes::SOCKET_FAILED, message).field("socket")
 }

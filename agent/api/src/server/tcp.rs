@@ -9,7 +9,7 @@ use hyper_util::service::TowerToHyperService;
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 
-use super::limits::{ACCEPT_PAUSE, HEAD_MAX, HEAD_TIMEOUT};
+use super::limits::{ACCEPT_RETRY_DELAY, HEAD_MAX, HEAD_TIMEOUT};
 
 /// The maximum number of concurrent connections, beyond which clients wait. A browser opens six.
 const CONNECTIONS_MAX: usize = 32;
@@ -27,7 +27,7 @@ pub(crate) async fn serve(listener: TcpListener, router: Router) -> Infallible {
                 connections
                     .spawn(http.serve_connection(TokioIo::new(stream), TowerToHyperService::new(router.clone())));
             }
-            Err(_) => tokio::time::sleep(ACCEPT_PAUSE).await,
+            Err(_) => tokio::time::sleep(ACCEPT_RETRY_DELAY).await,
         }
     }
 }

@@ -61,15 +61,15 @@ pub struct AuthorizationChange {
     /// The new trust group.
     pub trust_group: Option<TrustGroup>,
     /// The new quota, or `null` to remove the quota.
-    #[serde(deserialize_with = "given", skip_serializing_if = "Option::is_none")]
+    #[serde(deserialize_with = "deserialize_some", skip_serializing_if = "Option::is_none")]
     pub quota_bytes: Option<Quota>,
     /// The new list of allowed networks, or `null` to allow all.
-    #[serde(deserialize_with = "given", skip_serializing_if = "Option::is_none")]
+    #[serde(deserialize_with = "deserialize_some", skip_serializing_if = "Option::is_none")]
     pub networks: Option<Networks>,
 }
 
 /// Deserializes a field for which an explicit `null` differs from omitting the field.
-fn given<'de, D: Deserializer<'de>, T: Deserialize<'de>>(deserializer: D) -> Result<Option<T>, D::Error> {
+fn deserialize_some<'de, D: Deserializer<'de>, T: Deserialize<'de>>(deserializer: D) -> Result<Option<T>, D::Error> {
     T::deserialize(deserializer).map(Some)
 }
 

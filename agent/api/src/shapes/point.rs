@@ -100,14 +100,14 @@ pub struct PointDiff {
     /// The second point to compare.
     pub to: u64,
     /// The maximum number of ranges to list across all disks.
-    #[serde(default = "ranges_listed")]
+    #[serde(default = "default_range_limit")]
     pub limit: u32,
 }
 
 /// The default number of ranges that `point diff` lists, about one or two screens.
 pub const RANGES_LISTED: u32 = 100;
 
-fn ranges_listed() -> u32 {
+fn default_range_limit() -> u32 {
     RANGES_LISTED
 }
 

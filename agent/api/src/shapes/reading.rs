@@ -32,10 +32,10 @@ pub struct FreezeStatus {
 }
 
 impl From<ReadingFigures> for Reading {
-    fn from(figures: ReadingFigures) -> Self {
+    fn from(stats: ReadingFigures) -> Self {
         let status = |GuestFreeze { at, micros, failure }| FreezeStatus { at: at.into(), micros, failure };
-        let guest_freezes = figures.guest_freezes.into_iter().map(status).collect();
-        Self { disks: figures.disks, read_whole: figures.read_whole.map(Into::into), guest_freezes }
+        let guest_freezes = stats.guest_freezes.into_iter().map(status).collect();
+        Self { disks: stats.disks, read_whole: stats.read_whole.map(Into::into), guest_freezes }
     }
 }
 

@@ -111,7 +111,7 @@ impl TrailStatus {
     pub fn of(uuid: VmId, site: Option<Fqdn>, listing: TrailListing) -> Self {
         let TrailListing { node, rewind_seconds, trail, points, mut labels } = listing;
         labels.retain(|label| {
-            points.iter().any(|one| (one.sequence, one.root) == (label.point.sequence, label.point.root))
+            points.iter().any(|entry| (entry.sequence, entry.root) == (label.point.sequence, label.point.root))
         });
         let (first_at, last_at) = trail.span.map(|(first, last)| (Utc(first), Utc(last))).unzip();
         let gaps =
@@ -119,11 +119,11 @@ impl TrailStatus {
         let rows = trail.rows.iter();
         let rows =
             rows.map(|row| TrailRow { point: row.sequence, at: Utc(row.at), ticks: row.ticks, bytes: row.bytes });
-        let labels = labels.into_iter().map(|one| PointLabel {
-            point: one.point.sequence,
-            label: one.text,
-            until: Utc(one.until),
-            undoes: one.undoes,
+        let labels = labels.into_iter().map(|entry| PointLabel {
+            point: entry.point.sequence,
+            label: entry.text,
+            until: Utc(entry.until),
+            undoes: entry.undoes,
         });
         Self {
             uuid,

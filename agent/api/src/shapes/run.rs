@@ -20,8 +20,13 @@ impl FromStr for RunSelector {
     type Err = Refusal;
 
     fn from_str(text: &str) -> Result<Self, Refusal> {
-        let wrong = |_| Refusal::invalid("run", text, "specify a run number from `landfall site status`, or 'last'");
-        if text.eq_ignore_ascii_case("last") { Ok(Self(None)) } else { text.parse().map(Some).map(Self).map_err(wrong) }
+        let invalid_error =
+            |_| Refusal::invalid("run", text, "specify a run number from `landfall site status`, or 'last'");
+        if text.eq_ignore_ascii_case("last") {
+            Ok(Self(None))
+        } else {
+            text.parse().map(Some).map(Self).map_err(invalid_error)
+        }
     }
 }
 

@@ -19,7 +19,7 @@ pub const AMBIGUOUS_NAME: &str = codes::AMBIGUOUS_NAME;
 /// The maximum length of a selector in bytes. A name has at most 100 characters of up to four bytes each.
 const SELECTOR_MAX: usize = 400;
 /// The minimum length of a UUID prefix. A shorter string could be a mistyped name.
-const PREFIX_LEAST: usize = 8;
+const UUID_PREFIX_MIN: usize = 8;
 
 impl FromStr for VmSelector {
     type Err = Refusal;
@@ -49,55 +49,55 @@ impl VmSelector {
     pub fn resolve<'a>(&self, vms: impl IntoIterator<Item = (VmId, &'a str)>) -> Result<VmId, Refusal> {
         let vms: Vec<(VmId, &str)> = vms.into_iter().collect();
         let id = self.0.parse::<VmId>().ok();
-        let mut named = Vec::new();
+        let mut matching = Vec::new();
         for &(vm, name) in &vms {
             if Some(vm) == id {
                 return Ok(vm);
             }
             if name == self.0 {
-                named.push(vm);
+                matching.push(vm);
             }
         }
-        if named.is_empty() && self.0.len() >= PREFIX_LEAST {
-            named.extend(vms.iter().map(|(vm, _)| *vm).filter(|vm| self.begins(*vm)));
+        if matching.is_empty() && self.0.len() >= UUID_PREFIX_MIN {
+            matching.extend(vms.iter().map(|(vm, _)| *vm).filter(|vm| self.is_prefix_of(*vm)));
         }
-        named.sort_unstable();
-        named.dedup();
-        match named.as_slice() {
-            [] => Err(self.unknown(&vms)),
+        matching.sort_unstable();
+        matching.dedup();
+        match matching.as_slice() {
+            [] => Err(self.not_found_error(&vms)),
             [only] => Ok(*only),
-            several => Err(self.ambiguous(several)),
+            candidates => Err(self.ambiguous_error(candidates)),
         }
     }
 
-    fn begins(&self, vm: VmId) -> bool {
+    fn is_prefix_of(&self, vm: VmId) -> bool {
         vm.to_string().starts_with(&self.0.to_ascii_lowercase())
     }
 
     /// Returns a not-found error that suggests the closest match. Commands never act on such a guess.
-    fn unknown(&self, vms: &[(VmId, &str)]) -> Refusal {
+    fn not_found_error(&self, vms: &[(VmId, &str)]) -> Refusal {
         let typed = self.0.to_lowercase();
         let distance = |(vm, name): &(VmId, &str)| {
             let name = name.to_lowercase();
             let edits = strsim::osa_distance(&typed, &name);
-            let is_part = typed.len() >= 3 && (name.contains(&typed) || self.begins(*vm));
-            (is_part || edits <= typed.len().div_ceil(3)).then_some(edits)
+            let is_substring = typed.len() >= 3 && (name.contains(&typed) || self.is_prefix_of(*vm));
+            (is_substring || edits <= typed.len().div_ceil(3)).then_some(edits)
         };
         let nearest = vms.iter().filter_map(|vm| Some((distance(vm)?, vm))).min();
         let guess = nearest
-            .map(|(_, (vm, name))| format!("did you mean {} ({:.PREFIX_LEAST$})? ", quoted(name), vm.to_string()));
+            .map(|(_, (vm, name))| format!("did you mean {} ({:.UUID_PREFIX_MIN$})? ", quoted(name), vm.to_string()));
         let remedy = guess.unwrap_or_default() + "run `landfall vm list` to see the VMs at this site";
         Refusal::not_found("vm", &self.0).remedy(remedy)
     }
 
-    fn ambiguous(&self, several: &[VmId]) -> Refusal {
+    fn ambiguous_error(&self, candidates: &[VmId]) -> Refusal {
         /// The maximum number of UUIDs in the message. `vm list` shows them all.
-        const LISTED: usize = 16;
-        let mut uuids = several.iter().take(LISTED).map(ToString::to_string).collect::<Vec<_>>().join(", ");
-        if several.len() > LISTED {
+        const UUIDS_SHOWN_MAX: usize = 16;
+        let mut uuids = candidates.iter().take(UUIDS_SHOWN_MAX).map(ToString::to_string).collect::<Vec<_>>().join(", ");
+        if candidates.len() > UUIDS_SHOWN_MAX {
             uuids.push_str(", ...");
         }
-        let message = format!("{} VMs have the name {}: {uuids}", several.len(), quoted(&self.0));
+        let message = format!("{} VMs have the name {}: {uuids}", candidates.len(), quoted(&self.0));
         Refusal::new(Class::Usage, AMBIGUOUS_NAME, message)
             .field("vm")
             .remedy("specify the VM's UUID instead of its name")

@@ -29,7 +29,7 @@ pub struct Settings {
 #[serde(deny_unknown_fields)]
 pub struct SettingsSet {
     /// The new values by key. Null resets a setting to its default. JSON booleans and numbers are converted to text.
-    #[serde(deserialize_with = "texts")]
+    #[serde(deserialize_with = "deserialize_as_text")]
     #[cfg_attr(feature = "schema", schemars(with = "BTreeMap<String, Value>"))]
     pub settings: BTreeMap<String, Option<String>>,
     /// The expected current revision. The request fails if the settings have changed since.
@@ -40,7 +40,7 @@ pub struct SettingsSet {
     pub wait_seconds: Option<WaitSeconds>,
 }
 
-fn texts<'de, D: Deserializer<'de>>(from: D) -> Result<BTreeMap<String, Option<String>>, D::Error> {
+fn deserialize_as_text<'de, D: Deserializer<'de>>(from: D) -> Result<BTreeMap<String, Option<String>>, D::Error> {
     let text = |(key, value): (String, Value)| match value {
         Value::Null => Ok((key, None)),
         Value::String(text) => Ok((key, Some(text))),
@@ -126,12 +126,12 @@ impl SettingsEvent {
     /// Converts the changes of one revision into events.
     pub fn of_revision(revision: Revision, changes: Vec<SettingChange>) -> impl Iterator<Item = Self> {
         let count = changes.len();
-        let event = move |(at, SettingChange { key, old, new }): (usize, SettingChange)| Self::Change {
+        let event = move |(index, SettingChange { key, old, new }): (usize, SettingChange)| Self::Change {
             key,
             old,
             new,
             revision,
-            more: at + 1 < count,
+            more: index + 1 < count,
         };
         changes.into_iter().enumerate().map(event)
     }

@@ -34,19 +34,19 @@ pub struct ReplicationStatistics {
 }
 
 impl From<Statistics> for ReplicationStatistics {
-    fn from(counted: Statistics) -> Self {
+    fn from(stats: Statistics) -> Self {
         Self {
-            since: counted.since.into(),
-            until: counted.until.into(),
-            cycles: counted.cycles,
-            missed: counted.missed,
-            failures: counted.failures,
-            network_failures: counted.network_failures,
-            sent_bytes: counted.bytes,
-            sent_bytes_max: counted.bytes_max,
-            sent_bytes_average: counted.bytes.checked_div(counted.cycles),
-            latency_max_ms: counted.latency_max_ms,
-            latency_average_ms: counted.latency_ms.checked_div(counted.cycles),
+            since: stats.since.into(),
+            until: stats.until.into(),
+            cycles: stats.cycles,
+            missed: stats.missed,
+            failures: stats.failures,
+            network_failures: stats.network_failures,
+            sent_bytes: stats.bytes,
+            sent_bytes_max: stats.bytes_max,
+            sent_bytes_average: stats.bytes.checked_div(stats.cycles),
+            latency_max_ms: stats.latency_max_ms,
+            latency_average_ms: stats.latency_ms.checked_div(stats.cycles),
         }
     }
 }

@@ -29,35 +29,35 @@ use self::scenario::Scenario;
 use crate::hooks::Demo;
 
 /// The number of runtime threads. The demo mostly waits.
-const WORKERS: usize = 2;
+const WORKER_THREADS: usize = 2;
 
 /// Runs the demo. Fails if any step or the cleanup fails.
-pub fn run(asked: &Demo) -> Result<(), Vec<Refusal>> {
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(WORKERS).enable_all().build();
+pub fn run(options: &Demo) -> Result<(), Vec<Refusal>> {
+    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(WORKER_THREADS).enable_all().build();
     let runtime = runtime.map_err(|error| {
         vec![Refusal::new(Class::Failed, "no_runtime", format!("the async runtime cannot start: {error}"))]
     })?;
-    runtime.block_on(run_steps(asked)).map_err(|refusal| vec![refusal])
+    runtime.block_on(run_steps(options)).map_err(|refusal| vec![refusal])
 }
 
-async fn run_steps(asked: &Demo) -> Result<(), Refusal> {
+async fn run_steps(options: &Demo) -> Result<(), Refusal> {
     // Install the handlers first, so that a signal never leaves processes or files behind.
     let stop = stop_signal()?;
-    let scale = Scale::of(asked);
-    let (scenario, lab) = match asked.libvirt {
+    let scale = Scale::from_options(options);
+    let (scenario, lab) = match options.libvirt {
         true => libvirt::prepare(scale).await.map(|(scenario, lab)| (scenario, Some(lab)))?,
         false => (Scenario::new(Output::open().into(), Nodes::create(&scale)?, scale)?, None),
     };
-    let story = async {
+    let all_steps = async {
         match &lab {
-            _ if asked.web => web::run(&scenario, lab.as_ref()).await,
+            _ if options.web => web::run(&scenario, lab.as_ref()).await,
             Some(lab) => lab.run(&scenario).await,
             None => steps::run(&scenario).await,
         }
     };
     let outcome = tokio::select! {
-        outcome = story => outcome,
-        () = stop => match asked.web {
+        outcome = all_steps => outcome,
+        () = stop => match options.web {
             true => Ok(()),
             false => Err(Refusal::new(Class::Failed, "interrupted", "the demo was interrupted by a signal")),
         },

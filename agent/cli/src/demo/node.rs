@@ -14,8 +14,8 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use super::processes::{self, MARK};
-use super::until::{io, step_failed, until};
+use super::processes::{self, MARKER_VARIABLE};
+use super::until::{io_error, step_failed, until};
 use landfall_api::client::{Client, Patience};
 use landfall_api::shapes::Failure;
 use landfall_api::shapes::event::Event;
@@ -23,16 +23,16 @@ use landfall_vm::attach::Remote;
 use landfall_vm::directory::service_socket;
 
 /// The timeout for a newly started agent to respond.
-const ANSWERS_WITHIN: Duration = Duration::from_secs(20);
+const AGENT_START_TIMEOUT: Duration = Duration::from_secs(20);
 /// The overall timeout for a command. Each command also has a shorter timeout of its own.
-const COMMAND_MAX: Duration = Duration::from_secs(90);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(90);
 /// The number of log lines printed after a failure, and the number of bytes read to find them.
 const TAIL_LINES: usize = 8;
 const TAIL_BYTES: u64 = 16 * 1024;
 
 /// The per-host options of the configuration file, apart from names, directories and ports.
 #[derive(Clone, Debug, Default)]
-pub struct Part {
+pub struct NodeRole {
     /// Whether the host is a witness, which only votes.
     pub witness: bool,
     /// The replication interval of the host's VMs, in milliseconds.
@@ -50,66 +50,72 @@ pub struct Node {
     pub name: String,
     folder: PathBuf,
     program: PathBuf,
-    entrance: Vec<String>,
-    mark: String,
+    command_prefix: Vec<String>,
+    env_marker: String,
     client: Client,
     agent: Mutex<Option<Child>>,
 }
 
 /// The content of a VM service's lock file.
 #[derive(Deserialize)]
-struct Owner {
+struct LockFile {
     pid: i32,
 }
 
 impl Node {
     /// Creates the host's directories and configuration file under `parent`. `ports` is (control, data).
-    pub fn create(parent: &Path, program: &Path, name: &str, part: &Part, ports: (u16, u16)) -> Result<Self, Refusal> {
+    pub fn create(
+        parent: &Path,
+        program: &Path,
+        name: &str,
+        options: &NodeRole,
+        ports: (u16, u16),
+    ) -> Result<Self, Refusal> {
         let folder = parent.join(name);
         let node = Self {
             name: name.to_owned(),
             program: program.to_owned(),
-            entrance: part.host.clone().unwrap_or_default().1,
-            mark: parent.to_string_lossy().into_owned(),
+            command_prefix: options.host.clone().unwrap_or_default().1,
+            env_marker: parent.to_string_lossy().into_owned(),
             client: Client::new(folder.join("landfall.sock")),
             folder,
             agent: Mutex::default(),
         };
         for folder in [node.folder.clone(), node.vms(), node.replicas()] {
-            fs::create_dir_all(&folder).map_err(|error| io(&folder, &error))?;
+            fs::create_dir_all(&folder).map_err(|error| io_error(&folder, &error))?;
         }
-        let file = node.file();
-        fs::write(&file, node.text(part, ports)).map_err(|error| io(&file, &error))?;
+        let file = node.config_path();
+        fs::write(&file, node.config_text(options, ports)).map_err(|error| io_error(&file, &error))?;
         Ok(node)
     }
 
-    fn text(&self, part: &Part, (control, data): (u16, u16)) -> String {
-        let place = |name: &str| toml::Value::from(self.folder.join(name).to_string_lossy().as_ref()).to_string();
-        let mut text = format!("node = \"{}\"\ndata_dir = {}\n", self.name, place("data"));
+    fn config_text(&self, options: &NodeRole, (control, data): (u16, u16)) -> String {
+        let toml_path = |name: &str| toml::Value::from(self.folder.join(name).to_string_lossy().as_ref()).to_string();
+        let mut text = format!("node = \"{}\"\ndata_dir = {}\n", self.name, toml_path("data"));
         let (address, kind) =
-            part.host.as_ref().map_or(("127.0.0.1", "directory"), |(address, _)| (address, "libvirt"));
+            options.host.as_ref().map_or(("127.0.0.1", "directory"), |(address, _)| (address, "libvirt"));
         text += &format!("listen = \"{address}:{control}\"\ndata_listen = \"{address}:{data}\"\n");
-        text += &format!("socket = {}\n", place("landfall.sock"));
-        if part.witness {
+        text += &format!("socket = {}\n", toml_path("landfall.sock"));
+        if options.witness {
             return text + "witness = true\n";
         }
-        text += &format!("[vm_service]\nkind = \"{kind}\"\npath = {}\n", place("vms"));
-        text += &format!("[[storage]]\nname = \"default\"\npath = {}\n", place("replicas"));
+        text += &format!("[vm_service]\nkind = \"{kind}\"\npath = {}\n", toml_path("vms"));
+        text += &format!("[[storage]]\nname = \"default\"\npath = {}\n", toml_path("replicas"));
         // Make every change set a recovery point, since the demo is too short for hourly points.
         text += "[testing]\npoint_interval_ms = 0\nday_ms = 288000\n";
         // Scale minutes down less with libvirt: a failover waits a few of them for a guest, and an emulated guest can
         // take a real minute to boot.
-        text += if part.host.is_some() { "minute_ms = 15000\n" } else { "minute_ms = 2000\n" };
-        if let Some(interval) = part.interval_ms {
+        text += if options.host.is_some() { "minute_ms = 15000\n" } else { "minute_ms = 2000\n" };
+        if let Some(interval) = options.interval_ms {
             text += &format!("interval_ms = {interval}\n");
         }
-        if part.drop_moved_notices {
+        if options.drop_moved_notices {
             text += "drop_moved_notices = true\n";
         }
         text
     }
 
-    fn file(&self) -> PathBuf {
+    fn config_path(&self) -> PathBuf {
         self.folder.join("node.toml")
     }
 
@@ -136,8 +142,8 @@ impl Node {
     /// Returns the process ID of the host's VM service.
     pub fn vm_service_pid(&self) -> Result<i32, Refusal> {
         let file = self.vms().join(".landfall").join("lock");
-        let text = fs::read(&file).map_err(|error| io(&file, &error))?;
-        let owner: Owner = serde_json::from_slice(&text)
+        let text = fs::read(&file).map_err(|error| io_error(&file, &error))?;
+        let owner: LockFile = serde_json::from_slice(&text)
             .map_err(|error| step_failed(format!("{} does not name a process: {error}", file.display())))?;
         Ok(owner.pid)
     }
@@ -150,22 +156,22 @@ impl Node {
     /// Starts the agent, which starts the VM service.
     pub fn start(&self) -> Result<(), Refusal> {
         let log = self.folder.join("agent.log");
-        let open = || File::options().create(true).append(true).open(&log).map_err(|error| io(&log, &error));
-        let words: Vec<&Path> = self.entrance.iter().map(Path::new).chain([self.program.as_path()]).collect();
+        let open = || File::options().create(true).append(true).open(&log).map_err(|error| io_error(&log, &error));
+        let words: Vec<&Path> = self.command_prefix.iter().map(Path::new).chain([self.program.as_path()]).collect();
         let mut command = std::process::Command::new(words[0]);
         command.args(&words[1..]);
-        command.arg("agent").arg("--config").arg(self.file()).env(MARK, &self.mark);
+        command.arg("agent").arg("--config").arg(self.config_path()).env(MARKER_VARIABLE, &self.env_marker);
         command.stdin(Stdio::null()).stdout(open()?).stderr(open()?);
         // Use a separate process group, so that Ctrl-C reaches only the demo, which then stops the agents.
         std::os::unix::process::CommandExt::process_group(&mut command, 0);
-        let child = command.spawn().map_err(|error| io(&self.program, &error))?;
+        let child = command.spawn().map_err(|error| io_error(&self.program, &error))?;
         *self.agent() = Some(child);
         Ok(())
     }
 
     /// Waits until the agent responds. Fails if the agent exits first.
-    pub async fn answers(&self) -> Result<(), Refusal> {
-        let ended = until(&format!("the agent of {} to answer", self.name), ANSWERS_WITHIN, async || {
+    pub async fn wait_until_ready(&self) -> Result<(), Refusal> {
+        let ended = until(&format!("the agent of {} to answer", self.name), AGENT_START_TIMEOUT, async || {
             if let Some(status) = self.agent().as_mut().and_then(|child| child.try_wait().ok().flatten()) {
                 return Ok(Some(status));
             }
@@ -200,7 +206,7 @@ impl Node {
     pub fn cut_power(&self) -> Result<(), Refusal> {
         self.kill()?;
         let folders = fs::read_dir(self.vms()).into_iter().flatten().flatten();
-        folders.flat_map(|folder| processes::working_in(&folder.path())).try_for_each(processes::kill)
+        folders.flat_map(|folder| processes::pids_working_in(&folder.path())).try_for_each(processes::kill)
     }
 
     fn agent(&self) -> MutexGuard<'_, Option<Child>> {
@@ -210,21 +216,26 @@ impl Node {
     /// Runs a `landfall` command on this host and returns its JSON output.
     pub async fn command(&self, words: &[&str]) -> Result<Vec<u8>, Refusal> {
         let mut command = tokio::process::Command::new(&self.program);
-        command.arg("--socket").arg(self.client.socket()).args(["-o", "json"]).args(words).env(MARK, &self.mark);
+        command
+            .arg("--socket")
+            .arg(self.client.socket())
+            .args(["-o", "json"])
+            .args(words)
+            .env(MARKER_VARIABLE, &self.env_marker);
         command.stdin(Stdio::null()).kill_on_drop(true);
-        let ended = tokio::time::timeout(COMMAND_MAX, command.output()).await;
+        let ended = tokio::time::timeout(COMMAND_TIMEOUT, command.output()).await;
         let output = ended
             .map_err(|_| {
-                step_failed(format!("landfall {} did not finish within {} s", words[0], COMMAND_MAX.as_secs()))
+                step_failed(format!("landfall {} did not finish within {} s", words[0], COMMAND_TIMEOUT.as_secs()))
             })?
-            .map_err(|error| io(&self.program, &error))?;
+            .map_err(|error| io_error(&self.program, &error))?;
         if output.status.success() {
             return Ok(output.stdout);
         }
-        let talk = String::from_utf8_lossy(&output.stderr);
-        let failure = talk.lines().rev().find_map(|line| serde_json::from_str::<Failure>(line).ok());
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        let failure = stderr.lines().rev().find_map(|line| serde_json::from_str::<Failure>(line).ok());
         Err(failure.map_or_else(
-            || Refusal::new(Class::Failed, "demo_failed", format!("landfall {} {}: {talk}", words[0], output.status)),
+            || Refusal::new(Class::Failed, "demo_failed", format!("landfall {} {}: {stderr}", words[0], output.status)),
             Refusal::from,
         ))
     }
@@ -250,13 +261,13 @@ impl Node {
         let kinds = ["agent", "VM service"];
         logs.iter()
             .zip(kinds)
-            .filter_map(|(path, kind)| Some((format!("the log of {}'s {kind}", self.name), tail(path)?)))
+            .filter_map(|(path, kind)| Some((format!("the log of {}'s {kind}", self.name), read_tail(path)?)))
             .collect()
     }
 }
 
 /// Returns the last lines of a log, or `None` if the log is empty or missing.
-fn tail(path: &Path) -> Option<Vec<String>> {
+fn read_tail(path: &Path) -> Option<Vec<String>> {
     use std::os::unix::fs::FileExt;
     let file = File::open(path).ok()?;
     let length = file.metadata().ok()?.len();
@@ -274,7 +285,7 @@ pub fn free_ports(count: usize) -> Result<Vec<(u16, u16)>, Refusal> {
     let failed = |error: std::io::Error| step_failed(format!("no free port on 127.0.0.1: {error}"));
     let open = || UdpSocket::bind(SocketAddr::from((Ipv4Addr::LOCALHOST, 0))).map_err(failed);
     // Keep all sockets open until the end, so that no port is returned twice.
-    let held = (0..count).map(|_| Ok((open()?, open()?))).collect::<Result<Vec<_>, Refusal>>()?;
+    let sockets = (0..count).map(|_| Ok((open()?, open()?))).collect::<Result<Vec<_>, Refusal>>()?;
     let port = |socket: &UdpSocket| socket.local_addr().map(|address| address.port()).map_err(failed);
-    held.iter().map(|(control, data)| Ok((port(control)?, port(data)?))).collect()
+    sockets.iter().map(|(control, data)| Ok((port(control)?, port(data)?))).collect()
 }

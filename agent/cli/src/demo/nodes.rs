@@ -7,11 +7,11 @@ use std::path::{Path, PathBuf};
 
 use landfall_proto::Refusal;
 
-use super::node::{Node, Part, free_ports};
+use super::node::{Node, NodeRole, free_ports};
 use super::output::Output;
 use super::processes::Processes;
 use super::scale::Scale;
-use super::until::{io, step_failed};
+use super::until::{io_error, step_failed};
 
 /// The host that is configured, for testing, not to notify primaries when a replica moves.
 pub const NOT_NOTIFYING: &str = "r2";
@@ -26,42 +26,42 @@ pub struct Nodes {
 
 impl Nodes {
     /// Creates the temporary directory, with no hosts yet.
-    pub fn none() -> Result<Self, Refusal> {
+    pub fn empty() -> Result<Self, Refusal> {
         let id = uuid::Uuid::new_v4().simple().to_string();
         let folder = std::env::temp_dir().join(format!("landfall-demo-{}", &id[..8]));
-        fs::DirBuilder::new().mode(0o700).create(&folder).map_err(|error| io(&folder, &error))?;
-        Ok(Self { processes: Processes::of(&folder), nodes: BTreeMap::new(), folder })
+        fs::DirBuilder::new().mode(0o700).create(&folder).map_err(|error| io_error(&folder, &error))?;
+        Ok(Self { processes: Processes::for_folder(&folder), nodes: BTreeMap::new(), folder })
     }
 
     /// Adds a host and creates its directory and configuration file.
-    pub fn add(&mut self, name: &str, part: &Part, ports: (u16, u16)) -> Result<(), Refusal> {
-        let program = std::env::current_exe().map_err(|error| io(Path::new("/proc/self/exe"), &error))?;
-        self.nodes.insert(name.to_owned(), Node::create(&self.folder, &program, name, part, ports)?);
+    pub fn add(&mut self, name: &str, options: &NodeRole, ports: (u16, u16)) -> Result<(), Refusal> {
+        let program = std::env::current_exe().map_err(|error| io_error(Path::new("/proc/self/exe"), &error))?;
+        self.nodes.insert(name.to_owned(), Node::create(&self.folder, &program, name, options, ports)?);
         Ok(())
     }
 
     /// Creates the directories and configuration files of all hosts, without starting any process.
     pub fn create(scale: &Scale) -> Result<Self, Refusal> {
-        let mut nodes = Self::none()?;
-        let sends = Part { interval_ms: Some(scale.interval_ms), ..Part::default() };
-        let parts = [
-            ("p1", sends.clone()),
-            ("p2", sends.clone()),
+        let mut nodes = Self::empty()?;
+        let sender = NodeRole { interval_ms: Some(scale.interval_ms), ..NodeRole::default() };
+        let hosts = [
+            ("p1", sender.clone()),
+            ("p2", sender.clone()),
             // p3 runs many small VMs that need only one recovery point, so it keeps the default interval.
-            ("p3", Part::default()),
-            ("p4", sends),
-            ("r1", Part::default()),
-            (NOT_NOTIFYING, Part { drop_moved_notices: true, ..Part::default() }),
-            ("rw", Part { witness: true, ..Part::default() }),
+            ("p3", NodeRole::default()),
+            ("p4", sender),
+            ("r1", NodeRole::default()),
+            (NOT_NOTIFYING, NodeRole { drop_moved_notices: true, ..NodeRole::default() }),
+            ("rw", NodeRole { witness: true, ..NodeRole::default() }),
         ];
-        for ((name, part), ports) in parts.iter().zip(free_ports(parts.len())?) {
-            nodes.add(name, part, ports)?;
+        for ((name, options), ports) in hosts.iter().zip(free_ports(hosts.len())?) {
+            nodes.add(name, options, ports)?;
         }
         Ok(nodes)
     }
 
     /// Returns the host called `name`.
-    pub fn at(&self, name: &str) -> Result<&Node, Refusal> {
+    pub fn node_named(&self, name: &str) -> Result<&Node, Refusal> {
         self.nodes.get(name).ok_or_else(|| step_failed(format!("the demo has no host {name}")))
     }
 
@@ -72,16 +72,16 @@ impl Nodes {
 
     /// Prints the last lines of all logs.
     pub fn print_logs(&self, output: &Output) {
-        for (of, tail) in self.nodes.values().flat_map(Node::log_tails) {
-            output.log(&of, &tail);
+        for (title, tail) in self.nodes.values().flat_map(Node::log_tails) {
+            output.log(&title, &tail);
         }
     }
 
     /// Kills all demo processes and removes the temporary directory.
     pub fn remove(&self) -> Result<(), Refusal> {
-        self.processes.end()?;
+        self.processes.kill_all()?;
         match fs::remove_dir_all(&self.folder) {
-            Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(io(&self.folder, &error)),
+            Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(io_error(&self.folder, &error)),
             _ => Ok(()),
         }
     }

@@ -11,53 +11,55 @@ use landfall_proto::{Class, Refusal};
 use rustix::process::{Pid, Signal, WaitOptions, kill_process, set_child_subreaper, waitpid};
 
 /// The variable that marks the demo's processes; children inherit it.
-pub const MARK: &str = "LANDFALL_DEMO";
+pub const MARKER_VARIABLE: &str = "LANDFALL_DEMO";
 /// The timeout for killed processes to exit.
-const GONE_WITHIN: Duration = Duration::from_secs(15);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(15);
 /// The interval at which killed processes are polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The set of processes whose environment has the same marker.
 #[derive(Clone, Debug)]
 pub struct Processes {
-    mark: String,
+    marker: String,
 }
 
 impl Processes {
-    /// Tracks the processes started with [`MARK`] set to `folder`, and makes this process a subreaper.
-    pub fn of(folder: &Path) -> Self {
+    /// Tracks the processes started with [`MARKER_VARIABLE`] set to `folder`, and makes this process a subreaper.
+    pub fn for_folder(folder: &Path) -> Self {
         // If this fails, orphans get another parent but can still be found by their marker.
         let _ = set_child_subreaper(Some(rustix::process::getpid()));
-        Self { mark: folder.to_string_lossy().into_owned() }
+        Self { marker: folder.to_string_lossy().into_owned() }
     }
 
     /// Returns the running processes that have the marker.
-    fn members(&self) -> Vec<Pid> {
-        let wanted = format!("{MARK}={}", self.mark);
-        let carries = |pid: &i32| {
+    fn marked_pids(&self) -> Vec<Pid> {
+        let wanted = format!("{MARKER_VARIABLE}={}", self.marker);
+        let has_marker = |pid: &i32| {
             let environment = fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();
             environment.split(|byte| *byte == 0).any(|variable| variable == wanted.as_bytes())
         };
-        pids().filter(carries).filter_map(Pid::from_raw).collect()
+        all_pids().filter(has_marker).filter_map(Pid::from_raw).collect()
     }
 
     /// Kills all marked processes and waits until they have exited.
-    pub fn end(&self) -> Result<(), Refusal> {
-        let began = Instant::now();
+    pub fn kill_all(&self) -> Result<(), Refusal> {
+        let started = Instant::now();
         loop {
-            let members = self.members();
-            for member in &members {
+            let pids = self.marked_pids();
+            for pid in &pids {
                 // The process may have exited already.
-                let _ = kill_process(*member, Signal::KILL);
+                let _ = kill_process(*pid, Signal::KILL);
             }
             while matches!(waitpid(None, WaitOptions::NOHANG), Ok(Some(_))) {}
-            if members.is_empty() {
+            if pids.is_empty() {
                 return Ok(());
             }
-            if began.elapsed() > GONE_WITHIN {
-                let message = format!("{} demo processes are still running after being killed", members.len());
-                return Err(Refusal::new(Class::Failed, "processes_left", message)
-                    .remedy(format!("kill the processes that have {MARK}={} in their environment", self.mark)));
+            if started.elapsed() > EXIT_TIMEOUT {
+                let message = format!("{} demo processes are still running after being killed", pids.len());
+                return Err(Refusal::new(Class::Failed, "processes_left", message).remedy(format!(
+                    "kill the processes that have {MARKER_VARIABLE}={} in their environment",
+                    self.marker
+                )));
             }
             std::thread::sleep(POLL_INTERVAL);
         }
@@ -79,13 +81,13 @@ pub fn signal(pid: i32, signal: Signal) -> Result<(), Refusal> {
 /// Kills a process and waits until it has exited.
 pub fn kill(pid: i32) -> Result<(), Refusal> {
     signal(pid, Signal::KILL)?;
-    let began = Instant::now();
+    let started = Instant::now();
     while is_running(pid) {
         if let Some(pid) = Pid::from_raw(pid) {
             // Fails harmlessly if the process has another parent, which then reaps it.
             let _ = waitpid(Some(pid), WaitOptions::NOHANG);
         }
-        if began.elapsed() > GONE_WITHIN {
+        if started.elapsed() > EXIT_TIMEOUT {
             return Err(Refusal::new(
                 Class::Failed,
                 "processes_left",
@@ -98,26 +100,26 @@ pub fn kill(pid: i32) -> Result<(), Refusal> {
 }
 
 /// Returns the processes whose working directory is `folder`. This identifies the processes of a VM.
-pub fn working_in(folder: &Path) -> Vec<i32> {
-    pids().filter(|pid| fs::read_link(format!("/proc/{pid}/cwd")).is_ok_and(|cwd| cwd == folder)).collect()
+pub fn pids_working_in(folder: &Path) -> Vec<i32> {
+    all_pids().filter(|pid| fs::read_link(format!("/proc/{pid}/cwd")).is_ok_and(|cwd| cwd == folder)).collect()
 }
 
 /// Returns the IDs of all processes on the machine.
-fn pids() -> impl Iterator<Item = i32> {
+fn all_pids() -> impl Iterator<Item = i32> {
     let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
     entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok())
 }
 
 /// Returns true if the process has been stopped by a signal.
 pub fn is_stopped(pid: i32) -> bool {
-    state(pid) == Some('T')
+    process_state(pid) == Some('T')
 }
 
 fn is_running(pid: i32) -> bool {
-    !matches!(state(pid), None | Some('Z' | 'X'))
+    !matches!(process_state(pid), None | Some('Z' | 'X'))
 }
 
-fn state(pid: i32) -> Option<char> {
+fn process_state(pid: i32) -> Option<char> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     stat.rsplit_once(") ").and_then(|(_, rest)| rest.chars().next())
 }

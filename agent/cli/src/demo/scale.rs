@@ -26,13 +26,13 @@ pub struct Scale {
 
 impl Scale {
     /// Chooses sizes and intervals from the command-line options.
-    pub fn of(asked: &Demo) -> Self {
-        let disk = asked.disk.clone();
-        if asked.web {
+    pub fn from_options(options: &Demo) -> Self {
+        let disk = options.disk.clone();
+        if options.web {
             // The web demo may run for hours, and its timestamps should change slowly enough to read.
-            return Self { interval_ms: 5_000, ..Self::of(&Demo { web: false, ..asked.clone() }) };
+            return Self { interval_ms: 5_000, ..Self::from_options(&Demo { web: false, ..options.clone() }) };
         }
-        if asked.fast {
+        if options.fast {
             return Self { disk, image_bytes: 24 * MIB, guest_bytes: 4 * MIB, pause_us: 50_000, interval_ms: 250 };
         }
         Self { disk, image_bytes: 52 * MIB, guest_bytes: 6 * MIB, pause_us: 40_000, interval_ms: 400 }

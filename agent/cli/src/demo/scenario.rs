@@ -41,14 +41,14 @@ pub struct Scenario {
 impl Scenario {
     /// Creates the main VM's directory, without starting any process.
     pub fn new(output: Rc<Output>, nodes: Nodes, scale: Scale) -> Result<Self, Refusal> {
-        let workload = vms::workload(&nodes.at("p1")?.vms(), &scale)?;
+        let workload = vms::create_workload(&nodes.node_named("p1")?.vms(), &scale)?;
         Ok(Self { output, nodes, scale, workload })
     }
 
     /// Prints a command line and runs it at `node`, as a user would.
     pub async fn run<T: DeserializeOwned>(&self, node: &str, words: &[&str]) -> Result<T, Refusal> {
         self.output.command(node, &words.join(" "));
-        self.quietly(node, words).await
+        self.run_quietly(node, words).await
     }
 
     /// Like [`Scenario::run`], but appends `secret` as an argument and prints `placeholder` instead of it.
@@ -57,23 +57,23 @@ impl Scenario {
         node: &str,
         words: &[&str],
         secret: &str,
-        shown: &str,
+        placeholder: &str,
     ) -> Result<T, Refusal> {
-        self.output.command(node, &format!("{} {shown}", words.join(" ")));
-        self.quietly(node, &[words, &[secret]].concat()).await
+        self.output.command(node, &format!("{} {placeholder}", words.join(" ")));
+        self.run_quietly(node, &[words, &[secret]].concat()).await
     }
 
     /// Runs a command line without printing it.
-    pub async fn quietly<T: DeserializeOwned>(&self, node: &str, words: &[&str]) -> Result<T, Refusal> {
-        let data = self.nodes.at(node)?.command(words).await?;
+    pub async fn run_quietly<T: DeserializeOwned>(&self, node: &str, words: &[&str]) -> Result<T, Refusal> {
+        let data = self.nodes.node_named(node)?.command(words).await?;
         serde_json::from_slice(&data)
             .map_err(|error| step_failed(format!("landfall {} gave an unexpected answer: {error}", words.join(" "))))
     }
 
     /// Prints and runs a command line that must be refused, and returns the refusal.
-    pub async fn refused(&self, node: &str, words: &[&str]) -> Result<Refusal, Refusal> {
+    pub async fn expect_refusal(&self, node: &str, words: &[&str]) -> Result<Refusal, Refusal> {
         self.output.command(node, &words.join(" "));
-        match self.nodes.at(node)?.command(words).await {
+        match self.nodes.node_named(node)?.command(words).await {
             Ok(data) => {
                 let data = String::from_utf8_lossy(&data).into_owned();
                 Err(step_failed(format!("`{}` was not refused; its answer: {data}", words.join(" "))))
@@ -84,7 +84,7 @@ impl Scenario {
 
     /// Returns the details of `vm` as reported by `node`.
     pub async fn show_vm(&self, node: &str, vm: &str) -> Result<VmDetail, Refusal> {
-        self.nodes.at(node)?.get(&route(&["vms", vm])).await
+        self.nodes.node_named(node)?.get(&route(&["vms", vm])).await
     }
 
     /// Returns the details of the main VM as reported by `node`.
@@ -94,29 +94,29 @@ impl Scenario {
 
     /// Returns the main VM's replica host as reported by `node`.
     pub async fn locate(&self, node: &str) -> Result<VmLocation, Refusal> {
-        self.nodes.at(node)?.get(&route(&["vms", WORKLOAD, "location"])).await
+        self.nodes.node_named(node)?.get(&route(&["vms", WORKLOAD, "location"])).await
     }
 
     /// Returns the main VM's recovery points as reported by `node`.
     pub async fn points(&self, node: &str) -> Result<Vec<PointStatus>, Refusal> {
-        self.nodes.at(node)?.get(&route(&["vms", WORKLOAD, "points"])).await
+        self.nodes.node_named(node)?.get(&route(&["vms", WORKLOAD, "points"])).await
     }
 
     /// Returns the main VM's recovery points that can be restored.
-    pub async fn listed(&self, node: &str) -> Result<Vec<PointStatus>, Refusal> {
+    pub async fn list_points(&self, node: &str) -> Result<Vec<PointStatus>, Refusal> {
         let points = self.points(node).await?;
         Ok(points.into_iter().filter(|point| point.state == PointState::Listed).collect())
     }
 
     /// Returns the status of all hosts as reported by `node`.
     pub async fn node_list(&self, node: &str) -> Result<Vec<NodeStatus>, Refusal> {
-        self.nodes.at(node)?.get("/v1/nodes").await
+        self.nodes.node_named(node)?.get("/v1/nodes").await
     }
 
     /// Waits until `node` reports a leader that satisfies `wanted`, and returns the leader's name.
     pub async fn owner(&self, node: &str, limit: Duration, wanted: impl Fn(&str) -> bool) -> Result<String, Refusal> {
         until("an owner of the CAP", limit, async || {
-            let status: BrokerStatus = self.nodes.at(node)?.get("/v1/broker").await?;
+            let status: BrokerStatus = self.nodes.node_named(node)?.get("/v1/broker").await?;
             let owner = status.owner.map(|owner| owner.to_string()).ok_or("none")?;
             if wanted(&owner) { Ok(owner) } else { Err(format!("still {owner}").into()) }
         })
@@ -128,7 +128,7 @@ impl Scenario {
         let before = after.status.last_point_at;
         until("the next recovery point", limit, async || {
             let now = self.show(node).await?;
-            if now.status.last_point_at > before { Ok(now) } else { Err(doing(&now).into()) }
+            if now.status.last_point_at > before { Ok(now) } else { Err(describe_activity(&now).into()) }
         })
         .await
     }
@@ -140,24 +140,24 @@ impl Scenario {
 
     /// Returns the directory of the main VM's replica on `node`.
     pub fn replica_folder(&self, node: &str) -> Result<PathBuf, Refusal> {
-        Ok(self.nodes.at(node)?.replicas().join(self.workload.id.to_string()))
+        Ok(self.nodes.node_named(node)?.replicas().join(self.workload.id.to_string()))
     }
 
     /// Returns the path of the `vm.toml` that registers the replica on `node`.
     pub fn registration(&self, node: &str) -> Result<PathBuf, Refusal> {
-        Ok(self.nodes.at(node)?.vms().join(self.workload.id.to_string()).join("vm.toml"))
+        Ok(self.nodes.node_named(node)?.vms().join(self.workload.id.to_string()).join("vm.toml"))
     }
 }
 
 /// Describes the state of a VM's sender in one line.
-pub fn doing(vm: &VmDetail) -> String {
+pub fn describe_activity(vm: &VmDetail) -> String {
     let activity = vm.activity.as_deref().unwrap_or("no sender");
-    let fault = vm.fault.as_ref().map_or(String::new(), |fault| format!(": {}", fault.message));
-    let at = vm.status.primary_host.as_deref().unwrap_or("nobody");
-    format!("state {:?}, sent by {at}, {activity}{fault}", vm.status.state)
+    let error = vm.fault.as_ref().map_or(String::new(), |error| format!(": {}", error.message));
+    let host = vm.status.primary_host.as_deref().unwrap_or("nobody");
+    format!("state {:?}, sent by {host}, {activity}{error}", vm.status.state)
 }
 
 /// Returns the first label of a host name.
-pub fn short(host: &str) -> &str {
+pub fn short_host_name(host: &str) -> &str {
     host.split('.').next().unwrap_or(host)
 }

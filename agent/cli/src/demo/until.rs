@@ -51,17 +51,17 @@ pub async fn until<T>(
 }
 
 /// Fails the step with `message` unless `condition` is true.
-pub fn check(holds: bool, seen: impl FnOnce() -> String) -> Result<(), Refusal> {
-    if holds { Ok(()) } else { Err(step_failed(seen())) }
+pub fn check(condition: bool, message: impl FnOnce() -> String) -> Result<(), Refusal> {
+    if condition { Ok(()) } else { Err(step_failed(message())) }
 }
 
 /// Returns the error for a failed step.
-pub fn step_failed(seen: String) -> Refusal {
-    Refusal::new(Class::Failed, "demo_failed", seen)
+pub fn step_failed(message: String) -> Refusal {
+    Refusal::new(Class::Failed, "demo_failed", message)
 }
 
 /// Returns the error for a demo file that cannot be created or read.
-pub fn io(what: &std::path::Path, error: &std::io::Error) -> Refusal {
-    Refusal::new(Class::Failed, "io", format!("{}: {error}", what.display()))
+pub fn io_error(path: &std::path::Path, error: &std::io::Error) -> Refusal {
+    Refusal::new(Class::Failed, "io", format!("{}: {error}", path.display()))
         .remedy("free up disk space, or set TMPDIR to a writable directory")
 }

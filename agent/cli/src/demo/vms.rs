@@ -10,16 +10,16 @@ use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
 
 use super::scale::Scale;
-use super::until::{io, step_failed};
+use super::until::{io_error, step_failed};
 use landfall_replica::image::{Readable, Source};
 use landfall_vm::service::{Image, ImageFormat};
 
 /// The VM that most steps use.
 pub const WORKLOAD: &str = "VirtualMachine_Workload";
 /// A second VM, whose replica is placed after the leader has failed.
-pub const SECOND: &str = "VirtualMachine_Second";
+pub const SECOND_VM: &str = "VirtualMachine_Second";
 /// The number of small VMs that are placed while one host's VM service is suspended.
-pub const SMALL: usize = 20;
+pub const SMALL_VM_COUNT: usize = 20;
 /// The disks to which the guest writes, in order.
 pub const GUEST_DISKS: [&str; 2] = ["vdb", "vdc"];
 /// The smallest disk that can be replicated.
@@ -27,7 +27,7 @@ const SMALL_BYTES: u64 = 65_536;
 /// The disk size of the second VM and of the other single-disk VMs that run a guest.
 const SECOND_BYTES: u64 = 1 << 20;
 /// The buffer size for writing and hashing images.
-const PIECE: usize = 1 << 20;
+const CHUNK_BYTES: usize = 1 << 20;
 /// The first bytes of a qcow2 file.
 const QCOW2_MAGIC: [u8; 4] = *b"QFI\xfb";
 
@@ -41,48 +41,48 @@ pub struct Workload {
 }
 
 /// Returns the name of a small VM. Numbers start at 1.
-pub fn small(number: usize) -> String {
+pub fn small_vm_name(number: usize) -> String {
     format!("small-{number:02}")
 }
 
 /// Creates the main VM in the directory `vms`.
-pub fn workload(vms: &Path, scale: &Scale) -> Result<Workload, Refusal> {
-    let folder = new_folder(vms, WORKLOAD)?;
+pub fn create_workload(vms: &Path, scale: &Scale) -> Result<Workload, Refusal> {
+    let folder = create_vm_dir(vms, WORKLOAD)?;
     let (file, image) = match &scale.disk {
-        Some(own) => copied(own, &folder)?,
-        None => ("vda.raw", made(&folder, scale.image_bytes)?),
+        Some(original) => copy_image(original, &folder)?,
+        None => ("vda.raw", generate_image(&folder, scale.image_bytes)?),
     };
-    let program = std::env::current_exe().map_err(|error| io(Path::new("/proc/self/exe"), &error))?;
+    let program = std::env::current_exe().map_err(|error| io_error(Path::new("/proc/self/exe"), &error))?;
     let mut command = vec![program.to_string_lossy().into_owned(), "guest".to_owned(), "write".to_owned()];
     let mut disks = vec![("vda", file.to_owned())];
     for target in GUEST_DISKS {
         let name = format!("{target}.raw");
-        blank(&folder.join(&name), scale.guest_bytes)?;
+        create_blank_disk(&folder.join(&name), scale.guest_bytes)?;
         command.extend(["--disk".to_owned(), name.clone()]);
         disks.push((target, name));
     }
     command.extend(["--length".to_owned(), scale.guest_bytes.to_string()]);
     command.extend(["--pause-us".to_owned(), scale.pause_us.to_string()]);
-    let id = describe(&folder, WORKLOAD, &command, &disks, 256)?;
+    let id = write_vm_file(&folder, WORKLOAD, &command, &disks, 256)?;
     Ok(Workload { id, image })
 }
 
 /// Creates the small VMs and the second VM, each with one disk and no guest process.
-pub fn others(vms: &Path) -> Result<(), Refusal> {
-    let small = (1..=SMALL).map(|number| (small(number), SMALL_BYTES));
-    for (name, bytes) in small.chain([(SECOND.to_owned(), SECOND_BYTES)]) {
-        let folder = new_folder(vms, &name)?;
-        pattern(&folder.join("vda.raw"), bytes, &name)?;
-        describe(&folder, &name, &[], &[("vda", "vda.raw".to_owned())], 1)?;
+pub fn create_other_vms(vms: &Path) -> Result<(), Refusal> {
+    let small = (1..=SMALL_VM_COUNT).map(|number| (small_vm_name(number), SMALL_BYTES));
+    for (name, bytes) in small.chain([(SECOND_VM.to_owned(), SECOND_BYTES)]) {
+        let folder = create_vm_dir(vms, &name)?;
+        create_pattern_disk(&folder.join("vda.raw"), bytes, &name)?;
+        write_vm_file(&folder, &name, &[], &[("vda", "vda.raw".to_owned())], 1)?;
     }
     Ok(())
 }
 
 /// Creates a VM with the given memory size, whose guest writes at a low rate.
-pub fn service(vms: &Path, name: &str, memory_mib: u64) -> Result<(), Refusal> {
-    let folder = new_folder(vms, name)?;
-    blank(&folder.join("vda.raw"), SECOND_BYTES)?;
-    let program = std::env::current_exe().map_err(|error| io(Path::new("/proc/self/exe"), &error))?;
+pub fn create_service_vm(vms: &Path, name: &str, memory_mib: u64) -> Result<(), Refusal> {
+    let folder = create_vm_dir(vms, name)?;
+    create_blank_disk(&folder.join("vda.raw"), SECOND_BYTES)?;
+    let program = std::env::current_exe().map_err(|error| io_error(Path::new("/proc/self/exe"), &error))?;
     let command = [
         &program.to_string_lossy(),
         "guest",
@@ -94,24 +94,24 @@ pub fn service(vms: &Path, name: &str, memory_mib: u64) -> Result<(), Refusal> {
         "--pause-us",
         "200000",
     ];
-    describe(&folder, name, &command.map(str::to_owned), &[("vda", "vda.raw".to_owned())], memory_mib).map(drop)
+    write_vm_file(&folder, name, &command.map(str::to_owned), &[("vda", "vda.raw".to_owned())], memory_mib).map(drop)
 }
 
 /// Creates a VM with one disk that runs a shell `script` as its guest. Returns the VM's directory.
-pub fn scripted(vms: &Path, name: &str, script: &str) -> Result<PathBuf, Refusal> {
-    let (folder, command) = (new_folder(vms, name)?, ["/bin/sh", "-c", script].map(str::to_owned));
-    blank(&folder.join("vda.raw"), SECOND_BYTES)?;
-    describe(&folder, name, &command, &[("vda", "vda.raw".to_owned())], 1).map(|_| folder)
+pub fn create_scripted_vm(vms: &Path, name: &str, script: &str) -> Result<PathBuf, Refusal> {
+    let (folder, command) = (create_vm_dir(vms, name)?, ["/bin/sh", "-c", script].map(str::to_owned));
+    create_blank_disk(&folder.join("vda.raw"), SECOND_BYTES)?;
+    write_vm_file(&folder, name, &command, &[("vda", "vda.raw".to_owned())], 1).map(|_| folder)
 }
 
-fn new_folder(vms: &Path, name: &str) -> Result<PathBuf, Refusal> {
+fn create_vm_dir(vms: &Path, name: &str) -> Result<PathBuf, Refusal> {
     let folder = vms.join(name);
-    fs::create_dir(&folder).map_err(|error| io(&folder, &error))?;
+    fs::create_dir(&folder).map_err(|error| io_error(&folder, &error))?;
     Ok(folder)
 }
 
 /// Writes `vm.toml`, as an administrator would.
-fn describe(
+fn write_vm_file(
     folder: &Path,
     name: &str,
     command: &[String],
@@ -131,56 +131,56 @@ fn describe(
     let mac: Vec<String> = id.as_bytes()[..3].iter().map(|byte| format!("{byte:02x}")).collect();
     text += &format!("[[adapter]]\nname = \"eth0\"\nkind = \"synthetic\"\nmac = \"52:54:00:{}\"\n", mac.join(":"));
     let file = folder.join("vm.toml");
-    fs::write(&file, text).map_err(|error| io(&file, &error))?;
+    fs::write(&file, text).map_err(|error| io_error(&file, &error))?;
     Ok(VmId(id))
 }
 
 /// Copies the user's image into `folder`. Returns the file name and a description.
-fn copied(own: &Path, folder: &Path) -> Result<(&'static str, String), Refusal> {
-    let refused = |why: &str| {
+fn copy_image(original: &Path, folder: &Path) -> Result<(&'static str, String), Refusal> {
+    let invalid_error = |why: &str| {
         let remedy = format!("specify a raw or qcow2 image that this user can read ({why})");
-        Refusal::invalid("disk", &own.to_string_lossy(), &remedy)
+        Refusal::invalid("disk", &original.to_string_lossy(), &remedy)
     };
-    let wrong = |error: std::io::Error| refused(&error.to_string());
-    if !fs::metadata(own).map_err(wrong)?.is_file() {
-        return Err(refused("it is not a regular file"));
+    let read_error = |error: std::io::Error| invalid_error(&error.to_string());
+    if !fs::metadata(original).map_err(read_error)?.is_file() {
+        return Err(invalid_error("it is not a regular file"));
     }
     let mut magic = [0; 4];
-    let read = File::open(own).and_then(|mut file| file.read(&mut magic)).map_err(wrong)?;
+    let read = File::open(original).and_then(|mut file| file.read(&mut magic)).map_err(read_error)?;
     let name = if read == magic.len() && magic == QCOW2_MAGIC { "vda.qcow2" } else { "vda.raw" };
     let to = folder.join(name);
-    fs::copy(own, &to).map_err(|error| io(&to, &error))?;
+    fs::copy(original, &to).map_err(|error| io_error(&to, &error))?;
     // A copy of a read-only image would be read-only.
     let mode = std::os::unix::fs::PermissionsExt::from_mode(0o600);
-    fs::set_permissions(&to, mode).map_err(|error| io(&to, &error))?;
-    Ok((name, format!("a copy of {}", own.display())))
+    fs::set_permissions(&to, mode).map_err(|error| io_error(&to, &error))?;
+    Ok((name, format!("a copy of {}", original.display())))
 }
 
 /// Generates an ext4 image, or a test pattern if mke2fs is unavailable. Returns a description of the image.
-fn made(folder: &Path, bytes: u64) -> Result<String, Refusal> {
+fn generate_image(folder: &Path, bytes: u64) -> Result<String, Refusal> {
     let image = folder.join("vda.raw");
     let files = folder.with_file_name(".files");
-    lay_out(&files)?;
-    blank(&image, bytes)?;
+    write_sample_files(&files)?;
+    create_blank_disk(&image, bytes)?;
     let mut mke2fs = Command::new("mke2fs");
     // mke2fs is often missing from the PATH of non-root users.
     let path = std::env::var("PATH").unwrap_or_default() + ":/usr/sbin:/sbin";
     mke2fs.env("PATH", path).args(["-q", "-F", "-t", "ext4", "-d"]).arg(&files).arg(&image);
     let ran = mke2fs.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).status();
-    fs::remove_dir_all(&files).map_err(|error| io(&files, &error))?;
+    fs::remove_dir_all(&files).map_err(|error| io_error(&files, &error))?;
     if ran.is_ok_and(|status| status.success()) {
         return Ok("an ext4 file system with files, made by mke2fs".to_owned());
     }
-    pattern(&image, bytes, "vda")?;
+    create_pattern_disk(&image, bytes, "vda")?;
     Ok("a test pattern, because mke2fs is not installed".to_owned())
 }
 
 /// Writes sample files like those of a small server: text and incompressible data.
-fn lay_out(files: &Path) -> Result<(), Refusal> {
+fn write_sample_files(files: &Path) -> Result<(), Refusal> {
     let write = |name: &str, content: &[u8]| {
         let path = files.join(name);
         let parent = path.parent().unwrap_or(files);
-        fs::create_dir_all(parent).and_then(|()| fs::write(&path, content)).map_err(|error| io(&path, &error))
+        fs::create_dir_all(parent).and_then(|()| fs::write(&path, content)).map_err(|error| io_error(&path, &error))
     };
     write("etc/hostname", b"workload\n")?;
     let settings: String = (0..400).map(|number| format!("service.{number}.enabled = {}\n", number % 3 == 0)).collect();
@@ -193,23 +193,23 @@ fn lay_out(files: &Path) -> Result<(), Refusal> {
 }
 
 /// Creates a sparse disk of zeroes.
-fn blank(path: &Path, bytes: u64) -> Result<(), Refusal> {
-    File::create(path).and_then(|file| file.set_len(bytes)).map_err(|error| io(path, &error))
+fn create_blank_disk(path: &Path, bytes: u64) -> Result<(), Refusal> {
+    File::create(path).and_then(|file| file.set_len(bytes)).map_err(|error| io_error(path, &error))
 }
 
 /// Creates a disk in which chunks of pseudorandom data alternate with holes.
-fn pattern(path: &Path, bytes: u64, seed: &str) -> Result<(), Refusal> {
-    blank(path, bytes)?;
-    let failed = |error: std::io::Error| io(path, &error);
+fn create_pattern_disk(path: &Path, bytes: u64, seed: &str) -> Result<(), Refusal> {
+    create_blank_disk(path, bytes)?;
+    let failed = |error: std::io::Error| io_error(path, &error);
     let file = File::options().write(true).open(path).map_err(failed)?;
     let mut stream = blake3::Hasher::new().update(seed.as_bytes()).finalize_xof();
-    let mut at = 0;
-    while at < bytes {
-        let length = usize::try_from(bytes - at).unwrap_or(PIECE).min(PIECE);
-        let mut piece = vec![0; length];
-        stream.fill(&mut piece);
-        file.write_all_at(&piece, at).map_err(failed)?;
-        at += 2 * PIECE as u64;
+    let mut offset = 0;
+    while offset < bytes {
+        let length = usize::try_from(bytes - offset).unwrap_or(CHUNK_BYTES).min(CHUNK_BYTES);
+        let mut chunk = vec![0; length];
+        stream.fill(&mut chunk);
+        file.write_all_at(&chunk, offset).map_err(failed)?;
+        offset += 2 * CHUNK_BYTES as u64;
     }
     (&file).flush().map_err(failed)
 }
@@ -217,12 +217,12 @@ fn pattern(path: &Path, bytes: u64, seed: &str) -> Result<(), Refusal> {
 /// Computes the BLAKE3 digest of a raw image, independently of the agent's code.
 pub fn digest(image: &Path) -> Result<[u8; 32], Refusal> {
     let mut hasher = blake3::Hasher::new();
-    let mut file = File::open(image).map_err(|error| io(image, &error))?;
-    let mut piece = vec![0; PIECE];
+    let mut file = File::open(image).map_err(|error| io_error(image, &error))?;
+    let mut chunk = vec![0; CHUNK_BYTES];
     loop {
-        match file.read(&mut piece).map_err(|error| io(image, &error))? {
+        match file.read(&mut chunk).map_err(|error| io_error(image, &error))? {
             0 => return Ok(*hasher.finalize().as_bytes()),
-            length => _ = hasher.update(&piece[..length]),
+            length => _ = hasher.update(&chunk[..length]),
         }
     }
 }
@@ -235,13 +235,13 @@ pub fn disk_digest(image: &Image) -> Result<[u8; 32], Refusal> {
     }
     let disk = Source::open(image)?;
     let mut hasher = blake3::Hasher::new();
-    let mut piece = vec![0; PIECE];
-    let mut at = 0;
-    while at < disk.bytes() {
-        let length = usize::try_from(disk.bytes() - at).unwrap_or(PIECE).min(PIECE);
-        disk.read_at(at, &mut piece[..length])?;
-        hasher.update(&piece[..length]);
-        at += length as u64;
+    let mut chunk = vec![0; CHUNK_BYTES];
+    let mut offset = 0;
+    while offset < disk.bytes() {
+        let length = usize::try_from(disk.bytes() - offset).unwrap_or(CHUNK_BYTES).min(CHUNK_BYTES);
+        disk.read_at(offset, &mut chunk[..length])?;
+        hasher.update(&chunk[..length]);
+        offset += length as u64;
     }
     Ok(*hasher.finalize().as_bytes())
 }
@@ -254,12 +254,12 @@ pub fn qemu_img_compare(qcow2: &Path, image: &Image) -> Result<Option<()>, Refus
     compare.args(["compare", "-U", "-f", "qcow2", "-F", format]).arg(qcow2).arg(&image.path).stdin(Stdio::null());
     match compare.output() {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(io(Path::new("qemu-img"), &error)),
+        Err(error) => Err(io_error(Path::new("qemu-img"), &error)),
         Ok(output) if output.status.success() => Ok(Some(())),
         Ok(output) => {
-            let said = [output.stdout, output.stderr].concat();
-            let said = String::from_utf8_lossy(&said).trim().to_owned();
-            Err(step_failed(format!("qemu-img compare {} {}: {said}", qcow2.display(), image.path.display())))
+            let message = [output.stdout, output.stderr].concat();
+            let message = String::from_utf8_lossy(&message).trim().to_owned();
+            Err(step_failed(format!("qemu-img compare {} {}: {message}", qcow2.display(), image.path.display())))
         }
     }
 }
@@ -275,8 +275,8 @@ mod tests {
             let folder = tempfile::tempdir().unwrap();
             let (raw, qcow2) = (folder.path().join("vda.raw"), folder.path().join("vda.qcow2"));
             // A hole between, and an end within a piece.
-            let mut content = random_bytes(5 * PIECE + 512, 7);
-            content[PIECE..3 * PIECE].fill(0);
+            let mut content = random_bytes(5 * CHUNK_BYTES + 512, 7);
+            content[CHUNK_BYTES..3 * CHUNK_BYTES].fill(0);
             fs::write(&raw, &content).unwrap();
             let mut convert = Command::new(qemu_img);
             convert.args(["convert", "-f", "raw", "-O", "qcow2"]).args([&raw, &qcow2]);

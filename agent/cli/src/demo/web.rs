@@ -5,25 +5,25 @@ use landfall_api::web::Page;
 use landfall_proto::Refusal;
 use serde_json::Value;
 
-use super::libvirt::{LONG, Lab};
-use super::scenario::{P_CAP, R_CAP, Scenario, doing};
+use super::libvirt::{Lab, STEP_TIMEOUT};
+use super::scenario::{P_CAP, R_CAP, Scenario, describe_activity};
 use super::steps::{clusters, site};
 use super::until::until;
 use super::vms::{self, WORKLOAD};
 
 /// Runs until the future is dropped. Without a libvirt `lab`, the VMs are plain processes.
 pub async fn run(scenario: &Scenario, lab: Option<&Lab>) -> Result<(), Refusal> {
-    let (output, p1) = (&scenario.output, scenario.nodes.at("p1")?);
+    let (output, p1) = (&scenario.output, scenario.nodes.node_named("p1")?);
     match lab {
         Some(lab) => {
             lab.set_up(scenario).await?;
-            output.step("A drill starts their copies at the other site", drill(scenario)).await?;
+            output.step("A drill starts their copies at the other site", run_drill(scenario)).await?;
         }
         None => output.step("Two sites are paired, and one replicates its VMs to the other", set_up(scenario)).await?,
     }
     scenario.run::<Value>("r1", &["settings", "set", "keep_days=14", "rewind=1h"]).await?;
     for (site, node) in [("Cluster-P runs the VMs:", "p1"), ("Cluster-R keeps their replicas:", "r1")] {
-        let page = Page::open(scenario.nodes.at(node)?.client(), 0).await?;
+        let page = Page::open(scenario.nodes.node_named(node)?.client(), 0).await?;
         output.explain(site);
         output.result(&page.address);
         tokio::spawn(page.serve());
@@ -47,7 +47,7 @@ pub async fn run(scenario: &Scenario, lab: Option<&Lab>) -> Result<(), Refusal> 
             Some(lab) => lab.power_home(scenario).await?,
             None => {
                 p1.start()?;
-                p1.answers().await?;
+                p1.wait_until_ready().await?;
             }
         }
     }
@@ -55,18 +55,18 @@ pub async fn run(scenario: &Scenario, lab: Option<&Lab>) -> Result<(), Refusal> 
 
 async fn set_up(scenario: &Scenario) -> Result<(), Refusal> {
     for (name, memory_mib) in [("dns", 64), ("db", 256), ("mail", 128)] {
-        vms::service(&scenario.nodes.at("p1")?.vms(), name, memory_mib)?;
+        vms::create_service_vm(&scenario.nodes.node_named("p1")?.vms(), name, memory_mib)?;
     }
     for name in ["p1", "r1", "r2", "rw"] {
-        let node = scenario.nodes.at(name)?;
+        let node = scenario.nodes.node_named(name)?;
         node.start()?;
-        node.answers().await?;
+        node.wait_until_ready().await?;
     }
-    clusters::found(scenario, "Cluster-P", P_CAP, "p1", &[]).await?;
-    clusters::found(scenario, "Cluster-R", R_CAP, "r1", &[("r2", false), ("rw", true)]).await?;
+    clusters::create_site(scenario, "Cluster-P", P_CAP, "p1", &[]).await?;
+    clusters::create_site(scenario, "Cluster-R", R_CAP, "r1", &[("r2", false), ("rw", true)]).await?;
     clusters::pair(scenario).await?;
     clusters::authorize_both(scenario).await?;
-    tokio::try_join!(clusters::seen(scenario, "p1", 1, 1), clusters::seen(scenario, "r1", 3, 2))?;
+    tokio::try_join!(clusters::wait_for_hosts(scenario, "p1", 1, 1), clusters::wait_for_hosts(scenario, "r1", 3, 2))?;
     for (vm, order) in [(WORKLOAD, "5"), ("dns", "1"), ("db", "2")] {
         scenario
             .run::<Value>(
@@ -80,17 +80,17 @@ async fn set_up(scenario: &Scenario) -> Result<(), Refusal> {
 }
 
 /// Runs a drill, so that the web interface has boot checks and screenshots to show.
-async fn drill(scenario: &Scenario) -> Result<(), Refusal> {
-    until("r1 to know the port", LONG, async || {
-        let shown = scenario.show("r1").await?;
-        shown.status.port.map(drop).ok_or_else(|| doing(&shown).into())
+async fn run_drill(scenario: &Scenario) -> Result<(), Refusal> {
+    until("r1 to know the port", STEP_TIMEOUT, async || {
+        let detail = scenario.show("r1").await?;
+        detail.status.port.map(drop).ok_or_else(|| describe_activity(&detail).into())
     })
     .await?;
     scenario.run::<Value>("r1", &["site", "drill", "--no-wait"]).await?;
-    let run = until("the drill to end", 3 * LONG, async || {
-        let run: RunStatus = scenario.quietly("r1", &["site", "status", "last"]).await?;
+    let run = until("the drill to end", 3 * STEP_TIMEOUT, async || {
+        let run: RunStatus = scenario.run_quietly("r1", &["site", "status", "last"]).await?;
         if run.state == RunState::Running { Err("it runs".into()) } else { Ok(run) }
     })
     .await?;
-    site::told(scenario, &run)
+    site::print_run(scenario, &run)
 }

@@ -9,7 +9,7 @@ use serde::Deserialize;
 use crate::amount::bytes;
 use crate::codes;
 use crate::peer_name::PeerName;
-use crate::session::{Ended, Session};
+use crate::session::{EarlyExit, Session};
 use crate::style::Style;
 use crate::summary::{Summary, vm_names};
 use crate::table::{Table, ToText, joined};
@@ -71,36 +71,35 @@ pub(crate) enum Verb {
     },
 }
 
-pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), Ended> {
+pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), EarlyExit> {
     match verb {
-        Verb::List => session.read::<Vec<AuthorizationStatus>>("/v1/authorizations").await,
+        Verb::List => session.fetch_and_print::<Vec<AuthorizationStatus>>("/v1/authorizations").await,
         Verb::Add { primary, storage, trust_group, trusted, untrusted, quota, networks } => {
             let primary = primary.any_cap("primary", session).await?;
             let trusted = (trusted || untrusted).then_some(trusted);
             let answer = if trusted.is_some() || quota.is_some() || networks.is_some() {
                 let path = route(&["authorizations", primary.as_str()]);
                 let request = AuthorizationChange { trusted, storage, trust_group, quota_bytes: quota, networks };
-                session.ask(Method::PATCH, &path, Some(&request), None, "adding").await?
+                session.request(Method::PATCH, &path, Some(&request), None, "adding").await?
             } else {
                 let storage = storage.map_or_else(|| "default".parse(), Ok)?;
                 let trust_group = trust_group.map_or_else(|| DEFAULT_TRUST_GROUP.parse(), Ok)?;
                 let entry = Authorization { primary: primary.clone(), storage, trust_group };
-                session.ask(Method::POST, "/v1/authorizations", Some(&entry), None, "adding").await?
+                session.request(Method::POST, "/v1/authorizations", Some(&entry), None, "adding").await?
             };
-            let missing = if session.is_brief() { still_missing(&primary, session).await } else { Vec::new() };
+            let missing = if session.is_brief() { remaining_steps(&primary, session).await } else { Vec::new() };
             session.report(&answer, |status: AuthorizationStatus| {
                 let Authorization { primary, storage, .. } = &status.entry;
                 let quota = status
                     .quota_bytes
                     .map(|quota| format!("This primary's replicas may use up to {} on each host.", bytes(quota)));
-                let joins = status
-                    .networks
-                    .as_ref()
-                    .map(|_| format!("This primary's VMs may connect to these networks: {}.", networks_of(&status)));
-                Summary::of(format!("{primary} may replicate to this site (storage: {storage})."))
+                let joins = status.networks.as_ref().map(|_| {
+                    format!("This primary's VMs may connect to these networks: {}.", format_networks(&status))
+                });
+                Summary::new(format!("{primary} may replicate to this site (storage: {storage})."))
                     .and(quota)
                     .and(joins)
-                    .and([COMMANDS, trust(status.trusted)])
+                    .and([COMMANDS_NOTICE, trust_notice(status.trusted)])
                     .each("Next: ", missing)
             })
         }
@@ -108,15 +107,15 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), End
             let primary = primary.any_cap("primary", session).await?;
             let path = route(&["authorizations", primary.as_str()]);
             if dry_run {
-                return session.read::<WouldStop>(&path).await;
+                return session.fetch_and_print::<RemovalPreview>(&path).await;
             }
-            if !yes && session.console().can_ask() {
-                confirm(&primary, &path, session).await?;
+            if !yes && session.console().can_prompt() {
+                confirm_removal(&primary, &path, session).await?;
             }
-            let answer = session.ask(Method::DELETE, &path, None::<&()>, None, "removing").await?;
+            let answer = session.request(Method::DELETE, &path, None::<&()>, None, "removing").await?;
             session.report(&answer, |AuthorizationRemoved { primary, stopped }| {
                 let stopped = vm_names(stopped.iter().map(|vm| &vm.name));
-                Summary::of(format!("Removed the authorization for {primary}."))
+                Summary::new(format!("Removed the authorization for {primary}."))
                     .and(stopped.map(|vms| format!("Replication has stopped for {vms}.")))
             })
         }
@@ -124,7 +123,7 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), End
 }
 
 /// Returns the setup steps that remain before `primary` can replicate to this site.
-async fn still_missing(primary: &PrimaryPattern, session: &Session<'_>) -> Vec<&'static str> {
+async fn remaining_steps(primary: &PrimaryPattern, session: &Session<'_>) -> Vec<&'static str> {
     let (peers, settings) =
         tokio::join!(session.fetch::<Vec<PeerStatus>>("/v1/peers"), session.fetch::<Settings>("/v1/settings"));
     let unpaired = peers.is_ok_and(|peers| !peers.iter().any(|peer| primary.matches(&peer.cap)));
@@ -136,7 +135,7 @@ async fn still_missing(primary: &PrimaryPattern, session: &Session<'_>) -> Vec<&
 }
 
 /// Asks for confirmation if removing the authorization would stop any VM's replication.
-async fn confirm(primary: &PrimaryPattern, path: &str, session: &mut Session<'_>) -> Result<(), Ended> {
+async fn confirm_removal(primary: &PrimaryPattern, path: &str, session: &mut Session<'_>) -> Result<(), EarlyExit> {
     let stopped = match session.fetch::<AuthorizationRemoved>(path).await {
         Ok(preview) => vm_names(preview.stopped.iter().map(|vm| &vm.name)),
         // Version 0.1.0 agents cannot preview the removal.
@@ -150,9 +149,9 @@ async fn confirm(primary: &PrimaryPattern, path: &str, session: &mut Session<'_>
 /// The result of `authorization remove --dry-run`: the VMs whose replication would stop.
 #[derive(Debug, Deserialize)]
 #[serde(transparent)]
-struct WouldStop(AuthorizationRemoved);
+struct RemovalPreview(AuthorizationRemoved);
 
-impl ToText for WouldStop {
+impl ToText for RemovalPreview {
     fn text(&self, style: &Style) -> String {
         let mut table = Table::new(["WOULD STOP", "UUID"]);
         for vm in &self.0.stopped {
@@ -165,10 +164,10 @@ impl ToText for WouldStop {
     }
 }
 
-const COMMANDS: &str = "If a host of kind directory holds the replica, a failover runs commands supplied by this primary on that \
+const COMMANDS_NOTICE: &str = "If a host of kind directory holds the replica, a failover runs commands supplied by this primary on that \
      host. libvirt hosts never run such commands.";
 
-fn trust(trusted: bool) -> &'static str {
+fn trust_notice(trusted: bool) -> &'static str {
     match trusted {
         true => {
             "This primary is trusted. The paths, programs and devices in its VM definitions are used, which \
@@ -182,7 +181,7 @@ fn trust(trusted: bool) -> &'static str {
 }
 
 /// Formats the allowed networks in the syntax of `--networks`.
-fn networks_of(status: &AuthorizationStatus) -> String {
+fn format_networks(status: &AuthorizationStatus) -> String {
     match &status.networks {
         None => "any".to_owned(),
         Some(names) if names.is_empty() => "none".to_owned(),
@@ -192,7 +191,7 @@ fn networks_of(status: &AuthorizationStatus) -> String {
 
 impl ToText for AuthorizationStatus {
     fn text(&self, style: &Style) -> String {
-        format!("{}{COMMANDS}\n{}\n", vec![self.clone()].text(style), trust(self.trusted))
+        format!("{}{COMMANDS_NOTICE}\n{}\n", vec![self.clone()].text(style), trust_notice(self.trusted))
     }
 }
 
@@ -206,7 +205,7 @@ impl ToText for Vec<AuthorizationStatus> {
                 storage.to_string(),
                 trust_group.to_string(),
                 status.quota_bytes.map_or_else(|| "unlimited".to_owned(), bytes),
-                networks_of(status),
+                format_networks(status),
                 if status.trusted { "yes" } else { "no" }.to_owned(),
             ]);
         }

@@ -4,7 +4,7 @@ use clap::Subcommand;
 use hyper::Method;
 use landfall_proto::id::NodeName;
 
-use crate::session::{Ended, Session};
+use crate::session::{EarlyExit, Session};
 use crate::style::Style;
 use crate::summary::Summary;
 use crate::table::{Facts, ToText, or_dash};
@@ -26,17 +26,17 @@ pub(crate) enum Verb {
 }
 
 /// The timeout for `broker move`. Allows for a regular election if the chosen host does not take over.
-const MOVE_SECONDS: u64 = 30;
+const MOVE_TIMEOUT_SECS: u64 = 30;
 
-pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), Ended> {
+pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), EarlyExit> {
     match verb {
-        Verb::Status => session.read::<BrokerStatus>("/v1/broker").await,
+        Verb::Status => session.fetch_and_print::<BrokerStatus>("/v1/broker").await,
         Verb::Move { node } => {
-            let patience = WaitSeconds::try_from(MOVE_SECONDS).ok();
+            let wait = WaitSeconds::try_from(MOVE_TIMEOUT_SECS).ok();
             let request = BrokerMove { to: node };
-            let answer = session.ask(Method::POST, "/v1/broker/move", Some(&request), patience, "handing over").await?;
+            let answer = session.request(Method::POST, "/v1/broker/move", Some(&request), wait, "handing over").await?;
             session.report(&answer, |BrokerMoved { cap, owner, gap_ms, .. }| {
-                Summary::of(format!(
+                Summary::new(format!(
                     "{owner} is now the leader of {cap}. The site had no leader for at most {gap_ms} ms."
                 ))
             })
@@ -58,12 +58,12 @@ impl ToText for BrokerMoved {
 /// Describes which host has the CAP's IP address, followed by any errors and address conflicts.
 pub(crate) fn address_lines(status: &CapAddressStatus) -> Vec<String> {
     let addresses = status.addresses.iter().map(ToString::to_string).collect::<Vec<_>>().join(",");
-    let at = match &status.holder {
+    let location = match &status.holder {
         Some(node) => format!("{addresses} port {}, on {node}", status.port),
         None => format!("{addresses} port {}, on no host", status.port),
     };
-    let foreign = status.foreign.iter().map(|who| format!("ADDRESS CONFLICT: also used by {who}"));
-    [at].into_iter().chain(status.fault.clone()).chain(foreign).collect()
+    let conflicts = status.foreign.iter().map(|who| format!("ADDRESS CONFLICT: also used by {who}"));
+    [location].into_iter().chain(status.fault.clone()).chain(conflicts).collect()
 }
 
 impl ToText for BrokerStatus {

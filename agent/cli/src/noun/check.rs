@@ -12,11 +12,11 @@ use landfall_proto::{Class, Refusal};
 use super::status::Overview;
 use crate::codes;
 use crate::console::Console;
-use crate::session::{Ended, Session};
-use crate::table::{printable, word};
+use crate::session::{EarlyExit, Session};
+use crate::table::{json_name, printable};
 
 /// Just below NRPE's timeout of ten seconds.
-const DEADLINE: Duration = Duration::from_secs(9);
+const CHECK_TIMEOUT: Duration = Duration::from_secs(9);
 
 #[derive(Debug, Args)]
 pub(crate) struct Check {
@@ -25,33 +25,37 @@ pub(crate) struct Check {
     accept: Vec<String>,
 }
 
-pub(crate) async fn run(asked: &Check, session: &mut Session<'_>) -> Result<(), Ended> {
-    let silent = |_| {
+pub(crate) async fn run(args: &Check, session: &mut Session<'_>) -> Result<(), EarlyExit> {
+    let timeout_error = |_| {
         Err(Refusal::new(
             Class::Unreachable,
             codes::UNREACHABLE,
             "the agent does not answer; check it with `systemctl status landfall`",
         ))
     };
-    let overview = match tokio::time::timeout(DEADLINE, Overview::fetch(session)).await.unwrap_or_else(silent) {
-        Ok(overview) => overview,
-        Err(refusal) => return unknown(session.console(), &refusal),
-    };
-    let found: Vec<&Finding> =
-        overview.doctor.shown().iter().filter(|finding| !asked.accept.contains(&finding.code)).collect();
-    let level = found.iter().map(|finding| finding.level).max().unwrap_or(Level::Ok);
+    let overview =
+        match tokio::time::timeout(CHECK_TIMEOUT, Overview::fetch(session)).await.unwrap_or_else(timeout_error) {
+            Ok(overview) => overview,
+            Err(refusal) => return report_unknown(session.console(), &refusal),
+        };
+    let findings: Vec<&Finding> =
+        overview.doctor.shown().iter().filter(|finding| !args.accept.contains(&finding.code)).collect();
+    let level = findings.iter().map(|finding| finding.level).max().unwrap_or(Level::Ok);
     let summary =
-        found.first().map_or_else(|| overview.exposure(), |first| format!("{}: {}", first.about, first.message));
-    let figures: String = overview.vms.iter().filter_map(performance_data).collect();
-    let bar = if figures.is_empty() { "" } else { " |" };
-    let mut text = format!("LANDFALL {}: {}{bar}{figures}\n", word(&level).to_uppercase(), plain(&summary));
-    for Finding { code, about, message, remedy, .. } in found {
-        text += &(plain(&format!("{code} {about}: {message}; {remedy}")) + "\n");
+        findings.first().map_or_else(|| overview.describe_rpo(), |first| format!("{}: {}", first.about, first.message));
+    let perf_data: String = overview.vms.iter().filter_map(performance_data).collect();
+    let separator = if perf_data.is_empty() { "" } else { " |" };
+    let mut text =
+        format!("LANDFALL {}: {}{separator}{perf_data}\n", json_name(&level).to_uppercase(), sanitize(&summary));
+    for Finding { code, about, message, remedy, .. } in findings {
+        text += &(sanitize(&format!("{code} {about}: {message}; {remedy}")) + "\n");
     }
-    text.extend(overview.verdicts().iter().chain(&overview.host_loss()).map(|verdict| plain(verdict) + "\n"));
+    text.extend(
+        overview.takeover_verdicts().iter().chain(&overview.host_loss()).map(|verdict| sanitize(verdict) + "\n"),
+    );
     // A reader may close the pipe after the first line; the exit code must still be the check's.
-    _ = session.console().data(text.as_bytes());
-    Err(Ended::Exit(match level {
+    _ = session.console().write_data(text.as_bytes());
+    Err(EarlyExit::Exit(match level {
         Level::Ok => 0,
         Level::Warning => 1,
         Level::Critical => 2,
@@ -59,22 +63,22 @@ pub(crate) async fn run(asked: &Check, session: &mut Session<'_>) -> Result<(), 
 }
 
 /// Prints the UNKNOWN status for a check that could not run, and returns exit code 3.
-pub(crate) fn unknown(console: &mut Console, refusal: &Refusal) -> Result<(), Ended> {
-    _ = console.data(format!("LANDFALL UNKNOWN: {}\n", plain(&refusal.to_string())).as_bytes());
-    Err(Ended::Exit(3))
+pub(crate) fn report_unknown(console: &mut Console, refusal: &Refusal) -> Result<(), EarlyExit> {
+    _ = console.write_data(format!("LANDFALL UNKNOWN: {}\n", sanitize(&refusal.to_string())).as_bytes());
+    Err(EarlyExit::Exit(3))
 }
 
 /// Makes `text` printable and replaces `|`, which would start the performance data.
-fn plain(text: &str) -> String {
+fn sanitize(text: &str) -> String {
     printable(text).replace('|', "/")
 }
 
 fn performance_data(vm: &VmStatus) -> Option<String> {
     vm.exposure()?;
-    Some(format!(" '{}'={}s;;;0", plain(&vm.name).replace(['\'', '='], "_"), vm.recoverable_rpo_seconds?))
+    Some(format!(" '{}'={}s;;;0", sanitize(&vm.name).replace(['\'', '='], "_"), vm.recoverable_rpo_seconds?))
 }
 
-pub(crate) async fn metrics(session: &mut Session<'_>) -> Result<(), Ended> {
+pub(crate) async fn print_metrics(session: &mut Session<'_>) -> Result<(), EarlyExit> {
     let answer = session.client().send(Method::GET, "/metrics", None::<&()>, Patience::Quick).await?;
-    Ok(session.console().data(&answer.line())?)
+    Ok(session.console().write_data(&answer.line())?)
 }

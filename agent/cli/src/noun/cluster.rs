@@ -10,12 +10,12 @@ use landfall_proto::message::join::Invitation;
 use landfall_proto::model::HostAddress;
 use landfall_proto::{Class, Refusal};
 
-use crate::amount::{MINUTE, Waiting, timeout};
+use crate::amount::{MINUTE, WaitArgs, parse_timeout};
 use crate::codes;
-use crate::session::{Ended, Session};
+use crate::session::{EarlyExit, Session};
 use crate::style::Style;
-use crate::summary::{Summary, counted};
-use crate::table::{Facts, Table, ToText, joined, or_dash, word};
+use crate::summary::{Summary, pluralize};
+use crate::table::{Facts, Table, ToText, joined, json_name, or_dash};
 use landfall_api::client::Answer;
 use landfall_api::shapes::WaitSeconds;
 use landfall_api::shapes::ca::{CaStatus, ClusterRotateCa, ClusterRotation};
@@ -88,7 +88,7 @@ pub(crate) enum Verb {
         #[arg(long)]
         finish: bool,
         #[command(flatten)]
-        waiting: Waiting<MINUTE>,
+        waiting: WaitArgs<MINUTE>,
     },
     /// Remove this host from its site. Its replicas and the leader role move to other hosts, and its state is archived.
     /// The agent then waits for `cluster init` or `cluster join`. Refused while this host is replicating its VMs, or if
@@ -100,24 +100,24 @@ pub(crate) enum Verb {
         #[arg(long)]
         force: bool,
         /// Maximum time to wait for the replicas to move (s, m, h, d). Default: 1h. Example: --timeout 10m
-        #[arg(long, value_name = "DURATION", value_parser = timeout)]
+        #[arg(long, value_name = "DURATION", value_parser = parse_timeout)]
         timeout: Option<WaitSeconds>,
     },
 }
 
 /// The default timeout for `cluster leave`, which moves the host's replicas before removing the host.
-const LEAVE_SECONDS: u64 = 3660;
+const LEAVE_TIMEOUT_SECS: u64 = 3660;
 
 /// The timeout for `cluster recover`, which first probes unreachable members and stops this host's tasks.
-const RECOVER_SECONDS: u64 = 60;
+const RECOVER_TIMEOUT_SECS: u64 = 60;
 
-pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), Ended> {
+pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), EarlyExit> {
     match verb {
         Verb::Init { name, cap, cap_address, cap_interface } => {
             let init = ClusterInit { name, cap, cap_address, cap_interface };
-            let answer = session.ask(Method::POST, "/v1/cluster", Some(&init), None, "creating the site").await?;
+            let answer = session.request(Method::POST, "/v1/cluster", Some(&init), None, "creating the site").await?;
             session.report(&answer, |ClusterStatus { cluster, cap, node, warnings, .. }| {
-                Summary::of(format!("Created site {cluster} ({cap}) with {node} as its only host."))
+                Summary::new(format!("Created site {cluster} ({cap}) with {node} as its only host."))
                     .each("Warning: ", warnings)
                     .next(
                         "run `landfall token create` to add another host, or `landfall peer invite` to pair with \
@@ -126,38 +126,41 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), End
             })
         }
         Verb::Join { token } => {
-            let token = session.console().secret(token)?;
-            let answer =
-                session.ask(Method::POST, "/v1/cluster/join", Some(&ClusterJoin { token }), None, "joining").await?;
-            session.report(&answer, |status| membership("has joined", status))
+            let token = session.console().read_secret(token)?;
+            let answer = session
+                .request(Method::POST, "/v1/cluster/join", Some(&ClusterJoin { token }), None, "joining")
+                .await?;
+            session.report(&answer, |status| membership_summary("has joined", status))
         }
         Verb::Connect { address } => {
             let answer = connect(address, session).await?;
-            session.report(&answer, |status| membership("is connected to", status))
+            session.report(&answer, |status| membership_summary("is connected to", status))
         }
         Verb::Upgrade { .. } => super::upgrade::check(session).await,
-        Verb::Status => session.read::<ClusterStatus>("/v1/cluster").await,
+        Verb::Status => session.fetch_and_print::<ClusterStatus>("/v1/cluster").await,
         Verb::Recover { yes, dry_run } => {
             let request = ClusterRecover { yes, dry_run };
-            let patience = WaitSeconds::try_from(RECOVER_SECONDS).ok();
+            let time_limit = WaitSeconds::try_from(RECOVER_TIMEOUT_SECS).ok();
             let answer =
-                session.ask(Method::POST, "/v1/cluster/recover", Some(&request), patience, "recovering").await?;
-            if dry_run { session.print::<ClusterRecovered>(&answer) } else { session.report(&answer, recovered) }
+                session.request(Method::POST, "/v1/cluster/recover", Some(&request), time_limit, "recovering").await?;
+            if dry_run { session.print::<ClusterRecovered>(&answer) } else { session.report(&answer, recovery_summary) }
         }
         Verb::RotateCa { dry_run, finish, waiting } => {
             let wait = waiting.limit();
             let request = ClusterRotateCa { dry_run, finish, wait_seconds: wait };
-            let patience = wait.or_else(|| WaitSeconds::try_from(MINUTE).ok());
-            let answer =
-                session.ask(Method::POST, "/v1/cluster/rotate-ca", Some(&request), patience, "rotating the CA").await?;
-            if dry_run { session.print::<ClusterRotation>(&answer) } else { session.report(&answer, rotated) }
+            let time_limit = wait.or_else(|| WaitSeconds::try_from(MINUTE).ok());
+            let answer = session
+                .request(Method::POST, "/v1/cluster/rotate-ca", Some(&request), time_limit, "rotating the CA")
+                .await?;
+            if dry_run { session.print::<ClusterRotation>(&answer) } else { session.report(&answer, rotation_summary) }
         }
         Verb::Leave { force, timeout } => {
             let request = ClusterLeave { force, wait_seconds: timeout };
-            let patience = timeout.or_else(|| WaitSeconds::try_from(LEAVE_SECONDS).ok());
-            let answer = session.ask(Method::POST, "/v1/cluster/leave", Some(&request), patience, "leaving").await?;
+            let time_limit = timeout.or_else(|| WaitSeconds::try_from(LEAVE_TIMEOUT_SECS).ok());
+            let answer =
+                session.request(Method::POST, "/v1/cluster/leave", Some(&request), time_limit, "leaving").await?;
             session.report(&answer, |ClusterLeft { node, cluster, set_aside, warnings }| {
-                Summary::of(format!(
+                Summary::new(format!(
                     "{node} has left {cluster}. The host's old state was saved in {}",
                     set_aside.display()
                 ))
@@ -168,18 +171,18 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), End
     }
 }
 
-fn membership(verb: &str, ClusterStatus { node, cluster, members, warnings, .. }: ClusterStatus) -> Summary {
-    Summary::of(format!("{node} {verb} {cluster}, which has {}.", counted(members.len(), "host")))
+fn membership_summary(verb: &str, ClusterStatus { node, cluster, members, warnings, .. }: ClusterStatus) -> Summary {
+    Summary::new(format!("{node} {verb} {cluster}, which has {}.", pluralize(members.len(), "host")))
         .each("Warning: ", warnings)
 }
 
-fn recovered(ClusterRecovered { node, cluster, removed, lost, next, .. }: ClusterRecovered) -> Summary {
-    Summary::of(format!("Recovered site {cluster} with {node} as its only host. Removed: {}.", joined(&removed)))
+fn recovery_summary(ClusterRecovered { node, cluster, removed, lost, next, .. }: ClusterRecovered) -> Summary {
+    Summary::new(format!("Recovered site {cluster} with {node} as its only host. Removed: {}.", joined(&removed)))
         .each("Lost: ", lost)
         .each("Next: ", next)
 }
 
-fn rotated(ClusterRotation { cluster, ca, missed, given_up, .. }: ClusterRotation) -> Summary {
+fn rotation_summary(ClusterRotation { cluster, ca, missed, given_up, .. }: ClusterRotation) -> Summary {
     let old = ca.rotation.map_or_else(
         || "The old CA is retired.".to_owned(),
         |rotation| {
@@ -190,32 +193,32 @@ fn rotated(ClusterRotation { cluster, ca, missed, given_up, .. }: ClusterRotatio
             )
         },
     );
-    Summary::of(format!("{cluster} has a new CA. {old}"))
+    Summary::new(format!("{cluster} has a new CA. {old}"))
         .and(missed.iter().map(|node| format!("{node} will receive the new key when it reconnects.")))
         .each("Warning: ", given_up)
 }
 
 /// Reconnects a member to its site by joining at `address`. The member's key stands in for a token secret.
-async fn connect(address: SocketAddr, session: &mut Session<'_>) -> Result<Answer, Ended> {
-    let doing = "connecting";
-    let known = session.ask(Method::GET, "/v1/cluster", None::<&()>, None, doing).await?;
-    let known = known.shape::<ClusterStatus>()?;
-    let invitation = Invitation::by_key(known.cap.clone(), known.ca.present.0, address);
+async fn connect(address: SocketAddr, session: &mut Session<'_>) -> Result<Answer, EarlyExit> {
+    let label = "connecting";
+    let status = session.request(Method::GET, "/v1/cluster", None::<&()>, None, label).await?;
+    let status = status.shape::<ClusterStatus>()?;
+    let invitation = Invitation::by_key(status.cap.clone(), status.ca.present.0, address);
     let token = invitation::to_text(Purpose::Join, &invitation)?;
-    let answer = session.ask(Method::POST, "/v1/cluster/join", Some(&ClusterJoin { token }), None, doing).await;
+    let answer = session.request(Method::POST, "/v1/cluster/join", Some(&ClusterJoin { token }), None, label).await;
     answer.map_err(|ended| match ended {
-        Ended::Failed(refusals) if refusals.iter().any(|refusal| refusal.code == codes::ALREADY_MEMBER) => {
-            Ended::from(already_connected(&known))
+        EarlyExit::Failed(refusals) if refusals.iter().any(|refusal| refusal.code == codes::ALREADY_MEMBER) => {
+            EarlyExit::from(already_connected_error(&status))
         }
         ended => ended,
     })
 }
 
 /// Returns the error for `cluster connect` on a host that can already reach its leader.
-fn already_connected(known: &ClusterStatus) -> Refusal {
-    let own = known.members.iter().find(|member| member.node == known.node);
+fn already_connected_error(status: &ClusterStatus) -> Refusal {
+    let own = status.members.iter().find(|member| member.node == status.node);
     let own = own.map_or_else(|| "ADDRESS".to_owned(), |member| member.address.to_string());
-    let message = format!("{} is already connected to its site", known.node);
+    let message = format!("{} is already connected to its site", status.node);
     Refusal::new(Class::Refused, codes::ALREADY_CONNECTED, message)
         .field("address")
         .remedy(format!("run `landfall cluster connect {own}` on the disconnected host instead"))
@@ -281,7 +284,7 @@ impl ToText for ClusterStatus {
             .fact("cluster", &self.cluster)
             .fact("cap", &self.cap)
             .fact("node", &self.node)
-            .fact("role", word(&self.role))
+            .fact("role", json_name(&self.role))
             .fact("owner", or_dash(self.owner.as_ref()))
             .fact("term", or_dash(self.term))
             .each("cap address", self.cap_address.iter().flat_map(super::broker::address_lines))
@@ -294,7 +297,7 @@ impl ToText for ClusterStatus {
         for member in &self.members {
             let (id, address) = (member.id.to_string(), member.address.to_string());
             let (version, level) = (or_dash(member.version.as_ref()), or_dash(member.level));
-            let (role, state) = (word(&member.role), word(&member.state));
+            let (role, state) = (json_name(&member.role), json_name(&member.state));
             table.row([member.node.to_string(), id, role, state, version, level, address]);
         }
         format!("{}\n{}", facts.text(style), table.text(style))

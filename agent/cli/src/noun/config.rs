@@ -9,12 +9,12 @@ use serde_json::json;
 use super::config_new::{self, DEFAULT_FILE};
 use crate::console::{Console, Format};
 use crate::hooks::Hooks;
-use crate::session::Ended;
+use crate::session::EarlyExit;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
     /// Generate a configuration file from this machine's name and address, and create the replica directory.
-    New(config_new::New),
+    New(config_new::NewArgs),
     /// Validate a configuration file or a VM's vm.toml, and print each error with its line number. Exits with 2 if
     /// there are errors.
     Check {
@@ -24,20 +24,20 @@ pub(crate) enum Verb {
     },
 }
 
-pub(crate) fn run(verb: &Verb, output: Format, console: &mut Console, hooks: &dyn Hooks) -> Result<(), Ended> {
+pub(crate) fn run(verb: &Verb, output: Format, console: &mut Console, hooks: &dyn Hooks) -> Result<(), EarlyExit> {
     let file = match verb {
-        Verb::New(asked) => return config_new::run(asked, output, console),
+        Verb::New(args) => return config_new::run(args, output, console),
         Verb::Check { file } => file,
     };
     match vm_file(file) {
-        Some(file) => check_vm_file(&file).map_err(|faults| faults.refusals())?,
+        Some(file) => check_vm_file(&file).map_err(|errors| errors.refusals())?,
         None => hooks.config_check(file)?,
     }
     let line = match output {
         Format::Json => json!({"file": file.display().to_string(), "valid": true}).to_string(),
         Format::Table => format!("{}: no fault found", file.display()),
     };
-    Ok(console.data(format!("{line}\n").as_bytes())?)
+    Ok(console.write_data(format!("{line}\n").as_bytes())?)
 }
 
 /// Returns the path of the `vm.toml` that `file` is or contains, or `None` for a host configuration file.

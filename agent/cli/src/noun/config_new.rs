@@ -15,16 +15,16 @@ use serde_json::json;
 
 use crate::codes;
 use crate::console::{Console, Format};
-use crate::session::Ended;
+use crate::session::EarlyExit;
 use crate::table::Facts;
 
 /// The default path of the configuration file.
 pub(crate) const DEFAULT_FILE: &str = "/etc/landfall/landfall.toml";
 /// A directory that is owned by the user and group under which libvirt runs QEMU.
-const LIBVIRT: &str = "/var/lib/libvirt/qemu";
+const LIBVIRT_QEMU_DIR: &str = "/var/lib/libvirt/qemu";
 
 #[derive(Debug, Args)]
-pub(crate) struct New {
+pub(crate) struct NewArgs {
     /// File to create. An existing file is never overwritten. Example: landfall config new /etc/landfall/r1.toml
     #[arg(default_value = DEFAULT_FILE)]
     file: PathBuf,
@@ -48,17 +48,18 @@ pub(crate) struct New {
     storage: PathBuf,
 }
 
-pub(super) fn run(asked: &New, output: Format, console: &mut Console) -> Result<(), Ended> {
-    let New { file, storage, outside, .. } = asked;
+pub(super) fn run(args: &NewArgs, output: Format, console: &mut Console) -> Result<(), EarlyExit> {
+    let NewArgs { file, storage, outside, .. } = args;
     if file.exists() {
         let refusal = Refusal::new(Class::Refused, codes::FILE_EXISTS, format!("{} already exists", file.display()));
         return Err(refusal
             .remedy(format!("edit the existing file, then run `landfall config check {}`", file.display()))
             .into());
     }
-    let node = asked.node.clone().map_or_else(host_name, Ok)?;
-    let address = SocketAddr::new(asked.address.map_or_else(own_address, Ok)?, 7443);
-    let kind = asked.kind.as_deref().unwrap_or(if Path::new(LIBVIRT).exists() { "libvirt" } else { "directory" });
+    let node = args.node.clone().map_or_else(host_name, Ok)?;
+    let address = SocketAddr::new(args.address.map_or_else(detect_address, Ok)?, 7443);
+    let kind =
+        args.kind.as_deref().unwrap_or(if Path::new(LIBVIRT_QEMU_DIR).exists() { "libvirt" } else { "directory" });
     let any = if address.is_ipv4() { "0.0.0.0" } else { "[::]" };
     let mut text = format!(
         "# Every key: /usr/share/doc/landfall/examples/landfall.toml\nnode = \"{node}\"\nlisten = \"{any}:7443\"\n\
@@ -73,16 +74,16 @@ pub(super) fn run(asked: &New, output: Format, console: &mut Console) -> Result<
             toml::Value::from(storage.to_string_lossy().as_ref())
         ),
     };
-    NodeConfig::parse(file, &text).map_err(|faults| faults.refusals())?;
+    NodeConfig::parse(file, &text).map_err(|errors| errors.refusals())?;
     if hosts_vms && !storage.exists() {
-        make_storage(storage).map_err(|error| unwritable(storage, &error))?;
+        create_storage_dir(storage).map_err(|error| create_error(storage, &error))?;
     }
     let written = file
         .parent()
         .map_or(Ok(()), fs::create_dir_all)
         .and_then(|()| File::create_new(file)?.write_all(text.as_bytes()));
-    written.map_err(|error| unwritable(file, &error))?;
-    let shown = match output {
+    written.map_err(|error| create_error(file, &error))?;
+    let report = match output {
         Format::Json => {
             let file = file.to_string_lossy();
             format!("{}\n", json!({"file": file, "node": node, "advertise": address, "outside": outside, "kind": kind}))
@@ -91,33 +92,33 @@ pub(super) fn run(asked: &New, output: Format, console: &mut Console) -> Result<
             .fact("file", file.display())
             .fact("node", node)
             .fact("address", format!("{}: allow UDP to ports 7443 and 7444 from both sites", address.ip()))
-            .each("outside", outside.as_ref().map(forwarding))
+            .each("outside", outside.as_ref().map(port_forwarding_hint))
             .fact("kind", kind)
             .each("replicas", hosts_vms.then(|| storage.display()))
             .fact("next", "`systemctl enable --now landfall`")
             .text(&console.style),
     };
-    Ok(console.data(shown.as_bytes())?)
+    Ok(console.write_data(report.as_bytes())?)
 }
 
-fn forwarding(outside: &HostPort) -> String {
+fn port_forwarding_hint(outside: &HostPort) -> String {
     let port = outside.port();
     format!("{outside}: at the router, forward UDP port {port} to 7443 and {} to 7444", port.saturating_add(1))
 }
 
 /// Creates the storage directory. Recovery points are plain disk images, so access is limited to root and QEMU, which
 /// runs failed-over VMs from them.
-fn make_storage(folder: &Path) -> io::Result<()> {
+fn create_storage_dir(folder: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o711).create(folder)?;
-    if let Ok(of_qemu) = fs::metadata(LIBVIRT)
+    if let Ok(qemu_dir) = fs::metadata(LIBVIRT_QEMU_DIR)
         && rustix::process::geteuid().is_root()
     {
-        std::os::unix::fs::chown(folder, None, Some(of_qemu.gid()))?;
+        std::os::unix::fs::chown(folder, None, Some(qemu_dir.gid()))?;
     }
     fs::set_permissions(folder, Permissions::from_mode(0o710))
 }
 
-fn unwritable(path: &Path, error: &io::Error) -> Refusal {
+fn create_error(path: &Path, error: &io::Error) -> Refusal {
     Refusal::new(Class::Failed, codes::IO, format!("cannot create {}: {error}", path.display()))
         .remedy("run the command as root")
 }
@@ -134,27 +135,32 @@ fn host_name() -> Result<NodeName, Refusal> {
     })
 }
 
-fn own_address() -> Result<IpAddr, Refusal> {
+fn detect_address() -> Result<IpAddr, Refusal> {
     let read = |table: &str| fs::read_to_string(format!("/proc/net/{table}")).unwrap_or_default();
     let all = nix::ifaddrs::getifaddrs().into_iter().flatten();
-    let ipv4 = all.filter_map(|one| Some((one.interface_name, one.address?.as_sockaddr_in()?.ip())));
+    let ipv4 = all.filter_map(|entry| Some((entry.interface_name, entry.address?.as_sockaddr_in()?.ip())));
     let ipv4 = ipv4.filter(|(_, address)| !address.is_loopback() && !address.is_link_local());
     let ipv4: Vec<_> = ipv4.map(|(name, address)| (name, address.into())).collect();
-    choose(&ipv4, &read("route"), &lasting_ipv6(&read("if_inet6")), &read("ipv6_route"))
+    choose_address(&ipv4, &read("route"), &stable_ipv6_addresses(&read("if_inet6")), &read("ipv6_route"))
 }
 
 /// An interface and one of its addresses.
-type Address = (String, IpAddr);
+type InterfaceAddress = (String, IpAddr);
 
 /// Chooses the first address of an interface with a default route, preferring IPv4. Without a default route, the
 /// address must be the only one of its family. The routing tables are in the format of `/proc/net`.
-fn choose(ipv4: &[Address], routes: &str, ipv6: &[Address], ipv6_routes: &str) -> Result<IpAddr, Refusal> {
-    let by_ipv4 = rows(routes).filter_map(|row| match row[..] {
-        [name, "00000000", ..] => ipv4.iter().find(|(of, _)| of == name),
+fn choose_address(
+    ipv4: &[InterfaceAddress],
+    routes: &str,
+    ipv6: &[InterfaceAddress],
+    ipv6_routes: &str,
+) -> Result<IpAddr, Refusal> {
+    let by_ipv4 = split_rows(routes).filter_map(|row| match row[..] {
+        [name, "00000000", ..] => ipv4.iter().find(|(interface, _)| interface == name),
         _ => None,
     });
-    let by_ipv6 = rows(ipv6_routes).filter_map(|row| match row[..] {
-        [_, "00", .., name] => ipv6.iter().find(|(of, _)| of == name),
+    let by_ipv6 = split_rows(ipv6_routes).filter_map(|row| match row[..] {
+        [_, "00", .., name] => ipv6.iter().find(|(interface, _)| interface == name),
         _ => None,
     });
     let family = if ipv4.is_empty() { ipv6 } else { ipv4 };
@@ -171,20 +177,20 @@ fn choose(ipv4: &[Address], routes: &str, ipv6: &[Address], ipv6_routes: &str) -
 }
 
 /// Returns the stable, global-scope addresses in `/proc/net/if_inet6`, with public addresses first.
-fn lasting_ipv6(table: &str) -> Vec<Address> {
+fn stable_ipv6_addresses(table: &str) -> Vec<InterfaceAddress> {
     /// IFA_F_TEMPORARY, IFA_F_DADFAILED and IFA_F_DEPRECATED.
-    const PASSING: u32 = 0x01 | 0x08 | 0x20;
-    let lasting = rows(table).filter_map(|row| {
+    const UNSTABLE_FLAGS: u32 = 0x01 | 0x08 | 0x20;
+    let stable = split_rows(table).filter_map(|row| {
         let [address, _, _, "00", flags, name] = row[..] else { return None };
         let address = Ipv6Addr::from(u128::from_str_radix(address, 16).ok()?);
-        (u32::from_str_radix(flags, 16).ok()? & PASSING == 0).then_some((name, address))
+        (u32::from_str_radix(flags, 16).ok()? & UNSTABLE_FLAGS == 0).then_some((name, address))
     });
-    let mut lasting: Vec<_> = lasting.collect();
-    lasting.sort_by_key(|(_, address)| address.is_unique_local());
-    lasting.into_iter().map(|(name, address)| (name.to_owned(), address.into())).collect()
+    let mut stable: Vec<_> = stable.collect();
+    stable.sort_by_key(|(_, address)| address.is_unique_local());
+    stable.into_iter().map(|(name, address)| (name.to_owned(), address.into())).collect()
 }
 
-fn rows(table: &str) -> impl Iterator<Item = Vec<&str>> {
+fn split_rows(table: &str) -> impl Iterator<Item = Vec<&str>> {
     table.lines().map(|line| line.split_whitespace().collect())
 }
 
@@ -194,7 +200,7 @@ mod tests {
 
     #[test]
     fn without_a_default_route_for_ipv4_a_lasting_ipv6_address_is_chosen() {
-        let ipv6 = lasting_ipv6(
+        let ipv6 = stable_ipv6_addresses(
             "fe800000000000000000000000000001 02 40 20 80 eth0\n\
              fd000000000000000000000000000002 02 40 00 80 eth0\n\
              20010db80000000000000000000000aa 02 40 00 01 eth0\n\
@@ -204,7 +210,7 @@ mod tests {
         let default = |name: &str| format!("{any} 00 {any} 00 {any} 00000400 00000001 00000000 00000003 {name}\n");
         let ipv4 = [("virbr0".to_owned(), IpAddr::from([192, 168, 122, 1]))];
         let chosen =
-            |ipv4, routes, ipv6_routes: &str| choose(ipv4, routes, &ipv6, ipv6_routes).map(|ip| ip.to_string());
+            |ipv4, routes, ipv6_routes: &str| choose_address(ipv4, routes, &ipv6, ipv6_routes).map(|ip| ip.to_string());
         assert_eq!(chosen(&ipv4, "virbr0\t007AA8C0\t0", &(default("lo") + &default("eth0"))).unwrap(), "2001:db8::11");
         assert_eq!(chosen(&ipv4, "virbr0\t00000000\t0", &default("eth0")).unwrap(), "192.168.122.1");
         assert_eq!(chosen(&ipv4, "", &default("lo")).unwrap(), "192.168.122.1");

@@ -3,31 +3,31 @@
 use clap::Args;
 use hyper::Method;
 
-use crate::amount::{query, timeout};
-use crate::session::{Ended, Session};
+use crate::amount::{parse_timeout, wait_query};
+use crate::session::{EarlyExit, Session};
 use crate::style::Style;
-use crate::table::{Table, ToText, printable, word};
+use crate::table::{Table, ToText, json_name, printable};
 use landfall_api::shapes::doctor::{DoctorReport, Level};
 use landfall_api::shapes::wait::WaitSeconds;
 
 /// The default time limit for the checks.
-const DEFAULT_SECONDS: u64 = 10;
+const DEFAULT_TIMEOUT_SECS: u64 = 10;
 
 #[derive(Debug, Args)]
 pub(crate) struct Doctor {
     /// Time limit for the checks (s, m, h). Default: 10s. Example: --timeout 30s
-    #[arg(long, value_name = "DURATION", value_parser = timeout)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_timeout)]
     timeout: Option<WaitSeconds>,
 }
 
-pub(crate) async fn run(asked: Doctor, session: &mut Session<'_>) -> Result<(), Ended> {
-    let wait = asked.timeout.or_else(|| WaitSeconds::try_from(DEFAULT_SECONDS).ok());
-    let path = format!("/v1/doctor{}", query(wait));
-    let answer = session.ask(Method::GET, &path, None::<&()>, wait, "checking").await?;
+pub(crate) async fn run(args: Doctor, session: &mut Session<'_>) -> Result<(), EarlyExit> {
+    let wait = args.timeout.or_else(|| WaitSeconds::try_from(DEFAULT_TIMEOUT_SECS).ok());
+    let path = format!("/v1/doctor{}", wait_query(wait));
+    let answer = session.request(Method::GET, &path, None::<&()>, wait, "checking").await?;
     session.print::<DoctorReport>(&answer)?;
     match answer.shape::<DoctorReport>()?.level {
         Level::Ok => Ok(()),
-        Level::Warning | Level::Critical => Err(Ended::Exit(1)),
+        Level::Warning | Level::Critical => Err(EarlyExit::Exit(1)),
     }
 }
 
@@ -36,35 +36,36 @@ impl ToText for DoctorReport {
         let mut notes: Vec<String> = self
             .routes
             .iter()
-            .map(|line| format!("{} reaches {} {}", line.from, line.to, line.route.phrase()))
+            .map(|link| format!("{} reaches {} {}", link.from, link.to, link.route.phrase()))
             .collect();
         notes.dedup();
         // On a terminal, omit advice when there are critical findings, so that they stand out.
         let advice = self.advice.iter().filter(|_| !style.is_brief() || self.level != Level::Critical);
         notes.extend(advice.map(|note| format!("advice: {}; {} ({})", note.message, note.remedy, note.code)));
-        findings(self, style) + &notes.iter().map(|note| style.paragraph("", &printable(note))).collect::<String>()
+        format_findings(self, style)
+            + &notes.iter().map(|note| style.paragraph("", &printable(note))).collect::<String>()
     }
 }
 
-fn findings(report: &DoctorReport, style: &Style) -> String {
+fn format_findings(report: &DoctorReport, style: &Style) -> String {
     if report.findings.is_empty() {
         return format!("ok: no fault found from {}, after {} checks\n", report.node, report.checks);
     }
     if style.is_brief() {
-        let each = report.shown().iter().map(|finding| {
-            let what = format!("{}: {} ({})", finding.about, finding.message, finding.code);
-            style.paragraph(&format!("{:10}", word(&finding.level)), &printable(&what))
+        let paragraphs = report.shown().iter().map(|finding| {
+            let message = format!("{}: {} ({})", finding.about, finding.message, finding.code);
+            style.paragraph(&format!("{:10}", json_name(&finding.level)), &printable(&message))
                 + &style.paragraph("  remedy  ", &printable(&finding.remedy))
         });
         let more = report.findings.len() - report.shown().len();
         let more = (more > 0)
             .then(|| format!("{more} more findings are caused by the problems above. Add --wide to show them.\n"));
-        return each.chain(more).collect::<Vec<_>>().join("\n");
+        return paragraphs.chain(more).collect::<Vec<_>>().join("\n");
     }
     let mut table = Table::new(["LEVEL", "ABOUT", "FINDING", "REMEDY"]);
     for finding in &report.findings {
         table.row([
-            word(&finding.level),
+            json_name(&finding.level),
             finding.about.clone(),
             format!("{}: {}", finding.code, finding.message),
             finding.remedy.clone(),

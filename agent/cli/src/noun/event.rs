@@ -4,8 +4,8 @@ use clap::Subcommand;
 use landfall_proto::{Class, Refusal};
 
 use crate::codes;
-use crate::session::{Ended, Session};
-use crate::table::{or_dash, printable, word};
+use crate::session::{EarlyExit, Session};
+use crate::table::{json_name, or_dash, printable};
 use landfall_api::shapes::event::{Event, RECENT_DEFAULT, RECENT_MAX};
 
 #[derive(Debug, Subcommand)]
@@ -22,12 +22,12 @@ pub(crate) enum Verb {
     },
 }
 
-pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), Ended> {
+pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), EarlyExit> {
     let Verb::Tail { recent, no_follow } = verb;
     let follow = !no_follow;
-    let mut feed = session.feed(&format!("/v1/events?recent={recent}&follow={follow}")).await?;
+    let mut feed = session.open_feed(&format!("/v1/events?recent={recent}&follow={follow}")).await?;
     while let Some(message) = feed.next().await? {
-        session.print_event::<Event>(&message, line)?;
+        session.print_event::<Event>(&message, format_event)?;
     }
     if follow {
         return Err(Refusal::new(Class::Unreachable, codes::FEED_ENDED, "the agent closed the event stream")
@@ -37,7 +37,7 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), End
     Ok(())
 }
 
-fn line(event: &Event) -> String {
-    let (node, severity) = (or_dash(event.node.as_ref()), word(&event.severity));
+fn format_event(event: &Event) -> String {
+    let (node, severity) = (or_dash(event.node.as_ref()), json_name(&event.severity));
     format!("{}  {severity:<8}  {:<20}  {node:<8}  {}", event.at, printable(&event.kind), printable(&event.message))
 }

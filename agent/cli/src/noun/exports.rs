@@ -7,7 +7,7 @@ use landfall_api::shapes::seed::{ExportStatus, VmExports};
 use landfall_api::shapes::vm::VmSelector;
 
 use crate::amount::bytes;
-use crate::session::{Ended, Session};
+use crate::session::{EarlyExit, Session};
 use crate::style::Style;
 use crate::summary::Summary;
 use crate::table::{Table, ToText};
@@ -21,38 +21,40 @@ pub(crate) struct Arguments {
     stop: bool,
 }
 
-fn path(vm: &VmSelector) -> String {
+fn exports_path(vm: &VmSelector) -> String {
     route(&["vms", &vm.to_string(), "exports"])
 }
 
-pub(super) async fn run(Arguments { vm, stop }: Arguments, session: &mut Session<'_>) -> Result<(), Ended> {
+pub(super) async fn run(Arguments { vm, stop }: Arguments, session: &mut Session<'_>) -> Result<(), EarlyExit> {
     let method = if stop { Method::DELETE } else { Method::GET };
-    let answer = session.ask(method, &path(&vm), None::<&()>, None, "asking the hosts").await?;
-    session.report(&answer, |all: VmExports| {
-        let title = match all.exports.len() {
+    let answer = session.request(method, &exports_path(&vm), None::<&()>, None, "asking the hosts").await?;
+    session.report(&answer, |list: VmExports| {
+        let title = match list.exports.len() {
             0 => format!("Found no export or seed of {vm} in progress."),
             _ if stop => "Stopped:".to_owned(),
             _ => "In progress:".to_owned(),
         };
-        let line = |one: &ExportStatus| format!("{}, in {} on {}", progress(one), one.dir.display(), one.node);
-        Summary::of(title).each("  ", all.exports.iter().map(line)).each("", silent(&all))
+        let line = |export: &ExportStatus| {
+            format!("{}, in {} on {}", format_progress(export), export.dir.display(), export.node)
+        };
+        Summary::new(title).each("  ", list.exports.iter().map(line)).each("", unreachable_notes(&list))
     })
 }
 
 /// Shows the progress of the exports of `vm` during the next wait of `session`.
-pub(super) fn watch(vm: &VmSelector, session: &mut Session<'_>) {
-    session.watch(path(vm), |answer: &Answer| {
-        let lines: Vec<String> = answer.shape::<VmExports>().ok()?.exports.iter().map(progress).collect();
+pub(super) fn watch_progress(vm: &VmSelector, session: &mut Session<'_>) {
+    session.watch(exports_path(vm), |answer: &Answer| {
+        let lines: Vec<String> = answer.shape::<VmExports>().ok()?.exports.iter().map(format_progress).collect();
         (!lines.is_empty()).then(|| lines.join("; "))
     });
 }
 
-fn progress(export: &ExportStatus) -> String {
+fn format_progress(export: &ExportStatus) -> String {
     format!("{}: {} of {}", export.command, bytes(export.done_bytes), bytes(export.total_bytes))
 }
 
-fn silent(all: &VmExports) -> impl Iterator<Item = String> {
-    all.silent.iter().map(|node| {
+fn unreachable_notes(list: &VmExports) -> impl Iterator<Item = String> {
+    list.silent.iter().map(|node| {
         format!("Exports on {node} are unknown, because the host does not answer or runs a version older than 0.5.0.")
     })
 }
@@ -70,6 +72,6 @@ impl ToText for VmExports {
                 export.dir.display().to_string(),
             ]);
         }
-        silent(self).fold(table.text(style), |text, line| text + &line + "\n")
+        unreachable_notes(self).fold(table.text(style), |text, line| text + &line + "\n")
     }
 }

@@ -15,11 +15,11 @@ use landfall_proto::model::Side;
 use landfall_proto::{Code, Refusal};
 
 use super::confirmation::Confirmation;
-use super::failover_waits::{follow_reversal, show_proof};
-use super::rewind::Chosen;
+use super::failover_waits::{follow_reversal, report_test_boot};
+use super::rewind::PointArgs;
 use super::{failover_text, vm_brief};
-use crate::amount::{HOUR, MINUTE, Waiting};
-use crate::session::{Ended, Session};
+use crate::amount::{HOUR, MINUTE, WaitArgs};
+use crate::session::{EarlyExit, Session};
 use crate::table::printable;
 
 #[derive(Debug, Subcommand)]
@@ -30,7 +30,7 @@ pub(crate) enum Verb {
         /// VM name, UUID, or first 8 digits of the UUID.
         vm: VmSelector,
         #[command(flatten)]
-        point: Chosen,
+        point: PointArgs,
         /// Start a copy of this branch (a saved version of the disks) instead of a recovery point. See `failover
         /// status` for IDs. Default: none. Example: --branch 0123456789abcdef0123456789abcdef
         #[arg(long, value_name = "ID", conflicts_with_all = ["point", "before", "stop"])]
@@ -45,7 +45,7 @@ pub(crate) enum Verb {
         #[arg(long)]
         dry_run: bool,
         #[command(flatten)]
-        waiting: Waiting<START>,
+        waiting: WaitArgs<START_TIMEOUT_SECS>,
     },
     /// Move a VM to the other site without data loss. Shuts the VM down, sends its final changes and starts it at the
     /// other site. Run at the site where the VM is running.
@@ -61,14 +61,14 @@ pub(crate) enum Verb {
         #[arg(long)]
         dry_run: bool,
         #[command(flatten)]
-        waiting: Waiting<HOUR>,
+        waiting: WaitArgs<HOUR>,
     },
     /// Start a VM's replica from a recovery point after the primary has failed. Run at the replica site.
     Unplanned {
         /// VM name, UUID, or first 8 digits of the UUID.
         vm: VmSelector,
         #[command(flatten)]
-        point: Chosen,
+        point: PointArgs,
         /// Start a copy of this branch (a saved version of the disks) instead of a recovery point. See `failover
         /// status` for IDs. Default: none. Example: --branch 0123456789abcdef0123456789abcdef
         #[arg(long, value_name = "ID", conflicts_with_all = ["point", "before", "verify_first"])]
@@ -95,7 +95,7 @@ pub(crate) enum Verb {
         #[arg(long)]
         dry_run: bool,
         #[command(flatten)]
-        waiting: Waiting<START>,
+        waiting: WaitArgs<START_TIMEOUT_SECS>,
     },
     /// Make a failover final and delete the replica's other recovery points, except labelled points and those retained
     /// by keep_days. Run at the replica site.
@@ -122,7 +122,7 @@ pub(crate) enum Verb {
         #[arg(long)]
         dry_run: bool,
         #[command(flatten)]
-        waiting: Waiting<MINUTE>,
+        waiting: WaitArgs<MINUTE>,
     },
     /// Reverse the direction of replication. The VM's old disks at the other site become the replica, so only
     /// differences are sent. Run at the site where the VM is now running, after a planned or completed failover. On a
@@ -134,7 +134,7 @@ pub(crate) enum Verb {
         #[arg(long)]
         dry_run: bool,
         #[command(flatten)]
-        waiting: Waiting<START>,
+        waiting: WaitArgs<START_TIMEOUT_SECS>,
     },
     /// Resolve a split brain, in which both sites have their own version (branch) of a VM after an unplanned failover.
     /// You choose one version, and the changes in the other are set aside. After `cluster recover`, this also decides
@@ -144,7 +144,7 @@ pub(crate) enum Verb {
         vm: VmSelector,
         /// Site that keeps its version and may run the VM: `here` for this site, `there` for the other site. Example:
         /// --keep there
-        #[arg(long, value_name = "here|there", value_parser = side)]
+        #[arg(long, value_name = "here|there", value_parser = parse_side)]
         keep: Side,
         #[command(flatten)]
         sure: Confirmation,
@@ -152,7 +152,7 @@ pub(crate) enum Verb {
         #[arg(long)]
         dry_run: bool,
         #[command(flatten)]
-        waiting: Waiting<RESOLVE>,
+        waiting: WaitArgs<RESOLVE_TIMEOUT_SECS>,
     },
     /// Delete a branch, a version of a VM's disks that was saved after a cancelled failover, a failback, a restore,
     /// `resolve` or a host failure. This may be the only copy of that data. List branches with `failover status`. Run
@@ -179,7 +179,7 @@ pub(crate) enum Verb {
     },
 }
 
-fn side(text: &str) -> Result<Side, Refusal> {
+fn parse_side(text: &str) -> Result<Side, Refusal> {
     match text {
         "here" => Ok(Side::Here),
         "there" => Ok(Side::There),
@@ -188,35 +188,36 @@ fn side(text: &str) -> Result<Side, Refusal> {
 }
 
 /// The default timeout for preparing a VM's images and starting the VM.
-const START: u64 = 15 * MINUTE;
+const START_TIMEOUT_SECS: u64 = 15 * MINUTE;
 /// The default timeout for `failover resolve`. The guest that is not kept has two minutes to shut down.
-const RESOLVE: u64 = 3 * MINUTE;
-pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), Ended> {
-    let (vm, request, doing) = match verb {
+const RESOLVE_TIMEOUT_SECS: u64 = 3 * MINUTE;
+pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), EarlyExit> {
+    let (vm, request, label) = match verb {
         Verb::Test { vm, stop: true, waiting, dry_run, .. } => {
-            let wait_seconds = waiting.or(MINUTE);
+            let wait_seconds = waiting.limit_or(MINUTE);
             (vm, FailoverRequest { wait_seconds, dry_run, ..FailoverAction::StopTest.into() }, "stopping the test")
         }
         Verb::Test { vm, point, branch, skip_verify, dry_run, waiting, .. } => {
-            let (point, wait_seconds) = (point.number(&vm, session).await?, waiting.limit());
+            let (point, wait_seconds) = (point.resolve(&vm, session).await?, waiting.limit());
             let request =
                 FailoverRequest { point, branch, skip_verify, dry_run, wait_seconds, ..FailoverAction::Test.into() };
             (vm, request, "starting the test")
         }
         Verb::Planned { vm, sure, overcommit: force, dry_run, waiting } => {
-            let (wait_seconds, Confirmation { yes, name }) = (waiting.for_transfer(session.console().can_ask()), sure);
+            let (wait_seconds, Confirmation { yes, name }) =
+                (waiting.transfer_limit(session.console().can_prompt()), sure);
             let request = FailoverRequest { yes, name, force, dry_run, wait_seconds, ..FailoverAction::Planned.into() };
             (vm, request, "moving the VM")
         }
         Verb::Unplanned { vm, lost_host: Some(host), sure, dry_run, waiting, .. } => {
-            let request = after_loss_of(host, &vm, sure, dry_run);
-            return super::restart::lost_host(request, waiting.limit().is_some(), session).await;
+            let request = lost_host_request(host, &vm, sure, dry_run);
+            return super::restart::recover_lost_host(request, waiting.limit().is_some(), session).await;
         }
         Verb::Unplanned { vm, point, branch, sure, force, skip_verify, verify_first, dry_run, waiting, .. } => {
             let (action, wait_seconds) = (FailoverAction::Unplanned, waiting.limit());
             let Confirmation { yes, name } = sure;
             let request = FailoverRequest {
-                point: point.number(&vm, session).await?,
+                point: point.resolve(&vm, session).await?,
                 branch,
                 name,
                 yes,
@@ -226,7 +227,7 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), End
                 wait_seconds,
                 ..action.into()
             };
-            let request = if verify_first && !dry_run { verified(&vm, request, session).await? } else { request };
+            let request = if verify_first && !dry_run { verify_point(&vm, request, session).await? } else { request };
             (vm, request, "waiting for the VM to start")
         }
         Verb::Complete { vm, dry_run } => {
@@ -238,7 +239,7 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), End
             (vm, request, "cancelling the failover")
         }
         Verb::Reverse { vm, dry_run, waiting } => {
-            let wait_seconds = waiting.for_transfer(session.console().can_ask());
+            let wait_seconds = waiting.transfer_limit(session.console().can_prompt());
             let request = FailoverRequest { dry_run, wait_seconds, ..FailoverAction::Reverse.into() };
             (vm, request, "reversing the replication")
         }
@@ -256,78 +257,80 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), End
                 "removing the branch",
             )
         }
-        Verb::Allow(asked) => return super::failover_allow::run(asked, session).await,
-        Verb::Status { vm } => return status(&vm, session).await,
+        Verb::Allow(args) => return super::failover_allow::run(args, session).await,
+        Verb::Status { vm } => return print_status(&vm, session).await,
     };
-    carry_out(&vm, request, doing, session).await
+    execute(&vm, request, label, session).await
 }
 
 /// Builds the request to restart `vm` elsewhere after the loss of `host`.
-fn after_loss_of(host: NodeName, vm: &VmSelector, sure: Confirmation, dry_run: bool) -> LostHost {
+fn lost_host_request(host: NodeName, vm: &VmSelector, confirmation: Confirmation, dry_run: bool) -> LostHost {
     let mut request = LostHost::new(host);
     (request.vms, request.dry_run) = (vec![vm.to_string()], dry_run);
     // Accept the VM's name as confirmation, as the other forms of this command do.
-    let names_vm = sure.name.as_deref() == Some(&vm.to_string());
-    (request.yes, request.name) = (sure.yes || names_vm, sure.name.filter(|_| !names_vm));
+    let names_vm = confirmation.name.as_deref() == Some(&vm.to_string());
+    (request.yes, request.name) = (confirmation.yes || names_vm, confirmation.name.filter(|_| !names_vm));
     request
 }
 
 /// Confirms the request and verifies its recovery point. Returns the request pinned to the verified point, because a
 /// newer point may have arrived meanwhile.
-async fn verified(
+async fn verify_point(
     vm: &VmSelector,
     request: FailoverRequest,
     session: &mut Session<'_>,
-) -> Result<FailoverRequest, Ended> {
+) -> Result<FailoverRequest, EarlyExit> {
     let path = route(&["vms", &vm.to_string(), "failover"]);
-    let request = confirmed(request, &path, session).await?;
+    let request = confirm_request(request, &path, session).await?;
     // If the VM has already failed over, adding a point to the request would restart it from that point.
     if request.point.is_none()
-        && session.fetch::<FailoverStatus>(&path).await.is_ok_and(|is| is.run_vm == Some(is.uuid))
+        && session.fetch::<FailoverStatus>(&path).await.is_ok_and(|current| current.run_vm == Some(current.uuid))
     {
         return Ok(request);
     }
     let wait_seconds = Some(request.wait_seconds.map_or_else(|| WaitSeconds::try_from(WaitSeconds::MAX), Ok)?);
     let (verify, path) =
         (PointVerify { point: request.point, wait_seconds }, route(&["vms", &vm.to_string(), "points", "verify"]));
-    match session.ask(Method::POST, &path, Some(&verify), wait_seconds, "verifying").await {
+    match session.request(Method::POST, &path, Some(&verify), wait_seconds, "verifying").await {
         Ok(answer) => Ok(FailoverRequest { point: Some(answer.shape::<PointProof>()?.point), ..request }),
         // The damage is now recorded, so the failover will look for an intact copy.
-        Err(Ended::Failed(errors)) if errors.iter().all(|one| Code::of(one) == Some(Code::Damaged)) => Ok(request),
+        Err(EarlyExit::Failed(errors)) if errors.iter().all(|error| Code::of(error) == Some(Code::Damaged)) => {
+            Ok(request)
+        }
         Err(ended) => Err(ended),
     }
 }
 
-async fn carry_out(
+async fn execute(
     vm: &VmSelector,
     request: FailoverRequest,
-    doing: &str,
+    label: &str,
     session: &mut Session<'_>,
-) -> Result<(), Ended> {
+) -> Result<(), EarlyExit> {
     let path = route(&["vms", &vm.to_string(), "failover"]);
-    let request = confirmed(request, &path, session).await?;
-    session.watch(path.clone(), |answer| vm_brief::waiting(answer.shape::<FailoverStatus>().ok()?.next.as_ref()));
-    let mut answer = session.ask(Method::POST, &path, Some(&request), request.wait_seconds, doing).await?;
+    let request = confirm_request(request, &path, session).await?;
+    session.watch(path.clone(), |answer| vm_brief::wait_reason(answer.shape::<FailoverStatus>().ok()?.next.as_ref()));
+    let mut answer = session.request(Method::POST, &path, Some(&request), request.wait_seconds, label).await?;
     if request.dry_run {
         return session.print::<FailoverPlan>(&answer);
     }
     let mut is_protected = false;
     if let Some(wait) = request.wait_seconds.filter(|_| request.action == FailoverAction::Reverse && session.is_brief())
     {
-        is_protected = follow_reversal(vm, wait, doing, session).await?;
+        is_protected = follow_reversal(vm, wait, label, session).await?;
         answer = session.client().send(Method::GET, &path, None::<&()>, Patience::Quick).await.unwrap_or(answer);
     }
     session.report(&answer, |status| failover_text::summary(&request, &status, is_protected))?;
     if let Some(wait) =
         request.wait_seconds.filter(|_| request.action == FailoverAction::Test && session.prints_tables())
     {
-        show_proof(vm, wait, session).await?;
+        report_test_boot(vm, wait, session).await?;
     }
     hint_next(answer.shape::<FailoverStatus>()?.next, session);
     Ok(())
 }
 
-async fn status(vm: &VmSelector, session: &mut Session<'_>) -> Result<(), Ended> {
+async fn print_status(vm: &VmSelector, session: &mut Session<'_>) -> Result<(), EarlyExit> {
     let path = route(&["vms", &vm.to_string(), "failover"]);
     let answer = session.client().send(Method::GET, &path, None::<&()>, Patience::Quick).await?;
     session.print::<FailoverStatus>(&answer)?;
@@ -338,9 +341,9 @@ async fn status(vm: &VmSelector, session: &mut Session<'_>) -> Result<(), Ended>
         && !status.branches.is_empty()
         && let Ok(branches) = session.fetch::<Vec<BranchStatus>>(&route(&["vms", &vm.to_string(), "branches"])).await
     {
-        session.console().data(failover_text::branches(&branches).as_bytes())?;
+        session.console().write_data(failover_text::format_branches(&branches).as_bytes())?;
     }
-    stale_disks(vm, session).await
+    print_stale_disks(vm, session).await
 }
 
 /// Prints the next step as a hint on a terminal with `--wide`, whose output does not include it.
@@ -352,17 +355,21 @@ fn hint_next(next: Option<NextStep>, session: &mut Session<'_>) {
 }
 
 /// On a terminal, shows the consequences of an unconfirmed destructive action and prompts for the VM's name.
-async fn confirmed(request: FailoverRequest, path: &str, session: &mut Session<'_>) -> Result<FailoverRequest, Ended> {
+async fn confirm_request(
+    request: FailoverRequest,
+    path: &str,
+    session: &mut Session<'_>,
+) -> Result<FailoverRequest, EarlyExit> {
     use FailoverAction::{Cancel, Discard, Planned, Resolve, Unplanned};
     let is_unconfirmed = !request.yes && !request.dry_run && request.name.is_none();
     if !is_unconfirmed
         || !matches!(request.action, Planned | Unplanned | Cancel | Resolve | Discard)
-        || !session.console().can_ask()
+        || !session.console().can_prompt()
     {
         return Ok(request);
     }
     let dry_run = FailoverRequest { dry_run: true, wait_seconds: None, ..request.clone() };
-    let plan: FailoverPlan = session.ask(Method::POST, path, Some(&dry_run), None, "checking").await?.shape()?;
+    let plan: FailoverPlan = session.request(Method::POST, path, Some(&dry_run), None, "checking").await?.shape()?;
     // Skip the prompt if the agent will refuse anyway, or if a cancel discards no data.
     if !plan.blockers.is_empty()
         || (request.action == Cancel
@@ -379,7 +386,7 @@ async fn confirmed(request: FailoverRequest, path: &str, session: &mut Session<'
 }
 
 /// Prints the disk images that the VM no longer uses.
-async fn stale_disks(vm: &VmSelector, session: &mut Session<'_>) -> Result<(), Ended> {
+async fn print_stale_disks(vm: &VmSelector, session: &mut Session<'_>) -> Result<(), EarlyExit> {
     if !session.prints_tables() {
         return Ok(());
     }
@@ -396,5 +403,5 @@ async fn stale_disks(vm: &VmSelector, session: &mut Session<'_>) -> Result<(), E
     for image in &stale_images {
         text += &format!("{}\n", printable(&image.to_string()));
     }
-    Ok(session.console().data(text.as_bytes())?)
+    Ok(session.console().write_data(text.as_bytes())?)
 }

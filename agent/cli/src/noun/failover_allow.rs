@@ -7,7 +7,7 @@ use landfall_api::shapes::consent::{FailbackAllow, FailbackAllowed};
 use landfall_api::shapes::vm::VmSelector;
 
 use super::confirmation::Confirmation;
-use crate::session::{Ended, Session};
+use crate::session::{EarlyExit, Session};
 use crate::summary::Summary;
 use crate::table::{ToText, printable};
 
@@ -27,19 +27,19 @@ pub(crate) struct Allow {
     sure: Confirmation,
 }
 
-pub(super) async fn run(asked: Allow, session: &mut Session<'_>) -> Result<(), Ended> {
+pub(super) async fn run(args: Allow, session: &mut Session<'_>) -> Result<(), EarlyExit> {
     let mut request = FailbackAllow::default();
-    request.unencrypted = asked.unencrypted;
-    request.overwrite = asked.overwrite;
-    request.yes = asked.sure.yes;
-    request.name = asked.sure.name;
-    if !request.yes && request.name.is_none() && session.console().can_ask() {
+    request.unencrypted = args.unencrypted;
+    request.overwrite = args.overwrite;
+    request.yes = args.sure.yes;
+    request.name = args.sure.name;
+    if !request.yes && request.name.is_none() && session.console().can_prompt() {
         request.name =
             Some(session.console().prompt("To continue, type the VM's name:")).filter(|typed| !typed.is_empty());
     }
-    let path = route(&["vms", &asked.vm.to_string(), "failover", "allow"]);
-    let answer = session.ask(Method::POST, &path, Some(&request), None, "saving the approval").await?;
-    session.report(&answer, |FailbackAllowed { summary, .. }| Summary::of(summary))
+    let path = route(&["vms", &args.vm.to_string(), "failover", "allow"]);
+    let answer = session.request(Method::POST, &path, Some(&request), None, "saving the approval").await?;
+    session.report(&answer, |FailbackAllowed { summary, .. }| Summary::new(summary))
 }
 
 impl ToText for FailbackAllowed {

@@ -11,7 +11,7 @@ use super::vm_brief::with_next;
 use crate::amount::{bytes, seconds};
 use crate::style::Style;
 use crate::summary::Summary;
-use crate::table::{Facts, ToText, or_dash, printable, word};
+use crate::table::{Facts, ToText, json_name, or_dash, printable};
 
 /// Shown in place of the verification time. The point was checked against its root hash on arrival, which `vm show`
 /// calls verified, but has not been read back from disk.
@@ -19,9 +19,9 @@ const UNVERIFIED: &str = "unverified: not read from disk since it was received";
 
 /// Summarizes a failover action and the next step. `is_protected` is true if a reversal has finished its resync.
 pub(super) fn summary(request: &FailoverRequest, status: &FailoverStatus, is_protected: bool) -> Summary {
-    let (done, name) = (request.action, &status.name);
+    let (action, name) = (request.action, &status.name);
     let is_over = Step::of(&status.step) == Some(Step::None);
-    let happened = match done {
+    let headline = match action {
         FailoverAction::Test if status.test && status.kind != Some(FailoverWord::Test) => {
             format!("Started a test copy of {name} alongside the VM, without a network.")
         }
@@ -34,18 +34,18 @@ pub(super) fn summary(request: &FailoverRequest, status: &FailoverStatus, is_pro
         }
         FailoverAction::Reverse if is_over => format!("Reversed the replication of {name}."),
         FailoverAction::Discard => format!("Deleted the branch of {name}."),
-        _ => position(status),
+        _ => describe_state(status),
     };
-    let lost = lost(status).filter(|_| done == FailoverAction::Unplanned);
+    let lost = describe_loss(status).filter(|_| action == FailoverAction::Unplanned);
     // Show an optional step only after a test (stop the test) or a reversal (fail back).
-    let is_open = matches!(done, FailoverAction::Test | FailoverAction::Reverse);
-    let next = status.next.as_ref().filter(|next| next.need != Need::Optional || is_open);
+    let shows_optional = matches!(action, FailoverAction::Test | FailoverAction::Reverse);
+    let next = status.next.as_ref().filter(|next| next.need != Need::Optional || shows_optional);
     let label = match next.map(|next| next.need) {
         Some(Need::Waiting) => "Now: ",
         Some(Need::Optional) => "Optional: ",
         Some(Need::Due) | None => "Next: ",
     };
-    Summary::of(happened)
+    Summary::new(headline)
         .each("Lost: ", lost)
         .each("Problem: ", status.fault.iter().map(|fault| &fault.message))
         .each("Remedy: ", status.fault.iter().flat_map(|fault| &fault.remedy))
@@ -53,7 +53,7 @@ pub(super) fn summary(request: &FailoverRequest, status: &FailoverStatus, is_pro
 }
 
 /// Describes the state of the failover in one sentence. The agent supplies the next step separately.
-fn position(status: &FailoverStatus) -> String {
+fn describe_state(status: &FailoverStatus) -> String {
     let (name, node) = (&status.name, or_dash(status.node.as_ref()));
     let vm = if status.kind == Some(FailoverWord::Test) { format!("A test copy of {name}") } else { name.clone() };
     let Some(step) = Step::of(&status.step) else { return format!("The failover of {name} is {}.", status.step) };
@@ -83,7 +83,7 @@ fn position(status: &FailoverStatus) -> String {
 }
 
 /// Describes the data lost in an unplanned failover.
-fn lost(status: &FailoverStatus) -> Option<String> {
+fn describe_loss(status: &FailoverStatus) -> Option<String> {
     let age = status.loss_seconds.filter(|_| status.kind == Some(FailoverWord::Unplanned))?;
     Some(format!(
         "changes made after recovery point {} ({})",
@@ -93,8 +93,8 @@ fn lost(status: &FailoverStatus) -> Option<String> {
 }
 
 /// Formats `failover status` for a terminal.
-fn brief(status: &FailoverStatus, style: &Style) -> String {
-    let begun = status.kind.zip(status.started_at).map(|(kind, at)| format!("{}, started {at}", word(&kind)));
+fn brief_status(status: &FailoverStatus, style: &Style) -> String {
+    let started = status.kind.zip(status.started_at).map(|(kind, at)| format!("{}, started {at}", json_name(&kind)));
     let point = status.point.filter(|_| status.run_vm.is_some()).map(|point| match status.point_verified_at {
         Some(_) => format!("{point}, verified"),
         None => match status.verified_percent {
@@ -104,26 +104,26 @@ fn brief(status: &FailoverStatus, style: &Style) -> String {
     });
     let discard = |branch| format!("to delete it, run `landfall failover discard {} --branch {branch}`", status.uuid);
     let facts = Facts::default()
-        .each("failover", begun)
+        .each("failover", started)
         .each("from point", point)
-        .each("lost", lost(status))
+        .each("lost", describe_loss(status))
         .each("other site", status.branch.iter().map(|branch| format!("{}, from point {}", branch.at, branch.point)))
         .each("also", (status.test && status.kind != Some(FailoverWord::Test)).then_some("a test copy exists"))
         .each("old branch", status.branches.iter().map(discard))
         .each("problem", status.fault.iter().map(|fault| &fault.message))
         .each("remedy", status.fault.iter().flat_map(|fault| &fault.remedy));
-    Summary::of(position(status)).text(style) + &with_next(facts, status.next.as_ref()).text(style)
+    Summary::new(describe_state(status)).text(style) + &with_next(facts, status.next.as_ref()).text(style)
 }
 
 /// Lists where each retained branch is stored and when it expires.
-pub(super) fn branches(branches: &[BranchStatus]) -> String {
-    let one = |BranchStatus { branch, node, point, files, expires_at, .. }: &BranchStatus| {
-        let over = point.map(|point| format!(", based on point {point}")).unwrap_or_default();
+pub(super) fn format_branches(branches: &[BranchStatus]) -> String {
+    let format_branch = |BranchStatus { branch, node, point, files, expires_at, .. }: &BranchStatus| {
+        let base = point.map(|point| format!(", based on point {point}")).unwrap_or_default();
         let until = expires_at.map_or("you discard it".to_owned(), |at| at.to_string());
         let files: String = files.iter().map(|file| printable(&file.to_string_lossy()) + "\n").collect();
-        format!("\nBranch {branch} is kept on {node} until {until}{over}:\n{files}")
+        format!("\nBranch {branch} is kept on {node} until {until}{base}:\n{files}")
     };
-    branches.iter().map(one).collect()
+    branches.iter().map(format_branch).collect()
 }
 
 /// Returns the data loss, steps and warnings to show before the user confirms a plan.
@@ -137,13 +137,13 @@ pub(super) fn consequences(plan: &FailoverPlan) -> Facts {
 impl ToText for FailoverStatus {
     fn text(&self, style: &Style) -> String {
         if style.is_brief() {
-            return brief(self, style);
+            return brief_status(self, style);
         }
         let verified = self.point_verified_at.map(|at| at.to_string()).or(self.point.map(|_| UNVERIFIED.to_owned()));
         Facts::default()
             .fact("uuid", self.uuid)
             .fact("name", &self.name)
-            .fact("kind", or_dash(self.kind.as_ref().map(word)))
+            .fact("kind", or_dash(self.kind.as_ref().map(json_name)))
             .fact("step", &self.step)
             .fact("right to run here", if self.right_to_run { "yes" } else { "no" })
             .fact("point", or_dash(self.point))
@@ -186,7 +186,7 @@ impl ToText for FailoverPlan {
         for blocker in &self.blockers {
             text = text.fact("blocked", &blocker.message).each("remedy", &blocker.remedy);
         }
-        text.known_only(style).text(style)
+        text.without_empty(style).text(style)
     }
 }
 

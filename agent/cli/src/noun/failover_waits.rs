@@ -12,48 +12,55 @@ use tokio::time::Instant;
 
 use super::vm_brief;
 use crate::amount::{MINUTE, seconds};
-use crate::session::{Ended, Session};
+use crate::session::{EarlyExit, Session};
 use crate::summary::Summary;
 
 /// The timeout for a test VM's guest agent. A VM may have the agent's channel without the agent being installed.
-const PROOF: Duration = Duration::from_secs(3 * MINUTE);
+const GUEST_AGENT_TIMEOUT: Duration = Duration::from_secs(3 * MINUTE);
 
 /// The interval at which a reversal or a guest is polled.
-const POLL: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Waits for a test VM's guest agent, if any, and reports whether the VM booted. Does not affect the exit code.
-pub(super) async fn show_proof(vm: &VmSelector, wait: WaitSeconds, session: &mut Session<'_>) -> Result<(), Ended> {
-    let (path, client, begun) = (route(&["vms", &vm.to_string(), "guest"]), session.client().clone(), Instant::now());
-    let asked = async {
+pub(super) async fn report_test_boot(
+    vm: &VmSelector,
+    wait: WaitSeconds,
+    session: &mut Session<'_>,
+) -> Result<(), EarlyExit> {
+    let (path, client, started) = (route(&["vms", &vm.to_string(), "guest"]), session.client().clone(), Instant::now());
+    let poll_guest = async {
         loop {
             let guest: GuestStatus =
                 client.send(Method::GET, &path, None::<&()>, Patience::Quick).await.ok()?.shape().ok()?;
-            if !guest.has_agent || guest.proof.is_some() || begun.elapsed() >= wait.duration().min(PROOF) {
+            if !guest.has_agent
+                || guest.proof.is_some()
+                || started.elapsed() >= wait.duration().min(GUEST_AGENT_TIMEOUT)
+            {
                 return Some(guest);
             }
-            tokio::time::sleep(POLL).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     };
     let Some(GuestStatus { has_agent, proof, console: Some(console) }) =
-        session.wait_for(asked, true, "waiting for the guest agent").await?
+        session.wait_for(poll_guest, true, "waiting for the guest agent").await?
     else {
         return Ok(());
     };
-    let found = match proof {
+    let message = match proof {
         Some(proof) => format!("The test copy has booted ({proof})."),
         None if has_agent => {
             format!(
                 "Cannot confirm that the test copy booted, because its guest agent did not respond within {}. \
                  Check its console.",
-                seconds(begun.elapsed().as_secs())
+                seconds(started.elapsed().as_secs())
             )
         }
         None => "Cannot confirm that the test copy booted, because it has no guest agent. Check its console, or run \
              `landfall site drill` to probe its ports."
             .to_owned(),
     };
-    let text = Summary::of(found).each("Console: ", [console]).text(&session.console().style);
-    Ok(session.console().data(text.as_bytes())?)
+    let text = Summary::new(message).each("Console: ", [console]).text(&session.console().style);
+    Ok(session.console().write_data(text.as_bytes())?)
 }
 
 /// Shows progress until a reversal has resynced, and returns true if it has. The agent's own wait ends when the resync
@@ -61,21 +68,21 @@ pub(super) async fn show_proof(vm: &VmSelector, wait: WaitSeconds, session: &mut
 pub(super) async fn follow_reversal(
     vm: &VmSelector,
     wait: WaitSeconds,
-    doing: &str,
+    label: &str,
     session: &mut Session<'_>,
-) -> Result<bool, Ended> {
+) -> Result<bool, EarlyExit> {
     let (path, client) = (route(&["vms", &vm.to_string()]), session.client().clone());
-    session.watch(path.clone(), |answer| vm_brief::activity(&answer.shape().ok()?));
-    let arrived = async {
+    session.watch(path.clone(), |answer| vm_brief::progress_line(&answer.shape().ok()?));
+    let resynced = async {
         loop {
             let answer = client.send(Method::GET, &path, None::<&()>, Patience::Quick).await;
             let Ok(VmStatus { state, next, .. }) = answer.and_then(|answer| answer.shape()) else { return false };
             match next.map(|next| next.need) {
                 Some(Need::Due) => return false,
                 Some(Need::Optional) | None if state == ReplicationState::Replicating => return true,
-                _ => tokio::time::sleep(POLL).await,
+                _ => tokio::time::sleep(POLL_INTERVAL).await,
             }
         }
     };
-    Ok(session.wait_for(tokio::time::timeout(wait.duration(), arrived), true, doing).await?.unwrap_or(false))
+    Ok(session.wait_for(tokio::time::timeout(wait.duration(), resynced), true, label).await?.unwrap_or(false))
 }

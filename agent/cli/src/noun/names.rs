@@ -5,10 +5,10 @@ use std::time::Duration;
 use clap_complete::Shell;
 use serde_json::Value;
 
-use crate::session::{Ended, Session};
+use crate::session::{EarlyExit, Session};
 
 /// The maximum time for which a completion may block the shell.
-const DEADLINE: Duration = Duration::from_secs(2);
+const COMPLETION_TIMEOUT: Duration = Duration::from_secs(2);
 
 const BASH: &str = r#"
 _landfall_with_names() {
@@ -42,39 +42,40 @@ pub(crate) fn script(shell: Shell) -> &'static str {
 }
 
 /// Returns the value name, such as `VM`, of the argument expected after `words`.
-pub(crate) fn next_value(mut top: clap::Command, words: &[String]) -> Option<String> {
-    top.build();
-    let (mut command, mut option, mut given) = (&top, None, 0);
+pub(crate) fn next_value_name(mut root: clap::Command, words: &[String]) -> Option<String> {
+    root.build();
+    let (mut command, mut option, mut position) = (&root, None, 0);
     for word in words {
         if option.take().is_some() {
             continue;
         }
         if word.starts_with('-') {
-            let is_it = |one: &&clap::Arg| {
-                one.get_long().is_some_and(|long| *word == format!("--{long}"))
-                    || one.get_short().is_some_and(|short| *word == format!("-{short}"))
+            let matches_word = |arg: &&clap::Arg| {
+                arg.get_long().is_some_and(|long| *word == format!("--{long}"))
+                    || arg.get_short().is_some_and(|short| *word == format!("-{short}"))
             };
-            option = command.get_arguments().find(is_it).filter(|one| one.get_action().takes_values());
-        } else if let Some(below) = command.find_subcommand(word) {
-            command = below;
+            option = command.get_arguments().find(matches_word).filter(|arg| arg.get_action().takes_values());
+        } else if let Some(subcommand) = command.find_subcommand(word) {
+            command = subcommand;
         } else {
-            given += 1;
+            position += 1;
         }
     }
-    Some(option.or(command.get_positionals().nth(given))?.get_value_names()?.first()?.to_string())
+    Some(option.or(command.get_positionals().nth(position))?.get_value_names()?.first()?.to_string())
 }
 
-pub(crate) async fn run(top: clap::Command, words: &[String], session: &mut Session<'_>) -> Result<(), Ended> {
-    let (route, fields): (_, &[&str]) = match next_value(top, words).as_deref() {
+pub(crate) async fn run(root: clap::Command, words: &[String], session: &mut Session<'_>) -> Result<(), EarlyExit> {
+    let (route, fields): (_, &[&str]) = match next_value_name(root, words).as_deref() {
         Some("VM") => ("/v1/vms", &["name"]),
         Some("HOST") => ("/v1/nodes", &["node"]),
         Some("CAP" | "PRIMARY") => ("/v1/peers", &["cluster", "cap"]),
         _ => return Ok(()),
     };
-    let rows: Vec<Value> = tokio::time::timeout(DEADLINE, session.fetch(route)).await.unwrap_or(Ok(Vec::new()))?;
+    let rows: Vec<Value> =
+        tokio::time::timeout(COMPLETION_TIMEOUT, session.fetch(route)).await.unwrap_or(Ok(Vec::new()))?;
     let names: String = rows
         .iter()
         .flat_map(|row| fields.iter().filter_map(|field| Some(format!("{}\n", row[field].as_str()?))))
         .collect();
-    Ok(session.console().data(names.as_bytes())?)
+    Ok(session.console().write_data(names.as_bytes())?)
 }

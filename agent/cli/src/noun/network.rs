@@ -9,10 +9,10 @@ use landfall_proto::id::Fqdn;
 use landfall_proto::model::{Addresses, Family, HostAddress, NetworkRule, Subnet};
 
 use crate::peer_name::PeerName;
-use crate::session::{Ended, Session};
+use crate::session::{EarlyExit, Session};
 use crate::style::Style;
 use crate::summary::Summary;
-use crate::table::{Facts, Table, ToText, joined, word};
+use crate::table::{Facts, Table, ToText, joined, json_name};
 use landfall_api::client::route;
 use landfall_api::shapes::network::{
     FamilyPreview, NetworkClear, NetworkMapCreate, NetworkMapRemove, NetworkMapStatus, NetworkSet, NetworkStatus,
@@ -35,17 +35,17 @@ pub(crate) enum Verb {
         #[arg(long, value_name = "ADAPTER")]
         adapter: String,
         /// IPv4 address with prefix length. Can be repeated. Example: --ipv4 10.9.0.5/24
-        #[arg(long, value_name = "ADDRESS/BITS", value_parser = ipv4, required_unless_present = "ipv6")]
+        #[arg(long, value_name = "ADDRESS/BITS", value_parser = parse_ipv4, required_unless_present = "ipv6")]
         ipv4: Vec<HostAddress>,
         /// IPv6 address with prefix length. Can be repeated. Example: --ipv6 fd00:9::5/64
-        #[arg(long, value_name = "ADDRESS/BITS", value_parser = ipv6)]
+        #[arg(long, value_name = "ADDRESS/BITS", value_parser = parse_ipv6)]
         ipv6: Vec<HostAddress>,
         /// Default gateway; must be in the subnet of one of the addresses. Up to five each for IPv4 and IPv6. Example:
         /// --gateway 10.9.0.1
-        #[arg(long, value_name = "ADDRESS", value_parser = ip)]
+        #[arg(long, value_name = "ADDRESS", value_parser = parse_ip)]
         gateway: Vec<IpAddr>,
         /// DNS server. Up to three each for IPv4 and IPv6. Example: --dns 10.9.0.53
-        #[arg(long, value_name = "ADDRESS", value_parser = ip)]
+        #[arg(long, value_name = "ADDRESS", value_parser = parse_ip)]
         dns: Vec<IpAddr>,
     },
     /// Clear an adapter's failover addresses. The adapter then gets its addresses from a mapping rule or from the
@@ -82,10 +82,10 @@ pub(crate) enum MapVerb {
         to: Subnet,
         /// Gateway for guests in the same subnet as this address. Repeat for other subnets. Default: each guest's own
         /// gateway, mapped with the same host bits. Example: --gateway 10.9.0.1
-        #[arg(long, value_name = "ADDRESS", value_parser = ip)]
+        #[arg(long, value_name = "ADDRESS", value_parser = parse_ip)]
         gateway: Vec<IpAddr>,
         /// DNS server for the guests (up to three). Default: each guest's own servers. Example: --dns 10.9.0.53
-        #[arg(long, value_name = "ADDRESS", value_parser = ip)]
+        #[arg(long, value_name = "ADDRESS", value_parser = parse_ip)]
         dns: Vec<IpAddr>,
         /// Name or CAP of the paired site. Default: the only peer. Example: --peer Home
         #[arg(long, value_name = "CAP")]
@@ -101,7 +101,7 @@ pub(crate) enum MapVerb {
     },
 }
 
-fn host(family: Family, text: &str) -> Result<HostAddress, Refusal> {
+fn parse_host_address(family: Family, text: &str) -> Result<HostAddress, Refusal> {
     let address: HostAddress = text.parse()?;
     if address.family() == family {
         return Ok(address);
@@ -109,44 +109,44 @@ fn host(family: Family, text: &str) -> Result<HostAddress, Refusal> {
     Err(Refusal::invalid(&family.to_string(), text, &format!("pass this address with --{}", address.family())))
 }
 
-fn ipv4(text: &str) -> Result<HostAddress, Refusal> {
-    host(Family::Ipv4, text)
+fn parse_ipv4(text: &str) -> Result<HostAddress, Refusal> {
+    parse_host_address(Family::Ipv4, text)
 }
 
-fn ipv6(text: &str) -> Result<HostAddress, Refusal> {
-    host(Family::Ipv6, text)
+fn parse_ipv6(text: &str) -> Result<HostAddress, Refusal> {
+    parse_host_address(Family::Ipv6, text)
 }
 
-fn ip(text: &str) -> Result<IpAddr, Refusal> {
+fn parse_ip(text: &str) -> Result<IpAddr, Refusal> {
     text.parse().map_err(|_| {
         Refusal::invalid("address", text, "use an address such as 10.9.0.1 or fd00:9::1, without a prefix length")
     })
 }
 
-pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), Ended> {
+pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), EarlyExit> {
     let answer = match verb {
         Verb::Show { vm } => {
-            return session.read::<NetworkStatus>(&route(&["vms", &vm.to_string(), "network"])).await;
+            return session.fetch_and_print::<NetworkStatus>(&route(&["vms", &vm.to_string(), "network"])).await;
         }
-        Verb::Map { verb } => return map(verb, session).await,
+        Verb::Map { verb } => return run_map(verb, session).await,
         Verb::Set { vm, adapter, ipv4, ipv6, gateway, dns } => {
             let addresses = ipv4.into_iter().chain(ipv6).collect();
             let request = NetworkSet { adapter, addresses, gateways: gateway, dns };
             let path = route(&["vms", &vm.to_string(), "network"]);
-            session.ask(Method::PUT, &path, Some(&request), None, "setting").await?
+            session.request(Method::PUT, &path, Some(&request), None, "setting").await?
         }
         Verb::Clear { vm, adapter, ipv4, ipv6 } => {
             let chosen = [(ipv4, Family::Ipv4), (ipv6, Family::Ipv6)];
-            let families = chosen.into_iter().filter_map(|(asked, family)| asked.then_some(family)).collect();
+            let families = chosen.into_iter().filter_map(|(selected, family)| selected.then_some(family)).collect();
             let request = NetworkClear { adapter, families };
             let path = route(&["vms", &vm.to_string(), "network", "clear"]);
-            session.ask(Method::POST, &path, Some(&request), None, "clearing").await?
+            session.request(Method::POST, &path, Some(&request), None, "clearing").await?
         }
     };
-    session.report(&answer, addresses)
+    session.report(&answer, address_summary)
 }
 
-fn addresses(NetworkStatus { name, adapters, warnings, .. }: NetworkStatus) -> Summary {
+fn address_summary(NetworkStatus { name, adapters, warnings, .. }: NetworkStatus) -> Summary {
     let lines = adapters.iter().map(|adapter| {
         let families = [&adapter.ipv4, &adapter.ipv6].into_iter().filter(|family| !family.addresses.is_empty());
         let families = families.map(|FamilyPreview { addresses, gateways, dns, .. }| {
@@ -157,33 +157,34 @@ fn addresses(NetworkStatus { name, adapters, warnings, .. }: NetworkStatus) -> S
         let all = families.collect::<Vec<_>>().join("; ");
         format!("{}: {}", adapter.adapter, if all.is_empty() { &adapter.ipv4.reason } else { &all })
     });
-    Summary::of(format!("After a failover to this site, {name} will have these addresses:"))
+    Summary::new(format!("After a failover to this site, {name} will have these addresses:"))
         .each("  ", lines)
         .each("Warning: ", warnings)
 }
 
-async fn cap_of(peer: Option<PeerName>, session: &Session<'_>) -> Result<Option<Fqdn>, Refusal> {
+async fn resolve_peer(peer: Option<PeerName>, session: &Session<'_>) -> Result<Option<Fqdn>, Refusal> {
     let Some(peer) = peer else { return Ok(None) };
     peer.paired_cap("peer", session).await.map(Some)
 }
 
-async fn map(verb: MapVerb, session: &mut Session<'_>) -> Result<(), Ended> {
-    let (answer, done) = match verb {
-        MapVerb::List => return session.read::<Vec<NetworkMapStatus>>("/v1/network/map").await,
+async fn run_map(verb: MapVerb, session: &mut Session<'_>) -> Result<(), EarlyExit> {
+    let (answer, effect) = match verb {
+        MapVerb::List => return session.fetch_and_print::<Vec<NetworkMapStatus>>("/v1/network/map").await,
         MapVerb::Add { from, to, gateway, dns, peer } => {
-            let request = NetworkMapCreate { peer: cap_of(peer, session).await?, from, to, gateways: gateway, dns };
-            (session.ask(Method::POST, "/v1/network/map", Some(&request), None, "adding").await?, "become")
+            let request =
+                NetworkMapCreate { peer: resolve_peer(peer, session).await?, from, to, gateways: gateway, dns };
+            (session.request(Method::POST, "/v1/network/map", Some(&request), None, "adding").await?, "become")
         }
         MapVerb::Remove { from, peer } => {
-            let request = NetworkMapRemove { peer: cap_of(peer, session).await?, from };
+            let request = NetworkMapRemove { peer: resolve_peer(peer, session).await?, from };
             (
-                session.ask(Method::POST, "/v1/network/map/remove", Some(&request), None, "removing").await?,
+                session.request(Method::POST, "/v1/network/map/remove", Some(&request), None, "removing").await?,
                 "no longer become",
             )
         }
     };
     session.report(&answer, |NetworkMapStatus { rule: NetworkRule { peer, from, to }, .. }| {
-        Summary::of(format!("In a failover from {peer}, addresses in {from} {done} addresses in {to}."))
+        Summary::new(format!("In a failover from {peer}, addresses in {from} {effect} addresses in {to}."))
     })
 }
 
@@ -214,7 +215,7 @@ impl ToText for NetworkStatus {
         let mut text = Facts::default()
             .fact("uuid", self.uuid)
             .fact("name", &self.name)
-            .fact("role", word(&self.role))
+            .fact("role", json_name(&self.role))
             .fact("peer", &self.peer)
             .each("warning", &self.warnings)
             .text(style);

@@ -9,11 +9,11 @@ use landfall_api::shapes::node::{NodeDetail, NodeDrained, NodeRemoved, NodeState
 use landfall_api::shapes::restart::Restart;
 use landfall_proto::id::NodeName;
 
-use crate::amount::{HOUR, MINUTE, Waiting, bytes, query};
-use crate::session::{Ended, Session};
+use crate::amount::{HOUR, MINUTE, WaitArgs, bytes, wait_query};
+use crate::session::{EarlyExit, Session};
 use crate::style::Style;
-use crate::summary::{Summary, counted};
-use crate::table::{Facts, Table, ToText, or_dash, printable, word};
+use crate::summary::{Summary, pluralize};
+use crate::table::{Facts, Table, ToText, json_name, or_dash, printable};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
@@ -39,7 +39,7 @@ pub(crate) enum Verb {
         #[arg(long, requires = "restart")]
         overcommit: bool,
         #[command(flatten)]
-        waiting: Waiting<HOUR>,
+        waiting: WaitArgs<HOUR>,
     },
     /// Let a host accept new replicas again after a drain, or after it was quarantined for repeated failures. Replicas
     /// are not moved back.
@@ -54,18 +54,18 @@ pub(crate) enum Verb {
         #[arg(value_name = "HOST")]
         node: NodeName,
         #[command(flatten)]
-        waiting: Waiting<MINUTE>,
+        waiting: WaitArgs<MINUTE>,
     },
 }
 
-pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), Ended> {
+pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), EarlyExit> {
     match verb {
-        Verb::List => session.read::<Vec<NodeStatus>>("/v1/nodes").await,
-        Verb::Show { node } => session.read::<NodeDetail>(&route(&["nodes", node.as_str()])).await,
+        Verb::List => session.fetch_and_print::<Vec<NodeStatus>>("/v1/nodes").await,
+        Verb::Show { node } => session.fetch_and_print::<NodeDetail>(&route(&["nodes", node.as_str()])).await,
         Verb::Remove { node, waiting } => {
-            let wait = waiting.for_transfer(session.console().can_ask());
-            let path = route(&["nodes", node.as_str()]) + &query(wait);
-            let answer = session.ask(Method::DELETE, &path, None::<&()>, wait, "removing").await?;
+            let wait = waiting.transfer_limit(session.console().can_prompt());
+            let path = route(&["nodes", node.as_str()]) + &wait_query(wait);
+            let answer = session.request(Method::DELETE, &path, None::<&()>, wait, "removing").await?;
             session.print::<NodeRemoved>(&answer)
         }
         Verb::Drain { node, restart, overcommit, waiting } => {
@@ -76,29 +76,29 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), End
                 (request.from, request.wait_seconds) = (Some(node.clone()), wait);
                 super::restart::move_all(request, session).await?;
             }
-            let path = route(&["nodes", node.as_str(), "drain"]) + &query(wait);
-            let answer = session.ask(Method::POST, &path, None::<&()>, wait, "moving replicas away").await?;
-            session.report(&answer, |node| drained(&node))
+            let path = route(&["nodes", node.as_str(), "drain"]) + &wait_query(wait);
+            let answer = session.request(Method::POST, &path, None::<&()>, wait, "moving replicas away").await?;
+            session.report(&answer, |node| drain_summary(&node))
         }
         Verb::Restore { node } => {
             let path = route(&["nodes", node.as_str(), "restore"]);
-            let answer = session.ask(Method::POST, &path, None::<&()>, None, "restoring").await?;
-            session.report(&answer, |_: NodeDrained| Summary::of(format!("{node} accepts new replicas again.")))
+            let answer = session.request(Method::POST, &path, None::<&()>, None, "restoring").await?;
+            session.report(&answer, |_: NodeDrained| Summary::new(format!("{node} accepts new replicas again.")))
         }
     }
 }
 
-fn drained(drained: &NodeDrained) -> Summary {
+fn drain_summary(drained: &NodeDrained) -> Summary {
     let NodeDrained { node, remaining, .. } = drained;
-    let stay = remaining
-        .iter()
-        .filter_map(|left| Some(format!("The replica of {} was not moved: {}", left.name, left.stays.as_ref()?)));
-    let summary = Summary::of(format!(
+    let not_moved = remaining.iter().filter_map(|replica| {
+        Some(format!("The replica of {} was not moved: {}", replica.name, replica.stays.as_ref()?))
+    });
+    let summary = Summary::new(format!(
         "{node} no longer accepts new replicas, and has {} left.",
-        counted(remaining.len(), "replica")
+        pluralize(remaining.len(), "replica")
     ))
-    .and(stay);
-    match switch_off(drained) {
+    .and(not_moved);
+    match power_off_advice(drained) {
         Some(advice) => {
             summary.and([advice]).next(format!("when the host is back, run `landfall node restore {node}`"))
         }
@@ -111,7 +111,7 @@ impl ToText for NodeDrained {
         let facts = Facts::default()
             .fact("node", &self.node)
             .fact("id", self.id)
-            .fact("state", word(&self.state))
+            .fact("state", json_name(&self.state))
             .fact("owns the cap", if self.owner { "yes" } else { "no" })
             .fact("replicas left", self.remaining.len());
         let mut table = Table::new(["NAME", "UUID", "ALSO ON", "STAYS BECAUSE"]);
@@ -123,7 +123,7 @@ impl ToText for NodeDrained {
         if !self.remaining.is_empty() {
             text += &format!("\n{}", table.text(style));
         }
-        match switch_off(self) {
+        match power_off_advice(self) {
             Some(advice) => text + "\n" + &advice + "\n",
             None => text,
         }
@@ -131,20 +131,20 @@ impl ToText for NodeDrained {
 }
 
 /// Tells the user whether a drained host may be powered off. Returns `None` while the drain is still in progress.
-fn switch_off(drained: &NodeDrained) -> Option<String> {
+fn power_off_advice(drained: &NodeDrained) -> Option<String> {
     let node = &drained.node;
-    let at: BTreeSet<&str> =
-        drained.remaining.iter().filter_map(|left| Some(left.kept_by.as_ref()?.as_str())).collect();
-    let copies = match at.into_iter().collect::<Vec<_>>().join(" and ") {
-        at if at.is_empty() => "it has no replicas".to_owned(),
-        at => format!("every VM has a copy on {at}"),
+    let hosts: BTreeSet<&str> =
+        drained.remaining.iter().filter_map(|replica| Some(replica.kept_by.as_ref()?.as_str())).collect();
+    let copies = match hosts.into_iter().collect::<Vec<_>>().join(" and ") {
+        hosts if hosts.is_empty() => "it has no replicas".to_owned(),
+        hosts => format!("every VM has a copy on {hosts}"),
     };
     if drained.may_be_off {
         return Some(format!("{node} may be switched off: {copies}."));
     }
-    let spare = drained.remaining.iter().all(|left| left.kept_by.is_some());
+    let all_have_copies = drained.remaining.iter().all(|replica| replica.kept_by.is_some());
     let running = drained.running.as_deref().filter(|running| !running.is_empty());
-    let running = running.filter(|_| drained.state == NodeState::Drained && !drained.owner && spare)?;
+    let running = running.filter(|_| drained.state == NodeState::Drained && !drained.owner && all_have_copies)?;
     let names: Vec<String> = running.iter().map(|vm| printable(&vm.name)).collect();
     Some(format!("Before you power off {node}, move or stop the VMs running on it: {}.", names.join(", ")))
 }
@@ -163,13 +163,13 @@ impl ToText for Vec<NodeStatus> {
             table.row([
                 node.node.to_string(),
                 node.id.to_string(),
-                word(&node.role),
-                word(&node.state),
-                word(&node.vm_service),
+                json_name(&node.role),
+                json_name(&node.state),
+                json_name(&node.vm_service),
                 or_dash(node.settings_revision),
                 node.replicas.to_string(),
                 or_dash(node.free_bytes.map(bytes)),
-                or_dash(reasons(node)),
+                or_dash(describe_problems(node)),
             ]);
         }
         table.text(style)
@@ -177,9 +177,9 @@ impl ToText for Vec<NodeStatus> {
 }
 
 /// Describes the host's VM service problem and quarantine, if any.
-fn reasons(node: &NodeStatus) -> Option<String> {
-    let held = node.quarantine.as_ref().map(|held| format!("quarantined: it {}", held.reason));
-    let all: Vec<String> = node.vm_service_reason.iter().cloned().chain(held).collect();
+fn describe_problems(node: &NodeStatus) -> Option<String> {
+    let quarantine = node.quarantine.as_ref().map(|quarantine| format!("quarantined: it {}", quarantine.reason));
+    let all: Vec<String> = node.vm_service_reason.iter().cloned().chain(quarantine).collect();
     (!all.is_empty()).then(|| all.join("; "))
 }
 
@@ -193,21 +193,26 @@ impl ToText for NodeDetail {
             .fact("key", self.key)
             .fact("address", self.address)
             .fact("data address", self.data_address)
-            .fact("role", word(&status.role))
-            .fact("state", word(&status.state))
+            .fact("role", json_name(&status.role))
+            .fact("state", json_name(&status.state))
             .fact("version", or_dash(self.version.as_ref()))
             .fact("applied", or_dash(self.applied))
             .fact("settings revision", or_dash(status.settings_revision))
-            .fact("vm service", word(&status.vm_service))
+            .fact("vm service", json_name(&status.vm_service))
             .each("reason", &status.vm_service_reason)
-            .each("quarantined", status.quarantine.iter().map(|held| format!("it {}", held.reason)))
-            .each("until", status.quarantine.iter().filter_map(|held| held.until.as_ref()))
+            .each("quarantined", status.quarantine.iter().map(|quarantine| format!("it {}", quarantine.reason)))
+            .each("until", status.quarantine.iter().filter_map(|quarantine| quarantine.until.as_ref()))
             .fact("replicas", status.replicas)
             .fact("free", or_dash(status.free_bytes.map(bytes)));
         let mut table = Table::new(["STORAGE", "FREE", "PATH", "FAULT"]);
-        for room in &self.storage {
-            let path = room.path.as_ref().map(|path| path.display().to_string());
-            table.row([room.name.to_string(), bytes(room.free_bytes), or_dash(path), or_dash(room.fault.as_ref())]);
+        for storage in &self.storage {
+            let path = storage.path.as_ref().map(|path| path.display().to_string());
+            table.row([
+                storage.name.to_string(),
+                bytes(storage.free_bytes),
+                or_dash(path),
+                or_dash(storage.fault.as_ref()),
+            ]);
         }
         match self.storage.as_slice() {
             [] => facts.text(style),

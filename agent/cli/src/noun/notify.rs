@@ -16,14 +16,14 @@ use tokio::process::Command;
 use tokio::time::{sleep, timeout};
 
 use crate::codes;
-use crate::session::{Ended, Session};
+use crate::session::{EarlyExit, Session};
 use crate::style::Style;
 use crate::table::printable;
 
 /// The timeout for sendmail or the hook program.
-const DEADLINE: Duration = Duration::from_secs(30);
+const DELIVERY_TIMEOUT: Duration = Duration::from_secs(30);
 /// The delay between polls while the agent is unreachable.
-const AGENT_PAUSE: Duration = Duration::from_secs(5);
+const RECONNECT_DELAY: Duration = Duration::from_secs(5);
 /// The number of poll intervals to wait after an alert could not be delivered to any recipient.
 const RETRY_POLLS: u64 = 10;
 /// The maximum length of a subject, in characters.
@@ -40,23 +40,23 @@ pub(crate) struct Notify {
     hook: PathBuf,
 }
 
-pub(crate) async fn run(asked: &Notify, session: &mut Session<'_>) -> Result<(), Ended> {
+pub(crate) async fn run(args: &Notify, session: &mut Session<'_>) -> Result<(), EarlyExit> {
     let (mut delivered, mut last_failure) = (false, None);
     loop {
-        let hook = std::path::absolute(&asked.hook).ok().filter(|hook| hook.exists());
-        let poll = NoticePoll { hook: hook.is_some(), delivered, test: asked.test };
+        let hook = std::path::absolute(&args.hook).ok().filter(|hook| hook.exists());
+        let poll = NoticePoll { hook: hook.is_some(), delivered, test: args.test };
         let answer = session.client().send(Method::POST, "/v1/notices", Some(&poll), Patience::Quick).await;
         let NoticeDue { notice, mail, again_seconds } = match answer.and_then(|answer| answer.shape()) {
             Ok(due) => due,
-            Err(refusal) if asked.test => return Err(refusal.into()),
+            Err(refusal) if args.test => return Err(refusal.into()),
             Err(refusal) => {
                 if last_failure.replace(refusal.code.clone()) != Some(refusal.code) {
-                    session.console().data(format!("waiting: {}\n", refusal.message).as_bytes())?;
+                    session.console().write_data(format!("waiting: {}\n", refusal.message).as_bytes())?;
                 }
                 // The lost response may have carried a new alert, so do not acknowledge. A duplicate is better than a
                 // lost alert.
                 delivered = false;
-                sleep(AGENT_PAUSE).await;
+                sleep(RECONNECT_DELAY).await;
                 continue;
             }
         };
@@ -65,27 +65,27 @@ pub(crate) async fn run(asked: &Notify, session: &mut Session<'_>) -> Result<(),
             sleep(Duration::from_secs(again_seconds)).await;
             continue;
         };
-        let mut faults = Vec::new();
-        for (way, outcome) in deliver(&notice, mail.as_deref(), hook.as_deref()).await {
+        let mut errors = Vec::new();
+        for (channel, outcome) in deliver(&notice, mail.as_deref(), hook.as_deref()).await {
             delivered |= outcome.is_ok();
             match outcome {
-                Ok(()) => session.console().data(format!("{way}: {}\n", notice.subject).as_bytes())?,
-                Err(fault) => faults.push(fault),
+                Ok(()) => session.console().write_data(format!("{channel}: {}\n", notice.subject).as_bytes())?,
+                Err(error) => errors.push(error),
             }
         }
-        if asked.test {
-            faults.extend((!delivered && faults.is_empty()).then(|| no_recipient(&asked.hook)));
-            return if faults.is_empty() { Ok(()) } else { Err(faults.into()) };
+        if args.test {
+            errors.extend((!delivered && errors.is_empty()).then(|| no_recipient_error(&args.hook)));
+            return if errors.is_empty() { Ok(()) } else { Err(errors.into()) };
         }
         let priority = if std::env::var_os("JOURNAL_STREAM").is_some() { "<3>" } else { "" };
-        faults.iter().for_each(|fault| session.console().message(&format!("{priority}{fault}\n")));
+        errors.iter().for_each(|error| session.console().message(&format!("{priority}{error}\n")));
         if !delivered {
             sleep(Duration::from_secs(again_seconds * RETRY_POLLS)).await;
         }
     }
 }
 
-fn no_recipient(hook: &Path) -> Refusal {
+fn no_recipient_error(hook: &Path) -> Refusal {
     Refusal::new(Class::Failed, codes::NOBODY_TO_NOTIFY, "no recipient is configured for alerts").remedy(format!(
         "run `landfall settings set notify_mail=ADDRESS`, or install a hook program at {}",
         hook.display()
@@ -94,16 +94,16 @@ fn no_recipient(hook: &Path) -> Refusal {
 
 fn with_local_times(notice: Notice) -> Notice {
     let style = Style { zone: Some(jiff::tz::TimeZone::system()), ..Style::default() };
-    let subject = printable(&style.times(&notice.subject)).chars().take(SUBJECT_MAX).collect();
-    Notice { subject, text: style.times(&notice.text), ..notice }
+    let subject = printable(&style.localize_times(&notice.subject)).chars().take(SUBJECT_MAX).collect();
+    Notice { subject, text: style.localize_times(&notice.text), ..notice }
 }
 
 async fn deliver(notice: &Notice, mail: Option<&str>, hook: Option<&Path>) -> Vec<(String, Result<(), Refusal>)> {
     let mut outcomes = Vec::new();
     if let Some(to) = mail {
         let mut command = Command::new(sendmail().unwrap_or_else(|| "sendmail".into()));
-        let sent = feed(command.args(["-i", "-t"]), &message(to, notice)).await;
-        outcomes.push((format!("mailed to {to}"), sent.map_err(|fault| fault.remedy(INSTALL_SENDMAIL))));
+        let sent = run_with_input(command.args(["-i", "-t"]), &format_email(to, notice)).await;
+        outcomes.push((format!("mailed to {to}"), sent.map_err(|error| error.remedy(INSTALL_SENDMAIL))));
     }
     if let Some(hook) = hook {
         let mut command = Command::new(hook);
@@ -112,14 +112,14 @@ async fn deliver(notice: &Notice, mail: Option<&str>, hook: Option<&Path>) -> Ve
             "make sure that the hook program is executable and exits with 0, then run `landfall notify --test`";
         outcomes.push((
             format!("passed to {}", hook.display()),
-            feed(&mut command, &notice.text).await.map_err(|fault| fault.remedy(remedy)),
+            run_with_input(&mut command, &notice.text).await.map_err(|error| error.remedy(remedy)),
         ));
     }
     outcomes
 }
 
 /// Runs `command` with `input` on its standard input. Standard error is inherited.
-async fn feed(command: &mut Command, input: &str) -> Result<(), Refusal> {
+async fn run_with_input(command: &mut Command, input: &str) -> Result<(), Refusal> {
     let program = command.as_std().get_program().to_string_lossy().into_owned();
     let run = async {
         let mut child = command.stdin(Stdio::piped()).stdout(Stdio::null()).kill_on_drop(true).spawn()?;
@@ -129,22 +129,22 @@ async fn feed(command: &mut Command, input: &str) -> Result<(), Refusal> {
         }
         child.wait().await
     };
-    let why = match timeout(DEADLINE, run).await {
+    let why = match timeout(DELIVERY_TIMEOUT, run).await {
         Ok(Ok(status)) if status.success() => return Ok(()),
         Ok(Ok(status)) => format!("ended with {status}"),
         Ok(Err(error)) => format!("cannot be run: {error}"),
-        Err(_) => format!("did not finish within {} s", DEADLINE.as_secs()),
+        Err(_) => format!("did not finish within {} s", DELIVERY_TIMEOUT.as_secs()),
     };
     Err(Refusal::new(Class::Failed, codes::NOT_DELIVERED, format!("an alert was not delivered: {program} {why}")))
 }
 
-fn message(to: &str, notice: &Notice) -> String {
+fn format_email(to: &str, notice: &Notice) -> String {
     let mut subject = notice.subject.clone();
     if !subject.is_ascii() || subject.contains("=?") {
         // RFC 2047: an encoded word must not split a character, and a line is limited to 76 bytes.
-        let letters: Vec<char> = subject.chars().collect();
-        let word = |some: &[char]| format!("=?UTF-8?B?{}?=", BASE64.encode(String::from_iter(some).as_bytes()));
-        subject = letters.chunks(9).map(word).collect::<Vec<_>>().join("\n ");
+        let chars: Vec<char> = subject.chars().collect();
+        let word = |chunk: &[char]| format!("=?UTF-8?B?{}?=", BASE64.encode(String::from_iter(chunk).as_bytes()));
+        subject = chars.chunks(9).map(word).collect::<Vec<_>>().join("\n ");
     }
     let lines = Style { width: Some(76), ..Style::default() };
     let text: String = notice.text.lines().map(|line| lines.paragraph("", line)).collect();
@@ -162,7 +162,7 @@ mod tests {
     fn a_name_cannot_add_a_header() {
         let mail = |subject: &str| {
             let level = landfall_api::shapes::doctor::Level::Ok;
-            message(
+            format_email(
                 "a@b",
                 &with_local_times(Notice { level, subject: subject.into(), text: String::new(), findings: Vec::new() }),
             )

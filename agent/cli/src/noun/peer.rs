@@ -10,12 +10,12 @@ use landfall_proto::invitation::{self, Purpose};
 use landfall_proto::message::join::Invitation;
 use landfall_proto::model::HostPort;
 
-use crate::amount::{MINUTE, Waiting, duration};
+use crate::amount::{MINUTE, WaitArgs, parse_duration};
 use crate::peer_name::PeerName;
-use crate::session::{Ended, Session};
+use crate::session::{EarlyExit, Session};
 use crate::style::Style;
 use crate::summary::{Summary, vm_names};
-use crate::table::{Table, ToText, joined, word};
+use crate::table::{Table, ToText, joined, json_name};
 use landfall_api::client::route;
 use landfall_api::shapes::peer::{PeerAccept, PeerInvite, PeerInvited, PeerMember, PeerRemoved, PeerStatus};
 use landfall_api::shapes::vm::VmStatus;
@@ -25,7 +25,7 @@ pub(crate) enum Verb {
     /// Create and print a pairing code. The code is valid for one site; keep it secret.
     Invite {
         /// Lifetime of the code (s, m, h, d; at most 7d). Default: 1h. Example: --ttl 15m
-        #[arg(long, value_name = "DURATION", value_parser = duration)]
+        #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
         ttl: Option<Duration>,
         /// Also enable replication to this site, and allow the invited site to replicate to the storage location
         /// `default`. Default: off.
@@ -42,7 +42,7 @@ pub(crate) enum Verb {
         #[arg(long)]
         authorize: bool,
         #[command(flatten)]
-        waiting: Waiting<MINUTE>,
+        waiting: WaitArgs<MINUTE>,
     },
     /// Reconnect to a paired site at a new address. Only needed if neither site can reach the other at its known
     /// addresses; otherwise addresses are updated automatically.
@@ -66,20 +66,20 @@ pub(crate) enum Verb {
     },
 }
 
-pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), Ended> {
+pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), EarlyExit> {
     match verb {
         Verb::Invite { ttl, authorize } => invite(ttl, authorize, session).await,
         Verb::Accept { code, authorize, waiting } => {
             let wait = waiting.limit();
-            let code = session.console().secret(code)?;
+            let code = session.console().read_secret(code)?;
             let request = PeerAccept { code, wait_seconds: wait };
-            let answer = session.ask(Method::POST, "/v1/peers", Some(&request), wait, "pairing").await?;
+            let answer = session.request(Method::POST, "/v1/peers", Some(&request), wait, "pairing").await?;
             if !authorize {
-                return session.report(&answer, paired);
+                return session.report(&answer, pairing_summary);
             }
             let PeerStatus { cluster, cap, .. } = answer.shape()?;
             let path = route(&["peers", cap.as_str(), "authorize"]);
-            if let Err(ended) = session.ask(Method::POST, &path, None::<&()>, None, "authorizing").await {
+            if let Err(ended) = session.request(Method::POST, &path, None::<&()>, None, "authorizing").await {
                 session.console().hint(&format!(
                     "This site is paired with {cluster}, which cannot replicate here yet: run `landfall authorization \
                      add {cap} --storage NAME` and `landfall settings set replication_enabled=true`."
@@ -87,7 +87,7 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), End
                 return Err(ended);
             }
             session.report(&answer, |_: PeerStatus| {
-                Summary::of(format!("This site is paired with {cluster} ({cap}), which may replicate here."))
+                Summary::new(format!("This site is paired with {cluster} ({cap}), which may replicate here."))
                     .next(format!("run `landfall site protect --to {cap}` to protect all VMs"))
             })
         }
@@ -101,33 +101,33 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), End
             let invitation = Invitation::by_key_at(cap, peer.ca_key.0, address);
             let code = invitation::to_text(Purpose::Pair, &invitation)?;
             let request = PeerAccept { code, wait_seconds: None };
-            let answer = session.ask(Method::POST, "/v1/peers", Some(&request), None, "connecting").await?;
+            let answer = session.request(Method::POST, "/v1/peers", Some(&request), None, "connecting").await?;
             session.report(&answer, |PeerStatus { cluster, cap, .. }| {
-                Summary::of(format!("This site is connected to {cluster} ({cap}) again."))
+                Summary::new(format!("This site is connected to {cluster} ({cap}) again."))
             })
         }
-        Verb::List => session.read::<Vec<PeerStatus>>("/v1/peers").await,
+        Verb::List => session.fetch_and_print::<Vec<PeerStatus>>("/v1/peers").await,
         Verb::Remove { cap, yes } => {
             let cap = cap.paired_cap("cap", session).await?;
-            if !yes && session.console().can_ask() {
-                confirm(&cap, session).await?;
+            if !yes && session.console().can_prompt() {
+                confirm_removal(&cap, session).await?;
             }
             let path = route(&["peers", cap.as_str()]);
-            let answer = session.ask(Method::DELETE, &path, None::<&()>, None, "removing").await?;
+            let answer = session.request(Method::DELETE, &path, None::<&()>, None, "removing").await?;
             session.report(&answer, |PeerRemoved { cap, stopped }| {
                 let stopped = vm_names(stopped.iter().map(|vm| &vm.name));
-                Summary::of(format!("{cap} is no longer a peer of this site."))
+                Summary::new(format!("{cap} is no longer a peer of this site."))
                     .and(stopped.map(|vms| format!("Replication has stopped for {vms}.")))
             })
         }
     }
 }
 
-async fn invite(ttl: Option<Duration>, authorize: bool, session: &mut Session<'_>) -> Result<(), Ended> {
+async fn invite(ttl: Option<Duration>, authorize: bool, session: &mut Session<'_>) -> Result<(), EarlyExit> {
     let request = PeerInvite { ttl_seconds: ttl.map(|ttl| ttl.as_secs()) };
     let (path, flag) =
         if authorize { ("/v1/peers/invite/authorized", " --authorize") } else { ("/v1/peers/invite", "") };
-    let answer = session.ask(Method::POST, path, Some(&request), None, "creating a code").await?;
+    let answer = session.request(Method::POST, path, Some(&request), None, "creating a code").await?;
     session.print::<PeerInvited>(&answer)?;
     let PeerInvited { expires_at, code, .. } = answer.shape()?;
     session.console().hint(&format!(
@@ -143,18 +143,18 @@ async fn invite(ttl: Option<Duration>, authorize: bool, session: &mut Session<'_
     Ok(())
 }
 
-fn paired(PeerStatus { cluster, cap, .. }: PeerStatus) -> Summary {
+fn pairing_summary(PeerStatus { cluster, cap, .. }: PeerStatus) -> Summary {
     // Suggest the CAP if the name would be misparsed: with a dot as a CAP, or with a leading hyphen as a flag.
     let is_plain = !cluster.as_str().contains('.') && !cluster.as_str().starts_with('-');
     let peer = if is_plain { cluster.as_str() } else { cap.as_str() };
-    Summary::of(format!("This site is paired with {cluster} ({cap}).")).next(format!(
+    Summary::new(format!("This site is paired with {cluster} ({cap}).")).next(format!(
         "a site must authorize its peer before it accepts replicas; at this site, run `landfall authorization \
          add {peer}`. Then run `landfall site protect` to protect all VMs"
     ))
 }
 
 /// Asks for confirmation before removing a peer, listing the VMs whose replication would stop.
-async fn confirm(cap: &Fqdn, session: &mut Session<'_>) -> Result<(), Ended> {
+async fn confirm_removal(cap: &Fqdn, session: &mut Session<'_>) -> Result<(), EarlyExit> {
     let vms: Vec<VmStatus> = session.fetch("/v1/vms").await?;
     let names = vm_names(vms.iter().filter(|vm| vm.connection_point.as_ref() == Some(cap)).map(|vm| &vm.name));
     let stops = names.map_or("No VM is replicated to or from this peer.".to_owned(), |vms| {
@@ -186,7 +186,7 @@ impl ToText for Vec<PeerStatus> {
             table.row([
                 peer.cap.to_string(),
                 peer.cluster.to_string(),
-                word(&peer.health),
+                json_name(&peer.health),
                 peer.confirmed_at.to_string(),
                 joined(&members),
                 joined(&peer.health_reasons),

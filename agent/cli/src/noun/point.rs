@@ -15,34 +15,34 @@ use landfall_api::shapes::site::{GuestFiles, PointFiles};
 use landfall_api::shapes::vm::VmSelector;
 use landfall_proto::message::control::PointState;
 
-use super::point_remove::{self, Removal};
-use super::rewind::{self, Chosen, Creation, Listing};
-use crate::amount::{HOUR, Waiting, bytes, folder, timeout};
-use crate::session::{Ended, Session};
+use super::point_remove::{self, RemoveArgs};
+use super::rewind::{self, CreateArgs, ListArgs, PointArgs};
+use crate::amount::{HOUR, WaitArgs, absolute_dir, bytes, parse_timeout};
+use crate::session::{EarlyExit, Session};
 use crate::style::Style;
 use crate::summary::{Summary, vm_argument};
-use crate::table::{Facts, Table, ToText, joined, or_dash, printable, word};
+use crate::table::{Facts, Table, ToText, joined, json_name, or_dash, printable};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
     /// List a VM's recovery points, oldest first, and the period that its rewind journal covers.
-    List(Listing),
+    List(ListArgs),
     /// Create a recovery point now. The point is application-consistent if the VM has a guest agent. By default it is
     /// kept for one week, in addition to normal retention. Run at the site where the VM is running.
-    Create(Creation),
+    Create(CreateArgs),
     /// Export each disk of a recovery point as a raw image, such as DIR/vda.raw, and verify it against the point's root
     /// hash. DIR is on the replica host, which is named in the output.
     Export {
         /// VM name, UUID, or first 8 digits of the UUID.
         vm: VmSelector,
         #[command(flatten)]
-        point: Chosen,
+        point: PointArgs,
         /// Export this branch from `failover status` instead of a recovery point. Data that the VM wrote to the branch
         /// has no hashes and cannot be verified. Default: none. Example: --branch 0123456789abcdef0123456789abcdef
         #[arg(long, value_name = "ID", conflicts_with_all = ["point", "before"])]
         branch: Option<String>,
         /// Maximum time to wait (s, m, h, d). Default: no limit. Example: --timeout 2h
-        #[arg(long, value_name = "DURATION", value_parser = timeout)]
+        #[arg(long, value_name = "DURATION", value_parser = parse_timeout)]
         timeout: Option<WaitSeconds>,
         /// Destination directory, created if missing. Existing images are never overwritten.
         dir: PathBuf,
@@ -57,7 +57,7 @@ pub(crate) enum Verb {
         point: Option<u64>,
         // Enough for a terabyte at 100 MB/s.
         #[command(flatten)]
-        waiting: Waiting<{ 3 * HOUR }>,
+        waiting: WaitArgs<{ 3 * HOUR }>,
     },
     /// List or extract guest files from a recovery point. Requires `guestfish` on the replica host. The host's kernel
     /// never mounts the guest's file system.
@@ -70,7 +70,7 @@ pub(crate) enum Verb {
         /// only.
         dir: Option<PathBuf>,
         #[command(flatten)]
-        point: Chosen,
+        point: PointArgs,
         /// Guest file system that contains PATH. Default: the guest's root file system. Example: --file-system
         /// /dev/sdb1
         #[arg(long, value_name = "DEVICE")]
@@ -78,7 +78,7 @@ pub(crate) enum Verb {
     },
     /// Delete recovery points from all hosts of this site to free disk space, even points retained by keep_days. The
     /// latest point is never deleted.
-    Remove(Removal),
+    Remove(RemoveArgs),
     /// Show the byte ranges of each disk that differ between two recovery points, in 4 KiB blocks.
     Diff {
         /// VM name, UUID, or first 8 digits of the UUID.
@@ -94,74 +94,76 @@ pub(crate) enum Verb {
     },
 }
 
-async fn export_branch(vm: &VmSelector, request: BranchExport, session: &mut Session<'_>) -> Result<(), Ended> {
+async fn export_branch(vm: &VmSelector, request: BranchExport, session: &mut Session<'_>) -> Result<(), EarlyExit> {
     let path = route(&["vms", &vm.to_string(), "branches", "export"]);
-    super::exports::watch(vm, session);
-    let answer = session.ask_for_export(&path, &request, request.wait_seconds, "exporting").await?;
+    super::exports::watch_progress(vm, session);
+    let answer = session.request_export(&path, &request, request.wait_seconds, "exporting").await?;
     if !session.prints_tables() {
-        return Ok(session.console().data(&answer.line())?);
+        return Ok(session.console().write_data(&answer.line())?);
     }
     let BranchExported { branch, node, files } = answer.shape()?;
     let files: String = files.iter().map(|file| format!("  {}\n", printable(&file.to_string_lossy()))).collect();
-    Ok(session.console().data(format!("Exported branch {branch} of {vm} on {node}:\n{files}").as_bytes())?)
+    Ok(session.console().write_data(format!("Exported branch {branch} of {vm} on {node}:\n{files}").as_bytes())?)
 }
 
-pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), Ended> {
+pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), EarlyExit> {
     match verb {
         Verb::List(listing) => rewind::list(listing, session).await,
         Verb::Create(creation) => rewind::create(creation, session).await,
         Verb::Export { vm, branch: Some(branch), timeout, dir, .. } => {
-            export_branch(&vm, BranchExport { branch, dir: folder(&dir)?, wait_seconds: timeout }, session).await
+            export_branch(&vm, BranchExport { branch, dir: absolute_dir(&dir)?, wait_seconds: timeout }, session).await
         }
         Verb::Export { vm, point, timeout, dir, .. } => {
             let path = route(&["vms", &vm.to_string(), "points", "export"]);
-            let point = point.number(&vm, session).await?;
-            super::exports::watch(&vm, session);
-            let request = PointExport { point, dir: folder(&dir)?, wait_seconds: timeout };
-            let answer = session.ask_for_export(&path, &request, timeout, "exporting").await?;
+            let point = point.resolve(&vm, session).await?;
+            super::exports::watch_progress(&vm, session);
+            let request = PointExport { point, dir: absolute_dir(&dir)?, wait_seconds: timeout };
+            let answer = session.request_export(&path, &request, timeout, "exporting").await?;
             session.report(&answer, |PointExported { point, node, files, .. }| {
-                let at = node.map_or_else(String::new, |node| format!(" on {node}"));
+                let location = node.map_or_else(String::new, |node| format!(" on {node}"));
                 let files = files.iter().map(|file| format!("{} ({})", file.path.display(), bytes(file.bytes)));
-                Summary::of(format!("Exported and verified recovery point {point} of {vm}{at}:")).each("  ", files)
+                Summary::new(format!("Exported and verified recovery point {point} of {vm}{location}:"))
+                    .each("  ", files)
             })
         }
         Verb::Verify { vm, point, waiting } => {
-            let request = PointVerify { point, wait_seconds: waiting.for_transfer(session.console().can_ask()) };
+            let request = PointVerify { point, wait_seconds: waiting.transfer_limit(session.console().can_prompt()) };
             let path = route(&["vms", &vm.to_string(), "points", "verify"]);
-            let answer = session.ask(Method::POST, &path, Some(&request), request.wait_seconds, "verifying").await?;
+            let answer =
+                session.request(Method::POST, &path, Some(&request), request.wait_seconds, "verifying").await?;
             session.report(&answer, |PointProof { uuid, point, bytes: size, copies, .. }| {
                 let is_reading = copies.iter().any(|copy| copy.verified_at.is_none() && copy.fault.is_none());
                 let wait = format!("`landfall point verify {} --point {point} --wait`", vm_argument(&vm, uuid));
-                Summary::of(format!("Point {point} of {vm} ({}):", bytes(size)))
-                    .each("  ", copies.iter().map(copy))
+                Summary::new(format!("Point {point} of {vm} ({}):", bytes(size)))
+                    .each("  ", copies.iter().map(format_verification))
                     .each("Next: ", is_reading.then_some(wait))
             })
         }
         Verb::Files { vm, path, dir, point, file_system } => {
-            let point = point.number(&vm, session).await?;
-            let request = PointFiles { path, point, file_system, dir: dir.as_deref().map(folder).transpose()? };
+            let point = point.resolve(&vm, session).await?;
+            let request = PointFiles { path, point, file_system, dir: dir.as_deref().map(absolute_dir).transpose()? };
             let path = route(&["vms", &vm.to_string(), "points", "files"]);
             let answer =
-                session.ask_to_end(Method::POST, &path, Some(&request), None, "reading the guest's files").await?;
+                session.request_long(Method::POST, &path, Some(&request), None, "reading the guest's files").await?;
             session.print::<GuestFiles>(&answer)
         }
         Verb::Remove(removal) => point_remove::run(removal, session).await,
         Verb::Diff { vm, from, to, limit } => {
             let path = route(&["vms", &vm.to_string(), "points", "diff"]);
             let request = PointDiff { from, to, limit };
-            let answer = session.ask_to_end(Method::POST, &path, Some(&request), None, "comparing").await?;
+            let answer = session.request_long(Method::POST, &path, Some(&request), None, "comparing").await?;
             session.print::<PointDifference>(&answer)
         }
     }
 }
 
 /// Formats a recovery point's state, including the hosts on which it is damaged.
-fn state(point: &PointStatus) -> String {
+fn format_state(point: &PointStatus) -> String {
     match point.damaged_at.is_empty() {
-        true if point.kept_at.is_some() => format!("{}, kept", word(&point.state)),
-        true => word(&point.state),
+        true if point.kept_at.is_some() => format!("{}, kept", json_name(&point.state)),
+        true => json_name(&point.state),
         false if point.state == PointState::Damaged => format!("damaged at {}", joined(&point.damaged_at)),
-        false => format!("{}, damaged at {}", word(&point.state), joined(&point.damaged_at)),
+        false => format!("{}, damaged at {}", json_name(&point.state), joined(&point.damaged_at)),
     }
 }
 
@@ -172,11 +174,11 @@ impl ToText for Vec<PointStatus> {
             table.row([
                 point.point.to_string(),
                 point.taken_at.to_string(),
-                word(&point.consistency),
+                json_name(&point.consistency),
                 bytes(point.bytes),
                 joined(&point.copies),
                 or_dash(point.verified_at),
-                state(point),
+                format_state(point),
                 point.root.to_string(),
             ]);
         }
@@ -184,11 +186,11 @@ impl ToText for Vec<PointStatus> {
     }
 }
 
-fn copy(copy: &CopyProof) -> String {
+fn format_verification(copy: &CopyProof) -> String {
     let CopyProof { node, read_bytes, verified_at, repaired, fault } = copy;
     let state = match (fault, verified_at) {
         (Some(fault), _) => format!("not read: {fault}"),
-        (None, Some(at)) => format!("verified at {at}"),
+        (None, Some(location)) => format!("verified at {location}"),
         (None, None) => format!("{} read", bytes(*read_bytes)),
     };
     let repaired = repaired.as_ref().map_or_else(String::new, |repaired| format!(", repaired {repaired}"));
@@ -203,7 +205,7 @@ impl ToText for PointProof {
             .fact("read", format!("{} of {}", bytes(self.read_bytes), bytes(self.bytes)))
             .fact("verified at", or_dash(self.verified_at))
             .each("repaired", &self.repaired)
-            .each("on", self.copies.iter().map(copy))
+            .each("on", self.copies.iter().map(format_verification))
             .fact("root", self.root)
             .text(style)
     }
@@ -228,7 +230,7 @@ impl ToText for PointDifference {
 
 impl ToText for PointExported {
     fn text(&self, style: &Style) -> String {
-        let at = self.node.as_ref().map_or_else(String::new, |node| format!("The files are on {node}.\n"));
+        let location = self.node.as_ref().map_or_else(String::new, |node| format!("The files are on {node}.\n"));
         let mut table = Table::new(["POINT", "DISK", "SIZE", "FILE", "ROOT"]);
         for file in &self.files {
             let path = file.path.display().to_string();
@@ -240,6 +242,6 @@ impl ToText for PointExported {
                 file.root.to_string(),
             ]);
         }
-        table.text(style) + &at
+        table.text(style) + &location
     }
 }

@@ -9,15 +9,15 @@ use landfall_api::shapes::point::{PointRemove, PointsRemoved};
 use landfall_api::shapes::vm::VmSelector;
 use landfall_proto::{Class, Refusal};
 
-use crate::amount::{bytes, duration};
+use crate::amount::{bytes, parse_duration};
 use crate::codes;
-use crate::session::{Ended, Session};
+use crate::session::{EarlyExit, Session};
 use crate::style::Style;
 use crate::summary::Summary;
 use crate::table::{Facts, ToText, joined};
 
 #[derive(Debug, Args)]
-pub(crate) struct Removal {
+pub(crate) struct RemoveArgs {
     /// VM name, UUID, or first 8 digits of the UUID.
     vm: VmSelector,
     /// Recovery point number from `point list`. Can be repeated. Default: none. Example: --point 41
@@ -25,7 +25,7 @@ pub(crate) struct Removal {
     point: Vec<u64>,
     /// Delete all recovery points that this site received at least this long ago. Default: none. Example: --older-than
     /// 7d
-    #[arg(long, value_name = "DURATION", value_parser = duration, conflicts_with = "point")]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration, conflicts_with = "point")]
     older_than: Option<Duration>,
     /// List the matching recovery points without deleting them. Default: off.
     #[arg(long)]
@@ -35,40 +35,43 @@ pub(crate) struct Removal {
     yes: bool,
 }
 
-fn named(PointsRemoved { points, kept, .. }: &PointsRemoved) -> String {
-    let one = |point: &u64| format!("{point}{}", if kept.contains(point) { " (kept)" } else { "" });
-    points.iter().map(one).collect::<Vec<_>>().join(", ")
+fn format_points(PointsRemoved { points, kept, .. }: &PointsRemoved) -> String {
+    let format_point = |point: &u64| format!("{point}{}", if kept.contains(point) { " (kept)" } else { "" });
+    points.iter().map(format_point).collect::<Vec<_>>().join(", ")
 }
 
-pub(super) async fn run(removal: Removal, session: &mut Session<'_>) -> Result<(), Ended> {
-    let Removal { vm, point, older_than, dry_run, yes } = removal;
+pub(super) async fn run(removal: RemoveArgs, session: &mut Session<'_>) -> Result<(), EarlyExit> {
+    let RemoveArgs { vm, point, older_than, dry_run, yes } = removal;
     let path = route(&["vms", &vm.to_string(), "points", "remove"]);
     let older_than_seconds = older_than.map(|age| age.as_secs());
     let mut request = PointRemove { points: point, older_than_seconds, dry_run: dry_run || !yes };
-    let mut answer = session.ask_to_end(Method::POST, &path, Some(&request), None, "removing").await?;
-    let meant: PointsRemoved = answer.shape()?;
-    if !dry_run && !yes && !meant.points.is_empty() {
-        let what = format!("These recovery points of {vm} would be permanently removed: {}", named(&meant));
-        if !session.console().can_ask() {
-            return Err(Refusal::new(Class::Refused, codes::NOT_CONFIRMED, what).remedy("confirm with --yes").into());
+    let mut answer = session.request_long(Method::POST, &path, Some(&request), None, "removing").await?;
+    let preview: PointsRemoved = answer.shape()?;
+    if !dry_run && !yes && !preview.points.is_empty() {
+        let message =
+            format!("These recovery points of {vm} would be permanently removed: {}", format_points(&preview));
+        if !session.console().can_prompt() {
+            return Err(Refusal::new(Class::Refused, codes::NOT_CONFIRMED, message)
+                .remedy("confirm with --yes")
+                .into());
         }
-        session.console().confirm(&format!("{what}. Remove them?"))?;
+        session.console().confirm(&format!("{message}. Remove them?"))?;
         // Remove exactly the confirmed points. Others may have passed the age limit during the prompt.
-        request = PointRemove { points: meant.points, ..PointRemove::default() };
-        answer = session.ask_to_end(Method::POST, &path, Some(&request), None, "removing").await?;
+        request = PointRemove { points: preview.points, ..PointRemove::default() };
+        answer = session.request_long(Method::POST, &path, Some(&request), None, "removing").await?;
     }
     session.report(&answer, |removed: PointsRemoved| {
         if removed.points.is_empty() {
-            return Summary::of(format!("{vm} has no recovery points of that age that can be removed."));
+            return Summary::new(format!("{vm} has no recovery points of that age that can be removed."));
         }
         let freed = removed.freed_bytes.iter().map(|(node, freed)| format!("{node}: {} freed", bytes(*freed)));
-        let silent = removed
+        let unreachable = removed
             .silent
             .iter()
             .map(|node| format!("{node} is unreachable; repeat this command when the host is back"));
         let verb = if dry_run { "would be" } else { "were" };
-        Summary::of(format!("These recovery points of {vm} {verb} removed: {}", named(&removed)))
-            .each("  ", freed.chain(silent))
+        Summary::new(format!("These recovery points of {vm} {verb} removed: {}", format_points(&removed)))
+            .each("  ", freed.chain(unreachable))
     })
 }
 
@@ -76,7 +79,7 @@ impl ToText for PointsRemoved {
     fn text(&self, style: &Style) -> String {
         Facts::default()
             .fact("uuid", self.uuid)
-            .fact("points", named(self))
+            .fact("points", format_points(self))
             .each("freed", self.freed_bytes.iter().map(|(node, freed)| format!("{node}: {}", bytes(*freed))))
             .fact("silent", joined(&self.silent))
             .text(style)

@@ -15,96 +15,96 @@ use landfall_api::shapes::vm::{VmDetail, VmSelector};
 use landfall_proto::message::control::Consistency;
 use landfall_proto::model::HoldReason;
 
-use crate::amount::{bytes, duration, seconds};
-use crate::moment::past;
-use crate::session::{Ended, Session};
+use crate::amount::{bytes, parse_duration, seconds};
+use crate::moment::parse_past;
+use crate::session::{EarlyExit, Session};
 use crate::style::Style;
-use crate::summary::{Summary, counted};
+use crate::summary::{Summary, pluralize};
 use crate::table::{Facts, Table, ToText};
 
 /// The maximum number of journal gaps that `point list` and `vm show` print.
-const GAPS_NAMED: usize = 3;
+const GAPS_SHOWN_MAX: usize = 3;
 /// The timeout for fetching optional journal details, which may be stored at a site that is down.
-const TRAIL_DEADLINE: Duration = Duration::from_secs(2);
+const TRAIL_TIMEOUT: Duration = Duration::from_secs(2);
 
-pub(super) fn at(vm: &VmSelector, rest: &[&str]) -> String {
+pub(super) fn vm_route(vm: &VmSelector, rest: &[&str]) -> String {
     route(&[&["vms", &vm.to_string()], rest].concat())
 }
 
 /// Which point a command takes.
 #[derive(Debug, Args)]
-pub(crate) struct Chosen {
+pub(crate) struct PointArgs {
     /// Recovery point number from `point list`. Default: the latest. Example: --point 41
     #[arg(long, value_name = "POINT")]
     point: Option<u64>,
     /// Use the latest point received at or before this time. Default: now. Example: --before 14:03:20
-    #[arg(long, value_name = "TIME", value_parser = past, conflicts_with = "point")]
+    #[arg(long, value_name = "TIME", value_parser = parse_past, conflicts_with = "point")]
     before: Option<Utc>,
 }
 
-impl Chosen {
+impl PointArgs {
     /// Returns the number of the selected recovery point. For `--before`, first creates one from the rewind journal.
-    pub(super) async fn number(self, vm: &VmSelector, session: &mut Session<'_>) -> Result<Option<u64>, Ended> {
+    pub(super) async fn resolve(self, vm: &VmSelector, session: &mut Session<'_>) -> Result<Option<u64>, EarlyExit> {
         if self.before.is_none() {
             return Ok(self.point);
         }
-        let (path, choice) = (at(vm, &["points", "make"]), PointChoice { before: self.before, point: None });
-        let made: PointStatus =
-            session.ask_to_end(Method::POST, &path, Some(&choice), None, "rewinding").await?.shape()?;
+        let (path, choice) = (vm_route(vm, &["points", "make"]), PointChoice { before: self.before, point: None });
+        let created: PointStatus =
+            session.request_long(Method::POST, &path, Some(&choice), None, "rewinding").await?.shape()?;
         let console = session.console();
-        let said = Summary::of(format!("Using recovery point {}, taken at {}.", made.point, made.taken_at));
-        console.hint(said.text(&console.style).trim_end());
-        Ok(Some(made.point))
+        let summary = Summary::new(format!("Using recovery point {}, taken at {}.", created.point, created.taken_at));
+        console.hint(summary.text(&console.style).trim_end());
+        Ok(Some(created.point))
     }
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct Listing {
+pub(crate) struct ListArgs {
     /// VM name, UUID, or first 8 digits of the UUID.
     vm: VmSelector,
     /// List rewind points starting at this time, with the bytes changed by each. Default: list recovery points.
     /// Example: --from 14:00
-    #[arg(long, value_name = "TIME", value_parser = past)]
+    #[arg(long, value_name = "TIME", value_parser = parse_past)]
     from: Option<Utc>,
     /// List rewind points up to this time. Default: now. Example: --to 14:10
-    #[arg(long, value_name = "TIME", value_parser = past)]
+    #[arg(long, value_name = "TIME", value_parser = parse_past)]
     to: Option<Utc>,
 }
 
-pub(super) async fn list(Listing { vm, from, to }: Listing, session: &mut Session<'_>) -> Result<(), Ended> {
+pub(super) async fn list(ListArgs { vm, from, to }: ListArgs, session: &mut Session<'_>) -> Result<(), EarlyExit> {
     if from.or(to).is_some() {
         let query = TrailQuery { from, to, rows: None };
-        let answer = session.ask(Method::POST, &at(&vm, &["trail"]), Some(&query), None, "listing").await?;
+        let answer = session.request(Method::POST, &vm_route(&vm, &["trail"]), Some(&query), None, "listing").await?;
         return session.print::<TrailStatus>(&answer);
     }
-    let listed = session.read::<Vec<PointStatus>>(&at(&vm, &["points"])).await;
-    let trail = overview(&vm, session).await.filter(|trail| listed.is_ok() || trail.site.is_some());
+    let listed = session.fetch_and_print::<Vec<PointStatus>>(&vm_route(&vm, &["points"])).await;
+    let trail = fetch_trail(&vm, session).await.filter(|trail| listed.is_ok() || trail.site.is_some());
     if trail.is_none() {
         listed?;
     }
-    let mut held = holds(&vm, session).await;
+    let mut held = fetch_holds(&vm, session).await;
     held.retain(|point| point.site.is_none() || trail.is_some());
     let console = session.console();
     let mut text = String::new();
     if let Some((site, trail)) = trail.as_ref().and_then(|trail| Some((trail.site.as_ref()?, trail))) {
         text.push_str(&format!("At {site}:\n{}", trail.points.text(&console.style)));
     }
-    text.push_str(&reasons(&held, &console.style));
-    text.extend(trail.map(|trail| format!("\n{}", facts(&trail, GAPS_NAMED, &console.style))));
-    Ok(console.data(text.as_bytes())?)
+    text.push_str(&format_holds(&held, &console.style));
+    text.extend(trail.map(|trail| format!("\n{}", format_trail(&trail, GAPS_SHOWN_MAX, &console.style))));
+    Ok(console.write_data(text.as_bytes())?)
 }
 
 /// Fetches the reasons why each point is retained. Returns nothing for JSON output or if the request fails.
-async fn holds(vm: &VmSelector, session: &mut Session<'_>) -> Vec<PointHolds> {
+async fn fetch_holds(vm: &VmSelector, session: &mut Session<'_>) -> Vec<PointHolds> {
     if !session.prints_tables() {
         return Vec::new();
     }
-    let fetched = tokio::time::timeout(TRAIL_DEADLINE, session.fetch(&at(vm, &["points", "holds"]))).await;
+    let fetched = tokio::time::timeout(TRAIL_TIMEOUT, session.fetch(&vm_route(vm, &["points", "holds"]))).await;
     fetched.ok().and_then(Result::ok).unwrap_or_default()
 }
 
 /// Formats a table of the points that are kept for a special reason, or that the VM no longer descends from.
-fn reasons(held: &[PointHolds], style: &Style) -> String {
+fn format_holds(held: &[PointHolds], style: &Style) -> String {
     let is_usual = |hold: &HoldStatus| matches!(hold.reason, HoldReason::Newest | HoldReason::RecoveryPoint);
     let unusual: Vec<_> = held.iter().filter(|point| point.is_abandoned || !point.holds.iter().all(is_usual)).collect();
     if unusual.is_empty() {
@@ -114,13 +114,13 @@ fn reasons(held: &[PointHolds], style: &Style) -> String {
     for point in unusual {
         let site = point.site.as_ref().map_or("this site".to_owned(), ToString::to_string);
         let lineage = if point.is_abandoned { "abandoned" } else { "own" };
-        let holds: Vec<String> = point.holds.iter().map(reason).collect();
+        let holds: Vec<String> = point.holds.iter().map(describe_hold).collect();
         table.row([point.point.to_string(), site, lineage.to_owned(), holds.join("; ")]);
     }
     format!("\n{}", table.text(style))
 }
 
-fn reason(hold: &HoldStatus) -> String {
+fn describe_hold(hold: &HoldStatus) -> String {
     let words = match hold.reason {
         HoldReason::Newest => "being the latest point",
         HoldReason::RecoveryPoint => "--recovery-points",
@@ -146,22 +146,22 @@ fn reason(hold: &HoldStatus) -> String {
 }
 
 /// Fetches the rewind journal's summary. Returns `None` for JSON output, or if the VM has no journal or labels.
-async fn overview(vm: &VmSelector, session: &mut Session<'_>) -> Option<TrailStatus> {
-    let path = session.prints_tables().then(|| at(vm, &["trail"]))?;
-    let trail: TrailStatus = tokio::time::timeout(TRAIL_DEADLINE, session.fetch(&path)).await.ok()?.ok()?;
+async fn fetch_trail(vm: &VmSelector, session: &mut Session<'_>) -> Option<TrailStatus> {
+    let path = session.prints_tables().then(|| vm_route(vm, &["trail"]))?;
+    let trail: TrailStatus = tokio::time::timeout(TRAIL_TIMEOUT, session.fetch(&path)).await.ok()?.ok()?;
     (trail.rewind_seconds.is_some() || !trail.labels.is_empty()).then_some(trail)
 }
 
 /// Runs `vm show` and appends the summary of the rewind journal.
-pub(super) async fn show(vm: &VmSelector, session: &mut Session<'_>) -> Result<(), Ended> {
-    session.read::<VmDetail>(&at(vm, &[])).await?;
-    let Some(trail) = overview(vm, session).await else { return Ok(()) };
+pub(super) async fn show_vm(vm: &VmSelector, session: &mut Session<'_>) -> Result<(), EarlyExit> {
+    session.fetch_and_print::<VmDetail>(&vm_route(vm, &[])).await?;
+    let Some(trail) = fetch_trail(vm, session).await else { return Ok(()) };
     let console = session.console();
-    Ok(console.data(format!("\n{}", facts(&trail, GAPS_NAMED, &console.style)).as_bytes())?)
+    Ok(console.write_data(format!("\n{}", format_trail(&trail, GAPS_SHOWN_MAX, &console.style)).as_bytes())?)
 }
 
 /// Formats the rewind journal's time span, its labels, and at most `max_gaps` of its latest gaps.
-fn facts(trail: &TrailStatus, gaps: usize, style: &Style) -> String {
+fn format_trail(trail: &TrailStatus, max_gaps: usize, style: &Style) -> String {
     let span = match (trail.first_at.zip(trail.last_at), trail.rewind_seconds) {
         (_, None) => "off; to enable it, run `landfall settings set rewind=24h` at the replica site".to_owned(),
         (None, _) => "starts with the next replication cycle".to_owned(),
@@ -169,18 +169,18 @@ fn facts(trail: &TrailStatus, gaps: usize, style: &Style) -> String {
             "{first} to {last} ({} of {}): {} in {}",
             seconds(last.0.0.saturating_sub(first.0.0) / 1000),
             seconds(rewind),
-            counted(trail.ticks as usize, "point"),
+            pluralize(trail.ticks as usize, "point"),
             bytes(trail.stored_bytes)
         ),
     };
     let gap = |gap: &TrailGap| format!("{} to {}{}", gap.from, gap.to, if gap.is_damage { ": damaged" } else { "" });
-    let (earlier, named) = trail.gaps.split_at(trail.gaps.len().saturating_sub(gaps));
+    let (earlier, latest) = trail.gaps.split_at(trail.gaps.len().saturating_sub(max_gaps));
     let earlier = (!earlier.is_empty()).then(|| format!("{} earlier ones: see `point list --from`", earlier.len()));
     let labels = trail.labels.iter();
     Facts::default()
         .fact("trail", span)
-        .each("gap", earlier.into_iter().chain(named.iter().map(gap)))
-        .each("label", labels.map(|one| format!("point {}, until {}: {}", one.point, one.until, one.label)))
+        .each("gap", earlier.into_iter().chain(latest.iter().map(gap)))
+        .each("label", labels.map(|entry| format!("point {}, until {}: {}", entry.point, entry.until, entry.label)))
         .text(style)
 }
 
@@ -194,30 +194,34 @@ impl ToText for TrailStatus {
         if !is_grouped {
             table.drop_last_column();
         }
-        let closer = if is_grouped {
+        let hint = if is_grouped {
             "Each row covers several rewind points. Narrow the period with --from and --to to see each one.\n"
         } else {
             ""
         };
-        format!("{}{closer}\n{}", table.text(style), facts(self, usize::MAX, style))
+        format!("{}{hint}\n{}", table.text(style), format_trail(self, usize::MAX, style))
     }
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct Creation {
+pub(crate) struct CreateArgs {
     /// VM name, UUID, or first 8 digits of the UUID.
     vm: VmSelector,
     /// Label to show in `point list`. Default: "on request". Example: --label "before the update"
     #[arg(long, value_name = "TEXT", default_value = "on request", hide_default_value = true)]
     label: String,
     /// How long to keep the recovery point (at most 90d). Default: 7d. Example: --keep 30d
-    #[arg(long, value_name = "DURATION", value_parser = duration)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     keep: Option<Duration>,
 }
 
-pub(super) async fn create(Creation { vm, label, keep }: Creation, session: &mut Session<'_>) -> Result<(), Ended> {
+pub(super) async fn create(
+    CreateArgs { vm, label, keep }: CreateArgs,
+    session: &mut Session<'_>,
+) -> Result<(), EarlyExit> {
     let request = PointCreate { label, keep_seconds: keep.map(|keep| keep.as_secs()) };
-    let answer = session.ask_to_end(Method::POST, &at(&vm, &["points"]), Some(&request), None, "sending").await?;
+    let answer =
+        session.request_long(Method::POST, &vm_route(&vm, &["points"]), Some(&request), None, "sending").await?;
     session.report(&answer, |PointStatus { point, consistency, .. }| {
         let kind = match consistency {
             Consistency::Application => "The point is application-consistent.",
@@ -225,7 +229,7 @@ pub(super) async fn create(Creation { vm, label, keep }: Creation, session: &mut
             Consistency::Crash => "The point is crash-consistent, because no guest agent froze the file systems.",
         };
         let kept = keep.map_or("a week".to_owned(), |keep| seconds(keep.as_secs()));
-        Summary::of(format!("Point {point} of {vm} is stored at the other site and will be kept for {kept}. {kind}"))
+        Summary::new(format!("Point {point} of {vm} is stored at the other site and will be kept for {kept}. {kind}"))
             .and([format!("To restore this point, run `landfall vm restore {vm} --point {point}`.")])
     })
 }

@@ -4,8 +4,8 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 
-use crate::amount::{bytes, folder, timeout};
-use crate::session::{Ended, Session};
+use crate::amount::{absolute_dir, bytes, parse_timeout};
+use crate::session::{EarlyExit, Session};
 use crate::style::Style;
 use crate::summary::{Summary, vm_argument};
 use crate::table::{Table, ToText};
@@ -30,30 +30,30 @@ pub(crate) struct SeedArguments {
     /// VM name, UUID, or first 8 digits of the UUID.
     vm: VmSelector,
     /// Maximum time to wait (s, m, h, d). Default: no limit. Example: --timeout 2h
-    #[arg(long, value_name = "DURATION", value_parser = timeout)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_timeout)]
     timeout: Option<WaitSeconds>,
     /// Seed directory. An export creates it if missing, and never overwrites existing files.
     dir: PathBuf,
 }
 
-pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), Ended> {
-    let (action, given, doing) = match verb {
-        Verb::Export(given) => (SeedAction::Export, given, "writing the seed"),
-        Verb::Import(given) => (SeedAction::Import, given, "importing the seed"),
+pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), EarlyExit> {
+    let (action, args, label) = match verb {
+        Verb::Export(args) => (SeedAction::Export, args, "writing the seed"),
+        Verb::Import(args) => (SeedAction::Import, args, "importing the seed"),
     };
-    let path = route(&["vms", &given.vm.to_string(), "seed"]);
-    let request = SeedRequest { action, dir: folder(&given.dir)?, wait_seconds: given.timeout };
-    super::exports::watch(&given.vm, session);
-    let answer = session.ask_for_export(&path, &request, given.timeout, doing).await?;
+    let path = route(&["vms", &args.vm.to_string(), "seed"]);
+    let request = SeedRequest { action, dir: absolute_dir(&args.dir)?, wait_seconds: args.timeout };
+    super::exports::watch_progress(&args.vm, session);
+    let answer = session.request_export(&path, &request, args.timeout, label).await?;
     session.report(&answer, |Seeded { uuid, node, taken_at, .. }| {
-        let (name, vm) = (&given.vm, vm_argument(&given.vm, uuid));
+        let (name, vm) = (&args.vm, vm_argument(&args.vm, uuid));
         match action {
-            SeedAction::Export => Summary::of(format!(
+            SeedAction::Export => Summary::new(format!(
                 "Exported the disks of {name}, as of {taken_at}, on {node} to {}",
                 request.dir.display()
             ))
             .next(format!("take that directory to the replica site and run `landfall vm seed import {vm} DIR` there")),
-            SeedAction::Import => Summary::of(format!("{node} has imported the disks of {name}, as of {taken_at}."))
+            SeedAction::Import => Summary::new(format!("{node} has imported the disks of {name}, as of {taken_at}."))
                 .next(format!(
                     "at the primary site, run `landfall vm resume {vm}` to send the changes made since the export"
                 )),

@@ -8,9 +8,9 @@ use landfall_proto::id::Revision;
 use landfall_proto::{Class, Refusal};
 use serde_json::Value;
 
-use crate::amount::{MINUTE, Waiting};
+use crate::amount::{MINUTE, WaitArgs};
 use crate::codes;
-use crate::session::{Ended, Session};
+use crate::session::{EarlyExit, Session};
 use crate::style::Style;
 use crate::summary::Summary;
 use crate::table::{Table, ToText, or_dash};
@@ -26,10 +26,10 @@ pub(crate) enum Verb {
         #[arg(long, value_name = "REV")]
         expect: Option<u64>,
         #[command(flatten)]
-        waiting: Waiting<MINUTE>,
+        waiting: WaitArgs<MINUTE>,
         /// Settings to change; KEY= resets a setting to its default. Example: replication_enabled=true
         /// node_down_after=10s
-        #[arg(required = true, value_name = "KEY=VALUE", value_parser = assignment)]
+        #[arg(required = true, value_name = "KEY=VALUE", value_parser = parse_assignment)]
         settings: Vec<(String, Option<String>)>,
     },
     /// List retained revisions, oldest first, with the time and author of each change.
@@ -44,18 +44,18 @@ pub(crate) enum Verb {
 }
 
 /// The settings whose times of day are in the site's time zone.
-const IN_TIME_ZONE: [&str; 2] = ["auto_resync", "bandwidth_limit"];
+const LOCAL_TIME_SETTINGS: [&str; 2] = ["auto_resync", "bandwidth_limit"];
 
-fn assignment(text: &str) -> Result<(String, Option<String>), Refusal> {
+fn parse_assignment(text: &str) -> Result<(String, Option<String>), Refusal> {
     match text.split_once('=') {
         Some((key, value)) if !key.is_empty() => Ok((key.to_owned(), (!value.is_empty()).then(|| value.to_owned()))),
         _ => Err(Refusal::invalid("settings", text, "use KEY=VALUE, or KEY= to reset a setting to its default")),
     }
 }
 
-pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), Ended> {
+pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), EarlyExit> {
     match verb {
-        Verb::Show => session.read::<Settings>("/v1/settings").await,
+        Verb::Show => session.fetch_and_print::<Settings>("/v1/settings").await,
         Verb::Set { expect, waiting, settings } => {
             let mut changes = BTreeMap::new();
             for (key, value) in settings {
@@ -67,27 +67,27 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), End
             let wait = waiting.limit();
             let expect = expect.map(Revision::from_number);
             let request = SettingsSet { settings: changes, expect, wait_seconds: wait };
-            let doing = "waiting for every host's VM service";
-            let answer = session.ask(Method::PATCH, "/v1/settings", Some(&request), wait, doing).await?;
-            session.report(&answer, |now: Settings| {
-                let changed = request.settings.keys().map(|key| format!("{key} = {}", value(&now, key)));
-                Summary::of(format!("Saved the site's settings (revision {}):", now.revision)).each("  ", changed)
+            let label = "waiting for every host's VM service";
+            let answer = session.request(Method::PATCH, "/v1/settings", Some(&request), wait, label).await?;
+            session.report(&answer, |saved: Settings| {
+                let changed = request.settings.keys().map(|key| format!("{key} = {}", format_setting(&saved, key)));
+                Summary::new(format!("Saved the site's settings (revision {}):", saved.revision)).each("  ", changed)
             })
         }
-        Verb::History => session.read::<Vec<SettingsRevision>>("/v1/settings/history").await,
+        Verb::History => session.fetch_and_print::<Vec<SettingsRevision>>("/v1/settings/history").await,
         Verb::Watch { from } => watch(from, session).await,
     }
 }
 
-async fn watch(from: Option<u64>, session: &mut Session<'_>) -> Result<(), Ended> {
+async fn watch(from: Option<u64>, session: &mut Session<'_>) -> Result<(), EarlyExit> {
     let path = from.map_or("/v1/settings/watch".to_owned(), |from| format!("/v1/settings/watch?from={from}"));
-    let mut reached = from.map(|from| from.to_string());
-    let mut feed = session.feed(&path).await?;
-    let ended = loop {
+    let mut last_revision = from.map(|from| from.to_string());
+    let mut feed = session.open_feed(&path).await?;
+    let error = loop {
         match feed.next().await {
             Ok(Some(message)) => {
-                session.console().data(format!("{}\n", message.data).as_bytes())?;
-                reached = message.id.or(reached);
+                session.console().write_data(format!("{}\n", message.data).as_bytes())?;
+                last_revision = message.id.or(last_revision);
             }
             Ok(None) => {
                 break Refusal::new(Class::Unreachable, codes::FEED_ENDED, "the agent closed the stream of settings");
@@ -96,32 +96,32 @@ async fn watch(from: Option<u64>, session: &mut Session<'_>) -> Result<(), Ended
         }
     };
     // Suggest resuming only after a lost connection. Other errors keep their own remedy.
-    let remedy = reached.map_or("run `landfall settings watch` again".to_owned(), |reached| {
-        format!("continue with `landfall settings watch --from {reached}`")
+    let remedy = last_revision.map_or("run `landfall settings watch` again".to_owned(), |last_revision| {
+        format!("continue with `landfall settings watch --from {last_revision}`")
     });
-    Err(if ended.class == Class::Unreachable { ended.remedy(remedy) } else { ended }.into())
+    Err(if error.class == Class::Unreachable { error.remedy(remedy) } else { error }.into())
 }
 
 impl ToText for Settings {
     fn text(&self, style: &Style) -> String {
         let mut table = Table::new(["SETTING", "VALUE"]);
         for key in self.settings.keys() {
-            table.row([key.clone(), value(self, key)]);
+            table.row([key.clone(), format_setting(self, key)]);
         }
         format!("revision {}\n\n{}", self.revision, table.text(style))
     }
 }
 
 /// Formats the value of a setting, adding the time zone if the value contains times of day.
-fn value(Settings { settings, .. }: &Settings, key: &str) -> String {
+fn format_setting(Settings { settings, .. }: &Settings, key: &str) -> String {
     // Version 0.1.0 agents have no `time_zone` setting and use UTC.
-    let zone = settings.get("time_zone").map_or_else(|| "UTC".to_owned(), plain);
-    let value = or_dash(settings.get(key).map(plain));
-    if IN_TIME_ZONE.contains(&key) && value.contains(':') { format!("{value} ({zone})") } else { value }
+    let zone = settings.get("time_zone").map_or_else(|| "UTC".to_owned(), format_value);
+    let value = or_dash(settings.get(key).map(format_value));
+    if LOCAL_TIME_SETTINGS.contains(&key) && value.contains(':') { format!("{value} ({zone})") } else { value }
 }
 
 /// Formats a JSON value as it is written on the command line.
-fn plain(value: &Value) -> String {
+fn format_value(value: &Value) -> String {
     match value {
         Value::Null => "-".to_owned(),
         Value::String(text) => text.clone(),

@@ -11,12 +11,12 @@ use landfall_api::shapes::vm::{RecoveryPoints, VmSelector};
 use landfall_proto::id::{Fqdn, NodeName};
 use landfall_proto::model::Frequency;
 
-use super::site_run::{self, Confirmation, path};
+use super::site_run::{self, Confirmation, run_path};
 use super::{site_adopt, site_connect, site_estimate, site_text, vm};
-use crate::amount::{HOUR, Waiting};
+use crate::amount::{HOUR, WaitArgs};
 use crate::moment;
 use crate::peer_name::PeerName;
-use crate::session::{Ended, Session};
+use crate::session::{EarlyExit, Session};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
@@ -35,13 +35,13 @@ pub(crate) enum Verb {
         #[arg(long, value_name = "HOST", conflicts_with_all = ["before", "force", "peer", "skip_verify"])]
         lost_host: Option<NodeName>,
         #[command(flatten)]
-        points: Points,
+        points: PointOptions,
         /// Start VMs even if they may still be running at their own site (split brain). Implies --overcommit. Default:
         /// off.
         #[arg(long)]
         force: bool,
         #[command(flatten)]
-        common: Common,
+        common: RunOptions,
         #[command(flatten)]
         sure: Confirmation,
     },
@@ -53,7 +53,7 @@ pub(crate) enum Verb {
         vms: Vec<VmSelector>,
         /// Time at which to restart the VMs, up to seven days ahead. Default: as soon as all are ready. Example:
         /// --start 22:00
-        #[arg(long, value_name = "TIME", value_parser = moment::coming)]
+        #[arg(long, value_name = "TIME", value_parser = moment::parse_future)]
         start: Option<Utc>,
         /// Paired site to use as the VMs' new home, if the original site is gone. Default: the original site. Example:
         /// --to New-Home
@@ -69,7 +69,7 @@ pub(crate) enum Verb {
         #[arg(long)]
         force: bool,
         #[command(flatten)]
-        common: Common,
+        common: RunOptions,
         #[command(flatten)]
         sure: Confirmation,
     },
@@ -79,12 +79,12 @@ pub(crate) enum Verb {
     /// boot. Replication continues.
     Drill {
         #[command(flatten)]
-        points: Points,
+        points: PointOptions,
         /// Leave the test copies running until `site cancel`, for up to one day. Default: off.
         #[arg(long)]
         keep: bool,
         #[command(flatten)]
-        common: Common,
+        common: RunOptions,
         /// Has no effect, because a drill never prompts for confirmation. Default: off.
         #[arg(long)]
         yes: bool,
@@ -131,11 +131,11 @@ pub(crate) struct Protect {
     #[arg(long, value_name = "CAP")]
     to: Option<PeerName>,
     /// Replication interval: 5, 15, 30, 300 or 900 seconds. Default: 300. Example: --frequency 30
-    #[arg(long, value_name = "SECONDS", value_parser = vm::frequency)]
+    #[arg(long, value_name = "SECONDS", value_parser = vm::parse_frequency)]
     frequency: Option<Frequency>,
     /// Number of hourly recovery points to keep in addition to the latest (0 to 24). Default: 12. Example:
     /// --recovery-points 4
-    #[arg(long, value_name = "COUNT", value_parser = vm::points)]
+    #[arg(long, value_name = "COUNT", value_parser = vm::parse_point_count)]
     recovery_points: Option<RecoveryPoints>,
     /// Do not replicate this VM. Can be repeated. Default: none. Example: --except scratch
     #[arg(long, value_name = "VM")]
@@ -150,20 +150,20 @@ pub(crate) struct Protect {
     /// Bandwidth to the other site in Mbit/s, used by --dry-run to estimate how long initial replication takes. Also
     /// available as --bandwidth. Default: the bandwidth_limit setting. Example: --line 50
     #[arg(long, visible_alias = "bandwidth", value_name = "MBIT", requires = "dry_run")]
-    #[arg(value_parser = site_estimate::line_kbit)]
+    #[arg(value_parser = site_estimate::parse_bandwidth_kbit)]
     line: Option<u32>,
     /// Do not prompt for confirmation. Scripts are never prompted. Default: off.
     #[arg(long)]
     yes: bool,
     #[command(flatten)]
-    waiting: Waiting<{ 24 * HOUR }>,
+    waiting: WaitArgs<{ 24 * HOUR }>,
 }
 
 #[derive(Debug, Default, Args)]
-pub(crate) struct Points {
+pub(crate) struct PointOptions {
     /// Start each VM from its latest point before this time. Default: the latest point. Example: --before "2026-11-22
     /// 08:00"
-    #[arg(long, value_name = "TIME", value_parser = moment::past, allow_hyphen_values = true)]
+    #[arg(long, value_name = "TIME", value_parser = moment::parse_past, allow_hyphen_values = true)]
     before: Option<Utc>,
     /// Do not verify recovery points before starting the VMs or after a drill. Default: off.
     #[arg(long)]
@@ -171,7 +171,7 @@ pub(crate) struct Points {
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct Common {
+pub(crate) struct RunOptions {
     /// Skip this VM. Can be repeated. Default: none. Example: --except web
     #[arg(long, value_name = "VM")]
     except: Vec<VmSelector>,
@@ -194,82 +194,90 @@ pub(crate) struct Common {
     no_wait: bool,
 }
 
-fn names(vms: &[VmSelector]) -> Vec<String> {
+fn selector_strings(vms: &[VmSelector]) -> Vec<String> {
     vms.iter().map(ToString::to_string).collect()
 }
 
-async fn paired(peer: Option<PeerName>, option: &str, session: &mut Session<'_>) -> Result<Option<Fqdn>, Ended> {
+async fn resolve_peer(
+    peer: Option<PeerName>,
+    option: &str,
+    session: &mut Session<'_>,
+) -> Result<Option<Fqdn>, EarlyExit> {
     match peer {
         Some(peer) => Ok(Some(peer.paired_cap(option, session).await?)),
         None => Ok(None),
     }
 }
 
-pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), Ended> {
-    let of = |goal| RunRequest { goal: Some(goal), ..RunRequest::default() };
+pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), EarlyExit> {
+    let request_for = |goal| RunRequest { goal: Some(goal), ..RunRequest::default() };
     let flags = if let Verb::Failback { flags, .. } = verb { flags } else { Default::default() };
-    let mut further = RunStart::default();
-    let (request, Points { before, skip_verify }, common, Confirmation { yes, name }) = match verb {
+    let mut extra = RunStart::default();
+    let (request, PointOptions { before, skip_verify }, common, Confirmation { yes, name }) = match verb {
         Verb::Failover { lost_host: Some(host), common, sure, .. } => {
             let mut request = LostHost::new(host);
-            (request.except, request.dry_run) = (names(&common.except), common.dry_run);
+            (request.except, request.dry_run) = (selector_strings(&common.except), common.dry_run);
             (request.yes, request.name) = (sure.yes, sure.name);
-            return super::restart::lost_host(request, !common.no_wait, session).await;
+            return super::restart::recover_lost_host(request, !common.no_wait, session).await;
         }
         Verb::Failover { site, points, force, common, sure, .. } => {
-            (RunRequest { site, force, ..of(Goal::Failover) }, points, common, sure)
+            (RunRequest { site, force, ..request_for(Goal::Failover) }, points, common, sure)
         }
         Verb::Failback { vms, start, to, with, force, common, sure, .. } => {
-            further.to = paired(to, "to", session).await?;
-            further.with = names(&with);
-            let request = RunRequest { vms: names(&vms), start_at: start, force, ..of(Goal::Failback) };
-            (request, Points::default(), common, sure)
+            extra.to = resolve_peer(to, "to", session).await?;
+            extra.with = selector_strings(&with);
+            let request =
+                RunRequest { vms: selector_strings(&vms), start_at: start, force, ..request_for(Goal::Failback) };
+            (request, PointOptions::default(), common, sure)
         }
-        Verb::Adopt(asked) => return site_adopt::run(asked, session).await,
+        Verb::Adopt(args) => return site_adopt::run(args, session).await,
         Verb::Drill { points, keep, common, .. } => {
-            (RunRequest { keep, ..of(Goal::Drill) }, points, common, Confirmation { yes: true, name: None })
+            (RunRequest { keep, ..request_for(Goal::Drill) }, points, common, Confirmation { yes: true, name: None })
         }
-        Verb::Connect(asked) => return site_connect::run(asked, session).await,
-        Verb::Protect(asked) => return protect(asked, session).await,
-        Verb::Status { run: None } => return session.read::<SiteOverview>("/v1/site").await,
-        Verb::Status { run: Some(run) } => return session.read::<RunStatus>(&path(run, "")).await,
+        Verb::Connect(args) => return site_connect::run(args, session).await,
+        Verb::Protect(args) => return protect(args, session).await,
+        Verb::Status { run: None } => return session.fetch_and_print::<SiteOverview>("/v1/site").await,
+        Verb::Status { run: Some(run) } => return session.fetch_and_print::<RunStatus>(&run_path(run, "")).await,
         Verb::Cancel { run, dry_run, sure, .. } => return site_run::cancel(run, dry_run, sure, session).await,
-        Verb::Report { run } => return session.read::<RunReport>(&path(run, "/report")).await,
+        Verb::Report { run } => return session.fetch_and_print::<RunReport>(&run_path(run, "/report")).await,
     };
-    let Common { except, peer, dry_run, overcommit, no_wait, .. } = common;
-    let peer = paired(peer, "peer", session).await?;
-    let request = RunRequest { before, skip_verify, except: names(&except), peer, dry_run, yes, name, ..request };
-    site_run::begin(RunStart { request, overcommit, ..further }, flags, !no_wait, session).await
+    let RunOptions { except, peer, dry_run, overcommit, no_wait, .. } = common;
+    let peer = resolve_peer(peer, "peer", session).await?;
+    let request =
+        RunRequest { before, skip_verify, except: selector_strings(&except), peer, dry_run, yes, name, ..request };
+    site_run::start_run(RunStart { request, overcommit, ..extra }, flags, !no_wait, session).await
 }
 
-async fn protect(asked: Protect, session: &mut Session<'_>) -> Result<(), Ended> {
+async fn protect(args: Protect, session: &mut Session<'_>) -> Result<(), EarlyExit> {
     const PATH: &str = "/v1/site/protection";
-    let Protect { to, frequency, recovery_points, except, off, dry_run, line, yes, waiting } = asked;
+    let Protect { to, frequency, recovery_points, except, off, dry_run, line, yes, waiting } = args;
     if off {
-        let answer = session.ask(Method::DELETE, PATH, None::<&()>, None, "turning off automatic protection").await?;
+        let answer =
+            session.request(Method::DELETE, PATH, None::<&()>, None, "turning off automatic protection").await?;
         return session.print::<SiteStatus>(&answer);
     }
-    let to = paired(to, "to", session).await?;
-    let request = SiteProtect { to, frequency_seconds: frequency, recovery_points, except: names(&except), dry_run };
+    let to = resolve_peer(to, "to", session).await?;
+    let request =
+        SiteProtect { to, frequency_seconds: frequency, recovery_points, except: selector_strings(&except), dry_run };
     if dry_run {
         return site_estimate::run(request, line, session).await;
     }
-    if !yes && session.console().can_ask() {
+    if !yes && session.console().can_prompt() {
         let plan = SiteProtect { dry_run: true, ..request.clone() };
-        let plan: SiteProtected = session.ask(Method::PUT, PATH, Some(&plan), None, "checking").await?.shape()?;
+        let plan: SiteProtected = session.request(Method::PUT, PATH, Some(&plan), None, "checking").await?.shape()?;
         let console = session.console();
-        console.message(&site_text::protected(&plan, true).text(&console.style));
+        console.message(&site_text::protection_summary(&plan, true).text(&console.style));
         console.confirm("Continue?")?;
     }
-    let answer = session.ask_to_end(Method::PUT, PATH, Some(&request), None, "placing the replicas").await?;
+    let answer = session.request_long(Method::PUT, PATH, Some(&request), None, "placing the replicas").await?;
     if session.prints_tables() {
-        let text = site_text::protected(&answer.shape()?, false).text(&session.console().style);
-        session.console().data(text.as_bytes())?;
+        let text = site_text::protection_summary(&answer.shape()?, false).text(&session.console().style);
+        session.console().write_data(text.as_bytes())?;
     } else {
-        session.console().data(&answer.line())?;
+        session.console().write_data(&answer.line())?;
     }
-    match waiting.for_transfer(session.console().can_ask()) {
-        Some(limit) => site_run::first_points(limit, session).await,
+    match waiting.transfer_limit(session.console().can_prompt()) {
+        Some(limit) => site_run::wait_for_first_points(limit, session).await,
         None => Ok(()),
     }
 }

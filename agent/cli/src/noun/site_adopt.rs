@@ -6,10 +6,10 @@ use landfall_api::shapes::adoption::{SiteAdopt, SiteAdopted};
 use landfall_api::shapes::vm::VmSelector;
 
 use super::site_run::Confirmation;
-use crate::session::{Ended, Session};
+use crate::session::{EarlyExit, Session};
 use crate::summary::{Summary, vm_names};
 
-const PATH: &str = "/v1/site/adopt";
+const ADOPT_PATH: &str = "/v1/site/adopt";
 
 #[derive(Debug, Args)]
 pub(crate) struct Adopt {
@@ -25,33 +25,37 @@ pub(crate) struct Adopt {
     sure: Confirmation,
 }
 
-pub(super) async fn run(Adopt { site, except, dry_run, sure }: Adopt, session: &mut Session<'_>) -> Result<(), Ended> {
+pub(super) async fn run(
+    Adopt { site, except, dry_run, sure }: Adopt,
+    session: &mut Session<'_>,
+) -> Result<(), EarlyExit> {
     let except = except.iter().map(ToString::to_string).collect();
     let mut request = SiteAdopt { site, except, dry_run, name: sure.name, yes: sure.yes };
-    if !request.yes && !dry_run && request.name.is_none() && session.console().can_ask() {
+    if !request.yes && !dry_run && request.name.is_none() && session.console().can_prompt() {
         let check = SiteAdopt { dry_run: true, ..request.clone() };
-        let plan: SiteAdopted = session.ask(Method::POST, PATH, Some(&check), None, "checking").await?.shape()?;
+        let plan: SiteAdopted =
+            session.request(Method::POST, ADOPT_PATH, Some(&check), None, "checking").await?.shape()?;
         let console = session.console();
         console.message(&summary(&plan, true).text(&console.style));
         request.name =
             Some(console.prompt(&format!("Type {} to continue:", plan.from))).filter(|typed| !typed.is_empty());
     }
-    let answer = session.ask_to_end(Method::POST, PATH, Some(&request), None, "adopting").await?;
+    let answer = session.request_long(Method::POST, ADOPT_PATH, Some(&request), None, "adopting").await?;
     let text = match session.prints_tables() {
         true => summary(&answer.shape()?, dry_run).text(&session.console().style).into_bytes(),
         false => answer.line(),
     };
-    Ok(session.console().data(&text)?)
+    Ok(session.console().write_data(&text)?)
 }
 
 fn summary(SiteAdopted { from, vms }: &SiteAdopted, is_planned: bool) -> Summary {
-    let all = vm_names(vms.iter().map(|vm| &vm.name)).unwrap_or_default();
+    let names = vm_names(vms.iter().map(|vm| &vm.name)).unwrap_or_default();
     let unprotected = vm_names(vms.iter().filter(|vm| vm.replicates_to.is_none()).map(|vm| &vm.name));
     let next = unprotected
         .as_ref()
         .filter(|_| !is_planned)
         .map(|_| "run `landfall site protect --to SITE` to replicate these VMs");
-    Summary::of(format!("This site {} the home of {all}.", if is_planned { "would become" } else { "is now" }))
+    Summary::new(format!("This site {} the home of {names}.", if is_planned { "would become" } else { "is now" }))
         .and([format!(
             "If {from} comes back while still paired, its old copies of these VMs will be blocked from starting."
         )])

@@ -20,14 +20,14 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 
 use crate::codes;
-use crate::session::{Ended, Session};
+use crate::session::{EarlyExit, Session};
 use crate::style::Style;
 use crate::table::ToText;
 
 /// The delay before retrying when the agent has too many open connections.
-const TURN_PAUSE: Duration = Duration::from_millis(200);
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// The maximum number of concurrent connections. Further connections wait in the listen backlog.
-const ACCEPTED_MAX: usize = 16;
+const CONNECTIONS_MAX: usize = 16;
 
 #[derive(Debug, Args)]
 pub(crate) struct Connect {
@@ -46,11 +46,11 @@ pub(crate) struct Connect {
 }
 
 #[derive(Serialize)]
-struct Offered {
+struct ListenAddress {
     address: SocketAddr,
 }
 
-impl ToText for Offered {
+impl ToText for ListenAddress {
     fn text(&self, _: &Style) -> String {
         format!("{}\n", self.address)
     }
@@ -58,7 +58,7 @@ impl ToText for Offered {
 
 /// Forwards connections to a test copy through the agent's API.
 #[derive(Clone)]
-struct Copy {
+struct Forwarder {
     client: Client,
     route: String,
 }
@@ -66,11 +66,12 @@ struct Copy {
 pub(super) async fn run(
     Connect { vm, port, listen, command }: Connect,
     session: &mut Session<'_>,
-) -> Result<(), Ended> {
+) -> Result<(), EarlyExit> {
     let client = session.client().clone();
-    let of = |vm: String| Copy { client: client.clone(), route: route(&["vms", &vm, "connections"]) };
-    let copy = of(of(vm.to_string()).ask(ConnectionRequest::Try { port }).await?.uuid.to_string());
-    let unusable = |error: std::io::Error| {
+    let forwarder_for = |vm: String| Forwarder { client: client.clone(), route: route(&["vms", &vm, "connections"]) };
+    let forwarder =
+        forwarder_for(forwarder_for(vm.to_string()).call(ConnectionRequest::Try { port }).await?.uuid.to_string());
+    let listen_error = |error: std::io::Error| {
         Refusal::new(
             Class::Failed,
             codes::CANNOT_LISTEN,
@@ -78,10 +79,10 @@ pub(super) async fn run(
         )
         .remedy("omit --listen to use a free port")
     };
-    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, listen.unwrap_or_default())).await.map_err(unusable)?;
-    let address = listener.local_addr().map_err(unusable)?;
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, listen.unwrap_or_default())).await.map_err(listen_error)?;
+    let address = listener.local_addr().map_err(listen_error)?;
     if command.is_empty() {
-        session.show(&Offered { address })?;
+        session.print_value(&ListenAddress { address })?;
         session
             .console()
             .hint(&format!("Forwarding this address to port {port} of the test copy of {vm}. Press Ctrl-C to stop."));
@@ -90,14 +91,14 @@ pub(super) async fn run(
     let mut connections = JoinSet::new();
     loop {
         tokio::select! {
-            ended = &mut command => return ended,
-            accepted = listener.accept(), if connections.len() < ACCEPTED_MAX => {
-                connections.spawn(copy.clone().serve(accepted.map_err(unusable)?.0, port));
+            result = &mut command => return result,
+            accepted = listener.accept(), if connections.len() < CONNECTIONS_MAX => {
+                connections.spawn(forwarder.clone().serve(accepted.map_err(listen_error)?.0, port));
             }
-            Some(ended) = connections.join_next() => match ended {
+            Some(result) = connections.join_next() => match result {
                 // The drill has ended.
                 Ok(Err(refusal)) if refusal.class == Class::NotFound => return Err(refusal.into()),
-                Ok(Err(refusal)) => session.console().failure(&refusal),
+                Ok(Err(refusal)) => session.console().print_error(&refusal),
                 _ => {}
             },
         }
@@ -105,7 +106,7 @@ pub(super) async fn run(
 }
 
 /// Runs the user's command with `LANDFALL_PORT` set and passes on its exit code. Never returns if `command` is empty.
-async fn run_command(command: &[OsString], port: u16) -> Result<(), Ended> {
+async fn run_command(command: &[OsString], port: u16) -> Result<(), EarlyExit> {
     let Some((program, arguments)) = command.split_first() else { return std::future::pending().await };
     let mut child = tokio::process::Command::new(program);
     let status = child.args(arguments).env("LANDFALL_PORT", port.to_string()).kill_on_drop(true).status().await;
@@ -115,17 +116,17 @@ async fn run_command(command: &[OsString], port: u16) -> Result<(), Ended> {
             .field("command")
             .remedy("install it, or specify its full path")
     })?;
-    Err(Ended::Exit(status.code().and_then(|code| code.try_into().ok()).unwrap_or(1)))
+    Err(EarlyExit::Exit(status.code().and_then(|code| code.try_into().ok()).unwrap_or(1)))
 }
 
 /// Returns true if `user` ran this command, possibly through `sudo`, or is root, who can read the disks anyway.
 fn is_caller(user: u32) -> bool {
-    let own = rustix::process::geteuid();
-    [0, own.as_raw()].contains(&user) || (own.is_root() && std::env::var("SUDO_UID") == Ok(user.to_string()))
+    let euid = rustix::process::geteuid();
+    [0, euid.as_raw()].contains(&user) || (euid.is_root() && std::env::var("SUDO_UID") == Ok(user.to_string()))
 }
 
-impl Copy {
-    async fn ask(&self, request: ConnectionRequest) -> Result<ConnectionStatus, Refusal> {
+impl Forwarder {
+    async fn call(&self, request: ConnectionRequest) -> Result<ConnectionStatus, Refusal> {
         self.client.send(Method::POST, &self.route, Some(&request), Patience::Quick).await?.shape()
     }
 
@@ -140,27 +141,27 @@ impl Copy {
             None => return Ok(()),
         }
         let connection = loop {
-            match self.ask(ConnectionRequest::Open { port }).await {
-                Err(refusal) if refusal.code == TOO_MANY => tokio::time::sleep(TURN_PAUSE).await,
+            match self.call(ConnectionRequest::Open { port }).await {
+                Err(refusal) if refusal.code == TOO_MANY => tokio::time::sleep(RETRY_DELAY).await,
                 opened => break opened?.connection,
             }
         };
-        let (reading, writing) = stream.split();
-        let carried = tokio::try_join!(self.send(connection, reading), self.receive(connection, writing));
-        _ = self.ask(ConnectionRequest::Close { connection }).await;
-        carried.map(drop).or_else(|why| why.map_or(Ok(()), Err))
+        let (reader, writer) = stream.split();
+        let result = tokio::try_join!(self.send(connection, reader), self.receive(connection, writer));
+        _ = self.call(ConnectionRequest::Close { connection }).await;
+        result.map(drop).or_else(|why| why.map_or(Ok(()), Err))
     }
 
     /// Forwards data from the local client to the test copy. Returns `Err(None)` if the local connection breaks.
-    async fn send(&self, connection: u64, mut reading: ReadHalf<'_>) -> Result<(), Option<Refusal>> {
+    async fn send(&self, connection: u64, mut reader: ReadHalf<'_>) -> Result<(), Option<Refusal>> {
         let mut buffer = vec![0; PIECE_MAX];
         let mut offset = 0;
         loop {
-            let length = reading.read(&mut buffer).await.map_err(|_| None)?;
+            let length = reader.read(&mut buffer).await.map_err(|_| None)?;
             let mut rest = &buffer[..length];
             loop {
                 let sent =
-                    self.ask(ConnectionRequest::Send { connection, offset, data: BASE64.encode(rest) }).await?.sent;
+                    self.call(ConnectionRequest::Send { connection, offset, data: BASE64.encode(rest) }).await?.sent;
                 offset += sent;
                 rest = rest.get(sent as usize..).unwrap_or_default();
                 if rest.is_empty() {
@@ -173,15 +174,15 @@ impl Copy {
         }
     }
 
-    async fn receive(&self, connection: u64, mut writing: WriteHalf<'_>) -> Result<(), Option<Refusal>> {
+    async fn receive(&self, connection: u64, mut writer: WriteHalf<'_>) -> Result<(), Option<Refusal>> {
         let mut offset = 0;
         loop {
-            let news = self.ask(ConnectionRequest::Receive { connection, offset }).await?;
-            let bytes = BASE64.decode(news.data.as_bytes()).map_err(|_| None)?;
+            let reply = self.call(ConnectionRequest::Receive { connection, offset }).await?;
+            let bytes = BASE64.decode(reply.data.as_bytes()).map_err(|_| None)?;
             offset += bytes.len() as u64;
-            writing.write_all(&bytes).await.map_err(|_| None)?;
-            if news.has_ended {
-                return writing.shutdown().await.map_err(|_| None);
+            writer.write_all(&bytes).await.map_err(|_| None)?;
+            if reply.has_ended {
+                return writer.shutdown().await.map_err(|_| None);
             }
         }
     }

@@ -10,8 +10,8 @@ use landfall_proto::model::Bandwidth;
 use serde::Serialize;
 
 use super::site_text;
-use crate::amount::{bytes, rate, seconds};
-use crate::session::{Ended, Session};
+use crate::amount::{bytes, format_rate, seconds};
+use crate::session::{EarlyExit, Session};
 use crate::style::Style;
 use crate::summary::Summary;
 use crate::table::{Facts, Table, ToText, or_dash};
@@ -27,48 +27,56 @@ struct DryRun {
 }
 
 /// Parses a bandwidth in Mbit/s, with an optional unit, and returns it in kbit/s.
-pub(super) fn line_kbit(text: &str) -> Result<u32, Refusal> {
+pub(super) fn parse_bandwidth_kbit(text: &str) -> Result<u32, Refusal> {
     let lower = text.trim().to_ascii_lowercase();
     let number = ["mbit/s", "mbit", "mbps", "m"].iter().find_map(|unit| lower.strip_suffix(unit)).unwrap_or(&lower);
     let is_number = number.trim().chars().all(|letter| letter.is_ascii_digit() || ".,".contains(letter));
     // A comma followed by three digits could be either a decimal or a thousands separator.
     let is_ambiguous = number.trim().rsplit_once(',').is_some_and(|(_, digits)| digits.len() == 3);
-    let read = Bandwidth::read(&number.trim().replace(',', ".")).ok().filter(|_| is_number && !is_ambiguous);
-    read.and_then(|line| line.at(UnixMillis(0)).kbit()).ok_or_else(|| {
+    let parsed = Bandwidth::read(&number.trim().replace(',', ".")).ok().filter(|_| is_number && !is_ambiguous);
+    parsed.and_then(|bandwidth| bandwidth.at(UnixMillis(0)).kbit()).ok_or_else(|| {
         Refusal::invalid("line", text, "specify the bandwidth in Mbit/s from 0.1 to 100000, such as 50 or 2.5")
     })
 }
 
-pub(super) async fn run(request: SiteProtect, line_kbit: Option<u32>, session: &mut Session<'_>) -> Result<(), Ended> {
+pub(super) async fn run(
+    request: SiteProtect,
+    line_kbit: Option<u32>,
+    session: &mut Session<'_>,
+) -> Result<(), EarlyExit> {
     let is_paired = !session.fetch::<Vec<PeerStatus>>("/v1/peers").await?.is_empty();
     let plan: Option<SiteProtected> = match is_paired || request.to.is_some() {
         true => Some(
-            session.ask_to_end(Method::PUT, "/v1/site/protection", Some(&request), None, "checking").await?.shape()?,
+            session
+                .request_long(Method::PUT, "/v1/site/protection", Some(&request), None, "checking")
+                .await?
+                .shape()?,
         ),
         false => None,
     };
-    let mut asked = EstimateRequest::default();
-    asked.to = plan.as_ref().map(|plan| plan.protection.to.clone());
-    asked.recovery_points = request.recovery_points;
-    asked.except = request.except;
-    asked.line_kbit = line_kbit;
-    let estimate = match session.ask_to_end(Method::POST, "/v1/site/estimate", Some(&asked), None, "estimating").await {
+    let mut query = EstimateRequest::default();
+    query.to = plan.as_ref().map(|plan| plan.protection.to.clone());
+    query.recovery_points = request.recovery_points;
+    query.except = request.except;
+    query.line_kbit = line_kbit;
+    let estimate = match session.request_long(Method::POST, "/v1/site/estimate", Some(&query), None, "estimating").await
+    {
         Ok(answer) => Some(answer.shape()?),
         // The estimate is only advisory, and older agents do not provide it, so print the plan alone.
         Err(_) if plan.is_some() && line_kbit.is_none() => None,
         Err(ended) => return Err(ended),
     };
-    session.show(&DryRun { plan, estimate })
+    session.print_value(&DryRun { plan, estimate })
 }
 
 impl ToText for DryRun {
     fn text(&self, style: &Style) -> String {
         let unpaired = || {
-            Summary::of(
+            Summary::new(
                 "No site is paired yet. To start pairing, run `landfall peer invite --authorize` at the other site.",
             )
         };
-        let plan = self.plan.as_ref().map_or_else(unpaired, |plan| site_text::protected(plan, true));
+        let plan = self.plan.as_ref().map_or_else(unpaired, |plan| site_text::protection_summary(plan, true));
         let estimate = self.estimate.iter().filter(|estimate| !estimate.vms.is_empty() || !estimate.notes.is_empty());
         plan.text(style) + &estimate.map(|estimate| estimate.text(style)).collect::<String>()
     }
@@ -76,7 +84,7 @@ impl ToText for DryRun {
 
 impl ToText for SiteEstimate {
     fn text(&self, style: &Style) -> String {
-        let notes = Summary::of("").each("Note: ", &self.notes).text(style);
+        let notes = Summary::new("").each("Note: ", &self.notes).text(style);
         // Totals of zero would wrongly suggest that everything fits.
         if self.vms.is_empty() {
             return format!("\nThere is no estimate, because no VM could be included.\n{notes}");
@@ -88,14 +96,14 @@ impl ToText for SiteEstimate {
             vms.row([vm.name.clone(), bytes(vm.data_bytes), or_dash(vm.daily_bytes.map(bytes)), or_dash(observed)]);
         }
         let mut hosts = Table::new(["ROOM ON", "NEEDED", "+ DAY OF REWIND", "+ WEEK OF OUTAGE", "FREE"]);
-        self.hosts.iter().for_each(|host| hosts.row(cells(host)));
-        let speed = |kbit: u64| rate(kbit, 8).unwrap_or_default();
+        self.hosts.iter().for_each(|host| hosts.row(host_row(host)));
+        let speed = |kbit: u64| format_rate(kbit, 8).unwrap_or_default();
         let first_copy = match (self.line_kbit, self.first_copy_seconds) {
-            (Some(line), Some(time)) => format!("about {} at {}", seconds(time), speed(line)),
-            (Some(line), None) => format!("would never finish at {}", speed(line)),
+            (Some(bandwidth), Some(time)) => format!("about {} at {}", seconds(time), speed(bandwidth)),
+            (Some(bandwidth), None) => format!("would never finish at {}", speed(bandwidth)),
             (None, _) => "add --bandwidth MBIT to estimate the duration".to_owned(),
         };
-        let sums = Facts::default()
+        let totals = Facts::default()
             .fact("data", bytes(self.data_bytes))
             .fact(
                 "writes a day",
@@ -105,9 +113,9 @@ impl ToText for SiteEstimate {
                 "first copy",
                 (self.first_copy_bytes > 0).then(|| format!("{}; {first_copy}", bytes(self.first_copy_bytes))),
             );
-        let heading = Summary::of("An estimate, without compression:").text(style);
-        let verdict = Summary::of(verdict(self)).text(style);
-        format!("\n{heading}{}\n{}\n{}{notes}{verdict}", vms.text(style), sums.text(style), hosts.text(style))
+        let heading = Summary::new("An estimate, without compression:").text(style);
+        let verdict = Summary::new(verdict(self)).text(style);
+        format!("\n{heading}{}\n{}\n{}{notes}{verdict}", vms.text(style), totals.text(style), hosts.text(style))
     }
 }
 
@@ -130,7 +138,7 @@ fn verdict(estimate: &SiteEstimate) -> String {
     }
 }
 
-fn cells(host: &HostEstimate) -> [String; 5] {
+fn host_row(host: &HostEstimate) -> [String; 5] {
     let name = match (&host.node, host.is_here) {
         (Some(node), true) => format!("{node}, here"),
         (Some(node), false) => format!("{node}, there"),
@@ -182,11 +190,11 @@ mod tests {
     #[test]
     fn a_line_is_read_as_people_write_it() {
         assert_eq!(
-            ["50", "50M", " 50 Mbit/s", "2,5", "2.5mbps"].map(|text| line_kbit(text).ok()),
+            ["50", "50M", " 50 Mbit/s", "2,5", "2.5mbps"].map(|text| parse_bandwidth_kbit(text).ok()),
             [50_000, 50_000, 50_000, 2500, 2500].map(Some)
         );
         for wrong in ["", "0", "unlimited", "1G", "50MB", "1,000", "08:00-18:00=5"] {
-            assert!(line_kbit(wrong).is_err(), "{wrong}");
+            assert!(parse_bandwidth_kbit(wrong).is_err(), "{wrong}");
         }
     }
 }

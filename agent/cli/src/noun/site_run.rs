@@ -19,13 +19,13 @@ use tokio::time::Instant;
 
 use super::{site_text, vm_brief};
 use crate::codes;
-use crate::session::{Ended, Session};
+use crate::session::{EarlyExit, Session};
 use crate::table::{ToText, printable};
 
 /// The interval at which a run's status is polled.
-const POLL: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How long to keep polling while the agent is unavailable, for example during a restart.
-const AGENT_PATIENCE: Duration = Duration::from_secs(60);
+const RECONNECT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How an operator confirms a run that stops VMs, or can lose data.
 #[derive(Debug, Args)]
@@ -38,14 +38,14 @@ pub(crate) struct Confirmation {
     pub(super) name: Option<String>,
 }
 
-pub(super) fn path(RunSelector(run): RunSelector, rest: &str) -> String {
+pub(super) fn run_path(RunSelector(run): RunSelector, rest: &str) -> String {
     format!("/v1/site/runs/{}{rest}", run.map_or("last".to_owned(), |run| run.to_string()))
 }
 
 /// Shows the plan and returns the name that the user types to confirm it. Fails if the plan has blockers.
-fn typed_name(plan: &RunStatus, session: &mut Session<'_>) -> Result<Option<String>, Ended> {
+fn confirm_plan(plan: &RunStatus, session: &mut Session<'_>) -> Result<Option<String>, EarlyExit> {
     if !plan.blockers.is_empty() {
-        return Err(Ended::Failed(plan.blockers.iter().map(site_text::refusal).collect()));
+        return Err(EarlyExit::Failed(plan.blockers.iter().map(site_text::to_refusal).collect()));
     }
     let Some(site) = &plan.confirm_with else { return Ok(None) };
     let console = session.console();
@@ -66,30 +66,30 @@ pub(crate) struct FailbackFlags {
     discard_old_copy: bool,
 }
 
-async fn ask(start: &RunStart, flags: FailbackFlags, session: &mut Session<'_>) -> Result<Answer, Ended> {
-    let doing = if start.request.dry_run { "checking" } else { "starting" };
+async fn request_run(start: &RunStart, flags: FailbackFlags, session: &mut Session<'_>) -> Result<Answer, EarlyExit> {
+    let label = if start.request.dry_run { "checking" } else { "starting" };
     if flags == FailbackFlags::default() {
-        return session.ask_to_end(Method::POST, "/v1/site/runs", Some(start), None, doing).await;
+        return session.request_long(Method::POST, "/v1/site/runs", Some(start), None, label).await;
     }
     let mut start = FailbackStart::from(start.clone());
     (start.in_place, start.discard_old_copy) = (flags.in_place, flags.discard_old_copy);
-    session.ask_to_end(Method::POST, "/v1/site/failback", Some(&start), None, doing).await
+    session.request_long(Method::POST, "/v1/site/failback", Some(&start), None, label).await
 }
 
-pub(super) async fn begin(
+pub(super) async fn start_run(
     mut start: RunStart,
     flags: FailbackFlags,
     waits: bool,
     session: &mut Session<'_>,
-) -> Result<(), Ended> {
+) -> Result<(), EarlyExit> {
     let RunRequest { yes, dry_run, .. } = start.request;
-    if !yes && !dry_run && start.request.name.is_none() && session.console().can_ask() {
+    if !yes && !dry_run && start.request.name.is_none() && session.console().can_prompt() {
         let mut check = start.clone();
         check.request.dry_run = true;
-        let plan = ask(&check, flags, session).await?.shape()?;
-        start.request.name = typed_name(&plan, session)?;
+        let plan = request_run(&check, flags, session).await?.shape()?;
+        start.request.name = confirm_plan(&plan, session)?;
     }
-    let answer = ask(&start, flags, session).await?;
+    let answer = request_run(&start, flags, session).await?;
     if dry_run || !waits {
         return session.print::<RunStatus>(&answer);
     }
@@ -99,36 +99,38 @@ pub(super) async fn begin(
 pub(super) async fn cancel(
     run: RunSelector,
     dry_run: bool,
-    sure: Confirmation,
+    confirmation: Confirmation,
     session: &mut Session<'_>,
-) -> Result<(), Ended> {
-    let (mut run, mut request) = (run, RunCancel { dry_run, name: sure.name, yes: sure.yes });
-    if !request.yes && !dry_run && request.name.is_none() && session.console().can_ask() {
-        let asked = RunCancel { dry_run: true, ..request.clone() };
-        let plan: RunStatus =
-            session.ask(Method::POST, &path(run, "/cancel"), Some(&asked), None, "checking").await?.shape()?;
-        (run, request.name) = (RunSelector(plan.id), typed_name(&plan, session)?);
+) -> Result<(), EarlyExit> {
+    let (mut run, mut request) = (run, RunCancel { dry_run, name: confirmation.name, yes: confirmation.yes });
+    if !request.yes && !dry_run && request.name.is_none() && session.console().can_prompt() {
+        let preview = RunCancel { dry_run: true, ..request.clone() };
+        let plan: RunStatus = session
+            .request(Method::POST, &run_path(run, "/cancel"), Some(&preview), None, "checking")
+            .await?
+            .shape()?;
+        (run, request.name) = (RunSelector(plan.id), confirm_plan(&plan, session)?);
     }
-    let answer = session.ask(Method::POST, &path(run, "/cancel"), Some(&request), None, "cancelling").await?;
+    let answer = session.request(Method::POST, &run_path(run, "/cancel"), Some(&request), None, "cancelling").await?;
     if dry_run {
         return session.print::<RunStatus>(&answer);
     }
     let ended = follow(answer.shape()?, session).await?;
-    let faults =
-        ended.run.vms.iter().filter(|vm| vm.step == RunStep::Cancelled).filter_map(site_text::fault_of).collect();
-    finish(&ended, faults, session)
+    let errors =
+        ended.run.vms.iter().filter(|vm| vm.step == RunStep::Cancelled).filter_map(site_text::vm_error).collect();
+    report_result(&ended, errors, session)
 }
 
 /// Waits until every VM that this site replicates has a recovery point.
-pub(super) async fn first_points(limit: WaitSeconds, session: &mut Session<'_>) -> Result<(), Ended> {
-    let begun = Instant::now();
+pub(super) async fn wait_for_first_points(limit: WaitSeconds, session: &mut Session<'_>) -> Result<(), EarlyExit> {
+    let started = Instant::now();
     loop {
         let vms: Vec<VmStatus> = session.fetch("/v1/vms").await?;
         session.console().progress("");
         let is_sent = |vm: &&VmStatus| vm.role == VmRole::Primary && vm.replica_cluster.is_some();
         let unsent = vms.iter().filter(is_sent).find(|vm| vm.last_point_at.is_none());
         let Some(vm) = unsent.or(vms.iter().find(|vm| vm.phase == Some(Phase::Reversing))) else { return Ok(()) };
-        if begun.elapsed() >= limit.duration() {
+        if started.elapsed() >= limit.duration() {
             return Err(timed_out(
                 "site protection is enabled",
                 &format!("{} has no recovery point yet", vm.name),
@@ -136,18 +138,18 @@ pub(super) async fn first_points(limit: WaitSeconds, session: &mut Session<'_>) 
             )
             .into());
         }
-        if let Some(activity) = vm_brief::activity(vm) {
+        if let Some(activity) = vm_brief::progress_line(vm) {
             session.console().progress(&format!("{}: {activity}", vm.name));
         }
-        tokio::time::sleep(4 * POLL).await;
+        tokio::time::sleep(4 * POLL_INTERVAL).await;
     }
 }
 
 /// Follows a run until it finishes and prints the result. The exit code is 1 unless the run succeeds.
-pub(super) async fn watch(begun: RunStatus, session: &mut Session<'_>) -> Result<(), Ended> {
-    let ended = follow(begun, session).await?;
-    let of_vms = ended.run.vms.iter().filter(|vm| vm.result == RunResult::Failed).filter_map(site_text::fault_of);
-    let faults = match (ended.run.state, &ended.run.fault) {
+pub(super) async fn watch(started: RunStatus, session: &mut Session<'_>) -> Result<(), EarlyExit> {
+    let ended = follow(started, session).await?;
+    let vm_errors = ended.run.vms.iter().filter(|vm| vm.result == RunResult::Failed).filter_map(site_text::vm_error);
+    let errors = match (ended.run.state, &ended.run.fault) {
         (RunState::Cancelled, _) => {
             vec![Refusal::new(
                 Class::Failed,
@@ -157,12 +159,12 @@ pub(super) async fn watch(begun: RunStatus, session: &mut Session<'_>) -> Result
         }
         (_, Some(fault)) => {
             // Add the VMs' errors only after a hook script failure. Any other error of the run is what caused them.
-            let beside = of_vms.filter(|_| fault.code == landfall_proto::model::StepOutcome::FAILED);
-            [Refusal { class: Class::Failed, ..site_text::refusal(fault) }].into_iter().chain(beside).collect()
+            let unrelated = vm_errors.filter(|_| fault.code == landfall_proto::model::StepOutcome::FAILED);
+            [Refusal { class: Class::Failed, ..site_text::to_refusal(fault) }].into_iter().chain(unrelated).collect()
         }
-        _ => of_vms.collect(),
+        _ => vm_errors.collect(),
     };
-    finish(&ended, faults, session)
+    report_result(&ended, errors, session)
 }
 
 impl ToText for RunDetail {
@@ -171,14 +173,15 @@ impl ToText for RunDetail {
     }
 }
 
-fn finish(ended: &RunDetail, faults: Vec<Refusal>, session: &mut Session<'_>) -> Result<(), Ended> {
-    session.show(ended)?;
-    if faults.is_empty() { Ok(()) } else { Err(Ended::Failed(faults)) }
+fn report_result(ended: &RunDetail, errors: Vec<Refusal>, session: &mut Session<'_>) -> Result<(), EarlyExit> {
+    session.print_value(ended)?;
+    if errors.is_empty() { Ok(()) } else { Err(EarlyExit::Failed(errors)) }
 }
 
 /// Polls a run until it finishes, printing each change in a VM's progress.
-async fn follow(run: RunStatus, session: &mut Session<'_>) -> Result<RunDetail, Ended> {
-    let (path, mut said, mut heard) = (path(RunSelector(run.id), ""), BTreeMap::new(), Instant::now());
+async fn follow(run: RunStatus, session: &mut Session<'_>) -> Result<RunDetail, EarlyExit> {
+    let (path, mut last_lines, mut last_response) =
+        (run_path(RunSelector(run.id), ""), BTreeMap::new(), Instant::now());
     if run.state == RunState::Running {
         session.console().hint("Ctrl-C stops only this display. To cancel the operation, run `landfall site cancel`.");
     }
@@ -189,22 +192,23 @@ async fn follow(run: RunStatus, session: &mut Session<'_>) -> Result<RunDetail, 
         for vm in
             run.vms.iter().filter(|vm| !matches!(vm.step, RunStep::Waiting | RunStep::LeftOut) || vm.obstacle.is_some())
         {
-            let held = vm.obstacle.as_ref().map(|obstacle| format!(", but {}", obstacle.message)).unwrap_or_default();
+            let blocked =
+                vm.obstacle.as_ref().map(|obstacle| format!(", but {}", obstacle.message)).unwrap_or_default();
             let remedy = vm
                 .obstacle
                 .as_ref()
                 .and_then(|obstacle| Some(format!("; {}", obstacle.remedy.as_ref()?)))
                 .unwrap_or_default();
-            let line = printable(&format!("{:width$}  {}{held}{remedy}", vm.name, vm.words));
-            if said.insert(vm.uuid, line.clone()).as_ref() != Some(&line) {
+            let line = printable(&format!("{:width$}  {}{blocked}{remedy}", vm.name, vm.words));
+            if last_lines.insert(vm.uuid, line.clone()).as_ref() != Some(&line) {
                 session.console().hint(&format!("{}  {line}", jiff::Zoned::now().strftime("%T")));
             }
         }
-        tokio::time::sleep(POLL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
         match session.fetch(&path).await {
-            Ok(now) => (detail, heard) = (now, Instant::now()),
+            Ok(now) => (detail, last_response) = (now, Instant::now()),
             // The agent may be restarting, and does not know the run right after it starts.
-            Err(_) if heard.elapsed() < AGENT_PATIENCE => {}
+            Err(_) if last_response.elapsed() < RECONNECT_TIMEOUT => {}
             Err(refusal) => {
                 return Err(refusal
                     .remedy("the operation continues; run `landfall site status` on any host to see its progress")

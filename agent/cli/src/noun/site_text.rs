@@ -8,16 +8,16 @@ use landfall_proto::{Class, Refusal};
 
 use crate::amount::{bytes, seconds, whole_units};
 use crate::style::Style;
-use crate::summary::{Summary, counted, vm_names};
-use crate::table::{Facts, Table, ToText, joined, or_dash, printable, word};
+use crate::summary::{Summary, pluralize, vm_names};
+use crate::table::{Facts, Table, ToText, joined, json_name, or_dash, printable};
 
-pub(super) fn refusal(error: &ErrorBody) -> Refusal {
+pub(super) fn to_refusal(error: &ErrorBody) -> Refusal {
     Failure { error: error.clone() }.into()
 }
 
 /// Returns the error of a VM in a run, prefixed with the VM's name.
-pub(super) fn fault_of(vm: &RunVmStatus) -> Option<Refusal> {
-    let fault = refusal(vm.fault.as_ref()?);
+pub(super) fn vm_error(vm: &RunVmStatus) -> Option<Refusal> {
+    let fault = to_refusal(vm.fault.as_ref()?);
     Some(Refusal {
         class: Class::Failed,
         message: printable(&format!("{}: {}", vm.name, fault.message)),
@@ -30,12 +30,12 @@ fn with_remedy(error: &ErrorBody) -> String {
     error.remedy.iter().fold(error.message.clone(), |message, remedy| format!("{message}; {remedy}"))
 }
 
-fn rule(SiteRule { to, frequency_seconds, recovery_points }: &SiteRule) -> String {
-    let points = counted(usize::from(*recovery_points), "hourly point");
+fn format_rule(SiteRule { to, frequency_seconds, recovery_points }: &SiteRule) -> String {
+    let points = pluralize(usize::from(*recovery_points), "hourly point");
     format!("to {to}, every {} with {points}", whole_units(u32::from(*frequency_seconds).into()))
 }
 
-fn why_unprotected(vm: &UnprotectedVm) -> String {
+fn describe_unprotected(vm: &UnprotectedVm) -> String {
     match &vm.fault {
         _ if vm.is_exempt => format!("{} (exempt)", vm.name),
         Some(fault) => format!("{}: {}", vm.name, with_remedy(fault)),
@@ -44,26 +44,33 @@ fn why_unprotected(vm: &UnprotectedVm) -> String {
 }
 
 /// Summarizes what `site protect` has done or, if `is_planned`, would do.
-pub(super) fn protected(done: &SiteProtected, is_planned: bool) -> Summary {
-    let size = bytes(done.enabled.iter().fold(0, |sum, vm| sum.saturating_add(vm.bytes)));
-    let named = vm_names(done.enabled.iter().map(|vm| &vm.name));
+pub(super) fn protection_summary(result: &SiteProtected, is_planned: bool) -> Summary {
+    let size = bytes(result.enabled.iter().fold(0, |sum, vm| sum.saturating_add(vm.bytes)));
+    let named = vm_names(result.enabled.iter().map(|vm| &vm.name));
     let vms = named.map_or("Every new VM".to_owned(), |names| {
-        format!("{} ({names}; {size}) and every new one", counted(done.enabled.len(), "VM"))
+        format!("{} ({names}; {size}) and every new one", pluralize(result.enabled.len(), "VM"))
     });
-    Summary::of(format!("{vms} {} replicate {}.", if is_planned { "would" } else { "will" }, rule(&done.protection)))
-        .and((done.replicated > 0).then(|| format!("Already replicated: {}.", counted(done.replicated as usize, "VM"))))
-        .each("Without a replica: ", done.unprotected.iter().map(why_unprotected))
-        .each("Warning: ", &done.warnings)
-        .each(
-            "Next: ",
-            (!is_planned).then_some(
-                "follow initial replication with `landfall vm list`, then run `landfall site drill` at the \
+    Summary::new(format!(
+        "{vms} {} replicate {}.",
+        if is_planned { "would" } else { "will" },
+        format_rule(&result.protection)
+    ))
+    .and(
+        (result.replicated > 0)
+            .then(|| format!("Already replicated: {}.", pluralize(result.replicated as usize, "VM"))),
+    )
+    .each("Without a replica: ", result.unprotected.iter().map(describe_unprotected))
+    .each("Warning: ", &result.warnings)
+    .each(
+        "Next: ",
+        (!is_planned).then_some(
+            "follow initial replication with `landfall vm list`, then run `landfall site drill` at the \
                      other site",
-            ),
-        )
+        ),
+    )
 }
 
-fn memory(nodes: &[NodeMemory]) -> Option<String> {
+fn format_memory(nodes: &[NodeMemory]) -> Option<String> {
     let each =
         nodes.iter().map(|node| format!("{} {} of {}", node.node, bytes(node.needed_bytes), bytes(node.offered_bytes)));
     (!nodes.is_empty()).then(|| joined(&each.collect::<Vec<_>>()))
@@ -74,7 +81,7 @@ fn is_planned_for(vm: &RunVmStatus) -> bool {
     matches!(vm.result, RunResult::Pending | RunResult::Unproven)
 }
 
-fn plan(run: &RunStatus) -> Table {
+fn plan_table(run: &RunStatus) -> Table {
     let is_drill = run.goal == Goal::Drill;
     let mut table = Table::new([
         "ORDER",
@@ -99,7 +106,7 @@ fn plan(run: &RunStatus) -> Table {
     table
 }
 
-fn results(run: &RunStatus) -> Table {
+fn result_table(run: &RunStatus) -> Table {
     let mut table = Table::new(["ORDER", "VM", "NODE", "RESULT"]);
     run.vms
         .iter()
@@ -112,13 +119,18 @@ impl ToText for RunStatus {
         let is_planned = self.state == RunState::Planned;
         let mut notes = Vec::new();
         for vm in &self.vms {
-            let apart = (is_planned && !is_planned_for(vm)).then(|| vm.words.clone());
+            let skipped = (is_planned && !is_planned_for(vm)).then(|| vm.words.clone());
             // Skip a branch that a note already mentions, as it does for branches kept at the other site.
             let unnamed = vm.branch.as_ref().filter(|id| !vm.notes.iter().any(|note| note.contains(*id)));
             let branch = unnamed.map(|id| format!("changes made by the VM's old copy are saved as branch {id}"));
-            let held = vm.obstacle.as_ref().map(with_remedy);
+            let blocked = vm.obstacle.as_ref().map(with_remedy);
             notes.extend(
-                apart.iter().chain(&vm.notes).chain(&branch).chain(&held).map(|note| format!("{}: {note}", vm.name)),
+                skipped
+                    .iter()
+                    .chain(&vm.notes)
+                    .chain(&branch)
+                    .chain(&blocked)
+                    .map(|note| format!("{}: {note}", vm.name)),
             );
         }
         notes.extend(self.unprotected.iter().map(|name| format!("{name}: has no replica")));
@@ -130,22 +142,22 @@ impl ToText for RunStatus {
                 seconds(age)
             )
         }));
-        notes.extend(memory(&self.memory).map(|memory| format!("Memory: {memory}.")));
+        notes.extend(format_memory(&self.memory).map(|memory| format!("Memory: {memory}.")));
         notes.extend(
             self.start_at.filter(|_| self.ended_at.is_none()).map(|at| format!("The VMs will restart at {at}.")),
         );
         notes.extend(self.recovery_seconds.map(|took| format!("Recovery time: {}.", seconds(took))));
-        let summary = Summary::of("")
+        let summary = Summary::new("")
             .and(notes)
             .each("Warning: ", &self.warnings)
             .each("Refused: ", self.blockers.iter().map(with_remedy));
-        let table = if is_planned { plan(self) } else { results(self) };
+        let table = if is_planned { plan_table(self) } else { result_table(self) };
         table.text(style) + &summary.and(self.blockers.is_empty().then_some(&self.summary)).text(style)
     }
 }
 
-fn of_peer(peer: &SitePeer) -> Facts {
-    let silent = peer.silent_since.map(|since| format!(", unreachable since {since}")).unwrap_or_default();
+fn peer_facts(peer: &SitePeer) -> Facts {
+    let unreachable = peer.silent_since.map(|since| format!(", unreachable since {since}")).unwrap_or_default();
     let counts = [
         (peer.sent, "sent to it"),
         (peer.received, "received from it"),
@@ -153,7 +165,7 @@ fn of_peer(peer: &SitePeer) -> Facts {
     ];
     let counts: Vec<String> =
         counts.iter().filter(|(count, _)| *count > 0).map(|(count, what)| format!("{count} {what}")).collect();
-    let run = |run: &RunStatus| format!("{} {}: {}", word(&run.goal), or_dash(run.id), word(&run.state));
+    let run = |run: &RunStatus| format!("{} {}: {}", json_name(&run.goal), or_dash(run.id), json_name(&run.state));
     // Show the counts, because a drill can succeed without confirming that any VM booted.
     let drill = |drill: &RunStatus| {
         let [booted, unproven, failed] = [RunResult::Booted, RunResult::Unproven, RunResult::Failed]
@@ -162,10 +174,10 @@ fn of_peer(peer: &SitePeer) -> Facts {
     };
     let is_other = |latest: &&RunStatus| peer.drill.as_ref().is_none_or(|drill| drill.id != latest.id);
     Facts::default()
-        .fact("peer", format!("{} ({}){silent}", peer.cluster, peer.cap))
+        .fact("peer", format!("{} ({}){unreachable}", peer.cluster, peer.cap))
         .fact("VMs", joined(&counts))
         .each("no replica", vm_names(&peer.unprotected))
-        .each("memory", memory(&peer.memory))
+        .each("memory", format_memory(&peer.memory))
         .each("would not fit", vm_names(&peer.without_memory))
         .each("last drill", (peer.received > 0).then(|| peer.drill.as_ref().map_or("none".to_owned(), drill)))
         .each("drilled at", peer.drill.as_ref().map(|drill| drill.begun_at))
@@ -177,21 +189,21 @@ fn of_peer(peer: &SitePeer) -> Facts {
 
 impl ToText for SiteStatus {
     fn text(&self, style: &Style) -> String {
-        let protection = self.protection.as_ref().map(|protection| format!("every VM, {}", rule(protection)));
+        let protection = self.protection.as_ref().map(|protection| format!("every VM, {}", format_rule(protection)));
         // At a site that only stores replicas, a bare "no rule" would suggest that they are unprotected.
         let has_own = !self.unprotected.is_empty() || self.peers.iter().any(|peer| peer.sent > 0);
-        let without = match has_own {
+        let no_rule = match has_own {
             true => "no rule; run `landfall site protect` to replicate all VMs",
             false => "no rule; this site lists no VMs of its own",
         };
         let own = Facts::default()
-            .fact("protection", protection.unwrap_or_else(|| without.to_owned()))
-            .each("no replica", self.unprotected.iter().map(why_unprotected));
+            .fact("protection", protection.unwrap_or_else(|| no_rule.to_owned()))
+            .each("no replica", self.unprotected.iter().map(describe_unprotected));
         let peers = self.peers.iter().map(|peer| {
             let open = peer.run.as_ref().filter(|run| run.ended_at.is_none() || run.state == RunState::Failed);
             format!(
                 "\n{}{}",
-                of_peer(peer).text(style),
+                peer_facts(peer).text(style),
                 open.map(|run| format!("\n{}", run.text(style))).unwrap_or_default()
             )
         });
@@ -201,9 +213,9 @@ impl ToText for SiteStatus {
 
 impl ToText for SiteOverview {
     fn text(&self, style: &Style) -> String {
-        let verdict = |one: &Readiness| {
-            let reasons = one.reasons.iter().map(|why| format!("{}; {}", why.message, why.remedy));
-            Summary::of(format!("{}.", one.sentence)).each("  - ", reasons).text(style) + "\n"
+        let verdict = |readiness: &Readiness| {
+            let reasons = readiness.reasons.iter().map(|why| format!("{}; {}", why.message, why.remedy));
+            Summary::new(format!("{}.", readiness.sentence)).each("  - ", reasons).text(style) + "\n"
         };
         self.readiness.iter().chain(&self.host_loss).map(verdict).collect::<String>() + &self.status.text(style)
     }
@@ -224,7 +236,7 @@ impl ToText for RunReport {
 impl ToText for VmBoot {
     fn text(&self, style: &Style) -> String {
         let proof = self.port.map_or("its guest agent".to_owned(), |port| format!("port {port}"));
-        Summary::of(format!(
+        Summary::new(format!(
             "{} has boot order {}, and is considered ready when {proof} responds.",
             self.name, self.order
         ))
@@ -238,7 +250,7 @@ impl ToText for GuestFiles {
             let more = (self.left_out > 0).then(|| format!("and {} more\n", self.left_out));
             return self.lines.iter().map(|line| printable(line) + "\n").chain(more).collect();
         };
-        Summary::of(format!(
+        Summary::new(format!(
             "Extracted from recovery point {} to {} on {} ({}).",
             self.point,
             file.display(),

@@ -13,12 +13,12 @@ use landfall_api::web::Page;
 use landfall_proto::Refusal;
 use serde::Serialize;
 
-use super::vm_brief::phase_words;
+use super::vm_brief::phase_label;
 use crate::amount::seconds;
 use crate::codes;
-use crate::session::{Ended, Session};
+use crate::session::{EarlyExit, Session};
 use crate::style::Style;
-use crate::table::{Facts, ToText, joined, or_dash, word};
+use crate::table::{Facts, ToText, joined, json_name, or_dash};
 
 /// The API responses from which `status` and `check` build their output.
 #[derive(Serialize)]
@@ -45,7 +45,7 @@ impl Overview {
     }
 
     /// Returns one line per site that says whether it could take over, with the first reason if not.
-    pub(super) fn verdicts(&self) -> Vec<String> {
+    pub(super) fn takeover_verdicts(&self) -> Vec<String> {
         let all = self.site.iter().flat_map(|site| &site.readiness);
         all.map(with_first_reason).collect()
     }
@@ -56,7 +56,7 @@ impl Overview {
     }
 
     /// Describes the worst RPO among the VMs: how much data would be lost if their site failed now.
-    pub(super) fn exposure(&self) -> String {
+    pub(super) fn describe_rpo(&self) -> String {
         let exposed = self.vms.iter().filter_map(|vm| Some((vm.exposure()?, vm)));
         match exposed.max_by_key(|(age, vm)| (*age, &vm.name)) {
             None if self.host_loss().is_some() => "no VM is being replicated to another site".to_owned(),
@@ -70,8 +70,11 @@ impl Overview {
     }
 }
 
-fn with_first_reason(one: &Readiness) -> String {
-    one.reasons.first().map_or(one.sentence.clone(), |why| format!("{}: {}", one.sentence, why.message))
+fn with_first_reason(readiness: &Readiness) -> String {
+    readiness
+        .reasons
+        .first()
+        .map_or(readiness.sentence.clone(), |why| format!("{}: {}", readiness.sentence, why.message))
 }
 
 /// Returns true if `remedy` already names every command that `advice` names.
@@ -79,16 +82,17 @@ fn repeats(advice: &str, remedy: &str) -> bool {
     advice.contains('`') && advice.split('`').skip(1).step_by(2).all(|command| remedy.contains(command))
 }
 
-pub(crate) async fn run(session: &mut Session<'_>) -> Result<(), Ended> {
+pub(crate) async fn run(session: &mut Session<'_>) -> Result<(), EarlyExit> {
     let overview = Overview::fetch(session).await?;
-    session.show(&overview)
+    session.print_value(&overview)
 }
 
 impl ToText for Overview {
     fn text(&self, style: &Style) -> String {
         let Self { cluster, peers, vms, doctor, site } = self;
-        let away = cluster.members.iter().filter(|member| member.state != NodeState::Up);
-        let away: Vec<String> = away.map(|member| format!(", {} {}", member.node, word(&member.state))).collect();
+        let not_up = cluster.members.iter().filter(|member| member.state != NodeState::Up);
+        let not_up: Vec<String> =
+            not_up.map(|member| format!(", {} {}", member.node, json_name(&member.state))).collect();
         let (all, owner) = (cluster.members.len(), or_dash(cluster.owner.as_ref()));
         let quorum = if cluster.quorate { format!("owner {owner}") } else { "no quorum".to_owned() };
         let peers: Vec<String> = peers
@@ -97,23 +101,24 @@ impl ToText for Overview {
             .collect();
         let facts = Facts::default()
             .fact("site", format!("{} ({}), asked at {}", cluster.cluster, cluster.cap, cluster.node))
-            .fact("nodes", format!("{} of {all} up{}; {quorum}", all - away.len(), away.concat()))
+            .fact("nodes", format!("{} of {all} up{}; {quorum}", all - not_up.len(), not_up.concat()))
             .fact("peers", joined(&peers))
-            .fact("VMs", counted(vms))
-            .each("moving", vms.iter().filter_map(restart_of))
-            .fact("exposure", self.exposure())
+            .fact("VMs", format_phase_counts(vms))
+            .each("moving", vms.iter().filter_map(describe_restart))
+            .fact("exposure", self.describe_rpo())
             .each("host loss", self.host_loss())
-            .each("takeover", self.verdicts());
+            .each("takeover", self.takeover_verdicts());
         let next = site.iter().flat_map(|site| &site.status.next).find(|next| next.action != SiteAction::Drill);
         let Some((first, more)) = doctor.shown().split_first() else {
-            let unready = site.iter().flat_map(|site| &site.readiness).find(|one| one.verdict != Verdict::Ready);
-            let remedy = unready.and_then(|one| one.reasons.first()).map(|reason| &reason.remedy);
+            let unready =
+                site.iter().flat_map(|site| &site.readiness).find(|readiness| readiness.verdict != Verdict::Ready);
+            let remedy = unready.and_then(|readiness| readiness.reasons.first()).map(|reason| &reason.remedy);
             return facts
                 .fact("to do", next.map(|next| &next.sentence).or(remedy).map_or("nothing", String::as_str))
                 .text(style);
         };
         facts
-            .fact(&word(&first.level), format!("{}: {}", first.about, first.message))
+            .fact(&json_name(&first.level), format!("{}: {}", first.about, first.message))
             .fact("to do", &first.remedy)
             .each(
                 "all VMs",
@@ -126,17 +131,17 @@ impl ToText for Overview {
 
 /// Describes a failed-over VM's move to another host. This needs its own row, because only the first finding is shown,
 /// and that is the unreachable primary site.
-fn restart_of(vm: &VmStatus) -> Option<String> {
+fn describe_restart(vm: &VmStatus) -> Option<String> {
     let restart = vm.health_details.iter().find(|detail| detail.code == codes::RESTARTING)?;
     Some(format!("{}: {}", vm.name, restart.remedy.as_ref()?))
 }
 
 /// Formats the number of VMs in each phase, or only the total for version 0.1.0 agents, which report no phases.
-pub(crate) fn counted(vms: &[VmStatus]) -> String {
+pub(crate) fn format_phase_counts(vms: &[VmStatus]) -> String {
     let Some(phases) = vms.iter().map(|vm| vm.phase).collect::<Option<Vec<_>>>() else { return vms.len().to_string() };
     let mut counts =
-        Vec::from([Phase::Sending, Phase::Receiving, Phase::Unprotected].map(|phase| (phase_words(phase), 0)));
-    for words in phases.into_iter().map(phase_words) {
+        Vec::from([Phase::Sending, Phase::Receiving, Phase::Unprotected].map(|phase| (phase_label(phase), 0)));
+    for words in phases.into_iter().map(phase_label) {
         match counts.iter_mut().find(|(counted, _)| *counted == words) {
             Some((_, count)) => *count += 1,
             None => counts.push((words, 1)),
@@ -145,10 +150,10 @@ pub(crate) fn counted(vms: &[VmStatus]) -> String {
     joined(&counts.iter().map(|(words, count)| format!("{count} {words}")).collect::<Vec<_>>())
 }
 
-pub(crate) async fn web(port: u16, session: &mut Session<'_>) -> Result<(), Ended> {
+pub(crate) async fn serve_web(port: u16, session: &mut Session<'_>) -> Result<(), EarlyExit> {
     let cluster: ClusterStatus = session.fetch("/v1/cluster").await?;
     let page = Page::open(session.client().clone(), port).await?;
-    session.console().data(format!("{}\n", page.address).as_bytes())?;
+    session.console().write_data(format!("{}\n", page.address).as_bytes())?;
     let tunnel = format!("ssh -L {0}:127.0.0.1:{0} {1}", page.port, cluster.node);
     session.console().hint(&format!(
         "Anyone with this URL has the same access to Landfall as you. To connect from another machine, run \

@@ -4,10 +4,10 @@ use clap::Subcommand;
 use hyper::Method;
 
 use crate::amount::bytes;
-use crate::session::{Ended, Session};
+use crate::session::{EarlyExit, Session};
 use crate::style::Style;
 use crate::summary::Summary;
-use crate::table::{Table, ToText, joined, or_dash, printable, word};
+use crate::table::{Table, ToText, joined, json_name, or_dash, printable};
 use landfall_api::client::route;
 use landfall_api::shapes::storage::{StorageList, StorageRemoved, StoredState};
 use landfall_api::shapes::vm::VmSelector;
@@ -27,19 +27,19 @@ pub(crate) enum Verb {
     },
 }
 
-pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), Ended> {
+pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), EarlyExit> {
     match verb {
-        Verb::List => session.read::<StorageList>("/v1/storage").await,
+        Verb::List => session.fetch_and_print::<StorageList>("/v1/storage").await,
         Verb::Remove { vm, yes } => {
-            if !yes && session.console().can_ask() {
+            if !yes && session.console().can_prompt() {
                 let question =
                     format!("All recovery points of {vm} on this host will be permanently removed. Remove them?");
                 session.console().confirm(&question)?;
             }
             let path = route(&["storage", &vm.to_string()]);
-            let answer = session.ask_to_end(Method::DELETE, &path, None::<&()>, None, "removing").await?;
+            let answer = session.request_long(Method::DELETE, &path, None::<&()>, None, "removing").await?;
             session.report(&answer, |StorageRemoved { node, freed_bytes, .. }| {
-                Summary::of(format!("Removed the replica of {vm} from {node} and freed {}.", bytes(freed_bytes)))
+                Summary::new(format!("Removed the replica of {vm} from {node} and freed {}.", bytes(freed_bytes)))
             })
         }
     }
@@ -51,7 +51,7 @@ impl ToText for StorageList {
         for replica in &self.replicas {
             let state = match (&replica.reason, replica.state) {
                 (Some(why), StoredState::InUse) => format!("in use: {why}"),
-                (_, state) => word(&state),
+                (_, state) => json_name(&state),
             };
             table.row([
                 replica.node.to_string(),

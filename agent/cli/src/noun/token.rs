@@ -6,10 +6,10 @@ use clap::Subcommand;
 use hyper::Method;
 use landfall_proto::id::NodeName;
 
-use crate::amount::duration;
-use crate::session::{Ended, Session};
+use crate::amount::parse_duration;
+use crate::session::{EarlyExit, Session};
 use crate::style::Style;
-use crate::table::{Table, ToText, or_dash, word};
+use crate::table::{Table, ToText, json_name, or_dash};
 use landfall_api::client::route;
 use landfall_api::shapes::token::{TokenCreate, TokenCreated, TokenId, TokenRevoked, TokenStatus};
 
@@ -22,7 +22,7 @@ pub(crate) enum Verb {
         #[arg(long)]
         witness: bool,
         /// Lifetime of the token (s, m, h, d; at most 7d). Default: 1h. Example: --ttl 15m
-        #[arg(long, value_name = "DURATION", value_parser = duration)]
+        #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
         ttl: Option<Duration>,
         /// Existing member to replace. The new host takes over its name, and the old member is removed. Default: none.
         /// Example: --replaces r2
@@ -38,11 +38,11 @@ pub(crate) enum Verb {
     },
 }
 
-pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), Ended> {
+pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), EarlyExit> {
     match verb {
         Verb::Create { witness, ttl, replaces } => {
             let request = TokenCreate { witness, ttl_seconds: ttl.map(|ttl| ttl.as_secs()), replaces };
-            let answer = session.ask(Method::POST, "/v1/tokens", Some(&request), None, "creating a token").await?;
+            let answer = session.request(Method::POST, "/v1/tokens", Some(&request), None, "creating a token").await?;
             session.print::<TokenCreated>(&answer)?;
             let expires_at = answer.shape::<TokenCreated>()?.expires_at;
             session.console().hint(&format!(
@@ -51,10 +51,10 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), End
             ));
             Ok(())
         }
-        Verb::List => session.read::<Vec<TokenStatus>>("/v1/tokens").await,
+        Verb::List => session.fetch_and_print::<Vec<TokenStatus>>("/v1/tokens").await,
         Verb::Revoke { id } => {
             let path = route(&["tokens", &id.to_string()]);
-            let answer = session.ask(Method::DELETE, &path, None::<&()>, None, "revoking").await?;
+            let answer = session.request(Method::DELETE, &path, None::<&()>, None, "revoking").await?;
             session.print::<TokenRevoked>(&answer)
         }
     }
@@ -80,7 +80,7 @@ impl ToText for Vec<TokenStatus> {
             let used_by = token.used_by.map(|key| key.to_string());
             table.row([
                 token.id.to_string(),
-                word(&token.kind),
+                json_name(&token.kind),
                 or_dash(token.replaces.as_ref()),
                 token.expires_at.to_string(),
                 or_dash(used_by),

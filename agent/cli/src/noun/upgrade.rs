@@ -7,12 +7,12 @@ use landfall_api::shapes::vm::{ReplicationState, VmRole, VmStatus};
 use serde::Serialize;
 
 use crate::codes;
-use crate::session::{Ended, Session};
+use crate::session::{EarlyExit, Session};
 use crate::style::Style;
-use crate::table::{Facts, Table, ToText, or_dash, word};
+use crate::table::{Facts, Table, ToText, json_name, or_dash};
 
 #[derive(Serialize)]
-struct Advice {
+struct UpgradeAdvice {
     /// The version of this program.
     program: &'static str,
     /// The hosts in upgrade order: witnesses first, the leader last.
@@ -27,13 +27,14 @@ struct Remark {
     message: String,
 }
 
-pub(super) async fn check(session: &mut Session<'_>) -> Result<(), Ended> {
+pub(super) async fn check(session: &mut Session<'_>) -> Result<(), EarlyExit> {
     let (cluster, vms): (ClusterStatus, Vec<VmStatus>) =
         tokio::try_join!(session.fetch("/v1/cluster"), session.fetch("/v1/vms"))?;
-    let mut remarks = vec![of_quorum(&cluster)];
-    remarks.extend(vms.iter().filter_map(|vm| of_vm(&cluster, vm)));
-    let first = vms.iter().filter(|vm| vm.role == VmRole::Primary).filter_map(|vm| vm.connection_point.as_ref());
-    for cap in first.collect::<std::collections::BTreeSet<_>>() {
+    let mut remarks = vec![check_quorum(&cluster)];
+    remarks.extend(vms.iter().filter_map(|vm| check_vm(&cluster, vm)));
+    let replica_sites =
+        vms.iter().filter(|vm| vm.role == VmRole::Primary).filter_map(|vm| vm.connection_point.as_ref());
+    for cap in replica_sites.collect::<std::collections::BTreeSet<_>>() {
         remarks.push(Remark {
             level: Level::Ok,
             message: format!("{cap} stores this site's replicas; upgrade that site first if you can"),
@@ -47,43 +48,50 @@ pub(super) async fn check(session: &mut Session<'_>) -> Result<(), Ended> {
     };
     let mut order = cluster.members;
     order.sort_by_key(|member| (member.role != MemberRole::Witness, cluster.owner.as_ref() == Some(&member.node)));
-    session.show(&Advice { program: env!("CARGO_PKG_VERSION"), order, remarks })?;
-    Err(Ended::Exit(code))
+    session.print_value(&UpgradeAdvice { program: env!("CARGO_PKG_VERSION"), order, remarks })?;
+    Err(EarlyExit::Exit(code))
 }
 
 fn is_up(member: &MemberStatus) -> bool {
     matches!(member.state, NodeState::Up | NodeState::Drained)
 }
 
-fn of_quorum(cluster: &ClusterStatus) -> Remark {
-    let (me, voters) = (&cluster.node, || cluster.members.iter().filter(|member| member.role != MemberRole::Learner));
-    let keeps_majority = 2 * voters().filter(|voter| is_up(voter) && voter.node != *me).count() > voters().count();
+fn check_quorum(cluster: &ClusterStatus) -> Remark {
+    let (this_node, voters) =
+        (&cluster.node, || cluster.members.iter().filter(|member| member.role != MemberRole::Learner));
+    let keeps_majority =
+        2 * voters().filter(|voter| is_up(voter) && voter.node != *this_node).count() > voters().count();
     let (level, message) = match (cluster.members.iter().find(|member| !is_up(member)), keeps_majority) {
-        (Some(away), false) => (
+        (Some(down), false) => (
             Level::Critical,
-            format!("{} is unreachable, so restarting {me} would break quorum; bring that host back first", away.node),
+            format!(
+                "{} is unreachable, so restarting {this_node} would break quorum; bring that host back first",
+                down.node
+            ),
         ),
-        (Some(away), true) => {
-            (Level::Warning, format!("{} is unreachable; wait until that host is back before you upgrade", away.node))
+        (Some(down), true) => {
+            (Level::Warning, format!("{} is unreachable; wait until that host is back before you upgrade", down.node))
         }
-        (None, true) => (Level::Ok, format!("all hosts are reachable, and the site keeps quorum while {me} restarts")),
+        (None, true) => {
+            (Level::Ok, format!("all hosts are reachable, and the site keeps quorum while {this_node} restarts"))
+        }
         // Not a warning, because waiting would not help.
         (None, false) => (
             Level::Ok,
             format!(
-                "all hosts are reachable; with fewer than three voters, the site has no leader while {me} restarts"
+                "all hosts are reachable; with fewer than three voters, the site has no leader while {this_node} restarts"
             ),
         ),
     };
     Remark { level, message }
 }
 
-fn of_vm(cluster: &ClusterStatus, vm: &VmStatus) -> Option<Remark> {
+fn check_vm(cluster: &ClusterStatus, vm: &VmStatus) -> Option<Remark> {
     use ReplicationState::{
         FailedOverWaitingCompletion, InitialReplication, Moving, PreparedForFailover, Resynchronizing, Seeding,
     };
     let lacks_copy = vm.health_details.iter().any(|reason| reason.code == codes::COPIES_MISSING);
-    let (level, what) = match vm.state {
+    let (level, problem) = match vm.state {
         _ if lacks_copy && vm.in_sync.iter().eq([&cluster.node]) => {
             (Level::Critical, "the only copy of the replica is on this host; wait until the second copy is complete")
         }
@@ -99,24 +107,25 @@ fn of_vm(cluster: &ClusterStatus, vm: &VmStatus) -> Option<Remark> {
         }
         _ => return None,
     };
-    Some(Remark { level, message: format!("{}: {what}", vm.name) })
+    Some(Remark { level, message: format!("{}: {problem}", vm.name) })
 }
 
-impl ToText for Advice {
+impl ToText for UpgradeAdvice {
     fn text(&self, style: &Style) -> String {
         let mut table = Table::new(["ORDER", "NODE", "ROLE", "STATE", "VERSION", "LEVEL"]);
         for (member, number) in self.order.iter().zip(1_u32..) {
             table.row([
                 number.to_string(),
                 member.node.to_string(),
-                word(&member.role),
-                word(&member.state),
+                json_name(&member.role),
+                json_name(&member.state),
                 or_dash(member.version.as_ref()),
                 or_dash(member.level),
             ]);
         }
         let facts = Facts::default().fact("program", self.program);
-        let facts = self.remarks.iter().fold(facts, |facts, remark| facts.fact(&word(&remark.level), &remark.message));
+        let facts =
+            self.remarks.iter().fold(facts, |facts, remark| facts.fact(&json_name(&remark.level), &remark.message));
         format!("{}\n{}", table.text(style), facts.text(style))
     }
 }

@@ -18,12 +18,12 @@ use landfall_proto::id::{DiskTarget, NodeName};
 use landfall_proto::model::{Bandwidth, Frequency};
 
 use super::{rewind, vm_brief, vm_disks, vm_pause, vm_restore};
-use crate::amount::{HOUR, MINUTE, Waiting, duration, query};
+use crate::amount::{HOUR, MINUTE, WaitArgs, parse_duration, wait_query};
 use crate::moment;
 use crate::peer_name::PeerName;
-use crate::session::{Ended, Session};
+use crate::session::{EarlyExit, Session};
 use crate::summary::{Summary, vm_argument};
-use crate::table::word;
+use crate::table::json_name;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
@@ -37,7 +37,7 @@ pub(crate) enum Verb {
     /// Restore a VM to an earlier point in time. The VM is stopped and restarted from that point. Its current state is
     /// saved first, as a recovery point for undo or as a branch. Run at the site where the VM is running, even after a
     /// failover or move.
-    Restore(vm_restore::Restoring),
+    Restore(vm_restore::RestoreArgs),
     /// Abandon images that a restore or failback left partially written. Use only when `doctor` reports that the
     /// operation can never finish.
     Unbar {
@@ -71,20 +71,20 @@ pub(crate) enum Verb {
         /// VM name, UUID, or first 8 digits of the UUID.
         vm: VmSelector,
         /// Name or CAP of the paired site to replicate to (see `peer list`). Example: --to Away
-        #[arg(long, value_name = "CAP", value_parser = target)]
+        #[arg(long, value_name = "CAP", value_parser = parse_target)]
         to: PeerName,
         /// Replication interval: 5, 15, 30, 300 or 900 seconds. Units are accepted, as in 30s or 5m. Default: 300.
         /// Example: --frequency 30
-        #[arg(long, value_name = "SECONDS", default_value = "300", hide_default_value = true, value_parser = frequency)]
+        #[arg(long, value_name = "SECONDS", default_value = "300", hide_default_value = true, value_parser = parse_frequency)]
         #[arg(default_value_if("untracked", "true", "900"))]
         frequency: Frequency,
         /// Number of recovery points to keep in addition to the latest (0 to 24). Default: the previous value if the VM
         /// was replicated before, otherwise 0. Example: --recovery-points 4
-        #[arg(long, value_name = "COUNT", value_parser = points)]
+        #[arg(long, value_name = "COUNT", value_parser = parse_point_count)]
         recovery_points: Option<RecoveryPoints>,
         /// When to start initial replication, up to seven days ahead. Accepts a time of day, a date and time, or
         /// +DURATION. Default: immediately. Example: --start +8h
-        #[arg(long, value_name = "TIME", value_parser = moment::coming)]
+        #[arg(long, value_name = "TIME", value_parser = moment::parse_future)]
         start: Option<landfall_api::shapes::Utc>,
         /// Bandwidth limit for this VM in Mbit/s, or a weekly schedule of limits in the site's time zone. Default:
         /// unlimited. Example: --limit "mon-fri 08:00-18:00=5, else=50"
@@ -108,7 +108,7 @@ pub(crate) enum Verb {
         #[arg(long)]
         decrypted: bool,
         #[command(flatten)]
-        waiting: Waiting<HOUR>,
+        waiting: WaitArgs<HOUR>,
     },
     /// Change a VM's replication options without interrupting replication. Options that you omit are unchanged. Run at
     /// the primary site.
@@ -122,11 +122,11 @@ pub(crate) enum Verb {
         limit: Option<Bandwidth>,
         /// Replication interval: 5, 15, 30, 300 or 900 seconds. Units are accepted, as in 30s or 5m. Default:
         /// unchanged. Example: --frequency 30
-        #[arg(long, value_name = "SECONDS", value_parser = frequency)]
+        #[arg(long, value_name = "SECONDS", value_parser = parse_frequency)]
         frequency: Option<Frequency>,
         /// Number of recovery points to keep in addition to the latest (0 to 24). Default: unchanged. Example:
         /// --recovery-points 4
-        #[arg(long, value_name = "COUNT", value_parser = points)]
+        #[arg(long, value_name = "COUNT", value_parser = parse_point_count)]
         recovery_points: Option<RecoveryPoints>,
         /// Boot order within the site, from 1 (first) to 9 (last); initially 5. Can be set at either site. Default:
         /// unchanged. Example: --order 1
@@ -148,11 +148,11 @@ pub(crate) enum Verb {
         /// VM name, UUID, or first 8 digits of the UUID.
         vm: VmSelector,
         #[command(flatten)]
-        waiting: Waiting<MINUTE>,
+        waiting: WaitArgs<MINUTE>,
     },
     /// Pause a VM's replication at this site until `vm resume`. The VM keeps running, and its changes are sent after
     /// you resume. With --wait, returns when other software can back up the VM.
-    Pause(vm_pause::Pausing),
+    Pause(vm_pause::PauseArgs),
     /// Resume a VM's replication. If the VM is not paused but its initial replication is scheduled for later, start
     /// that now.
     Resume {
@@ -184,7 +184,7 @@ pub(crate) enum Verb {
         #[arg(long, requires = "restart")]
         overcommit: bool,
         #[command(flatten)]
-        waiting: Waiting<{ 15 * MINUTE }>,
+        waiting: WaitArgs<{ 15 * MINUTE }>,
     },
     /// Use a portable disk instead of the network for initial replication.
     #[command(subcommand)]
@@ -193,39 +193,41 @@ pub(crate) enum Verb {
     Exports(super::exports::Arguments),
 }
 
-pub(super) fn frequency(text: &str) -> Result<Frequency, Refusal> {
+pub(super) fn parse_frequency(text: &str) -> Result<Frequency, Refusal> {
     // A bare number is seconds.
-    let seconds = text.parse::<u32>().ok().or_else(|| u32::try_from(duration(text).ok()?.as_secs()).ok());
-    let wrong = || Refusal::invalid("frequency", text, "use 5, 15, 30, 300 or 900 seconds, such as 300 or 5m");
-    Frequency::try_from(seconds.ok_or_else(wrong)?)
+    let seconds = text.parse::<u32>().ok().or_else(|| u32::try_from(parse_duration(text).ok()?.as_secs()).ok());
+    let invalid_error = || Refusal::invalid("frequency", text, "use 5, 15, 30, 300 or 900 seconds, such as 300 or 5m");
+    Frequency::try_from(seconds.ok_or_else(invalid_error)?)
 }
 
-fn target(text: &str) -> Result<PeerName, Refusal> {
+fn parse_target(text: &str) -> Result<PeerName, Refusal> {
     // An IP address would parse as a site name. Use the parser whose error explains why addresses are rejected.
     if text.parse::<std::net::IpAddr>().is_ok() { replication_target(text).map(PeerName::Cap) } else { text.parse() }
 }
 
-pub(super) fn points(text: &str) -> Result<RecoveryPoints, Refusal> {
+pub(super) fn parse_point_count(text: &str) -> Result<RecoveryPoints, Refusal> {
     // Report overflow with the same advice as any other out-of-range value.
     RecoveryPoints::try_from(
         text.parse::<u64>().map_err(|_| Refusal::invalid("recovery_points", text, "use a number from 0 to 24"))?,
     )
 }
 
-fn at(vm: &VmSelector, verb: &[&str]) -> String {
+fn vm_route(vm: &VmSelector, verb: &[&str]) -> String {
     route(&[&["vms", &vm.to_string()], verb].concat())
 }
 
-pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), Ended> {
+pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), EarlyExit> {
     match verb {
-        Verb::List => session.read::<Vec<VmStatus>>("/v1/vms").await,
-        Verb::Show { vm } => rewind::show(&vm, session).await,
-        Verb::Restore(asked) => vm_restore::restore(asked, session).await,
+        Verb::List => session.fetch_and_print::<Vec<VmStatus>>("/v1/vms").await,
+        Verb::Show { vm } => rewind::show_vm(&vm, session).await,
+        Verb::Restore(args) => vm_restore::restore(args, session).await,
         Verb::Unbar { vm, yes } => vm_restore::unbar(&vm, yes, session).await,
-        Verb::Start { vm } => power(session, &at(&vm, &["start"]), "starting").await,
-        Verb::Stop { vm: Some(vm), .. } => power(session, &at(&vm, &["stop"]), "waiting for the guest").await,
-        Verb::Stop { vm: None, .. } => power(session, "/v1/vm-service/stop-vms", "waiting for the guests").await,
-        Verb::Locate { vm } => session.read::<VmLocation>(&at(&vm, &["location"])).await,
+        Verb::Start { vm } => change_power(session, &vm_route(&vm, &["start"]), "starting").await,
+        Verb::Stop { vm: Some(vm), .. } => {
+            change_power(session, &vm_route(&vm, &["stop"]), "waiting for the guest").await
+        }
+        Verb::Stop { vm: None, .. } => change_power(session, "/v1/vm-service/stop-vms", "waiting for the guests").await,
+        Verb::Locate { vm } => session.fetch_and_print::<VmLocation>(&vm_route(&vm, &["location"])).await,
         Verb::Enable {
             vm,
             to,
@@ -249,7 +251,7 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), End
                 take_over,
                 untracked,
                 decrypted,
-                wait_seconds: waiting.for_transfer(session.console().can_ask()),
+                wait_seconds: waiting.transfer_limit(session.console().can_prompt()),
             };
             enable(&vm, &request, recovery_points, session).await
         }
@@ -262,18 +264,24 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), End
             let mut request = Restart::default();
             request.overcommit = overcommit;
             (request.vm, request.to, request.wait_seconds) =
-                (Some(vm.to_string()), Some(to), waiting.for_transfer(session.console().can_ask()));
+                (Some(vm.to_string()), Some(to), waiting.transfer_limit(session.console().can_prompt()));
             super::restart::move_vm(request, session).await
         }
         Verb::Move { vm, to, restart: false, waiting, .. } => {
-            move_replica(&vm, VmMove { to, wait_seconds: waiting.for_transfer(session.console().can_ask()) }, session)
-                .await
+            move_replica(
+                &vm,
+                VmMove { to, wait_seconds: waiting.transfer_limit(session.console().can_prompt()) },
+                session,
+            )
+            .await
         }
-        Verb::Pause(asked) => vm_pause::run(asked, session).await,
-        Verb::Resume { vm } => change(session, Method::POST, &at(&vm, &["resume"]), "replication resumed").await,
+        Verb::Pause(args) => vm_pause::run(args, session).await,
+        Verb::Resume { vm } => {
+            request_change(session, Method::POST, &vm_route(&vm, &["resume"]), "replication resumed").await
+        }
         Verb::Resync { vm } => resync(&vm, session).await,
         Verb::ResetStatistics { vm } => {
-            change(session, Method::DELETE, &at(&vm, &["statistics"]), "statistics reset").await
+            request_change(session, Method::DELETE, &vm_route(&vm, &["statistics"]), "statistics reset").await
         }
         Verb::Exports(given) => super::exports::run(given, session).await,
         Verb::Seed(verb) => super::seed::run(verb, session).await,
@@ -286,21 +294,21 @@ async fn enable(
     request: &VmEnable,
     points: Option<RecoveryPoints>,
     session: &mut Session<'_>,
-) -> Result<(), Ended> {
-    session.watch(at(vm, &[]), |answer| vm_brief::activity(&answer.shape().ok()?));
-    let (path, doing) = (at(vm, &["replication"]), "waiting for the first recovery point");
-    let mut answer = session.ask(Method::PUT, &path, Some(request), request.wait_seconds, doing).await?;
+) -> Result<(), EarlyExit> {
+    session.watch(vm_route(vm, &[]), |answer| vm_brief::progress_line(&answer.shape().ok()?));
+    let (path, label) = (vm_route(vm, &["replication"]), "waiting for the first recovery point");
+    let mut answer = session.request(Method::PUT, &path, Some(request), request.wait_seconds, label).await?;
     // The request treats 0 as unspecified, which keeps the replica's setting. Apply an explicit 0 separately.
     if points.is_some_and(|points| points.get() == 0) && answer.shape::<VmDetail>()?.recovery_points > Some(0) {
         let fewer = VmSet { recovery_points: points, ..VmSet::default() };
-        answer = session.ask(Method::PATCH, &path, Some(&fewer), None, "changing replication").await?;
+        answer = session.request(Method::PATCH, &path, Some(&fewer), None, "changing replication").await?;
     }
-    session.report(&answer, |detail| enabled(vm, request, &detail))
+    session.report(&answer, |detail| enable_summary(vm, request, &detail))
 }
 
-async fn resync(vm: &VmSelector, session: &mut Session<'_>) -> Result<(), Ended> {
+async fn resync(vm: &VmSelector, session: &mut Session<'_>) -> Result<(), EarlyExit> {
     let done = "resync started; only the differences will be sent. Run `landfall vm list` to see the progress";
-    change(session, Method::POST, &at(vm, &["resync"]), done).await
+    request_change(session, Method::POST, &vm_route(vm, &["resync"]), done).await
 }
 
 async fn set(
@@ -309,34 +317,38 @@ async fn set(
     boot: BootSet,
     disks: DiskSelection,
     session: &mut Session<'_>,
-) -> Result<(), Ended> {
-    let summary = |vm: VmDetail| Summary::of(format!("{} now replicates {}.", vm.status.name, vm_brief::options(&vm)));
+) -> Result<(), EarlyExit> {
+    let summary =
+        |vm: VmDetail| Summary::new(format!("{} now replicates {}.", vm.status.name, vm_brief::format_options(&vm)));
     if disks != DiskSelection::default() {
-        let answer = session.ask(Method::PATCH, &at(vm, &["disks"]), Some(&disks), None, "changing the disks").await?;
+        let answer =
+            session.request(Method::PATCH, &vm_route(vm, &["disks"]), Some(&disks), None, "changing the disks").await?;
         if request == VmSet::default() && boot == BootSet::default() {
             return session.report(&answer, summary);
         }
     }
     if boot != BootSet::default() {
-        let answer =
-            session.ask(Method::PATCH, &at(vm, &["boot"]), Some(&boot), None, "changing the boot options").await?;
+        let answer = session
+            .request(Method::PATCH, &vm_route(vm, &["boot"]), Some(&boot), None, "changing the boot options")
+            .await?;
         if request == VmSet::default() {
             return session.print::<VmBoot>(&answer);
         }
     }
-    let answer =
-        session.ask(Method::PATCH, &at(vm, &["replication"]), Some(&request), None, "changing replication").await?;
+    let answer = session
+        .request(Method::PATCH, &vm_route(vm, &["replication"]), Some(&request), None, "changing replication")
+        .await?;
     session.report(&answer, summary)
 }
 
-fn enabled(typed: &VmSelector, request: &VmEnable, vm: &VmDetail) -> Summary {
+fn enable_summary(selector: &VmSelector, request: &VmEnable, vm: &VmDetail) -> Summary {
     let (status, to) = (&vm.status, &request.to);
-    let summary = Summary::of(format!("{} replicates to {to}, {}.", status.name, vm_brief::options(vm)));
+    let summary = Summary::new(format!("{} replicates to {to}, {}.", status.name, vm_brief::format_options(vm)));
     let summary = summary.each("Note: ", &vm.notes);
     match (status.last_point_at, vm.starts_at) {
         (Some(_), _) => summary.and(["The first recovery point is complete."]).next(format!(
             "to test the replica, run `landfall failover test {} --wait` at the other site",
-            vm_argument(typed, status.uuid)
+            vm_argument(selector, status.uuid)
         )),
         (None, Some(start)) => {
             summary.and([format!("The VM will be protected after initial replication, which starts {start}.")])
@@ -346,9 +358,9 @@ fn enabled(typed: &VmSelector, request: &VmEnable, vm: &VmDetail) -> Summary {
     }
 }
 
-async fn disable(vm: &VmSelector, wait: Option<WaitSeconds>, session: &mut Session<'_>) -> Result<(), Ended> {
+async fn disable(vm: &VmSelector, wait: Option<WaitSeconds>, session: &mut Session<'_>) -> Result<(), EarlyExit> {
     // Fetch the VM's role first: the response does not include it, and this site may forget the VM afterwards.
-    let before = if session.prints_tables() { session.fetch::<VmDetail>(&at(vm, &[])).await.ok() } else { None };
+    let before = if session.prints_tables() { session.fetch::<VmDetail>(&vm_route(vm, &[])).await.ok() } else { None };
     let replica = before
         .map(|before| before.status)
         .filter(|status| matches!(status.phase, Some(Phase::Receiving | Phase::Returning)));
@@ -360,18 +372,18 @@ async fn disable(vm: &VmSelector, wait: Option<WaitSeconds>, session: &mut Sessi
             vm_argument(vm, replica.uuid)
         ))
     });
-    let path = at(vm, &["replication"]) + &query(wait);
-    let answer = session.ask(Method::DELETE, &path, None::<&()>, wait, "disabling").await?;
-    session.report(&answer, |ended| disabled(vm, ended, one_sided.as_deref()))?;
+    let path = vm_route(vm, &["replication"]) + &wait_query(wait);
+    let answer = session.request(Method::DELETE, &path, None::<&()>, wait, "disabling").await?;
+    session.report(&answer, |result| disable_summary(vm, result, one_sided.as_deref()))?;
     if let Some(warning) = one_sided.filter(|_| !session.is_brief()) {
-        session.console().data(format!("Warning: {warning}\n").as_bytes())?;
+        session.console().write_data(format!("Warning: {warning}\n").as_bytes())?;
     }
     Ok(())
 }
 
-fn disabled(typed: &VmSelector, ended: VmDisabled, one_sided: Option<&str>) -> Summary {
-    let VmDisabled { uuid, name, replica_left, ends_by_itself } = ended;
-    let vm = vm_argument(typed, uuid);
+fn disable_summary(selector: &VmSelector, result: VmDisabled, one_sided: Option<&str>) -> Summary {
+    let VmDisabled { uuid, name, replica_left, ends_by_itself } = result;
+    let vm = vm_argument(selector, uuid);
     let left = replica_left.map(|why| {
         let then = if ends_by_itself {
             "That site will disable replication when it reconnects; to do so now"
@@ -380,38 +392,38 @@ fn disabled(typed: &VmSelector, ended: VmDisabled, one_sided: Option<&str>) -> S
         };
         format!("the other site still has the replica: {why}. {then}, run `landfall vm disable {vm}` at that site")
     });
-    Summary::of(format!("Replication of {name} has ended. No files were deleted."))
+    Summary::new(format!("Replication of {name} has ended. No files were deleted."))
         .each("Warning: ", left.as_deref().or(one_sided))
         .next(format!(
             "to free the disk space, run `landfall storage remove {vm}` on each host that stored the replica"
         ))
 }
 
-async fn move_replica(vm: &VmSelector, request: VmMove, session: &mut Session<'_>) -> Result<(), Ended> {
-    let (path, to) = (at(vm, &["move"]), &request.to);
-    let doing = format!("moving the replica to {to}");
-    let answer = session.ask(Method::POST, &path, Some(&request), request.wait_seconds, &doing).await?;
-    let begun = (answer.shape::<VmLocation>()?.node != *to)
+async fn move_replica(vm: &VmSelector, request: VmMove, session: &mut Session<'_>) -> Result<(), EarlyExit> {
+    let (path, to) = (vm_route(vm, &["move"]), &request.to);
+    let label = format!("moving the replica to {to}");
+    let answer = session.request(Method::POST, &path, Some(&request), request.wait_seconds, &label).await?;
+    let started_hint = (answer.shape::<VmLocation>()?.node != *to)
         .then(|| format!("The move to {to} has started. Run `landfall vm locate` to see whether it has finished."));
-    if let Some(begun) = begun.as_ref().filter(|_| !session.is_brief()) {
-        session.console().hint(begun);
+    if let Some(started_hint) = started_hint.as_ref().filter(|_| !session.is_brief()) {
+        session.console().hint(started_hint);
     }
     session.report(&answer, |_: VmLocation| {
-        Summary::of(begun.unwrap_or_else(|| format!("The replica of {vm} is now on {to}.")))
+        Summary::new(started_hint.unwrap_or_else(|| format!("The replica of {vm} is now on {to}.")))
     })
 }
 
 /// Sends a request without a body, and prints `done` on success.
-async fn change(session: &mut Session<'_>, method: Method, path: &str, done: &str) -> Result<(), Ended> {
-    let answer = session.ask(method, path, None::<&()>, None, "waiting for the agent").await?;
-    session.report(&answer, |vm: VmDetail| Summary::of(format!("{}: {done}.", vm.status.name)))
+async fn request_change(session: &mut Session<'_>, method: Method, path: &str, done: &str) -> Result<(), EarlyExit> {
+    let answer = session.request(method, path, None::<&()>, None, "waiting for the agent").await?;
+    session.report(&answer, |vm: VmDetail| Summary::new(format!("{}: {done}.", vm.status.name)))
 }
 
-async fn power(session: &mut Session<'_>, path: &str, doing: &str) -> Result<(), Ended> {
+async fn change_power(session: &mut Session<'_>, path: &str, label: &str) -> Result<(), EarlyExit> {
     let wait = WaitSeconds::try_from(landfall_vm::service::STOP_DEADLINE.as_secs()).ok();
-    let answer = session.ask(Method::POST, path, None::<&()>, wait, doing).await?;
+    let answer = session.request(Method::POST, path, None::<&()>, wait, label).await?;
     session.report(&answer, |vms: Vec<VmPower>| {
-        let mut lines = vms.iter().map(|vm| format!("{} is {} on {}.", vm.name, word(&vm.vm_state), vm.node));
-        Summary::of(lines.next().unwrap_or_else(|| "No VMs are running on this host.".to_owned())).and(lines)
+        let mut lines = vms.iter().map(|vm| format!("{} is {} on {}.", vm.name, json_name(&vm.vm_state), vm.node));
+        Summary::new(lines.next().unwrap_or_else(|| "No VMs are running on this host.".to_owned())).and(lines)
     })
 }

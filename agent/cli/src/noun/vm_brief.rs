@@ -6,12 +6,12 @@ use landfall_api::shapes::vm::{Health, ReplicationState, ReplicationStatistics, 
 use landfall_proto::message::control::Consistency;
 use landfall_vm::launching::is_disk_of_guest;
 
-use crate::amount::{bytes, progress, rate, seconds, whole_units};
+use crate::amount::{bytes, format_progress, format_rate, seconds, whole_units};
 use crate::codes;
-use crate::table::{Facts, joined, word};
+use crate::table::{Facts, joined, json_name};
 
 /// Returns a short label for a phase, worded to follow a count, as in "3 sent".
-pub(super) fn phase_words(phase: Phase) -> &'static str {
+pub(super) fn phase_label(phase: Phase) -> &'static str {
     match phase {
         Phase::Sending => "sent",
         Phase::Receiving => "received",
@@ -28,7 +28,7 @@ pub(super) fn phase_words(phase: Phase) -> &'static str {
 }
 
 /// Returns a short label for a VM's replication state.
-pub(super) fn state(vm: &VmStatus) -> String {
+pub(super) fn state_label(vm: &VmStatus) -> String {
     match (vm.phase, vm.state) {
         (Some(Phase::Sending | Phase::Receiving | Phase::Other) | None, state) => match state {
             ReplicationState::ReadyForInitialReplication => "waiting to copy".to_owned(),
@@ -36,45 +36,45 @@ pub(super) fn state(vm: &VmStatus) -> String {
             ReplicationState::Resynchronizing => "resyncing".to_owned(),
             ReplicationState::WaitingToResynchronize => "waiting to resync".to_owned(),
             ReplicationState::Suspended => "paused".to_owned(),
-            state => word(&state).replace('_', " "),
+            state => json_name(&state).replace('_', " "),
         },
-        (Some(phase), _) => phase_words(phase).to_owned(),
+        (Some(phase), _) => phase_label(phase).to_owned(),
     }
 }
 
 /// Returns the VM's health, or `faulty` for an unreplicated VM whose definition or disk would prevent replication.
-pub(super) fn health(vm: &VmStatus) -> String {
-    if vm.health == Health::NotApplicable && has_health(vm) { "faulty".to_owned() } else { word(&vm.health) }
+pub(super) fn health_label(vm: &VmStatus) -> String {
+    if vm.health == Health::NotApplicable && has_health(vm) { "faulty".to_owned() } else { json_name(&vm.health) }
 }
 
-/// Returns true if [`health`] has a meaningful value for the VM.
+/// Returns true if [`health_label`] has a meaningful value for the VM.
 pub(super) fn has_health(vm: &VmStatus) -> bool {
     vm.health != Health::NotApplicable || vm.health_details.iter().any(|reason| reason.severity == Health::Warning)
 }
 
 /// Formats the progress of the VM's current transfer, if any.
-pub(super) fn copy(vm: &VmStatus) -> Option<String> {
+pub(super) fn copy_progress(vm: &VmStatus) -> Option<String> {
     let is_first = vm.last_point_at.is_none() && vm.state != ReplicationState::Resynchronizing;
-    let what = match (is_first, vm.state) {
+    let label = match (is_first, vm.state) {
         (true, _) => "first copy",
         (false, ReplicationState::Resynchronizing) => "comparing",
         (false, _) => "differences",
     };
-    vm.copy.map(|copy| progress(what, copy))
+    vm.copy.map(|copy| format_progress(label, copy))
 }
 
 /// Returns the progress message if the VM is waiting for a host to precompute the hashes of empty disk space.
-pub(super) fn zeroes(vm: &VmStatus) -> Option<String> {
+pub(super) fn zero_hash_progress(vm: &VmStatus) -> Option<String> {
     vm.health_details.iter().find(|reason| reason.code == codes::ZEROES_PENDING).map(|reason| reason.message.clone())
 }
 
 /// Returns the progress line for a VM's transfer, or for whatever the VM is waiting for.
-pub(super) fn activity(vm: &VmStatus) -> Option<String> {
-    zeroes(vm).or_else(|| copy(vm)).or_else(|| waiting(vm.next.as_ref()))
+pub(super) fn progress_line(vm: &VmStatus) -> Option<String> {
+    zero_hash_progress(vm).or_else(|| copy_progress(vm)).or_else(|| wait_reason(vm.next.as_ref()))
 }
 
 /// Returns the description of the next step if that step is to wait.
-pub(super) fn waiting(next: Option<&NextStep>) -> Option<String> {
+pub(super) fn wait_reason(next: Option<&NextStep>) -> Option<String> {
     next.filter(|next| next.need == Need::Waiting).map(|next| next.sentence.clone())
 }
 
@@ -90,7 +90,7 @@ pub(super) fn with_next(facts: Facts, next: Option<&NextStep>) -> Facts {
 }
 
 /// Formats a VM's replication options as a phrase, such as "every 5m, keeping 5 points".
-pub(super) fn options(vm: &VmDetail) -> String {
+pub(super) fn format_options(vm: &VmDetail) -> String {
     let every = vm.frequency_seconds.map(|frequency| format!("every {}", whole_units(u32::from(frequency).into())));
     let kept = vm.recovery_points.filter(|older| *older > 0).map(|older| format!("keeping {} points", older + 1));
     let limit = vm.bandwidth_limit.as_ref().map(|limit| format!("limit {limit} Mbit/s"));
@@ -103,15 +103,15 @@ pub(super) fn facts(vm: &VmDetail) -> Facts {
     let status = &vm.status;
     let facts = Facts::default()
         .fact("name", format!("{} ({})", status.name, status.uuid))
-        .each("vm", power(vm))
-        .fact("state", state(status))
-        .each("health", has_health(status).then(|| health(status)));
-    let way = if status.role == VmRole::Primary { "to" } else { "from" };
+        .each("vm", describe_power(vm))
+        .fact("state", state_label(status))
+        .each("health", has_health(status).then(|| health_label(status)));
+    let direction = if status.role == VmRole::Primary { "to" } else { "from" };
     let is_replicated = status.exposure().is_some();
     let disks = vm.disks.iter().filter(|disk| is_disk_of_guest(disk.target.as_str()));
     let disks: Vec<String> = disks.map(|disk| format!("{} {}", disk.target, bytes(disk.bytes))).collect();
-    problems(facts, vm)
-        .each("progress", copy(status))
+    with_problems(facts, vm)
+        .each("progress", copy_progress(status))
         .each("replication starts", vm.starts_at.filter(|_| status.last_point_at.is_none()))
         .each("paused since", vm.paused_since)
         .each(
@@ -120,12 +120,12 @@ pub(super) fn facts(vm: &VmDetail) -> Facts {
                 .connection_point
                 .iter()
                 .filter(|_| is_replicated)
-                .map(|peer| format!("{way} {peer}, {}", options(vm))),
+                .map(|peer| format!("{direction} {peer}, {}", format_options(vm))),
         )
         .each("newest point", newest_point(status).filter(|_| is_replicated))
         .each("replica on", replica_nodes(vm).filter(|_| is_replicated))
-        .each("bandwidth", bandwidth(vm))
-        .each("change sets", vm.statistics.as_ref().and_then(change_sets))
+        .each("bandwidth", average_bandwidth(vm))
+        .each("change sets", vm.statistics.as_ref().and_then(format_change_sets))
         .each("last test", vm.tested_at)
         .each("proven", status.proven_at)
         .each("boot order", status.order.filter(|order| *order != 5))
@@ -136,7 +136,7 @@ pub(super) fn facts(vm: &VmDetail) -> Facts {
 }
 
 /// Describes whether and where the VM runs. Returns `None` for a replica, which is always off.
-fn power(vm: &VmDetail) -> Option<String> {
+fn describe_power(vm: &VmDetail) -> Option<String> {
     let status = &vm.status;
     let node = match status.phase {
         Some(Phase::Receiving | Phase::Returning) => return None,
@@ -148,7 +148,7 @@ fn power(vm: &VmDetail) -> Option<String> {
 }
 
 /// Adds each health problem with its remedy, and the next step, without repeating any sentence.
-fn problems(mut facts: Facts, vm: &VmDetail) -> Facts {
+fn with_problems(mut facts: Facts, vm: &VmDetail) -> Facts {
     let next = vm.status.next.as_ref().filter(|next| next.need != Need::Optional);
     for reason in &vm.status.health_details {
         let remedy = reason.remedy.clone().unwrap_or_else(|| format!("`{}`", reason.command));
@@ -156,11 +156,11 @@ fn problems(mut facts: Facts, vm: &VmDetail) -> Facts {
             .fact("reason", &reason.message)
             .each("remedy", Some(remedy).filter(|remedy| next.is_none_or(|next| next.sentence != *remedy)));
     }
-    with_next(facts.each("fault", other_fault(vm)), next)
+    with_next(facts.each("fault", unreported_error(vm)), next)
 }
 
 /// Returns the VM's last error, unless its health reasons already include that message.
-pub(super) fn other_fault(vm: &VmDetail) -> Option<&String> {
+pub(super) fn unreported_error(vm: &VmDetail) -> Option<&String> {
     vm.fault.as_ref().map(|fault| &fault.message).filter(|fault| !vm.status.health_reasons.contains(fault))
 }
 
@@ -185,18 +185,18 @@ fn replica_nodes(vm: &VmDetail) -> Option<String> {
 }
 
 /// Formats the VM's average change rate in the current monitoring window. Both timestamps use the sender's clock.
-fn bandwidth(vm: &VmDetail) -> Option<String> {
-    let counted = vm.statistics.filter(|counted| counted.cycles > 0)?;
-    let elapsed = vm.status.last_point_at?.0.0.saturating_sub(counted.since.0.0);
+fn average_bandwidth(vm: &VmDetail) -> Option<String> {
+    let stats = vm.statistics.filter(|stats| stats.cycles > 0)?;
+    let elapsed = vm.status.last_point_at?.0.0.saturating_sub(stats.since.0.0);
     // Count at least one interval per cycle, because the first change set includes writes from before the window.
     let interval = vm.testing_interval_ms.or(vm.frequency_seconds.map(|every| u64::from(u32::from(every)) * 1000))?;
-    let average = rate(counted.sent_bytes, elapsed.max(counted.cycles.saturating_mul(interval)))?;
+    let average = format_rate(stats.sent_bytes, elapsed.max(stats.cycles.saturating_mul(interval)))?;
     Some(format!("{average} on average, before compression"))
 }
 
-fn change_sets(counted: &ReplicationStatistics) -> Option<String> {
-    let ReplicationStatistics { since, cycles, missed, failures, sent_bytes, .. } = *counted;
-    let trouble = [(missed, "missed"), (failures, "failed")].into_iter().filter(|(count, _)| *count > 0);
-    let trouble: String = trouble.map(|(count, what)| format!("; {count} {what}")).collect();
-    (cycles > 0 || !trouble.is_empty()).then(|| format!("{cycles} with {} since {since}{trouble}", bytes(sent_bytes)))
+fn format_change_sets(stats: &ReplicationStatistics) -> Option<String> {
+    let ReplicationStatistics { since, cycles, missed, failures, sent_bytes, .. } = *stats;
+    let problems = [(missed, "missed"), (failures, "failed")].into_iter().filter(|(count, _)| *count > 0);
+    let problems: String = problems.map(|(count, label)| format!("; {count} {label}")).collect();
+    (cycles > 0 || !problems.is_empty()).then(|| format!("{cycles} with {} since {since}{problems}", bytes(sent_bytes)))
 }

@@ -7,46 +7,46 @@ use landfall_api::shapes::pause::VmPause;
 use landfall_api::shapes::vm::{VmDetail, VmSelector};
 use landfall_proto::Refusal;
 
-use super::rewind::at;
-use crate::amount::{Waiting, duration};
-use crate::session::{Ended, Session};
+use super::rewind::vm_route;
+use crate::amount::{WaitArgs, parse_duration};
+use crate::session::{EarlyExit, Session};
 use crate::summary::{Summary, vm_argument};
 
 #[derive(Debug, Args)]
-pub(crate) struct Pausing {
+pub(crate) struct PauseArgs {
     /// VM name, UUID, or first 8 digits of the UUID.
     vm: VmSelector,
     /// Resume automatically after this time (at most 7d), unless a longer pause is already in effect. Default: never.
     /// Example: --for 2h
-    #[arg(long = "for", value_name = "DURATION", value_parser = length)]
+    #[arg(long = "for", value_name = "DURATION", value_parser = parse_pause_length)]
     length: Option<WaitSeconds>,
     /// Remove Landfall's dirty bitmaps from the VM's images so that QEMU can revert to an internal snapshot. The disks
     /// are resynced afterwards. Implies --wait. Default: off.
     #[arg(long)]
     drop_bitmaps: bool,
     #[command(flatten)]
-    waiting: Waiting<{ VmPause::WAIT_SECONDS }>,
+    waiting: WaitArgs<{ VmPause::WAIT_SECONDS }>,
 }
 
-fn length(text: &str) -> Result<WaitSeconds, Refusal> {
-    WaitSeconds::try_from(duration(text)?.as_secs())
+fn parse_pause_length(text: &str) -> Result<WaitSeconds, Refusal> {
+    WaitSeconds::try_from(parse_duration(text)?.as_secs())
         .map_err(|_| Refusal::invalid("for", text, "use a duration from 1s to 7d"))
 }
 
-pub(super) async fn run(asked: Pausing, session: &mut Session<'_>) -> Result<(), Ended> {
-    let Pausing { vm, length, drop_bitmaps, waiting } = asked;
-    let path = at(&vm, &["pause"]);
+pub(super) async fn run(args: PauseArgs, session: &mut Session<'_>) -> Result<(), EarlyExit> {
+    let PauseArgs { vm, length, drop_bitmaps, waiting } = args;
+    let path = vm_route(&vm, &["pause"]);
     let mut request = VmPause::default();
     request.for_seconds = length;
     request.drop_bitmaps = drop_bitmaps;
     request.wait_seconds = waiting.limit();
     let answer = match request == VmPause::default() {
-        true => session.ask(Method::POST, &path, None::<&()>, None, "pausing").await?,
-        false => session.ask(Method::PUT, &path, Some(&request), request.wait(), "pausing").await?,
+        true => session.request(Method::POST, &path, None::<&()>, None, "pausing").await?,
+        false => session.request(Method::PUT, &path, Some(&request), request.wait(), "pausing").await?,
     };
     session.report(&answer, |VmDetail { status, notes, .. }| {
         let resume = format!("`landfall vm resume {}`", vm_argument(&vm, status.uuid));
-        Summary::of(format!(
+        Summary::new(format!(
             "Replication of {} is paused. The replica will not be updated until replication resumes.",
             status.name
         ))

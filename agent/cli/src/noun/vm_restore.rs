@@ -13,19 +13,19 @@ use landfall_api::shapes::run::{RunState, RunStatus};
 use landfall_api::shapes::vm::VmSelector;
 
 use super::confirmation::Confirmation;
-use super::rewind::at;
+use super::rewind::vm_route;
 use super::site_run;
-use crate::moment::past;
-use crate::session::{Ended, Session};
+use crate::moment::parse_past;
+use crate::session::{EarlyExit, Session};
 use crate::summary::Summary;
 use crate::table::{ToText, printable};
 
 #[derive(Debug, Args)]
-pub(crate) struct Restoring {
+pub(crate) struct RestoreArgs {
     /// VM name, UUID, or first 8 digits of the UUID.
     vm: VmSelector,
     /// Restore the latest point received at or before this time. Default: none. Example: --before 14:03:20
-    #[arg(long, value_name = "TIME", value_parser = past, required_unless_present = "point")]
+    #[arg(long, value_name = "TIME", value_parser = parse_past, required_unless_present = "point")]
     before: Option<Utc>,
     /// Restore this recovery point from `point list`. Default: none. Example: --point 41
     #[arg(long, value_name = "POINT", conflicts_with = "before")]
@@ -57,28 +57,28 @@ pub(crate) struct Restoring {
     wait: bool,
 }
 
-impl Restoring {
+impl RestoreArgs {
     /// Sends the restore request to the oldest route that supports its options, so that older agents accept it.
-    async fn ask(&self, request: &VmRestore, session: &mut Session<'_>) -> Result<Answer, Ended> {
-        let doing = if request.dry_run { "checking" } else { "starting" };
+    async fn send_request(&self, request: &VmRestore, session: &mut Session<'_>) -> Result<Answer, EarlyExit> {
+        let label = if request.dry_run { "checking" } else { "starting" };
         if !self.no_undo && !self.discard_damaged && self.image_dir.is_none() {
-            let path = at(&self.vm, if self.in_place { &["restore", "in-place"] } else { &["restore"] });
-            return session.ask_to_end(Method::POST, &path, Some(request), None, doing).await;
+            let path = vm_route(&self.vm, if self.in_place { &["restore", "in-place"] } else { &["restore"] });
+            return session.request_long(Method::POST, &path, Some(request), None, label).await;
         }
         let mut start = RestoreStart::default();
         start.restore = request.clone();
         (start.in_place, start.no_undo, start.discard_damaged) = (self.in_place, self.no_undo, self.discard_damaged);
-        start.image_dir = self.image_dir.as_deref().map(crate::amount::folder).transpose()?;
-        session.ask_to_end(Method::PUT, &at(&self.vm, &["restore"]), Some(&start), None, doing).await
+        start.image_dir = self.image_dir.as_deref().map(crate::amount::absolute_dir).transpose()?;
+        session.request_long(Method::PUT, &vm_route(&self.vm, &["restore"]), Some(&start), None, label).await
     }
 }
 
-pub(super) async fn restore(asked: Restoring, session: &mut Session<'_>) -> Result<(), Ended> {
-    let Restoring { before, point, sure: Confirmation { yes, ref name }, dry_run, no_wait, .. } = asked;
+pub(super) async fn restore(args: RestoreArgs, session: &mut Session<'_>) -> Result<(), EarlyExit> {
+    let RestoreArgs { before, point, sure: Confirmation { yes, ref name }, dry_run, no_wait, .. } = args;
     let mut request = VmRestore { before, point, name: name.clone(), yes, dry_run };
-    if !yes && !dry_run && request.name.is_none() && session.console().can_ask() {
+    if !yes && !dry_run && request.name.is_none() && session.console().can_prompt() {
         let check = VmRestore { dry_run: true, ..request.clone() };
-        let plan: RunStatus = asked.ask(&check, session).await?.shape()?;
+        let plan: RunStatus = args.send_request(&check, session).await?.shape()?;
         if let Some(row) = plan.vms.first().filter(|_| plan.state == RunState::Planned) {
             let console = session.console();
             console.message(&plan.text(&console.style));
@@ -93,16 +93,17 @@ pub(super) async fn restore(asked: Restoring, session: &mut Session<'_>) -> Resu
             };
         }
     }
-    let answer = asked.ask(&request, session).await?;
+    let answer = args.send_request(&request, session).await?;
     if dry_run || no_wait {
         return session.print::<RunStatus>(&answer);
     }
     site_run::watch(answer.shape()?, session).await
 }
 
-pub(super) async fn unbar(vm: &VmSelector, yes: bool, session: &mut Session<'_>) -> Result<(), Ended> {
-    let answer = session.ask(Method::POST, &at(vm, &["unbar"]), Some(&VmUnbar { yes }), None, "unbarring").await?;
-    session.report(&answer, |VmUnbarred { summary, .. }| Summary::of(summary))
+pub(super) async fn unbar(vm: &VmSelector, yes: bool, session: &mut Session<'_>) -> Result<(), EarlyExit> {
+    let answer =
+        session.request(Method::POST, &vm_route(vm, &["unbar"]), Some(&VmUnbar { yes }), None, "unbarring").await?;
+    session.report(&answer, |VmUnbarred { summary, .. }| Summary::new(summary))
 }
 
 impl ToText for VmUnbarred {

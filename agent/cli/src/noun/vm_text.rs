@@ -1,9 +1,9 @@
 //! Formats VM lists and details as text. The short form for terminals is in `vm_brief`.
 
-use super::vm_brief::{self, health, other_fault};
+use super::vm_brief::{self, health_label, unreported_error};
 use crate::amount::{bytes, seconds};
 use crate::style::Style;
-use crate::table::{Facts, Table, ToText, joined, or_dash, printable, word};
+use crate::table::{Facts, Table, ToText, joined, json_name, or_dash, printable};
 use landfall_api::shapes::disabled::VmDisabled;
 use landfall_api::shapes::loss;
 use landfall_api::shapes::reading::{DiskReading, FreezeStatus};
@@ -53,9 +53,9 @@ impl ToText for Vec<VmStatus> {
             let is_blank = style.is_brief() && !vm_brief::has_health(vm);
             table.row([
                 vm.name.clone(),
-                word(&vm.role),
-                if style.is_brief() { vm_brief::state(vm) } else { word(&vm.state) },
-                if is_blank { "-".to_owned() } else { health(vm) },
+                json_name(&vm.role),
+                if style.is_brief() { vm_brief::state_label(vm) } else { json_name(&vm.state) },
+                if is_blank { "-".to_owned() } else { health_label(vm) },
                 or_dash(vm.primary_host.as_ref()),
                 or_dash(vm.replica_host.as_ref()),
                 joined(&vm.in_sync),
@@ -73,8 +73,8 @@ impl ToText for Vec<VmStatus> {
         let remarks = self.iter().filter(|_| style.zone.is_some()).filter_map(|vm| {
             let worst = vm.health_details.first().filter(|reason| reason.severity > Health::Normal);
             let reason = worst.map(|reason| reason.message.clone());
-            let progress = vm_brief::zeroes(vm).or_else(|| vm_brief::copy(vm));
-            let remark = progress.or(reason).or_else(|| vm_brief::waiting(vm.next.as_ref()))?;
+            let progress = vm_brief::zero_hash_progress(vm).or_else(|| vm_brief::copy_progress(vm));
+            let remark = progress.or(reason).or_else(|| vm_brief::wait_reason(vm.next.as_ref()))?;
             let remedy =
                 worst.and_then(|reason| reason.remedy.as_ref()).map(|remedy| style.paragraph("  ", &printable(remedy)));
             Some(format!(
@@ -90,53 +90,53 @@ impl ToText for Vec<VmStatus> {
 impl ToText for Vec<VmPower> {
     fn text(&self, style: &Style) -> String {
         let mut table = Table::new(["NAME", "NODE", "VM"]);
-        self.iter().for_each(|vm| table.row([vm.name.clone(), vm.node.to_string(), word(&vm.vm_state)]));
+        self.iter().for_each(|vm| table.row([vm.name.clone(), vm.node.to_string(), json_name(&vm.vm_state)]));
         table.text(style)
     }
 }
 
-fn disk(disk: &DiskStatus) -> String {
+fn format_disk(disk: &DiskStatus) -> String {
     let path = disk.path.as_ref().map_or_else(String::new, |path| format!(" {}", path.display()));
     let node = disk.node.as_ref().map_or_else(String::new, |node| format!(" on {node}"));
     format!("{} {}{path}{node}", disk.target, bytes(disk.bytes))
 }
 
-fn disk_reading(disk: &DiskReading) -> String {
+fn format_disk_reads(disk: &DiskReading) -> String {
     let how = if disk.tracked { "its writes are tracked" } else { "its writes are not tracked" };
     format!("{} of {}: {how}", bytes(disk.read_bytes), disk.target)
 }
 
-fn guest_freeze(freeze: &FreezeStatus) -> String {
+fn format_freeze(freeze: &FreezeStatus) -> String {
     match &freeze.failure {
         None => format!("{} for {} ms", freeze.at, freeze.micros.div_ceil(1000)),
         Some(why) => format!("{} failed: {why}", freeze.at),
     }
 }
 
-fn mark(mark: PointMark) -> String {
+fn format_point(mark: PointMark) -> String {
     format!("{} of {}", mark.point, mark.taken_at)
 }
 
-fn statistics(counted: &ReplicationStatistics) -> [String; 4] {
+fn format_statistics(stats: &ReplicationStatistics) -> [String; 4] {
     let average = |value: Option<u64>| value.unwrap_or_default();
     [
-        format!("{} until {}", counted.since, counted.until),
+        format!("{} until {}", stats.since, stats.until),
         format!(
             "{} cycles, {} missed, {} failures, {} of them network failures",
-            counted.cycles, counted.missed, counted.failures, counted.network_failures
+            stats.cycles, stats.missed, stats.failures, stats.network_failures
         ),
         format!(
             "sent {}, at most {}, on average {}",
-            bytes(counted.sent_bytes),
-            bytes(counted.sent_bytes_max),
-            bytes(average(counted.sent_bytes_average))
+            bytes(stats.sent_bytes),
+            bytes(stats.sent_bytes_max),
+            bytes(average(stats.sent_bytes_average))
         ),
-        format!("latency at most {} ms, on average {} ms", counted.latency_max_ms, average(counted.latency_average_ms)),
+        format!("latency at most {} ms, on average {} ms", stats.latency_max_ms, average(stats.latency_average_ms)),
     ]
 }
 
 /// Adds each health reason with its remedy or, failing that, the first command to try.
-fn reasons(mut facts: Facts, vm: &VmStatus) -> Facts {
+fn with_health_reasons(mut facts: Facts, vm: &VmStatus) -> Facts {
     for reason in &vm.health_details {
         facts = match &reason.remedy {
             Some(remedy) => facts.fact("reason", &reason.message).fact("remedy", remedy),
@@ -146,15 +146,15 @@ fn reasons(mut facts: Facts, vm: &VmStatus) -> Facts {
     facts
 }
 
-fn facts(vm: &VmStatus) -> Facts {
+fn status_facts(vm: &VmStatus) -> Facts {
     let facts = Facts::default()
         .fact("name", &vm.name)
         .fact("uuid", vm.uuid)
-        .fact("role", word(&vm.role))
-        .fact("state", word(&vm.state))
-        .fact("health", health(vm));
-    reasons(facts, vm)
-        .each("progress", vm_brief::copy(vm))
+        .fact("role", json_name(&vm.role))
+        .fact("state", json_name(&vm.state))
+        .fact("health", health_label(vm));
+    with_health_reasons(facts, vm)
+        .each("progress", vm_brief::copy_progress(vm))
         .fact("connection point", or_dash(vm.connection_point.as_ref()))
         .fact("primary host", or_dash(vm.primary_host.as_ref()))
         .fact("replica cluster", or_dash(vm.replica_cluster.as_ref()))
@@ -162,7 +162,7 @@ fn facts(vm: &VmStatus) -> Facts {
         .fact("in sync", joined(&vm.in_sync))
         .fact("epoch", or_dash(vm.epoch))
         .fact("last point", or_dash(vm.last_point_at))
-        .fact("consistency", or_dash(vm.consistency.map(|consistency| word(&consistency))))
+        .fact("consistency", or_dash(vm.consistency.map(|consistency| json_name(&consistency))))
         .fact("lag", or_dash(vm.lag_seconds.map(seconds)))
         .fact(
             "recoverable rpo",
@@ -183,29 +183,31 @@ impl ToText for VmDetail {
         }
         let interval = self.frequency_seconds.map(|frequency| seconds(u32::from(frequency).into()));
         let frozen = self.frozen_micros.map(|micros| format!("{}.{:03} ms", micros / 1000, micros % 1000));
-        facts(&self.status)
-            .fact("vm", or_dash(self.vm_state.map(|state| word(&state))))
+        status_facts(&self.status)
+            .fact("vm", or_dash(self.vm_state.map(|state| json_name(&state))))
             .fact("frequency", or_dash(interval))
             .each("testing interval", self.testing_interval_ms.map(|interval| format!("{interval} ms")))
             .fact("recovery points", or_dash(self.recovery_points))
             .fact("storage", or_dash(self.storage.as_ref()))
             .fact("trust group", or_dash(self.trust_group.as_ref()))
             .fact("sender epoch", or_dash(self.sender_epoch))
-            .each("disk", self.disks.iter().map(disk))
+            .each("disk", self.disks.iter().map(format_disk))
             .each("replica's files", &self.replica_folders)
             .each("note", &self.notes)
             .each("stale disk", self.stale_images.iter().map(|image| format!("{image}: no longer in use")))
             .each("files unknown at", &self.silent_nodes)
             .each(
                 "adapter",
-                self.adapters.iter().map(|adapter| format!("{} {} {}", adapter.name, word(&adapter.kind), adapter.mac)),
+                self.adapters
+                    .iter()
+                    .map(|adapter| format!("{} {} {}", adapter.name, json_name(&adapter.kind), adapter.mac)),
             )
             .fact("activity", or_dash(self.activity.as_ref()))
             .fact("frozen by", or_dash(self.freeze.as_ref()))
             .fact("frozen for", or_dash(frozen))
             .fact("changes from", or_dash(self.source.as_ref()))
             .each("compared", self.compared.iter().map(|compared| format!("{}: {}", compared.at, compared.message)))
-            .each("last cycle read", self.reading.iter().flat_map(|reading| &reading.disks).map(disk_reading))
+            .each("last cycle read", self.reading.iter().flat_map(|reading| &reading.disks).map(format_disk_reads))
             .each(
                 "read whole",
                 self.reading
@@ -213,7 +215,7 @@ impl ToText for VmDetail {
                     .flat_map(|reading| &reading.read_whole)
                     .map(|whole| format!("{}: {}", whole.at, whole.message)),
             )
-            .each("guest frozen", self.reading.iter().flat_map(|reading| &reading.guest_freezes).map(guest_freeze))
+            .each("guest frozen", self.reading.iter().flat_map(|reading| &reading.guest_freezes).map(format_freeze))
             .each("last test failover", self.tested_at)
             .each("paused since", self.paused_since)
             .each("initial copy starts", self.starts_at)
@@ -223,15 +225,15 @@ impl ToText for VmDetail {
                 self.limited_to_kbit.map(|kbit| format!("{}.{:03} Mbit/s", kbit / 1000, kbit % 1000)),
             )
             .each("excluded disk", &self.excluded_disks)
-            .each("sent point", self.sent_point.map(mark))
-            .each("durable point", self.durable_point.map(mark))
-            .each("verified point", self.verified_point.map(mark))
+            .each("sent point", self.sent_point.map(format_point))
+            .each("durable point", self.durable_point.map(format_point))
+            .each("verified point", self.verified_point.map(format_point))
             .each("pending", self.pending_bytes.map(bytes))
             .each("holder reached", self.route.map(|route| route.phrase()))
             .each("clock skew", self.clock_skew_ms.map(|skew| format!("{skew} ms")))
-            .each("statistics", self.statistics.iter().flat_map(statistics))
+            .each("statistics", self.statistics.iter().flat_map(format_statistics))
             .fact("missed cycles", or_dash(self.missed_cycles))
-            .each("fault", other_fault(self))
+            .each("fault", unreported_error(self))
             .each("moving to", &self.moving_to)
             .each("copies wanted", self.copies_wanted)
             .each("copying to", &self.copying_to)

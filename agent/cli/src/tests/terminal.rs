@@ -122,9 +122,9 @@ fn vms_are_counted_and_listed_by_their_phase() {
     let vms = [Phase::Sending, Phase::Branched, Phase::Test, Phase::Reversing, Phase::FailedOver, Phase::Returning];
     let vms = Vec::from(vms.map(Some).map(vm));
     assert_eq!(
-        crate::noun::status::counted(&vms),
+        crate::noun::status::format_phase_counts(&vms),
         "1 sent, 0 received, 0 not replicated, 1 branched, 1 on test, 2 failed over, 1 catching up"
     );
     assert_eq!(vms.text(&terminal()).matches("replicating").count(), 1);
-    assert_eq!(crate::noun::status::counted(&[vm(None)]), "1", "an agent of 0.1.0 reports no phase");
+    assert_eq!(crate::noun::status::format_phase_counts(&[vm(None)]), "1", "an agent of 0.1.0 reports no phase");
 }

@@ -22,11 +22,11 @@ use crate::cluster::lease::{self, DRIFT_PER_MILLE, MARGIN};
 pub const LIFETIME: Duration = Duration::from_secs(1);
 
 /// How long the address may outlive its lifetime. The kernel checks for expiry at most once a second.
-pub const LATE: Duration = Duration::from_secs(1);
+pub const EXPIRY_DELAY_MAX: Duration = Duration::from_secs(1);
 
 /// Delays after acquiring the address at which it is announced. Announcements are repeated because a switch drops
 /// frames while it learns a port, and a host that learned the old location within the last second may ignore the first.
-pub const ANNOUNCED_AT: [Duration; 6] = [
+pub const ANNOUNCEMENT_DELAYS: [Duration; 6] = [
     Duration::ZERO,
     Duration::from_millis(100),
     Duration::from_millis(400),
@@ -42,30 +42,30 @@ pub const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 pub const DEFEND_INTERVAL: Duration = Duration::from_secs(2);
 
 /// An address conflict ends once the other host has not been seen for this long (eight unanswered probes).
-pub const RIVAL_GONE_AFTER: Duration = Duration::from_secs(8);
+pub const CONFLICT_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Returns the deadline for renewing the address under a lease that was requested at `t0`.
-pub fn sent_until(t0: Time, lease: Duration) -> Time {
+pub fn renewal_deadline(t0: Time, lease: Duration) -> Time {
     t0.after(lease / 4)
 }
 
 /// Returns the latest local time at which the address expires if its last lease was requested at `t0`.
-pub fn gone_by(t0: Time, lease: Duration) -> Time {
-    sent_until(t0, lease).after(LIFETIME + LATE)
+pub fn latest_expiry(t0: Time, lease: Duration) -> Time {
+    renewal_deadline(t0, lease).after(LIFETIME + EXPIRY_DELAY_MAX)
 }
 
 /// Returns the earliest time at which a leader elected at or before `elected` may assign the address.
 ///
 /// Assumes worst-case drift: the previous leader's clock is slow, and those of the new leader and the voters are fast.
-pub fn taken_from(elected: Time, lease: Duration) -> Time {
-    let standing = lease / 4 + LIFETIME + LATE;
-    let slow = standing * (1000 + DRIFT_PER_MILLE) / (1000 - DRIFT_PER_MILLE);
-    let wait = if planted::is(Bug::AddressTakenAtOnce) { Duration::ZERO } else { slow.saturating_sub(lease) };
+pub fn earliest_takeover(elected: Time, lease: Duration) -> Time {
+    let max_lifetime = lease / 4 + LIFETIME + EXPIRY_DELAY_MAX;
+    let with_drift = max_lifetime * (1000 + DRIFT_PER_MILLE) / (1000 - DRIFT_PER_MILLE);
+    let wait = if planted::is(Bug::AddressTakenAtOnce) { Duration::ZERO } else { with_drift.saturating_sub(lease) };
     elected.after(wait + MARGIN)
 }
 
 /// Returns the time at which the lease that ends at `ends_at` was requested from the quorum.
-pub fn asked_at(ends_at: Time, lease: Duration) -> Time {
+pub fn lease_requested_at(ends_at: Time, lease: Duration) -> Time {
     Time(ends_at.since(lease::ends_at(Time::default(), lease)))
 }
 
@@ -82,7 +82,7 @@ pub enum Renewal {
 
 /// Decides whether to renew the address. `t0` is when the lease was requested, and `from` is the earliest time at which
 /// this leader may have the address.
-pub fn renewal(t0: Time, from: Time, lease: Duration, now: Time) -> Renewal {
+pub fn decide_renewal(t0: Time, from: Time, lease: Duration, now: Time) -> Renewal {
     if now < from {
         Renewal::Wait(from)
     } else if is_late(t0, lease, now) {
@@ -95,30 +95,30 @@ pub fn renewal(t0: Time, from: Time, lease: Duration, now: Time) -> Renewal {
 /// Returns true if a renewal that completed at `now` missed the window of the lease requested at `t0`. The address must
 /// then be removed.
 pub fn is_late(t0: Time, lease: Duration, now: Time) -> bool {
-    (now < t0 || now >= sent_until(t0, lease)) && !planted::is(Bug::LateAddressKept)
+    (now < t0 || now >= renewal_deadline(t0, lease)) && !planted::is(Bug::LateAddressKept)
 }
 
 /// The schedule of announcements that follow acquiring the address.
 #[derive(Clone, Copy, Debug)]
 pub struct Announcements {
-    taken: Time,
+    acquired_at: Time,
     sent: usize,
 }
 
 impl Announcements {
     /// Creates the schedule for an address acquired at the given time.
     pub fn new(taken: Time) -> Self {
-        Self { taken, sent: 0 }
+        Self { acquired_at: taken, sent: 0 }
     }
 
     /// Returns when the next announcement is due, or `None` if all have been sent.
-    pub fn next(&self) -> Option<Time> {
-        ANNOUNCED_AT.get(self.sent).map(|after| self.taken.after(*after))
+    pub fn next_due(&self) -> Option<Time> {
+        ANNOUNCEMENT_DELAYS.get(self.sent).map(|after| self.acquired_at.after(*after))
     }
 
     /// Returns true if an announcement is due, and marks it as sent. Missed announcements are merged into one.
     pub fn is_due(&mut self, now: Time) -> bool {
-        let passed = ANNOUNCED_AT.iter().filter(|after| self.taken.after(**after) <= now).count();
+        let passed = ANNOUNCEMENT_DELAYS.iter().filter(|after| self.acquired_at.after(**after) <= now).count();
         let due = passed > self.sent;
         self.sent = self.sent.max(passed);
         due
@@ -127,41 +127,41 @@ impl Announcements {
 
 /// Tracks another host that claims the floating address.
 #[derive(Clone, Debug, Default)]
-pub struct Rival {
-    seen: Option<(String, Time)>,
-    defended: Option<Time>,
+pub struct AddressConflict {
+    last_claim: Option<(String, Time)>,
+    defended_at: Option<Time>,
 }
 
 /// The response to an address conflict.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Defence {
+pub struct ConflictResponse {
     /// Whether to raise an alarm, because the conflicting host is new.
     pub alarm: bool,
     /// Whether to announce the address again.
     pub announce: bool,
 }
 
-impl Rival {
+impl AddressConflict {
     /// Records that the host with link-layer address `mac` claimed the floating address at `now`.
-    pub fn seen(&mut self, who: &str, now: Time) -> Defence {
-        let alarm = self.seen.as_ref().is_none_or(|(known, _)| known != who);
-        let announce = self.defended.is_none_or(|last| now.since(last) >= DEFEND_INTERVAL);
-        self.seen = Some((who.to_owned(), now));
+    pub fn record_claim(&mut self, mac: &str, now: Time) -> ConflictResponse {
+        let alarm = self.last_claim.as_ref().is_none_or(|(known, _)| known != mac);
+        let announce = self.defended_at.is_none_or(|last| now.since(last) >= DEFEND_INTERVAL);
+        self.last_claim = Some((mac.to_owned(), now));
         if announce {
-            self.defended = Some(now);
+            self.defended_at = Some(now);
         }
-        Defence { alarm, announce }
+        ConflictResponse { alarm, announce }
     }
 
     /// Ends the conflict if it has timed out, and returns the other host's link-layer address.
-    pub fn gone(&mut self, now: Time) -> Option<String> {
-        let gone = self.seen.as_ref().is_some_and(|(_, last)| now.since(*last) >= RIVAL_GONE_AFTER);
-        if gone { self.seen.take().map(|(who, _)| who) } else { None }
+    pub fn take_expired(&mut self, now: Time) -> Option<String> {
+        let gone = self.last_claim.as_ref().is_some_and(|(_, last)| now.since(*last) >= CONFLICT_TIMEOUT);
+        if gone { self.last_claim.take().map(|(who, _)| who) } else { None }
     }
 
     /// Returns the link-layer address of the conflicting host, if any.
-    pub fn who(&self) -> Option<&str> {
-        self.seen.as_ref().map(|(who, _)| who.as_str())
+    pub fn claimant(&self) -> Option<&str> {
+        self.last_claim.as_ref().map(|(who, _)| who.as_str())
     }
 }
 
@@ -184,12 +184,12 @@ pub struct HostState {
     /// Whether the process may change addresses (CAP_NET_ADMIN).
     pub permitted: bool,
     /// A floating address that is also configured statically on this host.
-    pub fixed: Option<String>,
+    pub static_address: Option<String>,
 }
 
 /// Returns why this node cannot hold the address on `interface`, with a remedy, or `None` if it can.
-pub fn fault(interface: &InterfaceName, means: &HostState) -> Option<String> {
-    match means {
+pub fn interface_problem(interface: &InterfaceName, host: &HostState) -> Option<String> {
+    match host {
         HostState { permitted: false, .. } => Some(
             "the agent is not permitted to change IP addresses; add AmbientCapabilities=CAP_NET_ADMIN to its \
              systemd unit"
@@ -205,7 +205,7 @@ pub fn fault(interface: &InterfaceName, means: &HostState) -> Option<String> {
         HostState { link: Some(Link { running: false, .. }), .. } => {
             Some(format!("interface {interface} has no carrier; check its cable, switch or bridge ports"))
         }
-        HostState { fixed: Some(address), .. } => Some(format!(
+        HostState { static_address: Some(address), .. } => Some(format!(
             "{address} is configured statically on this host; remove it from the host's network configuration \
              (ip address del {address} dev ...)"
         )),
@@ -215,20 +215,20 @@ pub fn fault(interface: &InterfaceName, means: &HostState) -> Option<String> {
 
 /// Returns why a node listening on `ip` and `port` would miss traffic for the floating address, or `None` if it would
 /// not.
-pub fn unanswered((ip, port): (IpAddr, u16), cap: &CapAddress) -> Option<String> {
-    let anywhere = if cap.addresses().iter().any(|address| address.ip().is_ipv6()) { "[::]" } else { "0.0.0.0" };
-    let remedy = format!("use listen = \"{anywhere}:{}\"", cap.port());
+pub fn listen_problem((ip, port): (IpAddr, u16), cap: &CapAddress) -> Option<String> {
+    let wildcard = if cap.addresses().iter().any(|address| address.ip().is_ipv6()) { "[::]" } else { "0.0.0.0" };
+    let remedy = format!("use listen = \"{wildcard}:{}\"", cap.port());
     if port != cap.port() {
         return Some(format!(
             "primary sites connect to the site's floating address on port {}, but listen has port {port}; {remedy}",
             cap.port()
         ));
     }
-    let taken = |address: IpAddr| match ip {
+    let is_covered = |address: IpAddr| match ip {
         any if any.is_unspecified() => any.is_ipv6() || address.is_ipv4(),
-        one => one == address,
+        specific => specific == address,
     };
-    let missed = cap.addresses().iter().find(|address| !taken(address.ip()))?;
+    let missed = cap.addresses().iter().find(|address| !is_covered(address.ip()))?;
     Some(format!(
         "listen is set to {ip}, so this host receives no traffic for the site's floating address {}; {remedy}",
         missed.ip()

@@ -59,7 +59,7 @@ fn last_held(clock: Skewed, steps: &[Step], lease: Duration, alive: f64, late: f
         }
         asked = t0;
         // The kernel is asked right after the clock is read; what stands still does so before or after both.
-        let may = renewal(clock.shows(t0), Time::default(), lease, clock.shows(now)) == Renewal::Send;
+        let may = decide_renewal(clock.shows(t0), Time::default(), lease, clock.shows(now)) == Renewal::Send;
         if may {
             held = Some(now + clock.span(LIFETIME) + late);
             now += step.stall;
@@ -86,36 +86,36 @@ proptest! {
         // The first owner of all waits for nobody: its clock begins long after its election.
         let Some((held, asked)) = last_held(old, &steps, lease, alive, late) else { return Ok(()) };
         prop_assert!(held <= asked + old.span(lease / 4 + LIFETIME) + late + 1e-9, "beyond t0 + L/4 + 2 s");
-        prop_assert!(held <= old.truth(gone_by(old.shows(asked), lease)) + 1e-6);
+        prop_assert!(held <= old.truth(latest_expiry(old.shows(asked), lease)) + 1e-6);
         // No voter grants its vote before a lease of its own clock has passed since it was asked.
         let elected = asked + voters.span(lease);
-        let taken = new.truth(taken_from(new.shows(elected), lease));
+        let taken = new.truth(earliest_takeover(new.shows(elected), lease));
         prop_assert!(taken > held, "held until {held}, taken at {taken}");
     }
 }
 
 #[test]
 fn the_figures_of_the_standard_lease() {
-    assert_eq!(sent_until(at(10_000), L), at(10_500));
-    assert_eq!(gone_by(at(10_000), L), at(12_500));
+    assert_eq!(renewal_deadline(at(10_000), L), at(10_500));
+    assert_eq!(latest_expiry(at(10_000), L), at(12_500));
     // 2 s - 3/4 L, drift and margin.
-    let wait = taken_from(at(12_000), L).since(at(12_000));
+    let wait = earliest_takeover(at(12_000), L).since(at(12_000));
     assert!((Duration::from_millis(550)..Duration::from_millis(560)).contains(&wait), "{wait:?}");
     // A long lease outlives the predecessor's address: only the margin is waited for.
-    assert_eq!(taken_from(at(0), Duration::from_secs(10)), Time(MARGIN));
+    assert_eq!(earliest_takeover(at(0), Duration::from_secs(10)), Time(MARGIN));
 }
 
 #[test]
 fn when_the_quorum_was_asked_follows_from_the_end_of_the_lease() {
-    assert_eq!(asked_at(lease::ends_at(at(12_345), L), L), at(12_345));
+    assert_eq!(lease_requested_at(lease::ends_at(at(12_345), L), L), at(12_345));
 }
 
 #[test]
 fn it_is_sent_within_a_quarter_of_the_lease_and_not_before_the_predecessors_is_gone() {
-    let from = taken_from(at(9_000), L);
-    assert_eq!(renewal(at(9_100), from, L, at(9_200)), Renewal::Wait(from));
-    assert_eq!(renewal(at(10_000), from, L, at(10_499)), Renewal::Send);
-    assert_eq!(renewal(at(10_000), from, L, at(10_500)), Renewal::TooLate);
+    let from = earliest_takeover(at(9_000), L);
+    assert_eq!(decide_renewal(at(9_100), from, L, at(9_200)), Renewal::Wait(from));
+    assert_eq!(decide_renewal(at(10_000), from, L, at(10_499)), Renewal::Send);
+    assert_eq!(decide_renewal(at(10_000), from, L, at(10_500)), Renewal::TooLate);
     assert!(!is_late(at(10_000), L, at(10_499)));
     assert!(is_late(at(10_000), L, at(10_500)));
     // A clock that went back proves nothing.
@@ -125,42 +125,45 @@ fn it_is_sent_within_a_quarter_of_the_lease_and_not_before_the_predecessors_is_g
 #[test]
 fn it_is_announced_at_once_and_again_and_missed_times_are_made_up_for_by_one() {
     let mut announcements = Announcements::new(at(1000));
-    assert_eq!(announcements.next(), Some(at(1000)));
+    assert_eq!(announcements.next_due(), Some(at(1000)));
     assert!(announcements.is_due(at(1000)) && !announcements.is_due(at(1050)));
     assert!(announcements.is_due(at(1100)));
     assert!(announcements.is_due(at(5000)) && !announcements.is_due(at(5000)));
-    assert_eq!(announcements.next(), Some(at(8000)));
-    assert!(announcements.is_due(at(99_000)) && announcements.next().is_none());
+    assert_eq!(announcements.next_due(), Some(at(8000)));
+    assert!(announcements.is_due(at(99_000)) && announcements.next_due().is_none());
 }
 
 #[test]
 fn another_holder_is_told_once_and_answered_at_a_limited_rate() {
-    let mut rival = Rival::default();
-    assert_eq!(rival.seen("aa", at(0)), Defence { alarm: true, announce: true });
-    assert_eq!(rival.seen("aa", at(1000)), Defence::default());
-    assert_eq!(rival.seen("bb", at(1500)), Defence { alarm: true, announce: false });
-    assert_eq!(rival.seen("bb", at(2000)), Defence { alarm: false, announce: true });
-    assert_eq!((rival.gone(at(9000)), rival.who()), (None, Some("bb")));
-    assert_eq!(rival.gone(at(10_000)).as_deref(), Some("bb"));
-    assert_eq!((rival.gone(at(11_000)), rival.who()), (None, None));
+    let mut rival = AddressConflict::default();
+    assert_eq!(rival.record_claim("aa", at(0)), ConflictResponse { alarm: true, announce: true });
+    assert_eq!(rival.record_claim("aa", at(1000)), ConflictResponse::default());
+    assert_eq!(rival.record_claim("bb", at(1500)), ConflictResponse { alarm: true, announce: false });
+    assert_eq!(rival.record_claim("bb", at(2000)), ConflictResponse { alarm: false, announce: true });
+    assert_eq!((rival.take_expired(at(9000)), rival.claimant()), (None, Some("bb")));
+    assert_eq!(rival.take_expired(at(10_000)).as_deref(), Some("bb"));
+    assert_eq!((rival.take_expired(at(11_000)), rival.claimant()), (None, None));
     // One that comes back is news again.
-    assert!(rival.seen("bb", at(20_000)).alarm);
+    assert!(rival.record_claim("bb", at(20_000)).alarm);
 }
 
 #[test]
 fn each_thing_in_the_way_is_named_with_what_to_do() {
     let interface: InterfaceName = "eth0".parse().unwrap();
     let link = Link { index: 2, up: true, running: true };
-    let well = HostState { link: Some(link), permitted: true, fixed: None };
-    assert_eq!(fault(&interface, &well), None);
+    let well = HostState { link: Some(link), permitted: true, static_address: None };
+    assert_eq!(interface_problem(&interface, &well), None);
     for (means, word) in [
         (HostState { permitted: false, ..well.clone() }, "CAP_NET_ADMIN"),
         (HostState { link: None, ..well.clone() }, "no interface eth0"),
         (HostState { link: Some(Link { up: false, ..link }), ..well.clone() }, "is down"),
         (HostState { link: Some(Link { running: false, ..link }), ..well.clone() }, "no carrier"),
-        (HostState { fixed: Some("10.0.0.50/24".to_owned()), ..well.clone() }, "10.0.0.50/24 is configured statically"),
+        (
+            HostState { static_address: Some("10.0.0.50/24".to_owned()), ..well.clone() },
+            "10.0.0.50/24 is configured statically",
+        ),
     ] {
-        let told = fault(&interface, &means).unwrap();
+        let told = interface_problem(&interface, &means).unwrap();
         assert!(told.contains(word), "{told}");
     }
 }
@@ -173,7 +176,7 @@ fn a_node_that_listens_elsewhere_does_not_answer_at_the_address() {
     };
     let told = |listen: &str, addresses: &[&str]| {
         let (ip, port) = listen.rsplit_once(':').unwrap();
-        unanswered((ip.trim_matches(['[', ']']).parse().unwrap(), port.parse().unwrap()), &cap(addresses))
+        listen_problem((ip.trim_matches(['[', ']']).parse().unwrap(), port.parse().unwrap()), &cap(addresses))
     };
     let (four, both) = (&["10.0.0.50/24"][..], &["10.0.0.50/24", "fd00::50/64"][..]);
     assert_eq!(told("0.0.0.0:7443", four), None);

@@ -9,13 +9,13 @@ use std::collections::BTreeSet;
 use landfall_proto::id::MemberId;
 use landfall_proto::model::Replica;
 
-use crate::replica_host::copies::complaint;
+use crate::replica_host::copies::takeover_obstacle;
 use crate::replica_host::placement;
 use crate::replica_host::placement::{Candidate, NodeState, PlacementRequest};
 
 /// The action needed to move one replica off a drained node.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Tie {
+pub enum DrainAction {
     /// The drained node has no copy of the replica.
     None,
     /// Make this node the replica host: immediately if it has a copy, otherwise after copying the replica.
@@ -30,7 +30,7 @@ pub enum Tie {
 
 /// Uses of a replica that prevent it from being moved.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Use {
+pub struct ReplicaUsage {
     /// Whether the VM is failed over.
     pub promoted: bool,
     /// Whether a test failover of the VM is running.
@@ -41,84 +41,87 @@ pub struct Use {
 
 /// Decides how to move `replica` off the drained `member`. `down` lists the members considered dead, and `seed` drives
 /// the random choice among suitable nodes.
-pub fn tie(
+pub fn drain_action(
     replica: &Replica,
     member: MemberId,
     candidates: &[Candidate],
     down: &BTreeSet<MemberId>,
-    usage: Use,
+    usage: ReplicaUsage,
     seed: [u8; 32],
-) -> Tie {
+) -> DrainAction {
     let receives = replica.receiver() == member;
     if !receives && !replica.in_sync.contains(&member) {
-        return Tie::None;
+        return DrainAction::None;
     }
     if usage.promoted {
-        let what = match receives {
+        let reason = match receives {
             true => {
                 "the VM is failed over and running on that host; add --restart to shut it down and start it on \
                  another host"
             }
             false => "the VM is failed over, so its copies are not moved",
         };
-        return Tie::Stays(what.to_owned());
+        return DrainAction::Stays(reason.to_owned());
     }
     let up = |candidate: &Candidate| candidate.state == NodeState::Up && !down.contains(&candidate.member);
-    let fit = |candidate: &&Candidate| up(candidate) && complaint(candidate, &replica.storage).is_none();
+    let is_suitable =
+        |candidate: &&Candidate| up(candidate) && takeover_obstacle(candidate, &replica.storage).is_none();
     let others = || candidates.iter().filter(|candidate| candidate.member != member);
     if !receives {
-        return match chosen(replica, others().filter(|one| !replica.in_sync.contains(&one.member)), down, seed) {
-            _ if replica.joiner.is_some() => Tie::UnderWay,
-            Ok(_) => Tie::UnderWay,
-            Err(why) => Tie::Stays(format!("no other host can take this copy ({why})")),
+        return match choose_target(replica, others().filter(|node| !replica.in_sync.contains(&node.member)), down, seed)
+        {
+            _ if replica.joiner.is_some() => DrainAction::UnderWay,
+            Ok(_) => DrainAction::UnderWay,
+            Err(why) => DrainAction::Stays(format!("no other host can take this copy ({why})")),
         };
     }
     if usage.tested {
-        return Tie::Stays(
+        return DrainAction::Stays(
             "a test failover of the VM is running; stop it first with `landfall failover test VM --stop`".to_owned(),
         );
     }
     if usage.returning {
-        return Tie::Stays("the VM's old disks on that host are being turned into a replica".to_owned());
+        return DrainAction::Stays("the VM's old disks on that host are being turned into a replica".to_owned());
     }
     if replica.handover.is_some() {
-        return Tie::UnderWay;
+        return DrainAction::UnderWay;
     }
     let may_be_filled = replica.seeding == Some(member) || !replica.acknowledged;
-    if let Some(heir) = others().find(|one| replica.in_sync.contains(&one.member) && fit(one))
+    if let Some(successor) = others().find(|node| replica.in_sync.contains(&node.member) && is_suitable(node))
         && replica.acknowledged
     {
-        return Tie::Hold(heir.member);
+        return DrainAction::Hold(successor.member);
     }
-    let free = others().filter(|one| !replica.in_sync.contains(&one.member));
-    match chosen(replica, free, down, seed) {
-        Ok(to) if may_be_filled => Tie::Fill(to),
-        Ok(to) => Tie::Hold(to),
-        Err(why) => Tie::Stays(format!("no other host can take the replica ({why})")),
+    let free = others().filter(|node| !replica.in_sync.contains(&node.member));
+    match choose_target(replica, free, down, seed) {
+        Ok(to) if may_be_filled => DrainAction::Fill(to),
+        Ok(to) => DrainAction::Hold(to),
+        Err(why) => DrainAction::Stays(format!("no other host can take the replica ({why})")),
     }
 }
 
 /// Returns the replica host if it is not `member`, is up and has all acknowledged data. In that case, shutting down
 /// `member` neither loses data nor stalls replication.
-pub fn kept_by(
+pub fn other_healthy_holder(
     replica: &Replica,
     member: MemberId,
     candidates: &[Candidate],
     down: &BTreeSet<MemberId>,
 ) -> Option<MemberId> {
-    let at = replica.receiver();
-    let up = candidates.iter().any(|one| one.member == at && one.state == NodeState::Up) && !down.contains(&at);
-    (at != member && up && replica.acknowledged && replica.in_sync.contains(&at)).then_some(at)
+    let receiver = replica.receiver();
+    let up = candidates.iter().any(|node| node.member == receiver && node.state == NodeState::Up)
+        && !down.contains(&receiver);
+    (receiver != member && up && replica.acknowledged && replica.in_sync.contains(&receiver)).then_some(receiver)
 }
 
 /// Returns true if the cluster keeps its quorum without `member`. Each voter is paired with whether it is reachable.
-pub fn decides_without(member: MemberId, voters: &[(MemberId, bool)]) -> bool {
+pub fn has_quorum_without(member: MemberId, voters: &[(MemberId, bool)]) -> bool {
     let left = voters.iter().filter(|(voter, answers)| *answers && *voter != member).count();
     left * 2 > voters.len()
 }
 
 /// Chooses a node for the replica from `free`, or returns why none is suitable.
-fn chosen<'a>(
+fn choose_target<'a>(
     replica: &Replica,
     free: impl Iterator<Item = &'a Candidate>,
     down: &BTreeSet<MemberId>,
@@ -128,11 +131,11 @@ fn chosen<'a>(
     for candidate in free.iter_mut().filter(|candidate| down.contains(&candidate.member)) {
         candidate.state = NodeState::Down;
     }
-    let request = PlacementRequest::of(replica, None);
-    let (chosen, passed_over) = placement::choose(&free, &request, seed);
+    let request = PlacementRequest::for_replica(replica, None);
+    let (chosen, passed_over) = placement::choose_node(&free, &request, seed);
     chosen.ok_or_else(|| match passed_over.is_empty() {
         true => "there is none".to_owned(),
-        false => placement::told(&passed_over),
+        false => placement::format_reasons(&passed_over),
     })
 }
 
@@ -162,29 +165,32 @@ mod tests {
         }
     }
 
-    fn tied(replica: &Replica, candidates: &[Candidate], usage: Use) -> Tie {
-        tie(replica, id(1), candidates, &BTreeSet::new(), usage, [7; 32])
+    fn tied(replica: &Replica, candidates: &[Candidate], usage: ReplicaUsage) -> DrainAction {
+        drain_action(replica, id(1), candidates, &BTreeSet::new(), usage, [7; 32])
     }
 
     #[test]
     fn a_member_of_the_set_takes_over_before_anybody_copies() {
         let all = [candidate(1), candidate(2), candidate(3)];
-        assert_eq!(tied(&replica(1, &[1, 3]), &all, Use::default()), Tie::Hold(id(3)));
-        assert_eq!(tied(&replica(2, &[2, 3]), &all, Use::default()), Tie::None);
+        assert_eq!(tied(&replica(1, &[1, 3]), &all, ReplicaUsage::default()), DrainAction::Hold(id(3)));
+        assert_eq!(tied(&replica(2, &[2, 3]), &all, ReplicaUsage::default()), DrainAction::None);
         // It cannot: somebody copies.
         let ill = [candidate(1), candidate(2), Candidate { drained: true, ..candidate(3) }];
-        assert_eq!(tied(&replica(1, &[1, 3]), &ill, Use::default()), Tie::Hold(id(2)));
+        assert_eq!(tied(&replica(1, &[1, 3]), &ill, ReplicaUsage::default()), DrainAction::Hold(id(2)));
         let down = BTreeSet::from([id(3)]);
-        assert_eq!(tie(&replica(1, &[1, 3]), id(1), &all, &down, Use::default(), [7; 32]), Tie::Hold(id(2)));
+        assert_eq!(
+            drain_action(&replica(1, &[1, 3]), id(1), &all, &down, ReplicaUsage::default(), [7; 32]),
+            DrainAction::Hold(id(2))
+        );
     }
 
     #[test]
     fn what_has_no_point_yet_is_begun_elsewhere() {
         let all = [candidate(1), candidate(2)];
         let begun = Replica { acknowledged: false, ..replica(1, &[1]) };
-        assert_eq!(tied(&begun, &all, Use::default()), Tie::Fill(id(2)));
+        assert_eq!(tied(&begun, &all, ReplicaUsage::default()), DrainAction::Fill(id(2)));
         let filling = Replica { seeding: Some(id(1)), ..replica(9, &[9]) };
-        assert_eq!(tied(&filling, &all, Use::default()), Tie::Fill(id(2)));
+        assert_eq!(tied(&filling, &all, ReplicaUsage::default()), DrainAction::Fill(id(2)));
     }
 
     #[test]
@@ -192,19 +198,19 @@ mod tests {
         let all = [candidate(1), candidate(2)];
         let alone = [candidate(1), Candidate { witness: true, ..candidate(9) }];
         let usages = [
-            (Use { promoted: true, ..Use::default() }, "failed over"),
-            (Use { tested: true, ..Use::default() }, "test failover"),
-            (Use { returning: true, ..Use::default() }, "turned into a replica"),
+            (ReplicaUsage { promoted: true, ..ReplicaUsage::default() }, "failed over"),
+            (ReplicaUsage { tested: true, ..ReplicaUsage::default() }, "test failover"),
+            (ReplicaUsage { returning: true, ..ReplicaUsage::default() }, "turned into a replica"),
         ];
         for (usage, word) in usages {
-            let Tie::Stays(why) = tied(&replica(1, &[1, 2]), &all, usage) else { panic!("{word}") };
+            let DrainAction::Stays(why) = tied(&replica(1, &[1, 2]), &all, usage) else { panic!("{word}") };
             assert!(why.contains(word), "{why}");
         }
-        let Tie::Stays(why) = tied(&replica(1, &[1]), &alone, Use::default()) else { panic!() };
+        let DrainAction::Stays(why) = tied(&replica(1, &[1]), &alone, ReplicaUsage::default()) else { panic!() };
         assert!(why.contains("r9: ") && why.contains("witness"), "{why}");
-        let Tie::Stays(why) = tied(&replica(1, &[1]), &all[..1], Use::default()) else { panic!() };
+        let DrainAction::Stays(why) = tied(&replica(1, &[1]), &all[..1], ReplicaUsage::default()) else { panic!() };
         assert!(why.contains("there is none"), "{why}");
-        let Tie::Stays(why) = tied(&replica(2, &[1, 2]), &all, Use::default()) else { panic!() };
+        let DrainAction::Stays(why) = tied(&replica(2, &[1, 2]), &all, ReplicaUsage::default()) else { panic!() };
         assert!(why.contains("this copy"), "{why}");
     }
 
@@ -212,27 +218,35 @@ mod tests {
     fn a_node_may_be_off_where_another_one_goes_on_with_each_replica_and_the_cluster_decides() {
         let all = [candidate(1), candidate(2)];
         let kept = |replica: &Replica, down: &[u64]| {
-            kept_by(replica, id(1), &all, &down.iter().map(|number| id(*number)).collect())
+            other_healthy_holder(replica, id(1), &all, &down.iter().map(|number| id(*number)).collect())
         };
         assert_eq!(kept(&replica(2, &[1, 2]), &[]), Some(id(2)));
         assert_eq!(kept(&replica(1, &[1, 2]), &[]), None, "it receives the replica itself");
         assert_eq!(kept(&replica(2, &[1]), &[]), None, "the other one lacks something");
         assert_eq!(kept(&replica(2, &[1, 2]), &[2]), None, "the other one is gone");
         let voters = |answer: [bool; 3]| [1, 2, 3].map(id).into_iter().zip(answer).collect::<Vec<_>>();
-        assert!(decides_without(id(1), &voters([true; 3])) && decides_without(id(1), &voters([false, true, true])));
-        assert!(!decides_without(id(1), &voters([true, true, false])));
-        assert!(!decides_without(id(1), &voters([true; 3])[..2]), "of two voters each one is needed");
-        assert!(decides_without(id(9), &voters([true; 3])), "no voter at all");
+        assert!(
+            has_quorum_without(id(1), &voters([true; 3])) && has_quorum_without(id(1), &voters([false, true, true]))
+        );
+        assert!(!has_quorum_without(id(1), &voters([true, true, false])));
+        assert!(!has_quorum_without(id(1), &voters([true; 3])[..2]), "of two voters each one is needed");
+        assert!(has_quorum_without(id(9), &voters([true; 3])), "no voter at all");
     }
 
     #[test]
     fn what_is_on_its_way_is_waited_for() {
         let all = [candidate(1), candidate(2), candidate(3)];
         let handover = Some(Handover { to: id(3), since: UnixMillis(0), begun: Position::default() });
-        assert_eq!(tied(&Replica { handover, ..replica(1, &[1]) }, &all, Use::default()), Tie::UnderWay);
+        assert_eq!(
+            tied(&Replica { handover, ..replica(1, &[1]) }, &all, ReplicaUsage::default()),
+            DrainAction::UnderWay
+        );
         let joiner = Some(Joiner { member: id(3), begun: Position::default() });
-        assert_eq!(tied(&Replica { joiner, ..replica(2, &[1, 2]) }, &all[..2], Use::default()), Tie::UnderWay);
-        assert_eq!(tied(&replica(2, &[1, 2]), &all, Use::default()), Tie::UnderWay);
+        assert_eq!(
+            tied(&Replica { joiner, ..replica(2, &[1, 2]) }, &all[..2], ReplicaUsage::default()),
+            DrainAction::UnderWay
+        );
+        assert_eq!(tied(&replica(2, &[1, 2]), &all, ReplicaUsage::default()), DrainAction::UnderWay);
     }
 
     proptest! {
@@ -252,9 +266,9 @@ mod tests {
             let in_sync: Vec<u64> = others.into_iter().chain([holder]).filter(|_| acknowledged).collect();
             let replica = Replica { acknowledged, ..replica(holder, &in_sync) };
             let down: BTreeSet<MemberId> = lost.iter().map(|number| id(*number)).collect();
-            let tied = tie(&replica, id(1), &candidates, &down, Use::default(), seed);
-            prop_assert_eq!(tied == Tie::None, holder != 1 && !in_sync.contains(&1));
-            if let Tie::Hold(to) | Tie::Fill(to) = tied {
+            let tied = drain_action(&replica, id(1), &candidates, &down, ReplicaUsage::default(), seed);
+            prop_assert_eq!(tied == DrainAction::None, holder != 1 && !in_sync.contains(&1));
+            if let DrainAction::Hold(to) | DrainAction::Fill(to) = tied {
                 prop_assert!(to != id(1) && !ill.contains(&to.number()) && !down.contains(&to), "{}", to);
             }
         }

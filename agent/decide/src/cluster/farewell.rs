@@ -20,7 +20,7 @@ pub enum PeerNotice {
 
 /// Error codes after which the notice is not retried. `UnknownPeer` means that the replica site cannot be notified. The
 /// others mean that this site may not end the replica, for example because it is failed over or has another primary.
-const KEPT: [Code; 6] = [
+const PERMANENT_ERRORS: [Code; 6] = [
     Code::FailedOver,
     Code::OtherPrimary,
     Code::WrongTrustGroup,
@@ -30,10 +30,10 @@ const KEPT: [Code; 6] = [
 ];
 
 /// Classifies the replica site's response to a request to end a replica.
-pub fn notice(answer: &Result<(), Refusal>) -> PeerNotice {
+pub fn classify_response(answer: &Result<(), Refusal>) -> PeerNotice {
     match answer {
         Ok(()) => PeerNotice::Ended,
-        Err(refusal) if Code::of(refusal).is_some_and(|code| KEPT.contains(&code)) => PeerNotice::Kept,
+        Err(refusal) if Code::of(refusal).is_some_and(|code| PERMANENT_ERRORS.contains(&code)) => PeerNotice::Kept,
         Err(refusal) if refusal.class == Class::NotFound => PeerNotice::Ended,
         Err(_) => PeerNotice::Again,
     }
@@ -64,8 +64,11 @@ mod tests {
 
     #[test]
     fn who_did_not_hear_is_told_again_and_who_keeps_it_for_a_reason_is_not() {
-        let of = |class, code: &str| notice(&Err(Refusal::new(class, code, "why")));
-        assert_eq!((notice(&Ok(())), of(Class::NotFound, "not_found")), (PeerNotice::Ended, PeerNotice::Ended));
+        let of = |class, code: &str| classify_response(&Err(Refusal::new(class, code, "why")));
+        assert_eq!(
+            (classify_response(&Ok(())), of(Class::NotFound, "not_found")),
+            (PeerNotice::Ended, PeerNotice::Ended)
+        );
         for passing in
             [(Class::Unreachable, "no_quorum"), (Class::Refused, "peer_list_old"), (Class::Failed, "protocol")]
         {
@@ -86,11 +89,11 @@ mod tests {
             ]),
             code in prop_oneof![
                 "[a-z_]{1,20}",
-                prop::sample::select(KEPT.to_vec()).prop_map(|code| code.word().to_owned()),
+                prop::sample::select(PERMANENT_ERRORS.to_vec()).prop_map(|code| code.word().to_owned()),
             ],
         ) {
-            let told = notice(&Err(Refusal::new(class, &code, "why")));
-            let kept = KEPT.iter().any(|kept| kept.word() == code);
+            let told = classify_response(&Err(Refusal::new(class, &code, "why")));
+            let kept = PERMANENT_ERRORS.iter().any(|kept| kept.word() == code);
             prop_assert_eq!(told == PeerNotice::Ended, class == Class::NotFound && !kept);
             prop_assert_eq!(told == PeerNotice::Kept, kept);
         }

@@ -26,7 +26,7 @@ pub fn ends_at(t0: Time, lease: Duration) -> Time {
 }
 
 /// Returns the time until which the leader must withhold its own vote after requesting a lease at `t0`.
-pub fn vote_hold(t0: Time, lease: Duration) -> Time {
+pub fn vote_withheld_until(t0: Time, lease: Duration) -> Time {
     t0.after(lease)
 }
 
@@ -56,7 +56,7 @@ mod tests {
     #[test]
     fn the_vote_is_held_longer_than_the_lease_is_used() {
         let lease = Duration::from_secs(2);
-        assert!(vote_hold(Time::default(), lease) > ends_at(Time::default(), lease));
+        assert!(vote_withheld_until(Time::default(), lease) > ends_at(Time::default(), lease));
         assert!(renewal_interval(lease) * 3 < ends_at(Time::default(), lease).0);
     }
 }

@@ -8,7 +8,7 @@ use crate::codes;
 
 /// The software version that a member reports.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Program {
+pub struct MemberVersion {
     /// The member's name.
     pub node: NodeName,
     /// The member's Landfall version.
@@ -20,16 +20,16 @@ pub struct Program {
 /// Returns the lowest level that the members' connections use, if it is higher than `current`.
 ///
 /// Returns `None` if any member is disconnected, because that member may have been downgraded.
-pub fn raised(now: Level, spoken: impl IntoIterator<Item = Option<Level>>) -> Option<Level> {
+pub fn raised_level(current: Level, member_levels: impl IntoIterator<Item = Option<Level>>) -> Option<Level> {
     let mut lowest = Level::OWN;
-    for level in spoken {
+    for level in member_levels {
         lowest = lowest.min(level?);
     }
-    (lowest > now).then_some(lowest)
+    (lowest > current).then_some(lowest)
 }
 
 /// Describes the members whose level is below `needed`. Returns an empty string if there are none.
-pub fn too_old(programs: &[Program], needed: Level) -> String {
+pub fn describe_outdated(programs: &[MemberVersion], needed: Level) -> String {
     let old = programs.iter().filter(|program| program.level < needed);
     let named: Vec<String> = old
         .map(|program| format!("{} still runs {} (level {})", program.node, program.version, program.level))
@@ -38,9 +38,9 @@ pub fn too_old(programs: &[Program], needed: Level) -> String {
 }
 
 /// Returns a `doctor` finding for each member whose level is below the cluster's or another member's.
-pub fn findings(now: Level, programs: &[Program]) -> Vec<Finding> {
+pub fn findings(now: Level, programs: &[MemberVersion]) -> Vec<Finding> {
     let highest = programs.iter().map(|program| program.level).max().unwrap_or(now);
-    let of = |program: &Program| {
+    let finding_for = |program: &MemberVersion| {
         let (level, code, message) = match program.level {
             level if level < now => (
                 Severity::Critical,
@@ -66,7 +66,7 @@ pub fn findings(now: Level, programs: &[Program]) -> Vec<Finding> {
             "upgrade Landfall on that host to the same version as the other hosts, then restart its agent".to_owned();
         Some(Finding { level, code, about, message, remedy })
     };
-    programs.iter().filter_map(of).collect()
+    programs.iter().filter_map(finding_for).collect()
 }
 
 #[cfg(test)]
@@ -78,20 +78,21 @@ mod tests {
 
     #[test]
     fn a_cluster_is_raised_once_every_member_speaks_more_on_a_connection_of_its_own() {
-        assert_eq!(raised(OLD, [Some(NEW), Some(NEW)]), Some(NEW));
-        assert_eq!(raised(OLD, [Some(NEW), Some(OLD)]), None, "one is old");
-        assert_eq!(raised(OLD, [Some(NEW), None]), None, "one is not connected");
-        assert_eq!(raised(NEW, [Some(NEW)]), None);
-        assert_eq!(raised(NEW, [Some(OLD)]), None, "it never goes back");
-        assert_eq!(raised(OLD, [Some(Level(9))]), Some(NEW), "this program speaks no more");
+        assert_eq!(raised_level(OLD, [Some(NEW), Some(NEW)]), Some(NEW));
+        assert_eq!(raised_level(OLD, [Some(NEW), Some(OLD)]), None, "one is old");
+        assert_eq!(raised_level(OLD, [Some(NEW), None]), None, "one is not connected");
+        assert_eq!(raised_level(NEW, [Some(NEW)]), None);
+        assert_eq!(raised_level(NEW, [Some(OLD)]), None, "it never goes back");
+        assert_eq!(raised_level(OLD, [Some(Level(9))]), Some(NEW), "this program speaks no more");
     }
 
     #[test]
     fn the_member_that_is_behind_is_named_with_its_version() {
-        let program = |node: &str, level| Program { node: node.parse().unwrap(), version: "0.1.0".to_owned(), level };
+        let program =
+            |node: &str, level| MemberVersion { node: node.parse().unwrap(), version: "0.1.0".to_owned(), level };
         let programs = [program("r1", NEW), program("r2", OLD)];
-        assert_eq!(too_old(&programs, NEW), "r2 still runs 0.1.0 (level 1)");
-        assert_eq!(too_old(&programs, OLD), "");
+        assert_eq!(describe_outdated(&programs, NEW), "r2 still runs 0.1.0 (level 1)");
+        assert_eq!(describe_outdated(&programs, OLD), "");
         let found = |now| {
             let found = findings(now, &programs);
             found.into_iter().map(|finding| (finding.level, finding.code, finding.about)).collect::<Vec<_>>()

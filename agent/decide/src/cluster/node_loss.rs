@@ -16,51 +16,51 @@ pub type DownSince = BTreeMap<MemberId, Time>;
 
 /// A gap between ticks that indicates a local stall rather than a failure of other nodes. The loop normally runs four
 /// times a second.
-pub const SELF_DOUBT: Duration = Duration::from_secs(1);
+pub const LOCAL_STALL_THRESHOLD: Duration = Duration::from_secs(1);
 
 /// Time between probes of a suspected node.
 pub const PROBE_INTERVAL: Duration = Duration::from_millis(1_000);
 
 /// Number of other members that are asked to probe a suspected node.
-pub const PROXIES: usize = 2;
+pub const PROXIES_MAX: usize = 2;
 
 /// Consecutive probe failures required to declare a node down. One probe can fail under load, even with proxies. Two
 /// complete within the default `node_down_after`.
-const PROBES_FAILED: u32 = 2;
+const FAILED_PROBES_MIN: u32 = 2;
 
 #[derive(Clone, Copy, Debug)]
 struct Suspicion {
     /// When the node's last message arrived or, if that is unknown, when the suspicion started.
     since: Time,
     /// When the node was last probed.
-    asked: Option<Time>,
-    open: bool,
+    probed_at: Option<Time>,
+    probe_pending: bool,
     /// Number of consecutive failed probes.
-    failed: u32,
+    failed_probes: u32,
     /// Whether gossip also reports the node as missing.
-    missed: bool,
+    missing_in_gossip: bool,
     down: bool,
 }
 
 impl Suspicion {
     fn since(since: Time) -> Self {
-        Self { since, asked: None, open: false, failed: 0, missed: false, down: false }
+        Self { since, probed_at: None, probe_pending: false, failed_probes: 0, missing_in_gossip: false, down: false }
     }
 
     /// Returns true if both gossip and probes indicate a failure, so that only the timeout has yet to pass.
-    fn is_grave(&self) -> bool {
-        self.missed && (self.failed >= PROBES_FAILED || planted::is(Bug::SilenceConvicts))
+    fn is_confirmed(&self) -> bool {
+        self.missing_in_gossip && (self.failed_probes >= FAILED_PROBES_MIN || planted::is(Bug::SilenceConvicts))
     }
 }
 
 /// The leader's failure detector for the other members.
 #[derive(Clone, Debug, Default)]
-pub struct Watch {
+pub struct FailureDetector {
     suspicions: BTreeMap<MemberId, Suspicion>,
-    ticked: Option<Time>,
+    last_tick: Option<Time>,
 }
 
-impl Watch {
+impl FailureDetector {
     /// Updates the detector and returns the members to probe now.
     ///
     /// `live` is gossip's view, and `silent_since` has the time of the last message from each overdue member. Must be
@@ -72,25 +72,25 @@ impl Watch {
         silent_since: &BTreeMap<MemberId, Time>,
         down_after: Duration,
     ) -> Vec<MemberId> {
-        let stood_still = self.ticked.is_some_and(|before| now.since(before) >= SELF_DOUBT);
-        self.ticked = Some(now);
+        let stalled = self.last_tick.is_some_and(|before| now.since(before) >= LOCAL_STALL_THRESHOLD);
+        self.last_tick = Some(now);
         let is_silent =
             |member: &MemberId| live.get(member).is_some_and(|live| !live || silent_since.contains_key(member));
         self.suspicions.retain(|member, _| is_silent(member));
         let mut due = Vec::new();
         for (member, live) in live.iter().filter(|(member, _)| is_silent(member)) {
-            let heard = silent_since.get(member).copied();
-            let entry = self.suspicions.entry(*member).or_insert(Suspicion::since(heard.unwrap_or(now)));
-            if stood_still && !entry.down && !planted::is(Bug::StandstillAccuses) {
+            let last_message = silent_since.get(member).copied();
+            let entry = self.suspicions.entry(*member).or_insert(Suspicion::since(last_message.unwrap_or(now)));
+            if stalled && !entry.down && !planted::is(Bug::StandstillAccuses) {
                 *entry = Suspicion::since(now);
-            } else if let Some(heard) = heard.filter(|heard| *heard > entry.since) {
+            } else if let Some(last_message) = last_message.filter(|last_message| *last_message > entry.since) {
                 // The node has sent a message since, so its earlier probe failures no longer count.
-                *entry = Suspicion::since(heard);
+                *entry = Suspicion::since(last_message);
             }
-            entry.missed = !live;
-            entry.down |= entry.is_grave() && now.since(entry.since) >= down_after;
-            if !entry.open && entry.asked.is_none_or(|at| now.since(at) >= PROBE_INTERVAL) {
-                (entry.asked, entry.open) = (Some(now), true);
+            entry.missing_in_gossip = !live;
+            entry.down |= entry.is_confirmed() && now.since(entry.since) >= down_after;
+            if !entry.probe_pending && entry.probed_at.is_none_or(|at| now.since(at) >= PROBE_INTERVAL) {
+                (entry.probed_at, entry.probe_pending) = (Some(now), true);
                 due.push(*member);
             }
         }
@@ -98,23 +98,23 @@ impl Watch {
     }
 
     /// Returns when the next node will be declared down if it stays unreachable. The next tick should be no later.
-    pub fn next_verdict(&self, down_after: Duration) -> Option<Time> {
-        let grave = self.suspicions.values().filter(|entry| entry.is_grave() && !entry.down);
-        grave.map(|entry| entry.since.after(down_after)).min()
+    pub fn next_deadline(&self, down_after: Duration) -> Option<Time> {
+        let confirmed = self.suspicions.values().filter(|entry| entry.is_confirmed() && !entry.down);
+        confirmed.map(|entry| entry.since.after(down_after)).min()
     }
 
     /// Records the result of the probe that was sent to `member` at `asked`. Probes from before a local stall or before
     /// the member's latest message are ignored.
-    pub fn answered(&mut self, now: Time, member: MemberId, asked: Time, reached: bool) {
+    pub fn record_probe_result(&mut self, now: Time, member: MemberId, asked: Time, reached: bool) {
         let Some(entry) = self.suspicions.get_mut(&member) else { return };
-        if !entry.open || entry.asked != Some(asked) {
+        if !entry.probe_pending || entry.probed_at != Some(asked) {
             return;
         }
-        entry.open = false;
+        entry.probe_pending = false;
         if reached {
-            *entry = Suspicion { asked: Some(asked), ..Suspicion::since(now) };
+            *entry = Suspicion { probed_at: Some(asked), ..Suspicion::since(now) };
         } else {
-            entry.failed += 1;
+            entry.failed_probes += 1;
         }
     }
 
@@ -124,12 +124,12 @@ impl Watch {
     }
 }
 
-/// Returns up to [`PROXIES`] other live members that can probe `suspect` on the leader's behalf.
-pub fn proxies(owner: MemberId, suspect: MemberId, live: &BTreeMap<MemberId, bool>) -> Vec<MemberId> {
+/// Returns up to [`PROXIES_MAX`] other live members that can probe `suspect` on the leader's behalf.
+pub fn choose_proxies(owner: MemberId, suspect: MemberId, live: &BTreeMap<MemberId, bool>) -> Vec<MemberId> {
     live.iter()
         .filter(|(member, live)| **live && **member != owner && **member != suspect)
         .map(|(member, _)| *member)
-        .take(PROXIES)
+        .take(PROXIES_MAX)
         .collect()
 }
 
@@ -155,11 +155,11 @@ mod tests {
 
     #[test]
     fn a_silent_node_is_down_only_after_the_time_and_only_when_nobody_reached_it() {
-        let mut watch = Watch::default();
+        let mut watch = FailureDetector::default();
         let mut now = 0;
         while now < 4_750 {
             for suspect in watch.tick(at(now), &live(&[(1, true), (2, false)]), &BTreeMap::new(), DOWN_AFTER) {
-                watch.answered(at(now), suspect, at(now), false);
+                watch.record_probe_result(at(now), suspect, at(now), false);
             }
             assert_eq!(watch.down_since(id(2)), None, "at {now}");
             now += 250;
@@ -172,7 +172,7 @@ mod tests {
 
     #[test]
     fn a_node_that_was_never_asked_is_not_down_however_long_it_is_silent() {
-        let mut watch = Watch::default();
+        let mut watch = FailureDetector::default();
         for step in 0..100 {
             let due = watch.tick(at(step * 250), &live(&[(1, true), (2, false)]), &BTreeMap::new(), DOWN_AFTER);
             let expected = if step == 0 { vec![id(2)] } else { Vec::new() };
@@ -184,11 +184,11 @@ mod tests {
     #[test]
     fn the_time_counts_from_when_the_node_was_heard_and_one_failed_try_is_none() {
         let (silent, since) = (live(&[(1, true), (2, false)]), BTreeMap::from([(id(2), at(8_000))]));
-        let mut watch = Watch::default();
+        let mut watch = FailureDetector::default();
         let mut failed = 0;
         for now in (10_000..=12_750).step_by(250).map(at) {
             for suspect in watch.tick(now, &silent, &since, DOWN_AFTER) {
-                watch.answered(now, suspect, now, false);
+                watch.record_probe_result(now, suspect, now, false);
                 failed += 1;
             }
             assert_eq!(watch.down_since(id(2)), None, "at {now:?}");
@@ -198,11 +198,11 @@ mod tests {
         assert_eq!(watch.down_since(id(2)), Some(at(8_000)));
 
         // An owner that has just become one finds a node silent for long: it has yet to try for itself.
-        let mut fresh = Watch::default();
+        let mut fresh = FailureDetector::default();
         for now in [60_000, 60_500, 61_000].map(at) {
             for suspect in fresh.tick(now, &silent, &since, DOWN_AFTER) {
                 assert_eq!(fresh.down_since(id(2)), None, "after one try at most");
-                fresh.answered(now, suspect, now, false);
+                fresh.record_probe_result(now, suspect, now, false);
             }
         }
         fresh.tick(at(61_250), &silent, &since, DOWN_AFTER);
@@ -211,12 +211,12 @@ mod tests {
 
     /// Ticks four times a second, from `begin` until before `end`, with node 2 last heard at `heard`; nobody reaches
     /// it.
-    fn unreached(watch: &mut Watch, begin: u64, end: u64, heard: u64, missed: bool) -> u32 {
+    fn unreached(watch: &mut FailureDetector, begin: u64, end: u64, heard: u64, missed: bool) -> u32 {
         let mut failed = 0;
         for now in (begin..end).step_by(250).map(at) {
             let since = BTreeMap::from([(id(2), at(heard))]);
             for suspect in watch.tick(now, &live(&[(1, true), (2, !missed)]), &since, DOWN_AFTER) {
-                watch.answered(now, suspect, now, false);
+                watch.record_probe_result(now, suspect, now, false);
                 failed += 1;
             }
             assert_eq!(watch.down_since(id(2)), None, "at {now:?}");
@@ -226,31 +226,31 @@ mod tests {
 
     #[test]
     fn a_silent_node_is_asked_before_gossip_misses_it_and_is_down_in_the_moment_that_its_time_is_over() {
-        let mut watch = Watch::default();
+        let mut watch = FailureDetector::default();
         assert_eq!(unreached(&mut watch, 1_750, 4_000, 100, false), 3);
-        assert_eq!(watch.next_verdict(DOWN_AFTER), None, "gossip still hears it");
+        assert_eq!(watch.next_deadline(DOWN_AFTER), None, "gossip still hears it");
         unreached(&mut watch, 4_000, 5_100, 100, true);
-        assert_eq!(watch.next_verdict(DOWN_AFTER), Some(at(5_100)));
+        assert_eq!(watch.next_deadline(DOWN_AFTER), Some(at(5_100)));
         watch.tick(at(5_100), &live(&[(2, false)]), &BTreeMap::new(), DOWN_AFTER);
-        assert_eq!((watch.down_since(id(2)), watch.next_verdict(DOWN_AFTER)), (Some(at(100)), None));
+        assert_eq!((watch.down_since(id(2)), watch.next_deadline(DOWN_AFTER)), (Some(at(100)), None));
     }
 
     #[test]
     fn whoever_speaks_again_is_neither_dead_nor_blamed_for_what_failed_before() {
-        let mut watch = Watch::default();
+        let mut watch = FailureDetector::default();
         assert_eq!(unreached(&mut watch, 2_000, 5_000, 0, true), 3);
-        assert_eq!(watch.next_verdict(DOWN_AFTER), Some(at(5_000)));
+        assert_eq!(watch.next_deadline(DOWN_AFTER), Some(at(5_000)));
         assert_eq!(unreached(&mut watch, 5_000, 5_750, 4_900, true), 1);
-        assert_eq!(watch.next_verdict(DOWN_AFTER), None, "one try has failed since");
+        assert_eq!(watch.next_deadline(DOWN_AFTER), None, "one try has failed since");
     }
 
     #[test]
     fn one_answer_starts_the_time_anew() {
-        let mut watch = Watch::default();
+        let mut watch = FailureDetector::default();
         for step in 0..60 {
             let now = at(step * 250);
             for suspect in watch.tick(now, &live(&[(2, false)]), &BTreeMap::new(), DOWN_AFTER) {
-                watch.answered(now, suspect, now, step % 16 == 0);
+                watch.record_probe_result(now, suspect, now, step % 16 == 0);
             }
             assert_eq!(watch.down_since(id(2)), None);
         }
@@ -258,10 +258,10 @@ mod tests {
 
     #[test]
     fn an_owner_that_stood_still_accuses_no_one() {
-        let mut watch = Watch::default();
+        let mut watch = FailureDetector::default();
         for now in [0, 500, 1_000].map(at) {
             for suspect in watch.tick(now, &live(&[(2, false)]), &BTreeMap::new(), DOWN_AFTER) {
-                watch.answered(now, suspect, now, false);
+                watch.record_probe_result(now, suspect, now, false);
             }
         }
         let due = watch.tick(at(60_000), &live(&[(2, false)]), &BTreeMap::new(), DOWN_AFTER);
@@ -271,13 +271,13 @@ mod tests {
 
     #[test]
     fn what_was_asked_before_it_stood_still_says_nothing() {
-        let (mut watch, silent) = (Watch::default(), live(&[(2, false)]));
-        let tick = |watch: &mut Watch, now| watch.tick(at(now), &silent, &BTreeMap::new(), DOWN_AFTER);
+        let (mut watch, silent) = (FailureDetector::default(), live(&[(2, false)]));
+        let tick = |watch: &mut FailureDetector, now| watch.tick(at(now), &silent, &BTreeMap::new(), DOWN_AFTER);
         assert_eq!(tick(&mut watch, 0), [id(2)]);
         assert_eq!(tick(&mut watch, 3_000), [id(2)]);
         // The answer to the first question fails late; only the second one counts, and one alone convicts nobody.
-        watch.answered(at(3_000), id(2), at(0), false);
-        watch.answered(at(3_800), id(2), at(3_000), false);
+        watch.record_probe_result(at(3_000), id(2), at(0), false);
+        watch.record_probe_result(at(3_800), id(2), at(3_000), false);
         for now in (3_250..9_000).step_by(250) {
             tick(&mut watch, now);
         }
@@ -297,23 +297,23 @@ mod tests {
                 (pauses(), prop::bool::weighted(0.9), prop::bool::weighted(0.02), prop::bool::weighted(0.05)), 1..200,
             ),
         ) {
-            let (mut watch, mut now, mut heard, mut failed) = (Watch::default(), 10_000, 10_000, 0);
+            let (mut watch, mut now, mut heard, mut failed) = (FailureDetector::default(), 10_000, 10_000, 0);
             for (pause, missed, speaks, reached) in looks {
                 now += pause;
                 if speaks {
                     (heard, failed) = (now, 0);
                 }
-                if pause >= SELF_DOUBT.as_millis() as u64 && watch.down_since(id(2)).is_none() {
+                if pause >= LOCAL_STALL_THRESHOLD.as_millis() as u64 && watch.down_since(id(2)).is_none() {
                     failed = 0;
                 }
                 let silent = (now - heard > 1_500).then(|| (id(2), at(heard)));
                 let live = live(&[(1, true), (2, silent.is_none() || !missed)]);
                 for suspect in watch.tick(at(now), &live, &silent.into_iter().collect(), DOWN_AFTER) {
-                    watch.answered(at(now), suspect, at(now), reached);
+                    watch.record_probe_result(at(now), suspect, at(now), reached);
                     (heard, failed) = if reached { (now, 0) } else { (heard, failed + 1) };
                 }
                 if let Some(since) = watch.down_since(id(2)) {
-                    prop_assert!(since >= at(heard) && at(now).since(since) >= DOWN_AFTER && failed >= PROBES_FAILED);
+                    prop_assert!(since >= at(heard) && at(now).since(since) >= DOWN_AFTER && failed >= FAILED_PROBES_MIN);
                 }
             }
         }

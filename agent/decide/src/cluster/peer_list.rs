@@ -20,13 +20,13 @@ pub fn age(peer: &Peer, now: UnixMillis) -> Duration {
 }
 
 /// Returns true if the member list of `peer` is too old to be trusted.
-pub fn is_old(peer: &Peer, now: UnixMillis) -> bool {
+pub fn is_expired(peer: &Peer, now: UnixMillis) -> bool {
     age(peer, now) > LIST_LIFETIME
 }
 
 /// Returns the error for requests from `peer` if its member list has expired.
-pub fn refusal(peer: &Peer, now: UnixMillis) -> Option<Refusal> {
-    is_old(peer, now).then(|| {
+pub fn expired_error(peer: &Peer, now: UnixMillis) -> Option<Refusal> {
+    is_expired(peer, now).then(|| {
         let (cap, hours) = (&peer.list.cap, age(peer, now).as_secs() / 3600);
         let message = format!("the host list of {cap} was last confirmed {hours} h ago, so its hosts are refused");
         Refusal::new(Class::Refused, codes::PEER_LIST_OLD, message).remedy(format!(
@@ -66,17 +66,17 @@ mod tests {
     #[test]
     fn a_peer_is_refused_past_a_day_without_its_list_and_served_again_with_it() {
         let mut peer = peer(1_000);
-        assert_eq!(refusal(&peer, UnixMillis(1_000 + DAY)), None);
-        let refused = refusal(&peer, UnixMillis(1_001 + DAY)).unwrap();
+        assert_eq!(expired_error(&peer, UnixMillis(1_000 + DAY)), None);
+        let refused = expired_error(&peer, UnixMillis(1_001 + DAY)).unwrap();
         assert_eq!((refused.class, refused.code.as_str()), (Class::Refused, "peer_list_old"));
         assert!(refused.message.contains("p.contoso.com") && refused.remedy.unwrap().contains("automatically"));
         peer.confirmed_at = UnixMillis(1_001 + DAY);
-        assert_eq!(refusal(&peer, UnixMillis(1_001 + DAY)), None);
+        assert_eq!(expired_error(&peer, UnixMillis(1_001 + DAY)), None);
     }
 
     #[test]
     fn a_clock_that_was_set_back_refuses_nobody() {
-        assert_eq!(refusal(&peer(10 * DAY), UnixMillis(0)), None);
+        assert_eq!(expired_error(&peer(10 * DAY), UnixMillis(0)), None);
     }
 
     proptest! {
@@ -87,9 +87,9 @@ mod tests {
             later in 0u64..10 * DAY,
         ) {
             let (old, now, later) = (peer(confirmed), UnixMillis(now), UnixMillis(now + later));
-            prop_assert_eq!(refusal(&old, now).is_some(), now.0.saturating_sub(confirmed) > DAY);
-            prop_assert!(refusal(&old, now).is_none() || refusal(&old, later).is_some());
-            prop_assert_eq!(refusal(&peer(later.0), later), None);
+            prop_assert_eq!(expired_error(&old, now).is_some(), now.0.saturating_sub(confirmed) > DAY);
+            prop_assert!(expired_error(&old, now).is_none() || expired_error(&old, later).is_some());
+            prop_assert_eq!(expired_error(&peer(later.0), later), None);
         }
     }
 }

@@ -15,7 +15,7 @@ use crate::codes;
 
 /// Who may propose a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Speaker {
+pub enum AllowedProposer {
     /// Any member, because any agent may receive the request from an operator or a primary site.
     Anyone,
     /// Any member except a witness, because witnesses cannot admit new members.
@@ -32,28 +32,28 @@ pub enum Speaker {
     Sender(VmId),
 }
 
-fn site_speaker(change: &SiteChange) -> Speaker {
+fn site_change_proposer(change: &SiteChange) -> AllowedProposer {
     match *change {
         SiteChange::Advance { .. }
         | SiteChange::GoBack(..)
         | SiteChange::Release(_)
         | SiteChange::End(_)
-        | SiteChange::Steps(..) => Speaker::Owner,
-        SiteChange::Profile(vm, _) | SiteChange::Transient(_, vm, _) => Speaker::Sender(vm),
+        | SiteChange::Steps(..) => AllowedProposer::Owner,
+        SiteChange::Profile(vm, _) | SiteChange::Transient(_, vm, _) => AllowedProposer::Sender(vm),
         SiteChange::Arrived { vm, .. }
         | SiteChange::Label(_, vm, _)
         | SiteChange::ExcludedAgain(_, vm, ..)
-        | SiteChange::Bar(_, _, vm, ..) => Speaker::Receiver(vm),
+        | SiteChange::Bar(_, _, vm, ..) => AllowedProposer::Receiver(vm),
         SiteChange::Dated(_, member, _)
         | SiteChange::Restored(_, member, ..)
         | SiteChange::Owe(_, member, ..)
-        | SiteChange::Barred(_, member, ..) => Speaker::Itself(member),
-        _ => Speaker::Anyone,
+        | SiteChange::Barred(_, member, ..) => AllowedProposer::Itself(member),
+        _ => AllowedProposer::Anyone,
     }
 }
 
 /// Returns who may propose `command`.
-pub fn speaker(command: &Command) -> Speaker {
+pub fn allowed_proposer(command: &Command) -> AllowedProposer {
     match command {
         Command::Found(_)
         | Command::Claim(_)
@@ -64,21 +64,21 @@ pub fn speaker(command: &Command) -> Speaker {
         | Command::Place { .. }
         | Command::Copy { .. }
         | Command::Seed { .. }
-        | Command::RotateCa(_) => Speaker::Owner,
-        Command::Join { .. } => Speaker::DataNode,
+        | Command::RotateCa(_) => AllowedProposer::Owner,
+        Command::Join { .. } => AllowedProposer::DataNode,
         Command::Readdress { member, .. }
         | Command::ClaimSender { member, .. }
         | Command::Renewed { member, .. }
-        | Command::ReleaseSender { member, .. } => Speaker::Itself(*member),
+        | Command::ReleaseSender { member, .. } => AllowedProposer::Itself(*member),
         Command::Assign { vm, .. }
         | Command::Admit { vm, .. }
         | Command::Acknowledged { vm, .. }
         | Command::Measured { vm, .. }
-        | Command::Seeded { vm, .. } => Speaker::Receiver(*vm),
-        Command::Leave { vm, member, .. } => Speaker::ReceiverOr(*vm, *member),
-        Command::Reshape(vm) => Speaker::Sender(vm.id),
-        Command::RecordFormats { vm, .. } => Speaker::Sender(*vm),
-        Command::Site(_, change) => site_speaker(change),
+        | Command::Seeded { vm, .. } => AllowedProposer::Receiver(*vm),
+        Command::Leave { vm, member, .. } => AllowedProposer::ReceiverOr(*vm, *member),
+        Command::Reshape(vm) => AllowedProposer::Sender(vm.id),
+        Command::RecordFormats { vm, .. } => AllowedProposer::Sender(*vm),
+        Command::Site(_, change) => site_change_proposer(change),
         Command::Probe
         | Command::AddTicket(_)
         | Command::RevokeTicket(_)
@@ -107,22 +107,22 @@ pub fn speaker(command: &Command) -> Speaker {
         | Command::Followed { .. }
         | Command::RetireCa { .. }
         | Command::HalfEnded { .. }
-        | Command::Follow { .. } => Speaker::Anyone,
+        | Command::Follow { .. } => AllowedProposer::Anyone,
     }
 }
 
 /// Fails if `from` may not propose `command`. An unknown VM passes here and is rejected when the command is applied.
-pub fn check(state: &State, from: &Member, command: &Command) -> Result<(), Refusal> {
+pub fn check_proposer(state: &State, from: &Member, command: &Command) -> Result<(), Refusal> {
     let receives = |vm: &VmId| state.replicas.get(vm).is_none_or(|replica| replica.receiver() == from.id);
     let sends = |vm: &VmId| state.primaries.get(vm).is_none_or(|primary| primary.sender == Some(from.id));
-    let (allowed, who) = match speaker(command) {
-        Speaker::Anyone => (true, ""),
-        Speaker::DataNode => (!from.witness, "a host that can run VMs"),
-        Speaker::Owner => (false, "the site's leader"),
-        Speaker::Itself(member) => (member == from.id, "the affected host"),
-        Speaker::Receiver(vm) => (receives(&vm), "the replica host"),
-        Speaker::ReceiverOr(vm, member) => (member == from.id || receives(&vm), "the replica host"),
-        Speaker::Sender(vm) => (sends(&vm), "the host that sends the VM"),
+    let (allowed, who) = match allowed_proposer(command) {
+        AllowedProposer::Anyone => (true, ""),
+        AllowedProposer::DataNode => (!from.witness, "a host that can run VMs"),
+        AllowedProposer::Owner => (false, "the site's leader"),
+        AllowedProposer::Itself(member) => (member == from.id, "the affected host"),
+        AllowedProposer::Receiver(vm) => (receives(&vm), "the replica host"),
+        AllowedProposer::ReceiverOr(vm, member) => (member == from.id || receives(&vm), "the replica host"),
+        AllowedProposer::Sender(vm) => (sends(&vm), "the host that sends the VM"),
     };
     if allowed || planted::is(Bug::ProposalsTakenFromAnybody) {
         return Ok(());
@@ -282,7 +282,7 @@ mod tests {
                     "holder+itself" => caller == PART || caller == ABOUT,
                     _ => false,
                 };
-                let checked = check(&states[usize::from(whose == "sender")], &member(caller), command);
+                let checked = check_proposer(&states[usize::from(whose == "sender")], &member(caller), command);
                 assert_eq!(checked.is_ok(), allowed, "{name} by {caller}: {checked:?}");
             }
         }

@@ -16,42 +16,42 @@ pub struct RecoveryConditions {
     /// Whether a majority of the voters is reachable, including this node.
     pub quorate: bool,
     /// The other members that are reachable.
-    pub answering: Vec<NodeName>,
+    pub reachable: Vec<NodeName>,
     /// How many other members there are.
-    pub others: usize,
+    pub other_members: usize,
 }
 
-fn refused(code: &str, message: String, remedy: &str) -> Refusal {
+fn recovery_error(code: &str, message: String, remedy: &str) -> Refusal {
     Refusal::new(Class::Refused, code, message).remedy(remedy)
 }
 
 /// Returns all reasons to refuse the recovery. Only an operator can know that the unreachable members are powered off
 /// and will stay off.
 pub fn blockers(conditions: &RecoveryConditions) -> Vec<Refusal> {
-    let RecoveryConditions { node, witness, quorate, answering, others } = conditions;
+    let RecoveryConditions { node, witness, quorate, reachable: answering, other_members: others } = conditions;
     let mut blockers = Vec::new();
     if *witness {
-        blockers.push(refused(
+        blockers.push(recovery_error(
             codes::WITNESS,
             format!("{node} is a witness, so it runs no VMs and does not have the key of the site's CA"),
             "run the command on a host that can run VMs; if none is left, create a new site and pair it again",
         ));
     }
     if *others == 0 {
-        blockers.push(refused(
+        blockers.push(recovery_error(
             codes::NOTHING_LOST,
             format!("{node} is the only member of its site"),
             "there is nothing to recover, because this host has quorum on its own",
         ));
     } else if *quorate {
-        blockers.push(refused(
+        blockers.push(recovery_error(
             codes::QUORATE,
             "the site still has quorum, so it does not need to be recovered".to_owned(),
             "if hosts are lost permanently, remove them with `landfall node remove HOST`",
         ));
     } else if !answering.is_empty() {
         let names: Vec<&str> = answering.iter().map(NodeName::as_str).collect();
-        blockers.push(refused(
+        blockers.push(recovery_error(
             codes::OTHERS_ANSWER,
             format!("{} is still reachable, and would continue as a member of the old site", names.join(", ")),
             "start enough hosts to regain quorum; or power off the other hosts permanently, and recover on the \
@@ -62,37 +62,37 @@ pub fn blockers(conditions: &RecoveryConditions) -> Vec<Refusal> {
 }
 
 /// Describes what the recovery discards, one sentence per item.
-pub fn lost(given_up: &GivenUp) -> Vec<String> {
+pub fn describe_losses(given_up: &GivenUp) -> Vec<String> {
     let mut lost = Vec::new();
     let names: Vec<&str> = given_up.members.iter().map(NodeName::as_str).collect();
     lost.push(format!(
         "site changes that this host has not received (settings, tokens, authorizations, placements, failovers); \
          only {} can have them",
-        list(&names)
+        join_names(&names)
     ));
     lost.push(format!(
         "{}: no longer a member; make sure that each is powered off, because it can only rejoin as a new host",
-        list(&names)
+        join_names(&names)
     ));
-    let each = |vms: &[String], what: &str| (!vms.is_empty()).then(|| format!("{}: {what}", vms.join(", ")));
-    lost.extend(each(
+    let describe_vms = |vms: &[String], what: &str| (!vms.is_empty()).then(|| format!("{}: {what}", vms.join(", ")));
+    lost.extend(describe_vms(
         &given_up.without_points,
         "this host has no recovery point of the VM; the primary site will replicate it again",
     ));
-    lost.extend(each(
+    lost.extend(describe_vms(
         &given_up.older_points,
         "the other hosts may have newer recovery points of the VM than this host",
     ));
-    lost.extend(each(
+    lost.extend(describe_vms(
         &given_up.runs,
         "failed over to a host that is being removed; this host does not know whether the VM still runs there, or \
          what it wrote",
     ));
-    lost.extend(each(
+    lost.extend(describe_vms(
         &given_up.senders,
         "ran on a host that is being removed; replication resumes once the VM's directory is on this host",
     ));
-    lost.extend(each(
+    lost.extend(describe_vms(
         &given_up.hand_overs,
         "a planned failover is under way; it is cancelled unless the other site has already taken the VM",
     ));
@@ -101,7 +101,7 @@ pub fn lost(given_up: &GivenUp) -> Vec<String> {
 }
 
 /// Returns the steps that the operator should take after the recovery.
-pub fn next(given_up: &GivenUp) -> Vec<String> {
+pub fn follow_up_steps(given_up: &GivenUp) -> Vec<String> {
     let mut next = vec![
         "run `landfall cluster status`; this host should be the leader within seconds".to_owned(),
         "Landfall asks each paired site which site may run each VM, and `landfall failover status VM` shows \
@@ -122,7 +122,7 @@ pub fn next(given_up: &GivenUp) -> Vec<String> {
     next
 }
 
-fn list(names: &[&str]) -> String {
+fn join_names(names: &[&str]) -> String {
     match names {
         [] => "nobody".to_owned(),
         [one] => (*one).to_owned(),
@@ -146,15 +146,15 @@ mod tests {
 
     #[test]
     fn only_a_node_that_is_left_alone_begins_the_next_life() {
-        let alone = RecoveryConditions { node: "r1".to_owned(), others: 1, ..RecoveryConditions::default() };
+        let alone = RecoveryConditions { node: "r1".to_owned(), other_members: 1, ..RecoveryConditions::default() };
         assert_eq!(codes(&alone), [""; 0]);
         assert_eq!(codes(&RecoveryConditions { witness: true, ..alone.clone() }), ["witness"]);
-        assert_eq!(codes(&RecoveryConditions { others: 0, ..alone.clone() }), ["nothing_lost"]);
+        assert_eq!(codes(&RecoveryConditions { other_members: 0, ..alone.clone() }), ["nothing_lost"]);
         assert_eq!(
-            codes(&RecoveryConditions { quorate: true, answering: vec![name("r2")], ..alone.clone() }),
+            codes(&RecoveryConditions { quorate: true, reachable: vec![name("r2")], ..alone.clone() }),
             ["quorate"]
         );
-        let heard = RecoveryConditions { answering: vec![name("r2")], others: 4, ..alone };
+        let heard = RecoveryConditions { reachable: vec![name("r2")], other_members: 4, ..alone };
         assert_eq!(codes(&heard), ["others_answer"]);
         assert!(blockers(&heard)[0].message.contains("r2") && blockers(&heard)[0].remedy.is_some());
     }
@@ -167,7 +167,7 @@ mod tests {
             runs: vec!["web".to_owned()],
             ..GivenUp::default()
         };
-        let told = lost(&given_up);
+        let told = describe_losses(&given_up);
         assert!(told[1].starts_with("r2 and rw: no longer a member"), "{told:?}");
         assert!(told.iter().any(|line| line.starts_with("db: this host has no recovery point")), "{told:?}");
         assert!(
@@ -187,7 +187,7 @@ mod tests {
         ) {
             let answering: Vec<NodeName> = (0..answering.min(others)).map(|number| name(&format!("r{number}"))).collect();
             let alone = others > 0 && answering.is_empty();
-            let conditions = RecoveryConditions { node: "r9".to_owned(), witness, quorate, answering, others };
+            let conditions = RecoveryConditions { node: "r9".to_owned(), witness, quorate, reachable: answering, other_members: others };
             let blockers = blockers(&conditions);
             prop_assert_eq!(blockers.is_empty(), alone && !witness && !quorate);
             prop_assert!(blockers.iter().all(|blocker| blocker.remedy.is_some()));

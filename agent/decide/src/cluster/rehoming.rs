@@ -9,15 +9,15 @@ use landfall_proto::model::Replica;
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::seam::Time;
 
-use crate::replica_host::placement::held_bytes;
+use crate::replica_host::placement::allocated_bytes;
 
 /// Largest initial replication that is restarted elsewhere immediately. A 50 Mbit/s link transfers about this much
 /// during the usual wait for a lost host.
-const SOON_COPIED_BYTES: u64 = 5 << 30;
+const QUICK_RECOPY_BYTES_MAX: u64 = 5 << 30;
 
 /// How long to wait before a replica is reassigned.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Patience {
+pub struct ReassignTimeouts {
     /// A replica host that is up but cannot store changes for this long is replaced as if it were dead.
     pub down_after: Duration,
     /// Delay before a replica with no surviving copy is sent again.
@@ -26,13 +26,13 @@ pub struct Patience {
 
 /// The health of the nodes that could host a replica.
 #[derive(Clone, Debug, Default)]
-pub struct Nodes {
+pub struct NodeConditions {
     /// Members that are up.
     pub up: BTreeSet<MemberId>,
     /// Members considered dead, and since when.
     pub down: BTreeMap<MemberId, Time>,
     /// The storage failures of members that are up.
-    pub unable: BTreeMap<MemberId, Unable>,
+    pub staging_failures: BTreeMap<MemberId, StagingFailures>,
     /// Members that flap. They take over only if no other member has the data.
     pub quarantined: BTreeSet<MemberId>,
 }
@@ -40,16 +40,16 @@ pub struct Nodes {
 /// The failures that prevent one member from storing changes, each with its start time. A storage location's failure
 /// affects all replicas in it; a replica's failure affects only that replica.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Unable {
+pub struct StagingFailures {
     /// The failing storage locations.
     pub storage: BTreeMap<StorageName, Time>,
     /// The failing replicas that the member receives.
     pub replicas: BTreeMap<VmId, Time>,
 }
 
-impl Unable {
+impl StagingFailures {
     /// Replaces the recorded failures with `faults`. A continuing failure keeps its start time.
-    pub fn heard(&mut self, faults: &StagingFaults, now: Time) {
+    pub fn update(&mut self, faults: &StagingFaults, now: Time) {
         let since = |before: Option<&Time>| before.copied().unwrap_or(now);
         self.storage = faults.storage.iter().map(|(name, _)| (name.clone(), since(self.storage.get(name)))).collect();
         self.replicas = faults.replicas.iter().map(|(vm, _)| (*vm, since(self.replicas.get(vm)))).collect();
@@ -62,16 +62,16 @@ impl Unable {
     }
 }
 
-impl Nodes {
+impl NodeConditions {
     /// Returns when `member`, which is up, became unable to store changes for `replica`.
-    fn unable_since(&self, member: MemberId, replica: &Replica) -> Option<Time> {
-        self.unable.get(&member).and_then(|unable| unable.since(replica))
+    fn failing_since(&self, member: MemberId, replica: &Replica) -> Option<Time> {
+        self.staging_failures.get(&member).and_then(|unable| unable.since(replica))
     }
 }
 
 /// The action to take for a replica whose host has failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Rehome {
+pub enum Reassignment {
     /// This member has every acknowledged byte and takes over.
     Assign(MemberId),
     /// No available member has the data, so initial replication restarts on another node.
@@ -82,38 +82,48 @@ pub enum Rehome {
 }
 
 /// Decides whether to reassign `replica` now. Placement chooses the target of a new initial replication.
-pub fn rehome(replica: &Replica, nodes: &Nodes, patience: Patience, now: Time) -> Option<Rehome> {
-    let calmest = |fit: &mut dyn Iterator<Item = &MemberId>| {
-        fit.copied().min_by_key(|member| (nodes.quarantined.contains(member), *member))
+pub fn reassign(
+    replica: &Replica,
+    nodes: &NodeConditions,
+    timeouts: ReassignTimeouts,
+    now: Time,
+) -> Option<Reassignment> {
+    let most_stable = |members: &mut dyn Iterator<Item = &MemberId>| {
+        members.copied().min_by_key(|member| (nodes.quarantined.contains(member), *member))
     };
-    let able = |member: &MemberId| nodes.up.contains(member) && nodes.unable_since(*member, replica).is_none();
+    let is_healthy = |member: &MemberId| nodes.up.contains(member) && nodes.failing_since(*member, replica).is_none();
     if replica.seeding.is_some() {
         // A returning member takes the replica back, because its data was acknowledged and the partial copy was not.
-        if let Some(back) = calmest(&mut replica.in_sync.iter().filter(|member| able(member))) {
-            return Some(Rehome::Assign(back));
+        if let Some(returned) = most_stable(&mut replica.in_sync.iter().filter(|member| is_healthy(member))) {
+            return Some(Reassignment::Assign(returned));
         }
     }
     let receiver = replica.receiver();
     let gone_since =
         nodes.down.get(&receiver).copied().or_else(|| {
-            nodes.unable_since(receiver, replica).filter(|since| now.since(*since) >= patience.down_after)
+            nodes.failing_since(receiver, replica).filter(|since| now.since(*since) >= timeouts.down_after)
         })?;
     let set = if planted::is(Bug::RehomedToAnyNode) { &nodes.up } else { &replica.in_sync };
-    if let Some(copy) = calmest(&mut set.iter().filter(|member| **member != receiver && able(member))) {
-        return Some(Rehome::Assign(copy));
+    if let Some(copy) = most_stable(&mut set.iter().filter(|member| **member != receiver && is_healthy(member))) {
+        return Some(Reassignment::Assign(copy));
     }
-    let waited = now.since(gone_since) >= patience.without_copy || planted::is(Bug::RehomedWithoutPatience);
+    let waited = now.since(gone_since) >= timeouts.without_copy || planted::is(Bug::RehomedWithoutPatience);
     // A large initial replication may have run for days, and must survive a reboot of its host.
     let is_filling = !replica.acknowledged || replica.seeding == Some(receiver);
-    let is_soon_copied_again = is_filling && held_bytes(replica) <= SOON_COPIED_BYTES;
-    (waited || is_soon_copied_again).then_some(Rehome::Seed { instead_of: receiver })
+    let is_soon_copied_again = is_filling && allocated_bytes(replica) <= QUICK_RECOPY_BYTES_MAX;
+    (waited || is_soon_copied_again).then_some(Reassignment::Seed { instead_of: receiver })
 }
 
 /// Returns a member whose second copy of `replica` has been failing for at least `down_after`.
-pub fn useless_copy(replica: &Replica, nodes: &Nodes, patience: Patience, now: Time) -> Option<MemberId> {
+pub fn failed_copy(
+    replica: &Replica,
+    nodes: &NodeConditions,
+    timeouts: ReassignTimeouts,
+    now: Time,
+) -> Option<MemberId> {
     let mut copies = replica.in_sync.iter().copied().filter(|member| *member != replica.holder);
     copies.find(|member| {
-        nodes.unable_since(*member, replica).is_some_and(|since| now.since(since) >= patience.down_after)
+        nodes.failing_since(*member, replica).is_some_and(|since| now.since(since) >= timeouts.down_after)
     })
 }
 
@@ -142,46 +152,49 @@ mod tests {
         }
     }
 
-    fn patience() -> Patience {
-        Patience { down_after: Duration::from_secs(5), without_copy: Duration::from_secs(900) }
+    fn patience() -> ReassignTimeouts {
+        ReassignTimeouts { down_after: Duration::from_secs(5), without_copy: Duration::from_secs(900) }
     }
 
     #[test]
     fn a_copy_takes_over_at_once_and_without_one_the_primary_is_not_asked_early() {
-        let nodes = |up: &[u64], down: &[(u64, u64)]| Nodes {
+        let nodes = |up: &[u64], down: &[(u64, u64)]| NodeConditions {
             up: up.iter().map(|n| id(*n)).collect(),
             down: down.iter().map(|(n, since)| (id(*n), at(*since))).collect(),
-            unable: BTreeMap::new(),
-            ..Nodes::default()
+            staging_failures: BTreeMap::new(),
+            ..NodeConditions::default()
         };
         let two = replica(1, &[1, 2], None, true);
-        assert_eq!(rehome(&two, &nodes(&[2, 3], &[(1, 0)]), patience(), at(5_000)), Some(Rehome::Assign(id(2))));
-        let one = replica(1, &[1], None, true);
-        assert_eq!(rehome(&one, &nodes(&[2], &[(1, 0)]), patience(), at(899_999)), None);
         assert_eq!(
-            rehome(&one, &nodes(&[2], &[(1, 0)]), patience(), at(900_000)),
-            Some(Rehome::Seed { instead_of: id(1) })
+            reassign(&two, &nodes(&[2, 3], &[(1, 0)]), patience(), at(5_000)),
+            Some(Reassignment::Assign(id(2)))
+        );
+        let one = replica(1, &[1], None, true);
+        assert_eq!(reassign(&one, &nodes(&[2], &[(1, 0)]), patience(), at(899_999)), None);
+        assert_eq!(
+            reassign(&one, &nodes(&[2], &[(1, 0)]), patience(), at(900_000)),
+            Some(Reassignment::Seed { instead_of: id(1) })
         );
         let fresh = replica(1, &[], None, false);
         assert_eq!(
-            rehome(&fresh, &nodes(&[2], &[(1, 0)]), patience(), at(5_000)),
-            Some(Rehome::Seed { instead_of: id(1) })
+            reassign(&fresh, &nodes(&[2], &[(1, 0)]), patience(), at(5_000)),
+            Some(Reassignment::Seed { instead_of: id(1) })
         );
         let seeding = replica(1, &[1], Some(2), true);
-        assert_eq!(rehome(&seeding, &nodes(&[1, 2], &[]), patience(), at(0)), Some(Rehome::Assign(id(1))));
+        assert_eq!(reassign(&seeding, &nodes(&[1, 2], &[]), patience(), at(0)), Some(Reassignment::Assign(id(1))));
     }
 
     #[test]
     fn a_large_first_copy_waits_for_its_host_like_an_only_copy() {
-        let nodes = Nodes { up: [id(2)].into(), down: [(id(1), at(0))].into(), ..Nodes::default() };
+        let nodes = NodeConditions { up: [id(2)].into(), down: [(id(1), at(0))].into(), ..NodeConditions::default() };
         for mut filling in [replica(1, &[], None, false), replica(3, &[3], Some(1), true)] {
             filling.vm.disks = vec![DiskSpec { target: "vda".parse().unwrap(), bytes: 2 << 40 }];
             filling.allocated.0 = Some(1 << 40);
-            let elsewhere = Some(Rehome::Seed { instead_of: id(1) });
-            assert_eq!(rehome(&filling, &nodes, patience(), at(899_999)), None);
-            assert_eq!(rehome(&filling, &nodes, patience(), at(900_000)), elsewhere);
+            let elsewhere = Some(Reassignment::Seed { instead_of: id(1) });
+            assert_eq!(reassign(&filling, &nodes, patience(), at(899_999)), None);
+            assert_eq!(reassign(&filling, &nodes, patience(), at(900_000)), elsewhere);
             filling.allocated.0 = Some(1 << 30);
-            assert_eq!(rehome(&filling, &nodes, patience(), at(5_000)), elsewhere);
+            assert_eq!(reassign(&filling, &nodes, patience(), at(5_000)), elsewhere);
         }
     }
 
@@ -199,21 +212,25 @@ mod tests {
         other.vm.id = VmId(uuid::Uuid::from_u128(8));
         let mut elsewhere = here.clone();
         elsewhere.storage = "fast".parse().unwrap();
-        let mut unable = Unable::default();
-        let moved = |unable: &Unable, replica: &Replica| {
+        let mut unable = StagingFailures::default();
+        let moved = |unable: &StagingFailures, replica: &Replica| {
             let unable = BTreeMap::from([(id(1), unable.clone())]);
-            let nodes = Nodes { up: BTreeSet::from([id(1), id(2)]), unable, ..Nodes::default() };
-            rehome(replica, &nodes, patience(), at(5_000)) == Some(Rehome::Assign(id(2)))
+            let nodes = NodeConditions {
+                up: BTreeSet::from([id(1), id(2)]),
+                staging_failures: unable,
+                ..NodeConditions::default()
+            };
+            reassign(replica, &nodes, patience(), at(5_000)) == Some(Reassignment::Assign(id(2)))
         };
-        unable.heard(&faults(&[], &[7]), at(0));
+        unable.update(&faults(&[], &[7]), at(0));
         assert!(moved(&unable, &here) && !moved(&unable, &other));
-        unable.heard(&faults(&["default"], &[]), at(0));
+        unable.update(&faults(&["default"], &[]), at(0));
         assert!(moved(&unable, &here) && moved(&unable, &other) && !moved(&unable, &elsewhere));
-        unable.heard(&faults(&[], &[]), at(1_000));
+        unable.update(&faults(&[], &[]), at(1_000));
         assert!(!moved(&unable, &here));
         // A fault that went and came back has not lasted.
-        unable.heard(&faults(&[], &[7]), at(2_000));
-        unable.heard(&faults(&["fast"], &[7]), at(4_000));
+        unable.update(&faults(&[], &[7]), at(2_000));
+        unable.update(&faults(&["fast"], &[7]), at(4_000));
         assert!(!moved(&unable, &here));
         assert_eq!((unable.since(&here), unable.since(&elsewhere)), (Some(at(2_000)), Some(at(2_000))));
         assert_eq!(unable.since(&other), None);
@@ -222,32 +239,32 @@ mod tests {
     #[test]
     fn a_member_that_cannot_stage_this_replica_does_not_take_it_over() {
         let two = replica(1, &[1, 2], None, true);
-        let mut unable = Unable::default();
-        unable.heard(&faults(&[], &[7]), at(0));
-        let mut nodes = Nodes {
+        let mut unable = StagingFailures::default();
+        unable.update(&faults(&[], &[7]), at(0));
+        let mut nodes = NodeConditions {
             up: BTreeSet::from([id(2)]),
             down: BTreeMap::from([(id(1), at(0))]),
-            unable: BTreeMap::from([(id(2), unable.clone())]),
-            ..Nodes::default()
+            staging_failures: BTreeMap::from([(id(2), unable.clone())]),
+            ..NodeConditions::default()
         };
-        assert_eq!(rehome(&two, &nodes, patience(), at(5_000)), None);
-        unable.heard(&faults(&[], &[8]), at(0));
-        nodes.unable.insert(id(2), unable);
-        assert_eq!(rehome(&two, &nodes, patience(), at(5_000)), Some(Rehome::Assign(id(2))));
+        assert_eq!(reassign(&two, &nodes, patience(), at(5_000)), None);
+        unable.update(&faults(&[], &[8]), at(0));
+        nodes.staging_failures.insert(id(2), unable);
+        assert_eq!(reassign(&two, &nodes, patience(), at(5_000)), Some(Reassignment::Assign(id(2))));
     }
 
     #[test]
     fn a_member_that_comes_and_goes_takes_over_where_no_other_has_the_data() {
         let three = replica(1, &[1, 2, 3], None, true);
-        let mut nodes = Nodes {
+        let mut nodes = NodeConditions {
             up: BTreeSet::from([id(2), id(3)]),
             down: BTreeMap::from([(id(1), at(0))]),
             quarantined: BTreeSet::from([id(2)]),
-            ..Nodes::default()
+            ..NodeConditions::default()
         };
-        assert_eq!(rehome(&three, &nodes, patience(), at(5_000)), Some(Rehome::Assign(id(3))));
+        assert_eq!(reassign(&three, &nodes, patience(), at(5_000)), Some(Reassignment::Assign(id(3))));
         nodes.up.remove(&id(3));
-        assert_eq!(rehome(&three, &nodes, patience(), at(5_000)), Some(Rehome::Assign(id(2))));
+        assert_eq!(reassign(&three, &nodes, patience(), at(5_000)), Some(Reassignment::Assign(id(2))));
     }
 
     proptest! {
@@ -260,17 +277,17 @@ mod tests {
             let bits = |mask: u8| (1..5u64).filter(move |n| mask >> (n - 1) & 1 == 1);
             let members: Vec<u64> = bits(set).collect();
             let replica = replica(holder, &members, Some(seeding).filter(|s| *s > 0), acknowledged);
-            let nodes = Nodes {
+            let nodes = NodeConditions {
                 up: bits(up).map(id).collect(),
                 down: (1..5).filter(|n| !bits(up).any(|u| u == *n)).map(|n| (id(n), at(0))).collect(),
-                unable: bits(unable)
-                    .map(|n| (id(n), Unable { storage: [(replica.storage.clone(), at(0))].into(), ..Unable::default() }))
+                staging_failures: bits(unable)
+                    .map(|n| (id(n), StagingFailures { storage: [(replica.storage.clone(), at(0))].into(), ..StagingFailures::default() }))
                     .collect(),
-                ..Nodes::default()
+                ..NodeConditions::default()
             };
-            if let Some(Rehome::Assign(to)) = rehome(&replica, &nodes, patience(), at(now)) {
+            if let Some(Reassignment::Assign(to)) = reassign(&replica, &nodes, patience(), at(now)) {
                 prop_assert!(replica.in_sync.contains(&to) && nodes.up.contains(&to));
-                prop_assert!(!nodes.unable.contains_key(&to));
+                prop_assert!(!nodes.staging_failures.contains_key(&to));
             }
         }
     }

@@ -11,7 +11,7 @@ fn millis(duration: Duration) -> u64 {
 }
 
 /// Returns the midpoint of the lifetime of a certificate that expires at `ends_at`.
-fn half_life(ends_at: UnixMillis) -> UnixMillis {
+fn lifetime_midpoint(ends_at: UnixMillis) -> UnixMillis {
     UnixMillis(ends_at.0.saturating_sub(millis(LEAF_LIFE) / 2))
 }
 
@@ -19,12 +19,12 @@ fn half_life(ends_at: UnixMillis) -> UnixMillis {
 /// yet valid because the issuer's clock was wrong.
 pub fn is_due(now: UnixMillis, ends_at: UnixMillis) -> bool {
     let begins_at = ends_at.0.saturating_sub(millis(LEAF_LIFE + BACKDATED));
-    let renewed_at = if planted::is(Bug::CertificateRenewedLate) { ends_at } else { half_life(ends_at) };
+    let renewed_at = if planted::is(Bug::CertificateRenewedLate) { ends_at } else { lifetime_midpoint(ends_at) };
     now >= renewed_at || now.0 < begins_at
 }
 
 /// Returns true if a certificate that is valid until `ends_at` has expired.
-pub fn is_over(now: UnixMillis, ends_at: UnixMillis) -> bool {
+pub fn is_expired(now: UnixMillis, ends_at: UnixMillis) -> bool {
     now > ends_at
 }
 
@@ -33,8 +33,8 @@ pub fn is_over(now: UnixMillis, ends_at: UnixMillis) -> bool {
 ///
 /// One leader's bad clock must not expire all certificates, so the bound is capped at the midpoint of this
 /// certificate's lifetime. If all nodes renew on time, no certificate has expired by then.
-pub fn floor(committed: Option<UnixMillis>, ends_at: UnixMillis) -> UnixMillis {
-    let latest = if planted::is(Bug::WildClockBelieved) { UnixMillis(u64::MAX) } else { half_life(ends_at) };
+pub fn time_lower_bound(committed: Option<UnixMillis>, ends_at: UnixMillis) -> UnixMillis {
+    let latest = if planted::is(Bug::WildClockBelieved) { UnixMillis(u64::MAX) } else { lifetime_midpoint(ends_at) };
     committed.unwrap_or_default().min(latest)
 }
 
@@ -58,17 +58,17 @@ mod tests {
         assert!(!is_due(now, made(0)) && !is_due(now, made(3)));
         assert!(is_due(now, made(4)) && is_due(now, made(9)));
         assert!(is_due(now, UnixMillis(NOW + 300 * DAY)));
-        assert!(!is_over(now, made(6)) && is_over(now, made(8)));
+        assert!(!is_expired(now, made(6)) && is_expired(now, made(8)));
     }
 
     #[test]
     fn a_board_that_begins_in_1970_knows_better_and_one_wild_clock_ends_nobodys_certificate() {
-        let floor_of = |committed| floor(Some(UnixMillis(committed)), made(1));
+        let floor_of = |committed| time_lower_bound(Some(UnixMillis(committed)), made(1));
         assert_eq!(floor_of(NOW), UnixMillis(NOW));
-        assert_eq!(floor(None, made(1)), UnixMillis(0));
+        assert_eq!(time_lower_bound(None, made(1)), UnixMillis(0));
         let wild = floor_of(NOW + 30_000 * DAY);
         // A node that renews in time has a certificate that was made at most half a life before this one's.
-        assert!(!is_over(wild, made(1)) && !is_over(wild, made(4)));
+        assert!(!is_expired(wild, made(1)) && !is_expired(wild, made(4)));
     }
 
     proptest! {
@@ -78,8 +78,8 @@ mod tests {
             age in 0u64..4,
             later in 0u64..100 * DAY,
         ) {
-            let floor = floor(Some(UnixMillis(committed)), made(age));
-            prop_assert!(floor.0 <= committed && !is_over(floor, made(0)) && !is_over(floor, made(age)));
+            let floor = time_lower_bound(Some(UnixMillis(committed)), made(age));
+            prop_assert!(floor.0 <= committed && !is_expired(floor, made(0)) && !is_expired(floor, made(age)));
             let (now, later) = (UnixMillis(NOW), UnixMillis(NOW + later));
             prop_assert!(!is_due(now, made(age)) || is_due(later, made(age)), "what is due stays due");
         }

@@ -26,28 +26,28 @@ use crate::codes;
 
 /// The log positions that another member has recorded for the starting node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Remembered {
+pub struct RecordedPosition {
     /// The committed position, which the node must still have whatever has happened since.
-    pub noted: Option<LogMark>,
+    pub committed: Option<LogMark>,
     /// The position that a leader saw in its own term. Later leaders may have replaced uncommitted entries.
-    pub led: Option<LogMark>,
+    pub seen_as_leader: Option<LogMark>,
 }
 
 /// The inputs to a starting node's rollback check.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Asking {
+pub struct RollbackCheck {
     /// The log position on this node's disk.
     pub kept: LogMark,
     /// Whether this node is a voter, according to its own log.
-    pub votes: bool,
+    pub is_voter: bool,
     /// The other voters, according to this node's log.
     pub voters: BTreeSet<MemberId>,
     /// The other members that this node knows of.
     pub members: BTreeSet<MemberId>,
     /// The responses received so far.
-    pub answers: BTreeMap<MemberId, Remembered>,
+    pub answers: BTreeMap<MemberId, RecordedPosition>,
     /// How long this node has waited for responses.
-    pub asked_for: Duration,
+    pub waited: Duration,
 }
 
 /// The result of a rollback check.
@@ -67,23 +67,23 @@ pub enum Verdict {
 /// intact once a majority of the voters (including itself, if it votes) reports no later position, since every
 /// committed position is on one of them. The remaining members are awaited for half of `lease`, because the leader also
 /// knows uncommitted positions.
-pub fn judge(asking: &Asking, lease: Duration) -> Verdict {
-    let Asking { kept, answers, .. } = asking;
+pub fn detect_rollback(check: &RollbackCheck, lease: Duration) -> Verdict {
+    let RollbackCheck { kept, answers, .. } = check;
     let lost = |mark: &LogMark| mark.vote > kept.vote || mark.index > kept.index;
     // If the node has since moved to a later term, another leader may have replaced the uncommitted entries.
     let lost_led = |mark: &LogMark| mark.vote > kept.vote || (mark.vote == kept.vote && mark.index > kept.index);
-    let committed = answers.values().filter_map(|answer| answer.noted).filter(|mark| lost(mark));
-    let led = answers.values().filter_map(|answer| answer.led).filter(|mark| lost_led(mark));
-    if let Some(most) = committed.chain(led).reduce(LogMark::highest)
+    let committed = answers.values().filter_map(|answer| answer.committed).filter(|mark| lost(mark));
+    let led = answers.values().filter_map(|answer| answer.seen_as_leader).filter(|mark| lost_led(mark));
+    if let Some(highest) = committed.chain(led).reduce(LogMark::highest)
         && !planted::is(Bug::RollbackIgnored)
     {
-        return Verdict::RolledBack(most);
+        return Verdict::RolledBack(highest);
     }
-    let own = usize::from(asking.votes);
-    let answered = asking.voters.iter().filter(|voter| answers.contains_key(voter)).count() + own;
-    let majority = answered * 2 > asking.voters.len() + own;
-    let all = asking.members.union(&asking.voters).all(|member| answers.contains_key(member));
-    match majority && (all || asking.asked_for >= lease / 2) {
+    let own = usize::from(check.is_voter);
+    let answered = check.voters.iter().filter(|voter| answers.contains_key(voter)).count() + own;
+    let majority = answered * 2 > check.voters.len() + own;
+    let all = check.members.union(&check.voters).all(|member| answers.contains_key(member));
+    match majority && (all || check.waited >= lease / 2) {
         true => Verdict::Whole,
         false => Verdict::Open,
     }
@@ -91,7 +91,7 @@ pub fn judge(asking: &Asking, lease: Duration) -> Verdict {
 
 /// The extent of a node's rollback.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Loss {
+pub struct LogLoss {
     /// The log position that is now on the node's disk.
     pub kept: LogMark,
     /// The position that other members recorded for the node. `None` if its log predates all other members.
@@ -99,8 +99,8 @@ pub struct Loss {
 }
 
 /// Describes the rollback of `node`.
-pub fn message(node: &str, loss: &Loss) -> String {
-    let Loss { kept, had } = loss;
+pub fn message(node: &str, loss: &LogLoss) -> String {
+    let LogLoss { kept, had } = loss;
     let had = had.map_or_else(|| "other members at its site".to_owned(), |had| had.to_string());
     format!("the data directory of {node} was rolled back (it had {had} and now has {kept}), so the host cannot vote")
 }
@@ -115,13 +115,13 @@ pub fn remedy(node: &str) -> String {
 }
 
 /// Describes the rollback of `node`, followed by the remedy.
-pub fn told(node: &NodeName, loss: &Loss) -> String {
+pub fn message_with_remedy(node: &NodeName, loss: &LogLoss) -> String {
     format!("{}; {}", message(node.as_str(), loss), remedy(node.as_str()))
 }
 
 /// Returns a critical `doctor` finding for each node that was rolled back.
-pub fn findings(lost: &[(NodeName, Loss)]) -> Vec<Finding> {
-    let finding = |(node, loss): &(NodeName, Loss)| Finding {
+pub fn findings(lost: &[(NodeName, LogLoss)]) -> Vec<Finding> {
+    let finding = |(node, loss): &(NodeName, LogLoss)| Finding {
         level: Level::Critical,
         code: codes::ROLLED_BACK.to_owned(),
         about: node.to_string(),
@@ -147,30 +147,30 @@ mod tests {
         LogMark { vote, index }
     }
 
-    fn noted(vote: u64, index: u64) -> Remembered {
-        Remembered { noted: Some(mark(vote, index)), led: None }
+    fn noted(vote: u64, index: u64) -> RecordedPosition {
+        RecordedPosition { committed: Some(mark(vote, index)), seen_as_leader: None }
     }
 
     /// One of three voters, which has entry 100 and followed vote 5; the fourth member only follows.
-    fn asking(answers: &[(u64, Remembered)]) -> Asking {
-        Asking {
+    fn asking(answers: &[(u64, RecordedPosition)]) -> RollbackCheck {
+        RollbackCheck {
             kept: mark(5, 100),
-            votes: true,
+            is_voter: true,
             voters: [id(2), id(3)].into(),
             members: [id(2), id(3), id(4)].into(),
             answers: answers.iter().map(|(member, answer)| (id(*member), *answer)).collect(),
-            asked_for: Duration::ZERO,
+            waited: Duration::ZERO,
         }
     }
 
     #[test]
     fn a_node_that_has_less_than_anybody_remembers_is_rolled_back() {
-        let verdict = |answer: Remembered| judge(&asking(&[(4, answer)]), LEASE);
+        let verdict = |answer: RecordedPosition| detect_rollback(&asking(&[(4, answer)]), LEASE);
         assert_eq!(verdict(noted(5, 101)), Verdict::RolledBack(mark(5, 101)));
         assert_eq!(verdict(noted(6, 100)), Verdict::RolledBack(mark(6, 100)), "it has forgotten a vote");
         assert_eq!(verdict(noted(4, 101)), Verdict::RolledBack(mark(4, 101)), "what is committed nobody replaces");
         assert_eq!(verdict(noted(5, 100)), Verdict::Open);
-        let led = |vote, index| Remembered { noted: None, led: Some(mark(vote, index)) };
+        let led = |vote, index| RecordedPosition { committed: None, seen_as_leader: Some(mark(vote, index)) };
         assert_eq!(verdict(led(5, 101)), Verdict::RolledBack(mark(5, 101)));
         assert_eq!(verdict(led(6, 99)), Verdict::RolledBack(mark(6, 99)));
         assert_eq!(verdict(led(4, 101)), Verdict::Open, "a later leader may have replaced it");
@@ -178,32 +178,36 @@ mod tests {
 
     #[test]
     fn a_node_that_has_lost_nothing_goes_on_once_a_majority_and_then_all_or_half_a_lease_have_said_so() {
-        let late = |asking: Asking| Asking { asked_for: LEASE / 2, ..asking };
-        let (two, three, four) = ((2, noted(5, 100)), (3, Remembered::default()), (4, noted(1, 1)));
-        assert_eq!(judge(&asking(&[]), LEASE), Verdict::Open);
+        let late = |asking: RollbackCheck| RollbackCheck { waited: LEASE / 2, ..asking };
+        let (two, three, four) = ((2, noted(5, 100)), (3, RecordedPosition::default()), (4, noted(1, 1)));
+        assert_eq!(detect_rollback(&asking(&[]), LEASE), Verdict::Open);
         assert_eq!(
-            judge(&late(asking(&[])), LEASE),
+            detect_rollback(&late(asking(&[])), LEASE),
             Verdict::Open,
             "one of three is no majority, however long it asks"
         );
-        assert_eq!(judge(&late(asking(&[four])), LEASE), Verdict::Open, "one that only follows does not count");
-        assert_eq!(judge(&asking(&[two, three]), LEASE), Verdict::Open);
-        assert_eq!(judge(&late(asking(&[two])), LEASE), Verdict::Whole);
-        assert_eq!(judge(&asking(&[two, three, four]), LEASE), Verdict::Whole);
+        assert_eq!(
+            detect_rollback(&late(asking(&[four])), LEASE),
+            Verdict::Open,
+            "one that only follows does not count"
+        );
+        assert_eq!(detect_rollback(&asking(&[two, three]), LEASE), Verdict::Open);
+        assert_eq!(detect_rollback(&late(asking(&[two])), LEASE), Verdict::Whole);
+        assert_eq!(detect_rollback(&asking(&[two, three, four]), LEASE), Verdict::Whole);
         // One that does not vote needs two of two.
-        let follows = |answers: &[_]| Asking { votes: false, ..late(asking(answers)) };
-        assert_eq!(judge(&follows(&[two]), LEASE), Verdict::Open);
-        assert_eq!(judge(&follows(&[two, three]), LEASE), Verdict::Whole);
+        let follows = |answers: &[_]| RollbackCheck { is_voter: false, ..late(asking(answers)) };
+        assert_eq!(detect_rollback(&follows(&[two]), LEASE), Verdict::Open);
+        assert_eq!(detect_rollback(&follows(&[two, three]), LEASE), Verdict::Whole);
     }
 
     #[test]
     fn people_are_told_what_to_do() {
-        let loss = Loss { kept: mark(5, 100), had: Some(mark(7, 180)) };
-        let told = told(&"r3".parse().unwrap(), &loss);
+        let loss = LogLoss { kept: mark(5, 100), had: Some(mark(7, 180)) };
+        let told = message_with_remedy(&"r3".parse().unwrap(), &loss);
         for word in ["r3", "entry 180 in vote term 7", "entry 100 in vote term 5", "leave --force", "--replaces r3"] {
             assert!(told.contains(word), "{word}: {told}");
         }
-        assert!(message("r1", &Loss { had: None, ..loss }).contains("it had other members"));
+        assert!(message("r1", &LogLoss { had: None, ..loss }).contains("it had other members"));
     }
 
     proptest! {
@@ -214,14 +218,14 @@ mod tests {
             asked in 0u64..2_000
         ) {
             let answers: Vec<_> = answers.into_iter().map(|(member, (vote, index))| (member, noted(vote, index))).collect();
-            let asking = Asking {
-                kept: mark(kept.0, kept.1), voters: (2..6).map(id).collect(), asked_for: Duration::from_millis(asked),
+            let asking = RollbackCheck {
+                kept: mark(kept.0, kept.1), voters: (2..6).map(id).collect(), waited: Duration::from_millis(asked),
                 ..asking(&answers)
             };
             let lost = answers.iter().any(|(_, answer)| {
-                answer.noted.is_some_and(|noted| noted.vote > kept.0 || noted.index > kept.1)
+                answer.committed.is_some_and(|noted| noted.vote > kept.0 || noted.index > kept.1)
             });
-            match judge(&asking, LEASE) {
+            match detect_rollback(&asking, LEASE) {
                 Verdict::RolledBack(_) => prop_assert!(lost),
                 Verdict::Whole => prop_assert!(!lost && answers.len() >= 2),
                 Verdict::Open => prop_assert!(!lost),

@@ -21,10 +21,10 @@ pub enum Step {
 }
 
 /// Returns the next step. The old CA is retired once all members and peers have switched, or the deadline passes.
-pub fn step(state: &State, now: UnixMillis) -> Step {
+pub fn next_step(state: &State, now: UnixMillis) -> Step {
     let (Some(rotation), Some((members, peers))) = (&state.ca.rotation, state.waits_for()) else { return Step::None };
-    let over = u128::from(now.0.saturating_sub(rotation.begun_at.0)) >= ROTATION_MOST.as_millis();
-    if over || (members.is_empty() && peers.is_empty()) { Step::Retire } else { Step::Wait }
+    let timed_out = u128::from(now.0.saturating_sub(rotation.begun_at.0)) >= ROTATION_MOST.as_millis();
+    if timed_out || (members.is_empty() && peers.is_empty()) { Step::Retire } else { Step::Wait }
 }
 
 /// Fails unless a majority of the `issuers` (nodes that host VMs) has the new CA's key, so that losing a minority
@@ -90,7 +90,7 @@ mod tests {
 
     #[test]
     fn without_a_rotation_nothing_is_done() {
-        assert_eq!(step(&State::default(), UnixMillis(0)), Step::None);
+        assert_eq!(next_step(&State::default(), UnixMillis(0)), Step::None);
     }
 
     proptest! {

@@ -15,29 +15,29 @@ use landfall_proto::seam::Time;
 ///
 /// A live leader appends an entry every three seconds, so two in this time. The locally recorded leader is no sign of
 /// life, because a dead leader stays recorded.
-const WITNESS_STANDS_AFTER: u32 = 3;
+const WITNESS_DELAY_LEASES: u32 = 3;
 
 /// Number of leases that a candidate backs off after learning of a longer log. Only the node with that log, perhaps a
 /// witness, can win, and each new term would invalidate its next attempt. This allows it two attempts.
-const BEHIND_WAITS: u32 = 3;
+const SHORT_LOG_DELAY_LEASES: u32 = 3;
 
 /// Number of leases for which the previous leader lets others go first. It has just failed, perhaps from CPU
 /// starvation, and its longer log would make it win again. The others wait at most one and a half leases.
-const LAST_LEADER_WAITS: u32 = 3;
+const LAST_LEADER_DELAY_LEASES: u32 = 3;
 
 /// Returns when the first election timeout starts. `heard` is the time of the last contact with a leader, and `has_led`
 /// is true if this node was the last known leader.
-pub fn quiet_from(heard: Option<Time>, has_led: bool, voters: usize, now: Time, lease: Duration) -> Time {
+pub fn timeout_start(heard: Option<Time>, has_led: bool, voters: usize, now: Time, lease: Duration) -> Time {
     // With only two voters, the other cannot be elected without this node anyway.
     if has_led && voters > 2 {
-        return now.after(lease * LAST_LEADER_WAITS);
+        return now.after(lease * LAST_LEADER_DELAY_LEASES);
     }
     heard.map_or(now, |heard| heard.after(lease))
 }
 
 /// The inputs to a node's decision to become a candidate.
 #[derive(Clone, Debug)]
-pub struct Hearing {
+pub struct PreVote {
     /// This node.
     pub me: MemberId,
     /// The voting members.
@@ -47,28 +47,28 @@ pub struct Hearing {
     /// Whether this node lacks something that a leader needs.
     pub unfit: bool,
     /// Whether this node is the leader or is in contact with one.
-    pub hears: bool,
+    pub has_leader: bool,
     /// Time since this node's log last grew.
-    pub still: Duration,
+    pub log_idle: Duration,
     /// For each member that responded, whether it is in contact with a leader.
     pub answers: BTreeMap<MemberId, bool>,
 }
 
 /// Returns whether the node may become a candidate, or `None` if more responses are needed.
-pub fn is_due(hearing: &Hearing, lease: Duration) -> Option<bool> {
-    let Hearing { me, voters, .. } = hearing;
-    let waits = (hearing.witness || hearing.unfit) && hearing.still < lease * WITNESS_STANDS_AFTER;
-    if hearing.hears || waits || !voters.contains(me) {
+pub fn should_campaign(pre_vote: &PreVote, lease: Duration) -> Option<bool> {
+    let PreVote { me, voters, .. } = pre_vote;
+    let waits = (pre_vote.witness || pre_vote.unfit) && pre_vote.log_idle < lease * WITNESS_DELAY_LEASES;
+    if pre_vote.has_leader || waits || !voters.contains(me) {
         return Some(false);
     }
-    let said = |wanted: bool| {
-        let answered = hearing.answers.iter().filter(|(voter, _)| voters.contains(voter) && *voter != me);
+    let count_answers = |wanted: bool| {
+        let answered = pre_vote.answers.iter().filter(|(voter, _)| voters.contains(voter) && *voter != me);
         answered.filter(|(_, hears)| **hears == wanted).count()
     };
-    if (1 + said(false)) * 2 > voters.len() || planted::is(Bug::StandsUnasked) {
+    if (1 + count_answers(false)) * 2 > voters.len() || planted::is(Bug::StandsUnasked) {
         return Some(true);
     }
-    (said(true) * 2 >= voters.len()).then_some(false)
+    (count_answers(true) * 2 >= voters.len()).then_some(false)
 }
 
 /// The voting state that determines a node's election timeout.
@@ -84,7 +84,7 @@ pub struct Ballot {
 
 impl Ballot {
     /// Creates the ballot of `me`. The order of voters rotates with the term, so a bad leader is not always first.
-    pub fn of(me: MemberId, voters: &BTreeSet<MemberId>, vote_term: u64, is_behind: bool) -> Self {
+    pub fn new(me: MemberId, voters: &BTreeSet<MemberId>, vote_term: u64, is_behind: bool) -> Self {
         let count = voters.len().max(1) as u64;
         let before = voters.range(..me).count() as u64;
         Self { vote_term, is_behind, place: (((before + vote_term) % count) as u32, count as u32) }
@@ -93,14 +93,14 @@ impl Ballot {
 
 /// The randomized delay before a node becomes a candidate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Wait {
+pub struct ElectionTimer {
     /// When the node becomes a candidate, if the pre-vote then allows it.
-    pub stands_at: Time,
+    pub fires_at: Time,
     /// The term of the node's last vote when the timer started.
     vote_term: u64,
 }
 
-impl Wait {
+impl ElectionTimer {
     /// Returns the election timer of a node that has no contact with a leader.
     ///
     /// `before` is the running timer, `quiet_from` is when the last leader's lease ended for this node, and `draw` is a
@@ -119,12 +119,12 @@ impl Wait {
         let draw = ((u128::from(draw) * 1_000) >> u64::BITS) as u32;
         let (from, least, share) = match before {
             Some(wait) if wait.vote_term == vote_term => return wait,
-            Some(_) if is_behind => (now.after(lease * BEHIND_WAITS), lease / 2, draw),
+            Some(_) if is_behind => (now.after(lease * SHORT_LOG_DELAY_LEASES), lease / 2, draw),
             Some(_) => (now, lease / 2, draw),
             None => (quiet_from, lease / 4, (1_000 * place + draw / 2) / places),
         };
         let share = if planted::is(Bug::WaitNotDrawn) { 0 } else { share };
-        Self { stands_at: from.after(least + least * share / 1_000), vote_term }
+        Self { fires_at: from.after(least + least * share / 1_000), vote_term }
     }
 }
 
@@ -136,15 +136,15 @@ mod tests {
 
     const LEASE: Duration = Duration::from_secs(2);
 
-    fn hearing(voters: u64, answers: &[(u64, bool)]) -> Hearing {
+    fn hearing(voters: u64, answers: &[(u64, bool)]) -> PreVote {
         let id = MemberId::from_number;
-        Hearing {
+        PreVote {
             me: id(1),
             voters: (1..=voters).map(id).collect(),
             witness: false,
             unfit: false,
-            hears: false,
-            still: Duration::ZERO,
+            has_leader: false,
+            log_idle: Duration::ZERO,
             answers: answers.iter().map(|(voter, hears)| (id(*voter), *hears)).collect(),
         }
     }
@@ -164,44 +164,44 @@ mod tests {
             (5, &[(2, true), (3, false), (4, false)], Some(true)),
         ];
         for (voters, answers, due) in cases {
-            assert_eq!(is_due(&hearing(voters, answers), LEASE), due, "{voters} {answers:?}");
+            assert_eq!(should_campaign(&hearing(voters, answers), LEASE), due, "{voters} {answers:?}");
         }
         // Non-voters do not count.
-        assert_eq!(is_due(&hearing(3, &[(8, false), (9, false)]), LEASE), None);
+        assert_eq!(should_campaign(&hearing(3, &[(8, false), (9, false)]), LEASE), None);
     }
 
     #[test]
     fn a_node_that_hears_a_leader_or_does_not_vote_never_stands() {
         let answers = [(2, false), (3, false)];
-        assert_eq!(is_due(&Hearing { hears: true, ..hearing(3, &answers) }, LEASE), Some(false));
-        let outside = Hearing { me: MemberId::from_number(9), ..hearing(3, &answers) };
-        assert_eq!(is_due(&outside, LEASE), Some(false));
+        assert_eq!(should_campaign(&PreVote { has_leader: true, ..hearing(3, &answers) }, LEASE), Some(false));
+        let outside = PreVote { me: MemberId::from_number(9), ..hearing(3, &answers) };
+        assert_eq!(should_campaign(&outside, LEASE), Some(false));
     }
 
     #[test]
     fn a_witness_stands_after_three_leases_without_an_entry() {
-        let witness = |still| Hearing { witness: true, still, ..hearing(3, &[(2, false)]) };
-        assert_eq!(is_due(&witness(LEASE * 3 - Duration::from_millis(1)), LEASE), Some(false));
-        assert_eq!(is_due(&witness(LEASE * 3), LEASE), Some(true));
+        let witness = |still| PreVote { witness: true, log_idle: still, ..hearing(3, &[(2, false)]) };
+        assert_eq!(should_campaign(&witness(LEASE * 3 - Duration::from_millis(1)), LEASE), Some(false));
+        assert_eq!(should_campaign(&witness(LEASE * 3), LEASE), Some(true));
     }
 
     #[test]
     fn a_candidate_waits_for_a_quarter_of_a_lease_and_its_draw_and_longer_after_a_vote() {
         let at = |ms| Time(Duration::from_millis(ms));
         let alone = |vote_term, is_behind| Ballot { vote_term, is_behind, place: (0, 1) };
-        let first = |draw| Wait::next(None, at(10_000), alone(4, false), at(10_100), LEASE, draw);
-        assert_eq!(first(0).stands_at, at(10_500));
-        assert_eq!(first(u64::MAX / 2 + 1).stands_at, at(10_625));
-        assert!(first(u64::MAX).stands_at < at(10_750));
+        let first = |draw| ElectionTimer::next(None, at(10_000), alone(4, false), at(10_100), LEASE, draw);
+        assert_eq!(first(0).fires_at, at(10_500));
+        assert_eq!(first(u64::MAX / 2 + 1).fires_at, at(10_625));
+        assert!(first(u64::MAX).fires_at < at(10_750));
         // It goes on as it began, whatever is drawn, until there was a vote.
-        let again = |ballot, draw| Wait::next(Some(first(0)), at(10_000), ballot, at(10_400), LEASE, draw);
+        let again = |ballot, draw| ElectionTimer::next(Some(first(0)), at(10_000), ballot, at(10_400), LEASE, draw);
         let next = |vote_term, draw| again(alone(vote_term, false), draw);
         assert_eq!(next(4, u64::MAX), first(0));
-        assert_eq!(next(5, 0).stands_at, at(11_400));
-        assert!(next(5, u64::MAX).stands_at > at(12_390));
+        assert_eq!(next(5, 0).fires_at, at(11_400));
+        assert!(next(5, u64::MAX).fires_at > at(12_390));
         // The node with the longer log may try twice, or thrice, before a node that lacks entries takes another term.
         assert_eq!(again(alone(4, true), 0), first(0));
-        assert_eq!(again(alone(5, true), 0).stands_at, at(17_400));
+        assert_eq!(again(alone(5, true), 0).fires_at, at(17_400));
     }
 
     #[test]
@@ -211,8 +211,8 @@ mod tests {
             let mut firsts = BTreeSet::new();
             for vote_term in 9..9 + count {
                 let stands = |me: &MemberId, draw| {
-                    let ballot = Ballot::of(*me, &voters, vote_term, false);
-                    Wait::next(None, Time::default(), ballot, Time::default(), LEASE, draw).stands_at.0
+                    let ballot = Ballot::new(*me, &voters, vote_term, false);
+                    ElectionTimer::next(None, Time::default(), ballot, Time::default(), LEASE, draw).fires_at.0
                 };
                 let mut spans: Vec<_> = voters.iter().map(|me| (stands(me, 0), stands(me, u64::MAX), *me)).collect();
                 spans.sort();
@@ -238,11 +238,11 @@ mod tests {
             for (voter, hears) in more {
                 later.answers.entry(MemberId::from_number(voter)).or_insert(hears);
             }
-            if let Some(due) = is_due(&asked, LEASE) {
-                prop_assert_eq!(is_due(&later, LEASE), Some(due));
+            if let Some(due) = should_campaign(&asked, LEASE) {
+                prop_assert_eq!(should_campaign(&later, LEASE), Some(due));
             }
             let silent = asked.answers.iter().filter(|(voter, hears)| asked.voters.contains(voter) && !**hears).count();
-            if is_due(&asked, LEASE) == Some(true) {
+            if should_campaign(&asked, LEASE) == Some(true) {
                 prop_assert!(2 * (silent + 1) > asked.voters.len(), "a minority alone never stands");
             }
         }
@@ -254,11 +254,12 @@ mod tests {
         let now = Time(Duration::from_secs(100));
         let voters: BTreeSet<MemberId> = (1..=3).map(MemberId::from_number).collect();
         let stands_at = |me, heard, has_led, draw| {
-            let ballot = Ballot::of(MemberId::from_number(me), &voters, 7, false);
-            Wait::next(None, quiet_from(heard, has_led, voters.len(), now, lease), ballot, now, lease, draw).stands_at
+            let ballot = Ballot::new(MemberId::from_number(me), &voters, 7, false);
+            ElectionTimer::next(None, timeout_start(heard, has_led, voters.len(), now, lease), ballot, now, lease, draw)
+                .fires_at
         };
         let others = [2, 3].map(|other| stands_at(other, Some(now), false, u64::MAX));
         assert!(others.iter().all(|other| other.after(lease) < stands_at(1, None, true, 0)));
-        assert_eq!(quiet_from(None, true, 2, now, lease), now);
+        assert_eq!(timeout_start(None, true, 2, now, lease), now);
     }
 }

@@ -11,7 +11,7 @@ const LAG_MAX: u64 = 100;
 
 /// A member that is considered as the next leader.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Heir {
+pub struct LeaderCandidate {
     /// The member's ID.
     pub member: MemberId,
     /// The member's name.
@@ -25,57 +25,57 @@ pub struct Heir {
     /// Whether the member is reachable.
     pub up: bool,
     /// Whether the member is a voter.
-    pub votes: bool,
+    pub is_voter: bool,
     /// Number of log entries that the member lacks, or `None` if it has never responded.
     pub lag: Option<u64>,
 }
 
 /// Validates a successor chosen by an operator. Fails if the node cannot lead or is quarantined.
-pub fn check(heir: &Heir) -> Result<(), Refusal> {
-    check_able(heir)?;
-    let node = &heir.node;
-    if heir.quarantined {
+pub fn check_successor(candidate: &LeaderCandidate) -> Result<(), Refusal> {
+    check_can_lead(candidate)?;
+    let node = &candidate.node;
+    if candidate.quarantined {
         let remedy = format!("choose another host, or run `landfall node restore {node}` to end the quarantine");
-        return refused(codes::QUARANTINED, format!("{node} failed repeatedly and is quarantined"), remedy);
+        return successor_error(codes::QUARANTINED, format!("{node} failed repeatedly and is quarantined"), remedy);
     }
     Ok(())
 }
 
-fn refused(code: &str, message: String, remedy: String) -> Result<(), Refusal> {
+fn successor_error(code: &str, message: String, remedy: String) -> Result<(), Refusal> {
     Err(Refusal::new(Class::Refused, code, message).field("node").remedy(remedy))
 }
 
 /// Fails if the node cannot lead now. A quarantined node passes, because as a last resort it is better than a leader
 /// that cannot continue.
-pub fn check_able(heir: &Heir) -> Result<(), Refusal> {
-    let node = &heir.node;
-    if heir.witness {
+pub fn check_can_lead(candidate: &LeaderCandidate) -> Result<(), Refusal> {
+    let node = &candidate.node;
+    if candidate.witness {
         let message = format!("{node} is a witness, which cannot lead the site");
-        return refused(codes::WITNESS, message, "choose a host that can run VMs".to_owned());
+        return successor_error(codes::WITNESS, message, "choose a host that can run VMs".to_owned());
     }
-    if heir.drained {
+    if candidate.drained {
         let remedy = format!("run `landfall node restore {node}` to end the drain, or choose another host");
-        return refused(codes::DRAINED, format!("{node} is drained"), remedy);
+        return successor_error(codes::DRAINED, format!("{node} is drained"), remedy);
     }
-    if !heir.up {
+    if !candidate.up {
         let remedy = "choose a host that `landfall node list` shows as up".to_owned();
-        return refused(codes::NODE_DOWN, format!("{node} does not answer"), remedy);
+        return successor_error(codes::NODE_DOWN, format!("{node} does not answer"), remedy);
     }
-    match heir.lag {
+    match candidate.lag {
         Some(lag) if lag <= LAG_MAX => Ok(()),
         _ if planted::is(Bug::SuccessorBehind) => Ok(()),
         _ => {
             let message = format!("{node} does not have the site's newest state yet");
-            refused(codes::NODE_BEHIND, message, "try again in a moment".to_owned())
+            successor_error(codes::NODE_BEHIND, message, "try again in a moment".to_owned())
         }
     }
 }
 
 /// Returns the node that could take over soonest, preferring voters and then the least lag. A quarantined node is a
 /// last resort.
-pub fn best(heirs: &[Heir]) -> Option<&Heir> {
-    let able = heirs.iter().filter(|heir| check_able(heir).is_ok());
-    able.min_by_key(|heir| (heir.quarantined, !heir.votes, heir.lag, heir.member))
+pub fn best_successor(candidates: &[LeaderCandidate]) -> Option<&LeaderCandidate> {
+    let able = candidates.iter().filter(|candidate| check_can_lead(candidate).is_ok());
+    able.min_by_key(|candidate| (candidate.quarantined, !candidate.is_voter, candidate.lag, candidate.member))
 }
 
 #[cfg(test)]
@@ -84,15 +84,15 @@ mod tests {
 
     use super::*;
 
-    fn heir(number: u64) -> Heir {
-        Heir {
+    fn heir(number: u64) -> LeaderCandidate {
+        LeaderCandidate {
             member: MemberId::from_number(number),
             node: format!("r{number}").parse().unwrap(),
             witness: false,
             drained: false,
             quarantined: false,
             up: true,
-            votes: true,
+            is_voter: true,
             lag: Some(0),
         }
     }
@@ -100,41 +100,42 @@ mod tests {
     #[test]
     fn whoever_cannot_own_it_is_told_why() {
         let bad = [
-            ("witness", Heir { witness: true, ..heir(2) }),
-            ("drained", Heir { drained: true, ..heir(2) }),
-            ("node_down", Heir { up: false, ..heir(2) }),
-            ("quarantined", Heir { quarantined: true, ..heir(2) }),
-            ("node_behind", Heir { lag: Some(LAG_MAX + 1), ..heir(2) }),
-            ("node_behind", Heir { lag: None, ..heir(2) }),
+            ("witness", LeaderCandidate { witness: true, ..heir(2) }),
+            ("drained", LeaderCandidate { drained: true, ..heir(2) }),
+            ("node_down", LeaderCandidate { up: false, ..heir(2) }),
+            ("quarantined", LeaderCandidate { quarantined: true, ..heir(2) }),
+            ("node_behind", LeaderCandidate { lag: Some(LAG_MAX + 1), ..heir(2) }),
+            ("node_behind", LeaderCandidate { lag: None, ..heir(2) }),
         ];
         for (code, heir) in bad {
-            let refusal = check(&heir).unwrap_err();
+            let refusal = check_successor(&heir).unwrap_err();
             assert_eq!((refusal.code.as_str(), refusal.class), (code, Class::Refused));
             assert!(refusal.remedy.is_some());
-            assert_eq!(best(std::slice::from_ref(&heir)).is_some(), heir.quarantined, "{code}");
-            assert_eq!(best(&[heir, self::heir(3)]), Some(&self::heir(3)), "{code}");
+            assert_eq!(best_successor(std::slice::from_ref(&heir)).is_some(), heir.quarantined, "{code}");
+            assert_eq!(best_successor(&[heir, self::heir(3)]), Some(&self::heir(3)), "{code}");
         }
-        assert_eq!(check(&heir(2)), Ok(()));
+        assert_eq!(check_successor(&heir(2)), Ok(()));
     }
 
     #[test]
     fn the_one_that_is_nearest_is_best() {
-        let (learner, late, near) = (Heir { votes: false, ..heir(2) }, Heir { lag: Some(3), ..heir(3) }, heir(4));
-        assert_eq!(best(&[learner.clone(), late.clone(), near.clone()]), Some(&near));
-        assert_eq!(best(&[learner.clone(), late.clone()]), Some(&late));
-        assert_eq!(best(std::slice::from_ref(&learner)), Some(&learner));
+        let (learner, late, near) =
+            (LeaderCandidate { is_voter: false, ..heir(2) }, LeaderCandidate { lag: Some(3), ..heir(3) }, heir(4));
+        assert_eq!(best_successor(&[learner.clone(), late.clone(), near.clone()]), Some(&near));
+        assert_eq!(best_successor(&[learner.clone(), late.clone()]), Some(&late));
+        assert_eq!(best_successor(std::slice::from_ref(&learner)), Some(&learner));
     }
 
     /// A node as anything: a witness, drained, silent, far behind, and so on.
-    fn any_heir() -> impl Strategy<Value = Heir> {
+    fn any_heir() -> impl Strategy<Value = LeaderCandidate> {
         let flags = prop::array::uniform3(prop::bool::weighted(0.2));
         (flags, any::<bool>(), prop::bool::weighted(0.8), prop::option::weighted(0.9, 0u64..200)).prop_map(
-            |([witness, drained, quarantined], votes, up, lag)| Heir {
+            |([witness, drained, quarantined], votes, up, lag)| LeaderCandidate {
                 witness,
                 drained,
                 quarantined,
                 up,
-                votes,
+                is_voter: votes,
                 lag,
                 ..heir(2)
             },
@@ -146,13 +147,13 @@ mod tests {
         fn the_best_is_able_and_none_that_is_able_is_passed_over_for_a_worse_one(
             heirs in prop::collection::vec(any_heir(), 0..6),
         ) {
-            let able: Vec<&Heir> = heirs.iter().filter(|heir| check_able(heir).is_ok()).collect();
-            let best = best(&heirs);
+            let able: Vec<&LeaderCandidate> = heirs.iter().filter(|heir| check_can_lead(heir).is_ok()).collect();
+            let best = best_successor(&heirs);
             prop_assert_eq!(best.is_some(), !able.is_empty());
             if let Some(best) = best {
                 prop_assert!(able.contains(&best));
                 prop_assert!(!best.quarantined || able.iter().all(|heir| heir.quarantined));
-                prop_assert!(best.quarantined || best.votes || able.iter().all(|heir| heir.quarantined || !heir.votes));
+                prop_assert!(best.quarantined || best.is_voter || able.iter().all(|heir| heir.quarantined || !heir.is_voter));
             }
         }
     }

@@ -18,11 +18,11 @@ use landfall_api::shapes::doctor::{Finding, Level};
 use crate::codes;
 
 /// How long an alarm stays active after the duplicate was last seen.
-pub const REMEMBERED: Duration = Duration::from_secs(120);
+pub const ALARM_LIFETIME: Duration = Duration::from_secs(120);
 
 /// An address counts as in use until it has been idle for this long. Two addresses must also overlap for this long, so
 /// that a brief switch between links raises no alarm.
-const IN_USE: Duration = KEEP_ALIVE.saturating_add(Duration::from_secs(4));
+const ADDRESS_IDLE_TIMEOUT: Duration = KEEP_ALIVE.saturating_add(Duration::from_secs(4));
 
 /// Maximum number of addresses tracked per key. Two are enough for an alarm.
 const ADDRESSES_MAX: usize = 8;
@@ -38,14 +38,14 @@ pub struct ActiveLink {
     /// The name of the node that the key belongs to, according to the member lists.
     pub who: String,
     /// This node's address.
-    pub here: String,
+    pub local_address: String,
     /// The remote node's address.
-    pub there: String,
+    pub remote_address: String,
 }
 
 /// A key that two hosts use.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Twin {
+pub struct DuplicateKey {
     /// The name of the node that the key belongs to.
     pub who: String,
     /// The addresses from which the key is used.
@@ -53,71 +53,73 @@ pub struct Twin {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Place {
+struct ActivePeriod {
     first: Time,
     last: Time,
 }
 
 /// Tracks the addresses from which each key was recently used.
 #[derive(Clone, Debug, Default)]
-pub struct Twins {
-    places: BTreeMap<(Fingerprint, String), BTreeMap<String, Place>>,
-    alarms: BTreeMap<Fingerprint, (Twin, Time)>,
+pub struct DuplicateKeyDetector {
+    activity: BTreeMap<(Fingerprint, String), BTreeMap<String, ActivePeriod>>,
+    alarms: BTreeMap<Fingerprint, (DuplicateKey, Time)>,
 }
 
-impl Twins {
+impl DuplicateKeyDetector {
     /// Records the connections that were active since the last check, and returns any new alarms.
-    pub fn check(&mut self, heard: &[ActiveLink], now: Time) -> Vec<Twin> {
-        self.places.retain(|_, places| {
-            places.retain(|_, place| now.since(place.last) < IN_USE);
-            !places.is_empty()
+    pub fn check(&mut self, links: &[ActiveLink], now: Time) -> Vec<DuplicateKey> {
+        self.activity.retain(|_, periods| {
+            periods.retain(|_, period| now.since(period.last) < ADDRESS_IDLE_TIMEOUT);
+            !periods.is_empty()
         });
-        self.alarms.retain(|_, (_, last)| now.since(*last) < REMEMBERED);
-        let mut fresh = Vec::new();
-        for one in heard {
-            let key = (one.key, one.here.clone());
-            if !self.places.contains_key(&key) && self.places.len() >= KEYS_MAX {
+        self.alarms.retain(|_, (_, last)| now.since(*last) < ALARM_LIFETIME);
+        let mut new_alarms = Vec::new();
+        for link in links {
+            let key = (link.key, link.local_address.clone());
+            if !self.activity.contains_key(&key) && self.activity.len() >= KEYS_MAX {
                 continue;
             }
-            let places = self.places.entry(key).or_default();
-            let before = places.get(&one.there).copied();
-            let elsewhere = before.and_then(|before| {
-                let together = |place: &Place| place.last.since(place.first.max(before.first));
-                let other = places.iter().find(|(there, place)| **there != one.there && together(place) > IN_USE);
-                other.map(|(there, _)| there.clone()).filter(|_| !planted::is(Bug::TwinsUnheard))
+            let periods = self.activity.entry(key).or_default();
+            let before = periods.get(&link.remote_address).copied();
+            let other_address = before.and_then(|before| {
+                let overlap = |period: &ActivePeriod| period.last.since(period.first.max(before.first));
+                let other = periods.iter().find(|(address, period)| {
+                    **address != link.remote_address && overlap(period) > ADDRESS_IDLE_TIMEOUT
+                });
+                other.map(|(address, _)| address.clone()).filter(|_| !planted::is(Bug::TwinsUnheard))
             });
-            let place = Place { first: before.map_or(now, |before| before.first), last: now };
-            if before.is_some() || places.len() < ADDRESSES_MAX {
-                places.insert(one.there.clone(), place);
+            let period = ActivePeriod { first: before.map_or(now, |before| before.first), last: now };
+            if before.is_some() || periods.len() < ADDRESSES_MAX {
+                periods.insert(link.remote_address.clone(), period);
             }
-            if let Some(elsewhere) = elsewhere {
-                let mut addresses = vec![one.there.clone(), elsewhere];
+            if let Some(other_address) = other_address {
+                let mut addresses = vec![link.remote_address.clone(), other_address];
                 addresses.sort();
-                let twin = Twin { who: one.who.clone(), addresses };
-                if self.alarms.insert(one.key, (twin.clone(), now)).is_none() {
-                    fresh.push(twin);
+                let duplicate = DuplicateKey { who: link.who.clone(), addresses };
+                if self.alarms.insert(link.key, (duplicate.clone(), now)).is_none() {
+                    new_alarms.push(duplicate);
                 }
             }
         }
-        fresh
+        new_alarms
     }
 
     /// Returns the active alarms.
-    pub fn standing(&self) -> impl Iterator<Item = &Twin> {
-        self.alarms.values().map(|(twin, _)| twin)
+    pub fn active_alarms(&self) -> impl Iterator<Item = &DuplicateKey> {
+        self.alarms.values().map(|(duplicate, _)| duplicate)
     }
 }
 
 /// Returns a critical `doctor` finding for each pair of reporting node and duplicate key.
-pub fn findings(twins: &[(String, Twin)]) -> Vec<Finding> {
-    let finding = |(heard_by, twin): &(String, Twin)| Finding {
+pub fn findings(duplicates: &[(String, DuplicateKey)]) -> Vec<Finding> {
+    let finding = |(heard_by, duplicate): &(String, DuplicateKey)| Finding {
         level: Level::Critical,
         code: codes::IDENTITY_TWICE.to_owned(),
-        about: twin.who.clone(),
-        message: message(heard_by, &twin.addresses),
-        remedy: remedy(&twin.who),
+        about: duplicate.who.clone(),
+        message: message(heard_by, &duplicate.addresses),
+        remedy: remedy(&duplicate.who),
     };
-    twins.iter().map(finding).collect()
+    duplicates.iter().map(finding).collect()
 }
 
 fn message(heard_by: &str, addresses: &[String]) -> String {
@@ -145,12 +147,17 @@ mod tests {
     use super::*;
 
     fn heard(there: &str) -> ActiveLink {
-        ActiveLink { key: Fingerprint([7; 32]), who: "r3".into(), here: "10.0.0.1".into(), there: there.into() }
+        ActiveLink {
+            key: Fingerprint([7; 32]),
+            who: "r3".into(),
+            local_address: "10.0.0.1".into(),
+            remote_address: there.into(),
+        }
     }
 
     /// What each look hears; at which look an alarm comes.
     fn alarm(looks: &[&[&str]]) -> Option<usize> {
-        let mut twins = Twins::default();
+        let mut twins = DuplicateKeyDetector::default();
         looks.iter().enumerate().find_map(|(at, look)| {
             let heard: Vec<ActiveLink> = look.iter().map(|there| heard(there)).collect();
             let fresh = twins.check(&heard, Time(Duration::from_secs(100 + 2 * at as u64)));
@@ -169,7 +176,7 @@ mod tests {
             None,
             "moved: what was on its way is heard beside the new address"
         );
-        let looks = IN_USE.as_secs().div_ceil(2) as usize;
+        let looks = ADDRESS_IDLE_TIMEOUT.as_secs().div_ceil(2) as usize;
         assert!(alarm(&vec![&[A, B][..]; looks + 3]).is_some(), "both go on");
         assert!(alarm(&[&[A][..], &[B]].repeat(looks + 2)).is_some(), "each shuts the other one's connection");
         for away in 0..30 {
@@ -183,8 +190,8 @@ mod tests {
 
     #[test]
     fn ways_to_other_addresses_of_this_node_say_nothing_and_an_alarm_ends() {
-        let mut twins = Twins::default();
-        let other = ActiveLink { here: "192.168.0.1".into(), ..heard(B) };
+        let mut twins = DuplicateKeyDetector::default();
+        let other = ActiveLink { local_address: "192.168.0.1".into(), ..heard(B) };
         for second in 0..60 {
             let fresh = twins.check(&[heard(A), other.clone()], Time(Duration::from_secs(1000 + second)));
             assert!(fresh.is_empty());
@@ -192,10 +199,11 @@ mod tests {
         let at = |second: u64| Time(Duration::from_secs(2000 + second));
         let fresh = (0..60).flat_map(|second| twins.check(&[heard(A), heard(B)], at(second)));
         assert_eq!(fresh.count(), 1, "reported once");
-        assert_eq!(twins.standing().count(), 1);
+        assert_eq!(twins.active_alarms().count(), 1);
         twins.check(&[heard(A)], at(200));
-        assert_eq!(twins.standing().count(), 0);
-        let finding = &findings(&[("r1".into(), Twin { who: "r3".into(), addresses: vec![A.into(), B.into()] })])[0];
+        assert_eq!(twins.active_alarms().count(), 0);
+        let finding =
+            &findings(&[("r1".into(), DuplicateKey { who: "r3".into(), addresses: vec![A.into(), B.into()] })])[0];
         assert!(finding.message.contains(B) && finding.remedy.contains("landfall node remove r3"));
     }
 

@@ -11,7 +11,7 @@ use crate::codes;
 
 /// The result of reserving a host's memory for a VM.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Share {
+pub enum MemoryGrant {
     /// The VM gets the memory that it requested.
     Whole,
     /// The VM gets normal pages instead of huge pages.
@@ -21,34 +21,34 @@ pub enum Share {
 }
 
 /// Subtracts `demand` from `supply`. Free huge pages are not available to a VM that uses normal pages.
-pub fn take(supply: &mut Supply, demand: Demand) -> Share {
-    let set_aside = supply.huge_pages.iter().map(|(kib, count)| kib.saturating_mul(*count).saturating_mul(1024));
-    let usual = supply.bytes.map(|bytes| set_aside.fold(bytes, u64::saturating_sub));
+pub fn reserve_memory(supply: &mut Supply, demand: Demand) -> MemoryGrant {
+    let huge_bytes = supply.huge_pages.iter().map(|(kib, count)| kib.saturating_mul(*count).saturating_mul(1024));
+    let normal_bytes = supply.bytes.map(|bytes| huge_bytes.fold(bytes, u64::saturating_sub));
     supply.bytes = supply.bytes.map(|bytes| bytes.saturating_sub(demand.bytes));
-    let mut share = Share::Whole;
+    let mut grant = MemoryGrant::Whole;
     if let Some(kib) = demand.page_kib
         && let Some(free) = supply.huge_pages.get_mut(&kib)
     {
         if let Some(left) = free.checked_sub((demand.bytes >> 10).div_ceil(kib.max(1))) {
             *free = left;
-            return Share::Whole;
+            return MemoryGrant::Whole;
         }
-        share = Share::UsualPages;
+        grant = MemoryGrant::UsualPages;
     }
-    usual.filter(|usual| *usual < demand.bytes).map_or(share, Share::Short)
+    normal_bytes.filter(|normal_bytes| *normal_bytes < demand.bytes).map_or(grant, MemoryGrant::Short)
 }
 
 /// Admits a group of VMs one at a time, accounting for the memory of earlier VMs on the same host.
 #[derive(Debug)]
-pub struct Together {
+pub struct GroupAdmission {
     overcommit: bool,
-    earlier: BTreeMap<String, Vec<Demand>>,
+    demands_by_host: BTreeMap<String, Vec<Demand>>,
 }
 
-impl Together {
+impl GroupAdmission {
     /// Creates an empty group. With `overcommit`, insufficient memory does not block a VM.
     pub fn new(overcommit: bool) -> Self {
-        Self { overcommit, earlier: BTreeMap::new() }
+        Self { overcommit, demands_by_host: BTreeMap::new() }
     }
 
     /// Decides whether to admit the next VM, given the preflight `verdict` of its target `host`.
@@ -59,14 +59,14 @@ impl Together {
         // Skip the first missing item if the error already names it.
         let notes = verdict.missing.iter().skip(usize::from(verdict.obstacle.is_none())).chain(&verdict.notes);
         admission.warnings = notes.map(|note| on_host(&note.message)).collect();
-        admission.pending = verdict.pending.as_ref().map(|why| pending(host, why));
-        let earlier = self.earlier.entry(host.to_owned()).or_default();
+        admission.pending = verdict.pending.as_ref().map(|why| preflight_pending_error(host, why));
+        let earlier = self.demands_by_host.entry(host.to_owned()).or_default();
         for demand in earlier.iter() {
-            take(&mut verdict.supply, *demand);
+            reserve_memory(&mut verdict.supply, *demand);
         }
         earlier.push(verdict.demand);
-        match take(&mut verdict.supply, verdict.demand) {
-            Share::Short(left) if !self.overcommit => {
+        match reserve_memory(&mut verdict.supply, verdict.demand) {
+            MemoryGrant::Short(left) if !self.overcommit => {
                 let message = format!(
                     "the VM needs {} MiB of memory, but only {} MiB are available",
                     verdict.demand.bytes >> 20,
@@ -78,17 +78,17 @@ impl Together {
                     .obstacles
                     .push(Refusal::new(Class::Refused, codes::NO_MEMORY, on_host(&message)).remedy(remedy));
             }
-            Share::UsualPages => {
+            MemoryGrant::UsualPages => {
                 admission.warnings.push(on_host("other VMs use up the huge pages, so this VM gets normal pages"))
             }
-            Share::Whole | Share::Short(_) => {}
+            MemoryGrant::Whole | MemoryGrant::Short(_) => {}
         }
         admission
     }
 }
 
 /// Returns the error that delays stopping a VM until the host or site `who` has completed its preflight check.
-pub fn pending(who: &str, why: &str) -> Refusal {
+pub fn preflight_pending_error(who: &str, why: &str) -> Refusal {
     Refusal::new(
         Class::Failed,
         codes::TRIAL_PENDING,
@@ -101,7 +101,7 @@ pub fn pending(who: &str, why: &str) -> Refusal {
 ///
 /// Problems that the VM already has are ignored. Losing a network or UEFI boot entries blocks the move, because no plan
 /// would warn about it.
-pub fn compare_hosts(verdict: &mut Verdict, present: &[Note]) {
+pub fn adjust_for_host_move(verdict: &mut Verdict, present: &[Note]) {
     let is_new = |note: &Note| present.iter().all(|known| known.message != note.message);
     verdict.missing.retain(is_new);
     // Always keep the UEFI note: the boot entries may have been repaired since they were first lost.
@@ -113,7 +113,7 @@ pub fn compare_hosts(verdict: &mut Verdict, present: &[Note]) {
 }
 
 /// Returns true if `fault` means that a host does not admit a VM. Retrying does not help.
-pub fn is_refusal(fault: &Refusal) -> bool {
+pub fn is_admission_error(fault: &Refusal) -> bool {
     const CODES: [&str; 10] = [
         codes::CONSENT_NEEDED,
         codes::MISSING_AT_REPLICA,
@@ -137,12 +137,12 @@ pub fn warnings(admission: &Admission) -> Vec<String> {
 }
 
 /// Returns the warnings for an unplanned failover. Admission cannot block it, so obstacles become warnings.
-pub fn warnings_after_loss(admission: Admission) -> Vec<String> {
+pub fn unplanned_failover_warnings(admission: Admission) -> Vec<String> {
     admission.obstacles.into_iter().map(|why| why.message).chain(admission.warnings).collect()
 }
 
 /// Fails unless the VM may be stopped now.
-pub fn require(admission: Admission) -> Result<(), Refusal> {
+pub fn require_admitted(admission: Admission) -> Result<(), Refusal> {
     admission.obstacles.into_iter().next().or(admission.pending).map_or(Ok(()), Err)
 }
 
@@ -152,8 +152,8 @@ mod tests {
 
     const GIB: u64 = 1 << 30;
 
-    fn code(together: &mut Together, host: &str, verdict: &Verdict) -> String {
-        require(together.admit(host, verdict.clone())).err().map(|why| why.code).unwrap_or_default()
+    fn code(together: &mut GroupAdmission, host: &str, verdict: &Verdict) -> String {
+        require_admitted(together.admit(host, verdict.clone())).err().map(|why| why.code).unwrap_or_default()
     }
 
     #[test]
@@ -162,7 +162,7 @@ mod tests {
         verdict.demand.bytes = 6 * GIB;
         verdict.supply.bytes = Some(10 * GIB);
         for (overcommit, last) in [(false, "no_memory"), (true, "")] {
-            let mut together = Together::new(overcommit);
+            let mut together = GroupAdmission::new(overcommit);
             assert_eq!(["r1", "r2", "r1"].map(|host| code(&mut together, host, &verdict)), ["", "", last]);
         }
     }
@@ -170,19 +170,28 @@ mod tests {
     #[test]
     fn huge_pages_are_counted_once_and_only_for_vms_that_use_them() {
         let mut supply = Supply { bytes: Some(11 * GIB), huge_pages: [(GIB >> 10, 6)].into() };
-        assert_eq!(take(&mut supply.clone(), Demand { bytes: 6 * GIB, page_kib: None }), Share::Short(5 * GIB));
+        assert_eq!(
+            reserve_memory(&mut supply.clone(), Demand { bytes: 6 * GIB, page_kib: None }),
+            MemoryGrant::Short(5 * GIB)
+        );
         let demands = [Demand { bytes: 4 * GIB, page_kib: Some(GIB >> 10) }; 3];
-        assert_eq!(demands.map(|one| take(&mut supply, one)), [Share::Whole, Share::UsualPages, Share::Short(GIB)]);
+        assert_eq!(
+            demands.map(|one| reserve_memory(&mut supply, one)),
+            [MemoryGrant::Whole, MemoryGrant::UsualPages, MemoryGrant::Short(GIB)]
+        );
     }
 
     #[test]
     fn a_trial_that_is_to_come_admits_nothing_and_a_host_without_trials_warns() {
-        let mut together = Together::new(true);
+        let mut together = GroupAdmission::new(true);
         assert_eq!(code(&mut together, "r1", &Verdict::pending("busy")), "trial_pending");
         let mut verdict = Verdict::default();
         verdict.notes.push(landfall_vm::admission::untried(Note::HOST, "old"));
         let admission = together.admit("r1", verdict);
-        assert!(warnings(&admission)[0].contains("could not run the preflight check") && require(admission).is_ok());
+        assert!(
+            warnings(&admission)[0].contains("could not run the preflight check")
+                && require_admitted(admission).is_ok()
+        );
     }
 
     #[test]
@@ -190,9 +199,9 @@ mod tests {
         let code = codes::SNAPSHOTS_END_WITH_MOVE.to_owned();
         let note = Note { vm: Note::HOST, code, message: "snapshots end".to_owned(), remedy: String::new() };
         let mut verdict = Verdict::default();
-        compare_hosts(&mut verdict, &[note]);
-        let admission = Together::new(false).admit("r2", verdict);
-        assert!(warnings(&admission)[0].contains("snapshots end") && require(admission).is_ok());
+        adjust_for_host_move(&mut verdict, &[note]);
+        let admission = GroupAdmission::new(false).admit("r2", verdict);
+        assert!(warnings(&admission)[0].contains("snapshots end") && require_admitted(admission).is_ok());
     }
 
     #[test]
@@ -206,8 +215,8 @@ mod tests {
         for (present, expected) in [("office", ""), ("lab", "missing_at_replica")] {
             let mut verdict = Verdict::default();
             verdict.notes.push(lacks("office"));
-            compare_hosts(&mut verdict, &[lacks(present)]);
-            assert_eq!(code(&mut Together::new(false), "r2", &verdict), expected);
+            adjust_for_host_move(&mut verdict, &[lacks(present)]);
+            assert_eq!(code(&mut GroupAdmission::new(false), "r2", &verdict), expected);
         }
     }
 }

@@ -4,16 +4,16 @@
 use landfall_proto::model::{Addresses, GuestAdapter, GuestNetwork, Readdressing};
 
 /// Number of identical consecutive reports after which a report counts as stable.
-const STEADY: u32 = 3;
-/// Number of identical reports after which no more addresses are expected. It exceeds [`STEADY`], so that a slow
+const STABLE_REPEATS: u32 = 3;
+/// Number of identical reports after which no more addresses are expected. It exceeds [`STABLE_REPEATS`], so that a slow
 /// adapter is still found after it was recorded as missing.
-const COMPLETE: u32 = 6;
+const COMPLETE_REPEATS: u32 = 6;
 /// Maximum number of consecutive reports to defer, because some guests never stabilize.
-const DOUBTS_MAX: u32 = 10;
+const DEFERRALS_MAX: u32 = 10;
 
 /// The action to take after a guest's network report.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Conclusion {
+pub enum ReportAction {
     /// The report matches the recorded network.
     Unchanged,
     /// The report lacks addresses that may still appear.
@@ -24,44 +24,47 @@ pub enum Conclusion {
 
 /// Tracks a guest's network reports since the VM started.
 #[derive(Debug, Default)]
-pub struct GuestAnswers {
+pub struct GuestNetworkReports {
     last: Option<GuestNetwork>,
     repetitions: u32,
-    doubts: u32,
+    deferrals: u32,
 }
 
-impl GuestAnswers {
+impl GuestNetworkReports {
     /// Processes the next report. One that is empty or lacks part of the `recorded` network is deferred until stable.
-    pub fn add(&mut self, answer: GuestNetwork, recorded: Option<&GuestNetwork>) -> Conclusion {
+    pub fn add(&mut self, answer: GuestNetwork, recorded: Option<&GuestNetwork>) -> ReportAction {
         self.repetitions = if self.last.as_ref() == Some(&answer) { self.repetitions.saturating_add(1) } else { 1 };
         self.last = Some(answer.clone());
-        let is_silent =
+        let has_no_agent =
             answer.adapters.is_empty() && matches!(answer.readdressing, Readdressing::NoAgent | Readdressing::BySeed);
-        let lacks_some = recorded.is_some_and(|recorded| !recorded.adapters.iter().all(|old| has_all_of(&answer, old)));
-        if (is_silent || lacks_some) && self.repetitions < STEADY && self.doubts < DOUBTS_MAX {
-            self.doubts += 1;
-            return Conclusion::AskAgain;
+        let lacks_some =
+            recorded.is_some_and(|recorded| !recorded.adapters.iter().all(|old| includes_adapter(&answer, old)));
+        if (has_no_agent || lacks_some) && self.repetitions < STABLE_REPEATS && self.deferrals < DEFERRALS_MAX {
+            self.deferrals += 1;
+            return ReportAction::AskAgain;
         }
-        self.doubts = 0;
+        self.deferrals = 0;
         // If the guest reports no addresses, the recorded ones remain the best guess for a failover.
         let network = match recorded.filter(|_| answer.adapters.is_empty()) {
             Some(recorded) => GuestNetwork { adapters: recorded.adapters.clone(), ..answer },
             None => answer,
         };
-        if recorded == Some(&network) { Conclusion::Unchanged } else { Conclusion::Record(network) }
+        if recorded == Some(&network) { ReportAction::Unchanged } else { ReportAction::Record(network) }
     }
 
     /// Returns true if the guest has addresses and they have stopped changing.
     pub fn are_complete(&self) -> bool {
-        self.repetitions >= COMPLETE && self.last.as_ref().is_some_and(|last| !last.adapters.is_empty())
+        self.repetitions >= COMPLETE_REPEATS && self.last.as_ref().is_some_and(|last| !last.adapters.is_empty())
     }
 }
 
-fn has_all_of(answer: &GuestNetwork, old: &GuestAdapter) -> bool {
-    answer.adapter(&old.mac).is_some_and(|new| includes(&new.fixed, &old.fixed) && includes(&new.leased, &old.leased))
+fn includes_adapter(answer: &GuestNetwork, old: &GuestAdapter) -> bool {
+    answer
+        .adapter(&old.mac)
+        .is_some_and(|new| includes_addresses(&new.fixed, &old.fixed) && includes_addresses(&new.leased, &old.leased))
 }
 
-fn includes(new: &Addresses, old: &Addresses) -> bool {
+fn includes_addresses(new: &Addresses, old: &Addresses) -> bool {
     old.addresses.iter().all(|address| new.addresses.contains(address))
         && old.gateways.iter().all(|gateway| new.gateways.contains(gateway))
         && old.dns.iter().all(|server| new.dns.contains(server))
@@ -69,7 +72,7 @@ fn includes(new: &Addresses, old: &Addresses) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::Conclusion::{AskAgain, Record, Unchanged};
+    use super::ReportAction::{AskAgain, Record, Unchanged};
     use super::*;
 
     const SILENCE: GuestNetwork = GuestNetwork { readdressing: Readdressing::NoAgent, adapters: Vec::new() };
@@ -92,7 +95,7 @@ mod tests {
         let booted = with_adapters(&[1, 2]);
         let mut without_gateway = booted.clone();
         without_gateway.adapters[0].fixed.gateways.clear();
-        let mut answers = GuestAnswers::default();
+        let mut answers = GuestNetworkReports::default();
         for stage in [SILENCE, with_adapters(&[]), with_adapters(&[2]), without_gateway] {
             assert_eq!([stage.clone(), stage].map(|answer| answers.add(answer, Some(&booted))), [AskAgain, AskAgain]);
         }
@@ -102,7 +105,7 @@ mod tests {
     #[test]
     fn a_new_address_counts_immediately_and_the_guest_is_asked_until_no_more_come() {
         let [booting, booted] = [with_adapters(&[2]), with_adapters(&[1, 2])];
-        let mut answers = GuestAnswers::default();
+        let mut answers = GuestNetworkReports::default();
         assert_eq!(answers.add(booting.clone(), None), Record(booting.clone()));
         assert_eq!(answers.add(booted.clone(), Some(&booting)), Record(booted.clone()));
         for is_complete in [false, false, false, false, true] {
@@ -114,7 +117,7 @@ mod tests {
     #[test]
     fn answers_that_keep_changing_replace_the_record_in_the_end() {
         let recorded = with_adapters(&[1]);
-        let mut answers = GuestAnswers::default();
+        let mut answers = GuestNetworkReports::default();
         let changing = [with_adapters(&[2]), with_adapters(&[2, 3])].into_iter().cycle().take(11);
         let first = changing.map(|answer| answers.add(answer, Some(&recorded))).find(|found| *found != AskAgain);
         assert_eq!(first, Some(Record(with_adapters(&[2]))));
@@ -124,7 +127,7 @@ mod tests {
     fn a_loss_counts_at_its_third_answer_and_silence_keeps_the_addresses() {
         let recorded = with_adapters(&[1, 2]);
         let third = |answer: GuestNetwork| {
-            let mut answers = GuestAnswers::default();
+            let mut answers = GuestNetworkReports::default();
             std::iter::repeat_n(answer, 3).fold(Unchanged, |_, answer| answers.add(answer, Some(&recorded)))
         };
         assert_eq!(third(with_adapters(&[2])), Record(with_adapters(&[2])));

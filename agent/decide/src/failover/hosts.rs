@@ -10,17 +10,17 @@ use landfall_store::state::VmRecord;
 
 /// Where a VM exists and runs, as reported by the hosts of a site.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Sighting {
+pub struct ObservedHosts {
     /// The hosts that run the VM.
     pub runs_on: Vec<MemberId>,
     /// The hosts on which the VM is defined but not running.
     pub off_on: Vec<MemberId>,
 }
 
-impl Sighting {
+impl ObservedHosts {
     /// Returns whether the VM runs at this site, or `None` if unknown. The VM counts as off only if `last_host`
     /// confirms that and no other host runs it.
-    pub fn runs(&self, last_host: Option<MemberId>) -> Option<bool> {
+    pub fn is_running(&self, last_host: Option<MemberId>) -> Option<bool> {
         if !self.runs_on.is_empty() {
             return Some(true);
         }
@@ -46,13 +46,13 @@ pub fn held_promotion(vm: &VmRecord<'_>, host: MemberId) -> Option<PromotionId> 
 ///
 /// Excludes the host that imports the old disks into a replica, because the import sets the definition aside.
 pub fn is_old_copy(vm: &VmRecord<'_>, host: MemberId) -> bool {
-    let is_taking_it_in = |holder| vm.returning.is_some() && holder == host;
-    vm.lineage.is_some() && vm.replica.is_some_and(|replica| !is_taking_it_in(replica.holder))
+    let is_importing = |holder| vm.returning.is_some() && holder == host;
+    vm.lineage.is_some() && vm.replica.is_some_and(|replica| !is_importing(replica.holder))
 }
 
 /// Returns true if this site has committed to ending its local copies of `vm`, because it gave the VM up or the VM is
 /// arriving from the other site.
-pub fn must_give_way(state: &State, vm: VmId) -> bool {
+pub fn must_end_local_copies(state: &State, vm: VmId) -> bool {
     let record = state.vm(vm);
     let has_chosen_other = record.rival.is_some_and(|rival| rival.keep == Some(Side::There))
         || record.unknown_right.is_some_and(|mark| mark.decided == Some(Side::There));
@@ -71,20 +71,20 @@ pub struct Arrival {
 }
 
 /// Returns true if a commit canceled the failover of a VM on `host` without involving that host.
-pub fn is_given_up(vm: &VmRecord<'_>, host: MemberId, came: Arrival) -> bool {
+pub fn is_failover_revoked(vm: &VmRecord<'_>, host: MemberId, arrival: Arrival) -> bool {
     if vm.replica.is_none() || vm.returning.is_some() || vm.is_right_unknown() {
         return false;
     }
     match vm.promotion {
         Some(promotion) if promotion.holder == host => false,
-        Some(promotion) if !came.was_started_here => promotion.state.is_over(),
-        _ => !came.may_be_forgotten,
+        Some(promotion) if !arrival.was_started_here => promotion.state.is_over(),
+        _ => !arrival.may_be_forgotten,
     }
 }
 
 /// Returns the host that has the images which `vm` left at its home site, if that host is live and not drained.
-pub fn host_of_images(state: &State, vm: VmId, live: &BTreeSet<MemberId>) -> Option<MemberId> {
-    let definition = state.home_definition(vm).filter(|one| Some(one.left_by) == state.left_by(vm))?;
+pub fn old_images_host(state: &State, vm: VmId, live: &BTreeSet<MemberId>) -> Option<MemberId> {
+    let definition = state.home_definition(vm).filter(|home| Some(home.left_by) == state.left_by(vm))?;
     let host = state.member_named(&definition.node)?.id;
     (live.contains(&host) && !state.drained.contains(&host)).then_some(host)
 }
@@ -107,7 +107,7 @@ mod tests {
     fn a_vm_is_off_only_if_its_last_host_says_so_and_no_other_runs_it() {
         let [last, other] = [1, 2].map(MemberId::from_number);
         let runs = |runs_on: &[MemberId], off_on: &[MemberId]| {
-            Sighting { runs_on: runs_on.to_vec(), off_on: off_on.to_vec() }.runs(Some(last))
+            ObservedHosts { runs_on: runs_on.to_vec(), off_on: off_on.to_vec() }.is_running(Some(last))
         };
         assert_eq!(runs(&[], &[last]), Some(false));
         assert_eq!(runs(&[other], &[last]), Some(true));
@@ -130,7 +130,7 @@ mod tests {
         };
         let is_stopped = |promotion: Option<Promotion>, came| {
             let vm = VmRecord { replica: Some(&replica), promotion: promotion.as_ref(), ..state.vm(replica.vm.id) };
-            is_given_up(&vm, MemberId::from_number(2), came)
+            is_failover_revoked(&vm, MemberId::from_number(2), came)
         };
         let migrated = Arrival { was_started_here: false, may_be_forgotten: false };
         assert!(!is_stopped(Some(promotion(PromotionState::Running)), migrated));

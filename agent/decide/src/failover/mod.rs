@@ -28,11 +28,11 @@ use landfall_store::State;
 use landfall_store::state::VmRecord;
 
 use crate::codes;
-use crate::vms::reason::CHECK_LOG;
+use crate::vms::reason::CHECK_LOG_REMEDY;
 use landfall_api::shapes::words::Step;
 
 /// Returns the handover request that the primary site sends to the replica site in the given departure state.
-pub fn wish(state: DepartureState) -> Option<HandOffRequest> {
+pub fn request_for_state(state: DepartureState) -> Option<HandOffRequest> {
     match state {
         DepartureState::Preparing => None,
         DepartureState::Released(_) => Some(HandOffRequest::Take),
@@ -45,14 +45,14 @@ pub fn wish(state: DepartureState) -> Option<HandOffRequest> {
 ///
 /// A site that already runs a diverged copy (branch) of the VM can never accept the handover. It is asked to decline
 /// instead, because an open handover blocks failback.
-pub fn wish_for(vm: &VmRecord<'_>) -> Option<HandOffRequest> {
-    let wish = wish(vm.departure?.state)?;
-    Some(if wish == HandOffRequest::Take && vm.rival.is_some() { HandOffRequest::Decline } else { wish })
+pub fn handover_request(vm: &VmRecord<'_>) -> Option<HandOffRequest> {
+    let request = request_for_state(vm.departure?.state)?;
+    Some(if request == HandOffRequest::Take && vm.rival.is_some() { HandOffRequest::Decline } else { request })
 }
 
 /// Returns true if the node that shut `vm` down must not release it to the other site yet. A VM that failed in its site
 /// operation waits for the cancel that follows, because it would otherwise move without the others.
-pub fn is_held(state: &State, vm: VmId) -> bool {
+pub fn is_release_blocked(state: &State, vm: VmId) -> bool {
     let has_failed = |run: &SiteRun| run.row(vm).is_some_and(|row| row.progress.step == RunStep::Failed);
     let mut leaving = state.site.active().map(|(_, run)| run).filter(|run| !run.arrives);
     state.site.holds_release(vm) || leaving.any(|run| has_failed(run) && state.refuse_released(run).is_ok())
@@ -60,7 +60,7 @@ pub fn is_held(state: &State, vm: VmId) -> bool {
 
 /// Returns the step that the primary site commits after a handover response. The response may be stale: `Taken` can
 /// become `Declined`, but never the reverse.
-pub fn learned(id: PromotionId, state: DepartureState, answer: HandOff) -> Option<FailoverStep> {
+pub fn step_after_response(id: PromotionId, state: DepartureState, answer: HandOff) -> Option<FailoverStep> {
     match answer {
         HandOff::Taken if matches!(state, DepartureState::Departed(_)) => None,
         HandOff::Taken => Some(FailoverStep::Departed { id }),
@@ -74,7 +74,7 @@ pub fn learned(id: PromotionId, state: DepartureState, answer: HandOff) -> Optio
 /// `before` is the newest acknowledged sequence number when the VM was off and locked. The next change set may have
 /// been captured before that, but the one after it cannot. All points from `off_since` on were captured with the VM
 /// off. They qualify even if the guest crashed or was saved, so that they are only crash-consistent.
-pub fn last_content(before: u64, off_since: Option<u64>, acknowledged: Option<&Point>) -> Option<PointName> {
+pub fn final_point(before: u64, off_since: Option<u64>, acknowledged: Option<&Point>) -> Option<PointName> {
     let point = acknowledged?;
     let settled = point.sequence >= before.saturating_add(2);
     let was_off = point.consistency == Consistency::Off || off_since.is_some_and(|first| point.sequence >= first);
@@ -83,7 +83,10 @@ pub fn last_content(before: u64, off_since: Option<u64>, acknowledged: Option<&P
 }
 
 /// Returns an error for each of the VM service's `notes` that prevents shutting the VM down for a planned failover.
-pub fn obstacles<'a>(vm: &'a VmSpec, notes: impl IntoIterator<Item = Note> + 'a) -> impl Iterator<Item = Refusal> + 'a {
+pub fn shutdown_blockers<'a>(
+    vm: &'a VmSpec,
+    notes: impl IntoIterator<Item = Note> + 'a,
+) -> impl Iterator<Item = Refusal> + 'a {
     let is_obstacle = |note: &Note| {
         matches!(
             note.code.as_str(),
@@ -96,7 +99,7 @@ pub fn obstacles<'a>(vm: &'a VmSpec, notes: impl IntoIterator<Item = Note> + 'a)
 }
 
 /// Returns an error if replication is paused. A move or restore would then be unable to send the VM's last changes.
-pub fn paused(primary: &Primary) -> Option<Refusal> {
+pub fn paused_error(primary: &Primary) -> Option<Refusal> {
     let VmSpec { id, name, .. } = &primary.vm;
     let refusal =
         || Refusal::new(Class::Refused, codes::PAUSED, format!("the replication of {name} is paused")).field("vm");
@@ -104,7 +107,7 @@ pub fn paused(primary: &Primary) -> Option<Refusal> {
 }
 
 /// Estimates the data lost by failing over to `chosen`. `now` is the Unix time in milliseconds.
-pub fn loss(points: &[Point], chosen: &Point, now: u64) -> Loss {
+pub fn estimate_loss(points: &[Point], chosen: &Point, now: u64) -> Loss {
     let newer = points.iter().filter(|point| point.sequence > chosen.sequence);
     Loss {
         millis: now.saturating_sub(chosen.taken_at.0),
@@ -125,7 +128,7 @@ pub fn bytes_after(trail: &TrailFigures, chosen: &Point) -> Option<u64> {
 
 /// Returns an error if a failed-over VM could not start or has stopped. Returns `None` while the VM is being prepared,
 /// or if it has no launch command because another program starts it.
-pub fn not_running(replica: &Replica, promotion: &Promotion, run: &RunFigures) -> Option<Refusal> {
+pub fn not_running_error(replica: &Replica, promotion: &Promotion, run: &RunFigures) -> Option<Refusal> {
     let expected = !replica.vm.launch.command.is_empty() && !promotion.state.is_over();
     if !expected || Step::of(&run.step) == Some(Step::Running) {
         return None;
@@ -133,7 +136,7 @@ pub fn not_running(replica: &Replica, promotion: &Promotion, run: &RunFigures) -
     let why = match &run.fault {
         Some(fault) => fault.clone(),
         None if Step::of(&run.step) == Some(Step::Stopped) => {
-            Refusal::new(Class::Failed, codes::VM_STOPPED, "it has stopped").remedy(CHECK_LOG)
+            Refusal::new(Class::Failed, codes::VM_STOPPED, "it has stopped").remedy(CHECK_LOG_REMEDY)
         }
         None => return None,
     };
@@ -141,7 +144,7 @@ pub fn not_running(replica: &Replica, promotion: &Promotion, run: &RunFigures) -
 }
 
 /// Returns the launch command with each of the primary's image paths replaced by its counterpart in `images`.
-pub fn command(launch: &Launch, images: &BTreeMap<DiskTarget, PathBuf>) -> Vec<String> {
+pub fn launch_command(launch: &Launch, images: &BTreeMap<DiskTarget, PathBuf>) -> Vec<String> {
     let mut pairs: Vec<(&str, String)> = launch
         .images
         .iter()
@@ -149,11 +152,11 @@ pub fn command(launch: &Launch, images: &BTreeMap<DiskTarget, PathBuf>) -> Vec<S
         .collect();
     // Match longer paths first, because one path may be a prefix of another.
     pairs.sort_by_key(|(path, _)| std::cmp::Reverse(path.len()));
-    launch.command.iter().map(|part| replaced(part, &pairs)).collect()
+    launch.command.iter().map(|part| replace_paths(part, &pairs)).collect()
 }
 
 /// Replaces each path of `pairs` that occurs in `text` as a whole path.
-fn replaced(text: &str, pairs: &[(&str, String)]) -> String {
+fn replace_paths(text: &str, pairs: &[(&str, String)]) -> String {
     let mut out = String::with_capacity(text.len());
     let mut rest = text;
     let mut before: Option<char> = None;
@@ -206,23 +209,23 @@ mod tests {
 
     #[test]
     fn only_a_change_set_that_was_begun_after_the_stop_is_the_last() {
-        assert_eq!(last_content(5, None, None), None);
-        assert_eq!(last_content(5, None, Some(&point(6, Consistency::Off))), None);
-        assert_eq!(last_content(5, None, Some(&point(7, Consistency::Crash))), None);
+        assert_eq!(final_point(5, None, None), None);
+        assert_eq!(final_point(5, None, Some(&point(6, Consistency::Off))), None);
+        assert_eq!(final_point(5, None, Some(&point(7, Consistency::Crash))), None);
         for (off_since, last) in [(7, Some(7)), (8, None)] {
-            let crashed = last_content(5, Some(off_since), Some(&point(7, Consistency::Crash)));
+            let crashed = final_point(5, Some(off_since), Some(&point(7, Consistency::Crash)));
             assert_eq!(crashed.map(|point| point.sequence), last);
         }
         let unsure = Point { state: PointState::Unconfirmed, ..point(7, Consistency::Off) };
-        assert_eq!(last_content(5, None, Some(&unsure)), None);
-        assert_eq!(last_content(5, None, Some(&point(7, Consistency::Off))).unwrap().sequence, 7);
+        assert_eq!(final_point(5, None, Some(&unsure)), None);
+        assert_eq!(final_point(5, None, Some(&point(7, Consistency::Off))).unwrap().sequence, 7);
     }
 
     #[test]
     fn the_loss_is_the_age_of_the_point_and_what_came_after_it() {
         let points: Vec<Point> = (1..=4).map(|sequence| point(sequence, Consistency::Crash)).collect();
-        assert_eq!(loss(&points, &points[1], 9_500), Loss { millis: 7_500, bytes: 200 });
-        assert_eq!(loss(&points, &points[3], 0), Loss { millis: 0, bytes: 0 });
+        assert_eq!(estimate_loss(&points, &points[1], 9_500), Loss { millis: 7_500, bytes: 200 });
+        assert_eq!(estimate_loss(&points, &points[3], 0), Loss { millis: 0, bytes: 0 });
     }
 
     #[test]
@@ -250,7 +253,7 @@ mod tests {
         };
         let images = BTreeMap::from([("vda".parse().unwrap(), "/r/a".into()), ("vdb".parse().unwrap(), "/r/b".into())]);
         assert_eq!(
-            command(&launch, &images),
+            launch_command(&launch, &images),
             [
                 "./guest",
                 "/r/a",
@@ -268,12 +271,15 @@ mod tests {
     #[test]
     fn what_is_learned_moves_a_departure_forward_only() {
         let (id, point) = (PromotionId(1), PointName { sequence: 1, root: Root([0; 32]) });
-        assert_eq!(wish(DepartureState::Preparing), None);
-        assert_eq!(learned(id, DepartureState::Released(point), HandOff::Open), None);
-        assert_eq!(learned(id, DepartureState::Recalling(point), HandOff::Taken), Some(FailoverStep::Departed { id }));
-        assert_eq!(learned(id, DepartureState::Departed(point), HandOff::Taken), None);
+        assert_eq!(request_for_state(DepartureState::Preparing), None);
+        assert_eq!(step_after_response(id, DepartureState::Released(point), HandOff::Open), None);
         assert_eq!(
-            learned(id, DepartureState::Departed(point), HandOff::Declined),
+            step_after_response(id, DepartureState::Recalling(point), HandOff::Taken),
+            Some(FailoverStep::Departed { id })
+        );
+        assert_eq!(step_after_response(id, DepartureState::Departed(point), HandOff::Taken), None);
+        assert_eq!(
+            step_after_response(id, DepartureState::Departed(point), HandOff::Declined),
             Some(FailoverStep::Reinstate { id })
         );
     }
@@ -290,7 +296,7 @@ mod tests {
             let image = LaunchImage { target: "vda".parse().unwrap(), path: "disk.raw".to_owned(), raw: true };
             let launch = Launch { command: vec![text("disk.raw")], images: vec![image] };
             let images = BTreeMap::from([("vda".parse().unwrap(), "/r/a".into())]);
-            prop_assert_eq!(command(&launch, &images), [text("/r/a")]);
+            prop_assert_eq!(launch_command(&launch, &images), [text("/r/a")]);
         }
     }
 }

@@ -15,7 +15,7 @@ use landfall_proto::refusal::quoted;
 use landfall_store::State;
 
 /// A subnet mapping rule: (subnet at the primary site, subnet at this site), with equal prefix lengths.
-pub type Rule = (Subnet, Subnet);
+pub type SubnetRule = (Subnet, Subnet);
 
 /// The source of an adapter's planned addresses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -23,7 +23,7 @@ pub enum Origin {
     /// The addresses were configured for this adapter.
     Setting,
     /// The addresses were translated by mapping rules. Contains the first rule that applied.
-    Rule(Rule),
+    Rule(SubnetRule),
     /// The addresses, if any, that the VM had when it left this site, its home.
     Home,
     /// Taken from the primary; this site has no override.
@@ -34,7 +34,7 @@ pub enum Origin {
 
 /// An adapter's planned addresses in one IP family.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Planned {
+pub struct FamilyPlan {
     /// The source of the addresses.
     pub origin: Origin,
     /// The addresses, gateways and DNS servers.
@@ -51,12 +51,12 @@ pub struct AdapterPlan {
     /// The static addresses that the guest's agent has reported at the VM's home, or at the primary.
     pub reported: Addresses,
     /// The plan for each IP family, IPv4 first.
-    pub families: [(Family, Planned); 2],
+    pub families: [(Family, FamilyPlan); 2],
 }
 
 impl AdapterPlan {
     /// Returns the adapter with its planned addresses applied.
-    pub fn brought_up(&self) -> Adapter {
+    pub fn planned_adapter(&self) -> Adapter {
         let mut network = Addresses::default();
         self.families.iter().for_each(|(_, planned)| network.extend(planned.addresses.clone()));
         Adapter { network, ..self.adapter.clone() }
@@ -65,19 +65,19 @@ impl AdapterPlan {
     /// Returns the addresses for cloud-init. Unchanged ones are included, because it replaces the whole configuration.
     pub fn for_cloud_init(&self) -> Addresses {
         let mut network = Addresses::default();
-        for (family, Planned { addresses, .. }) in &self.families {
+        for (family, FamilyPlan { addresses, .. }) in &self.families {
             network.extend(if addresses.is_empty() { self.reported.of(*family) } else { addresses.clone() });
         }
         network
     }
 
     /// Returns true if the plan overrides the addresses that the adapter has at the primary site.
-    pub fn changes(&self) -> bool {
-        self.changed().next().is_some()
+    pub fn has_changes(&self) -> bool {
+        self.changed_families().next().is_some()
     }
 
     /// Returns the IP families in which the plan overrides the primary's addresses.
-    pub fn changed(&self) -> impl Iterator<Item = &(Family, Planned)> {
+    pub fn changed_families(&self) -> impl Iterator<Item = &(Family, FamilyPlan)> {
         self.families.iter().filter(|(family, planned)| match planned.origin {
             Origin::Setting | Origin::Rule(_) => true,
             Origin::Home => planned.addresses != self.adapter.network.of(*family),
@@ -87,14 +87,14 @@ impl AdapterPlan {
 
     /// Returns true if the guest must use DHCP: no IPv4 address is planned, and no static address of either family is
     /// known from the VM's home or primary site.
-    pub fn asks(&self) -> bool {
+    pub fn needs_dhcp(&self) -> bool {
         let known = self.at_home.as_ref().unwrap_or(&self.adapter.network);
         known.is_empty() && !self.for_cloud_init().has(Family::Ipv4)
     }
 
     /// Returns the IP families in which the adapter keeps the primary's static addresses because nothing overrides
     /// them.
-    pub fn left_static(&self) -> impl Iterator<Item = Family> {
+    pub fn unmapped_families(&self) -> impl Iterator<Item = Family> {
         let synthetic = self.adapter.kind == AdapterKind::Synthetic;
         let left = self.families.iter().filter(move |(_, planned)| synthetic && planned.origin == Origin::Primary);
         left.map(|(family, _)| *family)
@@ -105,10 +105,10 @@ impl AdapterPlan {
 ///
 /// `set` has this site's settings by adapter name, and `home` has the VM's former adapters if this site is its home. As
 /// in Hyper-V, a legacy (emulated) adapter always keeps the primary's addresses.
-pub fn plan(
+pub fn plan_adapters(
     adapters: &[Adapter],
     set: &BTreeMap<&str, &Addresses>,
-    rules: &[Rule],
+    rules: &[SubnetRule],
     home: &[Adapter],
 ) -> Vec<AdapterPlan> {
     let planned = |adapter: &Adapter| {
@@ -119,11 +119,11 @@ pub fn plan(
         let at_home = at_home.map(|before| before.network.clone());
         let families = Family::BOTH.map(|family| {
             let chosen = match set.filter(|set| set.has(family)) {
-                Some(set) => Planned { origin: Origin::Setting, addresses: set.of(family) },
+                Some(set) => FamilyPlan { origin: Origin::Setting, addresses: set.of(family) },
                 None => {
-                    let there = adapter.network.of(family);
-                    let here = at_home.as_ref().map(|network| network.of(family));
-                    translated(&there, rules).unwrap_or_else(|| untranslated(there, here))
+                    let primary = adapter.network.of(family);
+                    let former = at_home.as_ref().map(|network| network.of(family));
+                    apply_rules(&primary, rules).unwrap_or_else(|| default_plan(primary, former))
                 }
             };
             (family, chosen)
@@ -134,97 +134,101 @@ pub fn plan(
 }
 
 /// Returns the plan for an IP family to which no setting or rule applies.
-fn untranslated(there: Addresses, here: Option<Addresses>) -> Planned {
-    match here {
-        Some(addresses) => Planned { origin: Origin::Home, addresses },
-        None if there.addresses.is_empty() => Planned { origin: Origin::Unknown, addresses: there },
-        None => Planned { origin: Origin::Primary, addresses: there },
+fn default_plan(primary: Addresses, at_home: Option<Addresses>) -> FamilyPlan {
+    match at_home {
+        Some(addresses) => FamilyPlan { origin: Origin::Home, addresses },
+        None if primary.addresses.is_empty() => FamilyPlan { origin: Origin::Unknown, addresses: primary },
+        None => FamilyPlan { origin: Origin::Primary, addresses: primary },
     }
 }
 
 /// Applies `rules` to the primary's addresses of one IP family. Returns `None` if no rule matches any address.
-fn translated(primary: &Addresses, rules: &[Rule]) -> Option<Planned> {
-    let of: Vec<(HostAddress, Option<Rule>)> =
+fn apply_rules(primary: &Addresses, rules: &[SubnetRule]) -> Option<FamilyPlan> {
+    let matches: Vec<(HostAddress, Option<SubnetRule>)> =
         primary.addresses.iter().map(|address| (*address, rule_for(address, rules))).collect();
-    let first = of.iter().find_map(|(_, rule)| *rule)?;
+    let first = matches.iter().find_map(|(_, rule)| *rule)?;
     let mut addresses = Addresses::default();
-    for (address, rule) in &of {
-        let here = rule.map_or(*address, |(_, to)| {
+    for (address, rule) in &matches {
+        let mapped = rule.map_or(*address, |(_, to)| {
             // Only prefix bits change, so the result is still a valid host address.
             HostAddress::new(to.with_host_of(&address.ip()), address.length()).unwrap_or(*address)
         });
-        add(&mut addresses.addresses, here);
+        push_unique(&mut addresses.addresses, mapped);
     }
     for gateway in &primary.gateways {
         // A gateway follows the rule of the address whose subnet contains it.
-        let through = of.iter().find(|(address, _)| address.subnet().contains(gateway));
-        let here = through.and_then(|(_, rule)| *rule).map_or(*gateway, |(_, to)| to.with_host_of(gateway));
-        add(&mut addresses.gateways, here);
+        let through = matches.iter().find(|(address, _)| address.subnet().contains(gateway));
+        let mapped = through.and_then(|(_, rule)| *rule).map_or(*gateway, |(_, to)| to.with_host_of(gateway));
+        push_unique(&mut addresses.gateways, mapped);
     }
     for server in &primary.dns {
-        add(&mut addresses.dns, longest(rules, |from| from.contains(server)).map_or(*server, moved(server)));
+        push_unique(
+            &mut addresses.dns,
+            longest_match(rules, |from| from.contains(server)).map_or(*server, address_mapper(server)),
+        );
     }
-    Some(Planned { origin: Origin::Rule(first), addresses })
+    Some(FamilyPlan { origin: Origin::Rule(first), addresses })
 }
 
-fn moved(address: &IpAddr) -> impl Fn(Rule) -> IpAddr {
+fn address_mapper(address: &IpAddr) -> impl Fn(SubnetRule) -> IpAddr {
     move |(_, to)| to.with_host_of(address)
 }
 
-fn add<T: PartialEq>(list: &mut Vec<T>, value: T) {
+fn push_unique<T: PartialEq>(list: &mut Vec<T>, value: T) {
     if !list.contains(&value) {
         list.push(value);
     }
 }
 
 /// Returns the rule with the longest prefix that covers the whole subnet of `address`.
-fn rule_for(address: &HostAddress, rules: &[Rule]) -> Option<Rule> {
-    longest(rules, |from| from.length() <= address.length() && from.contains(&address.ip()))
+fn rule_for(address: &HostAddress, rules: &[SubnetRule]) -> Option<SubnetRule> {
+    longest_match(rules, |from| from.length() <= address.length() && from.contains(&address.ip()))
 }
 
-fn longest(rules: &[Rule], covers: impl Fn(&Subnet) -> bool) -> Option<Rule> {
+fn longest_match(rules: &[SubnetRule], covers: impl Fn(&Subnet) -> bool) -> Option<SubnetRule> {
     rules.iter().filter(|(from, _)| covers(from)).max_by_key(|(from, _)| from.length()).copied()
 }
 
 /// Plans the adapters' addresses for a failover of `replica`.
-pub fn planned(state: &State, replica: &Replica) -> Vec<AdapterPlan> {
-    planned_for(state, &replica.vm, &replica.primary)
+pub fn plan_for_replica(state: &State, replica: &Replica) -> Vec<AdapterPlan> {
+    plan_for_vm(state, &replica.vm, &replica.primary)
 }
 
-fn planned_for(state: &State, vm: &VmSpec, peer: &Fqdn) -> Vec<AdapterPlan> {
+fn plan_for_vm(state: &State, vm: &VmSpec, peer: &Fqdn) -> Vec<AdapterPlan> {
     let home = state.homes.get(&vm.id).map_or(&[][..], Vec::as_slice);
     let rules = state.rules_for(peer);
-    let mut plans = plan(&vm.adapters, &state.addresses_of(vm.id).collect(), &rules, home);
+    let mut plans = plan_adapters(&vm.adapters, &state.addresses_of(vm.id).collect(), &rules, home);
     // Only the script's report is exact. The guest agent's own list lacks gateways and shows leases as static.
-    let is_from_script = |one: &GuestAdapter| !one.leased.is_empty() || !one.fixed.gateways.is_empty();
-    let exact = state.site.guest_networks.get(&vm.id).filter(|said| said.adapters.iter().any(is_from_script));
+    let is_from_script = |adapter: &GuestAdapter| !adapter.leased.is_empty() || !adapter.fixed.gateways.is_empty();
+    let exact = state.site.guest_networks.get(&vm.id).filter(|report| report.adapters.iter().any(is_from_script));
     for plan in &mut plans {
-        let Some(said) = exact.and_then(|said| said.adapter(&plan.adapter.mac)) else { continue };
+        let Some(report) = exact.and_then(|report| report.adapter(&plan.adapter.mac)) else { continue };
         // A static address next to a lease is an alias or a floating address, and the adapter needs DHCP.
-        let unleased = Family::BOTH.into_iter().filter(|family| !said.leased.has(*family));
-        unleased.for_each(|family| plan.reported.extend(said.fixed.of(family)));
+        let unleased = Family::BOTH.into_iter().filter(|family| !report.leased.has(*family));
+        unleased.for_each(|family| plan.reported.extend(report.fixed.of(family)));
     }
-    let said = state.site.guest_networks.get(&vm.id).filter(|_| !state.homes.contains(&vm.id));
+    let report = state.site.guest_networks.get(&vm.id).filter(|_| !state.homes.contains(&vm.id));
     for plan in plans.iter_mut().filter(|plan| plan.adapter.kind == AdapterKind::Synthetic) {
         for (family, planned) in &mut plan.families {
             // Addresses that the guest reported are used only if a rule matches. Otherwise the guest is left unchanged.
-            let fixed = said.and_then(|said| said.adapter(&plan.adapter.mac)).map(|said| said.fixed.of(*family));
+            let fixed =
+                report.and_then(|report| report.adapter(&plan.adapter.mac)).map(|report| report.fixed.of(*family));
             if let Some(by_rule) =
-                fixed.filter(|_| planned.origin == Origin::Unknown).and_then(|fixed| translated(&fixed, &rules))
+                fixed.filter(|_| planned.origin == Origin::Unknown).and_then(|fixed| apply_rules(&fixed, &rules))
             {
                 *planned = by_rule;
             }
             if let Origin::Rule((from, _)) = planned.origin
                 && let Some(servers) = state.site.rule_servers.get(&(peer.clone(), from))
             {
-                name_servers(&mut planned.addresses, servers);
+                override_servers(&mut planned.addresses, servers);
             }
         }
     }
     plans
 }
 
-fn name_servers(addresses: &mut Addresses, RuleServers { gateways, dns }: &RuleServers) {
+fn override_servers(addresses: &mut Addresses, RuleServers { gateways, dns }: &RuleServers) {
     let fits = |gateway: &IpAddr| Addresses { gateways: vec![*gateway], ..addresses.clone() }.check().is_ok();
     let reached: Vec<IpAddr> = gateways.iter().copied().filter(fits).take(Addresses::GATEWAYS_MAX).collect();
     for (own, named) in [(&mut addresses.gateways, &reached), (&mut addresses.dns, dns)] {
@@ -236,16 +240,16 @@ fn name_servers(addresses: &mut Addresses, RuleServers { gateways, dns }: &RuleS
 
 /// Returns the addresses of `vm` that this site controls: from a setting, from its record as the VM's home, or within a
 /// rule's target subnet. Neither another site nor a guest can add any other address.
-pub fn chosen_here(state: &State, vm: VmId, peer: &Fqdn) -> Vec<IpAddr> {
+pub fn locally_assigned_addresses(state: &State, vm: VmId, peer: &Fqdn) -> Vec<IpAddr> {
     let rules = state.rules_for(peer);
     let is_ours = |address: &HostAddress| rules.iter().any(|(_, to)| to.contains(&address.ip()));
     let at_home = state.site.guest_networks.get(&vm).filter(|_| state.homes.contains(&vm));
     let mut chosen = Vec::new();
-    for plan in state.replicated(vm).map(|spec| planned_for(state, spec, peer)).unwrap_or_default() {
-        for (family, Planned { origin, addresses }) in plan.families {
+    for plan in state.replicated(vm).map(|spec| plan_for_vm(state, spec, peer)).unwrap_or_default() {
+        for (family, FamilyPlan { origin, addresses }) in plan.families {
             let is_set = matches!(origin, Origin::Setting | Origin::Home) && !addresses.is_empty();
             // A guest that returns home uses the addresses configured on its disk.
-            let own = at_home.and_then(|said| said.adapter(&plan.adapter.mac)).filter(|_| addresses.is_empty());
+            let own = at_home.and_then(|report| report.adapter(&plan.adapter.mac)).filter(|_| addresses.is_empty());
             let all = own.map_or(addresses, |own| own.fixed.of(family)).addresses;
             chosen.extend(all.iter().filter(|address| is_set || is_ours(address)).map(HostAddress::ip));
         }
@@ -254,12 +258,13 @@ pub fn chosen_here(state: &State, vm: VmId, peer: &Fqdn) -> Vec<IpAddr> {
 }
 
 /// Returns a warning for each emulated adapter of `replica` that matches a rule but cannot be readdressed.
-pub fn passed_over(state: &State, replica: &Replica) -> Vec<String> {
+pub fn emulated_adapter_warnings(state: &State, replica: &Replica) -> Vec<String> {
     let rules = state.rules_for(&replica.primary);
-    let said = state.site.guest_networks.get(&replica.vm.id).filter(|_| !state.homes.contains(&replica.vm.id));
+    let report = state.site.guest_networks.get(&replica.vm.id).filter(|_| !state.homes.contains(&replica.vm.id));
     let is_covered = |adapter: &&Adapter| {
-        let has = said.and_then(|said| said.adapter(&adapter.mac)).map_or(&adapter.network, |said| &said.fixed);
-        translated(has, &rules).is_some()
+        let has =
+            report.and_then(|report| report.adapter(&adapter.mac)).map_or(&adapter.network, |report| &report.fixed);
+        apply_rules(has, &rules).is_some()
     };
     let emulated = replica.vm.adapters.iter().filter(|adapter| adapter.kind != AdapterKind::Synthetic);
     let names = emulated.filter(is_covered).map(|adapter| quoted(&adapter.name));
@@ -267,9 +272,9 @@ pub fn passed_over(state: &State, replica: &Replica) -> Vec<String> {
 }
 
 /// Returns the cause and remedy if the planned addresses cannot be applied in the guest of `replica`.
-pub fn cannot_readdress(state: &State, replica: &Replica) -> Option<(&'static str, &'static str)> {
-    let said = state.site.guest_networks.get(&replica.vm.id).filter(|_| !state.homes.contains(&replica.vm.id))?;
-    let why = match said.readdressing {
+pub fn readdress_problem(state: &State, replica: &Replica) -> Option<(&'static str, &'static str)> {
+    let report = state.site.guest_networks.get(&replica.vm.id).filter(|_| !state.homes.contains(&replica.vm.id))?;
+    let why = match report.readdressing {
         Readdressing::ByAgent | Readdressing::BySeed => return None,
         Readdressing::NoAgent => {
             ("no guest agent answers", "install qemu-guest-agent in the guest, and give the VM a channel for it")
@@ -280,7 +285,7 @@ pub fn cannot_readdress(state: &State, replica: &Replica) -> Option<(&'static st
              guest agent",
         ),
     };
-    planned(state, replica).iter().any(AdapterPlan::changes).then_some(why)
+    plan_for_replica(state, replica).iter().any(AdapterPlan::has_changes).then_some(why)
 }
 
 #[cfg(test)]

@@ -17,13 +17,13 @@ fn adapter(kind: AdapterKind, network: Addresses) -> Adapter {
     Adapter { name: "eth0".into(), kind, mac: "52:54:00:aa:bb:01".into(), network }
 }
 
-fn rule(from: &str, to: &str) -> Rule {
+fn rule(from: &str, to: &str) -> SubnetRule {
     (from.parse().unwrap(), to.parse().unwrap())
 }
 
-fn one(adapter: Adapter, set: Option<&Addresses>, rules: &[Rule]) -> AdapterPlan {
+fn one(adapter: Adapter, set: Option<&Addresses>, rules: &[SubnetRule]) -> AdapterPlan {
     let set = set.map(|set| ("eth0", set)).into_iter().collect();
-    plan(&[adapter], &set, rules, &[]).remove(0)
+    plan_adapters(&[adapter], &set, rules, &[]).remove(0)
 }
 
 fn origins(plan: &AdapterPlan) -> [Origin; 2] {
@@ -37,45 +37,50 @@ fn what_is_set_goes_before_rules_and_each_family_by_itself() {
     let synthetic = || adapter(AdapterKind::Synthetic, primary.clone());
     let by_rule = one(synthetic(), None, &rules);
     let expected = network(&["10.9.0.5/16", "fd00:9::5/64"], &["10.9.0.1", "fe80::1"], &["10.9.0.53", "192.0.2.1"]);
-    assert_eq!(by_rule.brought_up().network, expected);
+    assert_eq!(by_rule.planned_adapter().network, expected);
     assert_eq!(origins(&by_rule), [Origin::Rule(rules[0]), Origin::Rule(rules[1])]);
 
     let set = network(&["10.7.0.5/24"], &[], &[]);
     let overridden = one(synthetic(), Some(&set), &rules);
     assert_eq!(origins(&overridden), [Origin::Setting, Origin::Rule(rules[1])]);
-    assert_eq!(overridden.brought_up().network.of(Family::Ipv4), set);
+    assert_eq!(overridden.planned_adapter().network.of(Family::Ipv4), set);
 
     let legacy = one(adapter(AdapterKind::Legacy, primary.clone()), Some(&set), &rules);
-    assert_eq!((origins(&legacy), legacy.changes()), ([Origin::Primary, Origin::Primary], false));
-    assert_eq!(legacy.brought_up().network, primary);
+    assert_eq!((origins(&legacy), legacy.has_changes()), ([Origin::Primary, Origin::Primary], false));
+    assert_eq!(legacy.planned_adapter().network, primary);
     let none = one(adapter(AdapterKind::Synthetic, Addresses::default()), None, &rules);
-    assert_eq!((origins(&none), none.changes()), ([Origin::Unknown, Origin::Unknown], false));
-    assert_eq!(one(synthetic(), Some(&set), &[]).left_static().collect::<Vec<_>>(), [Family::Ipv6]);
+    assert_eq!((origins(&none), none.has_changes()), ([Origin::Unknown, Origin::Unknown], false));
+    assert_eq!(one(synthetic(), Some(&set), &[]).unmapped_families().collect::<Vec<_>>(), [Family::Ipv6]);
 }
 
 #[test]
 fn a_vm_that_comes_home_gets_back_what_it_had_there_unless_something_else_was_given() {
     let away = || adapter(AdapterKind::Synthetic, network(&["10.9.0.5/24", "fd00:9::5/64"], &["10.9.0.1"], &[]));
-    let back = |home: Addresses, set: &Addresses, rules: &[Rule]| {
+    let back = |home: Addresses, set: &Addresses, rules: &[SubnetRule]| {
         let set = [("eth0", set)].into_iter().filter(|(_, set)| !set.is_empty()).collect();
-        plan(&[away()], &set, rules, &[adapter(AdapterKind::Synthetic, home)]).remove(0)
+        plan_adapters(&[away()], &set, rules, &[adapter(AdapterKind::Synthetic, home)]).remove(0)
     };
     let (none, had) = (Addresses::default(), network(&["10.1.0.5/24"], &["10.1.0.1"], &["10.1.0.53"]));
     let plan = back(had.clone(), &none, &[]);
-    assert_eq!((origins(&plan), plan.changes(), plan.asks()), ([Origin::Home, Origin::Home], true, false));
-    assert_eq!(plan.brought_up().network, had);
+    assert_eq!((origins(&plan), plan.has_changes(), plan.needs_dhcp()), ([Origin::Home, Origin::Home], true, false));
+    assert_eq!(plan.planned_adapter().network, had);
     // It had none that is known: it asks for one, and is told so.
     let plan = back(none.clone(), &none, &[]);
-    assert_eq!((plan.brought_up().network, plan.changes(), plan.asks()), (none.clone(), true, true));
-    assert_eq!(plan.left_static().count(), 0);
+    assert_eq!((plan.planned_adapter().network, plan.has_changes(), plan.needs_dhcp()), (none.clone(), true, true));
+    assert_eq!(plan.unmapped_families().count(), 0);
     // The same at both sites: there is nothing to tell.
-    assert!(!back(away().network, &none, &[]).changes());
+    assert!(!back(away().network, &none, &[]).has_changes());
     let set = network(&["fd00:1::7/64"], &[], &[]);
     let rules = [rule("10.9.0.0/16", "10.1.0.0/16")];
     assert_eq!(origins(&back(had.clone(), &set, &rules)), [Origin::Rule(rules[0]), Origin::Setting]);
     let legacy = adapter(AdapterKind::Legacy, away().network);
-    let plan = super::plan(std::slice::from_ref(&legacy), &BTreeMap::new(), &[], &[adapter(AdapterKind::Legacy, had)]);
-    assert_eq!(plan[0].brought_up(), legacy, "a legacy one is as it is at the primary");
+    let plan = super::plan_adapters(
+        std::slice::from_ref(&legacy),
+        &BTreeMap::new(),
+        &[],
+        &[adapter(AdapterKind::Legacy, had)],
+    );
+    assert_eq!(plan[0].planned_adapter(), legacy, "a legacy one is as it is at the primary");
 }
 
 #[test]
@@ -84,7 +89,7 @@ fn the_longest_rule_wins_and_a_gateway_goes_with_its_address() {
         [rule("10.0.0.0/8", "11.0.0.0/8"), rule("10.1.0.0/16", "10.9.0.0/16"), rule("10.1.0.128/25", "192.0.2.128/25")];
     let of = |addresses: &[&str], gateways: &[&str], dns: &[&str]| {
         let adapter = adapter(AdapterKind::Synthetic, network(addresses, gateways, dns));
-        one(adapter, None, &rules).brought_up().network
+        one(adapter, None, &rules).planned_adapter().network
     };
     assert_eq!(
         of(&["10.1.0.5/24"], &["10.1.0.254"], &["10.1.0.200"]),
@@ -101,7 +106,7 @@ fn the_longest_rule_wins_and_a_gateway_goes_with_its_address() {
 }
 
 /// An address of either family, a rule over it, and where that leads.
-fn cases() -> impl Strategy<Value = (HostAddress, Rule)> {
+fn cases() -> impl Strategy<Value = (HostAddress, SubnetRule)> {
     (any::<bool>(), any::<u128>(), any::<u128>(), 1..=128u8, 1..=128u8).prop_filter_map(
         "addresses that hosts can have",
         |(four, from, to, length, rule)| {
@@ -127,13 +132,13 @@ proptest! {
     #[test]
     fn a_rule_keeps_the_host_bits_and_leads_back((address, (from, to)) in cases()) {
         let primary = Addresses { addresses: vec![address], ..Addresses::default() };
-        let there = one(adapter(AdapterKind::Synthetic, primary.clone()), None, &[(from, to)]).brought_up();
+        let there = one(adapter(AdapterKind::Synthetic, primary.clone()), None, &[(from, to)]).planned_adapter();
         let moved = there.network.addresses[0];
         prop_assert!(to.contains(&moved.ip()));
         prop_assert_eq!(moved.length(), address.length());
         prop_assert_eq!(there.network.check(), Ok(()));
         prop_assert_eq!(from.with_host_of(&moved.ip()), address.ip());
-        let back = one(there, None, &[(to, from)]).brought_up();
+        let back = one(there, None, &[(to, from)]).planned_adapter();
         prop_assert_eq!(back.network, primary);
     }
 }
@@ -157,9 +162,9 @@ fn reported(kind: AdapterKind, fixed: Addresses, leased: &[&str]) -> (State, Rep
 fn cloud_init_repeats_a_reported_address_only_if_that_is_known_to_be_no_lease() {
     let given = |fixed: Addresses, leased: &[&str]| {
         let (state, replica) = reported(AdapterKind::Synthetic, fixed, leased);
-        let plan = planned(&state, &replica).remove(0);
-        assert!(!plan.changes());
-        (!plan.asks()).then(|| plan.for_cloud_init())
+        let plan = plan_for_replica(&state, &replica).remove(0);
+        assert!(!plan.has_changes());
+        (!plan.needs_dhcp()).then(|| plan.for_cloud_init())
     };
     let by_script = network(&["10.2.0.5/24"], &["10.2.0.1"], &[]);
     assert_eq!(given(by_script.clone(), &["10.2.0.77/24"]), None);
@@ -171,7 +176,7 @@ fn cloud_init_repeats_a_reported_address_only_if_that_is_known_to_be_no_lease() 
 fn an_emulated_adapter_that_a_rule_covers_is_named() {
     let warnings = |kind, address| {
         let (state, replica) = reported(kind, network(&[address], &[], &[]), &[]);
-        passed_over(&state, &replica).len()
+        emulated_adapter_warnings(&state, &replica).len()
     };
     assert_eq!(warnings(AdapterKind::Legacy, "10.1.0.5/24"), 1);
     assert_eq!(warnings(AdapterKind::Legacy, "10.2.0.5/24"), 0);

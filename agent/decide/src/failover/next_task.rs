@@ -7,7 +7,7 @@ use landfall_store::internal::{is_barred_by_takeover, may_be_taken_over};
 use landfall_store::state::VmRecord;
 use landfall_vm::service::VmRole;
 
-use super::hosts::{is_old_copy, must_give_way};
+use super::hosts::{is_old_copy, must_end_local_copies};
 use super::own_points::{is_arriving, may_remove_earlier_points, next_destination};
 use crate::site::run::restoring::RestoreStep;
 
@@ -98,7 +98,7 @@ pub struct HostFacts {
     /// The role under which the VM service lists the VM.
     pub role: Option<VmRole>,
     /// Whether the VM is running on this host.
-    pub runs: bool,
+    pub is_running: bool,
     /// Whether the VM service was last asked to block starts. `None` if it has not been asked since the agent started.
     pub is_locked: Option<bool>,
     /// Whether the host has located the VM's recovery points.
@@ -120,7 +120,7 @@ pub struct HostFacts {
 }
 
 /// Returns true if a failed-over VM now belongs to this site, because it was reversed or detached from its origin.
-pub fn is_own(state: &State, vm: VmId) -> bool {
+pub fn is_owned_by_site(state: &State, vm: VmId) -> bool {
     state.primaries.contains(&vm) || state.is_detached(vm)
 }
 
@@ -130,7 +130,7 @@ pub fn is_stray(vm: &VmRecord<'_>, host: MemberId, runs: bool) -> bool {
 }
 
 /// Returns true if the committed state has a replica of `vm` but no failover to `host`.
-pub fn is_unrecorded(vm: &VmRecord<'_>, host: MemberId) -> bool {
+pub fn is_unrecorded_failover(vm: &VmRecord<'_>, host: MemberId) -> bool {
     vm.replica.is_some() && vm.promotion.is_none_or(|promotion| promotion.holder != host)
 }
 
@@ -144,7 +144,7 @@ pub fn due_tasks(state: &State, host: MemberId, vm: &VmRecord<'_>, facts: &HostF
     let failover = vm.promotion.filter(|promotion| promotion.holder == host);
     let is_elsewhere = vm.promotion.is_some() && failover.is_none();
     let is_stray = facts.role == Some(VmRole::Primary)
-        && (is_stray(vm, host, facts.runs) || super::hosts::is_outdated(state, id, host));
+        && (is_stray(vm, host, facts.is_running) || super::hosts::is_outdated(state, id, host));
     let is_failed_over = facts.role == Some(VmRole::FailedOver);
     let can_send = || state.sending(id).is_some_and(|sending| sending.sender.is_some() && sending.paused.is_none());
     let waits = facts.is_sending_ahead || (next_destination(state, id).is_some() && !can_send());
@@ -152,14 +152,14 @@ pub fn due_tasks(state: &State, host: MemberId, vm: &VmRecord<'_>, facts: &HostF
     let is_given_up = vm.unknown_right.is_some_and(|mark| mark.decided == Some(Side::There));
 
     let mut due = Vec::new();
-    due.extend(failover.filter(|_| facts.knows_history).and_then(|failover| of_run(state, id, failover, facts)));
-    let inbound = of_inbound(state, id, host);
+    due.extend(failover.filter(|_| facts.knows_history).and_then(|failover| failover_task(state, id, failover, facts)));
+    let inbound = failback_task(state, id, host);
     due.extend(inbound);
     let mut add = |task, is_due: bool| due.extend(is_due.then_some(task));
     add(Task::Vacate, state.members.get(&host).is_some_and(|member| state.ended_run(id, &member.node).is_some()));
     add(Task::Lock, vm.primary.is_some() && facts.is_locked != Some(state.is_locked(id)));
-    add(Task::EndOldCopy, is_stray && (!facts.runs || must_give_way(state, id)));
-    add(Task::GiveWay, is_failed_over && is_unrecorded(vm, host));
+    add(Task::EndOldCopy, is_stray && (!facts.is_running || must_end_local_copies(state, id)));
+    add(Task::GiveWay, is_failed_over && is_unrecorded_failover(vm, host));
     add(Task::ReadHistory, tests && !facts.knows_history);
     add(
         Task::RetainPoint,
@@ -171,21 +171,21 @@ pub fn due_tasks(state: &State, host: MemberId, vm: &VmRecord<'_>, facts: &HostF
     add(Task::Depart, sends && vm.departure.is_some() && !is_coming_home);
     // Wait for verification, or undetected corruption could be replicated back as valid data.
     add(Task::Reverse, is_reversing && facts.run >= RunProgress::Up && !facts.is_verifying);
-    add(Task::Adopt, is_failed_over && is_own(state, id));
+    add(Task::Adopt, is_failed_over && is_owned_by_site(state, id));
     add(Task::TakeHome, holds && vm.returning.is_some());
     add(Task::PrepareHome, holds && !facts.is_home_fresh && is_written_ahead(state, id));
     add(Task::ApplyResolution, sends && vm.rival.is_some() && !is_coming_home);
     add(Task::StopGivenUp, sends && is_given_up && !vm.is_leaving_or_branched());
-    add(Task::Restore, vm.primary.is_some() && restores(state, id, host));
+    add(Task::Restore, vm.primary.is_some() && is_restoring_on(state, id, host));
     add(Task::StartAgain, facts.is_start_due);
-    add(Task::RecordStart, failover.is_some() && facts.runs && state.stays_off(id));
+    add(Task::RecordStart, failover.is_some() && facts.is_running && state.stays_off(id));
     add(Task::BringUpTest, tests && facts.knows_history && !facts.is_test_up);
     due.sort();
     due
 }
 
 /// Returns the next task of the host that runs `failover`.
-fn of_run(state: &State, vm: VmId, failover: &Promotion, facts: &HostFacts) -> Option<Task> {
+fn failover_task(state: &State, vm: VmId, failover: &Promotion, facts: &HostFacts) -> Option<Task> {
     match state.running(vm) {
         Some(_) if failover.state.is_over() => Some(Task::TakeBack),
         running if running.is_none_or(|running| running.point.is_none()) => Some(Task::FindNewestPoint),
@@ -202,7 +202,7 @@ fn of_run(state: &State, vm: VmId, failover: &Promotion, facts: &HostFacts) -> O
 }
 
 /// Returns the next task of `host` for a VM that is failing back to it in rounds.
-fn of_inbound(state: &State, vm: VmId, host: MemberId) -> Option<Task> {
+fn failback_task(state: &State, vm: VmId, host: MemberId) -> Option<Task> {
     let inbound = state.site.inbound.get(&vm).filter(|_| state.inbound_host(vm) == Some(host))?;
     match inbound.content {
         _ if state.fetches_rounds(vm) => Some(Task::FetchRound),
@@ -216,10 +216,10 @@ fn is_written_ahead(state: &State, vm: VmId) -> bool {
     matches!(step, Some(RunStep::Writing | RunStep::Prepared)) && is_arriving(state, vm)
 }
 
-fn restores(state: &State, vm: VmId, host: MemberId) -> bool {
+fn is_restoring_on(state: &State, vm: VmId, host: MemberId) -> bool {
     state.site.restore_of(vm).is_some_and(|(.., row)| {
         let is_here = state.members.get(&host).is_some_and(|member| row.progress.node.as_ref() == Some(&member.node));
-        is_here && !matches!(RestoreStep::of(row.progress.step), RestoreStep::Booting | RestoreStep::Booted)
+        is_here && !matches!(RestoreStep::from_stored(row.progress.step), RestoreStep::Booting | RestoreStep::Booted)
     })
 }
 

@@ -13,20 +13,20 @@ use landfall_proto::{Class, Refusal};
 use landfall_replica::image::Image;
 
 use crate::codes;
-use crate::replica_host::share::size;
+use crate::replica_host::share::format_size;
 
 /// Writes leave 1/N of a file system free, because other VMs also write to it.
-const PART_LEFT: u64 = 50;
+const HEADROOM_DIVISOR: u64 = 50;
 /// Upper limit of the free space that writes must leave. A new image always leaves this much.
-pub const LEFT_MAX: u64 = 1 << 30;
+pub const HEADROOM_MAX: u64 = 1 << 30;
 
 /// The remedy for a restore that cannot write the VM's own images.
-const START_THERE: &str = "start the VM at the other site with `landfall failover unplanned VM --before TIME`";
+const FAILOVER_REMEDY: &str = "start the VM at the other site with `landfall failover unplanned VM --before TIME`";
 
 /// The note in the plan of a restore that creates no undo point.
 pub const NO_UNDO_NOTE: &str = "no undo point is made, so the VM loses what it has not replicated";
 /// The remedy if there is no space for the replacement of a damaged image.
-pub const OTHER_PLACE: &str = "repeat the restore with --image-dir DIR to use another directory, or with --discard-damaged to delete the \
+pub const IMAGE_DIR_REMEDY: &str = "repeat the restore with --image-dir DIR to use another directory, or with --discard-damaged to delete the \
      damaged image";
 
 /// The operation that overwrites the disks.
@@ -55,7 +55,7 @@ pub enum Change {
 
 /// The content that a disk should have after the operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Content {
+pub struct TargetContent {
     /// The disk's size.
     pub bytes: u64,
     /// How the content differs from the current image.
@@ -70,14 +70,14 @@ pub struct Disk {
     /// Whether the disk is excluded from replication and therefore left unchanged.
     pub is_excluded: bool,
     /// The content to write, or `None` if the recovery point lacks this disk.
-    pub wanted: Option<Content>,
+    pub wanted: Option<TargetContent>,
     /// The disk's image on this host.
     pub image: Option<Image>,
 }
 
 /// The capacity and free space of a file system.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Room {
+pub struct FileSystemSpace {
     /// The file system's device number.
     pub file_system: u64,
     /// The free space.
@@ -88,7 +88,7 @@ pub struct Room {
 
 /// The allocation of an image that is a regular file and can therefore grow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct File {
+pub struct FileUsage {
     /// The disk space that the file currently uses.
     pub allocated_bytes: u64,
     /// Whether a backing file or snapshot retains overwritten data.
@@ -96,12 +96,12 @@ pub struct File {
     /// The bytes that the file system retains when they are overwritten, for example after a reflink.
     pub shared_bytes: u64,
     /// The space on the file system that holds the file.
-    pub room: Room,
+    pub space: FileSystemSpace,
 }
 
 /// The location for a new image.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Place {
+pub struct NewImageLocation {
     /// A path that does not exist and is not referenced.
     pub path: PathBuf,
     /// The free space at that path.
@@ -110,26 +110,26 @@ pub struct Place {
 
 /// The results of inspecting a disk on this host.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Findings {
+pub struct DiskInspection {
     /// The reason why the image must not be written, if any.
-    pub objection: Option<Refusal>,
+    pub write_blocker: Option<Refusal>,
     /// The image's allocation, if it is a regular file.
-    pub file: Option<File>,
+    pub file: Option<FileUsage>,
     /// Whether the image is encrypted.
     pub is_encrypted: bool,
     /// Where a new image for the disk would be created.
-    pub place: Option<Place>,
+    pub new_location: Option<NewImageLocation>,
 }
 
 /// The inputs to a disk write plan.
 #[derive(Clone, Debug)]
-pub struct Survey {
+pub struct PlanInputs {
     /// The operation to plan.
     pub purpose: Purpose,
     /// The host that writes the images.
     pub node: NodeName,
     /// The VM's disks, each with its inspection results.
-    pub disks: Vec<(Disk, Findings)>,
+    pub disks: Vec<(Disk, DiskInspection)>,
     /// The total amount of data on the VM's disks, if known.
     pub data_bytes: Option<u64>,
 }
@@ -142,7 +142,7 @@ pub enum DiskAction {
         /// The image to overwrite.
         image: Image,
         /// The content to write.
-        content: Content,
+        content: TargetContent,
         /// The maximum growth of the file in bytes, or 0 if unknown.
         growth: u64,
     },
@@ -175,18 +175,18 @@ pub struct Plan {
 }
 
 /// Returns the space that image writes must leave free on a file system of `total_bytes`.
-pub fn left_free(total_bytes: u64) -> u64 {
-    (total_bytes / PART_LEFT).min(LEFT_MAX)
+pub fn required_headroom(total_bytes: u64) -> u64 {
+    (total_bytes / HEADROOM_DIVISOR).min(HEADROOM_MAX)
 }
 
 /// Returns the error for images that cannot be used.
-pub fn unusable(why: String) -> Refusal {
+pub fn unusable_image_error(why: String) -> Refusal {
     Refusal::new(Class::Refused, codes::OLD_IMAGE_UNUSABLE, why)
 }
 
 /// Returns the error for a VM that has no images on `node`.
-pub fn none_on(node: &NodeName) -> Refusal {
-    unusable(format!("{node} holds the VM's replica, but has none of the VM's old images"))
+pub fn no_images_error(node: &NodeName) -> Refusal {
+    unusable_image_error(format!("{node} holds the VM's replica, but has none of the VM's old images"))
 }
 
 /// Returns the plan note that announces a new image.
@@ -195,29 +195,31 @@ pub fn new_image_note(target: &DiskTarget, path: &Path, why: &str) -> String {
 }
 
 /// Fails if writing a new image of `bytes` into `folder` would leave too little of its `free_bytes`.
-pub fn refuse_new_image(folder: &Path, free_bytes: u64, bytes: u64) -> Result<(), Refusal> {
-    if free_bytes >= bytes.saturating_add(LEFT_MAX) {
+pub fn check_new_image_space(folder: &Path, free_bytes: u64, bytes: u64) -> Result<(), Refusal> {
+    if free_bytes >= bytes.saturating_add(HEADROOM_MAX) {
         return Ok(());
     }
-    let message = format!("{} has only {} free for a new image", quoted(&folder.to_string_lossy()), size(free_bytes));
+    let message =
+        format!("{} has only {} free for a new image", quoted(&folder.to_string_lossy()), format_size(free_bytes));
     Err(Refusal::new(Class::Refused, codes::NO_ROOM, message))
 }
 
 /// Plans the action for each disk. If this fails, nothing may be written.
-pub fn plan(survey: &Survey) -> Result<Plan, Refusal> {
-    let mut plan = Plan { purpose: survey.purpose.clone(), node: survey.node.clone(), actions: Vec::new() };
-    for (disk, found) in &survey.disks {
-        let is_skipped = planted::is(Bug::RestoreSkipsDisk) && survey.is_restore() && plan.written().next().is_some();
-        let action = if is_skipped { DiskAction::Unchanged } else { survey.action(disk, found)? };
+pub fn plan_writes(inputs: &PlanInputs) -> Result<Plan, Refusal> {
+    let mut plan = Plan { purpose: inputs.purpose.clone(), node: inputs.node.clone(), actions: Vec::new() };
+    for (disk, found) in &inputs.disks {
+        let is_skipped =
+            planted::is(Bug::RestoreSkipsDisk) && inputs.is_restore() && plan.overwritten_images().next().is_some();
+        let action = if is_skipped { DiskAction::Unchanged } else { inputs.choose_action(disk, found)? };
         plan.actions.push((disk.target.clone(), action));
     }
-    survey.refuse_incomplete(&plan)?;
-    survey.refuse_short(&plan)?;
+    inputs.check_complete(&plan)?;
+    inputs.check_space(&plan)?;
     Ok(plan)
 }
 
-impl File {
-    fn growth(&self, image: &Image, content: Content) -> u64 {
+impl FileUsage {
+    fn growth(&self, image: &Image, content: TargetContent) -> u64 {
         let unallocated = image.bytes.max(content.bytes).saturating_sub(self.allocated_bytes);
         match content.change {
             Change::Grows(bytes) => bytes,
@@ -232,29 +234,29 @@ impl File {
     }
 }
 
-impl Survey {
+impl PlanInputs {
     fn is_restore(&self) -> bool {
         matches!(self.purpose, Purpose::Restore(_))
     }
 
-    fn action(&self, disk: &Disk, found: &Findings) -> Result<DiskAction, Refusal> {
+    fn choose_action(&self, disk: &Disk, found: &DiskInspection) -> Result<DiskAction, Refusal> {
         if disk.is_excluded {
             return Ok(DiskAction::Excluded);
         }
         let Some(content) = disk.wanted else { return Ok(DiskAction::NotWanted) };
         let may_get_new = self.purpose == Purpose::Homecoming;
-        match (&disk.image, &found.objection) {
+        match (&disk.image, &found.write_blocker) {
             (None, _) if may_get_new => {
                 self.new_image(content, found, "the disk has no readable old image on this host")
             }
             (None, _) => Ok(DiskAction::Gone),
             (Some(_), _) if content.change == Change::None => Ok(DiskAction::Unchanged),
             (Some(_), Some(objection)) if self.is_restore() && objection.code == codes::DISK_DAMAGED => {
-                self.new_image(content, found, &objection.message).map_err(|why| why.remedy(OTHER_PLACE))
+                self.new_image(content, found, &objection.message).map_err(|why| why.remedy(IMAGE_DIR_REMEDY))
             }
             (Some(_), Some(objection)) if may_get_new => self.new_image(content, found, &objection.message),
             (Some(_), Some(objection)) if self.is_restore() && objection.remedy.is_none() => {
-                Err(objection.clone().remedy(format!("fix the problem and repeat the restore, or {START_THERE}")))
+                Err(objection.clone().remedy(format!("fix the problem and repeat the restore, or {FAILOVER_REMEDY}")))
             }
             (Some(_), Some(objection)) => Err(objection.clone()),
             (Some(image), None) if self.is_restore() && content.bytes > image.bytes => {
@@ -262,7 +264,7 @@ impl Survey {
                     "disk {} had {} bytes at that recovery point, and is smaller now",
                     disk.target, content.bytes
                 );
-                Err(unusable(why).remedy("enlarge the disk to at least that size, then repeat the restore"))
+                Err(unusable_image_error(why).remedy("enlarge the disk to at least that size, then repeat the restore"))
             }
             (Some(image), None) => {
                 let growth = found.file.map_or(0, |file| file.growth(image, content));
@@ -271,74 +273,83 @@ impl Survey {
         }
     }
 
-    fn new_image(&self, content: Content, found: &Findings, why: &str) -> Result<DiskAction, Refusal> {
-        let Some(Place { path, free_bytes }) = found.place.clone() else {
+    fn new_image(&self, content: TargetContent, found: &DiskInspection, why: &str) -> Result<DiskAction, Refusal> {
+        let Some(NewImageLocation { path, free_bytes }) = found.new_location.clone() else {
             let message = format!("{why}, and libvirt's pool `default` is not a directory or is not mounted");
             return Err(Refusal::new(Class::Refused, codes::NO_POOL, message));
         };
-        refuse_new_image(path.parent().unwrap_or(&path), free_bytes, self.data_bytes.unwrap_or(0).min(content.bytes))?;
+        check_new_image_space(
+            path.parent().unwrap_or(&path),
+            free_bytes,
+            self.data_bytes.unwrap_or(0).min(content.bytes),
+        )?;
         let why = if found.is_encrypted { format!("{why}; the new image is not encrypted") } else { why.to_owned() };
         Ok(DiskAction::New { path, bytes: content.bytes, why })
     }
 
     /// Fails if missing or added disks keep the plan from achieving its purpose.
-    fn refuse_incomplete(&self, plan: &Plan) -> Result<(), Refusal> {
-        let named = |is: fn(&DiskAction) -> bool| {
-            plan.actions.iter().filter(|(_, action)| is(action)).map(|(target, _)| target.as_str()).collect::<Vec<_>>()
+    fn check_complete(&self, plan: &Plan) -> Result<(), Refusal> {
+        let targets_where = |predicate: fn(&DiskAction) -> bool| {
+            plan.actions
+                .iter()
+                .filter(|(_, action)| predicate(action))
+                .map(|(target, _)| target.as_str())
+                .collect::<Vec<_>>()
         };
-        let gone = named(|action| *action == DiskAction::Gone);
-        let has_any = !named(|action| {
+        let gone = targets_where(|action| *action == DiskAction::Gone);
+        let has_any = !targets_where(|action| {
             matches!(action, DiskAction::Written { .. } | DiskAction::New { .. } | DiskAction::Unchanged)
         })
         .is_empty();
-        let has_other_disks = !gone.is_empty() || !named(|action| *action == DiskAction::NotWanted).is_empty();
+        let has_other_disks = !gone.is_empty() || !targets_where(|action| *action == DiskAction::NotWanted).is_empty();
         match self.purpose {
             Purpose::Restore(_) if !has_any && !gone.is_empty() => {
                 let message = format!(
                     "the VM no longer has any of that recovery point's disks ({}), so nothing would be restored",
                     gone.join(", ")
                 );
-                Err(Refusal::new(Class::Refused, codes::DISKS_CHANGED, message).remedy(START_THERE))
+                Err(Refusal::new(Class::Refused, codes::DISKS_CHANGED, message).remedy(FAILOVER_REMEDY))
             }
-            Purpose::Homecoming | Purpose::HomecomingOfCommand if !has_any => Err(none_on(&self.node)),
+            Purpose::Homecoming | Purpose::HomecomingOfCommand if !has_any => Err(no_images_error(&self.node)),
             Purpose::HomecomingOfCommand if has_other_disks => {
-                Err(unusable("the VM's set of disks has changed since it left this site".to_owned()))
+                Err(unusable_image_error("the VM's set of disks has changed since it left this site".to_owned()))
             }
             _ => Ok(()),
         }
     }
 
     /// Fails unless each file system has space for the combined growth of its images.
-    fn refuse_short(&self, plan: &Plan) -> Result<(), Refusal> {
+    fn check_space(&self, plan: &Plan) -> Result<(), Refusal> {
         let growing = plan.actions.iter().zip(&self.disks).filter_map(|((_, action), (_, found))| match action {
-            DiskAction::Written { image, growth: growth @ 1.., .. } => Some((image, *growth, found.file?.room)),
+            DiskAction::Written { image, growth: growth @ 1.., .. } => Some((image, *growth, found.file?.space)),
             _ => None,
         });
         let mut needed = BTreeMap::<u64, u64>::new();
-        for (_, growth, room) in growing.clone() {
-            let sum = needed.entry(room.file_system).or_insert(left_free(room.total_bytes));
+        for (_, growth, space) in growing.clone() {
+            let sum = needed.entry(space.file_system).or_insert(required_headroom(space.total_bytes));
             *sum = sum.saturating_add(growth);
         }
-        let Some((image, _, room)) = growing.into_iter().find(|(.., room)| needed[&room.file_system] > room.free_bytes)
+        let Some((image, _, space)) =
+            growing.into_iter().find(|(.., space)| needed[&space.file_system] > space.free_bytes)
         else {
             return Ok(());
         };
         let message = format!(
             "the {} needs up to {} on the file system of {}, which has {} free",
             if self.is_restore() { "restore" } else { "failback" },
-            size(needed[&room.file_system]),
+            format_size(needed[&space.file_system]),
             quoted(&image.path.to_string_lossy()),
-            size(room.free_bytes)
+            format_size(space.free_bytes)
         );
         Err(Refusal::new(Class::Refused, codes::NO_ROOM, message).remedy(format!(
-            "free disk space or delete snapshots and copies of the image, then repeat the restore; or {START_THERE}"
+            "free disk space or delete snapshots and copies of the image, then repeat the restore; or {FAILOVER_REMEDY}"
         )))
     }
 }
 
 impl Plan {
     /// Returns the existing images that will be overwritten.
-    pub fn written(&self) -> impl Iterator<Item = &Image> {
+    pub fn overwritten_images(&self) -> impl Iterator<Item = &Image> {
         self.actions
             .iter()
             .filter_map(|(_, action)| if let DiskAction::Written { image, .. } = action { Some(image) } else { None })
@@ -347,14 +358,14 @@ impl Plan {
     /// Returns the total size of the leaves that differ, or `None` unless each overwritten disk has a hash-based
     /// estimate.
     pub fn differing_bytes(&self) -> Option<u64> {
-        let of_disk = |(_, action): &(DiskTarget, DiskAction)| match action {
-            DiskAction::Written { content: Content { change: Change::Estimated(overlap), .. }, .. } => {
+        let disk_bytes = |(_, action): &(DiskTarget, DiskAction)| match action {
+            DiskAction::Written { content: TargetContent { change: Change::Estimated(overlap), .. }, .. } => {
                 Some(overlap.differing_bytes)
             }
             DiskAction::Written { .. } => None,
             _ => Some(0),
         };
-        self.actions.iter().map(of_disk).sum()
+        self.actions.iter().map(disk_bytes).sum()
     }
 
     /// Returns true if any disk gets a new image.
@@ -364,8 +375,8 @@ impl Plan {
 
     /// Returns the notes that a dry run prints, one sentence each.
     pub fn notes(&self) -> Vec<String> {
-        let mut notes = self.notes_of_disks();
-        let paths: Vec<_> = self.written().map(|image| image.path.to_string_lossy()).collect();
+        let mut notes = self.disk_notes();
+        let paths: Vec<_> = self.overwritten_images().map(|image| image.path.to_string_lossy()).collect();
 
         match &self.purpose {
             _ if paths.is_empty() => {}
@@ -380,12 +391,12 @@ impl Plan {
     }
 
     /// Returns only the notes about individual disks.
-    pub fn notes_of_disks(&self) -> Vec<String> {
+    pub fn disk_notes(&self) -> Vec<String> {
         self.actions.iter().filter_map(|(target, action)| self.note(target, action)).collect()
     }
 
     /// Returns the notes about disks that a restore skips although they are not excluded.
-    pub fn left_alone(&self) -> Vec<String> {
+    pub fn skipped_disk_notes(&self) -> Vec<String> {
         let left = self.actions.iter().filter(|(_, action)| matches!(action, DiskAction::NotWanted | DiskAction::Gone));
         left.filter_map(|(target, action)| self.note(target, action)).collect()
     }
@@ -417,20 +428,20 @@ impl Plan {
 }
 
 /// Formats an upper bound. Adds 0.1 MiB because sizes are rounded down to one decimal.
-fn at_most(bytes: u64) -> String {
-    size(bytes + (1 << 20) / 10)
+fn format_upper_bound(bytes: u64) -> String {
+    format_size(bytes + (1 << 20) / 10)
 }
 
-fn written_note(image: &Image, content: Content, growth: u64) -> String {
+fn written_note(image: &Image, content: TargetContent, growth: u64) -> String {
     let mut note = format!("{} will be overwritten", image.path.display());
     if content.bytes < image.bytes {
         note.push_str(", and keeps its larger size");
     }
     if let Change::Estimated(overlap) = content.change {
-        note.push_str(&format!(": up to {} differ", at_most(overlap.differing_bytes)));
+        note.push_str(&format!(": up to {} differ", format_upper_bound(overlap.differing_bytes)));
     }
     if growth > 0 {
-        note.push_str(&format!("; the file grows by up to {}", at_most(growth)));
+        note.push_str(&format!("; the file grows by up to {}", format_upper_bound(growth)));
     }
     note
 }

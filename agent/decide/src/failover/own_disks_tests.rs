@@ -4,52 +4,53 @@ use landfall_replica::image::ImageFormat;
 
 use super::*;
 
-const ROOM: Room = Room { file_system: 1, free_bytes: 120, total_bytes: 1000 };
+const ROOM: FileSystemSpace = FileSystemSpace { file_system: 1, free_bytes: 120, total_bytes: 1000 };
 
 fn restore() -> Purpose {
     Purpose::Restore("away.example".parse().unwrap())
 }
 
 /// A disk of 1000 bytes in an empty file, which is to get content with `new_bytes` of data.
-fn disk(name: &str, new_bytes: u64) -> (Disk, Findings) {
+fn disk(name: &str, new_bytes: u64) -> (Disk, DiskInspection) {
     let target: DiskTarget = name.parse().unwrap();
     let image =
         Image { target: target.clone(), path: format!("/{name}").into(), format: ImageFormat::Raw, bytes: 1000 };
     let change = Change::Estimated(Overlap { kept_bytes: 0, differing_bytes: 500, new_bytes });
-    let disk = Disk { target, is_excluded: false, wanted: Some(Content { bytes: 1000, change }), image: Some(image) };
-    let file = Some(File { allocated_bytes: 0, keeps_old_data: false, shared_bytes: 0, room: ROOM });
-    let place = Some(Place { path: "/pool/new".into(), free_bytes: LEFT_MAX });
-    (disk, Findings { file, place, ..Findings::default() })
+    let disk =
+        Disk { target, is_excluded: false, wanted: Some(TargetContent { bytes: 1000, change }), image: Some(image) };
+    let file = Some(FileUsage { allocated_bytes: 0, keeps_old_data: false, shared_bytes: 0, space: ROOM });
+    let place = Some(NewImageLocation { path: "/pool/new".into(), free_bytes: HEADROOM_MAX });
+    (disk, DiskInspection { file, new_location: place, ..DiskInspection::default() })
 }
 
-fn changed(name: &str, change: impl FnOnce(&mut Disk, &mut Findings)) -> (Disk, Findings) {
+fn changed(name: &str, change: impl FnOnce(&mut Disk, &mut DiskInspection)) -> (Disk, DiskInspection) {
     let (mut disk, mut found) = disk(name, 0);
     change(&mut disk, &mut found);
     (disk, found)
 }
 
-fn planned(purpose: Purpose, disks: &[(Disk, Findings)]) -> Result<Plan, String> {
-    let survey = Survey { purpose, node: "h1".parse().unwrap(), disks: disks.to_vec(), data_bytes: None };
-    plan(&survey).map_err(|refusal| refusal.code)
+fn planned(purpose: Purpose, disks: &[(Disk, DiskInspection)]) -> Result<Plan, String> {
+    let survey = PlanInputs { purpose, node: "h1".parse().unwrap(), disks: disks.to_vec(), data_bytes: None };
+    plan_writes(&survey).map_err(|refusal| refusal.code)
 }
 
 #[test]
 fn images_share_their_file_system_and_leave_some_of_it_whatever_they_are_written_for() {
     for purpose in [restore(), Purpose::Homecoming, Purpose::HomecomingOfCommand] {
-        let fits = |disks: &[(Disk, Findings)]| planned(purpose.clone(), disks).map(drop);
+        let fits = |disks: &[(Disk, DiskInspection)]| planned(purpose.clone(), disks).map(drop);
         assert_eq!(fits(&[disk("vda", 100)]), Ok(()));
         assert_eq!(fits(&[disk("vda", 101)]), Err("no_room".to_owned()));
         assert_eq!(fits(&[disk("vda", 60), disk("vdb", 60)]), Err("no_room".to_owned()));
-        let file = |file: File| changed("vda", |_, found| found.file = Some(file));
-        let full = File {
+        let file = |file: FileUsage| changed("vda", |_, found| found.file = Some(file));
+        let full = FileUsage {
             allocated_bytes: 1000,
             keeps_old_data: false,
             shared_bytes: 0,
-            room: Room { free_bytes: 0, ..ROOM },
+            space: FileSystemSpace { free_bytes: 0, ..ROOM },
         };
         assert_eq!(fits(&[file(full)]), Ok(()), "it is written in place");
-        assert_eq!(fits(&[file(File { keeps_old_data: true, ..full })]), Err("no_room".to_owned()));
-        assert_eq!(fits(&[file(File { shared_bytes: 1000, ..full })]), Err("no_room".to_owned()));
+        assert_eq!(fits(&[file(FileUsage { keeps_old_data: true, ..full })]), Err("no_room".to_owned()));
+        assert_eq!(fits(&[file(FileUsage { shared_bytes: 1000, ..full })]), Err("no_room".to_owned()));
     }
 }
 
@@ -59,15 +60,15 @@ fn a_restore_writes_only_disks_that_the_point_has_and_names_the_others() {
     let gone = changed("vdb", |disk, _| disk.image = None);
     let excluded = changed("vdc", |disk, _| disk.is_excluded = true);
     let plan = planned(restore(), &[disk("vda", 9), added.clone(), excluded, gone.clone()]).unwrap();
-    assert_eq!(plan.written().map(|image| image.target.as_str()).collect::<Vec<_>>(), ["vda"]);
+    assert_eq!(plan.overwritten_images().map(|image| image.target.as_str()).collect::<Vec<_>>(), ["vda"]);
     assert_eq!(plan.notes()[0], "/vda will be overwritten: up to 0.1 MiB differ; the file grows by up to 0.1 MiB");
-    assert_eq!(plan.left_alone().len(), 2);
+    assert_eq!(plan.skipped_disk_notes().len(), 2);
     assert_eq!(planned(restore(), &[added, gone]), Err("disks_changed".to_owned()));
 }
 
 #[test]
 fn only_a_vm_that_is_defined_here_gets_a_new_image_for_one_that_cannot_be_written() {
-    let used = changed("vda", |_, found| found.objection = Some(unusable("it is in use".to_owned())));
+    let used = changed("vda", |_, found| found.write_blocker = Some(unusable_image_error("it is in use".to_owned())));
     let plan = planned(Purpose::Homecoming, &[used.clone(), disk("vdb", 0)]).unwrap();
     assert_eq!(
         plan.notes(),
@@ -79,6 +80,6 @@ fn only_a_vm_that_is_defined_here_gets_a_new_image_for_one_that_cannot_be_writte
     for purpose in [restore(), Purpose::HomecomingOfCommand] {
         assert_eq!(planned(purpose, std::slice::from_ref(&used)), Err("old_image_unusable".to_owned()));
     }
-    let nowhere = (used.0, Findings { place: None, ..used.1 });
+    let nowhere = (used.0, DiskInspection { new_location: None, ..used.1 });
     assert_eq!(planned(Purpose::Homecoming, &[nowhere]), Err("no_pool".to_owned()));
 }

@@ -15,15 +15,17 @@ pub fn is_arriving(state: &State, vm: VmId) -> bool {
 /// Returns true if the operation that brings `vm` here is about to reverse replication, so no local points are needed.
 pub fn is_reversed_by_run(state: &State, vm: VmId) -> bool {
     // A VM that failed over to its home already has local points. They continue until the other site has one (R21).
-    let has_points =
-        state.level >= feature::SENDING_AHEAD && state.vm(vm).promotion.is_some_and(|one| one.order.is_none());
+    let has_points = state.level >= feature::SENDING_AHEAD
+        && state.vm(vm).promotion.is_some_and(|promotion| promotion.order.is_none());
     is_arriving(state, vm) && !has_points && !state.site.stays_failed_over(vm)
 }
 
 /// Returns the site that must have a recovery point of the failed-over `vm` before replication is reversed (R21).
 pub fn next_destination(state: &State, vm: VmId) -> Option<&Fqdn> {
     let record = state.vm(vm);
-    record.promotion.filter(|one| one.state == PromotionState::Reversing && !is_reversed_by_run(state, vm))?;
+    record
+        .promotion
+        .filter(|promotion| promotion.state == PromotionState::Reversing && !is_reversed_by_run(state, vm))?;
     let to = state.destination(vm).or(record.peer())?;
     // A site that is no longer paired never gets a point, so the VM keeps its own.
     let level = if state.peers.contains(to) { state.level_with(to) } else { state.level };
@@ -45,7 +47,7 @@ pub fn may_remove_earlier_points(state: &State, vm: VmId) -> bool {
 }
 
 /// Returns the `live` hosts with a second copy, on which the failed-over VM can restart. Drained hosts come last.
-pub fn other_hosts(state: &State, replica: &Replica, live: &BTreeSet<MemberId>) -> Vec<MemberId> {
+pub fn restart_candidates(state: &State, replica: &Replica, live: &BTreeSet<MemberId>) -> Vec<MemberId> {
     let mut hosts: Vec<MemberId> =
         replica.in_sync.iter().copied().filter(|host| *host != replica.holder && live.contains(host)).collect();
     hosts.sort_by_key(|host| state.drained.contains(host));

@@ -13,31 +13,31 @@ const DEADLINE_MINUTES: u64 = 60;
 
 /// The current time and time scale against which deadlines are checked.
 #[derive(Clone, Copy, Debug)]
-pub struct Now {
+pub struct DeadlineClock {
     /// The current time.
     pub time: UnixMillis,
     /// The length of a minute in milliseconds.
     pub minute_ms: u64,
 }
 
-impl Now {
+impl DeadlineClock {
     fn deadlines_since(self, pending: &Debt) -> u64 {
         self.time.0.saturating_sub(pending.since.0) / (DEADLINE_MINUTES * self.minute_ms).max(1)
     }
 
     /// Returns true if the deadline of `pending` has passed.
-    pub fn is_past(self, pending: &Debt) -> bool {
+    pub fn is_overdue(self, pending: &Debt) -> bool {
         self.deadlines_since(pending) >= 1
     }
 }
 
 /// Returns the error that cancels a move or restore which has waited too long for the shutdown or final point of `vm`.
-pub fn overdue(state: &State, vm: VmId, now: Now) -> Option<Refusal> {
+pub fn overdue_error(state: &State, vm: VmId, now: DeadlineClock) -> Option<Refusal> {
     state
         .site
         .debts
         .get(&vm)
-        .filter(|pending| now.is_past(pending) && state.awaits_shutdown(vm) == Some(pending.by))?;
+        .filter(|pending| now.is_overdue(pending) && state.awaits_shutdown(vm) == Some(pending.by))?;
     let message = format!(
         "the VM was asked to shut down {DEADLINE_MINUTES} minutes ago, but its final state has not reached the \
          other site"
@@ -51,13 +51,14 @@ pub fn overdue(state: &State, vm: VmId, now: Now) -> Option<Refusal> {
 /// Returns the host that must start `vm`.
 pub fn starting_host(state: &State, vm: VmId, pending: &Debt) -> MemberId {
     let record = state.vm(vm);
-    let has_it = record.promotion.map(|promotion| promotion.holder).or_else(|| record.primary?.sender);
-    has_it.unwrap_or(pending.host)
+    let current_host = record.promotion.map(|promotion| promotion.holder).or_else(|| record.primary?.sender);
+    current_host.unwrap_or(pending.host)
 }
 
 /// Returns true if nothing keeps `vm` off any more and no other operation is about to start it.
 pub fn is_due(state: &State, vm: VmId) -> bool {
-    let is_replica = state.replicas.contains(&vm) && state.vm(vm).promotion.is_none_or(|one| one.state.is_over());
+    let is_replica =
+        state.replicas.contains(&vm) && state.vm(vm).promotion.is_none_or(|promotion| promotion.state.is_over());
     !is_replica
         && !is_barred_by_takeover(state, vm)
         && !state.is_locked(vm)
@@ -67,7 +68,7 @@ pub fn is_due(state: &State, vm: VmId) -> bool {
 
 /// The power state of a VM with a pending start, as observed by its host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Seen {
+pub enum ObservedPower {
     /// The VM is off.
     Off,
     /// The VM has kept running since the shutdown request.
@@ -89,10 +90,10 @@ pub enum StartAction {
 
 /// Chooses the action for a pending start. A guest that still runs after twice the deadline has ignored the shutdown
 /// request, so any later stop is deliberate.
-pub fn start_action(pending: &Debt, seen: Seen, now: Now) -> StartAction {
+pub fn start_action(pending: &Debt, seen: ObservedPower, now: DeadlineClock) -> StartAction {
     match seen {
-        Seen::Off => StartAction::Start,
-        Seen::StillRuns if now.deadlines_since(pending) < 2 => StartAction::Wait,
-        Seen::StillRuns | Seen::RunsAgain => StartAction::Settle,
+        ObservedPower::Off => StartAction::Start,
+        ObservedPower::StillRuns if now.deadlines_since(pending) < 2 => StartAction::Wait,
+        ObservedPower::StillRuns | ObservedPower::RunsAgain => StartAction::Settle,
     }
 }

@@ -11,7 +11,7 @@ use landfall_proto::model::{Addresses, IpAddr, PromotionId};
 use crate::failover::network::AdapterPlan;
 
 /// The volume label that cloud-init looks for.
-pub const LABEL: &str = "cidata";
+pub const VOLUME_LABEL: &str = "cidata";
 
 /// The contents of the seed's files.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -32,10 +32,10 @@ impl Seed {
 }
 
 /// Maximum length of a Linux interface name.
-const INTERFACE_MAX: usize = 15;
+const INTERFACE_NAME_MAX: usize = 15;
 
 /// Builds the seed for the failover `id`.
-pub fn seed(id: PromotionId, adapters: &[AdapterPlan]) -> Seed {
+pub fn build_seed(id: PromotionId, adapters: &[AdapterPlan]) -> Seed {
     Seed {
         // Omit `local-hostname`, because cloud-init applies it before it reads `preserve_hostname`.
         meta_data: format!("instance-id: \"iid-landfall-{id}\"\n"),
@@ -69,9 +69,9 @@ fn network_config(adapters: &[AdapterPlan]) -> String {
             text,
             "  \"{name}\":\n    match:\n      macaddress: \"{}\"\n    dhcp4: {}\n",
             plan.adapter.mac.to_ascii_lowercase(),
-            plan.asks(),
+            plan.needs_dhcp(),
         );
-        list(&mut text, "    ", "addresses", addresses);
+        write_yaml_list(&mut text, "    ", "addresses", addresses);
         let (ipv4, ipv6): (Vec<&IpAddr>, Vec<&IpAddr>) = gateways.iter().partition(|gateway| gateway.is_ipv4());
         if !ipv4.is_empty() {
             text.push_str("    routes:\n");
@@ -85,13 +85,13 @@ fn network_config(adapters: &[AdapterPlan]) -> String {
         }
         if !dns.is_empty() {
             text.push_str("    nameservers:\n");
-            list(&mut text, "      ", "addresses", dns);
+            write_yaml_list(&mut text, "      ", "addresses", dns);
         }
     }
     text
 }
 
-fn list<T: std::fmt::Display>(text: &mut String, indent: &str, key: &str, values: &[T]) {
+fn write_yaml_list<T: std::fmt::Display>(text: &mut String, indent: &str, key: &str, values: &[T]) {
     if values.is_empty() {
         return;
     }
@@ -103,14 +103,16 @@ fn list<T: std::fmt::Display>(text: &mut String, indent: &str, key: &str, values
 
 /// Returns the adapters' names, replacing any that Linux rejects, because older programs use them as interface names.
 fn interface_names(adapters: &[AdapterPlan]) -> Vec<String> {
-    let fit = |name: &str| {
-        let good = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'-' | b'_');
-        (1..=INTERFACE_MAX).contains(&name.len()) && name.bytes().all(good) && name.as_bytes()[0].is_ascii_alphabetic()
+    let is_valid = |name: &str| {
+        let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'-' | b'_');
+        (1..=INTERFACE_NAME_MAX).contains(&name.len())
+            && name.bytes().all(is_allowed)
+            && name.as_bytes()[0].is_ascii_alphabetic()
     };
     let names = || adapters.iter().map(|plan| plan.adapter.name.as_str());
-    let taken: BTreeSet<&str> = names().filter(|name| fit(name)).collect();
-    let mut made = (0..).map(|number| format!("nic{number}")).filter(|name| !taken.contains(name.as_str()));
-    names().filter_map(|name| if fit(name) { Some(name.to_owned()) } else { made.next() }).collect()
+    let taken: BTreeSet<&str> = names().filter(|name| is_valid(name)).collect();
+    let mut generated = (0..).map(|number| format!("nic{number}")).filter(|name| !taken.contains(name.as_str()));
+    names().filter_map(|name| if is_valid(name) { Some(name.to_owned()) } else { generated.next() }).collect()
 }
 
 #[cfg(test)]
@@ -120,7 +122,7 @@ mod tests {
     use yaml_rust2::{Yaml, YamlLoader};
 
     use super::*;
-    use crate::failover::network::plan;
+    use crate::failover::network::plan_adapters;
 
     fn adapter(name: &str, addresses: &[&str], gateways: &[&str], dns: &[&str]) -> Adapter {
         let network = Addresses {
@@ -143,10 +145,10 @@ mod tests {
     fn an_adapter_that_gets_no_other_address_keeps_the_static_one_that_its_guest_has_reported() {
         let adapters = ["changed", "fixed", "leased"].map(|name| adapter(name, &[], &[], &[]));
         let set = adapter("", &["10.9.0.5/24"], &[], &[]).network;
-        let mut plans = plan(&adapters, &[("changed", &set)].into(), &[], &[]);
+        let mut plans = plan_adapters(&adapters, &[("changed", &set)].into(), &[], &[]);
         plans[0].reported = adapter("", &["10.1.0.5/24", "fd00:1::5/64"], &["10.1.0.1"], &[]).network;
         plans[1].reported = adapter("", &["192.168.7.5/24"], &[], &[]).network;
-        let config = yaml(&seed(PromotionId(1), &plans).network_config);
+        let config = yaml(&build_seed(PromotionId(1), &plans).network_config);
         let of = |name: &str| &config["ethernets"][name];
         assert_eq!(texts(&of("changed")["addresses"]), ["10.9.0.5/24", "fd00:1::5/64"]);
         assert!(of("changed")["routes"].is_badvalue());
@@ -163,8 +165,8 @@ mod tests {
             adapter("eth9", &[], &[], &[]),
         ];
         let set = adapter("eth9", &["fd00:9::7/64"], &[], &[]).network;
-        let plans = plan(&adapters, &[("eth9", &set)].into(), &[], &[]);
-        let seed = seed(PromotionId(0xabc), &plans);
+        let plans = plan_adapters(&adapters, &[("eth9", &set)].into(), &[], &[]);
+        let seed = build_seed(PromotionId(0xabc), &plans);
         let meta = yaml(&seed.meta_data);
         assert_eq!(meta["instance-id"].as_str(), Some("iid-landfall-00000000000000000000000000000abc"));
         assert!(meta["local-hostname"].is_badvalue(), "it would rename the guest for good");
@@ -200,7 +202,7 @@ mod tests {
             names in prop::collection::btree_set(prop_oneof!["eth[0-9]", "nic[0-9]", ".{1,20}"], 1..6),
         ) {
             let adapters: Vec<Adapter> = names.iter().map(|name| adapter(name, &["10.9.0.5/24"], &[], &[])).collect();
-            let seed = seed(PromotionId(7), &plan(&adapters, &Default::default(), &[], &[]));
+            let seed = build_seed(PromotionId(7), &plan_adapters(&adapters, &Default::default(), &[], &[]));
             let config = yaml(&seed.network_config);
             let nics = config["ethernets"].as_hash().map(|nics| nics.len());
             prop_assert_eq!(nics, Some(adapters.len()), "each adapter has a name of its own");

@@ -16,19 +16,19 @@ pub struct CapAddressFact {
     /// Why the leader does not hold the address.
     pub fault: Option<String>,
     /// The MAC address of another machine that uses the address.
-    pub foreign: Option<String>,
+    pub conflicting_mac: Option<String>,
     /// Why the leader cannot announce the address.
-    pub unannounced: Option<String>,
+    pub announce_error: Option<String>,
     /// The members that would be unable to hold the address, each with the reason.
-    pub unfit: Vec<(String, String)>,
+    pub unfit_members: Vec<(String, String)>,
     /// The addresses that this node tried to connect to, each with its error, if any.
-    pub dialled: Vec<(String, Option<String>)>,
+    pub connect_results: Vec<(String, Option<String>)>,
 }
 
 impl CapAddressFact {
     /// Returns the number of checks performed.
-    pub fn checks(&self) -> usize {
-        2 + self.dialled.len()
+    pub fn check_count(&self) -> usize {
+        2 + self.connect_results.len()
     }
 }
 
@@ -48,7 +48,7 @@ pub fn findings(fact: &CapAddressFact) -> Vec<Finding> {
         let remedy = "fix the problem on that host; until then, clients reach the site at the hosts' own addresses";
         add(Level::Critical, codes::CAP_ADDRESS_UNHELD, cap, message, remedy);
     }
-    if let Some(who) = &fact.foreign {
+    if let Some(who) = &fact.conflicting_mac {
         let message = format!(
             "{who} is also using the site's floating address {addresses}, so some clients reach the wrong machine"
         );
@@ -56,7 +56,7 @@ pub fn findings(fact: &CapAddressFact) -> Vec<Finding> {
              address from it";
         add(Level::Critical, codes::CAP_ADDRESS_FOREIGN, cap, message, remedy);
     }
-    if let Some(why) = &fact.unannounced {
+    if let Some(why) = &fact.announce_error {
         let message = format!(
             "the leader cannot announce {addresses} or detect an address conflict ({why}), so clients in the \
              subnet need 5 to 40 s to find a new leader"
@@ -64,12 +64,12 @@ pub fn findings(fact: &CapAddressFact) -> Vec<Finding> {
         let remedy = "let the agents open /dev/net/tun (systemd: no PrivateDevices=), or give them CAP_NET_RAW as well";
         add(Level::Warning, codes::CAP_ADDRESS_UNANNOUNCED, cap, message, remedy);
     }
-    for (node, why) in &fact.unfit {
+    for (node, why) in &fact.unfit_members {
         let message = format!("the host would be unable to take over the site's floating address: {why}");
         let remedy = "fix this now, so that the host can take over if the current leader fails";
         add(Level::Warning, codes::CAP_ADDRESS_UNFIT, node, message, remedy);
     }
-    for (address, why) in &fact.dialled {
+    for (address, why) in &fact.connect_results {
         if let Some(why) = why {
             let message = format!("no agent answers at {address} from this host: {why}");
             let remedy = "check that this host has a route to that address, and that no firewall blocks UDP";
@@ -90,7 +90,7 @@ mod tests {
             cap: "r.contoso.com".to_owned(),
             addresses: "10.0.0.50/24".to_owned(),
             owner: Some(("r1".to_owned(), true)),
-            dialled: vec![("10.0.0.50:7443".to_owned(), None)],
+            connect_results: vec![("10.0.0.50:7443".to_owned(), None)],
             ..CapAddressFact::default()
         }
     }
@@ -104,10 +104,14 @@ mod tests {
         let some = |text: &str| Some(text.to_owned());
         for (level, code, fact) in [
             (Level::Critical, "cap_address_unheld", CapAddressFact { owner: Some(("r1".to_owned(), false)), ..well() }),
-            (Level::Critical, "cap_address_foreign", CapAddressFact { foreign: some("52:54:00:00:00:01"), ..well() }),
-            (Level::Warning, "cap_address_unannounced", CapAddressFact { unannounced: some("EPERM"), ..well() }),
-            (Level::Warning, "cap_address_unfit", CapAddressFact { unfit, ..well() }),
-            (Level::Critical, "cap_address_unreachable", CapAddressFact { dialled: unreached, ..well() }),
+            (
+                Level::Critical,
+                "cap_address_foreign",
+                CapAddressFact { conflicting_mac: some("52:54:00:00:00:01"), ..well() },
+            ),
+            (Level::Warning, "cap_address_unannounced", CapAddressFact { announce_error: some("EPERM"), ..well() }),
+            (Level::Warning, "cap_address_unfit", CapAddressFact { unfit_members: unfit, ..well() }),
+            (Level::Critical, "cap_address_unreachable", CapAddressFact { connect_results: unreached, ..well() }),
         ] {
             let found = findings(&fact);
             assert_eq!(found.len(), 1, "{found:?}");
@@ -128,10 +132,10 @@ mod tests {
             let dialled = silent.iter().map(|silent| ("10.0.0.50:7443".to_owned(), silent.then(|| "silent".to_owned())));
             let fact = CapAddressFact {
                 owner: Some(("r1".to_owned(), held)),
-                foreign: foreign.then(|| "52:54:00:00:00:01".to_owned()),
-                unannounced: unannounced.then(|| "EPERM".to_owned()),
-                unfit: vec![("r2".to_owned(), "there is no interface eth0".to_owned()); unfit],
-                dialled: dialled.collect(),
+                conflicting_mac: foreign.then(|| "52:54:00:00:00:01".to_owned()),
+                announce_error: unannounced.then(|| "EPERM".to_owned()),
+                unfit_members: vec![("r2".to_owned(), "there is no interface eth0".to_owned()); unfit],
+                connect_results: dialled.collect(),
                 ..well()
             };
             let silent = silent.iter().filter(|silent| **silent).count();

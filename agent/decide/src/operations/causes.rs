@@ -10,7 +10,7 @@ use landfall_store::state::State;
 use crate::codes;
 
 /// Returns the finding for a paired site that has been unreachable `since` the given time.
-pub fn silent_peer(state: &State, cap: &Fqdn, since: UnixMillis) -> Finding {
+pub fn unreachable_peer_finding(state: &State, cap: &Fqdn, since: UnixMillis) -> Finding {
     let mut remedy =
         "check whether that site is down or only the link is, in which case its VMs are still running".to_owned();
     let waits = |replica: &Replica| replica.primary == *cap && !state.vm(replica.vm.id).is_failed_over();
@@ -27,14 +27,15 @@ pub fn silent_peer(state: &State, cap: &Fqdn, since: UnixMillis) -> Finding {
 }
 
 /// Returns `findings` without those that follow from another finding. VMs that may be down come first.
-pub fn causes(state: &State, findings: &[Finding]) -> Vec<Finding> {
-    let about =
+pub fn root_causes(state: &State, findings: &[Finding]) -> Vec<Finding> {
+    let subjects_of =
         |code: &str| findings.iter().filter(|one| one.code == code).map(|one| one.about.as_str()).collect::<Vec<_>>();
-    let (down, silent, orphans) = (about(codes::NODE_DOWN), about(codes::PEER_SILENT), about(codes::PRIMARY_SILENT));
-    let peers = state.peers.values().filter(|peer| silent.contains(&peer.list.cap.as_str()));
+    let (down, unreachable, orphans) =
+        (subjects_of(codes::NODE_DOWN), subjects_of(codes::PEER_SILENT), subjects_of(codes::PRIMARY_SILENT));
+    let peers = state.peers.values().filter(|peer| unreachable.contains(&peer.list.cap.as_str()));
     let gone: Vec<&str> =
         peers.flat_map(|peer| &peer.list.members).map(|member| member.fqdn.as_str()).chain(down.clone()).collect();
-    let follows = |finding: &Finding| match finding.code.as_str() {
+    let is_consequence = |finding: &Finding| match finding.code.as_str() {
         codes::UNREACHABLE_CONTROL | codes::UNREACHABLE_DATA | codes::NO_ANSWER => {
             let ends = finding.line().map_or_else(|| vec![finding.about.clone()], |line| vec![line.from, line.to]);
             ends.iter().any(|end| gone.contains(&end.as_str()))
@@ -43,7 +44,7 @@ pub fn causes(state: &State, findings: &[Finding]) -> Vec<Finding> {
         codes::POINT_LATE => orphans.contains(&finding.about.as_str()),
         _ => false,
     };
-    let mut causes: Vec<Finding> = findings.iter().filter(|finding| !follows(finding)).cloned().collect();
+    let mut causes: Vec<Finding> = findings.iter().filter(|finding| !is_consequence(finding)).cloned().collect();
     let is_outage = state.failovers().any(|vm| vm.is_failed_over());
     causes.sort_by_key(|finding| match finding.code.as_str() {
         // Without quorum, no other remedy for a failed-over VM works.
@@ -59,7 +60,7 @@ pub fn causes(state: &State, findings: &[Finding]) -> Vec<Finding> {
 }
 
 /// Formats a duration for display. Rounds up, so that data loss is never understated.
-pub fn span(seconds: u64) -> String {
+pub fn format_seconds(seconds: u64) -> String {
     match seconds {
         0..120 => format!("{seconds} s"),
         120..7200 => format!("{} min", seconds.div_ceil(60)),

@@ -15,23 +15,23 @@ use crate::codes;
 use crate::operations::{cap_address_findings, rotation_findings, storage_name};
 use crate::replica_host::leftover;
 use crate::replica_host::placement::RESERVE_BYTES;
-use crate::replica_host::share::size;
-use crate::vms::health_rules::skewed;
+use crate::replica_host::share::format_size;
+use crate::vms::health_rules::excessive_skew;
 
 mod facts;
 
-pub use facts::{ClusterFact, Facts, LineFact, NodeFact, RoomFact};
+pub use facts::{ClusterFact, Facts, LinkFact, NodeFact, StorageFact};
 
 /// Remaining certificate lifetime that causes a warning. Renewal is half a day overdue by then.
-const CERTIFICATE_SOON: Duration = Duration::from_secs(3 * 24 * 3600);
+const CERTIFICATE_WARNING_TIME: Duration = Duration::from_secs(3 * 24 * 3600);
 /// Remaining certificate lifetime that causes a critical finding.
-const CERTIFICATE_NOW: Duration = Duration::from_secs(24 * 3600);
+const CERTIFICATE_CRITICAL_TIME: Duration = Duration::from_secs(24 * 3600);
 /// Age of a peer's member list that causes a warning. Two hourly exchanges have been missed by then.
-const LIST_LATE: Duration = Duration::from_secs(2 * 3600 + 60);
+const PEER_LIST_WARNING_AGE: Duration = Duration::from_secs(2 * 3600 + 60);
 /// Free space that replicas need for logs, change sets and recovery points, as a percentage of their size.
-const ROOM_PERCENT: u128 = 10;
+const HEADROOM_PERCENT: u128 = 10;
 /// Packet size below which throughput suffers. Plain Ethernet carries 1452 bytes of QUIC, and common tunnels 1350.
-const MTU_LEAST: u16 = 1300;
+const MTU_MIN: u16 = 1300;
 
 /// A collector for findings.
 #[derive(Default)]
@@ -47,26 +47,26 @@ impl Findings {
 /// Returns all findings, sorted by descending severity, then by code and subject.
 pub fn findings(facts: &Facts) -> Vec<Finding> {
     let mut found = Findings::default();
-    of_cluster(&facts.cluster, &mut found);
+    check_cluster(&facts.cluster, &mut found);
     for node in &facts.nodes {
-        of_node(node, &mut found);
+        check_node(node, &mut found);
     }
     found.0.extend(facts.cap_address.iter().flat_map(cap_address_findings::findings));
     found.0.extend(facts.rotation.iter().flat_map(|fact| rotation_findings::findings(fact, facts.now)));
-    found.0.extend(twins::findings(&facts.twins));
+    found.0.extend(twins::findings(&facts.duplicate_keys));
     found.0.extend(rollback::findings(&facts.rolled_back));
-    found.0.extend(levels::findings(facts.programs.0, &facts.programs.1));
+    found.0.extend(levels::findings(facts.versions.0, &facts.versions.1));
     found.0.extend(flapping::findings(&facts.quarantined));
-    found.0.extend(farewell::findings(&facts.farewells));
+    found.0.extend(farewell::findings(&facts.pending_notices));
     found.0.extend(storage_name::findings(&facts.unknown_storage));
-    found.0.extend(leftover::findings(&facts.left));
-    found.0.extend(facts.noted.iter().cloned());
-    of_lines(&facts.lines, &mut found);
-    for (whose, until) in &facts.certificates {
-        of_certificate(whose, *until, facts.now, &mut found);
+    found.0.extend(leftover::findings(&facts.leftovers));
+    found.0.extend(facts.vm_service_findings.iter().cloned());
+    check_links(&facts.links, &mut found);
+    for (host, until) in &facts.certificates {
+        check_certificate(host, *until, facts.now, &mut found);
     }
-    for (whose, ahead) in &facts.clocks {
-        if let Some(ahead) = skewed(*ahead) {
+    for (host, ahead) in &facts.clocks {
+        if let Some(ahead) = excessive_skew(*ahead) {
             let (seconds, word) = (ahead.unsigned_abs() / 1000, if ahead < 0 { "behind" } else { "ahead of" });
             let message = format!(
                 "the clock is {seconds} s {word} this host's clock, so the times and ages of recovery points are \
@@ -75,14 +75,14 @@ pub fn findings(facts: &Facts) -> Vec<Finding> {
             found.add(
                 Level::Warning,
                 codes::CLOCK_SKEW,
-                whose,
+                host,
                 message,
                 "synchronize both clocks with NTP, and check them with `timedatectl status`",
             );
         }
     }
     for (cap, confirmed) in &facts.peers {
-        of_peer(cap, *confirmed, facts.now, &mut found);
+        check_peer_list(cap, *confirmed, facts.now, &mut found);
     }
     for (name, details) in &facts.vms {
         for detail in details {
@@ -91,7 +91,7 @@ pub fn findings(facts: &Facts) -> Vec<Finding> {
             found.add(level, &detail.code, name, detail.message.clone(), remedy);
         }
     }
-    for (vm, adapter, family) in &facts.left_static {
+    for (vm, adapter, family) in &facts.unmapped_adapters {
         let message =
             format!("adapter '{adapter}' has a static {family} address at the primary site, but no failover address");
         let [vm_word, adapter_word] = [vm, adapter].map(|name| name.replace('\'', "'\\''"));
@@ -101,7 +101,7 @@ pub fn findings(facts: &Facts) -> Vec<Finding> {
         );
         found.add(Level::Warning, codes::STATIC_ADAPTER, vm, message, remedy);
     }
-    for what in &facts.unfinished {
+    for what in &facts.timed_out {
         let message = "the check timed out with no answer".to_owned();
         found.add(
             Level::Warning,
@@ -115,8 +115,8 @@ pub fn findings(facts: &Facts) -> Vec<Finding> {
     found.0
 }
 
-fn of_cluster(cluster: &ClusterFact, found: &mut Findings) {
-    let ClusterFact { cap, owned, quorate, voters, live_voters } = cluster;
+fn check_cluster(cluster: &ClusterFact, found: &mut Findings) {
+    let ClusterFact { cap, has_leader: owned, quorate, voters, live_voters } = cluster;
     if !quorate {
         let message = format!(
             "the site has no quorum ({live_voters} of {voters} voting hosts are reachable), so no changes can be \
@@ -146,7 +146,7 @@ fn of_cluster(cluster: &ClusterFact, found: &mut Findings) {
     }
 }
 
-fn of_node(node: &NodeFact, found: &mut Findings) {
+fn check_node(node: &NodeFact, found: &mut Findings) {
     let name = node.node.as_str();
     if !node.live {
         let message = "the host is unreachable from the other hosts".to_owned();
@@ -166,7 +166,7 @@ fn of_node(node: &NodeFact, found: &mut Findings) {
             "check the VM service's log on that host, and run `landfall node list` to see which revision is applied";
         found.add(Level::Warning, codes::SETTINGS_BEHIND, name, message, remedy);
     }
-    for RoomFact { name: storage, free, promised, held, fault } in &node.rooms {
+    for StorageFact { name: storage, free, promised, replica_bytes: held, fault } in &node.locations {
         let about = format!("{name}:{storage}");
         if let Some(fault) = fault {
             let remedy = "check that the disk works and is mounted";
@@ -180,20 +180,20 @@ fn of_node(node: &NodeFact, found: &mut Findings) {
             continue;
         }
         let left = free.saturating_sub(*promised);
-        let wanted = u128::from(*held) * ROOM_PERCENT / 100;
+        let wanted = u128::from(*held) * HEADROOM_PERCENT / 100;
         if *free < promised.saturating_add(RESERVE_BYTES) {
             let message = format!(
                 "the storage is nearly full: {} is free, and initial replications may need {}",
-                size(*free),
-                size(*promised)
+                format_size(*free),
+                format_size(*promised)
             );
             let remedy = "free disk space, or move replicas with `landfall vm move VM --to HOST`";
             found.add(Level::Critical, codes::STORAGE_FULL, &about, message, remedy);
         } else if u128::from(left) < wanted {
             let message = format!(
                 "disk space is low: {} remains for the recovery points of {} of replicas",
-                size(left),
-                size(*held)
+                format_size(left),
+                format_size(*held)
             );
             let remedy =
                 "free disk space, keep fewer recovery points, or move replicas with `landfall vm move VM --to HOST`";
@@ -202,8 +202,8 @@ fn of_node(node: &NodeFact, found: &mut Findings) {
     }
 }
 
-fn of_lines(lines: &[LineFact], found: &mut Findings) {
-    for LineFact { from, to, port, address, outcome } in lines {
+fn check_links(links: &[LinkFact], found: &mut Findings) {
+    for LinkFact { from, to, port, address, outcome } in links {
         let about = Line::about(from, to);
         match outcome {
             Err(why) => {
@@ -214,7 +214,7 @@ fn of_lines(lines: &[LineFact], found: &mut Findings) {
                 );
                 found.add(Level::Critical, &format!("unreachable_{port}"), &about, message, remedy);
             }
-            Ok(Some(mtu)) if *mtu < MTU_LEAST => {
+            Ok(Some(mtu)) if *mtu < MTU_MIN => {
                 let message =
                     format!("packets to the {port} port of {to} are limited to {mtu} bytes, which slows transfers");
                 let remedy =
@@ -226,11 +226,11 @@ fn of_lines(lines: &[LineFact], found: &mut Findings) {
     }
 }
 
-fn of_certificate(whose: &str, until: UnixMillis, now: UnixMillis, found: &mut Findings) {
+fn check_certificate(host: &str, until: UnixMillis, now: UnixMillis, found: &mut Findings) {
     let left = Duration::from_millis(until.0.saturating_sub(now.0));
     let level = match left {
-        left if left < CERTIFICATE_NOW => Level::Critical,
-        left if left < CERTIFICATE_SOON => Level::Warning,
+        left if left < CERTIFICATE_CRITICAL_TIME => Level::Critical,
+        left if left < CERTIFICATE_WARNING_TIME => Level::Warning,
         _ => return,
     };
     let message = format!(
@@ -240,14 +240,14 @@ fn of_certificate(whose: &str, until: UnixMillis, now: UnixMillis, found: &mut F
     let remedy = "run `landfall event tail` on that host to see the reason; if the certificate has expired, run `landfall \
          token create` on another host (--witness for a witness), then `landfall cluster join TOKEN` on the \
          affected host";
-    found.add(level, codes::CERTIFICATE_EXPIRES, whose, message, remedy);
+    found.add(level, codes::CERTIFICATE_EXPIRES, host, message, remedy);
 }
 
-fn of_peer(cap: &Fqdn, confirmed: UnixMillis, now: UnixMillis, found: &mut Findings) {
+fn check_peer_list(cap: &Fqdn, confirmed: UnixMillis, now: UnixMillis, found: &mut Findings) {
     let age = Duration::from_millis(now.0.saturating_sub(confirmed.0));
     let level = match age {
         age if age > LIST_LIFETIME => Level::Critical,
-        age if age > LIST_LATE => Level::Warning,
+        age if age > PEER_LIST_WARNING_AGE => Level::Warning,
         _ => return,
     };
     let message = format!(
@@ -266,57 +266,68 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::cluster::rollback::Loss;
-    use crate::cluster::twins::Twin;
+    use crate::cluster::rollback::LogLoss;
+    use crate::cluster::twins::DuplicateKey;
 
     const DAY: u64 = 24 * 3_600_000;
     const NOW: UnixMillis = UnixMillis(1000 * DAY);
 
     fn node(name: &str) -> NodeFact {
-        let room =
-            RoomFact { name: "default".parse().unwrap(), free: 1 << 40, promised: 0, held: 1 << 40, fault: None };
+        let room = StorageFact {
+            name: "default".parse().unwrap(),
+            free: 1 << 40,
+            promised: 0,
+            replica_bytes: 1 << 40,
+            fault: None,
+        };
         NodeFact {
             node: name.parse().unwrap(),
             live: true,
             vm_service: None,
             settings_behind: false,
-            rooms: vec![room],
+            locations: vec![room],
         }
     }
 
-    fn line(outcome: Result<Option<u16>, String>) -> LineFact {
-        LineFact { from: "p1".into(), to: "r1".into(), port: "data", address: "10.0.0.11:7444".into(), outcome }
+    fn line(outcome: Result<Option<u16>, String>) -> LinkFact {
+        LinkFact { from: "p1".into(), to: "r1".into(), port: "data", address: "10.0.0.11:7444".into(), outcome }
     }
 
     fn well() -> Facts {
         Facts {
-            noted: Vec::new(),
+            vm_service_findings: Vec::new(),
             now: NOW,
-            cluster: ClusterFact { cap: "r.contoso.com".into(), owned: true, quorate: true, voters: 3, live_voters: 3 },
+            cluster: ClusterFact {
+                cap: "r.contoso.com".into(),
+                has_leader: true,
+                quorate: true,
+                voters: 3,
+                live_voters: 3,
+            },
             nodes: vec![node("r1"), node("r2")],
-            lines: vec![line(Ok(Some(1452))), line(Ok(None))],
+            links: vec![line(Ok(Some(1452))), line(Ok(None))],
             certificates: vec![("r1".into(), UnixMillis(NOW.0 + 4 * DAY))],
             clocks: vec![("r2".into(), 9_000), ("r3".into(), -9_000)],
             peers: vec![("p.contoso.com".parse().unwrap(), UnixMillis(NOW.0 - DAY / 12))],
             vms: vec![("web".into(), Vec::new())],
-            left_static: Vec::new(),
+            unmapped_adapters: Vec::new(),
             rotation: None,
             cap_address: None,
-            twins: Vec::new(),
-            programs: Default::default(),
+            duplicate_keys: Vec::new(),
+            versions: Default::default(),
             rolled_back: Vec::new(),
             quarantined: Vec::new(),
-            farewells: Vec::new(),
+            pending_notices: Vec::new(),
             unknown_storage: Vec::new(),
-            left: Vec::new(),
-            unfinished: Vec::new(),
+            leftovers: Vec::new(),
+            timed_out: Vec::new(),
         }
     }
 
     #[test]
     fn nothing_is_found_where_all_is_well() {
         assert_eq!(findings(&well()), []);
-        assert!(well().checks() > 10);
+        assert!(well().check_count() > 10);
         let alone = ClusterFact { voters: 1, live_voters: 1, ..well().cluster };
         assert_eq!(findings(&Facts { cluster: alone, ..well() }), [], "a standalone server is no fault");
     }
@@ -345,31 +356,34 @@ mod tests {
         };
         let spoils: Vec<(Level, &str, Spoil)> = vec![
             (Critical, "no_quorum", Box::new(|f| (f.cluster.quorate, f.cluster.live_voters) = (false, 1))),
-            (Critical, "no_owner", Box::new(|f| f.cluster.owned = false)),
+            (Critical, "no_owner", Box::new(|f| f.cluster.has_leader = false)),
             (Warning, "quorum_at_risk", Box::new(|f| f.cluster.live_voters = 2)),
             (Warning, "no_loss_survivable", Box::new(|f| (f.cluster.voters, f.cluster.live_voters) = (2, 2))),
             (
                 Critical,
                 "identity_twice",
                 Box::new(|f| {
-                    f.twins.push(("r1".into(), Twin { who: "r2".into(), addresses: vec!["a".into(), "b".into()] }));
+                    f.duplicate_keys.push((
+                        "r1".into(),
+                        DuplicateKey { who: "r2".into(), addresses: vec!["a".into(), "b".into()] },
+                    ));
                 }),
             ),
             (
                 Critical,
                 "rolled_back",
                 Box::new(|f| {
-                    f.rolled_back.push(("r2".parse().unwrap(), Loss { kept: Default::default(), had: None }));
+                    f.rolled_back.push(("r2".parse().unwrap(), LogLoss { kept: Default::default(), had: None }));
                 }),
             ),
             (Critical, "node_down", Box::new(|f| f.nodes[1].live = false)),
             (Critical, "vm_service", Box::new(|f| f.nodes[1].vm_service = Some((Critical, "is stopped".into())))),
             (Warning, "settings_behind", Box::new(|f| f.nodes[1].settings_behind = true)),
-            (Critical, "storage_fault", Box::new(|f| f.nodes[0].rooms[0].fault = Some("hung".into()))),
-            (Critical, "storage_full", Box::new(|f| f.nodes[0].rooms[0].promised = 1 << 40)),
-            (Warning, "storage_low", Box::new(|f| f.nodes[0].rooms[0].free = 99 << 30)),
-            (Critical, "unreachable_data", Box::new(|f| f.lines[0].outcome = Err("silent".into()))),
-            (Warning, "small_mtu", Box::new(|f| f.lines[0].outcome = Ok(Some(1200)))),
+            (Critical, "storage_fault", Box::new(|f| f.nodes[0].locations[0].fault = Some("hung".into()))),
+            (Critical, "storage_full", Box::new(|f| f.nodes[0].locations[0].promised = 1 << 40)),
+            (Warning, "storage_low", Box::new(|f| f.nodes[0].locations[0].free = 99 << 30)),
+            (Critical, "unreachable_data", Box::new(|f| f.links[0].outcome = Err("silent".into()))),
+            (Warning, "small_mtu", Box::new(|f| f.links[0].outcome = Ok(Some(1200)))),
             (Warning, "certificate_expires", Box::new(|f| f.certificates[0].1.0 = NOW.0 + 2 * DAY)),
             (Critical, "certificate_expires", Box::new(|f| f.certificates[0].1.0 = NOW.0 - DAY)),
             (Warning, "clock_skew", Box::new(|f| f.clocks[0].1 = -10_001)),
@@ -379,22 +393,29 @@ mod tests {
             (
                 Warning,
                 "static_adapter",
-                Box::new(|f| f.left_static = vec![("web".into(), "eth0".into(), Family::Ipv6)]),
+                Box::new(|f| f.unmapped_adapters = vec![("web".into(), "eth0".into(), Family::Ipv6)]),
             ),
             (
                 Warning,
                 "files_left",
-                Box::new(|f| f.left = vec![leftover::Left { at: "r1:default".into(), replicas: 2, bytes: 5 << 30 }]),
+                Box::new(|f| {
+                    f.leftovers =
+                        vec![leftover::LeftoverSummary { location: "r1:default".into(), replicas: 2, bytes: 5 << 30 }]
+                }),
             ),
             (
                 Warning,
                 "unknown_storage",
                 Box::new(|f| {
                     let (name, there) = ("defualt".parse().unwrap(), ["default".parse().unwrap()].into());
-                    f.unknown_storage = vec![storage_name::Named { by: "p.contoso.com".into(), name, there }];
+                    f.unknown_storage = vec![storage_name::UnknownStorage {
+                        referenced_by: "p.contoso.com".into(),
+                        name,
+                        available: there,
+                    }];
                 }),
             ),
-            (Warning, "no_answer", Box::new(|f| f.unfinished = vec!["r9".into()])),
+            (Warning, "no_answer", Box::new(|f| f.timed_out = vec!["r9".into()])),
         ];
         for (level, code, spoil) in spoils {
             let (found, word, message) = one(spoil);
@@ -405,7 +426,7 @@ mod tests {
     #[test]
     fn the_worst_comes_first() {
         let mut facts = well();
-        facts.unfinished = vec!["a".into()];
+        facts.timed_out = vec!["a".into()];
         facts.nodes[1].live = false;
         facts.clocks[0].1 = 20_000;
         let codes: Vec<String> = findings(&facts).into_iter().map(|finding| finding.code).collect();
@@ -422,11 +443,11 @@ mod tests {
             let nodes = down.iter().zip(1..).map(|(down, number)| NodeFact { live: !down, ..node(&format!("r{number}")) });
             let facts = Facts {
                 nodes: nodes.collect(),
-                unfinished: vec!["r9".to_owned(); silent],
+                timed_out: vec!["r9".to_owned(); silent],
                 clocks: clocks.iter().map(|ahead| ("r8".to_owned(), *ahead)).collect(),
                 ..well()
             };
-            let skewed = clocks.iter().filter(|ahead| skewed(**ahead).is_some()).count();
+            let skewed = clocks.iter().filter(|ahead| excessive_skew(**ahead).is_some()).count();
             let found = findings(&facts);
             prop_assert_eq!(found.len(), down.iter().filter(|down| **down).count() + silent + skewed);
             prop_assert!(found.windows(2).all(|pair| pair[0].level >= pair[1].level));

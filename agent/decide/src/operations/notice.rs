@@ -11,7 +11,7 @@ use landfall_proto::model::notified::Notified;
 use crate::codes;
 
 /// The warnings that trigger an alert. Critical findings always do.
-const WARNINGS: [&str; 22] = [
+const ALERTING_WARNINGS: [&str; 22] = [
     codes::TRAIL_SHORT,
     codes::TRAIL_DAMAGED,
     codes::POINTS_STOPPED,
@@ -36,27 +36,27 @@ const WARNINGS: [&str; 22] = [
     codes::VM_SERVICE,
 ];
 /// Conditions that never clear automatically, and so are reported without delay.
-const IMMEDIATE: [&str; 3] = [codes::POINT_DAMAGED, codes::COPY_DAMAGED, codes::BRANCHED];
+const IMMEDIATE_ALERTS: [&str; 3] = [codes::POINT_DAMAGED, codes::COPY_DAMAGED, codes::BRANCHED];
 const DAY_MS: u64 = 24 * 3600 * 1000;
 
 /// The contents of an alert notification.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct News {
+pub struct AlertUpdate {
     /// The unresolved findings, with new ones first.
     pub open: Vec<Finding>,
     /// Number of new findings at the start of `open`.
     pub new: usize,
     /// The resolved conditions, each with its duration in seconds.
-    pub over: Vec<(String, u64)>,
+    pub resolved: Vec<(String, u64)>,
 }
 
 /// Tracks alert conditions over time.
 #[derive(Debug, Default)]
-pub struct Watcher {
+pub struct AlertTracker {
     /// The conditions that operators have been notified of.
     pub notified: Notified,
     /// The value that `notified` takes once the last notification is delivered.
-    offered: Option<Notified>,
+    pending: Option<Notified>,
     /// The cluster's committed notification state as of the last comparison.
     committed: Notified,
     /// When each current condition first appeared. `absent` has when each notified condition disappeared.
@@ -64,7 +64,7 @@ pub struct Watcher {
     absent: BTreeMap<String, UnixMillis>,
 }
 
-fn name(finding: &Finding) -> String {
+fn condition_key(finding: &Finding) -> String {
     let mut name = format!("{} {}", finding.code, finding.about);
     while name.len() > Notified::MAX {
         name.pop();
@@ -72,47 +72,55 @@ fn name(finding: &Finding) -> String {
     name
 }
 
-impl Watcher {
+impl AlertTracker {
     /// Records whether the last notification was delivered, and adopts what another leader has `committed` since.
-    pub fn conclude(&mut self, delivered: bool, committed: &Notified) {
+    pub fn record_delivery(&mut self, delivered: bool, committed: &Notified) {
         if self.committed != *committed {
             (self.committed, self.notified) = (committed.clone(), committed.clone());
         }
-        if let Some(offered) = self.offered.take().filter(|_| delivered) {
+        if let Some(offered) = self.pending.take().filter(|_| delivered) {
             self.notified = offered;
         }
     }
 
     /// Returns true if any condition is present or has not yet been reported as resolved.
-    pub fn is_concerned(&self) -> bool {
+    pub fn has_conditions(&self) -> bool {
         !self.present.is_empty() || !self.notified.conditions.is_empty()
     }
 
     /// Resets the condition timers. Call this when checks pause, because a condition may not persist through the gap.
-    pub fn forget_sightings(&mut self) {
+    pub fn reset_timers(&mut self) {
         self.present.clear();
         self.absent.clear();
     }
 
     /// Returns the notification that is due, if any. Only `causes` are reported, but a condition is not resolved while
     /// it remains in `all`.
-    pub fn check(&mut self, all: &[Finding], causes: &[Finding], after: Duration, now: UnixMillis) -> Option<News> {
+    pub fn check(
+        &mut self,
+        all: &[Finding],
+        causes: &[Finding],
+        after: Duration,
+        now: UnixMillis,
+    ) -> Option<AlertUpdate> {
         let (known, after) = (&self.notified.conditions, after.as_secs() * 1000);
         let age = |since: UnixMillis| now.0.abs_diff(since.0);
         let since = |times: &BTreeMap<String, UnixMillis>, name: String| {
             (name.clone(), times.get(&name).copied().unwrap_or(now))
         };
-        self.present = all.iter().chain(causes).map(|finding| since(&self.present, name(finding))).collect();
+        self.present = all.iter().chain(causes).map(|finding| since(&self.present, condition_key(finding))).collect();
         let gone = known.keys().filter(|name| !self.present.contains_key(*name));
         self.absent = gone.map(|name| since(&self.absent, name.clone())).collect();
 
         let over = self.absent.iter().filter(|(_, since)| age(**since) >= after);
         let over: BTreeMap<_, _> =
             over.map(|(name, end)| (name.clone(), end.0.saturating_sub(known[name].0) / 1000)).collect();
-        let matters = causes.iter().filter(|one| one.level == Level::Critical || WARNINGS.contains(&one.code.as_str()));
-        let (old, mut new): (Vec<_>, Vec<_>) = matters.partition(|finding| known.contains_key(&name(finding)));
-        let is_immediate = |finding: &Finding| IMMEDIATE.contains(&finding.code.as_str());
-        new.retain(|finding| is_immediate(finding) || age(self.present[&name(finding)]) >= after);
+        let alerting =
+            causes.iter().filter(|one| one.level == Level::Critical || ALERTING_WARNINGS.contains(&one.code.as_str()));
+        let (old, mut new): (Vec<_>, Vec<_>) =
+            alerting.partition(|finding| known.contains_key(&condition_key(finding)));
+        let is_immediate = |finding: &Finding| IMMEDIATE_ALERTS.contains(&finding.code.as_str());
+        new.retain(|finding| is_immediate(finding) || age(self.present[&condition_key(finding)]) >= after);
 
         let mut conditions = known.clone();
         conditions.retain(|name, _| !over.contains_key(name));
@@ -121,13 +129,13 @@ impl Watcher {
         let mut kinds: BTreeSet<String> =
             conditions.keys().filter_map(|name| name.split(' ').next()).map(str::to_owned).collect();
         for finding in &new {
-            let room = if kinds.insert(finding.code.clone()) { Notified::MAX } else { Notified::MAX / 2 };
-            conditions.extend((conditions.len() < room).then(|| since(&self.present, name(finding))));
+            let limit = if kinds.insert(finding.code.clone()) { Notified::MAX } else { Notified::MAX / 2 };
+            conditions.extend((conditions.len() < limit).then(|| since(&self.present, condition_key(finding))));
         }
         let has_changed = conditions != *known;
-        let hurries =
+        let is_urgent =
             conditions.is_empty() || new.iter().any(|one| is_immediate(one) || one.code == codes::PRIMARY_SILENT);
-        let pause = match (has_changed, hurries) {
+        let pause = match (has_changed, is_urgent) {
             (true, true) => after,
             (true, false) => 3 * after,
             (false, _) if old.is_empty() => return None,
@@ -137,11 +145,11 @@ impl Watcher {
             return None;
         }
         let reminders = if has_changed { 0 } else { self.notified.reminders.saturating_add(1) };
-        self.offered = Some(Notified { at: now, reminders, conditions });
-        Some(News {
+        self.pending = Some(Notified { at: now, reminders, conditions });
+        Some(AlertUpdate {
             new: new.len(),
             open: new.into_iter().chain(old).cloned().collect(),
-            over: over.into_iter().collect(),
+            resolved: over.into_iter().collect(),
         })
     }
 }
@@ -164,15 +172,15 @@ mod tests {
 
     /// For each notice: its minute, how much is new, and how much is over. Every hour another node is the owner.
     fn notices(minutes: u64, delivered_from: u64, found: impl Fn(u64) -> Vec<Finding>) -> Vec<(u64, usize, usize)> {
-        let (mut watcher, mut all) = (Watcher::default(), Vec::new());
+        let (mut watcher, mut all) = (AlertTracker::default(), Vec::new());
         for minute in 0..minutes {
             let (found, now) = (found(minute), UnixMillis(100 * DAY_MS + minute * 60_000));
-            all.extend(watcher.check(&found, &found, AFTER, now).map(|news| (minute, news.new, news.over.len())));
-            watcher.conclude(minute >= delivered_from, &watcher.notified.clone());
+            all.extend(watcher.check(&found, &found, AFTER, now).map(|news| (minute, news.new, news.resolved.len())));
+            watcher.record_delivery(minute >= delivered_from, &watcher.notified.clone());
             assert!(watcher.notified.fits());
             if minute % 60 == 59 {
                 let committed = std::mem::take(&mut watcher).notified;
-                watcher.conclude(false, &committed);
+                watcher.record_delivery(false, &committed);
             }
         }
         all

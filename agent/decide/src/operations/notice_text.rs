@@ -3,8 +3,8 @@
 use landfall_api::shapes::doctor::Level;
 use landfall_api::shapes::notice::Notice;
 
-use super::causes::span;
-use super::notice::News;
+use super::causes::format_seconds;
+use super::notice::AlertUpdate;
 
 /// Maximum number of findings per notification, which must fit into an environment variable of a hook.
 const FINDINGS_MAX: usize = 30;
@@ -18,38 +18,38 @@ pub struct Origin {
 }
 
 /// Builds the notification for an alert update.
-pub fn of(from: &Origin, news: News) -> Notice {
-    let News { mut open, new, over } = news;
-    let ended = |(name, seconds): &(String, u64)| {
+pub fn alert_notice(from: &Origin, update: AlertUpdate) -> Notice {
+    let AlertUpdate { mut open, new, resolved: over } = update;
+    let describe_resolved = |(name, seconds): &(String, u64)| {
         let (code, about) = name.split_once(' ').unwrap_or_default();
-        format!("{about}: the alert {code} is resolved after {}", span(*seconds))
+        format!("{about}: the alert {code} is resolved after {}", format_seconds(*seconds))
     };
     let more = |count: usize| if count > 1 { format!(" (and {} more)", count - 1) } else { String::new() };
     let subject = match (open.first(), over.first()) {
         (Some(first), _) if new > 0 => format!("{}: {}{}", first.about, first.message, more(open.len())),
-        (Some(_), Some(first)) => format!("{}; {} still open", ended(first), open.len()),
+        (Some(_), Some(first)) => format!("{}; {} still open", describe_resolved(first), open.len()),
         (Some(first), None) => format!("still open: {}: {}{}", first.about, first.message, more(open.len())),
-        (None, first) => first.map(ended).unwrap_or_default() + &more(over.len()),
+        (None, first) => first.map(describe_resolved).unwrap_or_default() + &more(over.len()),
     };
     let level = open.iter().map(|finding| finding.level).max().unwrap_or(Level::Ok);
     let left_out = open.drain(open.len().min(FINDINGS_MAX)..).count();
     let mut parts: Vec<String> =
         open.iter().map(|one| format!("{}: {}\nWhat to do: {}", one.about, one.message, one.remedy)).collect();
     parts.extend((left_out > 0).then(|| format!("And {left_out} more.")));
-    parts.extend(over.iter().map(ended));
-    Notice { level, findings: open, ..signed(from, &subject, &parts.join("\n\n")) }
+    parts.extend(over.iter().map(describe_resolved));
+    Notice { level, findings: open, ..notice_with_footer(from, &subject, &parts.join("\n\n")) }
 }
 
 /// Builds the notification for `landfall notify --test`.
-pub fn trial(from: &Origin) -> Notice {
-    signed(
+pub fn test_notice(from: &Origin) -> Notice {
+    notice_with_footer(
         from,
         &format!("test notification from {}", from.node),
         "This is a test of Landfall's notifications. No action is needed.",
     )
 }
 
-fn signed(Origin { cluster, node }: &Origin, subject: &str, text: &str) -> Notice {
+fn notice_with_footer(Origin { cluster, node }: &Origin, subject: &str, text: &str) -> Notice {
     let text = format!(
         "{text}\n\nSent by host {node} of {cluster}. Run `landfall doctor` on that host to see the current \
              state.\n"

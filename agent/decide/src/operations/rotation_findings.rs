@@ -9,7 +9,7 @@ use landfall_api::shapes::doctor::{Finding, Level};
 use crate::codes;
 
 /// How long a rotation may run before it causes warnings. It takes seconds if all nodes are up.
-const SOON: Duration = Duration::from_secs(60);
+const GRACE_PERIOD: Duration = Duration::from_secs(60);
 
 /// The state of a CA rotation in progress.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -26,7 +26,7 @@ pub struct RotationFact {
 
 /// Returns a warning for each member or peer that delays the rotation.
 pub fn findings(fact: &RotationFact, now: UnixMillis) -> Vec<Finding> {
-    if u128::from(now.0.saturating_sub(fact.begun_at.0)) < SOON.as_millis() {
+    if u128::from(now.0.saturating_sub(fact.begun_at.0)) < GRACE_PERIOD.as_millis() {
         return Vec::new();
     }
     let finding = |code: &str, about: &str, message: String, remedy: String| Finding {

@@ -9,23 +9,23 @@ use landfall_proto::model::LossIfDied;
 use crate::codes;
 
 /// How often each agent pings its peers, and therefore how often a live peer is heard from.
-pub const ASK_EVERY: Duration = Duration::from_secs(5);
+pub const PING_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Time without contact after which a peer counts as unreachable. It exceeds the duration of an agent restart.
-pub const SILENT_AFTER: Duration = Duration::from_secs(15);
+pub const UNREACHABLE_AFTER: Duration = Duration::from_secs(15);
 
 /// How long an unplanned failover waits for messages from a peer that was recently in contact.
-pub const LISTEN: Duration = Duration::from_secs(6);
+pub const LISTEN_TIME: Duration = Duration::from_secs(6);
 
 /// How long messages may still arrive after the site that sent them has died.
-pub const IN_FLIGHT: Duration = Duration::from_millis(500);
+pub const IN_FLIGHT_TIME: Duration = Duration::from_millis(500);
 
 /// A round-trip time that indicates a congested link. Even a satellite link needs only 0.6 s.
-const SLOW_FROM: Duration = Duration::from_secs(1);
+const SLOW_ROUND_TRIP: Duration = Duration::from_secs(1);
 
 /// The status of a peer that does not respond.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Unanswered {
+pub enum UnresponsivePeer {
     /// The failures started too recently to draw a conclusion.
     Lately,
     /// The peer can still connect to this site, for example from behind NAT.
@@ -34,19 +34,19 @@ pub enum Unanswered {
     Silent(UnixMillis),
 }
 
-fn after(time: UnixMillis, span: Duration) -> UnixMillis {
+fn add_duration(time: UnixMillis, span: Duration) -> UnixMillis {
     UnixMillis(time.0.saturating_add(span.as_millis().try_into().unwrap_or(u64::MAX)))
 }
 
 /// Classifies a peer that has not responded since `failing_since`, and whose last message arrived `heard_ago`.
-pub fn judge(failing_since: UnixMillis, heard_ago: Option<Duration>, now: UnixMillis) -> Unanswered {
+pub fn classify_peer(failing_since: UnixMillis, heard_ago: Option<Duration>, now: UnixMillis) -> UnresponsivePeer {
     let heard = heard_ago.map(|ago| UnixMillis(now.0.saturating_sub(ago.as_millis().try_into().unwrap_or(u64::MAX))));
-    match heard.filter(|heard| *heard > after(failing_since, IN_FLIGHT)) {
-        Some(heard) if now < after(heard, SILENT_AFTER) => Unanswered::OneWay,
+    match heard.filter(|heard| *heard > add_duration(failing_since, IN_FLIGHT_TIME)) {
+        Some(heard) if now < add_duration(heard, UNREACHABLE_AFTER) => UnresponsivePeer::OneWay,
         // The peer may have been alive until its next ping was due.
-        Some(heard) => Unanswered::Silent(after(heard, ASK_EVERY)),
-        None if now < after(failing_since, SILENT_AFTER) => Unanswered::Lately,
-        None => Unanswered::Silent(failing_since),
+        Some(heard) => UnresponsivePeer::Silent(add_duration(heard, PING_INTERVAL)),
+        None if now < add_duration(failing_since, UNREACHABLE_AFTER) => UnresponsivePeer::Lately,
+        None => UnresponsivePeer::Silent(failing_since),
     }
 }
 
@@ -58,13 +58,13 @@ pub fn loss_if_died(taken_at: UnixMillis, silent_since: UnixMillis) -> Option<Lo
 }
 
 /// Returns the finding for a `sender` site that replicates to `replica_site` but cannot be reached from it.
-pub fn one_way(sender: &Fqdn, keeper: &Fqdn) -> Finding {
+pub fn one_way_finding(sender: &Fqdn, replica_site: &Fqdn) -> Finding {
     Finding {
         level: Level::Warning,
         code: codes::ONE_WAY.to_owned(),
-        about: Line::about(keeper, sender),
+        about: Line::about(replica_site, sender),
         message: format!(
-            "{sender} can connect to {keeper}, but not the reverse, so VMs are replicated but could not fail \
+            "{sender} can connect to {replica_site}, but not the reverse, so VMs are replicated but could not fail \
              back after a failover"
         ),
         remedy: format!(
@@ -75,11 +75,11 @@ pub fn one_way(sender: &Fqdn, keeper: &Fqdn) -> Finding {
 }
 
 /// Returns a finding if the round-trip time of a link is high enough for requests to time out.
-pub fn slow_line(line: String, round_trip: Duration) -> Option<Finding> {
-    (round_trip >= SLOW_FROM).then(|| Finding {
+pub fn slow_link_finding(link: String, round_trip: Duration) -> Option<Finding> {
+    (round_trip >= SLOW_ROUND_TRIP).then(|| Finding {
         level: Level::Warning,
         code: codes::SLOW_LINE.to_owned(),
-        about: line,
+        about: link,
         message: format!("the link is slow: a round trip takes {:.1} s", round_trip.as_secs_f32()),
         remedy: "find out what is saturating the link, or enable queue management (SQM) on the router; replication \
              continues"
@@ -97,15 +97,16 @@ mod tests {
 
     #[test]
     fn a_peer_is_silent_only_if_it_neither_answers_nor_is_heard() {
-        let judged = |heard: Option<u64>, now| judge(at(100), heard.map(|at| Duration::from_secs(now - at)), at(now));
+        let judged =
+            |heard: Option<u64>, now| classify_peer(at(100), heard.map(|at| Duration::from_secs(now - at)), at(now));
         for heard in [None, Some(98), Some(100)] {
-            assert_eq!(judged(heard, 114), Unanswered::Lately);
-            assert_eq!(judged(heard, 115), Unanswered::Silent(at(100)));
+            assert_eq!(judged(heard, 114), UnresponsivePeer::Lately);
+            assert_eq!(judged(heard, 115), UnresponsivePeer::Silent(at(100)));
         }
-        assert_eq!(judged(Some(103), 105), Unanswered::OneWay);
-        assert_eq!(judged(Some(900), 914), Unanswered::OneWay);
-        assert_eq!(judged(Some(900), 915), Unanswered::Silent(at(905)));
-        assert!(LISTEN > IN_FLIGHT + ASK_EVERY, "a living peer is heard while a failover listens");
+        assert_eq!(judged(Some(103), 105), UnresponsivePeer::OneWay);
+        assert_eq!(judged(Some(900), 914), UnresponsivePeer::OneWay);
+        assert_eq!(judged(Some(900), 915), UnresponsivePeer::Silent(at(905)));
+        assert!(LISTEN_TIME > IN_FLIGHT_TIME + PING_INTERVAL, "a living peer is heard while a failover listens");
     }
 
     #[test]

@@ -13,7 +13,7 @@ use crate::codes;
 
 /// A node that may store replicas.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Host {
+pub struct HostStorage {
     /// The node's name.
     pub node: NodeName,
     /// The node's storage locations, or `None` if it has not reported them.
@@ -22,42 +22,46 @@ pub struct Host {
 
 /// A reference to a storage location that no node has.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Named {
+pub struct UnknownStorage {
     /// The source of the reference: a primary site in the authorization table, or a setting.
-    pub by: String,
+    pub referenced_by: String,
     /// The unknown name.
     pub name: StorageName,
     /// The storage locations that do exist.
-    pub there: BTreeSet<StorageName>,
+    pub available: BTreeSet<StorageName>,
 }
 
 /// Returns the existing storage locations if every node has reported its own and `name` is not among them.
-pub fn absent(name: &StorageName, hosts: &[Host]) -> Option<BTreeSet<StorageName>> {
-    let mut there = BTreeSet::new();
+pub fn alternatives_if_unknown(name: &StorageName, hosts: &[HostStorage]) -> Option<BTreeSet<StorageName>> {
+    let mut available = BTreeSet::new();
     for host in hosts {
-        there.extend(host.storage.as_ref()?.iter().cloned());
+        available.extend(host.storage.as_ref()?.iter().cloned());
     }
-    (!there.is_empty() && !there.contains(name)).then_some(there)
+    (!available.is_empty() && !available.contains(name)).then_some(available)
 }
 
 /// Returns the error for a storage name that no node has.
-pub fn refusal(name: &StorageName, there: &BTreeSet<StorageName>) -> Refusal {
-    Refusal::invalid("storage", name.as_str(), &format!("use one of this site's storage locations: {}", listed(there)))
+pub fn unknown_storage_error(name: &StorageName, available: &BTreeSet<StorageName>) -> Refusal {
+    Refusal::invalid(
+        "storage",
+        name.as_str(),
+        &format!("use one of this site's storage locations: {}", join_names(available)),
+    )
 }
 
-fn listed(names: &BTreeSet<StorageName>) -> String {
+fn join_names(names: &BTreeSet<StorageName>) -> String {
     names.iter().map(StorageName::as_str).collect::<Vec<_>>().join(", ")
 }
 
 /// Returns a `doctor` warning for each reference to an unknown storage location.
-pub fn findings(named: &[Named]) -> Vec<Finding> {
-    let of = |Named { by, name, there }: &Named| {
-        let there = listed(there);
+pub fn findings(references: &[UnknownStorage]) -> Vec<Finding> {
+    let finding_for = |UnknownStorage { referenced_by: by, name, available }: &UnknownStorage| {
+        let available = join_names(available);
         let remedy = match by.as_str() {
             "default_storage_location" => {
-                format!("landfall settings set default_storage_location=NAME; the hosts have: {there}")
+                format!("landfall settings set default_storage_location=NAME; the hosts have: {available}")
             }
-            primary => format!("landfall authorization add '{primary}' --storage NAME; the hosts have: {there}"),
+            primary => format!("landfall authorization add '{primary}' --storage NAME; the hosts have: {available}"),
         };
         Finding {
             level: Level::Warning,
@@ -69,37 +73,37 @@ pub fn findings(named: &[Named]) -> Vec<Finding> {
             remedy,
         }
     };
-    named.iter().map(of).collect()
+    references.iter().map(finding_for).collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn host(node: &str, storage: Option<&[&str]>) -> Host {
+    fn host(node: &str, storage: Option<&[&str]>) -> HostStorage {
         let storage = storage.map(|names| names.iter().map(|name| name.parse().unwrap()).collect());
-        Host { node: node.parse().unwrap(), storage }
+        HostStorage { node: node.parse().unwrap(), storage }
     }
 
     #[test]
     fn a_name_is_refused_only_where_every_node_has_said_what_it_has() {
         let name = |text: &str| text.parse::<StorageName>().unwrap();
         let told = [host("r1", Some(&["default"])), host("r2", Some(&["default", "ssd"]))];
-        assert_eq!(absent(&name("ssd"), &told), None);
-        let there = absent(&name("defualt"), &told).unwrap();
-        let refusal = refusal(&name("defualt"), &there);
+        assert_eq!(alternatives_if_unknown(&name("ssd"), &told), None);
+        let there = alternatives_if_unknown(&name("defualt"), &told).unwrap();
+        let refusal = unknown_storage_error(&name("defualt"), &there);
         assert!(refusal.message.contains("defualt") && refusal.remedy.unwrap().ends_with("locations: default, ssd"));
         let silent = [host("r1", Some(&["default"])), host("r2", None)];
-        assert_eq!(absent(&name("ssd"), &silent), None, "it may be on the host that has not said");
-        assert_eq!(absent(&name("ssd"), &[]), None);
+        assert_eq!(alternatives_if_unknown(&name("ssd"), &silent), None, "it may be on the host that has not said");
+        assert_eq!(alternatives_if_unknown(&name("ssd"), &[]), None);
     }
 
     #[test]
     fn what_names_it_is_told_with_the_command_that_mends_it() {
-        let named = |by: &str| Named {
-            by: by.to_owned(),
+        let named = |by: &str| UnknownStorage {
+            referenced_by: by.to_owned(),
             name: "ssd".parse().unwrap(),
-            there: [("default".parse().unwrap())].into(),
+            available: [("default".parse().unwrap())].into(),
         };
         let found = findings(&[named("*.contoso.com"), named("default_storage_location")]);
         assert!(found[0].remedy.starts_with("landfall authorization add '*.contoso.com' --storage "), "{found:?}");

@@ -9,7 +9,7 @@ const DAY_SECONDS: u64 = 24 * 3600;
 
 /// Rewrites the durations in `changes` in the form that every version parses. Invalid values are left for the commit to
 /// reject.
-pub fn plain(mut changes: BTreeMap<String, Option<String>>) -> BTreeMap<String, Option<String>> {
+pub fn normalize(mut changes: BTreeMap<String, Option<String>>) -> BTreeMap<String, Option<String>> {
     if let Some(rewind) = changes.get_mut("rewind") {
         rewind.take_if(|text| text.trim().eq_ignore_ascii_case("off"));
     }
@@ -34,7 +34,7 @@ mod tests {
 
     #[test]
     fn rewind_is_switched_off_by_that_word() {
-        assert_eq!(plain([("rewind".to_owned(), Some("Off".to_owned()))].into())["rewind"], None);
+        assert_eq!(normalize([("rewind".to_owned(), Some("Off".to_owned()))].into())["rewind"], None);
     }
 
     #[test]
@@ -47,7 +47,7 @@ mod tests {
             ("monitoring_interval", "30m", "30m"),
             ("default_storage_location", "1d", "1d"),
         ] {
-            let changes = plain([(key.to_owned(), Some(typed.to_owned()))].into());
+            let changes = normalize([(key.to_owned(), Some(typed.to_owned()))].into());
             assert_eq!(changes[key].as_deref(), Some(committed), "{key}={typed}");
         }
     }

@@ -27,7 +27,7 @@ pub fn has_all_copies(state: &State, replica: &Replica) -> bool {
 }
 
 /// Returns the error that prevents overwriting a VM's disks in place while its replica lacks a copy.
-pub fn single_copy() -> Refusal {
+pub fn single_copy_error() -> Refusal {
     Refusal::new(
         Class::Failed,
         codes::SINGLE_COPY,
@@ -38,7 +38,7 @@ pub fn single_copy() -> Refusal {
 
 /// How long a node is not chosen again after leaving an in-sync set or failing to join it. The node has just failed,
 /// and each new failure makes the primary wait.
-pub const REST: Duration = Duration::from_secs(10);
+pub const REJOIN_COOLDOWN: Duration = Duration::from_secs(10);
 
 /// The leader's next change to the copies of a replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -53,52 +53,52 @@ pub enum Step {
 
 /// The state of the nodes when the copies of one replica are checked.
 #[derive(Clone, Copy, Debug)]
-pub struct Site<'a> {
+pub struct ClusterNodes<'a> {
     /// All members of the cluster.
     pub candidates: &'a [Candidate],
     /// The members that are considered dead.
     pub down: &'a BTreeSet<MemberId>,
-    /// The members that have persistently been unable to take over as replica host. See [`Ledger`].
+    /// The members that have persistently been unable to take over as replica host. See [`CopyHistory`].
     pub unfit: &'a BTreeSet<MemberId>,
-    /// The members that recently left the in-sync set and must not be chosen yet. See [`Ledger`].
-    pub resting: &'a BTreeSet<MemberId>,
+    /// The members that recently left the in-sync set and must not be chosen yet. See [`CopyHistory`].
+    pub in_cooldown: &'a BTreeSet<MemberId>,
 }
 
 /// Returns why `candidate`, which has a copy, could not take over as the replica host.
-pub fn complaint(candidate: &Candidate, storage: &StorageName) -> Option<String> {
+pub fn takeover_obstacle(candidate: &Candidate, storage: &StorageName) -> Option<String> {
     if candidate.drained {
         return Some("is drained".to_owned());
     }
     if let Some(fault) = &candidate.vm_service_fault {
         return Some(format!("VM service {fault}"));
     }
-    match candidate.rooms.iter().find(|room| room.name == *storage) {
+    match candidate.locations.iter().find(|room| room.name == *storage) {
         None => Some(format!("has no storage location '{storage}'")),
         Some(room) => room.fault.clone(),
     }
 }
 
 /// Returns true if an acknowledged `replica` has too few or too many copies, or a copy is in progress.
-pub fn is_short(replica: &Replica, wanted: usize) -> bool {
+pub fn needs_adjustment(replica: &Replica, wanted: usize) -> bool {
     replica.acknowledged && (replica.in_sync.len() != wanted || replica.joiner.is_some())
 }
 
 /// Returns the next step towards `wanted` copies of `replica`, and why each other node was not chosen. `seed` drives
 /// the random choice among suitable nodes.
-pub fn next(
+pub fn next_step(
     replica: &Replica,
     wanted: usize,
     promoted: bool,
-    site: Site<'_>,
+    site: ClusterNodes<'_>,
     seed: [u8; 32],
 ) -> (Option<Step>, Vec<PassedOver>) {
-    let nothing = |step| (step, Vec::new());
+    let without_reasons = |step| (step, Vec::new());
     if !replica.acknowledged || replica.seeding.is_some() || replica.handover.is_some() {
-        return nothing(None);
+        return without_reasons(None);
     }
     if promoted {
         // Until a failed-over VM makes points of its own, its copies stay as they are.
-        return nothing(replica.joiner.map(|_| Step::GiveUp));
+        return without_reasons(replica.joiner.map(|_| Step::GiveUp));
     }
     let up = |member: MemberId| {
         let seen = site.candidates.iter().find(|candidate| candidate.member == member);
@@ -106,37 +106,38 @@ pub fn next(
     };
     if !up(replica.holder) {
         // Leave the set unchanged, because node-loss handling chooses the next replica host from it.
-        return nothing(None);
+        return without_reasons(None);
     }
     let others = || replica.in_sync.iter().copied().filter(|member| *member != replica.holder);
     if let Some(dead) = others().find(|member| site.down.contains(member)) {
-        return nothing(Some(Step::Leave(dead)));
+        return without_reasons(Some(Step::Leave(dead)));
     }
-    let well = 1 + others().filter(|member| !site.unfit.contains(member)).count();
+    let healthy = 1 + others().filter(|member| !site.unfit.contains(member)).count();
     if let Some(joiner) = replica.joiner {
         let candidate = site.candidates.iter().find(|candidate| candidate.member == joiner.member);
-        let bad = candidate.is_none_or(|candidate| complaint(candidate, &replica.storage).is_some());
-        let given_up = bad || site.down.contains(&joiner.member) || well >= wanted;
-        return nothing(given_up.then_some(Step::GiveUp));
+        let bad = candidate.is_none_or(|candidate| takeover_obstacle(candidate, &replica.storage).is_some());
+        let given_up = bad || site.down.contains(&joiner.member) || healthy >= wanted;
+        return without_reasons(given_up.then_some(Step::GiveUp));
     }
-    if well >= wanted {
+    if healthy >= wanted {
         let surplus = replica.in_sync.len() > wanted;
-        return nothing(surplus.then(|| one_too_many(replica, site, seed)).flatten().map(Step::Leave));
+        return without_reasons(surplus.then(|| choose_surplus(replica, site, seed)).flatten().map(Step::Leave));
     }
-    let request = PlacementRequest::of(replica, None);
-    let has = |candidate: &&Candidate| replica.in_sync.contains(&candidate.member);
-    let rests = |candidate: &&Candidate| site.resting.contains(&candidate.member);
-    let free: Vec<Candidate> = site.candidates.iter().filter(|one| !has(one) && !rests(one)).cloned().collect();
-    let (chosen, mut passed_over) = placement::choose(&free, &request, seed);
-    for candidate in site.candidates.iter().filter(|one| has(one) || rests(one)) {
-        let reason = if has(&candidate) { "has it already" } else { "failed a moment ago" };
+    let request = PlacementRequest::for_replica(replica, None);
+    let has_copy = |candidate: &&Candidate| replica.in_sync.contains(&candidate.member);
+    let is_cooling_down = |candidate: &&Candidate| site.in_cooldown.contains(&candidate.member);
+    let free: Vec<Candidate> =
+        site.candidates.iter().filter(|node| !has_copy(node) && !is_cooling_down(node)).cloned().collect();
+    let (chosen, mut passed_over) = placement::choose_node(&free, &request, seed);
+    for candidate in site.candidates.iter().filter(|node| has_copy(node) || is_cooling_down(node)) {
+        let reason = if has_copy(&candidate) { "has it already" } else { "failed a moment ago" };
         passed_over.push(PassedOver { node: candidate.node.clone(), reason: reason.to_owned() });
     }
     (chosen.map(Step::Copy), passed_over)
 }
 
 /// Chooses a node to remove from an in-sync set that is too large, preferring unhealthy nodes.
-fn one_too_many(replica: &Replica, site: Site<'_>, seed: [u8; 32]) -> Option<MemberId> {
+fn choose_surplus(replica: &Replica, site: ClusterNodes<'_>, seed: [u8; 32]) -> Option<MemberId> {
     let others = || replica.in_sync.iter().copied().filter(|member| *member != replica.holder);
     let unfit: Vec<MemberId> = others().filter(|member| site.unfit.contains(member)).collect();
     let from: Vec<MemberId> = if unfit.is_empty() { others().collect() } else { unfit };
@@ -146,13 +147,13 @@ fn one_too_many(replica: &Replica, site: Site<'_>, seed: [u8; 32]) -> Option<Mem
 
 /// The leader's record of recent departures and failures in each replica's in-sync set.
 #[derive(Clone, Debug, Default)]
-pub struct Ledger {
+pub struct CopyHistory {
     members: BTreeMap<VmId, BTreeSet<MemberId>>,
-    left: BTreeMap<(VmId, MemberId), Time>,
-    complained: BTreeMap<(VmId, MemberId), Time>,
+    left_at: BTreeMap<(VmId, MemberId), Time>,
+    failing_since: BTreeMap<(VmId, MemberId), Time>,
 }
 
-impl Ledger {
+impl CopyHistory {
     /// Records the committed in-sync sets, and starts the cooldown of each node that has left since the last check.
     pub fn update<'a>(&mut self, replicas: impl IntoIterator<Item = &'a Replica>, now: Time) {
         let mut members = BTreeMap::new();
@@ -161,39 +162,39 @@ impl Ledger {
             let joiner = replica.joiner.map(|joiner| joiner.member);
             let present: BTreeSet<MemberId> = replica.in_sync.iter().copied().chain(joiner).collect();
             for gone in self.members.get(&vm).into_iter().flatten().filter(|member| !present.contains(member)) {
-                self.left.insert((vm, *gone), now);
+                self.left_at.insert((vm, *gone), now);
             }
             members.insert(vm, present);
         }
         self.members = members;
-        self.left.retain(|_, at| now.since(*at) < REST);
+        self.left_at.retain(|_, at| now.since(*at) < REJOIN_COOLDOWN);
         let members = &self.members;
-        self.complained.retain(|(vm, member), _| members.get(vm).is_some_and(|present| present.contains(member)));
+        self.failing_since.retain(|(vm, member), _| members.get(vm).is_some_and(|present| present.contains(member)));
     }
 
     /// Returns the members that must not be chosen for a copy of `vm` yet.
-    pub fn resting(&self, vm: VmId) -> BTreeSet<MemberId> {
-        self.left.keys().filter(|(left, _)| *left == vm).map(|(_, member)| *member).collect()
+    pub fn members_in_cooldown(&self, vm: VmId) -> BTreeSet<MemberId> {
+        self.left_at.keys().filter(|(left, _)| *left == vm).map(|(_, member)| *member).collect()
     }
 
     /// Records the health of the second copies of `replica`, and returns the nodes that have been failing for
     /// `timeout`.
-    pub fn unfit(
+    pub fn update_unfit(
         &mut self,
         replica: &Replica,
         candidates: &[Candidate],
-        patience: Duration,
+        timeout: Duration,
         now: Time,
     ) -> BTreeSet<MemberId> {
         let (vm, mut unfit) = (replica.vm.id, BTreeSet::new());
         for member in replica.in_sync.iter().filter(|member| **member != replica.holder) {
             let seen = candidates.iter().find(|candidate| candidate.member == *member);
-            if seen.is_none_or(|candidate| complaint(candidate, &replica.storage).is_none()) {
-                self.complained.remove(&(vm, *member));
+            if seen.is_none_or(|candidate| takeover_obstacle(candidate, &replica.storage).is_none()) {
+                self.failing_since.remove(&(vm, *member));
                 continue;
             }
-            let since = *self.complained.entry((vm, *member)).or_insert(now);
-            if now.since(since) >= patience {
+            let since = *self.failing_since.entry((vm, *member)).or_insert(now);
+            if now.since(since) >= timeout {
                 unfit.insert(*member);
             }
         }

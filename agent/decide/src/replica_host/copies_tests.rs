@@ -64,7 +64,7 @@ impl Around {
 
     fn next(&self, replica: &Replica, wanted: usize) -> Option<Step> {
         let Self { candidates, down, unfit, resting } = self;
-        next(replica, wanted, false, Site { candidates, down, unfit, resting }, [5; 32]).0
+        next_step(replica, wanted, false, ClusterNodes { candidates, down, unfit, in_cooldown: resting }, [5; 32]).0
     }
 }
 
@@ -72,12 +72,12 @@ impl Around {
 fn a_replica_with_too_few_copies_gets_one_by_the_rules_of_placement() {
     let mut around = Around::of(4);
     around.candidates[1].witness = true;
-    around.candidates[2].rooms[0].free_bytes = 0;
+    around.candidates[2].locations[0].free_bytes = 0;
     assert_eq!(around.next(&replica(&[1]), 2), Some(Step::Copy(id(4))));
     assert_eq!(around.next(&replica(&[1]), 1), None, "one is wanted");
     let Around { candidates, down, unfit, resting } = &around;
-    let site = Site { candidates, down, unfit, resting };
-    let (_, report) = next(&replica(&[1]), 2, false, site, [5; 32]);
+    let site = ClusterNodes { candidates, down, unfit, in_cooldown: resting };
+    let (_, report) = next_step(&replica(&[1]), 2, false, site, [5; 32]);
     let reason = |node: &str| report.iter().find(|one| one.node.as_str() == node).unwrap().reason.clone();
     assert!(reason("r2").contains("witness") && reason("r3").contains("bytes free"), "{report:?}");
     assert!(reason("r1").contains("has it already"), "{report:?}");
@@ -104,8 +104,8 @@ fn nothing_is_begun_before_the_first_point_nor_while_the_replica_goes_elsewhere(
 fn a_promoted_replica_keeps_the_copies_it_has_and_gets_none() {
     let around = Around::of(3);
     let Around { candidates, down, unfit, resting } = &around;
-    let site = Site { candidates, down, unfit, resting };
-    let promoted = |replica: &Replica| next(replica, 2, true, site, [5; 32]).0;
+    let site = ClusterNodes { candidates, down, unfit, in_cooldown: resting };
+    let promoted = |replica: &Replica| next_step(replica, 2, true, site, [5; 32]).0;
     assert_eq!(promoted(&replica(&[1])), None);
     assert_eq!(promoted(&replica(&[1, 2, 3])), None);
     let joiner = Some(Joiner { member: id(2), begun: Position::default() });
@@ -151,34 +151,34 @@ fn a_node_that_copies_is_given_up_when_it_dies_or_is_not_needed() {
 #[test]
 fn who_left_rests_for_a_while_and_who_is_out_of_order_is_so_only_after_a_while() {
     let at = |seconds| Time(Duration::from_secs(seconds));
-    let (mut ledger, one) = (Ledger::default(), replica(&[1, 2]));
+    let (mut ledger, one) = (CopyHistory::default(), replica(&[1, 2]));
     let vm = one.vm.id;
     ledger.update([&one], at(0));
     ledger.update([&replica(&[1])], at(1));
-    assert_eq!(ledger.resting(vm), set(&[2]));
+    assert_eq!(ledger.members_in_cooldown(vm), set(&[2]));
     ledger.update([&replica(&[1])], at(10));
-    assert_eq!(ledger.resting(vm), set(&[2]));
+    assert_eq!(ledger.members_in_cooldown(vm), set(&[2]));
     ledger.update([&replica(&[1])], at(11));
-    assert_eq!(ledger.resting(vm), set(&[]));
+    assert_eq!(ledger.members_in_cooldown(vm), set(&[]));
     // A joiner that becomes a member has not left; one that is given up has.
     let joining = Replica { joiner: Some(Joiner { member: id(2), begun: Position::default() }), ..replica(&[1]) };
     ledger.update([&joining], at(12));
     ledger.update([&one], at(13));
-    assert_eq!(ledger.resting(vm), set(&[]));
+    assert_eq!(ledger.members_in_cooldown(vm), set(&[]));
     ledger.update([&joining], at(14));
     ledger.update([&replica(&[1])], at(15));
-    assert_eq!(ledger.resting(vm), set(&[2]));
+    assert_eq!(ledger.members_in_cooldown(vm), set(&[2]));
 
     let mut candidates = vec![candidate(1), candidate(2)];
     let patience = Duration::from_secs(5);
     candidates[1].drained = true;
     ledger.update([&one], at(20));
-    assert_eq!(ledger.unfit(&one, &candidates, patience, at(20)), set(&[]));
-    assert_eq!(ledger.unfit(&one, &candidates, patience, at(25)), set(&[2]));
+    assert_eq!(ledger.update_unfit(&one, &candidates, patience, at(20)), set(&[]));
+    assert_eq!(ledger.update_unfit(&one, &candidates, patience, at(25)), set(&[2]));
     candidates[1].drained = false;
-    assert_eq!(ledger.unfit(&one, &candidates, patience, at(26)), set(&[]));
+    assert_eq!(ledger.update_unfit(&one, &candidates, patience, at(26)), set(&[]));
     candidates[1].drained = true;
-    assert_eq!(ledger.unfit(&one, &candidates, patience, at(27)), set(&[]), "it begins anew");
+    assert_eq!(ledger.update_unfit(&one, &candidates, patience, at(27)), set(&[]), "it begins anew");
 }
 
 proptest! {
@@ -196,8 +196,8 @@ proptest! {
         around.unfit = bits(unfit).map(id).collect();
         let replica = replica(&in_sync);
         let Around { candidates, down, unfit, resting } = &around;
-        let site = Site { candidates, down, unfit, resting };
-        match next(&replica, wanted, false, site, *blake3::hash(&seed.to_le_bytes()).as_bytes()).0 {
+        let site = ClusterNodes { candidates, down, unfit, in_cooldown: resting };
+        match next_step(&replica, wanted, false, site, *blake3::hash(&seed.to_le_bytes()).as_bytes()).0 {
             Some(Step::Leave(member)) => {
                 prop_assert!(member != replica.holder && replica.in_sync.contains(&member));
                 prop_assert!(down.contains(&member) || replica.in_sync.len() > wanted);

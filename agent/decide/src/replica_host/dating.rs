@@ -18,7 +18,7 @@ use crate::codes;
 
 /// A node's first observation of a recovery point.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Sighting {
+pub struct SeenPoint {
     /// The point's sequence number and content hash.
     pub point: PointName,
     /// The capture time that the sender claims.
@@ -26,29 +26,35 @@ pub struct Sighting {
     /// Whether the point is retained once a newer one exists.
     pub stays: bool,
     /// When the node first saw the point.
-    pub at: UnixMillis,
+    pub seen_at: UnixMillis,
     /// Whether the point already existed when the node opened the replica, and so may be much older.
-    pub was_there: bool,
+    pub is_preexisting: bool,
 }
 
-impl Sighting {
+impl SeenPoint {
     /// Records that `point` was first seen at the time `at`.
-    pub fn of(point: &Point, at: UnixMillis, was_there: bool) -> Self {
-        Self { point: name_of(point), taken_at: point.taken_at, stays: point.stays, at, was_there }
+    pub fn new(point: &Point, at: UnixMillis, was_there: bool) -> Self {
+        Self {
+            point: point_name(point),
+            taken_at: point.taken_at,
+            stays: point.stays,
+            seen_at: at,
+            is_preexisting: was_there,
+        }
     }
 }
 
 /// Returns the sequence number and content hash of `point`.
-pub fn name_of(point: &Point) -> PointName {
+pub fn point_name(point: &Point) -> PointName {
     PointName { sequence: point.sequence, root: point.root }
 }
 
 /// Returns the latest plausible arrival time known for `vm`. While this site's clock shows an earlier time, it is
 /// behind and must not be used to date points.
-pub fn latest_date(state: &State, vm: VmId, points: &[Point], seen: &[Sighting]) -> UnixMillis {
+pub fn latest_arrival(state: &State, vm: VmId, points: &[Point], seen: &[SeenPoint]) -> UnixMillis {
     let committed = state.site.dates_of(vm).unwrap_or_default().iter().map(|(_, at)| *at);
     let claimed = points.iter().map(|point| point.taken_at).max().unwrap_or_default();
-    let dates = committed.chain(seen.iter().map(|one| one.at));
+    let dates = committed.chain(seen.iter().map(|entry| entry.seen_at));
     dates.filter(|at| !is_far_ahead(*at, claimed)).max().unwrap_or_default()
 }
 
@@ -56,23 +62,29 @@ pub fn latest_date(state: &State, vm: VmId, points: &[Point], seen: &[Sighting])
 ///
 /// A point that the next one will replace is dated only after `minute_ms`, so that the number of commits does not grow
 /// with the replication frequency.
-pub fn due(state: &State, replica: &Replica, seen: &[Sighting], now: UnixMillis, minute_ms: u64) -> Option<Dating> {
+pub fn dates_to_commit(
+    state: &State,
+    replica: &Replica,
+    seen: &[SeenPoint],
+    now: UnixMillis,
+    minute_ms: u64,
+) -> Option<Dating> {
     let (vm, dates) = (replica.vm.id, state.site.dates_of(replica.vm.id).unwrap_or_default());
-    let is_undated = |one: &&Sighting| dates.iter().all(|(point, _)| *point != one.point);
+    let is_undated = |entry: &&SeenPoint| dates.iter().all(|(point, _)| *point != entry.point);
     let is_first = state.site.dates_of(vm).is_none();
-    let lasts = |one: &&Sighting| is_first || one.stays || now.0.abs_diff(one.at.0) >= minute_ms;
-    let dated = |one: &Sighting| {
-        let earlier = known_by(state, vm, one.point, one.taken_at).filter(|_| one.was_there);
-        (one.point, earlier.map_or(one.at, |earlier| earlier.min(one.at)))
+    let lasts = |entry: &&SeenPoint| is_first || entry.stays || now.0.abs_diff(entry.seen_at.0) >= minute_ms;
+    let dated = |entry: &SeenPoint| {
+        let earlier = known_arrival(state, vm, entry.point, entry.taken_at).filter(|_| entry.is_preexisting);
+        (entry.point, earlier.map_or(entry.seen_at, |earlier| earlier.min(entry.seen_at)))
     };
     let add: Vec<_> = seen.iter().filter(is_undated).filter(lasts).map(dated).collect();
-    let is_gone = |point: &PointName| seen.iter().all(|one| one.point != *point);
+    let is_gone = |point: &PointName| seen.iter().all(|entry| entry.point != *point);
     let drop = dates.iter().filter(|(point, _)| is_gone(point)).map(|(point, _)| point.sequence).collect();
     (!add.is_empty()).then_some(Dating { vm, epoch: replica.epoch, add, drop })
 }
 
 /// Returns the earliest time by which `point` is known to have been at this site.
-fn known_by(state: &State, vm: VmId, point: PointName, taken_at: UnixMillis) -> Option<UnixMillis> {
+fn known_arrival(state: &State, vm: VmId, point: PointName, taken_at: UnixMillis) -> Option<UnixMillis> {
     let site = &state.site;
     let kept = site.kept_as(vm, point).map(|kept| kept.at);
     if let Some(dates) = site.dates_of(vm) {
@@ -98,14 +110,14 @@ pub fn newest_before<'a>(
     time: Option<UnixMillis>,
     seen: Option<u64>,
 ) -> Option<&'a Point> {
-    let is_before = |point: &Point, time| seen == Some(point.sequence) || was_here_by(state, vm, point, time);
+    let is_before = |point: &Point, time| seen == Some(point.sequence) || had_arrived_by(state, vm, point, time);
     let mut listed = points.iter().rev().filter(|point| point.state != PointState::Unreachable);
-    let is_abandoned = holds::abandoned(state, vm, time);
+    let is_abandoned = holds::abandoned_filter(state, vm, time);
     listed.find(|point| time.is_none_or(|time| is_before(point, time) && !is_abandoned(point.sequence)))
 }
 
 /// Fails if `point` is not the state of `vm` at `time` because the VM was started at this site between the two.
-pub fn refuse_during_stay(state: &State, vm: VmId, time: UnixMillis, point: &Point) -> Result<(), Refusal> {
+pub fn check_not_failed_over_at(state: &State, vm: VmId, time: UnixMillis, point: &Point) -> Result<(), Refusal> {
     let covers = |stay: &Stay| stay.since <= time && stay.next.is_some_and(|next| point.sequence < next);
     let Some((stay, here)) = state.own_stays(vm).into_iter().find(covers).zip(state.cap()) else { return Ok(()) };
     let message = format!(
@@ -122,7 +134,7 @@ pub fn refuse_during_stay(state: &State, vm: VmId, time: UnixMillis, point: &Poi
 }
 
 /// Fails if `vm` ran at this site at `time` but was later rolled back. The newest earlier point may be far older.
-pub fn refuse_given_up_stay(state: &State, vm: VmId, time: UnixMillis) -> Result<(), Refusal> {
+pub fn check_not_rolled_back(state: &State, vm: VmId, time: UnixMillis) -> Result<(), Refusal> {
     let Some(until) = state.given_up_at(vm, time) else { return Ok(()) };
     let message =
         format!("the VM's state of {} was abandoned when the VM was rolled back at {}", Utc(time), Utc(until));
@@ -132,14 +144,14 @@ pub fn refuse_given_up_stay(state: &State, vm: VmId, time: UnixMillis) -> Result
 
 /// Fails if `point` holds a state that a restore had replaced by `time`. The newest of `points` is always accepted,
 /// because the site has no later state.
-pub fn refuse_set_aside(
+pub fn check_not_undone(
     state: &State,
     vm: VmId,
     points: &[Point],
     time: UnixMillis,
     point: &Point,
 ) -> Result<(), Refusal> {
-    let is_set_aside = state.site.labels_of(vm, time).any(|label| label.undoes && label.point == name_of(point));
+    let is_set_aside = state.site.labels_of(vm, time).any(|label| label.undoes && label.point == point_name(point));
     if !is_set_aside || points.last() == Some(point) {
         return Ok(());
     }
@@ -153,7 +165,7 @@ pub fn refuse_set_aside(
 }
 
 /// Returns a plan note if `time` selected `point` only because the later states of `vm` are abandoned.
-pub fn skipped_states(state: &State, vm: VmId, time: UnixMillis, point: &Point) -> Option<String> {
+pub fn skipped_states_note(state: &State, vm: VmId, time: UnixMillis, point: &Point) -> Option<String> {
     let skips = |stay: &Stay| time < stay.since && stay.from == point.sequence;
     let stay = state.own_stays(vm).into_iter().find(skips)?;
     Some(format!(
@@ -164,13 +176,13 @@ pub fn skipped_states(state: &State, vm: VmId, time: UnixMillis, point: &Point) 
 }
 
 /// Returns true if `point` is known to have arrived by `time`.
-pub fn was_here_by(state: &State, vm: VmId, point: &Point, time: UnixMillis) -> bool {
-    known_by(state, vm, name_of(point), point.taken_at).is_some_and(|at| at <= time)
+pub fn had_arrived_by(state: &State, vm: VmId, point: &Point, time: UnixMillis) -> bool {
+    known_arrival(state, vm, point_name(point), point.taken_at).is_some_and(|at| at <= time)
 }
 
 /// Returns the capture time of `point`, capped at its arrival time whatever the sender claims.
-pub fn instant(state: &State, vm: VmId, point: &Point) -> UnixMillis {
-    known_by(state, vm, name_of(point), point.taken_at).map_or(point.taken_at, |at| at.min(point.taken_at))
+pub fn capture_time(state: &State, vm: VmId, point: &Point) -> UnixMillis {
+    known_arrival(state, vm, point_name(point), point.taken_at).map_or(point.taken_at, |at| at.min(point.taken_at))
 }
 
 #[cfg(test)]

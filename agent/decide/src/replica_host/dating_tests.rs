@@ -28,15 +28,15 @@ fn away() -> State {
 }
 
 /// Commits what is due at `now`, and says whether anything was.
-fn date(state: &mut State, seen: &[Sighting], now: u64) -> bool {
+fn date(state: &mut State, seen: &[SeenPoint], now: u64) -> bool {
     let replica = state.replicas.get(&VM).unwrap().clone();
-    let Some(dating) = due(state, &replica, seen, UnixMillis(now), MINUTE) else { return false };
+    let Some(dating) = dates_to_commit(state, &replica, seen, UnixMillis(now), MINUTE) else { return false };
     commit(state, Command::Site(Form, Box::new(SiteChange::Dated(Form, replica.holder, vec![dating])))).unwrap();
     true
 }
 
-fn arrived(point: &Point, at: u64) -> Sighting {
-    Sighting::of(point, UnixMillis(at), false)
+fn arrived(point: &Point, at: u64) -> SeenPoint {
+    SeenPoint::new(point, UnixMillis(at), false)
 }
 
 fn before(state: &State, points: &[Point], time: u64) -> Option<u64> {
@@ -48,7 +48,7 @@ fn a_point_that_is_dated_back_is_not_taken_for_an_older_one_also_without_kept_po
     let (mut state, points) = (away(), [point(1, 1, 100), point(2, 2, 1), point(3, 3, u64::MAX)]);
     date(&mut state, &[arrived(&points[0], 100), arrived(&points[1], 200), arrived(&points[2], 300)], 300);
     assert_eq!([50, 150, 250, 350].map(|time| before(&state, &points, time)), [None, Some(1), Some(2), Some(3)]);
-    assert_eq!(instant(&state, VM, &points[2]), UnixMillis(300));
+    assert_eq!(capture_time(&state, VM, &points[2]), UnixMillis(300));
 }
 
 #[test]
@@ -56,7 +56,7 @@ fn a_number_that_is_used_again_does_not_inherit_a_date() {
     let (mut state, first, again) = (away(), [point(1, 1, 1), point(2, 2, 1)], [point(1, 1, 1), point(2, 9, 1)]);
     date(&mut state, &[arrived(&first[0], 100), arrived(&first[1], 200)], 200);
     assert_eq!(before(&state, &again, 500), Some(1));
-    date(&mut state, &[Sighting::of(&again[0], UnixMillis(800), true), arrived(&again[1], 900)], 900);
+    date(&mut state, &[SeenPoint::new(&again[0], UnixMillis(800), true), arrived(&again[1], 900)], 900);
     assert_eq!([500, 900].map(|time| before(&state, &again, time)), [Some(1), Some(2)]);
     assert_eq!(state.site.dates_of(VM).unwrap().len(), 2);
 }
@@ -69,7 +69,7 @@ fn what_an_older_version_knew_counts_for_its_own_replica_alone() {
     state.site.arrive(VM, (9, UnixMillis(0)), None, &[]);
     assert_eq!(before(&state, &points, 500), Some(5));
     state.site.arrive(VM, (7, UnixMillis(600)), None, &[]);
-    date(&mut state, &points.each_ref().map(|point| Sighting::of(point, UnixMillis(5000), true)), 5000);
+    date(&mut state, &points.each_ref().map(|point| SeenPoint::new(point, UnixMillis(5000), true)), 5000);
     assert_eq!([500, 600].map(|time| before(&state, &points, time)), [Some(5), Some(7)], "an upgrade keeps the dates");
 }
 

@@ -8,7 +8,13 @@ use landfall_store::State;
 
 /// Builds an uncommitted replica record for the points of `vm` on `holder`, so that they can be read and tested like
 /// any others. Returns `None` before the cluster is created.
-pub fn stand_in(state: &State, vm: VmId, holder: MemberId, storage: StorageName, epoch: Epoch) -> Option<Replica> {
+pub fn placeholder_replica(
+    state: &State,
+    vm: VmId,
+    holder: MemberId,
+    storage: StorageName,
+    epoch: Epoch,
+) -> Option<Replica> {
     let record = state.vm(vm);
     let primary = record.peer().or(state.cap())?.clone();
     let (name, disks, adapters) = (vm.to_string().parse().ok()?, Vec::new(), Vec::new());

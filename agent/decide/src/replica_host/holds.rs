@@ -8,10 +8,10 @@ use landfall_store::State;
 use super::take_over;
 
 /// Number of days for which the branch and recovery points of a canceled failover are retained.
-pub const BRANCH_DAYS: u64 = 7;
+pub const BRANCH_RETENTION_DAYS: u64 = 7;
 
 /// Returns the holds on point `sequence` of `vm`. `day_ms` is the length of a day.
-pub fn committed(state: &State, vm: VmId, sequence: u64, now: UnixMillis, day_ms: u64) -> Vec<Hold> {
+pub fn committed_holds(state: &State, vm: VmId, sequence: u64, now: UnixMillis, day_ms: u64) -> Vec<Hold> {
     let record = state.vm(vm);
     let waiting = state.site.run_of(vm).filter(|(_, row)| row.progress.step == RunStep::Waiting);
     let uses = [
@@ -23,7 +23,7 @@ pub fn committed(state: &State, vm: VmId, sequence: u64, now: UnixMillis, day_ms
     ];
     let used = uses.into_iter().filter(|(_, point)| point.is_some_and(|point| point.sequence == sequence));
     let mut holds: Vec<Hold> = used.map(|(reason, _)| reason.undated()).collect();
-    holds.extend(of_failovers(state, vm, sequence, now, day_ms));
+    holds.extend(failover_holds(state, vm, sequence, now, day_ms));
     if let Some(kept) = state.site.kept(vm, sequence) {
         let days = state.resolved_settings().keep_days + 1;
         holds.push(HoldReason::Kept.until(UnixMillis(kept.at.0.saturating_add(days * day_ms))));
@@ -39,15 +39,16 @@ pub fn committed(state: &State, vm: VmId, sequence: u64, now: UnixMillis, day_ms
 }
 
 /// Returns the holds that failovers place on their start point, on earlier points, and on their own after a cancel.
-fn of_failovers(state: &State, vm: VmId, sequence: u64, now: UnixMillis, day_ms: u64) -> Vec<Hold> {
-    let expiry = state.cancelled_at(vm, sequence).map(|at| UnixMillis(at.0.saturating_add(BRANCH_DAYS * day_ms)));
+fn failover_holds(state: &State, vm: VmId, sequence: u64, now: UnixMillis, day_ms: u64) -> Vec<Hold> {
+    let expiry =
+        state.cancelled_at(vm, sequence).map(|at| UnixMillis(at.0.saturating_add(BRANCH_RETENTION_DAYS * day_ms)));
     let mut holds = Vec::from_iter(expiry.filter(|at| now < *at).map(|at| HoldReason::Cancelled.until(at)));
     let Some(first) = state.first_own_point(vm) else { return holds };
     let promotion = state.vm(vm).promotion;
-    let is_final = |one: &Promotion| one.state == PromotionState::Completed;
+    let is_final = |failover: &Promotion| failover.state == PromotionState::Completed;
     let is_earlier = sequence < first && expiry.is_none() && !planted::is(Bug::EarlierPointsDisplaced);
     holds.extend((is_earlier && !promotion.is_some_and(is_final)).then_some(HoldReason::BeforeFailover.undated()));
-    let starts = [promotion.map(|one| one.point), state.runs_from(vm)];
+    let starts = [promotion.map(|failover| failover.point), state.runs_from(vm)];
     let is_start = starts.into_iter().flatten().any(|point| point.sequence == sequence);
     holds.extend(is_start.then_some(HoldReason::Start.undated()));
     holds
@@ -55,7 +56,7 @@ fn of_failovers(state: &State, vm: VmId, sequence: u64, now: UnixMillis, day_ms:
 
 /// Returns a predicate for abandoned points: those that are not ancestors of the VM's state at `time`, because a
 /// failover or restore bypassed them. `--before` passes its time, and `point list` passes `None` for now.
-pub fn abandoned(state: &State, vm: VmId, time: Option<UnixMillis>) -> impl Fn(u64) -> bool + use<> {
+pub fn abandoned_filter(state: &State, vm: VmId, time: Option<UnixMillis>) -> impl Fn(u64) -> bool + use<> {
     let stays = time.map_or_else(|| state.own_stays(vm), |time| state.own_stays_at(vm, time));
     // Until the fork that follows a cancel, `stays` still describes the canceled failover.
     let first_cancelled = state.first_own_point(vm).filter(|_| state.must_fork_back(vm));
@@ -66,7 +67,7 @@ pub fn abandoned(state: &State, vm: VmId, time: Option<UnixMillis>) -> impl Fn(u
 }
 
 /// Returns the point from which replication resumes after a cancel: the primary's last. `listed` is oldest first.
-pub fn fork_back_from(state: &State, vm: VmId, listed: &[PointName]) -> Option<PointName> {
+pub fn fork_back_point(state: &State, vm: VmId, listed: &[PointName]) -> Option<PointName> {
     let of_primary = listed.iter().rfind(|point| !state.is_own_point(vm, point.sequence));
     of_primary.filter(|_| !planted::is(Bug::CancelledPointTaken)).or(listed.last()).copied()
 }

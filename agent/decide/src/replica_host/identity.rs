@@ -10,44 +10,44 @@ use landfall_vm::launching::is_disk_of_guest;
 
 /// A recovery point and its disks.
 #[derive(Clone, Debug)]
-pub struct Listed {
+pub struct PointDisks {
     /// The point's sequence number.
     pub sequence: u64,
     /// The disks in the point.
     pub disks: Vec<DiskSpec>,
 }
 
-impl Listed {
-    fn size_of(&self, target: &DiskTarget) -> Option<u64> {
+impl PointDisks {
+    fn disk_size(&self, target: &DiskTarget) -> Option<u64> {
         self.disks.iter().find(|disk| disk.target == *target).map(|disk| disk.bytes)
     }
 }
 
 /// The recorded history of one VM's disks.
 #[derive(Clone, Copy, Debug)]
-pub struct History<'a> {
+pub struct DiskHistory<'a> {
     /// The site's committed state.
     pub site: &'a SiteState,
     /// The VM.
     pub vm: VmId,
     /// The VM's recovery points, oldest first.
-    pub points: &'a [Listed],
+    pub points: &'a [PointDisks],
 }
 
 /// Compares a disk of the older point with a disk of the newer one. Returns `None` if that would take too long.
 pub type Compare<'a> = &'a dyn Fn(&DiskTarget, &DiskTarget) -> Option<Overlap>;
 
-impl History<'_> {
+impl DiskHistory<'_> {
     /// Returns the guest disks that are in both the older point `then` and the newer point `now`.
-    pub fn same_disks(&self, then: &Listed, now: &Listed, compare: Compare<'_>) -> Vec<SameDisk> {
+    pub fn same_disks(&self, then: &PointDisks, now: &PointDisks, compare: Compare<'_>) -> Vec<SameDisk> {
         let same = |old: &DiskTarget| {
             let new = &now.disks.iter().find(|new| self.may_be_same(then, old, now, &new.target))?.target;
             let overlap = compare(old, new);
-            let is_recorded = self.recorded(then, old).is_some();
+            let is_recorded = self.recorded_disk(then, old).is_some();
             // Also require a different size: ransomware can replace all of a disk's data, but does not resize it.
             let looks_other =
-                then.size_of(old) != now.size_of(new) && overlap.is_some_and(|overlap| !overlap.keeps_data());
-            let image = self.recorded(now, new).and_then(|disk| disk.image);
+                then.disk_size(old) != now.disk_size(new) && overlap.is_some_and(|overlap| !overlap.keeps_data());
+            let image = self.recorded_disk(now, new).and_then(|disk| disk.image);
             (is_recorded || !looks_other).then(|| SameDisk { then: old.clone(), now: new.clone(), image, overlap })
         };
         then.disks
@@ -58,17 +58,17 @@ impl History<'_> {
             .collect()
     }
 
-    fn recorded(&self, point: &Listed, target: &DiskTarget) -> Option<&KnownDisk> {
+    fn recorded_disk(&self, point: &PointDisks, target: &DiskTarget) -> Option<&KnownDisk> {
         self.site.disks_at(self.vm, point.sequence)?.disks.iter().find(|disk| disk.target == *target)
     }
 
-    fn may_be_same(&self, then: &Listed, old: &DiskTarget, now: &Listed, new: &DiskTarget) -> bool {
+    fn may_be_same(&self, then: &PointDisks, old: &DiskTarget, now: &PointDisks, new: &DiskTarget) -> bool {
         let has_name_until = |end: u64| {
             let mut between = self.points.iter().filter(|point| (then.sequence..=end).contains(&point.sequence));
-            between.all(|point| point.size_of(old).is_some())
+            between.all(|point| point.disk_size(old).is_some())
         };
         let is_forgotten = self.site.disks_at(self.vm, then.sequence).is_some_and(|row| row.disks.is_empty());
-        match (self.recorded(then, old), self.recorded(now, new)) {
+        match (self.recorded_disk(then, old), self.recorded_disk(now, new)) {
             (Some(old), Some(new)) => old.id == new.id,
             (None, None) => old == new && !is_forgotten && has_name_until(now.sequence),
             (None, Some(new)) => self.site.disk_rows(self.vm).next().is_some_and(|row| {
@@ -84,13 +84,13 @@ impl History<'_> {
 mod tests {
     use super::*;
 
-    fn point(sequence: u64, disks: &[(&str, u64)]) -> Listed {
+    fn point(sequence: u64, disks: &[(&str, u64)]) -> PointDisks {
         let disks = disks.iter().map(|(target, bytes)| DiskSpec { target: target.parse().unwrap(), bytes: *bytes });
-        Listed { sequence, disks: disks.collect() }
+        PointDisks { sequence, disks: disks.collect() }
     }
 
-    fn same_by_name(points: &[Listed], kept_bytes: u64) -> Vec<String> {
-        let history = History { site: &SiteState::default(), vm: VmId(uuid::Uuid::nil()), points };
+    fn same_by_name(points: &[PointDisks], kept_bytes: u64) -> Vec<String> {
+        let history = DiskHistory { site: &SiteState::default(), vm: VmId(uuid::Uuid::nil()), points };
         let compare = |_: &DiskTarget, _: &DiskTarget| Some(Overlap { kept_bytes, differing_bytes: 160, new_bytes: 0 });
         let same = history.same_disks(&points[0], points.last().unwrap(), &compare);
         same.iter().map(|disk| disk.now.to_string()).collect()

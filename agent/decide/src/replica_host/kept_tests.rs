@@ -25,7 +25,8 @@ fn point(sequence: u64, taken_at: u64) -> Point {
 /// Offers a point at each of `times`, whose sender claims the time `claimed`.
 fn offered(site: &mut SiteState, days: u64, times: impl Iterator<Item = u64>, claimed: u64) {
     for now in times {
-        let Some(arrival) = (Keeping { days, day_ms: DAY }).arrival(site, VM, &point(now, claimed), UnixMillis(now))
+        let Some(arrival) =
+            (RetentionPolicy { days, day_ms: DAY }).next_change(site, VM, &point(now, claimed), UnixMillis(now))
         else {
             continue;
         };
@@ -70,9 +71,9 @@ fn a_clock_that_jumps_by_years_takes_two_points_and_only_the_setting_takes_all()
 
 #[test]
 fn points_are_still_kept_when_their_numbers_begin_lower_again() {
-    let (mut site, keeping) = (SiteState::default(), Keeping { days: 35, day_ms: DAY });
+    let (mut site, keeping) = (SiteState::default(), RetentionPolicy { days: 35, day_ms: DAY });
     offered(&mut site, 35, [DAY].into_iter(), 0);
     let keeps =
-        |sequence| keeping.arrival(&site, VM, &point(sequence, 0), UnixMillis(2 * DAY)).is_some_and(|one| one.keep);
+        |sequence| keeping.next_change(&site, VM, &point(sequence, 0), UnixMillis(2 * DAY)).is_some_and(|one| one.keep);
     assert_eq!([keeps(3), keeps(DAY)], [true, false], "a number names one kept point");
 }

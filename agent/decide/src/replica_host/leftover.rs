@@ -17,11 +17,11 @@ use crate::codes;
 /// How long files must be continuously superseded before they are deleted. Meanwhile an operator can export from them,
 /// and a replica that returns needs only a resync. The period restarts with the agent, because the wall clock is not
 /// trusted for deletion.
-pub const GRACE: Duration = Duration::from_secs(24 * 3600);
+pub const GRACE_PERIOD: Duration = Duration::from_secs(24 * 3600);
 
 /// The state of a node's files of one replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Files {
+pub struct ReplicaFiles {
     /// The newest epoch recorded in the files.
     pub epoch: Epoch,
     /// Whether the replica is registered with the node's VM service. Also true if that is unknown.
@@ -29,12 +29,12 @@ pub struct Files {
     /// Whether the files are being read.
     pub in_use: bool,
     /// Whether the files include a branch, a saved diverged version of the disks.
-    pub branches: bool,
+    pub has_branches: bool,
 }
 
 /// A reason not to delete a replica's files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Keep {
+pub enum KeepReason {
     /// The committed state does not know the replica.
     Unknown,
     /// This node is the replica host, or is receiving the initial replication.
@@ -58,27 +58,27 @@ pub enum Keep {
 }
 
 /// Returns why `me` must keep `files` at any age, or `None` if the committed `replica` supersedes them.
-pub fn kept_for(replica: Option<&Replica>, me: MemberId, files: Files) -> Option<Keep> {
-    let Some(replica) = replica else { return Some(Keep::Unknown) };
+pub fn keep_reason(replica: Option<&Replica>, me: MemberId, files: ReplicaFiles) -> Option<KeepReason> {
+    let Some(replica) = replica else { return Some(KeepReason::Unknown) };
     let reasons = [
-        (replica.holder == me || replica.receiver() == me, Keep::Receives),
-        (replica.seeding.is_some(), Keep::Seeding),
-        (replica.in_sync.contains(&me) && !planted::is(Bug::CopyIsLeftOver), Keep::InSync),
-        (replica.copying_since(me).is_some(), Keep::Copies),
-        (!replica.acknowledged || !replica.in_sync.contains(&replica.holder), Keep::NotAcknowledged),
-        (files.epoch >= replica.epoch, Keep::NotOlder),
-        (files.registered, Keep::Registered),
-        (files.in_use, Keep::InUse),
-        (files.branches, Keep::Branch),
+        (replica.holder == me || replica.receiver() == me, KeepReason::Receives),
+        (replica.seeding.is_some(), KeepReason::Seeding),
+        (replica.in_sync.contains(&me) && !planted::is(Bug::CopyIsLeftOver), KeepReason::InSync),
+        (replica.copying_since(me).is_some(), KeepReason::Copies),
+        (!replica.acknowledged || !replica.in_sync.contains(&replica.holder), KeepReason::NotAcknowledged),
+        (files.epoch >= replica.epoch, KeepReason::NotOlder),
+        (files.registered, KeepReason::Registered),
+        (files.in_use, KeepReason::InUse),
+        (files.has_branches, KeepReason::Branch),
     ];
     reasons.into_iter().find_map(|(holds, reason)| holds.then_some(reason))
 }
 
 /// Possible uses of files whose replica is not in the committed state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Uses {
+pub struct FileUses {
     /// Whether the node's VM service has reported its VMs.
-    pub told: bool,
+    pub vms_reported: bool,
     /// Whether a reported VM is the replica's VM or has an image among the files.
     pub by_vm: bool,
     /// Whether the files include disks that the VM wrote here after a failover.
@@ -98,9 +98,9 @@ pub enum FileStatus {
 
 /// A summary of the files of ended replicas in one storage location.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Left {
+pub struct LeftoverSummary {
     /// The node and the storage location.
-    pub at: String,
+    pub location: String,
     /// Number of ended replicas.
     pub replicas: usize,
     /// The disk space that the files use.
@@ -108,8 +108,8 @@ pub struct Left {
 }
 
 /// Returns a `doctor` warning for each storage location with leftover files.
-pub fn findings(left: &[Left]) -> Vec<Finding> {
-    let of = |Left { at, replicas, bytes }: &Left| Finding {
+pub fn findings(leftovers: &[LeftoverSummary]) -> Vec<Finding> {
+    let finding_for = |LeftoverSummary { location: at, replicas, bytes }: &LeftoverSummary| Finding {
         level: Level::Warning,
         code: codes::FILES_LEFT.to_owned(),
         about: at.clone(),
@@ -117,29 +117,29 @@ pub fn findings(left: &[Left]) -> Vec<Finding> {
         remedy: "on this host, run `landfall storage list` to see them and `landfall storage remove VM` to delete them"
             .to_owned(),
     };
-    left.iter().map(of).collect()
+    leftovers.iter().map(finding_for).collect()
 }
 
 /// Classifies a replica's files. `files` is `None` if the manifest is unreadable, in which case they are kept.
-pub fn standing(replica: Option<&Replica>, me: MemberId, files: Option<Files>, uses: Uses) -> FileStatus {
+pub fn file_status(replica: Option<&Replica>, me: MemberId, files: Option<ReplicaFiles>, uses: FileUses) -> FileStatus {
     let Some(files) = files else { return FileStatus::Used("the replica's manifest cannot be read") };
-    match kept_for(replica, me, files) {
+    match keep_reason(replica, me, files) {
         None => FileStatus::Superseded,
-        Some(Keep::Unknown) if !uses.told => {
+        Some(KeepReason::Unknown) if !uses.vms_reported => {
             FileStatus::Used("the VM service has not reported which VMs use the files")
         }
-        Some(Keep::Unknown) if uses.by_vm || files.registered => {
+        Some(KeepReason::Unknown) if uses.by_vm || files.registered => {
             FileStatus::Used("a VM on this host may have its disks in that directory")
         }
-        Some(Keep::Unknown) if uses.written => {
+        Some(KeepReason::Unknown) if uses.written => {
             FileStatus::Used("the files include disks that the VM wrote here after a failover")
         }
-        Some(Keep::Unknown) if files.branches => FileStatus::Used(
+        Some(KeepReason::Unknown) if files.has_branches => FileStatus::Used(
             "the files include a saved version of the VM's disks (a branch) of which there is no other copy",
         ),
-        Some(Keep::Unknown) if files.in_use => FileStatus::Used("the files are being read"),
-        Some(Keep::Unknown) => FileStatus::Ended,
-        Some(Keep::Branch) => FileStatus::Used(
+        Some(KeepReason::Unknown) if files.in_use => FileStatus::Used("the files are being read"),
+        Some(KeepReason::Unknown) => FileStatus::Ended,
+        Some(KeepReason::Branch) => FileStatus::Used(
             "the files include a saved version of the VM's disks (a branch) of which there is no other copy",
         ),
         Some(_) => FileStatus::Used("the site still stores the replica on this host"),
@@ -147,8 +147,8 @@ pub fn standing(replica: Option<&Replica>, me: MemberId, files: Option<Files>, u
 }
 
 /// Returns true if the grace period of files that were superseded at `since` has passed.
-pub fn is_due(since: Time, now: Time) -> bool {
-    now.since(since) >= GRACE
+pub fn is_grace_over(since: Time, now: Time) -> bool {
+    now.since(since) >= GRACE_PERIOD
 }
 
 #[cfg(test)]
@@ -195,52 +195,59 @@ mod tests {
         }
     }
 
-    const FILES: Files = Files { epoch: Epoch::from_number(10), registered: false, in_use: false, branches: false };
+    const FILES: ReplicaFiles =
+        ReplicaFiles { epoch: Epoch::from_number(10), registered: false, in_use: false, has_branches: false };
 
     #[test]
     fn only_what_another_holder_has_superseded_is_not_kept() {
-        assert_eq!(kept_for(Some(&moved_on()), ME, FILES), None);
-        assert_eq!(kept_for(None, ME, FILES), Some(Keep::Unknown));
+        assert_eq!(keep_reason(Some(&moved_on()), ME, FILES), None);
+        assert_eq!(keep_reason(None, ME, FILES), Some(KeepReason::Unknown));
         let kept = |change: &dyn Fn(&mut Replica)| {
             let mut replica = moved_on();
             change(&mut replica);
-            kept_for(Some(&replica), ME, FILES)
+            keep_reason(Some(&replica), ME, FILES)
         };
-        assert_eq!(kept(&|replica| replica.holder = ME), Some(Keep::Receives));
-        assert_eq!(kept(&|replica| replica.seeding = Some(ME)), Some(Keep::Receives));
-        assert_eq!(kept(&|replica| replica.seeding = Some(THIRD)), Some(Keep::Seeding));
-        assert_eq!(kept(&|replica| replica.in_sync.extend([ME])), Some(Keep::InSync));
+        assert_eq!(kept(&|replica| replica.holder = ME), Some(KeepReason::Receives));
+        assert_eq!(kept(&|replica| replica.seeding = Some(ME)), Some(KeepReason::Receives));
+        assert_eq!(kept(&|replica| replica.seeding = Some(THIRD)), Some(KeepReason::Seeding));
+        assert_eq!(kept(&|replica| replica.in_sync.extend([ME])), Some(KeepReason::InSync));
         let handover = |to| Some(Handover { to, since: UnixMillis(1), begun: Position::default() });
-        assert_eq!(kept(&|replica| replica.handover = handover(ME)), Some(Keep::Copies));
+        assert_eq!(kept(&|replica| replica.handover = handover(ME)), Some(KeepReason::Copies));
         assert_eq!(kept(&|replica| replica.handover = handover(THIRD)), None, "the files here are no part of that");
         let joiner = |member| Some(Joiner { member, begun: Position::default() });
-        assert_eq!(kept(&|replica| replica.joiner = joiner(ME)), Some(Keep::Copies));
+        assert_eq!(kept(&|replica| replica.joiner = joiner(ME)), Some(KeepReason::Copies));
         assert_eq!(kept(&|replica| replica.joiner = joiner(THIRD)), None);
-        assert_eq!(kept(&|replica| replica.acknowledged = false), Some(Keep::NotAcknowledged));
-        assert_eq!(kept(&|replica| replica.in_sync.clear()), Some(Keep::NotAcknowledged));
-        assert_eq!(kept(&|replica| replica.epoch = FILES.epoch), Some(Keep::NotOlder));
+        assert_eq!(kept(&|replica| replica.acknowledged = false), Some(KeepReason::NotAcknowledged));
+        assert_eq!(kept(&|replica| replica.in_sync.clear()), Some(KeepReason::NotAcknowledged));
+        assert_eq!(kept(&|replica| replica.epoch = FILES.epoch), Some(KeepReason::NotOlder));
         let replica = moved_on();
-        assert_eq!(kept_for(Some(&replica), ME, Files { registered: true, ..FILES }), Some(Keep::Registered));
-        assert_eq!(kept_for(Some(&replica), ME, Files { in_use: true, ..FILES }), Some(Keep::InUse));
-        assert_eq!(kept_for(Some(&replica), ME, Files { branches: true, ..FILES }), Some(Keep::Branch));
+        assert_eq!(
+            keep_reason(Some(&replica), ME, ReplicaFiles { registered: true, ..FILES }),
+            Some(KeepReason::Registered)
+        );
+        assert_eq!(keep_reason(Some(&replica), ME, ReplicaFiles { in_use: true, ..FILES }), Some(KeepReason::InUse));
+        assert_eq!(
+            keep_reason(Some(&replica), ME, ReplicaFiles { has_branches: true, ..FILES }),
+            Some(KeepReason::Branch)
+        );
     }
 
     #[test]
     fn an_operator_may_remove_only_what_nobody_can_need() {
-        let of = |replica: Option<&Replica>, files, uses| standing(replica, ME, files, uses);
-        let told = Uses { told: true, ..Uses::default() };
+        let of = |replica: Option<&Replica>, files, uses| file_status(replica, ME, files, uses);
+        let told = FileUses { vms_reported: true, ..FileUses::default() };
         assert_eq!(of(None, Some(FILES), told), FileStatus::Ended);
         assert_eq!(of(Some(&moved_on()), Some(FILES), told), FileStatus::Superseded);
         let here = Replica { holder: ME, ..moved_on() };
         for (replica, files, uses) in [
             (Some(&here), Some(FILES), told),
             (None, None, told),
-            (None, Some(FILES), Uses::default()),
-            (None, Some(FILES), Uses { by_vm: true, ..told }),
-            (None, Some(FILES), Uses { written: true, ..told }),
-            (None, Some(Files { branches: true, ..FILES }), told),
-            (None, Some(Files { in_use: true, ..FILES }), told),
-            (None, Some(Files { registered: true, ..FILES }), told),
+            (None, Some(FILES), FileUses::default()),
+            (None, Some(FILES), FileUses { by_vm: true, ..told }),
+            (None, Some(FILES), FileUses { written: true, ..told }),
+            (None, Some(ReplicaFiles { has_branches: true, ..FILES }), told),
+            (None, Some(ReplicaFiles { in_use: true, ..FILES }), told),
+            (None, Some(ReplicaFiles { registered: true, ..FILES }), told),
         ] {
             assert!(matches!(of(replica, files, uses), FileStatus::Used(_)), "{files:?} {uses:?}");
         }
@@ -249,10 +256,10 @@ mod tests {
     #[test]
     fn they_go_after_a_day_and_not_before() {
         let since = Time(Duration::from_secs(500));
-        assert!(!is_due(since, since));
-        assert!(!is_due(since, since.after(GRACE - Duration::from_millis(1))));
-        assert!(is_due(since, since.after(GRACE)));
-        assert!(!is_due(since.after(GRACE), since), "a clock that ran back removes nothing");
+        assert!(!is_grace_over(since, since));
+        assert!(!is_grace_over(since, since.after(GRACE_PERIOD - Duration::from_millis(1))));
+        assert!(is_grace_over(since, since.after(GRACE_PERIOD)));
+        assert!(!is_grace_over(since.after(GRACE_PERIOD), since), "a clock that ran back removes nothing");
     }
 
     proptest! {
@@ -272,8 +279,8 @@ mod tests {
                 seeding: seeding.map(MemberId::from_number),
                 ..moved_on()
             };
-            let files = Files { epoch: Epoch::from_number(seen), registered, in_use, branches };
-            if kept_for(Some(&replica), ME, files).is_none() {
+            let files = ReplicaFiles { epoch: Epoch::from_number(seen), registered, in_use, has_branches: branches };
+            if keep_reason(Some(&replica), ME, files).is_none() {
                 prop_assert!(acknowledged && in_sync.contains(&holder) && !in_sync.contains(&ME.number()));
                 prop_assert!(files.epoch < replica.epoch && !(registered || in_use || branches));
             }

@@ -27,7 +27,7 @@ pub enum NodeState {
 
 /// The state of one storage location on a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Room {
+pub struct StorageSpace {
     /// The location's name.
     pub name: StorageName,
     /// Free space, excluding the reserve for failovers.
@@ -35,17 +35,17 @@ pub struct Room {
     /// The part of the free space that incoming replicas may still need. See [`promised_bytes`].
     pub promised_bytes: u64,
     /// The maximum file size that the file system supports, if known.
-    pub largest_file: Option<u64>,
+    pub max_file_size: Option<u64>,
     /// Why the location is unusable, if it is.
     pub fault: Option<String>,
 }
 
-impl Room {
+impl StorageSpace {
     /// Returns a reason if the base image for a disk of `disk_bytes`, with its tables, would exceed the file size
     /// limit.
-    pub fn too_small_for(&self, disk_bytes: u64) -> Option<String> {
+    pub fn file_size_problem(&self, disk_bytes: u64) -> Option<String> {
         let needed = disk_bytes.saturating_add(disk_bytes / 4096 + (16 << 20));
-        let largest = self.largest_file.filter(|largest| *largest < needed)?;
+        let largest = self.max_file_size.filter(|largest| *largest < needed)?;
         Some(format!(
             "storage '{}' supports files of up to {}, but a disk needs a file of {} (XFS supports that size)",
             self.name,
@@ -62,9 +62,9 @@ pub fn largest_disk<'a>(disks: impl IntoIterator<Item = &'a DiskSpec>) -> u64 {
 
 /// Fails if `replica` grows to a disk of `disk_bytes` that exceeds the file size limit on any of its hosts.
 pub fn check_growth(replica: &Replica, disk_bytes: u64, candidates: &[Candidate]) -> Result<(), Refusal> {
-    let keeps_it = |one: &&Candidate| one.member == replica.receiver() || replica.in_sync.contains(&one.member);
+    let has_copy = |entry: &&Candidate| entry.member == replica.receiver() || replica.in_sync.contains(&entry.member);
     let has_grown = disk_bytes > largest_disk(&replica.vm.disks);
-    candidates.iter().filter(keeps_it).filter(|_| has_grown).try_for_each(|host| {
+    candidates.iter().filter(has_copy).filter(|_| has_grown).try_for_each(|host| {
         let drain = format!("`landfall node drain {}`", host.node);
         let remedy = format!(
             "at the replica's site, put that storage on XFS, or move the host's replicas elsewhere with {drain}"
@@ -75,8 +75,8 @@ pub fn check_growth(replica: &Replica, disk_bytes: u64, candidates: &[Candidate]
 
 /// Fails if a disk of `disk_bytes` exceeds the file size limit of the replica's storage on `host`.
 pub fn check_storable(host: &Candidate, replica: &Replica, disk_bytes: u64) -> Result<(), Refusal> {
-    let room = host.rooms.iter().find(|room| room.name == replica.storage);
-    let Some(why) = room.and_then(|room| room.too_small_for(disk_bytes)) else { return Ok(()) };
+    let location = host.locations.iter().find(|location| location.name == replica.storage);
+    let Some(why) = location.and_then(|location| location.file_size_problem(disk_bytes)) else { return Ok(()) };
     Err(Refusal::new(Class::Refused, codes::DISK_SIZE, format!("on {}, {why}", host.node))
         .field("disk.bytes")
         .remedy("choose another host"))
@@ -96,13 +96,13 @@ pub struct Candidate {
     /// Whether an administrator has drained the member.
     pub drained: bool,
     /// Any other reason why this node gets no new replicas.
-    pub kept_out: Option<String>,
+    pub exclusion_reason: Option<String>,
     /// Why the member is quarantined, if it is.
     pub quarantine: Option<String>,
     /// Why the member's VM service is unavailable, if it is.
     pub vm_service_fault: Option<String>,
     /// The member's storage locations.
-    pub rooms: Vec<Room>,
+    pub locations: Vec<StorageSpace>,
 }
 
 /// The requirements for placing a replica.
@@ -119,7 +119,7 @@ pub struct PlacementRequest {
     /// A node that did not answer the primary, and is not tried again.
     pub except: Option<MemberId>,
     /// Whether to use a quarantined node as a last resort. Acknowledged data matters more than stability.
-    pub even_quarantined: bool,
+    pub allow_quarantined: bool,
 }
 
 /// Space that placement always leaves free in a storage location, for logs and metadata.
@@ -130,57 +130,57 @@ const GROWTH_BYTES: u64 = 1 << 30;
 
 impl PlacementRequest {
     /// Builds the request for placing the existing `replica` on another node.
-    pub fn of(replica: &Replica, except: Option<MemberId>) -> Self {
-        let (bytes, allocated) = size(replica);
+    pub fn for_replica(replica: &Replica, except: Option<MemberId>) -> Self {
+        let (bytes, allocated) = replica_size(replica);
         Self {
             storage: replica.storage.clone(),
             bytes,
             largest_disk: largest_disk(&replica.vm.disks),
             allocated,
             except,
-            even_quarantined: true,
+            allow_quarantined: true,
         }
     }
 }
 
 /// Returns the bytes allocated in a replica's disks, or their full size if that is unknown.
-pub fn held_bytes(replica: &Replica) -> u64 {
-    let (bytes, allocated) = size(replica);
+pub fn allocated_bytes(replica: &Replica) -> u64 {
+    let (bytes, allocated) = replica_size(replica);
     allocated.map_or(bytes, |held| held.min(bytes))
 }
 
 /// Returns the total size of a replica's disks and, if known, the allocated bytes.
-fn size(replica: &Replica) -> (u64, Option<u64>) {
+fn replica_size(replica: &Replica) -> (u64, Option<u64>) {
     let bytes = replica.vm.disks.iter().fold(0_u64, |sum, disk| sum.saturating_add(disk.bytes));
     (bytes, replica.allocated.0)
 }
 
 /// Returns true if a replica's `measured` size differs from the committed size enough to mislead placement, which
 /// allows for 50% growth.
-pub fn is_outdated(committed: Option<u64>, measured: u64) -> bool {
+pub fn is_size_outdated(committed: Option<u64>, measured: u64) -> bool {
     let Some(committed) = committed else { return true };
     let margin = committed / 4 + GROWTH_BYTES / 2;
     committed.abs_diff(measured) > margin
 }
 
 /// Adds 50% and a fixed allowance to the allocated bytes, for future writes and older recovery points.
-fn grown(held: u64) -> u64 {
+fn with_growth(held: u64) -> u64 {
     held.saturating_add(held / 2).saturating_add(GROWTH_BYTES)
 }
 
 /// Returns the space to plan for disks of `bytes`, of which `allocated` are in use. Never exceeds `bytes`.
-fn counted(bytes: u64, allocated: Option<u64>) -> u64 {
+fn required_bytes(bytes: u64, allocated: Option<u64>) -> u64 {
     // Metadata that scales with disk size: tables, per-point checksums, and hashes of holes in scattered data.
     let hashes = bytes / 2000;
-    allocated.map_or(bytes, |held| grown(held).saturating_add(hashes).min(bytes))
+    allocated.map_or(bytes, |held| with_growth(held).saturating_add(hashes).min(bytes))
 }
 
 /// Fails if the largest disk exceeds the file size limit on every host. Unlike low disk space, this is not worth a
 /// retry.
 pub fn check_storable_somewhere(candidates: &[Candidate], request: &PlacementRequest) -> Result<(), Refusal> {
     let why_not = |host: &Candidate| {
-        let room = host.rooms.iter().find(|room| room.name == request.storage)?;
-        Some(format!("on {}, {}", host.node, room.too_small_for(request.largest_disk)?))
+        let location = host.locations.iter().find(|location| location.name == request.storage)?;
+        Some(format!("on {}, {}", host.node, location.file_size_problem(request.largest_disk)?))
     };
     let reasons: Option<Vec<String>> = candidates.iter().filter(|host| !host.witness).map(why_not).collect();
     let Some(reasons) = reasons.filter(|reasons| !reasons.is_empty()) else { return Ok(()) };
@@ -190,36 +190,41 @@ pub fn check_storable_somewhere(candidates: &[Candidate], request: &PlacementReq
 }
 
 /// Returns the error for a replica that no node can take.
-pub fn no_node(passed_over: &[PassedOver]) -> Refusal {
-    Refusal::new(Class::Failed, codes::NO_NODE, format!("no host can take the replica ({})", told(passed_over)))
-        .remedy("fix the problem on one of these hosts, then try again")
+pub fn no_node_error(passed_over: &[PassedOver]) -> Refusal {
+    Refusal::new(
+        Class::Failed,
+        codes::NO_NODE,
+        format!("no host can take the replica ({})", format_reasons(passed_over)),
+    )
+    .remedy("fix the problem on one of these hosts, then try again")
 }
 
 /// Formats the reasons why nodes were not chosen as one line.
-pub fn told(passed_over: &[PassedOver]) -> String {
-    let reasons: Vec<String> = passed_over.iter().map(|one| format!("{}: {}", one.node, one.reason)).collect();
+pub fn format_reasons(passed_over: &[PassedOver]) -> String {
+    let reasons: Vec<String> = passed_over.iter().map(|entry| format!("{}: {}", entry.node, entry.reason)).collect();
     reasons.join("; ")
 }
 
 /// Returns the chosen member, and why each other one was not chosen, in the order of `candidates`.
 ///
 /// The choice among suitable nodes is random, but the same `seed` and candidates always give the same node.
-pub fn choose(
+pub fn choose_node(
     candidates: &[Candidate],
     request: &PlacementRequest,
     seed: [u8; 32],
 ) -> (Option<MemberId>, Vec<PassedOver>) {
-    let objections: Vec<Option<String>> = candidates.iter().map(|candidate| objection(candidate, request)).collect();
-    let will_do = |quarantined: bool| -> Vec<MemberId> {
+    let objections: Vec<Option<String>> =
+        candidates.iter().map(|candidate| rejection_reason(candidate, request)).collect();
+    let suitable = |quarantined: bool| -> Vec<MemberId> {
         let all = candidates.iter().zip(&objections).filter(|(_, why)| why.is_none());
-        all.filter(|(one, _)| one.quarantine.is_some() == quarantined).map(|(one, _)| one.member).collect()
+        all.filter(|(entry, _)| entry.quarantine.is_some() == quarantined).map(|(entry, _)| entry.member).collect()
     };
-    let fit = Some(will_do(false))
-        .filter(|fit| !fit.is_empty() || !request.even_quarantined)
-        .unwrap_or_else(|| will_do(true));
-    let chosen = match fit.len() {
+    let eligible = Some(suitable(false))
+        .filter(|eligible| !eligible.is_empty() || !request.allow_quarantined)
+        .unwrap_or_else(|| suitable(true));
+    let chosen = match eligible.len() {
         0 => None,
-        count => Some(fit[ChaCha20Rng::from_seed(seed).random_range(0..count)]),
+        count => Some(eligible[ChaCha20Rng::from_seed(seed).random_range(0..count)]),
     };
     let report = candidates
         .iter()
@@ -238,7 +243,7 @@ pub fn choose(
 }
 
 /// Returns why `candidate` cannot take the replica, or `None` if it can.
-pub fn objection(candidate: &Candidate, request: &PlacementRequest) -> Option<String> {
+pub fn rejection_reason(candidate: &Candidate, request: &PlacementRequest) -> Option<String> {
     if candidate.witness {
         return Some("is a witness".to_owned());
     }
@@ -254,23 +259,23 @@ pub fn objection(candidate: &Candidate, request: &PlacementRequest) -> Option<St
     if candidate.drained {
         return Some("is drained".to_owned());
     }
-    if let Some(why) = &candidate.kept_out {
+    if let Some(why) = &candidate.exclusion_reason {
         return Some(why.clone());
     }
     if let Some(fault) = &candidate.vm_service_fault {
         return Some(format!("VM service {fault}"));
     }
-    let Some(room) = candidate.rooms.iter().find(|room| room.name == request.storage) else {
+    let Some(location) = candidate.locations.iter().find(|location| location.name == request.storage) else {
         return Some(format!("has no storage location '{}'", request.storage));
     };
-    if let Some(fault) = &room.fault {
-        return Some(format!("storage '{}': {fault}", room.name));
+    if let Some(fault) = &location.fault {
+        return Some(format!("storage '{}': {fault}", location.name));
     }
-    if let Some(why) = room.too_small_for(request.largest_disk) {
+    if let Some(why) = location.file_size_problem(request.largest_disk) {
         return Some(why);
     }
-    let needed = counted(request.bytes, request.allocated).saturating_add(RESERVE_BYTES);
-    let Room { name, free_bytes, promised_bytes, .. } = room;
+    let needed = required_bytes(request.bytes, request.allocated).saturating_add(RESERVE_BYTES);
+    let StorageSpace { name, free_bytes, promised_bytes, .. } = location;
     (free_bytes.saturating_sub(*promised_bytes) < needed).then(|| {
         let promised = match promised_bytes {
             0 => String::new(),
@@ -293,15 +298,15 @@ pub fn promised_bytes<'a>(
     member: MemberId,
     storage: &StorageName,
 ) -> u64 {
-    let on_its_way = |replica: &Replica| {
+    let is_incoming = |replica: &Replica| {
         let filling = replica.receiver() == member && (!replica.acknowledged || replica.seeding == Some(member));
         filling || replica.copying_since(member).is_some()
     };
     replicas
         .into_iter()
-        .filter(|replica| replica.vm.id != vm && replica.storage == *storage && on_its_way(replica))
-        .map(size)
-        .fold(0, |sum, (bytes, allocated)| sum.saturating_add(counted(bytes, allocated)))
+        .filter(|replica| replica.vm.id != vm && replica.storage == *storage && is_incoming(replica))
+        .map(replica_size)
+        .fold(0, |sum, (bytes, allocated)| sum.saturating_add(required_bytes(bytes, allocated)))
 }
 
 #[cfg(test)]

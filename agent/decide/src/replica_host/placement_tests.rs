@@ -15,14 +15,14 @@ pub(crate) fn candidate(id: u64) -> Candidate {
         witness: false,
         state: NodeState::Up,
         drained: false,
-        kept_out: None,
+        exclusion_reason: None,
         quarantine: None,
         vm_service_fault: None,
-        rooms: vec![Room {
+        locations: vec![StorageSpace {
             name: "default".parse().unwrap(),
             free_bytes: 1 << 40,
             promised_bytes: 0,
-            largest_file: None,
+            max_file_size: None,
             fault: None,
         }],
     }
@@ -36,7 +36,7 @@ fn wish() -> PlacementRequest {
         largest_disk: 1 << 30,
         allocated: None,
         except: None,
-        even_quarantined: false,
+        allow_quarantined: false,
     }
 }
 
@@ -51,24 +51,24 @@ fn each_reason_keeps_a_node_out_and_is_told() {
         ("down", Candidate { state: NodeState::Down, ..candidate(3) }),
         ("stopped answering", Candidate { state: NodeState::Suspect, ..candidate(4) }),
         ("drained", Candidate { drained: true, ..candidate(5) }),
-        ("rolled back", Candidate { kept_out: Some("was rolled back".to_owned()), ..candidate(5) }),
+        ("rolled back", Candidate { exclusion_reason: Some("was rolled back".to_owned()), ..candidate(5) }),
         ("VM service", Candidate { vm_service_fault: Some("is stopped".to_owned()), ..candidate(6) }),
-        ("no storage location", Candidate { rooms: vec![], ..candidate(7) }),
+        ("no storage location", Candidate { locations: vec![], ..candidate(7) }),
         ("bytes free", {
             let mut full = candidate(8);
-            full.rooms[0].free_bytes = 1 << 30;
+            full.locations[0].free_bytes = 1 << 30;
             full
         }),
         ("reserved", {
             let mut promised = candidate(9);
-            promised.rooms[0].promised_bytes = (1 << 40) - (1 << 30);
+            promised.locations[0].promised_bytes = (1 << 40) - (1 << 30);
             promised
         }),
     ];
     for (word, other) in bad {
         let candidates = [other, candidate(1)];
         for request in 0..50 {
-            let (chosen, report) = choose(&candidates, &wish(), seed(request));
+            let (chosen, report) = choose_node(&candidates, &wish(), seed(request));
             assert_eq!(chosen, Some(candidates[1].member));
             assert!(report[0].reason.contains(word), "{word}: {}", report[0].reason);
         }
@@ -79,8 +79,8 @@ fn each_reason_keeps_a_node_out_and_is_told() {
 fn a_thin_disk_needs_room_for_what_it_holds_and_for_growing_and_never_more_than_its_size() {
     let thin = |held, free: u64| {
         let mut one = candidate(1);
-        one.rooms[0].free_bytes = free;
-        objection(&one, &PlacementRequest { bytes: 1 << 40, allocated: held, ..wish() })
+        one.locations[0].free_bytes = free;
+        rejection_reason(&one, &PlacementRequest { bytes: 1 << 40, allocated: held, ..wish() })
     };
     let (held, needed) = (2 << 30, (4 << 30) + (1 << 40) / 2000 + RESERVE_BYTES);
     assert_eq!(thin(Some(held), needed), None);
@@ -94,33 +94,36 @@ fn a_thin_disk_needs_room_for_what_it_holds_and_for_growing_and_never_more_than_
 #[test]
 fn a_replica_is_measured_anew_in_the_committed_state_before_its_room_to_grow_is_used_up() {
     for committed in [0, 1 << 20, 10 << 30, 1 << 40] {
-        let counted = grown(committed);
-        assert!(!is_outdated(Some(committed), committed) && is_outdated(Some(committed), counted));
-        let at = (committed..counted).step_by(1 << 26).find(|now| is_outdated(Some(committed), *now)).unwrap();
+        let counted = with_growth(committed);
+        assert!(!is_size_outdated(Some(committed), committed) && is_size_outdated(Some(committed), counted));
+        let at = (committed..counted).step_by(1 << 26).find(|now| is_size_outdated(Some(committed), *now)).unwrap();
         assert!(at - committed <= (counted - committed) / 2 + (1 << 26), "{committed}: {at} of {counted}");
     }
-    assert!(is_outdated(None, 0) && is_outdated(Some(10 << 30), 5 << 30), "one that was never measured, or shrank");
+    assert!(
+        is_size_outdated(None, 0) && is_size_outdated(Some(10 << 30), 5 << 30),
+        "one that was never measured, or shrank"
+    );
 }
 
 #[test]
 fn a_quarantined_node_is_taken_for_what_is_there_already_where_no_other_will_do_and_for_nothing_new() {
     let held = Candidate { quarantine: Some("was lost 3 times".to_owned()), ..candidate(2) };
-    let even = PlacementRequest { even_quarantined: true, ..wish() };
+    let even = PlacementRequest { allow_quarantined: true, ..wish() };
     for request in 0..50 {
         let both = [held.clone(), candidate(1)];
         for wish in [wish(), even.clone()] {
-            let (chosen, report) = choose(&both, &wish, seed(request));
+            let (chosen, report) = choose_node(&both, &wish, seed(request));
             assert_eq!(chosen, Some(both[1].member));
             assert!(report[0].reason.contains("is quarantined because it was lost 3 times"), "{report:?}");
         }
     }
     let alone = std::slice::from_ref(&held);
-    assert_eq!(choose(alone, &wish(), seed(1)).0, None);
-    assert_eq!(choose(alone, &even, seed(1)).0, Some(held.member));
-    let full = [Candidate { rooms: vec![], ..candidate(1) }, held.clone()];
-    assert_eq!(choose(&full, &even, seed(1)).0, Some(held.member));
+    assert_eq!(choose_node(alone, &wish(), seed(1)).0, None);
+    assert_eq!(choose_node(alone, &even, seed(1)).0, Some(held.member));
+    let full = [Candidate { locations: vec![], ..candidate(1) }, held.clone()];
+    assert_eq!(choose_node(&full, &even, seed(1)).0, Some(held.member));
     // One that has stopped answering too is not free once it answers.
-    let (_, report) = choose(&[Candidate { state: NodeState::Suspect, ..held }], &even, seed(1));
+    let (_, report) = choose_node(&[Candidate { state: NodeState::Suspect, ..held }], &even, seed(1));
     assert_eq!(report[0].reason, "has stopped answering, and is quarantined because it was lost 3 times");
 }
 
@@ -150,7 +153,7 @@ fn room_is_promised_to_what_is_on_its_way_and_to_nothing_else() {
     let mut thin = Replica { acknowledged: false, allocated: Since(Some(1 << 30)), ..replica(2, here) };
     thin.vm.disks[0].bytes = 1 << 40;
     assert_eq!(promised(&thin), (1 << 30) + (1 << 29) + GROWTH_BYTES + (1 << 40) / 2000);
-    assert_eq!([&thin, &filling].map(held_bytes), [1 << 30, 10]);
+    assert_eq!([&thin, &filling].map(allocated_bytes), [1 << 30, 10]);
     assert_eq!(promised(&Replica { acknowledged: false, ..replica(2, other) }), 0);
     assert_eq!(promised(&Replica { storage: "fast".parse().unwrap(), ..filling.clone() }), 0);
     assert_eq!(promised(&Replica { seeding: Some(here), ..replica(2, other) }), 10);
@@ -171,11 +174,11 @@ fn room_is_promised_to_what_is_on_its_way_and_to_nothing_else() {
 #[test]
 fn a_disk_goes_only_where_one_file_can_hold_it() {
     let mut ext4 = candidate(1);
-    ext4.rooms[0].largest_file = Some((16 << 40) - 4096);
+    ext4.locations[0].max_file_size = Some((16 << 40) - 4096);
     let huge = PlacementRequest { largest_disk: 20 << 40, ..wish() };
     assert!(!check_storable_somewhere(std::slice::from_ref(&ext4), &huge).unwrap_err().is_retryable());
     check_storable_somewhere(&[ext4.clone(), candidate(9)], &huge).unwrap();
-    let against = |largest_disk| objection(&ext4, &PlacementRequest { largest_disk, ..wish() });
+    let against = |largest_disk| rejection_reason(&ext4, &PlacementRequest { largest_disk, ..wish() });
     assert_eq!(against(15 << 40), None);
     assert!(against(16 << 40).unwrap().contains("up to 16 TiB, but a disk needs a file of 16.01 TiB"));
 }
@@ -186,7 +189,7 @@ fn placements_are_even_by_chi_square() {
     let candidates: Vec<Candidate> = (1..=4).map(candidate).collect();
     let mut counts: BTreeMap<MemberId, f64> = BTreeMap::new();
     for request in 0..3_000 {
-        let (chosen, _) = choose(&candidates, &wish(), seed(request));
+        let (chosen, _) = choose_node(&candidates, &wish(), seed(request));
         *counts.entry(chosen.unwrap()).or_default() += 1.0;
     }
     let expected = 3_000.0 / 4.0;
@@ -205,8 +208,8 @@ proptest! {
                 ..candidate(i + 1)
             })
             .collect();
-        let first = choose(&candidates, &wish(), seed(request));
-        prop_assert_eq!(&first, &choose(&candidates, &wish(), seed(request)));
+        let first = choose_node(&candidates, &wish(), seed(request));
+        prop_assert_eq!(&first, &choose_node(&candidates, &wish(), seed(request)));
         let (chosen, report) = first;
         prop_assert_eq!(report.len(), candidates.len() - usize::from(chosen.is_some()));
         prop_assert_eq!(chosen.is_none(), candidates.iter().all(|c| c.state == NodeState::Down));

@@ -15,28 +15,28 @@ use crate::vms::reason::{Reasons, Verdict};
 
 /// Returns true if a change set applied now is retained as a recovery point. `since` is the age of the last retained
 /// point, if any. The `interval` is rounded to the nearest cycle of `frequency`.
-pub fn stays(since: Option<Duration>, interval: Duration, frequency: Duration) -> bool {
+pub fn should_retain(since: Option<Duration>, interval: Duration, frequency: Duration) -> bool {
     since.is_none_or(|since| since + frequency.min(interval) / 2 >= interval)
 }
 
 /// Estimates the age of the last retained point after the replica host has restarted or taken over the replica. Uses
 /// the senders' timestamps of that point and the newest one, capped at `interval`.
-pub fn credited(newest: UnixMillis, last: UnixMillis, interval: Duration) -> Duration {
+pub fn estimated_age(newest: UnixMillis, last: UnixMillis, interval: Duration) -> Duration {
     Duration::from_millis(newest.0.saturating_sub(last.0)).min(interval)
 }
 
 /// Returns the age in seconds of the newest usable point, which a failover now would lose. `points` is oldest first.
 pub fn recoverable_rpo(points: &[Point], now: UnixMillis) -> Option<u64> {
-    Some(now.0.saturating_sub(recoverable(points)?.taken_at.0) / 1000)
+    Some(now.0.saturating_sub(newest_recoverable(points)?.taken_at.0) / 1000)
 }
 
 /// Returns the newest point that a failover can use. `points` is sorted oldest first.
-pub fn recoverable(points: &[Point]) -> Option<&Point> {
+pub fn newest_recoverable(points: &[Point]) -> Option<&Point> {
     points.iter().rev().find(|point| point.state == PointState::Listed)
 }
 
 /// Returns the nodes whose copies list `point` with the same content and no known damage.
-pub fn whole_at<'a>(point: &Point, copies: impl Iterator<Item = (MemberId, &'a [Point])>) -> Vec<MemberId> {
+pub fn nodes_with_intact<'a>(point: &Point, copies: impl Iterator<Item = (MemberId, &'a [Point])>) -> Vec<MemberId> {
     let is_whole = |other: &Point| {
         (other.sequence, other.root) == (point.sequence, point.root) && other.state == PointState::Listed
     };
@@ -49,7 +49,11 @@ fn has_passed(span: Duration, since: UnixMillis, now: UnixMillis) -> bool {
 
 /// Returns the replicas due for verification, most overdue first. `read_at` has each replica's oldest verification
 /// time.
-pub fn due(read_at: impl Iterator<Item = (VmId, UnixMillis)>, now: UnixMillis, interval: Duration) -> Vec<VmId> {
+pub fn due_for_verification(
+    read_at: impl Iterator<Item = (VmId, UnixMillis)>,
+    now: UnixMillis,
+    interval: Duration,
+) -> Vec<VmId> {
     let mut due: Vec<_> = read_at.filter(|(_, at)| has_passed(interval, *at, now)).map(|(vm, at)| (at, vm)).collect();
     due.sort();
     due.into_iter().map(|(_, vm)| vm).collect()
@@ -57,18 +61,24 @@ pub fn due(read_at: impl Iterator<Item = (VmId, UnixMillis)>, now: UnixMillis, i
 
 /// Adds a warning to `verdict` if part of the replica has gone unverified for two intervals. Verification starts after
 /// one `interval` and may take another.
-pub fn with_read_back(vm: VmId, read_at: UnixMillis, now: UnixMillis, interval: Duration, verdict: Verdict) -> Verdict {
+pub fn with_verification_warning(
+    vm: VmId,
+    read_at: UnixMillis,
+    now: UnixMillis,
+    interval: Duration,
+    verdict: Verdict,
+) -> Verdict {
     if !has_passed(interval.saturating_mul(2), read_at, now) {
         return verdict;
     }
-    let mut reasons = Reasons::of(vm);
+    let mut reasons = Reasons::new(vm);
     reasons.extend(verdict.details);
     let message = format!("parts of the VM's replica have not been read back for verification since {}", Utc(read_at));
     reasons.warning(codes::READ_BACK_OVERDUE, message, "landfall settings show");
     let remedy = "if Landfall was just upgraded, wait; otherwise raise scrub_rate or scrub_interval with `landfall \
          settings set`, and stop any test failovers, which pause verification";
-    reasons.mended_by(Some(remedy.to_owned()));
-    reasons.verdict(verdict.state)
+    reasons.set_remedy(Some(remedy.to_owned()));
+    reasons.into_verdict(verdict.state)
 }
 
 #[cfg(test)]
@@ -82,15 +92,16 @@ mod tests {
 
     #[test]
     fn a_point_stays_an_hour_after_the_last_one_to_half_a_cycle() {
-        let stays =
-            |since: u64, frequency: u64| stays(Some(Duration::from_secs(since)), HOUR, Duration::from_secs(frequency));
-        assert!(super::stays(None, HOUR, HOUR), "the first one");
+        let stays = |since: u64, frequency: u64| {
+            should_retain(Some(Duration::from_secs(since)), HOUR, Duration::from_secs(frequency))
+        };
+        assert!(super::should_retain(None, HOUR, HOUR), "the first one");
         assert!(!stays(3570, 30) && stays(3585, 30) && stays(3600, 30));
         assert!(!stays(2700, 900) && stays(3599, 900), "the fourth of four, even if it comes a moment early");
         let small = Duration::from_millis(1);
-        assert!(super::stays(Some(small), small, Duration::from_secs(30)));
-        assert!(!super::stays(Some(Duration::ZERO), small, Duration::from_secs(30)));
-        assert!(super::stays(Some(Duration::ZERO), Duration::ZERO, Duration::from_secs(30)));
+        assert!(super::should_retain(Some(small), small, Duration::from_secs(30)));
+        assert!(!super::should_retain(Some(Duration::ZERO), small, Duration::from_secs(30)));
+        assert!(super::should_retain(Some(Duration::ZERO), Duration::ZERO, Duration::from_secs(30)));
     }
 
     fn point(sequence: u64, state: PointState) -> Point {
@@ -120,7 +131,7 @@ mod tests {
             vec![point(3, listed), point(4, damaged)],
         ];
         let copies = (1..).map(MemberId::from_number).zip(copies.iter().map(Vec::as_slice));
-        assert_eq!(whole_at(&point(3, damaged), copies), [2, 6].map(MemberId::from_number));
+        assert_eq!(nodes_with_intact(&point(3, damaged), copies), [2, 6].map(MemberId::from_number));
     }
 
     #[test]
@@ -138,19 +149,19 @@ mod tests {
     #[test]
     fn a_new_holder_goes_on_from_what_the_points_say_and_never_waits_for_more_than_an_interval() {
         let at = |seconds: u64| UnixMillis(seconds * 1000);
-        assert_eq!(credited(at(5000), at(4000), HOUR), Duration::from_secs(1000));
-        assert_eq!(credited(at(50_000), at(4000), HOUR), HOUR);
-        assert_eq!(credited(at(3000), at(4000), HOUR), Duration::ZERO, "a clock that was set back");
+        assert_eq!(estimated_age(at(5000), at(4000), HOUR), Duration::from_secs(1000));
+        assert_eq!(estimated_age(at(50_000), at(4000), HOUR), HOUR);
+        assert_eq!(estimated_age(at(3000), at(4000), HOUR), Duration::ZERO, "a clock that was set back");
     }
 
     #[test]
     fn a_replica_is_due_after_one_interval_and_overdue_after_two() {
         let (vm, hours) = (|number| VmId(uuid::Uuid::from_u128(number)), |hours: u64| UnixMillis(hours * 3_600_000));
         let read = [(1, 9), (2, 5), (3, 10), (4, 99)].map(|(number, at)| (vm(number), hours(at)));
-        assert_eq!(due(read.into_iter(), hours(10), HOUR), [vm(2), vm(1)]);
+        assert_eq!(due_for_verification(read.into_iter(), hours(10), HOUR), [vm(2), vm(1)]);
         let codes = |at| {
-            let well = Reasons::of(vm(1)).verdict(landfall_api::shapes::vm::ReplicationState::Replicating);
-            let details = with_read_back(vm(1), hours(at), hours(10), HOUR, well).details;
+            let well = Reasons::new(vm(1)).into_verdict(landfall_api::shapes::vm::ReplicationState::Replicating);
+            let details = with_verification_warning(vm(1), hours(at), hours(10), HOUR, well).details;
             details.into_iter().map(|detail| detail.code).collect::<Vec<_>>()
         };
         assert_eq!((codes(9), codes(8)), (vec![], vec!["read_back_overdue".to_owned()]));

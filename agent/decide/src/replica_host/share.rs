@@ -4,27 +4,27 @@ use landfall_proto::id::NodeName;
 use landfall_proto::model::Replica;
 use landfall_proto::{Class, Code, Refusal};
 
-use super::reserve::FREE_ROOM;
+use super::reserve::FREE_SPACE_REMEDY;
 use crate::codes;
 
 /// The remedy for full storage if the VM retains no older recovery points.
-const ENLARGE: &str = "enlarge the storage, or run `landfall storage list` to see what else uses it";
+const ENLARGE_REMEDY: &str = "enlarge the storage, or run `landfall storage list` to see what else uses it";
 
 /// Space reserved for the next change set of each replica from other primaries.
-const KEPT_FOR_EACH: u64 = 256 << 20;
+const RESERVED_PER_REPLICA: u64 = 256 << 20;
 
 /// At most 1/N of a file system is reserved for other primaries.
-const KEPT_PART: u64 = 10;
+const RESERVED_DIVISOR: u64 = 10;
 
 /// The space that a primary site may still use on a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Room {
+pub struct SpaceAllowance {
     /// The remaining space.
     pub bytes: u64,
     /// The node to which the allowance applies.
     pub node: NodeName,
     /// The bytes that the primary's replicas use or are about to use on the node.
-    pub taken: u64,
+    pub used_bytes: u64,
     /// The limit that determines the allowance.
     pub limit: Limit,
 }
@@ -41,19 +41,19 @@ pub enum Limit {
 }
 
 /// Returns the space to reserve for `others` replicas of other primaries on a file system of `size`.
-pub fn kept(size: u64, others: usize) -> u64 {
-    KEPT_FOR_EACH.saturating_mul(others as u64).min(size / KEPT_PART)
+pub fn reserved_for_others(size: u64, others: usize) -> u64 {
+    RESERVED_PER_REPLICA.saturating_mul(others as u64).min(size / RESERVED_DIVISOR)
 }
 
 /// Returns true if a primary that uses `own` bytes must leave the reserved space to the others. Only primaries with
 /// below-average usage may use it.
-pub fn must_leave(own: u64, others: &[u64]) -> bool {
+pub fn must_leave_reserve(own: u64, others: &[u64]) -> bool {
     let together: u128 = others.iter().copied().map(u128::from).sum();
     !others.is_empty() && u128::from(own) * others.len() as u128 >= together
 }
 
 /// Formats a size in MiB, GiB or TiB, rounded down to one decimal.
-pub fn size(bytes: u64) -> String {
+pub fn format_size(bytes: u64) -> String {
     let (unit, shift) =
         [("TiB", 40), ("GiB", 30)].into_iter().find(|(_, shift)| bytes >> shift > 0).unwrap_or(("MiB", 20));
     let tenths = (u128::from(bytes) * 10) >> shift;
@@ -61,36 +61,44 @@ pub fn size(bytes: u64) -> String {
 }
 
 /// Returns the error for changes of `replica` that need more space than `site` allows. Both sites display it.
-pub fn refusal(replica: &Replica, here: &str, needed: u64, room: &Room) -> Refusal {
+pub fn space_limit_error(replica: &Replica, site: &str, needed: u64, allowance: &SpaceAllowance) -> Refusal {
     let primary = &replica.primary;
-    let lack = format!("the changes need at least {}, and {} are available", size(needed), size(room.bytes));
-    let Room { node, taken, .. } = room;
+    let lack = format!(
+        "the changes need at least {}, and {} are available",
+        format_size(needed),
+        format_size(allowance.bytes)
+    );
+    let SpaceAllowance { node, used_bytes: taken, .. } = allowance;
     let fewer = "keep fewer recovery points (`landfall vm set VM --recovery-points N`)";
-    let (code, why, remedy) = match room.limit {
+    let (code, why, remedy) = match allowance.limit {
         Limit::Quota(quota) => (
             codes::OVER_QUOTA,
-            format!("the next changes would exceed the quota of {}", size(quota)),
-            format!("run `landfall authorization add {primary} --quota SIZE` at {here} with a larger size"),
+            format!("the next changes would exceed the quota of {}", format_size(quota)),
+            format!("run `landfall authorization add {primary} --quota SIZE` at {site} with a larger size"),
         ),
         Limit::Kept(kept) => (
             codes::ROOM_KEPT,
-            format!("the next changes do not fit because the last {} are reserved for other primary sites", size(kept)),
+            format!(
+                "the next changes do not fit because the last {} are reserved for other primary sites",
+                format_size(kept)
+            ),
             format!("free disk space in the storage location of {node}"),
         ),
         // Report this as a disk failure, so that a node with more space takes over the replica.
         Limit::Reserve(reserve) => {
             let message = format!(
-                "the storage of {node} at {here} is too full for the next changes (the last {} are reserved for \
+                "the storage of {node} at {site} is too full for the next changes (the last {} are reserved for \
                  failovers); {lack}",
-                size(reserve)
+                format_size(reserve)
             );
-            let free_room = if replica.recovery_points == 0 { ENLARGE } else { FREE_ROOM };
+            let free_room = if replica.recovery_points == 0 { ENLARGE_REMEDY } else { FREE_SPACE_REMEDY };
             return Refusal::new(Class::Failed, Code::DiskFull.word(), message)
                 .field("failover_reserve")
-                .remedy(format!("at {here}, {free_room}; replication then continues automatically"));
+                .remedy(format!("at {site}, {free_room}; replication then continues automatically"));
         }
     };
-    let message = format!("the replicas of {primary} use {} on {node} at {here}, and {why}; {lack}", size(*taken));
+    let message =
+        format!("the replicas of {primary} use {} on {node} at {site}, and {why}; {lack}", format_size(*taken));
     Refusal::new(Class::Failed, code, message)
         .remedy(format!("{remedy}, or {fewer}; replication then continues automatically"))
 }
@@ -101,10 +109,16 @@ mod tests {
 
     #[test]
     fn the_last_room_is_for_the_primaries_that_take_less_than_the_average() {
-        assert!(!must_leave(900, &[]));
-        assert!(must_leave(900, &[100]) && !must_leave(100, &[900]));
-        assert!(must_leave(500, &[600, 10, 10]), "the second largest as well");
-        assert_eq!([kept(1 << 40, 0), kept(1 << 40, 4), kept(20 << 20, 4)], [0, 1 << 30, 2 << 20]);
-        assert_eq!([size(14 << 20), size(3 << 29), size(1 << 40)], ["14.0 MiB", "1.5 GiB", "1.0 TiB"]);
+        assert!(!must_leave_reserve(900, &[]));
+        assert!(must_leave_reserve(900, &[100]) && !must_leave_reserve(100, &[900]));
+        assert!(must_leave_reserve(500, &[600, 10, 10]), "the second largest as well");
+        assert_eq!(
+            [reserved_for_others(1 << 40, 0), reserved_for_others(1 << 40, 4), reserved_for_others(20 << 20, 4)],
+            [0, 1 << 30, 2 << 20]
+        );
+        assert_eq!(
+            [format_size(14 << 20), format_size(3 << 29), format_size(1 << 40)],
+            ["14.0 MiB", "1.5 GiB", "1.0 TiB"]
+        );
     }
 }

@@ -12,8 +12,8 @@ use landfall_proto::model::Replica;
 use landfall_proto::{Class, Refusal};
 
 use crate::codes;
-use crate::operations::silence::SILENT_AFTER;
-use crate::vms::health_rules::late;
+use crate::operations::silence::UNREACHABLE_AFTER;
+use crate::vms::health_rules::age_if_late;
 
 /// How long a replaced primary's newest point is retained. Its operator should notice within a week, and it uses space.
 const RETAINED_FOR: Duration = Duration::from_secs(7 * 24 * 3600);
@@ -25,13 +25,13 @@ pub fn retained_until(replaced_at: UnixMillis) -> UnixMillis {
 
 /// Returns true if a primary is still replicating. `is_late` refers to its newest point, if any. `is_hindered` means
 /// that this site cannot accept its data, and `is_heard` that it was in contact recently.
-fn sends(is_late: Option<bool>, is_hindered: bool, is_heard: bool) -> bool {
+fn is_still_sending(is_late: Option<bool>, is_hindered: bool, is_heard: bool) -> bool {
     is_late.map_or(is_heard, |is_late| !is_late || (is_hindered && is_heard))
 }
 
 /// Fails if the current primary is still replicating, unless the replica is paused, stopped or in an explicit trust
 /// group. `heard_ago` is the time since that primary's last message.
-pub fn check(
+pub fn check_takeover(
     replica: &Replica,
     holder: &HolderFigures,
     heard_ago: Option<Duration>,
@@ -41,8 +41,11 @@ pub fn check(
     let is_named = replica.trust_group.as_str() != DEFAULT_TRUST_GROUP;
     let is_held = replica.paused.is_some() || replica.stopped.is_some();
     let interval = Duration::from_secs(u32::from(replica.frequency).into());
-    let is_late = holder.points.last().map(|newest| late(newest.taken_at, interval, now).is_some());
-    if is_named || is_held || !sends(is_late, holder.fault.is_some(), heard_ago.is_some_and(|ago| ago < SILENT_AFTER)) {
+    let is_late = holder.points.last().map(|newest| age_if_late(newest.taken_at, interval, now).is_some());
+    if is_named
+        || is_held
+        || !is_still_sending(is_late, holder.fault.is_some(), heard_ago.is_some_and(|ago| ago < UNREACHABLE_AFTER))
+    {
         return Ok(());
     }
     let (owner, vm) = (&replica.primary, replica.vm.id);
@@ -59,11 +62,11 @@ mod tests {
 
     #[test]
     fn a_primary_sends_until_its_points_are_late_through_its_own_doing() {
-        assert!(sends(Some(false), false, false), "its line is down for a moment");
-        assert!(!sends(Some(true), false, true), "the VM has left a site that lives");
-        assert!(sends(Some(true), true, true), "it waits for its quota");
-        assert!(!sends(Some(true), true, false), "its site is gone");
-        assert!(sends(None, false, true) && !sends(None, false, false), "a first copy");
+        assert!(is_still_sending(Some(false), false, false), "its line is down for a moment");
+        assert!(!is_still_sending(Some(true), false, true), "the VM has left a site that lives");
+        assert!(is_still_sending(Some(true), true, true), "it waits for its quota");
+        assert!(!is_still_sending(Some(true), true, false), "its site is gone");
+        assert!(is_still_sending(None, false, true) && !is_still_sending(None, false, false), "a first copy");
     }
 
     #[test]

@@ -8,39 +8,39 @@ use crate::replica_host::points;
 
 /// Number of cycles to wait after a failed freeze, which also stalls the guest. `RETRY_DELAY_MAX` caps the delay.
 const RETRY_CYCLES: u32 = 10;
-const RETRY_MOST: Duration = Duration::from_secs(300);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(300);
 
 /// A sender's record of attempts to create application-consistent points.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct History {
+pub struct FreezeHistory {
     /// The time of the newest acknowledged application-consistent point.
-    pub made: Option<UnixMillis>,
+    pub last_success: Option<UnixMillis>,
     /// The times of the first and the latest failure since the last success.
     pub failed: Option<(UnixMillis, UnixMillis)>,
 }
 
 /// Returns the absolute time difference, so that setting the clock back does not suppress points.
-fn apart(then: UnixMillis, now: UnixMillis) -> Duration {
+fn time_between(then: UnixMillis, now: UnixMillis) -> Duration {
     Duration::from_millis(now.0.abs_diff(then.0))
 }
 
-impl History {
+impl FreezeHistory {
     /// Returns true if this cycle should freeze the guest. Uses the replica host's rule for retaining points, so that
     /// the two schedules coincide.
     pub fn is_due(&self, every: Duration, frequency: Duration, now: UnixMillis) -> bool {
-        let pause = RETRY_MOST.min(frequency * RETRY_CYCLES);
-        points::stays(self.made.map(|made| apart(made, now)), every, frequency)
-            && self.failed.is_none_or(|(_, last)| apart(last, now) >= pause)
+        let pause = RETRY_DELAY_MAX.min(frequency * RETRY_CYCLES);
+        points::should_retain(self.last_success.map(|made| time_between(made, now)), every, frequency)
+            && self.failed.is_none_or(|(_, last)| time_between(last, now) >= pause)
     }
 
     /// Records the outcome of a freeze attempt.
-    pub fn tried(&mut self, succeeded: bool, now: UnixMillis) {
+    pub fn record_attempt(&mut self, succeeded: bool, now: UnixMillis) {
         self.failed = (!succeeded).then(|| (self.failed.map_or(now, |(first, _)| first), now));
     }
 
     /// Returns true if freezes have been failing for a whole interval, so that two consecutive points are missing.
     pub fn is_overdue(&self, every: Duration, now: UnixMillis) -> bool {
-        self.failed.is_some_and(|(first, _)| apart(first, now) >= every)
+        self.failed.is_some_and(|(first, _)| time_between(first, now) >= every)
     }
 }
 
@@ -52,13 +52,13 @@ mod tests {
 
     /// The minutes of three hours at which a guest is asked, and those at which a point is overdue.
     fn run(answers: impl Fn(u64) -> bool) -> (Vec<u64>, Vec<u64>) {
-        let (mut history, mut asked, mut overdue) = (History::default(), Vec::new(), Vec::new());
+        let (mut history, mut asked, mut overdue) = (FreezeHistory::default(), Vec::new(), Vec::new());
         for minute in 0..180 {
             let now = UnixMillis(minute * 60_000);
             if history.is_due(HOUR, Duration::from_secs(60), now) {
                 asked.push(minute);
-                history.tried(answers(minute), now);
-                history.made = history.made.max(answers(minute).then_some(now));
+                history.record_attempt(answers(minute), now);
+                history.last_success = history.last_success.max(answers(minute).then_some(now));
             }
             overdue.extend(history.is_overdue(HOUR, now).then_some(minute));
         }

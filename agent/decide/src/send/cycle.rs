@@ -7,10 +7,10 @@ use landfall_proto::seam::Time;
 
 /// Attempts at the same node before the CAP is asked for the replica's location. Hyper-V retries "a few times". The
 /// first attempt after an outage often hits the dead connection, and the second reaches the node.
-pub const TRIES_BEFORE_ASKING: u32 = 3;
+pub const ATTEMPTS_BEFORE_LOOKUP: u32 = 3;
 
 /// Attempts before the CAP is asked if the node is unreachable. Fewer, because each waits for a handshake timeout.
-pub const TRIES_WITHOUT_ANSWER: u32 = 2;
+pub const UNREACHABLE_ATTEMPTS_MAX: u32 = 2;
 
 /// Maximum delay between attempts.
 const BACK_OFF_MAX: Duration = Duration::from_secs(30);
@@ -23,7 +23,7 @@ const SPREAD_MAX: Duration = Duration::from_secs(60);
 
 /// The schedule of one sender: one cycle per interval, never overlapping.
 #[derive(Clone, Debug)]
-pub struct Cycle {
+pub struct CycleSchedule {
     interval: Duration,
     due: Time,
     missed: u64,
@@ -31,14 +31,14 @@ pub struct Cycle {
     shift: Duration,
 }
 
-impl Cycle {
+impl CycleSchedule {
     /// Creates a schedule whose first cycle is due immediately.
-    pub fn starting(now: Time, interval: Duration) -> Self {
+    pub fn new(now: Time, interval: Duration) -> Self {
         Self { interval, due: now, missed: 0, shift: Duration::ZERO }
     }
 
     /// Adds a per-VM offset after the first cycle, so that senders which start together do not stay synchronized.
-    pub fn spread(self, vm: VmId) -> Self {
+    pub fn staggered(self, vm: VmId) -> Self {
         // Hashed, because the ids of cloned VMs may differ in one digit.
         let [high, low, ..] = *blake3::hash(vm.0.as_bytes()).as_bytes();
         Self { shift: self.interval.min(SPREAD_MAX) * u32::from(u16::from_be_bytes([high, low])) / (1 << 16), ..self }
@@ -56,7 +56,7 @@ impl Cycle {
 
     /// Records the end of a cycle and schedules the next. Start times that have already passed are skipped and counted
     /// as missed, so cycles never overlap or bunch up.
-    pub fn ended(&mut self, now: Time) {
+    pub fn record_end(&mut self, now: Time) {
         let late = now.since(self.due);
         let beats = u64::try_from(late.as_nanos() / self.interval.as_nanos().max(1)).unwrap_or(u64::MAX);
         self.missed = self.missed.saturating_add(beats);
@@ -69,9 +69,9 @@ impl Cycle {
 
 /// How to retry after a failure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Again {
+pub struct RetryPlan {
     /// The delay before the retry.
-    pub after: Duration,
+    pub delay: Duration,
     /// Whether to ask the CAP for the replica's location instead of retrying the same node.
     pub ask_cap: bool,
 }
@@ -89,12 +89,12 @@ pub enum Failure {
 
 /// Plans the retry after `failures` consecutive failures, with exponential backoff. `jitter` staggers a site's senders.
 /// A node that is unreachable twice has probably died, so the CAP is asked instead of a third attempt.
-pub fn again(failures: u32, how: Failure, jitter: u8) -> Again {
+pub fn plan_retry(failures: u32, kind: Failure, jitter: u8) -> RetryPlan {
     let doubled = BACK_OFF_FIRST.saturating_mul(1 << failures.saturating_sub(1).min(16));
     let wait = doubled.min(BACK_OFF_MAX);
     let after = wait / 2 + wait / 2 * u32::from(jitter) / 255;
-    let tries = if how == Failure::NoNode { TRIES_WITHOUT_ANSWER } else { TRIES_BEFORE_ASKING };
-    Again { after, ask_cap: how != Failure::Here && failures >= tries }
+    let tries = if kind == Failure::NoNode { UNREACHABLE_ATTEMPTS_MAX } else { ATTEMPTS_BEFORE_LOOKUP };
+    RetryPlan { delay: after, ask_cap: kind != Failure::Here && failures >= tries }
 }
 
 #[cfg(test)]
@@ -105,17 +105,17 @@ mod tests {
 
     #[test]
     fn a_sender_that_fails_itself_keeps_its_holder_and_so_needs_no_broker() {
-        let asks = |how| (1..100).any(|failures| again(failures, how, 0).ask_cap);
+        let asks = |how| (1..100).any(|failures| plan_retry(failures, how, 0).ask_cap);
         assert_eq!([Failure::NoNode, Failure::AtNode, Failure::Here].map(asks), [true, true, false]);
     }
 
     #[test]
     fn a_long_cycle_counts_as_missed_and_never_overlaps() {
         let second = Duration::from_secs(1);
-        let mut cycle = Cycle::starting(Time::default(), second);
-        cycle.ended(Time(Duration::from_millis(300)));
+        let mut cycle = CycleSchedule::new(Time::default(), second);
+        cycle.record_end(Time(Duration::from_millis(300)));
         assert_eq!((cycle.due(), cycle.missed()), (Time(second), 0));
-        cycle.ended(Time(Duration::from_millis(4_500)));
+        cycle.record_end(Time(Duration::from_millis(4_500)));
         assert_eq!((cycle.due(), cycle.missed()), (Time(second * 5), 3));
     }
 
@@ -124,12 +124,13 @@ mod tests {
         let (interval, ended) = (Duration::from_secs(5), Time(Duration::from_secs(2)));
         let mut in_second = [0; 5];
         for number in 0..100 {
-            let mut cycle = Cycle::starting(Time::default(), interval).spread(VmId(uuid::Uuid::from_u128(number)));
+            let mut cycle =
+                CycleSchedule::new(Time::default(), interval).staggered(VmId(uuid::Uuid::from_u128(number)));
             assert_eq!(cycle.due(), Time::default(), "the first cycle does not wait");
-            cycle.ended(ended);
+            cycle.record_end(ended);
             let second = cycle.due();
             assert!(second > ended && second <= ended.after(interval));
-            cycle.ended(second.after(Duration::from_secs(4)));
+            cycle.record_end(second.after(Duration::from_secs(4)));
             assert_eq!((cycle.due(), cycle.missed()), (second.after(interval), 0));
             in_second[second.0.as_secs() as usize % 5] += 1;
         }
@@ -139,19 +140,19 @@ mod tests {
     proptest! {
         #[test]
         fn waits_are_bounded_and_the_cap_is_asked_in_the_end(failures in 1u32..1_000, jitter in any::<u8>()) {
-            let at_node = again(failures, Failure::AtNode, jitter);
-            let no_node = again(failures, Failure::NoNode, jitter);
-            prop_assert_eq!(at_node.after, no_node.after);
-            prop_assert!(at_node.after >= BACK_OFF_FIRST / 2 && at_node.after <= BACK_OFF_MAX);
-            prop_assert_eq!(at_node.ask_cap, failures >= TRIES_BEFORE_ASKING);
-            prop_assert_eq!(no_node.ask_cap, failures >= TRIES_WITHOUT_ANSWER);
+            let at_node = plan_retry(failures, Failure::AtNode, jitter);
+            let no_node = plan_retry(failures, Failure::NoNode, jitter);
+            prop_assert_eq!(at_node.delay, no_node.delay);
+            prop_assert!(at_node.delay >= BACK_OFF_FIRST / 2 && at_node.delay <= BACK_OFF_MAX);
+            prop_assert_eq!(at_node.ask_cap, failures >= ATTEMPTS_BEFORE_LOOKUP);
+            prop_assert_eq!(no_node.ask_cap, failures >= UNREACHABLE_ATTEMPTS_MAX);
         }
 
         #[test]
         fn the_next_cycle_is_never_due_in_the_past(interval in 1u64..10_000, took in 0u64..1_000_000) {
-            let mut cycle = Cycle::starting(Time::default(), Duration::from_millis(interval));
+            let mut cycle = CycleSchedule::new(Time::default(), Duration::from_millis(interval));
             let now = Time(Duration::from_millis(took));
-            cycle.ended(now);
+            cycle.record_end(now);
             prop_assert!(cycle.due() > now || cycle.due() == now.after(Duration::ZERO) && interval == 0);
         }
     }

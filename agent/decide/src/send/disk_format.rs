@@ -7,7 +7,7 @@ use landfall_proto::model::Primary;
 use landfall_vm::service::{ImageFormat, KnownImage, VmReport};
 
 /// Returns the committed format and size of each image of a replicated VM.
-pub fn committed(primary: &Primary) -> Vec<KnownImage> {
+pub fn committed_images(primary: &Primary) -> Vec<KnownImage> {
     let known = |(target, format): (&DiskTarget, &DiskFormat)| {
         let disk = primary.vm.disks.iter().find(|disk| disk.target == *target)?;
         Some(KnownImage { target: target.clone(), format: ImageFormat::of_word(format.as_str())?, bytes: disk.bytes })
@@ -16,7 +16,7 @@ pub fn committed(primary: &Primary) -> Vec<KnownImage> {
 }
 
 /// Returns true if the VM service, without being given `known`, detected a different format for any image.
-pub fn is_misread(report: &VmReport, known: &[KnownImage]) -> bool {
+pub fn has_format_mismatch(report: &VmReport, known: &[KnownImage]) -> bool {
     let is_other = |known: &KnownImage| {
         report.images.iter().any(|image| image.target == known.target && image.format != known.format)
     };
@@ -25,7 +25,7 @@ pub fn is_misread(report: &VmReport, known: &[KnownImage]) -> bool {
 
 /// Returns the formats that have yet to be committed. These belong to disks that were added, or whose replication was
 /// started by an older version or by a failover.
-pub fn unrecorded(primary: &Primary, report: &VmReport) -> BTreeMap<DiskTarget, DiskFormat> {
+pub fn uncommitted_formats(primary: &Primary, report: &VmReport) -> BTreeMap<DiskTarget, DiskFormat> {
     let is_new = |target: &DiskTarget| {
         !primary.formats.0.contains_key(target) && primary.vm.disks.iter().any(|disk| disk.target == *target)
     };
@@ -96,23 +96,23 @@ mod tests {
     fn an_image_that_its_guest_has_disguised_is_noticed_by_what_is_committed() {
         // A format of a later version is not known here, and a disk that was removed has none.
         let primary = primary(&["vda", "vdb"], &[("vda", "raw"), ("vdb", "qcow9"), ("vdc", "raw")]);
-        let known = committed(&primary);
+        let known = committed_images(&primary);
         assert_eq!(
             known.iter().map(|image| (image.format, image.bytes)).collect::<Vec<_>>(),
             [(ImageFormat::Raw, 512)]
         );
-        assert!(is_misread(&report(&[("vdb", ImageFormat::Raw), ("vda", ImageFormat::Qcow2)]), &known));
-        assert!(!is_misread(&report(&[("vda", ImageFormat::Raw), ("vdb", ImageFormat::Qcow2)]), &known));
-        assert!(!is_misread(&report(&[]), &known));
+        assert!(has_format_mismatch(&report(&[("vdb", ImageFormat::Raw), ("vda", ImageFormat::Qcow2)]), &known));
+        assert!(!has_format_mismatch(&report(&[("vda", ImageFormat::Raw), ("vdb", ImageFormat::Qcow2)]), &known));
+        assert!(!has_format_mismatch(&report(&[]), &known));
     }
 
     #[test]
     fn only_formats_that_are_not_committed_yet_are_recorded_and_none_of_a_vm_with_a_fault() {
         let primary = primary(&["vda", "vdb"], &[("vda", "raw")]);
         let both = ["vda", "vdb", "vdx"].map(|disk| (disk, ImageFormat::Qcow2));
-        let found = unrecorded(&primary, &report(&both));
+        let found = uncommitted_formats(&primary, &report(&both));
         assert_eq!(found, BTreeMap::from([("vdb".parse().unwrap(), "qcow2".parse().unwrap())]));
         let fault = Some(Refusal::new(Class::Refused, "image_unusable", "broken"));
-        assert!(unrecorded(&primary, &VmReport { fault, ..report(&both) }).is_empty());
+        assert!(uncommitted_formats(&primary, &VmReport { fault, ..report(&both) }).is_empty());
     }
 }

@@ -14,12 +14,13 @@ use landfall_replica::image::tree::{check_size, size_text};
 use crate::codes;
 
 /// Maximum disk size at levels below [`feature::HUGE_DISKS`].
-pub const ORDINARY_BYTES: u64 = 4 << 40;
+pub const ORDINARY_DISK_BYTES_MAX: u64 = 4 << 40;
 
 /// Fails if any of `disks` has a size that `site` cannot replicate at its compatibility `level`.
 pub fn check_limits(disks: &[DiskSpec], site: &Fqdn, level: Level) -> Result<(), Refusal> {
     disks.iter().try_for_each(|disk| check_size(&disk.target, disk.bytes))?;
-    let Some(huge) = disks.iter().find(|disk| disk.bytes > ORDINARY_BYTES && level < feature::HUGE_DISKS) else {
+    let Some(huge) = disks.iter().find(|disk| disk.bytes > ORDINARY_DISK_BYTES_MAX && level < feature::HUGE_DISKS)
+    else {
         return Ok(());
     };
     let message = format!(
@@ -34,12 +35,12 @@ pub fn check_limits(disks: &[DiskSpec], site: &Fqdn, level: Level) -> Result<(),
 }
 
 /// Returns true if a sender's error persists until an operator fixes it.
-pub fn needs_a_person(fault: &Refusal) -> bool {
+pub fn needs_operator(fault: &Refusal) -> bool {
     [codes::DISK_RESIZED, codes::SHRUNK, codes::DISK_SIZE, codes::FORMAT_UNCLEAR].contains(&fault.code.as_str())
 }
 
 /// Fails if the disk `target` differs in size from its replica.
-pub fn check(target: &DiskTarget, replica: u64, disk: u64) -> Result<(), Refusal> {
+pub fn check_matches_replica(target: &DiskTarget, replica: u64, disk: u64) -> Result<(), Refusal> {
     let refusal = match disk.cmp(&replica) {
         std::cmp::Ordering::Equal => return Ok(()),
         std::cmp::Ordering::Greater => {
@@ -67,7 +68,7 @@ mod tests {
 
     #[test]
     fn a_disk_that_grew_needs_nobody_and_one_that_shrank_does() {
-        let check = |disk| check(&"vda".parse().unwrap(), 4096, disk);
+        let check = |disk| check_matches_replica(&"vda".parse().unwrap(), 4096, disk);
         assert_eq!(check(4096), Ok(()));
         let (grown, shrunk) = (check(4097).unwrap_err(), check(4095).unwrap_err());
         assert_eq!((grown.code.as_str(), grown.class, &grown.remedy), (Code::DiskGrowing.word(), Class::Failed, &None));
@@ -86,7 +87,7 @@ mod tests {
             replica in 1000u64..1010,
             disk in 1000u64..1010,
         ) {
-            match check(&"vda".parse().unwrap(), replica, disk) {
+            match check_matches_replica(&"vda".parse().unwrap(), replica, disk) {
                 Ok(()) => prop_assert_eq!(replica, disk),
                 Err(refusal) => {
                     let told = [replica, disk].iter().all(|bytes| refusal.message.contains(&bytes.to_string()));

@@ -6,7 +6,7 @@ use landfall_proto::model::DiskSpec;
 
 /// The action for an in-flight change set after reconnecting to the replica host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Fate {
+pub enum InFlightAction {
     /// The replica host has the change set. Only the acknowledgement was lost.
     Listed,
     /// The replica host can still apply the change set.
@@ -20,19 +20,24 @@ pub enum Fate {
 /// A change set without a base point is relative to the initial data on one particular node, which no sequence number
 /// identifies. Only a partly staged copy of the same change set proves that this is that node. If the initial data has
 /// since lost pages, the root hash check detects it.
-pub fn fate(flight: &ChangeSet, newest: Option<Tip>, staged: Option<Staged>, disks: &[DiskSpec]) -> Fate {
+pub fn action_on_reconnect(
+    flight: &ChangeSet,
+    newest: Option<Tip>,
+    staged: Option<Staged>,
+    disks: &[DiskSpec],
+) -> InFlightAction {
     if newest == Some(flight.tip) {
-        return Fate::Listed;
+        return InFlightAction::Listed;
     }
     let begun = staged.is_some_and(|staged| staged.tip == flight.tip);
     let based = newest == flight.base && (flight.base.is_some() || begun);
     let same_disks = disks.iter().eq(flight.disks.iter().map(|(disk, _)| disk));
-    if based && same_disks { Fate::Resend } else { Fate::Drop }
+    if based && same_disks { InFlightAction::Resend } else { InFlightAction::Drop }
 }
 
 /// How a sender recovers when the replica host rejects a change set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Back {
+pub enum RejectionRecovery {
     /// Send the same change set again.
     Resend,
     /// Capture a new change set.
@@ -42,9 +47,9 @@ pub enum Back {
 }
 
 /// Chooses the recovery for an error `code`. Errors unrelated to the change set cause a plain resend.
-pub fn back(code: Option<Code>) -> Back {
+pub fn recovery_for(code: Option<Code>) -> RejectionRecovery {
     match code {
-        Some(Code::RootMismatch) => Back::Compare,
+        Some(Code::RootMismatch) => RejectionRecovery::Compare,
         Some(
             Code::BaseMismatch
             | Code::StaleSequence
@@ -53,8 +58,8 @@ pub fn back(code: Option<Code>) -> Back {
             | Code::BadResume
             | Code::ExtentsMissing
             | Code::Resized,
-        ) => Back::Recapture,
-        _ => Back::Resend,
+        ) => RejectionRecovery::Recapture,
+        _ => RejectionRecovery::Resend,
     }
 }
 
@@ -89,28 +94,36 @@ mod tests {
     #[test]
     fn a_set_is_sent_again_only_where_its_base_is() {
         let (based, disks) = (flight(Some(4)), [disk(4096)]);
-        assert_eq!(fate(&based, Some(tip(5)), None, &disks), Fate::Listed);
-        assert_eq!(fate(&based, Some(tip(4)), None, &disks), Fate::Resend);
-        assert_eq!(fate(&based, Some(tip(3)), None, &disks), Fate::Drop);
-        assert_eq!(fate(&based, None, None, &disks), Fate::Drop);
-        assert_eq!(fate(&based, Some(tip(4)), None, &[disk(8192)]), Fate::Drop, "the disk has grown");
+        assert_eq!(action_on_reconnect(&based, Some(tip(5)), None, &disks), InFlightAction::Listed);
+        assert_eq!(action_on_reconnect(&based, Some(tip(4)), None, &disks), InFlightAction::Resend);
+        assert_eq!(action_on_reconnect(&based, Some(tip(3)), None, &disks), InFlightAction::Drop);
+        assert_eq!(action_on_reconnect(&based, None, None, &disks), InFlightAction::Drop);
+        assert_eq!(
+            action_on_reconnect(&based, Some(tip(4)), None, &[disk(8192)]),
+            InFlightAction::Drop,
+            "the disk has grown"
+        );
     }
 
     #[test]
     fn a_set_upon_a_fill_belongs_to_the_node_that_was_filled() {
         let (unbased, disks) = (flight(None), [disk(4096)]);
         let staged = |sequence| Some(Staged { tip: tip(sequence), extents: 1 });
-        assert_eq!(fate(&unbased, None, staged(5), &disks), Fate::Resend);
-        assert_eq!(fate(&unbased, None, None, &disks), Fate::Drop, "another host, or one that lost it");
-        assert_eq!(fate(&unbased, None, staged(4), &disks), Fate::Drop);
-        assert_eq!(fate(&unbased, Some(tip(4)), staged(5), &disks), Fate::Drop);
+        assert_eq!(action_on_reconnect(&unbased, None, staged(5), &disks), InFlightAction::Resend);
+        assert_eq!(
+            action_on_reconnect(&unbased, None, None, &disks),
+            InFlightAction::Drop,
+            "another host, or one that lost it"
+        );
+        assert_eq!(action_on_reconnect(&unbased, None, staged(4), &disks), InFlightAction::Drop);
+        assert_eq!(action_on_reconnect(&unbased, Some(tip(4)), staged(5), &disks), InFlightAction::Drop);
     }
 
     #[test]
     fn a_set_that_does_not_get_its_root_leads_to_a_comparison() {
-        assert_eq!(back(Some(Code::RootMismatch)), Back::Compare);
-        assert_eq!(back(Some(Code::BaseMismatch)), Back::Recapture);
-        assert_eq!(back(Some(Code::DiskFull)), Back::Resend);
+        assert_eq!(recovery_for(Some(Code::RootMismatch)), RejectionRecovery::Compare);
+        assert_eq!(recovery_for(Some(Code::BaseMismatch)), RejectionRecovery::Recapture);
+        assert_eq!(recovery_for(Some(Code::DiskFull)), RejectionRecovery::Resend);
     }
 
     proptest! {
@@ -123,10 +136,10 @@ mod tests {
         ) {
             let staged = begun.map(|sequence| Staged { tip: tip(sequence), extents: 1 });
             let disks = [disk(if grown { 8192 } else { 4096 })];
-            let fate = fate(&flight(base), newest.map(tip), staged, &disks);
-            prop_assert_eq!(fate == Fate::Listed, newest == Some(5));
+            let fate = action_on_reconnect(&flight(base), newest.map(tip), staged, &disks);
+            prop_assert_eq!(fate == InFlightAction::Listed, newest == Some(5));
             let known = newest == base && (base.is_some() || begun == Some(5));
-            prop_assert_eq!(fate == Fate::Resend, known && !grown);
+            prop_assert_eq!(fate == InFlightAction::Resend, known && !grown);
         }
     }
 }

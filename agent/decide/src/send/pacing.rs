@@ -14,28 +14,28 @@ use crate::failover::own_points::next_destination;
 
 /// Maximum unused time that a sender may make up, since a busy machine wakes it late. Over ten seconds, this is 2.5% of
 /// the limit.
-pub const CATCH_UP: Duration = Duration::from_millis(250);
+pub const CATCH_UP_MAX: Duration = Duration::from_millis(250);
 
 /// How long one chunk may occupy the link. It is short, so that senders take turns and bursts stay small.
-const PIECE_TIME: Duration = Duration::from_millis(20);
+const CHUNK_TIME: Duration = Duration::from_millis(20);
 
 /// Minimum chunk size. Below two packets, the overhead of pacing outweighs its benefit.
-const PIECE_LEAST: u64 = 2 * 1024;
+const CHUNK_BYTES_MIN: u64 = 2 * 1024;
 
 /// Maximum chunk size. About a tenth of a session's window is in flight at that size.
-const PIECE_MOST: u64 = 64 * 1024;
+const CHUNK_BYTES_MAX: u64 = 64 * 1024;
 
 /// A token bucket, stored as the time at which the link is next free.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Bucket {
+pub struct TokenBucket {
     free_at: Time,
 }
 
-impl Bucket {
+impl TokenBucket {
     /// Reserves the link for `bytes` at `rate` bytes per second, and returns how long to wait before writing them. The
     /// next caller queues behind this reservation.
-    pub fn take(&mut self, now: Time, bytes: u64, rate: u64) -> Duration {
-        let earliest = Time(now.0.saturating_sub(CATCH_UP));
+    pub fn reserve(&mut self, now: Time, bytes: u64, rate: u64) -> Duration {
+        let earliest = Time(now.0.saturating_sub(CATCH_UP_MAX));
         let begin = self.free_at.max(earliest);
         let nanos = u128::from(bytes) * 1_000_000_000 / u128::from(rate.max(1));
         self.free_at = begin.after(Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX)));
@@ -44,13 +44,13 @@ impl Bucket {
 }
 
 /// Returns the number of bytes to write at once at `rate` bytes per second.
-pub fn piece(rate: u64) -> usize {
-    let bytes = u128::from(rate) * PIECE_TIME.as_micros() / 1_000_000;
-    u64::try_from(bytes).unwrap_or(u64::MAX).clamp(PIECE_LEAST, PIECE_MOST) as usize
+pub fn chunk_size(rate: u64) -> usize {
+    let bytes = u128::from(rate) * CHUNK_TIME.as_micros() / 1_000_000;
+    u64::try_from(bytes).unwrap_or(u64::MAX).clamp(CHUNK_BYTES_MIN, CHUNK_BYTES_MAX) as usize
 }
 
 /// Returns the share of each of `senders` nodes in a cluster-wide limit of `rate` bytes per second.
-pub fn share(rate: Option<u64>, senders: usize) -> Option<u64> {
+pub fn node_rate(rate: Option<u64>, senders: usize) -> Option<u64> {
     rate.map(|rate| (rate / (senders as u64).max(1)).max(1))
 }
 
@@ -73,7 +73,7 @@ mod tests {
 
     /// Sends in virtual time for `seconds`, woken up to `late` ms late; the bytes that were written within that time.
     fn sent(rate: u64, senders: usize, seconds: u64, late: &mut dyn FnMut() -> u64) -> u64 {
-        let (mut bucket, end) = (Bucket::default(), Duration::from_secs(1000 + seconds));
+        let (mut bucket, end) = (TokenBucket::default(), Duration::from_secs(1000 + seconds));
         let begin = Time(Duration::from_secs(1000));
         let (mut now, mut bytes) = (vec![begin; senders], 0);
         loop {
@@ -81,8 +81,8 @@ mod tests {
             if now[next].0 >= end {
                 return bytes;
             }
-            let piece = piece(rate) as u64;
-            let wait = bucket.take(now[next], piece, rate);
+            let piece = chunk_size(rate) as u64;
+            let wait = bucket.reserve(now[next], piece, rate);
             let lateness = if wait.is_zero() { 0 } else { late() };
             now[next] = now[next].after(wait).after(Duration::from_millis(lateness));
             if now[next].0 < end {
@@ -94,19 +94,19 @@ mod tests {
     #[test]
     fn an_idle_line_is_free_and_a_pause_is_caught_up_only_a_little() {
         let at = |ms| Time(Duration::from_millis(ms));
-        let mut bucket = Bucket::default();
-        assert_eq!(bucket.take(at(5000), 1000, 10_000), Duration::ZERO);
+        let mut bucket = TokenBucket::default();
+        assert_eq!(bucket.reserve(at(5000), 1000, 10_000), Duration::ZERO);
         // 250 ms are caught up: two more pieces of 100 ms, and the next one begins where the third has ended.
-        assert_eq!(bucket.take(at(5000), 1000, 10_000), Duration::ZERO);
-        assert_eq!(bucket.take(at(5000), 1000, 10_000), Duration::ZERO);
-        assert_eq!(bucket.take(at(5000), 1000, 10_000), Duration::from_millis(50));
+        assert_eq!(bucket.reserve(at(5000), 1000, 10_000), Duration::ZERO);
+        assert_eq!(bucket.reserve(at(5000), 1000, 10_000), Duration::ZERO);
+        assert_eq!(bucket.reserve(at(5000), 1000, 10_000), Duration::from_millis(50));
     }
 
     #[test]
     fn a_piece_keeps_the_line_for_twenty_milliseconds_within_bounds() {
-        assert_eq!([piece(12_500), piece(625_000), piece(1 << 30)], [2048, 12_500, 65_536]);
-        assert_eq!((share(Some(900), 3), share(Some(2), 3), share(None, 3)), (Some(300), Some(1), None));
-        assert_eq!(share(Some(900), 0), Some(900));
+        assert_eq!([chunk_size(12_500), chunk_size(625_000), chunk_size(1 << 30)], [2048, 12_500, 65_536]);
+        assert_eq!((node_rate(Some(900), 3), node_rate(Some(2), 3), node_rate(None, 3)), (Some(300), Some(1), None));
+        assert_eq!(node_rate(Some(900), 0), Some(900));
     }
 
     proptest! {

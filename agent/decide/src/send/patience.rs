@@ -8,31 +8,31 @@ use landfall_proto::{Class, Refusal};
 use landfall_vm::standstill::hold_for;
 
 use crate::codes;
-use crate::operations::causes::span;
+use crate::operations::causes::format_seconds;
 
 /// Maximum timeout. The VM's other jobs wait for the view, and a dead agent's view lasts this long.
-const HOLD_MOST: Duration = Duration::from_secs(3600);
+const TIMEOUT_MAX: Duration = Duration::from_secs(3600);
 
 /// The minimum timeout that one sender has learned from earlier expiries.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Patience(Duration);
+pub struct ViewTimeout(Duration);
 
-impl Patience {
+impl ViewTimeout {
     /// Returns how long to hold a point-in-time view of `disks`.
-    pub fn hold(self, disks: &[DiskSpec]) -> Duration {
+    pub fn timeout_for(self, disks: &[DiskSpec]) -> Duration {
         hold_for(disks).max(self.0)
     }
 
     /// Returns the error to report for a read that failed after `took`. If `hold` had expired, doubles the timeout and
     /// reports the expiry as the cause.
-    pub fn explain(&mut self, failure: Refusal, hold: Duration, took: Duration) -> Refusal {
+    pub fn handle_read_failure(&mut self, failure: Refusal, hold: Duration, took: Duration) -> Refusal {
         if !has_expired(hold, took) {
             return failure;
         }
-        self.0 = (hold * 2).min(HOLD_MOST);
-        let message = format!("reading the VM's disks timed out after {}", span(hold.as_secs()));
-        Refusal::new(Class::Failed, codes::NOT_ONE_INSTANT, message).remedy(match hold < HOLD_MOST {
-            true => format!("Landfall retries automatically with a timeout of {}", span(self.0.as_secs())),
+        self.0 = (hold * 2).min(TIMEOUT_MAX);
+        let message = format!("reading the VM's disks timed out after {}", format_seconds(hold.as_secs()));
+        Refusal::new(Class::Failed, codes::NOT_ONE_INSTANT, message).remedy(match hold < TIMEOUT_MAX {
+            true => format!("Landfall retries automatically with a timeout of {}", format_seconds(self.0.as_secs())),
             false => "move the VM to faster storage, or exclude its slowest disk".to_owned(),
         })
     }
@@ -44,8 +44,8 @@ pub fn has_expired(hold: Duration, took: Duration) -> bool {
 }
 
 /// Rewrites the remedy of a normally transient error that has blocked recovery points for several intervals.
-pub fn lasting(fault: Refusal) -> Refusal {
-    if !codes::passes(&fault.code) {
+pub fn persistent_error(fault: Refusal) -> Refusal {
+    if !codes::is_transient(&fault.code) {
         return fault;
     }
     let remedy = format!(
@@ -62,7 +62,8 @@ mod tests {
 
     #[test]
     fn a_wait_that_lasts_names_what_to_look_at() {
-        let remedy = |code| lasting(Refusal::new(Class::Failed, code, "why").remedy("see the job")).remedy.unwrap();
+        let remedy =
+            |code| persistent_error(Refusal::new(Class::Failed, code, "why").remedy("see the job")).remedy.unwrap();
         for passing in [codes::VM_BUSY, codes::INDEX_LOST, codes::VM_FROZEN] {
             assert!(
                 remedy(passing)
@@ -75,14 +76,17 @@ mod tests {
 
     #[test]
     fn only_an_expiry_makes_the_next_hold_longer_and_names_the_time() {
-        let mut patience = Patience::default();
+        let mut patience = ViewTimeout::default();
         let closed = || Refusal::new(Class::Failed, "nbd", "the connection was closed");
-        let first = patience.hold(&[]);
-        assert_eq!(patience.explain(closed(), first, first / 2), closed());
-        assert_eq!(patience.hold(&[]), first);
-        assert_eq!(patience.explain(closed(), first, first).message, "reading the VM's disks timed out after 5 s");
-        assert_eq!(patience.hold(&[]), first * 2);
-        patience.explain(closed(), HOLD_MOST, HOLD_MOST);
-        assert_eq!(patience.hold(&[]), HOLD_MOST);
+        let first = patience.timeout_for(&[]);
+        assert_eq!(patience.handle_read_failure(closed(), first, first / 2), closed());
+        assert_eq!(patience.timeout_for(&[]), first);
+        assert_eq!(
+            patience.handle_read_failure(closed(), first, first).message,
+            "reading the VM's disks timed out after 5 s"
+        );
+        assert_eq!(patience.timeout_for(&[]), first * 2);
+        patience.handle_read_failure(closed(), TIMEOUT_MAX, TIMEOUT_MAX);
+        assert_eq!(patience.timeout_for(&[]), TIMEOUT_MAX);
     }
 }

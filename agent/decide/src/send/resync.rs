@@ -13,7 +13,7 @@ const MINUTE_MS: u64 = 60 * 1000;
 
 /// How a sender's hash indexes relate to the replica host's newest data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Indexes {
+pub enum IndexState {
     /// Every disk has an index.
     Whole,
     /// A disk was added or resized.
@@ -67,7 +67,7 @@ impl ResyncReason {
     }
 
     /// Returns a human-readable description of the reason.
-    pub fn sentence(self) -> &'static str {
+    pub fn description(self) -> &'static str {
         match self {
             Self::Asked => "an operator requested it",
             Self::NewSender => "this host has not sent the VM before",
@@ -83,7 +83,7 @@ impl ResyncReason {
     }
 
     /// Returns true if the resync must wait for the `auto_resync` window.
-    pub fn waits(self) -> bool {
+    pub fn waits_for_window(self) -> bool {
         matches!(self, Self::IndexLost | Self::Diverged)
     }
 }
@@ -93,42 +93,44 @@ impl ResyncReason {
 /// `acknowledged` is the newest point that this sender knows to be acknowledged since replication was enabled.
 /// `new_holder` is true if the last change set went to other nodes than the current replica host. `listed` is true if
 /// the replica has points even though it reports no newest one.
-pub fn because(
-    asked: bool,
+pub fn resync_reason(
+    requested: bool,
     acknowledged: Option<Tip>,
     newest: Option<Tip>,
     comparable: bool,
-    new_home: bool,
+    new_holder: bool,
     listed: bool,
-    indexes: Indexes,
+    indexes: IndexState,
 ) -> Option<ResyncReason> {
     let Some(newest) = newest else {
-        let because = if listed { ResyncReason::Doubted } else { ResyncReason::Unfinished };
-        return comparable.then_some(because);
+        let reason = if listed { ResyncReason::Doubted } else { ResyncReason::Unfinished };
+        return comparable.then_some(reason);
     };
     Some(match acknowledged {
-        _ if asked => ResyncReason::Asked,
-        _ if newest.is_part() && indexes == Indexes::Reshaped => ResyncReason::Reshaped,
+        _ if requested => ResyncReason::Asked,
+        _ if newest.is_part() && indexes == IndexState::Reshaped => ResyncReason::Reshaped,
         None => ResyncReason::NewSender,
-        Some(own) if newest.is_part() || (own == newest && indexes == Indexes::Ahead) => ResyncReason::OtherParts,
-        Some(own) if own == newest && indexes == Indexes::Reshaped => ResyncReason::Reshaped,
+        Some(own) if newest.is_part() || (own == newest && indexes == IndexState::Ahead) => ResyncReason::OtherParts,
+        Some(own) if own == newest && indexes == IndexState::Reshaped => ResyncReason::Reshaped,
         Some(own) if own.sequence < newest.sequence => ResyncReason::SentElsewhere,
-        Some(_) if new_home => ResyncReason::NewHome,
+        Some(_) if new_holder => ResyncReason::NewHome,
         Some(own) if own == newest => ResyncReason::IndexLost,
         Some(_) => ResyncReason::Diverged,
     })
 }
 
 /// Returns true if `now` is within the `auto_resync` window.
-pub fn resync_due(now: UnixMillis, window: Zoned<AutoResync>) -> bool {
+pub fn is_in_resync_window(now: UnixMillis, window: Zoned<AutoResync>) -> bool {
     let minute = window.zone.local(now).0 % DAY_MS / MINUTE_MS;
-    let of = |time: TimeOfDay| u64::from(time.hour) * 60 + u64::from(time.minute);
+    let minute_of = |time: TimeOfDay| u64::from(time.hour) * 60 + u64::from(time.minute);
     match window.windows {
         AutoResync::Always => true,
         AutoResync::Never => false,
         // A window that ends earlier in the day than it starts spans midnight.
-        AutoResync::Between(from, until) if of(from) > of(until) => minute >= of(from) || minute < of(until),
-        AutoResync::Between(from, until) => (of(from)..of(until)).contains(&minute),
+        AutoResync::Between(from, until) if minute_of(from) > minute_of(until) => {
+            minute >= minute_of(from) || minute < minute_of(until)
+        }
+        AutoResync::Between(from, until) => (minute_of(from)..minute_of(until)).contains(&minute),
     }
 }
 
@@ -146,42 +148,46 @@ mod tests {
 
     #[test]
     fn what_is_ordinary_never_waits_and_what_should_not_have_happened_does() {
-        let whole = Indexes::Whole;
+        let whole = IndexState::Whole;
         let cases = [
             (true, tip(3, 3), tip(3, 3), whole, Some(ResyncReason::Asked), false),
             (false, None, tip(3, 3), whole, Some(ResyncReason::NewSender), false),
             (false, tip(2, 2), tip(3, 3), whole, Some(ResyncReason::SentElsewhere), false),
-            (false, tip(3, 3), tip(3, 3), Indexes::Reshaped, Some(ResyncReason::Reshaped), false),
-            (false, tip(3, 3), tip(3, 3), Indexes::Lost, Some(ResyncReason::IndexLost), true),
+            (false, tip(3, 3), tip(3, 3), IndexState::Reshaped, Some(ResyncReason::Reshaped), false),
+            (false, tip(3, 3), tip(3, 3), IndexState::Lost, Some(ResyncReason::IndexLost), true),
             (false, tip(3, 3), tip(3, 9), whole, Some(ResyncReason::Diverged), true),
             (false, tip(4, 4), tip(3, 3), whole, Some(ResyncReason::Diverged), true),
         ];
         for (asked, own, newest, indexes, expected, waits) in cases {
-            let found = because(asked, own, newest, true, false, true, indexes);
+            let found = resync_reason(asked, own, newest, true, false, true, indexes);
             assert_eq!(found, expected);
-            assert_eq!(found.unwrap().waits(), waits, "{found:?}");
+            assert_eq!(found.unwrap().waits_for_window(), waits, "{found:?}");
         }
-        assert_eq!(because(true, tip(3, 3), None, true, false, false, whole), Some(ResyncReason::Unfinished));
-        assert_eq!(because(false, tip(3, 3), None, true, false, true, whole), Some(ResyncReason::Doubted));
-        assert!(!ResyncReason::Doubted.waits(), "nothing can be failed over to meanwhile");
-        assert_eq!(because(true, tip(3, 3), None, false, false, false, whole), None, "an empty replica is filled");
+        assert_eq!(resync_reason(true, tip(3, 3), None, true, false, false, whole), Some(ResyncReason::Unfinished));
+        assert_eq!(resync_reason(false, tip(3, 3), None, true, false, true, whole), Some(ResyncReason::Doubted));
+        assert!(!ResyncReason::Doubted.waits_for_window(), "nothing can be failed over to meanwhile");
+        assert_eq!(
+            resync_reason(true, tip(3, 3), None, false, false, false, whole),
+            None,
+            "an empty replica is filled"
+        );
     }
 
     #[test]
     fn a_node_that_took_the_replica_over_with_older_files_is_brought_up_at_once() {
-        let at_new_home = |own, newest, indexes| because(false, own, newest, true, true, true, indexes).unwrap();
+        let at_new_home = |own, newest, indexes| resync_reason(false, own, newest, true, true, true, indexes).unwrap();
         for (own, newest, indexes, expected) in [
-            (tip(4, 4), tip(3, 3), Indexes::Lost, ResyncReason::NewHome),
-            (tip(3, 3), tip(3, 9), Indexes::Lost, ResyncReason::NewHome),
+            (tip(4, 4), tip(3, 3), IndexState::Lost, ResyncReason::NewHome),
+            (tip(3, 3), tip(3, 9), IndexState::Lost, ResyncReason::NewHome),
             // The one before took more, which does not count: the index is of that.
-            (tip(3, 3), tip(3, 3), Indexes::Lost, ResyncReason::NewHome),
-            (tip(3, 3), tip(3, 3), Indexes::Reshaped, ResyncReason::Reshaped),
-            (tip(2, 2), tip(3, 3), Indexes::Lost, ResyncReason::SentElsewhere),
-            (None, tip(3, 3), Indexes::Lost, ResyncReason::NewSender),
+            (tip(3, 3), tip(3, 3), IndexState::Lost, ResyncReason::NewHome),
+            (tip(3, 3), tip(3, 3), IndexState::Reshaped, ResyncReason::Reshaped),
+            (tip(2, 2), tip(3, 3), IndexState::Lost, ResyncReason::SentElsewhere),
+            (None, tip(3, 3), IndexState::Lost, ResyncReason::NewSender),
         ] {
             let found = at_new_home(own, newest, indexes);
             assert_eq!(found, expected);
-            assert!(!found.waits(), "{found:?}");
+            assert!(!found.waits_for_window(), "{found:?}");
         }
     }
 
@@ -189,7 +195,7 @@ mod tests {
     fn a_window_may_go_over_midnight_and_its_end_is_outside() {
         let at = |hour: u64, minute: u64| UnixMillis(20_000 * DAY_MS + (hour * 60 + minute) * MINUTE_MS + 59_999);
         let time = |hour, minute| TimeOfDay { hour, minute };
-        let resync_due = |now, windows| resync_due(now, Zoned { windows, ..Zoned::default() });
+        let resync_due = |now, windows| is_in_resync_window(now, Zoned { windows, ..Zoned::default() });
         let night = AutoResync::Between(time(18, 30), time(6, 0));
         for (hour, minute, due) in [(18, 29, false), (18, 30, true), (23, 59, true), (0, 0, true), (5, 59, true)] {
             assert_eq!(resync_due(at(hour, minute), night), due, "{hour}:{minute}");
@@ -206,7 +212,7 @@ mod tests {
         let night = AutoResync::Between(time(18, 30), time(6, 0));
         let at = |zone: &str, hour: u64| {
             let zone = Zone::find(zone).unwrap();
-            resync_due(UnixMillis(20_000 * DAY_MS + hour * 60 * MINUTE_MS), Zoned { windows: night, zone })
+            is_in_resync_window(UnixMillis(20_000 * DAY_MS + hour * 60 * MINUTE_MS), Zoned { windows: night, zone })
         };
         // Day 20,000 is in October: 20:00 UTC is the afternoon of New York and the evening of Berlin.
         assert_eq!([at("UTC", 20), at("America/New_York", 20), at("Europe/Berlin", 20)], [true, false, true]);
@@ -219,7 +225,7 @@ mod tests {
             prop_assume!(from != until);
             let [from, until] = [from, until].map(|tenth| TimeOfDay { hour: tenth / 6, minute: tenth % 6 * 10 });
             let window = |from, until| Zoned { windows: AutoResync::Between(from, until), ..Zoned::default() };
-            let due = |from, until| resync_due(UnixMillis(now), window(from, until));
+            let due = |from, until| is_in_resync_window(UnixMillis(now), window(from, until));
             prop_assert!(due(from, until) != due(until, from));
         }
     }

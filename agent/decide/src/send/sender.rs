@@ -13,7 +13,7 @@ pub const CONFLICT_GRACE: Duration = Duration::from_secs(5);
 
 /// The VM as this node's VM service sees it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Here {
+pub struct VmPresence {
     /// When the VM appeared on this node.
     pub since: Time,
     /// Whether the VM is running.
@@ -38,21 +38,27 @@ pub enum Step {
 ///
 /// `local` must be `None` only if the VM service confirms that the VM is absent. An unreachable service proves nothing,
 /// so do not call this function in that case.
-pub fn next(primary: &Primary, me: MemberId, here: Option<Here>, sender_down: bool, now: Time) -> Option<Step> {
+pub fn next_step(
+    primary: &Primary,
+    me: MemberId,
+    local: Option<VmPresence>,
+    sender_down: bool,
+    now: Time,
+) -> Option<Step> {
     let rival = primary.rivals.contains(&me);
-    let Some(here) = here else {
+    let Some(local) = local else {
         return (primary.sender == Some(me) || rival).then_some(Step::Release);
     };
-    if here.is_definition && !here.running {
+    if local.is_definition && !local.running {
         return next_with_definition(primary, me);
     }
     match primary.sender {
         Some(sender) if sender == me => None,
         None => Some(Step::Claim { down: false }),
         // A stopped VM changes sender only by release, because a seemingly dead sender may still be running it.
-        Some(_) if sender_down && here.running => Some(Step::Claim { down: true }),
+        Some(_) if sender_down && local.running => Some(Step::Claim { down: true }),
         Some(_) if sender_down || rival => None,
-        Some(_) => (now.since(here.since) >= CONFLICT_GRACE).then_some(Step::Claim { down: false }),
+        Some(_) => (now.since(local.since) >= CONFLICT_GRACE).then_some(Step::Claim { down: false }),
     }
 }
 
@@ -71,9 +77,15 @@ fn next_with_definition(primary: &Primary, me: MemberId) -> Option<Step> {
 
 /// Returns the next step if `me` cannot reach the sender but the leader has not declared it down. If that lasts longer
 /// than `down_after`, the sender is alive and the VM is on two nodes.
-pub fn overruled(primary: &Primary, me: MemberId, here: Option<Here>, down_after: Duration, now: Time) -> Option<Step> {
-    let long = here.is_some_and(|here| now.since(here.since) >= down_after + CONFLICT_GRACE);
-    if long { next(primary, me, here, false, now) } else { None }
+pub fn next_step_if_overruled(
+    primary: &Primary,
+    me: MemberId,
+    local: Option<VmPresence>,
+    down_after: Duration,
+    now: Time,
+) -> Option<Step> {
+    let long = local.is_some_and(|local| now.since(local.since) >= down_after + CONFLICT_GRACE);
+    if long { next_step(primary, me, local, false, now) } else { None }
 }
 
 #[cfg(test)]
@@ -116,8 +128,8 @@ mod tests {
         }
     }
 
-    fn here(running: bool) -> Option<Here> {
-        Some(Here { since: Time::default(), running, is_definition: false })
+    fn here(running: bool) -> Option<VmPresence> {
+        Some(VmPresence { since: Time::default(), running, is_definition: false })
     }
 
     fn at(ms: u64) -> Time {
@@ -126,15 +138,18 @@ mod tests {
 
     #[test]
     fn a_migrated_vm_is_claimed_once_it_is_released() {
-        assert_eq!(next(&primary(Some(1), &[]), id(1), None, false, at(0)), Some(Step::Release));
-        assert_eq!(next(&primary(Some(1), &[]), id(2), here(true), false, at(1_000)), None);
-        assert_eq!(next(&primary(None, &[]), id(2), here(true), false, at(1_000)), Some(Step::Claim { down: false }));
+        assert_eq!(next_step(&primary(Some(1), &[]), id(1), None, false, at(0)), Some(Step::Release));
+        assert_eq!(next_step(&primary(Some(1), &[]), id(2), here(true), false, at(1_000)), None);
+        assert_eq!(
+            next_step(&primary(None, &[]), id(2), here(true), false, at(1_000)),
+            Some(Step::Claim { down: false })
+        );
     }
 
     #[test]
     fn a_definition_gives_way_to_the_node_that_runs_the_vm() {
-        let definition = |running| Some(Here { since: Time::default(), running, is_definition: true });
-        let step = |primary: Primary, me, running| next(&primary, id(me), definition(running), false, at(60_000));
+        let definition = |running| Some(VmPresence { since: Time::default(), running, is_definition: true });
+        let step = |primary: Primary, me, running| next_step(&primary, id(me), definition(running), false, at(60_000));
         assert_eq!(step(primary(Some(1), &[]), 2, false), None, "it is no rival");
         assert_eq!(step(primary(Some(1), &[]), 2, true), Some(Step::Claim { down: false }));
         assert_eq!(step(primary(Some(1), &[2]), 1, false), Some(Step::Release));
@@ -146,27 +161,30 @@ mod tests {
     #[test]
     fn a_dead_senders_vm_is_claimed_only_where_it_runs() {
         let dead = primary(Some(1), &[]);
-        assert_eq!(next(&dead, id(2), here(true), true, at(0)), Some(Step::Claim { down: true }));
-        assert_eq!(next(&dead, id(2), here(false), true, at(60_000)), None);
+        assert_eq!(next_step(&dead, id(2), here(true), true, at(0)), Some(Step::Claim { down: true }));
+        assert_eq!(next_step(&dead, id(2), here(false), true, at(60_000)), None);
     }
 
     #[test]
     fn a_vm_on_two_live_nodes_becomes_a_conflict_and_ends_when_one_lets_go() {
         assert_eq!(
-            next(&primary(Some(1), &[]), id(2), here(true), false, at(5_000)),
+            next_step(&primary(Some(1), &[]), id(2), here(true), false, at(5_000)),
             Some(Step::Claim { down: false })
         );
-        assert_eq!(next(&primary(Some(1), &[2]), id(2), here(true), false, at(60_000)), None);
-        assert_eq!(next(&primary(Some(1), &[2]), id(2), None, false, at(60_000)), Some(Step::Release));
-        assert_eq!(next(&primary(Some(1), &[2]), id(1), None, false, at(60_000)), Some(Step::Release));
+        assert_eq!(next_step(&primary(Some(1), &[2]), id(2), here(true), false, at(60_000)), None);
+        assert_eq!(next_step(&primary(Some(1), &[2]), id(2), None, false, at(60_000)), Some(Step::Release));
+        assert_eq!(next_step(&primary(Some(1), &[2]), id(1), None, false, at(60_000)), Some(Step::Release));
     }
 
     #[test]
     fn a_node_to_which_a_live_sender_is_silent_waits_for_the_owners_judgement_before_it_is_a_rival() {
         let down_after = Duration::from_secs(5);
-        let at = |ms| overruled(&primary(Some(1), &[]), id(2), here(true), down_after, at(ms));
+        let at = |ms| next_step_if_overruled(&primary(Some(1), &[]), id(2), here(true), down_after, at(ms));
         assert_eq!((at(9_999), at(10_000)), (None, Some(Step::Claim { down: false })));
-        assert_eq!(overruled(&primary(Some(1), &[2]), id(2), here(true), down_after, Time::default()), None);
+        assert_eq!(
+            next_step_if_overruled(&primary(Some(1), &[2]), id(2), here(true), down_after, Time::default()),
+            None
+        );
     }
 
     proptest! {
@@ -178,8 +196,8 @@ mod tests {
             down in any::<bool>(),
         ) {
             let rivals: Vec<u64> = rivals.into_iter().filter(|rival| Some(*rival) != sender).collect();
-            let here = seen.map(|(since, running)| Here { since: at(since), running, is_definition: false });
-            let step = next(&primary(sender, &rivals), id(2), here, down, at(20_000));
+            let here = seen.map(|(since, running)| VmPresence { since: at(since), running, is_definition: false });
+            let step = next_step(&primary(sender, &rivals), id(2), here, down, at(20_000));
             match step {
                 Some(Step::Release) => prop_assert!(here.is_none() && (sender == Some(2) || rivals.contains(&2))),
                 Some(Step::Claim { down: over_a_dead_one }) => {

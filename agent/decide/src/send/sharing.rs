@@ -6,31 +6,31 @@ use std::time::Duration;
 use landfall_proto::seam::Time;
 
 /// How long a read may run without pauses. Most reads finish within this time.
-const HEAD_START: Duration = Duration::from_secs(60);
+const UNTHROTTLED_TIME: Duration = Duration::from_secs(60);
 
 /// Tracks the jobs of one read in order to limit their share of the time.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Sharing {
-    first: Option<Time>,
+pub struct DutyCycle {
+    started_at: Option<Time>,
     free_until: Time,
 }
 
-impl Sharing {
+impl DutyCycle {
     /// Returns true if the read has run long enough to be limited to half of the time.
-    pub fn is_halved(&self, now: Time) -> bool {
-        self.first.is_some_and(|first| now.since(first) > HEAD_START)
+    pub fn is_throttled(&self, now: Time) -> bool {
+        self.started_at.is_some_and(|first| now.since(first) > UNTHROTTLED_TIME)
     }
 
     /// Records a job that was open from `began` until `now`.
-    pub fn closed(&mut self, began: Time, now: Time) {
-        self.first.get_or_insert(began);
-        if self.is_halved(now) {
+    pub fn record_job(&mut self, began: Time, now: Time) {
+        self.started_at.get_or_insert(began);
+        if self.is_throttled(now) {
             self.free_until = now.after(now.since(began));
         }
     }
 
     /// Returns how long the next job must wait. Time spent sending a batch counts towards the pause.
-    pub fn pause(&self, now: Time) -> Duration {
+    pub fn remaining_pause(&self, now: Time) -> Duration {
         self.free_until.since(now)
     }
 }
@@ -41,12 +41,12 @@ mod tests {
 
     /// How long 100 jobs of 8 s take, if sending takes `sending` seconds after each.
     fn seconds(sending: u64) -> u64 {
-        let mut sharing = Sharing::default();
+        let mut sharing = DutyCycle::default();
         let mut now = Time::default();
         for _ in 0..100 {
-            let began = now.after(sharing.pause(now));
+            let began = now.after(sharing.remaining_pause(now));
             now = began.after(Duration::from_secs(8));
-            sharing.closed(began, now);
+            sharing.record_job(began, now);
             now = now.after(Duration::from_secs(sending));
         }
         now.0.as_secs()

@@ -22,7 +22,7 @@ pub struct Window {
 
 /// The measurements of one completed replication cycle.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Ended {
+pub struct CompletedCycle {
     /// Number of cycles that were skipped while this one ran.
     pub missed: u64,
     /// Bytes of disk content sent.
@@ -33,7 +33,7 @@ pub struct Ended {
 
 /// Returns the window that contains `now`. Windows are counted from `start` on 1970-01-01, so all nodes agree even if
 /// `interval` does not divide a day.
-pub fn window(now: UnixMillis, start: TimeOfDay, interval: Duration) -> Window {
+pub fn window_at(now: UnixMillis, start: TimeOfDay, interval: Duration) -> Window {
     let interval = u64::try_from(interval.as_millis()).unwrap_or(u64::MAX).max(1);
     let start = (u64::from(start.hour) * 60 + u64::from(start.minute)) * MINUTE_MS;
     // If the first start of 1970 is still to come, the window before it applies.
@@ -47,17 +47,17 @@ pub fn window(now: UnixMillis, start: TimeOfDay, interval: Duration) -> Window {
 }
 
 /// Returns empty statistics that start at `now`.
-pub fn begun(now: UnixMillis, window: Window) -> Statistics {
+pub fn empty_statistics(now: UnixMillis, window: Window) -> Statistics {
     Statistics { since: now, until: window.until, ..Statistics::default() }
 }
 
 /// Returns empty statistics for `window` if `statistics` belong to an earlier window, and `None` otherwise.
-pub fn next(statistics: &Statistics, window: Window) -> Option<Statistics> {
-    (statistics.since < window.from).then(|| begun(window.from, window))
+pub fn roll_over(statistics: &Statistics, window: Window) -> Option<Statistics> {
+    (statistics.since < window.from).then(|| empty_statistics(window.from, window))
 }
 
 /// Returns `statistics` with `cycle` added.
-pub fn counted(statistics: &Statistics, cycle: &Ended) -> Statistics {
+pub fn add_cycle(statistics: &Statistics, cycle: &CompletedCycle) -> Statistics {
     let latency = u64::try_from(cycle.latency.as_millis()).unwrap_or(u64::MAX);
     Statistics {
         cycles: statistics.cycles.saturating_add(1),
@@ -92,21 +92,21 @@ mod tests {
     #[test]
     fn enabled_at_two_in_the_afternoon_the_first_window_ends_at_six_and_the_next_one_in_the_morning() {
         let enabled = UnixMillis(MIDNIGHT + 14 * HOUR);
-        let first = window(enabled, at(6, 0), hours(12));
-        let statistics = begun(enabled, first);
+        let first = window_at(enabled, at(6, 0), hours(12));
+        let statistics = empty_statistics(enabled, first);
         assert_eq!((statistics.since, statistics.until), (enabled, UnixMillis(MIDNIGHT + 18 * HOUR)));
         let late = UnixMillis(MIDNIGHT + 18 * HOUR - 1);
-        assert_eq!(next(&statistics, window(late, at(6, 0), hours(12))), None);
-        let evening = window(UnixMillis(MIDNIGHT + 18 * HOUR), at(6, 0), hours(12));
-        let second = next(&Statistics { cycles: 7, ..statistics }, evening).unwrap();
+        assert_eq!(roll_over(&statistics, window_at(late, at(6, 0), hours(12))), None);
+        let evening = window_at(UnixMillis(MIDNIGHT + 18 * HOUR), at(6, 0), hours(12));
+        let second = roll_over(&Statistics { cycles: 7, ..statistics }, evening).unwrap();
         assert_eq!(second.cycles, 0);
         assert_eq!((second.since.0, second.until.0), (MIDNIGHT + 18 * HOUR, MIDNIGHT + 30 * HOUR));
     }
 
     #[test]
     fn each_cycle_counts_once() {
-        let cycle = |bytes, seconds| Ended { missed: 1, bytes, latency: Duration::from_secs(seconds) };
-        let counted = [cycle(5, 2), cycle(3, 4)].iter().fold(Statistics::default(), |sum, one| counted(&sum, one));
+        let cycle = |bytes, seconds| CompletedCycle { missed: 1, bytes, latency: Duration::from_secs(seconds) };
+        let counted = [cycle(5, 2), cycle(3, 4)].iter().fold(Statistics::default(), |sum, one| add_cycle(&sum, one));
         let expected = Statistics {
             cycles: 2,
             missed: 2,
@@ -124,7 +124,7 @@ mod tests {
         fn a_moment_is_in_its_window_and_windows_follow_one_another(
             now in 0u64..4_000_000_000_000, hour in 0u8..24, minute in 0u8..60, length in 1u64..=168,
         ) {
-            let of = |now| window(UnixMillis(now), at(hour, minute), hours(length));
+            let of = |now| window_at(UnixMillis(now), at(hour, minute), hours(length));
             let here = of(now);
             prop_assert!(here.from.0 <= now && now < here.until.0);
             prop_assert!(here.until.0 - here.from.0 <= length * HOUR);

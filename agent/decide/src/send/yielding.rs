@@ -3,11 +3,11 @@
 use landfall_vm::instant::DiskWaits;
 
 /// Lower limit of the baseline latency in nanoseconds. Faster requests never count as slow.
-const QUICK: u64 = 1_000_000;
+const BASELINE_NANOS_MIN: u64 = 1_000_000;
 /// The longest pause after a read, as a multiple of the read's duration.
-const PAUSE_MOST: u32 = 7;
+const PAUSE_FACTOR_MAX: u32 = 7;
 /// Number of samples for which a guest that completes no request is assumed to be blocked rather than idle.
-const STUCK_LOOKS: u32 = 6;
+const BLOCKED_SAMPLES_MAX: u32 = 6;
 
 /// The pace at which a disk is read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -20,41 +20,41 @@ pub enum Speed {
 
 /// Adapts the read speed to the guest's observed I/O latency.
 #[derive(Clone, Copy, Debug)]
-pub struct Yielding {
+pub struct ReadThrottle {
     last: DiskWaits,
     /// The guest's request latency without the reader, in nanoseconds.
-    usual: u64,
+    baseline_nanos: u64,
     speed: Speed,
     /// Number of consecutive samples in which the guest completed no request.
-    silent_looks: u32,
+    idle_samples: u32,
 }
 
-impl Yielding {
+impl ReadThrottle {
     /// Creates a throttle from the guest's I/O counters before the first read.
-    pub fn begin(waits: DiskWaits) -> Self {
+    pub fn new(waits: DiskWaits) -> Self {
         Self {
             last: waits,
-            usual: waits.nanos.checked_div(waits.requests).unwrap_or(0),
+            baseline_nanos: waits.nanos.checked_div(waits.requests).unwrap_or(0),
             speed: Speed::Full,
-            silent_looks: 0,
+            idle_samples: 0,
         }
     }
 
     /// Slows down one step if the guest's latency since the last sample exceeds twice the baseline. Otherwise speeds
     /// up.
-    pub fn look(&mut self, waits: DiskWaits) -> Speed {
+    pub fn update(&mut self, waits: DiskWaits) -> Speed {
         let requests = waits.requests.saturating_sub(self.last.requests);
-        self.silent_looks = if requests == 0 { self.silent_looks.saturating_add(1) } else { 0 };
-        if (1..=STUCK_LOOKS).contains(&self.silent_looks) {
+        self.idle_samples = if requests == 0 { self.idle_samples.saturating_add(1) } else { 0 };
+        if (1..=BLOCKED_SAMPLES_MAX).contains(&self.idle_samples) {
             return self.speed;
         }
         let recent = waits.nanos.saturating_sub(self.last.nanos).checked_div(requests).unwrap_or(0);
-        let is_slow = recent > 2 * self.usual.max(QUICK);
+        let is_slow = recent > 2 * self.baseline_nanos.max(BASELINE_NANOS_MIN);
         self.last = waits;
         self.speed = match self.speed {
             // The reader is barely using the disk, so it is not the cause. Raise the baseline.
-            Speed::Yielding(PAUSE_MOST) if is_slow => {
-                self.usual = recent;
+            Speed::Yielding(PAUSE_FACTOR_MAX) if is_slow => {
+                self.baseline_nanos = recent;
                 self.speed
             }
             Speed::Yielding(pause) if is_slow => Speed::Yielding(2 * pause + 1),
@@ -74,10 +74,10 @@ mod tests {
     /// The speeds for a guest whose requests have taken 1 ms, and then take these times.
     fn speeds<const N: usize>(millis: [u64; N]) -> [Speed; N] {
         let mut waits = DiskWaits { requests: 100, nanos: 100_000_000 };
-        let mut yielding = Yielding::begin(waits);
+        let mut yielding = ReadThrottle::new(waits);
         millis.map(|millis| {
             waits = DiskWaits { requests: waits.requests + 10, nanos: waits.nanos + 10_000_000 * millis };
-            yielding.look(waits)
+            yielding.update(waits)
         })
     }
 
@@ -93,7 +93,8 @@ mod tests {
 
     #[test]
     fn a_guest_without_requests_leaves_the_disk_to_the_reader_only_after_a_while() {
-        let (mut yielding, slow) = (Yielding::begin(DiskWaits::default()), DiskWaits { requests: 1, nanos: 9 * QUICK });
-        assert_eq!([(); 8].map(|()| yielding.look(slow))[5..], [Slow(0), Slow(0), Full]);
+        let (mut yielding, slow) =
+            (ReadThrottle::new(DiskWaits::default()), DiskWaits { requests: 1, nanos: 9 * BASELINE_NANOS_MIN });
+        assert_eq!([(); 8].map(|()| yielding.update(slow))[5..], [Slow(0), Slow(0), Full]);
     }
 }

@@ -8,101 +8,105 @@ use landfall_store::State;
 use serde::{Deserialize, Serialize};
 
 /// Number of vCPUs per hardware thread above which a node counts as overcommitted. VMs still start, but run slowly.
-const PROCESSORS_A_THREAD: u32 = 4;
+const VCPUS_PER_THREAD_MAX: u32 = 4;
 
 /// The resources that a node can provide to the VMs of other sites.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Offer {
+pub struct NodeCapacity {
     /// Bytes of memory.
     pub memory: u64,
     /// Number of hardware threads.
     pub threads: u32,
 }
 
-impl Offer {
+impl NodeCapacity {
     /// Computes the capacity of a node with `total` bytes, of which its running VMs use `own`. Reserves 10% for the
     /// host.
-    pub fn of(total: u64, own: u64, threads: u32) -> Self {
+    pub fn new(total: u64, own: u64, threads: u32) -> Self {
         Self { memory: (total - total / 10).saturating_sub(own), threads }
     }
 }
 
 /// The capacity of each node that is up. A node that reports none is treated as unlimited.
-pub type Offers = BTreeMap<MemberId, Option<Offer>>;
+pub type NodeCapacities = BTreeMap<MemberId, Option<NodeCapacity>>;
 
 /// An assignment of VMs to the nodes on which they start.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Fit {
+pub struct VmAssignment {
     /// The node of each VM that fits.
     pub nodes: BTreeMap<VmId, MemberId>,
     /// The VMs that fit on no node.
-    pub left_over: Vec<VmId>,
+    pub unassigned: Vec<VmId>,
     /// The memory and vCPUs assigned to each node. VMs that do not fit are charged to their replica hosts.
-    pub taken: BTreeMap<MemberId, (u64, u32)>,
+    pub usage: BTreeMap<MemberId, (u64, u32)>,
 }
 
-impl Fit {
+impl VmAssignment {
     /// Returns the nodes that would have too many vCPUs, each with its vCPU count.
-    pub fn crowded<'a>(&'a self, offers: &'a Offers) -> impl Iterator<Item = (MemberId, u32)> + 'a {
-        self.taken.iter().filter_map(|(member, (_, processors))| {
+    pub fn overcommitted_nodes<'a>(&'a self, offers: &'a NodeCapacities) -> impl Iterator<Item = (MemberId, u32)> + 'a {
+        self.usage.iter().filter_map(|(member, (_, processors))| {
             let offer = (*offers.get(member)?)?;
-            (*processors > offer.threads.saturating_mul(PROCESSORS_A_THREAD)).then_some((*member, *processors))
+            (*processors > offer.threads.saturating_mul(VCPUS_PER_THREAD_MAX)).then_some((*member, *processors))
         })
     }
 }
 
 /// Returns the replicas of `peer` in boot order.
-pub fn in_order<'a>(state: &'a State, peer: &Fqdn) -> Vec<&'a Replica> {
+pub fn replicas_in_boot_order<'a>(state: &'a State, peer: &Fqdn) -> Vec<&'a Replica> {
     let mut replicas: Vec<&Replica> = state.replicas.values().filter(|replica| replica.primary == *peer).collect();
     replicas.sort_by_key(|replica| (state.site.boot(replica.vm.id).order, &replica.vm.name));
     replicas
 }
 
 /// Returns the memory size of `vm` from the site's plan, or 0 if the plan lacks the VM.
-pub fn memory(state: &State, vm: VmId) -> u64 {
-    need(state, vm).0
+pub fn vm_memory(state: &State, vm: VmId) -> u64 {
+    vm_resources(state, vm).0
 }
 
-fn need(state: &State, vm: VmId) -> (u64, u32) {
+fn vm_resources(state: &State, vm: VmId) -> (u64, u32) {
     state.site.plans.get(&vm).map_or((0, 0), |plan| (plan.profile.memory, plan.profile.processors))
 }
 
 /// Assigns each of `replicas`, in order, to its replica host or, if that lacks memory, to a node with a second copy.
-pub fn fit<'a>(state: &State, replicas: impl IntoIterator<Item = &'a Replica>, offers: &Offers) -> Fit {
-    let (mut fit, mut left_over) = (Fit::default(), Vec::new());
-    let take = |fit: &mut Fit, member, (memory, processors): (u64, u32)| {
-        let taken = fit.taken.entry(member).or_default();
+pub fn assign_vms<'a>(
+    state: &State,
+    replicas: impl IntoIterator<Item = &'a Replica>,
+    offers: &NodeCapacities,
+) -> VmAssignment {
+    let (mut fit, mut left_over) = (VmAssignment::default(), Vec::new());
+    let charge = |fit: &mut VmAssignment, member, (memory, processors): (u64, u32)| {
+        let taken = fit.usage.entry(member).or_default();
         *taken = (taken.0.saturating_add(memory), taken.1.saturating_add(processors));
     };
     for replica in replicas {
-        let (vm, need) = (replica.vm.id, need(state, replica.vm.id));
+        let (vm, need) = (replica.vm.id, vm_resources(state, replica.vm.id));
         let copies = [&replica.holder].into_iter().chain(&replica.in_sync);
         let mut up = copies.filter(|member| offers.contains_key(member)).peekable();
-        let has_room = |member: &&MemberId| {
-            let taken = fit.taken.get(member).map_or(0, |taken| taken.0);
+        let has_memory = |member: &&MemberId| {
+            let taken = fit.usage.get(member).map_or(0, |taken| taken.0);
             offers[member].is_none_or(|offer| taken.saturating_add(need.0) <= offer.memory)
         };
         // A VM that is failed over has its memory already.
         if state.vm(vm).is_failed_over() || up.peek().is_none() {
             fit.nodes.insert(vm, replica.holder);
-        } else if let Some(member) = up.find(has_room) {
+        } else if let Some(member) = up.find(has_memory) {
             fit.nodes.insert(vm, *member);
-            take(&mut fit, *member, need);
+            charge(&mut fit, *member, need);
         } else {
-            fit.left_over.push(vm);
+            fit.unassigned.push(vm);
             left_over.push((replica.holder, need));
         }
     }
-    left_over.into_iter().for_each(|(holder, need)| take(&mut fit, holder, need));
+    left_over.into_iter().for_each(|(holder, need)| charge(&mut fit, holder, need));
     fit
 }
 
 /// Returns the nodes whose replicas would use all their memory. Placement avoids these nodes if possible.
-pub fn full(state: &State, offers: &Offers) -> Vec<MemberId> {
+pub fn full_nodes(state: &State, offers: &NodeCapacities) -> Vec<MemberId> {
     let held = |member| {
         let replicas = state.replicas.values().filter(|replica| replica.holder == member);
-        replicas.fold(0_u64, |sum, replica| sum.saturating_add(need(state, replica.vm.id).0))
+        replicas.fold(0_u64, |sum, replica| sum.saturating_add(vm_resources(state, replica.vm.id).0))
     };
-    let is_full = |member, offer: &Option<Offer>| offer.is_some_and(|offer| held(member) >= offer.memory);
+    let is_full = |member, offer: &Option<NodeCapacity>| offer.is_some_and(|offer| held(member) >= offer.memory);
     offers.iter().filter(|(member, offer)| is_full(**member, offer)).map(|(member, _)| *member).collect()
 }

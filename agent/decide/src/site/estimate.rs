@@ -9,15 +9,15 @@ use landfall_proto::message::room::{SiteRoom, VmUsage};
 
 use super::warning;
 use crate::codes;
-use crate::replica_host::share::size;
+use crate::replica_host::share::format_size;
 
 const DAY_SECONDS: u64 = 24 * 3600;
 /// Minimum observation time for a write rate to be representative of a day.
-pub const TELLING_SECONDS: u64 = 3600;
+pub const OBSERVATION_SECONDS_MIN: u64 = 3600;
 /// Duration of initial replication above which seeding from a portable disk is suggested.
 const SEED_AFTER_SECONDS: u64 = 3 * DAY_SECONDS;
 /// Maximum spool space: the batch being sent plus the next one.
-const SPOOLS_MOST: u64 = 2 << 30;
+const SPOOL_BYTES_MAX: u64 = 2 << 30;
 
 /// A VM included in the estimate, whether or not it is protected yet.
 #[derive(Clone, Debug)]
@@ -37,12 +37,12 @@ pub struct CountedVm {
 impl CountedVm {
     fn daily_bytes(&self) -> Option<u64> {
         let writes = self.usage.writes.filter(|writes| writes.seconds > 0)?;
-        Some(share(writes.bytes, DAY_SECONDS, writes.seconds))
+        Some(scale(writes.bytes, DAY_SECONDS, writes.seconds))
     }
 
     /// Returns the bytes that the VM changes in `hours`, capped at the size of its disks.
-    fn changed_in(&self, hours: u64) -> u64 {
-        share(self.daily_bytes().unwrap_or(0), hours, 24).min(self.usage.disk_bytes)
+    fn bytes_changed_in(&self, hours: u64) -> u64 {
+        scale(self.daily_bytes().unwrap_or(0), hours, 24).min(self.usage.disk_bytes)
     }
 
     fn uncopied_bytes(&self) -> u64 {
@@ -52,11 +52,11 @@ impl CountedVm {
     /// Returns the space that a new replica needs: the data, 9 MiB of hashes per GiB, and the hourly points.
     fn replica_bytes(&self) -> u64 {
         let points =
-            if self.is_replicated { 0 } else { self.changed_in(1).saturating_mul(self.recovery_points.into()) };
-        share(self.uncopied_bytes(), 1024 + 9, 1024).saturating_add(points)
+            if self.is_replicated { 0 } else { self.bytes_changed_in(1).saturating_mul(self.recovery_points.into()) };
+        scale(self.uncopied_bytes(), 1024 + 9, 1024).saturating_add(points)
     }
 
-    fn shown(&self) -> VmEstimate {
+    fn to_estimate(&self) -> VmEstimate {
         VmEstimate {
             uuid: self.id,
             name: self.name.clone(),
@@ -68,7 +68,7 @@ impl CountedVm {
     }
 }
 
-fn share(bytes: u64, part: u64, whole: u64) -> u64 {
+fn scale(bytes: u64, part: u64, whole: u64) -> u64 {
     u64::try_from(u128::from(bytes) * u128::from(part) / u128::from(whole.max(1))).unwrap_or(u64::MAX)
 }
 
@@ -77,20 +77,20 @@ fn sum(vms: &[CountedVm], bytes: impl Fn(&CountedVm) -> u64) -> u64 {
 }
 
 /// Computes the estimate for `vms` on a link of `line_kbit`. `remote` is the other site's free space, if known.
-pub fn estimate(vms: &[CountedVm], line_kbit: Option<u64>, there: Option<&SiteRoom>) -> SiteEstimate {
+pub fn estimate(vms: &[CountedVm], line_kbit: Option<u64>, remote: Option<&SiteRoom>) -> SiteEstimate {
     let daily_bytes = sum(vms, |vm| vm.daily_bytes().unwrap_or(0));
     let needed_kbit = daily_bytes.div_ceil(125 * DAY_SECONDS);
     let first_copy_bytes = sum(vms, CountedVm::uncopied_bytes);
     let spare_kbit = line_kbit.map(|line| line.saturating_sub(needed_kbit));
     let mut estimate = SiteEstimate {
-        vms: vms.iter().map(CountedVm::shown).collect(),
+        vms: vms.iter().map(CountedVm::to_estimate).collect(),
         data_bytes: sum(vms, |vm| vm.usage.data_bytes),
         daily_bytes,
         needed_kbit,
         line_kbit,
         first_copy_bytes,
         first_copy_seconds: spare_kbit.and_then(|spare| first_copy_bytes.checked_div(spare.saturating_mul(125))),
-        hosts: [hosts_here(vms), hosts_there(vms, there)].concat(),
+        hosts: [local_hosts(vms), remote_hosts(vms, remote)].concat(),
         notes: Vec::new(),
     };
     estimate.notes = notes(&estimate);
@@ -109,53 +109,53 @@ fn preparation_note(vms: &[CountedVm]) -> Option<String> {
     (minutes > 1).then(|| format!("{} may wait up to {minutes} min for its initial replication, while each host prepares once for large disks", largest.name))
 }
 
-fn hosts_here(vms: &[CountedVm]) -> Vec<HostEstimate> {
+fn local_hosts(vms: &[CountedVm]) -> Vec<HostEstimate> {
     let mut by_host = BTreeMap::<&NodeName, Vec<CountedVm>>::new();
     vms.iter().for_each(|vm| by_host.entry(&vm.usage.indexes.node).or_default().push(vm.clone()));
     let host = |(node, vms): (&NodeName, Vec<CountedVm>)| HostEstimate {
         is_here: true,
         node: Some(node.clone()),
         needed_bytes: sum(&vms, |vm| vm.usage.indexes.lasting_bytes)
-            .saturating_add(sum(&vms, |vm| vm.usage.data_bytes).min(SPOOLS_MOST)),
+            .saturating_add(sum(&vms, |vm| vm.usage.data_bytes).min(SPOOL_BYTES_MAX)),
         rewind_day_bytes: 0,
         // Use the maximum rather than the sum, because VMs take turns if their logs do not all fit.
-        outage_week_bytes: vms.iter().map(|vm| vm.changed_in(7 * 24)).max().unwrap_or(0),
+        outage_week_bytes: vms.iter().map(|vm| vm.bytes_changed_in(7 * 24)).max().unwrap_or(0),
         free_bytes: vms.iter().map(|vm| vm.usage.indexes.available_bytes).min(),
     };
     by_host.into_iter().map(host).collect()
 }
 
 /// Estimates the needs of the other site's hosts. Replicas are placed at random, so each host gets an equal share.
-fn hosts_there(vms: &[CountedVm], there: Option<&SiteRoom>) -> Vec<HostEstimate> {
-    let there = there.filter(|there| !there.hosts.is_empty());
-    let hosts = there.map_or(1, |there| there.hosts.len() as u64);
-    let copies = there.map_or(1, |there| u64::from(there.copies)).clamp(1, hosts);
+fn remote_hosts(vms: &[CountedVm], remote: Option<&SiteRoom>) -> Vec<HostEstimate> {
+    let remote = remote.filter(|remote| !remote.hosts.is_empty());
+    let hosts = remote.map_or(1, |remote| remote.hosts.len() as u64);
+    let copies = remote.map_or(1, |remote| u64::from(remote.copies)).clamp(1, hosts);
     let each = HostEstimate {
         is_here: false,
         node: None,
-        needed_bytes: share(sum(vms, CountedVm::replica_bytes), copies, hosts),
+        needed_bytes: scale(sum(vms, CountedVm::replica_bytes), copies, hosts),
         // Old change sets are pruned in batches of a quarter of the period.
-        rewind_day_bytes: share(sum(vms, |vm| vm.daily_bytes().unwrap_or(0)), 5 * copies, 4 * hosts),
+        rewind_day_bytes: scale(sum(vms, |vm| vm.daily_bytes().unwrap_or(0)), 5 * copies, 4 * hosts),
         // A VM's writes are stored in its overlay and in the recovery points of each copy.
-        outage_week_bytes: share(sum(vms, |vm| vm.changed_in(7 * 24)), 1 + copies, hosts),
+        outage_week_bytes: scale(sum(vms, |vm| vm.bytes_changed_in(7 * 24)), 1 + copies, hosts),
         free_bytes: None,
     };
-    let Some(there) = there else { return vec![each] };
-    let hosts = there.hosts.iter();
+    let Some(remote) = remote else { return vec![each] };
+    let hosts = remote.hosts.iter();
     hosts
         .map(|host| HostEstimate { node: Some(host.node.clone()), free_bytes: Some(host.free_bytes), ..each.clone() })
         .collect()
 }
 
 fn notes(estimate: &SiteEstimate) -> Vec<String> {
-    let mut notes: Vec<String> = slow_line(estimate).into_iter().collect();
+    let mut notes: Vec<String> = slow_link_note(estimate).into_iter().collect();
     if estimate.first_copy_seconds.is_some_and(|seconds| seconds > SEED_AFTER_SECONDS) {
         let command = "`landfall vm seed export VM DIR` after `landfall vm enable VM --to CAP --start +7d`";
         notes.push(format!("to shorten initial replication, ship the largest VMs on a portable disk: run {command}"));
     }
-    notes.extend(estimate.hosts.iter().filter_map(shortage));
+    notes.extend(estimate.hosts.iter().filter_map(shortage_note));
     let uncertain =
-        estimate.vms.iter().filter(|vm| vm.observed_seconds.is_none_or(|seconds| seconds < TELLING_SECONDS));
+        estimate.vms.iter().filter(|vm| vm.observed_seconds.is_none_or(|seconds| seconds < OBSERVATION_SECONDS_MIN));
     if let count @ 1.. = uncertain.count() {
         notes.push(format!(
             "the write rate of {count} of the VMs was measured for less than an hour; repeat this estimate after \
@@ -165,15 +165,15 @@ fn notes(estimate: &SiteEstimate) -> Vec<String> {
     notes
 }
 
-fn slow_line(estimate: &SiteEstimate) -> Option<String> {
+fn slow_link_note(estimate: &SiteEstimate) -> Option<String> {
     let line = estimate.line_kbit.filter(|line| *line <= estimate.needed_kbit)?;
-    let daily = size(estimate.daily_bytes);
+    let daily = format_size(estimate.daily_bytes);
     Some(format!(
         "a link of {line} kbit/s is too slow for the {daily} that the VMs write per day, unless the data compresses"
     ))
 }
 
-fn shortage(host: &HostEstimate) -> Option<String> {
+fn shortage_note(host: &HostEstimate) -> Option<String> {
     let (node, free) = host.node.as_ref().zip(host.free_bytes)?;
     // At the primary site, a failback can put its log on another file system.
     let in_outage = host.needed_bytes.saturating_add(if host.is_here { 0 } else { host.outage_week_bytes });
@@ -183,18 +183,19 @@ fn shortage(host: &HostEstimate) -> Option<String> {
         false => (in_outage, "a week-long failover"),
     };
     let site = if host.is_here { "" } else { " at the other site" };
-    (needed > free)
-        .then(|| format!("{node}{site} has {} free, but needs about {} for {purpose}", size(free), size(needed)))
+    (needed > free).then(|| {
+        format!("{node}{site} has {} free, but needs about {} for {purpose}", format_size(free), format_size(needed))
+    })
 }
 
 /// Returns `doctor`'s advice about disk space and bandwidth for the VMs that replicate to `site`.
 pub fn advice(site: &Fqdn, estimate: &SiteEstimate) -> Vec<Finding> {
     let sums = "run `landfall site protect --dry-run` to see the estimate";
-    let room = estimate.hosts.iter().filter(|host| !host.is_here).filter_map(shortage);
+    let room = estimate.hosts.iter().filter(|host| !host.is_here).filter_map(shortage_note);
     let room = room.map(|message| {
         warning(codes::NO_ROOM_FOR_OUTAGE, site, message, format!("add disk space on that host; {sums}"))
     });
-    let line = slow_line(estimate)
+    let line = slow_link_note(estimate)
         .map(|message| warning(codes::LINE_TOO_SLOW, site, message, format!("raise `bandwidth_limit`; {sums}")));
     room.chain(line).collect()
 }

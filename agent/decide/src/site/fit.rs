@@ -8,16 +8,16 @@ use landfall_proto::message::room::{DiskLoad, RoomNeed};
 use landfall_proto::{Class, Refusal};
 
 use crate::codes;
-use crate::failover::own_disks::File;
-use crate::replica_host::share::size;
+use crate::failover::own_disks::FileUsage;
+use crate::replica_host::share::format_size;
 
 /// Maximum number of file systems listed in one message.
-const NAMED_MAX: usize = 12;
+const LISTED_MAX: usize = 12;
 
 /// Merges `needs` into one entry per file system. Permanent needs add up, while temporary ones take the maximum.
-pub fn add_up(needs: Vec<RoomNeed>) -> Vec<RoomNeed> {
+pub fn merge_by_file_system(needs: Vec<RoomNeed>) -> Vec<RoomNeed> {
     let mut sums = BTreeMap::<_, RoomNeed>::new();
-    for need in needs.into_iter().filter(|need| total(need) > 0 || need.log_bytes > 0) {
+    for need in needs.into_iter().filter(|need| total_bytes(need) > 0 || need.log_bytes > 0) {
         let empty = RoomNeed { lasting_bytes: 0, ..need.clone() };
         let sum = sums.entry((need.node, need.file_system)).or_insert(empty);
         sum.available_bytes = sum.available_bytes.min(need.available_bytes);
@@ -28,28 +28,28 @@ pub fn add_up(needs: Vec<RoomNeed>) -> Vec<RoomNeed> {
     sums.into_values().collect()
 }
 
-fn total(need: &RoomNeed) -> u64 {
+fn total_bytes(need: &RoomNeed) -> u64 {
     need.lasting_bytes.saturating_add(need.passing_bytes)
 }
 
 /// Describes each file system of `site` that has too little space for `needs`.
 pub fn shortages(site: &Fqdn, needs: Vec<RoomNeed>) -> Vec<String> {
-    let figures = |need: &RoomNeed| {
+    let describe = |need: &RoomNeed| {
         // Sanitize the path, because it may come from another site.
         let folder: String = need.folder.chars().filter(|letter| !letter.is_control()).take(200).collect();
         format!(
             "the file system of {folder} on {} at {site} needs up to {}, but has only {} available",
             need.node,
-            size(total(need)),
-            size(need.available_bytes)
+            format_size(total_bytes(need)),
+            format_size(need.available_bytes)
         )
     };
-    add_up(needs).iter().filter(|need| total(need) > need.available_bytes).map(figures).collect()
+    merge_by_file_system(needs).iter().filter(|need| total_bytes(need) > need.available_bytes).map(describe).collect()
 }
 
 /// Returns the error that blocks an operation with these `shortages`, or `None` if there are none.
-pub fn refusal(shortages: &[String]) -> Option<Refusal> {
-    let named = shortages.chunks(NAMED_MAX).next()?.join("; ");
+pub fn no_space_error(shortages: &[String]) -> Option<Refusal> {
+    let named = shortages.chunks(LISTED_MAX).next()?.join("; ");
     Some(Refusal::new(Class::Refused, codes::NO_ROOM, format!("not enough disk space for the VMs: {named}")).remedy(
         "free or add disk space, or move fewer VMs with --except. To start anyway, add --overcommit; replication \
          then waits for free space, and a VM whose images cannot grow runs from its replica's files",
@@ -57,16 +57,16 @@ pub fn refusal(shortages: &[String]) -> Option<Refusal> {
 }
 
 /// Returns the plan warning for a move to `site` if the source site lacks space for the reverse replicas.
-pub fn without_replicas(site: &Fqdn, shortages: &[String]) -> Option<String> {
+pub fn no_reverse_replicas_note(site: &Fqdn, shortages: &[String]) -> Option<String> {
     Some(format!(
         "The VMs cannot replicate back: {}. Their recovery points are stored at {site} instead, until you run \
          `landfall site failback`.",
-        shortages.chunks(NAMED_MAX).next()?.join("; ")
+        shortages.chunks(LISTED_MAX).next()?.join("; ")
     ))
 }
 
 /// A VM that can only fail back through a replica at its home site.
-pub struct ByReplica {
+pub struct ReplicaFailback {
     /// The VM's name.
     pub name: VmName,
     /// Why the VM cannot fail back directly into its own images.
@@ -76,10 +76,10 @@ pub struct ByReplica {
 }
 
 /// Returns a `doctor` warning if `site` lacks the space for the replicas that `vms` need to fail back.
-pub fn no_way_home(site: &Fqdn, vms: &[ByReplica]) -> Option<Finding> {
+pub fn failback_space_finding(site: &Fqdn, vms: &[ReplicaFailback]) -> Option<Finding> {
     let shortages = shortages(site, vms.iter().flat_map(|vm| vm.needs.clone()).collect());
-    let named = shortages.chunks(NAMED_MAX).next()?.join("; ");
-    let ByReplica { name, why, .. } = vms.first()?;
+    let named = shortages.chunks(LISTED_MAX).next()?.join("; ");
+    let ReplicaFailback { name, why, .. } = vms.first()?;
     let others = if vms.len() > 1 { format!(" ({} more VMs also need one)", vms.len() - 1) } else { String::new() };
     Some(Finding {
         level: Level::Warning,
@@ -96,7 +96,7 @@ pub fn no_way_home(site: &Fqdn, vms: &[ByReplica]) -> Option<Finding> {
 }
 
 /// Returns the maximum growth of the old image `file` when it receives the writes made during an outage.
-pub fn growth(load: &DiskLoad, file: &File) -> u64 {
+pub fn max_image_growth(load: &DiskLoad, file: &FileUsage) -> u64 {
     let unallocated = load.data_bytes.saturating_sub(file.allocated_bytes);
     if file.keeps_old_data {
         load.written_bytes
@@ -106,7 +106,7 @@ pub fn growth(load: &DiskLoad, file: &File) -> u64 {
 }
 
 /// Returns a plan warning if `site` may lack the space to log a failback round.
-pub fn short_for_log(site: &Fqdn, needs: &[RoomNeed]) -> Option<String> {
+pub fn log_space_warning(site: &Fqdn, needs: &[RoomNeed]) -> Option<String> {
     let logs = needs.iter().map(|need| RoomNeed { passing_bytes: need.log_bytes, ..need.clone() });
     let shortage =
         shortages(site, logs.collect()).into_iter().next().filter(|_| needs.iter().any(|need| need.log_bytes > 0))?;
@@ -133,7 +133,7 @@ mod tests {
         };
         let site = "home.example.com".parse().unwrap();
         let mut needs = vec![need("p1", 1, 15), need("p1", 1, 15), need("p1", 2, 30), need("p2", 1, 30)];
-        assert_eq!(refusal(&shortages(&site, needs.clone())), None);
+        assert_eq!(no_space_error(&shortages(&site, needs.clone())), None);
         needs.push(need("p1", 1, 1));
         assert_eq!(
             shortages(&site, needs),

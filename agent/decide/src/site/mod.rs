@@ -22,23 +22,23 @@ use landfall_store::State;
 use landfall_store::internal::awaits_choice;
 
 use crate::codes;
-use crate::failover::network::{cannot_readdress, passed_over};
-use crate::site::run_view::{noun, state_of, vms};
+use crate::failover::network::{emulated_adapter_warnings, readdress_problem};
+use crate::site::run_view::{format_vm_count, goal_noun, run_state};
 
 /// How late a scheduled drill may still start. Any later, it would use memory during the working day.
 const DRILL_WINDOW_MS: u64 = 6 * 3600 * 1000;
 
 /// How long an aborted site operation is reported as a finding.
-const GIVEN_UP_MS: u64 = 24 * 3600 * 1000;
+const ABORTED_RUN_REPORT_MS: u64 = 24 * 3600 * 1000;
 
 /// Returns the latest drill of `peer` that has succeeded or failed, with its run number.
 pub fn last_drill<'a>(state: &'a State, peer: &Fqdn) -> Option<(u64, &'a SiteRun)> {
-    let has_result = |run: &SiteRun| matches!(state_of(run), RunState::Succeeded | RunState::Failed);
+    let has_result = |run: &SiteRun| matches!(run_state(run), RunState::Succeeded | RunState::Failed);
     state.site.runs_with(peer).find(|(_, run)| run.goal == Goal::Drill && has_result(run))
 }
 
 /// Returns the latest scheduled drill time up to `until`, if the schedule and a replica of `peer` existed by then.
-fn scheduled(state: &State, peer: &Fqdn, until: UnixMillis) -> Option<UnixMillis> {
+fn last_scheduled_drill(state: &State, peer: &Fqdn, until: UnixMillis) -> Option<UnixMillis> {
     let time = state.resolved_settings().drill?.last(until);
     let changes = state.settings.history.iter().filter(|change| change.changes.contains_key("drill"));
     let mut replicas = state.replicas.values().filter(|replica| replica.primary == *peer);
@@ -50,21 +50,23 @@ fn scheduled(state: &State, peer: &Fqdn, until: UnixMillis) -> Option<UnixMillis
 pub fn is_drill_due(state: &State, peer: &Fqdn, now: UnixMillis) -> bool {
     let has_begun = |time| state.site.runs_with(peer).any(|(_, run)| run.goal == Goal::Drill && run.begun_at >= time);
     let is_free = state.site.active().all(|(_, run)| run.peer != *peer && run.goal != Goal::Drill);
-    is_free && scheduled(state, peer, now).is_some_and(|time| now.0 - time.0 < DRILL_WINDOW_MS && !has_begun(time))
+    is_free
+        && last_scheduled_drill(state, peer, now)
+            .is_some_and(|time| now.0 - time.0 < DRILL_WINDOW_MS && !has_begun(time))
 }
 
 /// Returns the scheduled time of a drill of `peer` that was missed, if no drill has run since.
-pub fn overdue_since(state: &State, peer: &Fqdn, now: UnixMillis) -> Option<UnixMillis> {
-    let time = scheduled(state, peer, UnixMillis(now.0.saturating_sub(DRILL_WINDOW_MS)))?;
+pub fn drill_overdue_since(state: &State, peer: &Fqdn, now: UnixMillis) -> Option<UnixMillis> {
+    let time = last_scheduled_drill(state, peer, UnixMillis(now.0.saturating_sub(DRILL_WINDOW_MS)))?;
     let counts =
-        |run: &SiteRun| run.goal == Goal::Drill && run.begun_at >= time && state_of(run) != RunState::Cancelled;
+        |run: &SiteRun| run.goal == Goal::Drill && run.begun_at >= time && run_state(run) != RunState::Cancelled;
     (!state.site.runs_with(peer).any(|(_, run)| counts(run))).then_some(time)
 }
 
 /// Returns the VMs that were failed over from `peer` back to this site, their home.
-pub fn home_again<'a>(state: &'a State, peer: &'a Fqdn) -> impl Iterator<Item = VmId> + 'a {
-    let is_it = move |vm: &VmId| state.homes.contains(vm) && state.vm(*vm).peer() == Some(peer);
-    state.failovers().filter(|vm| vm.promotion.is_some()).map(|vm| vm.id).filter(is_it)
+pub fn vms_failed_over_home<'a>(state: &'a State, peer: &'a Fqdn) -> impl Iterator<Item = VmId> + 'a {
+    let is_home_from_peer = move |vm: &VmId| state.homes.contains(vm) && state.vm(*vm).peer() == Some(peer);
+    state.failovers().filter(|vm| vm.promotion.is_some()).map(|vm| vm.id).filter(is_home_from_peer)
 }
 
 /// Returns the maximum number of VMs in one site operation with `peer`.
@@ -73,8 +75,8 @@ pub fn run_limit(state: &State, peer: &Fqdn) -> usize {
 }
 
 /// Returns the remedy for having more VMs than the `limit` of one site operation.
-pub fn past_limit(most: usize) -> &'static str {
-    match most < SiteRun::VMS_MAX_SINCE_5 {
+pub fn run_limit_remedy(limit: usize) -> &'static str {
+    match limit < SiteRun::VMS_MAX_SINCE_5 {
         true => "upgrade every host of both sites to raise the limit to 2,000 VMs",
         false => "replicate the remaining VMs to another site",
     }
@@ -83,17 +85,17 @@ pub fn past_limit(most: usize) -> &'static str {
 /// Returns why an operation as of `time` skips a VM that was deleted at its primary site.
 ///
 /// Ransomware also deletes VMs, so the deletion must look deliberate: the VM was replaced, or has been gone for a day.
-pub fn deleted(state: &State, replica: &Replica, time: UnixMillis, day_ms: u64) -> Option<Refusal> {
+pub fn deleted_vm_error(state: &State, replica: &Replica, time: UnixMillis, day_ms: u64) -> Option<Refusal> {
     let vm = replica.vm.id;
     let since = state.gone_since(vm).filter(|since| *since <= time)?;
-    let succeeds = |other: &Replica| {
+    let replaces_vm = |other: &Replica| {
         let is_later = (replica.created_at..=time).contains(&other.created_at) && other.acknowledged;
         other.primary == replica.primary
             && other.vm.name == replica.vm.name
             && state.gone_since(other.vm.id).is_none()
             && is_later
     };
-    let why = match state.replicas.values().any(succeeds) {
+    let why = match state.replicas.values().any(replaces_vm) {
         true => "a newer VM with the same name has replaced this one".to_owned(),
         false if time.0 - since.0 >= day_ms => {
             format!("the VM has been missing from its primary site since {:.10}", Utc(since).to_string())
@@ -107,99 +109,99 @@ pub fn deleted(state: &State, replica: &Replica, time: UnixMillis, day_ms: u64) 
     )
 }
 
-fn step(need: Need, action: SiteAction, sentence: String) -> Option<SiteStep> {
+fn suggest_step(need: Need, action: SiteAction, sentence: String) -> Option<SiteStep> {
     Some(SiteStep { need, action, sentence })
 }
 
 /// Returns the suggested next step for one paired site.
-pub fn next_with(state: &State, peer: &SitePeer) -> Option<SiteStep> {
-    let (cap, is_silent) = (&peer.cap, peer.silent_since.is_some());
-    let with = if state.peers.len() > 1 { format!(" --peer {cap}") } else { String::new() };
-    let failback = format!("`landfall site failback{with}`");
+pub fn next_step_for_peer(state: &State, peer: &SitePeer) -> Option<SiteStep> {
+    let (cap, is_unreachable) = (&peer.cap, peer.silent_since.is_some());
+    let peer_flag = if state.peers.len() > 1 { format!(" --peer {cap}") } else { String::new() };
+    let failback = format!("`landfall site failback{peer_flag}`");
     let records = || state.primaries.keys().chain(state.replicas.keys()).map(|vm| state.vm(*vm));
     let related = || records().filter(|vm| vm.peer() == Some(cap));
     let guests = || state.guests().filter(|(_, home)| *home == cap).map(|(vm, _)| state.vm(vm));
     // These VMs run at their home site again, and only that site can start a failback.
-    let is_left = guests().any(|vm| vm.rival.is_some());
+    let has_returned = guests().any(|vm| vm.rival.is_some());
     let is_split = guests().any(|vm| vm.is_failed_over()) || related().any(|vm| vm.is_home && vm.rival.is_some());
-    let is_back = home_again(state, cap).next().is_some();
-    let is_abroad =
+    let is_back = vms_failed_over_home(state, cap).next().is_some();
+    let is_away =
         guests().next().is_some() || related().any(|vm| vm.lineage.is_some() && vm.is_home && vm.replica.is_some());
-    let may_take_over = is_silent && peer.received > 0 && state.refuse_run(cap, Goal::Failover).is_ok();
+    let may_take_over = is_unreachable && peer.received > 0 && state.refuse_run(cap, Goal::Failover).is_ok();
     match state.site.active().find(|(_, run)| run.peer == *cap) {
-        _ if may_take_over && peer.failed_over == 0 => step(
+        _ if may_take_over && peer.failed_over == 0 => suggest_step(
             Need::Due,
             SiteAction::Failover,
             format!("if {cap} is down, run `landfall site failover {cap}` to start its VMs here"),
         ),
-        Some((_, run)) => step(
+        Some((_, run)) => suggest_step(
             Need::Waiting,
             SiteAction::Status,
-            format!("a {} is under way; run `landfall site status` to see its progress", noun(run.goal)),
+            format!("a {} is under way; run `landfall site status` to see its progress", goal_noun(run.goal)),
         ),
-        None if related().any(|vm| awaits_choice(state, vm.id)) => step(
+        None if related().any(|vm| awaits_choice(state, vm.id)) => suggest_step(
             Need::Due,
             SiteAction::Status,
             "some VMs were started at both sites (split brain); run `landfall failover status VM` to see how to \
              choose a version"
                 .to_owned(),
         ),
-        None if is_left => step(
-            if is_silent { Need::Waiting } else { Need::Due },
+        None if has_returned => suggest_step(
+            if is_unreachable { Need::Waiting } else { Need::Due },
             SiteAction::Status,
             format!("run `landfall site failback` at {cap} to protect the VMs that have returned to that site"),
         ),
-        None if (is_split || is_back) && is_silent => {
+        None if (is_split || is_back) && is_unreachable => {
             let meanwhile =
                 "until then, you can protect the VMs at a third site with `landfall site protect --to SITE`";
             let for_good =
                 if is_split { "; if the original site is permanently lost, run `landfall site adopt`" } else { "" };
-            step(
+            suggest_step(
                 Need::Waiting,
                 SiteAction::Failback,
                 format!("once {cap} is back, run {failback}; {meanwhile}{for_good}"),
             )
         }
-        None if is_back => step(
+        None if is_back => suggest_step(
             Need::Due,
             SiteAction::Failback,
             format!("run {failback} to protect the VMs that are back at their primary site"),
         ),
-        None if is_split => step(
+        None if is_split => suggest_step(
             Need::Due,
             SiteAction::Failback,
             format!("run {failback} to protect the VMs again and return them to their primary site"),
         ),
-        None if is_abroad && is_silent => {
-            step(Need::Waiting, SiteAction::Failback, format!("once {cap} is back, run {failback}"))
+        None if is_away && is_unreachable => {
+            suggest_step(Need::Waiting, SiteAction::Failback, format!("once {cap} is back, run {failback}"))
         }
-        None if is_abroad => step(
+        None if is_away => suggest_step(
             Need::Optional,
             SiteAction::Failback,
             format!("when a restart of the VMs is convenient, run {failback} to return them to their primary site"),
         ),
-        None if peer.received > 0 => step(
+        None if peer.received > 0 => suggest_step(
             Need::Optional,
             SiteAction::Drill,
-            format!("run `landfall site drill{with}` to test that the other site's VMs boot here"),
+            format!("run `landfall site drill{peer_flag}` to test that the other site's VMs boot here"),
         ),
         None => None,
     }
 }
 
 /// Returns the most urgent suggested step for the whole site.
-pub fn next(state: &State, peers: &[SitePeer], unprotected: &[UnprotectedVm]) -> Option<SiteStep> {
+pub fn next_site_step(state: &State, peers: &[SitePeer], unprotected: &[UnprotectedVm]) -> Option<SiteStep> {
     let count = unprotected.iter().filter(|vm| !vm.is_exempt && vm.fault.is_none()).count();
-    let protect = step(
+    let protect = suggest_step(
         Need::Optional,
         SiteAction::Protect,
-        format!("run `landfall site protect` to protect {} without a replica", vms(count)),
+        format!("run `landfall site protect` to protect {} without a replica", format_vm_count(count)),
     );
     let protect = protect.filter(|_| count > 0 && !peers.is_empty() && state.site.protection.is_none());
     let homeless = state.guests().find(|(_, home)| !state.peers.contains(home)).and_then(|(_, home)| {
         let ways = "pair that site again, pair another site and run `landfall site failback --to SITE`, or run \
              `landfall site adopt` to keep the VMs here";
-        step(
+        suggest_step(
             Need::Waiting,
             SiteAction::Failback,
             format!("VMs of {home} are running here, but that site is not paired; {ways}"),
@@ -219,7 +221,7 @@ fn warning(code: &str, about: &impl ToString, message: String, remedy: impl Into
 }
 
 /// Joins the first eight `names`, followed by a count of the rest.
-pub fn named(names: &[String]) -> String {
+pub fn summarize_names(names: &[String]) -> String {
     let more = if names.len() > 8 { format!(" and {} more", names.len() - 8) } else { String::new() };
     names[..names.len().min(8)].join(", ") + &more
 }
@@ -246,31 +248,32 @@ pub fn findings(state: &State, site: &SiteStatus, now: UnixMillis) -> Vec<Findin
         found.push(warning(codes::REPLICATION_ENDED, &spec.name, message, remedy));
     }
     for replica in state.replicas.values() {
-        found.extend(cannot_readdress(state, replica).map(|(why, remedy)| {
+        found.extend(readdress_problem(state, replica).map(|(why, remedy)| {
             let message = format!("the VM has failover addresses, but {why}, so only cloud-init could set them");
             warning(codes::ADDRESSES_OUT_OF_REACH, &replica.vm.name, message, remedy.to_owned())
         }));
-        found.extend(passed_over(state, replica).into_iter().map(|message| {
+        found.extend(emulated_adapter_warnings(state, replica).into_iter().map(|message| {
             let remedy = "change the adapter's model to virtio at the VM's site; Windows needs the virtio driver first";
             warning(codes::ADDRESSES_OUT_OF_REACH, &replica.vm.name, message, remedy.to_owned())
         }));
     }
-    site.peers.iter().for_each(|peer| found.extend(of_peer(state, peer, now)));
+    site.peers.iter().for_each(|peer| found.extend(peer_findings(state, peer, now)));
     found
 }
 
 /// Returns the names of the VMs that failed in `drill` and satisfy `counts`. If a hook script failed the whole drill,
 /// all started VMs count as failed.
-fn failed_in(drill: &RunStatus, counts: impl Fn(VmId) -> bool) -> Vec<String> {
+fn failed_drill_vms(drill: &RunStatus, counts: impl Fn(VmId) -> bool) -> Vec<String> {
     let by_step = drill.fault.as_ref().is_some_and(|fault| fault.code == StepOutcome::FAILED);
     let failed = drill.vms.iter().filter(|vm| vm.result == RunResult::Failed || (by_step && vm.started_at.is_some()));
     failed.filter(|vm| counts(vm.uuid)).map(|vm| vm.name.clone()).collect()
 }
 
-fn of_peer(state: &State, peer: &SitePeer, now: UnixMillis) -> Vec<Finding> {
+fn peer_findings(state: &State, peer: &SitePeer, now: UnixMillis) -> Vec<Finding> {
     let (cap, mut found) = (&peer.cap, Vec::new());
     if !peer.without_memory.is_empty() {
-        let message = format!("this site does not have enough memory to start {}", named(&peer.without_memory));
+        let message =
+            format!("this site does not have enough memory to start {}", summarize_names(&peer.without_memory));
         found.push(warning(
             codes::SITE_TOO_SMALL,
             cap,
@@ -278,26 +281,31 @@ fn of_peer(state: &State, peer: &SitePeer, now: UnixMillis) -> Vec<Finding> {
             "add memory or a host; run `landfall site status` to see how much is needed",
         ));
     }
-    let (count, most) = (peer.sent.max(peer.received) as usize, run_limit(state, cap));
-    if count > most {
+    let (count, limit) = (peer.sent.max(peer.received) as usize, run_limit(state, cap));
+    if count > limit {
         let message =
-            format!("{count} VMs replicate with that site, but a site failover or drill can handle only {most}");
-        found.push(warning(codes::RUN_TOO_LARGE, cap, message, past_limit(most)));
+            format!("{count} VMs replicate with that site, but a site failover or drill can handle only {limit}");
+        found.push(warning(codes::RUN_TOO_LARGE, cap, message, run_limit_remedy(limit)));
     }
     let failed =
-        peer.drill.as_ref().map(|drill| failed_in(drill, |vm| state.replicas.contains(&vm))).unwrap_or_default();
+        peer.drill.as_ref().map(|drill| failed_drill_vms(drill, |vm| state.replicas.contains(&vm))).unwrap_or_default();
     if let Some(id) = peer.drill.as_ref().and_then(|drill| drill.id).filter(|_| !failed.is_empty()) {
         let remedy = format!(
             "run `landfall site report {id} > drill.html` to see the cause, fix it, then run `landfall site \
                  drill`"
         );
-        found.push(warning(codes::DRILL_FAILED, cap, format!("the last drill failed for {}", named(&failed)), remedy));
+        found.push(warning(
+            codes::DRILL_FAILED,
+            cap,
+            format!("the last drill failed for {}", summarize_names(&failed)),
+            remedy,
+        ));
     }
     if let Some(time) = peer.drill_overdue_since {
         let remedy = "run `landfall site drill` to start it now, or to see what blocks it";
         found.push(warning(codes::DRILL_OVERDUE, cap, format!("the drill scheduled for {time} did not run"), remedy));
     }
-    let is_recent = |ended: Utc| now.0.saturating_sub(ended.0.0) < GIVEN_UP_MS;
+    let is_recent = |ended: Utc| now.0.saturating_sub(ended.0.0) < ABORTED_RUN_REPORT_MS;
     let lately = peer.run.as_ref().filter(|run| run.ended_at.is_some_and(is_recent));
     if let Some((run, fault)) = lately.and_then(|run| {
         Some((
@@ -318,8 +326,10 @@ pub fn advice(state: &State, site: &SiteStatus, runs_commands: bool) -> Vec<Find
     let mut found = Vec::new();
     let staying: Vec<String> = site.unprotected.iter().filter(|vm| !vm.is_exempt).map(|vm| vm.name.clone()).collect();
     if let Some((_, home)) = state.guests().next().filter(|_| !staying.is_empty()) {
-        let message =
-            format!("a failback to that site would leave these VMs behind without a replica: {}", named(&staying));
+        let message = format!(
+            "a failback to that site would leave these VMs behind without a replica: {}",
+            summarize_names(&staying)
+        );
         let remedy = "run `landfall site failback --with VM` to include a VM, or `landfall vm disable VM` to mark it as \
              staying here";
         found.push(warning(codes::VM_STAYS_BEHIND, home, message, remedy));
@@ -354,7 +364,7 @@ pub fn advice(state: &State, site: &SiteStatus, runs_commands: bool) -> Vec<Find
             found.push(warning(
                 codes::VM_UNPROVEN,
                 cap,
-                format!("the last drill could not confirm that these VMs boot: {}", named(&unproven)),
+                format!("the last drill could not confirm that these VMs boot: {}", summarize_names(&unproven)),
                 remedy,
             ));
         }

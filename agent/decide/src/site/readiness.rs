@@ -13,10 +13,10 @@ use landfall_proto::message::reading::Note;
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 
-use super::named;
-use super::run_view::vms;
+use super::run_view::format_vm_count;
+use super::summarize_names;
 use crate::codes;
-use crate::operations::causes::span;
+use crate::operations::causes::format_seconds;
 
 /// The obstacles that only the replica site can see. No others are sent to the primary site, or accepted by it.
 const SHARED_CODES: [&str; 6] = [
@@ -50,7 +50,7 @@ pub fn shared_obstacles(verdict: Readiness) -> Vec<Refusal> {
 
 /// The inputs to the readiness verdicts.
 #[derive(Clone, Copy, Debug)]
-pub struct Seen<'a> {
+pub struct ReadinessInputs<'a> {
     /// The committed state.
     pub state: &'a State,
     /// The status of the site and its peers.
@@ -58,7 +58,7 @@ pub struct Seen<'a> {
     /// The status of every VM.
     pub vms: &'a [VmStatus],
     /// Findings for storage locations with less free space than their reserve.
-    pub short_room: &'a [Finding],
+    pub low_space: &'a [Finding],
     /// The problems that the VM services report.
     pub notes: &'a [Note],
     /// The obstacles that the replica sites report.
@@ -66,33 +66,33 @@ pub struct Seen<'a> {
 }
 
 /// Collects the reasons why a takeover with one peer is not ready.
-struct Against<'a> {
+struct ReadinessProblems<'a> {
     peer: &'a SitePeer,
     reasons: Vec<Finding>,
 }
 
-impl Against<'_> {
+impl ReadinessProblems<'_> {
     fn add(&mut self, level: Level, code: &str, message: String, remedy: &str) {
         let about = self.peer.cap.to_string();
         self.reasons.push(Finding { level, code: code.to_owned(), about, message, remedy: remedy.to_owned() });
     }
 
     /// Adds a reason that consists of `prefix` and the VMs' names, unless there are no such VMs.
-    fn of_vms<'a>(
+    fn add_for_vms<'a>(
         &mut self,
         (level, code): (Level, &str),
-        what: &str,
-        such: impl Iterator<Item = &'a String>,
+        prefix: &str,
+        vm_names: impl Iterator<Item = &'a String>,
         remedy: &str,
     ) {
-        let names: Vec<String> = such.cloned().collect();
+        let names: Vec<String> = vm_names.cloned().collect();
         if !names.is_empty() {
-            self.add(level, code, format!("{what} {}", named(&names)), remedy);
+            self.add(level, code, format!("{prefix} {}", summarize_names(&names)), remedy);
         }
     }
 }
 
-impl Seen<'_> {
+impl ReadinessInputs<'_> {
     /// Returns one verdict for each direction in which VMs replicate.
     pub fn verdicts(&self) -> Vec<Readiness> {
         let both = |peer| [true, false].into_iter().filter_map(move |receives| self.verdict(peer, receives));
@@ -101,20 +101,21 @@ impl Seen<'_> {
 
     /// Returns whether the data of failed-over VMs would survive the loss of a host, or `None` if there are no such
     /// VMs.
-    pub fn host_loss(&self) -> Option<Readiness> {
+    pub fn host_loss_verdict(&self) -> Option<Readiness> {
         let all: Vec<&VmStatus> = self.vms.iter().filter(|vm| self.state.vm(vm.uuid).is_failed_over()).collect();
         let replicas = || all.iter().filter_map(|vm| self.state.replicas.get(&vm.uuid));
         let interval = replicas().map(|replica| u32::from(replica.frequency)).max()?;
         let here = self.state.cap()?;
-        let reason = |code: &str, what: &str| {
+        let reason = |code: &str, prefix: &str| {
             let is_noted = |vm: &VmStatus| self.notes.iter().any(|note| note.vm == vm.uuid && note.code == code);
-            let has_it = |vm: &&&VmStatus| is_noted(vm) || vm.health_details.iter().any(|detail| detail.code == code);
-            let names: Vec<String> = all.iter().filter(has_it).map(|vm| vm.name.clone()).collect();
+            let is_affected =
+                |vm: &&&VmStatus| is_noted(vm) || vm.health_details.iter().any(|detail| detail.code == code);
+            let names: Vec<String> = all.iter().filter(is_affected).map(|vm| vm.name.clone()).collect();
             (!names.is_empty()).then(|| Finding {
                 level: Level::Critical,
                 code: code.to_owned(),
                 about: here.to_string(),
-                message: format!("{what} {}", named(&names)),
+                message: format!("{prefix} {}", summarize_names(&names)),
                 remedy: "run `landfall doctor` for the cause".to_owned(),
             })
         };
@@ -136,7 +137,7 @@ impl Seen<'_> {
         } else if replicas().any(|replica| replica.in_sync.len() == 1) {
             (Verdict::NotReady, "all data written since the failover, because there is no second copy".to_owned())
         } else {
-            (Verdict::Ready, format!("about {} of the failed-over VMs' writes", span(interval.into())))
+            (Verdict::Ready, format!("about {} of the failed-over VMs' writes", format_seconds(interval.into())))
         };
         let sentence = format!("The loss of a host would cost {cost}");
         Some(Readiness { from: here.clone(), to: here.clone(), verdict, sentence, reasons })
@@ -144,23 +145,23 @@ impl Seen<'_> {
 
     fn verdict(&self, peer: &SitePeer, receives: bool) -> Option<Readiness> {
         let phases: &[Phase] = if receives { &[Phase::Receiving, Phase::Returning] } else { &[Phase::Sending] };
-        let is_meant = |vm: &&VmStatus| {
+        let is_relevant = |vm: &&VmStatus| {
             let is_over = self.state.site.ended.contains(&vm.uuid);
             vm.connection_point.as_ref() == Some(&peer.cap)
                 && vm.phase.is_some_and(|phase| phases.contains(&phase))
                 && !is_over
         };
-        let all: Vec<&VmStatus> = self.vms.iter().filter(is_meant).collect();
+        let all: Vec<&VmStatus> = self.vms.iter().filter(is_relevant).collect();
         all.first()?;
-        let mut against = Against { peer, reasons: Vec::new() };
-        self.of_replication(&mut against, &all, receives);
+        let mut problems = ReadinessProblems { peer, reasons: Vec::new() };
+        self.check_replication(&mut problems, &all, receives);
         if receives {
-            self.of_this_site(&mut against, &all);
+            self.check_local_resources(&mut problems, &all);
         } else {
-            self.add_peer_obstacles(&mut against);
+            self.add_peer_obstacles(&mut problems);
         }
-        self.of_drills(&mut against, &all, receives);
-        let mut reasons = against.reasons;
+        self.check_drills(&mut problems, &all, receives);
+        let mut reasons = problems.reasons;
         reasons.sort_by_key(|reason| std::cmp::Reverse(reason.level));
         let (here, name) = (self.state.cap()?.clone(), &peer.cluster);
         let (verdict, sentence) = match (reasons.first().map(|worst| worst.level), receives) {
@@ -179,26 +180,31 @@ impl Seen<'_> {
         Some(Readiness { from, to, verdict, sentence, reasons })
     }
 
-    fn of_replication(&self, against: &mut Against<'_>, all: &[&VmStatus], receives: bool) {
-        let (peer, own) = (against.peer, self.site.unprotected.iter().filter(|vm| !vm.is_exempt));
+    fn check_replication(&self, problems: &mut ReadinessProblems<'_>, all: &[&VmStatus], receives: bool) {
+        let (peer, own) = (problems.peer, self.site.unprotected.iter().filter(|vm| !vm.is_exempt));
         // A peer below level 5 does not report which unprotected VMs are exempt.
         let theirs = self.state.site.unexempt.get(&peer.cap).map_or(peer.unprotected.len(), |count| *count as usize);
         let (count, site) = if receives { (theirs, peer.cluster.as_str()) } else { (own.count(), "this site") };
         if count > 0 {
             let remedy = format!("run `landfall site protect` at {site}, with --except for VMs that need no replica");
-            against.add(
+            problems.add(
                 Level::Critical,
                 codes::VM_UNPROTECTED,
-                format!("there is no replica of {} of {site}", vms(count)),
+                format!("there is no replica of {} of {site}", format_vm_count(count)),
                 &remedy,
             );
         }
-        let names = |are: fn(&VmStatus) -> bool| all.iter().filter(move |vm| are(vm)).map(|vm| &vm.name);
+        let names = |predicate: fn(&VmStatus) -> bool| all.iter().filter(move |vm| predicate(vm)).map(|vm| &vm.name);
         let doctor = "run `landfall doctor` for the cause";
         let has_none = |vm: &VmStatus| vm.recoverable_rpo_seconds.is_none() || vm.phase == Some(Phase::Returning);
-        against.of_vms((Level::Critical, codes::NO_POINT), "there is no recovery point of", names(has_none), doctor);
+        problems.add_for_vms(
+            (Level::Critical, codes::NO_POINT),
+            "there is no recovery point of",
+            names(has_none),
+            doctor,
+        );
         let is_late = |vm: &VmStatus| vm.health_details.iter().any(|detail| detail.code == codes::POINT_LATE);
-        against.of_vms(
+        problems.add_for_vms(
             (Level::Critical, codes::POINT_LATE),
             "replication is behind schedule for",
             names(is_late),
@@ -208,54 +214,61 @@ impl Seen<'_> {
         let is_broken = |vm: &VmStatus| {
             vm.health_details.iter().any(|one| one.severity == Health::Critical && one.code != codes::PRIMARY_SILENT)
         };
-        against.of_vms((Level::Critical, codes::VM_CRITICAL), "a critical error affects", names(is_broken), doctor);
+        problems.add_for_vms(
+            (Level::Critical, codes::VM_CRITICAL),
+            "a critical error affects",
+            names(is_broken),
+            doctor,
+        );
     }
 
-    fn add_peer_obstacles(&self, against: &mut Against<'_>) {
-        let peer = against.peer;
+    fn add_peer_obstacles(&self, problems: &mut ReadinessProblems<'_>) {
+        let peer = problems.peer;
         let Some(answer) = self.peer_obstacles.get(&peer.cap) else { return };
         let remedy = format!("run `landfall doctor` at {} for the details", peer.cluster);
         let Some(obstacles) = answer else {
-            return against.add(Level::Warning, codes::NO_ANSWER, format!("{} did not answer", peer.cluster), &remedy);
+            return problems.add(Level::Warning, codes::NO_ANSWER, format!("{} did not answer", peer.cluster), &remedy);
         };
         for code in SHARED_CODES {
-            let is_new = against.reasons.iter().all(|reason| reason.code != code);
+            let is_new = problems.reasons.iter().all(|reason| reason.code != code);
             let Some(obstacle) = obstacles.iter().find(|obstacle| is_new && obstacle.code == code) else { continue };
             let level = if code == codes::DRILL_OVERDUE { Level::Warning } else { Level::Critical };
             let message = obstacle.message.chars().filter(|letter| !letter.is_control()).take(PEER_MESSAGE_MAX);
-            against.add(level, code, message.collect(), &remedy);
+            problems.add(level, code, message.collect(), &remedy);
         }
     }
 
-    fn of_this_site(&self, against: &mut Against<'_>, all: &[&VmStatus]) {
-        let short = against.peer.without_memory.iter();
-        against.of_vms(
+    fn check_local_resources(&self, problems: &mut ReadinessProblems<'_>, all: &[&VmStatus]) {
+        let short = problems.peer.without_memory.iter();
+        problems.add_for_vms(
             (Level::Critical, codes::SITE_TOO_SMALL),
             "there is not enough memory to start",
             short,
             "add memory or a host",
         );
-        if let Some(short) = self.short_room.first() {
-            against.add(Level::Critical, codes::ROOM_SHORT, short.message.clone(), &short.remedy);
+        if let Some(short) = self.low_space.first() {
+            problems.add(Level::Critical, codes::ROOM_SHORT, short.message.clone(), &short.remedy);
         }
-        let lacking = all.iter().filter(|vm| self.notes.iter().any(|note| note.vm == vm.uuid && is_lack(note)));
-        let what = "a network or device is missing for";
-        against.of_vms(
+        let lacking =
+            all.iter().filter(|vm| self.notes.iter().any(|note| note.vm == vm.uuid && is_missing_resource(note)));
+        let prefix = "a network or device is missing for";
+        problems.add_for_vms(
             (Level::Critical, codes::MISSING_HERE),
-            what,
+            prefix,
             lacking.map(|vm| &vm.name),
             "run `landfall doctor` to see which one",
         );
     }
 
-    fn of_drills(&self, against: &mut Against<'_>, all: &[&VmStatus], receives: bool) {
-        let peer = against.peer;
+    fn check_drills(&self, problems: &mut ReadinessProblems<'_>, all: &[&VmStatus], receives: bool) {
+        let peer = problems.peer;
         let remedy =
             format!("run `landfall site drill` at {}", if receives { "this site" } else { peer.cluster.as_str() });
         let drill = peer.drill.as_ref().filter(|drill| receives && drill.state == RunState::Failed);
-        let failed = drill.iter().flat_map(|drill| super::failed_in(drill, |id| all.iter().any(|vm| vm.uuid == id)));
+        let failed =
+            drill.iter().flat_map(|drill| super::failed_drill_vms(drill, |id| all.iter().any(|vm| vm.uuid == id)));
         let failed: Vec<String> = failed.collect();
-        against.of_vms(
+        problems.add_for_vms(
             (Level::Critical, codes::DRILL_FAILED),
             "the last drill failed for",
             failed.iter(),
@@ -265,13 +278,13 @@ impl Seen<'_> {
         let runs =
             |vm: &VmStatus| self.state.site.plans.get(&vm.uuid).is_none_or(|plan| plan.profile.off_since.is_none());
         let unproven = all.iter().filter(|vm| vm.proven_at.is_none() && runs(vm)).map(|vm| &vm.name);
-        against.of_vms((Level::Warning, codes::VM_UNPROVEN), "no drill has booted", unproven, &remedy);
+        problems.add_for_vms((Level::Warning, codes::VM_UNPROVEN), "no drill has booted", unproven, &remedy);
         if peer.drill_overdue_since.is_some() && receives {
-            against.add(Level::Warning, codes::DRILL_OVERDUE, "a scheduled drill has not run".to_owned(), &remedy);
+            problems.add(Level::Warning, codes::DRILL_OVERDUE, "a scheduled drill has not run".to_owned(), &remedy);
         }
     }
 }
 
-fn is_lack(note: &Note) -> bool {
+fn is_missing_resource(note: &Note) -> bool {
     matches!(note.code.as_str(), codes::ADAPTER_UNCONNECTED | codes::UNTRUSTED_DEFINITION)
 }

@@ -9,7 +9,7 @@ use landfall_api::shapes::run::{RunResult, RunState, RunStatus, RunVmStatus};
 use landfall_proto::id::VmId;
 use landfall_proto::model::{Goal, Moment, StepOutcome};
 
-use super::run_view::{exact, noun};
+use super::run_view::{format_duration, goal_noun};
 use crate::codes;
 
 const STYLE: &str = "body{font:15px/1.45 system-ui,sans-serif;max-width:52em;margin:2em auto;padding:0 1em;color:#1a1a1a}\
@@ -33,25 +33,25 @@ pub struct Report<'a> {
     /// The name and message of each `doctor` finding after the run.
     pub findings: &'a [(String, String)],
     /// The `doctor` findings after the previous run.
-    pub earlier: &'a [(String, String)],
+    pub previous_findings: &'a [(String, String)],
 }
 
 /// Escapes text for HTML. Some of it comes from guests and other sites.
-fn text(text: impl Display) -> String {
+fn escape_html(text: impl Display) -> String {
     text.to_string().replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('"', "&quot;")
 }
 
-fn time(time: Utc) -> String {
+fn format_time(time: Utc) -> String {
     format!("{:.19} UTC", time.to_string().replace('T', " "))
 }
 
-fn facts<'a>(rows: impl IntoIterator<Item = (&'a str, Option<String>)>) -> String {
-    let row = |(name, value): (&str, Option<String>)| Some(format!("<tr><th>{name}<td>{}\n", text(value?)));
+fn render_table<'a>(rows: impl IntoIterator<Item = (&'a str, Option<String>)>) -> String {
+    let row = |(name, value): (&str, Option<String>)| Some(format!("<tr><th>{name}<td>{}\n", escape_html(value?)));
     format!("<table>\n{}</table>\n", rows.into_iter().filter_map(row).collect::<String>())
 }
 
-fn list(title: &str, items: impl IntoIterator<Item = String>) -> String {
-    let items: String = items.into_iter().map(|item| format!("<li>{}\n", text(item))).collect();
+fn render_list(title: &str, items: impl IntoIterator<Item = String>) -> String {
+    let items: String = items.into_iter().map(|item| format!("<li>{}\n", escape_html(item))).collect();
     format!(
         "<h2>{title}</h2>\n{}",
         if items.is_empty() { "<p>None.</p>\n".to_owned() } else { format!("<ul>\n{items}</ul>\n") }
@@ -62,35 +62,38 @@ impl Report<'_> {
     /// Renders the report as an HTML document.
     pub fn html(&self) -> String {
         let run = self.run;
-        let title = text(format!("Landfall {} {}: {}", noun(run.goal), run.id.unwrap_or_default(), run.from));
+        let title =
+            escape_html(format!("Landfall {} {}: {}", goal_noun(run.goal), run.id.unwrap_or_default(), run.from));
         let (taking_part, left_out): (Vec<_>, Vec<_>) =
             run.vms.iter().partition(|vm| vm.step != landfall_proto::model::RunStep::LeftOut);
         let left_out = left_out.iter().map(|vm| format!("{}: {}", vm.name, vm.words));
         let finding = |(name, message): &(String, String)| format!("{name}: {message}");
-        let closed = self.earlier.iter().filter(|(name, _)| self.findings.iter().all(|(open, _)| open != name));
-        let rows =
-            taking_part.iter().map(|vm| format!("<tr><td>{}<td>{}<td>{}\n", vm.order, text(&vm.name), text(&vm.words)));
+        let closed =
+            self.previous_findings.iter().filter(|(name, _)| self.findings.iter().all(|(open, _)| open != name));
+        let rows = taking_part
+            .iter()
+            .map(|vm| format!("<tr><td>{}<td>{}<td>{}\n", vm.order, escape_html(&vm.name), escape_html(&vm.words)));
         [
             format!(
                 "<!doctype html>\n<html lang=\"en\">\n<meta charset=\"utf-8\">\n<meta name=\"viewport\" \
                  content=\"width=device-width\">\n<meta http-equiv=\"Content-Security-Policy\" content=\"default-src 'none'; \
                  img-src data:; style-src 'unsafe-inline'\">\n<title>{title}</title>\n<style>{STYLE}</style>\n<h1>{title}</h1>\n"
             ),
-            self.verdict(),
-            self.scenario(),
+            self.render_verdict(),
+            self.render_scenario(),
             format!("<h2>Results</h2>\n<table>\n<tr><th>Order<th style=\"width:30%\">VM<th style=\"width:69%\">Result\n{}</table>\n", rows.collect::<String>()),
-            list("Left out", left_out.chain(run.unprotected.iter().map(|name| format!("{name}: has no replica")))),
-            format!("<h2>Each VM</h2>\n{}", taking_part.iter().map(|vm| self.of_vm(vm)).collect::<String>()),
-            self.of_steps(),
-            list("Open findings", self.findings.iter().map(finding)),
-            list("Closed since the last report", closed.map(finding)),
-            list("Not tested", self.untested()),
+            render_list("Left out", left_out.chain(run.unprotected.iter().map(|name| format!("{name}: has no replica")))),
+            format!("<h2>Each VM</h2>\n{}", taking_part.iter().map(|vm| self.render_vm(vm)).collect::<String>()),
+            self.render_hook_scripts(),
+            render_list("Open findings", self.findings.iter().map(finding)),
+            render_list("Closed since the last report", closed.map(finding)),
+            render_list("Not tested", self.untested_items()),
             "<footer><p>Name, date and signature</p></footer>\n</html>\n".to_owned(),
         ]
         .concat()
     }
 
-    fn named(&self, result: RunResult) -> Option<String> {
+    fn names_with_result(&self, result: RunResult) -> Option<String> {
         let names: Vec<&str> =
             self.run.vms.iter().filter(|vm| vm.result == result).map(|vm| vm.name.as_str()).collect();
         (!names.is_empty()).then(|| names.join(", "))
@@ -100,8 +103,12 @@ impl Report<'_> {
         self.run.fault.as_ref().is_some_and(|fault| fault.code == codes::NOTHING_PROVEN)
     }
 
-    fn verdict(&self) -> String {
-        let (class, said) = match (self.run.state, self.named(RunResult::Failed), self.named(RunResult::Unproven)) {
+    fn render_verdict(&self) -> String {
+        let (class, sentence) = match (
+            self.run.state,
+            self.names_with_result(RunResult::Failed),
+            self.names_with_result(RunResult::Unproven),
+        ) {
             (RunState::Succeeded, _, None) => ("good", "Passed: every VM that was started booted.".to_owned()),
             (RunState::Failed, None, Some(unproven)) if self.proves_nothing() => {
                 ("bad", format!("No VM was confirmed to boot. Unproven: {unproven}."))
@@ -112,10 +119,10 @@ impl Report<'_> {
             (RunState::Failed, Some(failed), _) if self.run.fault.is_none() => ("bad", format!("Failed: {failed}.")),
             _ => ("bad", self.run.summary.clone()),
         };
-        format!("<p class=\"verdict {class}\">{}</p>\n", text(said))
+        format!("<p class=\"verdict {class}\">{}</p>\n", escape_html(sentence))
     }
 
-    fn scenario(&self) -> String {
+    fn render_scenario(&self) -> String {
         let RunStatus { from, to, .. } = self.run;
         let scenario = match self.run.goal {
             Goal::Drill => {
@@ -128,43 +135,44 @@ impl Report<'_> {
             Goal::Restore => format!("Restore of a VM at {to} to an older state from its replica at {from}."),
             _ => format!("The VMs moved from {from} to {to} without data loss."),
         };
-        let against = |took: u64| match self.target_seconds {
+        let compare_to_target = |took: u64| match self.target_seconds {
             target if self.run.state != RunState::Succeeded => {
-                let missed = target.map(|target| format!("; the target of {} for all VMs was missed", exact(target)));
-                format!("{}, for the VMs that did not fail{}", exact(took), missed.unwrap_or_default())
+                let missed =
+                    target.map(|target| format!("; the target of {} for all VMs was missed", format_duration(target)));
+                format!("{}, for the VMs that did not fail{}", format_duration(took), missed.unwrap_or_default())
             }
             Some(target) => format!(
                 "{}, {} the target of {}",
-                exact(took),
+                format_duration(took),
                 if took <= target { "within" } else { "above" },
-                exact(target)
+                format_duration(target)
             ),
-            None => format!("{}; no recovery_target is set", exact(took)),
+            None => format!("{}; no recovery_target is set", format_duration(took)),
         };
-        facts([
+        render_table([
             ("Scenario", Some(scenario)),
-            ("Points from before", self.run.before.map(time)),
-            ("Begun", Some(format!("{} by {}", time(self.run.begun_at), self.run.by))),
-            ("Ended", self.run.ended_at.map(time)),
-            ("Recovery time", self.run.recovery_seconds.map(against)),
+            ("Points from before", self.run.before.map(format_time)),
+            ("Begun", Some(format!("{} by {}", format_time(self.run.begun_at), self.run.by))),
+            ("Ended", self.run.ended_at.map(format_time)),
+            ("Recovery time", self.run.recovery_seconds.map(compare_to_target)),
             ("Written by", Some(format!("Landfall {}", env!("CARGO_PKG_VERSION")))),
         ])
     }
 
-    fn of_vm(&self, vm: &RunVmStatus) -> String {
+    fn render_vm(&self, vm: &RunVmStatus) -> String {
         let read_back = match vm.verify_seconds {
-            Some(took) => format!("read back and verified in {}", exact(took)),
+            Some(took) => format!("read back and verified in {}", format_duration(took)),
             None => "not read back by this run".to_owned(),
         };
-        let age = vm.loss_seconds.map(|age| format!(", {} old", exact(age))).unwrap_or_default();
-        let table = facts([
+        let age = vm.loss_seconds.map(|age| format!(", {} old", format_duration(age))).unwrap_or_default();
+        let table = render_table([
             ("Result", Some(vm.words.clone())),
-            ("Started", vm.started_at.zip(vm.node.as_ref()).map(|(at, node)| format!("{} on {node}", time(at)))),
+            ("Started", vm.started_at.zip(vm.node.as_ref()).map(|(at, node)| format!("{} on {node}", format_time(at)))),
             ("Point", vm.point.map(|point| format!("{point}{age}; {read_back}"))),
             ("Root", vm.root.map(|root| root.to_string())),
             ("Note", vm.notes.first().cloned()),
         ]);
-        let name = text(&vm.name);
+        let name = escape_html(&vm.name);
         let picture = self.screenshots.get(&vm.uuid).map_or_else(
             || "<p>There is no picture of its screen.</p>".to_owned(),
             |png| format!("<img alt=\"The screen of {name}\" src=\"data:image/png;base64,{}\">", BASE64.encode(png)),
@@ -172,25 +180,25 @@ impl Report<'_> {
         format!("<section>\n<h3>{name}</h3>\n{table}{picture}\n</section>\n")
     }
 
-    fn of_steps(&self) -> String {
+    fn render_hook_scripts(&self) -> String {
         let names: BTreeMap<VmId, &str> = self.run.vms.iter().map(|vm| (vm.uuid, vm.name.as_str())).collect();
-        let of = |moment: Moment, step: &StepOutcome| {
+        let render_step = |moment: Moment, step: &StepOutcome| {
             let vm = if let Moment::VmReady(vm) = moment { names.get(&vm).copied() } else { None };
             let (class, code) = match step.code {
                 Some(code) => (if code == 0 { "good" } else { "bad" }, format!("exit code {code}")),
                 None => ("bad", "no exit code".to_owned()),
             };
-            let title = text(format!("{} at {} {}", step.name, moment.word(), vm.unwrap_or_default()));
-            let (took, output) = (exact(step.millis.div_ceil(1000)), text(step.output.trim()));
+            let title = escape_html(format!("{} at {} {}", step.name, moment.word(), vm.unwrap_or_default()));
+            let (took, output) = (format_duration(step.millis.div_ceil(1000)), escape_html(step.output.trim()));
             format!("<p><b>{title}</b>: <span class=\"{class}\">{code}</span> after {took}</p>\n<pre>{output}</pre>\n")
         };
-        let all = self.steps.iter().flat_map(|(moment, steps)| steps.iter().map(|step| of(*moment, step)));
+        let all = self.steps.iter().flat_map(|(moment, steps)| steps.iter().map(|step| render_step(*moment, step)));
         let all: String = all.collect();
         if all.is_empty() { all } else { format!("<h2>Steps</h2>\n{all}") }
     }
 
-    fn untested(&self) -> Vec<String> {
-        let of_drill = [
+    fn untested_items(&self) -> Vec<String> {
+        let drill_gaps = [
             "The production networks: routers, firewalls, DNS and user access to the VMs.",
             "Host devices, and disks that are excluded from replication.",
             "Failback to the VMs' primary site.",
@@ -200,8 +208,10 @@ impl Report<'_> {
             false => "Whether the applications work, beyond what the hook scripts check.",
         };
         let mut untested = vec![applications.to_owned()];
-        untested.extend(of_drill.iter().filter(|_| self.run.goal == Goal::Drill).map(ToString::to_string));
-        untested.extend(self.named(RunResult::Unproven).map(|names| format!("Whether these VMs booted: {names}.")));
+        untested.extend(drill_gaps.iter().filter(|_| self.run.goal == Goal::Drill).map(ToString::to_string));
+        untested.extend(
+            self.names_with_result(RunResult::Unproven).map(|names| format!("Whether these VMs booted: {names}.")),
+        );
         untested
     }
 }

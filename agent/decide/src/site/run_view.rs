@@ -10,12 +10,12 @@ use landfall_store::State;
 use landfall_store::internal::{choices_of, downtime_seconds};
 use landfall_store::state::departure_in;
 
-use super::run::obstacles::{self, stalled};
+use super::run::obstacles::{self, stalled_obstacle};
 use crate::codes;
 use crate::operations::silence::loss_if_died;
 
 /// Formats seconds in their two largest units, such as "3 min 20 s".
-pub fn exact(seconds: u64) -> String {
+pub fn format_duration(seconds: u64) -> String {
     match seconds {
         0..60 => format!("{seconds} s"),
         60..3600 => format!("{} min {} s", seconds / 60, seconds % 60),
@@ -25,16 +25,16 @@ pub fn exact(seconds: u64) -> String {
 }
 
 /// Formats a count as "1 VM" or "N VMs".
-pub fn vms(count: usize) -> String {
+pub fn format_vm_count(count: usize) -> String {
     if count == 1 { "1 VM".to_owned() } else { format!("{count} VMs") }
 }
 
 /// Returns the noun for a run's goal, such as "drill".
-pub fn noun(goal: Goal) -> &'static str {
+pub fn goal_noun(goal: Goal) -> &'static str {
     goal.word()
 }
 
-fn seconds(from: UnixMillis, to: UnixMillis) -> u64 {
+fn seconds_between(from: UnixMillis, to: UnixMillis) -> u64 {
     to.0.saturating_sub(from.0).div_ceil(1000)
 }
 
@@ -43,7 +43,7 @@ fn has_proven_nothing(run: &SiteRun) -> bool {
 }
 
 /// Returns the state of `run`. A drill that keeps its VMs running has its result before it ends.
-pub fn state_of(run: &SiteRun) -> RunState {
+pub fn run_state(run: &SiteRun) -> RunState {
     let is_kept = run.goal == Goal::Drill && run.options.keep && run.vms.iter().all(|row| row.progress.step.is_over());
     match run {
         SiteRun { ended_at: None, .. } if !is_kept => RunState::Running,
@@ -54,7 +54,7 @@ pub fn state_of(run: &SiteRun) -> RunState {
 }
 
 /// Builds the status of run `id`, or of a plan if `id` is `None`. `silent_since` is when the peer became unreachable.
-pub fn status(state: &State, id: Option<u64>, run: &SiteRun, silent_since: Option<UnixMillis>) -> RunStatus {
+pub fn run_status(state: &State, id: Option<u64>, run: &SiteRun, silent_since: Option<UnixMillis>) -> RunStatus {
     let here = state.cap().unwrap_or(&run.peer).clone();
     let from = if run.arrives && run.goal != Goal::Rewind { run.peer.clone() } else { here.clone() };
     let to = if run.arrives { here } else { run.peer.clone() };
@@ -68,7 +68,7 @@ pub fn status(state: &State, id: Option<u64>, run: &SiteRun, silent_since: Optio
         state: match id {
             None => RunState::Planned,
             Some(id) if run.ended_at.is_none() && state.site.awaits_steps(id) => RunState::Running,
-            Some(_) => state_of(run),
+            Some(_) => run_state(run),
         },
         from,
         to,
@@ -79,7 +79,7 @@ pub fn status(state: &State, id: Option<u64>, run: &SiteRun, silent_since: Optio
         start_at: run.options.start_at.map(Into::into),
         recovery_seconds: recovery_seconds(run),
         summary: String::new(),
-        vms: run.vms.iter().map(|row| of_vm(state, run, row, silent_since)).collect(),
+        vms: run.vms.iter().map(|row| vm_status(state, run, row, silent_since)).collect(),
         unprotected: unprotected.into_iter().flatten().map(ToString::to_string).collect(),
         memory: Vec::new(),
         warnings: Vec::new(),
@@ -96,12 +96,12 @@ pub fn status(state: &State, id: Option<u64>, run: &SiteRun, silent_since: Optio
         );
     }
     status.summary = match run.vms.first().filter(|_| run.goal.is_restore()) {
-        Some(row) => summary_of_restore(run, row, status.state, state.primaries.get(&row.vm), &choices_of(state, run)),
-        None => summary(run, &status),
+        Some(row) => restore_summary(run, row, status.state, state.primaries.get(&row.vm), &choices_of(state, run)),
+        None => run_summary(run, &status),
     };
     let downtime = id.and_then(|id| downtime_seconds(state, id)).filter(|_| status.state != RunState::Running);
     let which = if run.taking_part().count() > 1 { "longest " } else { "" };
-    status.summary.extend(downtime.map(|seconds| format!(" The {which}downtime was {}.", exact(seconds))));
+    status.summary.extend(downtime.map(|seconds| format!(" The {which}downtime was {}.", format_duration(seconds))));
     status
 }
 
@@ -111,11 +111,11 @@ fn recovery_seconds(run: &SiteRun) -> Option<u64> {
     let rows = || run.taking_part().map(|row| &row.progress);
     let last = rows().filter_map(|row| row.proof.as_ref().map(|(at, _)| *at).or(row.started_at)).max()?;
     let first = if run.goal.has_two_halves() { rows().filter_map(|row| row.started_at).min()? } else { run.begun_at };
-    rows().all(|row| row.step >= RunStep::Booted).then(|| seconds(first, last))
+    rows().all(|row| row.step >= RunStep::Booted).then(|| seconds_between(first, last))
 }
 
 /// Returns the result of a run for one VM.
-pub fn result(progress: &Progress) -> RunResult {
+pub fn vm_result(progress: &Progress) -> RunResult {
     match progress.step {
         RunStep::LeftOut if progress.stays_off => RunResult::Off,
         RunStep::LeftOut => RunResult::LeftOut,
@@ -128,16 +128,18 @@ pub fn result(progress: &Progress) -> RunResult {
     }
 }
 
-fn words(run: &SiteRun, progress: &Progress, ready: Option<u64>) -> String {
+fn describe_progress(run: &SiteRun, progress: &Progress, ready: Option<u64>) -> String {
     let fault = progress.fault.as_ref().map_or("", |fault| &fault.message);
     let percent = progress.percent.map(|percent| format!(": {percent} %")).unwrap_or_default();
-    let found = match (result(progress), &progress.proof) {
+    let found = match (vm_result(progress), &progress.proof) {
         (RunResult::Failed, _) => format!("failed: {fault}"),
         (RunResult::LeftOut, _) => format!("left out: {fault}"),
         (RunResult::Off, _) if !fault.is_empty() => format!("stays off: {fault}"),
         (RunResult::Off, _) => "stays off".to_owned(),
         (RunResult::Cancelled, _) => "cancelled".to_owned(),
-        (RunResult::Booted, Some((_, proof))) => format!("ready after {} ({proof})", exact(ready.unwrap_or_default())),
+        (RunResult::Booted, Some((_, proof))) => {
+            format!("ready after {} ({proof})", format_duration(ready.unwrap_or_default()))
+        }
         (RunResult::Booted | RunResult::Unproven, _) => "started, unproven".to_owned(),
         (RunResult::Pending, _) => match progress.step {
             RunStep::Waiting if progress.percent.is_some() => {
@@ -166,9 +168,10 @@ fn words(run: &SiteRun, progress: &Progress, ready: Option<u64>) -> String {
     }
 }
 
-fn of_vm(state: &State, run: &SiteRun, row: &RunVm, silent_since: Option<UnixMillis>) -> RunVmStatus {
+fn vm_status(state: &State, run: &SiteRun, row: &RunVm, silent_since: Option<UnixMillis>) -> RunVmStatus {
     let progress = &row.progress;
-    let ready_seconds = progress.started_at.zip(progress.proof.as_ref()).map(|(start, (at, _))| seconds(start, *at));
+    let ready_seconds =
+        progress.started_at.zip(progress.proof.as_ref()).map(|(start, (at, _))| seconds_between(start, *at));
     let if_died = progress.taken_at.zip(silent_since).and_then(|(taken_at, since)| loss_if_died(taken_at, since));
     let way_out =
         progress.fault.as_ref().filter(|fault| fault.code == codes::DISK_DAMAGED && progress.step == RunStep::LeftOut);
@@ -178,8 +181,8 @@ fn of_vm(state: &State, run: &SiteRun, row: &RunVm, silent_since: Option<UnixMil
         order: row.boot.order,
         step: progress.step,
         since: progress.since.into(),
-        result: result(progress),
-        words: words(run, progress, ready_seconds),
+        result: vm_result(progress),
+        words: describe_progress(run, progress, ready_seconds),
         node: progress.node.clone(),
         memory_bytes: state.site.plans.get(&row.vm).map(|plan| plan.profile.memory).filter(|bytes| *bytes > 0),
         point: progress
@@ -187,7 +190,7 @@ fn of_vm(state: &State, run: &SiteRun, row: &RunVm, silent_since: Option<UnixMil
             .map(|point| point.sequence)
             .filter(|number| *number != landfall_proto::internal::UNSTORED),
         root: progress.point.map(|point| point.root.into()),
-        loss_seconds: progress.taken_at.map(|taken_at| seconds(taken_at, run.begun_at)),
+        loss_seconds: progress.taken_at.map(|taken_at| seconds_between(taken_at, run.begun_at)),
         loss_if_died: if_died.map(Into::into),
         proven_at: state.site.proven.get(&row.vm).map(|proven| proven.at.into()),
         started_at: progress.started_at.map(Into::into),
@@ -196,12 +199,12 @@ fn of_vm(state: &State, run: &SiteRun, row: &RunVm, silent_since: Option<UnixMil
         verify_seconds: progress.verified.map(|(_, millis)| millis.div_ceil(1000)),
         branch: progress.branch.map(|branch| branch.to_string()),
         notes: progress.note.iter().cloned().chain(way_out.and_then(|fault| fault.remedy.clone())).collect(),
-        obstacle: stalled(state, run, row).or(obstacles::shown(progress)).map(Into::into),
+        obstacle: stalled_obstacle(state, run, row).or(obstacles::plain_obstacle(progress)).map(Into::into),
         fault: progress.fault.clone().map(Into::into),
     }
 }
 
-fn summary_of_restore(
+fn restore_summary(
     run: &SiteRun,
     RunVm { name, progress, .. }: &RunVm,
     state: RunState,
@@ -241,24 +244,24 @@ fn summary_of_restore(
     }
 }
 
-fn summary(run: &SiteRun, status: &RunStatus) -> String {
+fn run_summary(run: &SiteRun, status: &RunStatus) -> String {
     let count = |results: &[RunResult]| status.vms.iter().filter(|vm| results.contains(&vm.result)).count();
-    let (all, what, to) = (vms(run.taking_part().count()), noun(run.goal), &status.to);
+    let (all, operation, to) = (format_vm_count(run.taking_part().count()), goal_noun(run.goal), &status.to);
     let (booted, unproven, failed) =
         (count(&[RunResult::Booted]), count(&[RunResult::Unproven]), count(&[RunResult::Failed]));
     let good = run.taking_part().count().saturating_sub(failed);
-    let report = format!("`landfall site report {} > {what}.html`", status.id.unwrap_or_default());
+    let report = format!("`landfall site report {} > {operation}.html`", status.id.unwrap_or_default());
     let is_here = |row: &RunVm| row.progress.failover.is_some() && row.progress.point.is_none();
     let stays = run.goal == Goal::Failback && run.arrives && run.taking_part().all(is_here);
     // A failed hook script is reported separately, unless it caused the run to be canceled.
-    let of_step = run.fault.as_ref().filter(|fault| fault.code == StepOutcome::FAILED && !run.cancelled);
-    let said = match (status.state, run.goal, run.fault.as_ref().filter(|_| of_step.is_none())) {
+    let hook_error = run.fault.as_ref().filter(|fault| fault.code == StepOutcome::FAILED && !run.cancelled);
+    let sentence = match (status.state, run.goal, run.fault.as_ref().filter(|_| hook_error.is_none())) {
         (RunState::Planned, ..) if stays => format!("{all} would be protected by {} again.", status.from),
         (RunState::Planned, ..) => format!("{all} would start at {to}."),
-        (RunState::Running, ..) if run.cancelled => format!("The {what} is being cancelled."),
-        (RunState::Running, ..) => format!("The {what} of {all} is under way."),
-        (RunState::Cancelled, ..) => format!("The {what} was cancelled."),
-        (_, _, Some(fault)) => format!("The {what} was aborted: {}.", fault.message),
+        (RunState::Running, ..) if run.cancelled => format!("The {operation} is being cancelled."),
+        (RunState::Running, ..) => format!("The {operation} of {all} is under way."),
+        (RunState::Cancelled, ..) => format!("The {operation} was cancelled."),
+        (_, _, Some(fault)) => format!("The {operation} was aborted: {}.", fault.message),
         (_, Goal::Drill, _) => {
             let kept =
                 if run.ended_at.is_none() { " The VMs keep running until you run `landfall site cancel`." } else { "" };
@@ -280,5 +283,5 @@ fn summary(run: &SiteRun, status: &RunStatus) -> String {
         _ if failed > 0 => format!("{good} of {all} moved to {to} without errors."),
         _ => format!("{all} moved to {to}, protected by {}.", status.from),
     };
-    of_step.map(|fault| format!("A hook script failed ({}). ", fault.message)).unwrap_or_default() + &said
+    hook_error.map(|fault| format!("A hook script failed ({}). ", fault.message)).unwrap_or_default() + &sentence
 }

@@ -10,15 +10,15 @@ use landfall_proto::refusal::quoted;
 use landfall_store::State;
 use serde_json::{Value, json};
 
-use super::run::Order;
-use super::run_view::result;
+use super::run::RunAction;
+use super::run_view::vm_result;
 use super::warning;
 use crate::codes;
-use crate::failover::network::chosen_here;
+use crate::failover::network::locally_assigned_addresses;
 
 /// Adds the hook scripts that are due to `orders`, and removes the actions that must wait for them.
-pub fn among(state: &State, number: u64, run: &SiteRun, mut orders: Vec<Order>) -> Vec<Order> {
-    if run.cancelled || orders.iter().any(|order| matches!(order, Order::Cancel(_))) {
+pub fn schedule_hooks(state: &State, number: u64, run: &SiteRun, mut orders: Vec<RunAction>) -> Vec<RunAction> {
+    if run.cancelled || orders.iter().any(|order| matches!(order, RunAction::Cancel(_))) {
         return orders;
     }
     let is_due = |moment| !state.site.has_stepped(number, moment);
@@ -27,38 +27,38 @@ pub fn among(state: &State, number: u64, run: &SiteRun, mut orders: Vec<Order>) 
     let ready = run.vms.iter().filter(came_up).map(|row| row.vm).filter(|vm| is_due(Moment::VmReady(*vm)));
     let ready: BTreeSet<_> = ready.collect();
     orders.retain(|order| match order {
-        Order::End => !is_due(Moment::End),
+        RunAction::End => !is_due(Moment::End),
         // Reverse replication of a VM that has moved may start while its hook scripts run.
-        Order::Advance(vm, progress, _) if ready.contains(vm) => progress.step == RunStep::Booted,
+        RunAction::Advance(vm, progress, _) if ready.contains(vm) => progress.step == RunStep::Booted,
         // The `begin` hook scripts never delay an unplanned failover.
         _ if run.goal == Goal::Failover || !is_due(Moment::Begin) => true,
         _ => order.vm().and_then(|vm| run.row(vm)).is_none_or(|row| row.progress.step != RunStep::Waiting),
     });
     if is_due(Moment::Begin) {
-        orders.push(Order::Steps(Moment::Begin));
+        orders.push(RunAction::Steps(Moment::Begin));
     } else if run.vms.iter().all(|row| row.progress.step.is_over()) {
-        orders.extend(is_due(Moment::End).then_some(Order::Steps(Moment::End)));
+        orders.extend(is_due(Moment::End).then_some(RunAction::Steps(Moment::End)));
     } else {
-        orders.extend(ready.into_iter().map(|vm| Order::Steps(Moment::VmReady(vm))));
+        orders.extend(ready.into_iter().map(|vm| RunAction::Steps(Moment::VmReady(vm))));
     }
     orders
 }
 
 /// Returns the JSON for a hook script's standard input. It contains no text supplied by a guest.
-pub fn input(state: &State, number: u64, run: &SiteRun, moment: Moment) -> Value {
-    let of = |row: &RunVm| {
-        let addresses = chosen_here(state, row.vm, &run.peer);
-        json!({ "uuid": row.vm, "name": row.name, "addresses": addresses, "result": result(&row.progress) })
+pub fn hook_input(state: &State, number: u64, run: &SiteRun, moment: Moment) -> Value {
+    let vm_json = |row: &RunVm| {
+        let addresses = locally_assigned_addresses(state, row.vm, &run.peer);
+        json!({ "uuid": row.vm, "name": row.name, "addresses": addresses, "result": vm_result(&row.progress) })
     };
-    let so_far = match run {
+    let outcome = match run {
         _ if run.has_failed() => "failed",
         SiteRun { cancelled: true, .. } => "cancelled",
         _ => "ok",
     };
-    let mut input = json!({ "run": number, "from": run.peer, "to": state.cap(), "result": so_far });
+    let mut input = json!({ "run": number, "from": run.peer, "to": state.cap(), "result": outcome });
     match moment {
-        Moment::VmReady(vm) => input["vm"] = json!(run.row(vm).map(of)),
-        Moment::Begin | Moment::End => input["vms"] = run.taking_part().map(of).collect(),
+        Moment::VmReady(vm) => input["vm"] = json!(run.row(vm).map(vm_json)),
+        Moment::Begin | Moment::End => input["vms"] = run.taking_part().map(vm_json).collect(),
     }
     input
 }
@@ -66,27 +66,29 @@ pub fn input(state: &State, number: u64, run: &SiteRun, moment: Moment) -> Value
 /// Returns findings for hook scripts that are unusable or differ between `nodes`. Any node may lead during a disaster.
 pub fn findings(state: &State, nodes: &[(NodeName, Vec<StepFile>)]) -> Vec<Finding> {
     let mut found = Vec::new();
-    let Some((model, its)) = nodes.iter().max_by_key(|(_, steps)| steps.len()) else { return found };
+    let Some((reference, reference_steps)) = nodes.iter().max_by_key(|(_, steps)| steps.len()) else { return found };
     let content = |steps: &[StepFile]| BTreeSet::from_iter(steps.iter().map(|step| (step.name.clone(), step.hash)));
     for (node, steps) in nodes {
         for fault in steps.iter().filter_map(|step| step.fault.clone()) {
             found.push(warning(codes::STEP_UNUSABLE, node, fault.message, fault.remedy.unwrap_or_default()));
         }
-        let differing = &content(steps) ^ &content(its);
+        let differing = &content(steps) ^ &content(reference_steps);
         let names: BTreeSet<String> = differing.iter().map(|(name, _)| quoted(name)).collect();
         if !names.is_empty() {
-            let message =
-                format!("the host's hook scripts differ from those on {model}: {}", Vec::from_iter(names).join(", "));
+            let message = format!(
+                "the host's hook scripts differ from those on {reference}: {}",
+                Vec::from_iter(names).join(", ")
+            );
             let remedy = "install the same hook scripts (`steps.d`) on every host, because whichever host leads the site \
                  runs its own";
             found.push(warning(codes::STEPS_DIFFER, node, message, remedy.to_owned()));
         }
     }
-    if state.level < feature::HISTORY && !its.is_empty() {
+    if state.level < feature::HISTORY && !reference_steps.is_empty() {
         let message = "hook scripts do not run while any host of this site has an older version of Landfall".to_owned();
         found.push(warning(
             codes::STEP_UNUSABLE,
-            model,
+            reference,
             message,
             "run `landfall node list` to find the older hosts, and upgrade them".to_owned(),
         ));

@@ -32,12 +32,12 @@ pub fn arrival(state: &State, vm: VmId) -> Option<Arrival> {
 
 impl Arrival {
     /// Returns true if a restore uses this site's points. `before` is `None` for a restore by point number.
-    pub fn may_have(&self, before: Option<UnixMillis>) -> bool {
+    pub fn uses_local_points(&self, before: Option<UnixMillis>) -> bool {
         self.is_failed_over || before.is_some_and(|time| time < self.at)
     }
 
     /// Fails if `time` is at or after the VM's arrival, so that no earlier recovery point covers it.
-    pub fn refuse_later(&self, vm: VmId, time: UnixMillis) -> Result<(), Refusal> {
+    pub fn check_before_arrival(&self, vm: VmId, time: UnixMillis) -> Result<(), Refusal> {
         let Some(from) = self.from.filter(|_| time >= self.at) else { return Ok(()) };
         let message = format!(
             "the VM has been failed over since {}, and no recovery point covers the requested time",
@@ -49,7 +49,7 @@ impl Arrival {
 }
 
 /// Returns the run that is already restoring `vm` to this `point` or time. Fails if a different restore must end first.
-pub fn under_way(
+pub fn matching_restore(
     state: &State,
     vm: VmId,
     point: Option<u64>,
@@ -59,23 +59,23 @@ pub fn under_way(
     let Some((number, run, row)) = restores.find_map(|(number, run)| Some((number, run, run.row(vm)?))) else {
         return Ok(None);
     };
-    let its_point = row.progress.point.map_or(0, |point| point.sequence);
-    if point.map_or(run.options.before == before, |point| point == its_point) {
+    let active_point = row.progress.point.map_or(0, |point| point.sequence);
+    if point.map_or(run.options.before == before, |point| point == active_point) {
         return Ok(Some(number));
     }
     if state.restore_that_gives_way(vm).is_some() {
         return Ok(None);
     }
-    let message = format!("{} is already being restored to point {its_point} (run {number})", row.name);
+    let message = format!("{} is already being restored to point {active_point} (run {number})", row.name);
     let remedy = format!(
-        "run `landfall vm restore {vm} --point {its_point}` to follow that restore, and repeat this command once \
+        "run `landfall vm restore {vm} --point {active_point}` to follow that restore, and repeat this command once \
          it has ended"
     );
     Err(Refusal::new(Class::Refused, codes::OTHER_OPTIONS, message).remedy(remedy))
 }
 
 /// Returns the error for a recovery point whose content has changed since the plan was made (R16).
-pub fn other_content(number: u64) -> Refusal {
+pub fn changed_content_error(number: u64) -> Refusal {
     let message = format!("recovery point {number} no longer has the content that it had when it was selected");
     Refusal::new(Class::Refused, codes::OTHER_CONTENT, message).field("point")
 }

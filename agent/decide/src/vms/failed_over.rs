@@ -10,19 +10,19 @@ use landfall_store::State;
 use landfall_store::internal::{is_barred_by_takeover, takeover_at_home};
 use landfall_store::state::VmRecord;
 
-use super::next_step::{restarting, without_host};
-use super::reason::{CHECK_LOG, Reasons, Verdict};
+use super::next_step::{describe_restart, lost_host_remedy};
+use super::reason::{CHECK_LOG_REMEDY, Reasons, Verdict};
 use super::view::Reports;
 use crate::codes;
-use crate::operations::causes::span;
+use crate::operations::causes::format_seconds;
 
 /// Number of intervals without a recovery point after which the VM counts as unprotected.
 const LATE_INTERVALS: u64 = 3;
 /// Minimum time without a recovery point, in seconds, before the VM counts as unprotected.
-const LATE_LEAST: u64 = 60;
+const LATE_SECONDS_MIN: u64 = 60;
 
 /// Returns the seconds since the failed-over `vm` last made a recovery point (at `taken_at`) or began making them.
-pub fn without_point(state: &State, vm: VmId, taken_at: UnixMillis, now: UnixMillis) -> Option<u64> {
+pub fn seconds_without_point(state: &State, vm: VmId, taken_at: UnixMillis, now: UnixMillis) -> Option<u64> {
     let fork = state.fork_of(vm).filter(|_| state.makes_own_points(vm))?;
     Some(now.0.saturating_sub(taken_at.max(fork.at).0) / 1000)
 }
@@ -31,7 +31,7 @@ pub fn without_point(state: &State, vm: VmId, taken_at: UnixMillis, now: UnixMil
 /// copies are kept from `replication`.
 pub(super) fn verdict(state: &State, vm: &VmRecord<'_>, reports: &Reports, replication: Verdict) -> Verdict {
     let Some((promotion, replica)) = vm.promotion.zip(vm.replica) else { return replication };
-    let (mut reasons, status) = (Reasons::of(vm.id), format!("landfall failover status {}", vm.id));
+    let (mut reasons, status) = (Reasons::new(vm.id), format!("landfall failover status {}", vm.id));
     let host = state.members.get(&promotion.holder).map(|member| &member.node);
     let mut is_silent = false;
     for detail in replication.details {
@@ -39,7 +39,7 @@ pub(super) fn verdict(state: &State, vm: &VmRecord<'_>, reports: &Reports, repli
             codes::REPLICA_FAULT => reasons.critical(codes::REPLICA_FAULT, detail.message, status.clone()),
             codes::HOLDER_SILENT => {
                 reasons.critical(codes::HOLDER_SILENT, "the host that runs the VM does not answer", status.clone());
-                reasons.mended_by(Some(without_host(state, vm.id)));
+                reasons.set_remedy(Some(lost_host_remedy(state, vm.id)));
                 is_silent = true;
             }
             codes::COPY_DAMAGED | codes::COPY_FAULT if state.has_forked(vm.id) => reasons.extend(vec![detail]),
@@ -57,35 +57,35 @@ pub(super) fn verdict(state: &State, vm: &VmRecord<'_>, reports: &Reports, repli
             );
             reasons.critical(codes::BRANCHED, message, status.clone());
         }
-        add_faults_of_run(&mut reasons, state, vm.id, reports);
+        add_runtime_errors(&mut reasons, state, vm.id, reports);
         let host = host.filter(|_| !is_silent);
-        let cost = host.and_then(|host| usual_cost(state, replica, host, reports)).unwrap_or_default();
+        let cost = host.and_then(|host| normal_loss_text(state, replica, host, reports)).unwrap_or_default();
         let message = format!("the VM is failed over to this site, and its replication is not reversed yet{cost}");
         reasons.warning(codes::FAILED_OVER, message, status);
-        host.into_iter().for_each(|host| add_exposure(&mut reasons, state, replica, host, reports));
+        host.into_iter().for_each(|host| add_data_at_risk(&mut reasons, state, replica, host, reports));
     }
-    reasons.verdict(match promotion.state {
+    reasons.into_verdict(match promotion.state {
         PromotionState::Completed | PromotionState::Reversing => ReplicationState::FailedOver,
         _ => ReplicationState::FailedOverWaitingCompletion,
     })
 }
 
-fn add_faults_of_run(reasons: &mut Reasons, state: &State, vm: VmId, reports: &Reports) {
+fn add_runtime_errors(reasons: &mut Reasons, state: &State, vm: VmId, reports: &Reports) {
     if reports.runs_damaged {
         let message =
             "the recovery point that the VM runs from is damaged, and the guest may have read the damaged data";
         reasons.critical(codes::POINT_DAMAGED, message, format!("landfall point list {vm}"));
         let remedy = "check the guest's file systems; run `landfall event tail` to see which bytes are damaged, and \
              `landfall point export` to get the disks of an older recovery point";
-        reasons.mended_by(Some(remedy.to_owned()));
+        reasons.set_remedy(Some(remedy.to_owned()));
     }
-    if let Some(restart) = restarting(state, vm) {
+    if let Some(restart) = describe_restart(state, vm) {
         reasons.warning(
             codes::RESTARTING,
             "the VM is moving to another host",
             format!("landfall failover status {vm}"),
         );
-        reasons.mended_by(Some(restart));
+        reasons.set_remedy(Some(restart));
     }
     let is_down = |run: &&RunFigures| match Step::of(&run.step) {
         Some(Step::Running) => false,
@@ -95,12 +95,12 @@ fn add_faults_of_run(reasons: &mut Reasons, state: &State, vm: VmId, reports: &R
         let why = run.fault.as_ref().map(|fault| format!(": {}", fault.message)).unwrap_or_default();
         let message = format!("the VM is failed over to this site but is not running{why}");
         reasons.critical(codes::FAILED_OVER_STOPPED, message, format!("landfall failover status {vm}"));
-        let start = || Some(format!("run `{}` to start the VM; {CHECK_LOG}", reasons.vm("start")));
-        reasons.mended_by(run.fault.as_ref().map_or_else(start, |fault| fault.remedy.clone()));
+        let start = || Some(format!("run `{}` to start the VM; {CHECK_LOG_REMEDY}", reasons.vm_command("start")));
+        reasons.set_remedy(run.fault.as_ref().map_or_else(start, |fault| fault.remedy.clone()));
     }
 }
 
-fn cost_of_all(host: &NodeName) -> String {
+fn total_loss_text(host: &NodeName) -> String {
     format!("losing {host} would lose all writes since the failover")
 }
 
@@ -109,7 +109,7 @@ fn paused_since(state: &State, replica: &Replica) -> Option<UnixMillis> {
 }
 
 fn is_late(replica: &Replica, age: u64) -> bool {
-    age > (LATE_INTERVALS * u64::from(u32::from(replica.frequency))).max(LATE_LEAST)
+    age > (LATE_INTERVALS * u64::from(u32::from(replica.frequency))).max(LATE_SECONDS_MIN)
 }
 
 /// Returns true if the site is configured for a second copy and has enough hosts for it.
@@ -120,8 +120,8 @@ fn wants_second_copy(state: &State) -> bool {
 
 /// Describes the data that losing `host` would cost, as a message suffix. Returns `None` if that is unknown or worse
 /// than normal.
-fn usual_cost(state: &State, replica: &Replica, host: &NodeName, reports: &Reports) -> Option<String> {
-    let all = cost_of_all(host);
+fn normal_loss_text(state: &State, replica: &Replica, host: &NodeName, reports: &Reports) -> Option<String> {
+    let all = total_loss_text(host);
     if !state.knows_own_points() {
         return Some(format!(
             "; no recovery points are created while a host of this site runs an older version, so {all}"
@@ -130,38 +130,38 @@ fn usual_cost(state: &State, replica: &Replica, host: &NodeName, reports: &Repor
     if !state.has_forked(replica.vm.id) {
         return Some(format!("; no recovery points are created until the VM has started, so {all}"));
     }
-    if is_late(replica, reports.without_point?) || paused_since(state, replica).is_some() {
+    if is_late(replica, reports.seconds_without_point?) || paused_since(state, replica).is_some() {
         return None;
     }
     if replica.in_sync.len() > 1 {
-        let interval = span(u32::from(replica.frequency).into());
+        let interval = format_seconds(u32::from(replica.frequency).into());
         return Some(format!("; losing {host} would lose about {interval} of writes"));
     }
     (!wants_second_copy(state)).then(|| format!("; no other host has a copy, so {all}"))
 }
 
 /// Adds warnings if losing `host` would cost more data than normal.
-fn add_exposure(reasons: &mut Reasons, state: &State, replica: &Replica, host: &NodeName, reports: &Reports) {
-    let Some(age) = reports.without_point.filter(|_| state.has_forked(replica.vm.id)) else { return };
+fn add_data_at_risk(reasons: &mut Reasons, state: &State, replica: &Replica, host: &NodeName, reports: &Reports) {
+    let Some(age) = reports.seconds_without_point.filter(|_| state.has_forked(replica.vm.id)) else { return };
     if let Some(since) = paused_since(state, replica) {
         let message = format!(
             "the VM's replication has been paused since {}, so losing {host} would lose all writes since then",
             Utc(since)
         );
-        reasons.warning(codes::POINTS_STOPPED, message, reasons.vm("show"));
-        reasons.mended_by(Some(format!("run `{}` to resume replication", reasons.vm("resume"))));
+        reasons.warning(codes::POINTS_STOPPED, message, reasons.vm_command("show"));
+        reasons.set_remedy(Some(format!("run `{}` to resume replication", reasons.vm_command("resume"))));
     } else if is_late(replica, age) {
-        let lost = span(reports.lost.map_or(age, |(lost, _)| lost));
+        let lost = format_seconds(reports.failover_loss.map_or(age, |(lost, _)| lost));
         let message = format!(
             "the VM has had no new recovery point for {lost}, so losing {host} would lose the writes of that \
                  period"
         );
-        reasons.warning(codes::POINTS_STOPPED, message, reasons.vm("show"));
+        reasons.warning(codes::POINTS_STOPPED, message, reasons.vm_command("show"));
     }
     if replica.in_sync.len() == 1 && wants_second_copy(state) {
         let doing =
             if replica.joiner.is_some() { "another host is copying it" } else { "no other host is copying it yet" };
-        let message = format!("only {host} has the VM's data ({doing}), so {}", cost_of_all(host));
+        let message = format!("only {host} has the VM's data ({doing}), so {}", total_loss_text(host));
         reasons.warning(codes::SINGLE_COPY, message, "landfall node list");
     }
 }

@@ -25,109 +25,109 @@ use landfall_api::shapes::vm::{Health, ReplicationState};
 use landfall_api::shapes::words::{Activity, Step};
 
 /// Error codes that indicate a problem with a VM's files, rather than with their current use.
-const BROKEN: [&str; 3] = [codes::INVALID_FILE, codes::DUPLICATE_VM, codes::IMAGE_UNUSABLE];
+const BROKEN_VM_CODES: [&str; 3] = [codes::INVALID_FILE, codes::DUPLICATE_VM, codes::IMAGE_UNUSABLE];
 
-fn newest(reasons: &mut Reasons, point: &Point, interval: Duration, now: UnixMillis) {
-    if let Some(age) = rules::late(point.taken_at, interval, now) {
-        let command = reasons.vm("show");
+fn check_point_age(reasons: &mut Reasons, point: &Point, interval: Duration, now: UnixMillis) {
+    if let Some(age) = rules::age_if_late(point.taken_at, interval, now) {
+        let command = reasons.vm_command("show");
         reasons.warning(codes::POINT_LATE, format!("the newest recovery point is {} s old", age.as_secs()), command);
-        reasons.mended_by(Some(
+        reasons.set_remedy(Some(
             "run `landfall doctor` at the VM's primary site to find the cause of the delay".to_owned(),
         ));
     }
 }
 
 /// Adds warnings from the sender's statistics: missed cycles, high latency, clock skew and long VM pauses.
-fn window(reasons: &mut Reasons, sender: &SenderFigures, interval: Duration) {
-    if let Some((missed, due)) = rules::missed(&sender.statistics) {
-        let command = reasons.vm("reset-statistics");
+fn check_statistics(reasons: &mut Reasons, sender: &SenderFigures, interval: Duration) {
+    if let Some((missed, due)) = rules::excessive_misses(&sender.statistics) {
+        let command = reasons.vm_command("reset-statistics");
         reasons.warning(
             codes::CYCLES_MISSED,
             format!("{missed} of {due} replication cycles were missed in this monitoring interval"),
             command,
         );
     }
-    if let Some(average) = rules::slow(&sender.statistics, interval) {
+    if let Some(average) = rules::excessive_latency(&sender.statistics, interval) {
         let message = format!(
             "replication is slow: a change set takes {} s on average in this monitoring interval",
             average.as_secs()
         );
         reasons.warning(codes::LATENCY_HIGH, message, "landfall settings show");
     }
-    if let Some(ahead) = sender.clock_skew_ms.and_then(rules::skewed) {
-        reasons.skewed("the other site's", ahead);
+    if let Some(ahead) = sender.clock_skew_ms.and_then(rules::excessive_skew) {
+        reasons.add_clock_skew("the other site's", ahead);
     }
-    if let Some(still) = rules::stood_still(sender) {
-        let command = reasons.vm("show");
-        let seconds = still.as_millis() / 100;
+    if let Some(pause) = rules::excessive_pause(sender) {
+        let command = reasons.vm_command("show");
+        let seconds = pause.as_millis() / 100;
         let message =
             format!("the VM was paused for {}.{} s while its latest changes were captured", seconds / 10, seconds % 10);
         reasons.warning(codes::STOOD_STILL, message, command);
         let remedy = "to shorten the pause, put its images on a file system with reflinks (XFS, btrfs)";
-        reasons.mended_by((sender.freeze.as_deref() == Some("stopped")).then(|| remedy.to_owned()));
+        reasons.set_remedy((sender.freeze.as_deref() == Some("stopped")).then(|| remedy.to_owned()));
     }
 }
 
 /// Adds warnings about recovery points that lack a disk or are not application-consistent.
-fn reading(reasons: &mut Reasons, sender: &SenderFigures) {
+fn check_point_contents(reasons: &mut Reasons, sender: &SenderFigures) {
     if let Some(fault) = sender.reading.0.left_out.as_ref().filter(|_| sender.fault.is_none()) {
         let message = format!("a new disk is not in the recovery points: {}", fault.message);
-        reasons.warning(codes::DISK_LEFT_OUT, message, reasons.vm("show"));
-        let first = format!("; before you repeat `vm enable`, run `{}`", reasons.vm("disable"));
-        reasons.mended_by(Some(
+        reasons.warning(codes::DISK_LEFT_OUT, message, reasons.vm_command("show"));
+        let first = format!("; before you repeat `vm enable`, run `{}`", reasons.vm_command("disable"));
+        reasons.set_remedy(Some(
             fault.remedy.clone().unwrap_or_else(|| "repair the disk, or exclude it".to_owned()) + &first,
         ));
     }
     if let Some(why) = &sender.reading.0.application_overdue {
         let message = format!("the last two application-consistent recovery points were not created: {why}");
-        reasons.warning(codes::NO_APPLICATION_POINT, message, reasons.vm("show"));
+        reasons.warning(codes::NO_APPLICATION_POINT, message, reasons.vm_command("show"));
         let remedy = "run qemu-guest-agent in the guest with the channel org.qemu.guest_agent.0, and test the agent with \
              `virsh domtime VM`";
-        reasons.mended_by(Some(remedy.to_owned()));
+        reasons.set_remedy(Some(remedy.to_owned()));
     }
 }
 
 /// Adds the sender's error and returns the resulting state, or `None` if the error clears by itself. `receiver` is the
 /// replica host's name and data address, if known.
-fn fault(reasons: &mut Reasons, fault: &Refusal, receiver: Option<&str>) -> Option<ReplicationState> {
+fn add_sender_error(reasons: &mut Reasons, fault: &Refusal, receiver: Option<&str>) -> Option<ReplicationState> {
     let state = match Code::of(fault) {
         code if code == Some(Code::DiskGrowing)
             || [codes::RETURNING, codes::ZEROES_PENDING].contains(&fault.code.as_str()) =>
         {
             reasons.warning(&fault.code, fault.message.clone(), "landfall event tail --no-follow");
-            reasons.mended_by(fault.remedy.clone());
+            reasons.set_remedy(fault.remedy.clone());
             return None;
         }
         Some(Code::PausedAtReplica) => {
             // The resume command must run at the other site, so it is not offered as the command to paste here.
-            let remedy = format!("to continue, run `{}` at the replica's site", reasons.vm("resume"));
-            reasons.critical(&fault.code, format!("{}; {remedy}", fault.message), reasons.vm("show"));
-            reasons.mended_by(Some(remedy));
+            let remedy = format!("to continue, run `{}` at the replica's site", reasons.vm_command("resume"));
+            reasons.critical(&fault.code, format!("{}; {remedy}", fault.message), reasons.vm_command("show"));
+            reasons.set_remedy(Some(remedy));
             ReplicationState::Suspended
         }
         Some(Code::ResyncRequired) => {
-            let command = reasons.vm("resync");
+            let command = reasons.vm_command("resync");
             reasons.critical(&fault.code, fault.message.clone(), command);
             ReplicationState::WaitingToResynchronize
         }
         _ if fault.code == codes::REVERSAL_FAILING => {
-            reasons.critical(codes::REVERSAL_FAILING, fault.message.clone(), reasons.vm("show"));
-            reasons.mended_by(fault.remedy.clone());
+            reasons.critical(codes::REVERSAL_FAILING, fault.message.clone(), reasons.vm_command("show"));
+            reasons.set_remedy(fault.remedy.clone());
             ReplicationState::Error
         }
         _ if fault.code == codes::CONNECTION_LOST => {
             reasons.critical(codes::CANNOT_SEND, fault.message.clone(), "landfall doctor");
-            reasons.mended_by(receiver.map(way_to).or_else(|| fault.remedy.clone()));
+            reasons.set_remedy(receiver.map(data_port_remedy).or_else(|| fault.remedy.clone()));
             ReplicationState::Error
         }
         _ => {
             let command = match (fault.class, &fault.remedy) {
                 (Class::Unreachable, _) => "landfall doctor".to_owned(),
-                (_, Some(_)) => reasons.vm("show"),
+                (_, Some(_)) => reasons.vm_command("show"),
                 (_, None) => "landfall event tail --no-follow".to_owned(),
             };
             reasons.critical(codes::CANNOT_SEND, fault.message.clone(), command);
-            reasons.mended_by(fault.remedy.clone());
+            reasons.set_remedy(fault.remedy.clone());
             ReplicationState::Error
         }
     };
@@ -135,7 +135,7 @@ fn fault(reasons: &mut Reasons, fault: &Refusal, receiver: Option<&str>) -> Opti
 }
 
 /// Returns the remedy for a sender that cannot reach the replica host's data port.
-fn way_to(receiver: &str) -> String {
+fn data_port_remedy(receiver: &str) -> String {
     format!(
         "start {receiver} if it is down; otherwise allow UDP to this address (the data port) through the \
          firewalls of both sites; run `landfall doctor` to test every connection"
@@ -143,21 +143,21 @@ fn way_to(receiver: &str) -> String {
 }
 
 /// Returns the health of a VM that is not replicated, so that a broken one is reported before it is needed.
-pub fn of_idle(vm: VmId, fault: Option<&Refusal>) -> Verdict {
-    let mut reasons = Reasons::of(vm);
+pub fn unreplicated_health(vm: VmId, fault: Option<&Refusal>) -> Verdict {
+    let mut reasons = Reasons::new(vm);
     if let Some(fault) = fault {
-        let command = if fault.remedy.is_some() { reasons.vm("show") } else { "landfall doctor".to_owned() };
-        match BROKEN.contains(&fault.code.as_str()) {
+        let command = if fault.remedy.is_some() { reasons.vm_command("show") } else { "landfall doctor".to_owned() };
+        match BROKEN_VM_CODES.contains(&fault.code.as_str()) {
             true => reasons.warning(&fault.code, fault.message.clone(), command),
             false => reasons.note(&fault.code, fault.message.clone(), command),
         }
-        reasons.mended_by(fault.remedy.clone());
+        reasons.set_remedy(fault.remedy.clone());
     }
-    Verdict { health: Health::NotApplicable, ..reasons.verdict(ReplicationState::Disabled) }
+    Verdict { health: Health::NotApplicable, ..reasons.into_verdict(ReplicationState::Disabled) }
 }
 
 /// Returns the error, shown at both sites, if a node's `run` fails to turn a VM's old disks into a replica.
-pub fn failed_return(run: Option<&RunFigures>) -> Option<Refusal> {
+pub fn reversal_error(run: Option<&RunFigures>) -> Option<Refusal> {
     // Ignore `STILL_RUNNING`: the VM was just stopped, and the step will be retried.
     let fault = run
         .filter(|run| Step::of(&run.step) == Some(Step::Returning))?
@@ -174,59 +174,59 @@ pub fn failed_return(run: Option<&RunFigures>) -> Option<Refusal> {
 ///
 /// `sender` is `None` if the sending node is unreachable, `name` maps members to names, and `receiver` is the replica
 /// host's name and data address, if known.
-pub fn of_primary<N: Display>(
+pub fn primary_health<N: Display>(
     primary: &Primary,
     sender: Option<&SenderFigures>,
     receiver: Option<&str>,
     name: impl Fn(MemberId) -> N,
     now: UnixMillis,
 ) -> Verdict {
-    let mut reasons = Reasons::of(primary.vm.id);
+    let mut reasons = Reasons::new(primary.vm.id);
     if let Some(stop) = &primary.stopped {
-        reasons.stopped(stop, "landfall peer list".to_owned());
-        return reasons.verdict(ReplicationState::Stopped);
+        reasons.add_stopped(stop, "landfall peer list".to_owned());
+        return reasons.into_verdict(ReplicationState::Stopped);
     }
     if !primary.rivals.is_empty() {
-        let command = reasons.vm("show");
+        let command = reasons.vm_command("show");
         let on: BTreeSet<MemberId> = primary.sender.iter().chain(&primary.rivals).copied().collect();
         let on: Vec<String> = on.into_iter().map(|member| name(member).to_string()).collect();
         let on = on.join(" and ");
         let message = format!("the VM is on more than one host ({on}), so replication is suspended");
         reasons.critical(codes::ON_SEVERAL_NODES, message, command);
-        reasons.mended_by(Some("remove the VM from all but one of these hosts".to_owned()));
-        return reasons.verdict(ReplicationState::Error);
+        reasons.set_remedy(Some("remove the VM from all but one of these hosts".to_owned()));
+        return reasons.into_verdict(ReplicationState::Error);
     }
     if primary.sender.is_none() {
         reasons.critical(codes::NO_SENDER, "the VM was not found on any host of this site", "landfall node list");
-        return reasons.verdict(ReplicationState::Error);
+        return reasons.into_verdict(ReplicationState::Error);
     }
     if primary.paused.is_some() {
-        let command = reasons.vm("resume");
+        let command = reasons.vm_command("resume");
         reasons.warning(codes::PAUSED, "replication is paused at the primary site, so no changes are sent", command);
     }
     let Some(sender) = sender else {
         reasons.critical(codes::SENDER_SILENT, "the VM's host does not answer", "landfall node list");
-        return reasons.verdict(ReplicationState::Error);
+        return reasons.into_verdict(ReplicationState::Error);
     };
     let interval = sender
         .testing_interval_ms
         .map_or_else(|| Duration::from_secs(u32::from(primary.frequency).into()), Duration::from_millis);
     let starts_at = primary.starts_at.filter(|at| *at > now);
     match &sender.acknowledged {
-        Some(point) => newest(&mut reasons, point, interval, now),
-        None => reasons.incomplete(starts_at),
+        Some(point) => check_point_age(&mut reasons, point, interval, now),
+        None => reasons.add_incomplete(starts_at),
     }
     if sender.unconfirmed.is_some() {
         let message = "the newest recovery point is not confirmed, because the replica host has no quorum";
         reasons.warning(codes::POINT_UNCONFIRMED, message, "landfall cluster status");
     }
-    window(&mut reasons, sender, interval);
-    reading(&mut reasons, sender);
+    check_statistics(&mut reasons, sender, interval);
+    check_point_contents(&mut reasons, sender);
     if primary.paused.is_some() {
-        return reasons.verdict(ReplicationState::Suspended);
+        return reasons.into_verdict(ReplicationState::Suspended);
     }
-    if let Some(state) = sender.fault.as_ref().and_then(|refusal| fault(&mut reasons, refusal, receiver)) {
-        return reasons.verdict(state);
+    if let Some(state) = sender.fault.as_ref().and_then(|refusal| add_sender_error(&mut reasons, refusal, receiver)) {
+        return reasons.into_verdict(state);
     }
     let state = match (&sender.acknowledged, Activity::of(&sender.activity)) {
         (_, Some(Activity::Comparing)) => ReplicationState::Resynchronizing,
@@ -236,11 +236,11 @@ pub fn of_primary<N: Display>(
         (None, _) => ReplicationState::InitialReplication,
         (Some(_), _) => ReplicationState::Replicating,
     };
-    reasons.verdict(state)
+    reasons.into_verdict(state)
 }
 
 /// Adds a warning if the replica has fewer than `possible` complete copies.
-fn copies(reasons: &mut Reasons, replica: &Replica, possible: usize) {
+fn check_copy_count(reasons: &mut Reasons, replica: &Replica, possible: usize) {
     let present = replica.in_sync.len();
     if !replica.acknowledged || replica.seeding.is_some() || present >= possible {
         return;
@@ -277,17 +277,17 @@ fn add_copy_faults(reasons: &mut Reasons, vm: VmId, copies: &[(NodeName, HolderF
 }
 
 /// Returns the health of a VM at its replica site.
-pub fn of_replica(replica: &Replica, reports: &ReplicaReports, now: UnixMillis) -> Verdict {
+pub fn replica_health(replica: &Replica, reports: &ReplicaReports, now: UnixMillis) -> Verdict {
     let holder = reports.holder.as_ref();
-    let mut reasons = Reasons::of(replica.vm.id);
+    let mut reasons = Reasons::new(replica.vm.id);
     if let Some(stop) = &replica.stopped {
         let (primary, storage, group) = (&replica.primary, &replica.storage, &replica.trust_group);
         let command = format!("landfall authorization add {primary} --storage {storage} --trust-group {group}");
-        reasons.stopped(stop, command);
-        return reasons.verdict(ReplicationState::Stopped);
+        reasons.add_stopped(stop, command);
+        return reasons.into_verdict(ReplicationState::Stopped);
     }
     if replica.paused.is_some() {
-        let command = reasons.vm("resume");
+        let command = reasons.vm_command("resume");
         let message = "replication is paused at the replica's site, so no changes are accepted";
         reasons.critical(Code::PausedAtReplica.word(), message, command);
     }
@@ -301,27 +301,28 @@ pub fn of_replica(replica: &Replica, reports: &ReplicaReports, now: UnixMillis) 
                 reasons.critical(codes::REPLICA_FAULT, fault.clone(), "landfall event tail --no-follow");
             }
             if let Some(damage) = &holder.damage {
-                let there = format!("to resync the replica, run `{}` at {}", reasons.vm("resync"), replica.primary);
+                let hint =
+                    format!("to resync the replica, run `{}` at {}", reasons.vm_command("resync"), replica.primary);
                 reasons.critical(
                     codes::POINT_DAMAGED,
-                    format!("{damage}; {there}"),
+                    format!("{damage}; {hint}"),
                     format!("landfall point list {}", replica.vm.id),
                 );
             }
             let listed = holder.points.iter().rev().find(|point| point.state != PointState::Unreachable);
             match listed {
                 Some(point) => {
-                    newest(&mut reasons, point, Duration::from_secs(u32::from(replica.frequency).into()), now);
-                    if let Some(ahead) = rules::taken_ahead(point.taken_at, now) {
-                        reasons.skewed("the sending host's", ahead);
+                    check_point_age(&mut reasons, point, Duration::from_secs(u32::from(replica.frequency).into()), now);
+                    if let Some(ahead) = rules::skew_from_point(point.taken_at, now) {
+                        reasons.add_clock_skew("the sending host's", ahead);
                     }
                 }
-                None => reasons.incomplete(None),
+                None => reasons.add_incomplete(None),
             }
         }
     }
     add_copy_faults(&mut reasons, replica.vm.id, &reports.copies);
-    copies(&mut reasons, replica, reports.possible);
+    check_copy_count(&mut reasons, replica, reports.possible);
     let state = if replica.seeding.is_some() {
         let message = "all hosts that have the VM's recovery points are unreachable, so the primary site is sending a new \
              copy to another host";
@@ -338,7 +339,7 @@ pub fn of_replica(replica: &Replica, reports: &ReplicaReports, now: UnixMillis) 
     } else {
         ReplicationState::InitialReplication
     };
-    reasons.verdict(state)
+    reasons.into_verdict(state)
 }
 
 #[cfg(test)]

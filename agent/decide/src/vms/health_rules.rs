@@ -9,22 +9,22 @@ use landfall_proto::id::UnixMillis;
 use landfall_proto::message::control::{SenderFigures, Statistics};
 
 /// Age at which the newest point is late, whatever the interval (Hyper-V: one hour since the last replica).
-const LATE_AT_MOST: Duration = Duration::from_secs(3600);
+const POINT_AGE_MAX: Duration = Duration::from_secs(3600);
 
 /// Number of intervals after which the newest point is late, if that is less than an hour.
 const LATE_INTERVALS: u32 = 5;
 
 /// Highest percentage of missed cycles that is still normal.
-const MISSED_PERCENT: u64 = 20;
+const MISSED_PERCENT_MAX: u64 = 20;
 
 /// Minimum number of due cycles for the missed percentage to apply. With fewer, a single miss would exceed it.
-const CYCLES_LEAST: u64 = 5;
+const DUE_CYCLES_MIN: u64 = 5;
 
 /// Average latency that is acceptable at any interval, because no recovery is faster than this anyway.
-const LATENCY_LEAST: Duration = Duration::from_secs(10);
+const LATENCY_THRESHOLD_MIN: Duration = Duration::from_secs(10);
 
 /// How long a cycle may pause a VM. Users and network connections notice more than a second.
-const STILL_MOST: Duration = Duration::from_secs(1);
+const VM_PAUSE_MAX: Duration = Duration::from_secs(1);
 
 /// Maximum clock difference between two sites. No decision uses the other site's clock, but skew makes the displayed
 /// ages and event times misleading.
@@ -32,23 +32,23 @@ pub const CLOCK_SKEW_MAX: Duration = Duration::from_secs(10);
 
 /// Returns the age of the newest point if it exceeds one hour or five intervals, whichever is shorter. With a 30 s
 /// interval, the expected protection is lost long before Hyper-V's hour has passed.
-pub fn late(taken_at: UnixMillis, interval: Duration, now: UnixMillis) -> Option<Duration> {
+pub fn age_if_late(taken_at: UnixMillis, interval: Duration, now: UnixMillis) -> Option<Duration> {
     let age = Duration::from_millis(now.0.saturating_sub(taken_at.0));
-    (age > LATE_AT_MOST.min(interval.saturating_mul(LATE_INTERVALS))).then_some(age)
+    (age > POINT_AGE_MAX.min(interval.saturating_mul(LATE_INTERVALS))).then_some(age)
 }
 
 /// Returns the numbers of missed and of due cycles if more than a fifth were missed in the monitoring window.
-pub fn missed(statistics: &Statistics) -> Option<(u64, u64)> {
+pub fn excessive_misses(statistics: &Statistics) -> Option<(u64, u64)> {
     let due = statistics.cycles.saturating_add(statistics.missed);
-    let many = u128::from(statistics.missed) * 100 > u128::from(due) * u128::from(MISSED_PERCENT);
-    (due >= CYCLES_LEAST && many).then_some((statistics.missed, due))
+    let many = u128::from(statistics.missed) * 100 > u128::from(due) * u128::from(MISSED_PERCENT_MAX);
+    (due >= DUE_CYCLES_MIN && many).then_some((statistics.missed, due))
 }
 
 /// Returns the average latency if it exceeds one interval, so that change sets typically arrive after the next is due.
 /// This generalizes Hyper-V's limit of five minutes.
-pub fn slow(statistics: &Statistics, interval: Duration) -> Option<Duration> {
+pub fn excessive_latency(statistics: &Statistics, interval: Duration) -> Option<Duration> {
     let average = Duration::from_millis(average(statistics.latency_ms, statistics.cycles)?);
-    (average > interval.max(LATENCY_LEAST)).then_some(average)
+    (average > interval.max(LATENCY_THRESHOLD_MIN)).then_some(average)
 }
 
 /// Returns `total / count`, or `None` if `count` is zero.
@@ -57,21 +57,21 @@ pub fn average(total: u64, count: u64) -> Option<u64> {
 }
 
 /// Returns how long the VM was paused for the last change set, if users would notice.
-pub fn stood_still(sender: &SenderFigures) -> Option<Duration> {
-    let still = Duration::from_micros(sender.frozen_micros);
+pub fn excessive_pause(sender: &SenderFigures) -> Option<Duration> {
+    let pause = Duration::from_micros(sender.frozen_micros);
     // Ignore a VM that was off: its pause is only the time for which it was kept off while its disks were read.
-    (still > STILL_MOST && sender.freeze.as_deref() != Some("off")).then_some(still)
+    (pause > VM_PAUSE_MAX && sender.freeze.as_deref() != Some("off")).then_some(pause)
 }
 
 /// Returns `ahead_ms`, the offset of another clock, if it exceeds the limit in either direction.
-pub fn skewed(ahead_ms: i64) -> Option<i64> {
+pub fn excessive_skew(ahead_ms: i64) -> Option<i64> {
     (u128::from(ahead_ms.unsigned_abs()) > CLOCK_SKEW_MAX.as_millis()).then_some(ahead_ms)
 }
 
 /// Returns the sender's clock offset in milliseconds if `taken_at` is too far in the future. A slow clock cannot be
 /// detected this way, because the point may have spent a long time in transit.
-pub fn taken_ahead(taken_at: UnixMillis, now: UnixMillis) -> Option<i64> {
-    skewed(i64::try_from(taken_at.0.saturating_sub(now.0)).unwrap_or(i64::MAX))
+pub fn skew_from_point(taken_at: UnixMillis, now: UnixMillis) -> Option<i64> {
+    excessive_skew(i64::try_from(taken_at.0.saturating_sub(now.0)).unwrap_or(i64::MAX))
 }
 
 #[cfg(test)]
@@ -88,7 +88,7 @@ mod tests {
 
     #[test]
     fn a_point_is_late_after_five_intervals_and_after_an_hour_at_most() {
-        let age = |age: u64, interval| late(UnixMillis(NOW.0 - age * 1000), seconds(interval), NOW).is_some();
+        let age = |age: u64, interval| age_if_late(UnixMillis(NOW.0 - age * 1000), seconds(interval), NOW).is_some();
         for (interval, limit) in [(5, 25), (30, 150), (300, 1500), (900, 3600)] {
             assert!(!age(limit, interval) && age(limit + 1, interval), "{interval} s");
         }
@@ -96,7 +96,7 @@ mod tests {
 
     #[test]
     fn more_than_a_fifth_of_the_cycles_is_too_many() {
-        let of = |cycles, misses| missed(&Statistics { cycles, missed: misses, ..Statistics::default() });
+        let of = |cycles, misses| excessive_misses(&Statistics { cycles, missed: misses, ..Statistics::default() });
         assert_eq!((of(8, 2), of(7, 2)), (None, Some((2, 9))));
         assert_eq!((of(1, 1), of(0, 4), of(0, 5)), (None, None, Some((5, 5))), "few cycles say nothing");
     }
@@ -105,19 +105,23 @@ mod tests {
     fn an_average_of_more_than_an_interval_is_slow() {
         let of = |latency_s: u64, interval| {
             let statistics = Statistics { cycles: 2, latency_ms: latency_s * 2000, ..Statistics::default() };
-            slow(&statistics, interval).is_some()
+            excessive_latency(&statistics, interval).is_some()
         };
         for interval in [30, 300, 900] {
             assert!(!of(interval, seconds(interval)) && of(interval + 1, seconds(interval)), "{interval} s");
         }
         assert!(!of(10, Duration::from_millis(200)) && of(11, Duration::from_millis(200)));
-        assert_eq!(slow(&Statistics::default(), seconds(30)), None);
+        assert_eq!(excessive_latency(&Statistics::default(), seconds(30)), None);
     }
 
     #[test]
     fn a_vm_may_stand_still_for_a_second() {
         let of = |frozen_micros, freeze: &str| {
-            stood_still(&SenderFigures { frozen_micros, freeze: Some(freeze.to_owned()), ..SenderFigures::default() })
+            excessive_pause(&SenderFigures {
+                frozen_micros,
+                freeze: Some(freeze.to_owned()),
+                ..SenderFigures::default()
+            })
         };
         assert_eq!((of(1_000_000, "stopped"), of(1_000_001, "off")), (None, None));
         assert_eq!(of(2_500_000, "cloned"), Some(Duration::from_millis(2_500)));
@@ -125,9 +129,9 @@ mod tests {
 
     #[test]
     fn clocks_may_be_ten_seconds_apart() {
-        assert_eq!([-10_001, -10_000, 10_000, 10_001].map(skewed), [Some(-10_001), None, None, Some(10_001)]);
-        assert_eq!(taken_ahead(UnixMillis(NOW.0 + 11_000), NOW), Some(11_000));
-        assert_eq!(taken_ahead(UnixMillis(NOW.0 - 3_600_000), NOW), None, "a point may be old for other reasons");
+        assert_eq!([-10_001, -10_000, 10_000, 10_001].map(excessive_skew), [Some(-10_001), None, None, Some(10_001)]);
+        assert_eq!(skew_from_point(UnixMillis(NOW.0 + 11_000), NOW), Some(11_000));
+        assert_eq!(skew_from_point(UnixMillis(NOW.0 - 3_600_000), NOW), None, "a point may be old for other reasons");
     }
 
     proptest! {
@@ -135,11 +139,11 @@ mod tests {
         fn a_reset_makes_every_rule_of_the_window_normal_and_worse_never_better(
             cycles in 0u64..1_000, misses in 0u64..1_000, latency_ms in 0u64..1_000_000_000, more in 0u64..1_000,
         ) {
-            prop_assert_eq!(missed(&Statistics::default()), None);
+            prop_assert_eq!(excessive_misses(&Statistics::default()), None);
             let now = Statistics { cycles, missed: misses, latency_ms, ..Statistics::default() };
             let worse = Statistics { missed: misses + more, latency_ms: latency_ms + more, ..now };
-            prop_assert!(missed(&now).is_none() || missed(&worse).is_some());
-            prop_assert!(slow(&now, seconds(30)).is_none() || slow(&worse, seconds(30)).is_some());
+            prop_assert!(excessive_misses(&now).is_none() || excessive_misses(&worse).is_some());
+            prop_assert!(excessive_latency(&now, seconds(30)).is_none() || excessive_latency(&worse, seconds(30)).is_some());
         }
     }
 }

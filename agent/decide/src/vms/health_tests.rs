@@ -67,7 +67,7 @@ fn sender(age_s: u64) -> SenderFigures {
 }
 
 fn of_primary(primary: &Primary, sender: Option<&SenderFigures>, now: UnixMillis) -> Verdict {
-    super::of_primary(primary, sender, Some(RECEIVER), |member| format!("p{}", member.number()), now)
+    super::primary_health(primary, sender, Some(RECEIVER), |member| format!("p{}", member.number()), now)
 }
 
 fn told(holder: HolderFigures, possible: usize) -> ReplicaReports {
@@ -160,21 +160,22 @@ fn a_vm_that_stands_still_for_seconds_is_a_warning() {
 
 #[test]
 fn a_broken_vm_is_found_before_it_is_replicated_and_one_in_use_is_not() {
-    let of =
-        |code: &str| of_idle(vm().id, Some(&Refusal::new(Class::Usage, code, "vm.toml:1: no").remedy("correct it")));
-    for code in BROKEN {
+    let of = |code: &str| {
+        unreplicated_health(vm().id, Some(&Refusal::new(Class::Usage, code, "vm.toml:1: no").remedy("correct it")))
+    };
+    for code in BROKEN_VM_CODES {
         let verdict = of(code);
         assert_eq!((verdict.health, codes(&verdict)), (Health::NotApplicable, vec![(code, Health::Warning)]));
         assert_eq!(verdict.details[0].remedy.as_deref(), Some("correct it"));
     }
     assert_eq!(codes(&of("image_locked")), [("image_locked", Health::NotApplicable)]);
-    assert_eq!(codes(&of_idle(vm().id, None)), []);
+    assert_eq!(codes(&unreplicated_health(vm().id, None)), []);
 }
 
 #[test]
 fn a_disk_that_grows_is_a_warning_while_it_is_followed_and_one_that_shrank_is_critical() {
     let sized = |disk| {
-        let fault = crate::send::disk_size::check(&"vda".parse().unwrap(), 4096, disk).err();
+        let fault = crate::send::disk_size::check_matches_replica(&"vda".parse().unwrap(), 4096, disk).err();
         of_primary(&primary(), Some(&SenderFigures { fault, ..sender(1) }), NOW)
     };
     let (grown, shrunk) = (sized(8192), sized(512));
@@ -207,10 +208,10 @@ fn a_paused_or_unfinished_primary_is_a_warning() {
 fn a_paused_replica_is_critical_and_a_sender_whose_clock_is_ahead_a_warning() {
     let paused = Replica { paused: Some(NOW), seeding: None, ..replica() };
     let holder = |taken_at| holding(vec![Point { taken_at: UnixMillis(taken_at), ..point(0, PointState::Listed) }]);
-    let verdict = of_replica(&paused, &told(holder(NOW.0), 1), NOW);
+    let verdict = replica_health(&paused, &told(holder(NOW.0), 1), NOW);
     assert_eq!(verdict.state, ReplicationState::Suspended);
     assert_eq!(codes(&verdict), [(Code::PausedAtReplica.word(), Health::Critical)]);
-    let verdict = of_replica(&Replica { paused: None, ..paused }, &told(holder(NOW.0 + 30_000), 1), NOW);
+    let verdict = replica_health(&Replica { paused: None, ..paused }, &told(holder(NOW.0 + 30_000), 1), NOW);
     assert_eq!(
         (verdict.state, codes(&verdict)),
         (ReplicationState::Replicating, vec![("clock_skew", Health::Warning)])
@@ -230,15 +231,15 @@ fn replica() -> Replica {
 fn a_copy_that_could_be_had_and_is_not_complete_is_a_warning_and_one_that_could_not_be_is_none() {
     let one = Replica { seeding: None, ..replica() };
     let holder = holding(vec![point(5, PointState::Listed)]);
-    assert_eq!(codes(&of_replica(&one, &told(holder.clone(), 1), NOW)), []);
-    let missing = of_replica(&one, &told(holder.clone(), 2), NOW);
+    assert_eq!(codes(&replica_health(&one, &told(holder.clone(), 1), NOW)), []);
+    let missing = replica_health(&one, &told(holder.clone(), 2), NOW);
     assert_eq!(codes(&missing), [("copies_missing", Health::Warning)]);
     assert!(missing.reasons()[0].contains("1 of 2"), "{missing:?}");
     let two = Replica { in_sync: [1, 2].map(MemberId::from_number).into(), ..one.clone() };
-    assert_eq!(codes(&of_replica(&two, &told(holder.clone(), 2), NOW)), []);
+    assert_eq!(codes(&replica_health(&two, &told(holder.clone(), 2), NOW)), []);
     let new = Replica { acknowledged: false, ..one };
     assert_eq!(
-        codes(&of_replica(&new, &told(holder.clone(), 2), NOW)),
+        codes(&replica_health(&new, &told(holder.clone(), 2), NOW)),
         [],
         "before the first point there is nothing to copy"
     );
@@ -247,7 +248,7 @@ fn a_copy_that_could_be_had_and_is_not_complete_is_a_warning_and_one_that_could_
 #[test]
 fn what_is_only_on_a_silent_node_is_not_counted_as_the_newest() {
     let holder = holding(vec![point(5, PointState::Unreachable)]);
-    let verdict = of_replica(&replica(), &told(holder.clone(), 1), NOW);
+    let verdict = replica_health(&replica(), &told(holder.clone(), 1), NOW);
     assert_eq!((verdict.state, verdict.health), (ReplicationState::Seeding, Health::Warning));
     assert!(verdict.reasons().iter().any(|reason| reason.contains("initial replication")), "{verdict:?}");
 }
@@ -259,7 +260,7 @@ fn what_is_wrong_with_another_copy_is_shown_whichever_node_is_asked() {
     let other = HolderFigures { damage, fault: Some("the disk is full".to_owned()), ..holder.clone() };
     let two = Replica { seeding: None, in_sync: [1, 2].map(MemberId::from_number).into(), ..replica() };
     let told = ReplicaReports { holder: Some(holder), copies: vec![("r2".parse().unwrap(), other)], possible: 2 };
-    let verdict = of_replica(&two, &told, NOW);
+    let verdict = replica_health(&two, &told, NOW);
     assert_eq!(codes(&verdict), [("copy_damaged", Health::Critical), ("copy_fault", Health::Warning)]);
     assert!(verdict.reasons()[0].contains("the copy on r2: point 2 is damaged: disk vda"), "{verdict:?}");
     assert_eq!(verdict.details[0].command, format!("landfall point verify {}", two.vm.id));
@@ -279,7 +280,7 @@ proptest! {
             let word = |wrong: bool| wrong.then(|| "why".to_owned());
             let points = vec![point(age, PointState::Listed)];
             let holder = HolderFigures { fault: word(faulty), damage: word(damaged), ..holding(points) };
-            of_replica(&replica, &told(holder, possible), NOW)
+            replica_health(&replica, &told(holder, possible), NOW)
         };
         let worse = [0, 1, 2].map(|at| before[at] || more[at]);
         let (before, after) = (of(before), of(worse));

@@ -31,9 +31,9 @@ pub struct Observed {
     /// At the primary site: whether the sender is working but has no acknowledged point yet.
     pub is_copying: bool,
     /// At the replica site after a reversal: when the VM left, if this site only has its disks from that time.
-    pub old_disks: Option<UnixMillis>,
+    pub old_disks_at: Option<UnixMillis>,
     /// After a failover: whether the other site would accept reverse replication.
-    pub way_back: WayBack,
+    pub reversal: ReversalStatus,
     /// After a failover: the progress of verifying its recovery point, while verification runs.
     pub verified_percent: Option<u8>,
     /// During a reversal: the progress of sending a recovery point to the next replica site.
@@ -42,7 +42,7 @@ pub struct Observed {
 
 /// Whether the site that a VM has left would accept reverse replication.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub enum WayBack {
+pub enum ReversalStatus {
     /// The site did not respond.
     #[default]
     Silent,
@@ -54,20 +54,22 @@ pub enum WayBack {
     Blocked(Refusal),
 }
 
-impl WayBack {
+impl ReversalStatus {
     /// Classifies the blockers that the other site reported.
-    pub fn of(blockers: Vec<Refusal>) -> Self {
-        let runs = |one: &Refusal| matches!(one.code.as_str(), codes::PRIMARY_RUNS | codes::PRIMARY_UNKNOWN);
+    pub fn from_blockers(blockers: Vec<Refusal>) -> Self {
+        let is_running =
+            |blocker: &Refusal| matches!(blocker.code.as_str(), codes::PRIMARY_RUNS | codes::PRIMARY_UNKNOWN);
         // A split brain is more urgent than a missing permission.
-        let can_wait = |one| matches!(Code::of(one), Some(Code::ReplicationDisabled | Code::UnauthorizedPrimary));
-        if blockers.iter().any(runs) && blockers.iter().all(|one| runs(one) || can_wait(one)) {
+        let can_wait =
+            |blocker| matches!(Code::of(blocker), Some(Code::ReplicationDisabled | Code::UnauthorizedPrimary));
+        if blockers.iter().any(is_running) && blockers.iter().all(|blocker| is_running(blocker) || can_wait(blocker)) {
             return Self::OldCopyRuns;
         }
-        blockers.into_iter().find(|one| !runs(one)).map_or(Self::Open, Self::Blocked)
+        blockers.into_iter().find(|blocker| !is_running(blocker)).map_or(Self::Open, Self::Blocked)
     }
 
     /// Returns true if the next step of `vm` depends on whether replication can be reversed.
-    pub fn matters(vm: &VmRecord<'_>) -> bool {
+    pub fn is_relevant(vm: &VmRecord<'_>) -> bool {
         match vm.phase() {
             Phase::FailedOver { branch, state: PromotionState::Running } => !branch,
             Phase::FailedOver { state, .. } => !state.is_over(),
@@ -80,28 +82,28 @@ impl WayBack {
 pub fn next_step(state: &State, vm: &VmRecord<'_>, seen: &Observed) -> Option<NextStep> {
     let Some(peer) = vm.peer() else {
         let sentence = "run `landfall vm enable VM --to SITE` to create a replica at another site".to_owned();
-        return Some(optional(Action::Enable, sentence));
+        return Some(optional_step(Action::Enable, sentence));
     };
-    let advice = Advice { state, vm, seen, peer };
+    let advice = StepAdvisor { state, vm, seen, peer };
     let mut next = match vm.phase() {
-        Phase::RightUnknown => advice.right_unknown(),
+        Phase::RightUnknown => advice.unknown_right_step(),
         _ if awaits_choice(state, vm.id) => advice.choose_version(),
-        _ if state.site.inbound.contains(&vm.id) => advice.coming_home()?,
-        Phase::Branched { keep, yielded } => advice.branched(keep, yielded),
-        Phase::Leaving(departure) => advice.leaving(departure),
+        _ if state.site.inbound.contains(&vm.id) => advice.inbound_failback_step()?,
+        Phase::Branched { keep, yielded } => advice.split_brain_step(keep, yielded),
+        Phase::Leaving(departure) => advice.departure_step(departure),
         Phase::FailedOver { branch, state } => {
-            advice.of_run(state).unwrap_or_else(|| advice.failed_over(branch, state))
+            advice.priority_step(state).unwrap_or_else(|| advice.failed_over_step(branch, state))
         }
-        Phase::Returning if state.rewinds_to(vm.id).is_some() => waiting(
+        Phase::Returning if state.rewinds_to(vm.id).is_some() => waiting_step(
             "the VM's disks are being saved as a recovery point; the VM then starts from the older point".to_owned(),
         ),
         // A failover from an older point was cancelled, and the other site has only a replica.
-        Phase::Receiving if state.rewound_under(vm.id).is_some() => advice.bring_up(Side::Here),
-        Phase::Returning => waiting(format!(
+        Phase::Receiving if state.rewound_under(vm.id).is_some() => advice.suggest_failover(Side::Here),
+        Phase::Returning => waiting_step(format!(
             "the VM's old disks at this site are being turned into a replica; {peer} then sends the changes"
         )),
-        Phase::Sending => advice.sending()?,
-        Phase::Receiving => advice.receiving()?,
+        Phase::Sending => advice.primary_step()?,
+        Phase::Receiving => advice.replica_step()?,
         Phase::Detached | Phase::Unprotected => return None,
     };
     // A test failover can run during any phase.
@@ -123,31 +125,36 @@ pub fn command(state: &State, vm: &VmRecord<'_>, action: Action) -> String {
         Action::KeepThere => ("resolve", " --keep there --wait"),
         Action::Enable | Action::Other => ("status", ""),
     };
-    format!("landfall failover {verb} {}{flags}", word(state, vm))
+    format!("landfall failover {verb} {}{flags}", vm_argument(state, vm))
 }
 
 /// Returns instructions for starting the failed-over `vm` when its host is unreachable.
-pub fn without_host(state: &State, vm: VmId) -> String {
-    format!("start {} again; if that host is off and stays off, {}", host_of(state, vm), from_newest_data(state, vm))
+pub fn lost_host_remedy(state: &State, vm: VmId) -> String {
+    format!(
+        "start {} again; if that host is off and stays off, {}",
+        host_name(state, vm),
+        newest_data_remedy(state, vm)
+    )
 }
 
 /// Returns instructions for starting the failed-over `vm` when its host has lost its images.
-pub fn without_images(state: &State, vm: VmId) -> String {
-    let host = host_of(state, vm);
+pub fn lost_images_remedy(state: &State, vm: VmId) -> String {
+    let host = host_name(state, vm);
     let first = if state.level >= feature::ENDED_RUNS { String::new() } else { format!("power off {host}, then ") };
     format!(
         "if the storage of {host} is not mounted, mount it; if the storage is lost, {first}{}",
-        from_newest_data(state, vm)
+        newest_data_remedy(state, vm)
     )
 }
 
 /// Returns instructions for continuing from the newest surviving data of the failed-over `vm`.
-fn from_newest_data(state: &State, vm: VmId) -> String {
-    let host = host_of(state, vm);
+fn newest_data_remedy(state: &State, vm: VmId) -> String {
+    let host = host_name(state, vm);
     if !state.knows_own_points() || state.vm(vm).promotion.is_some_and(|promotion| promotion.state.is_over()) {
-        return without_copy(vm);
+        return force_cancel_remedy(vm);
     }
-    let second = state.replicas.get(&vm).and_then(|one| one.in_sync.iter().find(|copy| **copy != one.holder));
+    let second =
+        state.replicas.get(&vm).and_then(|replica| replica.in_sync.iter().find(|copy| **copy != replica.holder));
     let source = match second.and_then(|second| state.members.get(second)) {
         Some(second) => format!("its newest recovery point on {}", second.node),
         None => "the newest recovery point on any remaining host".to_owned(),
@@ -156,25 +163,26 @@ fn from_newest_data(state: &State, vm: VmId) -> String {
 }
 
 /// Returns the last-resort instructions for a failed-over `vm` whose data is lost.
-pub fn without_copy(vm: VmId) -> String {
+pub fn force_cancel_remedy(vm: VmId) -> String {
     format!("run `landfall failover cancel {vm} --force`, which abandons the VM's writes since the failover")
 }
 
 /// Describes a pending move of the failed-over `vm` to another host, and how to cancel it.
-pub fn restarting(state: &State, vm: VmId) -> Option<String> {
+pub fn describe_restart(state: &State, vm: VmId) -> Option<String> {
     let to = &state.members.get(&state.planned_restart(vm)?.to)?.node;
-    let back = format!("landfall vm move {} --to {} --restart", word(state, &state.vm(vm)), host_of(state, vm));
+    let back =
+        format!("landfall vm move {} --to {} --restart", vm_argument(state, &state.vm(vm)), host_name(state, vm));
     Some(format!("the VM will shut down and start on {to}; to cancel the move, run `{back}`"))
 }
 
-fn host_of(state: &State, vm: VmId) -> &str {
+fn host_name(state: &State, vm: VmId) -> &str {
     let member = state.vm(vm).promotion.and_then(|promotion| state.members.get(&promotion.holder));
     member.map_or("the VM's host", |member| member.node.as_str())
 }
 
 /// Returns the VM's name for use in a command if it is unique and needs no quoting, and otherwise its UUID.
-fn word(state: &State, vm: &VmRecord<'_>) -> String {
-    let all = || state.replicas.values().map(|one| &one.vm).chain(state.primaries.values().map(|one| &one.vm));
+fn vm_argument(state: &State, vm: &VmRecord<'_>) -> String {
+    let all = || state.replicas.values().map(|entry| &entry.vm).chain(state.primaries.values().map(|entry| &entry.vm));
     let is_plain = |name: &&str| {
         !name.starts_with('-')
             && name.chars().all(|letter| letter.is_alphanumeric() || "._-".contains(letter))
@@ -183,36 +191,36 @@ fn word(state: &State, vm: &VmRecord<'_>) -> String {
     vm.spec().map(|spec| spec.name.as_str()).filter(is_plain).map_or_else(|| vm.id.to_string(), str::to_owned)
 }
 
-fn waiting(sentence: String) -> NextStep {
+fn waiting_step(sentence: String) -> NextStep {
     NextStep { need: Need::Waiting, sentence, site: Side::Here, action: None, alternatives: Vec::new() }
 }
 
-fn due(site: Side, action: Option<Action>, sentence: String) -> NextStep {
-    NextStep { need: Need::Due, site, action, ..waiting(sentence) }
+fn due_step(site: Side, action: Option<Action>, sentence: String) -> NextStep {
+    NextStep { need: Need::Due, site, action, ..waiting_step(sentence) }
 }
 
-fn optional(action: Action, sentence: String) -> NextStep {
-    NextStep { need: Need::Optional, action: Some(action), ..waiting(sentence) }
+fn optional_step(action: Action, sentence: String) -> NextStep {
+    NextStep { need: Need::Optional, action: Some(action), ..waiting_step(sentence) }
 }
 
-fn or(step: NextStep, alternatives: impl IntoIterator<Item = Action>) -> NextStep {
+fn with_alternatives(step: NextStep, alternatives: impl IntoIterator<Item = Action>) -> NextStep {
     NextStep { alternatives: alternatives.into_iter().collect(), ..step }
 }
 
 /// Builds the next step of a replicated VM, with one method per phase.
-struct Advice<'a> {
+struct StepAdvisor<'a> {
     state: &'a State,
     vm: &'a VmRecord<'a>,
     seen: &'a Observed,
     peer: &'a Fqdn,
 }
 
-impl Advice<'_> {
+impl StepAdvisor<'_> {
     fn command(&self, action: Action) -> String {
         format!("`{}`", command(self.state, self.vm, action))
     }
 
-    fn site(&self, site: Side) -> String {
+    fn describe_site(&self, site: Side) -> String {
         match (site, self.state.cap()) {
             (Side::Here, Some(cap)) => format!("this site ({cap})"),
             (Side::Here, None) => "this site".to_owned(),
@@ -221,16 +229,16 @@ impl Advice<'_> {
     }
 
     /// Builds a due step that reads "`what` at SITE: COMMAND".
-    fn give(&self, site: Side, action: Action, what: &str) -> NextStep {
-        due(site, Some(action), format!("{what} at {}: {}", self.site(site), self.command(action)))
+    fn due_command(&self, site: Side, action: Action, what: &str) -> NextStep {
+        due_step(site, Some(action), format!("{what} at {}: {}", self.describe_site(site), self.command(action)))
     }
 
-    fn bring_up(&self, site: Side) -> NextStep {
-        let (at, command) = (self.site(site), self.command(Action::Unplanned));
+    fn suggest_failover(&self, site: Side) -> NextStep {
+        let (at, command) = (self.describe_site(site), self.command(Action::Unplanned));
         let sentence = match self.state.gone_since(self.vm.id) {
             Some(_) => {
-                let own = self.site(if site == Side::Here { Side::There } else { Side::Here });
-                let disable = format!("`landfall vm disable {}`", word(self.state, self.vm));
+                let own = self.describe_site(if site == Side::Here { Side::There } else { Side::Here });
+                let disable = format!("`landfall vm disable {}`", vm_argument(self.state, self.vm));
                 format!(
                     "if the VM was deleted on purpose, run {disable} at {own}; if not, bring it up at {at}: \
                      {command}"
@@ -238,11 +246,11 @@ impl Advice<'_> {
             }
             None => format!("if the VM is down, bring it up on any host of {at}: {command}"),
         };
-        due(site, Some(Action::Unplanned), sentence)
+        due_step(site, Some(Action::Unplanned), sentence)
     }
 
     /// Asks which site may run the VM. There is no default: a wrong choice runs the VM twice or nowhere.
-    fn right_unknown(&self) -> NextStep {
+    fn unknown_right_step(&self) -> NextStep {
         let choices: &[Action] = match self.vm.rival {
             Some(rival) if rival.keep.is_some() => &[],
             _ if self.vm.primary.is_some() || self.vm.is_failed_over() => &[Action::KeepHere, Action::KeepThere],
@@ -256,25 +264,25 @@ impl Advice<'_> {
                 "if {host} is off and stays off, run `landfall site failover --lost-host {host}` to start the VM \
                  from its newest recovery point"
             );
-            return or(due(Side::Here, None, sentence), choices.iter().copied());
+            return with_alternatives(due_step(Side::Here, None, sentence), choices.iter().copied());
         }
         let mut sentence = format!("waiting for {} to confirm which site may run the VM", self.peer);
         if !choices.is_empty() {
             let commands: Vec<String> = choices.iter().map(|choice| self.command(*choice)).collect();
             sentence += &format!("; if that site cannot answer, decide here with {}", commands.join(" or "));
         }
-        or(waiting(sentence), choices.iter().copied())
+        with_alternatives(waiting_step(sentence), choices.iter().copied())
     }
 
-    fn branched(&self, keep: Option<Side>, yielded: bool) -> NextStep {
+    fn split_brain_step(&self, keep: Option<Side>, yielded: bool) -> NextStep {
         let peer = self.peer;
         match (self.vm.departure.map(|departure| departure.state), keep) {
             // The open planned failover can never finish, and would block the reversal.
             (Some(DepartureState::Preparing | DepartureState::Released(_)), _) => {
-                self.give(Side::Here, Action::Cancel, "cancel the VM's planned failover")
+                self.due_command(Side::Here, Action::Cancel, "cancel the VM's planned failover")
             }
             (Some(DepartureState::Recalling(_)), _) => {
-                waiting("the VM's planned failover is being cancelled".to_owned())
+                waiting_step("the VM's planned failover is being cancelled".to_owned())
             }
             (_, None) => {
                 let (there, here) = (self.command(Action::KeepThere), self.command(Action::KeepHere));
@@ -282,92 +290,100 @@ impl Advice<'_> {
                     "to keep what the VM has written at {peer} since the failover, run {there}; to keep this \
                      site's old copy instead, run {here}"
                 );
-                or(due(Side::Here, Some(Action::KeepThere), sentence), [Action::KeepHere])
+                with_alternatives(due_step(Side::Here, Some(Action::KeepThere), sentence), [Action::KeepHere])
             }
-            (_, Some(Side::Here)) => waiting(format!("{peer} is stopping its version of the VM")),
-            (_, Some(Side::There)) if !yielded => waiting("the VM's old copy at this site is shutting down".to_owned()),
+            (_, Some(Side::Here)) => waiting_step(format!("{peer} is stopping its version of the VM")),
+            (_, Some(Side::There)) if !yielded => {
+                waiting_step("the VM's old copy at this site is shutting down".to_owned())
+            }
             // Only the other site knows whether its failover is complete.
-            (_, Some(Side::There)) => self.permission().unwrap_or_else(|| {
-                let (at, status) = (self.site(Side::There), self.command(Action::Other));
-                due(Side::There, None, format!("run {status} at {at} to see how to protect the VM again"))
+            (_, Some(Side::There)) => self.permission_step().unwrap_or_else(|| {
+                let (at, status) = (self.describe_site(Side::There), self.command(Action::Other));
+                due_step(Side::There, None, format!("run {status} at {at} to see how to protect the VM again"))
             }),
         }
     }
 
     /// Returns a step if this site is not yet permitted to store the replica of a VM that has left.
-    fn permission(&self) -> Option<NextStep> {
-        Some(blocked(Side::Here, &self.state.permit(self.peer).err()?))
+    fn permission_step(&self) -> Option<NextStep> {
+        Some(blocked_step(Side::Here, &self.state.permit(self.peer).err()?))
     }
 
-    fn leaving(&self, departure: DepartureState) -> NextStep {
+    fn departure_step(&self, departure: DepartureState) -> NextStep {
         let peer = self.peer;
         let step = match departure {
-            DepartureState::Preparing if self.seen.may_be_down => self.bring_up(Side::There),
+            DepartureState::Preparing if self.seen.may_be_down => self.suggest_failover(Side::There),
             DepartureState::Preparing if self.seen.step == Some(Step::Sending) => {
-                waiting(format!("the VM's final changes are being sent to {peer}"))
+                waiting_step(format!("the VM's final changes are being sent to {peer}"))
             }
-            DepartureState::Preparing => waiting("the guest is shutting down".to_owned()),
+            DepartureState::Preparing => waiting_step("the guest is shutting down".to_owned()),
             // The other site may already run the VM, so the VM can return only with that site's confirmation.
             _ if self.seen.peer_silent => {
                 let sentence = format!(
                     "bring {peer} or the link to it back online; the VM was handed over and may be running at \
                      that site, so it stays off here"
                 );
-                return or(
-                    due(Side::There, None, sentence),
+                return with_alternatives(
+                    due_step(Side::There, None, sentence),
                     matches!(departure, DepartureState::Released(_)).then_some(Action::Cancel),
                 );
             }
-            DepartureState::Released(_) => waiting(format!("waiting for {peer} to take over the VM")),
-            DepartureState::Recalling(_) => return waiting(format!("waiting for {peer} to hand the VM back")),
+            DepartureState::Released(_) => waiting_step(format!("waiting for {peer} to take over the VM")),
+            DepartureState::Recalling(_) => return waiting_step(format!("waiting for {peer} to hand the VM back")),
             DepartureState::Departed(_) => {
                 return self
-                    .permission()
-                    .unwrap_or_else(|| self.give(Side::There, Action::Reverse, "protect the VM again"));
+                    .permission_step()
+                    .unwrap_or_else(|| self.due_command(Side::There, Action::Reverse, "protect the VM again"));
             }
         };
-        or(step, [Action::Cancel])
+        with_alternatives(step, [Action::Cancel])
     }
 
     /// Returns a step that takes precedence for a failed-over VM: it lost its host, cannot start, or is being moved.
-    fn of_run(&self, failover: PromotionState) -> Option<NextStep> {
+    fn priority_step(&self, failover: PromotionState) -> Option<NextStep> {
         let id = self.vm.id;
         let failed_start = self.seen.fault.as_ref().filter(|_| self.seen.step.is_some_and(Step::is_starting));
         match failed_start {
             _ if failover.is_over() => None,
-            _ if self.seen.holder_silent => Some(due(Side::Here, None, without_host(self.state, id))),
-            Some(fault) if fault.code == codes::RUN_LOST => Some(due(Side::Here, None, without_images(self.state, id))),
+            _ if self.seen.holder_silent => Some(due_step(Side::Here, None, lost_host_remedy(self.state, id))),
+            Some(fault) if fault.code == codes::RUN_LOST => {
+                Some(due_step(Side::Here, None, lost_images_remedy(self.state, id)))
+            }
             Some(_) if self.state.may_give_back(id) => {
                 let former = self.state.running(id)?.handed_over_by.and_then(|host| self.state.members.get(&host));
                 let back = match former {
                     Some(former) => format!("`landfall vm move {id} --to {} --restart`", former.node),
                     None => self.command(Action::Cancel),
                 };
-                let step =
-                    waiting(format!("the VM does not start here yet; if this persists, run {back} to move it back"));
-                Some(or(step, former.is_none().then_some(Action::Cancel)))
+                let step = waiting_step(format!(
+                    "the VM does not start here yet; if this persists, run {back} to move it back"
+                ));
+                Some(with_alternatives(step, former.is_none().then_some(Action::Cancel)))
             }
-            _ => restarting(self.state, id).map(waiting).or_else(|| self.going_home()).or_else(|| self.sending_ahead()),
+            _ => describe_restart(self.state, id)
+                .map(waiting_step)
+                .or_else(|| self.outbound_failback_step())
+                .or_else(|| self.next_destination_step()),
         }
     }
 
-    fn failed_over(&self, branch: bool, state: PromotionState) -> NextStep {
+    fn failed_over_step(&self, branch: bool, state: PromotionState) -> NextStep {
         match state {
             PromotionState::Running if self.seen.step.is_some_and(Step::is_starting) => {
-                or(waiting("the VM is starting at this site".to_owned()), [Action::Cancel])
+                with_alternatives(waiting_step("the VM is starting at this site".to_owned()), [Action::Cancel])
             }
             PromotionState::Running if branch => {
                 let what = "once you have checked that the VM works, make its failover final";
-                or(self.give(Side::Here, Action::Complete, what), [Action::Cancel])
+                with_alternatives(self.due_command(Side::Here, Action::Complete, what), [Action::Cancel])
             }
-            PromotionState::Running => or(self.way_back(state), [Action::Cancel]),
-            PromotionState::Completed | PromotionState::Reversing => self.way_back(state),
-            PromotionState::Withdrawing => waiting(
+            PromotionState::Running => with_alternatives(self.reversal_step(state), [Action::Cancel]),
+            PromotionState::Completed | PromotionState::Reversing => self.reversal_step(state),
+            PromotionState::Withdrawing => waiting_step(
                 "the VM is being stopped, and what it wrote at this site is kept as a branch (a saved \
                      version of its disks)"
                     .to_owned(),
             ),
-            PromotionState::Abandoning => waiting(
+            PromotionState::Abandoning => waiting_step(
                 "the VM is being stopped, and what it wrote at this site is kept as a branch (a saved \
                      version of its disks)"
                     .to_owned(),
@@ -375,44 +391,47 @@ impl Advice<'_> {
         }
     }
 
-    fn way_back(&self, state: PromotionState) -> NextStep {
+    fn reversal_step(&self, state: PromotionState) -> NextStep {
         let (peer, is_reversing) = (self.peer, state == PromotionState::Reversing);
-        match &self.seen.way_back {
-            WayBack::Open if is_reversing => waiting(match self.seen.verified_percent {
+        match &self.seen.reversal {
+            ReversalStatus::Open if is_reversing => waiting_step(match self.seen.verified_percent {
                 Some(percent) => {
                     format!("the recovery point that the VM runs from is being verified first: {percent} %")
                 }
                 None => format!("waiting for {peer} to create the VM's replica"),
             }),
-            WayBack::Open => self.give(Side::Here, Action::Reverse, "protect the VM again"),
-            WayBack::OldCopyRuns => {
+            ReversalStatus::Open => self.due_command(Side::Here, Action::Reverse, "protect the VM again"),
+            ReversalStatus::OldCopyRuns => {
                 let what = format!("the VM's old copy at {peer} may still be running; stop that copy and keep the VM");
-                or(self.give(Side::Here, Action::KeepHere, &what), (!is_reversing).then_some(Action::KeepThere))
+                with_alternatives(
+                    self.due_command(Side::Here, Action::KeepHere, &what),
+                    (!is_reversing).then_some(Action::KeepThere),
+                )
             }
-            WayBack::Blocked(refusal) => blocked(Side::There, refusal),
-            WayBack::Silent => {
+            ReversalStatus::Blocked(refusal) => blocked_step(Side::There, refusal),
+            ReversalStatus::Silent => {
                 let mut sentence = format!(
                     "{peer} does not answer; once that site is back, run `landfall status` to see the next step"
                 );
                 if state == PromotionState::Completed {
-                    let vm = word(self.state, self.vm);
+                    let vm = vm_argument(self.state, self.vm);
                     sentence += &format!("; if that site is permanently lost, run `landfall vm disable {vm}`");
                 }
-                waiting(sentence)
+                waiting_step(sentence)
             }
         }
     }
 
-    fn sending(&self) -> Option<NextStep> {
+    fn primary_step(&self) -> Option<NextStep> {
         let peer = self.peer;
         // Until a node has sent the VM, the other site has nothing to start, or only old disks.
         let is_unsent = self.vm.primary.is_some_and(|primary| primary.sender_epoch == SenderEpoch::default());
         if self.seen.may_be_down && !is_unsent {
-            return Some(self.bring_up(Side::There));
+            return Some(self.suggest_failover(Side::There));
         }
         if self.seen.is_copying || is_unsent {
             let what = if self.vm.lineage.is_some() { "the resync" } else { "initial replication" };
-            return Some(waiting(format!("the VM will be protected once {what} to {peer} completes")));
+            return Some(waiting_step(format!("the VM will be protected once {what} to {peer} completes")));
         }
         let sentence = match self.state.home_of(self.vm.id) == Some(peer) {
             true => {
@@ -420,45 +439,48 @@ impl Advice<'_> {
             }
             false => format!("use a planned failover to move the VM to {peer} without data loss"),
         };
-        self.vm.is_sent().then(|| optional(Action::Planned, sentence))
+        self.vm.is_sent().then(|| optional_step(Action::Planned, sentence))
     }
 
-    fn receiving(&self) -> Option<NextStep> {
+    fn replica_step(&self) -> Option<NextStep> {
         // An unplanned failover from these disks would lose all that the VM has written since it left.
-        if let Some(left) = self.seen.old_disks {
+        if let Some(left) = self.seen.old_disks_at {
             let (peer, left) = (self.peer, Utc(left));
             return Some(match self.seen.peer_silent {
-                true => due(
+                true => due_step(
                     Side::There,
                     None,
                     format!("bring {peer} back online, because only that site has what the VM wrote after {left}"),
                 ),
                 false => {
-                    waiting(format!("the VM will be protected once {peer} has sent the changes made after {left}"))
+                    waiting_step(format!("the VM will be protected once {peer} has sent the changes made after {left}"))
                 }
             });
         }
         let unplanned = self.vm.is_startable().then_some(Action::Unplanned);
         if self.seen.may_be_down && unplanned.is_some() {
-            return Some(or(self.bring_up(Side::Here), self.vm.test.is_none().then_some(Action::Test)));
+            return Some(with_alternatives(
+                self.suggest_failover(Side::Here),
+                self.vm.test.is_none().then_some(Action::Test),
+            ));
         }
         let step = match self.vm.test {
             Some(_) => {
                 let stop = self.command(Action::StopTest);
-                optional(Action::StopTest, format!("when you have finished testing, run {stop}"))
+                optional_step(Action::StopTest, format!("when you have finished testing, run {stop}"))
             }
             None if unplanned.is_some() => {
-                optional(Action::Test, "use a test failover to check that the VM starts at this site".to_owned())
+                optional_step(Action::Test, "use a test failover to check that the VM starts at this site".to_owned())
             }
             None => return None,
         };
-        Some(or(step, unplanned))
+        Some(with_alternatives(step, unplanned))
     }
 }
 
-fn blocked(site: Side, refusal: &Refusal) -> NextStep {
+fn blocked_step(site: Side, refusal: &Refusal) -> NextStep {
     let remedy = refusal.remedy.as_ref().map(|remedy| format!("; {remedy}")).unwrap_or_default();
-    due(site, None, format!("the VM cannot be protected again, because {}{remedy}", refusal.message))
+    due_step(site, None, format!("the VM cannot be protected again, because {}{remedy}", refusal.message))
 }
 
 #[cfg(test)]

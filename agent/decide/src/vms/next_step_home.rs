@@ -4,16 +4,16 @@ use landfall_api::shapes::Utc;
 use landfall_api::shapes::next::{Action, NextStep};
 use landfall_proto::model::Side;
 
-use super::{Advice, WayBack, due, waiting};
+use super::{ReversalStatus, StepAdvisor, due_step, waiting_step};
 use crate::failover::own_points::next_destination;
 
-const UNDER_WAY: &str = "the VM's failback is under way; run `landfall site status` to see its progress";
+const FAILBACK_UNDER_WAY: &str = "the VM's failback is under way; run `landfall site status` to see its progress";
 
-impl Advice<'_> {
+impl StepAdvisor<'_> {
     /// Returns the step at the site that runs the VM, or `None` if no failback in rounds has started.
-    pub(super) fn going_home(&self) -> Option<NextStep> {
+    pub(super) fn outbound_failback_step(&self) -> Option<NextStep> {
         if self.state.outbound(self.vm.id).is_some() {
-            return Some(waiting(UNDER_WAY.to_owned()));
+            return Some(waiting_step(FAILBACK_UNDER_WAY.to_owned()));
         }
         if self.state.third_destination(self.vm.id).is_some() {
             return None;
@@ -23,15 +23,15 @@ impl Advice<'_> {
     }
 
     /// Returns the step at the site that runs the VM while its recovery points are sent to the next replica site.
-    pub(super) fn sending_ahead(&self) -> Option<NextStep> {
+    pub(super) fn next_destination_step(&self) -> Option<NextStep> {
         let to = next_destination(self.state, self.vm.id).filter(|_| self.seen.verified_percent.is_none())?;
         // A problem that prevents the home site from creating a replica takes precedence.
-        if to == self.peer && self.seen.way_back != WayBack::Open {
+        if to == self.peer && self.seen.reversal != ReversalStatus::Open {
             return None;
         }
         if self.state.sending(self.vm.id)?.paused.is_some() {
-            let resume = format!("`landfall vm resume {}`", super::word(self.state, self.vm));
-            return Some(due(
+            let resume = format!("`landfall vm resume {}`", super::vm_argument(self.state, self.vm));
+            return Some(due_step(
                 Side::Here,
                 None,
                 format!("replication is paused, so {to} receives no recovery points of the VM; run {resume}"),
@@ -40,13 +40,13 @@ impl Advice<'_> {
         if !self.state.peers.contains(to) {
             let sentence =
                 format!("{to} is no longer paired; run `landfall site protect --to SITE` to replicate to another site");
-            return Some(due(Side::Here, None, sentence));
+            return Some(due_step(Side::Here, None, sentence));
         }
         let how_far = match (&self.seen.fault, self.seen.sent_percent) {
             (Some(fault), _) => format!(": {}", fault.message),
             (None, percent) => percent.map(|percent| format!(": {percent} %")).unwrap_or_default(),
         };
-        Some(waiting(format!("the VM keeps its recovery points here until {to} has received one{how_far}")))
+        Some(waiting_step(format!("the VM keeps its recovery points here until {to} has received one{how_far}")))
     }
 
     /// Returns the step for a split brain after a takeover. Either version may be in production, so there is no
@@ -58,27 +58,33 @@ impl Advice<'_> {
             [Side::There, Side::Here]
         };
         let action = |side| if side == Side::Here { Action::KeepHere } else { Action::KeepThere };
-        let choice = |side| format!("{} to keep the one at {}", self.command(action(side)), self.site(side));
+        let choice = |side| format!("{} to keep the one at {}", self.command(action(side)), self.describe_site(side));
         let sentence =
             format!("choose the version of the VM that is in production: run {}, or {}", choice(first), choice(second));
-        super::or(due(Side::Here, None, sentence), [action(first), action(second)])
+        super::with_alternatives(due_step(Side::Here, None, sentence), [action(first), action(second)])
     }
 
     fn repeat_failback(&self, site: Side) -> NextStep {
         let at = self.state.cap().filter(|_| site == Side::Here).unwrap_or(self.peer);
-        due(site, None, format!("the VM's failback is not finished; run `landfall site failback` at {at} to resume it"))
+        due_step(
+            site,
+            None,
+            format!("the VM's failback is not finished; run `landfall site failback` at {at} to resume it"),
+        )
     }
 
     /// Returns the step at the VM's home site during a failback in rounds.
-    pub(super) fn coming_home(&self) -> Option<NextStep> {
+    pub(super) fn inbound_failback_step(&self) -> Option<NextStep> {
         let id = self.vm.id;
         let peer = self.peer;
         let step = self.state.inbound_step(id);
         let is_torn = self.state.refuse_torn(id).is_err();
         let inbound = self.state.site.inbound.get(&id)?;
         Some(match inbound.content.round() {
-            _ if self.state.is_back(id) => waiting("the VM is returning to normal operation at this site".to_owned()),
-            _ if self.seen.peer_silent && is_torn => due(
+            _ if self.state.is_back(id) => {
+                waiting_step("the VM is returning to normal operation at this site".to_owned())
+            }
+            _ if self.seen.peer_silent && is_torn => due_step(
                 Side::There,
                 None,
                 format!(
@@ -89,7 +95,7 @@ impl Advice<'_> {
             round if self.seen.peer_silent => {
                 let from = round
                     .map_or("from its old copy".to_owned(), |round| format!("as it was at {}", Utc(round.taken_at)));
-                due(
+                due_step(
                     Side::Here,
                     None,
                     format!(
@@ -98,9 +104,9 @@ impl Advice<'_> {
                     ),
                 )
             }
-            _ if step.is_some() => waiting(UNDER_WAY.to_owned()),
+            _ if step.is_some() => waiting_step(FAILBACK_UNDER_WAY.to_owned()),
             _ if self.vm.is_leaving_or_branched() => self.repeat_failback(Side::There),
-            _ => self.bring_up(Side::There),
+            _ => self.suggest_failover(Side::There),
         })
     }
 }

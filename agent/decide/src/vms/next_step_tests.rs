@@ -11,7 +11,7 @@ use landfall_proto::model::Command;
 use super::*;
 use crate::vms::reason::{Reasons, Verdict};
 use crate::vms::two_sites_tests::{Sites, VM, commit, name};
-use crate::vms::view::{self, Reports, view};
+use crate::vms::view::{self, Reports, build_view};
 
 const VERBS: [Action; 9] = {
     use Action::*;
@@ -20,8 +20,11 @@ const VERBS: [Action; 9] = {
 
 impl Sites {
     fn seen(&self, at: usize) -> Observed {
-        let asks = WayBack::matters(&self.states[at].vm(VM));
-        Observed { way_back: if asks { WayBack::of(self.blockers(at)) } else { WayBack::Silent }, ..Default::default() }
+        let asks = ReversalStatus::is_relevant(&self.states[at].vm(VM));
+        Observed {
+            reversal: if asks { ReversalStatus::from_blockers(self.blockers(at)) } else { ReversalStatus::Silent },
+            ..Default::default()
+        }
     }
 
     fn next(&self, at: usize, seen: &Observed) -> Option<NextStep> {
@@ -61,14 +64,14 @@ fn reachable() -> Vec<Sites> {
 }
 
 /// What nodes may report, if the other site says `way_back` or nothing.
-fn observations(way_back: &WayBack) -> Vec<Observed> {
-    let quiet = Observed { way_back: way_back.clone(), ..Observed::default() };
+fn observations(way_back: &ReversalStatus) -> Vec<Observed> {
+    let quiet = Observed { reversal: way_back.clone(), ..Observed::default() };
     let steps = [Step::Preparing, Step::Running, Step::Stopping, Step::Sending];
     let mut all = steps.map(|step| Observed { step: Some(step), ..quiet.clone() }).to_vec();
     all.push(Observed { is_copying: true, ..quiet.clone() });
     all.push(Observed { may_be_down: true, ..quiet.clone() });
     all.push(Observed { may_be_down: true, peer_silent: true, ..Observed::default() });
-    all.push(Observed { may_be_down: true, old_disks: Some(UnixMillis(1)), ..quiet.clone() });
+    all.push(Observed { may_be_down: true, old_disks_at: Some(UnixMillis(1)), ..quiet.clone() });
     all.push(quiet);
     all
 }
@@ -82,7 +85,7 @@ fn in_every_reachable_combination_of_rows_each_suggested_action_is_accepted() {
         // Of the other site it can know only what has arrived, and one that was recovered says nothing.
         let is_at_rest = !sites.states[1 - at].is_right_unknown(VM) && sites.moves().is_empty();
         let mut tried = Vec::new();
-        for seen in observations(&sites.seen(at).way_back) {
+        for seen in observations(&sites.seen(at).reversal) {
             let Some(next) = sites.next(at, &seen) else { continue };
             let main = next.action.map(|action| (if next.site == Side::Here { at } else { 1 - at }, action));
             for (site, action) in next.alternatives.iter().map(|action| (at, *action)).chain(main) {
@@ -131,7 +134,7 @@ fn dead_ends(all: &[Sites]) -> BTreeMap<String, String> {
 }
 
 fn well() -> Verdict {
-    Reasons::of(VM).verdict(ReplicationState::Replicating)
+    Reasons::new(VM).into_verdict(ReplicationState::Replicating)
 }
 
 /// Scripts depend on all but the first column.
@@ -139,10 +142,10 @@ fn each_phase_has_its_step_its_state_and_its_reasons(all: &[Sites]) {
     let mut table = BTreeMap::<String, BTreeSet<String>>::new();
     for state in all.iter().flat_map(|sites| &sites.states) {
         let vm = state.vm(VM);
-        let shown = view(state, &vm, &Reports::default(), well());
+        let shown = build_view(state, &vm, &Reports::default(), well());
         let codes: Vec<&str> = shown.verdict.details.iter().map(|detail| detail.code.as_str()).collect();
         let row = format!("{:?} {:?} {:?} {codes:?}", shown.phase, shown.verdict.state, shown.verdict.health);
-        table.entry(row).or_default().insert(view::step(&vm, None).to_owned());
+        table.entry(row).or_default().insert(view::step_name(&vm, None).to_owned());
         for detail in &shown.verdict.details {
             assert_eq!(detail.remedy.as_ref(), shown.next.as_ref().map(|next| &next.sentence));
         }
@@ -170,7 +173,7 @@ fn each_phase_has_its_step_its_state_and_its_reasons(all: &[Sites]) {
 fn a_site_that_knows_runs_names_the_failback_before_its_single_steps() {
     let [_, mut away] = Sites::new().after(1, Action::Unplanned).states;
     away.level = feature::RUNS;
-    let shown = view(&away, &away.vm(VM), &Reports::default(), well());
+    let shown = build_view(&away, &away.vm(VM), &Reports::default(), well());
     let step = shown.next.unwrap().sentence;
     let expected =
         format!("once the VM's primary site is reachable, run `landfall site failback`; or, step by step, {step}");
@@ -226,11 +229,11 @@ fn old_disks_are_never_called_protected_nor_offered_for_a_failover() {
     assert_eq!(unsent.next(1, &Observed { may_be_down: true, ..Observed::default() }).unwrap().need, Need::Waiting);
     let home = &reversing.settled().states[0];
     for silent_since in [None, Some(UnixMillis(9))] {
-        let mut late = Reasons::of(VM);
+        let mut late = Reasons::new(VM);
         late.warning("point_late", "it is old", "landfall vm show web");
-        let seen = Observed { old_disks: Some(UnixMillis(1)), ..Observed::default() };
-        let reports = Reports { seen, silent_since, lost: Some((9_000, None)), ..Reports::default() };
-        let shown = view(home, &home.vm(VM), &reports, late.verdict(ReplicationState::Replicating));
+        let seen = Observed { old_disks_at: Some(UnixMillis(1)), ..Observed::default() };
+        let reports = Reports { seen, silent_since, failover_loss: Some((9_000, None)), ..Reports::default() };
+        let shown = build_view(home, &home.vm(VM), &reports, late.into_verdict(ReplicationState::Replicating));
         assert_eq!((shown.phase, shown.verdict.state), (Shown::Returning, ReplicationState::Resynchronizing));
         assert!(!format!("{shown:?}").to_lowercase().contains("unplanned"), "{shown:?}");
     }
@@ -240,7 +243,7 @@ fn old_disks_are_never_called_protected_nor_offered_for_a_failover() {
 fn a_failed_over_vm_that_does_not_run_or_whose_node_is_silent_is_critical() {
     let away = &Sites::new().after(1, Action::Unplanned).states[1];
     let shown =
-        |run, replication| view(away, &away.vm(VM), &Reports { run, ..Reports::default() }, replication).verdict;
+        |run, replication| build_view(away, &away.vm(VM), &Reports { run, ..Reports::default() }, replication).verdict;
     let run = |step: Step, fault| Some(RunFigures { step: step.word().to_owned(), fault, ..RunFigures::default() });
     assert_eq!(shown(run(Step::Running, None), well()).health, Health::Warning);
     let stopped = shown(run(Step::Stopped, None), well()).details.remove(0);
@@ -249,12 +252,12 @@ fn a_failed_over_vm_that_does_not_run_or_whose_node_is_silent_is_critical() {
     let fault = Refusal::new(landfall_proto::Class::Failed, "start_failed", "qemu is missing").remedy("install it");
     let failed = shown(run(Step::Starting, Some(fault)), well()).details.remove(0);
     assert!(failed.message.contains("qemu is missing") && failed.remedy.as_deref() == Some("install it"));
-    let damaged = view(away, &away.vm(VM), &Reports { runs_damaged: true, ..Reports::default() }, well()).verdict;
+    let damaged = build_view(away, &away.vm(VM), &Reports { runs_damaged: true, ..Reports::default() }, well()).verdict;
     assert_eq!((damaged.health, damaged.details[0].code.as_str()), (Health::Critical, "point_damaged"));
     for code in ["holder_silent", "replica_fault"] {
-        let mut reasons = Reasons::of(VM);
+        let mut reasons = Reasons::new(VM);
         reasons.critical(code, "why", "landfall node list");
-        let verdict = shown(None, reasons.verdict(ReplicationState::Error));
+        let verdict = shown(None, reasons.into_verdict(ReplicationState::Error));
         assert_eq!((verdict.health, verdict.details[0].code.as_str()), (Health::Critical, code));
     }
 }

@@ -8,7 +8,7 @@ use landfall_proto::model::Stop;
 use crate::codes;
 
 /// The remedy for a failed-over VM that has stopped.
-pub(crate) const CHECK_LOG: &str =
+pub(crate) const CHECK_LOG_REMEDY: &str =
     "to find the cause, check the VM's own log on the host that `landfall failover status VM` shows";
 
 /// A VM's replication state and health, with the reasons.
@@ -37,7 +37,7 @@ pub(crate) struct Reasons {
 
 impl Reasons {
     /// Creates an empty collector for `vm`.
-    pub(crate) fn of(vm: VmId) -> Self {
+    pub(crate) fn new(vm: VmId) -> Self {
         Self { vm, details: Vec::new() }
     }
 
@@ -52,7 +52,7 @@ impl Reasons {
     }
 
     /// Sets the remedy of the last reason.
-    pub(crate) fn mended_by(&mut self, remedy: Option<String>) {
+    pub(crate) fn set_remedy(&mut self, remedy: Option<String>) {
         if let Some(last) = self.details.last_mut() {
             last.remedy = remedy;
         }
@@ -73,12 +73,12 @@ impl Reasons {
     }
 
     /// Returns the command `landfall vm VERB` for this VM.
-    pub(crate) fn vm(&self, verb: &str) -> String {
+    pub(crate) fn vm_command(&self, verb: &str) -> String {
         format!("landfall vm {verb} {}", self.vm)
     }
 
     /// Adds the reason why replication has stopped. `authorize` is the command to suggest for a removed authorization.
-    pub(crate) fn stopped(&mut self, stop: &Stop, authorize: String) {
+    pub(crate) fn add_stopped(&mut self, stop: &Stop, authorize: String) {
         match stop {
             Stop::AuthorizationRemoved => {
                 let message = "the VM's replication stopped because its authorization entry was removed";
@@ -91,7 +91,7 @@ impl Reasons {
     }
 
     /// Adds a clock skew warning. The clock named by `whose` is `ahead_ms` ahead of this site's.
-    pub(crate) fn skewed(&mut self, whose: &str, ahead_ms: i64) {
+    pub(crate) fn add_clock_skew(&mut self, whose: &str, ahead_ms: i64) {
         let (seconds, word) = (ahead_ms.unsigned_abs() / 1000, if ahead_ms < 0 { "behind" } else { "ahead of" });
         let message = format!(
             "{whose} clock is {seconds} s {word} this site's, so the times and ages of recovery points are \
@@ -101,7 +101,7 @@ impl Reasons {
     }
 
     /// Adds a warning that initial replication is incomplete. `starts_at` is its start time, if that is in the future.
-    pub(crate) fn incomplete(&mut self, starts_at: Option<UnixMillis>) {
+    pub(crate) fn add_incomplete(&mut self, starts_at: Option<UnixMillis>) {
         let (code, message, remedy) = match starts_at {
             Some(at) => (
                 codes::INITIAL_COPY_SCHEDULED,
@@ -114,12 +114,12 @@ impl Reasons {
                 "wait for it to finish; the VM is not protected until then",
             ),
         };
-        self.warning(code, message, self.vm("show"));
-        self.mended_by(Some(remedy.to_owned()));
+        self.warning(code, message, self.vm_command("show"));
+        self.set_remedy(Some(remedy.to_owned()));
     }
 
     /// Builds the verdict for a VM in `state` from the collected reasons.
-    pub(crate) fn verdict(mut self, state: ReplicationState) -> Verdict {
+    pub(crate) fn into_verdict(mut self, state: ReplicationState) -> Verdict {
         // The sort is stable, so reasons of equal severity keep their order.
         self.details.sort_by_key(|detail| std::cmp::Reverse(detail.severity));
         let health = self.details.first().map_or(Health::Normal, |worst| worst.severity);
@@ -136,7 +136,7 @@ mod tests {
     proptest! {
         #[test]
         fn the_worst_reason_is_the_first_and_none_is_lost(critical in prop::collection::vec(any::<bool>(), 0..20)) {
-            let mut reasons = Reasons::of(VmId(uuid::Uuid::from_u128(7)));
+            let mut reasons = Reasons::new(VmId(uuid::Uuid::from_u128(7)));
             for (number, critical) in critical.iter().enumerate() {
                 let code = format!("code_{number}");
                 match critical {
@@ -144,7 +144,7 @@ mod tests {
                     false => reasons.warning(&code, "why", "landfall doctor"),
                 }
             }
-            let Verdict { health, details, .. } = reasons.verdict(ReplicationState::Replicating);
+            let Verdict { health, details, .. } = reasons.into_verdict(ReplicationState::Replicating);
             prop_assert_eq!(details.len(), critical.len());
             prop_assert!(details.windows(2).all(|pair| pair[0].severity >= pair[1].severity));
             let expected = match critical.contains(&true) {

@@ -10,8 +10,8 @@ use landfall_proto::{Code, Refusal};
 use landfall_store::State;
 use landfall_store::state::Survivor;
 
-use crate::failover::learned;
-use crate::vms::verb::{self, Choice};
+use crate::failover::step_after_response;
+use crate::vms::verb::{self, FailoverParams};
 
 pub const VM: VmId = VmId(uuid::Uuid::from_u128(7));
 pub const POINT: PointName = PointName { sequence: 3, root: Root([9; 32]) };
@@ -109,8 +109,9 @@ impl Sites {
     pub fn step_of(&self, at: usize, action: Action) -> Result<FailoverStep, Refusal> {
         let ((verb, keep), cap) = (action.request().unwrap(), self.states[at].cap().unwrap());
         let right = self.states[1 - at].right_for(self.vm, cap);
-        let choice = Choice { point: Some(POINT), right, ..Choice::new(PromotionId(self.ids + 1), keep, false) };
-        verb::step(&self.states[at].vm(self.vm), verb, &choice)
+        let choice =
+            FailoverParams { point: Some(POINT), right, ..FailoverParams::new(PromotionId(self.ids + 1), keep, false) };
+        verb::failover_step(&self.states[at].vm(self.vm), verb, &choice)
     }
 
     /// An operator gives `action` at `at`, and both sites answer.
@@ -174,7 +175,11 @@ impl Sites {
             });
             let answer = self.states[there].hand_off(self.vm, &from, id, order);
             let is_known = vm.is_released() && !self.states[there].is_right_unknown(self.vm) && answer != HandOff::Open;
-            moves.push(learned(id, departure.state, answer).filter(|_| is_known).and_then(|step| self.with(at, step)));
+            moves.push(
+                step_after_response(id, departure.state, answer)
+                    .filter(|_| is_known)
+                    .and_then(|step| self.with(at, step)),
+            );
         }
         if let Some(&Rival { id, keep, .. }) = vm.rival {
             moves.push(match keep {

@@ -15,13 +15,13 @@ use landfall_store::state::VmRecord;
 use crate::codes;
 
 /// Returns the command that commits a history `step` of `vm`.
-pub fn command_of(vm: VmId, step: HistoryStep) -> Command {
+pub fn history_command(vm: VmId, step: HistoryStep) -> Command {
     Command::Site(Form, Box::new(SiteChange::History(Form, vm, step)))
 }
 
 /// Returns the command that commits a `step` in the failed-over period (stay) of `vm`.
 pub fn stay_command(vm: VmId, step: StayStep) -> Command {
-    command_of(vm, HistoryStep::Stay(Form, step))
+    history_command(vm, HistoryStep::Stay(Form, step))
 }
 
 /// Returns the command that commits a `change` of the failed-over `vm`, provided that `run` is still its current run.
@@ -31,9 +31,9 @@ pub fn change_command(vm: VmId, run: PromotionId, change: StayChange) -> Command
 
 /// The parameters of a failover step, in addition to the VM's record.
 #[derive(Clone, Debug)]
-pub struct Choice {
+pub struct FailoverParams {
     /// The ID to use if the step starts a new failover.
-    pub fresh: PromotionId,
+    pub new_id: PromotionId,
     /// The recovery point to start from.
     pub point: Option<PointName>,
     /// The data that an unplanned failover loses.
@@ -48,29 +48,29 @@ pub struct Choice {
     pub right: Right,
 }
 
-impl Choice {
+impl FailoverParams {
     /// Creates parameters with no recovery point or loss estimate.
     pub fn new(fresh: PromotionId, keep: Option<Side>, force: bool) -> Self {
-        Self { fresh, point: None, loss: Loss::default(), if_died: None, keep, force, right: Right::Unknown }
+        Self { new_id: fresh, point: None, loss: Loss::default(), if_died: None, keep, force, right: Right::Unknown }
     }
 }
 
 /// Returns the error for a command that requires an existing failover.
-pub fn no_failover(vm: VmId) -> Refusal {
+pub fn no_failover_error(vm: VmId) -> Refusal {
     Refusal::new(Class::NotFound, codes::NO_FAILOVER, format!("there is no failover of VM {vm}"))
         .field("vm")
         .remedy("check `landfall failover status VM`, and run the command at the site that started the failover")
 }
 
 /// Returns the error for a command that requires a replica at this site.
-pub fn no_replica(vm: VmId) -> Refusal {
+pub fn no_replica_error(vm: VmId) -> Refusal {
     Refusal::new(Class::NotFound, codes::NO_REPLICA, format!("this site has no replica of VM {vm}"))
         .field("vm")
         .remedy("run the command at the replica's site")
 }
 
 /// Returns the error for a failover to point `wanted` when `vm` already runs at this site with newer data.
-pub fn runs_from_later(state: &State, vm: VmId, wanted: u64) -> Refusal {
+pub fn newer_data_error(state: &State, vm: VmId, wanted: u64) -> Refusal {
     let again = format!("`landfall failover unplanned {vm} --point {wanted} --force`");
     let remedy = match state.vm(vm).promotion {
         Some(promotion) if promotion.state == PromotionState::Running => {
@@ -87,21 +87,25 @@ pub fn runs_from_later(state: &State, vm: VmId, wanted: u64) -> Refusal {
 }
 
 /// Returns true if `resolve` settles an unknown right to run `vm`, rather than a split brain.
-pub fn resolves_the_right(vm: &VmRecord<'_>) -> bool {
+pub fn resolves_unknown_right(vm: &VmRecord<'_>) -> bool {
     vm.unknown_right.is_some() && vm.rival.is_none()
 }
 
 /// Returns the step that `action` commits. Fails for `discard`, which commits none.
-pub fn step(vm: &VmRecord<'_>, action: FailoverAction, choice: &Choice) -> Result<FailoverStep, Refusal> {
-    let Choice { fresh: id, loss, right, .. } = *choice;
-    let promotion = || vm.promotion.map(|promotion| promotion.id).ok_or_else(|| no_failover(vm.id));
+pub fn failover_step(
+    vm: &VmRecord<'_>,
+    action: FailoverAction,
+    choice: &FailoverParams,
+) -> Result<FailoverStep, Refusal> {
+    let FailoverParams { new_id: id, loss, right, .. } = *choice;
+    let promotion = || vm.promotion.map(|promotion| promotion.id).ok_or_else(|| no_failover_error(vm.id));
     let begin = || -> Result<(Epoch, PointName), Refusal> {
-        let epoch = vm.replica.ok_or_else(|| no_replica(vm.id))?.epoch;
+        let epoch = vm.replica.ok_or_else(|| no_replica_error(vm.id))?.epoch;
         Ok((epoch, choice.point.ok_or_else(|| Refusal::not_found("point", "newest"))?))
     };
     Ok(match action {
         FailoverAction::Test => begin().map(|(epoch, point)| FailoverStep::Test { epoch, id, point })?,
-        FailoverAction::StopTest => FailoverStep::EndTest { id: vm.test.ok_or_else(|| no_failover(vm.id))?.id },
+        FailoverAction::StopTest => FailoverStep::EndTest { id: vm.test.ok_or_else(|| no_failover_error(vm.id))?.id },
         FailoverAction::Planned => FailoverStep::Depart { id },
         FailoverAction::Unplanned => {
             let (epoch, point) = begin()?;
@@ -115,19 +119,19 @@ pub fn step(vm: &VmRecord<'_>, action: FailoverAction, choice: &Choice) -> Resul
             None => FailoverStep::Withdraw { id: promotion()? },
         },
         FailoverAction::Resolve => match (choice.keep, vm.rival) {
-            (None, _) => return Err(no_choice()),
-            (Some(keep), _) if resolves_the_right(vm) => FailoverStep::Decide { keep, right, begin: begin().ok() },
+            (None, _) => return Err(missing_keep_error()),
+            (Some(keep), _) if resolves_unknown_right(vm) => FailoverStep::Decide { keep, right, begin: begin().ok() },
             (Some(keep), Some(rival)) => FailoverStep::Resolve { id: rival.id, keep },
             (Some(Side::There), None) => FailoverStep::Abandon { id: promotion()?, decided_there: false },
             // The other site gives up its version, so nothing changes at this site.
             (Some(Side::Here), None) => FailoverStep::Start { id: promotion()? },
         },
-        FailoverAction::Discard => return Err(no_failover(vm.id)),
+        FailoverAction::Discard => return Err(no_failover_error(vm.id)),
     })
 }
 
 /// Returns the error for `resolve` without `--keep`.
-pub fn no_choice() -> Refusal {
+pub fn missing_keep_error() -> Refusal {
     Refusal::invalid("keep", "", "choose the site whose VM is kept: `here` or `there`")
 }
 
@@ -147,5 +151,5 @@ pub fn is_misplaced(vm: &VmRecord<'_>, action: FailoverAction, refusal: &Refusal
 
 /// Returns the command that commits a `step` of the failback of `vm`.
 pub fn failback_command(vm: VmId, step: FailbackStep) -> Command {
-    command_of(vm, HistoryStep::Failback(Form, step))
+    history_command(vm, HistoryStep::Failback(Form, step))
 }

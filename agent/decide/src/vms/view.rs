@@ -17,11 +17,11 @@ use super::failed_over;
 use super::next_step::{Observed, command, next_step};
 use super::reason::{Reasons, Verdict};
 use crate::codes;
-use crate::operations::causes::span;
-use crate::site::run::obstacles::stalled;
+use crate::operations::causes::format_seconds;
+use crate::site::run::obstacles::stalled_obstacle;
 
 /// Health codes that only describe a VM's failover phase. Their remedy is the VM's suggested next step.
-const OF_PHASE: [&str; 6] = [
+const PHASE_CODES: [&str; 6] = [
     codes::RUNS_TWICE,
     codes::FAILED_OVER,
     codes::BRANCHED,
@@ -33,18 +33,18 @@ const OF_PHASE: [&str; 6] = [
 /// The nodes' reports about one VM, other than its replication health.
 #[derive(Clone, Debug, Default)]
 pub struct Reports {
-    /// The inputs for the next step. [`view`] fills in those that follow from the other fields.
+    /// The inputs for the next step. [`build_view`] fills in those that follow from the other fields.
     pub seen: Observed,
     /// The report of the node that carries out the VM's failover, or `None` if that node is idle or unreachable.
     pub run: Option<RunFigures>,
     /// When the other site became unreachable, if it is.
     pub silent_since: Option<UnixMillis>,
     /// At the replica site: the age in seconds of the newest usable point, and the loss if the primary site has died.
-    pub lost: Option<(u64, Option<LossIfDied>)>,
+    pub failover_loss: Option<(u64, Option<LossIfDied>)>,
     /// Whether the VM is failed over to a point that is damaged.
     pub runs_damaged: bool,
     /// Seconds since a failed-over VM last made a recovery point, if it should be making them.
-    pub without_point: Option<u64>,
+    pub seconds_without_point: Option<u64>,
     /// Whether the VM's old copy is also running (split brain).
     pub runs_twice: bool,
 }
@@ -61,18 +61,18 @@ pub struct View {
 }
 
 /// Builds the view of a replicated VM. `replication` is its health without regard to failovers.
-pub fn view(state: &State, vm: &VmRecord<'_>, reports: &Reports, replication: Verdict) -> View {
-    let is_late = vm.replica.is_some() && reports.lost.is_some();
-    let says_down = |detail: &HealthDetail| match detail.code.as_str() {
+pub fn build_view(state: &State, vm: &VmRecord<'_>, reports: &Reports, replication: Verdict) -> View {
+    let is_late = vm.replica.is_some() && reports.failover_loss.is_some();
+    let indicates_down = |detail: &HealthDetail| match detail.code.as_str() {
         codes::SENDER_SILENT | codes::NO_SENDER | codes::PRIMARY_SILENT | codes::VM_GONE => true,
         codes::POINT_LATE => is_late,
         _ => false,
     };
-    let replication = without_node(state, vm, replication);
-    let sender_is_down = replication.details.iter().any(says_down);
-    let mut verdict = with_stalled_run(state, vm.id, in_phase(state, vm, reports, replication));
+    let replication = explain_missing_vm(state, vm, replication);
+    let sender_is_down = replication.details.iter().any(indicates_down);
+    let mut verdict = with_stalled_run(state, vm.id, verdict_for_phase(state, vm, reports, replication));
     if reports.runs_twice {
-        let mut reasons = Reasons::of(vm.id);
+        let mut reasons = Reasons::new(vm.id);
         let name = vm.spec().map_or("it", |spec| spec.name.as_str());
         reasons.critical(
             codes::RUNS_TWICE,
@@ -80,10 +80,10 @@ pub fn view(state: &State, vm: &VmRecord<'_>, reports: &Reports, replication: Ve
             format!("landfall failover status {}", vm.id),
         );
         reasons.extend(verdict.details);
-        verdict = reasons.verdict(verdict.state);
+        verdict = reasons.into_verdict(verdict.state);
     }
     let seen = Observed {
-        may_be_down: reports.seen.may_be_down || sender_is_down || verdict.details.iter().any(says_down),
+        may_be_down: reports.seen.may_be_down || sender_is_down || verdict.details.iter().any(indicates_down),
         peer_silent: reports.silent_since.is_some(),
         step: reports.run.as_ref().and_then(|run| Step::of(&run.step)),
         fault: reports.run.as_ref().and_then(|run| run.fault.clone()),
@@ -92,7 +92,9 @@ pub fn view(state: &State, vm: &VmRecord<'_>, reports: &Reports, replication: Ve
     };
     let next = next_step(state, vm, &seen);
     for detail in &mut verdict.details {
-        if let Some(next) = next.as_ref().filter(|_| says_down(detail) || OF_PHASE.contains(&detail.code.as_str())) {
+        if let Some(next) =
+            next.as_ref().filter(|_| indicates_down(detail) || PHASE_CODES.contains(&detail.code.as_str()))
+        {
             detail.remedy = Some(remedy(state, vm, next));
         }
     }
@@ -101,8 +103,8 @@ pub fn view(state: &State, vm: &VmRecord<'_>, reports: &Reports, replication: Ve
 
 /// Formats `next` as a remedy. If it is one step of a failback, first suggests the command that performs all of them.
 fn remedy(state: &State, vm: &VmRecord<'_>, next: &NextStep) -> String {
-    let is_way_home = matches!(next.action, Some(Action::Complete | Action::KeepHere | Action::Reverse));
-    match is_way_home && vm.is_failed_over() && state.level >= feature::RUNS {
+    let is_failback_step = matches!(next.action, Some(Action::Complete | Action::KeepHere | Action::Reverse));
+    match is_failback_step && vm.is_failed_over() && state.level >= feature::RUNS {
         true => format!(
             "once the VM's primary site is reachable, run `landfall site failback`; or, step by step, {}",
             next.sentence
@@ -112,19 +114,19 @@ fn remedy(state: &State, vm: &VmRecord<'_>, next: &NextStep) -> String {
 }
 
 /// Refines `replication` for a VM that no node has, if it is known to be transient or deleted.
-fn without_node(state: &State, vm: &VmRecord<'_>, mut replication: Verdict) -> Verdict {
+fn explain_missing_vm(state: &State, vm: &VmRecord<'_>, mut replication: Verdict) -> Verdict {
     let Some(detail) = replication.details.iter_mut().find(|detail| detail.code == codes::NO_SENDER) else {
         return replication;
     };
     if state.site.transient.contains(&vm.id) {
-        let mut reasons = Reasons::of(vm.id);
+        let mut reasons = Reasons::new(vm.id);
         reasons.warning(
             codes::TRANSIENT_OFF,
             "the VM is transient and shut off, so its last writes will be replicated when it next starts",
-            reasons.vm("show"),
+            reasons.vm_command("show"),
         );
-        reasons.mended_by(Some(format!("start the VM; if it was deleted, run `{}`", reasons.vm("disable"))));
-        return reasons.verdict(ReplicationState::Suspended);
+        reasons.set_remedy(Some(format!("start the VM; if it was deleted, run `{}`", reasons.vm_command("disable"))));
+        return reasons.into_verdict(ReplicationState::Suspended);
     }
     if let Some(since) = state.gone_since(vm.id) {
         detail.message = format!("all hosts are reachable, but none has had the VM since {}", Utc(since));
@@ -142,7 +144,7 @@ fn phase(vm: &VmRecord<'_>, seen: &Observed) -> next::Phase {
         Phase::FailedOver { state, .. } if state.is_over() => next::Phase::Cancelling,
         Phase::FailedOver { .. } => next::Phase::FailedOver,
         Phase::Returning => next::Phase::Returning,
-        Phase::Receiving if seen.old_disks.is_some() => next::Phase::Returning,
+        Phase::Receiving if seen.old_disks_at.is_some() => next::Phase::Returning,
         Phase::Receiving => next::Phase::Receiving,
         Phase::Sending => next::Phase::Sending,
         Phase::Detached | Phase::Unprotected => next::Phase::Unprotected,
@@ -150,7 +152,7 @@ fn phase(vm: &VmRecord<'_>, seen: &Observed) -> next::Phase {
 }
 
 /// Returns the step name for `failover status`. The node's report is used unless the committed step is definitive.
-pub fn step<'a>(vm: &VmRecord<'_>, run: Option<&'a RunFigures>) -> &'a str {
+pub fn step_name<'a>(vm: &VmRecord<'_>, run: Option<&'a RunFigures>) -> &'a str {
     let (committed, is_final) = match *vm {
         _ if vm.is_right_unknown() => (Step::Unknown, true),
         VmRecord { promotion: Some(promotion), .. } => match promotion.state {
@@ -176,23 +178,25 @@ pub fn step<'a>(vm: &VmRecord<'_>, run: Option<&'a RunFigures>) -> &'a str {
 
 /// Adds an alert to the `verdict` of a VM that blocks a run.
 fn with_stalled_run(state: &State, vm: VmId, verdict: Verdict) -> Verdict {
-    let Some(why) = state.site.run_of(vm).and_then(|(run, row)| stalled(state, run, row)) else { return verdict };
-    let mut reasons = Reasons::of(vm);
+    let Some(why) = state.site.run_of(vm).and_then(|(run, row)| stalled_obstacle(state, run, row)) else {
+        return verdict;
+    };
+    let mut reasons = Reasons::new(vm);
     reasons.critical(
         codes::RUN_STALLED,
         format!("the VM is holding up a site operation, because {}", why.message),
         "landfall site status".to_owned(),
     );
-    reasons.mended_by(why.remedy);
+    reasons.set_remedy(why.remedy);
     reasons.extend(verdict.details);
-    reasons.verdict(verdict.state)
+    reasons.into_verdict(verdict.state)
 }
 
 /// Adjusts `replication` for the VM's phase. As in Hyper-V, a failover is a warning until replication is reversed.
-fn in_phase(state: &State, vm: &VmRecord<'_>, reports: &Reports, replication: Verdict) -> Verdict {
-    let (mut reasons, status) = (Reasons::of(vm.id), format!("landfall failover status {}", vm.id));
+fn verdict_for_phase(state: &State, vm: &VmRecord<'_>, reports: &Reports, replication: Verdict) -> Verdict {
+    let (mut reasons, status) = (Reasons::new(vm.id), format!("landfall failover status {}", vm.id));
     let peer = vm.peer().map(ToString::to_string).unwrap_or_default();
-    let stands = match vm.phase() {
+    let replication_state = match vm.phase() {
         Phase::RightUnknown if vm.unknown_right.is_some_and(|mark| mark.decided == Some(Side::There)) => {
             let message = "the other site was chosen to run the VM, but has not confirmed this";
             reasons.critical(codes::RIGHT_GIVEN_UP, message, status);
@@ -232,26 +236,26 @@ fn in_phase(state: &State, vm: &VmRecord<'_>, reports: &Reports, replication: Ve
             ReplicationState::PreparedForFailover
         }
         Phase::FailedOver { .. } => return failed_over::verdict(state, vm, reports, replication),
-        Phase::Receiving => return receiving(state, vm, reports, replication),
-        Phase::Returning => return Verdict { state: unprotected(replication.state), ..replication },
+        Phase::Receiving => return replica_verdict(state, vm, reports, replication),
+        Phase::Returning => return Verdict { state: old_disks_state(replication.state), ..replication },
         Phase::Sending | Phase::Detached | Phase::Unprotected => return replication,
     };
-    reasons.verdict(stands)
+    reasons.into_verdict(replication_state)
 }
 
-fn receiving(state: &State, vm: &VmRecord<'_>, reports: &Reports, replication: Verdict) -> Verdict {
+fn replica_verdict(state: &State, vm: &VmRecord<'_>, reports: &Reports, replication: Verdict) -> Verdict {
     let Some(replica) = vm.replica.filter(|replica| replica.stopped.is_none()) else { return replication };
-    let (mut reasons, mut stands) = (Reasons::of(vm.id), replication.state);
-    if let Some(left) = reports.seen.old_disks {
+    let (mut reasons, mut replication_state) = (Reasons::new(vm.id), replication.state);
+    if let Some(left) = reports.seen.old_disks_at {
         let message = format!("this site only has the VM's disks as of {}, when the VM moved away", Utc(left));
         reasons.warning(codes::OLD_DISKS, message, format!("landfall failover status {}", vm.id));
-        stands = unprotected(stands);
+        replication_state = old_disks_state(replication_state);
     }
     if let Some(LastImages { branch, at, .. }) = last_images(state, vm.id) {
         let message =
             format!("a failover would start the VM from its images as of {}, when it left this site", Utc(at));
         reasons.warning(codes::IMAGES_NEWER, message, format!("landfall failover status {}", vm.id));
-        reasons.mended_by(Some(format!(
+        reasons.set_remedy(Some(format!(
             "if the VM's next recovery point does not fit, enlarge the storage, or delete those images with \
              `landfall failover discard {} --branch {branch}`",
             vm.id
@@ -263,29 +267,29 @@ fn receiving(state: &State, vm: &VmRecord<'_>, reports: &Reports, replication: V
             replica.primary,
             Utc(since)
         );
-        reasons.critical(codes::VM_GONE, message, reasons.vm("show"));
+        reasons.critical(codes::VM_GONE, message, reasons.vm_command("show"));
     }
     if state.site.stuck.contains(&vm.id) {
         let message = format!("{} cannot replicate the VM until you fix a problem at that site", replica.primary);
-        reasons.critical(codes::PRIMARY_STUCK, message, reasons.vm("show"));
-        reasons.mended_by(Some(format!(
+        reasons.critical(codes::PRIMARY_STUCK, message, reasons.vm_command("show"));
+        reasons.set_remedy(Some(format!(
             "run `{}` at {} to see the problem and how to fix it",
-            reasons.vm("show"),
+            reasons.vm_command("show"),
             replica.primary
         )));
     }
     reasons.extend(replication.details);
-    if let (Some(since), Some((age, if_died))) = (reports.silent_since, reports.lost) {
-        let (site, since, loss) = (&replica.primary, Utc(since), loss::text(age, if_died, span));
-        let action = if reports.seen.old_disks.is_some() { Action::Other } else { Action::Unplanned };
+    if let (Some(since), Some((age, if_died))) = (reports.silent_since, reports.failover_loss) {
+        let (site, since, loss) = (&replica.primary, Utc(since), loss::text(age, if_died, format_seconds));
+        let action = if reports.seen.old_disks_at.is_some() { Action::Other } else { Action::Unplanned };
         let message =
             format!("the VM's primary site {site} has been unreachable since {since}; a failover loses {loss}");
         reasons.critical(codes::PRIMARY_SILENT, message, command(state, vm, action));
     }
-    reasons.verdict(stands)
+    reasons.into_verdict(replication_state)
 }
 
 /// Adjusts the state of a replica that has only old disks, because `Replicating` would imply that the VM is protected.
-fn unprotected(state: ReplicationState) -> ReplicationState {
+fn old_disks_state(state: ReplicationState) -> ReplicationState {
     if state == ReplicationState::Replicating { ReplicationState::Resynchronizing } else { state }
 }

@@ -76,7 +76,7 @@ fn the_child() {
     store.set_recovery_points(KEEP).unwrap();
     let scratch = folder.join("scratch");
     let mut primary = Primary::new(&scratch, &SIZES, 1);
-    primary.every = STAYS_EVERY;
+    primary.stays_every = STAYS_EVERY;
     loop {
         if store.state().staged_whole {
             let point = store.commit().unwrap();
@@ -90,14 +90,14 @@ fn the_child() {
         let (set, extents) = match state.newest {
             Some(tip) => primary.next_set(Some(tip)),
             None => {
-                let extents = primary.compared(&mut store);
+                let extents = primary.resync_extents(&mut store);
                 let half = extents.len() / 2;
                 // First content: some of it ahead of the set, as from a running VM.
                 if state.staged.is_none() {
                     extents[..half].iter().for_each(|extent| store.fill(&epochs(), extent).unwrap());
                 }
-                let extents = primary.compared(&mut store);
-                (primary.set_with(None), extents)
+                let extents = primary.resync_extents(&mut store);
+                (primary.record_set(None), extents)
             }
         };
         stage(&mut store, &set, &extents).unwrap();

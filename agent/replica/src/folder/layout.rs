@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use landfall_proto::id::DiskTarget;
 
-use crate::image::qcow2::Inspected;
+use crate::image::qcow2::InspectionCache;
 
 /// Maximum expected number of files in a folder: two for each of 256 disks in 25 points, plus a margin.
 pub const FILES_MAX: usize = 16_384;
@@ -52,13 +52,13 @@ pub struct Layout {
     folder: PathBuf,
     /// The progress counter for work on this folder.
     pub(super) pulse: Pulse,
-    pub(super) inspected: Inspected,
+    pub(super) validated_files: InspectionCache,
 }
 
 impl Layout {
     /// Creates the layout of the replica in `folder`.
     pub fn new(folder: &Path) -> Self {
-        Self { folder: folder.to_owned(), pulse: Pulse::default(), inspected: Inspected::default() }
+        Self { folder: folder.to_owned(), pulse: Pulse::default(), validated_files: InspectionCache::default() }
     }
 
     /// Returns the folder's path.
@@ -93,12 +93,12 @@ pub fn leaves_name(target: &DiskTarget, sequence: u64) -> String {
 }
 
 /// Returns the name of a disk's unused leaf hash file, which the next point recycles.
-pub(super) fn spare_name(target: &DiskTarget) -> String {
+pub(super) fn spare_leaves_name(target: &DiskTarget) -> String {
     format!("{target}.spare.leaves")
 }
 
 /// Parses the disk target from the name of a leaf hash file.
-pub(super) fn disk_of_leaves(name: &str) -> Option<DiskTarget> {
+pub(super) fn parse_leaves_name(name: &str) -> Option<DiskTarget> {
     let (target, sequence) = name.strip_suffix(".leaves")?.rsplit_once('-')?;
     sequence.parse::<u64>().ok().and(target.parse().ok())
 }
@@ -129,7 +129,7 @@ pub fn is_plain(name: &str) -> bool {
 
 /// Returns true if the store may delete a file with this name once nothing refers to it.
 pub fn is_ours(name: &str) -> bool {
-    [".qcow2", ".leaves", ".index", crate::image::durable::TEMPORARY].iter().any(|end| name.ends_with(end))
+    [".qcow2", ".leaves", ".index", crate::image::durable::TEMPORARY].iter().any(|suffix| name.ends_with(suffix))
 }
 
 #[cfg(test)]

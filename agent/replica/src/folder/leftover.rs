@@ -13,18 +13,18 @@ use landfall_proto::id::VmId;
 use super::layout::{Layout, MANIFEST};
 use super::manifest::Manifest;
 use super::pins::FolderLock;
-use crate::image::durable::{self, fault, unless_gone};
+use crate::image::durable::{self, fault, none_if_missing};
 
 /// Name suffix of a folder that is being removed.
 pub const REMOVED: &str = ".removed";
 /// Name suffix of a folder into which a copy is being imported.
 pub const IMPORT: &str = ".import";
 /// The block size in which `stat` counts, in bytes.
-const STAT_BLOCK: u64 = 512;
+const STAT_BLOCK_BYTES: u64 = 512;
 
 /// Returns the path of the hidden sibling of the replica `folder` with the given `suffix`.
-pub(super) fn beside(folder: &Path, vm: VmId, end: &str) -> PathBuf {
-    durable::folder_of(folder).join(format!(".{vm}{end}"))
+pub(super) fn hidden_sibling(folder: &Path, vm: VmId, suffix: &str) -> PathBuf {
+    durable::folder_of(folder).join(format!(".{vm}{suffix}"))
 }
 
 /// Returns the manifest in `folder`, or `None` if there is no valid manifest of `vm`.
@@ -36,16 +36,16 @@ pub fn manifest_of(folder: &Path, vm: VmId) -> Option<Manifest> {
 ///
 /// Returns `None` if its manifest is no longer `expected`, for example because a copy replaced it. Fails while the
 /// replica is open.
-pub fn set_aside(folder: &Path, vm: VmId, judged: &Manifest) -> Result<Option<PathBuf>, Refusal> {
-    if manifest_of(folder, vm).as_ref() != Some(judged) {
+pub fn set_aside(folder: &Path, vm: VmId, expected: &Manifest) -> Result<Option<PathBuf>, Refusal> {
+    if manifest_of(folder, vm).as_ref() != Some(expected) {
         return Ok(None);
     }
-    let _lock = FolderLock::take(&Layout::new(folder))?;
+    let _lock = FolderLock::acquire(&Layout::new(folder))?;
     // Check again under the lock, which an import holds while it replaces the folder.
-    if manifest_of(folder, vm).as_ref() != Some(judged) {
+    if manifest_of(folder, vm).as_ref() != Some(expected) {
         return Ok(None);
     }
-    let aside = beside(folder, vm, REMOVED);
+    let aside = hidden_sibling(folder, vm, REMOVED);
     remove(&aside)?;
     durable::rename(folder, &aside)?;
     durable::sync_folder(durable::folder_of(folder))?;
@@ -54,28 +54,28 @@ pub fn set_aside(folder: &Path, vm: VmId, judged: &Manifest) -> Result<Option<Pa
 
 /// Deletes a folder and returns the bytes freed. Tolerates a missing folder and concurrent deletion.
 pub fn remove(folder: &Path) -> Result<u64, Refusal> {
-    let Some(entries) = unless_gone("list", folder, fs::read_dir(folder))? else { return Ok(0) };
+    let Some(entries) = none_if_missing("list", folder, fs::read_dir(folder))? else { return Ok(0) };
     let mut freed = 0;
     for entry in entries {
-        let Some(entry) = unless_gone("list", folder, entry)? else { break };
-        if let Some(file) = unless_gone("inspect", &entry.path(), entry.metadata())?.filter(Metadata::is_file) {
+        let Some(entry) = none_if_missing("list", folder, entry)? else { break };
+        if let Some(file) = none_if_missing("inspect", &entry.path(), entry.metadata())?.filter(Metadata::is_file) {
             durable::remove(&entry.path())?;
-            freed += file.blocks() * STAT_BLOCK;
+            freed += file.blocks() * STAT_BLOCK_BYTES;
         }
     }
-    unless_gone("remove", folder, durable::step("remove folder").and_then(|()| fs::remove_dir_all(folder)))?;
+    none_if_missing("remove", folder, durable::step("remove folder").and_then(|()| fs::remove_dir_all(folder)))?;
     durable::sync_folder(durable::folder_of(folder))?;
     Ok(freed)
 }
 
 /// Deletes every folder named `.<vm><suffix>` in `location`, if that exists, and returns the bytes freed.
-pub fn clear(location: &Path, end: &str) -> Result<u64, Refusal> {
-    let Some(entries) = unless_gone("list", location, fs::read_dir(location))? else { return Ok(0) };
+pub fn clear(location: &Path, suffix: &str) -> Result<u64, Refusal> {
+    let Some(entries) = none_if_missing("list", location, fs::read_dir(location))? else { return Ok(0) };
     let mut freed = 0;
     for entry in entries {
         let entry = entry.map_err(|error| fault("list", location, &error))?;
         let name = entry.file_name().into_string().unwrap_or_default();
-        let vm = name.strip_prefix('.').and_then(|rest| rest.strip_suffix(end));
+        let vm = name.strip_prefix('.').and_then(|rest| rest.strip_suffix(suffix));
         if vm.is_some_and(|vm| vm.parse::<VmId>().is_ok()) {
             freed += remove(&entry.path())?;
         }

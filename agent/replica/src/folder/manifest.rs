@@ -22,7 +22,7 @@ use crate::image::tree::{self, MAX_DISKS, content_root};
 pub const RECOVERY_POINTS_MAX: u8 = 24;
 /// Maximum number of listed points, including those that are held beyond retention.
 pub const POINTS_MAX: usize = 60;
-const TITLE: &str = "landfall-replica 1 ";
+const HEADER_PREFIX: &str = "landfall-replica 1 ";
 
 /// The recovery points and replication state of a replica folder.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -193,13 +193,14 @@ impl Manifest {
     /// Parses and validates a manifest. `path` is used only in error messages.
     pub fn decode(bytes: &[u8], path: &Path) -> Result<Self, Refusal> {
         let text = std::str::from_utf8(bytes).map_err(|_| bad(path, "is not text"))?;
-        let (title, body) = text.split_once('\n').ok_or_else(|| bad(path, "has no header line"))?;
-        let check = title.strip_prefix(TITLE).ok_or_else(|| bad(path, "has an unsupported format version"))?;
-        if check != blake3::hash(body.as_bytes()).to_hex().as_str() {
+        let (header, body) = text.split_once('\n').ok_or_else(|| bad(path, "has no header line"))?;
+        let checksum =
+            header.strip_prefix(HEADER_PREFIX).ok_or_else(|| bad(path, "has an unsupported format version"))?;
+        if checksum != blake3::hash(body.as_bytes()).to_hex().as_str() {
             return Err(bad(path, "is damaged: its checksum does not match"));
         }
         let manifest: Self = serde_json::from_str(body).map_err(|error| bad(path, &format!("is damaged: {error}")))?;
-        manifest.check().map_err(|why| bad(path, &why))?;
+        manifest.validate().map_err(|why| bad(path, &why))?;
         Ok(manifest)
     }
 
@@ -207,7 +208,7 @@ impl Manifest {
     pub fn encode(&self) -> Result<Vec<u8>, Refusal> {
         let failed = |error: serde_json::Error| Refusal::new(Class::Failed, codes::BAD_MANIFEST, error.to_string());
         let body = serde_json::to_string_pretty(self).map_err(failed)?;
-        Ok(format!("{TITLE}{}\n{body}", blake3::hash(body.as_bytes()).to_hex()).into_bytes())
+        Ok(format!("{HEADER_PREFIX}{}\n{body}", blake3::hash(body.as_bytes()).to_hex()).into_bytes())
     }
 
     /// Replaces the file at `path` atomically and durably. Performs blocking I/O.
@@ -215,7 +216,7 @@ impl Manifest {
         durable::replace(path, &self.encode()?)
     }
 
-    fn check(&self) -> Result<(), String> {
+    fn validate(&self) -> Result<(), String> {
         if self.points.len() > POINTS_MAX || self.recovery_points > RECOVERY_POINTS_MAX {
             return Err(format!("lists {} points", self.points.len()));
         }
@@ -250,8 +251,8 @@ impl Manifest {
 
 /// Returns the error for an unusable manifest.
 pub fn bad(path: &Path, why: &str) -> Refusal {
-    let shown = quoted(&path.to_string_lossy());
-    Refusal::new(Class::Failed, codes::BAD_MANIFEST, format!("the manifest {shown} {why}")).field("path").remedy(
+    let quoted_path = quoted(&path.to_string_lossy());
+    Refusal::new(Class::Failed, codes::BAD_MANIFEST, format!("the manifest {quoted_path} {why}")).field("path").remedy(
         "restore the replica's directory from another copy. If you have none, move the directory away, then run \
          `landfall vm disable` and `landfall vm enable` at the primary site to replicate from scratch",
     )
@@ -265,27 +266,27 @@ pub(super) mod hex {
     use landfall_proto::id::{Fingerprint, Root};
     use serde::{Deserialize, Deserializer, Serializer, de::Error};
 
-    pub(crate) trait Wide: Display {
+    pub(crate) trait HexHash: Display {
         fn of(bytes: [u8; 32]) -> Self;
     }
 
-    impl Wide for Root {
+    impl HexHash for Root {
         fn of(bytes: [u8; 32]) -> Self {
             Self(bytes)
         }
     }
 
-    impl Wide for Fingerprint {
+    impl HexHash for Fingerprint {
         fn of(bytes: [u8; 32]) -> Self {
             Self(bytes)
         }
     }
 
-    pub(crate) fn serialize<T: Wide, S: Serializer>(value: &T, serializer: S) -> Result<S::Ok, S::Error> {
+    pub(crate) fn serialize<T: HexHash, S: Serializer>(value: &T, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.collect_str(value)
     }
 
-    pub(crate) fn deserialize<'de, T: Wide, D: Deserializer<'de>>(deserializer: D) -> Result<T, D::Error> {
+    pub(crate) fn deserialize<'de, T: HexHash, D: Deserializer<'de>>(deserializer: D) -> Result<T, D::Error> {
         let text = String::deserialize(deserializer)?;
         let bytes = data_encoding::HEXLOWER.decode(text.as_bytes()).map_err(D::Error::custom)?;
         bytes.try_into().map(T::of).map_err(|_| D::Error::custom("a hash must be 32 bytes long"))

@@ -67,7 +67,7 @@ fn primary(scratch: &Path, case: &Case) -> Primary {
     let mut primary = Primary::new(scratch, &SIZES, 77);
     for _ in case.before {
         change(&mut primary);
-        primary.set_with(None);
+        primary.record_set(None);
     }
     change(&mut primary);
     primary
@@ -90,7 +90,7 @@ fn prepare(folder: &Path, scratch: &Path, case: &Case) {
     let mut primary = Primary::new(scratch, &SIZES, 77);
     for stays in case.before {
         change(&mut primary);
-        primary.every = if *stays { 1 } else { u64::MAX };
+        primary.stays_every = if *stays { 1 } else { u64::MAX };
         primary.replicate(&mut store).unwrap();
     }
     assert!(store.fault().is_none(), "{}: {:?}", case.name, store.fault());
@@ -99,8 +99,8 @@ fn prepare(folder: &Path, scratch: &Path, case: &Case) {
 /// What the fault interrupts: a session, the change set, its commit.
 fn act(store: &mut ReplicaStore, primary: &mut Primary, case: &Case) -> Result<u64, landfall_proto::Refusal> {
     let state = store.admit(&epochs(), &primary.specs(), &[])?;
-    primary.every = if case.stays { 1 } else { u64::MAX };
-    let mut set = primary.set_with(state.newest);
+    primary.stays_every = if case.stays { 1 } else { u64::MAX };
+    let mut set = primary.record_set(state.newest);
     for _ in 0..case.parts {
         let (part, extents) = faults::outside(|| primary.next_part(&set));
         stage(store, &part, &extents)?;
@@ -141,7 +141,7 @@ fn check(folder: &Path, scratch: &Path, case: &Case, done: bool, shown: &str, co
     assert!(newest >= fresh && (!done || newest == fresh + 1), "{shown}: {:?}", listed(&store));
     // What this primary sent: the change set that was interrupted is its last.
     let mut primary = primary(scratch, case);
-    primary.set_with(None);
+    primary.record_set(None);
     check_points(&store, &primary.history);
     counts.compared += listed(&store).len();
     if store.state().staged_whole {
@@ -149,12 +149,12 @@ fn check(folder: &Path, scratch: &Path, case: &Case, done: bool, shown: &str, co
     }
     assert!(store.fault().is_none(), "{shown}: {:?}", store.fault());
     change(&mut primary);
-    primary.every = u64::MAX;
+    primary.stays_every = u64::MAX;
     primary.replicate(&mut store).unwrap_or_else(|refusal| panic!("{shown}, next: {refusal}"));
     assert!(store.fault().is_none() && listed(&store).len() <= usize::from(case.keep) + 1, "{shown}");
     check_points(&store, &primary.history);
     counts.compared += listed(&store).len();
-    let names = store::list(&layout::Layout::new(folder)).unwrap();
+    let names = store::list_folder(&layout::Layout::new(folder)).unwrap();
     assert!(names.iter().all(|name| !name.ends_with(TEMPORARY)), "{shown}: {names:?}");
 }
 

@@ -32,7 +32,7 @@ pub fn check_acknowledged(folder: &Path) -> Result<(), Refusal> {
     let listed = match Manifest::load(&layout.path(MANIFEST))? {
         Some(manifest) => !manifest.points.is_empty(),
         // Point files without a manifest are a different error, which opening the store reports.
-        None => folder.is_dir() && list(&layout)?.iter().any(|name| is_point_name(name)),
+        None => folder.is_dir() && list_folder(&layout)?.iter().any(|name| is_point_name(name)),
     };
     if listed || LOGS.iter().any(|log| layout.path(log).exists()) {
         return Ok(());
@@ -51,7 +51,7 @@ pub(super) fn load_manifest(layout: &Layout, vm: VmId) -> Result<Manifest, Refus
         Some(manifest) if manifest.vm == vm => Ok(manifest),
         Some(manifest) => Err(manifest::bad(&path, &format!("belongs to VM {}, not {vm}", manifest.vm))),
         // Point files without a manifest still contain guest data, and must not be deleted as leftovers.
-        None if list(layout)?.iter().any(|name| is_point_name(name)) => {
+        None if list_folder(layout)?.iter().any(|name| is_point_name(name)) => {
             Err(manifest::bad(&path, "is missing, although the directory contains recovery point files"))
         }
         None => Ok(Manifest::empty(vm)),
@@ -59,15 +59,15 @@ pub(super) fn load_manifest(layout: &Layout, vm: VmId) -> Result<Manifest, Refus
 }
 
 /// Returns the file names in a replica's folder.
-pub(super) fn list(layout: &Layout) -> Result<Vec<String>, Refusal> {
-    let failed = |error: io::Error| fault("list", layout.folder(), &error);
+pub(super) fn list_folder(layout: &Layout) -> Result<Vec<String>, Refusal> {
+    let list_error = |error: io::Error| fault("list", layout.folder(), &error);
     let mut names = Vec::new();
-    for entry in fs::read_dir(layout.folder()).map_err(failed)? {
-        if let Ok(name) = entry.map_err(failed)?.file_name().into_string() {
+    for entry in fs::read_dir(layout.folder()).map_err(list_error)? {
+        if let Ok(name) = entry.map_err(list_error)?.file_name().into_string() {
             names.push(name);
         }
         if names.len() > FILES_MAX {
-            return Err(failed(io::Error::other(format!("the directory has more than {FILES_MAX} files"))));
+            return Err(list_error(io::Error::other(format!("the directory has more than {FILES_MAX} files"))));
         }
     }
     Ok(names)

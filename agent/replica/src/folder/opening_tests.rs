@@ -78,8 +78,8 @@ fn a_replica_whose_first_point_is_only_staged_is_not_missing() {
     let (folder, mut primary, mut store) = setup(&[200_000], 0);
     primary.write();
     store.admit(&epochs(), &primary.specs(), &[]).unwrap();
-    let extents = primary.compared(&mut store);
-    let set = primary.set_with(None);
+    let extents = primary.resync_extents(&mut store);
+    let set = primary.record_set(None);
     stage(&mut store, &set, &extents).unwrap();
     drop(store);
     let mut store = ReplicaStore::open_acknowledged(&folder.path().join("r"), VM, Arc::new(Nothing)).unwrap();

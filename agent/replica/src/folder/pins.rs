@@ -24,18 +24,18 @@ use crate::image::durable::fault;
 pub(super) struct FolderLock(File);
 
 impl FolderLock {
-    pub(super) fn take(layout: &Layout) -> Result<Self, Refusal> {
+    pub(super) fn acquire(layout: &Layout) -> Result<Self, Refusal> {
         let path = layout.path(LOCK);
         let file = File::options().create(true).truncate(false).write(true).open(&path);
         let file = file.map_err(|error| fault("open", &path, &error))?;
         match flock(&file, FlockOperation::NonBlockingLockExclusive) {
             Ok(()) => Ok(Self(file)),
             Err(rustix::io::Errno::WOULDBLOCK) => {
-                let shown = quoted(&layout.folder().to_string_lossy());
+                let quoted_path = quoted(&layout.folder().to_string_lossy());
                 Err(Refusal::new(
                     Class::Failed,
                     Code::ReplicaInUse.word(),
-                    format!("the replica in {shown} is locked by another process"),
+                    format!("the replica in {quoted_path} is locked by another process"),
                 )
                 .field("path")
                 .remedy("stop the other agent on this host"))
@@ -103,13 +103,13 @@ impl Wants for Nothing {}
 #[derive(Debug)]
 pub(super) struct Shared {
     pub(super) layout: Layout,
-    wants: Arc<dyn Wants>,
-    held: Mutex<Held>,
-    names: RwLock<()>,
+    policy: Arc<dyn Wants>,
+    state: Mutex<PinState>,
+    rename_lock: RwLock<()>,
 }
 
 #[derive(Debug, Default)]
-struct Held {
+struct PinState {
     /// How many readers each point has.
     pins: BTreeMap<u64, u32>,
     /// How many branches are based on each point.
@@ -131,31 +131,31 @@ struct Held {
 impl Shared {
     pub(super) fn new(mut layout: Layout, wants: Arc<dyn Wants>) -> Arc<Self> {
         layout.pulse = wants.pulse();
-        Arc::new(Self { layout, wants, held: Mutex::default(), names: RwLock::default() })
+        Arc::new(Self { layout, policy: wants, state: Mutex::default(), rename_lock: RwLock::default() })
     }
 
-    fn held(&self) -> MutexGuard<'_, Held> {
+    fn lock_state(&self) -> MutexGuard<'_, PinState> {
         // Each count is updated in a single step, so the counts remain valid after a panic elsewhere.
-        self.held.lock()
+        self.state.lock()
     }
 
     /// Prevents renames of chain files while the caller opens a chain.
-    pub(super) fn opening(&self) -> RwLockReadGuard<'_, ()> {
-        self.names.read()
+    pub(super) fn lock_for_open(&self) -> RwLockReadGuard<'_, ()> {
+        self.rename_lock.read()
     }
 
     /// Waits until no chain is being opened, and blocks new opens while the caller renames files.
-    pub(super) fn renaming(&self) -> RwLockWriteGuard<'_, ()> {
-        self.names.write()
+    pub(super) fn lock_for_rename(&self) -> RwLockWriteGuard<'_, ()> {
+        self.rename_lock.write()
     }
 
     /// Returns the reasons, other than retention, why a point must remain listed.
     pub(super) fn holds(&self, sequence: u64) -> Vec<Hold> {
-        let mut holds = self.wants.holds(sequence);
+        let mut holds = self.policy.holds(sequence);
         holds.retain(|hold| !(hold.reason.is_use() && planted::is(Bug::WantedPointGoes)));
-        let begins_leg = self.held().trail_bases.contains(&sequence);
+        let begins_leg = self.lock_state().trail_bases.contains(&sequence);
         holds.extend(self.is_open(sequence).then_some(HoldReason::Read.undated()));
-        holds.extend(self.is_base(sequence).then_some(HoldReason::Branch.undated()));
+        holds.extend(self.is_branch_base(sequence).then_some(HoldReason::Branch.undated()));
         holds.extend(begins_leg.then_some(HoldReason::Trail.undated()));
         holds
     }
@@ -166,13 +166,13 @@ impl Shared {
     }
 
     /// Returns true if the point is being read or is about to be, so its files must not be replaced.
-    pub(super) fn is_read(&self, sequence: u64) -> bool {
+    pub(super) fn is_in_use(&self, sequence: u64) -> bool {
         self.holds(sequence).iter().any(|hold| hold.reason.is_use())
     }
 
     /// Returns true if a reader currently pins the point.
     pub(super) fn is_open(&self, sequence: u64) -> bool {
-        self.held().pins.contains_key(&sequence) && !planted::is(Bug::PinIgnored)
+        self.lock_state().pins.contains_key(&sequence) && !planted::is(Bug::PinIgnored)
     }
 
     /// Returns true if the point has a long-term hold, which keeps it in addition to the retention count.
@@ -182,82 +182,82 @@ impl Shared {
 
     /// Returns true if the store's policy holds the point for a reason that matches `reason`.
     pub(super) fn is_held_for(&self, sequence: u64, reason: impl Fn(HoldReason) -> bool) -> bool {
-        self.wants.holds(sequence).iter().any(|hold| reason(hold.reason))
+        self.policy.holds(sequence).iter().any(|hold| reason(hold.reason))
     }
 
     pub(super) fn rewind(&self) -> Option<Duration> {
-        self.wants.rewind()
+        self.policy.rewind()
     }
 
     pub(super) fn slice_bytes(&self) -> Option<u64> {
-        self.wants.slice_bytes()
+        self.policy.slice_bytes()
     }
 
     pub(super) fn merge_later(&self) {
-        self.wants.merge_later();
+        self.policy.merge_later();
     }
 
     pub(super) fn failover_reserve(&self, total: u64) -> u64 {
-        self.wants.failover_reserve(total)
+        self.policy.failover_reserve(total)
     }
 
-    pub(super) fn is_copied(&self) -> bool {
-        self.held().copies > 0
+    pub(super) fn is_being_copied(&self) -> bool {
+        self.lock_state().copies > 0
     }
 
     pub(super) fn has_trail(&self) -> bool {
-        !self.held().trail_bases.is_empty()
+        !self.lock_state().trail_bases.is_empty()
     }
 
     pub(super) fn set_trail_bases(&self, bases: Vec<u64>) {
-        self.held().trail_bases = bases;
+        self.lock_state().trail_bases = bases;
     }
 
     pub(super) fn is_replaying(&self) -> bool {
-        self.held().is_replaying
+        self.lock_state().is_replaying
     }
 
     /// Returns true if a branch is based on the point.
-    pub(super) fn is_base(&self, sequence: u64) -> bool {
-        self.held().bases.contains_key(&sequence)
+    pub(super) fn is_branch_base(&self, sequence: u64) -> bool {
+        self.lock_state().bases.contains_key(&sequence)
     }
 
     /// Returns true if every possible reader supports sparse leaf hash files and in-place rewrites of bases.
-    pub(super) fn has_new_forms(&self) -> bool {
-        self.wants.level() >= feature::THIN_REPLICAS
+    pub(super) fn supports_thin_replicas(&self) -> bool {
+        self.policy.level() >= feature::THIN_REPLICAS
     }
 
     /// Returns true if every possible reader can merge a chain in which a point skips the files of older points.
     pub(super) fn may_skip_points(&self) -> bool {
-        self.wants.level() >= feature::SKIPPED_POINTS
+        self.policy.level() >= feature::SKIPPED_POINTS
     }
 
     /// Returns true if every copy of the replica supports transfers in parts (batches).
-    pub(super) fn has_parts(&self) -> bool {
-        self.wants.level() >= feature::PARTS
+    pub(super) fn supports_parts(&self) -> bool {
+        self.policy.level() >= feature::PARTS
     }
 
     /// Makes all copies in progress fail, because a file that they have listed is about to be replaced.
-    pub(super) fn outdate_listings(&self) {
-        self.held().replacements += 1;
+    pub(super) fn invalidate_listings(&self) {
+        self.lock_state().replacements += 1;
     }
 
     pub(super) fn replacements(&self) -> u64 {
-        self.held().replacements
+        self.lock_state().replacements
     }
 
     pub(super) fn has_pins(&self) -> bool {
-        !self.held().pins.is_empty()
+        !self.lock_state().pins.is_empty()
     }
 
     pub(super) fn is_frozen(&self) -> bool {
-        self.held().freezes > 0
+        self.lock_state().freezes > 0
     }
 
     /// Cancels all freezes, so that the replica accepts new points again.
     pub(super) fn thaw(&self) {
-        let mut held = self.held();
-        (held.freezes, held.thaws) = (0, held.thaws + 1);
+        let mut state = self.lock_state();
+        (state.freezes, state.thaws) = (0, state.thaws + 1);
     }
 }
 
@@ -273,20 +273,20 @@ pub(super) struct Pin {
 
 impl Pin {
     pub(super) fn new(shared: &Arc<Shared>, sequences: Vec<u64>, freeze: bool) -> Self {
-        let mut held = shared.held();
+        let mut state = shared.lock_state();
         for sequence in &sequences {
-            *held.pins.entry(*sequence).or_default() += 1;
+            *state.pins.entry(*sequence).or_default() += 1;
         }
-        held.freezes += u32::from(freeze);
-        let freeze = freeze.then_some(held.thaws);
-        drop(held);
+        state.freezes += u32::from(freeze);
+        let freeze = freeze.then_some(state.thaws);
+        drop(state);
         Self { shared: Arc::clone(shared), sequences, freeze, is_copy: false }
     }
 
     /// Creates a pin for a replica copy. It also suspends merges, so that no byte of a base image changes.
     pub(super) fn for_copy(shared: &Arc<Shared>, sequences: Vec<u64>, freeze: bool) -> Self {
         let mut pin = Self::new(shared, sequences, freeze);
-        shared.held().copies += 1;
+        shared.lock_state().copies += 1;
         pin.is_copy = true;
         pin
     }
@@ -295,60 +295,60 @@ impl Pin {
         &self.shared
     }
 
-    pub(super) fn keeps(&self, sequence: u64) -> bool {
+    pub(super) fn contains(&self, sequence: u64) -> bool {
         self.sequences.contains(&sequence)
     }
 
     /// Returns true if this pin froze the replica and no thaw has happened since.
-    pub(super) fn still_freezes(&self) -> bool {
-        self.freeze == Some(self.shared.held().thaws)
+    pub(super) fn is_freeze_active(&self) -> bool {
+        self.freeze == Some(self.shared.lock_state().thaws)
     }
 }
 
 impl Drop for Pin {
     fn drop(&mut self) {
-        let mut held = self.shared.held();
+        let mut state = self.shared.lock_state();
         for sequence in &self.sequences {
-            if let Some(count) = held.pins.get_mut(sequence) {
+            if let Some(count) = state.pins.get_mut(sequence) {
                 *count -= 1;
                 if *count == 0 {
-                    held.pins.remove(sequence);
+                    state.pins.remove(sequence);
                 }
             }
         }
-        held.copies -= u32::from(self.is_copy);
-        if self.freeze == Some(held.thaws) {
-            held.freezes = held.freezes.saturating_sub(1);
+        state.copies -= u32::from(self.is_copy);
+        if self.freeze == Some(state.thaws) {
+            state.freezes = state.freezes.saturating_sub(1);
         }
     }
 }
 
 /// A guard that keeps the base point of a branch listed.
 #[derive(Debug)]
-pub(super) struct Retained(Arc<Shared>, u64);
+pub(super) struct BranchPin(Arc<Shared>, u64);
 
-impl Retained {
+impl BranchPin {
     pub(super) fn new(shared: &Arc<Shared>, sequence: u64) -> Self {
-        *shared.held().bases.entry(sequence).or_default() += 1;
+        *shared.lock_state().bases.entry(sequence).or_default() += 1;
         Self(Arc::clone(shared), sequence)
     }
 }
 
-impl Drop for Retained {
+impl Drop for BranchPin {
     fn drop(&mut self) {
-        let mut held = self.0.held();
-        held.bases.entry(self.1).and_modify(|count| *count -= 1);
-        held.bases.retain(|_, count| *count > 0);
+        let mut state = self.0.lock_state();
+        state.bases.entry(self.1).and_modify(|count| *count -= 1);
+        state.bases.retain(|_, count| *count > 0);
     }
 }
 
 /// A guard that protects the files of a rewind point from cleanup while it is being replayed.
 #[derive(Debug)]
-pub(super) struct Replaying(Arc<Shared>);
+pub(super) struct ReplayGuard(Arc<Shared>);
 
-impl Replaying {
+impl ReplayGuard {
     pub(super) fn new(shared: &Arc<Shared>) -> Result<Self, Refusal> {
-        if std::mem::replace(&mut shared.held().is_replaying, true) {
+        if std::mem::replace(&mut shared.lock_state().is_replaying, true) {
             return Err(Refusal::new(
                 Class::Refused,
                 codes::POINT_IN_USE,
@@ -360,8 +360,8 @@ impl Replaying {
     }
 }
 
-impl Drop for Replaying {
+impl Drop for ReplayGuard {
     fn drop(&mut self) {
-        self.0.held().is_replaying = false;
+        self.0.lock_state().is_replaying = false;
     }
 }

@@ -14,14 +14,14 @@ use landfall_proto::refusal::Class;
 use landfall_proto::{Code, Refusal};
 
 use super::chains::base::Base;
-use super::chains::merging::Merging;
+use super::chains::merging::MergeQueue;
 use super::damage::proofs::Proofs;
 use super::damage::sweep::Sweep;
 use super::failovers::branch::{self, Branches};
 use super::failovers::run::{self, Runs};
 use super::layout::{APPLYING, Layout, MANIFEST};
 use super::manifest::{self, Manifest, POINTS_MAX, PointEntry, RECOVERY_POINTS_MAX, SenderSeen};
-pub(super) use super::opening::list;
+pub(super) use super::opening::list_folder;
 use super::opening::load_manifest;
 pub use super::opening::{check_acknowledged, make_folder};
 use super::pins::{FolderLock, Nothing, Pin, Shared, Wants};
@@ -74,31 +74,31 @@ pub struct ReplicaStore {
     pub(super) manifest: Manifest,
     pub(super) parts: Option<Parts>,
     /// The disks of the most recently admitted session.
-    pub(super) announced: Vec<DiskSpec>,
+    pub(super) session_disks: Vec<DiskSpec>,
     pub(super) staging: Option<Staging>,
     /// The change set being committed. No other is accepted until the commit completes.
     pub(super) applying: Option<ChangeSet>,
     /// The digest of the fully staged change set, if this process staged it.
     pub(super) digest: Option<Digest>,
     /// When the current change set started to arrive.
-    pub(super) dated: Option<(Tip, UnixMillis)>,
+    pub(super) arrival: Option<(Tip, UnixMillis)>,
     /// Whether an in-place rewrite has started, so the listed point's bases may be partly overwritten.
     pub(super) rewriting: bool,
     pub(super) filling: BTreeMap<DiskTarget, Filling>,
     /// Maps the current name of each renamed disk to its name at the newest point.
-    pub(super) moved: BTreeMap<DiskTarget, DiskTarget>,
+    pub(super) renamed_disks: BTreeMap<DiskTarget, DiskTarget>,
     /// The disks whose index has been verified against their content since the store was opened.
-    pub(super) trusted: BTreeSet<DiskTarget>,
+    pub(super) trusted_indexes: BTreeSet<DiskTarget>,
     /// Failovers and tests that have images here.
     pub(super) runs: Runs,
     /// The saved versions of the VM's disks in this folder.
     pub(super) branches: Branches,
     pub(super) disks_at_once: usize,
     /// Whether the content was changed outside a session, which invalidates the admitted session.
-    pub(super) overtaken: bool,
+    pub(super) is_session_stale: bool,
     pub(super) proofs: Proofs,
     pub(super) sweep: Sweep,
-    pub(super) merging: Merging,
+    pub(super) merge_queue: MergeQueue,
     /// The point files that a VM is using as its disk images.
     pub(super) overwritten: BTreeSet<String>,
     /// Why the newest point is doubted, if this store detected the mismatch.
@@ -120,29 +120,29 @@ impl ReplicaStore {
         // The folder must be durable before any data is acknowledged, even if the caller created it.
         durable::sync_folder(durable::folder_of(folder))?;
         let layout = Layout::new(folder);
-        let lock = FolderLock::take(&layout)?;
+        let lock = FolderLock::acquire(&layout)?;
         let manifest = load_manifest(&layout, vm)?;
         let (proofs, sweep) = (Proofs::load(&layout), Sweep::load(&layout));
         let mut store = Self {
             shared: Shared::new(layout, wants),
             manifest,
             parts: None,
-            announced: Vec::new(),
+            session_disks: Vec::new(),
             staging: None,
             applying: None,
             digest: None,
-            dated: None,
+            arrival: None,
             rewriting: false,
             filling: BTreeMap::new(),
-            moved: BTreeMap::new(),
-            trusted: BTreeSet::new(),
+            renamed_disks: BTreeMap::new(),
+            trusted_indexes: BTreeSet::new(),
             runs: Runs::new(),
             branches: Branches::new(),
             disks_at_once: 1,
-            overtaken: false,
+            is_session_stale: false,
             proofs,
             sweep,
-            merging: Merging::default(),
+            merge_queue: MergeQueue::default(),
             overwritten: super::overwritten::marked_in(folder),
             doubt: None,
             fault: None,
@@ -160,19 +160,19 @@ impl ReplicaStore {
 
     fn recover(&mut self) -> Result<(), Refusal> {
         let layout = self.shared.layout.clone();
-        for name in list(&layout)? {
+        for name in list_folder(&layout)? {
             if name.ends_with(durable::TEMPORARY) {
                 durable::remove(&layout.path(&name))?;
             }
         }
         // Load runs before retention: a run may need a point that has otherwise expired.
-        self.runs = run::find(&self.shared)?;
-        self.branches = branch::find(&self.shared)?;
+        self.runs = run::load_runs(&self.shared)?;
+        self.branches = branch::load_branches(&self.shared)?;
         self.reconcile_trail();
         self.recover_rewrite()?;
         self.load_parts();
         // Check for external changes before applying anything on top of the files.
-        if let Err(refusal) = self.check_untouched() {
+        if let Err(refusal) = self.detect_external_changes() {
             self.fault = Some(refusal);
         }
         let applying = layout.path(APPLYING);
@@ -185,7 +185,7 @@ impl ReplicaStore {
             }
         }
         if self.applying.is_some()
-            && let Err(refusal) = self.land()
+            && let Err(refusal) = self.complete_commit()
             && self.applying.is_some()
         {
             self.fault = Some(refusal);
@@ -196,7 +196,7 @@ impl ReplicaStore {
         }
         if self.fault.is_none()
             && let Err(refusal) =
-                self.drop_useless_parts(&[]).and_then(|()| self.record_stamps()).and_then(|()| self.retain())
+                self.drop_unusable_parts(&[]).and_then(|()| self.record_stamps()).and_then(|()| self.apply_retention())
         {
             self.fault = Some(refusal);
         }
@@ -221,7 +221,7 @@ impl ReplicaStore {
         &self.shared.layout
     }
 
-    pub(super) fn save(&self) -> Result<(), Refusal> {
+    pub(super) fn save_manifest(&self) -> Result<(), Refusal> {
         self.manifest.save(&self.layout().path(MANIFEST))
     }
 
@@ -229,7 +229,7 @@ impl ReplicaStore {
     pub(super) fn change_points(&mut self, change: impl FnOnce(&mut Vec<PointEntry>)) -> Result<(), Refusal> {
         let before = self.manifest.points.clone();
         change(&mut self.manifest.points);
-        self.save().inspect_err(|_| self.manifest.points = before)
+        self.save_manifest().inspect_err(|_| self.manifest.points = before)
     }
 
     /// Returns the manifest.
@@ -245,13 +245,13 @@ impl ReplicaStore {
     /// Returns the listed points and those known to be on unreachable nodes, oldest first.
     pub fn points(&self) -> Vec<Point> {
         let mut points = self.manifest.elsewhere.clone();
-        points.extend(self.manifest.points.iter().map(|point| self.shown(point)));
+        points.extend(self.manifest.points.iter().map(|point| self.describe_point(point)));
         points.sort_by_key(|point| point.sequence);
         points
     }
 
     /// Converts a manifest entry to its protocol form, including its verification state.
-    fn shown(&self, point: &PointEntry) -> Point {
+    fn describe_point(&self, point: &PointEntry) -> Point {
         let proof = self.proofs.of(point);
         let state = if self.is_damaged(point) { PointState::Damaged } else { PointState::Listed };
         Point { state, verified_at: proof.and_then(|proof| proof.verified_at), ..point.point() }
@@ -259,12 +259,12 @@ impl ReplicaStore {
 
     /// Returns the replica's newest point and staging state.
     pub fn state(&self) -> ReplicaState {
-        let newest = self.top().filter(|_| !self.is_top_doubted()).map(PointEntry::tip);
+        let newest = self.top_entry().filter(|_| !self.is_top_doubted()).map(PointEntry::tip);
         let staged = self.staging.as_ref().map(Staging::staged);
         let applied = self.applying.as_ref().map(|applying| Staged { tip: applying.tip, extents: 0 });
         ReplicaState {
             comparable: newest.is_none() && (self.manifest.doubted || self.has_filling()),
-            staged_whole: self.applying.is_some() || self.staging.as_ref().is_some_and(Staging::is_whole),
+            staged_whole: self.applying.is_some() || self.staging.as_ref().is_some_and(Staging::is_complete),
             newest,
             staged: staged.or(applied),
         }
@@ -279,21 +279,21 @@ impl ReplicaStore {
     pub fn admit(&mut self, epochs: &Epochs, disks: &[DiskSpec], known: &[Point]) -> Result<ReplicaState, Refusal> {
         tree::check_disks(disks)?;
         self.check_epochs(epochs)?;
-        self.drop_useless_parts(disks)?;
-        self.announced = disks.to_vec();
+        self.drop_unusable_parts(disks)?;
+        self.session_disks = disks.to_vec();
         let before = self.manifest.clone();
         self.manifest.epoch = epochs.assignment;
         self.manifest.see(epochs.cluster, epochs.sender);
-        let whole = self.applying.is_some() || self.staging.as_ref().is_some_and(Staging::is_whole);
-        if self.top().is_none() && !whole && self.manifest.filling != disks {
+        let is_staged = self.applying.is_some() || self.staging.as_ref().is_some_and(Staging::is_complete);
+        if self.top_entry().is_none() && !is_staged && self.manifest.filling != disks {
             self.drop_staged()?;
-            self.take_disks(disks)?;
+            self.set_filling_disks(disks)?;
         }
-        self.follow_names(disks)?;
-        self.overtaken = false;
-        self.record_elsewhere(known);
+        self.track_disk_renames(disks)?;
+        self.is_session_stale = false;
+        self.record_remote_points(known);
         if self.manifest != before
-            && let Err(refusal) = self.save()
+            && let Err(refusal) = self.save_manifest()
         {
             self.manifest = before;
             return Err(refusal);
@@ -303,19 +303,19 @@ impl ReplicaStore {
 
     /// Fails if the assignment or sender epoch is older than the highest seen.
     pub(super) fn check_epochs(&self, epochs: &Epochs) -> Result<(), Refusal> {
-        let stale = |code, field, what: &str, found: String, seen: String| {
+        let stale_error = |code, field, what: &str, found: String, seen: String| {
             let message = format!("the request is out of date because the {what} {found} is older than {seen}");
             Refusal::new(Class::Refused, code, message).field(field)
         };
         if epochs.assignment < self.manifest.epoch && !planted::is(Bug::OldAssignmentTaken) {
             let (found, seen) = (epochs.assignment.to_string(), self.manifest.epoch.to_string());
-            return Err(stale(Code::StaleEpoch.word(), "epoch", "assignment epoch", found, seen)
+            return Err(stale_error(Code::StaleEpoch.word(), "epoch", "assignment epoch", found, seen)
                 .remedy("run `landfall vm locate` at the replica site to see which host now receives the replica"));
         }
         let seen = self.manifest.seen_of(&epochs.cluster);
         if epochs.sender < seen && !planted::is(Bug::OldSenderTaken) {
             let (found, seen) = (epochs.sender.to_string(), seen.to_string());
-            return Err(stale(codes::STALE_SENDER, "sender_epoch", "sender epoch", found, seen)
+            return Err(stale_error(codes::STALE_SENDER, "sender_epoch", "sender epoch", found, seen)
                 .remedy("run `landfall vm show` at the primary site to see which host now replicates the VM"));
         }
         Ok(())
@@ -325,7 +325,9 @@ impl ReplicaStore {
     pub fn check_session(&self, epochs: &Epochs) -> Result<(), Refusal> {
         self.check_epochs(epochs)?;
         let sender = SenderSeen { cluster: epochs.cluster, epoch: epochs.sender };
-        if !self.overtaken && epochs.assignment == self.manifest.epoch && self.manifest.senders.last() == Some(&sender)
+        if !self.is_session_stale
+            && epochs.assignment == self.manifest.epoch
+            && self.manifest.senders.last() == Some(&sender)
         {
             return Ok(());
         }
@@ -336,23 +338,23 @@ impl ReplicaStore {
         ))
     }
 
-    fn record_elsewhere(&mut self, known: &[Point]) {
+    fn record_remote_points(&mut self, known: &[Point]) {
         let newest = self.manifest.newest().map_or(0, |point| point.sequence);
         for point in known.iter().filter(|point| point.sequence > newest) {
-            if !self.manifest.elsewhere.iter().any(|have| have.sequence == point.sequence) {
+            if !self.manifest.elsewhere.iter().any(|recorded| recorded.sequence == point.sequence) {
                 let point = Point { copies: point.copies.clone(), state: PointState::Unreachable, ..*point };
                 self.manifest.elsewhere.push(point);
             }
         }
         self.manifest.elsewhere.sort_by_key(|point| point.sequence);
-        self.trim_elsewhere();
+        self.trim_remote_points();
     }
 
     /// Drops points of other nodes once retention would have expired them here, counting newer points on any node.
-    pub(super) fn trim_elsewhere(&mut self) {
+    pub(super) fn trim_remote_points(&mut self) {
         let keep = usize::from(self.manifest.recovery_points) + 1;
-        let here = self.manifest.points.iter().map(|point| point.sequence);
-        let known: Vec<u64> = here.chain(self.manifest.elsewhere.iter().map(|point| point.sequence)).collect();
+        let local = self.manifest.points.iter().map(|point| point.sequence);
+        let known: Vec<u64> = local.chain(self.manifest.elsewhere.iter().map(|point| point.sequence)).collect();
         let newer_than = |sequence: u64| known.iter().filter(|other| **other > sequence).count();
         self.manifest.elsewhere.retain(|point| newer_than(point.sequence) < keep);
     }
@@ -368,7 +370,7 @@ impl ReplicaStore {
         }
         if self.manifest.recovery_points != count {
             let before = std::mem::replace(&mut self.manifest.recovery_points, count);
-            if let Err(refusal) = self.save() {
+            if let Err(refusal) = self.save_manifest() {
                 self.manifest.recovery_points = before;
                 return Err(refusal);
             }
@@ -376,13 +378,13 @@ impl ReplicaStore {
         if self.applying.is_some() {
             return Ok(());
         }
-        self.check_untouched()?;
-        self.retain()
+        self.detect_external_changes()?;
+        self.apply_retention()
     }
 
     /// Pins the point `sequence`, or the newest if `None`, so that it remains listed while it is read.
     pub fn pin(&self, sequence: Option<u64>) -> Result<PinnedPoint, Refusal> {
-        self.check_whole()?;
+        self.ensure_not_rewriting()?;
         let entry = match sequence {
             Some(sequence) => self.manifest.point(sequence),
             None => self.manifest.newest(),
@@ -398,7 +400,7 @@ impl ReplicaStore {
 
     /// Deletes the replica and all its points. Fails while any point is in use.
     pub fn destroy(self) -> Result<(), Refusal> {
-        self.refuse_overwritten()?;
+        self.ensure_not_overwritten()?;
         if self.shared.has_pins() || self.branches.values().any(Option::is_some) {
             return Err(Refusal::new(
                 Class::Refused,
@@ -416,7 +418,7 @@ impl ReplicaStore {
     }
 
     /// Fails if a reader has frozen the replica. This also stops a change set that started before the freeze.
-    pub(super) fn check_frozen(&self) -> Result<(), Refusal> {
+    pub(super) fn ensure_not_frozen(&self) -> Result<(), Refusal> {
         if self.shared.is_frozen() {
             return Err(Refusal::new(Class::Unreachable, codes::FROZEN, "the replica is being moved to another host")
                 .remedy("wait for the move to finish, then try again"));
@@ -425,7 +427,7 @@ impl ReplicaStore {
     }
 
     /// Fails if the replica cannot accept new data: it is frozen, has an unapplied log or cannot hold another point.
-    pub(super) fn check_open(&mut self) -> Result<(), Refusal> {
+    pub(super) fn ensure_writable(&mut self) -> Result<(), Refusal> {
         let applying = self.layout().path(APPLYING);
         if self.applying.is_none() && applying.exists() {
             // The unapplied log may have been acknowledged, so nothing may replace it.
@@ -434,7 +436,7 @@ impl ReplicaStore {
                 .clone()
                 .unwrap_or_else(|| manifest::bad(&applying, "was not applied and is blocking new changes")));
         }
-        self.check_frozen()?;
+        self.ensure_not_frozen()?;
         if self.manifest.points.len() >= POINTS_MAX {
             return Err(Refusal::new(
                 Class::Failed,
@@ -444,6 +446,6 @@ impl ReplicaStore {
             .remedy("stop the exports, copies and test failovers that are using old recovery points"));
         }
         // A broken chain cannot take an overlay. Report that before any data is sent.
-        self.check_depth().inspect_err(|refusal| self.suspect_files(refusal))
+        self.check_depth().inspect_err(|refusal| self.suspect_points_on_damage(refusal))
     }
 }

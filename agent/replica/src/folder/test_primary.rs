@@ -35,7 +35,7 @@ pub(crate) struct Primary {
     pub(crate) history: BTreeMap<u64, Vec<(DiskTarget, Vec<u8>)>>,
     pub(crate) sequence: u64,
     /// Every nth change set has `stays` set.
-    pub(crate) every: u64,
+    pub(crate) stays_every: u64,
     random: StdRng,
     scratch: PathBuf,
 }
@@ -52,7 +52,7 @@ impl Primary {
             disks: disks.collect(),
             history: BTreeMap::new(),
             sequence: 0,
-            every: 1,
+            stays_every: 1,
             random: StdRng::seed_from_u64(seed),
             scratch: scratch.to_owned(),
         }
@@ -88,7 +88,7 @@ impl Primary {
 
     /// Returns the next change set, based on `base`, and its extents.
     pub(crate) fn next_set(&mut self, base: Option<Tip>) -> (ChangeSet, Vec<Extent>) {
-        let set = self.set_with(base);
+        let set = self.record_set(base);
         let extents = self.extents_of(&set);
         (set, extents)
     }
@@ -134,7 +134,7 @@ impl Primary {
     }
 
     /// Records the current content as the next point and returns its change set.
-    pub(crate) fn set_with(&mut self, base: Option<Tip>) -> ChangeSet {
+    pub(crate) fn record_set(&mut self, base: Option<Tip>) -> ChangeSet {
         self.sequence += 1;
         self.history.insert(self.sequence, self.disks.clone());
         let disks: Vec<(DiskSpec, Root)> = self
@@ -150,13 +150,13 @@ impl Primary {
             disks,
             taken_at: UnixMillis(self.sequence * 1000),
             consistency: Consistency::Crash,
-            stays: self.sequence.is_multiple_of(self.every),
+            stays: self.sequence.is_multiple_of(self.stays_every),
             resume_at: 0,
         }
     }
 
     /// Resyncs against `store` and returns the extents that it lacks.
-    pub(crate) fn compared(&self, store: &mut ReplicaStore) -> Vec<Extent> {
+    pub(crate) fn resync_extents(&self, store: &mut ReplicaStore) -> Vec<Extent> {
         let mut extents = Vec::new();
         for (at, (target, data)) in self.disks.iter().enumerate() {
             let (own, _) = self.index("own", data);
@@ -181,8 +181,8 @@ impl Primary {
         let (set, extents) = match state.newest {
             Some(tip) => self.next_set(Some(tip)),
             None => {
-                let extents = self.compared(store);
-                (self.set_with(None), extents)
+                let extents = self.resync_extents(store);
+                (self.record_set(None), extents)
             }
         };
         stage(store, &set, &extents)?;
@@ -202,7 +202,7 @@ pub(crate) fn stage(store: &mut ReplicaStore, set: &ChangeSet, extents: &[Extent
 }
 
 /// Exports a point and returns its disks' bytes.
-pub(crate) fn exported(store: &ReplicaStore, sequence: u64) -> Result<Vec<Vec<u8>>, Refusal> {
+pub(crate) fn export_point(store: &ReplicaStore, sequence: u64) -> Result<Vec<Vec<u8>>, Refusal> {
     let folder = tempfile::tempdir().unwrap();
     let report = store.pin(Some(sequence))?.export(folder.path(), &mut |_| Ok(()))?;
     Ok(report.files.iter().map(|file| std::fs::read(file).unwrap()).collect())
@@ -212,7 +212,7 @@ pub(crate) fn exported(store: &ReplicaStore, sequence: u64) -> Result<Vec<Vec<u8
 pub(crate) fn check_points(store: &ReplicaStore, history: &BTreeMap<u64, Vec<(DiskTarget, Vec<u8>)>>) {
     for point in &store.manifest().points {
         let expected: Vec<&Vec<u8>> = history[&point.sequence].iter().map(|(_, data)| data).collect();
-        let found = exported(store, point.sequence).unwrap_or_else(|refusal| panic!("{refusal}"));
+        let found = export_point(store, point.sequence).unwrap_or_else(|refusal| panic!("{refusal}"));
         assert!(found.iter().eq(expected), "point {} is not what was sent", point.sequence);
     }
 }

@@ -12,10 +12,10 @@ use crate::image::tree::{self, LEAF_BYTES};
 use crate::image::{HashIndex, zeroes};
 
 /// Maximum number of hash requests in flight.
-const QUESTIONS: usize = 64;
+const MAX_REQUESTS_IN_FLIGHT: usize = 64;
 
 /// Maximum number of leaves in flight: 16 MiB, enough to keep a slow link busy between responses.
-const LEAVES: usize = 256;
+const MAX_LEAVES_IN_FLIGHT: usize = 256;
 
 /// A connection to the replica host that stores the VM's recovery points.
 pub trait Holder {
@@ -29,19 +29,19 @@ pub trait Holder {
 
     /// Sends a single request and returns the response.
     fn ask_one(&mut self, request: RoundRequest) -> Result<RoundAnswer, Refusal> {
-        self.ask(vec![request])?.pop().ok_or_else(unexpected)
+        self.ask(vec![request])?.pop().ok_or_else(protocol_error)
     }
 }
 
-pub(super) fn unexpected() -> Refusal {
+pub(super) fn protocol_error() -> Refusal {
     Refusal::new(Class::Failed, codes::PROTOCOL, "the other site's response does not match the request")
 }
 
 /// Callback that receives the differing leaves in order. Returning `false` stops the comparison.
-pub(super) type Each<'a> = &'a mut dyn FnMut(&mut dyn Holder, &[u64]) -> Result<bool, Refusal>;
+pub(super) type LeafVisitor<'a> = &'a mut dyn FnMut(&mut dyn Holder, &[u64]) -> Result<bool, Refusal>;
 
 /// A comparison of one local disk's hash index with a recovery point.
-pub(super) struct Comparing<'a> {
+pub(super) struct DiskComparison<'a> {
     pub(super) target: &'a DiskTarget,
     pub(super) index: &'a HashIndex,
     /// The offset at which to stop, because an image may be larger than the disk in the recovery point.
@@ -50,16 +50,16 @@ pub(super) struct Comparing<'a> {
     pub(super) is_done: &'a dyn Fn(u64) -> bool,
 }
 
-impl<'a> Comparing<'a> {
+impl<'a> DiskComparison<'a> {
     /// Creates a comparison of the entire disk that `index` describes.
-    pub(super) fn whole(target: &'a DiskTarget, index: &'a HashIndex) -> Self {
+    pub(super) fn whole_disk(target: &'a DiskTarget, index: &'a HashIndex) -> Self {
         Self { target, index, bytes: index.disk_bytes(), is_done: &|_| false }
     }
 
     /// Passes the differing leaves to `each`. Returns true if the end of the disk was reached.
-    pub(super) fn run(&self, holder: &mut dyn Holder, each: Each<'_>) -> Result<bool, Refusal> {
-        let above: Vec<u64> = (0..self.index.disk_bytes().div_ceil(HASHES * SECTION_BYTES)).collect();
-        self.descend(holder, SECTION_BYTES, &above, each)
+    pub(super) fn run(&self, holder: &mut dyn Holder, each: LeafVisitor<'_>) -> Result<bool, Refusal> {
+        let top_nodes: Vec<u64> = (0..self.index.disk_bytes().div_ceil(HASHES * SECTION_BYTES)).collect();
+        self.descend(holder, SECTION_BYTES, &top_nodes, each)
     }
 
     /// Compares the children of `parents`, each of size `node_bytes`, and recurses into those that differ.
@@ -68,15 +68,15 @@ impl<'a> Comparing<'a> {
         holder: &mut dyn Holder,
         node_bytes: u64,
         parents: &[u64],
-        each: Each<'_>,
+        each: LeafVisitor<'_>,
     ) -> Result<bool, Refusal> {
-        for parents in parents.chunks(QUESTIONS) {
-            for nodes in self.differing(holder, node_bytes, parents)?.chunks(LEAVES) {
-                let goes_on = match node_bytes {
+        for parents in parents.chunks(MAX_REQUESTS_IN_FLIGHT) {
+            for nodes in self.differing_nodes(holder, node_bytes, parents)?.chunks(MAX_LEAVES_IN_FLIGHT) {
+                let should_continue = match node_bytes {
                     LEAF_BYTES => each(holder, nodes)?,
                     _ => self.descend(holder, node_bytes / HASHES, nodes, each)?,
                 };
-                if !goes_on {
+                if !should_continue {
                     return Ok(false);
                 }
             }
@@ -84,21 +84,22 @@ impl<'a> Comparing<'a> {
         Ok(true)
     }
 
-    fn differing(&self, holder: &mut dyn Holder, node_bytes: u64, parents: &[u64]) -> Result<Vec<u64>, Refusal> {
+    fn differing_nodes(&self, holder: &mut dyn Holder, node_bytes: u64, parents: &[u64]) -> Result<Vec<u64>, Refusal> {
         let disk_bytes = self.index.disk_bytes();
-        let question =
+        let request =
             |parent: &u64| RoundRequest::Hashes { disk: self.target.clone(), node_bytes, first: parent * HASHES };
         let mut differing = Vec::new();
-        for (parent, answer) in parents.iter().zip(holder.ask(parents.iter().map(question).collect())?) {
-            let RoundAnswer::Hashes(theirs) = answer else { return Err(unexpected()) };
+        for (parent, answer) in parents.iter().zip(holder.ask(parents.iter().map(request).collect())?) {
+            let RoundAnswer::Hashes(theirs) = answer else { return Err(protocol_error()) };
             let mut theirs = theirs.into_iter();
             let first = parent * HASHES;
             for (node, ours) in (first..).zip(self.index.node_hashes(node_bytes, first, HASHES as u32)?) {
                 // An overlay reads as zeroes past the end of its backing file.
-                let other = theirs.next().unwrap_or_else(|| zeroes::node(disk_bytes, node_bytes, node));
+                let their_hash = theirs.next().unwrap_or_else(|| zeroes::node(disk_bytes, node_bytes, node));
                 let end = node * node_bytes + tree::node_length(disk_bytes, node_bytes, node);
-                differing
-                    .extend((ours != other && node * node_bytes < self.bytes && !(self.is_done)(end)).then_some(node));
+                differing.extend(
+                    (ours != their_hash && node * node_bytes < self.bytes && !(self.is_done)(end)).then_some(node),
+                );
             }
         }
         Ok(differing)

@@ -37,7 +37,7 @@ use crate::evidence::{self, Data, Uses};
 use crate::folder::export::Progress;
 use crate::image::durable::{self, fault};
 use crate::image::extent::Order;
-use crate::image::qemu::{self, Writable};
+use crate::image::qemu::{self, WritableImage};
 use crate::image::unchanged::{Volumes, uncache};
 use crate::image::{
     Baseline, ExtentSink, FileStamp, HashIndex, Image, ImageFormat, IndexFolder, IndexForm, data_bytes, room, scan,
@@ -69,7 +69,7 @@ pub struct WholeRound {
 
 /// The state that is persisted to survive a crash.
 #[derive(Default, Serialize, Deserialize)]
-struct Record {
+struct PersistedState {
     disks: Vec<HomeDisk>,
     /// The branch that preserves the images' content from before the first round.
     branch: Option<OldCopyBranch>,
@@ -85,7 +85,7 @@ struct Record {
 pub struct HomeDisks {
     /// Exclusive handles to the images that are volumes.
     pub volumes: Volumes,
-    record: Record,
+    record: PersistedState,
     file: PathBuf,
     indexes: IndexFolder,
     /// The destination branch and the progress of an unfinished upload of the images' previous content.
@@ -93,9 +93,9 @@ pub struct HomeDisks {
     log: Option<rounds::OpenLog>,
 }
 
-struct Reading<'a>(Progress<'a>);
+struct ProgressSink<'a>(Progress<'a>);
 
-impl ExtentSink for Reading<'_> {
+impl ExtentSink for ProgressSink<'_> {
     fn extent(&mut self, _: Extent) -> Result<(), Refusal> {
         Ok(())
     }
@@ -149,17 +149,17 @@ impl HomeDisks {
     /// Adds an existing `image` of the VM. The image must be read and saved to a branch before any further write.
     pub fn add_old(&mut self, image: Image) -> Result<(), Refusal> {
         self.record.branch = None;
-        self.put(HomeDisk { image, new_because: None, root: None, stamps: Vec::new() })
+        self.replace_disk(HomeDisk { image, new_because: None, root: None, stamps: Vec::new() })
     }
 
     /// Creates an empty image for `disk` at `path`. The disk's previous image is left untouched.
     pub fn add_new(&mut self, disk: &DiskSpec, path: PathBuf, why: String) -> Result<(), Refusal> {
         let image = Image { target: disk.target.clone(), path, format: ImageFormat::Qcow2, bytes: disk.bytes };
         qemu::create(&image)?;
-        self.put(HomeDisk { image, new_because: Some(why), root: None, stamps: Vec::new() })
+        self.replace_disk(HomeDisk { image, new_because: Some(why), root: None, stamps: Vec::new() })
     }
 
-    fn put(&mut self, new: HomeDisk) -> Result<(), Refusal> {
+    fn replace_disk(&mut self, new: HomeDisk) -> Result<(), Refusal> {
         self.drop_round()?;
         self.record.disks.retain(|disk| disk.image.target != new.image.target);
         self.record.disks.push(new);
@@ -175,16 +175,16 @@ impl HomeDisks {
             Data::Copied { is_unchanged: true, is_held: self.record.branch.is_some() || disk.new_because.is_some() };
         let evidence = evidence::decide(vec![(disk.image.path.clone(), data)], uses)?;
         disk.root = None;
-        self.put(disk.clone())?;
+        self.replace_disk(disk.clone())?;
         qemu::grow(&evidence, &disk.image, wanted.bytes)
     }
 
     /// Deletes newly created images that the last completed round does not use, as no VM definition will refer to them.
     pub fn remove_unused(&mut self, uses: &Uses) -> Result<(), Refusal> {
-        let held = self.record.holds.as_ref().map_or(&[][..], |whole| &whole.disks);
+        let used_disks = self.record.holds.as_ref().map_or(&[][..], |round| &round.disks);
         let is_unused = |disk: &mut HomeDisk| {
             disk.new_because.is_some()
-                && held.iter().all(|one| one.image.path != disk.image.path)
+                && used_disks.iter().all(|used| used.image.path != disk.image.path)
                 && evidence::decide(
                     vec![(disk.image.path.clone(), Data::Copied { is_unchanged: true, is_held: true })],
                     uses,
@@ -205,29 +205,30 @@ impl HomeDisks {
     /// Reads and indexes the image of `target`, unless its index is current. If another program has modified the image,
     /// a new branch is required before the next write.
     pub fn read(&mut self, target: &DiskTarget, clock: &dyn Clock, progress: Progress<'_>) -> Result<(), Refusal> {
-        let Some(at) = self.place_of(target).filter(|_| !self.is_known(target)) else { return Ok(()) };
-        let HomeDisk { mut image, root: before, .. } = self.record.disks[at].clone();
+        let Some(position) = self.disk_position(target).filter(|_| !self.is_known(target)) else { return Ok(()) };
+        let HomeDisk { mut image, root: old_root, .. } = self.record.disks[position].clone();
         // Delete the old index first, so that a disk never has two at a time.
         self.retain_indexes(Some(target))?;
         uncache(&image.path)?;
-        let content = Writable::open(&image, &self.volumes)?;
+        let content = WritableImage::open(&image, &self.volumes)?;
         image.bytes = crate::image::Readable::bytes(&content);
         let index_bytes = IndexForm::Leaves.bytes(image.bytes, data_bytes(&content)?);
-        let _room = room::reserve(durable::folder_of(&self.indexes.fuzzy_path(target)), "an index", index_bytes)?;
+        let _reservation =
+            room::reserve(durable::folder_of(&self.indexes.fuzzy_path(target)), "an index", index_bytes)?;
         let writer = self.indexes.begin(target, image.bytes)?;
-        let root = scan(&content, 0, Baseline::None, writer, clock, &mut Reading(progress))?.root;
+        let root = scan(&content, 0, Baseline::None, writer, clock, &mut ProgressSink(progress))?.root;
         drop(content);
         self.indexes.keep(target, &root)?;
-        if before.is_some_and(|before| before != root) {
+        if old_root.is_some_and(|old_root| old_root != root) {
             self.record.branch = None;
             self.drop_round()?;
         }
-        self.record.disks[at].image = image;
+        self.record.disks[position].image = image;
         self.record_root(target, root)?;
         self.save()
     }
 
-    fn place_of(&self, target: &DiskTarget) -> Option<usize> {
+    fn disk_position(&self, target: &DiskTarget) -> Option<usize> {
         self.record.disks.iter().position(|disk| disk.image.target == *target)
     }
 
@@ -240,7 +241,7 @@ impl HomeDisks {
     }
 
     /// Records the files' metadata again. Opening an image for writing changes it, even if nothing is written.
-    fn renew_stamps(&mut self, target: &DiskTarget) -> Result<(), Refusal> {
+    fn refresh_stamps(&mut self, target: &DiskTarget) -> Result<(), Refusal> {
         self.root(target).map_or(Ok(()), |root| self.record_root(target, root))
     }
 

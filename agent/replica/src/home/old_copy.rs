@@ -10,10 +10,10 @@ use landfall_proto::model::DiskSpec;
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Class, Refusal};
 
-use super::comparing::{Comparing, Holder, unexpected};
+use super::comparing::{DiskComparison, Holder, protocol_error};
 use super::{HomeDisk, HomeDisks};
 use crate::image::extent::{self, Order};
-use crate::image::qemu::Writable;
+use crate::image::qemu::WritableImage;
 use crate::image::tree::{self, LEAF_BYTES};
 use crate::image::{Image, Readable};
 use crate::pack::Packer;
@@ -32,28 +32,28 @@ impl HomeDisks {
         let are_recent = self.record.holds.is_some();
         let has_data =
             |disk: &&HomeDisk| (are_recent || disk.new_because.is_none()) && !planted::is(Bug::UnsentNotKept);
-        let kept: Vec<HomeDisk> =
+        let to_save: Vec<HomeDisk> =
             targets.iter().filter_map(|target| self.disk(target)).filter(has_data).cloned().collect();
-        let described = |HomeDisk { image, root, .. }: &HomeDisk| {
+        let spec_and_root = |HomeDisk { image, root, .. }: &HomeDisk| {
             let root = root.ok_or_else(|| Refusal::not_found("index", image.target.as_str()))?;
             Ok((DiskSpec { target: image.target.clone(), bytes: image.bytes }, root))
         };
-        let disks = kept.iter().map(described).collect::<Result<_, Refusal>>()?;
+        let disks = to_save.iter().map(spec_and_root).collect::<Result<_, Refusal>>()?;
         let RoundAnswer::Branch(branch) = holder.ask_one(RoundRequest::OpenBranch { disks, are_recent })? else {
-            return Err(unexpected());
+            return Err(protocol_error());
         };
         if holder.sizes_uploads() && !branch.is_whole {
-            let bytes = kept.iter().map(|disk| self.upload_bytes(&disk.image, holder)).sum::<Result<_, _>>()?;
+            let bytes = to_save.iter().map(|disk| self.upload_bytes(&disk.image, holder)).sum::<Result<_, _>>()?;
             holder.ask_one(RoundRequest::Reserve(Form, bytes))?;
         }
         let mut done =
             self.uploaded.take().filter(|(id, _)| *id == branch.id).map(|(_, done)| done).unwrap_or_default();
-        for (number, HomeDisk { image, .. }) in (0..).zip(&kept).filter(|_| !branch.is_whole) {
+        for (number, HomeDisk { image, .. }) in (0..).zip(&to_save).filter(|_| !branch.is_whole) {
             let was_known = self.is_known(&image.target);
-            let uploaded = self.upload(number, image, &mut done, holder, packer);
+            let uploaded = self.upload_image(number, image, &mut done, holder, packer);
             self.uploaded = Some((branch.id, done));
             if was_known {
-                self.renew_stamps(&image.target)?;
+                self.refresh_stamps(&image.target)?;
             }
             uploaded?;
         }
@@ -61,7 +61,7 @@ impl HomeDisks {
             match holder.ask_one(RoundRequest::Verify) {
                 Ok(RoundAnswer::Working) => {}
                 Ok(RoundAnswer::Done) => break,
-                Ok(_) => return Err(unexpected()),
+                Ok(_) => return Err(protocol_error()),
                 Err(why) => {
                     self.uploaded.take_if(|_| why.class != Class::Unreachable);
                     return Err(why);
@@ -77,7 +77,7 @@ impl HomeDisks {
     fn upload_bytes(&self, image: &Image, holder: &mut dyn Holder) -> Result<u64, Refusal> {
         let index = self.index(&image.target)?;
         let mut bytes = 0;
-        Comparing::whole(&image.target, &index).run(holder, &mut |_, leaves| {
+        DiskComparison::whole_disk(&image.target, &index).run(holder, &mut |_, leaves| {
             for leaf in leaves {
                 bytes += LEAF_BYTES
                     * u64::from(index.read(*leaf, 1)? != [crate::image::zeroes::node(image.bytes, LEAF_BYTES, *leaf)]);
@@ -87,7 +87,7 @@ impl HomeDisks {
         Ok(bytes)
     }
 
-    fn upload(
+    fn upload_image(
         &self,
         disk: u16,
         image: &Image,
@@ -95,15 +95,17 @@ impl HomeDisks {
         holder: &mut dyn Holder,
         packer: &mut Packer,
     ) -> Result<(), Refusal> {
-        let before = *done;
+        let resume_at = *done;
         let index = self.index(&image.target)?;
         let mut opened = None;
-        let comparing =
-            Comparing { is_done: &|end| before.has_passed(disk, end), ..Comparing::whole(&image.target, &index) };
+        let comparison = DiskComparison {
+            is_done: &|end| resume_at.has_reached(disk, end),
+            ..DiskComparison::whole_disk(&image.target, &index)
+        };
         let mut send = |holder: &mut dyn Holder, leaves: &[u64]| {
             let content = match &opened {
                 Some(content) => content,
-                None => opened.insert(Writable::open(image, &self.volumes)?),
+                None => opened.insert(WritableImage::open(image, &self.volumes)?),
             };
             let mut requests = Vec::new();
             let mut sent = *done;
@@ -122,7 +124,7 @@ impl HomeDisks {
             *done = sent;
             Ok(true)
         };
-        comparing.run(holder, &mut send).map(drop)
+        comparison.run(holder, &mut send).map(drop)
     }
 
     /// Tells the other site that the images are about to be overwritten. If their branch no longer exists, fails and

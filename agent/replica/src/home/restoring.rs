@@ -8,8 +8,8 @@ use landfall_proto::id::{DiskTarget, Root};
 use landfall_proto::internal::NO_BRANCH;
 use landfall_proto::message::rounds::{OfferedPoint, RoundAnswer, RoundRequest};
 
-use super::comparing::{Holder, unexpected};
-use super::rounds::{OpenLog, Scope, requests};
+use super::comparing::{Holder, protocol_error};
+use super::rounds::{OpenLog, Scope, leaf_requests};
 use super::sources::index_hashes;
 use super::{HomeDisk, HomeDisks};
 use crate::image::file_system::shared_bytes;
@@ -27,7 +27,7 @@ impl Holder for LocalIndex {
             RoundRequest::Hashes { node_bytes, first, .. } => {
                 index_hashes(&self.0, node_bytes, first).map(RoundAnswer::Hashes)
             }
-            _ => Err(unexpected()),
+            _ => Err(protocol_error()),
         };
         requests.into_iter().map(answer).collect()
     }
@@ -73,7 +73,7 @@ impl Recovering for HomeDisks {
     }
 
     fn confirm(&mut self, target: &DiskTarget) -> Result<(), Refusal> {
-        self.renew_stamps(target)
+        self.refresh_stamps(target)
     }
 
     fn content(&self, target: &DiskTarget) -> Option<Root> {
@@ -89,29 +89,29 @@ impl Recovering for HomeDisks {
         let roots = self.roots();
         let round = self.record.round.clone().filter(|round| roots.iter().any(|root| !round.from.contains(root)));
         let Some(mut round) = round else { return Ok(()) };
-        let late = late_log(&round.log);
+        let late_path = late_log(&round.log);
         if round.is_whole != Some(true) || !point.disks.starts_with(&round.point.disks) || self.is_checked() {
             return self.drop_round();
         }
-        durable::remove(&late)?;
-        let mut log = OpenLog::resume(&late)?;
-        for disk in self.due(point, &Scope::Whole)? {
+        durable::remove(&late_path)?;
+        let mut log = OpenLog::resume(&late_path)?;
+        for disk in self.outdated_disks(point, &Scope::Whole)? {
             let target = &disk.image.target;
             let index = self.index(target)?;
             let mut fetch = |holder: &mut dyn Holder, leaves: &[u64]| {
                 let answers =
-                    holder.ask(requests(&index, leaves, |known| RoundRequest::Blocks(disk.number, known))?)?;
-                log.take(&disk, answers).map(|()| true)
+                    holder.ask(leaf_requests(&index, leaves, |known| RoundRequest::Blocks(disk.number, known))?)?;
+                log.append_extents(&disk, answers).map(|()| true)
             };
             let logged = round
                 .from
                 .iter()
                 .find(|(name, _)| name == target && usize::from(disk.number) < round.point.disks.len());
             match logged.map(|(_, root)| self.indexes.find(target, root)).transpose()?.flatten() {
-                Some(before) => {
-                    disk.comparing(&index).run(&mut LocalIndex(before), &mut |_, leaves| fetch(holder, leaves))?
+                Some(old_index) => {
+                    disk.comparison(&index).run(&mut LocalIndex(old_index), &mut |_, leaves| fetch(holder, leaves))?
                 }
-                None => disk.comparing(&index).run(holder, &mut fetch)?,
+                None => disk.comparison(&index).run(holder, &mut fetch)?,
             };
         }
         log.writer.seal(None)?;
@@ -122,11 +122,17 @@ impl Recovering for HomeDisks {
 
     fn certain_growth(&self, point: &OfferedPoint, holder: &mut dyn Holder) -> Result<Vec<(Image, u64)>, Refusal> {
         let mut growth = Vec::new();
-        for disk in self.due(point, &Scope::Whole)?.into_iter().filter(|disk| stored_in(&disk.image.path).is_file()) {
+        for disk in
+            self.outdated_disks(point, &Scope::Whole)?.into_iter().filter(|disk| stored_in(&disk.image.path).is_file())
+        {
             let file = stored_in(&disk.image.path);
-            let most = if links::is_empty(file) || links::has_snapshots(file) { u64::MAX } else { shared_bytes(file) };
-            if most > 0 {
-                growth.push((disk.image.clone(), most.min(self.count_leaves(&disk, holder)? * LEAF_BYTES)));
+            let max_growth =
+                if links::is_empty(file) || links::has_snapshots(file) { u64::MAX } else { shared_bytes(file) };
+            if max_growth > 0 {
+                growth.push((
+                    disk.image.clone(),
+                    max_growth.min(self.count_differing_leaves(&disk, holder)? * LEAF_BYTES),
+                ));
             }
         }
         Ok(growth)

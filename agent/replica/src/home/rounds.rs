@@ -11,7 +11,7 @@ use landfall_proto::{Class, Refusal};
 use serde::{Deserialize, Serialize};
 
 use super::HomeDisks;
-use super::comparing::{Comparing, Holder, unexpected};
+use super::comparing::{DiskComparison, Holder, protocol_error};
 use crate::codes;
 use crate::evidence::{ONLY_COPY, Uses};
 use crate::image::change_set::{HEADER_BYTES, logged_bytes};
@@ -22,7 +22,7 @@ use crate::image::{ChangeSetWriter, HashIndex, Image, LEAF_BYTES, durable};
 use crate::pack::Unpacker;
 
 /// Maximum number of bytes that one leaf occupies in a log.
-const LEAF_LOGGED: u64 = LEAF_BYTES + 64;
+const MAX_LEAF_LOG_BYTES: u64 = LEAF_BYTES + 64;
 
 /// How much of a recovery point one round fetches.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -57,7 +57,7 @@ pub(super) struct OpenLog {
 }
 
 /// A disk whose image differs from the target recovery point.
-pub(super) struct Due {
+pub(super) struct OutdatedDisk {
     pub(super) number: u16,
     pub(super) image: Image,
     from: Root,
@@ -66,23 +66,23 @@ pub(super) struct Due {
     bytes: u64,
 }
 
-impl Due {
-    pub(super) fn comparing<'a>(&'a self, index: &'a HashIndex) -> Comparing<'a> {
-        Comparing { bytes: self.bytes, ..Comparing::whole(&self.image.target, index) }
+impl OutdatedDisk {
+    pub(super) fn comparison<'a>(&'a self, index: &'a HashIndex) -> DiskComparison<'a> {
+        DiskComparison { bytes: self.bytes, ..DiskComparison::whole_disk(&self.image.target, index) }
     }
 }
 
-pub(super) fn requests(
+pub(super) fn leaf_requests(
     index: &HashIndex,
     leaves: &[u64],
     request: impl Fn(Vec<KnownLeaf>) -> RoundRequest,
 ) -> Result<Vec<RoundRequest>, Refusal> {
     let known =
         |leaf: &u64| Ok(KnownLeaf { leaf: *leaf, entry: Entry::to_bytes(&index.entries(*leaf, 1)?, LEAF_ENTRY_BYTES) });
-    leaves.chunks(LEAVES_MAX).map(|some| some.iter().map(known).collect::<Result<_, _>>().map(&request)).collect()
+    leaves.chunks(LEAVES_MAX).map(|chunk| chunk.iter().map(known).collect::<Result<_, _>>().map(&request)).collect()
 }
 
-fn no_round() -> Refusal {
+fn missing_log_error() -> Refusal {
     Refusal::new(
         Class::Failed,
         codes::NOT_FOUND,
@@ -106,16 +106,16 @@ impl OpenLog {
     }
 
     /// Validates the extents of `disk` in `answers` and appends them to the log.
-    pub(super) fn take(&mut self, disk: &Due, answers: Vec<RoundAnswer>) -> Result<(), Refusal> {
+    pub(super) fn append_extents(&mut self, disk: &OutdatedDisk, answers: Vec<RoundAnswer>) -> Result<(), Refusal> {
         let sizes = vec![disk.image.bytes; usize::from(disk.number) + 1];
         let mut unpacker = Unpacker::default();
         for answer in answers {
-            let RoundAnswer::Extents(extents) = answer else { return Err(unexpected()) };
+            let RoundAnswer::Extents(extents) = answer else { return Err(protocol_error()) };
             for carried in extents {
-                let DataRequest::Extent(extent) = unpacker.whole(carried)? else { return Err(unexpected()) };
+                let DataRequest::Extent(extent) = unpacker.whole(carried)? else { return Err(protocol_error()) };
                 extent::check(&extent, &sizes)?;
                 // An interrupted connection may have left part of a leaf in the log already.
-                if !self.order.has_passed(extent.disk, extent.offset + extent::length(&extent)) {
+                if !self.order.has_reached(extent.disk, extent.offset + extent::length(&extent)) {
                     self.order.check(&extent)?;
                     self.writer.append(&extent)?;
                     self.bytes += logged_bytes(&extent);
@@ -127,7 +127,7 @@ impl OpenLog {
 }
 
 impl HomeDisks {
-    pub(super) fn due(&self, point: &OfferedPoint, scope: &Scope) -> Result<Vec<Due>, Refusal> {
+    pub(super) fn outdated_disks(&self, point: &OfferedPoint, scope: &Scope) -> Result<Vec<OutdatedDisk>, Refusal> {
         let mut due = Vec::new();
         for (number, (spec, to)) in (0..).zip(&point.disks) {
             if matches!(scope, Scope::Disk(only) if *only != spec.target) {
@@ -138,7 +138,7 @@ impl HomeDisks {
             });
             let (disk, from) =
                 disk.zip(self.root(&spec.target)).ok_or_else(|| Refusal::not_found("image", spec.target.as_str()))?;
-            due.extend((from != *to).then(|| Due {
+            due.extend((from != *to).then(|| OutdatedDisk {
                 number,
                 image: disk.image.clone(),
                 from,
@@ -157,17 +157,17 @@ impl HomeDisks {
     /// Returns an upper bound on the log size for `point`, from hashes alone. The point must be open on `holder`.
     pub fn estimate(&self, point: &OfferedPoint, holder: &mut dyn Holder) -> Result<u64, Refusal> {
         let leaves = self
-            .due(point, &Scope::Whole)?
+            .outdated_disks(point, &Scope::Whole)?
             .iter()
-            .map(|disk| self.count_leaves(disk, holder))
+            .map(|disk| self.count_differing_leaves(disk, holder))
             .sum::<Result<u64, _>>()?;
-        Ok(2 * HEADER_BYTES + leaves * LEAF_LOGGED)
+        Ok(2 * HEADER_BYTES + leaves * MAX_LEAF_LOG_BYTES)
     }
 
     /// Counts the leaves of `disk` that differ from the recovery point open on `holder`.
-    pub(super) fn count_leaves(&self, disk: &Due, holder: &mut dyn Holder) -> Result<u64, Refusal> {
+    pub(super) fn count_differing_leaves(&self, disk: &OutdatedDisk, holder: &mut dyn Holder) -> Result<u64, Refusal> {
         let mut count = 0;
-        disk.comparing(&self.index(&disk.image.target)?).run(holder, &mut |_, leaves| {
+        disk.comparison(&self.index(&disk.image.target)?).run(holder, &mut |_, leaves| {
             count += leaves.len() as u64;
             Ok(true)
         })?;
@@ -187,14 +187,14 @@ impl HomeDisks {
         most_bytes: u64,
     ) -> Result<Option<u64>, Refusal> {
         let mut bytes = 2 * HEADER_BYTES;
-        for disk in self.due(point, &Scope::Whole)? {
+        for disk in self.outdated_disks(point, &Scope::Whole)? {
             let index = self.index(&disk.image.target)?;
-            let comparing = disk.comparing(&index);
+            let comparing = disk.comparison(&index);
             let fits = comparing.run(holder, &mut |holder, leaves| {
                 for answer in
-                    holder.ask(requests(&index, leaves, |known| RoundRequest::Measure(disk.number, known))?)?
+                    holder.ask(leaf_requests(&index, leaves, |known| RoundRequest::Measure(disk.number, known))?)?
                 {
-                    let RoundAnswer::Bytes(more) = answer else { return Err(unexpected()) };
+                    let RoundAnswer::Bytes(more) = answer else { return Err(protocol_error()) };
                     bytes = bytes.saturating_add(more);
                 }
                 Ok(bytes <= most_bytes)
@@ -239,12 +239,12 @@ impl HomeDisks {
     ///
     /// `progress` receives the log's length, and can cancel the fetch by returning an error.
     pub fn fetch(&mut self, holder: &mut dyn Holder, progress: super::Progress<'_>) -> Result<bool, Refusal> {
-        let round = self.record.round.clone().ok_or_else(no_round)?;
+        let round = self.record.round.clone().ok_or_else(missing_log_error)?;
         if let Some(is_whole) = round.is_whole {
             return Ok(is_whole);
         }
         let mut log = self.log.take().map_or_else(|| OpenLog::resume(&round.log), Ok)?;
-        let has_all = match self.fill(&round, &mut log, holder, progress) {
+        let has_all = match self.fill_log(&round, &mut log, holder, progress) {
             Ok(has_all) => has_all,
             Err(why) => {
                 // Keep the writer only after a connection failure. Otherwise, recover the position from the file.
@@ -258,31 +258,33 @@ impl HomeDisks {
         self.save().map(|()| is_whole)
     }
 
-    fn fill(
+    fn fill_log(
         &self,
         round: &OpenRound,
         log: &mut OpenLog,
         holder: &mut dyn Holder,
         progress: super::Progress<'_>,
     ) -> Result<bool, Refusal> {
-        let most = if let Scope::Part(bytes) = round.scope { bytes } else { u64::MAX };
-        let before = log.order;
-        for disk in self.due(&round.point, &round.scope)? {
+        let max_bytes = if let Scope::Part(bytes) = round.scope { bytes } else { u64::MAX };
+        let resume_at = log.order;
+        for disk in self.outdated_disks(&round.point, &round.scope)? {
             let index = self.index(&disk.image.target)?;
-            let is_done = |end| before.has_passed(disk.number, end);
+            let is_done = |end| resume_at.has_reached(disk.number, end);
             let mut take = |holder: &mut dyn Holder, mut leaves: &[u64]| {
-                while let fitting @ 1.. = (most.saturating_sub(log.bytes) / LEAF_LOGGED).min(leaves.len() as u64) {
-                    let (some, rest) = leaves.split_at(fitting as usize);
-                    log.take(
+                while let count @ 1.. =
+                    (max_bytes.saturating_sub(log.bytes) / MAX_LEAF_LOG_BYTES).min(leaves.len() as u64)
+                {
+                    let (chunk, rest) = leaves.split_at(count as usize);
+                    log.append_extents(
                         &disk,
-                        holder.ask(requests(&index, some, |known| RoundRequest::Blocks(disk.number, known))?)?,
+                        holder.ask(leaf_requests(&index, chunk, |known| RoundRequest::Blocks(disk.number, known))?)?,
                     )?;
                     progress(log.bytes)?;
                     leaves = rest;
                 }
                 Ok(leaves.is_empty())
             };
-            if !(Comparing { is_done: &is_done, ..disk.comparing(&index) }).run(holder, &mut take)? {
+            if !(DiskComparison { is_done: &is_done, ..disk.comparison(&index) }).run(holder, &mut take)? {
                 return Ok(false);
             }
         }
@@ -292,51 +294,51 @@ impl HomeDisks {
     /// Verifies the log against the images and the recovery point. Returns each affected image's maximum growth in
     /// bytes.
     pub fn check(&mut self) -> Result<Vec<(Image, u64)>, Refusal> {
-        let mut round = self.record.round.clone().ok_or_else(no_round)?;
+        let mut round = self.record.round.clone().ok_or_else(missing_log_error)?;
         self.retain_indexes(None)?;
         let mut checked = Vec::new();
         let mut growth = Vec::new();
         let is_part = matches!(round.scope, Scope::Part(_)) && round.is_whole != Some(true);
         // A running guest may have overwritten blocks before they were read. The result then matches no point in time.
         let may_differ = is_part || round.point.round.point.sequence == UNSTORED;
-        for Due { number, image, from, to, bytes } in self.due(&round.point, &round.scope)? {
-            let is_kept =
+        for OutdatedDisk { number, image, from, to, bytes } in self.outdated_disks(&round.point, &round.scope)? {
+            let is_saved =
                 self.record.branch.is_some() || self.disk(&image.target).is_some_and(|disk| disk.new_because.is_some());
             // Check the image again, because fetching may have taken days.
-            if !is_kept || !self.is_known(&image.target) {
+            if !is_saved || !self.is_known(&image.target) {
                 return Err(Refusal::new(
                     Class::Failed,
                     ONLY_COPY,
                     format!("the VM's disk {} may have changed since Landfall read it", image.target),
                 ));
             }
-            let wanted = RestoredDisk {
+            let restored = RestoredDisk {
                 number,
                 bytes: if is_part { image.bytes } else { bytes },
                 image: image.clone(),
                 from,
                 to,
             };
-            let found = if wanted.bytes < image.bytes {
+            let result = if restored.bytes < image.bytes {
                 // No index can describe the result, because the image is larger than the disk in the recovery point.
-                wanted.check(&round.log, &self.index(&image.target)?, &self.volumes).map(|()| to)
+                restored.check(&round.log, &self.index(&image.target)?, &self.volumes).map(|()| to)
             } else {
-                wanted.index_after(&round.log, &self.indexes, &self.volumes)
+                restored.index_after(&round.log, &self.indexes, &self.volumes)
             };
-            let found =
-                found.and_then(|root| if may_differ { Ok(root) } else { wanted.require(Some(root)).map(|()| root) });
-            let root = found.or_else(|why| self.doubt(&image.target, &why).and(Err(why)))?;
+            let result = result
+                .and_then(|root| if may_differ { Ok(root) } else { restored.check_root(Some(root)).map(|()| root) });
+            let root = result.or_else(|why| self.discard_invalid(&image.target, &why).and(Err(why)))?;
             round.is_whole = round.is_whole.map(|is_whole| is_whole && root == to);
-            growth.push((image.clone(), wanted.growth(&round.log, &self.volumes)?));
-            self.renew_stamps(&image.target)?;
-            checked.extend((root != from).then_some(RestoredDisk { to: root, ..wanted }));
+            growth.push((image.clone(), restored.growth(&round.log, &self.volumes)?));
+            self.refresh_stamps(&image.target)?;
+            checked.extend((root != from).then_some(RestoredDisk { to: root, ..restored }));
         }
         self.record.round = Some(OpenRound { checked: Some(checked), ..round });
         self.save().map(|()| growth)
     }
 
     /// Discards the log or the index of `target`, whichever failed verification, so that it is rebuilt.
-    fn doubt(&mut self, target: &DiskTarget, why: &Refusal) -> Result<(), Refusal> {
+    fn discard_invalid(&mut self, target: &DiskTarget, why: &Refusal) -> Result<(), Refusal> {
         match why.code.as_str() {
             ONLY_COPY => self.retain_indexes(Some(target)),
             codes::ROOT_MISMATCH | codes::BAD_CHANGE_SET => self.drop_round(),

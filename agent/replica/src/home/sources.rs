@@ -6,7 +6,7 @@ use landfall_proto::message::data::Extent;
 use landfall_proto::message::rounds::{HASHES, KnownLeaf, LEAVES_MAX};
 
 use crate::folder::Offer;
-use crate::folder::changes::extents_of;
+use crate::folder::changes::blocks_to_extents;
 use crate::folder::export::PinnedPoint;
 use crate::image::entry::Entry;
 use crate::image::tree::{Hash, LEAF_BYTES};
@@ -33,7 +33,7 @@ impl RoundSource for Offer {
 
 /// Serves the disks of `point` listed in `names`. Each pair is a disk's name in the point and its name at home.
 pub fn offer_renamed(point: PinnedPoint, names: &[(DiskTarget, DiskTarget)]) -> Result<Offer, Refusal> {
-    Offer::renamed(point, names)
+    Offer::with_disk_names(point, names)
 }
 
 /// Implements [`RoundSource::hashes`] for the disk that `index` describes.
@@ -59,10 +59,10 @@ pub fn differing_blocks(
         let offset = leaf * LEAF_BYTES;
         let mut data = vec![0; tree::node_length(bytes, LEAF_BYTES, *leaf) as usize];
         read(offset, &mut data)?;
-        let hashes = block_hashes::of_data(offset, &data);
-        let ours = Entry::of(bytes, &hashes);
-        let blocks: Vec<usize> = (0..hashes.len()).filter(|block| ours.differs(&theirs, *block)).collect();
-        extents.extend(extents_of(number, offset, &data, &blocks));
+        let hashes = block_hashes::hash_data(offset, &data);
+        let ours = Entry::from_hashes(bytes, &hashes);
+        let blocks: Vec<usize> = (0..hashes.len()).filter(|block| ours.block_differs(&theirs, *block)).collect();
+        extents.extend(blocks_to_extents(number, offset, &data, &blocks));
     }
     Ok(extents)
 }

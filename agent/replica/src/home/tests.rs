@@ -17,7 +17,7 @@ use crate::folder::test_primary::{Primary, VM};
 use crate::folder::{Offer, ReplicaStore, Upload, branch};
 use crate::image::Source;
 use crate::image::change_set::logged_bytes;
-use crate::image::test_disk::whole;
+use crate::image::test_disk::read_all;
 use crate::pack::{Packer, Unpacker};
 
 /// The other site, behind a line that breaks after so many requests.
@@ -129,7 +129,7 @@ impl Sites {
                 .disks(&[])
                 .unwrap()
                 .iter()
-                .map(|image| whole(&Source::open(image).unwrap()))
+                .map(|image| read_all(&Source::open(image).unwrap()))
                 .eq(content.iter().cloned())
         })
     }

@@ -9,7 +9,7 @@ use landfall_proto::Refusal;
 
 use super::block_hashes;
 use super::blocks::Blocks;
-use super::compare::{LEVELS, Question};
+use super::compare::{LEVEL_NODE_BYTES, Question};
 use super::entry::Entry;
 use super::index::{HASH_BYTES, UNKNOWN};
 use super::index_update::IndexUpdate;
@@ -17,12 +17,12 @@ use super::tree::{self, BLOCK_BYTES, Hash};
 use super::zeroes;
 
 /// Maximum number of nodes in one request.
-const NODES_MOST: u64 = 4096;
+const MAX_REQUEST_NODES: u64 = 4096;
 /// Maximum number of requests in one round trip. The responses total at most 8 MiB.
-const QUESTIONS_MOST: usize = 64;
+const MAX_REQUESTS_IN_FLIGHT: usize = 64;
 
 /// Placeholder for a block whose hash the replica host lacks. It matches no content, so the block is sent.
-const OTHER: Hash = [0xff; 32];
+const MISMATCH_HASH: Hash = [0xff; 32];
 
 /// The replica host, as the source of hashes during a resync.
 pub trait Holder {
@@ -37,9 +37,9 @@ pub trait Holder {
 pub struct Alignment<'a> {
     holder: &'a mut dyn Holder,
     /// The offset from which the replica host has no hashes.
-    end: u64,
+    remote_end: u64,
     /// The next top-level node to compare.
-    next: u64,
+    next_node: u64,
     /// The differing blocks found so far.
     pub differing: Blocks,
     /// Whether to treat all blocks of a differing leaf as changed, so that a fingerprint collision cannot recur.
@@ -49,93 +49,105 @@ pub struct Alignment<'a> {
 impl<'a> Alignment<'a> {
     /// Creates a resync that starts at offset 0.
     pub fn new(holder: &'a mut dyn Holder) -> Self {
-        Self { holder, end: u64::MAX, next: 0, differing: Blocks::default(), distrusts_prints: false }
+        Self { holder, remote_end: u64::MAX, next_node: 0, differing: Blocks::default(), distrusts_prints: false }
     }
 
     /// Records the replica's hashes in `update`, keeping its log within about `room` bytes. Returns true once the whole
     /// disk has been compared.
     pub fn step(&mut self, update: &mut IndexUpdate<'_>, room: u64) -> Result<bool, Refusal> {
-        let count = tree::node_count(update.index().disk_bytes(), LEVELS[0]);
-        let at_once = (room / 2 / (LEVELS[0] / BLOCK_BYTES * HASH_BYTES)).clamp(1, NODES_MOST);
+        let count = tree::node_count(update.index().disk_bytes(), LEVEL_NODE_BYTES[0]);
+        let batch_nodes = (room / 2 / (LEVEL_NODE_BYTES[0] / BLOCK_BYTES * HASH_BYTES)).clamp(1, MAX_REQUEST_NODES);
         loop {
-            let nodes = self.next..count.min(self.next + at_once);
-            self.next = nodes.end;
-            self.compare(update, 0, &[nodes])?;
-            if self.next == count || update.log_bytes() >= room / 2 {
-                return Ok(self.next == count);
+            let nodes = self.next_node..count.min(self.next_node + batch_nodes);
+            self.next_node = nodes.end;
+            self.compare_level(update, 0, &[nodes])?;
+            if self.next_node == count || update.log_bytes() >= room / 2 {
+                return Ok(self.next_node == count);
             }
         }
     }
 
     /// Compares the sorted node `ranges` at one tree level, and recurses into the nodes that differ.
-    fn compare(&mut self, update: &mut IndexUpdate<'_>, level: usize, rows: &[Range<u64>]) -> Result<(), Refusal> {
-        let node_bytes = LEVELS[level];
+    fn compare_level(
+        &mut self,
+        update: &mut IndexUpdate<'_>,
+        level: usize,
+        ranges: &[Range<u64>],
+    ) -> Result<(), Refusal> {
+        let node_bytes = LEVEL_NODE_BYTES[level];
         let disk_bytes = update.index().disk_bytes();
-        for rows in rows.chunks(QUESTIONS_MOST) {
-            let mut below: Vec<Range<u64>> = Vec::new();
-            for (row, theirs) in rows.iter().zip(self.ask(node_bytes, rows)?) {
+        for ranges in ranges.chunks(MAX_REQUESTS_IN_FLIGHT) {
+            let mut children: Vec<Range<u64>> = Vec::new();
+            for (range, theirs) in ranges.iter().zip(self.fetch_hashes(node_bytes, ranges)?) {
                 let zeroes = |node| zeroes::node(disk_bytes, node_bytes, node);
-                let hash = |node| match theirs.get((node - row.start) as usize) {
+                let hash = |node| match theirs.get((node - range.start) as usize) {
                     Some(hash) if *hash != UNKNOWN => *hash,
                     None if self.holder.grows_by_zeroes() => zeroes(node),
-                    _ => OTHER,
+                    _ => MISMATCH_HASH,
                 };
-                let theirs: Vec<Hash> = row.clone().map(hash).collect();
-                let Some(smaller) = LEVELS.get(level + 1) else {
-                    self.enter(update, row.start, &theirs)?;
+                let theirs: Vec<Hash> = range.clone().map(hash).collect();
+                let Some(child_bytes) = LEVEL_NODE_BYTES.get(level + 1) else {
+                    self.record_hashes(update, range.start, &theirs)?;
                     continue;
                 };
-                let own = update.index().node_hashes(node_bytes, row.start, (row.end - row.start) as u32)?;
+                let ours = update.index().node_hashes(node_bytes, range.start, (range.end - range.start) as u32)?;
                 for (node, (_, theirs)) in
-                    row.clone().zip(own.into_iter().zip(theirs)).filter(|(_, (own, theirs))| own != theirs)
+                    range.clone().zip(ours.into_iter().zip(theirs)).filter(|(_, (ours, theirs))| ours != theirs)
                 {
                     let start = node * node_bytes;
                     let length = tree::node_length(disk_bytes, node_bytes, node);
                     if level == 0 && theirs == zeroes(node) {
                         // Compare the pending ranges first, because an update requires blocks in ascending order.
-                        self.compare(update, level + 1, &std::mem::take(&mut below))?;
-                        self.enter(update, start / BLOCK_BYTES, &block_hashes::of_zeroes(start, length))?;
+                        self.compare_level(update, level + 1, &std::mem::take(&mut children))?;
+                        self.record_hashes(update, start / BLOCK_BYTES, &block_hashes::hash_zeroes(start, length))?;
                     } else {
-                        push(&mut below, start / smaller..(start + length).div_ceil(*smaller));
+                        push_range(&mut children, start / child_bytes..(start + length).div_ceil(*child_bytes));
                     }
                 }
             }
-            if !below.is_empty() {
-                self.compare(update, level + 1, &below)?;
+            if !children.is_empty() {
+                self.compare_level(update, level + 1, &children)?;
             }
         }
         Ok(())
     }
 
-    fn ask(&mut self, node_bytes: u64, rows: &[Range<u64>]) -> Result<Vec<Vec<Hash>>, Refusal> {
-        let question = |row: &Range<u64>| Question {
+    fn fetch_hashes(&mut self, node_bytes: u64, ranges: &[Range<u64>]) -> Result<Vec<Vec<Hash>>, Refusal> {
+        let question = |range: &Range<u64>| Question {
             node_bytes: node_bytes as u32,
-            first: row.start,
-            count: (row.end - row.start) as u32,
+            first: range.start,
+            count: (range.end - range.start) as u32,
         };
-        let questions: Vec<_> = rows.iter().filter(|row| row.start * node_bytes < self.end).map(question).collect();
+        let questions: Vec<_> =
+            ranges.iter().filter(|range| range.start * node_bytes < self.remote_end).map(question).collect();
         let mut answers = self.holder.hashes(&questions)?;
         for (question, answer) in questions.iter().zip(&answers) {
             if answer.len() < question.count as usize {
-                self.end = self.end.min((question.first + answer.len() as u64) * node_bytes);
+                self.remote_end = self.remote_end.min((question.first + answer.len() as u64) * node_bytes);
             }
         }
-        answers.resize(rows.len(), Vec::new());
+        answers.resize(ranges.len(), Vec::new());
         Ok(answers)
     }
 
     /// Records the replica's block `hashes` in `update`, starting at `first_block`. They must cover whole leaves.
-    fn enter(&mut self, update: &mut IndexUpdate<'_>, first_block: u64, hashes: &[Hash]) -> Result<(), Refusal> {
+    fn record_hashes(
+        &mut self,
+        update: &mut IndexUpdate<'_>,
+        first_block: u64,
+        hashes: &[Hash],
+    ) -> Result<(), Refusal> {
         let index = update.index();
-        let first = first_block / index.node_blocks();
-        let nodes = hashes.chunks(index.node_blocks() as usize);
-        for ((node, own), blocks) in (first..).zip(index.entries(first, nodes.len() as u64)?).zip(nodes) {
-            let theirs = Entry::of(index.disk_bytes(), blocks);
-            let theirs = if self.distrusts_prints { theirs.whole() } else { theirs };
-            if theirs.hash != own.hash {
-                let differing = index.blocks_of(node).enumerate().filter(|(place, _)| own.differs(&theirs, *place));
+        let first = first_block / index.blocks_per_node();
+        let nodes = hashes.chunks(index.blocks_per_node() as usize);
+        for ((node, ours), blocks) in (first..).zip(index.entries(first, nodes.len() as u64)?).zip(nodes) {
+            let theirs = Entry::from_hashes(index.disk_bytes(), blocks);
+            let theirs = if self.distrusts_prints { theirs.without_fingerprints() } else { theirs };
+            if theirs.hash != ours.hash {
+                let differing =
+                    index.block_range(node).enumerate().filter(|(position, _)| ours.block_differs(&theirs, *position));
                 self.differing.extend(differing.map(|(_, block)| block * BLOCK_BYTES..(block + 1) * BLOCK_BYTES));
-                update.change(node, theirs)?;
+                update.set_entry(node, theirs)?;
             }
         }
         Ok(())
@@ -143,9 +155,9 @@ impl<'a> Alignment<'a> {
 }
 
 /// Appends `nodes` to `ranges`, extending the last range if both fit in one request.
-fn push(rows: &mut Vec<Range<u64>>, nodes: Range<u64>) {
-    match rows.last_mut().filter(|last| last.end == nodes.start && nodes.end - last.start <= NODES_MOST) {
+fn push_range(ranges: &mut Vec<Range<u64>>, nodes: Range<u64>) {
+    match ranges.last_mut().filter(|last| last.end == nodes.start && nodes.end - last.start <= MAX_REQUEST_NODES) {
         Some(last) => last.end = nodes.end,
-        None => rows.push(nodes),
+        None => ranges.push(nodes),
     }
 }

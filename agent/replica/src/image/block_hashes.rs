@@ -16,9 +16,9 @@ const CHUNK_END: u8 = 2;
 const PARENT: u8 = 4;
 
 /// Returns the hash of each block of `data`, which starts at disk offset `offset`. Only the last block may be short.
-pub(crate) fn of_data(offset: u64, data: &[u8]) -> Vec<Hash> {
+pub(crate) fn hash_data(offset: u64, data: &[u8]) -> Vec<Hash> {
     let (whole, short) = data.split_at(data.len() - data.len() % BLOCK_BYTES as usize);
-    let mut hashes = parents(&parents(&chunks(offset, whole)));
+    let mut hashes = hash_parents(&hash_parents(&hash_chunks(offset, whole)));
     if !short.is_empty() {
         let mut last = blake3::Hasher::new();
         hashes.push(last.set_input_offset(offset + whole.len() as u64).update(short).finalize_non_root());
@@ -27,12 +27,12 @@ pub(crate) fn of_data(offset: u64, data: &[u8]) -> Vec<Hash> {
 }
 
 /// Returns the hash of each block in `length` zero bytes at disk offset `offset`.
-pub(crate) fn of_zeroes(offset: u64, length: u64) -> Vec<Hash> {
+pub(crate) fn hash_zeroes(offset: u64, length: u64) -> Vec<Hash> {
     let steps = (0..length).step_by(ZEROES.len());
-    steps.flat_map(|done| of_data(offset + done, &ZEROES[..ZEROES.len().min((length - done) as usize)])).collect()
+    steps.flat_map(|done| hash_data(offset + done, &ZEROES[..ZEROES.len().min((length - done) as usize)])).collect()
 }
 
-fn chunks(offset: u64, data: &[u8]) -> Vec<Hash> {
+fn hash_chunks(offset: u64, data: &[u8]) -> Vec<Hash> {
     let chunks: Vec<&[u8; CHUNK_LEN]> = data.as_chunks().0.iter().collect();
     let mut hashes = vec![Hash::default(); chunks.len()];
     let first = offset / CHUNK_LEN as u64;
@@ -41,7 +41,7 @@ fn chunks(offset: u64, data: &[u8]) -> Vec<Hash> {
     hashes
 }
 
-fn parents(children: &[Hash]) -> Vec<Hash> {
+fn hash_parents(children: &[Hash]) -> Vec<Hash> {
     let pairs: Vec<&[u8; 64]> = children.as_flattened().as_chunks().0.iter().collect();
     let mut hashes = vec![Hash::default(); pairs.len()];
     Platform::detect().hash_many(&pairs, &IV, 0, IncrementCounter::No, PARENT, 0, 0, hashes.as_flattened_mut());
@@ -65,8 +65,8 @@ mod tests {
                     blocks.map(|(at, block)| data_hash(MAX_DISK_BYTES, at, block)).collect()
                 };
                 let data = random_bytes(length, 7);
-                assert!(of_data(offset, &data) == one_by_one(&data), "{length} at {offset}");
-                assert!(of_zeroes(offset, length as u64) == one_by_one(&vec![0; length]), "{length} at {offset}");
+                assert!(hash_data(offset, &data) == one_by_one(&data), "{length} at {offset}");
+                assert!(hash_zeroes(offset, length as u64) == one_by_one(&vec![0; length]), "{length} at {offset}");
             }
         }
     }

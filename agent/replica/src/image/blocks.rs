@@ -12,14 +12,14 @@ const SHARD_BLOCKS: u64 = 1 << 31;
 const SHARDS: usize = (MAX_DISK_BYTES / BLOCK_BYTES / SHARD_BLOCKS) as usize;
 
 /// Maximum number of ranges in a batch (1 MiB of memory).
-const BATCH_RANGES: usize = 1 << 16;
+const MAX_BATCH_RANGES: usize = 1 << 16;
 
 /// A set of disk blocks, addressed by byte range. A short last block counts as a full block.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Blocks([RoaringBitmap; SHARDS]);
 
 /// Splits a byte range into the shards that it overlaps, each with the range of block numbers within the shard.
-fn numbers(bytes: Range<u64>) -> impl Iterator<Item = (usize, Range<u32>)> {
+fn shard_ranges(bytes: Range<u64>) -> impl Iterator<Item = (usize, Range<u32>)> {
     let first = bytes.start / BLOCK_BYTES;
     let end = if bytes.is_empty() { 0 } else { bytes.end.min(MAX_DISK_BYTES).div_ceil(BLOCK_BYTES) };
     (first / SHARD_BLOCKS..end.div_ceil(SHARD_BLOCKS)).map(move |shard| {
@@ -36,7 +36,7 @@ impl Blocks {
 
     /// Adds the blocks that overlap the range `bytes`.
     pub fn insert(&mut self, bytes: Range<u64>) {
-        numbers(bytes).for_each(|(shard, blocks)| _ = self.0[shard].insert_range(blocks));
+        shard_ranges(bytes).for_each(|(shard, blocks)| _ = self.0[shard].insert_range(blocks));
     }
 
     /// Adds the blocks of `other`.
@@ -46,7 +46,7 @@ impl Blocks {
 
     /// Removes the blocks that begin before `offset`.
     pub fn remove_before(&mut self, offset: u64) {
-        numbers(0..offset).for_each(|(shard, blocks)| _ = self.0[shard].remove_range(blocks));
+        shard_ranges(0..offset).for_each(|(shard, blocks)| _ = self.0[shard].remove_range(blocks));
     }
 
     /// Returns true if the set contains no blocks.
@@ -66,7 +66,7 @@ impl Blocks {
 
     /// Returns true if the set contains every block that overlaps the range `bytes`.
     pub fn covers(&self, bytes: Range<u64>) -> bool {
-        numbers(bytes).all(|(shard, blocks)| self.0[shard].contains_range(blocks))
+        shard_ranges(bytes).all(|(shard, blocks)| self.0[shard].contains_range(blocks))
     }
 
     /// Returns the set's next byte ranges from `offset`, in order and widened to multiples of `node_bytes`.
@@ -76,11 +76,11 @@ impl Blocks {
         let mut left = (bytes.min(MAX_DISK_BYTES) / node_bytes).max(1) * node_bytes;
         let mut batch: Vec<Range<u64>> = Vec::new();
         while left > 0
-            && batch.len() < BATCH_RANGES
-            && let Some(row) = self.next_row(offset, left)
+            && batch.len() < MAX_BATCH_RANGES
+            && let Some(span) = self.next_contiguous(offset, left)
         {
-            let start = row.start - row.start % node_bytes;
-            offset = row.end.next_multiple_of(node_bytes).min(start + left);
+            let start = span.start - span.start % node_bytes;
+            offset = span.end.next_multiple_of(node_bytes).min(start + left);
             left -= offset - start;
             match batch.last_mut().filter(|last| last.end == start) {
                 Some(last) => last.end = offset,
@@ -94,17 +94,17 @@ impl Blocks {
     pub fn bytes_in(&self, node_bytes: u64) -> u64 {
         let from = |offset| self.batch(offset, u64::MAX, node_bytes);
         let batches = std::iter::successors(Some(from(0)), |batch| batch.last().map(|last| from(last.end)));
-        batches.flatten().map(|row| row.end - row.start).sum()
+        batches.flatten().map(|span| span.end - span.start).sum()
     }
 
     /// Returns the next contiguous range from `offset`. `max_bytes` keeps a small batch from traversing terabytes.
-    fn next_row(&self, offset: u64, most: u64) -> Option<Range<u64>> {
-        numbers(offset..MAX_DISK_BYTES).find_map(|(shard, blocks)| {
+    fn next_contiguous(&self, offset: u64, max_bytes: u64) -> Option<Range<u64>> {
+        shard_ranges(offset..MAX_DISK_BYTES).find_map(|(shard, blocks)| {
             let first = self.0[shard].range(blocks.start..).next()?;
-            let end = SHARD_BLOCKS.min(u64::from(first) + most / BLOCK_BYTES) as u32;
-            let last = self.0[shard].range(first..end).next_range().map_or(first, |row| *row.end());
-            let place = |block: u32| (shard as u64 * SHARD_BLOCKS + u64::from(block)) * BLOCK_BYTES;
-            Some(place(first)..place(last + 1))
+            let end = SHARD_BLOCKS.min(u64::from(first) + max_bytes / BLOCK_BYTES) as u32;
+            let last = self.0[shard].range(first..end).next_range().map_or(first, |span| *span.end());
+            let block_offset = |block: u32| (shard as u64 * SHARD_BLOCKS + u64::from(block)) * BLOCK_BYTES;
+            Some(block_offset(first)..block_offset(last + 1))
         })
     }
 

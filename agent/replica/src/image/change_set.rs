@@ -24,29 +24,29 @@ use super::extent::Order;
 use crate::pack::Carried;
 use reader::inspect_up_to;
 pub use reader::{ChangeSetReader, inspect};
-use spare::Spare;
+use spare::SpaceGuard;
 
 mod reader;
 mod spare;
 
 /// Offset of the first record. The file header is large enough to describe 256 disks.
 pub(crate) const HEADER_BYTES: u64 = 128 * 1024;
-pub(super) const HEAD_BYTES: usize = 64;
+pub(super) const RECORD_HEADER_BYTES: usize = 64;
 const MAGIC: [u8; 8] = *b"LFCHANGE";
 const VERSION: u32 = 1;
 /// Format version of a part (batch), or of a change set that follows a part. It keeps older releases from mistaking the
 /// file for a recovery point.
-const VERSION_OF_PARTS: u32 = 2;
+const VERSION_WITH_PARTS: u32 = 2;
 /// Size of the header fields that precede the JSON: magic, version, length and checksum.
-pub(super) const FIXED: usize = 48;
+pub(super) const FIXED_HEADER_BYTES: usize = 48;
 /// Buffer size of a writer or reader. Larger extents bypass the buffer, which saves a copy.
 const BUFFER_BYTES: usize = 128 << 10;
 
-const DATA: u8 = 1;
-const ZERO: u8 = 2;
-const TRAILER: u8 = 3;
+const KIND_DATA: u8 = 1;
+const KIND_ZERO: u8 = 2;
+const KIND_TRAILER: u8 = 3;
 /// Record kind for data that is compressed for transfer. Occurs only in spools.
-const PACKED: u8 = 4;
+const KIND_COMPRESSED: u8 = 4;
 
 /// The number and total length of a change set's extents.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -72,60 +72,63 @@ pub struct Inspection {
     end: u64,
 }
 
-struct Head {
+struct RecordHeader {
     kind: u8,
     disk: u16,
-    payload: u32,
+    payload_len: u32,
     offset: u64,
     length: u64,
     hash: [u8; 32],
 }
 
-fn check_of(number: u64, fields: &[u8]) -> [u8; 8] {
+fn record_checksum(number: u64, fields: &[u8]) -> [u8; 8] {
     let hash = *blake3::Hasher::new().update(&number.to_le_bytes()).update(fields).finalize().as_bytes();
     hash[..8].try_into().unwrap_or_default()
 }
 
-impl Head {
-    fn encode(&self, number: u64) -> [u8; HEAD_BYTES] {
-        let mut bytes = [0; HEAD_BYTES];
+impl RecordHeader {
+    fn encode(&self, number: u64) -> [u8; RECORD_HEADER_BYTES] {
+        let mut bytes = [0; RECORD_HEADER_BYTES];
         bytes[0] = self.kind;
         bytes[2..4].copy_from_slice(&self.disk.to_le_bytes());
-        bytes[4..8].copy_from_slice(&self.payload.to_le_bytes());
+        bytes[4..8].copy_from_slice(&self.payload_len.to_le_bytes());
         bytes[8..16].copy_from_slice(&self.offset.to_le_bytes());
         bytes[16..24].copy_from_slice(&self.length.to_le_bytes());
         bytes[24..56].copy_from_slice(&self.hash);
-        let check = check_of(number, &bytes[..56]);
-        bytes[56..].copy_from_slice(&check);
+        let checksum = record_checksum(number, &bytes[..56]);
+        bytes[56..].copy_from_slice(&checksum);
         bytes
     }
 
-    fn decode(bytes: &[u8; HEAD_BYTES], number: u64) -> Option<Self> {
-        if bytes[56..] != check_of(number, &bytes[..56]) {
+    fn decode(bytes: &[u8; RECORD_HEADER_BYTES], number: u64) -> Option<Self> {
+        if bytes[56..] != record_checksum(number, &bytes[..56]) {
             return None;
         }
-        let long = |at: usize| bytes[at..at + 8].try_into().map_or(0, u64::from_le_bytes);
+        let u64_at = |at: usize| bytes[at..at + 8].try_into().map_or(0, u64::from_le_bytes);
         let payload = bytes[4..8].try_into().map_or(0, u32::from_le_bytes);
         let kind = bytes[0];
-        let sound = matches!(kind, DATA | ZERO | TRAILER | PACKED) && payload as usize <= EXTENT_MAX;
-        sound.then(|| Self {
+        let is_valid =
+            matches!(kind, KIND_DATA | KIND_ZERO | KIND_TRAILER | KIND_COMPRESSED) && payload as usize <= EXTENT_MAX;
+        is_valid.then(|| Self {
             kind,
             disk: u16::from_le_bytes([bytes[2], bytes[3]]),
-            payload,
-            offset: long(8),
-            length: long(16),
+            payload_len: payload,
+            offset: u64_at(8),
+            length: u64_at(16),
             hash: bytes[24..56].try_into().unwrap_or_default(),
         })
     }
 
-    fn of(extent: &Extent) -> Self {
+    fn for_extent(extent: &Extent) -> Self {
         let (disk, offset) = (extent.disk, extent.offset);
         match &extent.content {
             Content::Data(data, hash) => {
                 let length = data.len() as u64;
-                Self { kind: DATA, disk, payload: data.len() as u32, offset, length, hash: *hash }
+                Self { kind: KIND_DATA, disk, payload_len: data.len() as u32, offset, length, hash: *hash }
             }
-            Content::Zero(length) => Self { kind: ZERO, disk, payload: 0, offset, length: *length, hash: [0; 32] },
+            Content::Zero(length) => {
+                Self { kind: KIND_ZERO, disk, payload_len: 0, offset, length: *length, hash: [0; 32] }
+            }
         }
     }
 }
@@ -133,16 +136,16 @@ impl Head {
 fn encode_header(change_set: Option<&ChangeSet>, path: &Path) -> Result<Vec<u8>, Refusal> {
     let too_large = || fault("write", path, &io::Error::other("the change set has too many disks"));
     let json = change_set.map(serde_json::to_vec).transpose().map_err(|_| too_large())?.unwrap_or_default();
-    if json.len() + FIXED > HEADER_BYTES as usize {
+    if json.len() + FIXED_HEADER_BYTES > HEADER_BYTES as usize {
         return Err(too_large());
     }
-    let mut bytes = Vec::with_capacity(FIXED + json.len());
+    let mut bytes = Vec::with_capacity(FIXED_HEADER_BYTES + json.len());
     bytes.extend_from_slice(&MAGIC);
     let has_part = change_set.is_some_and(|set| set.tip.is_part() || set.base.is_some_and(|base| base.is_part()));
-    bytes.extend_from_slice(&if has_part { VERSION_OF_PARTS } else { VERSION }.to_le_bytes());
+    bytes.extend_from_slice(&if has_part { VERSION_WITH_PARTS } else { VERSION }.to_le_bytes());
     bytes.extend_from_slice(&(json.len() as u32).to_le_bytes());
-    let check = *blake3::Hasher::new().update(&bytes).update(&json).finalize().as_bytes();
-    bytes.extend_from_slice(&check);
+    let checksum = *blake3::Hasher::new().update(&bytes).update(&json).finalize().as_bytes();
+    bytes.extend_from_slice(&checksum);
     bytes.extend_from_slice(&json);
     Ok(bytes)
 }
@@ -150,10 +153,10 @@ fn encode_header(change_set: Option<&ChangeSet>, path: &Path) -> Result<Vec<u8>,
 /// Parses a file header. Returns `None` if it is invalid, and `Some(None)` if it has no metadata yet.
 fn decode_header(bytes: &[u8]) -> Option<Option<ChangeSet>> {
     let length = bytes.get(12..16)?.try_into().map_or(0, u32::from_le_bytes) as usize;
-    let json = bytes.get(FIXED..FIXED.checked_add(length)?)?;
-    let check = *blake3::Hasher::new().update(&bytes[..16]).update(json).finalize().as_bytes();
-    let is_known = [VERSION, VERSION_OF_PARTS].iter().any(|version| bytes[8..12] == version.to_le_bytes());
-    if bytes[..8] != MAGIC || !is_known || bytes[16..FIXED] != check {
+    let json = bytes.get(FIXED_HEADER_BYTES..FIXED_HEADER_BYTES.checked_add(length)?)?;
+    let checksum = *blake3::Hasher::new().update(&bytes[..16]).update(json).finalize().as_bytes();
+    let is_known = [VERSION, VERSION_WITH_PARTS].iter().any(|version| bytes[8..12] == version.to_le_bytes());
+    if bytes[..8] != MAGIC || !is_known || bytes[16..FIXED_HEADER_BYTES] != checksum {
         return None;
     }
     if json.is_empty() { Some(None) } else { serde_json::from_slice(json).ok().map(Some) }
@@ -168,22 +171,22 @@ pub struct ChangeSetWriter {
     /// The file offset of the next record.
     end: u64,
     sealed: bool,
-    spare: Spare,
+    space: SpaceGuard,
     write_back: WriteBack,
 }
 
 impl ChangeSetWriter {
     /// Creates or truncates the file at `path`. A sender passes `None`, and supplies the metadata when sealing.
     pub fn create(path: &Path, change_set: Option<&ChangeSet>) -> Result<Self, Refusal> {
-        let head = encode_header(change_set, path)?;
+        let header = encode_header(change_set, path)?;
         let file = durable::create(path)?;
         durable::step("write")
-            .and_then(|()| file.write_all_at(&head, 0))
+            .and_then(|()| file.write_all_at(&header, 0))
             .map_err(|error| fault("write", path, &error))?;
-        Self::at(file, path, Counts::default(), HEADER_BYTES)
+        Self::from_file(file, path, Counts::default(), HEADER_BYTES)
     }
 
-    fn at(mut file: File, path: &Path, counts: Counts, end: u64) -> Result<Self, Refusal> {
+    fn from_file(mut file: File, path: &Path, counts: Counts, end: u64) -> Result<Self, Refusal> {
         file.seek(SeekFrom::Start(end)).map_err(|error| fault("write", path, &error))?;
         let file = BufWriter::with_capacity(BUFFER_BYTES, file);
         Ok(Self {
@@ -192,7 +195,7 @@ impl ChangeSetWriter {
             counts,
             end,
             sealed: false,
-            spare: Spare::default(),
+            space: SpaceGuard::default(),
             write_back: WriteBack::default(),
         })
     }
@@ -203,16 +206,16 @@ impl ChangeSetWriter {
     /// If space runs out, the file is truncated and further extents are only counted, so that sealing can fail with the
     /// amount needed.
     pub fn leaving(mut self, bytes: u64) -> Self {
-        self.spare = Spare::new(bytes, self.end);
+        self.space = SpaceGuard::new(bytes, self.end);
         self
     }
 
     /// If space ran out, returns the free space that the file needs, excluding the margin to be left free.
     pub fn lacks(&self) -> Option<u64> {
-        self.spare.is_lacking().then_some(Spare::needed(self.end))
+        self.space.is_out_of_space().then_some(SpaceGuard::needed_bytes(self.end))
     }
 
-    fn give_back(&mut self) -> Result<(), Refusal> {
+    fn discard_contents(&mut self) -> Result<(), Refusal> {
         let failed = |error| fault("cut", &self.path, &error);
         let file = self.file.get_ref().try_clone().map_err(failed)?;
         // `into_parts` discards the buffered data, whereas dropping the writer would flush it.
@@ -223,21 +226,25 @@ impl ChangeSetWriter {
     /// Reopens `path` for appending. Keeps at most the first `keep` intact extents, truncates the rest and syncs the
     /// file.
     pub fn resume(path: &Path, keep: u64) -> Result<(Self, Inspection), Refusal> {
-        Self::resume_beating(path, keep, &|| ())
+        Self::resume_with_heartbeat(path, keep, &|| ())
     }
 
     /// Like `resume`, but calls `heartbeat` for each extent read.
-    pub(crate) fn resume_beating(path: &Path, keep: u64, beat: &dyn Fn()) -> Result<(Self, Inspection), Refusal> {
-        let found = inspect_up_to(path, keep, beat)?;
+    pub(crate) fn resume_with_heartbeat(
+        path: &Path,
+        keep: u64,
+        heartbeat: &dyn Fn(),
+    ) -> Result<(Self, Inspection), Refusal> {
+        let inspection = inspect_up_to(path, keep, heartbeat)?;
         let file = File::options().read(true).write(true).open(path).map_err(|error| fault("open", path, &error))?;
-        if !found.complete {
-            file.set_len(found.end).map_err(|error| fault("cut", path, &error))?;
+        if !inspection.complete {
+            file.set_len(inspection.end).map_err(|error| fault("cut", path, &error))?;
         }
         durable::sync(&file, path)?;
         durable::sync_folder(durable::folder_of(path))?;
-        let mut writer = Self::at(file, path, found.counts, found.end)?;
-        writer.sealed = found.complete;
-        Ok((writer, found))
+        let mut writer = Self::from_file(file, path, inspection.counts, inspection.end)?;
+        writer.sealed = inspection.complete;
+        Ok((writer, inspection))
     }
 
     /// Returns the totals of the extents appended so far.
@@ -247,7 +254,10 @@ impl ChangeSetWriter {
 
     /// Appends an extent whose hash the caller has verified or computed. It is durable only once the file is sealed.
     pub fn append(&mut self, extent: &Extent) -> Result<(), Refusal> {
-        self.append_record(&Head::of(extent), if let Content::Data(data, _) = &extent.content { data } else { &[] })
+        self.append_record(
+            &RecordHeader::for_extent(extent),
+            if let Content::Data(data, _) = &extent.content { data } else { &[] },
+        )
     }
 
     /// Appends an extent in its wire form, which may be compressed.
@@ -255,32 +265,39 @@ impl ChangeSetWriter {
         match carried {
             Carried::Plain(extent) => self.append(extent),
             &Carried::Packed(Packed { disk, offset, length, hash, ref frame }) => self.append_record(
-                &Head { kind: PACKED, disk, payload: frame.len() as u32, offset, length: length.into(), hash },
+                &RecordHeader {
+                    kind: KIND_COMPRESSED,
+                    disk,
+                    payload_len: frame.len() as u32,
+                    offset,
+                    length: length.into(),
+                    hash,
+                },
                 frame,
             ),
         }
     }
 
-    fn append_record(&mut self, head: &Head, payload: &[u8]) -> Result<(), Refusal> {
+    fn append_record(&mut self, header: &RecordHeader, payload: &[u8]) -> Result<(), Refusal> {
         if self.sealed {
             return Err(fault("write", &self.path, &io::Error::other("the change set is already complete")));
         }
 
-        let bytes = head.encode(self.counts.extents);
+        let bytes = header.encode(self.counts.extents);
 
-        if self.spare.ends(&self.path, self.end)? {
-            self.give_back()?;
+        if self.space.runs_out_of_space(&self.path, self.end)? {
+            self.discard_contents()?;
         }
-        if !self.spare.is_lacking() {
+        if !self.space.is_out_of_space() {
             durable::step("append")
                 .and_then(|()| self.file.write_all(&bytes))
                 .and_then(|()| self.file.write_all(payload))
                 .map_err(|error| fault("write", &self.path, &error))?;
-            self.write_back.written(self.file.get_ref(), self.end, (HEAD_BYTES + payload.len()) as u64);
+            self.write_back.record_write(self.file.get_ref(), self.end, (RECORD_HEADER_BYTES + payload.len()) as u64);
         }
         self.counts.extents += 1;
-        self.counts.bytes += head.length;
-        self.end += (HEAD_BYTES + payload.len()) as u64;
+        self.counts.bytes += header.length;
+        self.end += (RECORD_HEADER_BYTES + payload.len()) as u64;
         Ok(())
     }
 
@@ -291,24 +308,31 @@ impl ChangeSetWriter {
 
     /// Writes the trailer and, if `change_set` is given, the header. Then syncs the file and its directory.
     pub fn seal(&mut self, change_set: Option<&ChangeSet>) -> Result<(), Refusal> {
-        self.spare.check(&self.path, self.end)?;
+        self.space.check_space(&self.path, self.end)?;
         if !self.sealed {
             let Counts { extents, bytes } = self.counts;
-            let trailer = Head { kind: TRAILER, disk: 0, payload: 0, offset: extents, length: bytes, hash: [0; 32] };
+            let trailer = RecordHeader {
+                kind: KIND_TRAILER,
+                disk: 0,
+                payload_len: 0,
+                offset: extents,
+                length: bytes,
+                hash: [0; 32],
+            };
             durable::step("write trailer")
                 .and_then(|()| self.file.write_all(&trailer.encode(extents)))
                 .map_err(|error| fault("write", &self.path, &error))?;
         }
         self.flush()?;
         if change_set.is_some() {
-            let head = encode_header(change_set, &self.path)?;
-            self.file.get_ref().write_all_at(&head, 0).map_err(|error| fault("write", &self.path, &error))?;
+            let header = encode_header(change_set, &self.path)?;
+            self.file.get_ref().write_all_at(&header, 0).map_err(|error| fault("write", &self.path, &error))?;
         }
         if !planted::is(Bug::StagedNotSynced) {
             durable::sync(self.file.get_ref(), &self.path)?;
             durable::sync_folder(durable::folder_of(&self.path))?;
         }
-        self.spare.release();
+        self.space.release();
         self.sealed = true;
         Ok(())
     }
@@ -316,5 +340,5 @@ impl ChangeSetWriter {
 
 /// Returns the number of bytes that `extent` occupies in a change set file.
 pub fn logged_bytes(extent: &Extent) -> u64 {
-    HEAD_BYTES as u64 + super::extent::data_length(extent)
+    RECORD_HEADER_BYTES as u64 + super::extent::data_length(extent)
 }

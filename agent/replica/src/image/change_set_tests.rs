@@ -73,7 +73,7 @@ fn a_tail_torn_at_any_byte_is_durable_up_to_the_last_whole_extent_and_can_be_res
     let mut ends = vec![HEADER_BYTES];
     for extent in &extents {
         let payload = if let Content::Data(data, _) = &extent.content { data.len() } else { 0 };
-        ends.push(ends.last().unwrap() + (HEAD_BYTES + payload) as u64);
+        ends.push(ends.last().unwrap() + (RECORD_HEADER_BYTES + payload) as u64);
     }
     for cut in HEADER_BYTES..bytes.len() as u64 {
         let whole = ends.iter().filter(|end| **end <= cut).count() - 1;
@@ -111,7 +111,7 @@ fn a_torn_header_is_no_change_set() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("log");
     let bytes = written(&path, &some_extents());
-    for cut in 0..FIXED + 50 {
+    for cut in 0..FIXED_HEADER_BYTES + 50 {
         std::fs::write(&path, &bytes[..cut]).unwrap();
         assert_eq!(inspect(&path).unwrap_err().code, "bad_change_set", "cut at {cut}");
     }
@@ -142,8 +142,10 @@ fn a_spool_gives_back_what_travels_and_either_proof_finds_damage() {
     let path = folder.path().join("spool");
     for data in [b"text ".repeat(4096), random_bytes(20_480, 1)] {
         let by_bytes = extent::data(0, 8192, data.clone());
-        let by_blocks =
-            Extent { content: Content::Data(data, extent::proof_of_blocks(&extent::hashes(&by_bytes))), ..by_bytes };
+        let by_blocks = Extent {
+            content: Content::Data(data, extent::hash_from_blocks(&extent::hash_blocks(&by_bytes))),
+            ..by_bytes
+        };
         assert!(extent::check(&Extent { offset: 0, ..by_blocks.clone() }, &[1 << 20]).is_err(), "at another place");
         for extent in [by_bytes, by_blocks] {
             extent::check(&extent, &[1 << 20]).unwrap();
@@ -156,7 +158,7 @@ fn a_spool_gives_back_what_travels_and_either_proof_finds_damage() {
             assert_eq!(ChangeSetReader::open(&path).unwrap().next_extent(), Ok(Some(extent)));
 
             let mut bytes = std::fs::read(&path).unwrap();
-            bytes[HEADER_BYTES as usize + HEAD_BYTES + 13] ^= 1;
+            bytes[HEADER_BYTES as usize + RECORD_HEADER_BYTES + 13] ^= 1;
             std::fs::write(&path, bytes).unwrap();
             assert!(!inspect(&path).unwrap().complete);
         }

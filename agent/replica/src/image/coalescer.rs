@@ -3,7 +3,7 @@
 use landfall_proto::Refusal;
 use landfall_proto::message::data::{Content, EXTENT_MAX, Extent};
 
-use super::baseline::Hashed;
+use super::baseline::HashedBlocks;
 use super::extent::{self, Proof};
 use super::pieces::Piece;
 use super::scan::ExtentSink;
@@ -24,33 +24,35 @@ impl<'a> Coalescer<'a> {
     }
 
     /// Adds the changed blocks of `piece` and returns their total size.
-    pub fn take(&mut self, piece: &Piece<'_>, hashed: &Hashed) -> Result<u64, Refusal> {
-        let mut taken = 0;
-        for (place, (block, data, length)) in piece.blocks().enumerate().filter(|(place, _)| hashed.differs[*place]) {
+    pub fn push_changed(&mut self, piece: &Piece<'_>, hashed: &HashedBlocks) -> Result<u64, Refusal> {
+        let mut changed_bytes = 0;
+        for (position, (block, data, length)) in
+            piece.blocks().enumerate().filter(|(position, _)| hashed.differs[*position])
+        {
             let data = data.filter(|data| !is_zero(data));
-            self.block(block * BLOCK_BYTES, data, length)?;
-            self.hashes.extend(data.map(|_| hashed.blocks[place]));
-            taken += length;
+            self.push_block(block * BLOCK_BYTES, data, length)?;
+            self.hashes.extend(data.map(|_| hashed.blocks[position]));
+            changed_bytes += length;
         }
-        Ok(taken)
+        Ok(changed_bytes)
     }
 
-    fn block(&mut self, offset: u64, data: Option<&[u8]>, length: u64) -> Result<(), Refusal> {
+    fn push_block(&mut self, offset: u64, data: Option<&[u8]>, length: u64) -> Result<(), Refusal> {
         let adjoining = self.pending.as_mut().filter(|pending| pending.offset + extent::length(pending) == offset);
         match (adjoining.map(|pending| &mut pending.content), data) {
-            (Some(Content::Data(have, _)), Some(data)) if have.len() + data.len() <= EXTENT_MAX => {
-                have.extend_from_slice(data)
+            (Some(Content::Data(existing, _)), Some(data)) if existing.len() + data.len() <= EXTENT_MAX => {
+                existing.extend_from_slice(data)
             }
-            (Some(Content::Zero(have)), None) => *have += length,
-            (before, data) => {
+            (Some(Content::Zero(existing)), None) => *existing += length,
+            (previous, data) => {
                 // A full extent is likely to be followed by another, so preallocate to avoid copying as it grows.
-                let expected =
-                    if matches!(before, Some(Content::Data(..))) { EXTENT_MAX } else { BLOCK_BYTES as usize * 4 };
+                let capacity =
+                    if matches!(previous, Some(Content::Data(..))) { EXTENT_MAX } else { BLOCK_BYTES as usize * 4 };
                 self.flush()?;
                 let content = data.map_or(Content::Zero(length), |data| {
-                    let mut first = Vec::with_capacity(expected);
-                    first.extend_from_slice(data);
-                    Content::Data(first, Hash::default())
+                    let mut buffer = Vec::with_capacity(capacity);
+                    buffer.extend_from_slice(data);
+                    Content::Data(buffer, Hash::default())
                 });
                 self.pending = Some(Extent { disk: self.disk, offset, content });
             }
@@ -64,7 +66,7 @@ impl<'a> Coalescer<'a> {
         if let Content::Data(data, hash) = &mut pending.content {
             *hash = match self.sink.proof() {
                 Proof::Bytes => *blake3::hash(data).as_bytes(),
-                Proof::Blocks => extent::proof_of_blocks(&self.hashes),
+                Proof::Blocks => extent::hash_from_blocks(&self.hashes),
             };
         }
         self.hashes.clear();

@@ -16,7 +16,7 @@ use super::tree::{self, BLOCK_BYTES, Hash};
 use crate::codes;
 
 /// The node size at each level of the comparison, largest first. The fan-outs are 256 and 16.
-pub(super) const LEVELS: [u64; 3] = [16 << 20, 64 << 10, 4 << 10];
+pub(super) const LEVEL_NODE_BYTES: [u64; 3] = [16 << 20, 64 << 10, 4 << 10];
 /// Maximum number of stored ranges (4 MiB of memory). Beyond it, nearby ranges are merged.
 const RANGES_MAX: usize = 262_144;
 
@@ -36,42 +36,47 @@ pub struct Question {
 pub struct Comparison {
     bytes: u64,
     /// Node ranges still to request, as (level, first, count). Used as a stack, so the tree's depth bounds its size.
-    open: Vec<(usize, u64, u64)>,
-    asked: VecDeque<(usize, u64, u32)>,
+    pending: Vec<(usize, u64, u64)>,
+    in_flight: VecDeque<(usize, u64, u32)>,
     ranges: Ranges,
 }
 
 impl Comparison {
     /// Creates a comparison of two disks that both have size `bytes`.
     pub fn new(bytes: u64) -> Self {
-        let open = vec![(0, 0, tree::node_count(bytes, LEVELS[0]))];
-        Self { bytes, open, asked: VecDeque::new(), ranges: Ranges::new(bytes) }
+        let open = vec![(0, 0, tree::node_count(bytes, LEVEL_NODE_BYTES[0]))];
+        Self { bytes, pending: open, in_flight: VecDeque::new(), ranges: Ranges::new(bytes) }
     }
 
     /// Returns the next request, or `None` if the comparison is finished or is waiting for responses.
     pub fn next_question(&mut self) -> Option<Question> {
-        let (level, first, count) = self.open.pop()?;
-        let now = count.min(u64::from(COMPARE_MAX)) as u32;
-        if u64::from(now) < count {
-            self.open.push((level, first + u64::from(now), count - u64::from(now)));
+        let (level, first, count) = self.pending.pop()?;
+        let requested = count.min(u64::from(COMPARE_MAX)) as u32;
+        if u64::from(requested) < count {
+            self.pending.push((level, first + u64::from(requested), count - u64::from(requested)));
         }
-        self.asked.push_back((level, first, now));
-        Some(Question { node_bytes: LEVELS[level] as u32, first, count: now })
+        self.in_flight.push_back((level, first, requested));
+        Some(Question { node_bytes: LEVEL_NODE_BYTES[level] as u32, first, count: requested })
     }
 
     /// Returns the number of requests that await a response.
     pub fn unanswered(&self) -> usize {
-        self.asked.len()
+        self.in_flight.len()
     }
 
     /// Supplies both sides' hashes for the oldest unanswered request.
     pub fn answer(&mut self, own: &[Hash], theirs: &[Hash]) -> Result<(), Refusal> {
-        let Some((level, first, count)) = self.asked.pop_front() else {
-            return Err(wrong(format!("the resync received {} hashes that were not requested", theirs.len())));
+        let Some((level, first, count)) = self.in_flight.pop_front() else {
+            return Err(bad_hashes_error(format!(
+                "the resync received {} hashes that were not requested",
+                theirs.len()
+            )));
         };
         for (side, found) in [("own", own.len()), ("the other side's", theirs.len())] {
             if found != count as usize {
-                return Err(wrong(format!("the resync requested {count} hashes, but {side} response has {found}")));
+                return Err(bad_hashes_error(format!(
+                    "the resync requested {count} hashes, but {side} response has {found}"
+                )));
             }
         }
         let mut at = 0;
@@ -89,12 +94,12 @@ impl Comparison {
     }
 
     fn descend(&mut self, level: usize, first: u64, count: u64) {
-        let size = LEVELS[level];
+        let size = LEVEL_NODE_BYTES[level];
         let range = first * size..((first + count) * size).min(self.bytes);
-        match LEVELS.get(level + 1) {
-            Some(below) => {
-                let end = range.end.div_ceil(*below);
-                self.open.push((level + 1, range.start / below, end - range.start / below));
+        match LEVEL_NODE_BYTES.get(level + 1) {
+            Some(child_bytes) => {
+                let end = range.end.div_ceil(*child_bytes);
+                self.pending.push((level + 1, range.start / child_bytes, end - range.start / child_bytes));
             }
             None => self.ranges.push(range),
         }
@@ -102,7 +107,7 @@ impl Comparison {
 
     /// Returns true if all requests have been issued and answered.
     pub fn is_done(&self) -> bool {
-        self.open.is_empty() && self.asked.is_empty()
+        self.pending.is_empty() && self.in_flight.is_empty()
     }
 
     /// Returns the differing byte ranges, sorted and block-aligned. More than 262,144 ranges are widened and merged.
@@ -131,10 +136,10 @@ impl Ranges {
             None => self.ranges.push(range),
         }
         if self.ranges.len() > RANGES_MAX {
-            let mut unit = LEVELS[1];
+            let mut unit = LEVEL_NODE_BYTES[1];
             // Shrink to half the limit, because each pass takes time proportional to the number of ranges.
             while self.ranges.len() > RANGES_MAX / 2 {
-                self.ranges = joined(std::mem::take(&mut self.ranges), unit, self.bytes);
+                self.ranges = align_and_merge(std::mem::take(&mut self.ranges), unit, self.bytes);
                 unit *= 2;
             }
         }
@@ -142,17 +147,17 @@ impl Ranges {
 
     /// Returns the ranges, sorted, block-aligned and disjoint.
     pub fn finish(self) -> Vec<Range<u64>> {
-        joined(self.ranges, BLOCK_BYTES, self.bytes)
+        align_and_merge(self.ranges, BLOCK_BYTES, self.bytes)
     }
 }
 
-fn wrong(message: String) -> Refusal {
+fn bad_hashes_error(message: String) -> Refusal {
     Refusal::new(Class::Failed, codes::BAD_HASHES, message)
         .remedy("run `landfall vm resync VM` at the primary site to retry")
 }
 
 /// Widens `ranges` to multiples of `unit`, clamps them to `bytes`, and merges those that touch.
-pub(super) fn joined(mut ranges: Vec<Range<u64>>, unit: u64, bytes: u64) -> Vec<Range<u64>> {
+pub(super) fn align_and_merge(mut ranges: Vec<Range<u64>>, unit: u64, bytes: u64) -> Vec<Range<u64>> {
     ranges.sort_unstable_by_key(|range| range.start);
     let mut out: Vec<Range<u64>> = Vec::new();
     for range in ranges {

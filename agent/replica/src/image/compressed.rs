@@ -5,12 +5,12 @@ use std::path::Path;
 
 use super::file_system::is_on_zfs;
 use super::holes::next_data;
-use super::qcow2::{self, Layer, OFFSET_BITS};
+use super::qcow2::{self, Layer, OFFSET_MASK};
 
 /// The flag of a compressed cluster in an L2 entry.
-const COMPRESSED: u64 = 1 << 62;
+const COMPRESSED_FLAG: u64 = 1 << 62;
 /// Each L2 table costs a seek, so larger images are sampled. With default clusters, this many cover 16 GiB.
-const TABLES_MAX: usize = 32;
+const MAX_SAMPLED_TABLES: usize = 32;
 /// Past this many extents, the rest of a file counts as data.
 const EXTENTS_MAX: usize = 10_000;
 
@@ -18,17 +18,17 @@ const EXTENTS_MAX: usize = 10_000;
 /// I/O.
 pub fn uncompressed_layer_bytes(layer: &Layer) -> Option<u64> {
     let file = File::open(&layer.path).ok()?;
-    let mut tables = qcow2::first_table(&file, layer).ok()?;
+    let mut tables = qcow2::read_l1_table(&file, layer).ok()?;
     tables.retain(|offset| *offset != 0);
-    let sample = tables.iter().step_by(tables.len().div_ceil(TABLES_MAX).max(1));
+    let sample = tables.iter().step_by(tables.len().div_ceil(MAX_SAMPLED_TABLES).max(1));
     let sampled = sample.len() as u64;
     let mut clusters = 0;
     let mut is_compressed = false;
     for offset in sample {
-        let words = qcow2::words(&file, &layer.path, *offset, layer.cluster_bytes).ok()?;
-        for entry in words.into_iter().step_by(layer.entry_bytes() as usize / 8) {
-            is_compressed |= entry & COMPRESSED != 0;
-            clusters += u64::from(entry & (COMPRESSED | OFFSET_BITS) != 0);
+        let words = qcow2::read_u64_table(&file, &layer.path, *offset, layer.cluster_bytes).ok()?;
+        for entry in words.into_iter().step_by(layer.l2_entry_bytes() as usize / 8) {
+            is_compressed |= entry & COMPRESSED_FLAG != 0;
+            clusters += u64::from(entry & (COMPRESSED_FLAG | OFFSET_MASK) != 0);
         }
     }
     is_compressed.then(|| (clusters * layer.cluster_bytes / sampled).saturating_mul(tables.len() as u64))

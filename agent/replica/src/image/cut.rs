@@ -33,10 +33,10 @@ pub fn cut_end_outside(
 ) -> Result<Option<Range<u64>>, Refusal> {
     let bytes = index.disk_bytes();
     let is_intact_before = |end: u64| -> Result<bool, Refusal> {
-        let Some(block) = last_data(index, written, end)? else { return Ok(true) };
+        let Some(block) = last_unwritten_data(index, written, end)? else { return Ok(true) };
         let mut data = vec![0; tree::node_length(bytes, BLOCK_BYTES, block) as usize];
         content.read_at(block * BLOCK_BYTES, &mut data)?;
-        index.has_print(block, &tree::data_hash(bytes, block * BLOCK_BYTES, &data))
+        index.matches_fingerprint(block, &tree::data_hash(bytes, block * BLOCK_BYTES, &data))
     };
     let (mut intact, mut cut) = (0, bytes.div_ceil(BLOCK_BYTES));
     if is_intact_before(cut)? {
@@ -50,7 +50,7 @@ pub fn cut_end_outside(
 }
 
 /// Returns the last block before block `end` that is non-zero in `index` and is not in `written`.
-fn last_data(index: &HashIndex, written: &Blocks, mut end: u64) -> Result<Option<u64>, Refusal> {
+fn last_unwritten_data(index: &HashIndex, written: &Blocks, mut end: u64) -> Result<Option<u64>, Refusal> {
     let are_written = |first: u64, end: u64| written.covers(first * BLOCK_BYTES..end * BLOCK_BYTES);
     while let Some(region) = index.last_data_region(end.div_ceil(REGION_BLOCKS))? {
         let first = region * REGION_BLOCKS;

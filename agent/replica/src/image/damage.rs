@@ -19,7 +19,7 @@ pub fn is_damage(why: &Refusal) -> bool {
 }
 
 /// Adds the `disk` name and `offset` to a read error that indicates damage. Other errors are returned unchanged.
-pub(super) fn at_offset(disk: &str, offset: u64, why: Refusal) -> Refusal {
+pub(super) fn annotate_read_error(disk: &str, offset: u64, why: Refusal) -> Refusal {
     if !is_damage(&why) {
         return why;
     }

@@ -21,7 +21,7 @@ use super::tree::Hash;
 
 /// The position and hashes of one extent, without its data.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Change {
+pub struct ExtentDigest {
     /// The block numbers that the extent covers.
     pub blocks: Range<u64>,
     /// The hash of each block. Empty for an extent of zeroes.
@@ -29,11 +29,11 @@ pub struct Change {
     checksum: u32,
 }
 
-impl Change {
+impl ExtentDigest {
     /// Hashes `extent`, whose bounds must already have been checked.
-    pub fn of(extent: &Extent) -> Self {
+    pub fn compute(extent: &Extent) -> Self {
         let (first, end) = extent::block_range(extent);
-        Self { blocks: first..end, hashes: extent::hashes(extent), checksum: checksum(extent) }
+        Self { blocks: first..end, hashes: extent::hash_blocks(extent), checksum: checksum(extent) }
     }
 
     /// Returns the hash of `block`, or [`UNKNOWN`] in an extent of zeroes.
@@ -66,8 +66,8 @@ impl DigestWriter {
     }
 
     /// Appends the next validated `extent`, whose hashes are in `change`.
-    pub fn push(&mut self, extent: &Extent, change: &Change) -> Result<(), Refusal> {
-        let Change { ref blocks, ref hashes, checksum } = *change;
+    pub fn push(&mut self, extent: &Extent, change: &ExtentDigest) -> Result<(), Refusal> {
+        let ExtentDigest { ref blocks, ref hashes, checksum } = *change;
         let head = [blocks.start, blocks.end, hashes.len() as u64, checksum.into()].map(u64::to_le_bytes);
         let parts = [head.as_flattened(), hashes.as_flattened()];
         let written = parts.iter().try_for_each(|part| self.file.write_all(part));
@@ -104,29 +104,34 @@ pub struct Digest {
 
 impl Digest {
     /// Computes the digest of the file `log`, which `reader` has open. `sizes` holds the size of each disk.
-    pub fn of(log: &Path, mut reader: ChangeSetReader, sizes: &[u64], beat: &dyn Fn()) -> Result<Self, Refusal> {
+    pub fn compute(
+        log: &Path,
+        mut reader: ChangeSetReader,
+        sizes: &[u64],
+        heartbeat: &dyn Fn(),
+    ) -> Result<Self, Refusal> {
         let mut writer = DigestWriter::create(log)?;
         while let Some(extent) = reader.next_extent()? {
             extent::check_place(&extent, sizes)?;
-            writer.push(&extent, &Change::of(&extent))?;
-            beat();
+            writer.push(&extent, &ExtentDigest::compute(&extent))?;
+            heartbeat();
         }
         writer.finish()
     }
 
     /// Iterates over the entries of `disk` in order.
-    pub fn changes(&self, disk: usize) -> impl Iterator<Item = Result<Change, Refusal>> {
+    pub fn changes(&self, disk: usize) -> impl Iterator<Item = Result<ExtentDigest, Refusal>> {
         let left = self.disks.get(disk).cloned().unwrap_or_default();
-        let mut file = BufReader::with_capacity(BUFFER_BYTES, Part { file: &self.file, left });
+        let mut file = BufReader::with_capacity(BUFFER_BYTES, RangeReader { file: &self.file, remaining: left });
         std::iter::from_fn(move || {
-            let is_left = !file.buffer().is_empty() || !file.get_ref().left.is_empty();
-            is_left.then(|| read_change(&mut file).map_err(|error| fault("read a file in", &self.folder, &error)))
+            let has_more = !file.buffer().is_empty() || !file.get_ref().remaining.is_empty();
+            has_more.then(|| read_entry(&mut file).map_err(|error| fault("read a file in", &self.folder, &error)))
         })
     }
 
     /// Calls `each` for every extent of `disk` in the sealed `log`, in order. Fails if an extent's checksum has
     /// changed.
-    pub fn each_extent(
+    pub fn for_each_extent(
         &self,
         log: &Path,
         disk: usize,
@@ -138,33 +143,33 @@ impl Digest {
                 (change?, if number == 0 { reader.first_of(disk as u16)? } else { reader.next_extent()? });
             match extent.filter(|extent| checksum(extent) == change.checksum) {
                 Some(extent) => each(&extent).map(|()| reader.reuse(extent))?,
-                None => return Err(reader.damage()),
+                None => return Err(reader.damaged_error()),
             }
         }
         Ok(())
     }
 }
 
-fn read_change(file: &mut impl Read) -> io::Result<Change> {
+fn read_entry(file: &mut impl Read) -> io::Result<ExtentDigest> {
     let mut head = [[0; 8]; 4];
     file.read_exact(head.as_flattened_mut())?;
     let [first, end, count, checksum] = head.map(u64::from_le_bytes);
     let mut hashes = vec![UNKNOWN; count.min(extent::BLOCKS_MAX) as usize];
     file.read_exact(hashes.as_flattened_mut())?;
-    Ok(Change { blocks: first..end, hashes, checksum: checksum as u32 })
+    Ok(ExtentDigest { blocks: first..end, hashes, checksum: checksum as u32 })
 }
 
 /// Reads a range of a file with positional I/O, so that several threads can share the file.
-struct Part<'a> {
+struct RangeReader<'a> {
     file: &'a File,
-    left: Range<u64>,
+    remaining: Range<u64>,
 }
 
-impl Read for Part<'_> {
+impl Read for RangeReader<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let most = buffer.len().min((self.left.end - self.left.start) as usize);
-        let read = self.file.read_at(&mut buffer[..most], self.left.start)?;
-        self.left.start += read as u64;
+        let max_bytes = buffer.len().min((self.remaining.end - self.remaining.start) as usize);
+        let read = self.file.read_at(&mut buffer[..max_bytes], self.remaining.start)?;
+        self.remaining.start += read as u64;
         Ok(read)
     }
 }

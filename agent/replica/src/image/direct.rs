@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use super::durable::fault;
 use super::holes;
-use super::links::identity_of;
+use super::links::metadata_identity;
 use super::regions::REGION_BYTES;
 use super::source::{Readable, Stretch};
 use super::tree::BLOCK_BYTES;
@@ -24,17 +24,17 @@ const ALIGNMENT: usize = BLOCK_BYTES as usize;
 
 /// The statfs(2) type of ZFS. Seeking for holes in a busy ZFS file waits for a transaction group to be written
 /// (`zfs_dmu_offset_next_sync`), so holes are only queried where the file reads as zeroes.
-const ZFS: u32 = 0x2fc1_2fc1;
+const ZFS_MAGIC: u32 = 0x2fc1_2fc1;
 /// The default ZFS record size, which is also the size of the smallest hole.
-const ZFS_RECORD: u64 = 128 << 10;
+const ZFS_RECORD_BYTES: u64 = 128 << 10;
 
 /// A buffer aligned for `O_DIRECT` reads.
 #[derive(Debug, Default)]
-pub(super) struct Aligned(Vec<u8>);
+pub(super) struct AlignedBuffer(Vec<u8>);
 
-impl Aligned {
+impl AlignedBuffer {
     /// Returns an aligned slice of `length` bytes, reallocating the buffer if it is too small.
-    pub(super) fn room(&mut self, length: usize) -> &mut [u8] {
+    pub(super) fn slice_mut(&mut self, length: usize) -> &mut [u8] {
         if self.0.len() < length + ALIGNMENT {
             self.0 = vec![0; length + ALIGNMENT];
         }
@@ -42,7 +42,7 @@ impl Aligned {
         &mut self.0[start..start + length]
     }
 
-    /// Returns the first `length` bytes of the slice last returned by [`Aligned::room`].
+    /// Returns the first `length` bytes of the slice last returned by [`AlignedBuffer::slice_mut`].
     pub(super) fn filled(&self, length: usize) -> &[u8] {
         let start = self.0.as_ptr().align_offset(ALIGNMENT);
         &self.0[start..start + length]
@@ -62,9 +62,9 @@ impl DirectFile {
     /// Returns a reader if `path` supports direct reads and its size is exactly `bytes`. A larger file is rejected
     /// because the disk could start at any offset in it.
     pub fn at(path: PathBuf, bytes: u64) -> Option<Self> {
-        let found = Self { identity: super::links::identity(&path)?, path, bytes };
-        let is_whole = found.open().ok()?.seek(SeekFrom::End(0)).is_ok_and(|end| end == bytes);
-        (is_whole && found.read_at(0, &mut [0]).is_ok()).then_some(found)
+        let file = Self { identity: super::links::identity(&path)?, path, bytes };
+        let size_matches = file.open().ok()?.seek(SeekFrom::End(0)).is_ok_and(|end| end == bytes);
+        (size_matches && file.read_at(0, &mut [0]).is_ok()).then_some(file)
     }
 
     /// Returns true if the path `open` refers to this file.
@@ -73,8 +73,8 @@ impl DirectFile {
     }
 
     /// Returns a data stretch if the record at `offset` is non-zero. Any holes within the stretch are read as zeroes.
-    fn data_at(&self, offset: u64, max: u64) -> Result<Option<Stretch>, Refusal> {
-        let mut first = vec![0; ZFS_RECORD.min(max).min(self.bytes.saturating_sub(offset)) as usize];
+    fn probe_data(&self, offset: u64, max: u64) -> Result<Option<Stretch>, Refusal> {
+        let mut first = vec![0; ZFS_RECORD_BYTES.min(max).min(self.bytes.saturating_sub(offset)) as usize];
         self.read_at(offset, &mut first)?;
         Ok(first.iter().any(|byte| *byte != 0).then(|| Stretch { hole: false, length: max.min(REGION_BYTES) }))
     }
@@ -82,7 +82,7 @@ impl DirectFile {
     fn open(&self) -> Result<File, Refusal> {
         let opened = || {
             let file = File::options().read(true).custom_flags(OFlags::DIRECT.bits() as i32).open(&self.path)?;
-            match identity_of(&file.metadata()?) == self.identity {
+            match metadata_identity(&file.metadata()?) == self.identity {
                 true => Ok(file),
                 false => Err(io::Error::other("the image was replaced by another file")),
             }
@@ -93,16 +93,16 @@ impl DirectFile {
 
 /// Fills an unaligned `buffer` by reading the enclosing aligned blocks. The file's last block may be short.
 fn read_unaligned(file: &File, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
-    let (mut blocks, before) = (Aligned::default(), offset as usize % ALIGNMENT);
-    let blocks = blocks.room((before + buffer.len()).next_multiple_of(ALIGNMENT));
+    let (mut blocks, padding) = (AlignedBuffer::default(), offset as usize % ALIGNMENT);
+    let blocks = blocks.slice_mut((padding + buffer.len()).next_multiple_of(ALIGNMENT));
     let mut filled = 0;
-    while filled < before + buffer.len() {
-        match file.read_at(&mut blocks[filled..], offset - before as u64 + filled as u64)? {
+    while filled < padding + buffer.len() {
+        match file.read_at(&mut blocks[filled..], offset - padding as u64 + filled as u64)? {
             0 => return Err(io::ErrorKind::UnexpectedEof.into()),
             more => filled += more,
         }
     }
-    buffer.copy_from_slice(&blocks[before..before + buffer.len()]);
+    buffer.copy_from_slice(&blocks[padding..padding + buffer.len()]);
     Ok(())
 }
 
@@ -116,16 +116,17 @@ impl Readable for DirectFile {
         if !file.metadata().is_ok_and(|found| found.is_file()) {
             return Ok(Stretch { hole: false, length: max });
         }
-        let is_zfs = rustix::fs::fstatfs(&file).is_ok_and(|found| found.f_type as u32 == ZFS);
-        match if is_zfs { self.data_at(offset, max)? } else { None } {
+        let is_zfs = rustix::fs::fstatfs(&file).is_ok_and(|found| found.f_type as u32 == ZFS_MAGIC);
+        match if is_zfs { self.probe_data(offset, max)? } else { None } {
             Some(data) => Ok(data),
-            None => holes::run_at(&file, &self.path, offset, max),
+            None => holes::stretch_at(&file, &self.path, offset, max),
         }
     }
 
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> Result<(), Refusal> {
         let file = self.open()?;
-        let is_aligned = [buffer.as_ptr().addr(), offset as usize, buffer.len()].iter().all(|it| it % ALIGNMENT == 0);
+        let is_aligned =
+            [buffer.as_ptr().addr(), offset as usize, buffer.len()].iter().all(|value| value % ALIGNMENT == 0);
         let read = if is_aligned { file.read_exact_at(buffer, offset) } else { read_unaligned(&file, offset, buffer) };
         read.map_err(|error| fault(&format!("read offset {offset} of"), &self.path, &error))
     }
@@ -197,7 +198,7 @@ mod tests {
         let path = folder.path().join("disk");
         std::fs::write(&path, [vec![0; 2 * REGION + 9000], vec![1; 2 * REGION]].concat()).unwrap();
         let Some(disk) = DirectFile::at(path, 4 * REGION_BYTES + 9000) else { return };
-        let length = |offset, max| disk.data_at(offset, max).unwrap().map(|data| data.length);
+        let length = |offset, max| disk.probe_data(offset, max).unwrap().map(|data| data.length);
         assert_eq!(length(0, disk.bytes), None, "only a seek tells how long a hole is");
         assert_eq!(length(2 * REGION_BYTES, 2 * REGION_BYTES), Some(REGION_BYTES));
         assert_eq!(length(4 * REGION_BYTES, 9000), Some(9000));

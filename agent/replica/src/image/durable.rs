@@ -21,12 +21,12 @@ use rustix::fs::{Advice, fadvise};
 pub const TEMPORARY: &str = ".tmp";
 
 /// Maximum size of a spool or overlay that is left in the page cache.
-const CACHED_MOST: u64 = 512 << 20;
+const MAX_CACHED_BYTES: u64 = 512 << 20;
 
 /// File mode that denies writes to everyone but root.
-const READ_ONLY: u32 = 0o444;
+const READ_ONLY_MODE: u32 = 0o444;
 /// File mode that lets the owner write.
-const WRITABLE: u32 = 0o644;
+const WRITABLE_MODE: u32 = 0o644;
 
 /// Converts an I/O `error` from performing `action` on `path` into a user-facing error with a remedy.
 pub fn fault(action: &str, path: &Path, error: &io::Error) -> Refusal {
@@ -48,18 +48,18 @@ pub fn fault(action: &str, path: &Path, error: &io::Error) -> Refusal {
 
 /// Returns the bytes available to this process on the file system of `path`, which must exist.
 pub fn free_bytes(path: &Path) -> Result<u64, Refusal> {
-    let room = rustix::fs::statvfs(path).map_err(|error| fault("inspect the file system of", path, &error.into()))?;
-    Ok(room.f_bavail.saturating_mul(room.f_frsize))
+    let stats = rustix::fs::statvfs(path).map_err(|error| fault("inspect the file system of", path, &error.into()))?;
+    Ok(stats.f_bavail.saturating_mul(stats.f_frsize))
 }
 
 /// Returns the size of the file system of `path`, which must exist.
 pub fn total_bytes(path: &Path) -> Result<u64, Refusal> {
-    let room = rustix::fs::statvfs(path).map_err(|error| fault("inspect the file system of", path, &error.into()))?;
-    Ok(room.f_blocks.saturating_mul(room.f_frsize))
+    let stats = rustix::fs::statvfs(path).map_err(|error| fault("inspect the file system of", path, &error.into()))?;
+    Ok(stats.f_blocks.saturating_mul(stats.f_frsize))
 }
 
 /// Formats `bytes` in MiB, rounded up.
-fn megabytes(bytes: u64) -> String {
+fn format_mib(bytes: u64) -> String {
     format!("{} MiB", bytes.div_ceil(1 << 20))
 }
 
@@ -68,9 +68,9 @@ fn megabytes(bytes: u64) -> String {
 pub fn no_room(folder: &Path, what: &str, free: u64, needed: u64, kept: u64) -> Refusal {
     // Resolve symlinks, or the message would point to the wrong file system.
     let shown = quoted(&folder.canonicalize().as_deref().unwrap_or(folder).to_string_lossy());
-    let mut message = format!("{shown} has {} MiB free, but {what} needs {}", free >> 20, megabytes(needed));
+    let mut message = format!("{shown} has {} MiB free, but {what} needs {}", free >> 20, format_mib(needed));
     if kept > 0 {
-        message.push_str(&format!(", and {} are reserved for the agent's state", megabytes(kept)));
+        message.push_str(&format!(", and {} are reserved for the agent's state", format_mib(kept)));
     }
     Refusal::new(Class::Failed, Code::DiskFull.word(), message)
         .field(if kept > 0 { "data_dir" } else { "path" })
@@ -120,16 +120,16 @@ pub fn create(path: &Path) -> Result<File, Refusal> {
 }
 
 /// Converts the `outcome` of `action` on `path`, mapping a "not found" error to `None`.
-pub(crate) fn unless_gone<T>(doing: &str, path: &Path, outcome: io::Result<T>) -> Result<Option<T>, Refusal> {
+pub(crate) fn none_if_missing<T>(action: &str, path: &Path, outcome: io::Result<T>) -> Result<Option<T>, Refusal> {
     match outcome {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-        outcome => outcome.map(Some).map_err(|error| fault(doing, path, &error)),
+        outcome => outcome.map(Some).map_err(|error| fault(action, path, &error)),
     }
 }
 
 /// Opens `path` for reading. Returns `None` if the file does not exist.
 pub fn open_if_there(path: &Path) -> Result<Option<File>, Refusal> {
-    unless_gone("open", path, File::open(path))
+    none_if_missing("open", path, File::open(path))
 }
 
 /// Syncs `file` to disk. `path` is used in error messages.
@@ -140,23 +140,23 @@ pub fn sync(file: &File, path: &Path) -> Result<(), Refusal> {
 /// Starts kernel writeback early for long sequential writes, so that the final sync has little left to do.
 #[derive(Debug, Default)]
 pub(crate) struct WriteBack {
-    run: Mutex<Range<u64>>,
+    sequential: Mutex<Range<u64>>,
     /// The smallest range that covers all writeback started so far.
-    bulk: Mutex<Option<Range<u64>>>,
+    written_back: Mutex<Option<Range<u64>>>,
 }
 
 impl WriteBack {
     /// The length of sequential writes at which writeback is started.
-    const BYTES: u64 = 8 << 20;
+    const THRESHOLD_BYTES: u64 = 8 << 20;
 
     /// Records a write of `length` bytes at `offset`, and starts writeback if enough has accumulated.
-    pub(crate) fn written(&self, file: &File, offset: u64, length: u64) {
-        let mut run = self.run.lock();
+    pub(crate) fn record_write(&self, file: &File, offset: u64, length: u64) {
+        let mut run = self.sequential.lock();
         *run = if run.end == offset { run.start } else { offset }..offset + length;
-        if run.end - run.start >= Self::BYTES {
+        if run.end - run.start >= Self::THRESHOLD_BYTES {
             // This hint starts writeback of dirty pages without evicting them. Failure is harmless.
             _ = fadvise(file, run.start, NonZeroU64::new(run.end - run.start), Advice::DontNeed);
-            let mut bulk = self.bulk.lock();
+            let mut bulk = self.written_back.lock();
             *bulk = Some(bulk.as_ref().map_or(run.clone(), |bulk| bulk.start.min(run.start)..bulk.end.max(run.end)));
             run.start = run.end;
         }
@@ -164,7 +164,7 @@ impl WriteBack {
 
     /// Evicts the sequentially written range from the page cache to leave memory for guests. `file` must be synced.
     pub(crate) fn uncache(&self, file: &File) {
-        if let Some(bulk) = self.bulk.lock().take() {
+        if let Some(bulk) = self.written_back.lock().take() {
             _ = fadvise(file, bulk.start, NonZeroU64::new(bulk.end - bulk.start), Advice::DontNeed);
         }
     }
@@ -172,7 +172,7 @@ impl WriteBack {
 
 /// Evicts a synced `file` from the page cache if it is large. Smaller files are soon read again or deleted.
 pub(crate) fn uncache_if_large(file: &File) {
-    if file.metadata().is_ok_and(|found| found.len() > CACHED_MOST) {
+    if file.metadata().is_ok_and(|metadata| metadata.len() > MAX_CACHED_BYTES) {
         _ = fadvise(file, 0, None, Advice::DontNeed);
     }
 }
@@ -192,31 +192,31 @@ pub fn rename(from: &Path, to: &Path) -> Result<(), Refusal> {
 
 /// Deletes a file. Succeeds if the file does not exist.
 pub fn remove(path: &Path) -> Result<(), Refusal> {
-    unless_gone("remove", path, step_of("remove", path).and_then(|()| fs::remove_file(path))).map(drop)
+    none_if_missing("remove", path, step_of("remove", path).and_then(|()| fs::remove_file(path))).map(drop)
 }
 
 /// Replaces a file without syncing. A power failure may leave the old content, or none.
 pub fn replace_lightly(path: &Path, bytes: &[u8]) -> Result<(), Refusal> {
-    write_beside(path, bytes, AfterPowerCut::Anything)
+    replace_atomically(path, bytes, AfterPowerCut::Anything)
 }
 
 /// Makes the file read-only, or writable by its owner.
 pub fn set_read_only(path: &Path, read_only: bool) -> Result<(), Refusal> {
-    let mode = if read_only { READ_ONLY } else { WRITABLE };
+    let mode = if read_only { READ_ONLY_MODE } else { WRITABLE_MODE };
     fs::set_permissions(path, Permissions::from_mode(mode))
         .map_err(|error| fault("change the permissions of", path, &error))
 }
 
 /// Replaces the content of `path` by `bytes`, durably and atomically.
 pub fn replace(path: &Path, bytes: &[u8]) -> Result<(), Refusal> {
-    write_beside(path, bytes, AfterPowerCut::New)
+    replace_atomically(path, bytes, AfterPowerCut::New)
 }
 
-fn write_beside(path: &Path, bytes: &[u8], leaves: AfterPowerCut) -> Result<(), Refusal> {
+fn replace_atomically(path: &Path, bytes: &[u8], durability: AfterPowerCut) -> Result<(), Refusal> {
     let temporary = temporary(path);
-    let mut doing = ("create", temporary.as_path());
-    let replaced = atomic_file::replace([path, &temporary], bytes, 0o666, leaves, |step| {
-        doing = match step {
+    let mut action = ("create", temporary.as_path());
+    let replaced = atomic_file::replace([path, &temporary], bytes, 0o666, durability, |step| {
+        action = match step {
             Step::Create => ("create", &temporary),
             Step::Write => ("write", &temporary),
             Step::Sync => ("sync", &temporary),
@@ -224,9 +224,9 @@ fn write_beside(path: &Path, bytes: &[u8], leaves: AfterPowerCut) -> Result<(), 
             Step::SyncFolder => ("sync folder", folder_of(path)),
         };
         // For a file that is never synced, tests cannot tell the steps before the rename apart.
-        if leaves == AfterPowerCut::Anything && step != Step::Rename { Ok(()) } else { step_of(doing.0, doing.1) }
+        if durability == AfterPowerCut::Anything && step != Step::Rename { Ok(()) } else { step_of(action.0, action.1) }
     });
-    replaced.map_err(|error| fault(doing.0, doing.1, &error))
+    replaced.map_err(|error| fault(action.0, action.1, &error))
 }
 
 #[cfg(test)]

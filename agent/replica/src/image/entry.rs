@@ -8,14 +8,14 @@ use std::ops::Range;
 use landfall_proto::Refusal;
 
 use super::block_hashes;
-use super::index::{HASH_BYTES, HashIndex, TABLE_AT, UNKNOWN};
+use super::index::{HASH_BYTES, HashIndex, TABLE_OFFSET, UNKNOWN};
 use super::regions::{self, REGION_BYTES};
 use super::tree::{self, BLOCK_BYTES, Hash, LEAF_BYTES};
 
-const PRINT_BYTES: usize = 5;
+const FINGERPRINT_BYTES: usize = 5;
 const LEAF_BLOCKS: usize = (LEAF_BYTES / BLOCK_BYTES) as usize;
 /// Stored size of a leaf's entry. A block's entry is only its hash.
-pub(crate) const LEAF_ENTRY_BYTES: u64 = HASH_BYTES + (LEAF_BLOCKS * PRINT_BYTES) as u64;
+pub(crate) const LEAF_ENTRY_BYTES: u64 = HASH_BYTES + (LEAF_BLOCKS * FINGERPRINT_BYTES) as u64;
 
 /// The granularity of a sender's hash index.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -33,7 +33,7 @@ impl IndexForm {
         let tables = regions::entries_bytes(regions::sections(disk_bytes) + data_bytes.div_ceil(REGION_BYTES));
         match self {
             Self::Blocks => regions::index_bytes(disk_bytes, data_bytes),
-            Self::Leaves => TABLE_AT + tables + data_bytes.div_ceil(LEAF_BYTES) * LEAF_ENTRY_BYTES,
+            Self::Leaves => TABLE_OFFSET + tables + data_bytes.div_ceil(LEAF_BYTES) * LEAF_ENTRY_BYTES,
         }
     }
 }
@@ -42,19 +42,23 @@ impl IndexForm {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Entry {
     pub hash: Hash,
-    prints: [[u8; PRINT_BYTES]; LEAF_BLOCKS],
+    fingerprints: [[u8; FINGERPRINT_BYTES]; LEAF_BLOCKS],
 }
 
 impl Entry {
     /// Computes a node's entry from its block `hashes`. `disk_bytes` is the size of the disk.
-    pub fn of(disk_bytes: u64, hashes: &[Hash]) -> Self {
-        let mut entry = Self { hash: tree::above(hashes, disk_bytes <= LEAF_BYTES), ..Self::default() };
-        entry.prints.iter_mut().zip(hashes).for_each(|(print, hash)| print.copy_from_slice(&hash[..PRINT_BYTES]));
+    pub fn from_hashes(disk_bytes: u64, hashes: &[Hash]) -> Self {
+        let mut entry = Self { hash: tree::parent_hash(hashes, disk_bytes <= LEAF_BYTES), ..Self::default() };
+        entry
+            .fingerprints
+            .iter_mut()
+            .zip(hashes)
+            .for_each(|(print, hash)| print.copy_from_slice(&hash[..FINGERPRINT_BYTES]));
         entry
     }
 
     /// Clears the fingerprints, so that all blocks count as changed if the node's hash differs.
-    pub fn whole(self) -> Self {
+    pub fn without_fingerprints(self) -> Self {
         Self { hash: self.hash, ..Self::default() }
     }
 
@@ -63,7 +67,7 @@ impl Entry {
         let mut entry = Self::default();
         let (hash, prints) = bytes.split_at(HASH_BYTES as usize);
         entry.hash.copy_from_slice(hash);
-        entry.prints.as_flattened_mut().copy_from_slice(prints);
+        entry.fingerprints.as_flattened_mut().copy_from_slice(prints);
         entry
     }
 
@@ -72,33 +76,34 @@ impl Entry {
         let mut bytes = Vec::with_capacity(entries.len() * entry_bytes as usize);
         for entry in entries {
             bytes.extend_from_slice(&entry.hash);
-            bytes.extend_from_slice(&entry.prints.as_flattened()[..(entry_bytes - HASH_BYTES) as usize]);
+            bytes.extend_from_slice(&entry.fingerprints.as_flattened()[..(entry_bytes - HASH_BYTES) as usize]);
         }
         bytes
     }
 
     /// Returns true if the node's block at `position` differs from `other`. If the node hashes differ but all
     /// fingerprints match, every block counts as different.
-    pub fn differs(&self, other: &Self, place: usize) -> bool {
-        self.hash != other.hash && (self.prints[place] != other.prints[place] || self.prints == other.prints)
+    pub fn block_differs(&self, other: &Self, position: usize) -> bool {
+        self.hash != other.hash
+            && (self.fingerprints[position] != other.fingerprints[position] || self.fingerprints == other.fingerprints)
     }
 }
 
 impl HashIndex {
     /// Returns the number of blocks in a full node.
-    pub(super) fn node_blocks(&self) -> u64 {
+    pub(super) fn blocks_per_node(&self) -> u64 {
         self.node_bytes() / BLOCK_BYTES
     }
 
     /// Returns the block numbers that `node` covers.
-    pub(super) fn blocks_of(&self, node: u64) -> Range<u64> {
-        node * self.node_blocks()..self.disk_bytes().div_ceil(BLOCK_BYTES).min((node + 1) * self.node_blocks())
+    pub(super) fn block_range(&self, node: u64) -> Range<u64> {
+        node * self.blocks_per_node()..self.disk_bytes().div_ceil(BLOCK_BYTES).min((node + 1) * self.blocks_per_node())
     }
 
     /// Returns the entry that `node` would have if it were all zeroes.
     pub(super) fn zero_entry(&self, node: u64) -> Entry {
         let length = tree::node_length(self.disk_bytes(), self.node_bytes(), node);
-        Entry::of(self.disk_bytes(), &block_hashes::of_zeroes(node * self.node_bytes(), length))
+        Entry::from_hashes(self.disk_bytes(), &block_hashes::hash_zeroes(node * self.node_bytes(), length))
     }
 
     /// Reads up to `count` entries, starting at node `first`.
@@ -107,32 +112,33 @@ impl HashIndex {
             return Ok(self
                 .read(first, count)?
                 .into_iter()
-                .map(|hash| Entry::of(self.disk_bytes(), &[hash]))
+                .map(|hash| Entry::from_hashes(self.disk_bytes(), &[hash]))
                 .collect());
         }
         let stored = |first, count: u64| {
             let mut bytes = vec![[0; LEAF_ENTRY_BYTES as usize]; count as usize];
-            self.read_from(first, bytes.as_flattened_mut())?;
+            self.read_raw(first, bytes.as_flattened_mut())?;
             Ok(bytes.iter().map(Entry::from_bytes).collect())
         };
-        self.by_regions(first, count, stored, |node| self.zero_entry(node))
+        self.collect_nodes(first, count, stored, |node| self.zero_entry(node))
     }
 
     /// Returns true if the stored fingerprint of `block` matches `hash`.
-    pub(super) fn has_print(&self, block: u64, hash: &Hash) -> Result<bool, Refusal> {
-        let entry = self.entries(block / self.node_blocks(), 1)?.pop().unwrap_or_default();
-        Ok(hash.starts_with(&entry.prints[(block % self.node_blocks()) as usize]))
+    pub(super) fn matches_fingerprint(&self, block: u64, hash: &Hash) -> Result<bool, Refusal> {
+        let entry = self.entries(block / self.blocks_per_node(), 1)?.pop().unwrap_or_default();
+        Ok(hash.starts_with(&entry.fingerprints[(block % self.blocks_per_node()) as usize]))
     }
 
     /// Iterates in order over the blocks of `region` that are known to be non-zero.
     pub(super) fn data_blocks(&self, region: u64) -> Result<impl DoubleEndedIterator<Item = u64>, Refusal> {
-        let first = region * self.region_nodes();
-        let entries = self.entries(first, self.region_nodes())?.into_iter().enumerate();
-        let known = entries.filter(|(_, entry)| entry.hash != UNKNOWN && *entry != entry.whole());
-        Ok(known.flat_map(move |(place, entry)| {
-            let node = first + place as u64;
+        let first = region * self.nodes_per_region();
+        let entries = self.entries(first, self.nodes_per_region())?.into_iter().enumerate();
+        let known = entries.filter(|(_, entry)| entry.hash != UNKNOWN && *entry != entry.without_fingerprints());
+        Ok(known.flat_map(move |(position, entry)| {
+            let node = first + position as u64;
             let zeroes = self.zero_entry(node);
-            self.blocks_of(node).filter(move |block| entry.differs(&zeroes, (block % self.node_blocks()) as usize))
+            self.block_range(node)
+                .filter(move |block| entry.block_differs(&zeroes, (block % self.blocks_per_node()) as usize))
         }))
     }
 }

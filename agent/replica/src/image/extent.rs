@@ -12,7 +12,7 @@ use super::tree::{self, BLOCK_BYTES, Hash};
 pub const BLOCKS_MAX: u64 = EXTENT_MAX as u64 / BLOCK_BYTES;
 
 /// Prefix that marks an extent hash as derived from block hashes. A plain hash has it with probability 2^-96.
-const BY_BLOCKS: &[u8; 12] = b"LF7 blocks\0\0";
+const BLOCK_PROOF_PREFIX: &[u8; 12] = b"LF7 blocks\0\0";
 
 /// How an extent's hash is computed. The hash itself identifies the method, so messages and logs accept either.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -25,29 +25,29 @@ pub enum Proof {
 }
 
 /// Computes an extent's hash from its block `hashes`.
-pub(super) fn proof_of_blocks(hashes: &[Hash]) -> Hash {
+pub(super) fn hash_from_blocks(hashes: &[Hash]) -> Hash {
     let mut proof = *blake3::hash(hashes.as_flattened()).as_bytes();
-    proof[..BY_BLOCKS.len()].copy_from_slice(BY_BLOCKS);
+    proof[..BLOCK_PROOF_PREFIX.len()].copy_from_slice(BLOCK_PROOF_PREFIX);
     proof
 }
 
 /// Returns the hash of each block of a bounds-checked extent, or an empty list for an extent of zeroes.
-pub(crate) fn hashes(extent: &Extent) -> Vec<Hash> {
+pub(crate) fn hash_blocks(extent: &Extent) -> Vec<Hash> {
     match &extent.content {
-        Content::Data(data, _) => block_hashes::of_data(extent.offset, data),
+        Content::Data(data, _) => block_hashes::hash_data(extent.offset, data),
         Content::Zero(_) => Vec::new(),
     }
 }
 
 /// Returns true if the data of `extent` matches its hash. `known` may supply precomputed block hashes.
-pub(super) fn is_proven(extent: &Extent, known: Option<&[Hash]>) -> bool {
+pub(super) fn matches_hash(extent: &Extent, known: Option<&[Hash]>) -> bool {
     match (&extent.content, known) {
         (Content::Zero(_), _) => true,
-        (Content::Data(data, hash), _) if !hash.starts_with(BY_BLOCKS) => blake3::hash(data) == *hash,
-        (Content::Data(_, hash), Some(known)) => proof_of_blocks(known) == *hash,
+        (Content::Data(data, hash), _) if !hash.starts_with(BLOCK_PROOF_PREFIX) => blake3::hash(data) == *hash,
+        (Content::Data(_, hash), Some(known)) => hash_from_blocks(known) == *hash,
         (Content::Data(_, hash), None) => {
             let has_blocks = extent.offset.is_multiple_of(BLOCK_BYTES) && extent.offset < tree::MAX_DISK_BYTES;
-            has_blocks && proof_of_blocks(&hashes(extent)) == *hash
+            has_blocks && hash_from_blocks(&hash_blocks(extent)) == *hash
         }
     }
 }
@@ -85,21 +85,21 @@ impl Order {
     pub fn check(&mut self, extent: &Extent) -> Result<(), Refusal> {
         let start = (extent.disk, extent.offset);
         if self.next.is_some_and(|next| start < next) {
-            return Err(bad(extent, "arrived out of order"));
+            return Err(bad_extent_error(extent, "arrived out of order"));
         }
         self.passed(extent.disk, extent.offset.saturating_add(length(extent)));
         Ok(())
     }
 
     /// Counts the units of size `unit_bytes` that `extent` overlaps and no earlier extent did.
-    pub(crate) fn new_units(&self, extent: &Extent, unit_bytes: u64) -> u64 {
+    pub(crate) fn count_new_units(&self, extent: &Extent, unit_bytes: u64) -> u64 {
         let touched = self.next.filter(|(disk, _)| *disk == extent.disk).map_or(0, |(_, end)| end.div_ceil(unit_bytes));
         let end = extent.offset.saturating_add(length(extent)).div_ceil(unit_bytes);
         end.saturating_sub(touched.max(extent.offset / unit_bytes))
     }
 
     /// Returns true if the stream has reached offset `end` of `disk`.
-    pub(crate) fn has_passed(&self, disk: u16, end: u64) -> bool {
+    pub(crate) fn has_reached(&self, disk: u16, end: u64) -> bool {
         self.next >= Some((disk, end))
     }
 
@@ -114,7 +114,7 @@ impl Order {
     }
 }
 
-fn bad(extent: &Extent, why: &str) -> Refusal {
+fn bad_extent_error(extent: &Extent, why: &str) -> Refusal {
     let message = format!("extent of disk {} at {} (+{}) {why}", extent.disk, extent.offset, length(extent));
     Refusal::new(Class::Refused, Code::BadExtent.word(), message)
         .field("extent")
@@ -125,30 +125,30 @@ fn bad(extent: &Extent, why: &str) -> Refusal {
 /// of each disk, by index.
 pub fn check(extent: &Extent, sizes: &[u64]) -> Result<(), Refusal> {
     check_place(extent, sizes)?;
-    check_proof(extent, None)
+    verify_hash(extent, None)
 }
 
-/// Fails unless [`is_proven`] accepts `extent`.
-pub(crate) fn check_proof(extent: &Extent, known: Option<&[Hash]>) -> Result<(), Refusal> {
-    if is_proven(extent, known) { Ok(()) } else { Err(bad(extent, "does not have the expected hash")) }
+/// Fails unless [`matches_hash`] accepts `extent`.
+pub(crate) fn verify_hash(extent: &Extent, known: Option<&[Hash]>) -> Result<(), Refusal> {
+    if matches_hash(extent, known) { Ok(()) } else { Err(bad_extent_error(extent, "does not have the expected hash")) }
 }
 
 /// Like [`check`], but does not verify the hash.
 pub fn check_place(extent: &Extent, sizes: &[u64]) -> Result<(), Refusal> {
     let Some(bytes) = sizes.get(usize::from(extent.disk)).copied() else {
-        return Err(bad(extent, "names a disk that the VM does not have"));
+        return Err(bad_extent_error(extent, "names a disk that the VM does not have"));
     };
     let Some(end) = extent.offset.checked_add(length(extent)).filter(|end| *end <= bytes) else {
-        return Err(bad(extent, &format!("ends past the disk's {bytes} bytes")));
+        return Err(bad_extent_error(extent, &format!("ends past the disk's {bytes} bytes")));
     };
     if extent.offset == end {
-        return Err(bad(extent, "is empty"));
+        return Err(bad_extent_error(extent, "is empty"));
     }
     if !extent.offset.is_multiple_of(BLOCK_BYTES) || !(end.is_multiple_of(BLOCK_BYTES) || end == bytes) {
-        return Err(bad(extent, "is not aligned to 4096 bytes"));
+        return Err(bad_extent_error(extent, "is not aligned to 4096 bytes"));
     }
     if data_length(extent) > EXTENT_MAX as u64 {
-        return Err(bad(extent, &format!("is longer than {EXTENT_MAX} bytes")));
+        return Err(bad_extent_error(extent, &format!("is longer than {EXTENT_MAX} bytes")));
     }
     Ok(())
 }

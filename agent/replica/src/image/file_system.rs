@@ -12,23 +12,26 @@ const XFS: u32 = 0x5846_5342;
 const ZFS: u32 = 0x2fc1_2fc1;
 
 /// The file in which exportfs(8) lists this host's NFS exports.
-const EXPORTS: &str = "/var/lib/nfs/etab";
+const NFS_EXPORTS_PATH: &str = "/var/lib/nfs/etab";
 
-fn kind(path: &Path) -> Option<u32> {
-    rustix::fs::statfs(path).ok().map(|found| found.f_type as u32)
+fn file_system_type(path: &Path) -> Option<u32> {
+    rustix::fs::statfs(path).ok().map(|stats| stats.f_type as u32)
 }
 
 /// Returns true if other hosts may be able to access `path`: its file system is exported or not known to be local.
 pub fn may_be_shared(path: &Path) -> bool {
-    let is_local = matches!(kind(path), Some(BTRFS | EXT4 | F2FS | OVERLAY | TMPFS | XFS | ZFS));
+    let is_local = matches!(file_system_type(path), Some(BTRFS | EXT4 | F2FS | OVERLAY | TMPFS | XFS | ZFS));
     !is_local
-        || is_exported(&path.canonicalize().unwrap_or_default(), &std::fs::read_to_string(EXPORTS).unwrap_or_default())
+        || is_exported(
+            &path.canonicalize().unwrap_or_default(),
+            &std::fs::read_to_string(NFS_EXPORTS_PATH).unwrap_or_default(),
+        )
 }
 
 /// Returns how many bytes of the file need new space when overwritten, because a reflink or snapshot shares them.
 pub fn shared_bytes(path: &Path) -> u64 {
     // Btrfs and ZFS never overwrite in place, and a snapshot can be taken at any time.
-    if matches!(kind(path), Some(BTRFS | ZFS)) {
+    if matches!(file_system_type(path), Some(BTRFS | ZFS)) {
         return u64::MAX;
     }
     // A file system without FIEMAP, such as NFS, reports no shared extents.
@@ -40,7 +43,7 @@ pub fn shared_bytes(path: &Path) -> u64 {
 }
 
 pub(super) fn is_on_zfs(path: &Path) -> bool {
-    kind(path) == Some(ZFS)
+    file_system_type(path) == Some(ZFS)
 }
 
 fn is_exported(path: &Path, exports: &str) -> bool {

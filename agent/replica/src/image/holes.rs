@@ -14,11 +14,11 @@ use super::durable::fault;
 use super::source::Stretch;
 
 /// Maximum size of one write of zeroes, on file systems that cannot punch holes.
-const WRITE_BYTES: u64 = 1 << 20;
+const ZERO_WRITE_BYTES: u64 = 1 << 20;
 
 /// Returns the offset of the first data at or after `offset`, or `u64::MAX` if there is none. Without `SEEK_DATA`
 /// support, the whole file counts as data.
-pub(crate) fn data_from(file: &File, offset: u64) -> io::Result<u64> {
+pub(crate) fn seek_data(file: &File, offset: u64) -> io::Result<u64> {
     match seek(file, SeekFrom::Data(offset)) {
         Err(Errno::NXIO) => Ok(u64::MAX),
         Err(Errno::INVAL | Errno::OPNOTSUPP) => Ok(offset),
@@ -28,7 +28,7 @@ pub(crate) fn data_from(file: &File, offset: u64) -> io::Result<u64> {
 
 /// Returns the next data range at or after `offset`. Without `SEEK_HOLE` support, the range ends at `u64::MAX`.
 pub(crate) fn next_data(file: &File, offset: u64) -> io::Result<Option<Range<u64>>> {
-    let start = data_from(file, offset)?;
+    let start = seek_data(file, offset)?;
     if start == u64::MAX {
         return Ok(None);
     }
@@ -42,20 +42,22 @@ pub(crate) fn next_data(file: &File, offset: u64) -> io::Result<Option<Range<u64
 pub(crate) fn punch(file: &File, offset: u64, length: u64) -> io::Result<()> {
     match fallocate(file, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, offset, length) {
         Err(Errno::OPNOTSUPP) => {
-            let zeroes = vec![0; length.min(WRITE_BYTES) as usize];
-            let mut steps = (0..length).step_by(WRITE_BYTES as usize);
-            steps.try_for_each(|at| file.write_all_at(&zeroes[..(length - at).min(WRITE_BYTES) as usize], offset + at))
+            let zeroes = vec![0; length.min(ZERO_WRITE_BYTES) as usize];
+            let mut steps = (0..length).step_by(ZERO_WRITE_BYTES as usize);
+            steps.try_for_each(|at| {
+                file.write_all_at(&zeroes[..(length - at).min(ZERO_WRITE_BYTES) as usize], offset + at)
+            })
         }
         other => Ok(other?),
     }
 }
 
 /// Returns the stretch of data or hole that starts at `offset`, limited to `max` bytes.
-pub(crate) fn run_at(file: &File, path: &Path, offset: u64, max: u64) -> Result<Stretch, Refusal> {
-    let failed = |error| fault("read", path, &error);
-    match data_from(file, offset).map_err(failed)? - offset {
+pub(crate) fn stretch_at(file: &File, path: &Path, offset: u64, max: u64) -> Result<Stretch, Refusal> {
+    let read_error = |error| fault("read", path, &error);
+    match seek_data(file, offset).map_err(read_error)? - offset {
         0 => {
-            let end = next_data(file, offset).map_err(failed)?.map_or(u64::MAX, |data| data.end);
+            let end = next_data(file, offset).map_err(read_error)?.map_or(u64::MAX, |data| data.end);
             Ok(Stretch { hole: false, length: (end - offset).min(max) })
         }
         hole => Ok(Stretch { hole: true, length: hole.min(max) }),
@@ -63,20 +65,20 @@ pub(crate) fn run_at(file: &File, path: &Path, offset: u64, max: u64) -> Result<
 }
 
 /// Copies a file without filling its holes, and syncs the copy.
-pub(super) fn copy(from: &Path, to: &Path) -> Result<(), Refusal> {
-    let unread = |error| fault("read", from, &error);
-    let unwritten = |error| fault("write", to, &error);
-    let source = File::open(from).map_err(unread)?;
-    let bytes = source.metadata().map_err(unread)?.len();
+pub(super) fn copy_sparse(from: &Path, to: &Path) -> Result<(), Refusal> {
+    let read_error = |error| fault("read", from, &error);
+    let write_error = |error| fault("write", to, &error);
+    let source = File::open(from).map_err(read_error)?;
+    let bytes = source.metadata().map_err(read_error)?.len();
     let copy = super::durable::create(to)?;
-    copy.set_len(bytes).map_err(unwritten)?;
+    copy.set_len(bytes).map_err(write_error)?;
     let mut offset = 0;
     while offset < bytes {
-        let run = run_at(&source, from, offset, (bytes - offset).min(4 << 20))?;
+        let run = stretch_at(&source, from, offset, (bytes - offset).min(4 << 20))?;
         if !run.hole {
             let mut data = vec![0; run.length as usize];
-            source.read_exact_at(&mut data, offset).map_err(unread)?;
-            copy.write_all_at(&data, offset).map_err(unwritten)?;
+            source.read_exact_at(&mut data, offset).map_err(read_error)?;
+            copy.write_all_at(&data, offset).map_err(write_error)?;
         }
         offset += run.length;
     }

@@ -15,9 +15,9 @@ use super::durable::fault;
 use super::indirect::stored_in;
 
 /// A probe reads only metadata, so even overloaded storage answers much sooner.
-const DEADLINE: Duration = Duration::from_secs(10);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long to wait for an overdue probe, whose mount may just have recovered.
-const GRACE: Duration = Duration::from_millis(20);
+const GRACE_PERIOD: Duration = Duration::from_millis(20);
 
 /// The start time of each unfinished probe.
 static PROBES: Mutex<BTreeMap<PathBuf, Instant>> = Mutex::new(BTreeMap::new());
@@ -49,7 +49,7 @@ pub fn check_responds(path: &Path) -> Result<(), Refusal> {
     let path = stored_in(path);
     // Failure to spawn a thread says nothing about the storage.
     let Ok(started) = start_probe(path) else { return Ok(()) };
-    let deadline = (started + DEADLINE).max(Instant::now() + GRACE);
+    let deadline = (started + PROBE_TIMEOUT).max(Instant::now() + GRACE_PERIOD);
     let mut probes = PROBES.lock();
     PROBE_FINISHED.wait_while_until(&mut probes, |probes| probes.get(path) == Some(&started), deadline);
     if probes.get(path) == Some(&started) {

@@ -28,7 +28,7 @@ use landfall_proto::Refusal;
 use landfall_proto::id::Root;
 use landfall_proto::message::data::COMPARE_MAX;
 
-use super::durable::{self, fault, unless_gone};
+use super::durable::{self, fault, none_if_missing};
 use super::entry::{IndexForm, LEAF_ENTRY_BYTES};
 pub use super::hashes::Hashes;
 pub use super::index_writer::IndexWriter;
@@ -39,28 +39,28 @@ use super::{holes, zeroes};
 /// Buffer size of an index reader or writer. An agent has at most a few dozen open at a time.
 pub const BUFFER_BYTES: usize = 256 * 1024;
 /// File offset of the region table, or of the hashes if the index has no table.
-pub(super) const TABLE_AT: u64 = 4096;
+pub(super) const TABLE_OFFSET: u64 = 4096;
 /// Size of the header. It fits in one sector, which disks write atomically.
-const HEADER_USED: usize = 128;
+const HEADER_BYTES: usize = 128;
 const MAGIC: [u8; 8] = *b"LFHASHES";
 /// Format with a hash for every node.
-pub(super) const PLAIN: u32 = 1;
+pub(super) const V1_PLAIN: u32 = 1;
 /// Format that omits the node hashes of holes. Its region table has hashes for holes only.
-pub(super) const SPARSE: u32 = 2;
+pub(super) const V2_SPARSE: u32 = 2;
 /// Format that omits the node hashes of holes. Its region table has a hash for every region.
-pub(super) const SUMMED: u32 = 3;
+pub(super) const V3_REGIONS: u32 = 3;
 /// Format without a region table, which stores [`UNKNOWN`] for all-zero nodes.
-pub(super) const THIN: u32 = 4;
+pub(super) const V4_THIN: u32 = 4;
 /// Format with an entry per leaf, plus the hashes of all regions and sections.
-pub(super) const COMPACT: u32 = 5;
+pub(super) const V5_COMPACT: u32 = 5;
 pub(super) const HASH_BYTES: u64 = 32;
 /// The largest node size for which hashes can be requested.
 const NODE_BYTES_MAX: u64 = 1 << 30;
 /// Placeholder hash for a block of unknown content. It matches no real block.
 pub const UNKNOWN: Hash = [0; 32];
 
-pub(super) fn header(version: u32, node_bytes: u64, disk_bytes: u64, root: Option<Root>) -> [u8; HEADER_USED] {
-    let mut bytes = [0; HEADER_USED];
+pub(super) fn encode_header(version: u32, node_bytes: u64, disk_bytes: u64, root: Option<Root>) -> [u8; HEADER_BYTES] {
+    let mut bytes = [0; HEADER_BYTES];
     bytes[..8].copy_from_slice(&MAGIC);
     bytes[8..12].copy_from_slice(&version.to_le_bytes());
     bytes[16..24].copy_from_slice(&node_bytes.to_le_bytes());
@@ -72,17 +72,17 @@ pub(super) fn header(version: u32, node_bytes: u64, disk_bytes: u64, root: Optio
 }
 
 /// Returns the file offset of the first node hash.
-pub(super) fn hashes_at(version: u32, disk_bytes: u64) -> u64 {
+pub(super) fn hashes_offset(version: u32, disk_bytes: u64) -> u64 {
     match version {
-        SPARSE | SUMMED => TABLE_AT + regions::table_bytes(disk_bytes),
-        COMPACT => TABLE_AT + regions::entries_bytes(regions::count(disk_bytes) + regions::sections(disk_bytes)),
-        _ => TABLE_AT,
+        V2_SPARSE | V3_REGIONS => TABLE_OFFSET + regions::table_bytes(disk_bytes),
+        V5_COMPACT => TABLE_OFFSET + regions::entries_bytes(regions::count(disk_bytes) + regions::sections(disk_bytes)),
+        _ => TABLE_OFFSET,
     }
 }
 
 /// Returns the stored size of one node's entry in the given format version.
 pub(super) fn entry_bytes(version: u32) -> u64 {
-    if version == COMPACT { LEAF_ENTRY_BYTES } else { HASH_BYTES }
+    if version == V5_COMPACT { LEAF_ENTRY_BYTES } else { HASH_BYTES }
 }
 
 /// An open hash index file.
@@ -106,33 +106,36 @@ impl HashIndex {
     /// Like [`HashIndex::open`], but opens the index for patching.
     pub fn open_writable(path: &Path) -> Result<Option<Self>, Refusal> {
         let opened = File::options().read(true).write(true).open(path);
-        let Some(file) = unless_gone("open", path, opened)? else { return Ok(None) };
+        let Some(file) = none_if_missing("open", path, opened)? else { return Ok(None) };
         Self::from_file(file, path)
     }
 
     fn from_file(file: File, path: &Path) -> Result<Option<Self>, Refusal> {
-        let mut bytes = [0; HEADER_USED];
+        let mut bytes = [0; HEADER_BYTES];
         match file.read_exact_at(&mut bytes, 0) {
             Ok(()) => {}
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(None),
             Err(error) => return Err(fault("read", path, &error)),
         }
-        let number = |at: usize| bytes[at..at + 8].try_into().map_or(0, u64::from_le_bytes);
-        let (node_bytes, disk_bytes) = (number(16), number(24));
+        let u64_at = |at: usize| bytes[at..at + 8].try_into().map_or(0, u64::from_le_bytes);
+        let (node_bytes, disk_bytes) = (u64_at(16), u64_at(24));
         let root = Root(bytes[32..64].try_into().unwrap_or_default());
         let root = (root.0 != [0; 32]).then_some(root);
         let version = match (u32::from(bytes[8]), node_bytes) {
-            (version @ (SPARSE | SUMMED), BLOCK_BYTES) | (version @ THIN, BLOCK_BYTES | LEAF_BYTES) => version,
-            (COMPACT, LEAF_BYTES) => COMPACT,
-            _ => PLAIN,
+            (version @ (V2_SPARSE | V3_REGIONS), BLOCK_BYTES) | (version @ V4_THIN, BLOCK_BYTES | LEAF_BYTES) => {
+                version
+            }
+            (V5_COMPACT, LEAF_BYTES) => V5_COMPACT,
+            _ => V1_PLAIN,
         };
-        let sound = node_bytes.is_power_of_two() && node_bytes >= BLOCK_BYTES && disk_bytes <= tree::MAX_DISK_BYTES;
-        if !sound || header(version, node_bytes, disk_bytes, root) != bytes {
+        let is_valid = node_bytes.is_power_of_two() && node_bytes >= BLOCK_BYTES && disk_bytes <= tree::MAX_DISK_BYTES;
+        if !is_valid || encode_header(version, node_bytes, disk_bytes, root) != bytes {
             return Ok(None);
         }
         let length = file.metadata().map_err(|error| fault("inspect", path, &error))?.len();
-        let wanted = hashes_at(version, disk_bytes) + tree::node_count(disk_bytes, node_bytes) * entry_bytes(version);
-        Ok((length >= wanted).then(|| Self { file, path: path.to_owned(), version, node_bytes, disk_bytes, root }))
+        let min_length =
+            hashes_offset(version, disk_bytes) + tree::node_count(disk_bytes, node_bytes) * entry_bytes(version);
+        Ok((length >= min_length).then(|| Self { file, path: path.to_owned(), version, node_bytes, disk_bytes, root }))
     }
 
     /// Returns the disk's root hash, or `None` while the index is being patched.
@@ -169,23 +172,23 @@ impl HashIndex {
 
     /// Reads up to `count` hashes, starting at node `first`.
     pub fn read(&self, first: u64, count: u64) -> Result<Vec<Hash>, Refusal> {
-        if self.version == COMPACT {
+        if self.version == V5_COMPACT {
             return Ok(self.entries(first, count)?.iter().map(|entry| entry.hash).collect());
         }
         let stored = |first: u64, count| {
-            Ok((first..).zip(self.stored(first, count)?).map(|(at, hash)| self.resolve(at, hash)).collect())
+            Ok((first..).zip(self.read_stored(first, count)?).map(|(at, hash)| self.resolve_hash(at, hash)).collect())
         };
-        self.by_regions(first, count, stored, |node| self.zeroes(node))
+        self.collect_nodes(first, count, stored, |node| self.zero_hash(node))
     }
 
     /// Fills `bytes` with the raw entries starting at `node`.
-    pub(super) fn read_from(&self, node: u64, bytes: &mut [u8]) -> Result<(), Refusal> {
-        self.file.read_exact_at(bytes, self.place(node)).map_err(|error| fault("read", &self.path, &error))
+    pub(super) fn read_raw(&self, node: u64, bytes: &mut [u8]) -> Result<(), Refusal> {
+        self.file.read_exact_at(bytes, self.node_offset(node)).map_err(|error| fault("read", &self.path, &error))
     }
 
     /// Returns the index's granularity. Only meaningful for a sender's index.
     pub fn form(&self) -> IndexForm {
-        if self.version == COMPACT { IndexForm::Leaves } else { IndexForm::Blocks }
+        if self.version == V5_COMPACT { IndexForm::Leaves } else { IndexForm::Blocks }
     }
 
     /// Returns the stored size of one node's entry.
@@ -194,28 +197,30 @@ impl HashIndex {
     }
 
     /// Like [`HashIndex::read`] for a replica host's index, but saves time by leaving zero nodes as [`UNKNOWN`].
-    pub(crate) fn stored(&self, first: u64, count: u64) -> Result<Vec<Hash>, Refusal> {
+    pub(crate) fn read_stored(&self, first: u64, count: u64) -> Result<Vec<Hash>, Refusal> {
         let mut hashes = vec![UNKNOWN; count.min(self.count().saturating_sub(first)) as usize];
-        self.read_from(first, hashes.as_flattened_mut())?;
+        self.read_raw(first, hashes.as_flattened_mut())?;
         Ok(hashes)
     }
 
     /// Returns the real hash of `node`, computing it if `stored` is the placeholder for zeroes.
-    pub(crate) fn resolve(&self, node: u64, stored: Hash) -> Hash {
-        if self.is_thin() && stored == UNKNOWN { self.zeroes(node) } else { stored }
+    pub(crate) fn resolve_hash(&self, node: u64, stored: Hash) -> Hash {
+        if self.is_thin() && stored == UNKNOWN { self.zero_hash(node) } else { stored }
     }
 
     /// Returns true if `data` (`None` for zeroes) matches the hash `stored` for `node`.
-    pub(crate) fn agrees(&self, node: u64, stored: Hash, data: Option<&[u8]>) -> bool {
+    pub(crate) fn matches_data(&self, node: u64, stored: Hash, data: Option<&[u8]>) -> bool {
         match data {
-            Some(data) => tree::data_hash(self.disk_bytes, node * self.node_bytes, data) == self.resolve(node, stored),
-            None => (self.is_thin() && stored == UNKNOWN) || stored == self.zeroes(node),
+            Some(data) => {
+                tree::data_hash(self.disk_bytes, node * self.node_bytes, data) == self.resolve_hash(node, stored)
+            }
+            None => (self.is_thin() && stored == UNKNOWN) || stored == self.zero_hash(node),
         }
     }
 
     /// Returns true if the index has the replica host's sparse format.
     pub(crate) fn is_thin(&self) -> bool {
-        self.version == THIN
+        self.version == V4_THIN
     }
 
     /// Returns a lower bound on the consecutive all-zero regions from region `first`, or 0 unless the index is thin.
@@ -224,36 +229,37 @@ impl HashIndex {
         if !self.is_thin() || left == 0 {
             return Ok(0);
         }
-        let at = self.place(first * nodes);
-        let data = holes::data_from(&self.file, at).map_err(|error| fault("read", &self.path, &error))?;
+        let at = self.node_offset(first * nodes);
+        let data = holes::seek_data(&self.file, at).map_err(|error| fault("read", &self.path, &error))?;
         match (data - at) / (nodes * HASH_BYTES) {
-            0 => Ok(is_unknown(&self.stored(first * nodes, nodes)?).into()),
+            0 => Ok(all_unknown(&self.read_stored(first * nodes, nodes)?).into()),
             count => Ok(count.min(left)),
         }
     }
 
     /// Returns true if a thin index records all `nodes` as zeroes. The range must start at a region boundary.
     pub(crate) fn has_only_zeroes(&self, nodes: Range<u64>) -> Result<bool, Refusal> {
-        Ok(nodes.start + self.zero_regions(nodes.start / self.region_nodes())? * self.region_nodes() >= nodes.end)
+        Ok(nodes.start + self.zero_regions(nodes.start / self.nodes_per_region())? * self.nodes_per_region()
+            >= nodes.end)
     }
 
     /// Returns the file offset of the entry for `node`.
-    pub(super) fn place(&self, node: u64) -> u64 {
-        hashes_at(self.version, self.disk_bytes) + node * self.entry_bytes()
+    pub(super) fn node_offset(&self, node: u64) -> u64 {
+        hashes_offset(self.version, self.disk_bytes) + node * self.entry_bytes()
     }
 
-    fn zeroes(&self, node: u64) -> Hash {
+    fn zero_hash(&self, node: u64) -> Hash {
         zeroes::node(self.disk_bytes, self.node_bytes, node)
     }
 
     /// Reads `count` entries of the region and section tables, starting at entry `first`.
-    pub(super) fn table(&self, first: u64, count: u64) -> Result<Vec<Region>, Refusal> {
+    pub(super) fn read_table(&self, first: u64, count: u64) -> Result<Vec<Region>, Refusal> {
         Region::read(&self.file, first, count).map_err(|error| fault("read", &self.path, &error))
     }
 
     /// Returns true if the index has a region table, which incremental updates require.
     pub(super) fn has_table(&self) -> bool {
-        matches!(self.version, SPARSE | SUMMED | COMPACT)
+        matches!(self.version, V2_SPARSE | V3_REGIONS | V5_COMPACT)
     }
 
     /// Returns the path of the index file.
@@ -263,16 +269,16 @@ impl HashIndex {
 
     /// Applies one write from a redo log. Fails if the write is out of bounds.
     pub(super) fn overwrite(&self, at: u64, bytes: &[u8]) -> io::Result<()> {
-        let end = self.place(self.count());
-        if at < TABLE_AT || at.checked_add(bytes.len() as u64).is_none_or(|past| past > end) {
+        let end = self.node_offset(self.count());
+        if at < TABLE_OFFSET || at.checked_add(bytes.len() as u64).is_none_or(|past| past > end) {
             return Err(io::Error::other("the update log belongs to a different hash index"));
         }
         durable::step("redo index").and_then(|()| self.file.write_all_at(bytes, at))
     }
 
     /// Stores the new `root` after a redo log has been applied, and syncs the file.
-    pub(super) fn complete(&mut self, root: Root) -> Result<(), Refusal> {
-        self.version = self.version.max(SUMMED);
+    pub(super) fn finish_update(&mut self, root: Root) -> Result<(), Refusal> {
+        self.version = self.version.max(V3_REGIONS);
         self.set_root(Some(root))?;
         self.sync()
     }
@@ -290,9 +296,9 @@ impl HashIndex {
         let per_node = node_bytes / self.node_bytes;
         let end = (first + u64::from(count)).min(tree::node_count(self.disk_bytes, node_bytes));
         let mut out = Vec::with_capacity((end - first) as usize);
-        let mut below = self.hashes_from(first * per_node)?;
+        let mut cursor = self.hashes_from(first * per_node)?;
         for node in first..end {
-            let merger = below.merge(((node + 1) * per_node).min(self.count()))?;
+            let merger = cursor.merge_until(((node + 1) * per_node).min(self.count()))?;
             out.extend(merger.finish(self.disk_bytes <= node_bytes));
         }
         Ok(out)
@@ -300,53 +306,54 @@ impl HashIndex {
 
     /// Computes the root hash from the stored hashes.
     pub fn compute_root(&self) -> Result<Option<Root>, Refusal> {
-        Ok(self.hashes_from(0)?.merge(self.count())?.finish(true).map(Root))
+        Ok(self.hashes_from(0)?.merge_until(self.count())?.finish(true).map(Root))
     }
 
     /// Overwrites hashes in place, starting at node `first`.
     pub fn patch(&mut self, first: u64, hashes: &[Hash]) -> Result<(), Refusal> {
-        if self.version == COMPACT {
+        if self.version == V5_COMPACT {
             return Err(fault("patch", &self.path, &io::Error::other("the index has no block hashes")));
         }
         if self.has_table() {
             for number in first / REGION_BLOCKS..(first + hashes.len() as u64).div_ceil(REGION_BLOCKS) {
-                self.open_region(number)?;
+                self.expand_region(number)?;
             }
         }
-        self.write(first, hashes)
+        self.write_hashes(first, hashes)
     }
 
-    fn write(&self, first: u64, hashes: &[Hash]) -> Result<(), Refusal> {
+    fn write_hashes(&self, first: u64, hashes: &[Hash]) -> Result<(), Refusal> {
         durable::step("patch index")
-            .and_then(|()| self.file.write_all_at(hashes.as_flattened(), self.place(first)))
+            .and_then(|()| self.file.write_all_at(hashes.as_flattened(), self.node_offset(first)))
             .map_err(|error| fault("write", &self.path, &error))
     }
 
     /// Prepares a region for patching: clears its table entry and, if it is a hole, writes out its block hashes.
-    fn open_region(&self, number: u64) -> Result<(), Refusal> {
+    fn expand_region(&self, number: u64) -> Result<(), Refusal> {
         let region = self.region(number)?;
         if region == Region::default() {
             return Ok(());
         }
         if region.hole_hash().is_some() {
             let first = number * REGION_BLOCKS;
-            let hashes: Vec<Hash> = (first..first + REGION_BLOCKS).map(|block| self.zeroes(block)).collect();
-            self.write(first, &hashes)?;
+            let hashes: Vec<Hash> = (first..first + REGION_BLOCKS).map(|block| self.zero_hash(block)).collect();
+            self.write_hashes(first, &hashes)?;
         }
         Region::default().write(&self.file, number).map_err(|error| fault("write", &self.path, &error))
     }
 
     /// Marks `nodes` as all zeroes in a replica host's index.
-    pub(crate) fn zero(&mut self, nodes: Range<u64>) -> Result<(), Refusal> {
+    pub(crate) fn zero_nodes(&mut self, nodes: Range<u64>) -> Result<(), Refusal> {
         if self.is_thin() && !nodes.is_empty() {
-            let (at, length) = (self.place(nodes.start), (nodes.end - nodes.start) * HASH_BYTES);
+            let (at, length) = (self.node_offset(nodes.start), (nodes.end - nodes.start) * HASH_BYTES);
             let punched = durable::step("patch index").and_then(|()| holes::punch(&self.file, at, length));
             return punched.map_err(|error| fault("write", &self.path, &error));
         }
-        let most = BUFFER_BYTES as u64 / HASH_BYTES;
-        for first in nodes.clone().step_by(most as usize) {
-            let hashes: Vec<Hash> = (first..nodes.end.min(first + most)).map(|node| self.zeroes(node)).collect();
-            self.write(first, &hashes)?;
+        let batch_nodes = BUFFER_BYTES as u64 / HASH_BYTES;
+        for first in nodes.clone().step_by(batch_nodes as usize) {
+            let hashes: Vec<Hash> =
+                (first..nodes.end.min(first + batch_nodes)).map(|node| self.zero_hash(node)).collect();
+            self.write_hashes(first, &hashes)?;
         }
         Ok(())
     }
@@ -371,14 +378,16 @@ impl HashIndex {
         let first = self.disk_bytes / self.node_bytes;
         self.disk_bytes = disk_bytes;
         self.set_root(None)?;
-        self.file.set_len(self.place(self.count())).map_err(|error| fault("write", &self.path, &error))?;
-        self.zero(first..self.count())
+        self.file.set_len(self.node_offset(self.count())).map_err(|error| fault("write", &self.path, &error))?;
+        self.zero_nodes(first..self.count())
     }
 
     /// Sets or clears the root hash in the header. Does not sync.
     pub fn set_root(&mut self, root: Option<Root>) -> Result<(), Refusal> {
         durable::step("set root")
-            .and_then(|()| self.file.write_all_at(&header(self.version, self.node_bytes, self.disk_bytes, root), 0))
+            .and_then(|()| {
+                self.file.write_all_at(&encode_header(self.version, self.node_bytes, self.disk_bytes, root), 0)
+            })
             .map_err(|error| fault("write", &self.path, &error))?;
         self.root = root;
         Ok(())
@@ -406,6 +415,6 @@ pub fn check_question(node_bytes: u64, first: u64, count: u32, disk_bytes: u64) 
 }
 
 /// Returns true if all `hashes` are [`UNKNOWN`].
-pub(crate) fn is_unknown(hashes: &[Hash]) -> bool {
+pub(crate) fn all_unknown(hashes: &[Hash]) -> bool {
     tree::is_zero(hashes.as_flattened())
 }

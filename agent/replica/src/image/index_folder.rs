@@ -17,7 +17,7 @@ use landfall_proto::id::{DiskTarget, Root};
 use super::durable::{self, fault};
 use super::entry::IndexForm;
 use super::index::{HashIndex, IndexWriter};
-use super::index_update::{IndexUpdate, carry_out, read_log};
+use super::index_update::{IndexUpdate, apply_log, read_log};
 use super::regions::{self, REGION_BLOCKS};
 use super::tree::BLOCK_BYTES;
 use super::zeroes;
@@ -31,7 +31,7 @@ pub struct IndexFolder {
 
 const INDEX_SUFFIX: &str = ".index";
 const LOG_SUFFIX: &str = ".redo";
-const PARTLY_SUFFIX: &str = ".partly";
+const PARTIAL_SUFFIX: &str = ".partly";
 /// Suffix of a fuzzy index, which matches no single point in time. It has no root in its name, so a disk has at most
 /// one.
 const FUZZY_SUFFIX: &str = ".fuzzy";
@@ -50,11 +50,11 @@ impl IndexFolder {
         Self { form, ..self }
     }
 
-    fn path(&self, target: &DiskTarget, root: &Root) -> PathBuf {
-        self.named(target, root, INDEX_SUFFIX)
+    fn index_path(&self, target: &DiskTarget, root: &Root) -> PathBuf {
+        self.path_with_suffix(target, root, INDEX_SUFFIX)
     }
 
-    fn named(&self, target: &DiskTarget, root: &Root, suffix: &str) -> PathBuf {
+    fn path_with_suffix(&self, target: &DiskTarget, root: &Root, suffix: &str) -> PathBuf {
         self.folder.join(format!("{target}-{root}{suffix}"))
     }
 
@@ -66,18 +66,18 @@ impl IndexFolder {
     /// Opens the index of `target` with the given `root`, if any. Applies a pending redo log first, which consumes the
     /// previous index.
     pub fn find(&self, target: &DiskTarget, root: &Root) -> Result<Option<HashIndex>, Refusal> {
-        self.redo(target, root)?;
-        Ok(HashIndex::open(&self.path(target, root))?.filter(|index| index.root() == Some(*root)))
+        self.apply_pending_log(target, root)?;
+        Ok(HashIndex::open(&self.index_path(target, root))?.filter(|index| index.root() == Some(*root)))
     }
 
     /// Returns any block index of `target` for a disk of `disk_bytes`, regardless of its root.
     pub fn any(&self, target: &DiskTarget, disk_bytes: u64) -> Result<Option<HashIndex>, Refusal> {
-        let failed = |error| fault("list", &self.folder, &error);
-        let begins = format!("{target}-");
-        for entry in std::fs::read_dir(&self.folder).map_err(failed)? {
-            let path = entry.map_err(failed)?.path();
+        let list_error = |error| fault("list", &self.folder, &error);
+        let prefix = format!("{target}-");
+        for entry in std::fs::read_dir(&self.folder).map_err(list_error)? {
+            let path = entry.map_err(list_error)?.path();
             let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
-            if !name.starts_with(&begins) || !name.ends_with(INDEX_SUFFIX) {
+            if !name.starts_with(&prefix) || !name.ends_with(INDEX_SUFFIX) {
                 continue;
             }
             let fits = |index: &HashIndex| index.disk_bytes() == disk_bytes && index.node_bytes() == BLOCK_BYTES;
@@ -126,41 +126,41 @@ impl IndexFolder {
     /// Persists `update` and returns the new root hash of `target`. The previous index remains until the new index is
     /// requested, except that a fuzzy index is updated immediately.
     pub fn keep_update(&self, target: &DiskTarget, update: IndexUpdate<'_>) -> Result<Root, Refusal> {
-        let (before, fuzzy, log) = (update.index().root(), self.fuzzy_path(target), self.update_path(target));
+        let (old_root, fuzzy, log) = (update.index().root(), self.fuzzy_path(target), self.update_path(target));
         let is_fuzzy = update.index().path() == fuzzy;
         let root = update.finish()?;
         if is_fuzzy {
-            if carry_out(&log, &fuzzy)?.is_some() {
+            if apply_log(&log, &fuzzy)?.is_some() {
                 self.keep(target, &root)?;
             }
             durable::remove(&log)?;
-        } else if before == Some(root) {
+        } else if old_root == Some(root) {
             durable::remove(&log)?;
         } else {
             let file = std::fs::File::open(&log).map_err(|error| fault("open", &log, &error))?;
             durable::sync(&file, &log)?;
-            durable::rename(&log, &self.named(target, &root, LOG_SUFFIX))?;
+            durable::rename(&log, &self.path_with_suffix(target, &root, LOG_SUFFIX))?;
             durable::sync_folder(&self.folder)?;
         }
         Ok(root)
     }
 
     /// Applies the pending redo log, if any, that turns the previous index into the index for `root`.
-    fn redo(&self, target: &DiskTarget, root: &Root) -> Result<(), Refusal> {
-        let log = self.named(target, root, LOG_SUFFIX);
-        let Some(step) = read_log(&log)? else { return Ok(()) };
-        let (index, partly) = (self.path(target, root), self.named(target, root, PARTLY_SUFFIX));
+    fn apply_pending_log(&self, target: &DiskTarget, root: &Root) -> Result<(), Refusal> {
+        let log = self.path_with_suffix(target, root, LOG_SUFFIX);
+        let Some(roots) = read_log(&log)? else { return Ok(()) };
+        let (index, partial) = (self.index_path(target, root), self.path_with_suffix(target, root, PARTIAL_SUFFIX));
         if !index.exists() {
-            let before = self.path(target, &step.from);
-            if before.exists() {
-                durable::rename(&before, &partly)?;
+            let previous = self.index_path(target, &roots.from);
+            if previous.exists() {
+                durable::rename(&previous, &partial)?;
                 // Make the rename durable first: the index must never be modified under its old name.
                 durable::sync_folder(&self.folder)?;
             }
-            if carry_out(&log, &partly)?.is_none() {
+            if apply_log(&log, &partial)?.is_none() {
                 return Ok(());
             }
-            durable::rename(&partly, &index)?;
+            durable::rename(&partial, &index)?;
             durable::sync_folder(&self.folder)?;
         }
         durable::remove(&log)
@@ -168,7 +168,7 @@ impl IndexFolder {
 
     /// Starts writing a new index of `target`. [`IndexFolder::keep`] gives the index its final name.
     pub fn begin(&self, target: &DiskTarget, disk_bytes: u64) -> Result<IndexWriter, Refusal> {
-        IndexWriter::of_sender(&self.fuzzy_path(target), disk_bytes, self.form)
+        IndexWriter::for_sender(&self.fuzzy_path(target), disk_bytes, self.form)
     }
 
     /// Stores an index that describes `target` as all zeroes, and returns its root hash.
@@ -185,7 +185,7 @@ impl IndexFolder {
 
     /// Renames the most recently finished index of `target` to its final name, which includes `root`.
     pub fn keep(&self, target: &DiskTarget, root: &Root) -> Result<(), Refusal> {
-        durable::rename(&self.fuzzy_path(target), &self.path(target, root))?;
+        durable::rename(&self.fuzzy_path(target), &self.index_path(target, root))?;
         durable::sync_folder(&self.folder)
     }
 
@@ -193,8 +193,8 @@ impl IndexFolder {
     pub(crate) fn copy_from(&self, other: &Self, target: &DiskTarget, root: &Root) -> Result<(), Refusal> {
         let Some(index) = other.find(target, root)?.filter(|index| index.form() == self.form) else { return Ok(()) };
         let to = self.folder.join(index.path().file_name().unwrap_or_default());
-        let _room = super::room::reserve(&self.folder, "an index", index.stored_bytes()?)?;
-        super::holes::copy(index.path(), &durable::temporary(&to))?;
+        let _reservation = super::room::reserve(&self.folder, "an index", index.stored_bytes()?)?;
+        super::holes::copy_sparse(index.path(), &durable::temporary(&to))?;
         durable::rename(&durable::temporary(&to), &to)?;
         durable::sync_folder(&self.folder)
     }
@@ -208,18 +208,18 @@ impl IndexFolder {
 
     /// Deletes all indexes and redo logs that are not in `wanted`, except fuzzy indexes.
     pub fn retain(&self, wanted: &[(DiskTarget, Root)]) -> Result<(), Refusal> {
-        wanted.iter().try_for_each(|(target, root)| self.redo(target, root))?;
+        wanted.iter().try_for_each(|(target, root)| self.apply_pending_log(target, root))?;
         let names: Vec<String> = wanted.iter().map(|(target, root)| format!("{target}-{root}")).collect();
         self.remove_where(|name| {
-            let stem = [INDEX_SUFFIX, LOG_SUFFIX, PARTLY_SUFFIX].iter().find_map(|suffix| name.strip_suffix(suffix));
+            let stem = [INDEX_SUFFIX, LOG_SUFFIX, PARTIAL_SUFFIX].iter().find_map(|suffix| name.strip_suffix(suffix));
             stem.is_some_and(|stem| !names.iter().any(|wanted| wanted == stem))
         })
     }
 
     fn remove_where(&self, unwanted: impl Fn(&str) -> bool) -> Result<(), Refusal> {
-        let failed = |error| fault("list", &self.folder, &error);
-        for entry in std::fs::read_dir(&self.folder).map_err(failed)? {
-            let entry = entry.map_err(failed)?;
+        let list_error = |error| fault("list", &self.folder, &error);
+        for entry in std::fs::read_dir(&self.folder).map_err(list_error)? {
+            let entry = entry.map_err(list_error)?;
             if entry.file_name().to_str().is_some_and(&unwanted) {
                 durable::remove(&entry.path())?;
             }

@@ -20,7 +20,7 @@ impl HashIndex {
         let blocks = match holes.len() as u64 {
             HOLES_MAX => Vec::new(),
             count => Entry::to_bytes(
-                &self.entries((first + count) * self.region_nodes(), self.region_nodes())?,
+                &self.entries((first + count) * self.nodes_per_region(), self.nodes_per_region())?,
                 self.entry_bytes(),
             ),
         };

@@ -23,7 +23,7 @@ use landfall_proto::refusal::Class;
 
 use super::durable::{self, fault};
 use super::entry::Entry;
-use super::hashes::REGIONS_AHEAD;
+use super::hashes::READ_AHEAD_REGIONS;
 use super::index::{BUFFER_BYTES, HASH_BYTES, HashIndex, UNKNOWN};
 use super::regions::{self, REGION_BLOCKS, REGION_BYTES, Region, SECTION_BYTES, SECTION_REGIONS};
 use super::tree::{self, Hash, Merger};
@@ -31,20 +31,20 @@ use super::zeroes;
 use crate::codes;
 
 const MAGIC: [u8; 8] = *b"LFREDO01";
-const END: u64 = u64::MAX;
+const END_MARKER: u64 = u64::MAX;
 /// Maximum length of one logged write: the block hashes of one region.
-const OVERWRITE_MAX: u32 = (REGION_BLOCKS * HASH_BYTES) as u32;
+const MAX_WRITE_BYTES: u32 = (REGION_BLOCKS * HASH_BYTES) as u32;
 
 /// Records one disk's changes as a redo log against its current index.
 pub struct IndexUpdate<'a> {
     index: &'a HashIndex,
     path: PathBuf,
     log: BufWriter<File>,
-    check: blake3::Hasher,
+    checksum: blake3::Hasher,
     /// Accumulates the hashes of the finished sections.
     merger: Merger,
     /// Prefetched table entries of the unfinished sections.
-    ahead: IntoIter<Region>,
+    prefetched: IntoIter<Region>,
     section: Option<OpenSection>,
     region: Option<OpenRegion>,
 }
@@ -54,7 +54,7 @@ struct OpenSection {
     /// The section's table entry, if any.
     stored: Option<Region>,
     /// The stored entries of the section's regions before the update.
-    before: Vec<Region>,
+    old_regions: Vec<Region>,
     /// The entries of all the section's regions, including the changes so far.
     regions: Vec<Region>,
 }
@@ -81,10 +81,10 @@ impl<'a> IndexUpdate<'a> {
             index,
             path: path.to_owned(),
             log,
-            check: blake3::Hasher::new(),
+            checksum: blake3::Hasher::new(),
             merger: Merger::default(),
 
-            ahead: Vec::new().into_iter(),
+            prefetched: Vec::new().into_iter(),
             section: None,
             region: None,
         };
@@ -100,28 +100,28 @@ impl<'a> IndexUpdate<'a> {
 
     /// Returns the current length of the log.
     pub(super) fn log_bytes(&self) -> u64 {
-        self.check.count()
+        self.checksum.count()
     }
 
     fn write(&mut self, bytes: &[u8]) -> Result<(), Refusal> {
-        self.check.update(bytes);
+        self.checksum.update(bytes);
         self.log.write_all(bytes).map_err(|error| fault("write", &self.path, &error))
     }
 
-    fn overwrite(&mut self, at: u64, bytes: &[u8]) -> Result<(), Refusal> {
+    fn log_overwrite(&mut self, at: u64, bytes: &[u8]) -> Result<(), Refusal> {
         self.write(&at.to_le_bytes())?;
         self.write(&(bytes.len() as u32).to_le_bytes())?;
         self.write(bytes)
     }
 
     /// Records the new `entry` of `node`. Nodes must be passed in ascending order.
-    pub(super) fn change(&mut self, node: u64, entry: Entry) -> Result<(), Refusal> {
-        let number = node / self.index.region_nodes();
+    pub(super) fn set_entry(&mut self, node: u64, entry: Entry) -> Result<(), Refusal> {
+        let number = node / self.index.nodes_per_region();
         if self.region.as_ref().is_some_and(|open| open.number != number) {
             self.close_region()?;
         }
         let open = self.region.get_or_insert_with(|| OpenRegion { number, changed: BTreeMap::new() });
-        open.changed.insert((node % self.index.region_nodes()) as usize, entry);
+        open.changed.insert((node % self.index.nodes_per_region()) as usize, entry);
         Ok(())
     }
 
@@ -131,25 +131,25 @@ impl<'a> IndexUpdate<'a> {
         let mut section = self.open_section()?;
         let region = &mut section.regions[(number % SECTION_REGIONS) as usize];
         let index = self.index;
-        let first = number * index.region_nodes();
+        let first = number * index.nodes_per_region();
         let was_hole = region.hole_hash().is_some();
         let mut entries = Vec::new();
         let mut written: Vec<usize> = changed.keys().copied().collect();
         if was_hole {
             // A hole has no stored entries, so write all of them. Only the nodes that remain zero need hashing.
-            written = (0..index.region_nodes() as usize).collect();
+            written = (0..index.nodes_per_region() as usize).collect();
             entries.extend(
                 written
                     .iter()
                     .map(|at| changed.get(at).copied().unwrap_or_else(|| index.zero_entry(first + *at as u64))),
             );
         } else {
-            entries = index.entries(first, index.region_nodes())?;
+            entries = index.entries(first, index.nodes_per_region())?;
             changed.into_iter().for_each(|(at, entry)| entries[at] = entry);
         }
-        for run in written.chunk_by(|one, next| one + 1 == *next) {
+        for run in written.chunk_by(|previous, next| previous + 1 == *next) {
             let bytes = Entry::to_bytes(&entries[run[0]..run[0] + run.len()], index.entry_bytes());
-            self.overwrite(index.place(first + run[0] as u64), &bytes)?;
+            self.log_overwrite(index.node_offset(first + run[0] as u64), &bytes)?;
         }
         let hash = self.region_hash(number, &entries)?;
         // Turn a zeroed region back into a hole, or every cycle would search it for the disk's last data block.
@@ -157,7 +157,7 @@ impl<'a> IndexUpdate<'a> {
             && number < regions::count(index.disk_bytes())
             && entries[0] == index.zero_entry(first)
             && hash == zeroes::region(number);
-        *region = if is_cleared { Region::hole(hash) } else { Region::of(hash) };
+        *region = if is_cleared { Region::hole(hash) } else { Region::with_data(hash) };
         self.section = Some(section);
         Ok(())
     }
@@ -169,15 +169,15 @@ impl<'a> IndexUpdate<'a> {
             return Err(Refusal::new(Class::Failed, codes::INDEX_LOST, message)
                 .remedy("Landfall rebuilds the index automatically with a resync"));
         }
-        Ok(tree::above(&hashes, self.index.disk_bytes() <= REGION_BYTES))
+        Ok(tree::parent_hash(&hashes, self.index.disk_bytes() <= REGION_BYTES))
     }
 
     /// Returns the table entry of the first unfinished section, if it has one.
     fn stored_section(&mut self) -> Result<Option<Region>, Refusal> {
-        if self.ahead.len() == 0 {
-            self.ahead = self.index.sections(self.merger.pushed(), REGIONS_AHEAD)?.into_iter();
+        if self.prefetched.len() == 0 {
+            self.prefetched = self.index.sections(self.merger.pushed(), READ_AHEAD_REGIONS)?.into_iter();
         }
-        Ok(self.ahead.as_slice().first().copied())
+        Ok(self.prefetched.as_slice().first().copied())
     }
 
     /// Takes the first unfinished section out of `self`, or loads it from the index.
@@ -190,7 +190,7 @@ impl<'a> IndexUpdate<'a> {
         let count = tree::node_length(self.index.disk_bytes(), SECTION_BYTES, number).div_ceil(REGION_BYTES);
         let mut regions = before.clone();
         regions.resize(count as usize, Region::default());
-        Ok(OpenSection { stored: self.stored_section()?, before, regions })
+        Ok(OpenSection { stored: self.stored_section()?, old_regions: before, regions })
     }
 
     /// Finishes all sections before section `end`.
@@ -201,31 +201,31 @@ impl<'a> IndexUpdate<'a> {
                 _ => self.close_section()?,
             };
             self.merger.push(hash);
-            self.ahead.next();
+            self.prefetched.next();
         }
         Ok(())
     }
 
     /// Logs the table changes of the first unfinished section, and returns the section's hash.
     fn close_section(&mut self) -> Result<Hash, Refusal> {
-        let OpenSection { stored, before, mut regions } = self.open_section()?;
+        let OpenSection { stored, old_regions: before, mut regions } = self.open_section()?;
         let disk_bytes = self.index.disk_bytes();
-        let nodes = self.index.region_nodes();
+        let nodes = self.index.nodes_per_region();
         let was_hole = stored.is_some_and(|section| section.hole_hash().is_some());
         for (place, region) in regions.iter_mut().enumerate() {
             let number = self.merger.pushed() * SECTION_REGIONS + place as u64;
             if region.hash().is_none() {
-                *region = Region::of(self.region_hash(number, &self.index.entries(number * nodes, nodes)?)?);
+                *region = Region::with_data(self.region_hash(number, &self.index.entries(number * nodes, nodes)?)?);
             }
             if before.get(place).is_some_and(|before| was_hole || before != region) {
-                self.overwrite(regions::place(number), &region.bytes())?;
+                self.log_overwrite(regions::entry_offset(number), &region.encode())?;
             }
         }
         let hashes: Vec<Hash> = regions.iter().filter_map(Region::hash).collect();
-        let hash = tree::above(&hashes, disk_bytes <= SECTION_BYTES);
+        let hash = tree::parent_hash(&hashes, disk_bytes <= SECTION_BYTES);
         if stored.is_some() {
-            let place = regions::place(regions::count(disk_bytes) + self.merger.pushed());
-            self.overwrite(place, &Region::above(&regions, hash).bytes())?;
+            let place = regions::entry_offset(regions::count(disk_bytes) + self.merger.pushed());
+            self.log_overwrite(place, &Region::for_section(&regions, hash).encode())?;
         }
         Ok(hash)
     }
@@ -235,9 +235,9 @@ impl<'a> IndexUpdate<'a> {
         self.close_region()?;
         self.merge_sections(self.index.disk_bytes().div_ceil(SECTION_BYTES))?;
         let root = std::mem::take(&mut self.merger).finish(true).unwrap_or_default();
-        self.write(&END.to_le_bytes())?;
+        self.write(&END_MARKER.to_le_bytes())?;
         self.write(&root)?;
-        let check = *self.check.finalize().as_bytes();
+        let check = *self.checksum.finalize().as_bytes();
         self.write(&check)?;
         durable::step("write redo")
             .and_then(|()| self.log.flush())
@@ -248,67 +248,68 @@ impl<'a> IndexUpdate<'a> {
 
 /// The root hashes of an index before and after a redo log is applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Step {
+pub(super) struct LogRoots {
     pub from: Root,
     pub to: Root,
 }
 
 /// Verifies the log at `path` and returns its roots, or `None` if the log is missing or damaged.
-pub(super) fn read_log(path: &Path) -> Result<Option<Step>, Refusal> {
+pub(super) fn read_log(path: &Path) -> Result<Option<LogRoots>, Refusal> {
     let Some(file) = durable::open_if_there(path)? else { return Ok(None) };
-    read(file, &mut |_, _| Ok(())).map_err(|error| fault("read", path, &error))
+    parse_log(file, &mut |_, _| Ok(())).map_err(|error| fault("read", path, &error))
 }
 
 /// Applies `log` to the index at `path`, syncs it and returns the new root. The index must not be used meanwhile.
-pub(super) fn carry_out(log: &Path, path: &Path) -> Result<Option<Root>, Refusal> {
-    let Some(step) = read_log(log)? else { return Ok(None) };
+pub(super) fn apply_log(log: &Path, path: &Path) -> Result<Option<Root>, Refusal> {
+    let Some(roots) = read_log(log)? else { return Ok(None) };
     let Some(mut index) = HashIndex::open_writable(path)? else { return Ok(None) };
     let file = File::open(log).map_err(|error| fault("open", log, &error))?;
-    read(file, &mut |at, bytes| index.overwrite(at, bytes)).map_err(|error| fault("write", path, &error))?;
-    index.complete(step.to)?;
-    Ok(Some(step.to))
+    parse_log(file, &mut |at, bytes| index.overwrite(at, bytes)).map_err(|error| fault("write", path, &error))?;
+    index.finish_update(roots.to)?;
+    Ok(Some(roots.to))
 }
 
-fn read(file: File, each: &mut dyn FnMut(u64, &[u8]) -> io::Result<()>) -> io::Result<Option<Step>> {
-    let mut from = Checked { file: BufReader::with_capacity(BUFFER_BYTES, file), check: blake3::Hasher::new() };
-    match from.steps(each) {
+fn parse_log(file: File, each: &mut dyn FnMut(u64, &[u8]) -> io::Result<()>) -> io::Result<Option<LogRoots>> {
+    let mut reader =
+        ChecksumReader { file: BufReader::with_capacity(BUFFER_BYTES, file), checksum: blake3::Hasher::new() };
+    match reader.read_records(each) {
         Err(error) if error.kind() == ErrorKind::UnexpectedEof => Ok(None),
         done => done,
     }
 }
 
-struct Checked {
+struct ChecksumReader {
     file: BufReader<File>,
-    check: blake3::Hasher,
+    checksum: blake3::Hasher,
 }
 
-impl Checked {
-    fn take<const N: usize>(&mut self) -> io::Result<[u8; N]> {
+impl ChecksumReader {
+    fn read_array<const N: usize>(&mut self) -> io::Result<[u8; N]> {
         let mut bytes = [0; N];
         self.file.read_exact(&mut bytes)?;
-        self.check.update(&bytes);
+        self.checksum.update(&bytes);
         Ok(bytes)
     }
 
-    fn steps(&mut self, each: &mut dyn FnMut(u64, &[u8]) -> io::Result<()>) -> io::Result<Option<Step>> {
-        if self.take()? != MAGIC {
+    fn read_records(&mut self, each: &mut dyn FnMut(u64, &[u8]) -> io::Result<()>) -> io::Result<Option<LogRoots>> {
+        if self.read_array()? != MAGIC {
             return Ok(None);
         }
-        let (from, mut bytes) = (Root(self.take()?), Vec::new());
+        let (from, mut bytes) = (Root(self.read_array()?), Vec::new());
         loop {
-            let at = u64::from_le_bytes(self.take()?);
-            if at == END {
-                let to = Root(self.take()?);
-                let check = *self.check.finalize().as_bytes();
-                return Ok((self.take()? == check).then_some(Step { from, to }));
+            let at = u64::from_le_bytes(self.read_array()?);
+            if at == END_MARKER {
+                let to = Root(self.read_array()?);
+                let check = *self.checksum.finalize().as_bytes();
+                return Ok((self.read_array()? == check).then_some(LogRoots { from, to }));
             }
-            let length = u32::from_le_bytes(self.take()?);
-            if length > OVERWRITE_MAX {
+            let length = u32::from_le_bytes(self.read_array()?);
+            if length > MAX_WRITE_BYTES {
                 return Ok(None);
             }
             bytes.resize(length as usize, 0);
             self.file.read_exact(&mut bytes)?;
-            self.check.update(&bytes);
+            self.checksum.update(&bytes);
             each(at, &bytes)?;
         }
     }

@@ -11,7 +11,7 @@ use landfall_proto::message::data::Extent;
 use proptest::prelude::*;
 
 use super::durable::faults;
-use super::index::{HASH_BYTES, SPARSE, header};
+use super::index::{HASH_BYTES, V2_SPARSE, encode_header};
 use super::regions::{self, REGION_BYTES, Region};
 use super::test_disk::MemoryDisk;
 use super::*;
@@ -55,10 +55,10 @@ fn as_before(path: &Path, bytes: u64, root: Root) {
     let file = OpenOptions::new().read(true).write(true).open(path).unwrap();
     for (number, region) in (0..).zip(Region::read(&file, 0, regions::count(bytes)).unwrap()) {
         if region.hole_hash().is_none() {
-            Region::of([0; 32]).write(&file, number).unwrap();
+            Region::with_data([0; 32]).write(&file, number).unwrap();
         }
     }
-    file.write_all_at(&header(SPARSE, BLOCK_BYTES, bytes, Some(root)), 0).unwrap();
+    file.write_all_at(&encode_header(V2_SPARSE, BLOCK_BYTES, bytes, Some(root)), 0).unwrap();
 }
 
 proptest! {
@@ -153,7 +153,7 @@ fn tear(folder: &Path, ranges: &[Range<u64>], bytes: u64) -> bool {
         for range in ranges {
             file.write_all_at(&[0xee; 32], blocks + range.start / BLOCK_BYTES * HASH_BYTES).unwrap();
         }
-        file.write_all_at(&[0xdd; 40], regions::place(1)).unwrap();
+        file.write_all_at(&[0xdd; 40], regions::entry_offset(1)).unwrap();
     }
     !partly.is_empty()
 }

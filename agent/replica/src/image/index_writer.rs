@@ -11,7 +11,9 @@ use landfall_proto::refusal::Class;
 
 use super::durable::{self, fault};
 use super::entry::{Entry, IndexForm, LEAF_ENTRY_BYTES};
-use super::index::{BUFFER_BYTES, COMPACT, PLAIN, SUMMED, THIN, entry_bytes, hashes_at, header};
+use super::index::{
+    BUFFER_BYTES, V1_PLAIN, V3_REGIONS, V4_THIN, V5_COMPACT, encode_header, entry_bytes, hashes_offset,
+};
 use super::regions::{self, REGION_BYTES, Region, SECTION_BYTES, SECTION_REGIONS};
 use super::tree::{self, BLOCK_BYTES, Hash, LEAF_BYTES, Merger};
 use crate::codes;
@@ -29,38 +31,38 @@ pub struct IndexWriter {
     blocks: Vec<Hash>,
     version: u32,
     /// The number of file bytes to skip before writing the next hash.
-    gap: u64,
+    skip_bytes: u64,
 }
 
 impl IndexWriter {
     /// Creates an index at `path` that stores a hash for every node of size `node_bytes`.
     pub fn create(path: &Path, disk_bytes: u64, node_bytes: u64) -> Result<Self, Refusal> {
-        Self::begin(path, disk_bytes, node_bytes, PLAIN)
+        Self::with_version(path, disk_bytes, node_bytes, V1_PLAIN)
     }
 
     /// Creates a block index at `path` that omits the block hashes of holes.
     pub fn create_sparse(path: &Path, disk_bytes: u64) -> Result<Self, Refusal> {
-        Self::begin(path, disk_bytes, BLOCK_BYTES, SUMMED)
+        Self::with_version(path, disk_bytes, BLOCK_BYTES, V3_REGIONS)
     }
 
     /// Creates a sender's index of the given `form`. The writer accepts block hashes for both forms.
-    pub(super) fn of_sender(path: &Path, disk_bytes: u64, form: IndexForm) -> Result<Self, Refusal> {
+    pub(super) fn for_sender(path: &Path, disk_bytes: u64, form: IndexForm) -> Result<Self, Refusal> {
         match form {
             IndexForm::Blocks => Self::create_sparse(path, disk_bytes),
-            IndexForm::Leaves => Self::begin(path, disk_bytes, LEAF_BYTES, COMPACT),
+            IndexForm::Leaves => Self::with_version(path, disk_bytes, LEAF_BYTES, V5_COMPACT),
         }
     }
 
     /// Creates a replica host's block index at `path`, as a sparse file.
     pub fn create_thin(path: &Path, disk_bytes: u64) -> Result<Self, Refusal> {
-        Self::begin(path, disk_bytes, BLOCK_BYTES, THIN)
+        Self::with_version(path, disk_bytes, BLOCK_BYTES, V4_THIN)
     }
 
-    fn begin(path: &Path, disk_bytes: u64, node_bytes: u64, version: u32) -> Result<Self, Refusal> {
+    fn with_version(path: &Path, disk_bytes: u64, node_bytes: u64, version: u32) -> Result<Self, Refusal> {
         let temporary = durable::temporary(path);
         let mut file = durable::create(&temporary)?;
 
-        file.seek(SeekFrom::Start(hashes_at(version, disk_bytes)))
+        file.seek(SeekFrom::Start(hashes_offset(version, disk_bytes)))
             .map_err(|error| fault("write", &temporary, &error))?;
         let file = BufWriter::with_capacity(BUFFER_BYTES, file);
         Ok(Self {
@@ -72,13 +74,13 @@ impl IndexWriter {
             regions: Vec::new(),
             blocks: Vec::new(),
             version,
-            gap: 0,
+            skip_bytes: 0,
         })
     }
 
     /// Returns true if the writer accepts whole regions as holes.
     pub(super) fn is_sparse(&self) -> bool {
-        self.version != PLAIN && regions::count(self.disk_bytes) > 0
+        self.version != V1_PLAIN && regions::count(self.disk_bytes) > 0
     }
 
     /// Returns the size of the disk.
@@ -93,14 +95,14 @@ impl IndexWriter {
 
     /// Appends the `hashes` of an aligned subtree whose combined hash is `above`. Their count must be a power of two.
     pub fn push_all(&mut self, hashes: &[Hash], above: Hash) -> Result<(), Refusal> {
-        if self.version != COMPACT {
+        if self.version != V5_COMPACT {
             return self.append(hashes.as_flattened(), above);
         }
         for hash in hashes {
             self.blocks.push(*hash);
             let length = tree::node_length(self.disk_bytes, LEAF_BYTES, self.merger.pushed());
             if self.blocks.len() as u64 * BLOCK_BYTES >= length {
-                self.push_leaf(Entry::of(self.disk_bytes, &self.blocks))?;
+                self.push_leaf(Entry::from_hashes(self.disk_bytes, &self.blocks))?;
                 self.blocks.clear();
             }
         }
@@ -109,25 +111,25 @@ impl IndexWriter {
 
     /// Appends the entry of the next leaf.
     pub(super) fn push_leaf(&mut self, entry: Entry) -> Result<(), Refusal> {
-        if self.version != COMPACT {
-            return Err(self.failed(&io::Error::other("an index of blocks cannot be made of leaves")));
+        if self.version != V5_COMPACT {
+            return Err(self.write_error(&io::Error::other("an index of blocks cannot be made of leaves")));
         }
         self.append(&Entry::to_bytes(&[entry], LEAF_ENTRY_BYTES), entry.hash)
     }
 
-    fn failed(&self, error: &io::Error) -> Refusal {
+    fn write_error(&self, error: &io::Error) -> Refusal {
         fault("write", &durable::temporary(&self.path), error)
     }
 
-    fn append(&mut self, entries: &[u8], above: Hash) -> Result<(), Refusal> {
-        self.merger.push_subtree(above, entries.len() as u64 / entry_bytes(self.version));
-        let gap = std::mem::take(&mut self.gap);
-        let passed = if gap > 0 { self.file.seek_relative(gap as i64) } else { Ok(()) };
-        passed.and_then(|()| self.file.write_all(entries)).map_err(|error| self.failed(&error))?;
+    fn append(&mut self, entries: &[u8], subtree_hash: Hash) -> Result<(), Refusal> {
+        self.merger.push_subtree(subtree_hash, entries.len() as u64 / entry_bytes(self.version));
+        let gap = std::mem::take(&mut self.skip_bytes);
+        let skipped = if gap > 0 { self.file.seek_relative(gap as i64) } else { Ok(()) };
+        skipped.and_then(|()| self.file.write_all(entries)).map_err(|error| self.write_error(&error))?;
         let nodes = REGION_BYTES / self.node_bytes;
         if self.merger.pushed().is_multiple_of(nodes) {
-            self.end_region(Region::of(self.merger.last(nodes).unwrap_or_default()))
-                .map_err(|error| self.failed(&error))?;
+            self.finish_region(Region::with_data(self.merger.last_subtree(nodes).unwrap_or_default()))
+                .map_err(|error| self.write_error(&error))?;
         }
         Ok(())
     }
@@ -136,15 +138,15 @@ impl IndexWriter {
     pub(super) fn push_hole(&mut self, hash: Hash) -> Result<(), Refusal> {
         let nodes = REGION_BYTES / self.node_bytes;
         self.merger.push_subtree(hash, nodes);
-        self.gap += nodes * entry_bytes(self.version);
-        self.end_region(Region::hole(hash)).map_err(|error| self.failed(&error))
+        self.skip_bytes += nodes * entry_bytes(self.version);
+        self.finish_region(Region::hole(hash)).map_err(|error| self.write_error(&error))
     }
 
     /// Adds `region` to the tables, which are written one section at a time.
-    fn end_region(&mut self, region: Region) -> io::Result<()> {
+    fn finish_region(&mut self, region: Region) -> io::Result<()> {
         let done = self.merger.pushed() * self.node_bytes / REGION_BYTES;
         let count = regions::count(self.disk_bytes);
-        if !matches!(self.version, SUMMED | COMPACT) || done > count {
+        if !matches!(self.version, V3_REGIONS | V5_COMPACT) || done > count {
             return Ok(());
         }
         self.regions.push(region);
@@ -153,38 +155,39 @@ impl IndexWriter {
         }
         let ended = std::mem::take(&mut self.regions);
         let number = (done - 1) / SECTION_REGIONS;
-        if self.version == COMPACT && number < regions::sections(self.disk_bytes) {
-            let section = Region::above(&ended, self.merger.last(SECTION_BYTES / LEAF_BYTES).unwrap_or_default());
+        if self.version == V5_COMPACT && number < regions::sections(self.disk_bytes) {
+            let section =
+                Region::for_section(&ended, self.merger.last_subtree(SECTION_BYTES / LEAF_BYTES).unwrap_or_default());
             section.write(self.file.get_ref(), count + number)?;
             if section.hole_hash().is_some() {
                 return Ok(());
             }
         }
-        let entries: Vec<u8> = ended.iter().flat_map(Region::bytes).collect();
-        self.file.get_ref().write_all_at(&entries, regions::place(number * SECTION_REGIONS))
+        let entries: Vec<u8> = ended.iter().flat_map(Region::encode).collect();
+        self.file.get_ref().write_all_at(&entries, regions::entry_offset(number * SECTION_REGIONS))
     }
 
     /// Syncs the hashes, writes the header and renames the file into place. Returns the disk's root hash.
     pub fn finish(self) -> Result<Root, Refusal> {
         let temporary = durable::temporary(&self.path);
-        let wanted = tree::node_count(self.disk_bytes, self.node_bytes);
+        let expected = tree::node_count(self.disk_bytes, self.node_bytes);
         let found = self.merger.pushed();
-        let Some(root) = self.merger.finish(true).map(Root).filter(|_| found == wanted) else {
-            let message = format!("an index needs {wanted} hashes but received {found}");
+        let Some(root) = self.merger.finish(true).map(Root).filter(|_| found == expected) else {
+            let message = format!("an index needs {expected} hashes but received {found}");
             return Err(fault("write", &temporary, &io::Error::other(message)));
         };
         durable::step("write hashes").map_err(|error| fault("write", &temporary, &error))?;
         let file = self.file.into_inner().map_err(|error| fault("write", &temporary, error.error()))?;
         let version = self.version;
         // Extend the file to its full length, in case it ends with a hole.
-        file.set_len(hashes_at(version, self.disk_bytes) + wanted * entry_bytes(version))
+        file.set_len(hashes_offset(version, self.disk_bytes) + expected * entry_bytes(version))
             .map_err(|error| fault("write", &temporary, &error))?;
-        publish(&file, &self.path, &header(version, self.node_bytes, self.disk_bytes, Some(root)))?;
+        publish(&file, &self.path, &encode_header(version, self.node_bytes, self.disk_bytes, Some(root)))?;
         Ok(root)
     }
 
     /// Returns the error for a disk whose size, `found`, is not the size that the writer was created for.
-    pub(crate) fn wrong_size(&self, found: u64) -> Refusal {
+    pub(crate) fn size_mismatch_error(&self, found: u64) -> Refusal {
         let message =
             format!("an index was started for a disk of {} bytes, but the disk has {found} bytes", self.disk_bytes);
         Refusal::new(Class::Failed, codes::IMAGE_SIZE, message)

@@ -5,7 +5,7 @@
 
 use std::path::{Path, PathBuf};
 
-const ENCRYPTED: &str = "luks:";
+const LUKS_PREFIX: &str = "luks:";
 
 /// Returns the pseudo-path of the network volume `name`, which QEMU accesses over `protocol`.
 pub fn of_network(protocol: &str, name: &str) -> PathBuf {
@@ -14,7 +14,7 @@ pub fn of_network(protocol: &str, name: &str) -> PathBuf {
 
 /// Returns the pseudo-path of the LUKS-encrypted disk stored at `below`.
 pub fn encrypted(below: &Path) -> PathBuf {
-    format!("{ENCRYPTED}{}", below.display()).into()
+    format!("{LUKS_PREFIX}{}", below.display()).into()
 }
 
 /// Returns true if `path` is the pseudo-path of a network or encrypted disk.
@@ -29,7 +29,7 @@ pub fn is_encrypted(path: &Path) -> bool {
 
 /// Returns the file, device or network volume that stores the disk at `path`.
 pub fn stored_in(path: &Path) -> &Path {
-    path.to_str().and_then(|path| path.strip_prefix(ENCRYPTED)).map_or(path, Path::new)
+    path.to_str().and_then(|path| path.strip_prefix(LUKS_PREFIX)).map_or(path, Path::new)
 }
 
 /// Returns the name of the network volume that stores the disk at `path`, if any.

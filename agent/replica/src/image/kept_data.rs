@@ -18,17 +18,17 @@ impl HashIndex {
 
     /// Like [`HashIndex::keeps_data`], but takes `changed` as a block set of any size.
     pub fn keeps_data_outside(&self, changed: &Blocks) -> Result<bool, Refusal> {
-        let mut lacking = Overlap::least_kept(changed.bytes());
+        let mut needed_bytes = Overlap::least_kept(changed.bytes());
         let mut end = self.disk_bytes().div_ceil(REGION_BYTES);
-        while lacking > 0
+        while needed_bytes > 0
             && let Some(region) = self.last_data_region(end)?
         {
-            let kept = self
+            let unchanged = self
                 .data_blocks(region)?
                 .filter(|block| !changed.covers(block * BLOCK_BYTES..(block + 1) * BLOCK_BYTES));
-            lacking = lacking.saturating_sub(kept.count() as u64 * BLOCK_BYTES);
+            needed_bytes = needed_bytes.saturating_sub(unchanged.count() as u64 * BLOCK_BYTES);
             end = region;
         }
-        Ok(lacking == 0)
+        Ok(needed_bytes == 0)
     }
 }

@@ -7,32 +7,32 @@ use std::path::{Path, PathBuf};
 use landfall_proto::refusal::{Class, quoted};
 use landfall_proto::{Code, Refusal};
 
-use super::clusters::{Clusters, Place, read_to_end};
+use super::clusters::{ClusterMap, Mapping, read_up_to};
 use super::durable::fault;
 use super::source::{Readable, Stretch};
 use super::{holes, qcow2};
 
 /// Adjacent data ranges are merged up to this length, which is enough for any single read.
-const DATA_JOINED: u64 = 4 << 20;
+const MAX_MERGED_BYTES: u64 = 4 << 20;
 
 /// Minimum length worth querying the file system for holes. Shorter ranges can be read in the same time.
-const SPARSE_FROM: u64 = 64 << 10;
+const MIN_HOLE_QUERY_BYTES: u64 = 64 << 10;
 
 /// A qcow2 image and its backing chain, open for reading.
 pub struct Layers {
     path: PathBuf,
     /// The qcow2 files, top first.
-    images: Vec<Clusters>,
+    images: Vec<ClusterMap>,
     /// The raw file at the bottom of the chain, if any, with its path and size.
-    raw: Option<(File, PathBuf, u64)>,
+    raw_base: Option<(File, PathBuf, u64)>,
 }
 
 /// The location of a range of disk bytes within the backing chain.
-enum Spot<'a> {
+enum Location<'a> {
     /// In a file, at the given offset. Bytes past the end of the file read as zeroes.
     File(&'a File, &'a Path, u64),
     /// In a compressed cluster, given by its L2 entry and the offset within the cluster.
-    Packed(&'a Clusters, u64, usize),
+    Packed(&'a ClusterMap, u64, usize),
     /// Not stored: the range reads as zeroes.
     Zero,
 }
@@ -41,16 +41,16 @@ impl Layers {
     /// Opens the image at `path`. Fails if it is missing, truncated or not a qcow2 image.
     pub fn open(path: &Path) -> Result<Self, Refusal> {
         let (layers, raw) = qcow2::chain(path)?;
-        let images = layers.into_iter().map(Clusters::open).collect::<Result<Vec<_>, _>>()?;
-        Ok(Self { path: path.to_owned(), images, raw: raw.map(open_raw).transpose()? })
+        let images = layers.into_iter().map(ClusterMap::open).collect::<Result<Vec<_>, _>>()?;
+        Ok(Self { path: path.to_owned(), images, raw_base: raw.map(open_raw).transpose()? })
     }
 
     /// Returns the number of files in the chain.
-    pub(super) fn files(&self) -> usize {
-        self.images.len() + usize::from(self.raw.is_some())
+    pub(super) fn file_count(&self) -> usize {
+        self.images.len() + usize::from(self.raw_base.is_some())
     }
 
-    fn truncated(&self, offset: u64, found: u64) -> Refusal {
+    fn truncated_error(&self, offset: u64, found: u64) -> Refusal {
         let shown = quoted(&self.path.to_string_lossy());
         let message = format!(
             "{shown} or one of its backing files is truncated (the data for disk offset {offset} is beyond byte \
@@ -61,52 +61,62 @@ impl Layers {
             .remedy("run `qemu-img check` on the image, and restore it from a backup if it is damaged")
     }
 
-    /// Classifies the range from [`Layers::find`] as data or hole. Preallocated but unwritten clusters count as holes.
-    fn find_hole(&self, offset: u64, max: u64) -> Result<Stretch, Refusal> {
-        match self.find(offset, max)? {
-            (Spot::File(file, path, at), length @ SPARSE_FROM..) => holes::run_at(file, path, at, length),
-            (spot, length) => Ok(Stretch { hole: matches!(spot, Spot::Zero), length }),
+    /// Classifies the range from [`Layers::locate`] as data or hole. Preallocated but unwritten clusters count as holes.
+    fn stretch_at(&self, offset: u64, max: u64) -> Result<Stretch, Refusal> {
+        match self.locate(offset, max)? {
+            (Location::File(file, path, at), length @ MIN_HOLE_QUERY_BYTES..) => {
+                holes::stretch_at(file, path, at, length)
+            }
+            (location, length) => Ok(Stretch { hole: matches!(location, Location::Zero), length }),
         }
     }
 
     /// Returns the location of the range at `offset` and its length, at most `max`.
-    fn find(&self, offset: u64, max: u64) -> Result<(Spot<'_>, u64), Refusal> {
+    fn locate(&self, offset: u64, max: u64) -> Result<(Location<'_>, u64), Refusal> {
         let mut length = max;
         for image in &self.images {
             // An overlay reads as zeroes past the end of a smaller backing file.
-            let Some(here) = image.layer.bytes.checked_sub(offset).filter(|here| *here > 0) else {
-                return Ok((Spot::Zero, length));
+            let Some(remaining) = image.layer.bytes.checked_sub(offset).filter(|remaining| *remaining > 0) else {
+                return Ok((Location::Zero, length));
             };
-            let (place, found) = image.find(offset, length.min(here))?;
-            length = found;
-            match place {
-                Place::Below => {}
-                Place::Zero => return Ok((Spot::Zero, length)),
-                Place::Packed(entry) => {
+            let (mapping, mapped_bytes) = image.map_range(offset, length.min(remaining))?;
+            length = mapped_bytes;
+            match mapping {
+                Mapping::Below => {}
+                Mapping::Zero => return Ok((Location::Zero, length)),
+                Mapping::Packed(entry) => {
                     let within = (offset % image.layer.cluster_bytes) as usize;
-                    return Ok((Spot::Packed(image, entry, within), length));
+                    return Ok((Location::Packed(image, entry, within), length));
                 }
-                Place::Here(at) => return self.in_file(image, offset, at, length),
+                Mapping::Here(at) => return self.locate_in_file(image, offset, at, length),
             }
         }
-        let Some((file, path, bytes)) = &self.raw else { return Ok((Spot::Zero, length)) };
-        let Some(here) = bytes.checked_sub(offset).filter(|here| *here > 0) else { return Ok((Spot::Zero, length)) };
-        Ok((Spot::File(file, path, offset), length.min(here)))
+        let Some((file, path, bytes)) = &self.raw_base else { return Ok((Location::Zero, length)) };
+        let Some(remaining) = bytes.checked_sub(offset).filter(|remaining| *remaining > 0) else {
+            return Ok((Location::Zero, length));
+        };
+        Ok((Location::File(file, path, offset), length.min(remaining)))
     }
 
-    fn in_file<'a>(&self, image: &'a Clusters, offset: u64, at: u64, length: u64) -> Result<(Spot<'a>, u64), Refusal> {
+    fn locate_in_file<'a>(
+        &self,
+        image: &'a ClusterMap,
+        offset: u64,
+        at: u64,
+        length: u64,
+    ) -> Result<(Location<'a>, u64), Refusal> {
         let (path, end) = (&image.layer.path, at.saturating_add(length));
         // A file's last cluster may be incomplete. Any cluster beyond it was lost to truncation.
-        if let Some(found) = image.ends_before(end)?
-            && end > found.next_multiple_of(image.layer.cluster_bytes)
+        if let Some(file_bytes) = image.length_if_below(end)?
+            && end > file_bytes.next_multiple_of(image.layer.cluster_bytes)
         {
-            let whole = found.next_multiple_of(image.layer.cluster_bytes).saturating_sub(at);
-            return match whole {
-                0 => Err(self.truncated(offset, found)),
-                _ => Ok((Spot::File(&image.file, path, at), whole)),
+            let readable = file_bytes.next_multiple_of(image.layer.cluster_bytes).saturating_sub(at);
+            return match readable {
+                0 => Err(self.truncated_error(offset, file_bytes)),
+                _ => Ok((Location::File(&image.file, path, at), readable)),
             };
         }
-        Ok((Spot::File(&image.file, path, at), length))
+        Ok((Location::File(&image.file, path, at), length))
     }
 }
 
@@ -123,10 +133,10 @@ impl Readable for Layers {
     }
 
     fn run_at(&self, offset: u64, max: u64) -> Result<Stretch, Refusal> {
-        let Stretch { hole, mut length } = self.find_hole(offset, max)?;
-        while length < max && (hole || length < DATA_JOINED) {
+        let Stretch { hole, mut length } = self.stretch_at(offset, max)?;
+        while length < max && (hole || length < MAX_MERGED_BYTES) {
             // On error, end the stretch here. The next call starts at the damaged table and reports the error.
-            match self.find_hole(offset + length, max - length) {
+            match self.stretch_at(offset + length, max - length) {
                 Ok(next) if next.hole == hole => length += next.length,
                 _ => break,
             }
@@ -137,16 +147,16 @@ impl Readable for Layers {
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> Result<(), Refusal> {
         let mut done = 0;
         while done < buffer.len() {
-            let (spot, length) = self.find(offset + done as u64, (buffer.len() - done) as u64)?;
+            let (location, length) = self.locate(offset + done as u64, (buffer.len() - done) as u64)?;
             let part = &mut buffer[done..done + length as usize];
-            match spot {
-                Spot::Zero => part.fill(0),
-                Spot::File(file, path, at) => {
-                    let got = read_to_end(file, at, part).map_err(|error| fault("read", path, &error))?;
-                    part[got..].fill(0);
+            match location {
+                Location::Zero => part.fill(0),
+                Location::File(file, path, at) => {
+                    let bytes_read = read_up_to(file, at, part).map_err(|error| fault("read", path, &error))?;
+                    part[bytes_read..].fill(0);
                 }
-                Spot::Packed(image, entry, within) => {
-                    part.copy_from_slice(&image.unpacked(entry)?[within..within + length as usize]);
+                Location::Packed(image, entry, within) => {
+                    part.copy_from_slice(&image.read_compressed(entry)?[within..within + length as usize]);
                 }
             }
             done += length as usize;

@@ -5,7 +5,7 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::process::Command;
 
-use super::test_disk::whole;
+use super::test_disk::read_all;
 use super::*;
 use landfall_kit::content::{random_bytes, with_qemu_img};
 
@@ -34,7 +34,7 @@ impl Tools<'_> {
         let spec =
             Image { target: "vda".parse().unwrap(), path, format: ImageFormat::Qcow2, bytes: expected.len() as u64 };
         let source = Source::open(&spec).unwrap_or_else(|refusal| panic!("{image}: {refusal}"));
-        assert!(whole(&source) == expected, "{image}");
+        assert!(read_all(&source) == expected, "{image}");
         // In pieces that fit nothing.
         let mut piece = vec![1; 77_777];
         for at in (0..expected.len() - piece.len()).step_by(311_113) {
@@ -94,7 +94,7 @@ fn an_image_whose_reference_counts_may_be_wrong_is_read_as_that_of_a_running_vm_
         file.write_all_at(&[1], 79).unwrap();
         let (target, path) = ("vda".parse().unwrap(), tools.1.join("disk"));
         let source = Source::open(&Image { target, path, format: ImageFormat::Qcow2, bytes: 8 << 20 }).unwrap();
-        assert!(whole(&source) == std::fs::read(tools.1.join("before")).unwrap());
+        assert!(read_all(&source) == std::fs::read(tools.1.join("before")).unwrap());
     });
 }
 

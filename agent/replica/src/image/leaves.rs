@@ -15,7 +15,9 @@ use landfall_proto::Refusal;
 use landfall_proto::id::Root;
 
 use super::durable::{self, fault};
-use super::index::{BUFFER_BYTES, HASH_BYTES, HashIndex, PLAIN, TABLE_AT, THIN, UNKNOWN, header, is_unknown};
+use super::index::{
+    BUFFER_BYTES, HASH_BYTES, HashIndex, TABLE_OFFSET, UNKNOWN, V1_PLAIN, V4_THIN, all_unknown, encode_header,
+};
 use super::index_writer::publish;
 use super::regions::{self, REGION_BYTES};
 use super::tree::{self, Hash, LEAF_BYTES, Merger};
@@ -36,7 +38,7 @@ const REGION_LEAVES: u64 = REGION_BYTES / LEAF_BYTES;
 pub fn merge_page(merger: &mut Merger, disk_bytes: u64, first: u64, leaves: &mut [Hash], thin: bool) {
     for (first, region) in (first..).step_by(REGION_LEAVES as usize).zip(leaves.chunks_mut(REGION_LEAVES as usize)) {
         let is_whole = region.len() as u64 == REGION_LEAVES && first / REGION_LEAVES < regions::count(disk_bytes);
-        if thin && is_whole && is_unknown(region) {
+        if thin && is_whole && all_unknown(region) {
             merger.push_subtree(zeroes::region(first / REGION_LEAVES), REGION_LEAVES);
             continue;
         }
@@ -55,54 +57,55 @@ pub const fn hashed_pages(disk_bytes: u64) -> u64 {
 }
 
 /// Returns the file offset of a page's hash.
-const fn place_of_page_hash(disk_bytes: u64, page: u64) -> u64 {
-    TABLE_AT + (tree::node_count(disk_bytes, LEAF_BYTES) + page) * HASH_BYTES
+const fn page_hash_offset(disk_bytes: u64, page: u64) -> u64 {
+    TABLE_OFFSET + (tree::node_count(disk_bytes, LEAF_BYTES) + page) * HASH_BYTES
 }
 
 /// Returns the file offset of a section's hash.
-const fn place_of_section_hash(disk_bytes: u64, section: u64) -> u64 {
-    place_of_page_hash(disk_bytes, hashed_pages(disk_bytes) + section)
+const fn section_hash_offset(disk_bytes: u64, section: u64) -> u64 {
+    page_hash_offset(disk_bytes, hashed_pages(disk_bytes) + section)
 }
 
 /// Reads the page and section hashes of a leaf file. A missing or unreadable hash is harmless, as it is recomputed.
-pub struct Sums {
+pub struct SummaryHashes {
     file: File,
-    pages: Table,
-    sections: Table,
+    pages: HashArray,
+    sections: HashArray,
 }
 
 /// An array of hashes in a file, with a one-page cache.
 #[derive(Default)]
-struct Table {
-    at: u64,
+struct HashArray {
+    offset: u64,
     count: u64,
-    first_held: Option<u64>,
-    held: Vec<Hash>,
+    first_cached: Option<u64>,
+    cached: Vec<Hash>,
 }
 
-impl Table {
+impl HashArray {
     fn get(&mut self, file: &File, number: u64) -> Option<Hash> {
         let first = number - number % SECTION_PAGES;
-        if self.first_held.replace(first) != Some(first) {
-            self.held = vec![UNKNOWN; self.count.saturating_sub(first).min(SECTION_PAGES) as usize];
-            if file.read_exact_at(self.held.as_flattened_mut(), self.at + first * HASH_BYTES).is_err() {
-                self.held.clear();
+        if self.first_cached.replace(first) != Some(first) {
+            self.cached = vec![UNKNOWN; self.count.saturating_sub(first).min(SECTION_PAGES) as usize];
+            if file.read_exact_at(self.cached.as_flattened_mut(), self.offset + first * HASH_BYTES).is_err() {
+                self.cached.clear();
             }
         }
-        self.held.get((number - first) as usize).copied().filter(|hash| *hash != UNKNOWN)
+        self.cached.get((number - first) as usize).copied().filter(|hash| *hash != UNKNOWN)
     }
 }
 
-impl Sums {
+impl SummaryHashes {
     /// Opens the page and section hashes of `leaves`. Returns `None` if the file has none.
-    pub fn of(leaves: &HashIndex) -> Option<Self> {
+    pub fn open(leaves: &HashIndex) -> Option<Self> {
         let file = File::open(leaves.path()).ok()?;
         let bytes = leaves.disk_bytes();
         let length = file.metadata().ok()?.len();
         let count =
-            [regions::sections(bytes), 0].into_iter().find(|count| length == place_of_section_hash(bytes, *count))?;
-        let pages = Table { at: place_of_page_hash(bytes, 0), count: hashed_pages(bytes), ..Table::default() };
-        let sections = Table { at: place_of_section_hash(bytes, 0), count, ..Table::default() };
+            [regions::sections(bytes), 0].into_iter().find(|count| length == section_hash_offset(bytes, *count))?;
+        let pages =
+            HashArray { offset: page_hash_offset(bytes, 0), count: hashed_pages(bytes), ..HashArray::default() };
+        let sections = HashArray { offset: section_hash_offset(bytes, 0), count, ..HashArray::default() };
         (pages.count > 0).then_some(Self { file, pages, sections })
     }
 
@@ -123,10 +126,10 @@ pub struct LeafWriter {
     thin: bool,
     merger: Merger,
     /// The page and section hashes of the reused file, if any.
-    before: Option<Sums>,
-    leaves: Pending,
-    pages: Pending,
-    sections: Pending,
+    old_hashes: Option<SummaryHashes>,
+    leaves: WriteBuffer,
+    pages: WriteBuffer,
+    sections: WriteBuffer,
 }
 
 impl LeafWriter {
@@ -134,11 +137,11 @@ impl LeafWriter {
     pub fn create(path: &Path, disk_bytes: u64, thin: bool, spare: &Path) -> Result<Self, Refusal> {
         let temporary = durable::temporary(path);
         // A copy of the replica may have a hard link to the spare file.
-        let is_alone = fs::metadata(spare).is_ok_and(|found| found.nlink() == 1);
-        let fits = |old: &HashIndex| {
-            is_alone && (old.node_bytes(), old.disk_bytes(), old.is_thin()) == (LEAF_BYTES, disk_bytes, thin)
+        let has_one_link = fs::metadata(spare).is_ok_and(|found| found.nlink() == 1);
+        let is_reusable = |old: &HashIndex| {
+            has_one_link && (old.node_bytes(), old.disk_bytes(), old.is_thin()) == (LEAF_BYTES, disk_bytes, thin)
         };
-        let before = HashIndex::open(spare).ok().flatten().filter(fits).as_ref().and_then(Sums::of);
+        let before = HashIndex::open(spare).ok().flatten().filter(is_reusable).as_ref().and_then(SummaryHashes::open);
         let file = if before.is_some() {
             // Sync the rename first, or a power failure could leave a spare file whose pages do not match their hashes.
             durable::rename(spare, &temporary)?;
@@ -149,14 +152,15 @@ impl LeafWriter {
             durable::create(&temporary)?
         };
         let (merger, leaves, pages, sections) = Default::default();
-        Ok(Self { file, path: path.to_owned(), disk_bytes, thin, merger, before, leaves, pages, sections })
+        Ok(Self { file, path: path.to_owned(), disk_bytes, thin, merger, old_hashes: before, leaves, pages, sections })
     }
 
     /// Skips the next page if it already has `hash` in the reused file. Returns true if it was skipped.
     pub fn skip_page_if_same(&mut self, hash: Hash) -> Result<bool, Refusal> {
-        let is_same = self.before.as_mut().and_then(|sums| sums.page(self.merger.pushed() / PAGE_LEAVES)) == Some(hash);
+        let is_same =
+            self.old_hashes.as_mut().and_then(|sums| sums.page(self.merger.pushed() / PAGE_LEAVES)) == Some(hash);
         if is_same {
-            self.advance(hash, PAGE_LEAVES).map_err(|error| self.failed(&error))?;
+            self.advance(hash, PAGE_LEAVES).map_err(|error| self.write_error(&error))?;
         }
         Ok(is_same)
     }
@@ -164,7 +168,7 @@ impl LeafWriter {
     /// Skips the next section if it already has `hash` in the reused file. Returns true if it was skipped.
     pub fn skip_section_if_same(&mut self, hash: Hash) -> bool {
         let is_same =
-            self.before.as_mut().and_then(|sums| sums.section(self.merger.pushed() / SECTION_LEAVES)) == Some(hash);
+            self.old_hashes.as_mut().and_then(|sums| sums.section(self.merger.pushed() / SECTION_LEAVES)) == Some(hash);
         if is_same {
             self.merger.push_subtree(hash, SECTION_LEAVES);
         }
@@ -177,13 +181,14 @@ impl LeafWriter {
         if !self.thin || first / SECTION_LEAVES >= regions::sections(self.disk_bytes) {
             return Ok(false);
         }
-        if self.before.is_some() {
-            let pages_at = place_of_page_hash(self.disk_bytes, first / PAGE_LEAVES);
-            holes::punch(&self.file, TABLE_AT + first * HASH_BYTES, SECTION_LEAVES * HASH_BYTES)
+        if self.old_hashes.is_some() {
+            let pages_at = page_hash_offset(self.disk_bytes, first / PAGE_LEAVES);
+            holes::punch(&self.file, TABLE_OFFSET + first * HASH_BYTES, SECTION_LEAVES * HASH_BYTES)
                 .and_then(|()| holes::punch(&self.file, pages_at, SECTION_PAGES * HASH_BYTES))
-                .map_err(|error| self.failed(&error))?;
+                .map_err(|error| self.write_error(&error))?;
         }
-        self.advance(zeroes::section(first / SECTION_LEAVES), SECTION_LEAVES).map_err(|error| self.failed(&error))?;
+        self.advance(zeroes::section_hash(first / SECTION_LEAVES), SECTION_LEAVES)
+            .map_err(|error| self.write_error(&error))?;
         Ok(true)
     }
 
@@ -194,18 +199,18 @@ impl LeafWriter {
             let mut page = Merger::default();
             merge_page(&mut page, self.disk_bytes, first, leaves, self.thin);
             let (at, hash) =
-                (place_of_page_hash(self.disk_bytes, first / PAGE_LEAVES), page.finish(false).unwrap_or_default());
+                (page_hash_offset(self.disk_bytes, first / PAGE_LEAVES), page.finish(false).unwrap_or_default());
             written = self.pages.write(&self.file, at, &hash).and_then(|()| self.advance(hash, PAGE_LEAVES));
         } else {
             merge_page(&mut self.merger, self.disk_bytes, first, leaves, self.thin);
         }
-        let (at, bytes) = (TABLE_AT + first * HASH_BYTES, leaves.as_flattened());
-        let written = written.and_then(|()| match (is_unknown(leaves), &self.before) {
+        let (at, bytes) = (TABLE_OFFSET + first * HASH_BYTES, leaves.as_flattened());
+        let written = written.and_then(|()| match (all_unknown(leaves), &self.old_hashes) {
             (true, None) => Ok(()),
             (true, Some(_)) => holes::punch(&self.file, at, bytes.len() as u64),
             (false, _) => self.leaves.write(&self.file, at, bytes),
         });
-        written.map_err(|error| self.failed(&error))
+        written.map_err(|error| self.write_error(&error))
     }
 
     /// Records the combined `hash` of the next `leaves` leaves, and writes the section's hash if they complete one.
@@ -215,11 +220,11 @@ impl LeafWriter {
         if !done.is_multiple_of(SECTION_LEAVES) || regions::sections(self.disk_bytes) == 0 {
             return Ok(());
         }
-        let at = place_of_section_hash(self.disk_bytes, done / SECTION_LEAVES - 1);
-        self.sections.write(&self.file, at, &self.merger.last(SECTION_LEAVES).unwrap_or_default())
+        let at = section_hash_offset(self.disk_bytes, done / SECTION_LEAVES - 1);
+        self.sections.write(&self.file, at, &self.merger.last_subtree(SECTION_LEAVES).unwrap_or_default())
     }
 
-    fn failed(&self, error: &io::Error) -> Refusal {
+    fn write_error(&self, error: &io::Error) -> Refusal {
         fault("write", &durable::temporary(&self.path), error)
     }
 
@@ -229,15 +234,13 @@ impl LeafWriter {
             .and_then(|()| self.leaves.flush(&self.file))
             .and_then(|()| self.pages.flush(&self.file))
             .and_then(|()| self.sections.flush(&self.file))
-            .and_then(|()| {
-                self.file.set_len(place_of_section_hash(self.disk_bytes, regions::sections(self.disk_bytes)))
-            })
-            .map_err(|error| self.failed(&error))?;
+            .and_then(|()| self.file.set_len(section_hash_offset(self.disk_bytes, regions::sections(self.disk_bytes))))
+            .map_err(|error| self.write_error(&error))?;
         let root = Root(self.merger.finish(true).unwrap_or_default());
         publish(
             &self.file,
             &self.path,
-            &header(if self.thin { THIN } else { PLAIN }, LEAF_BYTES, self.disk_bytes, Some(root)),
+            &encode_header(if self.thin { V4_THIN } else { V1_PLAIN }, LEAF_BYTES, self.disk_bytes, Some(root)),
         )?;
         Ok(root)
     }
@@ -245,22 +248,22 @@ impl LeafWriter {
 
 /// Coalesces adjacent writes.
 #[derive(Default)]
-struct Pending {
-    at: u64,
+struct WriteBuffer {
+    offset: u64,
     bytes: Vec<u8>,
 }
 
-impl Pending {
+impl WriteBuffer {
     fn write(&mut self, file: &File, at: u64, bytes: &[u8]) -> io::Result<()> {
-        if at != self.at + self.bytes.len() as u64 || self.bytes.len() >= BUFFER_BYTES {
+        if at != self.offset + self.bytes.len() as u64 || self.bytes.len() >= BUFFER_BYTES {
             self.flush(file)?;
-            self.at = at;
+            self.offset = at;
         }
         self.bytes.extend(bytes);
         Ok(())
     }
 
     fn flush(&mut self, file: &File) -> io::Result<()> {
-        file.write_all_at(&self.bytes, self.at).map(|()| self.bytes.clear())
+        file.write_all_at(&self.bytes, self.offset).map(|()| self.bytes.clear())
     }
 }

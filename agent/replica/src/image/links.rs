@@ -21,9 +21,9 @@ use super::qemu::is_device;
 use super::{Image, ImageFormat};
 
 /// Type of the header extension that names an image's external data file.
-const DATA_FILE: u64 = 0x4441_5441;
+const DATA_FILE_EXTENSION: u64 = 0x4441_5441;
 /// Bytes to read for a header, its extensions and the backing file name. QEMU writes a few hundred bytes and two paths.
-const HEADER_MAX: usize = 8 << 10;
+const MAX_HEADER_BYTES: usize = 8 << 10;
 
 /// Returns a unique ID of the file that is the same for every path to it, or `None` if the file does not exist.
 pub fn identity(path: &Path) -> Option<(u64, u64)> {
@@ -32,23 +32,23 @@ pub fn identity(path: &Path) -> Option<(u64, u64)> {
         let hash = blake3::hash(path.as_os_str().as_bytes());
         return hash.as_bytes().first_chunk().map(|first| (u64::MAX - 1, u64::from_le_bytes(*first)));
     }
-    fs::metadata(path).ok().as_ref().map(identity_of)
+    fs::metadata(path).ok().as_ref().map(metadata_identity)
 }
 
 /// Returns a file's unique ID: the device and inode numbers, or the device number of a block device.
-pub(super) fn identity_of(found: &fs::Metadata) -> (u64, u64) {
-    if found.file_type().is_block_device() { (u64::MAX, found.rdev()) } else { (found.dev(), found.ino()) }
+pub(super) fn metadata_identity(metadata: &fs::Metadata) -> (u64, u64) {
+    if metadata.file_type().is_block_device() { (u64::MAX, metadata.rdev()) } else { (metadata.dev(), metadata.ino()) }
 }
 
 /// Reads the header of a qcow2 image. Returns `None` if the file is missing or is not qcow2.
-fn header(path: &Path) -> Result<Option<Vec<u8>>, Refusal> {
+fn read_header(path: &Path) -> Result<Option<Vec<u8>>, Refusal> {
     check_responds(path)?;
     let read = || -> io::Result<Option<Vec<u8>>> {
         let kind = fs::metadata(path)?.file_type();
         if !kind.is_file() && !kind.is_block_device() {
             return Ok(None);
         }
-        let mut bytes = vec![0; HEADER_MAX];
+        let mut bytes = vec![0; MAX_HEADER_BYTES];
         File::open(path)?.read_at(&mut bytes, 0)?;
         Ok(bytes.starts_with(&MAGIC).then_some(bytes))
     };
@@ -59,7 +59,7 @@ fn header(path: &Path) -> Result<Option<Vec<u8>>, Refusal> {
 }
 
 /// Resolves a file `name` stored in the image at `path`, including the `json:` and `file:` forms.
-fn resolve(path: &Path, name: &[u8]) -> PathBuf {
+fn resolve_name(path: &Path, name: &[u8]) -> PathBuf {
     let options: Value =
         name.strip_prefix(b"json:").and_then(|json| serde_json::from_slice(json).ok()).unwrap_or_default();
     let mut nested = std::iter::successors(Some(&options), |options| options.get("file"));
@@ -74,15 +74,15 @@ fn data_file(path: &Path, header: &[u8]) -> Option<PathBuf> {
         let length = be32(header, at + 4) as usize;
         match be32(header, at) {
             0 => return None,
-            DATA_FILE => return Some(resolve(path, header.get(at + 8..)?.get(..length)?)),
+            DATA_FILE_EXTENSION => return Some(resolve_name(path, header.get(at + 8..)?.get(..length)?)),
             _ => at += 8 + length.next_multiple_of(8),
         }
     }
 }
 
-fn base(path: &Path, header: &[u8]) -> Option<PathBuf> {
+fn backing_file(path: &Path, header: &[u8]) -> Option<PathBuf> {
     let at = usize::try_from(be64(header, 8)).ok().filter(|at| *at > 0)?;
-    Some(resolve(path, header.get(at..)?.get(..be32(header, 16) as usize)?))
+    Some(resolve_name(path, header.get(at..)?.get(..be32(header, 16) as usize)?))
 }
 
 /// Returns the files that a write to the image at `path` modifies: the image, and the file or volume with its data.
@@ -91,7 +91,7 @@ pub fn written(path: &Path) -> Result<Vec<PathBuf>, Refusal> {
         let below = if network_name(path).is_some() { Vec::new() } else { written(stored_in(path))? };
         return Ok([vec![path.to_owned()], below].concat());
     }
-    let data = header(path)?.and_then(|header| data_file(path, &header));
+    let data = read_header(path)?.and_then(|header| data_file(path, &header));
     Ok([path.to_owned()].into_iter().chain(data).collect())
 }
 
@@ -116,14 +116,14 @@ pub fn is_on_volume(path: &Path) -> bool {
 
 /// Returns the backing files of the image at `path`, including their data files.
 pub fn bases(path: &Path) -> Result<Vec<PathBuf>, Refusal> {
-    let mut found = Vec::new();
-    let mut above = stored_in(path).to_owned();
+    let mut files = Vec::new();
+    let mut overlay = stored_in(path).to_owned();
     for _ in 0..CHAIN_MAX {
-        let Some(below) = header(&above)?.and_then(|header| base(&above, &header)) else { break };
-        found.extend(written(&below)?);
-        above = below;
+        let Some(backing) = read_header(&overlay)?.and_then(|header| backing_file(&overlay, &header)) else { break };
+        files.extend(written(&backing)?);
+        overlay = backing;
     }
-    Ok(found)
+    Ok(files)
 }
 
 /// Lists the other files in the directory of `path`, each with the files that it depends on. Skips directories that
@@ -134,41 +134,42 @@ pub fn beside(path: &Path) -> Result<Vec<(PathBuf, Vec<PathBuf>)>, Refusal> {
     folders.dedup();
     folders
         .retain(|folder| !["/dev", "/dev/mapper"].map(Path::new).contains(folder) && !folder.starts_with("/dev/disk"));
-    let mut found = Vec::new();
+    let mut siblings = Vec::new();
     for folder in folders {
         for entry in fs::read_dir(folder).map_err(|error| fault("list", folder, &error))? {
             let other = entry.map_err(|error| fault("list", folder, &error))?.path();
             // The entry may be a symbolic link to a hung mount.
             if check_responds(&other).is_ok() && identity(&other) != identity(path) {
-                let needed = bases(&other).and_then(|bases| Ok([written(&other)?.split_off(1), bases].concat()));
+                let dependencies = bases(&other).and_then(|bases| Ok([written(&other)?.split_off(1), bases].concat()));
                 // Tolerate volumes that are inactive on this host, and damaged images that are being replaced.
-                let is_damaged = needed.as_ref().is_err_and(|why| why.code == crate::codes::IO_ERROR);
-                let needed = if other.is_file() && !is_damaged { needed? } else { needed.unwrap_or_default() };
-                found.push((other, needed));
+                let is_damaged = dependencies.as_ref().is_err_and(|why| why.code == crate::codes::IO_ERROR);
+                let dependencies =
+                    if other.is_file() && !is_damaged { dependencies? } else { dependencies.unwrap_or_default() };
+                siblings.push((other, dependencies));
             }
         }
     }
-    Ok(found)
+    Ok(siblings)
 }
 
 /// Lists each loop device with its backing file.
 pub fn loop_devices() -> Vec<(PathBuf, PathBuf)> {
-    let shown = |device: fs::DirEntry| {
+    let with_backing_file = |device: fs::DirEntry| {
         let file = fs::read_to_string(device.path().join("loop/backing_file")).ok()?;
         Some((Path::new("/dev").join(device.file_name()), file.trim_end_matches('\n').into()))
     };
-    fs::read_dir("/sys/block").into_iter().flatten().flatten().filter_map(shown).collect()
+    fs::read_dir("/sys/block").into_iter().flatten().flatten().filter_map(with_backing_file).collect()
 }
 
 /// Returns true if the image at `path` has internal snapshots, or if its header cannot be read.
 pub fn has_snapshots(path: &Path) -> bool {
-    header(path).map_or(true, |header| header.is_some_and(|header| be32(&header, 60) > 0))
+    read_header(path).map_or(true, |header| header.is_some_and(|header| be32(&header, 60) > 0))
 }
 
 /// Returns true if the file at `path` is a qcow2 image that has never been written to.
 pub fn is_empty(path: &Path) -> bool {
     let tables =
-        File::open(path).ok().and_then(|file| qcow2::first_table(&file, &qcow2::header(&file, path).ok()?).ok());
+        File::open(path).ok().and_then(|file| qcow2::read_l1_table(&file, &qcow2::header(&file, path).ok()?).ok());
     tables.is_some_and(|tables| tables.iter().all(|table| *table == 0)) && !has_snapshots(path)
 }
 

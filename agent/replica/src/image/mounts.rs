@@ -4,8 +4,8 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 fn is_mount_point(folder: &Path) -> bool {
-    let device = |path: &Path| std::fs::metadata(path).ok().map(|found| found.dev());
-    device(folder).is_some_and(|own| folder.parent().is_none_or(|parent| device(parent) != Some(own)))
+    let device = |path: &Path| std::fs::metadata(path).ok().map(|metadata| metadata.dev());
+    device(folder).is_some_and(|own_device| folder.parent().is_none_or(|parent| device(parent) != Some(own_device)))
 }
 
 /// Returns the mount point of the file system that currently contains `path`.
@@ -21,14 +21,14 @@ pub fn in_fstab(text: &str) -> Vec<PathBuf> {
 }
 
 /// Minimum size of an image. Smaller files are markers, such as `NOT_MOUNTED`.
-const IMAGE_LEAST: u64 = 64 << 10;
+const MIN_IMAGE_BYTES: u64 = 64 << 10;
 
 /// Returns true if `folder` contains no image and is at or below one of `mount_points` that is not mounted. A file
 /// created in such a folder would be hidden by the next mount.
 pub fn awaits_mount(folder: &Path, mount_points: &[PathBuf]) -> bool {
     let Ok(folder) = folder.canonicalize() else { return false };
     let is_image =
-        |entry: std::fs::DirEntry| entry.metadata().is_ok_and(|file| file.is_file() && file.len() >= IMAGE_LEAST);
+        |entry: std::fs::DirEntry| entry.metadata().is_ok_and(|file| file.is_file() && file.len() >= MIN_IMAGE_BYTES);
     let is_empty = std::fs::read_dir(&folder).is_ok_and(|entries| !entries.flatten().any(is_image));
     is_empty && mount_points.iter().any(|point| folder.starts_with(point) && !is_mount_point(point))
 }

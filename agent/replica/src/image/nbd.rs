@@ -21,28 +21,28 @@ use landfall_proto::refusal::{Class, quoted};
 use parking_lot::Mutex;
 
 use super::compare::Ranges;
-use super::nbd_handshake::{Agreed, shake_hands};
-use super::nbd_reply::{Extents, Found, Request, receive};
+use super::nbd_handshake::{Negotiated, handshake};
+use super::nbd_reply::{Extents, Payload, Request, read_reply};
 use super::source::Stretch;
 use crate::codes;
 
 /// Timeout for one request, generous enough for a worn disk under load.
 pub const DEADLINE: Duration = Duration::from_secs(30);
 /// Maximum length of one read request.
-const READ_BYTES: usize = 256 << 10;
-const READS_AHEAD: usize = 4;
+const MAX_READ_BYTES: usize = 256 << 10;
+const MAX_READS_IN_FLIGHT: usize = 4;
 /// Maximum length of one block status request, whose length field has 32 bits.
-const STATUS_BYTES: u64 = (1 << 32) - (1 << 16);
-const REQUEST: u32 = 0x2560_9513;
-const READ: u16 = 0;
-const WRITE: u16 = 1;
+const MAX_STATUS_BYTES: u64 = (1 << 32) - (1 << 16);
+const REQUEST_MAGIC: u32 = 0x2560_9513;
+const CMD_READ: u16 = 0;
+const CMD_WRITE: u16 = 1;
 const DONT_FRAGMENT: u16 = 1 << 2;
-const DISCONNECT: u16 = 2;
-const FLUSH: u16 = 3;
-const WRITE_ZEROES: u16 = 6;
-const BLOCK_STATUS: u16 = 7;
+const CMD_DISCONNECT: u16 = 2;
+const CMD_FLUSH: u16 = 3;
+const CMD_WRITE_ZEROES: u16 = 6;
+const CMD_BLOCK_STATUS: u16 = 7;
 /// `NBD_STATE_ZERO`: the range reads as zeroes, whether or not it is allocated.
-const IS_ZERO: u32 = 2;
+const STATE_ZERO: u32 = 2;
 
 /// The address of a disk on an NBD server.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -57,62 +57,62 @@ pub struct Export {
 
 /// A connection to an NBD export.
 #[derive(Debug)]
-pub(super) struct Nbd {
+pub(super) struct NbdClient {
     export: Export,
-    agreed: Agreed,
+    negotiated: Negotiated,
     deadline: Duration,
-    link: Arc<Link>,
+    connection: Arc<Connection>,
     /// The most recent allocation status, cached for later queries.
-    seen: Mutex<Seen>,
+    allocation_cache: Mutex<AllocationCache>,
     /// Buffers of completed reads, kept for reuse.
     buffers: Mutex<Vec<Vec<u8>>>,
     listener: Option<JoinHandle<()>>,
 }
 
 #[derive(Debug)]
-struct Link {
+struct Connection {
     stream: UnixStream,
     /// The last request handle issued. The lock also serializes writes to the socket.
-    next: Mutex<u64>,
-    open: Mutex<Open>,
+    last_handle: Mutex<u64>,
+    pending: Mutex<PendingRequests>,
 }
 
 /// The requests that await a reply, or the reason why the connection was closed.
 #[derive(Debug, Default)]
-struct Open {
+struct PendingRequests {
     requests: BTreeMap<u64, (Request, Sender<Request>)>,
-    ended: Option<String>,
+    close_reason: Option<String>,
 }
 
 /// Consecutive ranges from `start`, each given by its end offset and whether it is a hole.
 #[derive(Debug, Default)]
-struct Seen {
+struct AllocationCache {
     start: u64,
     runs: Vec<(u64, bool)>,
 }
 
 /// A request's command, offset and length.
-type Head = (u16, u64, u32);
+type RequestHeader = (u16, u64, u32);
 
-impl Link {
+impl Connection {
     /// Dispatches replies until the connection closes or the server sends an invalid reply.
-    fn listen(&self) {
-        let mut from = BufReader::with_capacity(64 << 10, &self.stream);
+    fn receive_replies(&self) {
+        let mut reader = BufReader::with_capacity(64 << 10, &self.stream);
         // Declared outside the loop, so that the waiting caller sees a failure only after the reason is recorded.
         let mut waiter;
         let why = loop {
             waiter = None;
-            let asked = |handle| {
-                let (request, answer) = self.open.lock().requests.remove(&handle)?;
-                waiter = Some(answer);
+            let take_request = |handle| {
+                let (request, reply_tx) = self.pending.lock().requests.remove(&handle)?;
+                waiter = Some(reply_tx);
                 Some(request)
             };
-            let received = receive(&mut from, asked);
+            let received = read_reply(&mut reader, take_request);
             match (received, &waiter) {
                 // Sending fails if the caller has stopped waiting.
-                (Ok((_, request, true)), Some(answer)) => drop(answer.send(request)),
-                (Ok((handle, request, false)), Some(answer)) => {
-                    self.open.lock().requests.insert(handle, (request, answer.clone()));
+                (Ok((_, request, true)), Some(reply_tx)) => drop(reply_tx.send(request)),
+                (Ok((handle, request, false)), Some(reply_tx)) => {
+                    self.pending.lock().requests.insert(handle, (request, reply_tx.clone()));
                 }
                 (Ok(_), None) => {}
                 (Err(error), _) if error.kind() == io::ErrorKind::UnexpectedEof => {
@@ -121,43 +121,43 @@ impl Link {
                 (Err(error), _) => break error.to_string(),
             }
         };
-        self.end(why);
+        self.close(why);
     }
 
     /// Closes the connection and fails all pending requests. Only the first reason is kept.
-    fn end(&self, why: String) {
-        let mut open = self.open.lock();
-        open.ended.get_or_insert(why);
+    fn close(&self, why: String) {
+        let mut open = self.pending.lock();
+        open.close_reason.get_or_insert(why);
         open.requests.clear();
         // The socket may already be closed.
         drop(self.stream.shutdown(Shutdown::Both));
     }
 
-    fn ask(
+    fn send_request(
         &self,
-        (command, offset, length): Head,
+        (command, offset, length): RequestHeader,
         flags: u16,
         data: &[u8],
         request: Request,
     ) -> io::Result<Receiver<Request>> {
-        let (answer, answered) = channel();
-        let mut next = self.next.lock();
+        let (reply_tx, reply_rx) = channel();
+        let mut next = self.last_handle.lock();
         *next += 1;
         {
-            let mut open = self.open.lock();
-            if let Some(why) = &open.ended {
+            let mut open = self.pending.lock();
+            if let Some(why) = &open.close_reason {
                 return Err(io::Error::other(why.clone()));
             }
-            open.requests.insert(*next, (request, answer));
+            open.requests.insert(*next, (request, reply_tx));
         }
-        (&self.stream).write_all(&message(flags, command, *next, offset, length))?;
+        (&self.stream).write_all(&encode_request(flags, command, *next, offset, length))?;
         (&self.stream).write_all(data)?;
-        Ok(answered)
+        Ok(reply_rx)
     }
 }
 
-fn message(flags: u16, command: u16, handle: u64, offset: u64, length: u32) -> Vec<u8> {
-    let mut message = REQUEST.to_be_bytes().to_vec();
+fn encode_request(flags: u16, command: u16, handle: u64, offset: u64, length: u32) -> Vec<u8> {
+    let mut message = REQUEST_MAGIC.to_be_bytes().to_vec();
     message.extend(flags.to_be_bytes());
     message.extend(command.to_be_bytes());
     message.extend(handle.to_be_bytes());
@@ -166,83 +166,92 @@ fn message(flags: u16, command: u16, handle: u64, offset: u64, length: u32) -> V
     message
 }
 
-impl Nbd {
+impl NbdClient {
     /// Connects to `export`. `deadline` is the timeout for each reply.
     pub fn open(export: &Export, deadline: Duration) -> Result<Self, Refusal> {
-        let stream = UnixStream::connect(&export.socket).map_err(|error| fault(export, &error.to_string()))?;
-        Self::over(stream, export, deadline)
+        let stream = UnixStream::connect(&export.socket).map_err(|error| export_error(export, &error.to_string()))?;
+        Self::from_stream(stream, export, deadline)
     }
 
     /// Opens `export` over an already connected `stream`.
-    pub(super) fn over(stream: UnixStream, export: &Export, deadline: Duration) -> Result<Self, Refusal> {
-        Self::begin(stream, export, true, deadline)
+    pub(super) fn from_stream(stream: UnixStream, export: &Export, deadline: Duration) -> Result<Self, Refusal> {
+        Self::negotiate(stream, export, true, deadline)
     }
 
-    fn begin(stream: UnixStream, export: &Export, wants_holes: bool, deadline: Duration) -> Result<Self, Refusal> {
+    fn negotiate(stream: UnixStream, export: &Export, wants_holes: bool, deadline: Duration) -> Result<Self, Refusal> {
         let connect = || {
             stream.set_write_timeout(Some(deadline))?;
-            let agreed = shake_hands(&stream, export, wants_holes, deadline)?;
+            let agreed = handshake(&stream, export, wants_holes, deadline)?;
             stream.set_read_timeout(None)?;
-            let link = Arc::new(Link { stream, next: Mutex::default(), open: Mutex::default() });
+            let link = Arc::new(Connection { stream, last_handle: Mutex::default(), pending: Mutex::default() });
             let listening = Arc::clone(&link);
-            let listener = thread::Builder::new().name("nbd".to_owned()).spawn(move || listening.listen())?;
+            let listener = thread::Builder::new().name("nbd".to_owned()).spawn(move || listening.receive_replies())?;
             Ok((agreed, link, listener))
         };
-        let (agreed, link, listener) = connect().map_err(|error: io::Error| fault(export, &error.to_string()))?;
+        let (agreed, link, listener) =
+            connect().map_err(|error: io::Error| export_error(export, &error.to_string()))?;
         let (export, seen, listener) = (export.clone(), Mutex::default(), Some(listener));
-        Ok(Self { export, agreed, deadline, link, seen, buffers: Mutex::default(), listener })
+        Ok(Self {
+            export,
+            negotiated: agreed,
+            deadline,
+            connection: link,
+            allocation_cache: seen,
+            buffers: Mutex::default(),
+            listener,
+        })
     }
 
     /// Returns the size of the disk.
     pub fn bytes(&self) -> u64 {
-        self.agreed.bytes
+        self.negotiated.bytes
     }
 
-    fn ask(&self, head: Head, data: &[u8], request: Request) -> Result<Receiver<Request>, Refusal> {
+    fn send_request(&self, header: RequestHeader, data: &[u8], request: Request) -> Result<Receiver<Request>, Refusal> {
         // Without this flag, QEMU closes the connection after a read error instead of reporting it.
-        let flags = if head.0 == READ && self.agreed.reads_whole { DONT_FRAGMENT } else { 0 };
-        self.link.ask(head, flags, data, request).map_err(|error| {
-            self.link.end(error.to_string());
-            fault(&self.export, &error.to_string())
+        let flags = if header.0 == CMD_READ && self.negotiated.can_dont_fragment { DONT_FRAGMENT } else { 0 };
+        self.connection.send_request(header, flags, data, request).map_err(|error| {
+            self.connection.close(error.to_string());
+            export_error(&self.export, &error.to_string())
         })
     }
 
-    fn answer(&self, answer: &Receiver<Request>) -> Result<Found, Refusal> {
+    fn wait_for_reply(&self, answer: &Receiver<Request>) -> Result<Payload, Refusal> {
         let request = answer.recv_timeout(self.deadline).map_err(|_| {
             // Unless this is a real timeout, another reason is already recorded and takes precedence.
-            self.link.end(format!("the server did not answer within {} s", self.deadline.as_secs_f32()));
-            let why = self.link.open.lock().ended.clone().unwrap_or_default();
-            fault(&self.export, &why)
+            self.connection.close(format!("the server did not answer within {} s", self.deadline.as_secs_f32()));
+            let why = self.connection.pending.lock().close_reason.clone().unwrap_or_default();
+            export_error(&self.export, &why)
         })?;
         let unreadable = request.has_read_error;
         let finished = request.finish().map_err(|error| {
-            self.link.end(error.to_string());
-            fault(&self.export, &error.to_string())
+            self.connection.close(error.to_string());
+            export_error(&self.export, &error.to_string())
         })?;
         finished.map_err(|why| {
-            let failed = fault(&self.export, &format!("the server reports: {why}"));
+            let failed = export_error(&self.export, &format!("the server reports: {why}"));
             if unreadable { Refusal { code: codes::IO_ERROR.into(), message: why, ..failed } } else { failed }
         })
     }
 
     /// Fills `buffer` with the bytes at `offset`.
     pub fn read_at(&self, offset: u64, buffer: &mut [u8]) -> Result<(), Refusal> {
-        let (mut asked, mut at) = (VecDeque::new(), offset);
+        let (mut in_flight, mut at) = (VecDeque::new(), offset);
         let end = offset + buffer.len() as u64;
-        for part in buffer.chunks_mut(READ_BYTES) {
-            while at < end && asked.len() < READS_AHEAD {
-                let length = (end - at).min(READ_BYTES as u64);
+        for part in buffer.chunks_mut(MAX_READ_BYTES) {
+            while at < end && in_flight.len() < MAX_READS_IN_FLIGHT {
+                let length = (end - at).min(MAX_READ_BYTES as u64);
                 let request = Request::read(at, length as u32, self.buffers.lock().pop().unwrap_or_default());
-                asked.push_back(self.ask((READ, at, length as u32), &[], request)?);
+                in_flight.push_back(self.send_request((CMD_READ, at, length as u32), &[], request)?);
                 at += length;
             }
-            let Some(answer) = asked.pop_front() else { break };
-            match self.answer(&answer)? {
-                Found::Bytes(data, _) if data.len() == part.len() => {
+            let Some(answer) = in_flight.pop_front() else { break };
+            match self.wait_for_reply(&answer)? {
+                Payload::Bytes(data, _) if data.len() == part.len() => {
                     part.copy_from_slice(&data);
                     self.buffers.lock().push(data);
                 }
-                _ => return Err(fault(&self.export, "the server's reply has the wrong length")),
+                _ => return Err(export_error(&self.export, "the server's reply has the wrong length")),
             }
         }
         Ok(())
@@ -250,76 +259,86 @@ impl Nbd {
 
     /// Writes `data` at `offset`, or `length` zeroes if `data` is `None`. The write must fit in one request.
     pub fn write_at(&self, offset: u64, length: u64, data: Option<&[u8]>) -> Result<(), Refusal> {
-        let length = u32::try_from(length).map_err(|_| fault(&self.export, "a write request is too large"))?;
-        let command = if data.is_some() { WRITE } else { WRITE_ZEROES };
-        *self.seen.lock() = Seen::default();
-        self.answer(&self.ask((command, offset, length), data.unwrap_or_default(), Request::change())?).map(drop)
+        let length = u32::try_from(length).map_err(|_| export_error(&self.export, "a write request is too large"))?;
+        let command = if data.is_some() { CMD_WRITE } else { CMD_WRITE_ZEROES };
+        *self.allocation_cache.lock() = AllocationCache::default();
+        self.wait_for_reply(&self.send_request(
+            (command, offset, length),
+            data.unwrap_or_default(),
+            Request::without_payload(),
+        )?)
+        .map(drop)
     }
 
     /// Makes all previous writes durable.
     pub fn flush(&self) -> Result<(), Refusal> {
-        self.answer(&self.ask((FLUSH, 0, 0), &[], Request::change())?).map(drop)
+        self.wait_for_reply(&self.send_request((CMD_FLUSH, 0, 0), &[], Request::without_payload())?).map(drop)
     }
 
     /// Queries the block status of metadata context `number` from `offset`. Returns at least one extent.
-    fn extents(&self, number: u32, offset: u64) -> Result<Extents, Refusal> {
-        let length = (self.agreed.bytes - offset).min(STATUS_BYTES) as u32;
-        let answer = self.ask((BLOCK_STATUS, offset, length), &[], Request::status(offset, length))?;
-        let found = match self.answer(&answer)? {
-            Found::Status(contexts) => contexts.into_iter().find(|(context, _)| *context == number),
-            Found::Bytes(..) | Found::Done => None,
+    fn block_status(&self, number: u32, offset: u64) -> Result<Extents, Refusal> {
+        let length = (self.negotiated.bytes - offset).min(MAX_STATUS_BYTES) as u32;
+        let answer = self.send_request((CMD_BLOCK_STATUS, offset, length), &[], Request::status(offset, length))?;
+        let found = match self.wait_for_reply(&answer)? {
+            Payload::Status(contexts) => contexts.into_iter().find(|(context, _)| *context == number),
+            Payload::Bytes(..) | Payload::Done => None,
         };
         let extents = found.map(|(_, extents)| extents).filter(|extents| !extents.is_empty());
-        extents.ok_or_else(|| fault(&self.export, "the server's reply is missing a negotiated metadata context"))
+        extents.ok_or_else(|| export_error(&self.export, "the server's reply is missing a negotiated metadata context"))
     }
 
     /// Returns the stretch of data or hole that starts at `offset`, limited to `max` bytes.
     pub fn run_at(&self, offset: u64, max: u64) -> Result<Stretch, Refusal> {
-        let Some(allocation) = self.agreed.allocation else { return Ok(Stretch { hole: false, length: max }) };
-        let mut seen = self.seen.lock();
-        let known = seen.start <= offset && seen.runs.last().is_some_and(|(end, _)| offset < *end);
+        let Some(allocation) = self.negotiated.allocation_context else {
+            return Ok(Stretch { hole: false, length: max });
+        };
+        let mut seen = self.allocation_cache.lock();
+        let is_cached = seen.start <= offset && seen.runs.last().is_some_and(|(end, _)| offset < *end);
         // Reading a small range is faster than having the server search the following gigabytes for holes.
-        if !known && max <= READ_BYTES as u64 {
+        if !is_cached && max <= MAX_READ_BYTES as u64 {
             return Ok(Stretch { hole: false, length: max });
         }
-        if !known {
+        if !is_cached {
             let mut runs: Vec<(u64, bool)> = Vec::new();
             let mut at = offset;
-            for (length, flags) in self.extents(allocation, offset)? {
+            for (length, flags) in self.block_status(allocation, offset)? {
                 at += u64::from(length);
                 match runs.last_mut() {
-                    Some((end, hole)) if *hole == (flags & IS_ZERO != 0) => *end = at,
-                    _ => runs.push((at, flags & IS_ZERO != 0)),
+                    Some((end, hole)) if *hole == (flags & STATE_ZERO != 0) => *end = at,
+                    _ => runs.push((at, flags & STATE_ZERO != 0)),
                 }
             }
-            *seen = Seen { start: offset, runs };
+            *seen = AllocationCache { start: offset, runs };
         }
         let (end, hole) = seen.runs[seen.runs.partition_point(|(end, _)| *end <= offset)];
         Ok(Stretch { hole, length: (end - offset).min(max) })
     }
 
     /// Returns block-aligned ranges that cover at least all dirty blocks, or `None` if the server has no dirty bitmap.
-    pub fn changed(&self) -> Result<Option<Vec<Range<u64>>>, Refusal> {
-        let mut ranges = Ranges::new(self.agreed.bytes);
-        Ok(self.each_changed(&mut |range| ranges.push(range))?.then(|| ranges.finish()))
+    pub fn dirty_ranges(&self) -> Result<Option<Vec<Range<u64>>>, Refusal> {
+        let mut ranges = Ranges::new(self.negotiated.bytes);
+        Ok(self.for_each_dirty_range(&mut |range| ranges.push(range))?.then(|| ranges.finish()))
     }
 
     /// Calls `each` with the exact ranges in the server's dirty bitmap. Returns false if there is no bitmap.
-    pub fn each_changed(&self, each: &mut dyn FnMut(Range<u64>)) -> Result<bool, Refusal> {
-        let Some(changed) = self.agreed.changed else { return Ok(false) };
-        if self.agreed.allocation.is_some() && self.agreed.is_shared && self.agreed.bytes > STATUS_BYTES {
+    pub fn for_each_dirty_range(&self, each: &mut dyn FnMut(Range<u64>)) -> Result<bool, Refusal> {
+        let Some(changed) = self.negotiated.dirty_context else { return Ok(false) };
+        if self.negotiated.allocation_context.is_some()
+            && self.negotiated.can_multi_conn
+            && self.negotiated.bytes > MAX_STATUS_BYTES
+        {
             // Use a second connection without the allocation context. Every reply includes all negotiated contexts, and
             // QEMU would read every table of the image to find the holes.
-            let stream =
-                UnixStream::connect(&self.export.socket).map_err(|error| fault(&self.export, &error.to_string()))?;
-            let mut second = Self::begin(stream, &self.export, false, self.deadline)?;
-            second.agreed.is_shared = false;
-            return second.each_changed(each);
+            let stream = UnixStream::connect(&self.export.socket)
+                .map_err(|error| export_error(&self.export, &error.to_string()))?;
+            let mut second = Self::negotiate(stream, &self.export, false, self.deadline)?;
+            second.negotiated.can_multi_conn = false;
+            return second.for_each_dirty_range(each);
         }
         let mut at = 0;
-        while at < self.agreed.bytes {
-            for (length, flags) in self.extents(changed, at)? {
-                let end = (at + u64::from(length)).min(self.agreed.bytes);
+        while at < self.negotiated.bytes {
+            for (length, flags) in self.block_status(changed, at)? {
+                let end = (at + u64::from(length)).min(self.negotiated.bytes);
                 if flags != 0 && at < end {
                     each(at..end);
                 }
@@ -330,18 +349,18 @@ impl Nbd {
     }
 }
 
-impl Drop for Nbd {
+impl Drop for NbdClient {
     fn drop(&mut self) {
         // Ignore errors, since the server may already have exited.
-        drop((&self.link.stream).write_all(&message(0, DISCONNECT, 0, 0, 0)));
-        self.link.end("Landfall has stopped reading the disk".to_owned());
+        drop((&self.connection.stream).write_all(&encode_request(0, CMD_DISCONNECT, 0, 0, 0)));
+        self.connection.close("Landfall has stopped reading the disk".to_owned());
         if let Some(listener) = self.listener.take() {
             drop(listener.join());
         }
     }
 }
 
-fn fault(export: &Export, why: &str) -> Refusal {
+fn export_error(export: &Export, why: &str) -> Refusal {
     let (name, socket) = (quoted(&export.name), quoted(&export.socket.to_string_lossy()));
     Refusal::new(
         Class::Failed,

@@ -6,22 +6,22 @@
 use std::io::{self, Read};
 use std::ops::Range;
 
-const SIMPLE: u32 = 0x6744_6698;
-const STRUCTURED: u32 = 0x668e_33ef;
-const DONE: u16 = 1;
-const NONE: u16 = 0;
+const SIMPLE_MAGIC: u32 = 0x6744_6698;
+const STRUCTURED_MAGIC: u32 = 0x668e_33ef;
+const FLAG_DONE: u16 = 1;
+const TYPE_NONE: u16 = 0;
 const OFFSET_DATA: u16 = 1;
 const OFFSET_HOLE: u16 = 2;
 const BLOCK_STATUS: u16 = 5;
 /// Set in the type of every chunk that reports an error.
-const ERROR: u16 = 1 << 15;
+const ERROR_BIT: u16 = 1 << 15;
 
 /// Maximum length of an error chunk: the protocol's string limit plus the fixed fields.
-const ERROR_MAX: u32 = 4096 + 14;
+const MAX_ERROR_BYTES: u32 = 4096 + 14;
 /// Maximum length of a status chunk: QEMU's limit (`NBD_MAX_BLOCK_STATUS_EXTENTS` in nbd/server.c) plus the context ID.
-const STATUS_MAX: u32 = (1 << 20) + 4;
+const MAX_STATUS_CHUNK_BYTES: u32 = (1 << 20) + 4;
 /// Maximum number of non-adjacent fragments in one read. QEMU sends chunks in order, so they merge into one.
-const PIECES_MAX: usize = 1024;
+const MAX_FRAGMENTS: usize = 1024;
 /// Maximum number of metadata contexts that the client negotiates.
 const CONTEXTS_MAX: usize = 2;
 
@@ -33,15 +33,15 @@ pub(super) type Extents = Vec<(u32, u32)>;
 pub(super) struct Request {
     offset: u64,
     length: u32,
-    found: Found,
-    failed: Option<String>,
+    payload: Payload,
+    server_error: Option<String>,
     /// Whether the server reported an I/O error from its disk, as opposed to a failure of its own.
     pub has_read_error: bool,
 }
 
 /// The payload of a reply.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Found {
+pub(super) enum Payload {
     /// The read buffer, and the ranges of it that have been received.
     Bytes(Vec<u8>, Vec<Range<u32>>),
     /// The extents of each metadata context, with the context's ID.
@@ -50,166 +50,168 @@ pub(super) enum Found {
     Done,
 }
 
-fn nonsense<T>(what: impl Into<String>) -> io::Result<T> {
+fn invalid_reply_error<T>(what: impl Into<String>) -> io::Result<T> {
     Err(io::Error::new(io::ErrorKind::InvalidData, format!("the server sent an invalid NBD reply ({})", what.into())))
 }
 
 /// Reads exactly `N` bytes.
-pub(super) fn take<const N: usize>(stream: &mut impl Read) -> io::Result<[u8; N]> {
+pub(super) fn read_array<const N: usize>(stream: &mut impl Read) -> io::Result<[u8; N]> {
     let mut bytes = [0; N];
     stream.read_exact(&mut bytes).map(|()| bytes)
 }
 
-pub(super) fn number16(stream: &mut impl Read) -> io::Result<u16> {
-    take(stream).map(u16::from_be_bytes)
+pub(super) fn read_u16(stream: &mut impl Read) -> io::Result<u16> {
+    read_array(stream).map(u16::from_be_bytes)
 }
 
-pub(super) fn number32(stream: &mut impl Read) -> io::Result<u32> {
-    take(stream).map(u32::from_be_bytes)
+pub(super) fn read_u32(stream: &mut impl Read) -> io::Result<u32> {
+    read_array(stream).map(u32::from_be_bytes)
 }
 
-pub(super) fn number64(stream: &mut impl Read) -> io::Result<u64> {
-    take(stream).map(u64::from_be_bytes)
+pub(super) fn read_u64(stream: &mut impl Read) -> io::Result<u64> {
+    read_array(stream).map(u64::from_be_bytes)
 }
 
 impl Request {
     /// Creates a read request that reuses `buffer`.
     pub fn read(offset: u64, length: u32, mut buffer: Vec<u8>) -> Self {
         buffer.resize(length as usize, 0);
-        Self { offset, length, found: Found::Bytes(buffer, Vec::new()), failed: None, has_read_error: false }
+        Self { offset, length, payload: Payload::Bytes(buffer, Vec::new()), server_error: None, has_read_error: false }
     }
 
     /// Creates a block status request.
     pub fn status(offset: u64, length: u32) -> Self {
-        Self { offset, length, found: Found::Status(Vec::new()), failed: None, has_read_error: false }
+        Self { offset, length, payload: Payload::Status(Vec::new()), server_error: None, has_read_error: false }
     }
 
     /// Creates a write or flush request, whose reply has no payload.
-    pub fn change() -> Self {
-        Self { offset: 0, length: 0, found: Found::Done, failed: None, has_read_error: false }
+    pub fn without_payload() -> Self {
+        Self { offset: 0, length: 0, payload: Payload::Done, server_error: None, has_read_error: false }
     }
 
     /// Reads and validates one chunk of a structured reply.
-    fn chunk(&mut self, kind: u16, length: u32, stream: &mut impl Read) -> io::Result<()> {
-        match (kind, &mut self.found) {
-            (NONE, _) if length == 0 => Ok(()),
-            (kind, _) if kind & ERROR != 0 => self.error(length, stream),
-            (OFFSET_DATA, Found::Bytes(data, come)) if length > 8 => {
-                let at = number64(stream)?.checked_sub(self.offset);
-                let part = within(at, length - 8, self.length)?;
+    fn read_chunk(&mut self, kind: u16, length: u32, stream: &mut impl Read) -> io::Result<()> {
+        match (kind, &mut self.payload) {
+            (TYPE_NONE, _) if length == 0 => Ok(()),
+            (kind, _) if kind & ERROR_BIT != 0 => self.read_error_chunk(length, stream),
+            (OFFSET_DATA, Payload::Bytes(data, received)) if length > 8 => {
+                let at = read_u64(stream)?.checked_sub(self.offset);
+                let part = checked_range(at, length - 8, self.length)?;
                 stream.read_exact(&mut data[part.start as usize..part.end as usize])?;
-                came(come, part)
+                record_received(received, part)
             }
-            (OFFSET_HOLE, Found::Bytes(data, come)) if length == 12 => {
-                let at = number64(stream)?.checked_sub(self.offset);
-                let part = within(at, number32(stream)?, self.length)?;
+            (OFFSET_HOLE, Payload::Bytes(data, received)) if length == 12 => {
+                let at = read_u64(stream)?.checked_sub(self.offset);
+                let part = checked_range(at, read_u32(stream)?, self.length)?;
                 data[part.start as usize..part.end as usize].fill(0);
-                came(come, part)
+                record_received(received, part)
             }
-            (BLOCK_STATUS, Found::Status(contexts)) if (12..=STATUS_MAX).contains(&length) && length % 8 == 4 => {
-                let context = number32(stream)?;
+            (BLOCK_STATUS, Payload::Status(contexts))
+                if (12..=MAX_STATUS_CHUNK_BYTES).contains(&length) && length % 8 == 4 =>
+            {
+                let context = read_u32(stream)?;
                 if contexts.len() == CONTEXTS_MAX || contexts.iter().any(|(known, _)| *known == context) {
-                    return nonsense(format!("context {context} was not asked for"));
+                    return invalid_reply_error(format!("context {context} was not asked for"));
                 }
-                let extents = (0..length / 8).map(|_| Ok((number32(stream)?, number32(stream)?)));
+                let extents = (0..length / 8).map(|_| Ok((read_u32(stream)?, read_u32(stream)?)));
                 let extents = extents.collect::<io::Result<Extents>>()?;
                 // Only the last extent may extend past the requested range.
                 let before = extents.iter().rev().skip(1).map(|(length, _)| u64::from(*length)).sum::<u64>();
                 if extents.iter().any(|(length, _)| *length == 0) || before >= u64::from(self.length) {
-                    return nonsense("extents that are empty or past the request");
+                    return invalid_reply_error("extents that are empty or past the request");
                 }
                 contexts.push((context, extents));
                 Ok(())
             }
-            _ => nonsense(format!("a chunk of type {kind} with {length} bytes")),
+            _ => invalid_reply_error(format!("a chunk of type {kind} with {length} bytes")),
         }
     }
 
-    fn error(&mut self, length: u32, stream: &mut impl Read) -> io::Result<()> {
-        if !(6..=ERROR_MAX).contains(&length) {
-            return nonsense(format!("an error of {length} bytes"));
+    fn read_error_chunk(&mut self, length: u32, stream: &mut impl Read) -> io::Result<()> {
+        if !(6..=MAX_ERROR_BYTES).contains(&length) {
+            return invalid_reply_error(format!("an error of {length} bytes"));
         }
-        let (number, text) = (number32(stream)?, number16(stream)?);
+        let (number, text) = (read_u32(stream)?, read_u16(stream)?);
         let mut rest = vec![0; length as usize - 6];
         stream.read_exact(&mut rest)?;
         let text = String::from_utf8_lossy(rest.get(..usize::from(text)).unwrap_or_default()).into_owned();
-        self.fail(number, &text);
+        self.record_error(number, &text);
         Ok(())
     }
 
-    fn fail(&mut self, number: u32, text: &str) {
-        self.has_read_error = self.found != Found::Done && number as i32 == rustix::io::Errno::IO.raw_os_error();
+    fn record_error(&mut self, number: u32, text: &str) {
+        self.has_read_error = self.payload != Payload::Done && number as i32 == rustix::io::Errno::IO.raw_os_error();
         let number = io::Error::from_raw_os_error(number.min(4095) as i32);
-        self.failed = Some(if text.is_empty() { number.to_string() } else { format!("{text} ({number})") });
+        self.server_error = Some(if text.is_empty() { number.to_string() } else { format!("{text} ({number})") });
     }
 
     /// Returns the payload after the last chunk. The outer error is a protocol violation. The inner error was reported
     /// by the server, and leaves the connection usable.
-    pub fn finish(mut self) -> io::Result<Result<Found, String>> {
-        if let Some(failed) = self.failed {
+    pub fn finish(mut self) -> io::Result<Result<Payload, String>> {
+        if let Some(failed) = self.server_error {
             return Ok(Err(failed));
         }
-        if let Found::Bytes(_, come) = &mut self.found {
-            come.sort_unstable_by_key(|part| part.start);
-            let end = come.iter().try_fold(0, |end, part| (part.start == end).then_some(part.end));
+        if let Payload::Bytes(_, received) = &mut self.payload {
+            received.sort_unstable_by_key(|part| part.start);
+            let end = received.iter().try_fold(0, |end, part| (part.start == end).then_some(part.end));
             if end != Some(self.length) {
-                return nonsense("a read that lacks bytes, or has some twice");
+                return invalid_reply_error("a read that lacks bytes, or has some twice");
             }
         }
-        Ok(Ok(self.found))
+        Ok(Ok(self.payload))
     }
 }
 
 /// Returns the range of `length` bytes at relative offset `at`. Fails if it is empty or exceeds `request_bytes`.
-fn within(at: Option<u64>, length: u32, whole: u32) -> io::Result<Range<u32>> {
+fn checked_range(at: Option<u64>, length: u32, request_bytes: u32) -> io::Result<Range<u32>> {
     let start = at.and_then(|at| u32::try_from(at).ok());
     match start.and_then(|start| Some(start..start.checked_add(length)?)) {
-        Some(part) if length > 0 && part.end <= whole => Ok(part),
-        _ => nonsense("bytes that were not asked for"),
+        Some(part) if length > 0 && part.end <= request_bytes => Ok(part),
+        _ => invalid_reply_error("bytes that were not asked for"),
     }
 }
 
-fn came(come: &mut Vec<Range<u32>>, part: Range<u32>) -> io::Result<()> {
-    let pieces = come.len();
-    match come.last_mut() {
+fn record_received(received: &mut Vec<Range<u32>>, part: Range<u32>) -> io::Result<()> {
+    let pieces = received.len();
+    match received.last_mut() {
         Some(last) if last.end == part.start => last.end = part.end,
-        _ if pieces == PIECES_MAX => return nonsense("a read in too many pieces"),
-        _ => come.push(part),
+        _ if pieces == MAX_FRAGMENTS => return invalid_reply_error("a read in too many pieces"),
+        _ => received.push(part),
     }
     Ok(())
 }
 
 /// Reads one reply or chunk, and looks up its request by handle with `take_request`. Returns the handle, the request,
 /// and whether the reply is complete.
-pub(super) fn receive(
+pub(super) fn read_reply(
     stream: &mut impl Read,
-    asked: impl FnOnce(u64) -> Option<Request>,
+    take_request: impl FnOnce(u64) -> Option<Request>,
 ) -> io::Result<(u64, Request, bool)> {
-    let find = |handle| match asked(handle) {
+    let find = |handle| match take_request(handle) {
         Some(request) => Ok(request),
-        None => nonsense(format!("an answer to request {handle}, which is not open")),
+        None => invalid_reply_error(format!("an answer to request {handle}, which is not open")),
     };
-    match number32(stream)? {
+    match read_u32(stream)? {
         // With structured replies negotiated, reads never get a simple reply. Other commands may, even from QEMU.
-        SIMPLE => {
-            let (error, handle) = (number32(stream)?, number64(stream)?);
+        SIMPLE_MAGIC => {
+            let (error, handle) = (read_u32(stream)?, read_u64(stream)?);
             let mut request = find(handle)?;
-            if error == 0 && request.found == Found::Done {
+            if error == 0 && request.payload == Payload::Done {
                 return Ok((handle, request, true));
             }
-            if error == 0 || matches!(request.found, Found::Bytes(..)) {
-                return nonsense("a simple reply that has no content");
+            if error == 0 || matches!(request.payload, Payload::Bytes(..)) {
+                return invalid_reply_error("a simple reply that has no content");
             }
-            request.fail(error, "");
+            request.record_error(error, "");
             Ok((handle, request, true))
         }
-        STRUCTURED => {
-            let (flags, kind) = (number16(stream)?, number16(stream)?);
-            let (handle, length) = (number64(stream)?, number32(stream)?);
+        STRUCTURED_MAGIC => {
+            let (flags, kind) = (read_u16(stream)?, read_u16(stream)?);
+            let (handle, length) = (read_u64(stream)?, read_u32(stream)?);
             let mut request = find(handle)?;
-            request.chunk(kind, length, stream)?;
-            Ok((handle, request, flags & DONE != 0))
+            request.read_chunk(kind, length, stream)?;
+            Ok((handle, request, flags & FLAG_DONE != 0))
         }
-        magic => nonsense(format!("it begins with {magic:#010x}")),
+        magic => invalid_reply_error(format!("it begins with {magic:#010x}")),
     }
 }

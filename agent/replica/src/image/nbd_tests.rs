@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use proptest::prelude::*;
 
-use super::nbd::{Export, Nbd};
-use super::nbd_reply::{Found, Request, receive};
+use super::nbd::{Export, NbdClient};
+use super::nbd_reply::{Payload, Request, read_reply};
 use super::source::{Readable, Source, Stretch};
-use super::test_disk::whole;
+use super::test_disk::read_all;
 use landfall_kit::content::random_bytes;
 use landfall_kit::nbd::{QemuNbd, has_qemu_nbd, qemu};
 
@@ -41,7 +41,7 @@ fn a_real_server_shows_the_disk_its_holes_and_what_was_written_since_the_mark() 
 
     let server = QemuNbd::show(&folder.path().join("nbd"), &image, "qcow2", Some("mark"));
     let source = Source::view(&export(&server.socket, "qemu:dirty-bitmap:mark"), 12 * MIB).unwrap();
-    assert!(whole(&source) == content);
+    assert!(read_all(&source) == content);
     assert_eq!(source.run_at(3 * MIB, 9 * MIB).unwrap(), Stretch { hole: true, length: 2 * MIB });
     assert_eq!(source.run_at(4 * MIB, 4096).unwrap(), Stretch { hole: true, length: 4096 });
     let changed = [MIB..MIB + 131_072, 5 * MIB..5 * MIB + 65_536, 10 * MIB..10 * MIB + 65_536];
@@ -135,7 +135,7 @@ fn a_server_that_says_nonsense_or_nothing_is_refused_in_time() {
     let says = |name: &str, greeting: Vec<u8>, answer: Answer| {
         let socket = folder.path().join(name);
         let server = server(&socket, greeting, answer);
-        let read = |nbd: Nbd| {
+        let read = |nbd: NbdClient| {
             let mut buffer = [0; 4096];
             nbd.read_at(8192, &mut buffer).map(|()| buffer)
         };
@@ -145,7 +145,7 @@ fn a_server_that_says_nonsense_or_nothing_is_refused_in_time() {
             _ if name.starts_with("cut") => Duration::from_millis(300),
             _ => Duration::from_secs(30),
         };
-        let done = Nbd::open(&export(&socket, "changed"), patience).and_then(read);
+        let done = NbdClient::open(&export(&socket, "changed"), patience).and_then(read);
         server.join().unwrap();
         done
     };
@@ -176,15 +176,15 @@ fn a_server_that_says_nonsense_or_nothing_is_refused_in_time() {
     }
     let endless = [greeting()[..18].to_vec(), option_reply(8, 3, &[0; 12]).repeat(70)].concat();
     assert!(says("endless", endless, |_| Vec::new()).unwrap_err().message.contains("does not end"));
-    let gone = Nbd::open(&export(&folder.path().join("none"), "x"), Duration::from_secs(1)).unwrap_err();
+    let gone = NbdClient::open(&export(&folder.path().join("none"), "x"), Duration::from_secs(1)).unwrap_err();
     assert!(gone.message.contains("none") && gone.remedy.is_some(), "{gone}");
 }
 
 /// What comes of a request of which `said` is the answer.
-fn heard(mut said: &[u8], request: &Request) -> std::io::Result<Result<Found, String>> {
+fn heard(mut said: &[u8], request: &Request) -> std::io::Result<Result<Payload, String>> {
     let mut open = Some(request.clone());
     loop {
-        let (_, request, last) = receive(&mut said, |handle| open.take().filter(|_| handle == 5))?;
+        let (_, request, last) = read_reply(&mut said, |handle| open.take().filter(|_| handle == 5))?;
         if last {
             return request.finish();
         }
@@ -224,13 +224,13 @@ proptest! {
         chunks.push(chunk(5, 1, 0, &[]));
         let (mut said, request) = (chunks.concat(), Request::read(4096, length as u32, vec![7; 9000]));
         match heard(&said, &request) {
-            Ok(Ok(Found::Bytes(bytes, _))) => prop_assert!(!(1..3).contains(&fault) && bytes == content),
+            Ok(Ok(Payload::Bytes(bytes, _))) => prop_assert!(!(1..3).contains(&fault) && bytes == content),
             other => prop_assert!((1..3).contains(&fault) && other.is_err(), "{other:?}"),
         }
         // Any one bit: whatever is made of it, no more than was asked for.
         let at = flip.0 as usize % said.len();
         said[at] ^= 1 << flip.1;
-        if let Ok(Ok(Found::Bytes(bytes, _))) = heard(&said, &request) {
+        if let Ok(Ok(Payload::Bytes(bytes, _))) = heard(&said, &request) {
             prop_assert_eq!(bytes.len(), length);
         }
         drop(heard(&said, &Request::status(4096, length as u32)));
@@ -247,7 +247,7 @@ proptest! {
         let before: u32 = extents[..extents.len() - 1].iter().map(|(length, _)| length).sum();
         let sound = extents.iter().all(|(length, _)| *length > 0) && before < asked;
         match heard(&said, &Request::status(0, asked)) {
-            Ok(found) => prop_assert!(sound && found == Ok(Found::Status(vec![(2, extents)]))),
+            Ok(found) => prop_assert!(sound && found == Ok(Payload::Status(vec![(2, extents)]))),
             Err(_) => prop_assert!(!sound),
         }
     }
@@ -258,7 +258,7 @@ fn a_client_that_ends_leaves_no_thread_behind() {
     let folder = tempfile::tempdir().unwrap();
     let socket = folder.path().join("nbd");
     let server = server(&socket, greeting(), |_| Vec::new());
-    let nbd = Nbd::open(&export(&socket, "changed"), Duration::from_secs(60)).unwrap();
+    let nbd = NbdClient::open(&export(&socket, "changed"), Duration::from_secs(60)).unwrap();
     drop(nbd);
     // Its end of the line is closed, and the server has nobody to wait for.
     server.join().unwrap();

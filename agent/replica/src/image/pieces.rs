@@ -13,7 +13,7 @@ use landfall_proto::Refusal;
 use parking_lot::Mutex;
 
 use super::block_hashes;
-use super::direct::Aligned;
+use super::direct::AlignedBuffer;
 use super::regions::REGION_BYTES;
 use super::source::Readable;
 use super::tree::{self, BLOCK_BYTES, Hash, LEAF_BYTES};
@@ -22,23 +22,23 @@ use super::tree::{self, BLOCK_BYTES, Hash, LEAF_BYTES};
 const READ_BYTES: usize = 512 << 10;
 
 /// Maximum length of a hole piece that spans whole regions. This limits its result to a few kilobytes.
-const HOLE_BYTES: u64 = 128 << 20;
+const MAX_HOLE_BYTES: u64 = 128 << 20;
 
 /// Number of worker threads for a background scan, which leaves the other CPUs to guests.
-const WORKERS: usize = 2;
+const DEFAULT_WORKERS: usize = 2;
 
 /// Maximum number of workers for direct reads. Each CPU gets two, so that one hashes while the other waits.
-const DIRECT_WORKERS: usize = 8;
+const MAX_DIRECT_WORKERS: usize = 8;
 
 /// Nice value of the direct read workers, so that guests take priority.
 const DIRECT_NICE: i32 = 10;
 
 /// Extra buffers for pieces that finished out of order or are being consumed. In total, a scan holds 2 MiB, or up to 40
 /// MiB with direct reads.
-const SPARE: usize = 2;
+const SPARE_BUFFERS: usize = 2;
 
 /// Minimum total length for which worker threads are started.
-const THREADS_FROM: u64 = 8 << 20;
+const MIN_PARALLEL_BYTES: u64 = 8 << 20;
 
 /// A contiguous range of a disk. `data` is `None` for a hole.
 pub(crate) struct Piece<'a> {
@@ -68,8 +68,8 @@ impl<'a> Piece<'a> {
     /// Returns the hash of each block in the piece.
     pub fn block_hashes(&self) -> Vec<Hash> {
         match self.data {
-            Some(data) => block_hashes::of_data(self.offset, data),
-            None => block_hashes::of_zeroes(self.offset, self.length),
+            Some(data) => block_hashes::hash_data(self.offset, data),
+            None => block_hashes::hash_zeroes(self.offset, self.length),
         }
     }
 
@@ -86,124 +86,129 @@ impl<'a> Piece<'a> {
 }
 
 /// Computes a result from a piece. Called on several threads concurrently.
-type Work<'a, T> = &'a (dyn Fn(&Piece<'_>) -> Result<T, Refusal> + Sync);
+type ProcessFn<'a, T> = &'a (dyn Fn(&Piece<'_>) -> Result<T, Refusal> + Sync);
 
 /// Receives each piece and its result in disk order. An error stops the scan.
-type Each<'a, T> = &'a mut dyn FnMut(&Piece<'_>, T) -> Result<(), Refusal>;
+type ConsumeFn<'a, T> = &'a mut dyn FnMut(&Piece<'_>, T) -> Result<(), Refusal>;
 
 /// Splits the sorted `ranges` into block-aligned pieces, runs `work` on each, and passes the results to `each`. If
 /// `regions` is set, consecutive hole regions form a single piece.
-pub(super) fn pieces<T: Send>(
+pub(super) fn process_pieces<T: Send>(
     content: &dyn Readable,
     ranges: &[Range<u64>],
     regions: bool,
-    work: Work<'_, T>,
-    each: Each<'_, T>,
+    work: ProcessFn<'_, T>,
+    each: ConsumeFn<'_, T>,
 ) -> Result<(), Refusal> {
-    pieces_on(WORKERS, content, ranges, regions, work, each)
+    process_with_workers(DEFAULT_WORKERS, content, ranges, regions, work, each)
 }
 
-/// Like [`pieces`], but on up to `workers` threads. Direct reads use their own limit instead.
-pub(crate) fn pieces_on<T: Send>(
+/// Like [`process_pieces`], but on up to `workers` threads. Direct reads use their own limit instead.
+pub(crate) fn process_with_workers<T: Send>(
     workers: usize,
     content: &dyn Readable,
     ranges: &[Range<u64>],
     regions: bool,
-    work: Work<'_, T>,
-    each: Each<'_, T>,
+    work: ProcessFn<'_, T>,
+    each: ConsumeFn<'_, T>,
 ) -> Result<(), Refusal> {
-    if ranges.iter().map(|range| range.end.saturating_sub(range.start)).sum::<u64>() < THREADS_FROM {
-        return one_by_one(content, Runs::new(ranges, regions), work, each);
+    if ranges.iter().map(|range| range.end.saturating_sub(range.start)).sum::<u64>() < MIN_PARALLEL_BYTES {
+        return process_sequentially(content, PieceSplitter::new(ranges, regions), work, each);
     }
     let processors = thread::available_parallelism().map_or(1, usize::from);
-    let (filled, come) = channel();
-    let (used, empty) = channel();
-    let workers = if content.is_direct() { DIRECT_WORKERS.min(2 * processors) } else { processors.min(workers) };
-    for _ in 0..workers + SPARE {
-        _ = used.send(Aligned::default());
+    let (result_tx, result_rx) = channel();
+    let (buffer_tx, empty) = channel();
+    let workers = if content.is_direct() { MAX_DIRECT_WORKERS.min(2 * processors) } else { processors.min(workers) };
+    for _ in 0..workers + SPARE_BUFFERS {
+        _ = buffer_tx.send(AlignedBuffer::default());
     }
-    let course = Mutex::new(Course { runs: Runs::new(ranges, regions), next: 0, empty });
+    let queue =
+        Mutex::new(WorkQueue { splitter: PieceSplitter::new(ranges, regions), next_number: 0, free_buffers: empty });
     thread::scope(|scope| {
-        let course = &course;
-        let begun = (0..workers).filter(|_| {
-            let filled = filled.clone();
-            let worker = move || take_pieces(content, course, work, &filled);
+        let queue = &queue;
+        let spawned = (0..workers).filter(|_| {
+            let result_tx = result_tx.clone();
+            let worker = move || run_worker(content, queue, work, &result_tx);
             thread::Builder::new().name("read-ahead".to_owned()).spawn_scoped(scope, worker).is_ok()
         });
-        if begun.count() == 0 {
-            return one_by_one(content, Runs::new(ranges, regions), work, each);
+        if spawned.count() == 0 {
+            return process_sequentially(content, PieceSplitter::new(ranges, regions), work, each);
         }
         // Only the workers hold senders now, so the channel closes when they finish.
-        drop(filled);
-        in_order(&come, used, each)
+        drop(result_tx);
+        consume_in_order(&result_rx, buffer_tx, each)
     })
 }
 
 /// Passes the workers' results to `each` in disk order. On error, stops recycling buffers, which stops the workers.
-fn in_order<T>(come: &Receiver<Done<T>>, used: Sender<Aligned>, each: Each<'_, T>) -> Result<(), Refusal> {
-    let (mut early, mut next) = (BTreeMap::new(), 0);
-    while let Ok((number, done)) = come.recv() {
-        early.insert(number, done);
-        while let Some(done) = early.remove(&next) {
-            let (owned, found) = done?;
-            each(&owned.piece(), found)?;
+fn consume_in_order<T>(
+    result_rx: &Receiver<PieceResult<T>>,
+    buffer_tx: Sender<AlignedBuffer>,
+    each: ConsumeFn<'_, T>,
+) -> Result<(), Refusal> {
+    let (mut out_of_order, mut next) = (BTreeMap::new(), 0);
+    while let Ok((number, done)) = result_rx.recv() {
+        out_of_order.insert(number, done);
+        while let Some(done) = out_of_order.remove(&next) {
+            let (owned, output) = done?;
+            each(&owned.as_piece(), output)?;
             next += 1;
             // The workers may already have exited.
-            _ = used.send(owned.buffer);
+            _ = buffer_tx.send(owned.buffer);
         }
     }
-    drop(used);
+    drop(buffer_tx);
     Ok(())
 }
 
 /// A piece's sequence number and the result of processing it.
-type Done<T> = (u64, Result<(Owned, T), Refusal>);
+type PieceResult<T> = (u64, Result<(OwnedPiece, T), Refusal>);
 
 /// A piece that owns its buffer, to be sent between threads. Holes hold a buffer too, which bounds the queue length.
-struct Owned {
+struct OwnedPiece {
     offset: u64,
     length: u64,
     hole: bool,
-    buffer: Aligned,
+    buffer: AlignedBuffer,
 }
 
-impl Owned {
+impl OwnedPiece {
     /// Reads the data. Volumes do not report holes, so an all-zero direct read becomes a hole, which needs no hashing.
     fn read(&mut self, content: &dyn Readable) -> Result<(), Refusal> {
         if !self.hole {
-            let data = self.buffer.room(self.length as usize);
+            let data = self.buffer.slice_mut(self.length as usize);
             content.read_at(self.offset, data)?;
             self.hole = content.is_direct() && tree::is_zero(data);
         }
         Ok(())
     }
 
-    fn piece(&self) -> Piece<'_> {
+    fn as_piece(&self) -> Piece<'_> {
         let data = (!self.hole).then(|| self.buffer.filled(self.length as usize));
         Piece { offset: self.offset, length: self.length, data }
     }
 }
 
 /// The shared state from which workers claim pieces and buffers.
-struct Course<'a> {
-    runs: Runs<'a>,
+struct WorkQueue<'a> {
+    splitter: PieceSplitter<'a>,
     /// The number of the next piece.
-    next: u64,
-    empty: Receiver<Aligned>,
+    next_number: u64,
+    free_buffers: Receiver<AlignedBuffer>,
 }
 
-impl Course<'_> {
+impl WorkQueue<'_> {
     /// Claims the next unread piece together with a buffer, so that the earliest piece never waits for one. Returns
     /// `None` at the end, or if the scan was aborted.
-    fn next(&mut self, content: &dyn Readable) -> Option<(u64, Result<Owned, Refusal>)> {
-        let buffer = self.empty.recv().ok()?;
-        let number = self.next;
-        self.next += 1;
-        match self.runs.next(content) {
-            Ok(Some((offset, length, hole))) => Some((number, Ok(Owned { offset, length, hole, buffer }))),
+    fn next(&mut self, content: &dyn Readable) -> Option<(u64, Result<OwnedPiece, Refusal>)> {
+        let buffer = self.free_buffers.recv().ok()?;
+        let number = self.next_number;
+        self.next_number += 1;
+        match self.splitter.next(content) {
+            Ok(Some((offset, length, hole))) => Some((number, Ok(OwnedPiece { offset, length, hole, buffer }))),
             Ok(None) => None,
             Err(refusal) => {
-                self.runs.end();
+                self.splitter.stop();
                 Some((number, Err(refusal)))
             }
         }
@@ -211,64 +216,69 @@ impl Course<'_> {
 }
 
 /// Reads and processes pieces until none remain or an error occurs.
-fn take_pieces<T>(content: &dyn Readable, course: &Mutex<Course<'_>>, work: Work<'_, T>, filled: &Sender<Done<T>>) {
+fn run_worker<T>(
+    content: &dyn Readable,
+    queue: &Mutex<WorkQueue<'_>>,
+    work: ProcessFn<'_, T>,
+    result_tx: &Sender<PieceResult<T>>,
+) {
     if content.is_direct() {
         // On Linux, `nice` affects only the calling thread.
         _ = rustix::process::nice(DIRECT_NICE);
     }
     loop {
-        let taken = course.lock().next(content);
-        let Some((number, piece)) = taken else { return };
+        let claimed = queue.lock().next(content);
+        let Some((number, piece)) = claimed else { return };
         let done = piece.and_then(|mut piece| {
             piece.read(content)?;
-            let found = work(&piece.piece())?;
-            Ok((piece, found))
+            let output = work(&piece.as_piece())?;
+            Ok((piece, output))
         });
         let failed = done.is_err();
         // Sending fails if the consumer has already stopped.
-        if filled.send((number, done)).is_err() || failed {
+        if result_tx.send((number, done)).is_err() || failed {
             return;
         }
     }
 }
 
-fn one_by_one<T>(
+fn process_sequentially<T>(
     content: &dyn Readable,
-    mut runs: Runs<'_>,
-    work: Work<'_, T>,
-    each: Each<'_, T>,
+    mut splitter: PieceSplitter<'_>,
+    work: ProcessFn<'_, T>,
+    each: ConsumeFn<'_, T>,
 ) -> Result<(), Refusal> {
-    let mut owned = Owned { offset: 0, length: 0, hole: true, buffer: Aligned::default() };
-    while let Some((offset, length, hole)) = runs.next(content)? {
-        owned = Owned { offset, length, hole, ..owned };
+    let mut owned = OwnedPiece { offset: 0, length: 0, hole: true, buffer: AlignedBuffer::default() };
+    while let Some((offset, length, hole)) = splitter.next(content)? {
+        owned = OwnedPiece { offset, length, hole, ..owned };
         owned.read(content)?;
-        let piece = owned.piece();
-        let found = work(&piece)?;
-        each(&piece, found)?;
+        let piece = owned.as_piece();
+        let output = work(&piece)?;
+        each(&piece, output)?;
     }
     Ok(())
 }
 
 /// Splits byte ranges into read-sized data pieces and holes, in order.
-struct Runs<'a> {
+struct PieceSplitter<'a> {
     /// The ranges that have not been started yet.
     ranges: std::slice::Iter<'a, Range<u64>>,
     offset: u64,
     end: u64,
     /// The end of the current stretch of data or hole, cached so that one query serves many pieces.
-    seen: u64,
+    stretch_end: u64,
     hole: bool,
     /// Whether consecutive hole regions form a single piece.
     regions: bool,
 }
 
-impl<'a> Runs<'a> {
+impl<'a> PieceSplitter<'a> {
     fn new(ranges: &'a [Range<u64>], regions: bool) -> Self {
-        Self { ranges: ranges.iter(), offset: 0, end: 0, seen: 0, hole: false, regions }
+        Self { ranges: ranges.iter(), offset: 0, end: 0, stretch_end: 0, hole: false, regions }
     }
 
     /// Discards all remaining ranges.
-    fn end(&mut self) {
+    fn stop(&mut self) {
         self.ranges = [].iter();
         self.offset = self.end;
     }
@@ -278,23 +288,24 @@ impl<'a> Runs<'a> {
         while self.offset >= self.end {
             let Some(range) = self.ranges.next() else { return Ok(None) };
             (self.offset, self.end) = (range.start, range.end.min(content.bytes()));
-            self.seen = range.start;
+            self.stretch_end = range.start;
         }
         let (offset, left) = (self.offset, self.end - self.offset);
-        if offset >= self.seen {
+        if offset >= self.stretch_end {
             let run = content.run_at(offset, left)?;
             // Round holes down to whole blocks. A short block at the end of the disk counts as whole.
-            let whole = if run.length == left { left } else { run.length - run.length % BLOCK_BYTES };
-            self.hole = run.hole && whole > 0;
-            self.seen = offset + if self.hole { whole } else { run.length.next_multiple_of(BLOCK_BYTES) };
+            let aligned = if run.length == left { left } else { run.length - run.length % BLOCK_BYTES };
+            self.hole = run.hole && aligned > 0;
+            self.stretch_end = offset + if self.hole { aligned } else { run.length.next_multiple_of(BLOCK_BYTES) };
         }
-        let alike = left.min(self.seen - offset);
-        let most = if self.regions && content.is_direct() { REGION_BYTES } else { READ_BYTES as u64 };
-        let length = match self.regions && self.hole && offset.is_multiple_of(REGION_BYTES) && alike >= REGION_BYTES {
-            true => (alike - alike % REGION_BYTES).min(HOLE_BYTES),
-            // End pieces at leaf boundaries, so that leaves are not split.
-            false => alike.min(most - offset % most),
-        };
+        let stretch_left = left.min(self.stretch_end - offset);
+        let max_bytes = if self.regions && content.is_direct() { REGION_BYTES } else { READ_BYTES as u64 };
+        let length =
+            match self.regions && self.hole && offset.is_multiple_of(REGION_BYTES) && stretch_left >= REGION_BYTES {
+                true => (stretch_left - stretch_left % REGION_BYTES).min(MAX_HOLE_BYTES),
+                // End pieces at leaf boundaries, so that leaves are not split.
+                false => stretch_left.min(max_bytes - offset % max_bytes),
+            };
         self.offset += length;
         Ok(Some((offset, length, self.hole)))
     }
@@ -316,7 +327,7 @@ mod tests {
 
     impl Striped {
         fn new(fails_at: u64) -> Self {
-            let mut bytes = random_bytes(THREADS_FROM as usize * 2 + 5000, 3);
+            let mut bytes = random_bytes(MIN_PARALLEL_BYTES as usize * 2 + 5000, 3);
             for (number, stripe) in bytes.chunks_mut(1 << 20).enumerate() {
                 if number % 2 == 1 {
                     stripe.fill(0);
@@ -358,9 +369,9 @@ mod tests {
             };
             let range = [BLOCK_BYTES..5 << 20, (5 << 20) + 8192..disk.bytes()];
             if ahead {
-                pieces(&disk, &range, false, &work, &mut take)
+                process_pieces(&disk, &range, false, &work, &mut take)
             } else {
-                one_by_one(&disk, Runs::new(&range, false), &work, &mut take)
+                process_sequentially(&disk, PieceSplitter::new(&range, false), &work, &mut take)
             }
             .unwrap();
         }
@@ -372,10 +383,11 @@ mod tests {
     fn a_read_that_fails_ahead_is_the_failure_of_the_pass_once_its_turn_has_come() {
         let disk = Striped::new(10 << 20);
         let mut until = 0;
-        let failed = pieces(&disk, std::slice::from_ref(&(0..disk.bytes())), false, &|_| Ok(()), &mut |piece, ()| {
-            until = piece.offset + piece.length;
-            Ok(())
-        });
+        let failed =
+            process_pieces(&disk, std::slice::from_ref(&(0..disk.bytes())), false, &|_| Ok(()), &mut |piece, ()| {
+                until = piece.offset + piece.length;
+                Ok(())
+            });
         assert_eq!(failed.unwrap_err().code, "io_error");
         assert_eq!(until, 10 << 20);
     }
@@ -384,10 +396,11 @@ mod tests {
     fn a_pass_that_is_given_up_ends_its_reading_too() {
         let disk = Striped::new(u64::MAX);
         let mut taken = 0;
-        let ended = pieces(&disk, std::slice::from_ref(&(0..disk.bytes())), false, &|_| Ok(()), &mut |_, ()| {
-            taken += 1;
-            if taken < 3 { Ok(()) } else { Err(Refusal::new(Class::Failed, "enough", "no more is wanted")) }
-        });
+        let ended =
+            process_pieces(&disk, std::slice::from_ref(&(0..disk.bytes())), false, &|_| Ok(()), &mut |_, ()| {
+                taken += 1;
+                if taken < 3 { Ok(()) } else { Err(Refusal::new(Class::Failed, "enough", "no more is wanted")) }
+            });
         assert_eq!((ended.unwrap_err().code.as_str(), taken), ("enough", 3));
     }
 
@@ -399,7 +412,7 @@ mod tests {
             at if at >= 5 << 20 => Err(Refusal::new(Class::Failed, "no_hash", format!("{at}"))),
             _ => Ok(()),
         };
-        let failed = pieces(&disk, std::slice::from_ref(&(0..disk.bytes())), false, &work, &mut |piece, ()| {
+        let failed = process_pieces(&disk, std::slice::from_ref(&(0..disk.bytes())), false, &work, &mut |piece, ()| {
             until = piece.offset + piece.length;
             Ok(())
         });

@@ -16,7 +16,7 @@ use landfall_proto::{Class, Refusal};
 use serde_json::{Value, json};
 
 use super::durable::{self, fault};
-use super::nbd::{self, Export, Nbd};
+use super::nbd::{self, Export, NbdClient};
 use super::unchanged::Volumes;
 use super::{Image, ImageFormat, Readable, Stretch, links, qcow2};
 use crate::codes;
@@ -25,12 +25,12 @@ use crate::evidence::Evidence;
 /// The program that serves an image.
 pub const QEMU_NBD: &str = "qemu-nbd";
 /// Polling interval while waiting for `qemu-nbd` to start or exit.
-const POLL: Duration = Duration::from_millis(5);
-const POLLS: u32 = 6000;
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
+const MAX_STARTUP_POLLS: u32 = 6000;
 
 /// Returns true if `path` refers to a block device.
 pub fn is_device(path: &Path) -> bool {
-    path.metadata().is_ok_and(|found| found.file_type().is_block_device())
+    path.metadata().is_ok_and(|metadata| metadata.file_type().is_block_device())
 }
 
 /// Returns true if the image must be read through `qemu-nbd`.
@@ -46,10 +46,10 @@ pub fn file_name(path: &Path, format: ImageFormat) -> String {
 
 /// Returns the QEMU block options that open the image without locking it.
 pub fn options(path: &Path, format: ImageFormat) -> Value {
-    described(path, format, true)
+    block_options(path, format, true)
 }
 
-fn described(path: &Path, format: ImageFormat, is_shared: bool) -> Value {
+fn block_options(path: &Path, format: ImageFormat, is_shared: bool) -> Value {
     let driver = if is_device(path) { "host_device" } else { "file" };
     let file = json!({ "driver": driver, "filename": path.to_string_lossy() });
     json!({ "driver": format.word(), "force-share": is_shared, "file": file })
@@ -61,7 +61,7 @@ pub fn missing(program: &str, error: &io::Error) -> Refusal {
         .remedy("install it with `apt install qemu-utils` on Debian and Ubuntu, or `dnf install qemu-img` on RHEL")
 }
 
-fn unusable(path: &Path, format: ImageFormat, why: &str) -> Refusal {
+fn unusable_error(path: &Path, format: ImageFormat, why: &str) -> Refusal {
     let (word, why) = (format.word(), why.trim().replace('\n', ": "));
     Refusal::new(
         Class::Failed,
@@ -81,16 +81,16 @@ pub fn measure(path: &Path, format: ImageFormat) -> Result<u64, Refusal> {
         let message = format!("reading image {} requires the QEMU tools, but {}", path.display(), refusal.message);
         Refusal { message, ..refusal }
     })?;
-    let found: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
-    let Some(bytes) = found["virtual-size"].as_u64() else {
-        return Err(unusable(path, format, &String::from_utf8_lossy(&output.stderr)));
+    let info: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
+    let Some(bytes) = info["virtual-size"].as_u64() else {
+        return Err(unusable_error(path, format, &String::from_utf8_lossy(&output.stderr)));
     };
-    let specific = &found["format-specific"]["data"];
+    let specific = &info["format-specific"]["data"];
     let extents = specific["extents"].as_array().into_iter().flatten().map(|extent| &extent["filename"]);
-    let mut files = extents.chain([&found["backing-filename"], &specific["data-file"]]).filter_map(Value::as_str);
+    let mut files = extents.chain([&info["backing-filename"], &specific["data-file"]]).filter_map(Value::as_str);
     let Some(other) = files.find(|file| Path::new(file) != path) else { return Ok(bytes) };
     let why = format!("part of the disk is stored in another file, {other}");
-    Err(unusable(path, format, &why).remedy(qcow2::conversion(path, format.word())))
+    Err(unusable_error(path, format, &why).remedy(qcow2::conversion(path, format.word())))
 }
 
 /// Runs `qemu-img` with the arguments `words`, `path` and `last`, in that order.
@@ -101,8 +101,8 @@ pub fn change(words: &[&str], path: &Path, last: &str) -> Result<(), Refusal> {
     if done.status.success() {
         return Ok(());
     }
-    let said = String::from_utf8_lossy(&done.stderr).trim().replace('\n', ": ");
-    Err(Refusal::new(Class::Failed, codes::IMAGE_UNUSABLE, said))
+    let error_text = String::from_utf8_lossy(&done.stderr).trim().replace('\n', ": ");
+    Err(Refusal::new(Class::Failed, codes::IMAGE_UNUSABLE, error_text))
 }
 
 /// Creates an empty image that only its owner can read. Fails if the file already exists.
@@ -132,35 +132,43 @@ pub(super) struct Server(Child);
 
 impl Server {
     /// Starts a read-only server for `image` and connects to it.
-    pub(super) fn open(image: &Image) -> Result<(Nbd, Self), Refusal> {
+    pub(super) fn open(image: &Image) -> Result<(NbdClient, Self), Refusal> {
         let mut command = Command::new(QEMU_NBD);
         command.arg("--read-only").arg(file_name(&image.path, image.format)).stdin(Stdio::null());
-        Self::serve(command, image, nbd::DEADLINE)
+        Self::spawn_and_connect(command, image, nbd::DEADLINE)
     }
 
-    fn serve(mut command: Command, image: &Image, deadline: Duration) -> Result<(Nbd, Self), Refusal> {
-        let mut private = tempfile::Builder::new();
-        private.prefix("landfall-").permissions(std::os::unix::fs::PermissionsExt::from_mode(0o700));
+    fn spawn_and_connect(
+        mut command: Command,
+        image: &Image,
+        deadline: Duration,
+    ) -> Result<(NbdClient, Self), Refusal> {
+        let mut builder = tempfile::Builder::new();
+        builder.prefix("landfall-").permissions(std::os::unix::fs::PermissionsExt::from_mode(0o700));
         let folder =
-            private.tempdir().map_err(|error| fault("create a directory in", &std::env::temp_dir(), &error))?;
+            builder.tempdir().map_err(|error| fault("create a directory in", &std::env::temp_dir(), &error))?;
         let export = Export { socket: folder.path().join("nbd"), name: image.target.to_string(), changed: None };
         command.args(["--export-name", &export.name, "--socket"]).arg(&export.socket);
         command.stdout(Stdio::null()).stderr(Stdio::piped());
         let mut server = Self(command.spawn().map_err(|error| missing(QEMU_NBD, &error))?);
-        let mut said = String::new();
-        for _ in 0..POLLS {
+        let mut error_text = String::new();
+        for _ in 0..MAX_STARTUP_POLLS {
             // `qemu-nbd` creates its socket, then listens, then opens the image, and exits if opening fails.
-            match UnixStream::connect(&export.socket).map(|stream| Nbd::over(stream, &export, deadline)) {
-                Ok(Ok(view)) => return Ok((view, server)),
-                _ if !said.is_empty() || !matches!(server.0.try_wait(), Ok(None)) => break,
-                Ok(Err(refusal)) => said = refusal.message + "\n",
+            match UnixStream::connect(&export.socket).map(|stream| NbdClient::from_stream(stream, &export, deadline)) {
+                Ok(Ok(client)) => return Ok((client, server)),
+                _ if !error_text.is_empty() || !matches!(server.0.try_wait(), Ok(None)) => break,
+                Ok(Err(refusal)) => error_text = refusal.message + "\n",
                 Err(_) => {}
             }
-            std::thread::sleep(POLL);
+            std::thread::sleep(POLL_INTERVAL);
         }
         _ = server.0.kill();
-        _ = server.0.stderr.take().map(|mut errors| errors.read_to_string(&mut said));
-        Err(unusable(&image.path, image.format, if said.is_empty() { "qemu-nbd does not answer" } else { &said }))
+        _ = server.0.stderr.take().map(|mut errors| errors.read_to_string(&mut error_text));
+        Err(unusable_error(
+            &image.path,
+            image.format,
+            if error_text.is_empty() { "qemu-nbd does not answer" } else { &error_text },
+        ))
     }
 }
 
@@ -172,13 +180,13 @@ impl Drop for Server {
 }
 
 /// Request timeout for writable images. It is long because a flush waits for all earlier writes.
-const WRITE_DEADLINE: Duration = Duration::from_secs(600);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Shell script that runs its arguments as a command, and terminates the command when stdin closes.
 ///
 /// A server without a client would otherwise outlive a killed agent and keep the image locked. `qemu-nbd` can miss a
 /// signal during startup, so the watcher repeats SIGTERM until its parent exits, and uses SIGKILL after 30 seconds.
-const WHILE_INPUT_IS_OPEN: &str = r#"exec 3<&0
+const KILL_ON_EOF_SCRIPT: &str = r#"exec 3<&0
 (
   read -r _ <&3
   tries=0
@@ -190,43 +198,43 @@ const WHILE_INPUT_IS_OPEN: &str = r#"exec 3<&0
 exec "$@""#;
 
 /// Number of polls to wait for a clean shutdown, during which the server saves other programs' dirty bitmaps.
-const CLOSING_POLLS: u32 = 24_000;
+const MAX_SHUTDOWN_POLLS: u32 = 24_000;
 
 /// An image that is open for writing, under QEMU's exclusive lock.
-pub(crate) struct Writable {
+pub(crate) struct WritableImage {
     target: DiskTarget,
     path: PathBuf,
     // Must be dropped before the server, which exits when this connection closes.
-    disk: Nbd,
-    _server: Option<Closing>,
+    disk: NbdClient,
+    _server: Option<ShutdownGuard>,
 }
 
-struct Closing(Server);
+struct ShutdownGuard(Server);
 
-impl Drop for Closing {
+impl Drop for ShutdownGuard {
     fn drop(&mut self) {
         drop(self.0.0.stdin.take());
-        for _ in (0..CLOSING_POLLS).take_while(|_| matches!(self.0.0.try_wait(), Ok(None))) {
-            std::thread::sleep(POLL);
+        for _ in (0..MAX_SHUTDOWN_POLLS).take_while(|_| matches!(self.0.0.try_wait(), Ok(None))) {
+            std::thread::sleep(POLL_INTERVAL);
         }
     }
 }
 
-impl Writable {
+impl WritableImage {
     pub(crate) fn open(image: &Image, volumes: &Volumes) -> Result<Self, Refusal> {
         if let Some(export) = volumes.export(&image.path) {
             return Ok(Self {
                 target: image.target.clone(),
                 path: image.path.clone(),
-                disk: Nbd::open(&export, WRITE_DEADLINE)?,
+                disk: NbdClient::open(&export, WRITE_TIMEOUT)?,
                 _server: None,
             });
         }
         let mut command = Command::new("/bin/sh");
-        command.args(["-c", WHILE_INPUT_IS_OPEN, "sh", QEMU_NBD]).stdin(Stdio::piped());
-        command.arg(format!("json:{}", described(&image.path, image.format, false)));
-        let (disk, server) = Server::serve(command, image, WRITE_DEADLINE)?;
-        Ok(Self { target: image.target.clone(), path: image.path.clone(), disk, _server: Some(Closing(server)) })
+        command.args(["-c", KILL_ON_EOF_SCRIPT, "sh", QEMU_NBD]).stdin(Stdio::piped());
+        command.arg(format!("json:{}", block_options(&image.path, image.format, false)));
+        let (disk, server) = Server::spawn_and_connect(command, image, WRITE_TIMEOUT)?;
+        Ok(Self { target: image.target.clone(), path: image.path.clone(), disk, _server: Some(ShutdownGuard(server)) })
     }
 
     /// Writes `data` at `offset`, or `length` zeroes if `data` is `None`. Fails unless `evidence` covers the image.
@@ -246,17 +254,21 @@ impl Writable {
     }
 }
 
-impl Readable for Writable {
+impl Readable for WritableImage {
     fn bytes(&self) -> u64 {
         self.disk.bytes()
     }
 
     fn run_at(&self, offset: u64, max: u64) -> Result<Stretch, Refusal> {
-        self.disk.run_at(offset, max).map_err(|why| super::damage::at_offset(self.target.as_str(), offset, why))
+        self.disk
+            .run_at(offset, max)
+            .map_err(|why| super::damage::annotate_read_error(self.target.as_str(), offset, why))
     }
 
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> Result<(), Refusal> {
-        self.disk.read_at(offset, buffer).map_err(|why| super::damage::at_offset(self.target.as_str(), offset, why))
+        self.disk
+            .read_at(offset, buffer)
+            .map_err(|why| super::damage::annotate_read_error(self.target.as_str(), offset, why))
     }
 }
 
@@ -271,7 +283,7 @@ mod tests {
         let image = Image { target: "vda".parse().unwrap(), path: "none".into(), format: ImageFormat::Raw, bytes: 1 };
         let mut command = Command::new("/bin/sh");
         command.args(["-c", "touch \"$4\"; sleep 0.3; echo awaited >&2", "sh"]);
-        let refusal = Server::serve(command, &image, nbd::DEADLINE).err().unwrap();
+        let refusal = Server::spawn_and_connect(command, &image, nbd::DEADLINE).err().unwrap();
         assert!(refusal.message.ends_with("awaited"), "{refusal}");
     }
 
@@ -279,7 +291,7 @@ mod tests {
     fn a_server_that_misses_the_first_signal_ends_with_its_input() {
         let deaf_once = "trap 'trap - TERM' TERM; echo; for _ in $(seq 200); do sleep 0.1; done";
         let mut command = Command::new("/bin/sh");
-        command.args(["-c", WHILE_INPUT_IS_OPEN, "sh", "/bin/sh", "-c", deaf_once]);
+        command.args(["-c", KILL_ON_EOF_SCRIPT, "sh", "/bin/sh", "-c", deaf_once]);
         let mut server = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
         server.stdout.take().unwrap().read_exact(&mut [0]).unwrap();
         // Waiting closes its input.

@@ -10,7 +10,7 @@ use std::os::unix::fs::FileExt;
 use landfall_proto::Refusal;
 
 use super::entry::IndexForm;
-use super::index::{HASH_BYTES, HashIndex, TABLE_AT};
+use super::index::{HASH_BYTES, HashIndex, TABLE_OFFSET};
 use super::source::Readable;
 use super::tree::{BLOCK_BYTES, Hash, LEAF_BYTES};
 use super::zeroes;
@@ -28,7 +28,7 @@ pub(crate) const SECTION_REGIONS: u64 = SECTION_BYTES / REGION_BYTES;
 /// Size of a table entry: the hash and the hole bitmap.
 const ENTRY_BYTES: u64 = 40;
 /// The table's size is rounded up to a multiple of this.
-const PAGE: u64 = 4096;
+const PAGE_BYTES: u64 = 4096;
 
 /// The table entry of a region or a section.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -46,7 +46,7 @@ impl Region {
     }
 
     /// Creates the entry of a region whose node hashes are stored in the index.
-    pub(super) fn of(hash: Hash) -> Self {
+    pub(super) fn with_data(hash: Hash) -> Self {
         Self { hash, holes: 0 }
     }
 
@@ -66,14 +66,14 @@ impl Region {
     }
 
     /// Creates the entry of the section that consists of `regions` and has the given `hash`.
-    pub(super) fn above(regions: &[Self], hash: Hash) -> Self {
-        if regions.iter().all(|region| region.hole_hash().is_some()) { Self::hole(hash) } else { Self::of(hash) }
+    pub(super) fn for_section(regions: &[Self], hash: Hash) -> Self {
+        if regions.iter().all(|region| region.hole_hash().is_some()) { Self::hole(hash) } else { Self::with_data(hash) }
     }
 
     /// Reads `count` table entries from `file`, starting at entry `first`.
     pub(super) fn read(file: &File, first: u64, count: u64) -> io::Result<Vec<Self>> {
         let mut bytes = vec![0; (count * ENTRY_BYTES) as usize];
-        file.read_exact_at(&mut bytes, place(first))?;
+        file.read_exact_at(&mut bytes, entry_offset(first))?;
         let entry = |bytes: &[u8]| {
             let (hash, holes) = bytes.split_at(32);
             Self {
@@ -85,19 +85,19 @@ impl Region {
     }
 
     /// Encodes the entry for storage.
-    pub(super) fn bytes(&self) -> Vec<u8> {
+    pub(super) fn encode(&self) -> Vec<u8> {
         [&self.hash[..], &self.holes.to_le_bytes()].concat()
     }
 
     /// Writes this entry to position `number` of the table in `file`.
     pub(super) fn write(&self, file: &File, number: u64) -> io::Result<()> {
-        file.write_all_at(&self.bytes(), place(number))
+        file.write_all_at(&self.encode(), entry_offset(number))
     }
 }
 
 /// Returns the file offset of table entry `number`.
-pub(super) const fn place(number: u64) -> u64 {
-    TABLE_AT + number * ENTRY_BYTES
+pub(super) const fn entry_offset(number: u64) -> u64 {
+    TABLE_OFFSET + number * ENTRY_BYTES
 }
 
 /// Returns the number of region entries: one per full region, or none if one region, the root, covers the disk.
@@ -113,7 +113,7 @@ pub(crate) const fn sections(disk_bytes: u64) -> u64 {
 
 /// Returns the page-aligned size of a table with the given number of `entries`.
 pub(super) const fn entries_bytes(entries: u64) -> u64 {
-    (entries * ENTRY_BYTES).next_multiple_of(PAGE)
+    (entries * ENTRY_BYTES).next_multiple_of(PAGE_BYTES)
 }
 
 /// Returns the size of a disk's region table.
@@ -123,7 +123,7 @@ pub(super) const fn table_bytes(disk_bytes: u64) -> u64 {
 
 /// Returns the size of a block index for a disk of `disk_bytes` whose non-empty regions total `data_bytes`.
 pub const fn index_bytes(disk_bytes: u64, data_bytes: u64) -> u64 {
-    TABLE_AT + table_bytes(disk_bytes) + data_bytes.div_ceil(BLOCK_BYTES) * HASH_BYTES
+    TABLE_OFFSET + table_bytes(disk_bytes) + data_bytes.div_ceil(BLOCK_BYTES) * HASH_BYTES
 }
 
 /// Returns the total size of the regions of `content` that are not entirely holes. Performs blocking I/O to find them.
@@ -141,7 +141,7 @@ pub fn data_bytes(content: &dyn Readable) -> Result<u64, Refusal> {
 
 impl HashIndex {
     /// Returns the number of nodes in a region.
-    pub(super) fn region_nodes(&self) -> u64 {
+    pub(super) fn nodes_per_region(&self) -> u64 {
         (REGION_BYTES / self.node_bytes()).max(1)
     }
 
@@ -151,45 +151,46 @@ impl HashIndex {
     }
 
     /// Reads up to `limit` region entries, starting at region `first`.
-    pub(super) fn regions(&self, mut first: u64, wanted: u64) -> Result<Vec<Region>, Refusal> {
-        let end = (first + wanted).min(if self.has_table() { count(self.disk_bytes()) } else { 0 });
-        let mut found = Vec::new();
+    pub(super) fn regions(&self, mut first: u64, limit: u64) -> Result<Vec<Region>, Refusal> {
+        let end = (first + limit).min(if self.has_table() { count(self.disk_bytes()) } else { 0 });
+        let mut entries = Vec::new();
         while first < end {
             let stop = end.min((first + 1).next_multiple_of(SECTION_REGIONS));
             match self.sections(first / SECTION_REGIONS, 1)?.pop().unwrap_or_default().hole_hash() {
-                Some(_) => found.extend((first..stop).map(|number| Region::hole(zeroes::region(number)))),
-                None => found.extend(self.table(first, stop - first)?),
+                Some(_) => entries.extend((first..stop).map(|number| Region::hole(zeroes::region(number)))),
+                None => entries.extend(self.read_table(first, stop - first)?),
             }
             first = stop;
         }
-        Ok(found)
+        Ok(entries)
     }
 
     /// Reads up to `limit` section entries, starting at section `first`.
-    pub(super) fn sections(&self, first: u64, wanted: u64) -> Result<Vec<Region>, Refusal> {
-        let there = if self.form() == IndexForm::Leaves { sections(self.disk_bytes()) } else { 0 };
-        self.table(count(self.disk_bytes()) + first, wanted.min(there.saturating_sub(first)))
+    pub(super) fn sections(&self, first: u64, limit: u64) -> Result<Vec<Region>, Refusal> {
+        let section_count = if self.form() == IndexForm::Leaves { sections(self.disk_bytes()) } else { 0 };
+        self.read_table(count(self.disk_bytes()) + first, limit.min(section_count.saturating_sub(first)))
     }
 
     /// Collects a value for up to `limit` nodes from `first`, using `zeroes` in hole regions and `stored` elsewhere.
-    pub(super) fn by_regions<T>(
+    pub(super) fn collect_nodes<T>(
         &self,
         mut first: u64,
-        wanted: u64,
+        limit: u64,
         stored: impl Fn(u64, u64) -> Result<Vec<T>, Refusal>,
         zeroes: impl Fn(u64) -> T,
     ) -> Result<Vec<T>, Refusal> {
-        let end = first.saturating_add(wanted).min(self.count());
-        let mut found = Vec::with_capacity(end.saturating_sub(first) as usize);
+        let end = first.saturating_add(limit).min(self.count());
+        let mut values = Vec::with_capacity(end.saturating_sub(first) as usize);
         while first < end {
-            let stop = if self.has_table() { end.min((first + 1).next_multiple_of(self.region_nodes())) } else { end };
-            match self.region(first / self.region_nodes())?.hole_hash() {
-                Some(_) => found.extend((first..stop).map(&zeroes)),
-                None => found.extend(stored(first, stop - first)?),
+            let stop =
+                if self.has_table() { end.min((first + 1).next_multiple_of(self.nodes_per_region())) } else { end };
+            match self.region(first / self.nodes_per_region())?.hole_hash() {
+                Some(_) => values.extend((first..stop).map(&zeroes)),
+                None => values.extend(stored(first, stop - first)?),
             }
             first = stop;
         }
-        Ok(found)
+        Ok(values)
     }
 
     /// Returns the last region before region `end` that may hold data.

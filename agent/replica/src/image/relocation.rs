@@ -15,7 +15,7 @@ use super::links::identity;
 use super::room::Allowance;
 
 /// Number of bytes to copy at a time.
-const PIECE_BYTES: usize = 1 << 20;
+const COPY_BUFFER_BYTES: usize = 1 << 20;
 
 /// A directory and the location where its content should be stored.
 #[derive(Debug)]
@@ -25,7 +25,7 @@ pub struct Relocation {
     name: String,
 }
 
-fn is_there(path: &Path) -> bool {
+fn entry_exists(path: &Path) -> bool {
     path.symlink_metadata().is_ok()
 }
 
@@ -40,38 +40,38 @@ impl Relocation {
 
     /// Returns true if the directory is at the desired location and no leftovers remain.
     pub fn is_done(&self) -> bool {
-        self.is_in_place() && !["new", "old"].iter().any(|end| is_there(&self.path.with_extension(end)))
+        self.is_in_place() && !["new", "old"].iter().any(|suffix| entry_exists(&self.path.with_extension(suffix)))
     }
 
     fn is_in_place(&self) -> bool {
         match &self.target {
             Some(target) => identity(target).is_some_and(|target| identity(&self.path) == Some(target)),
-            None => self.linked_by(&self.path).is_none(),
+            None => self.managed_link_target(&self.path).is_none(),
         }
     }
 
-    fn linked_by(&self, link: &Path) -> Option<PathBuf> {
+    fn managed_link_target(&self, link: &Path) -> Option<PathBuf> {
         fs::read_link(link).ok().filter(|folder| folder.ends_with(&self.name))
     }
 
     /// Moves the directory, which must not be in use. If copying fails, the original remains in place.
     pub fn run(&self) -> Result<(), Refusal> {
-        self.clear()?;
+        self.remove_leftovers()?;
         if self.is_in_place() {
             return Ok(());
         }
-        if let Some(target) = self.target.as_ref().filter(|_| self.linked_by(&self.path) == self.target) {
+        if let Some(target) = self.target.as_ref().filter(|_| self.managed_link_target(&self.path) == self.target) {
             // The target's file system is not mounted. Recreating the directory would fill the underlying file system.
             return Err(fault("open", target, &std::io::ErrorKind::NotFound.into()));
         }
         let moved = self.copy_and_switch();
-        moved.and(self.clear())
+        moved.and(self.remove_leftovers())
     }
 
     fn copy_and_switch(&self) -> Result<(), Refusal> {
         let new = self.path.with_extension("new");
         if let Some(target) = &self.target {
-            set_aside(target)?;
+            rename_orphan(target)?;
             durable::step("link")
                 .and_then(|()| symlink(target, &new))
                 .map_err(|error| fault("create", &new, &error))?;
@@ -80,21 +80,22 @@ impl Relocation {
         let copy = self.target.as_ref().unwrap_or(&new);
         copy_folder(&self.path, copy, &mut Allowance::new(folder_of(copy), "the directory being moved")?)?;
         durable::sync_folder(folder_of(copy))?;
-        if is_there(&self.path) {
+        if entry_exists(&self.path) {
             durable::rename(&self.path, &self.path.with_extension("old"))?;
         }
         durable::rename(&new, &self.path)
     }
 
     /// Deletes the `.new` and `.old` leftovers, after restoring `path` if a crash left it missing.
-    fn clear(&self) -> Result<(), Refusal> {
+    fn remove_leftovers(&self) -> Result<(), Refusal> {
         let old = self.path.with_extension("old");
-        if is_there(&old) && !is_there(&self.path) {
+        if entry_exists(&old) && !entry_exists(&self.path) {
             durable::rename(&old, &self.path)?;
         }
         durable::sync_folder(folder_of(&self.path))?;
-        for rest in [self.path.with_extension("new"), old] {
-            for path in self.linked_by(&rest).iter().chain([&rest]).filter(|path| is_there(path)) {
+        for leftover in [self.path.with_extension("new"), old] {
+            for path in self.managed_link_target(&leftover).iter().chain([&leftover]).filter(|path| entry_exists(path))
+            {
                 let removed = durable::step("remove folder").and_then(|()| fs::remove_dir_all(path));
                 removed.map_err(|error| fault("remove", path, &error))?;
             }
@@ -104,16 +105,16 @@ impl Relocation {
 }
 
 /// Renames an orphaned `folder` out of the way, such as one left behind when the host left a site.
-fn set_aside(folder: &Path) -> Result<(), Refusal> {
+fn rename_orphan(folder: &Path) -> Result<(), Refusal> {
     let mut names = (1..u32::MAX).map(|number| folder.with_extension(format!("left-{number}")));
-    match names.find(|name| !is_there(name)) {
-        Some(name) if is_there(folder) => durable::rename(folder, &name),
+    match names.find(|name| !entry_exists(name)) {
+        Some(name) if entry_exists(folder) => durable::rename(folder, &name),
         _ => Ok(()),
     }
 }
 
 /// Copies a directory recursively. A missing source produces an empty directory.
-fn copy_folder(from: &Path, to: &Path, room: &mut Allowance) -> Result<(), Refusal> {
+fn copy_folder(from: &Path, to: &Path, allowance: &mut Allowance) -> Result<(), Refusal> {
     // Restrict access, because spools contain guest data.
     DirBuilder::new().mode(0o700).create(to).map_err(|error| fault("create", to, &error))?;
     let failed = |error| fault("list", from, &error);
@@ -121,29 +122,29 @@ fn copy_folder(from: &Path, to: &Path, room: &mut Allowance) -> Result<(), Refus
         for entry in fs::read_dir(from).map_err(failed)? {
             let entry = entry.map_err(failed)?;
             let copy = if entry.path().is_dir() { copy_folder } else { copy_file };
-            copy(&entry.path(), &to.join(entry.file_name()), room)?;
+            copy(&entry.path(), &to.join(entry.file_name()), allowance)?;
         }
     }
     durable::sync_folder(to)
 }
 
 /// Copies a file and preserves its holes, since the index of a thin disk is mostly holes.
-fn copy_file(from: &Path, to: &Path, room: &mut Allowance) -> Result<(), Refusal> {
-    let unread = |error| fault("read", from, &error);
-    let unwritten = |error| fault("write", to, &error);
-    let source = File::open(from).map_err(unread)?;
-    let length = source.metadata().map_err(unread)?.len();
+fn copy_file(from: &Path, to: &Path, allowance: &mut Allowance) -> Result<(), Refusal> {
+    let read_error = |error| fault("read", from, &error);
+    let write_error = |error| fault("write", to, &error);
+    let source = File::open(from).map_err(read_error)?;
+    let length = source.metadata().map_err(read_error)?.len();
     let copy = durable::create(to)?;
-    copy.set_len(length).map_err(unwritten)?;
-    let mut buffer = vec![0; PIECE_BYTES];
+    copy.set_len(length).map_err(write_error)?;
+    let mut buffer = vec![0; COPY_BUFFER_BYTES];
     let mut done = 0;
-    while let Some(data) = holes::next_data(&source, done).map_err(unread)?.filter(|data| data.start < length) {
+    while let Some(data) = holes::next_data(&source, done).map_err(read_error)?.filter(|data| data.start < length) {
         done = data.end.min(length);
-        for at in (data.start..done).step_by(PIECE_BYTES) {
-            let piece = &mut buffer[..(done - at).min(PIECE_BYTES as u64) as usize];
-            room.take(piece.len() as u64)?;
-            source.read_exact_at(piece, at).map_err(unread)?;
-            copy.write_all_at(piece, at).map_err(unwritten)?;
+        for at in (data.start..done).step_by(COPY_BUFFER_BYTES) {
+            let piece = &mut buffer[..(done - at).min(COPY_BUFFER_BYTES as u64) as usize];
+            allowance.take(piece.len() as u64)?;
+            source.read_exact_at(piece, at).map_err(read_error)?;
+            copy.write_all_at(piece, at).map_err(write_error)?;
         }
     }
     durable::sync(&copy, to)

@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 use super::change_set::ChangeSetReader;
 use super::entry::Entry;
 use super::indirect::stored_in;
-use super::qemu::Writable;
+use super::qemu::WritableImage;
 use super::regions::REGION_BYTES;
 use super::tree::{self, BLOCK_BYTES, Hash, LEAF_BYTES, Merger};
 use super::unchanged::{Volumes, uncache};
@@ -46,12 +46,12 @@ pub struct RestoredDisk {
     pub bytes: u64,
 }
 
-type Update<'a> = &'a mut dyn FnMut(u64, Entry) -> Result<(), Refusal>;
+type EntrySink<'a> = &'a mut dyn FnMut(u64, Entry) -> Result<(), Refusal>;
 
 /// Computes the root hash that the first `bytes` of an indexed disk would have if some blocks were replaced.
-struct Patched<'a, 'u> {
+struct PatchedTree<'a, 'u> {
     index: &'a HashIndex,
-    disk: &'a Writable,
+    disk: &'a WritableImage,
     bytes: u64,
     /// Merges the hashes so far. Its position is counted in blocks.
     merger: Merger,
@@ -59,37 +59,38 @@ struct Patched<'a, 'u> {
     node: Option<u64>,
     blocks: Vec<Hash>,
     /// Whether every node read so far matches the index.
-    is_kept: bool,
+    matches_index: bool,
     /// Receives the new entry of each patched node.
-    update: Option<Update<'u>>,
+    update: Option<EntrySink<'u>>,
 }
 
-impl Patched<'_, '_> {
+impl PatchedTree<'_, '_> {
     /// Returns the hash of `block` for modification, reading its node from disk if needed. Blocks must be in ascending
     /// order.
-    fn block(&mut self, block: u64) -> Result<&mut Hash, Refusal> {
-        let node = block / self.index.node_blocks();
-        let first = node * self.index.node_blocks();
+    fn block_hash_mut(&mut self, block: u64) -> Result<&mut Hash, Refusal> {
+        let node = block / self.index.blocks_per_node();
+        let first = node * self.index.blocks_per_node();
         if self.node != Some(node) {
             self.close_node()?;
             self.node = Some(node);
             self.blocks.drain(..).for_each(|hash| self.merger.push(hash));
-            self.keep_until(first)?;
+            self.merge_unchanged(first)?;
             let start = first * BLOCK_BYTES;
-            let data = read(self.disk, start..self.disk.bytes().min(start + self.index.node_bytes()))?;
-            self.blocks = block_hashes::of_data(start, &data);
-            self.is_kept &= self.index.read(node, 1)? == [Entry::of(self.disk.bytes(), &self.blocks).hash];
+            let data = read_range(self.disk, start..self.disk.bytes().min(start + self.index.node_bytes()))?;
+            self.blocks = block_hashes::hash_data(start, &data);
+            self.matches_index &=
+                self.index.read(node, 1)? == [Entry::from_hashes(self.disk.bytes(), &self.blocks).hash];
         }
         Ok(&mut self.blocks[(block - first) as usize])
     }
 
     fn close_node(&mut self) -> Result<(), Refusal> {
         let open = self.node.zip(self.update.as_mut());
-        open.map_or(Ok(()), |(node, update)| update(node, Entry::of(self.bytes, &self.blocks)))
+        open.map_or(Ok(()), |(node, update)| update(node, Entry::from_hashes(self.bytes, &self.blocks)))
     }
 
     /// Merges the index's hashes for the unchanged blocks from the current position up to block `end`.
-    fn keep_until(&mut self, end: u64) -> Result<(), Refusal> {
+    fn merge_unchanged(&mut self, end: u64) -> Result<(), Refusal> {
         while let next = self.merger.pushed()
             && next < end
         {
@@ -99,7 +100,7 @@ impl Patched<'_, '_> {
                 let hashes = self.index.node_hashes(REGION_BYTES, next / REGION_BLOCKS, regions as u32)?;
                 hashes.into_iter().for_each(|hash| self.merger.push_subtree(hash, REGION_BLOCKS));
             } else {
-                let step = self.index.node_blocks();
+                let step = self.index.blocks_per_node();
                 let blocks = end.min((next + 1).next_multiple_of(REGION_BLOCKS)) - next;
                 self.index
                     .read(next / step, blocks / step)?
@@ -113,14 +114,14 @@ impl Patched<'_, '_> {
     fn finish(mut self) -> Result<Option<Hash>, Refusal> {
         // If the disk has grown, the restored content may end in the middle of a node.
         let count = tree::node_count(self.bytes, BLOCK_BYTES);
-        self.block(count - 1)?;
+        self.block_hash_mut(count - 1)?;
         self.blocks.truncate((count - self.merger.pushed()) as usize);
         self.blocks.iter().for_each(|hash| self.merger.push(*hash));
         Ok(self.merger.finish(true))
     }
 }
 
-fn read(disk: &Writable, range: Range<u64>) -> Result<Vec<u8>, Refusal> {
+fn read_range(disk: &WritableImage, range: Range<u64>) -> Result<Vec<u8>, Refusal> {
     let mut data = vec![0; (range.end - range.start) as usize];
     disk.read_at(range.start, &mut data).map(|()| data)
 }
@@ -130,7 +131,7 @@ pub fn late_log(log: &Path) -> PathBuf {
     log.with_extension("late")
 }
 
-fn blocks_of(whole: &Extent) -> impl Iterator<Item = Extent> {
+fn split_into_blocks(whole: &Extent) -> impl Iterator<Item = Extent> {
     let length = extent::length(whole);
     (0..length).step_by(BLOCK_BYTES as usize).map(move |start| {
         let end = length.min(start + BLOCK_BYTES);
@@ -146,18 +147,18 @@ fn blocks_of(whole: &Extent) -> impl Iterator<Item = Extent> {
 }
 
 impl RestoredDisk {
-    fn refused(&self, code: &str, why: &str) -> Refusal {
+    fn image_error(&self, code: &str, why: &str) -> Refusal {
         Refusal::new(Class::Refused, code, format!("the image {} {why}", quoted(&self.image.path.to_string_lossy())))
     }
 
     /// Calls `each` in order with this disk's extents in `log`, plus the blocks that only the [`late_log`] contains.
-    fn each_extent(&self, log: &Path, mut each: impl FnMut(&Extent) -> Result<(), Refusal>) -> Result<(), Refusal> {
-        let late = Some(late_log(log)).filter(|late| late.exists()).map(|late| self.extents(&late)).transpose()?;
+    fn for_each_extent(&self, log: &Path, mut each: impl FnMut(&Extent) -> Result<(), Refusal>) -> Result<(), Refusal> {
+        let late = Some(late_log(log)).filter(|late| late.exists()).map(|late| self.read_extents(&late)).transpose()?;
         let in_blocks = |extent: Result<Extent, Refusal>| {
-            extent.map_or_else(|why| vec![Err(why)], |extent| blocks_of(&extent).map(Ok).collect())
+            extent.map_or_else(|why| vec![Err(why)], |extent| split_into_blocks(&extent).map(Ok).collect())
         };
         let mut late = late.into_iter().flatten().flat_map(in_blocks).peekable();
-        for extent in self.extents(log)? {
+        for extent in self.read_extents(log)? {
             let extent = extent?;
             let end = extent.offset + extent::length(&extent);
             while let Some(block) =
@@ -173,7 +174,10 @@ impl RestoredDisk {
     }
 
     /// Iterates over this disk's extents in `log`. Validates their bounds and order, because another site sent them.
-    fn extents<'a>(&'a self, log: &Path) -> Result<impl Iterator<Item = Result<Extent, Refusal>> + use<'a>, Refusal> {
+    fn read_extents<'a>(
+        &'a self,
+        log: &Path,
+    ) -> Result<impl Iterator<Item = Result<Extent, Refusal>> + use<'a>, Refusal> {
         let mut log = ChangeSetReader::open_sealed(log)?;
         let mut order = extent::Order::default();
         let sizes = vec![self.bytes; usize::from(self.number) + 1];
@@ -185,7 +189,7 @@ impl RestoredDisk {
                 extent::check_place(&extent, &sizes)?;
                 order.check(&extent)?;
                 if extent::length(&extent) > LEAF_BYTES {
-                    return Err(self.refused(
+                    return Err(self.image_error(
                         codes::ROOT_MISMATCH,
                         "cannot be written because the other site sent an oversized extent",
                     ));
@@ -198,15 +202,15 @@ impl RestoredDisk {
     /// Fails unless every block that `log` overwrites is preserved in the recovery point that `index` describes (R15),
     /// and the result has the expected root hash.
     pub fn check(&self, log: &Path, index: &HashIndex, volumes: &Volumes) -> Result<(), Refusal> {
-        let root = self.patch(log, index, volumes, None)?;
-        self.require(root.map(Root))
+        let root = self.simulate_log(log, index, volumes, None)?;
+        self.check_root(root.map(Root))
     }
 
     /// Fails unless `root` is the root hash of the content to restore.
-    pub(crate) fn require(&self, root: Option<Root>) -> Result<(), Refusal> {
+    pub(crate) fn check_root(&self, root: Option<Root>) -> Result<(), Refusal> {
         match root == Some(self.to) {
             true => Ok(()),
-            false => Err(self.refused(
+            false => Err(self.image_error(
                 codes::ROOT_MISMATCH,
                 "would not match the recovery point after the received changes are written",
             )),
@@ -219,41 +223,41 @@ impl RestoredDisk {
         let target = &self.image.target;
         let index = indexes.find(target, &self.from)?.ok_or_else(|| Refusal::not_found("index", target.as_str()))?;
         let mut update = indexes.begin_update(target, &index)?;
-        self.patch(log, &index, volumes, Some(&mut |node, entry| update.change(node, entry)))?;
+        self.simulate_log(log, &index, volumes, Some(&mut |node, entry| update.set_entry(node, entry)))?;
         indexes.keep_update(target, update)
     }
 
     /// Returns the root hash that applying `log` would produce, without writing the image. If `update` is given, passes
     /// it the changed entries and returns `None`.
-    fn patch(
+    fn simulate_log(
         &self,
         log: &Path,
         index: &HashIndex,
         volumes: &Volumes,
-        update: Option<Update<'_>>,
+        update: Option<EntrySink<'_>>,
     ) -> Result<Option<Hash>, Refusal> {
-        let changed = || self.refused(ONLY_COPY, "has changes that are not in the newest recovery point");
+        let changed_error = || self.image_error(ONLY_COPY, "has changes that are not in the newest recovery point");
         uncache(&self.image.path)?;
-        let disk = Writable::open(&self.image, volumes)?;
+        let disk = WritableImage::open(&self.image, volumes)?;
         if index.root() != Some(self.from) || index.disk_bytes() != disk.bytes() || disk.bytes() < self.bytes {
-            return Err(changed());
+            return Err(changed_error());
         }
-        let mut result = Patched {
+        let mut result = PatchedTree {
             index,
             bytes: self.bytes,
             merger: Merger::default(),
             disk: &disk,
             node: None,
             blocks: Vec::new(),
-            is_kept: true,
+            matches_index: true,
             update,
         };
-        self.each_extent(log, |extent| {
+        self.for_each_extent(log, |extent| {
             let (first, end) = extent::block_range(extent);
             for block in first..end {
-                *result.block(block)? = extent::block_hash(extent, self.bytes, block);
+                *result.block_hash_mut(block)? = extent::block_hash(extent, self.bytes, block);
             }
-            if result.is_kept || planted::is(Bug::RestoredWithoutPoint) { Ok(()) } else { Err(changed()) }
+            if result.matches_index || planted::is(Bug::RestoredWithoutPoint) { Ok(()) } else { Err(changed_error()) }
         })?;
         if result.update.is_some() { result.close_node().map(|()| None) } else { result.finish() }
     }
@@ -266,17 +270,17 @@ impl RestoredDisk {
             return Ok(0);
         };
         let keeps_old_data = links::keeps_old_data(file)?;
-        let disk = Writable::open(&self.image, volumes)?;
+        let disk = WritableImage::open(&self.image, volumes)?;
         let mut bytes = 0;
         let mut written_bytes = 0;
         let mut last_counted = None;
-        self.each_extent(log, |extent| {
+        self.for_each_extent(log, |extent| {
             written_bytes += extent::length(extent);
             if matches!(extent.content, Content::Zero(_)) && !keeps_old_data {
                 return Ok(());
             }
             let end = extent.offset + extent::length(extent);
-            let old = read(&disk, extent.offset..end)?;
+            let old = read_range(&disk, extent.offset..end)?;
             // A block of zeroes may be a hole.
             if keeps_old_data || old.chunks(BLOCK_BYTES as usize).any(tree::is_zero) {
                 let clusters = extent.offset / CLUSTER_BYTES..end.div_ceil(CLUSTER_BYTES);
@@ -298,11 +302,11 @@ impl RestoredDisk {
     /// The image must have passed [`RestoredDisk::check`], and its VM must have been blocked from starting since.
     /// `progress` receives the current disk offset.
     pub fn write(&self, log: &Path, uses: &Uses, volumes: &Volumes, progress: &dyn Fn(u64)) -> Result<(), Refusal> {
-        let kept = Data::Copied { is_unchanged: true, is_held: true };
-        let files = links::written(&self.image.path)?.into_iter().map(|file| (file, kept));
+        let saved = Data::Copied { is_unchanged: true, is_held: true };
+        let files = links::written(&self.image.path)?.into_iter().map(|file| (file, saved));
         let evidence = evidence::decide(files.collect(), uses)?;
-        let disk = Writable::open(&self.image, volumes)?;
-        self.each_extent(log, |extent| {
+        let disk = WritableImage::open(&self.image, volumes)?;
+        self.for_each_extent(log, |extent| {
             progress(extent.offset);
             let data = if let Content::Data(data, _) = &extent.content { Some(&data[..]) } else { None };
             disk.write_at(&evidence, extent.offset, extent::length(extent), data)
@@ -311,14 +315,15 @@ impl RestoredDisk {
         // Reopen the image, so that reads come from the disk rather than QEMU's caches or the page cache.
         drop(disk);
         uncache(&self.image.path)?;
-        let disk = Writable::open(&self.image, volumes)?;
-        self.each_extent(log, |extent| {
-            let found = read(&disk, extent.offset..extent.offset + extent::length(extent))?;
+        let disk = WritableImage::open(&self.image, volumes)?;
+        self.for_each_extent(log, |extent| {
+            let read_back = read_range(&disk, extent.offset..extent.offset + extent::length(extent))?;
             match &extent.content {
-                Content::Data(data, _) if *data == found => Ok(()),
-                Content::Zero(_) if tree::is_zero(&found) => Ok(()),
+                Content::Data(data, _) if *data == read_back => Ok(()),
+                Content::Zero(_) if tree::is_zero(&read_back) => Ok(()),
                 _ => {
-                    Err(self.refused(codes::OLD_IMAGE_UNUSABLE, "returned different data when read back after writing"))
+                    Err(self
+                        .image_error(codes::OLD_IMAGE_UNUSABLE, "returned different data when read back after writing"))
                 }
             }
         })

@@ -35,10 +35,10 @@ pub struct FileSystem {
 #[derive(Debug, Default)]
 struct Account {
     /// Held between measuring and reserving. Releasing space skips this lock, so it never waits for a hung disk.
-    reserving: Mutex<()>,
+    reserve_lock: Mutex<()>,
     reserved: AtomicU64,
     /// The number of agents that store their state on this file system.
-    states: AtomicU64,
+    agent_count: AtomicU64,
 }
 
 /// Space statistics of one file system, in bytes.
@@ -70,18 +70,18 @@ impl Balance {
 }
 
 /// Returns the identity and statistics of the file system of `folder`, or of its nearest existing ancestor.
-fn inspect(folder: &Path) -> Result<(FileSystem, StatVfs), Refusal> {
+fn stat_file_system(folder: &Path) -> Result<(FileSystem, StatVfs), Refusal> {
     let found = std::fs::metadata(folder).and_then(|file| Ok((file.dev(), rustix::fs::statvfs(folder)?)));
     match (found, folder.parent()) {
-        (Ok((device, figures)), _) => Ok((FileSystem { device, id: figures.f_fsid }, figures)),
-        (Err(error), Some(parent)) if error.kind() == ErrorKind::NotFound => inspect(parent),
+        (Ok((device, stats)), _) => Ok((FileSystem { device, id: stats.f_fsid }, stats)),
+        (Err(error), Some(parent)) if error.kind() == ErrorKind::NotFound => stat_file_system(parent),
         (Err(error), _) => Err(fault("inspect the file system of", folder, &error)),
     }
 }
 
 impl Account {
-    fn of(folder: &Path) -> Result<Arc<Self>, Refusal> {
-        let (file_system, _) = inspect(folder)?;
+    fn for_folder(folder: &Path) -> Result<Arc<Self>, Refusal> {
+        let (file_system, _) = stat_file_system(folder)?;
         let mut accounts = ACCOUNTS.lock();
         accounts.retain(|_, account| account.strong_count() > 0);
         let account = accounts.get(&file_system).and_then(Weak::upgrade).unwrap_or_default();
@@ -93,20 +93,20 @@ impl Account {
         // Load the reservations first, so that bytes written and released concurrently count twice rather than not at
         // all.
         let reserved = self.reserved.load(SeqCst);
-        let (file_system, figures) = inspect(folder)?;
+        let (file_system, stats) = stat_file_system(folder)?;
         Ok(Balance {
             file_system,
-            total: figures.f_blocks.saturating_mul(figures.f_frsize),
-            free: figures.f_bavail.saturating_mul(figures.f_frsize),
+            total: stats.f_blocks.saturating_mul(stats.f_frsize),
+            free: stats.f_bavail.saturating_mul(stats.f_frsize),
             reserved,
-            kept: if self.states.load(SeqCst) > 0 { STATE_BYTES } else { 0 },
+            kept: if self.agent_count.load(SeqCst) > 0 { STATE_BYTES } else { 0 },
         })
     }
 }
 
 /// Returns the space statistics of the file system that contains `folder`.
 pub fn balance(folder: &Path) -> Result<Balance, Refusal> {
-    Account::of(folder)?.balance(folder)
+    Account::for_folder(folder)?.balance(folder)
 }
 
 /// Returns the maximum file size in `folder`, such as 16 TiB on ext4, by probing how far lseek(2) can seek.
@@ -123,8 +123,8 @@ pub fn available(folder: &Path) -> Result<u64, Refusal> {
 
 /// Reserves `bytes` in `folder`, or fails with `disk_full`. `what` names the purpose in the error message.
 pub fn reserve(folder: &Path, what: &str, bytes: u64) -> Result<Reservation, Refusal> {
-    let account = Account::of(folder)?;
-    let mut reservation = Reservation { account, folder: folder.to_owned(), what: what.to_owned(), bytes: 0 };
+    let account = Account::for_folder(folder)?;
+    let mut reservation = Reservation { account, folder: folder.to_owned(), purpose: what.to_owned(), bytes: 0 };
     reservation.resize(bytes, 0)?;
     Ok(reservation)
 }
@@ -135,7 +135,7 @@ pub fn reserve(folder: &Path, what: &str, bytes: u64) -> Result<Reservation, Ref
 pub struct Reservation {
     account: Arc<Account>,
     folder: PathBuf,
-    what: String,
+    purpose: String,
     bytes: u64,
 }
 
@@ -156,13 +156,13 @@ impl Reservation {
     /// blocking I/O.
     pub fn resize(&mut self, bytes: u64, leaving: u64) -> Result<(), Refusal> {
         let account = Arc::clone(&self.account);
-        let _reserving = account.reserving.lock();
+        let _reserving = account.reserve_lock.lock();
         let mut balance = account.balance(&self.folder)?;
         balance.reserved -= self.bytes;
         if bytes > balance.leaving(leaving) {
             let free = balance.free.saturating_sub(balance.reserved);
             let needed = bytes.saturating_add(leaving.saturating_sub(balance.kept));
-            return Err(no_room(&self.folder, &self.what, free, needed, balance.kept));
+            return Err(no_room(&self.folder, &self.purpose, free, needed, balance.kept));
         }
         self.written(self.bytes.saturating_sub(bytes));
         account.reserved.fetch_add(bytes - self.bytes, SeqCst);
@@ -181,25 +181,25 @@ impl Drop for Reservation {
 #[derive(Debug)]
 pub struct Allowance {
     reservation: Reservation,
-    left: u64,
+    remaining: u64,
 }
 
 impl Allowance {
     /// Minimum number of bytes to reserve at a time.
-    const STEP: u64 = 1 << 20;
+    const STEP_BYTES: u64 = 1 << 20;
 
     /// Creates an empty allowance for writes to `folder`. `what` names the purpose in error messages.
     pub fn new(folder: &Path, what: &str) -> Result<Self, Refusal> {
-        Ok(Self { reservation: reserve(folder, what, 0)?, left: 0 })
+        Ok(Self { reservation: reserve(folder, what, 0)?, remaining: 0 })
     }
 
     /// Reserves space for the next `bytes`. All earlier bytes must have been written. Performs blocking I/O.
     pub fn take(&mut self, bytes: u64) -> Result<(), Refusal> {
-        if bytes > self.left {
-            self.reservation.resize(bytes.max(Self::STEP), 0)?;
-            self.left = self.reservation.bytes;
+        if bytes > self.remaining {
+            self.reservation.resize(bytes.max(Self::STEP_BYTES), 0)?;
+            self.remaining = self.reservation.bytes;
         }
-        self.left -= bytes;
+        self.remaining -= bytes;
         Ok(())
     }
 }
@@ -212,14 +212,14 @@ pub struct StateRoom(Arc<Account>);
 impl StateRoom {
     /// Establishes the reserve for an agent whose state is in `folder`. Succeeds even if the space is not free.
     pub fn keep(folder: &Path) -> Result<Self, Refusal> {
-        let account = Account::of(folder)?;
-        account.states.fetch_add(1, SeqCst);
+        let account = Account::for_folder(folder)?;
+        account.agent_count.fetch_add(1, SeqCst);
         Ok(Self(account))
     }
 }
 
 impl Drop for StateRoom {
     fn drop(&mut self) {
-        self.0.states.fetch_sub(1, SeqCst);
+        self.0.agent_count.fetch_sub(1, SeqCst);
     }
 }

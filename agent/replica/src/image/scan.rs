@@ -17,16 +17,16 @@ use landfall_proto::message::data::Extent;
 use landfall_proto::seam::Clock;
 
 pub use super::baseline::Baseline;
-use super::baseline::{Found, Hashed};
+use super::baseline::{HashedBlocks, PieceDiff};
 use super::coalescer::Coalescer;
-use super::compare::{Ranges, joined};
+use super::compare::{Ranges, align_and_merge};
 use super::entry::Entry;
 use super::extent::Proof;
 use super::index::{HashIndex, IndexWriter};
 use super::index_update::IndexUpdate;
-use super::pieces::{Piece, pieces};
+use super::pieces::{Piece, process_pieces};
 use super::regions::REGION_BYTES;
-use super::source::{InNodes, Readable};
+use super::source::{NodeAligned, Readable};
 use super::tree::{self, BLOCK_BYTES, is_zero};
 
 /// Receives changed extents, ordered by disk and offset.
@@ -92,31 +92,31 @@ pub fn scan(
     clock: &dyn Clock,
     sink: &mut dyn ExtentSink,
 ) -> Result<ScanReport, Refusal> {
-    let began = clock.now();
+    let started = clock.now();
     let bytes = content.bytes();
     if writer.disk_bytes() != bytes {
-        return Err(writer.wrong_size(bytes));
+        return Err(writer.size_mismatch_error(bytes));
     }
-    let mut out = Coalescer::new(disk, sink);
+    let mut coalescer = Coalescer::new(disk, sink);
     let (mut read_bytes, mut changed_bytes) = (0, 0);
     let work = |piece: &Piece<'_>| baseline.compare(piece, bytes);
-    let content = InNodes { content, node_bytes: baseline.node_bytes() };
-    pieces(&content, std::slice::from_ref(&(0..bytes)), writer.is_sparse(), &work, &mut |piece, found| {
+    let content = NodeAligned { content, node_bytes: baseline.node_bytes() };
+    process_pieces(&content, std::slice::from_ref(&(0..bytes)), writer.is_sparse(), &work, &mut |piece, diff| {
         read_bytes += piece.data.map_or(0, |data| data.len() as u64);
-        for (region, found) in piece.regions().zip(found) {
-            match found {
-                Found::Hole(hash) => writer.push_hole(hash)?,
-                Found::Hashed(hashed) => {
-                    changed_bytes += out.take(&region, &hashed)?;
+        for (region, diff) in piece.regions().zip(diff) {
+            match diff {
+                PieceDiff::Hole(hash) => writer.push_hole(hash)?,
+                PieceDiff::Hashed(hashed) => {
+                    changed_bytes += coalescer.push_changed(&region, &hashed)?;
                     hashed.blocks.into_iter().try_for_each(|hash| writer.push(hash))?;
                 }
             }
         }
-        out.sink.progress(piece.offset + piece.length)
+        coalescer.sink.progress(piece.offset + piece.length)
     })?;
-    out.flush()?;
+    coalescer.flush()?;
     let root = writer.finish()?;
-    Ok(ScanReport { root, read_bytes, changed_bytes, took: clock.now().since(began) })
+    Ok(ScanReport { root, read_bytes, changed_bytes, took: clock.now().since(started) })
 }
 
 /// The result of scanning selected ranges of a disk.
@@ -140,7 +140,7 @@ pub fn scan_ranges(
     sink: &mut dyn ExtentSink,
 ) -> Result<Delta, Refusal> {
     let index = update.index();
-    let (mut out, mut delta) = (Coalescer::new(disk, sink), Delta::default());
+    let (mut coalescer, mut delta) = (Coalescer::new(disk, sink), Delta::default());
     let work = |piece: &Piece<'_>| {
         // In initial replication the index is all holes. Comparing with zeroes avoids computing the holes' hashes.
         let was_hole = piece.length <= REGION_BYTES && index.region(piece.offset / REGION_BYTES)?.hole_hash().is_some();
@@ -150,24 +150,30 @@ pub fn scan_ranges(
             false => baseline.compare(piece, content.bytes()),
         }
     };
-    let nodes = InNodes { content, node_bytes: index.node_bytes() };
-    pieces(&nodes, &joined(ranges.to_vec(), index.node_bytes(), content.bytes()), true, &work, &mut |piece, found| {
-        delta.read_bytes += piece.data.map_or(0, |data| data.len() as u64);
-        for (region, found) in piece.regions().zip(found) {
-            // A region that is still a hole has not changed.
-            let Found::Hashed(hashed) = found else { continue };
-            delta.changed_bytes += out.take(&region, &hashed)?;
-            let step = index.node_blocks() as usize;
-            let nodes = hashed.blocks.chunks(step).zip(hashed.differs.chunks(step));
-            for (node, (blocks, differs)) in (region.offset / index.node_bytes()..).zip(nodes) {
-                if differs.contains(&true) {
-                    update.change(node, Entry::of(content.bytes(), blocks))?;
+    let nodes = NodeAligned { content, node_bytes: index.node_bytes() };
+    process_pieces(
+        &nodes,
+        &align_and_merge(ranges.to_vec(), index.node_bytes(), content.bytes()),
+        true,
+        &work,
+        &mut |piece, diff| {
+            delta.read_bytes += piece.data.map_or(0, |data| data.len() as u64);
+            for (region, diff) in piece.regions().zip(diff) {
+                // A region that is still a hole has not changed.
+                let PieceDiff::Hashed(hashed) = diff else { continue };
+                delta.changed_bytes += coalescer.push_changed(&region, &hashed)?;
+                let step = index.blocks_per_node() as usize;
+                let nodes = hashed.blocks.chunks(step).zip(hashed.differs.chunks(step));
+                for (node, (blocks, differs)) in (region.offset / index.node_bytes()..).zip(nodes) {
+                    if differs.contains(&true) {
+                        update.set_entry(node, Entry::from_hashes(content.bytes(), blocks))?;
+                    }
                 }
             }
-        }
-        out.sink.progress(piece.offset + piece.length)
-    })?;
-    out.flush()?;
+            coalescer.sink.progress(piece.offset + piece.length)
+        },
+    )?;
+    coalescer.flush()?;
     Ok(delta)
 }
 
@@ -202,17 +208,23 @@ pub fn search_range(
         true => Ok(Vec::new()),
         false => baseline.compare(piece, bytes),
     };
-    let content = InNodes { content, node_bytes: index.node_bytes() };
-    pieces(&content, &joined(vec![range], index.node_bytes(), bytes), true, &work, &mut |piece, found| {
-        for (region, found) in piece.regions().zip(found) {
-            let Found::Hashed(hashed) = found else { continue };
-            for ((block, _, length), _) in region.blocks().zip(hashed.differs).filter(|(_, differs)| *differs) {
-                differs(block * BLOCK_BYTES..block * BLOCK_BYTES + length);
+    let content = NodeAligned { content, node_bytes: index.node_bytes() };
+    process_pieces(
+        &content,
+        &align_and_merge(vec![range], index.node_bytes(), bytes),
+        true,
+        &work,
+        &mut |piece, diff| {
+            for (region, diff) in piece.regions().zip(diff) {
+                let PieceDiff::Hashed(hashed) = diff else { continue };
+                for ((block, _, length), _) in region.blocks().zip(hashed.differs).filter(|(_, differs)| *differs) {
+                    differs(block * BLOCK_BYTES..block * BLOCK_BYTES + length);
+                }
             }
-        }
-        progress(piece.length);
-        Ok(())
-    })
+            progress(piece.length);
+            Ok(())
+        },
+    )
 }
 
 /// Emits the sorted, block-aligned `ranges` as extents and returns their total size. Patches `index`, if given, so that
@@ -224,17 +236,17 @@ pub fn send_ranges(
     mut index: Option<&mut HashIndex>,
     sink: &mut dyn ExtentSink,
 ) -> Result<u64, Refusal> {
-    let mut out = Coalescer::new(disk, sink);
+    let mut coalescer = Coalescer::new(disk, sink);
     let mut sent = 0;
     let hash = |piece: &Piece<'_>| Ok(piece.block_hashes());
-    pieces(content, ranges, false, &hash, &mut |piece, blocks| {
-        let hashed = Hashed { differs: vec![true; blocks.len()], blocks };
-        sent += out.take(piece, &hashed)?;
+    process_pieces(content, ranges, false, &hash, &mut |piece, blocks| {
+        let hashed = HashedBlocks { differs: vec![true; blocks.len()], blocks };
+        sent += coalescer.push_changed(piece, &hashed)?;
         if let Some(index) = index.as_deref_mut() {
             index.patch(piece.offset / BLOCK_BYTES, &hashed.blocks)?;
         }
-        out.sink.progress(piece.offset + piece.length)
+        coalescer.sink.progress(piece.offset + piece.length)
     })?;
-    out.flush()?;
+    coalescer.flush()?;
     Ok(sent)
 }

@@ -18,7 +18,7 @@ use super::blocks::Blocks;
 use super::durable::fault;
 use super::file::{Image, ImageFormat};
 pub use super::layers::Layers;
-use super::nbd::{self, Export, Nbd};
+use super::nbd::{self, Export, NbdClient};
 use super::qemu::{self, Server};
 use super::skip::FileStamp;
 use super::{holes, tree};
@@ -35,7 +35,7 @@ pub struct Stretch {
 
 impl Stretch {
     /// Rounds the stretch to a multiple of `node_bytes`, up to `max`. A node that is only partly a hole counts as data.
-    pub(crate) fn in_nodes(self, node_bytes: u64, max: u64) -> Self {
+    pub(crate) fn align_to_nodes(self, node_bytes: u64, max: u64) -> Self {
         match self {
             _ if self.length == max => self,
             Self { hole: true, length } if length >= node_bytes => {
@@ -62,18 +62,18 @@ pub trait Readable: Sync {
 }
 
 /// Wraps a disk so that its data and hole stretches are aligned to `node_bytes`.
-pub(super) struct InNodes<'a> {
+pub(super) struct NodeAligned<'a> {
     pub content: &'a dyn Readable,
     pub node_bytes: u64,
 }
 
-impl Readable for InNodes<'_> {
+impl Readable for NodeAligned<'_> {
     fn bytes(&self) -> u64 {
         self.content.bytes()
     }
 
     fn run_at(&self, offset: u64, max: u64) -> Result<Stretch, Refusal> {
-        Ok(self.content.run_at(offset, max)?.in_nodes(self.node_bytes, max))
+        Ok(self.content.run_at(offset, max)?.align_to_nodes(self.node_bytes, max))
     }
 
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> Result<(), Refusal> {
@@ -89,16 +89,16 @@ impl Readable for InNodes<'_> {
 pub struct Source {
     path: PathBuf,
     bytes: u64,
-    form: Form,
+    backend: Backend,
     /// The disk name to include in read errors.
     pub(super) disk: Option<String>,
 }
 
-enum Form {
+enum Backend {
     Raw { file: File, sparse: bool },
     Qcow2(Box<Layers>),
-    View(Box<Nbd>),
-    Served { view: Box<Nbd>, _server: Server },
+    View(Box<NbdClient>),
+    Served { view: Box<NbdClient>, _server: Server },
 }
 
 impl Source {
@@ -106,84 +106,85 @@ impl Source {
     pub fn open(image: &Image) -> Result<Self, Refusal> {
         tree::check_size(&image.target, image.bytes)?;
         let form = match image.format {
-            format if qemu::is_needed(&image.path, format) => return Self::served(image),
+            format if qemu::is_needed(&image.path, format) => return Self::open_via_qemu(image),
             ImageFormat::Qcow2 => {
                 let layers = Layers::open(&image.path)?;
                 if layers.bytes() != image.bytes {
-                    return Err(resized(&image.path, layers.bytes(), image.bytes));
+                    return Err(size_mismatch_error(&image.path, layers.bytes(), image.bytes));
                 }
-                Form::Qcow2(Box::new(layers))
+                Backend::Qcow2(Box::new(layers))
             }
             _ => open_raw(&image.path, image.bytes)?,
         };
-        Ok(Self { disk: None, path: image.path.clone(), bytes: image.bytes, form })
+        Ok(Self { disk: None, path: image.path.clone(), bytes: image.bytes, backend: form })
     }
 
     /// Like [`Source::open`], but also accepts qcow2 with an external data file or volume. The VM must remain stopped.
     pub fn open_at_rest(image: &Image) -> Result<Self, Refusal> {
         match image.format {
-            ImageFormat::Qcow2 if super::qcow2::has_data_file(&image.path) => Self::served(image),
+            ImageFormat::Qcow2 if super::qcow2::has_data_file(&image.path) => Self::open_via_qemu(image),
             _ => Self::open(image),
         }
     }
 
-    fn locate(&self, offset: u64, why: Refusal) -> Refusal {
+    fn annotate_error(&self, offset: u64, why: Refusal) -> Refusal {
         match &self.disk {
-            Some(disk) => super::damage::at_offset(disk, offset, why),
+            Some(disk) => super::damage::annotate_read_error(disk, offset, why),
             None => why,
         }
     }
 
-    fn served(image: &Image) -> Result<Self, Refusal> {
+    fn open_via_qemu(image: &Image) -> Result<Self, Refusal> {
         let (view, _server) = Server::open(image)?;
         if view.bytes() != image.bytes {
-            return Err(resized(&image.path, view.bytes(), image.bytes));
+            return Err(size_mismatch_error(&image.path, view.bytes(), image.bytes));
         }
         Ok(Self {
             disk: None,
             path: image.path.clone(),
             bytes: image.bytes,
-            form: Form::Served { view: Box::new(view), _server },
+            backend: Backend::Served { view: Box::new(view), _server },
         })
     }
 
     /// Opens an NBD export. Fails unless its size is `bytes`.
     pub fn view(export: &Export, bytes: u64) -> Result<Self, Refusal> {
-        let view = Nbd::open(export, nbd::DEADLINE)?;
+        let view = NbdClient::open(export, nbd::DEADLINE)?;
         if view.bytes() != bytes {
-            return Err(resized(&export.socket, view.bytes(), bytes));
+            return Err(size_mismatch_error(&export.socket, view.bytes(), bytes));
         }
-        Ok(Self { disk: None, path: export.socket.clone(), bytes, form: Form::View(Box::new(view)) })
+        Ok(Self { disk: None, path: export.socket.clone(), bytes, backend: Backend::View(Box::new(view)) })
     }
 
     /// Returns sorted, block-aligned ranges that cover at least all writes in the view's dirty bitmap, or `None` if
     /// there is no bitmap.
     pub fn changed(&self) -> Result<Option<Vec<Range<u64>>>, Refusal> {
-        match &self.form {
-            Form::View(view) => view.changed().map_err(|why| self.locate(0, why)),
-            Form::Raw { .. } | Form::Qcow2(_) | Form::Served { .. } => Ok(None),
+        match &self.backend {
+            Backend::View(view) => view.dirty_ranges().map_err(|why| self.annotate_error(0, why)),
+            Backend::Raw { .. } | Backend::Qcow2(_) | Backend::Served { .. } => Ok(None),
         }
     }
 
     /// Like [`Source::changed`], but never widens the ranges, however scattered the writes are.
     pub fn changed_blocks(&self) -> Result<Option<Blocks>, Refusal> {
-        let Form::View(view) = &self.form else { return Ok(None) };
+        let Backend::View(view) = &self.backend else { return Ok(None) };
         let mut blocks = Blocks::default();
-        let is_tracked = view.each_changed(&mut |range| blocks.insert(range)).map_err(|why| self.locate(0, why))?;
+        let is_tracked =
+            view.for_each_dirty_range(&mut |range| blocks.insert(range)).map_err(|why| self.annotate_error(0, why))?;
         Ok(is_tracked.then_some(blocks))
     }
 
     /// Returns the file's stamp for [`super::may_skip`], or `None` unless the disk is exactly one regular file.
     pub fn stamp(&self) -> Result<Option<FileStamp>, Refusal> {
-        match &self.form {
-            Form::View(_) => Ok(None),
-            Form::Qcow2(layers) if layers.files() > 1 => Ok(None),
+        match &self.backend {
+            Backend::View(_) => Ok(None),
+            Backend::Qcow2(layers) if layers.file_count() > 1 => Ok(None),
             _ => FileStamp::of(&self.path),
         }
     }
 }
 
-fn resized(path: &Path, found: u64, wanted: u64) -> Refusal {
+fn size_mismatch_error(path: &Path, found: u64, wanted: u64) -> Refusal {
     let shown = quoted(&path.to_string_lossy());
     let why = if found < wanted { "is truncated and" } else { "was resized and" };
     Refusal::new(
@@ -198,20 +199,20 @@ fn resized(path: &Path, found: u64, wanted: u64) -> Refusal {
     )
 }
 
-fn open_raw(path: &Path, bytes: u64) -> Result<Form, Refusal> {
+fn open_raw(path: &Path, bytes: u64) -> Result<Backend, Refusal> {
     let mut file = File::open(path).map_err(|error| fault("open", path, &error))?;
     let meta = file.metadata().map_err(|error| fault("inspect", path, &error))?;
     if meta.is_dir() {
         return Err(fault("open", path, &io::Error::other("the path is a directory, not a disk image")));
     }
     // A block device's metadata has no length, so seek to the end to find its size.
-    let found = file.seek(SeekFrom::End(0)).map_err(|error| fault("inspect", path, &error))?;
-    if found != bytes {
-        return Err(resized(path, found, bytes));
+    let actual_bytes = file.seek(SeekFrom::End(0)).map_err(|error| fault("inspect", path, &error))?;
+    if actual_bytes != bytes {
+        return Err(size_mismatch_error(path, actual_bytes, bytes));
     }
     // This is only a hint, so errors are ignored.
     let _ = rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::Sequential);
-    Ok(Form::Raw { file, sparse: meta.is_file() })
+    Ok(Backend::Raw { file, sparse: meta.is_file() })
 }
 
 impl Readable for Source {
@@ -220,25 +221,25 @@ impl Readable for Source {
     }
 
     fn run_at(&self, offset: u64, max: u64) -> Result<Stretch, Refusal> {
-        match &self.form {
-            Form::Raw { file, sparse: true } => holes::run_at(file, &self.path, offset, max),
-            Form::Raw { sparse: false, .. } => Ok(Stretch { hole: false, length: max }),
-            Form::Qcow2(layers) => layers.run_at(offset, max),
-            Form::View(view) | Form::Served { view, .. } => view.run_at(offset, max),
+        match &self.backend {
+            Backend::Raw { file, sparse: true } => holes::stretch_at(file, &self.path, offset, max),
+            Backend::Raw { sparse: false, .. } => Ok(Stretch { hole: false, length: max }),
+            Backend::Qcow2(layers) => layers.run_at(offset, max),
+            Backend::View(view) | Backend::Served { view, .. } => view.run_at(offset, max),
         }
-        .map_err(|why| self.locate(offset, why))
+        .map_err(|why| self.annotate_error(offset, why))
     }
 
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> Result<(), Refusal> {
-        match &self.form {
-            Form::Qcow2(layers) => layers.read_at(offset, buffer),
-            Form::View(view) | Form::Served { view, .. } => view.read_at(offset, buffer),
-            Form::Raw { file, .. } => file.read_exact_at(buffer, offset).map_err(|error| match error.kind() {
-                io::ErrorKind::UnexpectedEof => resized(&self.path, offset, self.bytes),
+        match &self.backend {
+            Backend::Qcow2(layers) => layers.read_at(offset, buffer),
+            Backend::View(view) | Backend::Served { view, .. } => view.read_at(offset, buffer),
+            Backend::Raw { file, .. } => file.read_exact_at(buffer, offset).map_err(|error| match error.kind() {
+                io::ErrorKind::UnexpectedEof => size_mismatch_error(&self.path, offset, self.bytes),
                 _ => fault("read", &self.path, &error),
             }),
         }
-        .map_err(|why| self.locate(offset, why))
+        .map_err(|why| self.annotate_error(offset, why))
     }
 }
 
@@ -250,7 +251,7 @@ mod tests {
     use landfall_kit::content::{random_bytes, with_qemu_img};
 
     use super::*;
-    use crate::image::test_disk::whole;
+    use crate::image::test_disk::read_all;
 
     fn image(path: &Path, format: ImageFormat, bytes: u64) -> Image {
         Image { target: "vda".parse().unwrap(), path: path.to_owned(), format, bytes }
@@ -267,7 +268,7 @@ mod tests {
         assert!(source.run_at(0, 4 << 20).unwrap().hole);
         assert!(!source.run_at(1 << 20, 4 << 20).unwrap().hole);
         assert_eq!(source.run_at(3 << 20, 1 << 20).unwrap(), Stretch { hole: true, length: 1 << 20 });
-        assert_eq!(whole(&source), std::fs::read(&path).unwrap());
+        assert_eq!(read_all(&source), std::fs::read(&path).unwrap());
     }
 
     #[test]
@@ -305,7 +306,7 @@ mod tests {
             let source = Source::open(&image(&folder.path().join(top), ImageFormat::Qcow2, 4 << 20)).unwrap();
             let mut expected = content.clone();
             expected.resize(4 << 20, 0);
-            assert_eq!(whole(&source), expected);
+            assert_eq!(read_all(&source), expected);
             assert_eq!(source.stamp().unwrap(), None);
 
             let whole_base = folder.path().join(base);

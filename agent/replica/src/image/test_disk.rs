@@ -5,7 +5,7 @@ use landfall_proto::Refusal;
 use super::source::{Readable, Stretch};
 
 /// Reads an entire disk stretch by stretch, as a scan would. Holes become zeroes.
-pub(crate) fn whole(content: &dyn Readable) -> Vec<u8> {
+pub(crate) fn read_all(content: &dyn Readable) -> Vec<u8> {
     let mut out = vec![0; content.bytes() as usize];
     let mut at = 0;
     while at < content.bytes() {

@@ -65,19 +65,19 @@ pub fn zero_hash(disk_bytes: u64, offset: u64, length: u64) -> Hash {
 }
 
 /// Merges `hashes` into the hash of their parent node, which must not be the root.
-pub(crate) fn merged(hashes: &[Hash]) -> Hash {
-    above(hashes, false)
+pub(crate) fn subtree_hash(hashes: &[Hash]) -> Hash {
+    parent_hash(hashes, false)
 }
 
 /// Merges `hashes` into the hash of their parent node, which may be short. Set `is_root` if it spans the whole disk.
-pub(crate) fn above(hashes: &[Hash], whole: bool) -> Hash {
+pub(crate) fn parent_hash(hashes: &[Hash], is_root: bool) -> Hash {
     if hashes.len() < 2 {
         return hashes.first().copied().unwrap_or_default();
     }
     let (left, right) = hashes.split_at(hashes.len().next_power_of_two() / 2);
-    match whole {
-        true => *merge_subtrees_root(&merged(left), &merged(right), Mode::Hash).as_bytes(),
-        false => merge_subtrees_non_root(&merged(left), &merged(right), Mode::Hash),
+    match is_root {
+        true => *merge_subtrees_root(&subtree_hash(left), &subtree_hash(right), Mode::Hash).as_bytes(),
+        false => merge_subtrees_non_root(&subtree_hash(left), &subtree_hash(right), Mode::Hash),
     }
 }
 
@@ -119,15 +119,15 @@ impl Merger {
     }
 
     /// Returns the combined hash of the last `nodes` nodes, if they form a subtree.
-    pub(super) fn last(&self, nodes: u64) -> Option<Hash> {
-        let mut below = self.stack.iter().rev();
-        let (mut hash, mut have) = *below.next()?;
-        while have < nodes {
-            let (left, more) = below.next()?;
+    pub(super) fn last_subtree(&self, nodes: u64) -> Option<Hash> {
+        let mut subtrees = self.stack.iter().rev();
+        let (mut hash, mut covered) = *subtrees.next()?;
+        while covered < nodes {
+            let (left, more) = subtrees.next()?;
             hash = merge_subtrees_non_root(left, &hash, Mode::Hash);
-            have += more;
+            covered += more;
         }
-        (have == nodes).then_some(hash)
+        (covered == nodes).then_some(hash)
     }
 
     /// Returns the combined hash, or `None` if nothing was pushed. Set `whole` if the nodes span the whole disk.

@@ -17,41 +17,41 @@ use rustix::io::Errno;
 
 use super::durable::fault;
 use super::indirect::is_indirect;
-use super::nbd::{self, Export, Nbd};
+use super::nbd::{self, Export, NbdClient};
 use super::qemu::is_device;
 use super::{FileStamp, links};
 use crate::evidence::IN_USE;
 
 /// Volumes held open exclusively, so that nothing on this host can mount them. Dropping the last clone releases them.
 #[derive(Clone, Debug, Default)]
-pub struct Volumes(Arc<Mutex<Held>>);
+pub struct Volumes(Arc<Mutex<OpenVolumes>>);
 
 #[derive(Debug, Default)]
-struct Held {
+struct OpenVolumes {
     devices: BTreeMap<PathBuf, Volume>,
-    served: BTreeMap<PathBuf, Served>,
+    exports: BTreeMap<PathBuf, ExportedDisk>,
 }
 
 /// A network or encrypted disk that the VM service keeps open and exports over NBD.
 #[derive(Debug)]
-struct Served {
+struct ExportedDisk {
     export: Export,
     /// A connection that stays usable only while the export has been open without interruption.
-    witness: Nbd,
-    is_known: bool,
+    liveness_probe: NbdClient,
+    is_recorded: bool,
 }
 
 #[derive(Debug)]
 struct Volume {
     file: File,
     /// The volume's write counters at the time its content was last recorded.
-    known: Option<String>,
+    recorded_writes: Option<String>,
 }
 
 impl Volume {
     /// Returns the counts of written and discarded sectors (`Documentation/block/stat.rst`). They reveal writers such
     /// as `dd`, which an exclusive open does not stop.
-    fn writes(&self) -> Option<String> {
+    fn write_counters(&self) -> Option<String> {
         self.file.sync_all().ok()?;
         let device = self.file.metadata().ok()?.rdev();
         let counts = fs::read_to_string(format!("/sys/dev/block/{}:{}/stat", major(device), minor(device))).ok()?;
@@ -64,17 +64,17 @@ impl Volumes {
     /// Registers `export` for all I/O on the network or encrypted disk at `path`. Returns the disk's size.
     pub fn serve(&mut self, path: &Path, export: Export) -> Result<u64, Refusal> {
         let mut held = self.0.lock();
-        if let Some(served) = held.served.get(path).filter(|served| served.export == export) {
-            return Ok(served.witness.bytes());
+        if let Some(served) = held.exports.get(path).filter(|served| served.export == export) {
+            return Ok(served.liveness_probe.bytes());
         }
-        let witness = Nbd::open(&export, nbd::DEADLINE)?;
+        let witness = NbdClient::open(&export, nbd::DEADLINE)?;
         let bytes = witness.bytes();
-        held.served.insert(path.to_owned(), Served { export, witness, is_known: false });
+        held.exports.insert(path.to_owned(), ExportedDisk { export, liveness_probe: witness, is_recorded: false });
         Ok(bytes)
     }
 
     pub(crate) fn export(&self, path: &Path) -> Option<Export> {
-        self.0.lock().served.get(path).map(|served| served.export.clone())
+        self.0.lock().exports.get(path).map(|served| served.export.clone())
     }
 
     /// Opens the volumes of the image at `path` exclusively. Fails if a volume is mounted or is part of another device.
@@ -91,24 +91,24 @@ impl Volumes {
                 }
                 opened => opened.map_err(|error| fault("open", &path, &error.into()))?,
             };
-            held.devices.insert(path, Volume { file: file.into(), known: None });
+            held.devices.insert(path, Volume { file: file.into(), recorded_writes: None });
         }
         Ok(())
     }
 
     /// Releases all volumes, for every clone of this value.
     pub fn release(&self) {
-        *self.0.lock() = Held::default();
+        *self.0.lock() = OpenVolumes::default();
     }
 
     /// Records the current state of the image at `path`. Returns its files' stamps, which remain valid across restarts.
     pub fn record(&mut self, path: &Path) -> Result<Vec<FileStamp>, Refusal> {
         let mut stamps = Vec::new();
         let mut held = self.0.lock();
-        held.served.get_mut(path).into_iter().for_each(|served| served.is_known = true);
-        for file in files(path)? {
+        held.exports.get_mut(path).into_iter().for_each(|served| served.is_recorded = true);
+        for file in image_files(path)? {
             match held.devices.get_mut(&file) {
-                Some(volume) => volume.known = volume.writes(),
+                Some(volume) => volume.recorded_writes = volume.write_counters(),
                 None => stamps.extend(FileStamp::of(&file)?),
             }
         }
@@ -118,14 +118,14 @@ impl Volumes {
     /// Returns true if the image at `path` is certainly unchanged since `stamps` were recorded.
     pub fn is_unchanged(&self, path: &Path, stamps: &[FileStamp]) -> Result<bool, Refusal> {
         let held = self.0.lock();
-        let is_unbroken = |served: &Served| served.is_known && served.witness.flush().is_ok();
-        if is_indirect(path) && !held.served.get(path).is_some_and(is_unbroken) {
+        let stayed_open = |served: &ExportedDisk| served.is_recorded && served.liveness_probe.flush().is_ok();
+        if is_indirect(path) && !held.exports.get(path).is_some_and(stayed_open) {
             return Ok(false);
         }
         let mut stamps = stamps.iter();
-        for file in files(path)? {
+        for file in image_files(path)? {
             let is_same = match held.devices.get(&file) {
-                Some(volume) => volume.known.is_some() && volume.known == volume.writes(),
+                Some(volume) => volume.recorded_writes.is_some() && volume.recorded_writes == volume.write_counters(),
                 None => FileStamp::of(&file)?.is_some_and(|now| stamps.next() == Some(&now)),
             };
             if !is_same {
@@ -136,7 +136,7 @@ impl Volumes {
     }
 }
 
-fn files(path: &Path) -> Result<Vec<PathBuf>, Refusal> {
+fn image_files(path: &Path) -> Result<Vec<PathBuf>, Refusal> {
     Ok(links::written(path)?.into_iter().chain(links::bases(path)?).filter(|file| !is_indirect(file)).collect())
 }
 

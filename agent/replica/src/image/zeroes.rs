@@ -31,32 +31,32 @@ pub const PART_BYTES: u64 = SECTION_BYTES;
 const PART_REGIONS: u64 = PART_BYTES / REGION_BYTES;
 const PART_FILE_BYTES: u64 = (PART_REGIONS + 1) * HASH_BYTES;
 /// The lowest scheduling priority, so that guests and replication come first.
-const NICE: i32 = 19;
+const WORKER_NICE: i32 = 19;
 
 /// Maximum number of parts kept in memory because the cache file lacks them (32 MiB).
-const UNSAVED_MOST: usize = 4096;
+const MAX_UNSAVED_PARTS: usize = 4096;
 
 /// The cache file that this process opened most recently.
 static FILE: RwLock<Option<Arc<File>>> = RwLock::new(None);
 /// The parts missing from the cache file, with [`UNKNOWN`] for each region not yet computed.
-static UNSAVED: RwLock<BTreeMap<u64, Vec<Hash>>> = RwLock::new(BTreeMap::new());
+static UNSAVED_PARTS: RwLock<BTreeMap<u64, Vec<Hash>>> = RwLock::new(BTreeMap::new());
 
 thread_local! {
     /// The part that this thread read last, cached because scans request regions sequentially.
-    static LAST_READ: RefCell<Option<Part>> = const { RefCell::new(None) };
+    static LAST_READ: RefCell<Option<CachePart>> = const { RefCell::new(None) };
 }
 
-struct Part {
+struct CachePart {
     number: u64,
     hashes: Vec<Hash>,
 }
 
-impl Part {
+impl CachePart {
     /// Reads part `number` from `file`. Returns `None` if the part is missing or damaged.
     fn read(file: &File, number: u64) -> Option<Self> {
         let mut hashes = vec![UNKNOWN; PART_REGIONS as usize + 1];
         file.read_exact_at(hashes.as_flattened_mut(), number * PART_FILE_BYTES).ok()?;
-        (hashes.pop()? == check(number, &hashes)).then_some(Self { number, hashes })
+        (hashes.pop()? == part_checksum(number, &hashes)).then_some(Self { number, hashes })
     }
 }
 
@@ -65,34 +65,34 @@ pub fn region(number: u64) -> Hash {
     // The buffer is never written, so it uses no physical memory.
     static ZEROES: LazyLock<Vec<u8>> = LazyLock::new(|| vec![0; REGION_BYTES as usize]);
     let part = number / PART_REGIONS;
-    let place = (number % PART_REGIONS) as usize;
-    let unsaved = UNSAVED.read().get(&part).map(|hashes| hashes[place]).filter(|hash| *hash != UNKNOWN);
-    if let Some(hash) = unsaved.or_else(|| saved(part, |hashes| hashes[place])) {
+    let position = (number % PART_REGIONS) as usize;
+    let unsaved = UNSAVED_PARTS.read().get(&part).map(|hashes| hashes[position]).filter(|hash| *hash != UNKNOWN);
+    if let Some(hash) = unsaved.or_else(|| with_saved_part(part, |hashes| hashes[position])) {
         return hash;
     }
     let hash = blake3::Hasher::new().set_input_offset(number * REGION_BYTES).update(&ZEROES).finalize_non_root();
-    let mut unsaved = UNSAVED.write();
-    if unsaved.len() > UNSAVED_MOST {
+    let mut unsaved = UNSAVED_PARTS.write();
+    if unsaved.len() > MAX_UNSAVED_PARTS {
         unsaved.pop_first();
     }
-    unsaved.entry(part).or_insert_with(|| vec![UNKNOWN; PART_REGIONS as usize])[place] = hash;
+    unsaved.entry(part).or_insert_with(|| vec![UNKNOWN; PART_REGIONS as usize])[position] = hash;
     hash
 }
 
 /// Returns the hash of an all-zero section at position `number`. The disk must be larger than one section.
-pub(crate) fn section(number: u64) -> Hash {
-    saved(number, tree::merged).unwrap_or_else(|| tree::merged(&regions_of(number)))
+pub(crate) fn section_hash(number: u64) -> Hash {
+    with_saved_part(number, tree::subtree_hash).unwrap_or_else(|| tree::subtree_hash(&region_hashes(number)))
 }
 
-fn regions_of(part: u64) -> Vec<Hash> {
+fn region_hashes(part: u64) -> Vec<Hash> {
     (part * PART_REGIONS..(part + 1) * PART_REGIONS).map(region).collect()
 }
 
 /// Applies `pick` to the hashes of part `number`. Returns `None` if the cache file lacks the part.
-fn saved(number: u64, pick: impl FnOnce(&[Hash]) -> Hash) -> Option<Hash> {
+fn with_saved_part(number: u64, pick: impl FnOnce(&[Hash]) -> Hash) -> Option<Hash> {
     LAST_READ.with_borrow_mut(|last| {
         if last.as_ref().is_none_or(|last| last.number != number) {
-            *last = Part::read(FILE.read().as_ref()?, number);
+            *last = CachePart::read(FILE.read().as_ref()?, number);
         }
         last.as_ref().map(|part| pick(&part.hashes))
     })
@@ -123,7 +123,7 @@ pub struct ZeroFile {
     file: Arc<File>,
     path: PathBuf,
     /// For each part, whether the file contains a valid copy.
-    whole: Vec<bool>,
+    valid_parts: Vec<bool>,
 }
 
 impl ZeroFile {
@@ -133,41 +133,41 @@ impl ZeroFile {
         let file = Arc::new(file.map_err(|error| fault("open", path, &error))?);
         *FILE.write() = Some(Arc::clone(&file));
         let parts = file.metadata().map_err(|error| fault("inspect", path, &error))?.len() / PART_FILE_BYTES;
-        let is_whole = |number| number < parts && Part::read(&file, number).is_some();
-        let whole = (0..MAX_DISK_BYTES / PART_BYTES).map(is_whole).collect();
-        Ok(Self { file, path: path.to_owned(), whole })
+        let is_valid = |number| number < parts && CachePart::read(&file, number).is_some();
+        let whole = (0..MAX_DISK_BYTES / PART_BYTES).map(is_valid).collect();
+        Ok(Self { file, path: path.to_owned(), valid_parts: whole })
     }
 
     /// Returns the parts that the file lacks for a disk of `disk_bytes`.
-    fn missing(&self, disk_bytes: u64) -> Vec<u64> {
-        let parts = (0..disk_bytes.div_ceil(PART_BYTES)).zip(&self.whole);
-        parts.filter(|(_, is_whole)| !**is_whole).map(|(number, _)| number).collect()
+    fn missing_parts(&self, disk_bytes: u64) -> Vec<u64> {
+        let parts = (0..disk_bytes.div_ceil(PART_BYTES)).zip(&self.valid_parts);
+        parts.filter(|(_, is_valid)| !**is_valid).map(|(number, _)| number).collect()
     }
 
     /// Returns the largest disk size for which the file has all hashes.
     pub fn covered_bytes(&self) -> u64 {
-        self.whole.iter().take_while(|is_whole| **is_whole).count() as u64 * PART_BYTES
+        self.valid_parts.iter().take_while(|is_valid| **is_valid).count() as u64 * PART_BYTES
     }
 
     /// Returns true if the file has all hashes for a disk of `disk_bytes`.
     pub fn covers(&self, disk_bytes: u64) -> bool {
-        self.missing(disk_bytes).is_empty()
+        self.missing_parts(disk_bytes).is_empty()
     }
 
     /// Computes the missing hashes for a disk of `disk_bytes` on all idle cores, as long as `is_wanted` returns true.
     ///
     /// Works backward from the end, because a concurrent scan computes hashes from the start. Performs blocking I/O.
     pub fn grow(&mut self, disk_bytes: u64, is_wanted: &(dyn Fn() -> bool + Sync)) -> Result<(), Refusal> {
-        let missing = Mutex::new(self.missing(disk_bytes));
+        let missing = Mutex::new(self.missing_parts(disk_bytes));
         let bytes = missing.lock().len() as u64 * PART_FILE_BYTES;
-        let _room = room::reserve(folder_of(&self.path), "the hash table for empty disk regions", bytes)?;
+        let _reservation = room::reserve(folder_of(&self.path), "the hash table for empty disk regions", bytes)?;
         let (written, failed) = (Mutex::new(Vec::new()), Mutex::new(None));
         let work = || {
             // On Linux, `nice` affects only the calling thread.
-            _ = rustix::process::nice(NICE);
+            _ = rustix::process::nice(WORKER_NICE);
             while is_wanted() && failed.lock().is_none() {
                 let Some(number) = missing.lock().pop() else { return };
-                match self.write(number) {
+                match self.write_part(number) {
                     Ok(()) => written.lock().push(number),
                     Err(refusal) => *failed.lock() = Some(refusal),
                 }
@@ -178,21 +178,21 @@ impl ZeroFile {
                 drop(thread::Builder::new().name("zeroes".to_owned()).spawn_scoped(scope, work));
             }
         });
-        written.into_inner().into_iter().for_each(|number| self.whole[number as usize] = true);
+        written.into_inner().into_iter().for_each(|number| self.valid_parts[number as usize] = true);
         failed.into_inner().map_or(Ok(()), Err)
     }
 
-    fn write(&self, number: u64) -> Result<(), Refusal> {
-        let mut part = regions_of(number);
-        part.push(check(number, &part));
+    fn write_part(&self, number: u64) -> Result<(), Refusal> {
+        let mut part = region_hashes(number);
+        part.push(part_checksum(number, &part));
         let written = self.file.write_all_at(part.as_flattened(), number * PART_FILE_BYTES);
         written.map_err(|error| fault("write", &self.path, &error))?;
-        UNSAVED.write().remove(&number);
+        UNSAVED_PARTS.write().remove(&number);
         Ok(())
     }
 }
 
-fn check(number: u64, hashes: &[Hash]) -> Hash {
+fn part_checksum(number: u64, hashes: &[Hash]) -> Hash {
     *blake3::Hasher::new().update(&number.to_le_bytes()).update(hashes.as_flattened()).finalize().as_bytes()
 }
 
@@ -219,14 +219,14 @@ mod tests {
         let (path, bytes) = (folder.path().join("zeroes"), PART_BYTES + 1);
         let mut table = ZeroFile::open(&path).unwrap();
         table.grow(bytes, &|| false).unwrap();
-        assert_eq!(table.missing(bytes), [0, 1], "it was not wanted");
+        assert_eq!(table.missing_parts(bytes), [0, 1], "it was not wanted");
         table.grow(bytes, &|| true).unwrap();
         assert!(table.covers(bytes) && ZeroFile::open(&path).unwrap().covers(bytes) && !table.covers(3 * PART_BYTES));
 
         let (whole, right) = (std::fs::read(&path).unwrap(), region(PART_REGIONS));
         table.file.write_all_at(&[0xa5], PART_FILE_BYTES + 3).unwrap();
         let mut table = ZeroFile::open(&path).unwrap();
-        assert_eq!((table.missing(bytes), region(PART_REGIONS)), (vec![1], right));
+        assert_eq!((table.missing_parts(bytes), region(PART_REGIONS)), (vec![1], right));
         table.grow(bytes, &|| true).unwrap();
         assert_eq!(std::fs::read(&path).unwrap(), whole);
     }

@@ -36,14 +36,14 @@ const CA_KEY_FILE: &str = "ca.key";
 const NEXT_CA_KEY_FILE: &str = "ca.next.key";
 
 /// The files to archive when a node leaves, in order. Moving the first one ends the membership.
-const MEMBERSHIP: [&str; 7] =
+const MEMBERSHIP_FILES: [&str; 7] =
     [ENROLMENT_FILE, MEMBERS_FILE, CA_KEY_FILE, NEXT_CA_KEY_FILE, KEY_FILE, STORE_FOLDER, SENDERS_FOLDER];
 
 /// The subdirectory of the data directory that contains the consensus store.
 pub const STORE_FOLDER: &str = "store";
 
 /// The subdirectory of the data directory that contains the replication senders' state.
-pub const SENDERS_FOLDER: &str = crate::node::work_dir::SENDERS;
+pub const SENDERS_FOLDER: &str = crate::node::work_dir::SENDERS_DIR;
 
 /// The persistent record of this node's membership in a cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -68,24 +68,24 @@ pub struct Enrolment {
 #[derive(Clone)]
 pub struct IdentityFiles {
     files: Arc<dyn Files>,
-    rotating: Arc<Mutex<()>>,
+    rotation_lock: Arc<Mutex<()>>,
 }
 
 impl IdentityFiles {
     /// Creates a handle to the identity stored in `files`.
     pub fn new(files: Arc<dyn Files>) -> Self {
-        Self { files, rotating: Arc::default() }
+        Self { files, rotation_lock: Arc::default() }
     }
 
     /// Returns the lock that is held while this node creates a new CA.
-    pub fn rotating(&self) -> &Mutex<()> {
-        &self.rotating
+    pub fn rotation_lock(&self) -> &Mutex<()> {
+        &self.rotation_lock
     }
 
     /// Loads this node's private key, or generates and saves a key on first use.
-    pub fn key(&self, random: &dyn Random) -> Result<NodeKey, Refusal> {
+    pub fn load_or_create_key(&self, random: &dyn Random) -> Result<NodeKey, Refusal> {
         if let Some(bytes) = self.read(KEY_FILE)? {
-            return NodeKey::from_pkcs8(&bytes).map_err(|error| unreadable(KEY_FILE, &error));
+            return NodeKey::from_pkcs8(&bytes).map_err(|error| corrupt_file_error(KEY_FILE, &error));
         }
         let key = NodeKey::generate(random)?;
         self.write(KEY_FILE, key.pkcs8())?;
@@ -96,7 +96,7 @@ impl IdentityFiles {
     pub fn enrolment(&self, node: &NodeName) -> Result<Option<Enrolment>, Refusal> {
         let read = self.read(ENROLMENT_FILE)?;
         let Some(bytes) = read else { return Ok(None) };
-        let enrolment: Enrolment = codec::decode(&bytes).map_err(|error| unreadable(ENROLMENT_FILE, &error))?;
+        let enrolment: Enrolment = codec::decode(&bytes).map_err(|error| corrupt_file_error(ENROLMENT_FILE, &error))?;
         if enrolment.node != *node {
             let message = format!("the data directory belongs to host '{}', not to '{node}'", enrolment.node);
             return Err(Refusal::new(Class::Refused, codes::FOREIGN_DATA_FOLDER, message)
@@ -110,38 +110,39 @@ impl IdentityFiles {
     ///
     /// The keys are written first in case of a crash: a node enrolled without its keys could not issue certificates,
     /// whereas keys without an enrolment are ignored.
-    pub fn enrol(&self, enrolment: &Enrolment, ca_keys: &[CaKey]) -> Result<(), Refusal> {
-        self.take_keys(ca_keys)?;
-        let bytes = codec::encode(enrolment).map_err(|error| unreadable(ENROLMENT_FILE, &error))?;
+    pub fn save_enrolment(&self, enrolment: &Enrolment, ca_keys: &[CaKey]) -> Result<(), Refusal> {
+        self.save_ca_keys(ca_keys)?;
+        let bytes = codec::encode(enrolment).map_err(|error| corrupt_file_error(ENROLMENT_FILE, &error))?;
         self.write(ENROLMENT_FILE, &bytes)
     }
 
     /// Stores the keys of the valid CAs, oldest first. An empty list changes nothing.
-    pub fn take_keys(&self, ca_keys: &[CaKey]) -> Result<(), Refusal> {
+    pub fn save_ca_keys(&self, ca_keys: &[CaKey]) -> Result<(), Refusal> {
         [CA_KEY_FILE, NEXT_CA_KEY_FILE].into_iter().zip(ca_keys).try_for_each(|(name, key)| self.write(name, &key.0))
     }
 
     /// Stores the key of the next CA.
-    pub fn retain_next(&self, key: &CaKey) -> Result<(), Refusal> {
+    pub fn save_next_ca_key(&self, key: &CaKey) -> Result<(), Refusal> {
         self.write(NEXT_CA_KEY_FILE, &key.0)
     }
 
     /// Replaces the CA key with the stored next key, if that key matches the certificate `current_ca` (DER).
     ///
     /// Call this before saving another next key, which could otherwise overwrite the current CA's key.
-    pub fn promote_next(&self, present: &[u8]) -> Result<(), Refusal> {
-        let Some(key) = self.read(NEXT_CA_KEY_FILE)?.filter(|key| Authority::from_parts(key, present).is_ok()) else {
+    pub fn promote_next_ca_key(&self, current_ca: &[u8]) -> Result<(), Refusal> {
+        let Some(key) = self.read(NEXT_CA_KEY_FILE)?.filter(|key| Authority::from_parts(key, current_ca).is_ok())
+        else {
             return Ok(());
         };
         self.write(CA_KEY_FILE, &key)?;
-        self.files.remove(NEXT_CA_KEY_FILE).map(drop).map_err(|error| out_of_reach(NEXT_CA_KEY_FILE, &error))
+        self.files.remove(NEXT_CA_KEY_FILE).map(drop).map_err(|error| file_access_error(NEXT_CA_KEY_FILE, &error))
     }
 
     /// Returns the signing authority for the CA certificate `ca` (DER), if this node has its private key.
     pub fn authority(&self, ca: &[u8]) -> Result<Option<Authority>, Refusal> {
         for name in [CA_KEY_FILE, NEXT_CA_KEY_FILE] {
             let Some(key) = self.read(name)? else { continue };
-            NodeKey::from_pkcs8(&key).map_err(|error| unreadable(name, &error))?;
+            NodeKey::from_pkcs8(&key).map_err(|error| corrupt_file_error(name, &error))?;
             if let Ok(authority) = Authority::from_parts(&key, ca) {
                 return Ok(Some(authority));
             }
@@ -150,36 +151,36 @@ impl IdentityFiles {
     }
 
     /// Returns the private keys that this node has for the trusted CAs in `cas`, oldest first.
-    pub fn keys(&self, line: &CaLine) -> Result<Vec<CaKey>, Refusal> {
-        let authorities = line.trusted().into_iter().map(|ca| self.authority(&ca)).collect::<Result<Vec<_>, _>>()?;
+    pub fn ca_keys(&self, cas: &CaLine) -> Result<Vec<CaKey>, Refusal> {
+        let authorities = cas.trusted().into_iter().map(|ca| self.authority(&ca)).collect::<Result<Vec<_>, _>>()?;
         Ok(authorities.into_iter().flatten().map(|authority| CaKey(authority.pkcs8().to_vec())).collect())
     }
 
     /// Loads the cached member list, which a restarted node uses until it has replayed the consensus log.
     pub fn members(&self) -> Result<Option<MemberList>, Refusal> {
         let read = self.read(MEMBERS_FILE)?;
-        read.map(|bytes| codec::decode(&bytes).map_err(|error| unreadable(MEMBERS_FILE, &error))).transpose()
+        read.map(|bytes| codec::decode(&bytes).map_err(|error| corrupt_file_error(MEMBERS_FILE, &error))).transpose()
     }
 
     /// Saves the member list for the next start.
-    pub fn remember(&self, members: &MemberList) -> Result<(), Refusal> {
-        let bytes = codec::encode(members).map_err(|error| unreadable(MEMBERS_FILE, &error))?;
+    pub fn save_members(&self, members: &MemberList) -> Result<(), Refusal> {
+        let bytes = codec::encode(members).map_err(|error| corrupt_file_error(MEMBERS_FILE, &error))?;
         self.write(MEMBERS_FILE, &bytes)
     }
 
     /// Moves all membership files in `folder` to the directory `archive`. A node that rejoins generates a new key.
-    pub fn set_aside(storage: &dyn Storage, folder: &Path, aside: &str) -> Result<PathBuf, Refusal> {
-        storage.set_aside(folder, &MEMBERSHIP, aside)
+    pub fn archive_membership(storage: &dyn Storage, folder: &Path, archive: &str) -> Result<PathBuf, Refusal> {
+        storage.set_aside(folder, &MEMBERSHIP_FILES, archive)
     }
 
     /// Archives the files that an interrupted `cluster leave` left in `folder`. A node without an enrolment is not a
     /// member, whatever other files it has.
-    pub fn clear(storage: &dyn Storage, folder: &Path, aside: &str) -> Result<(), Refusal> {
-        storage.set_aside(folder, &[MEMBERS_FILE, STORE_FOLDER, SENDERS_FOLDER], aside).map(drop)
+    pub fn archive_leftovers(storage: &dyn Storage, folder: &Path, archive: &str) -> Result<(), Refusal> {
+        storage.set_aside(folder, &[MEMBERS_FILE, STORE_FOLDER, SENDERS_FOLDER], archive).map(drop)
     }
 
     fn read(&self, name: &str) -> Result<Option<Vec<u8>>, Refusal> {
-        self.files.read(name).map_err(|error| out_of_reach(name, &error))
+        self.files.read(name).map_err(|error| file_access_error(name, &error))
     }
 
     fn write(&self, name: &str, bytes: &[u8]) -> Result<(), Refusal> {
@@ -193,7 +194,7 @@ impl IdentityFiles {
 
 impl Enrolment {
     /// Builds the enrolment from the [`Welcome`] that answered a join request.
-    pub fn of(node: NodeName, fqdn: Fqdn, welcome: Welcome) -> Self {
+    pub fn from_welcome(node: NodeName, fqdn: Fqdn, welcome: Welcome) -> Self {
         let Welcome { member, certificate, found, members, line, ca_keys: _ } = welcome;
         Self { node, fqdn, member, certificate, found, members, line }
     }
@@ -201,7 +202,7 @@ impl Enrolment {
 
 /// Returns instructions for resetting and rejoining `node`. They move only two files, because the data directory may
 /// also contain VMs and replicas.
-fn start_over(data_dir: &str, node: &str) -> String {
+fn rejoin_remedy(data_dir: &str, node: &str) -> String {
     let [aside, enrolment, key] = ["aside", ENROLMENT_FILE, KEY_FILE].map(|name| format!("{data_dir}/{name}"));
     format!(
         "run `mkdir -p {aside} && mv {enrolment} {key} {aside}` and start the agent; then run `landfall token create \
@@ -212,30 +213,30 @@ fn start_over(data_dir: &str, node: &str) -> String {
 }
 
 /// Appends the rejoin instructions, as a fallback, to the remedy of an error from the store in `folder`.
-pub fn or_start_over(refusal: Refusal, folder: &Path, node: &NodeName) -> Refusal {
+pub fn with_rejoin_remedy(refusal: Refusal, folder: &Path, node: &NodeName) -> Refusal {
     let data_dir = folder.parent().unwrap_or(folder).to_string_lossy();
     let remedy = refusal.remedy.clone().unwrap_or_default();
-    refusal.remedy(format!("{remedy}; otherwise {}", start_over(&data_dir, node.as_str())))
+    refusal.remedy(format!("{remedy}; otherwise {}", rejoin_remedy(&data_dir, node.as_str())))
 }
 
 /// Returns the error for a member whose consensus store is missing. Starting anyway is unsafe: the node has forgotten
 /// its votes and its log, and a founding node would create a second cluster.
-pub fn store_missing(folder: &Path, enrolment: &Enrolment) -> Refusal {
+pub fn store_missing_error(folder: &Path, enrolment: &Enrolment) -> Refusal {
     let Enrolment { node, found, .. } = enrolment;
     let message = format!("{node} is a member of {}, but its database {} is missing", found.cluster, folder.display());
     let refusal = Refusal::new(Class::Failed, codes::STORE_MISSING, message).field("data_dir");
-    or_start_over(refusal.remedy("mount the file system that holds the database"), folder, node)
+    with_rejoin_remedy(refusal.remedy("mount the file system that holds the database"), folder, node)
 }
 
 /// Returns the error for a failure to read or remove an identity file.
-fn out_of_reach(name: &str, error: &dyn std::fmt::Display) -> Refusal {
+fn file_access_error(name: &str, error: &dyn std::fmt::Display) -> Refusal {
     Refusal::new(Class::Failed, codes::DATA_FOLDER, format!("cannot read {name} in the data directory: {error}"))
         .field("data_dir")
         .remedy("make the agent's user the owner of the files in data_dir (`chown`), or repair the file system")
 }
 
 /// Returns the error for a corrupt identity file.
-fn unreadable(name: &str, error: &dyn std::fmt::Display) -> Refusal {
+fn corrupt_file_error(name: &str, error: &dyn std::fmt::Display) -> Refusal {
     let remedy = match name {
         CA_KEY_FILE | NEXT_CA_KEY_FILE => {
             format!(
@@ -243,7 +244,7 @@ fn unreadable(name: &str, error: &dyn std::fmt::Display) -> Refusal {
                  CA's key"
             )
         }
-        _ => start_over("DATA_DIR", "HOST"),
+        _ => rejoin_remedy("DATA_DIR", "HOST"),
     };
     Refusal::new(Class::Failed, codes::DATA_FOLDER, format!("{name} in the data directory is damaged: {error}"))
         .field("data_dir")
@@ -251,7 +252,7 @@ fn unreadable(name: &str, error: &dyn std::fmt::Display) -> Refusal {
 }
 
 /// Returns true if the store contains no cluster data.
-pub fn is_empty(kv: &dyn Kv) -> Result<bool, Refusal> {
+pub fn is_store_empty(kv: &dyn Kv) -> Result<bool, Refusal> {
     // Skip keys that start with `!`, which are the store's internal metadata.
     let found = kv.scan(b"\"", b"\xff", 1);
     let found = found
@@ -261,11 +262,11 @@ pub fn is_empty(kv: &dyn Kv) -> Result<bool, Refusal> {
 
 /// Returns the error for a member whose store is empty. This happens after an older version without a journal has
 /// opened a damaged store as if it were new.
-pub fn emptied(folder: &Path, enrolment: &Enrolment) -> Refusal {
+pub fn store_empty_error(folder: &Path, enrolment: &Enrolment) -> Refusal {
     let Enrolment { node, found, .. } = enrolment;
     let message = format!("{node} is a member of {}, but its database {} is empty", found.cluster, folder.display());
     let refusal = Refusal::new(Class::Failed, codes::STORE_DAMAGED, message).field("data_dir");
-    or_start_over(
+    with_rejoin_remedy(
         refusal.remedy("if the site has no other host, restore the whole data directory from a backup"),
         folder,
         node,
@@ -293,19 +294,19 @@ mod tests {
         let identity_files = IdentityFiles::new(Arc::new(MemoryFiles::default()));
         let (first, next, third) = (ca(1), ca(2), ca(3));
         let has = |ca: &Authority| identity_files.authority(ca.certificate()).unwrap().is_some();
-        identity_files.take_keys(&[key(&first)]).unwrap();
-        identity_files.retain_next(&key(&next)).unwrap();
-        identity_files.promote_next(first.certificate()).unwrap();
+        identity_files.save_ca_keys(&[key(&first)]).unwrap();
+        identity_files.save_next_ca_key(&key(&next)).unwrap();
+        identity_files.promote_next_ca_key(first.certificate()).unwrap();
         assert!(has(&first) && has(&next), "both count");
         let random = SeededRandom::new(4);
         let step = first.warrant(&next, Position::default(), &random, &MachineClock).unwrap();
         let line = CaLine { after: vec![step], rotating: true, ..CaLine::of(first.certificate().to_vec()) };
-        assert_eq!(identity_files.keys(&line).unwrap(), [key(&first), key(&next)]);
+        assert_eq!(identity_files.ca_keys(&line).unwrap(), [key(&first), key(&next)]);
         // Retired; the next rotation begins before anything else was done here.
-        identity_files.promote_next(next.certificate()).unwrap();
-        identity_files.retain_next(&key(&third)).unwrap();
+        identity_files.promote_next_ca_key(next.certificate()).unwrap();
+        identity_files.save_next_ca_key(&key(&third)).unwrap();
         assert!(!has(&first) && has(&next) && has(&third));
-        identity_files.promote_next(next.certificate()).unwrap();
+        identity_files.promote_next_ca_key(next.certificate()).unwrap();
         assert!(has(&next) && has(&third), "it is not the present one yet");
     }
 }

@@ -15,7 +15,7 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 
 use super::own_facts::own_facts;
-use crate::gossip::{Gossip, GossipInbox, GossipLinks, Greeting, View};
+use crate::gossip::{ContactSchedule, Gossip, GossipInbox, GossipLinks, View};
 use crate::node::Node;
 
 /// The delay before gossip is restarted after it stops.
@@ -24,7 +24,7 @@ const RESTART_PAUSE: Duration = Duration::from_secs(1);
 /// Runs gossip, restarting it as needed, until the task is dropped.
 pub async fn run(node: Node, inbox: GossipInbox, view: watch::Sender<Arc<View>>) {
     // The start time must increase across restarts, even on a machine whose clock resets to 1970 at boot.
-    let started = node.trust.time(node.outside.clock.wall());
+    let started_at = node.trust.time(node.outside.clock.wall());
     loop {
         let state = node.state();
         let Some(cap) = state.cap().cloned() else {
@@ -34,12 +34,13 @@ pub async fn run(node: Node, inbox: GossipInbox, view: watch::Sender<Arc<View>>)
             }
             continue;
         };
-        let (targets, follow) = watch::channel(Arc::new(targets(&state)));
-        let links = GossipLinks::new(node.calls.clone(), follow);
+        let (targets, targets_rx) = watch::channel(Arc::new(gossip_targets(&state)));
+        let links = GossipLinks::new(node.calls.clone(), targets_rx);
         let address = state.members.get(&node.me).map_or(node.config.advertise, |member| member.control);
-        match Gossip::start(&cap, node.me, address, started, node.config.testing.gossip, links, inbox.clone()).await {
+        match Gossip::start(&cap, node.me, address, started_at, node.config.testing.gossip, links, inbox.clone()).await
+        {
             Ok(gossip) => {
-                take_part(&node, &gossip, address, &targets, &view).await;
+                exchange_status(&node, &gossip, address, &targets, &view).await;
                 gossip.stop();
             }
             Err(refusal) => tracing::error!(%refusal, "gossip"),
@@ -47,14 +48,14 @@ pub async fn run(node: Node, inbox: GossipInbox, view: watch::Sender<Arc<View>>)
         sleep(RESTART_PAUSE).await;
         // Reconnect, because older versions identify the sender by its listed address at connection time.
         let links = node.calls.endpoint(Alpn::Gossip).links();
-        let own = |link: &&Link| link.alpn() == Alpn::Gossip && link.direction() == Direction::Outbound;
-        links.iter().filter(own).for_each(|link| link.close(Close::Done, "gossip is restarting"));
+        let is_outbound_gossip = |link: &&Link| link.alpn() == Alpn::Gossip && link.direction() == Direction::Outbound;
+        links.iter().filter(is_outbound_gossip).for_each(|link| link.close(Close::Done, "gossip is restarting"));
     }
 }
 
 /// Exchanges status until gossip stops or this node's address in the member list differs from `address`. The other
 /// members accept gossip only from the listed address.
-async fn take_part(
+async fn exchange_status(
     node: &Node,
     gossip: &Gossip,
     address: SocketAddr,
@@ -62,35 +63,36 @@ async fn take_part(
     view: &watch::Sender<Arc<View>>,
 ) {
     let round = node.config.testing.gossip.round;
-    let (mut interval, mut greeting) = (node.interval(round), Greeting::new(round));
+    let (mut interval, mut greeting) = (node.interval(round), ContactSchedule::new(round));
     loop {
         tokio::select! {
             _ = interval.tick() => {}
-            () = gossip.a_member_stops() => {}
-            () = gossip.ended() => return,
+            () = gossip.wait_for_member_shutdown() => {}
+            () = gossip.wait_for_exit() => return,
         }
         let state = node.state();
         if state.members.get(&node.me).is_some_and(|member| member.control != address) {
             return;
         }
-        let fresh = self::targets(&state);
-        let new: Vec<_> = fresh.keys().filter(|address| !targets.borrow().contains_key(address)).copied().collect();
-        if **targets.borrow() != fresh {
-            targets.send_replace(Arc::new(fresh));
+        let current_targets = gossip_targets(&state);
+        let added: Vec<_> =
+            current_targets.keys().filter(|address| !targets.borrow().contains_key(address)).copied().collect();
+        if **targets.borrow() != current_targets {
+            targets.send_replace(Arc::new(current_targets));
         }
-        new.into_iter().for_each(|address| gossip.greet(address));
-        gossip.keep_in_touch(&mut greeting, state.members.values().filter(|member| member.id != node.me));
+        added.into_iter().for_each(|address| gossip.start_round_with(address));
+        gossip.contact_due_members(&mut greeting, state.members.values().filter(|member| member.id != node.me));
         gossip.publish(&own_facts(node, &state)).await;
         let members: BTreeSet<MemberId> = state.members.keys().copied().collect();
         gossip.refresh(&members).await;
-        let seen = gossip.watch().borrow().clone();
-        if *view.borrow() != seen {
-            view.send_replace(seen);
+        let latest_view = gossip.watch().borrow().clone();
+        if *view.borrow() != latest_view {
+            view.send_replace(latest_view);
         }
     }
 }
 
-fn targets(state: &State) -> BTreeMap<SocketAddr, Target> {
+fn gossip_targets(state: &State) -> BTreeMap<SocketAddr, Target> {
     let Some(cap) = state.cap() else { return BTreeMap::new() };
     let target = |member: &Member| {
         let target = Target { cap: cap.clone(), address: member.control, key: Some(member.key) };

@@ -26,8 +26,8 @@ use crate::cluster::membership::enrolment::IdentityFiles;
 use crate::cluster::membership::{renewal, returning};
 use crate::codes;
 use crate::node::Node;
-use crate::node::answers::mismatched;
-use crate::node::no_quorum::no_quorum;
+use crate::node::answers::unexpected_response_error;
+use crate::node::no_quorum::no_quorum_error;
 use crate::node::propose::COMMIT_DEADLINE;
 use crate::node::targets::issuers;
 use landfall_api::events::Happening;
@@ -39,7 +39,12 @@ const JOIN_DEADLINE: Duration = Duration::from_secs(20);
 const HOPS_MAX: usize = 8;
 
 /// Answers one join request that came over `link`.
-pub async fn answer(node: &Node, identity_files: &IdentityFiles, link: &Link, request: JoinRequest) -> JoinAnswer {
+pub async fn handle_request(
+    node: &Node,
+    identity_files: &IdentityFiles,
+    link: &Link,
+    request: JoinRequest,
+) -> JoinAnswer {
     match admit(node, identity_files, link, request).await {
         Ok(answer) => answer,
         Err(refusal) => {
@@ -57,46 +62,46 @@ async fn admit(
     request: JoinRequest,
 ) -> Result<JoinAnswer, Refusal> {
     if request.ticket == BY_KEY {
-        return returning::answer(node, identity_files, &link.caller().key(), request.ask).await;
+        return returning::handle_request(node, identity_files, &link.caller().key(), request.ask).await;
     }
     let state = node.state();
-    let ticket = state.tickets.get(&request.ticket).cloned().ok_or_else(unknown_ticket)?;
+    let ticket = state.tickets.get(&request.ticket).cloned().ok_or_else(unknown_ticket_error)?;
     if !invitation::is_proven(link.connection(), ticket.id, &ticket.secret, &request.proof)? {
-        return Err(unknown_ticket());
+        return Err(unknown_ticket_error());
     }
     match (request.ask, &ticket.kind) {
         (Ask::Member { node: name, fqdn, public_key, control, data, witness }, TicketKind::Join { .. }) => {
-            let TicketKind::Join { witness: invited, .. } = ticket.kind else { return Err(unknown_ticket()) };
+            let TicketKind::Join { witness: invited, .. } = ticket.kind else { return Err(unknown_ticket_error()) };
             if witness != invited {
-                return Err(witness_mismatch(invited));
+                return Err(witness_mismatch_error(invited));
             }
             if link.level() < state.level {
-                return Err(too_old(&name, link.level(), state.level));
+                return Err(too_old_error(&name, link.level(), state.level));
             }
             let Some(authority) = identity_files.authority(state.ca.line.newest())? else {
                 let others = issuers(&state, node.me).map(|member| member.control);
                 return Ok(JoinAnswer::Elsewhere(others.collect()));
             };
-            let cap = state.cap().ok_or_else(no_quorum)?;
+            let cap = state.cap().ok_or_else(no_quorum_error)?;
             let fqdn = fqdn.unwrap_or_else(|| cap.sibling(&name));
             let key = certificate::fingerprint(&public_key);
             let command =
                 Command::Join { ticket: ticket.id, key, node: name.clone(), fqdn: fqdn.clone(), control, data };
             let (outcome, position) = node.proposer.commit(command).await?;
             let Outcome::Joined(member) = outcome else {
-                return Err(mismatched("the leader"));
+                return Err(unexpected_response_error("the leader"));
             };
-            let state = node.proposer.applied(position, Instant::now() + COMMIT_DEADLINE).await?;
-            let certificate = renewal::issue(node, &authority, &fqdn, member, &public_key)?;
+            let state = node.proposer.wait_applied(position, Instant::now() + COMMIT_DEADLINE).await?;
+            let certificate = renewal::issue_certificate(node, &authority, &fqdn, member, &public_key)?;
             let message = format!("{name} joined as member {member}");
             node.events.record(Happening::info("member_joined", message).node(&name));
             Ok(JoinAnswer::Member(Box::new(Welcome {
                 member,
                 certificate,
-                found: state.found.clone().ok_or_else(no_quorum)?,
-                members: state.member_list().ok_or_else(no_quorum)?,
+                found: state.found.clone().ok_or_else(no_quorum_error)?,
+                members: state.member_list().ok_or_else(no_quorum_error)?,
                 line: state.ca.line.clone(),
-                ca_keys: if witness { Vec::new() } else { identity_files.keys(&state.ca.line)? },
+                ca_keys: if witness { Vec::new() } else { identity_files.ca_keys(&state.ca.line)? },
             })))
         }
         (Ask::Pair { peer }, kind) if kind.pairs() => {
@@ -109,7 +114,7 @@ async fn admit(
                 if *kind == TicketKind::Pair { "" } else { ", which is now authorized to replicate to this site" };
             node.events
                 .record(Happening::info("peer_paired", format!("paired with {cap}{authorized}")).with("cap", &cap));
-            Ok(JoinAnswer::Paired(Box::new(own_record(node)?)))
+            Ok(JoinAnswer::Paired(Box::new(own_peer_record(node)?)))
         }
         _ => Err(Refusal::new(
             Class::Usage,
@@ -124,16 +129,16 @@ async fn admit(
 }
 
 /// Returns the record that a paired cluster stores about this cluster.
-pub fn own_record(node: &Node) -> Result<Peer, Refusal> {
+pub fn own_peer_record(node: &Node) -> Result<Peer, Refusal> {
     let state = node.state();
-    let found = state.found.clone().ok_or_else(no_quorum)?;
-    let list = state.member_list().ok_or_else(no_quorum)?;
+    let found = state.found.clone().ok_or_else(no_quorum_error)?;
+    let list = state.member_list().ok_or_else(no_quorum_error)?;
     let line = state.ca.line.clone();
     Ok(Peer { cluster: found.cluster, ca: found.ca, line, list, confirmed_at: node.outside.clock.wall() })
 }
 
 /// Commits a new ticket, and returns it with the invitation that carries its secret.
-pub async fn invite(node: &Node, kind: TicketKind, ttl: Duration) -> Result<(Invitation, Ticket), Refusal> {
+pub async fn create_invitation(node: &Node, kind: TicketKind, ttl: Duration) -> Result<(Invitation, Ticket), Refusal> {
     let (random, is_pairing) = (&node.outside.random, kind.pairs());
     let mut secret = [0; 32];
     random.fill(&mut secret);
@@ -144,13 +149,13 @@ pub async fn invite(node: &Node, kind: TicketKind, ttl: Duration) -> Result<(Inv
     let ticket = Ticket { id: u64::from_le_bytes(id), secret, kind, expires_at, used_by: None };
     node.proposer.commit(Command::AddTicket(ticket.clone())).await?;
     let state = node.state();
-    let found = state.found.as_ref().ok_or_else(no_quorum)?;
-    let agents = invited_agents(node, is_pairing);
+    let found = state.found.as_ref().ok_or_else(no_quorum_error)?;
+    let agents = invitation_addresses(node, is_pairing);
     let outside_of = |agent: &SocketAddr| {
         state.members.values().find(|member| member.control == *agent).map(|member| member.outside.0.clone())
     };
     let outside: Vec<External> = agents.iter().map(|agent| outside_of(agent).unwrap_or_default()).collect();
-    let is_needed = is_pairing && !outside.iter().all(External::is_empty);
+    let needs_outside = is_pairing && !outside.iter().all(External::is_empty);
     let invitation = Invitation {
         ticket: ticket.id,
         secret,
@@ -158,14 +163,14 @@ pub async fn invite(node: &Node, kind: TicketKind, ttl: Duration) -> Result<(Inv
         cap: found.cap.clone(),
         agents,
         expires_at,
-        outside: Since(if is_needed { outside } else { Vec::new() }),
+        outside: Since(if needs_outside { outside } else { Vec::new() }),
     };
     Ok((invitation, ticket))
 }
 
 /// Returns the agent addresses for an invitation: this node, then the CAP's addresses (which outlive any node), then VM
 /// hosts, then witnesses. For pairing, nodes with an external address sort first.
-fn invited_agents(node: &Node, is_pairing: bool) -> Vec<SocketAddr> {
+fn invitation_addresses(node: &Node, is_pairing: bool) -> Vec<SocketAddr> {
     let state = node.state();
     let mut members: Vec<_> = state.members.values().collect();
     members.sort_by_key(|member| {
@@ -179,44 +184,44 @@ fn invited_agents(node: &Node, is_pairing: bool) -> Vec<SocketAddr> {
 }
 
 /// Sends a join request to the invitation's agents in turn, until one accepts it or returns a permanent error.
-pub async fn ask(endpoint: &Endpoint, invitation: &Invitation, ask: &Ask) -> Result<JoinAnswer, Refusal> {
-    ask_which(endpoint, invitation, ask).await.map(|(answer, _)| answer)
+pub async fn send_request(endpoint: &Endpoint, invitation: &Invitation, ask: &Ask) -> Result<JoinAnswer, Refusal> {
+    request_with_responder(endpoint, invitation, ask).await.map(|(answer, _)| answer)
 }
 
-/// Like [`ask`], but also returns the key fingerprint of the agent that answered.
-pub async fn ask_which(
+/// Like [`send_request`], but also returns the key fingerprint of the agent that answered.
+pub async fn request_with_responder(
     endpoint: &Endpoint,
     invitation: &Invitation,
     ask: &Ask,
 ) -> Result<(JoinAnswer, Fingerprint), Refusal> {
     let mut agents: Vec<SocketAddr> = invitation.agents.clone();
-    let mut asked: Vec<SocketAddr> = Vec::new();
-    let mut last = Refusal::new(
+    let mut tried: Vec<SocketAddr> = Vec::new();
+    let mut last_error = Refusal::new(
         Class::Unreachable,
         codes::NOBODY_ANSWERS,
         "none of the agents listed in the token or pairing code is reachable",
     )
     .remedy("check that this host can reach the other hosts' `advertise` addresses over UDP");
-    while let Some(agent) = agents.iter().find(|agent| !asked.contains(agent)).copied() {
-        if asked.len() >= HOPS_MAX {
+    while let Some(agent) = agents.iter().find(|agent| !tried.contains(agent)).copied() {
+        if tried.len() >= HOPS_MAX {
             break;
         }
-        asked.push(agent);
-        match ask_one(endpoint, agent, invitation, ask).await {
+        tried.push(agent);
+        match request_from_agent(endpoint, agent, invitation, ask).await {
             Ok((JoinAnswer::Elsewhere(others), _)) => agents.extend(others),
             Ok((JoinAnswer::Refused(refusal), _)) if !refusal.is_retryable() => return Err(refusal),
-            Ok((JoinAnswer::Refused(refusal), _)) => last = refusal,
+            Ok((JoinAnswer::Refused(refusal), _)) => last_error = refusal,
             Ok(answer) => return Ok(answer),
             // Keep a "wrong cluster" error, which is more informative than a connection failure at another address.
-            Err(_) if Code::of(&last) == Some(Code::OtherCluster) => {}
-            Err(refusal) => last = refusal,
+            Err(_) if Code::of(&last_error) == Some(Code::OtherCluster) => {}
+            Err(refusal) => last_error = refusal,
         }
     }
-    Err(last)
+    Err(last_error)
 }
 
 /// Sends a join request to one agent, with a proof of the invitation's secret that is bound to the connection.
-async fn ask_one(
+async fn request_from_agent(
     endpoint: &Endpoint,
     agent: SocketAddr,
     invitation: &Invitation,
@@ -229,12 +234,12 @@ async fn ask_one(
         member @ Ask::Member { .. } => member,
     };
     let request = JoinRequest { ticket: invitation.ticket, proof, ask };
-    let lost = |error: &dyn Display| silent(&agent.into(), error);
-    let (mut send, mut receive) = link.connection().open_bi().await.map_err(|error| lost(&error))?;
-    let most = Alpn::Join.frame_max();
-    let answer = frame::exchange(&mut send, &mut receive, &request, most, JOIN_DEADLINE).await;
+    let link_error = |error: &dyn Display| unreachable_error(&agent.into(), error);
+    let (mut send, mut receive) = link.connection().open_bi().await.map_err(|error| link_error(&error))?;
+    let frame_max = Alpn::Join.frame_max();
+    let answer = frame::exchange(&mut send, &mut receive, &request, frame_max, JOIN_DEADLINE).await;
     link.close(Close::Done, "done");
-    match answer.map_err(|error| lost(&error))? {
+    match answer.map_err(|error| link_error(&error))? {
         // Older versions treat `BY_KEY` as an unknown ticket id.
         JoinAnswer::Refused(refusal) if invitation.ticket == BY_KEY && refusal.code == codes::UNKNOWN_TOKEN => {
             let message = format!("{agent} runs an older version of Landfall, which cannot admit a member by its key");
@@ -248,20 +253,20 @@ async fn ask_one(
 /// Connects to one agent of an invitation, using the first route that works.
 async fn dial(endpoint: &Endpoint, agent: SocketAddr, invitation: &Invitation, ask: &Ask) -> Result<Link, Refusal> {
     let outside = invitation.outside_of(agent);
-    let own = if let Ask::Pair { peer } = ask { peer.list.members.as_slice() } else { &[] };
-    let namesake = own.iter().find(|member| member.control == agent);
-    if let Some(member) = namesake.filter(|_| outside.address.is_none()) {
-        return Err(same_subnet(agent, &member.node, invitation));
+    let own_members = if let Ask::Pair { peer } = ask { peer.list.members.as_slice() } else { &[] };
+    let conflict = own_members.iter().find(|member| member.control == agent);
+    if let Some(member) = conflict.filter(|_| outside.address.is_none()) {
+        return Err(same_subnet_error(agent, &member.node, invitation));
     }
-    let listed = Some(agent).filter(|agent| namesake.is_none() && !agent.ip().is_unspecified());
+    let listed = Some(agent).filter(|agent| conflict.is_none() && !agent.ip().is_unspecified());
     let join = |address| endpoint.dial_join(address, &invitation.cap, invitation.ca);
     let dialled = Ways::new(Role::Control, listed, &outside, &[]).race(endpoint, agent, join).await;
-    let shown = outside.address.unwrap_or_else(|| agent.into());
-    dialled.map(|(link, _)| link).map_err(|error| not_reached(&shown, &error, invitation, ask))
+    let display_address = outside.address.unwrap_or_else(|| agent.into());
+    dialled.map(|(link, _)| link).map_err(|error| dial_error(&display_address, &error, invitation, ask))
 }
 
 /// Returns the error for a remote site that advertises the same address as a node of this site.
-fn same_subnet(agent: SocketAddr, node: &NodeName, invitation: &Invitation) -> Refusal {
+fn same_subnet_error(agent: SocketAddr, node: &NodeName, invitation: &Invitation) -> Refusal {
     let cap = &invitation.cap;
     let message = format!(
         "{agent} is the address of this site's host {node}, so {cap} cannot be reached at it: both sites use \
@@ -278,7 +283,7 @@ fn same_subnet(agent: SocketAddr, node: &NodeName, invitation: &Invitation) -> R
 }
 
 /// Converts a failure to connect to `agent` into an error with a remedy.
-fn not_reached(agent: &HostPort, error: &DialError, invitation: &Invitation, ask: &Ask) -> Refusal {
+fn dial_error(agent: &HostPort, error: &DialError, invitation: &Invitation, ask: &Ask) -> Refusal {
     let DialError::Untrusted { distrust, .. } = error else {
         return match invitation.ticket {
             BY_KEY => {
@@ -287,11 +292,11 @@ fn not_reached(agent: &HostPort, error: &DialError, invitation: &Invitation, ask
                      agent is running, and that no firewall blocks UDP",
                 )
             }
-            _ => silent(agent, error),
+            _ => unreachable_error(agent, error),
         };
     };
     if matches!(distrust, Distrust::Expired | Distrust::NotValidYet) {
-        return silent(agent, error);
+        return unreachable_error(agent, error);
     }
     if invitation.ticket == BY_KEY {
         let message = format!("{agent} does not belong to the site {}: {distrust}", invitation.cap);
@@ -310,7 +315,7 @@ fn not_reached(agent: &HostPort, error: &DialError, invitation: &Invitation, ask
         .remedy(format!("run `{command}` on a host of the intended site to create a new {field}"))
 }
 
-fn silent(agent: &HostPort, error: &dyn Display) -> Refusal {
+fn unreachable_error(agent: &HostPort, error: &dyn Display) -> Refusal {
     Refusal::new(Class::Unreachable, codes::NOBODY_ANSWERS, format!("{agent}: {error}")).remedy(
         "check that this host can reach the other site's `advertise` addresses over UDP, and that the clocks are \
          in sync. If that site is behind NAT, set `outside` in its hosts' configuration files; if UDP is \
@@ -319,7 +324,7 @@ fn silent(agent: &HostPort, error: &dyn Display) -> Refusal {
 }
 
 /// Returns the error for both an unknown ticket and a wrong proof, so that guessing reveals nothing.
-fn unknown_ticket() -> Refusal {
+fn unknown_ticket_error() -> Refusal {
     Refusal::new(
         Class::Refused,
         codes::UNKNOWN_TOKEN,
@@ -330,18 +335,18 @@ fn unknown_ticket() -> Refusal {
 }
 
 /// Returns the error for a joining node whose Landfall version cannot read the cluster's log.
-fn too_old(node: &NodeName, speaks: Level, needs: Level) -> Refusal {
+fn too_old_error(node: &NodeName, supported: Level, required: Level) -> Refusal {
     let message = format!(
-        "Landfall on {node} is too old: it supports compatibility level {speaks}, but this site needs level \
-             {needs}"
+        "Landfall on {node} is too old: it supports compatibility level {supported}, but this site needs level \
+             {required}"
     );
     Refusal::new(Class::Refused, OLDER_VERSION, message)
         .field("version")
         .remedy("install the version that `landfall cluster status` shows for the members, then join again")
 }
 
-fn witness_mismatch(invited: bool) -> Refusal {
-    let message = match invited {
+fn witness_mismatch_error(is_witness_token: bool) -> Refusal {
+    let message = match is_witness_token {
         true => "the token is for a witness, but this host's configuration file has witness = false",
         false => "the token is for a VM host, but this host's configuration file has witness = true",
     };
@@ -352,6 +357,6 @@ fn witness_mismatch(invited: bool) -> Refusal {
 }
 
 /// Returns the domain name of a joining node: the configured name, or a default derived from the CAP.
-pub fn fqdn_of(cap: &Fqdn, configured: Option<&Fqdn>, node: &NodeName) -> Fqdn {
+pub fn node_fqdn(cap: &Fqdn, configured: Option<&Fqdn>, node: &NodeName) -> Fqdn {
     configured.cloned().unwrap_or_else(|| cap.sibling(node))
 }

@@ -7,19 +7,22 @@ use crate::gossip::facts::{Facts, StorageFacts, VmServiceFacts};
 use crate::node::Node;
 
 /// The maximum number of duplicate identities to publish. A single duplicate already raises an alert.
-const TWINS_TOLD: usize = 8;
+const REPORTED_DUPLICATES_MAX: usize = 8;
 
 /// The maximum number of quarantined nodes to publish. If this many nodes flap, the network is the cause.
-const QUARANTINES_TOLD: usize = 32;
+const REPORTED_QUARANTINES_MAX: usize = 32;
 
 /// Returns this node's current status for gossip.
 pub fn own_facts(node: &Node, state: &State) -> Facts {
-    let (word, reason) = node.vms.state().words();
+    let (service_state, reason) = node.vms.state().label_and_reason();
     let storage = node.vms.storage();
     let replicas = state.replicas.values().filter(|replica| replica.receiver() == node.me).count();
     Facts {
-        vm_service: VmServiceFacts { state: word.to_owned(), reason },
-        storage: storage.into_iter().map(|room| StorageFacts::new(room.name, room.free_bytes, room.fault)).collect(),
+        vm_service: VmServiceFacts { state: service_state.to_owned(), reason },
+        storage: storage
+            .into_iter()
+            .map(|location| StorageFacts::new(location.name, location.free_bytes, location.fault))
+            .collect(),
         settings_revision: node.vms.watch().borrow().applied,
         applied: state.applied,
         replicas: u32::try_from(replicas).unwrap_or(u32::MAX),
@@ -27,16 +30,16 @@ pub fn own_facts(node: &Node, state: &State) -> Facts {
         level: Level::OWN,
         cap_address: node.cap_address.as_ref().map(|keeper| keeper.facts()).unwrap_or_default(),
         lost: node.down.borrow().keys().copied().collect(),
-        twins: node.twins.borrow().iter().take(TWINS_TOLD).cloned().collect(),
-        largest_files: node.largest_files.lock().clone(),
+        twins: node.duplicate_keys.borrow().iter().take(REPORTED_DUPLICATES_MAX).cloned().collect(),
+        largest_files: node.file_size_limits.lock().clone(),
         zeroes_bytes: node.zeroes.bytes(),
         offer: *node.vms.offer.lock(),
         rolled_back: node.gate.loss(),
         quarantined: node
             .quarantines
-            .reported(node.owner.acting().is_some())
+            .announcements(node.owner.active_term().is_some())
             .into_iter()
-            .take(QUARANTINES_TOLD)
+            .take(REPORTED_QUARANTINES_MAX)
             .collect(),
     }
 }

@@ -56,10 +56,10 @@ impl Wire for RaftWire {
             (Target { cap: list.cap.clone(), address: member.control, key: Some(member.key) }, list.level.0)
         };
         // Do not send log entries to a member that was downgraded to a version that cannot read them.
-        let least = level.max(level_of(rpc, &payload));
+        let min_level = level.max(level_of(rpc, &payload));
         let call = RaftFrame { rpc, payload };
         let answer: RaftFrame =
-            self.calls.call_at(least, &target, Alpn::Raft, &call, deadline).await.map_err(|error| match error {
+            self.calls.call_at(min_level, &target, Alpn::Raft, &call, deadline).await.map_err(|error| match error {
                 CallError::Late(_) | CallError::Silent => WireError::NoAnswer(error.to_string()),
                 _ if planted::is(Bug::RefusalTriedAtOnce) => WireError::NoAnswer(error.to_string()),
                 _ => WireError::Unreachable(error.to_string()),
@@ -75,7 +75,7 @@ pub async fn serve(node: &Node, caller: &Caller, call: RaftFrame) -> Option<Raft
     if !rollback::may_serve(node).await {
         return None;
     }
-    let refuse = |why: &str| node.events.refuse("request_refused", &admission::who(caller), why);
+    let refuse = |why: &str| node.events.refuse("request_refused", &admission::caller_name(caller), why);
     let speaker = speaker(call.rpc, &call.payload);
     if speaker.is_none() || speaker != caller.member_id() {
         refuse("the consensus message is malformed or claims to be from another host");

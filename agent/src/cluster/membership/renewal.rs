@@ -26,7 +26,7 @@ use crate::cluster::owner;
 use crate::codes;
 use crate::decide::cluster::renewal;
 use crate::node::Node;
-use crate::node::answers::mismatched;
+use crate::node::answers::unexpected_response_error;
 use crate::node::question;
 use crate::node::targets::{control_target, issuers};
 use landfall_api::events::Happening;
@@ -38,13 +38,13 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 const ROTATION_RETRY: Duration = Duration::from_secs(1);
 
 /// The retry delay once the certificate has expired. Short, because no node accepts this node's connections meanwhile.
-const LAPSED_RETRY: Duration = Duration::from_secs(2);
+const EXPIRED_RETRY: Duration = Duration::from_secs(2);
 
 /// The uptime after which a node without a leader checks whether its CA was retired. Longer than an election.
-const LEADER_PATIENCE: Duration = Duration::from_secs(30);
+const LEADER_WAIT: Duration = Duration::from_secs(30);
 
 /// The maximum random delay before a node requests a certificate from a new CA.
-const ROTATION_SPREAD_MS: u128 = 500;
+const ROTATION_JITTER_MS: u128 = 500;
 
 /// How long one agent may take to issue a certificate.
 const ISSUE_DEADLINE: Duration = Duration::from_secs(5);
@@ -53,27 +53,27 @@ const ISSUE_DEADLINE: Duration = Duration::from_secs(5);
 pub async fn run(node: Node, identity_files: IdentityFiles) {
     let mut interval = node.interval(CHECK_INTERVAL);
     let mut states = node.consensus.watch_state();
-    let (mut failing, mut settled) = (false, true);
+    let (mut failing, mut rotation_done) = (false, true);
     loop {
-        let seen = node.known.load().changed;
+        let seen = node.stored_ca_chain.load().changed;
         tokio::select! {
             _ = interval.tick() => {}
             // This branch never completes once consensus has stopped.
-            () = another_line(&mut states, seen) => sleep(spread(&node)).await,
-            () = sleep(ROTATION_RETRY), if !settled => {}
-            () = sleep(LAPSED_RETRY), if has_lapsed(&node) => {}
+            () = wait_for_ca_change(&mut states, seen) => sleep(rotation_jitter(&node)).await,
+            () = sleep(ROTATION_RETRY), if !rotation_done => {}
+            () = sleep(EXPIRED_RETRY), if has_expired(&node) => {}
         }
-        let line = node.state().ca.line.clone();
-        if let Err(refusal) = follow(&node, &identity_files, &line) {
+        let cas = node.state().ca.line.clone();
+        if let Err(refusal) = save_ca_succession(&node, &identity_files, &cas) {
             tracing::warn!(%refusal, "the list of CAs could not be saved");
         }
-        if is_due(&node) {
+        if is_renewal_due(&node) {
             match renew(&node, &identity_files).await {
-                Ok(until) => {
+                Ok(expiry) => {
                     failing = false;
                     let message = "this host's certificate was renewed; open connections continue".to_owned();
-                    let happening = Happening::info("certificate_renewed", message).with("good_until_ms", &until.0);
-                    node.events.record(happening.node(&node.name));
+                    let event = Happening::info("certificate_renewed", message).with("good_until_ms", &expiry.0);
+                    node.events.record(event.node(&node.name));
                 }
                 Err(refusal) if failing => tracing::debug!(%refusal, "certificate renewal failed again"),
                 Err(refusal) => {
@@ -83,65 +83,65 @@ pub async fn run(node: Node, identity_files: IdentityFiles) {
                     node.events.record(Happening::warning("certificate_not_renewed", message).node(&node.name));
                 }
             }
-        } else if let Err(refusal) = follow_retired(&node, &identity_files).await {
+        } else if let Err(refusal) = renew_if_ca_retired(&node, &identity_files).await {
             tracing::debug!(%refusal, "could not check with any host whether this host's CA was retired");
         }
-        settled = commit_rotated(&node, &identity_files).await;
+        rotation_done = confirm_rotation(&node, &identity_files).await;
     }
 }
 
 /// Gets a certificate of the current CA if this node's CA was retired while it was off. Its old certificate looks valid
 /// here, but no other node accepts it.
-async fn follow_retired(node: &Node, identity_files: &IdentityFiles) -> Result<(), Refusal> {
-    if node.since.elapsed() < LEADER_PATIENCE || owner::hears(node) {
+async fn renew_if_ca_retired(node: &Node, identity_files: &IdentityFiles) -> Result<(), Refusal> {
+    if node.started_at.elapsed() < LEADER_WAIT || owner::has_leader(node) {
         return Ok(());
     }
-    let welcome = returning::ask(node).await?;
-    match welcome.line.changed > node.cas().changed {
-        true => returning::take_in(node, identity_files, welcome),
+    let welcome = returning::request_welcome(node).await?;
+    match welcome.line.changed > node.ca_chain().changed {
+        true => returning::apply_welcome(node, identity_files, welcome),
         false => Ok(()),
     }
 }
 
 /// Waits until a CA change is committed after the log position `seen`.
-async fn another_line(states: &mut watch::Receiver<Arc<State>>, seen: Position) {
+async fn wait_for_ca_change(states: &mut watch::Receiver<Arc<State>>, seen: Position) {
     if states.wait_for(|state| state.ca.line.changed > seen).await.is_err() {
         std::future::pending::<()>().await;
     }
 }
 
-fn spread(node: &Node) -> Duration {
-    let pause = node.outside.random.u128().checked_rem(ROTATION_SPREAD_MS).unwrap_or_default();
+fn rotation_jitter(node: &Node) -> Duration {
+    let pause = node.outside.random.u128().checked_rem(ROTATION_JITTER_MS).unwrap_or_default();
     Duration::from_millis(u64::try_from(pause).unwrap_or_default())
 }
 
 /// Returns true if the certificate is past half of its lifetime or was not issued by the newest CA.
-fn is_due(node: &Node) -> bool {
+fn is_renewal_due(node: &Node) -> bool {
     let now = node.trust.time(node.outside.clock.wall());
-    let end = own(node).and_then(|certificate| trust::expires_at(&certificate, node.cas().newest()));
+    let end = own_certificate(node).and_then(|certificate| trust::expires_at(&certificate, node.ca_chain().newest()));
     end.is_none_or(|end| renewal::is_due(now, end))
 }
 
 /// Returns the certificate that this node presents in TLS handshakes.
-fn own(node: &Node) -> Option<Vec<u8>> {
+fn own_certificate(node: &Node) -> Option<Vec<u8>> {
     node.calls.endpoint(Alpn::Control).identity().certificate().map(<[u8]>::to_vec)
 }
 
 /// Saves a newer succession of CAs to the identity files, and adds it to this node's TLS identity. Promotes the next CA
 /// key once the old CA is retired.
-fn follow(node: &Node, identity_files: &IdentityFiles, line: &CaLine) -> Result<(), Refusal> {
+fn save_ca_succession(node: &Node, identity_files: &IdentityFiles, cas: &CaLine) -> Result<(), Refusal> {
     let Some(enrolment) = identity_files.enrolment(&node.name)? else { return Ok(()) };
-    if line.changed <= enrolment.line.changed {
+    if cas.changed <= enrolment.line.changed {
         return Ok(());
     }
-    identity_files.promote_next(line.present())?;
-    identity_files.enrol(&Enrolment { line: line.clone(), ..enrolment.clone() }, &[])?;
-    node.know(line.clone());
+    identity_files.promote_next_ca_key(cas.present())?;
+    identity_files.save_enrolment(&Enrolment { line: cas.clone(), ..enrolment.clone() }, &[])?;
+    node.set_ca_chain(cas.clone());
     let identity = node.calls.endpoint(Alpn::Control).identity();
-    show(node, &identity.as_ref().clone().following(line))
+    set_tls_identity(node, &identity.as_ref().clone().following(cas))
 }
 
-fn show(node: &Node, identity: &Identity) -> Result<(), Refusal> {
+fn set_tls_identity(node: &Node, identity: &Identity) -> Result<(), Refusal> {
     [Alpn::Control, Alpn::Data]
         .into_iter()
         .try_for_each(|alpn| node.calls.endpoint(alpn).set_identity(identity.clone()))
@@ -149,15 +149,15 @@ fn show(node: &Node, identity: &Identity) -> Result<(), Refusal> {
 
 /// Commits that this node has a certificate from the new CA and, unless it is a witness, the CA's key. Returns true if
 /// this node has nothing left to do for the rotation.
-async fn commit_rotated(node: &Node, identity_files: &IdentityFiles) -> bool {
+async fn confirm_rotation(node: &Node, identity_files: &IdentityFiles) -> bool {
     let state = node.state();
     // A node that has just joined may know of a rotation before it has applied the log entry.
-    let Some(rotation) = &state.ca.rotation else { return !node.cas().rotating };
+    let Some(rotation) = &state.ca.rotation else { return !node.ca_chain().rotating };
     if rotation.renewed.contains(&node.me) {
         return true;
     }
     let newest = state.ca.line.newest();
-    let issued = own(node).is_some_and(|certificate| trust::expires_at(&certificate, newest).is_some());
+    let issued = own_certificate(node).is_some_and(|certificate| trust::expires_at(&certificate, newest).is_some());
     let has_key = node.config.witness || identity_files.authority(newest).is_ok_and(|authority| authority.is_some());
     if !issued || !has_key {
         return false;
@@ -173,76 +173,79 @@ async fn commit_rotated(node: &Node, identity_files: &IdentityFiles) -> bool {
 }
 
 /// Returns the expiry of this node's certificate, or `None` if no trusted CA issued it.
-pub fn ends_at(node: &Node) -> Option<UnixMillis> {
-    own(node).and_then(|certificate| node.cas().trusted().iter().find_map(|ca| trust::expires_at(&certificate, ca)))
+pub fn certificate_expiry(node: &Node) -> Option<UnixMillis> {
+    own_certificate(node)
+        .and_then(|certificate| node.ca_chain().trusted().iter().find_map(|ca| trust::expires_at(&certificate, ca)))
 }
 
 /// Returns true if this node's certificate has expired or its CA is retired.
-pub fn has_lapsed(node: &Node) -> bool {
+pub fn has_expired(node: &Node) -> bool {
     let now = node.trust.time(node.outside.clock.wall());
-    ends_at(node).is_none_or(|end| renewal::is_over(now, end))
+    certificate_expiry(node).is_none_or(|end| renewal::is_expired(now, end))
 }
 
 /// Sets a lower bound for the time used in certificate checks, in case the system clock is behind at startup.
-pub fn know_the_time(node: &Node) {
-    if let Some(end) = ends_at(node) {
-        node.trust.not_before(renewal::floor(node.consensus.last_time(), end));
+pub fn set_clock_floor(node: &Node) {
+    if let Some(end) = certificate_expiry(node) {
+        node.trust.not_before(renewal::time_lower_bound(node.consensus.last_time(), end));
     }
 }
 
 async fn renew(node: &Node, identity_files: &IdentityFiles) -> Result<UnixMillis, Refusal> {
     let identity = node.calls.endpoint(Alpn::Control).identity();
     let public_key = identity.key().public_key().to_vec();
-    let line = node.cas();
-    let mut authority = identity_files.authority(line.newest())?;
-    if authority.is_none() && has_lapsed(node) {
-        returning::take_in(node, identity_files, returning::ask(node).await?)?;
-        return ends_at(node).ok_or_else(|| mismatched("the issuer"));
+    let cas = node.ca_chain();
+    let mut authority = identity_files.authority(cas.newest())?;
+    if authority.is_none() && has_expired(node) {
+        returning::apply_welcome(node, identity_files, returning::request_welcome(node).await?)?;
+        return certificate_expiry(node).ok_or_else(|| unexpected_response_error("the issuer"));
     }
     if authority.is_none() && !node.config.witness {
-        authority = rotation::fetch(node, identity_files).await?;
+        authority = rotation::fetch_ca_key(node, identity_files).await?;
     }
     let certificate = match (authority, identity.leaf()) {
-        (Some(authority), Some(leaf)) => issue(node, &authority, &leaf.fqdn, node.me, &public_key)?,
-        _ => ask(node, &public_key).await?,
+        (Some(authority), Some(leaf)) => issue_certificate(node, &authority, &leaf.fqdn, node.me, &public_key)?,
+        _ => request_certificate(node, &public_key).await?,
     };
-    adopt(node, identity_files, &line, certificate)
+    install_certificate(node, identity_files, &cas, certificate)
 }
 
 /// Saves `certificate`, uses it for new connections, and returns its expiry. Fails if the certificate is for another
 /// member or was not issued by the newest CA in `cas`.
-fn adopt(
+fn install_certificate(
     node: &Node,
     identity_files: &IdentityFiles,
-    line: &CaLine,
+    cas: &CaLine,
     certificate: Vec<u8>,
 ) -> Result<UnixMillis, Refusal> {
-    let wrong = |why: &str| Refusal::new(Class::Failed, codes::BAD_CERTIFICATE, format!("the new certificate {why}"));
-    let before = node.calls.endpoint(Alpn::Control).identity();
-    let identity = Identity::member(Arc::clone(before.key()), &certificate, &line.first)?.following(line);
-    if identity.leaf() != before.leaf() {
-        return Err(wrong("names a different host than the old one"));
+    let invalid_error =
+        |why: &str| Refusal::new(Class::Failed, codes::BAD_CERTIFICATE, format!("the new certificate {why}"));
+    let old_identity = node.calls.endpoint(Alpn::Control).identity();
+    let identity = Identity::member(Arc::clone(old_identity.key()), &certificate, &cas.first)?.following(cas);
+    if identity.leaf() != old_identity.leaf() {
+        return Err(invalid_error("names a different host than the old one"));
     }
-    let until = trust::expires_at(&certificate, line.newest());
-    let until = until.ok_or_else(|| wrong("is not signed by this site's newest CA"))?;
-    let enrolment =
-        identity_files.enrolment(&node.name)?.ok_or_else(|| wrong("is for a host that is no longer a member"))?;
-    identity_files.enrol(&Enrolment { certificate, line: line.clone(), ..enrolment }, &[])?;
-    show(node, &identity)?;
-    Ok(until)
+    let expiry = trust::expires_at(&certificate, cas.newest());
+    let expiry = expiry.ok_or_else(|| invalid_error("is not signed by this site's newest CA"))?;
+    let enrolment = identity_files
+        .enrolment(&node.name)?
+        .ok_or_else(|| invalid_error("is for a host that is no longer a member"))?;
+    identity_files.save_enrolment(&Enrolment { certificate, line: cas.clone(), ..enrolment }, &[])?;
+    set_tls_identity(node, &identity)?;
+    Ok(expiry)
 }
 
 /// Installs the certificate, CAs and CA keys from `welcome` on a member that is rejoining.
-pub fn come_back(node: &Node, identity_files: &IdentityFiles, welcome: Welcome) -> Result<(), Refusal> {
-    let Welcome { certificate, line, ca_keys, .. } = welcome;
-    identity_files.take_keys(&ca_keys)?;
-    adopt(node, identity_files, &line, certificate)?;
-    node.know(line);
+pub fn install_credentials(node: &Node, identity_files: &IdentityFiles, welcome: Welcome) -> Result<(), Refusal> {
+    let Welcome { certificate, line: cas, ca_keys, .. } = welcome;
+    identity_files.save_ca_keys(&ca_keys)?;
+    install_certificate(node, identity_files, &cas, certificate)?;
+    node.set_ca_chain(cas);
     Ok(())
 }
 
 /// Issues a DER certificate, dated by the clock that this node uses to validate certificates.
-pub fn issue(
+pub fn issue_certificate(
     node: &Node,
     authority: &Authority,
     fqdn: &Fqdn,
@@ -254,9 +257,9 @@ pub fn issue(
 }
 
 /// Requests a certificate from each member that may have the CA key, until one succeeds.
-async fn ask(node: &Node, public_key: &[u8]) -> Result<Vec<u8>, Refusal> {
+async fn request_certificate(node: &Node, public_key: &[u8]) -> Result<Vec<u8>, Refusal> {
     let state = node.state();
-    let mut last =
+    let mut last_error =
         Refusal::new(Class::Unreachable, codes::NOBODY_ISSUES, "no host that can issue certificates is reachable")
             .remedy(
                 "start a host that is not a witness (see `landfall node list`); Landfall then requests the \
@@ -266,22 +269,27 @@ async fn ask(node: &Node, public_key: &[u8]) -> Result<Vec<u8>, Refusal> {
         let Some(target) = control_target(&state, member.id) else { continue };
         match question::renew(public_key.to_vec()).ask(&node.calls, &target, ISSUE_DEADLINE).await {
             // A member that has not learned of the new CA yet still signs with the old CA.
-            Ok(Ok(certificate)) if trust::expires_at(&certificate, node.cas().newest()).is_some() => {
+            Ok(Ok(certificate)) if trust::expires_at(&certificate, node.ca_chain().newest()).is_some() => {
                 return Ok(certificate);
             }
             Ok(Ok(_)) => {
-                last.message = format!("{} has not received the site's new CA certificate yet", member.node);
+                last_error.message = format!("{} has not received the site's new CA certificate yet", member.node);
             }
-            Ok(Err(refusal)) => last = refusal,
-            Err(error) => last.message = format!("{}: {error}", member.node),
+            Ok(Err(refusal)) => last_error = refusal,
+            Err(error) => last_error.message = format!("{}: {error}", member.node),
         }
     }
-    Err(last)
+    Err(last_error)
 }
 
 /// Issues a new certificate for `member`, which has authenticated with its current certificate.
-pub fn answer(node: &Node, identity_files: &IdentityFiles, member: &Member, public_key: &[u8]) -> ControlAnswer {
-    let issued = || {
+pub fn handle_request(
+    node: &Node,
+    identity_files: &IdentityFiles,
+    member: &Member,
+    public_key: &[u8],
+) -> ControlAnswer {
+    let try_issue = || {
         if certificate::fingerprint(public_key) != member.key {
             return Err(Refusal::new(
                 Class::Refused,
@@ -293,7 +301,7 @@ pub fn answer(node: &Node, identity_files: &IdentityFiles, member: &Member, publ
         let authority = identity_files.authority(node.state().ca.line.newest())?;
         let authority = authority
             .ok_or_else(|| Refusal::new(Class::Refused, codes::NO_AUTHORITY, "this host does not have the CA's key"))?;
-        issue(node, &authority, &member.fqdn, member.id, public_key)
+        issue_certificate(node, &authority, &member.fqdn, member.id, public_key)
     };
-    issued().map_or_else(ControlAnswer::Refused, ControlAnswer::Renewed)
+    try_issue().map_or_else(ControlAnswer::Refused, ControlAnswer::Renewed)
 }

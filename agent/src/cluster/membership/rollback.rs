@@ -16,7 +16,7 @@ use landfall_proto::{Class, Refusal};
 use tokio::time::sleep;
 
 use crate::codes;
-use crate::decide::cluster::rollback::{self, Asking, Loss, Remembered, Verdict};
+use crate::decide::cluster::rollback::{self, LogLoss, RecordedPosition, RollbackCheck, Verdict};
 use crate::node::Node;
 use crate::node::question;
 use crate::node::targets::control_target;
@@ -26,9 +26,9 @@ use landfall_api::events::Happening;
 const ROUNDS_PER_LEASE: u32 = 8;
 
 /// Permanently excludes this node from consensus, and reports the rollback once.
-fn shut(node: &Node, loss: Loss) {
-    if node.gate.shut(loss) {
-        let message = rollback::told(&node.name, &loss);
+fn exclude_self(node: &Node, loss: LogLoss) {
+    if node.gate.close(loss) {
+        let message = rollback::message_with_remedy(&node.name, &loss);
         tracing::error!("{message}");
         node.events.record(Happening::critical(codes::ROLLED_BACK, message).node(&node.name));
     }
@@ -36,40 +36,40 @@ fn shut(node: &Node, loss: Loss) {
 
 /// Queries the other members until it is clear whether this node's log was rolled back. `saved_members` is the member
 /// list from before the restart.
-pub async fn ask_after_start(node: Node, listed: MemberList) {
+pub async fn check_at_startup(node: Node, saved_members: MemberList) {
     if !node.gate.awaits_log_check() {
         return;
     }
-    let (lease, begun) = (node.owner.lease(), node.outside.clock.now());
+    let (lease, started_at) = (node.owner.lease(), node.outside.clock.now());
     let mut answers = BTreeMap::new();
     loop {
-        let mut asking = asking(&node, &listed);
-        if asking.members.is_empty() {
+        let mut check = new_log_check(&node, &saved_members);
+        if check.members.is_empty() {
             // Cluster creation was interrupted, so there is no other member to ask.
             node.gate.open();
             return;
         }
-        asking.answers = std::mem::take(&mut answers);
-        let verdict = one_round(&node, &listed, &mut asking, lease, begun).await;
-        answers = asking.answers;
+        check.answers = std::mem::take(&mut answers);
+        let verdict = query_members(&node, &saved_members, &mut check, lease, started_at).await;
+        answers = check.answers;
         match verdict {
             Verdict::Open => sleep(lease / ROUNDS_PER_LEASE).await,
             Verdict::Whole => {
-                tracing::info!(answers = answers.len(), kept = %asking.kept, "startup check passed: no other host reports that this host's consensus log was rolled back");
+                tracing::info!(answers = answers.len(), kept = %check.kept, "startup check passed: no other host reports that this host's consensus log was rolled back");
                 node.gate.open();
                 return;
             }
             Verdict::RolledBack(had) => {
-                return shut(&node, Loss { kept: asking.kept, had: Some(had) });
+                return exclude_self(&node, LogLoss { kept: check.kept, had: Some(had) });
             }
         }
     }
 }
 
 /// Returns the inputs of the rollback check: the end of this node's log, and the members to query.
-fn asking(node: &Node, listed: &MemberList) -> Asking {
+fn new_log_check(node: &Node, saved_members: &MemberList) -> RollbackCheck {
     let (status, state) = (node.consensus.status(), node.state());
-    let known = state.members.keys().copied().chain(listed.members.iter().map(|member| member.id));
+    let known = state.members.keys().copied().chain(saved_members.members.iter().map(|member| member.id));
     let members: BTreeSet<MemberId> =
         known.chain(status.voters.clone()).chain(status.learners).filter(|member| *member != node.me).collect();
     let votes = status.voters.contains(&node.me);
@@ -79,58 +79,58 @@ fn asking(node: &Node, listed: &MemberList) -> Asking {
         // This node has no log yet, so treat every member as a possible voter.
         voters.clone_from(&members);
     }
-    Asking { kept: node.consensus.kept(), votes, voters, members, ..Asking::default() }
+    RollbackCheck { kept: node.consensus.kept(), is_voter: votes, voters, members, ..RollbackCheck::default() }
 }
 
 /// Queries the members that have not answered yet, until there is a verdict or all requests have finished.
-async fn one_round(
+async fn query_members(
     node: &Node,
-    listed: &MemberList,
-    asking: &mut Asking,
+    saved_members: &MemberList,
+    check: &mut RollbackCheck,
     lease: Duration,
-    begun: landfall_proto::seam::Time,
+    started_at: landfall_proto::seam::Time,
 ) -> Verdict {
-    let missing = asking.members.iter().filter(|member| !asking.answers.contains_key(member));
-    let targets = missing.filter_map(|member| Some((*member, target(node, listed, *member)?)));
-    let mut asked: FuturesUnordered<_> = targets
+    let missing = check.members.iter().filter(|member| !check.answers.contains_key(member));
+    let targets = missing.filter_map(|member| Some((*member, member_target(node, saved_members, *member)?)));
+    let mut requests: FuturesUnordered<_> = targets
         .map(|(member, target)| async move { (member, question::recall().ask(&node.calls, &target, lease / 2).await) })
         .collect();
     loop {
-        asking.asked_for = node.outside.clock.now().since(begun);
-        let verdict = rollback::judge(asking, lease);
+        check.waited = node.outside.clock.now().since(started_at);
+        let verdict = rollback::detect_rollback(check, lease);
         if verdict != Verdict::Open {
             return verdict;
         }
-        match asked.next().await {
+        match requests.next().await {
             Some((member, Ok(Ok((noted, led))))) => {
-                asking.answers.insert(member, Remembered { noted, led });
+                check.answers.insert(member, RecordedPosition { committed: noted, seen_as_leader: led });
             }
             Some((member, other)) => {
                 tracing::debug!(%member, ?other, "a member did not answer the startup check of this host's consensus log")
             }
             None => {
-                asking.asked_for = node.outside.clock.now().since(begun);
-                return rollback::judge(asking, lease);
+                check.waited = node.outside.clock.now().since(started_at);
+                return rollback::detect_rollback(check, lease);
             }
         }
     }
 }
 
-fn target(node: &Node, listed: &MemberList, member: MemberId) -> Option<Target> {
+fn member_target(node: &Node, saved_members: &MemberList, member: MemberId) -> Option<Target> {
     control_target(&node.state(), member).or_else(|| {
-        let member = listed.by_id(member)?;
-        Some(Target { cap: listed.cap.clone(), address: member.control, key: Some(member.key) })
+        let member = saved_members.by_id(member)?;
+        Some(Target { cap: saved_members.cap.clone(), address: member.control, key: Some(member.key) })
     })
 }
 
 /// Answers a rollback check with the log positions that this node has recorded for `member`.
-pub fn answer(node: &Node, member: MemberId) -> ControlAnswer {
+pub fn handle_query(node: &Node, member: MemberId) -> ControlAnswer {
     let noted: Option<LogMark> = node.state().marks.get(&member).copied();
     ControlAnswer::Recalled { noted, led: node.consensus.status().led(member) }
 }
 
 /// Returns the error with which a node answers queries while it is excluded from consensus.
-pub fn takes_no_part() -> Refusal {
+pub fn not_participating_error() -> Refusal {
     Refusal::new(Class::Failed, codes::TAKES_NO_PART, "this host is not taking part in the site's quorum")
 }
 
@@ -147,13 +147,13 @@ pub async fn may_serve(node: &Node) -> bool {
     if !alone || !node.consensus.began_alone() {
         return true;
     }
-    shut(node, Loss { kept: node.consensus.kept(), had: None });
+    exclude_self(node, LogLoss { kept: node.consensus.kept(), had: None });
     node.consensus.shutdown().await;
     false
 }
 
 /// Returns the nodes known to be rolled back, from local state and gossip.
-pub fn known(node: &Node) -> Vec<(NodeName, Loss)> {
+pub fn rolled_back_nodes(node: &Node) -> Vec<(NodeName, LogLoss)> {
     let (state, view) = (node.state(), node.view.borrow().clone());
     let loss = |member: MemberId| match member == node.me {
         true => node.gate.loss(),

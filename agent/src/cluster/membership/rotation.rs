@@ -23,7 +23,7 @@ use crate::cluster::membership::enrolment::IdentityFiles;
 use crate::codes;
 use crate::decide::cluster::rotation::{self as decided, Step};
 use crate::node::Node;
-use crate::node::no_quorum::no_quorum;
+use crate::node::no_quorum::no_quorum_error;
 use crate::node::question;
 use crate::node::question::Question;
 use crate::node::targets::{control_target, issuers};
@@ -34,69 +34,72 @@ use landfall_api::events::Happening;
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The timeout for sending or fetching a CA key. Allows for one synced write.
-const KEEP_DEADLINE: Duration = Duration::from_secs(5);
+const KEY_TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Starts a CA rotation on the leader. Returns the nodes that did not (or, in a dry run, would not) receive the new
 /// key, and the log position.
-pub async fn begin(
+pub async fn rotate_ca(
     node: &Node,
     identity_files: &IdentityFiles,
     dry_run: bool,
 ) -> Result<(Vec<NodeName>, Position), Refusal> {
     // Serialize rotations: a node that receives two keys concurrently could keep the wrong key.
-    let _one = identity_files.rotating().lock().await;
-    let term = node.owner.acting().ok_or_else(no_quorum)?;
+    let _guard = identity_files.rotation_lock().lock().await;
+    let term = node.owner.active_term().ok_or_else(no_quorum_error)?;
     let state = node.state();
     if let Some(refusal) = state.rotation_under_way() {
         return Err(refusal);
     }
-    let present = identity_files.authority(state.ca.line.newest())?.ok_or_else(|| {
+    let current_ca = identity_files.authority(state.ca.line.newest())?.ok_or_else(|| {
         Refusal::new(Class::Refused, codes::NO_AUTHORITY, "the site's leader does not have the CA's key")
             .field("node")
             .remedy("run `landfall broker move HOST` to make another host the leader")
     })?;
     let issuers: Vec<Member> = issuers(&state, node.me).cloned().collect();
     if dry_run {
-        let missed = ask_all(node, &state, &issuers, &question::probe()).await;
+        let missed = broadcast(node, &state, &issuers, &question::probe()).await;
         decided::check_issuers(issuers.len() + 1, &missed)?;
         return Ok((missed, state.applied));
     }
     let (outside, clock) = (&node.outside, node.trust.clock(node.outside.clock.clone()));
-    let next = Authority::found(present.cap(), outside.random.as_ref(), &clock)?;
-    let step = present.warrant(&next, state.applied, outside.random.as_ref(), &clock)?;
-    let key = CaKey(next.pkcs8().to_vec());
-    identity_files.promote_next(state.ca.line.present())?;
-    identity_files.retain_next(&key)?;
-    let missed = ask_all(node, &state, &issuers, &question::keep_ca(term, step.clone(), key)).await;
+    let next_ca = Authority::found(current_ca.cap(), outside.random.as_ref(), &clock)?;
+    let step = current_ca.warrant(&next_ca, state.applied, outside.random.as_ref(), &clock)?;
+    let key = CaKey(next_ca.pkcs8().to_vec());
+    identity_files.promote_next_ca_key(state.ca.line.present())?;
+    identity_files.save_next_ca_key(&key)?;
+    let missed = broadcast(node, &state, &issuers, &question::keep_ca(term, step.clone(), key)).await;
     decided::check_issuers(issuers.len() + 1, &missed)?;
     let (_, position) = node.proposer.commit(Command::RotateCa(Box::new(step))).await?;
     let message =
-        format!("CA rotation started: the new CA {} is replacing {}", next.fingerprint(), present.fingerprint());
-    node.events.record(Happening::info("ca_rotation_begun", message).with("ca", &next.fingerprint()));
+        format!("CA rotation started: the new CA {} is replacing {}", next_ca.fingerprint(), current_ca.fingerprint());
+    node.events.record(Happening::info("ca_rotation_begun", message).with("ca", &next_ca.fingerprint()));
     Ok((missed, position))
 }
 
 /// Returns the error for an attempt to finish a rotation when none is in progress.
-pub fn nothing_to_finish() -> Refusal {
+pub fn no_rotation_error() -> Refusal {
     Refusal::new(Class::Refused, codes::NO_ROTATION, "no CA rotation is in progress")
         .field("finish")
         .remedy("to start one, run `landfall cluster rotate-ca` without --finish")
 }
 
 /// Sends `question` to all `members` concurrently. Returns the names of the members for which it failed.
-async fn ask_all<A>(node: &Node, state: &State, members: &[Member], question: &Question<A>) -> Vec<NodeName> {
-    let asked = members.iter().map(|member| async {
+async fn broadcast<A>(node: &Node, state: &State, members: &[Member], question: &Question<A>) -> Vec<NodeName> {
+    let requests = members.iter().map(|member| async {
         let target = control_target(state, member.id)?;
-        let refusal =
-            question.ask(&node.calls, &target, KEEP_DEADLINE).await.unwrap_or_else(|error| Err(error.into())).err()?;
+        let refusal = question
+            .ask(&node.calls, &target, KEY_TRANSFER_TIMEOUT)
+            .await
+            .unwrap_or_else(|error| Err(error.into()))
+            .err()?;
         tracing::debug!(node = %member.node, %refusal, "a host failed its step of the CA rotation");
         Some(member.node.clone())
     });
-    join_all(asked).await.into_iter().flatten().collect()
+    join_all(requests).await.into_iter().flatten().collect()
 }
 
 /// Verifies and saves the key of the next CA, if `from` is the leader of a current term.
-pub fn retain_key(
+pub fn handle_new_key(
     node: &Node,
     identity_files: &IdentityFiles,
     from: MemberId,
@@ -104,30 +107,30 @@ pub fn retain_key(
     step: &Succession,
     key: &CaKey,
 ) -> ControlAnswer {
-    let kept = || {
+    let try_save = || {
         node.check_term(term)?;
         let state = node.state();
-        let owner = state.claim.is_none_or(|claim| claim.term < term || claim.member == from);
-        if node.config.witness || !owner || state.ca.rotation.is_some() {
+        let is_from_owner = state.claim.is_none_or(|claim| claim.term < term || claim.member == from);
+        if node.config.witness || !is_from_owner || state.ca.rotation.is_some() {
             let message = "the new CA key was rejected because the sender is not the leader, a rotation is in progress, or \
                  this host is a witness";
             return Err(Refusal::new(Class::Refused, codes::NOT_OWNER, message).field("term"));
         }
-        let cap = state.cap().ok_or_else(no_quorum)?;
+        let cap = state.cap().ok_or_else(no_quorum_error)?;
         let now = node.trust.time(node.outside.clock.wall());
         succession::verify(state.ca.line.newest(), step, cap, now)
-            .map_err(|unfit| Refusal::new(Class::Refused, codes::CA_NOT_FOLLOWED, unfit.to_string()).field("ca"))?;
+            .map_err(|error| Refusal::new(Class::Refused, codes::CA_NOT_FOLLOWED, error.to_string()).field("ca"))?;
         Authority::from_parts(&key.0, &step.ca)?;
-        identity_files.promote_next(state.ca.line.present())?;
-        identity_files.retain_next(key)
+        identity_files.promote_next_ca_key(state.ca.line.present())?;
+        identity_files.save_next_ca_key(key)
     };
-    kept().map_or_else(ControlAnswer::Refused, |()| ControlAnswer::Done)
+    try_save().map_or_else(ControlAnswer::Refused, |()| ControlAnswer::Done)
 }
 
 /// Answers another VM host's request for the private key of a trusted CA.
-pub fn give_key(node: &Node, identity_files: &IdentityFiles, ca: &Fingerprint) -> ControlAnswer {
+pub fn handle_key_request(node: &Node, identity_files: &IdentityFiles, ca: &Fingerprint) -> ControlAnswer {
     let state = node.state();
-    let certificate = state.ca.line.trusted().into_iter().find(|one| ca_fingerprint(one) == *ca);
+    let certificate = state.ca.line.trusted().into_iter().find(|trusted| ca_fingerprint(trusted) == *ca);
     let authority =
         certificate.map(|certificate| identity_files.authority(&certificate)).transpose().map(Option::flatten);
     match authority {
@@ -141,17 +144,17 @@ pub fn give_key(node: &Node, identity_files: &IdentityFiles, ca: &Fingerprint) -
 }
 
 /// Fetches the newest CA's key from another issuer and stores it. Returns the CA, if any issuer has the key.
-pub async fn fetch(node: &Node, identity_files: &IdentityFiles) -> Result<Option<Authority>, Refusal> {
-    let (state, line) = (node.state(), node.cas());
-    let question = question::ca_key(ca_fingerprint(line.newest()));
+pub async fn fetch_ca_key(node: &Node, identity_files: &IdentityFiles) -> Result<Option<Authority>, Refusal> {
+    let (state, cas) = (node.state(), node.ca_chain());
+    let question = question::ca_key(ca_fingerprint(cas.newest()));
     for member in issuers(&state, node.me) {
-        if let Some(key) = question.answer_of(node, member.id, KEEP_DEADLINE).await
+        if let Some(key) = question.try_ask_member(node, member.id, KEY_TRANSFER_TIMEOUT).await
             && NodeKey::from_pkcs8(&key.0).is_ok()
-            && let Ok(authority) = Authority::from_parts(&key.0, line.newest())
+            && let Ok(authority) = Authority::from_parts(&key.0, cas.newest())
         {
-            identity_files.promote_next(line.present())?;
-            identity_files.retain_next(&key)?;
-            identity_files.promote_next(line.present())?;
+            identity_files.promote_next_ca_key(cas.present())?;
+            identity_files.save_next_ca_key(&key)?;
+            identity_files.promote_next_ca_key(cas.present())?;
             return Ok(Some(authority));
         }
     }
@@ -161,12 +164,12 @@ pub async fn fetch(node: &Node, identity_files: &IdentityFiles) -> Result<Option
 /// Starts the leader's worker that finishes a rotation once all members and peers have switched or run out of time.
 pub fn start(node: &Node) {
     let wake = Wake::every(CHECK_INTERVAL).while_owner().only_if(|state| state.ca.rotation.is_some());
-    node.start_worker("ca-rotation", wake, node, |node, ()| Box::pin(end_when_followed(node)));
+    node.start_worker("ca-rotation", wake, node, |node, ()| Box::pin(finish_if_ready(node)));
 }
 
-async fn end_when_followed(node: &Node) -> Result<(), Refusal> {
+async fn finish_if_ready(node: &Node) -> Result<(), Refusal> {
     let state = node.state();
-    if decided::step(&state, node.outside.clock.wall()) != Step::Retire {
+    if decided::next_step(&state, node.outside.clock.wall()) != Step::Retire {
         return Ok(());
     }
     retire(node, &state, false).await?;
@@ -175,12 +178,12 @@ async fn end_when_followed(node: &Node) -> Result<(), Refusal> {
 
 /// Retires the old CA. With `give_up`, does so even if some members or peers have not switched.
 pub async fn retire(node: &Node, state: &State, give_up: bool) -> Result<Position, Refusal> {
-    let (members, _) = state.waits_for().ok_or_else(nothing_to_finish)?;
+    let (members, _) = state.waits_for().ok_or_else(no_rotation_error)?;
     decided::check_voters(&node.consensus.status().voters, &members)?;
     let ca = ca_fingerprint(state.ca.line.newest());
     let (_, position) = node.proposer.commit(Command::RetireCa { ca, give_up }).await?;
     let names = state.names_waited_for();
-    let happening = match names.is_empty() {
+    let event = match names.is_empty() {
         true => Happening::info("ca_rotated", format!("CA rotation finished; only the CA {ca} is valid from now on")),
         false => {
             let message = format!(
@@ -190,6 +193,6 @@ pub async fn retire(node: &Node, state: &State, give_up: bool) -> Result<Positio
             Happening::warning("ca_rotated", message)
         }
     };
-    node.events.record(happening.with("ca", &ca));
+    node.events.record(event.with("ca", &ca));
     Ok(position)
 }

@@ -17,8 +17,8 @@ use crate::codes;
 use crate::node::Node;
 
 /// Returns the CAs and member list against which certificates of this node's own cluster are validated.
-pub fn own_trust(found: &Found, line: &CaLine, list: MemberList) -> ClusterTrust {
-    ClusterTrust { cap: found.cap.clone(), cas: line.trusted(), list }
+pub fn own_trust(found: &Found, cas: &CaLine, list: MemberList) -> ClusterTrust {
+    ClusterTrust { cap: found.cap.clone(), cas: cas.trusted(), list }
 }
 
 /// Restores the TLS trust at startup, before any log entry is applied, and returns the saved member list.
@@ -33,9 +33,9 @@ pub async fn restore_trust(
 ) -> Result<MemberList, Refusal> {
     let list = identity_files.members()?.unwrap_or_else(|| enrolment.members.clone());
     let own = own_trust(&enrolment.found, &enrolment.line, list.clone());
-    let foreseen = consensus::foresee(Arc::clone(kv), enrolment.member).await;
+    let replayed = consensus::foresee(Arc::clone(kv), enrolment.member).await;
     let state =
-        foreseen.map_err(|error| Refusal::new(Class::Failed, codes::CONSENSUS, error.to_string()).field("data_dir"))?;
+        replayed.map_err(|error| Refusal::new(Class::Failed, codes::CONSENSUS, error.to_string()).field("data_dir"))?;
     trust.set(TrustView { own: Some(own), peers: peer_trust(&state) });
     Ok(list)
 }
@@ -45,7 +45,7 @@ pub async fn restore_trust(
 ///
 /// Waits for the log to catch up first. Until then the applied state may be older than the result of [`restore_trust`],
 /// and would make this node trust a removed node again.
-pub async fn follow_lists(node: Node, wire: RaftWire, identity_files: IdentityFiles) {
+pub async fn sync_with_state(node: Node, wire: RaftWire, identity_files: IdentityFiles) {
     if !planted::is(Bug::SnapshotBelieved) {
         node.consensus.caught_up().await;
     }
@@ -53,10 +53,10 @@ pub async fn follow_lists(node: Node, wire: RaftWire, identity_files: IdentityFi
     let mut applied = None;
     let mut seen: Option<(Arc<State>, CaLine)> = None;
     loop {
-        let (state, cas) = (states.borrow_and_update().clone(), node.cas());
+        let (state, cas) = (states.borrow_and_update().clone(), node.ca_chain());
         // Most entries change neither members nor CAs. Skip those, because work in this loop delays replication.
-        let same = seen.as_ref().is_some_and(|(before, known)| *known == cas && before.shares_lists(&state));
-        if !same && let (Some(found), Some(list)) = (&state.found, state.member_list()) {
+        let is_unchanged = seen.as_ref().is_some_and(|(before, known)| *known == cas && before.shares_lists(&state));
+        if !is_unchanged && let (Some(found), Some(list)) = (&state.found, state.member_list()) {
             let view = TrustView { own: Some(own_trust(found, &cas, list.clone())), peers: peer_trust(&state) };
             if *node.trust.view() != view {
                 node.trust.set(view);
@@ -64,8 +64,8 @@ pub async fn follow_lists(node: Node, wire: RaftWire, identity_files: IdentityFi
             if applied != Some(list.position) {
                 applied = Some(list.position);
                 wire.set_members(list.clone());
-                readdressing::forget_listed(&node, &list);
-                if let Err(refusal) = identity_files.remember(&list) {
+                readdressing::prune_redirects(&node, &list);
+                if let Err(refusal) = identity_files.save_members(&list) {
                     tracing::warn!(%refusal, "the member list could not be saved");
                 }
             }

@@ -18,18 +18,18 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::codes;
-use crate::decide::cluster::succession::{self, Heir};
+use crate::decide::cluster::succession::{self, LeaderCandidate};
 use crate::decide::cluster::voters;
-use crate::node::lease::orders::Order;
-use crate::node::no_quorum::no_quorum;
+use crate::node::lease::orders::HandoverRequest;
+use crate::node::no_quorum::no_quorum_error;
 use crate::node::targets::control_target;
 use crate::node::{Node, member_view, question};
 
 /// How long to wait, after its claim, for the new leader to confirm that it is active.
-const ACTS_DEADLINE: Duration = Duration::from_secs(2);
+const ACTIVATION_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The interval for polling whether the new leader is active.
-const ACTS_INTERVAL: Duration = Duration::from_millis(10);
+const ACTIVATION_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// How long to wait for the successor to catch up with the log.
 const CATCH_UP_DEADLINE: Duration = Duration::from_secs(3);
@@ -47,53 +47,61 @@ pub struct OwnerChanged {
 
 /// Transfers leadership from this node to `to`, or by default to the best candidate. Fails without changing anything if
 /// `to` is not an eligible successor.
-pub async fn order(node: &Node, to: Option<MemberId>) -> Result<OwnerChanged, Refusal> {
+pub async fn transfer_leadership(node: &Node, to: Option<MemberId>) -> Result<OwnerChanged, Refusal> {
     if let Some(to) = to {
         wait_while_behind(node, to).await;
     }
-    let own = node.owner.acting().ok_or_else(no_quorum)?;
+    let own_term = node.owner.active_term().ok_or_else(no_quorum_error)?;
     if to == Some(node.me) {
-        return Ok(OwnerChanged { owner: node.me, term: own, gap: Duration::ZERO });
+        return Ok(OwnerChanged { owner: node.me, term: own_term, gap: Duration::ZERO });
     }
-    let heirs = heirs(node);
-    let heir = match to {
+    let candidates = successor_candidates(node);
+    let successor = match to {
         Some(to) => {
-            let named = heirs.iter().find(|heir| heir.member == to);
+            let named = candidates.iter().find(|successor| successor.member == to);
             let named = named.ok_or_else(|| Refusal::not_found("node", &to.to_string()))?;
-            succession::check(named)?;
+            succession::check_successor(named)?;
             named
         }
-        None => succession::best(&heirs).ok_or_else(nobody)?,
+        None => succession::best_successor(&candidates).ok_or_else(no_successor_error)?,
     };
-    give(node, heir, &heirs).await
+    transfer_to(node, successor, &candidates).await
 }
 
 /// Waits briefly for `member` to catch up with the log, for example after the previous leadership transfer.
 async fn wait_while_behind(node: &Node, member: MemberId) {
-    let is_behind = |heir: &Heir| {
-        heir.member == member && succession::check_able(heir).is_err_and(|refusal| refusal.code == codes::NODE_BEHIND)
+    let is_behind = |heir: &LeaderCandidate| {
+        heir.member == member
+            && succession::check_can_lead(heir).is_err_and(|refusal| refusal.code == codes::NODE_BEHIND)
     };
     let mut status = node.consensus.watch_status();
     let caught_up = async {
-        while node.owner.acting().is_some() && heirs(node).iter().any(is_behind) && status.changed().await.is_ok() {}
+        while node.owner.active_term().is_some()
+            && successor_candidates(node).iter().any(is_behind)
+            && status.changed().await.is_ok()
+        {}
     };
     _ = timeout(CATCH_UP_DEADLINE, caught_up).await;
 }
 
 /// Transfers leadership to `successor`, one of `candidates`, promoting it to voter if needed. Fails without changing
 /// anything if that node cannot lead.
-pub async fn give(node: &Node, heir: &Heir, heirs: &[Heir]) -> Result<OwnerChanged, Refusal> {
-    succession::check_able(heir)?;
-    let to = heir.member;
-    if !heir.votes {
-        let _grouping = node.proposer.grouping().lock().await;
-        let next = voters::instead(&node.consensus.status().voters, node.me, to, heirs);
-        node.consensus.change_voters(next).await.map_err(|error| error.refusal())?;
+pub async fn transfer_to(
+    node: &Node,
+    successor: &LeaderCandidate,
+    candidates: &[LeaderCandidate],
+) -> Result<OwnerChanged, Refusal> {
+    succession::check_can_lead(successor)?;
+    let to = successor.member;
+    if !successor.is_voter {
+        let _guard = node.proposer.voter_lock().lock().await;
+        let new_voters = voters::replace_voter(&node.consensus.status().voters, node.me, to, candidates);
+        node.consensus.change_voters(new_voters).await.map_err(|error| error.refusal())?;
     }
-    let (answer, answered) = oneshot::channel();
-    node.owner.orders.place(Order { to, at: node.outside.clock.now(), answer })?;
-    let (owner, term, stopped) = answered.await.map_err(|_| no_quorum())??;
-    let gap = acts(node, owner, term).await.since(stopped);
+    let (answer, answer_rx) = oneshot::channel();
+    node.owner.handover.submit(HandoverRequest { to, requested_at: node.outside.clock.now(), reply: answer })?;
+    let (owner, term, stopped_at) = answer_rx.await.map_err(|_| no_quorum_error())??;
+    let gap = wait_until_active(node, owner, term).await.since(stopped_at);
     let name = |member| node.state().members.get(&member).map(|member| member.node.to_string()).unwrap_or_default();
     if owner != to {
         let message = format!(
@@ -113,26 +121,26 @@ pub async fn give(node: &Node, heir: &Heir, heirs: &[Heir]) -> Result<OwnerChang
 }
 
 /// Waits until `owner` is the active leader of `term` or the wait times out. Returns the time at which the wait ended.
-async fn acts(node: &Node, owner: MemberId, term: Term) -> Time {
-    let deadline = Instant::now() + ACTS_DEADLINE;
+async fn wait_until_active(node: &Node, owner: MemberId, term: Term) -> Time {
+    let deadline = Instant::now() + ACTIVATION_TIMEOUT;
     let target = control_target(&node.state(), owner).filter(|_| owner != node.me);
     while Instant::now() < deadline {
-        let acts = match &target {
-            None => node.owner.acting() >= Some(term),
+        let is_active = match &target {
+            None => node.owner.active_term() >= Some(term),
             Some(target) => {
-                let asked = question::confirm().ask(&node.calls, target, ACTS_DEADLINE).await;
-                matches!(asked, Ok(Ok((acting, _))) if acting >= term)
+                let response = question::confirm().ask(&node.calls, target, ACTIVATION_TIMEOUT).await;
+                matches!(response, Ok(Ok((acting, _))) if acting >= term)
             }
         };
-        if acts {
+        if is_active {
             break;
         }
-        sleep(ACTS_INTERVAL).await;
+        sleep(ACTIVATION_POLL_INTERVAL).await;
     }
     node.outside.clock.now()
 }
 
-fn nobody() -> Refusal {
+fn no_successor_error() -> Refusal {
     Refusal::new(Class::Refused, codes::NO_HEIR, "no other host can take over as the site's leader").remedy(
         "run `landfall node list` and check that another host is up, is a voter, and is neither drained nor \
              a witness",
@@ -140,21 +148,21 @@ fn nobody() -> Refusal {
 }
 
 /// Returns every other member as a candidate for a leadership transfer, whether eligible or not.
-pub fn heirs(node: &Node) -> Vec<Heir> {
-    let (state, status, live) = (node.state(), node.consensus.status(), member_view::live(node));
-    let (down, quarantined) = (node.down.borrow(), node.quarantines.held());
+pub fn successor_candidates(node: &Node) -> Vec<LeaderCandidate> {
+    let (state, status, live) = (node.state(), node.consensus.status(), member_view::liveness(node));
+    let (down, quarantined) = (node.down.borrow(), node.quarantines.snapshot());
     state
         .members
         .values()
         .filter(|member| member.id != node.me)
-        .map(|member| Heir {
+        .map(|member| LeaderCandidate {
             member: member.id,
             node: member.node.clone(),
             witness: member.witness,
             drained: state.drained.contains(&member.id),
             quarantined: quarantined.contains_key(&member.id),
             up: live.get(&member.id) == Some(&true) && !down.contains_key(&member.id),
-            votes: status.voters.contains(&member.id),
+            is_voter: status.voters.contains(&member.id),
             lag: status.followers.get(&member.id).filter(|seen| seen.matched.is_some()).map(|seen| seen.lag),
         })
         .collect()

@@ -10,7 +10,7 @@ use landfall_proto::seam::Time;
 use landfall_store::State;
 
 use crate::cluster::owner;
-use crate::decide::cluster::drain::{self, Tie, Use};
+use crate::decide::cluster::drain::{self, DrainAction, ReplicaUsage};
 use crate::node::workers::Wake;
 use crate::node::{Node, member_view, peers};
 
@@ -18,64 +18,64 @@ use crate::node::{Node, member_view, peers};
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The minimum time between attempts to move a replica or the leader role. An immediate retry would fail again.
-const REST: Duration = Duration::from_secs(10);
+const RETRY_DELAY: Duration = Duration::from_secs(10);
 
 /// The hash context that makes the random choice of a destination independent of the leader's other choices.
-const DRAW: &str = "landfall 2026 drained node draw";
+const SEED_CONTEXT: &str = "landfall 2026 drained node draw";
 
 /// The state that the worker keeps between iterations.
 #[derive(Default)]
-struct Memory {
-    begun: BTreeMap<VmId, Time>,
+struct WorkerState {
+    move_attempts: BTreeMap<VmId, Time>,
     /// When this node last tried to transfer leadership.
-    offered: Option<Time>,
+    last_transfer: Option<Time>,
 }
 
 /// Starts the leader's worker that evacuates drained nodes.
 pub fn start(node: &Node) {
     let wake = Wake::every(CHECK_INTERVAL).while_owner().only_if(|state| !state.drained.is_empty());
-    node.start_worker("draining", wake, node, |node, memory| Box::pin(empty_drained(node, memory)));
+    node.start_worker("draining", wake, node, |node, worker_state| Box::pin(evacuate_drained(node, worker_state)));
 }
 
-async fn empty_drained(node: &Node, memory: &mut Memory) {
-    let Memory { begun, offered } = memory;
+async fn evacuate_drained(node: &Node, worker_state: &mut WorkerState) {
+    let WorkerState { move_attempts, last_transfer } = worker_state;
     let (state, now) = (node.state(), node.outside.clock.now());
-    begun.retain(|_, at| now.since(*at) < REST);
+    move_attempts.retain(|_, at| now.since(*at) < RETRY_DELAY);
     for member in &state.drained {
-        step(node, &state, *member, begun).await;
+        start_next_move(node, &state, *member, move_attempts).await;
     }
-    let rested = offered.is_none_or(|at| now.since(at) >= REST);
-    if state.drained.contains(&node.me) && rested {
-        *offered = Some(now);
-        if let Err(refusal) = owner::order(node, None).await {
+    let may_retry = last_transfer.is_none_or(|at| now.since(at) >= RETRY_DELAY);
+    if state.drained.contains(&node.me) && may_retry {
+        *last_transfer = Some(now);
+        if let Err(refusal) = owner::transfer_leadership(node, None).await {
             tracing::info!(%refusal, "this host is drained but could not hand over the leader role; retrying");
         }
     }
 }
 
 /// Starts moving the next replica off `member`, unless a move is in progress.
-async fn step(node: &Node, state: &State, member: MemberId, begun: &mut BTreeMap<VmId, Time>) {
-    let ties: Vec<(&Replica, Tie)> = ties(node, state, member);
+async fn start_next_move(node: &Node, state: &State, member: MemberId, move_attempts: &mut BTreeMap<VmId, Time>) {
+    let remaining: Vec<(&Replica, DrainAction)> = remaining_replicas(node, state, member);
     // Second copies are replaced in parallel, but replicas that `member` receives move one at a time.
-    let moving = ties.iter().any(|(replica, tie)| *tie == Tie::UnderWay && replica.receiver() == member);
+    let moving = remaining.iter().any(|(replica, tie)| *tie == DrainAction::UnderWay && replica.receiver() == member);
     if moving {
         return;
     }
-    let due = ties
-        .into_iter()
-        .find(|(replica, tie)| matches!(tie, Tie::Hold(_) | Tie::Fill(_)) && !begun.contains_key(&replica.vm.id));
+    let due = remaining.into_iter().find(|(replica, tie)| {
+        matches!(tie, DrainAction::Hold(_) | DrainAction::Fill(_)) && !move_attempts.contains_key(&replica.vm.id)
+    });
     let Some((replica, tie)) = due else { return };
-    begun.insert(replica.vm.id, node.outside.clock.now());
+    move_attempts.insert(replica.vm.id, node.outside.clock.now());
     let (vm, epoch, name) = (replica.vm.id, replica.epoch, &replica.vm.name);
     let (command, to) = match tie {
-        Tie::Hold(to) => (Command::Handover { vm, epoch, to: Some(to) }, to),
-        Tie::Fill(to) => (Command::Seed { vm, epoch, to }, to),
-        Tie::None | Tie::UnderWay | Tie::Stays(_) => return,
+        DrainAction::Hold(to) => (Command::Handover { vm, epoch, to: Some(to) }, to),
+        DrainAction::Fill(to) => (Command::Seed { vm, epoch, to }, to),
+        DrainAction::None | DrainAction::UnderWay | DrainAction::Stays(_) => return,
     };
-    let Some(term) = node.owner.acting() else { return };
-    let at = |member| state.members.get(&member).map(|member| member.node.clone());
-    let (Some(from), Some(to)) = (at(member), at(to)) else { return };
-    match node.proposer.commit_here(None, term, command).await {
+    let Some(term) = node.owner.active_term() else { return };
+    let node_name = |member| state.members.get(&member).map(|member| member.node.clone());
+    let (Some(from), Some(to)) = (node_name(member), node_name(to)) else { return };
+    match node.proposer.commit_as_leader(None, term, command).await {
         Ok((Ok(outcome), _)) => {
             if let Outcome::Epoch(new) = outcome
                 && new != epoch
@@ -92,20 +92,30 @@ async fn step(node: &Node, state: &State, member: MemberId, begun: &mut BTreeMap
 }
 
 /// Returns the replicas still stored on the drained `member`, each with the next step for moving it.
-pub fn ties<'a>(node: &Node, state: &'a State, member: MemberId) -> Vec<(&'a Replica, Tie)> {
+pub fn remaining_replicas<'a>(node: &Node, state: &'a State, member: MemberId) -> Vec<(&'a Replica, DrainAction)> {
     let down: BTreeSet<MemberId> = node.down.borrow().keys().copied().collect();
     let concerned =
         state.replicas.values().filter(|replica| replica.receiver() == member || replica.in_sync.contains(&member));
     concerned
         .map(|replica| {
             let vm = replica.vm.id;
-            let usage = Use {
+            let usage = ReplicaUsage {
                 promoted: state.vm(vm).is_failed_over() && (replica.holder == member || !state.has_forked(vm)),
                 tested: state.vm(vm).test.is_some(),
                 returning: state.vm(vm).returning.is_some(),
             };
-            let candidates = member_view::candidates(node, vm);
-            (replica, drain::tie(replica, member, &candidates, &down, usage, member_view::draw(state, vm, DRAW)))
+            let candidates = member_view::placement_candidates(node, vm);
+            (
+                replica,
+                drain::drain_action(
+                    replica,
+                    member,
+                    &candidates,
+                    &down,
+                    usage,
+                    member_view::random_seed(state, vm, SEED_CONTEXT),
+                ),
+            )
         })
         .collect()
 }

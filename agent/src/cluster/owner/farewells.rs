@@ -18,7 +18,7 @@ use landfall_api::events::Happening;
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The timeout for one notice. Allows for a leader election in the other cluster.
-const DEADLINE: Duration = Duration::from_secs(20);
+const NOTIFY_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Starts the leader's worker that delivers pending notices.
 pub fn start(node: &Node) {
@@ -27,17 +27,17 @@ pub fn start(node: &Node) {
 }
 
 async fn notify_peers(node: &Node) {
-    let mut silent = BTreeSet::new();
-    let waiting: Vec<(VmId, Fqdn)> = node.state().farewells.keys().cloned().collect();
-    for (vm, cap) in waiting {
-        if !silent.contains(&cap) && notify(node, vm, &cap).await == PeerNotice::Again {
-            silent.insert(cap);
+    let mut unreachable = BTreeSet::new();
+    let pending: Vec<(VmId, Fqdn)> = node.state().farewells.keys().cloned().collect();
+    for (vm, cap) in pending {
+        if !unreachable.contains(&cap) && notify_peer(node, vm, &cap).await == PeerNotice::Again {
+            unreachable.insert(cap);
         }
     }
 }
 
 /// Tells the cluster `cap` that `vm` is no longer replicated. Aborts if replication to that cluster is enabled again.
-async fn notify(node: &Node, vm: VmId, cap: &Fqdn) -> PeerNotice {
+async fn notify_peer(node: &Node, vm: VmId, cap: &Fqdn) -> PeerNotice {
     let state = node.state();
     let (Some(farewell), Some(peer)) = (state.farewells.get(&(vm, cap.clone())), state.peers.get(cap)) else {
         return PeerNotice::Ended;
@@ -46,7 +46,7 @@ async fn notify(node: &Node, vm: VmId, cap: &Fqdn) -> PeerNotice {
     let key = (vm, cap.clone());
     let mut states = node.consensus.watch_state();
     let answer = tokio::select! {
-        answer = broker.remove(vm, DEADLINE) => answer.map(drop),
+        answer = broker.remove(vm, NOTIFY_TIMEOUT) => answer.map(drop),
         _ = states.wait_for(|state| state.farewells.get(&key) != Some(farewell)) => return PeerNotice::Ended,
     };
     let notice = record_answer(node, vm, cap, farewell.at, &answer).await;
@@ -83,7 +83,7 @@ pub async fn record_answer(
     at: Position,
     answer: &Result<(), Refusal>,
 ) -> PeerNotice {
-    let notice = farewell::notice(answer);
+    let notice = farewell::classify_response(answer);
     let ended = Command::HalfEnded { vm, cap: cap.clone(), at };
     if notice != PeerNotice::Again
         && let Err(refusal) = node.proposer.commit(ended).await

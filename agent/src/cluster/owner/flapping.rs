@@ -9,7 +9,7 @@ use landfall_proto::seam::Time;
 use landfall_store::state::Table;
 
 use crate::codes;
-use crate::decide::cluster::flapping::{Change, Flapping, Quarantine, Quarantined};
+use crate::decide::cluster::flapping::{FlapDetector, Quarantine, QuarantineEvent, QuarantineReport};
 use crate::node::workers::Wake;
 use crate::node::{Node, member_view};
 
@@ -18,74 +18,77 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The state that the worker keeps between iterations.
 #[derive(Default)]
-struct Memory {
-    flapping: Flapping,
+struct WorkerState {
+    flapping: FlapDetector,
     restored: Option<Table<MemberId, Position>>,
-    before: BTreeMap<MemberId, Quarantine>,
+    published: BTreeMap<MemberId, Quarantine>,
 }
 
 /// Starts the flap detector. It records an event when a quarantine starts or ends, at most a few times an hour.
 pub fn start(node: &Node) {
-    node.start_worker("flapping", Wake::every(CHECK_INTERVAL), node, |node, memory| Box::pin(check(node, memory)));
+    node.start_worker("flapping", Wake::every(CHECK_INTERVAL), node, |node, worker_state| {
+        Box::pin(update_quarantines(node, worker_state))
+    });
 }
 
-async fn check(node: &Node, memory: &mut Memory) {
-    let Memory { flapping, restored, before } = memory;
+async fn update_quarantines(node: &Node, worker_state: &mut WorkerState) {
+    let WorkerState { flapping, restored, published } = worker_state;
     let (state, now) = (node.state(), node.outside.clock.now());
-    let mut changes = flapping.update(now, node.me, &member_view::live(node));
+    let mut changes = flapping.update(now, node.me, &member_view::liveness(node));
     let restored = restored.get_or_insert_with(|| state.restored.clone());
     if state.restored != *restored {
         for (member, at) in state.restored.iter().filter(|(member, at)| restored.get(member) != Some(*at)) {
             tracing::debug!(%member, %at, "an operator has ended a host's quarantine");
-            changes.extend(flapping.forgive(*member).then_some(Change::Ended(*member)));
+            changes.extend(flapping.reset_member(*member).then_some(QuarantineEvent::Ended(*member)));
         }
         *restored = state.restored.clone();
     }
-    let held = flapping.quarantined();
-    if held != *before {
+    let quarantined = flapping.quarantined();
+    if quarantined != *published {
         let wall = node.outside.clock.wall();
-        node.quarantines.hold(held.iter().map(|(id, one)| (*id, report_of(*id, one, now, wall))).collect());
-        *before = held;
+        node.quarantines
+            .replace(quarantined.iter().map(|(id, entry)| (*id, quarantine_report(*id, entry, now, wall))).collect());
+        *published = quarantined;
     }
     for change in changes {
-        tell(node, change);
+        report_change(node, change);
     }
 }
 
-fn report_of(member: MemberId, held: &Quarantine, now: Time, wall: UnixMillis) -> Quarantined {
-    let left = |until: Time| u64::try_from(until.since(now).as_millis()).unwrap_or(u64::MAX);
-    let until = held.until.map(|until| UnixMillis(wall.0.saturating_add(left(until))));
-    Quarantined { member, losses: held.losses, steady_seconds: held.needs.as_secs(), until }
+fn quarantine_report(member: MemberId, quarantine: &Quarantine, now: Time, wall: UnixMillis) -> QuarantineReport {
+    let remaining_ms = |until: Time| u64::try_from(until.since(now).as_millis()).unwrap_or(u64::MAX);
+    let until = quarantine.until.map(|until| UnixMillis(wall.0.saturating_add(remaining_ms(until))));
+    QuarantineReport { member, losses: quarantine.losses, steady_seconds: quarantine.required_uptime.as_secs(), until }
 }
 
-fn tell(node: &Node, change: Change) {
-    let (Change::Began(member) | Change::Ended(member) | Change::Excused(member)) = change;
+fn report_change(node: &Node, change: QuarantineEvent) {
+    let (QuarantineEvent::Began(member) | QuarantineEvent::Ended(member) | QuarantineEvent::Excused(member)) = change;
     let Some(name) = node.state().members.get(&member).map(|member| member.node.clone()) else { return };
-    let happening = match (change, node.quarantines.held().get(&member)) {
-        (Change::Excused(_), _) => {
+    let event = match (change, node.quarantines.snapshot().get(&member)) {
+        (QuarantineEvent::Excused(_), _) => {
             tracing::info!(node = %name, "a host was lost while this agent was stalled or had no majority: that does not count toward quarantine");
             return;
         }
-        (Change::Began(_), Some(held)) => {
+        (QuarantineEvent::Began(_), Some(held)) => {
             Happening::warning(codes::NODE_QUARANTINED, format!("{name} is quarantined: it {}", held.reason()))
         }
         _ => Happening::info("quarantine_ended", format!("{name} is no longer quarantined")),
     };
-    node.events.record(happening.node(&name));
+    node.events.record(event.node(&name));
 }
 
 /// Returns the members that the leader has quarantined, as far as this node knows.
-pub fn known(node: &Node) -> Vec<(NodeName, Quarantined)> {
+pub fn quarantined_nodes(node: &Node) -> Vec<(NodeName, QuarantineReport)> {
     let state = node.state();
     let Some(owner) = state.claim.map(|claim| claim.member) else { return Vec::new() };
     let reported = match owner == node.me {
-        true => node.quarantines.reported(node.owner.acting().is_some()),
+        true => node.quarantines.announcements(node.owner.active_term().is_some()),
         false => {
             let view = node.view.borrow();
             let seen = view.get(&owner).filter(|seen| seen.live);
             seen.and_then(|seen| seen.facts.as_ref()).map(|facts| facts.quarantined.clone()).unwrap_or_default()
         }
     };
-    let named = |held: Quarantined| Some((state.members.get(&held.member)?.node.clone(), held));
-    reported.into_iter().filter_map(named).collect()
+    let with_name = |entry: QuarantineReport| Some((state.members.get(&entry.member)?.node.clone(), entry));
+    reported.into_iter().filter_map(with_name).collect()
 }

@@ -20,16 +20,16 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// gossip is only informational.
 pub fn start(node: &Node) {
     let wake = Wake::every(CHECK_INTERVAL).while_owner().only_if(|state| state.level < Level::OWN);
-    node.start_worker("levels", wake, node, |node, ()| Box::pin(raise(node)));
+    node.start_worker("levels", wake, node, |node, ()| Box::pin(raise_level(node)));
 }
 
-async fn raise(node: &Node) -> Result<(), Refusal> {
+async fn raise_level(node: &Node) -> Result<(), Refusal> {
     let state = node.state();
-    let spoken = state.members.keys().map(|member| match *member == node.me {
+    let member_levels = state.members.keys().map(|member| match *member == node.me {
         true => Some(Level::OWN),
         false => Some(node.calls.open_link(&control_target(&state, *member)?, Alpn::Raft)?.level()),
     });
-    let Some(level) = levels::raised(state.level, spoken) else { return Ok(()) };
+    let Some(level) = levels::raised_level(state.level, member_levels) else { return Ok(()) };
     node.proposer.commit(Command::Raise(Form, level)).await?;
     let message = format!("every member supports level {level} now, so the site uses it");
     node.events.record(Happening::info("level_raised", message).with("level", &level));

@@ -14,7 +14,7 @@ mod change;
 mod standing;
 mod without_address;
 
-pub use address::hold_address;
-pub use change::{OwnerChanged, give, heirs, order};
-pub use standing::{hears, stand_when_due};
-pub use without_address::could_hold;
+pub use address::start_address_workers;
+pub use change::{OwnerChanged, successor_candidates, transfer_leadership, transfer_to};
+pub use standing::{has_leader, run_election_timer};
+pub use without_address::handle_address_query;

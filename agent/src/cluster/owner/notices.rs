@@ -5,7 +5,7 @@ use std::sync::Arc;
 use landfall_proto::planted::{self, Bug};
 use tokio::sync::Semaphore;
 
-use crate::node::tasks::Tasks;
+use crate::node::tasks::TaskSpawner;
 
 /// The maximum number of notices in flight. Each may wait several seconds per unreachable node of a peer. Excess
 /// notices are dropped, which is harmless: the primary then asks the CAP for the replica's location.
@@ -14,14 +14,14 @@ pub const NOTICES_MAX: usize = 64;
 /// A bounded set of background tasks that send notices.
 #[derive(Clone, Debug)]
 pub struct Notices {
-    tasks: Tasks,
-    room: Arc<Semaphore>,
+    tasks: TaskSpawner,
+    permits: Arc<Semaphore>,
 }
 
 impl Notices {
     /// Creates an empty set that spawns its notices on `tasks`.
-    pub fn new(tasks: Tasks) -> Self {
-        Self { tasks, room: Arc::new(Semaphore::new(NOTICES_MAX)) }
+    pub fn new(tasks: TaskSpawner) -> Self {
+        Self { tasks, permits: Arc::new(Semaphore::new(NOTICES_MAX)) }
     }
 
     /// Spawns `notice` in the background. Returns false, and drops the notice, if too many are in flight.
@@ -29,10 +29,10 @@ impl Notices {
         if planted::is(Bug::NoticeDropped) {
             return true;
         }
-        let Ok(place) = Arc::clone(&self.room).try_acquire_owned() else { return false };
+        let Ok(permit) = Arc::clone(&self.permits).try_acquire_owned() else { return false };
         self.tasks.spawn(async move {
             notice.await;
-            drop(place);
+            drop(permit);
         });
         true
     }
@@ -51,7 +51,7 @@ mod tests {
     #[tokio::test]
     async fn whoever_gives_a_notice_out_waits_for_no_peer_and_no_more_than_the_bound_are_under_way() {
         let set = TaskSet::default();
-        let notices = Notices::new(set.tasks());
+        let notices = Notices::new(set.spawner());
         let mut answers = Vec::new();
         for _ in 0..NOTICES_MAX {
             let (answer, answered) = oneshot::channel::<()>();
@@ -60,7 +60,7 @@ mod tests {
         }
         assert!(!notices.send(async {}));
         drop(answers.pop());
-        let freed = timeout(Duration::from_secs(10), notices.room.acquire()).await.unwrap().unwrap();
+        let freed = timeout(Duration::from_secs(10), notices.permits.acquire()).await.unwrap().unwrap();
         drop(freed);
         assert!(notices.send(async {}));
     }

@@ -14,7 +14,7 @@ use std::time::Duration;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::time::sleep;
 
-use crate::decide::cluster::standing::{self, Ballot, Hearing, Wait};
+use crate::decide::cluster::standing::{self, Ballot, ElectionTimer, PreVote};
 use crate::node::Node;
 use crate::node::question;
 use crate::node::targets::control_target;
@@ -24,18 +24,18 @@ use crate::node::targets::control_target;
 const ROUNDS_PER_LEASE: u32 = 8;
 
 /// Returns true if this node is the active leader or has heard from a leader within the last lease period.
-pub fn hears(node: &Node) -> bool {
+pub fn has_leader(node: &Node) -> bool {
     if node.consensus.status().is_leader {
-        return node.owner.acting().is_some();
+        return node.owner.active_term().is_some();
     }
     let heard = node.consensus.heard_leader();
     heard.is_some_and(|at| node.outside.clock.now().since(at) < node.owner.lease)
 }
 
 /// Starts an election whenever one is due, until the task is dropped.
-pub async fn stand_when_due(node: Node) {
+pub async fn run_election_timer(node: Node) {
     let (lease, clock) = (node.owner.lease, &node.outside.clock);
-    let mut grew = (None, clock.now());
+    let mut last_append = (None, clock.now());
     // A voter grants no vote for one lease after startup, and the others may have started along with this node.
     let votes_from = clock.now().after(lease);
     let mut wait = None;
@@ -44,37 +44,37 @@ pub async fn stand_when_due(node: Node) {
     loop {
         let status = node.consensus.status();
         let now = clock.now();
-        if grew.0 != status.last_log {
-            grew = (status.last_log, now);
+        if last_append.0 != status.last_log {
+            last_append = (status.last_log, now);
         }
-        let hears = hears(&node);
+        let hears = has_leader(&node);
         if hears {
-            node.exclusion.lift();
+            node.exclusion.clear();
         }
         has_led = status.is_leader || (has_led && !hears);
-        let mut hearing = Hearing {
+        let mut poll = PreVote {
             me: node.me,
             voters: status.voters.clone(),
             witness: node.config.witness,
-            unfit: node.cap_address.as_ref().is_some_and(|keeper| keeper.standing().fault.is_some()),
-            hears: status.is_leader || hears,
-            still: now.since(grew.1),
+            unfit: node.cap_address.as_ref().is_some_and(|keeper| keeper.state().fault.is_some()),
+            has_leader: status.is_leader || hears,
+            log_idle: now.since(last_append.1),
             answers: BTreeMap::new(),
         };
         let heard = node.consensus.heard_leader();
-        let quiet_from = standing::quiet_from(heard, has_led, status.voters.len(), now, lease).max(votes_from);
-        let ballot = Ballot::of(node.me, &status.voters, status.vote_term, node.consensus.is_behind());
-        let next = || Wait::next(wait, quiet_from, ballot, now, lease, node.outside.random.u64());
-        wait = (!hearing.hears).then(next);
-        let due = match standing::is_due(&hearing, lease) {
+        let quiet_from = standing::timeout_start(heard, has_led, status.voters.len(), now, lease).max(votes_from);
+        let ballot = Ballot::new(node.me, &status.voters, status.vote_term, node.consensus.is_behind());
+        let next = || ElectionTimer::next(wait, quiet_from, ballot, now, lease, node.outside.random.u64());
+        wait = (!poll.has_leader).then(next);
+        let due = match standing::should_campaign(&poll, lease) {
             Some(due) => due,
-            None => ask(&node, &mut hearing, lease).await,
+            None => pre_vote(&node, &mut poll, lease).await,
         };
-        let remaining = wait.map(|wait| wait.stands_at.since(clock.now())).unwrap_or_default();
+        let remaining = wait.map(|wait| wait.fires_at.since(clock.now())).unwrap_or_default();
         // A sole voter need not let others go first.
-        let now_or_never = remaining.is_zero() || status.voters.len() == 1;
-        let stands = due && now_or_never && node.gate.is_open() && !node.owner.standing.is_barred();
-        if stands {
+        let wait_is_over = remaining.is_zero() || status.voters.len() == 1;
+        let starts_election = due && wait_is_over && node.gate.is_open() && !node.owner.elections.is_blocked();
+        if starts_election {
             node.consensus
                 .stand()
                 .await
@@ -83,41 +83,41 @@ pub async fn stand_when_due(node: Node) {
         let round = lease / ROUNDS_PER_LEASE;
         // A follower can sleep until its leader's lease expires or is released. A leader keeps polling because it can
         // be deposed at any time, and a witness because it tracks the growth of its log.
-        let follows = hears && status.leader.is_some() && !status.is_leader && !node.config.witness;
+        let is_follower = hears && status.leader.is_some() && !status.is_leader && !node.config.witness;
         let pause = match remaining {
-            _ if follows => quiet_from.since(clock.now()).max(round),
+            _ if is_follower => quiet_from.since(clock.now()).max(round),
             // After an election attempt, wait the minimum time before the next attempt.
-            _ if stands => lease / 2,
+            _ if starts_election => lease / 2,
             Duration::ZERO => round,
             remaining => remaining.min(round),
         };
         tokio::select! {
             biased;
-            Ok(_) = changes.wait_for(|status| status.leader.is_none()), if follows => {}
+            Ok(_) = changes.wait_for(|status| status.leader.is_none()), if is_follower => {}
             () = sleep(pause) => {}
         }
     }
 }
 
 /// Asks the other voters whether they have a leader. Returns true once their answers justify an election.
-async fn ask(node: &Node, hearing: &mut Hearing, lease: Duration) -> bool {
+async fn pre_vote(node: &Node, poll: &mut PreVote, lease: Duration) -> bool {
     let state = node.state();
-    let others = hearing.voters.iter().copied().filter(|voter| *voter != node.me);
-    let mut asked: FuturesUnordered<_> = others
+    let others = poll.voters.iter().copied().filter(|voter| *voter != node.me);
+    let mut requests: FuturesUnordered<_> = others
         .filter_map(|voter| Some((voter, control_target(&state, voter)?)))
         .map(|(voter, target)| async move { (voter, question::hears().ask(&node.calls, &target, lease / 4).await) })
         .collect();
-    while let Some((voter, answer)) = asked.next().await {
+    while let Some((voter, answer)) = requests.next().await {
         match answer {
-            Ok(Ok(hears)) => drop(hearing.answers.insert(voter, hears)),
+            Ok(Ok(hears)) => drop(poll.answers.insert(voter, hears)),
             Ok(_) => {}
             Err(error) => {
                 if let Some(other) = state.members.get(&voter) {
-                    node.exclusion.record(&node.name, &other.node, &error, &node.events);
+                    node.exclusion.record_call_error(&node.name, &other.node, &error, &node.events);
                 }
             }
         }
-        if let Some(due) = standing::is_due(hearing, lease) {
+        if let Some(due) = standing::should_campaign(poll, lease) {
             return due;
         }
     }

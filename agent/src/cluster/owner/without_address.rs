@@ -13,21 +13,21 @@ use tokio::time::timeout;
 use crate::cap_address::AddressState;
 use crate::cluster::owner;
 use crate::codes;
-use crate::decide::cluster::succession::{self, Heir};
+use crate::decide::cluster::succession::{self, LeaderCandidate};
 use crate::node::Node;
 use crate::node::question;
 use landfall_api::events::Happening;
 
 /// The timeout for asking another node whether it can hold the CAP address.
-const ASK_DEADLINE: Duration = Duration::from_millis(500);
+const QUERY_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// How often a leader without the CAP address looks for a successor.
-const ASK_INTERVAL: Duration = Duration::from_secs(1);
+const QUERY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Answers the leader's query whether this node can hold the CAP address.
-pub fn could_hold(node: &Node) -> ControlAnswer {
+pub fn handle_address_query(node: &Node) -> ControlAnswer {
     let fault = match &node.cap_address {
-        Some(keeper) => keeper.standing().fault,
+        Some(keeper) => keeper.state().fault,
         None => Some("a witness never holds the CAP's address".to_owned()),
     };
     fault.map_or(ControlAnswer::Done, |why| {
@@ -36,13 +36,13 @@ pub fn could_hold(node: &Node) -> ControlAnswer {
 }
 
 /// Transfers leadership whenever this node cannot hold the CAP address and another node can. Runs until dropped.
-pub(super) async fn stand_back(mut standing: watch::Receiver<AddressState>, node: Node) {
+pub(super) async fn step_down_on_failure(mut address_state: watch::Receiver<AddressState>, node: Node) {
     loop {
-        let fault = standing.borrow_and_update().fault.clone();
+        let fault = address_state.borrow_and_update().fault.clone();
         if let Some(fault) = &fault
-            && node.owner.acting().is_some()
-            && let able = who_could(&node).await
-            && let Some(heir) = succession::best(&able)
+            && node.owner.active_term().is_some()
+            && let candidates = capable_successors(&node).await
+            && let Some(successor) = succession::best_successor(&candidates)
         {
             let message = format!(
                 "{} is stepping down as the site's leader because it cannot hold the site's shared IP address \
@@ -50,22 +50,25 @@ pub(super) async fn stand_back(mut standing: watch::Receiver<AddressState>, node
                 node.name
             );
             node.events.record(Happening::critical("cap_given_up", message).node(&node.name));
-            if let Err(refusal) = owner::give(&node, heir, &able).await {
+            if let Err(refusal) = owner::transfer_to(&node, successor, &candidates).await {
                 tracing::warn!(%refusal, "failed to hand over the leader role");
             }
         }
-        if let Ok(Err(_)) = timeout(ASK_INTERVAL, standing.changed()).await {
+        if let Ok(Err(_)) = timeout(QUERY_INTERVAL, address_state.changed()).await {
             return;
         }
     }
 }
 
 /// Returns the possible successors that report that they can hold the CAP address.
-async fn who_could(node: &Node) -> Vec<Heir> {
-    let able: Vec<_> = owner::heirs(node).into_iter().filter(|heir| succession::check_able(heir).is_ok()).collect();
-    let asked = able.iter().map(|heir| async {
-        question::could_hold_address().answer_of(node, heir.member, ASK_DEADLINE).await.is_some()
+async fn capable_successors(node: &Node) -> Vec<LeaderCandidate> {
+    let candidates: Vec<_> = owner::successor_candidates(node)
+        .into_iter()
+        .filter(|successor| succession::check_can_lead(successor).is_ok())
+        .collect();
+    let requests = candidates.iter().map(|successor| async {
+        question::could_hold_address().try_ask_member(node, successor.member, QUERY_TIMEOUT).await.is_some()
     });
-    let could = futures_util::future::join_all(asked).await;
-    able.into_iter().zip(could).filter(|(_, could)| *could).map(|(heir, _)| heir).collect()
+    let can_hold = futures_util::future::join_all(requests).await;
+    candidates.into_iter().zip(can_hold).filter(|(_, can_hold)| *can_hold).map(|(successor, _)| successor).collect()
 }

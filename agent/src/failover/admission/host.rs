@@ -18,48 +18,51 @@ use tokio::time::timeout;
 
 use super::Start;
 use crate::codes;
-use crate::decide::failover::admission::take;
+use crate::decide::failover::admission::reserve_memory;
 use crate::decide::site::capacity;
 use crate::failover::SERVICE_DEADLINE;
 use crate::failover::admission::Admissions;
-use crate::failover::running::runs::silent;
+use crate::failover::running::runs::service_timeout_error;
 
 /// The latest preflight result of each VM, as reported by the VM service.
-pub(in crate::failover) type Verdicts = Arc<Mutex<BTreeMap<VmId, Verdict>>>;
+pub(in crate::failover) type VerdictCache = Arc<Mutex<BTreeMap<VmId, Verdict>>>;
 
 impl Admissions {
     /// Returns the replica of `vm` if this host stores a copy of it and the VM is not already failed over here.
-    pub(in crate::failover) fn standby<'a>(&self, state: &'a State, vm: VmId) -> Option<&'a Replica> {
+    pub(in crate::failover) fn standby_replica<'a>(&self, state: &'a State, vm: VmId) -> Option<&'a Replica> {
         let runs_here = state.vm(vm).promotion.is_some_and(|promotion| promotion.holder == self.node.me);
         state.replicas.get(&vm).filter(|replica| replica.is_kept_at(self.node.me) && !runs_here)
     }
 
     /// Checks whether `vm` would start on this host, allowing for the memory of other VMs that are about to start.
-    pub async fn verdict(&self, vm: VmId, freshness: Freshness) -> Verdict {
+    pub async fn check_local_start(&self, vm: VmId, freshness: Freshness) -> Verdict {
         let state = self.node.state();
-        let mut verdict = match self.standby(&state, vm) {
+        let mut verdict = match self.standby_replica(&state, vm) {
             Some(_) if freshness == Freshness::Recent => self.verdicts.lock().get(&vm).cloned().unwrap_or_default(),
-            Some(replica) => self.try_out(replica, freshness).await.unwrap_or_else(|why| Verdict::pending(why.message)),
+            Some(replica) => {
+                self.check_replica(replica, freshness).await.unwrap_or_else(|why| Verdict::pending(why.message))
+            }
             None if state.replicas.get(&vm).is_some_and(|replica| !replica.is_kept_at(self.node.me)) => {
                 Verdict::pending("the host has no replica of the VM")
             }
-            None => self.verdict_on_old_copy(vm).await,
+            None => self.check_without_replica(vm).await,
         };
         verdict.obstacle = verdict.obstacle.take().or_else(|| self.failing_test(&state, vm)?.fault);
         let mut verdict = self.with_known_memory(Start::on(self.node.me, vm), verdict);
-        if self.has_memory(vm) {
+        if self.is_running_here(vm) {
             verdict.demand = Demand::default();
         }
         for other in state
             .replicas
             .keys()
             .chain(state.site.inbound.keys())
-            .filter(|other| **other != vm && self.is_on_its_way(&state, **other))
+            .filter(|other| **other != vm && self.is_about_to_start(&state, **other))
         {
-            let tried = self.verdicts.lock().get(other).map(|known| known.demand).filter(|demand| demand.bytes > 0);
-            take(
+            let known_demand =
+                self.verdicts.lock().get(other).map(|known| known.demand).filter(|demand| demand.bytes > 0);
+            reserve_memory(
                 &mut verdict.supply,
-                tried.unwrap_or(Demand { bytes: capacity::memory(&state, *other), page_kib: None }),
+                known_demand.unwrap_or(Demand { bytes: capacity::vm_memory(&state, *other), page_kib: None }),
             );
         }
         verdict
@@ -67,10 +70,10 @@ impl Admissions {
 
     /// Checks the VM definition that a failback has fetched. Until there is one, only reports what the VM's old copy on
     /// this host is missing.
-    async fn verdict_on_old_copy(&self, vm: VmId) -> Verdict {
-        let fetched = self.disks.homecomings.lock().get(&vm).and_then(|home| home.candidate.clone());
+    async fn check_without_replica(&self, vm: VmId) -> Verdict {
+        let fetched = self.disks.write_states.lock().get(&vm).and_then(|home| home.candidate.clone());
         if let Some(candidate) = fetched {
-            return self.try_candidate(vm, &candidate).await.unwrap_or_else(|why| Verdict::pending(why.message));
+            return self.check_candidate(vm, &candidate).await.unwrap_or_else(|why| Verdict::pending(why.message));
         }
         let mut verdict = Verdict::default();
         verdict.notes.extend(self.node.vms.notes(Some(vm)).await.into_iter().filter(admission::is_loss));
@@ -78,24 +81,24 @@ impl Admissions {
     }
 
     /// Returns true if `vm` or its old copy is running here, so the host's reported capacity already accounts for it.
-    fn has_memory(&self, vm: VmId) -> bool {
+    fn is_running_here(&self, vm: VmId) -> bool {
         self.node.vms.vm(vm).is_some_and(|report| report.state == VmState::Running)
     }
 
     /// Returns true if a failback or a planned restart is about to start `vm` on this host.
-    fn is_on_its_way(&self, state: &State, vm: VmId) -> bool {
+    fn is_about_to_start(&self, state: &State, vm: VmId) -> bool {
         let is_restarted = state.planned_restart(vm).is_some_and(|planned| planned.to == self.node.me);
-        (is_restarted || self.disks.homecomings.lock().get(&vm).is_some_and(|home| home.will_start))
-            && !self.has_memory(vm)
+        (is_restarted || self.disks.write_states.lock().get(&vm).is_some_and(|home| home.will_start))
+            && !self.is_running_here(vm)
     }
 
-    async fn try_candidate(&self, vm: VmId, candidate: &Candidate) -> Result<Verdict, Refusal> {
-        let asked = timeout(SERVICE_DEADLINE, self.node.vms.service()?.admit(vm, candidate)).await;
-        asked.unwrap_or_else(|_| Err(silent("check whether a VM can start")))
+    async fn check_candidate(&self, vm: VmId, candidate: &Candidate) -> Result<Verdict, Refusal> {
+        let response = timeout(SERVICE_DEADLINE, self.node.vms.service()?.admit(vm, candidate)).await;
+        response.unwrap_or_else(|_| Err(service_timeout_error("check whether a VM can start")))
     }
 
     /// Asks the VM service to check `replica`, and caches the result. Fails if the service does not respond.
-    pub(in crate::failover) async fn try_out(
+    pub(in crate::failover) async fn check_replica(
         &self,
         replica: &Replica,
         freshness: Freshness,
@@ -107,8 +110,8 @@ impl Admissions {
             Verdict::default()
         } else {
             let folder = self.replicas.folder(&replica.storage, vm)?;
-            let candidate = Candidate::new(command, self.local.terms(replica).await?, folder, freshness);
-            self.try_candidate(vm, &candidate).await?
+            let candidate = Candidate::new(command, self.local.start_terms(replica).await?, folder, freshness);
+            self.check_candidate(vm, &candidate).await?
         };
         // Do not cache the note that the service cannot run checks: it belongs in a plan, not in `doctor`.
         if freshness == Freshness::Recent || !verdict.notes.iter().any(|note| note.code == codes::NOT_TRIED) {
@@ -122,7 +125,7 @@ impl Admissions {
         let state = self.node.state();
         let mut notes = Vec::new();
         self.verdicts.lock().retain(|vm, verdict| {
-            let Some(replica) = self.standby(&state, *vm) else { return false };
+            let Some(replica) = self.standby_replica(&state, *vm) else { return false };
             // Report only for a second copy. An obstacle on the replica host is already part of the VM's health.
             notes.extend(admission::refusal(verdict).filter(|_| replica.holder != self.node.me).map(|why| Note {
                 vm: *vm,
@@ -133,6 +136,6 @@ impl Admissions {
             notes.extend(admission::forecast(verdict));
             true
         });
-        *self.node.vms.forecasts.lock() = notes;
+        *self.node.vms.forecast_notes.lock() = notes;
     }
 }

@@ -19,9 +19,9 @@ use landfall_proto::message::site::{MemberAnswer, MemberRequest};
 use landfall_vm::admission::untried;
 use tokio::time::{Instant, timeout_at};
 
-use crate::decide::failover::admission::{Together, compare_hosts, warnings_after_loss};
+use crate::decide::failover::admission::{GroupAdmission, adjust_for_host_move, unplanned_failover_warnings};
 use crate::decide::site::capacity;
-use crate::failover::admission::host::Verdicts;
+use crate::failover::admission::host::VerdictCache;
 use crate::failover::hosts::LocalVms;
 use crate::failover::own_disks::OwnImages;
 use crate::node::{Node, member_view, notes, question};
@@ -29,11 +29,11 @@ use crate::replica_host::receive::barred;
 use crate::replica_host::replicas::Replicas;
 
 /// Timeout for checking all VMs of a command. Longer than the VM service's own timeout for a preflight check.
-const DEADLINE: Duration = Duration::from_secs(10);
+const PREFLIGHT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for fetching results that the hosts have cached.
-const RECALL_DEADLINE: Duration = Duration::from_millis(1_500);
+const CACHED_RESULT_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// Maximum number of VMs that are checked concurrently.
-const AT_A_TIME: usize = 8;
+const MAX_CONCURRENT_CHECKS: usize = 8;
 
 /// A proposed start of a VM on a particular host.
 #[derive(Clone, Copy, Debug)]
@@ -60,7 +60,7 @@ pub struct Admissions {
     pub(super) replicas: Replicas,
     pub(super) local: Arc<LocalVms>,
     disks: Arc<OwnImages>,
-    verdicts: Verdicts,
+    verdicts: VerdictCache,
 }
 
 impl Admissions {
@@ -81,14 +81,14 @@ impl Admissions {
 
     /// Runs a fresh preflight check for each of `starts`, adding up their memory. Returns one result per start.
     pub async fn admit(&self, starts: &[Start], overcommit: bool) -> Vec<Admission> {
-        self.judge(starts, overcommit, Freshness::Now, DEADLINE).await
+        self.evaluate_starts(starts, overcommit, Freshness::Now, PREFLIGHT_TIMEOUT).await
     }
 
     /// Like `admit`, but the timeout grows with the number of VMs. For commands that cannot retry later and that no
     /// other site is waiting for.
-    pub async fn admit_patiently(&self, starts: &[Start], overcommit: bool) -> Vec<Admission> {
-        let turns = u32::try_from(starts.len().div_ceil(AT_A_TIME)).unwrap_or(u32::MAX);
-        self.judge(starts, overcommit, Freshness::Now, DEADLINE.saturating_mul(turns)).await
+    pub async fn admit_with_scaled_timeout(&self, starts: &[Start], overcommit: bool) -> Vec<Admission> {
+        let batches = u32::try_from(starts.len().div_ceil(MAX_CONCURRENT_CHECKS)).unwrap_or(u32::MAX);
+        self.evaluate_starts(starts, overcommit, Freshness::Now, PREFLIGHT_TIMEOUT.saturating_mul(batches)).await
     }
 
     /// Runs a fresh preflight check for a single VM.
@@ -97,12 +97,15 @@ impl Admissions {
     }
 
     /// Returns the warnings for an unplanned failover. Uses cached results instead of waiting for new checks.
-    pub async fn forewarn(&self, starts: &[Start], overcommit: bool) -> Vec<(VmId, String)> {
-        let admissions = starts.iter().zip(self.judge(starts, overcommit, Freshness::Recent, RECALL_DEADLINE).await);
-        admissions.flat_map(|(start, one)| warnings_after_loss(one).into_iter().map(|text| (start.vm, text))).collect()
+    pub async fn cached_warnings(&self, starts: &[Start], overcommit: bool) -> Vec<(VmId, String)> {
+        let admissions =
+            starts.iter().zip(self.evaluate_starts(starts, overcommit, Freshness::Recent, CACHED_RESULT_TIMEOUT).await);
+        admissions
+            .flat_map(|(start, result)| unplanned_failover_warnings(result).into_iter().map(|text| (start.vm, text)))
+            .collect()
     }
 
-    async fn judge(
+    async fn evaluate_starts(
         &self,
         starts: &[Start],
         overcommit: bool,
@@ -110,19 +113,20 @@ impl Admissions {
         deadline: Duration,
     ) -> Vec<Admission> {
         let until = Instant::now() + deadline;
-        let asked: Vec<_> = starts.iter().map(|start| Box::pin(self.verdict_on(*start, freshness, until))).collect();
-        let verdicts: Vec<Verdict> = stream::iter(asked).buffered(AT_A_TIME).collect().await;
+        let checks: Vec<_> =
+            starts.iter().map(|start| Box::pin(self.collect_verdict(*start, freshness, until))).collect();
+        let verdicts: Vec<Verdict> = stream::iter(checks).buffered(MAX_CONCURRENT_CHECKS).collect().await;
         let state = self.node.state();
         let name = |host| state.members.get(&host).map_or("a removed host", |member| member.node.as_str());
-        let mut together = Together::new(overcommit);
-        starts.iter().zip(verdicts).map(|(start, verdict)| together.admit(name(start.host), verdict)).collect()
+        let mut tally = GroupAdmission::new(overcommit);
+        starts.iter().zip(verdicts).map(|(start, verdict)| tally.admit(name(start.host), verdict)).collect()
     }
 
-    async fn verdict_on(&self, start: Start, freshness: Freshness, until: Instant) -> Verdict {
+    async fn collect_verdict(&self, start: Start, freshness: Freshness, until: Instant) -> Verdict {
         let state = self.node.state();
         let record = state.vm(start.vm);
         let answer = match Instant::now() < until {
-            true => timeout_at(until, self.ask_host(start, freshness)).await.ok().flatten(),
+            true => timeout_at(until, self.request_verdict(start, freshness)).await.ok().flatten(),
             false => None,
         };
         let mut verdict = answer
@@ -132,32 +136,34 @@ impl Admissions {
         }
         match record.promotion {
             _ if freshness == Freshness::Recent => {}
-            Some(runs) => {
-                compare_hosts(&mut verdict, &notes::of_member(&self.node, runs.holder, Some(start.vm), DEADLINE).await)
-            }
+            Some(active) => adjust_for_host_move(
+                &mut verdict,
+                &notes::fetch_from_member(&self.node, active.holder, Some(start.vm), PREFLIGHT_TIMEOUT).await,
+            ),
             // A paused replica would not accept the VM's final changes.
-            None => verdict.obstacle = verdict.obstacle.take().or_else(|| barred::paused(record.replica?)),
+            None => verdict.obstacle = verdict.obstacle.take().or_else(|| barred::paused_error(record.replica?)),
         }
         verdict
     }
 
-    async fn ask_host(&self, start: Start, freshness: Freshness) -> Option<Verdict> {
+    async fn request_verdict(&self, start: Start, freshness: Freshness) -> Option<Verdict> {
         let Start { vm, host, .. } = start;
         if host == self.node.me {
-            return Some(self.verdict(vm, freshness).await);
+            return Some(self.check_local_start(vm, freshness).await);
         }
         if self.node.state().level >= feature::ADMISSION {
-            let asked = question::member(MemberRequest::Verdict(Form, vm, freshness));
-            let MemberAnswer::Verdict(_, verdict) = asked.answer_of(&self.node, host, DEADLINE).await? else {
+            let request = question::member(MemberRequest::Verdict(Form, vm, freshness));
+            let MemberAnswer::Verdict(_, verdict) = request.try_ask_member(&self.node, host, PREFLIGHT_TIMEOUT).await?
+            else {
                 return None;
             };
             return Some(*verdict);
         }
-        let figures = question::run(vm).answer_of(&self.node, host, DEADLINE).await?;
+        let status = question::run(vm).try_ask_member(&self.node, host, PREFLIGHT_TIMEOUT).await?;
         let mut verdict = Verdict::default();
         if self.node.state().replicas.contains(&vm) {
-            verdict.obstacle = figures.and_then(|figures| figures.fault);
-            verdict.notes = notes::of_member(&self.node, host, Some(vm), RECALL_DEADLINE).await;
+            verdict.obstacle = status.and_then(|status| status.fault);
+            verdict.notes = notes::fetch_from_member(&self.node, host, Some(vm), CACHED_RESULT_TIMEOUT).await;
         }
         if freshness == Freshness::Now {
             verdict.notes.push(untried(vm, "a host at that site runs an older version of Landfall"));
@@ -168,9 +174,10 @@ impl Admissions {
     /// Fills in the host's available memory and, if `verdict` lacks it, the VM's memory from the site's plan.
     fn with_known_memory(&self, start: Start, mut verdict: Verdict) -> Verdict {
         if verdict.demand.bytes == 0 {
-            verdict.demand.bytes = capacity::memory(&self.node.state(), start.vm);
+            verdict.demand.bytes = capacity::vm_memory(&self.node.state(), start.vm);
         }
-        verdict.supply.bytes = member_view::offers(&self.node).remove(&start.host).flatten().map(|offer| offer.memory);
+        verdict.supply.bytes =
+            member_view::capacity_offers(&self.node).remove(&start.host).flatten().map(|offer| offer.memory);
         verdict
     }
 }

@@ -25,8 +25,8 @@ use landfall_vm::service::{Terms, VmRole};
 use landfall_vm::site::{HALF_WRITTEN_CODE, Reservation, STRAY_LOCK_CODE};
 
 use crate::failover::Failover;
-use crate::failover::own_disks::volumes::standing;
-use crate::failover::running::ending::uses;
+use crate::failover::own_disks::volumes::active_volume_bar;
+use crate::failover::running::ending::file_uses;
 use crate::node::blocking::blocking;
 use crate::node::half_written::is_half_written;
 use crate::node::workers::Wake;
@@ -34,29 +34,29 @@ use crate::node::workers::Wake;
 /// How often the VM service's start blocks are polled.
 const CHECK_INTERVAL: Duration = Duration::from_secs(3);
 /// Suffix for a half-written image file that will never be completed.
-const ABANDONED: &str = ".half-written";
+const ABANDONED_SUFFIX: &str = ".half-written";
 
 /// Returns true if a failback can still complete the images that `vm` left behind in the failover `left_by`.
-pub(in crate::failover) fn is_away(state: &State, vm: VmId, left_by: PromotionId) -> bool {
-    let has_left_so = state.left_by(vm) == Some(left_by);
+pub(in crate::failover) fn can_still_fail_back(state: &State, vm: VmId, left_by: PromotionId) -> bool {
+    let is_same_failover = state.left_by(vm) == Some(left_by);
     let may_return = state.replicas.contains(&vm) || state.awaits_unreplicated(vm);
     let vm = state.vm(vm);
     let is_arriving =
         vm.promotion.is_some() && state.site.run_of(vm.id).is_some_and(|(run, _)| run.goal.has_two_halves());
-    may_return && has_left_so && (vm.promotion.is_none() || is_arriving)
+    may_return && is_same_failover && (vm.promotion.is_none() || is_arriving)
 }
 
-fn listed(images: &[Image]) -> String {
+fn format_paths(images: &[Image]) -> String {
     images.iter().map(|image| quoted(&image.path.to_string_lossy())).collect::<Vec<_>>().join(", ")
 }
 
 impl Failover {
     /// Starts the worker that reconciles the VM service's start blocks with the committed state.
     pub(in crate::failover) fn start_watching_bars(&self) {
-        self.node.start_worker("bars", Wake::every(CHECK_INTERVAL), self, |this, ()| Box::pin(this.check_bars()));
+        self.node.start_worker("bars", Wake::every(CHECK_INTERVAL), self, |this, ()| Box::pin(this.reconcile_bars()));
     }
 
-    async fn check_bars(&self) {
+    async fn reconcile_bars(&self) {
         let (Ok(service), Some(vms)) = (self.node.vms.service(), self.node.vms.vms()) else { return };
         let Some(bars) = service.bars().await.ok().filter(|_| self.node.consensus.has_caught_up()) else {
             return;
@@ -64,39 +64,43 @@ impl Failover {
         let state = self.node.state();
         let mut notes = BTreeMap::from_iter(self.local.overdue_starts(&state).into_iter().map(|note| (note.vm, note)));
         let lost_restores = self.complete_lost_restores(&state, &bars.reserved);
-        notes.extend(lost_restores.iter().map(|vm| (*vm, half_restored(*vm))));
-        let has_owner = |vm: &VmId| state.vm(*vm).peer().is_some() || lost_restores.contains(vm);
-        for vm in bars.locked.into_iter().filter(|vm| !has_owner(vm)) {
+        notes.extend(lost_restores.iter().map(|vm| (*vm, half_restored_note(*vm))));
+        let needs_lock = |vm: &VmId| state.vm(*vm).peer().is_some() || lost_restores.contains(vm);
+        for vm in bars.locked.into_iter().filter(|vm| !needs_lock(vm)) {
             // This site may have lost the record that another site runs the VM, so an operator must unlock a local VM.
             if vms.iter().any(|report| report.vm.id == vm && report.role == VmRole::Primary) {
-                notes.insert(vm, stray_lock(vm));
+                notes.insert(vm, stray_lock_note(vm));
             } else {
-                self.tasks.work(self, vm, |this| async move { this.end_lock(vm).await });
+                self.tasks.spawn_upkeep(self, vm, |this| async move { this.remove_stale_lock(vm).await });
             }
         }
-        let of_other = |vm: &VmId| standing(&state, *vm).filter(|bar| bar.by != self.node.me);
-        for (vm, bar) in state.site.bars.keys().filter_map(|vm| Some((*vm, of_other(vm)?))) {
+        let remote_bar = |vm: &VmId| active_volume_bar(&state, *vm).filter(|bar| bar.by != self.node.me);
+        for (vm, bar) in state.site.bars.keys().filter_map(|vm| Some((*vm, remote_bar(vm)?))) {
             let answer = bar.answers.get(&self.node.me);
             if answer.is_none_or(|objection| objection.is_none() && !bars.reserved.contains(&vm)) {
                 let volumes = bar.volumes.clone();
-                self.tasks.work(self, vm, |this| async move { this.disks.bar_here(vm, volumes).await });
+                self.tasks.spawn_upkeep(
+                    self,
+                    vm,
+                    |this| async move { this.disks.bar_local_volumes(vm, volumes).await },
+                );
             }
         }
         for vm in
             bars.opened.into_iter().filter(|vm| state.site.run_of(*vm).is_none() && !state.site.inbound.contains(vm))
         {
-            self.tasks.work(self, vm, |this| async move { this.node.vms.service()?.close_images(vm).await });
+            self.tasks.spawn_upkeep(self, vm, |this| async move { this.node.vms.service()?.close_images(vm).await });
         }
         let is_restored = |vm: &VmId| state.site.is_being_restored(*vm) || lost_restores.contains(vm);
-        for vm in bars.reserved.into_iter().filter(|vm| of_other(vm).is_none() && !is_restored(vm)) {
+        for vm in bars.reserved.into_iter().filter(|vm| remote_bar(vm).is_none() && !is_restored(vm)) {
             let Ok(old) = self.disks.old_images(vm).await else { continue };
-            match old.filter(|old| is_away(&state, vm, old.left_by)).map(|old| old.unfinished()) {
+            match old.filter(|old| can_still_fail_back(&state, vm, old.left_by)).map(|old| old.unfinished()) {
                 Some(_) if state.site.run_of(vm).is_some_and(|(run, _)| run.goal.has_two_halves()) => {}
-                Some(images) if !images.is_empty() => _ = notes.insert(vm, half_written(&state, vm, &images)),
-                _ => self.tasks.work(self, vm, |this| async move { this.end_reservation(vm).await }),
+                Some(images) if !images.is_empty() => _ = notes.insert(vm, half_written_note(&state, vm, &images)),
+                _ => self.tasks.spawn_upkeep(self, vm, |this| async move { this.remove_stale_reservation(vm).await }),
             }
         }
-        *self.node.vms.bars.lock() = notes.into_values().chain(self.failed_over.guards.notes()).collect();
+        *self.node.vms.bar_notes.lock() = notes.into_values().chain(self.failed_over.guards.notes()).collect();
     }
 
     /// Returns the local VMs whose images may be half written by a restore that is no longer in the committed state.
@@ -111,14 +115,16 @@ impl Failover {
             begun_here.chain(state.site.half_restored.keys()).filter(is_here).filter(is_lost).copied().collect();
         for &vm in &lost {
             match self.restores.can_complete_restore(vm) {
-                true => self.tasks.work(self, vm, |this| async move { this.restores.complete_restore(vm).await }),
-                false => self.tasks.work(self, vm, |this| async move { this.local.lock(vm, true).await }),
+                true => self
+                    .tasks
+                    .spawn_upkeep(self, vm, |this| async move { this.restores.complete_lost_restore(vm).await }),
+                false => self.tasks.spawn_upkeep(self, vm, |this| async move { this.local.lock(vm, true).await }),
             }
         }
         lost
     }
 
-    async fn end_lock(&self, vm: VmId) -> Result<(), Refusal> {
+    async fn remove_stale_lock(&self, vm: VmId) -> Result<(), Refusal> {
         // The probe brings this node's state up to date.
         self.node.proposer.commit(Command::Probe).await?;
         if self.node.state().vm(vm).peer().is_none() && !self.node.state().site.half_restored.contains(&vm) {
@@ -131,36 +137,36 @@ impl Failover {
         Ok(())
     }
 
-    async fn end_reservation(&self, vm: VmId) -> Result<(), Refusal> {
+    async fn remove_stale_reservation(&self, vm: VmId) -> Result<(), Refusal> {
         self.node.proposer.commit(Command::Probe).await?;
         if self.node.state().site.is_being_restored(vm) {
             return Ok(());
         }
         if let Some(old) = self.disks.old_images(vm).await?.filter(|old| !old.unfinished().is_empty()) {
-            if is_away(&self.node.state(), vm, old.left_by) {
+            if can_still_fail_back(&self.node.state(), vm, old.left_by) {
                 return Ok(());
             }
             self.abandon_images(vm, old).await?;
         }
-        match standing(&self.node.state(), vm) {
+        match active_volume_bar(&self.node.state(), vm) {
             Some(bar) if bar.by != self.node.me => return Ok(()),
             Some(bar) => self.disks.commit_bar(vm, bar.left_by, &[]).await?,
             None => {}
         }
-        let nothing = Reservation { images: Vec::new(), terms: Terms::default() };
-        self.node.vms.service()?.reserve_images(vm, &nothing).await
+        let empty = Reservation { images: Vec::new(), terms: Terms::default() };
+        self.node.vms.service()?.reserve_images(vm, &empty).await
     }
 
     /// Renames each half-written image file, so that no old VM definition can start from it.
     async fn abandon_images(&self, vm: VmId, old: OldImages) -> Result<(), Refusal> {
         // If the VM is back at this site and uses one of these paths, the file is a new image and must stay.
         let is_home = self.node.state().vm(vm).primary.is_some() || self.node.state().vm(vm).is_failed_over();
-        let uses = if is_home { uses(&self.node, vm).await } else { Ok(Vec::new()) };
+        let uses = if is_home { file_uses(&self.node, vm).await } else { Ok(Vec::new()) };
         let images = blocking(move || {
             let mut images = old.unfinished();
             images.retain(|image| refuse_used(&image.path, &uses, |_| true).is_ok());
             for image in images.iter_mut().filter(|image| image.path.is_file()) {
-                let renamed = PathBuf::from(format!("{}{ABANDONED}", image.path.display()));
+                let renamed = PathBuf::from(format!("{}{ABANDONED_SUFFIX}", image.path.display()));
                 if !renamed.exists() {
                     durable::rename(&image.path, &renamed)?;
                     durable::sync_folder(durable::folder_of(&renamed))?;
@@ -173,7 +179,7 @@ impl Failover {
         if !images.is_empty() {
             let message = format!(
                 "an abandoned failback of VM {vm} left {} half written; do not start any VM from that image",
-                listed(&images)
+                format_paths(&images)
             );
             self.node.events.record(Happening::warning("image_abandoned", message).vm(vm).node(&self.node.name));
         }
@@ -181,7 +187,7 @@ impl Failover {
     }
 }
 
-fn half_written(state: &State, vm: VmId, images: &[Image]) -> Note {
+fn half_written_note(state: &State, vm: VmId, images: &[Image]) -> Note {
     let remedy = match state.replicas.contains(&vm) {
         true => "run `landfall site failback` to finish the failback. If the other site is lost, run `landfall site \
              failover SITE` to start the VM from its replica"
@@ -193,12 +199,12 @@ fn half_written(state: &State, vm: VmId, images: &[Image]) -> Note {
     };
     let message = format!(
         "an unfinished failback left {} half written, so VMs are blocked from starting from that image",
-        listed(images)
+        format_paths(images)
     );
     Note { vm, code: HALF_WRITTEN_CODE.to_owned(), message, remedy }
 }
 
-fn half_restored(vm: VmId) -> Note {
+fn half_restored_note(vm: VmId) -> Note {
     Note {
         vm,
         code: HALF_WRITTEN_CODE.to_owned(),
@@ -213,7 +219,7 @@ fn half_restored(vm: VmId) -> Note {
     }
 }
 
-fn stray_lock(vm: VmId) -> Note {
+fn stray_lock_note(vm: VmId) -> Note {
     Note {
         vm,
         code: STRAY_LOCK_CODE.to_owned(),

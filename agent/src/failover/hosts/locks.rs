@@ -21,41 +21,41 @@ use crate::failover::hosts::LocalVms;
 use crate::node::workers::Wake;
 
 /// Delay after a failure to lock a replica. `doctor` reports the cause, which usually needs an operator.
-const FAILURE_PAUSE: Duration = Duration::from_secs(5);
+const LOCK_RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// The lock state that this agent last set for each VM. Not persisted.
 #[derive(Clone, Default)]
 pub(in crate::failover) struct Locks(Arc<Mutex<BTreeMap<VmId, bool>>>);
 
 impl LocalVms {
-    pub(in crate::failover) fn forget_locks(&self, state: &State) {
+    pub(in crate::failover) fn prune_lock_cache(&self, state: &State) {
         self.locks.0.lock().retain(|vm, _| state.primaries.contains(vm) || state.replicas.contains(vm));
     }
 
     /// Returns the lock state that was last set for `vm`, or `None` if it is unknown.
-    pub(in crate::failover) fn last_lock(&self, vm: VmId) -> Option<bool> {
+    pub(in crate::failover) fn cached_lock_state(&self, vm: VmId) -> Option<bool> {
         self.locks.0.lock().get(&vm).copied()
     }
 
     /// Starts the worker that locks replicas one at a time. Its errors do not delay a VM's other tasks, because a host
     /// that cannot lock must still be able to fail over.
-    pub(in crate::failover) fn start_barring_replicas(&self) {
+    pub(in crate::failover) fn start_replica_lock_worker(&self) {
         self.node.start_worker("replica-bars", Wake::on_change(CHECK_INTERVAL), self, |this, ()| {
-            Box::pin(this.bar_replicas())
+            Box::pin(this.lock_replicas())
         });
     }
 
-    async fn bar_replicas(&self) {
+    async fn lock_replicas(&self) {
         let state = self.node.state();
         let is_due =
             |vm: &VmId| self.locks.0.lock().get(vm) != Some(&true) && is_barred(&self.node.state(), *vm, self.node.me);
         for vm in state.replicas.keys().copied().filter(is_due) {
-            let Some(turn) = self.tasks.turn_of(vm) else { continue };
-            let barred = self.lock(vm, true).await;
-            drop(turn);
-            if let Err(refusal) = barred {
+            let Some(guard) = self.tasks.try_acquire(vm) else { continue };
+            let result = self.lock(vm, true).await;
+            drop(guard);
+            if let Err(refusal) = result {
                 tracing::debug!(%vm, %refusal, "failed to block a replica from starting; retrying");
-                sleep(FAILURE_PAUSE).await;
+                sleep(LOCK_RETRY_DELAY).await;
                 break;
             }
         }
@@ -63,7 +63,7 @@ impl LocalVms {
 
     /// Returns true if this host has unlocked `vm`. Unlocking restarts a VM that an earlier planned failover stopped.
     pub fn has_unlocked(&self, vm: VmId) -> bool {
-        self.last_lock(vm) == Some(false)
+        self.cached_lock_state(vm) == Some(false)
     }
 
     pub(in crate::failover) async fn lock(&self, vm: VmId, locked: bool) -> Result<(), Refusal> {
@@ -71,7 +71,7 @@ impl LocalVms {
         // Forget the cached state first, because a call that fails may still have taken effect.
         self.locks.0.lock().remove(&vm);
         let is_planted = planted::is(Bug::LeavingVmNotBarred);
-        match self.tasks.in_turn("lock a VM", service.lock(vm, locked && !is_planted)).await {
+        match self.tasks.call_service("lock a VM", service.lock(vm, locked && !is_planted)).await {
             // A VM service without locking has nothing to unlock, and can still store replicas.
             Err(refusal) if Code::of(&refusal) == Some(Code::NotSupported) && !self.node.state().is_locked(vm) => {}
             done => done?,

@@ -17,7 +17,7 @@ pub(super) mod strays;
 use std::sync::Arc;
 
 use crate::failover::hosts::locks::Locks;
-use crate::failover::own_disks::pending_starts::AskedToStop;
+use crate::failover::own_disks::pending_starts::ShutdownRequests;
 use crate::failover::vm_tasks::VmTasks;
 use crate::node::Node;
 
@@ -27,7 +27,7 @@ pub struct LocalVms {
     pub(super) node: Node,
     tasks: Arc<VmTasks>,
     locks: Locks,
-    pub(super) asked_to_stop: AskedToStop,
+    pub(super) shutdown_requests: ShutdownRequests,
 }
 
 impl LocalVms {
@@ -36,7 +36,7 @@ impl LocalVms {
             node: node.clone(),
             tasks: tasks.clone(),
             locks: Default::default(),
-            asked_to_stop: Default::default(),
+            shutdown_requests: Default::default(),
         })
     }
 }

@@ -9,29 +9,29 @@ use landfall_vm::service::{STOP_DEADLINE, VmReport, VmRole, VmState};
 use tokio::time::{sleep, timeout};
 
 use crate::codes;
-use crate::decide::failover::obstacles;
+use crate::decide::failover::shutdown_blockers;
 use crate::failover::hosts::LocalVms;
-use crate::failover::running::runs::silent;
+use crate::failover::running::runs::service_timeout_error;
 use crate::failover::{CHECK_INTERVAL, SERVICE_DEADLINE};
 use crate::node::vm_locations;
 
 impl LocalVms {
     /// Returns a reason not to stop `vm`: state that it would lose in a shutdown, or by starting from its disks alone.
     pub(in crate::failover) async fn obstacle_to_stop(&self, vm: &VmSpec) -> Result<Option<Refusal>, Refusal> {
-        Ok(obstacles(vm, self.node.vms.service()?.obstacles(vm.id).await?).next())
+        Ok(shutdown_blockers(vm, self.node.vms.service()?.obstacles(vm.id).await?).next())
     }
 
     pub(in crate::failover) async fn stop_primary(&self, vm: VmId) -> Result<(), Refusal> {
         if self.node.vms.vm(vm).is_none_or(|report| report.role != VmRole::Primary) {
             return Ok(());
         }
-        self.owe_start(vm).await?;
+        self.commit_pending_start(vm).await?;
         let service = self.node.vms.service()?;
-        timeout(STOP_DEADLINE, service.shut_down(vm)).await.unwrap_or_else(|_| Err(silent("stop a VM")))
+        timeout(STOP_DEADLINE, service.shut_down(vm)).await.unwrap_or_else(|_| Err(service_timeout_error("stop a VM")))
     }
 
     /// Waits until `vm` is off and returns its report. Fails on timeout, or if another host is running the VM.
-    pub(in crate::failover) async fn stopped(&self, vm: VmId) -> Result<VmReport, Refusal> {
+    pub(in crate::failover) async fn wait_until_stopped(&self, vm: VmId) -> Result<VmReport, Refusal> {
         let service = self.node.vms.service()?;
         let off = async {
             loop {
@@ -57,7 +57,7 @@ impl LocalVms {
         vm_locations::refuse_running_elsewhere(&self.node, vm, Duration::ZERO).await.map(|()| report)
     }
 
-    pub(in crate::failover) async fn own_report(&self, vm: VmId) -> Result<VmReport, Refusal> {
+    pub(in crate::failover) async fn primary_report(&self, vm: VmId) -> Result<VmReport, Refusal> {
         let mut listed = self.node.vms.service()?.list().await?.into_iter();
         let report = listed.find(|report| report.vm.id == vm && report.role == VmRole::Primary);
         report.ok_or_else(|| {

@@ -19,45 +19,49 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
 
 use crate::codes;
-use crate::decide::failover::hosts::{held_promotion, is_old_copy, is_outdated, must_give_way};
-use crate::decide::failover::next_task::{is_stray, is_unrecorded};
+use crate::decide::failover::hosts::{held_promotion, is_old_copy, is_outdated, must_end_local_copies};
+use crate::decide::failover::next_task::{is_stray, is_unrecorded_failover};
 use crate::failover::running::FailedOverVms;
-use crate::failover::running::runs::silent;
+use crate::failover::running::runs::service_timeout_error;
 
 /// The time at which this agent archived each VM's outdated definition.
-pub(in crate::failover) type Strays = Arc<Mutex<BTreeMap<VmId, Instant>>>;
+pub(in crate::failover) type ArchiveTimes = Arc<Mutex<BTreeMap<VmId, Instant>>>;
 
-fn old_copy(vm: VmId, message: String, remedy: String) -> Note {
+fn old_copy_note(vm: VmId, message: String, remedy: String) -> Note {
     Note { vm, code: codes::OLD_COPY.to_owned(), message, remedy }
 }
 
 impl FailedOverVms {
-    pub(in crate::failover) fn note_strays(&self, state: &State) {
+    pub(in crate::failover) fn report_strays(&self, state: &State) {
         let (me, mut notes) = (self.node.me, Vec::new());
         for report in self.node.vms.vms().as_deref().into_iter().flatten() {
             let (vm, record) = (report.vm.id, state.vm(report.vm.id));
-            let runs = report.state == VmState::Running;
+            let is_running = report.state == VmState::Running;
             let is_away = || held_promotion(&record, me).is_none() && (record.replica.is_some() || state.is_locked(vm));
             match report.role {
-                VmRole::Primary if is_stray(&record, me, runs) && is_away() => {
-                    notes.push(if runs { self.old_copy_runs(vm) } else { self.is_left_behind(vm) });
+                VmRole::Primary if is_stray(&record, me, is_running) && is_away() => {
+                    notes.push(if is_running {
+                        self.running_old_copy_note(vm)
+                    } else {
+                        self.stale_definition_note(vm)
+                    });
                 }
-                VmRole::FailedOver if runs && is_unrecorded(&record, me) => {
-                    notes.push(self.runs_unrecorded(state, report))
+                VmRole::FailedOver if is_running && is_unrecorded_failover(&record, me) => {
+                    notes.push(self.unrecorded_vm_note(state, report))
                 }
                 _ => {}
             }
         }
-        let mut set_aside = self.strays.lock();
+        let mut archived = self.archived_at.lock();
         let day = Duration::from_millis(self.node.config.testing.day_ms());
-        set_aside.retain(|vm, at| at.elapsed() < day && state.replicas.contains(vm));
-        notes.extend(set_aside.keys().map(|vm| self.was_set_aside(*vm)));
-        *self.node.vms.strays.lock() = notes;
+        archived.retain(|vm, at| at.elapsed() < day && state.replicas.contains(vm));
+        notes.extend(archived.keys().map(|vm| self.archived_definition_note(*vm)));
+        *self.node.vms.stray_notes.lock() = notes;
     }
 
     /// Stops the old copy of `vm` if a committed decision requires it. Also archives the definition, which would start
     /// from outdated disks once the VM returns to this site.
-    pub(in crate::failover) async fn end_old_copy(&self, vm: VmId) -> Result<(), Refusal> {
+    pub(in crate::failover) async fn stop_old_copy(&self, vm: VmId) -> Result<(), Refusal> {
         // A VM that a failover started here is not an old copy, even if it was redefined since.
         let state = self.node.state();
         if let Some(running) = state.running(vm).filter(|_| held_promotion(&state.vm(vm), self.node.me).is_some())
@@ -67,31 +71,39 @@ impl FailedOverVms {
         }
         // The probe brings this node's state up to date.
         self.node.proposer.commit(Command::Probe).await?;
-        let runs = self.node.vms.vm(vm).is_some_and(|one| one.role == VmRole::Primary && one.state == VmState::Running);
-        if runs && must_give_way(&self.node.state(), vm) {
+        let is_running = self
+            .node
+            .vms
+            .vm(vm)
+            .is_some_and(|report| report.role == VmRole::Primary && report.state == VmState::Running);
+        if is_running && must_end_local_copies(&self.node.state(), vm) {
             self.local.lock(vm, true).await?;
             // Avoid `shut_down`, after which the VM would restart if the failover were cancelled.
             let service = self.node.vms.service()?;
-            timeout(STOP_DEADLINE, service.stop(vm)).await.unwrap_or_else(|_| Err(silent("stop a VM")))?;
+            timeout(STOP_DEADLINE, service.stop(vm))
+                .await
+                .unwrap_or_else(|_| Err(service_timeout_error("stop a VM")))?;
         }
-        self.set_old_copy_aside(vm).await
+        self.archive_old_copy(vm).await
     }
 
     /// Archives the definition of this host's old copy of `vm`. Does nothing if there is none, or if it is running.
-    pub(in crate::failover) async fn set_old_copy_aside(&self, vm: VmId) -> Result<(), Refusal> {
+    pub(in crate::failover) async fn archive_old_copy(&self, vm: VmId) -> Result<(), Refusal> {
         let state = self.node.state();
         if !is_old_copy(&state.vm(vm), self.node.me) && !is_outdated(&state, vm, self.node.me) {
             return Ok(());
         }
         let service = self.node.vms.service()?;
-        let is_it = |one: &VmReport| one.vm.id == vm && one.role == VmRole::Primary && one.state == VmState::Stopped;
-        if !service.list().await?.iter().any(is_it) {
+        let is_stopped_copy = |report: &VmReport| {
+            report.vm.id == vm && report.role == VmRole::Primary && report.state == VmState::Stopped
+        };
+        if !service.list().await?.iter().any(is_stopped_copy) {
             return Ok(());
         }
         // Use a fresh ID. The definition archived under the failover's ID is the one that a failback uses.
         let name = PromotionId(self.node.outside.random.u128());
-        self.tasks.in_turn("archive a VM's definition", service.retire(vm, name)).await?;
-        self.strays.lock().insert(vm, Instant::now());
+        self.tasks.call_service("archive a VM's definition", service.retire(vm, name)).await?;
+        self.archived_at.lock().insert(vm, Instant::now());
         let message = format!(
             "VM {vm} now belongs at another site, so its old definition on {} was archived with the ID {name}",
             self.node.name
@@ -100,32 +112,32 @@ impl FailedOverVms {
         Ok(())
     }
 
-    fn old_copy_runs(&self, vm: VmId) -> Note {
+    fn running_old_copy_note(&self, vm: VmId) -> Note {
         let message = format!(
             "an old copy of the VM is running on {}, although the VM must not run at this site",
             self.node.name
         );
-        old_copy(
+        old_copy_note(
             vm,
             message,
             format!("save any data that you need from the old copy, then run `landfall vm stop {vm}` at this site"),
         )
     }
 
-    fn is_left_behind(&self, vm: VmId) -> Note {
+    fn stale_definition_note(&self, vm: VmId) -> Note {
         let host = &self.node.name;
         let remedy = format!(
             "Landfall archives the definition automatically; if this warning persists, run `virsh undefine \
                  {vm}` on {host}"
         );
-        old_copy(
+        old_copy_note(
             vm,
             format!("{host} still has an outdated definition of the VM; do not start the VM on that host"),
             remedy,
         )
     }
 
-    fn was_set_aside(&self, vm: VmId) -> Note {
+    fn archived_definition_note(&self, vm: VmId) -> Note {
         let host = &self.node.name;
         let message = format!(
             "an outdated definition of the VM on {host} was blocked from starting and archived; its images \
@@ -134,10 +146,10 @@ impl FailedOverVms {
         let remedy = format!(
             "no action is needed, unless the VM last ran on {host} from local disks; this warning clears after a day"
         );
-        old_copy(vm, message, remedy)
+        old_copy_note(vm, message, remedy)
     }
 
-    fn runs_unrecorded(&self, state: &State, report: &VmReport) -> Note {
+    fn unrecorded_vm_note(&self, state: &State, report: &VmReport) -> Note {
         let (vm, host) = (report.vm.id, &self.node.name);
         let holder = state.vm(vm).promotion.and_then(|promotion| state.members.get(&promotion.holder));
         let (message, remedy) = match holder.map(|member| &member.node) {

@@ -8,7 +8,7 @@ use crate::node::{Node, peers, question};
 
 /// The state of a VM at its replica site.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum There {
+pub enum RemoteState {
     /// The VM is running.
     Runs,
     /// The VM is not running, but nothing prevents it from starting.
@@ -22,15 +22,15 @@ pub enum There {
 }
 
 /// Asks the replica site of `primary` whether the VM is running there, or could.
-pub async fn ask_there(node: &Node, state: &State, primary: &Primary) -> There {
-    let Some(peer) = state.peers.get(&primary.to) else { return There::Silent };
-    match peers::first_answer(node, peer, &question::runs(primary.vm.id)).await {
-        Ok(Ok(Some(true))) => There::Runs,
-        Ok(Ok(Some(false))) => There::Off,
-        Ok(Err(refusal)) if refusal.class == Class::NotFound => There::Untold,
+pub async fn query_remote_state(node: &Node, state: &State, primary: &Primary) -> RemoteState {
+    let Some(peer) = state.peers.get(&primary.to) else { return RemoteState::Silent };
+    match peers::ask_peer(node, peer, &question::runs(primary.vm.id)).await {
+        Ok(Ok(Some(true))) => RemoteState::Runs,
+        Ok(Ok(Some(false))) => RemoteState::Off,
+        Ok(Err(refusal)) if refusal.class == Class::NotFound => RemoteState::Untold,
         Ok(Err(refusal)) => {
-            There::Kept(Refusal { message: format!("at {}: {}", primary.to, refusal.message), ..refusal })
+            RemoteState::Kept(Refusal { message: format!("at {}: {}", primary.to, refusal.message), ..refusal })
         }
-        Ok(_) | Err(_) => There::Silent,
+        Ok(_) | Err(_) => RemoteState::Silent,
     }
 }

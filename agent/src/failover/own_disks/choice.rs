@@ -13,15 +13,15 @@ use landfall_store::State;
 use landfall_vm::launching::is_disk_of_guest;
 use landfall_vm::retired::has_disk;
 
-use super::survey::{Objections, Request};
-use crate::decide::failover::own_disks::{Change, Content, Disk, Purpose};
+use super::survey::{Objections, PlanRequest};
+use crate::decide::failover::own_disks::{Change, Disk, Purpose, TargetContent};
 use crate::failover::own_disks::OwnImages;
 use crate::node::blocking::blocking;
 use crate::replica_host::replicas::inventory::unreplicated_images;
 
 /// Returns the note that the excluded `disks` use their original images again, and that `branch` keeps their temporary
 /// replacements.
-pub(super) fn regained(disks: &[DiskTarget], branch: &str) -> String {
+pub(super) fn regained_disks_note(disks: &[DiskTarget], branch: &str) -> String {
     let disks = disks.iter().map(DiskTarget::as_str).collect::<Vec<_>>().join(", ");
     format!(
         "the VM's excluded disk {disks} uses its original image again, and the temporary disk from the other \
@@ -30,7 +30,7 @@ pub(super) fn regained(disks: &[DiskTarget], branch: &str) -> String {
 }
 
 /// Returns the disks of `vm` that are excluded from replication, or were when the VM left this site.
-pub(super) fn excluded(state: &State, vm: VmId) -> &[DiskTarget] {
+pub(super) fn excluded_disks(state: &State, vm: VmId) -> &[DiskTarget] {
     state.primaries.get(&vm).map_or(state.site.excluded(vm), |primary| &primary.excluded)
 }
 
@@ -46,7 +46,7 @@ impl OwnImages {
         let is_sent = |image: &Image| {
             let has_disk =
                 state.vm(vm).spec().is_some_and(|spec| spec.disks.iter().any(|disk| disk.target == image.target));
-            has_disk && !excluded(&state, vm).contains(&image.target)
+            has_disk && !excluded_disks(&state, vm).contains(&image.target)
         };
         let (sent, others): (Vec<Image>, Vec<Image>) = images.into_iter().partition(is_sent);
         let folder = self.node.config.data_dir.clone();
@@ -64,7 +64,8 @@ impl OwnImages {
     pub(in crate::failover) fn own_images(&self, vm: VmId, images: &[Image]) -> Vec<Image> {
         let (state, folders) = (self.node.state(), self.replicas.folders(vm));
         let is_own = |image: &&Image| {
-            let is_sent = is_disk_of_guest(image.target.as_str()) && !excluded(&state, vm).contains(&image.target);
+            let is_sent =
+                is_disk_of_guest(image.target.as_str()) && !excluded_disks(&state, vm).contains(&image.target);
             is_sent && !folders.iter().any(|folder| durable::folder_of(&image.path).starts_with(folder))
         };
         images.iter().filter(|_| state.homes.contains(&vm)).filter(is_own).cloned().collect()
@@ -72,19 +73,19 @@ impl OwnImages {
 
     /// Builds the request to plan writing the `wanted` disks into the `old` images. `regained` disks are left
     /// unchanged.
-    pub(super) async fn homecoming(
+    pub(super) async fn failback_request(
         &self,
         vm: &VmSpec,
         old: &[Image],
         wanted: &[DiskSpec],
         regained: &[DiskTarget],
-    ) -> Result<Request, Refusal> {
+    ) -> Result<PlanRequest, Refusal> {
         let is_command = !self.node.vms.defines_vms().await?;
         let has_disk = |target: &DiskTarget| is_command || is_disk_of_guest(target.as_str());
-        let coming = wanted.iter().filter(|disk| has_disk(&disk.target)).map(|disk| Disk {
+        let incoming = wanted.iter().filter(|disk| has_disk(&disk.target)).map(|disk| Disk {
             target: disk.target.clone(),
             is_excluded: regained.contains(&disk.target),
-            wanted: Some(Content { bytes: disk.bytes, change: Change::Unknown }),
+            wanted: Some(TargetContent { bytes: disk.bytes, change: Change::Unknown }),
             image: old.iter().find(|image| image.target == disk.target).cloned(),
         });
         let left_over = old.iter().filter(|image| wanted.iter().all(|disk| disk.target != image.target));
@@ -94,10 +95,10 @@ impl OwnImages {
             wanted: None,
             image: Some(image.clone()),
         });
-        Ok(Request {
+        Ok(PlanRequest {
             vm: vm.clone(),
             purpose: if is_command { Purpose::HomecomingOfCommand } else { Purpose::Homecoming },
-            disks: coming.chain(left_over).collect(),
+            disks: incoming.chain(left_over).collect(),
             objections: Objections::new(),
             mount_points: Vec::new(),
             choices: RunChoices::default(),
@@ -108,14 +109,14 @@ impl OwnImages {
     pub(super) async fn regained_disks(
         &self,
         replica: &Replica,
-        has: impl Fn(&DiskTarget) -> bool,
+        has_replacement: impl Fn(&DiskTarget) -> bool,
     ) -> Result<Vec<DiskTarget>, Refusal> {
-        let mut disks = excluded(&self.node.state(), replica.vm.id).to_vec();
-        disks.retain(has);
+        let mut disks = excluded_disks(&self.node.state(), replica.vm.id).to_vec();
+        disks.retain(has_replacement);
         if disks.is_empty() || !self.node.vms.defines_vms().await? {
             return Ok(disks);
         }
-        let terms = self.local.terms(replica).await?;
+        let terms = self.local.start_terms(replica).await?;
         let retired = terms.retired.filter(|_| terms.left_from_here).unwrap_or_default();
         blocking(move || Ok(disks.into_iter().filter(|disk| has_disk(&retired, disk.as_str())).collect())).await
     }

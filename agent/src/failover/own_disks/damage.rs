@@ -12,20 +12,21 @@ use landfall_vm::faults::concerns;
 use landfall_vm::launching::is_disk_of_guest;
 use landfall_vm::service::{VmReport, VmState};
 
-use super::choice::excluded;
+use super::choice::excluded_disks;
 use super::survey::Objections;
 use crate::codes;
 use crate::failover::own_disks::OwnImages;
 use crate::node::blocking::blocking;
 
-pub(super) fn damaged(why: &Refusal) -> Refusal {
+pub(super) fn disk_damaged_error(why: &Refusal) -> Refusal {
     Refusal::new(Class::Refused, codes::DISK_DAMAGED, why.message.clone())
 }
 
 /// Fails if `image` is an overlay that may be intact, and unreadable only because its backing file is missing. Performs
 /// blocking I/O.
-pub(super) fn refuse_discarding_overlay(image: &Image) -> Result<(), Refusal> {
-    check_responds(&image.path).map_err(|why| damaged(&why).remedy("repeat the restore without --discard-damaged"))?;
+pub(super) fn ensure_discardable(image: &Image) -> Result<(), Refusal> {
+    check_responds(&image.path)
+        .map_err(|why| disk_damaged_error(&why).remedy("repeat the restore without --discard-damaged"))?;
     let is_sound = image.format == ImageFormat::Qcow2 && check_header(image).is_ok();
     let Some(backing) = qcow2::inspect(&image.path).ok().filter(|_| is_sound).and_then(|layer| layer.backing) else {
         return Ok(());
@@ -43,7 +44,7 @@ impl OwnImages {
     pub(super) async fn damaged_disks(&self, report: &VmReport) -> Result<Objections, Refusal> {
         let vm = report.vm.id;
         let state = self.node.state();
-        let of_sender = self.senders.any_figures(vm).and_then(|figures| figures.fault).filter(is_damage);
+        let sender_error = self.senders.sender_status(vm).and_then(|figures| figures.fault).filter(is_damage);
         let (this, report) = (self.clone(), report.clone());
         blocking(move || {
             let damage = |target: &DiskTarget| match report
@@ -52,23 +53,23 @@ impl OwnImages {
                 .find(|image| image.target == *target && image.bytes > 0)
             {
                 Some(image) => {
-                    let of_reading =
-                        this.read_error(vm, &image.path).or(of_sender.clone().filter(|why| concerns(why, target)));
-                    check_header(image).err().filter(is_damage).or(of_reading)
+                    let io_error =
+                        this.read_error(vm, &image.path).or(sender_error.clone().filter(|why| concerns(why, target)));
+                    check_header(image).err().filter(is_damage).or(io_error)
                 }
                 None => report.fault.clone().filter(is_damage),
             };
             let targets = report.vm.disks.iter().map(|disk| &disk.target);
-            let sent =
-                targets.filter(|target| is_disk_of_guest(target.as_str()) && !excluded(&state, vm).contains(target));
-            Ok(sent.filter_map(|target| Some((target.clone(), damaged(&damage(target)?)))).collect())
+            let sent = targets
+                .filter(|target| is_disk_of_guest(target.as_str()) && !excluded_disks(&state, vm).contains(target));
+            Ok(sent.filter_map(|target| Some((target.clone(), disk_damaged_error(&damage(target)?)))).collect())
         })
         .await
     }
 
     /// Returns the error, if any, that the current restore or failback hit while reading the image at `path`.
     pub(super) fn read_error(&self, vm: VmId, path: &Path) -> Option<Refusal> {
-        self.homecomings.lock().get(&vm)?.unreadable.get(path).cloned()
+        self.write_states.lock().get(&vm)?.unreadable.get(path).cloned()
     }
 
     /// Reads the image of `target`. Records any damage, so that the next attempt gives the disk a new image. Performs
@@ -81,11 +82,11 @@ impl OwnImages {
         progress: &mut dyn FnMut(u64) -> Result<(), Refusal>,
     ) -> Result<(), Refusal> {
         let Err(why) = disks.read(target, self.node.outside.clock.as_ref(), progress) else { return Ok(()) };
-        let is_of_image = why.code == codes::IMAGE_UNUSABLE || concerns(&why, target);
-        let Some(disk) = disks.disk(target).filter(|disk| is_of_image && disk.new_because.is_none()) else {
+        let is_image_error = why.code == codes::IMAGE_UNUSABLE || concerns(&why, target);
+        let Some(disk) = disks.disk(target).filter(|disk| is_image_error && disk.new_because.is_none()) else {
             return Err(why);
         };
-        self.change_home(vm, |home| _ = home.unreadable.insert(disk.image.path.clone(), damaged(&why)));
+        self.update_state(vm, |home| _ = home.unreadable.insert(disk.image.path.clone(), disk_damaged_error(&why)));
         Err(Refusal { class: Class::Failed, ..why })
     }
 
@@ -101,7 +102,7 @@ impl OwnImages {
         let state = self.node.state();
         let Some((primary, report)) = state.primaries.get(&vm).zip(self.node.vms.vm(vm)) else { return Ok(()) };
         let Some((target, why)) = self.damaged_disks(&report).await?.pop_first() else { return Ok(()) };
-        let last = self.senders.figures(vm).and_then(|figures| figures.acknowledged);
+        let last = self.senders.peer_sender_status(vm).and_then(|figures| figures.acknowledged);
         let since = last.map_or("its last recovery point".to_owned(), |point| Utc(point.taken_at).to_string());
         let host = &self.node.name;
         let message = format!(
@@ -136,9 +137,9 @@ mod tests {
             create.args("create -q -u -f qcow2 -F qcow2 -b unmounted.qcow2".split(' ')).arg(&path).arg("1M");
             assert!(create.status().unwrap().success());
             let image = Image { target: "vda".parse().unwrap(), path, format: ImageFormat::Qcow2, bytes: 1 << 20 };
-            assert_eq!(refuse_discarding_overlay(&image).unwrap_err().code, codes::DISK_DAMAGED);
+            assert_eq!(ensure_discardable(&image).unwrap_err().code, codes::DISK_DAMAGED);
             std::fs::write(&image.path, [7; 4096]).unwrap();
-            refuse_discarding_overlay(&image).unwrap();
+            ensure_discardable(&image).unwrap();
         });
     }
 }

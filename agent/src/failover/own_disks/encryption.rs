@@ -9,9 +9,9 @@ use landfall_replica::image::indirect::is_encrypted;
 use landfall_store::State;
 use landfall_store::internal::has_consent;
 
-use super::choice::excluded;
+use super::choice::excluded_disks;
 use crate::codes;
-use crate::decide::site::run::moving_in::from_replica;
+use crate::decide::site::run::moving_in::runs_from_replica_note;
 
 /// Returns the replicated disks that were encrypted when `vm` left this site, its home. The images need not exist.
 pub(super) fn encrypted_disks(state: &State, vm: VmId) -> Vec<DiskTarget> {
@@ -31,12 +31,12 @@ pub(super) fn encrypted_disks(state: &State, vm: VmId) -> Vec<DiskTarget> {
             .filter_map(|target| target.parse().ok())
             .collect(),
     };
-    disks.retain(|disk| state.homes.contains(&vm) && !excluded(state, vm).contains(disk));
+    disks.retain(|disk| state.homes.contains(&vm) && !excluded_disks(state, vm).contains(disk));
     disks
 }
 
 /// Fails unless an operator has agreed to store `disk` unencrypted. `reason` says why encryption would be lost.
-pub(super) fn refuse_plain_disk(state: &State, vm: VmId, disk: &DiskTarget, reason: &str) -> Result<(), Refusal> {
+pub(super) fn check_plaintext_disk(state: &State, vm: VmId, disk: &DiskTarget, reason: &str) -> Result<(), Refusal> {
     if has_consent(state, vm, Consent::Unencrypted) {
         return Ok(());
     }
@@ -49,8 +49,8 @@ pub(super) fn refuse_plain_disk(state: &State, vm: VmId, disk: &DiskTarget, reas
 }
 
 /// Fails if `vm` has an encrypted disk and no consent to run from its replica's files, which are never encrypted.
-pub(in crate::failover) fn refuse_plain_vm(state: &State, vm: VmId, reason: &str) -> Result<(), Refusal> {
-    encrypted_disks(state, vm).first().map_or(Ok(()), |disk| refuse_plain_disk(state, vm, disk, reason))
+pub(in crate::failover) fn check_plaintext_vm(state: &State, vm: VmId, reason: &str) -> Result<(), Refusal> {
+    encrypted_disks(state, vm).first().map_or(Ok(()), |disk| check_plaintext_disk(state, vm, disk, reason))
 }
 
 /// Returns the note that `vm` runs from its replica's files because of `why`. Fails if a required consent is missing.
@@ -58,5 +58,5 @@ pub(super) fn fall_back_to_replica(state: &State, vm: VmId, why: Refusal) -> Res
     if why.code == codes::CONSENT_NEEDED {
         return Err(why);
     }
-    refuse_plain_vm(state, vm, &why.message).map(|()| from_replica(&why))
+    check_plaintext_vm(state, vm, &why.message).map(|()| runs_from_replica_note(&why))
 }

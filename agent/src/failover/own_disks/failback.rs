@@ -25,18 +25,18 @@ use landfall_vm::launching::is_disk_of_guest;
 use landfall_vm::service::VmRole;
 use tokio::sync::Semaphore;
 
-use super::choice::{excluded, regained};
+use super::choice::{excluded_disks, regained_disks_note};
 use super::encryption::fall_back_to_replica;
-use super::progress::Homecoming;
-use super::writing::{Pass, Unwritten, run_ended};
+use super::progress::WriteState;
+use super::writing::{WriteError, WritePass, run_ended_error};
 use crate::codes;
 use crate::decide::failover::admission;
-use crate::decide::failover::own_disks::{DiskAction, Purpose, unusable};
-use crate::decide::site::run::moving_in::from_replica;
+use crate::decide::failover::own_disks::{DiskAction, Purpose, unusable_image_error};
+use crate::decide::site::run::moving_in::runs_from_replica_note;
 use crate::failover::admission::{Admissions, Start};
 use crate::failover::hosts::LocalVms;
 use crate::failover::own_disks::OwnImages;
-use crate::failover::running::runs::Wanted;
+use crate::failover::running::runs::DesiredRun;
 use crate::failover::vm_tasks::VmTasks;
 use crate::node::blocking::blocking;
 use crate::node::{Node, vm_locations};
@@ -45,16 +45,16 @@ use crate::send::senders::Senders;
 
 /// How often the images are updated from the replica while a VM waits to move, which keeps the final pass short. A
 /// successful preflight check is reused for the same time.
-const REFRESH: Duration = Duration::from_secs(300);
+const IMAGE_REFRESH_INTERVAL: Duration = Duration::from_secs(300);
 
 /// Returns the step of `vm` in the move or failback that brings it to this site, if there is one.
-pub(super) fn arriving(state: &State, vm: VmId) -> Option<RunStep> {
+pub(super) fn arrival_step(state: &State, vm: VmId) -> Option<RunStep> {
     state.site.run_of(vm).filter(|(run, _)| run.arrives && run.goal.has_two_halves()).map(|(_, row)| row.progress.step)
 }
 
 /// Returns the ID of the branch that keeps the temporary replacements of excluded disks. It must differ from the
 /// failover's `id`, which names the branch that a cancel would create.
-fn branch_of_stand_ins(id: PromotionId) -> PromotionId {
+fn temporary_disks_branch(id: PromotionId) -> PromotionId {
     PromotionId(!id.0)
 }
 
@@ -69,7 +69,7 @@ pub struct Failbacks {
     pub(super) disks: Arc<OwnImages>,
     admissions: Arc<Admissions>,
     /// Lets one round at a time use the disk space for staging logs.
-    pub(super) log_turn: Arc<Semaphore>,
+    pub(super) log_permit: Arc<Semaphore>,
 }
 
 impl Failbacks {
@@ -90,39 +90,41 @@ impl Failbacks {
             local: local.clone(),
             disks: disks.clone(),
             admissions: admissions.clone(),
-            log_turn: Arc::new(Semaphore::new(1)),
+            log_permit: Arc::new(Semaphore::new(1)),
         })
     }
 
-    pub(in crate::failover) fn forget_homecomings(&self, state: &State) {
-        self.disks.homecomings.lock().retain(|vm, _| {
-            arriving(state, *vm).is_some() || state.site.is_being_restored(*vm) || state.site.restore_of(*vm).is_some()
+    pub(in crate::failover) fn prune_write_states(&self, state: &State) {
+        self.disks.write_states.lock().retain(|vm, _| {
+            arrival_step(state, *vm).is_some()
+                || state.site.is_being_restored(*vm)
+                || state.site.restore_of(*vm).is_some()
         });
         // Release the volumes held for rounds. A failback through a replica opens them itself.
-        for (_, home) in self.disks.homecomings.lock().iter_mut().filter(|(vm, _)| !state.site.inbound.contains(vm)) {
+        for (_, home) in self.disks.write_states.lock().iter_mut().filter(|(vm, _)| !state.site.inbound.contains(vm)) {
             home.rounds = None;
         }
         // Discard the findings of an earlier failback, which do not apply to the next.
         let is_idle = |vm: &VmId| state.site.inbound.contains(vm) && state.inbound_step(*vm) < Some(RunStep::Writing);
-        for (_, home) in self.disks.homecomings.lock().iter_mut().filter(|(vm, _)| is_idle(vm)) {
-            *home = Homecoming { rounds: home.rounds.take(), ..Homecoming::default() };
+        for (_, home) in self.disks.write_states.lock().iter_mut().filter(|(vm, _)| is_idle(vm)) {
+            *home = WriteState { rounds: home.rounds.take(), ..WriteState::default() };
         }
     }
 
     /// Returns true if the original images of `vm` were updated recently, or will not be used.
-    pub(in crate::failover) fn is_home_fresh(&self, vm: VmId) -> bool {
-        self.home_signs(vm).note.is_some() || self.was_admitted_lately(vm)
+    pub(in crate::failover) fn are_images_fresh(&self, vm: VmId) -> bool {
+        self.write_status(vm).note.is_some() || self.was_admitted_recently(vm)
     }
 
-    pub(super) fn was_admitted_lately(&self, vm: VmId) -> bool {
-        let written_at = self.disks.homecomings.lock().get(&vm).and_then(|home| home.written_at);
-        written_at.is_some_and(|at| self.node.outside.clock.now().since(at) < REFRESH)
+    pub(super) fn was_admitted_recently(&self, vm: VmId) -> bool {
+        let written_at = self.disks.write_states.lock().get(&vm).and_then(|home| home.written_at);
+        written_at.is_some_and(|at| self.node.outside.clock.now().since(at) < IMAGE_REFRESH_INTERVAL)
     }
 
     /// Returns the status of the writes to the original images of `vm`. The VM is not reported as ready to move while
     /// its definition points to other images.
-    pub fn home_signs(&self, vm: VmId) -> Signs {
-        let known = self.disks.homecomings.lock().get(&vm).map(|home| (home.signs.clone(), home.rounds.clone()));
+    pub fn write_status(&self, vm: VmId) -> Signs {
+        let known = self.disks.write_states.lock().get(&vm).map(|home| (home.status.clone(), home.rounds.clone()));
         let (mut signs, rounds) = known.unwrap_or_default();
         let redefined =
             rounds.zip(self.node.vms.vm(vm)).and_then(|(rounds, report)| rounds.check_report(&report).err());
@@ -134,28 +136,28 @@ impl Failbacks {
         signs
     }
 
-    pub(in crate::failover) async fn prepare_home(&self, replica: &Replica) -> Result<(), Refusal> {
+    pub(in crate::failover) async fn update_home_images(&self, replica: &Replica) -> Result<(), Refusal> {
         let vm = replica.vm.id;
         vm_locations::refuse_running_elsewhere(&self.node, vm, Duration::ZERO).await?;
         // The preflight check was not possible before replication was reversed. The VM still runs at the other site.
         if self.node.state().vm(vm).promotion.is_none() {
             self.admit_arrival(vm).await?;
         }
-        let written = match self.refuse_moving_in(replica).await {
-            Ok(()) => self.write_home(replica, &Pass::Ahead).await,
-            Err(why) => Err(Unwritten::Refused(why)),
+        let written = match self.ensure_can_move_in(replica).await {
+            Ok(()) => self.write_back(replica, &WritePass::Ahead).await,
+            Err(why) => Err(WriteError::Refused(why)),
         };
         let note = match written {
             Ok(_) => None,
-            Err(Unwritten::Refused(why)) => Some(fall_back_to_replica(&self.node.state(), vm, why)?),
-            Err(Unwritten::RunEnded) => {
-                self.disks.homecomings.lock().remove(&vm);
+            Err(WriteError::Refused(why)) => Some(fall_back_to_replica(&self.node.state(), vm, why)?),
+            Err(WriteError::RunEnded) => {
+                self.disks.write_states.lock().remove(&vm);
                 return Ok(());
             }
         };
-        self.disks.change_home(vm, |home| {
-            home.signs.written_percent = Some(100);
-            home.signs.note = note;
+        self.disks.update_state(vm, |home| {
+            home.status.written_percent = Some(100);
+            home.status.note = note;
             home.written_at = Some(self.node.outside.clock.now());
         });
         Ok(())
@@ -163,25 +165,29 @@ impl Failbacks {
 
     /// Runs the preflight check for `vm`, counting the memory of earlier VMs in the same failback.
     async fn admit_arrival(&self, vm: VmId) -> Result<(), Refusal> {
-        let points = self.replicas.figures(vm).await.map(|figures| figures.points).unwrap_or_default();
+        let points = self.replicas.stats(vm).await.map(|figures| figures.points).unwrap_or_default();
         let stays_off = points.last().is_some_and(|point| point.consistency == Consistency::Off);
-        self.admit_here(vm, stays_off).await
+        self.admit_locally(vm, stays_off).await
     }
 
     /// Runs the preflight check for `vm` on this host and records the result. A VM that `stays_off` needs no memory.
-    pub(super) async fn admit_here(&self, vm: VmId, stays_off: bool) -> Result<(), Refusal> {
-        self.disks.change_home(vm, |home| home.will_start = !stays_off);
+    pub(super) async fn admit_locally(&self, vm: VmId, stays_off: bool) -> Result<(), Refusal> {
+        self.disks.update_state(vm, |home| home.will_start = !stays_off);
         let overcommit =
             self.node.state().site.run_of(vm).is_some_and(|(run, _)| choices_of(&self.node.state(), run).overcommit);
-        let admitted = admission::require(
+        let admitted = admission::require_admitted(
             self.admissions.admit_one(Start { vm, host: self.node.me, stays_off }, overcommit).await,
         );
-        self.disks.change_home(vm, |home| home.signs.fault = admitted.clone().err());
+        self.disks.update_state(vm, |home| home.status.fault = admitted.clone().err());
         admitted
     }
 
     /// Decides, once per failover, which disks use the VM's original images, and writes the final changes to them.
-    pub(in crate::failover) async fn finish_home(&self, run: &Wanted, folder: &RunFolder) -> Result<(), Refusal> {
+    pub(in crate::failover) async fn finish_home_images(
+        &self,
+        run: &DesiredRun,
+        folder: &RunFolder,
+    ) -> Result<(), Refusal> {
         let vm = run.replica.vm.id;
         let own = match folder.own_disks()? {
             None if !run.test && !folder.is_made() && !folder.is_of_branch() => {
@@ -191,9 +197,10 @@ impl Failbacks {
         };
         let Some(own) = own else { return Ok(()) };
         // Up to `Prepared`, `run` is still the failover that the VM is about to leave for its original images.
-        if arriving(&self.node.state(), vm).is_none_or(|step| step > RunStep::Prepared) {
-            self.disks.change_home(vm, |home| {
-                *home = Homecoming { signs: Signs { note: own.why_not, ..home.signs.clone() }, ..Homecoming::default() }
+        if arrival_step(&self.node.state(), vm).is_none_or(|step| step > RunStep::Prepared) {
+            self.disks.update_state(vm, |home| {
+                *home =
+                    WriteState { status: Signs { note: own.why_not, ..home.status.clone() }, ..WriteState::default() }
             });
         }
         if !own.excluded.is_empty() && self.node.state().level >= feature::REGAINED_DISKS {
@@ -215,16 +222,16 @@ impl Failbacks {
         }
     }
 
-    async fn decide_own_disks(&self, run: &Wanted, folder: &RunFolder) -> Result<Option<OwnDisks>, Refusal> {
+    async fn decide_own_disks(&self, run: &DesiredRun, folder: &RunFolder) -> Result<Option<OwnDisks>, Refusal> {
         let vm = run.replica.vm.id;
         let point = folder.point().entry();
         let mut own = OwnDisks::default();
-        if arriving(&self.node.state(), vm).is_some() {
-            let pass = Pass::Last { run: Box::new(run.clone()), point: point.sequence };
-            match self.write_home(&run.replica, &pass).await {
+        if arrival_step(&self.node.state(), vm).is_some() {
+            let pass = WritePass::Last { run: Box::new(run.clone()), point: point.sequence };
+            match self.write_back(&run.replica, &pass).await {
                 Ok(written) => own = written,
-                Err(Unwritten::Refused(why)) => own.why_not = Some(fall_back_to_replica(&self.node.state(), vm, why)?),
-                Err(Unwritten::RunEnded) => return Err(run_ended()),
+                Err(WriteError::Refused(why)) => own.why_not = Some(fall_back_to_replica(&self.node.state(), vm, why)?),
+                Err(WriteError::RunEnded) => return Err(run_ended_error()),
             }
         }
         // A VM that is launched by a command cannot mix original images with replica files.
@@ -232,12 +239,12 @@ impl Failbacks {
             own.excluded = self.disks.regained_disks(&run.replica, |disk| point.disk(disk).is_some()).await?;
         }
         if !own.excluded.is_empty() {
-            let branch = branch_of_stand_ins(run.id);
+            let branch = temporary_disks_branch(run.id);
             let name = PointName { sequence: point.sequence, root: point.root };
             let mut store = self.replicas.store(&run.replica).await?.lock_owned().await;
             let store = blocking(move || store.hold_point(branch, name).map(|()| store)).await?;
-            self.replicas.record(vm, run.replica.epoch, &store);
-            let note = regained(&own.excluded, &format!("branch {branch}"));
+            self.replicas.refresh_stats(vm, run.replica.epoch, &store);
+            let note = regained_disks_note(&own.excluded, &format!("branch {branch}"));
             let message = format!("{}: {note}", run.replica.vm.name);
             self.node.events.record(Happening::warning("branch_kept", message).vm(vm).node(&self.node.name));
             own.why_not = Some(own.why_not.map_or(note.clone(), |other| format!("{note}; {other}")));
@@ -252,7 +259,7 @@ impl Failbacks {
     }
 
     /// Describes what a failback with `disks` would do to the images that `vm` left on this host.
-    pub async fn plan_homecoming(&self, vm: VmId, disks: Vec<DiskSpec>) -> Result<Vec<String>, Refusal> {
+    pub async fn describe_failback(&self, vm: VmId, disks: Vec<DiskSpec>) -> Result<Vec<String>, Refusal> {
         let state = self.node.state();
         let record = state.vm(vm);
         let Some(spec) = record.spec().filter(|_| record.is_home) else { return Ok(Vec::new()) };
@@ -263,18 +270,18 @@ impl Failbacks {
                 planned => Ok(planned?.plan.notes()),
             };
         }
-        let has = |target: &DiskTarget| disks.iter().any(|disk| disk.target == *target);
+        let has_disk = |target: &DiskTarget| disks.iter().any(|disk| disk.target == *target);
         let recorded = self.disks.old_images(vm).await?;
-        let (old, mut stand_ins) = match self.node.vms.vm(vm).filter(|report| report.role == VmRole::Primary) {
-            Some(report) => (self.disks.own_images(vm, &report.images), excluded(&state, vm).to_vec()),
+        let (old, mut temporary) = match self.node.vms.vm(vm).filter(|report| report.role == VmRole::Primary) {
+            Some(report) => (self.disks.own_images(vm, &report.images), excluded_disks(&state, vm).to_vec()),
             None => {
                 let old = recorded.as_ref().filter(|old| Some(old.left_by) == state.left_by(vm));
                 let Some(replica) = record.replica else { return Ok(Vec::new()) };
-                (old.map(|old| old.images()).unwrap_or_default(), self.disks.regained_disks(replica, has).await?)
+                (old.map(|old| old.images()).unwrap_or_default(), self.disks.regained_disks(replica, has_disk).await?)
             }
         };
-        stand_ins.retain(has);
-        let mut request = self.disks.homecoming(spec, &old, &disks, &stand_ins).await?;
+        temporary.retain(has_disk);
+        let mut request = self.disks.failback_request(spec, &old, &disks, &temporary).await?;
         request.mount_points = recorded.map(|old| old.mount_points).unwrap_or_default();
         let is_command = request.purpose == Purpose::HomecomingOfCommand;
         let is_replaced = |(target, action): &(DiskTarget, DiskAction)| {
@@ -282,23 +289,24 @@ impl Failbacks {
         };
         let (mut notes, leaves_images) = match self.disks.plan_disks(request, Volumes::default()).await {
             Ok(planned) => (planned.plan.notes(), planned.plan.actions.iter().any(is_replaced)),
-            Err(why) if is_command => return Ok(vec![from_replica(&why)]),
-            Err(why) if why.is_retryable() => (vec![from_replica(&why)], true),
+            Err(why) if is_command => return Ok(vec![runs_from_replica_note(&why)]),
+            Err(why) if why.is_retryable() => (vec![runs_from_replica_note(&why)], true),
             Err(why) => (vec![fall_back_to_replica(&state, vm, why)?], true),
         };
         if leaves_images {
             notes.push("any libvirt snapshots that the VM had at this site stay with the old images".to_owned());
         }
-        notes.extend((!stand_ins.is_empty()).then(|| regained(&stand_ins, "a branch")));
+        notes.extend((!temporary.is_empty()).then(|| regained_disks_note(&temporary, "a branch")));
         Ok(notes)
     }
 
     /// Fails if an unplanned failover runs the VM here and it cannot move into its original images. Other VMs pass.
-    pub(super) async fn refuse_moving_in(&self, replica: &Replica) -> Result<(), Refusal> {
+    pub(super) async fn ensure_can_move_in(&self, replica: &Replica) -> Result<(), Refusal> {
         let state = self.node.state();
-        let is_branch = state.vm(replica.vm.id).promotion.is_some_and(|one| one.order.is_none());
+        let is_branch = state.vm(replica.vm.id).promotion.is_some_and(|failover| failover.order.is_none());
         let Some(running) = state.running(replica.vm.id).filter(|_| is_branch) else { return Ok(()) };
-        let point = running.point.ok_or_else(|| unusable("the failover has not started the VM yet".to_owned()))?;
-        self.movable(replica, running.id, point).await.map(drop)
+        let point =
+            running.point.ok_or_else(|| unusable_image_error("the failover has not started the VM yet".to_owned()))?;
+        self.check_movable(replica, running.id, point).await.map(drop)
     }
 }

@@ -10,13 +10,13 @@ use landfall_replica::image::room::{self, Reservation};
 use landfall_vm::service::Image;
 
 use crate::codes;
-use crate::decide::failover::own_disks::{DiskAction, Plan, left_free};
+use crate::decide::failover::own_disks::{DiskAction, Plan, required_headroom};
 
 /// The disk space reserved for all images of one plan. Released on drop.
 #[derive(Default)]
-pub(super) struct Growth(Vec<Growing>);
+pub(super) struct ReservedGrowth(Vec<GrowingImage>);
 
-struct Growing {
+struct GrowingImage {
     file: PathBuf,
     allocated_bytes: u64,
     reservation: Reservation,
@@ -27,27 +27,27 @@ pub(super) fn allocated_bytes(file: &Path) -> u64 {
     std::fs::metadata(file).map_or(0, |found| 512 * found.blocks())
 }
 
-impl Growth {
+impl ReservedGrowth {
     pub(super) fn reserve(plan: &Plan) -> Result<Self, Refusal> {
-        Self::of_images(plan.actions.iter().filter_map(|(_, action)| match action {
+        Self::for_images(plan.actions.iter().filter_map(|(_, action)| match action {
             DiskAction::Written { image, growth, .. } => Some((image.clone(), *growth)),
             _ => None,
         }))
     }
 
     /// Reserves the given number of bytes for each image.
-    pub(super) fn of_images(images: impl IntoIterator<Item = (Image, u64)>) -> Result<Self, Refusal> {
-        let mut all = Vec::new();
+    pub(super) fn for_images(images: impl IntoIterator<Item = (Image, u64)>) -> Result<Self, Refusal> {
+        let mut reserved = Vec::new();
         for (image, growth) in images.into_iter().filter(|(_, growth)| *growth > 0) {
             let file = stored_in(&image.path).to_owned();
             let mut reservation = room::reserve(&file, "writing the image", 0)?;
-            reservation.resize(growth, left_free(room::balance(&file)?.total)).map_err(|why| {
+            reservation.resize(growth, required_headroom(room::balance(&file)?.total)).map_err(|why| {
                 Refusal::new(Class::Refused, codes::NO_ROOM, why.message)
                     .remedy("free up disk space on that file system, then repeat the command")
             })?;
-            all.push(Growing { allocated_bytes: allocated_bytes(&file), file, reservation });
+            reserved.push(GrowingImage { allocated_bytes: allocated_bytes(&file), file, reservation });
         }
-        Ok(Self(all))
+        Ok(Self(reserved))
     }
 
     /// Shrinks each reservation by the amount that its image has grown since the last call.

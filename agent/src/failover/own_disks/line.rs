@@ -17,16 +17,16 @@ use landfall_vm::aside::wait;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{sleep, timeout};
 
-use super::writing::run_ended;
+use super::writing::run_ended_error;
 use crate::codes;
 use crate::failover::own_disks::OwnImages;
-use crate::node::rewind::DEADLINE;
-use crate::send::transport::bandwidth::Pace;
+use crate::node::rewind::REQUEST_TIMEOUT;
+use crate::send::transport::bandwidth::Throttle;
 
 /// Timeout for one response from the replica host.
-const STALL: Duration = Duration::from_secs(300);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(300);
 
-pub(super) fn broken(site: &Fqdn, error: &FrameError) -> Refusal {
+pub(super) fn connection_lost_error(site: &Fqdn, error: &FrameError) -> Refusal {
     Refusal::new(Class::Unreachable, codes::PEER_UNREACHABLE, format!("the connection to {site} was lost: {error}"))
 }
 
@@ -38,52 +38,54 @@ struct Exchange {
 /// A blocking handle to a session with the replica host. The session closes when the last clone is dropped, or when the
 /// failback or restore ends.
 #[derive(Clone)]
-pub(super) struct Line {
+pub(super) struct HolderSession {
     exchanges: mpsc::Sender<Exchange>,
     level: Level,
 }
 
-impl Holder for Line {
+impl Holder for HolderSession {
     fn sizes_uploads(&self) -> bool {
         self.level >= feature::RECOVERY
     }
 
     fn ask(&mut self, requests: Vec<RoundRequest>) -> Result<Vec<RoundAnswer>, Refusal> {
         let (answers, answered) = oneshot::channel();
-        wait(self.exchanges.send(Exchange { requests, answers })).map_err(|_| run_ended())?;
-        wait(answered).map_err(|_| run_ended())?
+        wait(self.exchanges.send(Exchange { requests, answers })).map_err(|_| run_ended_error())?;
+        wait(answered).map_err(|_| run_ended_error())?
     }
 }
 
 impl OwnImages {
-    pub(super) async fn open_at_holder(&self, primary: &Primary) -> Result<landfall_proto::calls::Session, Refusal> {
-        let at = self.senders.locate(&primary.to, primary.vm.id).await?;
-        let key = self.node.state().peers.get(&primary.to).and_then(|peer| Some(peer.list.by_id(at.member)?.key));
+    pub(super) async fn connect_to_holder(&self, primary: &Primary) -> Result<landfall_proto::calls::Session, Refusal> {
+        let location = self.senders.locate(&primary.to, primary.vm.id).await?;
+        let key = self.node.state().peers.get(&primary.to).and_then(|peer| Some(peer.list.by_id(location.member)?.key));
         Ok(self
             .node
             .calls
-            .open(&Target { cap: primary.to.clone(), address: at.data, key }, Alpn::Data, DEADLINE)
+            .open(&Target { cap: primary.to.clone(), address: location.data, key }, Alpn::Data, REQUEST_TIMEOUT)
             .await?)
     }
 
     /// Opens a session with the VM's replica host. The session closes once `is_wanted` returns false.
-    pub(super) async fn open_line(
+    pub(super) async fn open_session(
         &self,
         primary: &Primary,
         is_wanted: impl Fn(&State) -> bool + Send + Sync + 'static,
-    ) -> Result<Line, Refusal> {
+    ) -> Result<HolderSession, Refusal> {
         let vm = primary.vm.id;
         let site = primary.to.clone();
-        let mut session = self.open_at_holder(primary).await?;
+        let mut session = self.connect_to_holder(primary).await?;
         let hello = Hello::Rounds(Form, vm);
-        frame::send(&mut session.send, &hello, Alpn::Data.frame_max()).await.map_err(|error| broken(&site, &error))?;
-        let (line, mut exchanges) = mpsc::channel::<Exchange>(1);
-        let pace = self.senders.pace(primary);
+        frame::send(&mut session.send, &hello, Alpn::Data.frame_max())
+            .await
+            .map_err(|error| connection_lost_error(&site, &error))?;
+        let (queue, mut exchanges) = mpsc::channel::<Exchange>(1);
+        let pace = self.senders.throttle(primary);
         let this = self.clone();
         self.node.tasks.spawn(async move {
             let serving = async {
                 while let Some(Exchange { requests, answers }) = exchanges.recv().await {
-                    _ = answers.send(this.exchange(&mut session, &site, &pace, &requests).await);
+                    _ = answers.send(this.send_requests(&mut session, &site, &pace, &requests).await);
                 }
             };
             let mut states = this.node.consensus.watch_state();
@@ -92,25 +94,25 @@ impl OwnImages {
                 _ = states.wait_for(|state| !is_wanted(state)) => {}
             }
         });
-        Ok(Line { exchanges: line, level: self.node.state().level_with(&primary.to) })
+        Ok(HolderSession { exchanges: queue, level: self.node.state().level_with(&primary.to) })
     }
 
-    async fn exchange(
+    async fn send_requests(
         &self,
         session: &mut landfall_proto::calls::Session,
         site: &Fqdn,
-        pace: &Pace,
+        pace: &Throttle,
         requests: &[RoundRequest],
     ) -> Result<Vec<RoundAnswer>, Refusal> {
-        let most = Alpn::Data.frame_max();
+        let max_frame = Alpn::Data.frame_max();
         let sending = async {
             for request in requests {
                 if let RoundRequest::Upload(extent) = request {
-                    sleep(pace.take(self.node.outside.clock.as_ref(), landfall_replica::pack::carried_bytes(extent)))
+                    sleep(pace.charge(self.node.outside.clock.as_ref(), landfall_replica::pack::carried_bytes(extent)))
                         .await;
                 }
                 // Ignore the error: the receiving half reports the cause.
-                if frame::send(&mut session.send, request, most).await.is_err() {
+                if frame::send(&mut session.send, request, max_frame).await.is_err() {
                     break;
                 }
             }
@@ -119,8 +121,11 @@ impl OwnImages {
         let receiving = async {
             let mut answers = Vec::new();
             while answers.len() < requests.len() {
-                let next = timeout(STALL, frame::receive(&mut session.receive, most)).await;
-                match next.unwrap_or(Err(FrameError::Late(STALL))).map_err(|error| broken(site, &error))? {
+                let next = timeout(RESPONSE_TIMEOUT, frame::receive(&mut session.receive, max_frame)).await;
+                match next
+                    .unwrap_or(Err(FrameError::Late(RESPONSE_TIMEOUT)))
+                    .map_err(|error| connection_lost_error(site, &error))?
+                {
                     RoundAnswer::Refused(why) => {
                         return Err(Refusal { message: format!("at {site}: {}", why.message), ..why });
                     }

@@ -14,28 +14,28 @@ use landfall_replica::image::{durable, room};
 use landfall_replica::internal::check_responds;
 use landfall_vm::service::Image;
 
-use super::line::Line;
+use super::line::HolderSession;
 use crate::codes;
-use crate::decide::failover::own_disks::left_free;
+use crate::decide::failover::own_disks::required_headroom;
 use crate::failover::own_disks::OwnImages;
 use crate::node::blocking::blocking;
-use crate::node::half_written::folder_of;
-use crate::node::work_dir::RESTORES;
+use crate::node::half_written::restore_dir;
+use crate::node::work_dir::RESTORES_DIR;
 
 /// Name of the file that holds the log's path, if the log is not in its default location.
-const POINTER: &str = "log-path";
+const LOG_PATH_FILE: &str = "log-path";
 
 /// A directory that can store a staging log.
 #[derive(Clone)]
-pub(super) struct LogPlace {
+pub(super) struct LogLocation {
     pub(super) folder: PathBuf,
     /// The disk space available for the log.
     pub(super) bytes: u64,
     /// The disk space that must remain free for other uses.
-    pub(super) left_bytes: u64,
+    pub(super) headroom_bytes: u64,
 }
 
-impl LogPlace {
+impl LogLocation {
     /// Returns the size of one part (batch) of an in-place write. Always enough for a log header and one 64 KiB leaf.
     pub(super) fn part_bytes(&self) -> u64 {
         (self.bytes / 4).clamp(200 << 10, 1 << 30)
@@ -43,101 +43,101 @@ impl LogPlace {
 }
 
 impl OwnImages {
-    fn usual_log_folder(&self) -> PathBuf {
-        let apart = self.node.config.data_dir.join(RESTORES);
-        if apart.symlink_metadata().is_ok() { apart } else { self.node.config.data_dir.clone() }
+    fn default_log_folder(&self) -> PathBuf {
+        let work_folder = self.node.config.data_dir.join(RESTORES_DIR);
+        if work_folder.symlink_metadata().is_ok() { work_folder } else { self.node.config.data_dir.clone() }
     }
 
     /// Returns the path of the staging log of `vm`.
-    pub(super) fn restore_log(&self, vm: VmId) -> PathBuf {
-        let folder = folder_of(&self.node, vm);
-        if let Ok(path) = std::fs::read(folder.join(POINTER)) {
+    pub(super) fn log_path(&self, vm: VmId) -> PathBuf {
+        let folder = restore_dir(&self.node, vm);
+        if let Ok(path) = std::fs::read(folder.join(LOG_PATH_FILE)) {
             return std::ffi::OsString::from_vec(path).into();
         }
         let beside_record = folder.join("differences.log");
         // A restore that started before `work_dir` was configured keeps its existing log.
-        let is_apart = self.usual_log_folder() != self.node.config.data_dir && !beside_record.exists();
-        if is_apart { self.usual_log_folder().join(format!("{vm}.log")) } else { beside_record }
+        let uses_work_dir = self.default_log_folder() != self.node.config.data_dir && !beside_record.exists();
+        if uses_work_dir { self.default_log_folder().join(format!("{vm}.log")) } else { beside_record }
     }
 
     /// Returns the directory with the most free space among the default log directory, the storage locations and the
     /// directories of `images`. Performs blocking I/O.
-    pub(super) fn roomiest(&self, images: &[Image]) -> Result<LogPlace, Refusal> {
+    pub(super) fn best_log_location(&self, images: &[Image]) -> Result<LogLocation, Refusal> {
         let state = self.node.state();
-        let usual = self.usual_log_folder();
+        let default_folder = self.default_log_folder();
         let storage = self.node.config.storage.iter().map(|location| location.path.as_path());
         // The log is unencrypted, which `vm enable --decrypted` allows only in Landfall's own directories.
         let is_plain = images.iter().all(|image| !is_encrypted(&image.path));
-        let beside = images
+        let image_folders = images
             .iter()
             .map(|image| image.path.as_path())
             .filter(|path| is_plain && check_responds(path).is_ok() && path.is_file())
             .map(durable::folder_of);
         let has_replicas = state.replicas.values().any(|replica| replica.is_kept_at(self.node.me));
         let mut places = BTreeMap::new();
-        for folder in [usual.as_path()]
+        for folder in [default_folder.as_path()]
             .into_iter()
             .chain(storage.clone())
-            .chain(beside)
+            .chain(image_folders)
             .filter(|folder| check_responds(folder).is_ok() && folder.is_dir())
         {
             let balance = room::balance(folder)?;
             let is_reserved = has_replicas && storage.clone().any(|location| location == folder);
             let left_bytes = if is_reserved {
-                crate::decide::replica_host::reserve::of(state.settings_values(), balance.total)
+                crate::decide::replica_host::reserve::reserve_bytes(state.settings_values(), balance.total)
             } else {
-                left_free(balance.total)
+                required_headroom(balance.total)
             };
-            let place = places.entry(balance.file_system.device).or_insert(LogPlace {
+            let place = places.entry(balance.file_system.device).or_insert(LogLocation {
                 folder: folder.to_owned(),
                 bytes: 0,
-                left_bytes,
+                headroom_bytes: left_bytes,
             });
-            place.left_bytes = place.left_bytes.max(left_bytes);
-            place.bytes = balance.leaving(place.left_bytes);
+            place.headroom_bytes = place.headroom_bytes.max(left_bytes);
+            place.bytes = balance.leaving(place.headroom_bytes);
         }
         let best = places.into_values().max_by_key(|place| (place.bytes, place.folder.clone()));
-        best.ok_or_else(|| Refusal::not_found("folder", &usual.to_string_lossy()))
+        best.ok_or_else(|| Refusal::not_found("folder", &default_folder.to_string_lossy()))
     }
 
     /// Runs `best_log_location` on a blocking thread.
-    pub(super) async fn place_for(&self, images: Vec<Image>) -> Result<LogPlace, Refusal> {
+    pub(super) async fn find_log_location(&self, images: Vec<Image>) -> Result<LogLocation, Refusal> {
         let this = self.clone();
-        blocking(move || this.roomiest(&images)).await
+        blocking(move || this.best_log_location(&images)).await
     }
 
     /// Chooses the log location for a round to `point`. If the estimate in `bytes` does not fit, tries to replace it
     /// with the measured size. Performs blocking I/O.
-    pub(super) fn place_round(
+    pub(super) fn round_log_location(
         &self,
         disks: &HomeDisks,
         point: &OfferedPoint,
-        line: &mut Line,
+        session: &mut HolderSession,
         bytes: &mut u64,
-    ) -> Result<LogPlace, Refusal> {
-        let place = self.roomiest(&Vec::from_iter(disks.disks().iter().map(|disk| disk.image.clone())))?;
+    ) -> Result<LogLocation, Refusal> {
+        let place = self.best_log_location(&Vec::from_iter(disks.disks().iter().map(|disk| disk.image.clone())))?;
         if *bytes > place.bytes {
-            *bytes = disks.measure(point, line, place.bytes)?.unwrap_or(*bytes);
+            *bytes = disks.measure(point, session, place.bytes)?.unwrap_or(*bytes);
         }
         Ok(place)
     }
 
     /// Fetches the rest of the open round into its log, and reports the log's length to `progress`. Returns true if the
     /// log holds all differences. Performs blocking I/O.
-    pub(super) fn fill_round(
+    pub(super) fn fill_round_log(
         &self,
         vm: VmId,
         disks: &mut HomeDisks,
-        line: &mut Line,
+        session: &mut HolderSession,
         progress: &mut dyn FnMut(u64) -> Result<(), Refusal>,
     ) -> Result<bool, Refusal> {
-        let log = self.restore_log(vm);
-        let fetched = disks.fetch(line, &mut |length| {
+        let log = self.log_path(vm);
+        let fetched = disks.fetch(session, &mut |length| {
             progress(length)?;
             // Stop before the file system fills up: guests and the site's state have priority.
             let balance = room::balance(&log)?;
             room::reserve(durable::folder_of(&log), "staging the changed blocks", 0)?
-                .resize(1, left_free(balance.total) / 2)
+                .resize(1, required_headroom(balance.total) / 2)
         });
         if fetched.as_ref().is_err_and(|why| why.code == codes::DISK_FULL) {
             disks.drop_round()?;
@@ -146,16 +146,16 @@ impl OwnImages {
     }
 
     /// Deletes the log of `vm` and returns the path of its next log, in `place`. Performs blocking I/O.
-    pub(super) fn place_log(&self, vm: VmId, place: &LogPlace) -> Result<PathBuf, Refusal> {
-        durable::remove(&self.restore_log(vm))?;
-        let pointer = folder_of(&self.node, vm).join(POINTER);
-        if place.folder == self.usual_log_folder() {
+    pub(super) fn reset_log(&self, vm: VmId, place: &LogLocation) -> Result<PathBuf, Refusal> {
+        durable::remove(&self.log_path(vm))?;
+        let pointer = restore_dir(&self.node, vm).join(LOG_PATH_FILE);
+        if place.folder == self.default_log_folder() {
             durable::remove(&pointer)?;
         } else {
             let log = place.folder.join(format!("landfall-{vm}.log"));
             durable::remove(&log)?;
             durable::replace(&pointer, log.as_os_str().as_bytes())?;
         }
-        Ok(self.restore_log(vm))
+        Ok(self.log_path(vm))
     }
 }

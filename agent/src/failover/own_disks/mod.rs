@@ -39,7 +39,7 @@ pub(super) mod writing;
 use std::sync::Arc;
 
 use crate::failover::hosts::LocalVms;
-use crate::failover::own_disks::progress::Homecomings;
+use crate::failover::own_disks::progress::WriteStates;
 use crate::failover::vm_tasks::VmTasks;
 use crate::node::Node;
 use crate::replica_host::replicas::Replicas;
@@ -53,7 +53,7 @@ pub struct OwnImages {
     senders: Senders,
     tasks: Arc<VmTasks>,
     local: Arc<LocalVms>,
-    pub(super) homecomings: Homecomings,
+    pub(super) write_states: WriteStates,
 }
 
 impl OwnImages {
@@ -70,7 +70,7 @@ impl OwnImages {
             senders: senders.clone(),
             tasks: tasks.clone(),
             local: local.clone(),
-            homecomings: Default::default(),
+            write_states: Default::default(),
         })
     }
 }

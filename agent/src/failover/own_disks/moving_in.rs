@@ -17,18 +17,18 @@ use tokio::time::timeout;
 
 use super::failback::Failbacks;
 use crate::decide::failover::next_task::Task;
-use crate::decide::failover::own_disks::unusable;
-use crate::decide::replica_host::dating::name_of;
-use crate::decide::vms::verb::command_of;
+use crate::decide::failover::own_disks::unusable_image_error;
+use crate::decide::replica_host::dating::point_name;
+use crate::decide::vms::verb::history_command;
 use crate::failover::running::FailedOverVms;
-use crate::failover::running::runs::{Wanted, silent};
+use crate::failover::running::runs::{DesiredRun, service_timeout_error};
 use crate::node::assignment;
 use crate::node::blocking::blocking;
 use crate::replica_host::replicas::SharedStore;
 
 impl Failbacks {
     /// Checks that a recovery point can capture all the VM's writes. Returns the failover's folder and the VM's report.
-    pub(super) async fn movable(
+    pub(super) async fn check_movable(
         &self,
         replica: &Replica,
         id: PromotionId,
@@ -36,7 +36,8 @@ impl Failbacks {
     ) -> Result<(RunFolder, VmReport), Refusal> {
         let listed = self.node.vms.service()?.list().await?;
         let report = listed.into_iter().find(|report| report.vm.id == replica.vm.id);
-        let report = report.ok_or_else(|| unusable("the failover has not started the VM yet".to_owned()))?;
+        let report =
+            report.ok_or_else(|| unusable_image_error("the failover has not started the VM yet".to_owned()))?;
         // Excluded disks are in no recovery point. They already use the VM's original images.
         let excluded = self.disks.regained_disks(replica, |_| true).await?;
         let (this, replica) = (self.clone(), replica.clone());
@@ -47,7 +48,7 @@ impl Failbacks {
             let is_detached = |disk: &&DiskTarget| report.vm.disks.iter().all(|own| own.target != **disk);
             if let Some(disk) = disks.filter(|disk| is_disk_of_guest(disk.as_str())).find(is_detached) {
                 // The point would have that disk, and the VM would start with it again.
-                return Err(unusable(format!("the VM's disk '{disk}' was detached after the failover")));
+                return Err(unusable_image_error(format!("the VM's disk '{disk}' was detached after the failover")));
             }
             let images = report.images.iter().filter(|image| is_disk_of_guest(image.target.as_str()));
             let images = images.filter(|image| !excluded.contains(&image.target));
@@ -62,27 +63,29 @@ impl Failbacks {
 
 impl FailedOverVms {
     /// Stops `run` and takes a recovery point from which the VM continues as the failover `next`. Idempotent.
-    pub(in crate::failover) async fn move_in(&self, run: &Wanted, next: PromotionId) -> Result<(), Refusal> {
+    pub(in crate::failover) async fn move_in(&self, run: &DesiredRun, next: PromotionId) -> Result<(), Refusal> {
         let (vm, service) = (run.replica.vm.id, self.node.vms.service()?);
-        self.tasks.step(vm, Step::Stopping, Some(vm));
-        let (folder, report) = self.failbacks.movable(&run.replica, run.id, run.point).await?;
+        self.tasks.set_step(vm, Step::Stopping, Some(vm));
+        let (folder, report) = self.failbacks.check_movable(&run.replica, run.id, run.point).await?;
         if report.state == VmState::Running {
             // Clear the start record, so that the VM restarts if the move fails.
             folder.forget_start()?;
-            if !self.local.owe_start(vm).await? {
+            if !self.local.commit_pending_start(vm).await? {
                 return Ok(());
             }
-            timeout(STOP_DEADLINE, service.shut_down(vm)).await.unwrap_or_else(|_| Err(silent("stop a VM")))?;
+            timeout(STOP_DEADLINE, service.shut_down(vm))
+                .await
+                .unwrap_or_else(|_| Err(service_timeout_error("stop a VM")))?;
         }
         // Stopping also saves the VM's definition and firmware state next to its images.
-        self.stop(service.as_ref(), vm).await?;
-        let (folder, _) = self.failbacks.movable(&run.replica, run.id, run.point).await?;
-        self.tasks.step(vm, Step::Returning, Some(vm));
-        self.tasks.fault(vm, Task::MoveIn, None);
+        self.stop_vm(service.as_ref(), vm).await?;
+        let (folder, _) = self.failbacks.check_movable(&run.replica, run.id, run.point).await?;
+        self.tasks.set_step(vm, Step::Returning, Some(vm));
+        self.tasks.set_error(vm, Task::MoveIn, None);
         // Holding `last` keeps it the newest recovery point until the commit.
-        let last = if self.makes_whole_points(vm) { Some(self.send_last_writes(run).await?) } else { None };
-        let sent = last.as_ref().map(|last| name_of(&last.point));
-        let epochs = assignment::own_epochs(&self.node.state(), &run.replica)?;
+        let last = if self.can_send_final_cycle(vm) { Some(self.send_last_writes(run).await?) } else { None };
+        let sent = last.as_ref().map(|last| point_name(&last.point));
+        let epochs = assignment::local_sender_epochs(&self.node.state(), &run.replica)?;
         let clock = Arc::clone(&self.node.outside.clock);
         let mut store = self.replicas.store(&run.replica).await?.lock_owned().await;
         let (store, point) = blocking(move || {
@@ -93,26 +96,30 @@ impl FailedOverVms {
             Ok((store, point))
         })
         .await?;
-        self.replicas.record(vm, run.replica.epoch, &store);
+        self.replicas.refresh_stats(vm, run.replica.epoch, &store);
         drop(store);
         // Wait for a fresh report, or the site run would mistake an old one for the VM's next start.
-        self.node.vms.until_reported(vm, false).await;
-        self.node.proposer.commit(command_of(vm, HistoryStep::MoveIn(point))).await.map(drop)
+        self.node.vms.wait_for_power_state(vm, false).await;
+        self.node.proposer.commit(history_command(vm, HistoryStep::MoveIn(point))).await.map(drop)
     }
 
     /// Returns true if a regular replication cycle can capture the final writes of `vm`, which avoids a full disk read.
-    fn makes_whole_points(&self, vm: VmId) -> bool {
-        let figures = self.senders.any_figures(vm).filter(|_| self.node.state().makes_own_points(vm));
+    fn can_send_final_cycle(&self, vm: VmId) -> bool {
+        let figures = self.senders.sender_status(vm).filter(|_| self.node.state().makes_own_points(vm));
         figures.is_some_and(|sender| sender.fault.is_none() && sender.reading.0.left_out.is_none())
-            && self.senders.refuse_paused(vm).is_ok()
+            && self.senders.ensure_not_paused(vm).is_ok()
     }
 
     /// Deletes the images of the previous failover, if `run` is the result of moving the VM into its original images.
-    pub(in crate::failover) async fn close_moved_out(&self, run: &Wanted, store: &SharedStore) -> Result<(), Refusal> {
+    pub(in crate::failover) async fn close_previous_run(
+        &self,
+        run: &DesiredRun,
+        store: &SharedStore,
+    ) -> Result<(), Refusal> {
         let Some((earlier, end)) = store.lock().await.moved_out_for(run.id)? else { return Ok(()) };
-        self.register(run, run.replica.vm.clone(), None, &self.local.terms(&run.replica).await?).await?;
+        self.register_vm(run, run.replica.vm.clone(), None, &self.local.start_terms(&run.replica).await?).await?;
         let kept = self.close_run(&run.replica, earlier, end).await?;
-        kept.iter().for_each(|why| self.announce_branch(&run.replica, earlier, why));
+        kept.iter().for_each(|why| self.report_kept_branch(&run.replica, earlier, why));
         Ok(())
     }
 }

@@ -14,79 +14,82 @@ use landfall_store::State;
 use landfall_vm::launching::is_disk_of_guest;
 use landfall_vm::service::VmRole;
 
-use super::choice::excluded;
+use super::choice::excluded_disks;
 use super::growth::allocated_bytes;
-use super::survey::file_of;
-use crate::decide::failover::own_disks::left_free;
+use super::survey::file_usage;
+use crate::decide::failover::own_disks::required_headroom;
 use crate::decide::replica_host::reserve;
 use crate::decide::site::fit;
 use crate::failover::own_disks::OwnImages;
 use crate::node::blocking::blocking;
-use crate::replica_host::replicas::inventory::files::allocated;
+use crate::replica_host::replicas::inventory::files;
 use crate::replica_host::replicas::inventory::stored::size_of;
 use crate::send::spool::disk_space::index_form;
 
 /// The smallest spool with which a sender makes progress, if both sites support transfers in parts (batches).
-const SPOOL_LEAST: u64 = 16 << 20;
+const MIN_SPOOL_BYTES: u64 = 16 << 20;
 
-fn sum(load: &VmLoad, bytes: impl Fn(&DiskLoad) -> u64) -> u64 {
+fn sum_over_disks(load: &VmLoad, bytes: impl Fn(&DiskLoad) -> u64) -> u64 {
     load.disks.iter().map(bytes).fold(0, u64::saturating_add)
 }
 
 /// Numbers file systems in the order they are first seen. The kernel's device number depends on other mounts, so a
 /// message that contained it would not replay deterministically.
-fn number_of(device: u64) -> u64 {
-    static MET: parking_lot::Mutex<Vec<u64>> = parking_lot::Mutex::new(Vec::new());
-    let mut met = MET.lock();
-    if !met.contains(&device) {
-        met.push(device);
+fn file_system_number(device: u64) -> u64 {
+    static SEEN_DEVICES: parking_lot::Mutex<Vec<u64>> = parking_lot::Mutex::new(Vec::new());
+    let mut devices = SEEN_DEVICES.lock();
+    if !devices.contains(&device) {
+        devices.push(device);
     }
-    met.iter().take_while(|known| **known != device).count() as u64
+    devices.iter().take_while(|known| **known != device).count() as u64
 }
 
 /// Returns an upper bound on the amount of data in `image`. Performs blocking I/O.
 fn data_bytes(image: &Image) -> u64 {
-    allocated(image).map_or(image.bytes, |bytes| bytes.min(image.bytes))
+    files::allocated_bytes(image).map_or(image.bytes, |bytes| bytes.min(image.bytes))
 }
 
 impl OwnImages {
     /// Measures the data in the replicated disks of the local `vm`.
-    async fn load(&self, vm: VmId) -> Result<VmLoad, Refusal> {
+    async fn measure_vm(&self, vm: VmId) -> Result<VmLoad, Refusal> {
         let report = || self.node.vms.vm(vm).filter(|report| report.role != VmRole::Replica);
         if report().is_none() {
-            self.node.vms.until_reported(vm, true).await;
+            self.node.vms.wait_for_power_state(vm, true).await;
         }
         let mut images = report().ok_or_else(|| Refusal::not_found("vm", &vm.to_string()))?.images;
         let state = self.node.state();
-        images.retain(|image| is_disk_of_guest(image.target.as_str()) && !excluded(&state, vm).contains(&image.target));
+        images.retain(|image| {
+            is_disk_of_guest(image.target.as_str()) && !excluded_disks(&state, vm).contains(&image.target)
+        });
         let this = self.clone();
-        let disks = blocking(move || Ok(images.iter().map(|image| this.load_of(&state, vm, image)).collect())).await?;
+        let disks =
+            blocking(move || Ok(images.iter().map(|image| this.measure_disk(&state, vm, image)).collect())).await?;
         Ok(VmLoad { vm, in_rounds: false, disks })
     }
 
     /// Measures the disks of the local `vm`, and the additional disk space that its hash indexes need.
-    pub(crate) async fn load_and_indexes(&self, vm: VmId) -> Result<(VmLoad, RoomNeed), Refusal> {
-        let load = self.load(vm).await?;
+    pub(crate) async fn measure_vm_and_indexes(&self, vm: VmId) -> Result<(VmLoad, RoomNeed), Refusal> {
+        let load = self.measure_vm(vm).await?;
         let this = self.clone();
-        blocking(move || this.need_of_indexes(&load).map(|need| (load, need))).await
+        blocking(move || this.space_for_indexes(&load).map(|need| (load, need))).await
     }
 
     /// Returns the amount of data that the local `vm` would take to the site `to`, and the disk space needed here.
-    pub(crate) async fn needs_of_departure(&self, vm: VmId, to: Fqdn) -> Result<(VmLoad, Vec<RoomNeed>), Refusal> {
-        let load = self.load(vm).await?;
+    pub(crate) async fn space_for_departure(&self, vm: VmId, to: Fqdn) -> Result<(VmLoad, Vec<RoomNeed>), Refusal> {
+        let load = self.measure_vm(vm).await?;
         let state = self.node.state();
         let this = self.clone();
         blocking(move || {
             let mut needs = Vec::new();
             if state.vm(vm).is_failed_over() {
                 let level = state.level_with(&to);
-                let unsent = sum(&load, |disk| disk.written_bytes);
-                let passing_bytes = if level >= feature::PARTS { unsent.min(SPOOL_LEAST) } else { unsent };
-                needs.push(RoomNeed { passing_bytes, ..this.need_of_indexes(&load)? });
-            } else if let Some(folder) = this.folder_for(&state, vm, &to) {
+                let unsent = sum_over_disks(&load, |disk| disk.written_bytes);
+                let passing_bytes = if level >= feature::PARTS { unsent.min(MIN_SPOOL_BYTES) } else { unsent };
+                needs.push(RoomNeed { passing_bytes, ..this.space_for_indexes(&load)? });
+            } else if let Some(folder) = this.replica_folder_for(&state, vm, &to) {
                 // After the move, the VM's disks are imported into a replica on this host.
-                let bytes = sum(&load, |disk| disk.data_bytes).saturating_sub(size_of(&folder));
-                needs.push(this.need_of_replica(&state, &folder, bytes)?);
+                let bytes = sum_over_disks(&load, |disk| disk.data_bytes).saturating_sub(size_of(&folder));
+                needs.push(this.space_for_replica(&state, &folder, bytes)?);
             }
             Ok((load, needs))
         })
@@ -94,15 +97,19 @@ impl OwnImages {
     }
 
     /// Measures the data in `image`, and how much of it was written since the failover. Performs blocking I/O.
-    fn load_of(&self, state: &State, vm: VmId, image: &Image) -> DiskLoad {
+    fn measure_disk(&self, state: &State, vm: VmId, image: &Image) -> DiskLoad {
         let record = state.vm(vm);
         let at_failover = || {
             let folder = self.replicas.folder(&record.replica?.storage, vm).ok()?;
             let manifest = manifest_of(&folder, vm)?;
             let disk = manifest.point(record.promotion?.point.sequence)?.disk(&image.target)?;
-            allocated(&Image { path: folder.join(&disk.file), format: ImageFormat::Qcow2, ..image.clone() })
+            files::allocated_bytes(&Image {
+                path: folder.join(&disk.file),
+                format: ImageFormat::Qcow2,
+                ..image.clone()
+            })
         };
-        let written = match (allocated(image), at_failover()) {
+        let written = match (files::allocated_bytes(image), at_failover()) {
             // After a restart on another host, some of the writes are in the points below the image.
             (Some(now), Some(then)) => now.saturating_sub(then),
             (Some(_), None) => allocated_bytes(&image.path),
@@ -116,7 +123,7 @@ impl OwnImages {
     }
 
     /// Returns the disk space that this host needs to receive the VM of `load` from the site `from`.
-    pub(crate) async fn needs_of_arrival(&self, load: VmLoad, from: Fqdn) -> Result<Vec<RoomNeed>, Refusal> {
+    pub(crate) async fn space_for_arrival(&self, load: VmLoad, from: Fqdn) -> Result<Vec<RoomNeed>, Refusal> {
         let vm = load.vm;
         let state = self.node.state();
         let old = match self.node.vms.vm(vm).filter(|report| report.role == VmRole::Primary) {
@@ -133,62 +140,79 @@ impl OwnImages {
         let pool = if gets_new { self.node.vms.service()?.image_folder().await.unwrap_or_default() } else { None };
         let this = self.clone();
         blocking(move || {
-            let mut needs = vec![this.need_of_indexes(&load)?];
+            let mut needs = vec![this.space_for_indexes(&load)?];
             if load.in_rounds {
-                let log_bytes = sum(&load, |disk| disk.written_bytes);
-                needs.push(RoomNeed { log_bytes, ..this.need(&this.roomiest(&own)?.folder, 0, left_free)? });
-            } else if let Some(folder) = this.folder_for(&state, vm, &from).filter(|_| !state.replicas.contains(&vm)) {
+                let log_bytes = sum_over_disks(&load, |disk| disk.written_bytes);
+                needs.push(RoomNeed {
+                    log_bytes,
+                    ..this.space_need(&this.best_log_location(&own)?.folder, 0, required_headroom)?
+                });
+            } else if let Some(folder) =
+                this.replica_folder_for(&state, vm, &from).filter(|_| !state.replicas.contains(&vm))
+            {
                 // The old disks become a recovery point, and the changes are staged before they become the next point.
-                let old_of = |disk: &DiskLoad| old.iter().find(|image| image.target == disk.disk.target);
-                let base = sum(&load, |disk| old_of(disk).map_or(u64::MAX, data_bytes).min(disk.data_bytes));
-                let passing_bytes = sum(&load, |disk| old_of(disk).map_or(0, |_| disk.written_bytes));
+                let old_image = |disk: &DiskLoad| old.iter().find(|image| image.target == disk.disk.target);
+                let base =
+                    sum_over_disks(&load, |disk| old_image(disk).map_or(u64::MAX, data_bytes).min(disk.data_bytes));
+                let passing_bytes = sum_over_disks(&load, |disk| old_image(disk).map_or(0, |_| disk.written_bytes));
                 let bytes = base.saturating_sub(size_of(&folder)).saturating_add(passing_bytes);
-                needs.push(RoomNeed { passing_bytes, ..this.need_of_replica(&state, &folder, bytes)? });
+                needs.push(RoomNeed { passing_bytes, ..this.space_for_replica(&state, &folder, bytes)? });
             }
-            let beside = own.iter().map(|image| stored_in(&image.path)).find(|path| path.is_file()).map(folder_of);
-            let place = beside.or(pool.as_deref()).filter(|_| gets_new);
-            for disk in load.disks.iter().filter(|disk| !excluded(&state, vm).contains(&disk.disk.target)) {
+            let image_dir = own.iter().map(|image| stored_in(&image.path)).find(|path| path.is_file()).map(folder_of);
+            let place = image_dir.or(pool.as_deref()).filter(|_| gets_new);
+            for disk in load.disks.iter().filter(|disk| !excluded_disks(&state, vm).contains(&disk.disk.target)) {
                 let Some(image) = own.iter().find(|image| image.target == disk.disk.target) else {
-                    needs.extend(place.map(|folder| this.need(folder, disk.data_bytes, left_free)).transpose()?);
+                    needs.extend(
+                        place.map(|folder| this.space_need(folder, disk.data_bytes, required_headroom)).transpose()?,
+                    );
                     continue;
                 };
                 // Skip volumes, which do not grow, and unusable images, which the disk plan reports.
-                if let Ok(Some(file)) = file_of(image) {
-                    needs.push(this.need(folder_of(stored_in(&image.path)), fit::growth(disk, &file), left_free)?);
+                if let Ok(Some(file)) = file_usage(image) {
+                    needs.push(this.space_need(
+                        folder_of(stored_in(&image.path)),
+                        fit::max_image_growth(disk, &file),
+                        required_headroom,
+                    )?);
                 }
             }
-            Ok(fit::add_up(needs))
+            Ok(fit::merge_by_file_system(needs))
         })
         .await
     }
 
     /// Returns the folder that would store the replica of `vm` if the site `primary` replicated it here.
-    fn folder_for(&self, state: &State, vm: VmId, primary: &Fqdn) -> Option<PathBuf> {
+    fn replica_folder_for(&self, state: &State, vm: VmId, primary: &Fqdn) -> Option<PathBuf> {
         self.replicas.folder(&state.permit(primary).ok()?.storage, vm).ok()
     }
 
-    fn need_of_replica(&self, state: &State, folder: &Path, bytes: u64) -> Result<RoomNeed, Refusal> {
-        self.need(folder_of(folder), bytes, |total| reserve::of(state.settings_values(), total))
+    fn space_for_replica(&self, state: &State, folder: &Path, bytes: u64) -> Result<RoomNeed, Refusal> {
+        self.space_need(folder_of(folder), bytes, |total| reserve::reserve_bytes(state.settings_values(), total))
     }
 
     /// Returns the additional disk space for the hash indexes that this host needs to replicate the VM.
-    fn need_of_indexes(&self, load: &VmLoad) -> Result<RoomNeed, Refusal> {
-        let folder = self.senders.folder(load.vm);
-        let bytes = sum(load, |disk| {
+    fn space_for_indexes(&self, load: &VmLoad) -> Result<RoomNeed, Refusal> {
+        let folder = self.senders.folder_path(load.vm);
+        let bytes = sum_over_disks(load, |disk| {
             index_form(self.node.state().level).bytes(disk.disk.bytes.min(MAX_DISK_BYTES), disk.data_bytes)
         });
-        self.need(folder_of(&folder), bytes.saturating_sub(size_of(&folder)), |_| 0)
+        self.space_need(folder_of(&folder), bytes.saturating_sub(size_of(&folder)), |_| 0)
     }
 
     /// Describes a permanent need for `lasting_bytes` in `folder`. `headroom` maps the size of a file system to the
     /// space that must remain free. Performs blocking I/O.
-    fn need(&self, folder: &Path, lasting_bytes: u64, left: impl Fn(u64) -> u64) -> Result<RoomNeed, Refusal> {
+    fn space_need(
+        &self,
+        folder: &Path,
+        lasting_bytes: u64,
+        headroom: impl Fn(u64) -> u64,
+    ) -> Result<RoomNeed, Refusal> {
         let balance = room::balance(folder)?;
         Ok(RoomNeed {
             node: self.node.name.clone(),
-            file_system: number_of(balance.file_system.device),
+            file_system: file_system_number(balance.file_system.device),
             folder: folder.canonicalize().as_deref().unwrap_or(folder).to_string_lossy().into_owned(),
-            available_bytes: balance.leaving(left(balance.total)),
+            available_bytes: balance.leaving(headroom(balance.total)),
             lasting_bytes,
             passing_bytes: 0,
             log_bytes: 0,

@@ -23,13 +23,13 @@ use landfall_vm::service::Image;
 
 use crate::codes;
 use crate::failover::own_disks::OwnImages;
-use crate::failover::running::ending::uses_of_others;
+use crate::failover::running::ending::file_uses_by_others;
 use crate::node::blocking::blocking;
 use crate::node::targets::control_target;
 use crate::node::{member_view, question};
 
 /// How long a host may take to read the definitions of its VMs.
-const DEADLINE: Duration = Duration::from_secs(6);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// How the site's other hosts use a set of image files.
 #[derive(Default)]
@@ -42,7 +42,7 @@ pub(super) struct RemoteUses {
 
 impl RemoteUses {
     /// Fails if an unreachable host might use the images of `vm`, unless an operator has allowed overwriting them.
-    pub(super) fn refuse_unknown(&self, state: &State, vm: VmId) -> Result<(), Refusal> {
+    pub(super) fn ensure_all_known(&self, state: &State, vm: VmId) -> Result<(), Refusal> {
         let needs_consent = state.level >= feature::CONSENTS && !has_consent(state, vm, Consent::Overwrite);
         let Some((host, path)) = self.unknown.as_ref().filter(|_| needs_consent) else { return Ok(()) };
         let home = state.cap().map(ToString::to_string).unwrap_or_default();
@@ -59,7 +59,7 @@ impl RemoteUses {
 }
 
 /// Identifies `path` across hosts. Returns `None` unless it is a regular file. Performs blocking I/O.
-fn identify(path: &Path) -> Option<SharedFile> {
+fn identify_file(path: &Path) -> Option<SharedFile> {
     check_responds(path).ok()?;
     let path = stored_in(path).canonicalize().ok()?;
     let file = path.metadata().ok().filter(|file| file.is_file())?;
@@ -86,18 +86,18 @@ impl OwnImages {
             let images = links::with_data_files(&images).unwrap_or(images);
             let (paths, files): (Vec<PathBuf>, Vec<SharedFile>) = images
                 .iter()
-                .filter_map(|image| Some((stored_in(&image.path).to_owned(), identify(&image.path)?)))
+                .filter_map(|image| Some((stored_in(&image.path).to_owned(), identify_file(&image.path)?)))
                 .unzip();
             let shared = paths.iter().find(|path| may_be_shared(path)).cloned();
             Ok((paths, files, shared))
         })
         .await?;
-        let live = member_view::live(node);
+        let live = member_view::liveness(node);
         let question = question::member(MemberRequest::ImageUsers(Form, vm, files));
         let ask = async |host: MemberId| {
             let target =
                 control_target(&state, host).filter(|_| live.get(&host) == Some(&true) && !paths.is_empty())?;
-            match question.ask(&node.calls, &target, DEADLINE).await {
+            match question.ask(&node.calls, &target, QUERY_TIMEOUT).await {
                 Ok(Ok(MemberAnswer::ImageUsers(_, users))) => Some(users),
                 Err(CallError::TooOld { .. }) => Some(Vec::new()),
                 _ => None,
@@ -121,15 +121,15 @@ impl OwnImages {
 
     /// Handles another host's request by returning, for each of `files`, a local VM other than `vm` that uses it.
     pub(crate) async fn image_users(&self, vm: VmId, files: Vec<SharedFile>) -> Result<MemberAnswer, Refusal> {
-        let uses = uses_of_others(&self.node, vm).await?;
+        let uses = file_uses_by_others(&self.node, vm).await?;
         blocking(move || {
-            start_probes(uses.iter().map(|one| one.path.as_path()));
+            start_probes(uses.iter().map(|file_use| file_use.path.as_path()));
             let used: Vec<_> = uses
                 .into_iter()
-                .filter_map(|one| match one.by {
+                .filter_map(|file_use| match file_use.by {
                     // An outdated definition of the VM itself is never started again.
                     User::Vm(id, name) | User::SetAside(id, name) if id != vm => {
-                        Some((identify(&one.path)?, (id, name)))
+                        Some((identify_file(&file_use.path)?, (id, name)))
                     }
                     _ => None,
                 })

@@ -20,7 +20,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::codes;
-use crate::decide::failover::pending_start::{self, Now, Seen, StartAction};
+use crate::decide::failover::pending_start::{self, DeadlineClock, ObservedPower, StartAction};
 use crate::failover::hosts::LocalVms;
 use crate::node::{Node, vm_locations};
 
@@ -28,33 +28,35 @@ use crate::node::{Node, vm_locations};
 const RETRY_PAUSE: Duration = Duration::from_secs(10);
 
 /// The in-memory state of each VM that has a pending start.
-pub(in crate::failover) type AskedToStop = Arc<Mutex<BTreeMap<VmId, Asked>>>;
+pub(in crate::failover) type ShutdownRequests = Arc<Mutex<BTreeMap<VmId, ShutdownRequest>>>;
 
-pub(in crate::failover) struct Asked {
+pub(in crate::failover) struct ShutdownRequest {
     /// The value of [`VmReport::run`] when the guest was asked to shut down.
     run: u64,
     /// The time and error of the last failed start.
     failure: Option<(Instant, Refusal)>,
 }
 
-pub(crate) fn now(node: &Node) -> Now {
-    Now { time: node.outside.clock.wall(), minute_ms: node.config.testing.minute_ms() }
+pub(crate) fn now(node: &Node) -> DeadlineClock {
+    DeadlineClock { time: node.outside.clock.wall(), minute_ms: node.config.testing.minute_ms() }
 }
 
 /// Clears the pending start of `vm`, if it has one.
-pub(crate) async fn settle(node: &Node, vm: VmId) -> Result<(), Refusal> {
+pub(crate) async fn clear_pending_start(node: &Node, vm: VmId) -> Result<(), Refusal> {
     let Some(by) = node.state().site.debts.get(&vm).map(|pending| pending.by) else { return Ok(()) };
     node.proposer.commit(Command::Site(Form, Box::new(SiteChange::Settle(Form, vm, by)))).await.map(drop)
 }
 
 impl LocalVms {
-    pub(in crate::failover) fn forget_shutdowns(&self, state: &State) {
-        self.asked_to_stop.lock().retain(|vm, _| state.site.debts.contains(vm) || state.awaits_shutdown(*vm).is_some());
+    pub(in crate::failover) fn prune_shutdown_requests(&self, state: &State) {
+        self.shutdown_requests
+            .lock()
+            .retain(|vm, _| state.site.debts.contains(vm) || state.awaits_shutdown(*vm).is_some());
     }
 
     /// Commits a pending start for a running `vm` that is about to be shut down. Returns true if a move or restore is
     /// still waiting for the shutdown.
-    pub(in crate::failover) async fn owe_start(&self, vm: VmId) -> Result<bool, Refusal> {
+    pub(in crate::failover) async fn commit_pending_start(&self, vm: VmId) -> Result<bool, Refusal> {
         let state = self.node.state();
         let Some(by) = state.awaits_shutdown(vm).filter(|_| state.level >= feature::PENDING_STARTS) else {
             return Ok(state.awaits_shutdown(vm).is_some());
@@ -62,7 +64,7 @@ impl LocalVms {
         let earlier = state.site.debts.get(&vm).map(|pending| pending.by);
         let running = self.node.vms.vm(vm).filter(|report| report.state == VmState::Running);
         if let Some(report) = &running {
-            self.asked_to_stop.lock().insert(vm, Asked { run: report.run, failure: None });
+            self.shutdown_requests.lock().insert(vm, ShutdownRequest { run: report.run, failure: None });
         }
         if earlier != Some(by) && (running.is_some() || earlier.is_some()) {
             let change = SiteChange::Owe(Form, self.node.me, vm, by);
@@ -72,21 +74,21 @@ impl LocalVms {
     }
 
     /// Restarts a VM that was stopped here, from the current content of its disks. Fails if it runs on another host.
-    pub(super) async fn start_again(&self, vm: VmId) -> Result<(), Refusal> {
+    pub(super) async fn restart_vm(&self, vm: VmId) -> Result<(), Refusal> {
         vm_locations::refuse_running_elsewhere(&self.node, vm, Duration::ZERO).await?;
-        self.node.vms.power(vm, true).await
+        self.node.vms.set_power(vm, true).await
     }
 
     fn start_action(&self, pending: &Debt, report: &VmReport) -> StartAction {
-        let mut all = self.asked_to_stop.lock();
-        let asked = all.entry(report.vm.id).or_insert(Asked { run: report.run, failure: None });
+        let mut requests = self.shutdown_requests.lock();
+        let request = requests.entry(report.vm.id).or_insert(ShutdownRequest { run: report.run, failure: None });
         let seen = match report.state {
-            VmState::Stopped if asked.failure.as_ref().is_some_and(|(at, _)| at.elapsed() < RETRY_PAUSE) => {
+            VmState::Stopped if request.failure.as_ref().is_some_and(|(at, _)| at.elapsed() < RETRY_PAUSE) => {
                 return StartAction::Wait;
             }
-            VmState::Stopped => Seen::Off,
-            VmState::Running if report.run == asked.run => Seen::StillRuns,
-            VmState::Running => Seen::RunsAgain,
+            VmState::Stopped => ObservedPower::Off,
+            VmState::Running if report.run == request.run => ObservedPower::StillRuns,
+            VmState::Running => ObservedPower::RunsAgain,
         };
         pending_start::start_action(pending, seen, now(&self.node))
     }
@@ -104,7 +106,7 @@ impl LocalVms {
         Ok(self.node.vms.service()?.obstacles(vm).await?.iter().any(|note| note.code == MIGRATED_AWAY))
     }
 
-    pub(in crate::failover) async fn carry_out_start(&self, vm: VmId) -> Result<(), Refusal> {
+    pub(in crate::failover) async fn run_pending_start(&self, vm: VmId) -> Result<(), Refusal> {
         // Catch up first: a host that replays the consensus log sees pending starts that were completed long ago.
         self.node.proposer.commit(Command::Probe).await?;
         let state = self.node.state();
@@ -120,8 +122,11 @@ impl LocalVms {
             // The VM is still running elsewhere, possibly on a host whose agent is down.
             StartAction::Start if self.has_migrated_away(vm).await? => {}
             StartAction::Start => {
-                if let Err(why) = self.start_again(vm).await {
-                    self.asked_to_stop.lock().entry(vm).and_modify(|asked| asked.failure = Some((Instant::now(), why)));
+                if let Err(why) = self.restart_vm(vm).await {
+                    self.shutdown_requests
+                        .lock()
+                        .entry(vm)
+                        .and_modify(|request| request.failure = Some((Instant::now(), why)));
                     return Ok(());
                 }
                 let message = format!(
@@ -131,15 +136,15 @@ impl LocalVms {
                 self.node.events.record(Happening::info("vm_power", message).vm(vm).node(&self.node.name));
             }
         }
-        settle(&self.node, vm).await
+        clear_pending_start(&self.node, vm).await
     }
 
     /// Returns alerts for the local VMs that are still off after their deadline, or that fail to start.
     pub(in crate::failover) fn overdue_starts(&self, state: &State) -> Vec<Note> {
         let overdue = |(&vm, pending): (&VmId, &Debt)| {
             let is_off = self.node.vms.vm(vm).is_some_and(|report| report.state == VmState::Stopped);
-            let failure = self.asked_to_stop.lock().get(&vm).and_then(|asked| asked.failure.clone());
-            let is_late = now(&self.node).is_past(pending) || failure.is_some();
+            let failure = self.shutdown_requests.lock().get(&vm).and_then(|request| request.failure.clone());
+            let is_late = now(&self.node).is_overdue(pending) || failure.is_some();
             let why = failure.map(|(_, why)| format!(": {}", why.message)).unwrap_or_default();
             (is_off && is_late && pending_start::starting_host(state, vm, pending) == self.node.me).then(|| Note {
                 vm,

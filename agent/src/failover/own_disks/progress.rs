@@ -15,14 +15,14 @@ use parking_lot::Mutex;
 
 use crate::decide::failover::next_task::Task;
 use crate::failover::own_disks::OwnImages;
-use crate::failover::own_disks::growth::Growth;
+use crate::failover::own_disks::growth::ReservedGrowth;
 
 /// The state of each VM's failback or restore.
-pub(in crate::failover) type Homecomings = Arc<Mutex<BTreeMap<VmId, Homecoming>>>;
+pub(in crate::failover) type WriteStates = Arc<Mutex<BTreeMap<VmId, WriteState>>>;
 
 #[derive(Default)]
-pub(in crate::failover) struct Homecoming {
-    pub(in crate::failover) signs: Signs,
+pub(in crate::failover) struct WriteState {
+    pub(in crate::failover) status: Signs,
     /// Whether the failback will start the VM on this host, so that its memory counts as reserved.
     pub(in crate::failover) will_start: bool,
     pub(super) written_at: Option<Time>,
@@ -31,28 +31,28 @@ pub(in crate::failover) struct Homecoming {
     /// The VM's open volumes, which need not be hashed again as long as they are held.
     pub(in crate::failover) volumes: Volumes,
     /// The disk space reserved for a restore between its final check and its writes.
-    pub(super) growth: Growth,
+    pub(super) growth: ReservedGrowth,
     /// The VM's disk state, kept between failback rounds.
-    pub(super) rounds: Option<super::rounds::Rounds>,
+    pub(super) rounds: Option<super::rounds::FailbackDisks>,
     /// The images that could not be read completely, with their errors.
     pub(super) unreadable: BTreeMap<PathBuf, Refusal>,
     /// The VM's disk state, kept between the steps of a restore.
-    pub(super) restore: Option<super::restore::record::Job>,
+    pub(super) restore: Option<super::restore::record::RestoreJob>,
     /// The fetched VM definition, which preflight checks use when this site has no replica.
     pub(in crate::failover) candidate: Option<Candidate>,
 }
 
 impl OwnImages {
     /// Reports the progress of a restore of `vm`, and clears its last error if `percent` has increased.
-    pub(in crate::failover) fn show_restored(&self, vm: VmId, percent: u8) {
+    pub(in crate::failover) fn report_restore_percent(&self, vm: VmId, percent: u8) {
         let mut before = None;
-        self.change_home(vm, |home| before = home.signs.written_percent.replace(percent));
+        self.update_state(vm, |home| before = home.status.written_percent.replace(percent));
         if before < Some(percent) {
-            self.tasks.fault(vm, Task::Restore, None);
+            self.tasks.set_error(vm, Task::Restore, None);
         }
     }
 
-    pub(in crate::failover) fn change_home(&self, vm: VmId, change: impl FnOnce(&mut Homecoming)) {
-        change(self.homecomings.lock().entry(vm).or_default());
+    pub(in crate::failover) fn update_state(&self, vm: VmId, change: impl FnOnce(&mut WriteState)) {
+        change(self.write_states.lock().entry(vm).or_default());
     }
 }

@@ -16,15 +16,16 @@ use landfall_replica::image::unchanged::Volumes;
 use landfall_replica::image::{Image, durable, links, mounts, room};
 use landfall_replica::internal::{check_responds, shared_bytes, start_probes};
 
-use super::damage::damaged;
-use super::encryption::{encrypted_disks, refuse_plain_disk};
-use super::failback::arriving;
+use super::damage::disk_damaged_error;
+use super::encryption::{check_plaintext_disk, encrypted_disks};
+use super::failback::arrival_step;
 use crate::codes;
 use crate::decide::failover::own_disks::{
-    self, Change, Disk, DiskAction, File, Findings, Place, Plan, Purpose, Room, Survey,
+    self, Change, Disk, DiskAction, DiskInspection, FileSystemSpace, FileUsage, NewImageLocation, Plan, PlanInputs,
+    Purpose,
 };
 use crate::failover::own_disks::OwnImages;
-use crate::failover::running::ending::uses_of_others;
+use crate::failover::running::ending::file_uses_by_others;
 use crate::node::blocking::blocking;
 
 /// Maximum number of characters of a VM's name that are used in a file name.
@@ -34,7 +35,7 @@ const NAME_MAX: usize = 60;
 pub(super) type Objections = BTreeMap<DiskTarget, Refusal>;
 
 /// The input for planning writes to a VM's images.
-pub(super) struct Request {
+pub(super) struct PlanRequest {
     pub(super) vm: VmSpec,
     pub(super) purpose: Purpose,
     pub(super) disks: Vec<Disk>,
@@ -47,7 +48,7 @@ pub(super) struct Request {
 }
 
 /// A disk plan, with the resources needed to carry it out.
-pub(super) struct Planned {
+pub(super) struct PlannedWrite {
     pub(super) plan: Plan,
     /// The files that other VMs use.
     pub(super) uses: Uses,
@@ -56,26 +57,31 @@ pub(super) struct Planned {
 }
 
 /// Returns the image of `disk` if its content has to change.
-fn to_write(disk: &Disk) -> Option<&Image> {
+fn image_to_write(disk: &Disk) -> Option<&Image> {
     let is_due = !disk.is_excluded && disk.wanted.is_some_and(|content| content.change != Change::None);
     disk.image.as_ref().filter(|_| is_due)
 }
 
 impl OwnImages {
     /// Inspects the images and plans the writes. `volumes` are the volumes still held from an earlier write.
-    pub(super) async fn plan_disks(&self, mut request: Request, mut volumes: Volumes) -> Result<Planned, Refusal> {
+    pub(super) async fn plan_disks(
+        &self,
+        mut request: PlanRequest,
+        mut volumes: Volumes,
+    ) -> Result<PlannedWrite, Refusal> {
         let vm = request.vm.id;
-        let mut images: Vec<Image> = request.disks.iter().filter_map(to_write).cloned().collect();
+        let mut images: Vec<Image> = request.disks.iter().filter_map(image_to_write).cloned().collect();
         request
             .objections
             .extend(images.iter().filter_map(|image| Some((image.target.clone(), self.read_error(vm, &image.path)?))));
         let probed = images.clone();
-        let hung = move || {
+        let find_hung = move || {
             start_probes(probed.iter().map(|image| image.path.as_path()));
-            let objection = |image: Image| Some((image.target, damaged(&check_responds(&image.path).err()?)));
+            let objection =
+                |image: Image| Some((image.target, disk_damaged_error(&check_responds(&image.path).err()?)));
             Ok(Objections::from_iter(probed.into_iter().filter_map(objection)))
         };
-        request.objections.extend(blocking(hung).await?);
+        request.objections.extend(blocking(find_hung).await?);
         images.retain(|image| !request.is_damaged(&image.target));
         let pool = async {
             if request.disks.iter().any(|disk| request.may_replace(disk)) {
@@ -85,47 +91,47 @@ impl OwnImages {
             }
         };
         let (uses, remote, pool) =
-            tokio::join!(uses_of_others(&self.node, vm), self.remote_uses(vm, images.clone()), pool);
+            tokio::join!(file_uses_by_others(&self.node, vm), self.remote_uses(vm, images.clone()), pool);
         let remote = remote?;
         let state = self.node.state();
         // Skip this once the VM is stopping, as an earlier plan heard from every host. Skip it for a restore too, which
         // only writes images that the VM itself writes.
-        if request.purpose == Purpose::Homecoming && arriving(&state, vm) < Some(RunStep::Stopping) {
-            remote.refuse_unknown(&state, vm)?;
+        if request.purpose == Purpose::Homecoming && arrival_step(&state, vm) < Some(RunStep::Stopping) {
+            remote.ensure_all_known(&state, vm)?;
         }
         let uses = uses.map(|uses| [uses, remote.uses].concat());
-        request.objections.extend(self.unbarrable(self.shared(&images).await?));
+        request.objections.extend(self.offline_host_objections(self.shared_images(&images).await?));
         let data_bytes = self.node.state().replicas.get(&request.vm.id).and_then(|replica| replica.allocated.0);
         let node = self.node.name.clone();
         blocking(move || {
             let uses = with_neighbours(uses, &images);
             let mut disks = Vec::new();
             for disk in &request.disks {
-                let mut found = request.examine(disk, &uses, &mut volumes)?;
+                let mut found = request.inspect_image(disk, &uses, &mut volumes)?;
                 found.is_encrypted |= disk.image.is_none() && encrypted_disks(&state, vm).contains(&disk.target);
-                let needs_new = disk.wanted.is_some() && (disk.image.is_none() || found.objection.is_some());
+                let needs_new = disk.wanted.is_some() && (disk.image.is_none() || found.write_blocker.is_some());
                 if needs_new && !disk.is_excluded && request.may_replace(disk) {
-                    found.place = request.place(disk, pool.clone()?, &uses)?;
+                    found.new_location = request.new_image_location(disk, pool.clone()?, &uses)?;
                 }
                 disks.push((disk.clone(), found));
             }
             let data_bytes = data_bytes.or(request.disks.iter().map(|disk| request.damaged_bytes(disk)).max());
-            let survey = Survey { purpose: request.purpose, node, disks, data_bytes };
-            let plan = own_disks::plan(&survey)?;
+            let survey = PlanInputs { purpose: request.purpose, node, disks, data_bytes };
+            let plan = own_disks::plan_writes(&survey)?;
             for ((target, action), (_, found)) in plan.actions.iter().zip(&survey.disks) {
                 if let DiskAction::New { why, .. } = action
                     && found.is_encrypted
                 {
-                    refuse_plain_disk(&state, vm, target, why)?;
+                    check_plaintext_disk(&state, vm, target, why)?;
                 }
             }
-            Ok(Planned { plan, uses, volumes })
+            Ok(PlannedWrite { plan, uses, volumes })
         })
         .await
     }
 }
 
-impl Request {
+impl PlanRequest {
     /// Returns true if `disk` may get a new image.
     fn may_replace(&self, disk: &Disk) -> bool {
         self.purpose == Purpose::Homecoming || self.is_damaged(&disk.target)
@@ -144,8 +150,10 @@ impl Request {
     }
 
     /// Checks whether the image of `disk` can be overwritten. Performs blocking I/O.
-    fn examine(&self, disk: &Disk, uses: &Uses, volumes: &mut Volumes) -> Result<Findings, Refusal> {
-        let Some((image, content)) = to_write(disk).zip(disk.wanted) else { return Ok(Findings::default()) };
+    fn inspect_image(&self, disk: &Disk, uses: &Uses, volumes: &mut Volumes) -> Result<DiskInspection, Refusal> {
+        let Some((image, content)) = image_to_write(disk).zip(disk.wanted) else {
+            return Ok(DiskInspection::default());
+        };
         // A restore never resizes an image.
         let bytes = if matches!(self.purpose, Purpose::Restore(_)) { image.bytes } else { content.bytes };
         let wanted = DiskSpec { target: image.target.clone(), bytes };
@@ -155,13 +163,23 @@ impl Request {
             unfit => unfit,
         };
         let objection = self.objections.get(&disk.target).cloned().or(unfit);
-        let file = if objection.is_none() { file_of(image)? } else { None };
-        Ok(Findings { objection, file, is_encrypted: is_encrypted(&image.path), place: None })
+        let file = if objection.is_none() { file_usage(image)? } else { None };
+        Ok(DiskInspection {
+            write_blocker: objection,
+            file,
+            is_encrypted: is_encrypted(&image.path),
+            new_location: None,
+        })
     }
 
     /// Chooses where `disk` would get a new image: in `--image-dir`, next to its old image, next to another image of
     /// the VM, or in `pool`, in that order. Performs blocking I/O.
-    fn place(&self, disk: &Disk, pool: Option<PathBuf>, uses: &Uses) -> Result<Option<Place>, Refusal> {
+    fn new_image_location(
+        &self,
+        disk: &Disk,
+        pool: Option<PathBuf>,
+        uses: &Uses,
+    ) -> Result<Option<NewImageLocation>, Refusal> {
         let mut mount_points = mounts::in_fstab(&std::fs::read_to_string("/etc/fstab").unwrap_or_default());
         mount_points.extend(self.mount_points.iter().cloned());
         let is_usable = |folder: &PathBuf| {
@@ -183,33 +201,37 @@ impl Request {
         }
         let freed_bytes = if self.choices.discard_damaged && named.is_none() { self.damaged_bytes(disk) } else { 0 };
         let Some(folder) = named.into_iter().chain(beside).chain(pool).find(is_usable) else { return Ok(None) };
-        Ok(Some(Place {
-            path: free_path(&folder, &self.vm, &disk.target, uses),
+        Ok(Some(NewImageLocation {
+            path: unused_path(&folder, &self.vm, &disk.target, uses),
             free_bytes: room::available(&folder)?.saturating_add(freed_bytes),
         }))
     }
 }
 
 /// Returns the space usage of an image file, or `None` for a volume, which cannot grow. Performs blocking I/O.
-pub(super) fn file_of(image: &Image) -> Result<Option<File>, Refusal> {
+pub(super) fn file_usage(image: &Image) -> Result<Option<FileUsage>, Refusal> {
     let path = stored_in(&image.path);
     let Some(file) = std::fs::metadata(path).ok().filter(|found| found.is_file()) else { return Ok(None) };
-    let room =
-        Room { file_system: file.dev(), free_bytes: room::available(path)?, total_bytes: durable::total_bytes(path)? };
-    Ok(Some(File {
+    let room = FileSystemSpace {
+        file_system: file.dev(),
+        free_bytes: room::available(path)?,
+        total_bytes: durable::total_bytes(path)?,
+    };
+    Ok(Some(FileUsage {
         allocated_bytes: 512 * file.blocks(),
         keeps_old_data: links::keeps_old_data(path)?,
         shared_bytes: shared_bytes(path),
-        room,
+        space: room,
     }))
 }
 
 /// Returns a path in `folder` that neither exists nor appears in a VM definition. Sanitizes the VM's name, which comes
 /// from another site. Performs blocking I/O.
-fn free_path(folder: &Path, vm: &VmSpec, target: &DiskTarget, uses: &Uses) -> PathBuf {
-    let plain = |letter: char| if letter.is_ascii_alphanumeric() || letter == '-' { letter } else { '_' };
-    let name: String = vm.name.as_str().trim_start_matches('-').chars().map(plain).take(NAME_MAX).collect();
-    let is_taken = |path: &Path| path.symlink_metadata().is_ok() || uses.iter().flatten().any(|one| one.path == path);
+fn unused_path(folder: &Path, vm: &VmSpec, target: &DiskTarget, uses: &Uses) -> PathBuf {
+    let sanitize = |letter: char| if letter.is_ascii_alphanumeric() || letter == '-' { letter } else { '_' };
+    let name: String = vm.name.as_str().trim_start_matches('-').chars().map(sanitize).take(NAME_MAX).collect();
+    let is_taken =
+        |path: &Path| path.symlink_metadata().is_ok() || uses.iter().flatten().any(|file_use| file_use.path == path);
     let mut path = folder.join(format!("{name}-{target}.qcow2"));
     for number in 2.. {
         if !is_taken(&path) {

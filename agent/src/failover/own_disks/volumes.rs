@@ -25,16 +25,16 @@ use tokio::time::timeout;
 
 use super::survey::Objections;
 use crate::codes;
-use crate::failover::hosts::bars::is_away;
+use crate::failover::hosts::bars::can_still_fail_back;
 use crate::failover::own_disks::OwnImages;
-use crate::failover::running::ending::uses_of_others;
+use crate::failover::running::ending::file_uses_by_others;
 use crate::node::blocking::blocking;
 
 /// Timeout for the other hosts to confirm that they have blocked a volume.
 const BAR_DEADLINE: Duration = Duration::from_secs(30);
 
 /// Returns the `images` that are stored on volumes, which other hosts may have access to.
-async fn on_volumes(mut images: Vec<Image>) -> Result<Vec<Image>, Refusal> {
+async fn filter_volumes(mut images: Vec<Image>) -> Result<Vec<Image>, Refusal> {
     blocking(move || {
         images.retain(|image| links::is_on_volume(&image.path));
         Ok(images)
@@ -43,23 +43,27 @@ async fn on_volumes(mut images: Vec<Image>) -> Result<Vec<Image>, Refusal> {
 }
 
 /// Returns the bar (start block) on the volumes of `vm`, as long as a failback or restore may still write them.
-pub(in crate::failover) fn standing(state: &State, vm: VmId) -> Option<&VolumeBar> {
-    state.site.bars.get(&vm).filter(|bar| is_away(state, vm, bar.left_by) || state.site.is_being_restored(vm))
+pub(in crate::failover) fn active_volume_bar(state: &State, vm: VmId) -> Option<&VolumeBar> {
+    state
+        .site
+        .bars
+        .get(&vm)
+        .filter(|bar| can_still_fail_back(state, vm, bar.left_by) || state.site.is_being_restored(vm))
 }
 
-fn not_writable(image: &Image, class: Class, why: String) -> Refusal {
+fn not_writable_error(image: &Image, class: Class, why: String) -> Refusal {
     Refusal::new(class, codes::VOLUME_NOT_WRITABLE, why).field(image.target.as_str())
 }
 
-fn shown(image: &Image) -> String {
+fn quoted_path(image: &Image) -> String {
     quoted(&image.path.to_string_lossy())
 }
 
 impl OwnImages {
     /// Returns the `images` that other hosts must block. Empty if the VM service does not manage VM definitions,
     /// because such a service only blocks images that it writes itself.
-    pub(in crate::failover) async fn shared(&self, images: &[Image]) -> Result<Vec<Image>, Refusal> {
-        if self.node.vms.defines_vms().await? { on_volumes(images.to_vec()).await } else { Ok(Vec::new()) }
+    pub(in crate::failover) async fn shared_images(&self, images: &[Image]) -> Result<Vec<Image>, Refusal> {
+        if self.node.vms.defines_vms().await? { filter_volumes(images.to_vec()).await } else { Ok(Vec::new()) }
     }
 
     /// Returns the other hosts that run VMs. Empty below level 5, where hosts cannot block volumes for each other.
@@ -72,16 +76,16 @@ impl OwnImages {
     }
 
     /// Returns an objection to each of `volumes` if another host is known to be down, and so cannot block them.
-    pub(super) fn unbarrable(&self, volumes: Vec<Image>) -> Objections {
+    pub(super) fn offline_host_objections(&self, volumes: Vec<Image>) -> Objections {
         let state = self.node.state();
         let view = self.node.view.borrow().clone();
-        let is_silent = |member: &&Member| !view.get(&member.id).is_some_and(|seen| seen.live);
-        let Some(Member { node, .. }) = self.other_hosts(&state).find(is_silent) else { return Objections::new() };
+        let is_offline = |member: &&Member| !view.get(&member.id).is_some_and(|seen| seen.live);
+        let Some(Member { node, .. }) = self.other_hosts(&state).find(is_offline) else { return Objections::new() };
         let objection = |image: Image| {
             let why = format!(
                 "{node} is unreachable and could start a VM from {} while the volume is being written (start \
                  {node}, or run `landfall node remove {node}`)",
-                shown(&image)
+                quoted_path(&image)
             );
             (image.target, Refusal::new(Class::Refused, codes::VOLUME_NOT_WRITABLE, why))
         };
@@ -99,14 +103,14 @@ impl OwnImages {
         if !state.site.bars.contains(&vm) && (volumes.is_empty() || self.other_hosts(&state).next().is_none()) {
             return Ok(());
         }
-        let named = |image: &Image| LaunchImage {
+        let to_launch_image = |image: &Image| LaunchImage {
             target: image.target.clone(),
             path: image.path.to_string_lossy().into_owned(),
             raw: true,
         };
         let images = volumes.to_vec();
         let volumes = blocking(move || links::with_data_files(&images)).await?;
-        let change = SiteChange::Bar(Form, self.node.me, vm, left_by, volumes.iter().map(named).collect());
+        let change = SiteChange::Bar(Form, self.node.me, vm, left_by, volumes.iter().map(to_launch_image).collect());
         self.node.proposer.commit(Command::Site(Form, Box::new(change))).await.map(drop)
     }
 
@@ -117,7 +121,7 @@ impl OwnImages {
     }
 
     /// Asks the other hosts to block exactly these `volumes` of `vm`, and waits until all have confirmed.
-    pub(super) async fn bar_everywhere(
+    pub(super) async fn bar_on_other_hosts(
         &self,
         vm: VmId,
         left_by: PromotionId,
@@ -126,9 +130,9 @@ impl OwnImages {
         self.commit_bar(vm, left_by, volumes).await?;
         let Some(first) = volumes.first() else { return Ok(()) };
         let answer = |state: &State, member: &Member| state.site.bars.get(&vm)?.answers.get(&member.id).cloned();
-        let have_all = |state: &Arc<State>| self.other_hosts(state).all(|member| answer(state, member).is_some());
+        let all_answered = |state: &Arc<State>| self.other_hosts(state).all(|member| answer(state, member).is_some());
         let mut states = self.node.consensus.watch_state();
-        _ = timeout(BAR_DEADLINE, async { states.wait_for(have_all).await.is_ok() }).await;
+        _ = timeout(BAR_DEADLINE, async { states.wait_for(all_answered).await.is_ok() }).await;
         let state = self.node.state();
         for member in self.other_hosts(&state) {
             let (class, why) = match answer(&state, member) {
@@ -137,16 +141,20 @@ impl OwnImages {
                 None => (Class::Unreachable, "the host is unreachable".to_owned()),
             };
             let message = format!("{} cannot block its VMs from using this VM's volumes: {why}", member.node);
-            return Err(not_writable(first, class, message));
+            return Err(not_writable_error(first, class, message));
         }
         Ok(())
     }
 
     /// Blocks local VMs from using volumes that another host is about to write, and commits the result.
-    pub(in crate::failover) async fn bar_here(&self, vm: VmId, volumes: Vec<LaunchImage>) -> Result<(), Refusal> {
-        let image = |one: &LaunchImage| Image {
-            target: one.target.clone(),
-            path: one.path.clone().into(),
+    pub(in crate::failover) async fn bar_local_volumes(
+        &self,
+        vm: VmId,
+        volumes: Vec<LaunchImage>,
+    ) -> Result<(), Refusal> {
+        let image = |volume: &LaunchImage| Image {
+            target: volume.target.clone(),
+            path: volume.path.clone().into(),
             format: ImageFormat::Raw,
             bytes: 0,
         };
@@ -181,10 +189,12 @@ impl OwnImages {
     ) -> Result<Volumes, Refusal> {
         for image in images.iter().filter(|image| is_indirect(&image.path)).cloned() {
             let opened = self.open_image(vm, &image, Some(terms)).await;
-            let export = opened.map_err(|why| not_writable(&image, why.class, why.message))?;
+            let export = opened.map_err(|why| not_writable_error(&image, why.class, why.message))?;
             volumes = blocking(move || match volumes.serve(&image.path, export)? == image.bytes {
                 true => Ok(volumes),
-                false => Err(not_writable(&image, Class::Refused, format!("{} has been resized", shown(&image)))),
+                false => {
+                    Err(not_writable_error(&image, Class::Refused, format!("{} has been resized", quoted_path(&image))))
+                }
             })
             .await?;
         }
@@ -202,7 +212,7 @@ impl OwnImages {
     ) -> Result<(Uses, Volumes), Refusal> {
         let Reservation { images, terms } = &reservation;
         self.local.lock(vm, true).await?;
-        let (uses, remote) = tokio::join!(uses_of_others(&self.node, vm), self.remote_uses(vm, images.clone()));
+        let (uses, remote) = tokio::join!(file_uses_by_others(&self.node, vm), self.remote_uses(vm, images.clone()));
         let uses = uses.and_then(|uses| Ok([uses, remote?.uses].concat()));
         let held = images.clone();
         let (uses, volumes) = blocking(move || {
@@ -213,7 +223,7 @@ impl OwnImages {
         .await?;
 
         self.node.vms.service()?.reserve_images(vm, &reservation).await?;
-        self.bar_everywhere(vm, token, &self.shared(images).await?).await?;
+        self.bar_on_other_hosts(vm, token, &self.shared_images(images).await?).await?;
         Ok((uses, self.open_for_writing(vm, images, terms, volumes).await?))
     }
 

@@ -28,24 +28,29 @@ use tokio::sync::OwnedMutexGuard;
 use tokio::time::timeout;
 
 use crate::codes;
-use crate::decide::vms::verb::command_of;
-use crate::failover::running::ending::{expiry, uses};
-use crate::failover::running::runs::silent;
+use crate::decide::vms::verb::history_command;
+use crate::failover::running::ending::{branch_expiry, file_uses};
+use crate::failover::running::runs::service_timeout_error;
 use crate::failover::{Failover, SERVICE_DEADLINE};
 use crate::node::blocking::blocking;
 use crate::node::{assignment, peers, vm_locations};
-use crate::replica_host::replicas::inventory::files::allocated;
-use crate::replica_host::replicas::points::disk_identity::seen_disks;
+use crate::replica_host::replicas::inventory::files::allocated_bytes;
+use crate::replica_host::replicas::points::disk_identity::newest_disks;
 use crate::replica_host::transfer::former::fetch_kept_points;
-use crate::send::source::instant::capture::image_of;
-use crate::send::spool::record::Record;
+use crate::send::source::instant::capture::find_image;
+use crate::send::spool::record::SenderRecord;
 
 impl Failover {
     /// Imports the old disks of `vm` into its replica. Idempotent: the disks are read again until the definition is
     /// archived, and by then they are a recovery point.
-    pub(in crate::failover) async fn take_home(&self, vm: VmId, back: Return, replica: Replica) -> Result<(), Refusal> {
+    pub(in crate::failover) async fn import_old_disks(
+        &self,
+        vm: VmId,
+        back: Return,
+        replica: Replica,
+    ) -> Result<(), Refusal> {
         self.local.lock(vm, true).await?;
-        self.tasks.step(vm, Step::Returning, None);
+        self.tasks.set_step(vm, Step::Returning, None);
         let service = self.node.vms.service()?;
         let listed = service.list().await?;
         let own = listed.into_iter().find(|report| report.vm.id == vm && report.role == VmRole::Primary);
@@ -55,23 +60,25 @@ impl Failover {
         let store = self.replicas.store(&replica).await?;
         let mut guard = store.lock_owned().await;
         // Publish the replica's status now, or `vm list` would wait for the store during hours of disk reads.
-        self.replicas.record(vm, replica.epoch, &guard);
+        self.replicas.refresh_stats(vm, replica.epoch, &guard);
         if let Some(mut report) = own {
             if report.state != VmState::Stopped && !planted::is(Bug::OldCopyNotStopped) {
-                timeout(STOP_DEADLINE, service.stop(vm)).await.unwrap_or_else(|_| Err(silent("stop a VM")))?;
+                timeout(STOP_DEADLINE, service.stop(vm))
+                    .await
+                    .unwrap_or_else(|_| Err(service_timeout_error("stop a VM")))?;
                 // Wait instead of failing and retrying: a site run would see the error throughout the import, and fail.
-                report = self.local.stopped(vm).await?;
+                report = self.local.wait_until_stopped(vm).await?;
             }
             vm_locations::refuse_running_elsewhere(&self.node, vm, Duration::ZERO).await?;
             // Wait until every disk's size is known. A failback would not reuse a disk that is omitted here.
-            if let Some(waiting) = report.fault.filter(|fault| Code::of(fault) == Some(Code::NotMeasured)) {
-                return Err(waiting);
+            if let Some(unmeasured) = report.fault.filter(|fault| Code::of(fault) == Some(Code::NotMeasured)) {
+                return Err(unmeasured);
             }
             let images = self.disks.without_excluded(vm, report.images.clone()).await?;
-            self.commit_room(&replica, images.clone()).await?;
-            guard = self.make_point(guard, &replica, back, images).await?;
+            self.commit_allocated_size(&replica, images.clone()).await?;
+            guard = self.import_as_point(guard, &replica, back, images).await?;
             // A failback writes the images just read and uses the definition about to be archived, so they must agree.
-            if self.local.stopped(vm).await?.images.iter().any(|image| !report.images.contains(image)) {
+            if self.local.wait_until_stopped(vm).await?.images.iter().any(|image| !report.images.contains(image)) {
                 return Err(Refusal::new(
                     Class::Failed,
                     codes::DISKS_CHANGED,
@@ -79,8 +86,10 @@ impl Failover {
                 )
                 .remedy("no action is needed; Landfall reads the disks again"));
             }
-            let set_aside = service.retire(vm, back.id);
-            timeout(SERVICE_DEADLINE, set_aside).await.unwrap_or_else(|_| Err(silent("archive a VM's definition")))?;
+            let archiving = service.retire(vm, back.id);
+            timeout(SERVICE_DEADLINE, archiving)
+                .await
+                .unwrap_or_else(|_| Err(service_timeout_error("archive a VM's definition")))?;
         } else if !guard.has_taken(back.id) {
             let message =
                 format!("the directory with the original disks of {} is missing on this host", replica.vm.name);
@@ -90,24 +99,24 @@ impl Failover {
             ));
         }
         self.local.share_definition(vm).await?;
-        let until = expiry(&self.node);
+        let until = branch_expiry(&self.node);
         let state = self.node.state();
         let (end, taken) = blocking(move || {
             // Hold the point before retention prunes it, because a failback will overwrite the images.
             if let Some(mut old) = guard.old_images(back.id) {
                 guard.hold_old_point(&mut old, until)?;
             }
-            Ok((guard.end_by(back.id)?, taken_in(&state, &guard, back)?))
+            Ok((guard.end_by(back.id)?, imported_point(&state, &guard, back)?))
         })
         .await?;
-        self.failed_over.close_failovers(&replica, end, uses(&self.node, vm).await).await?;
+        self.failed_over.close_failovers(&replica, end, file_uses(&self.node, vm).await).await?;
         // Wait for a fresh report, so that `vm show` does not list the imported disks as in use.
-        self.node.vms.until_set_aside(vm).await;
+        self.node.vms.wait_until_not_primary(vm).await;
         match taken {
             Some(taken) => {
-                _ = self.node.proposer.commit(command_of(vm, HistoryStep::TakenIn(Form, back.id, taken))).await?
+                _ = self.node.proposer.commit(history_command(vm, HistoryStep::TakenIn(Form, back.id, taken))).await?
             }
-            None => _ = self.tasks.commit(vm, FailoverStep::Returned { id: back.id }).await?,
+            None => _ = self.tasks.commit_step(vm, FailoverStep::Returned { id: back.id }).await?,
         }
         let message = format!(
             "the old disks of {} were imported into its replica at this site, so reverse replication only needs \
@@ -123,27 +132,27 @@ impl Failover {
     }
 
     /// Commits the allocated size of `images`. Until then thin disks count at full size, and the storage may seem full.
-    async fn commit_room(&self, replica: &Replica, images: Vec<Image>) -> Result<(), Refusal> {
+    async fn commit_allocated_size(&self, replica: &Replica, images: Vec<Image>) -> Result<(), Refusal> {
         if self.node.state().level < feature::REPLICA_SIZES || replica.allocated.0.is_some() {
             return Ok(());
         }
         let (vm, epoch, disks) = (replica.vm.id, replica.epoch, old_disks(replica, &images));
-        let held = move |disk: &DiskSpec| Ok(allocated(image_of(&images, disk)?).unwrap_or(disk.bytes));
-        let bytes = blocking(move || disks.iter().map(held).sum()).await?;
+        let disk_usage = move |disk: &DiskSpec| Ok(allocated_bytes(find_image(&images, disk)?).unwrap_or(disk.bytes));
+        let bytes = blocking(move || disks.iter().map(disk_usage).sum()).await?;
         self.node.proposer.commit(Command::Measured { form: Form, vm, epoch, bytes }).await.map(drop)
     }
 
-    async fn make_point(
+    async fn import_as_point(
         &self,
         mut store: OwnedMutexGuard<ReplicaStore>,
         replica: &Replica,
         back: Return,
         images: Vec<Image>,
     ) -> Result<OwnedMutexGuard<ReplicaStore>, Refusal> {
-        let epochs = assignment::own_epochs(&self.node.state(), replica)?;
+        let epochs = assignment::local_sender_epochs(&self.node.state(), replica)?;
         let (disks, points) = (old_disks(replica, &images), replica.recovery_points);
         let clock = Arc::clone(&self.node.outside.clock);
-        let sent_from = self.senders.folder(replica.vm.id);
+        let sent_from = self.senders.folder_path(replica.vm.id);
         let mut own = self.disks.own_images(replica.vm.id, &images);
         let is_read = |image: &&Image| disks.iter().any(|disk| disk.target == image.target);
         let paths: Vec<_> = images.iter().filter(is_read).map(|image| image.path.clone()).collect();
@@ -154,7 +163,7 @@ impl Failover {
         }
         blocking(move || {
             // Backdate the recovery point, because these disks lack everything that the VM wrote after it left.
-            let left_at = Record::read(&sent_from).map(|record| record.taken_at(back.point.sequence));
+            let left_at = SenderRecord::read(&sent_from).map(|record| record.taken_at(back.point.sequence));
             let taken_at = left_at.or_else(|| last_written(&images)).unwrap_or_else(|| clock.wall());
             store.set_recovery_points(points)?;
             let is_whole =
@@ -162,7 +171,7 @@ impl Failover {
             own.retain(is_whole);
             let whole = images.iter().filter(|image| is_whole(image));
             let stamps: Vec<FileStamp> = whole.filter_map(|image| FileStamp::of(&image.path).ok()?).collect();
-            let open = |disk: &DiskSpec| match (image_of(&images, disk)?, exports.get(&disk.target)) {
+            let open = |disk: &DiskSpec| match (find_image(&images, disk)?, exports.get(&disk.target)) {
                 (image, Some(export)) => Source::view(export, image.bytes),
                 (image, None) => Source::open_at_rest(image),
             };
@@ -183,14 +192,14 @@ impl Failover {
 }
 
 /// Describes the recovery point imported from the old disks, if the site's level records that. Performs blocking I/O.
-fn taken_in(state: &State, store: &ReplicaStore, back: Return) -> Result<Option<TakenIn>, Refusal> {
+fn imported_point(state: &State, store: &ReplicaStore, back: Return) -> Result<Option<TakenIn>, Refusal> {
     let Some(newest) = store.manifest().newest().filter(|_| state.level >= feature::STAYS) else { return Ok(None) };
     // If the VM made its own points here, its stay at this site counts from the last point before the import.
     let before = store.manifest().points.iter().rev().nth(1).unwrap_or(newest).sequence;
     let first = |from: u64| if from > newest.sequence { before } else { from };
     let began_with = state.present_stay(store.manifest().vm).map(|stay| first(stay.from));
     let is_abandoned = back.branch && newest.root != back.point.root;
-    Ok(Some(TakenIn { point: newest.sequence, is_abandoned, disks: seen_disks(store, began_with)? }))
+    Ok(Some(TakenIn { point: newest.sequence, is_abandoned, disks: newest_disks(store, began_with)? }))
 }
 
 /// Returns the replica's disks, limited to what the old copy has. The rest is replicated like an added or enlarged

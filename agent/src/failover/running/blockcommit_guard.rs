@@ -20,7 +20,7 @@ use landfall_vm::qemu_locks::refuse_writers;
 use landfall_vm::service::VmReport;
 use parking_lot::Mutex;
 
-use super::ending::uses;
+use super::ending::file_uses;
 use crate::codes;
 use crate::failover::running::FailedOverVms;
 use crate::node::blocking::blocking;
@@ -31,37 +31,37 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(3);
 
 /// Write protection for the recovery points that back VMs on this host.
 #[derive(Clone, Default)]
-pub(in crate::failover) struct Guards {
+pub(in crate::failover) struct PointGuards {
     /// The locked files of each replica.
     locked: Arc<Mutex<BTreeMap<VmId, Vec<File>>>>,
     /// A warning for each replica that a VM has written into.
     overwritten: Arc<Mutex<BTreeMap<VmId, Note>>>,
 }
 
-impl Guards {
+impl PointGuards {
     pub(in crate::failover) fn notes(&self) -> Vec<Note> {
         self.overwritten.lock().values().cloned().collect()
     }
 }
 
 /// A recovery point's file that a VM uses as its active image.
-struct Taken {
+struct OverwrittenFile {
     /// The VM that the replica belongs to.
-    of: VmId,
+    replica_vm: VmId,
     /// The VM that uses the file: the failed-over VM or its test copy.
-    by: VmId,
+    used_by: VmId,
     target: DiskTarget,
     name: String,
 }
 
 /// Returns the VM whose replica folder contains `path`, judging by the path alone.
-fn replica_on(path: &Path) -> Option<VmId> {
+fn replica_from_path(path: &Path) -> Option<VmId> {
     path.iter().rev().find_map(|part| part.to_str()?.parse().ok())
 }
 
 impl FailedOverVms {
     /// Locks the backing files of all failovers and tests of `vm`, and releases its other locks.
-    pub(in crate::failover) async fn guard_points(&self, vm: VmId) -> Result<(), Refusal> {
+    pub(in crate::failover) async fn lock_backing_files(&self, vm: VmId) -> Result<(), Refusal> {
         let folders = self.replicas.folders(vm);
         let locked = Arc::clone(&self.guards.locked);
         blocking(move || {
@@ -79,30 +79,30 @@ impl FailedOverVms {
     pub(in crate::failover) async fn sweep_guards(&self, with_runs: &BTreeSet<VmId>, marks: &BTreeSet<VmId>) {
         let guarded: BTreeSet<VmId> = self.guards.locked.lock().keys().copied().collect();
         for vm in guarded.union(with_runs) {
-            _ = self.guard_points(*vm).await;
+            _ = self.lock_backing_files(*vm).await;
         }
         self.guards.overwritten.lock().retain(|vm, _| marks.contains(vm));
         for vm in marks {
-            if let Err(refusal) = self.reclaim(*vm).await {
+            if let Err(refusal) = self.reclaim_overwritten_files(*vm).await {
                 tracing::debug!(%vm, %refusal, "a file of a replica still belongs to QEMU's user");
             }
         }
     }
 
-    async fn reclaim(&self, vm: VmId) -> Result<(), Refusal> {
-        let uses = uses(&self.node, vm).await;
+    async fn reclaim_overwritten_files(&self, vm: VmId) -> Result<(), Refusal> {
+        let uses = file_uses(&self.node, vm).await;
         // While the failover lasts, the VM would restart from the overwritten file.
         let is_over = !self.node.state().vm(vm).is_failed_over();
-        let _reading = self.replicas.read(vm);
-        let replica = self.replicas.history(vm).await?;
+        let _reading = self.replicas.read_guard(vm);
+        let replica = self.replicas.find_replica(vm).await?;
         let mut store = self.replicas.store(&replica).await?.lock_owned().await;
-        self.guards.overwritten.lock().insert(vm, overwritten(vm, &store.overwritten_points()));
+        self.guards.overwritten.lock().insert(vm, overwritten_note(vm, &store.overwritten_points()));
         let store = blocking(move || if is_over { store.reclaim(&uses).map(|()| store) } else { Ok(store) }).await?;
         if is_over {
             self.guards.overwritten.lock().remove(&vm);
         }
         if self.node.state().replicas.contains(&vm) {
-            self.replicas.record(vm, replica.epoch, &store);
+            self.replicas.refresh_stats(vm, replica.epoch, &store);
         }
         Ok(())
     }
@@ -115,42 +115,53 @@ impl FailedOverVms {
 
     async fn check_points(&self) -> Result<(), Refusal> {
         let Some(reports) = self.node.vms.vms() else { return Ok(()) };
-        self.mark_taken_points(&reports).await
+        self.mark_overwritten_points(&reports).await
     }
 
     /// Marks a recovery point's file as overwritten if a VM in `reports` uses it as its active image.
-    pub(in crate::failover) async fn mark_taken_points(&self, reports: &[VmReport]) -> Result<(), Refusal> {
+    pub(in crate::failover) async fn mark_overwritten_points(&self, reports: &[VmReport]) -> Result<(), Refusal> {
         let images = reports.iter().flat_map(|report| report.images.iter().map(|image| (report.vm.id, image)));
         let may_be_point = |path: &Path| {
             let is_beside_run = |folder: &Path| folder.ends_with("images") && !folder.iter().any(|part| part == "..");
-            replica_on(path).filter(|_| !is_beside_run(durable::folder_of(path)))
+            replica_from_path(path).filter(|_| !is_beside_run(durable::folder_of(path)))
         };
         let mut suspects = Vec::new();
-        for (by, image) in images {
-            suspects.extend(may_be_point(&image.path).map(|of| (of, by, image.clone(), self.replicas.folders(of))));
+        for (used_by, image) in images {
+            suspects.extend(
+                may_be_point(&image.path)
+                    .map(|replica_vm| (replica_vm, used_by, image.clone(), self.replicas.folders(replica_vm))),
+            );
         }
         if suspects.is_empty() {
             return Ok(());
         }
         let found = blocking(move || {
-            let taken = suspects.into_iter().filter_map(|(of, by, image, folders)| {
+            let taken = suspects.into_iter().filter_map(|(replica_vm, used_by, image, folders)| {
                 let folder = links::identity(durable::folder_of(&image.path))?;
                 let folder = folders.iter().find(|own| links::identity(own) == Some(folder))?;
                 let name = image.path.file_name()?.to_str()?.to_owned();
-                (!marked_in(folder).contains(&name)).then_some(Taken { of, by, target: image.target, name })
+                (!marked_in(folder).contains(&name)).then_some(OverwrittenFile {
+                    replica_vm,
+                    used_by,
+                    target: image.target,
+                    name,
+                })
             });
             Ok(Vec::from_iter(taken))
         });
         for taken in found.await? {
-            self.mark_taken(taken).await?;
+            self.mark_overwritten_file(taken).await?;
         }
         Ok(())
     }
 
-    async fn mark_taken(&self, Taken { of: vm, by, target, name }: Taken) -> Result<(), Refusal> {
-        let _reading = self.replicas.read(vm);
-        let replica = self.replicas.history(vm).await?;
-        let failover = self.node.state().running(vm).filter(|_| by == vm).map(|running| running.id);
+    async fn mark_overwritten_file(
+        &self,
+        OverwrittenFile { replica_vm: vm, used_by, target, name }: OverwrittenFile,
+    ) -> Result<(), Refusal> {
+        let _reading = self.replicas.read_guard(vm);
+        let replica = self.replicas.find_replica(vm).await?;
+        let failover = self.node.state().running(vm).filter(|_| used_by == vm).map(|running| running.id);
         let mut store = self.replicas.store(&replica).await?.lock_owned().await;
         let store = blocking(move || {
             let linked = failover.map_or(Ok(()), |id| store.link_into_run(id, &target, &name));
@@ -158,17 +169,17 @@ impl FailedOverVms {
         })
         .await?;
         if self.node.state().replicas.contains(&vm) {
-            self.replicas.record(vm, replica.epoch, &store);
+            self.replicas.refresh_stats(vm, replica.epoch, &store);
         }
-        let note = overwritten(vm, &store.overwritten_points());
+        let note = overwritten_note(vm, &store.overwritten_points());
         let message = format!("{}: {}", replica.vm.name, note.message);
         self.node.events.record(Happening::warning("points_overwritten", message).vm(vm).node(&self.node.name));
         self.guards.overwritten.lock().insert(vm, note);
-        self.guard_points(vm).await
+        self.lock_backing_files(vm).await
     }
 }
 
-fn overwritten(vm: VmId, points: &[u64]) -> Note {
+fn overwritten_note(vm: VmId, points: &[u64]) -> Note {
     let points: Vec<String> = points.iter().map(u64::to_string).collect();
     Note {
         vm,

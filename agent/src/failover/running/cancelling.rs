@@ -10,38 +10,38 @@ use landfall_proto::model::FailoverStep;
 use landfall_proto::planted::{self, Bug};
 use landfall_replica::folder::closing::End;
 
-use super::ending::expiry;
-use super::runs::Wanted;
+use super::ending::branch_expiry;
+use super::runs::DesiredRun;
 use crate::failover::running::FailedOverVms;
 use crate::node::vm_locations;
 
 impl FailedOverVms {
     /// Stops a failed-over VM, registers it as a replica again, saves its writes as a branch, and commits the result.
     /// The branch expires unless `keep` is set.
-    pub(in crate::failover) async fn take_back(&self, run: &Wanted, keep: bool) -> Result<(), Refusal> {
+    pub(in crate::failover) async fn cancel_failover(&self, run: &DesiredRun, keep: bool) -> Result<(), Refusal> {
         let (vm, id) = (run.replica.vm.id, run.id);
-        self.tasks.step(vm, Step::Stopping, Some(vm));
+        self.tasks.set_step(vm, Step::Stopping, Some(vm));
 
         let has_files = self.stop_failed_over(vm, false).await?;
         // If the VM was migrated, its images must not move until the other host has stopped it.
         if self.was_started(vm, id).await? {
             vm_locations::refuse_running_elsewhere(&self.node, vm, Duration::ZERO).await?;
         }
-        self.register(run, run.replica.vm.clone(), None, &self.local.terms(&run.replica).await?).await?;
-        let end = if keep { End::GaveWay } else { End::Cancelled(expiry(&self.node)) };
+        self.register_vm(run, run.replica.vm.clone(), None, &self.local.start_terms(&run.replica).await?).await?;
+        let end = if keep { End::GaveWay } else { End::Cancelled(branch_expiry(&self.node)) };
         let end = if planted::is(Bug::CancelDropsWrites) { End::Test(self.node.outside.clock.wall()) } else { end };
         if has_files {
             self.close_run(&run.replica, id, end).await?;
         }
-        let branch = self.replicas.branch(vm, id).await?;
-        self.senders.forget_own(vm).await;
-        self.tasks.commit(vm, FailoverStep::Withdrawn { id: run.failover }).await?;
-        let what = match branch.map(|branch| branch.expires_at) {
+        let branch = self.replicas.find_branch(vm, id).await?;
+        self.senders.remove_failed_over_files(vm).await;
+        self.tasks.commit_step(vm, FailoverStep::Withdrawn { id: run.failover }).await?;
+        let branch_note = match branch.map(|branch| branch.expires_at) {
             None => String::new(),
             Some(None) => format!("; the data that the VM wrote is kept as branch {id}"),
             Some(Some(until)) => format!("; the data that the VM wrote is kept as branch {id} until {}", Utc(until)),
         };
-        let message = format!("the failover of {} was cancelled{what}", run.replica.vm.name);
+        let message = format!("the failover of {} was cancelled{branch_note}", run.replica.vm.name);
         self.node.events.record(Happening::info("failover_cancelled", message).vm(vm).node(&self.node.name));
         Ok(())
     }

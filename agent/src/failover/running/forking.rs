@@ -16,7 +16,7 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use crate::decide::failover::own_points::{is_fork_due, is_reversed_by_run};
-use crate::decide::replica_host::holds::fork_back_from;
+use crate::decide::replica_host::holds::fork_back_point;
 use crate::decide::vms::verb::stay_command;
 use crate::failover::running::FailedOverVms;
 use crate::failover::{CHECK_INTERVAL, RETRY_PAUSE};
@@ -26,15 +26,15 @@ use crate::send::source::marks;
 
 /// The recovery points that every copy of a replica must have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Needs {
+struct RequiredPoints {
     /// The point that the VM runs from, so that it could also start on this host, or the target of its restore.
     start: Option<PointName>,
     /// The sequence number of the fork.
     fork: Option<u64>,
 }
 
-fn needs(state: &State, vm: VmId) -> Needs {
-    Needs {
+fn required_points(state: &State, vm: VmId) -> RequiredPoints {
+    RequiredPoints {
         start: state.runs_from(vm).or_else(|| pinned_points(state, vm).last()),
         fork: state.fork_of(vm).map(|fork| fork.number),
     }
@@ -42,22 +42,22 @@ fn needs(state: &State, vm: VmId) -> Needs {
 
 /// The state of the fork worker.
 #[derive(Default)]
-struct Memory {
-    tasks: JoinSet<(VmId, Option<Needs>)>,
+struct ForkWorkerState {
+    tasks: JoinSet<(VmId, Option<RequiredPoints>)>,
     busy: BTreeSet<VmId>,
-    met: BTreeMap<VmId, Needs>,
+    met: BTreeMap<VmId, RequiredPoints>,
 }
 
 impl FailedOverVms {
     /// Starts the fork worker. It runs outside the VM's task slot, because a cancel must not wait for a slow fork.
-    pub(in crate::failover) fn start_forking(&self) {
+    pub(in crate::failover) fn start_fork_worker(&self) {
         self.node.start_worker("forks", Wake::on_change(CHECK_INTERVAL), self, |this, memory| {
-            Box::pin(this.keep_forked(memory))
+            Box::pin(this.reconcile_forks(memory))
         });
     }
 
-    async fn keep_forked(&self, memory: &mut Memory) {
-        let Memory { tasks, busy, met } = memory;
+    async fn reconcile_forks(&self, memory: &mut ForkWorkerState) {
+        let ForkWorkerState { tasks, busy, met } = memory;
         while let Some(Ok((vm, done))) = tasks.try_join_next() {
             busy.remove(&vm);
             met.extend(done.map(|needs| (vm, needs)));
@@ -66,14 +66,19 @@ impl FailedOverVms {
         let copies = state.replicas.values().filter(|replica| replica.in_sync.contains(&self.node.me));
         met.retain(|vm, _| state.replicas.contains(vm));
         for replica in copies.filter(|_| state.knows_own_points()) {
-            let (vm, needs) = (replica.vm.id, needs(&state, replica.vm.id));
-            let is_met = needs == met.get(&vm).copied().unwrap_or(Needs { start: None, fork: None });
+            let (vm, needs) = (replica.vm.id, required_points(&state, replica.vm.id));
+            let is_met = needs == met.get(&vm).copied().unwrap_or(RequiredPoints { start: None, fork: None });
             if (is_met && !self.must_fork(&state, replica)) || !busy.insert(vm) {
                 continue;
             }
             let (this, replica) = (self.clone(), replica.clone());
             tasks.spawn(async move {
-                let done = this.node.supervisor.contain("forks", Box::pin(this.fork(&replica, needs))).await.flatten();
+                let done = this
+                    .node
+                    .supervisor
+                    .isolate_panic("forks", Box::pin(this.fork_replica(&replica, needs)))
+                    .await
+                    .flatten();
                 if let Err(refusal) = &done {
                     tracing::info!(%vm, %refusal, "cannot create recovery points for a failed-over VM yet; retrying");
                     sleep(RETRY_PAUSE).await;
@@ -86,35 +91,37 @@ impl FailedOverVms {
     /// Returns true if this host has to commit a fork of `replica`.
     fn must_fork(&self, state: &State, replica: &Replica) -> bool {
         let vm = replica.vm.id;
-        let is_up = || state.running(vm).is_some_and(|run| self.settled.lock().iter().any(|(id, _)| *id == run.id));
+        let is_up =
+            || state.running(vm).is_some_and(|run| self.settled_runs.lock().iter().any(|(id, _)| *id == run.id));
         replica.holder == self.node.me && (state.must_fork_back(vm) || (is_fork_due(state, vm) && is_up()))
     }
 
-    async fn fork(&self, replica: &Replica, needs: Needs) -> Result<(), Refusal> {
+    async fn fork_replica(&self, replica: &Replica, needs: RequiredPoints) -> Result<(), Refusal> {
         let vm = replica.vm.id;
         if let Some(start) = needs.start.filter(|_| replica.holder != self.node.me) {
-            self.replicas.make_if_tick(vm, start).await;
+            self.replicas.materialize_if_tick(vm, start).await;
         }
         // Hold the store's lock across the commit, or an incoming change set could take the same number.
-        let mut store = self.replicas.forked(replica).await?;
+        let mut store = self.replicas.lock_with_fork(replica).await?;
         let state = self.node.state();
         if !self.must_fork(&state, replica) {
             return Ok(());
         }
         let (store, number) = blocking(move || store.fork_number().map(|number| (store, number))).await?;
-        let listed = store.manifest().points.iter().map(|one| PointName { sequence: one.sequence, root: one.root });
+        let listed =
+            store.manifest().points.iter().map(|entry| PointName { sequence: entry.sequence, root: entry.root });
         let running = state.running(vm);
-        let from = running.map_or_else(|| fork_back_from(&state, vm, &listed.collect::<Vec<_>>()), |run| run.point);
+        let from = running.map_or_else(|| fork_back_point(&state, vm, &listed.collect::<Vec<_>>()), |run| run.point);
         let from = from.ok_or_else(|| Refusal::not_found("point", "newest"))?;
         let step = StayStep::Fork { epoch: replica.epoch, run: running.map(|run| run.id), from, number };
         self.node.proposer.commit(stay_command(vm, step)).await?;
         drop(store);
-        self.replicas.forked(replica).await.map(drop)
+        self.replicas.lock_with_fork(replica).await.map(drop)
     }
 
     /// Starts change tracking before the VM boots. A failure is only logged: the first cycle then reads the disks in
     /// full.
-    pub(super) async fn track_from_start(&self, vm: VmId, run: &RunFolder) {
+    pub(super) async fn start_change_tracking(&self, vm: VmId, run: &RunFolder) {
         let state = self.node.state();
         if state.knows_own_points()
             && !is_reversed_by_run(&state, vm)

@@ -12,33 +12,33 @@ use landfall_proto::{Class, Refusal};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::runs::Wanted;
+use super::runs::DesiredRun;
 use crate::codes;
 use crate::decide::vms::verb::change_command;
 use crate::failover::running::FailedOverVms;
 use crate::node::blocking::blocking;
 
 /// Minimum number of failed starts before the VM is rolled back.
-pub(in crate::failover) const TRIES: u32 = 3;
+pub(in crate::failover) const MIN_START_ATTEMPTS: u32 = 3;
 /// Error codes of temporary conditions, which do not count as failed starts.
-const WAITS: [&str; 4] = [codes::STILL_RUNNING, codes::VM_BUSY, codes::VM_FROZEN, codes::ENDED];
+const TRANSIENT_CODES: [&str; 4] = [codes::STILL_RUNNING, codes::VM_BUSY, codes::VM_FROZEN, codes::ENDED];
 
 /// The start attempts of each run that can still be rolled back.
-pub(in crate::failover) type FirstStarts = Arc<Mutex<BTreeMap<PromotionId, FirstStart>>>;
+pub(in crate::failover) type StartAttemptsByRun = Arc<Mutex<BTreeMap<PromotionId, StartAttempts>>>;
 
 #[derive(Clone, Default)]
-pub(in crate::failover) struct FirstStart {
+pub(in crate::failover) struct StartAttempts {
     /// Whether a start may have succeeded unnoticed, either before this agent started or in a call that timed out.
-    is_in_doubt: bool,
+    may_have_started: bool,
     failures: u32,
     failing_since: Option<Instant>,
     /// The reason for the rollback, once proposed. No start may follow, because an unanswered proposal may be
     /// committed.
-    verdict: Option<Refusal>,
+    rollback_reason: Option<Refusal>,
 }
 
 /// Returns the error for a VM that is rolled back because it failed to start on `host`.
-pub(in crate::failover) fn verdict(host: &NodeName, why: Refusal) -> Refusal {
+pub(in crate::failover) fn rollback_error(host: &NodeName, why: Refusal) -> Refusal {
     let message =
         format!("the VM failed to start on {host}, so it is being rolled back to where it ran before: {}", why.message);
     Refusal { remedy: why.remedy, ..Refusal::new(Class::Failed, codes::GIVEN_BACK, message) }
@@ -46,26 +46,28 @@ pub(in crate::failover) fn verdict(host: &NodeName, why: Refusal) -> Refusal {
 
 impl FailedOverVms {
     /// Starts the failed-over VM of `run`, or rolls the handover back if starting keeps failing.
-    pub(in crate::failover) async fn bring_up_or_give_back(&self, run: &Wanted) -> Result<(), Refusal> {
+    pub(in crate::failover) async fn start_or_roll_back(&self, run: &DesiredRun) -> Result<(), Refusal> {
         let vm = run.replica.vm.id;
         if !self.node.state().may_give_back(vm) {
-            return Box::pin(self.bring_up(run.clone())).await;
+            return Box::pin(self.start_run(run.clone())).await;
         }
-        let unknown = FirstStart { is_in_doubt: self.has_made_images(run).await?, ..FirstStart::default() };
-        let mut seen = self.first_starts.lock().entry(run.id).or_insert(unknown).clone();
-        let why = match &seen.verdict {
+        let unknown = StartAttempts { may_have_started: self.has_made_images(run).await?, ..StartAttempts::default() };
+        let mut attempts = self.start_attempts.lock().entry(run.id).or_insert(unknown).clone();
+        let why = match &attempts.rollback_reason {
             Some(why) => why.clone(),
             None => {
-                let Err(why) = Box::pin(self.bring_up(run.clone())).await else { return Ok(()) };
-                let is_hopeless = self.count_failure(&mut seen, &why);
-                self.first_starts.lock().insert(run.id, seen.clone());
+                let Err(why) = Box::pin(self.start_run(run.clone())).await else { return Ok(()) };
+                let should_roll_back = self.count_failure(&mut attempts, &why);
+                self.start_attempts.lock().insert(run.id, attempts.clone());
                 // Lock the VM after each failure, so that nobody can run it unnoticed between attempts.
-                let is_unstarted = self.bar_unstarted(run).await == Ok(true);
-                if !is_hopeless || !is_unstarted {
+                let is_unstarted = self.lock_if_unstarted(run).await == Ok(true);
+                if !should_roll_back || !is_unstarted {
                     return Err(why);
                 }
-                let verdict = verdict(&self.node.name, why);
-                self.first_starts.lock().insert(run.id, FirstStart { verdict: Some(verdict.clone()), ..seen });
+                let verdict = rollback_error(&self.node.name, why);
+                self.start_attempts
+                    .lock()
+                    .insert(run.id, StartAttempts { rollback_reason: Some(verdict.clone()), ..attempts });
                 verdict
             }
         };
@@ -76,36 +78,37 @@ impl FailedOverVms {
     }
 
     /// Records a failed start, and returns true if it is time to roll back. Timeouts do not count as failures.
-    fn count_failure(&self, seen: &mut FirstStart, why: &Refusal) -> bool {
+    fn count_failure(&self, attempts: &mut StartAttempts, why: &Refusal) -> bool {
         // Without its files, nothing shows whether the VM has run.
         let is_unknown = why.class == Class::Unreachable || why.code == codes::RUN_LOST;
-        seen.is_in_doubt |= is_unknown;
-        if is_unknown || WAITS.contains(&why.code.as_str()) {
+        attempts.may_have_started |= is_unknown;
+        if is_unknown || TRANSIENT_CODES.contains(&why.code.as_str()) {
             return false;
         }
-        seen.failures += 1;
-        let patience = Duration::from_millis(self.node.config.testing.minute_ms() / 4);
-        seen.failing_since.get_or_insert_with(Instant::now).elapsed() >= patience && seen.failures >= TRIES
+        attempts.failures += 1;
+        let grace_period = Duration::from_millis(self.node.config.testing.minute_ms() / 4);
+        attempts.failing_since.get_or_insert_with(Instant::now).elapsed() >= grace_period
+            && attempts.failures >= MIN_START_ATTEMPTS
     }
 
     /// Locks the VM of `run` unless it is running, and returns true if it has written nothing on this host. The next
     /// start attempt unlocks it.
-    pub(super) async fn bar_unstarted(&self, run: &Wanted) -> Result<bool, Refusal> {
+    pub(super) async fn lock_if_unstarted(&self, run: &DesiredRun) -> Result<bool, Refusal> {
         let vm = run.replica.vm.id;
-        if self.local.runs_now(vm).await? {
+        if self.local.is_running_now(vm).await? {
             return Ok(false);
         }
         self.local.lock(vm, true).await?;
-        if self.local.runs_now(vm).await? {
+        if self.local.is_running_now(vm).await? {
             return Ok(false);
         }
-        let is_certain = self.first_starts.lock().get(&run.id).is_some_and(|seen| !seen.is_in_doubt);
+        let is_certain = self.start_attempts.lock().get(&run.id).is_some_and(|attempts| !attempts.may_have_started);
         if is_certain && !self.was_started(vm, run.id).await? {
             return Ok(true);
         }
         // Otherwise, only untouched overlays can prove that the VM never ran.
         let mut store = self.replicas.store(&run.replica).await?.lock_owned().await;
-        let Wanted { id, point, .. } = *run;
+        let DesiredRun { id, point, .. } = *run;
         blocking(move || store.begin_run(id, point, false).map(|folder| !folder.is_made() || folder.is_unwritten()))
             .await
     }

@@ -14,8 +14,8 @@ use landfall_replica::folder::proofs::Damage;
 use landfall_vm::service::VmState;
 use tokio::time::{sleep, timeout};
 
-use super::ending::host;
-use super::runs::Wanted;
+use super::ending::host_facts;
+use super::runs::DesiredRun;
 use crate::codes;
 use crate::failover::running::FailedOverVms;
 use crate::node::blocking::blocking;
@@ -25,16 +25,16 @@ use crate::replica_host::replicas::SharedStore;
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Delay after a failed repair, which gives another copy of the replica time to come back online.
-const REPAIR_PAUSE: Duration = Duration::from_secs(10);
+const REPAIR_RETRY_DELAY: Duration = Duration::from_secs(10);
 
 impl FailedOverVms {
     /// Creates the images of `run` unless they exist, repairing the recovery point if needed.
-    pub(super) async fn prepare_images(&self, run: &Wanted, store: &SharedStore) -> Result<RunFolder, Refusal> {
+    pub(super) async fn prepare_images(&self, run: &DesiredRun, store: &SharedStore) -> Result<RunFolder, Refusal> {
         loop {
-            let (folder, known) = self.begin(run, store).await?;
+            let (folder, known) = self.open_run_folder(run, store).await?;
             let folder = self.resume_last_images(run, folder).await?;
-            let copies = run.replica.vm.disks.iter().any(|disk| run.is_raw(&disk.target));
-            if folder.is_made() || !copies || known.is_empty() {
+            let needs_copy = run.replica.vm.disks.iter().any(|disk| run.is_raw(&disk.target));
+            if folder.is_made() || !needs_copy || known.is_empty() {
                 match self.make_images(run, folder).await {
                     Err(refusal) if Code::of(&refusal) == Some(Code::Damaged) => {}
                     made => return made,
@@ -44,11 +44,11 @@ impl FailedOverVms {
             }
             let (id, mut guard) = (run.id, Arc::clone(store).lock_owned().await);
             // No VM was registered yet, so the run's files are unused.
-            let host = host(&self.node, Ok(Vec::new())).await?;
+            let host = host_facts(&self.node, Ok(Vec::new())).await?;
             blocking(move || guard.close_run(id, &End::Unmade, &host)).await?;
-            if let Err(refusal) = self.repair(run, store, known).await {
+            if let Err(refusal) = self.repair_start_point(run, store, known).await {
                 let mut states = self.node.consensus.watch_state();
-                drop(timeout(REPAIR_PAUSE, states.wait_for(|state| !run.stands(state))).await);
+                drop(timeout(REPAIR_RETRY_DELAY, states.wait_for(|state| !run.is_current(state))).await);
                 return Err(refusal);
             }
         }
@@ -57,19 +57,20 @@ impl FailedOverVms {
     /// Shortens long backing chains, unless the VM may have them open. A failure does not prevent the start.
     pub(super) async fn shorten_chains(
         &self,
-        run: &Wanted,
+        run: &DesiredRun,
         store: &SharedStore,
         folder: RunFolder,
     ) -> Result<RunFolder, Refusal> {
         let (this, wanted) = (self.clone(), run.clone());
         let (is_due, folder) =
-            blocking(move || Ok((folder.may_have_long_chains() && !this.may_run(&wanted, &folder), folder))).await?;
+            blocking(move || Ok((folder.may_have_long_chains() && !this.may_be_running(&wanted, &folder), folder)))
+                .await?;
         if !is_due {
             return Ok(folder);
         }
         let (this, run, mut guard) = (self.clone(), run.clone(), Arc::clone(store).lock_owned().await);
         blocking(move || {
-            if let Err(refusal) = guard.shorten_below(&folder, &mut |_| this.refuse_ended(&run)) {
+            if let Err(refusal) = guard.shorten_below(&folder, &mut |_| this.ensure_run_active(&run)) {
                 let vm = run.replica.vm.id;
                 tracing::warn!(%vm, %refusal, "failed to merge the files of the VM's newest recovery points; starting the VM anyway");
             }
@@ -79,21 +80,25 @@ impl FailedOverVms {
     }
 
     /// Returns true if the VM is reported as running, or was started since this host booted. Performs blocking I/O.
-    fn may_run(&self, run: &Wanted, folder: &RunFolder) -> bool {
+    fn may_be_running(&self, run: &DesiredRun, folder: &RunFolder) -> bool {
         let boot = self.node.vms.service().ok().map(|service| service.boot_id());
         self.node.vms.vm(run.vm()).is_some_and(|report| report.state == VmState::Running)
             || folder.started_in().is_some_and(|started| boot.is_none_or(|boot| boot == started))
     }
 
-    fn refuse_ended(&self, run: &Wanted) -> Result<(), Refusal> {
-        match run.stands(&self.node.state()) {
+    fn ensure_run_active(&self, run: &DesiredRun) -> Result<(), Refusal> {
+        match run.is_current(&self.node.state()) {
             true => Ok(()),
             false => Err(Refusal::new(Class::Failed, codes::ENDED, "the failover is no longer in progress")),
         }
     }
 
     /// Opens the run's folder, which pins its recovery point. Also returns the point's known damage.
-    async fn begin(&self, run: &Wanted, store: &SharedStore) -> Result<(RunFolder, Vec<Damage>), Refusal> {
+    async fn open_run_folder(
+        &self,
+        run: &DesiredRun,
+        store: &SharedStore,
+    ) -> Result<(RunFolder, Vec<Damage>), Refusal> {
         let (id, point, test) = (run.id, run.point, run.test);
         let mut guard = Arc::clone(store).lock_owned().await;
         blocking(move || {
@@ -106,23 +111,28 @@ impl FailedOverVms {
     }
 
     /// Repairs the run's recovery point, and fails if damage remains. If `known` is empty, verifies the whole point.
-    async fn repair(&self, run: &Wanted, store: &SharedStore, known: Vec<Damage>) -> Result<(), Refusal> {
+    async fn repair_start_point(
+        &self,
+        run: &DesiredRun,
+        store: &SharedStore,
+        known: Vec<Damage>,
+    ) -> Result<(), Refusal> {
         let (vm, sequence) = (run.replica.vm.id, run.point.sequence);
-        let left = if known.is_empty() {
-            let mut proof = self.replicas.prove(vm, Some(sequence), true).await?;
-            while proof.verified_at.is_none() && proof.damage.is_none() {
+        let remaining = if known.is_empty() {
+            let mut verification = self.replicas.verify_point(vm, Some(sequence), true).await?;
+            while verification.verified_at.is_none() && verification.damage.is_none() {
                 sleep(CHECK_INTERVAL).await;
-                proof = self.replicas.prove(vm, Some(sequence), false).await?;
+                verification = self.replicas.verify_point(vm, Some(sequence), false).await?;
             }
-            proof.damage
+            verification.damage
         } else {
             let entry = store.lock().await.manifest().point(sequence).cloned();
             let entry = entry.ok_or_else(|| Refusal::not_found("point", &sequence.to_string()))?;
-            let (_, left) = self.replicas.mend_point(&run.replica, &entry, known).await?;
-            self.replicas.record(vm, run.replica.epoch, &*store.lock().await);
-            left.first().map(ToString::to_string)
+            let (_, remaining) = self.replicas.repair_point(&run.replica, &entry, known).await?;
+            self.replicas.refresh_stats(vm, run.replica.epoch, &*store.lock().await);
+            remaining.first().map(ToString::to_string)
         };
-        let Some(damage) = left else { return Ok(()) };
+        let Some(damage) = remaining else { return Ok(()) };
         let message =
             format!("recovery point {sequence} is damaged, and no intact copy is available on another host: {damage}");
         Err(Refusal::new(Class::Failed, Code::Damaged.word(), message).field("point").remedy(
@@ -131,15 +141,15 @@ impl FailedOverVms {
         ))
     }
 
-    async fn make_images(&self, run: &Wanted, folder: RunFolder) -> Result<RunFolder, Refusal> {
-        self.failbacks.finish_home(run, &folder).await?;
+    async fn make_images(&self, run: &DesiredRun, folder: RunFolder) -> Result<RunFolder, Refusal> {
+        self.failbacks.finish_home_images(run, &folder).await?;
         let (this, run) = (self.clone(), run.clone());
         blocking(move || {
             let mut progress = |bytes| {
-                if let Some(figures) = this.node.runs.lock().get_mut(&run.replica.vm.id) {
+                if let Some(figures) = this.node.failover_progress.lock().get_mut(&run.replica.vm.id) {
                     figures.prepared_bytes = bytes;
                 }
-                this.refuse_ended(&run)
+                this.ensure_run_active(&run)
             };
             folder.make(&|target| run.is_raw(target), &mut progress)?;
             Ok(folder)

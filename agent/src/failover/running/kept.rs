@@ -16,24 +16,24 @@ use crate::node::blocking::blocking;
 
 impl FailedOverVms {
     pub(in crate::failover) fn has_retained_point(&self, vm: &VmRecord<'_>) -> bool {
-        vm.promotion.is_some_and(|one| self.kept.lock().get(&vm.id) == Some(&one.id))
+        vm.promotion.is_some_and(|failover| self.pruned_copies.lock().get(&vm.id) == Some(&failover.id))
     }
 
     pub(in crate::failover) fn forget_retained_points(&self, state: &State) {
-        self.kept.lock().retain(|vm, _| state.vm(*vm).promotion.is_some());
+        self.pruned_copies.lock().retain(|vm, _| state.vm(*vm).promotion.is_some());
     }
 
-    pub(in crate::failover) async fn retain_point(
+    pub(in crate::failover) async fn prune_to_start_point(
         &self,
         replica: &Replica,
         id: PromotionId,
         point: PointName,
     ) -> Result<(), Refusal> {
         let vm = replica.vm.id;
-        self.replicas.make_if_tick(vm, point).await;
-        let mut guard = self.replicas.forked(replica).await?;
+        self.replicas.materialize_if_tick(vm, point).await;
+        let mut guard = self.replicas.lock_with_fork(replica).await?;
         let first_own = self.node.state().first_own_point(vm).unwrap_or(u64::MAX);
-        let Some(sequence) = listed_as(guard.manifest(), point) else {
+        let Some(sequence) = find_sequence(guard.manifest(), point) else {
             // Without the VM's start point this copy is useless, so leave the in-sync set.
             drop(guard);
             let command = Command::Leave { vm, epoch: replica.epoch, member: self.node.me };
@@ -46,15 +46,15 @@ impl FailedOverVms {
             return Ok(());
         };
         let guard = blocking(move || guard.retain_only_and_from(sequence, first_own).map(|()| guard)).await?;
-        self.replicas.record(vm, replica.epoch, &guard);
-        self.kept.lock().insert(replica.vm.id, id);
+        self.replicas.refresh_stats(vm, replica.epoch, &guard);
+        self.pruned_copies.lock().insert(replica.vm.id, id);
         Ok(())
     }
 }
 
 /// Returns the number under which `manifest` lists a recovery point. The same content may have been renumbered.
-fn listed_as(manifest: &Manifest, PointName { sequence, root }: PointName) -> Option<u64> {
-    let has = |wanted: &Root, listed: u64| manifest.point(listed).is_some_and(|point| point.root == *wanted);
-    let again = || manifest.newest().filter(|newest| newest.root == root).map(|newest| newest.sequence);
-    if has(&root, sequence) { Some(sequence) } else { again() }
+fn find_sequence(manifest: &Manifest, PointName { sequence, root }: PointName) -> Option<u64> {
+    let has_root = |wanted: &Root, listed: u64| manifest.point(listed).is_some_and(|point| point.root == *wanted);
+    let renumbered = || manifest.newest().filter(|newest| newest.root == root).map(|newest| newest.sequence);
+    if has_root(&root, sequence) { Some(sequence) } else { renumbered() }
 }

@@ -10,14 +10,14 @@ use landfall_replica::folder::branch::{Branch, set_expiry};
 use landfall_replica::internal::resume_branch;
 use landfall_store::internal::last_images;
 
-use super::ending::expiry;
-use super::runs::Wanted;
+use super::ending::branch_expiry;
+use super::runs::DesiredRun;
 use crate::failover::running::FailedOverVms;
 use crate::node::blocking::blocking;
 
 impl FailedOverVms {
     /// Moves the VM's last images into `folder` if `run` starts from them.
-    pub(super) async fn resume_last_images(&self, run: &Wanted, folder: RunFolder) -> Result<RunFolder, Refusal> {
+    pub(super) async fn resume_last_images(&self, run: &DesiredRun, folder: RunFolder) -> Result<RunFolder, Refusal> {
         let vm = run.replica.vm.id;
         let Some(images) = last_images(&self.node.state(), vm).filter(|images| images.resumed_by == Some(run.id))
         else {
@@ -41,12 +41,12 @@ impl FailedOverVms {
         };
         let after = state.fork_of(vm).map_or(0, |fork| fork.number).max(images.newer_than);
         // A point is listed only once its content has matched its root hash.
-        let newest = self.replicas.figures(vm).await.and_then(|mut figures| figures.points.pop());
+        let newest = self.replicas.stats(vm).await.and_then(|mut figures| figures.points.pop());
         if newest.is_some_and(|point| point.sequence > after && point.state == PointState::Listed) {
             self.node.proposer.commit(RecoveryStep::ForgetImages(branch.id).command(vm)).await?;
             // No recovery point includes the temporary disk that replaced an excluded disk, so such a branch never
             // expires.
-            let until = state.site.excluded(vm).is_empty().then(|| expiry(&self.node));
+            let until = state.site.excluded(vm).is_empty().then(|| branch_expiry(&self.node));
             blocking(move || set_expiry(&branch.folder, until)).await?;
         }
         Ok(())

@@ -13,24 +13,24 @@ use landfall_replica::folder::run::images_of;
 use landfall_replica::image::links;
 use tokio::time::timeout;
 
-use super::runs::Wanted;
+use super::runs::DesiredRun;
 use crate::codes;
-use crate::decide::vms::next_step::without_images;
-use crate::decide::vms::verb::{no_failover, stay_command};
+use crate::decide::vms::next_step::lost_images_remedy;
+use crate::decide::vms::verb::{no_failover_error, stay_command};
 use crate::failover::running::FailedOverVms;
 use crate::node::blocking::blocking;
 
 /// How long to wait for the VM's current task to finish.
-const TURN_DEADLINE: Duration = Duration::from_secs(10);
+const TASK_WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Returns true if `image` and all its backing files exist. Performs blocking I/O.
-fn is_whole(image: &Path) -> bool {
+fn is_chain_complete(image: &Path) -> bool {
     let is_overlay = image.extension().is_some_and(|end| end == "qcow2");
     image.exists() && (!is_overlay || links::bases(image).is_ok_and(|bases| bases.iter().all(|base| base.exists())))
 }
 
 impl FailedOverVms {
-    pub(super) async fn has_made_images(&self, run: &Wanted) -> Result<bool, Refusal> {
+    pub(super) async fn has_made_images(&self, run: &DesiredRun) -> Result<bool, Refusal> {
         let folder = self.replicas.folder(&run.replica.storage, run.replica.vm.id)?;
         let images = images_of(&folder, run.id);
         blocking(move || Ok(images.exists())).await
@@ -39,9 +39,9 @@ impl FailedOverVms {
     /// Returns true if files of the current run of `vm` are missing from this host.
     async fn lacks_images(&self, vm: VmId) -> Result<bool, Refusal> {
         let state = self.node.state();
-        let replica = state.replicas.get(&vm).ok_or_else(|| no_failover(vm))?;
+        let replica = state.replicas.get(&vm).ok_or_else(|| no_failover_error(vm))?;
         let Ok(folder) = self.replicas.folder(&replica.storage, vm) else { return Ok(true) };
-        let images = images_of(&folder, state.running(vm).ok_or_else(|| no_failover(vm))?.id);
+        let images = images_of(&folder, state.running(vm).ok_or_else(|| no_failover_error(vm))?.id);
         let were_made = state.has_forked(vm);
         // Check single images only if the VM reports an error: an operator may have detached and deleted one on
         // purpose.
@@ -49,27 +49,27 @@ impl FailedOverVms {
         let recorded =
             sending.into_iter().flat_map(|sending| sending.vm.launch.images).map(|image| PathBuf::from(image.path));
         blocking(move || {
-            let has_each = recorded.filter(|image| image.starts_with(&images)).all(|image| is_whole(&image));
+            let has_each = recorded.filter(|image| image.starts_with(&images)).all(|image| is_chain_complete(&image));
             Ok(check_acknowledged(&folder).is_err() || (were_made && !images.exists()) || !has_each)
         })
         .await
     }
 
     /// Fails if the images of `vm` are lost. Recreating them would revert the VM to a point that may be weeks old.
-    pub(super) async fn refuse_lost(&self, vm: VmId) -> Result<(), Refusal> {
+    pub(super) async fn ensure_images_exist(&self, vm: VmId) -> Result<(), Refusal> {
         if !self.lacks_images(vm).await? || planted::is(Bug::LostImagesMadeAnew) {
             return Ok(());
         }
         let message = format!("the VM's disk images are missing on {}", self.node.name);
-        Err(Refusal::new(Class::Failed, codes::RUN_LOST, message).remedy(without_images(&self.node.state(), vm)))
+        Err(Refusal::new(Class::Failed, codes::RUN_LOST, message).remedy(lost_images_remedy(&self.node.state(), vm)))
     }
 
     /// Locks and stops `vm`, whose images an operator has declared lost, and reassigns it to the host `to`. If `to` is
     /// `None`, only checks that the images are missing.
-    pub(crate) async fn give_up_run(&self, vm: VmId, to: Option<MemberId>) -> Result<(), Refusal> {
+    pub(crate) async fn abandon_lost_run(&self, vm: VmId, to: Option<MemberId>) -> Result<(), Refusal> {
         let state = self.node.state();
         let replica =
-            state.replicas.get(&vm).filter(|one| one.holder == self.node.me).ok_or_else(|| no_failover(vm))?;
+            state.replicas.get(&vm).filter(|one| one.holder == self.node.me).ok_or_else(|| no_failover_error(vm))?;
         if !self.lacks_images(vm).await? {
             let host = &self.node.name;
             let message = format!("{host} is still reachable and still has the disk images of {}", replica.vm.name);
@@ -78,7 +78,7 @@ impl FailedOverVms {
                  power off {host} and repeat this command"
             )));
         }
-        let runs = self.local.runs_now(vm).await?;
+        let is_running = self.local.is_running_now(vm).await?;
         let Some(to) = to else { return Ok(()) };
         let busy = |_| {
             Refusal::new(
@@ -87,13 +87,13 @@ impl FailedOverVms {
                 "an earlier operation on the VM is stuck; check the host's storage and try again",
             )
         };
-        let _turn = timeout(TURN_DEADLINE, self.tasks.next_turn_of(vm)).await.map_err(busy)?;
+        let _guard = timeout(TASK_WAIT_TIMEOUT, self.tasks.acquire(vm)).await.map_err(busy)?;
         self.local.lock(vm, true).await?;
-        if runs {
+        if is_running {
             // Stopping fails when it saves the definition next to the lost images. Rely on the check below instead.
-            drop(self.stop(self.node.vms.service()?.as_ref(), vm).await);
+            drop(self.stop_vm(self.node.vms.service()?.as_ref(), vm).await);
         }
-        if self.local.runs_now(vm).await? {
+        if self.local.is_running_now(vm).await? {
             return Err(Refusal::new(
                 Class::Failed,
                 codes::STILL_RUNNING,

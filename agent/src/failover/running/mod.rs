@@ -40,12 +40,12 @@ use landfall_proto::model::PromotionId;
 use parking_lot::Mutex;
 
 use crate::failover::hosts::LocalVms;
-use crate::failover::hosts::strays::Strays;
+use crate::failover::hosts::strays::ArchiveTimes;
 use crate::failover::own_disks::failback::Failbacks;
 use crate::failover::own_disks::restore::Restores;
-use crate::failover::running::blockcommit_guard::Guards;
+use crate::failover::running::blockcommit_guard::PointGuards;
 use crate::failover::running::drill_network::TestNetworks;
-use crate::failover::running::giving_back::FirstStarts;
+use crate::failover::running::giving_back::StartAttemptsByRun;
 use crate::failover::vm_tasks::VmTasks;
 use crate::node::Node;
 use crate::replica_host::replicas::Replicas;
@@ -62,12 +62,12 @@ pub struct FailedOverVms {
     restores: Arc<Restores>,
     pub(super) failbacks: Arc<Failbacks>,
     /// The runs that have reached their desired state, each with whether its failover was complete at the time.
-    settled: Arc<Mutex<BTreeSet<(PromotionId, bool)>>>,
+    settled_runs: Arc<Mutex<BTreeSet<(PromotionId, bool)>>>,
     /// Failovers completed on another host for which the local replica copy has been pruned.
-    kept: Arc<Mutex<BTreeMap<VmId, PromotionId>>>,
-    pub(super) strays: Strays,
-    pub(super) guards: Guards,
-    first_starts: FirstStarts,
+    pruned_copies: Arc<Mutex<BTreeMap<VmId, PromotionId>>>,
+    pub(super) archived_at: ArchiveTimes,
+    pub(super) guards: PointGuards,
+    start_attempts: StartAttemptsByRun,
     /// The test networks of drills.
     pub test_networks: TestNetworks,
 }
@@ -90,11 +90,11 @@ impl FailedOverVms {
             local: local.clone(),
             restores: restores.clone(),
             failbacks: failbacks.clone(),
-            settled: Default::default(),
-            kept: Default::default(),
-            strays: Default::default(),
+            settled_runs: Default::default(),
+            pruned_copies: Default::default(),
+            archived_at: Default::default(),
             guards: Default::default(),
-            first_starts: Default::default(),
+            start_attempts: Default::default(),
             test_networks: Default::default(),
         })
     }

@@ -13,14 +13,14 @@ use serde::{Deserialize, Serialize};
 
 use super::seed_image;
 use crate::decide::failover::network::AdapterPlan;
-use crate::decide::failover::network::planned;
-use crate::decide::failover::seed::seed;
+use crate::decide::failover::network::plan_for_replica;
+use crate::decide::failover::seed::build_seed;
 use landfall_replica::folder::NetworkPlaces;
 use landfall_replica::image::durable::{self, fault};
 
 /// The network configuration of a failed-over or test VM.
 #[derive(Debug)]
-pub(in crate::failover) struct Network {
+pub(in crate::failover) struct NetworkConfig {
     /// The VM's network adapters, with their addresses.
     pub adapters: Vec<Adapter>,
     /// The cloud-init seed image that sets the guest's addresses, or `None` if they do not change.
@@ -28,34 +28,34 @@ pub(in crate::failover) struct Network {
 }
 
 #[derive(Serialize, Deserialize)]
-struct Decided {
+struct StoredConfig {
     adapters: Vec<Adapter>,
     seeded: bool,
 }
 
 /// Loads the stored network configuration, or creates it. The seed image is written before the record that needs it.
-pub(in crate::failover) fn decide(
+pub(in crate::failover) fn load_or_create(
     state: &State,
     replica: &Replica,
     id: PromotionId,
-    at: &NetworkPlaces,
-) -> Result<Network, Refusal> {
-    let unreadable = |error| fault("read", &at.network, &error);
-    let decided = match fs::read(&at.network) {
+    paths: &NetworkPlaces,
+) -> Result<NetworkConfig, Refusal> {
+    let unreadable = |error| fault("read", &paths.network, &error);
+    let stored = match fs::read(&paths.network) {
         Ok(bytes) => serde_json::from_slice(&bytes).map_err(|error| unreadable(error.into()))?,
         Err(error) if error.kind() == ErrorKind::NotFound => {
-            let plans = planned(state, replica);
-            let seeded = plans.iter().any(AdapterPlan::changes);
+            let plans = plan_for_replica(state, replica);
+            let seeded = plans.iter().any(AdapterPlan::has_changes);
             if seeded {
-                seed_image::write(&at.seed, &seed(id, &plans))?;
+                seed_image::write(&paths.seed, &build_seed(id, &plans))?;
             }
-            let decided = Decided { adapters: plans.iter().map(AdapterPlan::brought_up).collect(), seeded };
-            let bytes = serde_json::to_vec(&decided).map_err(|error| unreadable(error.into()))?;
-            durable::replace(&at.network, &bytes)?;
-            decided
+            let stored = StoredConfig { adapters: plans.iter().map(AdapterPlan::planned_adapter).collect(), seeded };
+            let bytes = serde_json::to_vec(&stored).map_err(|error| unreadable(error.into()))?;
+            durable::replace(&paths.network, &bytes)?;
+            stored
         }
         Err(error) => return Err(unreadable(error)),
     };
-    let Decided { adapters, seeded } = decided;
-    Ok(Network { adapters, seed: seeded.then(|| at.seed.clone()) })
+    let StoredConfig { adapters, seeded } = stored;
+    Ok(NetworkConfig { adapters, seed: seeded.then(|| paths.seed.clone()) })
 }

@@ -15,7 +15,7 @@ use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use landfall_vm::admission::{Freshness, refusal};
 
-use crate::decide::failover::not_running;
+use crate::decide::failover::not_running_error;
 use crate::failover::admission::Admissions;
 use crate::node::workers::Wake;
 
@@ -23,69 +23,69 @@ use crate::node::workers::Wake;
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// How long a passed check remains valid. Programs disappear only in host upgrades, which take longer than this.
-const FOUND_FOR: Duration = Duration::from_secs(30);
+const PASSED_CHECK_TTL: Duration = Duration::from_secs(30);
 
 impl Admissions {
     /// Starts the worker that periodically checks each replica on this host.
-    pub(in crate::failover) fn start_finding_obstacles(&self) {
-        self.node.start_worker("obstacles", Wake::every(CHECK_INTERVAL), self, |this, found| {
-            Box::pin(this.look_for_obstacles(found))
+    pub(in crate::failover) fn start_obstacle_worker(&self) {
+        self.node.start_worker("obstacles", Wake::every(CHECK_INTERVAL), self, |this, passed_at| {
+            Box::pin(this.check_obstacles(passed_at))
         });
     }
 
-    async fn look_for_obstacles(&self, found: &mut BTreeMap<VmId, Time>) {
+    async fn check_obstacles(&self, passed_at: &mut BTreeMap<VmId, Time>) {
         let state = self.node.state();
-        let kept = |vm: VmId| state.replicas.get(&vm).is_some_and(|replica| replica.is_kept_at(self.node.me));
-        self.replicas.obstacles.retain(kept);
+        let is_local = |vm: VmId| state.replicas.get(&vm).is_some_and(|replica| replica.is_kept_at(self.node.me));
+        self.replicas.obstacles.retain(is_local);
         let now = self.node.outside.clock.now();
-        found.retain(|vm, at| kept(*vm) && now.since(*at) < FOUND_FOR);
-        for replica in state.replicas.values().filter(|replica| kept(replica.vm.id)) {
+        passed_at.retain(|vm, at| is_local(*vm) && now.since(*at) < PASSED_CHECK_TTL);
+        for replica in state.replicas.values().filter(|replica| is_local(replica.vm.id)) {
             let vm = replica.vm.id;
-            let was_found = found.contains_key(&vm);
-            if self.standby(&state, vm).is_none() {
-                found.remove(&vm);
-                self.note(replica, self.why_not_running(&state, replica), "failover_not_running");
-            } else if !was_found {
+            let has_passed = passed_at.contains_key(&vm);
+            if self.standby_replica(&state, vm).is_none() {
+                passed_at.remove(&vm);
+                self.record_obstacle(replica, self.why_not_running(&state, replica), "failover_not_running");
+            } else if !has_passed {
                 // The VM may have left before the cluster could commit its definition.
                 drop(self.local.share_definition(vm).await);
                 // If the VM service does not answer, the next round asks again.
-                let verdict = match self.try_out(replica, Freshness::Recent).await {
+                let verdict = match self.check_replica(replica, Freshness::Recent).await {
                     Ok(verdict) => verdict,
-                    Err(silent) if silent.class == Class::Unreachable => break,
+                    Err(why) if why.class == Class::Unreachable => break,
                     Err(_) => continue,
                 };
                 let obstacle = refusal(&verdict);
                 if obstacle.is_none() && verdict.pending.is_none() {
-                    found.insert(vm, now);
+                    passed_at.insert(vm, now);
                 }
-                self.note(replica, obstacle, "replica_not_startable");
+                self.record_obstacle(replica, obstacle, "replica_not_startable");
             }
         }
         self.publish_verdicts();
     }
 
-    /// Like [`Self::figures`], but checks for obstacles again. The replica may be new or a missing program just
+    /// Like [`Self::run_status`], but checks for obstacles again. The replica may be new or a missing program just
     /// installed, and the VM's handover depends on the result.
-    pub async fn figures_now(&self, vm: VmId) -> Option<RunFigures> {
+    pub async fn fresh_run_status(&self, vm: VmId) -> Option<RunFigures> {
         let state = self.node.state();
         let replica = state.replicas.get(&vm).filter(|replica| replica.is_kept_at(self.node.me));
         // A VM that is failed over to another node may be about to move here.
         let runs_elsewhere = state.vm(vm).promotion.is_some_and(|promotion| promotion.holder != self.node.me);
         let at_rest = !state.vm(vm).is_pinned() || runs_elsewhere;
-        let Some(replica) = replica.filter(|_| at_rest) else { return self.figures(vm) };
-        if let Some(of_test) = self.failing_test(&state, vm) {
-            return Some(of_test);
+        let Some(replica) = replica.filter(|_| at_rest) else { return self.run_status(vm) };
+        if let Some(test_status) = self.failing_test(&state, vm) {
+            return Some(test_status);
         }
-        match self.try_out(replica, Freshness::Recent).await.map(|verdict| refusal(&verdict)) {
-            Ok(Some(fault)) => Some(RunFigures { fault: Some(fault), ..self.figures(vm).unwrap_or_default() }),
-            Ok(None) => self.figures(vm).filter(|figures| figures.fault.is_none()),
-            Err(_) => self.figures(vm),
+        match self.check_replica(replica, Freshness::Recent).await.map(|verdict| refusal(&verdict)) {
+            Ok(Some(fault)) => Some(RunFigures { fault: Some(fault), ..self.run_status(vm).unwrap_or_default() }),
+            Ok(None) => self.run_status(vm).filter(|figures| figures.fault.is_none()),
+            Err(_) => self.run_status(vm),
         }
     }
 
     fn why_not_running(&self, state: &State, replica: &Replica) -> Option<Refusal> {
         let promotion = state.vm(replica.vm.id).promotion.filter(|promotion| promotion.holder == self.node.me)?;
-        not_running(replica, promotion, self.node.runs.lock().get(&replica.vm.id)?)
+        not_running_error(replica, promotion, self.node.failover_progress.lock().get(&replica.vm.id)?)
             .filter(|_| !state.stays_off(replica.vm.id))
     }
 
@@ -93,20 +93,20 @@ impl Admissions {
     pub(in crate::failover) fn failing_test(&self, state: &State, vm: VmId) -> Option<RunFigures> {
         state.vm(vm).test?;
         let is_failing = |run: &&RunFigures| run.fault.is_some() && Step::of(&run.step).is_some_and(Step::is_starting);
-        self.node.runs.lock().get(&vm).filter(is_failing).cloned()
+        self.node.failover_progress.lock().get(&vm).filter(is_failing).cloned()
     }
 
-    fn note(&self, replica: &Replica, obstacle: Option<Refusal>, kind: &'static str) {
+    fn record_obstacle(&self, replica: &Replica, obstacle: Option<Refusal>, kind: &'static str) {
         let (vm, message) = (replica.vm.id, obstacle.as_ref().map(ToString::to_string));
-        if self.replicas.obstacles.note(vm, obstacle) {
+        if self.replicas.obstacles.update(vm, obstacle) {
             let message = format!("{} cannot run on this host: {}", replica.vm.name, message.unwrap_or_default());
             self.node.events.record(Happening::critical(kind, message).vm(vm).node(&self.node.name));
         }
     }
 
     /// Returns this host's status in the failover of `vm`. Without a failover, reports any obstacle to running the VM.
-    pub fn figures(&self, vm: VmId) -> Option<RunFigures> {
-        let obstacle = || Some(RunFigures { fault: Some(self.replicas.obstacles.of(vm)?), ..RunFigures::default() });
-        self.node.runs.lock().get(&vm).cloned().or_else(obstacle)
+    pub fn run_status(&self, vm: VmId) -> Option<RunFigures> {
+        let obstacle = || Some(RunFigures { fault: Some(self.replicas.obstacles.get(vm)?), ..RunFigures::default() });
+        self.node.failover_progress.lock().get(&vm).cloned().or_else(obstacle)
     }
 }

@@ -25,7 +25,7 @@ use tokio::time::timeout;
 
 use super::network;
 use crate::codes;
-use crate::decide::failover::command;
+use crate::decide::failover::launch_command;
 use crate::decide::failover::next_task::{HostFacts, RunProgress, Task};
 use crate::decide::failover::own_points::may_remove_earlier_points;
 use crate::failover::SERVICE_DEADLINE;
@@ -36,11 +36,11 @@ use crate::node::vm_locations;
 use crate::replica_host::replicas::SharedStore;
 
 /// Suffix for the name of a test VM, as in Hyper-V.
-const TEST_NAME: &str = " - Test";
+const TEST_NAME_SUFFIX: &str = " - Test";
 
 /// A failover or test instance of a VM that the committed state requires on this host.
 #[derive(Clone)]
-pub(in crate::failover) struct Wanted {
+pub(in crate::failover) struct DesiredRun {
     pub(in crate::failover) replica: Replica,
     /// The ID of this run.
     pub(in crate::failover) id: PromotionId,
@@ -51,13 +51,13 @@ pub(in crate::failover) struct Wanted {
     /// Whether earlier recovery points can be pruned: the failover is complete and `point` is not being verified.
     completed: bool,
     /// Whether `point` is verified in the background while the VM runs.
-    verifies: bool,
+    needs_verification: bool,
 }
 
-impl Wanted {
+impl DesiredRun {
     /// Returns the ID under which the VM is registered with the VM service.
     pub(super) fn vm(&self) -> VmId {
-        if self.test { test_vm(self.id) } else { self.replica.vm.id }
+        if self.test { test_vm_id(self.id) } else { self.replica.vm.id }
     }
 
     pub(super) fn is_raw(&self, target: &DiskTarget) -> bool {
@@ -66,7 +66,7 @@ impl Wanted {
     }
 
     /// Returns true if the committed state still requires this run.
-    pub(in crate::failover) fn stands(&self, state: &State) -> bool {
+    pub(in crate::failover) fn is_current(&self, state: &State) -> bool {
         let vm = state.vm(self.replica.vm.id);
         match self.test {
             true => vm.test.is_some_and(|test| test.id == self.id),
@@ -79,28 +79,29 @@ impl Wanted {
 }
 
 /// Returns the UUID of the VM for the test failover `id`.
-pub fn test_vm(id: PromotionId) -> VmId {
+pub fn test_vm_id(id: PromotionId) -> VmId {
     VmId(uuid::Builder::from_random_bytes(id.0.to_be_bytes()).into_uuid())
 }
 
-pub(in crate::failover) fn silent(what: &str) -> Refusal {
+pub(in crate::failover) fn service_timeout_error(action: &str) -> Refusal {
     Refusal::new(
         Class::Unreachable,
         codes::VM_SERVICE_SILENT,
-        format!("timed out waiting for the VM service to {what}"),
+        format!("timed out waiting for the VM service to {action}"),
     )
     .remedy("run `landfall node list` to check the host's VM service, and check that libvirt responds")
 }
 
 impl FailedOverVms {
     /// Forgets the runs that should no longer be up, so that they are restarted if they are required again.
-    pub(in crate::failover) fn forget_runs(&self, state: &State) {
+    pub(in crate::failover) fn prune_runs(&self, state: &State) {
         let present: BTreeSet<_> = state.failovers().filter_map(|vm| Some(state.running(vm.id)?.id)).collect();
-        self.first_starts.lock().retain(|id, _| present.contains(id));
+        self.start_attempts.lock().retain(|id, _| present.contains(id));
         let mut wanted = BTreeSet::new();
         for vm in state.failovers() {
             wanted.extend(vm.test.filter(|test| test.node == self.node.me).map(|test| test.id));
-            let is_open = vm.promotion.is_some_and(|one| one.holder == self.node.me && !one.state.is_over());
+            let is_open =
+                vm.promotion.is_some_and(|failover| failover.holder == self.node.me && !failover.state.is_over());
             if is_open
                 && state.moves_in_as(vm.id).is_none()
                 && state.planned_restart(vm.id).is_none()
@@ -109,11 +110,11 @@ impl FailedOverVms {
                 wanted.extend(state.running(vm.id).map(|running| running.id));
             }
         }
-        self.settled.lock().retain(|(id, _)| wanted.contains(id));
+        self.settled_runs.lock().retain(|(id, _)| wanted.contains(id));
     }
 
-    pub(in crate::failover) fn progress_of(&self, run: &Wanted) -> RunProgress {
-        let settled = self.settled.lock();
+    pub(in crate::failover) fn run_progress(&self, run: &DesiredRun) -> RunProgress {
+        let settled = self.settled_runs.lock();
         if settled.contains(&(run.id, run.completed)) {
             RunProgress::Settled
         } else if settled.contains(&(run.id, !run.completed)) {
@@ -124,132 +125,133 @@ impl FailedOverVms {
     }
 
     /// Reports the status of the started runs of `vm`. A VM has one status, so a move or restore overrides a test.
-    pub(in crate::failover) fn watch_runs(&self, state: &State, vm: &VmRecord<'_>, facts: &HostFacts) {
+    pub(in crate::failover) fn report_runs(&self, state: &State, vm: &VmRecord<'_>, facts: &HostFacts) {
         let is_busy =
             || vm.is_leaving_or_branched() || vm.returning.is_some() || state.site.restore_of(vm.id).is_some();
         if facts.is_test_up
             && !is_busy()
             && let Some(test) = vm.test
         {
-            self.show(vm.id, test_vm(test.id));
+            self.report_vm_state(vm.id, test_vm_id(test.id));
         }
         if facts.run == RunProgress::Settled {
-            self.show(vm.id, vm.id);
+            self.report_vm_state(vm.id, vm.id);
         }
     }
 
     /// Returns the run that the test failover of `vm` requires, if any.
-    pub(in crate::failover) fn wanted_test(&self, state: &State, vm: &VmRecord<'_>) -> Option<Wanted> {
+    pub(in crate::failover) fn desired_test(&self, state: &State, vm: &VmRecord<'_>) -> Option<DesiredRun> {
         let &TestRun { id, point, .. } = vm.test?;
-        let replica = state.replica_of_point(&self.replicas.known_history(state, vm.id)?, point);
-        Some(Wanted { replica, id, failover: id, point, test: true, completed: false, verifies: false })
+        let replica = state.replica_of_point(&self.replicas.cached_replica(state, vm.id)?, point);
+        Some(DesiredRun { replica, id, failover: id, point, test: true, completed: false, needs_verification: false })
     }
 
     /// Returns the run that the VM's failover requires on this host. `None` until a restart has chosen its point.
-    pub(in crate::failover) fn wanted_failover(&self, state: &State, record: &VmRecord<'_>) -> Option<Wanted> {
+    pub(in crate::failover) fn desired_failover(&self, state: &State, record: &VmRecord<'_>) -> Option<DesiredRun> {
         let vm = record.id;
         let promotion = record.promotion.filter(|promotion| promotion.holder == self.node.me)?;
-        let replica = &self.replicas.known_history(state, vm)?;
+        let replica = &self.replicas.cached_replica(state, vm)?;
         let Running { id, point, .. } = state.running(vm)?;
         let point = point.or(promotion.state.is_over().then_some(promotion.point))?;
-        Some(Wanted {
+        Some(DesiredRun {
             replica: state.replica_of_point(replica, point),
             id,
             failover: promotion.id,
             point,
             test: false,
             completed: may_remove_earlier_points(state, vm) && !self.replicas.is_verifying(vm, point.sequence),
-            verifies: promotion.kind == FailoverKind::Unplanned || id != promotion.id,
+            needs_verification: promotion.kind == FailoverKind::Unplanned || id != promotion.id,
         })
     }
 
     /// Updates the status of `vm` from the VM service's report on `run_vm`, which is `vm` or its test copy.
-    fn show(&self, vm: VmId, run_vm: VmId) {
+    fn report_vm_state(&self, vm: VmId, run_vm: VmId) {
         let Some(report) = self.node.vms.vm(run_vm) else { return };
         let step = match report.state {
             VmState::Running => Step::Running,
             VmState::Stopped => Step::Stopped,
         };
-        self.tasks.step(vm, step, Some(run_vm));
+        self.tasks.set_step(vm, step, Some(run_vm));
         // Show replication errors only for a running VM. A stopped VM's error must explain why it is off.
-        let ahead = self.senders.figures_ahead(vm).filter(|_| step == Step::Running).and_then(|figures| figures.fault);
-        self.tasks.fault(vm, Task::Watch, report.fault.or(ahead));
+        let send_error =
+            self.senders.precopy_status(vm).filter(|_| step == Step::Running).and_then(|figures| figures.fault);
+        self.tasks.set_error(vm, Task::Watch, report.fault.or(send_error));
     }
 
     /// Creates the images, registers the VM and starts it. Idempotent.
-    pub(in crate::failover) async fn bring_up(&self, run: Wanted) -> Result<(), Refusal> {
+    pub(in crate::failover) async fn start_run(&self, run: DesiredRun) -> Result<(), Refusal> {
         let vm = run.replica.vm.id;
-        self.replicas.chosen.forget(vm);
-        self.tasks.step(vm, Step::Preparing, Some(run.vm()));
+        self.replicas.pins.release_failover_pin(vm);
+        self.tasks.set_step(vm, Step::Preparing, Some(run.vm()));
         if !run.test && self.has_migrated(&run).await? {
-            self.settled.lock().insert((run.id, run.completed));
+            self.settled_runs.lock().insert((run.id, run.completed));
             return Ok(());
         }
         if !run.test {
-            self.refuse_lost(vm).await?;
-            if self.was_started(vm, run.id).await? && !self.local.runs_now(vm).await? {
+            self.ensure_images_exist(vm).await?;
+            if self.was_started(vm, run.id).await? && !self.local.is_running_now(vm).await? {
                 // The home site may have taken the VM over while this host was down.
-                takeover::ask_home(&self.node, vm).await?;
+                takeover::query_home_site(&self.node, vm).await?;
             }
         }
         let store = self.replicas.store(&run.replica).await?;
-        let Wanted { id, test, .. } = run;
+        let DesiredRun { id, test, .. } = run;
         if !test {
             let mut guard = Arc::clone(&store).lock_owned().await;
             let (replicas, replica) = (self.replicas.clone(), run.replica.clone());
-            blocking(move || replicas.make_room(&replica, &mut guard)).await?;
+            blocking(move || replicas.free_space_for_failover(&replica, &mut guard)).await?;
         }
         let folder = self.prepare_images(&run, &store).await?;
         let folder = self.shorten_chains(&run, &store, folder).await?;
-        self.guard_points(vm).await?;
+        self.lock_backing_files(vm).await?;
         if !test {
             // This commit tells a host that was partitioned whether the failover has been cancelled or moved.
-            self.tasks.commit(vm, FailoverStep::Start { id: run.failover }).await?;
-            if self.node.state().moves_in_as(vm).is_some() || !run.stands(&self.node.state()) {
+            self.tasks.commit_step(vm, FailoverStep::Start { id: run.failover }).await?;
+            if self.node.state().moves_in_as(vm).is_some() || !run.is_current(&self.node.state()) {
                 return Ok(());
             }
-            self.record_life(vm).await?;
-            self.close_moved_out(&run, &store).await?;
+            self.record_incarnation(vm).await?;
+            self.close_previous_run(&run, &store).await?;
         }
         let own = folder.own_disks()?.unwrap_or_default();
-        let completed = self.settle_points(&run, &store, &folder, &own).await?;
+        let completed = self.verify_and_prune_points(&run, &store, &folder, &own).await?;
         if !test {
             // The VM may still be locked from when this site was its primary.
             self.restores.set_lock(vm, is_barred_by_takeover(&self.node.state(), vm)).await?;
         }
-        self.tasks.step(vm, Step::Starting, Some(run.vm()));
+        self.tasks.set_step(vm, Step::Starting, Some(run.vm()));
         // The images are ready. Wait for the VM's turn in the boot order.
         let mut states = self.node.consensus.watch_state();
-        drop(states.wait_for(|state| state.start_of(vm) != Start::Later || !run.stands(state)).await);
-        if !run.stands(&self.node.state()) {
+        drop(states.wait_for(|state| state.start_of(vm) != Start::Later || !run.is_current(state)).await);
+        if !run.is_current(&self.node.state()) {
             return Ok(());
         }
-        self.start(&run, &folder, own.clone()).await?;
+        self.register_and_start(&run, &folder, own.clone()).await?;
         self.failbacks.forget_old_images(vm, &own).await?;
-        self.settled.lock().insert((id, completed));
+        self.settled_runs.lock().insert((id, completed));
         Ok(())
     }
 
     /// Starts verifying the run's recovery point, or unpins it if it was copied in full. If the failover is complete,
     /// prunes the earlier points and returns true.
-    async fn settle_points(
+    async fn verify_and_prune_points(
         &self,
-        run: &Wanted,
+        run: &DesiredRun,
         store: &SharedStore,
         folder: &RunFolder,
         own: &OwnDisks,
     ) -> Result<bool, Refusal> {
-        let Wanted { id, point, .. } = *run;
+        let DesiredRun { id, point, .. } = *run;
         let vm = run.replica.vm.id;
         let all_raw = own.disks.is_empty() && folder.point().entry().disks.iter().all(|disk| run.is_raw(&disk.target));
-        let is_unread = run.verifies && !all_raw && store.lock().await.is_unread(point.sequence);
-        if is_unread && let Err(refusal) = self.replicas.prove(vm, Some(point.sequence), true).await {
+        let is_unread = run.needs_verification && !all_raw && store.lock().await.is_unread(point.sequence);
+        if is_unread && let Err(refusal) = self.replicas.verify_point(vm, Some(point.sequence), true).await {
             tracing::warn!(%vm, %refusal, "could not start verifying the recovery point; starting the VM anyway");
         }
         let is_compared = !folder.is_of_branch();
         let completed = run.completed && !self.replicas.is_verifying(vm, point.sequence);
         if completed {
-            self.mark_taken_points(&self.node.vms.service()?.list().await?).await?;
+            self.mark_overwritten_points(&self.node.vms.service()?.list().await?).await?;
         }
         let (mut guard, now) = (Arc::clone(store).lock_owned().await, self.node.outside.clock.wall());
         let first_own = self.node.state().first_own_point(vm).unwrap_or(u64::MAX);
@@ -273,7 +275,7 @@ impl FailedOverVms {
         })
         .await?;
         if completed || all_raw {
-            self.replicas.record(vm, run.replica.epoch, &*store.lock().await);
+            self.replicas.refresh_stats(vm, run.replica.epoch, &*store.lock().await);
         }
         Ok(completed)
     }
@@ -286,7 +288,7 @@ impl FailedOverVms {
 
     /// Returns true if the VM was started here and now runs on another host. Before the first start, fails while an old
     /// copy runs on another host, and archives the local old copy.
-    async fn has_migrated(&self, run: &Wanted) -> Result<bool, Refusal> {
+    async fn has_migrated(&self, run: &DesiredRun) -> Result<bool, Refusal> {
         let vm = run.replica.vm.id;
         let was_started = self.was_started(vm, run.id).await?;
         // A VM that has never been at this site has no old copy here, and its failover waits for no other host.
@@ -298,10 +300,10 @@ impl FailedOverVms {
             return Ok(elsewhere.is_err() && self.node.vms.vm(vm).is_none_or(|report| report.state != VmState::Running));
         }
         elsewhere?;
-        self.set_old_copy_aside(vm).await.map(|()| false)
+        self.archive_old_copy(vm).await.map(|()| false)
     }
 
-    async fn start(&self, run: &Wanted, folder: &RunFolder, own: OwnDisks) -> Result<(), Refusal> {
+    async fn register_and_start(&self, run: &DesiredRun, folder: &RunFolder, own: OwnDisks) -> Result<(), Refusal> {
         let service = self.node.vms.service()?;
         let vm = spec_at_point(run, folder);
         let launch = &vm.launch;
@@ -312,63 +314,63 @@ impl FailedOverVms {
             .map(|disk| (disk.target.clone(), folder.image(&disk.target, run.is_raw(&disk.target))))
             .chain(own.new.clone())
             .collect();
-        let command = command(launch, &images);
+        let command = launch_command(launch, &images);
         let startable = !command.is_empty();
         let images = images.into_iter().map(|(target, path)| StartupImage { target, path }).collect();
         let name = match run.test {
             true => test_name(&run.replica.vm.name)?,
             false => run.replica.vm.name.clone(),
         };
-        let (state, replica, id, at) = (self.node.state(), run.replica.clone(), run.id, folder.places());
-        let network = blocking(move || network::decide(&state, &replica, id, &at)).await?;
+        let (state, replica, id, paths) = (self.node.state(), run.replica.clone(), run.id, folder.places());
+        let network = blocking(move || network::load_or_create(&state, &replica, id, &paths)).await?;
         let spec = VmSpec { id: run.vm(), name, adapters: network.adapters, ..vm.clone() };
-        let run_as = Some(Startup { test: run.test, command, images, seed: network.seed });
-        let mut terms = self.local.terms(&run.replica).await?;
+        let startup = Some(Startup { test: run.test, command, images, seed: network.seed });
+        let mut terms = self.local.start_terms(&run.replica).await?;
         terms.own_disks = own.disks.into_iter().filter(|disk| !own.new.contains_key(disk)).collect();
         if self.node.vms.abilities().await?.connects_tests {
-            terms.in_drill = self.test_networks.plug(&self.node, vm.id, run.id).await?;
+            terms.in_drill = self.test_networks.connect_vm(&self.node, vm.id, run.id).await?;
         }
-        self.register(run, spec, run_as, &terms).await?;
+        self.register_vm(run, spec, startup, &terms).await?;
         let boot = service.boot_id();
         if !run.test && folder.started_in().is_none() {
-            self.track_from_start(vm.id, folder).await;
+            self.start_change_tracking(vm.id, folder).await;
         }
-        if self.local.is_left_off(run, folder, &boot).await? {
+        if self.local.should_stay_off(run, folder, &boot).await? {
             // Stopping tells the VM service not to start the VM when it becomes a regular VM of this host.
-            self.stop(service.as_ref(), run.vm()).await?;
+            self.stop_vm(service.as_ref(), run.vm()).await?;
             folder.record_start(&boot)?;
         }
-        let is_barred = !run.test && self.local.last_lock(vm.id) == Some(true);
+        let is_barred = !run.test && self.local.cached_lock_state(vm.id) == Some(true);
         if startable && !is_barred && folder.started_in().as_ref() != Some(&boot) {
             // The failover may be cancelled while this call is queued.
             let mut stands = false;
             let start = async {
-                stands = run.stands(&self.node.state());
+                stands = run.is_current(&self.node.state());
                 if stands { service.start(run.vm()).await } else { Ok(()) }
             };
-            self.tasks.in_turn("start a VM", start).await?;
+            self.tasks.call_service("start a VM", start).await?;
             if !stands {
                 return Ok(());
             }
             folder.record_start(&boot)?;
-            let what = if run.test { "a test copy of" } else { "the failed-over VM" };
+            let subject = if run.test { "a test copy of" } else { "the failed-over VM" };
             let message = format!(
-                "{what} {} started on this host from recovery point {}",
+                "{subject} {} started on this host from recovery point {}",
                 run.replica.vm.name, run.point.sequence
             );
             let event = Happening::info("failover_started", message).vm(run.replica.vm.id).node(&self.node.name);
             self.node.events.record(event);
             // Wait for a fresh report. An older one would raise an alert that the VM has stopped.
-            self.node.vms.until_reported(run.vm(), true).await;
+            self.node.vms.wait_for_power_state(run.vm(), true).await;
         }
         Ok(())
     }
 
-    pub(in crate::failover) async fn register(
+    pub(in crate::failover) async fn register_vm(
         &self,
-        run: &Wanted,
+        run: &DesiredRun,
         vm: VmSpec,
-        run_as: Option<Startup>,
+        startup: Option<Startup>,
         terms: &Terms,
     ) -> Result<(), Refusal> {
         let service = self.node.vms.service()?;
@@ -377,22 +379,22 @@ impl FailedOverVms {
             primary: run.replica.primary.clone(),
             epoch: run.replica.epoch,
             folder: self.replicas.folder(&run.replica.storage, run.replica.vm.id)?,
-            run: run_as,
+            run: startup,
         };
-        self.tasks.in_turn("register a VM", service.register_with(&registration, terms)).await
+        self.tasks.call_service("register a VM", service.register_with(&registration, terms)).await
     }
 
-    pub(in crate::failover) async fn stop(&self, service: &dyn VmService, vm: VmId) -> Result<(), Refusal> {
+    pub(in crate::failover) async fn stop_vm(&self, service: &dyn VmService, vm: VmId) -> Result<(), Refusal> {
         match timeout(SERVICE_DEADLINE, service.stop(vm)).await {
             Ok(Err(refusal)) if refusal.class == Class::NotFound => Ok(()),
             Ok(done) => done,
-            Err(_) => Err(silent("stop a VM")),
+            Err(_) => Err(service_timeout_error("stop a VM")),
         }
     }
 }
 
 /// Returns the VM with the disks of the run's recovery point. Disks may have been added, detached or excluded since.
-fn spec_at_point(run: &Wanted, folder: &RunFolder) -> VmSpec {
+fn spec_at_point(run: &DesiredRun, folder: &RunFolder) -> VmSpec {
     let targets = run.replica.vm.disks.iter().map(|disk| disk.target.clone());
     let absent: Vec<DiskTarget> = targets.filter(|target| !folder.has(target)).collect();
     let disks = folder.point().entry().specs().into_iter().map(|(disk, _)| disk).collect();
@@ -401,8 +403,8 @@ fn spec_at_point(run: &Wanted, folder: &RunFolder) -> VmSpec {
 
 /// Returns the name of a test VM, truncating the original name so that the suffix fits.
 fn test_name(vm: &VmName) -> Result<VmName, Refusal> {
-    let kept: String = vm.as_str().chars().take(VM_NAME_MAX - TEST_NAME.len()).collect();
-    format!("{}{TEST_NAME}", kept.trim_end()).parse()
+    let kept: String = vm.as_str().chars().take(VM_NAME_MAX - TEST_NAME_SUFFIX.len()).collect();
+    format!("{}{TEST_NAME_SUFFIX}", kept.trim_end()).parse()
 }
 
 #[cfg(test)]

@@ -7,17 +7,17 @@ use std::path::Path;
 use fatfs::{Date, DateTime, FileSystem, FormatVolumeOptions, FsOptions, Time, TimeProvider, format_volume};
 use landfall_proto::Refusal;
 
-use crate::decide::failover::seed::{LABEL, Seed};
+use crate::decide::failover::seed::{Seed, VOLUME_LABEL};
 use landfall_replica::image::durable::{self, fault};
 
 /// Size of the image, many times the largest possible network configuration.
-const BYTES: usize = 1 << 20;
+const IMAGE_BYTES: usize = 1 << 20;
 
 /// Gives every file the same timestamp, which makes images reproducible. The guest ignores timestamps.
 #[derive(Debug)]
-struct Fixed;
+struct FixedTime;
 
-impl TimeProvider for Fixed {
+impl TimeProvider for FixedTime {
     fn get_current_date(&self) -> Date {
         Date { year: 2000, month: 1, day: 1 }
     }
@@ -29,17 +29,17 @@ impl TimeProvider for Fixed {
 
 /// Writes the seed image atomically.
 pub(in crate::failover) fn write(path: &Path, seed: &Seed) -> Result<(), Refusal> {
-    let bytes = image(seed).map_err(|error| fault("write", path, &error))?;
+    let bytes = build_image(seed).map_err(|error| fault("write", path, &error))?;
     durable::replace(path, &bytes)
 }
 
-fn image(seed: &Seed) -> io::Result<Vec<u8>> {
-    let mut bytes = vec![0; BYTES];
+fn build_image(seed: &Seed) -> io::Result<Vec<u8>> {
+    let mut bytes = vec![0; IMAGE_BYTES];
     let mut label = [b' '; 11];
-    label[..LABEL.len()].copy_from_slice(LABEL.as_bytes());
+    label[..VOLUME_LABEL.len()].copy_from_slice(VOLUME_LABEL.as_bytes());
     format_volume(Cursor::new(&mut bytes[..]), FormatVolumeOptions::new().volume_label(label))?;
     {
-        let volume = FileSystem::new(Cursor::new(&mut bytes[..]), FsOptions::new().time_provider(&Fixed))?;
+        let volume = FileSystem::new(Cursor::new(&mut bytes[..]), FsOptions::new().time_provider(&FixedTime))?;
         for (name, content) in seed.files() {
             volume.root_dir().create_file(name)?.write_all(content.as_bytes())?;
         }
@@ -108,8 +108,8 @@ mod tests {
 
     #[test]
     fn an_image_is_the_same_each_time_and_holds_no_more_than_it_can() {
-        assert_eq!(image(&sample()).unwrap(), image(&sample()).unwrap());
-        let large = Seed { user_data: "x".repeat(BYTES), ..sample() };
-        assert!(image(&large).is_err());
+        assert_eq!(build_image(&sample()).unwrap(), build_image(&sample()).unwrap());
+        let large = Seed { user_data: "x".repeat(IMAGE_BYTES), ..sample() };
+        assert!(build_image(&large).is_err());
     }
 }

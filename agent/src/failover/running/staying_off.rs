@@ -7,7 +7,7 @@ use landfall_replica::folder::run::RunFolder;
 use landfall_store::state::Start;
 use landfall_vm::service::VmState;
 
-use super::runs::Wanted;
+use super::runs::DesiredRun;
 use crate::decide::vms::verb::change_command;
 use crate::failover::hosts::LocalVms;
 use crate::node::Node;
@@ -22,24 +22,29 @@ pub(crate) async fn set_stays_off(node: &Node, vm: VmId, stays_off: bool) -> Res
 
 impl LocalVms {
     /// Asks the VM service whether `vm` is running, because the cached report may predate a stop.
-    pub(in crate::failover) async fn runs_now(&self, vm: VmId) -> Result<bool, Refusal> {
+    pub(in crate::failover) async fn is_running_now(&self, vm: VmId) -> Result<bool, Refusal> {
         let listed = self.node.vms.service()?.list().await?;
         Ok(listed.iter().any(|report| report.vm.id == vm && report.state == VmState::Running))
     }
 
     /// Returns true if the VM should not be started in this `boot`, because it arrived off or was stopped on purpose.
-    pub(super) async fn is_left_off(&self, run: &Wanted, folder: &RunFolder, boot: &str) -> Result<bool, Refusal> {
+    pub(super) async fn should_stay_off(
+        &self,
+        run: &DesiredRun,
+        folder: &RunFolder,
+        boot: &str,
+    ) -> Result<bool, Refusal> {
         let state = self.node.state();
         let vm = run.replica.vm.id;
-        let is_meant = match folder.started_in() {
+        let is_intended = match folder.started_in() {
             None => state.start_of(vm) == Start::Never || state.stays_off(vm),
             Some(started_in) => started_in != boot && state.stays_off(vm),
         };
-        Ok(is_meant && !run.test && !self.runs_now(vm).await?)
+        Ok(is_intended && !run.test && !self.is_running_now(vm).await?)
     }
 
     /// Clears the stay-off flag of a VM that was started outside Landfall.
-    pub(in crate::failover) async fn record_start(&self, vm: VmId) -> Result<(), Refusal> {
-        if self.runs_now(vm).await? { set_stays_off(&self.node, vm, false).await } else { Ok(()) }
+    pub(in crate::failover) async fn record_external_start(&self, vm: VmId) -> Result<(), Refusal> {
+        if self.is_running_now(vm).await? { set_stays_off(&self.node, vm, false).await } else { Ok(()) }
     }
 }

@@ -12,14 +12,14 @@ use crate::failover::hosts::LocalVms;
 use crate::node::blocking::blocking;
 
 impl LocalVms {
-    pub(in crate::failover) async fn terms(&self, replica: &Replica) -> Result<Terms, Refusal> {
-        let (state, own) = (self.node.state(), self.retired_here(replica.vm.id).await?);
+    pub(in crate::failover) async fn start_terms(&self, replica: &Replica) -> Result<Terms, Refusal> {
+        let (state, archived) = (self.node.state(), self.archived_definition(replica.vm.id).await?);
         let mut terms = Terms::default();
         terms.primary = Some(replica.primary.clone());
         terms.trusted = state.is_trusted(&replica.primary);
         terms.left_by = state.left_by(replica.vm.id).map(|id| id.to_string());
         terms.networks = state.allowance(&replica.primary).networks;
-        if let Some(definition) = own.as_ref().or(state.home_definition(replica.vm.id)) {
+        if let Some(definition) = archived.as_ref().or(state.home_definition(replica.vm.id)) {
             terms.retired = Some(definition.xml.clone());
             terms.left_from_here = definition.node == self.node.name;
         }
@@ -28,16 +28,18 @@ impl LocalVms {
 
     /// Commits the definition that `vm` had when it left this host, so that any host of its home site can start it.
     pub(in crate::failover) async fn share_definition(&self, vm: VmId) -> Result<(), Refusal> {
-        let (state, own) = (self.node.state(), self.retired_here(vm).await?);
-        let is_new = |own: &HomeDefinition| state.home_definition(vm).is_none_or(|known| known.left_by != own.left_by);
-        let fits =
-            |own: &HomeDefinition| state.level >= feature::HOME_DEFINITIONS && own.xml.len() <= HOME_DEFINITION_MAX;
-        let Some(definition) = own.filter(is_new).filter(fits).map(Box::new) else { return Ok(()) };
+        let (state, archived) = (self.node.state(), self.archived_definition(vm).await?);
+        let is_new =
+            |archived: &HomeDefinition| state.home_definition(vm).is_none_or(|known| known.left_by != archived.left_by);
+        let fits = |archived: &HomeDefinition| {
+            state.level >= feature::HOME_DEFINITIONS && archived.xml.len() <= HOME_DEFINITION_MAX
+        };
+        let Some(definition) = archived.filter(is_new).filter(fits).map(Box::new) else { return Ok(()) };
         self.node.proposer.commit(Command::RetainDefinition { form: Form, vm, definition }).await.map(drop)
     }
 
     /// Returns the definition that this host's VM service archived when `vm` last left its home site.
-    async fn retired_here(&self, vm: VmId) -> Result<Option<HomeDefinition>, Refusal> {
+    async fn archived_definition(&self, vm: VmId) -> Result<Option<HomeDefinition>, Refusal> {
         let (state, node) = (self.node.state(), self.node.name.clone());
         let path = self.node.config.vm_service.as_ref().map(|service| service.path.clone());
         let Some((path, left_by)) = path.zip(state.left_by(vm)).filter(|_| state.homes.contains(&vm)) else {

@@ -19,70 +19,70 @@ use landfall_store::state::VmRecord;
 use landfall_vm::service::VmRole;
 use tokio::time::timeout;
 
-use super::runs::{silent, test_vm};
+use super::runs::{service_timeout_error, test_vm_id};
 use crate::failover::running::FailedOverVms;
 use crate::failover::{CHECK_INTERVAL, SERVICE_DEADLINE};
 use crate::node::blocking::blocking;
 use crate::node::changes::{Changed, Changes};
 
 /// How long a folder is assumed to have no tests. Also delays finding a test on storage that was unavailable.
-const CLEAN_FOR: Duration = Duration::from_secs(60);
+const CLEAN_CACHE_TTL: Duration = Duration::from_secs(60);
 
 /// A cache of the replicas whose folders had no test files.
 #[derive(Debug, Default)]
-struct Clean {
+struct CleanFolders {
     since: Time,
     vms: BTreeSet<VmId>,
 }
 
-impl Clean {
+impl CleanFolders {
     /// Returns true if the folder of `vm` needs scanning. `has_test` means that test files may have appeared.
-    fn is_due(&self, vm: VmId, tested: bool) -> bool {
-        tested || !self.vms.contains(&vm)
+    fn needs_scan(&self, vm: VmId, has_test: bool) -> bool {
+        has_test || !self.vms.contains(&vm)
     }
 
     /// Clears the cache if it has expired.
-    fn forget(&mut self, now: Time) {
-        if now.since(self.since) >= CLEAN_FOR {
+    fn clear_if_expired(&mut self, now: Time) {
+        if now.since(self.since) >= CLEAN_CACHE_TTL {
             *self = Self { since: now, vms: BTreeSet::new() };
         }
     }
 
     /// Caches the `scanned` VMs as clean, except those with tests in `found`.
-    fn found(&mut self, looked: Vec<VmId>, found: &BTreeMap<VmId, Vec<PromotionId>>) {
-        self.vms.extend(looked);
+    fn record_scan(&mut self, scanned: Vec<VmId>, found: &BTreeMap<VmId, Vec<PromotionId>>) {
+        self.vms.extend(scanned);
         self.vms.retain(|vm| !found.contains_key(vm));
     }
 }
 
 impl FailedOverVms {
     pub(in crate::failover) fn is_test_up(&self, vm: &VmRecord<'_>) -> bool {
-        vm.test.is_some_and(|test| self.settled.lock().contains(&(test.id, false)))
+        vm.test.is_some_and(|test| self.settled_runs.lock().contains(&(test.id, false)))
     }
 
     /// Cleans up finished test failovers in a loop, until the agent shuts down.
-    pub(in crate::failover) async fn end_old_tests(&self) {
-        let (mut changes, mut clean) = (Changes::at(&self.node, CHECK_INTERVAL), Clean::default());
+    pub(in crate::failover) async fn run_test_cleanup(&self) {
+        let (mut changes, mut clean) = (Changes::subscribe(&self.node, CHECK_INTERVAL), CleanFolders::default());
         let mut last_found = BTreeMap::new();
         while let Some(changed) = changes.next().await {
             let state = self.node.state();
             if matches!(&changed, Changed::Committed(before) if state.runs_changed_since(before).is_empty()) {
                 continue;
             }
-            self.end_test_vms(&state);
-            clean.forget(self.node.outside.clock.now());
-            let folders = self.replicas.test_folders(&state, |vm| clean.is_due(vm, state.vm(vm).test.is_some()));
+            self.remove_stale_test_vms(&state);
+            clean.clear_if_expired(self.node.outside.clock.now());
+            let folders = self.replicas.test_folders(&state, |vm| clean.needs_scan(vm, state.vm(vm).test.is_some()));
             if folders.is_empty() {
                 continue;
             }
-            let looked: Vec<VmId> = folders.iter().map(|(vm, _)| *vm).collect();
+            let scanned: Vec<VmId> = folders.iter().map(|(vm, _)| *vm).collect();
             let earlier = std::mem::take(&mut last_found);
-            let Ok(found) = blocking(move || Ok(with_tests(&folders, &earlier))).await else { continue };
+            let Ok(found) = blocking(move || Ok(find_tests(&folders, &earlier))).await else { continue };
             last_found.clone_from(&found);
-            clean.found(looked, &found);
+            clean.record_scan(scanned, &found);
             // A test that has no images yet can create them and end before the next search.
             clean.vms.retain(|vm| state.vm(*vm).test.is_none());
-            self.end_images(&state, found);
+            self.remove_stale_test_images(&state, found);
         }
     }
 
@@ -92,56 +92,58 @@ impl FailedOverVms {
         blocking(move || Ok(folders.iter().any(|(_, folder)| has_test_files(folder, id)))).await
     }
 
-    fn end_test_vms(&self, state: &State) {
-        let wanted: BTreeSet<VmId> = state.failovers().filter_map(|vm| vm.test).map(|test| test_vm(test.id)).collect();
+    fn remove_stale_test_vms(&self, state: &State) {
+        let wanted: BTreeSet<VmId> =
+            state.failovers().filter_map(|vm| vm.test).map(|test| test_vm_id(test.id)).collect();
         for report in self.node.vms.vms().as_deref().into_iter().flatten() {
             let vm = report.vm.id;
             if report.role == VmRole::Test && !wanted.contains(&vm) {
-                self.tasks.work(self, vm, |this| async move { this.end_test_vm(vm).await });
+                self.tasks.spawn_upkeep(self, vm, |this| async move { this.remove_test_vm(vm).await });
             }
         }
     }
 
-    fn end_images(&self, state: &State, found: BTreeMap<VmId, Vec<PromotionId>>) {
+    fn remove_stale_test_images(&self, state: &State, found: BTreeMap<VmId, Vec<PromotionId>>) {
         for (vm, tests) in found {
             let wanted = state.vm(vm).test.map(|test| test.id);
-            let left: Vec<PromotionId> = tests.into_iter().filter(|left| Some(*left) != wanted).collect();
+            let leftover: Vec<PromotionId> = tests.into_iter().filter(|leftover| Some(*leftover) != wanted).collect();
             // Delete images only after their test VM is gone.
-            let runs = |id: &PromotionId| self.node.vms.vm(test_vm(*id)).is_some();
-            if left.is_empty() || self.node.vms.vms().is_none() || left.iter().any(runs) {
+            let is_registered = |id: &PromotionId| self.node.vms.vm(test_vm_id(*id)).is_some();
+            if leftover.is_empty() || self.node.vms.vms().is_none() || leftover.iter().any(is_registered) {
                 continue;
             }
-            self.tasks.work(
-                self,
-                vm,
-                |this| async move { this.end_tests(&this.replicas.history(vm).await?, left).await },
-            );
+            self.tasks.spawn_upkeep(self, vm, |this| async move {
+                this.close_test_runs(&this.replicas.find_replica(vm).await?, leftover).await
+            });
         }
     }
 
     /// Catches up with the committed state, and returns true if no test failover uses the test VM `vm`.
-    async fn is_unwanted(&self, vm: VmId) -> Result<bool, Refusal> {
+    async fn has_test_ended(&self, vm: VmId) -> Result<bool, Refusal> {
         self.node.proposer.commit(Command::Probe).await?;
-        Ok(!self.node.state().failovers().filter_map(|vm| vm.test).any(|test| test_vm(test.id) == vm))
+        Ok(!self.node.state().failovers().filter_map(|vm| vm.test).any(|test| test_vm_id(test.id) == vm))
     }
 
-    async fn end_test_vm(&self, vm: VmId) -> Result<(), Refusal> {
-        if !self.is_unwanted(vm).await? {
+    async fn remove_test_vm(&self, vm: VmId) -> Result<(), Refusal> {
+        if !self.has_test_ended(vm).await? {
             return Ok(());
         }
         let service = self.node.vms.service()?;
-        self.stop(service.as_ref(), vm).await?;
-        timeout(SERVICE_DEADLINE, service.unregister(vm)).await.unwrap_or_else(|_| Err(silent("unregister a VM")))
+        self.stop_vm(service.as_ref(), vm).await?;
+        timeout(SERVICE_DEADLINE, service.unregister(vm))
+            .await
+            .unwrap_or_else(|_| Err(service_timeout_error("unregister a VM")))
     }
 
-    async fn end_tests(&self, replica: &Replica, left: Vec<PromotionId>) -> Result<(), Refusal> {
+    async fn close_test_runs(&self, replica: &Replica, leftover: Vec<PromotionId>) -> Result<(), Refusal> {
         // The last report can lack a test VM that has just been defined. Its images would then be kept as a branch.
         let listed = timeout(SERVICE_DEADLINE, self.node.vms.service()?.list()).await;
-        let listed = listed.unwrap_or_else(|_| Err(silent("list its VMs")))?;
-        for id in left {
-            if listed.iter().all(|report| report.vm.id != test_vm(id)) && self.is_unwanted(test_vm(id)).await? {
+        let listed = listed.unwrap_or_else(|_| Err(service_timeout_error("list its VMs")))?;
+        for id in leftover {
+            if listed.iter().all(|report| report.vm.id != test_vm_id(id)) && self.has_test_ended(test_vm_id(id)).await?
+            {
                 if let Some(why) = self.close_run(replica, id, End::Test(self.node.outside.clock.wall())).await? {
-                    self.announce_branch(replica, id, &why);
+                    self.report_kept_branch(replica, id, &why);
                     continue;
                 }
                 let message = format!("the test failover of {} has ended and was cleaned up", replica.vm.name);
@@ -155,7 +157,7 @@ impl FailedOverVms {
 
 /// Returns the tests that have files in the replica `folders`, by VM. A failed deletion leaves a folder whose name no
 /// longer identifies its test, so the tests found `earlier` are checked too.
-fn with_tests(
+fn find_tests(
     folders: &[(VmId, PathBuf)],
     earlier: &BTreeMap<VmId, Vec<PromotionId>>,
 ) -> BTreeMap<VmId, Vec<PromotionId>> {
@@ -178,27 +180,27 @@ mod tests {
         let folders = [(VmId(uuid::Uuid::from_u128(1)), replica.path().to_owned())];
         let [whole, partial] = [format!("test-{id}"), format!("run-{id}.begun")].map(|name| replica.path().join(name));
         std::fs::create_dir(&whole).unwrap();
-        let found = with_tests(&folders, &BTreeMap::new());
+        let found = find_tests(&folders, &BTreeMap::new());
         assert_eq!(found[&folders[0].0], [id]);
         std::fs::rename(&whole, &partial).unwrap();
-        assert_eq!(with_tests(&folders, &found), found);
+        assert_eq!(find_tests(&folders, &found), found);
         std::fs::remove_dir(&partial).unwrap();
-        assert!(with_tests(&folders, &found).is_empty());
+        assert!(find_tests(&folders, &found).is_empty());
     }
 
     #[test]
     fn a_folder_without_a_test_is_looked_at_again_after_a_minute_or_once_its_vm_is_tested() {
         let at = |seconds| Time(Duration::from_secs(seconds));
         let [one, other, new] = [1, 2, 3].map(|number| VmId(uuid::Uuid::from_u128(number)));
-        let mut clean = Clean::default();
-        clean.forget(at(100));
-        clean.found(vec![one, other], &BTreeMap::from([(other, vec![PromotionId(7)])]));
-        clean.forget(at(159));
-        assert!(!clean.is_due(one, false) && clean.is_due(one, true));
-        assert!(clean.is_due(other, false) && clean.is_due(new, false));
-        clean.found(vec![other], &BTreeMap::new());
-        assert!(!clean.is_due(other, false));
-        clean.forget(at(160));
-        assert!(clean.is_due(one, false) && clean.is_due(other, false));
+        let mut clean = CleanFolders::default();
+        clean.clear_if_expired(at(100));
+        clean.record_scan(vec![one, other], &BTreeMap::from([(other, vec![PromotionId(7)])]));
+        clean.clear_if_expired(at(159));
+        assert!(!clean.needs_scan(one, false) && clean.needs_scan(one, true));
+        assert!(clean.needs_scan(other, false) && clean.needs_scan(new, false));
+        clean.record_scan(vec![other], &BTreeMap::new());
+        assert!(!clean.needs_scan(other, false));
+        clean.clear_if_expired(at(160));
+        assert!(clean.needs_scan(one, false) && clean.needs_scan(other, false));
     }
 }

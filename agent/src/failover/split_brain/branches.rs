@@ -11,26 +11,26 @@ use landfall_replica::evidence::{Evidence, IN_USE, User, refuse_used};
 use landfall_replica::folder::branch::{Branch, described, remove_from};
 use landfall_replica::folder::closing::Host;
 
-use crate::failover::running::ending::{host, uses};
+use crate::failover::running::ending::{file_uses, host_facts};
 use crate::node::blocking::blocking;
 use crate::node::exports::{self, Export};
 use crate::replica_host::replicas::Replicas;
 
 impl Replicas {
     pub(in crate::failover) fn folders(&self, vm: VmId) -> Vec<PathBuf> {
-        self.folders_of(vm).into_iter().map(|(_, folder)| folder).collect()
+        self.candidate_folders(vm).into_iter().map(|(_, folder)| folder).collect()
     }
 
-    pub(in crate::failover) async fn branch(&self, vm: VmId, id: PromotionId) -> Result<Option<Branch>, Refusal> {
+    pub(in crate::failover) async fn find_branch(&self, vm: VmId, id: PromotionId) -> Result<Option<Branch>, Refusal> {
         let folders = self.folders(vm);
         blocking(move || Ok(folders.iter().flat_map(|folder| described(folder)).find(|branch| branch.id == id))).await
     }
 
     /// Returns a branch with its replica. Fails if a VM uses the branch's files, and so might be writing them.
-    async fn branch_at_rest(&self, vm: VmId, id: PromotionId) -> Result<(Branch, Replica, Host), Refusal> {
-        let branch = self.branch(vm, id).await?.ok_or_else(|| Refusal::not_found("branch", &id.to_string()))?;
-        let replica = self.history(vm).await?;
-        let host = host(&self.node, uses(&self.node, vm).await).await?;
+    async fn unused_branch(&self, vm: VmId, id: PromotionId) -> Result<(Branch, Replica, Host), Refusal> {
+        let branch = self.find_branch(vm, id).await?.ok_or_else(|| Refusal::not_found("branch", &id.to_string()))?;
+        let replica = self.find_replica(vm).await?;
+        let host = host_facts(&self.node, file_uses(&self.node, vm).await).await?;
         blocking(move || {
             branch.files.iter().try_for_each(|file| refuse_used(file, &host.uses, |by| matches!(by, User::Vm(..))))?;
             Ok((branch, replica, host))
@@ -40,13 +40,13 @@ impl Replicas {
 
     /// Writes the disks of a branch as raw images into `folder`, and returns their paths.
     pub async fn export_branch(&self, vm: VmId, id: PromotionId, folder: PathBuf) -> Result<Vec<String>, Refusal> {
-        let _reading = self.read(vm);
-        let (branch, _, host) = self.branch_at_rest(vm, id).await?;
+        let _reading = self.read_guard(vm);
+        let (branch, _, host) = self.unused_branch(vm, id).await?;
         let to = folder.clone();
         let write = |export: Arc<Export>| {
             blocking(move || {
                 export.begin(branch.disks(host.own_disks)?.iter().map(|disk| disk.bytes).sum(), &to)?;
-                branch.export_with(host.own_disks, &to, &mut |bytes| export.reach(bytes))
+                branch.export_with(host.own_disks, &to, &mut |bytes| export.report_progress(bytes))
             })
         };
         let files = exports::run(&self.node, vm, "point export --branch", &folder, write).await?;
@@ -54,20 +54,20 @@ impl Replicas {
     }
 
     /// Prepares the test or failover `run`, which is about to be committed, to start from the disks of the branch `id`.
-    pub async fn begin_from(&self, vm: VmId, id: PromotionId, run: PromotionId) -> Result<(), Refusal> {
-        let (branch, replica, host) = self.branch_at_rest(vm, id).await?;
+    pub async fn begin_run_from_branch(&self, vm: VmId, id: PromotionId, run: PromotionId) -> Result<(), Refusal> {
+        let (branch, replica, host) = self.unused_branch(vm, id).await?;
         let store = self.store(&replica).await?.lock_owned().await;
         blocking(move || store.begin_from(run, &branch, host.own_disks)).await
     }
 
     /// Deletes a branch from any storage location at an operator's request. Returns true if this host had the branch.
     /// With `dry_run`, nothing is deleted.
-    pub async fn drop_branch(&self, vm: VmId, id: PromotionId, look: bool) -> Result<bool, Refusal> {
-        let Some(branch) = self.branch(vm, id).await? else { return Ok(false) };
-        if look {
+    pub async fn drop_branch(&self, vm: VmId, id: PromotionId, dry_run: bool) -> Result<bool, Refusal> {
+        let Some(branch) = self.find_branch(vm, id).await? else { return Ok(false) };
+        if dry_run {
             return Ok(true);
         }
-        let uses = uses(&self.node, vm).await;
+        let uses = file_uses(&self.node, vm).await;
         let evidence = blocking(move || branch.discarded(&uses)).await.map_err(|why| match why.code.as_str() {
             IN_USE => why.remedy("detach the disk, or run `virsh blockcopy VM DISK FILE --pivot` to move it elsewhere"),
             _ => why,
@@ -97,12 +97,12 @@ impl Replicas {
             let dropped = store.as_mut().map_or(Ok(false), |store| store.drop_branch(id, &evidence))?;
             let done = folders
                 .iter()
-                .try_fold(dropped, |done, at| Ok::<_, Refusal>(done || remove_from(at, id, &evidence)?))?;
+                .try_fold(dropped, |done, folder| Ok::<_, Refusal>(done || remove_from(folder, id, &evidence)?))?;
             Ok((store, done))
         })
         .await?;
         if let Some((replica, store)) = replica.zip(store) {
-            self.record(vm, replica.epoch, &store);
+            self.refresh_stats(vm, replica.epoch, &store);
         }
         Ok(done)
     }

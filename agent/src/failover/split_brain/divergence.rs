@@ -23,64 +23,67 @@ use parking_lot::Mutex;
 use tokio::time::sleep;
 
 use crate::decide::failover::next_task::RunProgress;
-use crate::decide::vms::verb::command_of;
+use crate::decide::vms::verb::history_command;
 use crate::failover::Failover;
 use crate::node::{Node, peers, question};
 
 /// How often the other site is notified of a branch, or asked about one.
-const TELL_INTERVAL: Duration = Duration::from_secs(2);
+const NOTIFY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The VMs for which a branch notification or query is in flight.
-pub(in crate::failover) type Telling = Arc<Mutex<BTreeSet<VmId>>>;
+pub(in crate::failover) type BranchRequests = Arc<Mutex<BTreeSet<VmId>>>;
 
 impl Failover {
     /// Announces the branches that run here, and asks about those at the other site. Does not occupy any VM's task
     /// slot.
     pub(in crate::failover) fn exchange_branches(&self, state: &State) {
         for (vm, promotion) in state.failovers().filter_map(|vm| Some((vm.id, vm.promotion?))) {
-            let mine = promotion.holder == self.node.me && stands(promotion) && !planted::is(Bug::BranchNotAnnounced);
-            if mine && self.telling.lock().insert(vm) {
+            let is_local = promotion.holder == self.node.me
+                && is_active_branch(promotion)
+                && !planted::is(Bug::BranchNotAnnounced);
+            if is_local && self.branch_requests.lock().insert(vm) {
                 let (this, promotion) = (self.clone(), promotion.clone());
-                self.node.tasks.spawn(async move { this.tell_branch(vm, promotion).await });
+                self.node.tasks.spawn(async move { this.notify_of_branch(vm, promotion).await });
             }
         }
         for (vm, primary) in state.primaries.iter().filter(|(_, primary)| primary.sender == Some(self.node.me)) {
             let record = state.vm(*vm);
             if record.rival.is_none()
                 && record.departure.is_none()
-                && self.is_refused(*vm)
-                && self.telling.lock().insert(*vm)
+                && self.is_failed_over_remotely(*vm)
+                && self.branch_requests.lock().insert(*vm)
             {
                 let (this, vm, to) = (self.clone(), *vm, primary.to.clone());
                 self.node.tasks.spawn(async move {
-                    let free = NoticeGuard { this, vm };
-                    if let Err(refusal) = free.this.ask_for_branch(vm, &to).await {
+                    let guard = NoticeGuard { this, vm };
+                    if let Err(refusal) = guard.this.query_remote_branch(vm, &to).await {
                         tracing::debug!(%vm, %refusal, "failed to ask the other site about a branch");
                     }
-                    sleep(TELL_INTERVAL).await;
+                    sleep(NOTIFY_INTERVAL).await;
                 });
             }
         }
     }
 
     /// Returns true if the other site rejects the change sets of `vm` because it has failed the VM over.
-    fn is_refused(&self, vm: VmId) -> bool {
-        let fault = self.senders.figures(vm).and_then(|figures| figures.fault);
+    fn is_failed_over_remotely(&self, vm: VmId) -> bool {
+        let fault = self.senders.peer_sender_status(vm).and_then(|figures| figures.fault);
         fault.as_ref().and_then(Code::of) == Some(Code::FailedOver) && !planted::is(Bug::BranchNotAnnounced)
     }
 
     /// Sends one notification to the other site. Aborts if the branch ends first, because a late notice would be wrong.
-    async fn tell_branch(&self, vm: VmId, promotion: Promotion) {
-        let free = NoticeGuard { this: self.clone(), vm };
+    async fn notify_of_branch(&self, vm: VmId, promotion: Promotion) {
+        let guard = NoticeGuard { this: self.clone(), vm };
         let (state, mut states) = (self.node.state(), self.node.consensus.watch_state());
         let mut is_answered = false;
         let peer = state.replicas.get(&vm).and_then(|replica| state.peers.get(&replica.primary));
         if let Some(peer) = peer {
             let Promotion { id, parent, point, .. } = promotion;
             let branch = question::branch(vm, id, parent, point);
-            let is_over = |state: &Arc<State>| !state.vm(vm).promotion.is_some_and(|now| now.id == id && stands(now));
+            let is_over =
+                |state: &Arc<State>| !state.vm(vm).promotion.is_some_and(|now| now.id == id && is_active_branch(now));
             tokio::select! {
-                answer = peers::first_answer(&free.this.node, peer, &branch) => {
+                answer = peers::ask_peer(&guard.this.node, peer, &branch) => {
                     is_answered = answer.is_ok();
                     if let Ok(Err(refusal)) = answer {
                         tracing::debug!(%vm, %refusal, "the other site has no such branch");
@@ -92,24 +95,24 @@ impl Failover {
         // Ask about a takeover only once the VM is up, so that a failover that was just requested starts first.
         let is_up = self
             .failed_over
-            .wanted_failover(&state, &state.vm(vm))
-            .is_some_and(|run| self.failed_over.progress_of(&run) > RunProgress::Down);
+            .desired_failover(&state, &state.vm(vm))
+            .is_some_and(|run| self.failed_over.run_progress(&run) > RunProgress::Down);
         if is_answered
             && is_up
-            && let Err(refusal) = super::takeover::ask_home(&self.node, vm).await
+            && let Err(refusal) = super::takeover::query_home_site(&self.node, vm).await
         {
             tracing::debug!(%vm, %refusal, "could not record yet whether the home site has taken over the VM");
         }
-        sleep(TELL_INTERVAL).await;
+        sleep(NOTIFY_INTERVAL).await;
     }
 
-    async fn ask_for_branch(&self, vm: VmId, to: &landfall_proto::id::Fqdn) -> Result<(), Refusal> {
+    async fn query_remote_branch(&self, vm: VmId, to: &landfall_proto::id::Fqdn) -> Result<(), Refusal> {
         let state = self.node.state();
         let Some(peer) = state.peers.get(to) else { return Ok(()) };
-        if let Ok(Some((id, parent, point))) = peers::first_answer(&self.node, peer, &question::branches(vm)).await? {
+        if let Ok(Some((id, parent, point))) = peers::ask_peer(&self.node, peer, &question::branches(vm)).await? {
             let since = self.node.outside.clock.wall();
             let rival = Rival { id, parent, from: to.clone(), point, since, keep: None, yielded: false };
-            self.tasks.commit(vm, FailoverStep::Branch(Box::new(rival))).await?;
+            self.tasks.commit_step(vm, FailoverStep::Branch(Box::new(rival))).await?;
         }
         Ok(())
     }
@@ -120,13 +123,13 @@ impl Failover {
         if self.node.state().is_locked(vm) {
             self.local.lock(vm, true).await?;
         }
-        self.tasks.step(vm, if rival.yielded { Step::Yielded } else { Step::Branched }, None);
+        self.tasks.set_step(vm, if rival.yielded { Step::Yielded } else { Step::Branched }, None);
         if rival.keep == Some(Side::There) && !rival.yielded {
             if !planted::is(Bug::OldCopyNotStopped) {
                 self.local.stop_primary(vm).await?;
-                self.local.stopped(vm).await?;
+                self.local.wait_until_stopped(vm).await?;
             }
-            self.tasks.commit(vm, FailoverStep::Yielded { id: rival.id }).await?;
+            self.tasks.commit_step(vm, FailoverStep::Yielded { id: rival.id }).await?;
             let message = format!(
                 "split brain of VM {vm} resolved: the copy at this site was stopped, and the copy at {} is kept",
                 rival.from
@@ -134,24 +137,24 @@ impl Failover {
             self.node.events.record(Happening::warning("failover_yielded", message).vm(vm).node(&self.node.name));
             return Ok(());
         }
-        let look = rival.keep != Some(Side::Here);
+        let query_only = rival.keep != Some(Side::Here);
         let state = self.node.state();
         let peer = state.peers.get(&rival.from).ok_or_else(|| Refusal::not_found("peer", rival.from.as_str()))?;
-        let answer = peers::first_answer(&self.node, peer, &question::abandon(vm, rival.id, look)).await?;
+        let answer = peers::ask_peer(&self.node, peer, &question::abandon(vm, rival.id, query_only)).await?;
         if answer.as_ref().is_err_and(|refusal| refusal.code == ONLY_FROM_AWAY) && state.level >= feature::HISTORY {
             // Reopen the decision. Otherwise it would remain forever and block a failback.
-            self.node.proposer.commit(command_of(vm, HistoryStep::Reopen(rival.id))).await?;
+            self.node.proposer.commit(history_command(vm, HistoryStep::Reopen(rival.id))).await?;
         }
         match answer? {
             HandOff::Declined => {
-                self.tasks.commit(vm, FailoverStep::Merged { id: rival.id }).await?;
+                self.tasks.commit_step(vm, FailoverStep::Merged { id: rival.id }).await?;
                 let message = format!(
                     "split brain of VM {vm} resolved: the copy at {} was stopped, and the copy at this site is kept",
                     rival.from
                 );
                 self.node.events.record(Happening::info("failover_merged", message).vm(vm).node(&self.node.name));
             }
-            _ => sleep(TELL_INTERVAL).await,
+            _ => sleep(NOTIFY_INTERVAL).await,
         }
         Ok(())
     }
@@ -159,9 +162,9 @@ impl Failover {
 
 /// Commits a step that the other site requested. Fails if that site is marked suspect and the step would end the VM
 /// here.
-pub(crate) async fn obey(node: &Node, vm: VmId, step: FailoverStep) -> Result<(), Refusal> {
+pub(crate) async fn commit_peer_step(node: &Node, vm: VmId, step: FailoverStep) -> Result<(), Refusal> {
     let command = match node.state().level >= feature::HISTORY {
-        true => command_of(vm, HistoryStep::Obey(Box::new(step))),
+        true => history_command(vm, HistoryStep::Obey(Box::new(step))),
         false => {
             // Catch up and check locally, because older hosts cannot run this check when they apply the step.
             node.proposer.commit(Command::Probe).await?;
@@ -173,7 +176,7 @@ pub(crate) async fn obey(node: &Node, vm: VmId, step: FailoverStep) -> Result<()
 }
 
 /// Returns true if `promotion` created a branch (it had no handover) and is not being ended.
-pub(crate) fn stands(promotion: &Promotion) -> bool {
+pub(crate) fn is_active_branch(promotion: &Promotion) -> bool {
     promotion.order.is_none() && !promotion.state.is_over()
 }
 
@@ -184,6 +187,6 @@ struct NoticeGuard {
 
 impl Drop for NoticeGuard {
     fn drop(&mut self) {
-        self.this.telling.lock().remove(&self.vm);
+        self.this.branch_requests.lock().remove(&self.vm);
     }
 }

@@ -15,7 +15,7 @@ use crate::node::workers::Wake;
 use crate::node::{Node, peers, question};
 
 /// How often an unreachable site is retried.
-const TRY_INTERVAL: Duration = Duration::from_secs(3);
+const RETRY_INTERVAL: Duration = Duration::from_secs(3);
 /// How often a site that has answered is notified again: it may have been restored from a backup.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(600);
 /// How often the site that runs the VM repeats its notice. Shorter, because a lost site that returns also claims the VM
@@ -32,7 +32,7 @@ struct Notice {
 }
 
 /// Returns a notice for each old copy at a paired site that may not know of the failover, because it was unplanned.
-fn due(state: &State) -> impl Iterator<Item = (Notice, &OldCopy)> {
+fn required_notices(state: &State) -> impl Iterator<Item = (Notice, &OldCopy)> {
     let all = state.old_copies().filter(|(_, old)| old.back.branch && state.peers.contains(&old.site));
     all.map(|(vm, old)| {
         let runs_here = state.has_vm_itself(vm) && state.vm(vm).rival.is_none();
@@ -42,23 +42,23 @@ fn due(state: &State) -> impl Iterator<Item = (Notice, &OldCopy)> {
 
 /// Starts the worker that sends the notices while this host is the leader.
 pub(in crate::failover) fn start(node: &Node) {
-    let wake = Wake::after(TRY_INTERVAL).while_owner().only_if(|state| due(state).next().is_some());
-    node.start_worker("old-copies", wake, node, |node, answered| Box::pin(notify(node, answered)));
+    let wake = Wake::after(RETRY_INTERVAL).while_owner().only_if(|state| required_notices(state).next().is_some());
+    node.start_worker("old-copies", wake, node, |node, answered| Box::pin(send_due_notices(node, answered)));
 }
 
-async fn notify(node: &Node, answered: &mut BTreeMap<Notice, Instant>) {
+async fn send_due_notices(node: &Node, answered: &mut BTreeMap<Notice, Instant>) {
     answered.retain(|notice, at| at.elapsed() < if notice.runs_here { CLAIM_INTERVAL } else { REPEAT_INTERVAL });
     let state = node.state();
-    let open: Vec<_> = due(&state).filter(|(notice, _)| !answered.contains_key(notice)).collect();
-    let done = join_all(state.peers.values().map(|peer| notify_site(node, peer, &open))).await.concat();
+    let pending: Vec<_> = required_notices(&state).filter(|(notice, _)| !answered.contains_key(notice)).collect();
+    let done = join_all(state.peers.values().map(|peer| notify_site(node, peer, &pending))).await.concat();
     answered.extend(done.into_iter().map(|notice| (notice, Instant::now())));
 }
 
 /// Sends `peer` its share of `notices`, and returns those that got a definitive response.
-async fn notify_site(node: &Node, peer: &Peer, all: &[(Notice, &OldCopy)]) -> Vec<Notice> {
+async fn notify_site(node: &Node, peer: &Peer, notices: &[(Notice, &OldCopy)]) -> Vec<Notice> {
     let mut done = Vec::new();
-    for (notice, old) in all.iter().filter(|(notice, _)| notice.site == peer.list.cap) {
-        match tell(node, peer, notice, old).await {
+    for (notice, old) in notices.iter().filter(|(notice, _)| notice.site == peer.list.cap) {
+        match send_notice(node, peer, notice, old).await {
             Err(_) => break,
             Ok(Err(refusal)) if refusal.is_retryable() => break,
             Ok(_) => done.push(notice.clone()),
@@ -68,13 +68,13 @@ async fn notify_site(node: &Node, peer: &Peer, all: &[(Notice, &OldCopy)]) -> Ve
 }
 
 /// Sends one notice. The outer error means that `peer` did not respond.
-async fn tell(node: &Node, peer: &Peer, notice: &Notice, old: &OldCopy) -> Result<Result<(), Refusal>, Refusal> {
+async fn send_notice(node: &Node, peer: &Peer, notice: &Notice, old: &OldCopy) -> Result<Result<(), Refusal>, Refusal> {
     let branch = question::branch(notice.vm, old.back.id, old.parent, old.back.point);
-    let answer = peers::first_answer(node, peer, &branch).await?;
+    let answer = peers::ask_peer(node, peer, &branch).await?;
     if answer.is_err() || !notice.runs_here {
         return Ok(answer);
     }
     // This dry-run reversal tells the other site which of the notifying sites has the VM.
-    let way_back = question::reverse(notice.vm, old.back, old.parent, true);
-    Ok(peers::first_answer(node, peer, &way_back).await?.map(drop))
+    let reverse_check = question::reverse(notice.vm, old.back, old.parent, true);
+    Ok(peers::ask_peer(node, peer, &reverse_check).await?.map(drop))
 }

@@ -16,26 +16,26 @@ use landfall_store::internal::takeovers;
 use landfall_store::state::VmRecord;
 use tokio::time::Instant;
 
-use super::divergence::obey;
+use super::divergence::commit_peer_step;
 use crate::codes;
 use crate::failover::Failover;
 use crate::node::workers::Wake;
 use crate::node::{Node, peers, question};
 
 /// How often the other site is queried. Each query costs that site a commit.
-const ASK_INTERVAL: Duration = Duration::from_secs(3);
+const QUERY_INTERVAL: Duration = Duration::from_secs(3);
 
 /// Time limit for one pass over the VMs, after which the next pass starts from fresh state. Each query may time out.
 const ROUND_DEADLINE: Duration = Duration::from_secs(30);
 
 /// Starts the worker that resolves unknown rights while this host is the leader.
 pub fn start(node: &Node) {
-    let wake = Wake::every(ASK_INTERVAL).while_owner().only_if(|state| unsettled(state).next().is_some());
+    let wake = Wake::every(QUERY_INTERVAL).while_owner().only_if(|state| unresolved_vms(state).next().is_some());
     node.start_worker("unknown-rights", wake, node, |node, ()| Box::pin(reconcile(node)));
 }
 
 /// Returns the VMs whose right to run is unknown, and those taken over here that the other site may also be running.
-fn unsettled(state: &State) -> impl Iterator<Item = VmRecord<'_>> {
+fn unresolved_vms(state: &State) -> impl Iterator<Item = VmRecord<'_>> {
     let taken_over =
         takeovers(state).map(|vm| state.vm(vm)).filter(|vm| vm.unknown_right.is_none() && vm.rival.is_none());
     state.failovers().filter(|vm| vm.unknown_right.is_some()).chain(taken_over)
@@ -43,12 +43,12 @@ fn unsettled(state: &State) -> impl Iterator<Item = VmRecord<'_>> {
 
 async fn reconcile(node: &Node) {
     let (begun, state) = (Instant::now(), node.state());
-    let mut silent: Vec<Fqdn> = Vec::new();
-    for record in unsettled(&state).collect::<Vec<_>>() {
-        let (vm, to) = (record.id, record.peer().filter(|to| !silent.contains(to)).cloned());
+    let mut offline_sites: Vec<Fqdn> = Vec::new();
+    for record in unresolved_vms(&state).collect::<Vec<_>>() {
+        let (vm, to) = (record.id, record.peer().filter(|to| !offline_sites.contains(to)).cloned());
         let Some(to) = to else { continue };
-        match reconcile_one(node, &state, vm, record.unknown_right).await {
-            Err(refusal) if refusal.class == Class::Unreachable => silent.push(to),
+        match reconcile_vm(node, &state, vm, record.unknown_right).await {
+            Err(refusal) if refusal.class == Class::Unreachable => offline_sites.push(to),
             Err(refusal) => tracing::debug!(%vm, %refusal, "cannot determine yet which site may run the VM"),
             Ok(()) => {}
         }
@@ -58,16 +58,20 @@ async fn reconcile(node: &Node) {
     }
 }
 
-async fn reconcile_one(node: &Node, state: &State, vm: VmId, mark: Option<&UnknownRight>) -> Result<(), Refusal> {
-    let Some(mark) = mark else {
-        let right = ask(node, state, vm, true).await?;
-        return if right == Right::NotTaken { obey(node, vm, FailoverStep::Learn { right }).await } else { Ok(()) };
+async fn reconcile_vm(node: &Node, state: &State, vm: VmId, unknown: Option<&UnknownRight>) -> Result<(), Refusal> {
+    let Some(unknown) = unknown else {
+        let right = query_right(node, state, vm, true).await?;
+        return if right == Right::NotTaken {
+            commit_peer_step(node, vm, FailoverStep::Learn { right }).await
+        } else {
+            Ok(())
+        };
     };
-    let right = ask(node, state, vm, mark.decided == Some(Side::Here)).await?;
+    let right = query_right(node, state, vm, unknown.decided == Some(Side::Here)).await?;
     if !state.is_settled_by(vm, &right) {
         return Ok(());
     }
-    obey(node, vm, FailoverStep::Learn { right }).await?;
+    commit_peer_step(node, vm, FailoverStep::Learn { right }).await?;
     let here = if node.state().may_run(vm) { "here" } else { "not here" };
     let message = format!("the other site confirmed that the active copy of VM {vm} is {here}");
     node.events.record(Happening::info("right_known", message).vm(vm).node(&node.name));
@@ -75,15 +79,15 @@ async fn reconcile_one(node: &Node, state: &State, vm: VmId, mark: Option<&Unkno
 }
 
 /// Asks the VM's other site what it has committed about the right to run the VM.
-pub async fn ask(node: &Node, state: &State, vm: VmId, contested: bool) -> Result<Right, Refusal> {
+pub async fn query_right(node: &Node, state: &State, vm: VmId, contested: bool) -> Result<Right, Refusal> {
     let to = state.vm(vm).peer().cloned().ok_or_else(|| Refusal::not_found("vm", &vm.to_string()))?;
     let peer = state.peers.get(&to).ok_or_else(|| Refusal::not_found("peer", to.as_str()))?;
     let before = Position::new(state.incarnation, 0);
-    peers::first_answer(node, peer, &question::rights(vm, before, contested)).await?
+    peers::ask_peer(node, peer, &question::rights(vm, before, contested)).await?
 }
 
 /// Handles a query from the authenticated site `from`, whose current incarnation began at the log position `before`.
-pub async fn answer(node: &Node, from: &Fqdn, vm: VmId, before: Position, contested: bool) -> ControlAnswer {
+pub async fn handle_query(node: &Node, from: &Fqdn, vm: VmId, before: Position, contested: bool) -> ControlAnswer {
     let step = FailoverStep::Account { before, from: from.clone(), contested };
     match node.proposer.commit(Command::Failover { vm, step: Box::new(step) }).await {
         Ok((Outcome::Right(right), _)) => ControlAnswer::Right(right),
@@ -98,8 +102,12 @@ pub async fn answer(node: &Node, from: &Fqdn, vm: VmId, before: Position, contes
 
 impl Failover {
     /// Stops a VM that an operator has assigned to the other cluster.
-    pub(in crate::failover) async fn stop_given_up(&self, vm: VmId, mark: UnknownRight) -> Result<(), Refusal> {
+    pub(in crate::failover) async fn stop_reassigned_vm(&self, vm: VmId, unknown: UnknownRight) -> Result<(), Refusal> {
         self.local.lock(vm, true).await?;
-        if self.node.state().vm(vm).unknown_right == Some(&mark) { self.local.stop_primary(vm).await } else { Ok(()) }
+        if self.node.state().vm(vm).unknown_right == Some(&unknown) {
+            self.local.stop_primary(vm).await
+        } else {
+            Ok(())
+        }
     }
 }

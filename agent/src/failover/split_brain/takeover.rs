@@ -12,28 +12,33 @@ use landfall_store::internal::{may_be_taken_over, takeover_at_home, takeover_her
 use crate::node::{Node, confirm, peers, question};
 
 /// Asks the home site whether it took `vm` over, and commits any change. Does nothing if that site is unreachable.
-pub(in crate::failover) async fn ask_home(node: &Node, vm: VmId) -> Result<(), Refusal> {
+pub(in crate::failover) async fn query_home_site(node: &Node, vm: VmId) -> Result<(), Refusal> {
     let state = node.state();
     let home = state.vm(vm).peer().filter(|home| state.level_with(home) >= feature::TAKEOVERS);
     let Some(home) = home.and_then(|home| state.peers.get(home)).filter(|_| may_be_taken_over(&state, vm)) else {
         return Ok(());
     };
     let is_known = takeover_at_home(&state, vm).is_some();
-    match peers::first_answer(node, home, &question::site(SiteRequest::Takeover(Form, vm, is_known))).await {
-        Ok(Ok(SiteAnswer::Takeover(_, at))) if at.is_some() != is_known => record(node, &state, vm, at).await,
+    match peers::ask_peer(node, home, &question::site(SiteRequest::Takeover(Form, vm, is_known))).await {
+        Ok(Ok(SiteAnswer::Takeover(_, at))) if at.is_some() != is_known => commit_takeover(node, &state, vm, at).await,
         _ => Ok(()),
     }
 }
 
 /// Commits the time `at` which the home site took `vm` over. `None` clears the takeover.
-pub(crate) async fn record(node: &Node, state: &State, vm: VmId, at: Option<UnixMillis>) -> Result<(), Refusal> {
+pub(crate) async fn commit_takeover(
+    node: &Node,
+    state: &State,
+    vm: VmId,
+    at: Option<UnixMillis>,
+) -> Result<(), Refusal> {
     let Some(run) = state.running(vm) else { return Ok(()) };
     node.proposer.commit(Command::Site(Form, Box::new(SiteChange::TakenOver(Form, vm, run.id, at)))).await.map(drop)
 }
 
 /// Handles a takeover query from the site `from`. If the takeover `is_known` there, a denial unlocks the VM, so this
 /// host first catches up with the committed state.
-pub(crate) async fn answer(node: &Node, from: &Fqdn, vm: VmId, is_known: bool) -> Result<SiteAnswer, Refusal> {
+pub(crate) async fn handle_query(node: &Node, from: &Fqdn, vm: VmId, is_known: bool) -> Result<SiteAnswer, Refusal> {
     if is_known && takeover_here(&node.state(), vm).is_none() {
         confirm::catch_up(node).await?;
     }

@@ -7,33 +7,33 @@ use landfall_store::consensus::Consensus;
 
 /// Counts the guards that prevent this node from starting an election on its own.
 #[derive(Clone)]
-pub struct ElectionBars {
-    bars: Arc<AtomicUsize>,
+pub struct ElectionBlocker {
+    guard_count: Arc<AtomicUsize>,
 }
 
 /// Prevents this node from starting an election until dropped.
-pub struct Bar(Arc<AtomicUsize>);
+pub struct ElectionGuard(Arc<AtomicUsize>);
 
-impl Drop for Bar {
+impl Drop for ElectionGuard {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::SeqCst);
     }
 }
 
-impl ElectionBars {
+impl ElectionBlocker {
     /// Disables automatic elections, leaving them to [`stand_when_due`](crate::cluster::owner::stand_when_due).
     pub fn new(consensus: &Consensus) -> Self {
         consensus.set_elections(false);
-        Self { bars: Arc::default() }
+        Self { guard_count: Arc::default() }
     }
 
     /// Prevents this node from starting an election until the returned guard is dropped.
-    pub fn bar(&self) -> Bar {
-        self.bars.fetch_add(1, Ordering::SeqCst);
-        Bar(Arc::clone(&self.bars))
+    pub fn block(&self) -> ElectionGuard {
+        self.guard_count.fetch_add(1, Ordering::SeqCst);
+        ElectionGuard(Arc::clone(&self.guard_count))
     }
 
-    pub(crate) fn is_barred(&self) -> bool {
-        self.bars.load(Ordering::SeqCst) != 0
+    pub(crate) fn is_blocked(&self) -> bool {
+        self.guard_count.load(Ordering::SeqCst) != 0
     }
 }

@@ -8,4 +8,4 @@ mod bar;
 pub(crate) mod orders;
 mod tenure;
 
-pub use tenure::{GiveBack, Owner, Tenure};
+pub use tenure::{LeaderResource, Owner, Tenure};

@@ -2,10 +2,10 @@
 //!
 //! The consensus leader commits a claim whose log position is the term, and then holds the lease defined in
 //! [`crate::decide::cluster::lease`]. Consensus leadership alone grants no authority: code that acts as the leader must
-//! call [`Owner::acting`], which checks the clock. A witness that wins an election only lets a data node catch up and
+//! call [`Owner::active_term`], which checks the clock. A witness that wins an election only lets a data node catch up and
 //! then hands over to it.
 //!
-//! Every tenure ends in `Owner::step_down`, which releases the leader's resources ([`GiveBack`]) before any handover.
+//! Every tenure ends in `Owner::step_down`, which releases the leader's resources ([`LeaderResource`]) before any handover.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,8 +21,8 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use super::bar::ElectionBars;
-use super::orders::{self, Order, Orders};
+use super::bar::ElectionBlocker;
+use super::orders::{self, HandoverRequest, HandoverSlot};
 use crate::codes;
 use crate::decide::cluster::lease;
 
@@ -31,13 +31,13 @@ use crate::decide::cluster::lease;
 const DISK_PROBE_INTERVAL: Duration = Duration::from_secs(3);
 
 /// The timeout for releasing one resource. Removing an IP address takes a single message to the kernel.
-const GIVE_BACK_DEADLINE: Duration = Duration::from_millis(500);
+const RELEASE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The pause before a failed quorum check is retried.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
 /// How many lease periods a sole voter waits for its claim to be committed.
-const ALONE_WAITS: u32 = 30;
+const SOLE_VOTER_CLAIM_LEASES: u32 = 30;
 
 /// This node's time-limited right to act as the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -55,7 +55,7 @@ pub struct Tenure {
 
 /// A resource that the leader holds in addition to its lease, such as the CAP's IP address.
 #[async_trait]
-pub trait GiveBack: Send + Sync {
+pub trait LeaderResource: Send + Sync {
     /// Releases the resource held during `term`. Called whenever this node steps down, before any handover.
     ///
     /// An error means that the resource may still be held, and cancels the handover.
@@ -70,30 +70,30 @@ pub struct Owner {
     pub(crate) lease: Duration,
     pub(crate) consensus: Consensus,
     pub(crate) clock: Arc<dyn Clock>,
-    pub(crate) standing: ElectionBars,
+    pub(crate) elections: ElectionBlocker,
     tenure: watch::Sender<Option<Tenure>>,
-    held: Arc<Mutex<Vec<Arc<dyn GiveBack>>>>,
-    pub(crate) orders: Arc<Orders>,
+    resources: Arc<Mutex<Vec<Arc<dyn LeaderResource>>>>,
+    pub(crate) handover: Arc<HandoverSlot>,
 }
 
 /// How a tenure ended.
-enum Ended<'a> {
+enum TenureEnd<'a> {
     /// Leadership was lost: another node leads, no quorum responds, or the disk hangs.
     Lost,
     /// Leadership is being handed to another node.
-    HandOver(Order, Yielding<'a>),
+    HandOver(HandoverRequest, Yielding<'a>),
 }
 
 impl Owner {
     /// Creates an `Owner` without a lease. [`Owner::run`] acquires the lease.
     pub fn new(me: MemberId, witness: bool, lease: Duration, consensus: Consensus, clock: Arc<dyn Clock>) -> Self {
-        let standing = ElectionBars::new(&consensus);
-        let (tenure, held, orders) = (watch::Sender::new(None), Arc::default(), Arc::default());
-        Self { me, witness, lease, consensus, clock, standing, tenure, held, orders }
+        let elections = ElectionBlocker::new(&consensus);
+        let (tenure, resources, handover) = (watch::Sender::new(None), Arc::default(), Arc::default());
+        Self { me, witness, lease, consensus, clock, elections, tenure, resources, handover }
     }
 
     /// Returns the current term if this node holds an unexpired lease.
-    pub fn acting(&self) -> Option<Term> {
+    pub fn active_term(&self) -> Option<Term> {
         let now = self.clock.now();
         self.tenure
             .borrow()
@@ -106,46 +106,46 @@ impl Owner {
         self.lease
     }
 
-    /// Subscribes to tenure changes. A tenure may have expired, so call [`Owner::acting`] before acting on it.
+    /// Subscribes to tenure changes. A tenure may have expired, so call [`Owner::active_term`] before acting on it.
     pub fn watch(&self) -> watch::Receiver<Option<Tenure>> {
         self.tenure.subscribe()
     }
 
     /// Registers a resource to release whenever this node steps down. Resources are released in registration order.
-    pub fn gives_back(&self, held: Arc<dyn GiveBack>) {
-        self.held.lock().push(held);
+    pub fn register_resource(&self, resource: Arc<dyn LeaderResource>) {
+        self.resources.lock().push(resource);
     }
 
     /// Claims and renews the lease whenever this node is the consensus leader. Runs until the task is dropped.
     pub async fn run(self) {
         let mut status = self.consensus.watch_status();
-        let mut heard = None;
+        let mut last_quorum = None;
         loop {
             if !status.borrow_and_update().is_leader {
-                heard = None;
+                last_quorum = None;
                 if let Ok(Err(_)) = timeout(self.lease / 2, status.changed()).await {
                     return;
                 }
                 continue;
             }
             if self.witness {
-                self.let_a_node_lead().await;
+                self.hand_over_to_data_node().await;
                 continue;
             }
             // This node has just been elected, or has just lost its lease.
-            let since = *heard.get_or_insert_with(|| self.clock.now());
-            let Some(tenure) = self.claim(since).await else {
-                self.step_aside_where_deaf(&mut heard).await;
+            let since = *last_quorum.get_or_insert_with(|| self.clock.now());
+            let Some(tenure) = self.commit_claim(since).await else {
+                self.resign_if_no_quorum(&mut last_quorum).await;
                 continue;
             };
-            let ended = self.hold(tenure, &mut heard).await;
-            let stopped = self.clock.now();
-            let given_back = self.step_down(tenure.term).await;
+            let ended = self.hold_lease(tenure, &mut last_quorum).await;
+            let stopped_at = self.clock.now();
+            let released = self.step_down(tenure.term).await;
             match ended {
-                Ended::HandOver(order, yielding) => {
-                    self.yield_to(tenure.term, (order, yielding), stopped, given_back).await;
+                TenureEnd::HandOver(request, yielding) => {
+                    self.transfer_leadership(tenure.term, (request, yielding), stopped_at, released).await;
                 }
-                Ended::Lost => orders::lost(&self.orders),
+                TenureEnd::Lost => orders::fail_pending(&self.handover),
             }
         }
     }
@@ -153,15 +153,15 @@ impl Owner {
     /// Ends the tenure and releases the leader's resources. Fails if a resource may still be held.
     async fn step_down(&self, term: Term) -> Result<(), Refusal> {
         self.tenure.send_replace(None);
-        let mut held = self.held.lock().clone();
+        let mut held = self.resources.lock().clone();
         held.retain(|_| !planted::is(Bug::NothingGivenBack));
         let mut result = Ok(());
         for held in held {
-            let given = timeout(GIVE_BACK_DEADLINE, held.give_back(term)).await.unwrap_or_else(|_| {
-                let message = format!("the leader did not release its resources within {GIVE_BACK_DEADLINE:?}");
+            let released = timeout(RELEASE_TIMEOUT, held.give_back(term)).await.unwrap_or_else(|_| {
+                let message = format!("the leader did not release its resources within {RELEASE_TIMEOUT:?}");
                 Err(Refusal::new(Class::Failed, codes::NOT_GIVEN_BACK, message))
             });
-            if let Err(refusal) = given {
+            if let Err(refusal) = released {
                 tracing::error!(%term, %refusal, "the leader could not release one of its resources");
                 result = Err(refusal);
             }
@@ -171,19 +171,23 @@ impl Owner {
 
     /// Commits a leadership claim. Returns `None` if this node no longer leads or the commit failed. `last_quorum` is
     /// when a majority last responded.
-    async fn claim(&self, heard: Time) -> Option<Tenure> {
+    async fn commit_claim(&self, last_quorum: Time) -> Option<Tenure> {
         let vote_term = self.consensus.status().vote_term;
         if let Some(from) = self.consensus.counts_from(vote_term) {
             sleep(from.since(self.clock.now())).await;
         }
         let t0 = self.clock.now();
-        self.consensus.hold_votes_until(lease::vote_hold(t0, self.lease));
+        self.consensus.hold_votes_until(lease::vote_withheld_until(t0, self.lease));
         let at = self.clock.wall();
         let proposal = Proposal { request: None, at, term: None, command: Command::Claim(self.me) };
-        let patience = (self.lease * 2).saturating_sub(t0.since(heard)).max(self.lease / 2);
+        let claim_timeout = (self.lease * 2).saturating_sub(t0.since(last_quorum)).max(self.lease / 2);
         // A sole voter has no successor to yield to. If it timed out on a slow disk, new claims would only queue up.
-        let patience = if self.consensus.status().voters.len() == 1 { self.lease * ALONE_WAITS } else { patience };
-        match timeout(patience, self.consensus.propose(proposal)).await {
+        let claim_timeout = if self.consensus.status().voters.len() == 1 {
+            self.lease * SOLE_VOTER_CLAIM_LEASES
+        } else {
+            claim_timeout
+        };
+        match timeout(claim_timeout, self.consensus.propose(proposal)).await {
             Ok(Ok(applied)) => match applied.answer {
                 Ok(Outcome::Claimed { term, vacant }) => {
                     tracing::info!(%term, vacant, "claimed the CAP");
@@ -211,14 +215,14 @@ impl Owner {
 
     /// Gives up consensus leadership if no majority has responded for two lease periods. The other nodes may still
     /// receive this node's heartbeats, and would never start an election.
-    async fn step_aside_where_deaf(&self, heard: &mut Option<Time>) {
+    async fn resign_if_no_quorum(&self, last_quorum: &mut Option<Time>) {
         let now = self.clock.now();
-        let deaf = heard.is_some_and(|at| now.since(at) >= self.lease * 2);
-        if !deaf || !self.consensus.status().is_leader {
+        let quorum_overdue = last_quorum.is_some_and(|at| now.since(at) >= self.lease * 2);
+        if !quorum_overdue || !self.consensus.status().is_leader {
             return;
         }
         match timeout(self.lease, self.consensus.linearizable()).await {
-            Ok(Ok(_)) => *heard = Some(now),
+            Ok(Ok(_)) => *last_quorum = Some(now),
             Ok(Err(ProposeError::NoQuorum)) | Err(_) => {
                 tracing::warn!("no quorum for two lease periods; stepping down as leader");
                 if let Err(error) = self.consensus.step_aside().await {
@@ -230,12 +234,12 @@ impl Owner {
     }
 
     /// Renews the lease until renewal fails or a handover starts. Updates `last_quorum` after each renewal.
-    async fn hold(&self, mut tenure: Tenure, heard: &mut Option<Time>) -> Ended<'_> {
-        let begun = self.clock.now();
-        let (term, mut probed) = (tenure.term, begun);
+    async fn hold_lease(&self, mut tenure: Tenure, last_quorum: &mut Option<Time>) -> TenureEnd<'_> {
+        let started_at = self.clock.now();
+        let (term, mut last_probe) = (tenure.term, started_at);
         loop {
             let t0 = self.clock.now();
-            self.consensus.hold_votes_until(lease::vote_hold(t0, self.lease));
+            self.consensus.hold_votes_until(lease::vote_withheld_until(t0, self.lease));
             match timeout(self.lease, self.consensus.linearizable()).await {
                 Ok(Ok(_)) => {}
                 // A confirmation that was lost under load is retried while the lease lasts.
@@ -245,31 +249,32 @@ impl Owner {
                 }
                 Ok(Err(error)) => {
                     tracing::info!(%term, %error, "the leader lease cannot be renewed");
-                    return Ended::Lost;
+                    return TenureEnd::Lost;
                 }
                 Err(_) => {
                     tracing::warn!(%term, "no quorum for a whole lease period; this host is no longer acting as leader");
-                    return Ended::Lost;
+                    return TenureEnd::Lost;
                 }
             }
-            *heard = Some(t0);
+            *last_quorum = Some(t0);
             if self.consensus.state().claim.map(|claim| claim.term) != Some(term) {
                 tracing::info!(%term, "a newer leader term has started");
-                return Ended::Lost;
+                return TenureEnd::Lost;
             }
             tenure.ends_at = lease::ends_at(t0, self.lease);
             self.tenure.send_replace(Some(tenure));
-            if self.clock.now().since(probed) >= DISK_PROBE_INTERVAL {
-                probed = self.clock.now();
-                if !planted::is(Bug::HungDiskOwns) && !self.disk_answers(term).await {
-                    return Ended::Lost;
+            if self.clock.now().since(last_probe) >= DISK_PROBE_INTERVAL {
+                last_probe = self.clock.now();
+                if !planted::is(Bug::HungDiskOwns) && !self.probe_disk(term).await {
+                    return TenureEnd::Lost;
                 }
             }
-            let renewed = t0.after(lease::renewal_interval(self.lease));
+            let next_renewal = t0.after(lease::renewal_interval(self.lease));
             // Do not hand over during the first lease period: a failed predecessor's lease may not have expired yet.
-            let may_yield = self.clock.now().since(begun) >= self.lease;
-            if let Some((order, yielding)) = self.due_order(renewed.since(self.clock.now()), may_yield).await {
-                return Ended::HandOver(order, yielding);
+            let may_yield = self.clock.now().since(started_at) >= self.lease;
+            if let Some((request, yielding)) = self.next_handover(next_renewal.since(self.clock.now()), may_yield).await
+            {
+                return TenureEnd::HandOver(request, yielding);
             }
         }
     }
@@ -278,7 +283,7 @@ impl Owner {
     ///
     /// On timeout, steps down and suspends heartbeats until the local write completes, so that a node with a working
     /// disk is elected.
-    async fn disk_answers(&self, term: Term) -> bool {
+    async fn probe_disk(&self, term: Term) -> bool {
         let command = Command::Mark(self.consensus.status().marks(self.me));
         let probe = Proposal { request: None, at: self.clock.wall(), term: Some(term), command };
         let pending = self.consensus.propose(probe);
@@ -290,7 +295,7 @@ impl Owner {
                 result = &mut pending => return result.is_ok(),
                 _ = renew.tick() => {
                     let t0 = self.clock.now();
-                    self.consensus.hold_votes_until(lease::vote_hold(t0, self.lease));
+                    self.consensus.hold_votes_until(lease::vote_withheld_until(t0, self.lease));
                     if let Ok(Ok(_)) = timeout(self.lease, self.consensus.linearizable()).await {
                         let ends_at = lease::ends_at(t0, self.lease);
                         self.tenure.send_modify(|tenure| {
@@ -305,7 +310,7 @@ impl Owner {
         tracing::error!(%term, "stepping down as leader because a small commit took over two lease periods; check this host's disk \
              and network");
         drop(self.step_down(term).await);
-        let _barred = self.standing.bar();
+        let _election_guard = self.elections.block();
         self.consensus.set_heartbeats(false);
         if planted::is(Bug::StandsOnceCommitted) {
             let _ = pending.await;
@@ -317,25 +322,25 @@ impl Owner {
     }
 
     /// On a leading witness, waits until a data node has the whole log and then transfers leadership to it.
-    async fn let_a_node_lead(&self) {
+    async fn hand_over_to_data_node(&self) {
         let mut status = self.consensus.watch_status();
         loop {
-            let (leads, next) = {
+            let (is_leader, next) = {
                 let status = status.borrow_and_update();
                 let state = self.consensus.state();
                 let electable = |member: &MemberId| {
                     status.voters.contains(member) && state.members.get(member).is_some_and(|member| !member.witness)
                 };
-                let mut whole = status.followers.iter().filter(|(_, progress)| progress.lag == 0);
-                let next = whole.find(|(member, _)| electable(member)).map(|(member, _)| *member);
+                let mut caught_up = status.followers.iter().filter(|(_, progress)| progress.lag == 0);
+                let next = caught_up.find(|(member, _)| electable(member)).map(|(member, _)| *member);
                 (status.is_leader, next.zip(status.last_log))
             };
-            if !leads {
+            if !is_leader {
                 return;
             }
             if let Some((next, upto)) = next {
                 tracing::info!(%next, "a witness cannot be the leader; handing over to an up-to-date host");
-                let _barred = self.standing.bar();
+                let _election_guard = self.elections.block();
                 let yielded = async { self.consensus.begin_to_yield(next).await?.finish(upto).await };
                 if let Err(error) = yielded.await {
                     tracing::info!(%next, %error, "failed to hand over the leader role");

@@ -11,8 +11,8 @@ use std::sync::Arc;
 use futures_util::future::BoxFuture;
 use landfall_proto::Refusal;
 pub use supervisor::Supervisor;
+use wake::Scheduler;
 pub use wake::Wake;
-use wake::Waker;
 
 use super::Node;
 
@@ -51,16 +51,16 @@ impl Node {
         let node = self.clone();
         let step = Arc::new(step);
         self.start_loop(name, context, move |context| {
-            let mut waker = Waker::new(&node, name, wake);
+            let mut waker = Scheduler::new(&node, name, wake);
             let supervisor = node.supervisor.clone();
             let step = Arc::clone(&step);
             async move {
-                let mut memory = M::default();
-                while let Some(woken) = waker.next().await {
-                    if woken.starts_afresh {
-                        memory = M::default();
+                let mut state = M::default();
+                while let Some(wakeup) = waker.next().await {
+                    if wakeup.resets_state {
+                        state = M::default();
                     }
-                    supervisor.record_step(name, step(&context, &mut memory).await.failure());
+                    supervisor.record_step(name, step(&context, &mut state).await.failure());
                 }
             }
         });

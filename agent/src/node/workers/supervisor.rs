@@ -16,19 +16,19 @@ use tokio::time::{Instant, sleep};
 use crate::codes;
 
 /// The initial pause before a restart. It doubles with each consecutive panic.
-const BACK_OFF_FIRST: Duration = Duration::from_secs(1);
-const BACK_OFF_MOST: Duration = Duration::from_secs(60);
+const BACK_OFF_MIN: Duration = Duration::from_secs(1);
+const BACK_OFF_MAX: Duration = Duration::from_secs(60);
 /// How long `doctor` reports a panic. Long enough to span a weekend.
-const PANIC_SHOWN: Duration = Duration::from_secs(3 * 24 * 3600);
+const PANIC_REPORT_PERIOD: Duration = Duration::from_secs(3 * 24 * 3600);
 /// How long a worker must keep failing before `doctor` reports it.
-const FAILURE_PATIENCE: Duration = Duration::from_secs(300);
+const FAILURE_REPORT_DELAY: Duration = Duration::from_secs(300);
 
 /// Restarts an agent's workers and tracks their health by name. Clones share the same state.
 #[derive(Clone, Debug, Default)]
-pub struct Supervisor(Arc<Mutex<BTreeMap<&'static str, Health>>>);
+pub struct Supervisor(Arc<Mutex<BTreeMap<&'static str, WorkerHealth>>>);
 
 #[derive(Debug, Default)]
-struct Health {
+struct WorkerHealth {
     last_panic: Option<Incident>,
     /// When the current series of failures started, and its latest error.
     failing: Option<Incident>,
@@ -41,7 +41,7 @@ struct Incident {
 }
 
 /// Runs `work` and converts a panic into an error.
-async fn contained<T>(work: BoxFuture<'_, T>) -> Result<T, Refusal> {
+async fn catch_panic<T>(work: BoxFuture<'_, T>) -> Result<T, Refusal> {
     AssertUnwindSafe(work).catch_unwind().await.map_err(|panic| {
         let text = panic.downcast_ref::<String>().map(String::as_str).or_else(|| panic.downcast_ref().copied());
         Refusal::new(Class::Failed, codes::INTERNAL, format!("internal error {}", quoted(text.unwrap_or_default())))
@@ -62,28 +62,28 @@ impl Supervisor {
         F: Future<Output = ()> + Send + 'static,
     {
         let context = context.clone();
-        self.clone().keep_running(name, Box::new(move || run(context.clone()).boxed())).boxed()
+        self.clone().run_with_restarts(name, Box::new(move || run(context.clone()).boxed())).boxed()
     }
 
-    async fn keep_running(self, name: &'static str, start: Box<dyn Fn() -> BoxFuture<'static, ()> + Send>) {
-        let mut back_off = BACK_OFF_FIRST;
+    async fn run_with_restarts(self, name: &'static str, start: Box<dyn Fn() -> BoxFuture<'static, ()> + Send>) {
+        let mut back_off = BACK_OFF_MIN;
         loop {
             self.record_step(name, None);
             let started = Instant::now();
             let Err(refusal) = Self::run_once(name, start()).await else { return };
             self.record_panic(name, refusal);
-            if started.elapsed() > BACK_OFF_MOST {
-                back_off = BACK_OFF_FIRST;
+            if started.elapsed() > BACK_OFF_MAX {
+                back_off = BACK_OFF_MIN;
             }
             sleep(back_off).await;
-            back_off = (2 * back_off).min(BACK_OFF_MOST);
+            back_off = (2 * back_off).min(BACK_OFF_MAX);
         }
     }
 
     /// Runs the work for one VM or peer, so that a panic does not affect the rest of the worker `name`. The panic is
     /// still recorded against that worker.
-    pub async fn contain<T>(&self, name: &'static str, work: BoxFuture<'_, T>) -> Result<T, Refusal> {
-        contained(work).await.inspect_err(|refusal| self.record_panic(name, refusal.clone()))
+    pub async fn isolate_panic<T>(&self, name: &'static str, work: BoxFuture<'_, T>) -> Result<T, Refusal> {
+        catch_panic(work).await.inspect_err(|refusal| self.record_panic(name, refusal.clone()))
     }
 
     fn record_panic(&self, name: &'static str, refusal: Refusal) {
@@ -93,7 +93,7 @@ impl Supervisor {
 
     /// Runs the worker `name` without restarts. Returns an error if it panics.
     pub async fn run_once(name: &'static str, work: BoxFuture<'static, ()>) -> Result<(), Refusal> {
-        contained(Box::pin(async move {
+        catch_panic(Box::pin(async move {
             planted::panic_in(name);
             work.await;
         }))
@@ -105,8 +105,8 @@ impl Supervisor {
         if let Some(refusal) = &failure {
             tracing::debug!(worker = name, %refusal, "a background task failed");
         }
-        let mut all = self.0.lock();
-        let failing = &mut all.entry(name).or_default().failing;
+        let mut workers = self.0.lock();
+        let failing = &mut workers.entry(name).or_default().failing;
         *failing = failure.filter(|refusal| refusal.class != Class::Unreachable).map(|refusal| {
             if failing.is_none() {
                 tracing::warn!(worker = name, %refusal, "a background task failed; retrying");
@@ -118,8 +118,8 @@ impl Supervisor {
     /// Returns `doctor` findings for recent panics and persistent failures.
     pub fn notes(&self) -> Vec<Note> {
         let mut notes = Vec::new();
-        for (name, Health { last_panic, failing }) in self.0.lock().iter() {
-            notes.extend(last_panic.as_ref().filter(|last| last.at.elapsed() < PANIC_SHOWN).map(|last| {
+        for (name, WorkerHealth { last_panic, failing }) in self.0.lock().iter() {
+            notes.extend(last_panic.as_ref().filter(|last| last.at.elapsed() < PANIC_REPORT_PERIOD).map(|last| {
                 Note {
                     vm: Note::HOST,
                     code: codes::WORKER_PANICKED.to_owned(),
@@ -129,7 +129,7 @@ impl Supervisor {
                         .to_owned(),
                 }
             }));
-            notes.extend(failing.as_ref().filter(|first| first.at.elapsed() >= FAILURE_PATIENCE).map(|first| {
+            notes.extend(failing.as_ref().filter(|first| first.at.elapsed() >= FAILURE_REPORT_DELAY).map(|first| {
                 Note {
                     vm: Note::HOST,
                     code: codes::WORKER_FAILING.to_owned(),
@@ -164,7 +164,7 @@ mod tests {
         assert_eq!(*starts.lock(), [0, 1, 3, 7, 15, 31, 63, 123, 183]);
         let message = "the agent's worker 'merging' was restarted after the internal error 'too early'";
         assert_eq!(supervisor.notes()[0].message, message);
-        sleep(PANIC_SHOWN).await;
+        sleep(PANIC_REPORT_PERIOD).await;
         assert_eq!(supervisor.notes(), []);
     }
 
@@ -175,7 +175,7 @@ mod tests {
             supervisor.record_step("leftovers", Some(Refusal::new(Class::Failed, "io_error", "the disk fails")));
             supervisor.record_step("levels", Some(Refusal::new(Class::Unreachable, "no_quorum", "no owner")));
             assert_eq!(supervisor.notes(), []);
-            sleep(FAILURE_PATIENCE / 5).await;
+            sleep(FAILURE_REPORT_DELAY / 5).await;
         }
         let messages: Vec<String> = supervisor.notes().into_iter().map(|note| note.message).collect();
         assert_eq!(messages, ["the agent's worker 'leftovers' keeps failing: the disk fails"]);

@@ -74,7 +74,7 @@ impl Wake {
     }
 
     /// Skips the immediate first step.
-    pub fn not_at_start(self) -> Self {
+    pub fn skip_first(self) -> Self {
         Self { skips_first: true, ..self }
     }
 }
@@ -86,7 +86,7 @@ enum Timer {
 }
 
 /// Executes a [`Wake`] schedule for one worker.
-pub(super) struct Waker {
+pub(super) struct Scheduler {
     node: Node,
     name: &'static str,
     wake: Wake,
@@ -94,42 +94,42 @@ pub(super) struct Waker {
 }
 
 /// Signals that a worker's next step is due.
-pub(super) struct Woken {
+pub(super) struct Wakeup {
     /// True if the worker's state dates from an earlier period as leader and must be reset.
-    pub starts_afresh: bool,
+    pub resets_state: bool,
 }
 
-impl Waker {
+impl Scheduler {
     pub fn new(node: &Node, name: &'static str, wake: Wake) -> Self {
         let timer = match wake.trigger {
             Trigger::Tick => Timer::Ticks(node.interval(wake.interval)),
             Trigger::Pause => Timer::Pauses { is_first: true },
-            Trigger::Commit => Timer::Changes(Changes::at(node, wake.interval).without_reports()),
-            Trigger::Change => Timer::Changes(Changes::at(node, wake.interval)),
+            Trigger::Commit => Timer::Changes(Changes::subscribe(node, wake.interval).without_reports()),
+            Trigger::Change => Timer::Changes(Changes::subscribe(node, wake.interval)),
         };
         Self { node: node.clone(), name, wake, timer }
     }
 
     /// Waits until the next step is due. Returns `None` once consensus has shut down.
-    pub async fn next(&mut self) -> Option<Woken> {
+    pub async fn next(&mut self) -> Option<Wakeup> {
         if std::mem::take(&mut self.wake.skips_first) {
             self.tick().await?;
         }
         self.tick().await?;
         let Self { node, name, wake, .. } = self;
         let Wake { role, condition, .. } = *wake;
-        let mut starts_afresh = false;
+        let mut resets_state = false;
         loop {
-            let lacks_role = role != Role::Member && node.owner.acting().is_none();
+            let lacks_role = role != Role::Member && node.owner.active_term().is_none();
             if !lacks_role && condition(&node.state()) {
-                return Some(Woken { starts_afresh });
+                return Some(Wakeup { resets_state });
             }
             // Clear any recorded failure, since an idle worker is not failing.
             node.supervisor.record_step(name, None);
             node.consensus.watch_state().wait_for(|state| condition(state)).await.ok()?;
             if lacks_role {
-                starts_afresh = role == Role::Tenure;
-                node.owning().await;
+                resets_state = role == Role::Tenure;
+                node.wait_until_leader().await;
             }
         }
     }

@@ -18,8 +18,8 @@ use landfall_vm::aside::wait;
 use tokio::sync::MutexGuard;
 use tokio::time::{Instant, sleep};
 
-use super::COPY_PATIENCE;
-use super::passing::{Gathered, Passing};
+use super::COPY_TIMEOUT;
+use super::passing::{Forwarder, StagingOutcome};
 use crate::codes;
 use crate::node::blocking::blocking;
 use crate::node::workers::Wake;
@@ -30,22 +30,22 @@ use crate::replica_host::replicas::SharedStore;
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The delay after a failed reconciliation. Each attempt can block the sender while a second copy is unreachable.
-const REST: Duration = Duration::from_secs(2);
+const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// How often a session polls whether a joining node has finished copying a frozen replica.
-const THAW_CHECK: Duration = Duration::from_millis(5);
+const THAW_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// A callback that fails if the session may no longer acknowledge a recovery point.
-pub type Allowed<'a> = &'a (dyn Fn() -> Result<(), Refusal> + Sync);
+pub type SessionCheck<'a> = &'a (dyn Fn() -> Result<(), Refusal> + Sync);
 
 /// The assignment epoch and in-sync set with which this node last reconciled a replica.
-type Settled = (Epoch, BTreeSet<MemberId>);
+type ReconciledWith = (Epoch, BTreeSet<MemberId>);
 
 /// The state that the worker keeps between iterations.
 #[derive(Default)]
-struct Memory {
-    settled: BTreeMap<VmId, Settled>,
-    failed: BTreeMap<VmId, Instant>,
+struct WorkerState {
+    reconciled: BTreeMap<VmId, ReconciledWith>,
+    failed_at: BTreeMap<VmId, Instant>,
 }
 
 impl Receiver {
@@ -53,31 +53,31 @@ impl Receiver {
     ///
     /// Waits until each node of the in-sync set has staged it or has been removed from the set. Then applies it here
     /// and tells the other nodes to apply it. `staging_time` is how long staging took on this node.
-    pub(crate) fn complete(
+    pub(crate) fn commit_staged(
         &self,
-        of: (VmId, Epoch),
+        assignment: (VmId, Epoch),
         store: &mut ReplicaStore,
-        passing: &mut Passing,
-        own: Duration,
-        allowed: Allowed<'_>,
+        forwarder: &mut Forwarder,
+        staging_time: Duration,
+        check_session: SessionCheck<'_>,
     ) -> Result<Point, Refusal> {
         let log = store.staged_log();
         // A change set that is already being applied was staged by all nodes.
-        let gathered = log.as_ref().map(|log| passing.gather(store, log, own));
+        let staging = log.as_ref().map(|log| forwarder.wait_for_copies(store, log, staging_time));
         if store.state().staged.is_some_and(|staged| staged.tip.is_part()) {
             // A copy that misses a batch still has every recovery point, so it stays in sync until the next point.
-            allowed()?;
+            check_session()?;
         } else {
-            wait(self.claim_point(of, gathered.as_ref(), allowed))?;
+            wait(self.prepare_acknowledgement(assignment, staging.as_ref(), check_session))?;
         }
-        let point = self.apply_staged(of.0, store);
-        self.replicas.record(of.0, of.1, store);
+        let point = self.apply_staged(assignment.0, store);
+        self.replicas.refresh_stats(assignment.0, assignment.1, store);
         let point = point?;
         if let Some(log) = &log {
-            passing.apply(log.set.tip);
+            forwarder.request_apply(log.set.tip);
         }
-        let have = gathered.map(|gathered| gathered.have).unwrap_or_default();
-        Ok(Point { copies: self.named(have), ..point })
+        let staged_on = staging.map(|staging| staging.staged_on).unwrap_or_default();
+        Ok(Point { copies: self.copy_host_names(staged_on), ..point })
     }
 
     fn apply_staged(&self, vm: VmId, store: &mut ReplicaStore) -> Result<Point, Refusal> {
@@ -85,20 +85,20 @@ impl Receiver {
         let settings = || self.node.state().resolved_settings();
         let primary = state.replicas.get(&vm).map(|replica| replica.primary.clone());
         // Report progress while queued behind other replicas, so the wait is not mistaken for a stall.
-        let pulse = self.replicas.pulse(vm);
+        let pulse = self.replicas.progress_counter(vm);
         let limit = || {
             pulse.beat();
             settings().apply_vm_limit
         };
-        let _place = primary.map(|primary| self.applying.enter(&primary, limit));
+        let _permit = primary.map(|primary| self.apply_limiter.acquire(&primary, limit));
         store.set_disks_at_once(settings().apply_disk_limit);
         let point = store.commit()?;
-        self.replicas.listed(vm, store);
+        self.replicas.record_commit(vm, store);
         Ok(point)
     }
 
     /// Returns the names of this node and `others`, ordered by member id.
-    fn named(&self, mut others: BTreeSet<MemberId>) -> Vec<NodeName> {
+    fn copy_host_names(&self, mut others: BTreeSet<MemberId>) -> Vec<NodeName> {
         let state = self.node.state();
         others.insert(self.node.me);
         others.iter().filter_map(|member| state.members.get(member)).map(|member| member.node.clone()).collect()
@@ -106,13 +106,13 @@ impl Receiver {
 
     /// Commits the state changes needed before a recovery point is acknowledged: this node must be the replica host,
     /// and the in-sync set may contain only nodes that have the point.
-    async fn claim_point(
+    async fn prepare_acknowledgement(
         &self,
         (vm, epoch): (VmId, Epoch),
-        gathered: Option<&Gathered>,
-        allowed: Allowed<'_>,
+        staging: Option<&StagingOutcome>,
+        check_session: SessionCheck<'_>,
     ) -> Result<(), Refusal> {
-        allowed()?;
+        check_session()?;
         let state = self.node.state();
         let Some(replica) = state.replicas.get(&vm) else { return Err(Refusal::not_found("vm", &vm.to_string())) };
         if replica.seeding == Some(self.node.me) {
@@ -120,17 +120,17 @@ impl Receiver {
         } else if !replica.acknowledged {
             self.node.proposer.commit(Command::Acknowledged { vm, epoch }).await?;
         }
-        if let Some(gathered) = gathered {
-            let others = self.pending.others(self.node.state().replicas.get(&vm), self.node.me);
-            for member in others.difference(&gathered.have) {
-                self.leave(vm, epoch, *member, gathered.lost.get(member)).await?;
+        if let Some(staging) = staging {
+            let others = self.pending.required_copies(self.node.state().replicas.get(&vm), self.node.me);
+            for member in others.difference(&staging.staged_on) {
+                self.evict_copy(vm, epoch, *member, staging.failed_on.get(member)).await?;
             }
         }
-        allowed()
+        check_session()
     }
 
     /// Removes a copy from the in-sync set because it lacks the point that is about to be acknowledged.
-    async fn leave(&self, vm: VmId, epoch: Epoch, member: MemberId, why: Option<&Refusal>) -> Result<(), Refusal> {
+    async fn evict_copy(&self, vm: VmId, epoch: Epoch, member: MemberId, why: Option<&Refusal>) -> Result<(), Refusal> {
         self.node.proposer.commit(Command::Leave { vm, epoch, member }).await?;
         let state = self.node.state();
         let (Some(replica), Some(lost)) = (state.replicas.get(&vm), state.members.get(&member)) else { return Ok(()) };
@@ -146,55 +146,56 @@ impl Receiver {
 
     /// Locks a session's store, waiting while a node that joins the in-sync set has it frozen. Blocks the thread.
     ///
-    /// After [`COPY_PATIENCE`] the store is thawed, and the joining node must repeat its final pass. During a replica
+    /// After [`COPY_TIMEOUT`] the store is thawed, and the joining node must repeat its final pass. During a replica
     /// transfer the store is returned still frozen.
-    pub(crate) fn thawed<'a>(&self, vm: VmId, store: &'a SharedStore) -> MutexGuard<'a, ReplicaStore> {
-        let begun = Instant::now();
+    pub(crate) fn lock_when_thawed<'a>(&self, vm: VmId, store: &'a SharedStore) -> MutexGuard<'a, ReplicaStore> {
+        let started_at = Instant::now();
         loop {
-            let locked = wait(store.lock());
-            let joins = || self.node.state().replicas.get(&vm).is_some_and(|replica| replica.handover.is_none());
-            if !locked.is_frozen() || !joins() {
-                return locked;
+            let guard = wait(store.lock());
+            let is_for_new_copy =
+                || self.node.state().replicas.get(&vm).is_some_and(|replica| replica.handover.is_none());
+            if !guard.is_frozen() || !is_for_new_copy() {
+                return guard;
             }
-            if begun.elapsed() >= COPY_PATIENCE {
-                locked.thaw();
-                return locked;
+            if started_at.elapsed() >= COPY_TIMEOUT {
+                guard.thaw();
+                return guard;
             }
-            drop(locked);
-            wait(sleep(THAW_CHECK));
+            drop(guard);
+            wait(sleep(THAW_POLL_INTERVAL));
         }
     }
 
     /// Starts the worker that reconciles each replica assigned to this node with its second copies.
     pub fn start_worker(&self) {
-        self.node.start_worker("held-replicas", Wake::on_commit(CHECK_INTERVAL), self, |this, memory| {
-            Box::pin(this.reconcile_held(memory))
+        self.node.start_worker("held-replicas", Wake::on_commit(CHECK_INTERVAL), self, |this, worker_state| {
+            Box::pin(this.reconcile_replicas(worker_state))
         });
     }
 
-    async fn reconcile_held(&self, memory: &mut Memory) {
-        let Memory { settled, failed } = memory;
+    async fn reconcile_replicas(&self, worker_state: &mut WorkerState) {
+        let WorkerState { reconciled, failed_at } = worker_state;
         let state = self.node.state();
-        let holds = |replica: &Replica| {
+        let is_hosted_here = |replica: &Replica| {
             replica.holder == self.node.me && replica.receiver() == self.node.me && replica.acknowledged
         };
-        settled.retain(|vm, _| state.replicas.get(vm).is_some_and(holds));
-        failed.retain(|_, at| at.elapsed() < REST);
-        for replica in state.replicas.values().filter(|replica| holds(replica)) {
-            let (vm, now) = (replica.vm.id, (replica.epoch, replica.in_sync.clone()));
-            if failed.contains_key(&vm) {
+        reconciled.retain(|vm, _| state.replicas.get(vm).is_some_and(is_hosted_here));
+        failed_at.retain(|_, at| at.elapsed() < RETRY_DELAY);
+        for replica in state.replicas.values().filter(|replica| is_hosted_here(replica)) {
+            let (vm, current) = (replica.vm.id, (replica.epoch, replica.in_sync.clone()));
+            if failed_at.contains_key(&vm) {
                 continue;
             }
             let is_notified = !self.pending.take_unnotified(vm);
-            if is_notified && settled.get(&vm) == Some(&now) {
+            if is_notified && reconciled.get(&vm) == Some(&current) {
                 continue;
             }
-            match self.reconcile_one(replica).await {
-                Ok(()) => drop(settled.insert(vm, now)),
+            match self.reconcile_replica(replica).await {
+                Ok(()) => drop(reconciled.insert(vm, current)),
                 Err(refusal) => {
                     tracing::debug!(%vm, %refusal, "a replica on this host could not be brought up to date yet");
-                    settled.remove(&vm);
-                    failed.insert(vm, Instant::now());
+                    reconciled.remove(&vm);
+                    failed_at.insert(vm, Instant::now());
                 }
             }
         }
@@ -202,18 +203,18 @@ impl Receiver {
 
     /// Commits the replica's fully staged change set, if any. Otherwise tells the second copies the newest recovery
     /// point.
-    async fn reconcile_one(&self, replica: &Replica) -> Result<(), Refusal> {
+    async fn reconcile_replica(&self, replica: &Replica) -> Result<(), Refusal> {
         let (this, vm, epoch) = (self.clone(), replica.vm.id, replica.epoch);
         let store = self.replicas.store(replica).await?;
         let mut store = Arc::clone(&store).lock_owned().await;
         blocking(move || {
             let Some(epochs) = store.epochs_at(epoch) else { return Ok(()) };
             store.take_up(&epochs)?;
-            let mut passing = Passing::new(this.node.clone(), this.pending.clone(), vm, epochs);
+            let mut forwarder = Forwarder::new(this.node.clone(), this.pending.clone(), vm, epochs);
             if store.state().staged_whole {
-                let mine = || this.holds(vm, epoch);
-                this.complete((vm, epoch), &mut store, &mut passing, Duration::ZERO, &mine).map(drop)
-            } else if store.state().staged.is_some() || passing.tell(&store) {
+                let check_assigned = || this.check_assignment(vm, epoch);
+                this.commit_staged((vm, epoch), &mut store, &mut forwarder, Duration::ZERO, &check_assigned).map(drop)
+            } else if store.state().staged.is_some() || forwarder.sync_newest_point(&store) {
                 // A change set that is still arriving will update the second copies itself.
                 Ok(())
             } else {
@@ -228,7 +229,7 @@ impl Receiver {
     }
 
     /// Fails unless the replica of `vm` is assigned to this node at `epoch`. Does not check the sender.
-    pub(crate) fn holds(&self, vm: VmId, epoch: Epoch) -> Result<(), Refusal> {
+    pub(crate) fn check_assignment(&self, vm: VmId, epoch: Epoch) -> Result<(), Refusal> {
         let state = self.node.state();
         let replica = state.replicas.get(&vm).filter(|replica| replica.receiver() == self.node.me);
         if replica.is_some_and(|replica| replica.epoch == epoch) {

@@ -9,7 +9,7 @@
 //!
 //! The *in-sync set* contains the nodes that have all acknowledged data. A node joins it by copying the replica (see
 //! `transfer`). While the proposal to add the node is in flight, the replica host already treats it as a member
-//! ([`Pending`]).
+//! ([`PendingCopies`]).
 //!
 //! Because of forwarding, each change set crosses the link between the sites only once. After a reversal, the in-sync
 //! set starts with the node that had the VM's disks, once those are imported as a recovery point.
@@ -30,11 +30,11 @@ use parking_lot::Mutex;
 
 /// How long a second copy may delay the primary. A copy that lags or stalls for this long is removed from the in-sync
 /// set before anything is acknowledged without it.
-pub const COPY_PATIENCE: Duration = Duration::from_secs(5);
+pub const COPY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Tracks the nodes that are joining an in-sync set, and the replicas whose copies may have missed an apply request.
 #[derive(Clone, Debug, Default)]
-pub struct Pending(Arc<Mutex<Inner>>);
+pub struct PendingCopies(Arc<Mutex<Inner>>);
 
 #[derive(Debug, Default)]
 struct Inner {
@@ -42,19 +42,19 @@ struct Inner {
     unnotified: BTreeSet<VmId>,
 }
 
-impl Pending {
-    fn with<T>(&self, work: impl FnOnce(&mut Inner) -> T) -> T {
+impl PendingCopies {
+    fn with_lock<T>(&self, work: impl FnOnce(&mut Inner) -> T) -> T {
         work(&mut self.0.lock())
     }
 
     /// Treats `member` as in sync while the proposal to add it is in flight.
-    pub fn add(&self, vm: VmId, member: MemberId) {
-        self.with(|inner| inner.joining.entry(vm).or_default().insert(member));
+    pub fn add_joiner(&self, vm: VmId, member: MemberId) {
+        self.with_lock(|inner| inner.joining.entry(vm).or_default().insert(member));
     }
 
     /// Stops tracking `member` once its proposal is answered and applied here. The committed in-sync set then decides.
-    pub fn resolve(&self, vm: VmId, member: MemberId) {
-        self.with(|inner| {
+    pub fn remove_joiner(&self, vm: VmId, member: MemberId) {
+        self.with_lock(|inner| {
             if let Some(joining) = inner.joining.get_mut(&vm) {
                 joining.remove(&member);
                 if joining.is_empty() {
@@ -65,23 +65,23 @@ impl Pending {
     }
 
     /// Records that a second copy of `vm` may have missed an apply request.
-    pub fn unnotified(&self, vm: VmId) {
-        self.with(|inner| inner.unnotified.insert(vm));
+    pub fn mark_unnotified(&self, vm: VmId) {
+        self.with_lock(|inner| inner.unnotified.insert(vm));
     }
 
     /// Returns true if a second copy of `vm` may have missed an apply request, and clears the flag.
     pub fn take_unnotified(&self, vm: VmId) -> bool {
-        self.with(|inner| inner.unnotified.remove(&vm))
+        self.with_lock(|inner| inner.unnotified.remove(&vm))
     }
 
     /// Returns the nodes, other than the replica host `me`, that must stage a change set before it is acknowledged.
-    pub fn others(&self, replica: Option<&Replica>, me: MemberId) -> BTreeSet<MemberId> {
+    pub fn required_copies(&self, replica: Option<&Replica>, me: MemberId) -> BTreeSet<MemberId> {
         let Some(replica) = replica else { return BTreeSet::new() };
         if replica.receiver() != me || replica.holder != me {
             // A node that is receiving a new full copy has no recovery point in common with the other nodes.
             return BTreeSet::new();
         }
-        let mut joining = self.with(|inner| inner.joining.get(&replica.vm.id).cloned().unwrap_or_default());
+        let mut joining = self.with_lock(|inner| inner.joining.get(&replica.vm.id).cloned().unwrap_or_default());
         joining.retain(|_| !planted::is(Bug::JoinerNotWaitedFor));
         replica.in_sync.iter().copied().chain(joining).filter(|member| *member != me).collect()
     }
@@ -98,7 +98,7 @@ mod tests {
     /// late command admits nobody is held in the committed state's own tests.
     #[test]
     fn a_joiner_is_waited_for_from_before_it_is_proposed_until_its_own_answer() {
-        let (pending, vm) = (Pending::default(), VmId(uuid::Uuid::from_u128(7)));
+        let (pending, vm) = (PendingCopies::default(), VmId(uuid::Uuid::from_u128(7)));
         let (me, joiner) = (MemberId::from_number(1), MemberId::from_number(2));
         let mut replica = Replica {
             vm: VmSpec {
@@ -126,21 +126,21 @@ mod tests {
             tested_at: None,
             allocated: Default::default(),
         };
-        assert_eq!(pending.others(Some(&replica), me), [].into());
-        pending.add(vm, joiner);
-        assert_eq!(pending.others(Some(&replica), me), [joiner].into(), "whatever is in flight waits for it");
+        assert_eq!(pending.required_copies(Some(&replica), me), [].into());
+        pending.add_joiner(vm, joiner);
+        assert_eq!(pending.required_copies(Some(&replica), me), [joiner].into(), "whatever is in flight waits for it");
         // Refused: it is not in the set, and was not in it at any time.
-        pending.resolve(vm, joiner);
-        assert_eq!(pending.others(Some(&replica), me), [].into());
+        pending.remove_joiner(vm, joiner);
+        assert_eq!(pending.required_copies(Some(&replica), me), [].into());
         // Committed, and the answer lost: both ways of knowing hold until the answer is there, then what is committed.
-        pending.add(vm, joiner);
+        pending.add_joiner(vm, joiner);
         replica.in_sync.insert(joiner);
-        assert_eq!(pending.others(Some(&replica), me), [joiner].into());
-        pending.resolve(vm, joiner);
-        assert_eq!(pending.others(Some(&replica), me), [joiner].into());
+        assert_eq!(pending.required_copies(Some(&replica), me), [joiner].into());
+        pending.remove_joiner(vm, joiner);
+        assert_eq!(pending.required_copies(Some(&replica), me), [joiner].into());
         // Another node holds it, or is being filled: nothing of this node's is on all of them.
-        assert_eq!(pending.others(Some(&replica), joiner), [].into());
+        assert_eq!(pending.required_copies(Some(&replica), joiner), [].into());
         replica.seeding = Some(MemberId::from_number(3));
-        assert_eq!(pending.others(Some(&replica), me), [].into());
+        assert_eq!(pending.required_copies(Some(&replica), me), [].into());
     }
 }

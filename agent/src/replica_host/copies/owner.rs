@@ -9,7 +9,7 @@ use landfall_proto::message::broker::PassedOver;
 use landfall_proto::model::{Command, Replica};
 use landfall_store::State;
 
-use crate::decide::replica_host::copies::{Ledger, Site, Step};
+use crate::decide::replica_host::copies::{ClusterNodes, CopyHistory, Step};
 use crate::decide::replica_host::placement::{Candidate, NodeState};
 use crate::decide::replica_host::{copies, placement};
 use crate::node::workers::Wake;
@@ -19,58 +19,58 @@ use crate::node::{Node, member_view};
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The hash context that makes the random choice of a copy's host independent of the leader's other choices.
-const DRAW: &str = "landfall 2026 another copy draw";
+const SEED_CONTEXT: &str = "landfall 2026 another copy draw";
 
 /// Starts the leader's worker that adds and removes second copies.
 pub fn start(node: &Node) {
     let wake = Wake::every(CHECK_INTERVAL).per_tenure();
-    node.start_worker("second-copies", wake, node, |node, ledger| Box::pin(reconcile(node, ledger)));
+    node.start_worker("second-copies", wake, node, |node, ledger| Box::pin(reconcile_copies(node, ledger)));
 }
 
-async fn reconcile(node: &Node, ledger: &mut Ledger) {
+async fn reconcile_copies(node: &Node, ledger: &mut CopyHistory) {
     let state = node.state();
     let settings = state.resolved_settings();
     ledger.update(state.replicas.values(), node.outside.clock.now());
     let down: BTreeSet<MemberId> = node.down.borrow().keys().copied().collect();
     // Use the nil VM id: only the members' health matters here, not their disk space for a particular replica.
-    let members = member_view::candidates(node, VmId(uuid::Uuid::nil()));
+    let members = member_view::placement_candidates(node, VmId(uuid::Uuid::nil()));
     for replica in state.replicas.values() {
-        let unfit = ledger.unfit(replica, &members, settings.node_down_after, node.outside.clock.now());
-        let lost = replica.in_sync.iter().any(|member| down.contains(member));
-        if !copies::is_short(replica, settings.copies) && unfit.is_empty() && !lost {
+        let unfit = ledger.update_unfit(replica, &members, settings.node_down_after, node.outside.clock.now());
+        let has_lost_copy = replica.in_sync.iter().any(|member| down.contains(member));
+        if !copies::needs_adjustment(replica, settings.copies) && unfit.is_empty() && !has_lost_copy {
             continue;
         }
         let candidates = candidates(node, replica, &down);
-        let resting = ledger.resting(replica.vm.id);
-        let site = Site { candidates: &candidates, down: &down, unfit: &unfit, resting: &resting };
+        let resting = ledger.members_in_cooldown(replica.vm.id);
+        let site = ClusterNodes { candidates: &candidates, down: &down, unfit: &unfit, in_cooldown: &resting };
         let promoted = state.vm(replica.vm.id).is_failed_over() && !state.has_forked(replica.vm.id);
-        let seed = member_view::draw(&state, replica.vm.id, DRAW);
-        let (step, passed_over) = copies::next(replica, settings.copies, promoted, site, seed);
+        let seed = member_view::random_seed(&state, replica.vm.id, SEED_CONTEXT);
+        let (step, passed_over) = copies::next_step(replica, settings.copies, promoted, site, seed);
         if let Some(step) = step {
-            carry_out(node, &state, replica, step, &passed_over).await;
+            commit_step(node, &state, replica, step, &passed_over).await;
         }
     }
 }
 
 fn candidates(node: &Node, replica: &Replica, down: &BTreeSet<MemberId>) -> Vec<Candidate> {
-    let mut candidates = member_view::candidates(node, replica.vm.id);
+    let mut candidates = member_view::placement_candidates(node, replica.vm.id);
     for candidate in candidates.iter_mut().filter(|candidate| down.contains(&candidate.member)) {
         candidate.state = NodeState::Down;
     }
     candidates
 }
 
-async fn carry_out(node: &Node, state: &State, replica: &Replica, step: Step, passed_over: &[PassedOver]) {
+async fn commit_step(node: &Node, state: &State, replica: &Replica, step: Step, passed_over: &[PassedOver]) {
     let (vm, epoch, name) = (replica.vm.id, replica.epoch, &replica.vm.name);
-    let called = |member: MemberId| state.members.get(&member).map(|member| member.node.clone());
-    let (command, about) = match step {
+    let name_of = |member: MemberId| state.members.get(&member).map(|member| member.node.clone());
+    let (command, affected) = match step {
         Step::Copy(to) => (Command::Copy { vm, epoch, to: Some(to) }, Some(to)),
         Step::GiveUp => (Command::Copy { vm, epoch, to: None }, replica.joiner.map(|joiner| joiner.member)),
         Step::Leave(member) => (Command::Leave { vm, epoch, member }, Some(member)),
     };
-    let Some(node_name) = about.and_then(called) else { return };
-    let Some(term) = node.owner.acting() else { return };
-    match node.proposer.commit_here(None, term, command).await {
+    let Some(node_name) = affected.and_then(name_of) else { return };
+    let Some(term) = node.owner.active_term() else { return };
+    match node.proposer.commit_as_leader(None, term, command).await {
         Ok((Ok(_), _)) => {}
         Ok((Err(refusal), _)) | Err(refusal) => {
             tracing::info!(%vm, %refusal, ?step, "failed to commit a change to a replica's copies");
@@ -80,7 +80,7 @@ async fn carry_out(node: &Node, state: &State, replica: &Replica, step: Step, pa
     let event = match step {
         Step::Copy(_) => {
             let message = format!("{node_name} is receiving an additional copy of the replica of {name}");
-            Happening::info("copy_begun", message).with("passed_over", &placement::told(passed_over))
+            Happening::info("copy_begun", message).with("passed_over", &placement::format_reasons(passed_over))
         }
         Step::GiveUp => Happening::info("copy_given_up", format!("{node_name} stopped copying the replica of {name}")),
         Step::Leave(_) => Happening::warning(

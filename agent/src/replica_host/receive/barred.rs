@@ -7,14 +7,14 @@ use landfall_store::State;
 use landfall_store::state::KEEP_OR_CANCEL;
 
 use crate::codes;
-use crate::decide::vms::health::failed_return;
+use crate::decide::vms::health::reversal_error;
 use crate::node::Node;
 
 /// Returns an error if a failover blocks data from the primary: the VM is failed over, its old disks are still being
 /// imported, or the points of a cancelled failover are still being archived.
-pub(super) fn failed_over(state: &State, replica: &Replica, node: &Node) -> Option<Refusal> {
+pub(super) fn failed_over_error(state: &State, replica: &Replica, node: &Node) -> Option<Refusal> {
     if state.vm(replica.vm.id).returning.is_some() {
-        if let Some(fault) = failed_return(node.runs.lock().get(&replica.vm.id)) {
+        if let Some(fault) = reversal_error(node.failover_progress.lock().get(&replica.vm.id)) {
             return Some(fault);
         }
         let message =
@@ -43,7 +43,7 @@ pub(super) fn failed_over(state: &State, replica: &Replica, node: &Node) -> Opti
 }
 
 /// Returns an error if replication is stopped or paused.
-pub(super) fn stopped(replica: &Replica) -> Option<Refusal> {
+pub(super) fn stopped_error(replica: &Replica) -> Option<Refusal> {
     let stopped = replica.stopped.as_ref().map(|stop| {
         Refusal::new(
             Class::Refused,
@@ -56,11 +56,11 @@ pub(super) fn stopped(replica: &Replica) -> Option<Refusal> {
             replica.primary, replica.storage, replica.trust_group
         ))
     });
-    stopped.or_else(|| paused(replica))
+    stopped.or_else(|| paused_error(replica))
 }
 
 /// Returns an error if replication is paused at the replica site.
-pub(crate) fn paused(replica: &Replica) -> Option<Refusal> {
+pub(crate) fn paused_error(replica: &Replica) -> Option<Refusal> {
     let message = format!(
         "replication of {} has been paused at the replica site since {}",
         replica.vm.name,

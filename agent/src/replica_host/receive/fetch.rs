@@ -20,29 +20,29 @@ use tokio::sync::mpsc;
 use tokio::sync::oneshot::error::TryRecvError;
 use tokio::time::{Instant, timeout};
 
-use super::{FRAMES_AHEAD, Receiver};
+use super::{FRAME_QUEUE_LEN, Receiver};
 use crate::codes;
-use crate::decide::replica_host::copies::{has_all_copies, single_copy};
+use crate::decide::replica_host::copies::{has_all_copies, single_copy_error};
 use crate::node::blocking::blocking;
 use crate::node::{assignment, peers};
-use crate::replica_host::replicas::points::disk_identity::TwoPoints;
+use crate::replica_host::replicas::points::disk_identity::PointPair;
 
 /// The timeout for sending one frame to the primary. Both recovery points stay pinned while a send is blocked.
-const STALL: Duration = Duration::from_secs(60);
+const SEND_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A primary's request for the differences between two recovery points.
-pub(super) struct Fetch {
+pub(super) struct FetchRequest {
     pub(super) hello: FetchHello,
     /// The position to resume from. If `None`, reading restarts and skips the extents that the primary already has.
-    pub(super) place: Option<FetchPlace>,
+    pub(super) resume_position: Option<FetchPlace>,
     pub(super) used_for: FetchUse,
 }
 
 /// Matches the `requested` disks, given by their current names, to the disks of the recovery point. Fails if a disk has
 /// no match, which happens because version 0.3.0 identifies disks by name only.
-fn paired(asked: &[DiskTarget], same: &[SameDisk]) -> Result<Vec<SameDisk>, Refusal> {
+fn match_disks(requested: &[DiskTarget], matches: &[SameDisk]) -> Result<Vec<SameDisk>, Refusal> {
     let pair = |target: &DiskTarget| {
-        same.iter().find(|disk| disk.now == *target).cloned().ok_or_else(|| {
+        matches.iter().find(|disk| disk.now == *target).cloned().ok_or_else(|| {
             Refusal::new(
                 Class::Refused,
                 codes::DISKS_CHANGED,
@@ -51,25 +51,27 @@ fn paired(asked: &[DiskTarget], same: &[SameDisk]) -> Result<Vec<SameDisk>, Refu
             .remedy("upgrade all hosts of both sites to the same version of Landfall, then repeat the restore")
         })
     };
-    asked.iter().map(pair).collect()
+    requested.iter().map(pair).collect()
 }
 
 impl Receiver {
     pub(super) async fn serve_fetch(
         &self,
         (primary, key): (&Fqdn, Fingerprint),
-        asked: Fetch,
+        request: FetchRequest,
         mut send: SendStream,
     ) -> Result<(), FrameError> {
-        let (most, (found, mut answers)) = (Alpn::Data.frame_max(), mpsc::channel(FRAMES_AHEAD));
+        let (frame_max, (answer_tx, mut answers)) = (Alpn::Data.frame_max(), mpsc::channel(FRAME_QUEUE_LEN));
         let reading = async move {
-            if let Err(refusal) = self.read_changes((primary, key), asked, found.clone()).await {
-                _ = found.send(FetchAnswer::Refused(refusal)).await;
+            if let Err(refusal) = self.read_changes((primary, key), request, answer_tx.clone()).await {
+                _ = answer_tx.send(FetchAnswer::Refused(refusal)).await;
             }
         };
         let writing = async move {
             while let Some(answer) = answers.recv().await {
-                timeout(STALL, frame::send(&mut send, &answer, most)).await.unwrap_or(Err(FrameError::Late(STALL)))?;
+                timeout(SEND_TIMEOUT, frame::send(&mut send, &answer, frame_max))
+                    .await
+                    .unwrap_or(Err(FrameError::Late(SEND_TIMEOUT)))?;
             }
             drop(send.finish());
             Ok(())
@@ -87,29 +89,30 @@ impl Receiver {
     async fn read_changes(
         &self,
         (primary, key): (&Fqdn, Fingerprint),
-        Fetch { hello: FetchHello { vm, from, to, disks, resume_at }, place, used_for }: Fetch,
-        found: mpsc::Sender<FetchAnswer>,
+        FetchRequest { hello: FetchHello { vm, from, to, disks, resume_at }, resume_position, used_for }: FetchRequest,
+        answer_tx: mpsc::Sender<FetchAnswer>,
     ) -> Result<(), Refusal> {
-        peers::outdated(&self.node, primary).map_or(Ok(()), Err)?;
+        peers::expired_list_error(&self.node, primary).map_or(Ok(()), Err)?;
         let state = self.node.state();
-        let replica = assignment::replica_to_read(&state, primary, vm)?;
-        if !replica.in_sync.contains(&self.node.me) || assignment::cluster_of(&state, primary, &key).is_none() {
+        let replica = assignment::replica_readable_by(&state, primary, vm)?;
+        if !replica.in_sync.contains(&self.node.me) || assignment::peer_ca_fingerprint(&state, primary, &key).is_none()
+        {
             return Err(Refusal::not_found("replica", &vm.to_string()));
         }
         if disks.len() > MAX_DISKS {
             return Err(Refusal::invalid("disks", &disks.len().to_string(), "name each disk of the VM once"));
         }
         let mut replaced = self.rounds.begin_session(vm);
-        let reading = self.replicas.read(vm);
+        let read_guard = self.replicas.read_guard(vm);
         let store = self.replicas.store(replica).await?.lock_owned().await;
         let pin = |point: PointName| match store.pin(Some(point.sequence))? {
             pinned if pinned.entry().root == point.root => Ok(pinned),
             _ => Err(Refusal::not_found("point", &point.sequence.to_string())),
         };
-        let points = TwoPoints::of(&store, pin(to)?, pin(from)?);
+        let points = PointPair::new(&store, pin(to)?, pin(from)?);
         drop(store);
         if used_for == FetchUse::FirstPart && !has_all_copies(&state, replica) {
-            return Err(single_copy());
+            return Err(single_copy_error());
         }
         if used_for != FetchUse::Log {
             self.label_target(vm, to).await?;
@@ -121,15 +124,15 @@ impl Receiver {
         }
         let mut packer = Packer::new(state.resolved_settings().compression);
         let state = std::sync::Arc::clone(&state);
-        let chosen = self.replicas.chosen.clone();
+        let pins = self.replicas.pins.clone();
         blocking(move || {
-            let _reading = reading;
-            let mut extents = if place.is_some() { resume_at } else { 0 };
+            let _read_guard = read_guard;
+            let mut extents = if resume_position.is_some() { resume_at } else { 0 };
             let mut send = |answer| {
                 // Keep both points: the restore needs them again after a reconnect, and once the VM is shut down.
-                [from, to].iter().for_each(|point| chosen.renew(vm, point.sequence, Instant::now()));
+                [from, to].iter().for_each(|point| pins.renew(vm, point.sequence, Instant::now()));
                 let is_newest = replaced.try_recv() == Err(TryRecvError::Empty);
-                let sent = (is_newest && wait(found.send(answer)).is_ok()).then_some(());
+                let sent = (is_newest && wait(answer_tx.send(answer)).is_ok()).then_some(());
                 sent.ok_or_else(|| {
                     Refusal::new(
                         Class::Unreachable,
@@ -138,15 +141,21 @@ impl Receiver {
                     )
                 })
             };
-            let disks = paired(&disks, &points.same_disks(&state, vm))?;
-            changes_from(&points.now, &points.then, &disks, place.unwrap_or_default(), &mut |extent| {
-                extents += u64::from(extent.is_some());
-                match extent.map(|extent| (extents > resume_at).then(|| packer.pack(extent))) {
-                    Some(Some(carried)) => send(FetchAnswer::Part(carried.into())),
-                    Some(None) => Ok(()),
-                    None => send(FetchAnswer::Working),
-                }
-            })?;
+            let disks = match_disks(&disks, &points.same_disks(&state, vm))?;
+            changes_from(
+                &points.current,
+                &points.target,
+                &disks,
+                resume_position.unwrap_or_default(),
+                &mut |extent| {
+                    extents += u64::from(extent.is_some());
+                    match extent.map(|extent| (extents > resume_at).then(|| packer.pack(extent))) {
+                        Some(Some(packed)) => send(FetchAnswer::Part(packed.into())),
+                        Some(None) => Ok(()),
+                        None => send(FetchAnswer::Working),
+                    }
+                },
+            )?;
             send(FetchAnswer::Part(DataRequest::End { extents }))
         })
         .await

@@ -10,26 +10,26 @@ use tokio::time::sleep;
 use crate::replica_host::replicas::Replicas;
 
 /// The interval between keepalives: a third of the sender's shortest timeout.
-const REPORT_EVERY: Duration = Duration::from_secs(3);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(3);
 
 /// The keepalive timer of one replication session.
-pub(super) struct Working<'a> {
+pub(super) struct Keepalive<'a> {
     replicas: &'a Replicas,
     vm: VmId,
-    is_understood: bool,
+    is_supported: bool,
 }
 
-impl<'a> Working<'a> {
+impl<'a> Keepalive<'a> {
     pub(super) fn new(replicas: &'a Replicas, vm: VmId, link: &Link) -> Self {
-        Self { replicas, vm, is_understood: link.level() >= feature::WORKING_NOTICES }
+        Self { replicas, vm, is_supported: link.level() >= feature::WORKING_NOTICES }
     }
 
     /// Waits until a keepalive is due. Never returns if the work stalls or the sender does not support keepalives.
-    pub(super) async fn due(&self) {
-        let before = self.replicas.beats(self.vm);
+    pub(super) async fn wait_until_due(&self) {
+        let before = self.replicas.progress_count(self.vm);
         loop {
-            sleep(REPORT_EVERY).await;
-            if self.is_understood && self.replicas.beats(self.vm) != before {
+            sleep(KEEPALIVE_INTERVAL).await;
+            if self.is_supported && self.replicas.progress_count(self.vm) != before {
                 return;
             }
         }

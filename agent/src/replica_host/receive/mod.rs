@@ -37,14 +37,14 @@ use tokio::sync::{OwnedMutexGuard, Semaphore, mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
-use self::barred::{failed_over, stopped};
-use self::keepalive::Working;
+use self::barred::{failed_over_error, stopped_error};
+use self::keepalive::Keepalive;
 use crate::codes;
 use crate::node::blocking::blocking;
 use crate::node::{Node, admission, assignment, confirm, peers};
-use crate::replica_host::copies::passing::Passing;
-use crate::replica_host::copies::{Pending, keep};
-use crate::replica_host::replicas::apply_limit::Applying;
+use crate::replica_host::copies::passing::Forwarder;
+use crate::replica_host::copies::{PendingCopies, keep};
+use crate::replica_host::replicas::apply_limit::ApplyLimiter;
 use crate::replica_host::replicas::integrity::repair;
 use crate::replica_host::replicas::{Replicas, SharedStore};
 use crate::replica_host::transfer;
@@ -53,10 +53,10 @@ use crate::replica_host::transfer;
 const HELLO_DEADLINE: Duration = Duration::from_secs(5);
 
 /// How long a session waits for this node to apply a replica assignment that the sender already knows.
-const CATCH_UP: Duration = Duration::from_secs(2);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The number of frames (at most 4 MiB) queued between a session's network and disk. QUIC has its own window.
-const FRAMES_AHEAD: usize = 4;
+const FRAME_QUEUE_LEN: usize = 4;
 
 /// The server for incoming data sessions.
 #[derive(Clone)]
@@ -64,15 +64,15 @@ pub struct Receiver {
     pub(crate) node: Node,
     pub(crate) replicas: Replicas,
     senders: Arc<dyn live::LiveRounds>,
-    pub(crate) pending: Pending,
-    pub(crate) applying: Applying,
-    confirmed: confirm::Confirmed,
+    pub(crate) pending: PendingCopies,
+    pub(crate) apply_limiter: ApplyLimiter,
+    confirmed: confirm::StateFreshness,
     sessions: Arc<Mutex<BTreeMap<VmId, watch::Sender<bool>>>>,
-    rounds: Arc<rounds::Shared>,
+    rounds: Arc<rounds::SharedState>,
 }
 
 /// A sender's identity and the parameters of the session that it requests.
-struct Asking<'a> {
+struct SessionRequest<'a> {
     cap: &'a Fqdn,
     key: Fingerprint,
     vm: VmId,
@@ -83,14 +83,14 @@ struct Asking<'a> {
 }
 
 /// The context of an admitted replication session.
-struct Admitted {
+struct AdmittedSession {
     vm: VmId,
     primary: Fqdn,
     key: Fingerprint,
     epochs: Epochs,
     store: SharedStore,
     /// The fork number, if the session comes from a failed-over VM on this host instead of from a primary.
-    own_since: Option<u64>,
+    local_fork: Option<u64>,
 }
 
 impl Receiver {
@@ -99,10 +99,19 @@ impl Receiver {
         node: Node,
         replicas: Replicas,
         senders: Arc<dyn live::LiveRounds>,
-        confirmed: confirm::Confirmed,
+        confirmed: confirm::StateFreshness,
     ) -> Self {
-        let (pending, applying) = (Pending::default(), Applying::default());
-        Self { node, replicas, senders, pending, applying, confirmed, sessions: Arc::default(), rounds: Arc::default() }
+        let (pending, apply_limiter) = (PendingCopies::default(), ApplyLimiter::default());
+        Self {
+            node,
+            replicas,
+            senders,
+            pending,
+            apply_limiter,
+            confirmed,
+            sessions: Arc::default(),
+            rounds: Arc::default(),
+        }
     }
 
     /// Serves the sessions of one connection until it ends.
@@ -114,11 +123,11 @@ impl Receiver {
             while sessions.try_join_next().is_some() {}
             let (this, link) = (self.clone(), link.clone());
             sessions.spawn(async move {
-                if let Err(error) = this.session(&link, send, receive).await {
+                if let Err(error) = this.serve_session(&link, send, receive).await {
                     tracing::debug!(from = %link.remote(), %error, "data session ended");
                     // Penalize only protocol violations. A timeout may just mean that the VM is paused.
                     if error.breaks_protocol() {
-                        admission::hold_against(&this.node, &link, &error);
+                        admission::report_frame_error(&this.node, &link, &error);
                     }
                 }
                 drop(slot);
@@ -128,56 +137,58 @@ impl Receiver {
         while sessions.join_next().await.is_some() {}
     }
 
-    async fn session(
+    async fn serve_session(
         &self,
         link: &Link,
         mut send: SendStream,
         mut receive: RecvStream,
     ) -> Result<(), frame::FrameError> {
-        let most = Alpn::Data.frame_max();
-        let hello = timeout(HELLO_DEADLINE, frame::receive::<Hello, _>(&mut receive, most));
+        let frame_max = Alpn::Data.frame_max();
+        let hello = timeout(HELLO_DEADLINE, frame::receive::<Hello, _>(&mut receive, frame_max));
         let hello = hello.await.unwrap_or(Err(frame::FrameError::Late(HELLO_DEADLINE)))?;
         let caller = link.caller();
         let verb = Verb::of_session(&hello);
-        let allowed = verb.is_allowed(&admission::parties(&self.node.state(), &caller, None));
+        let allowed = verb.is_allowed(&admission::caller_roles(&self.node.state(), &caller, None));
         match (hello, caller.as_ref()) {
             (Hello::Send { vm, epoch, sender_epoch, disks, known }, Caller::PeerNode { cap, member }) if allowed => {
-                let asking = Asking { cap, key: member.key, vm, epoch, sender: sender_epoch, level: link.level() };
-                self.serve_sender(link, (vm, cap), self.admit(asking, disks, known), send, receive).await
+                let request =
+                    SessionRequest { cap, key: member.key, vm, epoch, sender: sender_epoch, level: link.level() };
+                self.serve_sender(link, (vm, cap), self.admit(request, disks, known), send, receive).await
             }
             (Hello::SendOwn { vm, epoch, disks, .. }, Caller::Member { member }) if member.id == self.node.me => {
-                let admitting = async { self.admit_own(member.key, vm, epoch, disks).await.map_err(Welcome::Refused) };
+                let admitting =
+                    async { self.admit_local(member.key, vm, epoch, disks).await.map_err(Welcome::Refused) };
                 let Some(site) = self.node.state().cap().cloned() else { return Ok(()) };
                 self.serve_sender(link, (vm, &site), admitting, send, receive).await
             }
             (Hello::Fetch(_, hello), Caller::PeerNode { cap, member }) if allowed => {
-                let asked = fetch::Fetch { hello: *hello, place: None, used_for: FetchUse::Log };
+                let asked = fetch::FetchRequest { hello: *hello, resume_position: None, used_for: FetchUse::Log };
                 Box::pin(self.serve_fetch((cap, member.key), asked, send)).await
             }
             (Hello::FetchFrom(_, hello, place, used_for), Caller::PeerNode { cap, member }) if allowed => {
-                let asked = fetch::Fetch { hello: *hello, place: Some(place), used_for };
+                let asked = fetch::FetchRequest { hello: *hello, resume_position: Some(place), used_for };
                 Box::pin(self.serve_fetch((cap, member.key), asked, send)).await
             }
             (Hello::Rounds(_, vm), Caller::PeerNode { cap, member }) if allowed => {
-                Box::pin(self.serve_rounds(rounds::Home { site: cap, key: member.key, vm }, send, receive)).await
+                Box::pin(self.serve_rounds(rounds::HomeCaller { site: cap, key: member.key, vm }, send, receive)).await
             }
             (Hello::Branch(_, vm), Caller::Member { member }) if allowed => {
                 Box::pin(self.serve_branch(member.id, vm, send, receive)).await
             }
             (Hello::Copy { vm, epoch }, Caller::Member { member }) if allowed => {
-                let asked = transfer::CopyOrder { to: member.id, vm, epoch };
-                Box::pin(transfer::give(&self.node, &self.replicas, &self.pending, asked, send, receive)).await
+                let asked = transfer::CopyParams { to: member.id, vm, epoch };
+                Box::pin(transfer::serve_copy(&self.node, &self.replicas, &self.pending, asked, send, receive)).await
             }
             (Hello::Leaves { vm }, Caller::Member { member }) if allowed => {
-                Box::pin(repair::give(&self.node, &self.replicas, (member.id, vm), send, receive)).await
+                Box::pin(repair::serve_leaves(&self.node, &self.replicas, (member.id, vm), send, receive)).await
             }
             (Hello::Pass(hello), Caller::Member { member }) if allowed => {
                 Box::pin(keep::receive_copy(&self.node, &self.replicas, member.id, *hello, send, receive)).await
             }
             (_, caller) => {
-                let refusal = admission::not_allowed(caller, verb);
-                self.node.events.turn_away("session_refused", &admission::who(caller), &refusal);
-                frame::send(&mut send, &Welcome::Refused(refusal), most).await
+                let refusal = admission::not_allowed_error(caller, verb);
+                self.node.events.turn_away("session_refused", &admission::caller_name(caller), &refusal);
+                frame::send(&mut send, &Welcome::Refused(refusal), frame_max).await
             }
         }
     }
@@ -187,28 +198,28 @@ impl Receiver {
         &self,
         link: &Link,
         (vm, site): (VmId, &Fqdn),
-        admitting: impl Future<Output = Result<(Admitted, Welcome), Welcome>>,
+        admitting: impl Future<Output = Result<(AdmittedSession, Welcome), Welcome>>,
         mut send: SendStream,
         receive: RecvStream,
     ) -> Result<(), frame::FrameError> {
-        let (most, working) = (Alpn::Data.frame_max(), Working::new(&self.replicas, vm, link));
+        let (frame_max, keepalive) = (Alpn::Data.frame_max(), Keepalive::new(&self.replicas, vm, link));
         let mut admitting = Box::pin(admitting);
         let admitted = loop {
             tokio::select! {
                 admitted = &mut admitting => break admitted,
-                () = working.due() => frame::send(&mut send, &Welcome::Working(Form), most).await?,
+                () = keepalive.wait_until_due() => frame::send(&mut send, &Welcome::Working(Form), frame_max).await?,
             }
         };
         match admitted {
             Ok((admitted, welcome)) => {
-                frame::send(&mut send, &welcome, most).await?;
-                self.take(admitted, &working, send, receive).await
+                frame::send(&mut send, &welcome, frame_max).await?;
+                self.receive_requests(admitted, &keepalive, send, receive).await
             }
             Err(welcome) => {
                 if let Welcome::Refused(refusal) = &welcome {
-                    self.tell_refused(site, vm, refusal);
+                    self.report_rejection(site, vm, refusal);
                 }
-                frame::send(&mut send, &welcome, most).await?;
+                frame::send(&mut send, &welcome, frame_max).await?;
                 drop(send.finish());
                 Ok(())
             }
@@ -218,31 +229,31 @@ impl Receiver {
     /// Admits a sender. The error is the redirect or rejection to send back.
     async fn admit(
         &self,
-        asking: Asking<'_>,
+        request: SessionRequest<'_>,
         disks: Vec<DiskSpec>,
         known: Vec<Point>,
-    ) -> Result<(Admitted, Welcome), Welcome> {
-        let Asking { cap: primary, key, vm, epoch, sender, level } = asking;
-        if let Some(refusal) = peers::outdated(&self.node, primary) {
+    ) -> Result<(AdmittedSession, Welcome), Welcome> {
+        let SessionRequest { cap: primary, key, vm, epoch, sender, level } = request;
+        if let Some(refusal) = peers::expired_list_error(&self.node, primary) {
             return Err(Welcome::Refused(refusal));
         }
-        let reached = self.node.proposer.applied(epoch.0, Instant::now() + CATCH_UP).await;
+        let reached = self.node.proposer.wait_applied(epoch.0, Instant::now() + CATCH_UP_TIMEOUT).await;
         let state = reached.unwrap_or_else(|_| self.node.state());
-        let Ok(replica) = assignment::replica_of(&state, primary, vm) else { return Err(Welcome::NotHere) };
+        let Ok(replica) = assignment::replica_visible_to(&state, primary, vm) else { return Err(Welcome::NotHere) };
         if replica.receiver() != self.node.me {
-            return Err(self.elsewhere(&state, replica).map_or(Welcome::NotHere, Welcome::Moved));
+            return Err(self.redirect_location(&state, replica).map_or(Welcome::NotHere, Welcome::Moved));
         }
         if epoch < replica.epoch {
             // The sender's epoch is stale. Send the current assignment so that it reconnects.
-            return Err(self.elsewhere(&state, replica).map_or(Welcome::NotHere, Welcome::Moved));
+            return Err(self.redirect_location(&state, replica).map_or(Welcome::NotHere, Welcome::Moved));
         }
         if epoch > replica.epoch {
             return Err(Welcome::NotHere);
         }
         // TLS may accept a peer that the committed state does not list. The sender retries on `NotHere`.
-        let cluster = assignment::cluster_of(&state, primary, &key).ok_or(Welcome::NotHere)?;
+        let cluster = assignment::peer_ca_fingerprint(&state, primary, &key).ok_or(Welcome::NotHere)?;
         let replica = assignment::replica_sent_by(&state, primary, vm).map_err(Welcome::Refused)?;
-        if let Some(refusal) = stopped(replica).or_else(|| failed_over(&state, replica, &self.node)) {
+        if let Some(refusal) = stopped_error(replica).or_else(|| failed_over_error(&state, replica, &self.node)) {
             return Err(Welcome::Refused(refusal));
         }
         let store = self.replicas.store(replica).await.map_err(Welcome::Refused)?;
@@ -250,45 +261,45 @@ impl Receiver {
         let points = replica.recovery_points;
         let mut guard = Arc::clone(&store).lock_owned().await;
         let (this, replica) = (self.clone(), replica.clone());
-        let stood = blocking(move || {
-            this.replicas.follow_fork(&replica, &mut guard)?;
+        let prepared = blocking(move || {
+            this.replicas.apply_fork(&replica, &mut guard)?;
             if level < feature::PARTS {
                 // The VM has migrated to a host with an older version, which cannot resume a transfer in batches.
                 guard.take_up(&epochs)?;
                 guard.drop_parts()?;
             }
-            let state = this.stand((vm, epochs), &mut guard, (points, &disks, &known));
+            let state = this.prepare_store((vm, epochs), &mut guard, (points, &disks, &known));
             // Check disk space last, because lowering the number of recovery points may free some.
-            let state = state.and_then(|state| this.replicas.check_share(vm).map(|()| state));
+            let state = state.and_then(|state| this.replicas.check_shortage(vm).map(|()| state));
             Ok((guard, state))
         })
         .await;
-        let (guard, state) = stood.map_err(Welcome::Refused)?;
-        let welcome = self.welcome(vm, epoch, guard, state).await.map_err(Welcome::Refused)?;
-        Ok((Admitted { vm, primary: primary.clone(), key, epochs, store, own_since: None }, welcome))
+        let (guard, state) = prepared.map_err(Welcome::Refused)?;
+        let welcome = self.build_welcome(vm, epoch, guard, state).await.map_err(Welcome::Refused)?;
+        Ok((AdmittedSession { vm, primary: primary.clone(), key, epochs, store, local_fork: None }, welcome))
     }
 
     /// Builds the reply that tells an admitted sender the replica's `state` and recovery points.
-    async fn welcome(
+    async fn build_welcome(
         &self,
         vm: VmId,
         epoch: Epoch,
         store: OwnedMutexGuard<ReplicaStore>,
         state: Result<ReplicaState, Refusal>,
     ) -> Result<Welcome, Refusal> {
-        self.replicas.record(vm, epoch, &store);
+        self.replicas.refresh_stats(vm, epoch, &store);
         let mut points = self.replicas.points(&store);
         drop(store);
         points.drain(..points.len().saturating_sub(POINTS_TOLD));
         let ReplicaState { newest, staged, comparable, .. } = state?;
-        let confirmed = self.confirmed.ensure(&self.node).await;
+        let confirmed = self.confirmed.ensure_fresh(&self.node).await;
         Ok(Welcome::Ready { newest, staged, comparable, points, confirmed })
     }
 
     /// Prepares `store` for a new session. Performs blocking I/O.
     ///
     /// A fully staged change set is always committed, never dropped, because it may already have been acknowledged.
-    fn stand(
+    fn prepare_store(
         &self,
         (vm, epochs): (VmId, Epochs),
         store: &mut ReplicaStore,
@@ -301,38 +312,38 @@ impl Receiver {
             return Ok(state);
         }
         let state = self.node.state();
-        let holds =
+        let is_established =
             |replica: &&Replica| replica.acknowledged && replica.seeding.is_none() && replica.holder == self.node.me;
-        if state.replicas.get(&vm).filter(holds).is_none() {
+        if state.replicas.get(&vm).filter(is_established).is_none() {
             // No other node has this data and none of it was acknowledged, so commit it locally only.
             store.commit()?;
-            self.replicas.listed(vm, store);
+            self.replicas.record_commit(vm, store);
             return Ok(store.state());
         }
-        let mut passing = Passing::new(self.node.clone(), self.pending.clone(), vm, epochs);
-        let mine = || self.holds(vm, epochs.assignment);
-        self.complete((vm, epochs.assignment), store, &mut passing, Duration::ZERO, &mine)?;
+        let mut forwarder = Forwarder::new(self.node.clone(), self.pending.clone(), vm, epochs);
+        let check_assigned = || self.check_assignment(vm, epochs.assignment);
+        self.commit_staged((vm, epochs.assignment), store, &mut forwarder, Duration::ZERO, &check_assigned)?;
         Ok(store.state())
     }
 
     /// Receives an admitted sender's requests until it disconnects, a newer session starts, or an error occurs.
-    async fn take(
+    async fn receive_requests(
         &self,
-        admitted: Admitted,
-        working: &Working<'_>,
+        admitted: AdmittedSession,
+        keepalive: &Keepalive<'_>,
         mut send: SendStream,
         mut receive: RecvStream,
     ) -> Result<(), frame::FrameError> {
-        let most = Alpn::Data.frame_max();
+        let frame_max = Alpn::Data.frame_max();
         let (vm, primary) = (admitted.vm, admitted.primary.clone());
         let mut replaced = self.begin_session(vm);
-        let (requests, incoming) = mpsc::channel(FRAMES_AHEAD);
-        let (outgoing, mut answers) = mpsc::channel(FRAMES_AHEAD);
+        let (requests, incoming) = mpsc::channel(FRAME_QUEUE_LEN);
+        let (outgoing, mut answers) = mpsc::channel(FRAME_QUEUE_LEN);
         let this = self.clone();
-        let landing = aside(move || this.land(&admitted, incoming, &outgoing));
+        let disk_worker = aside(move || this.process_requests(&admitted, incoming, &outgoing));
         let reading = async {
             loop {
-                let request = frame::receive_sized::<DataRequest, _>(&mut receive, most).await?;
+                let request = frame::receive_sized::<DataRequest, _>(&mut receive, frame_max).await?;
                 match request {
                     Some((DataRequest::Bye, _)) | None => return Ok(()),
                     Some((request, wire_bytes)) => {
@@ -340,7 +351,7 @@ impl Receiver {
                         if matches!(request, DataRequest::Begin(_)) {
                             crate::node::heard::record(&self.node, &primary);
                         }
-                        self.replicas.received(vm, Traffic { sent_bytes: 0, wire_bytes });
+                        self.replicas.record_traffic(vm, Traffic { sent_bytes: 0, wire_bytes });
                         if requests.send(request).await.is_err() {
                             return Ok(());
                         }
@@ -351,43 +362,43 @@ impl Receiver {
         let writing = async {
             while let Some(answer) = tokio::select! {
                 answer = answers.recv() => answer,
-                () = working.due() => Some(DataAnswer::Working(Form)),
+                () = keepalive.wait_until_due() => Some(DataAnswer::Working(Form)),
             } {
-                let last = matches!(answer, DataAnswer::Refused(_) | DataAnswer::Moved(_));
-                let frame = frame::encode(&answer, most)?;
-                self.replicas.received(vm, Traffic { sent_bytes: 0, wire_bytes: frame.len() as u64 });
+                let is_last = matches!(answer, DataAnswer::Refused(_) | DataAnswer::Moved(_));
+                let frame = frame::encode(&answer, frame_max)?;
+                self.replicas.record_traffic(vm, Traffic { sent_bytes: 0, wire_bytes: frame.len() as u64 });
                 send.write_all(&frame).await.map_err(std::io::Error::from)?;
-                if last {
+                if is_last {
                     break;
                 }
             }
             drop(send.finish());
             Ok::<(), frame::FrameError>(())
         };
-        let ended = tokio::select! {
-            ended = reading => ended,
-            ended = writing => ended,
+        let result = tokio::select! {
+            result = reading => result,
+            result = writing => result,
             _ = replaced.wait_for(|replaced| *replaced) => Ok(()),
         };
         drop(requests);
-        _ = landing.await;
-        ended
+        _ = disk_worker.await;
+        result
     }
 
     /// Cancels any earlier session for `vm`. The returned channel signals when the new session is replaced in turn.
     fn begin_session(&self, vm: VmId) -> watch::Receiver<bool> {
-        let (begun, replaced) = watch::channel(false);
+        let (replaced_tx, replaced) = watch::channel(false);
         let mut sessions = self.sessions.lock();
-        if let Some(earlier) = sessions.insert(vm, begun) {
+        if let Some(earlier) = sessions.insert(vm, replaced_tx) {
             earlier.send_replace(true);
         }
         replaced
     }
 
     /// Returns the committed record of the session's replica.
-    fn replica(&self, admitted: &Admitted) -> Result<Replica, Refusal> {
-        if admitted.own_since.is_some() {
-            return self.check_own(admitted);
+    fn session_replica(&self, admitted: &AdmittedSession) -> Result<Replica, Refusal> {
+        if admitted.local_fork.is_some() {
+            return self.check_local_session(admitted);
         }
         let state = self.node.state();
         assignment::replica_sent_by(&state, &admitted.primary, admitted.vm).cloned()
@@ -395,20 +406,20 @@ impl Receiver {
 
     /// Fails unless the replica is still assigned to this node at the session's epoch and the sender is still
     /// authorized. Paused replication is an error only with `fail_if_paused`.
-    fn check(&self, admitted: &Admitted, heeds_pause: bool) -> Result<(), Refusal> {
-        if admitted.own_since.is_some() {
-            return self.check_own(admitted).map(drop);
+    fn check_session(&self, admitted: &AdmittedSession, fail_if_paused: bool) -> Result<(), Refusal> {
+        if admitted.local_fork.is_some() {
+            return self.check_local_session(admitted).map(drop);
         }
-        if let Some(refusal) = peers::outdated(&self.node, &admitted.primary) {
+        if let Some(refusal) = peers::expired_list_error(&self.node, &admitted.primary) {
             return Err(refusal);
         }
         let state = self.node.state();
         let replica = assignment::replica_sent_by(&state, &admitted.primary, admitted.vm)?;
-        let stop = stopped(replica).filter(|_| heeds_pause || replica.stopped.is_some());
-        if let Some(refusal) = stop.or_else(|| failed_over(&state, replica, &self.node)) {
+        let stop = stopped_error(replica).filter(|_| fail_if_paused || replica.stopped.is_some());
+        if let Some(refusal) = stop.or_else(|| failed_over_error(&state, replica, &self.node)) {
             return Err(refusal);
         }
-        if assignment::cluster_of(&state, &admitted.primary, &admitted.key) != Some(admitted.epochs.cluster) {
+        if assignment::peer_ca_fingerprint(&state, &admitted.primary, &admitted.key) != Some(admitted.epochs.cluster) {
             let message = format!("the source host does not belong to the paired site {}", admitted.primary);
             return Err(Refusal::new(Class::Refused, codes::OTHER_CLUSTER, message).field("primary"));
         }

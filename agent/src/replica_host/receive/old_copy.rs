@@ -25,10 +25,10 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 use super::Receiver;
-use super::rounds::{Opened, Session, close, out_of_order};
+use super::rounds::{Session, SessionState, close_session, out_of_order_error};
 use crate::codes;
 use crate::decide::replica_host::copies::has_all_copies;
-use crate::decide::replica_host::holds::BRANCH_DAYS;
+use crate::decide::replica_host::holds::BRANCH_RETENTION_DAYS;
 use crate::decide::vms::verb::failback_command;
 use crate::node::Node;
 use crate::node::blocking::blocking;
@@ -41,19 +41,19 @@ const COPY_DEADLINE: Duration = Duration::from_secs(20);
 const VERIFY_WAIT: Duration = Duration::from_secs(5);
 
 /// The number of uploaded bytes between disk space checks.
-const UPLOAD_STEP: u64 = 4 << 20;
+const SPACE_CHECK_BYTES: u64 = 4 << 20;
 
 #[derive(Clone)]
-pub(super) struct Reading {
+pub(super) struct BranchVerification {
     branch: PromotionId,
     outcome: watch::Receiver<Option<Result<(), Refusal>>>,
 }
 
 /// Forwards a branch upload to the second copy. If forwarding fails, the upload continues with a single copy.
 #[derive(Default)]
-pub(super) struct SecondCopy(Option<landfall_proto::calls::Session>);
+pub(super) struct BranchForwarder(Option<landfall_proto::calls::Session>);
 
-impl SecondCopy {
+impl BranchForwarder {
     /// Forwards `request`, which this host has answered with `answer`, to the second copy.
     pub(super) async fn forward(
         &mut self,
@@ -75,8 +75,9 @@ impl SecondCopy {
         request: &RoundRequest,
         answer: &RoundAnswer,
     ) -> Result<(), Refusal> {
-        let most = Alpn::Data.frame_max();
-        let broken = |error: FrameError| Refusal::new(Class::Unreachable, codes::COPY_UNREACHABLE, error.to_string());
+        let frame_max = Alpn::Data.frame_max();
+        let stream_error =
+            |error: FrameError| Refusal::new(Class::Unreachable, codes::COPY_UNREACHABLE, error.to_string());
         if let RoundAnswer::Branch(branch) = answer {
             self.0 = None;
             let state = node.state();
@@ -86,7 +87,9 @@ impl SecondCopy {
                 _ if branch.is_whole || branch.was_sent || state.level < feature::RECOVERY => {}
                 Some(other) => {
                     let session = self.0.insert(node.calls.open(&other, Alpn::Data, COPY_DEADLINE).await?);
-                    frame::send(&mut session.send, &Hello::Branch(Form, replica.vm.id), most).await.map_err(broken)?;
+                    frame::send(&mut session.send, &Hello::Branch(Form, replica.vm.id), frame_max)
+                        .await
+                        .map_err(stream_error)?;
                 }
                 None if has_all_copies(&state, replica) => {}
                 None => {
@@ -100,11 +103,13 @@ impl SecondCopy {
         }
         let Some(session) = &mut self.0 else { return Ok(()) };
         let exchange = async {
-            frame::send(&mut session.send, request, most).await?;
-            frame::receive(&mut session.receive, most).await
+            frame::send(&mut session.send, request, frame_max).await?;
+            frame::receive(&mut session.receive, frame_max).await
         };
-        let answer =
-            timeout(COPY_DEADLINE, exchange).await.unwrap_or(Err(FrameError::Late(COPY_DEADLINE))).map_err(broken)?;
+        let answer = timeout(COPY_DEADLINE, exchange)
+            .await
+            .unwrap_or(Err(FrameError::Late(COPY_DEADLINE)))
+            .map_err(stream_error)?;
         // Close the session after `Verify`. The other host finishes verifying on its own.
         self.0.take_if(|_| *request == RoundRequest::Verify);
         if let RoundAnswer::Refused(why) = answer { Err(why) } else { Ok(()) }
@@ -128,7 +133,7 @@ impl Receiver {
         mut send: SendStream,
         mut receive: RecvStream,
     ) -> Result<(), FrameError> {
-        let most = Alpn::Data.frame_max();
+        let frame_max = Alpn::Data.frame_max();
         let session = self.new_session();
         let answer = async |request| {
             let state = self.node.state();
@@ -136,20 +141,22 @@ impl Receiver {
                 .replicas
                 .get(&vm)
                 .filter(|replica| replica.holder == holder && replica.in_sync.contains(&self.node.me));
-            self.answer_upload(replica.ok_or_else(out_of_order)?, &session, request).await
+            self.answer_upload(replica.ok_or_else(out_of_order_error)?, &session, request).await
         };
-        while let Ok(request) = frame::receive(&mut receive, most).await {
-            if frame::send(&mut send, &answer(request).await.unwrap_or_else(RoundAnswer::Refused), most).await.is_err()
+        while let Ok(request) = frame::receive(&mut receive, frame_max).await {
+            if frame::send(&mut send, &answer(request).await.unwrap_or_else(RoundAnswer::Refused), frame_max)
+                .await
+                .is_err()
             {
                 break;
             }
         }
-        close(session).await;
+        close_session(session).await;
         Ok(())
     }
 
     fn branch_expiry(&self) -> UnixMillis {
-        UnixMillis(self.node.outside.clock.wall().0 + BRANCH_DAYS * self.node.config.testing.day_ms())
+        UnixMillis(self.node.outside.clock.wall().0 + BRANCH_RETENTION_DAYS * self.node.config.testing.day_ms())
     }
 
     pub(super) async fn answer_upload(
@@ -158,7 +165,7 @@ impl Receiver {
         session: &Session,
         request: RoundRequest,
     ) -> Result<RoundAnswer, Refusal> {
-        let is_discarded = self.choices(replica.vm.id).discard_old_copy;
+        let is_discarded = self.failback_choices(replica.vm.id).discard_old_copy;
         match request {
             RoundRequest::OpenBranch { .. } if is_discarded => Ok(RoundAnswer::Branch(NO_BRANCH)),
             RoundRequest::Verify if is_discarded => Ok(RoundAnswer::Done),
@@ -183,13 +190,13 @@ impl Receiver {
     ) -> Result<RoundAnswer, Refusal> {
         let state = self.node.state();
         let vm = replica.vm.id;
-        let start = state.vm(vm).promotion.ok_or_else(out_of_order)?.point;
-        let near = if are_recent { state.outbound(vm).ok_or_else(out_of_order)?.point } else { Some(start) };
+        let start = state.vm(vm).promotion.ok_or_else(out_of_order_error)?.point;
+        let near = if are_recent { state.outbound(vm).ok_or_else(out_of_order_error)?.point } else { Some(start) };
         let mut store = self.replicas.store(&replica).await?.lock_owned().await;
         let this = self.clone();
         blocking(move || {
             let upload = store.begin_upload(disks, start, near.map(|point| point.sequence), this.branch_expiry())?;
-            this.replicas.record(vm, replica.epoch, &store);
+            this.replicas.refresh_stats(vm, replica.epoch, &store);
             let mut session = session.lock();
             (session.offer, session.live) = (Some(Offer::new(store.pin(Some(upload.base()))?)), None);
             Ok(RoundAnswer::Branch(session.upload.insert(upload).branch))
@@ -198,31 +205,36 @@ impl Receiver {
     }
 
     /// Handles a request to reserve disk space for the branch or to write an extent. Performs blocking I/O.
-    fn write_branch(&self, replica: &Replica, session: &mut Opened, request: RoundRequest) -> Result<(), Refusal> {
-        let upload = session.upload.as_mut().ok_or_else(out_of_order)?;
+    fn write_branch(
+        &self,
+        replica: &Replica,
+        session: &mut SessionState,
+        request: RoundRequest,
+    ) -> Result<(), Refusal> {
+        let upload = session.upload.as_mut().ok_or_else(out_of_order_error)?;
         match request {
             RoundRequest::Reserve(_, bytes) => {
                 let branches = described_in(&self.replicas.folder(&replica.storage, replica.vm.id)?);
-                let begun = branches.iter().find(|branch| branch.id == upload.branch.id);
+                let partial = branches.iter().find(|branch| branch.id == upload.branch.id);
                 self.replicas
-                    .check_upload(replica, bytes.saturating_sub(begun.map_or(0, |branch| size_of(&branch.folder))))
+                    .check_upload(replica, bytes.saturating_sub(partial.map_or(0, |branch| size_of(&branch.folder))))
             }
-            RoundRequest::Upload(carried) => {
-                let DataRequest::Extent(extent) = Unpacker::default().whole(carried)? else {
-                    return Err(out_of_order());
+            RoundRequest::Upload(packed) => {
+                let DataRequest::Extent(extent) = Unpacker::default().whole(packed)? else {
+                    return Err(out_of_order_error());
                 };
                 if !extent.offset.is_multiple_of(LEAF_BYTES) || extent::length(&extent) > LEAF_BYTES {
-                    return Err(out_of_order());
+                    return Err(out_of_order_error());
                 }
-                if session.credit == 0 {
+                if session.upload_credit == 0 {
                     let check = |bytes| self.replicas.check_upload(replica, bytes).map(|()| bytes);
-                    session.credit = check(UPLOAD_STEP).or_else(|_| check(LEAF_BYTES))?;
+                    session.upload_credit = check(SPACE_CHECK_BYTES).or_else(|_| check(LEAF_BYTES))?;
                 }
-                session.credit -= LEAF_BYTES;
-                self.rounds.readings.lock().remove(&replica.vm.id);
+                session.upload_credit -= LEAF_BYTES;
+                self.rounds.verifications.lock().remove(&replica.vm.id);
                 upload.write(&extent)
             }
-            _ => Err(out_of_order()),
+            _ => Err(out_of_order_error()),
         }
     }
 
@@ -230,7 +242,7 @@ impl Receiver {
     /// operator chose to discard the old copy in this failback.
     pub(super) async fn allow_overwrite(&self, replica: &Replica, branch: PromotionId) -> Result<RoundAnswer, Refusal> {
         let vm = replica.vm.id;
-        if branch != NO_BRANCH.id || !self.choices(vm).discard_old_copy {
+        if branch != NO_BRANCH.id || !self.failback_choices(vm).discard_old_copy {
             let store = self.replicas.store(replica).await?.lock_owned().await;
             let until = self.branch_expiry();
             blocking(move || store.require_uploaded(branch, until)).await?;
@@ -245,24 +257,25 @@ impl Receiver {
     async fn verify_branch(&self, replica: &Replica, session: &Session) -> Result<RoundAnswer, Refusal> {
         let vm = replica.vm.id;
         let upload = session.lock().upload.take();
-        let under_way = self.rounds.readings.lock().get(&vm).cloned();
-        let mut reading =
-            match upload.filter(|upload| under_way.as_ref().is_none_or(|reading| reading.branch != upload.branch.id)) {
-                Some(upload) => self.begin_reading(replica, upload),
-                None => under_way.ok_or_else(out_of_order)?,
-            };
-        _ = timeout(VERIFY_WAIT, reading.outcome.wait_for(Option::is_some)).await;
-        let Some(outcome) = reading.outcome.borrow().clone() else { return Ok(RoundAnswer::Working) };
-        self.rounds.readings.lock().remove(&vm);
+        let running = self.rounds.verifications.lock().get(&vm).cloned();
+        let mut verification = match upload
+            .filter(|upload| running.as_ref().is_none_or(|verification| verification.branch != upload.branch.id))
+        {
+            Some(upload) => self.start_branch_verification(replica, upload),
+            None => running.ok_or_else(out_of_order_error)?,
+        };
+        _ = timeout(VERIFY_WAIT, verification.outcome.wait_for(Option::is_some)).await;
+        let Some(outcome) = verification.outcome.borrow().clone() else { return Ok(RoundAnswer::Working) };
+        self.rounds.verifications.lock().remove(&vm);
         outcome.map(|()| RoundAnswer::Done)
     }
 
-    fn begin_reading(&self, replica: &Replica, upload: Upload) -> Reading {
+    fn start_branch_verification(&self, replica: &Replica, upload: Upload) -> BranchVerification {
         let vm = replica.vm.id;
         let branch = upload.branch;
         let (done, outcome) = watch::channel(None);
-        let reading = Reading { branch: branch.id, outcome };
-        self.rounds.readings.lock().insert(vm, reading.clone());
+        let verification = BranchVerification { branch: branch.id, outcome };
+        self.rounds.verifications.lock().insert(vm, verification.clone());
         let message = format!(
             "the data that the old copy of {} wrote at {} is kept at this site as branch {}",
             replica.vm.name, replica.primary, branch.id
@@ -277,6 +290,6 @@ impl Receiver {
             }
             done.send_replace(Some(outcome));
         });
-        reading
+        verification
     }
 }

@@ -8,15 +8,15 @@ use landfall_proto::model::{DiskSpec, Replica};
 use landfall_proto::{Class, Code, Refusal};
 use landfall_store::State;
 
-use super::{Admitted, Receiver};
+use super::{AdmittedSession, Receiver};
 use crate::node::assignment;
 use crate::node::blocking::blocking;
 
 impl Receiver {
     /// Returns the replica of `vm`. Fails unless the VM is failed over to this host at the assignment `epoch`.
-    pub(super) fn own_replica<'a>(&self, state: &'a State, vm: VmId, epoch: Epoch) -> Result<&'a Replica, Refusal> {
-        let is_mine = |replica: &&Replica| replica.holder == self.node.me && replica.epoch == epoch;
-        state.replicas.get(&vm).filter(is_mine).filter(|_| state.makes_own_points(vm)).ok_or_else(|| {
+    pub(super) fn local_replica<'a>(&self, state: &'a State, vm: VmId, epoch: Epoch) -> Result<&'a Replica, Refusal> {
+        let is_hosted_here = |replica: &&Replica| replica.holder == self.node.me && replica.epoch == epoch;
+        state.replicas.get(&vm).filter(is_hosted_here).filter(|_| state.makes_own_points(vm)).ok_or_else(|| {
             Refusal::new(
                 Class::Refused,
                 Code::StaleEpoch.word(),
@@ -25,39 +25,39 @@ impl Receiver {
         })
     }
 
-    pub(super) async fn admit_own(
+    pub(super) async fn admit_local(
         &self,
         key: Fingerprint,
         vm: VmId,
         epoch: Epoch,
         disks: Vec<DiskSpec>,
-    ) -> Result<(Admitted, Welcome), Refusal> {
+    ) -> Result<(AdmittedSession, Welcome), Refusal> {
         let state = self.node.state();
-        let replica = self.own_replica(&state, vm, epoch)?;
+        let replica = self.local_replica(&state, vm, epoch)?;
         let site = state.cap().cloned().ok_or_else(|| Refusal::not_found("cluster", "of this host"))?;
-        let epochs = assignment::own_epochs(&state, replica)?;
+        let epochs = assignment::local_sender_epochs(&state, replica)?;
         let store = self.replicas.store(replica).await?;
         let mut guard = Arc::clone(&store).lock_owned().await;
-        let (this, own) = (self.clone(), replica.clone());
+        let (this, record) = (self.clone(), replica.clone());
         // When disk space is short, prune the older recovery points on this host in favor of the VM's writes.
-        let points = if self.replicas.lacks_room(vm) { 0 } else { replica.recovery_points };
-        let (guard, stood) = blocking(move || {
-            this.replicas.follow_fork(&own, &mut guard)?;
-            let stood = this.stand((vm, epochs), &mut guard, (points, &disks, &[]));
-            Ok((guard, stood.and_then(|stood| this.replicas.check_share(vm).map(|()| stood))))
+        let points = if self.replicas.lacks_space(vm) { 0 } else { replica.recovery_points };
+        let (guard, prepared) = blocking(move || {
+            this.replicas.apply_fork(&record, &mut guard)?;
+            let prepared = this.prepare_store((vm, epochs), &mut guard, (points, &disks, &[]));
+            Ok((guard, prepared.and_then(|prepared| this.replicas.check_shortage(vm).map(|()| prepared))))
         })
         .await?;
         let fork = state.fork_of(vm).map(|fork| fork.number);
-        let welcome = self.welcome(vm, epoch, guard, stood).await?;
-        Ok((Admitted { vm, primary: site, key, epochs, store, own_since: fork }, welcome))
+        let welcome = self.build_welcome(vm, epoch, guard, prepared).await?;
+        Ok((AdmittedSession { vm, primary: site, key, epochs, store, local_fork: fork }, welcome))
     }
 
     /// Returns the replica of a local session. Fails if the failover has ended or the VM was restarted from another
     /// point.
-    pub(super) fn check_own(&self, admitted: &Admitted) -> Result<Replica, Refusal> {
+    pub(super) fn check_local_session(&self, admitted: &AdmittedSession) -> Result<Replica, Refusal> {
         let state = self.node.state();
-        let replica = self.own_replica(&state, admitted.vm, admitted.epochs.assignment)?;
-        if state.fork_of(admitted.vm).map(|fork| fork.number) != admitted.own_since {
+        let replica = self.local_replica(&state, admitted.vm, admitted.epochs.assignment)?;
+        if state.fork_of(admitted.vm).map(|fork| fork.number) != admitted.local_fork {
             return Err(Refusal::new(
                 Class::Refused,
                 Code::StaleEpoch.word(),

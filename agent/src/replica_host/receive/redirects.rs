@@ -8,7 +8,7 @@ use landfall_proto::model::{DiskSpec, Replica};
 use landfall_replica::folder::ReplicaStore;
 use landfall_store::state::State;
 
-use super::{Admitted, Receiver};
+use super::{AdmittedSession, Receiver};
 use crate::codes;
 use crate::decide::send::disk_size::check_limits;
 use crate::node::{assignment, zeroes};
@@ -17,12 +17,12 @@ impl Receiver {
     /// Checks that this site and all in-sync hosts are ready for any of `disks` that exceed the largest disk in
     /// `store`.
     pub(super) fn check_new_disks(&self, store: &ReplicaStore, disks: &[DiskSpec]) -> Result<(), Refusal> {
-        let present = store.last_part().or(store.manifest().newest()).into_iter().flat_map(|top| &top.disks);
-        let largest = present.map(|disk| disk.bytes).max().unwrap_or(0);
+        let stored_disks = store.last_part().or(store.manifest().newest()).into_iter().flat_map(|top| &top.disks);
+        let largest = stored_disks.map(|disk| disk.bytes).max().unwrap_or(0);
         let larger: Vec<DiskSpec> = disks.iter().filter(|disk| disk.bytes > largest).cloned().collect();
         let state = self.node.state();
         state.cap().map_or(Ok(()), |site| check_limits(&larger, site, state.level))?;
-        larger.iter().try_for_each(|disk| zeroes::check(&self.node, disk))?;
+        larger.iter().try_for_each(|disk| zeroes::check_local(&self.node, disk))?;
         // The other hosts precompute the hashes of empty space only for disks in the committed state.
         let Some(replica) = state.replicas.get(&store.manifest().vm) else { return Ok(()) };
         for disk in larger.iter().filter(|disk| replica.vm.disks.contains(disk)) {
@@ -31,7 +31,7 @@ impl Receiver {
         Ok(())
     }
 
-    pub(super) fn tell_refused(&self, primary: &Fqdn, vm: VmId, refusal: &Refusal) {
+    pub(super) fn report_rejection(&self, primary: &Fqdn, vm: VmId, refusal: &Refusal) {
         if refusal.code == codes::ZEROES_PENDING {
             return;
         }
@@ -40,17 +40,17 @@ impl Receiver {
     }
 
     /// Converts an error into the answer for the sender, which is a redirect if the replica has been reassigned.
-    pub(super) fn refusal_of(&self, admitted: &Admitted, refusal: Refusal) -> DataAnswer {
+    pub(super) fn error_answer(&self, admitted: &AdmittedSession, refusal: Refusal) -> DataAnswer {
         let state = self.node.state();
         let moved = state
             .replicas
             .get(&admitted.vm)
             .filter(|replica| replica.receiver() != self.node.me || replica.epoch != admitted.epochs.assignment)
-            .and_then(|replica| self.elsewhere(&state, replica));
+            .and_then(|replica| self.redirect_location(&state, replica));
         match moved {
             Some(to) => DataAnswer::Moved(to),
             None => {
-                self.tell_refused(&admitted.primary, admitted.vm, &refusal);
+                self.report_rejection(&admitted.primary, admitted.vm, &refusal);
                 DataAnswer::Refused(refusal)
             }
         }
@@ -58,8 +58,8 @@ impl Receiver {
 
     /// Returns the replica's location for a redirect. The test option `drop_moved_notices` hides other nodes, which
     /// forces the sender to ask the CAP.
-    pub(super) fn elsewhere(&self, state: &State, replica: &Replica) -> Option<Location> {
-        let silent = self.node.config.testing.drop_moved_notices && replica.receiver() != self.node.me;
-        if silent { None } else { assignment::location(state, replica).ok() }
+    pub(super) fn redirect_location(&self, state: &State, replica: &Replica) -> Option<Location> {
+        let is_suppressed = self.node.config.testing.drop_moved_notices && replica.receiver() != self.node.me;
+        if is_suppressed { None } else { assignment::receiver_location(state, replica).ok() }
     }
 }

@@ -27,29 +27,29 @@ use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
 use super::Receiver;
-use super::old_copy::{Reading, SecondCopy};
+use super::old_copy::{BranchForwarder, BranchVerification};
 use crate::codes;
 use crate::decide::replica_host::copies::has_all_copies;
-use crate::decide::send::pacing::{self, Bucket};
+use crate::decide::send::pacing::{self, TokenBucket};
 use crate::decide::vms::verb::failback_command;
 use crate::node::blocking::blocking;
 use crate::node::{assignment, peers};
 
 /// The timeout for sending one answer to the home site.
-const STALL: Duration = Duration::from_secs(60);
+const SEND_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The state shared by all failback and restore sessions of this node.
 #[derive(Default)]
-pub(super) struct Shared {
+pub(super) struct SharedState {
     /// The token bucket for the site's bandwidth limit.
-    bucket: Mutex<Bucket>,
+    bucket: Mutex<TokenBucket>,
     /// The active session of each VM. Dropping the channel's sender cancels the session.
     sessions: Mutex<BTreeMap<VmId, oneshot::Sender<()>>>,
     /// The running branch verification of each VM. Verifying can take hours, so it continues across reconnects.
-    pub(super) readings: Mutex<BTreeMap<VmId, Reading>>,
+    pub(super) verifications: Mutex<BTreeMap<VmId, BranchVerification>>,
 }
 
-impl Shared {
+impl SharedState {
     /// Registers the only session that may read `vm` for its home site. The returned channel closes when another
     /// starts.
     pub(super) fn begin_session(&self, vm: VmId) -> oneshot::Receiver<()> {
@@ -62,27 +62,27 @@ impl Shared {
 }
 
 /// The authenticated caller from the home site, and the VM that it requests.
-pub(super) struct Home<'a> {
+pub(super) struct HomeCaller<'a> {
     pub(super) site: &'a Fqdn,
     pub(super) key: Fingerprint,
     pub(super) vm: VmId,
 }
 
 /// The resources that one session has open.
-pub(super) struct Opened {
+pub(super) struct SessionState {
     pub(super) offer: Option<Offer>,
     /// The root hash of the state being served, if the session reads the VM's live disks instead of `offer`.
     pub(super) live: Option<Root>,
     pub(super) upload: Option<Upload>,
     packer: Packer,
     /// The bytes that may be uploaded before disk space is checked again.
-    pub(super) credit: u64,
+    pub(super) upload_credit: u64,
 }
 
-pub(super) type Session = Arc<Mutex<Opened>>;
+pub(super) type Session = Arc<Mutex<SessionState>>;
 
 /// Drops the session on a blocking thread, because closing an image waits for its server process.
-pub(super) async fn close(session: Session) {
+pub(super) async fn close_session(session: Session) {
     _ = blocking(move || {
         drop(session);
         Ok(())
@@ -90,50 +90,52 @@ pub(super) async fn close(session: Session) {
     .await;
 }
 
-pub(super) fn out_of_order() -> Refusal {
+pub(super) fn out_of_order_error() -> Refusal {
     Refusal::new(Class::Refused, codes::PROTOCOL, "protocol error: a request arrived out of order")
 }
 
 impl Receiver {
     pub(super) fn new_session(&self) -> Session {
         let packer = Packer::new(self.node.state().resolved_settings().compression);
-        Arc::new(Mutex::new(Opened { offer: None, live: None, upload: None, packer, credit: 0 }))
+        Arc::new(Mutex::new(SessionState { offer: None, live: None, upload: None, packer, upload_credit: 0 }))
     }
 
     pub(super) async fn serve_rounds(
         &self,
-        home: Home<'_>,
+        home: HomeCaller<'_>,
         mut send: SendStream,
         mut receive: RecvStream,
     ) -> Result<(), FrameError> {
-        let most = Alpn::Data.frame_max();
-        let is_restore = self.restore_for(&home).is_ok();
-        if !is_restore && let Err(why) = self.failback_for(&home) {
-            return frame::send(&mut send, &RoundAnswer::Refused(why), most).await;
+        let frame_max = Alpn::Data.frame_max();
+        let is_restore = self.authorize_restore(&home).is_ok();
+        if !is_restore && let Err(why) = self.authorize_failback(&home) {
+            return frame::send(&mut send, &RoundAnswer::Refused(why), frame_max).await;
         }
         let replaced = self.rounds.begin_session(home.vm);
         let session = self.new_session();
         let serving = async {
-            let _reading = self.replicas.read(home.vm);
-            let mut own_bucket = Bucket::default();
-            let mut second_copy = SecondCopy::default();
+            let _read_guard = self.replicas.read_guard(home.vm);
+            let mut vm_bucket = TokenBucket::default();
+            let mut second_copy = BranchForwarder::default();
             loop {
-                let request = frame::receive(&mut receive, most).await?;
+                let request = frame::receive(&mut receive, frame_max).await?;
                 let answer = match is_restore {
                     true => self.answer_restore(&home, &session, request).await,
-                    false => self.answer_home(&home, &session, &mut second_copy, request).await,
+                    false => self.answer_failback(&home, &session, &mut second_copy, request).await,
                 };
                 let answer = answer.unwrap_or_else(RoundAnswer::Refused);
                 // A restore is urgent, so no bandwidth limit applies.
                 if !is_restore && let RoundAnswer::Extents(extents) = &answer {
-                    sleep(self.delay(
+                    sleep(self.throttle_delay(
                         home.vm,
-                        &mut own_bucket,
+                        &mut vm_bucket,
                         extents.iter().map(carried_bytes).sum::<usize>() as u64,
                     ))
                     .await;
                 }
-                timeout(STALL, frame::send(&mut send, &answer, most)).await.unwrap_or(Err(FrameError::Late(STALL)))?;
+                timeout(SEND_TIMEOUT, frame::send(&mut send, &answer, frame_max))
+                    .await
+                    .unwrap_or(Err(FrameError::Late(SEND_TIMEOUT)))?;
                 if matches!(answer, RoundAnswer::Refused(_)) {
                     return Ok(());
                 }
@@ -146,28 +148,29 @@ impl Receiver {
             _ = replaced => Ok(()),
             () = ended, if !is_restore => Ok(()),
         };
-        close(session).await;
+        close_session(session).await;
         self.senders.release_live(home.vm).await;
         served
     }
 
     /// Returns how long to wait before sending `bytes`, to respect the bandwidth limits of the site and of `vm`.
-    fn delay(&self, vm: VmId, own_bucket: &mut Bucket, bytes: u64) -> Duration {
+    fn throttle_delay(&self, vm: VmId, vm_bucket: &mut TokenBucket, bytes: u64) -> Duration {
         let state = self.node.state();
         let clock = &self.node.outside.clock;
         let settings = state.resolved_settings();
         let limit = &settings.bandwidth_limit;
-        let of_site = pacing::share(limit.at(clock.wall()).bytes(), pacing::sending_nodes(&state));
-        let of_vm = state.sending(vm).and_then(|sending| sending.limit?.at(limit.zone.local(clock.wall())).bytes());
-        let for_site = of_site.map(|rate| self.rounds.bucket.lock().take(clock.now(), bytes, rate));
-        for_site.max(of_vm.map(|rate| own_bucket.take(clock.now(), bytes, rate))).unwrap_or_default()
+        let site_rate = pacing::node_rate(limit.at(clock.wall()).bytes(), pacing::sending_nodes(&state));
+        let vm_rate = state.sending(vm).and_then(|sending| sending.limit?.at(limit.zone.local(clock.wall())).bytes());
+        let site_delay = site_rate.map(|rate| self.rounds.bucket.lock().reserve(clock.now(), bytes, rate));
+        site_delay.max(vm_rate.map(|rate| vm_bucket.reserve(clock.now(), bytes, rate))).unwrap_or_default()
     }
 
-    fn failback_for(&self, home: &Home<'_>) -> Result<(Replica, Outbound), Refusal> {
-        peers::outdated(&self.node, home.site).map_or(Ok(()), Err)?;
+    fn authorize_failback(&self, home: &HomeCaller<'_>) -> Result<(Replica, Outbound), Refusal> {
+        peers::expired_list_error(&self.node, home.site).map_or(Ok(()), Err)?;
         let state = self.node.state();
         let replica = assignment::replica_sent_by(&state, home.site, home.vm)?;
-        let is_here = replica.holder == self.node.me && assignment::cluster_of(&state, home.site, &home.key).is_some();
+        let is_here =
+            replica.holder == self.node.me && assignment::peer_ca_fingerprint(&state, home.site, &home.key).is_some();
         let outbound = state.outbound(home.vm).filter(|_| is_here).ok_or_else(|| {
             Refusal::new(
                 Class::Refused,
@@ -180,41 +183,41 @@ impl Receiver {
     }
 
     /// Returns the replica, if `home` may read its pinned recovery points for a restore.
-    fn restore_for(&self, home: &Home<'_>) -> Result<Replica, Refusal> {
-        peers::outdated(&self.node, home.site).map_or(Ok(()), Err)?;
+    fn authorize_restore(&self, home: &HomeCaller<'_>) -> Result<Replica, Refusal> {
+        peers::expired_list_error(&self.node, home.site).map_or(Ok(()), Err)?;
         let state = self.node.state();
-        let replica = assignment::replica_to_read(&state, home.site, home.vm)?;
+        let replica = assignment::replica_readable_by(&state, home.site, home.vm)?;
         let may_read = replica.in_sync.contains(&self.node.me)
-            && assignment::cluster_of(&state, home.site, &home.key).is_some()
+            && assignment::peer_ca_fingerprint(&state, home.site, &home.key).is_some()
             && pinned_points(&state, home.vm).next().is_some();
         may_read.then(|| replica.clone()).ok_or_else(|| Refusal::not_found("replica", &home.vm.to_string()))
     }
 
     async fn answer_restore(
         &self,
-        home: &Home<'_>,
+        home: &HomeCaller<'_>,
         session: &Session,
         request: RoundRequest,
     ) -> Result<RoundAnswer, Refusal> {
-        let replica = self.restore_for(home)?;
+        let replica = self.authorize_restore(home)?;
         let RoundRequest::OpenTarget(_, point, names) = request else {
             return self.read_open_point(home.vm, session, request).await;
         };
         let state = self.node.state();
-        pinned_points(&state, home.vm).find(|pinned| *pinned == point).ok_or_else(out_of_order)?;
+        pinned_points(&state, home.vm).find(|pinned| *pinned == point).ok_or_else(out_of_order_error)?;
         let pinned = self.replicas.store(&replica).await?.lock().await.pin(Some(point.sequence))?;
         session.lock().offer = Some(offer_renamed(pinned, &names)?);
         Ok(RoundAnswer::Target(Form, has_all_copies(&state, &replica)))
     }
 
-    async fn answer_home(
+    async fn answer_failback(
         &self,
-        home: &Home<'_>,
+        home: &HomeCaller<'_>,
         session: &Session,
-        second_copy: &mut SecondCopy,
+        second_copy: &mut BranchForwarder,
         request: RoundRequest,
     ) -> Result<RoundAnswer, Refusal> {
-        let (replica, outbound) = self.failback_for(home)?;
+        let (replica, outbound) = self.authorize_failback(home)?;
         match request {
             RoundRequest::Open(wanted) => self.open_point(&replica, outbound, session, wanted).await,
             RoundRequest::Hashes { .. } | RoundRequest::Measure(..) | RoundRequest::Blocks(..) => {
@@ -242,10 +245,10 @@ impl Receiver {
         };
         let session = Arc::clone(session);
         blocking(move || {
-            let Opened { offer, packer, .. } = &mut *session.lock();
+            let SessionState { offer, packer, .. } = &mut *session.lock();
             let source: &mut dyn RoundSource = match &mut live {
                 Some(live) => &mut ***live,
-                None => offer.as_mut().ok_or_else(out_of_order)?,
+                None => offer.as_mut().ok_or_else(out_of_order_error)?,
             };
             Ok(match request {
                 RoundRequest::Hashes { disk, node_bytes, first } => {
@@ -257,14 +260,14 @@ impl Receiver {
                 RoundRequest::Blocks(disk, known) => RoundAnswer::Extents(
                     source.blocks(disk, &known)?.into_iter().map(|extent| packer.pack(extent).into()).collect(),
                 ),
-                _ => return Err(out_of_order()),
+                _ => return Err(out_of_order_error()),
             })
         })
         .await
     }
 
     /// Returns the options that the operator chose for the failback of `vm`.
-    pub(super) fn choices(&self, vm: VmId) -> RunChoices {
+    pub(super) fn failback_choices(&self, vm: VmId) -> RunChoices {
         let state = self.node.state();
         state.site.run_of(vm).map(|(run, _)| choices_of(&state, run)).unwrap_or_default()
     }
@@ -277,7 +280,7 @@ impl Receiver {
         wanted: Option<PointName>,
     ) -> Result<RoundAnswer, Refusal> {
         let vm = replica.vm.id;
-        let choices = self.choices(vm);
+        let choices = self.failback_choices(vm);
         if !outbound.is_last {
             self.senders.serve_disks_if_full(vm).await?;
         }
@@ -292,8 +295,8 @@ impl Receiver {
         }
         let pinned = {
             let store = self.replicas.store(replica).await?.lock_owned().await;
-            let held = outbound.point.filter(|held| outbound.is_last || wanted == Some(*held));
-            held.and_then(|held| store.pin(Some(held.sequence)).ok()).map_or_else(|| store.pin(None), Ok)?
+            let previous = outbound.point.filter(|previous| outbound.is_last || wanted == Some(*previous));
+            previous.and_then(|previous| store.pin(Some(previous.sequence)).ok()).map_or_else(|| store.pin(None), Ok)?
         };
         let entry = pinned.entry();
         let point = PointName { sequence: entry.sequence, root: entry.root };
@@ -305,7 +308,7 @@ impl Receiver {
         let offered = OfferedPoint {
             round: Round { point, taken_at: entry.taken_at },
             disks: entry.specs(),
-            vm: state.sending(vm).ok_or_else(out_of_order)?.vm,
+            vm: state.sending(vm).ok_or_else(out_of_order_error)?.vm,
             was_off: entry.consistency == Consistency::Off,
             has_all_copies: has_all_copies(&state, replica),
             may_tear: choices.in_place,

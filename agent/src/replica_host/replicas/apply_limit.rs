@@ -8,34 +8,34 @@ use landfall_proto::id::Fqdn;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
 /// How often a waiting applier rechecks the limit, which may have been raised meanwhile.
-const CHECK_AGAIN: Duration = Duration::from_millis(200);
+const RECHECK_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Counts the change sets being applied, per primary cluster.
 #[derive(Clone, Debug, Default)]
-pub struct Applying(Arc<(Mutex<BTreeMap<Fqdn, usize>>, Condvar)>);
+pub struct ApplyLimiter(Arc<(Mutex<BTreeMap<Fqdn, usize>>, Condvar)>);
 
 /// A permit to apply one change set. Released on drop.
 #[derive(Debug)]
-pub struct Place(Applying, Fqdn);
+pub struct ApplyPermit(ApplyLimiter, Fqdn);
 
-impl Applying {
+impl ApplyLimiter {
     fn counts(&self) -> MutexGuard<'_, BTreeMap<Fqdn, usize>> {
         self.0.0.lock()
     }
 
     /// Blocks until a permit for `primary` is available. `limit` is called on every check; `None` means unlimited.
-    pub fn enter(&self, primary: &Fqdn, limit: impl Fn() -> Option<usize>) -> Place {
+    pub fn acquire(&self, primary: &Fqdn, limit: impl Fn() -> Option<usize>) -> ApplyPermit {
         let mut counts = self.counts();
         while limit().is_some_and(|limit| counts.get(primary).is_some_and(|count| *count >= limit.max(1))) {
-            self.0.1.wait_for(&mut counts, CHECK_AGAIN);
+            self.0.1.wait_for(&mut counts, RECHECK_INTERVAL);
         }
         *counts.entry(primary.clone()).or_default() += 1;
         drop(counts);
-        Place(self.clone(), primary.clone())
+        ApplyPermit(self.clone(), primary.clone())
     }
 }
 
-impl Drop for Place {
+impl Drop for ApplyPermit {
     fn drop(&mut self) {
         let mut counts = self.0.counts();
         if let Some(count) = counts.get_mut(&self.1) {
@@ -58,15 +58,15 @@ mod tests {
 
     #[test]
     fn no_more_than_the_limit_apply_at_once_for_each_primary() {
-        let applying = Applying::default();
+        let applying = ApplyLimiter::default();
         let [one, other]: [Fqdn; 2] = ["p.contoso.com", "q.contoso.com"].map(|cap| cap.parse().unwrap());
-        let first = applying.enter(&one, || Some(1));
+        let first = applying.acquire(&one, || Some(1));
         // Another primary's replicas do not wait for this one's: here there would be nobody to wake it.
-        let beside = applying.enter(&other, || Some(1));
+        let beside = applying.acquire(&other, || Some(1));
         let (entered, heard) = mpsc::channel();
         let (waiter, cap) = (applying.clone(), one.clone());
         let waiting = std::thread::spawn(move || {
-            let place = waiter.enter(&cap, || Some(1));
+            let place = waiter.acquire(&cap, || Some(1));
             entered.send(()).unwrap();
             drop(place);
         });

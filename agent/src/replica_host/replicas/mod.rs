@@ -28,15 +28,15 @@ use parking_lot::Mutex;
 use tokio::sync::Mutex as AsyncMutex;
 use tokio::time::{Instant, sleep, timeout};
 
-pub use self::points::history::Exported;
-use self::retention::holds::Committed;
+pub use self::points::history::ExportSummary;
+use self::retention::holds::StorePolicy;
 use crate::codes;
 use crate::node::Node;
 use crate::node::blocking::blocking;
-use crate::replica_host::replicas::integrity::scrub::Unread;
-use crate::replica_host::replicas::integrity::verifications::Proving;
+use crate::replica_host::replicas::integrity::scrub::ScrubStatus;
+use crate::replica_host::replicas::integrity::verifications::Verifications;
 use crate::replica_host::replicas::obstacles::Obstacles;
-use crate::replica_host::replicas::retention::point_interval::Spacing;
+use crate::replica_host::replicas::retention::point_interval::PointTimers;
 
 /// How long the VM service may take to register a replica.
 const REGISTER_DEADLINE: Duration = Duration::from_secs(10);
@@ -45,8 +45,8 @@ const REGISTER_DEADLINE: Duration = Duration::from_secs(10);
 const REOPEN_INTERVAL: Duration = Duration::from_secs(2);
 
 /// How long a statistics query waits for a staged change set to be committed. Shorter than the callers' timeouts.
-const LISTED_WITHIN: Duration = Duration::from_secs(1);
-const LISTED_CHECK: Duration = Duration::from_millis(20);
+const COMMIT_WAIT: Duration = Duration::from_secs(1);
+const COMMIT_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A replica's store, shared behind an async mutex.
 pub type SharedStore = Arc<AsyncMutex<ReplicaStore>>;
@@ -55,60 +55,60 @@ pub type SharedStore = Arc<AsyncMutex<ReplicaStore>>;
 #[derive(Clone)]
 pub struct Replicas {
     pub(crate) node: Node,
-    open: Arc<AsyncMutex<BTreeMap<VmId, SharedStore>>>,
-    figures: Arc<Mutex<BTreeMap<VmId, HolderFigures>>>,
+    open_stores: Arc<AsyncMutex<BTreeMap<VmId, SharedStore>>>,
+    stats_cache: Arc<Mutex<BTreeMap<VmId, HolderFigures>>>,
     /// Replicas that could not be opened, with the time and error of the last try.
-    shut: Arc<Mutex<BTreeMap<VmId, (Time, Refusal)>>>,
+    open_errors: Arc<Mutex<BTreeMap<VmId, (Time, Refusal)>>>,
     /// Replicas whose last staging failed because the disk was full or faulty.
-    unstaged: Arc<Mutex<BTreeMap<VmId, (Time, Refusal)>>>,
-    listed: Arc<Mutex<BTreeSet<VmId>>>,
+    staging_errors: Arc<Mutex<BTreeMap<VmId, (Time, Refusal)>>>,
+    listed_by_service: Arc<Mutex<BTreeSet<VmId>>>,
     /// Replicas with a change set that is fully staged but not yet a recovery point.
-    unlisted: Arc<Mutex<BTreeSet<VmId>>>,
+    awaiting_commit: Arc<Mutex<BTreeSet<VmId>>>,
     /// The number of active readers of each replica's files, such as exports, restores and verifications.
     readers: Arc<Mutex<BTreeMap<VmId, u32>>>,
     /// Replicas that are unregistered but may still be in an outdated list of the VM service.
-    let_go: Arc<Mutex<BTreeSet<VmId>>>,
-    unread: Arc<Mutex<BTreeMap<VmId, Option<Unread>>>>,
-    pulses: Arc<Mutex<BTreeMap<VmId, Pulse>>>,
+    unregistered: Arc<Mutex<BTreeSet<VmId>>>,
+    scrub_statuses: Arc<Mutex<BTreeMap<VmId, Option<ScrubStatus>>>>,
+    progress_counters: Arc<Mutex<BTreeMap<VmId, Pulse>>>,
     /// The storage location and last epoch of each former replica whose recovery points are still on this node.
-    former: Arc<Mutex<BTreeMap<VmId, (StorageName, Epoch)>>>,
-    pub(crate) sightings: retention::arrival_times::Sightings,
-    spacing: Spacing,
+    former_replicas: Arc<Mutex<BTreeMap<VmId, (StorageName, Epoch)>>>,
+    pub(crate) arrival_times: retention::arrival_times::ArrivalTimes,
+    point_timers: PointTimers,
     merge_queue: retention::merge::MergeQueue,
     replays: points::replay::Replays,
-    shares: space::quotas::Shares,
-    pub(crate) chosen: retention::failover_pins::Chosen,
-    pub(crate) proving: Proving,
+    quotas: space::quotas::QuotaState,
+    pub(crate) pins: retention::failover_pins::TemporaryPins,
+    pub(crate) verifications: Verifications,
     pub(crate) obstacles: Obstacles,
 }
 
 /// How long `close_all` waits for disk work to finish. Enough to apply a change set of a few hundred MiB.
 const CLOSE_DEADLINE: Duration = Duration::from_secs(5);
-const CLOSE_CHECK: Duration = Duration::from_millis(10);
+const CLOSE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 impl Replicas {
     /// Creates the handle for `node`. Stores are opened on first use.
     pub fn new(node: Node) -> Self {
         Self {
             node,
-            open: Arc::default(),
-            figures: Arc::default(),
-            shut: Arc::default(),
-            unstaged: Arc::default(),
-            listed: Arc::default(),
-            unlisted: Arc::default(),
+            open_stores: Arc::default(),
+            stats_cache: Arc::default(),
+            open_errors: Arc::default(),
+            staging_errors: Arc::default(),
+            listed_by_service: Arc::default(),
+            awaiting_commit: Arc::default(),
             readers: Arc::default(),
-            let_go: Arc::default(),
-            unread: Arc::default(),
-            pulses: Arc::default(),
-            former: Arc::default(),
-            sightings: retention::arrival_times::Sightings::default(),
-            spacing: Spacing::default(),
+            unregistered: Arc::default(),
+            scrub_statuses: Arc::default(),
+            progress_counters: Arc::default(),
+            former_replicas: Arc::default(),
+            arrival_times: retention::arrival_times::ArrivalTimes::default(),
+            point_timers: PointTimers::default(),
             merge_queue: retention::merge::MergeQueue::default(),
             replays: Arc::default(),
-            shares: space::quotas::Shares::default(),
-            chosen: retention::failover_pins::Chosen::default(),
-            proving: Proving::default(),
+            quotas: space::quotas::QuotaState::default(),
+            pins: retention::failover_pins::TemporaryPins::default(),
+            verifications: Verifications::default(),
             obstacles: Obstacles::default(),
         }
     }
@@ -130,45 +130,45 @@ impl Replicas {
     /// Returns the store of a replica, opening it if necessary. Opening completes work that a crash interrupted.
     pub async fn store(&self, replica: &Replica) -> Result<SharedStore, Refusal> {
         let vm = replica.vm.id;
-        let mut open = self.open.lock().await;
-        if self.has_left_former(replica) {
+        let mut open = self.open_stores.lock().await;
+        if self.forget_former_if_moved(replica) {
             open.remove(&vm);
         }
         if let Some(store) = open.get(&vm) {
             return Ok(Arc::clone(store));
         }
         let store = self
-            .opened(replica)
+            .open_store(replica)
             .await
-            .map_err(|why| self.advise(replica, why))
-            .inspect_err(|refusal| self.record_shut(vm, refusal))?;
-        self.shut.lock().remove(&vm);
+            .map_err(|why| self.with_failover_remedy(replica, why))
+            .inspect_err(|refusal| self.record_open_error(vm, refusal))?;
+        self.open_errors.lock().remove(&vm);
         let store = Arc::new(AsyncMutex::new(store));
         open.insert(vm, Arc::clone(&store));
         Ok(store)
     }
 
-    async fn opened(&self, replica: &Replica) -> Result<ReplicaStore, Refusal> {
+    async fn open_store(&self, replica: &Replica) -> Result<ReplicaStore, Refusal> {
         let (vm, folder) = (replica.vm.id, self.folder(&replica.storage, replica.vm.id)?);
         let acknowledged = self.has_acknowledged(replica);
-        let wants = Arc::new(Committed::of(self, vm));
+        let policy = Arc::new(StorePolicy::new(self, vm));
         blocking(move || {
             let open = if acknowledged { ReplicaStore::open_acknowledged } else { ReplicaStore::open_wanted };
-            let store = open(&folder, vm, wants.clone())?;
-            _ = wants.opened_with.set(store.manifest().newest().map_or(0, |newest| newest.sequence));
+            let store = open(&folder, vm, policy.clone())?;
+            _ = policy.newest_at_open.set(store.manifest().newest().map_or(0, |newest| newest.sequence));
             Ok(store)
         })
         .await
     }
 
     /// Returns the progress counter that long operations on the store of `vm` increment.
-    pub fn pulse(&self, vm: VmId) -> Pulse {
-        self.pulses.lock().entry(vm).or_default().clone()
+    pub fn progress_counter(&self, vm: VmId) -> Pulse {
+        self.progress_counters.lock().entry(vm).or_default().clone()
     }
 
     /// Returns the value of the progress counter of `vm`, or 0 if the VM has none.
-    pub fn beats(&self, vm: VmId) -> u64 {
-        self.pulses.lock().get(&vm).map_or(0, Pulse::beats)
+    pub fn progress_count(&self, vm: VmId) -> u64 {
+        self.progress_counters.lock().get(&vm).map_or(0, Pulse::beats)
     }
 
     /// Returns true if, according to the committed state, this node must have an acknowledged point of `replica`.
@@ -176,9 +176,9 @@ impl Replicas {
         replica.acknowledged && replica.seeding.is_none() && replica.in_sync.contains(&self.node.me)
     }
 
-    fn record_shut(&self, vm: VmId, refusal: &Refusal) {
+    fn record_open_error(&self, vm: VmId, refusal: &Refusal) {
         let now = self.node.outside.clock.now();
-        let before = self.shut.lock().insert(vm, (now, refusal.clone()));
+        let before = self.open_errors.lock().insert(vm, (now, refusal.clone()));
         if before.is_none_or(|(_, before)| before != *refusal) {
             tracing::warn!(%vm, %refusal, "could not open a replica");
             let message = format!("the replica of {vm} cannot be opened on this host: {}", refusal.message);
@@ -187,14 +187,14 @@ impl Replicas {
     }
 
     /// Returns true if `replica` failed to open and still fails. Retries at most once per `REOPEN_INTERVAL`.
-    async fn stays_shut(&self, replica: &Replica) -> bool {
-        let Some(tried) = self.shut.lock().get(&replica.vm.id).map(|(at, _)| *at) else { return false };
+    async fn still_fails_to_open(&self, replica: &Replica) -> bool {
+        let Some(tried) = self.open_errors.lock().get(&replica.vm.id).map(|(at, _)| *at) else { return false };
         if self.node.outside.clock.now().since(tried) < REOPEN_INTERVAL {
             return true;
         }
         match timeout(REGISTER_DEADLINE, self.store(replica)).await {
             Ok(Ok(store)) => {
-                self.record(replica.vm.id, replica.epoch, &*store.lock().await);
+                self.refresh_stats(replica.vm.id, replica.epoch, &*store.lock().await);
                 false
             }
             Ok(Err(_)) | Err(_) => true,
@@ -203,28 +203,28 @@ impl Replicas {
 
     /// Closes the store of `vm` and drops its cached state. Does not delete any files.
     pub async fn close(&self, vm: VmId) {
-        self.open.lock().await.remove(&vm);
-        self.figures.lock().remove(&vm);
-        self.unread.lock().remove(&vm);
-        self.shut.lock().remove(&vm);
-        self.unstaged.lock().remove(&vm);
-        self.unlisted.lock().remove(&vm);
-        self.pulses.lock().remove(&vm);
-        self.former.lock().remove(&vm);
-        self.sightings.forget(vm);
-        self.spacing.forget(vm);
+        self.open_stores.lock().await.remove(&vm);
+        self.stats_cache.lock().remove(&vm);
+        self.scrub_statuses.lock().remove(&vm);
+        self.open_errors.lock().remove(&vm);
+        self.staging_errors.lock().remove(&vm);
+        self.awaiting_commit.lock().remove(&vm);
+        self.progress_counters.lock().remove(&vm);
+        self.former_replicas.lock().remove(&vm);
+        self.arrival_times.forget(vm);
+        self.point_timers.forget(vm);
         self.replays.lock().remove(&vm);
-        self.shares.forget(vm);
+        self.quotas.forget(vm);
     }
 
     /// Closes every store once its current work ends, so that the stores are unlocked if the node restarts in this
     /// process. Waits at most five seconds; a store that is still busy closes later.
     pub async fn close_all(&self) {
-        let open = std::mem::take(&mut *self.open.lock().await);
+        let open = std::mem::take(&mut *self.open_stores.lock().await);
         let until = Instant::now() + CLOSE_DEADLINE;
         for store in open.into_values() {
             while Arc::strong_count(&store) > 1 && Instant::now() < until {
-                sleep(CLOSE_CHECK).await;
+                sleep(CLOSE_POLL_INTERVAL).await;
             }
         }
     }
@@ -248,106 +248,107 @@ impl Replicas {
 
     /// Returns true if `set` becomes a retained recovery point: it is application-consistent, or `point_interval` has
     /// elapsed. A resumed change set keeps the original decision.
-    pub fn stays(&self, replica: &Replica, store: &ReplicaStore, set: &ChangeSet) -> bool {
-        let begun = store.begun(set.tip).map(|set| set.stays);
-        begun.unwrap_or_else(|| {
-            set.consistency == Consistency::Application || self.spacing.stays(&self.node, replica, store.manifest())
+    pub fn should_retain(&self, replica: &Replica, store: &ReplicaStore, set: &ChangeSet) -> bool {
+        let earlier_decision = store.begun(set.tip).map(|set| set.stays);
+        earlier_decision.unwrap_or_else(|| {
+            set.consistency == Consistency::Application
+                || self.point_timers.should_retain(&self.node, replica, store.manifest())
         })
     }
 
     /// Updates the `point_interval` timer after a change set was committed to `store`.
-    pub fn listed(&self, vm: VmId, store: &ReplicaStore) {
+    pub fn record_commit(&self, vm: VmId, store: &ReplicaStore) {
         if store.last_part().is_none() {
-            self.spacing.listed(&self.node, vm, store.manifest());
+            self.point_timers.record_commit(&self.node, vm, store.manifest());
         }
     }
 
     /// Caches the state of `store` for [`Replicas::figures`], so that queries do not wait for the disk.
-    pub fn record(&self, vm: VmId, epoch: Epoch, store: &ReplicaStore) {
+    pub fn refresh_stats(&self, vm: VmId, epoch: Epoch, store: &ReplicaStore) {
         let points = self.points(store);
-        self.sightings.see(&self.node.state(), vm, &points, self.node.outside.clock.wall());
+        self.arrival_times.update(&self.node.state(), vm, &points, self.node.outside.clock.wall());
         let fault = store.fault().map(ToString::to_string);
         let damage = store.damage().or_else(|| store.doubt().map(str::to_owned));
         let unlisted = store.staged_log().is_some_and(|log| !log.set.tip.is_part());
         if unlisted {
-            self.unlisted.lock().insert(vm)
+            self.awaiting_commit.lock().insert(vm)
         } else {
-            self.unlisted.lock().remove(&vm)
+            self.awaiting_commit.lock().remove(&vm)
         };
-        self.unread.lock().insert(vm, Unread::of(store));
-        let mut figures = self.figures.lock();
-        let received = figures.get(&vm).map(|figures| figures.received).unwrap_or_default();
+        self.scrub_statuses.lock().insert(vm, ScrubStatus::from_store(store));
+        let mut stats = self.stats_cache.lock();
+        let received = stats.get(&vm).map(|stats| stats.received).unwrap_or_default();
         let branches = store.branches();
-        figures.insert(vm, HolderFigures { epoch, points, received, fault, damage, branches });
+        stats.insert(vm, HolderFigures { epoch, points, received, fault, damage, branches });
     }
 
     /// Adds `traffic` to the statistics of the replica of `vm`.
-    pub fn received(&self, vm: VmId, traffic: Traffic) {
-        if let Some(figures) = self.figures.lock().get_mut(&vm) {
-            figures.received = figures.received.and(traffic);
+    pub fn record_traffic(&self, vm: VmId, traffic: Traffic) {
+        if let Some(stats) = self.stats_cache.lock().get_mut(&vm) {
+            stats.received = stats.received.and(traffic);
         }
     }
 
     /// Returns the recovery points, traffic and errors of this node's copy of a replica. Opens the store if necessary.
-    pub async fn figures(&self, vm: VmId) -> Option<HolderFigures> {
+    pub async fn stats(&self, vm: VmId) -> Option<HolderFigures> {
         let state = self.node.state();
         let replica = state.replicas.get(&vm)?;
         if !replica.is_kept_at(self.node.me) {
-            return self.older_copy(&state, replica).await;
+            return self.stale_copy_stats(&state, replica).await;
         }
         if replica.receiver() == self.node.me {
-            self.listed_all(vm).await;
+            self.wait_for_commit(vm).await;
         }
-        if let Some((_, refusal)) = self.shut.lock().get(&vm) {
-            return Some(without_points(replica.epoch, refusal));
+        if let Some((_, refusal)) = self.open_errors.lock().get(&vm) {
+            return Some(error_stats(replica.epoch, refusal));
         }
         // Bypass the cache until the committed fork is applied here: the newest cached point may be the wrong one to
         // use.
-        let has_fork = |figures: &HolderFigures| {
-            let newest = figures.points.last().map_or(u64::MAX, |point| point.sequence);
+        let has_fork = |stats: &HolderFigures| {
+            let newest = stats.points.last().map_or(u64::MAX, |point| point.sequence);
             state.fork_of(vm).is_none_or(|fork| fork.run.is_some() || is_relisting(&fork) || newest >= fork.number)
         };
-        if let Some(figures) = self.known(vm, replica.epoch).filter(has_fork) {
-            return Some(figures);
+        if let Some(stats) = self.cached_stats(vm, replica.epoch).filter(has_fork) {
+            return Some(stats);
         }
-        match self.forked(replica).await {
-            Ok(store) => self.record(vm, replica.epoch, &store),
-            Err(refusal) => return Some(without_points(replica.epoch, &refusal)),
+        match self.lock_with_fork(replica).await {
+            Ok(store) => self.refresh_stats(vm, replica.epoch, &store),
+            Err(refusal) => return Some(error_stats(replica.epoch, &refusal)),
         }
-        self.known(vm, replica.epoch)
+        self.cached_stats(vm, replica.epoch)
     }
 
     /// Returns the cached statistics of a replica, plus any error that has occurred since.
-    fn known(&self, vm: VmId, epoch: Epoch) -> Option<HolderFigures> {
-        let mut figures = self.figures.lock().get(&vm).cloned()?;
-        points::forks::hide_cancelled(&self.node.state(), vm, &mut figures.points);
-        let unstaged = || self.unstaged.lock().get(&vm).map(|(_, refusal)| refusal.to_string());
+    fn cached_stats(&self, vm: VmId, epoch: Epoch) -> Option<HolderFigures> {
+        let mut stats = self.stats_cache.lock().get(&vm).cloned()?;
+        points::forks::hide_cancelled(&self.node.state(), vm, &mut stats.points);
+        let staging_error = || self.staging_errors.lock().get(&vm).map(|(_, refusal)| refusal.to_string());
         // Report a start obstacle only if there is a point to start from. For a failed-over VM, the failover reports
         // it.
-        let could_run = !figures.points.is_empty() && !self.node.state().vm(vm).is_failed_over();
-        let obstacle = || self.obstacles.of(vm).filter(|_| could_run).map(|found| found.to_string());
-        let waits = || self.shares.lack(vm).filter(|_| !self.node.state().vm(vm).is_failed_over());
-        let fault = figures.fault.clone().or_else(unstaged).or_else(|| waits().map(|lack| lack.to_string()));
-        Some(HolderFigures { epoch, fault: fault.or_else(obstacle), ..figures })
+        let could_run = !stats.points.is_empty() && !self.node.state().vm(vm).is_failed_over();
+        let obstacle = || self.obstacles.get(vm).filter(|_| could_run).map(|found| found.to_string());
+        let space_error = || self.quotas.shortage_error(vm).filter(|_| !self.node.state().vm(vm).is_failed_over());
+        let fault = stats.fault.clone().or_else(staging_error).or_else(|| space_error().map(|error| error.to_string()));
+        Some(HolderFigures { epoch, fault: fault.or_else(obstacle), ..stats })
     }
 
     /// Waits briefly until a fully staged change set of `vm` is committed. The previous replica host may already have
     /// acknowledged it, so statistics should include its recovery point.
-    async fn listed_all(&self, vm: VmId) {
-        let begun = Instant::now();
-        while self.unlisted.lock().contains(&vm) && begun.elapsed() < LISTED_WITHIN {
-            sleep(LISTED_CHECK).await;
+    async fn wait_for_commit(&self, vm: VmId) {
+        let started_at = Instant::now();
+        while self.awaiting_commit.lock().contains(&vm) && started_at.elapsed() < COMMIT_WAIT {
+            sleep(COMMIT_POLL_INTERVAL).await;
         }
     }
 
     /// Returns the storage locations (as probed by the VM service) and replicas that currently cannot store changes.
     /// Reads only cached state, so a hung disk does not block the call.
-    pub fn faults(&self) -> StagingFaults {
-        let failed = self.figures.lock().clone().into_iter().filter_map(|(vm, figures)| Some((vm, figures.fault?)));
+    pub fn staging_faults(&self) -> StagingFaults {
+        let failed = self.stats_cache.lock().clone().into_iter().filter_map(|(vm, stats)| Some((vm, stats.fault?)));
         let mut replicas: BTreeMap<VmId, String> = failed.collect();
-        replicas.extend(self.unstaged.lock().iter().map(|(vm, (_, refusal))| (*vm, refusal.to_string())));
-        replicas.extend(self.shut.lock().iter().map(|(vm, (_, refusal))| (*vm, refusal.to_string())));
-        StagingFaults::new(self.node.vms.storage_faults(), replicas)
+        replicas.extend(self.staging_errors.lock().iter().map(|(vm, (_, refusal))| (*vm, refusal.to_string())));
+        replicas.extend(self.open_errors.lock().iter().map(|(vm, (_, refusal))| (*vm, refusal.to_string())));
+        StagingFaults::new(self.node.vms.storage_errors(), replicas)
     }
 
     /// Returns the handle of the local node.
@@ -356,13 +357,13 @@ impl Replicas {
     }
 
     /// Marks the replica's files as in use until the returned guard is dropped.
-    pub(crate) fn read(&self, vm: VmId) -> Reading {
+    pub(crate) fn read_guard(&self, vm: VmId) -> ReadGuard {
         *self.readers.lock().entry(vm).or_default() += 1;
-        Reading { vm, readers: Arc::clone(&self.readers) }
+        ReadGuard { vm, readers: Arc::clone(&self.readers) }
     }
 
     /// Returns true if the replica's files have an active reader.
-    pub fn is_read(&self, vm: VmId) -> bool {
+    pub fn has_readers(&self, vm: VmId) -> bool {
         self.reader_count(vm) > 0
     }
 
@@ -373,20 +374,25 @@ impl Replicas {
 
     /// Returns true if the cached statistics of `vm` list a recovery point in the state `wanted`.
     pub(crate) fn has_points_in(&self, vm: VmId, wanted: PointState) -> bool {
-        let figures = self.figures.lock();
-        figures.get(&vm).is_some_and(|figures| figures.points.iter().any(|point| point.state == wanted))
+        let stats = self.stats_cache.lock();
+        stats.get(&vm).is_some_and(|stats| stats.points.iter().any(|point| point.state == wanted))
     }
 
     /// Returns the scrub status of a replica, or `None` if it is not open or has no recovery point.
-    pub(crate) fn unread(&self, vm: VmId) -> Option<Unread> {
-        self.unread.lock().get(&vm).copied().flatten()
+    pub(crate) fn scrub_status(&self, vm: VmId) -> Option<ScrubStatus> {
+        self.scrub_statuses.lock().get(&vm).copied().flatten()
     }
 
     /// Moves a superseded replica's files away for deletion, if its manifest still equals `expected`. No store can be
     /// opened meanwhile. Returns the folder to delete, or `None` if the files are in use or have changed.
-    pub async fn set_aside(&self, vm: VmId, folder: PathBuf, judged: Manifest) -> Result<Option<PathBuf>, Refusal> {
-        let mut open = self.open.lock().await;
-        if self.is_read(vm) {
+    pub async fn move_for_deletion(
+        &self,
+        vm: VmId,
+        folder: PathBuf,
+        expected: Manifest,
+    ) -> Result<Option<PathBuf>, Refusal> {
+        let mut open = self.open_stores.lock().await;
+        if self.has_readers(vm) {
             return Ok(None);
         }
         if let Some(store) = open.remove(&vm)
@@ -395,13 +401,13 @@ impl Replicas {
             open.insert(vm, used);
             return Ok(None);
         }
-        let aside = blocking(move || leftover::set_aside(&folder, vm, &judged)).await;
+        let moved = blocking(move || leftover::set_aside(&folder, vm, &expected)).await;
         drop(open);
-        aside
+        moved
     }
 }
 
-fn without_points(epoch: Epoch, fault: &Refusal) -> HolderFigures {
+fn error_stats(epoch: Epoch, fault: &Refusal) -> HolderFigures {
     HolderFigures {
         epoch,
         points: Vec::new(),
@@ -413,12 +419,12 @@ fn without_points(epoch: Epoch, fault: &Refusal) -> HolderFigures {
 }
 
 /// A guard that marks a replica's files as in use.
-pub(crate) struct Reading {
+pub(crate) struct ReadGuard {
     vm: VmId,
     readers: Arc<Mutex<BTreeMap<VmId, u32>>>,
 }
 
-impl Drop for Reading {
+impl Drop for ReadGuard {
     fn drop(&mut self) {
         let mut readers = self.readers.lock();
         if let Some(count) = readers.get_mut(&self.vm) {

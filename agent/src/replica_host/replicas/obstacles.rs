@@ -14,20 +14,20 @@ pub struct Obstacles(Arc<Mutex<BTreeMap<VmId, Refusal>>>);
 
 impl Obstacles {
     /// Returns the error that would keep `vm` from starting on this node, if any.
-    pub fn of(&self, vm: VmId) -> Option<Refusal> {
+    pub fn get(&self, vm: VmId) -> Option<Refusal> {
         self.0.lock().get(&vm).cloned()
     }
 
     /// Sets or clears the obstacle of `vm`. Returns true if the obstacle is new or its error code has changed.
-    pub(crate) fn note(&self, vm: VmId, found: Option<Refusal>) -> bool {
-        let mut noted = self.0.lock();
-        match found {
+    pub(crate) fn update(&self, vm: VmId, obstacle: Option<Refusal>) -> bool {
+        let mut obstacles = self.0.lock();
+        match obstacle {
             Some(refusal) => {
                 let code = refusal.code.clone();
-                noted.insert(vm, refusal).is_none_or(|before| before.code != code)
+                obstacles.insert(vm, refusal).is_none_or(|before| before.code != code)
             }
             None => {
-                noted.remove(&vm);
+                obstacles.remove(&vm);
                 false
             }
         }

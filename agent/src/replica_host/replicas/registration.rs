@@ -31,22 +31,22 @@ impl Replicas {
     /// Starts the workers that scrub, repair and merge recovery points, and register replicas with the VM service.
     pub fn start_workers(&self) {
         self.start_scrubbing();
-        self.start_mending();
-        self.node.start_loop("merging", self, |this| async move { this.merge_all().await });
-        self.node.start_loop("registrations", self, Self::keep_registered);
+        self.start_repair_worker();
+        self.node.start_loop("merging", self, |this| async move { this.run_merge_loop().await });
+        self.node.start_loop("registrations", self, Self::run_registration_loop);
     }
 
-    async fn keep_registered(self) {
-        let mut changes = Changes::at(&self.node, CHECK_INTERVAL);
+    async fn run_registration_loop(self) {
+        let mut changes = Changes::subscribe(&self.node, CHECK_INTERVAL);
         let mut names = BTreeMap::new();
         while let Some(changed) = changes.next().await {
             let state = self.node.state();
             match changed {
-                Changed::Anything => self.reconcile(&state, &mut names, |_| true).await,
+                Changed::Anything => self.sync_registrations(&state, &mut names, |_| true).await,
                 Changed::Committed(before) => {
-                    let due = changed_since(&state, &before);
-                    if !due.is_empty() {
-                        self.reconcile(&state, &mut names, |vm| due.contains(vm)).await;
+                    let changed_vms = changed_since(&state, &before);
+                    if !changed_vms.is_empty() {
+                        self.sync_registrations(&state, &mut names, |vm| changed_vms.contains(vm)).await;
                     }
                 }
             }
@@ -56,14 +56,19 @@ impl Replicas {
     /// Registers or unregisters the replicas that match `filter`, according to `state`.
     ///
     /// `names` tracks the registered names. A renamed VM is registered again, so that another VM can use its old name.
-    async fn reconcile(&self, state: &State, names: &mut BTreeMap<VmId, VmName>, due: impl Fn(&VmId) -> bool) {
+    async fn sync_registrations(
+        &self,
+        state: &State,
+        names: &mut BTreeMap<VmId, VmName>,
+        filter: impl Fn(&VmId) -> bool,
+    ) {
         let Ok(service) = self.node.vms.service() else { return };
         let Some(listed) = self.node.vms.vms() else { return };
         let replicas = listed.iter().filter(|report| report.role == VmRole::Replica).map(|report| report.vm.id);
-        let replicas: BTreeSet<VmId> = replicas.filter(&due).collect();
+        let replicas: BTreeSet<VmId> = replicas.filter(&filter).collect();
         let failed_over = listed.iter().filter(|report| report.role == VmRole::FailedOver).map(|report| report.vm.id);
         let failed_over: BTreeSet<VmId> = failed_over.collect();
-        let wanted = state.replicas.iter().filter(|(vm, _)| due(vm)).map(|(_, replica)| replica);
+        let wanted = state.replicas.iter().filter(|(vm, _)| filter(vm)).map(|(_, replica)| replica);
         for replica in wanted.filter(|replica| replica.receiver() == self.node.me) {
             let vm = replica.vm.id;
             if state.vm(vm).is_pinned() || failed_over.contains(&vm) {
@@ -74,18 +79,18 @@ impl Replicas {
             let present = replicas.contains(&vm);
             // The service's list may predate the registration. A missing VM counts as lost only if it was listed
             // before.
-            let lost = !present && self.listed.lock().remove(&vm);
+            let lost = !present && self.listed_by_service.lock().remove(&vm);
             if present {
-                self.listed.lock().insert(vm);
+                self.listed_by_service.lock().insert(vm);
             }
-            self.check_room(replica).await;
+            self.probe_if_due(replica).await;
             let is_renamed = names.get(&vm).is_some_and(|name| *name != replica.vm.name);
-            if self.stays_shut(replica).await || (registered && !lost && !is_renamed) {
+            if self.still_fails_to_open(replica).await || (registered && !lost && !is_renamed) {
                 continue;
             }
             match timeout(REGISTER_DEADLINE, self.register(service.as_ref(), replica)).await {
                 Ok(Ok(())) => {
-                    self.let_go.lock().remove(&vm);
+                    self.unregistered.lock().remove(&vm);
                     names.insert(vm, replica.vm.name.clone());
                     let epoch = replica.epoch;
                     self.node.registered.send_modify(|registered| {
@@ -97,16 +102,17 @@ impl Replicas {
             }
         }
         names.retain(|vm, _| state.replicas.contains(vm));
-        self.close_others(state, &due).await;
+        self.close_unassigned(state, &filter).await;
         let registered = Arc::clone(&self.node.registered.borrow());
-        self.let_go.lock().retain(|vm| listed.iter().any(|report| report.vm.id == *vm));
-        let is_mine = |vm: &VmId| state.replicas.get(vm).is_some_and(|replica| replica.receiver() == self.node.me);
-        let going: BTreeSet<VmId> =
-            replicas.into_iter().filter(|vm| !is_mine(vm) && !self.let_go.lock().contains(vm)).collect();
-        if !going.is_empty() && self.node.consensus.status().leader.is_some() {
-            self.unregister_all(service.as_ref(), &going).await;
+        self.unregistered.lock().retain(|vm| listed.iter().any(|report| report.vm.id == *vm));
+        let is_hosted_here =
+            |vm: &VmId| state.replicas.get(vm).is_some_and(|replica| replica.receiver() == self.node.me);
+        let obsolete: BTreeSet<VmId> =
+            replicas.into_iter().filter(|vm| !is_hosted_here(vm) && !self.unregistered.lock().contains(vm)).collect();
+        if !obsolete.is_empty() && self.node.consensus.status().leader.is_some() {
+            self.unregister_all(service.as_ref(), &obsolete).await;
         }
-        for vm in registered.keys().filter(|vm| due(vm)) {
+        for vm in registered.keys().filter(|vm| filter(vm)) {
             if state.replicas.get(vm).is_none_or(|replica| replica.receiver() != self.node.me) {
                 self.node.registered.send_modify(|registered| {
                     Arc::make_mut(registered).remove(vm);
@@ -117,31 +123,35 @@ impl Replicas {
 
     /// Closes the stores of replicas that are no longer assigned to this node, so their files can be deleted or
     /// replaced.
-    async fn close_others(&self, state: &State, due: impl Fn(&VmId) -> bool) {
-        let kept = |vm: &VmId| {
+    async fn close_unassigned(&self, state: &State, filter: impl Fn(&VmId) -> bool) {
+        let is_assigned = |vm: &VmId| {
             let me = self.node.me;
             // During a reversal, the new replica host may be copying retained points from this node.
             state.vm(*vm).returning.is_some()
-                || state.replicas.get(vm).is_some_and(|one| one.is_kept_at(me) || one.copying_since(me).is_some())
+                || state
+                    .replicas
+                    .get(vm)
+                    .is_some_and(|replica| replica.is_kept_at(me) || replica.copying_since(me).is_some())
         };
         // A former replica is opened on demand, and stays open while it is in use.
         let is_used = |vm: &VmId, store: &SharedStore| {
-            let is_wanted = self.is_read(*vm) || state.vm(*vm).test.is_some() || Arc::strong_count(store) > 1;
-            is_wanted && !state.replicas.contains(vm) && self.former.lock().contains_key(vm)
+            let is_wanted = self.has_readers(*vm) || state.vm(*vm).test.is_some() || Arc::strong_count(store) > 1;
+            is_wanted && !state.replicas.contains(vm) && self.former_replicas.lock().contains_key(vm)
         };
-        let is_over = |(vm, store): &(&VmId, &SharedStore)| due(vm) && !kept(vm) && !is_used(vm, store);
-        let open: Vec<VmId> = self.open.lock().await.iter().filter(is_over).map(|(vm, _)| *vm).collect();
-        for vm in open {
+        let should_close = |(vm, store): &(&VmId, &SharedStore)| filter(vm) && !is_assigned(vm) && !is_used(vm, store);
+        let to_close: Vec<VmId> =
+            self.open_stores.lock().await.iter().filter(should_close).map(|(vm, _)| *vm).collect();
+        for vm in to_close {
             self.close(vm).await;
         }
     }
 
     async fn register(&self, service: &dyn VmService, replica: &Replica) -> Result<(), Refusal> {
         let folder = self.folder(&replica.storage, replica.vm.id)?;
-        let (made, acknowledged) = (folder.clone(), self.has_acknowledged(replica));
-        let there = blocking(move || match acknowledged {
-            true => folder::check_acknowledged(&made),
-            false => folder::make_folder(&made),
+        let (path, acknowledged) = (folder.clone(), self.has_acknowledged(replica));
+        let prepare_folder = blocking(move || match acknowledged {
+            true => folder::check_acknowledged(&path),
+            false => folder::make_folder(&path),
         });
         let registration = Registration {
             vm: replica.vm.clone(),
@@ -152,8 +162,9 @@ impl Replicas {
         };
         // Run both concurrently, because a `Place` request waits for both. If the folder is unavailable, the replica is
         // registered again later, or placed elsewhere and unregistered here.
-        let there = async { there.await.inspect_err(|refusal| self.record_shut(replica.vm.id, refusal)) };
-        tokio::try_join!(there, service.register(&registration))?;
+        let prepare_folder =
+            async { prepare_folder.await.inspect_err(|refusal| self.record_open_error(replica.vm.id, refusal)) };
+        tokio::try_join!(prepare_folder, service.register(&registration))?;
         let message =
             format!("the replica of {} was registered on this host; it stays off until a failover", replica.vm.name);
         self.node.events.record(Happening::info("replica_registered", message).vm(replica.vm.id).node(&self.node.name));
@@ -162,15 +173,16 @@ impl Replicas {
 
     /// Unregisters the VMs in `obsolete` that are still replicas. Queries the VM service first, because its cached
     /// report may predate a failover and reversal.
-    async fn unregister_all(&self, service: &dyn VmService, going: &BTreeSet<VmId>) {
+    async fn unregister_all(&self, service: &dyn VmService, obsolete: &BTreeSet<VmId>) {
         let Ok(Ok(listed)) = timeout(REGISTER_DEADLINE, service.list()).await else {
             return tracing::warn!(
                 "cannot get the list of VMs from the VM service, so old replicas stay registered for now"
             );
         };
-        for report in listed.iter().filter(|report| report.role == VmRole::Replica && going.contains(&report.vm.id)) {
+        for report in listed.iter().filter(|report| report.role == VmRole::Replica && obsolete.contains(&report.vm.id))
+        {
             if self.unregister(service, report.vm.id).await {
-                self.let_go.lock().insert(report.vm.id);
+                self.unregistered.lock().insert(report.vm.id);
             }
         }
     }

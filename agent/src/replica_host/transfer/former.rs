@@ -10,7 +10,7 @@ use landfall_proto::{Class, Refusal, feature};
 use landfall_replica::folder::leftover::manifest_of;
 use landfall_replica::folder::{Import, Manifest};
 
-use super::take::Copy;
+use super::take::CopyClient;
 use crate::codes;
 use crate::node::Node;
 use crate::node::blocking::blocking;
@@ -20,13 +20,13 @@ use crate::replica_host::replicas::Replicas;
 const RETRY_MINUTES: u64 = 3;
 
 /// Returns the kept and labelled points of `vm`, which this site must retain.
-fn promised(node: &Node, vm: VmId) -> Vec<PointName> {
+fn retained_points(node: &Node, vm: VmId) -> Vec<PointName> {
     let state = node.state();
     let kept = state.site.kept_of(vm).map(|(sequence, kept)| PointName { sequence, root: kept.root });
     kept.chain(state.site.labels_of(vm, node.outside.clock.wall()).map(|label| label.point)).collect()
 }
 
-fn has(manifest: &Manifest, point: &PointName) -> bool {
+fn contains_point(manifest: &Manifest, point: &PointName) -> bool {
     manifest.point(point.sequence).is_some_and(|listed| listed.root == point.root)
 }
 
@@ -39,22 +39,24 @@ pub(crate) async fn fetch_kept_points(replicas: &Replicas, replica: &Replica) ->
     for host in state.members.values().filter(|member| !member.witness && member.id != node.me) {
         let folder = replicas.folder(&replica.storage, vm)?;
         let local = blocking(move || Ok(manifest_of(&folder, vm))).await?;
-        let (present, missing): (Vec<_>, Vec<_>) =
-            promised(node, vm).into_iter().partition(|point| local.as_ref().is_some_and(|local| has(local, point)));
+        let (present, missing): (Vec<_>, Vec<_>) = retained_points(node, vm)
+            .into_iter()
+            .partition(|point| local.as_ref().is_some_and(|local| contains_point(local, point)));
         if missing.is_empty() {
             return Ok(());
         }
-        let is_better = |theirs: &Manifest| {
-            present.iter().all(|point| has(theirs, point)) && missing.iter().any(|point| has(theirs, point))
+        let is_better = |remote: &Manifest| {
+            present.iter().all(|point| contains_point(remote, point))
+                && missing.iter().any(|point| contains_point(remote, point))
         };
         match copy_from(replicas, replica, host.id, is_better).await {
-            Ok(Some(copied)) if missing.iter().all(|point| has(&copied, point)) => return Ok(()),
+            Ok(Some(copied)) if missing.iter().all(|point| contains_point(&copied, point)) => return Ok(()),
             Err(why) if why.code != codes::NO_POINT && state.level >= feature::FORMER_POINTS => {
                 failure = Some((&host.node, why))
             }
             _ => {}
         }
-        super::discard(replicas, replica).await;
+        super::discard_import(replicas, replica).await;
     }
     let Some((host, why)) = failure else { return Ok(()) };
     let message =
@@ -77,16 +79,16 @@ async fn copy_from(
     is_better: impl Fn(&Manifest) -> bool,
 ) -> Result<Option<Manifest>, Refusal> {
     let vm = replica.vm.id;
-    let mut copy = Copy::open(replicas, replica, host).await?;
-    let listing = copy.list(false).await?;
-    let theirs = copy.manifest(&listing).await?;
-    if !is_better(&theirs) {
+    let mut copy = CopyClient::open(replicas, replica, host).await?;
+    let listing = copy.list_files(false).await?;
+    let remote = copy.fetch_manifest(&listing).await?;
+    if !is_better(&remote) {
         return Ok(None);
     }
     let folder = replicas.folder(&replica.storage, vm)?;
-    let import = copy.beside(move || Import::begin(&folder, vm, listing)).await?;
+    let import = copy.run_with_keepalive(move || Import::begin(&folder, vm, listing)).await?;
     let import = copy.skip_holes(import).await?;
-    let mut import = copy.fetch(import).await?;
-    let import = copy.beside(move || import.check().map(|_| import)).await?;
-    replicas.while_closed(vm, move || import.finish()).await.map(|_| Some(theirs))
+    let mut import = copy.fetch_missing(import).await?;
+    let import = copy.run_with_keepalive(move || import.check().map(|_| import)).await?;
+    replicas.while_closed(vm, move || import.finish()).await.map(|_| Some(remote))
 }

@@ -13,17 +13,17 @@ use quinn::{RecvStream, SendStream};
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
-use super::{RETRY_PAUSE, STALL};
+use super::{IO_TIMEOUT, RETRY_PAUSE};
 use crate::codes;
-use crate::node::answers::mismatched;
+use crate::node::answers::unexpected_response_error;
 use crate::node::blocking::blocking;
 use crate::node::{Node, peers};
-use crate::replica_host::copies::Pending;
+use crate::replica_host::copies::PendingCopies;
 use crate::replica_host::replicas::Replicas;
 
 /// The parameters of a request to copy a replica.
 #[derive(Clone, Copy, Debug)]
-pub struct CopyOrder {
+pub struct CopyParams {
     /// The destination node.
     pub to: MemberId,
     /// The VM whose replica is copied.
@@ -33,44 +33,44 @@ pub struct CopyOrder {
 }
 
 /// Serves one session of a node that copies a replica from this node.
-pub async fn give(
+pub async fn serve_copy(
     node: &Node,
     replicas: &Replicas,
-    pending: &Pending,
-    asked: CopyOrder,
+    pending: &PendingCopies,
+    params: CopyParams,
     mut send: SendStream,
     mut receive: RecvStream,
 ) -> Result<(), FrameError> {
-    let most = Alpn::Data.frame_max();
-    let mut given = Given { node, replicas, pending, asked, source: None };
+    let frame_max = Alpn::Data.frame_max();
+    let mut session = SourceSession { node, replicas, pending, params, source: None };
     loop {
-        let next = timeout(STALL, frame::receive_or_end::<CopyRequest, _>(&mut receive, most));
-        let Some(request) = next.await.unwrap_or(Err(FrameError::Late(STALL)))? else { return Ok(()) };
-        let answer = given.answer(request).await.unwrap_or_else(CopyAnswer::Refused);
-        let last = matches!(answer, CopyAnswer::Refused(_) | CopyAnswer::Handed(_) | CopyAnswer::Admitted);
-        frame::send(&mut send, &answer, most).await?;
-        if last {
+        let next = timeout(IO_TIMEOUT, frame::receive_or_end::<CopyRequest, _>(&mut receive, frame_max));
+        let Some(request) = next.await.unwrap_or(Err(FrameError::Late(IO_TIMEOUT)))? else { return Ok(()) };
+        let answer = session.handle_request(request).await.unwrap_or_else(CopyAnswer::Refused);
+        let is_last = matches!(answer, CopyAnswer::Refused(_) | CopyAnswer::Handed(_) | CopyAnswer::Admitted);
+        frame::send(&mut send, &answer, frame_max).await?;
+        if is_last {
             drop(send.finish());
             return Ok(());
         }
     }
 }
 
-struct Given<'a> {
+struct SourceSession<'a> {
     node: &'a Node,
     replicas: &'a Replicas,
-    pending: &'a Pending,
-    asked: CopyOrder,
+    pending: &'a PendingCopies,
+    params: CopyParams,
     source: Option<CopySource>,
 }
 
-impl Given<'_> {
-    async fn answer(&mut self, request: CopyRequest) -> Result<CopyAnswer, Refusal> {
+impl SourceSession<'_> {
+    async fn handle_request(&mut self, request: CopyRequest) -> Result<CopyAnswer, Refusal> {
         match request {
             CopyRequest::List { freeze } => {
-                let replica = match self.former().await? {
+                let replica = match self.former_replica().await? {
                     Some(former) => former,
-                    None => self.held()?,
+                    None => self.check_assignment()?,
                 };
                 let store = self.replicas.store(&replica).await?;
                 let mut store = store.lock_owned().await;
@@ -81,33 +81,34 @@ impl Given<'_> {
                 Ok(CopyAnswer::Files(listing))
             }
             CopyRequest::Read { file, offset, length } => {
-                self.read(move |source| source.read(&file, offset, length).map(CopyAnswer::Piece)).await
+                self.read_source(move |source| source.read(&file, offset, length).map(CopyAnswer::Piece)).await
             }
             CopyRequest::Digests { file, offset, count } => {
-                self.read(move |source| source.digests(&file, offset, count).map(CopyAnswer::Digests)).await
+                self.read_source(move |source| source.digests(&file, offset, count).map(CopyAnswer::Digests)).await
             }
             CopyRequest::Runs { file, offset, .. } => {
-                self.read(move |source| source.runs(&file, offset).map(|runs| CopyAnswer::Runs(Form, runs))).await
+                self.read_source(move |source| source.runs(&file, offset).map(|runs| CopyAnswer::Runs(Form, runs)))
+                    .await
             }
             CopyRequest::Complete => {
-                let replica = self.held()?;
+                let replica = self.check_assignment()?;
                 match replica.handover {
                     Some(_) if self.source.as_ref().is_some_and(CopySource::is_frozen) => {
-                        self.hand(&replica).await.map(CopyAnswer::Handed)
+                        self.commit_handover(&replica).await.map(CopyAnswer::Handed)
                     }
-                    Some(_) => Err(not_listed()),
-                    None => self.admit(&replica).await.map(|()| CopyAnswer::Admitted),
+                    Some(_) => Err(stale_listing_error()),
+                    None => self.add_to_in_sync(&replica).await.map(|()| CopyAnswer::Admitted),
                 }
             }
         }
     }
 
     /// Runs `read` on the files of the latest listing, on a blocking thread.
-    async fn read(
+    async fn read_source(
         &mut self,
         read: impl FnOnce(&mut CopySource) -> Result<CopyAnswer, Refusal> + Send + 'static,
     ) -> Result<CopyAnswer, Refusal> {
-        let mut source = self.source.take().ok_or_else(not_listed)?;
+        let mut source = self.source.take().ok_or_else(stale_listing_error)?;
         let (answer, source) = blocking(move || Ok((read(&mut source)?, source))).await?;
         self.source = Some(source);
         Ok(answer)
@@ -115,8 +116,8 @@ impl Given<'_> {
 
     /// Returns the replica. Fails unless this node hosts it at the session's epoch and the caller is assigned to copy
     /// it.
-    fn held(&self) -> Result<Replica, Refusal> {
-        let CopyOrder { to, vm, epoch } = self.asked;
+    fn check_assignment(&self) -> Result<Replica, Refusal> {
+        let CopyParams { to, vm, epoch } = self.params;
         let state = self.node.state();
         let replica = state.replicas.get(&vm).ok_or_else(|| Refusal::not_found("vm", &vm.to_string()))?;
         if replica.receiver() != self.node.me || replica.epoch != epoch || replica.copying_since(to).is_none() {
@@ -130,13 +131,13 @@ impl Given<'_> {
     }
 
     /// Returns the replica if the caller is its new host and is fetching the points of the VM's former replica.
-    async fn former(&self) -> Result<Option<Replica>, Refusal> {
-        let CopyOrder { to, vm, epoch } = self.asked;
+    async fn former_replica(&self) -> Result<Option<Replica>, Refusal> {
+        let CopyParams { to, vm, epoch } = self.params;
         let state = self.node.state();
         let record = state.vm(vm);
-        let is_asked =
+        let is_for_caller =
             |replica: &&Replica| record.returning.is_some() && replica.holder == to && replica.epoch == epoch;
-        let Some(replica) = record.replica.filter(is_asked) else { return Ok(None) };
+        let Some(replica) = record.replica.filter(is_for_caller) else { return Ok(None) };
         let folder = self.replicas.folder(&replica.storage, vm).ok();
         let manifest = blocking(move || Ok(folder.and_then(|folder| manifest_of(&folder, vm)))).await?;
         manifest
@@ -144,46 +145,46 @@ impl Given<'_> {
             .ok_or_else(|| Refusal::new(Class::NotFound, codes::NO_POINT, "this host has no recovery points of the VM"))
     }
 
-    fn admission(&self, replica: &Replica) -> Command {
-        let CopyOrder { to: member, vm, epoch } = self.asked;
+    fn admit_command(&self, replica: &Replica) -> Command {
+        let CopyParams { to: member, vm, epoch } = self.params;
         Command::Admit { vm, epoch, member, begun: replica.copying_since(member).unwrap_or_default() }
     }
 
     /// Commits the caller as the new replica host. This node acknowledges no change set until the outcome is known.
-    async fn hand(&self, replica: &Replica) -> Result<Epoch, Refusal> {
-        let CopyOrder { to, vm, epoch } = self.asked;
-        self.commit_until_answered(self.admission(replica)).await?;
+    async fn commit_handover(&self, replica: &Replica) -> Result<Epoch, Refusal> {
+        let CopyParams { to, vm, epoch } = self.params;
+        self.commit_until_answered(self.admit_command(replica)).await?;
         match self.commit_until_answered(Command::Assign { vm, epoch, to }).await? {
             Outcome::Epoch(epoch) => {
                 // Notify in the background, so that an unreachable primary cannot delay the answer.
                 self.node.tasks.spawn(peers::announce_holder(self.node.clone(), vm, epoch));
                 Ok(epoch)
             }
-            _ => Err(mismatched("the leader")),
+            _ => Err(unexpected_response_error("the leader")),
         }
     }
 
     /// Adds the caller to the in-sync set. While the proposal is in flight, change sets already wait for the caller, so
     /// it cannot miss any acknowledged data.
-    async fn admit(&mut self, replica: &Replica) -> Result<(), Refusal> {
-        let CopyOrder { to, vm, .. } = self.asked;
+    async fn add_to_in_sync(&mut self, replica: &Replica) -> Result<(), Refusal> {
+        let CopyParams { to, vm, .. } = self.params;
         let store = self.replicas.store(replica).await?;
         {
-            let _alone = store.lock().await;
+            let _guard = store.lock().await;
             let frozen = self.source.take().is_some_and(|source| source.is_frozen());
             if !frozen {
                 // The freeze was lifted for a change set, so the caller's copy may be incomplete.
-                return Err(not_listed());
+                return Err(stale_listing_error());
             }
-            self.pending.add(vm, to);
+            self.pending.add_joiner(vm, to);
         }
-        let (node, pending, command) = (self.node.clone(), self.pending.clone(), self.admission(replica));
+        let (node, pending, command) = (self.node.clone(), self.pending.clone(), self.admit_command(replica));
         // Use a separate task, so that the outcome is awaited even if the session is disconnected.
-        let (tell, outcome) = oneshot::channel();
+        let (outcome_tx, outcome) = oneshot::channel();
         self.node.tasks.spawn(async move {
             let answer = commit_until_answered(&node, vm, command).await;
-            pending.resolve(vm, to);
-            drop(tell.send(answer.map(drop)));
+            pending.remove_joiner(vm, to);
+            drop(outcome_tx.send(answer.map(drop)));
         });
         outcome.await.unwrap_or_else(|_| {
             Err(Refusal::new(Class::Failed, codes::ENDED, "this host is no longer a member of the site"))
@@ -191,7 +192,7 @@ impl Given<'_> {
     }
 
     async fn commit_until_answered(&self, command: Command) -> Result<Outcome, Refusal> {
-        commit_until_answered(self.node, self.asked.vm, command).await
+        commit_until_answered(self.node, self.params.vm, command).await
     }
 }
 
@@ -209,7 +210,7 @@ async fn commit_until_answered(node: &Node, vm: VmId, command: Command) -> Resul
     }
 }
 
-fn not_listed() -> Refusal {
+fn stale_listing_error() -> Refusal {
     Refusal::new(
         Class::Usage,
         Code::NotListed.word(),

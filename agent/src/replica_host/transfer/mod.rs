@@ -6,7 +6,7 @@
 //!
 //! No data can be acknowledged that the destination lacks. While the outcome of a move is unknown, the source
 //! acknowledges nothing. While a node is joining the in-sync set, the source treats it as a member
-//! ([`Pending`](crate::replica_host::copies::Pending)).
+//! ([`Pending`](crate::replica_host::copies::PendingCopies)).
 
 pub(crate) mod former;
 mod give;
@@ -22,7 +22,7 @@ use landfall_proto::{Class, Code, Refusal};
 use landfall_replica::folder::{Import, leftover};
 use tokio::time::sleep;
 
-pub use self::give::{CopyOrder, give};
+pub use self::give::{CopyParams, serve_copy};
 use crate::node::Node;
 use crate::node::blocking::blocking;
 use crate::node::workers::Wake;
@@ -32,10 +32,10 @@ use crate::replica_host::replicas::Replicas;
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The timeout for opening a stream and for each message. Allows for reading 512 KiB from a busy disk.
-const STALL: Duration = Duration::from_secs(30);
+const IO_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The number of attempts before a transfer is aborted. Repeated failures need an operator's attention.
-const TRIES_MAX: u32 = 3;
+const ATTEMPTS_MAX: u32 = 3;
 
 /// The delay between attempts.
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
@@ -51,10 +51,10 @@ pub enum Purpose {
 
 impl Purpose {
     /// Returns true if `me` is assigned to copy `replica` for this purpose.
-    fn wants(self, replica: &Replica, me: MemberId) -> bool {
-        let handed = replica.handover.as_ref().is_some_and(|handover| handover.to == me);
+    fn is_assigned(self, replica: &Replica, me: MemberId) -> bool {
+        let is_destination = replica.handover.as_ref().is_some_and(|handover| handover.to == me);
         match self {
-            Self::Hold => handed && replica.holder != me,
+            Self::Hold => is_destination && replica.holder != me,
             Self::Join => replica.joiner.is_some_and(|joiner| joiner.member == me),
         }
     }
@@ -63,7 +63,7 @@ impl Purpose {
 /// Starts the workers that copy replicas to this node. Moves have their own worker, so second copies never delay them.
 pub async fn start(replicas: Replicas) {
     let node = replicas.node();
-    clear(node).await;
+    remove_stale_imports(node).await;
     let wake = Wake::on_commit(CHECK_INTERVAL);
     node.start_worker("moves", wake, &replicas, |replicas, failures| {
         Box::pin(copy_next(replicas, Purpose::Hold, failures))
@@ -74,7 +74,7 @@ pub async fn start(replicas: Replicas) {
 }
 
 /// Deletes the partial copies that were in progress when the agent last exited.
-async fn clear(node: &Node) {
+async fn remove_stale_imports(node: &Node) {
     for location in &node.config.storage {
         let path = location.path.clone();
         if let Err(refusal) = blocking(move || leftover::clear(&path, leftover::IMPORT)).await {
@@ -84,29 +84,31 @@ async fn clear(node: &Node) {
 }
 
 /// Copies the next replica that this node is assigned to copy for `purpose`, if any.
-async fn copy_next(replicas: &Replicas, purpose: Purpose, failures: &mut BTreeMap<(VmId, Position), Tries>) {
+async fn copy_next(replicas: &Replicas, purpose: Purpose, failures: &mut BTreeMap<(VmId, Position), FailedAttempts>) {
     let node = replicas.node();
-    let now = node.state();
+    let state = node.state();
     // Pick the replica with the fewest failures, so that a failing replica does not starve the others.
-    let tried = |replica: &&Replica| {
-        let begun = replica.copying_since(node.me).unwrap_or_default();
-        failures.get(&(replica.vm.id, begun)).map_or(0, |tries| tries.count)
+    let failure_count = |replica: &&Replica| {
+        let assigned_at = replica.copying_since(node.me).unwrap_or_default();
+        failures.get(&(replica.vm.id, assigned_at)).map_or(0, |tries| tries.count)
     };
-    let wanted = now.replicas.values().filter(|replica| purpose.wants(replica, node.me)).min_by_key(tried);
-    let Some(replica) = wanted.cloned() else {
+    let next =
+        state.replicas.values().filter(|replica| purpose.is_assigned(replica, node.me)).min_by_key(failure_count);
+    let Some(replica) = next.cloned() else {
         failures.clear();
         return;
     };
-    let begun = replica.copying_since(node.me).unwrap_or_default();
-    let before = failures.get(&(replica.vm.id, begun)).copied().unwrap_or_default();
-    let copying = take::Copying { node, replicas, replica: &replica, purpose, anew: before.anew };
-    if let Err(refusal) = Box::pin(copying.take()).await {
-        discard(replicas, &replica).await;
-        let (count, anew) = (before.count + 1, before.anew || blames_files(&refusal));
-        failures.insert((replica.vm.id, begun), Tries { count, anew });
+    let assigned_at = replica.copying_since(node.me).unwrap_or_default();
+    let before = failures.get(&(replica.vm.id, assigned_at)).copied().unwrap_or_default();
+    let transfer =
+        take::IncomingTransfer { node, replicas, replica: &replica, purpose, from_scratch: before.from_scratch };
+    if let Err(refusal) = Box::pin(transfer.run()).await {
+        discard_import(replicas, &replica).await;
+        let (count, from_scratch) = (before.count + 1, before.from_scratch || suggests_bad_files(&refusal));
+        failures.insert((replica.vm.id, assigned_at), FailedAttempts { count, from_scratch });
         tracing::warn!(vm = %replica.vm.name, %refusal, tries = count, "copying a replica here failed");
-        if count >= TRIES_MAX {
-            give_up(node, &replica, purpose, &refusal).await;
+        if count >= ATTEMPTS_MAX {
+            abort_transfer(node, &replica, purpose, &refusal).await;
         }
         sleep(RETRY_PAUSE).await;
     }
@@ -114,38 +116,39 @@ async fn copy_next(replicas: &Replicas, purpose: Purpose, failures: &mut BTreeMa
 
 /// The failed attempts of one transfer.
 #[derive(Clone, Copy, Debug, Default)]
-struct Tries {
+struct FailedAttempts {
     count: u32,
     /// True if the next attempt must not reuse local files.
-    anew: bool,
+    from_scratch: bool,
 }
 
 /// Returns true if reusing local files may have caused the error, in which case the next attempt ignores them.
-fn blames_files(refusal: &Refusal) -> bool {
-    let passes = matches!(
+fn suggests_bad_files(refusal: &Refusal) -> bool {
+    let is_transient = matches!(
         Code::of(refusal),
         Some(Code::ReplicaInUse | Code::StaleEpoch | Code::NotListed | Code::StagedPending)
     );
-    refusal.class != Class::Unreachable && !passes
+    refusal.class != Class::Unreachable && !is_transient
 }
 
 /// Deletes the partial copy of a failed attempt. A retry, if there is one, starts over.
-async fn discard(replicas: &Replicas, replica: &Replica) {
+async fn discard_import(replicas: &Replicas, replica: &Replica) {
     let (Ok(folder), vm) = (replicas.folder(&replica.storage, replica.vm.id), replica.vm.id) else { return };
     if let Err(refusal) = blocking(move || Import::discard(&folder, vm)).await {
         tracing::warn!(%vm, %refusal, "failed to clean up an incomplete copy of a replica");
     }
 }
 
-async fn give_up(node: &Node, replica: &Replica, purpose: Purpose, refusal: &Refusal) {
+async fn abort_transfer(node: &Node, replica: &Replica, purpose: Purpose, refusal: &Refusal) {
     let (vm, epoch, name) = (replica.vm.id, replica.epoch, &replica.vm.name);
-    let (command, kind, what) = match purpose {
+    let (command, kind, operation) = match purpose {
         Purpose::Hold => (Command::Handover { vm, epoch, to: None }, "handover_given_up", "hand-over"),
         Purpose::Join => (Command::Leave { vm, epoch, member: node.me }, "copy_given_up", "copy"),
     };
     if node.proposer.commit(command).await.is_ok() {
-        let message =
-            format!("the {what} of the replica of {name} to this host was aborted after repeated failures: {refusal}");
+        let message = format!(
+            "the {operation} of the replica of {name} to this host was aborted after repeated failures: {refusal}"
+        );
         node.events.record(Happening::warning(kind, message).vm(vm).node(&node.name));
     }
 }

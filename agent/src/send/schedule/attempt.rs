@@ -6,127 +6,136 @@ use landfall_proto::message::control::{Point, PointState};
 use landfall_proto::message::data::Tip;
 
 use super::Sender;
-use crate::decide::send::flight::{Back, Fate, back, fate};
+use crate::decide::send::flight::{InFlightAction, RejectionRecovery, action_on_reconnect, recovery_for};
 use crate::send::source::rounds::Part;
-use crate::send::spool::folder::discard;
+use crate::send::spool::folder::remove_spool;
 use crate::send::transport::location::unless_moved;
 use crate::send::transport::session::{Session, SessionError};
-use crate::send::transport::transfer_slots::Turn;
+use crate::send::transport::transfer_slots::TransferSlot;
 
 /// The result of sending a change set.
-struct Sent {
+struct SendOutcome {
     /// The acknowledged point, and whether the replica host confirmed its role. Older hosts do not acknowledge parts.
-    answer: Option<(Point, bool)>,
+    acknowledgement: Option<(Point, bool)>,
     /// The next part (batch), if one was read during the transfer.
-    next: Option<Part>,
+    next_part: Option<Part>,
 }
 
 /// The kind of change set that an attempt has delivered.
-pub(super) enum Landed {
+pub(super) enum Delivered {
     Part,
     Point,
 }
 
 impl Sender {
     /// Makes one attempt to deliver the next recovery point, or its next part (batch), to the replica host.
-    pub(super) async fn attempt(&mut self) -> Result<Landed, SessionError> {
-        let (at, mut session) = self.transport.connect(&mut self.spool).await?;
-        self.reconcile_flight(&session).await?;
-        if self.spool.flight.is_none() {
-            self.source.take_flight(&mut self.spool, &mut session).await?;
+    pub(super) async fn attempt_delivery(&mut self) -> Result<Delivered, SessionError> {
+        let (location, mut session) = self.transport.connect(&mut self.spool).await?;
+        self.reconcile_in_flight(&session).await?;
+        if self.spool.in_flight.is_none() {
+            self.source.spool_next_change_set(&mut self.spool, &mut session).await?;
         }
-        self.spool.record_flight().await;
-        let turn = self.transport.wait_for_turn().await;
-        let is_part = self.spool.flight.as_ref().is_some_and(|flight| flight.tip.is_part());
-        self.reporter.activity(if is_part && !session.lists_points() { Activity::Copying } else { Activity::Sending });
+        self.spool.publish_in_flight().await;
+        let slot = self.transport.acquire_transfer_slot().await;
+        let is_part = self.spool.in_flight.as_ref().is_some_and(|change_set| change_set.tip.is_part());
+        self.reporter.set_activity(if is_part && !session.has_points() {
+            Activity::Copying
+        } else {
+            Activity::Sending
+        });
         let sent =
-            unless_moved(self.transport.notices(), &at, Box::pin(self.send_and_read_ahead(&mut session, turn))).await;
+            unless_moved(self.transport.notices(), &location, Box::pin(self.send_and_read_ahead(&mut session, slot)))
+                .await;
         if let Err(error) = &sent {
-            self.fall_back(error).await?;
+            self.recover_from_send_error(error).await?;
         }
-        let Sent { answer: sent, next } = sent?;
+        let SendOutcome { acknowledgement: sent, next_part: next } = sent?;
         session.newest = sent.as_ref().map(|(point, _)| Tip { sequence: point.sequence, root: point.root });
         match sent {
             Some((point, confirmed)) if !is_part => {
                 session.points = vec![point.clone()];
-                self.point_landed(point, confirmed).await?;
+                self.record_point_acknowledged(point, confirmed).await?;
             }
             answer => {
                 self.transport.is_holder_unconfirmed = answer.is_some_and(|(_, confirmed)| !confirmed);
                 match next {
-                    Some(next) => self.source.take_next(&mut self.spool, next).await?,
-                    None => self.source.part_landed(&mut self.spool, session.newest).await?,
+                    Some(next) => self.source.promote_read_ahead(&mut self.spool, next).await?,
+                    None => self.source.record_part_acknowledged(&mut self.spool, session.newest).await?,
                 }
             }
         }
         self.transport.keep_session(session);
-        Ok(if is_part { Landed::Part } else { Landed::Point })
+        Ok(if is_part { Delivered::Part } else { Delivered::Point })
     }
 
     /// Sends the spooled change set. If it is a part (batch), reads the next part concurrently.
-    async fn send_and_read_ahead(&self, session: &mut Session, mut turn: Turn) -> Result<Sent, SessionError> {
+    async fn send_and_read_ahead(
+        &self,
+        session: &mut Session,
+        mut slot: TransferSlot,
+    ) -> Result<SendOutcome, SessionError> {
         let may_read = self.source.may_read_ahead(session);
-        let sending = async move { self.transport.send_flight(&self.spool, session, &mut turn).await };
+        let sending = async move { self.transport.upload_spool(&self.spool, session, &mut slot).await };
         // Ignore read-ahead errors. The next attempt repeats the read and reports the cause.
         let reading = async { if may_read { self.source.read_ahead(&self.spool).await.ok().flatten() } else { None } };
         // Wait for the reader even if sending fails, so that its spool file can be removed.
         let (answer, next) = tokio::join!(sending, reading);
         if answer.is_err() && next.is_some() {
-            self.spool.sender_folder.run_locked(|folder| discard(&folder.next_spool())).await?;
+            self.spool.sender_folder.run_locked(|folder| remove_spool(&folder.next_spool_path())).await?;
         }
-        Ok(Sent { answer: answer?, next })
+        Ok(SendOutcome { acknowledgement: answer?, next_part: next })
     }
 
     /// Compares the spooled change set with the replica host's state, then keeps it, drops it or records it as
     /// delivered.
-    async fn reconcile_flight(&mut self, session: &Session) -> Result<(), SessionError> {
-        let Some(flight) = &self.spool.flight else { return Ok(()) };
-        match fate(flight, session.newest, session.staged, &self.primary.vm.disks) {
-            Fate::Resend => Ok(()),
-            Fate::Drop => Ok(self.spool.drop_flight().await?),
-            Fate::Listed if flight.tip.is_part() => {
-                Ok(self.source.part_landed(&mut self.spool, session.newest).await?)
+    async fn reconcile_in_flight(&mut self, session: &Session) -> Result<(), SessionError> {
+        let Some(change_set) = &self.spool.in_flight else { return Ok(()) };
+        match action_on_reconnect(change_set, session.newest, session.staged, &self.primary.vm.disks) {
+            InFlightAction::Resend => Ok(()),
+            InFlightAction::Drop => Ok(self.spool.drop_in_flight().await?),
+            InFlightAction::Listed if change_set.tip.is_part() => {
+                Ok(self.source.record_part_acknowledged(&mut self.spool, session.newest).await?)
             }
-            Fate::Listed => {
+            InFlightAction::Listed => {
                 let point = Point {
-                    sequence: flight.tip.sequence,
-                    taken_at: flight.taken_at,
-                    consistency: flight.consistency,
+                    sequence: change_set.tip.sequence,
+                    taken_at: change_set.taken_at,
+                    consistency: change_set.consistency,
                     bytes: 0,
-                    root: flight.tip.root,
-                    copies: self.transport.location().iter().map(|at| at.node.clone()).collect(),
+                    root: change_set.tip.root,
+                    copies: self.transport.location().iter().map(|location| location.node.clone()).collect(),
                     state: PointState::Listed,
                     // The replica host reports the actual values when the next session opens.
                     stays: false,
                     verified_at: None,
                 };
-                self.point_landed(point, session.confirmed).await
+                self.record_point_acknowledged(point, session.confirmed).await
             }
         }
     }
 
     /// Recovers from a failure to send the change set. A change set that can never be applied is dropped.
-    async fn fall_back(&mut self, error: &SessionError) -> Result<(), SessionError> {
+    async fn recover_from_send_error(&mut self, error: &SessionError) -> Result<(), SessionError> {
         let back = match error {
-            SessionError::Refused(refusal) => back(Code::of(refusal)),
-            SessionError::Spoilt(_) => Back::Recapture,
-            _ => Back::Resend,
+            SessionError::Refused(refusal) => recovery_for(Code::of(refusal)),
+            SessionError::Spoilt(_) => RejectionRecovery::Recapture,
+            _ => RejectionRecovery::Resend,
         };
-        if back == Back::Resend {
+        if back == RejectionRecovery::Resend {
             return Ok(());
         }
         tracing::warn!(vm = %self.primary.vm.name, ?back, "discarding the change set that was being sent; the changes will be read again");
-        if back == Back::Compare {
-            self.spool.wrong_roots += 1;
+        if back == RejectionRecovery::Compare {
+            self.spool.root_mismatches += 1;
             self.spool.record.acknowledged = None;
             self.spool.drop_backlog().await?;
         }
-        Ok(self.spool.drop_flight().await?)
+        Ok(self.spool.drop_in_flight().await?)
     }
 
     /// Records that the replica host has stored the spooled change set as `point`, and whether it `confirmed` its role.
-    async fn point_landed(&mut self, point: Point, confirmed: bool) -> Result<(), SessionError> {
+    async fn record_point_acknowledged(&mut self, point: Point, confirmed: bool) -> Result<(), SessionError> {
         self.transport.is_holder_unconfirmed = !confirmed;
-        Ok(self.spool.acknowledged(point, confirmed).await?)
+        Ok(self.spool.record_point_acknowledged(point, confirmed).await?)
     }
 }

@@ -14,8 +14,8 @@ use landfall_proto::model::Primary;
 use tokio::sync::{Notify, mpsc};
 use tokio::time::sleep;
 
-use self::demand::Demand;
-use crate::decide::send::cycle::Cycle;
+use self::demand::PointRequest;
+use crate::decide::send::cycle::CycleSchedule;
 use crate::node::Node;
 use crate::send::context::SenderContext;
 use crate::send::source::SourceReader;
@@ -26,11 +26,11 @@ use crate::send::transport::Transport;
 /// The signals that wake a sender early.
 pub(crate) struct Triggers {
     /// Starts the next cycle immediately.
-    pub hurry: Arc<Notify>,
+    pub cycle_now: Arc<Notify>,
     /// Requests for an immediate recovery point.
-    pub demands: mpsc::Receiver<Demand>,
+    pub point_requests: mpsc::Receiver<PointRequest>,
     /// Ends the wait before a retry, because the cause of the failure is gone.
-    pub nudge: Arc<Notify>,
+    pub retry_now: Arc<Notify>,
 }
 
 /// The task that replicates one VM. It owns the other stages of the pipeline.
@@ -71,29 +71,30 @@ impl Sender {
     pub(super) async fn run(mut self) {
         self.spool.load().await;
         self.reporter.load_counters().await;
-        self.spool.show_points();
-        self.spool.forget_if_asked().await;
-        self.hold_back().await;
-        let mut pace = Cycle::starting(self.node.outside.clock.now(), self.interval).spread(self.primary.vm.id);
+        self.spool.publish_points();
+        self.spool.apply_resync_request().await;
+        self.wait_until_allowed().await;
+        let mut schedule =
+            CycleSchedule::new(self.node.outside.clock.now(), self.interval).staggered(self.primary.vm.id);
         loop {
             let now = self.node.outside.clock.now();
-            let demand = tokio::select! {
-                () = sleep(pace.due().since(now)) => None,
-                () = self.triggers.hurry.notified() => None,
-                Some(demand) = self.triggers.demands.recv() => Some(demand),
-                () = self.transport.make_room() => continue,
+            let request = tokio::select! {
+                () = sleep(schedule.due().since(now)) => None,
+                () = self.triggers.cycle_now.notified() => None,
+                Some(request) = self.triggers.point_requests.recv() => Some(request),
+                () = self.transport.yield_idle_session() => continue,
             };
-            let begun = self.reporter.begin_count(&pace, self.spool.record.points.is_empty());
-            match demand {
-                Some(demand) => self.meet(demand).await,
-                None => self.one_cycle().await,
+            let cycle_start = self.reporter.start_cycle(&schedule, self.spool.record.points.is_empty());
+            match request {
+                Some(request) => self.serve_point_request(request).await,
+                None => self.run_cycle().await,
             }
-            pace.ended(self.node.outside.clock.now());
-            self.reporter.count(begun, &pace).await;
-            self.transport.compare_clocks().await;
-            self.reporter.figures.send_modify(|figures| {
-                figures.missed_cycles = pace.missed();
-                figures.activity = Activity::Waiting.word().to_owned();
+            schedule.record_end(self.node.outside.clock.now());
+            self.reporter.record_cycle(cycle_start, &schedule).await;
+            self.transport.measure_clock_skew().await;
+            self.reporter.status.send_modify(|status| {
+                status.missed_cycles = schedule.missed();
+                status.activity = Activity::Waiting.word().to_owned();
             });
         }
     }

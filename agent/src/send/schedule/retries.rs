@@ -6,85 +6,90 @@ use landfall_api::events::Happening;
 use landfall_api::shapes::words::Activity;
 use tokio::time::sleep;
 
-use super::attempt::Landed;
+use super::attempt::Delivered;
 use super::{Sender, holds};
 use crate::decide::send::cycle;
-use crate::decide::send::patience::lasting;
+use crate::decide::send::patience::persistent_error;
 use crate::send::source::disk::busy_wait;
 use crate::send::transport::session::SessionError;
 
 /// The number of redirects to follow without backing off. A replica cannot really move more often in that time.
-const REDIRECTS: u32 = 4;
+const MAX_REDIRECTS: u32 = 4;
 
 impl Sender {
     /// Delivers one recovery point to the replica host, retrying until it succeeds.
-    pub(super) async fn one_cycle(&mut self) {
+    pub(super) async fn run_cycle(&mut self) {
         let mut failures = 0;
         let mut redirects = 0;
-        let mut logged = None;
+        let mut last_logged = None;
         let began = self.node.outside.clock.now();
-        let before = self.reporter.tally.traffic();
-        let mut progressed = began;
+        let before = self.reporter.counters.traffic();
+        let mut last_progress = began;
         loop {
-            let error = match Box::pin(self.attempt()).await {
-                Ok(Landed::Part) => {
+            let error = match Box::pin(self.attempt_delivery()).await {
+                Ok(Delivered::Part) => {
                     failures = 0;
                     redirects = 0;
-                    progressed = self.node.outside.clock.now();
+                    last_progress = self.node.outside.clock.now();
                     self.reporter.save_counters().await;
                     continue;
                 }
-                Ok(Landed::Point) => {
+                Ok(Delivered::Point) => {
                     let took = self.node.outside.clock.now().since(began);
                     let point = self.spool.record.points.last().map_or(0, |point| point.sequence);
-                    return self.reporter.end_cycle(point, took, self.reporter.tally.traffic().since(before), failures);
+                    return self.reporter.report_point_delivered(
+                        point,
+                        took,
+                        self.reporter.counters.traffic().since(before),
+                        failures,
+                    );
                 }
                 Err(error) => error,
             };
             self.transport.drop_session();
-            self.source.failed(&error);
+            self.source.reset_after_failure(&error);
             self.reporter.save_counters().await;
-            if logged.replace(error.refusal()) != Some(error.refusal()) {
-                tracing::info!(vm = %self.primary.vm.name, failures, "sending failed: {}", error.refusal());
+            if last_logged.replace(error.to_refusal()) != Some(error.to_refusal()) {
+                tracing::info!(vm = %self.primary.vm.name, failures, "sending failed: {}", error.to_refusal());
             }
             match error {
-                SessionError::Moved(to) if redirects < REDIRECTS => {
+                SessionError::Moved(to) if redirects < MAX_REDIRECTS => {
                     redirects += 1;
-                    self.transport.follow(*to);
+                    self.transport.follow_redirect(*to);
                     continue;
                 }
                 SessionError::NotHere => self.transport.forget_location(),
                 _ => {}
             }
 
-            let is_early = self.node.outside.clock.now().since(progressed) < self.source.quiet_while_busy();
-            if self.show_wait(&error, is_early) {
-                sleep(busy_wait::PAUSE).await;
+            let in_grace_period = self.node.outside.clock.now().since(last_progress) < self.source.busy_grace_period();
+            if self.report_if_waiting(&error, in_grace_period) {
+                sleep(busy_wait::RETRY_PAUSE).await;
                 continue;
             }
-            let held = holds::is_held(&error);
+            let on_hold = holds::is_on_hold(&error);
             failures += 1;
-            if !held {
-                self.reporter.tally.failed(error.is_of_network());
+            if !on_hold {
+                self.reporter.counters.record_failure(error.is_network_error());
             }
             let mut jitter = [0];
             self.node.outside.random.fill(&mut jitter);
-            let how = error.failure();
-            self.transport.record_failure(how);
-            let again = cycle::again(failures, how, jitter[0]);
+            let failure = error.failure_kind();
+            self.transport.record_failure(failure);
+            let retry = cycle::plan_retry(failures, failure, jitter[0]);
             // Only the replica host reports a pause, so there is no need to locate the replica again.
-            if again.ask_cap && !held {
+            if retry.ask_cap && !on_hold {
                 self.transport.forget_location();
             }
-            let fault = if is_early { error.refusal() } else { lasting(error.refusal()) };
-            self.reporter.figures.send_modify(|figures| {
-                figures.activity = Activity::Retrying.word().to_owned();
-                figures.fault = Some(fault);
-                figures.reading.0.failures += u64::from(!held);
+            let fault = if in_grace_period { error.to_refusal() } else { persistent_error(error.to_refusal()) };
+            self.reporter.status.send_modify(|status| {
+                status.activity = Activity::Retrying.word().to_owned();
+                status.fault = Some(fault);
+                status.reading.0.failures += u64::from(!on_hold);
             });
-            self.back_off(again.after).await;
+            self.back_off(retry.delay).await;
             if failures == 1 {
-                let message = format!("sending {} failed: {}", self.primary.vm.name, error.refusal());
+                let message = format!("sending {} failed: {}", self.primary.vm.name, error.to_refusal());
                 self.node.events.record(Happening::warning("sending_failed", message).vm(self.primary.vm.id));
             }
         }
@@ -95,7 +100,7 @@ impl Sender {
         tokio::select! {
             () = sleep(pause) => {}
             () = self.transport.wait_for_notice() => {}
-            () = self.triggers.nudge.notified() => {}
+            () = self.triggers.retry_now.notified() => {}
         }
     }
 }

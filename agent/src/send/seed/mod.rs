@@ -33,10 +33,10 @@ use crate::node::{Node, exports};
 use crate::replica_host::replicas::Replicas;
 
 /// The file name of a seed's manifest.
-const NOTE: &str = "seed";
-const TITLE: &str = "landfall-seed 1 ";
+const MANIFEST_FILE: &str = "seed";
+const MANIFEST_HEADER: &str = "landfall-seed 1 ";
 /// The maximum size of a manifest. One with 128 disks needs a tenth of this.
-const NOTE_MAX: u64 = 1 << 20;
+const MANIFEST_MAX_BYTES: u64 = 1 << 20;
 
 /// The manifest of a seed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -73,33 +73,37 @@ impl Seed {
     fn encode(&self) -> Result<Vec<u8>, Refusal> {
         let failed = |error: serde_json::Error| Refusal::new(Class::Failed, codes::BAD_SEED, error.to_string());
         let body = serde_json::to_string_pretty(self).map_err(failed)?;
-        Ok(format!("{TITLE}{}\n{body}\n", blake3::hash(body.as_bytes()).to_hex()).into_bytes())
+        Ok(format!("{MANIFEST_HEADER}{}\n{body}\n", blake3::hash(body.as_bytes()).to_hex()).into_bytes())
     }
 
     fn load(folder: &Path) -> Result<Self, Refusal> {
-        let path = folder.join(NOTE);
+        let path = folder.join(MANIFEST_FILE);
         let length = match fs::metadata(&path) {
             Ok(meta) => meta.len(),
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Err(bad(folder, "contains no seed")),
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
+                return Err(bad_seed_error(folder, "contains no seed"));
+            }
             Err(error) => return Err(fault("check", &path, &error)),
         };
-        if length > NOTE_MAX {
-            return Err(bad(folder, "contains a seed whose metadata file is too large"));
+        if length > MANIFEST_MAX_BYTES {
+            return Err(bad_seed_error(folder, "contains a seed whose metadata file is too large"));
         }
         let text = fs::read_to_string(&path).map_err(|error| fault("read", &path, &error))?;
-        let (title, body) = text.split_once('\n').ok_or_else(|| bad(folder, "contains damaged seed metadata"))?;
-        let check = title
-            .strip_prefix(TITLE)
-            .ok_or_else(|| bad(folder, "contains a seed from an incompatible version of Landfall"))?;
+        let (header, body) =
+            text.split_once('\n').ok_or_else(|| bad_seed_error(folder, "contains damaged seed metadata"))?;
+        let checksum = header
+            .strip_prefix(MANIFEST_HEADER)
+            .ok_or_else(|| bad_seed_error(folder, "contains a seed from an incompatible version of Landfall"))?;
         let body = body.trim_end_matches('\n');
-        if check != blake3::hash(body.as_bytes()).to_hex().as_str() {
-            return Err(bad(folder, "contains damaged seed metadata (checksum does not match)"));
+        if checksum != blake3::hash(body.as_bytes()).to_hex().as_str() {
+            return Err(bad_seed_error(folder, "contains damaged seed metadata (checksum does not match)"));
         }
-        serde_json::from_str(body).map_err(|error| bad(folder, &format!("contains damaged seed metadata: {error}")))
+        serde_json::from_str(body)
+            .map_err(|error| bad_seed_error(folder, &format!("contains damaged seed metadata: {error}")))
     }
 }
 
-fn bad(folder: &Path, why: &str) -> Refusal {
+fn bad_seed_error(folder: &Path, why: &str) -> Refusal {
     let message = format!("{} {why}", quoted(&folder.to_string_lossy()));
     Refusal::new(Class::Refused, codes::BAD_SEED, message)
         .field("dir")
@@ -111,21 +115,37 @@ fn image_path(folder: &Path, target: &DiskTarget) -> PathBuf {
 }
 
 /// Exports a seed of a local VM or, if `import` is set, imports a seed into a local replica.
-pub async fn here(node: &Node, replicas: &Replicas, vm: VmId, folder: PathBuf, import: bool) -> Result<Seed, Refusal> {
-    let to = folder.clone();
-    let done = match import {
-        true => exports::run(node, vm, "vm seed import", &folder, |export| take(node, replicas, vm, to, export)).await,
-        false => exports::run(node, vm, "vm seed export", &folder, |export| export::write(node, vm, to, export)).await,
+pub async fn export_or_import(
+    node: &Node,
+    replicas: &Replicas,
+    vm: VmId,
+    folder: PathBuf,
+    import: bool,
+) -> Result<Seed, Refusal> {
+    let seed_folder = folder.clone();
+    let result = match import {
+        true => {
+            exports::run(node, vm, "vm seed import", &folder, |export| {
+                import_seed(node, replicas, vm, seed_folder, export)
+            })
+            .await
+        }
+        false => {
+            exports::run(node, vm, "vm seed export", &folder, |export| {
+                export::export_seed(node, vm, seed_folder, export)
+            })
+            .await
+        }
     };
-    let seed = done?;
-    let what = if import { "was imported and will be resynced with the VM's disks" } else { "was exported" };
-    let message = format!("a seed of {} {what}", seed.name);
+    let seed = result?;
+    let action = if import { "was imported and will be resynced with the VM's disks" } else { "was exported" };
+    let message = format!("a seed of {} {action}", seed.name);
     let kind = if import { "seed_imported" } else { "seed_exported" };
     node.events.record(Happening::info(kind, message).vm(vm).node(&node.name));
     Ok(seed)
 }
 
-async fn take(
+async fn import_seed(
     node: &Node,
     replicas: &Replicas,
     vm: VmId,
@@ -138,45 +158,45 @@ async fn take(
             .field("vm")
     })?;
     let store = replicas.store(replica).await?;
-    let wanted = replica.vm.disks.clone();
+    let expected = replica.vm.disks.clone();
     let clock = Arc::clone(&node.outside.clock);
     let mut store = store.lock_owned().await;
     blocking(move || {
         store.check_unseeded()?;
         let seed = Seed::load(&folder)?;
-        let images = checked(&seed, vm, &wanted, &folder)?;
+        let images = validate_images(&seed, vm, &expected, &folder)?;
         let sources = images.iter().map(Source::open).collect::<Result<Vec<_>, _>>()?;
-        let disks: Vec<(Local<'_>, Root)> = wanted
+        let disks: Vec<(Local<'_>, Root)> = expected
             .iter()
             .zip(&sources)
             .zip(&seed.disks)
             .map(|((spec, source), disk)| ((spec.clone(), source as &dyn Readable), disk.root.0))
             .collect();
-        export.begin(wanted.iter().map(|disk| disk.bytes).sum(), store.folder())?;
-        store.take_seed(&disks, clock.as_ref(), &mut |bytes| export.reach(bytes))?;
+        export.begin(expected.iter().map(|disk| disk.bytes).sum(), store.folder())?;
+        store.take_seed(&disks, clock.as_ref(), &mut |bytes| export.report_progress(bytes))?;
         Ok(seed)
     })
     .await
 }
 
 /// Returns the images of `seed`. Fails if the seed belongs to another VM or does not match the `expected` disks.
-fn checked(seed: &Seed, vm: VmId, wanted: &[DiskSpec], folder: &Path) -> Result<Vec<Image>, Refusal> {
+fn validate_images(seed: &Seed, vm: VmId, expected: &[DiskSpec], folder: &Path) -> Result<Vec<Image>, Refusal> {
     if seed.vm != vm {
         let message = format!("the seed is a copy of {} ({}), not of VM {vm}", quoted(&seed.name), seed.vm);
         return Err(Refusal::new(Class::Refused, codes::OTHER_VM, message)
             .field("dir")
             .remedy("specify the directory that contains this VM's seed"));
     }
-    let shown = |disks: &mut dyn Iterator<Item = (&DiskTarget, u64)>| -> String {
+    let describe = |disks: &mut dyn Iterator<Item = (&DiskTarget, u64)>| -> String {
         disks.map(|(target, bytes)| format!("{target} with {bytes} bytes")).collect::<Vec<_>>().join(", ")
     };
-    let theirs = seed.disks.iter().map(|disk| (&disk.target, disk.bytes));
-    let ours = wanted.iter().map(|disk| (&disk.target, disk.bytes));
-    if !theirs.clone().eq(ours.clone()) {
+    let seed_disks = seed.disks.iter().map(|disk| (&disk.target, disk.bytes));
+    let vm_disks = expected.iter().map(|disk| (&disk.target, disk.bytes));
+    if !seed_disks.clone().eq(vm_disks.clone()) {
         let message = format!(
             "the seed's disks ({}) do not match the VM's disks ({})",
-            shown(&mut theirs.into_iter()),
-            shown(&mut ours.into_iter())
+            describe(&mut seed_disks.into_iter()),
+            describe(&mut vm_disks.into_iter())
         );
         return Err(Refusal::new(Class::Refused, codes::OTHER_DISKS, message)
             .field("dir")
@@ -184,16 +204,16 @@ fn checked(seed: &Seed, vm: VmId, wanted: &[DiskSpec], folder: &Path) -> Result<
     }
     let image = |disk: &SeedDisk| {
         let path = image_path(folder, &disk.target);
-        let found = match fs::metadata(&path) {
+        let file_bytes = match fs::metadata(&path) {
             Ok(meta) => meta.len(),
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
-                return Err(bad(folder, &format!("has no file {}.raw", disk.target)));
+                return Err(bad_seed_error(folder, &format!("has no file {}.raw", disk.target)));
             }
             Err(error) => return Err(fault("check", &path, &error)),
         };
-        if found != disk.bytes {
-            let why = format!("has {}.raw with {found} bytes instead of {}", disk.target, disk.bytes);
-            return Err(bad(folder, &why));
+        if file_bytes != disk.bytes {
+            let why = format!("has {}.raw with {file_bytes} bytes instead of {}", disk.target, disk.bytes);
+            return Err(bad_seed_error(folder, &why));
         }
         Ok(Image { target: disk.target.clone(), path, format: ImageFormat::Raw, bytes: disk.bytes })
     };
@@ -215,7 +235,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         assert_eq!(Seed::load(folder.path()).unwrap_err().code, "bad_seed");
         let good = seed().encode().unwrap();
-        let path = folder.path().join(NOTE);
+        let path = folder.path().join(MANIFEST_FILE);
         fs::write(&path, &good).unwrap();
         assert_eq!(Seed::load(folder.path()).unwrap(), seed());
         for at in 0..good.len() - 1 {
@@ -232,7 +252,7 @@ mod tests {
         let (seed, file) = (seed(), folder.path().join("vda.raw"));
         let wanted = [DiskSpec { target: "vda".parse().unwrap(), bytes: 4096 }];
         let code = |vm: u128, wanted: &[DiskSpec]| {
-            let refusal = checked(&seed, VmId(uuid::Uuid::from_u128(vm)), wanted, folder.path()).unwrap_err();
+            let refusal = validate_images(&seed, VmId(uuid::Uuid::from_u128(vm)), wanted, folder.path()).unwrap_err();
             assert!(refusal.field.as_deref() == Some("dir") && refusal.remedy.is_some(), "{refusal}");
             refusal.message
         };
@@ -242,6 +262,6 @@ mod tests {
         fs::write(&file, [0; 4095]).unwrap();
         assert!(code(7, &wanted).contains("4095"));
         fs::write(&file, [0; 4096]).unwrap();
-        checked(&seed, seed.vm, &wanted, folder.path()).unwrap();
+        validate_images(&seed, seed.vm, &wanted, folder.path()).unwrap();
     }
 }

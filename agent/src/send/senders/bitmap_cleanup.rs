@@ -14,28 +14,28 @@ use crate::node::workers::Wake;
 /// How often the VMs are checked. Kept short because an operator who disables replication waits for the cleanup.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The maximum retry delay. Each attempt briefly defines a libvirt checkpoint, which can disturb other programs.
-const PAUSE_MAX: Duration = Duration::from_secs(300);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(300);
 
 /// The result of the last cleanup attempt for one run of a VM.
 #[derive(Clone, Copy)]
-enum Tried {
+enum CleanupResult {
     Done,
     Failed { at: Instant, pause: Duration },
 }
 
 /// Starts the worker, which does nothing unless the VM service tracks writes.
 pub(crate) fn start(node: &Node) {
-    let wake = Wake::every(CHECK_INTERVAL).not_at_start();
-    node.start_worker("untracking", wake, node, |node, tries| Box::pin(forget_unused(node, tries)));
+    let wake = Wake::every(CHECK_INTERVAL).skip_first();
+    node.start_worker("untracking", wake, node, |node, results| Box::pin(remove_unused_bitmaps(node, results)));
 }
 
-async fn forget_unused(node: &Node, tries: &mut BTreeMap<(VmId, u64), Tried>) {
+async fn remove_unused_bitmaps(node: &Node, results: &mut BTreeMap<(VmId, u64), CleanupResult>) {
     let Ok(service) = node.vms.service() else { return };
     let Some(vms) = node.vms.vms() else { return };
-    if node.vms.abilities().await.is_ok_and(|able| !able.reads_by_instants) {
+    if node.vms.abilities().await.is_ok_and(|abilities| !abilities.reads_by_instants) {
         return;
     }
-    let before = std::mem::take(tries);
+    let previous = std::mem::take(results);
     for report in vms.iter().filter(|report| report.role == VmRole::Primary) {
         let (state, vm) = (node.state(), report.vm.id);
         // A node that has just joined does not yet know which VMs are replicated.
@@ -46,21 +46,21 @@ async fn forget_unused(node: &Node, tries: &mut BTreeMap<(VmId, u64), Tried>) {
         if state.replicas.contains(&vm) {
             continue;
         }
-        let pause = match before.get(&(vm, report.run)).copied() {
+        let pause = match previous.get(&(vm, report.run)).copied() {
             None => CHECK_INTERVAL,
-            Some(Tried::Failed { at, pause }) if at.elapsed() >= pause => PAUSE_MAX.min(2 * pause),
-            Some(standing) => {
-                tries.insert((vm, report.run), standing);
+            Some(CleanupResult::Failed { at, pause }) if at.elapsed() >= pause => RETRY_DELAY_MAX.min(2 * pause),
+            Some(unchanged) => {
+                results.insert((vm, report.run), unchanged);
                 continue;
             }
         };
-        let tried = match service.forget_marks(vm).await {
-            Ok(()) => Tried::Done,
+        let result = match service.forget_marks(vm).await {
+            Ok(()) => CleanupResult::Done,
             Err(refusal) => {
                 tracing::info!(vm = %report.vm.name, %refusal, "failed to remove the VM's unused dirty bitmaps; retrying");
-                Tried::Failed { at: Instant::now(), pause }
+                CleanupResult::Failed { at: Instant::now(), pause }
             }
         };
-        tries.insert((vm, report.run), tried);
+        results.insert((vm, report.run), result);
     }
 }

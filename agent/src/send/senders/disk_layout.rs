@@ -16,12 +16,12 @@ use super::{Senders, failed_over};
 use crate::codes;
 use crate::decide::send::disk_size;
 use crate::send::destination::Destination;
-use crate::send::source::baseline::format_change;
+use crate::send::source::baseline::format_change_error;
 use crate::send::source::left_out;
 
 impl Senders {
     /// Propagates layout changes of the VMs that this node replicates, in one task per VM.
-    pub(super) fn reconcile_shapes(&self, state: &State) {
+    pub(super) fn reconcile_layouts(&self, state: &State) {
         let node = self.node();
         for primary in state.primaries.values().filter(|primary| primary.sender == Some(node.me)) {
             let vm = primary.vm.id;
@@ -31,21 +31,22 @@ impl Senders {
                 && !state.vm(vm).is_released()
                 && !state.site.inbound.contains(&vm);
             let Some(report) =
-                node.vms.vm(vm).filter(|report| idle && left_out::fault_of_others(primary, report).is_none())
+                node.vms.vm(vm).filter(|report| idle && left_out::blocking_error(primary, report).is_none())
             else {
                 continue;
             };
-            let unsent = left_out::unsent(primary, &report);
-            let now = report.vm.without(&unsent);
-            let is_other = shrank(&primary.vm, &now) || format_change(&primary.vm, &now).is_some();
-            if now == primary.vm || now.disks.is_empty() || is_other || !self.begin_step(vm) {
+            let unsent = left_out::unsent_disks(primary, &report);
+            let current = report.vm.without(&unsent);
+            let is_unsupported =
+                has_shrunk_disk(&primary.vm, &current) || format_change_error(&primary.vm, &current).is_some();
+            if current == primary.vm || current.disks.is_empty() || is_unsupported || !self.try_begin_commit(vm) {
                 continue;
             }
             let (this, primary) = (self.clone(), primary.clone());
             node.tasks.spawn(async move {
-                let ended = this.reshape_what_fits(&primary, now).await;
-                if this.unfollowed().record(vm, &ended)
-                    && let Err(refusal) = ended
+                let result = this.commit_supported_layout(&primary, current).await;
+                if this.layout_errors().record(vm, &result)
+                    && let Err(refusal) = result
                 {
                     let message = format!(
                         "the change to the disk layout of {} is not replicated yet: {refusal}",
@@ -53,47 +54,49 @@ impl Senders {
                     );
                     this.node().events.record(Happening::warning("disks_not_followed", message).vm(vm));
                 }
-                this.end_step(vm);
+                this.end_commit(vm);
             });
         }
     }
 
     /// Returns the reason why a newly added disk of `vm` is not replicated, if there is such a disk.
-    pub(crate) fn left_out(&self, vm: VmId) -> Option<Refusal> {
+    pub(crate) fn skipped_disk_error(&self, vm: VmId) -> Option<Refusal> {
         let (state, report) = (self.node().state(), self.node().vms.vm(vm)?);
         let primary = state.sending(vm)?;
         let has_new = report.vm.disks.iter().any(|disk| left_out::is_new(&primary, &disk.target));
-        let too_large = match Destination::of(&state, &primary) {
-            Destination::LocalReplica => failed_over::too_large(&state, &primary, &report).into_values().next(),
-            Destination::Peer(_) => self.unfollowed().for_its_size(vm).filter(|_| has_new),
+        let too_large = match Destination::from_primary(&state, &primary) {
+            Destination::LocalReplica => {
+                failed_over::oversized_new_disks(&state, &primary, &report).into_values().next()
+            }
+            Destination::Peer(_) => self.layout_errors().disk_size_error(vm).filter(|_| has_new),
         };
-        left_out::reason(&primary, &report).or(too_large)
+        left_out::skip_reason(&primary, &report).or(too_large)
     }
 
     /// Commits the `current` layout without any new disks of unsupported size, so that they do not block other changes.
-    async fn reshape_what_fits(&self, primary: &Primary, mut now: VmSpec) -> Result<(), Refusal> {
+    async fn commit_supported_layout(&self, primary: &Primary, mut current: VmSpec) -> Result<(), Refusal> {
         let mut left_out = Ok(());
-        while now != primary.vm && !now.disks.is_empty() {
-            let new = now.disks.iter().filter(|disk| bytes_of(&primary.vm, &disk.target).is_none());
+        while current != primary.vm && !current.disks.is_empty() {
+            let new = current.disks.iter().filter(|disk| disk_bytes(&primary.vm, &disk.target).is_none());
             let worst = new.max_by_key(|disk| if disk.bytes < MIN_DISK_BYTES { u64::MAX } else { disk.bytes }).cloned();
-            match (self.reshape(primary, &now).await, worst) {
+            match (self.commit_layout(primary, &current).await, worst) {
                 (Err(refusal), Some(worst)) if refusal.code == codes::DISK_SIZE => {
-                    now = now.without(&[worst.target]);
+                    current = current.without(&[worst.target]);
                     left_out = Err(refusal);
                 }
-                (ended, _) => return ended.and(left_out),
+                (result, _) => return result.and(left_out),
             }
         }
         left_out
     }
 
-    async fn reshape(&self, primary: &Primary, now: &VmSpec) -> Result<(), Refusal> {
-        check_limits(&self.node().state(), now, &primary.to)?;
-        self.place(&primary.to, now, primary.frequency, primary.recovery_points).await?;
-        self.node().proposer.commit(Command::Reshape(Box::new(now.clone()))).await?;
-        if let Some(phrases) = changes(&primary.vm, now) {
-            let event = Happening::info("disks_changed", format!("disks of {}: {phrases}", now.name));
-            self.node().events.record(event.vm(now.id).node(&self.node().name));
+    async fn commit_layout(&self, primary: &Primary, current: &VmSpec) -> Result<(), Refusal> {
+        check_limits(&self.node().state(), current, &primary.to)?;
+        self.place(&primary.to, current, primary.frequency, primary.recovery_points).await?;
+        self.node().proposer.commit(Command::Reshape(Box::new(current.clone()))).await?;
+        if let Some(phrases) = describe_changes(&primary.vm, current) {
+            let event = Happening::info("disks_changed", format!("disks of {}: {phrases}", current.name));
+            self.node().events.record(event.vm(current.id).node(&self.node().name));
         }
         Ok(())
     }
@@ -101,23 +104,23 @@ impl Senders {
 
 /// Fails if the size of a disk of `vm` is not supported by this site or by the site `to`.
 pub(crate) fn check_limits(state: &State, vm: &VmSpec, to: &Fqdn) -> Result<(), Refusal> {
-    state.cap().map_or(Ok(()), |here| disk_size::check_limits(&vm.disks, here, state.level))?;
+    state.cap().map_or(Ok(()), |local_site| disk_size::check_limits(&vm.disks, local_site, state.level))?;
     state.peers.get(to).map_or(Ok(()), |peer| disk_size::check_limits(&vm.disks, to, peer.list.level.0))
 }
 
-fn bytes_of(vm: &VmSpec, target: &DiskTarget) -> Option<u64> {
+fn disk_bytes(vm: &VmSpec, target: &DiskTarget) -> Option<u64> {
     vm.disks.iter().find(|disk| disk.target == *target).map(|disk| disk.bytes)
 }
 
-fn shrank(before: &VmSpec, now: &VmSpec) -> bool {
-    now.disks.iter().any(|disk| bytes_of(before, &disk.target).is_some_and(|before| disk.bytes < before))
+fn has_shrunk_disk(before: &VmSpec, current: &VmSpec) -> bool {
+    current.disks.iter().any(|disk| disk_bytes(before, &disk.target).is_some_and(|before| disk.bytes < before))
 }
 
 /// Describes the added, grown and removed disks, or returns `None` if there are none.
-fn changes(before: &VmSpec, now: &VmSpec) -> Option<String> {
+fn describe_changes(before: &VmSpec, current: &VmSpec) -> Option<String> {
     let mut phrases = Vec::new();
-    for disk in &now.disks {
-        match bytes_of(before, &disk.target) {
+    for disk in &current.disks {
+        match disk_bytes(before, &disk.target) {
             None => phrases.push(format!("{} was added", disk.target)),
             Some(bytes) if bytes != disk.bytes => {
                 phrases.push(format!("{} has grown from {bytes} to {} bytes", disk.target, disk.bytes));
@@ -125,7 +128,7 @@ fn changes(before: &VmSpec, now: &VmSpec) -> Option<String> {
             Some(_) => {}
         }
     }
-    for disk in before.disks.iter().filter(|disk| bytes_of(now, &disk.target).is_none()) {
+    for disk in before.disks.iter().filter(|disk| disk_bytes(current, &disk.target).is_none()) {
         phrases.push(format!("{} was removed", disk.target));
     }
     (!phrases.is_empty()).then(|| phrases.join(", "))
@@ -152,13 +155,13 @@ mod tests {
     #[test]
     fn what_happened_to_the_disks_is_told_and_a_shrunk_one_changes_nothing() {
         let before = vm(&[("vda", 100), ("vdb", 50)]);
-        assert_eq!(changes(&before, &before), None);
+        assert_eq!(describe_changes(&before, &before), None);
         let now = vm(&[("vda", 200), ("vdc", 10)]);
         assert_eq!(
-            changes(&before, &now).unwrap(),
+            describe_changes(&before, &now).unwrap(),
             "vda has grown from 100 to 200 bytes, vdc was added, vdb was removed"
         );
-        assert!(!shrank(&before, &now) && shrank(&before, &vm(&[("vda", 99)])));
+        assert!(!has_shrunk_disk(&before, &now) && has_shrunk_disk(&before, &vm(&[("vda", 99)])));
         assert_eq!(now.without(&["vda".parse().unwrap()]), vm(&[("vdc", 10)]));
     }
 
@@ -168,7 +171,7 @@ mod tests {
             let image = LaunchImage { target: "vda".parse().unwrap(), path: path.to_owned(), raw };
             VmSpec { launch: Launch { command: vec!["qemu".to_owned()], images: vec![image] }, ..vm(&[("vda", 100)]) }
         };
-        let refusal = format_change(&with("disk.img", true), &with("disk.img", false)).unwrap();
+        let refusal = format_change_error(&with("disk.img", true), &with("disk.img", false)).unwrap();
         assert!(refusal.remedy.unwrap().contains("landfall vm enable"), "{}", refusal.message);
         for (before, now) in [
             (with("disk.img", true), with("disk.img", true)),
@@ -176,7 +179,7 @@ mod tests {
             (with("disk.raw", true), with("disk.qcow2", false)),
             (vm(&[("vda", 100)]), with("disk.img", false)),
         ] {
-            assert_eq!(format_change(&before, &now), None);
+            assert_eq!(format_change_error(&before, &now), None);
         }
     }
 }

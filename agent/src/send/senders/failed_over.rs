@@ -14,7 +14,7 @@ use landfall_vm::service::{VmReport, VmRole};
 
 use super::Senders;
 use crate::codes;
-use crate::decide::send::disk_size::{ORDINARY_BYTES, check_limits};
+use crate::decide::send::disk_size::{ORDINARY_DISK_BYTES_MAX, check_limits};
 use crate::decide::vms::verb::change_command;
 use crate::node::Node;
 use crate::node::blocking::blocking;
@@ -30,59 +30,68 @@ const RETRY_PAUSE: Duration = Duration::from_secs(2);
 
 /// Returns the replication record of `vm` with its current disks, if the VM is failed over to this node. No other site
 /// has to approve the disks.
-pub(super) fn instructions(node: &Node, state: &State, vm: VmId) -> Option<Primary> {
+pub(super) fn sender_config(node: &Node, state: &State, vm: VmId) -> Option<Primary> {
     let primary = state
         .sending(vm)
-        .filter(|sending| sending.sender == Some(node.me) && !Destination::of(state, sending).is_peer())?;
+        .filter(|sending| sending.sender == Some(node.me) && !Destination::from_primary(state, sending).is_peer())?;
     let report = node.vms.vm(vm).filter(|report| report.role == VmRole::FailedOver)?;
     // A faulty disk has no known size, so keep the committed layout. The sender reports the error.
-    if left_out::fault_of_others(&primary, &report).is_some() {
+    if left_out::blocking_error(&primary, &report).is_some() {
         return Some(primary);
     }
-    let mut unsent = left_out::unsent(&primary, &report);
-    unsent.extend(too_large(state, &primary, &report).into_keys());
+    let mut unsent = left_out::unsent_disks(&primary, &report);
+    unsent.extend(oversized_new_disks(state, &primary, &report).into_keys());
     Some(Primary { vm: report.vm.without(&unsent), ..primary })
 }
 
 /// Returns the newly added disks that exceed a size limit, each with its error.
-pub(super) fn too_large(state: &State, primary: &Primary, report: &VmReport) -> BTreeMap<DiskTarget, Refusal> {
+pub(super) fn oversized_new_disks(
+    state: &State,
+    primary: &Primary,
+    report: &VmReport,
+) -> BTreeMap<DiskTarget, Refusal> {
     // Check only large disks, because a faulty disk has no known size.
-    let new =
-        report.vm.disks.iter().filter(|disk| left_out::is_new(primary, &disk.target) && disk.bytes > ORDINARY_BYTES);
+    let new = report
+        .vm
+        .disks
+        .iter()
+        .filter(|disk| left_out::is_new(primary, &disk.target) && disk.bytes > ORDINARY_DISK_BYTES_MAX);
     let refusal = |disk| check_limits(std::slice::from_ref(disk), &primary.to, state.level).err();
     new.filter_map(|disk| Some((disk.target.clone(), refusal(disk)?))).collect()
 }
 
 impl Senders {
     /// Commits layout changes of the failed-over VMs on this host.
-    pub(super) fn describe_own(&self, state: &State) {
+    pub(super) fn commit_failed_over_layouts(&self, state: &State) {
         let node = self.node();
-        let all = state.failovers().filter(|_| state.level >= feature::FAILED_OVER_RECORDS);
-        for now in all.filter_map(|vm| instructions(node, state, vm.id)) {
-            let vm = now.vm.id;
-            let Some(run) = state.running(vm).filter(|_| state.sending(vm).as_ref() != Some(&now)) else { continue };
-            if self.begin_step(vm) {
+        let failovers = state.failovers().filter(|_| state.level >= feature::FAILED_OVER_RECORDS);
+        for current in failovers.filter_map(|vm| sender_config(node, state, vm.id)) {
+            let vm = current.vm.id;
+            let Some(run) = state.running(vm).filter(|_| state.sending(vm).as_ref() != Some(&current)) else {
+                continue;
+            };
+            if self.try_begin_commit(vm) {
                 let this = self.clone();
                 node.tasks.spawn(async move {
-                    let describe = change_command(vm, run.id, StayChange::Describe(Box::new(now.vm)));
+                    let describe = change_command(vm, run.id, StayChange::Describe(Box::new(current.vm)));
                     if let Err(refusal) = this.node().proposer.commit(describe).await {
                         tracing::info!(%vm, %refusal, "the disks of a failed-over VM are not committed yet");
                         tokio::time::sleep(RETRY_PAUSE).await;
                     }
-                    this.end_step(vm);
+                    this.end_commit(vm);
                 });
             }
         }
     }
 
     /// Returns a warning for each local failed-over VM whose recovery points have stopped or lack a disk.
-    pub(super) fn notes_of_own(&self, state: &State) -> Vec<Note> {
+    pub(super) fn failed_over_warnings(&self, state: &State) -> Vec<Note> {
         let note = |vm: VmId| {
-            let figures = self.any_figures(vm).filter(|_| state.makes_own_points(vm))?;
+            let status = self.sender_status(vm).filter(|_| state.makes_own_points(vm))?;
             let now = self.node().outside.clock.wall();
             let may_boot = state.fork_of(vm).is_some_and(|fork| now.0.saturating_sub(fork.at.0) < BOOT_GRACE_MS);
-            let fault = figures.fault.filter(|fault| !may_boot || fault.code != codes::VM_BUSY);
-            let (what, why) = match (fault, figures.reading.0.left_out) {
+            let fault = status.fault.filter(|fault| !may_boot || fault.code != codes::VM_BUSY);
+            let (summary, why) = match (fault, status.reading.0.left_out) {
                 (Some(fault), _) => ("the VM is failed over and is getting no new recovery points", fault),
                 (None, left_out) => {
                     ("the VM is failed over, and its new recovery points are missing a disk", left_out?)
@@ -92,7 +101,7 @@ impl Senders {
             Some(Note {
                 vm,
                 code: codes::POINTS_STOPPED.to_owned(),
-                message: format!("{what}: {}", why.message),
+                message: format!("{summary}: {}", why.message),
                 remedy,
             })
         };
@@ -100,16 +109,16 @@ impl Senders {
     }
 
     /// Removes the indexes, backlog and spool that the sender of the failed-over `vm` has left on this host.
-    pub(crate) async fn forget_own(&self, vm: VmId) {
+    pub(crate) async fn remove_failed_over_files(&self, vm: VmId) {
         let sender_folder = self.sender_folder(vm);
-        let forget = move || {
-            let _turn = sender_folder.enter();
-            sender_folder.remove_ahead();
-            landfall_replica::folder::leftover::remove(&sender_folder.folder.join(live_disks::FOLDER))?;
+        let remove_files = move || {
+            let _guard = sender_folder.lock_blocking();
+            sender_folder.remove_precopy_folder();
+            landfall_replica::folder::leftover::remove(&sender_folder.path.join(live_disks::LIVE_FOLDER))?;
             Backlog::remove(&sender_folder)?;
-            if sender_folder.folder.exists() { sender_folder.give_up(&[]) } else { Ok(()) }
+            if sender_folder.path.exists() { sender_folder.discard_capture(&[]) } else { Ok(()) }
         };
-        if let Err(refusal) = blocking(forget).await {
+        if let Err(refusal) = blocking(remove_files).await {
             tracing::warn!(%vm, %refusal, "failed to remove the checksum indexes left over from a failover");
         }
     }

@@ -8,28 +8,28 @@ use landfall_proto::message::index::{IndexAnswer, IndexRequest};
 
 use super::Senders;
 use crate::node::blocking::blocking;
-use crate::send::spool::record::Record;
+use crate::send::spool::record::SenderRecord;
 
 impl Senders {
     /// Answers an index request from the node that now replicates `vm`.
-    pub async fn lend(&self, vm: VmId, asked: IndexRequest) -> ControlAnswer {
-        let unknown = move || Refusal::not_found("index", &vm.to_string());
+    pub async fn serve_index_request(&self, vm: VmId, request: IndexRequest) -> ControlAnswer {
+        let not_found = move || Refusal::not_found("index", &vm.to_string());
         let Some(relationship) = self.node().state().primaries.get(&vm).map(|primary| primary.created_at) else {
-            return ControlAnswer::Refused(unknown());
+            return ControlAnswer::Refused(not_found());
         };
         let sender_folder = self.sender_folder(vm);
         let answer = blocking(move || {
-            let _turn = sender_folder.enter();
-            match asked {
+            let _guard = sender_folder.lock_blocking();
+            match request {
                 IndexRequest::Roots(root) => {
-                    let content = Record::load(&sender_folder.folder, relationship).0.acknowledged;
-                    let content = content.filter(|content| content.tip.root == root).ok_or_else(unknown)?;
+                    let content = SenderRecord::load(&sender_folder.path, relationship).0.acknowledged;
+                    let content = content.filter(|content| content.tip.root == root).ok_or_else(not_found)?;
                     Ok(IndexAnswer::Roots(content.disks))
                 }
                 IndexRequest::Regions { disk, root, first } => sender_folder
                     .indexes()?
                     .find(&disk, &root)?
-                    .ok_or_else(unknown)?
+                    .ok_or_else(not_found)?
                     .part(first)
                     .map(IndexAnswer::Regions),
             }

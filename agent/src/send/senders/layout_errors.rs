@@ -11,26 +11,26 @@ use crate::codes;
 
 /// The error from the last failed layout commit of each VM that this node replicates.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Unfollowed(Arc<Mutex<BTreeMap<VmId, Refusal>>>);
+pub(crate) struct LayoutErrors(Arc<Mutex<BTreeMap<VmId, Refusal>>>);
 
-impl Unfollowed {
+impl LayoutErrors {
     /// Records the result of a layout commit. Returns true if it failed with a different error code than before.
-    pub(crate) fn record(&self, vm: VmId, ended: &Result<(), Refusal>) -> bool {
-        let before = match ended {
+    pub(crate) fn record(&self, vm: VmId, result: &Result<(), Refusal>) -> bool {
+        let previous = match result {
             Ok(()) => self.0.lock().remove(&vm),
             Err(refusal) => self.0.lock().insert(vm, refusal.clone()),
         };
-        ended.as_ref().is_err_and(|refusal| before.is_none_or(|before| before.code != refusal.code))
+        result.as_ref().is_err_and(|refusal| previous.is_none_or(|previous| previous.code != refusal.code))
     }
 
     /// Returns the last layout error of `vm` if it was caused by an unsupported disk size.
-    pub(super) fn for_its_size(&self, vm: VmId) -> Option<Refusal> {
+    pub(super) fn disk_size_error(&self, vm: VmId) -> Option<Refusal> {
         self.0.lock().get(&vm).filter(|refusal| refusal.code == codes::DISK_SIZE).cloned()
     }
 
     /// Replaces a sender's `DiskGrowing` error with the layout error that blocks the resize. Passes other errors
     /// through.
-    pub(super) fn behind(&self, vm: VmId, fault: Refusal) -> Refusal {
+    pub(super) fn root_cause(&self, vm: VmId, fault: Refusal) -> Refusal {
         let grown = Code::of(&fault) == Some(Code::DiskGrowing);
         self.0.lock().get(&vm).filter(|_| grown).cloned().unwrap_or(fault)
     }
@@ -42,14 +42,14 @@ mod tests {
 
     #[test]
     fn growth_that_cannot_be_followed_is_told_once_and_instead_of_being_called_growing() {
-        let (unfollowed, vm) = (Unfollowed::default(), VmId(uuid::Uuid::from_u128(7)));
+        let (unfollowed, vm) = (LayoutErrors::default(), VmId(uuid::Uuid::from_u128(7)));
         let refusal = |code: &str| Refusal::new(landfall_proto::Class::Failed, code, "why");
-        let growing = || unfollowed.behind(vm, refusal(Code::DiskGrowing.word())).code;
+        let growing = || unfollowed.root_cause(vm, refusal(Code::DiskGrowing.word())).code;
         assert_eq!(growing(), Code::DiskGrowing.word());
         let failed = Err(refusal("no_quorum"));
         assert_eq!([unfollowed.record(vm, &failed), unfollowed.record(vm, &failed)], [true, false]);
         assert_eq!(growing(), "no_quorum");
-        assert_eq!(unfollowed.behind(vm, refusal("connection_lost")).code, "connection_lost");
+        assert_eq!(unfollowed.root_cause(vm, refusal("connection_lost")).code, "connection_lost");
         assert!(unfollowed.record(vm, &Err(refusal("unknown_peer"))));
         assert!(!unfollowed.record(vm, &Ok(())));
         assert_eq!(growing(), Code::DiskGrowing.word());

@@ -26,12 +26,12 @@ use super::Senders;
 use crate::codes;
 use crate::node::blocking::blocking;
 use crate::replica_host::receive::live::{LiveRounds, LockedSource};
-use crate::send::source::live_disks::{FOLDER, LiveDisks, SharedDisks};
+use crate::send::source::live_disks::{LIVE_FOLDER, LiveDisks, SharedDisks};
 
 /// How long the home site waits for a round to open before it gets an error that explains the delay.
 const OPEN_DEADLINE: Duration = Duration::from_secs(60);
 
-fn moved_on() -> Refusal {
+fn transfer_restarted_error() -> Refusal {
     Refusal::new(
         Class::Failed,
         codes::RUN_MOVED_ON,
@@ -44,13 +44,14 @@ impl Senders {
     pub(crate) fn lacks_space(&self, vm: VmId) -> bool {
         let is_full = |fault: Refusal| [codes::DISK_FULL, codes::NO_ROOM].contains(&fault.code.as_str());
         self.node().state().makes_own_points(vm)
-            && (self.replicas.lacks_room(vm)
-                || self.any_figures(vm).and_then(|figures| figures.fault).is_some_and(is_full))
+            && (self.replicas.lacks_space(vm)
+                || self.sender_status(vm).and_then(|status| status.fault).is_some_and(is_full))
     }
 
-    async fn commit_live(&self, vm: VmId) -> Result<(), Refusal> {
+    async fn commit_live_source(&self, vm: VmId) -> Result<(), Refusal> {
         let state = self.node().state();
-        let (outbound, replica) = state.outbound(vm).zip(state.replicas.get(&vm)).ok_or_else(moved_on)?;
+        let (outbound, replica) =
+            state.outbound(vm).zip(state.replicas.get(&vm)).ok_or_else(transfer_restarted_error)?;
         let mut store = self.replicas.store(replica).await?.lock_owned().await;
         // This also deletes the received parts of a recovery point that will never be completed.
         let newest =
@@ -61,17 +62,17 @@ impl Senders {
 
     /// Returns the specification of `vm` without excluded disks, and its report. Fails unless the disks are still the
     /// images created by the failover, because a rollback starts from those.
-    fn live_report(&self, vm: VmId) -> Result<(VmSpec, VmReport), Refusal> {
+    fn checked_live_report(&self, vm: VmId) -> Result<(VmSpec, VmReport), Refusal> {
         let state = self.node().state();
         let report = self.node().vms.vm(vm).ok_or_else(|| Refusal::not_found("vm", &vm.to_string()))?;
-        let (replica, run) = state.replicas.get(&vm).zip(state.running(vm)).ok_or_else(moved_on)?;
+        let (replica, run) = state.replicas.get(&vm).zip(state.running(vm)).ok_or_else(transfer_restarted_error)?;
         let folder = images_of(&self.replicas.folder(&replica.storage, vm)?, run.id);
         let spec = report.vm.clone().without(state.site.excluded(vm));
-        let is_own = |image: &Image| image.path == folder.join(format!("{}.qcow2", image.target));
+        let is_failover_image = |image: &Image| image.path == folder.join(format!("{}.qcow2", image.target));
         let is_sent = |image: &&Image| {
             is_disk_of_guest(image.target.as_str()) && spec.disks.iter().any(|disk| disk.target == image.target)
         };
-        let Some(other) = report.images.iter().filter(is_sent).find(|image| !is_own(image)) else {
+        let Some(other) = report.images.iter().filter(is_sent).find(|image| !is_failover_image(image)) else {
             return Ok((spec, report));
         };
         let message = format!(
@@ -85,27 +86,30 @@ impl Senders {
         )))
     }
 
-    fn live_of(&self, vm: VmId) -> SharedDisks {
+    fn shared_live_disks(&self, vm: VmId) -> SharedDisks {
         Arc::clone(
-            self.live.lock().entry(vm).or_insert_with(|| Arc::new(LiveDisks::new(self.folder(vm).join(FOLDER)).into())),
+            self.live_disks
+                .lock()
+                .entry(vm)
+                .or_insert_with(|| Arc::new(LiveDisks::new(self.folder_path(vm).join(LIVE_FOLDER)).into())),
         )
     }
 
     /// Captures a new point-in-time view of the disks. The work continues even if the caller is canceled.
-    async fn refresh(
+    async fn refresh_live_disks(
         &self,
         vm: VmId,
         mut live: OwnedMutexGuard<LiveDisks>,
     ) -> Result<OwnedMutexGuard<LiveDisks>, Refusal> {
-        let (spec, report) = self.live_report(vm)?;
+        let (spec, report) = self.checked_live_report(vm)?;
         if !live.folder.exists() {
             // The sender has stopped, so reclaim the disk space of its spool and indexes.
-            self.forget_own(vm).await;
+            self.remove_failed_over_files(vm).await;
         }
         let node = self.node().clone();
         let runtime = tokio::runtime::Handle::current();
         blocking(move || {
-            let _within = runtime.enter();
+            let _runtime_guard = runtime.enter();
             live.refresh(&node, spec, &report).map(|_| live)
         })
         .await
@@ -113,21 +117,21 @@ impl Senders {
 
     /// Captures a new point-in-time view of the disks of `vm`, switches the failback to them, and returns the view's
     /// name.
-    pub(crate) async fn read_live(&self, vm: VmId) -> Result<PointName, Refusal> {
-        let live = self.refresh(vm, self.live_of(vm).lock_owned().await).await?;
-        self.commit_live(vm).await?;
-        live.offered.as_ref().map(|offered| offered.round.point).ok_or_else(moved_on)
+    pub(crate) async fn capture_live_disks(&self, vm: VmId) -> Result<PointName, Refusal> {
+        let live = self.refresh_live_disks(vm, self.shared_live_disks(vm).lock_owned().await).await?;
+        self.commit_live_source(vm).await?;
+        live.offered.as_ref().map(|offered| offered.round.point).ok_or_else(transfer_restarted_error)
     }
 
     /// Removes the temporary files of finished failbacks once they are no longer in use.
-    pub(super) fn forget_live(&self, state: &State) {
-        self.live.lock().retain(|vm, live| {
+    pub(super) fn clean_up_live_disks(&self, state: &State) {
+        self.live_disks.lock().retain(|vm, live| {
             let Some(mut live) = Arc::clone(live).try_lock_owned().ok().filter(|_| !serves_disks(state, *vm)) else {
                 return true;
             };
             self.node().tasks.spawn(async move {
                 _ = blocking(move || {
-                    live.release();
+                    live.close_reader();
                     leftover::remove(&live.folder)
                 })
                 .await;
@@ -141,12 +145,12 @@ impl Senders {
 impl LiveRounds for Senders {
     async fn serve_disks_if_full(&self, vm: VmId) -> Result<(), Refusal> {
         let state = self.node().state();
-        let is_known = state.vm(vm).peer().is_some_and(|home| state.level_with(home) >= feature::RECOVERY);
-        if !is_known || serves_disks(&state, vm) || !self.lacks_space(vm) {
+        let is_supported = state.vm(vm).peer().is_some_and(|home| state.level_with(home) >= feature::RECOVERY);
+        if !is_supported || serves_disks(&state, vm) || !self.lacks_space(vm) {
             return Ok(());
         }
-        self.live_report(vm)?;
-        self.commit_live(vm).await
+        self.checked_live_report(vm)?;
+        self.commit_live_source(vm).await
     }
 
     async fn open_live(
@@ -156,23 +160,23 @@ impl LiveRounds for Senders {
         wanted: Option<PointName>,
     ) -> Result<OfferedPoint, Refusal> {
         let opening = async {
-            let mut live = self.live_of(vm).lock_owned().await;
+            let mut live = self.shared_live_disks(vm).lock_owned().await;
             // Reuse the current view during the VM's shutdown, which a new capture must not overlap.
-            let stays = live.is_new || self.node().state().stops_for_failback(vm).is_some();
-            if !live.offered.as_ref().is_some_and(|offered| stays || wanted == Some(offered.round.point)) {
-                live = self.refresh(vm, live).await?;
+            let reuse_view = live.is_new || self.node().state().stops_for_failback(vm).is_some();
+            if !live.offered.as_ref().is_some_and(|offered| reuse_view || wanted == Some(offered.round.point)) {
+                live = self.refresh_live_disks(vm, live).await?;
             }
             live.is_new = false;
-            live.offered.clone().ok_or_else(moved_on)
+            live.offered.clone().ok_or_else(transfer_restarted_error)
         };
-        let reading = |_| {
+        let timeout_error = |_| {
             Refusal::new(
                 Class::Unreachable,
                 codes::RETURNING,
                 "there is no disk space for a recovery point, so the failback is reading the VM's disks directly",
             )
         };
-        let offered = timeout(OPEN_DEADLINE, opening).await.map_err(reading)??;
+        let offered = timeout(OPEN_DEADLINE, opening).await.map_err(timeout_error)??;
         if outbound.is_last && outbound.point != Some(offered.round.point) {
             return Err(Refusal::new(
                 Class::Refused,
@@ -184,21 +188,21 @@ impl LiveRounds for Senders {
     }
 
     async fn live_disks_at(&self, vm: VmId, root: Root) -> Result<LockedSource, Refusal> {
-        let live = self.live_of(vm).lock_owned().await;
+        let live = self.shared_live_disks(vm).lock_owned().await;
         live.offered
             .as_ref()
             .is_some_and(|offered| offered.round.point.root == root)
             .then(|| -> LockedSource {
                 Box::new(OwnedMutexGuard::map(live, |live| live as &mut (dyn RoundSource + Send)))
             })
-            .ok_or_else(moved_on)
+            .ok_or_else(transfer_restarted_error)
     }
 
     async fn release_live(&self, vm: VmId) {
-        let live = self.live.lock().get(&vm).and_then(|live| Arc::clone(live).try_lock_owned().ok());
+        let live = self.live_disks.lock().get(&vm).and_then(|live| Arc::clone(live).try_lock_owned().ok());
         if let Some(mut live) = live {
             _ = blocking(move || {
-                live.release();
+                live.close_reader();
                 Ok(())
             })
             .await;

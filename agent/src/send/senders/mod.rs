@@ -32,22 +32,22 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::AbortHandle;
 
-use self::layout_errors::Unfollowed;
+use self::layout_errors::LayoutErrors;
 use crate::cluster::membership::enrolment::SENDERS_FOLDER;
 use crate::codes;
 use crate::node::workers::Wake;
 use crate::node::{Node, vm_locations};
 use crate::replica_host::replicas::Replicas;
 use crate::send::destination::Destination;
-use crate::send::schedule::demand::Demand;
+use crate::send::schedule::demand::PointRequest;
 use crate::send::source::SourceKind;
-use crate::send::source::disk::reading_order::ReadingOrder;
+use crate::send::source::disk::reading_order::ResyncQueue;
 use crate::send::source::live_disks::SharedDisks;
 use crate::send::spool::folder::SenderFolder;
-use crate::send::statistics::tally::Tallies;
-use crate::send::transport::bandwidth::{Limits, Pace};
-use crate::send::transport::session_slots::Places;
-use crate::send::transport::transfer_slots::Transfers;
+use crate::send::statistics::tally::CounterRegistry;
+use crate::send::transport::bandwidth::{BandwidthLimits, Throttle};
+use crate::send::transport::session_slots::SessionSlots;
+use crate::send::transport::transfer_slots::TransferSlots;
 
 /// How often senders are reconciled in the absence of change notifications.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -58,34 +58,34 @@ pub struct Senders {
     node: Node,
     replicas: Replicas,
     /// The disks of VMs whose failback reads them directly instead of from recovery points.
-    live: Arc<Mutex<BTreeMap<VmId, SharedDisks>>>,
-    running: Arc<Mutex<BTreeMap<VmId, Running>>>,
+    live_disks: Arc<Mutex<BTreeMap<VmId, SharedDisks>>>,
+    running: Arc<Mutex<BTreeMap<VmId, SenderHandle>>>,
     /// The pre-copy senders, which send failed-over VMs' recovery points to their next destination.
-    ahead: Arc<Mutex<BTreeMap<VmId, Running>>>,
-    claiming: Arc<Mutex<BTreeSet<VmId>>>,
-    passed_over: Arc<Mutex<BTreeMap<VmId, Vec<PassedOver>>>>,
-    unfollowed: Unfollowed,
-    places: Places,
-    transfers: Transfers,
-    copies: Transfers,
-    reading_order: ReadingOrder,
-    limits: Limits,
+    precopies: Arc<Mutex<BTreeMap<VmId, SenderHandle>>>,
+    committing: Arc<Mutex<BTreeSet<VmId>>>,
+    rejected_hosts: Arc<Mutex<BTreeMap<VmId, Vec<PassedOver>>>>,
+    layout_errors: LayoutErrors,
+    session_slots: SessionSlots,
+    transfer_slots: TransferSlots,
+    initial_slots: TransferSlots,
+    resync_queue: ResyncQueue,
+    limits: BandwidthLimits,
     /// Each VM's sender folder. It outlives the sender, so that a successor waits for any I/O that is still running.
     folders: Arc<Mutex<BTreeMap<VmId, SenderFolder>>>,
-    tallies: Tallies,
+    counters: CounterRegistry,
 }
 
-struct Running {
+struct SenderHandle {
     primary: Primary,
     task: AbortHandle,
-    figures: watch::Receiver<SenderFigures>,
-    heard: watch::Sender<Option<Location>>,
-    hurry: Arc<Notify>,
-    nudge: Arc<Notify>,
-    demands: mpsc::Sender<Demand>,
+    status: watch::Receiver<SenderFigures>,
+    reported_location: watch::Sender<Option<Location>>,
+    cycle_now: Arc<Notify>,
+    retry_now: Arc<Notify>,
+    point_requests: mpsc::Sender<PointRequest>,
 }
 
-impl Drop for Running {
+impl Drop for SenderHandle {
     fn drop(&mut self) {
         self.task.abort();
     }
@@ -95,25 +95,25 @@ impl Senders {
     /// Creates an empty set of senders. Call [`Senders::start_workers`] to start them.
     pub fn new(node: Node, replicas: Replicas) -> Self {
         let settings = node.state().resolved_settings();
-        let transfers = Transfers::new(settings.maximum_active_transfers);
-        let copies = Transfers::new(settings.maximum_initial_copies);
-        let tallies = Tallies::default();
+        let transfer_slots = TransferSlots::new(settings.maximum_active_transfers);
+        let initial_slots = TransferSlots::new(settings.maximum_initial_copies);
+        let counters = CounterRegistry::default();
         Self {
             node,
             replicas,
             running: Arc::default(),
-            ahead: Arc::default(),
-            live: Arc::default(),
-            claiming: Arc::default(),
-            passed_over: Arc::default(),
-            unfollowed: Unfollowed::default(),
-            places: Places::default(),
-            transfers,
-            copies,
-            reading_order: Default::default(),
-            limits: Limits::default(),
+            precopies: Arc::default(),
+            live_disks: Arc::default(),
+            committing: Arc::default(),
+            rejected_hosts: Arc::default(),
+            layout_errors: LayoutErrors::default(),
+            session_slots: SessionSlots::default(),
+            transfer_slots,
+            initial_slots,
+            resync_queue: Default::default(),
+            limits: BandwidthLimits::default(),
             folders: Arc::default(),
-            tallies,
+            counters,
         }
     }
 
@@ -128,94 +128,102 @@ impl Senders {
     async fn reconcile(&self, reported_before: &mut BTreeSet<MemberId>) {
         let state = self.node.state();
         let settings = state.resolved_settings();
-        self.transfers.set_limit(settings.maximum_active_transfers);
-        self.copies.set_limit(settings.maximum_initial_copies);
+        self.transfer_slots.set_limit(settings.maximum_active_transfers);
+        self.initial_slots.set_limit(settings.maximum_initial_copies);
         self.limits.update(&state, self.node.outside.clock.as_ref());
         let reporting = vm_locations::reporting_hosts(&self.node);
-        vm_locations::record_hosts_in_sight(&self.node, &state, &reporting);
+        vm_locations::record_reporting_hosts(&self.node, &state, &reporting);
         if !reporting.is_subset(reported_before) {
-            self.hurry_stopped_vms(&state);
+            self.recheck_stopped_vms(&state);
         }
         *reported_before = reporting;
         self.reconcile_roles(&state);
-        self.reconcile_ahead(&state);
+        self.reconcile_precopies(&state);
         self.reconcile_senders(&state);
-        self.reconcile_shapes(&state);
-        self.forget_live(&state);
-        self.describe_own(&state);
-        self.tallies.roll(&self.node, &state);
-        *self.node.vms.own_points.lock() = self.notes_of_own(&state);
+        self.reconcile_layouts(&state);
+        self.clean_up_live_disks(&state);
+        self.commit_failed_over_layouts(&state);
+        self.counters.roll_window(&self.node, &state);
+        *self.node.vms.own_point_notes.lock() = self.failed_over_warnings(&state);
     }
 
     /// Starts a cycle for each stopped VM. A host that has just come back may have different disks for such a VM, and
     /// that should be detected before a move depends on it.
-    fn hurry_stopped_vms(&self, state: &State) {
-        let is_off =
-            |vm: &VmId| self.node.vms.here(*vm).flatten().is_some_and(|here| here.is_definition && !here.running);
-        state.primaries.keys().copied().filter(is_off).for_each(|vm| self.hurry(vm));
+    fn recheck_stopped_vms(&self, state: &State) {
+        let is_off = |vm: &VmId| {
+            self.node.vms.presence(*vm).flatten().is_some_and(|local| local.is_definition && !local.running)
+        };
+        state.primaries.keys().copied().filter(is_off).for_each(|vm| self.trigger_cycle(vm));
     }
 
     pub(crate) fn node(&self) -> &Node {
         &self.node
     }
 
-    /// Reserves `vm` for one commit, until [`Senders::end_step`]. Returns false if a commit is already in progress.
-    fn begin_step(&self, vm: VmId) -> bool {
-        self.claiming.lock().insert(vm)
+    /// Reserves `vm` for one commit, until [`Senders::end_commit`]. Returns false if a commit is already in progress.
+    fn try_begin_commit(&self, vm: VmId) -> bool {
+        self.committing.lock().insert(vm)
     }
 
     /// Returns the bandwidth throttle for the VM of `primary`.
-    pub(crate) fn pace(&self, primary: &Primary) -> Pace {
-        self.limits.pace(
+    pub(crate) fn throttle(&self, primary: &Primary) -> Throttle {
+        self.limits.throttle(
             primary,
             self.node.state().resolved_settings().bandwidth_limit.zone,
             self.node.outside.clock.as_ref(),
         )
     }
 
-    fn unfollowed(&self) -> &Unfollowed {
-        &self.unfollowed
+    fn layout_errors(&self) -> &LayoutErrors {
+        &self.layout_errors
     }
 
-    pub(crate) fn end_step(&self, vm: VmId) {
-        self.claiming.lock().remove(&vm);
+    pub(crate) fn end_commit(&self, vm: VmId) {
+        self.committing.lock().remove(&vm);
     }
 
     /// Starts the senders that this node should run, and stops all others.
     fn reconcile_senders(&self, state: &State) {
-        let is_mine = |primary: &&Primary| {
+        let should_send = |primary: &&Primary| {
             let vm = primary.vm.id;
             let released = state.vm(vm).is_released() || state.site.is_being_restored(vm);
-            let free =
+            let is_unblocked =
                 primary.rivals.is_empty() && primary.stopped.is_none() && !released && state.vm(vm).rival.is_none();
-            primary.sender == Some(self.node.me) && free
+            primary.sender == Some(self.node.me) && is_unblocked
         };
-        let own: Vec<Primary> = state
+        let failed_over_vms: Vec<Primary> = state
             .failovers()
             .filter(|vm| !serves_disks(state, vm.id))
-            .filter_map(|vm| failed_over::instructions(&self.node, state, vm.id))
+            .filter_map(|vm| failed_over::sender_config(&self.node, state, vm.id))
             .collect();
-        let wanted: BTreeMap<VmId, &Primary> =
-            state.primaries.values().filter(is_mine).chain(&own).map(|primary| (primary.vm.id, primary)).collect();
+        let wanted: BTreeMap<VmId, &Primary> = state
+            .primaries
+            .values()
+            .filter(should_send)
+            .chain(&failed_over_vms)
+            .map(|primary| (primary.vm.id, primary))
+            .collect();
         let mut running = self.running.lock();
         // Carry a sender's statistics over when it is restarted with new settings.
-        let mut ended = BTreeMap::new();
+        let mut stopped = BTreeMap::new();
         running.retain(|vm, sender| {
-            let same = wanted.get(vm).is_some_and(|primary| {
+            let is_unchanged = wanted.get(vm).is_some_and(|primary| {
                 // A new bandwidth limit applies to the running session, so it needs no restart.
                 let limit = sender.primary.limit.clone();
                 Primary { limit, ..(*primary).clone() } == sender.primary
             });
-            if !same || sender.task.is_finished() {
-                ended.insert(*vm, sender.figures.borrow().clone());
+            if !is_unchanged || sender.task.is_finished() {
+                stopped.insert(*vm, sender.status.borrow().clone());
             }
-            !ended.contains_key(vm)
+            !stopped.contains_key(vm)
         });
         for (vm, primary) in wanted {
-            let is_here =
-                || !Destination::of(state, primary).is_peer() || matches!(self.node.vms.here(vm), Some(Some(_)));
-            if !running.contains_key(&vm) && is_here() {
-                match self.start(state, primary, ended.remove(&vm), SourceKind::Vm) {
+            let is_local = || {
+                !Destination::from_primary(state, primary).is_peer()
+                    || matches!(self.node.vms.presence(vm), Some(Some(_)))
+            };
+            if !running.contains_key(&vm) && is_local() {
+                match self.start_sender(state, primary, stopped.remove(&vm), SourceKind::Vm) {
                     Ok(sender) => drop(running.insert(vm, sender)),
                     Err(refusal) => tracing::warn!(%vm, %refusal, "failed to start replicating a VM"),
                 }
@@ -223,30 +231,30 @@ impl Senders {
         }
     }
 
-    fn demands(&self, vm: VmId) -> Option<mpsc::Sender<Demand>> {
-        Some(self.running.lock().get(&vm)?.demands.clone())
+    fn point_request_queue(&self, vm: VmId) -> Option<mpsc::Sender<PointRequest>> {
+        Some(self.running.lock().get(&vm)?.point_requests.clone())
     }
 
     pub(crate) fn sender_folder(&self, vm: VmId) -> SenderFolder {
-        self.folders.lock().entry(vm).or_insert_with(|| SenderFolder::new(self.folder(vm))).clone()
+        self.folders.lock().entry(vm).or_insert_with(|| SenderFolder::new(self.folder_path(vm))).clone()
     }
 
     /// Returns the path of the sender folder of `vm`, even if this node no longer replicates the VM.
-    pub(crate) fn folder(&self, vm: VmId) -> PathBuf {
+    pub(crate) fn folder_path(&self, vm: VmId) -> PathBuf {
         self.node.config.data_dir.join(SENDERS_FOLDER).join(vm.to_string())
     }
 
     /// Records a peer's notice of a replica's new location. It is only a hint: the receiver checks epochs.
-    pub fn moved(&self, from: &Fqdn, vm: VmId, to: Location) {
+    pub fn handle_replica_moved(&self, from: &Fqdn, vm: VmId, to: Location) {
         let running = self.running.lock();
         if let Some(sender) = running.get(&vm).filter(|sender| sender.primary.to == *from) {
             let message =
                 format!("{from} reports that {} is now the replica host of {}", to.node, sender.primary.vm.name);
             let event = Happening::info("replica_moved", message).vm(vm).node(&self.node.name).with("epoch", &to.epoch);
-            let newer = sender.heard.send_if_modified(|heard| {
-                let newer = heard.as_ref().is_none_or(|heard| heard.epoch < to.epoch);
+            let newer = sender.reported_location.send_if_modified(|reported| {
+                let newer = reported.as_ref().is_none_or(|reported| reported.epoch < to.epoch);
                 if newer {
-                    *heard = Some(to);
+                    *reported = Some(to);
                 }
                 newer
             });
@@ -257,61 +265,62 @@ impl Senders {
     }
 
     /// Returns true if `vm` has no sender on this node, or its sender is paused.
-    pub(crate) fn is_at_rest(&self, vm: VmId) -> bool {
-        self.running.lock().get(&vm).is_none_or(|sender| sender.figures.borrow().activity == Activity::Paused.word())
+    pub(crate) fn is_inactive(&self, vm: VmId) -> bool {
+        self.running.lock().get(&vm).is_none_or(|sender| sender.status.borrow().activity == Activity::Paused.word())
     }
 
     /// Starts the next replication cycle of `vm` immediately.
-    pub fn hurry(&self, vm: VmId) {
+    pub fn trigger_cycle(&self, vm: VmId) {
         if let Some(sender) = self.running.lock().get(&vm) {
-            sender.hurry.notify_one();
+            sender.cycle_now.notify_one();
         }
     }
 
     /// Makes the senders of `vm` retry now, because the site `from` has resumed the replica or imported its old disks.
-    pub fn resumed(&self, from: &Fqdn, vm: VmId) {
-        if let Some(sender) = self.ahead.lock().get(&vm).filter(|sender| sender.primary.to == *from) {
-            sender.nudge.notify_one();
+    pub fn handle_replica_resumed(&self, from: &Fqdn, vm: VmId) {
+        if let Some(sender) = self.precopies.lock().get(&vm).filter(|sender| sender.primary.to == *from) {
+            sender.retry_now.notify_one();
         }
         if let Some(sender) = self.running.lock().get(&vm).filter(|sender| sender.primary.to == *from) {
-            sender.nudge.notify_one();
+            sender.retry_now.notify_one();
             let message = format!("{from} is ready to receive {} now", sender.primary.vm.name);
             self.node.events.record(Happening::info("replica_resumed", message).vm(vm).node(&self.node.name));
         }
     }
 
     /// Returns the sender status of `vm`, if this node replicates it to another site.
-    pub fn figures(&self, vm: VmId) -> Option<SenderFigures> {
-        let destination = Destination::of(&self.node.state(), &self.running.lock().get(&vm)?.primary);
+    pub fn peer_sender_status(&self, vm: VmId) -> Option<SenderFigures> {
+        let destination = Destination::from_primary(&self.node.state(), &self.running.lock().get(&vm)?.primary);
         // A failed-over VM's local recovery points must not be mistaken for reverse replication.
-        if destination.is_peer() { self.any_figures(vm) } else { None }
+        if destination.is_peer() { self.sender_status(vm) } else { None }
     }
 
     /// Returns the sender status of `vm`, whether the destination is another site or the local replica.
-    pub(crate) fn any_figures(&self, vm: VmId) -> Option<SenderFigures> {
-        let (mut figures, heard) = self
+    pub(crate) fn sender_status(&self, vm: VmId) -> Option<SenderFigures> {
+        let (mut status, reported) = self
             .running
             .lock()
             .get(&vm)
-            .map(|sender| (sender.figures.borrow().clone(), sender.heard.borrow().clone()))?;
+            .map(|sender| (sender.status.borrow().clone(), sender.reported_location.borrow().clone()))?;
         // Show a reported move right away, since the sender may not connect again for 15 minutes.
-        if let Some(heard) = heard.filter(|heard| figures.assignment.is_none_or(|known| known < heard.epoch)) {
-            (figures.receiver, figures.assignment) = (Some(heard.node), Some(heard.epoch));
+        if let Some(reported) = reported.filter(|reported| status.assignment.is_none_or(|known| known < reported.epoch))
+        {
+            (status.receiver, status.assignment) = (Some(reported.node), Some(reported.epoch));
         }
-        figures.fault = figures.fault.map(|fault| self.unfollowed.behind(vm, fault));
-        figures.reading.0.left_out = self.left_out(vm);
-        if let Some(ahead) = self.figures_ahead(vm) {
-            figures.reading.0.copy = ahead.reading.0.copy;
+        status.fault = status.fault.map(|fault| self.layout_errors.root_cause(vm, fault));
+        status.reading.0.left_out = self.skipped_disk_error(vm);
+        if let Some(precopy) = self.precopy_status(vm) {
+            status.reading.0.copy = precopy.reading.0.copy;
         }
-        let traffic = self.tallies.sent(vm);
-        let limited_to_kbit = self.limits.now(vm).map(|bytes| bytes / 125);
-        Some(SenderFigures { statistics: self.tallies.statistics(vm), traffic, limited_to_kbit, ..figures })
+        let traffic = self.counters.total_traffic(vm);
+        let limited_to_kbit = self.limits.current_rate(vm).map(|bytes| bytes / 125);
+        Some(SenderFigures { statistics: self.counters.statistics(vm), traffic, limited_to_kbit, ..status })
     }
 
     /// Returns this node's traffic for `vm` since replication was enabled, even if another node is now the sender.
     pub async fn traffic(&self, vm: VmId) -> Traffic {
         match self.node.state().primaries.get(&vm) {
-            Some(primary) => self.tallies.traffic(primary, self.folder(vm)).await,
+            Some(primary) => self.counters.traffic(primary, self.folder_path(vm)).await,
             None => Traffic::default(),
         }
     }
@@ -323,18 +332,18 @@ impl Senders {
                 .field("vm")
                 .remedy("run `landfall vm show VM` to find the VM's host"));
         }
-        self.tallies.reset(vm, self.node.outside.clock.wall());
+        self.counters.reset(vm, self.node.outside.clock.wall());
         Ok(())
     }
 
     /// Returns an error if the sender is so far behind that shutting `vm` down for a final sync would cause long
     /// downtime.
-    pub(crate) fn backlog(&self, vm: VmId) -> Option<Refusal> {
-        let waits = self
-            .any_figures(vm)
-            .and_then(|figures| figures.fault)
+    pub(crate) fn backlog_error(&self, vm: VmId) -> Option<Refusal> {
+        let awaits_zero_hashes = self
+            .sender_status(vm)
+            .and_then(|status| status.fault)
             .is_some_and(|fault| fault.code == codes::ZEROES_PENDING);
-        (waits || self.sender_folder(vm).is_behind.load(Ordering::Relaxed)).then(|| {
+        (awaits_zero_hashes || self.sender_folder(vm).is_behind.load(Ordering::Relaxed)).then(|| {
             Refusal::new(
                 Class::Failed,
                 codes::NOT_SENT,

@@ -16,16 +16,17 @@ use crate::send::source::SourceKind;
 
 impl Senders {
     /// Returns the settings for pre-copying `vm` from this host. The caller sets the sender epoch.
-    fn instructions_ahead(&self, state: &State, vm: VmId) -> Option<Primary> {
+    fn precopy_config(&self, state: &State, vm: VmId) -> Option<Primary> {
         let to = next_destination(state, vm)?.clone();
-        let sending = state.sending(vm).filter(|one| one.sender == Some(self.node().me) && one.paused.is_none())?;
+        let sending =
+            state.sending(vm).filter(|primary| primary.sender == Some(self.node().me) && primary.paused.is_none())?;
         Some(Primary { to, resync: None, ..sending })
     }
 
     /// Starts pre-copying `vm` to its next destination, which must already have accepted a replica.
-    pub(crate) async fn send_ahead(&self, vm: VmId) -> Result<(), Refusal> {
+    pub(crate) async fn start_precopy(&self, vm: VmId) -> Result<(), Refusal> {
         let state = self.node().state();
-        let Some((primary, replica)) = self.instructions_ahead(&state, vm).zip(state.replicas.get(&vm)) else {
+        let Some((primary, replica)) = self.precopy_config(&state, vm).zip(state.replicas.get(&vm)) else {
             return Ok(());
         };
         // The destination only knows the disk layout from before the failover.
@@ -33,38 +34,38 @@ impl Senders {
             disk_layout::check_limits(&state, &primary.vm, &primary.to)?;
             self.place(&primary.to, &primary.vm, primary.frequency, primary.recovery_points).await?;
         }
-        *self.sender_folder(vm).sent_ahead.lock() = None;
+        *self.sender_folder(vm).precopied_root.lock() = None;
         // This epoch is higher than that of every earlier sender at this site, and lower than the next sender's.
         let primary = Primary { sender_epoch: SenderEpoch(state.applied), ..primary };
-        let running = self.start(&state, &primary, None, SourceKind::Points)?;
-        self.ahead.lock().insert(vm, running);
+        let running = self.start_sender(&state, &primary, None, SourceKind::Points)?;
+        self.precopies.lock().insert(vm, running);
         Ok(())
     }
 
     /// Removes the pre-copy senders whose VM, host or destination has changed, or whose task exited prematurely.
-    pub(super) fn reconcile_ahead(&self, state: &State) {
-        self.ahead.lock().retain(|vm, running| {
+    pub(super) fn reconcile_precopies(&self, state: &State) {
+        self.precopies.lock().retain(|vm, running| {
             let Primary { sender_epoch, limit, .. } = running.primary.clone();
-            let wanted = self.instructions_ahead(state, *vm).map(|wanted| Primary { sender_epoch, limit, ..wanted });
-            let is_broken = running.task.is_finished() && self.sender_folder(*vm).sent_ahead.lock().is_none();
+            let wanted = self.precopy_config(state, *vm).map(|wanted| Primary { sender_epoch, limit, ..wanted });
+            let is_broken = running.task.is_finished() && self.sender_folder(*vm).precopied_root.lock().is_none();
             wanted.as_ref() == Some(&running.primary) && !is_broken
         });
     }
 
     /// Returns the status of the pre-copy sender of `vm`, if there is one.
-    pub(crate) fn figures_ahead(&self, vm: VmId) -> Option<SenderFigures> {
+    pub(crate) fn precopy_status(&self, vm: VmId) -> Option<SenderFigures> {
         let state = self.node().state();
-        let all = self.ahead.lock();
-        let running = all.get(&vm).filter(|running| next_destination(&state, vm) == Some(&running.primary.to))?;
-        Some(running.figures.borrow().clone())
+        let precopies = self.precopies.lock();
+        let running = precopies.get(&vm).filter(|running| next_destination(&state, vm) == Some(&running.primary.to))?;
+        Some(running.status.borrow().clone())
     }
 
     /// Returns true if the reversal of `vm` no longer has to wait for the pre-copy.
-    pub(crate) fn has_sent_ahead(&self, vm: VmId) -> bool {
-        self.figures_ahead(vm).is_some_and(|figures| {
+    pub(crate) fn is_precopy_done(&self, vm: VmId) -> bool {
+        self.precopy_status(vm).is_some_and(|status| {
             // The destination has also started the VM. This site can only learn of that branch once it is the primary.
-            let is_branched = figures.fault.is_some_and(|fault| Code::of(&fault) == Some(Code::FailedOver));
-            is_branched || self.sender_folder(vm).sent_ahead.lock().is_some()
+            let is_branched = status.fault.is_some_and(|fault| Code::of(&fault) == Some(Code::FailedOver));
+            is_branched || self.sender_folder(vm).precopied_root.lock().is_some()
         })
     }
 }

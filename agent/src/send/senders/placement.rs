@@ -17,7 +17,7 @@ const BROKER_DEADLINE: Duration = Duration::from_secs(20);
 
 impl Senders {
     /// Returns a client for the broker of the site `to`. Fails if that site is not paired.
-    pub(crate) fn broker(&self, state: &State, to: &Fqdn) -> Result<BrokerClient, Refusal> {
+    pub(crate) fn broker_client(&self, state: &State, to: &Fqdn) -> Result<BrokerClient, Refusal> {
         let peer = state.peers.get(to).ok_or_else(|| {
             Refusal::new(Class::NotFound, Code::UnknownPeer.word(), format!("this site is not paired with {to}"))
                 .field("to")
@@ -31,8 +31,8 @@ impl Senders {
     }
 
     /// Returns the hosts that were not chosen when this node last placed the replica of `vm`, with the reasons.
-    pub fn passed_over(&self, vm: VmId) -> Vec<PassedOver> {
-        self.passed_over.lock().get(&vm).cloned().unwrap_or_default()
+    pub fn rejected_hosts(&self, vm: VmId) -> Vec<PassedOver> {
+        self.rejected_hosts.lock().get(&vm).cloned().unwrap_or_default()
     }
 
     /// Asks the site `to` to place a replica of `vm`, and returns its location.
@@ -43,7 +43,7 @@ impl Senders {
         frequency: Frequency,
         recovery_points: u8,
     ) -> Result<Location, Refusal> {
-        self.placed(to, vm, (frequency, recovery_points), false).await
+        self.request_placement(to, vm, (frequency, recovery_points), false).await
     }
 
     /// Like [`Senders::place`], but takes the replica over if it belongs to another primary site.
@@ -55,43 +55,44 @@ impl Senders {
         recovery_points: u8,
     ) -> Result<Location, Refusal> {
         // Older sites treat every placement as a takeover.
-        let peer = self.node().state().peers.get(to).map(|peer| peer.list.level.0).unwrap_or_default();
-        self.placed(to, vm, (frequency, recovery_points), peer >= feature::FIXED_PRIMARY).await
+        let peer_level =
+            self.node().state().peers.get(to).map(|peer_level| peer_level.list.level.0).unwrap_or_default();
+        self.request_placement(to, vm, (frequency, recovery_points), peer_level >= feature::FIXED_PRIMARY).await
     }
 
-    async fn placed(
+    async fn request_placement(
         &self,
         to: &Fqdn,
         vm: &VmSpec,
         (frequency, recovery_points): (Frequency, u8),
         takes_over: bool,
     ) -> Result<Location, Refusal> {
-        let broker = self.broker(&self.node().state(), to)?;
+        let broker = self.broker_client(&self.node().state(), to)?;
         let lineage = self.node().state().lineage_for(vm.id, to);
-        let wish = ReplicaRequest { vm: vm.clone(), frequency, recovery_points, instead_of: None, lineage };
-        let (at, passed_over) = match takes_over {
-            true => broker.take_over(wish, BROKER_DEADLINE).await?,
-            false => broker.place(wish, BROKER_DEADLINE).await?,
+        let request = ReplicaRequest { vm: vm.clone(), frequency, recovery_points, instead_of: None, lineage };
+        let (location, passed_over) = match takes_over {
+            true => broker.take_over(request, BROKER_DEADLINE).await?,
+            false => broker.place(request, BROKER_DEADLINE).await?,
         };
         let reasons = passed_over.into_iter().map(|node| PassedOver { node: node.node, reason: node.reason }).collect();
-        self.passed_over.lock().insert(vm.id, reasons);
-        Ok(at)
+        self.rejected_hosts.lock().insert(vm.id, reasons);
+        Ok(location)
     }
 
     /// Asks the site `to` where the replica of `vm` is. Any agent may answer, so an unreachable one does not block
     /// this.
     pub async fn locate(&self, to: &Fqdn, vm: VmId) -> Result<Location, Refusal> {
-        let broker = self.broker(&self.node().state(), to)?;
+        let broker = self.broker_client(&self.node().state(), to)?;
         broker.locate(vm, broker.position(), BROKER_DEADLINE).await
     }
 
     /// Asks the site `to` for the latest location of a replica, which may have just been created.
     pub(crate) async fn locate_newest(&self, to: &Fqdn, vm: VmId) -> Result<Location, Refusal> {
-        self.broker(&self.node().state(), to)?.locate_newest(vm, BROKER_DEADLINE).await
+        self.broker_client(&self.node().state(), to)?.locate_newest(vm, BROKER_DEADLINE).await
     }
 
     /// Tells the destination site of `primary` that replication has ended.
-    pub async fn give_up(&self, primary: &Primary) -> Result<(), Refusal> {
-        self.broker(&self.node().state(), &primary.to)?.remove(primary.vm.id, BROKER_DEADLINE).await.map(drop)
+    pub async fn remove_replica(&self, primary: &Primary) -> Result<(), Refusal> {
+        self.broker_client(&self.node().state(), &primary.to)?.remove(primary.vm.id, BROKER_DEADLINE).await.map(drop)
     }
 }

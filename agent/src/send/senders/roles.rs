@@ -18,7 +18,7 @@ impl Senders {
         let view = self.node().view.borrow().clone();
         for primary in state.primaries.values() {
             let vm = primary.vm.id;
-            let Some(here) = self.node().vms.here(vm) else { continue };
+            let Some(local) = self.node().vms.presence(vm) else { continue };
             // The host that writes the VM's disks in a failback remains the sender, even while it redefines the VM.
             if state.site.inbound.contains(&vm)
                 && primary.sender == Some(self.node().me)
@@ -27,25 +27,26 @@ impl Senders {
                 continue;
             }
             // This is only a hint. The leader decides for itself whether the sender is down before it commits.
-            let silent = primary.sender.is_some_and(|sender| !view.get(&sender).is_some_and(|seen| seen.live));
-            let Some(step) = sender::next(primary, self.node().me, here, silent, now) else { continue };
-            if !self.begin_step(vm) {
+            let is_sender_down = primary.sender.is_some_and(|sender| !view.get(&sender).is_some_and(|seen| seen.live));
+            let Some(step) = sender::next_step(primary, self.node().me, local, is_sender_down, now) else { continue };
+            if !self.try_begin_commit(vm) {
                 continue;
             }
             let down_after = state.resolved_settings().node_down_after;
-            let otherwise = sender::overruled(primary, self.node().me, here, down_after, now).filter(|_| silent);
+            let fallback = sender::next_step_if_overruled(primary, self.node().me, local, down_after, now)
+                .filter(|_| is_sender_down);
             let (this, primary) = (self.clone(), primary.clone());
             self.node().tasks.spawn(async move {
-                this.reconcile_role(&primary, step, otherwise).await;
-                this.end_step(vm);
+                this.reconcile_role(&primary, step, fallback).await;
+                this.end_commit(vm);
             });
         }
     }
 
     /// Commits the role change `step`, or `fallback` if the leader does not consider the current sender down.
-    async fn reconcile_role(&self, primary: &Primary, step: Step, otherwise: Option<Step>) {
+    async fn reconcile_role(&self, primary: &Primary, step: Step, fallback: Option<Step>) {
         let (vm, name) = (primary.vm.id, &primary.vm.name);
-        if step == Step::Release && self.keeps_role(primary).await {
+        if step == Step::Release && self.should_keep_role(primary).await {
             return;
         }
         let commit = |step| {
@@ -57,18 +58,20 @@ impl Senders {
             };
             self.node().proposer.commit(command)
         };
-        let committed = match (commit(step).await, otherwise) {
-            (Err(refusal), Some(otherwise)) if Code::of(&refusal) == Some(Code::SenderNotDown) => {
-                commit(otherwise).await
-            }
+        let committed = match (commit(step).await, fallback) {
+            (Err(refusal), Some(fallback)) if Code::of(&refusal) == Some(Code::SenderNotDown) => commit(fallback).await,
             (committed, _) => committed,
         };
         match committed {
             Ok(_) => {
-                let sends =
-                    self.node().state().primaries.get(&vm).is_some_and(|now| now.sender == Some(self.node().me));
+                let is_sender = self
+                    .node()
+                    .state()
+                    .primaries
+                    .get(&vm)
+                    .is_some_and(|current| current.sender == Some(self.node().me));
                 let message = match step {
-                    Step::Claim { .. } if sends => format!("{name} is now replicated from this host"),
+                    Step::Claim { .. } if is_sender => format!("{name} is now replicated from this host"),
                     Step::Claim { .. } => {
                         format!("{name} exists on this host, but also on another host that is replicating it")
                     }
@@ -85,12 +88,12 @@ impl Senders {
     /// The node yields only to a rival host that runs the VM, because 0.3 agents become rivals just by having a
     /// definition. It never yields after the VM was released to another site, since any instance running here is then
     /// an old copy.
-    async fn keeps_role(&self, primary: &Primary) -> bool {
+    async fn should_keep_role(&self, primary: &Primary) -> bool {
         let vm = primary.vm.id;
-        if primary.sender != Some(self.node().me) || self.node().vms.here(vm) == Some(None) {
+        if primary.sender != Some(self.node().me) || self.node().vms.presence(vm) == Some(None) {
             return false;
         }
-        let runs_on = vm_locations::recent(self.node(), CHECK_INTERVAL).await.of(vm).runs_on;
+        let runs_on = vm_locations::recent_survey(self.node(), CHECK_INTERVAL).await.locate(vm).runs_on;
         self.node().state().vm(vm).is_released() || !runs_on.iter().any(|host| primary.rivals.contains(host))
     }
 }

@@ -30,90 +30,96 @@ use landfall_vm::instant::Mark;
 use super::{SourceReader, left_out};
 use crate::codes;
 use crate::decide::send::resync;
-use crate::decide::send::resync::Indexes;
-use crate::node::half_written::{half_written, is_half_written};
+use crate::decide::send::resync::IndexState;
+use crate::node::half_written::{half_written_error, is_half_written};
 use crate::node::zeroes;
 use crate::send::spool::backlog::{Backlog, DiskBacklog};
 use crate::send::spool::{Spool, disk_space};
 use crate::send::transport::session::{Session, SessionError};
 
 /// For each known disk, whether it replaces the same-named disk in the replica. The flag survives a resize.
-type Replaced = BTreeMap<DiskTarget, bool>;
+type ReplacedDisks = BTreeMap<DiskTarget, bool>;
 
 /// Returns true if the replica's `newest` content matches `known`. A fork raises the sequence number but keeps the
 /// root.
-fn is_same(knows: Option<Tip>, newest: Option<Tip>) -> bool {
-    knows.zip(newest).is_some_and(|(knows, newest)| knows.root == newest.root && knows.sequence <= newest.sequence)
+fn is_same_content(known: Option<Tip>, newest: Option<Tip>) -> bool {
+    known.zip(newest).is_some_and(|(known, newest)| known.root == newest.root && known.sequence <= newest.sequence)
 }
 
 impl SourceReader {
     /// Returns the backlog relative to the replica host of `session`, with an index for each disk.
-    pub(super) async fn prepare(&mut self, spool: &mut Spool, session: &mut Session) -> Result<Backlog, SessionError> {
-        self.refuse_unsendable()?;
-        self.follow_ahead(session)?;
-        *self.sender_folder.form.lock() = disk_space::index_form(self.node.state().level);
+    pub(super) async fn prepare_backlog(
+        &mut self,
+        spool: &mut Spool,
+        session: &mut Session,
+    ) -> Result<Backlog, SessionError> {
+        self.ensure_sendable()?;
+        self.inherit_precopy_statistics(session)?;
+        *self.sender_folder.index_form.lock() = disk_space::index_form(self.node.state().level);
         let mut saved = spool.saved_backlog().await?;
-        let goes_on = saved.as_ref().is_some_and(|saved| session.is_prepared || is_same(saved.base, session.newest));
-        self.borrowed |= goes_on;
-        if self.borrow_indexes(spool, session.newest).await? {
+        let can_resume =
+            saved.as_ref().is_some_and(|saved| session.is_prepared || is_same_content(saved.base, session.newest));
+        self.tried_index_fetch |= can_resume;
+        if self.fetch_missing_indexes(spool, session.newest).await? {
             saved = None;
             spool.drop_backlog().await?;
         }
         let is_empty = session.newest.is_none() && !session.comparable;
-        let known = saved.filter(|_| goes_on || !is_empty).or_else(|| self.of_last_point(spool, session.newest));
-        let judged = known.iter().flat_map(|known| &known.disks);
-        let replaced: Replaced = judged.map(|disk| (disk.spec.target.clone(), disk.is_replaced)).collect();
+        let known =
+            saved.filter(|_| can_resume || !is_empty).or_else(|| self.backlog_from_last_point(spool, session.newest));
+        let known_disks = known.iter().flat_map(|known| &known.disks);
+        let replaced: ReplacedDisks = known_disks.map(|disk| (disk.spec.target.clone(), disk.is_replaced)).collect();
         let (mut backlog, mut indexes) = match known {
             Some(backlog) => self.with_usable_indexes(backlog).await?,
-            None => (Backlog::new(&self.primary, session.newest), Indexes::Lost),
+            None => (Backlog::new(&self.primary, session.newest), IndexState::Lost),
         };
-        if backlog.is_saved && !goes_on {
-            indexes = Indexes::Ahead;
+        if backlog.is_saved && !can_resume {
+            indexes = IndexState::Ahead;
             backlog.disks.iter_mut().for_each(|disk| disk.is_aligned = false);
         }
         backlog.base = session.newest;
-        if indexes != Indexes::Whole {
+        if indexes != IndexState::Whole {
             let mut unindexed =
                 self.primary.vm.disks.iter().filter(|spec| backlog.disks.iter().all(|disk| disk.spec != **spec));
-            unindexed.try_for_each(|spec| zeroes::check(&self.node, spec))?;
+            unindexed.try_for_each(|spec| zeroes::check_local(&self.node, spec))?;
 
-            self.record_comparison(session, indexes)?;
-            backlog = self.with_all_disks(backlog, &replaced, session).await?;
-            self.reporter.show_source(if is_empty { "initial" } else { "compare" });
+            self.record_resync(session, indexes)?;
+            backlog = self.add_missing_disks(backlog, &replaced, session).await?;
+            self.reporter.set_source(if is_empty { "initial" } else { "compare" });
             spool.progress = None;
         } else if !backlog.is_saved {
-            self.reporter.show_source("index");
+            self.reporter.set_source("index");
         }
         self.reporter
-            .figures
-            .send_if_modified(|figures| figures.fault.take_if(|fault| fault.code == codes::ZEROES_PENDING).is_some());
+            .status
+            .send_if_modified(|status| status.fault.take_if(|fault| fault.code == codes::ZEROES_PENDING).is_some());
         session.is_prepared = true;
         Ok(backlog)
     }
 
-    pub(super) fn refuse_unsendable(&self) -> Result<(), Refusal> {
+    pub(super) fn ensure_sendable(&self) -> Result<(), Refusal> {
         let vm = &self.primary.vm;
         if is_half_written(&self.node, vm.id) && self.destination.is_peer() && !planted::is(Bug::HalfRestoredSent) {
-            return Err(half_written(vm.id));
+            return Err(half_written_error(vm.id));
         }
-        self.node.vms.vm(vm.id).and_then(|now| format_change(vm, &now.vm)).map_or(Ok(()), Err)
+        self.node.vms.vm(vm.id).and_then(|now| format_change_error(vm, &now.vm)).map_or(Ok(()), Err)
     }
 
     /// Returns the empty backlog of an ordinary cycle if `newest` is the last acknowledged point. If `newest` was
     /// pre-copied before a reversal, returns a backlog whose indexes only need aligning. Otherwise returns `None`.
-    fn of_last_point(&self, spool: &Spool, newest: Option<Tip>) -> Option<Backlog> {
+    fn backlog_from_last_point(&self, spool: &Spool, newest: Option<Tip>) -> Option<Backlog> {
         let point = spool.record.acknowledged.as_ref()?;
-        let is_aligned = is_same(Some(point.tip), newest);
-        let sent_ahead = self.sender_folder.sent_ahead.lock().filter(|_| spool.record.points.is_empty());
-        if !is_aligned && newest.is_none_or(|newest| Some(newest.root) != sent_ahead) {
+        let is_aligned = is_same_content(Some(point.tip), newest);
+        let precopied_root = self.sender_folder.precopied_root.lock().filter(|_| spool.record.points.is_empty());
+        if !is_aligned && newest.is_none_or(|newest| Some(newest.root) != precopied_root) {
             return None;
         }
         let disk = |spec: &DiskSpec| {
             let (_, root) = point.disks.iter().find(|(target, _)| *target == spec.target)?;
             Some(DiskBacklog {
-                scan: spool.record.scan(&spec.target).copied(),
+                scan: spool.record.last_scan(&spec.target).copied(),
                 is_aligned,
-                ..DiskBacklog::sent(spec.clone(), *root)
+                ..DiskBacklog::in_sync(spec.clone(), *root)
             })
         };
         let mut backlog = Backlog::new(&self.primary, newest);
@@ -123,7 +129,7 @@ impl SourceReader {
     }
 
     /// Keeps only the disks of `backlog` that the VM still has and whose indexes are usable, in the VM's disk order.
-    async fn with_usable_indexes(&self, mut backlog: Backlog) -> Result<(Backlog, Indexes), Refusal> {
+    async fn with_usable_indexes(&self, mut backlog: Backlog) -> Result<(Backlog, IndexState), Refusal> {
         let specs = self.primary.vm.disks.clone();
         let state = self.node.state();
         let vm = self.primary.vm.id;
@@ -131,7 +137,7 @@ impl SourceReader {
         let is_urgent = state.awaits_last_point(vm);
         self.sender_folder
             .run_locked(move |folder| {
-                let mut found = Indexes::Whole;
+                let mut found = IndexState::Whole;
                 let mut known = std::mem::take(&mut backlog.disks);
                 let has_same_disks = known.iter().map(|disk| &disk.spec).eq(&specs);
                 for spec in &specs {
@@ -139,17 +145,17 @@ impl SourceReader {
                     let index = if is_urgent {
                         folder.indexes()?.find(&spec.target, &disk.root)?
                     } else {
-                        folder.find_converted(&disk)?
+                        folder.find_and_convert_index(&disk)?
                     };
                     match index {
                         Some(index) if index.disk_bytes() == spec.bytes => backlog.disks.push(disk),
                         Some(_) => {}
-                        None => found = Indexes::Lost,
+                        None => found = IndexState::Lost,
                     }
                 }
-                if found == Indexes::Whole && backlog.disks.len() < specs.len() {
-                    found = Indexes::Reshaped;
-                } else if found == Indexes::Whole && backlog.is_saved && !has_same_disks {
+                if found == IndexState::Whole && backlog.disks.len() < specs.len() {
+                    found = IndexState::Reshaped;
+                } else if found == IndexState::Whole && backlog.is_saved && !has_same_disks {
                     backlog.save(folder)?;
                 }
                 Ok((backlog, found))
@@ -158,106 +164,112 @@ impl SourceReader {
     }
 
     /// Creates an all-zero index for the disk `spec`, and returns an empty backlog based on it.
-    pub(super) async fn without_data(&self, spec: &DiskSpec) -> Result<DiskBacklog, Refusal> {
+    pub(super) async fn zeroed_disk_backlog(&self, spec: &DiskSpec) -> Result<DiskBacklog, Refusal> {
         let spec = spec.clone();
         self.sender_folder
             .run_locked(move |folder| {
                 let _room = folder.reserve_empty_index(&spec)?;
                 let root = folder.indexes()?.keep_zeroes(&spec.target, spec.bytes)?;
-                Ok(DiskBacklog::sent(spec, root))
+                Ok(DiskBacklog::in_sync(spec, root))
             })
             .await
     }
 
     /// Adds each missing disk to `backlog` with an all-zero index. Saves the backlog, which deletes their old indexes.
-    async fn with_all_disks(
+    async fn add_missing_disks(
         &self,
         mut backlog: Backlog,
-        replaced: &Replaced,
+        replaced: &ReplacedDisks,
         session: &mut Session,
     ) -> Result<Backlog, SessionError> {
-        left_out::fault_of_others(&self.primary, &self.report()?).map_or(Ok(()), Err)?;
+        left_out::blocking_error(&self.primary, &self.vm_report()?).map_or(Ok(()), Err)?;
         let reads_by_instants = self.node.vms.abilities().await?.reads_by_instants;
-        for (place, spec) in self.primary.vm.disks.iter().enumerate() {
+        for (position, spec) in self.primary.vm.disks.iter().enumerate() {
             if backlog.disks.iter().any(|disk| disk.spec == *spec) {
                 continue;
             }
-            let mut disk = self.without_data(spec).await?;
-            if is_new_there(session, spec).await? {
+            let mut disk = self.zeroed_disk_backlog(spec).await?;
+            if is_new_to_replica(session, spec).await? {
                 disk.left = Blocks::all(spec.bytes);
-                disk.is_replaced = session.lists_points();
+                disk.is_replaced = session.has_points();
                 backlog.in_round = true;
             } else {
                 disk.is_aligned = false;
                 disk.unread_from = Some(0);
                 // Parts from another sender may have replaced the disk. There is no way to tell, so assume they did.
-                let has_parts = session.lists_points() && session.newest.is_some_and(|top| top.is_part());
+                let has_parts = session.has_points() && session.newest.is_some_and(|top| top.is_part());
                 disk.is_replaced = replaced.get(&spec.target).copied().unwrap_or(has_parts);
             }
-            backlog.disks.insert(place, disk);
+            backlog.disks.insert(position, disk);
             backlog.needs_mark = reads_by_instants;
         }
         // Without an existing recovery point, send the differences in parts rather than hold a view of the VM open.
-        backlog.in_round |= !session.lists_points();
+        backlog.in_round |= !session.has_points();
         Ok(self.sender_folder.run_locked(move |folder| backlog.save(folder).map(|()| backlog)).await?)
     }
 
     /// Records the reason for an upcoming resync. Fails if the resync must wait for the `auto_resync` window.
-    fn record_comparison(&self, session: &Session, indexes: Indexes) -> Result<(), Refusal> {
-        let (acknowledged, new_home) = {
-            let figures = self.reporter.figures.borrow();
-            let acknowledged = figures.acknowledged.as_ref();
-            let sent_last = figures.unconfirmed.as_ref().or(acknowledged);
+    fn record_resync(&self, session: &Session, indexes: IndexState) -> Result<(), Refusal> {
+        let (acknowledged, has_new_holder) = {
+            let status = self.reporter.status.borrow();
+            let acknowledged = status.acknowledged.as_ref();
+            let sent_last = status.unconfirmed.as_ref().or(acknowledged);
             let elsewhere = |receiver| sent_last.is_some_and(|point| !point.copies.contains(receiver));
             let tip = acknowledged.map(|point| Tip { sequence: point.sequence, root: point.root });
-            (tip, figures.receiver.as_ref().is_some_and(elsewhere))
+            (tip, status.receiver.as_ref().is_some_and(elsewhere))
         };
-        let asked = self.primary.resync.is_some_and(|asked| self.reporter.tally.is_to_resync(asked));
-        let (newest, comparable, listed) = (session.newest, session.comparable, session.lists_points());
-        let because = resync::because(asked, acknowledged, newest, comparable, new_home, listed, indexes);
-        let Some(because) = because else { return Ok(()) };
+        let requested =
+            self.primary.resync.is_some_and(|requested| self.reporter.counters.is_resync_pending(requested));
+        let (newest, comparable, listed) = (session.newest, session.comparable, session.has_points());
+        let reason =
+            resync::resync_reason(requested, acknowledged, newest, comparable, has_new_holder, listed, indexes);
+        let Some(reason) = reason else { return Ok(()) };
         let now = self.node.outside.clock.wall();
         let window = self.node.state().resolved_settings().auto_resync;
-        let (name, why) = (&self.primary.vm.name, because.sentence());
-        if because.waits() && self.destination.has_resync_window() && !resync::resync_due(now, window) {
+        let (name, why) = (&self.primary.vm.name, reason.description());
+        if reason.waits_for_window()
+            && self.destination.has_resync_window()
+            && !resync::is_in_resync_window(now, window)
+        {
             let message = format!(
                 "{name} needs a resync because {why}; replication is on hold until auto_resync={window} allows it"
             );
             return Err(Refusal::new(Class::Refused, Code::ResyncRequired.word(), message)
                 .remedy(format!("to start the resync now, run `landfall vm resync {}`", self.primary.vm.id)));
         }
-        let compared = Compared { code: because.code().to_owned(), message: why.to_owned(), at: now };
-        self.reporter.figures.send_modify(|figures| figures.compared = Some(compared));
+        let compared = Compared { code: reason.code().to_owned(), message: why.to_owned(), at: now };
+        self.reporter.status.send_modify(|status| status.compared = Some(compared));
         let message = format!("{name} is being resynced because {why}");
         let event = Happening::info("resync", message).vm(self.primary.vm.id).node(&self.node.name);
-        self.node.events.record(event.with("because", because.code()));
+        self.node.events.record(event.with("because", reason.code()));
         Ok(())
     }
 
     /// Adds the pre-copy's traffic and resync to the statistics of the first sender after a reversal.
-    fn follow_ahead(&self, session: &Session) -> Result<(), Refusal> {
-        let Some(traffic) = self.sender_folder.traffic_ahead.lock().take_if(|_| self.destination.is_peer()) else {
+    fn inherit_precopy_statistics(&self, session: &Session) -> Result<(), Refusal> {
+        let Some(traffic) = self.sender_folder.precopy_traffic.lock().take_if(|_| self.destination.is_peer()) else {
             return Ok(());
         };
-        self.reporter.tally.count_traffic(traffic.sent_bytes, traffic.wire_bytes);
-        self.record_comparison(session, Indexes::Whole)
+        self.reporter.counters.count_traffic(traffic.sent_bytes, traffic.wire_bytes);
+        self.record_resync(session, IndexState::Whole)
     }
 }
 
 /// Returns true if the replica host does not know `disk`, and therefore treats it as all zeroes.
-pub(super) async fn is_new_there(session: &mut Session, disk: &DiskSpec) -> Result<bool, SessionError> {
+pub(super) async fn is_new_to_replica(session: &mut Session, disk: &DiskSpec) -> Result<bool, SessionError> {
     if session.newest.is_none() && !session.comparable {
         return Ok(true);
     }
     let first_block = Question { node_bytes: BLOCK_BYTES as u32, first: 0, count: 1 };
-    Ok(session.lacks_only_zeroes() && session.compare(&disk.target, &[first_block]).await?.iter().all(Vec::is_empty))
+    Ok(session.treats_missing_as_zero()
+        && session.fetch_hashes(&disk.target, &[first_block]).await?.iter().all(Vec::is_empty))
 }
 
 /// Returns an error if an image that was raw is now reported in another format at the same path.
 ///
 /// After a migration, the new node may have probed the format, and the guest controls what a probe finds. The old
 /// node's VM service does not probe.
-pub(crate) fn format_change(before: &VmSpec, now: &VmSpec) -> Option<Refusal> {
+pub(crate) fn format_change_error(before: &VmSpec, now: &VmSpec) -> Option<Refusal> {
     let was_raw = |image: &&LaunchImage| {
         let is_same = |old: &LaunchImage| old.raw && old.target == image.target && old.path == image.path;
         !image.raw && before.launch.images.iter().any(is_same)

@@ -20,32 +20,38 @@ use crate::node::blocking::blocking;
 use crate::node::question;
 use crate::node::targets::control_target;
 use crate::send::destination::Destination;
-use crate::send::spool::folder::lost_index;
+use crate::send::spool::folder::lost_index_error;
 use crate::send::spool::record::PointContent;
 use crate::send::spool::{Spool, disk_space};
 
 /// The timeout for one index request.
-const DEADLINE: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl SourceReader {
     /// Fetches the indexes of the replica's `newest` point if another node sent it, and returns true on success. This
     /// is tried only before the first cycle, because a later resync is intentional.
-    pub(super) async fn borrow_indexes(&mut self, spool: &mut Spool, newest: Option<Tip>) -> Result<bool, Refusal> {
-        let own = spool.record.acknowledged.as_ref().map(|content| content.tip.root);
-        let to_compare = self.primary.resync.is_some_and(|asked| self.reporter.tally.is_to_resync(asked));
-        let missing =
-            newest.filter(|newest| !self.borrowed && !to_compare && !newest.is_part() && own != Some(newest.root));
+    pub(super) async fn fetch_missing_indexes(
+        &mut self,
+        spool: &mut Spool,
+        newest: Option<Tip>,
+    ) -> Result<bool, Refusal> {
+        let known_root = spool.record.acknowledged.as_ref().map(|content| content.tip.root);
+        let is_resync_pending =
+            self.primary.resync.is_some_and(|position| self.reporter.counters.is_resync_pending(position));
+        let missing = newest.filter(|newest| {
+            !self.tried_index_fetch && !is_resync_pending && !newest.is_part() && known_root != Some(newest.root)
+        });
         if let (Some(_), Destination::LocalReplica) = (missing, &self.destination) {
-            self.take_indexes(spool).await?;
-            self.borrowed = true;
+            self.import_replica_indexes(spool).await?;
+            self.tried_index_fetch = true;
             return Ok(spool.record.acknowledged.is_some());
         }
-        self.borrowed = true;
+        self.tried_index_fetch = true;
         let Some(tip) = missing else { return Ok(false) };
-        if !self.node.vms.abilities().await.is_ok_and(|able| able.reads_by_instants) {
+        if !self.node.vms.abilities().await.is_ok_and(|abilities| abilities.reads_by_instants) {
             return Ok(false);
         }
-        match self.fetch(tip.root).await {
+        match self.fetch_indexes(tip.root).await {
             Ok(disks) => {
                 spool.record.scans.clear();
                 spool.record.acknowledged = Some(PointContent { tip, disks });
@@ -58,66 +64,78 @@ impl SourceReader {
         }
     }
 
-    async fn fetch(&self, content: Root) -> Result<Vec<(DiskTarget, Root)>, String> {
+    async fn fetch_indexes(&self, content: Root) -> Result<Vec<(DiskTarget, Root)>, String> {
         let state = self.node.state();
         let others = state.members.values().filter(|member| !member.witness && member.id != self.node.me);
-        let ask = |from: Target| {
-            Box::pin(async move { self.ask(&from, IndexRequest::Roots(content)).await.map(|roots| (from, roots)) })
+        let request_roots = |from: Target| {
+            Box::pin(
+                async move { self.request_index(&from, IndexRequest::Roots(content)).await.map(|roots| (from, roots)) },
+            )
         };
-        let asked: Vec<_> = others.filter_map(|member| control_target(&state, member.id)).map(ask).collect();
-        if asked.is_empty() {
+        let requests: Vec<_> =
+            others.filter_map(|member| control_target(&state, member.id)).map(request_roots).collect();
+        if requests.is_empty() {
             return Err("there is no other host".to_owned());
         }
-        let (from, IndexAnswer::Roots(roots)) = select_ok(asked).await?.0 else { return Err(unexpected()) };
+        let (from, IndexAnswer::Roots(roots)) = select_ok(requests).await?.0 else {
+            return Err(unexpected_answer_error());
+        };
         let disks: Vec<_> = self.primary.vm.disks.iter().cloned().zip(roots.iter().map(|(_, root)| *root)).collect();
         if content_root_of(&disks) != content {
             return Err("the VM's disks have changed since they were indexed".to_owned());
         }
         for (disk, root) in disks {
-            self.fetch_disk(&from, disk, root).await?;
+            self.fetch_disk_index(&from, disk, root).await?;
         }
         Ok(roots)
     }
 
-    async fn fetch_disk(&self, from: &Target, disk: DiskSpec, root: Root) -> Result<(), String> {
+    async fn fetch_disk_index(&self, from: &Target, disk: DiskSpec, root: Root) -> Result<(), String> {
         let (sender_folder, spec) = (self.sender_folder.clone(), disk.clone());
         let begun = blocking(move || {
-            let turn = sender_folder.enter();
+            let guard = sender_folder.lock_blocking();
             let indexes = sender_folder.indexes()?;
-            Ok((indexes.begin(&spec.target, spec.bytes)?, indexes, turn))
+            Ok((indexes.begin(&spec.target, spec.bytes)?, indexes, guard))
         });
         // Keep the writer and the folder lock together, so that the lock is held even if this sender is aborted.
-        let (mut open, mut next) = (begun.await.map_err(|refusal| refusal.message)?, Some(0));
+        let (mut locked_writer, mut next) = (begun.await.map_err(|refusal| refusal.message)?, Some(0));
         while let Some(first) = next {
-            let asked = IndexRequest::Regions { disk: disk.target.clone(), root, first };
-            let IndexAnswer::Regions(part) = self.ask(from, asked).await? else { return Err(unexpected()) };
+            let request = IndexRequest::Regions { disk: disk.target.clone(), root, first };
+            let IndexAnswer::Regions(part) = self.request_index(from, request).await? else {
+                return Err(unexpected_answer_error());
+            };
             let (folder, target) = (self.sender_folder.clone(), disk.target.clone());
             let pushed = blocking(move || {
-                let _room = folder.reserve_index(&target, part.blocks.len() as u64 * disk_space::DATA_FOR_A_BYTE)?;
-                open.0.push_part(first, &part).map(|next| (open, next))
+                let _reservation =
+                    folder.reserve_index(&target, part.blocks.len() as u64 * disk_space::DATA_PER_INDEX_BYTE)?;
+                locked_writer.0.push_part(first, &part).map(|next| (locked_writer, next))
             });
-            (open, next) = pushed.await.map_err(|refusal| refusal.message)?;
+            (locked_writer, next) = pushed.await.map_err(|refusal| refusal.message)?;
         }
         let kept = blocking(move || {
-            let (writer, indexes, _turn) = open;
-            if writer.finish()? == root { indexes.keep(&disk.target, &root) } else { Err(lost_index(&disk.target)) }
+            let (writer, indexes, _guard) = locked_writer;
+            if writer.finish()? == root {
+                indexes.keep(&disk.target, &root)
+            } else {
+                Err(lost_index_error(&disk.target))
+            }
         });
         kept.await.map_err(|refusal| refusal.message)
     }
 
-    async fn ask(&self, from: &Target, asked: IndexRequest) -> Result<IndexAnswer, String> {
-        let reply = question::index(self.primary.vm.id, asked).ask(&self.node.calls, from, DEADLINE).await;
+    async fn request_index(&self, from: &Target, request: IndexRequest) -> Result<IndexAnswer, String> {
+        let reply = question::index(self.primary.vm.id, request).ask(&self.node.calls, from, REQUEST_TIMEOUT).await;
         reply.map_err(|error| error.to_string())?.map_err(|refusal| refusal.message)
     }
 
     /// Copies the indexes of the newest recovery point from the local replica.
-    pub(super) async fn take_indexes(&self, spool: &mut Spool) -> Result<(), Refusal> {
+    pub(super) async fn import_replica_indexes(&self, spool: &mut Spool) -> Result<(), Refusal> {
         let state = self.node.state();
         let Some(replica) = state.replicas.get(&self.primary.vm.id) else { return Ok(()) };
-        let (mut store, sender_folder) = (self.replicas.forked(replica).await?, self.sender_folder.clone());
+        let (mut store, sender_folder) = (self.replicas.lock_with_fork(replica).await?, self.sender_folder.clone());
         let newest = blocking(move || {
-            let _turn = sender_folder.enter();
-            sender_folder.take_indexes(&mut store)
+            let _guard = sender_folder.lock_blocking();
+            sender_folder.import_indexes(&mut store)
         });
         spool.record.scans.clear();
         spool.record.acknowledged = newest.await?.map(|point| PointContent {
@@ -128,6 +146,6 @@ impl SourceReader {
     }
 }
 
-fn unexpected() -> String {
+fn unexpected_answer_error() -> String {
     "the answer does not match the request".to_owned()
 }

@@ -28,23 +28,23 @@ fn faulty_new_disks(primary: &Primary, report: &VmReport) -> Option<(Vec<DiskTar
 }
 
 /// Returns the reason why a new disk is skipped. Replication continues, but the VM must not be shown as healthy.
-pub(crate) fn reason(primary: &Primary, report: &VmReport) -> Option<Refusal> {
+pub(crate) fn skip_reason(primary: &Primary, report: &VmReport) -> Option<Refusal> {
     faulty_new_disks(primary, report).map(|(_, fault)| fault)
 }
 
 /// Returns the disks that are excluded or skipped.
-pub(crate) fn unsent(primary: &Primary, report: &VmReport) -> Vec<DiskTarget> {
+pub(crate) fn unsent_disks(primary: &Primary, report: &VmReport) -> Vec<DiskTarget> {
     let left_out = faulty_new_disks(primary, report).map(|(disks, _)| disks).unwrap_or_default();
     [primary.excluded.clone(), left_out].concat()
 }
 
 /// Returns the error, if any, that blocks replication of the disks that are neither excluded nor skipped.
-pub(crate) fn fault_of_others(primary: &Primary, report: &VmReport) -> Option<Refusal> {
-    fault_of_sent(report.fault.clone(), &unsent(primary, report), &primary.vm)
+pub(crate) fn blocking_error(primary: &Primary, report: &VmReport) -> Option<Refusal> {
+    fault_of_sent(report.fault.clone(), &unsent_disks(primary, report), &primary.vm)
 }
 
 /// Returns the error that blocks a move because the VM would arrive without a disk that is skipped for `reason`.
-pub(crate) fn obstacle(primary: &Primary, reason: &Refusal) -> Refusal {
+pub(crate) fn move_blocked_error(primary: &Primary, reason: &Refusal) -> Refusal {
     let vm = primary.vm.id;
     let message = format!(
         "{} would move without a disk, because that disk is not replicated: {}",

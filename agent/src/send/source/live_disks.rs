@@ -29,18 +29,18 @@ use landfall_vm::service::{FreezeMethod, VmReport};
 use landfall_vm::standstill::Standstill;
 
 use super::disk::busy_wait::BusyWait;
-use super::disk::slices::{Origin, Reading, Slices, changed, open_at};
-use super::marks::end_marked;
+use super::disk::slices::{DiskReader, ReadMethod, SliceReader, dirty_blocks, open_disk_view};
+use super::marks::release_with_new_mark;
 use crate::codes;
 use crate::node::{Node, zeroes};
-use crate::send::spool::folder::lost_index;
+use crate::send::spool::folder::lost_index_error;
 
 /// The subfolder of the VM's sender folder that holds these indexes and the spool.
-pub(crate) const FOLDER: &str = "live";
+pub(crate) const LIVE_FOLDER: &str = "live";
 /// The maximum size of the spool, and normally of the data read from a single view.
-const SPOOL_BYTES: u64 = 1 << 30;
+const SPOOL_MAX_BYTES: u64 = 1 << 30;
 /// The maximum number of catch-up passes in slices. After that, all remaining data is read from a single view.
-const PASSES: u32 = 3;
+const MAX_PASSES: u32 = 3;
 
 pub(crate) type SharedDisks = Arc<tokio::sync::Mutex<LiveDisks>>;
 
@@ -48,7 +48,7 @@ struct LiveDisk {
     spec: DiskSpec,
     /// The root hash of the disk's index.
     root: Root,
-    origin: Origin,
+    method: ReadMethod,
     /// The blocks that may differ from the index, not counting those in the current dirty bitmap.
     unread: Blocks,
     /// Maps the disk offset of each spooled leaf to its offset in the spool file.
@@ -63,7 +63,7 @@ pub(crate) struct LiveDisks {
     mark: Option<Mark>,
     spool: Option<File>,
     /// The number and open reader of the most recently read disk.
-    open: Option<(u16, Box<Slices>)>,
+    reader: Option<(u16, Box<SliceReader>)>,
     /// The point in time that the indexes describe, or `None` while they are inconsistent.
     pub(crate) offered: Option<OfferedPoint>,
     /// Whether `offered` has not yet been served in any round.
@@ -71,9 +71,9 @@ pub(crate) struct LiveDisks {
 }
 
 /// An extent sink that discards its data, and aborts the scan once the VM's failback has ended.
-struct UntilEnded(Node, VmId);
+struct CancellationSink(Node, VmId);
 
-impl ExtentSink for UntilEnded {
+impl ExtentSink for CancellationSink {
     fn extent(&mut self, _: Extent) -> Result<(), Refusal> {
         Ok(())
     }
@@ -89,7 +89,7 @@ impl ExtentSink for UntilEnded {
 
 impl LiveDisk {
     fn index(&self, indexes: &IndexFolder) -> Result<HashIndex, Refusal> {
-        indexes.find_to_update(&self.spec.target, &self.root)?.ok_or_else(|| lost_index(&self.spec.target))
+        indexes.find_to_update(&self.spec.target, &self.root)?.ok_or_else(|| lost_index_error(&self.spec.target))
     }
 
     /// Updates the index with the unread leaves of `content`. Performs blocking I/O.
@@ -97,10 +97,10 @@ impl LiveDisk {
         &mut self,
         indexes: &IndexFolder,
         content: &dyn Readable,
-        sink: &mut UntilEnded,
+        sink: &mut CancellationSink,
     ) -> Result<(), Refusal> {
         let mut offset = 0;
-        while let ranges = self.unread.batch(offset, 16 * SPOOL_BYTES, LEAF_BYTES)
+        while let ranges = self.unread.batch(offset, 16 * SPOOL_MAX_BYTES, LEAF_BYTES)
             && let Some(last) = ranges.last()
         {
             let index = self.index(indexes)?;
@@ -123,27 +123,27 @@ impl LiveDisks {
     }
 
     /// Closes the open reader, so that another point-in-time view can be taken. Performs blocking I/O.
-    pub(crate) fn release(&mut self) {
-        self.open.take().into_iter().for_each(|(_, reading)| reading.close());
+    pub(crate) fn close_reader(&mut self) {
+        self.reader.take().into_iter().for_each(|(_, reader)| reader.close());
     }
 
     /// Advances the indexes to a new point-in-time view. Performs blocking I/O; the first call reads the disks in full.
     pub(crate) fn refresh(&mut self, node: &Node, vm: VmSpec, report: &VmReport) -> Result<OfferedPoint, Refusal> {
-        self.release();
+        self.close_reader();
         self.offered = None;
         let indexes = self.indexes()?;
         let mut known = std::mem::take(&mut self.disks);
         for spec in vm.disks.iter().cloned() {
-            let same =
+            let existing =
                 known.extract_if(.., |disk| disk.spec == spec).next().filter(|disk| disk.index(&indexes).is_ok());
-            self.disks.push(match same {
+            self.disks.push(match existing {
                 Some(disk) => disk,
                 None => {
-                    zeroes::check(node, &spec)?;
-                    let origin = wait(Origin::of(node, report, &spec, BusyWait::default()))?;
+                    zeroes::check_local(node, &spec)?;
+                    let method = wait(ReadMethod::for_disk(node, report, &spec, BusyWait::default()))?;
                     LiveDisk {
                         root: indexes.keep_zeroes(&spec.target, spec.bytes)?,
-                        origin,
+                        method,
                         unread: Blocks::all(spec.bytes),
                         spooled: BTreeMap::new(),
                         spec,
@@ -165,35 +165,35 @@ impl LiveDisks {
     /// Updates the indexes until they are consistent with one view. Returns the view's time and whether the VM was off.
     /// Performs blocking I/O.
     fn catch_up(&mut self, node: &Node, vm: &VmSpec, indexes: &IndexFolder) -> Result<(UnixMillis, bool), Refusal> {
-        let mut sink = UntilEnded(node.clone(), vm.id);
+        let mut sink = CancellationSink(node.clone(), vm.id);
         let service = node.vms.service()?;
         let mut passes = 0;
         loop {
             let begin = || Standstill::begin(service, vm.id, &vm.disks, Asked::since(self.mark));
-            let (standstill, instant) = wait(BusyWait::default().until_free(begin))?;
+            let (standstill, instant) = wait(BusyWait::default().retry_while_busy(begin))?;
             let taken_at = node.outside.clock.wall();
             for disk in &mut self.disks {
-                let source = open_at(&instant.frozen.images, &instant.views, &disk.spec)?;
+                let source = open_disk_view(&instant.frozen.images, &instant.views, &disk.spec)?;
                 disk.unread.join(
-                    &changed(&source, &instant.views, &disk.spec)?.unwrap_or_else(|| Blocks::all(disk.spec.bytes)),
+                    &dirty_blocks(&source, &instant.views, &disk.spec)?.unwrap_or_else(|| Blocks::all(disk.spec.bytes)),
                 );
             }
-            let is_closing = passes == PASSES
-                || self.disks.iter().map(|disk| disk.unread.bytes_in(LEAF_BYTES)).sum::<u64>() <= SPOOL_BYTES;
-            if is_closing {
+            let is_final = passes == MAX_PASSES
+                || self.disks.iter().map(|disk| disk.unread.bytes_in(LEAF_BYTES)).sum::<u64>() <= SPOOL_MAX_BYTES;
+            if is_final {
                 self.read_instant(indexes, &instant, &mut sink)?;
             }
             // Keep the old mark in case the VM service's reply is lost.
-            self.mark = Some(wait(end_marked(node, standstill, self.mark))?);
+            self.mark = Some(wait(release_with_new_mark(node, standstill, self.mark))?);
             for disk in &mut self.disks {
-                if !is_closing {
-                    let reading = disk.origin.open()?;
-                    disk.hash_unread(indexes, &reading, &mut sink)?;
-                    reading.close();
+                if !is_final {
+                    let reader = disk.method.open()?;
+                    disk.hash_unread(indexes, &reader, &mut sink)?;
+                    reader.close();
                 }
                 disk.unread = Blocks::default();
             }
-            if is_closing {
+            if is_final {
                 return Ok((taken_at, instant.frozen.method == FreezeMethod::Off));
             }
             passes += 1;
@@ -201,9 +201,14 @@ impl LiveDisks {
     }
 
     /// Hashes the unread leaves at `instant`, and spools as many as fit. Performs blocking I/O.
-    fn read_instant(&mut self, indexes: &IndexFolder, instant: &Instant, sink: &mut UntilEnded) -> Result<(), Refusal> {
+    fn read_instant(
+        &mut self,
+        indexes: &IndexFolder,
+        instant: &Instant,
+        sink: &mut CancellationSink,
+    ) -> Result<(), Refusal> {
         let path = self.folder.join("spool");
-        let failed = |error| fault("write", &path, &error);
+        let write_error = |error| fault("write", &path, &error);
         let spool = self.spool.insert(
             File::options()
                 .read(true)
@@ -212,29 +217,29 @@ impl LiveDisks {
                 .truncate(true)
                 .mode(0o600)
                 .open(&path)
-                .map_err(failed)?,
+                .map_err(write_error)?,
         );
         // Leave space for the guest, which may use the same file system. A stopped VM needs no spool.
-        let most = if instant.frozen.method == FreezeMethod::Off {
+        let max_bytes = if instant.frozen.method == FreezeMethod::Off {
             0
         } else {
-            (room::available(&self.folder)? / 8).min(SPOOL_BYTES)
+            (room::available(&self.folder)? / 8).min(SPOOL_MAX_BYTES)
         };
         let mut end = 0;
         for disk in &mut self.disks {
-            let source = open_at(&instant.frozen.images, &instant.views, &disk.spec)?;
+            let source = open_disk_view(&instant.frozen.images, &instant.views, &disk.spec)?;
             disk.hash_unread(indexes, &source, sink)?;
             disk.spooled.clear();
             let leaves = disk
                 .unread
-                .batch(0, most - end, LEAF_BYTES)
+                .batch(0, max_bytes - end, LEAF_BYTES)
                 .into_iter()
                 .flat_map(|range| range.step_by(LEAF_BYTES as usize));
-            for offset in leaves.take(((most - end) / LEAF_BYTES) as usize) {
+            for offset in leaves.take(((max_bytes - end) / LEAF_BYTES) as usize) {
                 let mut data = vec![0; LEAF_BYTES.min(disk.spec.bytes - offset) as usize];
                 if source.run_at(offset, data.len() as u64)? != (Stretch { hole: true, length: data.len() as u64 }) {
                     source.read_at(offset, &mut data)?;
-                    spool.write_all_at(&data, end).map_err(failed)?;
+                    spool.write_all_at(&data, end).map_err(write_error)?;
                     disk.spooled.insert(offset, end);
                     end += LEAF_BYTES;
                 }
@@ -251,15 +256,15 @@ impl RoundSource for LiveDisks {
     }
 
     fn blocks(&mut self, number: u16, known: &[KnownLeaf]) -> Result<Vec<Extent>, Refusal> {
-        if self.open.as_ref().is_some_and(|(open, _)| *open != number) {
-            self.release();
+        if self.reader.as_ref().is_some_and(|(open, _)| *open != number) {
+            self.close_reader();
         }
         let disk =
             self.disks.get(usize::from(number)).ok_or_else(|| Refusal::not_found("disk", &number.to_string()))?;
-        let (_, reading) = match &mut self.open {
+        let (_, reader) = match &mut self.reader {
             Some(open) => open,
-            closed => match disk.origin.open()? {
-                Reading::Slices(slices) => closed.insert((number, slices)),
+            closed => match disk.method.open()? {
+                DiskReader::Slices(slices) => closed.insert((number, slices)),
                 image => {
                     return differing_blocks(number, disk.spec.bytes, known, |offset, data| {
                         image.read_at(offset, data)
@@ -269,10 +274,10 @@ impl RoundSource for LiveDisks {
         };
         differing_blocks(number, disk.spec.bytes, known, |offset, data| {
             match disk.spooled.get(&offset).zip(self.spool.as_ref()) {
-                Some((place, spool)) => {
-                    spool.read_exact_at(data, *place).map_err(|error| fault("read", &self.folder, &error))
+                Some((spool_offset, spool)) => {
+                    spool.read_exact_at(data, *spool_offset).map_err(|error| fault("read", &self.folder, &error))
                 }
-                None => reading.read(&mut |source| source.read_at(offset, data)),
+                None => reader.read(&mut |source| source.read_at(offset, data)),
             }
         })
     }

@@ -16,24 +16,28 @@ pub(crate) async fn set_mark(node: &Node, vm: VmId, keep: Option<Mark>) -> Resul
         return Ok(None);
     }
     let (standstill, _) = Standstill::slice(node.vms.service()?, vm).await?;
-    end_marked(node, standstill, keep).await.map(Some)
+    release_with_new_mark(node, standstill, keep).await.map(Some)
 }
 
 /// Releases a point-in-time view that yields no recovery point, and starts a dirty bitmap under a new random mark.
-pub(crate) async fn end_marked(node: &Node, standstill: Standstill, keep: Option<Mark>) -> Result<Mark, Refusal> {
-    let mut number = Root([0; 32]);
-    node.outside.random.fill(&mut number.0);
-    standstill.end_as(Mark(number), keep).await?;
-    Ok(Mark(number))
+pub(crate) async fn release_with_new_mark(
+    node: &Node,
+    standstill: Standstill,
+    keep: Option<Mark>,
+) -> Result<Mark, Refusal> {
+    let mut mark_id = Root([0; 32]);
+    node.outside.random.fill(&mut mark_id.0);
+    standstill.end_as(Mark(mark_id), keep).await?;
+    Ok(Mark(mark_id))
 }
 
 /// Starts change tracking before `vm` boots, so that its first cycle reads only what the guest has written.
 pub(crate) async fn track_from_start(node: &Node, vm: VmId, run: &RunFolder) -> Result<(), Refusal> {
-    track_as(node, vm, run.point().tip().root, || run.is_unwritten()).await
+    track_from_root(node, vm, run.point().tip().root, || run.is_unwritten()).await
 }
 
 /// Starts change tracking from the content `root`, provided that the VM is off and its disks `are_unwritten`.
-pub(crate) async fn track_as(
+pub(crate) async fn track_from_root(
     node: &Node,
     vm: VmId,
     root: Root,
@@ -44,8 +48,8 @@ pub(crate) async fn track_as(
     }
     let (standstill, instant) = Standstill::slice(node.vms.service()?, vm).await?;
     // Check again, because the VM may have been started in the meantime.
-    let is_its_point = instant.frozen.method == FreezeMethod::Off && are_unwritten();
-    match is_its_point {
+    let matches_root = instant.frozen.method == FreezeMethod::Off && are_unwritten();
+    match matches_root {
         true => standstill.end_as(Mark(root), None).await.map(drop),
         false => standstill.end().await.map(drop),
     }

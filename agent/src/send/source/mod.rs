@@ -25,23 +25,23 @@ use landfall_vm::service::Frozen;
 use parking_lot::Mutex;
 use tokio::sync::OwnedSemaphorePermit;
 
-use self::disk::direct_reads::Offered;
-use self::disk::reading_order::ReadingOrder;
-use self::instant::disk_identity::Announcement;
-use self::instant::outdated_disks::Outdated;
-use crate::decide::send::application::History;
-use crate::decide::send::patience::Patience;
-use crate::decide::send::rounds::Rounds;
-use crate::decide::send::sharing::Sharing;
+use self::disk::direct_reads::DirectDisks;
+use self::disk::reading_order::ResyncQueue;
+use self::instant::disk_identity::DiskAnnouncement;
+use self::instant::outdated_disks::OutdatedDisks;
+use crate::decide::send::application::FreezeHistory;
+use crate::decide::send::patience::ViewTimeout;
+use crate::decide::send::rounds::RoundHistory;
+use crate::decide::send::sharing::DutyCycle;
 use crate::node::Node;
 use crate::replica_host::replicas::Replicas;
 use crate::send::context::SenderContext;
 use crate::send::destination::Destination;
 use crate::send::spool::folder::SenderFolder;
 use crate::send::statistics::Reporter;
-use crate::send::transport::frames::Packaging;
+use crate::send::transport::frames::ExtentEncoding;
 use crate::send::transport::session::SessionError;
-use crate::send::transport::transfer_slots::Transfers;
+use crate::send::transport::transfer_slots::TransferSlots;
 
 /// The data that a sender reads.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -55,9 +55,9 @@ pub(crate) enum SourceKind {
 /// The queues in which the senders of this host wait before they read whole disks.
 pub(crate) struct ReadQueues {
     /// The slots for initial replications.
-    pub copies: Transfers,
+    pub initial_slots: TransferSlots,
     /// The queue of resyncs.
-    pub reading_order: ReadingOrder,
+    pub resync_queue: ResyncQueue,
 }
 
 /// Reads one VM's changes, and remembers from one attempt to the next how its disks can be read.
@@ -74,31 +74,31 @@ pub(crate) struct SourceReader {
     sender_folder: SenderFolder,
     reporter: Reporter,
     /// Whether a requested point needs the guest to be frozen in this cycle.
-    pub is_freeze_asked: bool,
+    pub is_freeze_requested: bool,
     /// Whether the single opportunity to fetch indexes from another host or the local replica has passed.
-    borrowed: bool,
+    tried_index_fetch: bool,
     /// The root hash of the last captured point, if change tracking was active for it.
-    tracked: Option<Root>,
+    tracked_root: Option<Root>,
     /// Set if this host's disks were found to be older than the replica.
-    outdated: Option<Outdated>,
+    outdated: Option<OutdatedDisks>,
     /// The latest disk identities for the destination.
-    announcement: Option<Announcement>,
+    announcement: Option<DiskAnnouncement>,
     /// The recent attempts at application-consistent points.
-    application: History,
+    freeze_history: FreezeHistory,
     /// Decides how long a point-in-time view may be held.
-    patience: Patience,
+    hold_timeout: ViewTimeout,
     /// Decides when a backlog is small enough for one last change set.
-    rounds: Rounds,
+    rounds: RoundHistory,
     /// How extents are hashed and compressed for the current replica host.
-    packaging: Packaging,
+    encoding: ExtentEncoding,
     /// This VM's slot among the host's initial replications.
-    first_copy: Option<OwnedSemaphorePermit>,
+    initial_slot: Option<OwnedSemaphorePermit>,
     /// The state of the VM when this sender started the backlog's dirty bitmap.
-    marked: Option<Frozen>,
+    state_at_mark: Option<Frozen>,
     /// The disks that can be read directly.
-    offered: Option<Offered>,
+    direct_disks: Option<DirectDisks>,
     /// Decides the pauses between slices.
-    sharing: Arc<Mutex<Sharing>>,
+    slice_history: Arc<Mutex<DutyCycle>>,
     /// The point that is being read, for [`SourceKind::Points`].
     point: Option<Arc<PinnedPoint>>,
 }
@@ -122,39 +122,39 @@ impl SourceReader {
             queues,
             sender_folder,
             reporter,
-            is_freeze_asked: false,
-            borrowed: false,
-            tracked: None,
+            is_freeze_requested: false,
+            tried_index_fetch: false,
+            tracked_root: None,
             outdated: None,
             announcement: None,
-            application: History::default(),
-            patience: Patience::default(),
-            rounds: Rounds::default(),
-            packaging: Packaging::default(),
-            first_copy: None,
-            marked: None,
-            offered: None,
-            sharing: Arc::default(),
+            freeze_history: FreezeHistory::default(),
+            hold_timeout: ViewTimeout::default(),
+            rounds: RoundHistory::default(),
+            encoding: ExtentEncoding::default(),
+            initial_slot: None,
+            state_at_mark: None,
+            direct_disks: None,
+            slice_history: Arc::default(),
             point: None,
         }
     }
 
     /// Lets another VM start its initial replication.
-    pub(super) fn release_copy_slot(&mut self) {
-        self.first_copy = None;
+    pub(super) fn release_initial_slot(&mut self) {
+        self.initial_slot = None;
     }
 
     /// Releases the resources of an attempt that failed with `error`.
-    pub(super) fn failed(&mut self, error: &SessionError) {
-        self.first_copy = None;
+    pub(super) fn reset_after_failure(&mut self, error: &SessionError) {
+        self.initial_slot = None;
         if matches!(error, SessionError::Here(_)) {
-            self.end_reading();
+            self.clear_read_state();
         }
     }
 
     /// Clears the cached details of how to read the disks, so that the next attempt queries the VM service again.
-    fn end_reading(&mut self) {
-        self.marked = None;
-        self.offered = None;
+    fn clear_read_state(&mut self) {
+        self.state_at_mark = None;
+        self.direct_disks = None;
     }
 }

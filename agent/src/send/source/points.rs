@@ -18,14 +18,14 @@ use crate::send::spool::Spool;
 use crate::send::spool::backlog::{Backlog, DiskBacklog};
 use crate::send::transport::session::{Session, SessionError};
 
-fn not_yet(why: &str) -> Refusal {
+fn not_ready_error(why: &str) -> Refusal {
     Refusal::new(Class::Failed, codes::NOT_SENT, format!("the VM's newest recovery point cannot be sent yet: {why}"))
         .remedy("this is retried automatically; if the problem persists, run `landfall doctor`")
 }
 
 impl SourceReader {
     /// Spools the next part (batch) of the pinned recovery point, or the final change set that completes the point.
-    pub(super) async fn take_flight_of_point(
+    pub(super) async fn spool_from_point(
         &mut self,
         spool: &mut Spool,
         session: &mut Session,
@@ -33,46 +33,51 @@ impl SourceReader {
         let saved = spool.saved_backlog().await?.filter(|saved| saved.base == session.newest);
         let mut backlog = match saved.filter(|_| self.point.is_some()) {
             Some(saved) => saved,
-            None => self.begin_point(spool, session).await?,
+            None => self.pin_newest_point(spool, session).await?,
         };
         session.is_prepared = true;
-        backlog = Box::pin(self.survey(spool, session, backlog)).await?;
-        while backlog.left_bytes() > 0 && spool.flight.is_none() {
-            self.reporter.activity(Activity::Copying);
-            backlog = Box::pin(self.take_part(spool, backlog)).await?;
+        backlog = Box::pin(self.resync_backlog(spool, session, backlog)).await?;
+        while backlog.pending_bytes() > 0 && spool.in_flight.is_none() {
+            self.reporter.set_activity(Activity::Copying);
+            backlog = Box::pin(self.spool_next_part(spool, backlog)).await?;
         }
-        match self.point.clone().filter(|_| spool.flight.is_none()) {
-            Some(point) => Ok(self.close_point(spool, &backlog, &point).await?),
+        match self.point.clone().filter(|_| spool.in_flight.is_none()) {
+            Some(point) => Ok(self.complete_point(spool, &backlog, &point).await?),
             None => Ok(()),
         }
     }
 
     /// Pins the newest recovery point, and returns a backlog that assumes nothing about the destination's content.
-    async fn begin_point(&mut self, spool: &mut Spool, session: &mut Session) -> Result<Backlog, SessionError> {
+    async fn pin_newest_point(&mut self, spool: &mut Spool, session: &mut Session) -> Result<Backlog, SessionError> {
         spool.drop_backlog().await?;
         self.point = None;
         let replica = self.node.state().replicas.get(&self.primary.vm.id).cloned();
-        let mut store = self.replicas.forked(&replica.ok_or_else(|| not_yet("the VM's failover has ended"))?).await?;
+        let mut store = self
+            .replicas
+            .lock_with_fork(&replica.ok_or_else(|| not_ready_error("the VM's failover has ended"))?)
+            .await?;
         let folder = self.sender_folder.clone();
         let pinning = blocking(move || {
-            let _turn = folder.enter();
-            let newest = folder.take_indexes(&mut store)?;
+            let _guard = folder.lock_blocking();
+            let newest = folder.import_indexes(&mut store)?;
             store.pin(Some(
-                newest.ok_or_else(|| not_yet("a large batch of the VM's changes is still being saved"))?.sequence,
+                newest
+                    .ok_or_else(|| not_ready_error("a large batch of the VM's changes is still being saved"))?
+                    .sequence,
             ))
         });
         let point = pinning.await?;
         let disks = point.entry().specs();
         if !disks.iter().map(|(spec, _)| spec).eq(&self.primary.vm.disks) {
-            return Err(not_yet("the VM's disk layout changed after the point was created").into());
+            return Err(not_ready_error("the VM's disk layout changed after the point was created").into());
         }
         let mut backlog = Backlog::new(&self.primary, session.newest);
         for (spec, root) in disks {
-            let mut disk = DiskBacklog { is_aligned: false, ..DiskBacklog::sent(spec.clone(), root) };
-            if baseline::is_new_there(session, &spec).await? {
-                disk = self.without_data(&spec).await?;
+            let mut disk = DiskBacklog { is_aligned: false, ..DiskBacklog::in_sync(spec.clone(), root) };
+            if baseline::is_new_to_replica(session, &spec).await? {
+                disk = self.zeroed_disk_backlog(&spec).await?;
                 disk.left = Blocks::all(spec.bytes);
-                disk.is_replaced = session.lists_points();
+                disk.is_replaced = session.has_points();
             }
             backlog.disks.push(disk);
         }
@@ -81,26 +86,31 @@ impl SourceReader {
     }
 
     /// Spools the empty change set that turns the sent parts into a recovery point. Fails if they do not match `point`.
-    async fn close_point(&mut self, spool: &mut Spool, backlog: &Backlog, point: &PinnedPoint) -> Result<(), Refusal> {
+    async fn complete_point(
+        &mut self,
+        spool: &mut Spool,
+        backlog: &Backlog,
+        point: &PinnedPoint,
+    ) -> Result<(), Refusal> {
         let entry = point.entry();
         spool.progress = None;
         if backlog.disks.iter().map(|disk| disk.root).ne(entry.disks.iter().map(|disk| disk.root)) {
             self.point = None;
-            spool.wrong_roots += 1;
+            spool.root_mismatches += 1;
             let message = format!("recovery point {} does not match its checksum", entry.sequence);
             return Err(Refusal::new(Class::Failed, codes::DAMAGED, message).remedy(format!(
                 "run `landfall point verify {}` to check and repair the replica",
                 self.primary.vm.id
             )));
         }
-        let sequence = spool.next_point(backlog.base);
-        let of_guest = backlog.disks.iter().filter(|disk| is_disk_of_guest(disk.spec.target.as_str()));
-        let seen = of_guest.map(|disk| SeenDisk {
+        let sequence = spool.next_sequence(backlog.base);
+        let guest_disks = backlog.disks.iter().filter(|disk| is_disk_of_guest(disk.spec.target.as_str()));
+        let seen = guest_disks.map(|disk| SeenDisk {
             target: disk.spec.target.clone(),
             image: None,
             keeps_data: !disk.is_replaced,
         });
-        disk_identity::announce(&self.node, &self.primary, sequence, seen.collect()).await?;
+        disk_identity::announce_disks(&self.node, &self.primary, sequence, seen.collect()).await?;
         let change_set = ChangeSet {
             base: backlog.base,
             tip: Tip { sequence, root: entry.root },
@@ -112,9 +122,9 @@ impl SourceReader {
         };
         let sealed = change_set.clone();
         self.sender_folder
-            .run_locked(move |folder| ChangeSetWriter::create(&folder.spool(), None)?.seal(Some(&sealed)))
+            .run_locked(move |folder| ChangeSetWriter::create(&folder.spool_path(), None)?.seal(Some(&sealed)))
             .await?;
-        spool.flight = Some(change_set);
+        spool.in_flight = Some(change_set);
         Ok(())
     }
 }

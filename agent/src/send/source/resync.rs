@@ -15,9 +15,9 @@ use landfall_vm::aside::wait;
 use tokio::sync::mpsc;
 
 use super::SourceReader;
-use super::disk::direct_reads::Pass;
+use super::disk::direct_reads::DirectReadPass;
 use crate::codes;
-use crate::decide::send::rounds::CYCLE_MOST;
+use crate::decide::send::rounds::CYCLE_BYTES_MAX;
 use crate::send::spool::backlog::{Backlog, DiskBacklog};
 use crate::send::spool::folder::SenderFolder;
 use crate::send::spool::{Spool, disk_space};
@@ -25,56 +25,57 @@ use crate::send::statistics::progress::Progress;
 use crate::send::transport::session::{Session, SessionError};
 
 /// The number of bytes scanned between two checks of whether a save is due.
-const SEARCH_STEP: u64 = 1 << 30;
+const SCAN_STEP_BYTES: u64 = 1 << 30;
 /// How often a scan saves its progress.
-const SAVE_EVERY: Duration = Duration::from_secs(10);
+const SAVE_INTERVAL: Duration = Duration::from_secs(10);
 /// Bytes that can be hashed per byte of disk space. Hashes take 1/128 of the data, in both the update log and the
 /// index.
-const HASHED_FOR_A_BYTE: u64 = 64;
+const DATA_PER_RESERVED_BYTE: u64 = 64;
 
-fn ended() -> Refusal {
+fn session_ended_error() -> Refusal {
     Refusal::new(Class::Failed, codes::SESSION_ENDED, "the connection to the replica host was closed")
 }
 
 impl SourceReader {
     /// Resyncs `backlog`, so that each index matches the replica and `left` holds every block that differs.
-    pub(super) async fn survey(
+    pub(super) async fn resync_backlog(
         &mut self,
         spool: &mut Spool,
         session: &mut Session,
         mut backlog: Backlog,
     ) -> Result<Backlog, SessionError> {
         if backlog.unread_bytes() > 0 {
-            backlog = self.read_unread(spool, backlog).await?;
+            backlog = self.scan_unread_disks(spool, backlog).await?;
         }
-        while let Some(place) = backlog.disks.iter().position(|disk| !disk.is_aligned) {
-            self.reporter.activity(Activity::Comparing);
-            backlog = self.align(spool, session, backlog, place).await?;
+        while let Some(position) = backlog.disks.iter().position(|disk| !disk.is_aligned) {
+            self.reporter.set_activity(Activity::Comparing);
+            backlog = self.align_index(spool, session, backlog, position).await?;
         }
         Ok(backlog)
     }
 
-    async fn read_unread(&mut self, spool: &mut Spool, mut backlog: Backlog) -> Result<Backlog, Refusal> {
+    async fn scan_unread_disks(&mut self, spool: &mut Spool, mut backlog: Backlog) -> Result<Backlog, Refusal> {
         tracing::info!(vm = %self.primary.vm.name, "scanning the VM's disks for changes");
-        self.reporter.activity(Activity::Comparing);
+        self.reporter.set_activity(Activity::Comparing);
         spool.progress = None;
-        let progress = Arc::new(Progress::of(&self.reporter, backlog.unread_bytes()));
-        let offered = self.offered().await?;
-        let pass = Pass::begin(self, &offered, backlog.base.is_some());
-        while let Some(place) = backlog.disks.iter().position(|disk| disk.unread_from.is_some()) {
-            let mut source = self.disk_source(&pass, &backlog.disks[place].spec).await?;
-            if backlog.disks[place].is_aligned {
+        let progress = Arc::new(Progress::new(&self.reporter, backlog.unread_bytes()));
+        let direct_disks = self.find_direct_disks().await?;
+        let pass = DirectReadPass::begin(self, &direct_disks, backlog.base.is_some());
+        while let Some(position) = backlog.disks.iter().position(|disk| disk.unread_from.is_some()) {
+            let mut source = self.disk_source(&pass, &backlog.disks[position].spec).await?;
+            if backlog.disks[position].is_aligned {
                 // The VM gets no new recovery points until this scan ends, so do not throttle it.
-                source.origin = source.origin.at_full_speed();
+                source.method = source.method.at_full_speed();
             }
             let clock = Arc::clone(&self.node.outside.clock);
             let progress = Arc::downgrade(&progress);
             let read = self.sender_folder.run_locked(move |folder| {
-                let content = source.origin.open()?;
-                if backlog.disks[place].unread_from == Some(0) {
-                    backlog.disks[place].scan = source.last_scan(&content, clock.as_ref())?;
+                let content = source.method.open()?;
+                if backlog.disks[position].unread_from == Some(0) {
+                    backlog.disks[position].scan = source.last_scan(&content, clock.as_ref())?;
                 }
-                Reader { folder, content: &content, clock: clock.as_ref(), progress }.read(&mut backlog, place)?;
+                DiskScanner { folder, content: &content, clock: clock.as_ref(), progress }
+                    .scan_remainder(&mut backlog, position)?;
                 content.close();
                 Ok(backlog)
             });
@@ -84,38 +85,38 @@ impl SourceReader {
     }
 
     /// Aligns the index of the disk at `position` on a blocking thread, relaying its hash queries through `session`.
-    async fn align(
+    async fn align_index(
         &self,
         spool: &Spool,
         session: &mut Session,
         mut backlog: Backlog,
-        place: usize,
+        position: usize,
     ) -> Result<Backlog, SessionError> {
-        let target = backlog.disks[place].spec.target.clone();
-        let (ask, mut asked) = mpsc::channel(1);
+        let target = backlog.disks[position].spec.target.clone();
+        let (queries, mut incoming) = mpsc::channel(1);
         let (answer, answers) = mpsc::channel(1);
-        let mut holder = Remote { ask, answers, grows_by_zeroes: session.lacks_only_zeroes() };
-        let distrusts_prints = spool.wrong_roots > 1;
+        let mut holder = RemoteHashes { queries, answers, grows_by_zeroes: session.treats_missing_as_zero() };
+        let distrusts_prints = spool.root_mismatches > 1;
         let aligning = self.sender_folder.run_locked(move |folder| {
             let mut alignment = Alignment::new(&mut holder);
             alignment.distrusts_prints = distrusts_prints;
-            align(folder, &mut backlog, place, alignment).map(|()| backlog)
+            align_index(folder, &mut backlog, position, alignment).map(|()| backlog)
         });
-        let asking = async move {
-            while let Some(questions) = asked.recv().await {
-                drop(answer.send(session.compare(&target, &questions).await?).await);
+        let relay = async move {
+            while let Some(questions) = incoming.recv().await {
+                drop(answer.send(session.fetch_hashes(&target, &questions).await?).await);
             }
             tracing::info!(vm = %self.primary.vm.name, disk = %target, "compared");
             Ok::<_, SessionError>(())
         };
-        let (aligned, asked) = tokio::join!(aligning, asking);
-        asked?;
+        let (aligned, incoming) = tokio::join!(aligning, relay);
+        incoming?;
         Ok(aligned?)
     }
 }
 
 /// Scans the unread remainder of one disk. Performs blocking I/O.
-struct Reader<'a> {
+struct DiskScanner<'a> {
     folder: &'a SenderFolder,
     content: &'a dyn Readable,
     clock: &'a dyn Clock,
@@ -123,47 +124,50 @@ struct Reader<'a> {
     progress: Weak<Progress>,
 }
 
-impl Reader<'_> {
-    fn read(&self, backlog: &mut Backlog, place: usize) -> Result<(), Refusal> {
-        while let Some(from) = backlog.disks[place].unread_from {
-            let disk = &mut backlog.disks[place];
-            let done = if disk.is_aligned { self.search(disk, from)? } else { self.hash(disk, from)? };
+impl DiskScanner<'_> {
+    fn scan_remainder(&self, backlog: &mut Backlog, position: usize) -> Result<(), Refusal> {
+        while let Some(from) = backlog.disks[position].unread_from {
+            let disk = &mut backlog.disks[position];
+            let done =
+                if disk.is_aligned { self.find_changed_blocks(disk, from)? } else { self.hash_next_range(disk, from)? };
             disk.unread_from = Some(done).filter(|done| *done < disk.spec.bytes);
             if disk.unread_from.is_none() && disk.is_aligned && backlog.base.is_some() {
-                disk.is_replaced |= !self.folder.index_of(disk)?.keeps_data_outside(&disk.left)?;
+                disk.is_replaced |= !self.folder.open_index(disk)?.keeps_data_outside(&disk.left)?;
             }
             backlog.save(self.folder)?;
         }
         Ok(())
     }
 
-    fn show(&self, bytes: u64) -> Result<(), Refusal> {
-        self.progress.upgrade().map(|progress| progress.sent(bytes)).ok_or_else(ended)
+    fn report_progress(&self, bytes: u64) -> Result<(), Refusal> {
+        self.progress.upgrade().map(|progress| progress.advance(bytes)).ok_or_else(session_ended_error)
     }
 
     /// Adds blocks that differ from the index to the backlog, until the next save is due. Returns the offset reached.
-    fn search(&self, disk: &mut DiskBacklog, mut at: u64) -> Result<u64, Refusal> {
-        let index = self.folder.index_of(disk)?;
-        let until = self.clock.now().after(SAVE_EVERY);
-        while at < disk.spec.bytes && self.clock.now() < until {
-            self.show(0)?;
-            let step = at..disk.spec.bytes.min(at + SEARCH_STEP);
-            at = step.end;
-            let mut differs = |block| {
+    fn find_changed_blocks(&self, disk: &mut DiskBacklog, mut offset: u64) -> Result<u64, Refusal> {
+        let index = self.folder.open_index(disk)?;
+        let until = self.clock.now().after(SAVE_INTERVAL);
+        while offset < disk.spec.bytes && self.clock.now() < until {
+            self.report_progress(0)?;
+            let step = offset..disk.spec.bytes.min(offset + SCAN_STEP_BYTES);
+            offset = step.end;
+            let mut on_difference = |block| {
                 disk.differs = true;
                 disk.left.insert(block);
             };
-            search_range(self.content, &index, step, &mut differs, &mut |bytes| drop(self.show(bytes)))?;
+            search_range(self.content, &index, step, &mut on_difference, &mut |bytes| {
+                drop(self.report_progress(bytes))
+            })?;
         }
-        Ok(at)
+        Ok(offset)
     }
 
     /// Hashes the next range of the disk into its index. Returns the offset reached.
-    fn hash(&self, disk: &mut DiskBacklog, from: u64) -> Result<u64, Refusal> {
-        let room = disk_space::reserve_part(&self.folder.folder, disk.spec.bytes)?;
-        let most = CYCLE_MOST.min(room.bytes() * HASHED_FOR_A_BYTE);
+    fn hash_next_range(&self, disk: &mut DiskBacklog, from: u64) -> Result<u64, Refusal> {
+        let reservation = disk_space::reserve_part(&self.folder.path, disk.spec.bytes)?;
+        let max_bytes = CYCLE_BYTES_MAX.min(reservation.bytes() * DATA_PER_RESERVED_BYTE);
         let indexes = self.folder.indexes()?;
-        let index = self.folder.index_of(disk)?;
+        let index = self.folder.open_index(disk)?;
         let mut update = indexes.begin_update(&disk.spec.target, &index)?;
         let rest: Blocks = std::iter::once(from..disk.spec.bytes).collect();
         let done = scan_part(
@@ -171,25 +175,25 @@ impl Reader<'_> {
             0,
             &rest,
             &mut update,
-            &mut Budget::new(most, most),
-            &mut Proven { proof: Proof::Blocks, take: |_| self.show(0) },
+            &mut Budget::new(max_bytes, max_bytes),
+            &mut Proven { proof: Proof::Blocks, take: |_| self.report_progress(0) },
         )?;
         disk.root = indexes.keep_update(&disk.spec.target, update)?;
-        self.show(done - from).map(|()| done)
+        self.report_progress(done - from).map(|()| done)
     }
 }
 
 /// Lets a blocking thread query the replica host's hashes through channels.
-struct Remote {
-    ask: mpsc::Sender<Vec<Question>>,
+struct RemoteHashes {
+    queries: mpsc::Sender<Vec<Question>>,
     answers: mpsc::Receiver<Vec<Vec<Hash>>>,
     grows_by_zeroes: bool,
 }
 
-impl Holder for Remote {
+impl Holder for RemoteHashes {
     fn hashes(&mut self, questions: &[Question]) -> Result<Vec<Vec<Hash>>, Refusal> {
-        wait(self.ask.send(questions.to_vec())).map_err(|_| ended())?;
-        wait(self.answers.recv()).ok_or_else(ended)
+        wait(self.queries.send(questions.to_vec())).map_err(|_| session_ended_error())?;
+        wait(self.answers.recv()).ok_or_else(session_ended_error)
     }
 
     fn grows_by_zeroes(&self) -> bool {
@@ -197,20 +201,20 @@ impl Holder for Remote {
     }
 }
 
-fn align(
+fn align_index(
     folder: &SenderFolder,
     backlog: &mut Backlog,
-    place: usize,
+    position: usize,
     mut alignment: Alignment<'_>,
 ) -> Result<(), Refusal> {
     let indexes = folder.indexes()?;
 
-    while !backlog.disks[place].is_aligned {
-        let disk = &mut backlog.disks[place];
-        let room = disk_space::reserve_part(&folder.folder, disk.spec.bytes)?;
-        let index = folder.index_of(disk)?;
+    while !backlog.disks[position].is_aligned {
+        let disk = &mut backlog.disks[position];
+        let reservation = disk_space::reserve_part(&folder.path, disk.spec.bytes)?;
+        let index = folder.open_index(disk)?;
         let mut update = indexes.begin_update(&disk.spec.target, &index)?;
-        disk.is_aligned = alignment.step(&mut update, room.bytes())?;
+        disk.is_aligned = alignment.step(&mut update, reservation.bytes())?;
         disk.differs |= !alignment.differing.is_empty();
         disk.left.join(&std::mem::take(&mut alignment.differing));
         if disk.is_aligned && backlog.base.is_some() {

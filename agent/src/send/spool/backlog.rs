@@ -18,12 +18,12 @@ use landfall_vm::instant::Mark;
 use serde::{Deserialize, Serialize};
 
 use super::folder::SenderFolder;
-use crate::decide::send::rounds::CYCLE_MOST;
+use crate::decide::send::rounds::CYCLE_BYTES_MAX;
 
 const FILE: &str = "backlog";
 /// The file's magic bytes. They are followed by a BLAKE3 hash of the rest, the number of disks, each disk's remaining
 /// blocks, and the other fields.
-const TITLE: &[u8] = b"LFBL2\n";
+const MAGIC: &[u8] = b"LFBL2\n";
 
 /// The backlog of one VM.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -68,7 +68,7 @@ pub(crate) struct DiskBacklog {
 
 /// The share of the backlog that a part (batch) covers. It is not saved, so the blocks are read again after a restart.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Portion {
+pub(crate) struct PartCoverage {
     /// For each disk, the offset up to which the part covers all remaining blocks.
     pub ends: Vec<u64>,
     /// For each disk, its [`DiskBacklog::scan`].
@@ -79,7 +79,7 @@ pub(crate) struct Portion {
 
 impl DiskBacklog {
     /// Creates an empty backlog for a disk whose index `root` matches the replica.
-    pub fn sent(spec: DiskSpec, root: Root) -> Self {
+    pub fn in_sync(spec: DiskSpec, root: Root) -> Self {
         Self {
             spec,
             root,
@@ -93,7 +93,7 @@ impl DiskBacklog {
     }
 
     /// Returns true if every block of the disk remains to be sent.
-    pub fn is_all_left(&self) -> bool {
+    pub fn is_fully_pending(&self) -> bool {
         self.left.bytes() >= self.spec.bytes
     }
 }
@@ -124,7 +124,7 @@ impl Backlog {
         self.disks.iter().map(|disk| disk.spec.bytes).sum()
     }
 
-    pub fn left_bytes(&self) -> u64 {
+    pub fn pending_bytes(&self) -> u64 {
         self.disks.iter().map(|disk| disk.left.bytes()).sum()
     }
 
@@ -134,16 +134,16 @@ impl Backlog {
     }
 
     /// Returns the mark (dirty bitmap) that must be preserved when the next mark is set.
-    pub fn kept_mark(&self) -> Option<Mark> {
+    pub fn mark_to_keep(&self) -> Option<Mark> {
         self.since.or(self.base.map(|base| Mark(base.root)))
     }
 
     /// Adds the blocks `written` to each disk before the new `mark`. A disk with unknown writes gets a full scan.
-    pub fn absorb(&mut self, written: &[Option<Blocks>], mark: Mark) {
+    pub fn add_dirty_blocks(&mut self, written: &[Option<Blocks>], mark: Mark) {
         for (disk, written) in self.disks.iter_mut().zip(written) {
             match written {
                 Some(written) => disk.left.join(written),
-                None if disk.is_all_left() => {}
+                None if disk.is_fully_pending() => {}
                 None => disk.unread_from = Some(0),
             }
         }
@@ -152,55 +152,55 @@ impl Backlog {
     }
 
     /// Removes the blocks covered by `part` from the backlog, and adopts the part's root hashes.
-    pub fn advance(&mut self, part: &ChangeSet, portion: &Portion) {
+    pub fn advance(&mut self, part: &ChangeSet, coverage: &PartCoverage) {
         for (disk, (_, root)) in self.disks.iter_mut().zip(&part.disks) {
             disk.root = *root;
         }
-        for ((disk, end), scan) in self.disks.iter_mut().zip(&portion.ends).zip(&portion.scans) {
+        for ((disk, end), scan) in self.disks.iter_mut().zip(&coverage.ends).zip(&coverage.scans) {
             disk.left.remove_before(*end);
             disk.scan = *scan;
         }
-        self.sent_bytes += portion.bytes;
+        self.sent_bytes += coverage.bytes;
     }
 
     /// Loads the saved backlog, if it belongs to the replication enabled at `relationship`. Performs blocking I/O.
     pub fn load(folder: &SenderFolder, relationship: UnixMillis) -> Option<Self> {
-        let saved = Self::decode(&std::fs::read(folder.folder.join(FILE)).ok()?)?;
-        (saved.relationship == relationship).then_some(saved).inspect(|saved| saved.show(folder))
+        let saved = Self::decode(&std::fs::read(folder.path.join(FILE)).ok()?)?;
+        (saved.relationship == relationship).then_some(saved).inspect(|saved| saved.update_behind_flag(folder))
     }
 
     /// Saves the backlog durably, then deletes the indexes that it does not reference. Performs blocking I/O.
     pub fn save(&mut self, folder: &SenderFolder) -> Result<(), Refusal> {
-        let path = folder.folder.join(FILE);
+        let path = folder.path.join(FILE);
         let bytes = self.encode().map_err(|error| durable::fault("write", &path, &error))?;
         durable::replace(&path, &bytes)?;
         self.is_saved = true;
-        self.show(folder);
+        self.update_behind_flag(folder);
         folder.indexes()?.retain(&self.roots())
     }
 
     /// Deletes the saved backlog, if any. Performs blocking I/O.
     pub fn remove(folder: &SenderFolder) -> Result<(), Refusal> {
-        let path = folder.folder.join(FILE);
+        let path = folder.path.join(FILE);
         folder.is_behind.store(false, Ordering::Relaxed);
-        if path.exists() { durable::remove(&path).and_then(|()| durable::sync_folder(&folder.folder)) } else { Ok(()) }
+        if path.exists() { durable::remove(&path).and_then(|()| durable::sync_folder(&folder.path)) } else { Ok(()) }
     }
 
-    fn show(&self, folder: &SenderFolder) {
+    fn update_behind_flag(&self, folder: &SenderFolder) {
         let has_parts = self.in_round || self.base.is_some_and(|base| base.is_part());
-        folder.is_behind.store(has_parts || self.unread_bytes() > CYCLE_MOST, Ordering::Relaxed);
+        folder.is_behind.store(has_parts || self.unread_bytes() > CYCLE_BYTES_MAX, Ordering::Relaxed);
     }
 
     fn encode(&self) -> io::Result<Vec<u8>> {
         let mut body = (self.disks.len() as u16).to_le_bytes().to_vec();
         self.disks.iter().try_for_each(|disk| disk.left.write(&mut body))?;
         codec::encode_into(self, &mut body).map_err(io::Error::other)?;
-        Ok([TITLE, blake3::hash(&body).as_bytes(), &body].concat())
+        Ok([MAGIC, blake3::hash(&body).as_bytes(), &body].concat())
     }
 
     fn decode(bytes: &[u8]) -> Option<Self> {
-        let (check, body) = bytes.strip_prefix(TITLE)?.split_first_chunk::<32>()?;
-        let (count, mut rest) = body.split_first_chunk().filter(|_| blake3::hash(body) == *check)?;
+        let (checksum, body) = bytes.strip_prefix(MAGIC)?.split_first_chunk::<32>()?;
+        let (count, mut rest) = body.split_first_chunk().filter(|_| blake3::hash(body) == *checksum)?;
         let left: Option<Vec<Blocks>> = (0..u16::from_le_bytes(*count)).map(|_| Blocks::read(&mut rest).ok()).collect();
         let mut backlog = Self { is_saved: true, ..codec::decode(rest).ok()? };
         backlog.disks.iter_mut().zip(left?).for_each(|(disk, left)| disk.left = left);
@@ -216,7 +216,7 @@ mod tests {
     fn a_saved_backlog_comes_back_whole_and_a_damaged_one_not_at_all() {
         let disk = |name: &str, left| DiskBacklog {
             left,
-            ..DiskBacklog::sent(DiskSpec { target: name.parse().unwrap(), bytes: 1 << 30 }, Root([1; 32]))
+            ..DiskBacklog::in_sync(DiskSpec { target: name.parse().unwrap(), bytes: 1 << 30 }, Root([1; 32]))
         };
         let backlog = Backlog {
             relationship: UnixMillis(1),

@@ -17,21 +17,21 @@ use super::folder::SenderFolder;
 use crate::decide::send::rounds::part_bytes;
 
 /// A worst-case estimate is good enough if the available disk space is at least this many times larger.
-const PLENTY: u64 = 8;
+const AMPLE_SPACE_FACTOR: u64 = 8;
 
 /// How long a space shortage is remembered. A new scan may pause the VM, but may also find that the changes have
 /// shrunk.
-const LACK_LASTS: Duration = Duration::from_secs(15 * 60);
+const SHORTAGE_TTL: Duration = Duration::from_secs(15 * 60);
 
 /// The name of the spool file in a sender's folder.
-pub const SPOOL: &str = "spool";
-pub(super) const NEXT_SPOOL: &str = "spool.next";
+pub const SPOOL_FILE: &str = "spool";
+pub(super) const NEXT_SPOOL_FILE: &str = "spool.next";
 
 /// The bytes of disk data described by one byte of a block index.
-pub(crate) const DATA_FOR_A_BYTE: u64 = 128;
+pub(crate) const DATA_PER_INDEX_BYTE: u64 = 128;
 
 #[derive(Clone, Copy, Debug)]
-struct Lack {
+struct Shortage {
     needed: u64,
     since: Time,
 }
@@ -39,28 +39,30 @@ struct Lack {
 /// Remembers the size of a VM's last change set that did not fit on disk. Used if the replica host cannot accept parts
 /// (batches). Clones share their state.
 #[derive(Clone, Debug, Default)]
-pub struct Room {
-    lack: Arc<Mutex<Option<Lack>>>,
+pub struct ShortageCache {
+    shortage: Arc<Mutex<Option<Shortage>>>,
 }
 
-impl Room {
+impl ShortageCache {
     /// Records that a change set of `needed` bytes did not fit.
-    pub fn lacks(&self, needed: u64, since: Time) {
-        *self.lack.lock() = Some(Lack { needed, since });
+    pub fn record(&self, needed: u64, since: Time) {
+        *self.shortage.lock() = Some(Shortage { needed, since });
     }
 
     /// Fails if `folder` still lacks the disk space that a recent change set needed.
     pub fn check(&self, folder: &Path, now: Time) -> Result<(), Refusal> {
-        let mut lack = self.lack.lock();
-        let Some(Lack { needed, .. }) = lack.filter(|lack| now.since(lack.since) < LACK_LASTS) else { return Ok(()) };
+        let mut shortage = self.shortage.lock();
+        let Some(Shortage { needed, .. }) = shortage.filter(|shortage| now.since(shortage.since) < SHORTAGE_TTL) else {
+            return Ok(());
+        };
         drop(room::reserve(folder, "a change set", needed)?);
-        *lack = None;
+        *shortage = None;
         Ok(())
     }
 }
 
 /// Gives a disk-full error a remedy that suggests upgrading the site `holder`. Passes other errors through.
-pub(crate) fn with_upgrade(refusal: Refusal, holder: &Fqdn) -> Refusal {
+pub(crate) fn with_upgrade_hint(refusal: Refusal, holder: &Fqdn) -> Refusal {
     if Code::of(&refusal) != Some(Code::DiskFull) {
         return refusal;
     }
@@ -83,15 +85,23 @@ pub(crate) fn index_form(level: Level) -> IndexForm {
 impl SenderFolder {
     /// Reserves disk space for a new index of `content`. Only allocated data needs hashes, but measuring it is slow, so
     /// that is done only if space is tight. Performs blocking I/O.
-    pub(crate) fn reserve_index_of(&self, target: &DiskTarget, content: &dyn Readable) -> Result<Reservation, Refusal> {
+    pub(crate) fn reserve_full_index(
+        &self,
+        target: &DiskTarget,
+        content: &dyn Readable,
+    ) -> Result<Reservation, Refusal> {
         let bytes = content.bytes();
-        let is_plenty = self.form().bytes(bytes, bytes) <= room::available(&self.folder)? / PLENTY;
-        reserve(&self.folder, target, self.form().bytes(bytes, if is_plenty { bytes } else { data_bytes(content)? }))
+        let is_plenty = self.index_form().bytes(bytes, bytes) <= room::available(&self.path)? / AMPLE_SPACE_FACTOR;
+        reserve(
+            &self.path,
+            target,
+            self.index_form().bytes(bytes, if is_plenty { bytes } else { data_bytes(content)? }),
+        )
     }
 
     /// Fails if there is not enough disk space for `index` to grow until it covers `content`. The bytes that the caller
     /// has already `reserved` count as available.
-    pub(crate) fn check_growth_of(
+    pub(crate) fn check_index_growth(
         &self,
         target: &DiskTarget,
         index: &HashIndex,
@@ -100,7 +110,7 @@ impl SenderFolder {
     ) -> Result<(), Refusal> {
         let present = index.stored_bytes()?;
         let needed = |data| index.form().bytes(content.bytes(), data).saturating_sub(present);
-        let balance = room::balance(&self.folder)?;
+        let balance = room::balance(&self.path)?;
         let available = balance.available() + reserved;
         if needed(content.bytes()) <= available {
             return Ok(());
@@ -108,19 +118,19 @@ impl SenderFolder {
         match needed(data_bytes(content)?) {
             needed if needed <= available => Ok(()),
             needed => {
-                Err(durable::no_room(&self.folder, &index_name(target), available + balance.kept, needed, balance.kept))
+                Err(durable::no_room(&self.path, &index_name(target), available + balance.kept, needed, balance.kept))
             }
         }
     }
 
     /// Reserves disk space for an all-zero index of `disk`.
     pub(crate) fn reserve_empty_index(&self, disk: &DiskSpec) -> Result<Reservation, Refusal> {
-        reserve(&self.folder, &disk.target, self.form().bytes(disk.bytes, 0))
+        reserve(&self.path, &disk.target, self.index_form().bytes(disk.bytes, 0))
     }
 
     /// Reserves disk space for the hashes of `bytes` bytes of the disk `target`.
     pub(crate) fn reserve_index(&self, target: &DiskTarget, bytes: u64) -> Result<Reservation, Refusal> {
-        reserve(&self.folder, target, self.form().bytes(bytes, bytes))
+        reserve(&self.path, target, self.index_form().bytes(bytes, bytes))
     }
 }
 
@@ -135,15 +145,15 @@ fn index_name(target: &DiskTarget) -> String {
 /// Deletes the incomplete spools under `senders`. If disk space is still short, also deletes complete spools, whose
 /// changes are then captured again. Performs blocking I/O.
 pub fn clear_spools(senders: &Path) -> Result<(), Refusal> {
-    let failed = |error| durable::fault("list", senders, &error);
+    let list_error = |error| durable::fault("list", senders, &error);
     let entries = match std::fs::read_dir(senders) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(()),
-        entries => entries.map_err(failed)?,
+        entries => entries.map_err(list_error)?,
     };
     let mut complete = Vec::new();
     for entry in entries {
-        let spool = entry.map_err(failed)?.path().join(SPOOL);
-        durable::remove(&spool.with_file_name(NEXT_SPOOL))?;
+        let spool = entry.map_err(list_error)?.path().join(SPOOL_FILE);
+        durable::remove(&spool.with_file_name(NEXT_SPOOL_FILE))?;
         let sealed = ChangeSetReader::open(&spool).is_ok_and(|reader| reader.change_set().is_some());
         if sealed {
             complete.push(spool);
@@ -173,7 +183,7 @@ mod tests {
     #[test]
     fn an_agent_that_starts_clears_what_is_torn_and_keeps_what_can_be_sent() {
         let folder = tempfile::tempdir().unwrap();
-        let spool = |vm: &str| folder.path().join(vm).join(SPOOL);
+        let spool = |vm: &str| folder.path().join(vm).join(SPOOL_FILE);
         for vm in ["torn", "rubbish", "complete"] {
             std::fs::create_dir(folder.path().join(vm)).unwrap();
         }
@@ -190,15 +200,15 @@ mod tests {
 
     #[test]
     fn a_lack_is_believed_until_there_is_room_or_time_has_passed() {
-        let (folder, room) = (tempfile::tempdir().unwrap(), Room::default());
+        let (folder, room) = (tempfile::tempdir().unwrap(), ShortageCache::default());
         let at = |seconds| Time(Duration::from_secs(seconds));
         room.check(folder.path(), at(0)).unwrap();
-        room.lacks(u64::MAX, at(0));
+        room.record(u64::MAX, at(0));
         let refusal = room.check(folder.path(), at(60)).unwrap_err();
         assert_eq!(refusal.code, "disk_full");
         assert!(refusal.message.contains(&*folder.path().to_string_lossy()), "{refusal}");
-        room.check(folder.path(), at(LACK_LASTS.as_secs())).unwrap();
-        room.lacks(1, at(0));
+        room.check(folder.path(), at(SHORTAGE_TTL.as_secs())).unwrap();
+        room.record(1, at(0));
         room.check(folder.path(), at(1)).unwrap();
         assert!(SenderFolder::new(folder.path().into()).reserve_index(&"vda".parse().unwrap(), u64::MAX / 2).is_err());
         drop(SenderFolder::new(folder.path().into()).reserve_index(&"vda".parse().unwrap(), 1 << 20).unwrap());

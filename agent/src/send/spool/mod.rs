@@ -18,9 +18,9 @@ use landfall_proto::model::Primary;
 use landfall_replica::image::inspect;
 use landfall_replica::image::room::available;
 
-use self::backlog::{Backlog, Portion};
-use self::folder::{SenderFolder, discard};
-use self::record::{PointContent, Record};
+use self::backlog::{Backlog, PartCoverage};
+use self::folder::{SenderFolder, remove_spool};
+use self::record::{PointContent, SenderRecord};
 use crate::node::blocking::blocking;
 use crate::send::context::SenderContext;
 use crate::send::statistics::Reporter;
@@ -31,15 +31,15 @@ pub(crate) struct Spool {
     primary: Arc<Primary>,
     reporter: Reporter,
     pub sender_folder: SenderFolder,
-    pub record: Record,
+    pub record: SenderRecord,
     /// The change set that is sealed in the spool file and not yet acknowledged.
-    pub flight: Option<ChangeSet>,
+    pub in_flight: Option<ChangeSet>,
     /// The share of the backlog that the part in flight covers.
-    pub portion: Option<Portion>,
+    pub coverage: Option<PartCoverage>,
     /// Whether the extents in the spool file are already compressed.
-    pub is_packed: bool,
+    pub is_compressed: bool,
     /// How many change sets have had a wrong root hash since the last point.
-    pub wrong_roots: u32,
+    pub root_mismatches: u32,
     /// The progress of the backlog's current round.
     pub progress: Option<Progress>,
 }
@@ -51,11 +51,11 @@ impl Spool {
             primary: Arc::clone(&context.primary),
             reporter,
             sender_folder,
-            record: Record::default(),
-            flight: None,
-            portion: None,
-            is_packed: false,
-            wrong_roots: 0,
+            record: SenderRecord::default(),
+            in_flight: None,
+            coverage: None,
+            is_compressed: false,
+            root_mismatches: 0,
             progress: None,
         }
     }
@@ -65,20 +65,21 @@ impl Spool {
         let relationship = self.primary.created_at;
         let sender_folder = self.sender_folder.clone();
         let loaded = blocking(move || read_saved_state(&sender_folder, relationship)).await;
-        (self.record, self.flight) = loaded.unwrap_or_else(|refusal| {
+        (self.record, self.in_flight) = loaded.unwrap_or_else(|refusal| {
             tracing::warn!(vm = %self.primary.vm.name, %refusal, "cannot read the VM's saved replication state");
-            (Record { relationship, ..Record::default() }, None)
+            (SenderRecord { relationship, ..SenderRecord::default() }, None)
         });
     }
 
     /// Returns the sequence number of the next recovery point, given the replica's newest content.
-    pub(super) fn next_point(&self, top: Option<Tip>) -> u64 {
-        let there = top.map_or(1, |top| top.point_number().saturating_add(u64::from(!top.is_part())));
-        there.max(self.record.last().saturating_add(1))
+    pub(super) fn next_sequence(&self, replica_tip: Option<Tip>) -> u64 {
+        let replica_next = replica_tip
+            .map_or(1, |replica_tip| replica_tip.point_number().saturating_add(u64::from(!replica_tip.is_part())));
+        replica_next.max(self.record.last_sequence().saturating_add(1))
     }
 
-    pub(super) async fn available(&self) -> Result<u64, Refusal> {
-        self.sender_folder.run_locked(|folder| available(&folder.folder)).await
+    pub(super) async fn available_bytes(&self) -> Result<u64, Refusal> {
+        self.sender_folder.run_locked(|folder| available(&folder.path)).await
     }
 
     pub(super) async fn saved_backlog(&self) -> Result<Option<Backlog>, Refusal> {
@@ -91,18 +92,20 @@ impl Spool {
         self.sender_folder.run_locked(Backlog::remove).await
     }
 
-    pub(super) async fn drop_flight(&mut self) -> Result<(), Refusal> {
-        self.flight = None;
+    pub(super) async fn drop_in_flight(&mut self) -> Result<(), Refusal> {
+        self.in_flight = None;
         // The scan records belong to the dropped change set.
         self.record.scans.clear();
         self.sender_folder
-            .run_locked(|folder| discard(&folder.next_spool()).and_then(|()| discard(&folder.spool())))
+            .run_locked(|folder| {
+                remove_spool(&folder.next_spool_path()).and_then(|()| remove_spool(&folder.spool_path()))
+            })
             .await
     }
 
     /// If an operator has requested a resync, discards the sender's knowledge of the replica's content.
-    pub(super) async fn forget_if_asked(&mut self) {
-        if !self.primary.resync.is_some_and(|asked| self.reporter.tally.is_to_resync(asked)) {
+    pub(super) async fn apply_resync_request(&mut self) {
+        if !self.primary.resync.is_some_and(|position| self.reporter.counters.is_resync_pending(position)) {
             return;
         }
         self.record.acknowledged = None;
@@ -112,45 +115,47 @@ impl Spool {
         }
         drop(self.drop_backlog().await);
         // If the spool file cannot be removed, the next capture overwrites it.
-        drop(self.drop_flight().await);
+        drop(self.drop_in_flight().await);
     }
 
     /// Durably records the points that the replica host lists. If that host dies, only the sender knows of them.
-    pub(super) async fn learn(&mut self, listed: &[Point]) -> Result<(), Refusal> {
-        if !self.record.learn(listed) {
+    pub(super) async fn record_listed_points(&mut self, listed: &[Point]) -> Result<(), Refusal> {
+        if !self.record.merge_listed(listed) {
             return Ok(());
         }
         let record = self.record.clone();
-        self.sender_folder.run_locked(move |folder| record.save(&folder.folder)).await?;
-        self.show_points();
+        self.sender_folder.run_locked(move |folder| record.save(&folder.path)).await?;
+        self.publish_points();
         Ok(())
     }
 
     /// Returns true if any point or part has been delivered. Placing the replica elsewhere would then lose data, and a
     /// link outage must not discard days of initial replication.
-    pub(super) async fn has_landed_any(&self) -> Result<bool, Refusal> {
+    pub(super) async fn has_delivered_data(&self) -> Result<bool, Refusal> {
         Ok(!self.record.points.is_empty() || self.saved_backlog().await?.is_some_and(|saved| saved.base.is_some()))
     }
 
     /// Records that the replica host has stored the part in flight, and that its content is now `replica_tip`.
-    pub(super) async fn part_landed(&mut self, top: Option<Tip>) -> Result<(), Refusal> {
-        let Some(part) = self.flight.take() else { return Ok(()) };
-        let portion = self.portion.take().unwrap_or_default();
+    pub(super) async fn record_part_acknowledged(&mut self, replica_tip: Option<Tip>) -> Result<(), Refusal> {
+        let Some(part) = self.in_flight.take() else { return Ok(()) };
+        let coverage = self.coverage.take().unwrap_or_default();
         let relationship = self.primary.created_at;
         self.sender_folder
             .run_locked(move |folder| {
-                let is_its = |saved: &Backlog| {
+                let has_same_disks = |saved: &Backlog| {
                     saved.disks.iter().map(|disk| &disk.spec).eq(part.disks.iter().map(|(spec, _)| spec))
                 };
                 // Delete the spools first to free space for the index. After a crash here, the index is realigned.
-                discard(&folder.spool())?;
-                discard(&folder.next_spool())?;
-                let Some(mut backlog) = Backlog::load(folder, relationship).filter(is_its) else { return Ok(()) };
+                remove_spool(&folder.spool_path())?;
+                remove_spool(&folder.next_spool_path())?;
+                let Some(mut backlog) = Backlog::load(folder, relationship).filter(has_same_disks) else {
+                    return Ok(());
+                };
                 if backlog.base == Some(part.tip) {
                     return Ok(());
                 }
-                backlog.advance(&part, &portion);
-                backlog.base = top;
+                backlog.advance(&part, &coverage);
+                backlog.base = replica_tip;
 
                 backlog.save(folder)
             })
@@ -159,47 +164,47 @@ impl Spool {
 
     /// Records that the replica host has durably stored the change set in flight. Unless the host has `confirmed` its
     /// role, the point is marked unconfirmed and does not count as acknowledged.
-    pub(super) async fn acknowledged(&mut self, mut point: Point, confirmed: bool) -> Result<(), Refusal> {
-        let Some(flight) = self.flight.take() else { return Ok(()) };
+    pub(super) async fn record_point_acknowledged(&mut self, mut point: Point, confirmed: bool) -> Result<(), Refusal> {
+        let Some(change_set) = self.in_flight.take() else { return Ok(()) };
         if !confirmed {
             point.state = PointState::Unconfirmed;
         }
-        self.wrong_roots = 0;
-        let disks: Vec<_> = flight.disks.iter().map(|(disk, root)| (disk.target.clone(), *root)).collect();
-        self.record.acknowledge(point, flight.base, PointContent { tip: flight.tip, disks: disks.clone() });
+        self.root_mismatches = 0;
+        let disks: Vec<_> = change_set.disks.iter().map(|(disk, root)| (disk.target.clone(), *root)).collect();
+        self.record.acknowledge(point, change_set.base, PointContent { tip: change_set.tip, disks: disks.clone() });
         let (sender_folder, record) = (self.sender_folder.clone(), self.record.clone());
         blocking(move || {
-            let _turn = sender_folder.enter();
-            record.save(&sender_folder.folder)?;
+            let _guard = sender_folder.lock_blocking();
+            record.save(&sender_folder.path)?;
             Backlog::remove(&sender_folder)?;
-            discard(&sender_folder.spool())?;
+            remove_spool(&sender_folder.spool_path())?;
             sender_folder.indexes()?.retain(&disks)
         })
         .await?;
-        self.show_points();
-        self.reporter.figures.send_modify(|figures| figures.in_flight = None);
+        self.publish_points();
+        self.reporter.status.send_modify(|status| status.in_flight = None);
         Ok(())
     }
 
     /// Publishes the newest confirmed point, and any unconfirmed point after it.
-    pub(super) fn show_points(&self) {
-        let (newest, unconfirmed) = self.record.newest();
-        self.reporter.figures.send_modify(|figures| {
-            figures.acknowledged = newest.cloned();
-            figures.unconfirmed = unconfirmed.cloned();
+    pub(super) fn publish_points(&self) {
+        let (newest, unconfirmed) = self.record.newest_points();
+        self.reporter.status.send_modify(|status| {
+            status.acknowledged = newest.cloned();
+            status.unconfirmed = unconfirmed.cloned();
         });
     }
 
     /// Publishes the change set that is about to be sent, unless it is only a part (batch).
-    pub(super) async fn record_flight(&self) {
-        let Some(flight) = self.flight.as_ref().filter(|flight| !flight.tip.is_part()) else {
-            return self.reporter.figures.send_modify(|figures| figures.in_flight = None);
+    pub(super) async fn publish_in_flight(&self) {
+        let Some(change_set) = self.in_flight.as_ref().filter(|change_set| !change_set.tip.is_part()) else {
+            return self.reporter.status.send_modify(|status| status.in_flight = None);
         };
-        let spool = self.sender_folder.spool();
-        let length = blocking(move || Ok(std::fs::metadata(&spool).map_or(0, |found| found.len())));
+        let spool = self.sender_folder.spool_path();
+        let length = blocking(move || Ok(std::fs::metadata(&spool).map_or(0, |metadata| metadata.len())));
         let bytes = length.await.unwrap_or_default();
-        let shown = InFlight { sequence: flight.tip.sequence, taken_at: flight.taken_at, bytes };
-        self.reporter.figures.send_modify(|figures| figures.in_flight = Some(shown));
+        let summary = InFlight { sequence: change_set.tip.sequence, taken_at: change_set.taken_at, bytes };
+        self.reporter.status.send_modify(|status| status.in_flight = Some(summary));
     }
 }
 
@@ -209,16 +214,16 @@ impl Spool {
 fn read_saved_state(
     sender_folder: &SenderFolder,
     relationship: UnixMillis,
-) -> Result<(Record, Option<ChangeSet>), Refusal> {
-    let (folder, spool) = (&sender_folder.folder, sender_folder.spool());
-    let _turn = sender_folder.enter();
+) -> Result<(SenderRecord, Option<ChangeSet>), Refusal> {
+    let (folder, spool) = (&sender_folder.path, sender_folder.spool_path());
+    let _guard = sender_folder.lock_blocking();
     std::fs::create_dir_all(folder)
         .map_err(|error| landfall_replica::image::durable::fault("create", folder, &error))?;
-    discard(&sender_folder.next_spool())?;
-    let (record, is_new) = Record::load(folder, relationship);
+    remove_spool(&sender_folder.next_spool_path())?;
+    let (record, is_new) = SenderRecord::load(folder, relationship);
     if is_new {
-        sender_folder.remove_ahead();
-        discard(&spool)?;
+        sender_folder.remove_precopy_folder();
+        remove_spool(&spool)?;
         Backlog::remove(sender_folder)?;
         record.save(folder)?;
         return Ok((record, None));

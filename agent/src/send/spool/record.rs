@@ -14,13 +14,13 @@ use serde::{Deserialize, Serialize};
 use crate::codes;
 
 /// The magic bytes of a checksummed record. Files from the first release start with a small encoding level instead.
-const CHECKED: &[u8] = b"LFSR2\n";
+const MAGIC: &[u8] = b"LFSR2\n";
 /// The length of the BLAKE3 checksum, which covers the rest of the file.
-const CHECK_BYTES: usize = 32;
+const CHECKSUM_BYTES: usize = 32;
 
 /// The record of one VM's sender.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Record {
+pub struct SenderRecord {
     /// When replication was enabled. Identifies the relationship to which the points belong.
     pub relationship: UnixMillis,
     /// Points that were acknowledged to this sender, oldest first.
@@ -42,7 +42,7 @@ pub struct PointContent {
     pub disks: Vec<(DiskTarget, Root)>,
 }
 
-impl Record {
+impl SenderRecord {
     /// Loads the record in `folder`, and returns whether `relationship` is new. An unreadable record is treated as
     /// empty.
     ///
@@ -61,14 +61,14 @@ impl Record {
 
     /// Reads the record in `folder` unchanged, or returns `None` if it is unreadable. Performs blocking I/O.
     pub(crate) fn read(folder: &Path) -> Option<Self> {
-        Self::decode(&std::fs::read(path(folder)).ok()?)
+        Self::decode(&std::fs::read(record_path(folder)).ok()?)
     }
 
     /// Decodes a record file, or returns `None` if it is damaged. Files from the first release have no checksum.
     fn decode(bytes: &[u8]) -> Option<Self> {
-        let Some(rest) = bytes.strip_prefix(CHECKED) else { return codec::decode(bytes).ok() };
-        let (check, body) = rest.split_first_chunk::<CHECK_BYTES>()?;
-        if blake3::hash(body) != *check {
+        let Some(rest) = bytes.strip_prefix(MAGIC) else { return codec::decode(bytes).ok() };
+        let (checksum, body) = rest.split_first_chunk::<CHECKSUM_BYTES>()?;
+        if blake3::hash(body) != *checksum {
             tracing::warn!("a VM's saved replication state is damaged; the VM will be resynced");
             return None;
         }
@@ -84,15 +84,15 @@ impl Record {
                 format!("cannot save the VM's replication state: {error}"),
             )
         })?;
-        durable::replace(&path(folder), &[CHECKED, blake3::hash(&body).as_bytes(), &body].concat())
+        durable::replace(&record_path(folder), &[MAGIC, blake3::hash(&body).as_bytes(), &body].concat())
     }
 
     /// Records an acknowledged point that was built on `base`. A confirmed point also covers the unconfirmed points
     /// before it.
-    pub fn acknowledge(&mut self, point: Point, base: Option<Tip>, known: PointContent) {
+    pub fn acknowledge(&mut self, point: Point, base: Option<Tip>, content: PointContent) {
         self.points.retain(|earlier| earlier.sequence < point.sequence);
-        let below = self.points.last().map(|last| Tip { sequence: last.sequence, root: last.root });
-        if point.state != PointState::Unconfirmed && base.is_some() && base == below {
+        let previous = self.points.last().map(|last| Tip { sequence: last.sequence, root: last.root });
+        if point.state != PointState::Unconfirmed && base.is_some() && base == previous {
             for earlier in self.points.iter_mut().filter(|earlier| earlier.state == PointState::Unconfirmed) {
                 earlier.state = point.state;
             }
@@ -104,14 +104,14 @@ impl Record {
         }
         self.points.push(point);
         retain_newest(&mut self.points);
-        self.acknowledged = Some(known);
+        self.acknowledged = Some(content);
     }
 
     /// Merges the points that the replica host lists into the record. Returns true if anything changed.
     ///
     /// A known point is never replaced by different content with the same number. For matching content, the host's list
     /// of copies wins, unless the host reports the point as unreachable, which is only its local view.
-    pub fn learn(&mut self, listed: &[Point]) -> bool {
+    pub fn merge_listed(&mut self, listed: &[Point]) -> bool {
         let before = (self.points.clone(), self.told.clone());
         for point in listed {
             match self.points.iter_mut().chain(&mut self.told).find(|known| known.sequence == point.sequence) {
@@ -129,7 +129,7 @@ impl Record {
     }
 
     /// Returns the most recent points known from any sender, oldest first.
-    pub fn known(&self) -> Vec<Point> {
+    pub fn known_points(&self) -> Vec<Point> {
         let mut known: Vec<Point> = self.points.iter().chain(&self.told).cloned().collect();
         known.sort_by_key(|point| point.sequence);
         retain_newest(&mut known);
@@ -139,23 +139,23 @@ impl Record {
     /// Returns when point `sequence` was captured. If unknown, returns an earlier time, so as not to understate data
     /// loss.
     pub(crate) fn taken_at(&self, sequence: u64) -> UnixMillis {
-        let known = self.known().into_iter().rfind(|point| point.sequence <= sequence);
+        let known = self.known_points().into_iter().rfind(|point| point.sequence <= sequence);
         known.map_or(self.relationship, |point| point.taken_at)
     }
 
     /// Returns the newest confirmed point, and the newest unconfirmed point after it.
-    pub fn newest(&self) -> (Option<&Point>, Option<&Point>) {
-        let counts = |point: &&Point| point.state != PointState::Unconfirmed;
-        (self.points.iter().rfind(counts), self.points.last().filter(|point| !counts(point)))
+    pub fn newest_points(&self) -> (Option<&Point>, Option<&Point>) {
+        let is_confirmed = |point: &&Point| point.state != PointState::Unconfirmed;
+        (self.points.iter().rfind(is_confirmed), self.points.last().filter(|point| !is_confirmed(point)))
     }
 
     /// Returns the highest known sequence number, or 0.
-    pub fn last(&self) -> u64 {
+    pub fn last_sequence(&self) -> u64 {
         self.points.iter().chain(&self.told).map(|point| point.sequence).max().unwrap_or(0)
     }
 
     /// Returns the last recorded scan of `disk`.
-    pub fn scan(&self, disk: &DiskTarget) -> Option<&LastScan> {
+    pub fn last_scan(&self, disk: &DiskTarget) -> Option<&LastScan> {
         self.scans.iter().find(|(target, _)| target == disk).map(|(_, scan)| scan)
     }
 }
@@ -165,7 +165,7 @@ fn retain_newest(points: &mut Vec<Point>) {
     points.drain(..points.len().saturating_sub(POINTS_TOLD));
 }
 
-fn path(folder: &Path) -> PathBuf {
+fn record_path(folder: &Path) -> PathBuf {
     folder.join("record")
 }
 
@@ -189,7 +189,7 @@ mod tests {
         }
     }
 
-    fn acknowledge(record: &mut Record, point: Point) {
+    fn acknowledge(record: &mut SenderRecord, point: Point) {
         let tip = Tip { sequence: point.sequence, root: point.root };
         record.acknowledge(point, None, PointContent { tip, disks: vec![("vda".parse().unwrap(), Root([2; 32]))] });
     }
@@ -197,8 +197,8 @@ mod tests {
     #[test]
     fn a_point_that_is_not_known_is_never_dated_too_late() {
         let taken = |sequence| Point { taken_at: UnixMillis(sequence * 100), ..point(sequence, 1, "r1") };
-        let mut record = Record { relationship: UnixMillis(50), ..Record::default() };
-        record.learn(&[taken(2)]);
+        let mut record = SenderRecord { relationship: UnixMillis(50), ..SenderRecord::default() };
+        record.merge_listed(&[taken(2)]);
         [4, 7].into_iter().for_each(|sequence| acknowledge(&mut record, taken(sequence)));
         assert_eq!([1, 2, 4, 6, 7, 8].map(|sequence| record.taken_at(sequence).0), [50, 200, 400, 400, 700, 700]);
     }
@@ -208,11 +208,11 @@ mod tests {
         let tip = |sequence| Tip { sequence, root: Root([sequence as u8; 32]) };
         let known = |sequence| PointContent { tip: tip(sequence), disks: Vec::new() };
         let unsure = |sequence| Point { state: PointState::Unconfirmed, ..point(sequence, sequence as u8, "r1") };
-        let shown = |record: &Record| {
-            let (newest, unconfirmed) = record.newest();
+        let shown = |record: &SenderRecord| {
+            let (newest, unconfirmed) = record.newest_points();
             (newest.map(|point| point.sequence), unconfirmed.map(|point| point.sequence))
         };
-        let mut record = Record::default();
+        let mut record = SenderRecord::default();
         record.acknowledge(point(1, 1, "r1"), None, known(1));
         record.acknowledge(unsure(2), Some(tip(1)), known(2));
         record.acknowledge(unsure(3), Some(tip(2)), known(3));
@@ -231,13 +231,14 @@ mod tests {
     fn a_point_that_does_not_stay_is_forgotten_once_a_sure_one_follows() {
         let passing = |sequence| Point { stays: false, ..point(sequence, sequence as u8, "r1") };
         let unsure = |sequence| Point { state: PointState::Unconfirmed, ..passing(sequence) };
-        let known = |record: &Record| record.known().iter().map(|point| point.sequence).collect::<Vec<_>>();
-        let mut record = Record::default();
-        record.learn(&[point(1, 1, "r1"), passing(2)]);
+        let known =
+            |record: &SenderRecord| record.known_points().iter().map(|point| point.sequence).collect::<Vec<_>>();
+        let mut record = SenderRecord::default();
+        record.merge_listed(&[point(1, 1, "r1"), passing(2)]);
         acknowledge(&mut record, passing(3));
         assert_eq!(known(&record), [1, 3]);
         acknowledge(&mut record, unsure(4));
-        assert_eq!((known(&record), record.newest().0.map(|point| point.sequence)), (vec![1, 3, 4], Some(3)));
+        assert_eq!((known(&record), record.newest_points().0.map(|point| point.sequence)), (vec![1, 3, 4], Some(3)));
         acknowledge(&mut record, point(5, 5, "r1"));
         acknowledge(&mut record, passing(6));
         assert_eq!(known(&record), [1, 5, 6]);
@@ -246,66 +247,73 @@ mod tests {
     #[test]
     fn another_relationship_knows_the_disks_but_none_of_the_points() {
         let folder = tempfile::tempdir().unwrap();
-        let (mut record, is_new) = Record::load(folder.path(), UnixMillis(1));
+        let (mut record, is_new) = SenderRecord::load(folder.path(), UnixMillis(1));
         assert!(is_new);
         acknowledge(&mut record, point(7, 1, "r1"));
-        assert!(record.learn(&[point(6, 6, "r1")]));
+        assert!(record.merge_listed(&[point(6, 6, "r1")]));
         record.save(folder.path()).unwrap();
-        assert_eq!(Record::load(folder.path(), UnixMillis(1)), (record.clone(), false));
-        let (other, is_new) = Record::load(folder.path(), UnixMillis(2));
+        assert_eq!(SenderRecord::load(folder.path(), UnixMillis(1)), (record.clone(), false));
+        let (other, is_new) = SenderRecord::load(folder.path(), UnixMillis(2));
         assert!(is_new);
-        assert_eq!((other.known(), &other.acknowledged), (Vec::new(), &record.acknowledged));
+        assert_eq!((other.known_points(), &other.acknowledged), (Vec::new(), &record.acknowledged));
     }
 
     #[test]
     fn a_damaged_record_counts_as_none_and_one_of_the_first_release_is_read() {
         let folder = tempfile::tempdir().unwrap();
-        let mut record = Record { relationship: UnixMillis(1), ..Record::default() };
+        let mut record = SenderRecord { relationship: UnixMillis(1), ..SenderRecord::default() };
         acknowledge(&mut record, point(7, 1, "r1"));
         record.save(folder.path()).unwrap();
-        let whole = std::fs::read(path(folder.path())).unwrap();
+        let whole = std::fs::read(record_path(folder.path())).unwrap();
         for at in 0..whole.len() {
             let mut damaged = whole.clone();
             damaged[at] ^= 1;
-            std::fs::write(path(folder.path()), damaged).unwrap();
-            let none = Record { relationship: UnixMillis(1), ..Record::default() };
-            assert_eq!(Record::load(folder.path(), UnixMillis(1)), (none, true), "byte {at}");
+            std::fs::write(record_path(folder.path()), damaged).unwrap();
+            let none = SenderRecord { relationship: UnixMillis(1), ..SenderRecord::default() };
+            assert_eq!(SenderRecord::load(folder.path(), UnixMillis(1)), (none, true), "byte {at}");
         }
-        std::fs::write(path(folder.path()), codec::encode(&record).unwrap()).unwrap();
-        assert_eq!(Record::load(folder.path(), UnixMillis(1)), (record, false));
+        std::fs::write(record_path(folder.path()), codec::encode(&record).unwrap()).unwrap();
+        assert_eq!(SenderRecord::load(folder.path(), UnixMillis(1)), (record, false));
     }
 
     #[test]
     fn a_new_sender_learns_what_the_holder_lists_and_keeps_what_it_knows_itself() {
-        let mut record = Record::default();
+        let mut record = SenderRecord::default();
         acknowledge(&mut record, point(4, 4, "r1"));
-        assert!(record.learn(&[point(2, 2, "r2"), point(3, 3, "r2"), point(4, 4, "r2"), point(5, 5, "r2")]));
-        assert!(record.known().iter().map(|point| (point.sequence, point.root.0[0])).eq([
+        assert!(record.merge_listed(&[point(2, 2, "r2"), point(3, 3, "r2"), point(4, 4, "r2"), point(5, 5, "r2")]));
+        assert!(record.known_points().iter().map(|point| (point.sequence, point.root.0[0])).eq([
             (2, 2),
             (3, 3),
             (4, 4),
             (5, 5)
         ]));
-        assert!(record.known().iter().all(|point| point.copies == ["r2".parse().unwrap()]), "where they are now");
-        assert_eq!((record.points.len(), record.last()), (1, 5), "what was acknowledged here is one point still");
-        assert!(!record.learn(&record.known()), "no news");
+        assert!(
+            record.known_points().iter().all(|point| point.copies == ["r2".parse().unwrap()]),
+            "where they are now"
+        );
+        assert_eq!(
+            (record.points.len(), record.last_sequence()),
+            (1, 5),
+            "what was acknowledged here is one point still"
+        );
+        assert!(!record.merge_listed(&record.known_points()), "no news");
 
         // Another content under a number that is known, and a view that says nothing about the place.
         let lost = Point { state: PointState::Unreachable, ..point(3, 3, "r9") };
-        assert!(!record.learn(&[point(4, 99, "r3"), point(2, 98, "r3"), lost]));
+        assert!(!record.merge_listed(&[point(4, 99, "r3"), point(2, 98, "r3"), lost]));
         acknowledge(&mut record, point(6, 6, "r2"));
-        assert_eq!(record.last(), 6);
+        assert_eq!(record.last_sequence(), 6);
     }
 
     #[test]
     fn as_many_points_are_known_as_a_replica_can_keep() {
-        let mut record = Record::default();
+        let mut record = SenderRecord::default();
         let listed: Vec<Point> = (1..=60).map(|sequence| point(sequence, 1, "r1")).collect();
-        record.learn(&listed);
+        record.merge_listed(&listed);
         (61..=70).for_each(|sequence| acknowledge(&mut record, point(sequence, 1, "r1")));
-        let known: Vec<u64> = record.known().iter().map(|point| point.sequence).collect();
+        let known: Vec<u64> = record.known_points().iter().map(|point| point.sequence).collect();
         assert_eq!(known, (46..=70).collect::<Vec<_>>());
-        record.learn(&[point(u64::MAX, 1, "r1")]);
-        assert_eq!(record.last(), u64::MAX, "a number that no sender gives is no fault here");
+        record.merge_listed(&[point(u64::MAX, 1, "r1")]);
+        assert_eq!(record.last_sequence(), u64::MAX, "a number that no sender gives is no fault here");
     }
 }

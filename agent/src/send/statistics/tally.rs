@@ -19,13 +19,13 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use crate::decide::send::window;
-use crate::decide::send::window::{Ended, Window};
+use crate::decide::send::window::{CompletedCycle, Window};
 use crate::node::Node;
 use crate::node::blocking::blocking;
 
 /// The persistent counters of one VM.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-struct Kept {
+struct SavedCounters {
     /// When replication was enabled. Identifies the relationship to which the counters belong.
     relationship: UnixMillis,
     /// The epoch of the sender that collected `statistics`.
@@ -42,25 +42,29 @@ struct Kept {
 
 /// One sender's counters. Clones share their state.
 #[derive(Clone, Debug)]
-pub struct Tally {
-    kept: Arc<Mutex<Kept>>,
+pub struct Counters {
+    state: Arc<Mutex<SavedCounters>>,
     loaded: Arc<Mutex<bool>>,
 }
 
-impl Tally {
+impl Counters {
     pub(crate) fn new(primary: &Primary) -> Self {
-        let kept = Kept { relationship: primary.created_at, sender: primary.sender_epoch, ..Kept::default() };
-        Self { kept: Arc::new(Mutex::new(kept)), loaded: Arc::default() }
+        let values = SavedCounters {
+            relationship: primary.created_at,
+            sender: primary.sender_epoch,
+            ..SavedCounters::default()
+        };
+        Self { state: Arc::new(Mutex::new(values)), loaded: Arc::default() }
     }
 
     /// Inherits the traffic and resync state from the counters of an `earlier` sender epoch.
-    fn follow(&self, earlier: &Self) {
-        let (was_loaded, before) = (*earlier.loaded.lock(), earlier.kept.lock().clone());
-        let mut kept = self.kept.lock();
-        if was_loaded && before.relationship == kept.relationship {
-            kept.traffic = before.traffic;
-            kept.elsewhere = before.elsewhere;
-            kept.resynced = before.resynced;
+    fn inherit_from(&self, earlier: &Self) {
+        let (was_loaded, before) = (*earlier.loaded.lock(), earlier.state.lock().clone());
+        let mut values = self.state.lock();
+        if was_loaded && before.relationship == values.relationship {
+            values.traffic = before.traffic;
+            values.elsewhere = before.elsewhere;
+            values.resynced = before.resynced;
             *self.loaded.lock() = true;
         }
     }
@@ -72,38 +76,38 @@ impl Tally {
         }
         let path = folder.join(FILE);
         let read = blocking(move || Ok(std::fs::read(&path).unwrap_or_default())).await.unwrap_or_default();
-        let Ok(before) = codec::decode::<Kept>(&read) else { return };
-        let mut kept = self.kept.lock();
-        if before.relationship != kept.relationship {
+        let Ok(before) = codec::decode::<SavedCounters>(&read) else { return };
+        let mut values = self.state.lock();
+        if before.relationship != values.relationship {
             return;
         }
-        kept.resynced = before.resynced;
-        kept.traffic = kept.traffic.and(before.traffic);
-        kept.elsewhere = most(kept.elsewhere, before.elsewhere);
-        if before.sender == kept.sender {
-            kept.statistics = before.statistics.or(kept.statistics);
+        values.resynced = before.resynced;
+        values.traffic = values.traffic.and(before.traffic);
+        values.elsewhere = max_traffic(values.elsewhere, before.elsewhere);
+        if before.sender == values.sender {
+            values.statistics = before.statistics.or(values.statistics);
         }
     }
 
     /// Saves the counters for the agent's next start. A failure is only logged.
     pub async fn save(&self, folder: &Path) {
-        let (kept, path) = (self.kept.lock().clone(), folder.join(FILE));
-        let saved = blocking(move || durable::replace_lightly(&path, &codec::encode(&kept).unwrap_or_default()));
+        let (values, path) = (self.state.lock().clone(), folder.join(FILE));
+        let saved = blocking(move || durable::replace_lightly(&path, &codec::encode(&values).unwrap_or_default()));
         if let Err(refusal) = saved.await {
             tracing::debug!(%refusal, "statistics not written");
         }
     }
 
     /// Counts a completed cycle.
-    pub fn ended(&self, cycle: &Ended) {
-        if let Some(statistics) = &mut self.kept.lock().statistics {
-            *statistics = window::counted(statistics, cycle);
+    pub fn record_cycle(&self, cycle: &CompletedCycle) {
+        if let Some(statistics) = &mut self.state.lock().statistics {
+            *statistics = window::add_cycle(statistics, cycle);
         }
     }
 
     /// Counts a failed attempt, and also a network failure if `network` is set.
-    pub fn failed(&self, network: bool) {
-        if let Some(statistics) = &mut self.kept.lock().statistics {
+    pub fn record_failure(&self, network: bool) {
+        if let Some(statistics) = &mut self.state.lock().statistics {
             statistics.failures = statistics.failures.saturating_add(1);
             statistics.network_failures = statistics.network_failures.saturating_add(network.into());
         }
@@ -111,126 +115,127 @@ impl Tally {
 
     /// Counts `frame` bytes on the wire that carry `content` bytes of disk data.
     pub fn count_traffic(&self, content: u64, frame: u64) {
-        let mut kept = self.kept.lock();
-        kept.traffic = kept.traffic.and(Traffic { sent_bytes: content, wire_bytes: frame });
+        let mut values = self.state.lock();
+        values.traffic = values.traffic.and(Traffic { sent_bytes: content, wire_bytes: frame });
     }
 
     /// Returns the VM's total traffic from this node and from earlier senders on other nodes.
     pub fn traffic(&self) -> Traffic {
-        let kept = self.kept.lock();
-        kept.traffic.and(kept.elsewhere)
+        let values = self.state.lock();
+        values.traffic.and(values.elsewhere)
     }
 
     /// Records other nodes' traffic. Keeps the maximum, because a node that answered earlier may be unreachable now.
-    pub fn sent_elsewhere(&self, traffic: Traffic) {
-        let mut kept = self.kept.lock();
-        kept.elsewhere = most(kept.elsewhere, traffic);
+    pub fn record_remote_traffic(&self, traffic: Traffic) {
+        let mut values = self.state.lock();
+        values.elsewhere = max_traffic(values.elsewhere, traffic);
     }
 
     /// Returns true if the resync requested at log `position` has not completed yet.
-    pub fn is_to_resync(&self, position: Position) -> bool {
-        self.kept.lock().resynced.is_none_or(|done| done < position)
+    pub fn is_resync_pending(&self, position: Position) -> bool {
+        self.state.lock().resynced.is_none_or(|done| done < position)
     }
 
     /// Records that the resync requested at log `position` has completed.
-    pub fn resynced(&self, position: Option<Position>) {
-        let mut kept = self.kept.lock();
-        kept.resynced = kept.resynced.max(position);
+    pub fn record_resync_done(&self, position: Option<Position>) {
+        let mut values = self.state.lock();
+        values.resynced = values.resynced.max(position);
     }
 
     /// Starts a new monitoring window if the current one has ended, and returns the ended window's statistics.
-    fn roll(&self, now: UnixMillis, window: Window) -> Option<Statistics> {
-        let mut kept = self.kept.lock();
-        let Some(statistics) = kept.statistics else {
+    fn roll_window(&self, now: UnixMillis, window: Window) -> Option<Statistics> {
+        let mut values = self.state.lock();
+        let Some(statistics) = values.statistics else {
             if *self.loaded.lock() {
-                kept.statistics = Some(window::begun(now, window));
+                values.statistics = Some(window::empty_statistics(now, window));
             }
             return None;
         };
-        if let Some(new) = window::next(&statistics, window) {
-            kept.statistics = Some(new);
+        if let Some(new) = window::roll_over(&statistics, window) {
+            values.statistics = Some(new);
             return Some(statistics);
         }
         // A settings change may have moved the end of the window.
-        kept.statistics = Some(Statistics { until: window.until, ..statistics });
+        values.statistics = Some(Statistics { until: window.until, ..statistics });
         None
     }
 }
 
 const FILE: &str = "statistics";
 
-fn most(one: Traffic, other: Traffic) -> Traffic {
-    Traffic { sent_bytes: one.sent_bytes.max(other.sent_bytes), wire_bytes: one.wire_bytes.max(other.wire_bytes) }
+fn max_traffic(left: Traffic, right: Traffic) -> Traffic {
+    Traffic { sent_bytes: left.sent_bytes.max(right.sent_bytes), wire_bytes: left.wire_bytes.max(right.wire_bytes) }
 }
 
 /// Reads the traffic saved in `folder` for `relationship`. Performs blocking I/O.
-fn traffic_in(folder: &Path, relationship: UnixMillis) -> Traffic {
+fn read_saved_traffic(folder: &Path, relationship: UnixMillis) -> Traffic {
     let read = std::fs::read(folder.join(FILE)).unwrap_or_default();
-    let kept = codec::decode::<Kept>(&read).ok().filter(|kept| kept.relationship == relationship);
-    kept.map(|kept| kept.traffic).unwrap_or_default()
+    let values = codec::decode::<SavedCounters>(&read).ok().filter(|values| values.relationship == relationship);
+    values.map(|values| values.traffic).unwrap_or_default()
 }
 
 /// The counters of all senders on this node, by VM.
 #[derive(Clone, Debug, Default)]
-pub struct Tallies(Arc<Mutex<BTreeMap<VmId, Tally>>>);
+pub struct CounterRegistry(Arc<Mutex<BTreeMap<VmId, Counters>>>);
 
-impl Tallies {
+impl CounterRegistry {
     /// Returns the counters for the sender of `primary`. A new sender epoch starts with new window statistics.
-    pub fn of(&self, primary: &Primary) -> Tally {
-        let mut tallies = self.0.lock();
-        let known = tallies.get(&primary.vm.id).filter(|tally| {
-            let kept = tally.kept.lock();
-            kept.relationship == primary.created_at && kept.sender == primary.sender_epoch
+    pub fn for_sender(&self, primary: &Primary) -> Counters {
+        let mut by_vm = self.0.lock();
+        let known = by_vm.get(&primary.vm.id).filter(|counters| {
+            let values = counters.state.lock();
+            values.relationship == primary.created_at && values.sender == primary.sender_epoch
         });
-        let tally = known.cloned().unwrap_or_else(|| Tally::new(primary));
+        let counters = known.cloned().unwrap_or_else(|| Counters::new(primary));
         // Inherit from the previous epoch's counters in memory, which may be ahead of the saved file.
-        if let Some(earlier) = tallies.get(&primary.vm.id).filter(|earlier| !Arc::ptr_eq(&earlier.kept, &tally.kept)) {
-            tally.follow(earlier);
+        if let Some(earlier) = by_vm.get(&primary.vm.id).filter(|earlier| !Arc::ptr_eq(&earlier.state, &counters.state))
+        {
+            counters.inherit_from(earlier);
         }
-        tallies.insert(primary.vm.id, tally.clone());
-        tally
+        by_vm.insert(primary.vm.id, counters.clone());
+        counters
     }
 
     /// Returns this node's traffic for the VM since replication was enabled, from memory or from the file in `folder`.
     pub async fn traffic(&self, primary: &Primary, folder: PathBuf) -> Traffic {
-        let tally = self.0.lock().get(&primary.vm.id).cloned();
-        if let Some(tally) = tally.filter(|tally| *tally.loaded.lock()) {
-            let kept = tally.kept.lock();
-            return if kept.relationship == primary.created_at { kept.traffic } else { Traffic::default() };
+        let counters = self.0.lock().get(&primary.vm.id).cloned();
+        if let Some(counters) = counters.filter(|counters| *counters.loaded.lock()) {
+            let values = counters.state.lock();
+            return if values.relationship == primary.created_at { values.traffic } else { Traffic::default() };
         }
         let relationship = primary.created_at;
-        blocking(move || Ok(traffic_in(&folder, relationship))).await.unwrap_or_default()
+        blocking(move || Ok(read_saved_traffic(&folder, relationship))).await.unwrap_or_default()
     }
 
     /// Returns the known traffic for `vm` from all nodes.
-    pub fn sent(&self, vm: VmId) -> Traffic {
-        self.0.lock().get(&vm).map(Tally::traffic).unwrap_or_default()
+    pub fn total_traffic(&self, vm: VmId) -> Traffic {
+        self.0.lock().get(&vm).map(Counters::traffic).unwrap_or_default()
     }
 
     /// Returns the statistics of `vm` for the current monitoring window.
     pub fn statistics(&self, vm: VmId) -> Statistics {
-        let tally = self.0.lock().get(&vm).cloned();
-        tally.and_then(|tally| tally.kept.lock().statistics).unwrap_or_default()
+        let counters = self.0.lock().get(&vm).cloned();
+        counters.and_then(|counters| counters.state.lock().statistics).unwrap_or_default()
     }
 
     /// Resets the window statistics of `vm` to zero.
     pub fn reset(&self, vm: VmId, now: UnixMillis) {
-        let Some(tally) = self.0.lock().get(&vm).cloned() else { return };
-        let mut kept = tally.kept.lock();
-        let until = kept.statistics.map(|statistics| statistics.until).unwrap_or_default();
-        kept.statistics = Some(Statistics { since: now, until, ..Statistics::default() });
+        let Some(counters) = self.0.lock().get(&vm).cloned() else { return };
+        let mut values = counters.state.lock();
+        let until = values.statistics.map(|statistics| statistics.until).unwrap_or_default();
+        values.statistics = Some(Statistics { since: now, until, ..Statistics::default() });
     }
 
     /// Starts new monitoring windows where due. As in Hyper-V, each finished window is recorded as an event.
-    pub fn roll(&self, node: &Node, state: &State) {
+    pub fn roll_window(&self, node: &Node, state: &State) {
         let settings = state.resolved_settings();
         let now = node.outside.clock.wall();
-        let window = window::window(now, settings.monitoring_start_time, settings.monitoring_interval);
-        let mut tallies = self.0.lock();
-        tallies.retain(|vm, _| state.primaries.contains(vm) || state.makes_own_points(*vm));
-        for (vm, tally) in tallies.iter() {
+        let window = window::window_at(now, settings.monitoring_start_time, settings.monitoring_interval);
+        let mut by_vm = self.0.lock();
+        by_vm.retain(|vm, _| state.primaries.contains(vm) || state.makes_own_points(*vm));
+        for (vm, counters) in by_vm.iter() {
             let Some(spec) = state.vm(*vm).spec() else { continue };
-            let Some(before) = tally.roll(now, window) else { continue };
+            let Some(before) = counters.roll_window(now, window) else { continue };
             let name = &spec.name;
             let message = format!(
                 "{name} from {} to {}: {} cycles, {} missed, {} failures, {} bytes",
@@ -285,32 +290,32 @@ mod tests {
     async fn a_restart_goes_on_counting_and_another_sender_begins_anew() {
         let folder = tempfile::tempdir().unwrap();
         let window = Window { from: UnixMillis(0), until: UnixMillis(100) };
-        let (tallies, vm) = (Tallies::default(), primary(3).vm.id);
-        let tally = tallies.of(&primary(3));
-        assert_eq!(tally.roll(UnixMillis(10), window), None);
+        let (tallies, vm) = (CounterRegistry::default(), primary(3).vm.id);
+        let tally = tallies.for_sender(&primary(3));
+        assert_eq!(tally.roll_window(UnixMillis(10), window), None);
         assert_eq!(tallies.statistics(vm), Statistics::default(), "nothing is counted before the file was looked at");
         tally.load(folder.path()).await;
-        tally.roll(UnixMillis(10), window);
-        tally.ended(&Ended { missed: 2, bytes: 9, latency: Duration::from_millis(4) });
-        tally.failed(true);
-        tally.failed(false);
-        tally.resynced(Some(Position::new(0, 8)));
+        tally.roll_window(UnixMillis(10), window);
+        tally.record_cycle(&CompletedCycle { missed: 2, bytes: 9, latency: Duration::from_millis(4) });
+        tally.record_failure(true);
+        tally.record_failure(false);
+        tally.record_resync_done(Some(Position::new(0, 8)));
         tally.save(folder.path()).await;
         let counted = tallies.statistics(vm);
         assert_eq!((counted.since, counted.cycles), (UnixMillis(10), 1));
         assert_eq!((counted.failures, counted.network_failures), (2, 1));
 
-        let next_life = Tallies::default();
-        next_life.of(&primary(3)).load(folder.path()).await;
+        let next_life = CounterRegistry::default();
+        next_life.for_sender(&primary(3)).load(folder.path()).await;
         assert_eq!(next_life.statistics(vm), counted);
-        assert!(!next_life.of(&primary(3)).is_to_resync(Position::new(0, 8)));
-        assert!(next_life.of(&primary(3)).is_to_resync(Position::new(0, 9)));
+        assert!(!next_life.for_sender(&primary(3)).is_resync_pending(Position::new(0, 8)));
+        assert!(next_life.for_sender(&primary(3)).is_resync_pending(Position::new(0, 9)));
         next_life.reset(vm, UnixMillis(20));
         let reset = Statistics { since: UnixMillis(20), until: UnixMillis(100), ..Statistics::default() };
         assert_eq!(next_life.statistics(vm), reset);
 
-        let other = Tallies::default();
-        other.of(&primary(4)).load(folder.path()).await;
+        let other = CounterRegistry::default();
+        other.for_sender(&primary(4)).load(folder.path()).await;
         assert_eq!(other.statistics(vm), Statistics::default());
     }
 
@@ -318,41 +323,41 @@ mod tests {
     async fn traffic_is_counted_over_epochs_restarts_and_nodes_of_one_relationship() {
         let folder = tempfile::tempdir().unwrap();
         let of = |sent_bytes, wire_bytes| Traffic { sent_bytes, wire_bytes };
-        let (tallies, vm) = (Tallies::default(), primary(3).vm.id);
-        let tally = tallies.of(&primary(3));
+        let (tallies, vm) = (CounterRegistry::default(), primary(3).vm.id);
+        let tally = tallies.for_sender(&primary(3));
         tally.load(folder.path()).await;
         tally.count_traffic(4096, 3000);
         tally.count_traffic(0, 100);
-        assert_eq!(tallies.sent(vm), of(4096, 3100));
+        assert_eq!(tallies.total_traffic(vm), of(4096, 3100));
         // Back after another node had it: counted on, not twice, and what that node says is added.
-        let again = tallies.of(&primary(9));
+        let again = tallies.for_sender(&primary(9));
         again.load(folder.path()).await;
         again.count_traffic(4096, 500);
-        again.sent_elsewhere(of(10_000, 9_000));
-        again.sent_elsewhere(Traffic::default());
-        assert_eq!(tallies.sent(vm), of(18_192, 12_600), "who does not answer once was not forgotten");
+        again.record_remote_traffic(of(10_000, 9_000));
+        again.record_remote_traffic(Traffic::default());
+        assert_eq!(tallies.total_traffic(vm), of(18_192, 12_600), "who does not answer once was not forgotten");
         assert_eq!(tallies.traffic(&primary(9), folder.path().into()).await, of(8192, 3600), "its own share");
         again.save(folder.path()).await;
 
-        let next_life = Tallies::default();
+        let next_life = CounterRegistry::default();
         assert_eq!(next_life.traffic(&primary(9), folder.path().into()).await, of(8192, 3600), "from the file");
-        next_life.of(&primary(9)).load(folder.path()).await;
-        assert_eq!(next_life.sent(vm), of(18_192, 12_600));
+        next_life.for_sender(&primary(9)).load(folder.path()).await;
+        assert_eq!(next_life.total_traffic(vm), of(18_192, 12_600));
         let anew = Primary { created_at: UnixMillis(6), ..primary(10) };
-        next_life.of(&anew).load(folder.path()).await;
-        assert_eq!(next_life.sent(vm), Traffic::default(), "another relationship");
+        next_life.for_sender(&anew).load(folder.path()).await;
+        assert_eq!(next_life.total_traffic(vm), Traffic::default(), "another relationship");
     }
 
     #[tokio::test]
     async fn a_boundary_ends_what_was_counted() {
         let folder = tempfile::tempdir().unwrap();
-        let (tallies, vm) = (Tallies::default(), primary(3).vm.id);
-        let tally = tallies.of(&primary(3));
+        let (tallies, vm) = (CounterRegistry::default(), primary(3).vm.id);
+        let tally = tallies.for_sender(&primary(3));
         tally.load(folder.path()).await;
-        tally.roll(UnixMillis(10), Window { from: UnixMillis(0), until: UnixMillis(100) });
-        tally.ended(&Ended { bytes: 9, ..Ended::default() });
+        tally.roll_window(UnixMillis(10), Window { from: UnixMillis(0), until: UnixMillis(100) });
+        tally.record_cycle(&CompletedCycle { bytes: 9, ..CompletedCycle::default() });
         let next = Window { from: UnixMillis(100), until: UnixMillis(200) };
-        assert_eq!(tally.roll(UnixMillis(130), next).unwrap().bytes, 9);
+        assert_eq!(tally.roll_window(UnixMillis(130), next).unwrap().bytes, 9);
         let now = tallies.statistics(vm);
         assert_eq!((now.since, now.until, now.bytes), (UnixMillis(100), UnixMillis(200), 0));
     }

@@ -5,7 +5,7 @@ use landfall_proto::level::Level;
 use landfall_replica::image::extent::Proof;
 use landfall_store::State;
 
-use super::frames::Packaging;
+use super::frames::ExtentEncoding;
 use super::session::Session;
 use crate::send::destination::Destination;
 
@@ -16,14 +16,14 @@ impl Session {
     }
 
     /// Returns true if the replica host and its second copy support transfers in parts (batches).
-    pub(crate) fn takes_parts(&self, state: &State, destination: &Destination) -> bool {
+    pub(crate) fn supports_parts(&self, state: &State, destination: &Destination) -> bool {
         self.common_level(state, destination) >= feature::PARTS || self.newest.is_some_and(|top| top.is_part())
     }
 
     /// Returns how extents are hashed and compressed for the replica host.
-    pub(crate) fn packaging(&self, state: &State, destination: &Destination) -> Packaging {
+    pub(crate) fn extent_encoding(&self, state: &State, destination: &Destination) -> ExtentEncoding {
         let proves_blocks = self.common_level(state, destination) >= feature::PROOFS_BY_BLOCKS;
-        Packaging {
+        ExtentEncoding {
             proof: if proves_blocks { Proof::Blocks } else { Proof::Bytes },
             compression: destination.compression(state),
         }

@@ -8,32 +8,32 @@ use super::Transport;
 use crate::node::question;
 
 /// How often the remote clock is polled. Clocks drift slowly, but can be set wrong at any time.
-const ASK_INTERVAL: Duration = Duration::from_secs(600);
+const POLL_INTERVAL: Duration = Duration::from_secs(600);
 
 /// The timeout for a clock query. A slower reply would make the offset too imprecise.
-const ASK_DEADLINE: Duration = Duration::from_secs(2);
+const POLL_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Transport {
     /// Measures the clock offset if a poll is due. Assumes that the remote clock was read halfway through the round
     /// trip.
-    pub(crate) async fn compare_clocks(&mut self) {
+    pub(crate) async fn measure_clock_skew(&mut self) {
         let clock = &self.node.outside.clock;
-        let asked = clock.now();
-        if self.clock_asked.is_some_and(|before| asked.since(before) < ASK_INTERVAL) {
+        let sent_at = clock.now();
+        if self.last_clock_poll.is_some_and(|before| sent_at.since(before) < POLL_INTERVAL) {
             return;
         }
-        let Some(at) = &self.location else { return };
+        let Some(location) = &self.location else { return };
         let state = self.node.state();
-        let Some(member) = state.peers.get(&self.primary.to).and_then(|peer| peer.list.by_id(at.member)) else {
+        let Some(member) = state.peers.get(&self.primary.to).and_then(|peer| peer.list.by_id(location.member)) else {
             return;
         };
-        self.clock_asked = Some(asked);
+        self.last_clock_poll = Some(sent_at);
         let target = Target { cap: self.primary.to.clone(), address: member.control, key: Some(member.key) };
-        let answer = question::clock().ask(&self.node.calls, &target, ASK_DEADLINE).await;
-        let Ok(Ok(theirs)) = answer else { return };
-        let half = clock.now().since(asked) / 2;
-        let ours = clock.wall().0.saturating_sub(u64::try_from(half.as_millis()).unwrap_or(u64::MAX));
-        let ahead = i64::try_from(i128::from(theirs.0) - i128::from(ours)).unwrap_or(i64::MAX);
-        self.reporter.figures.send_modify(|figures| figures.clock_skew_ms = Some(ahead));
+        let answer = question::clock().ask(&self.node.calls, &target, POLL_TIMEOUT).await;
+        let Ok(Ok(remote_time)) = answer else { return };
+        let half_rtt = clock.now().since(sent_at) / 2;
+        let local_time = clock.wall().0.saturating_sub(u64::try_from(half_rtt.as_millis()).unwrap_or(u64::MAX));
+        let skew_ms = i64::try_from(i128::from(remote_time.0) - i128::from(local_time)).unwrap_or(i64::MAX);
+        self.reporter.status.send_modify(|status| status.clock_skew_ms = Some(skew_ms));
     }
 }

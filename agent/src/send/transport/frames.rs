@@ -12,11 +12,11 @@ use landfall_store::settings::Compression;
 use crate::codes;
 
 /// The maximum size of a frame, excluding its extent's data.
-const HEAD_BYTES: usize = 128;
+const FRAME_OVERHEAD_BYTES: usize = 128;
 
 /// The kind of request in which an extent is sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Purpose {
+pub enum ExtentPurpose {
     /// Fills a replica that has no recovery point yet, on a host too old to accept parts.
     Fill,
     /// Belongs to a change set.
@@ -25,12 +25,12 @@ pub enum Purpose {
 
 /// How extents are hashed and compressed for a replica host.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Packaging {
+pub(crate) struct ExtentEncoding {
     pub proof: Proof,
     pub compression: Compression,
 }
 
-impl Default for Packaging {
+impl Default for ExtentEncoding {
     fn default() -> Self {
         Self { proof: Proof::Bytes, compression: Compression::Off }
     }
@@ -38,39 +38,39 @@ impl Default for Packaging {
 
 /// An extent encoded as a frame.
 #[derive(Clone, Debug)]
-pub struct Parcel {
+pub struct EncodedExtent {
     /// The bytes to write to the stream.
     pub frame: Bytes,
     /// The uncompressed size of the extent's data. A run of zeroes counts as 0.
-    pub content: u64,
+    pub data_bytes: u64,
 }
 
 /// Encodes spooled extents as frames.
-pub struct Wrapper {
+pub struct ExtentEncoder {
     packer: Packer,
-    purpose: Purpose,
+    purpose: ExtentPurpose,
 }
 
-impl Wrapper {
+impl ExtentEncoder {
     /// Creates an encoder for one pass over a spool.
-    pub fn new(purpose: Purpose, compression: Compression) -> Self {
+    pub fn new(purpose: ExtentPurpose, compression: Compression) -> Self {
         Self { packer: Packer::new(compression), purpose }
     }
 
     /// Reads and encodes the next extent of `spool`, or returns `None` at the end. Performs blocking I/O.
-    pub fn wrap_next(&mut self, spool: &mut ChangeSetReader) -> Result<Option<Parcel>, Refusal> {
+    pub fn encode_next(&mut self, spool: &mut ChangeSetReader) -> Result<Option<EncodedExtent>, Refusal> {
         let Some(extent) = spool.next_carried()? else { return Ok(None) };
-        let (content, carried) = match extent {
+        let (data_bytes, carried) = match extent {
             Carried::Plain(extent) => (extent::data_length(&extent), self.packer.pack(extent)),
             Carried::Packed(packed) => (packed.length.into(), Carried::Packed(packed)),
         };
-        let expected =
-            HEAD_BYTES + if let Carried::Packed(packed) = &carried { packed.frame.len() } else { content as usize };
+        let expected = FRAME_OVERHEAD_BYTES
+            + if let Carried::Packed(packed) = &carried { packed.frame.len() } else { data_bytes as usize };
         let request = match (self.purpose, carried) {
-            (Purpose::Fill, Carried::Plain(extent)) => DataRequest::Fill(extent),
-            (Purpose::Fill, Carried::Packed(packed)) => DataRequest::FillPacked(packed),
-            (Purpose::ChangeSet, Carried::Plain(extent)) => DataRequest::Extent(extent),
-            (Purpose::ChangeSet, Carried::Packed(packed)) => DataRequest::ExtentPacked(packed),
+            (ExtentPurpose::Fill, Carried::Plain(extent)) => DataRequest::Fill(extent),
+            (ExtentPurpose::Fill, Carried::Packed(packed)) => DataRequest::FillPacked(packed),
+            (ExtentPurpose::ChangeSet, Carried::Plain(extent)) => DataRequest::Extent(extent),
+            (ExtentPurpose::ChangeSet, Carried::Packed(packed)) => DataRequest::ExtentPacked(packed),
         };
         let frame = frame::encode_about(expected, &request, Alpn::Data.frame_max()).map_err(|error| {
             Refusal::new(Class::Failed, codes::BAD_EXTENT, format!("cannot encode disk data for sending: {error}"))
@@ -78,6 +78,6 @@ impl Wrapper {
         if let DataRequest::Extent(extent) = request {
             spool.reuse(extent);
         }
-        Ok(Some(Parcel { frame: frame.into(), content }))
+        Ok(Some(EncodedExtent { frame: frame.into(), data_bytes }))
     }
 }

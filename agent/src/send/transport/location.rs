@@ -23,19 +23,19 @@ const BROKER_DEADLINE: Duration = Duration::from_secs(15);
 
 impl Transport {
     /// Applies the latest move notice. Each notice is applied only once: if it led nowhere, the broker knows better.
-    pub(crate) fn listen(&mut self) {
-        let Some(heard) = self.notices.borrow().clone() else { return };
-        if self.followed_epoch.is_some_and(|known| heard.epoch <= known) {
+    pub(crate) fn apply_move_notice(&mut self) {
+        let Some(notice) = self.notices.borrow().clone() else { return };
+        if self.followed_epoch.is_some_and(|known| notice.epoch <= known) {
             return;
         }
-        self.followed_epoch = Some(heard.epoch);
-        if self.location.as_ref().is_none_or(|at| at.epoch < heard.epoch) {
+        self.followed_epoch = Some(notice.epoch);
+        if self.location.as_ref().is_none_or(|location| location.epoch < notice.epoch) {
             self.session = None;
-            self.location = Some(heard);
+            self.location = Some(notice);
         }
     }
 
-    pub(crate) fn follow(&mut self, to: Location) {
+    pub(crate) fn follow_redirect(&mut self, to: Location) {
         if self.location.as_ref().is_none_or(|at| at.epoch <= to.epoch) {
             self.location = Some(to);
         }
@@ -43,14 +43,14 @@ impl Transport {
 
     /// Returns the cached location of the replica, or looks it up.
     pub(crate) async fn locate(&mut self, spool: &Spool) -> Result<Location, SessionError> {
-        if let Some(at) = &self.location {
-            return Ok(at.clone());
+        if let Some(location) = &self.location {
+            return Ok(location.clone());
         }
-        self.reporter.activity(Activity::Locating);
+        self.reporter.set_activity(Activity::Locating);
         if let Destination::LocalReplica = self.destination {
             let (state, vm) = (self.node.state(), self.primary.vm.id);
             let replica = state.replicas.get(&vm).ok_or(SessionError::NotHere)?;
-            return Ok(self.location.insert(assignment::location(&state, replica)?).clone());
+            return Ok(self.location.insert(assignment::receiver_location(&state, replica)?).clone());
         }
         if let Some(peer) = self.node.state().peers.get(&self.primary.to) {
             let agents: Vec<_> = peer.list.members.iter().map(|member| member.control).collect();
@@ -61,37 +61,39 @@ impl Transport {
             true => self.broker.locate_newest(vm, BROKER_DEADLINE).await,
             false => self.broker.locate(vm, self.broker.position(), BROKER_DEADLINE).await,
         };
-        let at = match located {
+        let location = match located {
             // Nothing was delivered yet, so ask for another host. If there is none, retry the unreachable one.
-            Ok(at) if self.unreachable_epoch == Some(at.epoch) && !spool.has_landed_any().await? => {
-                self.place_again(Some(at.epoch)).await.unwrap_or(at)
+            Ok(location) if self.unreachable_epoch == Some(location.epoch) && !spool.has_delivered_data().await? => {
+                self.place_again(Some(location.epoch)).await.unwrap_or(location)
             }
-            Ok(at) => at,
+            Ok(location) => location,
             Err(refusal) if Code::of(&refusal) == Some(Code::NoReplica) => self.place_again(None).await?,
             Err(refusal) => return Err(SessionError::Refused(refusal)),
         };
-        self.location = Some(at.clone());
-        let message =
-            format!("{} reports that {} is the replica host of {}", self.primary.to, at.node, self.primary.vm.name);
+        self.location = Some(location.clone());
+        let message = format!(
+            "{} reports that {} is the replica host of {}",
+            self.primary.to, location.node, self.primary.vm.name
+        );
         let event = Happening::info("replica_located", message).vm(self.primary.vm.id).node(&self.node.name);
-        self.node.events.record(event.with("epoch", &at.epoch));
-        self.reporter.received_at(&at);
-        Ok(at)
+        self.node.events.record(event.with("epoch", &location.epoch));
+        self.reporter.set_receiver(&location);
+        Ok(location)
     }
 
     /// Asks the broker to place the replica again, because it is missing or its host is unreachable.
     async fn place_again(&mut self, instead_of: Option<Epoch>) -> Result<Location, SessionError> {
-        self.reporter.activity(Activity::Placing);
+        self.reporter.set_activity(Activity::Placing);
         let Primary { vm, frequency, recovery_points, .. } = &*self.primary;
-        let wish = ReplicaRequest {
+        let request = ReplicaRequest {
             vm: vm.clone(),
             frequency: *frequency,
             recovery_points: *recovery_points,
             instead_of,
             lineage: self.node.state().lineage_for(vm.id, &self.primary.to),
         };
-        let placed = self.broker.place(wish, BROKER_DEADLINE).await;
-        placed.map(|(at, _)| at).map_err(SessionError::Refused)
+        let placed = self.broker.place(request, BROKER_DEADLINE).await;
+        placed.map(|(location, _)| location).map_err(SessionError::Refused)
     }
 
     /// Returns the last known location of the replica.
@@ -124,13 +126,15 @@ impl Transport {
 /// Runs `work`, but cancels it as soon as the replica is reported to have moved from `location`. Otherwise a dead host
 /// would block the work until its connection times out.
 pub(crate) async fn unless_moved<T>(
-    mut heard: watch::Receiver<Option<Location>>,
-    at: &Location,
+    mut reported: watch::Receiver<Option<Location>>,
+    location: &Location,
     work: impl Future<Output = Result<T, SessionError>>,
 ) -> Result<T, SessionError> {
     let moved = async {
-        let newer = heard.wait_for(|heard| heard.as_ref().is_some_and(|heard| heard.epoch > at.epoch)).await;
-        let newer = newer.ok().and_then(|heard| heard.clone());
+        let newer = reported
+            .wait_for(|reported| reported.as_ref().is_some_and(|reported| reported.epoch > location.epoch))
+            .await;
+        let newer = newer.ok().and_then(|reported| reported.clone());
         match newer {
             Some(to) => to,
             // No more notices can come, so only the work ends the wait.
@@ -138,7 +142,7 @@ pub(crate) async fn unless_moved<T>(
         }
     };
     tokio::select! {
-        done = work => done,
+        result = work => result,
         to = moved => Err(SessionError::Moved(Box::new(to))),
     }
 }

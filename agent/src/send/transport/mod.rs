@@ -23,11 +23,11 @@ use landfall_proto::model::Primary;
 use landfall_proto::seam::Time;
 use tokio::sync::watch;
 
-use self::bandwidth::Pace;
+use self::bandwidth::Throttle;
 use self::location::unless_moved;
 use self::session::{Meter, Session, SessionError};
-use self::session_slots::Places;
-use self::transfer_slots::{Transfers, Turn};
+use self::session_slots::SessionSlots;
+use self::transfer_slots::{TransferSlot, TransferSlots};
 use crate::codes;
 use crate::node::Node;
 use crate::send::context::SenderContext;
@@ -38,11 +38,11 @@ use crate::send::statistics::Reporter;
 /// The limits on a sender's use of the network, which it shares with the other senders of this host.
 pub(crate) struct LinkLimits {
     /// The session slots at other hosts.
-    pub places: Places,
+    pub session_slots: SessionSlots,
     /// The slots for concurrent transfers.
-    pub transfers: Transfers,
+    pub transfer_slots: TransferSlots,
     /// The bandwidth limits.
-    pub pace: Pace,
+    pub throttle: Throttle,
 }
 
 /// One sender's connection to its replica host.
@@ -65,9 +65,9 @@ pub(crate) struct Transport {
     /// The placement epoch whose replica host was unreachable in the last attempt.
     unreachable_epoch: Option<Epoch>,
     /// When the replica host's clock was last queried.
-    clock_asked: Option<Time>,
+    last_clock_poll: Option<Time>,
     /// Whether the last attempt failed to open a session.
-    unadmitted: bool,
+    connect_failed: bool,
     /// Whether the replica host accepted the last change set without confirming its role. If so, the replica is located
     /// again.
     pub is_holder_unconfirmed: bool,
@@ -93,33 +93,34 @@ impl Transport {
             location: None,
             session: None,
             unreachable_epoch: None,
-            clock_asked: None,
-            unadmitted: false,
+            last_clock_poll: None,
+            connect_failed: false,
             is_holder_unconfirmed: false,
         }
     }
 
     /// Returns the replica's location and a session with its host, reusing the idle session if there is one.
     pub(super) async fn connect(&mut self, spool: &mut Spool) -> Result<(Location, Session), SessionError> {
-        let was_unadmitted = std::mem::replace(&mut self.unadmitted, true);
-        self.listen();
-        let at = self.locate(spool).await?;
+        let had_failed = std::mem::replace(&mut self.connect_failed, true);
+        self.apply_move_notice();
+        let location = self.locate(spool).await?;
         let session = match self.session.take() {
             Some(session) => session,
             None => {
-                let session = unless_moved(self.notices.clone(), &at, self.open(spool, &at)).await?;
-                spool.learn(&session.points).await?;
+                let session =
+                    unless_moved(self.notices.clone(), &location, self.open_session(spool, &location)).await?;
+                spool.record_listed_points(&session.points).await?;
                 session
             }
         };
-        self.unadmitted = false;
-        if was_unadmitted {
+        self.connect_failed = false;
+        if had_failed {
             // Clear the connection error now, because an initial replication or a resync may take hours.
             self.reporter
-                .figures
-                .send_modify(|figures| drop(figures.fault.take_if(|fault| fault.code != codes::ZEROES_PENDING)));
+                .status
+                .send_modify(|status| drop(status.fault.take_if(|fault| fault.code != codes::ZEROES_PENDING)));
         }
-        Ok((at, session))
+        Ok((location, session))
     }
 
     /// Keeps `session` for the next attempt, unless the replica host could not confirm its role.
@@ -137,42 +138,46 @@ impl Transport {
     }
 
     /// Waits for one of this host's transfer slots.
-    pub(super) async fn wait_for_turn(&self) -> Turn {
-        self.limits.transfers.turn(Arc::clone(&self.node.outside.clock)).await
+    pub(super) async fn acquire_transfer_slot(&self) -> TransferSlot {
+        self.limits.transfer_slots.acquire_time_sliced(Arc::clone(&self.node.outside.clock)).await
     }
 
     /// Waits until another VM needs the idle session's slot, then closes the session. Never returns without a session.
-    pub(super) async fn make_room(&mut self) {
+    pub(super) async fn yield_idle_session(&mut self) {
         match &mut self.session {
-            Some(session) => session.slot_wanted().await,
+            Some(session) => session.wait_for_slot_contention().await,
             None => std::future::pending().await,
         }
         if let Some(session) = self.session.take() {
-            session.bye().await;
+            session.close().await;
         }
     }
 
-    pub(super) async fn open(&self, spool: &Spool, at: &Location) -> Result<Session, SessionError> {
-        let (vm, epoch, disks) = (self.primary.vm.id, at.epoch, self.primary.vm.disks.clone());
+    pub(super) async fn open_session(&self, spool: &Spool, location: &Location) -> Result<Session, SessionError> {
+        let (vm, epoch, disks) = (self.primary.vm.id, location.epoch, self.primary.vm.disks.clone());
         let hello = match self.destination {
             Destination::LocalReplica => Hello::SendOwn { form: Form, vm, epoch, disks },
-            Destination::Peer(_) => {
-                Hello::Send { vm, epoch, sender_epoch: self.primary.sender_epoch, disks, known: spool.record.known() }
-            }
+            Destination::Peer(_) => Hello::Send {
+                vm,
+                epoch,
+                sender_epoch: self.primary.sender_epoch,
+                disks,
+                known: spool.record.known_points(),
+            },
         };
-        let target = self.data_target(at);
+        let target = self.data_target(location);
         let clock = Arc::clone(&self.node.outside.clock);
-        let meter = Meter { tally: self.reporter.tally.clone(), pace: self.limits.pace.clone(), clock };
-        let place = self.limits.places.take(target.address).await;
-        let opened = Session::open(&self.node.calls, &target, place, &hello, meter).await?;
-        self.reporter.received_at(at);
-        self.reporter.figures.send_modify(|figures| figures.route.0 = self.node.calls.route(&target, Alpn::Data));
-        Ok(opened)
+        let meter = Meter { counters: self.reporter.counters.clone(), throttle: self.limits.throttle.clone(), clock };
+        let slot = self.limits.session_slots.acquire(target.address).await;
+        let session = Session::open(&self.node.calls, &target, slot, &hello, meter).await?;
+        self.reporter.set_receiver(location);
+        self.reporter.status.send_modify(|status| status.route.0 = self.node.calls.route(&target, Alpn::Data));
+        Ok(session)
     }
 
-    pub(super) fn data_target(&self, at: &Location) -> Target {
+    pub(super) fn data_target(&self, location: &Location) -> Target {
         let state = self.node.state();
-        let member = self.destination.member(&state, at.member);
-        Target { cap: self.primary.to.clone(), address: at.data, key: member.map(|member| member.key) }
+        let member = self.destination.member(&state, location.member);
+        Target { cap: self.primary.to.clone(), address: location.data, key: member.map(|member| member.key) }
     }
 }

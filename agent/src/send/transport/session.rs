@@ -23,23 +23,23 @@ use tokio::io::AsyncWriteExt;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{sleep, timeout};
 
-use super::bandwidth::Pace;
-use super::frames::Parcel;
-use super::session_slots::Place;
-use super::transfer_slots::Turn;
+use super::bandwidth::Throttle;
+use super::frames::EncodedExtent;
+use super::session_slots::SessionSlot;
+use super::transfer_slots::TransferSlot;
 use crate::codes;
 use crate::decide::send::cycle::Failure;
-use crate::send::statistics::tally::Tally;
+use crate::send::statistics::tally::Counters;
 
 /// How long the replica host may take to reply or to accept a frame without reporting progress. This allows for one
 /// sync on a slow disk. After that, the host counts as unreachable.
-const STALL: Duration = Duration::from_secs(60);
+const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How long a node may take to accept a session.
 const OPEN_DEADLINE: Duration = Duration::from_secs(10);
 
 /// The capacity of the queue of unread replies.
-const ANSWERS: usize = 4;
+const ANSWER_QUEUE_CAPACITY: usize = 4;
 
 /// Why a session ended.
 #[derive(Debug)]
@@ -68,12 +68,12 @@ impl From<Refusal> for SessionError {
 
 impl SessionError {
     /// Returns true if the host was unreachable or the connection was lost.
-    pub fn is_of_network(&self) -> bool {
+    pub fn is_network_error(&self) -> bool {
         matches!(self, Self::NoNode(_) | Self::Lost(_))
     }
 
     /// Classifies the error for the retry policy.
-    pub(crate) fn failure(&self) -> Failure {
+    pub(crate) fn failure_kind(&self) -> Failure {
         match self {
             Self::NoNode(_) => Failure::NoNode,
             Self::Here(_) => Failure::Here,
@@ -82,7 +82,7 @@ impl SessionError {
     }
 
     /// Converts the error to the form that is shown to users.
-    pub fn refusal(&self) -> Refusal {
+    pub fn to_refusal(&self) -> Refusal {
         match self {
             Self::Moved(to) => {
                 Refusal::new(Class::Failed, codes::MOVED, format!("the replica has moved to {}", to.node))
@@ -106,9 +106,9 @@ pub struct Session {
     stream: SendStream,
     link: Link,
     /// Signals each progress report from the replica host.
-    working: watch::Receiver<()>,
+    keepalives: watch::Receiver<()>,
     /// The session's slot at the replica host, released on drop.
-    place: Place,
+    slot: SessionSlot,
     answers: mpsc::Receiver<Result<DataAnswer, String>>,
     /// The replica's newest recovery point, or the last part (batch) received after it.
     pub newest: Option<Tip>,
@@ -129,24 +129,24 @@ pub struct Session {
 #[derive(Clone)]
 pub struct Meter {
     /// The counters to which the session's traffic is added.
-    pub tally: Tally,
+    pub counters: Counters,
     /// The bandwidth limits.
-    pub pace: Pace,
+    pub throttle: Throttle,
     /// The clock used for throttling.
     pub clock: Arc<dyn Clock>,
 }
 
 /// Reads one message, and adds its size to the traffic counters.
-async fn receive<T: DeserializeOwned>(stream: &mut RecvStream, tally: &Tally) -> Result<T, String> {
+async fn receive<T: DeserializeOwned>(stream: &mut RecvStream, counters: &Counters) -> Result<T, String> {
     let received = frame::receive_sized(stream, Alpn::Data.frame_max()).await.map_err(|error| error.to_string())?;
     let (message, size) = received.ok_or("the connection to the replica host was closed")?;
-    tally.count_traffic(0, size);
+    counters.count_traffic(0, size);
     Ok(message)
 }
 
 impl Session {
     /// Returns true if the replica host has any reachable recovery point, regardless of `newest`.
-    pub fn lists_points(&self) -> bool {
+    pub fn has_points(&self) -> bool {
         self.points.iter().any(|point| point.state != PointState::Unreachable)
     }
 
@@ -154,19 +154,19 @@ impl Session {
     pub async fn open(
         calls: &Calls,
         target: &Target,
-        place: Place,
+        slot: SessionSlot,
         hello: &Hello,
         meter: Meter,
     ) -> Result<Self, SessionError> {
         let opened = calls.open(target, Alpn::Data, OPEN_DEADLINE).await;
         let Streams { send: mut stream, receive: mut recv, link } =
             opened.map_err(|error| SessionError::NoNode(error.to_string()))?;
-        let most = Alpn::Data.frame_max();
-        let hello = frame::encode(hello, most).map_err(|error| SessionError::Lost(error.to_string()))?;
-        meter.tally.count_traffic(0, hello.len() as u64);
+        let max_bytes = Alpn::Data.frame_max();
+        let hello = frame::encode(hello, max_bytes).map_err(|error| SessionError::Lost(error.to_string()))?;
+        meter.counters.count_traffic(0, hello.len() as u64);
         stream.write_all(&hello).await.map_err(|error| SessionError::Lost(error.to_string()))?;
         let (newest, staged, comparable, mut points, confirmed) = loop {
-            let welcome = timeout(OPEN_DEADLINE, receive::<Welcome>(&mut recv, &meter.tally)).await;
+            let welcome = timeout(OPEN_DEADLINE, receive::<Welcome>(&mut recv, &meter.counters)).await;
             let welcome = welcome.map_err(|_| SessionError::NoNode(format!("{} does not answer", target.address)))?;
             match welcome.map_err(SessionError::Lost)? {
                 Welcome::Ready { newest, staged, comparable, points, confirmed } => {
@@ -179,15 +179,15 @@ impl Session {
             }
         };
         points.truncate(POINTS_TOLD);
-        let (heard, answers) = mpsc::channel(ANSWERS);
-        let (counting, (works, working)) = (meter.tally.clone(), watch::channel(()));
+        let (answer_tx, answers) = mpsc::channel(ANSWER_QUEUE_CAPACITY);
+        let (counters, (keepalive_tx, keepalives)) = (meter.counters.clone(), watch::channel(()));
         tokio::spawn(async move {
             loop {
-                let answer = receive::<DataAnswer>(&mut recv, &counting).await;
-                let last = answer.is_err();
+                let answer = receive::<DataAnswer>(&mut recv, &counters).await;
+                let is_last = answer.is_err();
                 if matches!(answer, Ok(DataAnswer::Working(_))) {
-                    works.send_replace(());
-                } else if heard.send(answer).await.is_err() || last {
+                    keepalive_tx.send_replace(());
+                } else if answer_tx.send(answer).await.is_err() || is_last {
                     return;
                 }
             }
@@ -195,8 +195,8 @@ impl Session {
         Ok(Self {
             stream,
             link,
-            working,
-            place,
+            keepalives,
+            slot,
             answers,
             newest,
             staged,
@@ -209,13 +209,13 @@ impl Session {
     }
 
     /// Returns true if the replica host treats ranges without hashes as zeroes, such as the new end of a grown disk.
-    pub fn lacks_only_zeroes(&self) -> bool {
+    pub fn treats_missing_as_zero(&self) -> bool {
         self.link.level() >= feature::THIN_REPLICAS
     }
 
     /// Waits until another VM needs a session slot at the replica host.
-    pub async fn slot_wanted(&mut self) {
-        self.place.wanted().await;
+    pub async fn wait_for_slot_contention(&mut self) {
+        self.slot.wait_for_contention().await;
     }
 
     /// Returns the protocol level that both ends support.
@@ -224,77 +224,85 @@ impl Session {
     }
 
     /// Fetches the hashes of several ranges of hash tree nodes in one round trip.
-    pub async fn compare(&mut self, disk: &DiskTarget, questions: &[Question]) -> Result<Vec<Vec<Hash>>, SessionError> {
+    pub async fn fetch_hashes(
+        &mut self,
+        disk: &DiskTarget,
+        questions: &[Question],
+    ) -> Result<Vec<Vec<Hash>>, SessionError> {
         let mut frames = Vec::new();
         for Question { node_bytes, first, count } in questions.iter().copied() {
             frames.extend(encode(&DataRequest::Compare { disk: disk.clone(), node_bytes, first, count })?);
         }
         // Write all requests at once, because a reply that arrives between two writes would be treated as an error.
-        let wait = self.meter.pace.take(self.meter.clock.as_ref(), frames.len());
-        self.meter.tally.count_traffic(0, frames.len() as u64);
+        let wait = self.meter.throttle.charge(self.meter.clock.as_ref(), frames.len());
+        self.meter.counters.count_traffic(0, frames.len() as u64);
         self.write_piece(frames.into(), wait).await?;
         let mut answers = Vec::new();
         for _ in questions {
-            match self.answer().await? {
+            match self.receive_answer().await? {
                 DataAnswer::Hashes(hashes) => answers.push(hashes),
-                other => return Err(unexpected(other)),
+                other => return Err(unexpected_answer_error(other)),
             }
         }
         Ok(answers)
     }
 
     /// Sends one extent. If `slot` is given, that transfer slot is periodically yielded to waiting senders.
-    pub async fn carry(&mut self, parcel: Parcel, turn: Option<&mut Turn>) -> Result<(), SessionError> {
-        self.write(parcel.frame, parcel.content, turn).await
+    pub async fn send_extent(
+        &mut self,
+        extent: EncodedExtent,
+        slot: Option<&mut TransferSlot>,
+    ) -> Result<(), SessionError> {
+        self.write_frame(extent.frame, extent.data_bytes, slot).await
     }
 
     /// Starts a change set, and waits until the replica host is ready for its extents.
-    pub async fn begin(&mut self, change_set: ChangeSet) -> Result<(), SessionError> {
+    pub async fn begin_change_set(&mut self, change_set: ChangeSet) -> Result<(), SessionError> {
         self.send(&DataRequest::Begin(change_set)).await?;
-        match self.answer().await? {
+        match self.receive_answer().await? {
             DataAnswer::Go => Ok(()),
-            other => Err(unexpected(other)),
+            other => Err(unexpected_answer_error(other)),
         }
     }
 
     /// Finishes the change set. Returns the stored point, and whether the host confirmed that it is still the replica
     /// host.
-    pub async fn end(&mut self, extents: u64) -> Result<(Point, bool), SessionError> {
+    pub async fn finish_change_set(&mut self, extents: u64) -> Result<(Point, bool), SessionError> {
         self.send(&DataRequest::End { extents }).await?;
-        match self.answer().await? {
+        match self.receive_answer().await? {
             DataAnswer::Acknowledged { point, confirmed } => Ok((point, confirmed)),
-            other => Err(unexpected(other)),
+            other => Err(unexpected_answer_error(other)),
         }
     }
 
     /// Closes the session cleanly.
-    pub async fn bye(mut self) {
+    pub async fn close(mut self) {
         drop(self.send(&DataRequest::Bye).await);
         drop(self.stream.shutdown().await);
     }
 
     async fn send(&mut self, request: &DataRequest) -> Result<(), SessionError> {
-        self.write(encode(request)?.into(), 0, None).await
+        self.write_frame(encode(request)?.into(), 0, None).await
     }
 
     /// Writes one frame, in pieces if a bandwidth limit applies.
-    async fn write(
+    async fn write_frame(
         &mut self,
         mut frame: Bytes,
         mut content: u64,
-        mut turn: Option<&mut Turn>,
+        mut slot: Option<&mut TransferSlot>,
     ) -> Result<(), SessionError> {
         while !frame.is_empty() {
-            if let Some(turn) = turn.as_deref_mut() {
+            if let Some(slot) = slot.as_deref_mut() {
                 unless_answered(&mut self.answers, async {
-                    turn.renew().await;
+                    slot.yield_if_expired().await;
                     Ok(())
                 })
                 .await?;
             }
-            let piece = frame.split_to(self.meter.pace.piece().min(frame.len()));
-            let wait = self.meter.pace.take(self.meter.clock.as_ref(), piece.len());
-            self.meter.tally.count_traffic(std::mem::take(&mut content), piece.len() as u64);
+            let piece = frame.split_to(self.meter.throttle.max_write_bytes().min(frame.len()));
+            let wait = self.meter.throttle.charge(self.meter.clock.as_ref(), piece.len());
+            self.meter.counters.count_traffic(std::mem::take(&mut content), piece.len() as u64);
             self.write_piece(piece, wait).await?;
         }
         Ok(())
@@ -302,12 +310,12 @@ impl Session {
 
     /// Writes a piece of a frame after `wait`, which does not count as a stall.
     async fn write_piece(&mut self, piece: Bytes, wait: Duration) -> Result<(), SessionError> {
-        let Self { stream, answers, working, .. } = self;
+        let Self { stream, answers, keepalives, .. } = self;
         let written = async {
             if !wait.is_zero() {
                 sleep(wait).await;
             }
-            match unless_stalled(working, stream.write_chunk(piece)).await {
+            match unless_stalled(keepalives, stream.write_chunk(piece)).await {
                 Some(written) => written.map_err(|error| SessionError::Lost(error.to_string())),
                 None => Err(SessionError::NoNode("the replica host has stopped accepting data".to_owned())),
             }
@@ -315,8 +323,8 @@ impl Session {
         unless_answered(answers, written).await
     }
 
-    async fn answer(&mut self) -> Result<DataAnswer, SessionError> {
-        match unless_stalled(&mut self.working, self.answers.recv()).await {
+    async fn receive_answer(&mut self) -> Result<DataAnswer, SessionError> {
+        match unless_stalled(&mut self.keepalives, self.answers.recv()).await {
             Some(Some(answer)) => answer.map_err(SessionError::Lost),
             Some(None) => Err(SessionError::Lost("the connection to the replica host was closed".to_owned())),
             None => Err(SessionError::NoNode("the replica host does not answer".to_owned())),
@@ -328,15 +336,15 @@ fn encode(request: &DataRequest) -> Result<Vec<u8>, SessionError> {
     frame::encode(request, Alpn::Data.frame_max()).map_err(|error| SessionError::Lost(error.to_string()))
 }
 
-/// Runs `work`, or returns `None` if the replica host reports no progress for [`STALL`].
-async fn unless_stalled<T>(working: &mut watch::Receiver<()>, work: impl Future<Output = T>) -> Option<T> {
+/// Runs `work`, or returns `None` if the replica host reports no progress for [`STALL_TIMEOUT`].
+async fn unless_stalled<T>(keepalives: &mut watch::Receiver<()>, work: impl Future<Output = T>) -> Option<T> {
     let mut work = pin!(work);
     loop {
         tokio::select! {
             biased;
-            done = &mut work => return Some(done),
-            Ok(()) = working.changed() => {}
-            () = sleep(STALL) => return None,
+            result = &mut work => return Some(result),
+            Ok(()) = keepalives.changed() => {}
+            () = sleep(STALL_TIMEOUT) => return None,
         }
     }
 }
@@ -349,15 +357,15 @@ async fn unless_answered<T>(
     tokio::select! {
         biased;
         early = answers.recv() => Err(match early {
-            Some(Ok(answer)) => unexpected(answer),
+            Some(Ok(answer)) => unexpected_answer_error(answer),
             Some(Err(error)) => SessionError::Lost(error),
             None => SessionError::Lost("the connection to the replica host was closed".to_owned()),
         }),
-        done = work => done,
+        result = work => result,
     }
 }
 
-fn unexpected(answer: DataAnswer) -> SessionError {
+fn unexpected_answer_error(answer: DataAnswer) -> SessionError {
     match answer {
         DataAnswer::Moved(to) => SessionError::Moved(Box::new(to)),
         DataAnswer::Refused(refusal) => SessionError::Refused(refusal),
@@ -378,12 +386,12 @@ mod tests {
         let ((works, mut working), began) = (watch::channel(()), Instant::now());
         let hangs_after_an_hour = async {
             for _ in 0..120 {
-                sleep(STALL / 2).await;
+                sleep(STALL_TIMEOUT / 2).await;
                 works.send_replace(());
             }
             std::future::pending::<()>().await;
         };
         assert_eq!(unless_stalled(&mut working, hangs_after_an_hour).await, None);
-        assert_eq!(began.elapsed(), STALL * 61);
+        assert_eq!(began.elapsed(), STALL_TIMEOUT * 61);
     }
 }

@@ -12,63 +12,64 @@ use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
 /// The maximum number of sessions with one node. The remaining streams are for reverse replication and point repair.
-const PLACES: usize = 28;
+const SESSIONS_PER_NODE: usize = 28;
 
 /// The session slots at each remote node.
 #[derive(Clone, Debug, Default)]
-pub struct Places(Arc<Mutex<BTreeMap<SocketAddr, There>>>);
+pub struct SessionSlots(Arc<Mutex<BTreeMap<SocketAddr, NodeSlots>>>);
 
 /// The session slots at one remote node.
 #[derive(Clone, Debug)]
-struct There {
+struct NodeSlots {
     free: Arc<Semaphore>,
     waiting: watch::Sender<usize>,
 }
 
 /// An occupied session slot, released on drop.
 #[derive(Debug)]
-pub struct Place {
+pub struct SessionSlot {
     _permit: Option<OwnedSemaphorePermit>,
     waiting: watch::Receiver<usize>,
 }
 
 /// Counts a sender as waiting until the guard is dropped.
-struct Waits<'a>(&'a watch::Sender<usize>);
+struct WaiterGuard<'a>(&'a watch::Sender<usize>);
 
-impl<'a> Waits<'a> {
-    fn begin(waiting: &'a watch::Sender<usize>) -> Self {
+impl<'a> WaiterGuard<'a> {
+    fn new(waiting: &'a watch::Sender<usize>) -> Self {
         waiting.send_modify(|count| *count += 1);
         Self(waiting)
     }
 }
 
-impl Drop for Waits<'_> {
+impl Drop for WaiterGuard<'_> {
     fn drop(&mut self) {
         self.0.send_modify(|count| *count -= 1);
     }
 }
 
-impl Places {
+impl SessionSlots {
     /// Waits for a slot at the node whose data port is `address`. Slots are granted first come, first served.
-    pub async fn take(&self, address: SocketAddr) -> Place {
-        let there = {
-            let mut all = self.0.lock();
-            let new = || There { free: Arc::new(Semaphore::new(PLACES)), waiting: watch::Sender::new(0) };
-            all.entry(address).or_insert_with(new).clone()
+    pub async fn acquire(&self, address: SocketAddr) -> SessionSlot {
+        let slots = {
+            let mut by_node = self.0.lock();
+            let new =
+                || NodeSlots { free: Arc::new(Semaphore::new(SESSIONS_PER_NODE)), waiting: watch::Sender::new(0) };
+            by_node.entry(address).or_insert_with(new).clone()
         };
-        let waiting = there.waiting.subscribe();
-        if let Ok(permit) = Arc::clone(&there.free).try_acquire_owned() {
-            return Place { _permit: Some(permit), waiting };
+        let waiting = slots.waiting.subscribe();
+        if let Ok(permit) = Arc::clone(&slots.free).try_acquire_owned() {
+            return SessionSlot { _permit: Some(permit), waiting };
         }
-        let _waits = Waits::begin(&there.waiting);
+        let _waiter = WaiterGuard::new(&slots.waiting);
         // The semaphore is never closed.
-        Place { _permit: Arc::clone(&there.free).acquire_owned().await.ok(), waiting }
+        SessionSlot { _permit: Arc::clone(&slots.free).acquire_owned().await.ok(), waiting }
     }
 }
 
-impl Place {
+impl SessionSlot {
     /// Waits until another sender needs a slot at the same node.
-    pub async fn wanted(&mut self) {
+    pub async fn wait_for_contention(&mut self) {
         if self.waiting.wait_for(|count| *count > 0).await.is_err() {
             std::future::pending().await
         }
@@ -83,22 +84,22 @@ mod tests {
 
     #[tokio::test]
     async fn a_place_is_wanted_only_while_somebody_waits_for_one_at_the_same_node() {
-        let places = Places::default();
+        let places = SessionSlots::default();
         let [here, elsewhere] = [7444, 7445].map(|port| SocketAddr::from(([10, 0, 0, 1], port)));
         let mut taken = Vec::new();
-        for _ in 0..PLACES {
-            taken.push(places.take(here).now_or_never().expect("a free place"));
+        for _ in 0..SESSIONS_PER_NODE {
+            taken.push(places.acquire(here).now_or_never().expect("a free place"));
         }
-        assert!(places.take(elsewhere).now_or_never().is_some());
-        assert!(taken[0].wanted().now_or_never().is_none());
-        let mut next = Box::pin(places.take(here));
+        assert!(places.acquire(elsewhere).now_or_never().is_some());
+        assert!(taken[0].wait_for_contention().now_or_never().is_none());
+        let mut next = Box::pin(places.acquire(here));
         assert!((&mut next).now_or_never().is_none());
-        assert!(taken[0].wanted().now_or_never().is_some());
+        assert!(taken[0].wait_for_contention().now_or_never().is_some());
         drop(taken.pop());
         let mut place = next.now_or_never().expect("the place that was given back");
-        assert!(place.wanted().now_or_never().is_none());
+        assert!(place.wait_for_contention().now_or_never().is_none());
         // A cancelled wait no longer counts.
-        drop(Box::pin(places.take(here)).now_or_never());
-        assert!(place.wanted().now_or_never().is_none());
+        drop(Box::pin(places.acquire(here)).now_or_never());
+        assert!(place.wait_for_contention().now_or_never().is_none());
     }
 }

@@ -14,65 +14,65 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// How long a transfer keeps its slot while others wait. Long enough to saturate a link, and short enough to serve a
 /// dozen senders well within a 30 s interval.
-const TURN: Duration = Duration::from_secs(2);
+const TIME_SLICE: Duration = Duration::from_secs(2);
 
 /// A resizable pool of transfer slots.
 #[derive(Clone, Debug)]
-pub struct Transfers {
-    places: Arc<Semaphore>,
-    granted: Arc<Mutex<usize>>,
+pub struct TransferSlots {
+    semaphore: Arc<Semaphore>,
+    capacity: Arc<Mutex<usize>>,
 }
 
-impl Transfers {
+impl TransferSlots {
     /// Creates a pool of `limit` slots.
     pub fn new(limit: usize) -> Self {
-        Self { places: Arc::new(Semaphore::new(limit)), granted: Arc::new(Mutex::new(limit)) }
+        Self { semaphore: Arc::new(Semaphore::new(limit)), capacity: Arc::new(Mutex::new(limit)) }
     }
 
     /// Sets the number of slots. Running transfers continue; a lower limit takes effect as they end.
     pub fn set_limit(&self, limit: usize) {
-        let mut granted = self.granted.lock();
-        if limit > *granted {
-            self.places.add_permits(limit - *granted);
-            *granted = limit;
+        let mut capacity = self.capacity.lock();
+        if limit > *capacity {
+            self.semaphore.add_permits(limit - *capacity);
+            *capacity = limit;
         } else {
             // Only free slots can be withdrawn now; the next call withdraws what has become free meanwhile.
-            *granted -= self.places.forget_permits(*granted - limit);
+            *capacity -= self.semaphore.forget_permits(*capacity - limit);
         }
     }
 
     /// Waits for a slot, which is free again when the permit is dropped.
-    pub async fn enter(&self) -> Option<OwnedSemaphorePermit> {
+    pub async fn acquire(&self) -> Option<OwnedSemaphorePermit> {
         // The semaphore is never closed.
-        Arc::clone(&self.places).acquire_owned().await.ok()
+        Arc::clone(&self.semaphore).acquire_owned().await.ok()
     }
 
     /// Waits for a slot that is yielded after each time slice.
-    pub async fn turn(&self, clock: Arc<dyn Clock>) -> Turn {
-        let place = self.enter().await;
-        Turn { transfers: self.clone(), place, since: clock.now(), clock }
+    pub async fn acquire_time_sliced(&self, clock: Arc<dyn Clock>) -> TransferSlot {
+        let permit = self.acquire().await;
+        TransferSlot { pool: self.clone(), permit, acquired_at: clock.now(), clock }
     }
 }
 
 /// A transfer slot that is yielded after each time slice.
 #[derive(Debug)]
-pub struct Turn {
-    transfers: Transfers,
-    place: Option<OwnedSemaphorePermit>,
-    since: Time,
+pub struct TransferSlot {
+    pool: TransferSlots,
+    permit: Option<OwnedSemaphorePermit>,
+    acquired_at: Time,
     clock: Arc<dyn Clock>,
 }
 
-impl Turn {
+impl TransferSlot {
     /// Yields and reacquires the slot if its time slice has expired. Returns immediately if no other sender is waiting.
-    pub async fn renew(&mut self) {
-        if self.place.is_some() && self.clock.now().since(self.since) < TURN {
+    pub async fn yield_if_expired(&mut self) {
+        if self.permit.is_some() && self.clock.now().since(self.acquired_at) < TIME_SLICE {
             return;
         }
         // The semaphore is fair, so releasing and reacquiring lets waiting senders go first.
-        self.place = None;
-        self.place = self.transfers.enter().await;
-        self.since = self.clock.now();
+        self.permit = None;
+        self.permit = self.pool.acquire().await;
+        self.acquired_at = self.clock.now();
     }
 }
 
@@ -84,16 +84,16 @@ mod tests {
 
     #[tokio::test]
     async fn fewer_places_take_effect_as_transfers_end() {
-        let transfers = Transfers::new(2);
-        let (first, second) = (transfers.enter().await, transfers.enter().await);
+        let transfers = TransferSlots::new(2);
+        let (first, second) = (transfers.acquire().await, transfers.acquire().await);
         transfers.set_limit(1);
         drop(first);
         transfers.set_limit(1);
-        assert_eq!(transfers.places.available_permits(), 0, "one transfer is still under way, and one is the limit");
+        assert_eq!(transfers.semaphore.available_permits(), 0, "one transfer is still under way, and one is the limit");
         drop(second);
-        assert_eq!(transfers.places.available_permits(), 1);
+        assert_eq!(transfers.semaphore.available_permits(), 1);
         transfers.set_limit(3);
-        assert_eq!(transfers.places.available_permits(), 3);
+        assert_eq!(transfers.semaphore.available_permits(), 3);
     }
 
     /// A clock that is set by hand.
@@ -112,22 +112,22 @@ mod tests {
 
     #[tokio::test]
     async fn a_slow_transfer_makes_room_for_those_that_wait_and_goes_on_in_its_turn() {
-        let (transfers, clock) = (Transfers::new(1), Arc::new(ByHand::default()));
-        let mut slow = transfers.turn(clock.clone()).await;
-        let mut waiting = Box::pin(transfers.turn(clock.clone()));
+        let (transfers, clock) = (TransferSlots::new(1), Arc::new(ByHand::default()));
+        let mut slow = transfers.acquire_time_sliced(clock.clone()).await;
+        let mut waiting = Box::pin(transfers.acquire_time_sliced(clock.clone()));
         assert!((&mut waiting).now_or_never().is_none());
         *clock.0.lock() = 1;
-        slow.renew().await;
+        slow.yield_if_expired().await;
         assert!((&mut waiting).now_or_never().is_none(), "its turn is not over");
         *clock.0.lock() = 2;
-        let mut again = Box::pin(slow.renew());
+        let mut again = Box::pin(slow.yield_if_expired());
         assert!((&mut again).now_or_never().is_none(), "somebody waits");
         let other = waiting.await;
         drop(other);
         again.await;
-        assert_eq!(transfers.places.available_permits(), 0, "it has its place again");
+        assert_eq!(transfers.semaphore.available_permits(), 0, "it has its place again");
         *clock.0.lock() = 9;
-        slow.renew().await;
-        assert_eq!(transfers.places.available_permits(), 0, "nobody waits: it goes on");
+        slow.yield_if_expired().await;
+        assert_eq!(transfers.semaphore.available_permits(), 0, "nobody waits: it goes on");
     }
 }

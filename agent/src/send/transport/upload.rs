@@ -10,73 +10,80 @@ use landfall_vm::aside::{aside, wait};
 use tokio::sync::mpsc;
 
 use super::Transport;
-use super::frames::{Parcel, Purpose, Wrapper};
+use super::frames::{EncodedExtent, ExtentEncoder, ExtentPurpose};
 use super::session::{Session, SessionError};
-use super::transfer_slots::Turn;
+use super::transfer_slots::TransferSlot;
 use crate::send::spool::Spool;
 use crate::send::statistics::progress::Progress;
 
 /// The number of extents (at most 2 MiB) buffered between the spool reader and the session. QUIC has its own window.
-const EXTENTS_AHEAD: usize = 4;
+const READ_AHEAD_EXTENTS: usize = 4;
 
 /// The spool is evicted from the page cache after this many extents (at most 128 MiB).
-const UNCACHE_EVERY: u64 = 256;
+const EVICT_AFTER_EXTENTS: u64 = 256;
 
 impl Transport {
     /// Sends the spooled change set, resuming after the extents that the replica host already has.
     ///
     /// Returns the acknowledgement, or `None` for a part of an initial replication that is sent to an older host.
-    pub(crate) async fn send_flight(
+    pub(crate) async fn upload_spool(
         &self,
         spool: &Spool,
         session: &mut Session,
-        turn: &mut Turn,
+        slot: &mut TransferSlot,
     ) -> Result<Option<(Point, bool)>, SessionError> {
-        let Some(mut change_set) = spool.flight.clone() else {
+        let Some(mut change_set) = spool.in_flight.clone() else {
             return Err(SessionError::Lost("there is nothing to send".to_owned()));
         };
         let staged = session.staged.filter(|staged| staged.tip == change_set.tip);
         change_set.resume_at = staged.map_or(0, |staged| staged.extents);
         let first = change_set.resume_at;
-        let fills = change_set.tip.is_part()
+        let is_legacy_fill = change_set.tip.is_part()
             && change_set.base.is_none()
             && staged.is_none()
-            && !session.takes_parts(&self.node.state(), &self.destination);
-        let compression = if spool.is_packed {
+            && !session.supports_parts(&self.node.state(), &self.destination);
+        let compression = if spool.is_compressed {
             Compression::Off
         } else {
-            session.packaging(&self.node.state(), &self.destination).compression
+            session.extent_encoding(&self.node.state(), &self.destination).compression
         };
-        let mut parcels = read_spool(
-            spool.sender_folder.spool(),
+        let mut frames = read_spool(
+            spool.sender_folder.spool_path(),
             first,
-            Wrapper::new(if fills { Purpose::Fill } else { Purpose::ChangeSet }, compression),
+            ExtentEncoder::new(
+                if is_legacy_fill { ExtentPurpose::Fill } else { ExtentPurpose::ChangeSet },
+                compression,
+            ),
         );
-        if !fills {
-            session.begin(change_set).await?;
+        if !is_legacy_fill {
+            session.begin_change_set(change_set).await?;
         }
         let mut extents = first;
         // Show progress for the first change set after a reversal, which holds all differences from the old disks.
-        let total = self.reporter.figures.borrow().in_flight.map_or(0, |flight| flight.bytes);
-        let progress = (spool.progress.is_none() && spool.record.points.is_empty() && session.lists_points())
-            .then(|| Progress::of(&self.reporter, total));
-        while let Some(extent) = parcels.recv().await {
-            let parcel = extent.map_err(SessionError::Spoilt)?;
-            let spooled = if spool.is_packed { parcel.frame.len() as u64 } else { parcel.content };
-            progress.iter().for_each(|progress| progress.sent(spooled));
-            spool.progress.iter().for_each(|progress| progress.sent(parcel.content));
-            session.carry(parcel, Some(&mut *turn)).await?;
+        let total = self.reporter.status.borrow().in_flight.map_or(0, |flight| flight.bytes);
+        let progress = (spool.progress.is_none() && spool.record.points.is_empty() && session.has_points())
+            .then(|| Progress::new(&self.reporter, total));
+        while let Some(extent) = frames.recv().await {
+            let encoded = extent.map_err(SessionError::Spoilt)?;
+            let spooled = if spool.is_compressed { encoded.frame.len() as u64 } else { encoded.data_bytes };
+            progress.iter().for_each(|progress| progress.advance(spooled));
+            spool.progress.iter().for_each(|progress| progress.advance(encoded.data_bytes));
+            session.send_extent(encoded, Some(&mut *slot)).await?;
             extents += 1;
         }
-        let acknowledged = if fills { None } else { Some(session.end(extents).await?) };
+        let acknowledged = if is_legacy_fill { None } else { Some(session.finish_change_set(extents).await?) };
         session.staged = None;
         Ok(acknowledged)
     }
 }
 
 /// Reads and encodes the spool's extents in the background, starting at extent `first`. A read error is the last item.
-fn read_spool(spool: PathBuf, first: u64, mut wrapper: Wrapper) -> mpsc::Receiver<Result<Parcel, Refusal>> {
-    let (ahead, extents) = mpsc::channel(EXTENTS_AHEAD);
+fn read_spool(
+    spool: PathBuf,
+    first: u64,
+    mut encoder: ExtentEncoder,
+) -> mpsc::Receiver<Result<EncodedExtent, Refusal>> {
+    let (extent_tx, extents) = mpsc::channel(READ_AHEAD_EXTENTS);
 
     drop(aside(move || {
         let mut read = || {
@@ -84,11 +91,11 @@ fn read_spool(spool: PathBuf, first: u64, mut wrapper: Wrapper) -> mpsc::Receive
             let mut reader = ChangeSetReader::open(&spool)?;
             reader.skip_to(first)?;
             for number in 0_u64.. {
-                if number.is_multiple_of(UNCACHE_EVERY) {
+                if number.is_multiple_of(EVICT_AFTER_EXTENTS) {
                     reader.uncache();
                 }
-                let Some(parcel) = wrapper.wrap_next(&mut reader)? else { break };
-                if wait(ahead.send(Ok(parcel))).is_err() {
+                let Some(encoded) = encoder.encode_next(&mut reader)? else { break };
+                if wait(extent_tx.send(Ok(encoded))).is_err() {
                     break;
                 }
             }
@@ -97,7 +104,7 @@ fn read_spool(spool: PathBuf, first: u64, mut wrapper: Wrapper) -> mpsc::Receive
         };
         if let Err(refusal) = read() {
             // If the session has ended, nothing needs the error.
-            drop(wait(ahead.send(Err(refusal))));
+            drop(wait(extent_tx.send(Err(refusal))));
         }
     }));
     extents

@@ -14,31 +14,31 @@ use landfall_store::state::VmRecord;
 
 use super::failover;
 use super::failover::Selection;
-use super::planned_move::{DEADLINE, related};
+use super::planned_move::{PLAN_TIMEOUT, vms_shared_with};
 use crate::codes;
 use crate::decide::failover::admission;
-use crate::decide::failover::hosts::host_of_images;
+use crate::decide::failover::hosts::old_images_host;
 use crate::failover::admission::Start;
-use crate::node::answers::fits;
+use crate::node::answers::count_fitting;
 use crate::node::{member_view, vm_locations};
 use crate::site::ask_node;
 use crate::site::run::batching;
-use crate::site::run::batching::in_turns;
+use crate::site::run::batching::join_bounded;
 use crate::vms::context::AgentContext;
 use crate::vms::peer::release;
-use crate::vms::status::census::name;
+use crate::vms::status::census::member_name;
 
 /// Maximum number of blockers in a plan that is sent to the other site.
 const BLOCKERS_MAX: usize = 8;
 
 /// Builds this site's record of a run requested by the site `from`, without rows. Keeps only the token, goal, start
 /// times, sanitized initiator, and the `force` and `keep` options.
-pub(in crate::site) fn own_half(from: &Fqdn, theirs: &SiteRun) -> SiteRun {
-    let by: String = theirs.by.chars().filter(|letter| !letter.is_control()).take(80).collect();
+pub(in crate::site) fn local_half(from: &Fqdn, remote: &SiteRun) -> SiteRun {
+    let by: String = remote.by.chars().filter(|letter| !letter.is_control()).take(80).collect();
     let options = landfall_proto::model::RunOptions {
-        start_at: theirs.options.start_at,
-        force: theirs.options.force,
-        keep: theirs.options.keep && theirs.goal == Goal::Move,
+        start_at: remote.options.start_at,
+        force: remote.options.force,
+        keep: remote.options.keep && remote.goal == Goal::Move,
         ..Default::default()
     };
     let (peer, by, vms) = (from.clone(), format!("{by} of {from}"), Vec::new());
@@ -52,13 +52,13 @@ pub(in crate::site) fn own_half(from: &Fqdn, theirs: &SiteRun) -> SiteRun {
         cancelled: false,
         fault: None,
         findings: None,
-        ..*theirs
+        ..*remote
     }
 }
 
-pub(in crate::site) fn within_a_frame(mut plan: RunPlan) -> RunPlan {
+pub(in crate::site) fn truncate_to_frame(mut plan: RunPlan) -> RunPlan {
     plan.blockers.truncate(BLOCKERS_MAX);
-    plan.notes.truncate(fits(&plan.notes));
+    plan.notes.truncate(count_fitting(&plan.notes));
     plan
 }
 
@@ -66,21 +66,21 @@ pub(in crate::site) fn within_a_frame(mut plan: RunPlan) -> RunPlan {
 ///
 /// If `check` is set, this is a dry run, and `check` lists the disks of VMs that are not currently replicated.
 /// Otherwise the run starts, unless the plan has blockers.
-pub(in crate::site) async fn arrive(
+pub(in crate::site) async fn plan_arrival(
     context: &AgentContext,
     from: &Fqdn,
-    theirs: SiteRun,
+    remote: SiteRun,
     check: Option<Vec<(VmId, Vec<DiskSpec>)>>,
 ) -> Result<RunPlan, Refusal> {
-    let theirs_by_vm: BTreeMap<VmId, &RunVm> = theirs.taking_part().map(|row| (row.vm, row)).collect();
-    if theirs_by_vm.keys().any(|vm| context.node.state().vm(*vm).peer().is_none()) {
+    let remote_rows: BTreeMap<VmId, &RunVm> = remote.taking_part().map(|row| (row.vm, row)).collect();
+    if remote_rows.keys().any(|vm| context.node.state().vm(*vm).peer().is_none()) {
         // A VM's replica may have been placed just now. Committing a probe brings this host's state up to date.
         context.node.proposer.commit(Command::Probe).await?;
     }
     let state = context.node.state();
-    let coming: Vec<VmRecord<'_>> =
-        related(&state, from).into_iter().filter(|vm| theirs_by_vm.contains_key(&vm.id)).collect();
-    if !theirs.goal.has_two_halves() || coming.is_empty() || coming.len() != theirs.taking_part().count() {
+    let incoming: Vec<VmRecord<'_>> =
+        vms_shared_with(&state, from).into_iter().filter(|vm| remote_rows.contains_key(&vm.id)).collect();
+    if !remote.goal.has_two_halves() || incoming.is_empty() || incoming.len() != remote.taking_part().count() {
         let here = state.cap().unwrap_or(from);
         let refusal = Refusal::new(
             Class::NotFound,
@@ -91,52 +91,54 @@ pub(in crate::site) async fn arrive(
     }
     let row = |vm: &VmRecord<'_>| {
         let mut row = Selection::default().row(&state, vm.spec()?);
-        let in_rounds = theirs.plans_rounds(theirs_by_vm.get(&vm.id)?) && state.inbound_host(vm.id).is_some();
-        row.progress.point = theirs_by_vm.get(&vm.id)?.progress.point.filter(|_| in_rounds);
+        let in_rounds = remote.plans_rounds(remote_rows.get(&vm.id)?) && state.inbound_host(vm.id).is_some();
+        row.progress.point = remote_rows.get(&vm.id)?.progress.point.filter(|_| in_rounds);
         // Use the source's boot settings for a newly placed VM, for which this site has none yet.
-        let boot = Some(theirs_by_vm.get(&vm.id)?.boot)
+        let boot = Some(remote_rows.get(&vm.id)?.boot)
             .filter(|boot| boot.check().is_ok() && !state.site.plans.contains(&vm.id));
         Some(RunVm { boot: boot.unwrap_or(row.boot), ..row })
     };
-    let mut vms: Vec<RunVm> = coming.iter().filter_map(row).collect();
+    let mut vms: Vec<RunVm> = incoming.iter().filter_map(row).collect();
     vms.sort_by_key(|row| row.boot.order);
     let mut plan = RunPlan {
-        run: SiteRun { vms, ..own_half(from, &theirs) },
+        run: SiteRun { vms, ..local_half(from, &remote) },
         notes: Vec::new(),
         warnings: Vec::new(),
         blockers: Vec::new(),
     };
     // Allow overcommit here: the admission check later rejects a VM that fits on no host.
-    failover::give_nodes(context, &state, &mut plan, true, |vm| state.replicas.get(&vm));
+    failover::assign_hosts(context, &state, &mut plan, true, |vm| state.replicas.get(&vm));
     for row in &mut plan.run.vms {
         // A VM that returns home starts on the host that has its original images.
         row.progress.node.take_if(|_| state.homes.contains(&row.vm));
     }
-    if state.site.half(from, theirs.token).is_none() {
-        plan.blockers.extend(coming.iter().filter_map(|vm| refuse_takeover(&state, vm.id).err()).take(BLOCKERS_MAX));
+    if state.site.half(from, remote.token).is_none() {
+        plan.blockers.extend(incoming.iter().filter_map(|vm| refuse_takeover(&state, vm.id).err()).take(BLOCKERS_MAX));
         super::last_run::describe_versions(context, &mut plan.blockers).await;
-        plan.blockers.extend(failed_over_here(&state, from, &coming));
-        plan.blockers.extend(state.refuse_run(from, theirs.goal).err());
+        plan.blockers.extend(failed_over_error(&state, from, &incoming));
+        plan.blockers.extend(state.refuse_run(from, remote.goal).err());
     }
     if let Some(disks) = check.map(BTreeMap::from_iter) {
-        plan.warnings.extend(failover::short_room(context).await);
-        plan.warnings.extend(vm_locations::silence(&context.node).await);
-        for found in
-            in_turns(coming.iter().map(|vm| notes(context, &state, from, vm, disks.get(&vm.id))).collect()).await
+        plan.warnings.extend(failover::low_space_warnings(context).await);
+        plan.warnings.extend(vm_locations::unreachable_hosts_warning(&context.node).await);
+        for found in join_bounded(
+            incoming.iter().map(|vm| old_copy_notes(context, &state, from, vm, disks.get(&vm.id))).collect(),
+        )
+        .await
         {
             found.map_or_else(|why| plan.blockers.push(why), |notes| plan.notes.extend(notes));
         }
-        super::failback_rounds::accept(context, &state, &mut plan, &disks).await;
-        admit(context, &state, &theirs, &mut plan).await;
+        super::failback_rounds::confirm_rounds(context, &state, &mut plan, &disks).await;
+        check_admission(context, &state, &remote, &mut plan).await;
     } else if plan.blockers.is_empty() {
-        batching::begin(&context.node, plan.run.clone(), &RunChoices::default()).await?;
+        batching::commit_run(&context.node, plan.run.clone(), &RunChoices::default()).await?;
     }
-    Ok(within_a_frame(plan))
+    Ok(truncate_to_frame(plan))
 }
 
 /// Returns an error if an incoming VM is already failed over here, which `from` may not know yet after an outage.
-fn failed_over_here(state: &State, from: &Fqdn, coming: &[VmRecord<'_>]) -> Option<Refusal> {
-    let vm = coming.iter().find(|vm| vm.is_failed_over())?.spec()?;
+fn failed_over_error(state: &State, from: &Fqdn, incoming: &[VmRecord<'_>]) -> Option<Refusal> {
+    let vm = incoming.iter().find(|vm| vm.is_failed_over())?.spec()?;
     let here = state.cap().unwrap_or(from);
     let refusal =
         Refusal::new(Class::Refused, codes::BRANCHED, format!("{} is already failed over to {here}", vm.name));
@@ -144,33 +146,33 @@ fn failed_over_here(state: &State, from: &Fqdn, coming: &[VmRecord<'_>]) -> Opti
 }
 
 /// Adds the target hosts' preflight results to `plan`. The checks are repeated before the first VM is stopped.
-async fn admit(context: &AgentContext, state: &State, theirs: &SiteRun, plan: &mut RunPlan) {
+async fn check_admission(context: &AgentContext, state: &State, remote: &SiteRun, plan: &mut RunPlan) {
     let start = |row: &RunVm| {
         let chosen = row.progress.node.as_ref().and_then(|node| state.member_named(node));
-        let host = chosen.map(|member| member.id).or_else(|| host_for(context, state, &state.vm(row.vm)))?;
-        Some(Start { vm: row.vm, host, stays_off: theirs.row(row.vm)?.progress.stays_off })
+        let host = chosen.map(|member| member.id).or_else(|| target_host(context, state, &state.vm(row.vm)))?;
+        Some(Start { vm: row.vm, host, stays_off: remote.row(row.vm)?.progress.stays_off })
     };
     let starts: Vec<Start> = plan.run.vms.iter().filter_map(start).collect();
     for (start, admitted) in starts
         .iter()
-        .zip(context.failover.admissions.admit(&starts, choices_of(&context.node.state(), theirs).overcommit).await)
+        .zip(context.failover.admissions.admit(&starts, choices_of(&context.node.state(), remote).overcommit).await)
     {
         let Some(row) = plan.run.row(start.vm) else { continue };
         plan.notes.extend(admission::warnings(&admitted).into_iter().map(|text| (row.vm, text)));
-        let named = |why: Refusal| Refusal { message: format!("{}: {}", row.name, why.message), ..why };
-        plan.blockers.extend(admitted.obstacles.into_iter().map(named));
+        let with_vm_name = |why: Refusal| Refusal { message: format!("{}: {}", row.name, why.message), ..why };
+        plan.blockers.extend(admitted.obstacles.into_iter().map(with_vm_name));
     }
 }
 
 /// Returns the host for an incoming VM: the host with its old copy or original images, or else its replica host.
-pub(in crate::site) fn host_for(context: &AgentContext, state: &State, vm: &VmRecord<'_>) -> Option<MemberId> {
-    let live = member_view::offers(&context.node).into_keys().collect();
-    let of_replica = vm.replica.map(|replica| host_of_images(state, vm.id, &live).unwrap_or(replica.holder));
-    vm.primary.and_then(|primary| primary.sender).or(of_replica)
+pub(in crate::site) fn target_host(context: &AgentContext, state: &State, vm: &VmRecord<'_>) -> Option<MemberId> {
+    let live = member_view::capacity_offers(&context.node).into_keys().collect();
+    let replica_host = vm.replica.map(|replica| old_images_host(state, vm.id, &live).unwrap_or(replica.holder));
+    vm.primary.and_then(|primary| primary.sender).or(replica_host)
 }
 
 /// Describes what will happen to the old copy of an incoming VM. Fails if the operator's consent is required.
-pub(in crate::site) async fn notes(
+pub(in crate::site) async fn old_copy_notes(
     context: &AgentContext,
     state: &State,
     from: &Fqdn,
@@ -182,22 +184,22 @@ pub(in crate::site) async fn notes(
     }
     let mut notes = Vec::new();
     if vm.primary.is_some()
-        && release::runs(context, from, vm.id).await
+        && release::answer_is_running(context, from, vm.id).await
             == landfall_proto::message::control::ControlAnswer::Runs(Some(true))
     {
         notes.push("the VM's old copy is running at the destination and will be stopped".to_owned());
     }
-    let node = host_for(context, state, vm);
+    let node = target_host(context, state, vm);
     if let Some((node, spec)) = node.zip(vm.spec()).filter(|_| vm.is_home) {
-        let asked = MemberRequest::OldImages(Form, vm.id, disks.unwrap_or(&spec.disks).clone());
-        match ask_node(context, node, asked, DEADLINE / 2).await {
-            Ok(MemberAnswer::Notes(_, said)) => notes.extend(said),
+        let request = MemberRequest::OldImages(Form, vm.id, disks.unwrap_or(&spec.disks).clone());
+        match ask_node(context, node, request, PLAN_TIMEOUT / 2).await {
+            Ok(MemberAnswer::Notes(_, host_notes)) => notes.extend(host_notes),
             Err(why) if why.code == codes::CONSENT_NEEDED => {
                 return Err(Refusal { message: format!("{}: {}", spec.name, why.message), ..why });
             }
             _ => notes.push(format!(
                 "{} did not confirm that the VM's original disk images can be reused",
-                name(state, node)
+                member_name(state, node)
             )),
         }
     }

@@ -9,15 +9,15 @@ use landfall_store::State;
 use super::failover::Selection;
 use super::{arrival, planned_move};
 use crate::codes;
-use crate::decide::site::{home_again, named};
-use crate::site::commands::the_peer;
+use crate::decide::site::{summarize_names, vms_failed_over_home};
+use crate::site::commands::pick_peer;
 use crate::site::protection::rule;
-use crate::site::run::batching::in_turns;
+use crate::site::run::batching::join_bounded;
 use crate::vms::context::AgentContext;
 
 /// The options that determine a failback's destination and which VMs are eligible.
 #[derive(Clone, Debug, Default)]
-pub(in crate::site) struct Homeward {
+pub(in crate::site) struct FailbackScope {
     /// A new home site for the VMs (`--to`).
     pub(in crate::site) to: Option<Fqdn>,
     /// The site given with `--peer`. Together with `to`, limits the failback to VMs from this former home site.
@@ -25,42 +25,47 @@ pub(in crate::site) struct Homeward {
     /// Additional VMs of this site to move with the failback (`--with`).
     pub(in crate::site) with: Vec<VmId>,
     /// Whether the other site requested the failback. That site can only request VMs that it had before.
-    pub(in crate::site) is_called: bool,
+    pub(in crate::site) is_remote: bool,
 }
 
-impl Homeward {
+impl FailbackScope {
     /// Returns the other site of the failback.
     pub(in crate::site) fn peer(&self, state: &State) -> Result<Fqdn, Refusal> {
         if self.to.is_some() {
-            return the_peer(state, self.to.as_ref(), "to", |_| true);
+            return pick_peer(state, self.to.as_ref(), "to", |_| true);
         }
-        let own =
+        let home_vms =
             || state.homes.keys().map(|vm| state.vm(*vm)).filter(|vm| vm.lineage.is_some() || vm.is_in_failover());
-        let is_abroad = |cap: &Fqdn| {
+        let has_displaced_vms = |cap: &Fqdn| {
             let is_away =
-                own().any(|vm| vm.peer() == Some(cap) && (vm.replica.is_some() || vm.is_leaving_or_branched()));
+                home_vms().any(|vm| vm.peer() == Some(cap) && (vm.replica.is_some() || vm.is_leaving_or_branched()));
             is_away || state.guests().any(|(_, home)| home == cap)
         };
         let lost = state.guests().map(|(_, home)| home).next().filter(|_| self.from.is_none());
-        match lost.filter(|_| !state.peers.keys().any(is_abroad)) {
-            Some(home) => Err(not_paired(home)),
-            None => the_peer(state, self.from.as_ref(), "peer", is_abroad),
+        match lost.filter(|_| !state.peers.keys().any(has_displaced_vms)) {
+            Some(home) => Err(not_paired_error(home)),
+            None => pick_peer(state, self.from.as_ref(), "peer", has_displaced_vms),
         }
     }
 
     /// Returns the VMs at this site that the failback would move to `peer`.
-    pub(in crate::site) fn leaving(&self, state: &State, peer: &Fqdn) -> Vec<VmId> {
-        let goes =
+    pub(in crate::site) fn departing_vms(&self, state: &State, peer: &Fqdn) -> Vec<VmId> {
+        let is_included =
             |home: &Fqdn| home == peer || (self.to.is_some() && self.from.as_ref().is_none_or(|from| from == home));
-        let guests = state.guests().filter(|(vm, home)| goes(home) && !self.with.contains(vm));
+        let guests = state.guests().filter(|(vm, home)| is_included(home) && !self.with.contains(vm));
         guests.map(|(vm, _)| vm).chain(self.with.iter().copied()).collect()
     }
 
     /// Fails if the failback was requested at the wrong site. `unknown` lists the VMs that the peer has no record of.
-    pub(in crate::site) fn refuse(&self, state: &State, run: &SiteRun, unknown: &[VmId]) -> Result<(), Refusal> {
+    pub(in crate::site) fn check_initiator(
+        &self,
+        state: &State,
+        run: &SiteRun,
+        unknown: &[VmId],
+    ) -> Result<(), Refusal> {
         let (here, peer) = (state.cap().unwrap_or(&run.peer), &run.peer);
         let rows = || run.taking_part().map(|row| row.vm);
-        if self.is_called
+        if self.is_remote
             && rows().any(|vm| {
                 state.is_home_founded_again(vm) || (unknown.contains(&vm) && !state.has_idle_replica(vm, peer))
             })
@@ -81,7 +86,7 @@ impl Homeward {
     }
 }
 
-fn not_paired(home: &Fqdn) -> Refusal {
+fn not_paired_error(home: &Fqdn) -> Refusal {
     Refusal::new(
         Class::NotFound,
         codes::UNKNOWN_PEER,
@@ -94,22 +99,22 @@ fn not_paired(home: &Fqdn) -> Refusal {
 }
 
 /// Returns a warning that suggests `--with` for the VMs that would remain here without a replica.
-pub(in crate::site) async fn offer(context: &AgentContext, run: &SiteRun) -> Option<String> {
-    let staying = rule::unprotected(&context.node).await.into_iter();
+pub(in crate::site) async fn left_behind_warning(context: &AgentContext, run: &SiteRun) -> Option<String> {
+    let unprotected = rule::list_unprotected(&context.node).await.into_iter();
     let names: Vec<String> =
-        staying.filter(|vm| !vm.is_exempt && run.row(vm.uuid).is_none()).map(|vm| vm.name).collect();
+        unprotected.filter(|vm| !vm.is_exempt && run.row(vm.uuid).is_none()).map(|vm| vm.name).collect();
     let here = context.node.state().cap()?.clone();
     (!names.is_empty()).then(|| {
         format!(
             "These VMs will remain at {here} without a replica: {}. To include one in the failback, run \
              `landfall site failback --with VM` at that site.",
-            named(&names)
+            summarize_names(&names)
         )
     })
 }
 
 /// Plans re-protecting the VMs that failed over to their home when the other site failed. `None` if there are none.
-pub(in crate::site) async fn protect_again(
+pub(in crate::site) async fn plan_reprotection(
     context: &AgentContext,
     run: &SiteRun,
     selection: &Selection,
@@ -124,16 +129,16 @@ pub(in crate::site) async fn protect_again(
         }
         Some(row)
     };
-    let mut run = SiteRun { vms: home_again(&state, &run.peer).filter_map(row).collect(), ..run.clone() };
+    let mut run = SiteRun { vms: vms_failed_over_home(&state, &run.peer).filter_map(row).collect(), ..run.clone() };
     run.taking_part().next()?;
     run.vms.sort_by_key(|row| row.boot.order);
-    let asked = run.taking_part().map(|row| planned_move::blockers(context, &state, row, &run.peer));
+    let checks = run.taking_part().map(|row| planned_move::check_vm(context, &state, row, &run.peer));
     let mut blockers: Vec<Refusal> =
-        in_turns(asked.collect()).await.into_iter().flat_map(|prospect| prospect.blockers).collect();
+        join_bounded(checks.collect()).await.into_iter().flat_map(|prospect| prospect.blockers).collect();
     let moving_in: Vec<_> = run.vms.iter().filter(|row| run.is_moving_in(row)).map(|row| state.vm(row.vm)).collect();
-    let asked = moving_in.iter().map(|vm| arrival::notes(context, &state, &run.peer, vm, None));
+    let checks = moving_in.iter().map(|vm| arrival::old_copy_notes(context, &state, &run.peer, vm, None));
     let mut notes = Vec::new();
-    for found in in_turns(asked.collect()).await {
+    for found in join_bounded(checks.collect()).await {
         found.map_or_else(|why| blockers.push(why), |found| notes.extend(found));
     }
     let warning = "The VMs will restart at this site to switch from the replica files to their original disk images. \

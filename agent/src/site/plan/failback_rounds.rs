@@ -13,37 +13,38 @@ use landfall_store::State;
 use landfall_store::internal::takeover_here;
 
 use super::failover::{Selection, leave_out};
-use super::planned_move::DEADLINE;
+use super::planned_move::PLAN_TIMEOUT;
 use crate::codes;
 use crate::node::{question, vm_locations};
 use crate::site::ask_node;
-use crate::site::run::batching::in_turns;
+use crate::site::run::batching::join_bounded;
 use crate::vms::context::AgentContext;
-use crate::vms::status::census::name;
+use crate::vms::status::census::member_name;
 
 /// Marks the VMs that could fail back in rounds, by setting `progress.point` in their rows.
-pub(in crate::site) async fn propose(context: &AgentContext, state: &State, run: &mut SiteRun) {
+pub(in crate::site) async fn propose_rounds(context: &AgentContext, state: &State, run: &mut SiteRun) {
     if run.goal != Goal::Failback || state.level_with(&run.peer) < feature::ROUNDS {
         return;
     }
-    let hosts = vm_locations::recent(&context.node, Duration::ZERO).await;
+    let hosts = vm_locations::recent_survey(&context.node, Duration::ZERO).await;
     for row in run.vms.iter_mut().filter(|row| row.progress.step == RunStep::Waiting) {
         let vm = state.vm(row.vm);
         // A VM that was migrated to another host gets no new recovery points, so it cannot use rounds.
-        let seen = hosts.of(row.vm);
+        let location = hosts.locate(row.vm);
         let has_migrated = |holder| {
-            let has_left =
-                !hosts.silent.contains(&holder) && !seen.runs_on.contains(&holder) && !seen.off_on.contains(&holder);
-            seen.runs_on.iter().any(|host| *host != holder) || (has_left && !seen.off_on.is_empty())
+            let has_left = !hosts.unreachable.contains(&holder)
+                && !location.runs_on.contains(&holder)
+                && !location.off_on.contains(&holder);
+            location.runs_on.iter().any(|host| *host != holder) || (has_left && !location.off_on.is_empty())
         };
         let promotion = vm.promotion.filter(|promotion| !has_migrated(promotion.holder));
-        let may = vm.peer() == Some(&run.peer) && state.may_leave_in_rounds(row.vm);
-        row.progress.point = promotion.filter(|_| may).map(|promotion| promotion.point);
+        let is_eligible = vm.peer() == Some(&run.peer) && state.may_leave_in_rounds(row.vm);
+        row.progress.point = promotion.filter(|_| is_eligible).map(|promotion| promotion.point);
     }
 }
 
 /// At the home site, unmarks the VMs whose hosts cannot write rounds, and adds the reasons to the plan's notes.
-pub(in crate::site) async fn accept(
+pub(in crate::site) async fn confirm_rounds(
     context: &AgentContext,
     state: &State,
     plan: &mut RunPlan,
@@ -51,9 +52,9 @@ pub(in crate::site) async fn accept(
 ) {
     let ask = async |row: &mut RunVm| {
         let disks = disks.get(&row.vm).or(state.vm(row.vm).spec().map(|spec| &spec.disks))?.clone();
-        let asked = MemberRequest::TakesRounds(Form, row.vm, disks);
+        let request = MemberRequest::TakesRounds(Form, row.vm, disks);
         // An unreachable host does not rule out rounds, because the run waits for the host.
-        let why = ask_node(context, state.inbound_host(row.vm)?, asked, DEADLINE / 2)
+        let why = ask_node(context, state.inbound_host(row.vm)?, request, PLAN_TIMEOUT / 2)
             .await
             .err()
             .filter(|why| !why.is_retryable() && why.code != codes::CONSENT_NEEDED)?;
@@ -62,39 +63,39 @@ pub(in crate::site) async fn accept(
             .then(|| (row.vm, format!("the VM needs a replica at the home site to fail back, because {}", why.message)))
     };
     let proposed = plan.run.vms.iter_mut().filter(|row| row.progress.point.is_some());
-    plan.notes.extend(in_turns(proposed.map(ask).collect()).await.into_iter().flatten());
+    plan.notes.extend(join_bounded(proposed.map(ask).collect()).await.into_iter().flatten());
 }
 
 /// Returns the copy of `run` to send to the other site, edited so that it cannot start a VM that is failed over here.
-pub(in crate::site) fn as_told(state: &State, run: &SiteRun) -> SiteRun {
-    let mut told = run.clone().bounded();
-    for row in told.vms.iter_mut().filter(|row| !run.arrives && state.vm(row.vm).is_failed_over()) {
+pub(in crate::site) fn half_for_peer(state: &State, run: &SiteRun) -> SiteRun {
+    let mut half = run.clone().bounded();
+    for row in half.vms.iter_mut().filter(|row| !run.arrives && state.vm(row.vm).is_failed_over()) {
         row.progress.failover = None;
     }
     // Hide `GIVEN_BACK` if this site has since taken the VM over, or the other site would start the VM too.
-    for row in told.vms.iter_mut().filter(|row| run.arrives && takeover_here(state, row.vm).is_some()) {
+    for row in half.vms.iter_mut().filter(|row| run.arrives && takeover_here(state, row.vm).is_some()) {
         row.progress.fault.take_if(|fault| fault.code == codes::GIVEN_BACK);
     }
-    told
+    half
 }
 
 /// Adds to a failover `plan` the VMs that were failing back to this site when the other site was lost.
-pub(in crate::site) async fn add_inbound(
+pub(in crate::site) async fn add_inbound_vms(
     context: &AgentContext,
     state: &State,
     plan: &mut RunPlan,
     selection: &Selection,
 ) {
     let peer = plan.run.peer.clone();
-    let all = state.site.inbound.iter().filter_map(|(vm, inbound)| Some((state.primaries.get(vm)?, inbound)));
-    let all: Vec<_> = all.filter(|(primary, _)| primary.to == peer).collect();
-    let answers =
-        !all.is_empty() && crate::site::ask_peer(&context.node, &peer, &question::clock(), DEADLINE / 4).await.is_ok();
-    for (primary, inbound) in all {
+    let inbound_vms = state.site.inbound.iter().filter_map(|(vm, inbound)| Some((state.primaries.get(vm)?, inbound)));
+    let inbound_vms: Vec<_> = inbound_vms.filter(|(primary, _)| primary.to == peer).collect();
+    let is_reachable = !inbound_vms.is_empty()
+        && crate::site::ask_peer(&context.node, &peer, &question::clock(), PLAN_TIMEOUT / 4).await.is_ok();
+    for (primary, inbound) in inbound_vms {
         let mut row = selection.row(state, &primary.vm);
         let round = inbound.content.round();
         let refused = |code, why: String, remedy: &str| Some(Refusal::new(Class::Refused, code, why).remedy(remedy));
-        let why_not = if answers && state.vm(row.vm).is_leaving_or_branched() {
+        let blocker = if is_reachable && state.vm(row.vm).is_leaving_or_branched() {
             refused(
                 codes::PRIMARY_RUNS,
                 format!("the VM is failed over to {peer}, which is reachable"),
@@ -117,7 +118,7 @@ pub(in crate::site) async fn add_inbound(
         } else {
             state.refuse_torn(row.vm).err()
         };
-        match why_not {
+        match blocker {
             _ if row.progress.step == RunStep::LeftOut => {}
             Some(why) => leave_out(&mut row, why),
             None => {
@@ -126,7 +127,7 @@ pub(in crate::site) async fn add_inbound(
                     None => format!("its old copy at this site, without any of the changes made at {peer}"),
                 };
                 plan.notes.push((row.vm, format!("the VM will start from {source}")));
-                row.progress.node = Some(name(state, inbound.host));
+                row.progress.node = Some(member_name(state, inbound.host));
                 row.progress.point = round.map(|round| round.point);
                 row.progress.taken_at = round.map(|round| round.taken_at);
             }

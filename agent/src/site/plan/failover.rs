@@ -21,22 +21,22 @@ use crate::codes;
 use crate::decide::replica_host::dating;
 use crate::decide::site;
 use crate::decide::site::capacity;
-use crate::decide::site::run::repeating::{EXCEPTED, may_go_back};
-use crate::decide::vms::verb::runs_from_later;
+use crate::decide::site::run::repeating::{EXCEPTED, may_rewind};
+use crate::decide::vms::verb::newer_data_error;
 use crate::failover::admission::Start;
 use crate::node::{heard, member_view, question};
 use crate::site::report::free_space;
-use crate::site::run::batching::in_turns;
+use crate::site::run::batching::join_bounded;
 use crate::site::{ask_node, ask_peer};
-use crate::vms::actions::storage_checks::damage_at;
+use crate::vms::actions::storage_checks::remote_disk_damage;
 use crate::vms::actions::{failover, rewinding};
 use crate::vms::context::AgentContext;
 use crate::vms::peer::release;
-use crate::vms::status::census::{copies, name};
+use crate::vms::status::census::{copy_reports, member_name};
 use crate::vms::status::history;
 
 /// Timeout for a request to the primary site or a replica host.
-const DEADLINE: Duration = Duration::from_secs(3);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The VMs that the operator included in or excluded from a run.
 #[derive(Clone, Debug, Default)]
@@ -62,7 +62,7 @@ pub(in crate::site) fn leave_out(row: &mut RunVm, why: Refusal) {
     (row.progress.step, row.progress.fault) = (RunStep::LeftOut, Some(why));
 }
 
-pub(in crate::site) fn no_point(before: Option<UnixMillis>) -> Refusal {
+pub(in crate::site) fn no_point_error(before: Option<UnixMillis>) -> Refusal {
     let message = before.map_or("the VM has no recovery point yet".to_owned(), |time| {
         format!("the VM has no recovery point from before {}", Utc(time))
     });
@@ -71,22 +71,22 @@ pub(in crate::site) fn no_point(before: Option<UnixMillis>) -> Refusal {
 }
 
 /// Returns the recovery points of a replica. Falls back to the second copy if the replica host does not answer.
-async fn points(context: &AgentContext, state: &State, replica: &Replica) -> Result<Vec<Point>, Refusal> {
+async fn fetch_points(context: &AgentContext, state: &State, replica: &Replica) -> Result<Vec<Point>, Refusal> {
     if !state.replicas.contains(&replica.vm.id) {
-        let mut found = history::former(context, replica.vm.id).await.into_iter();
+        let mut found = history::former_replicas(context, replica.vm.id).await.into_iter();
         return Ok(found
             .find(|(former, _)| former.holder == replica.holder)
             .map(|(_, points)| points)
             .unwrap_or_default());
     }
-    match release::holder_of(context, state, replica).await {
+    match release::holder_report(context, state, replica).await {
         Ok(holder) => Ok(holder.points),
-        Err(silent) => copies(context, replica).await.pop().map(|(_, copy)| copy.points).ok_or(silent),
+        Err(error) => copy_reports(context, replica).await.pop().map(|(_, copy)| copy.points).ok_or(error),
     }
 }
 
 /// Returns the newest recovery or rewind point that had arrived by `before` and whose number is at most `up_to`.
-pub(in crate::site) async fn point_of(
+pub(in crate::site) async fn find_point(
     context: &AgentContext,
     state: &State,
     replica: &Replica,
@@ -94,33 +94,37 @@ pub(in crate::site) async fn point_of(
     up_to: Option<u64>,
 ) -> Result<Option<Point>, Refusal> {
     let before = before.filter(|_| !planted::is(Bug::BeforeIgnored));
-    let (vm, mut points) = (replica.vm.id, points(context, state, replica).await?);
+    let (vm, mut points) = (replica.vm.id, fetch_points(context, state, replica).await?);
     points.retain(|point| up_to.is_none_or(|up_to| point.sequence <= up_to));
     let seen = async {
-        match ask_node(context, replica.holder, MemberRequest::SeenBy(Form, vm, before?), DEADLINE).await {
+        match ask_node(context, replica.holder, MemberRequest::SeenBy(Form, vm, before?), REQUEST_TIMEOUT).await {
             Ok(MemberAnswer::Chosen(sequence)) => Some(sequence),
             _ => None,
         }
     };
     let point = dating::newest_before(state, vm, &points, before, seen.await).cloned();
     let tick = match before.filter(|_| state.rewind_span().is_some()) {
-        Some(time) => tick_of(context, replica, time).await?,
+        Some(time) => find_rewind_point(context, replica, time).await?,
         None => None,
     };
     let tick = tick.filter(|tick| up_to.is_none_or(|up_to| tick.sequence <= up_to));
     let chosen = tick.into_iter().chain(point).max_by_key(|point| point.sequence);
     if let Some((time, point)) = before.zip(chosen.as_ref()) {
-        dating::refuse_set_aside(state, vm, &points, time, point)?;
+        dating::check_not_undone(state, vm, &points, time, point)?;
     }
     Ok(chosen)
 }
 
 /// Looks up the rewind point for `time`. Fails if no host with the rewind journal answers, because the nearest recovery
 /// point may be hours older.
-async fn tick_of(context: &AgentContext, replica: &Replica, time: UnixMillis) -> Result<Option<Point>, Refusal> {
-    let find = |member| rewinding::ask(context, member, replica.vm.id, RewindRequest::Find(time));
+async fn find_rewind_point(
+    context: &AgentContext,
+    replica: &Replica,
+    time: UnixMillis,
+) -> Result<Option<Point>, Refusal> {
+    let find = |member| rewinding::send_to_member(context, member, replica.vm.id, RewindRequest::Find(time));
     let found = match (find(replica.holder).await, replica.in_sync.iter().find(|member| **member != replica.holder)) {
-        (Err(silent), Some(copy)) if silent.class == Class::Unreachable => find(*copy).await,
+        (Err(error), Some(copy)) if error.class == Class::Unreachable => find(*copy).await,
         (found, _) => found,
     };
     match found {
@@ -131,18 +135,18 @@ async fn tick_of(context: &AgentContext, replica: &Replica, time: UnixMillis) ->
 }
 
 /// Returns the replica that has the recovery points of `vm`: the current replica, or else the first former replica.
-pub(in crate::site) async fn source(context: &AgentContext, state: &State, vm: VmId) -> Option<Replica> {
+pub(in crate::site) async fn source_replica(context: &AgentContext, state: &State, vm: VmId) -> Option<Replica> {
     match state.replicas.get(&vm) {
         Some(replica) if state.has_vm_itself(vm) => {
             Some(Replica { in_sync: [replica.holder].into(), ..replica.clone() })
         }
         Some(replica) => Some(replica.clone()),
-        None => history::former(context, vm).await.into_iter().next().map(|(former, _)| former),
+        None => history::former_replicas(context, vm).await.into_iter().next().map(|(former, _)| former),
     }
 }
 
 /// Builds the plan for `run`. With `--before`, also includes the other site's VMs that have already moved here.
-pub(in crate::site) async fn plan(
+pub(in crate::site) async fn plan_failover(
     context: &AgentContext,
     run: SiteRun,
     selection: &Selection,
@@ -152,73 +156,76 @@ pub(in crate::site) async fn plan(
     let has_moved =
         |vm: &&VmId| run.options.before.is_some() && state.lineage(**vm).is_some() && !state.homes.contains(vm);
     let all = state.replicas.keys().chain(state.primaries.keys().filter(has_moved));
-    let sources = all.filter(|vm| state.vm(**vm).peer() == Some(&run.peer)).map(|vm| source(context, &state, *vm));
-    let mut replicas: Vec<Replica> = in_turns(sources.collect()).await.into_iter().flatten().collect();
+    let sources =
+        all.filter(|vm| state.vm(**vm).peer() == Some(&run.peer)).map(|vm| source_replica(context, &state, *vm));
+    let mut replicas: Vec<Replica> = join_bounded(sources.collect()).await.into_iter().flatten().collect();
     replicas.sort_by_key(|replica| (state.site.boot(replica.vm.id).order, replica.vm.name.clone()));
     let mut rows =
-        in_turns(replicas.iter().map(|replica| row(context, &state, &run, replica, selection)).collect()).await;
-    let warnings = cut(&state, &mut rows).into_iter().collect();
+        join_bounded(replicas.iter().map(|replica| row(context, &state, &run, replica, selection)).collect()).await;
+    let warnings = truncate_to_limit(&state, &mut rows).into_iter().collect();
     let mut plan = RunPlan { run: SiteRun { vms: rows, ..run }, notes: Vec::new(), warnings, blockers: Vec::new() };
     if plan.run.goal == Goal::Failover {
-        ask_own_site(context, &state, &mut plan).await;
-        let stops = |row: &&RunVm| row.progress.point.is_some_and(|point| stops_first(&state, row.vm, point.sequence));
+        check_primary_site(context, &state, &mut plan).await;
+        let stops =
+            |row: &&RunVm| row.progress.point.is_some_and(|point| needs_rollback(&state, row.vm, point.sequence));
         let note = "the VM is already at this site, so it is stopped first and its current disks are saved as a branch";
         plan.notes.extend(plan.run.taking_part().filter(stops).map(|row| (row.vm, note.to_owned())));
     }
     // A VM that has already moved here keeps its host. Only a drill needs additional memory for such a VM.
     replicas.retain(|replica| plan.run.goal == Goal::Drill || state.replicas.contains(&replica.vm.id));
-    give_nodes(context, &state, &mut plan, overcommit, |vm| replicas.iter().find(|replica| replica.vm.id == vm));
+    assign_hosts(context, &state, &mut plan, overcommit, |vm| replicas.iter().find(|replica| replica.vm.id == vm));
     if plan.run.goal == Goal::Failover {
         super::storage_faults::prefer_last_images(&state, &mut plan);
-        super::failback_rounds::add_inbound(context, &state, &mut plan, selection).await;
+        super::failback_rounds::add_inbound_vms(context, &state, &mut plan, selection).await;
     }
-    plan.warnings.extend(short_room(context).await);
+    plan.warnings.extend(low_space_warnings(context).await);
     if plan.run.taking_part().next().is_none() {
         let first = plan.run.vms.iter().find_map(|row| Some((&row.name, row.progress.fault.clone()?)));
-        let none = Refusal::new(
+        let no_replicas = Refusal::new(
             Class::NotFound,
             codes::NO_REPLICA,
             format!("this site has no replicas of VMs from {}", plan.run.peer),
         );
         plan.blockers.push(match first {
             Some((name, why)) => Refusal { message: format!("no VM would start; {name}: {}", why.message), ..why },
-            None => none.remedy("run the command at the site that keeps the replicas"),
+            None => no_replicas.remedy("run the command at the site that keeps the replicas"),
         });
     }
     plan
 }
 
 /// Returns a VM and host pair for each participating VM of `run` that has been assigned a host.
-pub(in crate::site) fn starts(state: &State, run: &SiteRun) -> Vec<Start> {
+pub(in crate::site) fn planned_starts(state: &State, run: &SiteRun) -> Vec<Start> {
     let start = |row: &RunVm| Some(Start::on(state.member_named(row.progress.node.as_ref()?)?.id, row.vm));
     run.taking_part().filter_map(start).collect()
 }
 
 /// Truncates `rows` to the size limit of a run and returns a warning. In a disaster, a partial failover beats an error.
-fn cut(state: &State, rows: &mut Vec<RunVm>) -> Option<String> {
-    let most = SiteRun::vms_max(state.level);
-    if rows.len() > most {
+fn truncate_to_limit(state: &State, rows: &mut Vec<RunVm>) -> Option<String> {
+    let limit = SiteRun::vms_max(state.level);
+    if rows.len() > limit {
         rows.retain(|row| row.progress.step != RunStep::LeftOut && !state.vm(row.vm).is_failed_over());
     }
-    let more = rows.len().checked_sub(most).filter(|more| *more > 0)?;
-    rows.truncate(most);
+    let excess = rows.len().checked_sub(limit).filter(|excess| *excess > 0)?;
+    rows.truncate(limit);
     Some(format!(
-        "A site failover is limited to {most} VMs. When this one finishes, run the same command again to start \
-         the remaining {more}."
+        "A site failover is limited to {limit} VMs. When this one finishes, run the same command again to start \
+         the remaining {excess}."
     ))
 }
 
 async fn row(context: &AgentContext, state: &State, run: &SiteRun, replica: &Replica, selection: &Selection) -> RunVm {
     let (vm, before, mut row) = (state.vm(replica.vm.id), run.options.before, selection.row(state, &replica.vm));
     let refused = |code, why: String| Refusal::new(Class::Refused, code, why);
-    let deleted = site::deleted(state, replica, before.unwrap_or(run.begun_at), context.node.config.testing.day_ms());
+    let deleted =
+        site::deleted_vm_error(state, replica, before.unwrap_or(run.begun_at), context.node.config.testing.day_ms());
     match (vm.promotion, state.site.ended.get(&vm.id)) {
         _ if row.progress.step == RunStep::LeftOut => {}
         (Some(_), _) if run.goal == Goal::Drill && before.is_none() && !state.makes_own_points(vm.id) => {
             let why = refused(codes::FAILED_OVER, "the VM is failed over".to_owned());
             leave_out(&mut row, why.remedy("add --before to test one of the VM's older recovery points"));
         }
-        (Some(promotion), _) if run.goal == Goal::Failover && !may_go_back(state, run, vm.id) => {
+        (Some(promotion), _) if run.goal == Goal::Failover && !may_rewind(state, run, vm.id) => {
             row.progress.point = Some(promotion.point);
             row.progress.taken_at = Some(UnixMillis(promotion.started_at.0.saturating_sub(promotion.loss.millis)))
         }
@@ -230,17 +237,17 @@ async fn row(context: &AgentContext, state: &State, run: &SiteRun, replica: &Rep
             leave_out(&mut row, why.remedy("add --before to start the VM from a retained recovery point"));
         }
         _ if deleted.is_some() => deleted.into_iter().for_each(|why| leave_out(&mut row, why)),
-        _ if !replica.acknowledged => leave_out(&mut row, no_point(None)),
+        _ if !replica.acknowledged => leave_out(&mut row, no_point_error(None)),
         // If the replica host does not answer, the VM remains in the run and waits for the host.
-        _ => match point_of(context, state, replica, before, latest_start(state, run, vm.id)).await {
+        _ => match find_point(context, state, replica, before, max_start_point(state, run, vm.id)).await {
             Ok(point) if run.goal == Goal::Failover && state.has_vm_itself(vm.id) => {
-                match going_back(context, state, run, vm.id, point).await {
-                    Ok(point) => take(state, &mut row, &point),
+                match check_rollback(context, state, run, vm.id, point).await {
+                    Ok(point) => set_point(state, &mut row, &point),
                     Err(why) => (row.progress.step, row.progress.fault) = (RunStep::Failed, Some(why)),
                 }
             }
-            Ok(Some(point)) => choose(context, state, &mut row, &point),
-            Ok(None) => leave_out(&mut row, no_point(before)),
+            Ok(Some(point)) => set_point_or_skip(context, state, &mut row, &point),
+            Ok(None) => leave_out(&mut row, no_point_error(before)),
             Err(why) if why.code == codes::OTHER_LINEAGE => {
                 let remedy = format!(
                     "choose a recovery point from `landfall point list {0}`, then run `landfall failover \
@@ -249,7 +256,7 @@ async fn row(context: &AgentContext, state: &State, run: &SiteRun, replica: &Rep
                 );
                 leave_out(&mut row, why.remedy(remedy));
             }
-            Err(silent) => row.progress.obstacle = Some((silent, run.begun_at)),
+            Err(error) => row.progress.obstacle = Some((error, run.begun_at)),
         },
     }
     row
@@ -257,7 +264,7 @@ async fn row(context: &AgentContext, state: &State, run: &SiteRun, replica: &Rep
 
 /// Returns the highest point number from which `run` may start `vm`, if limited. A site failover never uses the points
 /// that an already failed-over VM has created here.
-fn latest_start(state: &State, run: &SiteRun, vm: VmId) -> Option<u64> {
+fn max_start_point(state: &State, run: &SiteRun, vm: VmId) -> Option<u64> {
     let promotion =
         state.vm(vm).promotion.filter(|_| run.goal == Goal::Failover && state.first_own_point(vm).is_some());
     promotion.map(|promotion| promotion.point.sequence)
@@ -265,8 +272,8 @@ fn latest_start(state: &State, run: &SiteRun, vm: VmId) -> Option<u64> {
 
 /// Assigns `point` to the row, or skips the VM if it had been off for a day. A recent shutdown does not count, because
 /// a UPS shuts all VMs down just before their last point.
-fn choose(context: &AgentContext, state: &State, row: &mut RunVm, point: &Point) {
-    let taken_at = dating::instant(state, row.vm, point);
+fn set_point_or_skip(context: &AgentContext, state: &State, row: &mut RunVm, point: &Point) {
+    let taken_at = dating::capture_time(state, row.vm, point);
     let off_since = state.site.plans.get(&row.vm).and_then(|plan| plan.profile.off_since);
     let is_long_off = |since: &UnixMillis| taken_at.0.saturating_sub(since.0) >= context.node.config.testing.day_ms();
     if let Some(since) = off_since.filter(is_long_off).filter(|_| point.consistency == Consistency::Off) {
@@ -278,87 +285,87 @@ fn choose(context: &AgentContext, state: &State, row: &mut RunVm, point: &Point)
         leave_out(row, why.remedy(format!("run `landfall failover unplanned {}` to start the VM anyway", row.vm)));
         row.progress.stays_off = true;
     } else {
-        take(state, row, point);
+        set_point(state, row, point);
     }
 }
 
-fn take(state: &State, row: &mut RunVm, point: &Point) {
-    row.progress.point = Some(dating::name_of(point));
-    row.progress.taken_at = Some(dating::instant(state, row.vm, point));
+fn set_point(state: &State, row: &mut RunVm, point: &Point) {
+    row.progress.point = Some(dating::point_name(point));
+    row.progress.taken_at = Some(dating::capture_time(state, row.vm, point));
 }
 
 /// Checks that a VM that is already at this site can be rolled back to `point`. An error must fail the VM's row:
 /// skipping the VM would report success while it keeps running on bad data.
-async fn going_back(
+async fn check_rollback(
     context: &AgentContext,
     state: &State,
     run: &SiteRun,
     vm: VmId,
     point: Option<Point>,
 ) -> Result<Point, Refusal> {
-    let point = point.ok_or_else(|| no_point(run.options.before))?;
-    if !stops_first(state, vm, point.sequence) {
+    let point = point.ok_or_else(|| no_point_error(run.options.before))?;
+    if !needs_rollback(state, vm, point.sequence) {
         return Ok(point);
     }
-    if !may_go_back(state, run, vm) {
-        return Err(runs_from_later(state, vm, point.sequence));
+    if !may_rewind(state, run, vm) {
+        return Err(newer_data_error(state, vm, point.sequence));
     }
     let request = FailoverRequest { point: Some(point.sequence), force: true, ..FailoverAction::Unplanned.into() };
     failover::blockers(context, vm, &request).await.into_iter().next().map_or(Ok(point), Err)
 }
 
 /// Returns true if `vm` is already at this site with data newer than the point `sequence`.
-fn stops_first(state: &State, vm: VmId, sequence: u64) -> bool {
+fn needs_rollback(state: &State, vm: VmId, sequence: u64) -> bool {
     state.has_vm_itself(vm) && state.vm(vm).promotion.is_none_or(|promotion| sequence < promotion.point.sequence)
 }
 
 /// Returns warnings about low disk space. Low space is not a blocker: a VM with little space is better than no VM.
-pub(in crate::site) async fn short_room(context: &AgentContext) -> Vec<String> {
+pub(in crate::site) async fn low_space_warnings(context: &AgentContext) -> Vec<String> {
     free_space::findings(context)
         .await
         .into_iter()
-        .map(|short| format!("{}: {}", short.message, short.remedy))
+        .map(|finding| format!("{}: {}", finding.message, finding.remedy))
         .collect()
 }
 
 /// Asks the primary site which VMs still run there and, unless forced, skips those VMs to avoid split brain.
-async fn ask_own_site(context: &AgentContext, state: &State, plan: &mut RunPlan) {
+async fn check_primary_site(context: &AgentContext, state: &State, plan: &mut RunPlan) {
     let (node, site, asked_at) = (&context.node, plan.run.peer.clone(), Instant::now());
-    let planned = format!(
+    let move_remedy = format!(
         "run `landfall site failover {site}` at that site to move the VMs without data loss; with --force they \
          would run at both sites (split brain)"
     );
-    if ask_peer(node, &site, &question::clock(), DEADLINE).await.is_err() {
+    if ask_peer(node, &site, &question::clock(), REQUEST_TIMEOUT).await.is_err() {
         let since = context
-            .watch
-            .silent_since(&site)
+            .monitor
+            .unreachable_since(&site)
             .map_or("does not answer".to_owned(), |since| format!("has been unreachable since {}", Utc(since)));
         plan.warnings.push(format!(
             "{site} {since}. Make sure that the site is down. If only the link has failed, these VMs will run at \
              both sites (split brain)."
         ));
-        if !choices_of(state, &plan.run).may_run_twice && heard::is_heard(node, &site, asked_at).await {
+        if !choices_of(state, &plan.run).may_run_twice && heard::is_peer_alive(node, &site, asked_at).await {
             let message = format!(
                 "{site} does not answer requests, but it just sent data to this site, so its VMs may still be \
                  running"
             );
-            plan.blockers.push(Refusal::new(Class::Refused, codes::PRIMARY_HEARD, message).remedy(planned));
+            plan.blockers.push(Refusal::new(Class::Refused, codes::PRIMARY_HEARD, message).remedy(move_remedy));
         }
         return;
     }
     let (site, force) = (&site, choices_of(state, &plan.run).may_run_twice);
     let waiting =
         plan.run.vms.iter_mut().filter(|row| row.progress.step == RunStep::Waiting && !state.has_vm_itself(row.vm));
-    let asked = waiting.map(|row| async {
+    let queries = waiting.map(|row| async {
         let question = question::runs(row.vm);
-        (tokio::join!(ask_peer(node, site, &question, DEADLINE), damage_at(node, site, row.vm)), row)
+        (tokio::join!(ask_peer(node, site, &question, REQUEST_TIMEOUT), remote_disk_damage(node, site, row.vm)), row)
     });
-    for ((runs, damage), row) in in_turns(asked.collect()).await {
-        let note = match runs {
+    for ((is_running, damage), row) in join_bounded(queries.collect()).await {
+        let note = match is_running {
             Ok(Some(true)) if !force => {
                 let running =
                     Refusal::new(Class::Refused, codes::PRIMARY_RUNS, format!("the VM is still running at {site}"))
-                        .remedy(&planned);
+                        .remedy(&move_remedy);
                 leave_out(row, damage.unwrap_or(running));
                 continue;
             }
@@ -382,32 +389,32 @@ async fn ask_own_site(context: &AgentContext, state: &State, plan: &mut RunPlan)
 }
 
 /// Assigns a host to each VM that has a replica. Unless `overcommit` is set, fails the VMs that lack memory.
-pub(in crate::site) fn give_nodes<'a>(
+pub(in crate::site) fn assign_hosts<'a>(
     context: &AgentContext,
     state: &'a State,
     plan: &mut RunPlan,
     overcommit: bool,
     replica: impl Fn(VmId) -> Option<&'a Replica>,
 ) {
-    let offers = member_view::offers(&context.node);
+    let offers = member_view::capacity_offers(&context.node);
     let replicas: Vec<&Replica> = plan.run.taking_part().filter_map(|row| replica(row.vm)).collect();
     let holders: BTreeMap<_, _> = replicas.iter().map(|replica| (replica.vm.id, replica.holder)).collect();
-    let fit = capacity::fit(state, replicas, &offers);
+    let fit = capacity::assign_vms(state, replicas, &offers);
     for row in &mut plan.run.vms {
-        row.progress.node = fit.nodes.get(&row.vm).or(holders.get(&row.vm)).map(|member| name(state, *member));
-        if fit.left_over.contains(&row.vm) && !overcommit {
-            let short = Refusal::new(
+        row.progress.node = fit.nodes.get(&row.vm).or(holders.get(&row.vm)).map(|member| member_name(state, *member));
+        if fit.unassigned.contains(&row.vm) && !overcommit {
+            let no_memory = Refusal::new(
                 Class::Refused,
                 codes::NO_MEMORY,
                 "no host with a replica of the VM has enough free memory",
             );
             let remedy =
                 "stop other VMs at this site, skip some with --except, or add --overcommit to start the VM anyway";
-            (row.progress.step, row.progress.fault) = (RunStep::Failed, Some(short.remedy(remedy)));
+            (row.progress.step, row.progress.fault) = (RunStep::Failed, Some(no_memory.remedy(remedy)));
         }
     }
-    let crowded = fit.crowded(&offers).map(|(member, count)| {
-        format!("{} would be overloaded with {count} vCPUs, so its VMs may be slow.", name(state, member))
+    let overloaded = fit.overcommitted_nodes(&offers).map(|(member, count)| {
+        format!("{} would be overloaded with {count} vCPUs, so its VMs may be slow.", member_name(state, member))
     });
-    plan.warnings.extend(crowded);
+    plan.warnings.extend(overloaded);
 }

@@ -18,10 +18,10 @@ use crate::site::ask_node;
 use crate::vms::context::AgentContext;
 
 /// How long a host may take to answer.
-const DEADLINE: Duration = Duration::from_secs(3);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Returns whether `vm` is running on this host, and when its images were last written.
-pub(in crate::site) async fn here(node: &Node, vm: VmId) -> Result<MemberAnswer, Refusal> {
+pub(in crate::site) async fn local_last_run(node: &Node, vm: VmId) -> Result<MemberAnswer, Refusal> {
     let report = node.vms.vm(vm).ok_or_else(|| Refusal::not_found("vm", &vm.to_string()))?;
     blocking(move || Ok(MemberAnswer::LastRun(Form, report.state == VmState::Running, last_written(&report.images))))
         .await
@@ -33,15 +33,16 @@ pub(in crate::site) async fn describe_versions(context: &AgentContext, blockers:
     for blocker in blockers.iter_mut().filter(|blocker| blocker.code == codes::TAKEN_OVER) {
         let vm = blocker.field.as_deref().and_then(|vm| vm.parse().ok());
         if let Some((vm, site)) = vm.zip(state.cap()) {
-            blocker.message += &format!(". The version at {site} {}", describe(context, &state, vm).await);
+            blocker.message += &format!(". The version at {site} {}", describe_last_run(context, &state, vm).await);
         }
     }
 }
 
-async fn describe(context: &AgentContext, state: &State, vm: VmId) -> String {
+async fn describe_last_run(context: &AgentContext, state: &State, vm: VmId) -> String {
     let record = state.vm(vm);
     let host = record.promotion.map(|promotion| promotion.holder).or(record.primary.and_then(|primary| primary.sender));
-    let answer = ask_node(context, host.unwrap_or(context.node.me), MemberRequest::LastRun(Form, vm), DEADLINE).await;
+    let answer =
+        ask_node(context, host.unwrap_or(context.node.me), MemberRequest::LastRun(Form, vm), REQUEST_TIMEOUT).await;
     let Ok(MemberAnswer::LastRun(_, is_running, written_at)) = answer else {
         return "is on a host that does not report its state".to_owned();
     };

@@ -25,19 +25,19 @@ use landfall_store::State;
 
 use super::failover::{Selection, leave_out};
 use crate::codes;
-use crate::decide::failover::own_points::other_hosts;
+use crate::decide::failover::own_points::restart_candidates;
 use crate::decide::replica_host::dating;
-use crate::decide::vms::next_step::without_copy;
-use crate::decide::vms::verb::{no_replica, stay_command};
+use crate::decide::vms::next_step::force_cancel_remedy;
+use crate::decide::vms::verb::{no_replica_error, stay_command};
 use crate::failover::set_stays_off;
-use crate::node::levels::known_everywhere;
+use crate::node::levels::require_level;
 use crate::node::{Node, member_view, vm_locations};
 use crate::site::ask_node;
-use crate::site::commands::{commit_plan, planned, resolve_all, status};
-use crate::site::run::batching::in_turns;
+use crate::site::commands::{commit_plan, plan_status, resolve_all, status};
+use crate::site::run::batching::join_bounded;
 use crate::vms::actions::failover;
 use crate::vms::context::AgentContext;
-use crate::vms::status::census::{self, name, newest, replica_at};
+use crate::vms::status::census::{self, fetch_replica_report, member_name, newest_reachable};
 
 /// How long a reachable host may take to check a VM's images.
 const CHECK_DEADLINE: Duration = Duration::from_secs(5);
@@ -45,7 +45,7 @@ const STOP_DEADLINE: Duration = Duration::from_secs(60);
 
 /// Returns true if the failed-over `vm` ran on the lost `host`. After `cluster recover`, that host is either no longer
 /// a member or has rejoined.
-fn was_on(state: &State, vm: VmId, host: &NodeName) -> bool {
+fn ran_on_host(state: &State, vm: VmId, host: &NodeName) -> bool {
     let record = state.vm(vm);
     let Some(promotion) = record.promotion.filter(|promotion| !promotion.state.is_over()) else { return false };
     let member = state.member_named(host).map(|member| member.id);
@@ -55,23 +55,23 @@ fn was_on(state: &State, vm: VmId, host: &NodeName) -> bool {
     }
 }
 
-async fn answers(node: &Node, state: &State, host: MemberId) -> bool {
+async fn is_reachable(node: &Node, state: &State, host: MemberId) -> bool {
     let Some(member) = state.members.get(&host) else { return false };
     host == node.me
-        || member_view::live(node).get(&host) == Some(&true)
-        || census::of_node(node, member).await.is_some()
+        || member_view::liveness(node).get(&host) == Some(&true)
+        || census::list_member_vms(node, member).await.is_some()
 }
 
 /// Asks the reachable `host` to stop `vm` and hand it to the host `to`. Without `to`, only checks that this is allowed.
-async fn give_up(context: &AgentContext, host: MemberId, vm: VmId, to: Option<MemberId>) -> Result<(), Refusal> {
+async fn ask_to_release(context: &AgentContext, host: MemberId, vm: VmId, to: Option<MemberId>) -> Result<(), Refusal> {
     let state = context.node.state();
-    let host_name = name(&state, host);
+    let host_name = member_name(&state, host);
     let deadline = if to.is_some() { STOP_DEADLINE } else { CHECK_DEADLINE };
-    let asked = async {
-        known_everywhere(&context.node, "--lost-host for a reachable host", feature::ENDED_RUNS)?;
+    let release = async {
+        require_level(&context.node, "--lost-host for a reachable host", feature::ENDED_RUNS)?;
         ask_node(context, host, MemberRequest::GiveUpRun(Form, vm, to), deadline).await
     };
-    match asked.await {
+    match release.await {
         Err(why) if why.code != codes::NODE_ANSWERS => {
             let message = format!("{host_name} is reachable and may still be running its VMs: {}", why.message);
             Err(Refusal::new(Class::Refused, codes::NODE_ANSWERS, message).field("host").remedy(format!(
@@ -82,7 +82,7 @@ async fn give_up(context: &AgentContext, host: MemberId, vm: VmId, to: Option<Me
     }
 }
 
-fn confirm(request: &LostHost) -> Result<(), Refusal> {
+fn confirm_host(request: &LostHost) -> Result<(), Refusal> {
     let host = &request.host;
     let message = match request.name.as_deref().map(str::trim) {
         Some(typed) if !typed.eq_ignore_ascii_case(host.as_str()) => {
@@ -96,38 +96,45 @@ fn confirm(request: &LostHost) -> Result<(), Refusal> {
 }
 
 /// Chooses the host on which the VM of `replica` restarts, and the newest usable recovery point on that host.
-async fn new_start(context: &AgentContext, state: &State, replica: &Replica) -> Result<(MemberId, Point), Refusal> {
+async fn choose_host_and_point(
+    context: &AgentContext,
+    state: &State,
+    replica: &Replica,
+) -> Result<(MemberId, Point), Refusal> {
     let (node, vm) = (&context.node, replica.vm.id);
     // The VM may have been migrated to another host and still be running.
-    if let Some(host) =
-        vm_locations::recent(node, Duration::ZERO).await.of(vm).runs_on.iter().find(|host| **host != replica.holder)
+    if let Some(host) = vm_locations::recent_survey(node, Duration::ZERO)
+        .await
+        .locate(vm)
+        .runs_on
+        .iter()
+        .find(|host| **host != replica.holder)
     {
         return Err(Refusal::new(
             Class::Refused,
             codes::STILL_RUNNING,
-            format!("the VM is still running on {}", name(state, *host)),
+            format!("the VM is still running on {}", member_name(state, *host)),
         )
         .remedy("if the VM is hung because its disks are gone, power it off on that host, then repeat this command"));
     }
     let live: BTreeSet<MemberId> =
-        member_view::live(node).into_iter().filter(|(_, is)| *is).map(|(host, _)| host).collect();
+        member_view::liveness(node).into_iter().filter(|(_, is_live)| *is_live).map(|(host, _)| host).collect();
     let recovered = Some(replica.holder).filter(|_| state.vm(vm).is_right_unknown());
     // A host that was briefly down has left the in-sync set, but still has recovery points.
-    let behind = live
-        .iter()
-        .copied()
-        .filter(|host| !replica.in_sync.contains(host) && state.members.get(host).is_some_and(|one| !one.witness));
+    let out_of_sync = live.iter().copied().filter(|host| {
+        !replica.in_sync.contains(host) && state.members.get(host).is_some_and(|member| !member.witness)
+    });
     // The VM's current host is a candidate too: it may have lost the running VM's images but kept the replica.
-    let in_sync = other_hosts(state, replica, &live).into_iter().chain(live.get(&replica.holder).copied());
+    let in_sync = restart_candidates(state, replica, &live).into_iter().chain(live.get(&replica.holder).copied());
     // The fork (the first point since the failover) is unknown after `cluster recover` on a host without points.
     let is_own =
         |point: &&Point| state.fork_of(vm).map_or(state.runs_from(vm).is_none(), |fork| point.sequence >= fork.number);
     let mut best: Option<(MemberId, Point)> = None;
-    for host in recovered.into_iter().chain(in_sync).chain(behind) {
-        let Some(copy) = replica_at(context, host, vm).await else { continue };
-        let own = newest(&copy.points).filter(is_own);
+    for host in recovered.into_iter().chain(in_sync).chain(out_of_sync) {
+        let Some(copy) = fetch_replica_report(context, host, vm).await else { continue };
+        let own = newest_reachable(&copy.points).filter(is_own);
         let start = state.runs_from(vm).filter(|_| own.is_none() || !(state.has_forked(vm) || recovered.is_some()));
-        let start = start.map(|start| copy.points.iter().find(|point| dating::name_of(point) == start));
+        let start = start.map(|start| copy.points.iter().find(|point| dating::point_name(point) == start));
         let Some(point) = start.unwrap_or(own) else { continue };
         if replica.in_sync.contains(&host) {
             return Ok((host, point.clone()));
@@ -136,22 +143,22 @@ async fn new_start(context: &AgentContext, state: &State, replica: &Replica) -> 
             best = Some((host, point.clone()));
         }
     }
-    let remedy = format!("start the hosts that are down; if no copy is left, {}", without_copy(vm));
+    let remedy = format!("start the hosts that are down; if no copy is left, {}", force_cancel_remedy(vm));
     best.ok_or_else(|| {
         Refusal::new(Class::Refused, codes::NO_COPY, "no other reachable host has a copy of the VM").remedy(remedy)
     })
 }
 
-async fn row(context: &AgentContext, state: &State, replica: &Replica, selection: &Selection) -> RunVm {
+async fn plan_row(context: &AgentContext, state: &State, replica: &Replica, selection: &Selection) -> RunVm {
     let (vm, mut row) = (replica.vm.id, selection.row(state, &replica.vm));
     if row.progress.step == RunStep::LeftOut {
         return row;
     }
     let is_after_fork = |point: &Point| state.fork_of(vm).is_some_and(|fork| point.sequence > fork.number);
     let was_off = |point: &Point| point.consistency == Consistency::Off && is_after_fork(point);
-    match new_start(context, state, replica).await {
+    match choose_host_and_point(context, state, replica).await {
         Ok((_, point)) if was_off(&point) && selection.only.is_empty() && !state.stays_off(vm) => {
-            let host = state.left_behind_on(vm).cloned().unwrap_or_else(|| name(state, replica.holder));
+            let host = state.left_behind_on(vm).cloned().unwrap_or_else(|| member_name(state, replica.holder));
             let start = format!("run `landfall failover unplanned {} --lost-host {host}` to start it", replica.vm.name);
             // Repeat the remedy in the message, because the run's table shows only the message.
             leave_out(
@@ -162,10 +169,10 @@ async fn row(context: &AgentContext, state: &State, replica: &Replica, selection
         Ok((host, point)) => {
             // A row that starts out with a failover ID makes the run move the VM to the host named in the row.
             row.progress.failover = state.vm(vm).promotion.map(|promotion| promotion.id);
-            row.progress.node = Some(name(state, host));
+            row.progress.node = Some(member_name(state, host));
             row.progress.stays_off = state.stays_off(vm) && selection.only.is_empty();
-            row.progress.point = Some(dating::name_of(&point));
-            row.progress.taken_at = Some(dating::instant(state, vm, &point));
+            row.progress.point = Some(dating::point_name(&point));
+            row.progress.taken_at = Some(dating::capture_time(state, vm, &point));
         }
         Err(why) => (row.progress.step, row.progress.fault) = (RunStep::Failed, Some(why)),
     }
@@ -176,9 +183,9 @@ async fn row(context: &AgentContext, state: &State, replica: &Replica, selection
 pub(in crate::site) async fn restart(context: &AgentContext, vm: VmId, to: MemberId) -> Result<(), Refusal> {
     let node = &context.node;
     let state = node.state();
-    let replica = state.replicas.get(&vm).ok_or_else(|| no_replica(vm))?;
-    if member_view::live(node).get(&replica.holder) == Some(&true) {
-        return give_up(context, replica.holder, vm, Some(to)).await;
+    let replica = state.replicas.get(&vm).ok_or_else(|| no_replica_error(vm))?;
+    if member_view::liveness(node).get(&replica.holder) == Some(&true) {
+        return ask_to_release(context, replica.holder, vm, Some(to)).await;
     }
     if replica.holder == to {
         return Ok(());
@@ -188,26 +195,27 @@ pub(in crate::site) async fn restart(context: &AgentContext, vm: VmId, to: Membe
 }
 
 /// Skips the VMs that `host` refuses to release. Fails if the host refuses all of them.
-async fn leave_kept_out(context: &AgentContext, host: MemberId, rows: &mut [RunVm]) -> Result<(), Refusal> {
+async fn skip_unreleased(context: &AgentContext, host: MemberId, rows: &mut [RunVm]) -> Result<(), Refusal> {
     let state = context.node.state();
-    let meant = rows.iter_mut().filter(|row| row.progress.step != RunStep::LeftOut);
+    let selected = rows.iter_mut().filter(|row| row.progress.step != RunStep::LeftOut);
     let check = async |row: &mut RunVm| {
         if state.left_behind_on(row.vm).is_some() {
             return Ok(());
         }
-        give_up(context, host, row.vm, None).await.inspect_err(|why| leave_out(row, why.clone()))
+        ask_to_release(context, host, row.vm, None).await.inspect_err(|why| leave_out(row, why.clone()))
     };
-    in_turns(meant.map(check).collect()).await.into_iter().reduce(Result::or).unwrap_or(Ok(()))
+    join_bounded(selected.map(check).collect()).await.into_iter().reduce(Result::or).unwrap_or(Ok(()))
 }
 
 /// Plans the restart of the lost host's VMs and, unless this is a dry run, starts it.
-pub async fn begin(context: &AgentContext, request: LostHost, by: String) -> Result<RunStatus, Refusal> {
+pub async fn fail_over(context: &AgentContext, request: LostHost, by: String) -> Result<RunStatus, Refusal> {
     let (node, state, host) = (&context.node, context.node.state(), &request.host);
-    known_everywhere(node, "--lost-host", feature::OWN_POINTS)?;
+    require_level(node, "--lost-host", feature::OWN_POINTS)?;
     let selection =
         Selection { only: resolve_all(node, &request.vms).await?, except: resolve_all(node, &request.except).await? };
     let member = state.member_named(host).map(|member| member.id);
-    let mut replicas: Vec<&Replica> = state.replicas.values().filter(|one| was_on(&state, one.vm.id, host)).collect();
+    let mut replicas: Vec<&Replica> =
+        state.replicas.values().filter(|one| ran_on_host(&state, one.vm.id, host)).collect();
     replicas.sort_by_key(|replica| (state.site.boot(replica.vm.id).order, replica.vm.name.clone()));
     let Some(first) = replicas.iter().find(|one| selection.row(&state, &one.vm).progress.step != RunStep::LeftOut)
     else {
@@ -219,10 +227,11 @@ pub async fn begin(context: &AgentContext, request: LostHost, by: String) -> Res
         .field("host")
         .remedy("run `landfall vm list` to see each VM's host, or `landfall site status` to see the latest failover"));
     };
-    let mut rows = in_turns(replicas.iter().map(|replica| row(context, &state, replica, &selection)).collect()).await;
+    let mut rows =
+        join_bounded(replicas.iter().map(|replica| plan_row(context, &state, replica, &selection)).collect()).await;
     let warning = match member.filter(|member| replicas.iter().any(|replica| replica.holder == *member)) {
-        Some(member) if answers(node, &state, member).await => {
-            leave_kept_out(context, member, &mut rows).await?;
+        Some(member) if is_reachable(node, &state, member).await => {
+            skip_unreleased(context, member, &mut rows).await?;
             format!(
                 "{host} is reachable, but the disk images of these VMs are missing. If the storage is merely \
                  unmounted, mount it instead of failing over."
@@ -233,7 +242,7 @@ pub async fn begin(context: &AgentContext, request: LostHost, by: String) -> Res
              run on two hosts at once (split brain)."
         ),
     };
-    confirm(&request)?;
+    confirm_host(&request)?;
     let run = SiteRun {
         token: PromotionId(node.outside.random.u128()),
         goal: Goal::Failover,
@@ -253,41 +262,42 @@ pub async fn begin(context: &AgentContext, request: LostHost, by: String) -> Res
         .iter()
         .filter(|row| row.progress.fault.is_some())
         .max_by_key(|row| row.progress.step == RunStep::Failed);
-    let nothing = failed.filter(|_| run.vms.iter().all(|row| row.progress.step.is_over()));
-    let blockers = nothing.and_then(|row| {
+    let fatal_row = failed.filter(|_| run.vms.iter().all(|row| row.progress.step.is_over()));
+    let blockers = fatal_row.and_then(|row| {
         let why = row.progress.fault.clone()?;
         Some(Refusal { message: format!("no VM would start; {}: {}", row.name, why.message), ..why })
     });
-    let lacks = what_hosts_lack(context, &state, &run).await;
+    let shortages = host_warnings(context, &state, &run).await;
     let plan = RunPlan {
         run,
         notes: Vec::new(),
-        warnings: [vec![warning], lacks.clone()].concat(),
+        warnings: [vec![warning], shortages.clone()].concat(),
         blockers: Vec::from_iter(blockers),
     };
     if request.dry_run {
-        return Ok(planned(context, &state, plan));
+        return Ok(plan_status(context, &state, plan));
     }
-    let mut begun = carry_out(context, &state, plan).await?;
-    begun.warnings.extend(lacks);
-    Ok(begun)
+    let mut started = execute_plan(context, &state, plan).await?;
+    started.warnings.extend(shortages);
+    Ok(started)
 }
 
 /// Returns warnings about resources that the new hosts lack. The warnings do not prevent the VMs from starting.
-async fn what_hosts_lack(context: &AgentContext, state: &State, run: &SiteRun) -> Vec<String> {
-    let warnings = context.failover.admissions.forewarn(&super::failover::starts(state, run), false).await;
+async fn host_warnings(context: &AgentContext, state: &State, run: &SiteRun) -> Vec<String> {
+    let warnings =
+        context.failover.admissions.cached_warnings(&super::failover::planned_starts(state, run), false).await;
     warnings.into_iter().filter_map(|(vm, text)| Some(format!("{} {text}.", run.row(vm)?.name))).collect()
 }
 
-async fn carry_out(context: &AgentContext, state: &State, mut plan: RunPlan) -> Result<RunStatus, Refusal> {
+async fn execute_plan(context: &AgentContext, state: &State, mut plan: RunPlan) -> Result<RunStatus, Refusal> {
     plan.blockers.pop().map_or(Ok(()), Err)?;
     let peer = plan.run.peer.clone();
     if let Some(failback) = plan.run.taking_part().find_map(|row| state.failback_of(row.vm)) {
         crate::site::commit(&context.node, SiteChange::Cancel(failback, None)).await?;
     }
     let state = &context.node.state();
-    let under_way = state.site.active().find(|(_, run)| run.peer == peer && run.goal != Goal::Drill);
-    let under_way = under_way.filter(|_| state.refuse_run(&peer, Goal::Failover).is_err()).map(|(number, _)| number);
+    let active = state.site.active().find(|(_, run)| run.peer == peer && run.goal != Goal::Drill);
+    let active = active.filter(|_| state.refuse_run(&peer, Goal::Failover).is_err()).map(|(number, _)| number);
     let is_of_peer = |row: &RunVm| state.vm(row.vm).peer() == Some(&peer);
     for row in plan.run.vms.iter().filter(|row| row.progress.step == RunStep::Waiting) {
         let host = row.progress.node.as_ref().and_then(|host| state.member_named(host));
@@ -295,12 +305,12 @@ async fn carry_out(context: &AgentContext, state: &State, mut plan: RunPlan) -> 
         let is_holder = |host: MemberId| state.replicas.get(&row.vm).is_some_and(|replica| replica.holder == host);
         if state.vm(row.vm).is_right_unknown() {
             let keep = FailoverRequest { keep: Some(Side::Here), yes: true, ..FailoverAction::Resolve.into() };
-            Box::pin(failover::verb(context, &row.vm.into(), keep)).await?;
-        } else if let Some(host) = host.filter(|host| under_way.is_some() || !is_of_peer(row) || is_holder(host.id)) {
+            Box::pin(failover::run_action(context, &row.vm.into(), keep)).await?;
+        } else if let Some(host) = host.filter(|host| active.is_some() || !is_of_peer(row) || is_holder(host.id)) {
             restart(context, row.vm, host.id).await?;
         }
     }
-    match under_way {
+    match active {
         Some(number) => {
             let mut run = status(context, RunSelector(Some(number)))?;
             run.warnings.extend(plan.run.vms.iter().filter_map(|row| {

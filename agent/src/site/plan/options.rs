@@ -18,7 +18,7 @@ pub(in crate::site) const DISCARD_WARNING: &str = "The VMs' original disks at th
      never replicated will be lost.";
 
 /// Returns the command-line flags set in `choices` that require format level 8.
-fn new_flags(choices: &RunChoices) -> Vec<&'static str> {
+fn recovery_flags(choices: &RunChoices) -> Vec<&'static str> {
     let flags = [
         ("--no-undo", choices.no_undo),
         ("--discard-damaged", choices.discard_damaged),
@@ -29,8 +29,8 @@ fn new_flags(choices: &RunChoices) -> Vec<&'static str> {
 }
 
 /// Fails if `choices` has an option that a host of this site or of `peer` is too old to support.
-pub(in crate::site) fn refuse_older(state: &State, peer: &Fqdn, choices: &RunChoices) -> Result<(), Refusal> {
-    let Some(flag) = new_flags(choices).pop().filter(|_| state.level_with(peer) < feature::RECOVERY) else {
+pub(in crate::site) fn ensure_supported(state: &State, peer: &Fqdn, choices: &RunChoices) -> Result<(), Refusal> {
+    let Some(flag) = recovery_flags(choices).pop().filter(|_| state.level_with(peer) < feature::RECOVERY) else {
         return Ok(());
     };
     let message = format!("{flag} needs Landfall 0.6.0 on every host of this site and of {peer}");
@@ -40,9 +40,12 @@ pub(in crate::site) fn refuse_older(state: &State, peer: &Fqdn, choices: &RunCho
 }
 
 /// Fails if `choices` has an option that the active run `number` was started without.
-pub(in crate::site) fn refuse_other_choices(state: &State, number: u64, choices: &RunChoices) -> Result<(), Refusal> {
-    let has = state.site.runs.get(&number).map(|run| new_flags(&choices_of(state, run))).unwrap_or_default();
-    let Some(flag) = new_flags(choices).into_iter().find(|flag| !has.contains(flag)) else { return Ok(()) };
+pub(in crate::site) fn ensure_no_new_options(state: &State, number: u64, choices: &RunChoices) -> Result<(), Refusal> {
+    let active_flags =
+        state.site.runs.get(&number).map(|run| recovery_flags(&choices_of(state, run))).unwrap_or_default();
+    let Some(flag) = recovery_flags(choices).into_iter().find(|flag| !active_flags.contains(flag)) else {
+        return Ok(());
+    };
     Err(Refusal::new(
         Class::Refused,
         codes::OTHER_OPTIONS,
@@ -60,7 +63,8 @@ pub(crate) async fn begin_failback(
     let FailbackStart { run, overcommit, to, with, in_place, discard_old_copy, .. } = start;
     let start = RunStart { request: RunRequest { goal: Some(Goal::Failback), ..run }, overcommit, to, with };
     let status =
-        commands::begin(context, start, RunChoices { in_place, discard_old_copy, ..RunChoices::default() }, by).await?;
+        commands::start_run(context, start, RunChoices { in_place, discard_old_copy, ..RunChoices::default() }, by)
+            .await?;
     let state = context.node.state();
     // Enable `--in-place` separately if the run was started below format level 8, or was already in progress.
     match status.id.and_then(|number| state.site.runs.get(&number)) {

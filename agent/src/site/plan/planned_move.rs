@@ -16,34 +16,34 @@ use landfall_store::State;
 use landfall_store::state::VmRecord;
 use landfall_vm::service::PACEMAKER_GROUP;
 
-use super::arrival::{own_half, within_a_frame};
-use super::failback::Homeward;
+use super::arrival::{local_half, truncate_to_frame};
+use super::failback::FailbackScope;
 use super::failover::Selection;
 use super::{failback, failover, space_check, storage_faults};
 use crate::codes;
-use crate::decide::failover::obstacles;
+use crate::decide::failover::shutdown_blockers;
 use crate::decide::site;
 use crate::failover::admission;
-use crate::node::answers::{fits, mismatched};
-use crate::node::levels::known_everywhere;
+use crate::node::answers::{count_fitting, unexpected_response_error};
+use crate::node::levels::require_level;
 use crate::node::{question, vm_locations};
 use crate::site::protection::{destination, rule};
 use crate::site::run::batching;
-use crate::site::run::batching::{for_request, in_turns, scaled};
-use crate::site::{ask_peer, is_new_enough};
-use crate::vms::actions::lost_runs::require_run;
-use crate::vms::actions::old_copy::Prospect;
+use crate::site::run::batching::{compact_run, join_bounded, scale_duration};
+use crate::site::{ask_peer, peer_supports_runs};
+use crate::vms::actions::lost_runs::ensure_run_intact;
+use crate::vms::actions::old_copy::ReplicaSiteCheck;
 use crate::vms::actions::planned;
 use crate::vms::context::AgentContext;
-use crate::vms::status::census::census;
+use crate::vms::status::census::collect_inventory;
 use crate::vms::status::notes;
 
 /// Base timeout for the other site's plan, for which that site queries its hosts and possibly this site.
-pub(in crate::site) const DEADLINE: Duration = Duration::from_secs(20);
-const DEADLINE_A_VM: Duration = Duration::from_millis(100);
+pub(in crate::site) const PLAN_TIMEOUT: Duration = Duration::from_secs(20);
+const TIMEOUT_PER_VM: Duration = Duration::from_millis(100);
 
 /// Returns the VMs that replicate to or from `peer`, in boot order.
-pub(in crate::site) fn related<'a>(state: &'a State, peer: &Fqdn) -> Vec<VmRecord<'a>> {
+pub(in crate::site) fn vms_shared_with<'a>(state: &'a State, peer: &Fqdn) -> Vec<VmRecord<'a>> {
     let all = state.primaries.keys().chain(state.replicas.keys()).map(|vm| state.vm(*vm));
     let mut related: Vec<_> = all.filter(|vm| vm.peer() == Some(peer)).collect();
     related.sort_by_key(|vm| (state.site.boot(vm.id).order, vm.spec().map(|spec| &spec.name)));
@@ -54,9 +54,9 @@ pub(in crate::site) fn related<'a>(state: &'a State, peer: &Fqdn) -> Vec<VmRecor
 pub(in crate::site) async fn ask_for_plan(
     context: &AgentContext,
     peer: &Fqdn,
-    asked: SiteRequest,
+    request: SiteRequest,
 ) -> Result<RunPlan, Refusal> {
-    if !is_new_enough(&context.node, peer) {
+    if !peer_supports_runs(&context.node, peer) {
         let remedy = "upgrade that site, or move the VMs one at a time by following the steps in `landfall status`";
         return Err(Refusal::new(
             Class::Refused,
@@ -66,36 +66,33 @@ pub(in crate::site) async fn ask_for_plan(
         .remedy(remedy));
     }
     let state = context.node.state();
-    let deadline = scaled(DEADLINE, DEADLINE_A_VM, state.primaries.len() + state.replicas.len());
-    match ask_peer(&context.node, peer, &question::site(asked), deadline).await? {
+    let deadline = scale_duration(PLAN_TIMEOUT, TIMEOUT_PER_VM, state.primaries.len() + state.replicas.len());
+    match ask_peer(&context.node, peer, &question::site(request), deadline).await? {
         SiteAnswer::Plan(plan) => Ok(RunPlan { run: plan.run.bounded(), ..plan }),
-        _ => Err(mismatched(peer.as_str())),
+        _ => Err(unexpected_response_error(peer.as_str())),
     }
 }
 
 /// Returns the rows of the VMs that `run` would move away from this site, in boot order.
-async fn rows(
+async fn departing_rows(
     context: &AgentContext,
     state: &State,
     run: &SiteRun,
-    (selection, homeward): (&Selection, &Homeward),
+    (selection, scope): (&Selection, &FailbackScope),
 ) -> Result<Vec<RunVm>, Refusal> {
     let vms = match run.goal {
-        Goal::Failback => homeward.leaving(state, &run.peer),
+        Goal::Failback => scope.departing_vms(state, &run.peer),
         _ => state.primaries.values().filter(|primary| primary.to == run.peer).map(|primary| primary.vm.id).collect(),
     };
-    let local = if homeward.with.is_empty() { BTreeMap::new() } else { census(&context.node).await.local };
+    let local = if scope.with.is_empty() { BTreeMap::new() } else { collect_inventory(&context.node).await.vms };
     let mut rows = Vec::new();
     for vm in vms {
         let own = state.vm(vm).spec().filter(|_| state.has_vm_itself(vm));
         let spec = own.or(local.get(&vm).map(|(_, local)| &local.vm));
         let spec =
             spec.ok_or_else(|| Refusal::invalid("with", &vm.to_string(), "specify a VM that is running at this site"))?;
-        let mut row = if homeward.with.contains(&vm) {
-            Selection::default().row(state, spec)
-        } else {
-            selection.row(state, spec)
-        };
+        let mut row =
+            if scope.with.contains(&vm) { Selection::default().row(state, spec) } else { selection.row(state, spec) };
         if state.gone_since(vm).is_some() && row.progress.step == RunStep::Waiting {
             let why = Refusal::new(Class::Refused, codes::VM_GONE, "the VM no longer exists on any host");
             failover::leave_out(
@@ -105,20 +102,20 @@ async fn rows(
         }
         rows.push(row);
     }
-    rows.sort_by(|one, other| (one.boot.order, &one.name).cmp(&(other.boot.order, &other.name)));
+    rows.sort_by(|a, b| (a.boot.order, &a.name).cmp(&(b.boot.order, &b.name)));
     Ok(rows)
 }
 
 /// Plans `run` at the source site. Unless `dry_run` is set or there are blockers, starts the run at both sites.
-pub(in crate::site) async fn leave(
+pub(in crate::site) async fn plan_departure(
     context: &AgentContext,
     mut run: SiteRun,
-    asked: (&Selection, &Homeward),
+    filters: (&Selection, &FailbackScope),
     mut choices: RunChoices,
-    check: bool,
+    dry_run: bool,
 ) -> Result<RunPlan, Refusal> {
     let (state, peer) = (context.node.state(), run.peer.clone());
-    run.vms = rows(context, &state, &run, asked).await?;
+    run.vms = departing_rows(context, &state, &run, filters).await?;
     run.arrives = false;
     storage_faults::leave_out_damaged(context, &mut run).await?;
     if run.taking_part().next().is_none() {
@@ -127,17 +124,17 @@ pub(in crate::site) async fn leave(
             .remedy("run `landfall site status` to see where the VMs are running"));
     }
     state.refuse_run(&peer, run.goal)?;
-    refuse_too_many(&state, &mut run)?;
+    enforce_vm_limit(&state, &mut run)?;
     // Detect an unreachable site once, instead of timing out for each VM.
-    ask_peer(&context.node, &peer, &question::clock(), DEADLINE / 4).await?;
-    let prospects = in_turns(run.taking_part().map(|row| blockers(context, &state, row, &peer)).collect()).await;
+    ask_peer(&context.node, &peer, &question::clock(), PLAN_TIMEOUT / 4).await?;
+    let prospects = join_bounded(run.taking_part().map(|row| check_vm(context, &state, row, &peer)).collect()).await;
     let unknown = run.taking_part().zip(&prospects).filter(|(_, prospect)| !prospect.has_old_copy);
     let unknown: Vec<VmId> = unknown.map(|(row, _)| row.vm).collect();
     if run.goal == Goal::Failback {
-        asked.1.refuse(&state, &run, &unknown)?;
+        filters.1.check_initiator(&state, &run, &unknown)?;
     }
-    super::failback_rounds::propose(context, &state, &mut run).await;
-    let mut plan = rehearse(context, &state, &run, &unknown).await?;
+    super::failback_rounds::propose_rounds(context, &state, &mut run).await;
+    let mut plan = fetch_remote_plan(context, &state, &run, &unknown).await?;
     if plan.blockers.iter().any(|blocker| blocker.code == codes::TAKEN_OVER) {
         // Return an error instead of a plan, which would wrongly claim that the failback loses no data.
         plan.blockers.retain(|blocker| blocker.code == codes::TAKEN_OVER);
@@ -147,93 +144,98 @@ pub(in crate::site) async fn leave(
     // The VMs will replicate back afterwards, so the peer must be authorized here.
     plan.blockers
         .extend(state.permit(&peer).err().into_iter().chain(prospects.into_iter().flat_map(|one| one.blockers)));
-    Box::pin(space_check::check(context, &state, &mut plan)).await;
+    Box::pin(space_check::check_plan(context, &state, &mut plan)).await;
     let run = plan.run.clone();
-    plan.warnings.extend(vm_locations::silence(&context.node).await);
-    plan.warnings.extend(admission::peer::too_old(&state, &peer));
-    plan.notes.extend(stopped_with_them(context, &state, &run).await);
-    plan.notes.extend(ending_snapshots(context, &run).await);
+    plan.warnings.extend(vm_locations::unreachable_hosts_warning(&context.node).await);
+    plan.warnings.extend(admission::peer::old_version_warning(&state, &peer));
+    plan.notes.extend(pacemaker_notes(context, &state, &run).await);
+    plan.notes.extend(snapshot_notes(context, &run).await);
     if run.goal == Goal::Failback {
-        plan.warnings.extend(failback::offer(context, &run).await);
-        storage_faults::warn_of_failback(context, &mut plan, &mut choices).await;
+        plan.warnings.extend(failback::left_behind_warning(context, &run).await);
+        storage_faults::adjust_failback(context, &mut plan, &mut choices).await;
     }
-    if !check && plan.blockers.is_empty() {
-        introduce(context, &run, &unknown).await?;
-        let arrive = SiteRequest::Arrive { run: for_request(&run), check: false };
+    if !dry_run && plan.blockers.is_empty() {
+        place_missing_replicas(context, &run, &unknown).await?;
+        let arrive = SiteRequest::Arrive { run: compact_run(&run), check: false };
         plan.blockers = ask_for_plan(context, &peer, arrive).await?.blockers;
     }
-    if !check && plan.blockers.is_empty() {
-        batching::begin(&context.node, run, &choices).await?;
+    if !dry_run && plan.blockers.is_empty() {
+        batching::commit_run(&context.node, run, &choices).await?;
     }
     Ok(plan)
 }
 
 /// Returns notes about the other resources that Pacemaker stops together with the VMs of `run`.
-async fn stopped_with_them(context: &AgentContext, state: &State, run: &SiteRun) -> Vec<(VmId, String)> {
-    let of_vm = async |primary: &Primary| {
+async fn pacemaker_notes(context: &AgentContext, state: &State, run: &SiteRun) -> Vec<(VmId, String)> {
+    let vm_notes = async |primary: &Primary| {
         let notes = planned::sender_notes(&context.node, primary).await.into_iter();
         notes.filter(|note| note.code == PACEMAKER_GROUP).map(|note| (note.vm, note.message)).collect::<Vec<_>>()
     };
     let transient = run.taking_part().filter(|row| state.site.transient.contains(&row.vm));
-    in_turns(transient.filter_map(|row| state.primaries.get(&row.vm)).map(of_vm).collect()).await.concat()
+    join_bounded(transient.filter_map(|row| state.primaries.get(&row.vm)).map(vm_notes).collect()).await.concat()
 }
 
-async fn ending_snapshots(context: &AgentContext, run: &SiteRun) -> Vec<(VmId, String)> {
-    let of_vm = async |vm: VmId| Some((vm, notes::ending_snapshots(&context.node, vm).await?));
-    in_turns(run.taking_part().map(|row| of_vm(row.vm)).collect()).await.into_iter().flatten().collect()
+async fn snapshot_notes(context: &AgentContext, run: &SiteRun) -> Vec<(VmId, String)> {
+    let vm_notes = async |vm: VmId| Some((vm, notes::snapshot_loss_warning(&context.node, vm).await?));
+    join_bounded(run.taking_part().map(|row| vm_notes(row.vm)).collect()).await.into_iter().flatten().collect()
 }
 
-fn refuse_too_many(state: &State, run: &mut SiteRun) -> Result<(), Refusal> {
-    let most = site::run_limit(state, &run.peer);
-    if run.vms.len() > most {
+fn enforce_vm_limit(state: &State, run: &mut SiteRun) -> Result<(), Refusal> {
+    let limit = site::run_limit(state, &run.peer);
+    if run.vms.len() > limit {
         run.vms.retain(|row| row.progress.step != RunStep::LeftOut);
     }
-    if run.vms.len() <= most {
+    if run.vms.len() <= limit {
         return Ok(());
     }
     let message =
-        format!("a failover or failback to {} is limited to {most} VMs, but this one has {}", run.peer, run.vms.len());
+        format!("a failover or failback to {} is limited to {limit} VMs, but this one has {}", run.peer, run.vms.len());
     Err(Refusal::new(Class::Refused, codes::RUN_TOO_LARGE, message)
         .remedy("use --except to move the VMs in smaller groups"))
 }
 
 /// Creates replicas at the other site for the VMs that it has no record of, which its half of the run requires.
-async fn introduce(context: &AgentContext, run: &SiteRun, unknown: &[VmId]) -> Result<(), Refusal> {
+async fn place_missing_replicas(context: &AgentContext, run: &SiteRun, unknown: &[VmId]) -> Result<(), Refusal> {
     let state = context.node.state();
-    let one = async |vm: VmId| match state.has_vm_itself(vm) {
-        true => destination::place(context, &state, vm, &run.peer).await,
-        false => rule::enable_one(context, &rule::usual_rule(&state, &run.peer), vm).await,
+    let place_vm = async |vm: VmId| match state.has_vm_itself(vm) {
+        true => destination::place_replica(context, &state, vm, &run.peer).await,
+        false => rule::enable_one(context, &rule::effective_rule(&state, &run.peer), vm).await,
     };
-    for some in unknown.chunks(rule::AT_ONCE) {
-        join_all(some.iter().map(|vm| one(*vm))).await.into_iter().collect::<Result<(), Refusal>>()?;
+    for batch in unknown.chunks(rule::ENABLE_CONCURRENCY) {
+        join_all(batch.iter().map(|vm| place_vm(*vm))).await.into_iter().collect::<Result<(), Refusal>>()?;
     }
     Ok(())
 }
 
 /// Asks the destination for a dry-run plan. Omits the `unknown` VMs, which that site has no record of, and includes the
 /// disk lists of failed-over VMs, which are not replicated to it.
-async fn rehearse(context: &AgentContext, state: &State, run: &SiteRun, unknown: &[VmId]) -> Result<RunPlan, Refusal> {
-    let mut known = for_request(run);
+async fn fetch_remote_plan(
+    context: &AgentContext,
+    state: &State,
+    run: &SiteRun,
+    unknown: &[VmId],
+) -> Result<RunPlan, Refusal> {
+    let mut known = compact_run(run);
     known.vms.retain(|row| !unknown.contains(&row.vm));
     let mut accepted = BTreeSet::new();
     let mut plan = RunPlan { run: run.clone(), notes: Vec::new(), warnings: Vec::new(), blockers: Vec::new() };
     if known.taking_part().next().is_some() {
-        let asked = if state.peers.get(&run.peer).is_none_or(|peer| peer.list.level.0 < feature::ORIGINS) {
+        let request = if state.peers.get(&run.peer).is_none_or(|peer| peer.list.level.0 < feature::ORIGINS) {
             SiteRequest::Arrive { run: known, check: true }
         } else {
-            let local = census(&context.node).await.local;
+            let local = collect_inventory(&context.node).await.vms;
             for row in &mut known.vms {
                 row.progress.stays_off = local.get(&row.vm).is_some_and(|(_, found)| !found.running);
             }
             let unsent = local.into_iter().filter(|(vm, _)| state.vm(*vm).is_failed_over() && known.row(*vm).is_some());
             let mut disks: Vec<_> = unsent.map(|(vm, (_, local))| (vm, local.vm.disks)).collect();
             // In a large run, the rows leave no space in the message for disk lists.
-            disks.truncate(if known.vms.len() > SiteRun::VMS_MAX_SINCE_5 / 2 { 0 } else { fits(&disks) });
+            disks.truncate(if known.vms.len() > SiteRun::VMS_MAX_SINCE_5 / 2 { 0 } else { count_fitting(&disks) });
             SiteRequest::Rehearse(Form, known, disks)
         };
-        let theirs = ask_for_plan(context, &run.peer, asked).await?;
-        accepted.extend(theirs.run.vms.iter().filter(|row| theirs.run.plans_rounds(row)).map(|row| row.vm));
-        plan = RunPlan { run: run.clone(), ..theirs };
+        let remote = ask_for_plan(context, &run.peer, request).await?;
+        accepted.extend(remote.run.vms.iter().filter(|row| remote.run.plans_rounds(row)).map(|row| row.vm));
+        plan = RunPlan { run: run.clone(), ..remote };
     }
     plan.run.vms.iter_mut().for_each(|row| _ = row.progress.point.take_if(|_| !accepted.contains(&row.vm)));
     let note = |vm: VmId| match state.has_idle_replica(vm, &run.peer) {
@@ -245,10 +247,15 @@ async fn rehearse(context: &AgentContext, state: &State, run: &SiteRun, unknown:
 }
 
 /// Checks whether `to` can accept `vm`. Retries for a few seconds, because a restarted host needs time to list its VMs.
-async fn patient_prospect(context: &AgentContext, state: &State, vm: VmId, to: &Fqdn) -> Result<Prospect, Refusal> {
-    let deadline = tokio::time::Instant::now() + DEADLINE / 4;
+async fn probe_with_retries(
+    context: &AgentContext,
+    state: &State,
+    vm: VmId,
+    to: &Fqdn,
+) -> Result<ReplicaSiteCheck, Refusal> {
+    let deadline = tokio::time::Instant::now() + PLAN_TIMEOUT / 4;
     loop {
-        let found = destination::prospect(context, state, vm, to).await?;
+        let found = destination::probe_site(context, state, vm, to).await?;
         if found.blockers.iter().all(|why| why.code != codes::PRIMARY_UNKNOWN)
             || tokio::time::Instant::now() >= deadline
         {
@@ -259,70 +266,77 @@ async fn patient_prospect(context: &AgentContext, state: &State, vm: VmId, to: &
 }
 
 /// Returns the blockers for moving the VM of `row` to `to`. Sets `has_old_copy` if the VM already replicates to `to`.
-pub(in crate::site) async fn blockers(context: &AgentContext, state: &State, row: &RunVm, to: &Fqdn) -> Prospect {
+pub(in crate::site) async fn check_vm(
+    context: &AgentContext,
+    state: &State,
+    row: &RunVm,
+    to: &Fqdn,
+) -> ReplicaSiteCheck {
     let vm = state.vm(row.vm);
-    let known = |blockers| Prospect { has_old_copy: true, blockers };
+    let known = |blockers| ReplicaSiteCheck { has_old_copy: true, blockers };
     let mut found = match (vm.promotion, vm.primary) {
         (Some(promotion), _) if promotion.state.is_over() => known(State::not_final(promotion).into_iter().collect()),
         (_, Some(primary)) if primary.to == *to => {
             let mut blockers =
                 crate::vms::actions::failover::blockers(context, row.vm, &FailoverAction::Planned.into()).await;
             // An older site does no admission check in its plan, so request the check separately.
-            if admission::peer::too_old(state, to).is_some() {
-                blockers.extend(Box::pin(admission::peer::ask(&context.node, state, primary, true)).await.obstacles);
+            if admission::peer::old_version_warning(state, to).is_some() {
+                blockers.extend(
+                    Box::pin(admission::peer::request_admission(&context.node, state, primary, true)).await.obstacles,
+                );
             }
             known(blockers)
         }
-        _ => patient_prospect(context, state, row.vm, to).await.unwrap_or_else(|silent| known(vec![silent])),
+        _ => probe_with_retries(context, state, row.vm, to).await.unwrap_or_else(|error| known(vec![error])),
     };
     if !vm.is_home && (vm.peer() != Some(to) || state.home_of(row.vm) != Some(to)) && state.has_vm_itself(row.vm) {
         found
             .blockers
-            .extend(known_everywhere(&context.node, "changing the destination site for a VM", feature::ORIGINS).err());
+            .extend(require_level(&context.node, "changing the destination site for a VM", feature::ORIGINS).err());
         found.blockers.extend(state.check_history(row.vm, &HistoryStep::Rehome(to.clone())).err());
     }
     // An unreachable host is not a blocker, because the run waits for the host.
     found
         .blockers
-        .extend(require_run(context, state, row.vm).await.err().filter(|why| why.class != Class::Unreachable));
+        .extend(ensure_run_intact(context, state, row.vm).await.err().filter(|why| why.class != Class::Unreachable));
     // A running old copy is not a blocker, because the run stops it.
     found.blockers.retain(|blocker| blocker.code != codes::PRIMARY_RUNS);
     found.blockers.iter_mut().for_each(|blocker| blocker.message = format!("{}: {}", row.name, blocker.message));
     // Check now: finding these problems at shutdown would needlessly restart the VMs that were stopped earlier.
     if let Some(sending) = vm.promotion.and_then(|_| state.sending(row.vm)) {
-        found.blockers.extend(obstacles(&sending.vm, planned::sender_notes(&context.node, &sending).await));
+        found.blockers.extend(shutdown_blockers(&sending.vm, planned::sender_notes(&context.node, &sending).await));
     }
     found
 }
 
 /// Builds the request for a failback started at the home site. The request lists the VMs; the other site plans the run.
-pub(in crate::site) fn from_home(
+pub(in crate::site) fn failback_request(
     state: &State,
     run: &SiteRun,
     selection: &Selection,
     choices: RunChoices,
-    check: bool,
+    dry_run: bool,
 ) -> SiteRequest {
-    let own = related(state, &run.peer).into_iter().filter(|vm| vm.is_home);
+    let own = vms_shared_with(state, &run.peer).into_iter().filter(|vm| vm.is_home);
     let vms = own.filter_map(|vm| Some(selection.row(state, vm.spec()?))).collect();
-    let run = for_request(&SiteRun { vms, ..run.clone() });
+    let run = compact_run(&SiteRun { vms, ..run.clone() });
     if state.level_with(&run.peer) >= feature::RECOVERY {
-        SiteRequest::FailbackWith(Form, run, check, choices)
+        SiteRequest::FailbackWith(Form, run, dry_run, choices)
     } else {
-        SiteRequest::Failback { run, check }
+        SiteRequest::Failback { run, check: dry_run }
     }
 }
 
 /// Handles a failback request from the VMs' home site.
-pub(in crate::site) async fn called_home(
+pub(in crate::site) async fn handle_failback(
     context: &AgentContext,
     home: &Fqdn,
-    theirs: &SiteRun,
+    remote: &SiteRun,
     RunChoices { in_place, discard_old_copy, .. }: RunChoices,
-    check: bool,
+    dry_run: bool,
 ) -> Result<RunPlan, Refusal> {
     let state = context.node.state();
-    if let Some((_, run)) = state.site.half(home, theirs.token).filter(|(_, run)| run.goal == Goal::Failback) {
+    if let Some((_, run)) = state.site.half(home, remote.token).filter(|(_, run)| run.goal == Goal::Failback) {
         // The run already exists, because the request reached two hosts of this site.
         return Ok(RunPlan {
             run: run.clone().bounded(),
@@ -331,12 +345,12 @@ pub(in crate::site) async fn called_home(
             blockers: Vec::new(),
         });
     }
-    let homeward = Homeward { is_called: true, ..Homeward::default() };
-    let concerned = related(&state, home).into_iter().map(|vm| vm.id).chain(homeward.leaving(&state, home));
+    let scope = FailbackScope { is_remote: true, ..FailbackScope::default() };
+    let concerned = vms_shared_with(&state, home).into_iter().map(|vm| vm.id).chain(scope.departing_vms(&state, home));
     concerned.into_iter().try_for_each(|vm| state.refuse_suspect(vm, "site failback"))?;
-    let left_out = theirs.vms.iter().filter(|row| row.progress.step == RunStep::LeftOut);
+    let left_out = remote.vms.iter().filter(|row| row.progress.step == RunStep::LeftOut);
     let selection = Selection { only: Vec::new(), except: left_out.map(|row| row.vm).collect() };
-    let run = SiteRun { goal: Goal::Failback, ..own_half(home, theirs) };
+    let run = SiteRun { goal: Goal::Failback, ..local_half(home, remote) };
     let choices = RunChoices { in_place, discard_old_copy, ..RunChoices::default() };
-    leave(context, run, (&selection, &homeward), choices, check).await.map(within_a_frame)
+    plan_departure(context, run, (&selection, &scope), choices, dry_run).await.map(truncate_to_frame)
 }

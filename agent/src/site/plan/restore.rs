@@ -21,24 +21,24 @@ use landfall_store::State;
 use landfall_store::internal::check_restore;
 
 use super::failover::Selection;
-use super::options::{refuse_older, refuse_other_choices};
+use super::options::{ensure_no_new_options, ensure_supported};
 use crate::codes;
 use crate::decide::failover::own_disks::NO_UNDO_NOTE;
 use crate::decide::replica_host::dating;
-use crate::decide::replica_host::dating::name_of;
+use crate::decide::replica_host::dating::point_name;
 use crate::decide::site::way_back::{self, Arrival};
-use crate::decide::vms::verb::no_replica;
-use crate::node::answers::mismatched;
-use crate::node::levels::known_everywhere;
+use crate::decide::vms::verb::no_replica_error;
+use crate::node::answers::unexpected_response_error;
+use crate::node::levels::require_level;
 use crate::node::{Node, rewind};
-use crate::site::commands::{commit_plan, planned, status};
+use crate::site::commands::{commit_plan, plan_status, status};
 use crate::vms::actions::failover::{confirm_name, history};
 use crate::vms::actions::rewinding;
 use crate::vms::context::AgentContext;
-use crate::vms::status::census::{name, resolve};
+use crate::vms::status::census::{member_name, resolve};
 
 /// How a VM will be restored to a recovery point.
-struct Way {
+struct RestoreMethod {
     goal: Goal,
     /// The target point and the host that performs the restore.
     progress: Progress,
@@ -55,7 +55,7 @@ pub async fn begin(
     by: String,
 ) -> Result<RunStatus, Refusal> {
     let node = &context.node;
-    known_everywhere(node, "`vm restore`", feature::HISTORY)?;
+    require_level(node, "`vm restore`", feature::HISTORY)?;
     let before = request.before.map(|time| time.0);
     let which =
         PointChoice { before: request.before.filter(|_| request.point.is_none()), point: request.point }.which()?;
@@ -65,23 +65,23 @@ pub async fn begin(
     if let Some(time) = before.filter(|time| *time > now) {
         return Err(Refusal::invalid("before", &Utc(time).to_string(), "specify a time in the past"));
     }
-    if let Some(number) = way_back::under_way(&state, vm, request.point, before)? {
-        refuse_other_choices(&state, number, &choices)?;
+    if let Some(number) = way_back::matching_restore(&state, vm, request.point, before)? {
+        ensure_no_new_options(&state, number, &choices)?;
         return status(context, RunSelector(Some(number)));
     }
-    let arrival = way_back::arrival(&state, vm).filter(|arrival| arrival.may_have(before));
+    let arrival = way_back::arrival(&state, vm).filter(|arrival| arrival.uses_local_points(before));
     if arrival.is_none() {
-        rewinding::sent(&state, vm, "vm restore")?;
+        rewinding::require_primary(&state, vm, "vm restore")?;
         check_restore(&state, vm, &choices)?;
     }
-    let (spec, peer) = state.vm(vm).spec().zip(state.vm(vm).peer()).ok_or_else(|| no_replica(vm))?;
-    refuse_older(&state, peer, &choices)?;
+    let (spec, peer) = state.vm(vm).spec().zip(state.vm(vm).peer()).ok_or_else(|| no_replica_error(vm))?;
+    ensure_supported(&state, peer, &choices)?;
     confirm_name(spec.name.as_str(), request.name.as_deref(), request.yes || request.dry_run)?;
-    let way = match arrival {
-        Some(arrival) => Box::pin(from_here(context, &state, vm, arrival, which, &choices)).await?,
-        None => Box::pin(from_there(context, &state, vm, which, &choices)).await?,
+    let method = match arrival {
+        Some(arrival) => Box::pin(plan_local_restore(context, &state, vm, arrival, which, &choices)).await?,
+        None => Box::pin(plan_remote_restore(context, &state, vm, which, &choices)).await?,
     };
-    let in_place = choices.in_place && way.goal == Goal::Restore;
+    let in_place = choices.in_place && method.goal == Goal::Restore;
     if in_place && state.level_with(peer) < feature::ROUNDS {
         let message = format!("--in-place needs Landfall 0.5.0 on every host of this site and of {peer}");
         return Err(Refusal::new(Class::Refused, codes::OLDER_VERSION, message).remedy(
@@ -90,10 +90,10 @@ pub async fn begin(
         ));
     }
     let mut row = Selection::default().row(&state, spec);
-    row.progress = way.progress;
+    row.progress = method.progress;
     let run = SiteRun {
         token: PromotionId(node.outside.random.u128()),
-        goal: way.goal,
+        goal: method.goal,
         peer: peer.clone(),
         arrives: true,
         by,
@@ -105,19 +105,19 @@ pub async fn begin(
         vms: vec![row],
         findings: None,
     };
-    let notes = way.notes.into_iter().map(|note| (vm, note)).collect();
+    let notes = method.notes.into_iter().map(|note| (vm, note)).collect();
     let plan = RunPlan { run, notes, warnings: Vec::new(), blockers: Vec::new() };
     if request.dry_run {
-        return Ok(describe(context, &state, plan));
+        return Ok(dry_run_status(context, &state, plan));
     }
     pin_target(node, &plan.run).await?;
     commit_plan(context, plan, &choices).await
 }
 
-fn describe(context: &AgentContext, state: &State, plan: RunPlan) -> RunStatus {
+fn dry_run_status(context: &AgentContext, state: &State, plan: RunPlan) -> RunStatus {
     let has_undo = plan.run.goal == Goal::Restore && plan.notes.iter().all(|(_, note)| note != NO_UNDO_NOTE);
     let undo = has_undo.then(|| format!(" The VM's current state is saved at {} for a week.", plan.run.peer));
-    let mut status = planned(context, state, plan);
+    let mut status = plan_status(context, state, plan);
     status.summary.extend(undo);
     status
 }
@@ -125,30 +125,31 @@ fn describe(context: &AgentContext, state: &State, plan: RunPlan) -> RunStatus {
 /// Pins the target point at the replica site. Must precede the run, whose undo point could cause the target's pruning.
 async fn pin_target(node: &Node, run: &SiteRun) -> Result<(), Refusal> {
     let state = node.state();
-    let pins = run.goal == Goal::Restore && state.level_with(&run.peer) >= feature::RECOVERY;
+    let should_pin = run.goal == Goal::Restore && state.level_with(&run.peer) >= feature::RECOVERY;
     let target = run.vms.first().and_then(|row| state.primaries.get(&row.vm).zip(row.progress.point));
-    let Some((primary, point)) = target.filter(|_| pins) else { return Ok(()) };
-    rewind::tell(node, primary, RestoreRequest::Pin(point)).await
+    let Some((primary, point)) = target.filter(|_| should_pin) else { return Ok(()) };
+    rewind::notify_restore_step(node, primary, RestoreRequest::Pin(point)).await
 }
 
-fn progress_to(point: &Point) -> Progress {
-    Progress { point: Some(name_of(point)), taken_at: Some(point.taken_at), ..Progress::default() }
+fn initial_progress(point: &Point) -> Progress {
+    Progress { point: Some(point_name(point)), taken_at: Some(point.taken_at), ..Progress::default() }
 }
 
 /// Plans a restore from a recovery point stored at the other site.
-async fn from_there(
+async fn plan_remote_restore(
     context: &AgentContext,
     state: &State,
     vm: VmId,
     which: Which,
     choices: &RunChoices,
-) -> Result<Way, Refusal> {
-    let primary = rewinding::sent(state, vm, "vm restore")?;
+) -> Result<RestoreMethod, Refusal> {
+    let primary = rewinding::require_primary(state, vm, "vm restore")?;
     let sender = primary.sender.unwrap_or(context.node.me);
     if !choices.no_undo {
-        rewinding::check_label(context, primary, true).await?;
+        rewinding::check_label_capacity(context, primary, true).await?;
     }
-    let (point, disks) = rewind::made(which, |asked| rewind::ask(&context.node, primary, asked)).await?;
+    let (point, disks) =
+        rewind::build_point(which, |request| rewind::ask_replica_site(&context.node, primary, request)).await?;
     if point.state == PointState::Damaged {
         return Err(Refusal::new(
             Class::Refused,
@@ -157,47 +158,49 @@ async fn from_there(
         )
         .remedy(format!("choose another recovery point from `landfall point list {vm}`")));
     }
-    let asked = match state.level_with(&primary.to) >= feature::RECOVERY {
+    let request = match state.level_with(&primary.to) >= feature::RECOVERY {
         true => RewindRequest::Restore(Form, RestoreRequest::Plan(disks, choices.clone())),
         false => RewindRequest::Plan(disks),
     };
-    let RewindAnswer::Notes(notes) = rewinding::ask(context, sender, vm, asked).await? else {
-        return Err(mismatched("the VM's host"));
+    let RewindAnswer::Notes(notes) = rewinding::send_to_member(context, sender, vm, request).await? else {
+        return Err(unexpected_response_error("the VM's host"));
     };
-    Ok(Way {
+    Ok(RestoreMethod {
         goal: Goal::Restore,
-        progress: Progress { node: Some(name(state, sender)), ..progress_to(&point) },
+        progress: Progress { node: Some(member_name(state, sender)), ..initial_progress(&point) },
         notes,
     })
 }
 
 /// Plans a restore from a recovery point stored at this site, for a VM that failed over or moved here.
-async fn from_here(
+async fn plan_local_restore(
     context: &AgentContext,
     state: &State,
     vm: VmId,
     arrival: Arrival,
     which: Which,
     choices: &RunChoices,
-) -> Result<Way, Refusal> {
+) -> Result<RestoreMethod, Refusal> {
     let point = match which {
-        Which::Before(time) => own_point(context, state, vm, arrival, time).await,
-        Which::Number(_) => rewinding::made_here(context, vm, which).await,
+        Which::Before(time) => find_ancestor_point(context, state, vm, arrival, time).await,
+        Which::Number(_) => rewinding::make_local_point(context, vm, which).await,
     };
     let point = match point {
         // The other site may have older recovery points of the VM.
-        Err(none) if none.class == Class::NotFound && !arrival.is_failed_over && matches!(which, Which::Before(_)) => {
+        Err(error)
+            if error.class == Class::NotFound && !arrival.is_failed_over && matches!(which, Which::Before(_)) =>
+        {
             check_restore(state, vm, choices)?;
-            return from_there(context, state, vm, which, choices).await;
+            return plan_remote_restore(context, state, vm, which, choices).await;
         }
         found => found?,
     };
-    known_everywhere(&context.node, "`vm restore` to a recovery point stored at this site", feature::RESTORE_ANYWHERE)?;
+    require_level(&context.node, "`vm restore` to a recovery point stored at this site", feature::RESTORE_ANYWHERE)?;
     state.refuse_rewind(vm)?;
-    let rewind = history::rewind(context, vm, point.sequence, false).await?;
-    let node = Some(name(state, rewind.node));
+    let rewind = history::prepare_rewind(context, vm, point.sequence, false).await?;
+    let node = Some(member_name(state, rewind.node));
     state.check_history(vm, &HistoryStep::Rewind(Box::new(rewind)))?;
-    let mut notes = rewinding::left_behind(context, vm, point.sequence).await?;
+    let mut notes = rewinding::dropped_data_warnings(context, vm, point.sequence).await?;
     notes.extend(state.third_destination(vm).map(|to| {
         format!(
             "the VM's initial replication to {to} will stop; after the restore, run `landfall site protect --to \
@@ -205,33 +208,33 @@ async fn from_here(
         )
     }));
     if let Which::Before(time) = which {
-        notes.extend(dating::skipped_states(state, vm, time, &point));
+        notes.extend(dating::skipped_states_note(state, vm, time, &point));
     }
-    Ok(Way { goal: Goal::Rewind, progress: Progress { node, ..progress_to(&point) }, notes })
+    Ok(RestoreMethod { goal: Goal::Rewind, progress: Progress { node, ..initial_progress(&point) }, notes })
 }
 
 /// Returns the newest recovery point up to `time` that is an ancestor of the VM's current state.
-async fn own_point(
+async fn find_ancestor_point(
     context: &AgentContext,
     state: &State,
     vm: VmId,
     arrival: Arrival,
     time: UnixMillis,
 ) -> Result<Point, Refusal> {
-    let found = rewinding::made_here(context, vm, Which::Before(time)).await;
+    let found = rewinding::make_local_point(context, vm, Which::Before(time)).await;
     if let Ok(point) = &found
         && state.first_own_point(vm).is_some_and(|first| point.sequence >= first)
     {
         return found;
     }
-    arrival.refuse_later(vm, time)?;
-    dating::refuse_given_up_stay(state, vm, time)?;
+    arrival.check_before_arrival(vm, time)?;
+    dating::check_not_rolled_back(state, vm, time)?;
     let point = found?;
-    dating::refuse_during_stay(state, vm, time, &point)?;
+    dating::check_not_failed_over_at(state, vm, time, &point)?;
     // A point that a failover abandoned may be encrypted by ransomware. Such a point can be read by time, but restored
     // only by number, so use the failover's start point instead.
     match state.own_stays(vm).into_iter().find(|stay| stay.abandons(point.sequence)) {
-        Some(stay) => rewinding::made_here(context, vm, Which::Number(stay.from)).await,
+        Some(stay) => rewinding::make_local_point(context, vm, Which::Number(stay.from)).await,
         None => Ok(point),
     }
 }

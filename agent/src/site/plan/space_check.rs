@@ -14,38 +14,38 @@ use landfall_replica::image::indirect::{network_name, stored_in};
 use landfall_store::State;
 use landfall_store::internal::choices_of;
 
-use super::arrival::host_for;
-use super::planned_move::DEADLINE;
+use super::arrival::target_host;
+use super::planned_move::PLAN_TIMEOUT;
 use crate::decide::replica_host::placement::NodeState;
-use crate::decide::replica_host::share::size;
+use crate::decide::replica_host::share::format_size;
 use crate::decide::site::fit;
-use crate::node::answers::{fits, mismatched};
+use crate::node::answers::{count_fitting, unexpected_response_error};
 use crate::node::{member_view, question};
-use crate::site::run::batching::in_turns;
+use crate::site::run::batching::join_bounded;
 use crate::site::{ask_node, ask_peer};
 use crate::vms::context::AgentContext;
-use crate::vms::status::census::census;
+use crate::vms::status::census::collect_inventory;
 
 /// Adds disk space shortages to the source site's `plan`, and warns about anything that could not be checked.
-pub(in crate::site) async fn check(context: &AgentContext, state: &State, plan: &mut RunPlan) {
+pub(in crate::site) async fn check_plan(context: &AgentContext, state: &State, plan: &mut RunPlan) {
     let peer = plan.run.peer.clone();
-    let local = census(&context.node).await.local;
+    let local = collect_inventory(&context.node).await.vms;
     let ask = async |vm: VmId| {
         let host = local.get(&vm).and_then(|(name, _)| Some(state.member_named(name)?.id));
         // A VM that has just failed over may not be reported as running yet, so use the host in its failover record.
-        let runs = local.get(&vm).is_some_and(|(_, found)| found.running);
-        let host = state.vm(vm).promotion.filter(|_| !runs).map(|promotion| promotion.holder).or(host);
+        let is_running = local.get(&vm).is_some_and(|(_, found)| found.running);
+        let host = state.vm(vm).promotion.filter(|_| !is_running).map(|promotion| promotion.holder).or(host);
         let host = host.filter(|host| *host == context.node.me || state.level >= feature::ROOM_CHECKS)?;
-        ask_node(context, host, MemberRequest::Departure(Form, vm, peer.clone()), DEADLINE / 4).await.ok()
+        ask_node(context, host, MemberRequest::Departure(Form, vm, peer.clone()), PLAN_TIMEOUT / 4).await.ok()
     };
     let mut loads = Vec::new();
     let mut needs = Vec::new();
-    for answer in in_turns(plan.run.taking_part().map(|row| ask(row.vm)).collect()).await {
-        if let Some(MemberAnswer::Departure(_, load, here)) = answer {
+    for answer in join_bounded(plan.run.taking_part().map(|row| ask(row.vm)).collect()).await {
+        if let Some(MemberAnswer::Departure(_, load, host_needs)) = answer {
             let in_rounds = plan.run.row(load.vm).is_some_and(|row| plan.run.plans_rounds(row));
-            plan.notes.extend(writes_to_volumes(state, &load).map(|note| (load.vm, note)));
+            plan.notes.extend(volume_write_note(state, &load).map(|note| (load.vm, note)));
             loads.push(VmLoad { in_rounds, ..load });
-            needs.extend(here.into_iter().filter(|_| !in_rounds));
+            needs.extend(host_needs.into_iter().filter(|_| !in_rounds));
         }
     }
     if let unknown @ 1.. = plan.run.taking_part().count() - loads.len() {
@@ -53,20 +53,20 @@ pub(in crate::site) async fn check(context: &AgentContext, state: &State, plan: 
         plan.warnings.push(format!("could not check the disk space for {unknown} of the VMs because {why}"));
     }
     let mut shortages = fit::shortages(state.cap().unwrap_or(&peer), needs);
-    let may_stay = plan.run.goal == Goal::Move && state.level_with(&peer) >= feature::ROUNDS;
-    if let Some(warning) = fit::without_replicas(&peer, &shortages).filter(|_| may_stay) {
+    let can_skip_replicas = plan.run.goal == Goal::Move && state.level_with(&peer) >= feature::ROUNDS;
+    if let Some(warning) = fit::no_reverse_replicas_note(&peer, &shortages).filter(|_| can_skip_replicas) {
         plan.warnings.push(warning);
         plan.run.options.keep = true;
         shortages.clear();
     }
-    match needs_at(context, state, &peer, loads).await {
+    match fetch_peer_needs(context, state, &peer, loads).await {
         Ok(needs) => {
-            plan.warnings.extend(fit::short_for_log(&peer, &needs));
+            plan.warnings.extend(fit::log_space_warning(&peer, &needs));
             shortages.extend(fit::shortages(&peer, needs));
         }
         Err(why) => plan.warnings.push(format!("could not check the free disk space at {peer}: {why}")),
     }
-    match fit::refusal(&shortages) {
+    match fit::no_space_error(&shortages) {
         Some(refusal) if choices_of(state, &plan.run).overcommit => plan.warnings.push(refusal.message),
         refusal => plan.blockers.extend(refusal),
     }
@@ -74,18 +74,17 @@ pub(in crate::site) async fn check(context: &AgentContext, state: &State, plan: 
 
 /// Returns a note on how much will be written to the VM's volumes, because Landfall cannot see a thin pool's free
 /// space.
-fn writes_to_volumes(state: &State, load: &VmLoad) -> Option<String> {
+fn volume_write_note(state: &State, load: &VmLoad) -> Option<String> {
     let images = &state.replicas.get(&load.vm)?.vm.launch.images;
     let is_volume = |path: &Path| network_name(path).is_some() || stored_in(path).starts_with("/dev");
-    let on_volumes = load
-        .disks
-        .iter()
-        .filter(|one| images.iter().any(|image| image.target == one.disk.target && is_volume(Path::new(&image.path))));
-    let bytes = on_volumes.map(|one| one.written_bytes).reduce(u64::saturating_add)?;
+    let on_volumes = load.disks.iter().filter(|usage| {
+        images.iter().any(|image| image.target == usage.disk.target && is_volume(Path::new(&image.path)))
+    });
+    let bytes = on_volumes.map(|usage| usage.written_bytes).reduce(u64::saturating_add)?;
     Some(format!(
         "about {} will be written to the VM's volumes; if they are in a thin pool, make sure that it has this \
          much free space",
-        size(bytes)
+        format_size(bytes)
     ))
 }
 
@@ -96,24 +95,24 @@ pub async fn findings(context: &AgentContext) -> Vec<Finding> {
         let vm = primary.vm.id;
         let host = primary.sender.filter(|host| *host == context.node.me || state.level >= feature::ROOM_CHECKS)?;
         let why = if state.level_with(&primary.to) >= feature::ROUNDS {
-            let asked = ask_node(context, host, MemberRequest::TakesRounds(Form, vm, Vec::new()), DEADLINE / 10);
-            asked.await.err().filter(|why| !why.is_retryable())?.message
+            let request = ask_node(context, host, MemberRequest::TakesRounds(Form, vm, Vec::new()), PLAN_TIMEOUT / 10);
+            request.await.err().filter(|why| !why.is_retryable())?.message
         } else {
             "a host at one of the sites runs a Landfall version older than 0.5.0".to_owned()
         };
-        match ask_node(context, host, MemberRequest::Departure(Form, vm, primary.to.clone()), DEADLINE / 10).await {
+        match ask_node(context, host, MemberRequest::Departure(Form, vm, primary.to.clone()), PLAN_TIMEOUT / 10).await {
             Ok(MemberAnswer::Departure(_, _, needs)) => {
-                Some(fit::ByReplica { name: primary.vm.name.clone(), why, needs })
+                Some(fit::ReplicaFailback { name: primary.vm.name.clone(), why, needs })
             }
             _ => None,
         }
     };
     let at_home = state.primaries.values().filter(|primary| state.vm(primary.vm.id).is_home);
-    let vms: Vec<_> = in_turns(at_home.map(ask).collect()).await.into_iter().flatten().collect();
-    state.cap().and_then(|site| fit::no_way_home(site, &vms)).into_iter().collect()
+    let vms: Vec<_> = join_bounded(at_home.map(ask).collect()).await.into_iter().flatten().collect();
+    state.cap().and_then(|site| fit::failback_space_finding(site, &vms)).into_iter().collect()
 }
 
-async fn needs_at(
+async fn fetch_peer_needs(
     context: &AgentContext,
     state: &State,
     peer: &Fqdn,
@@ -124,30 +123,32 @@ async fn needs_at(
     }
     let mut needs = Vec::new();
     while !loads.is_empty() {
-        let count = fits(&loads).max(1);
-        let asked = question::site(SiteRequest::Needs(Form, loads.drain(..count).collect()));
-        match ask_peer(&context.node, peer, &asked, DEADLINE / 2).await.map_err(|why| why.message)? {
-            SiteAnswer::Needs(_, some) => needs.extend(some),
-            _ => return Err(mismatched(peer.as_str()).message),
+        let count = count_fitting(&loads).max(1);
+        let request = question::site(SiteRequest::Needs(Form, loads.drain(..count).collect()));
+        match ask_peer(&context.node, peer, &request, PLAN_TIMEOUT / 2).await.map_err(|why| why.message)? {
+            SiteAnswer::Needs(_, batch) => needs.extend(batch),
+            _ => return Err(unexpected_response_error(peer.as_str()).message),
         }
     }
     Ok(needs)
 }
 
 /// Returns the disk space that this site needs to receive the given VMs from the site `from`.
-pub(in crate::site) async fn needs_here(
+pub(in crate::site) async fn local_needs(
     context: &AgentContext,
     from: &Fqdn,
     loads: Vec<VmLoad>,
 ) -> Result<Vec<RoomNeed>, Refusal> {
     let state = context.node.state();
     let storage = state.permit(from)?.storage;
-    let candidates = member_view::candidates(&context.node, VmId(uuid::Uuid::nil()));
-    let usable = candidates.iter().filter(|one| one.state == NodeState::Up && !one.drained);
+    let candidates = member_view::placement_candidates(&context.node, VmId(uuid::Uuid::nil()));
+    let usable = candidates.iter().filter(|candidate| candidate.state == NodeState::Up && !candidate.drained);
     let mut free: BTreeMap<MemberId, u64> = usable
-        .filter_map(|one| Some((one.member, one.rooms.iter().find(|room| room.name == storage)?.free_bytes)))
+        .filter_map(|candidate| {
+            Some((candidate.member, candidate.locations.iter().find(|location| location.name == storage)?.free_bytes))
+        })
         .collect();
-    let mut asked = Vec::new();
+    let mut requests = Vec::new();
     for load in loads {
         let vm = state.vm(load.vm);
         // Do not reveal anything about the VMs of a third site.
@@ -155,18 +156,18 @@ pub(in crate::site) async fn needs_here(
             continue;
         }
         // Assume that a VM without a host will be placed on the host with the most free space.
-        let host = host_for(context, &state, &vm).or_else(|| {
+        let host = target_host(context, &state, &vm).or_else(|| {
             let (host, bytes) = free.iter_mut().max_by_key(|(_, bytes)| **bytes)?;
             *bytes = load.disks.iter().map(|disk| disk.data_bytes).fold(*bytes, u64::saturating_sub);
             Some(*host)
         });
         let request = MemberRequest::Arrival(Form, load, from.clone());
-        asked.extend(host.map(|host| ask_node(context, host, request, DEADLINE / 4)));
+        requests.extend(host.map(|host| ask_node(context, host, request, PLAN_TIMEOUT / 4)));
     }
     let mut needs = Vec::new();
-    for answer in in_turns(asked).await {
-        let MemberAnswer::Arrival(_, some) = answer? else { return Err(mismatched("a host")) };
-        needs.extend(some);
+    for answer in join_bounded(requests).await {
+        let MemberAnswer::Arrival(_, host_needs) = answer? else { return Err(unexpected_response_error("a host")) };
+        needs.extend(host_needs);
     }
-    Ok(fit::add_up(needs))
+    Ok(fit::merge_by_file_system(needs))
 }

@@ -11,26 +11,28 @@ use landfall_store::internal::images_to_resume;
 use super::failover::leave_out;
 use super::options::DISCARD_WARNING;
 use crate::codes;
-use crate::site::run::batching::in_turns;
-use crate::vms::actions::storage_checks::{ask_host, damage, last_images_note};
+use crate::site::run::batching::join_bounded;
+use crate::vms::actions::storage_checks::{host_storage_error, last_images_note, local_disk_damage};
 use crate::vms::context::AgentContext;
-use crate::vms::status::census::name;
+use crate::vms::status::census::member_name;
 
 /// Excludes VMs with unreadable disks from a move, so that they do not hold up the others. Fails if no VM remains.
 pub(in crate::site) async fn leave_out_damaged(context: &AgentContext, run: &mut SiteRun) -> Result<(), Refusal> {
     let rows = run.vms.iter_mut().filter(|row| row.progress.step == RunStep::Waiting);
-    let mut last = None;
-    for (why, row) in in_turns(rows.map(|row| async { (damage(context, row.vm).await, row) }).collect()).await {
+    let mut last_error = None;
+    for (why, row) in
+        join_bounded(rows.map(|row| async { (local_disk_damage(context, row.vm).await, row) }).collect()).await
+    {
         let Some(why) = why else { continue };
-        last = Some(Refusal { message: format!("{}: {}", row.name, why.message), ..why.clone() });
+        last_error = Some(Refusal { message: format!("{}: {}", row.name, why.message), ..why.clone() });
         leave_out(row, why);
     }
-    last.filter(|_| run.taking_part().next().is_none()).map_or(Ok(()), Err)
+    last_error.filter(|_| run.taking_part().next().is_none()).map_or(Ok(()), Err)
 }
 
 /// Adds notes to a failback `plan` about discarded old copies and full storage. If there is no space for a VM's
 /// recovery point, sets `reads_live_disks` in `choices`.
-pub(in crate::site) async fn warn_of_failback(context: &AgentContext, plan: &mut RunPlan, choices: &mut RunChoices) {
+pub(in crate::site) async fn adjust_failback(context: &AgentContext, plan: &mut RunPlan, choices: &mut RunChoices) {
     if context.node.state().level_with(&plan.run.peer) < feature::RECOVERY {
         return;
     }
@@ -42,8 +44,8 @@ pub(in crate::site) async fn warn_of_failback(context: &AgentContext, plan: &mut
             "the home site keeps this VM's old copy; to delete it, run `landfall failover discard` at the home site";
         plan.notes.extend(others.iter().map(|row| (row.vm, note.to_owned())));
     }
-    let ask = async |vm: VmId| ask_host(context, vm, codes::DISK_FULL).await.map(|_| vm);
-    for vm in in_turns(in_rounds.iter().map(|row| ask(row.vm)).collect()).await.into_iter().flatten() {
+    let ask = async |vm: VmId| host_storage_error(context, vm, codes::DISK_FULL).await.map(|_| vm);
+    for vm in join_bounded(in_rounds.iter().map(|row| ask(row.vm)).collect()).await.into_iter().flatten() {
         choices.reads_live_disks = true;
         let note = "there is no disk space for a recovery point, so the VM's live disks are copied. The home site \
              cannot start the VM until the copy has caught up";
@@ -56,7 +58,7 @@ pub(in crate::site) fn prefer_last_images(state: &State, plan: &mut RunPlan) {
     for RunVm { vm, progress, .. } in plan.run.vms.iter_mut().filter(|_| plan.run.options.before.is_none()) {
         plan.notes.extend(last_images_note(state, *vm).map(|note| (*vm, note)));
         if let Some(images) = progress.point.and_then(|point| images_to_resume(state, *vm, point.sequence)) {
-            (progress.node, progress.taken_at) = (Some(name(state, images.host)), Some(images.at));
+            (progress.node, progress.taken_at) = (Some(member_name(state, images.host)), Some(images.at));
         }
     }
 }

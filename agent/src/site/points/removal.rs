@@ -15,44 +15,51 @@ use landfall_proto::{Class, Refusal, feature};
 use landfall_store::State;
 
 use crate::codes;
-use crate::decide::replica_host::dating::{name_of, was_here_by};
-use crate::decide::vms::verb::no_replica;
-use crate::node::answers::mismatched;
-use crate::node::levels::known_everywhere;
+use crate::decide::replica_host::dating::{had_arrived_by, point_name};
+use crate::decide::vms::verb::no_replica_error;
+use crate::node::answers::unexpected_response_error;
+use crate::node::levels::require_level;
 use crate::site::{ask_node, commit};
-use crate::vms::actions::points::resolve_any;
+use crate::vms::actions::points::resolve_including_former;
 use crate::vms::context::AgentContext;
 use crate::vms::peer::release;
-use crate::vms::status::census::{copies, name};
+use crate::vms::status::census::{copy_reports, member_name};
 use crate::vms::status::history;
 
 /// How long a host may take to merge the overlays of the removed points: one terabyte at 100 MB/s.
-const DEADLINE: Duration = Duration::from_secs(3 * 3600);
+const MERGE_TIMEOUT: Duration = Duration::from_secs(3 * 3600);
 
 /// Returns each reachable host's recovery points of `vm`, oldest first. The replica host is listed first, so that the
 /// copies remain identical if it refuses the removal.
-async fn listings(context: &AgentContext, state: &State, vm: VmId) -> Result<Vec<(MemberId, Vec<Point>)>, Refusal> {
+async fn points_by_host(
+    context: &AgentContext,
+    state: &State,
+    vm: VmId,
+) -> Result<Vec<(MemberId, Vec<Point>)>, Refusal> {
     let mut all = Vec::new();
     if let Some(replica) = state.replicas.get(&vm) {
-        all.push((replica.holder, release::holder_of(context, state, replica).await?.points));
-        all.extend(copies(context, replica).await.into_iter().map(|(member, copy)| (member, copy.points)));
+        all.push((replica.holder, release::holder_report(context, state, replica).await?.points));
+        all.extend(copy_reports(context, replica).await.into_iter().map(|(member, copy)| (member, copy.points)));
     } else {
-        all.extend(history::former(context, vm).await.into_iter().map(|(former, points)| (former.holder, points)));
+        all.extend(
+            history::former_replicas(context, vm).await.into_iter().map(|(former, points)| (former.holder, points)),
+        );
     }
     all.iter_mut().for_each(|(_, points)| points.retain(|point| point.state != PointState::Unreachable));
-    if all.is_empty() { Err(no_replica(vm)) } else { Ok(all) }
+    if all.is_empty() { Err(no_replica_error(vm)) } else { Ok(all) }
 }
 
 /// Returns the `points` that `request` selects. Selection by age spares the newest point and any that a VM runs from.
-fn meant(state: &State, vm: VmId, points: &[Point], request: &PointRemove, now: UnixMillis) -> Vec<PointName> {
+fn select_points(state: &State, vm: VmId, points: &[Point], request: &PointRemove, now: UnixMillis) -> Vec<PointName> {
     let record = state.vm(vm);
-    let (start, test) = (record.promotion.map(|one| one.point), record.test.map(|one| one.point));
-    let needed = [points.last().map(name_of), start, state.runs_from(vm), test];
-    let limit = request.older_than_seconds.map(|age| UnixMillis(now.0.saturating_sub(age.saturating_mul(1000))));
+    let (start, test) = (record.promotion.map(|failover| failover.point), record.test.map(|failover| failover.point));
+    let needed = [points.last().map(point_name), start, state.runs_from(vm), test];
+    let cutoff = request.older_than_seconds.map(|age| UnixMillis(now.0.saturating_sub(age.saturating_mul(1000))));
     let is_old = |point: &Point| {
-        limit.is_some_and(|limit| was_here_by(state, vm, point, limit)) && !needed.contains(&Some(name_of(point)))
+        cutoff.is_some_and(|cutoff| had_arrived_by(state, vm, point, cutoff))
+            && !needed.contains(&Some(point_name(point)))
     };
-    points.iter().filter(|point| request.points.contains(&point.sequence) || is_old(point)).map(name_of).collect()
+    points.iter().filter(|point| request.points.contains(&point.sequence) || is_old(point)).map(point_name).collect()
 }
 
 /// Removes the requested recovery points from every reachable host that has them.
@@ -61,45 +68,50 @@ pub async fn remove(
     selector: &VmSelector,
     request: PointRemove,
 ) -> Result<PointsRemoved, Refusal> {
-    known_everywhere(&context.node, "`point remove`", feature::HISTORY)?;
+    require_level(&context.node, "`point remove`", feature::HISTORY)?;
     if request.points.is_empty() == request.older_than_seconds.is_none() {
         return Err(Refusal::invalid("points", "", "specify either points or older_than_seconds"));
     }
-    let vm = resolve_any(context, selector).await?;
+    let vm = resolve_including_former(context, selector).await?;
     let (state, now) = (context.node.state(), context.node.outside.clock.wall());
-    let listed = listings(context, &state, vm).await?;
-    let due: Vec<_> =
-        listed.iter().map(|(member, points)| (*member, meant(&state, vm, points, &request, now))).collect();
-    let points: BTreeSet<u64> = due.iter().flat_map(|(_, points)| points).map(|point| point.sequence).collect();
+    let listed = points_by_host(context, &state, vm).await?;
+    let selected: Vec<_> =
+        listed.iter().map(|(member, points)| (*member, select_points(&state, vm, points, &request, now))).collect();
+    let points: BTreeSet<u64> = selected.iter().flat_map(|(_, points)| points).map(|point| point.sequence).collect();
     if let Some(unknown) = request.points.iter().find(|number| !points.contains(number)) {
         let remedy = format!("run `landfall point list {vm}` to see the VM's recovery points");
         return Err(Refusal::not_found("point", &unknown.to_string()).remedy(remedy));
     }
     let in_sync = state.replicas.get(&vm).into_iter().flat_map(|replica| &replica.in_sync);
-    let silent = in_sync.filter(|member| listed.iter().all(|(answers, _)| answers != *member));
+    let silent = in_sync.filter(|member| listed.iter().all(|(host, _)| host != *member));
     let is_kept = |number: &u64| {
-        state.site.kept(vm, *number).is_some() || state.site.labels_of(vm, now).any(|one| one.point.sequence == *number)
+        state.site.kept(vm, *number).is_some()
+            || state.site.labels_of(vm, now).any(|label| label.point.sequence == *number)
     };
     let mut removed = PointsRemoved {
         uuid: vm,
         kept: points.iter().copied().filter(is_kept).collect(),
         points: points.into_iter().collect(),
         freed_bytes: BTreeMap::new(),
-        silent: silent.map(|member| name(&state, *member)).collect(),
+        silent: silent.map(|member| member_name(&state, *member)).collect(),
     };
-    for (member, points) in due.into_iter().filter(|(_, points)| !points.is_empty() && !request.dry_run) {
-        let node = name(&state, member);
-        let answer = ask_node(context, member, MemberRequest::RemovePoints(Form, vm, points), DEADLINE).await;
+    for (member, points) in selected.into_iter().filter(|(_, points)| !points.is_empty() && !request.dry_run) {
+        let node = member_name(&state, member);
+        let answer = ask_node(context, member, MemberRequest::RemovePoints(Form, vm, points), MERGE_TIMEOUT).await;
         match answer.map_err(|refusal| Refusal { message: format!("on {node}: {}", refusal.message), ..refusal })? {
             MemberAnswer::Freed(_, bytes) => drop(removed.freed_bytes.insert(node, bytes)),
-            _ => return Err(mismatched(node.as_str())),
+            _ => return Err(unexpected_response_error(node.as_str())),
         }
     }
     Ok(removed)
 }
 
 /// Removes recovery points from this host, and returns the number of bytes freed.
-pub(in crate::site) async fn here(context: &AgentContext, vm: VmId, points: Vec<PointName>) -> Result<u64, Refusal> {
+pub(in crate::site) async fn remove_local(
+    context: &AgentContext,
+    vm: VmId,
+    points: Vec<PointName>,
+) -> Result<u64, Refusal> {
     let node = &context.node;
     let (freed, newest) = context.replicas.remove_points(vm, points.clone()).await?;
     let numbers: Vec<u64> = points.iter().map(|point| point.sequence).collect();
@@ -113,7 +125,7 @@ pub(in crate::site) async fn here(context: &AgentContext, vm: VmId, points: Vec<
         points.iter().filter(|point| state.site.kept_as(vm, **point).is_some()).map(|point| point.sequence).collect();
     let held = state.replicas.get(&vm).filter(|replica| replica.holder == node.me && !drop.is_empty());
     if let Some((replica, newest)) = held.zip(newest) {
-        let change = SiteChange::Arrived { vm, epoch: replica.epoch, point: name_of(&newest), keep: false, drop };
+        let change = SiteChange::Arrived { vm, epoch: replica.epoch, point: point_name(&newest), keep: false, drop };
         commit(node, change).await.map_err(|why| {
             Refusal::new(
                 Class::Failed,

@@ -8,8 +8,8 @@ use landfall_proto::model::{Dating, PointName, Replica, SiteChange};
 use landfall_proto::{Refusal, feature};
 
 use crate::decide::replica_host::dating;
-use crate::decide::replica_host::kept::Keeping;
-use crate::node::answers::fits;
+use crate::decide::replica_host::kept::RetentionPolicy;
+use crate::node::answers::count_fitting;
 use crate::node::workers::Wake;
 use crate::site::commit;
 use crate::vms::context::AgentContext;
@@ -18,26 +18,26 @@ use crate::vms::context::AgentContext;
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Minimum interval between a host's commits of arrival times, regardless of its number of replicas.
-const DATE_INTERVAL: Duration = Duration::from_secs(5);
+const ARRIVAL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Starts the worker that commits the arrival times of this host's recovery points.
-pub(in crate::site) fn start_dating(context: &AgentContext) {
-    context
-        .node
-        .start_worker("point-dates", Wake::every(DATE_INTERVAL), context, |context, ()| Box::pin(date(context)));
+pub(in crate::site) fn start_arrival_worker(context: &AgentContext) {
+    context.node.start_worker("point-dates", Wake::every(ARRIVAL_INTERVAL), context, |context, ()| {
+        Box::pin(record_arrivals(context))
+    });
 }
 
-async fn date(context: &AgentContext) -> Result<(), Refusal> {
+async fn record_arrivals(context: &AgentContext) -> Result<(), Refusal> {
     let node = &context.node;
     let (state, now) = (node.state(), node.outside.clock.wall());
     let held = state.replicas.values().filter(|replica| replica.holder == node.me && state.level >= feature::HISTORY);
     let due = |replica: &Replica| {
-        let seen = context.replicas.sightings.of(replica.vm.id);
-        dating::due(&state, replica, &seen, now, node.config.testing.minute_ms())
+        let seen = context.replicas.arrival_times.get(replica.vm.id);
+        dating::dates_to_commit(&state, replica, &seen, now, node.config.testing.minute_ms())
     };
     let mut datings: Vec<Dating> = held.filter(|replica| replica.seeding.is_none()).filter_map(due).collect();
     while !datings.is_empty() {
-        let rest = datings.split_off(fits(&datings).max(1));
+        let rest = datings.split_off(count_fitting(&datings).max(1));
         commit(node, SiteChange::Dated(Form, node.me, datings)).await?;
         datings = rest;
     }
@@ -45,32 +45,32 @@ async fn date(context: &AgentContext) -> Result<(), Refusal> {
 }
 
 /// Starts the worker that commits which recovery points are retained under `keep_days`.
-pub(in crate::site) fn start_keeping(context: &AgentContext) {
-    context
-        .node
-        .start_worker("kept-points", Wake::every(CHECK_INTERVAL), context, |context, ()| Box::pin(keep(context)));
+pub(in crate::site) fn start_retention_worker(context: &AgentContext) {
+    context.node.start_worker("kept-points", Wake::every(CHECK_INTERVAL), context, |context, ()| {
+        Box::pin(apply_retention(context))
+    });
 }
 
-async fn keep(context: &AgentContext) {
+async fn apply_retention(context: &AgentContext) {
     let node = &context.node;
     let state = node.state();
-    let keeping = Keeping { days: state.resolved_settings().keep_days, day_ms: node.config.testing.day_ms() };
+    let policy = RetentionPolicy { days: state.resolved_settings().keep_days, day_ms: node.config.testing.day_ms() };
     for replica in state.replicas.values().filter(|replica| replica.holder == node.me && replica.acknowledged) {
         let vm = replica.vm.id;
-        let is_concerned = keeping.days > 0 || state.site.kept_of(vm).next().is_some();
+        let has_retention = policy.days > 0 || state.site.kept_of(vm).next().is_some();
         let is_receiving = state.makes_own_points(vm) || !(state.vm(vm).is_pinned() || state.must_fork_back(vm));
-        if is_concerned && is_receiving && replica.seeding.is_none() {
-            drop(keep_one(context, replica, keeping).await);
+        if has_retention && is_receiving && replica.seeding.is_none() {
+            drop(apply_to_replica(context, replica, policy).await);
         }
     }
 }
 
-async fn keep_one(context: &AgentContext, replica: &Replica, keeping: Keeping) -> Result<(), Refusal> {
+async fn apply_to_replica(context: &AgentContext, replica: &Replica, policy: RetentionPolicy) -> Result<(), Refusal> {
     let (node, vm, store) = (&context.node, replica.vm.id, context.replicas.store(replica).await?);
     // Hold the lock until the commit, or the next change set could replace this point.
     let Ok(store) = store.try_lock() else { return Ok(()) };
     let Some(newest) = store.points().pop() else { return Ok(()) };
-    let Some(arrival) = keeping.arrival(&node.state().site, vm, &newest, node.outside.clock.wall()) else {
+    let Some(arrival) = policy.next_change(&node.state().site, vm, &newest, node.outside.clock.wall()) else {
         return Ok(());
     };
     let point = PointName { sequence: newest.sequence, root: newest.root };

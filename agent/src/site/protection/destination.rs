@@ -10,44 +10,49 @@ use landfall_proto::{Class, Refusal, feature};
 use landfall_store::State;
 
 use crate::codes;
-use crate::decide::vms::verb::command_of;
-use crate::node::levels::known_everywhere;
+use crate::decide::vms::verb::history_command;
+use crate::node::levels::require_level;
 use crate::node::question;
 use crate::site::ask_peer;
-use crate::vms::actions::lost_runs::require_run;
-use crate::vms::actions::old_copy::{Prospect, once_yielded};
+use crate::vms::actions::lost_runs::ensure_run_intact;
+use crate::vms::actions::old_copy::{ReplicaSiteCheck, retry_until_yielded};
 use crate::vms::actions::{placing, resolving};
 use crate::vms::context::AgentContext;
-use crate::vms::status::census::name;
+use crate::vms::status::census::member_name;
 use crate::vms::status::places;
 
 /// Timeout for the other site's reply, for which that site queries the host with the old copy.
-const DEADLINE: Duration = Duration::from_secs(5);
+const PEER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Asks the site that has the `old` copy to keep a replica in its place. With `dry_run`, only checks for blockers.
-async fn ask(context: &AgentContext, vm: VmId, old: &OldCopy, check: bool) -> Result<Prospect, Refusal> {
-    let asked = question::reverse(vm, old.back, old.parent, check);
-    ask_peer(&context.node, &old.site, &asked, DEADLINE).await.map(Prospect::of)
+async fn request_reversal(
+    context: &AgentContext,
+    vm: VmId,
+    old: &OldCopy,
+    dry_run: bool,
+) -> Result<ReplicaSiteCheck, Refusal> {
+    let request = question::reverse(vm, old.back, old.parent, dry_run);
+    ask_peer(&context.node, &old.site, &request, PEER_TIMEOUT).await.map(ReplicaSiteCheck::from_blockers)
 }
 
-pub(in crate::site) async fn prospect(
+pub(in crate::site) async fn probe_site(
     context: &AgentContext,
     state: &State,
     vm: VmId,
     to: &Fqdn,
-) -> Result<Prospect, Refusal> {
+) -> Result<ReplicaSiteCheck, Refusal> {
     let Some(old) = state.old_copy_at(vm, to) else {
-        return Ok(Prospect { has_old_copy: false, blockers: Vec::new() });
+        return Ok(ReplicaSiteCheck { has_old_copy: false, blockers: Vec::new() });
     };
-    match ask(context, vm, &old, true).await {
+    match request_reversal(context, vm, &old, true).await {
         Err(why) if why.code == codes::NOT_ALLOWED => {
-            Ok(Prospect { has_old_copy: false, blockers: vec![other_peer(vm, to)] })
+            Ok(ReplicaSiteCheck { has_old_copy: false, blockers: vec![third_site_error(vm, to)] })
         }
         answer => answer,
     }
 }
 
-fn other_peer(vm: VmId, to: &Fqdn) -> Refusal {
+fn third_site_error(vm: VmId, to: &Fqdn) -> Refusal {
     Refusal::new(Class::Refused, codes::OTHER_PEER, format!("{to} already replicates this VM with a third site"))
         .remedy(format!(
             "if `landfall vm list` at {to} shows a replica, run `landfall vm disable {vm}` at {to}; otherwise run \
@@ -56,21 +61,27 @@ fn other_peer(vm: VmId, to: &Fqdn) -> Refusal {
 }
 
 /// Asks the site `to` to place a replica of `vm`, if it has none yet. Sends no disk data.
-pub(in crate::site) async fn place(context: &AgentContext, state: &State, vm: VmId, to: &Fqdn) -> Result<(), Refusal> {
+pub(in crate::site) async fn place_replica(
+    context: &AgentContext,
+    state: &State,
+    vm: VmId,
+    to: &Fqdn,
+) -> Result<(), Refusal> {
     let record = state.vm(vm);
-    let of_primary = record.primary.map(|one| (&one.vm, one.frequency, one.recovery_points, one.sender));
-    let of_replica = record.replica.map(|one| (&one.vm, one.frequency, one.recovery_points, Some(one.holder)));
+    let from_primary = record.primary.map(|entry| (&entry.vm, entry.frequency, entry.recovery_points, entry.sender));
+    let from_replica =
+        record.replica.map(|entry| (&entry.vm, entry.frequency, entry.recovery_points, Some(entry.holder)));
     let (spec, frequency, points, host) =
-        of_primary.or(of_replica).ok_or_else(|| Refusal::not_found("vm", &vm.to_string()))?;
+        from_primary.or(from_replica).ok_or_else(|| Refusal::not_found("vm", &vm.to_string()))?;
     let images = match host {
-        Some(host) => places::images(context, &name(state, host), vm).await,
+        Some(host) => places::images_on(context, &member_name(state, host), vm).await,
         None => Vec::new(),
     };
-    placing::place(context, &request(to, frequency, points)?, spec, &images).await.map(drop)
+    placing::place_replica(context, &enable_request(to, frequency, points)?, spec, &images).await.map(drop)
 }
 
 /// Builds a request to enable replication with default options.
-pub(in crate::site) fn request(
+pub(in crate::site) fn enable_request(
     to: &Fqdn,
     frequency: landfall_proto::model::Frequency,
     points: u8,
@@ -98,24 +109,26 @@ pub(in crate::site) async fn reroute(
     is_home: bool,
 ) -> Result<(), Refusal> {
     let (node, state) = (&context.node, context.node.state());
-    known_everywhere(node, "changing the destination site for a VM", feature::HISTORY)?;
+    require_level(node, "changing the destination site for a VM", feature::HISTORY)?;
     let step = if is_home { HistoryStep::Rehome(to.clone()) } else { HistoryStep::Redirect(to.clone()) };
     state.check_history(vm, &step)?;
-    require_run(context, &state, vm).await?;
-    let mut is_kept = state.primaries.get(&vm).is_some_and(|primary| primary.to == *to);
+    ensure_run_intact(context, &state, vm).await?;
+    let mut has_replica = state.primaries.get(&vm).is_some_and(|primary| primary.to == *to);
     if let Some((old, peer)) = state.old_copy_at(vm, to).zip(state.peers.get(to)) {
         if is_home && old.back.branch {
-            let given_up = resolving::give_up_at(context, peer, vm, (old.back.id, old.parent, old.back.point)).await;
+            let given_up =
+                resolving::ask_peer_to_yield(context, peer, vm, (old.back.id, old.parent, old.back.point)).await;
             given_up.or_else(|why| if why.class == Class::NotFound { Ok(()) } else { Err(why) })?;
         }
-        let asking = || ask(context, vm, &old, false);
+        let send_request = || request_reversal(context, vm, &old, false);
         // Retry while the other site is still releasing its old copy. A failback repeats the whole step instead.
-        let Prospect { has_old_copy, blockers } = if is_home { asking().await? } else { once_yielded(asking).await? };
+        let ReplicaSiteCheck { has_old_copy, blockers } =
+            if is_home { send_request().await? } else { retry_until_yielded(send_request).await? };
         blockers.into_iter().next().map_or(Ok(()), Err)?;
-        is_kept |= has_old_copy;
+        has_replica |= has_old_copy;
     }
-    if !is_kept {
-        place(context, &state, vm, to).await?;
+    if !has_replica {
+        place_replica(context, &state, vm, to).await?;
     }
-    node.proposer.commit(command_of(vm, step)).await.map(drop)
+    node.proposer.commit(history_command(vm, step)).await.map(drop)
 }

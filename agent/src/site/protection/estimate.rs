@@ -17,59 +17,64 @@ use landfall_store::State;
 use super::rule;
 use crate::codes;
 use crate::decide::replica_host::placement::NodeState;
-use crate::decide::site::estimate::{self, CountedVm, TELLING_SECONDS};
+use crate::decide::site::estimate::{self, CountedVm, OBSERVATION_SECONDS_MIN};
 use crate::node::{Node, member_view, question};
 use crate::site::commands::resolve_all;
-use crate::site::run::batching::in_turns;
+use crate::site::run::batching::join_bounded;
 use crate::site::{ask_node, ask_peer};
 use crate::vms::context::AgentContext;
-use crate::vms::status::census::census;
+use crate::vms::status::census::collect_inventory;
 
 /// Timeout for a request to a host or the other site. Missing replies are noted in the estimate.
-const DEADLINE: Duration = Duration::from_secs(4);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
 const HOUR_MILLIS: u64 = 3_600_000;
 
 /// Estimates the needs of the VMs that `site protect` covers or would cover.
-pub async fn of_site(context: &AgentContext, request: EstimateRequest) -> Result<SiteEstimate, Refusal> {
+pub async fn estimate_site(context: &AgentContext, request: EstimateRequest) -> Result<SiteEstimate, Refusal> {
     let state = context.node.state();
     let except = resolve_all(&context.node, &request.except).await?;
-    let counts = |vm: VmId| match state.primaries.get(&vm) {
+    let is_included = |vm: VmId| match state.primaries.get(&vm) {
         Some(primary) => request.to.as_ref().is_none_or(|to| primary.to == *to),
         None => !except.contains(&vm) && !state.site.exempt.contains(&vm) && !state.replicas.contains(&vm),
     };
-    Ok(of_vms(context, &request, counts).await)
+    Ok(estimate_vms(context, &request, is_included).await)
 }
 
 /// Returns `doctor` advice on capacity shortfalls, for VMs that have replicated long enough for a reliable estimate.
 pub async fn advice(context: &AgentContext) -> Vec<Finding> {
     let state = context.node.state();
-    let since = UnixMillis(context.node.outside.clock.wall().0.saturating_sub(TELLING_SECONDS * 1000));
-    let old = state.primaries.values().filter(|primary| primary.created_at < since);
+    let cutoff = UnixMillis(context.node.outside.clock.wall().0.saturating_sub(OBSERVATION_SECONDS_MIN * 1000));
+    let established = state.primaries.values().filter(|primary| primary.created_at < cutoff);
     let mut advice = Vec::new();
-    for site in old.map(|primary| &primary.to).collect::<BTreeSet<_>>() {
+    for site in established.map(|primary| &primary.to).collect::<BTreeSet<_>>() {
         let mut request = EstimateRequest::default();
         request.to = Some(site.clone());
-        let counts = |vm: VmId| state.primaries.get(&vm).is_some_and(|one| one.to == *site && one.created_at < since);
-        advice.extend(estimate::advice(site, &of_vms(context, &request, counts).await));
+        let is_included =
+            |vm: VmId| state.primaries.get(&vm).is_some_and(|one| one.to == *site && one.created_at < cutoff);
+        advice.extend(estimate::advice(site, &estimate_vms(context, &request, is_included).await));
     }
     advice
 }
 
-async fn of_vms(context: &AgentContext, request: &EstimateRequest, counts: impl Fn(VmId) -> bool) -> SiteEstimate {
+async fn estimate_vms(
+    context: &AgentContext,
+    request: &EstimateRequest,
+    is_included: impl Fn(VmId) -> bool,
+) -> SiteEstimate {
     let node = &context.node;
     let state = node.state();
-    let usual_points = request.recovery_points.map_or(rule::usual_points(&state), |points| points.get());
-    let mut found: Vec<(NodeName, LocalVm)> = census(node).await.local.into_values().collect();
+    let usual_points = request.recovery_points.map_or(rule::effective_points(&state), |points| points.get());
+    let mut found: Vec<(NodeName, LocalVm)> = collect_inventory(node).await.vms.into_values().collect();
     found.retain(|(_, local)| {
-        counts(local.vm.id) && local.fault.as_ref().is_none_or(|fault| fault.code != codes::TEST_VM)
+        is_included(local.vm.id) && local.fault.as_ref().is_none_or(|fault| fault.code != codes::TEST_VM)
     });
-    found.sort_by(|(_, one), (_, other)| one.vm.name.cmp(&other.vm.name));
-    let count = async |host: NodeName, local: LocalVm| {
+    found.sort_by(|(_, a), (_, b)| a.vm.name.cmp(&b.vm.name));
+    let fetch_usage = async |host: NodeName, local: LocalVm| {
         let id = local.vm.id;
         let host =
             Some(state.member_named(&host)?.id).filter(|host| *host == node.me || state.level >= feature::ESTIMATES)?;
         let MemberAnswer::Usage(_, usage) =
-            ask_node(context, host, MemberRequest::Usage(Form, id), DEADLINE).await.ok()?
+            ask_node(context, host, MemberRequest::Usage(Form, id), REQUEST_TIMEOUT).await.ok()?
         else {
             return None;
         };
@@ -83,21 +88,24 @@ async fn of_vms(context: &AgentContext, request: &EstimateRequest, counts: impl 
             recovery_points,
         })
     };
-    let asked: Vec<_> = found.into_iter().map(|(host, local)| count(host, local)).collect();
-    let (answers, there) = tokio::join!(in_turns(asked), room_at(node, request.to.as_ref()));
+    let requests: Vec<_> = found.into_iter().map(|(host, local)| fetch_usage(host, local)).collect();
+    let (answers, peer_space) = tokio::join!(join_bounded(requests), fetch_peer_space(node, request.to.as_ref()));
     let uncounted = answers.iter().filter(|answer| answer.is_none()).count();
     let vms: Vec<CountedVm> = answers.into_iter().flatten().collect();
-    let line_kbit = request.line_kbit.map(u64::from).or_else(|| average_limit(&state));
-    let mut sums = estimate::estimate(&vms, line_kbit, there.as_ref().ok().and_then(Option::as_ref));
-    sums.notes.extend(there.err().map(|why| format!("the free disk space at the other site is not known: {why}")));
+    let link_kbit = request.line_kbit.map(u64::from).or_else(|| average_limit(&state));
+    let mut result = estimate::estimate(&vms, link_kbit, peer_space.as_ref().ok().and_then(Option::as_ref));
+    result
+        .notes
+        .extend(peer_space.err().map(|why| format!("the free disk space at the other site is not known: {why}")));
     let why = "their hosts are unreachable, or a host of this site runs an older version of Landfall";
-    sums.notes.extend((uncounted > 0).then(|| format!("the estimate omits {uncounted} of the VMs because {why}")));
-    let silent = member_view::live(node).into_iter().filter(|(_, is_live)| !is_live);
-    let silent = silent.filter_map(|(member, _)| state.members.get(&member)).filter(|member| !member.witness);
-    sums.notes.extend(
-        silent.map(|member| format!("the estimate omits the VMs on {} because that host does not answer", member.node)),
+    result.notes.extend((uncounted > 0).then(|| format!("the estimate omits {uncounted} of the VMs because {why}")));
+    let unreachable = member_view::liveness(node).into_iter().filter(|(_, is_live)| !is_live);
+    let unreachable = unreachable.filter_map(|(member, _)| state.members.get(&member)).filter(|member| !member.witness);
+    result.notes.extend(
+        unreachable
+            .map(|member| format!("the estimate omits the VMs on {} because that host does not answer", member.node)),
     );
-    sums
+    result
 }
 
 /// Returns the site's bandwidth limit in kbit/s, averaged over a week, or `None` if any hour is unlimited.
@@ -107,39 +115,42 @@ fn average_limit(state: &State) -> Option<u64> {
     Some(hourly.sum::<Option<u64>>()? / (7 * 24))
 }
 
-async fn room_at(node: &Node, site: Option<&Fqdn>) -> Result<Option<SiteRoom>, String> {
+async fn fetch_peer_space(node: &Node, site: Option<&Fqdn>) -> Result<Option<SiteRoom>, String> {
     let Some(site) = site else { return Ok(None) };
     if node.state().peers.get(site).is_some_and(|peer| peer.list.level.0 < feature::ESTIMATES) {
         return Err("that site runs an older version of Landfall".to_owned());
     }
-    match ask_peer(node, site, &question::site(SiteRequest::Room(Form)), DEADLINE).await.map_err(|why| why.message)? {
+    match ask_peer(node, site, &question::site(SiteRequest::Room(Form)), REQUEST_TIMEOUT)
+        .await
+        .map_err(|why| why.message)?
+    {
         SiteAnswer::Room(_, room) => Ok(Some(room)),
         _ => Err("that site sent an unexpected response".to_owned()),
     }
 }
 
 /// Returns the free space on each host for replicas from the site `primary`, capped by that site's quota.
-pub(in crate::site) fn room_for(node: &Node, primary: &Fqdn) -> Result<SiteRoom, Refusal> {
+pub(in crate::site) fn available_space(node: &Node, primary: &Fqdn) -> Result<SiteRoom, Refusal> {
     let state = node.state();
     let storage = state.permit(primary)?.storage;
     let quota = state.allowance(primary).quota.0.unwrap_or(u64::MAX);
-    let candidates = member_view::candidates(node, VmId(uuid::Uuid::nil()));
-    let usable = candidates.into_iter().filter(|one| one.state == NodeState::Up && !one.drained);
-    let hosts = usable.filter_map(|one| {
-        let room = one.rooms.iter().find(|room| room.name == storage)?;
-        Some(HostRoom { node: one.node, free_bytes: room.free_bytes.min(quota) })
+    let candidates = member_view::placement_candidates(node, VmId(uuid::Uuid::nil()));
+    let usable = candidates.into_iter().filter(|candidate| candidate.state == NodeState::Up && !candidate.drained);
+    let hosts = usable.filter_map(|candidate| {
+        let location = candidate.locations.iter().find(|location| location.name == storage)?;
+        Some(HostRoom { node: candidate.node, free_bytes: location.free_bytes.min(quota) })
     });
     Ok(SiteRoom { copies: state.resolved_settings().copies as u32, hosts: hosts.collect() })
 }
 
 /// Returns the disk sizes and write statistics of a VM on this host.
-pub(in crate::site) async fn usage_here(context: &AgentContext, vm: VmId) -> Result<VmUsage, Refusal> {
-    let (load, indexes) = context.failover.disks.load_and_indexes(vm).await?;
-    let writes = match sent(context, vm) {
+pub(in crate::site) async fn local_usage(context: &AgentContext, vm: VmId) -> Result<VmUsage, Refusal> {
+    let (load, indexes) = context.failover.disks.measure_vm_and_indexes(vm).await?;
+    let writes = match replicated_writes(context, vm) {
         Some(sent) => Some(sent),
-        None => context.node.vms.service()?.disk_writes(vm).await?.map(|counted| Writes {
-            bytes: load.disks.iter().filter_map(|disk| counted.bytes.get(&disk.disk.target)).sum(),
-            seconds: counted.seconds,
+        None => context.node.vms.service()?.disk_writes(vm).await?.map(|stats| Writes {
+            bytes: load.disks.iter().filter_map(|disk| stats.bytes.get(&disk.disk.target)).sum(),
+            seconds: stats.seconds,
             are_sent: false,
         }),
     };
@@ -152,11 +163,11 @@ pub(in crate::site) async fn usage_here(context: &AgentContext, vm: VmId) -> Res
 }
 
 /// Returns the bytes replicated for `vm` in the current statistics window, unless the window is too short.
-fn sent(context: &AgentContext, vm: VmId) -> Option<Writes> {
-    let counted = context.senders.figures(vm)?.statistics;
-    let seconds = context.node.outside.clock.wall().0.saturating_sub(counted.since.0) / 1000;
-    (counted.cycles > 0 && seconds >= TELLING_SECONDS).then_some(Writes {
-        bytes: counted.bytes,
+fn replicated_writes(context: &AgentContext, vm: VmId) -> Option<Writes> {
+    let stats = context.senders.peer_sender_status(vm)?.statistics;
+    let seconds = context.node.outside.clock.wall().0.saturating_sub(stats.since.0) / 1000;
+    (stats.cycles > 0 && seconds >= OBSERVATION_SECONDS_MIN).then_some(Writes {
+        bytes: stats.bytes,
         seconds,
         are_sent: true,
     })

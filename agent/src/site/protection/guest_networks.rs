@@ -10,7 +10,7 @@ use landfall_proto::model::{Primary, SiteChange};
 use landfall_vm::service::{VmReport, VmState};
 use tokio::time::Instant;
 
-use crate::decide::failover::guest_answers::{Conclusion, GuestAnswers};
+use crate::decide::failover::guest_answers::{GuestNetworkReports, ReportAction};
 use crate::node::Node;
 use crate::node::workers::Wake;
 use crate::site::{commit, minutes};
@@ -19,52 +19,55 @@ use crate::site::{commit, minutes};
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The polling state of one running guest.
-struct Asked {
+struct GuestPoll {
     due: Instant,
     /// The number of queries since the answer last changed. Each doubles the interval, up to 64 minutes.
-    count: u32,
-    answers: GuestAnswers,
+    unchanged_count: u32,
+    answers: GuestNetworkReports,
 }
 
 /// Starts the worker that queries the guests of the VMs replicated by this host.
 pub(in crate::site) fn start(node: &Node) {
     let wake = Wake::every(CHECK_INTERVAL).only_if(|state| state.level >= feature::HISTORY);
-    node.start_worker("guest-networks", wake, node, |node, asked| Box::pin(learn(node, asked)));
+    node.start_worker("guest-networks", wake, node, |node, polls| Box::pin(poll_guests(node, polls)));
 }
 
-async fn learn(node: &Node, asked: &mut BTreeMap<(VmId, u64), Asked>) {
+async fn poll_guests(node: &Node, polls: &mut BTreeMap<(VmId, u64), GuestPoll>) {
     let (state, Some(reports)) = (node.state(), node.vms.vms()) else { return };
     if node.vms.defines_vms().await != Ok(true) {
         return;
     }
-    let is_asked = |report: &&VmReport| {
+    let should_poll = |report: &&VmReport| {
         let is_sent = state.primaries.get(&report.vm.id).is_some_and(|primary| primary.sender == Some(node.me));
-        let runs = report.state == VmState::Running;
-        is_sent && runs && state.homes.contains(&report.vm.id) && !report.vm.adapters.is_empty()
+        let is_running = report.state == VmState::Running;
+        is_sent && is_running && state.homes.contains(&report.vm.id) && !report.vm.adapters.is_empty()
     };
-    let mut before = std::mem::take(asked);
-    for run in reports.iter().filter(is_asked).map(|report| (report.vm.id, report.run)) {
-        let mut one =
-            before.remove(&run).unwrap_or(Asked { due: Instant::now(), count: 0, answers: GuestAnswers::default() });
+    let mut previous = std::mem::take(polls);
+    for run in reports.iter().filter(should_poll).map(|report| (report.vm.id, report.run)) {
+        let mut poll = previous.remove(&run).unwrap_or(GuestPoll {
+            due: Instant::now(),
+            unchanged_count: 0,
+            answers: GuestNetworkReports::default(),
+        });
         // Query each guest after it starts even if there are no mapping rules, which may be added during a disaster.
         let has_no_rules = |primary: &Primary| state.site.has_rules.get(&primary.to) == Some(&false);
-        let is_settled = one.answers.are_complete() && state.primaries.get(&run.0).is_some_and(has_no_rules);
-        if one.due <= Instant::now() && !is_settled {
-            ask(node, run.0, &mut one).await;
-            one.due = Instant::now() + minutes(node, 1 << one.count.min(6));
-            one.count += 1;
+        let is_settled = poll.answers.are_complete() && state.primaries.get(&run.0).is_some_and(has_no_rules);
+        if poll.due <= Instant::now() && !is_settled {
+            query_guest(node, run.0, &mut poll).await;
+            poll.due = Instant::now() + minutes(node, 1 << poll.unchanged_count.min(6));
+            poll.unchanged_count += 1;
         }
-        asked.insert(run, one);
+        polls.insert(run, poll);
     }
 }
 
-async fn ask(node: &Node, vm: VmId, asked: &mut Asked) -> Option<()> {
+async fn query_guest(node: &Node, vm: VmId, poll: &mut GuestPoll) -> Option<()> {
     let found = node.vms.service().ok()?.guest_network(vm).await.ok()??;
     let state = node.state();
-    let conclusion = asked.answers.add(found, state.site.guest_networks.get(&vm));
-    if conclusion != Conclusion::Unchanged {
-        asked.count = 0;
+    let conclusion = poll.answers.add(found, state.site.guest_networks.get(&vm));
+    if conclusion != ReportAction::Unchanged {
+        poll.unchanged_count = 0;
     }
-    let Conclusion::Record(found) = conclusion else { return None };
+    let ReportAction::Record(found) = conclusion else { return None };
     commit(node, SiteChange::GuestNetworks(Form, state.cap()?.clone(), vec![(vm, found)])).await.ok()
 }

@@ -16,7 +16,7 @@ use landfall_vm::standstill::Standstill;
 use tokio::time::{sleep, timeout};
 
 use crate::codes;
-use crate::node::levels::known_everywhere;
+use crate::node::levels::require_level;
 use crate::node::member_view;
 use crate::node::workers::Wake;
 use crate::site::{ask_node, commit};
@@ -28,7 +28,7 @@ use crate::vms::status::show;
 /// How often the leader checks for expired pauses.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How often the VM's host is asked whether it has released the disks.
-const ASK_INTERVAL: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// How long `vm disable --wait` waits for the removal of the bitmaps.
 const REMOVAL_DEADLINE: Duration = Duration::from_secs(20);
@@ -36,68 +36,73 @@ const REMOVAL_DEADLINE: Duration = Duration::from_secs(20);
 /// Pauses the replication of a VM at this site.
 pub async fn pause(context: &AgentContext, vm: &VmSelector, request: VmPause) -> Result<VmDetail, Refusal> {
     if request != VmPause::default() {
-        known_everywhere(&context.node, "this option of `vm pause`", feature::TIMED_PAUSES)?;
+        require_level(&context.node, "this option of `vm pause`", feature::TIMED_PAUSES)?;
     }
     // Only the sending site can tell when the VM's disks are released.
     let id = match request.wait() {
-        Some(_) => pausing::sending(context, vm).await?.vm.id,
-        None => pausing::replicated(context, vm).await?,
+        Some(_) => pausing::sending_record(context, vm).await?.vm.id,
+        None => pausing::resolve_replicated(context, vm).await?,
     };
     let timed =
         |time: WaitSeconds| Command::Site(Form, Box::new(SiteChange::PauseFor(Form, id, u64::from(time) * 1000)));
-    pausing::refuse_without_record(context, id)?;
+    pausing::check_failed_over_support(context, id)?;
     context.node.proposer.commit(request.for_seconds.map_or(Command::Pause(id), timed)).await?;
     record_event(context, id, "replication_paused", "had its replication paused at this site");
     if let Some(wait) = request.wait() {
-        let asked =
+        let release =
             if request.drop_bitmaps { MemberRequest::DropBitmaps(Form, id) } else { MemberRequest::IsFree(Form, id) };
-        until_done(context, id, asked, wait).await?;
+        retry_while_paused(context, id, release, wait).await?;
     }
-    let mut shown = show(context, &id.into()).await?;
+    let mut detail = show(context, &id.into()).await?;
     let state = context.node.state();
     if request.for_seconds.is_some() && state.paused_since(id).is_some() && state.paused_until(id).is_none() {
-        shown
+        detail
             .notes
             .insert(0, "replication was already paused indefinitely, so --for does not end the pause".to_owned());
     }
-    Ok(shown)
+    Ok(detail)
 }
 
 /// Repeats `request` on the host that sends `vm` until it succeeds. Fails if the pause ends or `wait` expires first.
-async fn until_done(context: &AgentContext, vm: VmId, asked: MemberRequest, wait: WaitSeconds) -> Result<(), Refusal> {
+async fn retry_while_paused(
+    context: &AgentContext,
+    vm: VmId,
+    request: MemberRequest,
+    wait: WaitSeconds,
+) -> Result<(), Refusal> {
     let mut obstacle = None;
     let is_paused = || context.node.state().paused_since(vm).is_some();
-    let is_done = async {
+    let attempts = async {
         loop {
             match context.node.state().sending(vm).and_then(|sending| sending.sender) {
-                Some(host) => match ask_node(context, host, asked.clone(), wait.duration()).await {
+                Some(host) => match ask_node(context, host, request.clone(), wait.duration()).await {
                     Ok(_) => return true,
                     Err(refusal) if is_paused() || obstacle.is_none() => obstacle = Some(refusal),
                     // Keep the earlier error: one caused by the end of the pause would hide the real obstacle.
                     Err(_) => {}
                 },
-                None if matches!(asked, MemberRequest::IsFree(..)) => return true,
+                None if matches!(request, MemberRequest::IsFree(..)) => return true,
                 None => {}
             }
             if !is_paused() {
                 return false;
             }
-            sleep(ASK_INTERVAL).await;
+            sleep(POLL_INTERVAL).await;
         }
     };
-    if timeout(wait.duration(), is_done).await == Ok(true) {
+    if timeout(wait.duration(), attempts).await == Ok(true) {
         return Ok(());
     }
-    let silence = || Refusal::new(Class::Failed, codes::NO_SENDER, "the host that replicates the VM did not answer");
-    let Refusal { message, remedy, .. } = obstacle.unwrap_or_else(silence);
+    let no_answer = || Refusal::new(Class::Failed, codes::NO_SENDER, "the host that replicates the VM did not answer");
+    let Refusal { message, remedy, .. } = obstacle.unwrap_or_else(no_answer);
     let remedy = remedy.unwrap_or_else(|| "repeat the command".to_owned());
     if !is_paused() {
-        let over = Refusal::new(
+        let expired = Refusal::new(
             Class::Failed,
             codes::TIMED_OUT,
             format!("the pause is over, and the VM's disks were not released in time: {message}"),
         );
-        return Err(over.remedy(format!("{remedy}; a pause ends when --for expires or someone runs `vm resume`")));
+        return Err(expired.remedy(format!("{remedy}; a pause ends when --for expires or someone runs `vm resume`")));
     }
     let remedy = format!("{remedy}; run `landfall vm resume {vm}` to end the pause");
     Err(timed_out("replication is paused", &message, wait).remedy(remedy))
@@ -115,7 +120,8 @@ pub async fn disable(
     let disabled = relationships::disable(context, vm).await?;
     let sender = state.primaries.get(&disabled.uuid).and_then(|primary| primary.sender);
     let can_ask = |host: &MemberId| {
-        *host == node.me || (state.level >= feature::BITMAP_REMOVAL && member_view::live(node).get(host) == Some(&true))
+        *host == node.me
+            || (state.level >= feature::BITMAP_REMOVAL && member_view::liveness(node).get(host) == Some(&true))
     };
     if let Some((host, wait)) = sender.filter(can_ask).zip(wait) {
         let deadline = wait.duration().min(REMOVAL_DEADLINE);
@@ -125,7 +131,7 @@ pub async fn disable(
                 .await
                 .is_err_and(|why| why.class != Class::NotFound)
             {
-                sleep(ASK_INTERVAL).await;
+                sleep(POLL_INTERVAL).await;
             }
         };
         // The replication has ended either way, and the host keeps trying in the background.
@@ -135,11 +141,11 @@ pub async fn disable(
 }
 
 /// Fails unless this host knows that `vm` is paused or no longer replicated, and has finished reading its disks.
-pub(in crate::site) async fn check_free(context: &AgentContext, vm: VmId) -> Result<(), Refusal> {
+pub(in crate::site) async fn ensure_released(context: &AgentContext, vm: VmId) -> Result<(), Refusal> {
     let node = &context.node;
     let state = node.state();
     let is_suspended = state.paused_since(vm).is_some() || state.vm(vm).spec().is_none();
-    if is_suspended && context.senders.is_at_rest(vm) && !Standstill::is_open(node.vms.service()?, vm) {
+    if is_suspended && context.senders.is_inactive(vm) && !Standstill::is_open(node.vms.service()?, vm) {
         let released = node.vms.service()?.check_released(vm).await;
         return released.map_err(|why| Refusal { message: format!("on {}: {}", node.name, why.message), ..why });
     }
@@ -148,7 +154,7 @@ pub(in crate::site) async fn check_free(context: &AgentContext, vm: VmId) -> Res
 
 /// Removes the dirty bitmaps of a paused or unreplicated VM. Fails if a remaining bitmap would block a snapshot revert.
 pub(in crate::site) async fn drop_bitmaps(context: &AgentContext, vm: VmId) -> Result<(), Refusal> {
-    check_free(context, vm).await?;
+    ensure_released(context, vm).await?;
     let service = context.node.vms.service()?;
     service.forget_marks(vm).await?;
     let notes = service.notes().await?;
@@ -161,10 +167,10 @@ pub(in crate::site) async fn drop_bitmaps(context: &AgentContext, vm: VmId) -> R
 /// Starts the worker that ends expired pauses while this host is the leader.
 pub(in crate::site) fn start(context: &AgentContext) {
     let wake = Wake::after(CHECK_INTERVAL).while_owner();
-    context.node.start_worker("timed-pauses", wake, context, |context, ()| Box::pin(end_due(context)));
+    context.node.start_worker("timed-pauses", wake, context, |context, ()| Box::pin(end_expired_pauses(context)));
 }
 
-async fn end_due(context: &AgentContext) -> Result<(), Refusal> {
+async fn end_expired_pauses(context: &AgentContext) -> Result<(), Refusal> {
     let node = &context.node;
     let state = node.state();
     for vm in Vec::from_iter(state.pauses_over(node.outside.clock.wall())) {

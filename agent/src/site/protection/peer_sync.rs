@@ -14,19 +14,19 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
 use super::rule;
-use crate::node::answers::fits;
+use crate::node::answers::count_fitting;
 use crate::node::workers::Wake;
 use crate::node::{Node, question};
-use crate::site::{ask_peer, commit, is_new_enough, minutes};
+use crate::site::{ask_peer, commit, minutes, peer_supports_runs};
 use crate::vms::context::AgentContext;
-use crate::vms::status::census::absent;
+use crate::vms::status::census::missing_vms;
 
 /// How often to check for changes to send.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Timeout for a request to a peer, and the pause after a failure.
-const DEADLINE: Duration = Duration::from_secs(5);
+const PEER_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often all metadata is resent, even if unchanged.
-const REFRESH: Duration = Duration::from_secs(3600);
+const RESEND_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// This site's VMs without a replica.
 #[derive(Default)]
@@ -34,82 +34,87 @@ struct Unprotected {
     /// The VMs' names, truncated to fit into one request.
     names: Vec<VmName>,
     /// The number of unprotected VMs that are not exempt from `site protect`.
-    unexempt: u32,
+    non_exempt_count: u32,
 }
 
 async fn count_unprotected(node: &Node) -> Unprotected {
-    let all = rule::unprotected(node).await;
+    let all = rule::list_unprotected(node).await;
     let mut names: Vec<VmName> = all.iter().filter_map(|vm| vm.name.parse().ok()).take(SiteRun::VMS_MAX).collect();
-    names.truncate(fits(&names));
-    Unprotected { names, unexempt: all.iter().filter(|vm| !vm.is_exempt).count() as u32 }
+    names.truncate(count_fitting(&names));
+    Unprotected { names, non_exempt_count: all.iter().filter(|vm| !vm.is_exempt).count() as u32 }
 }
 
 /// Commits the list of VMs that no longer exist on any host. Does nothing while a host is unreachable.
-async fn record_gone(node: &Node, state: &State) {
-    let left: Vec<VmId> = state.primaries.keys().copied().filter(|vm| state.may_be_gone(*vm)).collect();
-    let is_open = |vm: &VmId| state.gone_since(*vm).is_none() && !state.vm(*vm).is_in_failover();
-    if let Some(site) = state.cap().filter(|_| state.level >= feature::HISTORY && left.iter().any(is_open))
-        && let Some(mut gone) = absent(node, &left).await.filter(|gone| gone.iter().any(is_open))
+async fn record_deleted_vms(node: &Node, state: &State) {
+    let candidates: Vec<VmId> = state.primaries.keys().copied().filter(|vm| state.may_be_gone(*vm)).collect();
+    let is_unrecorded = |vm: &VmId| state.gone_since(*vm).is_none() && !state.vm(*vm).is_in_failover();
+    if let Some(site) = state.cap().filter(|_| state.level >= feature::HISTORY && candidates.iter().any(is_unrecorded))
+        && let Some(mut gone) = missing_vms(node, &candidates).await.filter(|gone| gone.iter().any(is_unrecorded))
     {
-        gone.truncate(fits(&gone));
+        gone.truncate(count_fitting(&gone));
         drop(commit(node, SiteChange::Gone(Form, site.clone(), gone)).await);
     }
 }
 
 /// Splits `items` into requests that each fit into one protocol frame.
-fn in_parts<T: Serialize>(mut all: Vec<T>, request: fn(Vec<T>) -> SiteRequest) -> impl Iterator<Item = SiteRequest> {
-    std::iter::from_fn(move || (!all.is_empty()).then(|| request(all.drain(..fits(&all).max(1)).collect())))
+fn split_requests<T: Serialize>(
+    mut items: Vec<T>,
+    request: fn(Vec<T>) -> SiteRequest,
+) -> impl Iterator<Item = SiteRequest> {
+    std::iter::from_fn(move || {
+        (!items.is_empty()).then(|| request(items.drain(..count_fitting(&items).max(1)).collect()))
+    })
 }
 
 /// Builds the complete set of updates for `peer`, as requests that each fit into one protocol frame.
-fn news(state: &State, peer: &Fqdn, unprotected: &Unprotected) -> Vec<SiteRequest> {
+fn build_updates(state: &State, peer: &Fqdn, unprotected: &Unprotected) -> Vec<SiteRequest> {
     let sent = || state.primaries.values().filter(|primary| primary.to == *peer).map(|primary| primary.vm.id);
     let plans: Vec<(VmId, VmPlan)> = sent().filter_map(|vm| Some((vm, state.site.plans.get(&vm)?.clone()))).collect();
     let received = state.replicas.values().filter(|replica| replica.primary == *peer).map(|replica| replica.vm.id);
     let proofs: Vec<_> = received.filter_map(|vm| Some((vm, *state.site.proven.get(&vm)?))).collect();
-    let mut news = Vec::from_iter(sent().next().map(|_| SiteRequest::Unprotected(unprotected.names.clone())));
+    let mut updates = Vec::from_iter(sent().next().map(|_| SiteRequest::Unprotected(unprotected.names.clone())));
     if sent().next().is_some() && state.peers.get(peer).is_some_and(|peer| peer.list.level.0 >= feature::HISTORY) {
-        let those = |are: &dyn Fn(VmId) -> bool| {
-            let mut vms: Vec<VmId> = sent().filter(|vm| are(*vm)).collect();
-            vms.truncate(fits(&vms));
+        let sent_matching = |predicate: &dyn Fn(VmId) -> bool| {
+            let mut vms: Vec<VmId> = sent().filter(|vm| predicate(*vm)).collect();
+            vms.truncate(count_fitting(&vms));
             vms
         };
-        news.push(SiteRequest::Unexempt(Form, unprotected.unexempt));
-        news.push(SiteRequest::Gone(Form, those(&|vm| state.gone_since(vm).is_some())));
-        news.push(SiteRequest::Stuck(Form, those(&|vm| state.site.stuck.contains(&vm))));
+        updates.push(SiteRequest::Unexempt(Form, unprotected.non_exempt_count));
+        updates.push(SiteRequest::Gone(Form, sent_matching(&|vm| state.gone_since(vm).is_some())));
+        updates.push(SiteRequest::Stuck(Form, sent_matching(&|vm| state.site.stuck.contains(&vm))));
         let provenances = sent().filter_map(|vm| state.provenance(vm)).collect();
-        news.extend(in_parts(provenances, |some| SiteRequest::Provenances(Form, some)));
+        updates.extend(split_requests(provenances, |batch| SiteRequest::Provenances(Form, batch)));
         let guests = sent().filter_map(|vm| Some((vm, state.site.guest_networks.get(&vm)?.clone()))).collect();
-        news.extend(in_parts(guests, |some| SiteRequest::GuestNetworks(Form, some)));
+        updates.extend(split_requests(guests, |batch| SiteRequest::GuestNetworks(Form, batch)));
     }
     let receives = state.replicas.values().any(|replica| replica.primary == *peer);
     if receives && state.peers.get(peer).is_some_and(|peer| peer.list.level.0 >= feature::SHARED_RULES) {
-        news.push(SiteRequest::HasRules(Form, !state.rules_for(peer).is_empty()));
+        updates.push(SiteRequest::HasRules(Form, !state.rules_for(peer).is_empty()));
     }
-    news.extend(in_parts(plans, SiteRequest::Plans).chain(in_parts(proofs, SiteRequest::Proofs)));
-    news
+    updates.extend(split_requests(plans, SiteRequest::Plans).chain(split_requests(proofs, SiteRequest::Proofs)));
+    updates
 }
 
 /// The updates that one peer has acknowledged.
 #[derive(Default)]
-struct Sent {
+struct PeerProgress {
     requests: Vec<SiteRequest>,
     /// The log position up to which the peer has all updates.
-    whole_at: Option<Position>,
-    is_under_way: bool,
+    synced_to: Option<Position>,
+    is_sending: bool,
 }
 
 /// The state that the worker keeps between iterations.
 #[derive(Default)]
-struct Memory {
-    sent: BTreeMap<Fqdn, Sent>,
+struct SyncState {
+    sent: BTreeMap<Fqdn, PeerProgress>,
     /// When the last full resend started.
-    since: Option<Instant>,
-    under_way: JoinSet<(Fqdn, Sent)>,
+    resent_at: Option<Instant>,
+    tasks: JoinSet<(Fqdn, PeerProgress)>,
     unprotected: Unprotected,
     /// When `unprotected` was last computed, and the number of replicated VMs at that time.
     counted: Option<(Instant, usize)>,
-    seen: Option<Position>,
+    last_applied: Option<Position>,
 }
 
 /// Starts the worker on the leader that sends changes to each peer, and resends everything hourly.
@@ -117,13 +122,13 @@ struct Memory {
 /// An unreachable peer does not delay the others, so that during an outage VMs can move to a third site within seconds.
 pub(in crate::site) fn start(context: &AgentContext) {
     let wake = Wake::every(CHECK_INTERVAL).while_owner();
-    context.node.start_worker("sharing", wake, context, |context, memory| Box::pin(share(context, memory)));
+    context.node.start_worker("sharing", wake, context, |context, sync| Box::pin(sync_peers(context, sync)));
 }
 
-async fn share(context: &AgentContext, memory: &mut Memory) {
-    let Memory { sent, since, under_way, unprotected, counted, seen } = memory;
+async fn sync_peers(context: &AgentContext, sync: &mut SyncState) {
+    let SyncState { sent, resent_at, tasks, unprotected, counted, last_applied } = sync;
     let node = &context.node;
-    sent.extend(std::iter::from_fn(|| under_way.try_join_next()?.ok()));
+    sent.extend(std::iter::from_fn(|| tasks.try_join_next()?.ok()));
     let state = node.state();
     let is_fresh = counted.is_some_and(|(at, count)| at.elapsed() < minutes(node, 1) && count == state.primaries.len());
     if !is_fresh {
@@ -131,26 +136,26 @@ async fn share(context: &AgentContext, memory: &mut Memory) {
             *unprotected = count_unprotected(node).await;
         }
         *counted = Some((Instant::now(), state.primaries.len()));
-        sent.values_mut().for_each(|sent| sent.whole_at = None);
+        sent.values_mut().for_each(|sent| sent.synced_to = None);
     }
-    if seen.replace(state.applied) != Some(state.applied) || !is_fresh {
-        record_gone(node, &state).await;
+    if last_applied.replace(state.applied) != Some(state.applied) || !is_fresh {
+        record_deleted_vms(node, &state).await;
     }
-    let is_all_due = since.take_if(|since| since.elapsed() >= REFRESH).is_some();
-    since.get_or_insert_with(Instant::now);
-    sent.retain(|peer, sent| sent.is_under_way || (state.peers.contains(peer) && !is_all_due));
-    for peer in state.peers.keys().filter(|peer| is_new_enough(node, peer)) {
+    let is_resend_due = resent_at.take_if(|resent_at| resent_at.elapsed() >= RESEND_INTERVAL).is_some();
+    resent_at.get_or_insert_with(Instant::now);
+    sent.retain(|peer, sent| sent.is_sending || (state.peers.contains(peer) && !is_resend_due));
+    for peer in state.peers.keys().filter(|peer| peer_supports_runs(node, peer)) {
         let sent = sent.entry(peer.clone()).or_default();
-        if sent.is_under_way || sent.whole_at == Some(state.applied) {
+        if sent.is_sending || sent.synced_to == Some(state.applied) {
             continue;
         }
-        let had = std::mem::replace(sent, Sent { is_under_way: true, ..Sent::default() }).requests;
-        let news = news(&state, peer, unprotected);
+        let delivered = std::mem::replace(sent, PeerProgress { is_sending: true, ..PeerProgress::default() }).requests;
+        let updates = build_updates(&state, peer, unprotected);
         let (node, peer, position) = (node.clone(), peer.clone(), state.applied);
-        under_way.spawn(async move {
+        tasks.spawn(async move {
             let sent = node
                 .supervisor
-                .contain("sharing", Box::pin(send(&node, &peer, news, &had, position)))
+                .isolate_panic("sharing", Box::pin(send_updates(&node, &peer, updates, &delivered, position)))
                 .await
                 .unwrap_or_default();
             (peer, sent)
@@ -159,16 +164,22 @@ async fn share(context: &AgentContext, memory: &mut Memory) {
 }
 
 /// Sends `peer` the `updates` for log position `position` that are not in `delivered`. Sleeps after a failure.
-async fn send(node: &Node, peer: &Fqdn, news: Vec<SiteRequest>, had: &[SiteRequest], position: Position) -> Sent {
-    let mut sent = Sent::default();
-    for request in news {
-        if !had.contains(&request)
-            && ask_peer(node, peer, &question::site_done(request.clone()), DEADLINE).await.is_err()
+async fn send_updates(
+    node: &Node,
+    peer: &Fqdn,
+    updates: Vec<SiteRequest>,
+    delivered: &[SiteRequest],
+    position: Position,
+) -> PeerProgress {
+    let mut sent = PeerProgress::default();
+    for request in updates {
+        if !delivered.contains(&request)
+            && ask_peer(node, peer, &question::site_done(request.clone()), PEER_TIMEOUT).await.is_err()
         {
-            sleep(DEADLINE).await;
+            sleep(PEER_TIMEOUT).await;
             return sent;
         }
         sent.requests.push(request);
     }
-    Sent { whole_at: Some(position), ..sent }
+    PeerProgress { synced_to: Some(position), ..sent }
 }

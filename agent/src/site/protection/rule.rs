@@ -21,36 +21,36 @@ use super::destination;
 use crate::codes;
 use crate::decide::site;
 use crate::node::Node;
-use crate::node::levels::{check_frequency, known_everywhere};
+use crate::node::levels::{check_frequency, require_level};
 use crate::node::workers::Wake;
-use crate::site::commands::{resolve_all, the_peer};
+use crate::site::commands::{pick_peer, resolve_all};
 use crate::site::{commit, minutes};
 use crate::vms::actions::{placing, reaching, relationships};
 use crate::vms::context::AgentContext;
-use crate::vms::status::census::{Census, census, complete_census};
+use crate::vms::status::census::{VmInventory, collect_full_inventory, collect_inventory};
 
 /// Default number of hourly recovery points.
-const POINTS: u8 = 12;
+const DEFAULT_POINTS: u8 = 12;
 /// Delay before a new VM is protected, by which time it is usually installed or deleted again.
-const NEW_MINUTES: u64 = 10;
+const NEW_VM_DELAY_MINUTES: u64 = 10;
 /// How long `site protect` waits for hosts to register as senders of the VMs before it returns anyway.
 const CLAIM_WAIT: Duration = Duration::from_secs(3);
 /// How long the command waits for a host that does not report its VMs.
 const BUSY_HOST_WAIT: Duration = Duration::from_secs(60);
 /// Maximum number of VMs for which replication is enabled concurrently.
-pub(in crate::site) const AT_ONCE: usize = 8;
+pub(in crate::site) const ENABLE_CONCURRENCY: usize = 8;
 
-pub(in crate::site) fn shown(rule: &Protection) -> SiteRule {
+pub(in crate::site) fn rule_status(rule: &Protection) -> SiteRule {
     SiteRule { to: rule.to.clone(), frequency_seconds: rule.frequency, recovery_points: rule.recovery_points }
 }
 
 /// Returns the VMs on reachable hosts that have no replica, sorted by name.
-pub(in crate::site) async fn unprotected(node: &Node) -> Vec<UnprotectedVm> {
-    among(&census(node).await, &node.state())
+pub(in crate::site) async fn list_unprotected(node: &Node) -> Vec<UnprotectedVm> {
+    filter_unprotected(&collect_inventory(node).await, &node.state())
 }
 
-fn among(census: &Census, state: &State) -> Vec<UnprotectedVm> {
-    let own = census.local.values().map(|(_, local)| local).filter(|local| state.vm(local.vm.id).peer().is_none());
+fn filter_unprotected(census: &VmInventory, state: &State) -> Vec<UnprotectedVm> {
+    let own = census.vms.values().map(|(_, local)| local).filter(|local| state.vm(local.vm.id).peer().is_none());
     let mut vms: Vec<UnprotectedVm> = own
         .filter(|local| local.fault.as_ref().is_none_or(|fault| fault.code != codes::TEST_VM))
         .map(|local| UnprotectedVm {
@@ -66,47 +66,47 @@ fn among(census: &Census, state: &State) -> Vec<UnprotectedVm> {
 }
 
 /// Returns the number of recovery points in the current protection rule, or the default.
-pub(in crate::site) fn usual_points(state: &State) -> u8 {
-    state.site.protection.as_ref().map_or(POINTS, |rule| rule.recovery_points)
+pub(in crate::site) fn effective_points(state: &State) -> u8 {
+    state.site.protection.as_ref().map_or(DEFAULT_POINTS, |rule| rule.recovery_points)
 }
 
 /// Returns a protection rule for the site `to`, with the current rule's settings or the defaults.
-pub(in crate::site) fn usual_rule(state: &State, to: &Fqdn) -> Protection {
+pub(in crate::site) fn effective_rule(state: &State, to: &Fqdn) -> Protection {
     let frequency = state.site.protection.as_ref().map_or(Frequency::FiveMinutes, |rule| rule.frequency);
-    Protection { to: to.clone(), frequency, recovery_points: usual_points(state) }
+    Protection { to: to.clone(), frequency, recovery_points: effective_points(state) }
 }
 
 /// Commits the protection rule, and enables replication for the existing VMs.
 pub async fn protect(context: &AgentContext, request: SiteProtect) -> Result<SiteProtected, Refusal> {
     let (node, state) = (&context.node, context.node.state());
-    known_everywhere(node, "`site protect`", feature::RUNS)?;
+    require_level(node, "`site protect`", feature::RUNS)?;
     let named = request.to.as_ref().or(state.site.protection.as_ref().map(|rule| &rule.to));
-    let to = the_peer(&state, named, "to", |cap| state.primaries.values().any(|primary| primary.to == *cap))?;
-    let mut rule = usual_rule(&state, &to);
+    let to = pick_peer(&state, named, "to", |cap| state.primaries.values().any(|primary| primary.to == *cap))?;
+    let mut rule = effective_rule(&state, &to);
     rule.frequency = request.frequency_seconds.unwrap_or(rule.frequency);
     rule.recovery_points = request.recovery_points.map_or(rule.recovery_points, |points| points.get());
     check_frequency(node, &rule.to, rule.frequency)?;
-    let census = complete_census(node).await;
+    let census = collect_full_inventory(node).await;
     let except = resolve_all(node, &request.except).await?;
-    let mut vms = among(&census, &state);
+    let mut vms = filter_unprotected(&census, &state);
     vms.iter_mut().for_each(|vm| vm.is_exempt |= except.contains(&vm.uuid));
-    let mut stranded = if request.to.is_some() { stranded(context, &state, &to) } else { Vec::new() };
+    let mut stranded = if request.to.is_some() { stranded_vms(context, &state, &to) } else { Vec::new() };
     stranded.retain(|vm| !except.contains(&vm.uuid));
-    let replicated = state.primaries.keys().filter(|vm| stranded.iter().all(|one| one.uuid != **vm)).count() as u32;
+    let replicated = state.primaries.keys().filter(|vm| stranded.iter().all(|entry| entry.uuid != **vm)).count() as u32;
     vms.splice(..0, stranded);
-    refuse_past_limit(&state, &to, &mut vms);
+    reject_over_limit(&state, &to, &mut vms);
     if !request.dry_run {
         for vm in except {
             commit(node, SiteChange::Exempt(vm)).await?;
         }
         commit(node, SiteChange::Protect(Some(rule.clone()))).await?;
-        enable_in_rounds(context, &rule, census, &mut vms).await;
+        enable_with_retries(context, &rule, census, &mut vms).await;
     }
-    let (enabled, unprotected): (Vec<_>, _) = vms.into_iter().partition(is_due);
-    let no_way_home =
+    let (enabled, unprotected): (Vec<_>, _) = vms.into_iter().partition(is_eligible);
+    let failback_warning =
         state.permit(&to).err().map(|why| format!("the VMs would be unable to fail back after a failover: {why}"));
     let is_failed_over = enabled.iter().any(|vm| state.vm(vm.uuid).is_failed_over());
-    let is_final = is_failed_over.then(|| {
+    let final_warning = is_failed_over.then(|| {
         let points = match state.level_with(&to) >= feature::SENDING_AHEAD {
             true => format!("The VMs keep their recovery points here until {to} has one"),
             false => format!("The VMs get no new recovery points until the initial replication to {to} is complete"),
@@ -116,31 +116,31 @@ pub async fn protect(context: &AgentContext, request: SiteProtect) -> Result<Sit
              change; run `landfall site failback` later to move them back"
         )
     });
-    let warnings = no_way_home.into_iter().chain(is_final).collect();
-    Ok(SiteProtected { protection: shown(&rule), enabled, replicated, unprotected, warnings })
+    let warnings = failback_warning.into_iter().chain(final_warning).collect();
+    Ok(SiteProtected { protection: rule_status(&rule), enabled, replicated, unprotected, warnings })
 }
 
-fn is_due(vm: &UnprotectedVm) -> bool {
+fn is_eligible(vm: &UnprotectedVm) -> bool {
     !vm.is_exempt && vm.fault.is_none()
 }
 
 /// Returns the VMs to redirect to `to`: those that failed over from another site, or replicate to a lost site.
-fn stranded(context: &AgentContext, state: &State, to: &Fqdn) -> Vec<UnprotectedVm> {
-    let is_lost = |peer: &Fqdn| !state.peers.contains(peer) || context.watch.silent_since(peer).is_some();
+fn stranded_vms(context: &AgentContext, state: &State, to: &Fqdn) -> Vec<UnprotectedVm> {
+    let is_lost = |peer: &Fqdn| !state.peers.contains(peer) || context.monitor.unreachable_since(peer).is_some();
     let failed_over = state.failovers().filter(|vm| vm.promotion.is_some());
-    let here = failed_over.chain(state.primaries.keys().map(|vm| state.vm(*vm)));
+    let local = failed_over.chain(state.primaries.keys().map(|vm| state.vm(*vm)));
     let is_stranded = |vm: &VmRecord<'_>| {
         let peer = state.destination(vm.id).or(vm.peer());
         peer.is_some_and(|peer| peer != to && (vm.is_failed_over() || is_lost(peer)))
     };
-    let shown = |vm: &VmSpec| UnprotectedVm {
+    let to_entry = |vm: &VmSpec| UnprotectedVm {
         uuid: vm.id,
         name: vm.name.to_string(),
         bytes: guest_bytes(vm),
         is_exempt: false,
         fault: None,
     };
-    here.filter(is_stranded).filter_map(|vm| vm.spec()).map(shown).collect()
+    local.filter(is_stranded).filter_map(|vm| vm.spec()).map(to_entry).collect()
 }
 
 fn guest_bytes(vm: &VmSpec) -> u64 {
@@ -149,51 +149,60 @@ fn guest_bytes(vm: &VmSpec) -> u64 {
 }
 
 /// Sets an error on the `vms` that would exceed the number of VMs that one site failover can start.
-fn refuse_past_limit(state: &State, to: &Fqdn, vms: &mut [UnprotectedVm]) {
-    let most = site::run_limit(state, to);
+fn reject_over_limit(state: &State, to: &Fqdn, vms: &mut [UnprotectedVm]) {
+    let limit = site::run_limit(state, to);
     let sent = state.primaries.values().filter(|primary| primary.to == *to).count();
-    let refusal =
-        Refusal::new(Class::Refused, codes::RUN_TOO_LARGE, format!("a site failover to {to} is limited to {most} VMs"));
-    let refusal = refusal.remedy(site::past_limit(most));
-    for vm in vms.iter_mut().filter(|vm| is_due(vm)).skip(most.saturating_sub(sent)) {
+    let refusal = Refusal::new(
+        Class::Refused,
+        codes::RUN_TOO_LARGE,
+        format!("a site failover to {to} is limited to {limit} VMs"),
+    );
+    let refusal = refusal.remedy(site::run_limit_remedy(limit));
+    for vm in vms.iter_mut().filter(|vm| is_eligible(vm)).skip(limit.saturating_sub(sent)) {
         vm.fault = Some(refusal.clone().into());
     }
 }
 
 /// Enables replication for `vms`. A busy host may report a VM late or with a transient error, so such VMs are retried
 /// as long as passes make progress.
-async fn enable_in_rounds(context: &AgentContext, rule: &Protection, mut found: Census, vms: &mut [UnprotectedVm]) {
+async fn enable_with_retries(
+    context: &AgentContext,
+    rule: &Protection,
+    mut found: VmInventory,
+    vms: &mut [UnprotectedVm],
+) {
     let (node, mut progress_at) = (&context.node, Instant::now());
-    let mut open: Vec<&mut UnprotectedVm> = vms.iter_mut().filter(|vm| !vm.is_exempt).collect();
+    let mut pending: Vec<&mut UnprotectedVm> = vms.iter_mut().filter(|vm| !vm.is_exempt).collect();
     loop {
-        enable_all(context, rule, &found, &mut open).await;
-        let has_enabled = open.iter().any(|vm| is_due(vm));
-        let has_fault_at_host = |vm: VmId| found.local.get(&vm).is_some_and(|(_, local)| local.fault.is_some());
-        open.retain(|vm| !is_due(vm) && (is_unreported(vm) || has_fault_at_host(vm.uuid)));
+        enable_all(context, rule, &found, &mut pending).await;
+        let has_enabled = pending.iter().any(|vm| is_eligible(vm));
+        let has_fault_at_host = |vm: VmId| found.vms.get(&vm).is_some_and(|(_, local)| local.fault.is_some());
+        pending.retain(|vm| !is_eligible(vm) && (is_unreported(vm) || has_fault_at_host(vm.uuid)));
         if has_enabled {
             progress_at = Instant::now();
-        } else if open.iter().any(|vm| is_unreported(vm)) && progress_at.elapsed() < BUSY_HOST_WAIT {
+        } else if pending.iter().any(|vm| is_unreported(vm)) && progress_at.elapsed() < BUSY_HOST_WAIT {
             sleep(Duration::from_secs(1)).await;
         } else {
             return;
         }
-        if open.is_empty() {
+        if pending.is_empty() {
             return;
         }
-        found = census(node).await;
+        found = collect_inventory(node).await;
         // Another command may have enabled replication for the VM in the meantime.
-        open.extract_if(.., |vm| node.state().primaries.contains(&vm.uuid)).for_each(|vm| vm.fault = None);
-        let mut now = among(&found, &node.state());
-        now.retain(|vm| open.iter().any(|one| one.uuid == vm.uuid));
-        refuse_past_limit(&node.state(), &rule.to, &mut now);
-        for vm in &mut open {
-            let unlisted = || Some(not_listed(vm.uuid).into());
-            vm.fault = now.iter().find(|one| one.uuid == vm.uuid).map_or_else(unlisted, |one| one.fault.clone());
+        pending.extract_if(.., |vm| node.state().primaries.contains(&vm.uuid)).for_each(|vm| vm.fault = None);
+        let mut current = filter_unprotected(&found, &node.state());
+        current.retain(|vm| pending.iter().any(|entry| entry.uuid == vm.uuid));
+        reject_over_limit(&node.state(), &rule.to, &mut current);
+        for vm in &mut pending {
+            let unlisted = || Some(not_listed_error(vm.uuid).into());
+            vm.fault =
+                current.iter().find(|entry| entry.uuid == vm.uuid).map_or_else(unlisted, |entry| entry.fault.clone());
         }
     }
 }
 
-fn not_listed(vm: VmId) -> Refusal {
+fn not_listed_error(vm: VmId) -> Refusal {
     Refusal::new(Class::NotFound, codes::NOT_FOUND, format!("VM {vm} was not found on any reachable host of this site"))
         .field("vm")
         .remedy("check the VM's host with `landfall node list`, then repeat the command")
@@ -206,30 +215,31 @@ fn is_unreported(vm: &UnprotectedVm) -> bool {
 }
 
 /// Enables replication for the eligible `vms`, and stores any error in the VM's `fault`. All VMs share one `census`.
-async fn enable_all(context: &AgentContext, rule: &Protection, census: &Census, vms: &mut [&mut UnprotectedVm]) {
+async fn enable_all(context: &AgentContext, rule: &Protection, census: &VmInventory, vms: &mut [&mut UnprotectedVm]) {
     let node = &context.node;
-    let is_here = |vm: VmId| census.local.get(&vm).is_some_and(|(host, _)| *host == node.name);
-    let ports = match vms.iter().find(|vm| is_due(vm) && is_here(vm.uuid)) {
+    let is_local = |vm: VmId| census.vms.get(&vm).is_some_and(|(host, _)| *host == node.name);
+    let ports = match vms.iter().find(|vm| is_eligible(vm) && is_local(vm.uuid)) {
         Some(vm) => reaching::check_data_ports(&context.node, vm.uuid, &rule.to).await,
         None => Ok(()),
     };
     let one = async |vm: VmId| {
-        ports.clone().or_else(|closed| if is_here(vm) { Err(closed) } else { Ok(()) })?;
-        let fault = census.local.get(&vm).and_then(|(_, local)| local.fault.clone());
+        ports.clone().or_else(|closed| if is_local(vm) { Err(closed) } else { Ok(()) })?;
+        let fault = census.vms.get(&vm).and_then(|(_, local)| local.fault.clone());
         fault.filter(|fault| Code::of(fault) == Some(Code::NotMeasured)).map_or(Ok(()), Err)?;
         match node.state().has_vm_itself(vm) {
             true => destination::reroute(context, vm, &rule.to, false).await,
-            false => enable(context, rule, vm, census.local.get(&vm)).await,
+            false => enable(context, rule, vm, census.vms.get(&vm)).await,
         }
     };
-    let mut due: Vec<_> = vms.iter_mut().filter(|vm| is_due(vm)).collect();
-    for some in due.chunks_mut(AT_ONCE) {
-        let done = join_all(some.iter().map(|vm| Box::pin(one(vm.uuid)))).await;
-        some.iter_mut().zip(done).for_each(|(vm, done)| vm.fault = done.err().map(Into::into));
+    let mut eligible: Vec<_> = vms.iter_mut().filter(|vm| is_eligible(vm)).collect();
+    for batch in eligible.chunks_mut(ENABLE_CONCURRENCY) {
+        let done = join_all(batch.iter().map(|vm| Box::pin(one(vm.uuid)))).await;
+        batch.iter_mut().zip(done).for_each(|(vm, done)| vm.fault = done.err().map(Into::into));
     }
     // Wait for hosts to register as senders. Until then, a VM's status would show it as not found on any host.
-    let are_claimed =
-        |state: &Arc<State>| due.iter().all(|vm| state.primaries.get(&vm.uuid).is_none_or(|one| one.sender.is_some()));
+    let are_claimed = |state: &Arc<State>| {
+        eligible.iter().all(|vm| state.primaries.get(&vm.uuid).is_none_or(|one| one.sender.is_some()))
+    };
     drop(timeout(CLAIM_WAIT, node.consensus.watch_state().wait_for(are_claimed)).await);
 }
 
@@ -246,33 +256,35 @@ async fn enable(
     found: Option<&(NodeName, LocalVm)>,
 ) -> Result<(), Refusal> {
     let former = context.node.state().former_options(vm).cloned();
-    let points = placing::points_of_replica(context, vm, &rule.to).await?.get().max(rule.recovery_points);
-    let mut request = destination::request(&rule.to, rule.frequency, points)?;
+    let points = placing::existing_retention(context, vm, &rule.to).await?.get().max(rule.recovery_points);
+    let mut request = destination::enable_request(&rule.to, rule.frequency, points)?;
     let (host, local) = match found.filter(|(_, local)| local.fault.is_none()) {
         Some(found) => found.clone(),
-        None => relationships::measured(&context.node, &vm.into(), vm, &request).await?,
+        None => relationships::inspected_vm(&context.node, &vm.into(), vm, &request).await?,
     };
     request.exclude = former.map(|former| former.excluded).unwrap_or_default();
     request.exclude.retain(|target| local.vm.disks.iter().any(|disk| disk.target == *target));
-    relationships::begin(context, &host, &local, &request).await.map(drop)
+    relationships::start_replication(context, &host, &local, &request).await.map(drop)
 }
 
 /// Starts the worker on the leader that protects new VMs. A failed VM is retried after the same delay as a new VM.
 pub(in crate::site) fn start(context: &AgentContext) {
     let wake = Wake::after(minutes(&context.node, 1)).while_owner().only_if(|state| state.site.protection.is_some());
-    context.node.start_worker("new-vms", wake, context, |context, seen| Box::pin(protect_new_vms(context, seen)));
+    context
+        .node
+        .start_worker("new-vms", wake, context, |context, first_seen| Box::pin(protect_new_vms(context, first_seen)));
 }
 
-async fn protect_new_vms(context: &AgentContext, seen: &mut BTreeMap<VmId, Instant>) {
+async fn protect_new_vms(context: &AgentContext, first_seen: &mut BTreeMap<VmId, Instant>) {
     let node = &context.node;
-    let mut vms = unprotected(node).await;
+    let mut vms = list_unprotected(node).await;
     let state = node.state();
-    state.site.protection.iter().for_each(|rule| refuse_past_limit(&state, &rule.to, &mut vms));
-    seen.retain(|vm, _| vms.iter().any(|found| found.uuid == *vm));
+    state.site.protection.iter().for_each(|rule| reject_over_limit(&state, &rule.to, &mut vms));
+    first_seen.retain(|vm, _| vms.iter().any(|found| found.uuid == *vm));
     for vm in vms.iter().filter(|vm| vm.fault.is_none()) {
-        let (state, since) = (node.state(), seen.entry(vm.uuid).or_insert_with(Instant::now));
+        let (state, since) = (node.state(), first_seen.entry(vm.uuid).or_insert_with(Instant::now));
         let rule = state.site.protection.as_ref().filter(|_| state.site.protects(vm.uuid));
-        let Some(rule) = rule.filter(|_| since.elapsed() >= minutes(node, NEW_MINUTES)) else { continue };
+        let Some(rule) = rule.filter(|_| since.elapsed() >= minutes(node, NEW_VM_DELAY_MINUTES)) else { continue };
         *since = Instant::now();
         if let Err(refusal) = enable_one(context, rule, vm.uuid).await {
             node.events.record(

@@ -17,26 +17,26 @@ use landfall_vm::site::{GuestQuestion, VmResources};
 use tokio::time::Instant;
 
 use crate::codes;
-use crate::decide::send::disk_size::needs_a_person;
-use crate::decide::site::capacity::Offer;
+use crate::decide::send::disk_size::needs_operator;
+use crate::decide::site::capacity::NodeCapacity;
 use crate::failover::last_written;
 use crate::node::blocking::blocking;
-use crate::node::levels::known_everywhere;
+use crate::node::levels::require_level;
 use crate::node::workers::Wake;
 use crate::node::{Node, question};
-use crate::site::{ask_peer, commit, is_new_enough, minutes};
+use crate::site::{ask_peer, commit, minutes, peer_supports_runs};
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::resolve;
 
 /// How often to check this host's VMs for changes.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Timeout for a request to the other site.
-const DEADLINE: Duration = Duration::from_secs(5);
+const PEER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Sets a VM's boot order and probe port (`vm set --order --port`). Updates the other site first, so that both agree.
 pub async fn set_boot(context: &AgentContext, vm: &VmSelector, request: BootSet) -> Result<VmBoot, Refusal> {
     let (node, state) = (&context.node, context.node.state());
-    known_everywhere(node, "a boot order", feature::RUNS)?;
+    require_level(node, "a boot order", feature::RUNS)?;
     let record = state.vm(resolve(node, vm).await?);
     let (spec, peer) = record.spec().zip(record.peer()).ok_or_else(|| {
         let refusal =
@@ -48,8 +48,8 @@ pub async fn set_boot(context: &AgentContext, vm: &VmSelector, request: BootSet)
     let boot = Boot { order: request.order.unwrap_or(before.order), port };
     boot.check()?;
     // Skip an unreachable peer, so that the boot order can be changed during a disaster.
-    if is_new_enough(node, peer) && context.watch.silent_since(peer).is_none() {
-        ask_peer(node, peer, &question::site_done(SiteRequest::Boot(spec.id, boot)), DEADLINE).await?;
+    if peer_supports_runs(node, peer) && context.monitor.unreachable_since(peer).is_none() {
+        ask_peer(node, peer, &question::site_done(SiteRequest::Boot(spec.id, boot)), PEER_TIMEOUT).await?;
     }
     commit(node, SiteChange::Boot(spec.id, boot)).await?;
     Ok(VmBoot { uuid: spec.id, name: spec.name.to_string(), order: boot.order, port })
@@ -57,7 +57,7 @@ pub async fn set_boot(context: &AgentContext, vm: &VmSelector, request: BootSet)
 
 /// The observed state of one VM on this host, used to detect changes.
 #[derive(PartialEq)]
-struct Observed {
+struct ObservedVm {
     vm: VmId,
     state: VmState,
     is_sent: bool,
@@ -66,52 +66,55 @@ struct Observed {
 
 /// The state that the worker keeps between iterations.
 #[derive(Default)]
-struct Memory {
-    before: Vec<Observed>,
+struct WorkerState {
+    previous: Vec<ObservedVm>,
     /// When to query the VM service again even if nothing has changed.
-    due: Option<Instant>,
-    asked: BTreeMap<VmId, (Instant, u32)>,
+    refresh_at: Option<Instant>,
+    address_polls: BTreeMap<VmId, (Instant, u32)>,
 }
 
 /// Starts the worker that computes this host's spare capacity and commits profile changes of the VMs that it sends.
 pub(in crate::site) fn start(context: &AgentContext) {
-    context.node.start_worker("profiles", Wake::every(CHECK_INTERVAL), context, |context, memory| {
-        Box::pin(observe(context, memory))
+    context.node.start_worker("profiles", Wake::every(CHECK_INTERVAL), context, |context, worker| {
+        Box::pin(update_profiles(context, worker))
     });
 }
 
-async fn observe(context: &AgentContext, memory: &mut Memory) {
-    let Memory { before, due, asked } = memory;
+async fn update_profiles(context: &AgentContext, worker: &mut WorkerState) {
+    let WorkerState { previous, refresh_at, address_polls } = worker;
     let node = &context.node;
     let Ok(service) = node.vms.service() else { return };
     let (state, Some(reports)) = (node.state(), node.vms.vms()) else { return };
     let is_sent = |vm: VmId| state.primaries.get(&vm).is_some_and(|primary| primary.sender == Some(node.me));
-    let own = || reports.iter().filter(|report| matches!(report.role, VmRole::Primary | VmRole::FailedOver));
-    let is_stuck =
-        |vm| context.senders.figures(vm).and_then(|sender| sender.fault).as_ref().is_some_and(needs_a_person);
-    let now: Vec<_> = own()
-        .map(|report| Observed {
+    let local_vms = || reports.iter().filter(|report| matches!(report.role, VmRole::Primary | VmRole::FailedOver));
+    let is_stuck = |vm| {
+        context.senders.peer_sender_status(vm).and_then(|sender| sender.fault).as_ref().is_some_and(needs_operator)
+    };
+    let current: Vec<_> = local_vms()
+        .map(|report| ObservedVm {
             vm: report.vm.id,
             state: report.state,
             is_sent: is_sent(report.vm.id),
             is_stuck: is_stuck(report.vm.id),
         })
         .collect();
-    if now == *before && Some(Instant::now()) < *due {
+    if current == *previous && Some(Instant::now()) < *refresh_at {
         return;
     }
     let Ok(resources) = service.resources().await else { return };
-    let running: BTreeSet<VmId> = own().filter(|one| one.state == VmState::Running).map(|one| one.vm.id).collect();
-    let taken = resources.vms.iter().filter(|vm| running.contains(&vm.vm)).map(|vm| vm.memory).sum();
-    *node.vms.offer.lock() = (resources.memory > 0).then(|| Offer::of(resources.memory, taken, resources.threads));
-    asked.retain(|vm, _| running.contains(vm));
-    for report in own().filter(|report| is_sent(report.vm.id)) {
+    let running: BTreeSet<VmId> =
+        local_vms().filter(|entry| entry.state == VmState::Running).map(|entry| entry.vm.id).collect();
+    let used_memory = resources.vms.iter().filter(|vm| running.contains(&vm.vm)).map(|vm| vm.memory).sum();
+    *node.vms.offer.lock() =
+        (resources.memory > 0).then(|| NodeCapacity::new(resources.memory, used_memory, resources.threads));
+    address_polls.retain(|vm, _| running.contains(vm));
+    for report in local_vms().filter(|report| is_sent(report.vm.id)) {
         let (vm, known) = (report.vm.id, state.site.plans.get(&report.vm.id).map(|plan| &plan.profile));
-        let has_run = before.iter().any(|seen| seen.vm == vm && seen.state == VmState::Running);
+        let has_run = previous.iter().any(|seen| seen.vm == vm && seen.state == VmState::Running);
         let needs = resources.vms.iter().find(|needs| needs.vm == vm);
-        let mut profile = profile(node, report, needs, known, has_run).await;
+        let mut profile = build_profile(node, report, needs, known, has_run).await;
         if report.state == VmState::Running {
-            look_up_addresses(node, vm, &mut profile, asked.entry(vm).or_insert((Instant::now(), 0))).await;
+            look_up_addresses(node, vm, &mut profile, address_polls.entry(vm).or_insert((Instant::now(), 0))).await;
         }
         if known.map_or(profile != Profile::default(), |known| *known != profile) {
             drop(commit(node, SiteChange::Profile(vm, profile)).await);
@@ -119,30 +122,30 @@ async fn observe(context: &AgentContext, memory: &mut Memory) {
     }
     if state.level >= feature::HISTORY {
         let notes = service.notes().await;
-        for Observed { vm, is_stuck, .. } in now.iter().filter(|seen| seen.is_sent) {
+        for ObservedVm { vm, is_stuck, .. } in current.iter().filter(|seen| seen.is_sent) {
             let is_transient = notes.as_ref().ok().map(|notes| {
-                notes.iter().any(|one| one.vm == *vm && [codes::VM_TRANSIENT, PACEMAKER].contains(&&*one.code))
+                notes.iter().any(|entry| entry.vm == *vm && [codes::VM_TRANSIENT, PACEMAKER].contains(&&*entry.code))
             });
-            record_marks(node, &state, *vm, *is_stuck, is_transient).await;
+            record_flags(node, &state, *vm, *is_stuck, is_transient).await;
         }
     }
-    *before = now;
-    *due = Some(Instant::now() + minutes(node, 1));
+    *previous = current;
+    *refresh_at = Some(Instant::now() + minutes(node, 1));
 }
 
 /// Commits changes to the VM's stuck and transient flags, which only its sender knows. A failed commit is retried
 /// within a minute.
-async fn record_marks(node: &Node, state: &State, vm: VmId, is_stuck: bool, is_transient: Option<bool>) {
+async fn record_flags(node: &Node, state: &State, vm: VmId, is_stuck: bool, is_transient: Option<bool>) {
     let stuck = (is_stuck != state.site.stuck.contains(&vm)).then_some(SiteChange::Stuck(Form, vm, is_stuck));
     let transient = is_transient
-        .filter(|is| *is != state.site.transient.contains(&vm))
-        .map(|is| SiteChange::Transient(Form, vm, is));
+        .filter(|flag| *flag != state.site.transient.contains(&vm))
+        .map(|flag| SiteChange::Transient(Form, vm, flag));
     for change in stuck.into_iter().chain(transient) {
         drop(commit(node, change).await);
     }
 }
 
-async fn profile(
+async fn build_profile(
     node: &Node,
     report: &VmReport,
     needs: Option<&VmResources>,

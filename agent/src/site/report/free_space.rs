@@ -16,27 +16,28 @@ use crate::site::ask_node;
 use crate::vms::context::AgentContext;
 
 /// Timeout for a host's reply. Unreachable hosts and hung disks are reported by other checks.
-const DEADLINE: Duration = Duration::from_secs(2);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Returns a finding for each storage location whose free space is below its reserve.
 pub async fn findings(context: &AgentContext) -> Vec<Finding> {
     let state = context.node.state();
-    let is_asked = |member: MemberId| {
+    let should_query = |member: MemberId| {
         (member == context.node.me || state.level >= feature::HISTORY)
-            && state.replicas.values().any(|one| one.is_kept_at(member))
+            && state.replicas.values().any(|replica| replica.is_kept_at(member))
     };
-    let of = async |member: MemberId| match timeout(
-        DEADLINE,
-        ask_node(context, member, MemberRequest::Room(Form), DEADLINE),
+    let query_host = async |member: MemberId| match timeout(
+        REQUEST_TIMEOUT,
+        ask_node(context, member, MemberRequest::Room(Form), REQUEST_TIMEOUT),
     )
     .await
     {
-        Ok(Ok(MemberAnswer::Room(_, rooms))) => {
-            rooms.iter().filter_map(|room| reserve::finding(&state, member, room)).collect()
+        Ok(Ok(MemberAnswer::Room(_, locations))) => {
+            locations.iter().filter_map(|location| reserve::low_space_finding(&state, member, location)).collect()
         }
         _ => Vec::new(),
     };
-    let live = member_view::live(&context.node).into_iter().filter(|(member, is_live)| *is_live && is_asked(*member));
-    let asked: Vec<_> = live.map(|(member, _)| of(member)).collect();
-    join_all(asked).await.concat()
+    let live =
+        member_view::liveness(&context.node).into_iter().filter(|(member, is_live)| *is_live && should_query(*member));
+    let requests: Vec<_> = live.map(|(member, _)| query_host(member)).collect();
+    join_all(requests).await.concat()
 }

@@ -21,7 +21,7 @@ use crate::decide::site::{capacity, readiness, run_view};
 use crate::node::{member_view, question};
 use crate::site::protection::rule;
 use crate::vms::context::AgentContext;
-use crate::vms::status::census::name;
+use crate::vms::status::census::member_name;
 use crate::vms::status::{list, notes};
 
 /// Timeout for a replica site's readiness check. Stays below the ten seconds that monitoring tools allow in total.
@@ -29,35 +29,35 @@ const PEER_DEADLINE: Duration = Duration::from_secs(6);
 
 /// Returns the site's protection rule, unprotected VMs, peers and suggested next step.
 pub async fn status(context: &AgentContext) -> SiteStatus {
-    let unprotected = rule::unprotected(&context.node).await;
+    let unprotected = rule::list_unprotected(&context.node).await;
     let state = context.node.state();
-    let peers: Vec<SitePeer> = state.peers.values().map(|peer| of_peer(context, &state, peer)).collect();
+    let peers: Vec<SitePeer> = state.peers.values().map(|peer| peer_status(context, &state, peer)).collect();
     let (next, protection) =
-        (site::next(&state, &peers, &unprotected), state.site.protection.as_ref().map(rule::shown));
+        (site::next_site_step(&state, &peers, &unprotected), state.site.protection.as_ref().map(rule::rule_status));
     SiteStatus { protection, unprotected, peers, next }
 }
 
 /// Returns the site's status, and whether each site could take over from the other.
-pub async fn with_verdicts(context: &AgentContext) -> SiteOverview {
-    Box::pin(judge_readiness(context, ask_replica_sites(context))).await
+pub async fn status_with_readiness(context: &AgentContext) -> SiteOverview {
+    Box::pin(assess_readiness(context, ask_replica_sites(context))).await
 }
 
 /// Tells the site `primary` why this site could not take over from it.
 pub(in crate::site) async fn takeover_obstacles(context: &AgentContext, primary: &Fqdn) -> SiteAnswer {
-    let overview = Box::pin(judge_readiness(context, async { PeerObstacles::new() })).await;
+    let overview = Box::pin(assess_readiness(context, async { PeerObstacles::new() })).await;
     let verdict = overview.readiness.into_iter().find(|verdict| verdict.from == *primary);
     SiteAnswer::Readiness(Form, verdict.map(readiness::shared_obstacles).unwrap_or_default())
 }
 
 async fn ask_replica_sites(context: &AgentContext) -> PeerObstacles {
     let state = context.node.state();
-    let can_tell = |peer: &&Peer| {
+    let reports_readiness = |peer: &&Peer| {
         peer.list.level.0 >= feature::SHARED_READINESS
             && state.primaries.values().any(|primary| primary.to == peer.list.cap)
     };
     let question = question::site(SiteRequest::Readiness(Form));
     let ask = async |site: Fqdn| {
-        if context.watch.silent_since(&site).is_some() {
+        if context.monitor.unreachable_since(&site).is_some() {
             return (site, None);
         }
         match timeout(PEER_DEADLINE, crate::site::ask_peer(&context.node, &site, &question, PEER_DEADLINE)).await {
@@ -65,12 +65,13 @@ async fn ask_replica_sites(context: &AgentContext) -> PeerObstacles {
             _ => (site, None),
         }
     };
-    let requests: Vec<_> = state.peers.values().filter(can_tell).map(|peer| ask(peer.list.cap.clone())).collect();
+    let requests: Vec<_> =
+        state.peers.values().filter(reports_readiness).map(|peer| ask(peer.list.cap.clone())).collect();
     join_all(requests).await.into_iter().collect()
 }
 
-async fn judge_readiness(context: &AgentContext, peer_obstacles: impl Future<Output = PeerObstacles>) -> SiteOverview {
-    let (peer_obstacles, status, vms, short_room, notes) = tokio::join!(
+async fn assess_readiness(context: &AgentContext, peer_obstacles: impl Future<Output = PeerObstacles>) -> SiteOverview {
+    let (peer_obstacles, status, vms, low_space, notes) = tokio::join!(
         peer_obstacles,
         status(context),
         Box::pin(list(context)),
@@ -79,46 +80,47 @@ async fn judge_readiness(context: &AgentContext, peer_obstacles: impl Future<Out
     );
     let state = context.node.state();
     let notes: Vec<_> = notes.into_iter().map(|(_, note)| note).collect();
-    let seen = readiness::Seen {
+    let inputs = readiness::ReadinessInputs {
         state: &state,
         site: &status,
         vms: &vms,
-        short_room: &short_room,
+        low_space: &low_space,
         notes: &notes,
         peer_obstacles: &peer_obstacles,
     };
-    SiteOverview { readiness: seen.verdicts(), host_loss: seen.host_loss(), status }
+    SiteOverview { readiness: inputs.verdicts(), host_loss: inputs.host_loss_verdict(), status }
 }
 
 /// Returns the memory that starting `replicas` would need on each host, and the names of the VMs that would not fit.
-pub(in crate::site) fn memory<'a>(
+pub(in crate::site) fn memory_needs<'a>(
     context: &AgentContext,
     state: &State,
     replicas: impl IntoIterator<Item = &'a Replica>,
 ) -> (Vec<NodeMemory>, Vec<String>) {
-    let offers = member_view::offers(&context.node);
-    let fit = capacity::fit(state, replicas, &offers);
-    let taken = fit.taken.iter().filter(|(_, (bytes, _))| *bytes > 0).filter_map(|(member, (needed_bytes, _))| {
+    let offers = member_view::capacity_offers(&context.node);
+    let fit = capacity::assign_vms(state, replicas, &offers);
+    let per_host = fit.usage.iter().filter(|(_, (bytes, _))| *bytes > 0).filter_map(|(member, (needed_bytes, _))| {
         Some(NodeMemory {
-            node: name(state, *member),
+            node: member_name(state, *member),
             needed_bytes: *needed_bytes,
             offered_bytes: (*offers.get(member)?)?.memory,
         })
     });
-    (taken.collect(), fit.left_over.iter().filter_map(|vm| Some(state.vm(*vm).spec()?.name.to_string())).collect())
+    (per_host.collect(), fit.unassigned.iter().filter_map(|vm| Some(state.vm(*vm).spec()?.name.to_string())).collect())
 }
 
-fn of_peer(context: &AgentContext, state: &State, peer: &Peer) -> SitePeer {
+fn peer_status(context: &AgentContext, state: &State, peer: &Peer) -> SitePeer {
     let (cap, now) = (&peer.list.cap, context.node.outside.clock.wall());
-    let (silent_since, mut replicas) = (context.watch.silent_since(cap), capacity::in_order(state, cap));
+    let (silent_since, mut replicas) =
+        (context.monitor.unreachable_since(cap), capacity::replicas_in_boot_order(state, cap));
     let failed_over = replicas.iter().filter(|replica| state.vm(replica.vm.id).is_failed_over()).count() as u32;
     let received = replicas.len() as u32 - failed_over;
     let off_since = |replica: &Replica| state.site.plans.get(&replica.vm.id)?.profile.off_since;
     replicas.retain(|replica| {
         off_since(replica).is_none_or(|since| now.0.saturating_sub(since.0) < context.node.config.testing.day_ms())
     });
-    let (memory, without_memory) = memory(context, state, replicas);
-    let shown = |(number, run)| run_view::status(state, Some(number), run, silent_since);
+    let (memory, without_memory) = memory_needs(context, state, replicas);
+    let run_status = |(number, run)| run_view::run_status(state, Some(number), run, silent_since);
     let mut status = SitePeer {
         cluster: peer.cluster.clone(),
         cap: cap.clone(),
@@ -134,11 +136,11 @@ fn of_peer(context: &AgentContext, state: &State, peer: &Peer) -> SitePeer {
             .active()
             .find(|(_, run)| run.peer == *cap)
             .or_else(|| state.site.runs_with(cap).next())
-            .map(shown),
-        drill: site::last_drill(state, cap).map(shown),
-        drill_overdue_since: site::overdue_since(state, cap, now).map(Into::into),
+            .map(run_status),
+        drill: site::last_drill(state, cap).map(run_status),
+        drill_overdue_since: site::drill_overdue_since(state, cap, now).map(Into::into),
         next: None,
     };
-    status.next = site::next_with(state, &status);
+    status.next = site::next_step_for_peer(state, &status);
     status
 }

@@ -13,17 +13,17 @@ use landfall_proto::{Class, Refusal, feature};
 use landfall_store::State;
 
 use crate::codes;
-use crate::node::answers::mismatched;
-use crate::node::levels::known_everywhere;
+use crate::node::answers::unexpected_response_error;
+use crate::node::levels::require_level;
 use crate::site::ask_node;
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::resolve;
 
 /// Timeout for the test VM's host, which tries an unresponsive port for ten seconds.
-const DEADLINE: Duration = Duration::from_secs(15);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Returns the drill that runs a test copy of `vm`, and the host of that copy.
-fn copy_of(state: &State, vm: VmId) -> Result<(PromotionId, MemberId), Refusal> {
+fn find_test_copy(state: &State, vm: VmId) -> Result<(PromotionId, MemberId), Refusal> {
     let found = state.vm(vm).test.and_then(|test| {
         let mut drills = state.site.active().filter(|(_, run)| run.goal == Goal::Drill);
         let (_, run) = drills.find(|(_, run)| run.row(vm).is_some_and(|row| row.progress.failover == Some(test.id)))?;
@@ -41,43 +41,43 @@ fn copy_of(state: &State, vm: VmId) -> Result<(PromotionId, MemberId), Refusal> 
 }
 
 /// Forwards a connection request from the local API to the host that runs the test copy.
-pub async fn ask(
+pub async fn forward_request(
     context: &AgentContext,
     vm: &VmSelector,
     request: ConnectionRequest,
 ) -> Result<ConnectionStatus, Refusal> {
-    known_everywhere(&context.node, "`site connect`", feature::HISTORY)?;
+    require_level(&context.node, "`site connect`", feature::HISTORY)?;
     let verb = match request {
         ConnectionRequest::Try { port } => ConnectionVerb::Try(port),
         ConnectionRequest::Open { port } => ConnectionVerb::Open(port),
         ConnectionRequest::Send { connection, offset, data } => {
             let bytes = BASE64.decode(data.as_bytes()).ok().filter(|bytes| bytes.len() <= PIECE_MAX);
-            let wrong = || Refusal::invalid("data", &data, "send at most 32 KiB, encoded as Base64");
-            ConnectionVerb::Send(connection, offset, bytes.ok_or_else(wrong)?)
+            let invalid_data = || Refusal::invalid("data", &data, "send at most 32 KiB, encoded as Base64");
+            ConnectionVerb::Send(connection, offset, bytes.ok_or_else(invalid_data)?)
         }
         ConnectionRequest::Receive { connection, offset } => ConnectionVerb::Receive(connection, offset),
         ConnectionRequest::Close { connection } => ConnectionVerb::Close(connection),
     };
     let uuid = resolve(&context.node, vm).await?;
-    let (_, member) = copy_of(&context.node.state(), uuid)?;
-    let answer = ask_node(context, member, MemberRequest::Connection(Form, uuid, verb), DEADLINE).await?;
+    let (_, member) = find_test_copy(&context.node.state(), uuid)?;
+    let answer = ask_node(context, member, MemberRequest::Connection(Form, uuid, verb), REQUEST_TIMEOUT).await?;
     let MemberAnswer::Connection(_, ConnectionNews { connection, sent, received, has_ended }) = answer else {
-        return Err(mismatched("the VM's host"));
+        return Err(unexpected_response_error("the VM's host"));
     };
     Ok(ConnectionStatus { uuid, connection, sent, data: BASE64.encode(&received), has_ended })
 }
 
 /// Handles a connection request on the host that runs the test copy.
-pub(in crate::site) async fn here(
+pub(in crate::site) async fn handle_request(
     context: &AgentContext,
     vm: VmId,
     verb: ConnectionVerb,
 ) -> Result<ConnectionNews, Refusal> {
-    let (drill, _) = copy_of(&context.node.state(), vm)?;
+    let (drill, _) = find_test_copy(&context.node.state(), vm)?;
     context
         .failover
         .failed_over
         .test_networks
-        .connection(drill, vm, verb, context.node.outside.random.u128() as u64)
+        .handle_connection_request(drill, vm, verb, context.node.outside.random.u128() as u64)
         .await
 }

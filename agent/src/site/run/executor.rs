@@ -23,58 +23,58 @@ use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep};
 
-use super::batching::{AT_A_TIME, scaled};
+use super::batching::{VM_CONCURRENCY, scale_duration};
 use super::hook_scripts;
 use super::vm_probes::confirm_off;
 use crate::codes;
 use crate::decide::replica_host::dating;
-use crate::decide::site::run::repeating::may_go_back;
-use crate::decide::site::run::{Order, Other, Situation, last_step, node_of};
+use crate::decide::site::run::repeating::may_rewind;
+use crate::decide::site::run::{PeerRun, RunAction, RunContext, node_to_query, terminal_step};
 use crate::decide::site::run_view;
-use crate::decide::site::steps::among;
+use crate::decide::site::steps::schedule_hooks;
 use crate::node::{member_view, question};
 use crate::site::plan::failover;
 use crate::site::protection::destination;
 use crate::site::{ask_node, ask_peer, commit};
 use crate::vms::actions::{proofs, resolving};
 use crate::vms::context::AgentContext;
-use crate::vms::status::census::name;
+use crate::vms::status::census::member_name;
 
 /// How often the hosts and the other site are polled while a run makes progress.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// Polling interval while a run is only waiting, which can last hours.
 const IDLE_INTERVAL: Duration = Duration::from_secs(3);
 /// Added to the polling interval for each additional VM of a large run.
-const INTERVAL_A_VM: Duration = Duration::from_millis(2);
+const INTERVAL_PER_VM: Duration = Duration::from_millis(2);
 /// Pause before retrying an order that failed.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// How long a node or the other site may take to answer.
-const DEADLINE: Duration = Duration::from_secs(3);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum number of VMs in one status request, so that the reply fits into a frame even if each VM has an error.
-const VMS_A_REQUEST: usize = 32;
+const VMS_PER_REQUEST: usize = 32;
 
 /// Maximum number of VMs whose hook scripts run concurrently.
-const STEPS_AT_A_TIME: usize = 4;
+const HOOK_CONCURRENCY: usize = 4;
 
 /// Executes all active runs whenever this host is the leader. Never returns.
-pub(in crate::site) async fn drive_all(context: &AgentContext) {
-    let (mut driven, mut drives) = (BTreeSet::new(), FuturesUnordered::new());
+pub(in crate::site) async fn execute_runs(context: &AgentContext) {
+    let (mut executing, mut executors) = (BTreeSet::new(), FuturesUnordered::new());
     loop {
-        let undriven = async {
+        let new_run = async {
             let mut states = context.node.consensus.watch_state();
-            let is_undriven = |(number, _): (u64, &SiteRun)| !driven.contains(&number);
-            if states.wait_for(|state| state.site.active().any(is_undriven)).await.is_err() {
+            let is_new = |(number, _): (u64, &SiteRun)| !executing.contains(&number);
+            if states.wait_for(|state| state.site.active().any(is_new)).await.is_err() {
                 // The consensus log has stopped, as after a failed sync. Park here, because retrying would busy-loop.
                 std::future::pending::<()>().await;
             }
-            context.node.owning().await;
+            context.node.wait_until_leader().await;
         };
         tokio::select! {
-            Some(number) = drives.next() => drop(driven.remove(&number)),
-            () = undriven => {
-                for (number, _) in context.node.state().site.active().filter(|(number, _)| driven.insert(*number)) {
-                    drives.push(Box::pin(async move {
-                        Driver::new(context, number).drive().await;
+            Some(number) = executors.next() => drop(executing.remove(&number)),
+            () = new_run => {
+                for (number, _) in context.node.state().site.active().filter(|(number, _)| executing.insert(*number)) {
+                    executors.push(Box::pin(async move {
+                        RunExecutor::new(context, number).execute().await;
                         number
                     }));
                 }
@@ -83,109 +83,116 @@ pub(in crate::site) async fn drive_all(context: &AgentContext) {
     }
 }
 
-struct Driver<'a> {
+struct RunExecutor<'a> {
     context: &'a AgentContext,
     number: u64,
-    other: Mutex<Other>,
+    peer_half: Mutex<PeerRun>,
     /// Limits the number of concurrent per-VM orders.
-    turns: Semaphore,
+    order_permits: Semaphore,
     /// Limits concurrent hook scripts separately, so that slow scripts cannot keep other VMs from starting.
-    step_turns: Semaphore,
+    hook_permits: Semaphore,
 }
 
-impl<'p> Driver<'p> {
+impl<'p> RunExecutor<'p> {
     fn new(context: &'p AgentContext, number: u64) -> Self {
-        let [turns, step_turns] = [AT_A_TIME, STEPS_AT_A_TIME].map(Semaphore::new);
-        Self { context, number, other: Mutex::new(Other::Silent(0)), turns, step_turns }
+        let [order_permits, hook_permits] = [VM_CONCURRENCY, HOOK_CONCURRENCY].map(Semaphore::new);
+        Self { context, number, peer_half: Mutex::new(PeerRun::Silent(0)), order_permits, hook_permits }
     }
 
-    fn run<'a>(&self, state: &'a State) -> Option<&'a SiteRun> {
+    fn active_run<'a>(&self, state: &'a State) -> Option<&'a SiteRun> {
         state
             .site
             .runs
             .get(&self.number)
-            .filter(|run| run.ended_at.is_none() && self.context.node.owner.acting().is_some())
+            .filter(|run| run.ended_at.is_none() && self.context.node.owner.active_term().is_some())
     }
 
-    fn interval(&self, run: &SiteRun) -> Duration {
+    fn poll_interval(&self, run: &SiteRun) -> Duration {
         let is_near = |at: u64| at.abs_diff(self.context.node.outside.clock.wall().0) < 30_000;
         let is_busy = run.vms.iter().any(|row| is_near(row.progress.since.0));
         let is_due = is_busy || run.options.start_at.is_some_and(|start| is_near(start.0));
-        scaled(if is_due { CHECK_INTERVAL } else { IDLE_INTERVAL }, INTERVAL_A_VM, run.vms.len())
+        scale_duration(if is_due { CHECK_INTERVAL } else { IDLE_INTERVAL }, INTERVAL_PER_VM, run.vms.len())
     }
 
-    async fn drive(&self) {
+    async fn execute(&self) {
         tokio::select! {
-            () = self.follow_other() => {}
-            () = self.give_orders() => {}
+            () = self.poll_peer() => {}
+            () = self.dispatch_orders() => {}
         }
         // A cancelled run ends immediately, so its `end` hook scripts run afterwards.
         let node = &self.context.node;
         let has_ended = node.state().site.runs.get(&self.number).is_some_and(|run| run.ended_at.is_some());
-        if has_ended && node.state().site.awaits_steps(self.number) && node.owner.acting().is_some() {
-            drop(Box::pin(hook_scripts::run(node, self.number, Moment::End)).await);
+        if has_ended && node.state().site.awaits_steps(self.number) && node.owner.active_term().is_some() {
+            drop(Box::pin(hook_scripts::run_all(node, self.number, Moment::End)).await);
         }
     }
 
     /// Polls the other site's record of the run. Continues while this host is not the leader, because the lease may be
     /// renewed before the order loop notices that it lapsed.
-    async fn follow_other(&self) {
-        let (node, mut heard) = (&self.context.node, Instant::now());
+    async fn poll_peer(&self) {
+        let (node, mut last_reply) = (&self.context.node, Instant::now());
         while let Some(run) = node.state().site.runs.get(&self.number).filter(|run| run.goal.has_two_halves()) {
-            let answer = ask_peer(node, &run.peer, &question::site(SiteRequest::Half(run.token)), DEADLINE).await;
-            *self.other.lock() = match answer {
+            let answer =
+                ask_peer(node, &run.peer, &question::site(SiteRequest::Half(run.token)), REQUEST_TIMEOUT).await;
+            *self.peer_half.lock() = match answer {
                 Ok(SiteAnswer::Half(half)) => {
-                    heard = Instant::now();
-                    half.map_or(Other::Missing, |half| Other::Half(Box::new(half.bounded())))
+                    last_reply = Instant::now();
+                    half.map_or(PeerRun::Missing, |half| PeerRun::Half(Box::new(half.bounded())))
                 }
-                _ => Other::Silent(heard.elapsed().as_millis() as u64),
+                _ => PeerRun::Silent(last_reply.elapsed().as_millis() as u64),
             };
-            sleep(self.interval(run)).await;
+            sleep(self.poll_interval(run)).await;
         }
         std::future::pending().await
     }
 
     /// Computes and executes orders until the run or the leadership ends. VMs proceed independently, one order at a
     /// time.
-    async fn give_orders(&self) {
-        let (mut busy, mut working) = (BTreeSet::new(), FuturesUnordered::new());
+    async fn dispatch_orders(&self) {
+        let (mut busy, mut in_flight) = (BTreeSet::new(), FuturesUnordered::new());
         let mut pause = Duration::ZERO;
         let node = &self.context.node;
-        let has_steps = node.state().level >= feature::HISTORY && !hook_scripts::list(node).await.is_empty();
+        let has_hooks = node.state().level >= feature::HISTORY && !hook_scripts::list(node).await.is_empty();
         loop {
-            let mut look = Box::pin(async move {
+            let mut poll = Box::pin(async move {
                 sleep(pause).await;
                 let state = self.context.node.state();
-                let run = self.run(&state)?;
-                let signs = self.signs(&state, run).await;
-                let orders = self.decide(&state, run, &signs, |situation| situation.orders());
-                let has_steps =
-                    run.arrives && !run.goal.is_restore() && (has_steps || state.site.awaits_steps(self.number));
-                Some((if has_steps { among(&state, self.number, run, orders) } else { orders }, self.interval(run)))
+                let run = self.active_run(&state)?;
+                let signs = self.observe_vms(&state, run).await;
+                let orders = self.decide(&state, run, &signs, |situation| situation.due_actions());
+                let has_hooks =
+                    run.arrives && !run.goal.is_restore() && (has_hooks || state.site.awaits_steps(self.number));
+                Some((
+                    if has_hooks { schedule_hooks(&state, self.number, run, orders) } else { orders },
+                    self.poll_interval(run),
+                ))
             });
             let mut done = Vec::new();
-            let looked = loop {
+            let polled = loop {
                 tokio::select! {
-                    looked = &mut look => break looked,
-                    Some(vm) = working.next() => done.push(vm),
+                    polled = &mut poll => break polled,
+                    Some(vm) = in_flight.next() => done.push(vm),
                 }
             };
-            let Some((orders, interval)) = looked else { return self.announce_end() };
+            let Some((orders, interval)) = polled else { return self.record_end_event() };
             // Skip orders for VMs that were busy during the decision, because those orders may be stale.
-            let has_moved = orders.iter().any(|order| !matches!(order, Order::Steps(_)));
+            let has_progress = orders.iter().any(|order| !matches!(order, RunAction::Steps(_)));
             for order in orders.into_iter().filter(|order| busy.insert(order.vm())) {
-                working.push(Box::pin(self.obey(order)));
+                in_flight.push(Box::pin(self.execute_order(order)));
             }
             busy.retain(|vm| !done.contains(vm));
-            pause =
-                if has_moved { interval.min(scaled(CHECK_INTERVAL, INTERVAL_A_VM, busy.len())) / 4 } else { interval };
+            pause = if has_progress {
+                interval.min(scale_duration(CHECK_INTERVAL, INTERVAL_PER_VM, busy.len())) / 4
+            } else {
+                interval
+            };
         }
     }
 
-    fn announce_end(&self) {
+    fn record_end_event(&self) {
         let (node, state) = (&self.context.node, self.context.node.state());
         if let Some(run) = state.site.runs.get(&self.number).filter(|run| run.ended_at.is_some()) {
-            let status = run_view::status(&state, Some(self.number), run, None);
+            let status = run_view::run_status(&state, Some(self.number), run, None);
             let happening = if status.state == RunState::Failed { Happening::warning } else { Happening::info };
             node.events.record(happening("run_ended", status.summary).with("run", &self.number));
         }
@@ -196,88 +203,96 @@ impl<'p> Driver<'p> {
         state: &State,
         run: &SiteRun,
         signs: &BTreeMap<VmId, Signs>,
-        ask: impl FnOnce(&Situation<'_>) -> T,
+        ask: impl FnOnce(&RunContext<'_>) -> T,
     ) -> T {
-        let (node, other) = (&self.context.node, self.other.lock().clone());
-        let live = member_view::offers(node).into_keys().collect();
+        let (node, other) = (&self.context.node, self.peer_half.lock().clone());
+        let live = member_view::capacity_offers(node).into_keys().collect();
         let (now, minute_ms) = (node.outside.clock.wall(), node.config.testing.minute_ms());
-        ask(&Situation { state, run, signs, other: &other, live: &live, now, minute_ms })
+        ask(&RunContext { state, run, signs, peer_run: &other, live: &live, now, minute_ms })
     }
 
-    async fn signs(&self, state: &State, run: &SiteRun) -> BTreeMap<VmId, Signs> {
-        let (mut by_node, live) = (BTreeMap::<MemberId, Vec<VmId>>::new(), member_view::live(&self.context.node));
+    async fn observe_vms(&self, state: &State, run: &SiteRun) -> BTreeMap<VmId, Signs> {
+        let (mut by_node, live) = (BTreeMap::<MemberId, Vec<VmId>>::new(), member_view::liveness(&self.context.node));
         for row in run.vms.iter().filter(|row| !row.progress.step.is_over()) {
-            let node = node_of(state, run, row).filter(|member| live.get(member) == Some(&true));
+            let node = node_to_query(state, run, row).filter(|member| live.get(member) == Some(&true));
             node.into_iter().for_each(|member| by_node.entry(member).or_default().push(row.vm));
         }
-        let mut asks = Vec::new();
+        let mut requests = Vec::new();
         for (member, vms) in by_node {
-            for vms in vms.chunks(VMS_A_REQUEST).map(<[VmId]>::to_vec) {
-                asks.push(async move {
-                    match ask_node(self.context, member, MemberRequest::Signs(vms.clone()), DEADLINE).await {
+            for vms in vms.chunks(VMS_PER_REQUEST).map(<[VmId]>::to_vec) {
+                requests.push(async move {
+                    match ask_node(self.context, member, MemberRequest::Signs(vms.clone()), REQUEST_TIMEOUT).await {
                         Ok(MemberAnswer::Signs(signs)) => vms.into_iter().zip(signs).collect(),
                         _ => Vec::new(),
                     }
                 });
             }
         }
-        let mut signs = join_all(asks).await.into_iter().flatten().collect();
+        let mut signs = join_all(requests).await.into_iter().flatten().collect();
         confirm_off(&self.context.node, run, &mut signs).await;
         signs
     }
 
     /// Executes an order and handles its failure. Returns the VM that the order applied to, if any.
-    async fn obey(&self, order: Order) -> Option<VmId> {
+    async fn execute_order(&self, order: RunAction) -> Option<VmId> {
         let (vm, state) = (order.vm(), self.context.node.state());
-        let Some(run) = self.run(&state) else { return vm };
+        let Some(run) = self.active_run(&state) else { return vm };
         let row = vm.and_then(|vm| run.row(vm));
-        let turns = if matches!(order, Order::Steps(_)) { &self.step_turns } else { &self.turns };
-        let turn = if vm.is_some() { turns.acquire().await.ok() } else { None };
-        let done = self.carry_out(&state, run, row, order).await;
-        drop(turn);
-        if let Err(refusal) = done {
+        let permits = if matches!(order, RunAction::Steps(_)) { &self.hook_permits } else { &self.order_permits };
+        let permit = if vm.is_some() { permits.acquire().await.ok() } else { None };
+        let result = self.apply_order(&state, run, row, order).await;
+        drop(permit);
+        if let Err(refusal) = result {
             tracing::info!(run = self.number, ?vm, %refusal, "a step of a failover, failback, drill or restore was refused");
             if let Some(row) = row
                 && let Some(order) =
-                    self.decide(&state, run, &BTreeMap::new(), |situation| situation.refused(row, &refusal))
+                    self.decide(&state, run, &BTreeMap::new(), |situation| situation.handle_refusal(row, &refusal))
             {
-                drop(self.carry_out(&state, run, Some(row), order).await);
+                drop(self.apply_order(&state, run, Some(row), order).await);
             }
             sleep(RETRY_PAUSE).await;
         }
         vm
     }
 
-    async fn carry_out(&self, state: &State, run: &SiteRun, row: Option<&RunVm>, order: Order) -> Result<(), Refusal> {
+    async fn apply_order(
+        &self,
+        state: &State,
+        run: &SiteRun,
+        row: Option<&RunVm>,
+        order: RunAction,
+    ) -> Result<(), Refusal> {
         let (node, number) = (&self.context.node, self.number);
         let (row, (progress, step)) = match (order, row) {
-            (Order::Steps(moment), _) => return Box::pin(hook_scripts::run(node, number, moment)).await,
-            (Order::Release, _) => return commit(node, SiteChange::Release(number)).await,
-            (Order::Cancel(why), _) => return commit(node, SiteChange::Cancel(number, why)).await,
-            (Order::End, _) | (_, None) => return commit(node, SiteChange::End(number)).await,
-            (Order::HandOver(vm, to), _) => {
+            (RunAction::Steps(moment), _) => return Box::pin(hook_scripts::run_all(node, number, moment)).await,
+            (RunAction::Release, _) => return commit(node, SiteChange::Release(number)).await,
+            (RunAction::Cancel(why), _) => return commit(node, SiteChange::Cancel(number, why)).await,
+            (RunAction::End, _) | (_, None) => return commit(node, SiteChange::End(number)).await,
+            (RunAction::HandOver(vm, to), _) => {
                 let epoch = state.replicas.get(&vm).map(|replica| replica.epoch).unwrap_or_default();
                 return node.proposer.commit(Command::Handover { vm, epoch, to: Some(to) }).await.map(drop);
             }
-            (Order::Restart(vm, to), _) => {
+            (RunAction::Restart(vm, to), _) => {
                 return Box::pin(crate::site::plan::lost_host::restart(self.context, vm, to)).await;
             }
-            (Order::Advance(_, progress, step), Some(row)) => (row, (*progress, step)),
-            (Order::Start(_), Some(row)) if run.goal == Goal::Rewind => return Box::pin(self.go_back(row)).await,
-            (Order::Start(_), Some(row)) => return commit(node, Box::pin(self.start(state, run, row)).await?).await,
-            (Order::Verify(_), Some(row)) => (row, (self.verify(state, row).await?, None)),
-            (Order::Reroute(vm), Some(_)) => {
+            (RunAction::Advance(_, progress, step), Some(row)) => (row, (*progress, step)),
+            (RunAction::Start(_), Some(row)) if run.goal == Goal::Rewind => return Box::pin(self.rewind_vm(row)).await,
+            (RunAction::Start(_), Some(row)) => {
+                return commit(node, Box::pin(self.prepare_start(state, run, row)).await?).await;
+            }
+            (RunAction::Verify(_), Some(row)) => (row, (self.verify_point(state, row).await?, None)),
+            (RunAction::Reroute(vm), Some(_)) => {
                 return Box::pin(destination::reroute(self.context, vm, &run.peer, true)).await;
             }
-            (Order::Reverse(vm), Some(row)) => {
+            (RunAction::Reverse(vm), Some(row)) => {
                 let promotion = state.vm(vm).promotion;
                 if promotion.is_some_and(|promotion| promotion.order.is_none()) {
                     // Ignore `NotFound`: a home site that was rebuilt has no old copy.
-                    let given_up = resolving::ask_to_give_up(self.context, state, vm).await;
+                    let given_up = resolving::ask_primary_to_yield(self.context, state, vm).await;
                     given_up.or_else(|why| if why.class == Class::NotFound { Ok(()) } else { Err(why) })?;
                     // A site that disabled replication while the VM ran at home has no old copy, and needs a replica.
-                    if run.arrives && !destination::prospect(self.context, state, vm, &run.peer).await?.has_old_copy {
-                        Box::pin(destination::place(self.context, state, vm, &run.peer)).await?;
+                    if run.arrives && !destination::probe_site(self.context, state, vm, &run.peer).await?.has_old_copy {
+                        Box::pin(destination::place_replica(self.context, state, vm, &run.peer)).await?;
                     }
                 }
                 (row, (row.progress.clone(), promotion.map(|promotion| FailoverStep::Reverse { id: promotion.id })))
@@ -287,32 +302,36 @@ impl<'p> Driver<'p> {
         commit(node, SiteChange::Advance { run: number, vm, from, progress, step }).await
     }
 
-    async fn start(&self, state: &State, run: &SiteRun, row: &RunVm) -> Result<SiteChange, Refusal> {
+    async fn prepare_start(&self, state: &State, run: &SiteRun, row: &RunVm) -> Result<SiteChange, Refusal> {
         let (node, vm, is_drill) = (&self.context.node, row.vm, run.goal == Goal::Drill);
-        let replica =
-            failover::source(self.context, state, vm).await.ok_or_else(|| crate::decide::vms::verb::no_replica(vm))?;
+        let replica = failover::source_replica(self.context, state, vm)
+            .await
+            .ok_or_else(|| crate::decide::vms::verb::no_replica_error(vm))?;
         let action = if is_drill { FailoverAction::Test } else { FailoverAction::Unplanned };
-        let chosen = crate::vms::actions::failover::held_point(
+        let chosen = crate::vms::actions::failover::hold_newest_point(
             self.context,
             vm,
             action,
             choices_of(&self.context.node.state(), run).may_run_twice,
         )
         .await;
-        let point = failover::point_of(self.context, state, &replica, run.options.before, chosen).await?;
+        let point = failover::find_point(self.context, state, &replica, run.options.before, chosen).await?;
         // A point that arrived after planning loses less data. Never use a point older than the planned point.
         let planned = row.progress.point.map_or(0, |point| point.sequence);
-        let point =
-            point.filter(|point| point.sequence >= planned).ok_or_else(|| failover::no_point(run.options.before))?;
+        let point = point
+            .filter(|point| point.sequence >= planned)
+            .ok_or_else(|| failover::no_point_error(run.options.before))?;
         let skip_verify = is_drill || run.options.skip_verify;
-        let force = may_go_back(state, run, vm);
+        let force = may_rewind(state, run, vm);
         let request = FailoverRequest { point: Some(point.sequence), skip_verify, force, ..action.into() };
-        let (step, instead) = crate::vms::actions::failover::step_of_run(self.context, vm, &request).await?;
-        let holder = Some(name(state, node.state().replicas.get(&vm).unwrap_or(&replica).holder));
-        let (taken_at, starting) =
-            (Some(dating::instant(state, vm, &point)), row.progress.at(RunStep::Starting, node.outside.clock.wall()));
+        let (step, history_step) = crate::vms::actions::failover::step_for_site_run(self.context, vm, &request).await?;
+        let holder = Some(member_name(state, node.state().replicas.get(&vm).unwrap_or(&replica).holder));
+        let (taken_at, starting) = (
+            Some(dating::capture_time(state, vm, &point)),
+            row.progress.at(RunStep::Starting, node.outside.clock.wall()),
+        );
         let progress = Box::new(Progress { node: holder, taken_at, ..starting });
-        Ok(match instead {
+        Ok(match history_step {
             Some(HistoryStep::Rewind(rewind)) => SiteChange::GoBack(Form, self.number, vm, progress, rewind),
             _ => {
                 SiteChange::Advance { run: self.number, vm, from: row.progress.step, progress, step: Some(step.into()) }
@@ -321,13 +340,14 @@ impl<'p> Driver<'p> {
     }
 
     /// Restores a VM by restarting it from the planned recovery point at this site.
-    async fn go_back(&self, row: &RunVm) -> Result<(), Refusal> {
+    async fn rewind_vm(&self, row: &RunVm) -> Result<(), Refusal> {
         let node = &self.context.node;
-        let planned = row.progress.point.ok_or_else(|| failover::no_point(None))?;
+        let planned = row.progress.point.ok_or_else(|| failover::no_point_error(None))?;
         let rewind =
-            crate::vms::actions::failover::history::rewind(self.context, row.vm, planned.sequence, true).await?;
+            crate::vms::actions::failover::history::prepare_rewind(self.context, row.vm, planned.sequence, true)
+                .await?;
         if rewind.point != planned {
-            return Err(crate::decide::site::way_back::other_content(planned.sequence));
+            return Err(crate::decide::site::way_back::changed_content_error(planned.sequence));
         }
         let note = format!(
             "the VM's previous disks are saved as a branch until you discard them; run `landfall failover status \
@@ -338,19 +358,19 @@ impl<'p> Driver<'p> {
         commit(node, SiteChange::GoBack(Form, self.number, row.vm, Box::new(progress), Box::new(rewind))).await
     }
 
-    async fn verify(&self, state: &State, row: &RunVm) -> Result<Progress, Refusal> {
-        let test = state.vm(row.vm).test.ok_or_else(|| crate::decide::vms::verb::no_failover(row.vm))?;
-        let (begun, wait) = (Instant::now(), WaitSeconds::try_from(WaitSeconds::MAX).ok());
-        let figures = proofs::prove(self.context, row.vm, test.node, test.point.sequence, wait).await?;
+    async fn verify_point(&self, state: &State, row: &RunVm) -> Result<Progress, Refusal> {
+        let test = state.vm(row.vm).test.ok_or_else(|| crate::decide::vms::verb::no_failover_error(row.vm))?;
+        let (started, wait) = (Instant::now(), WaitSeconds::try_from(WaitSeconds::MAX).ok());
+        let result = proofs::verify_on_member(self.context, row.vm, test.node, test.point.sequence, wait).await?;
         let (now, mut progress) = (self.context.node.outside.clock.wall(), row.progress.clone());
-        progress.verified = figures.verified_at.map(|_| (now, begun.elapsed().as_millis() as u64));
-        if let Some(damage) = figures.damage {
+        progress.verified = result.verified_at.map(|_| (now, started.elapsed().as_millis() as u64));
+        if let Some(damage) = result.damage {
             let damaged =
                 Refusal::new(Class::Failed, codes::DAMAGED, format!("the VM's recovery point is damaged: {damage}"));
             progress.fault = Some(
                 damaged.remedy(format!("run `landfall point list {}` to see which recovery points are intact", row.vm)),
             );
         }
-        Ok(progress.at(last_step(&progress), now))
+        Ok(progress.at(terminal_step(&progress), now))
     }
 }

@@ -19,37 +19,37 @@ use crate::node::blocking::blocking;
 use crate::node::{Node, member_view};
 use crate::site::{ask_node, commit, minutes};
 use crate::vms::context::AgentContext;
-use crate::vms::status::census::name;
+use crate::vms::status::census::member_name;
 
 /// Time limit for one hook script, in minutes.
-const LIMIT_MINUTES: u64 = 5;
+const SCRIPT_TIMEOUT_MINUTES: u64 = 5;
 /// How long a host may take to list its hook scripts.
-const DEADLINE: Duration = Duration::from_secs(2);
+const LIST_TIMEOUT: Duration = Duration::from_secs(2);
 /// Pause before retrying a script when the VM service did not answer.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 /// Lists the hook scripts installed on this host.
 pub(in crate::site) async fn list(node: &Node) -> Vec<StepFile> {
-    let Some(folder) = node.vms.steps.clone() else { return Vec::new() };
+    let Some(folder) = node.vms.hooks_dir.clone() else { return Vec::new() };
     blocking(move || Ok(landfall_vm::steps::list(&folder))).await.unwrap_or_default()
 }
 
 /// Runs all hook scripts for `moment` in sequence. If this host dies before the commit, the next leader runs them
 /// again.
-pub(in crate::site) async fn run(node: &Node, number: u64, moment: Moment) -> Result<(), Refusal> {
+pub(in crate::site) async fn run_all(node: &Node, number: u64, moment: Moment) -> Result<(), Refusal> {
     let state = node.state();
     let Some(run) = state.site.runs.get(&number).filter(|_| !state.site.has_stepped(number, moment)) else {
         return Ok(());
     };
-    let arguments = [moment.word(), run_view::noun(run.goal)].map(str::to_owned);
-    let input = format!("{}\n", steps::input(&state, number, run, moment));
+    let arguments = [moment.word(), run_view::goal_noun(run.goal)].map(str::to_owned);
+    let input = format!("{}\n", steps::hook_input(&state, number, run, moment));
     let (files, mut outcomes) = (list(node).await, Vec::new());
-    let share = StepOutcome::OUTPUT_MAX / files.len().max(1);
+    let output_limit = StepOutcome::OUTPUT_MAX / files.len().max(1);
     for StepFile { name, .. } in files {
-        let limit = minutes(node, LIMIT_MINUTES);
+        let limit = minutes(node, SCRIPT_TIMEOUT_MINUTES);
         let mut outcome =
-            call(node, StepCall { name, arguments: arguments.clone(), input: input.clone(), limit }).await;
-        outcome.shorten(share);
+            run_script(node, StepCall { name, arguments: arguments.clone(), input: input.clone(), limit }).await;
+        outcome.shorten(output_limit);
         if let Some(fault) = outcome.fault(moment) {
             node.events.record(Happening::warning("step_failed", fault.message).with("run", &number));
         }
@@ -59,15 +59,20 @@ pub(in crate::site) async fn run(node: &Node, number: u64, moment: Moment) -> Re
 }
 
 /// Runs one hook script. Retries for up to a minute while the VM service is unavailable, as during a restart.
-async fn call(node: &Node, call: StepCall) -> StepOutcome {
-    let begun = Instant::now();
+async fn run_script(node: &Node, call: StepCall) -> StepOutcome {
+    let started = Instant::now();
     loop {
         match async { node.vms.service()?.run_step(&call).await }.await {
             Ok(outcome) => return outcome,
-            Err(refusal) if refusal.is_retryable() && begun.elapsed() < minutes(node, 1) => sleep(RETRY_PAUSE).await,
+            Err(refusal) if refusal.is_retryable() && started.elapsed() < minutes(node, 1) => sleep(RETRY_PAUSE).await,
             Err(Refusal { message, remedy, .. }) => {
                 let output = format!("{message}: {}", remedy.unwrap_or_default());
-                return StepOutcome { name: call.name, code: None, millis: begun.elapsed().as_millis() as u64, output };
+                return StepOutcome {
+                    name: call.name,
+                    code: None,
+                    millis: started.elapsed().as_millis() as u64,
+                    output,
+                };
             }
         }
     }
@@ -76,15 +81,17 @@ async fn call(node: &Node, call: StepCall) -> StepOutcome {
 /// Returns `doctor` findings about the hook scripts of the hosts that could become the leader.
 pub async fn findings(context: &AgentContext) -> Vec<Finding> {
     let state = context.node.state();
-    let is_asked = |member: MemberId| {
+    let should_query = |member: MemberId| {
         (member == context.node.me || state.level >= feature::HISTORY)
             && state.members.get(&member).is_some_and(|member| !member.witness)
     };
-    let of = async |member: MemberId| match ask_node(context, member, MemberRequest::Steps(Form), DEADLINE).await {
-        Ok(MemberAnswer::Steps(_, steps)) => Some((name(&state, member), steps)),
-        _ => None,
-    };
-    let live = member_view::live(&context.node).into_iter().filter(|(member, is_live)| *is_live && is_asked(*member));
-    let asked: Vec<_> = live.map(|(member, _)| of(member)).collect();
-    steps::findings(&state, &Vec::from_iter(join_all(asked).await.into_iter().flatten()))
+    let query_host =
+        async |member: MemberId| match ask_node(context, member, MemberRequest::Steps(Form), LIST_TIMEOUT).await {
+            Ok(MemberAnswer::Steps(_, steps)) => Some((member_name(&state, member), steps)),
+            _ => None,
+        };
+    let live =
+        member_view::liveness(&context.node).into_iter().filter(|(member, is_live)| *is_live && should_query(*member));
+    let requests: Vec<_> = live.map(|(member, _)| query_host(member)).collect();
+    steps::findings(&state, &Vec::from_iter(join_all(requests).await.into_iter().flatten()))
 }

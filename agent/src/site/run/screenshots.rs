@@ -16,34 +16,35 @@ use crate::site::ask_node;
 use crate::vms::context::AgentContext;
 
 /// Size limit for all screenshots on a host. The oldest runs are pruned first.
-const ALL_MAX: u64 = 256 << 20;
+const TOTAL_BYTES_MAX: u64 = 256 << 20;
 /// Size limit for one screenshot in a report, since the guest controls what its screen shows.
-const ONE_MAX: usize = 2 << 20;
+const SCREENSHOT_BYTES_MAX: usize = 2 << 20;
 /// Maximum number of screenshot bytes in one reply.
-const PART: usize = 48 << 10;
+const CHUNK_BYTES: usize = 48 << 10;
 /// Timeout for fetching one chunk of a screenshot.
-const DEADLINE: Duration = Duration::from_secs(2);
+const CHUNK_TIMEOUT: Duration = Duration::from_secs(2);
 
-fn file(node: &Node, run: PromotionId, vm: VmId) -> PathBuf {
+fn screenshot_path(node: &Node, run: PromotionId, vm: VmId) -> PathBuf {
     node.config.data_dir.join("screens").join(run.to_string()).join(format!("{vm}.png"))
 }
 
 /// Takes a screenshot of `vm`, which runs under the ID `running`. Saves nothing if the VM has no video device.
-pub(in crate::site) async fn take(node: &Node, run: PromotionId, vm: VmId, running: VmId) {
-    let file = file(node, run, vm);
+pub(in crate::site) async fn capture(node: &Node, run: PromotionId, vm: VmId, running: VmId) {
+    let file = screenshot_path(node, run, vm);
     let folder = file.parent().map(Path::to_owned).unwrap_or_default();
-    let made =
-        blocking(move || Ok(folder.exists() || make_room(&folder).and_then(|()| fs::create_dir_all(&folder)).is_ok()))
-            .await;
-    if let (Ok(true), Ok(service)) = (made, node.vms.service()) {
+    let has_dir = blocking(move || {
+        Ok(folder.exists() || prune_old_runs(&folder).and_then(|()| fs::create_dir_all(&folder)).is_ok())
+    })
+    .await;
+    if let (Ok(true), Ok(service)) = (has_dir, node.vms.service()) {
         drop(service.guest(running, &GuestQuestion { screenshot: Some(file), ..GuestQuestion::default() }).await);
     }
 }
 
 /// Deletes the oldest run directories next to `new_dir` until the rest fit into the size limit.
-fn make_room(new: &Path) -> std::io::Result<()> {
+fn prune_old_runs(new_dir: &Path) -> std::io::Result<()> {
     let entries = |folder: &Path| fs::read_dir(folder).into_iter().flatten().flatten();
-    let mut runs: Vec<_> = entries(new.parent().unwrap_or(new))
+    let mut runs: Vec<_> = entries(new_dir.parent().unwrap_or(new_dir))
         .filter_map(|run| Some((run.metadata().ok()?.modified().ok()?, run.path())))
         .collect();
     runs.sort();
@@ -51,7 +52,7 @@ fn make_room(new: &Path) -> std::io::Result<()> {
     for (_, folder) in runs.iter().rev() {
         bytes +=
             entries(folder).filter_map(|file| file.metadata().ok()).map(|file| file.len()).sum::<u64>() + (64 << 10);
-        if bytes > ALL_MAX {
+        if bytes > TOTAL_BYTES_MAX {
             fs::remove_dir_all(folder)?;
         }
     }
@@ -59,21 +60,30 @@ fn make_room(new: &Path) -> std::io::Result<()> {
 }
 
 /// Reads a chunk of a local screenshot. Returns no bytes past the end, or if there is no screenshot.
-pub(in crate::site) async fn part(node: &Node, run: PromotionId, vm: VmId, offset: u64) -> Result<Vec<u8>, Refusal> {
-    let file = file(node, run, vm);
-    blocking(move || Ok(fs::read(file).unwrap_or_default().into_iter().skip(offset as usize).take(PART).collect()))
-        .await
+pub(in crate::site) async fn read_chunk(
+    node: &Node,
+    run: PromotionId,
+    vm: VmId,
+    offset: u64,
+) -> Result<Vec<u8>, Refusal> {
+    let file = screenshot_path(node, run, vm);
+    blocking(move || {
+        Ok(fs::read(file).unwrap_or_default().into_iter().skip(offset as usize).take(CHUNK_BYTES).collect())
+    })
+    .await
 }
 
 /// Fetches a VM's screenshot from its host. Returns `None` if it is missing or too large, or the host is unreachable.
 pub async fn fetch(context: &AgentContext, run: &SiteRun, row: &RunVm) -> Option<Vec<u8>> {
     let member = context.node.state().member_named(row.progress.node.as_ref().filter(|_| run.arrives)?)?.id;
     let mut png = Vec::new();
-    while png.len() < ONE_MAX {
-        let asked = MemberRequest::Screenshot { run: run.token, vm: row.vm, offset: png.len() as u64 };
-        let MemberAnswer::Bytes(part) = ask_node(context, member, asked, DEADLINE).await.ok()? else { return None };
-        png.extend(&part);
-        if part.len() < PART {
+    while png.len() < SCREENSHOT_BYTES_MAX {
+        let request = MemberRequest::Screenshot { run: run.token, vm: row.vm, offset: png.len() as u64 };
+        let MemberAnswer::Bytes(chunk) = ask_node(context, member, request, CHUNK_TIMEOUT).await.ok()? else {
+            return None;
+        };
+        png.extend(&chunk);
+        if chunk.len() < CHUNK_BYTES {
             return Some(png).filter(|png| !png.is_empty());
         }
     }

@@ -16,10 +16,10 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::screenshots;
 use crate::codes;
-use crate::decide::failover::network::planned;
-use crate::decide::failover::paused;
-use crate::decide::site::run::node_of;
-use crate::failover::test_vm;
+use crate::decide::failover::network::plan_for_replica;
+use crate::decide::failover::paused_error;
+use crate::decide::site::run::node_to_query;
+use crate::failover::test_vm_id;
 use crate::node::watched::BootingGuest;
 use crate::node::{Node, vm_locations};
 use crate::send::source::left_out;
@@ -30,56 +30,56 @@ use crate::vms::context::AgentContext;
 const NOTES_DEADLINE: Duration = Duration::from_secs(5);
 
 /// How often a booting guest is probed.
-const ASK_INTERVAL: Duration = Duration::from_secs(1);
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// The ports probed to detect a boot if no port is configured and no guest agent answers.
-const USUAL_PORTS: [u16; 5] = [22, 80, 443, 445, 3389];
+const DEFAULT_PROBE_PORTS: [u16; 5] = [22, 80, 443, 445, 3389];
 
 /// Returns the ID under which the row's VM runs: the test copy's ID in a drill, otherwise the VM's own.
 fn running_vm(run: &SiteRun, row: &RunVm) -> VmId {
-    row.progress.failover.filter(|_| run.goal == Goal::Drill).map_or(row.vm, test_vm)
+    row.progress.failover.filter(|_| run.goal == Goal::Drill).map_or(row.vm, test_vm_id)
 }
 
 /// Returns the power state, replication progress and errors of `vm` on this host, for the VM's active run.
-pub(in crate::site) fn of(context: &AgentContext, vm: VmId) -> Signs {
+pub(in crate::site) fn observe_vm(context: &AgentContext, vm: VmId) -> Signs {
     let state = context.node.state();
     let Some((run, row)) = state.site.run_of(vm) else { return Signs::default() };
-    let figures = context.node.runs.lock().get(&vm).cloned().unwrap_or_default();
+    let task = context.node.failover_progress.lock().get(&vm).cloned().unwrap_or_default();
     let is_outbound = state.outbound(vm).is_some();
-    let sender = if is_outbound { context.senders.any_figures(vm) } else { context.senders.figures(vm) };
-    let runs = |report: &landfall_vm::service::VmReport| {
+    let sender = if is_outbound { context.senders.sender_status(vm) } else { context.senders.peer_sender_status(vm) };
+    let is_running = |report: &landfall_vm::service::VmReport| {
         report.vm.id == running_vm(run, row)
             && report.state == VmState::Running
             && (run.arrives || !planted::is(Bug::MovedVmStaysOff))
     };
-    let BootingGuest { signs: guest, unaddressed, unplugged } =
-        row.progress.failover.and_then(|id| context.watch.lock().guests.get(&id).cloned()).unwrap_or_default();
+    let BootingGuest { signs: guest, address_error: unaddressed, adapter_warning: unplugged } =
+        row.progress.failover.and_then(|id| context.monitor.lock().guests.get(&id).cloned()).unwrap_or_default();
     let is_about_to_stop = !run.arrives && row.progress.step == RunStep::Prepared;
     let may_start_again = is_about_to_stop && !context.failover.local.has_unlocked(vm);
     // A VM that Landfall shut down and has yet to restart counts as running, so that this run starts it.
-    let is_owed = row.progress.step == RunStep::Prepared && state.site.debts.contains(&vm);
-    let running = context.node.vms.vms().map(|reports| is_owed || reports.iter().any(runs));
+    let has_pending_start = row.progress.step == RunStep::Prepared && state.site.debts.contains(&vm);
+    let running = context.node.vms.vms().map(|reports| has_pending_start || reports.iter().any(is_running));
     let has_point = sender.as_ref().is_some_and(|sender| sender.acknowledged.is_some());
     let sending = state.sending(vm).filter(|_| is_outbound || state.primaries.contains(&vm));
     let leaving = sending.as_ref().filter(|_| !run.arrives);
     let left_out = sender.as_ref().and_then(|sender| sender.reading.0.left_out.as_ref());
-    let left_out = leaving.zip(left_out).map(|(primary, reason)| left_out::obstacle(primary, reason));
-    let not_sending = leaving.and_then(paused).or(left_out).or(sender.and_then(|sender| sender.fault));
-    let home = context.failover.failbacks.home_signs(vm);
+    let left_out = leaving.zip(left_out).map(|(primary, reason)| left_out::move_blocked_error(primary, reason));
+    let send_error = leaving.and_then(paused_error).or(left_out).or(sender.and_then(|sender| sender.fault));
+    let home = context.failover.failbacks.write_status(vm);
     let waits_for_backlog =
         !run.arrives && row.progress.step < RunStep::Stopping && (is_outbound || run.goal == Goal::Move) && has_point;
-    let not_sending = not_sending.or_else(|| context.senders.backlog(vm).filter(|_| waits_for_backlog));
+    let send_error = send_error.or_else(|| context.senders.backlog_error(vm).filter(|_| waits_for_backlog));
     Signs {
-        step: figures.step,
+        step: task.step,
         running: running.filter(|running| *running || !may_start_again),
         is_sent: landfall_store::internal::serves_disks(&state, vm)
-            || (has_point && not_sending.is_none() && context.senders.backlog(vm).is_none()),
+            || (has_point && send_error.is_none() && context.senders.backlog_error(vm).is_none()),
         // Ignore sender errors in a restore, which waits for the sender and reports delays itself.
         fault: unaddressed
             .or(home.fault.clone())
-            .or(figures.fault)
-            .or(not_sending.filter(|_| run.goal != Goal::Restore))
+            .or(task.fault)
+            .or(send_error.filter(|_| run.goal != Goal::Restore))
             .or_else(|| {
-                service_down(&context.node)
+                service_down_error(&context.node)
                     .filter(|_| state.inbound_step(vm).is_some_and(|step| step < RunStep::Stopping))
             }),
         guest,
@@ -89,9 +89,9 @@ pub(in crate::site) fn of(context: &AgentContext, vm: VmId) -> Signs {
 }
 
 /// Returns an error if the VM service is down, since the host then cannot stop an old copy or check its images for use.
-fn service_down(node: &Node) -> Option<Refusal> {
+fn service_down_error(node: &Node) -> Option<Refusal> {
     node.vms.vms().is_none().then(|| {
-        let host = crate::vms::status::census::name(&node.state(), node.me);
+        let host = crate::vms::status::census::member_name(&node.state(), node.me);
         Refusal::new(
             Class::Unreachable,
             codes::VM_SERVICE_UNREACHABLE,
@@ -110,17 +110,17 @@ pub(in crate::site) async fn confirm_off(node: &Node, run: &SiteRun, signs: &mut
         _ => false,
     };
     let seems_off = |vm: &VmId| signs.get(vm).is_some_and(|signs| signs.running == Some(false));
-    let doubtful: Vec<VmId> = run.vms.iter().filter(would_stay_off).map(|row| row.vm).filter(seems_off).collect();
-    if run.arrives || doubtful.is_empty() || planted::is(Bug::MovedVmStaysOff) {
+    let unconfirmed: Vec<VmId> = run.vms.iter().filter(would_stay_off).map(|row| row.vm).filter(seems_off).collect();
+    if run.arrives || unconfirmed.is_empty() || planted::is(Bug::MovedVmStaysOff) {
         return;
     }
-    let round = vm_locations::recent(node, Duration::ZERO).await;
-    for vm in doubtful.into_iter().filter(|vm| !round.of(*vm).runs_on.is_empty()) {
+    let locations = vm_locations::recent_survey(node, Duration::ZERO).await;
+    for vm in unconfirmed.into_iter().filter(|vm| !locations.locate(*vm).runs_on.is_empty()) {
         signs.entry(vm).and_modify(|signs| signs.running = Some(true));
     }
 }
 
-fn of_agent(guest: &Guest) -> GuestSigns {
+fn guest_agent_status(guest: &Guest) -> GuestSigns {
     match guest.system.as_deref() {
         Some("") => GuestSigns::Answers("guest agent".to_owned()),
         Some(system) => GuestSigns::Answers(format!("guest agent: {system}")),
@@ -130,41 +130,41 @@ fn of_agent(guest: &Guest) -> GuestSigns {
 }
 
 /// Queries the guest agent in the test failover of `vm`. The test VM has no network, so no ports are probed.
-pub(in crate::site) async fn of_test(context: &AgentContext, vm: VmId) -> Result<GuestSigns, Refusal> {
+pub(in crate::site) async fn probe_test_vm(context: &AgentContext, vm: VmId) -> Result<GuestSigns, Refusal> {
     let id = context
         .node
         .state()
         .vm(vm)
         .test
         .map(|test| test.id)
-        .ok_or_else(|| crate::decide::vms::verb::no_failover(vm))?;
-    Ok(of_agent(&context.node.vms.service()?.guest(test_vm(id), &GuestQuestion::default()).await?))
+        .ok_or_else(|| crate::decide::vms::verb::no_failover_error(vm))?;
+    Ok(guest_agent_status(&context.node.vms.service()?.guest(test_vm_id(id), &GuestQuestion::default()).await?))
 }
 
 /// Returns the failover ID and VM ID of each VM that is booting on this host as part of a run.
-fn booting(state: &State, context: &AgentContext) -> Vec<(PromotionId, VmId)> {
+fn booting_vms(state: &State, context: &AgentContext) -> Vec<(PromotionId, VmId)> {
     let rows = state
         .site
         .active()
         .filter(|(_, run)| run.arrives)
         .flat_map(|(_, run)| run.vms.iter().map(move |row| (run, row)));
-    let here = rows.filter(|(run, row)| {
-        row.progress.step == RunStep::Booting && node_of(state, run, row) == Some(context.node.me)
+    let local = rows.filter(|(run, row)| {
+        row.progress.step == RunStep::Booting && node_to_query(state, run, row) == Some(context.node.me)
     });
-    here.filter_map(|(_, row)| Some((row.progress.failover?, row.vm))).collect()
+    local.filter_map(|(_, row)| Some((row.progress.failover?, row.vm))).collect()
 }
 
 /// Spawns a probing task for each VM that boots on this host as part of a run.
-pub(in crate::site) async fn ask_guests(context: &AgentContext) {
+pub(in crate::site) async fn watch_booting_vms(context: &AgentContext) {
     let mut states = context.node.consensus.watch_state();
-    let is_new = |(id, _): &(PromotionId, VmId)| !context.watch.lock().guests.contains_key(id);
-    while states.wait_for(|state| booting(state, context).iter().any(is_new)).await.is_ok() {
-        for (id, vm) in booting(&context.node.state(), context).into_iter().filter(is_new) {
-            context.watch.lock().guests.insert(id, BootingGuest::default());
-            let own = context.clone();
+    let is_new = |(id, _): &(PromotionId, VmId)| !context.monitor.lock().guests.contains_key(id);
+    while states.wait_for(|state| booting_vms(state, context).iter().any(is_new)).await.is_ok() {
+        for (id, vm) in booting_vms(&context.node.state(), context).into_iter().filter(is_new) {
+            context.monitor.lock().guests.insert(id, BootingGuest::default());
+            let task_context = context.clone();
             context.node.tasks.spawn(async move {
-                follow(&own, id, vm).await;
-                own.watch.lock().guests.remove(&id);
+                monitor_boot(&task_context, id, vm).await;
+                task_context.monitor.lock().guests.remove(&id);
             });
         }
     }
@@ -177,35 +177,39 @@ async fn find_unplugged_adapter(node: &Node, vm: VmId) -> Option<String> {
     Some(format!("{}; run `landfall doctor` for the fix", note.message))
 }
 
-async fn follow(context: &AgentContext, id: PromotionId, vm: VmId) {
+async fn monitor_boot(context: &AgentContext, id: PromotionId, vm: VmId) {
     let node = &context.node;
 
-    let mut pictured = None::<Instant>;
+    let mut screenshot_at = None::<Instant>;
     let mut open_since = None;
     let mut has_answered = false;
     loop {
         let state = node.state();
-        let is_it =
+        let is_booting =
             |(_, row): &(&SiteRun, &RunVm)| row.progress.step == RunStep::Booting && row.progress.failover == Some(id);
-        let Some((run, row)) = state.site.run_of(vm).filter(is_it) else { return };
-        if let Some(signs) = ask(context, &state, (run, row), &mut open_since, has_answered).await {
-            let (signs, unaddressed) = with_addresses(context, running_vm(run, row), signs, &mut open_since).await;
+        let Some((run, row)) = state.site.run_of(vm).filter(is_booting) else { return };
+        if let Some(signs) = probe_guest(context, &state, (run, row), &mut open_since, has_answered).await {
+            let (signs, unaddressed) = assign_addresses(context, running_vm(run, row), signs, &mut open_since).await;
             has_answered = matches!(signs, GuestSigns::Answers(_));
             // Take the screenshot before reporting the boot, because the run may then stop the VM.
-            if has_answered || pictured.is_none_or(|at| at.elapsed() >= minutes(node, 1) / 2) {
-                screenshots::take(node, run.token, vm, running_vm(run, row)).await;
-                pictured = Some(Instant::now());
+            if has_answered || screenshot_at.is_none_or(|at| at.elapsed() >= minutes(node, 1) / 2) {
+                screenshots::capture(node, run.token, vm, running_vm(run, row)).await;
+                screenshot_at = Some(Instant::now());
             }
             let unplugged = find_unplugged_adapter(node, vm).await;
-            context.watch.lock().guests.insert(id, BootingGuest { signs, unaddressed, unplugged });
+            context
+                .monitor
+                .lock()
+                .guests
+                .insert(id, BootingGuest { signs, address_error: unaddressed, adapter_warning: unplugged });
         }
-        sleep(ASK_INTERVAL).await;
+        sleep(PROBE_INTERVAL).await;
     }
 }
 
 /// Assigns the guest's failover IP addresses, and reports the guest as not ready until it has them. Also returns the
 /// error if the assignment failed.
-async fn with_addresses(
+async fn assign_addresses(
     context: &AgentContext,
     vm: VmId,
     signs: GuestSigns,
@@ -232,7 +236,7 @@ async fn with_addresses(
 }
 
 /// Probes the guest once, through its ports or guest agent. `open_since` records when a port was first found open.
-async fn ask(
+async fn probe_guest(
     context: &AgentContext,
     state: &State,
     (run, row): (&SiteRun, &RunVm),
@@ -245,12 +249,12 @@ async fn ask(
         return Some(GuestSigns::of_port(port, open.is_some()));
     }
     let port = row.boot.port.filter(|_| run.goal != Goal::Drill);
-    let asked = GuestQuestion { port, expected: expected(state, row.vm), ..GuestQuestion::default() };
-    let guest = service.guest(running_vm(run, row), &asked).await.ok()?;
+    let request = GuestQuestion { port, expected: expected_addresses(state, row.vm), ..GuestQuestion::default() };
+    let guest = service.guest(running_vm(run, row), &request).await.ok()?;
     if let Some((port, is_open)) = port.zip(guest.is_open) {
         return Some(GuestSigns::of_port(port, is_open));
     }
-    Some(match (of_agent(&guest), probe(&USUAL_PORTS)) {
+    Some(match (guest_agent_status(&guest), probe(&DEFAULT_PROBE_PORTS)) {
         (agent @ GuestSigns::Answers(_), _) => agent,
         // Wait up to a minute for the guest agent, which gives more detail but usually starts after the ports open.
         (_, Some(Some(port)))
@@ -266,10 +270,10 @@ async fn ask(
 
 /// Returns the IPv4 addresses that the VM may have here: its failover addresses and those last seen at the primary
 /// site.
-fn expected(state: &State, vm: VmId) -> Vec<std::net::Ipv4Addr> {
-    let plans = state.replicas.get(&vm).map(|replica| planned(state, replica)).unwrap_or_default();
-    let given = plans.iter().flat_map(|plan| plan.brought_up().network.addresses);
-    let given = given.filter_map(|host| if let IpAddr::V4(address) = host.ip() { Some(address) } else { None });
+fn expected_addresses(state: &State, vm: VmId) -> Vec<std::net::Ipv4Addr> {
+    let plans = state.replicas.get(&vm).map(|replica| plan_for_replica(state, replica)).unwrap_or_default();
+    let assigned = plans.iter().flat_map(|plan| plan.planned_adapter().network.addresses);
+    let assigned = assigned.filter_map(|host| if let IpAddr::V4(address) = host.ip() { Some(address) } else { None });
     let seen = state.site.plans.get(&vm).into_iter().flat_map(|plan| &plan.profile.adapters);
-    given.chain(seen.flat_map(|adapter| adapter.addresses.clone())).collect()
+    assigned.chain(seen.flat_map(|adapter| adapter.addresses.clone())).collect()
 }

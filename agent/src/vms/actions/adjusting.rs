@@ -11,25 +11,25 @@ use landfall_proto::model::{Command, SiteChange};
 use landfall_proto::{Class, Refusal, feature};
 use landfall_vm::launching::is_disk_of_guest;
 
-use super::pausing::{record_event, sending};
+use super::pausing::{record_event, sending_record};
 use crate::codes;
-use crate::node::levels::{check_frequency, known_everywhere};
+use crate::node::levels::{check_frequency, require_level};
 use crate::vms::context::AgentContext;
-use crate::vms::status::census::census;
+use crate::vms::status::census::collect_inventory;
 use crate::vms::status::show;
 
 /// Changes a VM's replication interval, number of recovery points or bandwidth limit.
 ///
 /// The replica site is updated first, so that a rejection changes nothing locally. If the local commit then fails,
 /// repeating the command completes the change.
-pub async fn set(context: &AgentContext, vm: &VmSelector, request: VmSet) -> Result<VmDetail, Refusal> {
+pub async fn set_options(context: &AgentContext, vm: &VmSelector, request: VmSet) -> Result<VmDetail, Refusal> {
     let VmSet { frequency_seconds, recovery_points, limit } = request;
     if frequency_seconds.is_none() && recovery_points.is_none() && limit.is_none() {
         return Err(Refusal::new(Class::Usage, codes::NOTHING_TO_SET, "no setting to change was specified")
             .field("limit")
             .remedy("specify --limit, --frequency, --recovery-points, --order or --port"));
     }
-    let primary = sending(context, vm).await?;
+    let primary = sending_record(context, vm).await?;
     let id = primary.vm.id;
     let state = context.node.state();
     let frequency = frequency_seconds.unwrap_or(primary.frequency);
@@ -56,11 +56,11 @@ pub async fn select_disks(
     vm: &VmSelector,
     request: DiskSelection,
 ) -> Result<VmDetail, Refusal> {
-    known_everywhere(&context.node, "changing the excluded disks", feature::DISK_EXCLUSION)?;
-    let primary = sending(context, vm).await?;
+    require_level(&context.node, "changing the excluded disks", feature::DISK_EXCLUSION)?;
+    let primary = sending_record(context, vm).await?;
     let id = primary.vm.id;
     // Use the host's own report, since only that includes a new disk that cannot be replicated.
-    let spec = census(&context.node).await.local.remove(&id).map_or(primary.vm, |(_, local)| local.vm);
+    let spec = collect_inventory(&context.node).await.vms.remove(&id).map_or(primary.vm, |(_, local)| local.vm);
     let disks: Vec<_> =
         spec.disks.into_iter().map(|disk| disk.target).filter(|disk| is_disk_of_guest(disk.as_str())).collect();
     let names = disks.iter().map(DiskTarget::as_str).collect::<Vec<_>>().join(", ");
@@ -70,8 +70,8 @@ pub async fn select_disks(
     {
         return Err(Refusal::invalid("disk", unknown.as_str(), &format!("the VM's disks are: {names}")));
     }
-    if let Some(both) = request.exclude.iter().find(|disk| request.include.contains(disk)) {
-        return Err(Refusal::invalid("disk", both.as_str(), "either exclude the disk or include it"));
+    if let Some(conflict) = request.exclude.iter().find(|disk| request.include.contains(disk)) {
+        return Err(Refusal::invalid("disk", conflict.as_str(), "either exclude the disk or include it"));
     }
     excluded.extend(request.exclude);
     excluded.retain(|disk| !request.include.contains(disk));

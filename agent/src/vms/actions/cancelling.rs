@@ -5,11 +5,11 @@ use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 
 use crate::codes;
-use crate::decide::vms::next_step::without_host;
-use crate::decide::vms::verb::no_failover;
+use crate::decide::vms::next_step::lost_host_remedy;
+use crate::decide::vms::verb::no_failover_error;
 use crate::vms::actions::lost_runs::is_lost_and_off;
 use crate::vms::context::AgentContext;
-use crate::vms::status::census::{figures, name};
+use crate::vms::status::census::{fetch_vm_stats, member_name};
 use landfall_api::shapes::failover::FailoverPlan;
 
 /// Adds the cancellation's steps and warnings to `plan`. `force` proceeds without the VM's host, and is rejected if
@@ -21,7 +21,7 @@ pub(crate) async fn prepare(
     force: bool,
     plan: &mut FailoverPlan,
 ) -> Result<(), Refusal> {
-    let refused = |code: &str, message: String| Refusal::new(Class::Refused, code, message).field("force");
+    let force_error = |code: &str, message: String| Refusal::new(Class::Refused, code, message).field("force");
     if state.vm(vm).departure.is_some() {
         if force {
             let message = format!(
@@ -30,7 +30,7 @@ pub(crate) async fn prepare(
                 plan.name
             );
             return Err(
-                refused(codes::NOT_HERE, message).remedy("run the command without --force, or at the other site")
+                force_error(codes::NOT_HERE, message).remedy("run the command without --force, or at the other site")
             );
         }
         plan.steps.push(
@@ -39,31 +39,31 @@ pub(crate) async fn prepare(
         );
         return Ok(());
     }
-    let promotion = state.vm(vm).promotion.ok_or_else(|| no_failover(vm))?;
-    let node = name(state, promotion.holder);
-    let answers = figures(context, promotion.holder, vm).await.is_some();
+    let promotion = state.vm(vm).promotion.ok_or_else(|| no_failover_error(vm))?;
+    let node = member_name(state, promotion.holder);
+    let is_reachable = fetch_vm_stats(context, promotion.holder, vm).await.is_some();
     plan.node = Some(node.clone());
     if !force {
         plan.steps.push(
             "stop the VM, save what it wrote since the failover as a branch for a week, and resume replication"
                 .to_owned(),
         );
-        if !answers {
-            let back_or_gone = without_host(state, vm);
+        if !is_reachable {
+            let remedy = lost_host_remedy(state, vm);
             plan.warnings.push(format!(
                 "the VM's host {node} does not answer, so the failover will not be cancelled until that host is \
-                 back; {back_or_gone}"
+                 back; {remedy}"
             ));
         }
         return Ok(());
     }
-    if answers && !is_lost_and_off(context, state, vm).await {
+    if is_reachable && !is_lost_and_off(context, state, vm).await {
         let message = format!("--force is only for a lost host, but {node}, which runs {}, is reachable", plan.name);
-        return Err(refused(codes::NODE_ANSWERS, message)
+        return Err(force_error(codes::NODE_ANSWERS, message)
             .remedy("repeat the command without --force, so that the host stops the VM"));
     }
     plan.steps.push(format!("discard everything that the VM wrote on {node} since the failover"));
-    if state.first_own_point(vm).is_some() && state.replicas.get(&vm).is_some_and(|one| one.in_sync.len() > 1) {
+    if state.first_own_point(vm).is_some() && state.replicas.get(&vm).is_some_and(|replica| replica.in_sync.len() > 1) {
         plan.warnings.push(format!(
             "to restart the VM on another host and keep what it wrote, run `landfall site failover \
                  --lost-host {node}` instead"
@@ -71,7 +71,7 @@ pub(crate) async fn prepare(
     }
     plan.steps
         .push("continue with another copy of the replica; if there is none, get a new one from the primary".to_owned());
-    if !answers {
+    if !is_reachable {
         plan.warnings.push(format!(
             "make sure that {node} is powered off and stays off; otherwise the VM may end up running on two \
              hosts at once (split brain)"

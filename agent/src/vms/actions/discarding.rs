@@ -13,7 +13,7 @@ use landfall_store::internal::last_images;
 use crate::codes;
 use crate::node::question;
 use crate::vms::context::AgentContext;
-use crate::vms::status::census::name;
+use crate::vms::status::census::member_name;
 
 /// How long a node may take to look for a branch.
 const CHECK_DEADLINE: Duration = Duration::from_millis(1_500);
@@ -27,8 +27,8 @@ pub(crate) async fn prepare(
     branch: Option<&str>,
     plan: &mut FailoverPlan,
 ) -> Result<(), Refusal> {
-    let id = named(branch)?;
-    plan.node = keepers(context, vm, id).await?.first().map(|host| name(&context.node.state(), *host));
+    let id = parse_branch_id(branch)?;
+    plan.node = hosts_with_branch(context, vm, id).await?.first().map(|host| member_name(&context.node.state(), *host));
     plan.steps.push(format!(
         "permanently delete branch {id} (a saved version of the VM's disks); there is no other copy of this data"
     ));
@@ -37,25 +37,25 @@ pub(crate) async fn prepare(
 
 /// Deletes a branch from every reachable host that stores it.
 pub(crate) async fn discard(context: &AgentContext, vm: VmId, branch: Option<&str>) -> Result<(), Refusal> {
-    let id = named(branch)?;
-    let keepers = keepers(context, vm, id).await?;
+    let id = parse_branch_id(branch)?;
+    let hosts = hosts_with_branch(context, vm, id).await?;
     if last_images(&context.node.state(), vm).is_some_and(|images| images.branch == id) {
         context.node.proposer.commit(RecoveryStep::ForgetImages(id).command(vm)).await?;
     }
     let mut was_removed = false;
-    for host in keepers {
-        was_removed |= ask(context, host, vm, id, false).await?;
+    for host in hosts {
+        was_removed |= drop_branch_on(context, host, vm, id, false).await?;
     }
-    was_removed.then_some(()).ok_or_else(|| unknown(id))
+    was_removed.then_some(()).ok_or_else(|| branch_not_found_error(id))
 }
 
-pub(super) fn named(branch: Option<&str>) -> Result<PromotionId, Refusal> {
+pub(super) fn parse_branch_id(branch: Option<&str>) -> Result<PromotionId, Refusal> {
     let remedy = "specify a branch ID (32 hex digits) from `landfall failover status VM`";
     let text = branch.ok_or_else(|| Refusal::invalid("branch", "", remedy))?;
     text.parse().map_err(|_| Refusal::invalid("branch", text, remedy))
 }
 
-pub(super) fn unknown(id: PromotionId) -> Refusal {
+pub(super) fn branch_not_found_error(id: PromotionId) -> Refusal {
     Refusal::new(
         Class::NotFound,
         codes::NO_BRANCH,
@@ -69,22 +69,31 @@ pub(super) fn unknown(id: PromotionId) -> Refusal {
 }
 
 /// Returns the hosts that store the branch `id`, or fails if there are none. An old copy's branch can be on two hosts.
-async fn keepers(context: &AgentContext, vm: VmId, id: PromotionId) -> Result<Vec<MemberId>, Refusal> {
+async fn hosts_with_branch(context: &AgentContext, vm: VmId, id: PromotionId) -> Result<Vec<MemberId>, Refusal> {
     let state = context.node.state();
-    let has_it = async |host: MemberId| ask(context, host, vm, id, true).await.unwrap_or(false).then_some(host);
-    let asked: Vec<_> =
-        state.members.values().filter(|member| !member.witness).map(|member| has_it(member.id)).collect();
-    let hosts: Vec<MemberId> = join_all(asked).await.into_iter().flatten().collect();
-    if hosts.is_empty() { Err(unknown(id)) } else { Ok(hosts) }
+    let probe_host =
+        async |host: MemberId| drop_branch_on(context, host, vm, id, true).await.unwrap_or(false).then_some(host);
+    let probes: Vec<_> =
+        state.members.values().filter(|member| !member.witness).map(|member| probe_host(member.id)).collect();
+    let hosts: Vec<MemberId> = join_all(probes).await.into_iter().flatten().collect();
+    if hosts.is_empty() { Err(branch_not_found_error(id)) } else { Ok(hosts) }
 }
 
 /// Asks `member` to delete the branch, or with `dry_run` only to look for it. Returns false if it is not found.
-async fn ask(context: &AgentContext, member: MemberId, vm: VmId, id: PromotionId, look: bool) -> Result<bool, Refusal> {
+async fn drop_branch_on(
+    context: &AgentContext,
+    member: MemberId,
+    vm: VmId,
+    id: PromotionId,
+    dry_run: bool,
+) -> Result<bool, Refusal> {
     if member == context.node.me {
-        return context.replicas.drop_branch(vm, id, look).await;
+        return context.replicas.drop_branch(vm, id, dry_run).await;
     }
-    let deadline = if look { CHECK_DEADLINE } else { REMOVE_DEADLINE };
-    match question::drop_branch(vm, id, look).ask_member(&context.node, member, deadline, codes::NODE_UNREACHABLE).await
+    let deadline = if dry_run { CHECK_DEADLINE } else { REMOVE_DEADLINE };
+    match question::drop_branch(vm, id, dry_run)
+        .ask_member(&context.node, member, deadline, codes::NODE_UNREACHABLE)
+        .await
     {
         Err(refusal) if refusal.class == Class::NotFound => Ok(false),
         answer => answer.map(|()| true),

@@ -13,40 +13,40 @@ use landfall_proto::{Class, Refusal};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-use super::points::resolve_any;
+use super::points::resolve_including_former;
 use crate::codes;
 use crate::node::question;
 use crate::vms::context::AgentContext;
 
 /// An effectively infinite RPC deadline. The remote host aborts stalled work, and a dead host drops the connection.
-pub(super) const ENDLESS: Duration = Duration::from_secs(365 * 24 * 3600);
+pub(super) const NO_DEADLINE: Duration = Duration::from_secs(365 * 24 * 3600);
 /// How long a host may take to list its exports. This needs no disk I/O.
 const LIST_DEADLINE: Duration = Duration::from_secs(2);
 
 /// Spawns `work` and waits for its result. If `wait` elapses first, the work continues in the background.
-pub(super) async fn outcome<T: Send + 'static, F: Future<Output = Result<T, Refusal>> + Send + 'static>(
+pub(super) async fn spawn_and_wait<T: Send + 'static, F: Future<Output = Result<T, Refusal>> + Send + 'static>(
     context: &AgentContext,
     vm: VmId,
     wait: Option<WaitSeconds>,
     work: impl FnOnce(AgentContext) -> F,
 ) -> Result<T, Refusal> {
-    let (done, outcome) = oneshot::channel();
+    let (result_tx, outcome) = oneshot::channel();
     let work = work(context.clone());
-    context.node.tasks.spawn(async move { drop(done.send(work.await)) });
+    context.node.tasks.spawn(async move { drop(result_tx.send(work.await)) });
     let remedy = format!("run `landfall vm exports {vm}` to see the progress, and add --stop to cancel the copy");
     let outcome = match wait {
         Some(wait) => {
-            let late = |_| {
+            let timeout_error = |_| {
                 timed_out("the disks are being copied", "the copy continues in the background", wait)
                     .remedy(remedy.clone())
             };
-            timeout(wait.duration(), outcome).await.map_err(late)?
+            timeout(wait.duration(), outcome).await.map_err(timeout_error)?
         }
         None => outcome.await,
     };
     match outcome {
-        Ok(Err(lost)) if lost.class == Class::Unreachable && lost.remedy.is_none() => {
-            Err(lost.remedy(format!("that host may still be copying the disks; {remedy}")))
+        Ok(Err(error)) if error.class == Class::Unreachable && error.remedy.is_none() => {
+            Err(error.remedy(format!("that host may still be copying the disks; {remedy}")))
         }
         Ok(outcome) => outcome,
         Err(_) => Err(Refusal::new(Class::Unreachable, codes::ENDING, "the agent is stopping")),
@@ -54,28 +54,28 @@ pub(super) async fn outcome<T: Send + 'static, F: Future<Output = Result<T, Refu
 }
 
 /// Lists a VM's exports and seeds on all hosts of this site. Also stops them if `stop` is true.
-pub async fn list(context: &AgentContext, vm: &VmSelector, stops: bool) -> Result<VmExports, Refusal> {
+pub async fn list(context: &AgentContext, vm: &VmSelector, stop: bool) -> Result<VmExports, Refusal> {
     let node = &context.node;
-    let vm = resolve_any(context, vm).await?;
-    let of = |member: MemberId| async move {
+    let vm = resolve_including_former(context, vm).await?;
+    let query_member = |member: MemberId| async move {
         if member == node.me {
-            return Some(if stops { node.exports.stop(vm) } else { node.exports.figures(vm) });
+            return Some(if stop { node.exports.stop(vm) } else { node.exports.progress(vm) });
         }
-        let asked = if stops { MemberRequest::StopExports(Form, vm) } else { MemberRequest::Exports(Form, vm) };
-        match question::member(asked).answer_of(node, member, LIST_DEADLINE).await? {
+        let request = if stop { MemberRequest::StopExports(Form, vm) } else { MemberRequest::Exports(Form, vm) };
+        match question::member(request).try_ask_member(node, member, LIST_DEADLINE).await? {
             MemberAnswer::Exports(_, figures) => Some(figures),
             _ => None,
         }
     };
     let state = node.state();
     let members: Vec<MemberId> = state.members.keys().copied().collect();
-    let answers = join_all(members.into_iter().map(of)).await;
-    let mut all = VmExports { uuid: vm, exports: Vec::new(), silent: Vec::new() };
+    let answers = join_all(members.into_iter().map(query_member)).await;
+    let mut listing = VmExports { uuid: vm, exports: Vec::new(), silent: Vec::new() };
     for (member, answer) in state.members.values().zip(answers) {
-        all.silent.extend(answer.is_none().then(|| member.node.clone()));
+        listing.silent.extend(answer.is_none().then(|| member.node.clone()));
         for ExportFigures { command, folder, started_at, done_bytes, total_bytes } in answer.into_iter().flatten() {
             let node = member.node.clone();
-            all.exports.push(ExportStatus {
+            listing.exports.push(ExportStatus {
                 node,
                 command,
                 dir: folder.into(),
@@ -85,5 +85,5 @@ pub async fn list(context: &AgentContext, vm: &VmSelector, stops: bool) -> Resul
             });
         }
     }
-    Ok(all)
+    Ok(listing)
 }

@@ -19,17 +19,17 @@ use landfall_vm::launching::Starter;
 use landfall_vm::naming;
 use tokio::time::timeout;
 
-use self::loss::choose;
+use self::loss::select_point;
 use super::proofs::START_FIRST_SECONDS;
 use super::{branches, network, planned};
 use crate::codes;
-use crate::decide::vms::verb::{self, Choice, no_replica};
+use crate::decide::vms::verb::{self, FailoverParams, no_replica_error};
 use crate::node::question;
 use crate::vms::context::AgentContext;
 use crate::vms::peer::release;
-use crate::vms::status::census::{name, newest, resolve};
-use crate::vms::status::failover_status::with_next_step;
-use crate::vms::status::reports::if_down;
+use crate::vms::status::census::{member_name, newest_reachable, resolve};
+use crate::vms::status::failover_status::full_status;
+use crate::vms::status::reports::remedy_if_down;
 
 mod effect;
 pub(crate) mod history;
@@ -41,103 +41,108 @@ mod sound;
 const CHOOSE_DEADLINE: Duration = Duration::from_secs(5);
 
 /// A failover command's plan and blockers, and the inputs for committing it.
-struct Prepared {
+struct PreparedAction {
     plan: FailoverPlan,
     blockers: Vec<Refusal>,
-    chosen: Option<Point>,
-    choice: Choice,
+    chosen_point: Option<Point>,
+    choice: FailoverParams,
     /// The node that must verify the chosen point first. `None` if verification is unnecessary or skipped.
-    to_prove: Option<MemberId>,
+    verify_on: Option<MemberId>,
     /// The former replica that stores the chosen point, if the VM itself is now at this site.
-    older: Option<Replica>,
+    former_replica: Option<Replica>,
     /// True if the failover marks the VM's home site as suspect.
     is_recovery: bool,
 }
 
-impl Prepared {
+impl PreparedAction {
     /// Returns the node that would start `vm`.
-    fn node(&self, state: &State, vm: VmId) -> Option<MemberId> {
-        self.older.as_ref().or(state.replicas.get(&vm)).map(|replica| replica.holder)
+    fn start_node(&self, state: &State, vm: VmId) -> Option<MemberId> {
+        self.former_replica.as_ref().or(state.replicas.get(&vm)).map(|replica| replica.holder)
     }
 }
 
 /// Runs a failover command, or only returns its plan for a dry run.
-pub async fn verb(
+pub async fn run_action(
     context: &AgentContext,
     vm: &VmSelector,
     mut request: FailoverRequest,
 ) -> Result<FailoverAnswer, Refusal> {
     let id = resolve(&context.node, vm).await?;
-    let branch = branches::choose(context, id, &mut request).await?;
+    let branch = branches::select_for_request(context, id, &mut request).await?;
     if request.point.is_none() && !request.dry_run {
-        request.point = held_point(context, id, request.action, request.force).await;
+        request.point = hold_newest_point(context, id, request.action, request.force).await;
     }
     let mut prepared = prepare(context, id, &request).await;
-    prepared.blockers.extend(Box::pin(planned::admit(context, &request, &mut prepared.plan)).await);
+    prepared.blockers.extend(Box::pin(planned::check_target_host(context, &request, &mut prepared.plan)).await);
     if let Some(branch) = &branch {
-        prepared.plan.steps.insert(0, branch.step());
-        prepared.blockers.extend(branch.refuse_elsewhere(id, prepared.node(&context.node.state(), id)).err());
+        prepared.plan.steps.insert(0, branch.plan_step());
+        prepared.blockers.extend(branch.ensure_stored_on(id, prepared.start_node(&context.node.state(), id)).err());
     }
     if request.dry_run {
-        let Prepared { mut plan, blockers, .. } = prepared;
+        let PreparedAction { mut plan, blockers, .. } = prepared;
         for blocker in blockers {
-            plan.blockers.push(advised(context, id, request.action, blocker).await.into());
+            plan.blockers.push(with_next_step_remedy(context, id, request.action, blocker).await.into());
         }
         return Ok(FailoverAnswer::Plan(Box::new(plan)));
     }
-    match carry_out(context, id, &request, prepared, branch).await {
-        Ok(()) => Ok(FailoverAnswer::Status(Box::new(with_next_step(context, id).await))),
-        Err(refusal) => Err(advised(context, id, request.action, refusal).await),
+    match commit_action(context, id, &request, prepared, branch).await {
+        Ok(()) => Ok(FailoverAnswer::Status(Box::new(full_status(context, id).await))),
+        Err(refusal) => Err(with_next_step_remedy(context, id, request.action, refusal).await),
     }
 }
 
 /// Pins the newest point for this failover if the primary may still be sending. Returns `None` if that is unnecessary,
 /// or the replica host is unreachable, busy or too old; the newest listed point is then used.
-pub(crate) async fn held_point(context: &AgentContext, vm: VmId, action: FailoverAction, force: bool) -> Option<u64> {
-    let is_sent_to = action == FailoverAction::Test || (action == FailoverAction::Unplanned && force);
+pub(crate) async fn hold_newest_point(
+    context: &AgentContext,
+    vm: VmId,
+    action: FailoverAction,
+    force: bool,
+) -> Option<u64> {
+    let primary_may_send = action == FailoverAction::Test || (action == FailoverAction::Unplanned && force);
     let state = context.node.state();
     let is_receiving = !state.vm(vm).is_pinned() || (action == FailoverAction::Test && state.makes_own_points(vm));
-    let holder = state.replicas.get(&vm).filter(|_| is_sent_to && is_receiving)?.holder;
+    let holder = state.replicas.get(&vm).filter(|_| primary_may_send && is_receiving)?.holder;
     if holder == context.node.me {
-        return timeout(CHOOSE_DEADLINE, context.replicas.choose_newest(vm)).await.ok()?.ok();
+        return timeout(CHOOSE_DEADLINE, context.replicas.pin_newest(vm)).await.ok()?.ok();
     }
-    match question::member(MemberRequest::Choose(vm)).answer_of(&context.node, holder, CHOOSE_DEADLINE).await? {
+    match question::member(MemberRequest::Choose(vm)).try_ask_member(&context.node, holder, CHOOSE_DEADLINE).await? {
         MemberAnswer::Chosen(sequence) => Some(sequence),
         _ => None,
     }
 }
 
 /// Suggests the VM's next step as the remedy if the command was run at the wrong site or is of the wrong kind.
-async fn advised(context: &AgentContext, vm: VmId, action: FailoverAction, refusal: Refusal) -> Refusal {
+async fn with_next_step_remedy(context: &AgentContext, vm: VmId, action: FailoverAction, refusal: Refusal) -> Refusal {
     if !verb::is_misplaced(&context.node.state().vm(vm), action, &refusal) {
         return refusal;
     }
-    let Some(remedy) = if_down(context, vm).await else { return refusal };
-    let otherwise = refusal.remedy.clone().filter(|_| action == FailoverAction::Planned);
-    refusal.remedy(otherwise.map_or_else(|| remedy.clone(), |otherwise| format!("{remedy}; otherwise: {otherwise}")))
+    let Some(remedy) = remedy_if_down(context, vm).await else { return refusal };
+    let fallback = refusal.remedy.clone().filter(|_| action == FailoverAction::Planned);
+    refusal.remedy(fallback.map_or_else(|| remedy.clone(), |fallback| format!("{remedy}; otherwise: {fallback}")))
 }
 
-async fn carry_out(
+async fn commit_action(
     context: &AgentContext,
     id: VmId,
     request: &FailoverRequest,
-    prepared: Prepared,
-    branch: Option<branches::Kept>,
+    prepared: PreparedAction,
+    branch: Option<branches::StoredBranch>,
 ) -> Result<(), Refusal> {
     if let Some(blocker) = prepared.blockers.first() {
         return Err(blocker.clone());
     }
     let discards = request.action == FailoverAction::Cancel && context.node.state().vm(id).is_failed_over();
-    confirm(request, &prepared.plan.name, discards)?;
+    require_confirmation(request, &prepared.plan.name, discards)?;
     if request.action == FailoverAction::Discard {
         return super::discarding::discard(context, id, request.branch.as_deref()).await;
     }
-    if let (Some(point), Some(member)) = (&prepared.chosen, prepared.to_prove) {
-        sound::prove(context, id, member, point, request).await?;
+    if let (Some(point), Some(member)) = (&prepared.chosen_point, prepared.verify_on) {
+        sound::ensure_intact(context, id, member, point, request).await?;
     }
     // Read the state again: the verification may have moved the replica to another node.
     let state = context.node.state();
-    let (mut step, instead) = history::step(&state, id, request.action, &prepared)?;
+    let (mut step, history_step) = history::build_step(&state, id, request.action, &prepared)?;
     if let FailoverStep::Promote { point, .. } = &mut step
         && request.point.is_none()
         && images_to_resume(&state, id, point.sequence).is_some()
@@ -146,23 +151,27 @@ async fn carry_out(
     }
     if let (Some(branch), FailoverStep::Test { id: run, .. } | FailoverStep::Promote { id: run, .. }) = (branch, &step)
     {
-        branch.refuse_elsewhere(id, prepared.node(&state, id))?;
-        branch.begin(context, id, *run).await?;
+        branch.ensure_stored_on(id, prepared.start_node(&state, id))?;
+        branch.use_for_run(context, id, *run).await?;
     }
     if matches!(step, FailoverStep::Start { .. }) {
-        super::resolving::ask_to_give_up(context, &state, id).await?;
+        super::resolving::ask_primary_to_yield(context, &state, id).await?;
     }
-    let plain = Command::Failover { vm: id, step: Box::new(step.clone()) };
-    context.node.proposer.commit(instead.map_or(plain, |instead| verb::command_of(id, instead))).await?;
-    let message = format!("{}: {}", prepared.plan.name, said(request.action));
+    let default_command = Command::Failover { vm: id, step: Box::new(step.clone()) };
+    context
+        .node
+        .proposer
+        .commit(history_step.map_or(default_command, |history_step| verb::history_command(id, history_step)))
+        .await?;
+    let message = format!("{}: {}", prepared.plan.name, event_text(request.action));
     context.node.events.record(Happening::info("failover", message).vm(id).node(&context.node.name));
     if let Some(wait) = request.wait_seconds {
-        effect::wait(context, id, &step, state.vm(id).test.map(|test| test.node), wait).await?;
+        effect::wait_for_step(context, id, &step, state.vm(id).test.map(|test| test.node), wait).await?;
     }
     Ok(())
 }
 
-fn said(action: FailoverAction) -> &'static str {
+fn event_text(action: FailoverAction) -> &'static str {
     match action {
         FailoverAction::Test => "a test failover was started",
         FailoverAction::StopTest => "the test failover was stopped",
@@ -177,14 +186,14 @@ fn said(action: FailoverAction) -> &'static str {
 }
 
 /// Requires confirmation if the action stops a VM, risks split brain, or `discards` the VM's writes.
-fn confirm(request: &FailoverRequest, vm: &str, discards: bool) -> Result<(), Refusal> {
+fn require_confirmation(request: &FailoverRequest, vm: &str, discards: bool) -> Result<(), Refusal> {
     use FailoverAction::{Discard, Planned, Resolve, Unplanned};
-    let asked = discards || matches!(request.action, Planned | Unplanned | Resolve | Discard);
-    confirm_name(vm, request.name.as_deref(), request.yes || !asked)
+    let needs_confirmation = discards || matches!(request.action, Planned | Unplanned | Resolve | Discard);
+    confirm_name(vm, request.name.as_deref(), request.yes || !needs_confirmation)
 }
 
 /// Fails if `typed` differs from the name `vm`, or if no name was typed and `is_confirmed` is false.
-pub(crate) fn confirm_name(vm: &str, typed: Option<&str>, is_sure: bool) -> Result<(), Refusal> {
+pub(crate) fn confirm_name(vm: &str, typed: Option<&str>, is_confirmed: bool) -> Result<(), Refusal> {
     match typed {
         Some(typed) if typed != vm => {
             let message = format!("the VM is called {}, not {}", quoted(vm), quoted(typed));
@@ -192,7 +201,7 @@ pub(crate) fn confirm_name(vm: &str, typed: Option<&str>, is_sure: bool) -> Resu
                 .field("name")
                 .remedy("check the VM's name with `landfall vm list`"))
         }
-        None if !is_sure => {
+        None if !is_confirmed => {
             let (vm, code) = (quoted(vm), codes::NOT_CONFIRMED);
             let remedy = format!("confirm with --name {vm} or --yes, or preview the changes with --dry-run");
             Err(Refusal::new(Class::Refused, code, format!("the command for {vm} needs confirmation"))
@@ -203,7 +212,7 @@ pub(crate) fn confirm_name(vm: &str, typed: Option<&str>, is_sure: bool) -> Resu
     }
 }
 
-fn blank(context: &AgentContext, state: &State, vm: VmId, request: &FailoverRequest) -> Prepared {
+fn empty_plan(context: &AgentContext, state: &State, vm: VmId, request: &FailoverRequest) -> PreparedAction {
     let plan = FailoverPlan {
         uuid: vm,
         name: state.vm(vm).spec().map(|spec| spec.name.to_string()).unwrap_or_default(),
@@ -220,50 +229,51 @@ fn blank(context: &AgentContext, state: &State, vm: VmId, request: &FailoverRequ
         warnings: Vec::new(),
         blockers: Vec::new(),
     };
-    let choice = Choice::new(PromotionId(context.node.outside.random.u128()), request.keep, request.force);
-    Prepared {
+    let choice = FailoverParams::new(PromotionId(context.node.outside.random.u128()), request.keep, request.force);
+    PreparedAction {
         plan,
         blockers: Vec::new(),
-        chosen: None,
+        chosen_point: None,
         choice,
-        to_prove: None,
-        older: None,
+        verify_on: None,
+        former_replica: None,
         is_recovery: request.force,
     }
 }
 
 /// Builds the plan for `request` and checks all of its preconditions.
-async fn prepare(context: &AgentContext, vm: VmId, request: &FailoverRequest) -> Prepared {
+async fn prepare(context: &AgentContext, vm: VmId, request: &FailoverRequest) -> PreparedAction {
     let state = context.node.state();
-    let mut prepared = blank(context, &state, vm, request);
-    let choosing = matches!(request.action, FailoverAction::Test | FailoverAction::Unplanned);
-    if request.point.is_some() && !choosing {
+    let mut prepared = empty_plan(context, &state, vm, request);
+    let accepts_point = matches!(request.action, FailoverAction::Test | FailoverAction::Unplanned);
+    if request.point.is_some() && !accepts_point {
         let remedy = "use --point only for a test failover or an unplanned failover";
         prepared.blockers.push(Refusal::invalid("point", &request.point.unwrap_or_default().to_string(), remedy));
     }
     match request.action {
         FailoverAction::Test | FailoverAction::Unplanned => {
             prepare_replica(context, &state, vm, request, &mut prepared).await;
-            let asks = request.action == FailoverAction::Unplanned && !history::is_meant(&state, vm, request);
-            if let Some(replica) = state.replicas.get(&vm).filter(|_| asks) {
-                primary::ask(context, &state, replica, request.force, &mut prepared).await;
+            let queries_primary =
+                request.action == FailoverAction::Unplanned && !history::targets_older_point(&state, vm, request);
+            if let Some(replica) = state.replicas.get(&vm).filter(|_| queries_primary) {
+                primary::check_primary_site(context, &state, replica, request.force, &mut prepared).await;
                 prepared.choice.if_died.take_if(|_| state.level < feature::LOSS_IF_DIED);
             }
         }
         FailoverAction::Planned => {
-            let Prepared { plan, blockers, .. } = &mut prepared;
+            let PreparedAction { plan, blockers, .. } = &mut prepared;
             planned::prepare(&state, vm, plan, blockers);
-            planned::prepare_there(context, &state, vm, plan, blockers).await;
+            planned::check_source_host(context, &state, vm, plan, blockers).await;
         }
         FailoverAction::Reverse => {
             super::resolving::prepare_reverse(context, &state, vm, &mut prepared.plan, &mut prepared.blockers).await;
         }
-        FailoverAction::Resolve if verb::resolves_the_right(&state.vm(vm)) => {
+        FailoverAction::Resolve if verb::resolves_unknown_right(&state.vm(vm)) => {
             super::rights::prepare(context, &state, vm, &mut prepared.choice, &mut prepared.plan).await;
         }
         FailoverAction::Resolve => {
-            let blocked = super::resolving::prepare(context, &state, vm, request, &mut prepared.plan).await;
-            prepared.blockers.extend(blocked.err());
+            let result = super::resolving::prepare_resolve(context, &state, vm, request, &mut prepared.plan).await;
+            prepared.blockers.extend(result.err());
         }
         FailoverAction::Discard => {
             let gone = super::discarding::prepare(context, vm, request.branch.as_deref(), &mut prepared.plan);
@@ -276,15 +286,17 @@ async fn prepare(context: &AgentContext, vm: VmId, request: &FailoverRequest) ->
             prepared.plan.steps.push("remove the other recovery points from before the failover".to_owned());
         }
         FailoverAction::Cancel => {
-            let blocked = super::cancelling::prepare(context, &state, vm, request.force, &mut prepared.plan).await;
-            prepared.blockers.extend(blocked.err());
+            let result = super::cancelling::prepare(context, &state, vm, request.force, &mut prepared.plan).await;
+            prepared.blockers.extend(result.err());
         }
     }
     // Dry-run the commit last, so that the more specific blockers above take precedence.
     if prepared.blockers.is_empty() && request.action != FailoverAction::Discard {
-        let checked = history::step(&state, vm, request.action, &prepared).and_then(|(step, instead)| match instead {
-            Some(instead) => state.check_history(vm, &instead),
-            None => state.check(vm, &step),
+        let checked = history::build_step(&state, vm, request.action, &prepared).and_then(|(step, history_step)| {
+            match history_step {
+                Some(history_step) => state.check_history(vm, &history_step),
+                None => state.check(vm, &step),
+            }
         });
         prepared.blockers.extend(checked.err());
     }
@@ -296,41 +308,41 @@ async fn prepare_replica(
     state: &State,
     vm: VmId,
     request: &FailoverRequest,
-    prepared: &mut Prepared,
+    prepared: &mut PreparedAction,
 ) {
-    prepared.blockers.extend(Box::pin(super::rewinding::make_if_tick(context, vm, request.point)).await.err());
-    if history::is_meant(state, vm, request) {
-        let blocked = history::prepare(context, state, vm, request, prepared).await;
-        return prepared.blockers.extend(blocked.err());
+    prepared.blockers.extend(Box::pin(super::rewinding::materialize_tick(context, vm, request.point)).await.err());
+    if history::targets_older_point(state, vm, request) {
+        let result = history::prepare(context, state, vm, request, prepared).await;
+        return prepared.blockers.extend(result.err());
     }
-    let Some(replica) = state.replicas.get(&vm) else { return prepared.blockers.push(no_replica(vm)) };
-    prepared.plan.node = Some(name(state, replica.holder));
+    let Some(replica) = state.replicas.get(&vm) else { return prepared.blockers.push(no_replica_error(vm)) };
+    prepared.plan.node = Some(member_name(state, replica.holder));
     prepared.plan.command = Starter::of(&replica.vm.launch.command).shown();
-    describe(replica, request.action, &mut prepared.plan);
+    describe_start(replica, request.action, &mut prepared.plan);
     let (steps, warnings) = network::steps_and_warnings(state, replica);
     prepared.plan.steps.splice(1..1, steps);
     prepared.plan.warnings.extend(warnings);
-    prepared.blockers.extend(at_rest(state, replica, request.action));
+    prepared.blockers.extend(state_blocker(state, replica, request.action));
     if request.action == FailoverAction::Unplanned {
         prepared.blockers.extend(state.refuse_unknown(vm).err());
     }
-    match release::holder_of(context, state, replica).await {
+    match release::holder_report(context, state, replica).await {
         Ok(holder) => {
             let chosen = match request.point {
                 Some(sequence) => holder.points.iter().find(|point| point.sequence == sequence),
-                None => newest(&holder.points),
+                None => newest_reachable(&holder.points),
             };
             match chosen.filter(|point| point.state != PointState::Unreachable) {
                 Some(point) => {
-                    choose(context, replica, &holder.points, point, prepared).await;
-                    prepared.is_recovery |= newest(&holder.points) != Some(point);
+                    select_point(context, replica, &holder.points, point, prepared).await;
+                    prepared.is_recovery |= newest_reachable(&holder.points) != Some(point);
                     if point.state == PointState::Damaged {
-                        sound::plan(context, state, replica, &holder, point, request, prepared).await;
+                        sound::plan_repair(context, state, replica, &holder, point, request, prepared).await;
                     } else {
-                        judge(state, replica, point, request, prepared);
+                        plan_verification(state, replica, point, request, prepared);
                     }
                 }
-                None => prepared.blockers.push(no_point(&holder.points, request.point)),
+                None => prepared.blockers.push(point_not_found_error(&holder.points, request.point)),
             }
         }
         Err(refusal) => prepared.blockers.push(refusal),
@@ -343,26 +355,32 @@ pub(crate) async fn blockers(context: &AgentContext, vm: VmId, request: &Failove
 
 /// Returns the step that starts a test or unplanned failover in a site run, which has already queried the primary site.
 /// If the VM itself is at this site, also returns the history step to commit instead.
-pub(crate) async fn step_of_run(
+pub(crate) async fn step_for_site_run(
     context: &AgentContext,
     vm: VmId,
     request: &FailoverRequest,
 ) -> Result<(FailoverStep, Option<HistoryStep>), Refusal> {
     let state = context.node.state();
-    let mut prepared = blank(context, &state, vm, request);
+    let mut prepared = empty_plan(context, &state, vm, request);
     prepare_replica(context, &state, vm, request, &mut prepared).await;
     if let Some(blocker) = prepared.blockers.first() {
         return Err(blocker.clone());
     }
-    if let (Some(point), Some(member)) = (&prepared.chosen, prepared.to_prove) {
-        sound::prove(context, vm, member, point, request).await?;
+    if let (Some(point), Some(member)) = (&prepared.chosen_point, prepared.verify_on) {
+        sound::ensure_intact(context, vm, member, point, request).await?;
     }
-    state.vm(vm).peer().into_iter().for_each(|site| primary::count_as_dead(context, site, &mut prepared));
-    history::step(&context.node.state(), vm, request.action, &prepared)
+    state.vm(vm).peer().into_iter().for_each(|site| primary::estimate_loss_if_dead(context, site, &mut prepared));
+    history::build_step(&context.node.state(), vm, request.action, &prepared)
 }
 
 /// Plans the verification of the chosen point, which has no known damage.
-fn judge(state: &State, replica: &Replica, point: &Point, request: &FailoverRequest, prepared: &mut Prepared) {
+fn plan_verification(
+    state: &State,
+    replica: &Replica,
+    point: &Point,
+    request: &FailoverRequest,
+    prepared: &mut PreparedAction,
+) {
     prepared.plan.verified_at = point.verified_at.map(Into::into);
     let images = &replica.vm.launch.images;
     let copied =
@@ -374,28 +392,28 @@ fn judge(state: &State, replica: &Replica, point: &Point, request: &FailoverRequ
         let message = "the recovery point is unverified: it has not been read back since it was created";
         prepared.plan.warnings.push(message.to_owned());
     } else {
-        let step = match sound::starts_first(state, request.action) {
+        let step = match sound::may_start_early(state, request.action) {
             true => format!(
                 "verify the recovery point for up to {START_FIRST_SECONDS} s, and finish verifying while the VM runs"
             ),
             false => "verify the recovery point against its checksums".to_owned(),
         };
         prepared.plan.steps.insert(0, step);
-        prepared.to_prove = Some(replica.holder);
+        prepared.verify_on = Some(replica.holder);
     }
 }
 
-pub(super) fn no_point(points: &[Point], asked: Option<u64>) -> Refusal {
+pub(super) fn point_not_found_error(points: &[Point], requested: Option<u64>) -> Refusal {
     let listed = points.iter().filter(|point| point.state != PointState::Unreachable);
     let listed: Vec<String> = listed.map(|point| point.sequence.to_string()).collect();
-    let asked = asked.map_or_else(|| "newest".to_owned(), |point| point.to_string());
-    Refusal::not_found("point", &asked).remedy(match listed.is_empty() {
+    let requested = requested.map_or_else(|| "newest".to_owned(), |point| point.to_string());
+    Refusal::not_found("point", &requested).remedy(match listed.is_empty() {
         true => "wait for the initial replication to finish; there is no recovery point yet".to_owned(),
         false => format!("choose one of these recovery points: {}", listed.join(", ")),
     })
 }
 
-fn describe(replica: &Replica, action: FailoverAction, plan: &mut FailoverPlan) {
+fn describe_start(replica: &Replica, action: FailoverAction, plan: &mut FailoverPlan) {
     let raw = replica.vm.launch.images.iter().any(|image| image.raw);
     plan.steps.push(match raw {
         true => "copy the recovery point's disks to raw images and verify their checksums".to_owned(),
@@ -417,7 +435,7 @@ fn describe(replica: &Replica, action: FailoverAction, plan: &mut FailoverPlan) 
 }
 
 /// Returns why the committed state does not allow failing `replica` over, if so. The commit checks this again.
-fn at_rest(state: &State, replica: &Replica, action: FailoverAction) -> Option<Refusal> {
+fn state_blocker(state: &State, replica: &Replica, action: FailoverAction) -> Option<Refusal> {
     let (vm, name) = (replica.vm.id, &replica.vm.name);
     let refuse =
         |code, why: String, remedy: &str| Some(Refusal::new(Class::Refused, code, why).field("vm").remedy(remedy));

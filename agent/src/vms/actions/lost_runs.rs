@@ -10,27 +10,29 @@ use landfall_proto::id::VmId;
 use landfall_store::State;
 
 use crate::codes;
-use crate::decide::vms::next_step::without_host;
+use crate::decide::vms::next_step::lost_host_remedy;
 use crate::node::vm_locations;
 use crate::vms::context::AgentContext;
-use crate::vms::peer::release::run_figures;
-use crate::vms::status::reports::if_down;
+use crate::vms::peer::release::failover_progress;
+use crate::vms::status::reports::remedy_if_down;
 
 /// Fails if `vm` is failed over and its host is declared lost, is unreachable, or lacks the VM's images.
-pub(crate) async fn require_run(context: &AgentContext, state: &State, vm: VmId) -> Result<(), Refusal> {
+pub(crate) async fn ensure_run_intact(context: &AgentContext, state: &State, vm: VmId) -> Result<(), Refusal> {
     let Some(promotion) = state.vm(vm).promotion else { return Ok(()) };
     if let Err(unknown) = state.refuse_unknown(vm) {
-        return Err(Refusal { remedy: Box::pin(if_down(context, vm)).await, ..unknown });
+        return Err(Refusal { remedy: Box::pin(remedy_if_down(context, vm)).await, ..unknown });
     }
-    let figures = run_figures(context, state, promotion.holder, vm).await;
-    let fault = figures.map_err(|silent| silent.remedy(without_host(state, vm)))?.and_then(|figures| figures.fault);
-    fault.filter(|fault| fault.code == codes::RUN_LOST).map_or(Ok(()), Err)
+    let progress = failover_progress(context, state, promotion.holder, vm).await;
+    let error = progress
+        .map_err(|unreachable| unreachable.remedy(lost_host_remedy(state, vm)))?
+        .and_then(|progress| progress.fault);
+    error.filter(|error| error.code == codes::RUN_LOST).map_or(Ok(()), Err)
 }
 
 /// Returns true if the host of the failed-over `vm` reports its images as lost, and no reachable host runs the VM.
 pub(crate) async fn is_lost_and_off(context: &AgentContext, state: &State, vm: VmId) -> bool {
-    let is_lost = Box::pin(require_run(context, state, vm)).await.is_err_and(|why| why.code == codes::RUN_LOST);
+    let is_lost = Box::pin(ensure_run_intact(context, state, vm)).await.is_err_and(|why| why.code == codes::RUN_LOST);
     let Some(promotion) = state.vm(vm).promotion.filter(|_| is_lost) else { return false };
-    let round = vm_locations::recent(&context.node, Duration::ZERO).await;
-    !round.silent.contains(&promotion.holder) && round.of(vm).runs_on.is_empty()
+    let survey = vm_locations::recent_survey(&context.node, Duration::ZERO).await;
+    !survey.unreachable.contains(&promotion.holder) && survey.locate(vm).runs_on.is_empty()
 }

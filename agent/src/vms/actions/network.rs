@@ -9,9 +9,11 @@ use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 
 use crate::codes;
-use crate::decide::failover::network::{Origin, Planned, cannot_readdress, passed_over, plan, planned};
+use crate::decide::failover::network::{
+    FamilyPlan, Origin, emulated_adapter_warnings, plan_adapters, plan_for_replica, readdress_problem,
+};
 use crate::node::Node;
-use crate::node::levels::known_everywhere;
+use crate::node::levels::require_level;
 use crate::vms::status::census::resolve;
 use landfall_api::events::Happening;
 use landfall_api::shapes::network::{
@@ -24,7 +26,7 @@ use landfall_vm::service::VmRole;
 /// Returns the addresses that each of the VM's adapters would get in a failover.
 pub async fn show(node: &Node, vm: &VmSelector) -> Result<NetworkStatus, Refusal> {
     let id = resolve(node, vm).await?;
-    status(&node.state(), id)
+    network_status(&node.state(), id)
 }
 
 /// Sets an adapter's failover addresses.
@@ -32,8 +34,8 @@ pub async fn set(node: &Node, vm: &VmSelector, request: NetworkSet) -> Result<Ne
     let NetworkSet { adapter, addresses, gateways, dns } = request;
     let addresses = Addresses { addresses, gateways, dns };
     let message = format!("failover addresses were set for adapter {}", quoted(&adapter));
-    change(node, vm, message, |state, vm| {
-        let adapter = meant(state, vm, adapter);
+    commit_change(node, vm, message, |state, vm| {
+        let adapter = resolve_adapter(state, vm, adapter);
         NetworkChange::Set { vm, adapter, addresses }
     })
     .await
@@ -44,33 +46,33 @@ pub async fn clear(node: &Node, vm: &VmSelector, request: NetworkClear) -> Resul
     let NetworkClear { adapter, families } = request;
     let families = if families.is_empty() { Family::BOTH.to_vec() } else { families };
     let message = format!("failover addresses were cleared for adapter {}", quoted(&adapter));
-    change(node, vm, message, |state, vm| {
-        let adapter = meant(state, vm, adapter);
+    commit_change(node, vm, message, |state, vm| {
+        let adapter = resolve_adapter(state, vm, adapter);
         NetworkChange::Clear { vm, adapter, families }
     })
     .await
 }
 
 /// Resolves `input`, an adapter name or a MAC address in any notation, to a name. Returns `input` if nothing matches.
-fn meant(state: &State, vm: VmId, given: String) -> String {
+fn resolve_adapter(state: &State, vm: VmId, input: String) -> String {
     let replica = state.replicas.get(&vm).map(|replica| &replica.vm);
-    let Some(spec) = replica.or_else(|| state.primaries.get(&vm).map(|primary| &primary.vm)) else { return given };
-    if spec.adapters.iter().any(|adapter| adapter.name == given) {
-        return given;
+    let Some(spec) = replica.or_else(|| state.primaries.get(&vm).map(|primary| &primary.vm)) else { return input };
+    if spec.adapters.iter().any(|adapter| adapter.name == input) {
+        return input;
     }
-    let wanted = digits_of(&given);
-    let found = spec.adapters.iter().find(|adapter| wanted.is_some() && digits_of(&adapter.mac) == wanted);
-    found.map_or(given, |adapter| adapter.name.clone())
+    let wanted = normalize_mac(&input);
+    let found = spec.adapters.iter().find(|adapter| wanted.is_some() && normalize_mac(&adapter.mac) == wanted);
+    found.map_or(input, |adapter| adapter.name.clone())
 }
 
 /// Normalizes a MAC address written with colons, hyphens or dots to twelve lowercase hex digits.
-fn digits_of(address: &str) -> Option<String> {
+fn normalize_mac(address: &str) -> Option<String> {
     let digits: String = address.chars().filter(|letter| !":-.".contains(*letter)).collect();
-    let good = digits.len() == 12 && digits.bytes().all(|digit| digit.is_ascii_hexdigit());
-    good.then(|| digits.to_ascii_lowercase())
+    let is_valid = digits.len() == 12 && digits.bytes().all(|digit| digit.is_ascii_hexdigit());
+    is_valid.then(|| digits.to_ascii_lowercase())
 }
 
-async fn change(
+async fn commit_change(
     node: &Node,
     vm: &VmSelector,
     message: String,
@@ -80,10 +82,10 @@ async fn change(
     let change = change(&node.state(), id);
     node.proposer.commit(Command::Network(Box::new(change))).await?;
     node.events.record(Happening::info("network_changed", message).vm(id).node(&node.name));
-    status(&node.state(), id)
+    network_status(&node.state(), id)
 }
 
-fn status(state: &State, vm: VmId) -> Result<NetworkStatus, Refusal> {
+fn network_status(state: &State, vm: VmId) -> Result<NetworkStatus, Refusal> {
     let (spec, role, peer) = match (state.replicas.get(&vm), state.primaries.get(&vm)) {
         (Some(replica), _) => (&replica.vm, VmRole::Replica, replica.primary.clone()),
         (None, Some(primary)) => (&primary.vm, VmRole::Primary, primary.to.clone()),
@@ -102,24 +104,25 @@ fn status(state: &State, vm: VmId) -> Result<NetworkStatus, Refusal> {
         home = if state.homes.contains(&vm) { &spec.adapters } else { &[] };
     }
     let plans = match state.replicas.get(&vm) {
-        Some(replica) => planned(state, replica),
-        None => plan(&adapters, &state.addresses_of(vm).collect(), &state.rules_for(&peer), home),
+        Some(replica) => plan_for_replica(state, replica),
+        None => plan_adapters(&adapters, &state.addresses_of(vm).collect(), &state.rules_for(&peer), home),
     };
-    let said = state.site.guest_networks.get(&vm);
-    let rows = plans.iter().zip(&spec.adapters).map(|(plan, now)| {
-        let set = state.failover_addresses.get(&(vm, now.name.clone())).cloned().unwrap_or_default();
+    let reported = state.site.guest_networks.get(&vm);
+    let rows = plans.iter().zip(&spec.adapters).map(|(plan, current)| {
+        let configured = state.failover_addresses.get(&(vm, current.name.clone())).cloned().unwrap_or_default();
         let [ipv4, ipv6] = plan.families.each_ref().map(|(_, planned)| preview(planned, role, &peer));
-        let (adapter, mac) = (now.name.clone(), now.mac.clone());
-        let said = said.and_then(|said| said.adapter(&mac)).filter(|_| now.network.is_empty());
-        let has = said.map_or(&now.network, |said| &said.fixed).clone();
-        AdapterNetwork { adapter, kind: now.kind, mac, now: has, set, ipv4, ipv6 }
+        let (adapter, mac) = (current.name.clone(), current.mac.clone());
+        let reported = reported.and_then(|reported| reported.adapter(&mac)).filter(|_| current.network.is_empty());
+        let current_addresses = reported.map_or(&current.network, |reported| &reported.fixed).clone();
+        AdapterNetwork { adapter, kind: current.kind, mac, now: current_addresses, set: configured, ipv4, ipv6 }
     });
-    let gone = state.addresses_of(vm).filter(|(name, _)| !spec.adapters.iter().any(|adapter| adapter.name == *name));
-    let gone = gone.map(|(name, _)| {
+    let orphaned =
+        state.addresses_of(vm).filter(|(name, _)| !spec.adapters.iter().any(|adapter| adapter.name == *name));
+    let orphaned = orphaned.map(|(name, _)| {
         format!("adapter {} has failover addresses here, but the VM no longer has this adapter", quoted(name))
     });
-    let left = plans.iter().flat_map(|plan| {
-        plan.left_static().map(|family| {
+    let unmapped = plans.iter().flat_map(|plan| {
+        plan.unmapped_families().map(|family| {
             format!(
                 "adapter {} has a static {family} address, but none for a failover; set one with `landfall \
                  network set`",
@@ -127,12 +130,12 @@ fn status(state: &State, vm: VmId) -> Result<NetworkStatus, Refusal> {
             )
         })
     });
-    let warnings = gone.chain(left).collect();
+    let warnings = orphaned.chain(unmapped).collect();
     let adapters = rows.collect();
     Ok(NetworkStatus { uuid: vm, name: spec.name.to_string(), role, peer, adapters, warnings })
 }
 
-fn preview(planned: &Planned, role: VmRole, peer: &Fqdn) -> FamilyPreview {
+fn preview(planned: &FamilyPlan, role: VmRole, peer: &Fqdn) -> FamilyPreview {
     let (source, reason) = match planned.origin {
         Origin::Setting => (AddressSource::Setting, "set at this site for this adapter".to_owned()),
         Origin::Rule((from, to)) => (AddressSource::Rule, format!("a rule maps {from} of {peer} to {to}")),
@@ -165,19 +168,20 @@ fn preview(planned: &Planned, role: VmRole, peer: &Fqdn) -> FamilyPreview {
 /// example about static addresses that remain unchanged.
 pub fn steps_and_warnings(state: &State, replica: &Replica) -> (Vec<String>, Vec<String>) {
     let (mut steps, mut warnings) = (Vec::new(), Vec::new());
-    for plan in planned(state, replica) {
+    for plan in plan_for_replica(state, replica) {
         let name = quoted(&plan.adapter.name);
-        for (family, Planned { origin, addresses }) in plan.changed() {
-            let given: Vec<String> = addresses.addresses.iter().map(ToString::to_string).collect();
-            let given = if given.is_empty() { format!("no static {family} address") } else { given.join(", ") };
+        for (family, FamilyPlan { origin, addresses }) in plan.changed_families() {
+            let assigned: Vec<String> = addresses.addresses.iter().map(ToString::to_string).collect();
+            let assigned =
+                if assigned.is_empty() { format!("no static {family} address") } else { assigned.join(", ") };
             let why = match origin {
                 Origin::Setting => "as set here",
                 Origin::Rule(_) => "by a subnet rule",
                 Origin::Home | Origin::Primary | Origin::Unknown => "as it had here before the failover",
             };
-            steps.push(format!("configure the guest's adapter {name} with {given}, {why}"));
+            steps.push(format!("configure the guest's adapter {name} with {assigned}, {why}"));
         }
-        for family in plan.left_static() {
+        for family in plan.unmapped_families() {
             warnings.push(format!(
                 "adapter {name} has a static {family} address at the primary, but none for a failover: set one with \
                  `landfall network set`"
@@ -185,25 +189,25 @@ pub fn steps_and_warnings(state: &State, replica: &Replica) -> (Vec<String>, Vec
         }
     }
     warnings.extend(
-        cannot_readdress(state, replica)
+        readdress_problem(state, replica)
             .map(|(why, _)| format!("{why}, so only cloud-init can set the guest's addresses")),
     );
-    warnings.extend(passed_over(state, replica));
+    warnings.extend(emulated_adapter_warnings(state, replica));
     (steps, warnings)
 }
 
 /// Returns the failback warning about adapters that were given addresses at this site, if there are any.
-pub fn way_home(state: &State, vm: VmId) -> Option<String> {
+pub fn failback_warning(state: &State, vm: VmId) -> Option<String> {
     let primary = state.primaries.get(&vm).filter(|_| !state.homes.contains(&vm))?;
-    let given =
+    let readdressed =
         primary.vm.adapters.iter().filter(|adapter| state.addresses_of(vm).any(|(name, _)| name == adapter.name));
-    let given: Vec<String> = given.map(|adapter| quoted(&adapter.name)).collect();
-    (!given.is_empty()).then(|| {
+    let readdressed: Vec<String> = readdressed.map(|adapter| quoted(&adapter.name)).collect();
+    (!readdressed.is_empty()).then(|| {
         format!(
             "adapter {} has an address of this site. At {} it gets the address configured at that site with \
              `landfall network set`, or else its previous address. If Landfall knows neither, the guest's own \
              cloud-init disk or DHCP assigns one",
-            given.join(", "),
+            readdressed.join(", "),
             primary.to
         )
     })
@@ -220,8 +224,8 @@ pub fn map_list(node: &Node) -> Vec<NetworkMapRule> {
 pub fn map_status(node: &Node) -> Vec<NetworkMapStatus> {
     let state = node.state();
     let with_servers = |rule: NetworkRule| {
-        let named = state.site.rule_servers.get(&(rule.peer.clone(), rule.from));
-        let RuleServers { gateways, dns } = named.cloned().unwrap_or_default();
+        let servers = state.site.rule_servers.get(&(rule.peer.clone(), rule.from));
+        let RuleServers { gateways, dns } = servers.cloned().unwrap_or_default();
         NetworkMapStatus { rule, gateways, dns }
     };
     map_list(node).into_iter().map(with_servers).collect()
@@ -247,7 +251,7 @@ pub async fn map_add(node: &Node, request: NetworkMapCreate) -> Result<NetworkMa
     let command = if servers == RuleServers::default() {
         Command::Network(Box::new(NetworkChange::AddRule(rule.clone())))
     } else {
-        known_everywhere(node, "a rule with --gateway or --dns", feature::HISTORY)?;
+        require_level(node, "a rule with --gateway or --dns", feature::HISTORY)?;
         Command::Site(Form, Box::new(SiteChange::AddRule(Form, rule.clone(), servers)))
     };
     node.proposer.commit(command).await?;
@@ -260,12 +264,12 @@ pub async fn map_add(node: &Node, request: NetworkMapCreate) -> Result<NetworkMa
 pub async fn map_remove(node: &Node, request: NetworkMapRemove) -> Result<NetworkMapRule, Refusal> {
     let NetworkMapRemove { peer, from } = request;
     let rules = map_list(node);
-    let mut named =
+    let mut matching =
         rules.into_iter().filter(|rule| rule.from == from && peer.as_ref().is_none_or(|cap| *cap == rule.peer));
     let remedy = "run `landfall network map list` to see the rules, and specify FROM exactly as it is listed";
     let rule =
-        named.next().ok_or_else(|| Refusal::not_found("rule", &from.to_string()).field("from").remedy(remedy))?;
-    if named.next().is_some() {
+        matching.next().ok_or_else(|| Refusal::not_found("rule", &from.to_string()).field("from").remedy(remedy))?;
+    if matching.next().is_some() {
         let message = format!("more than one paired site has a rule for {from}");
         return Err(Refusal::new(Class::Usage, codes::NO_PEER, message)
             .field("peer")
@@ -285,10 +289,10 @@ mod tests {
     #[test]
     fn a_hardware_address_is_one_however_it_is_written() {
         for text in ["52:54:00:aa:bb:01", "52-54-00-AA-BB-01", "5254.00aa.bb01", "525400AABB01"] {
-            assert_eq!(digits_of(text).as_deref(), Some("525400aabb01"), "{text}");
+            assert_eq!(normalize_mac(text).as_deref(), Some("525400aabb01"), "{text}");
         }
         for text in ["eth0", "", "52:54:00:aa:bb", "52:54:00:aa:bb:0g", "52:54:00:aa:bb:01:02"] {
-            assert_eq!(digits_of(text), None, "{text}");
+            assert_eq!(normalize_mac(text), None, "{text}");
         }
     }
 }

@@ -9,12 +9,12 @@ use landfall_proto::model::Primary;
 use landfall_proto::{Class, Refusal};
 
 use crate::codes;
-use crate::node::levels::known_everywhere;
+use crate::node::levels::require_level;
 use crate::node::peers;
 use crate::node::question;
 use crate::node::targets::control_target;
 use crate::vms::context::AgentContext;
-use crate::vms::status::census::{committed_names, name, resolve};
+use crate::vms::status::census::{committed_names, member_name, resolve};
 use crate::vms::status::show;
 use landfall_api::events::Happening;
 use landfall_api::shapes::vm::{VmDetail, VmSelector};
@@ -25,7 +25,7 @@ const SENDER_DEADLINE: Duration = Duration::from_secs(3);
 /// Resumes a VM's replication. A remote primary is notified so that it can skip its retry delay; a lost notice costs
 /// only that delay.
 pub async fn resume(context: &AgentContext, vm: &VmSelector) -> Result<VmDetail, Refusal> {
-    let id = replicated(context, vm).await?;
+    let id = resolve_replicated(context, vm).await?;
     let node = &context.node;
     node.proposer.commit(Command::Resume(id)).await?;
     record_event(context, id, "replication_resumed", "had its replication resumed at this site");
@@ -35,7 +35,7 @@ pub async fn resume(context: &AgentContext, vm: &VmSelector) -> Result<VmDetail,
 
 /// Makes the sender resync with the replica before it sends further changes.
 pub async fn resync(context: &AgentContext, vm: &VmSelector) -> Result<VmDetail, Refusal> {
-    let id = sending_now(context, vm).await?.vm.id;
+    let id = active_sending_record(context, vm).await?.vm.id;
     context.node.proposer.commit(Command::Resync(id)).await?;
     record_event(context, id, "resync_asked", "will be resynced with its replica");
     show(context, &id.into()).await
@@ -43,7 +43,7 @@ pub async fn resync(context: &AgentContext, vm: &VmSelector) -> Result<VmDetail,
 
 /// Resets the sender's statistics for a VM.
 pub async fn reset_statistics(context: &AgentContext, vm: &VmSelector) -> Result<VmDetail, Refusal> {
-    let sending = sending_now(context, vm).await?;
+    let sending = active_sending_record(context, vm).await?;
     let id = sending.vm.id;
     let (node, state) = (&context.node, context.node.state());
     let sender = sending.sender.ok_or_else(|| {
@@ -56,7 +56,7 @@ pub async fn reset_statistics(context: &AgentContext, vm: &VmSelector) -> Result
     } else {
         let target = control_target(&state, sender).ok_or_else(|| Refusal::not_found("node", &sender.to_string()))?;
         question::reset_statistics(id).ask(&node.calls, &target, SENDER_DEADLINE).await.map_err(|error| {
-            let message = format!("{}, which replicates the VM, does not answer: {error}", name(&state, sender));
+            let message = format!("{}, which replicates the VM, does not answer: {error}", member_name(&state, sender));
             Refusal::new(Class::Unreachable, codes::SENDER_UNREACHABLE, message)
                 .remedy("check the host with `landfall node list`")
         })??;
@@ -65,14 +65,14 @@ pub async fn reset_statistics(context: &AgentContext, vm: &VmSelector) -> Result
     show(context, &id.into()).await
 }
 
-pub(crate) fn record_event(context: &AgentContext, vm: VmId, kind: &'static str, what: &str) {
+pub(crate) fn record_event(context: &AgentContext, vm: VmId, kind: &'static str, text: &str) {
     let node = &context.node;
-    let named = committed_names(&node.state()).remove(&vm).unwrap_or_default();
-    node.events.record(Happening::info(kind, format!("{named} {what}")).vm(vm).node(&node.name));
+    let vm_name = committed_names(&node.state()).remove(&vm).unwrap_or_default();
+    node.events.record(Happening::info(kind, format!("{vm_name} {text}")).vm(vm).node(&node.name));
 }
 
 /// Resolves `vm` to its ID. Fails unless the VM is replicated from or to this site.
-pub(crate) async fn replicated(context: &AgentContext, vm: &VmSelector) -> Result<VmId, Refusal> {
+pub(crate) async fn resolve_replicated(context: &AgentContext, vm: &VmSelector) -> Result<VmId, Refusal> {
     let id = resolve(&context.node, vm).await?;
     let state = context.node.state();
     if state.primaries.contains(&id) || state.replicas.contains(&id) {
@@ -84,10 +84,10 @@ pub(crate) async fn replicated(context: &AgentContext, vm: &VmSelector) -> Resul
 }
 
 /// Returns the sending record of `vm`, which may be failed over to this site. Fails if this site only has a replica.
-pub(crate) async fn sending(context: &AgentContext, vm: &VmSelector) -> Result<Primary, Refusal> {
-    let id = replicated(context, vm).await?;
+pub(crate) async fn sending_record(context: &AgentContext, vm: &VmSelector) -> Result<Primary, Refusal> {
+    let id = resolve_replicated(context, vm).await?;
     let state = context.node.state();
-    refuse_without_record(context, id)?;
+    check_failed_over_support(context, id)?;
     state.sending(id).ok_or_else(|| {
         let site = state.vm(id).peer().map(ToString::to_string).unwrap_or_default();
         Refusal::new(Class::Refused, codes::IS_REPLICA_HERE, format!("this site has only a replica of {vm}"))
@@ -98,8 +98,8 @@ pub(crate) async fn sending(context: &AgentContext, vm: &VmSelector) -> Result<P
 
 /// Returns the sending record of `vm` for a command that needs an active sender. Fails if the VM is failed over to the
 /// other site, or if replication has not resumed since `cluster recover`.
-async fn sending_now(context: &AgentContext, vm: &VmSelector) -> Result<Primary, Refusal> {
-    let sending = sending(context, vm).await?;
+async fn active_sending_record(context: &AgentContext, vm: &VmSelector) -> Result<Primary, Refusal> {
+    let sending = sending_record(context, vm).await?;
     let state = context.node.state();
     let record = state.vm(sending.vm.id);
     if record.is_right_unknown() && sending.sender.is_none() {
@@ -124,9 +124,9 @@ async fn sending_now(context: &AgentContext, vm: &VmSelector) -> Result<Primary,
 }
 
 /// Fails for a failed-over VM if the site has older hosts, which would ignore changes to its replication.
-pub(crate) fn refuse_without_record(context: &AgentContext, vm: VmId) -> Result<(), Refusal> {
+pub(crate) fn check_failed_over_support(context: &AgentContext, vm: VmId) -> Result<(), Refusal> {
     if !context.node.state().vm(vm).is_failed_over() {
         return Ok(());
     }
-    known_everywhere(&context.node, "this command for a failed-over VM", feature::FAILED_OVER_RECORDS)
+    require_level(&context.node, "this command for a failed-over VM", feature::FAILED_OVER_RECORDS)
 }

@@ -32,23 +32,24 @@ const LOCATE_DEADLINE: Duration = Duration::from_secs(2);
 const CONFIRM_WAIT_MAX: Duration = Duration::from_secs(100);
 
 /// Returns the image format of each replicated disk. Empty if the cluster's `level` is too low to store formats.
-pub(crate) fn formats(level: Level, vm: &VmSpec, images: &[LocalImage]) -> BTreeMap<DiskTarget, DiskFormat> {
+pub(crate) fn image_formats(level: Level, vm: &VmSpec, images: &[LocalImage]) -> BTreeMap<DiskTarget, DiskFormat> {
     let replicated = images.iter().filter(|image| vm.disks.iter().any(|disk| disk.target == image.target));
     let formats = replicated.map(|image| (image.target.clone(), image.format.clone()));
     if level >= feature::IMAGE_FORMATS { formats.collect() } else { BTreeMap::new() }
 }
 
 /// Returns the total allocated size of the VM's images. `None` if any size is unknown, or all are fully allocated.
-fn allocated(vm: &VmSpec, images: &[LocalImage]) -> Option<u64> {
-    let of = |target: &DiskTarget| images.iter().find(|image| image.target == *target)?.allocated;
+fn allocated_bytes(vm: &VmSpec, images: &[LocalImage]) -> Option<u64> {
+    let allocated_for = |target: &DiskTarget| images.iter().find(|image| image.target == *target)?.allocated;
     let sum = |bytes: u64, more: u64| bytes.saturating_add(more);
-    let held = vm.disks.iter().try_fold(0, |bytes, disk| Some(sum(bytes, of(&disk.target)?.min(disk.bytes))))?;
-    let all = vm.disks.iter().fold(0, |bytes, disk| sum(bytes, disk.bytes));
-    (held < all).then_some(held)
+    let used =
+        vm.disks.iter().try_fold(0, |bytes, disk| Some(sum(bytes, allocated_for(&disk.target)?.min(disk.bytes))))?;
+    let capacity = vm.disks.iter().fold(0, |bytes, disk| sum(bytes, disk.bytes));
+    (used < capacity).then_some(used)
 }
 
 /// Returns the retention count that preserves all recovery points that the site `to` has from an earlier replication.
-pub(crate) async fn points_of_replica(context: &AgentContext, vm: VmId, to: &Fqdn) -> Result<RecoveryPoints, Refusal> {
+pub(crate) async fn existing_retention(context: &AgentContext, vm: VmId, to: &Fqdn) -> Result<RecoveryPoints, Refusal> {
     let (node, state) = (&context.node, context.node.state());
     if let Some(former) = state.former_options(vm) {
         return RecoveryPoints::try_from(u64::from(former.recovery_points));
@@ -57,13 +58,13 @@ pub(crate) async fn points_of_replica(context: &AgentContext, vm: VmId, to: &Fqd
     let Some(peer) = state.peers.get(to).filter(|peer| peer.list.level.0 >= feature::STAYS) else {
         return Ok(RecoveryPoints::default());
     };
-    let asked = question::site(SiteRequest::Rewind(Form, vm, RewindRequest::Holds(Form)));
-    let mut answer = peers::first_answer_within(node, peer, &asked, LOCATE_DEADLINE).await;
+    let query = question::site(SiteRequest::Rewind(Form, vm, RewindRequest::Holds(Form)));
+    let mut answer = peers::ask_peer_within(node, peer, &query, LOCATE_DEADLINE).await;
     if answer.is_err() {
         // A timeout does not mean that there are no points. Wait longer if the broker confirms that a replica exists.
         match context.senders.locate(to, vm).await {
-            Ok(_) => answer = peers::first_answer_within(node, peer, &asked, PLACE_DEADLINE).await,
-            Err(why) if leaves_open(&why) => return Err(why),
+            Ok(_) => answer = peers::ask_peer_within(node, peer, &query, PLACE_DEADLINE).await,
+            Err(why) if is_inconclusive(&why) => return Err(why),
             Err(_) => return Ok(RecoveryPoints::default()),
         }
     }
@@ -72,7 +73,7 @@ pub(crate) async fn points_of_replica(context: &AgentContext, vm: VmId, to: &Fqd
             let is_older = |point: &&HeldPoint| point.holds.iter().any(|hold| hold.reason == HoldReason::RecoveryPoint);
             RecoveryPoints::try_from(points.iter().filter(is_older).take(RECOVERY_POINTS_MAX.into()).count() as u64)
         }
-        Err(why) if leaves_open(&why) => {
+        Err(why) if is_inconclusive(&why) => {
             let message = format!("could not list the VM's existing recovery points at {to}: {}", why.message);
             Err(Refusal::new(why.class, codes::PEER_UNREACHABLE, message)
                 .remedy("repeat the command, or add `--recovery-points 24` to `vm enable` to keep all existing points"))
@@ -83,45 +84,45 @@ pub(crate) async fn points_of_replica(context: &AgentContext, vm: VmId, to: &Fqd
 }
 
 /// Returns true if `refusal` does not rule out that the other site has a replica.
-fn leaves_open(refusal: &Refusal) -> bool {
+fn is_inconclusive(refusal: &Refusal) -> bool {
     matches!(refusal.class, Class::Failed | Class::Unreachable)
 }
 
 /// Asks the replica site to place the replica of `vm`, and returns its location.
-pub(crate) async fn place(
+pub(crate) async fn place_replica(
     context: &AgentContext,
     request: &VmEnable,
     vm: &VmSpec,
     images: &[LocalImage],
 ) -> Result<Location, Refusal> {
     check_limits(&context.node.state(), vm, &request.to)?;
-    let patience = request.wait_seconds.map_or(Duration::ZERO, WaitSeconds::duration).min(CONFIRM_WAIT_MAX);
-    let gives_up_at = Instant::now() + patience;
+    let max_wait = request.wait_seconds.map_or(Duration::ZERO, WaitSeconds::duration).min(CONFIRM_WAIT_MAX);
+    let deadline = Instant::now() + max_wait;
     loop {
-        let silent = match ask(context, request, vm, images).await {
-            Err(silent) if silent.code == codes::BROKER_UNREACHABLE => silent,
+        let unreachable = match request_placement(context, request, vm, images).await {
+            Err(unreachable) if unreachable.code == codes::BROKER_UNREACHABLE => unreachable,
             answer => return answer,
         };
         // The broker answers only once the VM service has registered the replica, which takes long on an overloaded host.
-        let Some(at) = located(context, request, vm).await else { return Err(silent) };
-        if Instant::now() >= gives_up_at {
-            let (to, host) = (&request.to, at.node);
+        let Some(location) = locate_replica(context, request, vm).await else { return Err(unreachable) };
+        if Instant::now() >= deadline {
+            let (to, host) = (&request.to, location.node);
             let message =
                 format!("{to} is reachable, but the VM service on {host} did not register the replica in time");
-            return Err(Refusal { message, ..silent }
+            return Err(Refusal { message, ..unreachable }
                 .remedy("check the VM service with `landfall node list` at that site, then try again"));
         }
     }
 }
 
 /// Returns where the other site has placed the replica of `vm`, or `None` on any error.
-async fn located(context: &AgentContext, request: &VmEnable, vm: &VmSpec) -> Option<Location> {
+async fn locate_replica(context: &AgentContext, request: &VmEnable, vm: &VmSpec) -> Option<Location> {
     let agents = context.node.state().peers.get(&request.to)?.list.dialled().collect();
     let broker = BrokerClient::new(context.node.calls.clone(), request.to.clone(), agents);
     broker.locate_newest(vm.id, LOCATE_DEADLINE).await.ok()
 }
 
-async fn ask(
+async fn request_placement(
     context: &AgentContext,
     request: &VmEnable,
     vm: &VmSpec,
@@ -134,16 +135,16 @@ async fn ask(
     }
     let state = context.node.state();
     let peer = state.peers.get(to).filter(|peer| peer.list.level.0 >= feature::IMAGE_FORMATS);
-    let (Some(peer), Some(allocated)) = (peer, allocated(vm, images)) else {
+    let (Some(peer), Some(allocated)) = (peer, allocated_bytes(vm, images)) else {
         return context.senders.place(to, vm, *frequency, recovery_points).await;
     };
     let broker = BrokerClient::new(context.node.calls.clone(), to.clone(), peer.list.dialled().collect());
     let (frequency, lineage) = (*frequency, state.lineage_for(vm.id, to));
     let replica = ReplicaRequest { vm: vm.clone(), frequency, recovery_points, instead_of: None, lineage };
-    let (at, passed_over) = broker.place_thin(replica, allocated, PLACE_DEADLINE).await?;
+    let (location, passed_over) = broker.place_thin(replica, allocated, PLACE_DEADLINE).await?;
     let reasons = passed_over.into_iter().map(|node| PassedOver { node: node.node, reason: node.reason }).collect();
     context.placements.record(&state, vm.id, reasons);
-    Ok(at)
+    Ok(location)
 }
 
 #[cfg(test)]
@@ -167,15 +168,15 @@ mod tests {
             adapters: Vec::new(),
             launch: Default::default(),
         };
-        let held = |one, two| allocated(&vm, &[image("vda", one), image("vdb", two), image("vdc", Some(9))]);
+        let held = |one, two| allocated_bytes(&vm, &[image("vda", one), image("vdb", two), image("vdc", Some(9))]);
         assert_eq!(held(Some(10), Some(20)), Some(30));
         assert_eq!(held(Some(10), Some(5000)), Some(110), "tables and snapshots are not in the replica");
         assert_eq!((held(Some(100), Some(120)), held(Some(1), None)), (None, None));
-        assert_eq!(allocated(&vm, &[image("vda", Some(1))]), None);
+        assert_eq!(allocated_bytes(&vm, &[image("vda", Some(1))]), None);
 
         let images = [image("vda", None), image("vdc", None)];
-        let recorded = formats(feature::IMAGE_FORMATS, &vm, &images);
+        let recorded = image_formats(feature::IMAGE_FORMATS, &vm, &images);
         assert_eq!(recorded.keys().map(DiskTarget::as_str).collect::<Vec<_>>(), ["vda"], "replicated disks alone");
-        assert!(formats(Level::FIRST, &vm, &images).is_empty());
+        assert!(image_formats(Level::FIRST, &vm, &images).is_empty());
     }
 }

@@ -14,14 +14,14 @@ use landfall_vm::naming;
 use landfall_vm::service::PACEMAKER_GROUP;
 
 use crate::codes;
-use crate::decide::failover::{admission, obstacles, paused};
+use crate::decide::failover::{admission, paused_error, shutdown_blockers};
 use crate::failover::admission::{Start, peer};
 use crate::node::{Node, notes, question, vm_locations};
 use crate::send::source::left_out;
 use crate::vms::context::AgentContext;
-use crate::vms::status::census::name;
-use crate::vms::status::notes::ending_snapshots;
-use crate::vms::status::reports::if_down;
+use crate::vms::status::census::member_name;
+use crate::vms::status::notes::snapshot_loss_warning;
+use crate::vms::status::reports::remedy_if_down;
 
 /// How long the VM's node may take to ask its hypervisor for the VM's state.
 const NOTES_DEADLINE: Duration = Duration::from_secs(10);
@@ -34,7 +34,7 @@ pub(crate) fn prepare(state: &State, vm: VmId, plan: &mut FailoverPlan, blockers
         let remedy = "run the command at the primary site";
         return blockers.push(refusal.field("vm").remedy(remedy));
     };
-    plan.node = primary.sender.map(|member| name(state, member));
+    plan.node = primary.sender.map(|member| member_name(state, member));
     (plan.loss_seconds, plan.loss_bytes) = (Some(0), Some(0));
     plan.command = Starter::of(&primary.vm.launch.command).shown();
     plan.warnings.extend(naming::note(&primary.vm.launch));
@@ -54,7 +54,7 @@ pub(crate) fn prepare(state: &State, vm: VmId, plan: &mut FailoverPlan, blockers
         let refusal = Refusal::new(Class::Refused, codes::NOT_REPLICATING, message).field("vm");
         blockers.push(refusal.remedy("run `landfall vm show VM` to see the reason"));
     }
-    blockers.extend(paused(primary));
+    blockers.extend(paused_error(primary));
     if let Some(rival) = state.vm(vm).rival {
         let message = format!("{} is running its own version of {} (split brain)", rival.from, primary.vm.name);
         let refusal = Refusal::new(Class::Refused, codes::BRANCHED, message).field("vm");
@@ -66,7 +66,7 @@ pub(crate) fn prepare(state: &State, vm: VmId, plan: &mut FailoverPlan, blockers
 }
 
 /// Adds the warnings and blockers reported by the VM's host. Does nothing once the failover has started.
-pub(crate) async fn prepare_there(
+pub(crate) async fn check_source_host(
     context: &AgentContext,
     state: &State,
     vm: VmId,
@@ -76,73 +76,80 @@ pub(crate) async fn prepare_there(
     let node = &context.node;
     let Some(primary) = state.primaries.get(&vm).filter(|_| state.vm(vm).departure.is_none()) else { return };
     if let Some(sender) =
-        primary.sender.filter(|sender| crate::node::member_view::live(node).get(sender) != Some(&true))
+        primary.sender.filter(|sender| crate::node::member_view::liveness(node).get(sender) != Some(&true))
     {
-        let remedy = if_down(context, vm).await.unwrap_or_default();
+        let remedy = remedy_if_down(context, vm).await.unwrap_or_default();
         plan.warnings.push(format!(
             "the VM's host {} does not answer, so the failover will wait for that host; {remedy}",
-            name(state, sender)
+            member_name(state, sender)
         ));
     }
-    let (notes, figures, silence) =
-        tokio::join!(sender_notes(node, primary), sender_figures(context, primary), vm_locations::silence(node));
-    if let Some(damage) = crate::vms::actions::storage_checks::damage(context, vm).await {
+    let (notes, stats, hosts_warning) = tokio::join!(
+        sender_notes(node, primary),
+        sender_stats(context, primary),
+        vm_locations::unreachable_hosts_warning(node)
+    );
+    if let Some(damage) = crate::vms::actions::storage_checks::local_disk_damage(context, vm).await {
         (plan.loss_seconds, plan.loss_bytes) = (None, None);
         return blockers.push(damage);
     }
-    let left_out = figures.as_ref().and_then(|figures| figures.reading.0.left_out.as_ref());
-    blockers.extend(left_out.map(|reason| left_out::obstacle(primary, reason)));
-    match figures.and_then(|figures| figures.fault) {
-        Some(fault) if [codes::TWO_DEFINITIONS, codes::OLDER_DISKS].contains(&fault.code.as_str()) => {
-            blockers.push(fault)
+    let left_out = stats.as_ref().and_then(|stats| stats.reading.0.left_out.as_ref());
+    blockers.extend(left_out.map(|reason| left_out::move_blocked_error(primary, reason)));
+    match stats.and_then(|stats| stats.fault) {
+        Some(error) if [codes::TWO_DEFINITIONS, codes::OLDER_DISKS].contains(&error.code.as_str()) => {
+            blockers.push(error)
         }
-        Some(fault) => plan
+        Some(error) => plan
             .warnings
-            .push(format!("the failover will not stop the VM until its replication works again: {}", fault.message)),
+            .push(format!("the failover will not stop the VM until its replication works again: {}", error.message)),
         None => {}
     }
-    plan.warnings.extend(silence);
+    plan.warnings.extend(hosts_warning);
     plan.warnings.extend(notes.iter().filter(|note| note.code == PACEMAKER_GROUP).map(|note| note.message.clone()));
-    blockers.extend(obstacles(&primary.vm, notes));
-    plan.warnings.extend(super::network::way_home(state, vm));
+    blockers.extend(shutdown_blockers(&primary.vm, notes));
+    plan.warnings.extend(super::network::failback_warning(state, vm));
 }
 
 /// Runs the preflight check on the host that would start the VM. Adds its warnings to `plan` and returns its blockers.
 /// A site run checks all of its VMs together instead.
-pub(super) async fn admit(context: &AgentContext, request: &FailoverRequest, plan: &mut FailoverPlan) -> Vec<Refusal> {
+pub(super) async fn check_target_host(
+    context: &AgentContext,
+    request: &FailoverRequest,
+    plan: &mut FailoverPlan,
+) -> Vec<Refusal> {
     let state = context.node.state();
     let vm = state.vm(plan.uuid);
     if let Some(replica) = vm.replica.filter(|_| request.action == FailoverAction::Unplanned && request.dry_run) {
-        let warnings = context.failover.admissions.forewarn(&[Start::on(replica.holder, vm.id)], false).await;
+        let warnings = context.failover.admissions.cached_warnings(&[Start::on(replica.holder, vm.id)], false).await;
         plan.warnings.extend(warnings.into_iter().map(|(_, text)| text));
     }
     let is_planned = request.action == FailoverAction::Planned && vm.departure.is_none();
     let Some(primary) = vm.primary.filter(|_| is_planned) else { return Vec::new() };
-    let admitted = peer::ask(&context.node, &state, primary, request.force).await;
+    let admitted = peer::request_admission(&context.node, &state, primary, request.force).await;
     plan.warnings.extend(admission::warnings(&admitted));
-    plan.warnings.extend(ending_snapshots(&context.node, vm.id).await);
+    plan.warnings.extend(snapshot_loss_warning(&context.node, vm.id).await);
     admitted.obstacles
 }
 
 /// Returns the sender's statistics from the VM's host, or `None` if that host does not respond.
-async fn sender_figures(context: &AgentContext, primary: &Primary) -> Option<SenderFigures> {
+async fn sender_stats(context: &AgentContext, primary: &Primary) -> Option<SenderFigures> {
     let (node, vm) = (&context.node, primary.vm.id);
-    match primary.sender.filter(|sender| crate::node::member_view::live(node).get(sender) == Some(&true))? {
-        sender if sender == node.me => context.senders.figures(vm),
-        sender => question::figures(vm).answer_of(node, sender, NOTES_DEADLINE).await?.sender,
+    match primary.sender.filter(|sender| crate::node::member_view::liveness(node).get(sender) == Some(&true))? {
+        sender if sender == node.me => context.senders.peer_sender_status(vm),
+        sender => question::figures(vm).try_ask_member(node, sender, NOTES_DEADLINE).await?.sender,
     }
 }
 
 /// Returns the VM service's notes about the VM. A timeout is safe: the host checks again before it stops the VM.
 pub(crate) async fn sender_notes(node: &Node, primary: &Primary) -> Vec<Note> {
     let vm = primary.vm.id;
-    match primary.sender.filter(|sender| crate::node::member_view::live(node).get(sender) == Some(&true)) {
+    match primary.sender.filter(|sender| crate::node::member_view::liveness(node).get(sender) == Some(&true)) {
         // The local service can be queried for the VM's current state.
         Some(sender) if sender == node.me => {
-            let now = async { node.vms.service()?.obstacles(vm).await };
-            tokio::time::timeout(NOTES_DEADLINE, now).await.ok().and_then(Result::ok).unwrap_or_default()
+            let query = async { node.vms.service()?.obstacles(vm).await };
+            tokio::time::timeout(NOTES_DEADLINE, query).await.ok().and_then(Result::ok).unwrap_or_default()
         }
-        Some(sender) => notes::of_member(node, sender, Some(vm), NOTES_DEADLINE).await,
+        Some(sender) => notes::fetch_from_member(node, sender, Some(vm), NOTES_DEADLINE).await,
         None => Vec::new(),
     }
 }

@@ -11,15 +11,15 @@ use landfall_proto::id::{MemberId, NodeName, VmId};
 use landfall_proto::message::control::{self, DIFFERENCE_RANGES_MAX, HolderFigures, Point, PointState};
 use landfall_proto::{Class, Refusal};
 
-use super::exports::{self, ENDLESS};
-use super::failover::no_point;
+use super::exports::{self, NO_DEADLINE};
+use super::failover::point_not_found_error;
 use crate::codes;
-use crate::decide::replica_host::dating::name_of;
-use crate::decide::vms::verb::no_replica;
+use crate::decide::replica_host::dating::point_name;
+use crate::decide::vms::verb::no_replica_error;
 use crate::node::question;
 use crate::vms::context::AgentContext;
 use crate::vms::peer::release;
-use crate::vms::status::census::{copies, name, newest, resolve};
+use crate::vms::status::census::{copy_reports, member_name, newest_reachable, resolve};
 use crate::vms::status::history;
 
 /// How long another host may take to compare or create points: a terabyte at 100 MB/s.
@@ -27,105 +27,107 @@ pub(super) const POINT_DEADLINE: Duration = Duration::from_secs(3 * 3600);
 
 /// Returns the recovery points of a VM, oldest first.
 pub async fn list(context: &AgentContext, vm: &VmSelector) -> Result<Vec<PointStatus>, Refusal> {
-    let id = resolve_any(context, vm).await?;
+    let id = resolve_including_former(context, vm).await?;
     if !context.node.state().replicas.contains(&id) {
         return list_former(context, id).await;
     }
-    let (id, member, holder) = points_of(context, &id.into(), None).await?;
+    let (id, member, holder) = fetch_points(context, &id.into(), None).await?;
     match &holder.fault {
         // Report the error. An empty list would wrongly suggest that there never were any points.
-        Some(fault) if holder.points.is_empty() => {
-            Err(Refusal::new(Class::Failed, codes::REPLICA_UNUSABLE, fault.clone())
+        Some(error) if holder.points.is_empty() => {
+            Err(Refusal::new(Class::Failed, codes::REPLICA_UNUSABLE, error.clone())
                 .remedy("fix the problem on the replica host; run `landfall vm locate VM` to find that host"))
         }
-        _ => Ok(who_has(context, member, id, holder.points).await),
+        _ => Ok(annotate_copies(context, member, id, holder.points).await),
     }
 }
 
 /// Annotates each point with the nodes that have an intact copy and the nodes that have a damaged copy.
-async fn who_has(context: &AgentContext, receiver: MemberId, id: VmId, points: Vec<Point>) -> Vec<PointStatus> {
+async fn annotate_copies(context: &AgentContext, receiver: MemberId, id: VmId, points: Vec<Point>) -> Vec<PointStatus> {
     let state = context.node.state();
     let Some(replica) = state.replicas.get(&id) else { return points.into_iter().map(Into::into).collect() };
     let mut reported: BTreeMap<MemberId, Vec<Point>> = BTreeMap::new();
     if replica.in_sync.contains(&receiver) {
-        reported.extend(copies(context, replica).await.into_iter().map(|(member, figures)| (member, figures.points)));
+        reported
+            .extend(copy_reports(context, replica).await.into_iter().map(|(member, figures)| (member, figures.points)));
         reported.insert(receiver, points.clone());
     }
-    let show = |mut point: Point| {
-        let listed = |points: &&Vec<Point>| points.iter().find(|other| is_same(other, &point)).map(|other| other.state);
+    let to_status = |mut point: Point| {
+        let state_in =
+            |points: &&Vec<Point>| points.iter().find(|other| is_same_point(other, &point)).map(|other| other.state);
         let states: Vec<(MemberId, PointState)> =
-            reported.iter().filter_map(|(member, points)| Some((*member, listed(&points)?))).collect();
+            reported.iter().filter_map(|(member, points)| Some((*member, state_in(&points)?))).collect();
         let nodes = |damaged: bool| {
             let found = states.iter().filter(move |(_, state)| (*state == PointState::Damaged) == damaged);
-            found.map(|(member, _)| name(&state, *member)).collect::<Vec<NodeName>>()
+            found.map(|(member, _)| member_name(&state, *member)).collect::<Vec<NodeName>>()
         };
         if !reported.is_empty() && point.state != PointState::Unreachable {
             point.copies = nodes(false);
         }
-        let kept_at = state.site.kept_as(id, name_of(&point)).map(|kept| kept.at.into());
+        let kept_at = state.site.kept_as(id, point_name(&point)).map(|kept| kept.at.into());
         PointStatus { damaged_at: nodes(true), kept_at, ..point.into() }
     };
-    points.into_iter().map(show).collect()
+    points.into_iter().map(to_status).collect()
 }
 
 /// Returns true if `other` is reachable and has the same sequence number and root hash as `point`.
-fn is_same(other: &Point, point: &Point) -> bool {
+fn is_same_point(other: &Point, point: &Point) -> bool {
     other.state != PointState::Unreachable && (other.sequence, other.root) == (point.sequence, point.root)
 }
 
 /// Resolves `vm` to its ID. Also accepts the UUID of a VM that is no longer replicated but still has points here.
-pub(crate) async fn resolve_any(context: &AgentContext, vm: &VmSelector) -> Result<VmId, Refusal> {
+pub(crate) async fn resolve_including_former(context: &AgentContext, vm: &VmSelector) -> Result<VmId, Refusal> {
     match (resolve(&context.node, vm).await, vm.to_string().parse()) {
-        (Err(_), Ok(id)) if !history::former(context, id).await.is_empty() => Ok(id),
+        (Err(_), Ok(id)) if !history::former_replicas(context, id).await.is_empty() => Ok(id),
         (resolved, _) => resolved,
     }
 }
 
 /// Returns the points that former replicas of `vm` have left on any node.
 async fn list_former(context: &AgentContext, vm: VmId) -> Result<Vec<PointStatus>, Refusal> {
-    let (state, mut all) = (context.node.state(), Vec::<PointStatus>::new());
-    for (replica, points) in history::former(context, vm).await {
+    let (state, mut merged) = (context.node.state(), Vec::<PointStatus>::new());
+    for (replica, points) in history::former_replicas(context, vm).await {
         for point in points {
-            let kept_at = state.site.kept_as(vm, name_of(&point)).map(|kept| kept.at.into());
+            let kept_at = state.site.kept_as(vm, point_name(&point)).map(|kept| kept.at.into());
             let is_damaged = point.state == PointState::Damaged;
-            let shown = PointStatus { kept_at, copies: Vec::new(), ..point.into() };
-            let known = all.iter().position(|known| (known.point, known.root) == (shown.point, shown.root));
-            let at = known.unwrap_or(all.len());
-            all.extend(known.is_none().then_some(shown));
-            let nodes = if is_damaged { &mut all[at].damaged_at } else { &mut all[at].copies };
-            nodes.push(name(&state, replica.holder));
+            let status = PointStatus { kept_at, copies: Vec::new(), ..point.into() };
+            let known = merged.iter().position(|known| (known.point, known.root) == (status.point, status.root));
+            let index = known.unwrap_or(merged.len());
+            merged.extend(known.is_none().then_some(status));
+            let nodes = if is_damaged { &mut merged[index].damaged_at } else { &mut merged[index].copies };
+            nodes.push(member_name(&state, replica.holder));
         }
     }
-    all.sort_by_key(|point| point.point);
-    if all.is_empty() { Err(no_replica(vm)) } else { Ok(all) }
+    merged.sort_by_key(|point| point.point);
+    if merged.is_empty() { Err(no_replica_error(vm)) } else { Ok(merged) }
 }
 
 /// Returns the VM's ID, the node that stores its points, and that node's report. If the VM has no current replica, uses
 /// a former replica that has the `requested` point.
-async fn points_of(
+async fn fetch_points(
     context: &AgentContext,
     vm: &VmSelector,
-    asked: Option<u64>,
+    requested: Option<u64>,
 ) -> Result<(VmId, MemberId, HolderFigures), Refusal> {
-    let (id, state) = (resolve_any(context, vm).await?, context.node.state());
-    Box::pin(super::rewinding::make_if_tick(context, id, asked)).await?;
+    let (id, state) = (resolve_including_former(context, vm).await?, context.node.state());
+    Box::pin(super::rewinding::materialize_tick(context, id, requested)).await?;
     let Some(replica) = state.replicas.get(&id) else {
-        let (former, points) = history::former_with(context, id, asked).await?;
+        let (former, points) = history::former_replica_with(context, id, requested).await?;
         let (received, branches) = (Default::default(), Vec::new());
-        let figures = HolderFigures { epoch: former.epoch, points, received, fault: None, damage: None, branches };
-        return Ok((id, former.holder, figures));
+        let report = HolderFigures { epoch: former.epoch, points, received, fault: None, damage: None, branches };
+        return Ok((id, former.holder, report));
     };
     let member = replica.receiver();
-    Ok((id, member, release::points_at(context, &state, member, id).await?))
+    Ok((id, member, release::replica_report_from(context, &state, member, id).await?))
 }
 
 /// Returns the requested point, or by default the newest restorable point.
-fn point_of(points: &[Point], asked: Option<u64>) -> Result<&Point, Refusal> {
-    let point = match asked {
+fn find_point(points: &[Point], requested: Option<u64>) -> Result<&Point, Refusal> {
+    let point = match requested {
         Some(sequence) => points.iter().find(|point| point.sequence == sequence),
-        None => newest(points),
+        None => newest_reachable(points),
     };
-    point.ok_or_else(|| no_point(points, asked))
+    point.ok_or_else(|| point_not_found_error(points, requested))
 }
 
 /// Calls `work` with the VM's ID, its replica host and the `requested` point.
@@ -135,19 +137,19 @@ fn point_of(points: &[Point], asked: Option<u64>) -> Result<&Point, Refusal> {
 pub(crate) async fn with_point<T, F: Future<Output = Result<T, Refusal>>>(
     context: &AgentContext,
     vm: &VmSelector,
-    asked: Option<u64>,
+    requested: Option<u64>,
     work: impl Fn(VmId, MemberId, Point) -> F,
 ) -> Result<T, Refusal> {
-    let (mut id, mut member, mut holder) = points_of(context, vm, asked).await?;
+    let (mut id, mut member, mut holder) = fetch_points(context, vm, requested).await?;
     loop {
-        let point = point_of(&holder.points, asked)?.clone();
+        let point = find_point(&holder.points, requested)?.clone();
         let sequence = point.sequence;
         let is_gone = |refusal: &Refusal| refusal.class == Class::NotFound && refusal.field.as_deref() == Some("point");
         let refusal = match work(id, member, point).await {
-            Err(refusal) if asked.is_none() && is_gone(&refusal) => refusal,
+            Err(refusal) if requested.is_none() && is_gone(&refusal) => refusal,
             done => return done,
         };
-        (id, member, holder) = points_of(context, vm, asked).await?;
+        (id, member, holder) = fetch_points(context, vm, requested).await?;
         if holder.points.iter().any(|point| point.sequence == sequence) {
             return Err(refusal);
         }
@@ -156,10 +158,11 @@ pub(crate) async fn with_point<T, F: Future<Output = Result<T, Refusal>>>(
 
 /// Writes the disks of a point as raw images on the node that holds it.
 pub async fn export(context: &AgentContext, vm: &VmSelector, request: PointExport) -> Result<PointExported, Refusal> {
-    with_point(context, vm, request.point, |id, member, point| export_at(context, id, member, point, &request)).await
+    with_point(context, vm, request.point, |id, member, point| export_on_member(context, id, member, point, &request))
+        .await
 }
 
-async fn export_at(
+async fn export_on_member(
     context: &AgentContext,
     id: VmId,
     member: MemberId,
@@ -176,10 +179,10 @@ async fn export_at(
             return Ok(context.replicas.export(id, Some(sequence), folder.into()).await?.files);
         }
         question::export(id, sequence, folder)
-            .ask_member(&context.node, member, ENDLESS, codes::HOLDER_UNREACHABLE)
+            .ask_member(&context.node, member, NO_DEADLINE, codes::HOLDER_UNREACHABLE)
             .await
     };
-    let files = exports::outcome(context, id, request.wait_seconds, write).await?;
+    let files = exports::spawn_and_wait(context, id, request.wait_seconds, write).await?;
     let files = files
         .into_iter()
         .filter_map(|(target, bytes, root)| {
@@ -187,36 +190,41 @@ async fn export_at(
             Some(ExportedFile { target: target.parse().ok()?, path, bytes, root: root.into() })
         })
         .collect();
-    let node = Some(name(&node.state(), member));
+    let node = Some(member_name(&node.state(), member));
     Ok(PointExported { uuid: id, point: point.sequence, root: point.root.into(), node, files })
 }
 
 /// Returns the byte ranges that differ between two points. The replica host does the comparison.
 pub async fn diff(context: &AgentContext, vm: &VmSelector, request: PointDiff) -> Result<PointDifference, Refusal> {
     let node = &context.node;
-    Box::pin(super::rewinding::make_if_tick(context, resolve_any(context, vm).await?, Some(request.to))).await?;
-    let (id, member, holder) = points_of(context, vm, Some(request.from)).await?;
+    Box::pin(super::rewinding::materialize_tick(
+        context,
+        resolve_including_former(context, vm).await?,
+        Some(request.to),
+    ))
+    .await?;
+    let (id, member, holder) = fetch_points(context, vm, Some(request.from)).await?;
     let PointDiff { from, to, limit } = request;
     if limit > DIFFERENCE_RANGES_MAX {
         let remedy = format!("list at most {DIFFERENCE_RANGES_MAX} ranges; further ranges are only counted");
         return Err(Refusal::invalid("limit", &limit.to_string(), &remedy));
     }
-    for (field, asked) in [("from", from), ("to", to)] {
-        if !holder.points.iter().any(|point| point.sequence == asked) {
-            return Err(no_point(&holder.points, Some(asked)).field(field));
+    for (field, requested) in [("from", from), ("to", to)] {
+        if !holder.points.iter().any(|point| point.sequence == requested) {
+            return Err(point_not_found_error(&holder.points, Some(requested)).field(field));
         }
     }
     let disks = if member == node.me {
-        context.replicas.difference(id, from, to, limit).await?
+        context.replicas.diff_points(id, from, to, limit).await?
     } else {
         let question = question::difference(id, from, to, limit);
         question.ask_member(node, member, POINT_DEADLINE, codes::HOLDER_UNREACHABLE).await?
     };
-    let shown = |disk: control::DiskDifference| {
+    let to_api = |disk: control::DiskDifference| {
         let ranges = disk.ranges.into_iter().map(|(offset, bytes)| ByteRange { offset, bytes }).collect();
         let (from_bytes, to_bytes, left_out) = (disk.from_bytes, disk.to_bytes, disk.left_out);
         let (target, differing_bytes) = (disk.target.parse().ok()?, disk.differing_bytes);
         Some(DiskDifference { target, from_bytes, to_bytes, differing_bytes, ranges, left_out })
     };
-    Ok(PointDifference { uuid: id, from, to, disks: disks.into_iter().filter_map(shown).collect() })
+    Ok(PointDifference { uuid: id, from, to, disks: disks.into_iter().filter_map(to_api).collect() })
 }

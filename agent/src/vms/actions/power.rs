@@ -17,52 +17,55 @@ use crate::node::Node;
 use crate::node::question;
 use crate::node::targets::control_target;
 use crate::vms::context::AgentContext;
-use crate::vms::status::census::{of_node, resolve};
-use crate::vms::status::reports::if_down;
+use crate::vms::status::census::{list_member_vms, resolve};
+use crate::vms::status::reports::remedy_if_down;
 
 /// How long another node may take to start or stop a VM: its VM service's timeout plus a margin.
-const DEADLINE: Duration = Duration::from_secs(STOP_DEADLINE.as_secs() + 10);
+const POWER_TIMEOUT: Duration = Duration::from_secs(STOP_DEADLINE.as_secs() + 10);
 
 /// Starts or stops a VM on the node that has it.
-pub(crate) async fn set(context: &AgentContext, vm: &VmSelector, on: bool) -> Result<Vec<VmPower>, Refusal> {
+pub(crate) async fn set_power(context: &AgentContext, vm: &VmSelector, on: bool) -> Result<Vec<VmPower>, Refusal> {
     let node = &context.node;
     let (id, state) = (resolve(node, vm).await?, node.state());
-    let asked = state.members.values().filter(|member| !member.witness).map(|member| async move {
-        Some((member, of_node(node, member).await?.into_iter().find(|local| local.vm.id == id && !local.replica)?))
+    let queries = state.members.values().filter(|member| !member.witness).map(|member| async move {
+        Some((
+            member,
+            list_member_vms(node, member).await?.into_iter().find(|local| local.vm.id == id && !local.replica)?,
+        ))
     });
-    let mut places: Vec<(&Member, LocalVm)> = join_all(asked).await.into_iter().flatten().collect();
+    let mut hosts: Vec<(&Member, LocalVm)> = join_all(queries).await.into_iter().flatten().collect();
     // libvirt may define the VM on several nodes. A second node must never start it on the same disks.
-    if places.iter().any(|(_, local)| local.running) {
-        places.retain(|(_, local)| local.running);
+    if hosts.iter().any(|(_, local)| local.running) {
+        hosts.retain(|(_, local)| local.running);
     } else if on && state.vm(id).returning.is_some() {
-        places.clear();
+        hosts.clear();
     } else if let Some(sender) = state.sending(id).and_then(|sending| sending.sender) {
-        places.retain(|(member, _)| member.id == sender);
+        hosts.retain(|(member, _)| member.id == sender);
     }
     let refused = |code, why: &str, remedy: String| {
         Err(Refusal::new(Class::Refused, code, format!("{vm} {why}")).field("vm").remedy(remedy))
     };
-    match places.as_slice() {
+    match hosts.as_slice() {
         [(member, local)] => {
             if !on {
                 end_pending_start(node, id).await?;
             }
-            let done = set_at(node, member, local, on).await?;
+            let result = set_power_on_member(node, member, local, on).await?;
             if state.vm(id).promotion.is_some_and(|promotion| promotion.holder == member.id) {
-                record_purpose(node, &done).await;
+                record_desired_state(node, &result).await;
             }
-            Ok(vec![done])
+            Ok(vec![result])
         }
         [] if state.replicas.contains(&id) && !state.vm(id).is_failed_over() => {
             let site = state.vm(id).peer().map(ToString::to_string).unwrap_or_default();
-            let otherwise =
-                if_down(context, id).await.filter(|_| on).map(|step| format!("; {step}")).unwrap_or_default();
-            refused(codes::VM_IS_REPLICA, "is a replica at this site", format!("run the command at {site}{otherwise}"))
+            let hint =
+                remedy_if_down(context, id).await.filter(|_| on).map(|step| format!("; {step}")).unwrap_or_default();
+            refused(codes::VM_IS_REPLICA, "is a replica at this site", format!("run the command at {site}{hint}"))
         }
         [] if state.vm(id).is_failed_over() => refused(
             codes::NO_NODE,
             "was not found on any reachable host",
-            if_down(context, id).await.unwrap_or_default(),
+            remedy_if_down(context, id).await.unwrap_or_default(),
         ),
         [] => refused(
             codes::NO_NODE,
@@ -82,17 +85,17 @@ pub(crate) async fn set(context: &AgentContext, vm: &VmSelector, on: bool) -> Re
 
 /// Commits whether a failed-over VM should stay off. Never fails, since a site without a quorum must still be able to
 /// stop VMs; an unrecorded stop only produces a warning event.
-async fn record_purpose(node: &Node, done: &VmPower) {
-    let is_off = done.vm_state == VmState::Stopped;
-    if let Err(refusal) = set_stays_off(node, done.uuid, is_off).await
+async fn record_desired_state(node: &Node, result: &VmPower) {
+    let is_off = result.vm_state == VmState::Stopped;
+    if let Err(refusal) = set_stays_off(node, result.uuid, is_off).await
         && is_off
     {
         let message = format!(
             "{} was stopped, but will start again when its host reboots ({}); repeat `landfall vm stop` later to \
              keep it off",
-            done.name, refusal.message
+            result.name, refusal.message
         );
-        node.events.record(Happening::warning("vm_power", message).vm(done.uuid).node(&done.node));
+        node.events.record(Happening::warning("vm_power", message).vm(result.uuid).node(&result.node));
     }
 }
 
@@ -107,17 +110,17 @@ pub(crate) async fn stop_all(node: &Node) -> Result<Vec<VmPower>, Refusal> {
         running.map(|report| LocalVm { vm: report.vm, replica: false, running: true, fault: None }).collect();
     // Ignore errors: a node that is about to be powered off may have no quorum.
     join_all(running.iter().map(|local| end_pending_start(node, local.vm.id))).await;
-    join_all(running.iter().map(|local| set_at(node, me, local, false))).await.into_iter().collect()
+    join_all(running.iter().map(|local| set_power_on_member(node, me, local, false))).await.into_iter().collect()
 }
 
-async fn set_at(node: &Node, member: &Member, local: &LocalVm, on: bool) -> Result<VmPower, Refusal> {
+async fn set_power_on_member(node: &Node, member: &Member, local: &LocalVm, on: bool) -> Result<VmPower, Refusal> {
     let (uuid, name) = (local.vm.id, local.vm.name.to_string());
     if member.id == node.me {
-        node.vms.power(uuid, on).await?;
+        node.vms.set_power(uuid, on).await?;
     } else {
         let target =
             control_target(&node.state(), member.id).ok_or_else(|| Refusal::not_found("node", member.node.as_str()))?;
-        question::power(uuid, on).ask(&node.calls, &target, DEADLINE).await??;
+        question::power(uuid, on).ask(&node.calls, &target, POWER_TIMEOUT).await??;
     }
     let (vm_state, word) = if on { (VmState::Running, "started") } else { (VmState::Stopped, "stopped") };
     node.events

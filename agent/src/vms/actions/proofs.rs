@@ -13,7 +13,7 @@ use super::points::with_point;
 use crate::codes;
 use crate::node::question;
 use crate::vms::context::AgentContext;
-use crate::vms::status::census::name;
+use crate::vms::status::census::member_name;
 use landfall_api::shapes::point::{CopyProof, PointProof, PointVerify};
 use landfall_api::shapes::vm::VmSelector;
 use landfall_api::shapes::wait::{WaitSeconds, timed_out};
@@ -22,9 +22,9 @@ use landfall_api::shapes::wait::{WaitSeconds, timed_out};
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
 /// How long the replica host may take to report progress.
-const FIGURES_DEADLINE: Duration = Duration::from_secs(10);
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(10);
 /// The shorter progress timeout that `vm list` uses.
-const PERCENT_DEADLINE: Duration = Duration::from_millis(1_500);
+const LIST_PROGRESS_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 /// Verifies a point on every node that has it. Without a wait, only starts verification or reports its progress.
 pub async fn verify(context: &AgentContext, vm: &VmSelector, request: PointVerify) -> Result<PointProof, Refusal> {
@@ -51,68 +51,70 @@ async fn verify_copies(
     let state = context.node.state();
     let members = state.replicas.get(&id).map(|replica| replica.in_sync.clone()).unwrap_or_default();
     let others: Vec<MemberId> = members.into_iter().filter(|other| *other != member).collect();
-    let there = join_all(others.iter().map(|other| prove(context, id, *other, point.sequence, wait)));
-    let (figures, there) = tokio::join!(prove(context, id, member, point.sequence, wait), there);
-    let figures = figures?;
-    refuse_unread(&figures, wait)?;
-    refuse_damage(&name(&state, member), &figures)?;
-    let mut copies = vec![proof(name(&state, member), Ok(figures.clone()))];
-    for (other, found) in others.into_iter().zip(there) {
-        let node = name(&state, other);
-        match found {
-            Ok(figures) => {
-                refuse_unread(&figures, wait)?;
-                refuse_damage(&node, &figures)?;
-                copies.push(proof(node, Ok(figures)));
+    let other_results =
+        join_all(others.iter().map(|other| verify_on_member(context, id, *other, point.sequence, wait)));
+    let (progress, other_results) =
+        tokio::join!(verify_on_member(context, id, member, point.sequence, wait), other_results);
+    let progress = progress?;
+    ensure_finished(&progress, wait)?;
+    ensure_undamaged(&member_name(&state, member), &progress)?;
+    let mut copies = vec![copy_result(member_name(&state, member), Ok(progress.clone()))];
+    for (other, result) in others.into_iter().zip(other_results) {
+        let node = member_name(&state, other);
+        match result {
+            Ok(progress) => {
+                ensure_finished(&progress, wait)?;
+                ensure_undamaged(&node, &progress)?;
+                copies.push(copy_result(node, Ok(progress)));
             }
-            Err(refusal) => copies.push(proof(node, Err(refusal))),
+            Err(refusal) => copies.push(copy_result(node, Err(refusal))),
         }
     }
     Ok(PointProof {
         uuid: id,
-        point: figures.point,
-        root: figures.root.into(),
-        bytes: figures.bytes,
-        read_bytes: figures.read_bytes,
-        verified_at: figures.verified_at.map(Into::into),
-        repaired: figures.repaired,
+        point: progress.point,
+        root: progress.root.into(),
+        bytes: progress.bytes,
+        read_bytes: progress.read_bytes,
+        verified_at: progress.verified_at.map(Into::into),
+        repaired: progress.repaired,
         copies,
     })
 }
 
 /// Returns true if verification has finished, with or without damage.
-fn is_read(figures: &ProofFigures) -> bool {
-    figures.verified_at.is_some() || figures.damage.is_some()
+fn is_finished(progress: &ProofFigures) -> bool {
+    progress.verified_at.is_some() || progress.damage.is_some()
 }
 
 /// Fails with a timeout if the caller asked to `wait` and verification has not finished.
-fn refuse_unread(figures: &ProofFigures, wait: Option<WaitSeconds>) -> Result<(), Refusal> {
-    let Some(wait) = wait.filter(|_| !is_read(figures)) else { return Ok(()) };
-    let missing = format!("{} of {} bytes have been read", figures.read_bytes, figures.bytes);
+fn ensure_finished(progress: &ProofFigures, wait: Option<WaitSeconds>) -> Result<(), Refusal> {
+    let Some(wait) = wait.filter(|_| !is_finished(progress)) else { return Ok(()) };
+    let missing = format!("{} of {} bytes have been read", progress.read_bytes, progress.bytes);
     Err(timed_out("the recovery point is being read back for verification", &missing, wait))
 }
 
-fn refuse_damage(node: &NodeName, figures: &ProofFigures) -> Result<(), Refusal> {
-    let Some(damage) = &figures.damage else { return Ok(()) };
-    let message = format!("recovery point {} is damaged on {node}: {damage}", figures.point);
+fn ensure_undamaged(node: &NodeName, progress: &ProofFigures) -> Result<(), Refusal> {
+    let Some(damage) = &progress.damage else { return Ok(()) };
+    let message = format!("recovery point {} is damaged on {node}: {damage}", progress.point);
     let remedy = "Landfall repairs the damage automatically from another copy, and resyncs the newest point from the \
          primary. To resync now, run `landfall vm resync VM` at the primary site";
     Err(Refusal::new(Class::Failed, codes::DAMAGED, message).field("point").remedy(remedy))
 }
 
-fn proof(node: NodeName, found: Result<ProofFigures, Refusal>) -> CopyProof {
-    let (found, fault) = match found {
-        Ok(figures) => (Some(figures), None),
+fn copy_result(node: NodeName, result: Result<ProofFigures, Refusal>) -> CopyProof {
+    let (result, fault) = match result {
+        Ok(progress) => (Some(progress), None),
         Err(refusal) => (None, Some(refusal.message)),
     };
     let (read_bytes, verified_at) =
-        found.as_ref().map_or((0, None), |figures| (figures.read_bytes, figures.verified_at));
-    let repaired = found.and_then(|figures| figures.repaired);
+        result.as_ref().map_or((0, None), |progress| (progress.read_bytes, progress.verified_at));
+    let repaired = result.and_then(|progress| progress.repaired);
     CopyProof { node, read_bytes, verified_at: verified_at.map(Into::into), repaired, fault }
 }
 
 /// Starts verifying `point` on `member`, and polls until it finishes or `wait` elapses. Returns the last progress.
-pub(crate) async fn prove(
+pub(crate) async fn verify_on_member(
     context: &AgentContext,
     vm: VmId,
     member: MemberId,
@@ -122,21 +124,23 @@ pub(crate) async fn prove(
     let deadline = wait.map(|wait| Instant::now() + wait.duration());
     let mut begin = true;
     loop {
-        let figures = match ask(context, vm, member, point, begin).await {
+        let progress = match request_progress(context, vm, member, point, begin).await {
             // A node remembers only one verification per VM, and the weekly check may have replaced this one. Start
             // again.
-            Err(refusal) if !begin && refusal.class == Class::NotFound => ask(context, vm, member, point, true).await?,
-            figures => figures?,
+            Err(refusal) if !begin && refusal.class == Class::NotFound => {
+                request_progress(context, vm, member, point, true).await?
+            }
+            progress => progress?,
         };
-        if is_read(&figures) || deadline.is_none_or(|deadline| Instant::now() >= deadline) {
-            return Ok(figures);
+        if is_finished(&progress) || deadline.is_none_or(|deadline| Instant::now() >= deadline) {
+            return Ok(progress);
         }
         begin = false;
         sleep(CHECK_INTERVAL).await;
     }
 }
 
-async fn ask(
+async fn request_progress(
     context: &AgentContext,
     vm: VmId,
     member: MemberId,
@@ -145,56 +149,58 @@ async fn ask(
 ) -> Result<ProofFigures, Refusal> {
     let node = &context.node;
     if member == node.me {
-        return Box::pin(context.replicas.prove(vm, Some(point), begin)).await;
+        return Box::pin(context.replicas.verify_point(vm, Some(point), begin)).await;
     }
-    question::prove(vm, point, begin).ask_member(node, member, FIGURES_DEADLINE, codes::HOLDER_UNREACHABLE).await
+    question::prove(vm, point, begin).ask_member(node, member, PROGRESS_TIMEOUT, codes::HOLDER_UNREACHABLE).await
 }
 
 /// How long a failover waits for verification by default.
-const FAILOVER_SECONDS: u64 = 45;
+const FAILOVER_WAIT_SECONDS: u64 = 45;
 
 /// How long an unplanned failover verifies before it starts the VM. Enough to finish for a small VM.
 pub(crate) const START_FIRST_SECONDS: u64 = 3;
 
 /// Returns the percentage verified of the point that a failed-over VM runs from, while verification is in progress.
-pub(crate) async fn percent_behind(context: &AgentContext, vm: &VmRecord<'_>) -> Option<u8> {
+pub(crate) async fn background_percent(context: &AgentContext, vm: &VmRecord<'_>) -> Option<u8> {
     let promotion = vm.promotion?;
-    let asked = ask(context, vm.id, promotion.holder, context.node.state().runs_from(vm.id)?.sequence, false);
-    let figures = timeout(PERCENT_DEADLINE, asked).await.ok()?.ok().filter(|figures| !is_read(figures))?;
-    u8::try_from(figures.read_bytes.saturating_mul(100) / figures.bytes.max(1)).ok().map(|percent| percent.min(99))
+    let query =
+        request_progress(context, vm.id, promotion.holder, context.node.state().runs_from(vm.id)?.sequence, false);
+    let progress = timeout(LIST_PROGRESS_TIMEOUT, query).await.ok()?.ok().filter(|progress| !is_finished(progress))?;
+    u8::try_from(progress.read_bytes.saturating_mul(100) / progress.bytes.max(1)).ok().map(|percent| percent.min(99))
 }
 
 /// Verifies `point` before a failover starts from it, and fails if it is damaged.
 ///
 /// With `may_start_early`, returns after a few seconds and lets verification finish in the background, unless the
 /// point's files were modified.
-pub(crate) async fn before_failover(
+pub(crate) async fn verify_before_failover(
     context: &AgentContext,
     vm: VmId,
     member: MemberId,
     point: &Point,
     wait: Option<WaitSeconds>,
-    may_start_first: bool,
+    may_start_early: bool,
 ) -> Result<(), Refusal> {
-    if may_start_first {
-        let figures = prove(context, vm, member, point.sequence, Some(START_FIRST_SECONDS.try_into()?)).await?;
-        if is_read(&figures) || !figures.touched.0 {
-            return figures.damage.map_or(Ok(()), |damage| Err(damaged(point, &damage)));
+    if may_start_early {
+        let progress =
+            verify_on_member(context, vm, member, point.sequence, Some(START_FIRST_SECONDS.try_into()?)).await?;
+        if is_finished(&progress) || !progress.touched.0 {
+            return progress.damage.map_or(Ok(()), |damage| Err(damaged_point_error(point, &damage)));
         }
     }
-    let wait = wait.map_or_else(|| WaitSeconds::try_from(FAILOVER_SECONDS), Ok)?;
-    let figures = prove(context, vm, member, point.sequence, Some(wait)).await?;
-    refuse_unread(&figures, Some(wait)).map_err(|refusal| {
+    let wait = wait.map_or_else(|| WaitSeconds::try_from(FAILOVER_WAIT_SECONDS), Ok)?;
+    let progress = verify_on_member(context, vm, member, point.sequence, Some(wait)).await?;
+    ensure_finished(&progress, Some(wait)).map_err(|refusal| {
         refusal.remedy(
             "verification continues in the background; repeat the command later, or add --skip-verify to start \
              the VM now",
         )
     })?;
-    figures.damage.map_or(Ok(()), |damage| Err(damaged(point, &damage)))
+    progress.damage.map_or(Ok(()), |damage| Err(damaged_point_error(point, &damage)))
 }
 
 /// Returns the error for a failover to a damaged point.
-pub(crate) fn damaged(point: &Point, damage: &str) -> Refusal {
+pub(crate) fn damaged_point_error(point: &Point, damage: &str) -> Refusal {
     let message = format!("recovery point {} is damaged: {damage}", point.sequence);
     Refusal::new(Class::Refused, codes::DAMAGED, message).field("point").remedy(
         "choose another point from `landfall point list VM`, or run `landfall failover unplanned VM --force` to \

@@ -14,13 +14,13 @@ use landfall_proto::{Class, Refusal};
 
 use crate::codes;
 use crate::node::Node;
-use crate::node::reach::Way;
+use crate::node::reach::AgentPort;
 use crate::vms::context::AgentContext;
 use crate::vms::status::show;
 use landfall_api::shapes::vm::VmSelector;
 
 /// The maximum number of hosts probed concurrently.
-const AT_ONCE: usize = 16;
+const CONCURRENT_PROBES: usize = 16;
 
 /// Refuses to replicate a VM of this node to `to` if that cluster answers but none of its data ports does. A VM of
 /// another node is not checked, because that node has its own routes.
@@ -30,22 +30,22 @@ pub(crate) async fn check_data_ports(node: &Node, id: VmId, to: &Fqdn) -> Result
         return Ok(());
     };
     let hosts: Vec<Member> = peer.list.members.iter().filter(|member| !member.witness).cloned().collect();
-    if answering(node, &peer.list.cap, &hosts, Alpn::Data).await.is_some() {
+    if first_responding_route(node, &peer.list.cap, &hosts, Alpn::Data).await.is_some() {
         return Ok(());
     }
-    match answering(node, &peer.list.cap, &hosts, Alpn::Control).await {
+    match first_responding_route(node, &peer.list.cap, &hosts, Alpn::Control).await {
         // A site behind NAT opens the path to its data port itself, a few seconds after pairing.
         None | Some(Route::Heard) => Ok(()),
         // The host may have been restarting during the first attempt.
-        Some(_) if answering(node, &peer.list.cap, &hosts, Alpn::Data).await.is_some() => Ok(()),
-        Some(_) => Err(closed(node.name.as_str(), to, &hosts)),
+        Some(_) if first_responding_route(node, &peer.list.cap, &hosts, Alpn::Data).await.is_some() => Ok(()),
+        Some(_) => Err(data_port_closed_error(node.name.as_str(), to, &hosts)),
     }
 }
 
 /// Returns the route to the first of `hosts` that responds on `port`. A rejection counts as a response.
-async fn answering(node: &Node, cap: &Fqdn, hosts: &[Member], port: Alpn) -> Option<Route> {
-    let tries = hosts.iter().map(|member| Way::to(cap, member, port)).map(|way| async move {
-        match node.calls.dial(&way.target, way.alpn).await {
+async fn first_responding_route(node: &Node, cap: &Fqdn, hosts: &[Member], port: Alpn) -> Option<Route> {
+    let probes = hosts.iter().map(|member| AgentPort::for_member(cap, member, port)).map(|agent_port| async move {
+        match node.calls.dial(&agent_port.target, agent_port.alpn).await {
             Ok((link, route)) => {
                 link.close(Close::Done, "this connection only tested whether the host is reachable");
                 Some(route)
@@ -54,8 +54,8 @@ async fn answering(node: &Node, cap: &Fqdn, hosts: &[Member], port: Alpn) -> Opt
             Err(_) => Some(Route::Listed),
         }
     });
-    let mut tried = stream::iter(tries.collect::<Vec<_>>()).buffer_unordered(AT_ONCE);
-    while let Some(route) = tried.next().await {
+    let mut results = stream::iter(probes.collect::<Vec<_>>()).buffer_unordered(CONCURRENT_PROBES);
+    while let Some(route) = results.next().await {
         if route.is_some() {
             return route;
         }
@@ -63,7 +63,7 @@ async fn answering(node: &Node, cap: &Fqdn, hosts: &[Member], port: Alpn) -> Opt
     None
 }
 
-fn closed(from: &str, to: &Fqdn, hosts: &[Member]) -> Refusal {
+fn data_port_closed_error(from: &str, to: &Fqdn, hosts: &[Member]) -> Refusal {
     let ports: Vec<String> = hosts.iter().map(|member| format!("{} ({})", member.data, member.node)).collect();
     let ports = ports.join(", ");
     let message =
@@ -75,12 +75,12 @@ fn closed(from: &str, to: &Fqdn, hosts: &[Member]) -> Refusal {
 }
 
 /// If waiting for the first recovery point timed out, adds the remedy from the VM's health report to `refusal`.
-pub(crate) async fn with_remedy(context: &AgentContext, vm: &VmSelector, refusal: Refusal) -> Refusal {
+pub(crate) async fn with_health_remedy(context: &AgentContext, vm: &VmSelector, refusal: Refusal) -> Refusal {
     if refusal.code != codes::TIMED_OUT {
         return refusal;
     }
-    let shown = show(context, vm).await.ok();
-    let remedy = shown.and_then(|vm| vm.status.health_details.into_iter().find_map(|reason| reason.remedy));
+    let detail = show(context, vm).await.ok();
+    let remedy = detail.and_then(|vm| vm.status.health_details.into_iter().find_map(|reason| reason.remedy));
     match remedy {
         Some(remedy) => refusal.remedy(remedy),
         None => refusal,
@@ -105,7 +105,7 @@ mod tests {
             witness: false,
             outside: Default::default(),
         };
-        let refusal = closed("p1", &"r.contoso.com".parse().unwrap(), &[host]);
+        let refusal = data_port_closed_error("p1", &"r.contoso.com".parse().unwrap(), &[host]);
         let remedy = refusal.remedy.unwrap();
         assert!(
             refusal.message.contains("10.0.0.11:7444 (r1)")

@@ -22,18 +22,18 @@ use crate::cluster::owner::farewells;
 use crate::codes;
 use crate::decide::cluster::farewell::PeerNotice;
 use crate::decide::replica_host::placement;
-use crate::decide::send::disk_size::needs_a_person;
+use crate::decide::send::disk_size::needs_operator;
 use crate::node::levels::check_frequency;
 use crate::node::{Node, assignment, confirm, member_view, peers};
 use crate::vms::context::AgentContext;
-use crate::vms::status::census::{census, committed_names, resolve, resolve_unprotected};
+use crate::vms::status::census::{collect_inventory, committed_names, resolve, resolve_unprotected};
 use crate::vms::status::{places, primary_status, show};
 
 /// How long `vm enable` waits for a node to claim the VM and start sending before it returns anyway.
 const CLAIM_WAIT: Duration = Duration::from_secs(3);
 
 /// How long `vm enable` waits for the images of a newly discovered VM to be inspected.
-const MEASURE_WAIT: Duration = Duration::from_secs(5);
+const INSPECTION_WAIT: Duration = Duration::from_secs(5);
 
 /// The polling interval.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
@@ -43,8 +43,8 @@ pub async fn locate(context: &AgentContext, vm: &VmSelector) -> Result<VmLocatio
     let node = &context.node;
     let id = resolve(node, vm).await?;
     let state = node.state();
-    let at = match (state.replicas.get(&id), state.primaries.get(&id)) {
-        (Some(replica), _) => assignment::location(&state, replica)?,
+    let location = match (state.replicas.get(&id), state.primaries.get(&id)) {
+        (Some(replica), _) => assignment::receiver_location(&state, replica)?,
         (None, Some(primary)) => context.senders.locate(&primary.to, primary.vm.id).await?,
         (None, None) => {
             return Err(Refusal::new(Class::NotFound, codes::NOT_REPLICATED, format!("{vm} is not replicated"))
@@ -52,7 +52,7 @@ pub async fn locate(context: &AgentContext, vm: &VmSelector) -> Result<VmLocatio
                 .remedy("run `landfall vm enable VM --to CAP` to enable replication first"));
         }
     };
-    Ok(VmLocation { uuid: id, node: at.node, address: at.data, epoch: at.epoch })
+    Ok(VmLocation { uuid: id, node: location.node, address: location.data, epoch: location.epoch })
 }
 
 /// Enables replication of a VM. Places the replica first, so that a rejection leaves no state behind at this site.
@@ -83,7 +83,7 @@ pub async fn enable(context: &AgentContext, vm: &VmSelector, mut request: VmEnab
         let message = format!("{vm} is already replicated from {} to this site", replica.primary);
         return Err(Refusal::new(Class::Refused, codes::IS_REPLICA_HERE, message).field("vm").remedy(remedy));
     }
-    let (host, local) = measured(node, vm, id, &request).await?;
+    let (host, local) = inspected_vm(node, vm, id, &request).await?;
     if !state.peers.contains(&request.to) {
         let known: Vec<&str> = state.peers.keys().map(|cap| cap.as_str()).collect();
         return Err(Refusal::new(
@@ -101,25 +101,25 @@ pub async fn enable(context: &AgentContext, vm: &VmSelector, mut request: VmEnab
     check_frequency(node, &request.to, request.frequency_seconds)?;
     // The commit checks this too, but by then the other side would have placed a replica.
     check_start(node.outside.clock.wall(), request.start_at.map(|start| start.0))?;
-    let asked_at = Instant::now();
+    let started_at = Instant::now();
     if request.recovery_points.get() == 0 {
-        request.recovery_points = placing::points_of_replica(context, id, &request.to).await?;
+        request.recovery_points = placing::existing_retention(context, id, &request.to).await?;
     }
-    let placed = begin(context, &host, &local, &request).await?;
+    let placed = start_replication(context, &host, &local, &request).await?;
     // Wait briefly for the VM's host to claim it, so that the response can name the source host.
-    drop(timeout(CLAIM_WAIT, begun(context, id)).await);
+    drop(timeout(CLAIM_WAIT, wait_for_sender(context, id)).await);
     if let Some(wait) = request.wait_seconds {
-        first_point(context, id, asked_at, wait).await?;
+        wait_for_first_point(context, id, started_at, wait).await?;
     }
     let mut detail = show(context, &VmSelector::from(id)).await?;
     detail.status.replica_host.get_or_insert_with(|| placed.node.to_string());
     detail.status.epoch.get_or_insert(placed.epoch);
-    detail.notes.extend(state.former_options(id).and_then(|former| not_as_before(former, &request)));
+    detail.notes.extend(state.former_options(id).and_then(|former| omitted_options_note(former, &request)));
     Ok(detail)
 }
 
 /// Places the replica of a VM that `host` has, and commits its replication.
-pub(crate) async fn begin(
+pub(crate) async fn start_replication(
     context: &AgentContext,
     host: &NodeName,
     local: &LocalVm,
@@ -127,15 +127,15 @@ pub(crate) async fn begin(
 ) -> Result<Location, Refusal> {
     let (node, state) = (&context.node, context.node.state());
     let id = local.vm.id;
-    let replicated = without(&local.vm, &request.exclude)?;
-    let images = places::images(context, host, id).await;
-    let placed = match placing::place(context, request, &replicated, &images).await {
+    let replicated = exclude_disks(&local.vm, &request.exclude)?;
+    let images = places::images_on(context, host, id).await;
+    let placed = match placing::place_replica(context, request, &replicated, &images).await {
         Err(refusal) if refusal.code == codes::IS_PRIMARY_HERE => {
-            old_copy::take_as_replica(context, id, &request.to).await?.ok_or(refusal)?
+            old_copy::convert_to_replica(context, id, &request.to).await?.ok_or(refusal)?
         }
         placed => placed?,
     };
-    let formats = Since(placing::formats(state.level, &replicated, &images));
+    let formats = Since(placing::image_formats(state.level, &replicated, &images));
     let command = Command::Enable {
         vm: Box::new(replicated),
         to: request.to.clone(),
@@ -154,7 +154,7 @@ pub(crate) async fn begin(
 
 /// Returns a note about options that the VM's earlier replication had and `request` omits. Boot order, port and
 /// bandwidth limit are restored automatically.
-fn not_as_before(former: &FormerOptions, request: &VmEnable) -> Option<String> {
+fn omitted_options_note(former: &FormerOptions, request: &VmEnable) -> Option<String> {
     let points = (former.recovery_points > request.recovery_points.get())
         .then(|| format!("--recovery-points {}", former.recovery_points));
     let disks = former.excluded.iter().filter(|disk| !request.exclude.contains(disk));
@@ -167,7 +167,7 @@ fn not_as_before(former: &FormerOptions, request: &VmEnable) -> Option<String> {
 
 /// Returns the VM's host and that host's report. Fails if a disk cannot be replicated. Waits briefly for a newly
 /// discovered VM, whose images are inspected in the background.
-pub(crate) async fn measured(
+pub(crate) async fn inspected_vm(
     node: &Node,
     vm: &VmSelector,
     id: VmId,
@@ -181,11 +181,11 @@ pub(crate) async fn measured(
             "use 900 with --untracked, because each replication cycle reads the disks in full",
         ));
     }
-    let fault_of = if request.untracked { fault_beside_untracked } else { fault_without };
-    let deadline = Instant::now() + MEASURE_WAIT;
+    let relevant_error = if request.untracked { fault_beside_untracked } else { fault_without };
+    let deadline = Instant::now() + INSPECTION_WAIT;
     loop {
-        let mut census = census(node).await;
-        let (host, report) = census.local.remove(&id).ok_or_else(|| {
+        let mut census = collect_inventory(node).await;
+        let (host, report) = census.vms.remove(&id).ok_or_else(|| {
             Refusal::new(
                 Class::NotFound,
                 codes::NOT_FOUND,
@@ -193,20 +193,20 @@ pub(crate) async fn measured(
             )
             .field("vm")
         })?;
-        let fault =
+        let error =
             fault_beside_encrypted(report.fault.clone(), &request.exclude, request.decrypted.then_some(&report.vm));
-        match &fault_of(fault, &request.exclude) {
+        match &relevant_error(error, &request.exclude) {
             None => return Ok((host, report)),
-            Some(fault) if Code::of(fault) == Some(Code::NotMeasured) && Instant::now() < deadline => {
+            Some(error) if Code::of(error) == Some(Code::NotMeasured) && Instant::now() < deadline => {
                 sleep(CHECK_INTERVAL).await;
             }
-            Some(fault) => return Err(fault.clone()),
+            Some(error) => return Err(error.clone()),
         }
     }
 }
 
 /// Returns the VM's specification without the `excluded` disks, so that the other site never sees them.
-fn without(vm: &VmSpec, excluded: &[DiskTarget]) -> Result<VmSpec, Refusal> {
+fn exclude_disks(vm: &VmSpec, excluded: &[DiskTarget]) -> Result<VmSpec, Refusal> {
     let targets: Vec<&str> = vm.disks.iter().map(|disk| disk.target.as_str()).collect();
     if let Some(unknown) = excluded.iter().find(|target| !targets.contains(&target.as_str())) {
         let remedy = format!("the VM's disks are: {}", targets.join(", "));
@@ -220,7 +220,7 @@ fn without(vm: &VmSpec, excluded: &[DiskTarget]) -> Result<VmSpec, Refusal> {
 }
 
 /// Waits until a node reports that it is sending the VM, or replication is disabled.
-async fn begun(context: &AgentContext, vm: VmId) {
+async fn wait_for_sender(context: &AgentContext, vm: VmId) {
     loop {
         let state = context.node.state();
         let Some(primary) = state.primaries.get(&vm) else { return };
@@ -231,8 +231,13 @@ async fn begun(context: &AgentContext, vm: VmId) {
     }
 }
 
-async fn first_point(context: &AgentContext, vm: VmId, asked_at: Instant, wait: WaitSeconds) -> Result<(), Refusal> {
-    let deadline = asked_at + wait.duration();
+async fn wait_for_first_point(
+    context: &AgentContext,
+    vm: VmId,
+    started_at: Instant,
+    wait: WaitSeconds,
+) -> Result<(), Refusal> {
+    let deadline = started_at + wait.duration();
     loop {
         let state = context.node.state();
         let Some(primary) = state.primaries.get(&vm) else { return Err(Refusal::not_found("vm", &vm.to_string())) };
@@ -240,8 +245,8 @@ async fn first_point(context: &AgentContext, vm: VmId, asked_at: Instant, wait: 
         if sender.as_ref().is_some_and(|sender| sender.acknowledged.is_some()) {
             return Ok(());
         }
-        if let Some(fault) = sender.and_then(|sender| sender.fault).filter(needs_a_person) {
-            return Err(Refusal { message: format!("replication is enabled, but {}", fault.message), ..fault });
+        if let Some(error) = sender.and_then(|sender| sender.fault).filter(needs_operator) {
+            return Err(Refusal { message: format!("replication is enabled, but {}", error.message), ..error });
         }
         if Instant::now() >= deadline {
             let zeroes = status.health_details.iter().find(|reason| reason.code == codes::ZEROES_PENDING);
@@ -265,38 +270,38 @@ pub async fn disable(context: &AgentContext, vm: &VmSelector) -> Result<VmDisabl
     let node = &context.node;
     let id = resolve(node, vm).await?;
     let state = node.state();
-    let mut named = committed_names(&state).get(&id).cloned().unwrap_or_default();
+    let mut vm_name = committed_names(&state).get(&id).cloned().unwrap_or_default();
     let (mut replica_left, mut ends_by_itself) = (None, false);
     if let Some(primary) = state.primaries.get(&id) {
-        let (_, at) = node.proposer.commit(Command::Disable(id)).await?;
-        let answer = context.senders.give_up(primary).await;
-        let notice = farewells::record_answer(node, id, &primary.to, at, &answer).await;
+        let (_, position) = node.proposer.commit(Command::Disable(id)).await?;
+        let answer = context.senders.remove_replica(primary).await;
+        let notice = farewells::record_answer(node, id, &primary.to, position, &answer).await;
         if let (PeerNotice::Again | PeerNotice::Kept, Err(refusal)) = (notice, answer) {
-            let waits = node.state().farewells.contains(&(id, primary.to.clone()));
-            ends_by_itself = notice == PeerNotice::Again && waits;
-            let then = if ends_by_itself { "; that site will be notified as soon as it is reachable" } else { "" };
+            let is_queued = node.state().farewells.contains(&(id, primary.to.clone()));
+            ends_by_itself = notice == PeerNotice::Again && is_queued;
+            let suffix = if ends_by_itself { "; that site will be notified as soon as it is reachable" } else { "" };
             let message = format!(
-                "replication of {named} was disabled at this site, but {} still has the replica: {refusal}{then}",
+                "replication of {vm_name} was disabled at this site, but {} still has the replica: {refusal}{suffix}",
                 primary.to
             );
             node.events.record(Happening::warning(codes::REPLICA_LEFT, message).vm(id));
             replica_left = Some(refusal.message);
         }
-    } else if let Some(detach) = super::resolving::detaching(context, &state, id).await? {
+    } else if let Some(detach) = super::resolving::detach_step(context, &state, id).await? {
         node.proposer.commit(Command::Failover { vm: id, step: Box::new(detach) }).await?;
     } else if state.replicas.contains(&id) {
         refuse_target_of_restore(node, id)?;
         node.proposer.commit(Command::RemoveReplica { vm: id, primary: None }).await?;
     } else if state.site.protection.is_some() || state.guests().next().is_some() {
         node.proposer.commit(Command::Site(Form, Box::new(SiteChange::Exempt(id)))).await?;
-        named = vm.to_string();
+        vm_name = vm.to_string();
     } else {
         return Err(Refusal::new(Class::NotFound, codes::NOT_REPLICATED, format!("{vm} is not replicated"))
             .field("vm")
             .remedy("no action is needed"));
     }
-    node.events.record(Happening::info("replication_disabled", format!("{named} is no longer replicated")).vm(id));
-    Ok(VmDisabled { uuid: id, name: named, replica_left, ends_by_itself })
+    node.events.record(Happening::info("replication_disabled", format!("{vm_name} is no longer replicated")).vm(id));
+    Ok(VmDisabled { uuid: id, name: vm_name, replica_left, ends_by_itself })
 }
 
 /// Fails while an in-place restore may need the replica, which is then the only complete copy of the VM.
@@ -312,7 +317,7 @@ fn refuse_target_of_restore(node: &Node, vm: VmId) -> Result<(), Refusal> {
 }
 
 /// Moves a replica to another node of this cluster.
-pub async fn transfer(context: &AgentContext, vm: &VmSelector, request: VmMove) -> Result<VmLocation, Refusal> {
+pub async fn move_replica(context: &AgentContext, vm: &VmSelector, request: VmMove) -> Result<VmLocation, Refusal> {
     let node = &context.node;
     let id = resolve(node, vm).await?;
     let state = node.state();
@@ -339,12 +344,12 @@ pub async fn transfer(context: &AgentContext, vm: &VmSelector, request: VmMove) 
         return Err(Refusal::new(Class::Refused, codes::FAILED_OVER, message).field("vm").remedy(remedy));
     }
     if replica.receiver() != target.id {
-        if let Some(host) = member_view::candidates(node, id).iter().find(|host| host.member == target.id) {
+        if let Some(host) = member_view::placement_candidates(node, id).iter().find(|host| host.member == target.id) {
             placement::check_storable(host, replica, placement::largest_disk(&replica.vm.disks))?;
         }
-        copied_once(node, replica, request.wait_seconds).await?;
-        let has_it = replica.in_sync.contains(&target.id);
-        if has_it && member_view::live(node).get(&target.id) != Some(&true) {
+        wait_for_initial_replication(node, replica, request.wait_seconds).await?;
+        let has_copy = replica.in_sync.contains(&target.id);
+        if has_copy && member_view::liveness(node).get(&target.id) != Some(&true) {
             let message = format!("{} has a copy of the replica, but does not answer", target.node);
             return Err(Refusal::new(Class::Unreachable, codes::NODE_UNREACHABLE, message)
                 .field("to")
@@ -364,17 +369,21 @@ pub async fn transfer(context: &AgentContext, vm: &VmSelector, request: VmMove) 
             node.tasks.spawn(peers::announce_holder(node.clone(), id, epoch));
         }
         if let Some(wait) = request.wait_seconds {
-            handed_over(node, id, target.id, wait).await?;
+            wait_for_handover(node, id, target.id, wait).await?;
         }
     }
     let state = node.state();
     let replica = state.replicas.get(&id).ok_or_else(|| Refusal::not_found("vm", &id.to_string()))?;
-    let at = assignment::location(&state, replica)?;
-    Ok(VmLocation { uuid: id, node: at.node, address: at.data, epoch: at.epoch })
+    let location = assignment::receiver_location(&state, replica)?;
+    Ok(VmLocation { uuid: id, node: location.node, address: location.data, epoch: location.epoch })
 }
 
 /// Waits until the replica has a recovery point to transfer. Without `wait`, fails immediately if there is none.
-async fn copied_once(node: &Node, replica: &Replica, wait: Option<WaitSeconds>) -> Result<(), Refusal> {
+async fn wait_for_initial_replication(
+    node: &Node,
+    replica: &Replica,
+    wait: Option<WaitSeconds>,
+) -> Result<(), Refusal> {
     if replica.acknowledged {
         return Ok(());
     }
@@ -397,7 +406,7 @@ async fn copied_once(node: &Node, replica: &Replica, wait: Option<WaitSeconds>) 
     }
 }
 
-async fn handed_over(node: &Node, vm: VmId, to: MemberId, wait: WaitSeconds) -> Result<(), Refusal> {
+async fn wait_for_handover(node: &Node, vm: VmId, to: MemberId, wait: WaitSeconds) -> Result<(), Refusal> {
     let mut state = node.consensus.watch_state();
     let ended = state.wait_for(|state| {
         state.replicas.get(&vm).is_none_or(|replica| replica.receiver() == to || replica.handover.is_none())

@@ -11,15 +11,15 @@ use landfall_store::internal::takeover_at_home;
 use landfall_store::state::ONLY_FROM_AWAY;
 
 use crate::codes;
-use crate::decide::vms::verb::no_choice;
-use crate::failover::ask_to_keep;
+use crate::decide::vms::verb::missing_keep_error;
+use crate::failover::request_reverse_replica;
 use crate::failover::split_brain::takeover;
 use crate::node::{peers, question};
-use crate::vms::actions::lost_runs::require_run;
+use crate::vms::actions::lost_runs::ensure_run_intact;
 use crate::vms::context::AgentContext;
-use crate::vms::status::census::name;
+use crate::vms::status::census::member_name;
 
-fn nothing(vm: VmId) -> Refusal {
+fn not_failed_over_error(vm: VmId) -> Refusal {
     Refusal::new(Class::NotFound, codes::NO_FAILOVER, format!("VM {vm} is not failed over to this site"))
         .field("vm")
         .remedy("run the command at the site where the VM runs now; check with `landfall failover status VM`")
@@ -34,9 +34,9 @@ pub(crate) async fn prepare_reverse(
     blockers: &mut Vec<Refusal>,
 ) {
     let (Some(promotion), Some(replica)) = (state.vm(vm).promotion, state.replicas.get(&vm)) else {
-        return blockers.push(nothing(vm));
+        return blockers.push(not_failed_over_error(vm));
     };
-    plan.node = Some(name(state, promotion.holder));
+    plan.node = Some(member_name(state, promotion.holder));
     plan.point = Some(promotion.point.sequence);
     (plan.loss_seconds, plan.loss_bytes) = (Some(0), Some(0));
     plan.steps = vec![
@@ -57,9 +57,9 @@ pub(crate) async fn prepare_reverse(
     if promotion.state == PromotionState::Reversing {
         plan.warnings.push("the VM's replication is already being reversed".to_owned());
     }
-    match ask_to_keep(&context.node, state, vm, promotion, true).await {
-        Ok(there) => blockers.extend(
-            there
+    match request_reverse_replica(&context.node, state, vm, promotion, true).await {
+        Ok(remote_blockers) => blockers.extend(
+            remote_blockers
                 .into_iter()
                 .map(|blocker| Refusal { message: format!("at {}: {}", replica.primary, blocker.message), ..blocker }),
         ),
@@ -75,14 +75,14 @@ pub(crate) async fn prepare_reverse(
 }
 
 /// Plans `failover resolve`, which keeps one site's version of the VM.
-pub(crate) async fn prepare(
+pub(crate) async fn prepare_resolve(
     context: &AgentContext,
     state: &State,
     vm: VmId,
     request: &FailoverRequest,
     plan: &mut FailoverPlan,
 ) -> Result<(), Refusal> {
-    let keep = request.keep.ok_or_else(no_choice)?;
+    let keep = request.keep.ok_or_else(missing_keep_error)?;
     let steps: &[&str] = match (state.vm(vm).rival, state.vm(vm).promotion.filter(|found| found.order.is_none())) {
         (Some(rival), _) => {
             plan.point = Some(rival.point.sequence);
@@ -99,17 +99,17 @@ pub(crate) async fn prepare(
         }
         (None, Some(promotion)) => {
             plan.point = Some(promotion.point.sequence);
-            plan.node = Some(name(state, promotion.holder));
+            plan.node = Some(member_name(state, promotion.holder));
             if request.dry_run && keep == Side::Here && takeover_at_home(state, vm).is_none() {
                 // The other site must answer, and must not have chosen its own branch.
-                let blockers = ask_to_keep(&context.node, state, vm, promotion, true).await?;
-                let stops = |one: &Refusal| {
+                let blockers = request_reverse_replica(&context.node, state, vm, promotion, true).await?;
+                let is_fatal = |blocker: &Refusal| {
                     matches!(
-                        one.code.as_str(),
+                        blocker.code.as_str(),
                         codes::KEPT_HERE | codes::OTHER_PROMOTION | codes::NO_PRIMARY | ONLY_FROM_AWAY
                     )
                 };
-                blockers.into_iter().find(stops).map_or(Ok(()), Err)?;
+                blockers.into_iter().find(is_fatal).map_or(Ok(()), Err)?;
             }
             match keep {
                 Side::Here => {
@@ -135,7 +135,7 @@ pub(crate) async fn prepare(
 /// now, it rejects the choice later, and the operator must choose again.
 async fn refuse_if_suspected(context: &AgentContext, state: &State, vm: VmId, other: &Fqdn) -> Result<(), Refusal> {
     let Some(peer) = state.peers.get(other) else { return Ok(()) };
-    match peers::first_answer(&context.node, peer, &question::site_done(SiteRequest::Obeys(Form, vm))).await {
+    match peers::ask_peer(&context.node, peer, &question::site_done(SiteRequest::Obeys(Form, vm))).await {
         Ok(Err(refusal)) if refusal.code == ONLY_FROM_AWAY => Err(refusal),
         _ => Ok(()),
     }
@@ -143,7 +143,7 @@ async fn refuse_if_suspected(context: &AgentContext, state: &State, vm: VmId, ot
 
 /// Returns the step that permanently stops replication of a VM whose failover to this site is complete, or `None` for
 /// any other VM. Fails if the primary site still responds for the VM, since reversing is then preferable.
-pub(crate) async fn detaching(
+pub(crate) async fn detach_step(
     context: &AgentContext,
     state: &State,
     vm: VmId,
@@ -155,41 +155,41 @@ pub(crate) async fn detaching(
         return Ok(None);
     }
     if let Some(peer) = state.peers.get(&replica.primary)
-        && let Ok(Ok(_)) = peers::first_answer(&context.node, peer, &question::runs(vm)).await
+        && let Ok(Ok(_)) = peers::ask_peer(&context.node, peer, &question::runs(vm)).await
     {
         let message = format!("{} is reachable and is still the primary site of {}", replica.primary, replica.vm.name);
         return Err(Refusal::new(Class::Refused, codes::OTHER_SITE_ANSWERS, message)
             .field("vm")
             .remedy("run `landfall failover reverse VM` to reverse the replication, then `landfall vm disable VM`"));
     }
-    require_run(context, state, vm).await?;
+    ensure_run_intact(context, state, vm).await?;
     Ok(Some(FailoverStep::Detach { id: promotion.id }))
 }
 
 /// If the failed-over version at this site is the one to keep, asks the primary site to commit that decision.
-pub(crate) async fn ask_to_give_up(context: &AgentContext, state: &State, vm: VmId) -> Result<(), Refusal> {
+pub(crate) async fn ask_primary_to_yield(context: &AgentContext, state: &State, vm: VmId) -> Result<(), Refusal> {
     let (Some(promotion), Some(replica)) = (state.vm(vm).promotion, state.replicas.get(&vm)) else { return Ok(()) };
     let to = &replica.primary;
     let peer = state.peers.get(to).ok_or_else(|| Refusal::not_found("peer", to.as_str()))?;
 
     let (id, parent, point) = (promotion.id, promotion.parent, promotion.point);
-    match give_up_at(context, peer, vm, (id, parent, point)).await {
+    match ask_peer_to_yield(context, peer, vm, (id, parent, point)).await {
         // The VM must be able to start here even if its home site has failed again. When that site returns, the
         // operator must choose again.
         Err(why) if why.class == Class::Unreachable && takeover_at_home(state, vm).is_some() => {
-            takeover::record(&context.node, state, vm, None).await
+            takeover::commit_takeover(&context.node, state, vm, None).await
         }
-        asked => asked,
+        result => result,
     }
 }
 
 /// Tells `peer` about the failover `id`, and asks it to stop its old copy of `vm` permanently.
-pub(crate) async fn give_up_at(
+pub(crate) async fn ask_peer_to_yield(
     context: &AgentContext,
     peer: &Peer,
     vm: VmId,
     (id, parent, point): (PromotionId, Option<PromotionId>, PointName),
 ) -> Result<(), Refusal> {
-    peers::first_answer(&context.node, peer, &question::branch(vm, id, parent, point)).await??;
-    peers::first_answer(&context.node, peer, &question::give_up(vm, id)).await?
+    peers::ask_peer(&context.node, peer, &question::branch(vm, id, parent, point)).await??;
+    peers::ask_peer(&context.node, peer, &question::give_up(vm, id)).await?
 }

@@ -15,36 +15,40 @@ use landfall_store::State;
 use tokio::time::{sleep, timeout};
 
 use crate::codes;
-use crate::decide::failover::own_points::other_hosts;
-use crate::decide::failover::{admission, paused};
-use crate::decide::vms::next_step::without_host;
+use crate::decide::failover::own_points::restart_candidates;
+use crate::decide::failover::{admission, paused_error};
+use crate::decide::vms::next_step::lost_host_remedy;
 use crate::decide::vms::verb::stay_command;
 use crate::failover::admission::Start;
-use crate::node::levels::known_everywhere;
+use crate::node::levels::require_level;
 use crate::node::{member_view, vm_locations};
-use crate::vms::actions::lost_runs::require_run;
+use crate::vms::actions::lost_runs::ensure_run_intact;
 use crate::vms::context::AgentContext;
-use crate::vms::peer::release::run_figures;
-use crate::vms::status::census::{name, resolve};
+use crate::vms::peer::release::failover_progress;
+use crate::vms::status::census::{member_name, resolve};
 
 /// How often a waiting caller polls.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
 /// A planned restart of one VM on another host.
-struct Move {
+struct VmRestart {
     vm: VmId,
     to: MemberId,
     step: StayStep,
 }
 
-fn member(state: &State, host: &NodeName, field: &str) -> Result<MemberId, Refusal> {
+fn find_member(state: &State, host: &NodeName, field: &str) -> Result<MemberId, Refusal> {
     let unknown =
         || Refusal::not_found("node", host.as_str()).field(field).remedy("run `landfall node list` to see the hosts");
     state.member_named(host).map(|member| member.id).ok_or_else(unknown)
 }
 
 /// Returns the replicas of the failed-over VMs that `request` selects.
-async fn meant<'a>(context: &AgentContext, state: &'a State, request: &Restart) -> Result<Vec<&'a Replica>, Refusal> {
+async fn selected_replicas<'a>(
+    context: &AgentContext,
+    state: &'a State,
+    request: &Restart,
+) -> Result<Vec<&'a Replica>, Refusal> {
     let failed_over = || state.replicas.values().filter(|replica| state.vm(replica.vm.id).is_failed_over());
     match (&request.vm, &request.from) {
         (Some(vm), None) => {
@@ -57,39 +61,44 @@ async fn meant<'a>(context: &AgentContext, state: &'a State, request: &Restart) 
             Ok(vec![replica])
         }
         (None, Some(from)) => {
-            let from = member(state, from, "from")?;
+            let from = find_member(state, from, "from")?;
             Ok(failed_over().filter(|replica| replica.holder == from).collect())
         }
         _ => Err(Refusal::invalid("vm", "", "specify either vm or from")),
     }
 }
 
-async fn plan(context: &AgentContext, state: &State, replica: &Replica, to: Option<MemberId>) -> Result<Move, Refusal> {
+async fn plan_move(
+    context: &AgentContext,
+    state: &State,
+    replica: &Replica,
+    to: Option<MemberId>,
+) -> Result<VmRestart, Refusal> {
     let (vm, vm_name) = (replica.vm.id, &replica.vm.name);
     let live: BTreeSet<MemberId> =
-        member_view::live(&context.node).into_iter().filter(|(_, is)| *is).map(|(id, _)| id).collect();
+        member_view::liveness(&context.node).into_iter().filter(|(_, is_live)| *is_live).map(|(id, _)| id).collect();
     if !live.contains(&replica.holder) {
-        let host = name(state, replica.holder);
+        let host = member_name(state, replica.holder);
         return Err(Refusal::new(
             Class::Refused,
             codes::NODE_SILENT,
             format!("{host}, which runs {vm_name}, does not answer"),
         )
-        .remedy(without_host(state, vm)));
+        .remedy(lost_host_remedy(state, vm)));
     }
-    state.sending(vm).as_ref().and_then(paused).map_or(Ok(()), Err)?;
-    require_run(context, state, vm).await?;
-    let hosts = other_hosts(state, replica, &live);
+    state.sending(vm).as_ref().and_then(paused_error).map_or(Ok(()), Err)?;
+    ensure_run_intact(context, state, vm).await?;
+    let hosts = restart_candidates(state, replica, &live);
     let came_from = state.running(vm).and_then(|run| run.handed_over_by).filter(|_| !state.has_forked(vm));
     let Some(&to) = hosts.iter().find(|host| to.or(came_from).is_none_or(|to| to == **host)) else {
         let message = match to {
-            Some(to) => format!("{} has no copy of {vm_name}, or does not answer", name(state, to)),
+            Some(to) => format!("{} has no copy of {vm_name}, or does not answer", member_name(state, to)),
             None => format!("no other reachable host has a copy of {vm_name}"),
         };
         let remedy = match hosts.first() {
             Some(other) => format!(
                 "run `landfall vm move {vm} --to {} --restart` to move the VM to the host that has a copy",
-                name(state, *other)
+                member_name(state, *other)
             ),
             None => format!(
                 "wait until a second host has a copy of the VM; run `landfall vm show {vm}` to see the progress"
@@ -97,7 +106,7 @@ async fn plan(context: &AgentContext, state: &State, replica: &Replica, to: Opti
         };
         return Err(Refusal::new(Class::Refused, codes::NO_COPY, message).field("to").remedy(remedy));
     };
-    let host = name(state, to);
+    let host = member_name(state, to);
     if state.drained.contains(&to) {
         return Err(Refusal::new(
             Class::Refused,
@@ -109,29 +118,38 @@ async fn plan(context: &AgentContext, state: &State, replica: &Replica, to: Opti
     }
     let step = StayStep::PlanRestart { id: PromotionId(context.node.outside.random.u128()), to };
     state.check_history(vm, &HistoryStep::Stay(Form, step.clone()))?;
-    Ok(Move { vm, to, step })
+    Ok(VmRestart { vm, to, step })
 }
 
 /// Fails unless every VM passes the preflight check on its new host. Records warnings as events, since the command
 /// shows no plan.
-async fn admit(context: &AgentContext, state: &State, moves: &[Move], overcommit: bool) -> Result<(), Refusal> {
-    let seen = vm_locations::recent(&context.node, Duration::ZERO).await;
+async fn check_target_hosts(
+    context: &AgentContext,
+    state: &State,
+    moves: &[VmRestart],
+    overcommit: bool,
+) -> Result<(), Refusal> {
+    let survey = vm_locations::recent_survey(&context.node, Duration::ZERO).await;
     let is_off = |vm: VmId| {
         let host = state.vm(vm).promotion.map(|promotion| promotion.holder);
-        state.has_forked(vm) && !state.site.debts.contains(&vm) && seen.of(vm).runs(host) == Some(false)
+        state.has_forked(vm) && !state.site.debts.contains(&vm) && survey.locate(vm).is_running(host) == Some(false)
     };
-    let starts: Vec<Start> =
-        moves.iter().map(|one| Start { stays_off: is_off(one.vm), ..Start::on(one.to, one.vm) }).collect();
+    let starts: Vec<Start> = moves
+        .iter()
+        .map(|vm_move| Start { stays_off: is_off(vm_move.vm), ..Start::on(vm_move.to, vm_move.vm) })
+        .collect();
     let mut events = Vec::new();
-    for (one, admitted) in moves.iter().zip(context.failover.admissions.admit_patiently(&starts, overcommit).await) {
-        let name = state.vm(one.vm).spec().map_or_else(|| one.vm.to_string(), |spec| spec.name.to_string());
+    for (vm_move, admitted) in
+        moves.iter().zip(context.failover.admissions.admit_with_scaled_timeout(&starts, overcommit).await)
+    {
+        let name = state.vm(vm_move.vm).spec().map_or_else(|| vm_move.vm.to_string(), |spec| spec.name.to_string());
         events.extend(
             admitted
                 .warnings
                 .iter()
-                .map(|text| Happening::warning("failover", format!("{name} restarts {text}")).vm(one.vm)),
+                .map(|text| Happening::warning("failover", format!("{name} restarts {text}")).vm(vm_move.vm)),
         );
-        admission::require(admitted)
+        admission::require_admitted(admitted)
             .map_err(|why| Refusal { message: format!("cannot move {name}: {}", why.message), ..why })?;
     }
     for event in events {
@@ -142,36 +160,37 @@ async fn admit(context: &AgentContext, state: &State, moves: &[Move], overcommit
 
 /// Restarts failed-over VMs on other hosts. Checks all VMs first, so that none is stopped if any cannot move.
 pub async fn restart(context: &AgentContext, request: Restart) -> Result<Vec<RestartedVm>, Refusal> {
-    known_everywhere(&context.node, "--restart", feature::OWN_POINTS)?;
+    require_level(&context.node, "--restart", feature::OWN_POINTS)?;
     let state = context.node.state();
-    let to = request.to.as_ref().map(|to| member(&state, to, "to")).transpose()?;
-    let replicas = meant(context, &state, &request).await?;
+    let to = request.to.as_ref().map(|to| find_member(&state, to, "to")).transpose()?;
+    let replicas = selected_replicas(context, &state, &request).await?;
     let mut moves = Vec::new();
     for replica in replicas.iter().filter(|replica| Some(replica.holder) != to) {
-        moves.push(plan(context, &state, replica, to).await?);
+        moves.push(plan_move(context, &state, replica, to).await?);
     }
     for replica in replicas.iter().filter(|replica| Some(replica.holder) == to) {
-        call_off(context, &state, replica).await?;
+        cancel_move(context, &state, replica).await?;
     }
-    admit(context, &state, &moves, request.overcommit).await?;
-    for one in &moves {
-        context.node.proposer.commit(stay_command(one.vm, one.step.clone())).await?;
+    check_target_hosts(context, &state, &moves, request.overcommit).await?;
+    for vm_move in &moves {
+        context.node.proposer.commit(stay_command(vm_move.vm, vm_move.step.clone())).await?;
     }
     if let Some(wait) = request.wait_seconds {
-        wait_for(context, &moves, wait).await?;
+        wait_for_moves(context, &moves, wait).await?;
     }
-    let shown = |replica: &Replica| {
-        let host = moves.iter().find(|one| one.vm == replica.vm.id).map_or(replica.holder, |one| one.to);
-        RestartedVm { uuid: replica.vm.id, name: replica.vm.name.to_string(), node: name(&state, host) }
+    let to_result = |replica: &Replica| {
+        let host =
+            moves.iter().find(|vm_move| vm_move.vm == replica.vm.id).map_or(replica.holder, |vm_move| vm_move.to);
+        RestartedVm { uuid: replica.vm.id, name: replica.vm.name.to_string(), node: member_name(&state, host) }
     };
-    Ok(replicas.into_iter().map(shown).collect())
+    Ok(replicas.into_iter().map(to_result).collect())
 }
 
 /// Cancels a planned move of the VM of `replica`. If the guest has already shut down, its host starts it again.
-async fn call_off(context: &AgentContext, state: &State, replica: &Replica) -> Result<(), Refusal> {
+async fn cancel_move(context: &AgentContext, state: &State, replica: &Replica) -> Result<(), Refusal> {
     let vm = replica.vm.id;
     let Some(planned) = state.planned_restart(vm) else { return Ok(()) };
-    known_everywhere(&context.node, "cancelling a move", feature::ENDED_RUNS)?;
+    require_level(&context.node, "cancelling a move", feature::ENDED_RUNS)?;
     context.node.proposer.commit(stay_command(vm, StayStep::RecallRestart(planned.id))).await?;
     if context.node.state().running(vm).is_none_or(|running| running.id != planned.id) {
         return Ok(());
@@ -179,28 +198,28 @@ async fn call_off(context: &AgentContext, state: &State, replica: &Replica) -> R
     let message = format!(
         "it is too late to cancel the move, because {} has just moved to {}",
         replica.vm.name,
-        name(state, planned.to)
+        member_name(state, planned.to)
     );
     Err(Refusal::new(Class::Refused, codes::RUN_MOVED_ON, message).remedy("repeat the command to move the VM back"))
 }
 
-async fn wait_for(context: &AgentContext, moves: &[Move], wait: WaitSeconds) -> Result<(), Refusal> {
-    let mut missing = "a guest is still shutting down".to_owned();
-    let all = async {
-        for one in moves {
-            while let Some(why) = what_is_missing(context, one).await? {
-                missing = why;
+async fn wait_for_moves(context: &AgentContext, moves: &[VmRestart], wait: WaitSeconds) -> Result<(), Refusal> {
+    let mut waiting_for = "a guest is still shutting down".to_owned();
+    let all_moved = async {
+        for vm_move in moves {
+            while let Some(why) = wait_reason(context, vm_move).await? {
+                waiting_for = why;
                 sleep(CHECK_INTERVAL).await;
             }
         }
         Ok(())
     };
-    let ended = timeout(wait.duration(), all).await;
-    ended.unwrap_or_else(|_| Err(timed_out("the move has started", &missing, wait)))
+    let result = timeout(wait.duration(), all_moved).await;
+    result.unwrap_or_else(|_| Err(timed_out("the move has started", &waiting_for, wait)))
 }
 
 /// Returns what the move is waiting for, or `None` once the VM is on its new host and creating recovery points.
-async fn what_is_missing(context: &AgentContext, &Move { vm, to, .. }: &Move) -> Result<Option<String>, Refusal> {
+async fn wait_reason(context: &AgentContext, &VmRestart { vm, to, .. }: &VmRestart) -> Result<Option<String>, Refusal> {
     let state = context.node.state();
     let vm_name = state.vm(vm).spec().map_or_else(|| vm.to_string(), |spec| spec.name.to_string());
     if state.planned_restart(vm).is_some() {
@@ -216,8 +235,8 @@ async fn what_is_missing(context: &AgentContext, &Move { vm, to, .. }: &Move) ->
                  the reason",
             ));
     }
-    let run = run_figures(context, &state, to, vm).await.ok().flatten().unwrap_or_default();
+    let run = failover_progress(context, &state, to, vm).await.ok().flatten().unwrap_or_default();
     let is_up = state.has_forked(vm) && matches!(Step::of(&run.step), Some(Step::Running | Step::Stopped));
-    let why = run.fault.map(|fault| format!(": {}", fault.message)).unwrap_or_default();
-    Ok((!is_up).then(|| format!("{vm_name} has not started on {}{why}", name(&state, to))))
+    let why = run.fault.map(|error| format!(": {}", error.message)).unwrap_or_default();
+    Ok((!is_up).then(|| format!("{vm_name} has not started on {}{why}", member_name(&state, to))))
 }

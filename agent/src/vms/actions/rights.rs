@@ -5,30 +5,30 @@ use landfall_proto::id::VmId;
 use landfall_proto::model::{PointName, Right, Side};
 use landfall_store::State;
 
-use crate::decide::vms::verb::Choice;
+use crate::decide::vms::verb::FailoverParams;
 use crate::failover::split_brain::rights;
 use crate::vms::context::AgentContext;
 use crate::vms::peer::release;
-use crate::vms::status::census::{name, newest};
+use crate::vms::status::census::{member_name, newest_reachable};
 
 /// Asks the other site who may run the VM, and fills in `choice` and `plan` for the operator's decision.
 pub(crate) async fn prepare(
     context: &AgentContext,
     state: &State,
     vm: VmId,
-    choice: &mut Choice,
+    choice: &mut FailoverParams,
     plan: &mut FailoverPlan,
 ) {
     let Some(keep) = choice.keep else { return };
-    let right = match rights::ask(&context.node, state, vm, false).await {
+    let right = match rights::query_right(&context.node, state, vm, false).await {
         Ok(right) => right,
         Err(refusal) => {
             plan.warnings.push(format!("the other site does not answer: {}", refusal.message));
             Right::Unknown
         }
     };
-    (choice.right, choice.point) = (right, begin_with(context, state, vm, plan).await);
-    plan.steps = steps(state, vm, keep, &right).into_iter().map(str::to_owned).collect();
+    (choice.right, choice.point) = (right, select_start_point(context, state, vm, plan).await);
+    plan.steps = plan_steps(state, vm, keep, &right).into_iter().map(str::to_owned).collect();
     if state.vm(vm).unknown_right.is_some_and(|mark| mark.lost_run) && keep == Side::Here {
         plan.warnings.push(
             "make sure that the VM's previous host is powered off, because the VM may still be running on it"
@@ -38,17 +38,22 @@ pub(crate) async fn prepare(
 }
 
 /// Returns the newest recovery point of this site's replica, and records it in `plan`.
-async fn begin_with(context: &AgentContext, state: &State, vm: VmId, plan: &mut FailoverPlan) -> Option<PointName> {
+async fn select_start_point(
+    context: &AgentContext,
+    state: &State,
+    vm: VmId,
+    plan: &mut FailoverPlan,
+) -> Option<PointName> {
     let replica = state.replicas.get(&vm)?;
-    plan.node = Some(name(state, replica.holder));
-    let holder = release::holder_of(context, state, replica).await.ok()?;
-    let point = newest(&holder.points)?;
+    plan.node = Some(member_name(state, replica.holder));
+    let holder = release::holder_report(context, state, replica).await.ok()?;
+    let point = newest_reachable(&holder.points)?;
     plan.point = Some(point.sequence);
     plan.taken_at = Some(point.taken_at.into());
     Some(PointName { sequence: point.sequence, root: point.root })
 }
 
-fn steps(state: &State, vm: VmId, keep: Side, right: &Right) -> Vec<&'static str> {
+fn plan_steps(state: &State, vm: VmId, keep: Side, right: &Right) -> Vec<&'static str> {
     let (primary, runs) = (state.primaries.contains(&vm), state.vm(vm).is_failed_over());
     match (keep, primary, runs) {
         (Side::Here, true, _) => vec![

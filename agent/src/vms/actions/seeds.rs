@@ -3,12 +3,12 @@
 use landfall_proto::id::{MemberId, Root, VmId};
 use landfall_proto::{Class, Refusal};
 
-use super::exports::{self, ENDLESS};
+use super::exports::{self, NO_DEADLINE};
 use crate::codes;
 use crate::node::question;
 use crate::send::seed;
 use crate::vms::context::AgentContext;
-use crate::vms::status::census::{census, name, resolve};
+use crate::vms::status::census::{collect_inventory, member_name, resolve};
 use landfall_api::shapes::point::ExportedFile;
 use landfall_api::shapes::seed::{SeedAction, SeedRequest, Seeded};
 use landfall_api::shapes::vm::VmSelector;
@@ -18,30 +18,30 @@ pub async fn seed(context: &AgentContext, vm: &VmSelector, request: SeedRequest)
     let node = &context.node;
     let id = resolve(node, vm).await?;
     let import = request.action == SeedAction::Import;
-    let member = if import { receiver(context, id, vm)? } else { host(context, id, vm).await? };
+    let member = if import { replica_host(context, id, vm)? } else { source_host(context, id, vm).await? };
     let folder = request.dir.to_str().map(str::to_owned);
     let folder = folder.ok_or_else(|| {
         Refusal::invalid("dir", &request.dir.to_string_lossy(), "use a directory whose path is valid UTF-8")
     })?;
     let copy = |context: AgentContext| async move {
         if member == context.node.me {
-            let seed = seed::here(&context.node, &context.replicas, id, folder.into(), import).await?;
+            let seed = seed::export_or_import(&context.node, &context.replicas, id, folder.into(), import).await?;
             return Ok((seed.taken_at, seed.files()));
         }
-        question::seed(id, folder, import).ask_member(&context.node, member, ENDLESS, codes::NODE_UNREACHABLE).await
+        question::seed(id, folder, import).ask_member(&context.node, member, NO_DEADLINE, codes::NODE_UNREACHABLE).await
     };
-    let (taken_at, files) = exports::outcome(context, id, request.wait_seconds, copy).await?;
+    let (taken_at, files) = exports::spawn_and_wait(context, id, request.wait_seconds, copy).await?;
     let file = |(target, bytes, root): (String, u64, Root)| {
         let path = request.dir.join(format!("{target}.raw"));
         Some(ExportedFile { target: target.parse().ok()?, path, bytes, root: root.into() })
     };
     let files = files.into_iter().filter_map(file).collect();
-    let node = name(&node.state(), member);
+    let node = member_name(&node.state(), member);
     Ok(Seeded { uuid: id, action: request.action, node, taken_at: taken_at.into(), files })
 }
 
 /// Returns the node that receives the VM's replica.
-fn receiver(context: &AgentContext, id: VmId, vm: &VmSelector) -> Result<MemberId, Refusal> {
+fn replica_host(context: &AgentContext, id: VmId, vm: &VmSelector) -> Result<MemberId, Refusal> {
     let state = context.node.state();
     state.replicas.get(&id).map(|replica| replica.receiver()).ok_or_else(|| {
         Refusal::new(Class::NotFound, codes::NO_REPLICA, format!("this site has no replica of {vm}"))
@@ -56,7 +56,7 @@ fn receiver(context: &AgentContext, id: VmId, vm: &VmSelector) -> Result<MemberI
 }
 
 /// Returns the node that hosts the VM.
-async fn host(context: &AgentContext, id: VmId, vm: &VmSelector) -> Result<MemberId, Refusal> {
+async fn source_host(context: &AgentContext, id: VmId, vm: &VmSelector) -> Result<MemberId, Refusal> {
     let state = context.node.state();
     if state.vm(id).is_failed_over() {
         return Err(Refusal::new(
@@ -67,8 +67,8 @@ async fn host(context: &AgentContext, id: VmId, vm: &VmSelector) -> Result<Membe
         .field("vm")
         .remedy(format!("run `landfall point export {vm} DIR` to write the VM's disks to a directory")));
     }
-    let census = census(&context.node).await;
-    let found = census.local.get(&id).and_then(|(node, _)| state.member_named(node));
+    let census = collect_inventory(&context.node).await;
+    let found = census.vms.get(&id).and_then(|(node, _)| state.member_named(node));
     // If the VM has moved to another site, only an outdated copy remains here.
     let has_left = state.vm(id).is_released() || state.vm(id).returning.is_some();
     found.filter(|_| !has_left).map(|member| member.id).ok_or_else(|| {

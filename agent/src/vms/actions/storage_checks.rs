@@ -13,37 +13,37 @@ use landfall_store::internal::{LastImages, last_images};
 use crate::codes;
 use crate::node::{Node, member_view, peers, question};
 use crate::vms::context::AgentContext;
-use crate::vms::status::census::name;
+use crate::vms::status::census::member_name;
 
 /// How long a host may take to read the headers of a VM's images.
-const DEADLINE: Duration = Duration::from_secs(3);
+const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Runs a storage check on the host of `vm`, and returns its error if that has the given `code`.
-pub(crate) async fn ask_host(context: &AgentContext, vm: VmId, code: &str) -> Option<Refusal> {
+pub(crate) async fn host_storage_error(context: &AgentContext, vm: VmId, code: &str) -> Option<Refusal> {
     let node = &context.node;
-    let host = node.state().sending(vm)?.sender.filter(|host| member_view::live(node).get(host) == Some(&true))?;
-    let fault = if host == node.me {
+    let host = node.state().sending(vm)?.sender.filter(|host| member_view::liveness(node).get(host) == Some(&true))?;
+    let error = if host == node.me {
         Box::pin(context.failover.disks.check_storage(vm)).await.err()
     } else {
         question::member(MemberRequest::CheckStorage(Form, vm))
-            .ask_member(node, host, DEADLINE, codes::NODE_UNREACHABLE)
+            .ask_member(node, host, CHECK_TIMEOUT, codes::NODE_UNREACHABLE)
             .await
             .err()
     };
-    fault.filter(|why| why.code == code)
+    error.filter(|why| why.code == code)
 }
 
 /// Returns the error for an unreadable disk of `vm`, whose primary site is this one.
-pub(crate) async fn damage(context: &AgentContext, vm: VmId) -> Option<Refusal> {
-    ask_host(context, vm, codes::DISK_DAMAGED).await
+pub(crate) async fn local_disk_damage(context: &AgentContext, vm: VmId) -> Option<Refusal> {
+    host_storage_error(context, vm, codes::DISK_DAMAGED).await
 }
 
 /// Returns the error for an unreadable disk of `vm` at its remote primary `site`.
-pub(crate) async fn damage_at(node: &Node, site: &Fqdn, vm: VmId) -> Option<Refusal> {
+pub(crate) async fn remote_disk_damage(node: &Node, site: &Fqdn, vm: VmId) -> Option<Refusal> {
     let state = node.state();
     let peer = state.peers.get(site).filter(|peer| peer.list.level.0 >= feature::RECOVERY)?;
-    let asked = question::site_done(SiteRequest::CheckStorage(Form, vm));
-    peers::first_answer_within(node, peer, &asked, 2 * DEADLINE)
+    let query = question::site_done(SiteRequest::CheckStorage(Form, vm));
+    peers::ask_peer_within(node, peer, &query, 2 * CHECK_TIMEOUT)
         .await
         .ok()?
         .err()
@@ -53,7 +53,7 @@ pub(crate) async fn damage_at(node: &Node, site: &Fqdn, vm: VmId) -> Option<Refu
 /// Returns a failover plan warning if this site has saved images of `vm` that are newer than its recovery points.
 pub(crate) fn last_images_note(state: &State, vm: VmId) -> Option<String> {
     let LastImages { branch, host, at, .. } = last_images(state, vm)?;
-    let images = format!("its images from {} (saved as branch {branch} on {})", Utc(at), name(state, host));
+    let images = format!("its images from {} (saved as branch {branch} on {})", Utc(at), member_name(state, host));
     Some(match state.replicas.get(&vm)?.holder == host {
         true => {
             format!("the VM will start from {images}, unless you choose a recovery point or a newer one has arrived")

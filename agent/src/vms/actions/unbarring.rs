@@ -9,14 +9,14 @@ use landfall_proto::{Class, Refusal, feature};
 
 use crate::codes;
 use crate::node::half_written::is_half_written;
-use crate::node::levels::known_everywhere;
+use crate::node::levels::require_level;
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::resolve;
 
 /// Abandons the unfinished write to a VM's images and lifts its start block.
 pub async fn unbar(context: &AgentContext, selector: &VmSelector, request: VmUnbar) -> Result<VmUnbarred, Refusal> {
     let node = &context.node;
-    known_everywhere(node, "`vm unbar`", feature::HALF_RESTORED)?;
+    require_level(node, "`vm unbar`", feature::HALF_RESTORED)?;
     // A VM that has left this site and is not replicated can only be named by its UUID.
     let vm = match selector.to_string().parse() {
         Ok(vm) => vm,
@@ -41,7 +41,7 @@ pub async fn unbar(context: &AgentContext, selector: &VmSelector, request: VmUnb
         return Err(Refusal::new(Class::Refused, codes::NOT_CONFIRMED, message).remedy("confirm with --yes"));
     }
     node.proposer.commit(Command::Site(Form, Box::new(SiteChange::Unbar(Form, vm)))).await?;
-    context.failover.restores.give_restore_up(vm).await?;
+    context.failover.restores.abandon_restore(vm).await?;
     let summary = format!("VM {vm} {outcome}.");
     node.events.record(Happening::warning("image_abandoned", summary.clone()).vm(vm).node(&node.name));
     Ok(VmUnbarred { uuid: vm, summary })

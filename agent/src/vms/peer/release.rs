@@ -14,17 +14,17 @@ use landfall_store::State;
 use landfall_vm::service::MISSING_AT_REPLICA;
 
 use crate::codes;
-use crate::decide::failover::not_running;
+use crate::decide::failover::not_running_error;
 use crate::node::{question, vm_locations};
 use crate::replica_host::receive::barred;
 use crate::vms::context::AgentContext;
-use crate::vms::status::census::{name, replica_at};
+use crate::vms::status::census::{fetch_replica_report, member_name};
 
 /// How long another member may take to respond. Shorter than the requesting site's own timeout.
 const ASK_DEADLINE: Duration = Duration::from_millis(1_500);
 
 /// The maximum age of a cached host survey. A site plan asks about all VMs at once, so the requests share a survey.
-const SIGHTING_AGE: Duration = Duration::from_millis(500);
+const SURVEY_MAX_AGE: Duration = Duration::from_millis(500);
 
 /// A paired site's request about a VM that it has released in a planned failover.
 #[derive(Clone, Copy, Debug)]
@@ -38,19 +38,19 @@ pub struct RightRequest {
     /// The recovery point that holds the VM's final state at the primary site.
     pub point: PointName,
     /// Whether to take the right to run, decline it, or only report the outcome.
-    pub wish: HandOffRequest,
+    pub action: HandOffRequest,
 }
 
 /// Handles a handoff request from the site `from`, which the caller has authenticated by its certificate.
-pub async fn answer(context: &AgentContext, from: &Fqdn, asked: RightRequest) -> ControlAnswer {
-    match carry_out(context, from, asked).await {
+pub async fn handle_hand_off(context: &AgentContext, from: &Fqdn, request: RightRequest) -> ControlAnswer {
+    match try_hand_off(context, from, request).await {
         Ok(answer) => answer,
         Err(refusal) => ControlAnswer::Refused(refusal),
     }
 }
 
-async fn carry_out(context: &AgentContext, from: &Fqdn, asked: RightRequest) -> Result<ControlAnswer, Refusal> {
-    let RightRequest { vm, id, order, point, wish } = asked;
+async fn try_hand_off(context: &AgentContext, from: &Fqdn, request: RightRequest) -> Result<ControlAnswer, Refusal> {
+    let RightRequest { vm, id, order, point, action } = request;
     let node = &context.node;
     let state = node.state();
     let replica = state.replicas.get(&vm).filter(|replica| replica.primary == *from).ok_or_else(|| {
@@ -59,19 +59,19 @@ async fn carry_out(context: &AgentContext, from: &Fqdn, asked: RightRequest) -> 
     })?;
     // After `cluster recover`, do not even report the outcome, because its record may be lost.
     state.refuse_unknown(vm)?;
-    let taking = wish == HandOffRequest::Take;
-    let standing = state.hand_off(vm, from, id, order);
+    let taking = action == HandOffRequest::Take;
+    let status = state.hand_off(vm, from, id, order);
     // If the VM cannot start here, decline, so that its primary site starts it again.
-    let obstacle = match taking && standing == HandOff::Open {
-        true => obstacle(context, &state, replica).await,
+    let obstacle = match taking && status == HandOff::Open {
+        true => start_obstacle(context, &state, replica).await,
         false => None,
     };
-    let step = match wish {
-        HandOffRequest::Look => return Ok(ControlAnswer::HandOff(standing)),
+    let step = match action {
+        HandOffRequest::Look => return Ok(ControlAnswer::HandOff(status)),
         // A decision is final, so do not compare content again: a VM that was taken over soon has newer points.
-        HandOffRequest::Take if standing != HandOff::Open => return Ok(ControlAnswer::HandOff(standing)),
+        HandOffRequest::Take if status != HandOff::Open => return Ok(ControlAnswer::HandOff(status)),
         HandOffRequest::Take if obstacle.is_none() => {
-            let point = present(&holder_of(context, &state, replica).await?, point)?;
+            let point = match_released_point(&holder_report(context, &state, replica).await?, point)?;
             FailoverStep::Take { epoch: replica.epoch, id, order, from: from.clone(), point }
         }
         HandOffRequest::Take | HandOffRequest::Decline => FailoverStep::Decline { id, order, from: from.clone() },
@@ -98,7 +98,7 @@ async fn carry_out(context: &AgentContext, from: &Fqdn, asked: RightRequest) -> 
 /// Returns the replica's newest point, or fails if its content differs from the released `point`.
 ///
 /// Its number may be higher, because the sender may have run one more cycle on the stopped VM.
-fn present(holder: &HolderFigures, point: PointName) -> Result<PointName, Refusal> {
+fn match_released_point(holder: &HolderFigures, point: PointName) -> Result<PointName, Refusal> {
     let newest = holder.points.iter().rev().find(|listed| listed.state != PointState::Unreachable);
     if let Some(newest) = newest
         && newest.sequence >= point.sequence
@@ -116,71 +116,72 @@ fn present(holder: &HolderFigures, point: PointName) -> Result<PointName, Refusa
 }
 
 /// Returns the replica host's report on `replica`, including its recovery points.
-pub async fn holder_of(context: &AgentContext, state: &State, replica: &Replica) -> Result<HolderFigures, Refusal> {
-    points_at(context, state, replica.holder, replica.vm.id).await
+pub async fn holder_report(context: &AgentContext, state: &State, replica: &Replica) -> Result<HolderFigures, Refusal> {
+    replica_report_from(context, state, replica.holder, replica.vm.id).await
 }
 
 /// Returns the report of `member` on its recovery points of `vm`. Fails if the member does not respond.
-pub async fn points_at(
+pub async fn replica_report_from(
     context: &AgentContext,
     state: &State,
     member: MemberId,
     vm: VmId,
 ) -> Result<HolderFigures, Refusal> {
-    replica_at(context, member, vm).await.ok_or_else(|| {
-        let message = format!("the replica host {} does not answer", name(state, member));
+    fetch_replica_report(context, member, vm).await.ok_or_else(|| {
+        let message = format!("the replica host {} does not answer", member_name(state, member));
         Refusal::new(Class::Unreachable, codes::HOLDER_UNREACHABLE, message)
             .remedy("start that host, which stores the recovery points, and check it with `landfall node list`")
     })
 }
 
 /// Returns the failover progress of `vm` on `member`, including any start error. Fails if the member does not respond.
-pub async fn run_figures(
+pub async fn failover_progress(
     context: &AgentContext,
     state: &State,
     member: MemberId,
     vm: VmId,
 ) -> Result<Option<RunFigures>, Refusal> {
     if member == context.node.me {
-        return Ok(context.failover.admissions.figures_now(vm).await);
+        return Ok(context.failover.admissions.fresh_run_status(vm).await);
     }
     let name = || state.members.get(&member).map_or_else(String::new, |member| member.node.to_string());
-    let silent = || Refusal::new(Class::Unreachable, codes::NODE_SILENT, format!("{} does not answer", name()));
-    question::run(vm).answer_of(&context.node, member, ASK_DEADLINE).await.ok_or_else(silent)
+    let unreachable_error =
+        || Refusal::new(Class::Unreachable, codes::NODE_SILENT, format!("{} does not answer", name()));
+    question::run(vm).try_ask_member(&context.node, member, ASK_DEADLINE).await.ok_or_else(unreachable_error)
 }
 
 /// Returns the error that would prevent the VM from starting on its replica host. If a test VM has started, only a
 /// resource that is missing on that host counts.
-pub async fn obstacle(context: &AgentContext, state: &State, replica: &Replica) -> Option<Refusal> {
+pub async fn start_obstacle(context: &AgentContext, state: &State, replica: &Replica) -> Option<Refusal> {
     let vm = replica.vm.id;
-    let RunFigures { step, fault, .. } = run_figures(context, state, replica.holder, vm).await.ok()??;
+    let RunFigures { step, fault: error, .. } = failover_progress(context, state, replica.holder, vm).await.ok()??;
     let has_started = state.vm(vm).test.is_some() && Step::of(&step).is_some_and(|step| !step.is_starting());
-    fault.filter(|fault| !has_started || fault.code == MISSING_AT_REPLICA)
+    error.filter(|error| !has_started || error.code == MISSING_AT_REPLICA)
 }
 
 /// Answers whether the VM is running from `replica`, or returns the error that prevents or would prevent that.
-async fn replica_runs(context: &AgentContext, state: &State, replica: &Replica) -> ControlAnswer {
+async fn answer_replica_running(context: &AgentContext, state: &State, replica: &Replica) -> ControlAnswer {
     let vm = replica.vm.id;
     let Some(promotion) = state.vm(vm).promotion else {
-        let kept_by = obstacle(context, state, replica).await.or_else(|| barred::paused(replica));
-        return kept_by.map_or(ControlAnswer::Runs(Some(false)), ControlAnswer::Refused);
+        let blocker = start_obstacle(context, state, replica).await.or_else(|| barred::paused_error(replica));
+        return blocker.map_or(ControlAnswer::Runs(Some(false)), ControlAnswer::Refused);
     };
-    let Ok(Some(figures)) = run_figures(context, state, promotion.holder, vm).await else {
+    let Ok(Some(progress)) = failover_progress(context, state, promotion.holder, vm).await else {
         return ControlAnswer::Runs(None);
     };
-    match not_running(replica, promotion, &figures) {
+    match not_running_error(replica, promotion, &progress) {
         Some(refusal) => ControlAnswer::Refused(refusal),
-        None => ControlAnswer::Runs(Some(Step::of(&figures.step) == Some(Step::Running))),
+        None => ControlAnswer::Runs(Some(Step::of(&progress.step) == Some(Step::Running))),
     }
 }
 
 /// Answers whether a VM that is replicated between `from` and this site is running here. `Runs(None)` means unknown.
-pub async fn runs(context: &AgentContext, from: &Fqdn, vm: VmId) -> ControlAnswer {
+pub async fn answer_is_running(context: &AgentContext, from: &Fqdn, vm: VmId) -> ControlAnswer {
     let node = &context.node;
     let state = node.state();
-    let is_its = |replica: &&Replica| replica.primary == *from || state.destination(vm) == Some(from);
-    if let Some(replica) = state.replicas.get(&vm).filter(is_its) {
-        return replica_runs(context, &state, replica).await;
+    let involves_caller = |replica: &&Replica| replica.primary == *from || state.destination(vm) == Some(from);
+    if let Some(replica) = state.replicas.get(&vm).filter(involves_caller) {
+        return answer_replica_running(context, &state, replica).await;
     }
     let may_ask = |primary: &&Primary| primary.to == *from || state.has_idle_replica(vm, from);
     let Some(primary) = state.primaries.get(&vm).filter(may_ask) else {
@@ -189,7 +190,7 @@ pub async fn runs(context: &AgentContext, from: &Fqdn, vm: VmId) -> ControlAnswe
     if planted::is(Bug::OffAssumed) {
         return ControlAnswer::Runs(Some(false));
     }
-    let runs = vm_locations::recent(node, SIGHTING_AGE).await.of(vm).runs(primary.sender);
+    let runs = vm_locations::recent_survey(node, SURVEY_MAX_AGE).await.locate(vm).is_running(primary.sender);
     ControlAnswer::Runs(runs.or(state.vm(vm).is_released().then_some(false)))
 }
 
@@ -220,7 +221,9 @@ mod tests {
         let taken = |points: Vec<Point>| {
             let (epoch, received) = (Epoch::from_number(1), Default::default());
             let holder = HolderFigures { epoch, points, received, fault: None, damage: None, branches: vec![] };
-            present(&holder, released).map(|point| point.sequence).map_err(|refusal| refusal.code.to_string())
+            match_released_point(&holder, released)
+                .map(|point| point.sequence)
+                .map_err(|refusal| refusal.code.to_string())
         };
         assert_eq!(taken(vec![listed(5, 5, PointState::Listed)]), Ok(5));
         assert_eq!(taken(vec![listed(5, 5, PointState::Listed), listed(6, 5, PointState::Listed)]), Ok(6));

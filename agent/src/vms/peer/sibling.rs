@@ -17,19 +17,19 @@ use super::release;
 use crate::codes;
 use crate::decide::replica_host::placement;
 use crate::decide::replica_host::placement::PlacementRequest;
-use crate::decide::vms::verb::command_of;
-use crate::failover::split_brain::divergence::{obey, stands};
+use crate::decide::vms::verb::history_command;
+use crate::failover::split_brain::divergence::{commit_peer_step, is_active_branch};
 use crate::node::member_view;
 use crate::vms::context::AgentContext;
-use crate::vms::status::census::absent;
+use crate::vms::status::census::missing_vms;
 
-async fn commit(context: &AgentContext, vm: VmId, step: FailoverStep) -> Result<(), Refusal> {
-    obey(&context.node, vm, step).await
+async fn commit_step(context: &AgentContext, vm: VmId, step: FailoverStep) -> Result<(), Refusal> {
+    commit_peer_step(&context.node, vm, step).await
 }
 
 /// A request from the site that now runs a VM for this site to store its replica.
 #[derive(Clone, Copy, Debug)]
-pub struct ReturnRequest {
+pub struct ReversalRequest {
     /// The failed-over VM.
     pub vm: VmId,
     /// The failover that created the version to be replicated.
@@ -37,32 +37,34 @@ pub struct ReturnRequest {
     /// The earlier failover from which that version descends.
     pub parent: Option<PromotionId>,
     /// If true, only reports the blockers and does not reverse replication.
-    pub check: bool,
+    pub dry_run: bool,
 }
 
 /// Handles a request from the site `from`, which runs the VM, to reverse replication. Responds with all blockers; an
 /// empty list means that the reversal is done or, in a dry run, possible.
-pub async fn retain_replica(context: &AgentContext, from: &Fqdn, asked: ReturnRequest) -> ControlAnswer {
-    match carry_out(context, from, asked).await {
+pub async fn handle_reversal(context: &AgentContext, from: &Fqdn, request: ReversalRequest) -> ControlAnswer {
+    match try_reverse(context, from, request).await {
         Ok(blockers) => ControlAnswer::Return { blockers },
         Err(refusal) => ControlAnswer::Refused(refusal),
     }
 }
 
-async fn carry_out(context: &AgentContext, from: &Fqdn, asked: ReturnRequest) -> Result<Vec<Refusal>, Refusal> {
-    let ReturnRequest { vm, back, parent, check } = asked;
-    follow_branch(context, from, asked).await?;
+async fn try_reverse(context: &AgentContext, from: &Fqdn, request: ReversalRequest) -> Result<Vec<Refusal>, Refusal> {
+    let ReversalRequest { vm, back, parent, dry_run } = request;
+    update_branch_site(context, from, request).await?;
     let state = context.node.state();
-    let kept = state.replicas.get(&vm).is_some_and(|replica| replica.primary == *from);
-    if kept && state.lineage(vm) == Some(back.id) {
+    let has_replica = state.replicas.get(&vm).is_some_and(|replica| replica.primary == *from);
+    if has_replica && state.lineage(vm) == Some(back.id) {
         return Ok(Vec::new());
     }
-    if state.level >= feature::HISTORY && state.may_be_gone(vm) && absent(&context.node, &[vm]).await == Some(vec![vm])
+    if state.level >= feature::HISTORY
+        && state.may_be_gone(vm)
+        && missing_vms(&context.node, &[vm]).await == Some(vec![vm])
     {
-        return take_first_copy(context, from, asked).await;
+        return reverse_into_empty_replica(context, from, request).await;
     }
-    if let Err(two_versions) = refuse_takeover(&state, vm) {
-        return Ok(vec![two_versions]);
+    if let Err(split_brain) = refuse_takeover(&state, vm) {
+        return Ok(vec![split_brain]);
     }
     let mut blockers = state.return_blockers(vm, back.id, parent, from);
     let not_yielded = |blocker: &Refusal| Code::of(blocker) == Some(Code::NotYielded);
@@ -70,11 +72,11 @@ async fn carry_out(context: &AgentContext, from: &Fqdn, asked: ReturnRequest) ->
         if let Err(suspect) = state.check_obeyed(vm, &FailoverStep::Resolve { id: back.id, keep: Side::There }) {
             return Ok(vec![suspect]);
         }
-        match release::runs(context, from, vm).await {
+        match release::answer_is_running(context, from, vm).await {
             // The VM runs at the requesting site and the old copy here is off, so keep the requester's version.
             ControlAnswer::Runs(Some(false)) => {
-                if !check && blockers.len() == 1 {
-                    give_way(context, from, asked).await?;
+                if !dry_run && blockers.len() == 1 {
+                    yield_to_peer(context, from, request).await?;
                 } else {
                     blockers.retain(|blocker| !not_yielded(blocker));
                 }
@@ -82,15 +84,15 @@ async fn carry_out(context: &AgentContext, from: &Fqdn, asked: ReturnRequest) ->
             answer => {
                 let runs = matches!(answer, ControlAnswer::Runs(Some(true)));
                 blockers.iter_mut().filter(|blocker| not_yielded(blocker)).for_each(|blocker| {
-                    *blocker = still_there(&state, vm, runs, from);
+                    *blocker = old_copy_may_run_error(&state, vm, runs, from);
                 });
             }
         }
     }
-    if check || !blockers.is_empty() {
+    if dry_run || !blockers.is_empty() {
         return Ok(blockers);
     }
-    commit(context, vm, FailoverStep::Return { back, parent, from: from.clone() }).await?;
+    commit_step(context, vm, FailoverStep::Return { back, parent, from: from.clone() }).await?;
     let message = format!(
         "replication of VM {vm} was reversed; {from} runs the VM, and this site stores the replica on the host \
          with the original disks"
@@ -100,19 +102,23 @@ async fn carry_out(context: &AgentContext, from: &Fqdn, asked: ReturnRequest) ->
 }
 
 /// Records that `from` now runs a branch that another site reported. Only the site that runs a VM asks for a reversal.
-async fn follow_branch(context: &AgentContext, from: &Fqdn, asked: ReturnRequest) -> Result<(), Refusal> {
-    let (vm, state) = (asked.vm, context.node.state());
-    let known = state.vm(vm).rival.filter(|known| known.id == asked.back.id && state.may_claim_branch(vm, from));
+async fn update_branch_site(context: &AgentContext, from: &Fqdn, request: ReversalRequest) -> Result<(), Refusal> {
+    let (vm, state) = (request.vm, context.node.state());
+    let known = state.vm(vm).rival.filter(|known| known.id == request.back.id && state.may_claim_branch(vm, from));
     let Some(known) = known else { return Ok(()) };
-    commit(context, vm, FailoverStep::Branch(Box::new(Rival { from: from.clone(), ..known.clone() }))).await
+    commit_step(context, vm, FailoverStep::Branch(Box::new(Rival { from: from.clone(), ..known.clone() }))).await
 }
 
 /// Reverses replication into an empty replica, because no node has the VM's old copy.
-async fn take_first_copy(context: &AgentContext, from: &Fqdn, asked: ReturnRequest) -> Result<Vec<Refusal>, Refusal> {
-    let ReturnRequest { vm, back, parent, check } = asked;
+async fn reverse_into_empty_replica(
+    context: &AgentContext,
+    from: &Fqdn,
+    asked: ReversalRequest,
+) -> Result<Vec<Refusal>, Refusal> {
+    let ReversalRequest { vm, back, parent, dry_run } = asked;
     let (node, state) = (&context.node, context.node.state());
     let blockers = state.empty_return_blockers(vm, back.id, parent, from);
-    if check || !blockers.is_empty() {
+    if dry_run || !blockers.is_empty() {
         return Ok(blockers);
     }
     let disks = state.vm(vm).spec().into_iter().flat_map(|spec| &spec.disks);
@@ -123,12 +129,14 @@ async fn take_first_copy(context: &AgentContext, from: &Fqdn, asked: ReturnReque
         // Only the site that runs the VM knows the allocated size of its thin disks.
         allocated: Some(0),
         except: None,
-        even_quarantined: false,
+        allow_quarantined: false,
     };
-    let seed = member_view::draw(&state, vm, "landfall first copy after a failover");
-    let (holder, passed_over) = placement::choose(&member_view::candidates(node, vm), &request, seed);
-    let holder = holder.ok_or_else(|| placement::no_node(&passed_over))?;
-    node.proposer.commit(command_of(vm, HistoryStep::ReturnEmpty { back, parent, from: from.clone(), holder })).await?;
+    let seed = member_view::random_seed(&state, vm, "landfall first copy after a failover");
+    let (holder, passed_over) = placement::choose_node(&member_view::placement_candidates(node, vm), &request, seed);
+    let holder = holder.ok_or_else(|| placement::no_node_error(&passed_over))?;
+    node.proposer
+        .commit(history_command(vm, HistoryStep::ReturnEmpty { back, parent, from: from.clone(), holder }))
+        .await?;
     let message = format!(
         "{from} runs VM {vm}, and no host here has its old copy, so its disks will be replicated to this site in \
          full"
@@ -137,7 +145,7 @@ async fn take_first_copy(context: &AgentContext, from: &Fqdn, asked: ReturnReque
     Ok(Vec::new())
 }
 
-fn still_there(state: &State, vm: VmId, runs: bool, from: &Fqdn) -> Refusal {
+fn old_copy_may_run_error(state: &State, vm: VmId, runs: bool, from: &Fqdn) -> Refusal {
     if runs {
         return Refusal::new(
             Class::Refused,
@@ -147,9 +155,9 @@ fn still_there(state: &State, vm: VmId, runs: bool, from: &Fqdn) -> Refusal {
         .field("vm")
         .remedy(keep_what_runs_at(from));
     }
-    let has_it = state.primaries.get(&vm).and_then(|primary| state.members.get(&primary.sender?));
+    let host = state.primaries.get(&vm).and_then(|primary| state.members.get(&primary.sender?));
     let cap = state.cap().map_or_else(|| "the VM's original site".to_owned(), ToString::to_string);
-    let Some(node) = has_it.map(|member| &member.node) else {
+    let Some(node) = host.map(|member| &member.node) else {
         return Refusal::new(
             Class::Refused,
             codes::PRIMARY_UNKNOWN,
@@ -167,19 +175,19 @@ fn still_there(state: &State, vm: VmId, runs: bool, from: &Fqdn) -> Refusal {
 
 /// Commits that the other site's version is kept. The VM's host then ensures it is off and gives up the right to run
 /// it.
-async fn give_way(context: &AgentContext, from: &Fqdn, asked: ReturnRequest) -> Result<(), Refusal> {
-    let ReturnRequest { vm, back, parent, .. } = asked;
-    let rival = rival(from, back.id, parent, back.point);
-    commit(context, vm, FailoverStep::Branch(Box::new(rival))).await?;
-    commit(context, vm, FailoverStep::Resolve { id: back.id, keep: Side::There }).await
+async fn yield_to_peer(context: &AgentContext, from: &Fqdn, request: ReversalRequest) -> Result<(), Refusal> {
+    let ReversalRequest { vm, back, parent, .. } = request;
+    let rival = new_rival(from, back.id, parent, back.point);
+    commit_step(context, vm, FailoverStep::Branch(Box::new(rival))).await?;
+    commit_step(context, vm, FailoverStep::Resolve { id: back.id, keep: Side::There }).await
 }
 
-fn rival(from: &Fqdn, id: PromotionId, parent: Option<PromotionId>, point: PointName) -> Rival {
+fn new_rival(from: &Fqdn, id: PromotionId, parent: Option<PromotionId>, point: PointName) -> Rival {
     Rival { id, parent, from: from.clone(), point, since: UnixMillis(0), keep: None, yielded: false }
 }
 
 /// Records a split brain: the site `from` has started one of this site's VMs in an unplanned failover.
-pub async fn branch(
+pub async fn handle_branch_notice(
     context: &AgentContext,
     from: &Fqdn,
     vm: VmId,
@@ -195,7 +203,7 @@ pub async fn branch(
         return ControlAnswer::Refused(Refusal::not_found("vm", &vm.to_string()));
     };
     let name = primary.vm.name.clone();
-    match commit(context, vm, FailoverStep::Branch(Box::new(rival(from, id, parent, point)))).await {
+    match commit_step(context, vm, FailoverStep::Branch(Box::new(new_rival(from, id, parent, point)))).await {
         Ok(()) => {
             let message = format!(
                 "{from} started {name} in an unplanned failover, so each site has its own version (split brain); \
@@ -210,43 +218,49 @@ pub async fn branch(
 }
 
 /// Answers with the unplanned failover, if any, in which this site runs a VM of the site `from`.
-pub fn branch_of(context: &AgentContext, from: &Fqdn, vm: VmId) -> ControlAnswer {
+pub fn handle_branch_query(context: &AgentContext, from: &Fqdn, vm: VmId) -> ControlAnswer {
     let state = context.node.state();
     let replica = state.replicas.get(&vm).filter(|replica| replica.primary == *from);
-    let promotion = replica.and_then(|_| state.vm(vm).promotion).filter(|promotion| stands(promotion));
+    let promotion = replica.and_then(|_| state.vm(vm).promotion).filter(|promotion| is_active_branch(promotion));
     ControlAnswer::Branch(promotion.map(|promotion| (promotion.id, promotion.parent, promotion.point)))
 }
 
 /// Abandons this site's branch `id` because `from` keeps its own version. With `query_only`, only reports the branch's
 /// status. Responds with `Declined` once the branch no longer exists.
-pub async fn abandon(context: &AgentContext, from: &Fqdn, vm: VmId, id: PromotionId, look: bool) -> ControlAnswer {
-    match became(&context.node.state(), from, vm, id, look) {
+pub async fn handle_abandon(
+    context: &AgentContext,
+    from: &Fqdn,
+    vm: VmId,
+    id: PromotionId,
+    query_only: bool,
+) -> ControlAnswer {
+    match branch_status(&context.node.state(), from, vm, id, query_only) {
         // `Declined` is final, and local state may predate the branch. Commit a probe to catch up, then check again.
         HandOff::Declined => match context.node.proposer.commit(Command::Probe).await {
-            Ok(_) => ControlAnswer::HandOff(became(&context.node.state(), from, vm, id, look)),
+            Ok(_) => ControlAnswer::HandOff(branch_status(&context.node.state(), from, vm, id, query_only)),
             Err(refusal) => ControlAnswer::Refused(refusal),
         },
-        HandOff::Open if !look => {
+        HandOff::Open if !query_only => {
             let step = FailoverStep::Abandon { id, decided_there: true };
-            let committed = commit(context, vm, step).await;
+            let committed = commit_step(context, vm, step).await;
             committed.map_or_else(ControlAnswer::Refused, |()| ControlAnswer::HandOff(HandOff::Taken))
         }
-        stands => ControlAnswer::HandOff(stands),
+        status => ControlAnswer::HandOff(status),
     }
 }
 
 /// Returns the status of the branch `id`: `Declined` if it has ended, `Open` if it is active, and `Taken` if it is
 /// being abandoned or has left the replication relationship.
-fn became(state: &State, from: &Fqdn, vm: VmId, id: PromotionId, look: bool) -> HandOff {
+fn branch_status(state: &State, from: &Fqdn, vm: VmId, id: PromotionId, query_only: bool) -> HandOff {
     if state.replicas.get(&vm).is_none_or(|replica| replica.primary != *from) {
         // A detached VM is outside the relationship: the cluster that keeps the other branch continues alone.
-        let is_its = state.lineage(vm) == Some(id) || state.knows_old_copy(vm, from, id);
-        let stands = state.has_vm_itself(vm) || (look && is_its);
-        return if stands { HandOff::Taken } else { HandOff::Declined };
+        let is_known_branch = state.lineage(vm) == Some(id) || state.knows_old_copy(vm, from, id);
+        let still_exists = state.has_vm_itself(vm) || (query_only && is_known_branch);
+        return if still_exists { HandOff::Taken } else { HandOff::Declined };
     }
     match state.vm(vm).promotion.filter(|_| !state.is_over(vm, id)) {
         // The branch continues under a new ID, which will be announced. The old copy must stay blocked until then.
-        None if look && (has_moved_in(state, vm) || state.refuse_overwritten(vm).is_err()) => HandOff::Open,
+        None if query_only && (has_moved_in(state, vm) || state.refuse_overwritten(vm).is_err()) => HandOff::Open,
         None => HandOff::Declined,
         Some(promotion) if promotion.state == PromotionState::Abandoning => HandOff::Taken,
         Some(_) => HandOff::Open,
@@ -255,18 +269,18 @@ fn became(state: &State, from: &Fqdn, vm: VmId, id: PromotionId, look: bool) -> 
 
 /// Returns true if the active failover of `vm` was created by a run that moved the VM into its own disk images.
 fn has_moved_in(state: &State, vm: VmId) -> bool {
-    let promotion = state.vm(vm).promotion.filter(|one| one.order.is_none() && !one.state.is_over());
-    promotion.is_some_and(|one| state.site.runs.values().any(|run| departure_in(run, vm) == one.id))
+    let promotion = state.vm(vm).promotion.filter(|failover| failover.order.is_none() && !failover.state.is_over());
+    promotion.is_some_and(|failover| state.site.runs.values().any(|run| departure_in(run, vm) == failover.id))
 }
 
 /// Gives up this site's version of `vm` in favor of the branch `id` that `from` runs.
-pub async fn give_up(context: &AgentContext, from: &Fqdn, vm: VmId, id: PromotionId) -> ControlAnswer {
+pub async fn handle_give_up(context: &AgentContext, from: &Fqdn, vm: VmId, id: PromotionId) -> ControlAnswer {
     let state = context.node.state();
-    let named = state.vm(vm).rival.is_some_and(|rival| rival.id == id && rival.from == *from);
-    if !named {
+    let is_known_rival = state.vm(vm).rival.is_some_and(|rival| rival.id == id && rival.from == *from);
+    if !is_known_rival {
         return ControlAnswer::Refused(Refusal::not_found("branch", &id.to_string()));
     }
-    match commit(context, vm, FailoverStep::Resolve { id, keep: Side::There }).await {
+    match commit_step(context, vm, FailoverStep::Resolve { id, keep: Side::There }).await {
         Ok(()) => ControlAnswer::Done,
         Err(refusal) => ControlAnswer::Refused(refusal),
     }

@@ -13,14 +13,14 @@ use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use tokio::time::{Instant, sleep};
 
-use crate::gossip::programs;
+use crate::gossip::member_versions;
 use crate::node::question::Question;
 use crate::node::targets::control_target;
 use crate::node::{Node, member_view, question, vm_list};
 use crate::vms::context::AgentContext;
 
 /// How long a node may take to report its VM list or a VM's statistics.
-const FIGURES_DEADLINE: Duration = Duration::from_millis(1_500);
+const QUERY_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// The longer timeout for commands that require the recovery points. Applies while gossip considers the node live.
 const POINTS_DEADLINE: Duration = Duration::from_secs(10);
 /// How long a restarted host may take to list its VMs. Its VM service must reconnect, and gossip must notice the host.
@@ -29,64 +29,64 @@ const RECONNECT_DEADLINE: Duration = Duration::from_secs(6);
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
 /// All VMs on this site's hosts, whether replicated or not. Excludes replicas.
-pub(crate) struct Census {
+pub(crate) struct VmInventory {
     /// Each VM's host, and that host's report on it.
-    pub(crate) local: BTreeMap<VmId, (NodeName, LocalVm)>,
+    pub(crate) vms: BTreeMap<VmId, (NodeName, LocalVm)>,
     /// The hosts that have not listed their VMs.
-    unlisted: Vec<NodeName>,
+    unlisted_hosts: Vec<NodeName>,
 }
 
 /// Returns the VMs of `member`, or `None` if its agent or VM service does not respond. Does not wait for a node that
 /// gossip considers down, so that commands stay fast during an outage.
-pub(crate) async fn of_node(node: &Node, member: &Member) -> Option<Vec<LocalVm>> {
+pub(crate) async fn list_member_vms(node: &Node, member: &Member) -> Option<Vec<LocalVm>> {
     if member.id == node.me {
         return node.vms.vms().map(|_| node.vms.local());
     }
     if node.view.borrow().get(&member.id).is_some_and(|seen| !seen.live) {
         return None;
     }
-    vm_list::of_member(node, member.id, FIGURES_DEADLINE).await
+    vm_list::fetch_from_member(node, member.id, QUERY_TIMEOUT).await
 }
 
 /// Sends `member` a request that older agents may not support. Returns the response, or a reason for display. Does not
 /// wait for a node that gossip considers down.
-pub(crate) async fn ask<A>(
+pub(crate) async fn query_live_member<A>(
     node: &Node,
     member: &Member,
     question: &Question<A>,
     deadline: Duration,
 ) -> Result<A, String> {
-    let silent = || "does not answer".to_owned();
+    let no_response = || "does not answer".to_owned();
     if node.view.borrow().get(&member.id).is_some_and(|seen| !seen.live) {
-        return Err(silent());
+        return Err(no_response());
     }
-    let target = control_target(&node.state(), member.id).ok_or_else(silent)?;
+    let target = control_target(&node.state(), member.id).ok_or_else(no_response)?;
     match question.ask(&node.calls, &target, deadline).await {
         Ok(reply) => reply.map_err(|refusal| refusal.message),
         Err(CallError::TooOld { speaks, .. }) => {
-            let programs = programs(&node.state(), &node.view.borrow());
+            let programs = member_versions(&node.state(), &node.view.borrow());
             let version = programs.into_iter().find(|program| program.node == member.node);
             let version = version.map_or_else(|| "an older version".to_owned(), |program| program.version);
             Err(format!("still runs {version} (level {speaks}), which does not support this request"))
         }
-        Err(_) => Err(silent()),
+        Err(_) => Err(no_response()),
     }
 }
 
 /// Asks every live node which VMs it has.
-pub(crate) async fn census(node: &Node) -> Census {
+pub(crate) async fn collect_inventory(node: &Node) -> VmInventory {
     let state = node.state();
-    let asked = state
+    let queries = state
         .members
         .values()
         .filter(|member| !member.witness)
-        .map(|member| async { (member.node.clone(), of_node(node, member).await) });
+        .map(|member| async { (member.node.clone(), list_member_vms(node, member).await) });
     let mut local = BTreeMap::new();
     let mut unlisted = Vec::new();
     // A service that cannot list its VMs yet reports an empty list and an error.
-    let has_fault = node.vms.state().fault().is_some();
-    for (name, vms) in join_all(asked).await {
-        let Some(vms) = vms.filter(|vms| !(vms.is_empty() && has_fault && name == node.name)) else {
+    let has_error = node.vms.state().problem().is_some();
+    for (name, vms) in join_all(queries).await {
+        let Some(vms) = vms.filter(|vms| !(vms.is_empty() && has_error && name == node.name)) else {
             unlisted.push(name);
             continue;
         };
@@ -97,19 +97,19 @@ pub(crate) async fn census(node: &Node) -> Census {
             }
         }
     }
-    Census { local, unlisted }
+    VmInventory { vms: local, unlisted_hosts: unlisted }
 }
 
 /// Returns the `vms` that exist on no node, or `None` unless every node and its VM service respond.
-pub(crate) async fn absent(node: &Node, vms: &[VmId]) -> Option<Vec<VmId>> {
+pub(crate) async fn missing_vms(node: &Node, vms: &[VmId]) -> Option<Vec<VmId>> {
     let state = node.state();
-    let mut hosts = member_view::candidates(node, *vms.first()?).into_iter().filter(|host| !host.witness);
+    let mut hosts = member_view::placement_candidates(node, *vms.first()?).into_iter().filter(|host| !host.witness);
     // A service whose VM directory is not mounted reports an empty list.
     if hosts.any(|host| host.vm_service_fault.is_some()) {
         return None;
     }
-    let asked = state.members.values().filter(|member| !member.witness).map(|member| of_node(node, member));
-    let listed: Vec<Vec<LocalVm>> = join_all(asked).await.into_iter().collect::<Option<_>>()?;
+    let queries = state.members.values().filter(|member| !member.witness).map(|member| list_member_vms(node, member));
+    let listed: Vec<Vec<LocalVm>> = join_all(queries).await.into_iter().collect::<Option<_>>()?;
     let present: BTreeSet<VmId> = listed.iter().flatten().map(|local| local.vm.id).collect();
     Some(vms.iter().copied().filter(|vm| !present.contains(vm)).collect())
 }
@@ -125,19 +125,21 @@ pub(crate) async fn resolve(node: &Node, vm: &VmSelector) -> Result<VmId, Refusa
     {
         return Ok(id);
     }
-    find(&state, &census(node).await, vm)
+    find_vm(&state, &collect_inventory(node).await, vm)
 }
 
-fn find(state: &State, census: &Census, vm: &VmSelector) -> Result<VmId, Refusal> {
+fn find_vm(state: &State, inventory: &VmInventory, vm: &VmSelector) -> Result<VmId, Refusal> {
     let committed = committed_names(state);
-    let local = census.local.iter().map(|(id, (_, vm))| (*id, vm.vm.name.as_str()));
-    let all = committed.iter().map(|(id, name)| (*id, name.as_str())).chain(local);
-    vm.resolve(all.clone()).map_err(|refusal| {
+    let local = inventory.vms.iter().map(|(id, (_, vm))| (*id, vm.vm.name.as_str()));
+    let candidates = committed.iter().map(|(id, name)| (*id, name.as_str())).chain(local);
+    vm.resolve(candidates.clone()).map_err(|refusal| {
         if refusal.code != AMBIGUOUS_NAME {
             return refusal;
         }
-        let same: BTreeSet<VmId> = all.filter(|(_, name)| *name == vm.to_string()).map(|(id, _)| id).collect();
-        let choices: Vec<String> = same.iter().take(TOLD_APART_MAX).map(|id| told_apart(state, census, *id)).collect();
+        let matches: BTreeSet<VmId> =
+            candidates.filter(|(_, name)| *name == vm.to_string()).map(|(id, _)| id).collect();
+        let choices: Vec<String> =
+            matches.iter().take(AMBIGUOUS_MATCHES_MAX).map(|id| describe_match(state, inventory, *id)).collect();
         refusal.remedy(format!("specify the VM's UUID instead of its name: {}", choices.join("; ")))
     })
 }
@@ -147,8 +149,8 @@ fn find(state: &State, census: &Census, vm: &VmSelector) -> Result<VmId, Refusal
 pub(crate) async fn resolve_unprotected(node: &Node, vm: &VmSelector) -> Result<VmId, Refusal> {
     let deadline = Instant::now() + RECONNECT_DEADLINE;
     loop {
-        let census = census(node).await;
-        match (find(&node.state(), &census, vm), census.unlisted.first()) {
+        let inventory = collect_inventory(node).await;
+        match (find_vm(&node.state(), &inventory, vm), inventory.unlisted_hosts.first()) {
             (Err(refusal), Some(host)) if refusal.class == Class::NotFound => {
                 if Instant::now() >= deadline {
                     let message =
@@ -163,32 +165,32 @@ pub(crate) async fn resolve_unprotected(node: &Node, vm: &VmSelector) -> Result<
     }
 }
 
-/// Like [`census`], but waits briefly for hosts that cannot list their VMs yet.
-pub(crate) async fn complete_census(node: &Node) -> Census {
+/// Like [`collect_inventory`], but waits briefly for hosts that cannot list their VMs yet.
+pub(crate) async fn collect_full_inventory(node: &Node) -> VmInventory {
     let deadline = Instant::now() + RECONNECT_DEADLINE;
     loop {
-        let census = census(node).await;
-        if census.unlisted.is_empty() || Instant::now() >= deadline {
-            return census;
+        let inventory = collect_inventory(node).await;
+        if inventory.unlisted_hosts.is_empty() || Instant::now() >= deadline {
+            return inventory;
         }
         sleep(RETRY_PAUSE).await;
     }
 }
 
 /// The maximum number of VMs listed in the error for an ambiguous name. `vm list` shows all of them.
-const TOLD_APART_MAX: usize = 8;
+const AMBIGUOUS_MATCHES_MAX: usize = 8;
 
 /// Describes a VM so that it can be distinguished from others with the same name.
-fn told_apart(state: &State, census: &Census, id: VmId) -> String {
-    let at = census.local.get(&id).map(|(node, _)| node);
-    let what = match (state.replicas.get(&id), state.primaries.get(&id), at) {
+fn describe_match(state: &State, inventory: &VmInventory, id: VmId) -> String {
+    let host = inventory.vms.get(&id).map(|(node, _)| node);
+    let description = match (state.replicas.get(&id), state.primaries.get(&id), host) {
         (Some(replica), _, _) => format!("the replica of {}'s VM", replica.primary),
         (None, Some(primary), Some(node)) => format!("on {node}, replicates to {}", primary.to),
         (None, Some(primary), None) => format!("replicates to {}, but no host of this site has it", primary.to),
         (None, None, Some(node)) => format!("on {node}, is not replicated"),
         (None, None, None) => "is no longer at this site".to_owned(),
     };
-    format!("{id} {what}")
+    format!("{id} {description}")
 }
 
 pub(crate) fn committed_names(state: &State) -> BTreeMap<VmId, String> {
@@ -198,55 +200,56 @@ pub(crate) fn committed_names(state: &State) -> BTreeMap<VmId, String> {
 }
 
 /// Returns the statistics of `member` for `vm`, or `None` if it does not respond.
-pub(crate) async fn figures(context: &AgentContext, member: MemberId, vm: VmId) -> Option<Figures> {
+pub(crate) async fn fetch_vm_stats(context: &AgentContext, member: MemberId, vm: VmId) -> Option<Figures> {
     let node = &context.node;
     if member == node.me {
-        return Some(context.figures(vm).await);
+        return Some(context.vm_stats(vm).await);
     }
-    question::figures(vm).answer_of(node, member, FIGURES_DEADLINE).await
+    question::figures(vm).try_ask_member(node, member, QUERY_TIMEOUT).await
 }
 
 /// Returns the report of `member` on its replica of `vm`, or `None` if it does not respond. A slow node gets more time
 /// while gossip considers it live.
-pub(crate) async fn replica_at(context: &AgentContext, member: MemberId, vm: VmId) -> Option<HolderFigures> {
+pub(crate) async fn fetch_replica_report(context: &AgentContext, member: MemberId, vm: VmId) -> Option<HolderFigures> {
     let node = &context.node;
     if member == node.me {
-        return context.replicas.figures(vm).await;
+        return context.replicas.stats(vm).await;
     }
     let (question, mut view) = (question::figures(vm), node.view.clone());
-    let missed = async {
-        sleep(FIGURES_DEADLINE).await;
+    let member_down = async {
+        sleep(QUERY_TIMEOUT).await;
         _ = view.wait_for(|view| view.get(&member).is_none_or(|seen| !seen.live)).await;
     };
     tokio::select! {
         biased;
-        figures = question.answer_of(node, member, POINTS_DEADLINE) => figures?.holder,
-        () = missed => None,
+        stats = question.try_ask_member(node, member, POINTS_DEADLINE) => stats?.holder,
+        () = member_down => None,
     }
 }
 
 /// Returns the replica reports of the responding in-sync nodes, other than the node that receives `replica`.
-pub(crate) async fn copies(context: &AgentContext, replica: &Replica) -> Vec<(MemberId, HolderFigures)> {
-    let all = figures_of_copies(context, replica).await.into_iter();
-    all.filter_map(|(member, figures)| Some((member, figures.holder?))).collect()
+pub(crate) async fn copy_reports(context: &AgentContext, replica: &Replica) -> Vec<(MemberId, HolderFigures)> {
+    let all = copy_stats(context, replica).await.into_iter();
+    all.filter_map(|(member, stats)| Some((member, stats.holder?))).collect()
 }
 
 /// Returns the full statistics of the responding in-sync nodes, other than the node that receives `replica`.
-pub(crate) async fn figures_of_copies(context: &AgentContext, replica: &Replica) -> Vec<(MemberId, Figures)> {
+pub(crate) async fn copy_stats(context: &AgentContext, replica: &Replica) -> Vec<(MemberId, Figures)> {
     let view = context.node.view.borrow().clone();
     let up = |member: MemberId| member == context.node.me || view.get(&member).is_some_and(|seen| seen.live);
     let others = replica.in_sync.iter().copied().filter(|member| *member != replica.receiver() && up(*member));
-    let asked = others.map(|member| async move { Some((member, figures(context, member, replica.vm.id).await?)) });
-    join_all(asked).await.into_iter().flatten().collect()
+    let queries =
+        others.map(|member| async move { Some((member, fetch_vm_stats(context, member, replica.vm.id).await?)) });
+    join_all(queries).await.into_iter().flatten().collect()
 }
 
-pub(crate) fn name(state: &State, member: MemberId) -> NodeName {
+pub(crate) fn member_name(state: &State, member: MemberId) -> NodeName {
     let found = state.members.get(&member).map(|member| member.node.clone());
-    found.unwrap_or_else(|| removed_member(member))
+    found.unwrap_or_else(|| removed_member_name(member))
 }
 
 /// Returns a placeholder name, based on the ID, for a member that has been removed.
-fn removed_member(member: MemberId) -> NodeName {
+fn removed_member_name(member: MemberId) -> NodeName {
     match format!("member-{}", member.number()).parse() {
         Ok(name) => name,
         Err(_) => unreachable!("a number and a fixed word are a label"),
@@ -254,6 +257,6 @@ fn removed_member(member: MemberId) -> NodeName {
 }
 
 /// Returns the newest reachable point, even if it is damaged.
-pub(crate) fn newest(points: &[Point]) -> Option<&Point> {
+pub(crate) fn newest_reachable(points: &[Point]) -> Option<&Point> {
     points.iter().rev().find(|point| point.state != PointState::Unreachable)
 }

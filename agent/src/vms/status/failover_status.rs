@@ -15,51 +15,52 @@ use landfall_proto::model::{FailoverKind, PromotionId, Replica, Rival};
 use landfall_store::State;
 use landfall_store::state::VmRecord;
 
-use super::census::{self, name, resolve};
-use crate::decide::vms::next_step::without_host;
+use super::census::{self, member_name, resolve};
+use crate::decide::vms::next_step::lost_host_remedy;
 use crate::decide::vms::view;
-use crate::failover::test_vm;
+use crate::failover::test_vm_id;
 use crate::node::targets::control_target;
 use crate::node::{question, vm_list};
-use crate::vms::actions::proofs::percent_behind;
+use crate::vms::actions::proofs::background_percent;
 use crate::vms::context::AgentContext;
 use crate::vms::peer::release;
 
 /// How long a node may take to report what remains of a test failover.
-const FIGURES_DEADLINE: Duration = Duration::from_millis(1_500);
+const QUERY_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 /// Returns the failover status of a VM.
 pub async fn status(context: &AgentContext, vm: &VmSelector) -> Result<FailoverStatus, Refusal> {
     let id = resolve(&context.node, vm).await?;
-    Ok(with_next_step(context, id).await)
+    Ok(full_status(context, id).await)
 }
 
-/// Like [`status_of`], but adds the VM's phase, next step, verification progress and stored branches.
-pub(crate) async fn with_next_step(context: &AgentContext, vm: VmId) -> FailoverStatus {
+/// Like [`basic_status`], but adds the VM's phase, next step, verification progress and stored branches.
+pub(crate) async fn full_status(context: &AgentContext, vm: VmId) -> FailoverStatus {
     let state = context.node.state();
     let record = state.vm(vm);
-    let (mut status, shown, verified_percent, kept) = tokio::join!(
-        status_of(context, vm),
-        super::of_replicated(context, vm, false),
-        percent_behind(context, &record),
-        super::history::branches(context, vm)
+    let (mut status, vm_status, verified_percent, stored) = tokio::join!(
+        basic_status(context, vm),
+        super::replicated_status(context, vm, false),
+        background_percent(context, &record),
+        super::history::list_branches(context, vm)
     );
     // Merge both lists, because an older replica host reports its branches only together with its points.
-    status.branches.extend(kept.into_iter().map(|kept| kept.branch));
+    status.branches.extend(stored.into_iter().map(|stored| stored.branch));
     status.branches.sort();
     status.branches.dedup();
-    let (phase, next) = shown.map_or((Some(Phase::Unprotected), None), |shown| (shown.phase, shown.next));
+    let (phase, next) =
+        vm_status.map_or((Some(Phase::Unprotected), None), |vm_status| (vm_status.phase, vm_status.next));
     FailoverStatus { phase, next, verified_percent, ..status }
 }
 
-pub(crate) async fn status_of(context: &AgentContext, vm: VmId) -> FailoverStatus {
+pub(crate) async fn basic_status(context: &AgentContext, vm: VmId) -> FailoverStatus {
     let state = context.node.state();
     let record = state.vm(vm);
     let mut status = FailoverStatus {
         uuid: vm,
         name: record.spec().map(|spec| spec.name.to_string()).unwrap_or_default(),
         kind: None,
-        step: view::step(&record, None).to_owned(),
+        step: view::step_name(&record, None).to_owned(),
         right_to_run: record.may_run(),
         promotion: None,
         point: None,
@@ -72,43 +73,43 @@ pub(crate) async fn status_of(context: &AgentContext, vm: VmId) -> FailoverStatu
         node: None,
         run_vm: None,
         parent: record.lineage.map(|id| id.to_string()),
-        branch: record.rival.map(branch),
+        branch: record.rival.map(describe_branch),
         branches: Vec::new(),
         test: record.test.is_some(),
         fault: None,
         phase: None,
         next: None,
     };
-    let at = describe(&state, &record, &mut status);
-    let copy_at = async |member| census::figures(context, member, vm).await.and_then(|figures| figures.holder);
+    let responsible = fill_from_state(&state, &record, &mut status);
+    let copy_at = async |member| census::fetch_vm_stats(context, member, vm).await.and_then(|report| report.holder);
     let receiver = record.replica.map(Replica::receiver);
     let mut copy = match receiver {
         Some(receiver) => copy_at(receiver).await,
         None => None,
     };
     status.branches = copy.iter().flat_map(|copy| &copy.branches).map(ToString::to_string).collect();
-    let Some(member) = at else { return status };
-    status.node = Some(name(&state, member));
-    match figures(context, &state, member, vm).await {
-        Ok(Some(figures)) => {
-            status.step = view::step(&record, Some(&figures)).to_owned();
-            status.fault = figures.fault.map(Into::into);
+    let Some(member) = responsible else { return status };
+    status.node = Some(member_name(&state, member));
+    match fetch_progress(context, &state, member, vm).await {
+        Ok(Some(report)) => {
+            status.step = view::step_name(&record, Some(&report)).to_owned();
+            status.fault = report.fault.map(Into::into);
         }
         Ok(None) => {}
-        Err(silent) => status.fault = Some(silent.into()),
+        Err(unreachable) => status.fault = Some(unreachable.into()),
     }
     if receiver.is_some_and(|receiver| receiver != member) {
         // A test failover stays on the node where it started, even if the replica moves.
         copy = copy_at(member).await;
     }
-    let begun_with = |point: &&Point| Some(point.sequence) == status.point;
-    let begun_with = copy.iter().flat_map(|copy| &copy.points).find(begun_with);
-    status.point_verified_at = begun_with.and_then(|point| point.verified_at).map(Into::into);
+    let start_point = |point: &&Point| Some(point.sequence) == status.point;
+    let start_point = copy.iter().flat_map(|copy| &copy.points).find(start_point);
+    status.point_verified_at = start_point.and_then(|point| point.verified_at).map(Into::into);
     status
 }
 
 /// Fills `status` from the committed state, and returns the node that is responsible for the failover.
-fn describe(state: &State, vm: &VmRecord<'_>, status: &mut FailoverStatus) -> Option<MemberId> {
+fn fill_from_state(state: &State, vm: &VmRecord<'_>, status: &mut FailoverStatus) -> Option<MemberId> {
     let sender = vm.primary.and_then(|primary| primary.sender);
     if let Some(promotion) = vm.promotion {
         status.kind = Some(match promotion.kind {
@@ -144,12 +145,12 @@ fn describe(state: &State, vm: &VmRecord<'_>, status: &mut FailoverStatus) -> Op
         status.point = Some(test.point.sequence);
         status.started_at = Some(test.started_at.into());
         (status.loss_seconds, status.loss_bytes) = (Some(0), Some(0));
-        status.run_vm = Some(test_vm(test.id));
+        status.run_vm = Some(test_vm_id(test.id));
         Some(test.node)
     }
 }
 
-fn branch(rival: &Rival) -> FailoverBranch {
+fn describe_branch(rival: &Rival) -> FailoverBranch {
     FailoverBranch {
         promotion: rival.id.to_string(),
         at: rival.from.clone(),
@@ -160,26 +161,26 @@ fn branch(rival: &Rival) -> FailoverBranch {
 }
 
 /// Returns the failover progress of `vm` on `member`. Fails with a remedy if the member does not respond.
-async fn figures(
+async fn fetch_progress(
     context: &AgentContext,
     state: &State,
     member: MemberId,
     vm: VmId,
 ) -> Result<Option<RunFigures>, Refusal> {
-    release::run_figures(context, state, member, vm).await.map_err(|silent| {
-        let node = name(state, member);
+    release::failover_progress(context, state, member, vm).await.map_err(|unreachable| {
+        let node = member_name(state, member);
         let remedy = match state.vm(vm).is_failed_over() {
-            true => without_host(state, vm),
+            true => lost_host_remedy(state, vm),
             false => format!("start {node} again"),
         };
-        Refusal { message: format!("the failover is waiting for {node}, which does not answer"), ..silent }
+        Refusal { message: format!("the failover is waiting for {node}, which does not answer"), ..unreachable }
             .remedy(remedy)
     })
 }
 
 /// Describes what remains on `host` of the stopped test failover `id`. Returns `None` if nothing remains or the host is
 /// unreachable. A host below level 8 reports only the test VM, not its files.
-pub(crate) async fn remains_of_test(
+pub(crate) async fn test_leftovers(
     context: &AgentContext,
     host: MemberId,
     vm: VmId,
@@ -190,13 +191,13 @@ pub(crate) async fn remains_of_test(
     let (listed, has_files) = if host == node.me {
         (node.vms.local(), context.failover.failed_over.has_test_files(vm, id).await != Ok(false))
     } else {
-        let listed = vm_list::of_member(node, host, FIGURES_DEADLINE).await?;
+        let listed = vm_list::fetch_from_member(node, host, QUERY_TIMEOUT).await?;
         let question = question::member(MemberRequest::HasTestFiles(Form, vm, id));
-        let answer = question.ask(&node.calls, &control_target(&state, host)?, FIGURES_DEADLINE).await;
+        let answer = question.ask(&node.calls, &control_target(&state, host)?, QUERY_TIMEOUT).await;
         (listed, !matches!(answer, Ok(Ok(MemberAnswer::HasTestFiles(_, false))) | Err(CallError::TooOld { .. })))
     };
-    let host = name(&state, host);
-    if listed.iter().any(|local| local.vm.id == test_vm(id)) {
+    let host = member_name(&state, host);
+    if listed.iter().any(|local| local.vm.id == test_vm_id(id)) {
         return Some(format!("{host} has not removed the test VM yet"));
     }
     has_files.then(|| format!("{host} has not deleted the test VM's images yet"))

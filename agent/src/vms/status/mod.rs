@@ -18,15 +18,15 @@ use landfall_proto::model::{Primary, Replica, VmSpec};
 use landfall_store::State;
 use landfall_vm::naming;
 
-use self::census::{census, figures, figures_of_copies, name, newest, resolve};
+use self::census::{collect_inventory, copy_stats, fetch_vm_stats, member_name, newest_reachable, resolve};
 use crate::codes;
 use crate::decide::operations::silence;
-use crate::decide::replica_host::points::{recoverable, recoverable_rpo, with_read_back};
+use crate::decide::replica_host::points::{newest_recoverable, recoverable_rpo, with_verification_warning};
 use crate::decide::vms::failed_over;
 use crate::decide::vms::health::{self, ReplicaReports};
 use crate::decide::vms::next_step::{Observed, next_step};
-use crate::decide::vms::view::{View, view};
-use crate::failover::test_vm;
+use crate::decide::vms::view::{View, build_view};
+use crate::failover::test_vm_id;
 use crate::vms::context::AgentContext;
 
 /// Returns the status of every VM of this cluster, sorted by name.
@@ -35,35 +35,35 @@ pub async fn list(context: &AgentContext) -> Vec<VmStatus> {
     let state = node.state();
     let primaries = join_all(state.primaries.values().map(|primary| primary_status(context, &state, primary, false)));
     let replicas = join_all(state.replicas.values().map(|replica| replica_status(context, &state, replica, false)));
-    let (primaries, replicas, census) = tokio::join!(primaries, replicas, census(node));
-    let idle = census
-        .local
+    let (primaries, replicas, inventory) = tokio::join!(primaries, replicas, collect_inventory(node));
+    let unreplicated = inventory
+        .vms
         .into_iter()
         .filter(|(id, _)| !state.primaries.contains(id) && !state.replicas.contains(id))
-        .map(|(_, (host, vm))| not_replicated(&state, &host, &vm));
-    let mut all: Vec<VmStatus> = primaries
+        .map(|(_, (host, vm))| unreplicated_status(&state, &host, &vm));
+    let mut statuses: Vec<VmStatus> = primaries
         .into_iter()
         .map(|(status, _)| status)
         .chain(replicas.into_iter().map(|(status, _)| status))
-        .chain(idle)
+        .chain(unreplicated)
         .collect();
-    all.sort_by(|a, b| (&a.name, a.uuid).cmp(&(&b.name, b.uuid)));
-    all
+    statuses.sort_by(|a, b| (&a.name, a.uuid).cmp(&(&b.name, b.uuid)));
+    statuses
 }
 
-fn not_replicated(state: &State, host: &NodeName, vm: &LocalVm) -> VmStatus {
-    let (id, fault) = (vm.vm.id, vm.fault.as_ref());
-    let is_test = fault.is_some_and(|fault| fault.code == codes::TEST_VM)
-        || state.failovers().filter_map(|one| one.test).any(|test| test_vm(test.id) == id);
+fn unreplicated_status(state: &State, host: &NodeName, vm: &LocalVm) -> VmStatus {
+    let (id, error) = (vm.vm.id, vm.fault.as_ref());
+    let is_test = error.is_some_and(|error| error.code == codes::TEST_VM)
+        || state.failovers().filter_map(|record| record.test).any(|test| test_vm_id(test.id) == id);
     let (role, phase) = if is_test { (VmRole::Test, Phase::Test) } else { (VmRole::Primary, Phase::Unprotected) };
-    let next = next_step(state, &state.vm(id), &Observed::default()).filter(|_| fault.is_none() && !is_test);
-    let view = View { verdict: health::of_idle(id, fault), phase, next };
-    VmStatus { primary_host: Some(host.to_string()), ..blank(state, &vm.vm, role, view) }
+    let next = next_step(state, &state.vm(id), &Observed::default()).filter(|_| error.is_none() && !is_test);
+    let view = View { verdict: health::unreplicated_health(id, error), phase, next };
+    VmStatus { primary_host: Some(host.to_string()), ..base_status(state, &vm.vm, role, view) }
 }
 
 /// Returns the status of `vm`, or `None` if it is not replicated. `is_down` treats the VM as down, whatever nodes
 /// report.
-pub(crate) async fn of_replicated(context: &AgentContext, vm: VmId, is_down: bool) -> Option<VmStatus> {
+pub(crate) async fn replicated_status(context: &AgentContext, vm: VmId, is_down: bool) -> Option<VmStatus> {
     let state = context.node.state();
     let record = state.vm(vm);
     match record.primary {
@@ -73,13 +73,13 @@ pub(crate) async fn of_replicated(context: &AgentContext, vm: VmId, is_down: boo
 }
 
 /// Formats the name and data address of the remote node that receives a VM's changes.
-fn receiver(state: &State, to: &Fqdn, sender: &SenderFigures) -> Option<String> {
+fn describe_receiver(state: &State, to: &Fqdn, sender: &SenderFigures) -> Option<String> {
     let node = sender.receiver.as_ref()?;
     let member = state.peers.get(to)?.list.members.iter().find(|member| member.node == *node)?;
     Some(format!("{node} ({})", member.data))
 }
 
-fn blank(state: &State, vm: &VmSpec, role: VmRole, View { verdict, phase, next }: View) -> VmStatus {
+fn base_status(state: &State, vm: &VmSpec, role: VmRole, View { verdict, phase, next }: View) -> VmStatus {
     let boot = state.vm(vm.id).peer().map(|_| state.site.boot(vm.id));
     VmStatus {
         order: boot.map(|boot| boot.order),
@@ -123,12 +123,12 @@ pub(crate) async fn primary_status(
     is_down: bool,
 ) -> (VmStatus, Option<SenderFigures>) {
     let vm = state.vm(primary.vm.id);
-    let sender = async { figures(context, primary.sender?, vm.id).await?.sender };
-    let (sender, mut reports) = tokio::join!(sender, reports::of(context, state, &vm));
+    let sender = async { fetch_vm_stats(context, primary.sender?, vm.id).await?.sender };
+    let (sender, mut reports) = tokio::join!(sender, reports::collect(context, state, &vm));
     let now = context.node.outside.clock.wall();
-    let receiver = sender.as_ref().and_then(|sender| receiver(state, &primary.to, sender));
-    let names = |member| name(state, member);
-    let verdict = health::of_primary(primary, sender.as_ref(), receiver.as_deref(), names, now);
+    let receiver = sender.as_ref().and_then(|sender| describe_receiver(state, &primary.to, sender));
+    let names = |member| member_name(state, member);
+    let verdict = health::primary_health(primary, sender.as_ref(), receiver.as_deref(), names, now);
     let is_copying = |sender: &SenderFigures| sender.acknowledged.is_none() && primary.paused.is_none();
     reports.seen.is_copying = sender.as_ref().is_some_and(is_copying);
     reports.seen.may_be_down = is_down;
@@ -136,7 +136,7 @@ pub(crate) async fn primary_status(
     let age = newest.as_ref().map(|point| now.0.saturating_sub(point.taken_at.0) / 1000);
     let status = VmStatus {
         connection_point: Some(primary.to.clone()),
-        primary_host: primary.sender.map(|member| name(state, member).to_string()),
+        primary_host: primary.sender.map(|member| member_name(state, member).to_string()),
         replica_cluster: Some(primary.to.clone()),
         replica_host: sender.as_ref().and_then(|sender| sender.receiver.as_ref()).map(ToString::to_string),
         in_sync: newest.as_ref().map(|point| point.copies.clone()).unwrap_or_default(),
@@ -155,7 +155,7 @@ pub(crate) async fn primary_status(
             frozen_micros: sender.reading.0.frozen_micros,
             pending_bytes: pending_bytes(sender),
         }),
-        ..blank(state, &primary.vm, VmRole::Primary, view(state, &vm, &reports, verdict))
+        ..base_status(state, &primary.vm, VmRole::Primary, build_view(state, &vm, &reports, verdict))
     };
     (status, sender)
 }
@@ -167,49 +167,50 @@ async fn replica_status(
     is_down: bool,
 ) -> (VmStatus, Option<HolderFigures>) {
     let vm = state.vm(replica.vm.id);
-    let asked = figures(context, replica.receiver(), vm.id);
+    let query = fetch_vm_stats(context, replica.receiver(), vm.id);
     let (holder, copies, mut reports) =
-        tokio::join!(asked, figures_of_copies(context, replica), reports::of(context, state, &vm));
-    let all = holder.iter().chain(copies.iter().map(|(_, figures)| figures));
-    let read_back_at = all.filter_map(|figures| figures.read_back_at.0).min();
-    let sent = holder.as_ref().and_then(|figures| figures.sender.as_ref()?.reading.0.copy);
+        tokio::join!(query, copy_stats(context, replica), reports::collect(context, state, &vm));
+    let all_stats = holder.iter().chain(copies.iter().map(|(_, stats)| stats));
+    let read_back_at = all_stats.filter_map(|stats| stats.read_back_at.0).min();
+    let sent = holder.as_ref().and_then(|stats| stats.sender.as_ref()?.reading.0.copy);
     reports.seen.sent_percent = sent.map(|copy| (copy.done_bytes / (copy.total_bytes / 100).max(1)).min(99) as u8);
-    let holder = holder.and_then(|figures| figures.holder);
+    let holder = holder.and_then(|stats| stats.holder);
     let now = context.node.outside.clock.wall();
     let copies =
-        copies.into_iter().filter_map(|(member, figures)| Some((name(state, member), figures.holder?))).collect();
+        copies.into_iter().filter_map(|(member, stats)| Some((member_name(state, member), stats.holder?))).collect();
     let nodes = ReplicaReports { holder, copies, possible: possible_copies(state) };
     // A stop or pause applies to replication from the primary site, so ignore it for a failed-over VM.
-    let unbarred = vm.promotion.map(|_| Replica { stopped: None, paused: None, ..replica.clone() });
-    let (verdict, holder) = (health::of_replica(unbarred.as_ref().unwrap_or(replica), &nodes, now), nodes.holder);
+    let unpaused = vm.promotion.map(|_| Replica { stopped: None, paused: None, ..replica.clone() });
+    let (verdict, holder) = (health::replica_health(unpaused.as_ref().unwrap_or(replica), &nodes, now), nodes.holder);
     let settings = state.resolved_settings();
     let verdict = match read_back_at.filter(|_| settings.scrub_rate.is_some()) {
-        Some(at) => with_read_back(vm.id, at, now, settings.scrub_interval, verdict),
+        Some(at) => with_verification_warning(vm.id, at, now, settings.scrub_interval, verdict),
         None => verdict,
     };
     let points = holder.as_ref().map_or(&[][..], |holder| &holder.points);
-    let lost = recoverable_rpo(points, now);
-    let if_died = recoverable(points).zip(reports.silent_since.filter(|_| !vm.is_failed_over()));
+    let rpo = recoverable_rpo(points, now);
+    let if_died = newest_recoverable(points).zip(reports.silent_since.filter(|_| !vm.is_failed_over()));
     let if_died = if_died.and_then(|(point, since)| silence::loss_if_died(point.taken_at, since)).map(Into::into);
     let is_damaged = |point: &Point, root| point.state == PointState::Damaged && point.root == root;
     reports.runs_damaged = state.runs_from(vm.id).is_some_and(|run| points.iter().any(|one| is_damaged(one, run.root)));
-    let newest = newest(points);
-    reports.without_point = newest.and_then(|point| failed_over::without_point(state, vm.id, point.taken_at, now));
+    let newest = newest_reachable(points);
+    reports.seconds_without_point =
+        newest.and_then(|point| failed_over::seconds_without_point(state, vm.id, point.taken_at, now));
     // Detect a point that a reversal created from the disks of the stopped old copy.
     let is_old = |point: &&Point| point.consistency == Consistency::Off && point.taken_at <= replica.created_at;
-    reports.seen.old_disks = newest.filter(is_old).filter(|_| vm.lineage.is_some()).map(|point| point.taken_at);
-    (reports.seen.may_be_down, reports.lost) = (is_down, lost.map(|age| (age, if_died)));
+    reports.seen.old_disks_at = newest.filter(is_old).filter(|_| vm.lineage.is_some()).map(|point| point.taken_at);
+    (reports.seen.may_be_down, reports.failover_loss) = (is_down, rpo.map(|age| (age, if_died)));
     let age = newest.as_ref().map(|point| now.0.saturating_sub(point.taken_at.0) / 1000);
     let status = VmStatus {
         connection_point: Some(replica.primary.clone()),
         replica_cluster: state.cap().cloned(),
-        replica_host: Some(name(state, replica.receiver()).to_string()),
-        in_sync: replica.in_sync.iter().map(|member| name(state, *member)).collect(),
+        replica_host: Some(member_name(state, replica.receiver()).to_string()),
+        in_sync: replica.in_sync.iter().map(|member| member_name(state, *member)).collect(),
         epoch: Some(replica.epoch),
         consistency: newest.as_ref().map(|point| point.consistency),
         last_point_at: newest.as_ref().map(|point| point.taken_at.into()),
         lag_seconds: age,
-        recoverable_rpo_seconds: lost,
+        recoverable_rpo_seconds: rpo,
         loss_if_died: if_died,
         read_back_at: read_back_at.map(Into::into),
         sent_bytes: holder.as_ref().map_or(0, |holder| holder.received.sent_bytes),
@@ -222,54 +223,57 @@ async fn replica_status(
             .filter_map(|point| point.verified_at)
             .max()
             .map(Into::into),
-        ..blank(state, &replica.vm, VmRole::Replica, view(state, &vm, &reports, verdict))
+        ..base_status(state, &replica.vm, VmRole::Replica, build_view(state, &vm, &reports, verdict))
     };
     (status, holder)
 }
 
 /// Returns the details of a VM, including its notes and file locations.
 pub async fn show(context: &AgentContext, vm: &VmSelector) -> Result<VmDetail, Refusal> {
-    let mut shown = described(context, vm).await?;
-    let (notes, ()) = tokio::join!(notes::of(&context.node, shown.status.uuid), places::add(context, &mut shown));
-    shown.notes.extend(notes);
+    let mut vm_detail = collect_detail(context, vm).await?;
+    let (notes, ()) = tokio::join!(
+        notes::describe_for_vm(&context.node, vm_detail.status.uuid),
+        places::add_to_detail(context, &mut vm_detail)
+    );
+    vm_detail.notes.extend(notes);
     let state = context.node.state();
-    let id = shown.status.uuid;
+    let id = vm_detail.status.uuid;
     let until = state.paused_until(id).map(landfall_api::shapes::Utc::from);
-    shown.notes.extend(until.map(|until| format!("replication resumes automatically at {until}")));
-    shown.notes.extend(state.given_back(id).map(|why| format!("the VM's last move failed: {why}")));
-    shown.notes.extend(state.stays_off(id).then(|| {
+    vm_detail.notes.extend(until.map(|until| format!("replication resumes automatically at {until}")));
+    vm_detail.notes.extend(state.given_back(id).map(|why| format!("the VM's last move failed: {why}")));
+    vm_detail.notes.extend(state.stays_off(id).then(|| {
         format!(
             "the VM was stopped on purpose and stays off after a reboot of its host; run `landfall vm start \
                  {id}` to start it"
         )
     }));
-    Ok(shown)
+    Ok(vm_detail)
 }
 
-async fn described(context: &AgentContext, vm: &VmSelector) -> Result<VmDetail, Refusal> {
+async fn collect_detail(context: &AgentContext, vm: &VmSelector) -> Result<VmDetail, Refusal> {
     let node = &context.node;
     let state = node.state();
     let id = resolve(node, vm).await?;
     if let Some(primary) = state.primaries.get(&id) {
         let (status, sender) = primary_status(context, &state, primary, false).await;
-        let running = census(node).await.local.get(&id).map(|(_, vm)| vm.running);
+        let running = collect_inventory(node).await.vms.get(&id).map(|(_, vm)| vm.running);
         return Ok(VmDetail {
             vm_state: running.map(|running| if running { VmState::Running } else { VmState::Stopped }),
-            rivals: primary.rivals.iter().map(|member| name(&state, *member)).collect(),
-            passed_over: context.placements.of(id).unwrap_or_else(|| context.senders.passed_over(id)),
-            ..of_sending(primary, sender, status)
+            rivals: primary.rivals.iter().map(|member| member_name(&state, *member)).collect(),
+            passed_over: context.placements.skipped_hosts(id).unwrap_or_else(|| context.senders.rejected_hosts(id)),
+            ..sending_detail(primary, sender, status)
         });
     }
     if let Some(replica) = state.replicas.get(&id) {
         let (status, holder) = replica_status(context, &state, replica, false).await;
-        let running =
-            state.vm(id).is_failed_over() && census(node).await.local.get(&id).is_some_and(|(_, vm)| vm.running);
-        let shown = match state.sending(id) {
+        let running = state.vm(id).is_failed_over()
+            && collect_inventory(node).await.vms.get(&id).is_some_and(|(_, vm)| vm.running);
+        let vm_detail = match state.sending(id) {
             Some(sending) => {
-                let sender = async { figures(context, sending.sender?, id).await?.sender }.await;
-                of_sending(&sending, sender, status)
+                let sender = async { fetch_vm_stats(context, sending.sender?, id).await?.sender }.await;
+                sending_detail(&sending, sender, status)
             }
-            None => VmDetail { paused_since: replica.paused.map(Into::into), ..detail(&replica.vm, status) },
+            None => VmDetail { paused_since: replica.paused.map(Into::into), ..base_detail(&replica.vm, status) },
         };
         return Ok(VmDetail {
             vm_state: Some(if running { VmState::Running } else { VmState::Stopped }),
@@ -279,25 +283,25 @@ async fn described(context: &AgentContext, vm: &VmSelector) -> Result<VmDetail, 
             trust_group: Some(replica.trust_group.clone()),
             tested_at: replica.tested_at.map(Into::into),
 
-            durable_point: holder.as_ref().and_then(|holder| newest(&holder.points)).map(Into::into),
-            verified_point: holder.as_ref().and_then(|holder| verified(&holder.points)),
-            moving_to: replica.handover.as_ref().map(|handover| name(&state, handover.to)),
+            durable_point: holder.as_ref().and_then(|holder| newest_reachable(&holder.points)).map(Into::into),
+            verified_point: holder.as_ref().and_then(|holder| verified_point(&holder.points)),
+            moving_to: replica.handover.as_ref().map(|handover| member_name(&state, handover.to)),
             copies_wanted: Some(state.resolved_settings().copies),
-            copying_to: replica.joiner.map(|joiner| name(&state, joiner.member)),
-            ..shown
+            copying_to: replica.joiner.map(|joiner| member_name(&state, joiner.member)),
+            ..vm_detail
         });
     }
-    let census = census(node).await;
-    let (host, vm) = census.local.get(&id).ok_or_else(|| Refusal::not_found("vm", &id.to_string()))?;
+    let inventory = collect_inventory(node).await;
+    let (host, vm) = inventory.vms.get(&id).ok_or_else(|| Refusal::not_found("vm", &id.to_string()))?;
     Ok(VmDetail {
         vm_state: Some(if vm.running { VmState::Running } else { VmState::Stopped }),
         fault: vm.fault.clone().map(Into::into),
-        ..detail(&vm.vm, not_replicated(&state, host, vm))
+        ..base_detail(&vm.vm, unreplicated_status(&state, host, vm))
     })
 }
 
 /// Builds the details of a VM that this site sends.
-fn of_sending(primary: &Primary, sender: Option<SenderFigures>, status: VmStatus) -> VmDetail {
+fn sending_detail(primary: &Primary, sender: Option<SenderFigures>, status: VmStatus) -> VmDetail {
     VmDetail {
         frequency_seconds: Some(primary.frequency),
         testing_interval_ms: sender.as_ref().and_then(|sender| sender.testing_interval_ms),
@@ -310,16 +314,12 @@ fn of_sending(primary: &Primary, sender: Option<SenderFigures>, status: VmStatus
         missed_cycles: sender.as_ref().map(|sender| sender.missed_cycles),
         sent_point: sender.as_ref().and_then(sent_point),
         durable_point: sender.as_ref().and_then(|sender| sender.acknowledged.as_ref()).map(Into::into),
-        verified_point: sender.as_ref().and_then(|sender| verified(sender.acknowledged.as_slice())),
+        verified_point: sender.as_ref().and_then(|sender| verified_point(sender.acknowledged.as_slice())),
         pending_bytes: sender.as_ref().map(pending_bytes),
         clock_skew_ms: sender.as_ref().and_then(|sender| sender.clock_skew_ms),
         route: sender.as_ref().and_then(|sender| sender.route.0),
         // A sender that has just started has no statistics window yet.
-        statistics: sender
-            .as_ref()
-            .map(|sender| sender.statistics)
-            .filter(|counted| counted.until.0 > 0)
-            .map(Into::into),
+        statistics: sender.as_ref().map(|sender| sender.statistics).filter(|window| window.until.0 > 0).map(Into::into),
         limited_to_kbit: sender.as_ref().and_then(|sender| sender.limited_to_kbit),
         compared: sender.as_ref().and_then(|sender| sender.compared.clone()).map(Into::into),
         reading: sender.as_ref().map(|sender| sender.reading.0.clone().into()),
@@ -328,7 +328,7 @@ fn of_sending(primary: &Primary, sender: Option<SenderFigures>, status: VmStatus
         starts_at: primary.starts_at.map(Into::into),
         bandwidth_limit: primary.limit.clone(),
         excluded_disks: primary.excluded.clone(),
-        ..detail(&primary.vm, status)
+        ..base_detail(&primary.vm, status)
     }
 }
 
@@ -345,11 +345,11 @@ fn sent_point(sender: &SenderFigures) -> Option<PointMark> {
 }
 
 /// Returns the newest of `points` that was verified by a replica host whose role was confirmed.
-fn verified(points: &[Point]) -> Option<PointMark> {
+fn verified_point(points: &[Point]) -> Option<PointMark> {
     points.iter().rev().find(|point| point.state == PointState::Listed).map(Into::into)
 }
 
-fn detail(vm: &VmSpec, status: VmStatus) -> VmDetail {
+fn base_detail(vm: &VmSpec, status: VmStatus) -> VmDetail {
     VmDetail {
         status,
         vm_state: None,

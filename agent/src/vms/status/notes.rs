@@ -14,38 +14,38 @@ use landfall_vm::service::BOOT_FILES;
 
 use super::census::committed_names;
 use crate::codes;
-use crate::failover::leaving::remote_state::{There, ask_there};
+use crate::failover::leaving::remote_state::{RemoteState, query_remote_state};
 use crate::node::{Node, notes};
 
 /// How long a node may take to return its notes.
-const DEADLINE: Duration = Duration::from_millis(1_500);
+const QUERY_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// The longer timeout for notes in a plan, on which an operator bases a decision.
 const PLAN_DEADLINE: Duration = Duration::from_secs(5);
 
 /// The maximum number of concurrent per-VM queries to other sites.
-const ASKED_AT_A_TIME: usize = 16;
+const CONCURRENT_QUERIES: usize = 16;
 
 pub(crate) async fn collect(node: &Node, vm: Option<VmId>) -> Vec<(NodeName, Note)> {
     let state = node.state();
-    let asked = state.members.values().filter(|member| vm.is_none() || !member.witness).map(|member| async move {
-        let notes = notes::of_member(node, member.id, vm, DEADLINE).await;
+    let queries = state.members.values().filter(|member| vm.is_none() || !member.witness).map(|member| async move {
+        let notes = notes::fetch_from_member(node, member.id, vm, QUERY_TIMEOUT).await;
         notes.into_iter().map(|note| (member.node.clone(), note)).collect::<Vec<_>>()
     });
-    join_all(asked).await.concat()
+    join_all(queries).await.concat()
 }
 
 /// Returns all nodes' notes about `vm`, formatted as one sentence each.
-pub(crate) async fn of(node: &Node, vm: VmId) -> Vec<String> {
+pub(crate) async fn describe_for_vm(node: &Node, vm: VmId) -> Vec<String> {
     let notes = collect(node, Some(vm)).await.into_iter();
-    notes.map(|(at, note)| format!("on {at}: {}; {}", note.message, note.remedy)).collect()
+    notes.map(|(host, note)| format!("on {host}: {}; {}", note.message, note.remedy)).collect()
 }
 
 /// Returns the plan warning that `vm` will lose its snapshots when it leaves its current disks, if it has any.
-pub(crate) async fn ending_snapshots(node: &Node, vm: VmId) -> Option<String> {
+pub(crate) async fn snapshot_loss_warning(node: &Node, vm: VmId) -> Option<String> {
     let state = node.state();
     let record = state.vm(vm);
     let host = record.promotion.map(|promotion| promotion.holder).or_else(|| record.primary?.sender)?;
-    let notes = notes::of_member(node, host, Some(vm), PLAN_DEADLINE).await;
+    let notes = notes::fetch_from_member(node, host, Some(vm), PLAN_DEADLINE).await;
     notes.into_iter().find(|note| note.code == codes::SNAPSHOTS_END_WITH_MOVE).map(|note| note.message)
 }
 
@@ -54,28 +54,31 @@ pub(crate) async fn findings(node: &Node) -> Vec<Finding> {
     let state = node.state();
     let names = committed_names(&state);
     // Notes about replicated boot files matter only if the other site is too old to use the files.
-    let is_older = |vm| {
+    let is_peer_too_old = |vm| {
         let peer = state.primaries.get(&vm).and_then(|primary| state.peers.get(&primary.to));
         peer.is_some_and(|peer| peer.list.level.0 < feature::BOOT_FILES)
     };
-    let counts = |(_, note): &(NodeName, Note)| note.code != BOOT_FILES || is_older(note.vm);
-    let finding = |(at, Note { vm, code, message, remedy }): (NodeName, Note)| {
+    let is_relevant = |(_, note): &(NodeName, Note)| note.code != BOOT_FILES || is_peer_too_old(note.vm);
+    let finding = |(host, Note { vm, code, message, remedy }): (NodeName, Note)| {
         let (about, message) = match vm {
-            Note::HOST => (at.to_string(), message),
-            _ => (names.get(&vm).cloned().unwrap_or_else(|| vm.to_string()), format!("on {at}: {message}")),
+            Note::HOST => (host.to_string(), message),
+            _ => (names.get(&vm).cloned().unwrap_or_else(|| vm.to_string()), format!("on {host}: {message}")),
         };
         let level = if code == codes::WORKER_PANICKED { Severity::Critical } else { Severity::Warning };
         Finding { level, code, about, message, remedy }
     };
-    let (notes, elsewhere) = tokio::join!(collect(node, None), obstacles_elsewhere(node, &state));
-    notes.into_iter().filter(counts).map(finding).chain(elsewhere).collect()
+    let (notes, remote) = tokio::join!(collect(node, None), replica_site_findings(node, &state));
+    notes.into_iter().filter(is_relevant).map(finding).chain(remote).collect()
 }
 
 /// Returns a finding for each VM whose replica site would reject a planned failover.
-async fn obstacles_elsewhere(node: &Node, state: &State) -> Vec<Finding> {
-    let at_rest = |primary: &&Primary| primary.stopped.is_none() && !state.vm(primary.vm.id).is_leaving_or_branched();
-    let asked = state.primaries.values().filter(at_rest).map(|primary| async move {
-        let Ok(There::Kept(refusal)) = tokio::time::timeout(DEADLINE, ask_there(node, state, primary)).await else {
+async fn replica_site_findings(node: &Node, state: &State) -> Vec<Finding> {
+    let is_replicating =
+        |primary: &&Primary| primary.stopped.is_none() && !state.vm(primary.vm.id).is_leaving_or_branched();
+    let queries = state.primaries.values().filter(is_replicating).map(|primary| async move {
+        let Ok(RemoteState::Kept(refusal)) =
+            tokio::time::timeout(QUERY_TIMEOUT, query_remote_state(node, state, primary)).await
+        else {
             return None;
         };
         Some(Finding {
@@ -90,10 +93,10 @@ async fn obstacles_elsewhere(node: &Node, state: &State) -> Vec<Finding> {
             ),
         })
     });
-    stream::iter(asked.collect::<Vec<_>>())
-        .buffered(ASKED_AT_A_TIME)
+    stream::iter(queries.collect::<Vec<_>>())
+        .buffered(CONCURRENT_QUERIES)
         .filter_map(std::future::ready)
-        .take_until(tokio::time::sleep(2 * DEADLINE))
+        .take_until(tokio::time::sleep(2 * QUERY_TIMEOUT))
         .collect()
         .await
 }

@@ -7,7 +7,7 @@ use landfall_proto::id::{NodeName, VmId};
 use landfall_proto::message::control::{LocalImage, VmFiles};
 use landfall_proto::model::Member;
 
-use super::census::ask;
+use super::census::query_live_member;
 use crate::node::question;
 use crate::vms::context::AgentContext;
 use landfall_api::shapes::places::{NodePath, SilentNode};
@@ -19,53 +19,55 @@ const FILES_DEADLINE: Duration = Duration::from_millis(1_500);
 /// A node's name, and its files or the reason why it could not list them.
 type NodeFiles = (NodeName, Result<VmFiles, String>);
 
-pub(crate) async fn files_at(context: &AgentContext, member: &Member, vm: VmId) -> Result<VmFiles, String> {
+pub(crate) async fn fetch_files(context: &AgentContext, member: &Member, vm: VmId) -> Result<VmFiles, String> {
     if member.id == context.node.me {
-        return Ok(context.replicas.files_of(vm).await);
+        return Ok(context.replicas.list_vm_files(vm).await);
     }
-    ask(&context.node, member, &question::files(vm), FILES_DEADLINE).await
+    query_live_member(&context.node, member, &question::files(vm), FILES_DEADLINE).await
 }
 
 /// Returns the images that `vm` uses on `node`. Empty if the node cannot report them.
-pub(crate) async fn images(context: &AgentContext, node: &NodeName, vm: VmId) -> Vec<LocalImage> {
+pub(crate) async fn images_on(context: &AgentContext, node: &NodeName, vm: VmId) -> Vec<LocalImage> {
     let state = context.node.state();
     let Some(member) = state.member_named(node) else { return Vec::new() };
-    files_at(context, member, vm).await.map(|files| files.images).unwrap_or_default()
+    fetch_files(context, member, vm).await.map(|files| files.images).unwrap_or_default()
 }
 
 /// Adds the locations of the VM's files to `detail`.
-pub(crate) async fn add(context: &AgentContext, shown: &mut VmDetail) {
-    let (state, vm) = (context.node.state(), shown.status.uuid);
+pub(crate) async fn add_to_detail(context: &AgentContext, detail: &mut VmDetail) {
+    let (state, vm) = (context.node.state(), detail.status.uuid);
     let hosts = state.members.values().filter(|member| !member.witness);
-    let asked = hosts.map(|member| async { (member.node.clone(), files_at(context, member, vm).await) });
-    take_in(join_all(asked).await, &context.node.name, shown);
+    let queries = hosts.map(|member| async { (member.node.clone(), fetch_files(context, member, vm).await) });
+    merge_reports(join_all(queries).await, &context.node.name, detail);
 }
 
 /// Merges the nodes' reports into `detail`. If several nodes have an image, the VM's own host takes precedence.
-fn take_in(reports: Vec<NodeFiles>, me: &NodeName, shown: &mut VmDetail) {
-    let at = [&shown.status.primary_host, &shown.status.replica_host].into_iter().flatten();
-    let at: Vec<String> = at.cloned().collect();
+fn merge_reports(reports: Vec<NodeFiles>, me: &NodeName, detail: &mut VmDetail) {
+    let preferred = [&detail.status.primary_host, &detail.status.replica_host].into_iter().flatten();
+    let preferred: Vec<String> = preferred.cloned().collect();
     for (node, files) in reports {
         let files = match files {
             Ok(files) => files,
             Err(reason) => {
-                shown.silent_nodes.push(SilentNode { node, reason });
+                detail.silent_nodes.push(SilentNode { node, reason });
                 continue;
             }
         };
         for LocalImage { target, path, .. } in files.images {
-            let disk = shown.disks.iter_mut().find(|disk| disk.target == target);
-            if let Some(disk) = disk.filter(|disk| disk.path.is_none() || at.iter().any(|at| at == node.as_str())) {
+            let disk = detail.disks.iter_mut().find(|disk| disk.target == target);
+            if let Some(disk) =
+                disk.filter(|disk| disk.path.is_none() || preferred.iter().any(|preferred| preferred == node.as_str()))
+            {
                 (disk.path, disk.node) = (Some(path.into()), Some(node.clone()));
             }
         }
         if node == *me {
-            shown.replica_folder = files.replica.as_ref().map(Into::into);
-            shown.stale_disks = files.stale.iter().map(Into::into).collect();
+            detail.replica_folder = files.replica.as_ref().map(Into::into);
+            detail.stale_disks = files.stale.iter().map(Into::into).collect();
         }
-        let place = |path: String| NodePath { node: node.clone(), path: path.into() };
-        shown.replica_folders.extend(files.replica.map(place));
-        shown.stale_images.extend(files.stale.into_iter().map(place));
+        let node_path = |path: String| NodePath { node: node.clone(), path: path.into() };
+        detail.replica_folders.extend(files.replica.map(node_path));
+        detail.stale_images.extend(files.stale.into_iter().map(node_path));
     }
 }
 
@@ -89,13 +91,13 @@ mod tests {
         let left = VmFiles { images: vec![image("/p1/disk")], replica: Some("/r".into()), stale: vec!["/old".into()] };
         let [p1, p2, p3]: [NodeName; 3] = ["p1", "p2", "p3"].map(|node| node.parse().unwrap());
         let reports = vec![(p1.clone(), Ok(left)), (p2.clone(), Ok(there)), (p3.clone(), Err("is old".to_owned()))];
-        take_in(reports.clone(), &p2, &mut shown);
+        merge_reports(reports.clone(), &p2, &mut shown);
         assert_eq!((shown.disks[0].path.clone(), shown.disks[0].node.clone()), (Some("/p2/disk".into()), Some(p2)));
         assert_eq!(shown.replica_folders, [NodePath { node: p1.clone(), path: "/r".into() }]);
         assert_eq!(shown.stale_images, [NodePath { node: p1.clone(), path: "/old".into() }]);
         assert_eq!(shown.silent_nodes, [SilentNode { node: p3, reason: "is old".to_owned() }]);
         assert!(shown.replica_folder.is_none() && shown.stale_disks.is_empty(), "those of the host that answers");
-        take_in(reports, &p1, &mut shown);
+        merge_reports(reports, &p1, &mut shown);
         assert_eq!((shown.replica_folder, shown.stale_disks), (Some("/r".into()), vec!["/old".into()]));
     }
 }

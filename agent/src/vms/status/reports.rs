@@ -9,59 +9,63 @@ use landfall_store::state::VmRecord;
 use tokio::time::timeout;
 
 use crate::codes;
-use crate::decide::vms::next_step::{Observed, WayBack};
+use crate::decide::vms::next_step::{Observed, ReversalStatus};
 use crate::decide::vms::view::Reports;
-use crate::failover::ask_to_keep;
+use crate::failover::request_reverse_replica;
 use crate::node::{peers, question};
-use crate::vms::actions::proofs::percent_behind;
+use crate::vms::actions::proofs::background_percent;
 use crate::vms::context::AgentContext;
-use crate::vms::peer::release::{run_figures, runs};
+use crate::vms::peer::release::{answer_is_running, failover_progress};
 
 /// How long the other site may take to check a failback. It queries the old copy's host while `vm list` waits.
-const WAY_BACK_DEADLINE: Duration = Duration::from_secs(3);
+const FAILBACK_CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Collects the reports about a VM's failover. Sends no requests during normal operation.
-pub(super) async fn of(context: &AgentContext, state: &State, vm: &VmRecord<'_>) -> Reports {
-    let silent_since = vm.peer().and_then(|peer| context.watch.silent_since(peer));
+pub(super) async fn collect(context: &AgentContext, state: &State, vm: &VmRecord<'_>) -> Reports {
+    let silent_since = vm.peer().and_then(|peer| context.monitor.unreachable_since(peer));
     let run = async {
         let departing = || vm.departure.and(vm.primary)?.sender;
         let member = vm.promotion.map(|promotion| promotion.holder).or_else(departing)?;
-        run_figures(context, state, member, vm.id).await.ok()?
+        failover_progress(context, state, member, vm.id).await.ok()?
     };
     let way_back = async {
         let promotion = vm.promotion?;
-        if !WayBack::matters(vm) {
+        if !ReversalStatus::is_relevant(vm) {
             let runs_there =
                 silent_since.is_none() && !promotion.state.is_over() && runs_at_peer(context, state, vm).await;
-            return Some((runs_there, WayBack::default()));
+            return Some((runs_there, ReversalStatus::default()));
         }
         // A site still counts as unreachable for a few seconds after it returns, so ask anyway with a short timeout.
-        let deadline = if silent_since.is_some() { WAY_BACK_DEADLINE / 3 } else { WAY_BACK_DEADLINE };
-        match timeout(deadline, ask_to_keep(&context.node, state, vm.id, promotion, true)).await.ok()? {
-            Ok(blockers) => Some((blockers.iter().any(|one| one.code == codes::PRIMARY_RUNS), WayBack::of(blockers))),
+        let deadline = if silent_since.is_some() { FAILBACK_CHECK_TIMEOUT / 3 } else { FAILBACK_CHECK_TIMEOUT };
+        match timeout(deadline, request_reverse_replica(&context.node, state, vm.id, promotion, true)).await.ok()? {
+            Ok(blockers) => Some((
+                blockers.iter().any(|blocker| blocker.code == codes::PRIMARY_RUNS),
+                ReversalStatus::from_blockers(blockers),
+            )),
             Err(refusal) if refusal.class == landfall_proto::Class::Unreachable => None,
-            Err(refusal) => Some((false, WayBack::Blocked(refusal))),
+            Err(refusal) => Some((false, ReversalStatus::Blocked(refusal))),
         }
     };
     let old_copy_runs = async {
         let Some(rival) = vm.rival.filter(|rival| !rival.yielded) else { return false };
-        runs(context, &rival.from, vm.id).await == ControlAnswer::Runs(Some(true))
+        answer_is_running(context, &rival.from, vm.id).await == ControlAnswer::Runs(Some(true))
     };
     let (run, way_back, verified_percent, runs_here) =
-        tokio::join!(run, way_back, percent_behind(context, vm), old_copy_runs);
+        tokio::join!(run, way_back, background_percent(context, vm), old_copy_runs);
     let (runs_there, way_back) = way_back.unwrap_or_default();
-    let seen = Observed { way_back, verified_percent, ..Observed::default() };
-    Reports { seen, run, silent_since, runs_twice: runs_here || runs_there, ..Reports::default() }
+    let observed = Observed { reversal: way_back, verified_percent, ..Observed::default() };
+    Reports { seen: observed, run, silent_since, runs_twice: runs_here || runs_there, ..Reports::default() }
 }
 
 /// Returns the next step for a VM that is assumed to be down, for use as an error's remedy.
-pub(crate) async fn if_down(context: &AgentContext, vm: VmId) -> Option<String> {
-    Some(super::of_replicated(context, vm, true).await?.next?.sentence)
+pub(crate) async fn remedy_if_down(context: &AgentContext, vm: VmId) -> Option<String> {
+    Some(super::replicated_status(context, vm, true).await?.next?.sentence)
 }
 
 /// Returns true if the site that `vm` was failed over from reports that its own copy is running.
 async fn runs_at_peer(context: &AgentContext, state: &State, vm: &VmRecord<'_>) -> bool {
     let Some(peer) = vm.peer().and_then(|site| state.peers.get(site)) else { return false };
-    let answer = timeout(WAY_BACK_DEADLINE / 3, peers::first_answer(&context.node, peer, &question::runs(vm.id))).await;
+    let answer =
+        timeout(FAILBACK_CHECK_TIMEOUT / 3, peers::ask_peer(&context.node, peer, &question::runs(vm.id))).await;
     matches!(answer, Ok(Ok(Ok(Some(true)))))
 }

@@ -16,14 +16,14 @@ use super::wire::Status;
 use crate::config::NodeConfig;
 
 /// A link to the agent that checks the configuration file for changes on each connection attempt.
-pub(super) struct Following {
+pub(super) struct ConfigWatchLink {
     agent: SocketLink,
     file: Option<PathBuf>,
     config: NodeConfig,
     changed: Notify,
 }
 
-impl Following {
+impl ConfigWatchLink {
     /// Creates a link to the agent of `config`, which was read from `file`. Without a file, no change is ever reported.
     pub(super) fn new(config: &NodeConfig, file: Option<PathBuf>) -> Self {
         Self { agent: SocketLink::new(&config.socket), file, config: config.clone(), changed: Notify::new() }
@@ -35,25 +35,25 @@ impl Following {
     }
 
     /// Rereads the configuration file and signals a relevant change. An invalid file is ignored.
-    fn look(&self) {
-        let now = self.file.as_ref().and_then(|file| NodeConfig::load(file).ok());
-        if now.is_some_and(|now| of_service(&now) != of_service(&self.config)) {
+    fn check_config(&self) {
+        let current = self.file.as_ref().and_then(|file| NodeConfig::load(file).ok());
+        if current.is_some_and(|current| service_settings(&current) != service_settings(&self.config)) {
             self.changed.notify_one();
         }
     }
 }
 
 /// Returns the parts of the configuration that affect the VM service.
-fn of_service(config: &NodeConfig) -> impl PartialEq {
+fn service_settings(config: &NodeConfig) -> impl PartialEq {
     let NodeConfig { node, socket, vm_service, storage, .. } = config.clone();
     (node, socket, vm_service, storage)
 }
 
 #[async_trait]
-impl AgentLink for Following {
+impl AgentLink for ConfigWatchLink {
     async fn watch(&self, from: Option<Revision>) -> Result<Feed, Refusal> {
         let feed = self.agent.watch(from).await;
-        self.look();
+        self.check_config();
         feed
     }
 
@@ -80,10 +80,10 @@ mod tests {
                     [vm_service]\nkind = \"directory\"\npath = \"/vms\"\n";
         std::fs::write(&file, text).unwrap();
         let config = NodeConfig::load(&file).unwrap();
-        let following = Following::new(&config, Some(file.clone()));
+        let following = ConfigWatchLink::new(&config, Some(file.clone()));
         let looks = |text: &str| {
             std::fs::write(&file, text).unwrap();
-            following.look();
+            following.check_config();
             following.changed().now_or_never().is_some()
         };
         assert!(!looks(text));
@@ -94,7 +94,7 @@ mod tests {
         }
         assert!(looks(&format!("{text}[[storage]]\nname = \"new\"\npath = \"/new\"\n")));
         std::fs::remove_file(&file).unwrap();
-        following.look();
+        following.check_config();
         assert!(following.changed().now_or_never().is_none());
     }
 }

@@ -16,24 +16,24 @@ use super::transport::{self, Connection, EventStream, Fault};
 use super::wire::{BODY_MAX, EVENT_MAX, ErrorBody};
 
 /// The maximum number of idle connections: one for the periodic status report, and one for other requests.
-const KEPT_MAX: usize = 2;
+const IDLE_CONNECTIONS_MAX: usize = 2;
 
 /// An HTTP client for one server. Clones share the pool of idle connections.
 #[derive(Clone, Debug)]
-pub(super) struct Socket {
+pub(super) struct SocketClient {
     /// The path of the server's socket.
     pub path: PathBuf,
     /// The error code to use if the server is unreachable.
     pub code: &'static str,
     /// The server's name in error messages.
-    pub who: &'static str,
-    kept: Arc<Mutex<Vec<Connection>>>,
+    pub server_name: &'static str,
+    idle: Arc<Mutex<Vec<Connection>>>,
 }
 
-impl Socket {
+impl SocketClient {
     /// Creates a client for the server at `path`. The code and the name appear in errors if the server is unreachable.
-    pub(super) fn new(path: PathBuf, code: &'static str, who: &'static str) -> Self {
-        Self { path, code, who, kept: Arc::default() }
+    pub(super) fn new(path: PathBuf, code: &'static str, server_name: &'static str) -> Self {
+        Self { path, code, server_name, idle: Arc::default() }
     }
 
     /// Sends a request and decodes the JSON response.
@@ -44,27 +44,28 @@ impl Socket {
         body: Option<&(impl Serialize + Sync)>,
         deadline: Duration,
     ) -> Result<T, Refusal> {
-        let exchange = self.exchange(method, route, self.encoded(body)?);
+        let exchange = self.exchange(method, route, self.encode_body(body)?);
         let (status, bytes) = timeout(deadline, exchange)
             .await
             .unwrap_or(Err(Fault::Silent(deadline)))
-            .map_err(|fault| self.failed(&fault))?;
+            .map_err(|fault| self.transport_error(&fault))?;
         if !status.is_success() {
-            return Err(self.refusal(status, &bytes));
+            return Err(self.response_error(status, &bytes));
         }
-        serde_json::from_slice(&bytes).map_err(|error| self.silent(&format!("invalid response ({error})")))
+        serde_json::from_slice(&bytes).map_err(|error| self.unreachable_error(&format!("invalid response ({error})")))
     }
 
-    fn encoded(&self, body: Option<&impl Serialize>) -> Result<Bytes, Refusal> {
-        let encoded = body.map(serde_json::to_vec).transpose().map_err(|error| self.silent(&error.to_string()))?;
+    fn encode_body(&self, body: Option<&impl Serialize>) -> Result<Bytes, Refusal> {
+        let encoded =
+            body.map(serde_json::to_vec).transpose().map_err(|error| self.unreachable_error(&error.to_string()))?;
         Ok(encoded.unwrap_or_default().into())
     }
 
     async fn exchange(&self, method: Method, route: &str, body: Bytes) -> Result<(StatusCode, Bytes), Fault> {
         let request = || transport::request(method.clone(), route, body.clone());
-        let (response, connection) = match self.take_kept().await {
-            Some(mut kept) => match kept.sender.try_send_request(request()?).await {
-                Ok(response) => (response, kept),
+        let (response, connection) = match self.take_idle().await {
+            Some(mut reused) => match reused.sender.try_send_request(request()?).await {
+                Ok(response) => (response, reused),
                 // The server closed the idle connection. Retry on a new one if the request is unsent or idempotent.
                 Err(error) if error.message().is_some() || method != Method::POST => {
                     transport::send(&self.path, request()?).await?
@@ -75,54 +76,54 @@ impl Socket {
         };
         let answer = (response.status(), transport::collect(response, BODY_MAX).await?);
         if answer.0.is_success() {
-            self.retain(connection);
+            self.return_to_pool(connection);
         }
         Ok(answer)
     }
 
     /// Opens an event stream on a dedicated connection.
     pub(super) async fn events(&self, route: &str) -> Result<EventStream, Refusal> {
-        let failed = |fault| self.failed(&fault);
+        let failed = |fault| self.transport_error(&fault);
         let request = transport::request(Method::GET, route, Bytes::new()).map_err(failed)?;
         let (response, connection) = transport::send(&self.path, request).await.map_err(failed)?;
         match response.status() {
             status if status.is_success() => Ok(EventStream::new(response, connection, EVENT_MAX)),
-            status => Err(self.refusal(status, &transport::collect(response, BODY_MAX).await.map_err(failed)?)),
+            status => Err(self.response_error(status, &transport::collect(response, BODY_MAX).await.map_err(failed)?)),
         }
     }
 
-    fn refusal(&self, status: StatusCode, body: &[u8]) -> Refusal {
+    fn response_error(&self, status: StatusCode, body: &[u8]) -> Refusal {
         match serde_json::from_slice::<ErrorBody>(body) {
             Ok(body) => body.refusal(status.as_u16()),
-            Err(_) => self.silent(&format!("unexpected HTTP status {status}")),
+            Err(_) => self.unreachable_error(&format!("unexpected HTTP status {status}")),
         }
     }
 
-    pub(super) fn failed(&self, fault: &Fault) -> Refusal {
-        self.silent(&fault.to_string())
+    pub(super) fn transport_error(&self, fault: &Fault) -> Refusal {
+        self.unreachable_error(&fault.to_string())
     }
 
     /// Takes an idle connection that is ready for a request from the pool.
-    async fn take_kept(&self) -> Option<Connection> {
+    async fn take_idle(&self) -> Option<Connection> {
         loop {
-            let mut open = self.kept.lock().pop()?;
-            if open.sender.ready().await.is_ok() {
-                return Some(open);
+            let mut connection = self.idle.lock().pop()?;
+            if connection.sender.ready().await.is_ok() {
+                return Some(connection);
             }
         }
     }
 
-    fn retain(&self, open: Connection) {
-        let mut kept = self.kept.lock();
-        if kept.len() < KEPT_MAX && !open.sender.is_closed() {
-            kept.push(open);
+    fn return_to_pool(&self, connection: Connection) {
+        let mut idle = self.idle.lock();
+        if idle.len() < IDLE_CONNECTIONS_MAX && !connection.sender.is_closed() {
+            idle.push(connection);
         }
     }
 
     /// Returns the error for a missing or invalid response.
-    pub(super) fn silent(&self, why: &str) -> Refusal {
-        let message = format!("the request to the {} at {} failed: {why}", self.who, self.path.display());
+    pub(super) fn unreachable_error(&self, why: &str) -> Refusal {
+        let message = format!("the request to the {} at {} failed: {why}", self.server_name, self.path.display());
         Refusal::new(Class::Unreachable, self.code, message)
-            .remedy(format!("check that the {} is running on this host", self.who))
+            .remedy(format!("check that the {} is running on this host", self.server_name))
     }
 }

@@ -58,32 +58,32 @@ impl Link {
 
     async fn follow_settings(&self) {
         let mut applied: Option<SettingsView> = None;
-        let mut wait = BACK_OFF_MIN;
-        let mut told: Option<Refusal> = None;
+        let mut backoff = BACK_OFF_MIN;
+        let mut last_logged: Option<Refusal> = None;
         // True if an agent may have frozen VMs since the last `thaw_all`.
         let mut attached = true;
         loop {
             let before = applied.as_ref().map(|view| view.revision);
-            let Err(refusal) = self.follow(&mut applied, &mut attached).await;
+            let Err(refusal) = self.follow_stream(&mut applied, &mut attached).await;
             // Do not leave VMs frozen for an agent that is gone. An agent that was only slow retries its freeze.
             if refusal.class == Class::Unreachable && std::mem::take(&mut attached) {
                 self.service.thaw_all().await;
             }
             if applied.as_ref().map(|view| view.revision) != before {
-                (wait, told) = (BACK_OFF_MIN, None);
+                (backoff, last_logged) = (BACK_OFF_MIN, None);
             }
             // Log each error once, not on every attempt.
-            if told.as_ref().is_none_or(|last| last.code != refusal.code) {
+            if last_logged.as_ref().is_none_or(|last| last.code != refusal.code) {
                 tracing::warn!(err = %refusal, "lost the settings stream from the agent; reconnecting");
-                told = Some(refusal);
+                last_logged = Some(refusal);
             }
-            sleep(wait).await;
-            wait = (wait * 2).min(BACK_OFF_MAX);
+            sleep(backoff).await;
+            backoff = (backoff * 2).min(BACK_OFF_MAX);
         }
     }
 
     /// Applies the settings from one stream until the stream fails or ends.
-    async fn follow(
+    async fn follow_stream(
         &self,
         applied: &mut Option<SettingsView>,
         attached: &mut bool,
@@ -103,7 +103,7 @@ impl Link {
                     true
                 }
                 FeedEvent::Change(change) => {
-                    advance(draft.as_mut(), &change)?;
+                    apply_change(draft.as_mut(), &change)?;
                     !change.more
                 }
             };
@@ -123,28 +123,31 @@ impl Link {
     async fn report_status(&self) {
         let mut ticks = interval(STATUS_EVERY);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut reached = true;
-        let mut told: Option<(Instant, Status)> = None;
+        let mut was_reachable = true;
+        let mut last_sent: Option<(Instant, Status)> = None;
         loop {
             ticks.tick().await;
-            let status = self.status().await;
-            if told.as_ref().is_some_and(|(at, told)| at.elapsed() < STATUS_AT_LEAST && says_the_same(told, &status)) {
+            let status = self.collect_status().await;
+            if last_sent
+                .as_ref()
+                .is_some_and(|(at, last_sent)| at.elapsed() < STATUS_AT_LEAST && is_same_status(last_sent, &status))
+            {
                 continue;
             }
             let result = self.agent.report(&status).await;
-            told = result.is_ok().then(|| (Instant::now(), status));
+            last_sent = result.is_ok().then(|| (Instant::now(), status));
             match &result {
-                Err(refusal) if reached => {
+                Err(refusal) if was_reachable => {
                     tracing::warn!(err = %refusal, "cannot report status to the agent; retrying")
                 }
-                Ok(()) if !reached => tracing::info!("status reports reach the agent again"),
+                Ok(()) if !was_reachable => tracing::info!("status reports reach the agent again"),
                 _ => {}
             }
-            reached = result.is_ok();
+            was_reachable = result.is_ok();
         }
     }
 
-    async fn status(&self) -> Status {
+    async fn collect_status(&self) -> Status {
         let (probe, vms, storage) = tokio::join!(self.service.probe(), self.service.list(), self.service.storage());
         let mut reason = probe.err();
         let vms = vms.unwrap_or_else(|refusal| {
@@ -162,16 +165,16 @@ impl Link {
 }
 
 /// Returns true if two reports are equal apart from free disk space, which fluctuates constantly.
-fn says_the_same(one: &Status, other: &Status) -> bool {
+fn is_same_status(left: &Status, right: &Status) -> bool {
     let faults = |status: &Status| -> Vec<_> {
         status.storage.iter().map(|location| (location.name.clone(), location.fault.clone())).collect()
     };
-    one.state == other.state && one.reason == other.reason && one.vms == other.vms && faults(one) == faults(other)
+    left.state == right.state && left.reason == right.reason && left.vms == right.vms && faults(left) == faults(right)
 }
 
 /// Applies one change to `draft`. Fails if the change does not follow from the draft's state.
-fn advance(draft: Option<&mut SettingsView>, change: &Change) -> Result<(), Refusal> {
-    let misfit = |why: String| {
+fn apply_change(draft: Option<&mut SettingsView>, change: &Change) -> Result<(), Refusal> {
+    let mismatch_error = |why: String| {
         Refusal::new(
             Class::Failed,
             codes::SETTINGS_MISFIT,
@@ -179,15 +182,17 @@ fn advance(draft: Option<&mut SettingsView>, change: &Change) -> Result<(), Refu
         )
         .remedy("no action is needed: all settings are requested again automatically")
     };
-    let Some(view) = draft else { return Err(misfit("the initial settings have not been received".to_owned())) };
+    let Some(view) = draft else {
+        return Err(mismatch_error("the initial settings have not been received".to_owned()));
+    };
     if change.revision < view.revision {
-        return Err(misfit(format!("revision {} after {}", change.revision, view.revision)));
+        return Err(mismatch_error(format!("revision {} after {}", change.revision, view.revision)));
     }
-    let known = view.settings.get(&change.key);
-    if change.old.is_some() && known != change.old.as_ref() {
-        return Err(misfit(format!("the old value is {known:?} here and {:?} at the agent", change.old)));
+    let current = view.settings.get(&change.key);
+    if change.old.is_some() && current != change.old.as_ref() {
+        return Err(mismatch_error(format!("the old value is {current:?} here and {:?} at the agent", change.old)));
     }
-    let Some(new) = &change.new else { return Err(misfit("the new value is missing".to_owned())) };
+    let Some(new) = &change.new else { return Err(mismatch_error("the new value is missing".to_owned())) };
     view.settings.insert(change.key.clone(), new.clone());
     view.revision = change.revision;
     Ok(())
@@ -205,7 +210,7 @@ mod tests {
             let storage = vec![StorageReport { name, path, free_bytes, fault }];
             Status { state: Health::Running, reason: None, vms: Vec::new(), storage, pid: 7 }
         };
-        assert!(says_the_same(&status(1 << 30, None), &status(1 << 29, None)));
-        assert!(!says_the_same(&status(1 << 30, None), &status(1 << 30, Some("read-only"))));
+        assert!(is_same_status(&status(1 << 30, None), &status(1 << 29, None)));
+        assert!(!is_same_status(&status(1 << 30, None), &status(1 << 30, Some("read-only"))));
     }
 }

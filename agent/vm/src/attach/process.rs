@@ -6,15 +6,15 @@ use std::sync::Arc;
 use landfall_proto::seam::Clock;
 use landfall_proto::{Class, Refusal};
 
-use super::following::Following;
+use super::following::ConfigWatchLink;
 use super::link::Link;
-use super::serve::{listen, serve_with};
+use super::serve::{listen, serve_with_hooks};
 use crate::codes;
 use crate::config::{NodeConfig, NodeFile, VmServiceKind};
 use crate::directory::{self, Directory, Ficlone, Launcher, SCAN_EVERY, service_socket};
 use crate::libvirt::{self, Libvirt};
 use crate::service::VmService;
-use crate::steps::Steps;
+use crate::steps::HookRunner;
 
 /// Runs the VM service until `stop` completes. The service listens on its socket under `vm_service.path`, and attaches
 /// to the host's agent whenever the agent is running.
@@ -26,7 +26,7 @@ pub async fn run(
     clock: Arc<dyn Clock>,
     stop: impl Future<Output = ()> + Send + 'static,
 ) -> Result<(), Refusal> {
-    run_kind(config, None, clock, stop).await
+    run_configured_service(config, None, clock, stop).await
 }
 
 /// Like [`run`], for a `config` that was read from `file`. Also returns once a restarted agent may have read a
@@ -37,13 +37,13 @@ pub async fn run_from(
     clock: Arc<dyn Clock>,
     stop: impl Future<Output = ()> + Send + 'static,
 ) -> Result<(), Refusal> {
-    run_kind(config, Some(file.to_owned()), clock, stop).await
+    run_configured_service(config, Some(file.to_owned()), clock, stop).await
 }
 
 /// Returns an error for each prerequisite of the configured VM service that this host lacks. Changes nothing.
 pub async fn missing(config: &NodeConfig) -> Vec<Refusal> {
     match config.vm_service.as_ref().map(|service| &service.kind) {
-        Some(VmServiceKind::Libvirt(of_libvirt)) => libvirt::missing(of_libvirt).await,
+        Some(VmServiceKind::Libvirt(libvirt_config)) => libvirt::missing(libvirt_config).await,
         Some(VmServiceKind::Directory) | None => Vec::new(),
     }
 }
@@ -56,7 +56,7 @@ pub fn shut_down_guests(config: &NodeConfig, clock: &dyn Clock) {
     }
 }
 
-async fn run_kind(
+async fn run_configured_service(
     config: &NodeConfig,
     file: Option<PathBuf>,
     clock: Arc<dyn Clock>,
@@ -76,21 +76,23 @@ async fn run_kind(
         VmServiceKind::Directory => {
             let (reflink, launcher) = (Arc::new(Ficlone), Launcher::default());
             let options = directory::Options { node, path, storage, scan_every: SCAN_EVERY, clock, reflink, launcher };
-            run_with(config, file, options, stop).await
+            run_directory_service(config, file, options, stop).await
         }
-        VmServiceKind::Libvirt(of_libvirt) => {
-            let options = libvirt::Options::new(node, path.clone(), storage, of_libvirt, clock);
+        VmServiceKind::Libvirt(libvirt_config) => {
+            let options = libvirt::Options::new(node, path.clone(), storage, libvirt_config, clock);
             leave_session();
-            let whole = file.as_deref().and_then(|file| NodeFile::load(file).ok());
-            let service = Arc::new(Libvirt::open_with(options, whole.is_none_or(|whole| whole.qemu_monitor)).await?);
+            let node_file = file.as_deref().and_then(|file| NodeFile::load(file).ok());
+            let service =
+                Arc::new(Libvirt::open_with(options, node_file.is_none_or(|node_file| node_file.qemu_monitor)).await?);
             let displaced = service.clone();
-            attached(config, file, &path, service, async move { displaced.displaced().await }, stop).await
+            serve_attached(config, file, &path, service, async move { displaced.wait_until_displaced().await }, stop)
+                .await
         }
     }
 }
 
 /// Like [`run_from`], for a `directory` service with the given `options`.
-pub(super) async fn run_with(
+pub(super) async fn run_directory_service(
     config: &NodeConfig,
     file: Option<PathBuf>,
     options: directory::Options,
@@ -100,7 +102,7 @@ pub(super) async fn run_with(
     let path = options.path.clone();
     let directory = Arc::new(Directory::open(options).await?);
     let displaced = directory.clone();
-    attached(config, file, &path, directory, async move { displaced.displaced().await }, stop).await
+    serve_attached(config, file, &path, directory, async move { displaced.wait_until_replaced().await }, stop).await
 }
 
 /// Detaches from the parent's session. This fails for a shell job, which leads its process group and should stay on its
@@ -110,7 +112,7 @@ fn leave_session() {
 }
 
 /// Serves `service` and keeps it attached to the agent, until `stop` completes or the service needs a restart.
-async fn attached(
+async fn serve_attached(
     config: &NodeConfig,
     file: Option<PathBuf>,
     path: &Path,
@@ -119,12 +121,12 @@ async fn attached(
     stop: impl Future<Output = ()> + Send + 'static,
 ) -> Result<(), Refusal> {
     let listener = listen(&service_socket(path))?;
-    let steps = file.as_deref().and_then(Steps::of);
-    let agent = Arc::new(Following::new(config, file));
+    let steps = file.as_deref().and_then(HookRunner::from_config_file);
+    let agent = Arc::new(ConfigWatchLink::new(config, file));
     let link = Link::new(service.clone(), agent.clone());
     tracing::info!(node = %config.node, path = %path.display(), "VM service started");
     tokio::select! {
-        served = serve_with(service, steps, listener, std::future::pending()) => return served,
+        served = serve_with_hooks(service, steps, listener, std::future::pending()) => return served,
         () = link.run() => {}
         () = stop => {}
         () = displaced => {

@@ -9,7 +9,7 @@ use landfall_proto::id::VmId;
 use landfall_proto::model::{GuestNetwork, PromotionId, StepOutcome};
 use landfall_proto::{Class, Refusal};
 
-use super::http::Socket;
+use super::http::SocketClient;
 use super::wire;
 use crate::admission::{self, Candidate, Verdict};
 use crate::codes;
@@ -23,26 +23,26 @@ use crate::site::{Addressed, Bars, FileUse, FilesQuestion, FoundFiles, Guest, Gu
 use crate::steps::StepCall;
 
 /// The timeout for requests that are answered from memory.
-const LOOK_WAIT: Duration = Duration::from_secs(2);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout for requests that perform a durable write.
-const WRITE_WAIT: Duration = Duration::from_secs(10);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The timeout for requests that change a VM. A request that times out starts over, so on a busy host a shorter timeout
 /// could prevent a failover from ever finishing.
-const RUN_WAIT: Duration = Duration::from_secs(30);
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The timeout for a freeze, which first syncs the VM's writes to disk.
-const FREEZE_WAIT: Duration = Duration::from_secs(60);
+const FREEZE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The timeout for running a program in a guest, including the queries before and after.
-const GUEST_WAIT: Duration = Duration::from_secs(120);
+const GUEST_TIMEOUT: Duration = Duration::from_secs(120);
 /// The timeout for copying a file out of a guest.
-const FILES_WAIT: Duration = Duration::from_secs(6 * 3600);
+const FILE_COPY_TIMEOUT: Duration = Duration::from_secs(6 * 3600);
 
-const NOTHING: Option<&()> = None;
+const NO_BODY: Option<&()> = None;
 
 /// A client for [`serve`](super::serve). Calls fail with `vm_service_unreachable` if no response arrives in time.
 #[derive(Clone, Debug)]
 pub struct Remote {
-    socket: Socket,
+    socket: SocketClient,
     /// Whether the configured kind of service is `libvirt`.
     runs_libvirt: bool,
 }
@@ -50,7 +50,10 @@ pub struct Remote {
 impl Remote {
     /// Creates a client for the VM service that listens on `socket`.
     pub fn new(socket: impl Into<PathBuf>) -> Self {
-        Self { socket: Socket::new(socket.into(), codes::VM_SERVICE_UNREACHABLE, "VM service"), runs_libvirt: false }
+        Self {
+            socket: SocketClient::new(socket.into(), codes::VM_SERVICE_UNREACHABLE, "VM service"),
+            runs_libvirt: false,
+        }
     }
 
     /// Creates a client for the configured VM service. Fills in the abilities that older versions do not declare.
@@ -61,13 +64,13 @@ impl Remote {
 }
 
 /// Returns true if the service lacks the requested route. An old service keeps running after the agent is upgraded.
-fn is_older(refusal: &Refusal) -> bool {
+fn is_missing_route(refusal: &Refusal) -> bool {
     refusal.class == Class::NotFound && refusal.field.as_deref() == Some("route")
 }
 
 /// Replaces a missing-route error with advice to restart the service, for calls that have no fallback.
-fn explained(refusal: Refusal) -> Refusal {
-    if !is_older(&refusal) {
+fn explain_missing_route(refusal: Refusal) -> Refusal {
+    if !is_missing_route(&refusal) {
         return refusal;
     }
     Refusal::new(
@@ -89,250 +92,255 @@ fn vm_route(route: &str, vm: VmId) -> String {
 #[async_trait]
 impl VmService for Remote {
     async fn probe(&self) -> Result<(), Refusal> {
-        self.socket.call(Method::POST, wire::PROBE, NOTHING, LOOK_WAIT).await
+        self.socket.call(Method::POST, wire::PROBE, NO_BODY, QUERY_TIMEOUT).await
     }
 
     async fn list(&self) -> Result<Vec<VmReport>, Refusal> {
-        let list: wire::VmList = self.socket.call(Method::GET, wire::VMS, NOTHING, LOOK_WAIT).await?;
+        let list: wire::VmList = self.socket.call(Method::GET, wire::VMS, NO_BODY, QUERY_TIMEOUT).await?;
         Ok(list.vms)
     }
 
     async fn apply_settings(&self, settings: &SettingsView) -> Result<(), Refusal> {
-        self.socket.call(Method::PUT, wire::SETTINGS, Some(settings), WRITE_WAIT).await
+        self.socket.call(Method::PUT, wire::SETTINGS, Some(settings), WRITE_TIMEOUT).await
     }
 
     async fn register(&self, registration: &Registration) -> Result<(), Refusal> {
-        self.socket.call(Method::PUT, wire::VMS, Some(registration), RUN_WAIT).await
+        self.socket.call(Method::PUT, wire::VMS, Some(registration), CHANGE_TIMEOUT).await
     }
 
     async fn register_with(&self, registration: &Registration, terms: &Terms) -> Result<(), Refusal> {
         let body = wire::RegisterBody { registration: registration.clone(), terms: terms.clone() };
-        self.socket.call(Method::PUT, wire::VMS, Some(&body), RUN_WAIT).await
+        self.socket.call(Method::PUT, wire::VMS, Some(&body), CHANGE_TIMEOUT).await
     }
 
     async fn unregister(&self, vm: VmId) -> Result<(), Refusal> {
-        self.socket.call(Method::DELETE, &vm_route(wire::VM, vm), NOTHING, RUN_WAIT).await
+        self.socket.call(Method::DELETE, &vm_route(wire::VM, vm), NO_BODY, CHANGE_TIMEOUT).await
     }
 
     async fn start(&self, vm: VmId) -> Result<(), Refusal> {
-        self.socket.call(Method::POST, &vm_route(wire::START, vm), NOTHING, RUN_WAIT).await
+        self.socket.call(Method::POST, &vm_route(wire::START, vm), NO_BODY, CHANGE_TIMEOUT).await
     }
 
     async fn can_run(&self, vm: VmId, command: &[String]) -> Result<(), Refusal> {
-        match self.socket.call(Method::POST, &vm_route(wire::CAN_RUN, vm), Some(&command), LOOK_WAIT).await {
-            Err(refusal) if is_older(&refusal) => Ok(()),
+        match self.socket.call(Method::POST, &vm_route(wire::CAN_RUN, vm), Some(&command), QUERY_TIMEOUT).await {
+            Err(refusal) if is_missing_route(&refusal) => Ok(()),
             answer => answer,
         }
     }
 
     async fn can_run_with(&self, vm: VmId, command: &[String], terms: &Terms) -> Result<(), Refusal> {
         let body = wire::RehearseBody { command: command.to_vec(), terms: terms.clone() };
-        match self.socket.call(Method::POST, &vm_route(wire::REHEARSE, vm), Some(&body), WRITE_WAIT).await {
-            Err(refusal) if is_older(&refusal) => self.can_run(vm, command).await,
+        match self.socket.call(Method::POST, &vm_route(wire::REHEARSE, vm), Some(&body), WRITE_TIMEOUT).await {
+            Err(refusal) if is_missing_route(&refusal) => self.can_run(vm, command).await,
             answer => answer,
         }
     }
 
     async fn admit(&self, vm: VmId, candidate: &Candidate) -> Result<Verdict, Refusal> {
-        match self.socket.call(Method::POST, &vm_route(wire::ADMIT, vm), Some(candidate), RUN_WAIT).await {
-            Err(refusal) if is_older(&refusal) => admission::without_trial(self, vm, candidate).await,
+        match self.socket.call(Method::POST, &vm_route(wire::ADMIT, vm), Some(candidate), CHANGE_TIMEOUT).await {
+            Err(refusal) if is_missing_route(&refusal) => {
+                admission::verdict_without_preflight(self, vm, candidate).await
+            }
             answer => answer,
         }
     }
 
     async fn retain_formats(&self, vm: VmId, images: &[KnownImage]) -> Result<(), Refusal> {
-        match self.socket.call(Method::PUT, &vm_route(wire::FORMATS, vm), Some(&images), LOOK_WAIT).await {
-            Err(refusal) if is_older(&refusal) => Ok(()),
+        match self.socket.call(Method::PUT, &vm_route(wire::FORMATS, vm), Some(&images), QUERY_TIMEOUT).await {
+            Err(refusal) if is_missing_route(&refusal) => Ok(()),
             answer => answer,
         }
     }
 
     async fn stop(&self, vm: VmId) -> Result<(), Refusal> {
-        self.socket.call(Method::POST, &vm_route(wire::STOP, vm), NOTHING, STOP_DEADLINE).await
+        self.socket.call(Method::POST, &vm_route(wire::STOP, vm), NO_BODY, STOP_DEADLINE).await
     }
 
     async fn shut_down(&self, vm: VmId) -> Result<(), Refusal> {
-        match self.socket.call(Method::POST, &vm_route(wire::SHUTDOWN, vm), NOTHING, STOP_DEADLINE).await {
-            Err(refusal) if is_older(&refusal) => self.stop(vm).await,
+        match self.socket.call(Method::POST, &vm_route(wire::SHUTDOWN, vm), NO_BODY, STOP_DEADLINE).await {
+            Err(refusal) if is_missing_route(&refusal) => self.stop(vm).await,
             answer => answer,
         }
     }
 
     async fn lock(&self, vm: VmId, locked: bool) -> Result<(), Refusal> {
         let method = if locked { Method::PUT } else { Method::DELETE };
-        self.socket.call(method, &vm_route(wire::LOCK, vm), NOTHING, RUN_WAIT).await
+        self.socket.call(method, &vm_route(wire::LOCK, vm), NO_BODY, CHANGE_TIMEOUT).await
     }
 
     async fn adopt(&self, vm: VmId) -> Result<(), Refusal> {
-        self.socket.call(Method::POST, &vm_route(wire::ADOPT, vm), NOTHING, RUN_WAIT).await
+        self.socket.call(Method::POST, &vm_route(wire::ADOPT, vm), NO_BODY, CHANGE_TIMEOUT).await
     }
 
     async fn retire(&self, vm: VmId, id: PromotionId) -> Result<(), Refusal> {
-        self.socket.call(Method::PUT, &vm_route(wire::RETIRE, vm), Some(&id.to_string()), RUN_WAIT).await
+        self.socket.call(Method::PUT, &vm_route(wire::RETIRE, vm), Some(&id.to_string()), CHANGE_TIMEOUT).await
     }
 
     async fn freeze(&self, vm: VmId, hold: Duration) -> Result<Frozen, Refusal> {
         let body = wire::FreezeBody { hold_ms: millis(hold) };
-        self.socket.call(Method::POST, &vm_route(wire::FREEZE, vm), Some(&body), FREEZE_WAIT).await
+        self.socket.call(Method::POST, &vm_route(wire::FREEZE, vm), Some(&body), FREEZE_TIMEOUT).await
     }
 
     async fn thaw(&self, freeze: FreezeId) -> Result<Thawed, Refusal> {
         let route = wire::THAW.replace("{freeze}", &freeze.0.to_string());
-        self.socket.call(Method::POST, &route, NOTHING, WRITE_WAIT).await
+        self.socket.call(Method::POST, &route, NO_BODY, WRITE_TIMEOUT).await
     }
 
     async fn abilities(&self) -> Result<Abilities, Refusal> {
-        let declared = match self.socket.call(Method::GET, wire::ABILITIES, NOTHING, LOOK_WAIT).await {
-            Err(refusal) if is_older(&refusal) => Abilities::default(),
+        let declared = match self.socket.call(Method::GET, wire::ABILITIES, NO_BODY, QUERY_TIMEOUT).await {
+            Err(refusal) if is_missing_route(&refusal) => Abilities::default(),
             answer => answer?,
         };
-        Ok(if self.runs_libvirt { declared.with_those_of_libvirt() } else { declared })
+        Ok(if self.runs_libvirt { declared.with_libvirt_defaults() } else { declared })
     }
 
     async fn instant(&self, vm: VmId, hold: Duration, asked: &Asked) -> Result<Instant, Refusal> {
         let body = wire::InstantBody { hold_ms: millis(hold), asked: *asked };
-        match self.socket.call(Method::POST, &vm_route(wire::INSTANT, vm), Some(&body), FREEZE_WAIT).await {
-            Err(refusal) if is_older(&refusal) => self.freeze(vm, hold).await.map(Instant::from),
+        match self.socket.call(Method::POST, &vm_route(wire::INSTANT, vm), Some(&body), FREEZE_TIMEOUT).await {
+            Err(refusal) if is_missing_route(&refusal) => self.freeze(vm, hold).await.map(Instant::from),
             answer => answer,
         }
     }
 
     async fn thaw_as(&self, freeze: FreezeId, mark: Mark, keep: Option<Mark>) -> Result<Thawed, Refusal> {
         let route = wire::THAW.replace("{freeze}", &freeze.0.to_string());
-        self.socket.call(Method::POST, &route, Some(&wire::ThawBody { mark, keep }), FREEZE_WAIT).await
+        self.socket.call(Method::POST, &route, Some(&wire::ThawBody { mark, keep }), FREEZE_TIMEOUT).await
     }
 
     async fn forget_marks(&self, vm: VmId) -> Result<(), Refusal> {
-        match self.socket.call(Method::DELETE, &vm_route(wire::MARKS, vm), NOTHING, FREEZE_WAIT).await {
-            Err(refusal) if is_older(&refusal) => Ok(()),
+        match self.socket.call(Method::DELETE, &vm_route(wire::MARKS, vm), NO_BODY, FREEZE_TIMEOUT).await {
+            Err(refusal) if is_missing_route(&refusal) => Ok(()),
             answer => answer,
         }
     }
 
     async fn check_released(&self, vm: VmId) -> Result<(), Refusal> {
-        match self.socket.call(Method::GET, &vm_route(wire::RELEASED, vm), NOTHING, LOOK_WAIT).await {
+        match self.socket.call(Method::GET, &vm_route(wire::RELEASED, vm), NO_BODY, QUERY_TIMEOUT).await {
             // A backup job outlasts its thaw while libvirt is down, which an older service's probe detects.
-            Err(refusal) if is_older(&refusal) && self.runs_libvirt => self.probe().await,
-            Err(refusal) if is_older(&refusal) => Ok(()),
+            Err(refusal) if is_missing_route(&refusal) && self.runs_libvirt => self.probe().await,
+            Err(refusal) if is_missing_route(&refusal) => Ok(()),
             answer => answer,
         }
     }
 
     async fn disk_waits(&self, vm: VmId) -> Result<Option<DiskWaits>, Refusal> {
-        self.socket.call(Method::GET, &vm_route(wire::DISK_WAITS, vm), NOTHING, LOOK_WAIT).await
+        self.socket.call(Method::GET, &vm_route(wire::DISK_WAITS, vm), NO_BODY, QUERY_TIMEOUT).await
     }
 
     async fn disk_writes(&self, vm: VmId) -> Result<Option<DiskWrites>, Refusal> {
-        match self.socket.call(Method::GET, &vm_route(wire::DISK_WRITES, vm), NOTHING, LOOK_WAIT).await {
-            Err(refusal) if is_older(&refusal) => Ok(None),
+        match self.socket.call(Method::GET, &vm_route(wire::DISK_WRITES, vm), NO_BODY, QUERY_TIMEOUT).await {
+            Err(refusal) if is_missing_route(&refusal) => Ok(None),
             answer => answer,
         }
     }
 
     async fn notes(&self) -> Result<Vec<Note>, Refusal> {
-        match self.socket.call(Method::GET, wire::NOTES, NOTHING, LOOK_WAIT).await {
-            Err(refusal) if is_older(&refusal) => Ok(Vec::new()),
+        match self.socket.call(Method::GET, wire::NOTES, NO_BODY, QUERY_TIMEOUT).await {
+            Err(refusal) if is_missing_route(&refusal) => Ok(Vec::new()),
             answer => answer.map(|list: wire::NoteList| list.notes),
         }
     }
 
     async fn obstacles(&self, vm: VmId) -> Result<Vec<Note>, Refusal> {
-        match self.socket.call(Method::GET, &vm_route(wire::OBSTACLES, vm), NOTHING, RUN_WAIT).await {
-            Err(refusal) if is_older(&refusal) => Ok(Vec::new()),
+        match self.socket.call(Method::GET, &vm_route(wire::OBSTACLES, vm), NO_BODY, CHANGE_TIMEOUT).await {
+            Err(refusal) if is_missing_route(&refusal) => Ok(Vec::new()),
             answer => answer.map(|list: wire::NoteList| list.notes),
         }
     }
 
     async fn resources(&self) -> Result<Resources, Refusal> {
-        match self.socket.call(Method::GET, wire::RESOURCES, NOTHING, LOOK_WAIT).await {
-            Err(refusal) if is_older(&refusal) => Ok(Resources::default()),
+        match self.socket.call(Method::GET, wire::RESOURCES, NO_BODY, QUERY_TIMEOUT).await {
+            Err(refusal) if is_missing_route(&refusal) => Ok(Resources::default()),
             answer => answer,
         }
     }
 
-    async fn guest(&self, vm: VmId, asked: &GuestQuestion) -> Result<Guest, Refusal> {
-        match self.socket.call(Method::POST, &vm_route(wire::GUEST, vm), Some(asked), RUN_WAIT).await {
-            Err(refusal) if is_older(&refusal) => Ok(Guest::default()),
+    async fn guest(&self, vm: VmId, query: &GuestQuestion) -> Result<Guest, Refusal> {
+        match self.socket.call(Method::POST, &vm_route(wire::GUEST, vm), Some(query), CHANGE_TIMEOUT).await {
+            Err(refusal) if is_missing_route(&refusal) => Ok(Guest::default()),
             answer => answer,
         }
     }
 
     async fn guest_network(&self, vm: VmId) -> Result<Option<GuestNetwork>, Refusal> {
-        match self.socket.call(Method::GET, &vm_route(wire::NETWORK, vm), NOTHING, GUEST_WAIT).await {
-            Err(refusal) if is_older(&refusal) => Ok(None),
+        match self.socket.call(Method::GET, &vm_route(wire::NETWORK, vm), NO_BODY, GUEST_TIMEOUT).await {
+            Err(refusal) if is_missing_route(&refusal) => Ok(None),
             answer => answer,
         }
     }
 
     async fn give_addresses(&self, vm: VmId) -> Result<Addressed, Refusal> {
-        match self.socket.call(Method::POST, &vm_route(wire::NETWORK, vm), NOTHING, GUEST_WAIT).await {
-            Err(refusal) if is_older(&refusal) => Ok(Addressed::Unplanned),
+        match self.socket.call(Method::POST, &vm_route(wire::NETWORK, vm), NO_BODY, GUEST_TIMEOUT).await {
+            Err(refusal) if is_missing_route(&refusal) => Ok(Addressed::Unplanned),
             answer => answer,
         }
     }
 
     async fn run_step(&self, call: &StepCall) -> Result<StepOutcome, Refusal> {
-        self.socket.call(Method::POST, wire::STEP, Some(call), call.limit + RUN_WAIT).await.map_err(explained)
+        self.socket
+            .call(Method::POST, wire::STEP, Some(call), call.limit + CHANGE_TIMEOUT)
+            .await
+            .map_err(explain_missing_route)
     }
 
     async fn reserve_images(&self, vm: VmId, reservation: &Reservation) -> Result<(), Refusal> {
         let route = vm_route(wire::RESERVATION, vm);
-        self.socket.call(Method::PUT, &route, Some(reservation), RUN_WAIT).await.map_err(explained)
+        self.socket.call(Method::PUT, &route, Some(reservation), CHANGE_TIMEOUT).await.map_err(explain_missing_route)
     }
 
     async fn open_image(&self, vm: VmId, opening: &crate::site::Opening) -> Result<crate::instant::View, Refusal> {
         let route = vm_route(wire::OPEN_IMAGES, vm);
-        self.socket.call(Method::PUT, &route, Some(opening), FREEZE_WAIT).await.map_err(explained)
+        self.socket.call(Method::PUT, &route, Some(opening), FREEZE_TIMEOUT).await.map_err(explain_missing_route)
     }
 
     async fn close_images(&self, vm: VmId) -> Result<(), Refusal> {
-        match self.socket.call(Method::DELETE, &vm_route(wire::OPEN_IMAGES, vm), NOTHING, FREEZE_WAIT).await {
-            Err(refusal) if is_older(&refusal) => Ok(()),
+        match self.socket.call(Method::DELETE, &vm_route(wire::OPEN_IMAGES, vm), NO_BODY, FREEZE_TIMEOUT).await {
+            Err(refusal) if is_missing_route(&refusal) => Ok(()),
             answer => answer,
         }
     }
 
     async fn set_generation(&self, vm: VmId, generation: uuid::Uuid) -> Result<(), Refusal> {
-        match self.socket.call(Method::PUT, &vm_route(wire::GENERATION, vm), Some(&generation), RUN_WAIT).await {
-            Err(refusal) if is_older(&refusal) => Ok(()),
+        match self.socket.call(Method::PUT, &vm_route(wire::GENERATION, vm), Some(&generation), CHANGE_TIMEOUT).await {
+            Err(refusal) if is_missing_route(&refusal) => Ok(()),
             answer => answer,
         }
     }
 
     async fn replace_image(&self, vm: VmId, image: &Image) -> Result<(), Refusal> {
-        self.socket.call(Method::PUT, &vm_route(wire::REPLACED_IMAGE, vm), Some(image), RUN_WAIT).await
+        self.socket.call(Method::PUT, &vm_route(wire::REPLACED_IMAGE, vm), Some(image), CHANGE_TIMEOUT).await
     }
 
     async fn bars(&self) -> Result<Bars, Refusal> {
-        match self.socket.call(Method::GET, wire::BARS, NOTHING, LOOK_WAIT).await {
-            Err(refusal) if is_older(&refusal) => Ok(Bars::default()),
+        match self.socket.call(Method::GET, wire::BARS, NO_BODY, QUERY_TIMEOUT).await {
+            Err(refusal) if is_missing_route(&refusal) => Ok(Bars::default()),
             answer => answer,
         }
     }
 
     async fn image_folder(&self) -> Result<Option<PathBuf>, Refusal> {
-        match self.socket.call(Method::GET, wire::IMAGE_FOLDER, NOTHING, RUN_WAIT).await {
-            Err(refusal) if is_older(&refusal) => Ok(None),
+        match self.socket.call(Method::GET, wire::IMAGE_FOLDER, NO_BODY, CHANGE_TIMEOUT).await {
+            Err(refusal) if is_missing_route(&refusal) => Ok(None),
             answer => answer,
         }
     }
 
     async fn file_uses(&self) -> Result<Vec<FileUse>, Refusal> {
-        match self.socket.call(Method::GET, wire::FILE_USES, NOTHING, RUN_WAIT).await {
-            Err(refusal) if is_older(&refusal) => {
+        match self.socket.call(Method::GET, wire::FILE_USES, NO_BODY, CHANGE_TIMEOUT).await {
+            Err(refusal) if is_missing_route(&refusal) => {
                 let vms = self.list().await?;
-                crate::aside::blocking(move || crate::site::uses_of(vms.iter())).await
+                crate::aside::blocking(move || crate::site::collect_file_uses(vms.iter())).await
             }
             answer => answer,
         }
     }
 
-    async fn files(&self, asked: &FilesQuestion) -> Result<FoundFiles, Refusal> {
-        self.socket.call(Method::POST, wire::FILES, Some(asked), FILES_WAIT).await.map_err(explained)
+    async fn files(&self, query: &FilesQuestion) -> Result<FoundFiles, Refusal> {
+        self.socket.call(Method::POST, wire::FILES, Some(query), FILE_COPY_TIMEOUT).await.map_err(explain_missing_route)
     }
 
     async fn storage(&self) -> Result<Vec<StorageReport>, Refusal> {
-        let list: wire::StorageList = self.socket.call(Method::GET, wire::STORAGE, NOTHING, LOOK_WAIT).await?;
+        let list: wire::StorageList = self.socket.call(Method::GET, wire::STORAGE, NO_BODY, QUERY_TIMEOUT).await?;
         Ok(list.storage)
     }
 }

@@ -32,7 +32,7 @@ use crate::admission::Verdict;
 use crate::codes;
 use crate::instant::{Abilities, DiskWaits, DiskWrites, Instant};
 use crate::service::{FreezeId, KnownImage, VmService};
-use crate::steps::Steps;
+use crate::steps::HookRunner;
 
 /// The maximum number of concurrent connections. Further clients wait.
 const CONNECTIONS_MAX: usize = 64;
@@ -66,26 +66,26 @@ pub async fn serve(
     listener: UnixListener,
     stop: impl Future<Output = ()> + Send + 'static,
 ) -> Result<(), Refusal> {
-    serve_with(service, None, listener, stop).await
+    serve_with_hooks(service, None, listener, stop).await
 }
 
 /// Serves requests for `service` until `stop` completes, and runs hook scripts from `steps` if given.
-pub(super) async fn serve_with(
+pub(super) async fn serve_with_hooks(
     service: Arc<dyn VmService>,
-    steps: Option<Steps>,
+    steps: Option<HookRunner>,
     listener: UnixListener,
     stop: impl Future<Output = ()> + Send + 'static,
 ) -> Result<(), Refusal> {
     let run_step = async move |State(service): Service, bytes: Bytes| {
-        Answer(match (body(&bytes), steps) {
+        Reply(match (parse_body(&bytes), steps) {
             (Ok(call), Some(steps)) => Ok(steps.run(&call).await),
             (Ok(call), None) => service.run_step(&call).await,
             (Err(refusal), _) => Err(refusal),
         })
     };
     let router = router().route(wire::STEP, post(run_step)).layer(DefaultBodyLimit::max(wire::BODY_MAX));
-    let gate = Gate { listener, permits: Arc::new(Semaphore::new(CONNECTIONS_MAX)) };
-    let served = axum::serve(gate, router.with_state(service)).with_graceful_shutdown(stop).await;
+    let limited = LimitedListener { listener, permits: Arc::new(Semaphore::new(CONNECTIONS_MAX)) };
+    let served = axum::serve(limited, router.with_state(service)).with_graceful_shutdown(stop).await;
     served.map_err(|error| {
         Refusal::new(
             Class::Failed,
@@ -119,27 +119,27 @@ fn router() -> Router<Arc<dyn VmService>> {
         .route(wire::DISK_WAITS, get(disk_waits))
         .route(wire::DISK_WRITES, get(disk_writes))
         .route(wire::RELEASED, get(check_released))
-        .route(wire::RESOURCES, get(async |State(service): Service| Answer(service.resources().await)))
+        .route(wire::RESOURCES, get(async |State(service): Service| Reply(service.resources().await)))
         .route(wire::GUEST, post(guest))
         .route(wire::NETWORK, get(guest_network).post(give_addresses))
         .route(wire::RESERVATION, put(reserve_images))
         .route(wire::OPEN_IMAGES, put(open_image).delete(close_images))
         .route(wire::GENERATION, put(set_generation))
         .route(wire::REPLACED_IMAGE, put(replace_image))
-        .route(wire::BARS, get(async |State(service): Service| Answer(service.bars().await)))
-        .route(wire::FILE_USES, get(async |State(service): Service| Answer(service.file_uses().await)))
-        .route(wire::IMAGE_FOLDER, get(async |State(service): Service| Answer(service.image_folder().await)))
+        .route(wire::BARS, get(async |State(service): Service| Reply(service.bars().await)))
+        .route(wire::FILE_USES, get(async |State(service): Service| Reply(service.file_uses().await)))
+        .route(wire::IMAGE_FOLDER, get(async |State(service): Service| Reply(service.image_folder().await)))
         .route(wire::FILES, post(files))
         .route(wire::THAW, post(thaw))
         .route(wire::SETTINGS, put(apply_settings))
         .route(wire::STORAGE, get(storage))
-        .fallback(|| async { Answer::<()>(Err(Refusal::not_found("route", "of this path"))) })
+        .fallback(|| async { Reply::<()>(Err(Refusal::not_found("route", "of this path"))) })
 }
 
 /// A result that is sent as JSON. An error's class determines the HTTP status.
-struct Answer<T>(Result<T, Refusal>);
+struct Reply<T>(Result<T, Refusal>);
 
-impl<T: Serialize> IntoResponse for Answer<T> {
+impl<T: Serialize> IntoResponse for Reply<T> {
     fn into_response(self) -> Response {
         let (status, body) = match self.0 {
             Ok(value) => (StatusCode::OK, serde_json::to_vec(&value)),
@@ -155,7 +155,7 @@ impl<T: Serialize> IntoResponse for Answer<T> {
     }
 }
 
-fn body<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Refusal> {
+fn parse_body<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Refusal> {
     serde_json::from_slice(bytes).map_err(|error| {
         Refusal::new(Class::Usage, codes::INVALID_BODY, format!("invalid request body: {error}"))
             .field("body")
@@ -163,233 +163,233 @@ fn body<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Refusal> {
     })
 }
 
-async fn probe(State(service): Service) -> Answer<()> {
-    Answer(service.probe().await)
+async fn probe(State(service): Service) -> Reply<()> {
+    Reply(service.probe().await)
 }
 
-async fn list(State(service): Service) -> Answer<VmList> {
-    Answer(service.list().await.map(|vms| VmList { vms }))
+async fn list(State(service): Service) -> Reply<VmList> {
+    Reply(service.list().await.map(|vms| VmList { vms }))
 }
 
-async fn register(State(service): Service, bytes: Bytes) -> Answer<()> {
-    match body(&bytes) {
-        Ok(RegisterBody { registration, terms }) => Answer(service.register_with(&registration, &terms).await),
-        Err(refusal) => Answer(Err(refusal)),
+async fn register(State(service): Service, bytes: Bytes) -> Reply<()> {
+    match parse_body(&bytes) {
+        Ok(RegisterBody { registration, terms }) => Reply(service.register_with(&registration, &terms).await),
+        Err(refusal) => Reply(Err(refusal)),
     }
 }
 
-async fn unregister(State(service): Service, Segment(vm): Segment<String>) -> Answer<()> {
+async fn unregister(State(service): Service, Segment(vm): Segment<String>) -> Reply<()> {
     match vm.parse::<VmId>() {
-        Ok(vm) => Answer(service.unregister(vm).await),
-        Err(refusal) => Answer(Err(refusal)),
+        Ok(vm) => Reply(service.unregister(vm).await),
+        Err(refusal) => Reply(Err(refusal)),
     }
 }
 
-async fn start(State(service): Service, Segment(vm): Segment<String>) -> Answer<()> {
+async fn start(State(service): Service, Segment(vm): Segment<String>) -> Reply<()> {
     match vm.parse() {
-        Ok(vm) => Answer(service.start(vm).await),
-        Err(refusal) => Answer(Err(refusal)),
+        Ok(vm) => Reply(service.start(vm).await),
+        Err(refusal) => Reply(Err(refusal)),
     }
 }
 
-async fn can_run(State(service): Service, Segment(vm): Segment<String>, bytes: Bytes) -> Answer<()> {
-    let wanted = vm.parse().and_then(|vm| Ok((vm, body::<Vec<String>>(&bytes)?)));
-    match wanted {
-        Ok((vm, command)) => Answer(service.can_run(vm, &command).await),
-        Err(refusal) => Answer(Err(refusal)),
+async fn can_run(State(service): Service, Segment(vm): Segment<String>, bytes: Bytes) -> Reply<()> {
+    let parsed = vm.parse().and_then(|vm| Ok((vm, parse_body::<Vec<String>>(&bytes)?)));
+    match parsed {
+        Ok((vm, command)) => Reply(service.can_run(vm, &command).await),
+        Err(refusal) => Reply(Err(refusal)),
     }
 }
 
-async fn rehearse(State(service): Service, Segment(vm): Segment<String>, bytes: Bytes) -> Answer<()> {
-    match vm.parse().and_then(|vm| Ok((vm, body(&bytes)?))) {
-        Ok((vm, RehearseBody { command, terms })) => Answer(service.can_run_with(vm, &command, &terms).await),
-        Err(refusal) => Answer(Err(refusal)),
+async fn rehearse(State(service): Service, Segment(vm): Segment<String>, bytes: Bytes) -> Reply<()> {
+    match vm.parse().and_then(|vm| Ok((vm, parse_body(&bytes)?))) {
+        Ok((vm, RehearseBody { command, terms })) => Reply(service.can_run_with(vm, &command, &terms).await),
+        Err(refusal) => Reply(Err(refusal)),
     }
 }
 
-async fn admit(State(service): Service, Segment(vm): Segment<String>, bytes: Bytes) -> Answer<Verdict> {
-    match vm.parse().and_then(|vm| Ok((vm, body(&bytes)?))) {
-        Ok((vm, candidate)) => Answer(service.admit(vm, &candidate).await),
-        Err(refusal) => Answer(Err(refusal)),
+async fn admit(State(service): Service, Segment(vm): Segment<String>, bytes: Bytes) -> Reply<Verdict> {
+    match vm.parse().and_then(|vm| Ok((vm, parse_body(&bytes)?))) {
+        Ok((vm, candidate)) => Reply(service.admit(vm, &candidate).await),
+        Err(refusal) => Reply(Err(refusal)),
     }
 }
 
-async fn retain_formats(State(service): Service, Segment(vm): Segment<String>, bytes: Bytes) -> Answer<()> {
-    let given = vm.parse().and_then(|vm| Ok((vm, body::<Vec<KnownImage>>(&bytes)?)));
-    match given {
-        Ok((vm, images)) => Answer(service.retain_formats(vm, &images).await),
-        Err(refusal) => Answer(Err(refusal)),
+async fn retain_formats(State(service): Service, Segment(vm): Segment<String>, bytes: Bytes) -> Reply<()> {
+    let parsed = vm.parse().and_then(|vm| Ok((vm, parse_body::<Vec<KnownImage>>(&bytes)?)));
+    match parsed {
+        Ok((vm, images)) => Reply(service.retain_formats(vm, &images).await),
+        Err(refusal) => Reply(Err(refusal)),
     }
 }
 
-async fn forget_marks(State(service): Service, Segment(vm): Segment<String>) -> Answer<()> {
+async fn forget_marks(State(service): Service, Segment(vm): Segment<String>) -> Reply<()> {
     match vm.parse() {
-        Ok(vm) => Answer(service.forget_marks(vm).await),
-        Err(refusal) => Answer(Err(refusal)),
+        Ok(vm) => Reply(service.forget_marks(vm).await),
+        Err(refusal) => Reply(Err(refusal)),
     }
 }
 
-async fn shut_down(State(service): Service, Segment(vm): Segment<String>) -> Answer<()> {
-    Answer(async { service.shut_down(vm.parse()?).await }.await)
+async fn shut_down(State(service): Service, Segment(vm): Segment<String>) -> Reply<()> {
+    Reply(async { service.shut_down(vm.parse()?).await }.await)
 }
 
-async fn stop(State(service): Service, Segment(vm): Segment<String>) -> Answer<()> {
+async fn stop(State(service): Service, Segment(vm): Segment<String>) -> Reply<()> {
     match vm.parse() {
-        Ok(vm) => Answer(service.stop(vm).await),
-        Err(refusal) => Answer(Err(refusal)),
+        Ok(vm) => Reply(service.stop(vm).await),
+        Err(refusal) => Reply(Err(refusal)),
     }
 }
 
-async fn lock(State(service): Service, Segment(vm): Segment<String>) -> Answer<()> {
+async fn lock(State(service): Service, Segment(vm): Segment<String>) -> Reply<()> {
     match vm.parse() {
-        Ok(vm) => Answer(service.lock(vm, true).await),
-        Err(refusal) => Answer(Err(refusal)),
+        Ok(vm) => Reply(service.lock(vm, true).await),
+        Err(refusal) => Reply(Err(refusal)),
     }
 }
 
-async fn unlock(State(service): Service, Segment(vm): Segment<String>) -> Answer<()> {
+async fn unlock(State(service): Service, Segment(vm): Segment<String>) -> Reply<()> {
     match vm.parse() {
-        Ok(vm) => Answer(service.lock(vm, false).await),
-        Err(refusal) => Answer(Err(refusal)),
+        Ok(vm) => Reply(service.lock(vm, false).await),
+        Err(refusal) => Reply(Err(refusal)),
     }
 }
 
-async fn adopt(State(service): Service, Segment(vm): Segment<String>) -> Answer<()> {
+async fn adopt(State(service): Service, Segment(vm): Segment<String>) -> Reply<()> {
     match vm.parse() {
-        Ok(vm) => Answer(service.adopt(vm).await),
-        Err(refusal) => Answer(Err(refusal)),
+        Ok(vm) => Reply(service.adopt(vm).await),
+        Err(refusal) => Reply(Err(refusal)),
     }
 }
 
-async fn retire(State(service): Service, Segment(vm): Segment<String>, bytes: Bytes) -> Answer<()> {
-    let wanted = vm.parse().and_then(|vm| Ok((vm, body::<String>(&bytes)?.parse::<PromotionId>()?)));
-    match wanted {
-        Ok((vm, id)) => Answer(service.retire(vm, id).await),
-        Err(refusal) => Answer(Err(refusal)),
+async fn retire(State(service): Service, Segment(vm): Segment<String>, bytes: Bytes) -> Reply<()> {
+    let parsed = vm.parse().and_then(|vm| Ok((vm, parse_body::<String>(&bytes)?.parse::<PromotionId>()?)));
+    match parsed {
+        Ok((vm, id)) => Reply(service.retire(vm, id).await),
+        Err(refusal) => Reply(Err(refusal)),
     }
 }
 
 async fn freeze(State(service): Service, Segment(vm): Segment<String>, bytes: Bytes) -> impl IntoResponse {
-    let wanted = vm.parse().and_then(|vm| Ok((vm, body::<FreezeBody>(&bytes)?)));
-    match wanted {
-        Ok((vm, body)) => Answer(service.freeze(vm, Duration::from_millis(body.hold_ms)).await),
-        Err(refusal) => Answer(Err(refusal)),
+    let parsed = vm.parse().and_then(|vm| Ok((vm, parse_body::<FreezeBody>(&bytes)?)));
+    match parsed {
+        Ok((vm, body)) => Reply(service.freeze(vm, Duration::from_millis(body.hold_ms)).await),
+        Err(refusal) => Reply(Err(refusal)),
     }
 }
 
-async fn disk_waits(State(service): Service, Segment(vm): Segment<String>) -> Answer<Option<DiskWaits>> {
-    Answer(async { service.disk_waits(vm.parse()?).await }.await)
+async fn disk_waits(State(service): Service, Segment(vm): Segment<String>) -> Reply<Option<DiskWaits>> {
+    Reply(async { service.disk_waits(vm.parse()?).await }.await)
 }
 
-async fn disk_writes(State(service): Service, Segment(vm): Segment<String>) -> Answer<Option<DiskWrites>> {
-    Answer(async { service.disk_writes(vm.parse()?).await }.await)
+async fn disk_writes(State(service): Service, Segment(vm): Segment<String>) -> Reply<Option<DiskWrites>> {
+    Reply(async { service.disk_writes(vm.parse()?).await }.await)
 }
 
-async fn check_released(State(service): Service, Segment(vm): Segment<String>) -> Answer<()> {
-    Answer(async { service.check_released(vm.parse()?).await }.await)
+async fn check_released(State(service): Service, Segment(vm): Segment<String>) -> Reply<()> {
+    Reply(async { service.check_released(vm.parse()?).await }.await)
 }
 
-async fn obstacles(State(service): Service, Segment(vm): Segment<String>) -> Answer<NoteList> {
-    Answer(async { service.obstacles(vm.parse()?).await.map(|notes| NoteList { notes }) }.await)
+async fn obstacles(State(service): Service, Segment(vm): Segment<String>) -> Reply<NoteList> {
+    Reply(async { service.obstacles(vm.parse()?).await.map(|notes| NoteList { notes }) }.await)
 }
 
 async fn guest(State(service): Service, Segment(vm): Segment<String>, bytes: Bytes) -> impl IntoResponse {
-    Answer(async { service.guest(vm.parse()?, &body(&bytes)?).await }.await)
+    Reply(async { service.guest(vm.parse()?, &parse_body(&bytes)?).await }.await)
 }
 
 async fn guest_network(State(service): Service, Segment(vm): Segment<String>) -> impl IntoResponse {
-    Answer(async { service.guest_network(vm.parse()?).await }.await)
+    Reply(async { service.guest_network(vm.parse()?).await }.await)
 }
 
 async fn give_addresses(State(service): Service, Segment(vm): Segment<String>) -> impl IntoResponse {
-    Answer(async { service.give_addresses(vm.parse()?).await }.await)
+    Reply(async { service.give_addresses(vm.parse()?).await }.await)
 }
 
-async fn reserve_images(State(service): Service, Segment(vm): Segment<String>, bytes: Bytes) -> Answer<()> {
-    Answer(async { service.reserve_images(vm.parse()?, &body(&bytes)?).await }.await)
+async fn reserve_images(State(service): Service, Segment(vm): Segment<String>, bytes: Bytes) -> Reply<()> {
+    Reply(async { service.reserve_images(vm.parse()?, &parse_body(&bytes)?).await }.await)
 }
 
 async fn open_image(State(service): Service, Segment(vm): Segment<String>, bytes: Bytes) -> impl IntoResponse {
-    Answer(async { service.open_image(vm.parse()?, &body(&bytes)?).await }.await)
+    Reply(async { service.open_image(vm.parse()?, &parse_body(&bytes)?).await }.await)
 }
 
-async fn close_images(State(service): Service, Segment(vm): Segment<String>) -> Answer<()> {
-    Answer(async { service.close_images(vm.parse()?).await }.await)
+async fn close_images(State(service): Service, Segment(vm): Segment<String>) -> Reply<()> {
+    Reply(async { service.close_images(vm.parse()?).await }.await)
 }
 
-async fn set_generation(State(service): Service, Segment(vm): Segment<String>, bytes: Bytes) -> Answer<()> {
-    Answer(async { service.set_generation(vm.parse()?, body(&bytes)?).await }.await)
+async fn set_generation(State(service): Service, Segment(vm): Segment<String>, bytes: Bytes) -> Reply<()> {
+    Reply(async { service.set_generation(vm.parse()?, parse_body(&bytes)?).await }.await)
 }
 
-async fn replace_image(State(service): Service, Segment(vm): Segment<String>, bytes: Bytes) -> Answer<()> {
-    Answer(async { service.replace_image(vm.parse()?, &body(&bytes)?).await }.await)
+async fn replace_image(State(service): Service, Segment(vm): Segment<String>, bytes: Bytes) -> Reply<()> {
+    Reply(async { service.replace_image(vm.parse()?, &parse_body(&bytes)?).await }.await)
 }
 
 async fn files(State(service): Service, bytes: Bytes) -> impl IntoResponse {
-    Answer(async { service.files(&body(&bytes)?).await }.await)
+    Reply(async { service.files(&parse_body(&bytes)?).await }.await)
 }
 
-async fn abilities(State(service): Service) -> Answer<Abilities> {
-    Answer(service.abilities().await)
+async fn abilities(State(service): Service) -> Reply<Abilities> {
+    Reply(service.abilities().await)
 }
 
-async fn instant(State(service): Service, Segment(vm): Segment<String>, bytes: Bytes) -> Answer<Instant> {
-    let wanted = vm.parse().and_then(|vm| Ok((vm, body::<InstantBody>(&bytes)?)));
-    match wanted {
+async fn instant(State(service): Service, Segment(vm): Segment<String>, bytes: Bytes) -> Reply<Instant> {
+    let parsed = vm.parse().and_then(|vm| Ok((vm, parse_body::<InstantBody>(&bytes)?)));
+    match parsed {
         Ok((vm, InstantBody { hold_ms, asked })) => {
-            Answer(service.instant(vm, Duration::from_millis(hold_ms), &asked).await)
+            Reply(service.instant(vm, Duration::from_millis(hold_ms), &asked).await)
         }
-        Err(refusal) => Answer(Err(refusal)),
+        Err(refusal) => Reply(Err(refusal)),
     }
 }
 
-async fn notes(State(service): Service) -> Answer<NoteList> {
-    Answer(service.notes().await.map(|notes| NoteList { notes }))
+async fn notes(State(service): Service) -> Reply<NoteList> {
+    Reply(service.notes().await.map(|notes| NoteList { notes }))
 }
 
 async fn thaw(State(service): Service, Segment(freeze): Segment<String>, bytes: Bytes) -> impl IntoResponse {
     match freeze.parse() {
-        Ok(number) if bytes.is_empty() => Answer(service.thaw(FreezeId(number)).await),
-        Ok(number) => match body::<ThawBody>(&bytes) {
-            Ok(ThawBody { mark, keep }) => Answer(service.thaw_as(FreezeId(number), mark, keep).await),
-            Err(refusal) => Answer(Err(refusal)),
+        Ok(number) if bytes.is_empty() => Reply(service.thaw(FreezeId(number)).await),
+        Ok(number) => match parse_body::<ThawBody>(&bytes) {
+            Ok(ThawBody { mark, keep }) => Reply(service.thaw_as(FreezeId(number), mark, keep).await),
+            Err(refusal) => Reply(Err(refusal)),
         },
-        Err(_) => Answer(Err(Refusal::invalid("freeze", &freeze, "use the ID that freeze returned"))),
+        Err(_) => Reply(Err(Refusal::invalid("freeze", &freeze, "use the ID that freeze returned"))),
     }
 }
 
-async fn apply_settings(State(service): Service, bytes: Bytes) -> Answer<()> {
-    match body(&bytes) {
-        Ok(settings) => Answer(service.apply_settings(&settings).await),
-        Err(refusal) => Answer(Err(refusal)),
+async fn apply_settings(State(service): Service, bytes: Bytes) -> Reply<()> {
+    match parse_body(&bytes) {
+        Ok(settings) => Reply(service.apply_settings(&settings).await),
+        Err(refusal) => Reply(Err(refusal)),
     }
 }
 
-async fn storage(State(service): Service) -> Answer<StorageList> {
-    Answer(service.storage().await.map(|storage| StorageList { storage }))
+async fn storage(State(service): Service) -> Reply<StorageList> {
+    Reply(service.storage().await.map(|storage| StorageList { storage }))
 }
 
 /// A listener that limits the number of concurrent connections.
-struct Gate {
+struct LimitedListener {
     listener: UnixListener,
     permits: Arc<Semaphore>,
 }
 
 /// A connection that holds a permit of the connection limit.
-struct Admitted {
+struct LimitedStream {
     stream: UnixStream,
     _permit: Option<OwnedSemaphorePermit>,
 }
 
-impl Listener for Gate {
-    type Io = Admitted;
+impl Listener for LimitedListener {
+    type Io = LimitedStream;
     type Addr = SocketAddr;
 
     async fn accept(&mut self) -> (Self::Io, Self::Addr) {
         // The semaphore is never closed, so this always yields a permit.
         let permit = self.permits.clone().acquire_owned().await.ok();
         let (stream, address) = Listener::accept(&mut self.listener).await;
-        (Admitted { stream, _permit: permit }, address)
+        (LimitedStream { stream, _permit: permit }, address)
     }
 
     fn local_addr(&self) -> io::Result<Self::Addr> {
@@ -397,13 +397,13 @@ impl Listener for Gate {
     }
 }
 
-impl AsyncRead for Admitted {
+impl AsyncRead for LimitedStream {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         Pin::new(&mut self.stream).poll_read(cx, buf)
     }
 }
 
-impl AsyncWrite for Admitted {
+impl AsyncWrite for LimitedStream {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.stream).poll_write(cx, buf)
     }

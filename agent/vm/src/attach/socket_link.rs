@@ -11,27 +11,27 @@ use landfall_proto::id::Revision;
 use serde_json::Value;
 use tokio::time::timeout;
 
-use super::http::Socket;
+use super::http::SocketClient;
 use super::link::{AgentLink, Feed};
 use super::transport::EventStream;
 use super::wire::{self, Applied, FeedEvent, Status};
 use crate::codes;
 
 /// The timeout for a response from the agent.
-const ANSWER_WAIT: Duration = Duration::from_secs(2);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The idle timeout of an event stream. The agent sends a comment every [`wire::KEEP_ALIVE`], and two may be late.
-const SILENCE_MAX: Duration = Duration::from_secs(3 * wire::KEEP_ALIVE.as_secs());
+const STREAM_IDLE_TIMEOUT: Duration = Duration::from_secs(3 * wire::KEEP_ALIVE.as_secs());
 
 /// An agent in another process, reached through the socket of its local API.
 #[derive(Clone, Debug)]
 pub struct SocketLink {
-    socket: Socket,
+    socket: SocketClient,
 }
 
 impl SocketLink {
     /// Creates a link to the agent whose local API listens on `socket`.
     pub fn new(socket: impl Into<PathBuf>) -> Self {
-        Self { socket: Socket::new(socket.into(), codes::AGENT_UNREACHABLE, "agent") }
+        Self { socket: SocketClient::new(socket.into(), codes::AGENT_UNREACHABLE, "agent") }
     }
 }
 
@@ -42,35 +42,38 @@ impl AgentLink for SocketLink {
             Some(revision) => format!("{}?from={}", wire::SETTINGS_WATCH, revision.number()),
             None => wire::SETTINGS_WATCH.to_owned(),
         };
-        let opened = timeout(ANSWER_WAIT, self.socket.events(&route)).await;
-        let events = opened.map_err(|_| self.socket.silent("no answer in time"))??;
-        let reading = Reading { socket: self.socket.clone(), events };
-        Ok(Box::pin(stream::try_unfold(reading, |mut reading| async move {
-            Ok(reading.next().await?.map(|event| (event, reading)))
+        let opened = timeout(RESPONSE_TIMEOUT, self.socket.events(&route)).await;
+        let events = opened.map_err(|_| self.socket.unreachable_error("no answer in time"))??;
+        let reader = FeedReader { socket: self.socket.clone(), events };
+        Ok(Box::pin(stream::try_unfold(reader, |mut reader| async move {
+            Ok(reader.next().await?.map(|event| (event, reader)))
         })))
     }
 
     async fn applied(&self, revision: Revision) -> Result<(), Refusal> {
         let body = Applied { revision };
-        self.socket.call::<Value>(Method::PUT, wire::APPLIED, Some(&body), ANSWER_WAIT).await.map(|_| ())
+        self.socket.call::<Value>(Method::PUT, wire::APPLIED, Some(&body), RESPONSE_TIMEOUT).await.map(|_| ())
     }
 
     async fn report(&self, status: &Status) -> Result<(), Refusal> {
-        self.socket.call::<Value>(Method::PUT, wire::STATUS, Some(status), ANSWER_WAIT).await.map(|_| ())
+        self.socket.call::<Value>(Method::PUT, wire::STATUS, Some(status), RESPONSE_TIMEOUT).await.map(|_| ())
     }
 }
 
 /// Decodes settings events from an open event stream.
-struct Reading {
-    socket: Socket,
+struct FeedReader {
+    socket: SocketClient,
     events: EventStream,
 }
 
-impl Reading {
+impl FeedReader {
     async fn next(&mut self) -> Result<Option<FeedEvent>, Refusal> {
-        while let Some(event) = self.events.next(SILENCE_MAX).await.map_err(|fault| self.socket.failed(&fault))? {
+        while let Some(event) =
+            self.events.next(STREAM_IDLE_TIMEOUT).await.map_err(|fault| self.socket.transport_error(&fault))?
+        {
             let decoded = FeedEvent::decode(&event.name, &event.data);
-            let decoded = decoded.map_err(|error| self.socket.silent(&format!("invalid event ({error})")))?;
+            let decoded =
+                decoded.map_err(|error| self.socket.unreachable_error(&format!("invalid event ({error})")))?;
             if decoded.is_some() {
                 return Ok(decoded);
             }

@@ -107,9 +107,9 @@ impl EventStream {
 
     /// Returns the next event, or `None` at the end of the stream. Fails if no data, not even a keep-alive, arrives
     /// within `idle_timeout`.
-    pub async fn next(&mut self, silence: Duration) -> Result<Option<Event>, Fault> {
+    pub async fn next(&mut self, idle_timeout: Duration) -> Result<Option<Event>, Fault> {
         while self.ready.is_empty() {
-            let frame = timeout(silence, self.body.frame()).await.map_err(|_| Fault::Silent(silence))?;
+            let frame = timeout(idle_timeout, self.body.frame()).await.map_err(|_| Fault::Silent(idle_timeout))?;
             let Some(frame) = frame else { break };
             self.ready.extend(self.parser.push(&frame?.into_data().unwrap_or_default())?);
         }

@@ -14,16 +14,16 @@ use landfall_proto::{Class, Refusal};
 use toml::de::{DeTable, DeValue};
 
 use crate::codes;
-use crate::config::letters::lookalike;
+use crate::config::letters::find_lookalike;
 use crate::config::{Fault, Faults};
 
 /// The maximum number of errors to collect, so that a file of the wrong kind does not flood the terminal.
-const FAULTS_MAX: usize = 100;
+const ERRORS_MAX: usize = 100;
 
 /// The text of a file and the errors found so far.
 pub(crate) struct Reader<'t> {
     text: &'t str,
-    faults: RefCell<Vec<Fault>>,
+    errors: RefCell<Vec<Fault>>,
     broken_lines: Vec<usize>,
 }
 
@@ -41,43 +41,48 @@ impl<'t> Reader<'t> {
         }
     }
 
-    /// Like [`Reader::read`], but returns the partial result together with the errors.
+    /// Like [`Reader::scan_remainder`], but returns the partial result together with the errors.
     pub(crate) fn read_all<T>(
         text: &'t str,
         read: impl for<'r> FnOnce(&Section<'r, 't>) -> Option<T>,
     ) -> (Option<T>, Vec<Fault>) {
         let (root, errors) = DeTable::parse_recoverable(text);
-        let mut reader = Self { text, faults: RefCell::new(Vec::new()), broken_lines: Vec::new() };
+        let mut reader = Self { text, errors: RefCell::new(Vec::new()), broken_lines: Vec::new() };
         for error in errors {
-            let line = reader.line(error.span().map_or(0, |span| span.start));
-            let told = reader.broken_lines.contains(&line);
+            let line = reader.line_at(error.span().map_or(0, |span| span.start));
+            let is_reported = reader.broken_lines.contains(&line);
             reader.broken_lines.push(line);
             let syntax = |why: &str| Refusal::new(Class::Usage, codes::SYNTAX, format!("invalid TOML: {why}"));
-            match lookalike(text.lines().nth(line - 1).unwrap_or_default()) {
-                Some(_) if told => {}
-                Some((why, remedy)) => reader.record(line, syntax(&why).remedy(remedy)),
+            match find_lookalike(text.lines().nth(line - 1).unwrap_or_default()) {
+                Some(_) if is_reported => {}
+                Some((why, remedy)) => reader.record_error(line, syntax(&why).remedy(remedy)),
                 None => {
                     let remedy = "write key = \"text\", key = 5, key = true or key = [\"one\", \"two\"]";
-                    reader.record(line, syntax(error.message()).remedy(remedy));
+                    reader.record_error(line, syntax(error.message()).remedy(remedy));
                 }
             }
         }
-        let top =
-            Section { reader: &reader, path: String::new(), line: 1, table: root.get_ref(), known: RefCell::default() };
+        let top = Section {
+            reader: &reader,
+            path: String::new(),
+            line: 1,
+            table: root.get_ref(),
+            known_keys: RefCell::default(),
+        };
         let value = read(&top);
         top.finish();
-        (value, reader.faults.into_inner())
+        (value, reader.errors.into_inner())
     }
 
     /// Returns the 1-based line number of byte `offset`.
-    fn line(&self, offset: usize) -> usize {
+    fn line_at(&self, offset: usize) -> usize {
         let end = offset.min(self.text.len());
         1 + self.text.as_bytes()[..end].iter().filter(|byte| **byte == b'\n').count()
     }
 
-    fn record(&self, line: usize, refusal: Refusal) {
-        let mut faults = self.faults.borrow_mut();
-        if faults.len() < FAULTS_MAX {
+    fn record_error(&self, line: usize, refusal: Refusal) {
+        let mut faults = self.errors.borrow_mut();
+        if faults.len() < ERRORS_MAX {
             faults.push(Fault { line, refusal });
         }
     }
@@ -89,38 +94,38 @@ pub(crate) struct Section<'r, 't> {
     path: String,
     line: usize,
     table: &'r DeTable<'t>,
-    known: RefCell<Vec<&'static str>>,
+    known_keys: RefCell<Vec<&'static str>>,
 }
 
 impl<'r, 't> Section<'r, 't> {
     /// Returns the full name of `key`, such as `vm_service.path`.
-    pub(crate) fn field(&self, key: &str) -> String {
+    pub(crate) fn qualified_name(&self, key: &str) -> String {
         if self.path.is_empty() { key.to_owned() } else { format!("{}.{key}", self.path) }
     }
 
     /// Returns the line number of `key`, or of the section if the key is absent.
     pub(crate) fn line_of(&self, key: &str) -> usize {
-        self.table.get_key_value(key).map_or(self.line, |(name, _)| self.reader.line(name.span().start))
+        self.table.get_key_value(key).map_or(self.line, |(name, _)| self.reader.line_at(name.span().start))
     }
 
     /// Records that the value of `key` is invalid, with the message `field: problem`.
-    pub(crate) fn fault(&self, key: &str, problem: &str, remedy: &str) {
-        let field = self.field(key);
+    pub(crate) fn report_invalid(&self, key: &str, problem: &str, remedy: &str) {
+        let field = self.qualified_name(key);
         let refusal = Refusal::new(Class::Usage, codes::INVALID_VALUE, format!("{field}: {problem}"));
-        self.reader.record(self.line_of(key), refusal.field(&field).remedy(remedy));
+        self.reader.record_error(self.line_of(key), refusal.field(&field).remedy(remedy));
     }
 
     /// Records that the required `key` is missing, unless the file has syntax errors, which could hide the key.
-    pub(crate) fn missing(&self, key: &str, remedy: &str) {
+    pub(crate) fn report_missing(&self, key: &str, remedy: &str) {
         if self.reader.broken_lines.is_empty() {
-            let field = self.field(key);
+            let field = self.qualified_name(key);
             let refusal = Refusal::new(Class::Usage, codes::MISSING_KEY, format!("{field}: missing"));
-            self.reader.record(self.line, refusal.field(&field).remedy(remedy));
+            self.reader.record_error(self.line, refusal.field(&field).remedy(remedy));
         }
     }
 
     /// Returns true if `key` is present, even with an invalid value.
-    pub(crate) fn has(&self, key: &'static str) -> bool {
+    pub(crate) fn has_key(&self, key: &'static str) -> bool {
         self.value(key).is_some()
     }
 
@@ -128,7 +133,7 @@ impl<'r, 't> Section<'r, 't> {
     pub(crate) fn text(&self, key: &'static str) -> Option<String> {
         match self.value(key)? {
             DeValue::String(text) => Some(text.clone().into_owned()),
-            other => self.wrong_type(key, other, "a quoted string"),
+            other => self.report_wrong_type(key, other, "a quoted string"),
         }
     }
 
@@ -139,7 +144,7 @@ impl<'r, 't> Section<'r, 't> {
             Ok(value) => Some(value),
             Err(refusal) => {
                 let problem = format!("{} is not allowed", quoted(&text));
-                self.fault(key, &problem, refusal.remedy.as_deref().unwrap_or(&refusal.message));
+                self.report_invalid(key, &problem, refusal.remedy.as_deref().unwrap_or(&refusal.message));
                 None
             }
         }
@@ -149,7 +154,7 @@ impl<'r, 't> Section<'r, 't> {
     pub(crate) fn boolean(&self, key: &'static str) -> Option<bool> {
         match self.value(key)? {
             DeValue::Boolean(value) => Some(*value),
-            other => self.wrong_type(key, other, "true or false, without quotes"),
+            other => self.report_wrong_type(key, other, "true or false, without quotes"),
         }
     }
 
@@ -157,13 +162,13 @@ impl<'r, 't> Section<'r, 't> {
     pub(crate) fn integer(&self, key: &'static str, range: RangeInclusive<u64>) -> Option<u64> {
         let number = match self.value(key)? {
             DeValue::Integer(number) => number,
-            other => return self.wrong_type(key, other, "a whole number, without quotes"),
+            other => return self.report_wrong_type(key, other, "a whole number, without quotes"),
         };
         match u64::from_str_radix(number.as_str(), number.radix()) {
             Ok(value) if range.contains(&value) => Some(value),
             _ => {
                 let remedy = format!("use {} to {}", range.start(), range.end());
-                self.fault(key, &format!("{} is not allowed", quoted(number.as_str())), &remedy);
+                self.report_invalid(key, &format!("{} is not allowed", quoted(number.as_str())), &remedy);
                 None
             }
         }
@@ -173,11 +178,11 @@ impl<'r, 't> Section<'r, 't> {
     pub(crate) fn texts(&self, key: &'static str) -> Option<Vec<String>> {
         let list = match self.value(key)? {
             DeValue::Array(list) => list,
-            other => return self.wrong_type(key, other, "a list of strings"),
+            other => return self.report_wrong_type(key, other, "a list of strings"),
         };
         let texts: Option<Vec<String>> = list.iter().map(|item| Some(item.get_ref().as_str()?.to_owned())).collect();
         if texts.is_none() {
-            self.fault(key, "every list item must be a string", "write it as [\"one\", \"two\"]");
+            self.report_invalid(key, "every list item must be a string", "write it as [\"one\", \"two\"]");
         }
         texts
     }
@@ -189,21 +194,21 @@ impl<'r, 't> Section<'r, 't> {
             let key: &str = key.get_ref();
             match value.get_ref() {
                 DeValue::String(text) => pairs.push((key.to_owned(), text.clone().into_owned())),
-                other => _ = self.wrong_type::<()>(key, other, "a quoted string"),
+                other => _ = self.report_wrong_type::<()>(key, other, "a quoted string"),
             }
         }
         pairs
     }
 
     /// Returns the value of `key` as an absolute path without `.` or `..` components.
-    pub(crate) fn absolute(&self, key: &'static str) -> Option<PathBuf> {
+    pub(crate) fn absolute_path(&self, key: &'static str) -> Option<PathBuf> {
         let text = self.text(key)?;
         let path = PathBuf::from(&text);
         let plain = path.components().all(|part| !matches!(part, Component::ParentDir | Component::CurDir));
         if path.is_absolute() && plain && !text.contains('\0') {
             return Some(path.components().collect());
         }
-        self.fault(
+        self.report_invalid(
             key,
             &format!("{} is not an absolute path", quoted(&text)),
             "use a path that starts with / and has no . or .. components",
@@ -214,26 +219,30 @@ impl<'r, 't> Section<'r, 't> {
     /// Returns the table named `key`.
     pub(crate) fn section(&self, key: &'static str) -> Option<Section<'r, 't>> {
         match self.value(key)? {
-            DeValue::Table(table) => Some(self.inner(self.field(key), self.line_of(key), table)),
-            other => self.wrong_type(key, other, &format!("a section [{}]", self.field(key))),
+            DeValue::Table(table) => Some(self.subsection(self.qualified_name(key), self.line_of(key), table)),
+            other => self.report_wrong_type(key, other, &format!("a section [{}]", self.qualified_name(key))),
         }
     }
 
     /// Returns the array of tables named `key`, which is empty if the key is absent.
     pub(crate) fn sections(&self, key: &'static str) -> Vec<Section<'r, 't>> {
-        let wanted = format!("sections [[{}]]", self.field(key));
+        let expected = format!("sections [[{}]]", self.qualified_name(key));
         let list = match self.value(key) {
             Some(DeValue::Array(list)) => list,
-            Some(other) => return self.wrong_type(key, other, &wanted).unwrap_or_default(),
+            Some(other) => return self.report_wrong_type(key, other, &expected).unwrap_or_default(),
             None => return Vec::new(),
         };
         let mut sections = Vec::new();
         for item in list.iter() {
             match item.get_ref() {
                 DeValue::Table(table) => {
-                    sections.push(self.inner(self.field(key), self.reader.line(item.span().start), table));
+                    sections.push(self.subsection(
+                        self.qualified_name(key),
+                        self.reader.line_at(item.span().start),
+                        table,
+                    ));
                 }
-                other => _ = self.wrong_type::<()>(key, other, &wanted),
+                other => _ = self.report_wrong_type::<()>(key, other, &expected),
             }
         }
         sections
@@ -241,47 +250,47 @@ impl<'r, 't> Section<'r, 't> {
 
     /// Records an error for each key that was never queried.
     pub(crate) fn finish(&self) {
-        let known = self.known.borrow();
+        let known = self.known_keys.borrow();
         for (key, _) in self.table.iter() {
             let name: &str = key.get_ref();
             if known.contains(&name) {
                 continue;
             }
-            let field = self.field(name);
-            let near = known.iter().min_by_key(|candidate| distance(candidate, name));
-            let remedy = match near {
-                Some(near) if distance(near, name) <= 2 => format!("did you mean {near}?"),
+            let field = self.qualified_name(name);
+            let closest = known.iter().min_by_key(|candidate| edit_distance(candidate, name));
+            let remedy = match closest {
+                Some(closest) if edit_distance(closest, name) <= 2 => format!("did you mean {closest}?"),
                 _ => format!("use one of: {}", known.join(", ")),
             };
             let refusal = Refusal::new(Class::Usage, codes::UNKNOWN_KEY, format!("{field}: unknown key"));
-            self.reader.record(self.reader.line(key.span().start), refusal.field(&field).remedy(remedy));
+            self.reader.record_error(self.reader.line_at(key.span().start), refusal.field(&field).remedy(remedy));
         }
     }
 
-    fn inner(&self, path: String, line: usize, table: &'r DeTable<'t>) -> Section<'r, 't> {
-        Section { reader: self.reader, path, line, table, known: RefCell::default() }
+    fn subsection(&self, path: String, line: usize, table: &'r DeTable<'t>) -> Section<'r, 't> {
+        Section { reader: self.reader, path, line, table, known_keys: RefCell::default() }
     }
 
     /// Marks `key` as known and returns its value. Returns `None` if its line has a syntax error, which is already
     /// recorded.
     fn value(&self, key: &'static str) -> Option<&'r DeValue<'t>> {
-        let mut known = self.known.borrow_mut();
+        let mut known = self.known_keys.borrow_mut();
         if !known.contains(&key) {
             known.push(key);
         }
         let (name, value) = self.table.get_key_value(key)?;
-        let line = self.reader.line(name.span().start);
+        let line = self.reader.line_at(name.span().start);
         (!self.reader.broken_lines.contains(&line)).then_some(value.get_ref())
     }
 
-    fn wrong_type<T>(&self, key: &str, found: &DeValue<'_>, wanted: &str) -> Option<T> {
-        self.fault(key, &format!("found {}", found.type_str()), &format!("use {wanted}"));
+    fn report_wrong_type<T>(&self, key: &str, found: &DeValue<'_>, expected: &str) -> Option<T> {
+        self.report_invalid(key, &format!("found {}", found.type_str()), &format!("use {expected}"));
         None
     }
 }
 
 /// Returns the Levenshtein distance between two short names.
-fn distance(a: &str, b: &str) -> usize {
+fn edit_distance(a: &str, b: &str) -> usize {
     let b: Vec<char> = b.chars().collect();
     let mut row: Vec<usize> = (0..=b.len()).collect();
     for (i, from) in a.chars().enumerate() {

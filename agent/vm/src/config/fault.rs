@@ -34,12 +34,12 @@ impl Faults {
 
     /// Returns the individual errors, each with `file:line` prefixed to its message.
     pub fn refusals(&self) -> Vec<Refusal> {
-        let placed = |fault: &Fault| {
+        let with_location = |fault: &Fault| {
             let mut refusal = fault.refusal.clone();
             refusal.message = format!("{}:{}: {}", self.file.display(), fault.line, refusal.message);
             refusal
         };
-        self.faults.iter().map(placed).collect()
+        self.faults.iter().map(with_location).collect()
     }
 }
 

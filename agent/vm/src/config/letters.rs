@@ -2,7 +2,7 @@
 //! for TOML punctuation.
 
 /// Decodes a file as UTF-8. On failure, returns the problem and its remedy.
-pub(crate) fn decode(bytes: Vec<u8>) -> Result<String, (String, &'static str)> {
+pub(crate) fn decode_utf8(bytes: Vec<u8>) -> Result<String, (String, &'static str)> {
     const UTF16: [[u8; 2]; 2] = [[0xff, 0xfe], [0xfe, 0xff]];
     if UTF16.iter().any(|mark| bytes.starts_with(mark)) {
         return Err(("the text is encoded in UTF-16".to_owned(), "save the file as UTF-8"));
@@ -15,7 +15,7 @@ pub(crate) fn decode(bytes: Vec<u8>) -> Result<String, (String, &'static str)> {
 }
 
 /// Finds a character that looks correct but makes `line` invalid TOML. Returns the problem and its remedy.
-pub(super) fn lookalike(line: &str) -> Option<(String, &'static str)> {
+pub(super) fn find_lookalike(line: &str) -> Option<(String, &'static str)> {
     let mut rest = line;
     while let Some(letter) = rest.chars().next() {
         rest = &rest[letter.len_utf8()..];
@@ -62,17 +62,17 @@ mod tests {
             ("data–dir = \"/x\"", "– is not a plain hyphen"),
             ("node =\u{200b} 5", "invisible character (U+200B)"),
         ] {
-            assert!(lookalike(line).unwrap().0.contains(told), "{line}");
+            assert!(find_lookalike(line).unwrap().0.contains(told), "{line}");
         }
         for line in ["name = \"the “first”\" x", "x y # the “first”", "path = '/a\u{a0}b' z", "\t a = b", ""] {
-            assert_eq!(lookalike(line), None, "{line}");
+            assert_eq!(find_lookalike(line), None, "{line}");
         }
     }
 
     #[test]
     fn another_encoding_is_named() {
-        assert_eq!(decode("ä = 1".into()).unwrap(), "ä = 1");
-        assert!(decode(vec![0xff, 0xfe, b'a', 0]).unwrap_err().0.contains("UTF-16"));
-        assert!(decode(b"a = 1\nb = \"\xe4\"".to_vec()).unwrap_err().0.contains("line 2"));
+        assert_eq!(decode_utf8("ä = 1".into()).unwrap(), "ä = 1");
+        assert!(decode_utf8(vec![0xff, 0xfe, b'a', 0]).unwrap_err().0.contains("UTF-16"));
+        assert!(decode_utf8(b"a = 1\nb = \"\xe4\"".to_vec()).unwrap_err().0.contains("line 2"));
     }
 }

@@ -16,9 +16,9 @@ use crate::config::{Fault, Faults, Testing, VmServiceConfig, letters};
 mod tests;
 
 /// The maximum size of the configuration file. A typical file has forty lines.
-const FILE_MAX: u64 = 1 << 20;
+const FILE_BYTES_MAX: u64 = 1 << 20;
 /// The maximum number of storage locations. Each location is probed every second.
-const STORAGE_MAX: usize = 64;
+const STORAGE_LOCATIONS_MAX: usize = 64;
 /// The maximum length of a Unix socket path: `sockaddr_un` holds 108 bytes, including the terminating NUL.
 const SOCKET_PATH_MAX: usize = 107;
 
@@ -110,76 +110,77 @@ impl NodeFile {
         };
         let unreadable = |why: String| refused(why, "specify the path of a readable TOML file");
         let size = std::fs::metadata(file).map_err(|error| unreadable(error.to_string()))?.len();
-        if size > FILE_MAX {
+        if size > FILE_BYTES_MAX {
             return Err(unreadable(format!(
-                "the configuration file is {size} bytes, which exceeds the limit of {FILE_MAX}"
+                "the configuration file is {size} bytes, which exceeds the limit of {FILE_BYTES_MAX}"
             )));
         }
         let bytes = std::fs::read(file).map_err(|error| unreadable(error.to_string()))?;
-        let text = letters::decode(bytes).map_err(|(why, remedy)| refused(why, remedy))?;
+        let text = letters::decode_utf8(bytes).map_err(|(why, remedy)| refused(why, remedy))?;
         Self::parse(file, &text)
     }
 
     /// Parses and validates `text`. `file` is used only in error messages.
     pub fn parse(file: &Path, text: &str) -> Result<Self, Faults> {
         Reader::read(file, text, |top| {
-            let (config, metrics) = (resolve(top), address(top, "metrics"));
-            let (outside, tcp_listen) = (top.parsed::<HostPort>("outside"), address(top, "tcp_listen"));
+            let (config, metrics) = (read_node_config(top), read_address(top, "metrics"));
+            let (outside, tcp_listen) = (top.parsed::<HostPort>("outside"), read_address(top, "tcp_listen"));
             if let Some(outside) = outside.as_ref().filter(|outside| outside.port() == u16::MAX) {
-                top.fault(
+                top.report_invalid(
                     "outside",
                     &format!("data uses the next port number, but there is no port above '{outside}'"),
                     "use a lower port",
                 );
             }
             let qemu_monitor = top.boolean("qemu_monitor").unwrap_or(true);
-            let steps = top.absolute("steps").or_else(|| std::path::absolute(file.with_file_name("steps.d")).ok());
-            let work_dir = work_dir(top, config.as_ref());
+            let steps = top.absolute_path("steps").or_else(|| std::path::absolute(file.with_file_name("steps.d")).ok());
+            let work_dir = read_work_dir(top, config.as_ref());
             Some(Self { config: config?, metrics, outside, tcp_listen, qemu_monitor, steps, work_dir })
         })
     }
 }
 
-fn work_dir(top: &Section<'_, '_>, config: Option<&NodeConfig>) -> Option<PathBuf> {
-    let folder = top.absolute("work_dir")?;
+fn read_work_dir(top: &Section<'_, '_>, config: Option<&NodeConfig>) -> Option<PathBuf> {
+    let folder = top.absolute_path("work_dir")?;
     let config = config?;
     let storage = config.storage.iter().map(|storage| ("a storage path", &storage.path));
     let vms = config.vm_service.iter().map(|service| ("vm_service.path", &service.path));
     for (what, path) in storage.chain(vms).chain([("data_dir", &config.data_dir)]) {
         if folder.starts_with(path) {
             let problem = format!("{} is inside {what} {}", folder.display(), path.display());
-            top.fault("work_dir", &problem, "use a separate directory, which may be on the same file system");
+            top.report_invalid("work_dir", &problem, "use a separate directory, which may be on the same file system");
         }
     }
     Some(folder)
 }
 
-fn resolve(top: &Section<'_, '_>) -> Option<NodeConfig> {
-    let node = required(top, "node", "set the host's short name, such as node = \"r1\"", |key| top.parsed(key));
+fn read_node_config(top: &Section<'_, '_>) -> Option<NodeConfig> {
+    let node = read_required(top, "node", "set the host's short name, such as node = \"r1\"", |key| top.parsed(key));
     let fqdn = top.parsed("fqdn");
-    let data_dir = required(top, "data_dir", "use data_dir = \"/var/lib/landfall\"", |key| top.absolute(key));
-    let addresses = addresses(top);
-    let socket = required(top, "socket", "use socket = \"/run/landfall/landfall.sock\"", |key| top.absolute(key));
+    let data_dir = read_required(top, "data_dir", "use data_dir = \"/var/lib/landfall\"", |key| top.absolute_path(key));
+    let addresses = read_addresses(top);
+    let socket =
+        read_required(top, "socket", "use socket = \"/run/landfall/landfall.sock\"", |key| top.absolute_path(key));
     if let Some(socket) = &socket {
-        check_socket(top, "socket", socket);
+        check_socket_length(top, "socket", socket);
     }
     let witness = top.boolean("witness").unwrap_or(false);
     let cap_interface = top.parsed("cap_interface");
-    if witness && top.has("cap_interface") {
-        top.fault(
+    if witness && top.has_key("cap_interface") {
+        top.report_invalid(
             "cap_interface",
             "a witness never owns the site's client access point (CAP)",
             "remove cap_interface, or set witness = false",
         );
     }
     let vm_service = VmServiceConfig::read(top, witness);
-    let storage = storage(top, witness, vm_service.as_ref());
+    let storage = read_storage(top, witness, vm_service.as_ref());
     if let Some(data_dir) = &data_dir {
         let folders = storage.iter().map(|storage| ("a storage path", &storage.path));
         for (what, path) in folders.chain(vm_service.iter().map(|service| ("vm_service.path", &service.path))) {
             if data_dir.starts_with(path) {
                 let problem = format!("{} is inside {what} {}", data_dir.display(), path.display());
-                top.fault("data_dir", &problem, "use a separate directory for the agent's state");
+                top.report_invalid("data_dir", &problem, "use a separate directory for the agent's state");
             }
         }
     }
@@ -202,25 +203,25 @@ fn resolve(top: &Section<'_, '_>) -> Option<NodeConfig> {
     })
 }
 
-pub(super) fn required<T>(
+pub(super) fn read_required<T>(
     section: &Section<'_, '_>,
     key: &'static str,
     remedy: &str,
     get: impl FnOnce(&'static str) -> Option<T>,
 ) -> Option<T> {
-    if !section.has(key) {
-        section.missing(key, remedy);
+    if !section.has_key(key) {
+        section.report_missing(key, remedy);
     }
     get(key)
 }
 
-fn address(top: &Section<'_, '_>, key: &'static str) -> Option<SocketAddr> {
+fn read_address(top: &Section<'_, '_>, key: &'static str) -> Option<SocketAddr> {
     let text = top.text(key)?;
     match text.parse::<SocketAddr>() {
         Ok(address) if address.port() != 0 => Some(address),
         _ => {
             let problem = format!("{} is not an address with a port", quoted(&text));
-            top.fault(
+            top.report_invalid(
                 key,
                 &problem,
                 "use an IP address and a port from 1 to 65535, such as 10.0.0.11:7443 or [fd00::11]:7443",
@@ -230,28 +231,28 @@ fn address(top: &Section<'_, '_>, key: &'static str) -> Option<SocketAddr> {
     }
 }
 
-fn dialable(top: &Section<'_, '_>, key: &'static str) -> Option<SocketAddr> {
-    let address = address(top, key)?;
+fn read_advertised(top: &Section<'_, '_>, key: &'static str) -> Option<SocketAddr> {
+    let address = read_address(top, key)?;
     if address.ip().is_unspecified() || address.ip().is_multicast() {
         let problem = format!("'{address}' is not an address that other hosts can connect to");
-        top.fault(key, &problem, "use the address at which other hosts and primaries reach this host");
+        top.report_invalid(key, &problem, "use the address at which other hosts and primaries reach this host");
         return None;
     }
     Some(address)
 }
 
 /// Returns `(listen, data_listen, advertise, data_advertise)`, with defaults applied.
-fn addresses(top: &Section<'_, '_>) -> Option<(SocketAddr, SocketAddr, SocketAddr, SocketAddr)> {
-    let listen = required(top, "listen", "use listen = \"0.0.0.0:7443\"", |key| address(top, key));
-    let given_data = address(top, "data_listen");
-    let given_advertise = dialable(top, "advertise");
-    let given_data_advertise = dialable(top, "data_advertise");
+fn read_addresses(top: &Section<'_, '_>) -> Option<(SocketAddr, SocketAddr, SocketAddr, SocketAddr)> {
+    let listen = read_required(top, "listen", "use listen = \"0.0.0.0:7443\"", |key| read_address(top, key));
+    let given_data = read_address(top, "data_listen");
+    let given_advertise = read_advertised(top, "advertise");
+    let given_data_advertise = read_advertised(top, "data_advertise");
     let listen = listen?;
     let data_listen = match (given_data, listen.port().checked_add(1)) {
         (Some(data), _) => data,
         (None, Some(port)) => SocketAddr::new(listen.ip(), port),
         (None, None) => {
-            top.fault(
+            top.report_invalid(
                 "listen",
                 &format!("data uses the next port number, but there is no port above '{listen}'"),
                 "set data_listen, or use a lower port",
@@ -261,17 +262,17 @@ fn addresses(top: &Section<'_, '_>) -> Option<(SocketAddr, SocketAddr, SocketAdd
     };
     if data_listen.port() == listen.port() {
         let problem = format!("'{data_listen}' has the same port as listen '{listen}'");
-        top.fault("data_listen", &problem, "use different ports for control and data");
+        top.report_invalid("data_listen", &problem, "use different ports for control and data");
     }
     let advertise = match given_advertise {
         Some(advertise) => advertise,
-        None if top.has("advertise") => return None,
+        None if top.has_key("advertise") => return None,
         None if listen.ip().is_unspecified() => {
             let remedy = format!(
                 "set advertise to the address that other hosts connect to, because listen '{listen}' means all \
                  addresses"
             );
-            top.missing("advertise", &remedy);
+            top.report_missing("advertise", &remedy);
             return None;
         }
         None => listen,
@@ -282,16 +283,16 @@ fn addresses(top: &Section<'_, '_>) -> Option<(SocketAddr, SocketAddr, SocketAdd
         given_data_advertise.unwrap_or(SocketAddr::new(advertise.ip(), next.unwrap_or(data_listen.port())));
     if data_advertise == advertise && data_listen.port() != listen.port() {
         let problem = format!("'{data_advertise}' is the same address as advertise '{advertise}'");
-        top.fault("data_advertise", &problem, "use different addresses for control and data");
+        top.report_invalid("data_advertise", &problem, "use different addresses for control and data");
     }
     Some((listen, data_listen, advertise, data_advertise))
 }
 
-pub(super) fn check_socket(section: &Section<'_, '_>, key: &str, socket: &Path) {
+pub(super) fn check_socket_length(section: &Section<'_, '_>, key: &str, socket: &Path) {
     let length = socket.as_os_str().len();
     if length > SOCKET_PATH_MAX {
         let problem = format!("the socket path {} is {length} bytes long", socket.display());
-        section.fault(
+        section.report_invalid(
             key,
             &problem,
             &format!("use a shorter path; Unix socket paths are limited to {SOCKET_PATH_MAX} bytes"),
@@ -299,52 +300,61 @@ pub(super) fn check_socket(section: &Section<'_, '_>, key: &str, socket: &Path) 
     }
 }
 
-fn storage(top: &Section<'_, '_>, witness: bool, vms: Option<&VmServiceConfig>) -> Vec<StorageConfig> {
+fn read_storage(top: &Section<'_, '_>, witness: bool, vms: Option<&VmServiceConfig>) -> Vec<StorageConfig> {
     let sections = top.sections("storage");
     if witness {
         if !sections.is_empty() {
-            top.fault("storage", "a witness cannot store replicas", "remove [[storage]], or set witness = false");
+            top.report_invalid(
+                "storage",
+                "a witness cannot store replicas",
+                "remove [[storage]], or set witness = false",
+            );
         }
         return Vec::new();
     }
-    if sections.len() > STORAGE_MAX {
-        top.fault("storage", &format!("{} locations", sections.len()), &format!("use at most {STORAGE_MAX}"));
+    if sections.len() > STORAGE_LOCATIONS_MAX {
+        top.report_invalid(
+            "storage",
+            &format!("{} locations", sections.len()),
+            &format!("use at most {STORAGE_LOCATIONS_MAX}"),
+        );
         return Vec::new();
     }
-    let mut found: Vec<(StorageConfig, usize)> = Vec::new();
+    let mut locations: Vec<(StorageConfig, usize)> = Vec::new();
     for section in &sections {
         if section.boolean("shared") == Some(true) {
-            section.fault(
+            section.report_invalid(
                 "shared",
                 "true is not supported yet",
                 "use false; instead of shared storage, Landfall can keep two copies on two hosts",
             );
         }
-        let name = required(section, "name", "set a name, such as name = \"default\"", |key| section.parsed(key));
-        let path = required(section, "path", "set the storage directory, such as path = \"/srv/replicas\"", |key| {
-            section.absolute(key)
-        });
+        let name = read_required(section, "name", "set a name, such as name = \"default\"", |key| section.parsed(key));
+        let path =
+            read_required(section, "path", "set the storage directory, such as path = \"/srv/replicas\"", |key| {
+                section.absolute_path(key)
+            });
         section.finish();
         if let Some(path) = &path {
-            check_apart(section, path, vms, &found);
+            check_no_overlap(section, path, vms, &locations);
         }
         let (Some(name), Some(path)) = (name, path) else { continue };
-        match found.iter().find(|(other, _)| other.name == name) {
+        match locations.iter().find(|(other, _)| other.name == name) {
             Some((_, line)) => {
-                section.fault(
+                section.report_invalid(
                     "name",
                     &format!("'{name}' is also the name of the storage on line {line}"),
                     "give each [[storage]] a unique name",
                 );
             }
-            None => found.push((StorageConfig { name, path }, section.line_of("name"))),
+            None => locations.push((StorageConfig { name, path }, section.line_of("name"))),
         }
     }
-    found.into_iter().map(|(storage, _)| storage).collect()
+    locations.into_iter().map(|(storage, _)| storage).collect()
 }
 
 /// Reports an error if `path` overlaps another storage location or `vm_service.path`.
-fn check_apart(
+fn check_no_overlap(
     section: &Section<'_, '_>,
     path: &Path,
     vms: Option<&VmServiceConfig>,
@@ -359,6 +369,6 @@ fn check_apart(
             (false, false) => continue,
         };
         let problem = format!("{} {relation} {what} {}", path.display(), other.display());
-        section.fault("path", &problem, "use separate directories that are not nested");
+        section.report_invalid("path", &problem, "use separate directories that are not nested");
     }
 }

@@ -8,15 +8,15 @@ use crate::config::Pace;
 use crate::config::document::Section;
 
 /// The allowed range of the replication interval in tests, in milliseconds.
-const INTERVAL_MS: std::ops::RangeInclusive<u64> = 10..=900_000;
+const INTERVAL_MS_RANGE: std::ops::RangeInclusive<u64> = 10..=900_000;
 /// The allowed range of the recovery point interval in tests, in milliseconds. 0 keeps every change set.
-const POINT_INTERVAL_MS: std::ops::RangeInclusive<u64> = 0..=900_000;
+const POINT_INTERVAL_MS_RANGE: std::ops::RangeInclusive<u64> = 0..=900_000;
 /// The allowed range of `lease_ms`. Shorter leases expire on a busy machine, and longer ones are impractical.
-const LEASE_MS: std::ops::RangeInclusive<u64> = 400..=60_000;
+const LEASE_MS_RANGE: std::ops::RangeInclusive<u64> = 400..=60_000;
 /// The allowed ranges of `gossip_ms` and `gossip_phi`, meant to detect a failure after more than one missed heartbeat
 /// but within a minute.
-const GOSSIP_MS: std::ops::RangeInclusive<u64> = 50..=5_000;
-const GOSSIP_PHI: std::ops::RangeInclusive<u64> = 2..=64;
+const GOSSIP_MS_RANGE: std::ops::RangeInclusive<u64> = 50..=5_000;
+const GOSSIP_PHI_RANGE: std::ops::RangeInclusive<u64> = 2..=64;
 
 /// Overrides for tests and the demo. The agent prints them at startup.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -45,22 +45,22 @@ impl Testing {
     /// Reads the `[testing]` section, or returns the defaults if it is absent.
     pub(super) fn read(top: &Section<'_, '_>) -> Self {
         let Some(section) = top.section("testing") else { return Self::default() };
-        let usual = Pace::default();
+        let defaults = Pace::default();
         let testing = Self {
-            interval: section.integer("interval_ms", INTERVAL_MS).map(Duration::from_millis),
-            point_interval: section.integer("point_interval_ms", POINT_INTERVAL_MS).map(Duration::from_millis),
+            interval: section.integer("interval_ms", INTERVAL_MS_RANGE).map(Duration::from_millis),
+            point_interval: section.integer("point_interval_ms", POINT_INTERVAL_MS_RANGE).map(Duration::from_millis),
             drop_moved_notices: section.boolean("drop_moved_notices").unwrap_or(false),
             hold_read_back: section.boolean("hold_read_back").unwrap_or(false),
             never_call_back: section.boolean("never_call_back").unwrap_or(false),
-            minute: section.integer("minute_ms", INTERVAL_MS).map(Duration::from_millis),
-            day: section.integer("day_ms", INTERVAL_MS).map(Duration::from_millis),
-            lease: section.integer("lease_ms", LEASE_MS).map(Duration::from_millis),
+            minute: section.integer("minute_ms", INTERVAL_MS_RANGE).map(Duration::from_millis),
+            day: section.integer("day_ms", INTERVAL_MS_RANGE).map(Duration::from_millis),
+            lease: section.integer("lease_ms", LEASE_MS_RANGE).map(Duration::from_millis),
             gossip: Pace {
-                round: section.integer("gossip_ms", GOSSIP_MS).map_or(usual.round, Duration::from_millis),
+                round: section.integer("gossip_ms", GOSSIP_MS_RANGE).map_or(defaults.round, Duration::from_millis),
                 phi: section
-                    .integer("gossip_phi", GOSSIP_PHI)
+                    .integer("gossip_phi", GOSSIP_PHI_RANGE)
                     .and_then(|phi| u32::try_from(phi).ok())
-                    .unwrap_or(usual.phi),
+                    .unwrap_or(defaults.phi),
             },
         };
         section.finish();

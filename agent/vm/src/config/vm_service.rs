@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use landfall_proto::refusal::quoted;
 
 use super::document::Section;
-use super::node::{check_socket, required};
+use super::node::{check_socket_length, read_required};
 
 /// The default libvirt connection URI.
 pub(crate) const LIBVIRT_URI: &str = "qemu:///system";
@@ -50,32 +50,36 @@ impl VmServiceConfig {
         let section = top.section("vm_service");
         if witness {
             if section.is_some() {
-                top.fault("vm_service", "a witness cannot run VMs", "remove [vm_service], or set witness = false");
+                top.report_invalid(
+                    "vm_service",
+                    "a witness cannot run VMs",
+                    "remove [vm_service], or set witness = false",
+                );
             }
             return None;
         }
         let Some(section) = section else {
-            if !top.has("vm_service") {
+            if !top.has_key("vm_service") {
                 let remedy =
                     "add [vm_service] with kind = \"libvirt\" or \"directory\" and a path, or set witness = true";
-                top.missing("vm_service", remedy);
+                top.report_missing("vm_service", remedy);
             }
             return None;
         };
         let kinds = "use kind = \"libvirt\" or kind = \"directory\"";
-        let kind = match required(&section, "kind", kinds, |key| section.text(key)).as_deref() {
-            Some("libvirt") => libvirt(&section).map(VmServiceKind::Libvirt),
+        let kind = match read_required(&section, "kind", kinds, |key| section.text(key)).as_deref() {
+            Some("libvirt") => read_libvirt_config(&section).map(VmServiceKind::Libvirt),
             Some("directory") => Some(VmServiceKind::Directory),
             Some(other) => {
-                section.fault("kind", &format!("{} is not allowed", quoted(other)), kinds);
+                section.report_invalid("kind", &format!("{} is not allowed", quoted(other)), kinds);
                 None
             }
             None => None,
         };
         let remedy = "set the directory of the VM service, such as path = \"/var/lib/landfall/vms\"";
-        let path = required(&section, "path", remedy, |key| section.absolute(key));
+        let path = read_required(&section, "path", remedy, |key| section.absolute_path(key));
         if let Some(path) = &path {
-            check_socket(&section, "path", &service_socket(path));
+            check_socket_length(&section, "path", &service_socket(path));
         }
         // The valid keys depend on the kind, so report unknown keys only if the kind is known.
         if kind.is_some() {
@@ -85,32 +89,36 @@ impl VmServiceConfig {
     }
 }
 
-fn libvirt(section: &Section<'_, '_>) -> Option<LibvirtConfig> {
+fn read_libvirt_config(section: &Section<'_, '_>) -> Option<LibvirtConfig> {
     let uri = section.text("uri").unwrap_or_else(|| LIBVIRT_URI.to_owned());
     // Only the local daemon is supported, because disks are read through local sockets and files.
-    let is_ours = ["qemu:///system", "qemu+unix:///system"]
+    let is_local = ["qemu:///system", "qemu+unix:///system"]
         .iter()
-        .any(|ours| uri.strip_prefix(ours).is_some_and(|rest| rest.is_empty() || rest.starts_with('?')));
-    if !is_ours || uri.chars().any(char::is_control) {
+        .any(|local_uri| uri.strip_prefix(local_uri).is_some_and(|rest| rest.is_empty() || rest.starts_with('?')));
+    if !is_local || uri.chars().any(char::is_control) {
         let remedy = "use qemu:///system (the local libvirt daemon), or remove uri";
-        section.fault("uri", &format!("{} is not allowed", quoted(&uri)), remedy);
+        section.report_invalid("uri", &format!("{} is not allowed", quoted(&uri)), remedy);
         return None;
     }
-    let networks = section.section("networks").map(|networks| names(&networks)).unwrap_or_default();
+    let networks = section.section("networks").map(|networks| read_network_map(&networks)).unwrap_or_default();
     if networks.len() > NETWORKS_MAX {
-        section.fault("networks", &format!("{} networks", networks.len()), &format!("use at most {NETWORKS_MAX}"));
+        section.report_invalid(
+            "networks",
+            &format!("{} networks", networks.len()),
+            &format!("use at most {NETWORKS_MAX}"),
+        );
     }
     Some(LibvirtConfig { uri, networks })
 }
 
-fn names(section: &Section<'_, '_>) -> BTreeMap<String, String> {
+fn read_network_map(section: &Section<'_, '_>) -> BTreeMap<String, String> {
     let pairs = section.pairs();
-    for (theirs, ours) in &pairs {
+    for (primary_name, local_name) in &pairs {
         let is_name = |name: &str| (1..=NETWORK_NAME_MAX).contains(&name.len()) && !name.chars().any(char::is_control);
-        if let Some(wrong) = [theirs, ours].into_iter().find(|name| !is_name(name)) {
+        if let Some(invalid) = [primary_name, local_name].into_iter().find(|name| !is_name(name)) {
             let remedy = "write \"network or bridge at the primary\" = \"network or bridge on this host\", such as br0 = \
                  \"br-dr\"";
-            section.fault(theirs, &format!("{} is not a valid network name", quoted(wrong)), remedy);
+            section.report_invalid(primary_name, &format!("{} is not a valid network name", quoted(invalid)), remedy);
         }
     }
     pairs.into_iter().collect()

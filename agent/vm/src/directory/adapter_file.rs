@@ -7,7 +7,7 @@ use landfall_proto::Refusal;
 use landfall_proto::model::{Adapter, AdapterKind, AddressList, Addresses};
 use landfall_proto::refusal::quoted;
 
-use super::written::literal;
+use super::written::toml_string;
 use crate::config::document::Section;
 
 /// The maximum number of adapters per VM. For comparison, Hyper-V allows 12.
@@ -16,10 +16,10 @@ const ADAPTERS_MAX: usize = 64;
 const ADAPTER_NAME_MAX: usize = 64;
 
 /// Reads all `[[adapter]]` sections.
-pub(super) fn adapters(top: &Section<'_, '_>) -> Vec<Adapter> {
+pub(super) fn read_adapters(top: &Section<'_, '_>) -> Vec<Adapter> {
     let sections = top.sections("adapter");
     if sections.len() > ADAPTERS_MAX {
-        top.fault("adapter", &format!("{} adapters", sections.len()), &format!("use at most {ADAPTERS_MAX}"));
+        top.report_invalid("adapter", &format!("{} adapters", sections.len()), &format!("use at most {ADAPTERS_MAX}"));
         return Vec::new();
     }
     let mut adapters: Vec<Adapter> = Vec::new();
@@ -29,38 +29,38 @@ pub(super) fn adapters(top: &Section<'_, '_>) -> Vec<Adapter> {
             ("kind", "use synthetic or legacy"),
             ("mac", "set the MAC address, such as 52:54:00:aa:bb:01"),
         ] {
-            if !section.has(key) {
-                section.missing(key, remedy);
+            if !section.has_key(key) {
+                section.report_missing(key, remedy);
             }
         }
         let name = section.text("name").filter(|name| {
             let length = name.chars().count();
-            let good = (1..=ADAPTER_NAME_MAX).contains(&length) && !name.chars().any(char::is_control);
+            let is_valid = (1..=ADAPTER_NAME_MAX).contains(&length) && !name.chars().any(char::is_control);
             let taken = adapters.iter().any(|other| other.name == *name);
-            if !good || taken {
+            if !is_valid || taken {
                 let why = if taken { "is also used by another adapter" } else { "is not allowed" };
                 let remedy = format!("give each adapter a unique name of 1 to {ADAPTER_NAME_MAX} characters");
-                section.fault("name", &format!("{} {why}", quoted(name)), &remedy);
+                section.report_invalid("name", &format!("{} {why}", quoted(name)), &remedy);
             }
-            good && !taken
+            is_valid && !taken
         });
         let kind = section.text("kind").and_then(|kind| match kind.as_str() {
             "synthetic" => Some(AdapterKind::Synthetic),
             "legacy" => Some(AdapterKind::Legacy),
             other => {
-                section.fault("kind", &format!("{} is not allowed", quoted(other)), "use synthetic or legacy");
+                section.report_invalid("kind", &format!("{} is not allowed", quoted(other)), "use synthetic or legacy");
                 None
             }
         });
         let mac = section.text("mac").and_then(|text| {
-            let mac = hardware_address(&text);
+            let mac = normalize_mac(&text);
             if mac.is_none() {
                 let problem = format!("{} is not a MAC address", quoted(&text));
-                section.fault("mac", &problem, "use six pairs of hex digits, such as 52:54:00:aa:bb:01");
+                section.report_invalid("mac", &problem, "use six pairs of hex digits, such as 52:54:00:aa:bb:01");
             }
             mac
         });
-        let network = network(section);
+        let network = read_guest_addresses(section);
         // Only validate the key: the VM's command connects the adapters, not this service.
         section.boolean("connected");
         section.finish();
@@ -72,9 +72,12 @@ pub(super) fn adapters(top: &Section<'_, '_>) -> Vec<Adapter> {
 }
 
 /// Reads an adapter's addresses, gateways and DNS servers. Returns empty lists if any value is invalid.
-fn network(section: &Section<'_, '_>) -> Addresses {
-    let (addresses, gateways, dns) =
-        (listed(section, "addresses", host), listed(section, "gateways", ip), listed(section, "dns", ip));
+fn read_guest_addresses(section: &Section<'_, '_>) -> Addresses {
+    let (addresses, gateways, dns) = (
+        read_list(section, "addresses", parse_host_address),
+        read_list(section, "gateways", parse_ip),
+        read_list(section, "dns", parse_ip),
+    );
     let (Some(addresses), Some(gateways), Some(dns)) = (addresses, gateways, dns) else { return Addresses::default() };
     let network = Addresses { addresses, gateways, dns };
     match network.check() {
@@ -85,23 +88,31 @@ fn network(section: &Section<'_, '_>) -> Addresses {
                 AddressList::Gateways => "gateways",
                 AddressList::Dns => "dns",
             };
-            section.fault(key, &format!("{} is not allowed: {}", quoted(&fault.value), fault.why), &fault.remedy);
+            section.report_invalid(
+                key,
+                &format!("{} is not allowed: {}", quoted(&fault.value), fault.why),
+                &fault.remedy,
+            );
             Addresses::default()
         }
     }
 }
 
-fn host<T: FromStr<Err = Refusal>>(text: &str) -> Result<T, String> {
+fn parse_host_address<T: FromStr<Err = Refusal>>(text: &str) -> Result<T, String> {
     text.parse().map_err(|refusal: Refusal| refusal.remedy.unwrap_or(refusal.message))
 }
 
-fn ip(text: &str) -> Result<IpAddr, String> {
+fn parse_ip(text: &str) -> Result<IpAddr, String> {
     text.parse().map_err(|_| "write it as 10.9.0.1 or fd00:9::1".to_owned())
 }
 
 /// Parses the list `key`. Returns an empty list if the key is absent, and `None` if an item is invalid.
-fn listed<T>(section: &Section<'_, '_>, key: &'static str, read: impl Fn(&str) -> Result<T, String>) -> Option<Vec<T>> {
-    if !section.has(key) {
+fn read_list<T>(
+    section: &Section<'_, '_>,
+    key: &'static str,
+    read: impl Fn(&str) -> Result<T, String>,
+) -> Option<Vec<T>> {
+    if !section.has_key(key) {
         return Some(Vec::new());
     }
     let texts = section.texts(key)?;
@@ -109,7 +120,7 @@ fn listed<T>(section: &Section<'_, '_>, key: &'static str, read: impl Fn(&str) -
     for text in &texts {
         match read(text) {
             Ok(value) => values.push(value),
-            Err(remedy) => section.fault(key, &format!("{} is not allowed", quoted(text)), &remedy),
+            Err(remedy) => section.report_invalid(key, &format!("{} is not allowed", quoted(text)), &remedy),
         }
     }
     (values.len() == texts.len()).then_some(values)
@@ -117,31 +128,34 @@ fn listed<T>(section: &Section<'_, '_>, key: &'static str, read: impl Fn(&str) -
 
 /// Converts a MAC address to the lowercase, colon-separated form of Linux and cloud-init. Also accepts
 /// `52-54-00-AA-BB-01`, `5254.00aa.bb01` and `525400AABB01`.
-fn hardware_address(text: &str) -> Option<String> {
+fn normalize_mac(text: &str) -> Option<String> {
     const FORMS: [(char, usize); 3] = [(':', 2), ('-', 2), ('.', 4)];
-    let is_form = |(between, length): &(char, usize)| text.split(*between).all(|group| group.len() == *length);
+    let is_form = |(separator, length): &(char, usize)| text.split(*separator).all(|group| group.len() == *length);
     let digits: String = match FORMS.iter().find(|form| is_form(form)) {
-        Some((between, _)) => text.split(*between).collect(),
+        Some((separator, _)) => text.split(*separator).collect(),
         None => text.to_owned(),
     };
-    let good = digits.len() == 12 && digits.bytes().all(|byte| byte.is_ascii_hexdigit());
+    let is_valid = digits.len() == 12 && digits.bytes().all(|byte| byte.is_ascii_hexdigit());
     let pairs = || digits.as_bytes().chunks(2).map(|pair| String::from_utf8_lossy(pair).to_ascii_lowercase());
-    good.then(|| pairs().collect::<Vec<_>>().join(":"))
+    is_valid.then(|| pairs().collect::<Vec<_>>().join(":"))
 }
 
 /// Renders an `[[adapter]]` section as TOML.
-pub(super) fn written(adapter: &Adapter, unconnected: bool) -> String {
+pub(super) fn render_adapter(adapter: &Adapter, unconnected: bool) -> String {
     let Adapter { name, kind, mac, network } = adapter;
     let kind = match kind {
         AdapterKind::Synthetic => "synthetic",
         AdapterKind::Legacy => "legacy",
     };
-    let mut text = format!("[[adapter]]\nname = {}\nkind = \"{kind}\"\nmac = {}\n", literal(name), literal(mac));
+    let mut text =
+        format!("[[adapter]]\nname = {}\nkind = \"{kind}\"\nmac = {}\n", toml_string(name), toml_string(mac));
     if unconnected {
         text += "connected = false\n";
     }
     let Addresses { addresses, gateways, dns } = network;
-    for (key, values) in [("addresses", texts(addresses)), ("gateways", texts(gateways)), ("dns", texts(dns))] {
+    for (key, values) in
+        [("addresses", toml_strings(addresses)), ("gateways", toml_strings(gateways)), ("dns", toml_strings(dns))]
+    {
         if !values.is_empty() {
             text += &format!("{key} = [{}]\n", values.join(", "));
         }
@@ -149,8 +163,8 @@ pub(super) fn written(adapter: &Adapter, unconnected: bool) -> String {
     text
 }
 
-fn texts<T: ToString>(values: &[T]) -> Vec<String> {
-    values.iter().map(|value| literal(&value.to_string())).collect()
+fn toml_strings<T: ToString>(values: &[T]) -> Vec<String> {
+    values.iter().map(|value| toml_string(&value.to_string())).collect()
 }
 
 #[cfg(test)]
@@ -188,7 +202,7 @@ mac = "52:54:00:aa:bb:01"
         assert_eq!(adapters[0].network.addresses[1].to_string(), "fd00:1::5/64");
         let base = VM.split("[[adapter]]").next().unwrap();
         for unconnected in [false, true] {
-            let text = format!("{base}{}", written(&adapters[0], unconnected));
+            let text = format!("{base}{}", render_adapter(&adapters[0], unconnected));
             let (read, fault) = VmFile::parse(Path::new("/vms/a"), &text);
             assert_eq!((fault, &read.adapters), (None, &adapters), "{text}");
             assert_eq!(text.contains("connected = false"), unconnected);
@@ -203,7 +217,7 @@ mac = "52:54:00:aa:bb:01"
         }
         for wrong in ["52-54", "52:54:00:aa:bb:0g", "52:54-00:aa-bb:01", "525400aabb011", "52.54.00.aa.bb.01x", "ää"]
         {
-            assert_eq!(hardware_address(wrong), None, "{wrong}");
+            assert_eq!(normalize_mac(wrong), None, "{wrong}");
         }
     }
 

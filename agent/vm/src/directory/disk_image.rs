@@ -16,17 +16,17 @@ use landfall_replica::image::qemu;
 use super::ledger::Ledger;
 use super::vm_file::DiskFile;
 use crate::codes;
-use crate::foreign::{FileId, unusable};
+use crate::foreign::{FileId, image_error};
 use crate::service::{Image, ImageFormat};
 
 /// The sector size of a guest's disk.
-const SECTOR: u64 = 512;
+const SECTOR_BYTES: u64 = 512;
 /// The number of bytes that are read to detect an image's format.
-const BEGIN: usize = 512;
+const HEADER_BYTES: usize = 512;
 
 /// A file's identity, size and timestamps, used to detect writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Print {
+pub(super) struct Fingerprint {
     /// The file's device and inode.
     pub file: FileId,
     size: u64,
@@ -34,8 +34,8 @@ pub(super) struct Print {
     changed: (i64, i64),
 }
 
-impl Print {
-    fn of(metadata: &fs::Metadata) -> Self {
+impl Fingerprint {
+    fn from_metadata(metadata: &fs::Metadata) -> Self {
         Self {
             file: FileId::from(metadata),
             size: metadata.len(),
@@ -45,13 +45,13 @@ impl Print {
     }
 
     /// Returns the fingerprint of the file at `path`, or `None` if its metadata cannot be read.
-    pub(super) fn take(path: &Path) -> Option<Self> {
-        fs::metadata(path).ok().as_ref().map(Self::of)
+    pub(super) fn from_path(path: &Path) -> Option<Self> {
+        fs::metadata(path).ok().as_ref().map(Self::from_metadata)
     }
 }
 
 /// The signatures of other hypervisors' image formats: offset, magic bytes, and qemu-img's name for the format.
-const OTHERS: [(usize, &[u8], &str); 7] = [
+const FOREIGN_SIGNATURES: [(usize, &[u8], &str); 7] = [
     (0, b"vhdxfile", "vhdx"),
     (0, b"conectix", "vpc"),
     (0, b"KDMV", "vmdk"),
@@ -62,25 +62,25 @@ const OTHERS: [(usize, &[u8], &str); 7] = [
 ];
 
 /// Returns the format, size and fingerprint of the image of a disk of `vm`.
-pub(super) fn look(ledger: &Ledger, vm: VmId, disk: &DiskFile) -> Result<(Image, Print), Refusal> {
+pub(super) fn inspect(ledger: &Ledger, vm: VmId, disk: &DiskFile) -> Result<(Image, Fingerprint), Refusal> {
     let DiskFile { target, path, .. } = disk;
-    let (file, metadata) = open(path)?;
+    let (file, metadata) = open_image(path)?;
     if !metadata.is_file() {
         // Do not detect the format of a block device: any earlier guest may have written its first bytes.
         let format = disk.format.unwrap_or(ImageFormat::Raw);
-        return measure(target, path, format, &file).map(|image| (image, Print::of(&metadata)));
+        return measure_image(target, path, format, &file).map(|image| (image, Fingerprint::from_metadata(&metadata)));
     }
-    let begin = begin(&file, path)?;
-    let seems = if begin.starts_with(&MAGIC) { ImageFormat::Qcow2 } else { ImageFormat::Raw };
+    let header = read_header(&file, path)?;
+    let detected = if header.starts_with(&MAGIC) { ImageFormat::Qcow2 } else { ImageFormat::Raw };
     if disk.format.is_none() && !ledger.disks.is_known(vm, target) {
-        refuse_others(path, &file, &begin, metadata.len())?;
+        reject_foreign_format(path, &file, &header, metadata.len())?;
     }
-    let format = ledger.disks.format(vm, disk, &metadata, seems)?;
-    measure(target, path, format, &file).map(|image| (image, Print::of(&metadata)))
+    let format = ledger.disks.resolve_format(vm, disk, &metadata, detected)?;
+    measure_image(target, path, format, &file).map(|image| (image, Fingerprint::from_metadata(&metadata)))
 }
 
-fn open(path: &Path) -> Result<(File, fs::Metadata), Refusal> {
-    let broken = |why: String| unusable(path, &why);
+fn open_image(path: &Path) -> Result<(File, fs::Metadata), Refusal> {
+    let broken = |why: String| image_error(path, &why);
     let file = File::open(path).map_err(|error| broken(error.to_string()))?;
     let metadata = file.metadata().map_err(|error| broken(error.to_string()))?;
     if !metadata.is_file() && !metadata.file_type().is_block_device() {
@@ -89,7 +89,7 @@ fn open(path: &Path) -> Result<(File, fs::Metadata), Refusal> {
     Ok((file, metadata))
 }
 
-fn measure(target: &DiskTarget, path: &Path, format: ImageFormat, mut file: &File) -> Result<Image, Refusal> {
+fn measure_image(target: &DiskTarget, path: &Path, format: ImageFormat, mut file: &File) -> Result<Image, Refusal> {
     let bytes = match format {
         _ if qemu::is_needed(path, format) => qemu::measure(path, format)?,
         ImageFormat::Qcow2 => qcow2_size(path)?,
@@ -98,28 +98,31 @@ fn measure(target: &DiskTarget, path: &Path, format: ImageFormat, mut file: &Fil
             .seek(SeekFrom::End(0))
             .map_err(|error| error.to_string())
             .and_then(raw_size)
-            .map_err(|why| unusable(path, &why))?,
+            .map_err(|why| image_error(path, &why))?,
     };
     Ok(Image { target: target.clone(), path: path.to_owned(), format, bytes })
 }
 
-fn begin(file: &File, path: &Path) -> Result<Vec<u8>, Refusal> {
-    let (mut begin, mut got) = (vec![0; BEGIN], 0);
-    while got < begin.len() {
-        match file.read_at(&mut begin[got..], got as u64).map_err(|error| unusable(path, &error.to_string()))? {
+fn read_header(file: &File, path: &Path) -> Result<Vec<u8>, Refusal> {
+    let (mut header, mut filled) = (vec![0; HEADER_BYTES], 0);
+    while filled < header.len() {
+        match file
+            .read_at(&mut header[filled..], filled as u64)
+            .map_err(|error| image_error(path, &error.to_string()))?
+        {
             0 => break,
-            more => got += more,
+            count => filled += count,
         }
     }
-    begin.truncate(got);
-    Ok(begin)
+    header.truncate(filled);
+    Ok(header)
 }
 
 fn raw_size(length: u64) -> Result<u64, String> {
     match length {
         0 => Err("empty".to_owned()),
-        odd if !odd.is_multiple_of(SECTOR) => {
-            Err(format!("truncated ({odd} bytes is not a multiple of the sector size, {SECTOR})"))
+        odd if !odd.is_multiple_of(SECTOR_BYTES) => {
+            Err(format!("truncated ({odd} bytes is not a multiple of the sector size, {SECTOR_BYTES})"))
         }
         whole => Ok(whole),
     }
@@ -134,18 +137,19 @@ fn qcow2_size(path: &Path) -> Result<u64, Refusal> {
             .remedy(remedy)
     };
     let (layers, _) = qcow2::chain(path).map_err(unfit)?;
-    layers.first().map(|top| top.bytes).ok_or_else(|| unusable(path, "not a qcow2 image"))
+    layers.first().map(|top| top.bytes).ok_or_else(|| image_error(path, "not a qcow2 image"))
 }
 
 /// Fails if the image has another hypervisor's signature. `vm.toml` must declare such a format, because a guest could
 /// have written the signature to a raw disk.
-fn refuse_others(path: &Path, file: &File, begin: &[u8], length: u64) -> Result<(), Refusal> {
-    let is_at = |(at, what, _): &&(usize, &[u8], &str)| begin.get(*at..).is_some_and(|rest| rest.starts_with(what));
-    let mut format = OTHERS.iter().find(is_at).map(|(.., format)| *format);
+fn reject_foreign_format(path: &Path, file: &File, header: &[u8], length: u64) -> Result<(), Refusal> {
+    let has_signature =
+        |(offset, magic, _): &&(usize, &[u8], &str)| header.get(*offset..).is_some_and(|rest| rest.starts_with(magic));
+    let mut format = FOREIGN_SIGNATURES.iter().find(has_signature).map(|(.., format)| *format);
     // A fixed VHD is a raw disk followed by a one-sector footer.
-    let mut end = [0; 8];
-    let last = length.saturating_sub(SECTOR);
-    if format.is_none() && file.read_exact_at(&mut end, last).is_ok() && end == *b"conectix" {
+    let mut footer = [0; 8];
+    let last = length.saturating_sub(SECTOR_BYTES);
+    if format.is_none() && file.read_exact_at(&mut footer, last).is_ok() && footer == *b"conectix" {
         format = Some("vpc");
     }
     let Some(format) = format else { return Ok(()) };
@@ -162,7 +166,7 @@ fn refuse_others(path: &Path, file: &File, begin: &[u8], length: u64) -> Result<
 mod tests {
     use landfall_proto::id::UnixMillis;
 
-    use super::super::owner::PRIVATE;
+    use super::super::owner::PRIVATE_FOLDER;
     use super::*;
 
     struct Place {
@@ -173,7 +177,7 @@ mod tests {
     impl Place {
         fn new() -> Self {
             let folder = tempfile::tempdir().unwrap();
-            fs::create_dir(folder.path().join(PRIVATE)).unwrap();
+            fs::create_dir(folder.path().join(PRIVATE_FOLDER)).unwrap();
             let ledger = Ledger::open(folder.path(), "b", UnixMillis(1)).unwrap();
             Self { folder, ledger }
         }
@@ -183,8 +187,8 @@ mod tests {
             let path = self.folder.path().join(format!("{vm}.img"));
             fs::write(&path, bytes).unwrap();
             let (target, written) = ("vda".parse().unwrap(), "disk.img".to_owned());
-            let disk = DiskFile { target, path, written, bytes: None, format: None, readonly: false };
-            look(&self.ledger, VmId(uuid::Uuid::from_u128(vm)), &disk).map(|(image, _)| image)
+            let disk = DiskFile { target, path, configured_path: written, bytes: None, format: None, readonly: false };
+            inspect(&self.ledger, VmId(uuid::Uuid::from_u128(vm)), &disk).map(|(image, _)| image)
         }
     }
 
@@ -205,7 +209,7 @@ mod tests {
         let place = Place::new();
         let raw = place.at(1, &[7; 4096]).unwrap();
         assert_eq!((raw.format, raw.bytes), (ImageFormat::Raw, 4096));
-        place.ledger.disks.used(VmId(uuid::Uuid::from_u128(1))).unwrap();
+        place.ledger.disks.pin_formats(VmId(uuid::Uuid::from_u128(1))).unwrap();
         for content in [qcow2(3, 0, 512), [&b"vhdxfile"[..], &[0; 4088]].concat()] {
             let image = place.at(1, &content).unwrap();
             assert_eq!((image.format, image.bytes), (ImageFormat::Raw, 4096));
@@ -248,12 +252,12 @@ mod tests {
         let disk = DiskFile {
             target: "vda".parse().unwrap(),
             path: "/none/disk.raw".into(),
-            written: "/none/disk.raw".to_owned(),
+            configured_path: "/none/disk.raw".to_owned(),
             bytes: None,
             format: None,
             readonly: false,
         };
-        let missing = look(&place.ledger, VmId(uuid::Uuid::from_u128(9)), &disk).unwrap_err();
+        let missing = inspect(&place.ledger, VmId(uuid::Uuid::from_u128(9)), &disk).unwrap_err();
         assert!(missing.message.contains("/none/disk.raw"), "{missing}");
     }
 }

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use landfall_proto::Refusal;
 
-use super::unreadable;
+use super::access_error;
 use super::vm_file::VmFile;
 use crate::foreign::FileId;
 
@@ -14,39 +14,39 @@ use crate::foreign::FileId;
 const FOLDERS_MAX: usize = 4096;
 
 /// A directory that contains a `vm.toml`.
-pub(super) struct Found {
+pub(super) struct VmFolder {
     /// The parsed `vm.toml`.
     pub file: VmFile,
     /// The errors in `vm.toml`, if any.
-    pub fault: Option<Refusal>,
+    pub error: Option<Refusal>,
     /// The directory's device and inode.
-    pub place: Option<FileId>,
+    pub folder_id: Option<FileId>,
 }
 
 /// Reads every subdirectory of `path` that has a `vm.toml`. The `known` directories are read even above the limit.
-pub(super) fn read_all(path: &Path, known: &BTreeSet<PathBuf>) -> Result<BTreeMap<PathBuf, Found>, Refusal> {
+pub(super) fn read_all(path: &Path, known: &BTreeSet<PathBuf>) -> Result<BTreeMap<PathBuf, VmFolder>, Refusal> {
     let found = read_once(path, known)?;
     // Retry if a directory is missing: a concurrent rename can hide both names, which would stop the VM.
     if known.iter().all(|folder| found.contains_key(folder)) { Ok(found) } else { read_once(path, known) }
 }
 
-fn read_once(path: &Path, known: &BTreeSet<PathBuf>) -> Result<BTreeMap<PathBuf, Found>, Refusal> {
-    let unusable = |error: &std::io::Error| unreadable(&path.display().to_string(), error);
+fn read_once(path: &Path, known: &BTreeSet<PathBuf>) -> Result<BTreeMap<PathBuf, VmFolder>, Refusal> {
+    let unusable = |error: &std::io::Error| access_error(&path.display().to_string(), error);
     let mut found = BTreeMap::new();
-    let mut room = FOLDERS_MAX.saturating_sub(known.len());
+    let mut remaining = FOLDERS_MAX.saturating_sub(known.len());
     for entry in fs::read_dir(path).map_err(|error| unusable(&error))? {
         let entry = entry.map_err(|error| unusable(&error))?;
         let folder = entry.path();
         if entry.file_name().as_encoded_bytes().starts_with(b".") || !folder.is_dir() {
             continue;
         }
-        let Some(vm) = read(&folder) else { continue };
+        let Some(vm) = read_folder(&folder) else { continue };
         if !known.contains(&folder) {
-            if room == 0 {
+            if remaining == 0 {
                 tracing::error!(folder = %folder.display(), most = FOLDERS_MAX, "skipping a VM directory, because the limit on their number is reached");
                 continue;
             }
-            room -= 1;
+            remaining -= 1;
         }
         found.insert(folder, vm);
     }
@@ -54,8 +54,8 @@ fn read_once(path: &Path, known: &BTreeSet<PathBuf>) -> Result<BTreeMap<PathBuf,
 }
 
 /// Reads the `vm.toml` in `folder`. Returns `None` if the file does not exist.
-pub(super) fn read(folder: &Path) -> Option<Found> {
+pub(super) fn read_folder(folder: &Path) -> Option<VmFolder> {
     let place = fs::metadata(folder).ok().as_ref().map(FileId::from);
     let (file, faults) = VmFile::load(folder)?;
-    Some(Found { file, fault: faults.map(Refusal::from), place })
+    Some(VmFolder { file, error: faults.map(Refusal::from), folder_id: place })
 }

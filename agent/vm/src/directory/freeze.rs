@@ -20,9 +20,9 @@ use landfall_proto::{Class, Refusal};
 use parking_lot::Mutex;
 use tokio::task::AbortHandle;
 
-use super::disk_image::Print;
+use super::disk_image::Fingerprint;
 use super::group::Session;
-use super::owner::PRIVATE;
+use super::owner::PRIVATE_FOLDER;
 use super::vm::Vm;
 use crate::codes;
 use crate::service::{FreezeId, FreezeMethod, Thawed, VmState};
@@ -37,29 +37,29 @@ pub(super) struct Freeze {
     /// The frozen VM.
     pub vm: Arc<Vm>,
     /// The time at which the freeze expires.
-    pub until: Time,
-    mark: Mark,
-    state: Mutex<State>,
+    pub deadline: Time,
+    marker: PauseMarker,
+    state: Mutex<FreezeState>,
 }
 
 #[derive(Default)]
-struct State {
+struct FreezeState {
     ended: bool,
     timer: Option<AbortHandle>,
     session: Option<Session>,
-    since: Option<Time>,
-    stood: Duration,
-    instant: Option<Instant>,
+    paused_at: Option<Time>,
+    pause_duration: Duration,
+    view: Option<HeldView>,
 }
 
 /// The resources that preserve a point-in-time view, and the data needed to verify the view at the thaw.
-pub(super) struct Instant {
+pub(super) struct HeldView {
     /// How the view is preserved.
     pub method: FreezeMethod,
     /// The VM's run number at the time of the freeze.
     pub run: u64,
     /// The images' fingerprints at the time of the freeze.
-    pub prints: Vec<(PathBuf, Print)>,
+    pub fingerprints: Vec<(PathBuf, Fingerprint)>,
     /// The reflink copies, which are deleted when the freeze ends.
     pub clones: Clones,
     /// The image locks, which are held until the freeze ends.
@@ -68,15 +68,15 @@ pub(super) struct Instant {
 
 /// A marker file whose presence means that a freeze may have paused the VM.
 #[derive(Debug)]
-pub(super) struct Mark(PathBuf);
+pub(super) struct PauseMarker(PathBuf);
 
-impl Mark {
+impl PauseMarker {
     /// Returns the marker of `vm` for the service whose directory is `path`.
-    pub(super) fn of(path: &Path, vm: VmId) -> Self {
-        Self(path.join(PRIVATE).join(format!("frozen-{vm}")))
+    pub(super) fn for_vm(path: &Path, vm: VmId) -> Self {
+        Self(path.join(PRIVATE_FOLDER).join(format!("frozen-{vm}")))
     }
 
-    fn set(&self) -> Result<(), Refusal> {
+    fn create(&self) -> Result<(), Refusal> {
         File::create(&self.0).map(drop).map_err(|error| {
             let message = format!("cannot freeze the VM, because {} cannot be created: {error}", self.0.display());
             let remedy = "check that the directory has free space and is writable by the VM service";
@@ -115,40 +115,40 @@ impl Drop for Clones {
 
 impl Freeze {
     /// Pauses the VM. Fails without pausing if the marker file for crash recovery cannot be created.
-    pub(super) fn stop(&self, session: Session, clock: &dyn Clock) -> Result<(), Refusal> {
+    pub(super) fn pause_vm(&self, session: Session, clock: &dyn Clock) -> Result<(), Refusal> {
         let now = clock.now();
         let mut state = self.state.lock();
-        self.mark.set()?;
+        self.marker.create()?;
         state.session = Some(session);
-        state.since = Some(now);
+        state.paused_at = Some(now);
         drop(state);
-        let stopped = session.stand_still(clock, self.until.since(clock.now()));
+        let stopped = session.pause(clock, self.deadline.since(clock.now()));
         // The freeze ended concurrently, and may have resumed the VM before the last SIGSTOP arrived.
-        if self.state.lock().since.is_none() {
-            session.go_on();
+        if self.state.lock().paused_at.is_none() {
+            session.resume();
         }
         stopped
     }
 
     /// Records that another program had already paused the VM, so the thaw must not resume it.
-    pub(super) fn found_still(&self, session: Session) {
+    pub(super) fn record_already_paused(&self, session: Session) {
         self.state.lock().session = Some(session);
     }
 
     /// Resumes the VM if this freeze paused it. Idempotent.
-    pub(super) fn go_on(&self, clock: &dyn Clock) {
+    pub(super) fn resume_vm(&self, clock: &dyn Clock) {
         let mut state = self.state.lock();
-        if let Some(since) = state.since.take() {
+        if let Some(since) = state.paused_at.take() {
             if let Some(session) = state.session {
-                session.go_on();
+                session.resume();
             }
-            self.mark.clear();
-            state.stood = clock.now().since(since);
+            self.marker.clear();
+            state.pause_duration = clock.now().since(since);
         }
     }
 
     /// Stores the resources of the point-in-time view. Fails if the freeze has already ended.
-    pub(super) fn retain(&self, instant: Instant) -> Result<(), Refusal> {
+    pub(super) fn store_view(&self, instant: HeldView) -> Result<(), Refusal> {
         let mut state = self.state.lock();
         if state.ended {
             return Err(Refusal::new(
@@ -159,16 +159,16 @@ impl Freeze {
             .field("hold_ms")
             .remedy("request a longer freeze; the VM has resumed"));
         }
-        state.instant = Some(instant);
+        state.view = Some(instant);
         Ok(())
     }
 
     /// Ends the freeze: resumes the VM, releases the view and cancels the timer.
     pub(super) fn end(&self, clock: &dyn Clock) {
-        self.go_on(clock);
+        self.resume_vm(clock);
         let mut state = self.state.lock();
         state.ended = true;
-        state.instant = None;
+        state.view = None;
         if let Some(timer) = state.timer.take() {
             timer.abort();
         }
@@ -180,7 +180,7 @@ impl Freeze {
     }
 
     /// Stores the handle of the task that ends the freeze at its deadline.
-    pub(super) fn timed_by(&self, timer: AbortHandle) {
+    pub(super) fn set_timer(&self, timer: AbortHandle) {
         let mut state = self.state.lock();
         if state.ended {
             timer.abort();
@@ -189,16 +189,17 @@ impl Freeze {
     }
 
     /// Returns true if all data read so far belongs to a single point in time.
-    fn held(&self, now: Time) -> bool {
+    fn is_consistent(&self, now: Time) -> bool {
         let state = self.state.lock();
-        let Some(instant) = state.instant.as_ref().filter(|_| !state.ended && now < self.until) else { return false };
-        let unchanged = instant.prints.iter().all(|(path, print)| Print::take(path) == Some(*print));
+        let Some(instant) = state.view.as_ref().filter(|_| !state.ended && now < self.deadline) else { return false };
+        let unchanged =
+            instant.fingerprints.iter().all(|(path, fingerprint)| Fingerprint::from_path(path) == Some(*fingerprint));
         match instant.method {
             FreezeMethod::Cloned => instant.clones.0.iter().all(|path| path.exists()),
-            FreezeMethod::Stopped => unchanged && state.session.is_some_and(|session| session.is_still()),
+            FreezeMethod::Stopped => unchanged && state.session.is_some_and(|session| session.is_paused()),
             FreezeMethod::Off => {
-                let shown = self.vm.shown();
-                unchanged && shown.run == instant.run && shown.state == VmState::Stopped
+                let report = self.vm.report();
+                unchanged && report.run == instant.run && report.state == VmState::Stopped
             }
         }
     }
@@ -210,10 +211,16 @@ pub(super) struct Freezes(Mutex<BTreeMap<FreezeId, Arc<Freeze>>>);
 
 impl Freezes {
     /// Registers a freeze of `vm`. Fails if the VM is already frozen or too many freezes are open.
-    pub(super) fn open(&self, id: FreezeId, vm: &Arc<Vm>, until: Time, mark: Mark) -> Result<Arc<Freeze>, Refusal> {
+    pub(super) fn open(
+        &self,
+        id: FreezeId,
+        vm: &Arc<Vm>,
+        until: Time,
+        mark: PauseMarker,
+    ) -> Result<Arc<Freeze>, Refusal> {
         let mut freezes = self.0.lock();
         if freezes.values().any(|freeze| freeze.is_open() && Arc::ptr_eq(&freeze.vm, vm)) {
-            return Err(frozen(vm));
+            return Err(frozen_error(vm));
         }
         while freezes.len() >= FREEZES_MAX {
             let Some(ended) = freezes.iter().find(|(_, freeze)| !freeze.is_open()).map(|(id, _)| *id) else {
@@ -226,13 +233,13 @@ impl Freezes {
             };
             freezes.remove(&ended);
         }
-        let freeze = Arc::new(Freeze { id, vm: vm.clone(), until, mark, state: Mutex::default() });
+        let freeze = Arc::new(Freeze { id, vm: vm.clone(), deadline: until, marker: mark, state: Mutex::default() });
         freezes.insert(id, freeze.clone());
         Ok(freeze)
     }
 
     /// Returns the open freeze of `vm`, if any.
-    pub(super) fn of(&self, vm: &Vm) -> Option<Arc<Freeze>> {
+    pub(super) fn for_vm(&self, vm: &Vm) -> Option<Arc<Freeze>> {
         let freezes = self.0.lock();
         freezes.values().find(|freeze| freeze.is_open() && std::ptr::eq(&*freeze.vm, vm)).cloned()
     }
@@ -242,10 +249,10 @@ impl Freezes {
         let Some(freeze) = self.0.lock().remove(&id) else {
             return Thawed { held: false, stood_still_micros: 0 };
         };
-        let held = freeze.held(clock.now());
+        let held = freeze.is_consistent(clock.now());
         freeze.end(clock);
-        let stood = freeze.state.lock().stood.as_micros();
-        Thawed { held, stood_still_micros: u64::try_from(stood).unwrap_or(u64::MAX) }
+        let paused_micros = freeze.state.lock().pause_duration.as_micros();
+        Thawed { held, stood_still_micros: u64::try_from(paused_micros).unwrap_or(u64::MAX) }
     }
 
     /// Ends and removes a freeze that could not be set up.
@@ -263,8 +270,8 @@ impl Freezes {
 }
 
 /// Returns the error for an operation that is impossible while the VM is frozen.
-pub(super) fn frozen(vm: &Vm) -> Refusal {
-    Refusal::new(Class::Failed, codes::VM_FROZEN, format!("VM {} is frozen", vm.shown().vm.name))
+pub(super) fn frozen_error(vm: &Vm) -> Refusal {
+    Refusal::new(Class::Failed, codes::VM_FROZEN, format!("VM {} is frozen", vm.report().vm.name))
         .field("vm")
         .remedy("wait and try again; the VM is thawed automatically")
 }

@@ -18,17 +18,17 @@ use crate::codes;
 use crate::processes::{Process, Processes};
 
 /// The environment variable that identifies a VM's processes, even after the session leader has exited.
-pub(super) const RUN_VARIABLE: &str = "LANDFALL_RUN";
+pub(super) const RUN_TOKEN_VARIABLE: &str = "LANDFALL_RUN";
 /// How long a VM may take to pause. A thread that is blocked on disk I/O stops only when the I/O completes.
-const STILL_WAIT: Duration = Duration::from_secs(5);
+const PAUSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a VM may take to exit after SIGTERM.
-pub(super) const END_GRACE: Duration = Duration::from_secs(10);
+pub(super) const TERM_GRACE_PERIOD: Duration = Duration::from_secs(10);
 /// How long a VM may take to exit after SIGKILL.
-const KILL_WAIT: Duration = Duration::from_secs(10);
+const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 /// The polling interval while threads are stopping, which takes tens of microseconds.
-const STILL_LOOK: Duration = Duration::from_micros(200);
+const PAUSE_POLL_INTERVAL: Duration = Duration::from_micros(200);
 /// The polling interval while processes are exiting.
-const END_LOOK: Duration = Duration::from_millis(10);
+const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A Unix session, identified by its leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -41,7 +41,7 @@ pub(super) struct Session {
 
 /// A VM's processes, with the child to reap if this service started them.
 #[derive(Debug)]
-pub(super) struct Group {
+pub(super) struct VmProcesses {
     /// The Unix session that contains the processes.
     pub session: Session,
     /// The session leader, if it is a child of this process.
@@ -51,7 +51,7 @@ pub(super) struct Group {
 impl Session {
     /// Returns the session's live processes.
     pub(super) fn members(&self, processes: &Processes) -> Vec<Process> {
-        if processes.get(self.pid).is_some_and(|first| first.start != self.start) {
+        if processes.get(self.pid).is_some_and(|leader| leader.start != self.start) {
             return Vec::new();
         }
         processes.iter().filter(|process| process.session == self.pid && process.alive).copied().collect()
@@ -59,7 +59,7 @@ impl Session {
 
     /// Signals every process group of the session.
     fn signal(&self, signal: Signal) -> std::io::Result<Vec<Process>> {
-        let members = self.members(&Processes::of_session(self.pid)?);
+        let members = self.members(&Processes::read_session(self.pid)?);
         let groups: BTreeSet<i32> = members.iter().map(|member| member.group).collect();
         for group in groups.into_iter().filter_map(Pid::from_raw) {
             // Ignore errors: a group that has exited needs no signal.
@@ -71,18 +71,18 @@ impl Session {
     /// Stops every thread and waits until none is in a system call, so that the VM issues no further writes.
     ///
     /// On timeout, resumes the VM and fails.
-    pub(super) fn stand_still(&self, clock: &dyn Clock, most: Duration) -> Result<(), Refusal> {
-        let began = clock.now();
-        let most = most.min(STILL_WAIT);
+    pub(super) fn pause(&self, clock: &dyn Clock, timeout: Duration) -> Result<(), Refusal> {
+        let started_at = clock.now();
+        let timeout = timeout.min(PAUSE_TIMEOUT);
         let mut known = BTreeSet::new();
         loop {
-            let members = self.signal(Signal::STOP).map_err(|error| self.not_still(&error.to_string()))?;
-            while !members.iter().all(|member| Process::is_still(member.pid)) {
-                if clock.now().since(began) > most {
-                    self.go_on();
-                    return Err(self.not_still(&format!("a thread did not stop within {} ms", most.as_millis())));
+            let members = self.signal(Signal::STOP).map_err(|error| self.pause_error(&error.to_string()))?;
+            while !members.iter().all(|member| Process::is_paused(member.pid)) {
+                if clock.now().since(started_at) > timeout {
+                    self.resume();
+                    return Err(self.pause_error(&format!("a thread did not stop within {} ms", timeout.as_millis())));
                 }
-                sleep(STILL_LOOK);
+                sleep(PAUSE_POLL_INTERVAL);
             }
             // Stopped processes cannot fork, so all are stopped once a full pass finds no new process.
             let pids: BTreeSet<i32> = members.iter().map(|member| member.pid).collect();
@@ -94,20 +94,20 @@ impl Session {
     }
 
     /// Returns true if the session has processes and all of them are stopped.
-    pub(super) fn is_still(&self) -> bool {
-        let Ok(processes) = Processes::of_session(self.pid) else { return false };
+    pub(super) fn is_paused(&self) -> bool {
+        let Ok(processes) = Processes::read_session(self.pid) else { return false };
         let members = self.members(&processes);
-        !members.is_empty() && members.iter().all(|member| Process::is_still(member.pid))
+        !members.is_empty() && members.iter().all(|member| Process::is_paused(member.pid))
     }
 
     /// Resumes the VM with SIGCONT. Has no effect on a running VM.
-    pub(super) fn go_on(&self) {
+    pub(super) fn resume(&self) {
         if let Err(error) = self.signal(Signal::CONT) {
             tracing::error!(session = self.pid, %error, "cannot resume a paused VM");
         }
     }
 
-    fn not_still(&self, why: &str) -> Refusal {
+    fn pause_error(&self, why: &str) -> Refusal {
         Refusal::new(
             Class::Failed,
             codes::NOT_FROZEN,
@@ -121,9 +121,9 @@ impl Session {
     }
 }
 
-impl Group {
+impl VmProcesses {
     /// Wraps the processes of a command that was just started.
-    pub(super) fn started(session: Session, child: Child) -> Self {
+    pub(super) fn from_child(session: Session, child: Child) -> Self {
         Self { session, child: Some(child) }
     }
 
@@ -131,16 +131,16 @@ impl Group {
     /// environment.
     pub(super) fn adopt(session: Option<Session>, token: &str, processes: &Processes) -> Option<Self> {
         if let Some(session) = session
-            && processes.get(session.pid).is_some_and(|first| first.start == session.start)
+            && processes.get(session.pid).is_some_and(|leader| leader.start == session.start)
             && !session.members(processes).is_empty()
         {
             return Some(Self { session, child: None });
         }
         let marked = processes
             .iter()
-            .find(|process| process.alive && Process::has_variable(process.pid, RUN_VARIABLE, token))?;
-        let first = processes.get(marked.session);
-        let start = first.map_or_else(|| session.map_or(0, |session| session.start), |first| first.start);
+            .find(|process| process.alive && Process::has_env_variable(process.pid, RUN_TOKEN_VARIABLE, token))?;
+        let leader = processes.get(marked.session);
+        let start = leader.map_or_else(|| session.map_or(0, |session| session.start), |leader| leader.start);
         Some(Self { session: Session { pid: marked.session, start }, child: None })
     }
 
@@ -148,8 +148,8 @@ impl Group {
     ///
     /// `processes` may predate the VM's start, so the result is confirmed with a fresh process table, while no other
     /// thread can start the VM. Otherwise a running VM could be mistaken for an external writer.
-    pub(super) fn has_ended(&mut self, processes: &Processes) -> bool {
-        !self.is_alive(processes) && Processes::of_session(self.session.pid).is_ok_and(|now| !self.is_alive(&now))
+    pub(super) fn has_exited(&mut self, processes: &Processes) -> bool {
+        !self.is_alive(processes) && Processes::read_session(self.session.pid).is_ok_and(|now| !self.is_alive(&now))
     }
 
     fn is_alive(&mut self, processes: &Processes) -> bool {
@@ -162,7 +162,7 @@ impl Group {
     }
 
     /// Sends SIGTERM, then SIGKILL after `grace`, and waits until all processes have exited.
-    pub(super) fn end(&mut self, clock: &dyn Clock, grace: Duration) -> Result<(), Refusal> {
+    pub(super) fn terminate(&mut self, clock: &dyn Clock, grace: Duration) -> Result<(), Refusal> {
         let failed = |why: String| {
             Refusal::new(
                 Class::Failed,
@@ -172,17 +172,17 @@ impl Group {
             .field("vm")
             .remedy("check for a process that is blocked on a hung disk, then try again")
         };
-        for (signal, wait) in [(Signal::TERM, grace), (Signal::KILL, KILL_WAIT)] {
-            let began = clock.now();
+        for (signal, wait) in [(Signal::TERM, grace), (Signal::KILL, KILL_TIMEOUT)] {
+            let started_at = clock.now();
             self.session.signal(signal).map_err(|error| failed(error.to_string()))?;
-            self.session.go_on();
+            self.session.resume();
             loop {
-                let processes = Processes::of_session(self.session.pid).map_err(|error| failed(error.to_string()))?;
+                let processes = Processes::read_session(self.session.pid).map_err(|error| failed(error.to_string()))?;
                 if !self.session.members(&processes).is_empty() {
-                    if clock.now().since(began) > wait {
+                    if clock.now().since(started_at) > wait {
                         break;
                     }
-                    sleep(END_LOOK);
+                    sleep(EXIT_POLL_INTERVAL);
                     continue;
                 }
                 if let Some(mut child) = self.child.take() {
@@ -204,10 +204,10 @@ mod tests {
         let now = Processes::read().unwrap();
         let own = now.get(i32::try_from(std::process::id()).unwrap()).unwrap().session;
         let start = now.get(own).map_or(0, |first| first.start);
-        let mut running = Group { session: Session { pid: own, start }, child: None };
-        assert!(!running.has_ended(&now));
-        assert!(!running.has_ended(&Processes::default()), "it is not in a table that is older than it");
-        let mut gone = Group { session: Session { pid: i32::MAX, start: 1 }, child: None };
-        assert!(gone.has_ended(&Processes::default()));
+        let mut running = VmProcesses { session: Session { pid: own, start }, child: None };
+        assert!(!running.has_exited(&now));
+        assert!(!running.has_exited(&Processes::default()), "it is not in a table that is older than it");
+        let mut gone = VmProcesses { session: Session { pid: i32::MAX, start: 1 }, child: None };
+        assert!(gone.has_exited(&Processes::default()));
     }
 }

@@ -15,31 +15,31 @@ use landfall_replica::evidence::{FileUse, User, Uses};
 use landfall_replica::image::durable::remove;
 
 use super::vm_file::{VM_FILE, VmFile};
-use super::{Inner, durable, unreadable};
+use super::{Inner, access_error, durable};
 use crate::codes;
 use crate::config::letters;
 use crate::service::{Registration, Terms, VmRole};
-use crate::site::{Bars, HALF_WRITTEN, Reservation, real, refuse_used};
-use crate::vm_path::owner::PRIVATE;
+use crate::site::{Bars, HALF_WRITTEN_MESSAGE, Reservation, canonical_path, check_images_unused};
+use crate::vm_path::owner::PRIVATE_FOLDER;
 
 /// The marker file of a VM that has failed back to its original directory. Contains the name of the retired `vm.toml`.
-const COMING_HOME: &str = ".coming-home";
+const FAILBACK_MARKER: &str = ".coming-home";
 
 /// The directory of reservations. Each file lists one VM's images that are being overwritten.
-const RESERVED: &str = "reserved";
+const RESERVATIONS_FOLDER: &str = "reserved";
 
-fn failed(path: &Path) -> impl Fn(std::io::Error) -> Refusal {
-    move |error| unreadable(&path.display().to_string(), &error)
+fn path_error(path: &Path) -> impl Fn(std::io::Error) -> Refusal {
+    move |error| access_error(&path.display().to_string(), &error)
 }
 
 impl Inner {
     /// Returns the path and content of the `vm.toml` that was retired when `vm` failed over from this host.
-    fn retired(&self, vm: VmId, terms: &Terms) -> Result<(PathBuf, String), Refusal> {
+    fn find_retired_file(&self, vm: VmId, terms: &Terms) -> Result<(PathBuf, String), Refusal> {
         let name = format!("{VM_FILE}.{}", terms.left_by.as_deref().unwrap_or_default());
-        let folders = fs::read_dir(&self.options.path).map_err(failed(&self.options.path))?;
+        let folders = fs::read_dir(&self.options.path).map_err(path_error(&self.options.path))?;
         let found = folders.flatten().map(|entry| entry.path()).find_map(|folder| {
-            let text = letters::decode(fs::read(folder.join(&name)).ok()?).ok()?;
-            let is_free = !folder.join(VM_FILE).exists() || folder.join(COMING_HOME).exists();
+            let text = letters::decode_utf8(fs::read(folder.join(&name)).ok()?).ok()?;
+            let is_free = !folder.join(VM_FILE).exists() || folder.join(FAILBACK_MARKER).exists();
             (is_free && VmFile::parse(&folder, &text).0.id == Some(vm)).then(|| (folder.join(&name), text))
         });
         found.ok_or_else(|| {
@@ -55,53 +55,56 @@ impl Inner {
     }
 
     pub(super) fn reserve_images(&self, vm: VmId, Reservation { images, terms }: &Reservation) -> Result<(), Refusal> {
-        self.home.check()?;
-        let folder = self.options.path.join(PRIVATE).join(RESERVED);
+        self.root.check_unchanged()?;
+        let folder = self.options.path.join(PRIVATE_FOLDER).join(RESERVATIONS_FOLDER);
         let file = folder.join(vm.to_string());
-        durable::create_folder(&folder).map_err(failed(&folder))?;
+        durable::create_folder(&folder).map_err(path_error(&folder))?;
         if images.is_empty() {
             remove(&file)?;
-            return durable::sync_folder(&folder).map_err(failed(&folder));
+            return durable::sync_folder(&folder).map_err(path_error(&folder));
         }
         if !terms.in_place {
-            self.retired(vm, terms)?;
+            self.find_retired_file(vm, terms)?;
         }
-        let paths: Vec<PathBuf> = images.iter().map(|image| real(&image.path)).collect();
-        let others: Vec<_> = self.vms().iter().map(|other| other.shown()).collect();
-        refuse_used(vm, images, others.iter().map(|other| &**other))?;
-        let listed = serde_json::to_vec(&paths).map_err(|error| failed(&file)(error.into()))?;
-        durable::replace(&file, &listed).map_err(failed(&file))
+        let paths: Vec<PathBuf> = images.iter().map(|image| canonical_path(&image.path)).collect();
+        let others: Vec<_> = self.vms().iter().map(|other| other.report()).collect();
+        check_images_unused(vm, images, others.iter().map(|other| &**other))?;
+        let listed = serde_json::to_vec(&paths).map_err(|error| path_error(&file)(error.into()))?;
+        durable::replace(&file, &listed).map_err(path_error(&file))
     }
 
-    pub(super) fn bars(&self) -> Bars {
-        let lists = fs::read_dir(self.options.path.join(PRIVATE).join(RESERVED)).into_iter().flatten().flatten();
+    pub(super) fn start_blocks(&self) -> Bars {
+        let lists = fs::read_dir(self.options.path.join(PRIVATE_FOLDER).join(RESERVATIONS_FOLDER))
+            .into_iter()
+            .flatten()
+            .flatten();
         let reserved = lists.filter_map(|list| list.file_name().to_str()?.parse().ok()).collect();
-        Bars { locked: self.ledger.locked(), reserved, opened: Vec::new() }
+        Bars { locked: self.ledger.locked_vms(), reserved, opened: Vec::new() }
     }
 
     /// Returns the files used by each current or retired `vm.toml`. Skips replicas, whose disk paths are directories.
     pub(super) fn file_uses(&self) -> Uses {
         let mut uses = Vec::new();
-        for folder in fs::read_dir(&self.options.path).map_err(failed(&self.options.path))?.flatten() {
+        for folder in fs::read_dir(&self.options.path).map_err(path_error(&self.options.path))?.flatten() {
             let folder = folder.path();
             let is_free = !folder.join(VM_FILE).exists();
             for entry in fs::read_dir(&folder).into_iter().flatten().flatten() {
                 let name = entry.file_name().to_string_lossy().into_owned();
-                let left_by = name.strip_prefix(VM_FILE).and_then(|rest| rest.strip_prefix('.'));
-                let is_set_aside = is_free && left_by.is_some_and(|id| id.parse::<PromotionId>().is_ok());
-                if name != VM_FILE && !is_set_aside {
+                let failover_id = name.strip_prefix(VM_FILE).and_then(|rest| rest.strip_prefix('.'));
+                let is_retired = is_free && failover_id.is_some_and(|id| id.parse::<PromotionId>().is_ok());
+                if name != VM_FILE && !is_retired {
                     continue;
                 }
                 let bytes = match fs::read(entry.path()) {
                     Err(error) if error.kind() == std::io::ErrorKind::NotFound => continue,
-                    bytes => bytes.map_err(failed(&entry.path()))?,
+                    bytes => bytes.map_err(path_error(&entry.path()))?,
                 };
-                let file = VmFile::parse(&folder, &letters::decode(bytes).unwrap_or_default()).0;
+                let file = VmFile::parse(&folder, &letters::decode_utf8(bytes).unwrap_or_default()).0;
                 let id = file.id.unwrap_or(VmId(uuid::Uuid::nil()));
                 let name = file.name.map_or_else(|| folder.display().to_string(), |name| name.to_string());
-                let by = if is_set_aside { User::SetAside(id, name) } else { User::Vm(id, name) };
+                let user = if is_retired { User::SetAside(id, name) } else { User::Vm(id, name) };
                 for disk in file.disks.iter().filter(|_| file.role != VmRole::Replica) {
-                    uses.extend(FileUse::of_image(&disk.path, &by)?);
+                    uses.extend(FileUse::of_image(&disk.path, &user)?);
                 }
             }
         }
@@ -109,24 +112,29 @@ impl Inner {
     }
 
     /// Fails if the VM uses a reserved image, which may be partly written.
-    pub(super) fn refuse_reserved(&self, file: &VmFile) -> Result<(), Refusal> {
-        let lists = fs::read_dir(self.options.path.join(PRIVATE).join(RESERVED)).into_iter().flatten().flatten();
+    pub(super) fn check_not_reserved(&self, file: &VmFile) -> Result<(), Refusal> {
+        let lists = fs::read_dir(self.options.path.join(PRIVATE_FOLDER).join(RESERVATIONS_FOLDER))
+            .into_iter()
+            .flatten()
+            .flatten();
         let lists = lists.filter_map(|list| serde_json::from_slice::<Vec<PathBuf>>(&fs::read(list.path()).ok()?).ok());
-        let Some(path) = lists.flatten().find(|path| file.disks.iter().any(|disk| real(&disk.path) == *path)) else {
+        let Some(path) = lists.flatten().find(|path| file.disks.iter().any(|disk| canonical_path(&disk.path) == *path))
+        else {
             return Ok(());
         };
-        let message = format!("{HALF_WRITTEN}: {}", quoted(&path.to_string_lossy()));
+        let message = format!("{HALF_WRITTEN_MESSAGE}: {}", quoted(&path.to_string_lossy()));
         Err(Refusal::new(Class::Refused, codes::IMAGE_RESERVED, message)
             .remedy("run `landfall doctor` to see how to recover"))
     }
 
     /// Registers a VM that is failing back, in its original directory.
-    pub(super) fn register_at_home(&self, registration: &Registration, terms: &Terms) -> Result<(), Refusal> {
-        self.home.check()?;
+    pub(super) fn register_failback(&self, registration: &Registration, terms: &Terms) -> Result<(), Refusal> {
+        self.root.check_unchanged()?;
         let id = registration.vm.id;
-        let (retired, text) = self.retired(id, terms)?;
+        let (retired, text) = self.find_retired_file(id, terms)?;
         let (folder, name) = (retired.parent().unwrap_or(&retired), retired.file_name().unwrap_or_default());
-        let mut table: toml::Table = text.parse().map_err(|error| failed(&retired)(std::io::Error::other(error)))?;
+        let mut table: toml::Table =
+            text.parse().map_err(|error| path_error(&retired)(std::io::Error::other(error)))?;
         table.insert("role".to_owned(), "failed_over".into());
         table.insert("primary".to_owned(), registration.primary.as_str().into());
         table.insert("epoch".to_owned(), registration.epoch.number().cast_signed().into());
@@ -139,27 +147,31 @@ impl Inner {
             remove(&replica.join(VM_FILE))?;
             _ = fs::remove_dir(&replica);
         }
-        durable::replace(&folder.join(COMING_HOME), name.as_encoded_bytes()).map_err(failed(folder))?;
-        durable::replace(&folder.join(VM_FILE), table.to_string().as_bytes()).map_err(failed(folder))
+        durable::replace(&folder.join(FAILBACK_MARKER), name.as_encoded_bytes()).map_err(path_error(folder))?;
+        durable::replace(&folder.join(VM_FILE), table.to_string().as_bytes()).map_err(path_error(folder))
     }
 }
 
 /// Restores the original `vm.toml` in `folder` after a failback. Returns false if the VM has not failed back.
-pub(super) fn restore(folder: &Path) -> Result<bool, Refusal> {
-    let Ok(name) = fs::read_to_string(folder.join(COMING_HOME)) else { return Ok(false) };
+pub(super) fn restore_vm_file(folder: &Path) -> Result<bool, Refusal> {
+    let Ok(name) = fs::read_to_string(folder.join(FAILBACK_MARKER)) else { return Ok(false) };
     if folder.join(&name).exists() {
-        fs::rename(folder.join(&name), folder.join(VM_FILE)).map_err(failed(folder))?;
+        fs::rename(folder.join(&name), folder.join(VM_FILE)).map_err(path_error(folder))?;
     }
-    durable::sync_folder(folder).and_then(|()| fs::remove_file(folder.join(COMING_HOME))).map_err(failed(folder))?;
+    durable::sync_folder(folder)
+        .and_then(|()| fs::remove_file(folder.join(FAILBACK_MARKER)))
+        .map_err(path_error(folder))?;
     Ok(true)
 }
 
 /// Removes the `vm.toml` that a failback wrote into `folder`, if any, because the VM is a replica again.
-pub(super) fn withdraw(folder: &Path) -> Result<(), Refusal> {
-    let Ok(name) = fs::read_to_string(folder.join(COMING_HOME)) else { return Ok(()) };
+pub(super) fn undo_registration(folder: &Path) -> Result<(), Refusal> {
+    let Ok(name) = fs::read_to_string(folder.join(FAILBACK_MARKER)) else { return Ok(()) };
     // If the retired file is gone, `vm.toml` is the restored original and must be kept.
     if folder.join(name).exists() {
         remove(&folder.join(VM_FILE))?;
     }
-    durable::sync_folder(folder).and_then(|()| fs::remove_file(folder.join(COMING_HOME))).map_err(failed(folder))
+    durable::sync_folder(folder)
+        .and_then(|()| fs::remove_file(folder.join(FAILBACK_MARKER)))
+        .map_err(path_error(folder))
 }

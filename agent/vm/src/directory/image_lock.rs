@@ -17,18 +17,18 @@ use rustix::fs::{FlockOperation, FsWord, flock, fstatfs};
 use serde::{Deserialize, Serialize};
 
 use super::foreign;
-use crate::qemu_locks::{READS, REFUSED, RESIZES, USED, WRITES, is_locked, set};
+use crate::qemu_locks::{DENIED_BASE, PERM_READ, PERM_RESIZE, PERM_WRITE, USED_BASE, is_byte_locked, lock_byte};
 
 /// The byte that Landfall locks on network file systems, beyond all of QEMU's lock bytes.
-const OURS: i64 = 300;
+const LANDFALL_LOCK_BYTE: i64 = 300;
 
 /// The statfs(2) magic numbers of NFS, SMB 1 and SMB 2.
-const NETWORK: [FsWord; 3] = [0x6969, 0xff53_4d42, 0xfe53_4d42];
+const NETWORK_FS_TYPES: [FsWord; 3] = [0x6969, 0xff53_4d42, 0xfe53_4d42];
 
 /// The kind of access for which an image is locked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(super) enum Purpose {
+pub(super) enum LockPurpose {
     /// The VM's command writes the image.
     Write,
     /// The image is read-only, and any number of VMs may share it.
@@ -38,47 +38,47 @@ pub(super) enum Purpose {
 }
 
 /// Opens and locks an image. Fails if another process holds a conflicting lock.
-pub(super) fn lock(image: &Path, purpose: Purpose) -> Result<File, Refusal> {
-    let file = File::options().read(true).write(purpose == Purpose::Write).open(image);
-    let file = file.map_err(|error| foreign::unusable(image, &error.to_string()))?;
-    let unlockable = |error: &dyn std::fmt::Display| foreign::unusable(image, &format!("cannot be locked: {error}"));
-    let ours = match fstatfs(&file) {
-        Ok(found) if NETWORK.contains(&(found.f_type)) => {
+pub(super) fn lock_image(image: &Path, purpose: LockPurpose) -> Result<File, Refusal> {
+    let file = File::options().read(true).write(purpose == LockPurpose::Write).open(image);
+    let file = file.map_err(|error| foreign::image_error(image, &error.to_string()))?;
+    let lock_error = |error: &dyn std::fmt::Display| foreign::image_error(image, &format!("cannot be locked: {error}"));
+    let own_lock = match fstatfs(&file) {
+        Ok(stats) if NETWORK_FS_TYPES.contains(&(stats.f_type)) => {
             // A write lock needs a file that is open for writing.
-            let kind = if purpose == Purpose::Write { libc::F_WRLCK } else { libc::F_RDLCK };
-            set(&file, kind, OURS)
+            let kind = if purpose == LockPurpose::Write { libc::F_WRLCK } else { libc::F_RDLCK };
+            lock_byte(&file, kind, LANDFALL_LOCK_BYTE)
         }
         _ => {
-            let shared = purpose == Purpose::Share;
+            let shared = purpose == LockPurpose::Share;
             let kind =
                 if shared { FlockOperation::NonBlockingLockShared } else { FlockOperation::NonBlockingLockExclusive };
             flock(&file, kind).map_err(|error| Errno::from_raw(error.raw_os_error()))
         }
     };
-    match ours {
+    match own_lock {
         Ok(()) => {}
-        Err(Errno::EAGAIN | Errno::EACCES) => return Err(foreign::locked(image, "another process")),
-        Err(error) => return Err(unlockable(&error)),
+        Err(Errno::EAGAIN | Errno::EACCES) => return Err(foreign::locked_error(image, "another process")),
+        Err(error) => return Err(lock_error(&error)),
     }
-    let in_the_way = among_qemus(&file, purpose).map_err(|error| unlockable(&error))?;
-    if in_the_way { Err(foreign::locked(image, "another QEMU program")) } else { Ok(file) }
+    let has_conflict = take_qemu_locks(&file, purpose).map_err(|error| lock_error(&error))?;
+    if has_conflict { Err(foreign::locked_error(image, "another QEMU program")) } else { Ok(file) }
 }
 
 /// Takes the QEMU locks that `purpose` requires. Returns true if a QEMU program holds a conflicting lock.
-fn among_qemus(file: &File, purpose: Purpose) -> Result<bool, Errno> {
-    if purpose == Purpose::Read {
-        for byte in [USED + READS, REFUSED + WRITES, REFUSED + RESIZES] {
-            set(file, libc::F_RDLCK, byte)?;
+fn take_qemu_locks(file: &File, purpose: LockPurpose) -> Result<bool, Errno> {
+    if purpose == LockPurpose::Read {
+        for byte in [USED_BASE + PERM_READ, DENIED_BASE + PERM_WRITE, DENIED_BASE + PERM_RESIZE] {
+            lock_byte(file, libc::F_RDLCK, byte)?;
         }
     }
     // QEMU would also detect a reader that forbids writes, but its error message is less helpful.
-    let others: &[i64] = match purpose {
-        Purpose::Write => &[USED + WRITES, REFUSED + WRITES],
-        Purpose::Share => &[USED + WRITES],
-        Purpose::Read => &[USED + WRITES, USED + RESIZES, REFUSED + READS],
+    let conflicting_bytes: &[i64] = match purpose {
+        LockPurpose::Write => &[USED_BASE + PERM_WRITE, DENIED_BASE + PERM_WRITE],
+        LockPurpose::Share => &[USED_BASE + PERM_WRITE],
+        LockPurpose::Read => &[USED_BASE + PERM_WRITE, USED_BASE + PERM_RESIZE, DENIED_BASE + PERM_READ],
     };
-    for byte in others {
-        if is_locked(file, *byte)? {
+    for byte in conflicting_bytes {
+        if is_byte_locked(file, *byte)? {
             return Ok(true);
         }
     }
@@ -139,16 +139,16 @@ mod tests {
             let folder = tempfile::tempdir().unwrap();
             let image = image(folder.path());
             let writer = Qemu::open(qemu_img, &image, &[]);
-            for purpose in [Purpose::Write, Purpose::Share, Purpose::Read] {
-                let refusal = lock(&image, purpose).unwrap_err();
+            for purpose in [LockPurpose::Write, LockPurpose::Share, LockPurpose::Read] {
+                let refusal = lock_image(&image, purpose).unwrap_err();
                 assert!(refusal.code == "image_locked" && refusal.message.contains("QEMU"), "{purpose:?}: {refusal}");
             }
             drop(writer);
-            let reader = lock(&image, Purpose::Read).unwrap();
+            let reader = lock_image(&image, LockPurpose::Read).unwrap();
             assert!(!can_write(qemu_img, &image), "QEMU writes an image that is being read");
             drop(reader);
             // What the VM's command is given to write, a QEMU can write.
-            let _ours = lock(&image, Purpose::Write).unwrap();
+            let _ours = lock_image(&image, LockPurpose::Write).unwrap();
             assert!(can_write(qemu_img, &image));
         });
     }
@@ -157,11 +157,11 @@ mod tests {
     fn what_is_only_read_is_shared() {
         let folder = tempfile::tempdir().unwrap();
         let image = image(folder.path());
-        let held = [lock(&image, Purpose::Share).unwrap(), lock(&image, Purpose::Share).unwrap()];
-        assert_eq!(lock(&image, Purpose::Write).unwrap_err().code, "image_locked");
+        let held = [lock_image(&image, LockPurpose::Share).unwrap(), lock_image(&image, LockPurpose::Share).unwrap()];
+        assert_eq!(lock_image(&image, LockPurpose::Write).unwrap_err().code, "image_locked");
         drop(held);
-        let _writer = lock(&image, Purpose::Write).unwrap();
-        assert_eq!(lock(&image, Purpose::Share).unwrap_err().code, "image_locked");
+        let _writer = lock_image(&image, LockPurpose::Write).unwrap();
+        assert_eq!(lock_image(&image, LockPurpose::Share).unwrap_err().code, "image_locked");
     }
 
     #[test]
@@ -171,8 +171,8 @@ mod tests {
             let image = image(folder.path());
             let open = || File::options().read(true).write(true).open(&image).unwrap();
             let (ours, other) = (open(), open());
-            set(&ours, libc::F_WRLCK, OURS).unwrap();
-            assert_eq!(set(&other, libc::F_WRLCK, OURS), Err(Errno::EAGAIN));
+            lock_byte(&ours, libc::F_WRLCK, LANDFALL_LOCK_BYTE).unwrap();
+            assert_eq!(lock_byte(&other, libc::F_WRLCK, LANDFALL_LOCK_BYTE), Err(Errno::EAGAIN));
             assert!(can_write(qemu_img, &image));
         });
     }

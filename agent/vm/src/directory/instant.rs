@@ -17,12 +17,12 @@ use landfall_replica::image::qemu::is_device;
 use rustix::io::Errno;
 
 use super::Inner;
-use super::disk_image::{self, Print};
-use super::freeze::{Clones, Freeze, Instant};
-use super::image_lock::{Purpose, lock};
-use super::vm_core::Core;
+use super::disk_image::{self, Fingerprint};
+use super::freeze::{Clones, Freeze, HeldView};
+use super::image_lock::{LockPurpose, lock_image};
+use super::vm_core::VmCore;
 use crate::codes;
-use crate::foreign::{self, FileId, unusable};
+use crate::foreign::{self, FileId, image_error};
 use crate::processes::Processes;
 use crate::service::{FreezeMethod, Frozen, Image, VmRole};
 
@@ -31,9 +31,9 @@ use crate::service::{FreezeMethod, Frozen, Image, VmRole};
 const CLONE_PREFIX: &str = ".landfall-freeze-";
 
 /// Creates the point-in-time view for `freeze`. On error, the caller must drop the freeze, which resumes the VM.
-pub(super) fn take(inner: &Inner, freeze: &Freeze) -> Result<Frozen, Refusal> {
+pub(super) fn create_view(inner: &Inner, freeze: &Freeze) -> Result<Frozen, Refusal> {
     let mut core = freeze.vm.core.lock();
-    let processes = freeze.vm.refresh(inner, &mut core)?;
+    let processes = freeze.vm.refresh_processes(inner, &mut core)?;
     if core.file.role == VmRole::Replica {
         return Err(Refusal::new(
             Class::Refused,
@@ -43,62 +43,62 @@ pub(super) fn take(inner: &Inner, freeze: &Freeze) -> Result<Frozen, Refusal> {
         .field("vm")
         .remedy("run `landfall point export` to read one of its recovery points instead"));
     }
-    if let Some(fault) = core.fault() {
+    if let Some(fault) = core.definition_error() {
         return Err(fault);
     }
-    let (images, prints) = inspect(inner, &core)?;
+    let (images, fingerprints) = inspect_images(inner, &core)?;
     // Pin the formats of replicated images, even if the VM is not started by this service.
-    inner.ledger.disks.used(core.id)?;
-    refuse_strangers(&core, &prints, &processes)?;
-    let taken = match core.group.as_ref().map(|group| group.session) {
-        None => off(inner, freeze, &mut core, &images),
+    inner.ledger.disks.pin_formats(core.id)?;
+    check_no_external_users(&core, &fingerprints, &processes)?;
+    let view = match core.processes.as_ref().map(|group| group.session) {
+        None => view_stopped_vm(inner, freeze, &mut core, &images),
         Some(session) => {
             let files = open_synced(&images)?;
             let no_reflink = core.no_reflink || images.iter().any(|image| is_device(&image.path));
             let clones = if no_reflink { None } else { Some(prepare_clones(&core, freeze, &images)?) };
-            if session.is_still() {
-                freeze.found_still(session);
+            if session.is_paused() {
+                freeze.record_already_paused(session);
             } else {
-                freeze.stop(session, &*inner.options.clock)?;
+                freeze.pause_vm(session, &*inner.options.clock)?;
             }
-            running(inner, &mut core, freeze, &files, clones)
+            view_paused_vm(inner, &mut core, freeze, &files, clones)
         }
     };
-    let (images, instant) = taken?;
+    let (images, instant) = view?;
     let consistency = match instant.method {
         FreezeMethod::Off => Consistency::Off,
         FreezeMethod::Cloned | FreezeMethod::Stopped => Consistency::Crash,
     };
     let frozen = Frozen { freeze: freeze.id, method: instant.method, consistency, images, run: instant.run };
-    freeze.retain(instant)?;
+    freeze.store_view(instant)?;
     Ok(frozen)
 }
 
-type Prints = Vec<(PathBuf, Print)>;
+type Fingerprints = Vec<(PathBuf, Fingerprint)>;
 
-fn inspect(inner: &Inner, core: &Core) -> Result<(Vec<Image>, Prints), Refusal> {
+fn inspect_images(inner: &Inner, core: &VmCore) -> Result<(Vec<Image>, Fingerprints), Refusal> {
     let mut images = Vec::new();
-    let mut prints = Vec::new();
+    let mut fingerprints = Vec::new();
     for disk in &core.file.disks {
-        let (image, print) = disk_image::look(&inner.ledger, core.id, disk)?;
-        prints.push((disk.path.clone(), print));
+        let (image, fingerprint) = disk_image::inspect(&inner.ledger, core.id, disk)?;
+        fingerprints.push((disk.path.clone(), fingerprint));
         images.push(image);
     }
-    Ok((images, prints))
+    Ok((images, fingerprints))
 }
 
 /// Fails if a process other than the VM has locked an image or has it open for writing.
-fn refuse_strangers(core: &Core, prints: &Prints, processes: &Processes) -> Result<(), Refusal> {
-    let own = core.group.as_ref().map(|group| group.session.pid);
-    let files: BTreeSet<FileId> = prints.iter().map(|(_, print)| print.file).collect();
-    let writers = foreign::writers(&files);
-    let lockers = foreign::lockers(processes);
-    for ((path, print), disk) in prints.iter().zip(&core.file.disks) {
-        if let Some(holder) = foreign::stranger(&writers, print.file, own) {
-            return Err(foreign::written(path, &holder.name));
+fn check_no_external_users(core: &VmCore, fingerprints: &Fingerprints, processes: &Processes) -> Result<(), Refusal> {
+    let vm_session = core.processes.as_ref().map(|group| group.session.pid);
+    let files: BTreeSet<FileId> = fingerprints.iter().map(|(_, fingerprint)| fingerprint.file).collect();
+    let writers = foreign::find_writers(&files);
+    let lockers = foreign::find_lockers(processes);
+    for ((path, fingerprint), disk) in fingerprints.iter().zip(&core.file.disks) {
+        if let Some(holder) = foreign::first_external(&writers, fingerprint.file, vm_session) {
+            return Err(foreign::writer_error(path, &holder.name));
         }
-        if let Some(holder) = foreign::locker(&lockers, print.file, own, disk.readonly) {
-            return Err(foreign::locked(path, &holder.name));
+        if let Some(holder) = foreign::conflicting_locker(&lockers, fingerprint.file, vm_session, disk.readonly) {
+            return Err(foreign::locked_error(path, &holder.name));
         }
     }
     Ok(())
@@ -108,90 +108,99 @@ fn open_synced(images: &[Image]) -> Result<Vec<File>, Refusal> {
     images
         .iter()
         .map(|image| {
-            let file = File::open(&image.path).map_err(|error| unusable(&image.path, &error.to_string()))?;
-            sync(&image.path, &file)?;
+            let file = File::open(&image.path).map_err(|error| image_error(&image.path, &error.to_string()))?;
+            sync_image(&image.path, &file)?;
             Ok(file)
         })
         .collect()
 }
 
-fn sync(path: &Path, file: &File) -> Result<(), Refusal> {
-    rustix::fs::fdatasync(file).map_err(|error| unusable(path, &format!("cannot be synced: {error}")))
+fn sync_image(path: &Path, file: &File) -> Result<(), Refusal> {
+    rustix::fs::fdatasync(file).map_err(|error| image_error(path, &format!("cannot be synced: {error}")))
 }
 
-fn off(inner: &Inner, freeze: &Freeze, core: &mut Core, images: &[Image]) -> Result<(Vec<Image>, Instant), Refusal> {
+fn view_stopped_vm(
+    inner: &Inner,
+    freeze: &Freeze,
+    core: &mut VmCore,
+    images: &[Image],
+) -> Result<(Vec<Image>, HeldView), Refusal> {
     let mut locks = Vec::new();
     for (image, disk) in images.iter().zip(&core.file.disks) {
-        let purpose = if disk.readonly { Purpose::Share } else { Purpose::Read };
-        let lock = lock(&image.path, purpose)?;
-        sync(&image.path, &lock)?;
+        let purpose = if disk.readonly { LockPurpose::Share } else { LockPurpose::Read };
+        let lock = lock_image(&image.path, purpose)?;
+        sync_image(&image.path, &lock)?;
         locks.push(lock);
     }
     // Inspect again after locking: earlier writes are part of the view, and later writes are detected at the thaw.
-    let (images, prints) = inspect(inner, core)?;
-    if core.take_in(inner, images.clone(), prints.iter().map(|(_, print)| Some(*print)).collect()) {
-        freeze.vm.show(core.report(freeze.vm.shown().fault.clone(), false));
+    let (images, fingerprints) = inspect_images(inner, core)?;
+    if core.update_images(
+        inner,
+        images.clone(),
+        fingerprints.iter().map(|(_, fingerprint)| Some(*fingerprint)).collect(),
+    ) {
+        freeze.vm.publish_report(core.build_report(freeze.vm.report().fault.clone(), false));
     }
     let instant =
-        Instant { method: FreezeMethod::Off, run: core.run, prints, clones: Clones::default(), _locks: locks };
+        HeldView { method: FreezeMethod::Off, run: core.run, fingerprints, clones: Clones::default(), _locks: locks };
     Ok((images, instant))
 }
 
 /// Creates the view of a paused VM. Reflinks the images and resumes the VM if possible; otherwise the VM stays paused.
-fn running(
+fn view_paused_vm(
     inner: &Inner,
-    core: &mut Core,
+    core: &mut VmCore,
     freeze: &Freeze,
     files: &[File],
     clones: Option<(Clones, Vec<File>)>,
-) -> Result<(Vec<Image>, Instant), Refusal> {
-    let (mut images, prints) = inspect(inner, core)?;
+) -> Result<(Vec<Image>, HeldView), Refusal> {
+    let (mut images, fingerprints) = inspect_images(inner, core)?;
     if let Some((clones, targets)) = clones {
         let copied =
             files.iter().zip(&targets).try_for_each(|(file, target)| inner.options.reflink.reflink(file, target));
         match copied {
             Ok(()) => {
-                freeze.go_on(&*inner.options.clock);
+                freeze.resume_vm(&*inner.options.clock);
                 for ((image, path), target) in images.iter_mut().zip(&clones.0).zip(&targets) {
                     image.path.clone_from(path);
-                    sync(path, target)?;
+                    sync_image(path, target)?;
                 }
                 let instant =
-                    Instant { method: FreezeMethod::Cloned, run: core.run, prints, clones, _locks: Vec::new() };
+                    HeldView { method: FreezeMethod::Cloned, run: core.run, fingerprints, clones, _locks: Vec::new() };
                 return Ok((images, instant));
             }
-            Err(error) => core.no_reflink = cannot_ever(&error),
+            Err(error) => core.no_reflink = is_reflink_unsupported(&error),
         }
     }
     for (image, file) in images.iter().zip(files) {
-        sync(&image.path, file)?;
+        sync_image(&image.path, file)?;
     }
     let method = FreezeMethod::Stopped;
-    Ok((images, Instant { method, run: core.run, prints, clones: Clones::default(), _locks: Vec::new() }))
+    Ok((images, HeldView { method, run: core.run, fingerprints, clones: Clones::default(), _locks: Vec::new() }))
 }
 
 /// Returns true if `error` means that the file system, or this pair of files, does not support reflinks.
-fn cannot_ever(error: &std::io::Error) -> bool {
+fn is_reflink_unsupported(error: &std::io::Error) -> bool {
     let codes = [Errno::OPNOTSUPP, Errno::XDEV, Errno::INVAL, Errno::NOTTY, Errno::NOSYS];
     codes.iter().any(|code| error.raw_os_error() == Some(code.raw_os_error()))
 }
 
 /// Creates empty reflink targets next to the images, before the VM is paused.
-fn prepare_clones(core: &Core, freeze: &Freeze, images: &[Image]) -> Result<(Clones, Vec<File>), Refusal> {
+fn prepare_clones(core: &VmCore, freeze: &Freeze, images: &[Image]) -> Result<(Clones, Vec<File>), Refusal> {
     let mut clones = Clones::default();
     let mut files = Vec::new();
     for image in images {
         let name = format!("{CLONE_PREFIX}{}-{}-{}", core.id, freeze.id.0, image.target);
         let path = image.path.with_file_name(name);
         let file = OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).open(&path);
-        files.push(file.map_err(|error| unusable(&path, &error.to_string()))?);
+        files.push(file.map_err(|error| image_error(&path, &error.to_string()))?);
         clones.0.push(path);
     }
     Ok((clones, files))
 }
 
 /// Deletes the reflink copies that a previous service process left next to the VM's images.
-pub(super) fn remove_leftovers(vm: VmId, images: impl Iterator<Item = PathBuf>) {
+pub(super) fn remove_stale_clones(vm: VmId, images: impl Iterator<Item = PathBuf>) {
     let folders: BTreeSet<PathBuf> = images.filter_map(|image| image.parent().map(Path::to_owned)).collect();
     let prefix = format!("{CLONE_PREFIX}{vm}-");
     for entry in folders.iter().filter_map(|folder| fs::read_dir(folder).ok()).flatten().flatten() {

@@ -21,8 +21,8 @@ use rustix::io::{FdFlags, fcntl_dupfd_cloexec, fcntl_setfd};
 use serde::{Deserialize, Serialize};
 
 use super::foreign;
-use super::group::{Group, RUN_VARIABLE, Session};
-use super::image_lock::{Purpose, lock};
+use super::group::{RUN_TOKEN_VARIABLE, Session, VmProcesses};
+use super::image_lock::{LockPurpose, lock_image};
 use super::program;
 use crate::codes;
 use crate::processes::Process;
@@ -30,11 +30,11 @@ use crate::processes::Process;
 /// The environment variable that passes the job to the launcher, as JSON.
 const JOB_VARIABLE: &str = "LANDFALL_LAUNCH";
 /// How long the launcher may take to exec the command.
-const LAUNCH_WAIT: Duration = Duration::from_secs(10);
+const LAUNCH_TIMEOUT: Duration = Duration::from_secs(10);
 /// The maximum number of bytes read from the launcher's standard error.
-const COMPLAINT_MAX: u64 = 64 << 10;
+const STDERR_BYTES_MAX: u64 = 64 << 10;
 /// The files in a VM's directory that receive its standard output and standard error.
-pub(super) const LOGS: [&str; 2] = ["stdout.log", "stderr.log"];
+pub(super) const LOG_FILES: [&str; 2] = ["stdout.log", "stderr.log"];
 
 /// The command that runs the launcher, which must call [`launch`].
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -60,14 +60,14 @@ pub(super) struct Job {
     /// The program and its arguments.
     pub command: Vec<String>,
     /// The images to lock, each with its kind of access.
-    pub images: Vec<(PathBuf, Purpose)>,
+    pub images: Vec<(PathBuf, LockPurpose)>,
     /// Additional environment variables for the command.
     pub environment: Vec<(String, String)>,
 }
 
 impl Launcher {
     /// Starts `job` with `token` in its environment. On error, no process is left running.
-    pub(super) fn start(&self, job: &Job, token: &str) -> Result<Group, Refusal> {
+    pub(super) fn start(&self, job: &Job, token: &str) -> Result<VmProcesses, Refusal> {
         let failed = |why: String| {
             Refusal::new(
                 Class::Failed,
@@ -81,13 +81,13 @@ impl Launcher {
         let mut child = Command::new(&self.program)
             .args(&self.arguments)
             .env(JOB_VARIABLE, text)
-            .env(RUN_VARIABLE, token)
+            .env(RUN_TOKEN_VARIABLE, token)
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .stderr(Stdio::piped())
             .spawn()
             .map_err(|error| failed(format!("cannot start the launcher: {error}")))?;
-        match complaint(&mut child) {
+        match read_launch_error(&mut child) {
             Ok(None) => {}
             Ok(Some(refusal)) => {
                 _ = child.wait();
@@ -101,27 +101,27 @@ impl Launcher {
         }
         let pid = child.id() as i32;
         match Process::read(pid) {
-            Some(process) => Ok(Group::started(Session { pid, start: process.start }, child)),
+            Some(process) => Ok(VmProcesses::from_child(Session { pid, start: process.start }, child)),
             None => Err(failed("the command exited immediately".to_owned())),
         }
     }
 }
 
 /// Waits for the launcher to exec the command, and returns the launcher's error if it reports one.
-fn complaint(child: &mut Child) -> Result<Option<Refusal>, String> {
+fn read_launch_error(child: &mut Child) -> Result<Option<Refusal>, String> {
     let Some(pipe) = child.stderr.take() else { return Err("the launcher has no standard error".to_owned()) };
     let (sender, receiver) = mpsc::sync_channel(1);
     let reader = std::thread::Builder::new().name("launch".to_owned()).spawn(move || {
         let mut text = String::new();
-        let result = pipe.take(COMPLAINT_MAX).read_to_string(&mut text);
+        let result = pipe.take(STDERR_BYTES_MAX).read_to_string(&mut text);
         _ = sender.send(result.map(|_| text));
     });
     reader.map_err(|error| error.to_string())?;
-    match receiver.recv_timeout(LAUNCH_WAIT) {
+    match receiver.recv_timeout(LAUNCH_TIMEOUT) {
         Ok(Ok(text)) if text.is_empty() => Ok(None),
         Ok(Ok(text)) => Ok(Some(serde_json::from_str(&text).map_err(|_| text.trim().to_owned())?)),
         Ok(Err(error)) => Err(error.to_string()),
-        Err(_) => Err(format!("the launcher did not finish within {} s", LAUNCH_WAIT.as_secs())),
+        Err(_) => Err(format!("the launcher did not finish within {} s", LAUNCH_TIMEOUT.as_secs())),
     }
 }
 
@@ -129,7 +129,7 @@ fn complaint(child: &mut Child) -> Result<Option<Refusal>, String> {
 pub fn launch() -> ExitCode {
     let report = fcntl_dupfd_cloexec(std::io::stderr(), 0);
     let refusal = match std::env::var(JOB_VARIABLE).ok().and_then(|text| serde_json::from_str::<Job>(&text).ok()) {
-        Some(job) => become_command(&job),
+        Some(job) => exec_command(&job),
         None => Refusal::new(Class::Usage, codes::NOT_BY_HAND, "this command is for internal use by the VM service")
             .remedy("use `landfall vm-service`"),
     };
@@ -140,7 +140,7 @@ pub fn launch() -> ExitCode {
     ExitCode::FAILURE
 }
 
-fn become_command(job: &Job) -> Refusal {
+fn exec_command(job: &Job) -> Refusal {
     let failed = |what: &str, error: &dyn std::fmt::Display| {
         let message =
             format!("cannot run {} in {}: {what}: {error}", quoted(&job.command.join(" ")), job.folder.display());
@@ -152,25 +152,25 @@ fn become_command(job: &Job) -> Refusal {
         return failed("a new session cannot be created", &error);
     }
     let locks: Result<Vec<OwnedFd>, Refusal> =
-        job.images.iter().map(|(image, purpose)| lock_for_heirs(image, *purpose)).collect();
+        job.images.iter().map(|(image, purpose)| lock_inheritable(image, *purpose)).collect();
     let _locks = match locks {
         Ok(locks) => locks,
         Err(refusal) => return refusal,
     };
     let mut logs = Vec::new();
-    for name in LOGS {
+    for name in LOG_FILES {
         match File::options().create(true).append(true).open(job.folder.join(name)) {
             Ok(log) => logs.push(log),
             Err(error) => return failed(name, &error),
         }
     }
     let Some((program, arguments)) = job.command.split_first() else { return failed("empty", &"no program") };
-    let program = program::place(&job.folder, program);
+    let program = program::resolve_path(&job.folder, program);
     let mut command = Command::new(&program);
     command.args(arguments).current_dir(&job.folder).env_remove(JOB_VARIABLE).stdin(Stdio::null());
     command.envs(job.environment.iter().map(|(name, value)| (name, value)));
     if let (Some(stderr), Some(stdout)) = (logs.pop(), logs.pop()) {
-        if let Err(why) = super::scope::enter(&std::env::var(RUN_VARIABLE).unwrap_or_default()) {
+        if let Err(why) = super::scope::enter(&std::env::var(RUN_TOKEN_VARIABLE).unwrap_or_default()) {
             _ = writeln!(&stderr, "landfall: this VM runs without a systemd scope of its own: {why}");
         }
         command.stdout(stdout).stderr(stderr);
@@ -179,10 +179,10 @@ fn become_command(job: &Job) -> Refusal {
 }
 
 /// Locks an image with a descriptor that the command and its children inherit.
-fn lock_for_heirs(image: &Path, purpose: Purpose) -> Result<OwnedFd, Refusal> {
-    let file = lock(image, purpose)?;
+fn lock_inheritable(image: &Path, purpose: LockPurpose) -> Result<OwnedFd, Refusal> {
+    let file = lock_image(image, purpose)?;
     let descriptor = OwnedFd::from(file);
-    fcntl_setfd(&descriptor, FdFlags::empty()).map_err(|error| foreign::unusable(image, &error.to_string()))?;
+    fcntl_setfd(&descriptor, FdFlags::empty()).map_err(|error| foreign::image_error(image, &error.to_string()))?;
     Ok(descriptor)
 }
 
@@ -220,7 +220,7 @@ pub(super) mod tests {
         let refusal = launcher().start(&job("./missing"), "t").unwrap_err();
         assert_eq!(refusal.code, "start_failed");
         assert!(refusal.message.contains("missing") && refusal.remedy.is_some(), "{refusal}");
-        let missing = Job { images: vec![(folder.path().join("none.raw"), Purpose::Write)], ..job("sleep") };
+        let missing = Job { images: vec![(folder.path().join("none.raw"), LockPurpose::Write)], ..job("sleep") };
         assert_eq!(launcher().start(&missing, "t").unwrap_err().code, "image_unusable");
     }
 
@@ -229,11 +229,11 @@ pub(super) mod tests {
         let folder = tempfile::tempdir().unwrap();
         let image = folder.path().join("disk.raw");
         std::fs::write(&image, [0; 512]).unwrap();
-        let _held = lock(&image, Purpose::Read).unwrap();
+        let _held = lock_image(&image, LockPurpose::Read).unwrap();
         let job = Job {
             folder: folder.path().into(),
             command: vec!["true".to_owned()],
-            images: vec![(image.clone(), Purpose::Write)],
+            images: vec![(image.clone(), LockPurpose::Write)],
             environment: Vec::new(),
         };
         let refusal = launcher().start(&job, "t").unwrap_err();

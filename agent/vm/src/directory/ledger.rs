@@ -11,19 +11,19 @@ use landfall_proto::{Class, Refusal};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use self::disks::Disks;
+use self::disks::DiskFormats;
 use super::durable;
 use super::group::Session;
-use super::owner::PRIVATE;
+use super::owner::PRIVATE_FOLDER;
 use crate::codes;
-use crate::vm_path::unusable;
+use crate::vm_path::state_file_error;
 
 /// The maximum size of the ledger file: enough for 4,096 VMs of a few hundred bytes each, with a margin.
-const LEDGER_MAX: u64 = 8 << 20;
+const LEDGER_BYTES_MAX: u64 = 8 << 20;
 /// The maximum number of locked VMs, which equals the number of VMs that a site can replicate.
-const LOCKED_MAX: usize = 8192;
+const LOCKED_VMS_MAX: usize = 8192;
 /// How many unique numbers one write of the ledger reserves.
-const RESERVE: u64 = 1 << 16;
+const NUMBER_BATCH_SIZE: u64 = 1 << 16;
 
 /// Whether a VM should run when the service finds it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -71,12 +71,13 @@ pub(super) struct Ledger {
     file: PathBuf,
     content: Mutex<(Content, u64)>,
     /// The recorded image formats.
-    pub disks: Disks,
+    pub disks: DiskFormats,
 }
 
 /// Returns the Unix sessions of the VMs that the service at `path` started during the boot `boot`. Changes nothing.
-pub(super) fn sessions(path: &Path, boot: &str) -> Vec<Session> {
-    let bytes = durable::read(&path.join(PRIVATE).join("vms.json"), LEDGER_MAX).ok().flatten().unwrap_or_default();
+pub(super) fn read_sessions(path: &Path, boot: &str) -> Vec<Session> {
+    let bytes =
+        durable::read(&path.join(PRIVATE_FOLDER).join("vms.json"), LEDGER_BYTES_MAX).ok().flatten().unwrap_or_default();
     let content = serde_json::from_slice::<Content>(&bytes).ok().filter(|content| content.boot == boot);
     content.into_iter().flat_map(|content| content.vms.into_values()).filter_map(|entry| entry.session).collect()
 }
@@ -84,18 +85,18 @@ pub(super) fn sessions(path: &Path, boot: &str) -> Vec<Session> {
 impl Ledger {
     /// Opens the ledger under `path`. An invalid ledger is renamed, and all VMs are then treated as newly found.
     pub(super) fn open(path: &Path, boot: &str, wall: UnixMillis) -> Result<Self, Refusal> {
-        let file = path.join(PRIVATE).join("vms.json");
-        let bytes = durable::read(&file, LEDGER_MAX).map_err(|error| unusable(&file, &error))?;
+        let file = path.join(PRIVATE_FOLDER).join("vms.json");
+        let bytes = durable::read(&file, LEDGER_BYTES_MAX).map_err(|error| state_file_error(&file, &error))?;
         let read = bytes.map(|bytes| serde_json::from_slice::<Content>(&bytes));
         let mut content = match read {
             Some(Ok(content)) if content.version == VERSION => content,
             Some(_) => {
                 let aside = file.with_extension("json.unreadable");
                 tracing::error!(file = %file.display(), aside = %aside.display(), "the VM state file is unreadable and was renamed; all VMs are treated as newly found");
-                std::fs::rename(&file, &aside).map_err(|error| unusable(&file, &error))?;
-                Content::fresh(boot, wall)
+                std::fs::rename(&file, &aside).map_err(|error| state_file_error(&file, &error))?;
+                Content::new(boot, wall)
             }
-            None => Content::fresh(boot, wall),
+            None => Content::new(boot, wall),
         };
         if content.boot != boot {
             content.boot = boot.to_owned();
@@ -109,25 +110,25 @@ impl Ledger {
         }
         // Skip any unused numbers that were reserved before the restart.
         let first = content.next;
-        content.next = first + RESERVE;
-        let disks = Disks::open(&file)?;
+        content.next = first + NUMBER_BATCH_SIZE;
+        let disks = DiskFormats::open(&file)?;
         let ledger = Self { file, content: Mutex::new((content, first)), disks };
         ledger.save(&ledger.content.lock().0)?;
         Ok(ledger)
     }
 
     /// Returns a number that this ledger has never returned before.
-    pub(super) fn number(&self) -> Result<u64, Refusal> {
-        let (content, given) = &mut *self.content.lock();
-        if *given == content.next {
-            content.next += RESERVE;
+    pub(super) fn next_number(&self) -> Result<u64, Refusal> {
+        let (content, next_unused) = &mut *self.content.lock();
+        if *next_unused == content.next {
+            content.next += NUMBER_BATCH_SIZE;
             if let Err(refusal) = self.save(content) {
-                content.next -= RESERVE;
+                content.next -= NUMBER_BATCH_SIZE;
                 return Err(refusal);
             }
         }
-        *given += 1;
-        Ok(*given - 1)
+        *next_unused += 1;
+        Ok(*next_unused - 1)
     }
 
     /// Returns the entry of `vm`.
@@ -136,14 +137,14 @@ impl Ledger {
     }
 
     /// Returns all entries.
-    pub(super) fn all(&self) -> BTreeMap<VmId, Entry> {
+    pub(super) fn entries(&self) -> BTreeMap<VmId, Entry> {
         self.content.lock().0.vms.clone()
     }
 
     /// Saves or removes the entry of `vm`. A token means that the VM is about to run, so its image formats are pinned.
     pub(super) fn set(&self, vm: VmId, entry: Option<Entry>) -> Result<(), Refusal> {
         if entry.as_ref().is_some_and(|entry| entry.token.is_some()) {
-            self.disks.used(vm)?;
+            self.disks.pin_formats(vm)?;
         }
         let (content, _) = &mut *self.content.lock();
         if content.vms.get(&vm) == entry.as_ref() {
@@ -169,21 +170,21 @@ impl Ledger {
     }
 
     /// Returns the VMs that are blocked from starting.
-    pub(super) fn locked(&self) -> Vec<VmId> {
+    pub(super) fn locked_vms(&self) -> Vec<VmId> {
         self.content.lock().0.locked.iter().copied().collect()
     }
 
     /// Locks `vm`, so that it cannot be started, or unlocks it.
-    pub(super) fn lock(&self, vm: VmId, lock: bool) -> Result<(), Refusal> {
+    pub(super) fn set_locked(&self, vm: VmId, lock: bool) -> Result<(), Refusal> {
         let (content, _) = &mut *self.content.lock();
         if content.locked.contains(&vm) == lock {
             return Ok(());
         }
-        if lock && content.locked.len() >= LOCKED_MAX {
+        if lock && content.locked.len() >= LOCKED_VMS_MAX {
             return Err(Refusal::new(
                 Class::Failed,
                 codes::TOO_MANY,
-                format!("{LOCKED_MAX} VMs are already blocked from starting, which is the limit"),
+                format!("{LOCKED_VMS_MAX} VMs are already blocked from starting, which is the limit"),
             ));
         }
         let change = |content: &mut Content, lock: bool| match lock {
@@ -199,14 +200,14 @@ impl Ledger {
     }
 
     fn save(&self, content: &Content) -> Result<(), Refusal> {
-        let bytes = serde_json::to_vec_pretty(content).map_err(|error| unusable(&self.file, &error))?;
-        durable::replace(&self.file, &bytes).map_err(|error| unusable(&self.file, &error))
+        let bytes = serde_json::to_vec_pretty(content).map_err(|error| state_file_error(&self.file, &error))?;
+        durable::replace(&self.file, &bytes).map_err(|error| state_file_error(&self.file, &error))
     }
 }
 
 impl Content {
     /// Creates an empty ledger. Numbers start at the wall-clock time, to avoid repeating those of a lost ledger.
-    fn fresh(boot: &str, wall: UnixMillis) -> Self {
+    fn new(boot: &str, wall: UnixMillis) -> Self {
         Self {
             version: VERSION,
             boot: boot.to_owned(),
@@ -222,28 +223,28 @@ mod tests {
     use super::*;
 
     fn open(path: &Path, boot: &str) -> Ledger {
-        std::fs::create_dir_all(path.join(PRIVATE)).unwrap();
+        std::fs::create_dir_all(path.join(PRIVATE_FOLDER)).unwrap();
         Ledger::open(path, boot, UnixMillis(1000)).unwrap()
     }
 
     #[test]
     fn numbers_never_repeat_over_restarts_and_a_lost_ledger() {
         let path = tempfile::tempdir().unwrap();
-        let first = open(path.path(), "b").number().unwrap();
-        let second = open(path.path(), "b").number().unwrap();
+        let first = open(path.path(), "b").next_number().unwrap();
+        let second = open(path.path(), "b").next_number().unwrap();
         assert!(second > first);
         let ledger = open(path.path(), "b");
         let mut last = second;
-        for _ in 0..RESERVE + 3 {
-            let number = ledger.number().unwrap();
+        for _ in 0..NUMBER_BATCH_SIZE + 3 {
+            let number = ledger.next_number().unwrap();
             assert!(number > last);
             last = number;
         }
         drop(ledger);
-        assert!(open(path.path(), "b").number().unwrap() > last);
-        std::fs::write(path.path().join(PRIVATE).join("vms.json"), b"{").unwrap();
-        assert_eq!(open(path.path(), "b").number().unwrap(), 1000);
-        assert!(path.path().join(PRIVATE).join("vms.json.unreadable").exists());
+        assert!(open(path.path(), "b").next_number().unwrap() > last);
+        std::fs::write(path.path().join(PRIVATE_FOLDER).join("vms.json"), b"{").unwrap();
+        assert_eq!(open(path.path(), "b").next_number().unwrap(), 1000);
+        assert!(path.path().join(PRIVATE_FOLDER).join("vms.json.unreadable").exists());
     }
 
     #[test]
@@ -263,8 +264,8 @@ mod tests {
         let same = open(path.path(), "b");
         assert_eq!(same.get(ids[0]), Some(entry(DesiredState::Running)));
         let other = open(path.path(), "c");
-        let wishes: Vec<DesiredState> = other.all().values().map(|entry| entry.wish).collect();
+        let wishes: Vec<DesiredState> = other.entries().values().map(|entry| entry.wish).collect();
         assert_eq!(wishes, [DesiredState::Start, DesiredState::Start, DesiredState::Stopped]);
-        assert!(other.all().values().all(|entry| entry.session.is_none()));
+        assert!(other.entries().values().all(|entry| entry.session.is_none()));
     }
 }

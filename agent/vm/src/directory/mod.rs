@@ -47,7 +47,7 @@ pub use launch::{Launcher, launch};
 pub use reflink::{Ficlone, Reflink};
 pub use vm_file::{VM_FILE, check as check_vm_file, faults as vm_file_faults};
 
-use self::freeze::{Freezes, Mark};
+use self::freeze::{Freezes, PauseMarker};
 use self::ledger::Ledger;
 use self::vm::Vm;
 use crate::admission::{Candidate, Verdict};
@@ -63,13 +63,13 @@ use crate::site::{Bars, FileUse, Reservation, Resources, VmResources};
 use crate::vm_path::location::{self, Location};
 use crate::vm_path::owner::{self, Claim};
 pub use crate::vm_path::settings::{applied_settings, settings_file};
-use crate::vm_path::sight::{Home, refuse_second};
+use crate::vm_path::sight::{RootFolder, check_no_hidden_service};
 pub use crate::vm_path::{SCAN_EVERY, service_socket};
-use crate::vm_path::{durable, settings, unreadable};
+use crate::vm_path::{access_error, durable, settings};
 use crate::{foreign, processes};
 
 /// The duration after which an unfinished scan is reported as a service error.
-const SCAN_SLOW: Duration = Duration::from_secs(10);
+const SLOW_SCAN_THRESHOLD: Duration = Duration::from_secs(10);
 
 /// The options of a `directory` service.
 pub struct Options {
@@ -97,15 +97,15 @@ pub struct Directory {
 
 struct Inner {
     options: Options,
-    home: Home,
+    root: RootFolder,
     ledger: Ledger,
     freezes: Freezes,
     catalog: Mutex<BTreeMap<PathBuf, Arc<Vm>>>,
-    writers: Mutex<foreign::Holders>,
+    writers: Mutex<foreign::FileUsers>,
     /// The number of scans so far. The lock is held during a scan.
-    scans: tokio::sync::Mutex<u64>,
-    scanned: Mutex<(Time, Option<Refusal>)>,
-    own: Arc<Location>,
+    scan_count: tokio::sync::Mutex<u64>,
+    last_scan: Mutex<(Time, Option<Refusal>)>,
+    vm_location: Arc<Location>,
     locations: Vec<Arc<Location>>,
     _claim: Claim,
 }
@@ -126,30 +126,31 @@ impl Directory {
 
     /// Completes once `vm_service.path` points to a different directory and no VM depends on the old one. The service
     /// must then restart to load the new directory's state, such as which VMs are blocked from starting.
-    pub(crate) async fn displaced(&self) {
-        let is_free = |vm: &Arc<Vm>| {
-            let shown = vm.shown();
-            shown.role == VmRole::Replica && shown.state == VmState::Stopped
+    pub(crate) async fn wait_until_replaced(&self) {
+        let is_idle_replica = |vm: &Arc<Vm>| {
+            let report = vm.report();
+            report.role == VmRole::Replica && report.state == VmState::Stopped
         };
         let mut ticks = tokio::time::interval(self.inner.options.scan_every);
         loop {
             ticks.tick().await;
             let inner = self.inner.clone();
-            let replaced = blocking(move || Ok(inner.home.is_replaced())).await;
-            if replaced == Ok(true) && self.inner.vms().iter().all(is_free) {
+            let replaced = blocking(move || Ok(inner.root.is_replaced())).await;
+            if replaced == Ok(true) && self.inner.vms().iter().all(is_idle_replica) {
                 return;
             }
         }
     }
 
-    fn find(&self, vm: VmId) -> Result<Arc<Vm>, Refusal> {
-        let mut same = self.inner.vms().into_iter().filter(|found| found.id == vm);
-        let first = same.next().ok_or_else(|| Refusal::not_found("vm", &vm.to_string()))?;
-        match same.next() {
+    fn find_vm(&self, vm: VmId) -> Result<Arc<Vm>, Refusal> {
+        let mut matching = self.inner.vms().into_iter().filter(|found| found.id == vm);
+        let first = matching.next().ok_or_else(|| Refusal::not_found("vm", &vm.to_string()))?;
+        match matching.next() {
             // Prefer the running duplicate, so that it can be stopped. Other operations report both directories.
-            Some(second) => {
-                Ok([first.clone(), second].into_iter().find(|vm| vm.shown().state == VmState::Running).unwrap_or(first))
-            }
+            Some(second) => Ok([first.clone(), second]
+                .into_iter()
+                .find(|vm| vm.report().state == VmState::Running)
+                .unwrap_or(first)),
             None => Ok(first),
         }
     }
@@ -166,15 +167,16 @@ impl Drop for Directory {
 
 impl Inner {
     fn open(options: Options) -> Result<Self, Refusal> {
-        refuse_second(&options.path)?;
-        let private = options.path.join(owner::PRIVATE);
+        check_no_hidden_service(&options.path)?;
+        let private = options.path.join(owner::PRIVATE_FOLDER);
         for folder in [&options.path, &private] {
-            durable::create_folder(folder).map_err(|error| unreadable(&folder.display().to_string(), &error))?;
+            durable::create_folder(folder).map_err(|error| access_error(&folder.display().to_string(), &error))?;
         }
-        let claim = Claim::take(&options.path, &options.node)?;
-        let home =
-            Home::take(&options.path).map_err(|error| unreadable(&options.path.display().to_string(), &error))?;
-        let boot = processes::boot().map_err(|error| unreadable("/proc/sys/kernel/random/boot_id", &error))?;
+        let claim = Claim::acquire(&options.path, &options.node)?;
+        let home = RootFolder::from_path(&options.path)
+            .map_err(|error| access_error(&options.path.display().to_string(), &error))?;
+        let boot =
+            processes::read_boot_id().map_err(|error| access_error("/proc/sys/kernel/random/boot_id", &error))?;
         let ledger = Ledger::open(&options.path, &boot, options.clock.wall())?;
         let name: StorageName = "vms".parse()?;
         let own = Location::new(StorageConfig { name, path: options.path.clone() });
@@ -182,14 +184,14 @@ impl Inner {
         let scanned = Mutex::new((options.clock.now(), None));
         Ok(Self {
             options,
-            home,
+            root: home,
             ledger,
             freezes: Freezes::default(),
             catalog: Mutex::default(),
             writers: Mutex::default(),
-            scans: tokio::sync::Mutex::default(),
-            scanned,
-            own,
+            scan_count: tokio::sync::Mutex::default(),
+            last_scan: scanned,
+            vm_location: own,
             locations,
             _claim: claim,
         })
@@ -198,8 +200,8 @@ impl Inner {
     async fn probe_locations(self: &Arc<Self>) {
         let inner = self.clone();
         // The probe writes a file, so skip it if the path now points to a different directory.
-        let is_home = blocking(move || inner.home.check()).await.is_ok();
-        let own = is_home.then_some(&self.own);
+        let is_same_root = blocking(move || inner.root.check_unchanged()).await.is_ok();
+        let own = is_same_root.then_some(&self.vm_location);
         let probes = self.locations.iter().chain(own).map(|location| {
             let (location, clock) = (location.clone(), self.options.clock.clone());
             location.probe(clock)
@@ -211,25 +213,25 @@ impl Inner {
 async fn scan_forever(inner: Arc<Inner>) {
     let mut ticks = tokio::time::interval(inner.options.scan_every);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    let mut told = None;
+    let mut last_logged = None;
     loop {
         ticks.tick().await;
         let refusal = inner.scan().await.err();
         // Log each error once, not on every scan.
         match &refusal {
-            Some(refusal) if told.as_ref() != Some(refusal) => {
+            Some(refusal) if last_logged.as_ref() != Some(refusal) => {
                 tracing::error!(err = %refusal, "cannot read the VM directories");
             }
-            None if told.is_some() => tracing::info!("the VM directories are readable again"),
+            None if last_logged.is_some() => tracing::info!("the VM directories are readable again"),
             _ => {}
         }
-        told.clone_from(&refusal);
-        *inner.scanned.lock() = (inner.options.clock.now(), refusal);
+        last_logged.clone_from(&refusal);
+        *inner.last_scan.lock() = (inner.options.clock.now(), refusal);
     }
 }
 
 async fn probe_forever(inner: Arc<Inner>) {
-    let mut ticks = tokio::time::interval(location::PROBE_EVERY);
+    let mut ticks = tokio::time::interval(location::PROBE_INTERVAL);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
@@ -241,11 +243,11 @@ async fn probe_forever(inner: Arc<Inner>) {
 impl VmService for Directory {
     async fn probe(&self) -> Result<(), Refusal> {
         let now = self.inner.options.clock.now();
-        let fault = self.inner.own.report(&*self.inner.options.clock).fault;
-        let (at, refusal) = self.inner.scanned.lock().clone();
-        let silent = now.since(at);
-        let slow = (silent > SCAN_SLOW + self.inner.options.scan_every)
-            .then(|| format!("the scan of the VM directories has been stuck for {} s", silent.as_secs()));
+        let fault = self.inner.vm_location.report(&*self.inner.options.clock).fault;
+        let (scanned_at, refusal) = self.inner.last_scan.lock().clone();
+        let scan_age = now.since(scanned_at);
+        let slow = (scan_age > SLOW_SCAN_THRESHOLD + self.inner.options.scan_every)
+            .then(|| format!("the scan of the VM directories has been stuck for {} s", scan_age.as_secs()));
         match fault.or(slow) {
             _ if refusal.is_some() => refusal.map_or(Ok(()), Err),
             Some(why) => Err(Refusal::new(Class::Failed, codes::VM_PATH_UNUSABLE, why)
@@ -256,13 +258,13 @@ impl VmService for Directory {
     }
 
     async fn list(&self) -> Result<Vec<VmReport>, Refusal> {
-        Ok(self.inner.vms().iter().map(|vm| VmReport::clone(&vm.shown())).collect())
+        Ok(self.inner.vms().iter().map(|vm| VmReport::clone(&vm.report())).collect())
     }
 
     async fn apply_settings(&self, settings: &SettingsView) -> Result<(), Refusal> {
         let (inner, settings) = (self.inner.clone(), settings.clone());
         blocking(move || {
-            inner.home.check()?;
+            inner.root.check_unchanged()?;
             settings::apply(&inner.options.path, &settings)
         })
         .await
@@ -271,11 +273,11 @@ impl VmService for Directory {
     async fn register(&self, registration: &Registration) -> Result<(), Refusal> {
         let (inner, registration) = (self.inner.clone(), registration.clone());
         // Exclude scans: a scan with an older listing would treat the new directory as removed.
-        let scans = self.inner.scans.lock().await;
-        let shown = blocking(move || inner.register(&registration)).await?;
+        let scans = self.inner.scan_count.lock().await;
+        let is_listed = blocking(move || inner.register(&registration)).await?;
         let count = *scans;
         drop(scans);
-        if shown { Ok(()) } else { self.inner.scan_unless_past(count).await }
+        if is_listed { Ok(()) } else { self.inner.scan_coalesced(count).await }
     }
 
     async fn register_with(&self, registration: &Registration, terms: &Terms) -> Result<(), Refusal> {
@@ -283,7 +285,7 @@ impl VmService for Directory {
             return self.register(registration).await;
         }
         let (inner, registration, terms) = (self.inner.clone(), registration.clone(), terms.clone());
-        blocking(move || inner.register_at_home(&registration, &terms)).await?;
+        blocking(move || inner.register_failback(&registration, &terms)).await?;
         self.inner.scan().await
     }
 
@@ -294,7 +296,7 @@ impl VmService for Directory {
 
     async fn bars(&self) -> Result<Bars, Refusal> {
         let inner = self.inner.clone();
-        blocking(move || Ok(inner.bars())).await
+        blocking(move || Ok(inner.start_blocks())).await
     }
 
     async fn file_uses(&self) -> Result<Vec<FileUse>, Refusal> {
@@ -304,13 +306,13 @@ impl VmService for Directory {
 
     async fn resources(&self) -> Result<Resources, Refusal> {
         let inner = self.inner.clone();
-        let of = |vm: &Arc<Vm>| VmResources {
+        let vm_resources = |vm: &Arc<Vm>| VmResources {
             vm: vm.id,
             memory: vm.core.lock().file.memory,
             processors: 0,
             networks: Vec::new(),
         };
-        blocking(move || Ok(Resources::of_this_host(inner.vms().iter().map(of).collect()))).await
+        blocking(move || Ok(Resources::read_local(inner.vms().iter().map(vm_resources).collect()))).await
     }
 
     async fn unregister(&self, vm: VmId) -> Result<(), Refusal> {
@@ -327,25 +329,25 @@ impl VmService for Directory {
 
     async fn retire(&self, vm: VmId, id: PromotionId) -> Result<(), Refusal> {
         let inner = self.inner.clone();
-        blocking(move || inner.set_aside(vm, id)).await?;
+        blocking(move || inner.retire_vm_file(vm, id)).await?;
         self.inner.scan().await
     }
 
     async fn start(&self, vm: VmId) -> Result<(), Refusal> {
-        let (inner, vm) = (self.inner.clone(), self.find(vm)?);
+        let (inner, vm) = (self.inner.clone(), self.find_vm(vm)?);
         blocking(move || vm.start(&inner)).await
     }
 
     async fn stop(&self, vm: VmId) -> Result<(), Refusal> {
-        let (inner, vm) = (self.inner.clone(), self.find(vm)?);
+        let (inner, vm) = (self.inner.clone(), self.find_vm(vm)?);
         blocking(move || vm.stop(&inner, false)).await
     }
 
     async fn shut_down(&self, vm: VmId) -> Result<(), Refusal> {
-        let (inner, vm) = (self.inner.clone(), self.find(vm)?);
+        let (inner, vm) = (self.inner.clone(), self.find_vm(vm)?);
         blocking(move || {
-            let session = vm.core.lock().group.as_ref().map(|group| group.session);
-            session.inspect(|session| shutdown::ask(*session, &*inner.options.clock));
+            let session = vm.core.lock().processes.as_ref().map(|group| group.session);
+            session.inspect(|session| shutdown::shut_down_guest(*session, &*inner.options.clock));
             vm.stop(&inner, session.is_some())
         })
         .await
@@ -360,7 +362,7 @@ impl VmService for Directory {
         blocking(move || {
             let known = inner.catalog.lock().iter().find(|(_, found)| found.id == vm).map(|(folder, _)| folder.clone());
             let folder = known.unwrap_or_else(|| inner.replica_folder(vm));
-            program::check(&inner.options.node, &folder, &command, std::env::var_os("PATH").as_deref())
+            program::check_executable(&inner.options.node, &folder, &command, std::env::var_os("PATH").as_deref())
         })
         .await
     }
@@ -368,8 +370,8 @@ impl VmService for Directory {
     async fn retain_formats(&self, vm: VmId, images: &[KnownImage]) -> Result<(), Refusal> {
         let (inner, images) = (self.inner.clone(), images.to_vec());
         blocking(move || {
-            inner.ledger.disks.recorded(vm, images.clone());
-            inner.vms().iter().filter(|found| found.id == vm).for_each(|found| found.doubt(&images));
+            inner.ledger.disks.set_committed(vm, images.clone());
+            inner.vms().iter().filter(|found| found.id == vm).for_each(|found| found.invalidate_formats(&images));
             Ok(())
         })
         .await
@@ -378,8 +380,8 @@ impl VmService for Directory {
     async fn lock(&self, vm: VmId, lock: bool) -> Result<(), Refusal> {
         let inner = self.inner.clone();
         blocking(move || {
-            inner.home.check()?;
-            inner.ledger.lock(vm, lock)
+            inner.root.check_unchanged()?;
+            inner.ledger.set_locked(vm, lock)
         })
         .await
     }
@@ -389,19 +391,19 @@ impl VmService for Directory {
             let remedy = format!("use 1 to {} milliseconds", HOLD_MAX.as_millis());
             return Err(Refusal::invalid("hold_ms", &hold.as_millis().to_string(), &remedy));
         }
-        let (inner, vm) = (self.inner.clone(), self.find(vm)?);
-        let id = FreezeId(inner.ledger.number()?);
-        let mark = Mark::of(&inner.options.path, vm.id);
+        let (inner, vm) = (self.inner.clone(), self.find_vm(vm)?);
+        let id = FreezeId(inner.ledger.next_number()?);
+        let mark = PauseMarker::for_vm(&inner.options.path, vm.id);
         let freeze = inner.freezes.open(id, &vm, inner.options.clock.now().after(hold), mark)?;
-        let (late, late_inner) = (freeze.clone(), inner.clone());
+        let (expiring, timer_inner) = (freeze.clone(), inner.clone());
         let timer = tokio::spawn(async move {
             tokio::time::sleep(hold).await;
-            tracing::warn!(freeze = late.id.0, "a VM was not thawed in time; thawing it automatically");
-            late.end(&*late_inner.options.clock);
+            tracing::warn!(freeze = expiring.id.0, "a VM was not thawed in time; thawing it automatically");
+            expiring.end(&*timer_inner.options.clock);
         });
-        freeze.timed_by(timer.abort_handle());
+        freeze.set_timer(timer.abort_handle());
         blocking(move || {
-            let frozen = instant::take(&inner, &freeze);
+            let frozen = instant::create_view(&inner, &freeze);
             if frozen.is_err() {
                 inner.freezes.drop_failed(&freeze, &*inner.options.clock);
             }

@@ -14,58 +14,65 @@ use crate::launching;
 use crate::launching::Starter;
 
 /// The search path that execvp(3) uses if `PATH` is unset.
-const USUAL_PATH: &str = "/bin:/usr/bin";
+const DEFAULT_SEARCH_PATH: &str = "/bin:/usr/bin";
 
 /// Resolves `program` relative to `folder` if it contains a slash. Otherwise returns the name for a `PATH` lookup.
-pub(super) fn place(folder: &Path, program: &str) -> PathBuf {
+pub(super) fn resolve_path(folder: &Path, program: &str) -> PathBuf {
     // Normalize the path, so that messages do not contain `/./`.
     if program.contains('/') { folder.join(program).components().collect() } else { PathBuf::from(program) }
 }
 
 /// Checks that `command` of the VM in `folder` can be executed on `node`. `search_path` is the service's `PATH`.
-pub(super) fn check(node: &NodeName, folder: &Path, command: &[String], search: Option<&OsStr>) -> Result<(), Refusal> {
+pub(super) fn check_executable(
+    node: &NodeName,
+    folder: &Path,
+    command: &[String],
+    search_path: Option<&OsStr>,
+) -> Result<(), Refusal> {
     let program = match Starter::of(command) {
         Starter::Program([program, ..]) => program,
-        Starter::Libvirt => return Err(launching::needs_libvirt(node)),
+        Starter::Libvirt => return Err(launching::needs_libvirt_error(node)),
         _ => return Ok(()),
     };
-    let named = program.contains('/');
-    let places: Vec<PathBuf> = match named {
-        true => vec![place(folder, program)],
+    let has_slash = program.contains('/');
+    let candidates: Vec<PathBuf> = match has_slash {
+        true => vec![resolve_path(folder, program)],
         // An empty `PATH` entry means the command's working directory.
-        false => std::env::split_paths(search.unwrap_or(OsStr::new(USUAL_PATH)))
+        false => std::env::split_paths(search_path.unwrap_or(OsStr::new(DEFAULT_SEARCH_PATH)))
             .map(|part| folder.join(part).join(program))
             .collect(),
     };
-    let mut closed = None;
-    for place in places {
-        match access(&place, Access::EXEC_OK) {
-            Ok(()) if place.is_file() => return Ok(()),
+    let mut first_unusable = None;
+    for path in candidates {
+        match access(&path, Access::EXEC_OK) {
+            Ok(()) if path.is_file() => return Ok(()),
             // Remember the first unusable candidate, and keep searching.
-            Ok(()) => _ = closed.get_or_insert((place, "is not a file".to_owned())),
+            Ok(()) => _ = first_unusable.get_or_insert((path, "is not a file".to_owned())),
             Err(Errno::NOENT | Errno::NOTDIR) => {}
-            Err(error) => _ = closed.get_or_insert((place, format!("cannot be executed: {error}"))),
+            Err(error) => _ = first_unusable.get_or_insert((path, format!("cannot be executed: {error}"))),
         }
     }
     let refused = |why: String| Refusal::new(Class::Refused, codes::PROGRAM_MISSING, why).field("command");
-    Err(match closed {
-        Some((place, why)) => {
-            refused(format!("the VM's program {} on host {node} {why}", quoted(&place.to_string_lossy())))
-                .remedy(format!("run `chmod a+x {}` so that the VM service can execute it", place.display()))
+    Err(match first_unusable {
+        Some((path, why)) => {
+            refused(format!("the VM's program {} on host {node} {why}", quoted(&path.to_string_lossy())))
+                .remedy(format!("run `chmod a+x {}` so that the VM service can execute it", path.display()))
         }
-        None if !named => refused(format!("the VM's program {} is not in the PATH of host {node}", quoted(program)))
-            .remedy("install it on this host, or give its full path in the VM's vm.toml"),
+        None if !has_slash => {
+            refused(format!("the VM's program {} is not in the PATH of host {node}", quoted(program)))
+                .remedy("install it on this host, or give its full path in the VM's vm.toml")
+        }
         None if program.starts_with('/') => {
             refused(format!("the VM's program {} does not exist on host {node}", quoted(program))).remedy(
                 "install it on this host, or change command in the VM's vm.toml to a program that both sites have",
             )
         }
         None => {
-            let place = place(folder, program);
+            let path = resolve_path(folder, program);
             refused(format!(
                 "the VM's program {} is not on host {node} (there is no {})",
                 quoted(program),
-                place.display()
+                path.display()
             ))
             .remedy(format!(
                 "copy the program to {} on this host, or set command in vm.toml to the full path of a program \
@@ -97,7 +104,8 @@ mod tests {
         }
         let node = "r1".parse().unwrap();
         let search = std::env::join_paths([root.path().join("none"), tools.clone()]).unwrap();
-        let ask = |program: &str| check(&node, &folder, &[program.to_owned(), "x".to_owned()], Some(&search));
+        let ask =
+            |program: &str| check_executable(&node, &folder, &[program.to_owned(), "x".to_owned()], Some(&search));
         for there in ["./guest", "bin/guest", "../tools/tool", "tool", tools.join("tool").to_str().unwrap(), "/bin/sh"]
         {
             ask(there).unwrap_or_else(|refusal| panic!("{there}: {refusal}"));
@@ -114,7 +122,7 @@ mod tests {
             assert!(refusal.message.contains(told), "{refusal}");
             assert!(refusal.remedy.as_ref().unwrap().contains(remedy), "{refusal}");
         }
-        assert_eq!(check(&node, &folder, &[], None), Ok(()));
-        assert_eq!(check(&node, &folder, &["sh".to_owned()], None), Ok(()));
+        assert_eq!(check_executable(&node, &folder, &[], None), Ok(()));
+        assert_eq!(check_executable(&node, &folder, &["sh".to_owned()], None), Ok(()));
     }
 }

@@ -17,14 +17,14 @@ pub struct Ficlone;
 
 impl Reflink for Ficlone {
     fn reflink(&self, source: &File, target: &File) -> io::Result<()> {
-        take_over_nocow(source, target);
+        copy_nocow_flag(source, target);
         Ok(ioctl_ficlone(target, source)?)
     }
 }
 
 /// Copies the `NOCOW` flag, which is common on images, to `target`: Btrfs refuses a reflink if only one file has the
 /// flag. The flag can be set only on an empty file. Does nothing if the flags cannot be read.
-fn take_over_nocow(source: &File, target: &File) {
+fn copy_nocow_flag(source: &File, target: &File) {
     let is_nocow = |file| ioctl_getflags(file).map(|flags| (flags, flags.contains(IFlags::NOCOW)));
     if let (Ok((_, true)), Ok((flags, false))) = (is_nocow(source), is_nocow(target)) {
         // If this fails, the reflink also fails and reports the error.

@@ -5,8 +5,8 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 /// The interval and number of checks for whether systemd has moved the process into its scope.
-const POLL: Duration = Duration::from_millis(10);
-const POLLS: u32 = 300;
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+const POLLS_MAX: u32 = 300;
 
 /// Moves this process into a new scope named after `token`. Does nothing without systemd or root privileges.
 pub(super) fn enter(token: &str) -> Result<(), String> {
@@ -21,16 +21,16 @@ pub(super) fn enter(token: &str) -> Result<(), String> {
          StartTransientUnit ssa(sv)a(sa(sv)) {unit} fail 5 PIDs au 1 {pid} Slice s machine.slice CollectMode s \
          inactive-or-failed Before as 1 landfall-guests.service After as 1 landfall-vms.service 0"
     );
-    let called = Command::new("busctl").args(call.split(' ')).stdin(Stdio::null()).output();
-    let called = called.map_err(|error| format!("busctl: {error}"))?;
-    if !called.status.success() {
-        return Err(String::from_utf8_lossy(&called.stderr).trim().to_owned());
+    let output = Command::new("busctl").args(call.split(' ')).stdin(Stdio::null()).output();
+    let output = output.map_err(|error| format!("busctl: {error}"))?;
+    if !output.status.success() {
+        return Err(String::from_utf8_lossy(&output.stderr).trim().to_owned());
     }
-    for _ in 0..POLLS {
+    for _ in 0..POLLS_MAX {
         if std::fs::read_to_string("/proc/self/cgroup").is_ok_and(|groups| groups.contains(&unit)) {
             return Ok(());
         }
-        std::thread::sleep(POLL);
+        std::thread::sleep(POLL_INTERVAL);
     }
     Err(format!("systemd has not started {unit}"))
 }

@@ -10,33 +10,33 @@ use landfall_proto::seam::Clock;
 
 use super::group::Session;
 use crate::processes::{self, Processes};
-use crate::service::ASK_AGAIN;
+use crate::service::SHUTDOWN_RETRY_INTERVAL;
 
 /// How long a guest may take to shut down.
-const SHUTDOWN: Duration = Duration::from_secs(120);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(120);
 /// The maximum number of bytes read from QEMU's monitor.
-const ANSWER_MAX: u64 = 64 << 10;
+const RESPONSE_BYTES_MAX: u64 = 64 << 10;
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Shuts down all guests under `path` in parallel, during a host shutdown. The guests start again at the next boot.
 /// Works without the agent and the VM service. Performs blocking I/O.
 pub fn with_host(path: &Path, clock: &dyn Clock) {
-    let sessions = super::ledger::sessions(path, &processes::boot().unwrap_or_default());
+    let sessions = super::ledger::read_sessions(path, &processes::read_boot_id().unwrap_or_default());
     std::thread::scope(|scope| {
         for session in sessions {
-            scope.spawn(move || ask(session, clock));
+            scope.spawn(move || shut_down_guest(session, clock));
         }
     });
 }
 
 /// Asks a guest to shut down, and blocks until it is off or the timeout expires. Returns immediately if the guest has
 /// no usable monitor.
-pub(super) fn ask(session: Session, clock: &dyn Clock) {
+pub(super) fn shut_down_guest(session: Session, clock: &dyn Clock) {
     let members = || Processes::read().map(|processes| session.members(&processes)).unwrap_or_default();
-    let began = clock.now();
+    let started_at = clock.now();
     let monitors = members().into_iter().filter_map(|member| {
         let process = PathBuf::from(format!("/proc/{}", member.pid));
-        let socket = monitor(&std::fs::read_to_string(process.join("cmdline")).ok()?)?;
+        let socket = find_qmp_socket(&std::fs::read_to_string(process.join("cmdline")).ok()?)?;
         Some((member.pid, process.join("cwd").join(socket)))
     });
     for (pid, socket) in monitors {
@@ -44,12 +44,12 @@ pub(super) fn ask(session: Session, clock: &dyn Clock) {
             tracing::warn!(socket = %socket.display(), %error, "cannot send the shutdown request to a guest");
             continue;
         }
-        let mut asked = clock.now();
-        while members().iter().any(|member| member.pid == pid) && clock.now().since(began) < SHUTDOWN {
-            if clock.now().since(asked) >= ASK_AGAIN {
+        let mut last_request = clock.now();
+        while members().iter().any(|member| member.pid == pid) && clock.now().since(started_at) < SHUTDOWN_TIMEOUT {
+            if clock.now().since(last_request) >= SHUTDOWN_RETRY_INTERVAL {
                 // Ignore errors: QEMU may be exiting.
                 drop(power_down(&socket));
-                asked = clock.now();
+                last_request = clock.now();
             }
             std::thread::sleep(CHECK_INTERVAL);
         }
@@ -57,7 +57,7 @@ pub(super) fn ask(session: Session, clock: &dyn Clock) {
 }
 
 /// Extracts the path of `-qmp unix:PATH,...` from a NUL-separated command line.
-fn monitor(arguments: &str) -> Option<String> {
+fn find_qmp_socket(arguments: &str) -> Option<String> {
     let pairs = arguments.split('\0').zip(arguments.split('\0').skip(1));
     let mut values = pairs.filter(|(option, _)| matches!(*option, "-qmp" | "--qmp"));
     // QEMU escapes a literal comma as two commas.
@@ -68,9 +68,9 @@ fn monitor(arguments: &str) -> Option<String> {
 fn power_down(socket: &Path) -> io::Result<()> {
     let mut stream = UnixStream::connect(socket)?;
     // A QEMU that is paused for a recovery point responds only after it resumes.
-    stream.set_read_timeout(Some(SHUTDOWN))?;
+    stream.set_read_timeout(Some(SHUTDOWN_TIMEOUT))?;
     stream.write_all(br#"{"execute":"qmp_capabilities"}{"execute":"system_powerdown"}"#)?;
-    for line in BufReader::new(stream.take(ANSWER_MAX)).lines() {
+    for line in BufReader::new(stream.take(RESPONSE_BYTES_MAX)).lines() {
         if line?.contains("\"POWERDOWN\"") {
             return Ok(());
         }
@@ -84,7 +84,7 @@ mod tests {
 
     #[test]
     fn the_monitor_is_found_among_qemus_arguments() {
-        let found = |line: &str| monitor(&line.replace(' ', "\0"));
+        let found = |line: &str| find_qmp_socket(&line.replace(' ', "\0"));
         assert_eq!(found("qemu -qmp stdio -qmp unix:a,,b,server,wait=off").as_deref(), Some("a,b"));
         assert_eq!(found("qemu --qmp unix:path=/run/q,server=on").as_deref(), Some("/run/q"));
         assert_eq!(found("qemu -monitor unix:m,server -qmp"), None);

@@ -8,34 +8,34 @@ use landfall_proto::model::{DiskSpec, Launch, LaunchImage, VmSpec};
 use landfall_proto::{Class, Code, Refusal};
 
 use super::Inner;
-use super::disk_image::{self, Print};
-use super::folders::Found;
-use super::group::{END_GRACE, Group};
-use super::launch::LOGS;
+use super::disk_image::{self, Fingerprint};
+use super::folders::VmFolder;
+use super::group::{TERM_GRACE_PERIOD, VmProcesses};
+use super::launch::LOG_FILES;
 use super::ledger::{DesiredState, Entry};
 use super::vm_file::{DiskFile, VmFile};
 use crate::codes;
 use crate::foreign::FileId;
-use crate::naming::{self, Named};
+use crate::naming::{self, ImagePath};
 use crate::processes::Processes;
 use crate::service::{Image, ImageFormat, VmReport, VmRole, VmState};
 use crate::vm_path::sight;
 
 /// The size above which a VM's output log is rotated. One old log is kept.
-const LOG_MAX: u64 = 4 << 20;
+const LOG_BYTES_MAX: u64 = 4 << 20;
 /// The offset added to the run number if the ledger cannot allocate one. Larger than any allocated number.
-const UNRESERVED: u64 = 1 << 52;
+const FALLBACK_RUN_OFFSET: u64 = 1 << 52;
 
 /// A VM's command with each image path spelled as in `vm.toml`, so that a failover can substitute the paths.
 #[derive(Default)]
-pub(super) struct Travelling {
+pub(super) struct PortableCommand {
     /// The inputs from which the command was computed: the run number, the original command and the images.
-    basis: Option<(u64, Vec<String>, Vec<Named>)>,
+    inputs: Option<(u64, Vec<String>, Vec<ImagePath>)>,
     command: Vec<String>,
 }
 
 /// The state of a VM that is protected by one lock.
-pub(super) struct Core {
+pub(super) struct VmCore {
     /// The VM's ID, taken from `vm.toml` or the ledger, or derived from the directory's path.
     pub id: VmId,
     /// The VM's directory.
@@ -43,15 +43,15 @@ pub(super) struct Core {
     /// The last valid content of `vm.toml`.
     pub file: VmFile,
     /// The error from the last attempt to read `vm.toml`.
-    pub file_fault: Option<Refusal>,
+    pub file_error: Option<Refusal>,
     /// The directory's device and inode when `vm.toml` was last read.
-    pub place: Option<FileId>,
+    pub folder_id: Option<FileId>,
     /// Whether the directory is hidden by a mount or inaccessible. Its files are then not inspected.
-    pub unseen: bool,
+    pub is_hidden: bool,
     /// Another directory that defines the same VM ID.
-    pub twin: Option<PathBuf>,
+    pub duplicate: Option<PathBuf>,
     /// The VM's processes, if it is running.
-    pub group: Option<Group>,
+    pub processes: Option<VmProcesses>,
     /// The run number; see [`VmReport::run`].
     pub run: u64,
     /// Whether the VM should run.
@@ -61,137 +61,142 @@ pub(super) struct Core {
     /// The images as of the last inspection.
     pub images: Vec<Image>,
     /// The fingerprint of each disk's file at the last inspection.
-    pub prints: Vec<Option<Print>>,
+    pub fingerprints: Vec<Option<Fingerprint>>,
     /// The command that is sent to the other site for a failover.
-    pub travelling: Travelling,
+    pub portable: PortableCommand,
     /// Whether the images were unchanged between the last two checks, so the directory is not still being copied.
-    pub steady: bool,
+    pub is_stable: bool,
 }
 
-impl Core {
+impl VmCore {
     /// Returns the error for a duplicate ID or an unusable `vm.toml`, if any.
-    pub(super) fn fault(&self) -> Option<Refusal> {
-        if let Some(twin) = &self.twin {
+    pub(super) fn definition_error(&self) -> Option<Refusal> {
+        if let Some(duplicate) = &self.duplicate {
             let message =
-                format!("VM {} is defined twice, in {} and in {}", self.id, self.folder.display(), twin.display());
+                format!("VM {} is defined twice, in {} and in {}", self.id, self.folder.display(), duplicate.display());
             let remedy = "give the copy a new uuid in its vm.toml; do not change the VM that is running or replicated";
             return Some(Refusal::new(Class::Refused, codes::DUPLICATE_VM, message).field("uuid").remedy(remedy));
         }
-        self.file_fault.clone()
+        self.file_error.clone()
     }
 
     /// Records that the VM's directory is inaccessible, and keeps the last known definition.
-    pub(super) fn hide(&mut self, fault: Refusal) {
-        (self.file_fault, self.unseen) = (Some(fault), true);
+    pub(super) fn mark_hidden(&mut self, fault: Refusal) {
+        (self.file_error, self.is_hidden) = (Some(fault), true);
     }
 
     /// Returns true if `found` is a mount or symlink that hides the directory of this running VM.
-    pub(super) fn is_covered_by(&self, found: &Found) -> bool {
-        let (Some(before), Some(now)) = (self.place, found.place) else { return false };
-        self.group.is_some() && sight::covers(&self.folder, before, now)
+    pub(super) fn is_hidden_by(&self, found: &VmFolder) -> bool {
+        let (Some(before), Some(now)) = (self.folder_id, found.folder_id) else { return false };
+        self.processes.is_some() && sight::is_hidden_by(&self.folder, before, now)
     }
 
     /// Updates the state and returns true if the VM's processes have exited since the last check.
-    pub(super) fn detect_end(&mut self, inner: &Inner, processes: &Processes) -> bool {
-        let ended = self.group.as_mut().is_some_and(|group| group.has_ended(processes));
+    pub(super) fn detect_exit(&mut self, inner: &Inner, processes: &Processes) -> bool {
+        let ended = self.processes.as_mut().is_some_and(|group| group.has_exited(processes));
         if ended {
             tracing::info!(vm = %self.id, "VM stopped");
-            self.group = None;
+            self.processes = None;
             self.desired = DesiredState::Ended;
-            self.renumber(inner);
-            self.remember_ended(inner);
+            self.advance_run(inner);
+            self.save_exit(inner);
         }
         ended
     }
 
-    fn remember_ended(&self, inner: &Inner) {
-        if let Err(refusal) = self.remember(inner, None) {
+    fn save_exit(&self, inner: &Inner) {
+        if let Err(refusal) = self.save_to_ledger(inner, None) {
             tracing::warn!(vm = %self.id, err = %refusal, "cannot write .landfall/vms.json under vm_service.path");
         }
     }
 
     /// Terminates the VM's processes if the VM has become a replica.
-    pub(super) fn end_replica(&mut self, inner: &Inner) {
+    pub(super) fn stop_if_replica(&mut self, inner: &Inner) {
         if self.file.role == VmRole::Replica
-            && self.file_fault.is_none()
-            && let Some(group) = &mut self.group
+            && self.file_error.is_none()
+            && let Some(group) = &mut self.processes
         {
-            if let Err(refusal) = group.end(&*inner.options.clock, END_GRACE) {
+            if let Err(refusal) = group.terminate(&*inner.options.clock, TERM_GRACE_PERIOD) {
                 tracing::error!(vm = %self.id, err = %refusal, "a replica is running, although only a failover may start it");
                 return;
             }
-            (self.group, self.desired) = (None, DesiredState::Ended);
-            self.renumber(inner);
-            self.remember_ended(inner);
+            (self.processes, self.desired) = (None, DesiredState::Ended);
+            self.advance_run(inner);
+            self.save_exit(inner);
         }
     }
 
     /// Returns true if the VM is a stopped primary with a start command.
-    pub(super) fn may_run(&self) -> bool {
-        self.group.is_none() && self.file.role == VmRole::Primary && !self.file.command.is_empty()
+    pub(super) fn can_autostart(&self) -> bool {
+        self.processes.is_none() && self.file.role == VmRole::Primary && !self.file.command.is_empty()
     }
 
     /// Inspects every image, and returns the first error.
     pub(super) fn check_images(&mut self, inner: &Inner) -> Option<Refusal> {
         if self.file.role == VmRole::Replica {
-            (self.images, self.prints) = (Vec::new(), Vec::new());
+            (self.images, self.fingerprints) = (Vec::new(), Vec::new());
             return None;
         }
-        let (mut fault, mut images, mut prints) = (None, Vec::new(), Vec::new());
-        for (place, disk) in self.file.disks.iter().enumerate() {
-            match disk_image::look(&inner.ledger, self.id, disk) {
-                Ok((image, print)) => {
+        let (mut fault, mut images, mut fingerprints) = (None, Vec::new(), Vec::new());
+        for (index, disk) in self.file.disks.iter().enumerate() {
+            match disk_image::inspect(&inner.ledger, self.id, disk) {
+                Ok((image, fingerprint)) => {
                     images.push(image);
-                    prints.push(Some(print));
+                    fingerprints.push(Some(fingerprint));
                 }
                 Err(refusal) => {
                     // Keep the last result for a running VM, which still has its original image open.
-                    let last = self.images.iter().find(|image| self.group.is_some() && image.target == disk.target);
-                    prints.push(last.and_then(|_| self.prints.get(place).copied().flatten()));
+                    let last = self.images.iter().find(|image| self.processes.is_some() && image.target == disk.target);
+                    fingerprints.push(last.and_then(|_| self.fingerprints.get(index).copied().flatten()));
                     images.extend(last.cloned());
                     fault.get_or_insert(refusal);
                 }
             }
         }
-        self.steady = !self.take_in(inner, images, prints) && fault.is_none();
+        self.is_stable = !self.update_images(inner, images, fingerprints) && fault.is_none();
         if fault.is_none() {
-            self.respell();
+            self.update_portable_command();
         }
         fault
     }
 
     /// Stores the results of an inspection, and returns true if any image changed. A change to a stopped VM's images
     /// advances the run number, because another process has written to them.
-    pub(super) fn take_in(&mut self, inner: &Inner, images: Vec<Image>, prints: Vec<Option<Print>>) -> bool {
-        let is_news = prints != self.prints;
-        if is_news && self.group.is_none() {
-            self.renumber(inner);
+    pub(super) fn update_images(
+        &mut self,
+        inner: &Inner,
+        images: Vec<Image>,
+        fingerprints: Vec<Option<Fingerprint>>,
+    ) -> bool {
+        let has_changed = fingerprints != self.fingerprints;
+        if has_changed && self.processes.is_none() {
+            self.advance_run(inner);
         }
-        (self.images, self.prints) = (images, prints);
-        is_news
+        (self.images, self.fingerprints) = (images, fingerprints);
+        has_changed
     }
 
     /// Assigns a new run number, which tells the agent that the disks may have changed.
-    pub(super) fn renumber(&mut self, inner: &Inner) {
-        let number = inner.home.check().and_then(|()| inner.ledger.number());
-        self.run = number.unwrap_or(self.run.wrapping_add(UNRESERVED));
+    pub(super) fn advance_run(&mut self, inner: &Inner) {
+        let number = inner.root.check_unchanged().and_then(|()| inner.ledger.next_number());
+        self.run = number.unwrap_or(self.run.wrapping_add(FALLBACK_RUN_OFFSET));
     }
 
     /// Saves the VM's state to the ledger, with the `token` that identifies its processes.
-    pub(super) fn remember(&self, inner: &Inner, token: Option<String>) -> Result<(), Refusal> {
-        let session = self.group.as_ref().map(|group| group.session);
-        inner.home.check()?;
+    pub(super) fn save_to_ledger(&self, inner: &Inner, token: Option<String>) -> Result<(), Refusal> {
+        let session = self.processes.as_ref().map(|group| group.session);
+        inner.root.check_unchanged()?;
         inner.ledger.set(self.id, Some(Entry { folder: self.folder.clone(), wish: self.desired, token, session }))
     }
 
     /// Rotates oversized logs by copying and truncating them. This works because the VM writes in append mode.
-    pub(super) fn bound_logs(&self) {
-        for name in LOGS {
+    pub(super) fn rotate_logs(&self) {
+        for name in LOG_FILES {
             let path = self.folder.join(name);
-            if path.metadata().is_ok_and(|metadata| metadata.len() > LOG_MAX) {
-                let aside = std::fs::copy(&path, path.with_extension("log.1"));
-                let cut = aside.and_then(|_| File::options().write(true).open(&path)?.set_len(0));
-                if let Err(error) = cut {
+            if path.metadata().is_ok_and(|metadata| metadata.len() > LOG_BYTES_MAX) {
+                let copied = std::fs::copy(&path, path.with_extension("log.1"));
+                let truncated = copied.and_then(|_| File::options().write(true).open(&path)?.set_len(0));
+                if let Err(error) = truncated {
                     tracing::warn!(file = %path.display(), %error, "cannot rotate a VM's log file");
                 }
             }
@@ -199,7 +204,7 @@ impl Core {
     }
 
     /// Builds the VM's report. `written` means that another process may be writing to the images.
-    pub(super) fn report(&self, fault: Option<Refusal>, written: bool) -> VmReport {
+    pub(super) fn build_report(&self, fault: Option<Refusal>, written: bool) -> VmReport {
         let size = |target: &DiskTarget| {
             self.images.iter().find(|image| image.target == *target).map_or(0, |image| image.bytes)
         };
@@ -212,63 +217,66 @@ impl Core {
             name: self.name(),
             disks: disks.collect(),
             adapters: self.file.adapters.clone(),
-            launch: self.launch(),
+            launch: self.failover_launch(),
         };
-        let runs = self.group.is_some() || self.desired == DesiredState::Running || written;
+        let is_running = self.processes.is_some() || self.desired == DesiredState::Running || written;
         let primary = self.file.role == VmRole::Primary;
         VmReport {
             vm,
             role: self.file.role,
-            state: if runs { VmState::Running } else { VmState::Stopped },
+            state: if is_running { VmState::Running } else { VmState::Stopped },
             run: self.run,
             stopped_only: primary && (self.file.command.is_empty() || written),
             images: self.images.clone(),
-            fault: fault.or_else(|| self.fault()).or_else(|| self.unmeasured()),
+            fault: fault.or_else(|| self.definition_error()).or_else(|| self.unmeasured_disk_error()),
         }
     }
 
     /// Returns the command and images for a failover. Empty if they are too large to send or an image is uninspected.
-    fn launch(&self) -> Launch {
+    fn failover_launch(&self) -> Launch {
         if self.file.role != VmRole::Primary || self.file.command.is_empty() {
             return Launch::default();
         }
         let image = |disk: &DiskFile| {
             let found = self.images.iter().find(|image| image.target == disk.target)?;
             let raw = found.format == ImageFormat::Raw;
-            Some(LaunchImage { target: disk.target.clone(), path: disk.written.clone(), raw })
+            Some(LaunchImage { target: disk.target.clone(), path: disk.configured_path.clone(), raw })
         };
         let Some(images) = self.file.disks.iter().map(image).collect::<Option<Vec<_>>>() else {
             return Launch::default();
         };
-        let is_current = self.travelling.basis.as_ref().is_some_and(|(_, command, _)| *command == self.file.command);
-        let command = if is_current { &self.travelling.command } else { &self.file.command };
+        let is_current = self.portable.inputs.as_ref().is_some_and(|(_, command, _)| *command == self.file.command);
+        let command = if is_current { &self.portable.command } else { &self.file.command };
         let foreign = self.images.iter().map(|image| image.format).filter(|format| format.is_foreign());
-        let command = foreign.fold(command.clone(), |command, format| naming::as_qcow2(&command, format.word()));
+        let command =
+            foreign.fold(command.clone(), |command, format| naming::with_qcow2_format(&command, format.word()));
         let launch = Launch { command, images };
         if launch.fits() { launch } else { Launch::default() }
     }
 
     /// Recomputes the portable command if its inputs changed. Each run counts as a change, because paths may resolve to
     /// other files.
-    fn respell(&mut self) {
-        let disks = self.file.disks.iter().zip(self.prints.iter().flatten());
-        let images = disks
-            .map(|(disk, print)| Named { file: (print.file.device, print.file.inode), path: disk.written.clone() });
+    fn update_portable_command(&mut self) {
+        let disks = self.file.disks.iter().zip(self.fingerprints.iter().flatten());
+        let images = disks.map(|(disk, fingerprint)| ImagePath {
+            file: (fingerprint.file.device, fingerprint.file.inode),
+            path: disk.configured_path.clone(),
+        });
         let basis = (self.run, self.file.command.clone(), images.collect::<Vec<_>>());
-        if self.travelling.basis.as_ref() != Some(&basis) {
-            let command = naming::respelled(&self.file.command, &self.folder, &basis.2);
-            self.travelling = Travelling { basis: Some(basis), command };
+        if self.portable.inputs.as_ref() != Some(&basis) {
+            let command = naming::normalize_image_paths(&self.file.command, &self.folder, &basis.2);
+            self.portable = PortableCommand { inputs: Some(basis), command };
         }
     }
 
     /// Returns an error if a disk has not been inspected yet, because replication needs the disk's size.
-    fn unmeasured(&self) -> Option<Refusal> {
+    fn unmeasured_disk_error(&self) -> Option<Refusal> {
         let unknown = self
             .file
             .disks
             .iter()
             .find(|disk| disk.bytes.is_none() && !self.images.iter().any(|image| image.target == disk.target))?;
-        Some(not_measured(&unknown.target))
+        Some(not_measured_error(&unknown.target))
     }
 
     /// Returns the name from `vm.toml`, falling back to the directory's name and then the ID.
@@ -280,7 +288,7 @@ impl Core {
 }
 
 /// Returns the error for a disk whose current image has not been inspected yet.
-pub(super) fn not_measured(disk: &DiskTarget) -> Refusal {
+pub(super) fn not_measured_error(disk: &DiskTarget) -> Refusal {
     let message = format!("the image of disk '{disk}' has not been checked yet");
     Refusal::new(Class::Failed, Code::NotMeasured.word(), message).field("disk").remedy("try again in a second")
 }

@@ -8,9 +8,9 @@ use landfall_proto::model::Adapter;
 use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Refusal};
 
-use super::adapter_file::adapters;
+use super::adapter_file::read_adapters;
 use super::durable;
-use super::image_lock::Purpose;
+use super::image_lock::LockPurpose;
 use crate::codes;
 use crate::config::document::{Reader, Section};
 use crate::config::{Fault, Faults, letters};
@@ -19,13 +19,13 @@ use crate::service::{ImageFormat, VmRole};
 /// The name of the definition file in a VM's directory.
 pub const VM_FILE: &str = "vm.toml";
 /// The maximum size of `vm.toml`.
-const VM_FILE_MAX: u64 = 256 << 10;
+const FILE_BYTES_MAX: u64 = 256 << 10;
 /// The maximum number of disks per VM, which matches Hyper-V's limit for a SCSI controller.
 const DISKS_MAX: usize = 64;
 /// The maximum number of words in a command, including the program.
-const COMMAND_MAX: usize = 1024;
+const COMMAND_WORDS_MAX: usize = 1024;
 /// The maximum disk size, which is the largest signed 64-bit file offset.
-const DISK_MAX: u64 = i64::MAX as u64;
+const DISK_BYTES_MAX: u64 = i64::MAX as u64;
 
 /// A `[[disk]]` section.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -35,7 +35,7 @@ pub(super) struct DiskFile {
     /// The absolute path of the image or, for a replica, of the replica's directory.
     pub path: PathBuf,
     /// The path as written in `vm.toml`.
-    pub written: String,
+    pub configured_path: String,
     /// For a replica, the size that the primary reported.
     pub bytes: Option<u64>,
     /// The declared format. It overrides detection, which a guest could mislead by writing to a raw image.
@@ -46,8 +46,8 @@ pub(super) struct DiskFile {
 
 impl DiskFile {
     /// Returns the kind of lock that the VM's command needs on the image.
-    pub(super) fn purpose(&self) -> Purpose {
-        if self.readonly { Purpose::Share } else { Purpose::Write }
+    pub(super) fn lock_purpose(&self) -> LockPurpose {
+        if self.readonly { LockPurpose::Share } else { LockPurpose::Write }
     }
 }
 
@@ -80,13 +80,13 @@ impl VmFile {
     }
 
     fn parse_all(folder: &Path, text: &str) -> (Self, Option<Faults>) {
-        let (file, faults) = Reader::read_all(text, |top| Some(read(folder, top)));
+        let (file, faults) = Reader::read_all(text, |top| Some(read_definition(folder, top)));
         let faults = (!faults.is_empty()).then(|| Faults::new(folder.join(VM_FILE), faults));
-        (file.unwrap_or_else(Self::unknown), faults)
+        (file.unwrap_or_else(Self::empty), faults)
     }
 
     /// Returns an empty definition, for a VM whose `vm.toml` is missing or unreadable.
-    pub(super) fn unknown() -> Self {
+    pub(super) fn empty() -> Self {
         Self {
             id: None,
             name: None,
@@ -100,16 +100,16 @@ impl VmFile {
     }
 
     /// Returns the error for a `vm.toml` that cannot be read.
-    pub(super) fn unreadable(folder: &Path, why: &str, remedy: &str) -> Faults {
+    pub(super) fn read_error(folder: &Path, why: &str, remedy: &str) -> Faults {
         let refusal = Refusal::new(Class::Failed, codes::UNREADABLE_FILE, why).field(VM_FILE).remedy(remedy);
         Faults::new(folder.join(VM_FILE), vec![Fault { line: 1, refusal }])
     }
 
     /// Reads the `vm.toml` in `folder`, together with any errors. Returns `None` if the file does not exist.
     pub(super) fn load(folder: &Path) -> Option<(Self, Option<Faults>)> {
-        let refused = |why: &str, remedy| (Self::unknown(), Some(Self::unreadable(folder, why, remedy)));
-        Some(match durable::read(&folder.join(VM_FILE), VM_FILE_MAX) {
-            Ok(bytes) => match letters::decode(bytes?) {
+        let refused = |why: &str, remedy| (Self::empty(), Some(Self::read_error(folder, why, remedy)));
+        Some(match durable::read(&folder.join(VM_FILE), FILE_BYTES_MAX) {
+            Ok(bytes) => match letters::decode_utf8(bytes?) {
                 Ok(text) => Self::parse_all(folder, &text),
                 Err((why, remedy)) => refused(&why, remedy),
             },
@@ -121,7 +121,7 @@ impl VmFile {
 /// Reads and validates the `vm.toml` at `file`, and reports all errors together.
 pub fn check(file: &Path) -> Result<(), Faults> {
     let folder = file.parent().unwrap_or(Path::new(""));
-    let missing = || VmFile::unreadable(folder, "there is no such file", "specify a VM's directory or its vm.toml");
+    let missing = || VmFile::read_error(folder, "there is no such file", "specify a VM's directory or its vm.toml");
     let (_, faults) = VmFile::load(folder).ok_or_else(missing)?;
     faults.map_or(Ok(()), Err)
 }
@@ -131,10 +131,10 @@ pub fn faults(folder: &Path, text: &str) -> Option<Refusal> {
     VmFile::parse(folder, text).1
 }
 
-fn read(folder: &Path, top: &Section<'_, '_>) -> VmFile {
+fn read_definition(folder: &Path, top: &Section<'_, '_>) -> VmFile {
     for (key, remedy) in [("uuid", "give the VM a unique UUID"), ("name", "give the VM a name")] {
-        if !top.has(key) {
-            top.missing(key, remedy);
+        if !top.has_key(key) {
+            top.report_missing(key, remedy);
         }
     }
     let id = top.parsed("uuid");
@@ -145,40 +145,40 @@ fn read(folder: &Path, top: &Section<'_, '_>) -> VmFile {
         Some("test") => VmRole::Test,
         Some("failed_over") => VmRole::FailedOver,
         Some(other) => {
-            top.fault("role", &format!("{} is not allowed", quoted(other)), "use primary or replica");
+            top.report_invalid("role", &format!("{} is not allowed", quoted(other)), "use primary or replica");
             // Treat an invalid role as a replica, so that the VM cannot start.
             VmRole::Replica
         }
     };
-    let command = command(top, role);
+    let command = read_command(top, role);
     let primary: Option<Fqdn> = top.parsed("primary");
     let epoch = top.integer("epoch", 0..=i64::MAX as u64).map(Epoch::from_number);
     for (key, given) in [("primary", primary.is_some()), ("epoch", epoch.is_some())] {
         match role {
             VmRole::Primary if given => {
-                top.fault(key, "only a replica can have this key", "remove the key, or set role = \"replica\"")
+                top.report_invalid(key, "only a replica can have this key", "remove the key, or set role = \"replica\"")
             }
-            VmRole::Replica | VmRole::Test | VmRole::FailedOver if !top.has(key) => {
-                top.missing(key, "remove this directory; only the agent can register a replica")
+            VmRole::Replica | VmRole::Test | VmRole::FailedOver if !top.has_key(key) => {
+                top.report_missing(key, "remove this directory; only the agent can register a replica")
             }
             _ => {}
         }
     }
-    let (disks, seed) = (disks(folder, top, role), seed(folder, top, role));
+    let (disks, seed) = (read_disks(folder, top, role), read_seed(folder, top, role));
     let memory = top.integer("memory_mib", 1..=1 << 30).unwrap_or_default() << 20;
-    VmFile { id, name, role, command, disks, adapters: adapters(top), seed, memory }
+    VmFile { id, name, role, command, disks, adapters: read_adapters(top), seed, memory }
 }
 
-fn command(top: &Section<'_, '_>, role: VmRole) -> Vec<String> {
+fn read_command(top: &Section<'_, '_>, role: VmRole) -> Vec<String> {
     let Some(command) = top.texts("command") else { return Vec::new() };
     let first_is_empty = command.first().is_none_or(String::is_empty);
-    if first_is_empty || command.len() > COMMAND_MAX || command.iter().any(|part| part.contains('\0')) {
-        let remedy = format!("specify a program and at most {} arguments, or omit the key", COMMAND_MAX - 1);
-        top.fault("command", "not a command", &remedy);
+    if first_is_empty || command.len() > COMMAND_WORDS_MAX || command.iter().any(|part| part.contains('\0')) {
+        let remedy = format!("specify a program and at most {} arguments, or omit the key", COMMAND_WORDS_MAX - 1);
+        top.report_invalid("command", "not a command", &remedy);
         return Vec::new();
     }
     if role == VmRole::Replica {
-        top.fault(
+        top.report_invalid(
             "command",
             "not allowed for a replica",
             "remove the key; Landfall sets the command during a failover",
@@ -188,13 +188,13 @@ fn command(top: &Section<'_, '_>, role: VmRole) -> Vec<String> {
     command
 }
 
-fn disks(folder: &Path, top: &Section<'_, '_>, role: VmRole) -> Vec<DiskFile> {
+fn read_disks(folder: &Path, top: &Section<'_, '_>, role: VmRole) -> Vec<DiskFile> {
     let sections = top.sections("disk");
-    if sections.is_empty() && !top.has("disk") {
-        top.missing("disk", "add [[disk]] with target and path");
+    if sections.is_empty() && !top.has_key("disk") {
+        top.report_missing("disk", "add [[disk]] with target and path");
     }
     if sections.len() > DISKS_MAX {
-        top.fault("disk", &format!("{} disks", sections.len()), &format!("use at most {DISKS_MAX}"));
+        top.report_invalid("disk", &format!("{} disks", sections.len()), &format!("use at most {DISKS_MAX}"));
         return Vec::new();
     }
     let mut found: Vec<(DiskFile, usize)> = Vec::new();
@@ -202,33 +202,39 @@ fn disks(folder: &Path, top: &Section<'_, '_>, role: VmRole) -> Vec<DiskFile> {
         for (key, remedy) in
             [("target", "name the disk, such as target = \"vda\""), ("path", "set path to the image file")]
         {
-            if !section.has(key) {
-                section.missing(key, remedy);
+            if !section.has_key(key) {
+                section.report_missing(key, remedy);
             }
         }
         let target: Option<DiskTarget> = section.parsed("target");
         let path = section.text("path").filter(|path| {
-            let good = !path.is_empty() && !path.contains('\0');
-            if !good {
-                section.fault("path", &format!("{} is not a path", quoted(path)), "set path to the image file");
+            let is_valid = !path.is_empty() && !path.contains('\0');
+            if !is_valid {
+                section.report_invalid(
+                    "path",
+                    &format!("{} is not a path", quoted(path)),
+                    "set path to the image file",
+                );
             }
-            good
+            is_valid
         });
-        let bytes = section.integer("bytes", 1..=DISK_MAX);
-        let format = format(section, role, path.as_deref());
-        let readonly = section.boolean("readonly").unwrap_or_else(|| path.as_deref().is_some_and(is_medium));
+        let bytes = section.integer("bytes", 1..=DISK_BYTES_MAX);
+        let format = read_format(section, role, path.as_deref());
+        let readonly = section.boolean("readonly").unwrap_or_else(|| path.as_deref().is_some_and(is_iso_image));
         match role {
-            VmRole::Primary | VmRole::Test | VmRole::FailedOver if section.has("bytes") => {
-                section.fault("bytes", "only a replica can have this key", "remove the key")
+            VmRole::Primary | VmRole::Test | VmRole::FailedOver if section.has_key("bytes") => {
+                section.report_invalid("bytes", "only a replica can have this key", "remove the key")
             }
-            VmRole::Replica if !section.has("bytes") => section.missing("bytes", "set the disk's size in bytes"),
+            VmRole::Replica if !section.has_key("bytes") => {
+                section.report_missing("bytes", "set the disk's size in bytes")
+            }
             _ => {}
         }
         section.finish();
         let (Some(target), Some(path)) = (target, path) else { continue };
-        let disk = DiskFile { target, path: folder.join(&path), written: path, bytes, format, readonly };
+        let disk = DiskFile { target, path: folder.join(&path), configured_path: path, bytes, format, readonly };
         if let Some((_, line)) = found.iter().find(|(other, _)| other.target == disk.target) {
-            section.fault(
+            section.report_invalid(
                 "target",
                 &format!("'{}' is also the disk on line {line}", disk.target),
                 "give each disk a unique target",
@@ -237,7 +243,7 @@ fn disks(folder: &Path, top: &Section<'_, '_>, role: VmRole) -> Vec<DiskFile> {
             && role != VmRole::Replica
         {
             let problem = format!("{} is also disk '{}' on line {line}", disk.path.display(), other.target);
-            section.fault("path", &problem, "give each disk an image of its own");
+            section.report_invalid("path", &problem, "give each disk an image of its own");
         } else {
             found.push((disk, section.line_of("target")));
         }
@@ -248,15 +254,15 @@ fn disks(folder: &Path, top: &Section<'_, '_>, role: VmRole) -> Vec<DiskFile> {
 }
 
 /// Returns a disk's declared format. For an image that a failover created, falls back to the file extension.
-fn format(section: &Section<'_, '_>, role: VmRole, path: Option<&str>) -> Option<ImageFormat> {
+fn read_format(section: &Section<'_, '_>, role: VmRole, path: Option<&str>) -> Option<ImageFormat> {
     let Some(word) = section.text("format") else {
-        let made_here = matches!(role, VmRole::Test | VmRole::FailedOver);
-        return path.filter(|_| made_here).and_then(|path| of_name(Path::new(path)));
+        let is_failover_image = matches!(role, VmRole::Test | VmRole::FailedOver);
+        return path.filter(|_| is_failover_image).and_then(|path| format_from_extension(Path::new(path)));
     };
     let found = ImageFormat::of_word(&word);
     match role {
-        VmRole::Replica => section.fault("format", "not allowed for a replica", "remove the key"),
-        _ if found.is_none() => section.fault(
+        VmRole::Replica => section.report_invalid("format", "not allowed for a replica", "remove the key"),
+        _ if found.is_none() => section.report_invalid(
             "format",
             &format!("{} is not allowed", quoted(&word)),
             "use raw, qcow2, vmdk, vhdx, vhd, vdi or qed; convert other images with `qemu-img convert -O qcow2`",
@@ -267,31 +273,31 @@ fn format(section: &Section<'_, '_>, role: VmRole, path: Option<&str>) -> Option
 }
 
 /// Returns true if `path` names a CD or DVD image, which is read-only by default.
-fn is_medium(path: &str) -> bool {
+fn is_iso_image(path: &str) -> bool {
     Path::new(path).extension().is_some_and(|end| end.eq_ignore_ascii_case("iso"))
 }
 
 /// Returns the format that the file extension indicates. Reliable only for images that a failover created.
-pub(super) fn of_name(path: &Path) -> Option<ImageFormat> {
+pub(super) fn format_from_extension(path: &Path) -> Option<ImageFormat> {
     path.extension().and_then(|end| end.to_str()).and_then(ImageFormat::of_word)
 }
 
 /// Reads the path of the cloud-init seed image that a failover created. Allowed for every role except a replica.
-fn seed(folder: &Path, top: &Section<'_, '_>, role: VmRole) -> Option<PathBuf> {
+fn read_seed(folder: &Path, top: &Section<'_, '_>, role: VmRole) -> Option<PathBuf> {
     let section = top.section("seed")?;
-    if !section.has("path") {
-        section.missing("path", "set path to the image file");
+    if !section.has_key("path") {
+        section.report_missing("path", "set path to the image file");
     }
     let path = section.text("path").filter(|path| {
-        let good = !path.is_empty() && !path.contains('\0');
-        if !good {
-            section.fault("path", &format!("{} is not a path", quoted(path)), "set path to the image file");
+        let is_valid = !path.is_empty() && !path.contains('\0');
+        if !is_valid {
+            section.report_invalid("path", &format!("{} is not a path", quoted(path)), "set path to the image file");
         }
-        good
+        is_valid
     });
     section.finish();
     if role == VmRole::Replica {
-        top.fault(
+        top.report_invalid(
             "seed",
             "not allowed for a replica",
             "remove the section; Landfall creates the image during a failover",

@@ -5,61 +5,61 @@ use landfall_proto::id::VmId;
 use landfall_proto::model::{DiskSpec, VmSpec};
 
 use super::adapter_file;
-use super::vm_file::{VmFile, of_name};
+use super::vm_file::{VmFile, format_from_extension};
 use crate::service::{ImageFormat, Registration, Startup, StartupImage};
 
 /// Renders the `vm.toml` for a replica, or for the VM that a failover starts from the replica.
-pub(super) fn replica(registration: &Registration) -> Result<String, Refusal> {
+pub(super) fn render_replica(registration: &Registration) -> Result<String, Refusal> {
     let Registration { vm, primary, epoch, folder, run } = registration;
     let VmSpec { id, name, disks, adapters, launch: _ } = vm;
     let folder = folder.to_str().ok_or_else(|| {
         Refusal::invalid("folder", &folder.to_string_lossy(), "use a storage path that is valid UTF-8")
     })?;
-    let (what, role) = match run {
+    let (description, role) = match run {
         None => ("a replica. It is started by a failover, never by hand.", "replica"),
         Some(run) if run.test => ("a test failover. It is removed when the test ends.", "test"),
         Some(_) => ("a replica that is failed over.", "failed_over"),
     };
-    let mut text = format!("# Written by Landfall: {what}\n");
-    text += &format!("uuid = {}\nname = {}\n", literal(&id.to_string()), literal(name.as_str()));
-    text += &format!("role = \"{role}\"\nprimary = {}\nepoch = {}\n", literal(primary.as_str()), epoch.number());
+    let mut text = format!("# Written by Landfall: {description}\n");
+    text += &format!("uuid = {}\nname = {}\n", toml_string(&id.to_string()), toml_string(name.as_str()));
+    text += &format!("role = \"{role}\"\nprimary = {}\nepoch = {}\n", toml_string(primary.as_str()), epoch.number());
     match run {
         None => {
             for DiskSpec { target, bytes } in disks {
-                let (target, path) = (literal(target.as_str()), literal(folder));
+                let (target, path) = (toml_string(target.as_str()), toml_string(folder));
                 text += &format!("[[disk]]\ntarget = {target}\npath = {path}\nbytes = {bytes}\n");
             }
         }
-        Some(run) => text = runnable(run, text, |image| of_name(&image.path))?,
+        Some(run) => text = append_startup(run, text, |image| format_from_extension(&image.path))?,
     }
     let unconnected = run.as_ref().is_some_and(|run| run.test);
-    adapters.iter().for_each(|adapter| text += &adapter_file::written(adapter, unconnected));
+    adapters.iter().for_each(|adapter| text += &adapter_file::render_adapter(adapter, unconnected));
     Ok(text)
 }
 
 /// Renders the `vm.toml` for a failed-over VM that becomes a primary on this host.
-pub(super) fn own(id: VmId, file: &VmFile) -> Result<String, Refusal> {
+pub(super) fn render_primary(id: VmId, file: &VmFile) -> Result<String, Refusal> {
     let mut text =
         "# Written by Landfall: a VM that was failed over to this site and is replicated from here.\n".to_owned();
     let name = file.name.as_ref().map_or_else(|| id.to_string(), ToString::to_string);
-    text += &format!("uuid = {}\nname = {}\n", literal(&id.to_string()), literal(&name));
+    text += &format!("uuid = {}\nname = {}\n", toml_string(&id.to_string()), toml_string(&name));
     let images = file.disks.iter().map(|disk| StartupImage { target: disk.target.clone(), path: disk.path.clone() });
     let run = Startup { test: false, command: file.command.clone(), images: images.collect(), seed: file.seed.clone() };
     let declared = |image: &StartupImage| file.disks.iter().find(|disk| disk.target == image.target)?.format;
-    text = runnable(&run, text, declared)?;
-    file.adapters.iter().for_each(|adapter| text += &adapter_file::written(adapter, false));
+    text = append_startup(&run, text, declared)?;
+    file.adapters.iter().for_each(|adapter| text += &adapter_file::render_adapter(adapter, false));
     Ok(text)
 }
 
 /// Appends the command, the disks and the seed image of `run` to `head`.
-fn runnable(
+fn append_startup(
     run: &Startup,
     head: String,
     format: impl Fn(&StartupImage) -> Option<ImageFormat>,
 ) -> Result<String, Refusal> {
     let mut text = head;
     if !run.command.is_empty() {
-        let parts: Vec<String> = run.command.iter().map(|part| literal(part)).collect();
+        let parts: Vec<String> = run.command.iter().map(|part| toml_string(part)).collect();
         text += &format!("command = [{}]\n", parts.join(", "));
     }
     for image in &run.images {
@@ -67,7 +67,7 @@ fn runnable(
         let path = path.to_str().ok_or_else(|| {
             Refusal::invalid("path", &path.to_string_lossy(), "use a storage path that is valid UTF-8")
         })?;
-        text += &format!("[[disk]]\ntarget = {}\npath = {}\n", literal(target.as_str()), literal(path));
+        text += &format!("[[disk]]\ntarget = {}\npath = {}\n", toml_string(target.as_str()), toml_string(path));
         if let Some(format) = format(image) {
             text += &format!("format = \"{}\"\n", format.word());
         }
@@ -76,13 +76,13 @@ fn runnable(
         let path = seed.to_str().ok_or_else(|| {
             Refusal::invalid("seed", &seed.to_string_lossy(), "use a storage path that is valid UTF-8")
         })?;
-        text += &format!("[seed]\npath = {}\n", literal(path));
+        text += &format!("[seed]\npath = {}\n", toml_string(path));
     }
     Ok(text)
 }
 
 /// Returns `text` as a quoted TOML string.
-pub(super) fn literal(text: &str) -> String {
+pub(super) fn toml_string(text: &str) -> String {
     toml::Value::from(text).to_string()
 }
 
@@ -106,15 +106,22 @@ mod tests {
             launch: Default::default(),
         };
         let (primary, epoch) = ("p-cap.contoso.com".parse().unwrap(), Epoch::from_number(1 << 50));
-        let text =
-            replica(&Registration { vm: vm.clone(), primary, epoch, folder: "/srv/r".into(), run: None }).unwrap();
+        let text = render_replica(&Registration { vm: vm.clone(), primary, epoch, folder: "/srv/r".into(), run: None })
+            .unwrap();
         let (read, fault) = parse(&text);
         assert_eq!(fault, None, "{text}");
         assert_eq!((read.role, read.name.clone().unwrap(), &read.adapters), (VmRole::Replica, vm.name, &vm.adapters));
         let (target, written) = ("vda".parse().unwrap(), "/srv/r".to_owned());
         assert_eq!(
             read.disks,
-            [DiskFile { target, path: "/srv/r".into(), written, bytes: Some(4096), format: None, readonly: false }]
+            [DiskFile {
+                target,
+                path: "/srv/r".into(),
+                configured_path: written,
+                bytes: Some(4096),
+                format: None,
+                readonly: false
+            }]
         );
         let (doubtful, fault) = parse(&format!("role = \"replcia\"\n{EXAMPLE}"));
         assert!(doubtful.role == VmRole::Replica && doubtful.command.is_empty() && fault.is_some());
@@ -138,12 +145,12 @@ mod tests {
         let run = Startup { test: false, command: vec!["true".to_owned()], images, seed: None };
         let made = [Some(ImageFormat::Raw), Some(ImageFormat::Qcow2)];
         let head = "uuid = \"6f1c2a52-0b0f-4c6e-9f2e-3a51d0a1c001\"\nname = \"a\"\n";
-        let text = runnable(&run, head.to_owned(), |image| of_name(&image.path)).unwrap();
+        let text = append_startup(&run, head.to_owned(), |image| format_from_extension(&image.path)).unwrap();
         assert_eq!(formats(&text), made);
         let undeclared = text.replace("format = \"raw\"\n", "").replace("format = \"qcow2\"\n", "");
         let earlier = format!("role = \"failed_over\"\nprimary = \"p.contoso.com\"\nepoch = 3\n{undeclared}");
         assert_eq!(formats(&earlier), made, "what an earlier version has registered");
         let (file, _) = parse(&earlier);
-        assert_eq!(formats(&own(file.id.unwrap(), &file).unwrap()), made, "and stays so once it is adopted");
+        assert_eq!(formats(&render_primary(file.id.unwrap(), &file).unwrap()), made, "and stays so once it is adopted");
     }
 }

@@ -15,15 +15,15 @@ use crate::codes;
 #[command(name = "landfall guest")]
 struct GuestCommand {
     #[command(subcommand)]
-    verb: Verb,
+    verb: GuestAction,
 }
 
 #[derive(Subcommand)]
-enum Verb {
+enum GuestAction {
     /// Writes records for ever.
     Write {
         #[command(flatten)]
-        place: Place,
+        place: RegionArgs,
         /// Microseconds between two records.
         #[arg(long, default_value_t = 2000)]
         pause_us: u64,
@@ -37,12 +37,12 @@ enum Verb {
     /// Says how many records the disks hold, if they were read at one instant.
     Check {
         #[command(flatten)]
-        place: Place,
+        place: RegionArgs,
     },
 }
 
 #[derive(Args)]
-struct Place {
+struct RegionArgs {
     /// A raw disk; give it once for each disk, in order.
     #[arg(long = "disk", required = true)]
     disks: Vec<PathBuf>,
@@ -54,7 +54,7 @@ struct Place {
     length: u64,
 }
 
-impl Place {
+impl RegionArgs {
     fn region(&self) -> Region {
         Region { offset: self.offset, length: self.length }
     }
@@ -68,22 +68,22 @@ pub fn command(arguments: &[OsString]) -> Result<(), Vec<Refusal>> {
     run(parsed.verb).map_err(|refusal| vec![refusal])
 }
 
-fn run(verb: Verb) -> Result<(), Refusal> {
+fn run(verb: GuestAction) -> Result<(), Refusal> {
     match verb {
-        Verb::Write { place, pause_us, sync_every, format } => {
-            let guest = Guest::open(&place.disks, place.region(), format)?;
+        GuestAction::Write { place: region_args, pause_us, sync_every, format } => {
+            let guest = Guest::open(&region_args.disks, region_args.region(), format)?;
             match guest.run(Duration::from_micros(pause_us), sync_every)? {}
         }
-        Verb::Check { place } => {
+        GuestAction::Check { place: region_args } => {
             let open = |path: &PathBuf| {
                 File::open(path).map_err(|error| {
-                    let shown = path.to_string_lossy();
-                    Refusal::new(Class::Failed, codes::UNREADABLE, format!("disk: {shown} cannot be read: {error}"))
+                    let path_text = path.to_string_lossy();
+                    Refusal::new(Class::Failed, codes::UNREADABLE, format!("disk: {path_text} cannot be read: {error}"))
                         .field("disk")
                 })
             };
-            let disks: Vec<File> = place.disks.iter().map(open).collect::<Result<_, _>>()?;
-            let records = check(&disks, place.region())?;
+            let disks: Vec<File> = region_args.disks.iter().map(open).collect::<Result<_, _>>()?;
+            let records = check(&disks, region_args.region())?;
             println!("{records}");
             Ok(())
         }

@@ -4,11 +4,11 @@
 pub const RECORD: usize = 4096;
 
 const MAGIC: [u8; 8] = *b"LFGUEST1";
-const CHECKSUM: usize = 32;
+const CHECKSUM_BYTES: usize = 32;
 
 /// The header that identifies a record and its position in the ring.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Label {
+pub(super) struct RecordHeader {
     /// The sequence number, counted from 1.
     pub number: u64,
     /// The disk index, counted from 0.
@@ -25,12 +25,12 @@ pub(super) enum Slot {
     /// Zeroes: never written.
     Blank,
     /// A valid record.
-    Record(Label),
+    Record(RecordHeader),
     /// Neither zeroes nor a valid record.
     Damaged,
 }
 
-impl Label {
+impl RecordHeader {
     /// Encodes the record. Every sector differs from the corresponding sector of any other record.
     pub(super) fn encode(&self) -> Box<[u8; RECORD]> {
         let mut bytes = Box::new([0; RECORD]);
@@ -42,8 +42,8 @@ impl Label {
         bytes[16..20].copy_from_slice(&self.disk.to_le_bytes());
         bytes[20..24].copy_from_slice(&self.disks.to_le_bytes());
         bytes[24..32].copy_from_slice(&self.slots.to_le_bytes());
-        let checksum = blake3::hash(&bytes[..RECORD - CHECKSUM]);
-        bytes[RECORD - CHECKSUM..].copy_from_slice(checksum.as_bytes());
+        let checksum = blake3::hash(&bytes[..RECORD - CHECKSUM_BYTES]);
+        bytes[RECORD - CHECKSUM_BYTES..].copy_from_slice(checksum.as_bytes());
         bytes
     }
 }
@@ -53,14 +53,14 @@ pub(super) fn decode(bytes: &[u8; RECORD]) -> Slot {
     if bytes.iter().all(|byte| *byte == 0) {
         return Slot::Blank;
     }
-    let checksum = blake3::hash(&bytes[..RECORD - CHECKSUM]);
-    if bytes[..8] != MAGIC || bytes[RECORD - CHECKSUM..] != *checksum.as_bytes() {
+    let checksum = blake3::hash(&bytes[..RECORD - CHECKSUM_BYTES]);
+    if bytes[..8] != MAGIC || bytes[RECORD - CHECKSUM_BYTES..] != *checksum.as_bytes() {
         return Slot::Damaged;
     }
     let number = |from: usize, length: usize| {
         bytes[from..from + length].iter().rev().fold(0_u64, |value, byte| (value << 8) | u64::from(*byte))
     };
-    Slot::Record(Label {
+    Slot::Record(RecordHeader {
         number: number(8, 8),
         disk: number(16, 4) as u32,
         disks: number(20, 4) as u32,
@@ -74,10 +74,10 @@ mod tests {
 
     #[test]
     fn a_record_survives_only_whole() {
-        let label = Label { number: 77, disk: 1, disks: 2, slots: 64 };
+        let label = RecordHeader { number: 77, disk: 1, disks: 2, slots: 64 };
         let bytes = label.encode();
         assert_eq!(decode(&bytes), Slot::Record(label));
-        let other = Label { number: 205, ..label }.encode();
+        let other = RecordHeader { number: 205, ..label }.encode();
         for sector in 0..RECORD / 512 {
             let mut mixed = bytes.clone();
             let range = sector * 512..(sector + 1) * 512;

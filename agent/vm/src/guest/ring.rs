@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use landfall_proto::{Class, Refusal};
 
-use super::record::{Label, RECORD, Slot, decode};
+use super::record::{RECORD, RecordHeader, Slot, decode};
 use crate::codes;
 
 /// The maximum number of disks, which matches the limit of the `directory` service.
@@ -27,7 +27,7 @@ pub struct Region {
 }
 
 impl Region {
-    fn slots(&self) -> Result<(u64, u64), Refusal> {
+    fn slot_range(&self) -> Result<(u64, u64), Refusal> {
         let record = RECORD as u64;
         let start = self.offset.next_multiple_of(record);
         let slots = (self.offset.saturating_add(self.length) / record).saturating_sub(start / record);
@@ -74,10 +74,10 @@ impl Guest {
     /// Opens raw disks and continues after the newest record. Fails if the regions are inconsistent. `format` zeroes
     /// the regions first.
     pub fn open(disks: &[PathBuf], region: Region, format: bool) -> Result<Self, Refusal> {
-        let (start, slots) = region.slots()?;
+        let (start, slots) = region.slot_range()?;
         let open = |path: &PathBuf| {
-            let file = File::options().read(true).write(true).open(path).map_err(|error| failed(path, &error))?;
-            let length = file.metadata().map_err(|error| failed(path, &error))?.len();
+            let file = File::options().read(true).write(true).open(path).map_err(|error| io_error(path, &error))?;
+            let length = file.metadata().map_err(|error| io_error(path, &error))?.len();
             if length < start + slots * RECORD as u64 {
                 let what = format!("{} has {length} bytes, too few for the region", path.display());
                 return Err(Refusal::new(Class::Usage, codes::INVALID_VALUE, what)
@@ -91,9 +91,9 @@ impl Guest {
             for (file, path) in files.iter().zip(disks) {
                 for slot in 0..slots {
                     file.write_all_at(&[0; RECORD], start + slot * RECORD as u64)
-                        .map_err(|error| failed(path, &error))?;
+                        .map_err(|error| io_error(path, &error))?;
                 }
-                file.sync_data().map_err(|error| failed(path, &error))?;
+                file.sync_data().map_err(|error| io_error(path, &error))?;
             }
         }
         let newest = check(&files, region)?;
@@ -102,11 +102,11 @@ impl Guest {
 
     /// Writes the next record and returns its number.
     pub fn step(&mut self) -> Result<u64, Refusal> {
-        let label = label(self.next, self.disks.len(), self.slots);
+        let label = record_header(self.next, self.disks.len(), self.slots);
         let slot = (self.next - 1) / u64::from(label.disks) % self.slots;
         let file = &self.disks[label.disk as usize];
         let written = file.write_all_at(&label.encode()[..], self.start + slot * RECORD as u64);
-        written.map_err(|error| failed(Path::new(&format!("disk {}", label.disk)), &error))?;
+        written.map_err(|error| io_error(Path::new(&format!("disk {}", label.disk)), &error))?;
         self.next += 1;
         Ok(label.number)
     }
@@ -114,7 +114,7 @@ impl Guest {
     /// Syncs the data of all disks.
     pub fn sync(&self) -> Result<(), Refusal> {
         for (index, file) in self.disks.iter().enumerate() {
-            file.sync_data().map_err(|error| failed(Path::new(&format!("disk {index}")), &error))?;
+            file.sync_data().map_err(|error| io_error(Path::new(&format!("disk {index}")), &error))?;
         }
         Ok(())
     }
@@ -137,7 +137,7 @@ impl Guest {
 ///
 /// `disks` must be in the guest's order. The error names the first slot with a damaged, misplaced or missing record.
 pub fn check<D: ReadAt>(disks: &[D], region: Region) -> Result<u64, Refusal> {
-    let (start, slots) = region.slots()?;
+    let (start, slots) = region.slot_range()?;
     if disks.is_empty() || disks.len() > DISKS_MAX {
         return Err(Refusal::invalid("disks", &disks.len().to_string(), &format!("give 1 to {DISKS_MAX} disks")));
     }
@@ -147,14 +147,20 @@ pub fn check<D: ReadAt>(disks: &[D], region: Region) -> Result<u64, Refusal> {
         for (index, disk) in disks.iter().enumerate() {
             let offset = start + slot * RECORD as u64;
             disk.read_at(&mut bytes[..], offset)
-                .map_err(|error| failed(Path::new(&format!("disk {index} at byte {offset}")), &error))?;
+                .map_err(|error| io_error(Path::new(&format!("disk {index} at byte {offset}")), &error))?;
             found.push(match decode(&bytes) {
                 Slot::Blank => 0,
-                Slot::Record(found) if found == label(found.number, disks.len(), slots) => found.number,
+                Slot::Record(found) if found == record_header(found.number, disks.len(), slots) => found.number,
                 Slot::Record(found) => {
-                    return Err(torn(index, slot, &format!("it has a record of another ring: {found:?}")));
+                    return Err(inconsistent_error(
+                        index,
+                        slot,
+                        &format!("it has a record of another ring: {found:?}"),
+                    ));
                 }
-                Slot::Damaged => return Err(torn(index, slot, "it has neither a complete record nor zeroes")),
+                Slot::Damaged => {
+                    return Err(inconsistent_error(index, slot, "it has neither a complete record nor zeroes"));
+                }
             });
         }
     }
@@ -168,27 +174,27 @@ pub fn check<D: ReadAt>(disks: &[D], region: Region) -> Result<u64, Refusal> {
             let (disk, slot) = (position % disks.len(), position as u64 / disks.len() as u64);
             let why =
                 format!("the newest record is {newest}, so record {expected} belongs here, but there is {number}");
-            return Err(torn(disk, slot, &why));
+            return Err(inconsistent_error(disk, slot, &why));
         }
     }
     Ok(newest)
 }
 
 /// Returns the header of record `number`.
-fn label(number: u64, disks: usize, slots: u64) -> Label {
+fn record_header(number: u64, disks: usize, slots: u64) -> RecordHeader {
     let disks = disks as u32;
     let disk = (number.saturating_sub(1) % u64::from(disks)) as u32;
-    Label { number, disk, disks, slots }
+    RecordHeader { number, disk, disks, slots }
 }
 
-fn torn(disk: usize, slot: u64, why: &str) -> Refusal {
+fn inconsistent_error(disk: usize, slot: u64, why: &str) -> Refusal {
     Refusal::new(Class::Failed, codes::NO_INSTANT, format!("disk {disk}, slot {slot}: {why}")).field("disks").remedy(
         "the disks are not from the same point in time, or belong to another guest; restore a listed \
              recovery point",
     )
 }
 
-fn failed(path: &Path, error: &io::Error) -> Refusal {
+fn io_error(path: &Path, error: &io::Error) -> Refusal {
     Refusal::new(Class::Failed, codes::IO, format!("{}: {error}", path.display()))
         .remedy("check the disk and its permissions")
 }

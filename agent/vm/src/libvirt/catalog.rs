@@ -18,23 +18,23 @@ use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
-use super::daemon::guard::Armed;
+use super::daemon::guard::Cleanup;
 use super::daemon::shells::kill_group;
 use super::daemon::virsh::{ASK, Trouble};
-use super::disks::disk_server::end_abandoned;
+use super::disks::disk_server::destroy_orphaned_helpers;
 use super::disks::image::{self, DiskImage};
 use super::domain::Domain;
 use super::host::Host;
 use super::replicas::{hook, launching};
-use super::tracking::endings::Endings;
+use super::tracking::endings::ShutdownMonitor;
 use crate::service::{Image, VmReport, VmRole, VmState};
 
 /// The interval between two polls of libvirt's domain list.
-pub(super) const POLL_EVERY: Duration = Duration::from_secs(5);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// The number of polls after which the XML of every VM is reread.
-const REREAD_EVERY: u64 = 6;
+const POLLS_PER_REREAD: u64 = 6;
 /// The maximum number of VMs in one `virsh` call. Linux limits an argument to 128 KiB.
-const AT_A_TIME: usize = 256;
+const MAX_VMS_PER_CALL: usize = 256;
 
 /// The cached state of one VM.
 #[derive(Debug)]
@@ -48,25 +48,25 @@ pub(super) struct Entry {
     /// The synthetic `machine` and `boot` disks. Empty for replicas and test VMs, which are not replicated.
     machine: Vec<Image>,
     /// Cloned by each thread that reads the VM's image headers, so the reference count reveals a hung thread.
-    looking: Arc<()>,
+    inspection_token: Arc<()>,
 }
 
 /// The cached state of all VMs on this host.
 #[derive(Debug, Default)]
 pub(super) struct Catalog {
     /// Tracks whether the VMs that Landfall is shutting down stop cleanly.
-    pub endings: Endings,
+    pub shutdowns: ShutdownMonitor,
     vms: Mutex<BTreeMap<VmId, Arc<Entry>>>,
     /// The VMs to reread at the next poll. The value is true if the VM may have run since it was last read.
     invalid: Mutex<BTreeMap<VmId, bool>>,
     /// For each running VM, the number of the first point-in-time view since which no event was missed and no block
     /// pull has happened. `None` while the event stream is down.
-    watched: Mutex<Option<BTreeMap<VmId, u64>>>,
+    watched_since: Mutex<Option<BTreeMap<VmId, u64>>>,
     /// The VMs whose guests may have rebooted since the last call of `take_rebooted`.
     rebooted: Mutex<BTreeSet<VmId>>,
     /// The time at which each running guest was seen to start booting.
-    booted: Mutex<BTreeMap<VmId, Instant>>,
-    polling: tokio::sync::Mutex<()>,
+    boot_times: Mutex<BTreeMap<VmId, Instant>>,
+    poll_lock: tokio::sync::Mutex<()>,
     wake: Notify,
     polls: watch::Sender<u64>,
     changes: watch::Sender<()>,
@@ -84,8 +84,8 @@ impl Catalog {
     }
 
     /// Waits until the poll interval has passed or an event requests a poll.
-    pub(super) async fn due(&self) {
-        _ = tokio::time::timeout(POLL_EVERY, self.wake.notified()).await;
+    pub(super) async fn wait_until_due(&self) {
+        _ = tokio::time::timeout(POLL_INTERVAL, self.wake.notified()).await;
     }
 
     /// Subscribes to the count of completed polls.
@@ -100,7 +100,7 @@ impl Catalog {
 
     /// Lists libvirt's domains, and rereads those that are new or have changed.
     pub(super) async fn poll(&self, host: &Arc<Host>) -> Result<(), Refusal> {
-        let _one = self.polling.lock().await;
+        let _poll_guard = self.poll_lock.lock().await;
         let (lists, failure) = host.virsh.each(ASK, &[&["list", "--all", "--uuid"], &["list", "--uuid"]]).await?;
         if let Some(failure) = failure {
             return Err(failure.into());
@@ -109,35 +109,35 @@ impl Catalog {
             list.into_iter().flat_map(|list| list.split_whitespace()).filter_map(|id| id.parse().ok()).collect()
         };
         let running = ids(lists.get(1));
-        end_abandoned(host, &running);
+        destroy_orphaned_helpers(host, &running);
         let mut all = ids(lists.first());
-        all.retain(|vm| *vm != hook::PROOF && !hook::is_helper(*vm));
+        all.retain(|vm| *vm != hook::PROBE_VM && !hook::is_helper(*vm));
         let invalid = std::mem::take(&mut *self.invalid.lock());
         let before = self.vms.lock().clone();
-        let is_due = self.polls.borrow().is_multiple_of(REREAD_EVERY);
+        let is_due = self.polls.borrow().is_multiple_of(POLLS_PER_REREAD);
         let changed = |vm: &VmId| {
             is_due
                 || invalid.contains_key(vm)
-                || before.get(vm).is_none_or(|known| known.domain.run.is_some() != running.contains(vm))
+                || before.get(vm).is_none_or(|entry| entry.domain.run.is_some() != running.contains(vm))
         };
         let changed: Vec<VmId> = all.iter().copied().filter(changed).collect();
         // If the read fails, keep the VMs flagged for the next poll.
-        let restore = |_: &Refusal| invalid.iter().for_each(|(vm, ran)| self.mark(*vm, *ran));
-        let mut fresh = read(host, &changed).await.inspect_err(restore)?;
-        let looks = all.iter().filter_map(|vm| {
-            let known = before.get(vm);
-            let domain = fresh.remove(vm).or_else(|| known.map(|known| known.domain.clone()))?;
+        let restore = |_: &Refusal| invalid.iter().for_each(|(vm, ran)| self.flag_for_reread(*vm, *ran));
+        let mut fresh = read_domains(host, &changed).await.inspect_err(restore)?;
+        let refreshes = all.iter().filter_map(|vm| {
+            let entry = before.get(vm);
+            let domain = fresh.remove(vm).or_else(|| entry.map(|entry| entry.domain.clone()))?;
             let ran = invalid.get(vm).is_some_and(|ran| *ran);
             // A VM found by the first poll may have booted months ago.
-            if *self.polls.borrow() > 0 && known.and_then(|known| known.domain.run) != domain.run {
-                self.booted.lock().insert(*vm, Instant::now());
+            if *self.polls.borrow() > 0 && entry.and_then(|entry| entry.domain.run) != domain.run {
+                self.boot_times.lock().insert(*vm, Instant::now());
             }
-            Some(refresh(host, known.cloned(), domain, ran))
+            Some(refresh_entry(host, entry.cloned(), domain, ran))
         });
-        let looked = join_all(looks).await;
-        let vms = looked.into_iter().map(|known| known.map(|known| (known.domain.id, Arc::new(known))));
-        self.watched.lock().iter_mut().for_each(|watched| watched.retain(|vm, _| running.contains(vm)));
-        self.booted.lock().retain(|vm, _| running.contains(vm));
+        let entries = join_all(refreshes).await;
+        let vms = entries.into_iter().map(|entry| entry.map(|entry| (entry.domain.id, Arc::new(entry))));
+        self.watched_since.lock().iter_mut().for_each(|watched| watched.retain(|vm, _| running.contains(vm)));
+        self.boot_times.lock().retain(|vm, _| running.contains(vm));
         *self.vms.lock() = vms.collect::<Result<_, Refusal>>()?;
         self.polls.send_modify(|polls| *polls += 1);
         self.changes.send_if_modified(|()| !changed.is_empty());
@@ -145,95 +145,95 @@ impl Catalog {
     }
 
     /// Handles one line of `virsh event`. Returns the VM if the event reports an I/O error on one of its disks.
-    fn event(&self, line: &str) -> Option<VmId> {
+    fn handle_event(&self, line: &str) -> Option<VmId> {
         let (kind, rest) = line.strip_prefix("event '")?.split_once("' for domain '")?;
-        let about = |known: &&Arc<Entry>| {
+        let matches_name = |entry: &&Arc<Entry>| {
             // Some events end right after the domain name.
-            rest.strip_prefix(known.domain.name.as_str())
+            rest.strip_prefix(entry.domain.name.as_str())
                 .is_some_and(|rest| rest.starts_with("': ") || rest == "':" || rest == "'")
         };
-        let known = self.vms.lock().values().find(about).cloned();
-        if let Some(known) = &known {
-            self.endings.event(
-                known.domain.id,
+        let entry = self.vms.lock().values().find(matches_name).cloned();
+        if let Some(entry) = &entry {
+            self.shutdowns.handle_event(
+                entry.domain.id,
                 kind,
-                rest[known.domain.name.len()..].trim_start_matches(['\'', ':', ' ']),
+                rest[entry.domain.name.len()..].trim_start_matches(['\'', ':', ' ']),
             );
         }
-        let says = |words: &[&str]| words.iter().any(|word| rest.contains(word));
+        let mentions = |words: &[&str]| words.iter().any(|word| rest.contains(word));
         // Record the start, in case the VM stops again before the next poll.
-        let ran = kind == "lifecycle" && says(&["': Started"]);
+        let ran = kind == "lifecycle" && mentions(&["': Started"]);
         let is_change = match kind {
-            "lifecycle" => ran || says(&["': Defined", "': Undefined", "': Stopped", "': Crashed"]),
+            "lifecycle" => ran || mentions(&["': Defined", "': Undefined", "': Stopped", "': Crashed"]),
             "device-added" | "device-removed" | "disk-change" => true,
-            "block-job" => says(&[" completed"]) && !says(&["': Backup"]),
+            "block-job" => mentions(&[" completed"]) && !mentions(&["': Backup"]),
             // Every cycle rewrites the tracking marks, but the catalog only needs to know whether any exist.
             "metadata-change" => {
-                !says(&[super::tracking::marks::MARKS])
-                    || known.as_ref().is_some_and(|known| known.domain.marks.is_empty())
+                !mentions(&[super::tracking::marks::MARKS_NAMESPACE])
+                    || entry.as_ref().is_some_and(|entry| entry.domain.marks.is_empty())
             }
             _ => false,
         };
         let breaks_watch = match kind {
-            "lifecycle" => says(&["': Started", "': Stopped"]),
-            "block-job" => says(&["': Block Pull"]),
+            "lifecycle" => mentions(&["': Started", "': Stopped"]),
+            "block-job" => mentions(&["': Block Pull"]),
             _ => false,
         };
-        if let (true, Some(known), Some(watched)) = (breaks_watch, &known, self.watched.lock().as_mut()) {
-            watched.remove(&known.domain.id);
+        if let (true, Some(entry), Some(watched)) = (breaks_watch, &entry, self.watched_since.lock().as_mut()) {
+            watched.remove(&entry.domain.id);
         }
-        if let Some(known) = known.as_ref().filter(|_| kind == "reboot") {
-            self.booted.lock().insert(known.domain.id, Instant::now());
-            self.rebooted.lock().insert(known.domain.id);
+        if let Some(entry) = entry.as_ref().filter(|_| kind == "reboot") {
+            self.boot_times.lock().insert(entry.domain.id, Instant::now());
+            self.rebooted.lock().insert(entry.domain.id);
             self.wake.notify_one();
         }
         if is_change {
-            if let Some(known) = &known {
-                self.mark(known.domain.id, ran);
+            if let Some(entry) = &entry {
+                self.flag_for_reread(entry.domain.id, ran);
             }
             self.wake.notify_one();
         }
         // An internal snapshot has no event of its own, but pauses its VM for a moment.
-        if kind == "lifecycle" && says(&["': Resumed"]) {
+        if kind == "lifecycle" && mentions(&["': Resumed"]) {
             self.wake.notify_one();
         }
-        let stopped = kind == "io-error" || (kind == "lifecycle" && says(&["': Suspended I/O Error"]));
-        known.filter(|_| stopped).map(|known| known.domain.id)
+        let is_io_error = kind == "io-error" || (kind == "lifecycle" && mentions(&["': Suspended I/O Error"]));
+        entry.filter(|_| is_io_error).map(|entry| entry.domain.id)
     }
 
     /// Follows libvirt's events forever, and reconnects when the daemon restarts. Calls `on_io_error` for each VM that
     /// reports an I/O error, which usually pauses it.
-    pub(super) async fn listen(&self, host: &Host, stopped: impl Fn(VmId)) {
+    pub(super) async fn listen(&self, host: &Host, on_io_error: impl Fn(VmId)) {
         loop {
-            if let Ok(mut child) = host.virsh.events().stdout(Stdio::piped()).stderr(Stdio::null()).spawn()
+            if let Ok(mut child) = host.virsh.event_command().stdout(Stdio::piped()).stderr(Stdio::null()).spawn()
                 && let Some(output) = child.stdout.take()
             {
                 // `virsh event` would outlive this process, so register it for cleanup.
-                let armed = Armed::Server(child.id().unwrap_or_default().cast_signed(), "--loop".to_owned());
+                let armed = Cleanup::Server(child.id().unwrap_or_default().cast_signed(), "--loop".to_owned());
                 _ = host.guard.arm(&armed);
                 // Events may have been missed, so the next poll rereads every VM.
-                self.all().iter().for_each(|known| self.mark(known.domain.id, true));
-                self.rebooted.lock().extend(self.all().iter().map(|known| known.domain.id));
+                self.all().iter().for_each(|entry| self.flag_for_reread(entry.domain.id, true));
+                self.rebooted.lock().extend(self.all().iter().map(|entry| entry.domain.id));
                 self.wake.notify_one();
-                *self.watched.lock() = Some(BTreeMap::new());
-                self.endings.forget_all();
+                *self.watched_since.lock() = Some(BTreeMap::new());
+                self.shutdowns.forget_all();
                 let mut lines = BufReader::new(output).lines();
                 while let Ok(Some(line)) = lines.next_line().await {
-                    self.event(&line).into_iter().for_each(&stopped);
+                    self.handle_event(&line).into_iter().for_each(&on_io_error);
                 }
-                *self.watched.lock() = None;
-                self.endings.forget_all();
+                *self.watched_since.lock() = None;
+                self.shutdowns.forget_all();
                 kill_group(&child);
                 _ = child.wait().await;
                 host.guard.disarm(&armed);
             }
-            tokio::time::sleep(POLL_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
     /// Returns the number of the view since which no event of `vm` was missed, starting at `now` on the first call.
     pub(super) fn watch(&self, vm: VmId, now: u64) -> Option<u64> {
-        self.watched.lock().as_mut().map(|watched| *watched.entry(vm).or_insert(now))
+        self.watched_since.lock().as_mut().map(|watched| *watched.entry(vm).or_insert(now))
     }
 
     /// Returns the VMs whose guests may have rebooted since the last call.
@@ -243,29 +243,29 @@ impl Catalog {
 
     /// Returns the time since the guest of `vm` started to boot, if the boot was observed.
     pub(super) fn since_boot(&self, vm: VmId) -> Option<Duration> {
-        self.booted.lock().get(&vm).map(Instant::elapsed)
+        self.boot_times.lock().get(&vm).map(Instant::elapsed)
     }
 
     /// Waits until `vm` is off.
-    pub(super) async fn until_off(&self, vm: VmId) {
-        _ = self.polls().wait_for(|_| !self.get(vm).is_ok_and(|known| known.domain.run.is_some())).await;
+    pub(super) async fn wait_until_off(&self, vm: VmId) {
+        _ = self.polls().wait_for(|_| !self.get(vm).is_ok_and(|entry| entry.domain.run.is_some())).await;
     }
 
     /// Makes the next poll reread `vm`.
     pub(super) fn invalidate(&self, vm: VmId) {
-        self.mark(vm, false);
+        self.flag_for_reread(vm, false);
     }
 
-    fn mark(&self, vm: VmId, ran: bool) {
+    fn flag_for_reread(&self, vm: VmId, ran: bool) {
         *self.invalid.lock().entry(vm).or_default() |= ran;
     }
 }
 
 /// Reads and parses the XML of `vms`. Skips VMs that have disappeared or cannot be parsed.
-async fn read(host: &Host, vms: &[VmId]) -> Result<BTreeMap<VmId, Domain>, Refusal> {
+async fn read_domains(host: &Host, vms: &[VmId]) -> Result<BTreeMap<VmId, Domain>, Refusal> {
     let mut domains = BTreeMap::new();
-    for some in vms.chunks(AT_A_TIME) {
-        let ids: Vec<String> = some.iter().map(ToString::to_string).collect();
+    for batch in vms.chunks(MAX_VMS_PER_CALL) {
+        let ids: Vec<String> = batch.iter().map(ToString::to_string).collect();
         let commands: Vec<[&str; 2]> = ids.iter().map(|id| ["dumpxml", id.as_str()]).collect();
         let commands: Vec<&[&str]> = commands.iter().map(<[&str; 2]>::as_slice).collect();
         let (answers, _) = host.virsh.each_undiagnosed(ASK, &commands).await?;
@@ -276,7 +276,7 @@ async fn read(host: &Host, vms: &[VmId]) -> Result<BTreeMap<VmId, Domain>, Refus
                     again => again?,
                 };
             }
-            match host.domain(&xml).await {
+            match host.parse_domain(&xml).await {
                 Ok(domain) => _ = domains.insert(domain.id, domain),
                 Err(refusal) => tracing::error!(%refusal, "skipping a VM whose libvirt definition cannot be read"),
             }
@@ -286,26 +286,31 @@ async fn read(host: &Host, vms: &[VmId]) -> Result<BTreeMap<VmId, Domain>, Refus
 }
 
 async fn write_machine(host: &Host, vm: VmId) -> Result<Vec<Image>, Refusal> {
-    let description = host.describe(vm).await?;
+    let description = host.query_definitions(vm).await?;
     host.write_machine(vm, description).await
 }
 
-async fn refresh(host: &Arc<Host>, before: Option<Arc<Entry>>, domain: Domain, ran: bool) -> Result<Entry, Refusal> {
+async fn refresh_entry(
+    host: &Arc<Host>,
+    before: Option<Arc<Entry>>,
+    domain: Domain,
+    ran: bool,
+) -> Result<Entry, Refusal> {
     let run = match &before {
         // A start event can arrive after the poll that already showed the VM as running.
-        Some(known) if known.domain.run == domain.run && (domain.run.is_some() || !ran) => known.run,
+        Some(entry) if entry.domain.run == domain.run && (domain.run.is_some() || !ran) => entry.run,
         _ => host.numbers.next()?,
     };
-    let looking = before.as_ref().map_or_else(Arc::default, |known| known.looking.clone());
+    let inspection_token = before.as_ref().map_or_else(Arc::default, |entry| entry.inspection_token.clone());
     let images = match &before {
         // A replica's XML deliberately names nonexistent disks, so that it cannot be started.
         _ if domain.role == VmRole::Replica => Vec::new(),
         // The old entry and this call hold two references. A third is a hung inspection, so do not start another.
-        Some(known) if Arc::strong_count(&looking) > 2 => known.images.clone(),
-        _ => host.look(&domain, Some(looking.clone())).await,
+        Some(entry) if Arc::strong_count(&inspection_token) > 2 => entry.images.clone(),
+        _ => host.inspect_checked(&domain, Some(inspection_token.clone())).await,
     };
     let mut machine = match domain.role {
-        VmRole::Primary | VmRole::FailedOver => host.machine(domain.id)?,
+        VmRole::Primary | VmRole::FailedOver => host.machine_disks(domain.id)?,
         VmRole::Replica | VmRole::Test => Vec::new(),
     };
     // Each cycle rewrites the `machine` disk, but size queries need the file before the first cycle.
@@ -317,7 +322,7 @@ async fn refresh(host: &Arc<Host>, before: Option<Arc<Entry>>, domain: Domain, r
             }
         }
     }
-    Ok(Entry { domain, run, images, machine, looking })
+    Ok(Entry { domain, run, images, machine, inspection_token })
 }
 
 impl Entry {
@@ -340,7 +345,7 @@ impl Entry {
         let (name, adapters) = (domain.vm_name()?, domain.adapters.clone());
         let vm = VmSpec { id: domain.id, name, disks, adapters, launch };
         let state = if domain.run.is_some() { VmState::Running } else { VmState::Stopped };
-        let fault = if domain.role == VmRole::Replica { None } else { image::fault(domain, &self.images) };
+        let fault = if domain.role == VmRole::Replica { None } else { image::replication_error(domain, &self.images) };
         Ok(VmReport { vm, role: domain.role, state, run: *run, stopped_only: false, images, fault })
     }
 }

@@ -13,15 +13,15 @@ use rustix::process::{Pid, Signal, kill_process};
 use tokio::process::Command;
 
 use super::daemon::virsh::Virsh;
-use super::host::{Host, field};
+use super::host::{Host, output_field};
 use crate::codes;
 use crate::config::LibvirtConfig;
 
 /// The timeout of the version query. After an upgrade, libvirt first probes every QEMU binary on the host.
-const FIRST: Duration = Duration::from_secs(180);
+const VERSION_TIMEOUT: Duration = Duration::from_secs(180);
 /// The oldest libvirt and QEMU versions with usable backup jobs, as shipped in Ubuntu 22.04.
-const LIBVIRT_LEAST: (u32, u32) = (8, 0);
-const QEMU_LEAST: (u32, u32) = (6, 2);
+const MIN_LIBVIRT_VERSION: (u32, u32) = (8, 0);
+const MIN_QEMU_VERSION: (u32, u32) = (6, 2);
 
 /// Returns an error for each prerequisite of the `libvirt` service that this host lacks. Changes nothing.
 pub async fn missing(config: &LibvirtConfig) -> Vec<Refusal> {
@@ -57,16 +57,16 @@ pub(super) fn reload_daemon() {
 
 /// Checks the libvirt and QEMU versions, and returns the libvirt daemon's version.
 async fn check_libvirt(virsh: &Virsh) -> Result<(u32, u32), Refusal> {
-    let versions = virsh.run(FIRST, &["version", "--daemon"]).await?;
+    let versions = virsh.run(VERSION_TIMEOUT, &["version", "--daemon"]).await?;
     let versions = versions.as_str();
-    let libvirt = field(versions, "Running against daemon:").unwrap_or_default();
-    too_old("libvirt", libvirt, LIBVIRT_LEAST)?;
-    too_old("QEMU", field(versions, "Running hypervisor: QEMU").unwrap_or_default(), QEMU_LEAST)?;
-    Ok(version(libvirt))
+    let libvirt = output_field(versions, "Running against daemon:").unwrap_or_default();
+    check_version("libvirt", libvirt, MIN_LIBVIRT_VERSION)?;
+    check_version("QEMU", output_field(versions, "Running hypervisor: QEMU").unwrap_or_default(), MIN_QEMU_VERSION)?;
+    Ok(parse_version(libvirt))
 }
 
 /// Parses the major and minor version. An unparsable version is treated as newer than all others.
-pub(super) fn version(text: &str) -> (u32, u32) {
+pub(super) fn parse_version(text: &str) -> (u32, u32) {
     let mut numbers = text.split('.').map(|number| number.trim().parse::<u32>().ok());
     numbers.next().flatten().zip(numbers.next().flatten()).unwrap_or((u32::MAX, u32::MAX))
 }
@@ -77,23 +77,23 @@ async fn check_qemu_nbd() -> Result<(), Refusal> {
 }
 
 /// Fails if a problem with this host prevents reading VM disks.
-pub(super) async fn check(host: &Host) -> Result<(), Refusal> {
+pub(super) async fn check_host(host: &Host) -> Result<(), Refusal> {
     let version = check_libvirt(&host.virsh).await?;
     *host.version.lock() = Some(version);
     check_qemu_nbd().await?;
     // This directory is owned by the user that libvirt runs QEMU as.
-    let owner = fs::metadata(&host.domains).map(|folder| (folder.uid(), folder.gid()));
+    let owner = fs::metadata(&host.runtime_dir).map(|folder| (folder.uid(), folder.gid()));
     owner.map_or(Ok(()), |owner| host.scratch.check_reachable(owner))
 }
 
 /// Fails if the version `found` is older than `minimum`.
-fn too_old(what: &str, found: &str, least: (u32, u32)) -> Result<(), Refusal> {
-    if version(found) >= least {
+fn check_version(program: &str, found: &str, minimum: (u32, u32)) -> Result<(), Refusal> {
+    if parse_version(found) >= minimum {
         return Ok(());
     }
     let message = format!(
-        "{what} {found} is too old to replicate running VMs; version {}.{} or newer is required",
-        least.0, least.1
+        "{program} {found} is too old to replicate running VMs; version {}.{} or newer is required",
+        minimum.0, minimum.1
     );
     Err(Refusal::new(Class::Refused, codes::LIBVIRT_TOO_OLD, message)
         .remedy("upgrade this host's distribution, or use kind = \"directory\" in [vm_service]"))
@@ -106,8 +106,8 @@ mod tests {
     #[test]
     fn versions_that_cannot_read_running_vms_are_refused() {
         for (found, good) in [("7.10.0", false), ("8.0.0", true), ("11.3.0", true), ("12", true), ("", true)] {
-            assert_eq!(too_old("libvirt", found, LIBVIRT_LEAST).is_ok(), good, "{found}");
+            assert_eq!(check_version("libvirt", found, MIN_LIBVIRT_VERSION).is_ok(), good, "{found}");
         }
-        assert!(too_old("QEMU", "6.1.1", QEMU_LEAST).unwrap_err().message.contains("QEMU 6.1.1"));
+        assert!(check_version("QEMU", "6.1.1", MIN_QEMU_VERSION).unwrap_err().message.contains("QEMU 6.1.1"));
     }
 }

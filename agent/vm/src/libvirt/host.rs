@@ -17,22 +17,22 @@ use super::daemon::guard::Guard;
 use super::daemon::virsh::{ASK, CHANGE, Failure, Trouble, Virsh};
 use super::disks::disk_server::HelperNames;
 use super::disks::image::{self, DiskImage};
-use super::disks::sizes::Sizes;
+use super::disks::sizes::SizeCache;
 use super::domain::{Disk, Domain, Source};
 use super::guests::agent_starts::AgentStarts;
-use super::machine::Description;
+use super::machine::Definitions;
 use super::reading::scratch::Scratch;
 use super::tracking::checkpoints;
-use super::tracking::first_start::Unstarted;
+use super::tracking::first_start::FirstStarts;
 use super::tracking::last_writes::LastWrites;
-use super::tracking::marks::{MARKS, Recorded, written};
+use super::tracking::marks::{MARKS_NAMESPACE, MarkRecord, marks_to_xml};
 use crate::aside::aside;
 use crate::codes;
-use crate::vm_path::numbers::Numbers;
-use crate::vm_path::unreadable;
+use crate::vm_path::access_error;
+use crate::vm_path::numbers::DurableCounter;
 
 /// The timeout for reading the image headers of one VM.
-const INSPECT_SLOW: Duration = Duration::from_secs(5);
+const INSPECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The service's shared handles and caches for this host.
 #[derive(Debug)]
@@ -46,21 +46,21 @@ pub(super) struct Host {
     /// The scratch space for data that guests overwrite during a backup job.
     pub scratch: Scratch,
     /// A generator of unique numbers.
-    pub numbers: Numbers,
+    pub numbers: DurableCounter,
     /// The directory for this service's internal files.
-    pub private: PathBuf,
+    pub private_dir: PathBuf,
     /// The parent of libvirt's per-VM runtime directories, the only place where QEMU may create sockets.
-    pub domains: PathBuf,
+    pub runtime_dir: PathBuf,
     /// Whether QMP commands may be sent directly to QEMU.
     pub uses_monitor: bool,
     /// The dirty bitmaps that were saved while VMs were shut down.
     pub last_writes: LastWrites,
     /// The VMs whose in-memory bitmaps must be created at their next start.
-    pub unstarted: Unstarted,
+    pub first_starts: FirstStarts,
     /// The startup state of each guest agent.
     pub agents: AgentStarts,
     /// The disk sizes that only QEMU can report.
-    pub sizes: Sizes,
+    pub sizes: SizeCache,
     /// The names in use by helper domains.
     pub helper_names: HelperNames,
     /// The version of libvirt's daemon, once it has answered.
@@ -99,36 +99,36 @@ pub(super) struct DomainState {
     /// Whether the guest agent has opened its channel.
     pub is_agent_connected: bool,
     /// The definition that is replicated with the disks.
-    pub description: Description,
+    pub description: Definitions,
 }
 
 impl Host {
     /// Queries the current state of `vm`. Fails if it has another libvirt job, which would block a backup job.
     pub(super) async fn query(&self, vm: VmId) -> Result<DomainState, Refusal> {
         let id = vm.to_string();
-        let questions: [&[&str]; 6] = [
+        let commands: [&[&str]; 6] = [
             &["domjobinfo", &id],
             &["checkpoint-list", &id, "--name"],
             &["dominfo", &id],
             &["domstate", &id, "--reason"],
             &["dumpxml", &id],
-            &Description::question(&id),
+            &Definitions::dump_command(&id),
         ];
-        let (answers, failure) = self.virsh.each(ASK, &questions).await?;
+        let (answers, failure) = self.virsh.each(ASK, &commands).await?;
         // `domjobinfo` fails for a stopped VM, which is expected.
         if let Some(failure) = failure.filter(|failure| failure.trouble != Trouble::NotRunning) {
             return Err(failure.into());
         }
-        let [job, checkpoints, information, state, xml, described] = answers.as_slice() else {
-            return Err(unclear(vm));
+        let [job, checkpoints, information, state, xml, inactive_xml] = answers.as_slice() else {
+            return Err(bad_response_error(vm));
         };
-        let mut domain = self.domain(xml).await?;
+        let mut domain = self.parse_domain(xml).await?;
         // A restored VM has the marks from its saved state. Newer marks are only in the persistent definition.
-        let defined = Domain::parse(described).map(|defined| defined.marks).unwrap_or_default();
+        let defined = Domain::parse(inactive_xml).map(|defined| defined.marks).unwrap_or_default();
         domain.marks.retain(|live| defined.iter().all(|defined| defined.mark != live.mark));
         domain.marks.extend(defined);
-        if let Some(kind) = field(job, "Job type:").filter(|kind| *kind != "None") {
-            let operation = field(job, "Operation:").unwrap_or(kind).to_lowercase();
+        if let Some(kind) = output_field(job, "Job type:").filter(|kind| *kind != "None") {
+            let operation = output_field(job, "Operation:").unwrap_or(kind).to_lowercase();
             let message = format!("VM {} is busy with another libvirt job ({operation})", domain.name);
             return Err(Refusal::new(Class::Failed, codes::VM_BUSY, message).field("vm").remedy(format!(
                 "Landfall retries when that job has ended; run `virsh domjobinfo {id}` to see its progress"
@@ -136,88 +136,90 @@ impl Host {
         }
         Ok(DomainState {
             domain,
-            checkpoints: checkpoints::ours(checkpoints),
-            persistent: field(information, "Persistent:") != Some("no"),
+            checkpoints: checkpoints::landfall_checkpoints(checkpoints),
+            persistent: output_field(information, "Persistent:") != Some("no"),
             state: state.trim().to_owned(),
             is_agent_connected: super::daemon::diagnosis::is_agent_connected(xml),
-            description: Description::of(xml, described, information),
+            description: Definitions::new(xml, inactive_xml, information),
         })
     }
 
     /// Fails if the VM's current disks differ from those in `expected`.
-    pub(super) async fn confirm_disks(&self, seen: &Domain) -> Result<(), Refusal> {
-        let now = self.domain(&self.virsh.run(ASK, &["dumpxml", &seen.id.to_string()]).await?).await?;
-        if now.disks == seen.disks {
+    pub(super) async fn confirm_disks(&self, expected: &Domain) -> Result<(), Refusal> {
+        let current = self.parse_domain(&self.virsh.run(ASK, &["dumpxml", &expected.id.to_string()]).await?).await?;
+        if current.disks == expected.disks {
             return Ok(());
         }
-        let message =
-            format!("the disk configuration of VM {} changed just as Landfall started to read the disks", seen.name);
+        let message = format!(
+            "the disk configuration of VM {} changed just as Landfall started to read the disks",
+            expected.name
+        );
         Err(Refusal::new(Class::Failed, codes::VM_BUSY, message).field("vm").remedy("Landfall retries automatically"))
     }
 
     /// Parses the domain `xml`, and resolves its pool volumes to paths.
-    pub(super) async fn domain(&self, xml: &str) -> Result<Domain, Refusal> {
+    pub(super) async fn parse_domain(&self, xml: &str) -> Result<Domain, Refusal> {
         let mut domain = Domain::parse(xml)?;
         for disk in &mut domain.disks {
-            self.locate(disk).await;
+            self.resolve_volume(disk).await;
         }
         Ok(domain)
     }
 
     /// Inspects the images of a VM's disks, refreshing any sizes that its QEMU reports.
-    pub(super) async fn images(self: &Arc<Self>, domain: &Domain) -> Vec<Result<DiskImage, Refusal>> {
-        self.look(domain, None).await
+    pub(super) async fn inspect_images(self: &Arc<Self>, domain: &Domain) -> Vec<Result<DiskImage, Refusal>> {
+        self.inspect_checked(domain, None).await
     }
 
     /// Returns the readable disks. Fails only if none is readable, since the others may be excluded from replication.
-    pub(super) async fn readable(self: &Arc<Self>, domain: &Domain) -> Result<Vec<DiskImage>, Refusal> {
-        let looked = self.images(domain).await;
-        match looked.iter().any(Result::is_ok) {
-            true => Ok(looked.into_iter().flatten().collect()),
-            false => looked.into_iter().collect(),
+    pub(super) async fn readable_disks(self: &Arc<Self>, domain: &Domain) -> Result<Vec<DiskImage>, Refusal> {
+        let results = self.inspect_images(domain).await;
+        match results.iter().any(Result::is_ok) {
+            true => Ok(results.into_iter().flatten().collect()),
+            false => results.into_iter().collect(),
         }
     }
 
-    /// Like [`Host::images`]. A poll passes a `token`, which selects cached sizes and is held until the I/O ends.
-    pub(super) async fn look(
+    /// Like [`Host::inspect_images`]. A poll passes a `token`, which selects cached sizes and is held until the I/O ends.
+    pub(super) async fn inspect_checked(
         self: &Arc<Self>,
         domain: &Domain,
-        held: Option<Arc<()>>,
+        token: Option<Arc<()>>,
     ) -> Vec<Result<DiskImage, Refusal>> {
         let version = *self.version.lock();
         let checked = |disk: DiskImage| match domain.run {
-            Some(_) => image::refuse_long_chain(&disk, version).map(|()| disk),
+            Some(_) => image::check_chain_length(&disk, version).map(|()| disk),
             None => Ok(disk),
         };
-        self.inspect(domain, held).await.into_iter().map(|disk| disk.and_then(checked)).collect()
+        self.inspect_unchecked(domain, token).await.into_iter().map(|disk| disk.and_then(checked)).collect()
     }
 
-    /// Like [`Host::look`], but accepts disks whose backing chain is too long for a backup job.
-    pub(super) async fn inspect(
+    /// Like [`Host::inspect_checked`], but accepts disks whose backing chain is too long for a backup job.
+    pub(super) async fn inspect_unchecked(
         self: &Arc<Self>,
         domain: &Domain,
-        held: Option<Arc<()>>,
+        token: Option<Arc<()>>,
     ) -> Vec<Result<DiskImage, Refusal>> {
         let mut disks = Vec::new();
         for disk in &domain.disks {
-            disks.push((disk.clone(), self.size(domain, disk, held.is_none()).await));
+            disks.push((disk.clone(), self.indirect_size(domain, disk, token.is_none()).await));
         }
         let (uses_monitor, marks) = (self.uses_monitor, domain.marks.clone());
         let inspect = move || -> Vec<Result<DiskImage, Refusal>> {
-            let look = |(disk, size): (Disk, Option<Result<u64, Refusal>>)| match size {
-                Some(bytes) => image::indirect(&disk, bytes?),
-                None => Ok(image::inspect(&disk, &image::path(&disk)?)?.with_monitor(uses_monitor, &marks)),
+            let inspect_disk = |(disk, size): (Disk, Option<Result<u64, Refusal>>)| match size {
+                Some(bytes) => image::describe_indirect(&disk, bytes?),
+                None => Ok(image::inspect(&disk, &image::path(&disk)?)?.choose_tracking(uses_monitor, &marks)),
             };
-            let found = disks.into_iter().map(look).collect();
-            drop(held);
-            found
+            let images = disks.into_iter().map(inspect_disk).collect();
+            drop(token);
+            images
         };
-        match timeout(INSPECT_SLOW, aside(inspect)).await {
-            Ok(Ok(mut found)) => {
-                for disk in found.iter_mut().flatten() {
-                    self.size_as_in_use(domain, disk).await;
+        match timeout(INSPECT_TIMEOUT, aside(inspect)).await {
+            Ok(Ok(mut images)) => {
+                for disk in images.iter_mut().flatten() {
+                    self.limit_to_guest_size(domain, disk).await;
                 }
-                found
+                images
             }
             Ok(Err(_)) | Err(_) => {
                 let message = format!("the disk images of VM {} are not responding", domain.name);
@@ -229,14 +231,14 @@ impl Host {
 
     /// Writes `text` to a temporary file, which is deleted when the result is dropped.
     pub(super) async fn xml_file(&self, text: String) -> Result<XmlFile, Refusal> {
-        let file = XmlFile(self.private.join(format!("{}.xml", self.numbers.next()?)));
+        let file = XmlFile(self.private_dir.join(format!("{}.xml", self.numbers.next()?)));
         let path = file.0.clone();
         // Use mode 0600, because a definition can contain display passwords.
         let write = move || {
             fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?.write_all(text.as_bytes())
         };
         let written = aside(write).await.unwrap_or_else(|_| Err(std::io::Error::other("the write was interrupted")));
-        written.map_err(|error| unreadable(&file.path(), &error))?;
+        written.map_err(|error| access_error(&file.path(), &error))?;
         Ok(file)
     }
 
@@ -247,7 +249,7 @@ impl Host {
     }
 
     /// Resolves a disk that is specified by pool and volume to its path.
-    async fn locate(&self, disk: &mut Disk) {
+    async fn resolve_volume(&self, disk: &mut Disk) {
         if let Source::Volume { pool, volume } = &disk.source
             && let Ok(path) = self.virsh.run(ASK, &["vol-path", "--pool", pool, "--vol", volume]).await
         {
@@ -260,27 +262,27 @@ impl Host {
         &self,
         vm: VmId,
         persistent: bool,
-        runs: bool,
-        marks: &[Recorded],
+        is_running: bool,
+        marks: &[MarkRecord],
     ) -> Result<(), Failure> {
-        let (id, text) = (vm.to_string(), written(marks));
-        let mut command = vec!["metadata", &id, "--uri", MARKS];
+        let (id, text) = (vm.to_string(), marks_to_xml(marks));
+        let mut command = vec!["metadata", &id, "--uri", MARKS_NAMESPACE];
         match marks {
             [] => command.push("--remove"),
             _ => command.extend(["--key", "landfall-marks", "--set", &text]),
         }
-        command.extend(runs.then_some("--live"));
+        command.extend(is_running.then_some("--live"));
         command.extend(persistent.then_some("--config"));
         self.virsh.run(CHANGE, &command).await.map(drop)
     }
 }
 
 /// Returns the value after the label `name` in the output of `virsh`.
-pub(super) fn field<'a>(answer: &'a str, name: &str) -> Option<&'a str> {
+pub(super) fn output_field<'a>(answer: &'a str, name: &str) -> Option<&'a str> {
     answer.lines().find_map(|line| line.strip_prefix(name)).map(str::trim)
 }
 
-fn unclear(vm: VmId) -> Refusal {
+fn bad_response_error(vm: VmId) -> Refusal {
     Refusal::new(Class::Failed, codes::LIBVIRT, format!("libvirt returned an unexpected response for VM {vm}"))
         .remedy("check the output of `virsh dominfo VM`")
 }

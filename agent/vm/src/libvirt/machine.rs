@@ -9,10 +9,10 @@ use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
 
 use super::daemon::virsh::ASK;
-use super::host::{Host, field};
+use super::host::{Host, output_field};
 use super::replicas::definition::clock;
-use super::replicas::definition::files::{self, Kind, is_medium};
-use super::replicas::definition::running::match_running;
+use super::replicas::definition::files::{self, BootFileKind, is_medium};
+use super::replicas::definition::running::merge_live_devices;
 use super::replicas::definition::tree::Element;
 use super::replicas::machine_disk::Machine;
 use super::replicas::offers::time_zone;
@@ -23,16 +23,16 @@ use super::replicas::{boot_disk, machine_disk};
 use crate::aside::blocking;
 use crate::codes;
 use crate::instant::Note;
-use crate::retired::REPLICAS;
+use crate::retired::REPLICAS_FOLDER;
 use crate::service::{BOOT_FILES, Image, ImageFormat};
-use crate::vm_path::{durable, unreadable};
+use crate::vm_path::{access_error, durable};
 
 /// The directory of the synthetic disks, within the service's private directory.
-const FOLDER: &str = "machines";
+const MACHINES_DIR: &str = "machines";
 
 /// A VM's live and persistent libvirt definitions.
 #[derive(Clone, Debug)]
-pub(super) struct Description {
+pub(super) struct Definitions {
     /// The live XML.
     running: String,
     /// The persistent XML, which applies at the next start.
@@ -41,19 +41,19 @@ pub(super) struct Description {
     autostart: bool,
 }
 
-impl Description {
+impl Definitions {
     /// Returns the `virsh` command that prints the persistent XML of `vm`, including passwords.
-    pub(super) fn question(vm: &str) -> [&str; 4] {
+    pub(super) fn dump_command(vm: &str) -> [&str; 4] {
         ["dumpxml", "--inactive", "--security-info", vm]
     }
 
     /// Returns the live XML, which for a stopped VM is the persistent XML.
-    pub(super) fn present(&self) -> &str {
+    pub(super) fn live_xml(&self) -> &str {
         &self.running
     }
 
     /// Returns a busy error if a disk has a block copy or active commit. Such a job does not finish on its own.
-    pub(super) fn block_job(&self, vm: VmId) -> Option<Refusal> {
+    pub(super) fn block_job_error(&self, vm: VmId) -> Option<Refusal> {
         let domain =
             Some(&self.running).filter(|xml| xml.contains("<mirror")).and_then(|xml| Element::domain(xml).ok())?;
         let disk = domain.all("devices/disk").into_iter().find(|disk| disk.child("mirror").is_some())?;
@@ -69,21 +69,22 @@ impl Description {
     }
 
     /// Combines the live XML, the persistent XML and the output of `virsh dominfo`.
-    pub(super) fn of(running: &str, stored: &str, information: &str) -> Self {
+    pub(super) fn new(running: &str, stored: &str, information: &str) -> Self {
         // libvirt must not autostart a failed-over VM, so the setting is kept in its role metadata.
-        let role = crate::xml::read(stored).ok().and_then(|domain| Role::of(domain.root_element()));
-        let autostart = field(information, "Autostart:") == Some("enable") || role.is_some_and(|role| role.autostart);
+        let role = crate::xml::parse_domain(stored).ok().and_then(|domain| Role::of(domain.root_element()));
+        let autostart =
+            output_field(information, "Autostart:") == Some("enable") || role.is_some_and(|role| role.autostart);
         Self { running: running.to_owned(), stored: stored.to_owned(), autostart }
     }
 }
 
 impl Host {
     fn machine_file(&self, vm: VmId, extension: &str) -> PathBuf {
-        self.private.join(FOLDER).join(format!("{vm}.{extension}"))
+        self.private_dir.join(MACHINES_DIR).join(format!("{vm}.{extension}"))
     }
 
     /// Returns the `machine` disk of `vm`, even if it is not written yet, and the `boot` disk if it exists.
-    pub(super) fn machine(&self, vm: VmId) -> Result<Vec<Image>, Refusal> {
+    pub(super) fn machine_disks(&self, vm: VmId) -> Result<Vec<Image>, Refusal> {
         let boot = (boot_disk::TARGET, self.machine_file(vm, "boot"), boot_disk::BYTES);
         let machine = (machine_disk::TARGET, self.machine_file(vm, "img"), machine_disk::BYTES);
         let disks = [machine].into_iter().chain(boot.1.exists().then_some(boot));
@@ -104,46 +105,46 @@ impl Host {
     }
 
     /// Queries the definitions and the autostart setting of `vm`.
-    pub(super) async fn describe(&self, vm: VmId) -> Result<Description, Refusal> {
+    pub(super) async fn query_definitions(&self, vm: VmId) -> Result<Definitions, Refusal> {
         let id = vm.to_string();
         let running = self.virsh.run(ASK, &["dumpxml", &id]).await?;
-        let stored = self.virsh.run(ASK, &Description::question(&id)).await?;
+        let stored = self.virsh.run(ASK, &Definitions::dump_command(&id)).await?;
         let information = self.virsh.run(ASK, &["dominfo", &id]).await?;
-        Ok(Description::of(&running, &stored, &information))
+        Ok(Definitions::new(&running, &stored, &information))
     }
 
     /// Writes the `machine` and `boot` disks of `vm`, and returns them.
-    pub(super) async fn write_machine(&self, vm: VmId, description: Description) -> Result<Vec<Image>, Refusal> {
+    pub(super) async fn write_machine(&self, vm: VmId, description: Definitions) -> Result<Vec<Image>, Refusal> {
         let mut domain = Element::domain(&description.stored)?;
-        match_running(&mut domain, &Element::domain(&description.running)?);
-        self.locate_media(&mut domain).await;
+        merge_live_devices(&mut domain, &Element::domain(&description.running)?);
+        self.resolve_media_volumes(&mut domain).await;
         let [path, boot, carried] = ["img", "boot", "carried"].map(|extension| self.machine_file(vm, extension));
-        let origin = Origin::of(&self.private.join(REPLICAS), vm);
+        let origin = Origin::new(&self.private_dir.join(REPLICAS_FOLDER), vm);
         blocking(move || {
             let folder = path.parent().unwrap_or(Path::new("/"));
-            durable::create_folder(folder).map_err(|error| unreadable(&folder.display().to_string(), &error))?;
+            durable::create_folder(folder).map_err(|error| access_error(&folder.display().to_string(), &error))?;
             // Use the local domain's paths: those in the original definition may come from an untrusted site.
             let mut machine = machine_disk::gather(Path::new("/"), &domain.to_string(), description.autostart)?;
-            let zone = clock::zone_of(&domain, time_zone(Path::new("/")));
-            let features = processor::of_guest(Path::new("/"), &domain);
-            let labels = write_boot(&boot, domain, &machine)?;
+            let zone = clock::guest_time_zone(&domain, time_zone(Path::new("/")));
+            let features = processor::guest_features(Path::new("/"), &domain);
+            let labels = write_boot_disk(&boot, domain, &machine)?;
             if fs::read_to_string(&carried).unwrap_or_default() != labels {
-                fs::write(&carried, labels).map_err(|error| unreadable(&carried.display().to_string(), &error))?;
+                fs::write(&carried, labels).map_err(|error| access_error(&carried.display().to_string(), &error))?;
             }
-            origin.restore(&mut machine)?;
-            for (name, text) in [(clock::TIME_ZONE, zone), (processor::FEATURES, features)] {
-                if let Some(text) = text.filter(|_| machine.files.len() < machine_disk::FILES_MAX) {
+            origin.restore_original(&mut machine)?;
+            for (name, text) in [(clock::TIME_ZONE_FILE, zone), (processor::FEATURES_FILE, features)] {
+                if let Some(text) = text.filter(|_| machine.files.len() < machine_disk::MAX_FILES) {
                     machine.files.insert(name.to_owned(), text.into_bytes());
                 }
             }
             machine_disk::write(&path, &machine)
         })
         .await?;
-        self.machine(vm)
+        self.machine_disks(vm)
     }
 
     /// Adds the path to each CD that `domain` names by pool and volume.
-    async fn locate_media(&self, domain: &mut Element) {
+    async fn resolve_media_volumes(&self, domain: &mut Element) {
         let drives = domain.all_mut("devices/disk").into_iter().filter(|disk| is_medium(disk));
         for source in drives.filter_map(|drive| drive.child_mut("source")).collect::<Vec<_>>() {
             if let (Some(pool), Some(volume)) = (source.get("pool"), source.get("volume"))
@@ -156,10 +157,10 @@ impl Host {
 }
 
 /// Updates the `boot` disk, and returns a readable list of all replicated boot files. Performs blocking I/O.
-fn write_boot(path: &Path, mut domain: Element, machine: &Machine) -> Result<String, Refusal> {
+fn write_boot_disk(path: &Path, mut domain: Element, machine: &Machine) -> Result<String, Refusal> {
     let (mut large, mut labels) = (BTreeMap::new(), Vec::new());
-    files::each(&mut domain, |file, path| {
-        if file.kind == Kind::Large {
+    files::visit_boot_files(&mut domain, |file, path| {
+        if file.kind == BootFileKind::Large {
             large.insert(file.name.clone(), PathBuf::from(&path));
         } else if machine.files.contains_key(&file.name) {
             labels.push(file.label.clone());

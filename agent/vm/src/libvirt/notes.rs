@@ -4,73 +4,75 @@ use landfall_proto::refusal::quoted;
 use landfall_replica::image::indirect::{network_name, stored_in};
 
 use super::catalog::Entry;
-use super::disks::image::untracked;
-use super::replicas::origin::is_of_a_failover;
+use super::disks::image::untracked_disk_error;
+use super::replicas::origin::is_failover_image;
 use crate::codes;
 use crate::instant::Note;
 use crate::service::VmRole;
 
 /// Returns true if the admin has connected the adapter that a failover reported in `note`.
-pub(super) fn is_resolved(note: &Note, known: &Entry) -> bool {
-    let domain = &known.domain;
+pub(super) fn is_resolved(note: &Note, entry: &Entry) -> bool {
+    let domain = &entry.domain;
     let is_connected = domain.run.is_some() && !domain.has_unplugged_adapter;
     note.vm == domain.id && note.code == codes::ADAPTER_UNCONNECTED && is_connected
 }
 
 /// Returns the notes for one VM.
-pub(super) fn of(known: &Entry) -> Vec<Note> {
-    let domain = &known.domain;
+pub(super) fn vm_notes(entry: &Entry) -> Vec<Note> {
+    let domain = &entry.domain;
     match domain.role {
         VmRole::Primary => {}
-        VmRole::FailedOver => return of_snapshots(known).chain(ending_snapshots(known)).collect(),
+        VmRole::FailedOver => return snapshot_notes(entry).chain(snapshot_loss_note(entry)).collect(),
         VmRole::Replica | VmRole::Test => return Vec::new(),
     }
     let note =
         |code: &str, message: String, remedy: String| Note { vm: domain.id, code: code.to_owned(), message, remedy };
-    let bound = domain.bound.iter().map(|device| {
+    let bound = domain.bound_devices.iter().map(|device| {
         let message = format!("{device} is not replicated, so the VM starts without it after a failover");
         note(codes::STAYS_BEHIND, message, "if the VM needs it, attach a replacement after a failover".to_owned())
     });
     let absent = domain.host_devices.iter().filter(|_| !domain.marks.is_empty()).filter_map(|device| {
         let message = format!(
             "this host lacks the VM's device {}, so a failback would start the VM without it",
-            device.absent()?
+            device.name_if_missing()?
         );
         let remedy = format!("connect the device, or remove it from the definition with `virsh edit {}`", domain.id);
         Some(note(codes::DEVICE_LEFT_OUT, message, remedy))
     });
-    let found = || known.images.iter().flatten();
-    let whole = found().filter(|found| found.is_untracked()).map(|found| {
-        let refusal = untracked(domain, &found.image);
+    let found = || entry.images.iter().flatten();
+    let full_reads = found().filter(|found| found.is_untracked()).map(|found| {
+        let refusal = untracked_disk_error(domain, &found.image);
         note(codes::UNTRACKED_DISK, refusal.message, refusal.remedy.unwrap_or_default())
     });
-    let resting = found().filter(|found| found.modified.is_none() && domain.run.is_none() && !domain.marks.is_empty());
-    let resting = resting.filter(|found| found.in_memory && !stored_in(&found.image.path).is_file()).map(|found| {
-        let message = format!(
-            "the VM is off, so disk {} {} are detected only at the VM's next start, by the weekly check, or \
+    let idle_volumes =
+        found().filter(|found| found.modified.is_none() && domain.run.is_none() && !domain.marks.is_empty());
+    let idle_volumes =
+        idle_volumes.filter(|found| found.in_memory && !stored_in(&found.image.path).is_file()).map(|found| {
+            let message = format!(
+                "the VM is off, so disk {} {} are detected only at the VM's next start, by the weekly check, or \
              before a planned failover",
-            quoted(found.image.target.as_str()),
-            match network_name(&found.image.path) {
-                Some(_) => "is not read again. Writes by other programs",
-                None => "is read again only if this host writes to it. Writes by another host",
-            }
-        );
-        note(codes::VOLUME_AT_REST, message, format!("after such a write, run `landfall vm resync {}`", domain.id))
-    });
-    let generation = (domain.lacks_generation && !domain.marks.is_empty()).then(|| {
+                quoted(found.image.target.as_str()),
+                match network_name(&found.image.path) {
+                    Some(_) => "is not read again. Writes by other programs",
+                    None => "is read again only if this host writes to it. Writes by another host",
+                }
+            );
+            note(codes::VOLUME_AT_REST, message, format!("after such a write, run `landfall vm resync {}`", domain.id))
+        });
+    let generation = (domain.lacks_genid && !domain.marks.is_empty()).then(|| {
         let message = "the VM has no <genid>, so Windows cannot detect that a failover or a restore rolled it back. On a \
              domain controller, this can corrupt Active Directory";
         note(codes::NO_GENERATION_ID, message.to_owned(), format!("add <genid/> with `virsh edit {}`, then shut the VM down and start it again", domain.id))
     });
-    let snapshots = of_snapshots(known).chain(ending_snapshots(known));
-    bound.chain(absent).chain(generation).chain(snapshots).chain(whole).chain(resting).collect()
+    let snapshots = snapshot_notes(entry).chain(snapshot_loss_note(entry));
+    bound.chain(absent).chain(generation).chain(snapshots).chain(full_reads).chain(idle_volumes).collect()
 }
 
 /// Warns that snapshots in a failover's overlays are lost when the VM moves, even if the failover is final.
-fn ending_snapshots(known: &Entry) -> Option<Note> {
-    let vm = known.domain.id;
-    let mut with_snapshots = known.images.iter().flatten().filter(|found| found.snapshots > 0);
-    with_snapshots.any(|found| is_of_a_failover(&found.image.path.to_string_lossy())).then(|| Note {
+fn snapshot_loss_note(entry: &Entry) -> Option<Note> {
+    let vm = entry.domain.id;
+    let mut with_snapshots = entry.images.iter().flatten().filter(|disk| disk.snapshots > 0);
+    with_snapshots.any(|disk| is_failover_image(&disk.image.path.to_string_lossy())).then(|| Note {
         vm,
         code: codes::SNAPSHOTS_END_WITH_MOVE.to_owned(),
         message: "snapshots taken since the VM's failover will be lost in a planned failover, a failback or a restore \
@@ -84,29 +86,29 @@ fn ending_snapshots(known: &Entry) -> Option<Note> {
 }
 
 /// Returns notes on disks with internal snapshots, which either need full reads or cannot be reverted.
-fn of_snapshots(known: &Entry) -> impl Iterator<Item = Note> {
-    let domain = &known.domain;
+fn snapshot_notes(entry: &Entry) -> impl Iterator<Item = Note> {
+    let domain = &entry.domain;
     let vm = domain.id;
-    known.images.iter().flatten().filter(|found| found.snapshots > 0).filter_map(move |found| {
-        let has = format!("disk {} has internal snapshots", quoted(found.image.target.as_str()));
-        let is_marked = domain.marks.iter().any(|mark| mark.disks.contains_key(found.image.target.as_str()));
-        let is_stored = is_marked || !found.stored().is_empty();
+    entry.images.iter().flatten().filter(|disk| disk.snapshots > 0).filter_map(move |disk| {
+        let prefix = format!("disk {} has internal snapshots", quoted(disk.image.target.as_str()));
+        let is_marked = domain.marks.iter().any(|mark| mark.disks.contains_key(disk.image.target.as_str()));
+        let is_stored = is_marked || !disk.stored_bitmaps().is_empty();
         // Bitmaps left by a crash are removed automatically only while the VM runs.
-        let is_left = domain.run.is_none() && found.stored().iter().any(|(_, is_complete)| !is_complete);
-        if !(is_stored && (found.tracked || is_left)) {
+        let has_leftovers = domain.run.is_none() && disk.stored_bitmaps().iter().any(|(_, is_complete)| !is_complete);
+        if !(is_stored && (disk.tracked || has_leftovers)) {
             let message = format!(
-                "{has}, so Landfall stores no bitmap in it to track changes. Unless excluded, it is read in full \
+                "{prefix}, so Landfall stores no bitmap in it to track changes. Unless excluded, it is read in full \
                  after each start, migration and revert"
             );
             let remedy = "delete all of the disk's internal snapshots to avoid the full reads".to_owned();
             let cost = Note { vm, code: codes::READ_FOR_SNAPSHOTS.to_owned(), message, remedy };
-            return (found.in_memory && !domain.marks.is_empty()).then_some(cost);
+            return (disk.in_memory && !domain.marks.is_empty()).then_some(cost);
         }
         let message = format!(
-            "{has}. While the image holds Landfall's dirty bitmaps, reverting to a snapshot fails and leaves \
+            "{prefix}. While the image holds Landfall's dirty bitmaps, reverting to a snapshot fails and leaves \
                  the VM off"
         );
-        let is_out_of_reach = domain.run.is_none() && found.modified.is_none();
+        let is_out_of_reach = domain.run.is_none() && disk.modified.is_none();
         let first = if is_out_of_reach { "start the VM, and " } else { "" };
         let remedy = format!("before you revert, {first}run `landfall vm pause {vm} --drop-bitmaps --for 1h`");
         Some(Note { vm, code: codes::INTERNAL_SNAPSHOTS.to_owned(), message, remedy })

@@ -11,7 +11,7 @@ use super::daemon::guard::GuardProgram;
 use crate::config::{LibvirtConfig, StorageConfig};
 
 /// The default parent of libvirt's per-VM runtime directories.
-const DOMAINS: &str = "/var/lib/libvirt/qemu";
+const RUNTIME_DIR: &str = "/var/lib/libvirt/qemu";
 
 /// The options for opening a `libvirt` VM service.
 #[derive(Clone, Debug)]
@@ -44,6 +44,6 @@ impl Options {
         clock: Arc<dyn Clock>,
     ) -> Self {
         let LibvirtConfig { uri, networks } = config.clone();
-        Self { node, path, storage, uri, networks, domains: DOMAINS.into(), clock, guard: GuardProgram::default() }
+        Self { node, path, storage, uri, networks, domains: RUNTIME_DIR.into(), clock, guard: GuardProgram::default() }
     }
 }

@@ -53,9 +53,9 @@ use self::domains::{Domain, Domains};
 use self::hook::{Conditions, Hook};
 use self::host::Host;
 use self::origin::Origin;
-use self::rehearsal::Rehearsed;
+use self::rehearsal::CachedPreflight;
 use self::role::ROLE;
-use self::run_files::closed_folder;
+use self::run_files::inaccessible_dir;
 use super::daemon::virsh::{ASK, CHANGE, Virsh};
 use crate::aside::blocking;
 use crate::codes;
@@ -66,18 +66,18 @@ use crate::service::{Registration, Terms, VmRole};
 pub use crate::{launching, retired::retired_definition};
 
 /// The directory of start block files, within the replica directory.
-const LOCKS: &str = "locked";
+const LOCKS_DIR: &str = "locked";
 /// How long a failed-over VM may take to shut down before it is forced off. The caller times out after 30 s.
-const SHUTDOWN: Duration = Duration::from_secs(15);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The remedy for a backing chain that is too long for libvirt.
-const TOO_MANY_FILES: &str = "this libvirt cannot open a backing chain with so many recovery points. Landfall merges their files if the \
+const LONG_CHAIN_REMEDY: &str = "this libvirt cannot open a backing chain with so many recovery points. Landfall merges their files if the \
      storage has free space and every host of this site runs version 0.4.0 or newer. Otherwise, cancel this test \
      or failover, and choose an older recovery point with --point";
 /// How often a VM's state is polled during its shutdown.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// How often the hook is checked for changes. If libvirt cannot execute it, no VM on this host can start.
-const HOOK_CHECK: Duration = Duration::from_secs(2);
+const HOOK_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Manages the replicas and failed-over VMs of a libvirt host.
 #[derive(Debug)]
@@ -88,14 +88,14 @@ pub struct Replicas {
     root: PathBuf,
     hook: Hook,
     /// The conditions under which this process last verified the hook, or the reason not to reinstall it.
-    proven: Mutex<Result<Option<Conditions>, Refusal>>,
-    usual: OnceCell<Host>,
+    verified: Mutex<Result<Option<Conditions>, Refusal>>,
+    cached_host: OnceCell<Host>,
 
-    rehearsed: parking_lot::Mutex<BTreeMap<VmId, Rehearsed>>,
+    preflights: parking_lot::Mutex<BTreeMap<VmId, CachedPreflight>>,
     trials: trial::Trials,
     huge_pages: huge_pages::Claims,
     /// How long a failed-over VM may take to shut down.
-    patience: Duration,
+    shutdown_timeout: Duration,
 }
 
 impl Replicas {
@@ -111,14 +111,14 @@ impl Replicas {
         Self {
             trials: trial::Trials::new(virsh.clone(), folder.join("trial")),
             domains: Domains { virsh, folder: folder.join("descriptions") },
-            hook: Hook::new(&root, folder.join(LOCKS)),
+            hook: Hook::new(&root, folder.join(LOCKS_DIR)),
             folder,
             networks,
             root,
-            proven: Mutex::new(Ok(None)),
-            usual: OnceCell::new(),
-            rehearsed: parking_lot::Mutex::default(),
-            patience: SHUTDOWN,
+            verified: Mutex::new(Ok(None)),
+            cached_host: OnceCell::new(),
+            preflights: parking_lot::Mutex::default(),
+            shutdown_timeout: SHUTDOWN_TIMEOUT,
             huge_pages: huge_pages::Claims::default(),
         }
     }
@@ -126,8 +126,8 @@ impl Replicas {
     /// Defines the domain for a replica, a test or a failover. Idempotent.
     pub async fn register(&self, registration: &Registration, terms: &Terms) -> Result<(), Refusal> {
         let id = registration.vm.id;
-        let found = self.domains.find(id).await?;
-        if let Some(Domain { name, role: None, .. }) = &found {
+        let domain = self.domains.find(id).await?;
+        if let Some(Domain { name, role: None, .. }) = &domain {
             let message = format!(
                 "cannot register the replica, because a primary VM with the same UUID, {id} ({name}), exists on \
                  this host"
@@ -138,24 +138,24 @@ impl Replicas {
             )));
         }
         match &registration.run {
-            None => self.register_replica(registration, found).await,
-            Some(run) => self.register_run(registration, run, terms, found).await,
+            None => self.register_replica(registration, domain).await,
+            Some(run) => self.register_run(registration, run, terms, domain).await,
         }
     }
 
-    async fn register_replica(&self, wanted: &Registration, found: Option<Domain>) -> Result<(), Refusal> {
-        let id = wanted.vm.id;
-        let name = self.domains.free_name(wanted.vm.name.as_str(), id).await?;
-        let xml = replica_xml::replica(wanted, &name, self.usual().await?);
-        if let Some(found) = found {
-            let ran = found.role.as_ref().is_some_and(|role| role.part != VmRole::Replica);
-            if ran {
-                self.domains.refuse_running(id).await?;
-                self.forget(id).await?;
-                self.forget_origin(id).await?;
+    async fn register_replica(&self, registration: &Registration, domain: Option<Domain>) -> Result<(), Refusal> {
+        let id = registration.vm.id;
+        let name = self.domains.unique_name(registration.vm.name.as_str(), id).await?;
+        let xml = replica_xml::placeholder_xml(registration, &name, self.cached_host().await?);
+        if let Some(domain) = domain {
+            let was_runnable = domain.role.as_ref().is_some_and(|role| role.part != VmRole::Replica);
+            if was_runnable {
+                self.domains.check_stopped(id).await?;
+                self.clear_vm_state(id).await?;
+                self.remove_origin(id).await?;
             }
-            if ran || found.name != name {
-                self.domains.undefine(&found).await?;
+            if was_runnable || domain.name != name {
+                self.domains.undefine(&domain).await?;
             }
         }
         self.domains.define(id, xml).await
@@ -163,12 +163,12 @@ impl Replicas {
 
     /// Forces off and undefines the domain of a replica, test or failover, if any. Its images remain.
     pub async fn unregister(&self, vm: VmId) -> Result<(), Refusal> {
-        if let Some(found) = self.domains.find(vm).await?.filter(|found| found.role.is_some()) {
-            self.domains.switch_off(vm).await?;
-            self.domains.undefine(&found).await?;
-            self.forget_origin(vm).await?;
+        if let Some(domain) = self.domains.find(vm).await?.filter(|domain| domain.role.is_some()) {
+            self.domains.force_off(vm).await?;
+            self.domains.undefine(&domain).await?;
+            self.remove_origin(vm).await?;
         }
-        self.forget(vm).await
+        self.clear_vm_state(vm).await
     }
 
     /// Starts `vm`. Fails if it is a replica or has a start block.
@@ -178,13 +178,13 @@ impl Replicas {
 
     /// Starts `vm` through the given `virsh`, passing `options` to `virsh start`.
     pub(super) async fn start_with(&self, vm: VmId, virsh: &Virsh, options: &[&str]) -> Result<(), Refusal> {
-        let found = self.domains.found(vm).await?;
+        let domain = self.domains.require(vm).await?;
         let refused = |code, why: &str, remedy: &str| {
-            Err(Refusal::new(Class::Refused, code, format!("VM {vm} ({}) {why}", found.name))
+            Err(Refusal::new(Class::Refused, code, format!("VM {vm} ({}) {why}", domain.name))
                 .field("vm")
                 .remedy(remedy))
         };
-        if found.role.as_ref().is_some_and(|role| role.part == VmRole::Replica) {
+        if domain.role.as_ref().is_some_and(|role| role.part == VmRole::Replica) {
             let remedy = "use `landfall failover test`, `planned` or `unplanned` to run it";
             return refused(
                 codes::VM_IS_REPLICA,
@@ -200,27 +200,27 @@ impl Replicas {
             return refused(codes::VM_LOCKED, "is blocked from starting on this host", remedy);
         }
         let id = vm.to_string();
-        let _allocating = self.huge_pages.redeem(vm).await;
+        let _allocating = self.huge_pages.begin_allocation(vm).await;
         let start = [&["start", &id], options].concat();
         let mut started = virsh.run(CHANGE, &start).await;
-        if let Some(role) = found.role.as_ref().filter(|_| started.is_err()) {
+        if let Some(role) = domain.role.as_ref().filter(|_| started.is_err()) {
             let (root, images) = (self.root.clone(), PathBuf::from(&role.folder));
-            if blocking(move || run_files::give_tpm_state(&root, &images)).await? {
+            if blocking(move || run_files::chown_tpm_state(&root, &images)).await? {
                 started = virsh.run(CHANGE, &start).await;
             }
         }
         let Err(failure) = started else { return Ok(()) };
-        if self.domains.is_running(vm).await? || (found.role.is_some() && self.start_adapted(&found).await?) {
+        if self.domains.is_running(vm).await? || (domain.role.is_some() && self.start_adapted(&domain).await?) {
             return Ok(());
         }
         // This message comes from json-c, so it is never translated.
         if Phrase::ChainTooLong.is_in(&failure.said) {
-            return Err(Refusal::from(failure).field("vm").remedy(TOO_MANY_FILES));
+            return Err(Refusal::from(failure).field("vm").remedy(LONG_CHAIN_REMEDY));
         }
-        let (refusal, user) = (Refusal::from(failure).field("vm"), self.usual().await?.user);
-        let closed = found.role.and_then(|role| closed_folder(Path::new(&role.folder), user));
+        let (refusal, user) = (Refusal::from(failure).field("vm"), self.cached_host().await?.user);
+        let closed = domain.role.and_then(|role| inaccessible_dir(Path::new(&role.folder), user));
         Err(match closed {
-            Some(folder) => refusal.remedy(run_files::how_to_open(&folder, user)),
+            Some(folder) => refusal.remedy(run_files::access_remedy(&folder, user)),
             None => refusal,
         })
     }
@@ -228,9 +228,9 @@ impl Replicas {
     /// Stops a test or failed-over VM. A test is forced off. A failed-over VM first gets time to shut down, and its
     /// final definition and firmware state are saved next to its images, which may be kept as a branch.
     pub async fn stop(&self, vm: VmId) -> Result<(), Refusal> {
-        let found = self.domains.found(vm).await?;
-        let Some(role) = found.role.filter(|role| role.part == VmRole::FailedOver) else {
-            return self.domains.switch_off(vm).await;
+        let domain = self.domains.require(vm).await?;
+        let Some(role) = domain.role.filter(|role| role.part == VmRole::FailedOver) else {
+            return self.domains.force_off(vm).await;
         };
         if self.domains.is_running(vm).await? {
             // Ignore errors: an unresponsive guest is forced off below.
@@ -241,17 +241,18 @@ impl Replicas {
                 }
                 Ok::<(), Refusal>(())
             };
-            timeout(self.patience, off).await.unwrap_or(Ok(()))?;
-            self.domains.switch_off(vm).await?;
+            timeout(self.shutdown_timeout, off).await.unwrap_or(Ok(()))?;
+            self.domains.force_off(vm).await?;
         }
-        let (root, xml, origin) = (self.root.clone(), found.xml, self.origin(vm));
-        blocking(move || run_files::keep(&root, &xml, &origin, Path::new(&role.folder), role.autostart)).await
+        let (root, xml, origin) = (self.root.clone(), domain.xml, self.origin(vm));
+        blocking(move || run_files::save_final_state(&root, &xml, &origin, Path::new(&role.folder), role.autostart))
+            .await
     }
 
     /// Turns a failed-over VM, running or not, into a primary VM of this host.
     pub async fn adopt(&self, vm: VmId) -> Result<(), Refusal> {
-        let found = self.domains.found(vm).await?;
-        let Some(role) = &found.role else { return Ok(()) };
+        let domain = self.domains.require(vm).await?;
+        let Some(role) = &domain.role else { return Ok(()) };
         if role.part != VmRole::FailedOver {
             let message = format!("VM {vm} is not failed over to this host");
             return Err(Refusal::new(Class::Refused, codes::NOT_FAILED_OVER, message)
@@ -259,7 +260,7 @@ impl Replicas {
                 .remedy("run `landfall failover status` to see where it is failed over"));
         }
         // Do this before removing the role, because a retry then returns early.
-        self.restore_snapshots(&found).await?;
+        self.restore_snapshots(&domain).await?;
         let id = vm.to_string();
         if role.autostart {
             self.domains.virsh.run(CHANGE, &["autostart", &id]).await?;
@@ -269,27 +270,27 @@ impl Replicas {
             words.push("--live");
         }
         self.domains.virsh.run(CHANGE, &words).await?;
-        self.forget(vm).await
+        self.clear_vm_state(vm).await
     }
 
     /// Undefines a stopped primary VM that runs elsewhere since the failover `id`. Its images, UEFI variables and TPM
     /// state remain. Its definition is saved for `virsh define` as `retired/VM.PROMOTION.xml` in the service's
     /// directory, and its snapshot metadata is saved for a failback.
     pub async fn retire(&self, vm: VmId, id: PromotionId) -> Result<(), Refusal> {
-        let found = self.domains.find(vm).await?.filter(|found| found.role.is_none());
-        let Some(found) = found else { return Ok(()) };
-        self.domains.refuse_running(vm).await?;
-        let (file, xml) = (crate::retired::file(&self.folder, vm, id), found.xml.clone());
+        let domain = self.domains.find(vm).await?.filter(|domain| domain.role.is_none());
+        let Some(domain) = domain else { return Ok(()) };
+        self.domains.check_stopped(vm).await?;
+        let (file, xml) = (crate::retired::definition_path(&self.folder, vm, id), domain.xml.clone());
         let stopped = self.hook.stopped_file(vm);
         blocking(move || {
             remove(&stopped)?;
             hook::create_folder(folder_of(&file))?;
-            hook::write(&file, &xml, 0o600)
+            hook::write_atomic(&file, &xml, 0o600)
         })
         .await?;
         self.save_snapshots(vm, id).await?;
-        self.domains.undefine_keeping_tpm(&found, &self.root).await?;
-        self.forget_origin(vm).await
+        self.domains.undefine_keeping_tpm(&domain, &self.root).await?;
+        self.remove_origin(vm).await
     }
 
     /// Sets or clears the start block of `vm` on this host. Setting it fails if libvirt does not run the hook.
@@ -313,8 +314,8 @@ impl Replicas {
         if locked || !stopped.exists() {
             return Ok(());
         }
-        let is_own = self.domains.find(vm).await?.is_some_and(|found| found.role.is_none());
-        let started = if is_own && !self.domains.has_migrated(vm).await? { start.await } else { Ok(()) };
+        let is_primary = self.domains.find(vm).await?.is_some_and(|domain| domain.role.is_none());
+        let started = if is_primary && !self.domains.has_migrated(vm).await? { start.await } else { Ok(()) };
         blocking(move || remove(&stopped)).await.and(started)
     }
 
@@ -324,32 +325,32 @@ impl Replicas {
             return Ok(());
         }
         let file = self.hook.stopped_file(vm);
-        blocking(move || hook::write(&file, "", 0o644)).await
+        blocking(move || hook::write_atomic(&file, "", 0o644)).await
     }
 
     /// Installs the libvirt hook that [`Replicas::lock`] relies on, and verifies it unless nothing has changed.
     pub async fn prove_lock(&self) -> Result<(), Refusal> {
-        let (mut proven, hook) = (self.proven.lock().await, self.hook.clone());
+        let (mut verified, hook) = (self.verified.lock().await, self.hook.clone());
         // Do not retry a forbidden hook: each attempt would briefly keep all VMs on the host from starting.
-        let was_proven = proven.clone()?;
+        let last_verified = verified.clone()?;
         let conditions = blocking(move || hook.install().map(|_| hook.conditions())).await?;
-        if was_proven.as_ref() == Some(&conditions) {
+        if last_verified.as_ref() == Some(&conditions) {
             return Ok(());
         }
-        *proven = Ok(None);
-        let proof = self.hook.prove(&self.domains.virsh, self.usual().await?, &self.folder).await;
-        *proven = match &proof {
+        *verified = Ok(None);
+        let result = self.hook.verify(&self.domains.virsh, self.cached_host().await?, &self.folder).await;
+        *verified = match &result {
             Err(refusal) if refusal.code == codes::HOOK_FORBIDDEN => Err(refusal.clone()),
-            proof => Ok(proof.is_ok().then_some(conditions)),
+            result => Ok(result.is_ok().then_some(conditions)),
         };
-        proof
+        result
     }
 
     /// Waits until the hook file or the SELinux state changes, which invalidates the last verification.
     pub(super) async fn hook_changed(&self) {
         let before = self.hook.conditions();
         while self.hook.conditions() == before {
-            sleep(HOOK_CHECK).await;
+            sleep(HOOK_CHECK_INTERVAL).await;
         }
     }
 
@@ -375,7 +376,7 @@ impl Replicas {
             Ok(text) if fs::read(&file).is_ok_and(|known| known == text.as_bytes()) => Ok(()),
             Ok(text) if !notes.is_empty() => {
                 hook::create_folder(folder_of(&file))?;
-                hook::write(&file, &text, 0o600)
+                hook::write_atomic(&file, &text, 0o600)
             }
             _ => remove(&file),
         })
@@ -383,45 +384,45 @@ impl Replicas {
     }
 
     /// Drops the cached preflight result, the huge page claim and the notes of `vm`.
-    async fn forget(&self, vm: VmId) -> Result<(), Refusal> {
-        self.rehearsed().remove(&vm);
+    async fn clear_vm_state(&self, vm: VmId) -> Result<(), Refusal> {
+        self.preflights().remove(&vm);
         self.huge_pages.release(vm);
         self.set_notes(vm, Vec::new()).await
     }
 
-    fn rehearsed(&self) -> parking_lot::MutexGuard<'_, BTreeMap<VmId, Rehearsed>> {
-        self.rehearsed.lock()
+    fn preflights(&self) -> parking_lot::MutexGuard<'_, BTreeMap<VmId, CachedPreflight>> {
+        self.preflights.lock()
     }
 
     fn origin(&self, vm: VmId) -> Origin {
-        Origin::of(&self.folder, vm)
+        Origin::new(&self.folder, vm)
     }
 
-    async fn forget_origin(&self, vm: VmId) -> Result<(), Refusal> {
+    async fn remove_origin(&self, vm: VmId) -> Result<(), Refusal> {
         let origin = self.origin(vm);
         blocking(move || origin.remove()).await
     }
 
     /// Returns the UID that QEMU runs as.
     pub(super) async fn qemu_user(&self) -> Result<u32, Refusal> {
-        Ok(self.usual().await?.user)
+        Ok(self.cached_host().await?.user)
     }
 
     /// Returns host capabilities that are read once. Use only the stable ones, such as domain types and QEMU's user.
-    async fn usual(&self) -> Result<&Host, Refusal> {
+    async fn cached_host(&self) -> Result<&Host, Refusal> {
         let any = Element::default();
-        self.usual.get_or_try_init(|| Host::read(&self.domains.virsh, &self.root, &self.networks, &any)).await
+        self.cached_host.get_or_try_init(|| Host::read(&self.domains.virsh, &self.root, &self.networks, &any)).await
     }
 }
 
 /// Returns true if `vm` has a start block. `folder` is the service's replica directory.
 pub(super) fn is_locked(folder: &Path, vm: VmId) -> bool {
-    Hook::new(Path::new("/"), folder.join(LOCKS)).is_locked(vm)
+    Hook::new(Path::new("/"), folder.join(LOCKS_DIR)).is_locked(vm)
 }
 
 /// Returns true if the service has shut `vm` down because of its start block.
 pub(super) fn is_stopped_for_lock(folder: &Path, vm: VmId) -> bool {
-    Hook::new(Path::new("/"), folder.join(LOCKS)).stopped_file(vm).exists()
+    Hook::new(Path::new("/"), folder.join(LOCKS_DIR)).stopped_file(vm).exists()
 }
 
 #[cfg(test)]

@@ -13,13 +13,13 @@ use parking_lot::Mutex;
 use tokio::task::AbortHandle;
 use tokio::time::{sleep, timeout};
 
-use super::catalog::{Catalog, POLL_EVERY};
+use super::catalog::{Catalog, POLL_INTERVAL};
 use super::daemon::guard::Guard;
 use super::daemon::virsh::Virsh;
 use super::disks::counters;
-use super::disks::disk_server::Opened;
-use super::disks::uses::LastUses;
-use super::guests::addressing::{self, Addressing};
+use super::disks::disk_server::OpenImages;
+use super::disks::uses::FileUseCache;
+use super::guests::addressing::{self, AddressAssigner};
 use super::guests::cables::Cables;
 use super::guests::{freezing, signs};
 use super::host::Host;
@@ -40,14 +40,14 @@ use crate::service::{
 };
 use crate::site::{Addressed, Bars, FileUse, Guest, GuestQuestion, Opening, Reservation, Resources};
 use crate::vm_path::location::Location;
-use crate::vm_path::numbers::Numbers;
-use crate::vm_path::owner::{Claim, PRIVATE};
-use crate::vm_path::sight::{Home, refuse_second};
-use crate::vm_path::{durable, settings, unreadable};
+use crate::vm_path::numbers::DurableCounter;
+use crate::vm_path::owner::{Claim, PRIVATE_FOLDER};
+use crate::vm_path::sight::{RootFolder, check_no_hidden_service};
+use crate::vm_path::{access_error, durable, settings};
 use crate::{codes, retired};
 
 /// How long startup waits for the first list of VMs.
-const FIRST_POLL: Duration = Duration::from_secs(10);
+const FIRST_POLL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The `libvirt` VM service. Dropping it ends all point-in-time views; running VMs are not affected.
 pub struct Libvirt {
@@ -64,15 +64,15 @@ pub(super) struct Inner {
     pub replicas: Replicas,
     pub obstacles: Obstacles,
     pub pacemaker: Pacemaker,
-    pub addressing: Arc<Addressing>,
+    pub addressing: Arc<AddressAssigner>,
     pub cables: Arc<Cables>,
-    opened: Opened,
-    uses: LastUses,
+    open_images: OpenImages,
+    uses: FileUseCache,
     /// The problem, if any, that prevents this host from reading VMs.
-    pub fault: Mutex<Option<Refusal>>,
+    pub host_error: Mutex<Option<Refusal>>,
     /// The reason, if any, why start blocks do not work here. Planned failovers need them.
-    pub unlocked: Mutex<Option<Note>>,
-    home: Home,
+    pub hook_problem: Mutex<Option<Note>>,
+    home: RootFolder,
     pub locations: Vec<Arc<Location>>,
     _claim: Claim,
 }
@@ -89,18 +89,18 @@ impl Libvirt {
     pub(crate) async fn open_with(options: Options, uses_monitor: bool) -> Result<Self, Refusal> {
         let inner = Arc::new(blocking(move || Inner::open(options, uses_monitor)).await?);
         inner.probe_locations().await;
-        let tasks = upkeep::start(&inner, crate::attach::listen(&crate::cable::socket(&inner.path)).ok());
+        let tasks = upkeep::spawn_tasks(&inner, crate::attach::listen(&crate::cable::socket(&inner.path)).ok());
         // Start even if libvirt hangs, so that the service can report the hang.
         let mut polls = inner.catalog.polls();
-        _ = timeout(FIRST_POLL, polls.wait_for(|polls| *polls > 0)).await;
+        _ = timeout(FIRST_POLL_TIMEOUT, polls.wait_for(|polls| *polls > 0)).await;
         Ok(Self { inner, tasks })
     }
 
     /// Waits until the service's directory has been replaced, for example by a mount, and no VM is being read. A
     /// restarted service then uses the state in the new directory.
-    pub(crate) async fn displaced(&self) {
+    pub(crate) async fn wait_until_displaced(&self) {
         loop {
-            sleep(POLL_EVERY).await;
+            sleep(POLL_INTERVAL).await;
             let inner = self.inner.clone();
             let replaced = aside(move || inner.home.is_replaced()).await;
             if matches!(replaced, Ok(true)) && self.inner.instants.is_empty() {
@@ -120,28 +120,28 @@ impl Drop for Libvirt {
 impl Inner {
     fn open(options: Options, uses_monitor: bool) -> Result<Self, Refusal> {
         let Options { node, path, storage, uri, networks, domains, clock, guard } = options;
-        refuse_second(&path)?;
-        let private = path.join(PRIVATE);
+        check_no_hidden_service(&path)?;
+        let private = path.join(PRIVATE_FOLDER);
         for folder in [&path, &private] {
-            durable::create_folder(folder).map_err(|error| unreadable(&folder.display().to_string(), &error))?;
+            durable::create_folder(folder).map_err(|error| access_error(&folder.display().to_string(), &error))?;
         }
-        let claim = Claim::take(&path, &node)?;
-        let home = Home::take(&path).map_err(|error| unreadable(&path.display().to_string(), &error))?;
-        let numbers = Numbers::open(&path, clock.wall())?;
+        let claim = Claim::acquire(&path, &node)?;
+        let home = RootFolder::from_path(&path).map_err(|error| access_error(&path.display().to_string(), &error))?;
+        let numbers = DurableCounter::open(&path, clock.wall())?;
         let (scratch, guard) = (Scratch::open(&path)?, Guard::new(guard, &uri));
         let virsh = Virsh::new(uri).with_shells();
-        let replicas = Replicas::new(virsh.clone(), private.join(retired::REPLICAS), networks);
+        let replicas = Replicas::new(virsh.clone(), private.join(retired::REPLICAS_FOLDER), networks);
         let host = Arc::new(Host {
             node,
             virsh,
             guard,
             scratch,
             numbers,
-            private,
-            domains,
+            private_dir: private,
+            runtime_dir: domains,
             uses_monitor,
             last_writes: LastWrites::default(),
-            unstarted: Default::default(),
+            first_starts: Default::default(),
             agents: Default::default(),
             sizes: Default::default(),
             helper_names: Default::default(),
@@ -157,15 +157,15 @@ impl Inner {
             pacemaker: Pacemaker::new(host.clone()),
             addressing: Arc::default(),
             cables: Arc::default(),
-            opened: Opened::default(),
+            open_images: OpenImages::default(),
             host,
             catalog,
             instants,
             replicas,
             obstacles: Obstacles::default(),
-            uses: LastUses::default(),
-            fault: Mutex::default(),
-            unlocked: Mutex::default(),
+            uses: FileUseCache::default(),
+            host_error: Mutex::default(),
+            hook_problem: Mutex::default(),
             home,
             locations,
             _claim: claim,
@@ -173,26 +173,26 @@ impl Inner {
     }
 
     async fn start(&self, vm: VmId) -> Result<(), Refusal> {
-        self.opened.close(Some(vm)).await;
-        self.hold_cables(vm).await?;
+        self.open_images.close(Some(vm)).await;
+        self.bind_drill_ports(vm).await?;
         let started = match self.pacemaker.start(&self.catalog, vm).await {
             Some(started) => started,
             None => first_start::start(&self.host, &self.catalog, &self.replicas, vm).await,
         };
-        self.follow(vm).await;
+        self.refresh_vm(vm).await;
         started
     }
 
     /// Listens on the ports that a drill VM's adapters connect to. Also needed after a service restart.
-    pub(super) async fn hold_cables(&self, vm: VmId) -> Result<(), Refusal> {
-        for (mac, port) in self.catalog.get(vm).map(|known| known.domain.cables.clone()).unwrap_or_default() {
+    pub(super) async fn bind_drill_ports(&self, vm: VmId) -> Result<(), Refusal> {
+        for (mac, port) in self.catalog.get(vm).map(|entry| entry.domain.cables.clone()).unwrap_or_default() {
             self.cables.listen(vm, &mac, port, self.replicas.qemu_user().await?)?;
         }
         Ok(())
     }
 
     /// Rereads a VM that has just changed into the catalog.
-    async fn follow(&self, vm: VmId) {
+    async fn refresh_vm(&self, vm: VmId) {
         self.catalog.invalidate(vm);
         self.poll().await;
     }
@@ -201,8 +201,8 @@ impl Inner {
 #[async_trait]
 impl VmService for Libvirt {
     async fn probe(&self) -> Result<(), Refusal> {
-        self.inner.home.check()?;
-        self.inner.fault.lock().clone().map_or(Ok(()), Err)
+        self.inner.home.check_unchanged()?;
+        self.inner.host_error.lock().clone().map_or(Ok(()), Err)
     }
 
     async fn list(&self) -> Result<Vec<VmReport>, Refusal> {
@@ -215,15 +215,15 @@ impl VmService for Libvirt {
                     "the VM service is still waiting for libvirt to list this host's VMs",
                 )
             };
-            return Err(self.inner.fault.lock().clone().unwrap_or_else(unknown));
+            return Err(self.inner.host_error.lock().clone().unwrap_or_else(unknown));
         }
-        self.inner.catalog.all().iter().map(|known| known.report()).collect()
+        self.inner.catalog.all().iter().map(|entry| entry.report()).collect()
     }
 
     async fn apply_settings(&self, settings: &SettingsView) -> Result<(), Refusal> {
         let (inner, settings) = (self.inner.clone(), settings.clone());
         blocking(move || {
-            inner.home.check()?;
+            inner.home.check_unchanged()?;
             settings::apply(&inner.path, &settings)
         })
         .await
@@ -241,7 +241,7 @@ impl VmService for Libvirt {
             return stopping::shut_down(&self.inner, vm).await;
         }
         let stopped = self.inner.replicas.stop(vm).await;
-        self.inner.follow(vm).await;
+        self.inner.refresh_vm(vm).await;
         stopped
     }
 
@@ -251,15 +251,15 @@ impl VmService for Libvirt {
     }
 
     async fn abilities(&self) -> Result<Abilities, Refusal> {
-        Ok(Abilities::reading_by_instants(true).with_those_of_libvirt())
+        Ok(Abilities::reading_by_instants(true).with_libvirt_defaults())
     }
 
     async fn freeze(&self, vm: VmId, hold: Duration) -> Result<Frozen, Refusal> {
         self.inner.instants.begin(vm, hold, None).await.map(|instant| instant.frozen)
     }
 
-    async fn instant(&self, vm: VmId, hold: Duration, asked: &Asked) -> Result<Instant, Refusal> {
-        self.inner.instants.begin(vm, hold, Some(*asked)).await
+    async fn instant(&self, vm: VmId, hold: Duration, query: &Asked) -> Result<Instant, Refusal> {
+        self.inner.instants.begin(vm, hold, Some(*query)).await
     }
 
     async fn thaw(&self, freeze: FreezeId) -> Result<Thawed, Refusal> {
@@ -271,8 +271,8 @@ impl VmService for Libvirt {
     }
 
     async fn thaw_all(&self) {
-        self.inner.pacemaker.doubt_locks();
-        tokio::join!(self.inner.instants.thaw_all(), self.inner.opened.close(None));
+        self.inner.pacemaker.unconfirm_locks();
+        tokio::join!(self.inner.instants.thaw_all(), self.inner.open_images.close(None));
     }
 
     async fn forget_marks(&self, vm: VmId) -> Result<(), Refusal> {
@@ -289,21 +289,21 @@ impl VmService for Libvirt {
     }
 
     async fn disk_waits(&self, vm: VmId) -> Result<Option<DiskWaits>, Refusal> {
-        counters::waits(&self.inner.host.virsh, vm).await
+        counters::disk_waits(&self.inner.host.virsh, vm).await
     }
 
     async fn disk_writes(&self, vm: VmId) -> Result<Option<DiskWrites>, Refusal> {
-        counters::writes(&self.inner.host.virsh, vm).await
+        counters::disk_writes(&self.inner.host.virsh, vm).await
     }
 
     async fn notes(&self) -> Result<Vec<Note>, Refusal> {
-        let obstacles = self.inner.pacemaker.notes(self.inner.obstacles.last());
-        let of_vms = self.inner.catalog.all();
-        let own = of_vms.iter().flat_map(|known| notes::of(known)).chain(self.inner.instants.incidents.notes());
-        let own = own.chain(of_vms.iter().filter_map(|known| self.inner.host.boot_note(known.domain.id)));
-        let own = own.chain(freezing::notes(&self.inner.host)).chain(self.inner.unlocked.lock().clone());
-        let is_current = |note: &Note| !of_vms.iter().any(|known| notes::is_resolved(note, known));
-        Ok(own
+        let obstacles = self.inner.pacemaker.notes(self.inner.obstacles.cached());
+        let entries = self.inner.catalog.all();
+        let all = entries.iter().flat_map(|entry| notes::vm_notes(entry)).chain(self.inner.instants.incidents.notes());
+        let all = all.chain(entries.iter().filter_map(|entry| self.inner.host.boot_note(entry.domain.id)));
+        let all = all.chain(freezing::notes(&self.inner.host)).chain(self.inner.hook_problem.lock().clone());
+        let is_current = |note: &Note| !entries.iter().any(|entry| notes::is_resolved(note, entry));
+        Ok(all
             .chain(obstacles)
             .chain(self.inner.addressing.notes())
             .chain(self.inner.host.agents.notes())
@@ -312,36 +312,34 @@ impl VmService for Libvirt {
     }
 
     async fn obstacles(&self, vm: VmId) -> Result<Vec<Note>, Refusal> {
-        self.inner.pacemaker.look().await;
-        let notes = self.inner.pacemaker.notes(stopping::obstacles(&self.inner.host, &[vm]).await?);
+        self.inner.pacemaker.refresh().await;
+        let notes = self.inner.pacemaker.notes(stopping::find_obstacles(&self.inner.host, &[vm]).await?);
         Ok(notes.into_iter().filter(|note| note.vm == vm).collect())
     }
 
     async fn resources(&self) -> Result<Resources, Refusal> {
-        Ok(Resources::of_this_host(
-            self.inner.catalog.all().iter().map(|known| known.domain.resources.clone()).collect(),
-        ))
+        Ok(Resources::read_local(self.inner.catalog.all().iter().map(|entry| entry.domain.resources.clone()).collect()))
     }
 
-    async fn guest(&self, vm: VmId, asked: &GuestQuestion) -> Result<Guest, Refusal> {
-        let known = self.inner.catalog.get(vm)?;
-        if known.domain.has_agent && known.domain.role != VmRole::Test && !asked.addresses && asked.screenshot.is_none()
+    async fn guest(&self, vm: VmId, query: &GuestQuestion) -> Result<Guest, Refusal> {
+        let entry = self.inner.catalog.get(vm)?;
+        if entry.domain.has_agent && entry.domain.role != VmRole::Test && !query.addresses && query.screenshot.is_none()
         {
-            self.inner.host.agents.awaited(vm, known.domain.run);
+            self.inner.host.agents.record_wait(vm, entry.domain.run);
         }
-        Ok(signs::ask(&self.inner.host.virsh, &known.domain, asked).await)
+        Ok(signs::probe_guest(&self.inner.host.virsh, &entry.domain, query).await)
     }
 
     async fn guest_network(&self, vm: VmId) -> Result<Option<GuestNetwork>, Refusal> {
-        Ok(addressing::learn(&self.inner.host, &*self.inner.catalog.get(vm)?).await)
+        Ok(addressing::discover_network(&self.inner.host, &*self.inner.catalog.get(vm)?).await)
     }
 
     async fn give_addresses(&self, vm: VmId) -> Result<Addressed, Refusal> {
-        Ok(self.inner.addressing.give(&self.inner.host.virsh, &self.inner.catalog.get(vm)?.domain).await)
+        Ok(self.inner.addressing.assign(&self.inner.host.virsh, &self.inner.catalog.get(vm)?.domain).await)
     }
 
     async fn reserve_images(&self, vm: VmId, reservation: &Reservation) -> Result<(), Refusal> {
-        self.inner.home.check()?;
+        self.inner.home.check_unchanged()?;
         if reservation.terms.in_place {
             // Writes to a network volume cannot be detected, so drop the cached state.
             self.inner.instants.untouched.forget(vm);
@@ -351,34 +349,37 @@ impl VmService for Libvirt {
     }
 
     async fn bars(&self) -> Result<Bars, Refusal> {
-        Ok(Bars { opened: self.inner.opened.vms(), ..self.inner.replicas.bars().await? })
+        Ok(Bars { opened: self.inner.open_images.vms(), ..self.inner.replicas.bars().await? })
     }
 
     async fn open_image(&self, vm: VmId, opening: &Opening) -> Result<View, Refusal> {
-        self.inner.opened.open(&self.inner.host, vm, opening).await
+        self.inner.open_images.open(&self.inner.host, vm, opening).await
     }
 
     async fn close_images(&self, vm: VmId) -> Result<(), Refusal> {
-        self.inner.opened.close(Some(vm)).await;
+        self.inner.open_images.close(Some(vm)).await;
         Ok(())
     }
 
     async fn set_generation(&self, vm: VmId, generation: uuid::Uuid) -> Result<(), Refusal> {
-        super::guests::generation::set(&self.inner.host, vm, generation).await
+        super::guests::generation::set_generation_id(&self.inner.host, vm, generation).await
     }
 
     async fn replace_image(&self, vm: VmId, image: &Image) -> Result<(), Refusal> {
         super::disks::replacement::replace_image(&self.inner.host, vm, image).await?;
-        self.inner.follow(vm).await;
+        self.inner.refresh_vm(vm).await;
         Ok(())
     }
 
     async fn image_folder(&self) -> Result<Option<PathBuf>, Refusal> {
-        super::disks::uses::default_pool(&self.inner.host.virsh).await
+        super::disks::uses::default_pool_dir(&self.inner.host.virsh).await
     }
 
     async fn file_uses(&self) -> Result<Vec<FileUse>, Refusal> {
-        self.inner.uses.fresh(&self.inner.host.virsh, &self.inner.host.private.join(retired::REPLICAS)).await
+        self.inner
+            .uses
+            .get_fresh(&self.inner.host.virsh, &self.inner.host.private_dir.join(retired::REPLICAS_FOLDER))
+            .await
     }
 
     async fn storage(&self) -> Result<Vec<StorageReport>, Refusal> {
@@ -390,7 +391,7 @@ impl VmService for Libvirt {
     }
 
     async fn register_with(&self, registration: &Registration, terms: &Terms) -> Result<(), Refusal> {
-        self.inner.home.check()?;
+        self.inner.home.check_unchanged()?;
         let mut terms = terms.clone();
         for adapter in registration.vm.adapters.iter().filter(|_| terms.in_drill) {
             let user = self.inner.replicas.qemu_user().await?;
@@ -398,13 +399,13 @@ impl VmService for Libvirt {
             terms.cable_ports.insert(adapter.mac.to_ascii_lowercase(), port);
         }
         let registered = self.inner.replicas.register(registration, &terms).await;
-        self.inner.follow(registration.vm.id).await;
+        self.inner.refresh_vm(registration.vm.id).await;
         registered
     }
 
     async fn unregister(&self, vm: VmId) -> Result<(), Refusal> {
         let unregistered = self.inner.replicas.unregister(vm).await;
-        self.inner.follow(vm).await;
+        self.inner.refresh_vm(vm).await;
         unregistered.inspect(|()| self.inner.cables.close(vm))
     }
 
@@ -417,15 +418,15 @@ impl VmService for Libvirt {
         // Hand over first, because the agent retries only while the VM is still failed over.
         self.inner.pacemaker.hand_over(vm).await?;
         let adopted = self.inner.replicas.adopt(vm).await;
-        self.inner.follow(vm).await;
+        self.inner.refresh_vm(vm).await;
         adopted
     }
 
     async fn retire(&self, vm: VmId, id: PromotionId) -> Result<(), Refusal> {
-        self.inner.opened.close(Some(vm)).await;
-        let _alone = self.inner.pacemaker.retire(vm).await?;
+        self.inner.open_images.close(Some(vm)).await;
+        let _guard = self.inner.pacemaker.retire(vm).await?;
         let retired = self.inner.replicas.retire(vm, id).await;
-        self.inner.follow(vm).await;
+        self.inner.refresh_vm(vm).await;
         retired
     }
 

@@ -13,35 +13,35 @@ use tokio::time::timeout;
 use super::catalog::Catalog;
 use super::daemon::virsh::{ASK, CHANGE, MIGRATED, Virsh};
 use super::domain::Domain;
-use super::host::{Host, field};
-use super::machine::Description;
+use super::host::{Host, output_field};
+use super::machine::Definitions;
 use super::replicas::is_locked;
 use super::service::Inner;
 use crate::codes;
 use crate::instant::Note;
-use crate::retired::REPLICAS;
-use crate::service::{ASK_AGAIN, MIGRATED_AWAY, VmRole};
+use crate::retired::REPLICAS_FOLDER;
+use crate::service::{MIGRATED_AWAY, SHUTDOWN_RETRY_INTERVAL, VmRole};
 
 /// How long a guest may take to shut down.
-const SHUTDOWN: Duration = Duration::from_secs(120);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(120);
 /// The maximum number of VMs in one `virsh` call. Linux limits an argument to 128 KiB.
-const AT_A_TIME: usize = 128;
+const MAX_VMS_PER_CALL: usize = 128;
 
 /// Asks the guest of `vm` to shut down, and waits until it is off.
 pub(super) async fn shut_down(service: &Arc<Inner>, vm: VmId) -> Result<(), Refusal> {
-    let (_wanted, given_up) = oneshot::channel::<()>();
+    let (_cancel_guard, cancelled) = oneshot::channel::<()>();
     let service = service.clone();
     // Spawn a task, so that replication resumes once the VM is off, even if the caller is cancelled.
-    let whole = tokio::spawn(async move {
+    let task = tokio::spawn(async move {
         service.instants.stopping.lock().insert(vm);
-        let job = service.instants.over_shutdown(vm, SHUTDOWN + CHANGE).await;
+        let job = service.instants.hold_for_shutdown(vm, SHUTDOWN_TIMEOUT + CHANGE).await;
         let off = tokio::select! {
             biased;
-            _ = given_up => {
-                _ = timeout(SHUTDOWN, service.catalog.until_off(vm)).await;
+            _ = cancelled => {
+                _ = timeout(SHUTDOWN_TIMEOUT, service.catalog.wait_until_off(vm)).await;
                 Ok(())
             }
-            off = until_off(&service, vm) => off,
+            off = request_until_off(&service, vm) => off,
         };
         service.instants.stopping.lock().remove(&vm);
         if let Some(job) = job {
@@ -49,37 +49,37 @@ pub(super) async fn shut_down(service: &Arc<Inner>, vm: VmId) -> Result<(), Refu
         }
         off
     });
-    whole.await.map_err(|error| Refusal::new(Class::Failed, codes::INTERNAL, error.to_string()))?
+    task.await.map_err(|error| Refusal::new(Class::Failed, codes::INTERNAL, error.to_string()))?
 }
 
-async fn until_off(service: &Inner, vm: VmId) -> Result<(), Refusal> {
+async fn request_until_off(service: &Inner, vm: VmId) -> Result<(), Refusal> {
     let (host, catalog) = (&service.host, &service.catalog);
     // Let Pacemaker try first, so that it stops dependent resources before the VM.
-    let mut is_asked = service.pacemaker.stop(vm).await?;
+    let mut is_requested = service.pacemaker.stop(vm).await?;
     let name = catalog.get(vm)?.domain.name.clone();
-    let mut refused = None;
+    let mut last_error = None;
     let off = async {
         let mut was_accepted = false;
         loop {
-            let asked = ask(host, vm, std::mem::take(&mut is_asked)).await;
+            let result = request_shutdown(host, vm, std::mem::take(&mut is_requested)).await;
             catalog.invalidate(vm);
             drop(catalog.poll(host).await);
-            if timeout(ASK_AGAIN, catalog.until_off(vm)).await.is_ok() {
+            if timeout(SHUTDOWN_RETRY_INTERVAL, catalog.wait_until_off(vm)).await.is_ok() {
                 return Ok(());
             }
             // Later errors are expected: a stopping guest does not respond, nor does libvirt for 30 s after a job.
-            was_accepted |= asked.is_ok();
-            match asked {
-                Err(refusal) if refused.is_some() && !was_accepted => return Err(refusal),
-                asked => refused = asked.err(),
+            was_accepted |= result.is_ok();
+            match result {
+                Err(refusal) if last_error.is_some() && !was_accepted => return Err(refusal),
+                result => last_error = result.err(),
             }
         }
     };
-    let off = timeout(SHUTDOWN, off).await;
+    let off = timeout(SHUTDOWN_TIMEOUT, off).await;
     off.unwrap_or_else(|_| {
         // If the last request failed, report that instead of blaming the guest.
-        refused.map_or(Ok(()), Err)?;
-        let message = format!("VM {name} did not shut down within {} s", SHUTDOWN.as_secs());
+        last_error.map_or(Ok(()), Err)?;
+        let message = format!("VM {name} did not shut down within {} s", SHUTDOWN_TIMEOUT.as_secs());
         Err(Refusal::new(Class::Failed, codes::VM_DOES_NOT_STOP, message).field("vm").remedy(format!(
             "shut the VM down from inside the guest, or run `virsh destroy {vm}` to force it off (like a \
                  power cut)"
@@ -87,15 +87,16 @@ async fn until_off(service: &Inner, vm: VmId) -> Result<(), Refusal> {
     })
 }
 
-async fn ask(host: &Host, vm: VmId, only_wakes: bool) -> Result<(), Refusal> {
+async fn request_shutdown(host: &Host, vm: VmId, wake_only: bool) -> Result<(), Refusal> {
     let id = vm.to_string();
     let information = host.virsh.run(ASK, &["dominfo", &id]).await?;
     // libvirt forgets a transient VM when it stops, and a failover needs it afterwards.
-    if field(&information, "Persistent:") == Some("no") && is_locked(&host.private.join(REPLICAS), vm) {
-        host.define(host.virsh.run(ASK, &Description::question(&id)).await?).await?;
+    if output_field(&information, "Persistent:") == Some("no") && is_locked(&host.private_dir.join(REPLICAS_FOLDER), vm)
+    {
+        host.define(host.virsh.run(ASK, &Definitions::dump_command(&id)).await?).await?;
     }
     let shutdown: &[&str] = &["shutdown", &id, "--mode", "agent,acpi"];
-    let commands: &[&[&str]] = match field(&information, "State:") {
+    let commands: &[&[&str]] = match output_field(&information, "State:") {
         // After a power-off during the start of a backup job, libvirt stays "in shutdown" for 30 s and rejects calls.
         Some("shut off" | "in shutdown") => return Ok(()),
         // The guest has crashed, and QEMU is only kept for debugging.
@@ -104,7 +105,7 @@ async fn ask(host: &Host, vm: VmId, only_wakes: bool) -> Result<(), Refusal> {
         Some("pmsuspended") => &[&["dompmwakeup", &id], shutdown],
         _ => &[shutdown],
     };
-    let commands: Vec<&[&str]> = commands.iter().copied().filter(|words| !only_wakes || *words != shutdown).collect();
+    let commands: Vec<&[&str]> = commands.iter().copied().filter(|words| !wake_only || *words != shutdown).collect();
     if commands.is_empty() {
         return Ok(());
     }
@@ -113,7 +114,7 @@ async fn ask(host: &Host, vm: VmId, only_wakes: bool) -> Result<(), Refusal> {
 
 /// Kills the unresponsive QEMU of `vm` if its guest has powered off. QEMU 10.0 can hang forever if it exits while
 /// creating a backup job's scratch image, and the VM then cannot be started.
-pub(super) async fn end_hung_exit(virsh: &Virsh, vm: VmId) {
+pub(super) async fn kill_hung_qemu(virsh: &Virsh, vm: VmId) {
     let id = vm.to_string();
     if virsh.run(ASK, &["domstate", &id]).await.is_ok_and(|state| state.trim() == "in shutdown") {
         let failure = virsh.run(CHANGE, &["destroy", &id]).await.err();
@@ -127,13 +128,13 @@ pub(super) struct Obstacles(Mutex<Vec<Note>>);
 
 impl Obstacles {
     /// Runs forever, and refreshes the obstacles whenever a VM changes.
-    pub(super) async fn follow(&self, host: &Host, catalog: &Catalog) {
+    pub(super) async fn keep_updated(&self, host: &Host, catalog: &Catalog) {
         let mut changes = catalog.changes();
         loop {
             let may_move = |role| matches!(role, VmRole::Primary | VmRole::FailedOver);
-            let own = catalog.all().into_iter().filter(|known| may_move(known.domain.role));
-            let own: Vec<VmId> = own.map(|known| known.domain.id).collect();
-            if let Ok(mut found) = obstacles(host, &own).await {
+            let ids = catalog.all().into_iter().filter(|entry| may_move(entry.domain.role));
+            let ids: Vec<VmId> = ids.map(|entry| entry.domain.id).collect();
+            if let Ok(mut found) = find_obstacles(host, &ids).await {
                 found.retain(|note| note.code != MIGRATED_AWAY);
                 *self.0.lock() = found;
             }
@@ -143,17 +144,17 @@ impl Obstacles {
         }
     }
 
-    pub(super) fn last(&self) -> Vec<Note> {
+    pub(super) fn cached(&self) -> Vec<Note> {
         self.0.lock().clone()
     }
 }
 
 /// Queries libvirt for the current obstacles to a planned failover of `vms`.
-pub(super) async fn obstacles(host: &Host, vms: &[VmId]) -> Result<Vec<Note>, Refusal> {
-    let own: Vec<(VmId, String)> = vms.iter().map(|vm| (*vm, vm.to_string())).collect();
+pub(super) async fn find_obstacles(host: &Host, vms: &[VmId]) -> Result<Vec<Note>, Refusal> {
+    let ids: Vec<(VmId, String)> = vms.iter().map(|vm| (*vm, vm.to_string())).collect();
     let mut notes = Vec::new();
-    for some in own.chunks(AT_A_TIME) {
-        let questions = some.iter().flat_map(|(_, id)| {
+    for batch in ids.chunks(MAX_VMS_PER_CALL) {
+        let commands = batch.iter().flat_map(|(_, id)| {
             let id = id.as_str();
             [
                 vec!["dominfo", id],
@@ -162,22 +163,22 @@ pub(super) async fn obstacles(host: &Host, vms: &[VmId]) -> Result<Vec<Note>, Re
                 vec!["dumpxml", id, "--inactive"],
             ]
         });
-        let questions: Vec<Vec<&str>> = questions.collect();
-        let questions: Vec<&[&str]> = questions.iter().map(Vec::as_slice).collect();
+        let commands: Vec<Vec<&str>> = commands.collect();
+        let commands: Vec<&[&str]> = commands.iter().map(Vec::as_slice).collect();
         // A VM that has disappeared yields empty output.
-        let (answers, _) = host.virsh.each_undiagnosed(ASK, &questions).await?;
-        for ((vm, _), answers) in some.iter().zip(answers.chunks(4)) {
+        let (answers, _) = host.virsh.each_undiagnosed(ASK, &commands).await?;
+        for ((vm, _), answers) in batch.iter().zip(answers.chunks(4)) {
             if let [information, state, live, next] = answers {
-                notes.extend(of_state(*vm, information, state.trim()));
-                notes.extend(of_disks(*vm, live, next));
+                notes.extend(state_obstacle(*vm, information, state.trim()));
+                notes.extend(disk_obstacles(*vm, live, next));
             }
         }
     }
     Ok(notes)
 }
 
-fn of_state(vm: VmId, information: &str, state: &str) -> Option<Note> {
-    let (code, message, remedy) = if field(information, "Persistent:") == Some("no") {
+fn state_obstacle(vm: VmId, information: &str, state: &str) -> Option<Note> {
+    let (code, message, remedy) = if output_field(information, "Persistent:") == Some("no") {
         (
             codes::VM_TRANSIENT,
             "the VM is transient, so its definition would be lost when a planned failover shuts it down",
@@ -186,7 +187,7 @@ fn of_state(vm: VmId, information: &str, state: &str) -> Option<Note> {
                  persistent with `virsh dumpxml --security-info {vm} | virsh define /dev/stdin`"
             ),
         )
-    } else if field(information, "Managed save:") == Some("yes") {
+    } else if output_field(information, "Managed save:") == Some("yes") {
         (
             codes::VM_SAVED,
             "the VM is saved (managed save), and a planned failover would lose its saved memory state",
@@ -215,10 +216,10 @@ fn of_state(vm: VmId, information: &str, state: &str) -> Option<Note> {
 
 /// Returns a note for each attached disk that the persistent definition lacks. The agent relies on the message starting
 /// with the disk's name.
-fn of_disks(vm: VmId, live: &str, next: &str) -> Vec<Note> {
+fn disk_obstacles(vm: VmId, live: &str, next: &str) -> Vec<Note> {
     let (Ok(live), Ok(next)) = (Domain::parse(live), Domain::parse(next)) else { return Vec::new() };
-    let place = |disk: &super::domain::Disk| (disk.target.clone(), disk.source.clone());
-    let lost = live.disks.iter().filter(|disk| next.disks.iter().all(|next| place(next) != place(disk)));
+    let disk_key = |disk: &super::domain::Disk| (disk.target.clone(), disk.source.clone());
+    let lost = live.disks.iter().filter(|disk| next.disks.iter().all(|next| disk_key(next) != disk_key(disk)));
     lost.map(|disk| Note {
         vm,
         code: codes::DISK_NOT_DEFINED.to_owned(),
@@ -243,7 +244,7 @@ mod tests {
     #[test]
     fn a_vm_that_cannot_write_is_not_taken_for_one_that_somebody_has_paused() {
         let vm = "6f1c2a52-0b0f-4c6e-9f2e-3a51d0a1c001".parse().unwrap();
-        let code = |state| of_state(vm, "Persistent:     yes\nManaged save:   no\n", state).map(|note| note.code);
+        let code = |state| state_obstacle(vm, "Persistent:     yes\nManaged save:   no\n", state).map(|note| note.code);
         assert_eq!((code("paused (I/O error)").as_deref(), code("paused (user)")), (Some("vm_cannot_write"), None));
     }
 }

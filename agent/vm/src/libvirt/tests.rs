@@ -8,7 +8,7 @@ use std::time::{Duration, Instant as Moment};
 
 use landfall_proto::id::{Root, VmId};
 
-use super::daemon::guard::{Armed, Guard, end_leftover};
+use super::daemon::guard::{Cleanup, Guard, clean_up_leftovers};
 use super::daemon::virsh::{URI, Virsh};
 use super::replicas::machine_disk;
 use super::*;
@@ -357,7 +357,7 @@ async fn ended(service: &Libvirt, folder: &Path) {
     assert!(!service.thaw(short.id()).await.unwrap().held);
 
     let guard = Guard::new(guard_program(), URI);
-    guard.arm(&Armed::Job(id(), "lf-test".to_owned())).unwrap();
+    guard.arm(&Cleanup::Job(id(), "lf-test".to_owned())).unwrap();
     virsh(&["checkpoint-create-as", VM, "landfall-s1-0", "--diskspec", "vdb,checkpoint=no"]);
     begin_by_hand(folder, "lf-test");
     assert!(virsh(&["domjobinfo", VM]).contains("Backup"));
@@ -366,7 +366,7 @@ async fn ended(service: &Libvirt, folder: &Path) {
     until("the guard withdraws the checkpoint", || checkpoints().is_empty()).await;
 
     begin_by_hand(folder, "lf-old");
-    assert_eq!(end_leftover(&Virsh::new(URI)).await, Ok(Vec::new()), "what an earlier service left open");
+    assert_eq!(clean_up_leftovers(&Virsh::new(URI)).await, Ok(Vec::new()), "what an earlier service left open");
     until("the job is ended", || virsh(&["domjobinfo", VM]).contains("None")).await;
 
     // There is no guest to be asked, so somebody turns the VM off.

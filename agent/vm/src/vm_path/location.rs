@@ -18,9 +18,9 @@ use crate::config::StorageConfig;
 use crate::service::StorageReport;
 
 /// The probe interval, short enough to notice an unwritable replica host within `node_down_after`.
-pub(crate) const PROBE_EVERY: Duration = Duration::from_secs(1);
+pub(crate) const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// The duration after which a probe is reported as stuck. The slowest sync measured on a busy machine took 0.3 s.
-const PROBE_SLOW: Duration = Duration::from_secs(3);
+const SLOW_PROBE_THRESHOLD: Duration = Duration::from_secs(3);
 /// The name of the file that a probe writes.
 const PROBE_FILE: &str = ".landfall-probe";
 
@@ -28,39 +28,39 @@ const PROBE_FILE: &str = ".landfall-probe";
 #[derive(Debug)]
 pub(crate) struct Location {
     config: StorageConfig,
-    found: Mutex<Found>,
+    state: Mutex<ProbeState>,
 }
 
 #[derive(Debug, Default)]
-struct Found {
+struct ProbeState {
     free_bytes: u64,
-    fault: Option<String>,
+    error: Option<String>,
     /// The start time of the probe in progress.
-    since: Option<Time>,
+    started_at: Option<Time>,
     probed: bool,
 }
 
 impl Location {
     pub(crate) fn new(config: StorageConfig) -> Arc<Self> {
-        Arc::new(Self { config, found: Mutex::default() })
+        Arc::new(Self { config, state: Mutex::default() })
     }
 
     /// Returns the result of the last probe, or an error report if the current probe is stuck.
     pub(crate) fn report(&self, clock: &dyn Clock) -> StorageReport {
-        let found = self.found.lock();
-        let hung = found.since.map(|since| clock.now().since(since)).filter(|age| *age > PROBE_SLOW);
+        let state = self.state.lock();
+        let hung = state.started_at.map(|since| clock.now().since(since)).filter(|age| *age > SLOW_PROBE_THRESHOLD);
         let path = self.config.path.display();
         let fault = match hung {
             Some(age) => {
                 Some(format!("a write to {path} has been stuck for {} s; check the underlying disk", age.as_secs()))
             }
-            None if !found.probed => Some(format!("{path}: not checked yet")),
-            None => found.fault.clone(),
+            None if !state.probed => Some(format!("{path}: not checked yet")),
+            None => state.error.clone(),
         };
         StorageReport {
             name: self.config.name.clone(),
             path: self.config.path.clone(),
-            free_bytes: found.free_bytes,
+            free_bytes: state.free_bytes,
             fault,
         }
     }
@@ -68,24 +68,24 @@ impl Location {
     /// Probes the location, unless the previous probe is still running.
     pub(crate) async fn probe(self: Arc<Self>, clock: Arc<dyn Clock>) {
         {
-            let mut found = self.found.lock();
-            if found.since.is_some() {
+            let mut state = self.state.lock();
+            if state.started_at.is_some() {
                 return;
             }
-            found.since = Some(clock.now());
+            state.started_at = Some(clock.now());
         }
         let location = self.clone();
         let probed = spawn_blocking(move || {
             let result = probe(&location.config.path);
-            let mut found = location.found.lock();
-            found.since = None;
-            found.probed = true;
-            (found.free_bytes, found.fault) = match result {
+            let mut state = location.state.lock();
+            state.started_at = None;
+            state.probed = true;
+            (state.free_bytes, state.error) = match result {
                 Ok(free) => (free, None),
                 Err(error) => (0, Some(format!("{}: {error}", location.config.path.display()))),
             };
         });
-        _ = tokio::time::timeout(PROBE_SLOW, probed).await;
+        _ = tokio::time::timeout(SLOW_PROBE_THRESHOLD, probed).await;
     }
 }
 
@@ -98,6 +98,6 @@ fn probe(path: &Path) -> std::io::Result<u64> {
     let mut file = OpenOptions::new().write(true).create(true).truncate(false).mode(0o600).open(name)?;
     file.write_all(b"Landfall writes this file to check that the folder is writable.\n")?;
     file.sync_all()?;
-    let room = rustix::fs::statvfs(path)?;
-    Ok(room.f_bavail.saturating_mul(room.f_frsize))
+    let stats = rustix::fs::statvfs(path)?;
+    Ok(stats.f_bavail.saturating_mul(stats.f_frsize))
 }

@@ -20,17 +20,17 @@ pub const SCAN_EVERY: Duration = Duration::from_secs(1);
 
 /// Returns the socket path of the VM service whose directory is `path`.
 pub fn service_socket(path: &Path) -> PathBuf {
-    path.join(owner::PRIVATE).join("vm-service.sock")
+    path.join(owner::PRIVATE_FOLDER).join("vm-service.sock")
 }
 
-pub(crate) fn unreadable(what: &str, error: &std::io::Error) -> Refusal {
+pub(crate) fn access_error(what: &str, error: &std::io::Error) -> Refusal {
     Refusal::new(Class::Failed, codes::VM_PATH_UNUSABLE, format!("{what}: {error}"))
         .field("vm_service.path")
         .remedy("make that path readable and writable by the VM service")
 }
 
 /// Returns the error for a state file under `vm_service.path` that cannot be read or written.
-pub(crate) fn unusable(file: &Path, error: &dyn std::fmt::Display) -> Refusal {
+pub(crate) fn state_file_error(file: &Path, error: &dyn std::fmt::Display) -> Refusal {
     Refusal::new(Class::Failed, codes::VM_PATH_UNUSABLE, format!("{}: {error}", file.display()))
         .field("vm_service.path")
         .remedy("check that the directory has free space and is writable by the VM service")

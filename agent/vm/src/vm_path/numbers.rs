@@ -7,13 +7,13 @@ use landfall_proto::id::UnixMillis;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use super::owner::PRIVATE;
-use super::{durable, unusable};
+use super::owner::PRIVATE_FOLDER;
+use super::{durable, state_file_error};
 
 /// The maximum size of the counter file.
-const FILE_MAX: u64 = 4096;
+const FILE_BYTES_MAX: u64 = 4096;
 /// How many numbers one write of the file reserves.
-const RESERVE: u64 = 1 << 16;
+const NUMBER_BATCH_SIZE: u64 = 1 << 16;
 
 #[derive(Serialize, Deserialize)]
 struct Content {
@@ -22,18 +22,18 @@ struct Content {
 
 /// The counter of one VM service.
 #[derive(Debug)]
-pub(crate) struct Numbers {
+pub(crate) struct DurableCounter {
     file: PathBuf,
     /// The next number, and the exclusive end of the reserved range.
     next: Mutex<(u64, u64)>,
 }
 
-impl Numbers {
+impl DurableCounter {
     /// Opens the counter under `path`. If the file is missing or invalid, counting starts at the wall-clock time, to
     /// avoid repeating earlier numbers.
     pub(crate) fn open(path: &Path, wall: UnixMillis) -> Result<Self, Refusal> {
-        let file = path.join(PRIVATE).join("numbers.json");
-        let bytes = durable::read(&file, FILE_MAX).map_err(|error| unusable(&file, &error))?;
+        let file = path.join(PRIVATE_FOLDER).join("numbers.json");
+        let bytes = durable::read(&file, FILE_BYTES_MAX).map_err(|error| state_file_error(&file, &error))?;
         let known = bytes.and_then(|bytes| serde_json::from_slice::<Content>(&bytes).ok());
         let next = known.map_or_else(|| wall.0.max(1), |content| content.next);
         let numbers = Self { file, next: Mutex::new((next, next)) };
@@ -44,9 +44,9 @@ impl Numbers {
     pub(crate) fn next(&self) -> Result<u64, Refusal> {
         let (next, reserved) = &mut *self.next.lock();
         if next == reserved {
-            let content = Content { next: *reserved + RESERVE };
-            let bytes = serde_json::to_vec(&content).map_err(|error| unusable(&self.file, &error))?;
-            durable::replace(&self.file, &bytes).map_err(|error| unusable(&self.file, &error))?;
+            let content = Content { next: *reserved + NUMBER_BATCH_SIZE };
+            let bytes = serde_json::to_vec(&content).map_err(|error| state_file_error(&self.file, &error))?;
+            durable::replace(&self.file, &bytes).map_err(|error| state_file_error(&self.file, &error))?;
             *reserved = content.next;
         }
         *next += 1;
@@ -61,19 +61,19 @@ mod tests {
     #[test]
     fn no_number_is_given_twice_over_restarts_and_a_lost_file() {
         let path = tempfile::tempdir().unwrap();
-        std::fs::create_dir(path.path().join(PRIVATE)).unwrap();
-        let open = |wall| Numbers::open(path.path(), UnixMillis(wall)).unwrap();
+        std::fs::create_dir(path.path().join(PRIVATE_FOLDER)).unwrap();
+        let open = |wall| DurableCounter::open(path.path(), UnixMillis(wall)).unwrap();
         let numbers = open(1000);
         let mut last = numbers.next().unwrap();
         assert!(last >= 1000);
-        for _ in 0..RESERVE + 3 {
+        for _ in 0..NUMBER_BATCH_SIZE + 3 {
             let number = numbers.next().unwrap();
             assert!(number > last);
             last = number;
         }
         drop(numbers);
         assert!(open(1).next().unwrap() > last);
-        std::fs::write(path.path().join(PRIVATE).join("numbers.json"), b"{").unwrap();
+        std::fs::write(path.path().join(PRIVATE_FOLDER).join("numbers.json"), b"{").unwrap();
         assert!(open(last + 9).next().unwrap() > last);
     }
 }

@@ -19,9 +19,9 @@ use crate::foreign::{self, FileId};
 use crate::processes::Processes;
 
 /// The subdirectory of `vm_service.path` that contains the service's own files.
-pub(crate) const PRIVATE: &str = ".landfall";
+pub(crate) const PRIVATE_FOLDER: &str = ".landfall";
 /// The maximum size of the lock file.
-const OWNER_MAX: u64 = 4096;
+const LOCK_FILE_BYTES_MAX: u64 = 4096;
 
 /// The content of the lock file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -41,12 +41,12 @@ pub(crate) struct Claim {
 
 /// Returns the path of the lock file of the service at `path`.
 fn lock_file(path: &Path) -> PathBuf {
-    path.join(PRIVATE).join("lock")
+    path.join(PRIVATE_FOLDER).join("lock")
 }
 
 impl Claim {
     /// Claims `path` for `node`. Fails if another service holds the lock, or if the path belongs to another host.
-    pub(crate) fn take(path: &Path, node: &NodeName) -> Result<Self, Refusal> {
+    pub(crate) fn acquire(path: &Path, node: &NodeName) -> Result<Self, Refusal> {
         let name = lock_file(path);
         let failed = |error: std::io::Error| {
             Refusal::new(Class::Failed, codes::VM_PATH_UNUSABLE, format!("{}: {error}", name.display()))
@@ -56,17 +56,17 @@ impl Claim {
         let mut file =
             File::options().read(true).write(true).create(true).truncate(false).open(&name).map_err(failed)?;
         let mut text = String::new();
-        (&file).take(OWNER_MAX).read_to_string(&mut text).map_err(failed)?;
+        (&file).take(LOCK_FILE_BYTES_MAX).read_to_string(&mut text).map_err(failed)?;
         let owner: Option<Owner> = serde_json::from_str(&text).ok();
         if flock(&file, FlockOperation::NonBlockingLockExclusive).is_err() {
-            let who = owner.map_or_else(
+            let lock_holder = owner.map_or_else(
                 || "another VM service".to_owned(),
                 |owner| format!("the VM service of host {} (process {})", quoted(owner.node.as_str()), owner.pid),
             );
             return Err(Refusal::new(
                 Class::Refused,
                 codes::VM_PATH_TAKEN,
-                format!("{} is in use by {who}", path.display()),
+                format!("{} is in use by {lock_holder}", path.display()),
             )
             .field("vm_service.path")
             .remedy("set a different vm_service.path for each host, or stop that VM service"));
@@ -74,13 +74,13 @@ impl Claim {
         if let Some(owner) = owner
             && owner.node != *node
         {
-            let what = format!(
+            let message = format!(
                 "{} belongs to host {}, not to {}",
                 path.display(),
                 quoted(owner.node.as_str()),
                 quoted(node.as_str())
             );
-            return Err(Refusal::new(Class::Refused, codes::VM_PATH_TAKEN, what).field("vm_service.path").remedy(
+            return Err(Refusal::new(Class::Refused, codes::VM_PATH_TAKEN, message).field("vm_service.path").remedy(
                 format!(
                     "set a different vm_service.path for each host; if the other host was removed permanently, \
                      delete {}",
@@ -102,29 +102,29 @@ impl Claim {
 
 /// Returns the PID of a VM service that claimed `path` before a mount hid its directory. A second service would see
 /// neither its lock nor its running VMs.
-pub(crate) fn hidden_keeper(path: &Path) -> Option<i32> {
-    let shown = fs::metadata(lock_file(path)).ok().as_ref().map(FileId::from);
-    let lockers = foreign::lockers(&Processes::read().ok()?);
+pub(crate) fn find_hidden_service(path: &Path) -> Option<i32> {
+    let visible_lock = fs::metadata(lock_file(path)).ok().as_ref().map(FileId::from);
+    let lockers = foreign::find_lockers(&Processes::read().ok()?);
     let mut pids = lockers.into_values().flatten().filter_map(|holder| holder.pid);
-    pids.find(|pid| hides_claim(*pid, path, shown))
+    pids.find(|pid| holds_hidden_claim(*pid, path, visible_lock))
 }
 
 /// Returns true if process `pid` has claimed `path` with a lock file other than `visible_lock`.
-fn hides_claim(pid: i32, path: &Path, shown: Option<FileId>) -> bool {
+fn holds_hidden_claim(pid: i32, path: &Path, visible_lock: Option<FileId>) -> bool {
     // In another mount namespace, such as a container's, the same path is a different directory.
-    let mounts = |process: &str| fs::read_link(format!("/proc/{process}/ns/mnt")).ok();
+    let mount_namespace = |process: &str| fs::read_link(format!("/proc/{process}/ns/mnt")).ok();
     let Ok(descriptors) = fs::read_dir(format!("/proc/{pid}/fd")) else { return false };
-    let claims = |descriptor: fs::DirEntry| {
+    let is_hidden_claim = |descriptor: fs::DirEntry| {
         // Match only the suffix: after an unmount, the link may lack the path of the mount point.
-        let named = fs::read_link(descriptor.path()).is_ok_and(|name| name.ends_with(lock_file(Path::new(""))));
-        named
-            && fs::metadata(descriptor.path()).is_ok_and(|metadata| Some(FileId::from(&metadata)) != shown)
-            && durable::read(&descriptor.path(), OWNER_MAX).ok().flatten().is_some_and(|text| {
+        let is_lock_file = fs::read_link(descriptor.path()).is_ok_and(|name| name.ends_with(lock_file(Path::new(""))));
+        is_lock_file
+            && fs::metadata(descriptor.path()).is_ok_and(|metadata| Some(FileId::from(&metadata)) != visible_lock)
+            && durable::read(&descriptor.path(), LOCK_FILE_BYTES_MAX).ok().flatten().is_some_and(|text| {
                 let owner: Option<Owner> = serde_json::from_slice(&text).ok();
                 owner.is_some_and(|owner| i32::try_from(owner.pid) == Ok(pid) && owner.path.as_deref() == Some(path))
             })
     };
-    mounts("self") == mounts(&pid.to_string()) && descriptors.flatten().any(claims)
+    mount_namespace("self") == mount_namespace(&pid.to_string()) && descriptors.flatten().any(is_hidden_claim)
 }
 
 #[cfg(test)]
@@ -134,17 +134,17 @@ mod tests {
     #[test]
     fn a_path_belongs_to_one_node_and_one_service() {
         let path = tempfile::tempdir().unwrap();
-        fs::create_dir(path.path().join(PRIVATE)).unwrap();
+        fs::create_dir(path.path().join(PRIVATE_FOLDER)).unwrap();
         let (p1, p2): (NodeName, NodeName) = ("p1".parse().unwrap(), "p2".parse().unwrap());
-        let held = Claim::take(path.path(), &p1).unwrap();
+        let held = Claim::acquire(path.path(), &p1).unwrap();
         for node in [&p1, &p2] {
-            let refusal = Claim::take(path.path(), node).unwrap_err();
+            let refusal = Claim::acquire(path.path(), node).unwrap_err();
             assert_eq!(refusal.code, "vm_path_taken");
             assert!(refusal.message.contains("host 'p1'") && refusal.message.contains("process"), "{refusal}");
         }
         drop(held);
-        let refusal = Claim::take(path.path(), &p2).unwrap_err();
+        let refusal = Claim::acquire(path.path(), &p2).unwrap_err();
         assert!(refusal.message.contains("'p1'") && refusal.remedy.unwrap().contains("lock"));
-        Claim::take(path.path(), &p1).unwrap();
+        Claim::acquire(path.path(), &p1).unwrap();
     }
 }

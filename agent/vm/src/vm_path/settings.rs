@@ -5,34 +5,34 @@ use std::path::{Path, PathBuf};
 use landfall_proto::{Class, Refusal};
 
 use super::durable;
-use super::owner::PRIVATE;
+use super::owner::PRIVATE_FOLDER;
 use crate::codes;
 use crate::service::SettingsView;
 
 /// The maximum size of the settings file.
-const SETTINGS_MAX: u64 = 1 << 20;
+const SETTINGS_BYTES_MAX: u64 = 1 << 20;
 
 /// Returns the path of the settings file of the service at `path`.
 pub fn settings_file(path: &Path) -> PathBuf {
-    path.join(PRIVATE).join("settings.json")
+    path.join(PRIVATE_FOLDER).join("settings.json")
 }
 
 /// Reads the settings that the service at `path` has applied. Returns `None` if it has not applied any yet.
 pub fn applied_settings(path: &Path) -> Result<Option<SettingsView>, Refusal> {
     let file = settings_file(path);
-    let bytes = durable::read(&file, SETTINGS_MAX).map_err(|error| unusable(&file, &error))?;
-    bytes.map(|bytes| serde_json::from_slice(&bytes).map_err(|error| unusable(&file, &error))).transpose()
+    let bytes = durable::read(&file, SETTINGS_BYTES_MAX).map_err(|error| settings_error(&file, &error))?;
+    bytes.map(|bytes| serde_json::from_slice(&bytes).map_err(|error| settings_error(&file, &error))).transpose()
 }
 
 /// Saves the settings atomically. A power failure may restore the previous settings, which is harmless because the
 /// agent sends the current settings again after a restart.
 pub(crate) fn apply(path: &Path, settings: &SettingsView) -> Result<(), Refusal> {
     let file = settings_file(path);
-    let bytes = serde_json::to_vec_pretty(settings).map_err(|error| unusable(&file, &error))?;
-    durable::replace_whole(&file, &bytes).map_err(|error| unusable(&file, &error))
+    let bytes = serde_json::to_vec_pretty(settings).map_err(|error| settings_error(&file, &error))?;
+    durable::replace_atomic(&file, &bytes).map_err(|error| settings_error(&file, &error))
 }
 
-fn unusable(file: &Path, error: &dyn std::fmt::Display) -> Refusal {
+fn settings_error(file: &Path, error: &dyn std::fmt::Display) -> Refusal {
     Refusal::new(Class::Failed, codes::SETTINGS_NOT_APPLIED, format!("{}: {error}", file.display()))
         .field("vm_service.path")
         .remedy(

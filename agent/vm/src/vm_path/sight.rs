@@ -12,34 +12,34 @@ use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx};
 
 use crate::codes;
 use crate::foreign::FileId;
-use crate::vm_path::owner::hidden_keeper;
+use crate::vm_path::owner::find_hidden_service;
 
 /// The reason reported when a different directory appears at a known path.
-pub(crate) const ANOTHER: &str = "another file system or directory is mounted or linked at that path";
+pub(crate) const REPLACED_REASON: &str = "another file system or directory is mounted or linked at that path";
 
 /// The identity that the directory `vm_service.path` had when the service started.
 #[derive(Debug)]
-pub(crate) struct Home {
+pub(crate) struct RootFolder {
     path: PathBuf,
     id: FileId,
 }
 
-impl Home {
+impl RootFolder {
     /// Records the directory currently at `path`. The caller must keep a file in the directory open, so that its inode
     /// number is not reused.
-    pub(crate) fn take(path: &Path) -> io::Result<Self> {
+    pub(crate) fn from_path(path: &Path) -> io::Result<Self> {
         Ok(Self { path: path.to_owned(), id: FileId::from(&fs::metadata(path)?) })
     }
 
     /// Fails if the path no longer points to the recorded directory. The service must then neither read VMs from the
     /// path nor write to it.
-    pub(crate) fn check(&self) -> Result<(), Refusal> {
+    pub(crate) fn check_unchanged(&self) -> Result<(), Refusal> {
         let why = match fs::metadata(&self.path) {
             Ok(metadata) if FileId::from(&metadata) == self.id => return Ok(()),
-            Ok(_) => ANOTHER.to_owned(),
+            Ok(_) => REPLACED_REASON.to_owned(),
             Err(error) => error.to_string(),
         };
-        Err(hidden(&self.path, "the VM directory", &why).field("vm_service.path"))
+        Err(hidden_folder_error(&self.path, "the VM directory", &why).field("vm_service.path"))
     }
 
     /// Returns true if the path now points to a different directory.
@@ -50,9 +50,9 @@ impl Home {
 
 /// Fails if a VM service for `path` is still running with its directory hidden. A second service would tell the agent
 /// that the running VMs are gone.
-pub(crate) fn refuse_second(path: &Path) -> Result<(), Refusal> {
-    let Some(pid) = hidden_keeper(path) else { return Ok(()) };
-    let mut refusal = hidden(path, "the VM directory", ANOTHER).field("vm_service.path");
+pub(crate) fn check_no_hidden_service(path: &Path) -> Result<(), Refusal> {
+    let Some(pid) = find_hidden_service(path) else { return Ok(()) };
+    let mut refusal = hidden_folder_error(path, "the VM directory", REPLACED_REASON).field("vm_service.path");
     if let Some(remedy) = &mut refusal.remedy {
         *remedy += &format!("; if the VMs have moved permanently, stop their old VM service (process {pid})");
     }
@@ -61,7 +61,7 @@ pub(crate) fn refuse_second(path: &Path) -> Result<(), Refusal> {
 
 /// The reason why a known directory no longer yields a VM.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Fate {
+pub(crate) enum MissingReason {
     /// The directory was removed or renamed.
     Removed,
     /// The directory exists, but has no `vm.toml`.
@@ -71,26 +71,26 @@ pub(crate) enum Fate {
 }
 
 /// Determines why `folder`, last seen with the ID `before`, no longer yields a VM. Its parent must be unchanged.
-pub(crate) fn fate(folder: &Path, before: Option<FileId>) -> Fate {
+pub(crate) fn classify_missing(folder: &Path, before: Option<FileId>) -> MissingReason {
     match fs::symlink_metadata(folder) {
-        Err(error) if error.kind() == ErrorKind::NotFound => return Fate::Removed,
-        Err(error) => return Fate::Hidden(error.to_string()),
+        Err(error) if error.kind() == ErrorKind::NotFound => return MissingReason::Removed,
+        Err(error) => return MissingReason::Hidden(error.to_string()),
         Ok(_) => {}
     }
     match fs::metadata(folder) {
-        Ok(now) if !now.is_dir() => Fate::Removed,
-        Ok(now) if before.is_some_and(|before| covers(folder, before, FileId::from(&now))) => {
-            Fate::Hidden(ANOTHER.to_owned())
+        Ok(now) if !now.is_dir() => MissingReason::Removed,
+        Ok(now) if before.is_some_and(|before| is_hidden_by(folder, before, FileId::from(&now))) => {
+            MissingReason::Hidden(REPLACED_REASON.to_owned())
         }
-        Ok(_) => Fate::Emptied,
+        Ok(_) => MissingReason::Emptied,
         // A dangling symlink.
-        Err(error) => Fate::Hidden(error.to_string()),
+        Err(error) => MissingReason::Hidden(error.to_string()),
     }
 }
 
 /// Returns true if the directory `now` at `folder` hides the directory `before`, through a mount or symlink. An
 /// ordinary directory on the same file system hides nothing: its predecessor was removed or renamed.
-pub(crate) fn covers(folder: &Path, before: FileId, now: FileId) -> bool {
+pub(crate) fn is_hidden_by(folder: &Path, before: FileId, now: FileId) -> bool {
     let linked = || fs::symlink_metadata(folder).is_ok_and(|metadata| metadata.is_symlink());
     before != now && (before.device != now.device || linked() || is_mount(folder))
 }
@@ -102,11 +102,11 @@ fn is_mount(folder: &Path) -> bool {
 }
 
 /// Returns the error for a VM whose `folder` is hidden. The VM keeps its last known definition.
-pub(crate) fn unseen(folder: &Path, why: &str) -> Refusal {
-    hidden(folder, "the VM's directory", why).field("vm")
+pub(crate) fn hidden_vm_error(folder: &Path, why: &str) -> Refusal {
+    hidden_folder_error(folder, "the VM's directory", why).field("vm")
 }
 
-fn hidden(folder: &Path, what: &str, why: &str) -> Refusal {
+fn hidden_folder_error(folder: &Path, what: &str, why: &str) -> Refusal {
     let message = format!("{what} {} is not accessible: {why}; its VMs keep running", folder.display());
     Refusal::new(Class::Failed, codes::FOLDER_HIDDEN, message).remedy(format!(
         "remount the file system that holds {what}, or unmount whatever hides it; check with `findmnt --target {}`",
@@ -130,16 +130,16 @@ mod tests {
         let folder = root.path().join("vm");
         fs::create_dir(&folder).unwrap();
         let before = id(&folder);
-        assert_eq!(fate(&folder, Some(before)), Fate::Emptied);
-        assert_eq!(fate(&folder, None), Fate::Emptied);
+        assert_eq!(classify_missing(&folder, Some(before)), MissingReason::Emptied);
+        assert_eq!(classify_missing(&folder, None), MissingReason::Emptied);
         fs::rename(&folder, root.path().join("moved")).unwrap();
-        assert_eq!(fate(&folder, Some(before)), Fate::Removed);
+        assert_eq!(classify_missing(&folder, Some(before)), MissingReason::Removed);
         // Another folder took the name: the former one was moved for that.
         fs::create_dir(&folder).unwrap();
-        assert_eq!(fate(&folder, Some(before)), Fate::Emptied);
+        assert_eq!(classify_missing(&folder, Some(before)), MissingReason::Emptied);
         fs::remove_dir(&folder).unwrap();
         fs::write(&folder, "").unwrap();
-        assert_eq!(fate(&folder, Some(before)), Fate::Removed);
+        assert_eq!(classify_missing(&folder, Some(before)), MissingReason::Removed);
     }
 
     #[test]
@@ -151,12 +151,12 @@ mod tests {
         }
         symlink(&disk, &link).unwrap();
         let before = id(&link);
-        assert_eq!(fate(&link, Some(before)), Fate::Emptied);
+        assert_eq!(classify_missing(&link, Some(before)), MissingReason::Emptied);
         fs::remove_file(&link).unwrap();
         symlink(root.path().join("other"), &link).unwrap();
-        assert!(matches!(fate(&link, Some(before)), Fate::Hidden(_)));
+        assert!(matches!(classify_missing(&link, Some(before)), MissingReason::Hidden(_)));
         fs::remove_dir(root.path().join("other")).unwrap();
-        assert!(matches!(fate(&link, Some(before)), Fate::Hidden(_)));
+        assert!(matches!(classify_missing(&link, Some(before)), MissingReason::Hidden(_)));
         assert!(is_mount(Path::new("/proc")) && !is_mount(root.path()));
     }
 }

@@ -1,6 +1,6 @@
 //! Past a bound the caller gets an error, and the agent goes on.
 
-use super::super::limits::{BODY_MAX, CONNECTIONS_MAX, FEEDS_MAX, REPORT_MAX, TURNED_AWAY_MAX};
+use super::super::limits::{BODY_MAX, CONNECTIONS_MAX, FEEDS_MAX, REJECTED_MAX, REPORT_MAX};
 use super::*;
 use crate::shapes::samples;
 
@@ -22,7 +22,7 @@ async fn a_connection_too_many_is_told_so_and_the_next_after_one_ends_is_served(
     // More than get an answer: closed without one, and without harm.
     let idle = soon(async {
         let mut idle = Vec::new();
-        for _ in 0..=TURNED_AWAY_MAX {
+        for _ in 0..=REJECTED_MAX {
             idle.push(served.connect().await);
         }
         idle
@@ -119,5 +119,5 @@ async fn idle_connections_do_not_delay_the_end() {
     let _silent = served.connect().await;
     let begun = std::time::Instant::now();
     served.stop().await;
-    assert!(begun.elapsed() < super::super::limits::GRACE, "{:?}", begun.elapsed());
+    assert!(begun.elapsed() < super::super::limits::SHUTDOWN_GRACE, "{:?}", begun.elapsed());
 }

@@ -7,17 +7,17 @@ use std::path::{Path, PathBuf};
 use landfall_proto::{Class, Refusal};
 
 use super::hosts::run;
-use crate::demo::until::{io, step_failed};
+use crate::demo::until::{io_error, step_failed};
 use crate::demo::vms::{WORKLOAD, Workload};
 
 /// The environment variable that names a directory of unpacked packages to use instead of `/`.
-const SYSTEM: &str = "LANDFALL_GUEST_SYSTEM";
+const SYSTEM_ROOT_VAR: &str = "LANDFALL_GUEST_SYSTEM";
 /// The size of the main guest's disk. The disk holds random bytes, so redundant transfers are measurable.
 pub const DISK_BYTES: u64 = 64 << 20;
 /// The main guest's MAC address, followed by its IP address at each site.
 pub const MAC: &str = "52:54:00:aa:bb:01";
-pub const HOME: &str = "10.77.0.50";
-pub const AWAY: &str = "10.77.0.60";
+pub const HOME_ADDRESS: &str = "10.77.0.50";
+pub const RECOVERY_ADDRESS: &str = "10.77.0.60";
 /// The name and IP address of a second VM, on which the main guest depends.
 pub const DNS: &str = "dns";
 const DNS_ADDRESS: &str = "10.77.0.53";
@@ -32,8 +32,8 @@ impl Guest {
         let (guest, id) = (Self(folder), uuid::Uuid::new_v4());
         let mut disk = vec![0; DISK_BYTES as usize];
         blake3::Hasher::new().finalize_xof().fill(&mut disk[4096..]);
-        let needs = format!("{HOME}/24 landfall.needs={DNS_ADDRESS}");
-        let dns = guest.xml(
+        let needs = format!("{HOME_ADDRESS}/24 landfall.needs={DNS_ADDRESS}");
+        let dns = guest.domain_xml(
             DNS,
             uuid::Uuid::new_v4(),
             DNS,
@@ -43,17 +43,17 @@ impl Guest {
         let written = fs::create_dir_all(guest.file("root/bin"))
             .and_then(|()| fs::write(guest.file("root/init"), include_str!("init")))
             .and_then(|()| fs::write(guest.file("root/bin/writer"), include_str!("writer")))
-            .and_then(|()| fs::write(guest.file("domain.xml"), guest.xml(WORKLOAD, id, "vda", MAC, &needs)))
+            .and_then(|()| fs::write(guest.file("domain.xml"), guest.domain_xml(WORKLOAD, id, "vda", MAC, &needs)))
             .and_then(|()| fs::write(guest.file("dns.xml"), dns))
             .and_then(|()| fs::write(guest.file("vda.raw"), disk));
-        written.map_err(|error| io(&guest.0, &error))?;
-        let system = std::env::var(SYSTEM).unwrap_or_else(|_| "/".to_owned());
+        written.map_err(|error| io_error(&guest.0, &error))?;
+        let system = std::env::var(SYSTEM_ROOT_VAR).unwrap_or_else(|_| "/".to_owned());
         run(&["/bin/sh", "-c", include_str!("initrd.sh"), "initrd", &system, &guest.file("")]).await.map_err(
             |failed| {
                 Refusal::new(Class::Failed, "demo_needs", format!("cannot build the demo's guest: {}", failed.message))
                     .remedy(format!(
                         "run `apt install busybox-static`; if this machine has no kernel installed, unpack that \
-                     package and a kernel package with `dpkg -x FILE FOLDER`, and set {SYSTEM}=FOLDER"
+                     package and a kernel package with `dpkg -x FILE FOLDER`, and set {SYSTEM_ROOT_VAR}=FOLDER"
                     ))
             },
         )?;
@@ -74,7 +74,7 @@ impl Guest {
         self.0.join(name).to_string_lossy().into_owned()
     }
 
-    fn xml(&self, name: &str, id: uuid::Uuid, disk: &str, mac: &str, address: &str) -> String {
+    fn domain_xml(&self, name: &str, id: uuid::Uuid, disk: &str, mac: &str, address: &str) -> String {
         let folder = self.file("").replace('&', "&amp;").replace('<', "&lt;").replace('\'', "&apos;");
         format!(
             "<domain type='qemu'><name>{name}</name><uuid>{id}</uuid><memory unit='MiB'>256</memory>
@@ -91,9 +91,11 @@ impl Guest {
 }
 
 /// Reads the guest's counter from a raw disk image. Returns the current value and the value at the last boot.
-pub fn counts(image: &Path) -> Result<(u64, u64), Refusal> {
+pub fn read_counters(image: &Path) -> Result<(u64, u64), Refusal> {
     let mut record = String::new();
-    File::open(image).and_then(|file| file.take(32).read_to_string(&mut record)).map_err(|error| io(image, &error))?;
+    File::open(image)
+        .and_then(|file| file.take(32).read_to_string(&mut record))
+        .map_err(|error| io_error(image, &error))?;
     let mut numbers = record.split_whitespace().map_while(|number| number.parse().ok());
     numbers.next().zip(numbers.next()).ok_or_else(|| step_failed("the guest has not written to its disk".to_owned()))
 }

@@ -11,20 +11,20 @@ use std::time::Duration;
 use landfall_proto::Refusal;
 use serde_json::Value;
 
-use super::node::Part;
+use super::node::NodeRole;
 use super::nodes::Nodes;
 use super::output::{Output, bytes};
 use super::scale::Scale;
-use super::scenario::{P_CAP, R_CAP, Scenario, doing};
+use super::scenario::{P_CAP, R_CAP, Scenario, describe_activity};
 use super::steps::{clusters, site};
 use super::until::{check, until};
 use super::vms::WORKLOAD;
-use guest::{AWAY, DISK_BYTES, DNS, Guest, HOME, MAC};
+use guest::{DISK_BYTES, DNS, Guest, HOME_ADDRESS, MAC, RECOVERY_ADDRESS};
 use hosts::Hosts;
 
 const HOSTS: [&str; 3] = ["p1", "p2", "r1"];
 /// The timeout for any step that involves an emulated guest, which is slow on a busy machine.
-pub const LONG: Duration = Duration::from_secs(120);
+pub const STEP_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The hosts and the guest of this demo.
 #[derive(Debug)]
@@ -32,22 +32,22 @@ pub struct Lab {
     hosts: Hosts,
     guest: Guest,
     /// The guest's counter in the most recently exported recovery point.
-    count: Cell<u64>,
+    last_count: Cell<u64>,
 }
 
 /// Creates the guests, the hosts and their configuration files.
 pub async fn prepare(scale: Scale) -> Result<(Scenario, Lab), Refusal> {
     hosts::check_machine()?;
-    let (output, mut nodes) = (Output::open(), Nodes::none()?);
+    let (output, mut nodes) = (Output::open(), Nodes::empty()?);
     // libvirt waits for a killed QEMU to be reaped. Leave orphans to init, since this process would not reap them.
     _ = rustix::process::set_child_subreaper(None);
     let (guest, workload) = Guest::create(nodes.folder().join("guest")).await?;
     let hosts = Hosts::create(nodes.folder().join("hosts"), &HOSTS).await?;
     for (name, number) in HOSTS.into_iter().zip(1..) {
-        let host = Some((format!("10.77.0.{number}"), hosts.entrance(name)));
-        nodes.add(name, &Part { interval_ms: Some(2000), host, ..Part::default() }, (7443, 7444))?;
+        let host = Some((format!("10.77.0.{number}"), hosts.command_prefix(name)));
+        nodes.add(name, &NodeRole { interval_ms: Some(2000), host, ..NodeRole::default() }, (7443, 7444))?;
     }
-    Ok((Scenario { output: output.into(), nodes, scale, workload }, Lab { hosts, guest, count: Cell::new(0) }))
+    Ok((Scenario { output: output.into(), nodes, scale, workload }, Lab { hosts, guest, last_count: Cell::new(0) }))
 }
 
 impl Lab {
@@ -60,7 +60,7 @@ impl Lab {
              {DNS}. All files are in {} and are removed at the end.",
             scenario.nodes.folder().display()
         ));
-        output.step("Two sites are paired, and the guests start", self.sites(scenario)).await?;
+        output.step("Two sites are paired, and the guests start", self.create_sites(scenario)).await?;
         output.step("The guests are replicated while they write", self.replicate(scenario)).await
     }
 
@@ -75,10 +75,10 @@ impl Lab {
                 self.fail_over(scenario),
             )
             .await?;
-        output.step("The guests fail back to their original images", self.home(scenario)).await
+        output.step("The guests fail back to their original images", self.fail_back(scenario)).await
     }
 
-    async fn sites(&self, scenario: &Scenario) -> Result<(), Refusal> {
+    async fn create_sites(&self, scenario: &Scenario) -> Result<(), Refusal> {
         for host in HOSTS {
             self.power_on(scenario, host).await?;
         }
@@ -87,11 +87,11 @@ impl Lab {
             scenario.output.explain(&format!("p1$ virsh start {vm}"));
             self.hosts.virsh("p1", &["start", vm]).await?;
         }
-        clusters::found(scenario, "Cluster-P", P_CAP, "p1", &[("p2", false)]).await?;
-        clusters::found(scenario, "Cluster-R", R_CAP, "r1", &[]).await?;
+        clusters::create_site(scenario, "Cluster-P", P_CAP, "p1", &[("p2", false)]).await?;
+        clusters::create_site(scenario, "Cluster-R", R_CAP, "r1", &[]).await?;
         clusters::pair(scenario).await?;
         clusters::authorize_both(scenario).await?;
-        self.ping(scenario, "p1", HOME).await
+        self.ping(scenario, "p1", HOME_ADDRESS).await
     }
 
     async fn replicate(&self, scenario: &Scenario) -> Result<(), Refusal> {
@@ -99,14 +99,15 @@ impl Lab {
         for vm in [DNS, WORKLOAD] {
             scenario.run::<Value>("p1", &["vm", "set", vm, "--port", "80"]).await?;
         }
-        self.follow(scenario, "p1", "r1").await?;
+        self.verify_new_points(scenario, "p1", "r1").await?;
         scenario.output.explain(&format!("r1$ virsh start {WORKLOAD}"));
         let started = self.hosts.virsh("r1", &["start", WORKLOAD]).await;
         // The libvirt hook refuses the start once the host has blocked the replica. Before that, the start fails
         // because the disk is missing.
-        let names_failover = |said: &str| said.contains("`landfall failover status`") || said.contains("failover-only");
-        let is_kept_off = started.as_ref().is_err_and(|refusal| names_failover(&refusal.message));
-        check(is_kept_off, || format!("libvirt should have refused to start the replica, but returned {started:?}"))?;
+        let names_failover =
+            |message: &str| message.contains("`landfall failover status`") || message.contains("failover-only");
+        let is_blocked = started.as_ref().is_err_and(|refusal| names_failover(&refusal.message));
+        check(is_blocked, || format!("libvirt should have refused to start the replica, but returned {started:?}"))?;
         scenario.output.result("refused: libvirt lists the replica, but only a failover starts it");
         Ok(())
     }
@@ -118,40 +119,40 @@ impl Lab {
         self.hosts
             .virsh("p1", &["migrate", "--live", "--persistent", "--undefinesource", "--unsafe", WORKLOAD, &to])
             .await?;
-        self.follow(scenario, "p2", "r1").await.map(drop)
+        self.verify_new_points(scenario, "p2", "r1").await.map(drop)
     }
 
     async fn fail_over(&self, scenario: &Scenario) -> Result<(), Refusal> {
         // Set the address at the primary site too, or the guest would use DHCP after failback.
-        for (host, address) in [("r1", AWAY), ("p1", HOME)] {
+        for (host, address) in [("r1", RECOVERY_ADDRESS), ("p1", HOME_ADDRESS)] {
             let address = format!("{address}/24");
             scenario.run::<Value>(host, &["network", "set", WORKLOAD, "--adapter", MAC, "--ipv4", &address]).await?;
         }
         scenario.output.explain("QEMU, libvirtd, the agents and the VM services of p1 and p2 are killed.");
         self.cut_home(scenario)?;
         site::bring_up(scenario).await?;
-        self.ping(scenario, "r1", AWAY).await
+        self.ping(scenario, "r1", RECOVERY_ADDRESS).await
     }
 
-    async fn home(&self, scenario: &Scenario) -> Result<(), Refusal> {
+    async fn fail_back(&self, scenario: &Scenario) -> Result<(), Refusal> {
         scenario.output.explain("p1 and p2 start again.");
         self.power_home(scenario).await?;
         site::bring_home(scenario).await?;
-        let before = self.count.get();
-        let begun = self.follow(scenario, "p2", "r1").await?;
-        check(begun > before, || {
-            format!("the guest's counter restarted at {begun}, although it had reached {before}")
+        let before = self.last_count.get();
+        let boot_count = self.verify_new_points(scenario, "p2", "r1").await?;
+        check(boot_count > before, || {
+            format!("the guest's counter restarted at {boot_count}, although it had reached {before}")
         })?;
-        let (disks, own) = (self.hosts.virsh("p2", &["domblklist", WORKLOAD]).await?, self.guest.file("vda.qcow2"));
-        check(disks.contains(&own), || format!("the guest is not using its original image: {disks}"))?;
-        scenario.output.result(&format!("the guest continued counting from {begun}, in {own}"));
-        self.ping(scenario, "p2", HOME).await
+        let (disks, image) = (self.hosts.virsh("p2", &["domblklist", WORKLOAD]).await?, self.guest.file("vda.qcow2"));
+        check(disks.contains(&image), || format!("the guest is not using its original image: {disks}"))?;
+        scenario.output.result(&format!("the guest continued counting from {boot_count}, in {image}"));
+        self.ping(scenario, "p2", HOME_ADDRESS).await
     }
 
     /// Kills everything on the hosts of Cluster-P.
     pub fn cut_home(&self, scenario: &Scenario) -> Result<(), Refusal> {
         ["p1", "p2"].into_iter().try_for_each(|host| {
-            scenario.nodes.at(host)?.kill()?;
+            scenario.nodes.node_named(host)?.kill()?;
             self.hosts.cut_power(host, &[DNS, WORKLOAD])
         })
     }
@@ -163,41 +164,43 @@ impl Lab {
 
     async fn power_on(&self, scenario: &Scenario, host: &str) -> Result<(), Refusal> {
         self.hosts.power_on(host).await?;
-        let node = scenario.nodes.at(host)?;
+        let node = scenario.nodes.node_named(host)?;
         node.start()?;
-        node.answers().await
+        node.wait_until_ready().await
     }
 
     async fn ping(&self, scenario: &Scenario, host: &str, address: &str) -> Result<(), Refusal> {
         scenario.output.explain(&format!("{host}$ ping {address}"));
         let ping = [&self.guest.file("root/bin/busybox"), "ping", "-c", "1", "-W", "1", address];
-        let answer = until("the guest to answer", LONG, async || Ok(self.hosts.run(host, &ping).await?)).await?;
+        let answer =
+            until("the guest to answer", STEP_TIMEOUT, async || Ok(self.hosts.run(host, &ping).await?)).await?;
         scenario.output.result(answer.lines().nth(1).unwrap_or_default());
         Ok(())
     }
 
     /// Waits for new recovery points from host `from` and verifies the newest at host `to`. Returns the value of the
     /// guest's counter at its last boot.
-    async fn follow(&self, scenario: &Scenario, from: &str, to: &str) -> Result<u64, Refusal> {
-        let mut shown = until(&format!("{from} to send the VM"), LONG, async || match scenario.show(from).await? {
-            shown if shown.status.primary_host.as_deref() == Some(from) => Ok(shown),
-            shown => Err(doing(&shown).into()),
-        })
-        .await?;
+    async fn verify_new_points(&self, scenario: &Scenario, from: &str, to: &str) -> Result<u64, Refusal> {
+        let mut detail =
+            until(&format!("{from} to send the VM"), STEP_TIMEOUT, async || match scenario.show(from).await? {
+                detail if detail.status.primary_host.as_deref() == Some(from) => Ok(detail),
+                detail => Err(describe_activity(&detail).into()),
+            })
+            .await?;
         for _ in 0..2 {
-            shown = scenario.next_point(from, &shown, LONG).await?;
+            detail = scenario.next_point(from, &detail, STEP_TIMEOUT).await?;
         }
-        let tracked = shown.reading.iter().flat_map(|reading| &reading.disks).find(|disk| disk.tracked);
+        let tracked = detail.reading.iter().flat_map(|reading| &reading.disks).find(|disk| disk.tracked);
         let read = tracked.map_or(DISK_BYTES, |disk| disk.read_bytes);
         check(read < DISK_BYTES / 8, || format!("a replication cycle read {}, more than expected", bytes(read)))?;
-        let folder = scenario.nodes.folder().join(format!("after-{}", self.count.get()));
+        let folder = scenario.nodes.folder().join(format!("after-{}", self.last_count.get()));
         scenario.run::<Value>(to, &["point", "export", WORKLOAD, &folder.to_string_lossy()]).await?;
-        let (count, begun) = guest::counts(&folder.join("vda.raw"))?;
-        check(count > self.count.replace(count), || format!("the guest's counter is stuck at {count}"))?;
+        let (count, boot_count) = guest::read_counters(&folder.join("vda.raw"))?;
+        check(count > self.last_count.replace(count), || format!("the guest's counter is stuck at {count}"))?;
         scenario.output.result(&format!(
             "the counter is {count} in the latest recovery point; {from} read {} of the disk to create it",
             bytes(read)
         ));
-        Ok(begun)
+        Ok(boot_count)
     }
 }

@@ -11,7 +11,7 @@ use landfall_api::shapes::authorization::Authorization;
 use landfall_api::shapes::settings::Settings;
 
 /// The timeout for a committed change to reach another host.
-const APPLIED_WITHIN: Duration = Duration::from_secs(30);
+const APPLY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Shows that a primary is refused, and then authorizes it.
 pub async fn run(scenario: &Scenario) -> Result<(), Refusal> {
@@ -19,17 +19,17 @@ pub async fn run(scenario: &Scenario) -> Result<(), Refusal> {
     let words = ["settings", "set", "replication_enabled=true", "copies=1", "--wait"];
     let _: Settings = scenario.run("r1", &words).await?;
     scenario.output.explain("Cluster-R has not authorized any site yet, so it refuses Cluster-P:");
-    let refusal = scenario.refused("p1", ENABLE).await?;
+    let refusal = scenario.expect_refusal("p1", ENABLE).await?;
     scenario.output.result(&format!("refused: {refusal}"));
     check(refusal.class == Class::Refused, || {
         format!("the refusal has the class {:?} ({}) instead of refused", refusal.class, refusal.code)
     })?;
-    check(table(scenario, "r1").await?.is_empty(), || {
+    check(list_authorizations(scenario, "r1").await?.is_empty(), || {
         "the authorization table has an entry before one was added".to_owned()
     })?;
     let _: Authorization = scenario.run("r1", &["authorization", "add", P_CAP, "--storage", "default"]).await?;
-    let entry = until("the entry at r2", APPLIED_WITHIN, async || {
-        let table = table(scenario, "r2").await?;
+    let entry = until("the entry at r2", APPLY_TIMEOUT, async || {
+        let table = list_authorizations(scenario, "r2").await?;
         match table.as_slice() {
             [only] if only.primary.to_string() == P_CAP => Ok(only.clone()),
             other => Err(format!("{other:?}").into()),
@@ -44,6 +44,6 @@ pub async fn run(scenario: &Scenario) -> Result<(), Refusal> {
 }
 
 /// Returns the authorization table as reported by `node`.
-pub async fn table(scenario: &Scenario, node: &str) -> Result<Vec<Authorization>, Refusal> {
-    scenario.nodes.at(node)?.get("/v1/authorizations").await
+pub async fn list_authorizations(scenario: &Scenario, node: &str) -> Result<Vec<Authorization>, Refusal> {
+    scenario.nodes.node_named(node)?.get("/v1/authorizations").await
 }

@@ -13,23 +13,23 @@ use landfall_api::shapes::peer::{PeerInvited, PeerStatus};
 use landfall_api::shapes::token::TokenCreated;
 
 /// The timeout for all hosts of a site to come up with their VM services.
-const SEEN_WITHIN: Duration = Duration::from_secs(30);
+const HOSTS_UP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Starts every host except p4, then creates and pairs both sites.
 pub async fn run(scenario: &Scenario) -> Result<(), Refusal> {
-    let nodes = ["p1", "p2", "p3", "r1", "r2", "rw"].map(|name| scenario.nodes.at(name));
+    let nodes = ["p1", "p2", "p3", "r1", "r2", "rw"].map(|name| scenario.nodes.node_named(name));
     let nodes = nodes.into_iter().collect::<Result<Vec<_>, Refusal>>()?;
     scenario
         .output
         .explain("Six agents start, each with its own directories, ports and VM service: landfall agent --config FILE");
     nodes.iter().try_for_each(|node| node.start())?;
-    join_all(nodes.iter().map(|node| node.answers())).await.into_iter().collect::<Result<(), Refusal>>()?;
+    join_all(nodes.iter().map(|node| node.wait_until_ready())).await.into_iter().collect::<Result<(), Refusal>>()?;
     tokio::try_join!(
-        found(scenario, "Cluster-P", P_CAP, "p1", &[("p2", false), ("p3", false)]),
-        found(scenario, "Cluster-R", R_CAP, "r1", &[("r2", false), ("rw", true)]),
+        create_site(scenario, "Cluster-P", P_CAP, "p1", &[("p2", false), ("p3", false)]),
+        create_site(scenario, "Cluster-R", R_CAP, "r1", &[("r2", false), ("rw", true)]),
     )?;
     pair(scenario).await?;
-    try_join_all([seen(scenario, "p1", 3, 3), seen(scenario, "r1", 3, 2)]).await?;
+    try_join_all([wait_for_hosts(scenario, "p1", 3, 3), wait_for_hosts(scenario, "r1", 3, 2)]).await?;
     scenario.output.result("all hosts are up and their VM services run; rw is a witness, which only votes");
     Ok(())
 }
@@ -52,7 +52,7 @@ pub async fn pair(scenario: &Scenario) -> Result<(), Refusal> {
 }
 
 /// Creates a site on host `first` and joins `others`, given as (name, is witness).
-pub async fn found(
+pub async fn create_site(
     scenario: &Scenario,
     name: &str,
     cap: &str,
@@ -75,8 +75,8 @@ pub async fn join(scenario: &Scenario, first: &str, node: &str, witness: bool) -
 }
 
 /// Waits until `from` sees `count` hosts up, `running` of them with a VM service.
-pub async fn seen(scenario: &Scenario, from: &str, count: usize, running: usize) -> Result<(), Refusal> {
-    until(&format!("{from} to see {count} hosts up"), SEEN_WITHIN, async || {
+pub async fn wait_for_hosts(scenario: &Scenario, from: &str, count: usize, running: usize) -> Result<(), Refusal> {
+    until(&format!("{from} to see {count} hosts up"), HOSTS_UP_TIMEOUT, async || {
         let nodes = scenario.node_list(from).await?;
         let up = nodes.iter().filter(|node| node.state == NodeState::Up).count();
         let hosts = nodes.iter().filter(|node| node.role != MemberRole::Witness);

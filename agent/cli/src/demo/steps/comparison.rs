@@ -8,10 +8,10 @@ use landfall_proto::id::{DiskTarget, Root};
 use rustix::process::Signal;
 
 use super::placement::holder;
-use super::points::{every_point, export};
-use crate::demo::processes::{is_stopped, signal, working_in};
+use super::points::{check_every_point, export};
+use crate::demo::processes::{is_stopped, pids_working_in, signal};
 use crate::demo::scenario::Scenario;
-use crate::demo::until::{check, io, step_failed, until};
+use crate::demo::until::{check, io_error, step_failed, until};
 use crate::demo::vms::{WORKLOAD, digest, disk_digest, qemu_img_compare};
 use landfall_api::shapes::hex::RootHex;
 use landfall_api::shapes::point::PointStatus;
@@ -21,32 +21,32 @@ use landfall_vm::service::{VmReport, VmService};
 /// The host on which the VM runs in this step.
 const HOST: &str = "p4";
 /// The timeout for all recovery points to match the stopped VM.
-const STANDS_WITHIN: Duration = Duration::from_secs(40);
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// Suspends the VM's process so that its disks do not change, and compares them with the replica.
 pub async fn run(scenario: &Scenario) -> Result<(), Refusal> {
-    let asked = "r1";
-    let read = every_point(scenario, asked).await?;
+    let node = "r1";
+    let read = check_every_point(scenario, node).await?;
     let newest = read.iter().map(|(_, records)| *records).max().unwrap_or_default();
     scenario.output.result(&format!("each point is consistent across disks; the newest has records 1..{newest}"));
     scenario
         .output
         .explain("SIGSTOP stops the VM's process, so that its disks do not change. The demo reads them directly.");
-    let guest = Guest(working_in(&vm_folder(scenario).await?));
+    let guest = SuspendedGuest(pids_working_in(&vm_folder(scenario).await?));
     check(!guest.0.is_empty(), || format!("no process of {WORKLOAD} runs on {HOST}"))?;
-    let newest = still(scenario, asked, &guest).await?;
-    compare(scenario, asked, &newest).await?;
-    let stood = scenario.show(HOST).await?;
+    let newest = wait_until_settled(scenario, node, &guest).await?;
+    compare_disks(scenario, node, &newest).await?;
+    let before = scenario.show(HOST).await?;
     drop(guest);
-    let after = scenario.next_point(HOST, &stood, STANDS_WITHIN).await?;
+    let after = scenario.next_point(HOST, &before, SETTLE_TIMEOUT).await?;
     scenario.output.result(&format!("the VM continues, and {} receives new points", holder(&after)?));
     Ok(())
 }
 
 /// The VM's suspended processes. Dropping this value resumes them.
-struct Guest(Vec<i32>);
+struct SuspendedGuest(Vec<i32>);
 
-impl Drop for Guest {
+impl Drop for SuspendedGuest {
     fn drop(&mut self) {
         for pid in &self.0 {
             // If a process has exited, the next step detects it.
@@ -57,28 +57,28 @@ impl Drop for Guest {
 
 /// Returns the VM's directory, which is also the working directory of its process.
 async fn vm_folder(scenario: &Scenario) -> Result<PathBuf, Refusal> {
-    let report = report(scenario).await?;
+    let report = vm_report(scenario).await?;
     let image = report.images.first().and_then(|image| image.path.parent().map(Path::to_owned));
     image.ok_or_else(|| step_failed(format!("{WORKLOAD} has no image on {HOST}")))
 }
 
-async fn report(scenario: &Scenario) -> Result<VmReport, Refusal> {
-    let reports = scenario.nodes.at(HOST)?.vm_service().list().await?;
+async fn vm_report(scenario: &Scenario) -> Result<VmReport, Refusal> {
+    let reports = scenario.nodes.node_named(HOST)?.vm_service().list().await?;
     let report = reports.into_iter().find(|report| report.vm.id == scenario.workload.id);
     report.ok_or_else(|| step_failed(format!("{HOST} does not list {WORKLOAD}")))
 }
 
 /// Keeps the VM suspended until all recovery points have the same content, and returns the newest. From then on, the
 /// replica's files no longer change.
-async fn still(scenario: &Scenario, node: &str, guest: &Guest) -> Result<PointStatus, Refusal> {
-    until("recovery points of the stopped VM", STANDS_WITHIN, async || {
-        let moving: Vec<i32> = guest.0.iter().copied().filter(|pid| !is_stopped(*pid)).collect();
+async fn wait_until_settled(scenario: &Scenario, node: &str, guest: &SuspendedGuest) -> Result<PointStatus, Refusal> {
+    until("recovery points of the stopped VM", SETTLE_TIMEOUT, async || {
+        let running: Vec<i32> = guest.0.iter().copied().filter(|pid| !is_stopped(*pid)).collect();
         // The thaw after an earlier freeze may have resumed the VM.
-        moving.iter().try_for_each(|pid| signal(*pid, Signal::STOP))?;
-        let listed = scenario.listed(node).await?;
+        running.iter().try_for_each(|pid| signal(*pid, Signal::STOP))?;
+        let listed = scenario.list_points(node).await?;
         let newest = listed.last().cloned().ok_or("none is listed")?;
         let same = listed.iter().filter(|point| point.root == newest.root).count();
-        if moving.is_empty() && listed.len() > 1 && same == listed.len() {
+        if running.is_empty() && listed.len() > 1 && same == listed.len() {
             return Ok(newest);
         }
         Err(format!("{same} of {} have the same content", listed.len()).into())
@@ -86,23 +86,27 @@ async fn still(scenario: &Scenario, node: &str, guest: &Guest) -> Result<PointSt
     .await
 }
 
-async fn compare(scenario: &Scenario, node: &str, newest: &PointStatus) -> Result<(), Refusal> {
-    let images = report(scenario).await?.images;
-    let own = root_of(images.iter().map(|image| Ok((image.target.clone(), image.bytes, disk_digest(image)?))))?;
-    scenario.output.result(&format!("root of the frozen images:   {own}"));
+async fn compare_disks(scenario: &Scenario, node: &str, newest: &PointStatus) -> Result<(), Refusal> {
+    let images = vm_report(scenario).await?.images;
+    let disk_root =
+        combined_root(images.iter().map(|image| Ok((image.target.clone(), image.bytes, disk_digest(image)?))))?;
+    scenario.output.result(&format!("root of the frozen images:   {disk_root}"));
     scenario.output.result(&format!("root of the newest point:    {}", newest.root));
-    check(own == newest.root, || format!("point {} has root {}, the disks {own}", newest.point, newest.root))?;
+    check(disk_root == newest.root, || {
+        format!("point {} has root {}, the disks {disk_root}", newest.point, newest.root)
+    })?;
     let folder = scenario.nodes.folder().join("export-newest");
     scenario.output.command(node, &format!("point export {WORKLOAD} DIR"));
     let exported = export(scenario, node, None, &folder).await?;
-    let there = root_of(exported.files.into_iter().map(|file| Ok((file.target, file.bytes, digest(&file.path)?))))?;
-    check(there == own, || format!("the exported images have root {there}, the disks {own}"))?;
-    scenario.output.result(&format!("root of exported images:     {there}"));
+    let export_root =
+        combined_root(exported.files.into_iter().map(|file| Ok((file.target, file.bytes, digest(&file.path)?))))?;
+    check(export_root == disk_root, || format!("the exported images have root {export_root}, the disks {disk_root}"))?;
+    scenario.output.result(&format!("root of exported images:     {export_root}"));
     let holder = scenario.locate(node).await?.node.to_string();
     let replica = scenario.replica_folder(&holder)?;
     let mut compared = Vec::new();
     for image in &images {
-        let head = head(&replica, &image.target)?;
+        let head = newest_overlay(&replica, &image.target)?;
         if qemu_img_compare(&head, image)?.is_some() {
             compared.push(image.target.to_string());
         }
@@ -118,15 +122,17 @@ async fn compare(scenario: &Scenario, node: &str, newest: &PointStatus) -> Resul
 }
 
 /// Computes the content root hash from each disk's target, size and BLAKE3 digest.
-fn root_of(disks: impl Iterator<Item = Result<(DiskTarget, u64, [u8; 32]), Refusal>>) -> Result<RootHex, Refusal> {
+fn combined_root(
+    disks: impl Iterator<Item = Result<(DiskTarget, u64, [u8; 32]), Refusal>>,
+) -> Result<RootHex, Refusal> {
     let roots = disks.map(|disk| disk.map(|(target, bytes, digest)| (target, bytes, Root(digest))));
     let roots = roots.collect::<Result<Vec<_>, Refusal>>()?;
     Ok(content_root(roots.iter().map(|(target, bytes, root)| (target, *bytes, root))).into())
 }
 
 /// Returns the qcow2 file of a disk's newest recovery point, which has the highest number.
-fn head(replica: &Path, target: &DiskTarget) -> Result<PathBuf, Refusal> {
-    let entries = std::fs::read_dir(replica).map_err(|error| io(replica, &error))?;
+fn newest_overlay(replica: &Path, target: &DiskTarget) -> Result<PathBuf, Refusal> {
+    let entries = std::fs::read_dir(replica).map_err(|error| io_error(replica, &error))?;
     let prefix = format!("{target}-");
     let heads = entries.flatten().map(|entry| entry.path()).filter(|path| {
         let name = path.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();

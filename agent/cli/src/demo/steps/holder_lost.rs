@@ -6,11 +6,11 @@ use std::time::{Duration, Instant};
 use landfall_proto::Refusal;
 use landfall_proto::message::control::PointState;
 
-use super::authorization::table;
+use super::authorization::list_authorizations;
 use super::clusters;
 use crate::demo::nodes::NOT_NOTIFYING;
 use crate::demo::output::bytes;
-use crate::demo::scenario::{Scenario, doing};
+use crate::demo::scenario::{Scenario, describe_activity};
 use crate::demo::until::{check, until};
 use crate::demo::vms::WORKLOAD;
 use landfall_api::shapes::authorization::Authorization;
@@ -20,118 +20,127 @@ use landfall_api::shapes::vm::{VmLocation, VmStatus};
 
 /// The timeout for a new replica host to be committed. Covers failure detection, the grace period for the failed host,
 /// and an election if that host was the leader.
-const HOME_WITHIN: Duration = Duration::from_secs(30);
+const REPLACEMENT_TIMEOUT: Duration = Duration::from_secs(30);
 /// The timeout for a replica host to receive new recovery points.
-const FILLED_WITHIN: Duration = Duration::from_secs(60);
+const POINT_TIMEOUT: Duration = Duration::from_secs(60);
 /// The timeout for the restarted host to learn that the replica has moved.
-const KNOWS_WITHIN: Duration = Duration::from_secs(20);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The committed state that must survive the loss of a host.
 #[derive(Debug, PartialEq, Eq)]
-struct Committed {
+struct SiteState {
     settings: Settings,
-    table: Vec<Authorization>,
+    authorizations: Vec<Authorization>,
     replicas: BTreeMap<String, String>,
 }
 
 /// Kills the replica host, waits for its replacement, and restarts the failed host.
 pub async fn run(scenario: &Scenario) -> Result<(), Refusal> {
     let dead = scenario.locate("r1").await?.node.to_string();
-    let home = if dead == "r1" { "r2" } else { "r1" };
+    let survivor = if dead == "r1" { "r2" } else { "r1" };
     scenario.output.explain(
         "If a replica has no second copy, the site waits 15 minutes for its host by default. Here it waits 5 \
          seconds.",
     );
-    let _: Settings = scenario.run(home, &["settings", "set", "rehome_without_copy_after=5s", "--wait"]).await?;
-    let before = committed(scenario, home).await?;
-    let points = turned_over(scenario, home).await?;
+    let _: Settings = scenario.run(survivor, &["settings", "set", "rehome_without_copy_after=5s", "--wait"]).await?;
+    let before = fetch_site_state(scenario, survivor).await?;
+    let points = wait_for_fresh_points(scenario, survivor).await?;
     let newest = points.iter().map(|point| point.point).max().unwrap_or_default();
     // A point is listed shortly before the primary receives its acknowledgement.
-    until("p4 to have the acknowledgement", FILLED_WITHIN, async || {
+    until("p4 to have the acknowledgement", POINT_TIMEOUT, async || {
         let vm = scenario.show("p4").await?;
-        if vm.durable_point.as_ref().is_some_and(|mark| mark.point >= newest) { Ok(()) } else { Err(doing(&vm).into()) }
+        if vm.durable_point.as_ref().is_some_and(|mark| mark.point >= newest) {
+            Ok(())
+        } else {
+            Err(describe_activity(&vm).into())
+        }
     })
     .await?;
     scenario
         .output
         .explain(&format!("{dead}, which holds the replica, fails: SIGKILL ends its agent and its VM service."));
-    if home == NOT_NOTIFYING {
+    if survivor == NOT_NOTIFYING {
         scenario.output.explain(&format!(
-            "({home} is configured not to notify the primary, which learns of the move later from the CAP.)"
+            "({survivor} is configured not to notify the primary, which learns of the move later from the CAP.)"
         ));
     }
     let sent = scenario.show("p4").await?.status.sent_bytes;
     let died = Instant::now();
-    scenario.nodes.at(&dead)?.kill()?;
-    let now = filled(scenario, &dead, home, newest, died).await?;
+    scenario.nodes.node_named(&dead)?.kill()?;
+    let now = wait_for_new_holder(scenario, &dead, survivor, newest, died).await?;
     let sent = scenario.show("p4").await?.status.sent_bytes.saturating_sub(sent);
-    scenario
-        .output
-        .result(&format!("p4 sent {}: {home} still had an older copy, so only the differences were sent", bytes(sent)));
-    unreachable(scenario, &dead, home, &now, newest)?;
-    let after = committed(scenario, home).await?;
-    check(before == after, || format!("{home} has {after:?}, and had {before:?}"))?;
+    scenario.output.result(&format!(
+        "p4 sent {}: {survivor} still had an older copy, so only the differences were sent",
+        bytes(sent)
+    ));
+    check_unreachable_points(scenario, &dead, survivor, &now, newest)?;
+    let after = fetch_site_state(scenario, survivor).await?;
+    check(before == after, || format!("{survivor} has {after:?}, and had {before:?}"))?;
     scenario.output.result("all settings, authorizations and replicas are unchanged");
-    returned(scenario, &dead, home).await
+    restart_failed_host(scenario, &dead, survivor).await
 }
 
 /// Waits until all existing points have been replaced by newer ones. The sender can only tell a new replica host about
 /// points that it sent itself.
-async fn turned_over(scenario: &Scenario, node: &str) -> Result<Vec<PointStatus>, Refusal> {
+async fn wait_for_fresh_points(scenario: &Scenario, node: &str) -> Result<Vec<PointStatus>, Refusal> {
     let newest = |points: &[PointStatus]| points.last().map_or(0, |point| point.point);
-    let begun = newest(&scenario.listed(node).await?);
-    until("five more points", FILLED_WITHIN, async || {
-        let listed = scenario.listed(node).await?;
+    let initial = newest(&scenario.list_points(node).await?);
+    until("five more points", POINT_TIMEOUT, async || {
+        let listed = scenario.list_points(node).await?;
         match listed.first() {
-            Some(oldest) if oldest.point > begun => Ok(listed),
-            _ => Err(format!("the newest point was {begun}, and is {} now", newest(&listed)).into()),
+            Some(oldest) if oldest.point > initial => Ok(listed),
+            _ => Err(format!("the newest point was {initial}, and is {} now", newest(&listed)).into()),
         }
     })
     .await
 }
 
 /// Waits until the new replica host has received a point, and returns the list of points.
-async fn filled(
+async fn wait_for_new_holder(
     scenario: &Scenario,
     dead: &str,
-    home: &str,
+    survivor: &str,
     newest: u64,
     died: Instant,
 ) -> Result<Vec<PointStatus>, Refusal> {
-    until(&format!("{home} to become the replica host"), HOME_WITHIN, async || {
-        let at = scenario.locate(home).await?;
-        if at.node.as_str() == home { Ok(()) } else { Err(format!("still {}", at.node).into()) }
+    until(&format!("{survivor} to become the replica host"), REPLACEMENT_TIMEOUT, async || {
+        let location = scenario.locate(survivor).await?;
+        if location.node.as_str() == survivor { Ok(()) } else { Err(format!("still {}", location.node).into()) }
     })
     .await?;
     let committed = died.elapsed().as_millis();
-    let points = until(&format!("a point received by {home}"), FILLED_WITHIN, async || {
+    let points = until(&format!("a point received by {survivor}"), POINT_TIMEOUT, async || {
         // The points of the host's old copy appear immediately, so look for a newer point.
-        let points = scenario.points(home).await?;
+        let points = scenario.points(survivor).await?;
         let received = |point: &PointStatus| point.point > newest && point.state == PointState::Listed;
-        if points.iter().any(received) { Ok(points) } else { Err(doing(&scenario.show("p4").await?).into()) }
+        if points.iter().any(received) {
+            Ok(points)
+        } else {
+            Err(describe_activity(&scenario.show("p4").await?).into())
+        }
     })
     .await?;
-    let file = scenario.registration(home)?;
+    let file = scenario.registration(survivor)?;
     check(file.exists(), || format!("{} is missing: the replica is not registered", file.display()))?;
     scenario.output.result(&format!(
-        "{committed} ms after {dead} failed, {home} is the new replica host; after {} ms, the replica is \
+        "{committed} ms after {dead} failed, {survivor} is the new replica host; after {} ms, the replica is \
          registered there and complete",
         died.elapsed().as_millis()
     ));
     Ok(points)
 }
 
-fn unreachable(
+fn check_unreachable_points(
     scenario: &Scenario,
     dead: &str,
-    home: &str,
+    survivor: &str,
     points: &[PointStatus],
     newest: u64,
 ) -> Result<(), Refusal> {
-    scenario.output.command(home, &format!("point list {WORKLOAD}"));
+    scenario.output.command(survivor, &format!("point list {WORKLOAD}"));
     let gone: Vec<&PointStatus> = points.iter().filter(|point| point.state == PointState::Unreachable).collect();
-    let named = |point: &&PointStatus| point.copies.iter().any(|node| node.as_str() == dead);
-    check(!gone.is_empty() && gone.iter().all(named), || {
+    let is_on_dead = |point: &&PointStatus| point.copies.iter().any(|node| node.as_str() == dead);
+    check(!gone.is_empty() && gone.iter().all(is_on_dead), || {
         format!("no point is listed as being only on {dead}: {points:?}")
     })?;
     check(gone.iter().any(|point| point.point >= newest), || {
@@ -149,20 +158,20 @@ fn unreachable(
 }
 
 /// Starts the failed host again and shows that its old copy is not used as the replica.
-async fn returned(scenario: &Scenario, dead: &str, home: &str) -> Result<(), Refusal> {
+async fn restart_failed_host(scenario: &Scenario, dead: &str, survivor: &str) -> Result<(), Refusal> {
     scenario.output.explain(&format!("{dead} starts again, with its old copy of the replica."));
-    let node = scenario.nodes.at(dead)?;
+    let node = scenario.nodes.node_named(dead)?;
     node.start()?;
-    node.answers().await?;
-    clusters::seen(scenario, home, 3, 2).await?;
-    until(&format!("{dead} to name {home}"), KNOWS_WITHIN, async || {
-        let at = scenario.locate(dead).await?;
-        if at.node.as_str() == home { Ok(()) } else { Err(format!("it names {}", at.node).into()) }
+    node.wait_until_ready().await?;
+    clusters::wait_for_hosts(scenario, survivor, 3, 2).await?;
+    until(&format!("{dead} to name {survivor}"), CATCH_UP_TIMEOUT, async || {
+        let location = scenario.locate(dead).await?;
+        if location.node.as_str() == survivor { Ok(()) } else { Err(format!("it names {}", location.node).into()) }
     })
     .await?;
-    let at: VmLocation = scenario.run(dead, &["vm", "locate", WORKLOAD]).await?;
+    let location: VmLocation = scenario.run(dead, &["vm", "locate", WORKLOAD]).await?;
     let file = scenario.registration(dead)?;
-    until(&format!("{dead} to unregister the replica"), KNOWS_WITHIN, async || {
+    until(&format!("{dead} to unregister the replica"), CATCH_UP_TIMEOUT, async || {
         if file.exists() { Err(format!("{} is still there", file.display()).into()) } else { Ok(()) }
     })
     .await?;
@@ -171,14 +180,14 @@ async fn returned(scenario: &Scenario, dead: &str, home: &str) -> Result<(), Ref
     scenario.output.result(&format!(
         "{dead} agrees that {} is the replica host, at epoch {}. {dead} unregistered the replica and kept the \
          old files",
-        at.node, at.epoch
+        location.node, location.epoch
     ));
     Ok(())
 }
 
-async fn committed(scenario: &Scenario, node: &str) -> Result<Committed, Refusal> {
-    let vms: Vec<VmStatus> = scenario.nodes.at(node)?.get("/v1/vms").await?;
-    let settings: Settings = scenario.nodes.at(node)?.get("/v1/settings").await?;
+async fn fetch_site_state(scenario: &Scenario, node: &str) -> Result<SiteState, Refusal> {
+    let vms: Vec<VmStatus> = scenario.nodes.node_named(node)?.get("/v1/vms").await?;
+    let settings: Settings = scenario.nodes.node_named(node)?.get("/v1/settings").await?;
     let replicas = vms.into_iter().map(|vm| (vm.uuid.to_string(), vm.name)).collect();
-    Ok(Committed { settings, table: table(scenario, node).await?, replicas })
+    Ok(SiteState { settings, authorizations: list_authorizations(scenario, node).await?, replicas })
 }

@@ -2,8 +2,8 @@
 
 use landfall_proto::Refusal;
 
-use crate::demo::scenario::{R_CAP, Scenario, short};
-use crate::demo::until::{check, io, step_failed};
+use crate::demo::scenario::{R_CAP, Scenario, short_host_name};
+use crate::demo::until::{check, io_error, step_failed};
 use crate::demo::vms::WORKLOAD;
 use landfall_api::shapes::vm::{PassedOver, VmDetail};
 use landfall_vm::service::VmService;
@@ -23,14 +23,14 @@ pub async fn run(scenario: &Scenario) -> Result<(), Refusal> {
         })?;
     }
     let file = scenario.registration(&chosen)?;
-    let text = std::fs::read_to_string(&file).map_err(|error| io(&file, &error))?;
+    let text = std::fs::read_to_string(&file).map_err(|error| io_error(&file, &error))?;
     check(text.contains("role = \"replica\"") && !text.contains("command"), || {
         format!("{} does not describe a replica: {text}", file.display())
     })?;
     scenario
         .output
         .result(&format!("{chosen} has registered it: vms/{}/vm.toml says role = \"replica\"", scenario.workload.id));
-    match scenario.nodes.at(&chosen)?.vm_service().start(scenario.workload.id).await {
+    match scenario.nodes.node_named(&chosen)?.vm_service().start(scenario.workload.id).await {
         Err(refusal) if refusal.code == "vm_is_replica" => {
             scenario.output.result(&format!("a manual start there is refused: {refusal}"));
             Ok(())
@@ -41,7 +41,7 @@ pub async fn run(scenario: &Scenario) -> Result<(), Refusal> {
 
 /// Returns the short name of the VM's replica host.
 pub fn holder(vm: &VmDetail) -> Result<String, Refusal> {
-    let host = vm.status.replica_host.as_deref().map(|host| short(host).to_owned());
+    let host = vm.status.replica_host.as_deref().map(|host| short_host_name(host).to_owned());
     host.ok_or_else(|| step_failed(format!("{} has no replica host", vm.status.name)))
 }
 

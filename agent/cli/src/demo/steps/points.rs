@@ -9,26 +9,26 @@ use futures_util::future::join_all;
 use landfall_proto::{Class, Refusal};
 
 use crate::demo::output::bytes;
-use crate::demo::scenario::{Scenario, doing};
-use crate::demo::until::{io, step_failed, until};
+use crate::demo::scenario::{Scenario, describe_activity};
+use crate::demo::until::{io_error, step_failed, until};
 use crate::demo::vms::{GUEST_DISKS, WORKLOAD};
 use landfall_api::shapes::point::{PointExported, PointStatus};
 use landfall_vm::guest;
 
 /// The timeouts for the initial replication and for the recovery points after it.
-const COPIED_WITHIN: Duration = Duration::from_secs(120);
-const POINTS_WITHIN: Duration = Duration::from_secs(30);
+const INITIAL_COPY_TIMEOUT: Duration = Duration::from_secs(120);
+const POINTS_TIMEOUT: Duration = Duration::from_secs(30);
 /// The number of points to expect: the newest, plus the four of `--recovery-points`.
-const POINTS: usize = 5;
+const EXPECTED_POINTS: usize = 5;
 /// The maximum number of attempts. Retention may delete a point between listing and export.
-const LISTS: usize = 5;
+const MAX_ATTEMPTS: usize = 5;
 
 /// Waits for several recovery points and verifies each.
 pub async fn run(scenario: &Scenario) -> Result<(), Refusal> {
     scenario.output.explain("The VM writes numbered records with checksums, alternately to vdb and vdc.");
-    let first = until("the first recovery point", COPIED_WITHIN, async || {
+    let first = until("the first recovery point", INITIAL_COPY_TIMEOUT, async || {
         let vm = scenario.show("p1").await?;
-        if vm.status.last_point_at.is_some() { Ok(vm) } else { Err(doing(&vm).into()) }
+        if vm.status.last_point_at.is_some() { Ok(vm) } else { Err(describe_activity(&vm).into()) }
     })
     .await?;
     let total: u64 = first.disks.iter().map(|disk| disk.bytes).sum();
@@ -37,9 +37,9 @@ pub async fn run(scenario: &Scenario) -> Result<(), Refusal> {
         bytes(first.status.sent_bytes),
         bytes(total)
     ));
-    until(&format!("{POINTS} recovery points"), POINTS_WITHIN, async || {
-        let count = scenario.listed("r1").await?.len();
-        if count >= POINTS { Ok(()) } else { Err(format!("{count} are listed").into()) }
+    until(&format!("{EXPECTED_POINTS} recovery points"), POINTS_TIMEOUT, async || {
+        let count = scenario.list_points("r1").await?.len();
+        if count >= EXPECTED_POINTS { Ok(()) } else { Err(format!("{count} are listed").into()) }
     })
     .await?;
     let vm = scenario.show("p1").await?;
@@ -48,7 +48,7 @@ pub async fn run(scenario: &Scenario) -> Result<(), Refusal> {
         vm.freeze.as_deref().unwrap_or("?"),
         vm.frozen_micros.unwrap_or_default()
     ));
-    let read = every_point(scenario, "r1").await?;
+    let read = check_every_point(scenario, "r1").await?;
     let contents: Vec<String> = read.iter().map(|(point, records)| format!("point {point}: 1..{records}")).collect();
     scenario.output.result(&format!("each point has exactly these records on both disks: {}", contents.join(", ")));
     Ok(())
@@ -56,11 +56,11 @@ pub async fn run(scenario: &Scenario) -> Result<(), Refusal> {
 
 /// Exports all points concurrently and verifies the guest's records in each, using a newer point for any that is
 /// deleted meanwhile. Returns pairs of point number and last record.
-pub async fn every_point(scenario: &Scenario, node: &str) -> Result<Vec<(u64, u64)>, Refusal> {
+pub async fn check_every_point(scenario: &Scenario, node: &str) -> Result<Vec<(u64, u64)>, Refusal> {
     scenario.output.command(node, "point list VirtualMachine_Workload");
     let mut read: BTreeMap<u64, u64> = BTreeMap::new();
-    for attempt in 1..=LISTS {
-        let listed = scenario.listed(node).await?;
+    for attempt in 1..=MAX_ATTEMPTS {
+        let listed = scenario.list_points(node).await?;
         if attempt == 1 {
             let numbers = listed.iter().map(|point| point.point.to_string()).collect::<Vec<_>>();
             scenario.output.result(&format!("points {}", numbers.join(" ")));
@@ -70,9 +70,9 @@ pub async fn every_point(scenario: &Scenario, node: &str) -> Result<Vec<(u64, u6
         // Skip points that an earlier attempt verified, so that the loop makes progress on a busy machine.
         let unread = listed.iter().filter(|point| !read.contains_key(&point.point));
         // Wait for all exports even if one fails, because a running export prevents removing the directory.
-        let answers = join_all(unread.map(async |point| one_point(scenario, node, point, &folder).await)).await;
+        let answers = join_all(unread.map(async |point| verify_point(scenario, node, point, &folder).await)).await;
         if folder.exists() {
-            fs::remove_dir_all(&folder).map_err(|error| io(&folder, &error))?;
+            fs::remove_dir_all(&folder).map_err(|error| io_error(&folder, &error))?;
         }
         for answer in answers {
             match answer {
@@ -82,14 +82,19 @@ pub async fn every_point(scenario: &Scenario, node: &str) -> Result<Vec<(u64, u6
                 Err(refusal) => return Err(refusal),
             }
         }
-        if read.len() >= listed.len().min(POINTS) {
+        if read.len() >= listed.len().min(EXPECTED_POINTS) {
             return Ok(read.into_iter().collect());
         }
     }
-    Err(step_failed(format!("in {LISTS} attempts, points were removed before they could be read")))
+    Err(step_failed(format!("in {MAX_ATTEMPTS} attempts, points were removed before they could be read")))
 }
 
-async fn one_point(scenario: &Scenario, node: &str, point: &PointStatus, folder: &Path) -> Result<(u64, u64), Refusal> {
+async fn verify_point(
+    scenario: &Scenario,
+    node: &str,
+    point: &PointStatus,
+    folder: &Path,
+) -> Result<(u64, u64), Refusal> {
     let number = point.point;
     let folder = folder.join(number.to_string());
     let exported = export(scenario, node, Some(number), &folder).await?;
@@ -97,7 +102,7 @@ async fn one_point(scenario: &Scenario, node: &str, point: &PointStatus, folder:
     let records = tokio::task::spawn_blocking(move || {
         let open = |target: &&str| {
             let path = folder.join(format!("{target}.raw"));
-            File::open(&path).map_err(|error| io(&path, &error))
+            File::open(&path).map_err(|error| io_error(&path, &error))
         };
         let disks = GUEST_DISKS.iter().map(open).collect::<Result<Vec<File>, Refusal>>()?;
         guest::check(&disks, region)
@@ -117,5 +122,5 @@ pub async fn export(scenario: &Scenario, node: &str, point: Option<u64>, to: &Pa
         words.extend(["--point", number]);
     }
     words.push(folder);
-    scenario.quietly(node, &words).await
+    scenario.run_quietly(node, &words).await
 }

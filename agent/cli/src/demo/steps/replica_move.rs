@@ -7,16 +7,16 @@ use landfall_proto::Refusal;
 use super::placement::holder;
 use crate::demo::nodes::NOT_NOTIFYING;
 use crate::demo::output::bytes;
-use crate::demo::scenario::{Scenario, doing};
+use crate::demo::scenario::{Scenario, describe_activity};
 use crate::demo::until::{check, step_failed, until};
 use crate::demo::vms::WORKLOAD;
 use landfall_api::shapes::event::Event;
 use landfall_api::shapes::vm::{VmDetail, VmLocation};
 
 /// The timeout for a move and the first recovery point after it.
-const MOVED_WITHIN: Duration = Duration::from_secs(30);
+const MOVE_TIMEOUT: Duration = Duration::from_secs(30);
 /// During a move, the primary may send at most 1/20 of the disks in addition to the VM's writes.
-const PART: u64 = 20;
+const RESEND_DIVISOR: u64 = 20;
 
 /// Moves the replica to the other host and back. Only one of the two hosts notifies the primary.
 pub async fn run(scenario: &Scenario) -> Result<(), Refusal> {
@@ -32,22 +32,22 @@ pub async fn run(scenario: &Scenario) -> Result<(), Refusal> {
         } else {
             scenario.output.explain(&format!("{from} hands the replica over and notifies the primary."));
         }
-        one_way(scenario, &before, &from, to).await?;
+        move_replica(scenario, &before, &from, to).await?;
     }
     Ok(())
 }
 
-async fn one_way(scenario: &Scenario, before: &VmDetail, from: &str, to: &str) -> Result<(), Refusal> {
-    let last_seen = last_event(scenario, "p1").await?;
-    let began = Instant::now();
+async fn move_replica(scenario: &Scenario, before: &VmDetail, from: &str, to: &str) -> Result<(), Refusal> {
+    let last_seen = last_event_id(scenario, "p1").await?;
+    let started = Instant::now();
     let words = ["vm", "move", WORKLOAD, "--to", to, "--wait"];
-    let (moved, gap) = tokio::join!(scenario.run::<VmLocation>("r1", &words), first_from(scenario, "p1", to));
+    let (moved, gap) = tokio::join!(scenario.run::<VmLocation>("r1", &words), measure_point_gap(scenario, "p1", to));
     let (moved, gap) = (moved?, gap?);
     check(moved.node.as_str() == to, || format!("the move ended with the replica on {}", moved.node))?;
-    let files = copied(scenario, to, "replica_moved").await?;
+    let files = copied_size(scenario, to, "replica_moved").await?;
     scenario.output.result(&format!(
         "{files} of the replica's files were copied from {from} to {to}, in {} ms",
-        began.elapsed().as_millis()
+        started.elapsed().as_millis()
     ));
     let after = scenario.show("p1").await?;
     let sent = after.status.sent_bytes.saturating_sub(before.status.sent_bytes);
@@ -60,12 +60,12 @@ async fn one_way(scenario: &Scenario, before: &VmDetail, from: &str, to: &str) -
         before.status.sent_bytes,
         after.status.sent_bytes,
     ));
-    let written = scenario.scale.written_in(began.elapsed());
-    check(sent < total / PART + written, || {
+    let written = scenario.scale.written_in(started.elapsed());
+    check(sent < total / RESEND_DIVISOR + written, || {
         format!("the primary sent {sent} bytes of {total} again because of the move")
     })?;
-    let learned = until("p1 to say how it has learned of the move", MOVED_WITHIN, async || {
-        Ok(how_it_learned(scenario, from, to, last_seen).await?)
+    let learned = until("p1 to say how it has learned of the move", MOVE_TIMEOUT, async || {
+        Ok(check_move_events(scenario, from, to, last_seen).await?)
     })
     .await?;
     scenario.output.result(&format!(
@@ -76,9 +76,9 @@ async fn one_way(scenario: &Scenario, before: &VmDetail, from: &str, to: &str) -
 
 /// Returns the milliseconds between the old host's last acknowledged point and the first from `to`, as observed on the
 /// primary host `node`.
-async fn first_from(scenario: &Scenario, node: &str, to: &str) -> Result<u128, Refusal> {
+async fn measure_point_gap(scenario: &Scenario, node: &str, to: &str) -> Result<u128, Refusal> {
     let (mut newest, mut last) = (None, Instant::now());
-    until(&format!("a point acknowledged by {to}"), MOVED_WITHIN, async || {
+    until(&format!("a point acknowledged by {to}"), MOVE_TIMEOUT, async || {
         let vm = scenario.show(node).await?;
         let acknowledged = vm.status.in_sync.iter().any(|node| node.as_str() == to);
         if vm.status.last_point_at > newest {
@@ -87,16 +87,16 @@ async fn first_from(scenario: &Scenario, node: &str, to: &str) -> Result<u128, R
             }
             (newest, last) = (vm.status.last_point_at, Instant::now());
         }
-        Err(doing(&vm).into())
+        Err(describe_activity(&vm).into())
     })
     .await
 }
 
 /// Returns the formatted byte count of the latest event of the given `kind` on `node`.
-pub(super) async fn copied(scenario: &Scenario, node: &str, kind: &str) -> Result<String, Refusal> {
+pub(super) async fn copied_size(scenario: &Scenario, node: &str, kind: &str) -> Result<String, Refusal> {
     // Poll, because the event is emitted shortly after the commit.
-    until("the event of the copy", MOVED_WITHIN, async || {
-        let events = scenario.nodes.at(node)?.events().await?;
+    until("the event of the copy", MOVE_TIMEOUT, async || {
+        let events = scenario.nodes.node_named(node)?.events().await?;
         let event = events.iter().rfind(|event| event.kind == kind);
         let count = event.and_then(|event| event.fields.get("bytes")?.parse::<u64>().ok());
         count.map(bytes).ok_or_else(|| format!("{node} does not report what it has copied").into())
@@ -104,13 +104,13 @@ pub(super) async fn copied(scenario: &Scenario, node: &str, kind: &str) -> Resul
     .await
 }
 
-async fn last_event(scenario: &Scenario, node: &str) -> Result<u64, Refusal> {
-    Ok(scenario.nodes.at(node)?.events().await?.last().map_or(0, |event| event.id))
+async fn last_event_id(scenario: &Scenario, node: &str) -> Result<u64, Refusal> {
+    Ok(scenario.nodes.node_named(node)?.events().await?.last().map_or(0, |event| event.id))
 }
 
 /// Checks in the primary's events that it learned of the move as expected: by notification, or by asking the CAP.
-async fn how_it_learned(scenario: &Scenario, from: &str, to: &str, last_seen: u64) -> Result<String, Refusal> {
-    let events: Vec<Event> = scenario.nodes.at("p1")?.events().await?;
+async fn check_move_events(scenario: &Scenario, from: &str, to: &str, last_seen: u64) -> Result<String, Refusal> {
+    let events: Vec<Event> = scenario.nodes.node_named("p1")?.events().await?;
     let since = || events.iter().filter(|event| event.id > last_seen && event.vm == Some(scenario.workload.id));
     let find = |kind: &str| since().rfind(|event| event.kind == kind).map(|event| event.message.clone());
     let kinds: Vec<&str> = since().map(|event| event.kind.as_str()).collect();
@@ -119,9 +119,9 @@ async fn how_it_learned(scenario: &Scenario, from: &str, to: &str, last_seen: u6
             "p1 was notified of the move although notifications are disabled".to_owned()
         })?;
         let failed = find("sending_failed");
-        let asked = find("replica_located");
-        return match (failed, asked) {
-            (Some(failed), Some(asked)) => Ok(format!("p1 reported: \"{failed}\", then: \"{asked}\"")),
+        let located = find("replica_located");
+        return match (failed, located) {
+            (Some(failed), Some(located)) => Ok(format!("p1 reported: \"{failed}\", then: \"{located}\"")),
             _ => Err(step_failed(format!("p1 did not fail and then ask the CAP for {to}; its events: {kinds:?}"))),
         };
     }

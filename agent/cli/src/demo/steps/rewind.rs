@@ -12,16 +12,16 @@ use serde_json::Value;
 use super::site;
 use crate::demo::output::bytes;
 use crate::demo::scenario::Scenario;
-use crate::demo::until::{check, io, until};
+use crate::demo::until::{check, io_error, until};
 use crate::demo::vms;
 
 const SHOP: &str = "shop";
 const ORDERS: usize = 1024;
 /// The timeout for the guest to act, or for a change set to arrive.
-const LONG: Duration = Duration::from_secs(60);
+const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A guest script with one table on its disk. A file named `fill` or `drop` triggers that action.
-const GUEST: &str = "while sleep 0.1; do
+const GUEST_SCRIPT: &str = "while sleep 0.1; do
   if [ -e fill ]; then seq -f 'order %09g' 1024 1<>vda.raw; rm fill; fi
   if [ -e drop ]; then seq -f 'empty %09g' 1024 1<>vda.raw; rm drop; fi
 done";
@@ -29,11 +29,11 @@ done";
 pub async fn run(scenario: &Scenario) -> Result<(), Refusal> {
     scenario.run::<Value>("r1", &["settings", "set", "rewind=24h"]).await?;
     scenario.output.explain("A new VM, shop, keeps a table of orders on its disk.");
-    let folder = vms::scripted(&scenario.nodes.at("p2")?.vms(), SHOP, GUEST)?;
+    let folder = vms::create_scripted_vm(&scenario.nodes.node_named("p2")?.vms(), SHOP, GUEST_SCRIPT)?;
     site::protect(scenario, 1, &[]).await?;
-    let filled = change(scenario, &folder, "fill", ORDERS).await?;
+    let filled = change_table(scenario, &folder, "fill", ORDERS).await?;
     scenario.output.explain("Somebody drops the table, and that is replicated like any other write.");
-    change(scenario, &folder, "drop", 0).await?;
+    change_table(scenario, &folder, "drop", 0).await?;
 
     let trail: TrailStatus = scenario.run("p1", &["point", "list", SHOP, "--from", "10m"]).await?;
     for row in trail.rows.iter().skip(1).filter(|row| row.bytes > 0) {
@@ -41,26 +41,31 @@ pub async fn run(scenario: &Scenario) -> Result<(), Refusal> {
     }
     let before = filled.at.to_string();
     let run: RunStatus = scenario.run("p1", &["vm", "restore", SHOP, "--before", &before, "--yes"]).await?;
-    let found = orders(&folder)?;
+    let found = count_orders(&folder)?;
     check(found == ORDERS && run.vms.iter().all(|vm| vm.started_at.is_some()), || format!("{found} orders: {run:?}"))?;
     scenario.output.result(&format!("shop runs again at its own site, with all {found} orders"));
     run.vms.iter().flat_map(|vm| &vm.notes).for_each(|note| scenario.output.result(note));
     Ok(())
 }
 
-fn orders(folder: &Path) -> Result<usize, Refusal> {
-    Ok(fs::read_to_string(folder.join("vda.raw")).map_err(|error| io(folder, &error))?.matches("order ").count())
+fn count_orders(folder: &Path) -> Result<usize, Refusal> {
+    Ok(fs::read_to_string(folder.join("vda.raw")).map_err(|error| io_error(folder, &error))?.matches("order ").count())
 }
 
 /// Triggers `action` in the guest and waits for `expected` orders. Returns a rewind point that includes the change.
-async fn change(scenario: &Scenario, folder: &Path, what: &str, left: usize) -> Result<TrailRow, Refusal> {
-    fs::write(folder.join(what), "").map_err(|error| io(folder, &error))?;
-    until("the guest", LONG, async || if orders(folder)? == left { Ok(()) } else { Err(what.into()) }).await?;
-    scenario.output.result(&format!("the table has {left} orders"));
+async fn change_table(scenario: &Scenario, folder: &Path, action: &str, expected: usize) -> Result<TrailRow, Refusal> {
+    fs::write(folder.join(action), "").map_err(|error| io_error(folder, &error))?;
+    until(
+        "the guest",
+        STEP_TIMEOUT,
+        async || if count_orders(folder)? == expected { Ok(()) } else { Err(action.into()) },
+    )
+    .await?;
+    scenario.output.result(&format!("the table has {expected} orders"));
     let mut first = None;
     // Wait for two, because the next change set may have been captured before the write.
-    until("two more rewind points", LONG, async || {
-        let mut trail: TrailStatus = scenario.quietly("r1", &["point", "list", SHOP, "--from", "10m"]).await?;
+    until("two more rewind points", STEP_TIMEOUT, async || {
+        let mut trail: TrailStatus = scenario.run_quietly("r1", &["point", "list", SHOP, "--from", "10m"]).await?;
         Ok(trail.rows.pop().filter(|row| row.point >= *first.get_or_insert(row.point) + 2).ok_or("fewer")?)
     })
     .await

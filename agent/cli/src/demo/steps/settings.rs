@@ -13,87 +13,92 @@ use landfall_vm::directory::applied_settings;
 use landfall_vm::service::SettingsView;
 
 /// The host whose VM service is suspended, and the host whose VM service keeps running.
-const AWAY: &str = "r2";
-const THERE: &str = "r1";
+const SUSPENDED_HOST: &str = "r2";
+const RUNNING_HOST: &str = "r1";
 /// The setting that is changed, and its new value.
 const KEY: &str = "monitoring_interval";
 const VALUE: &str = "6h";
 /// The timeout for a running VM service to apply the setting.
-const WRITTEN_WITHIN: Duration = Duration::from_secs(30);
+const APPLY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Changes a setting and shows what each VM service has written to its settings file.
 pub async fn run(scenario: &Scenario) -> Result<(), Refusal> {
-    let before = settled(scenario).await?;
-    scenario.output.explain(&format!("SIGSTOP stops {AWAY}'s VM service."));
-    scenario.nodes.at(AWAY)?.signal_vm_service(Signal::STOP)?;
-    let given = while_away(scenario, before).await;
+    let before = wait_for_same_revision(scenario).await?;
+    scenario.output.explain(&format!("SIGSTOP stops {SUSPENDED_HOST}'s VM service."));
+    scenario.nodes.node_named(SUSPENDED_HOST)?.signal_vm_service(Signal::STOP)?;
+    let applied = change_setting(scenario, before).await;
     let began = Instant::now();
-    scenario.nodes.at(AWAY)?.signal_vm_service(Signal::CONT)?;
-    let given = given?;
-    let same = |view: &SettingsView| *view == given;
-    written(scenario, AWAY, "what the other has", same).await?;
+    scenario.nodes.node_named(SUSPENDED_HOST)?.signal_vm_service(Signal::CONT)?;
+    let applied = applied?;
+    let same = |view: &SettingsView| *view == applied;
+    wait_for_settings(scenario, SUSPENDED_HOST, "what the other has", same).await?;
     scenario.output.result(&format!(
-        "SIGCONT continues {AWAY}'s VM service; {} ms later, its file has revision {} and the same settings as \
-         {THERE}'s",
+        "SIGCONT continues {SUSPENDED_HOST}'s VM service; {} ms later, its file has revision {} and the same settings as \
+         {RUNNING_HOST}'s",
         began.elapsed().as_millis(),
-        given.revision
+        applied.revision
     ));
     Ok(())
 }
 
 /// Waits until both agents and their VM services have the same settings revision. One host has just restarted.
-async fn settled(scenario: &Scenario) -> Result<Revision, Refusal> {
-    until("both hosts to have the same settings", WRITTEN_WITHIN, async || {
-        let mut seen = Vec::new();
-        for node in [THERE, AWAY] {
-            let node = scenario.nodes.at(node)?;
+async fn wait_for_same_revision(scenario: &Scenario) -> Result<Revision, Refusal> {
+    until("both hosts to have the same settings", APPLY_TIMEOUT, async || {
+        let mut revisions = Vec::new();
+        for node in [RUNNING_HOST, SUSPENDED_HOST] {
+            let node = scenario.nodes.node_named(node)?;
             let settings: Settings = node.get("/v1/settings").await?;
             let view = applied_settings(&node.vms())?.ok_or("a VM service has no settings yet")?;
-            seen.extend([settings.revision, view.revision]);
+            revisions.extend([settings.revision, view.revision]);
         }
-        if seen.iter().all(|revision| *revision == seen[0]) { Ok(seen[0]) } else { Err(format!("{seen:?}").into()) }
+        if revisions.iter().all(|revision| *revision == revisions[0]) {
+            Ok(revisions[0])
+        } else {
+            Err(format!("{revisions:?}").into())
+        }
     })
     .await
 }
 
 /// Changes the setting and returns the settings that the running VM service has applied.
-async fn while_away(scenario: &Scenario, before: Revision) -> Result<SettingsView, Refusal> {
+async fn change_setting(scenario: &Scenario, before: Revision) -> Result<SettingsView, Refusal> {
     let began = Instant::now();
     let change = format!("{KEY}={VALUE}");
     let set = ["settings", "set", &change, "--wait", "--timeout", "3s"];
     let changed = |view: &SettingsView| view.settings.get(KEY).is_some_and(|value| value == VALUE);
-    let (refusal, there) = tokio::join!(scenario.refused(THERE, &set), async {
-        let view = written(scenario, THERE, &change, changed).await?;
+    let (refusal, applied) = tokio::join!(scenario.expect_refusal(RUNNING_HOST, &set), async {
+        let view = wait_for_settings(scenario, RUNNING_HOST, &change, changed).await?;
         Ok::<_, Refusal>((view, began.elapsed().as_millis()))
     });
-    let (refusal, (view, took)) = (refusal?, there?);
+    let (refusal, (view, took)) = (refusal?, applied?);
     let revision = view.revision;
     check(revision > before, || format!("the revision was {before}, and is {revision}"))?;
     scenario
         .output
-        .result(&format!("{took} ms after the command, {THERE}'s VM service has written revision {revision}"));
+        .result(&format!("{took} ms after the command, {RUNNING_HOST}'s VM service has written revision {revision}"));
     scenario.output.result(&format!("the command, which waits for every host, reports: {refusal}"));
-    check(refusal.code == "timed_out" && refusal.message.contains(&format!("{AWAY} (")), || {
-        format!("--wait does not name {AWAY}: {} ({})", refusal.message, refusal.code)
+    check(refusal.code == "timed_out" && refusal.message.contains(&format!("{SUSPENDED_HOST} (")), || {
+        format!("--wait does not name {SUSPENDED_HOST}: {} ({})", refusal.message, refusal.code)
     })?;
-    check(!refusal.message.contains(&format!("{THERE} (")), || {
-        format!("--wait also names {THERE}: {}", refusal.message)
+    check(!refusal.message.contains(&format!("{RUNNING_HOST} (")), || {
+        format!("--wait also names {RUNNING_HOST}: {}", refusal.message)
     })?;
-    let old = applied_settings(&scenario.nodes.at(AWAY)?.vms())?.map_or(Revision::default(), |view| view.revision);
-    check(old == before, || format!("{AWAY}'s VM service has revision {old} although it is stopped"))?;
-    scenario.output.result(&format!("{AWAY}'s file still has revision {old}"));
+    let old = applied_settings(&scenario.nodes.node_named(SUSPENDED_HOST)?.vms())?
+        .map_or(Revision::default(), |view| view.revision);
+    check(old == before, || format!("{SUSPENDED_HOST}'s VM service has revision {old} although it is stopped"))?;
+    scenario.output.result(&format!("{SUSPENDED_HOST}'s file still has revision {old}"));
     Ok(view)
 }
 
 /// Waits until the settings file of the VM service on `node` satisfies `wanted`.
-async fn written(
+async fn wait_for_settings(
     scenario: &Scenario,
     node: &str,
     what: &str,
     wanted: impl Fn(&SettingsView) -> bool,
 ) -> Result<SettingsView, Refusal> {
-    let vms = scenario.nodes.at(node)?.vms();
-    until(&format!("{what} in the file of {node}'s VM service"), WRITTEN_WITHIN, async || {
+    let vms = scenario.nodes.node_named(node)?.vms();
+    until(&format!("{what} in the file of {node}'s VM service"), APPLY_TIMEOUT, async || {
         let view = applied_settings(&vms)?.ok_or("no file")?;
         if wanted(&view) { Ok(view) } else { Err(format!("revision {}", view.revision).into()) }
     })

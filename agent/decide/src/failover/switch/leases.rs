@@ -4,13 +4,13 @@ use core::net::Ipv4Addr;
 
 use smoltcp::wire::{DhcpMessageType, EthernetAddress};
 
-use super::packets::{self, Asking, Lease};
-use super::{Adapter, Out, Switch, to_port};
+use super::packets::{self, DhcpRequest, Lease};
+use super::{Adapter, Switch, SwitchOutput, to_port};
 
 /// The subnet to lease from in a segment with no known addresses.
-const SPARE: Ipv4Addr = Ipv4Addr::new(10, 213, 0, 0);
+const FALLBACK_SUBNET: Ipv4Addr = Ipv4Addr::new(10, 213, 0, 0);
 /// The prefix length to assume if none is known.
-const USUAL_LENGTH: u8 = 24;
+const DEFAULT_PREFIX_LENGTH: u8 = 24;
 
 fn mask(length: u8) -> u32 {
     u32::MAX.checked_shl(32_u32.saturating_sub(length.into())).unwrap_or_default()
@@ -19,28 +19,29 @@ fn mask(length: u8) -> u32 {
 impl Switch {
     /// Answers a DHCP request from adapter `number`. Ignores other clients behind that adapter, and other servers'
     /// leases.
-    pub(super) fn lease(&mut self, number: usize, asking: &Asking) -> Vec<Out> {
+    pub(super) fn answer_dhcp(&mut self, number: usize, request: &DhcpRequest) -> Vec<SwitchOutput> {
         let port = &mut self.ports[number];
-        if port.adapter.mac.parse() != Ok(asking.mac) || self.served.contains(&port.adapter.segment) {
+        if port.adapter.mac.parse() != Ok(request.mac) || self.guest_dhcp_segments.contains(&port.adapter.segment) {
             return Vec::new();
         }
-        port.asked = port.asked.saturating_add(1);
+        port.dhcp_requests = port.dhcp_requests.saturating_add(1);
         // Ignore the first request, so that a DHCP server in a test VM can answer it.
-        let Some(lease) = self.lease_for(number, asking).filter(|_| self.ports[number].asked > 1 || asking.renews)
+        let Some(lease) =
+            self.lease_for(number, request).filter(|_| self.ports[number].dhcp_requests > 1 || request.is_renewal)
         else {
             return Vec::new();
         };
-        if asking.wants.is_some_and(|wants| wants != lease.address)
-            || asking.server.is_some_and(|to| to != lease.server)
+        if request.requested_address.is_some_and(|wants| wants != lease.address)
+            || request.server.is_some_and(|to| to != lease.server)
         {
             return Vec::new();
         }
-        self.learn(number, lease.address);
+        self.learn_address(number, lease.address);
         self.ports[number].leased = Some(lease.address);
-        self.ports[number].spoken_as.insert(lease.server);
-        let mut out = Vec::from_iter(packets::lease(&lease).map(|frame| to_port(number, frame)));
+        self.ports[number].used_sources.insert(lease.server);
+        let mut out = Vec::from_iter(packets::dhcp_reply(&lease).map(|frame| to_port(number, frame)));
         // A test VM with a DHCP server may have booted since. An offer from it disables this server.
-        if let Some(discover) = packets::discover(asking.transaction).filter(|_| asking.renews) {
+        if let Some(discover) = packets::dhcp_discover(request.transaction).filter(|_| request.is_renewal) {
             out.extend(self.deliver(
                 Some(number),
                 &self.ports[number].adapter.segment,
@@ -51,29 +52,34 @@ impl Switch {
         out
     }
 
-    fn lease_for(&self, number: usize, asking: &Asking) -> Option<Lease> {
+    fn lease_for(&self, number: usize, request: &DhcpRequest) -> Option<Lease> {
         let own = &self.ports[number].adapter;
-        let neighbours = || self.in_segment(number).map(|port| &port.adapter);
+        let neighbours = || self.segment_ports(number).map(|port| &port.adapter);
         let given = self.ports[number].leased.or(own.addresses.first().copied());
         let is_model = |adapter: &&Adapter| {
-            let subnet = adapter.addresses.first().zip(adapter.length);
-            subnet.is_some_and(|(its, length)| {
-                given.is_none_or(|own| (own.to_bits() ^ its.to_bits()) & mask(length) == 0)
+            let subnet = adapter.addresses.first().zip(adapter.prefix_length);
+            subnet.is_some_and(|(other, length)| {
+                given.is_none_or(|own| (own.to_bits() ^ other.to_bits()) & mask(length) == 0)
             })
         };
         let model = [own].into_iter().chain(neighbours()).find(is_model);
-        let length = model.and_then(|model| model.length).unwrap_or(USUAL_LENGTH);
+        let length = model.and_then(|model| model.prefix_length).unwrap_or(DEFAULT_PREFIX_LENGTH);
         let near = model.into_iter().chain(neighbours()).find_map(|adapter| adapter.addresses.first().copied());
-        let address = given.or_else(|| self.spare(number, near.unwrap_or(SPARE), length))?;
+        let address = given.or_else(|| self.free_address(number, near.unwrap_or(FALLBACK_SUBNET), length))?;
         let Adapter { gateways, dns, .. } = model.cloned().unwrap_or_default();
         let nearest = (1..256).map(|bits| Ipv4Addr::from_bits(address.to_bits() ^ bits));
-        let server = gateways.first().copied().into_iter().chain(nearest).find(|one| !self.is_taken(number, *one))?;
+        let server = gateways
+            .first()
+            .copied()
+            .into_iter()
+            .chain(nearest)
+            .find(|candidate| !self.is_taken(number, *candidate))?;
         Some(Lease {
-            kind: if asking.wants.is_some() { DhcpMessageType::Ack } else { DhcpMessageType::Offer },
-            mac: asking.mac,
-            transaction: asking.transaction,
+            kind: if request.requested_address.is_some() { DhcpMessageType::Ack } else { DhcpMessageType::Offer },
+            mac: request.mac,
+            transaction: request.transaction,
             address,
-            renews: asking.renews,
+            is_renewal: request.is_renewal,
             mask: Ipv4Addr::from_bits(mask(length)),
             gateway: gateways.first().copied(),
             dns,
@@ -83,16 +89,16 @@ impl Switch {
 
     fn is_taken(&self, number: usize, address: Ipv4Addr) -> bool {
         self.is_claimed(number, address)
-            || self.in_segment(number).any(|port| port.adapter.addresses.contains(&address))
+            || self.segment_ports(number).any(|port| port.adapter.addresses.contains(&address))
     }
 
     /// Returns a free address in the subnet of `near`. The search starts from the adapter number, so that the switches
     /// on other nodes choose different addresses.
-    fn spare(&self, number: usize, near: Ipv4Addr, length: u8) -> Option<Ipv4Addr> {
-        let mask = mask(length.max(USUAL_LENGTH));
+    fn free_address(&self, number: usize, near: Ipv4Addr, length: u8) -> Option<Ipv4Addr> {
+        let mask = mask(length.max(DEFAULT_PREFIX_LENGTH));
         let hosts = (!mask).saturating_sub(1);
         let mut all = (0..hosts)
             .map(|more| Ipv4Addr::from_bits((near.to_bits() & mask) + 1 + (number as u32 + 99 + more) % hosts));
-        all.find(|one| !self.is_taken(number, *one) && !self.is_gateway(number, *one))
+        all.find(|candidate| !self.is_taken(number, *candidate) && !self.is_gateway(number, *candidate))
     }
 }

@@ -13,16 +13,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use landfall_proto::id::VmId;
 use smoltcp::wire::{EthernetAddress, EthernetFrame};
 
-use packets::{OWN, PROBE_PORT, Said};
+use packets::{PROBE_PORT, ParsedFrame, SWITCH_MAC};
 
 /// Maximum size of each table of learned addresses, since a guest can invent any number of them.
 const LEARNED_MAX: usize = 4096;
 /// Maximum number of IP addresses that are probed per adapter.
 const ADDRESSES_MAX: usize = 6;
 /// Maximum number of TCP ports per adapter for which probe results are kept.
-const ANSWERS_MAX: usize = 256;
+const PROBE_RESULTS_MAX: usize = 256;
 /// A probe source outside every guest's subnet (RFC 2544). A guest with a /32 replies only through its gateway.
-const FAR: Ipv4Addr = Ipv4Addr::new(198, 18, 76, 70);
+const OFF_SUBNET_SOURCE: Ipv4Addr = Ipv4Addr::new(198, 18, 76, 70);
 /// Minimum frame length. Some adapters drop shorter frames.
 const FRAME_MIN: usize = 60;
 
@@ -38,7 +38,7 @@ pub struct Adapter {
     /// The adapter's possible IP addresses, most likely first.
     pub addresses: Vec<Ipv4Addr>,
     /// The prefix length of the first address.
-    pub length: Option<u8>,
+    pub prefix_length: Option<u8>,
     /// The adapter's gateways, starting with those for the first address.
     pub gateways: Vec<Ipv4Addr>,
     /// The adapter's DNS servers.
@@ -47,7 +47,7 @@ pub struct Adapter {
 
 /// The route over which a guest's TCP port responded to a probe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Way {
+pub struct GuestRoute {
     /// The index of the guest's adapter.
     pub adapter: usize,
     /// The source address of the probe.
@@ -63,21 +63,21 @@ struct Port {
     adapter: Adapter,
     is_plugged: bool,
     /// Number of DHCP requests from the adapter.
-    asked: u32,
+    dhcp_requests: u32,
     /// The address that the switch has leased to the adapter.
     leased: Option<Ipv4Addr>,
     /// Number of ARP requests from the adapter for each address that no test VM has claimed.
-    sought: BTreeMap<Ipv4Addr, u32>,
+    arp_requests: BTreeMap<Ipv4Addr, u32>,
     /// The source addresses that the switch has used towards the adapter.
-    spoken_as: BTreeSet<Ipv4Addr>,
+    used_sources: BTreeSet<Ipv4Addr>,
     /// Whether a probe is waiting for a response from the adapter.
     is_probed: bool,
-    answers: BTreeMap<u16, Way>,
+    probe_results: BTreeMap<u16, GuestRoute>,
 }
 
 /// A frame or packet that the switch emits, with its destination.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Out {
+pub enum SwitchOutput {
     /// A frame for the local adapter with this index.
     Port(usize, Vec<u8>),
     /// A frame for this segment on the other nodes.
@@ -86,9 +86,9 @@ pub enum Out {
     Connection(u16, Vec<u8>),
 }
 
-fn to_port(number: usize, mut frame: Vec<u8>) -> Out {
+fn to_port(number: usize, mut frame: Vec<u8>) -> SwitchOutput {
     frame.resize(frame.len().max(FRAME_MIN), 0);
-    Out::Port(number, frame)
+    SwitchOutput::Port(number, frame)
 }
 
 /// The state of one node's drill switch.
@@ -96,13 +96,13 @@ fn to_port(number: usize, mut frame: Vec<u8>) -> Out {
 pub struct Switch {
     ports: Vec<Port>,
     /// The switch port of each learned MAC address, or `None` if the address is on another node.
-    learned: BTreeMap<(String, EthernetAddress), Option<usize>>,
+    mac_table: BTreeMap<(String, EthernetAddress), Option<usize>>,
     /// The MAC address that has claimed each IP address through ARP, per segment.
-    claimed: BTreeMap<Ipv4Addr, BTreeMap<String, EthernetAddress>>,
+    arp_table: BTreeMap<Ipv4Addr, BTreeMap<String, EthernetAddress>>,
     /// The segments in which a test VM runs a DHCP server.
-    served: BTreeSet<String>,
+    guest_dhcp_segments: BTreeSet<String>,
     /// The route and guest port of each of this node's TCP connections, by local port.
-    connections: BTreeMap<u16, (Way, u16)>,
+    connections: BTreeMap<u16, (GuestRoute, u16)>,
 }
 
 impl Switch {
@@ -125,124 +125,137 @@ impl Switch {
     }
 
     /// Processes a frame from adapter `number` and returns the output to deliver.
-    pub fn take(&mut self, number: usize, frame: &[u8]) -> Vec<Out> {
-        let said = packets::read(frame);
+    pub fn receive(&mut self, number: usize, frame: &[u8]) -> Vec<SwitchOutput> {
+        let parsed = packets::parse_frame(frame);
         // Ignore the destination MAC: the switch may have used another test VM's address, or be reached through one.
-        if let Some(out) = said.as_ref().and_then(|said| self.take_own(number, said, frame)) {
+        if let Some(out) = parsed.as_ref().and_then(|parsed| self.receive_local_tcp(number, parsed, frame)) {
             return out;
         }
         let segment = self.ports[number].adapter.segment.clone();
-        let mut out = self.pass(Some(number), &segment, frame, said.as_ref());
-        match said {
-            Some(Said::Arp { mac, from, wants }) => {
-                self.learn(number, from);
-                let wants = wants.filter(|wants| self.stands_in(number, from, *wants));
+        let mut out = self.learn_and_forward(Some(number), &segment, frame, parsed.as_ref());
+        match parsed {
+            Some(ParsedFrame::Arp { mac, from, wants }) => {
+                self.learn_address(number, from);
+                let wants = wants.filter(|wants| self.should_proxy_arp(number, from, *wants));
                 out.extend(wants.map(|wants| to_port(number, packets::arp_reply(wants, mac, from))));
             }
-            Some(Said::Asks(asking)) => out.extend(self.lease(number, &asking)),
+            Some(ParsedFrame::Asks(request)) => out.extend(self.answer_dhcp(number, &request)),
             _ => out.extend(self.route(number, &segment, frame).into_iter().flatten()),
         }
         out
     }
 
     /// Processes a frame from another node's switch.
-    pub fn take_from_node(&mut self, segment: &str, frame: &[u8]) -> Vec<Out> {
-        self.pass(None, segment, frame, packets::read(frame).as_ref())
+    pub fn receive_from_node(&mut self, segment: &str, frame: &[u8]) -> Vec<SwitchOutput> {
+        self.learn_and_forward(None, segment, frame, packets::parse_frame(frame).as_ref())
     }
 
     /// Handles a probe response or a packet of one of this node's connections. Returns `None` for any other frame.
-    fn take_own(&mut self, number: usize, said: &Said, frame: &[u8]) -> Option<Vec<Out>> {
-        let Said::Tcp { mac, from, to, answer } = *said else { return None };
-        if self.connections.get(&to.port()).is_some_and(|(way, port)| {
-            (way.adapter, way.from, SocketAddrV4::new(way.to, *port)) == (number, *to.ip(), from)
+    fn receive_local_tcp(&mut self, number: usize, parsed: &ParsedFrame, frame: &[u8]) -> Option<Vec<SwitchOutput>> {
+        let ParsedFrame::Tcp { mac, from, to, answer } = *parsed else { return None };
+        if self.connections.get(&to.port()).is_some_and(|(route, port)| {
+            (route.adapter, route.from, SocketAddrV4::new(route.to, *port)) == (number, *to.ip(), from)
         }) {
-            return Some(vec![Out::Connection(to.port(), packets::payload(frame).to_vec())]);
+            return Some(vec![SwitchOutput::Connection(to.port(), packets::payload(frame).to_vec())]);
         }
         let port = &mut self.ports[number];
-        let (is_open, acknowledged) = answer.filter(|_| to.port() == PROBE_PORT && port.spoken_as.contains(to.ip()))?;
+        let (is_open, acknowledged) =
+            answer.filter(|_| to.port() == PROBE_PORT && port.used_sources.contains(to.ip()))?;
         port.is_probed = false;
-        let is_news = port.answers.get(&from.port()).map_or(port.answers.len() < ANSWERS_MAX, |known| !known.is_open);
+        let is_news = port
+            .probe_results
+            .get(&from.port())
+            .map_or(port.probe_results.len() < PROBE_RESULTS_MAX, |known| !known.is_open);
         if is_news {
-            port.answers.insert(from.port(), Way { adapter: number, from: *to.ip(), to: *from.ip(), is_open });
+            port.probe_results
+                .insert(from.port(), GuestRoute { adapter: number, from: *to.ip(), to: *from.ip(), is_open });
         }
-        Some(Vec::from_iter(is_open.then(|| to_port(number, packets::reset(*to.ip(), mac, from, acknowledged)))))
+        Some(Vec::from_iter(is_open.then(|| to_port(number, packets::tcp_reset(*to.ip(), mac, from, acknowledged)))))
     }
 
-    fn pass(&mut self, from: Option<usize>, segment: &str, frame: &[u8], said: Option<&Said>) -> Vec<Out> {
+    fn learn_and_forward(
+        &mut self,
+        from: Option<usize>,
+        segment: &str,
+        frame: &[u8],
+        parsed: Option<&ParsedFrame>,
+    ) -> Vec<SwitchOutput> {
         let is_known = self.ports.iter().any(|port| port.adapter.segment == segment);
         let Some(header) = EthernetFrame::new_checked(frame).ok().filter(|_| is_known) else { return Vec::new() };
-        if header.src_addr().is_unicast() && self.learned.len() < LEARNED_MAX {
-            self.learned.insert((segment.to_owned(), header.src_addr()), from);
+        if header.src_addr().is_unicast() && self.mac_table.len() < LEARNED_MAX {
+            self.mac_table.insert((segment.to_owned(), header.src_addr()), from);
         }
-        match said {
-            Some(Said::Offer) => _ = self.served.insert(segment.to_owned()),
-            Some(Said::Arp { mac, from, .. }) if !from.is_unspecified() && self.claimed.len() < LEARNED_MAX => {
-                self.claimed.entry(*from).or_default().insert(segment.to_owned(), *mac);
+        match parsed {
+            Some(ParsedFrame::Offer) => _ = self.guest_dhcp_segments.insert(segment.to_owned()),
+            Some(ParsedFrame::Arp { mac, from, .. })
+                if !from.is_unspecified() && self.arp_table.len() < LEARNED_MAX =>
+            {
+                self.arp_table.entry(*from).or_default().insert(segment.to_owned(), *mac);
             }
             _ => {}
         }
-        if header.dst_addr() == OWN {
+        if header.dst_addr() == SWITCH_MAC {
             return Vec::new();
         }
         let mut out = self.deliver(from, segment, header.dst_addr(), frame);
-        out.retain(|out| from.is_some() || matches!(out, Out::Port(..)));
+        out.retain(|out| from.is_some() || matches!(out, SwitchOutput::Port(..)));
         out
     }
 
     /// Forwards `frame` to the MAC address `to`, or floods `segment` if that is unknown. Skips the port `except`.
-    fn deliver(&self, except: Option<usize>, segment: &str, to: EthernetAddress, frame: &[u8]) -> Vec<Out> {
-        let to = self.learned.get(&(segment.to_owned(), to)).copied();
-        let gets = |(number, port): &(usize, &Port)| {
+    fn deliver(&self, except: Option<usize>, segment: &str, to: EthernetAddress, frame: &[u8]) -> Vec<SwitchOutput> {
+        let to = self.mac_table.get(&(segment.to_owned(), to)).copied();
+        let is_recipient = |(number, port): &(usize, &Port)| {
             let is_meant = to.is_none_or(|to| to == Some(*number));
             port.is_plugged && port.adapter.segment == segment && Some(*number) != except && is_meant
         };
-        let elsewhere = to.flatten().is_none().then(|| Out::Nodes(segment.to_owned(), frame.to_vec()));
-        let here = self.ports.iter().enumerate().filter(gets);
-        here.map(|(number, _)| to_port(number, frame.to_vec())).chain(elsewhere).collect()
+        let elsewhere = to.flatten().is_none().then(|| SwitchOutput::Nodes(segment.to_owned(), frame.to_vec()));
+        let local = self.ports.iter().enumerate().filter(is_recipient);
+        local.map(|(number, _)| to_port(number, frame.to_vec())).chain(elsewhere).collect()
     }
 
     fn is_claimed(&self, number: usize, address: Ipv4Addr) -> bool {
-        self.claimed.get(&address).is_some_and(|by| by.contains_key(&self.ports[number].adapter.segment))
+        self.arp_table.get(&address).is_some_and(|by| by.contains_key(&self.ports[number].adapter.segment))
     }
 
     fn is_gateway(&self, number: usize, address: Ipv4Addr) -> bool {
-        self.in_segment(number).any(|port| port.adapter.gateways.contains(&address))
+        self.segment_ports(number).any(|port| port.adapter.gateways.contains(&address))
     }
 
     /// Returns true if the switch should answer an ARP request for `wanted`. Test VMs get the first chance to answer.
-    fn stands_in(&mut self, number: usize, from: Ipv4Addr, wanted: Ipv4Addr) -> bool {
+    fn should_proxy_arp(&mut self, number: usize, from: Ipv4Addr, wanted: Ipv4Addr) -> bool {
         // A guest that checks whether its own address is free must not get an answer.
         if from.is_unspecified() || self.is_claimed(number, wanted) {
             return false;
         }
-        let is_known = self.is_gateway(number, wanted) || self.ports[number].spoken_as.contains(&wanted);
+        let is_known = self.is_gateway(number, wanted) || self.ports[number].used_sources.contains(&wanted);
         let port = &mut self.ports[number];
-        if port.sought.len() >= LEARNED_MAX {
-            port.sought.clear();
+        if port.arp_requests.len() >= LEARNED_MAX {
+            port.arp_requests.clear();
         }
-        let count = port.sought.entry(wanted).or_default();
+        let count = port.arp_requests.entry(wanted).or_default();
         *count = count.saturating_add(1);
         // To answer a probe, the guest may be resolving a gateway that the switch does not know.
         (is_known && *count >= 2) || (port.is_probed && *count >= 3)
     }
 
     /// Routes a frame that was sent to the switch as a gateway. Drops the packet if no test VM has its destination.
-    fn route(&self, number: usize, segment: &str, frame: &[u8]) -> Option<Vec<Out>> {
-        let to = packets::routed_to(frame)?;
-        let claimed = self.claimed.get(&to).and_then(|by| by.get_key_value(segment).or(by.first_key_value()));
+    fn route(&self, number: usize, segment: &str, frame: &[u8]) -> Option<Vec<SwitchOutput>> {
+        let to = packets::routed_destination(frame)?;
+        let claimed = self.arp_table.get(&to).and_then(|by| by.get_key_value(segment).or(by.first_key_value()));
         if claimed.is_none() && self.is_gateway(number, to) {
             return Some(vec![to_port(number, packets::echo_reply(frame)?)]);
         }
         let expected = || {
-            let has_it = |port: &&Port| port.adapter.addresses.contains(&to);
-            let port = self.in_segment(number).find(has_it).or_else(|| self.ports.iter().find(has_it))?;
+            let has_address = |port: &&Port| port.adapter.addresses.contains(&to);
+            let port = self.segment_ports(number).find(has_address).or_else(|| self.ports.iter().find(has_address))?;
             Some((&port.adapter.segment, port.adapter.mac.parse().ok()?))
         };
         let (segment, mac) = claimed.map(|(segment, mac)| (segment, *mac)).or_else(expected)?;
-        Some(self.deliver(None, segment, mac, &packets::forwarded(frame, mac)?))
+        Some(self.deliver(None, segment, mac, &packets::forwarded_frame(frame, mac)?))
     }
 
-    fn learn(&mut self, number: usize, address: Ipv4Addr) {
+    fn learn_address(&mut self, number: usize, address: Ipv4Addr) {
         let addresses = &mut self.ports[number].adapter.addresses;
         if !address.is_unspecified() && !addresses.contains(&address) {
             addresses.truncate(ADDRESSES_MAX - 1);
@@ -250,26 +263,30 @@ impl Switch {
         }
     }
 
-    fn in_segment(&self, number: usize) -> impl Iterator<Item = &Port> {
+    fn segment_ports(&self, number: usize) -> impl Iterator<Item = &Port> {
         let segment = &self.ports[number].adapter.segment;
         self.ports.iter().filter(move |port| port.adapter.segment == *segment)
     }
 
     /// Sends a SYN to each of `ports` at each possible address of `vm`. The sources are the three nearest addresses and
     /// a distant one, so the guest can reply to at least one whatever its netmask.
-    pub fn probe(&mut self, vm: VmId, ports: &[u16]) -> Vec<Out> {
+    pub fn probe(&mut self, vm: VmId, ports: &[u16]) -> Vec<SwitchOutput> {
         let mut out = Vec::new();
         for (number, mac) in self.plug(vm) {
             let Ok(mac) = mac.parse::<EthernetAddress>() else { continue };
             let port = &mut self.ports[number];
-            port.is_probed = port.answers.is_empty();
-            if port.spoken_as.len() >= LEARNED_MAX {
-                port.spoken_as.clear();
+            port.is_probed = port.probe_results.is_empty();
+            if port.used_sources.len() >= LEARNED_MAX {
+                port.used_sources.clear();
             }
             for to in port.adapter.addresses.iter().copied() {
-                for from in [1, 2, 3].map(|bits| Ipv4Addr::from_bits(to.to_bits() ^ bits)).into_iter().chain([FAR]) {
-                    port.spoken_as.insert(from);
-                    let syn = |port: &u16| to_port(number, packets::syn(from, mac, SocketAddrV4::new(to, *port)));
+                for from in [1, 2, 3]
+                    .map(|bits| Ipv4Addr::from_bits(to.to_bits() ^ bits))
+                    .into_iter()
+                    .chain([OFF_SUBNET_SOURCE])
+                {
+                    port.used_sources.insert(from);
+                    let syn = |port: &u16| to_port(number, packets::tcp_syn(from, mac, SocketAddrV4::new(to, *port)));
                     out.extend(ports.iter().map(syn));
                 }
             }
@@ -278,36 +295,39 @@ impl Switch {
     }
 
     /// Returns the route over which `port` of `vm` responded to a probe, if any.
-    pub fn way(&self, vm: VmId, port: u16) -> Option<Way> {
-        let own = self.ports.iter().filter(|one| one.adapter.vm == Some(vm));
-        own.filter_map(|one| one.answers.get(&port).copied()).max_by_key(|way| way.is_open)
+    pub fn guest_route(&self, vm: VmId, port: u16) -> Option<GuestRoute> {
+        let own = self.ports.iter().filter(|entry| entry.adapter.vm == Some(vm));
+        own.filter_map(|entry| entry.probe_results.get(&port).copied()).max_by_key(|route| route.is_open)
     }
 
     /// Returns the first of `ports` that a probe found open on `vm`.
-    pub fn open(&self, vm: VmId, ports: &[u16]) -> Option<u16> {
-        ports.iter().copied().find(|port| self.way(vm, *port).is_some_and(|way| way.is_open))
+    pub fn first_open_port(&self, vm: VmId, ports: &[u16]) -> Option<u16> {
+        ports.iter().copied().find(|port| self.guest_route(vm, *port).is_some_and(|route| route.is_open))
     }
 
     /// Discards the probe result for `port` of `vm` unless a connection uses it. The guest's address may have changed.
-    pub fn doubt(&mut self, vm: VmId, port: u16) {
-        let is_used = |way: Way| self.connections.values().any(|used| *used == (way, port));
-        if !self.way(vm, port).is_some_and(is_used) {
+    pub fn forget_route(&mut self, vm: VmId, port: u16) {
+        let is_used = |route: GuestRoute| self.connections.values().any(|used| *used == (route, port));
+        if !self.guest_route(vm, port).is_some_and(is_used) {
             self.ports
                 .iter_mut()
-                .filter(|one| one.adapter.vm == Some(vm))
-                .for_each(|one| _ = one.answers.remove(&port));
+                .filter(|entry| entry.adapter.vm == Some(vm))
+                .for_each(|entry| _ = entry.probe_results.remove(&port));
         }
     }
 
     /// Registers a connection from `local_port` to a guest's port, or removes it if `to` is `None`.
-    pub fn connect(&mut self, own: u16, to: Option<(Way, u16)>) {
-        self.connections.remove(&own);
-        self.connections.extend(to.map(|to| (own, to)));
+    pub fn set_connection(&mut self, local_port: u16, to: Option<(GuestRoute, u16)>) {
+        self.connections.remove(&local_port);
+        self.connections.extend(to.map(|to| (local_port, to)));
     }
 
     /// Wraps an IP packet of a registered connection in a frame for the guest.
-    pub fn send(&self, way: Way, packet: &[u8]) -> Option<Out> {
-        Some(to_port(way.adapter, packets::framed(self.ports[way.adapter].adapter.mac.parse().ok()?, packet)))
+    pub fn send(&self, route: GuestRoute, packet: &[u8]) -> Option<SwitchOutput> {
+        Some(to_port(
+            route.adapter,
+            packets::wrap_in_frame(self.ports[route.adapter].adapter.mac.parse().ok()?, packet),
+        ))
     }
 }
 

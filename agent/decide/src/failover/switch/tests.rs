@@ -28,7 +28,8 @@ const IN_DMZ: Ipv4Addr = Ipv4Addr::new(10, 2, 0, 12);
 
 /// VMs 0 and 1 share a segment, 2 has its own, and 3 is on another node.
 fn switch() -> Switch {
-    let first = Adapter { length: Some(27), gateways: vec![GATEWAY], dns: vec![SERVER], ..adapter(0, "lan", &[FIRST]) };
+    let first =
+        Adapter { prefix_length: Some(27), gateways: vec![GATEWAY], dns: vec![SERVER], ..adapter(0, "lan", &[FIRST]) };
     let mut switch =
         Switch::new(vec![first, adapter(1, "lan", &[]), adapter(2, "dmz", &[IN_DMZ]), adapter(3, "lan", &[SERVER])]);
     (0..3).for_each(|number| drop(switch.plug(vm(number))));
@@ -52,7 +53,7 @@ fn who_has(number: u8, from: Ipv4Addr, wanted: Ipv4Addr) -> Vec<u8> {
 }
 
 fn is_answered(switch: &mut Switch, frame: &[u8]) -> bool {
-    switch.take(0, frame).iter().any(|out| matches!(out, Out::Port(0, reply) if reply.len() == FRAME_MIN))
+    switch.receive(0, frame).iter().any(|out| matches!(out, SwitchOutput::Port(0, reply) if reply.len() == FRAME_MIN))
 }
 
 #[test]
@@ -62,7 +63,7 @@ fn it_stands_in_only_for_a_gateway_that_no_copy_claims() {
     assert_eq!(answers(Ipv4Addr::UNSPECIFIED, GATEWAY), [false; 3], "a guest checks whether an address is free");
     assert_eq!(answers(FIRST, SERVER), [false; 3]);
     assert_eq!(answers(FIRST, GATEWAY), [false, true, true]);
-    switch.take_from_node("lan", &who_has(3, GATEWAY, GATEWAY));
+    switch.receive_from_node("lan", &who_has(3, GATEWAY, GATEWAY));
     assert!(!is_answered(&mut switch, &who_has(0, FIRST, GATEWAY)), "a router has booted");
 }
 
@@ -70,25 +71,35 @@ fn it_stands_in_only_for_a_gateway_that_no_copy_claims() {
 fn it_routes_between_segments_and_nowhere_else() {
     let mut switch = switch();
     let mut routed = |number, from, to| {
-        switch.take(number, &sent_by(number as u8, packets::syn(from, OWN, SocketAddrV4::new(to, 22))))
+        switch.receive(number, &sent_by(number as u8, packets::tcp_syn(from, SWITCH_MAC, SocketAddrV4::new(to, 22))))
     };
-    let [Out::Port(2, arrived), Out::Nodes(..)] = &routed(0, FIRST, IN_DMZ)[..] else { panic!("it does not arrive") };
+    let [SwitchOutput::Port(2, arrived), SwitchOutput::Nodes(..)] = &routed(0, FIRST, IN_DMZ)[..] else {
+        panic!("it does not arrive")
+    };
     let packet = Ipv4Packet::new_checked(packets::payload(arrived)).unwrap();
     assert!(arrived.starts_with(mac(2).as_bytes()) && packet.verify_checksum() && packet.hop_limit() == 63);
-    assert!(matches!(&routed(2, IN_DMZ, FIRST)[..], [Out::Port(0, _)]));
-    assert!(routed(2, IN_DMZ, SERVER).iter().any(|out| matches!(out, Out::Nodes(segment, _) if segment == "lan")));
+    assert!(matches!(&routed(2, IN_DMZ, FIRST)[..], [SwitchOutput::Port(0, _)]));
+    assert!(
+        routed(2, IN_DMZ, SERVER).iter().any(|out| matches!(out, SwitchOutput::Nodes(segment, _) if segment == "lan"))
+    );
     assert_eq!(routed(0, FIRST, Ipv4Addr::new(192, 0, 2, 1)), []);
 }
 
 #[test]
 fn frames_stay_in_their_segment_and_never_go_back_to_the_other_nodes() {
     let (mut switch, all) = (switch(), frame(0, [0xff; 6]));
-    assert_eq!(switch.take(0, &all), [Out::Port(1, all.clone()), Out::Nodes("lan".to_owned(), all.clone())]);
+    assert_eq!(
+        switch.receive(0, &all),
+        [SwitchOutput::Port(1, all.clone()), SwitchOutput::Nodes("lan".to_owned(), all.clone())]
+    );
     let (answer, remote) = (frame(1, [0x52, 0x54, 0, 0, 0, 0]), frame(3, [0xff; 6]));
-    assert_eq!(switch.take(1, &answer), [Out::Port(0, answer.clone())]);
-    assert_eq!(switch.take(2, &answer), [Out::Nodes("dmz".to_owned(), answer)]);
-    assert_eq!(switch.take_from_node("lan", &remote), [Out::Port(0, remote.clone()), Out::Port(1, remote.clone())]);
-    assert_eq!(switch.take_from_node("other", &remote), []);
+    assert_eq!(switch.receive(1, &answer), [SwitchOutput::Port(0, answer.clone())]);
+    assert_eq!(switch.receive(2, &answer), [SwitchOutput::Nodes("dmz".to_owned(), answer)]);
+    assert_eq!(
+        switch.receive_from_node("lan", &remote),
+        [SwitchOutput::Port(0, remote.clone()), SwitchOutput::Port(1, remote.clone())]
+    );
+    assert_eq!(switch.receive_from_node("other", &remote), []);
 }
 
 /// The adapter of a guest that is smoltcp.
@@ -142,10 +153,10 @@ fn leases(switch: &mut Switch, number: usize, client: u8) -> (Vec<dhcpv4::Config
     let (mut leases, mut elsewhere) = (Vec::new(), Vec::new());
     for second in 0..600 {
         guest.poll(Instant::from_secs(second), &mut cable, &mut sockets);
-        for out in cable.outgoing.drain(..).flat_map(|frame| switch.take(number, &frame)) {
+        for out in cable.outgoing.drain(..).flat_map(|frame| switch.receive(number, &frame)) {
             match out {
-                Out::Port(to, frame) if to == number => cable.incoming.push(frame),
-                Out::Nodes(_, frame) => elsewhere.push(frame),
+                SwitchOutput::Port(to, frame) if to == number => cable.incoming.push(frame),
+                SwitchOutput::Nodes(_, frame) => elsewhere.push(frame),
                 _ => {}
             }
         }
@@ -165,13 +176,13 @@ fn offer() -> Vec<u8> {
         mac,
         transaction: 0,
         address: FIRST,
-        renews: false,
+        is_renewal: false,
         mask,
         gateway: None,
         dns: vec![],
         server: SERVER,
     };
-    packets::lease(&lease).unwrap()
+    packets::dhcp_reply(&lease).unwrap()
 }
 
 #[test]
@@ -183,8 +194,7 @@ fn a_guest_gets_and_keeps_what_it_has_at_its_own_site_unless_a_vm_leases() {
         (own.address, own.router, &own.dns_servers[..]),
         (Ipv4Cidr::new(FIRST, 27), Some(GATEWAY), &[SERVER][..])
     );
-    let asks_for_a_server =
-        |frame: &&Vec<u8>| matches!(packets::read(frame), Some(Said::Asks(asking)) if asking.mac == OWN);
+    let asks_for_a_server = |frame: &&Vec<u8>| matches!(packets::parse_frame(frame), Some(ParsedFrame::Asks(asking)) if asking.mac == SWITCH_MAC);
     assert!(elsewhere.iter().filter(asks_for_a_server).count() >= 5, "a lease is short");
 
     assert_eq!(leases(&mut switch, 1, 9).0, [], "another client behind the adapter");
@@ -194,7 +204,7 @@ fn a_guest_gets_and_keeps_what_it_has_at_its_own_site_unless_a_vm_leases() {
         "{spare}"
     );
     assert!(!switch.probe(vm(1), &[22]).is_empty(), "it is probed at its lease");
-    switch.take_from_node("dmz", &offer());
+    switch.receive_from_node("dmz", &offer());
     assert_eq!(leases(&mut switch, 2, 2).0, []);
 }
 
@@ -207,9 +217,9 @@ struct Guest {
 
 impl Guest {
     fn take(&mut self, frame: &[u8]) -> Option<Vec<u8>> {
-        let from = match packets::read(frame)? {
-            Said::Arp { mac, from, wants: None } => return self.neighbours.insert(from, mac).and(None),
-            Said::Tcp { from, .. } if TcpPacket::new_checked(&packets::payload(frame)[20..]).ok()?.syn() => from,
+        let from = match packets::parse_frame(frame)? {
+            ParsedFrame::Arp { mac, from, wants: None } => return self.neighbours.insert(from, mac).and(None),
+            ParsedFrame::Tcp { from, .. } if TcpPacket::new_checked(&packets::payload(frame)[20..]).ok()?.syn() => from,
             _ => return None,
         };
         let (own, to) = (self.own.address(), *from.ip());
@@ -217,7 +227,7 @@ impl Guest {
             && [self.own.broadcast(), Some(self.own.network().address())].contains(&Some(to));
         let hop = if self.own.contains_addr(&to) { Some(to).filter(|_| !is_no_host) } else { self.gateway }?;
         let Some(mac) = self.neighbours.get(&hop) else { return Some(who_has(0, own, hop)) };
-        let mut answer = EthernetFrame::new_unchecked(sent_by(0, packets::syn(own, *mac, from)));
+        let mut answer = EthernetFrame::new_unchecked(sent_by(0, packets::tcp_syn(own, *mac, from)));
         assert_eq!(answer.ethertype(), EthernetProtocol::Ipv4);
         let mut segment = TcpPacket::new_unchecked(&mut answer.payload_mut()[20..]);
         segment.set_src_port(22);
@@ -246,34 +256,34 @@ proptest! {
         let mut switch = Switch::new(vec![first, adapter(1, "lan", &others)]);
         let mut guest = Guest { own, gateway, neighbours: BTreeMap::new() };
         for other in others.into_iter().chain(gateway).filter(|_| is_crowded) {
-            switch.take_from_node("lan", &who_has(1, other, other));
+            switch.receive_from_node("lan", &who_has(1, other, other));
             guest.neighbours.insert(other, mac(1));
         }
         for _ in 0..5 {
             let mut frames = switch.probe(vm(0), &[22]);
             while let Some(out) = frames.pop() {
-                let Out::Port(0, frame) = out else { continue };
+                let SwitchOutput::Port(0, frame) = out else { continue };
                 prop_assert!(frame.len() >= FRAME_MIN);
-                frames.extend(guest.take(&frame).into_iter().flat_map(|answer| switch.take(0, &answer)));
+                frames.extend(guest.take(&frame).into_iter().flat_map(|answer| switch.receive(0, &answer)));
             }
         }
-        prop_assert_eq!(switch.open(vm(0), &[80, 22]), Some(22));
+        prop_assert_eq!(switch.first_open_port(vm(0), &[80, 22]), Some(22));
     }
 
     #[test]
     fn no_frame_of_a_guest_breaks_the_switch(kind in 0..5_usize, changes in prop::collection::vec(any::<(u16, u8)>(), 0..6), length in 0..400_usize) {
-        let mut ping = packets::syn(FIRST, OWN, SocketAddrV4::new(GATEWAY, 22));
+        let mut ping = packets::tcp_syn(FIRST, SWITCH_MAC, SocketAddrV4::new(GATEWAY, 22));
         (ping[23], ping[34]) = (1, 8);
-        let mut discover = packets::discover(1).unwrap();
+        let mut discover = packets::dhcp_discover(1).unwrap();
         discover[70..76].copy_from_slice(mac(0).as_bytes());
-        let whole = [who_has(0, FIRST, GATEWAY), packets::syn(FIRST, OWN, SocketAddrV4::new(SERVER, 22)), offer(), ping, discover];
+        let whole = [who_has(0, FIRST, GATEWAY), packets::tcp_syn(FIRST, SWITCH_MAC, SocketAddrV4::new(SERVER, 22)), offer(), ping, discover];
         let (mut frame, mut switch) = (whole[kind].clone(), switch());
         for (at, byte) in changes {
             let at = usize::from(at) % frame.len();
             frame[at] = byte;
         }
         for frame in [&frame[..], &frame[..], &frame[..length.min(frame.len())]] {
-            prop_assert!(switch.take(0, frame).iter().all(|out| !matches!(out, Out::Port(2 | 3, _))));
+            prop_assert!(switch.receive(0, frame).iter().all(|out| !matches!(out, SwitchOutput::Port(2 | 3, _))));
         }
     }
 }

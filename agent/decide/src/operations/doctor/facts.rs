@@ -6,14 +6,14 @@ use landfall_proto::id::{Fqdn, NodeName, StorageName, UnixMillis};
 use landfall_proto::level::Level;
 use landfall_proto::model::Family;
 
-use crate::cluster::flapping::Quarantined;
-use crate::cluster::levels::Program;
-use crate::cluster::rollback::Loss;
-use crate::cluster::twins::Twin;
+use crate::cluster::flapping::QuarantineReport;
+use crate::cluster::levels::MemberVersion;
+use crate::cluster::rollback::LogLoss;
+use crate::cluster::twins::DuplicateKey;
 use crate::operations::cap_address_findings::CapAddressFact;
 use crate::operations::rotation_findings::RotationFact;
-use crate::operations::storage_name::Named;
-use crate::replica_host::leftover::Left;
+use crate::operations::storage_name::UnknownStorage;
+use crate::replica_host::leftover::LeftoverSummary;
 
 /// All facts gathered for one `doctor` run.
 #[derive(Clone, Debug, Default)]
@@ -25,7 +25,7 @@ pub struct Facts {
     /// The cluster's members.
     pub nodes: Vec<NodeFact>,
     /// The results of connection tests between nodes.
-    pub lines: Vec<LineFact>,
+    pub links: Vec<LinkFact>,
     /// The node name and expiry time of each certificate.
     pub certificates: Vec<(String, UnixMillis)>,
     /// The name of each other node, and how many milliseconds its clock is ahead.
@@ -35,29 +35,29 @@ pub struct Facts {
     /// The name and health problems of each VM.
     pub vms: Vec<(String, Vec<HealthDetail>)>,
     /// Findings reported by the VM services.
-    pub noted: Vec<Finding>,
+    pub vm_service_findings: Vec<Finding>,
     /// The VM, adapter and IP family of each static address that has no failover address.
-    pub left_static: Vec<(String, String, Family)>,
+    pub unmapped_adapters: Vec<(String, String, Family)>,
     /// The CA rotation in progress, if any.
     pub rotation: Option<RotationFact>,
     /// The state of the site's floating address, if one is configured.
     pub cap_address: Option<CapAddressFact>,
     /// Keys that are in use at two addresses, each with the node that sees it.
-    pub twins: Vec<(String, Twin)>,
+    pub duplicate_keys: Vec<(String, DuplicateKey)>,
     /// The cluster's compatibility level, and the version that each member reports.
-    pub programs: (Level, Vec<Program>),
+    pub versions: (Level, Vec<MemberVersion>),
     /// Nodes that are quarantined for flapping.
-    pub quarantined: Vec<(NodeName, Quarantined)>,
+    pub quarantined: Vec<(NodeName, QuarantineReport)>,
     /// Nodes whose consensus logs were rolled back.
-    pub rolled_back: Vec<(NodeName, Loss)>,
+    pub rolled_back: Vec<(NodeName, LogLoss)>,
     /// VMs whose replication was disabled, each with the replica site that has yet to be notified.
-    pub farewells: Vec<(String, Fqdn)>,
+    pub pending_notices: Vec<(String, Fqdn)>,
     /// References to storage locations that no node has.
-    pub unknown_storage: Vec<Named>,
+    pub unknown_storage: Vec<UnknownStorage>,
     /// Files that remain on this node from ended replicas.
-    pub left: Vec<Left>,
+    pub leftovers: Vec<LeftoverSummary>,
     /// The checks that timed out.
-    pub unfinished: Vec<String>,
+    pub timed_out: Vec<String>,
 }
 
 /// The leadership and quorum of the cluster.
@@ -66,7 +66,7 @@ pub struct ClusterFact {
     /// The site's CAP name.
     pub cap: String,
     /// Whether the cluster has a leader.
-    pub owned: bool,
+    pub has_leader: bool,
     /// Whether a majority of the voters is reachable.
     pub quorate: bool,
     /// Number of voters.
@@ -87,12 +87,12 @@ pub struct NodeFact {
     /// Whether the member's VM service has yet to apply committed settings.
     pub settings_behind: bool,
     /// The member's storage locations.
-    pub rooms: Vec<RoomFact>,
+    pub locations: Vec<StorageFact>,
 }
 
 /// The state of one storage location.
 #[derive(Clone, Debug)]
-pub struct RoomFact {
+pub struct StorageFact {
     /// The location's name.
     pub name: StorageName,
     /// Free space in bytes.
@@ -100,14 +100,14 @@ pub struct RoomFact {
     /// Bytes that incoming replicas may still need.
     pub promised: u64,
     /// Total disk size in bytes of the replicas in this location.
-    pub held: u64,
+    pub replica_bytes: u64,
     /// Why the location is unusable, if it is.
     pub fault: Option<String>,
 }
 
 /// The result of testing a connection from one node to another.
 #[derive(Clone, Debug)]
-pub struct LineFact {
+pub struct LinkFact {
     /// The source node.
     pub from: String,
     /// The destination node.
@@ -122,26 +122,26 @@ pub struct LineFact {
 
 impl Facts {
     /// Returns the number of checks performed.
-    pub fn checks(&self) -> u32 {
-        let rooms: usize = self.nodes.iter().map(|node| node.rooms.len()).sum();
+    pub fn check_count(&self) -> u32 {
+        let rooms: usize = self.nodes.iter().map(|node| node.locations.len()).sum();
         let count = 3
             + 3 * self.nodes.len()
             + rooms
-            + self.lines.len()
+            + self.links.len()
             + self.certificates.len()
             + self.clocks.len()
             + self.peers.len()
-            + self.cap_address.as_ref().map_or(0, CapAddressFact::checks)
+            + self.cap_address.as_ref().map_or(0, CapAddressFact::check_count)
             + usize::from(self.rotation.is_some())
             + self.vms.len()
-            + self.left_static.len()
-            + self.twins.len()
+            + self.unmapped_adapters.len()
+            + self.duplicate_keys.len()
             + self.rolled_back.len()
             + self.quarantined.len()
-            + self.farewells.len()
+            + self.pending_notices.len()
             + self.unknown_storage.len()
-            + self.left.len()
-            + self.unfinished.len();
+            + self.leftovers.len()
+            + self.timed_out.len();
         u32::try_from(count).unwrap_or(u32::MAX)
     }
 }

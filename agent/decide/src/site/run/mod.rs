@@ -25,24 +25,24 @@ use landfall_vm::site::ADDRESSES_NOT_SET;
 
 use crate::codes;
 use crate::failover::pending_start;
-use crate::operations::causes::span;
-use crate::vms::reason::CHECK_LOG;
-use crate::vms::verb::runs_from_later;
+use crate::operations::causes::format_seconds;
+use crate::vms::reason::CHECK_LOG_REMEDY;
+use crate::vms::verb::newer_data_error;
 
 /// How long a VM may keep failing to start or stop. Its node retries every second.
-const FAULT_MINUTES: u64 = 1;
+const ERROR_TIMEOUT_MINUTES: u64 = 1;
 /// How long to wait for the previous boot group, a retryable error, or a guest that is not expected to respond.
-const ORDER_MINUTES: u64 = 5;
+const STEP_TIMEOUT_MINUTES: u64 = 5;
 /// How long a guest, a node or the other site may remain unresponsive.
-const SILENT_MINUTES: u64 = 15;
+const UNREACHABLE_MINUTES: u64 = 15;
 /// The timeout for obstacles that delay a VM but never fail it.
-const FOR_EVER: u64 = u64::MAX;
+const NO_TIMEOUT: u64 = u64::MAX;
 /// Number of recovery points that a drill verifies concurrently. More would only cause disk seeks.
-const READINGS: usize = 2;
+const VERIFICATIONS_MAX: usize = 2;
 
 /// The other site's record (half) of a run in which both sites take part.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Other {
+pub enum PeerRun {
     /// The other site's current record.
     Half(Box<SiteRun>),
     /// The other site has no record of the run.
@@ -53,7 +53,7 @@ pub enum Other {
 
 /// An action that the leader must perform for a run.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Order {
+pub enum RunAction {
     /// Commit a VM's progress, optionally together with a failover step.
     Advance(VmId, Box<Progress>, Option<FailoverStep>),
     /// Make the given node the VM's replica host.
@@ -78,7 +78,7 @@ pub enum Order {
     End,
 }
 
-impl Order {
+impl RunAction {
     /// Returns the VM that the action concerns, or `None` if it concerns the whole run.
     pub fn vm(&self) -> Option<VmId> {
         match self {
@@ -97,7 +97,7 @@ impl Order {
 
 /// A run and all the inputs that determine its next actions.
 #[derive(Clone, Copy, Debug)]
-pub struct Situation<'a> {
+pub struct RunContext<'a> {
     /// The committed state.
     pub state: &'a State,
     /// The run, as committed in `state`.
@@ -105,7 +105,7 @@ pub struct Situation<'a> {
     /// The status of each VM as observed by its node. VMs on unreachable nodes are absent.
     pub signs: &'a BTreeMap<VmId, Signs>,
     /// The other site's record of the run, for a move or failback.
-    pub other: &'a Other,
+    pub peer_run: &'a PeerRun,
     /// The nodes that are up.
     pub live: &'a BTreeSet<MemberId>,
     /// The current time.
@@ -115,7 +115,7 @@ pub struct Situation<'a> {
 }
 
 /// Returns the node to query for the status of a VM in `run`.
-pub fn node_of(state: &State, run: &SiteRun, row: &RunVm) -> Option<MemberId> {
+pub fn node_to_query(state: &State, run: &SiteRun, row: &RunVm) -> Option<MemberId> {
     let vm = state.vm(row.vm);
     let tests = vm.test.filter(|_| run.goal == Goal::Drill).map(|test| test.node);
     let runs = vm.promotion.map(|promotion| promotion.holder).or_else(|| vm.primary?.sender);
@@ -127,98 +127,98 @@ pub fn node_of(state: &State, run: &SiteRun, row: &RunVm) -> Option<MemberId> {
     tests.or(writes).or(runs).or(vm.replica.map(|replica| replica.holder)).or_else(named)
 }
 
-fn advance(row: &RunVm, progress: Progress, step: Option<FailoverStep>) -> Option<Order> {
-    (progress != row.progress || step.is_some()).then(|| Order::Advance(row.vm, Box::new(progress), step))
+fn advance(row: &RunVm, progress: Progress, step: Option<FailoverStep>) -> Option<RunAction> {
+    (progress != row.progress || step.is_some()).then(|| RunAction::Advance(row.vm, Box::new(progress), step))
 }
 
-fn failure(code: &str, message: impl Into<String>, remedy: impl Into<String>) -> Refusal {
+fn run_error(code: &str, message: impl Into<String>, remedy: impl Into<String>) -> Refusal {
     Refusal::new(Class::Failed, code, message).remedy(remedy)
 }
 
-fn see_status(row: &RunVm) -> String {
+fn status_remedy(row: &RunVm) -> String {
     format!("run `landfall failover status {}` to see the next step", row.vm)
 }
 
-fn node_silent(row: &RunVm) -> Refusal {
-    failure(codes::NODE_SILENT, "the VM's host does not answer", format!("start that host; {}", see_status(row)))
+fn host_unreachable_error(row: &RunVm) -> Refusal {
+    run_error(codes::NODE_SILENT, "the VM's host does not answer", format!("start that host; {}", status_remedy(row)))
 }
 
-fn ended_otherwise(row: &RunVm) -> Refusal {
-    failure(codes::TAKEN_BACK, "another command ended the VM's failover", see_status(row))
+fn failover_ended_error(row: &RunVm) -> Refusal {
+    run_error(codes::TAKEN_BACK, "another command ended the VM's failover", status_remedy(row))
 }
 
-impl Situation<'_> {
+impl RunContext<'_> {
     /// Returns the actions that are due now.
-    pub fn orders(&self) -> Vec<Order> {
+    pub fn due_actions(&self) -> Vec<RunAction> {
         if self.run.cancelled {
-            return self.taking_back();
+            return self.cancel_actions();
         }
-        if let Some(order) = self.of_both_halves() {
+        if let Some(order) = self.cancel_or_release() {
             return vec![order];
         }
         let mut open = self.run.vms.iter().filter(|row| !row.progress.step.is_over()).peekable();
         if open.peek().is_none() {
             let is_kept =
                 self.run.goal == Goal::Drill && self.run.options.keep && !self.has_passed(self.run.begun_at, 24 * 60);
-            return if is_kept { Vec::new() } else { vec![Order::End] };
+            return if is_kept { Vec::new() } else { vec![RunAction::End] };
         }
-        open.filter_map(|row| self.next(row)).collect()
+        open.filter_map(|row| self.next_action(row)).collect()
     }
 
     /// Decides how to continue after an action for `row` failed with `refusal`.
-    pub fn refused(&self, row: &RunVm, refusal: &Refusal) -> Option<Order> {
+    pub fn handle_refusal(&self, row: &RunVm, refusal: &Refusal) -> Option<RunAction> {
         match refusal.code.as_str() {
             codes::RUN_MOVED_ON => None,
             // The VM's host is back and has its images, so starting there loses nothing.
-            codes::NODE_ANSWERS => self.follow_holder(row),
+            codes::NODE_ANSWERS => self.start_on_holder(row),
             // The VM's recovery point is still being read.
-            codes::TIMED_OUT => self.held_up(row, refusal, FOR_EVER),
+            codes::TIMED_OUT => self.block_on(row, refusal, NO_TIMEOUT),
             // The VM's old copy is shutting down.
             codes::NOT_YIELDED | codes::PRIMARY_RUNS | codes::PRIMARY_UNKNOWN if !self.run.arrives => {
-                self.held_up(row, refusal, FOR_EVER)
+                self.block_on(row, refusal, NO_TIMEOUT)
             }
             codes::STALE_EPOCH | codes::MOVING | codes::SEEDING | codes::NOT_REPLICATING => {
-                self.held_up(row, refusal, ORDER_MINUTES)
+                self.block_on(row, refusal, STEP_TIMEOUT_MINUTES)
             }
-            _ if refusal.is_retryable() => self.held_up(row, refusal, ORDER_MINUTES),
+            _ if refusal.is_retryable() => self.block_on(row, refusal, STEP_TIMEOUT_MINUTES),
             _ => self.fail(row, refusal.clone()),
         }
     }
 
-    fn next(&self, row: &RunVm) -> Option<Order> {
+    fn next_action(&self, row: &RunVm) -> Option<RunAction> {
         let (step, is_move) = (row.progress.step, self.run.goal.has_two_halves());
         let unreversed = self.state.vm(row.vm).promotion.filter(|promotion| {
             matches!(promotion.state, PromotionState::Running | PromotionState::Completed)
                 && Some(promotion.id) == row.progress.failover
         });
         match (step, unreversed) {
-            _ if self.run.goal == Goal::Restore => self.restoring(row),
-            _ if !self.run.arrives => self.leaving(row),
-            _ if self.state.inbound_step(row.vm).is_some() => self.coming_home(row),
-            _ if self.run.is_moving_in(row) => self.moving_in(row),
-            _ if is_move && step < RunStep::Starting => self.arriving(row),
-            (RunStep::Starting, _) => self.starting(row),
+            _ if self.run.goal == Goal::Restore => self.handle_restore(row),
+            _ if !self.run.arrives => self.handle_departure(row),
+            _ if self.state.inbound_step(row.vm).is_some() => self.handle_failback(row),
+            _ if self.run.is_moving_in(row) => self.handle_move_in(row),
+            _ if is_move && step < RunStep::Starting => self.handle_arrival(row),
+            (RunStep::Starting, _) => self.handle_starting(row),
             // The VM was already failed over to its home, so the run only restores its replication.
             (_, Some(promotion)) if is_move && promotion.order.is_none() => match promotion.state {
                 PromotionState::Running if !self.state.keeps_earlier_points(row.vm) => {
                     advance(row, row.progress.clone(), Some(FailoverStep::Complete { id: promotion.id }))
                 }
-                _ => Some(Order::Reverse(row.vm)),
+                _ => Some(RunAction::Reverse(row.vm)),
             },
             // Reverse replication while the VM boots, because the wait for an unresponsive guest is long.
-            (_, Some(promotion)) if self.protects(row) => {
+            (_, Some(promotion)) if self.needs_reprotection(row) => {
                 advance(row, row.progress.clone(), Some(FailoverStep::Reverse { id: promotion.id }))
             }
-            (RunStep::Booting, _) => self.booting(row),
-            (RunStep::Booted, _) => self.booted(row),
-            (RunStep::Finishing, _) if self.protects(row) => self.being_protected(row),
-            (RunStep::Finishing, _) => Some(Order::Verify(row.vm)),
-            _ => self.waiting(row),
+            (RunStep::Booting, _) => self.handle_booting(row),
+            (RunStep::Booted, _) => self.handle_booted(row),
+            (RunStep::Finishing, _) if self.needs_reprotection(row) => self.await_reprotection(row),
+            (RunStep::Finishing, _) => Some(RunAction::Verify(row.vm)),
+            _ => self.handle_waiting(row),
         }
     }
 
     /// Returns true if the run must wait until the other site has a recovery point of the VM.
-    fn protects(&self, row: &RunVm) -> bool {
+    fn needs_reprotection(&self, row: &RunVm) -> bool {
         let was_sent = self.state.rewound_under(row.vm).is_some() || self.state.primaries.contains(&row.vm);
         let replicates_back = self.run.goal.has_two_halves() && !self.state.site.stays_failed_over(row.vm);
         replicates_back || (self.run.goal == Goal::Rewind && was_sent)
@@ -229,20 +229,24 @@ impl Situation<'_> {
     }
 
     /// Returns an error if the VM of `row` has been shutting down or off for too long.
-    fn overdue(&self, row: &RunVm) -> Option<Refusal> {
-        pending_start::overdue(self.state, row.vm, pending_start::Now { time: self.now, minute_ms: self.minute_ms })
+    fn overdue_error(&self, row: &RunVm) -> Option<Refusal> {
+        pending_start::overdue_error(
+            self.state,
+            row.vm,
+            pending_start::DeadlineClock { time: self.now, minute_ms: self.minute_ms },
+        )
     }
 
-    fn at(&self, row: &RunVm, step: RunStep) -> Progress {
+    fn progress_at(&self, row: &RunVm, step: RunStep) -> Progress {
         row.progress.at(step, self.now)
     }
 
-    fn fail(&self, row: &RunVm, fault: Refusal) -> Option<Order> {
-        advance(row, Progress { fault: Some(fault), ..self.at(row, RunStep::Failed) }, None)
+    fn fail(&self, row: &RunVm, fault: Refusal) -> Option<RunAction> {
+        advance(row, Progress { fault: Some(fault), ..self.progress_at(row, RunStep::Failed) }, None)
     }
 
     /// Records an obstacle that blocks a VM, and fails the VM once the obstacle has lasted for `minutes`.
-    fn held_up(&self, row: &RunVm, obstacle: &Refusal, minutes: u64) -> Option<Order> {
+    fn block_on(&self, row: &RunVm, obstacle: &Refusal, minutes: u64) -> Option<RunAction> {
         match &row.progress.obstacle {
             Some((known, since)) if obstacles::is_same(known, obstacle) => self
                 .fail(row, obstacle.clone())
@@ -252,130 +256,139 @@ impl Situation<'_> {
         }
     }
 
-    /// Calls [`Situation::held_up`] if there is an error. Otherwise clears the VM's obstacle.
-    fn unless(&self, row: &RunVm, fault: Option<&Refusal>, minutes: u64) -> Option<Order> {
+    /// Calls [`RunContext::block_on`] if there is an error. Otherwise clears the VM's obstacle.
+    fn update_obstacle(&self, row: &RunVm, fault: Option<&Refusal>, minutes: u64) -> Option<RunAction> {
         match fault {
-            Some(fault) => self.held_up(row, fault, minutes),
+            Some(fault) => self.block_on(row, fault, minutes),
             None => advance(row, Progress { obstacle: None, ..row.progress.clone() }, None),
         }
     }
 
     /// Returns true if all VMs in earlier boot groups are ready or have timed out.
-    fn has_turn(&self, row: &RunVm) -> bool {
+    fn is_boot_turn(&self, row: &RunVm) -> bool {
         let is_through = |Progress { step, since, obstacle, .. }: &Progress| match step {
-            RunStep::Starting | RunStep::Booting => self.has_passed(*since, ORDER_MINUTES),
-            RunStep::Stopped => self.has_passed(row.progress.since, ORDER_MINUTES),
+            RunStep::Starting | RunStep::Booting => self.has_passed(*since, STEP_TIMEOUT_MINUTES),
+            RunStep::Stopped => self.has_passed(row.progress.since, STEP_TIMEOUT_MINUTES),
             _ => {
-                *step >= RunStep::Booted || obstacle.as_ref().is_some_and(|(_, at)| self.has_passed(*at, ORDER_MINUTES))
+                *step >= RunStep::Booted
+                    || obstacle.as_ref().is_some_and(|(_, at)| self.has_passed(*at, STEP_TIMEOUT_MINUTES))
             }
         };
         self.run.vms.iter().filter(|other| other.boot.order < row.boot.order).all(|other| is_through(&other.progress))
     }
 
     /// Returns the action that changes the replica host if the plan chose a second copy's node for its free memory.
-    fn hand_over(&self, row: &RunVm) -> Option<Order> {
+    fn switch_holder(&self, row: &RunVm) -> Option<RunAction> {
         let (replica, to) =
             (self.state.replicas.get(&row.vm)?, self.state.member_named(row.progress.node.as_ref()?)?.id);
         let is_due = to != replica.holder && replica.in_sync.contains(&to) && self.live.contains(&to);
-        is_due.then_some(Order::HandOver(row.vm, to))
+        is_due.then_some(RunAction::HandOver(row.vm, to))
     }
 
-    fn waiting(&self, row: &RunVm) -> Option<Order> {
+    fn handle_waiting(&self, row: &RunVm) -> Option<RunAction> {
         if let Some(promotion) = self.state.vm(row.vm).promotion.filter(|_| self.run.goal == Goal::Failover) {
             if row.progress.failover == Some(promotion.id) {
-                return self.leaving_lost_host(row, promotion.holder);
+                return self.restart_on_planned_host(row, promotion.holder);
             }
             // The primary site may have handed the VM over since the plan was made.
             let planned = row.progress.point.map(|point| point.sequence);
             if self.run.options.before.is_some() && planned.is_none_or(|planned| planned < promotion.point.sequence) {
-                if planned.is_some() && repeating::may_go_back(self.state, self.run, row.vm) {
-                    return self.has_turn(row).then_some(Order::Start(row.vm));
+                if planned.is_some() && repeating::may_rewind(self.state, self.run, row.vm) {
+                    return self.is_boot_turn(row).then_some(RunAction::Start(row.vm));
                 }
                 return self.fail(
                     row,
-                    planned.map_or_else(|| ended_otherwise(row), |at| runs_from_later(self.state, row.vm, at)),
+                    planned.map_or_else(|| failover_ended_error(row), |at| newer_data_error(self.state, row.vm, at)),
                 );
             }
             let node = self.state.members.get(&promotion.holder).map(|member| member.node.clone());
             let (failover, point) = (Some(promotion.id), Some(promotion.point));
-            return advance(row, Progress { failover, point, node, ..self.at(row, RunStep::Starting) }, None);
+            return advance(row, Progress { failover, point, node, ..self.progress_at(row, RunStep::Starting) }, None);
         }
-        self.has_turn(row).then(|| self.hand_over(row).unwrap_or(Order::Start(row.vm)))
+        self.is_boot_turn(row).then(|| self.switch_holder(row).unwrap_or(RunAction::Start(row.vm)))
     }
 
     /// Restarts a failed-over VM on the host that the plan chose, unless that host is already its `holder`.
-    fn leaving_lost_host(&self, row: &RunVm, holder: MemberId) -> Option<Order> {
+    fn restart_on_planned_host(&self, row: &RunVm, holder: MemberId) -> Option<RunAction> {
         let to = self.state.member_named(row.progress.node.as_ref()?)?.id;
-        if to == holder { self.follow_holder(row) } else { self.has_turn(row).then_some(Order::Restart(row.vm, to)) }
+        if to == holder {
+            self.start_on_holder(row)
+        } else {
+            self.is_boot_turn(row).then_some(RunAction::Restart(row.vm, to))
+        }
     }
 
     /// Advances a failed-over VM to `Starting` on its current host.
-    fn follow_holder(&self, row: &RunVm) -> Option<Order> {
+    fn start_on_holder(&self, row: &RunVm) -> Option<RunAction> {
         let holder = self.state.vm(row.vm).promotion?.holder;
         let node = self.state.members.get(&holder).map(|member| member.node.clone());
-        advance(row, Progress { node, ..self.at(row, RunStep::Starting) }, None)
+        advance(row, Progress { node, ..self.progress_at(row, RunStep::Starting) }, None)
     }
 
     /// Returns true if the VM is still being stopped in order to restart from the run's recovery point.
-    fn is_going_back(&self, row: &RunVm) -> bool {
+    fn is_rewinding(&self, row: &RunVm) -> bool {
         row.progress.failover.is_some()
             && self.state.rewinds_to(row.vm).is_some_and(|to| Some(to) == row.progress.point)
     }
 
-    fn starting(&self, row: &RunVm) -> Option<Order> {
-        if self.is_going_back(row) {
+    fn handle_starting(&self, row: &RunVm) -> Option<RunAction> {
+        if self.is_rewinding(row) {
             let Some(signs) = self.signs.get(&row.vm) else {
-                return self.held_up(row, &node_silent(row), SILENT_MINUTES);
+                return self.block_on(row, &host_unreachable_error(row), UNREACHABLE_MINUTES);
             };
-            return self.unless(row, signs.fault.as_ref(), SILENT_MINUTES);
+            return self.update_obstacle(row, signs.fault.as_ref(), UNREACHABLE_MINUTES);
         }
         let vm = self.state.vm(row.vm);
         let promoted = vm.promotion.filter(|promotion| !promotion.state.is_over()).map(|promotion| promotion.id);
         let at_home = vm.primary.map(|_| departure_in(self.run, row.vm));
         if ![promoted, vm.test.map(|test| test.id), vm.lineage, at_home].contains(&row.progress.failover) {
-            return self.fail(row, ended_otherwise(row));
+            return self.fail(row, failover_ended_error(row));
         }
-        let Some(signs) = self.signs.get(&row.vm) else { return self.held_up(row, &node_silent(row), SILENT_MINUTES) };
+        let Some(signs) = self.signs.get(&row.vm) else {
+            return self.block_on(row, &host_unreachable_error(row), UNREACHABLE_MINUTES);
+        };
         // libvirt lists a VM as running while it tries to start it.
         if signs.running == Some(true) && Step::of(&signs.step) != Some(Step::Starting) {
             let started_at = Some(self.now);
             let note = signs.note.clone().or_else(|| row.progress.note.clone());
             return advance(
                 row,
-                Progress { started_at, note, stays_off: false, ..self.at(row, RunStep::Booting) },
+                Progress { started_at, note, stays_off: false, ..self.progress_at(row, RunStep::Booting) },
                 None,
             );
         }
         // Once the VM is a primary, its node no longer reports a failover step.
         let is_off = vm.primary.is_some() && signs.running == Some(false);
         if Step::of(&signs.step) != Some(Step::Stopped) && !is_off {
-            return self.unless(row, signs.fault.as_ref(), FAULT_MINUTES);
+            return self.update_obstacle(row, signs.fault.as_ref(), ERROR_TIMEOUT_MINUTES);
         }
         let has_command = vm.spec().is_some_and(|spec| !spec.launch.command.is_empty());
         if has_command && !row.progress.stays_off && !self.state.stays_off(row.vm) {
-            return self.has_stopped(row, signs);
+            return self.handle_unexpected_stop(row, signs);
         }
         let note = (!has_command).then(|| "the VM has no start command, so only its images are prepared".to_owned());
         let note = signs.note.clone().or(note).or_else(|| row.progress.note.clone());
-        advance(row, Progress { stays_off: true, note, ..self.at(row, RunStep::Booted) }, None)
+        advance(row, Progress { stays_off: true, note, ..self.progress_at(row, RunStep::Booted) }, None)
     }
 
-    fn has_stopped(&self, row: &RunVm, signs: &Signs) -> Option<Order> {
-        let stopped = failure(
+    fn handle_unexpected_stop(&self, row: &RunVm, signs: &Signs) -> Option<RunAction> {
+        let stopped = run_error(
             codes::VM_STOPPED,
             "the VM has stopped",
-            CHECK_LOG.replace("status VM", &format!("status {}", row.vm)),
+            CHECK_LOG_REMEDY.replace("status VM", &format!("status {}", row.vm)),
         );
-        self.held_up(row, signs.fault.as_ref().unwrap_or(&stopped), FAULT_MINUTES)
+        self.block_on(row, signs.fault.as_ref().unwrap_or(&stopped), ERROR_TIMEOUT_MINUTES)
     }
 
-    fn booting(&self, row: &RunVm) -> Option<Order> {
-        let Some(signs) = self.signs.get(&row.vm) else { return self.held_up(row, &node_silent(row), SILENT_MINUTES) };
+    fn handle_booting(&self, row: &RunVm) -> Option<RunAction> {
+        let Some(signs) = self.signs.get(&row.vm) else {
+            return self.block_on(row, &host_unreachable_error(row), UNREACHABLE_MINUTES);
+        };
         let note = match (&row.progress.note, &signs.note) {
             (Some(known), Some(new)) if !known.contains(new) => Some(format!("{new}; {known}")),
             (known, new) => known.clone().or(new.clone()),
         };
-        let booted = Progress { note, ..self.at(row, RunStep::Booted) };
+        let booted = Progress { note, ..self.progress_at(row, RunStep::Booted) };
         let since = row.progress.since;
         let (is_drill, proven) = (self.run.goal == Goal::Drill, self.state.site.proven.get(&row.vm));
         let verdict = match &signs.guest {
@@ -384,46 +397,48 @@ impl Situation<'_> {
                     signs.fault.clone().filter(|fault| fault.code == ADDRESSES_NOT_SET).or(booted.fault.clone());
                 Some(Progress { proof: Some((self.now, proof.clone())), fault, ..booted })
             }
-            _ if signs.running == Some(false) => return self.has_stopped(row, signs),
+            _ if signs.running == Some(false) => return self.handle_unexpected_stop(row, signs),
             GuestSigns::Silent(what) => {
                 // A drill may have confirmed the boot through a port that is unreachable on the production network.
                 let is_port = row.boot.port.is_some_and(|port| signs.guest == GuestSigns::of_port(port, false));
                 let is_expected = is_port || (is_drill && proven.is_some());
-                let minutes = if is_expected || is_drill { SILENT_MINUTES } else { ORDER_MINUTES };
-                let silent = format!("no response from {what} for {}", span(minutes * self.minute_ms / 1000));
+                let minutes = if is_expected || is_drill { UNREACHABLE_MINUTES } else { STEP_TIMEOUT_MINUTES };
+                let message =
+                    format!("no response from {what} for {}", format_seconds(minutes * self.minute_ms / 1000));
                 let remedy = "run `landfall site report > report.html` and check the VM's screenshot in the report";
                 self.has_passed(since, minutes).then(|| match is_expected {
-                    true => Progress { fault: Some(failure(codes::NOT_READY, silent, remedy)), ..booted },
-                    false => Progress { note: booted.note.clone().or(Some(silent)), ..booted },
+                    true => Progress { fault: Some(run_error(codes::NOT_READY, message, remedy)), ..booted },
+                    false => Progress { note: booted.note.clone().or(Some(message)), ..booted },
                 })
             }
             GuestSigns::Unaskable => {
                 let is_awaited =
-                    row.boot.port.is_some() || self.run.taking_part().any(|one| one.boot.order > row.boot.order);
+                    row.boot.port.is_some() || self.run.taking_part().any(|other| other.boot.order > row.boot.order);
                 let wait_ms = proven.map_or(self.minute_ms, |proven| proven.after_ms);
                 (!is_awaited || self.now.0.saturating_sub(since.0) >= wait_ms).then_some(booted)
             }
-            GuestSigns::Unknown => self.has_passed(since, SILENT_MINUTES).then_some(booted),
+            GuestSigns::Unknown => self.has_passed(since, UNREACHABLE_MINUTES).then_some(booted),
         };
-        verdict.map_or_else(|| self.unless(row, None, FOR_EVER), |progress| advance(row, progress, None))
+        verdict.map_or_else(|| self.update_obstacle(row, None, NO_TIMEOUT), |progress| advance(row, progress, None))
     }
 
-    fn booted(&self, row: &RunVm) -> Option<Order> {
-        let at = |step| self.run.vms.iter().filter(move |other| other.progress.step == step);
+    fn handle_booted(&self, row: &RunVm) -> Option<RunAction> {
+        let rows_at = |step| self.run.vms.iter().filter(move |other| other.progress.step == step);
         if self.run.goal == Goal::Drill && !self.run.options.skip_verify {
             // Wait for all VMs, because verification would slow down those whose boot is being timed.
             let all_are_ready = self.run.vms.iter().all(|other| other.progress.step >= RunStep::Booted);
-            let mut next = at(RunStep::Booted).take(READINGS.saturating_sub(at(RunStep::Finishing).count()));
+            let mut next =
+                rows_at(RunStep::Booted).take(VERIFICATIONS_MAX.saturating_sub(rows_at(RunStep::Finishing).count()));
             let is_next = all_are_ready && next.any(|other| other.vm == row.vm);
-            return advance(row, self.at(row, RunStep::Finishing), None).filter(|_| is_next);
+            return advance(row, self.progress_at(row, RunStep::Finishing), None).filter(|_| is_next);
         }
-        let next = if self.protects(row) { RunStep::Finishing } else { last_step(&row.progress) };
-        advance(row, self.at(row, next), None)
+        let next = if self.needs_reprotection(row) { RunStep::Finishing } else { terminal_step(&row.progress) };
+        advance(row, self.progress_at(row, next), None)
     }
 }
 
 /// Returns the terminal step of a VM that has nothing left to do: `Failed` if it has an error, otherwise `Done`.
-pub fn last_step(progress: &Progress) -> RunStep {
+pub fn terminal_step(progress: &Progress) -> RunStep {
     if progress.fault.is_some() { RunStep::Failed } else { RunStep::Done }
 }
 

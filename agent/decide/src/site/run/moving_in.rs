@@ -6,38 +6,44 @@
 
 use landfall_proto::model::{Progress, PromotionState, RunStep, RunVm};
 
-use super::{FAULT_MINUTES, FOR_EVER, Order, SILENT_MINUTES, Situation, advance, ended_otherwise, node_silent};
+use super::{
+    ERROR_TIMEOUT_MINUTES, NO_TIMEOUT, RunAction, RunContext, UNREACHABLE_MINUTES, advance, failover_ended_error,
+    host_unreachable_error,
+};
 
-impl Situation<'_> {
+impl RunContext<'_> {
     /// Returns the next action for a VM that moves in, until its node has a recovery point with all its writes.
-    pub(super) fn moving_in(&self, row: &RunVm) -> Option<Order> {
-        let stays = |note| advance(row, Progress { note, stays_off: false, ..self.at(row, RunStep::Finishing) }, None);
-        let promotion = self.state.vm(row.vm).promotion.filter(|one| Some(one.id) == row.progress.failover);
+    pub(super) fn handle_move_in(&self, row: &RunVm) -> Option<RunAction> {
+        let skip_move_in =
+            |note| advance(row, Progress { note, stays_off: false, ..self.progress_at(row, RunStep::Finishing) }, None);
+        let promotion = self.state.vm(row.vm).promotion.filter(|failover| Some(failover.id) == row.progress.failover);
         match promotion.map(|promotion| promotion.state) {
             Some(PromotionState::Running | PromotionState::Completed) => {}
-            Some(PromotionState::Reversing) => return stays(None),
-            _ => return self.fail(row, ended_otherwise(row)),
+            Some(PromotionState::Reversing) => return skip_move_in(None),
+            _ => return self.fail(row, failover_ended_error(row)),
         }
-        if let Some(overdue) = self.overdue(row) {
-            return stays(Some(from_replica(&overdue)));
+        if let Some(overdue) = self.overdue_error(row) {
+            return skip_move_in(Some(runs_from_replica_note(&overdue)));
         }
-        let Some(signs) = self.signs.get(&row.vm) else { return self.held_up(row, &node_silent(row), SILENT_MINUTES) };
+        let Some(signs) = self.signs.get(&row.vm) else {
+            return self.block_on(row, &host_unreachable_error(row), UNREACHABLE_MINUTES);
+        };
         match (row.progress.step, &signs.fault, &row.progress.obstacle) {
-            (RunStep::Waiting, ..) => advance(row, self.at(row, RunStep::Writing), None),
-            (RunStep::Writing, ..) if signs.note.is_some() => stays(signs.note.clone()),
-            (RunStep::Writing, ..) => self.writing(row),
-            (RunStep::Prepared, ..) if self.may_stop_here(row) => {
-                advance(row, Progress { stays_off: !signs.running?, ..self.at(row, RunStep::Stopping) }, None)
+            (RunStep::Waiting, ..) => advance(row, self.progress_at(row, RunStep::Writing), None),
+            (RunStep::Writing, ..) if signs.note.is_some() => skip_move_in(signs.note.clone()),
+            (RunStep::Writing, ..) => self.handle_writing(row),
+            (RunStep::Prepared, ..) if self.may_stop_for_move_in(row) => {
+                advance(row, Progress { stays_off: !signs.running?, ..self.progress_at(row, RunStep::Stopping) }, None)
             }
-            (RunStep::Stopping, Some(fault), Some((_, since))) if self.has_passed(*since, FAULT_MINUTES) => {
-                stays(Some(from_replica(fault)))
+            (RunStep::Stopping, Some(fault), Some((_, since))) if self.has_passed(*since, ERROR_TIMEOUT_MINUTES) => {
+                skip_move_in(Some(runs_from_replica_note(fault)))
             }
-            (_, fault, _) => self.unless(row, fault.as_ref(), FOR_EVER),
+            (_, fault, _) => self.update_obstacle(row, fault.as_ref(), NO_TIMEOUT),
         }
     }
 
     /// Returns true if the VM may shut down. VMs stop in reverse boot order, once all their images are written.
-    fn may_stop_here(&self, row: &RunVm) -> bool {
+    fn may_stop_for_move_in(&self, row: &RunVm) -> bool {
         let due = |other: &RunVm| if other.boot.order > row.boot.order { RunStep::Released } else { RunStep::Prepared };
         self.run.options.start_at.is_none_or(|start| self.now >= start)
             && self.run.taking_part().all(|other| other.progress.step >= due(other))
@@ -45,6 +51,6 @@ impl Situation<'_> {
 }
 
 /// Returns the note for a VM that keeps running from its replica's files instead of its own images.
-pub fn from_replica(why: &landfall_proto::Refusal) -> String {
+pub fn runs_from_replica_note(why: &landfall_proto::Refusal) -> String {
     format!("the VM runs from its replica's directory instead of its own images: {}", why.message)
 }

@@ -1,49 +1,54 @@
 //! Shares the reason why a VM in a run is blocked between both sites, and flags long stalls.
 //!
 //! Both markers are suffixes on the stored obstacle's error code, because every release stores and forwards that code.
-//! [`shown`] removes them.
+//! [`plain_obstacle`] removes them.
 
 use landfall_proto::Refusal;
 use landfall_proto::model::{Goal, Progress, RunVm, SiteRun};
 use landfall_store::State;
 
-use super::{FOR_EVER, Order, Situation, advance};
+use super::{NO_TIMEOUT, RunAction, RunContext, advance};
 use crate::codes;
 
 /// How long an obstacle must last to raise an alert.
 const STALL_MINUTES: u64 = 5;
 /// Marks an obstacle that was copied from the other site, so that it is not copied back.
-const OF_PEER: &str = ".peer";
-const STALLED: &str = ".stalled";
+const PEER_SUFFIX: &str = ".peer";
+const STALLED_SUFFIX: &str = ".stalled";
 
-fn marked(obstacle: Refusal, mark: &str) -> Refusal {
-    Refusal { code: obstacle.code.clone() + mark, ..obstacle }
+fn with_suffix(obstacle: Refusal, suffix: &str) -> Refusal {
+    Refusal { code: obstacle.code.clone() + suffix, ..obstacle }
 }
 
 /// Returns a VM's obstacle with the marker suffixes removed from its code.
-pub fn shown(progress: &Progress) -> Option<Refusal> {
+pub fn plain_obstacle(progress: &Progress) -> Option<Refusal> {
     let (obstacle, _) = progress.obstacle.clone()?;
-    Some(Refusal { code: obstacle.code.trim_end_matches(STALLED).trim_end_matches(OF_PEER).to_owned(), ..obstacle })
+    Some(Refusal {
+        code: obstacle.code.trim_end_matches(STALLED_SUFFIX).trim_end_matches(PEER_SUFFIX).to_owned(),
+        ..obstacle
+    })
 }
 
-fn has_mark(progress: &Progress, mark: &str) -> bool {
-    progress.obstacle.as_ref().is_some_and(|(obstacle, _)| obstacle.code.contains(mark))
+fn has_suffix(progress: &Progress, suffix: &str) -> bool {
+    progress.obstacle.as_ref().is_some_and(|(obstacle, _)| obstacle.code.contains(suffix))
 }
 
 /// Returns true if `now` is the same obstacle as `known`. A copy from the peer counts as different from a local one, or
 /// both sites would keep the obstacle forever.
 pub(super) fn is_same(known: &Refusal, now: &Refusal) -> bool {
-    known.code.trim_end_matches(STALLED) == now.code
+    known.code.trim_end_matches(STALLED_SUFFIX) == now.code
 }
 
 /// Returns the obstacle in the other site's progress, marked as a copy, unless it is itself a copy.
-pub(super) fn of_peer(there: &Progress) -> Option<Refusal> {
-    shown(there).filter(|_| !has_mark(there, OF_PEER)).map(|obstacle| marked(obstacle, OF_PEER))
+pub(super) fn peer_obstacle(remote: &Progress) -> Option<Refusal> {
+    plain_obstacle(remote)
+        .filter(|_| !has_suffix(remote, PEER_SUFFIX))
+        .map(|obstacle| with_suffix(obstacle, PEER_SUFFIX))
 }
 
 /// Returns the obstacle of `row` if it is flagged as stalled. If possible, adds how to continue without the VM.
-pub fn stalled(state: &State, run: &SiteRun, row: &RunVm) -> Option<Refusal> {
-    let mut obstacle = shown(&row.progress).filter(|_| has_mark(&row.progress, STALLED))?;
+pub fn stalled_obstacle(state: &State, run: &SiteRun, row: &RunVm) -> Option<Refusal> {
+    let mut obstacle = plain_obstacle(&row.progress).filter(|_| has_suffix(&row.progress, STALLED_SUFFIX))?;
     if run.goal.has_two_halves() && run.taking_part().count() > 1 && state.refuse_released(run).is_ok() {
         let leaving = state.cap().filter(|_| !run.arrives).unwrap_or(&run.peer);
         let verb = if run.goal == Goal::Move { format!("failover {leaving}") } else { "failback".to_owned() };
@@ -57,19 +62,23 @@ pub fn stalled(state: &State, run: &SiteRun, row: &RunVm) -> Option<Refusal> {
     Some(obstacle)
 }
 
-impl Situation<'_> {
+impl RunContext<'_> {
     /// Flags a long-lasting obstacle of `row` as stalled if its timeout, `minutes`, is unlimited.
-    pub(super) fn flag_stall(&self, row: &RunVm, minutes: u64) -> Option<Order> {
+    pub(super) fn flag_stall(&self, row: &RunVm, minutes: u64) -> Option<RunAction> {
         let (obstacle, since) = row.progress.obstacle.clone()?;
         let is_progress = [codes::RETURNING, codes::UNDO_PENDING, codes::ZEROES_PENDING]
-            .contains(&obstacle.code.trim_end_matches(OF_PEER));
-        if minutes != FOR_EVER
+            .contains(&obstacle.code.trim_end_matches(PEER_SUFFIX));
+        if minutes != NO_TIMEOUT
             || is_progress
-            || has_mark(&row.progress, STALLED)
+            || has_suffix(&row.progress, STALLED_SUFFIX)
             || !self.has_passed(since, STALL_MINUTES)
         {
             return None;
         }
-        advance(row, Progress { obstacle: Some((marked(obstacle, STALLED), since)), ..row.progress.clone() }, None)
+        advance(
+            row,
+            Progress { obstacle: Some((with_suffix(obstacle, STALLED_SUFFIX), since)), ..row.progress.clone() },
+            None,
+        )
     }
 }

@@ -8,8 +8,8 @@ use landfall_store::state::{Phase, VmRecord};
 
 use super::world_tests::{VMS, World};
 use super::*;
-use crate::site::{home_again, next_with};
-use crate::vms::next_step::{Observed, WayBack, next_step};
+use crate::site::{next_step_for_peer, vms_failed_over_home};
+use crate::vms::next_step::{Observed, ReversalStatus, next_step};
 use crate::vms::two_sites_tests::Sites;
 
 fn refused(code: &str) -> Refusal {
@@ -97,7 +97,7 @@ impl World {
     }
 
     pub fn begin(&mut self, at: usize, goal: Goal) -> Result<(), Refusal> {
-        let back: Vec<VmId> = home_again(self.state(at), self.state(1 - at).cap().unwrap()).collect();
+        let back: Vec<VmId> = vms_failed_over_home(self.state(at), self.state(1 - at).cap().unwrap()).collect();
         if goal == Goal::Failback && !back.is_empty() {
             return self.protect_again(at, &back);
         }
@@ -137,15 +137,18 @@ impl World {
             drill_overdue_since: None,
             next: None,
         };
-        next_with(state, &peer).filter(|step| step.need == Need::Due).map(|step| step.action)
+        next_step_for_peer(state, &peer).filter(|step| step.need == Need::Due).map(|step| step.action)
     }
 
     /// Gives the command that `failover status` calls due for a VM, if there is one.
     pub fn follow_vm(&mut self, at: usize, vm: VmId) -> Option<Result<(), Refusal>> {
         let (sites, state) = (self.about(vm), self.state(at));
-        let way_back =
-            if WayBack::matters(&state.vm(vm)) { WayBack::of(sites.blockers(at)) } else { WayBack::default() };
-        let next = next_step(state, &state.vm(vm), &Observed { way_back, ..Observed::default() })?;
+        let way_back = if ReversalStatus::is_relevant(&state.vm(vm)) {
+            ReversalStatus::from_blockers(sites.blockers(at))
+        } else {
+            ReversalStatus::default()
+        };
+        let next = next_step(state, &state.vm(vm), &Observed { reversal: way_back, ..Observed::default() })?;
         let action =
             next.action.filter(|_| next.need == Need::Due && next.site == landfall_proto::model::Side::Here)?;
         self.story.push(format!("{action:?} of {} at {at}", vm.0.as_u128()));

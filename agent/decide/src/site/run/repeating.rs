@@ -9,14 +9,14 @@ use landfall_store::State;
 use landfall_store::internal::choices_of;
 
 use crate::codes;
-use crate::site::run_view::noun;
+use crate::site::run_view::goal_noun;
 
 /// The error code recorded for a VM that was excluded on request.
 pub const EXCEPTED: &str = "excepted";
 
 /// The options and VM selection of a site command.
 #[derive(Clone, Copy, Debug)]
-pub struct Asked<'a> {
+pub struct RunSelection<'a> {
     /// The options for the run.
     pub options: RunOptions,
     /// Whether to start VMs even if memory is insufficient.
@@ -27,8 +27,8 @@ pub struct Asked<'a> {
     pub except: &'a [VmId],
 }
 
-impl Asked<'_> {
-    fn wants(&self, vm: VmId) -> bool {
+impl RunSelection<'_> {
+    fn includes(&self, vm: VmId) -> bool {
         !self.except.contains(&vm) && (self.only.is_empty() || self.only.contains(&vm))
     }
 }
@@ -38,8 +38,8 @@ fn has_fault(row: &RunVm, code: &str) -> bool {
 }
 
 /// Describes how `run` differs from `request` with a verb phrase, such as "has no --before".
-fn difference(state: &State, run: &SiteRun, asked: &Asked<'_>, now: UnixMillis) -> Option<String> {
-    let (has, wanted) = (run.options, asked.options);
+fn describe_difference(state: &State, run: &SiteRun, request: &RunSelection<'_>, now: UnixMillis) -> Option<String> {
+    let (has, wanted) = (run.options, request.options);
     let time = |option, has: Option<UnixMillis>, wanted| {
         (has != wanted).then(|| has.map_or(format!("has no --{option}"), |at| format!("has --{option} {}", Utc(at))))
     };
@@ -50,7 +50,7 @@ fn difference(state: &State, run: &SiteRun, asked: &Asked<'_>, now: UnixMillis) 
         .or(flag(if run.goal.has_two_halves() { "overcommit" } else { "force" }, has.force, wanted.force))
         .or(flag("skip-verify", has.skip_verify, wanted.skip_verify))
         .or(flag("keep", has.keep && run.goal == Goal::Drill, wanted.keep))
-        .or(flag("overcommit", false, asked.overcommit && is_short));
+        .or(flag("overcommit", false, request.overcommit && is_short));
     // The destination site's record has no rows for the VMs that were left behind.
     let is_away = |vm: &VmId| {
         let vm = state.vm(*vm);
@@ -58,10 +58,10 @@ fn difference(state: &State, run: &SiteRun, asked: &Asked<'_>, now: UnixMillis) 
         run.goal == Goal::Failback && run.arrives && vm.is_home && vm.peer() == Some(&run.peer) && would_come
     };
     let away = state.primaries.keys().chain(state.replicas.keys()).copied().filter(is_away);
-    let mut concerned = run.vms.iter().map(|row| row.vm).chain(away).chain(asked.only.iter().copied());
+    let mut concerned = run.vms.iter().map(|row| row.vm).chain(away).chain(request.only.iter().copied());
     let vms = concerned.find_map(|vm| {
         let name = state.vm(vm).spec().map_or_else(|| vm.to_string(), |spec| spec.name.to_string());
-        match (run.row(vm), asked.wants(vm)) {
+        match (run.row(vm), request.includes(vm)) {
             (Some(row), false) if row.progress.step != RunStep::LeftOut => Some(format!("includes {name}")),
             (row, true) if row.is_none_or(|row| has_fault(row, EXCEPTED)) => Some(format!("excludes {name}")),
             _ => None,
@@ -71,17 +71,18 @@ fn difference(state: &State, run: &SiteRun, asked: &Asked<'_>, now: UnixMillis) 
 }
 
 /// Fails if `request` differs from run `number`, which is in progress with the same goal.
-pub fn refuse_other(
+pub fn check_same_request(
     state: &State,
     (number, run): (u64, &SiteRun),
-    asked: &Asked<'_>,
+    request: &RunSelection<'_>,
     now: UnixMillis,
 ) -> Result<(), Refusal> {
-    let Some(why) = difference(state, run, asked, now).filter(|_| !planted::is(Bug::OtherOptionsWatched)) else {
+    let Some(why) = describe_difference(state, run, request, now).filter(|_| !planted::is(Bug::OtherOptionsWatched))
+    else {
         return Ok(());
     };
     let message =
-        format!("a {} with different options is already under way (run {number}, which {why})", noun(run.goal));
+        format!("a {} with different options is already under way (run {number}, which {why})", goal_noun(run.goal));
     let remedy = match state.refuse_released(run) {
         Ok(()) => format!(
             "wait for it to finish, or cancel it with `landfall site cancel {number}`; then repeat this command"
@@ -93,19 +94,22 @@ pub fn refuse_other(
 }
 
 /// Returns the VM's current failover if `run` started it. A run also tracks failovers that existed before it.
-pub fn begun_by<'a>(state: &'a State, run: &SiteRun, row: &RunVm) -> Option<&'a Promotion> {
-    let is_own = |one: &&Promotion| Some(one.id) == row.progress.failover && one.started_at >= run.begun_at;
+pub fn failover_started_by<'a>(state: &'a State, run: &SiteRun, row: &RunVm) -> Option<&'a Promotion> {
+    let is_own = |entry: &&Promotion| Some(entry.id) == row.progress.failover && entry.started_at >= run.begun_at;
     state.vm(row.vm).promotion.filter(is_own)
 }
 
 /// Returns true if `run` may stop `vm`, which was already at this site, and restart it from the `--before` time.
 ///
 /// A VM that was already recovered requires `--force`, so that repeating a command does not undo the work done since.
-pub fn may_go_back(state: &State, run: &SiteRun, vm: VmId) -> bool {
+pub fn may_rewind(state: &State, run: &SiteRun, vm: VmId) -> bool {
     let record = state.vm(vm);
-    let is_final = |one: &&Promotion| matches!(one.state, PromotionState::Completed | PromotionState::Reversing);
-    let since =
-        record.promotion.filter(is_final).map(|one| one.started_at).or(record.primary.map(|one| one.created_at));
+    let is_final = |entry: &&Promotion| matches!(entry.state, PromotionState::Completed | PromotionState::Reversing);
+    let since = record
+        .promotion
+        .filter(is_final)
+        .map(|entry| entry.started_at)
+        .or(record.primary.map(|entry| entry.created_at));
     let is_asked = run.goal == Goal::Failover && run.options.before.is_some() && state.level >= feature::HISTORY;
     is_asked
         && since.is_some_and(|since| since <= run.begun_at)
@@ -116,9 +120,9 @@ pub fn may_go_back(state: &State, run: &SiteRun, vm: VmId) -> bool {
 ///
 /// A site failover does not use the points that such a VM has made here, so the run would report success while the VM
 /// kept its bad data.
-pub fn time_within_outage(state: &State, run: &SiteRun) -> Option<Refusal> {
+pub fn already_failed_over_error(state: &State, run: &SiteRun) -> Option<Refusal> {
     let before = run.options.before.filter(|before| run.goal == Goal::Failover && *before <= run.begun_at)?;
-    let ran_here = |row: &&RunVm| state.vm(row.vm).promotion.is_some_and(|one| one.started_at < before);
+    let ran_here = |row: &&RunVm| state.vm(row.vm).promotion.is_some_and(|entry| entry.started_at < before);
     let RunVm { vm, name, .. } = run.taking_part().find(ran_here)?;
     let before = Utc(before);
     let message =
@@ -131,7 +135,7 @@ pub fn time_within_outage(state: &State, run: &SiteRun) -> Option<Refusal> {
 /// Returns the command that cancels the failover of `vm`.
 pub fn cancel_command(state: &State, vm: VmId) -> String {
     let has_begun = |run: &SiteRun| {
-        run.goal == Goal::Failover && run.row(vm).is_some_and(|row| begun_by(state, run, row).is_some())
+        run.goal == Goal::Failover && run.row(vm).is_some_and(|row| failover_started_by(state, run, row).is_some())
     };
     match state.site.runs.iter().find(|(_, run)| has_begun(run)) {
         Some((number, _)) => format!("`landfall site cancel {number}`"),
@@ -140,23 +144,24 @@ pub fn cancel_command(state: &State, vm: VmId) -> String {
 }
 
 /// Returns the run that `site cancel` cancels. Without a `number`, only the latest run is considered.
-pub fn to_cancel(state: &State, number: Option<u64>) -> Result<(u64, &SiteRun), Refusal> {
-    let can = |run: &SiteRun| {
-        let is_open = |row| begun_by(state, run, row).is_some_and(|one| one.state == PromotionState::Running);
+pub fn run_to_cancel(state: &State, number: Option<u64>) -> Result<(u64, &SiteRun), Refusal> {
+    let is_cancellable = |run: &SiteRun| {
+        let is_open =
+            |row| failover_started_by(state, run, row).is_some_and(|entry| entry.state == PromotionState::Running);
         run.ended_at.is_none() || (run.goal == Goal::Failover && run.vms.iter().any(is_open))
     };
     let runs = || state.site.runs.iter().map(|(number, run)| (*number, run));
     // Skip finished drills, which may have been scheduled since and leave nothing to cancel.
     let last = || runs().filter(|(_, run)| run.goal != Goal::Drill).last();
-    let meant =
+    let target =
         number.map_or_else(|| state.site.active().last().or_else(last), |number| runs().find(|(at, _)| *at == number));
-    meant.filter(|(_, run)| can(run)).ok_or_else(|| {
+    target.filter(|(_, run)| is_cancellable(run)).ok_or_else(|| {
         let nothing = |message: String| Refusal::new(Class::NotFound, codes::NOTHING_TO_CANCEL, message);
-        match (meant, runs().filter(|(_, run)| can(run)).last()) {
-            (Some((meant, _)), Some((other, run))) => {
-                nothing(format!("run {meant} made no changes that can be cancelled")).remedy(format!(
+        match (target, runs().filter(|(_, run)| is_cancellable(run)).last()) {
+            (Some((target, _)), Some((other, run))) => {
+                nothing(format!("run {target} made no changes that can be cancelled")).remedy(format!(
                     "to cancel the {} of {}, run `landfall site cancel {other}`",
-                    noun(run.goal),
+                    goal_noun(run.goal),
                     Utc(run.begun_at)
                 ))
             }

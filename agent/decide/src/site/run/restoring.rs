@@ -5,12 +5,13 @@ use landfall_proto::Refusal;
 use landfall_proto::model::{Progress, RunStep, RunVm};
 
 use super::{
-    FAULT_MINUTES, FOR_EVER, ORDER_MINUTES, Order, SILENT_MINUTES, Situation, advance, failure, node_silent, see_status,
+    ERROR_TIMEOUT_MINUTES, NO_TIMEOUT, RunAction, RunContext, STEP_TIMEOUT_MINUTES, UNREACHABLE_MINUTES, advance,
+    host_unreachable_error, run_error, status_remedy,
 };
 use crate::codes;
 
 /// How long an error may block a restore that has already started logging changes.
-const LOGGING_MINUTES: u64 = 12 * 60;
+const LOGGING_TIMEOUT_MINUTES: u64 = 12 * 60;
 
 /// The steps of a restore. A run stores them under the names of a move's steps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -35,7 +36,7 @@ pub enum RestoreStep {
 
 impl RestoreStep {
     /// Converts the stored step of a restore that is in progress.
-    pub fn of(stored: RunStep) -> Self {
+    pub fn from_stored(stored: RunStep) -> Self {
         match stored {
             RunStep::Waiting => Self::Preparing,
             RunStep::Stopping => Self::Stopping,
@@ -49,7 +50,7 @@ impl RestoreStep {
     }
 
     /// Returns the run step that represents this step in the committed state.
-    pub fn stored(self) -> RunStep {
+    pub fn to_stored(self) -> RunStep {
         match self {
             Self::Preparing => RunStep::Waiting,
             Self::Stopping => RunStep::Stopping,
@@ -63,10 +64,10 @@ impl RestoreStep {
     }
 }
 
-impl Situation<'_> {
-    pub(super) fn restoring(&self, row: &RunVm) -> Option<Order> {
+impl RunContext<'_> {
+    pub(super) fn handle_restore(&self, row: &RunVm) -> Option<RunAction> {
         let vm = self.state.vm(row.vm);
-        let step = RestoreStep::of(row.progress.step);
+        let step = RestoreStep::from_stored(row.progress.step);
         let signs = self.signs.get(&row.vm);
         let sender = vm.primary.and_then(|primary| self.state.members.get(&primary.sender?));
         let has_left = sender.map(|member| &member.node) != row.progress.node.as_ref() || vm.is_locked();
@@ -74,37 +75,43 @@ impl Situation<'_> {
             let remedy = format!("run `landfall vm show {}` to see the next step", row.vm);
             return self.fail(
                 row,
-                failure(codes::TAKEN_BACK, "the VM left its host or was failed over during the restore", remedy),
+                run_error(codes::TAKEN_BACK, "the VM left its host or was failed over during the restore", remedy),
             );
         }
         // The first point after the restore would never be sent, and a failback would wait for this run.
         if step > RestoreStep::Writing && vm.rival.is_some() {
             let message =
                 format!("the VM's disks were restored, but {} failed the VM over in the meantime", self.run.peer);
-            return self.fail(row, failure(codes::BRANCHED, message, see_status(row)));
+            return self.fail(row, run_error(codes::BRANCHED, message, status_remedy(row)));
         }
-        if let Some(overdue) = self.overdue(row) {
+        if let Some(overdue) = self.overdue_error(row) {
             return self.fail(row, overdue);
         }
-        let fault = signs.map_or(Some(node_silent(row)), |signs| signs.fault.clone());
+        let fault = signs.map_or(Some(host_unreachable_error(row)), |signs| signs.fault.clone());
         match (step, fault) {
-            (RestoreStep::Booting, _) => self.booting(row),
-            (RestoreStep::Booted, _) => advance(row, self.at(row, RestoreStep::Sending.stored()), None),
+            (RestoreStep::Booting, _) => self.handle_booting(row),
+            (RestoreStep::Booted, _) => advance(row, self.progress_at(row, RestoreStep::Sending.to_stored()), None),
             // Never time out, because partly written images can only be completed.
-            (RestoreStep::Writing, Some(fault)) => self.held_up(row, &self.with_way_out(row, fault), FOR_EVER),
-            (RestoreStep::Starting, Some(fault)) if signs.is_some() => self.lasts(row, fault, FAULT_MINUTES),
-            (RestoreStep::Starting | RestoreStep::Sending, Some(fault)) => self.lasts(row, fault, SILENT_MINUTES),
+            (RestoreStep::Writing, Some(fault)) => {
+                self.block_on(row, &self.with_failover_remedy(row, fault), NO_TIMEOUT)
+            }
+            (RestoreStep::Starting, Some(fault)) if signs.is_some() => {
+                self.block_cumulatively(row, fault, ERROR_TIMEOUT_MINUTES)
+            }
+            (RestoreStep::Starting | RestoreStep::Sending, Some(fault)) => {
+                self.block_cumulatively(row, fault, UNREACHABLE_MINUTES)
+            }
             (RestoreStep::Preparing, Some(fault)) if fault.code == codes::UNDO_PENDING => {
-                self.held_up(row, &fault, FOR_EVER)
+                self.block_on(row, &fault, NO_TIMEOUT)
             }
             (_, Some(fault)) => {
                 let minutes = match step {
                     _ if !fault.is_retryable() => 0,
                     // The VM is still running, and its log should survive an overnight link outage.
-                    RestoreStep::Preparing if row.progress.percent.is_some() => LOGGING_MINUTES,
-                    _ => ORDER_MINUTES,
+                    RestoreStep::Preparing if row.progress.percent.is_some() => LOGGING_TIMEOUT_MINUTES,
+                    _ => STEP_TIMEOUT_MINUTES,
                 };
-                self.lasts(
+                self.block_cumulatively(
                     row,
                     Refusal { message: format!("{}; nothing was written", fault.message), ..fault },
                     minutes,
@@ -120,7 +127,7 @@ impl Situation<'_> {
 
     /// Records an obstacle and fails the VM after `minutes`. Successive errors share one timer, since the VM may be
     /// off.
-    fn lasts(&self, row: &RunVm, fault: Refusal, minutes: u64) -> Option<Order> {
+    fn block_cumulatively(&self, row: &RunVm, fault: Refusal, minutes: u64) -> Option<RunAction> {
         let since = row
             .progress
             .obstacle
@@ -134,12 +141,12 @@ impl Situation<'_> {
         advance(row, Progress { obstacle: Some((fault, since)), ..row.progress.clone() }, None).filter(|_| is_new)
     }
 
-    fn with_way_out(&self, row: &RunVm, fault: Refusal) -> Refusal {
-        let (mend, point) = (fault.remedy.clone(), row.progress.point.map_or(0, |point| point.sequence));
+    fn with_failover_remedy(&self, row: &RunVm, fault: Refusal) -> Refusal {
+        let (remedy, point) = (fault.remedy.clone(), row.progress.point.map_or(0, |point| point.sequence));
         fault.remedy(format!(
             "{}, and the restore continues; otherwise, start the VM at {} with `landfall failover unplanned {} \
              --point {point}`",
-            mend.as_deref().unwrap_or("fix the cause"),
+            remedy.as_deref().unwrap_or("fix the cause"),
             self.run.peer,
             row.vm
         ))

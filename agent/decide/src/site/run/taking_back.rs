@@ -2,47 +2,53 @@
 
 use landfall_proto::model::{FailoverStep, Progress, PromotionState, RunStep, RunVm};
 
-use super::{ORDER_MINUTES, Order, SILENT_MINUTES, Situation, advance, failure, repeating, see_status};
+use super::{
+    RunAction, RunContext, STEP_TIMEOUT_MINUTES, UNREACHABLE_MINUTES, advance, repeating, run_error, status_remedy,
+};
 use crate::codes;
 
-impl Situation<'_> {
-    pub(super) fn taking_back(&self) -> Vec<Order> {
-        let promotion = |row: &RunVm| repeating::begun_by(self.state, self.run, row);
-        let is_going = |row: &RunVm| {
+impl RunContext<'_> {
+    pub(super) fn cancel_actions(&self) -> Vec<RunAction> {
+        let promotion = |row: &RunVm| repeating::failover_started_by(self.state, self.run, row);
+        let is_pending = |row: &RunVm| {
             let stops = promotion(row).is_some_and(|promotion| promotion.state.is_over());
             row.progress.step != RunStep::Cancelled || (stops && row.progress.fault.is_none())
         };
-        if !self.run.taking_part().any(is_going) {
-            return vec![Order::End];
+        if !self.run.taking_part().any(is_pending) {
+            return vec![RunAction::End];
         }
-        let take_back = |row: &RunVm| {
-            let cancelled = Progress { fault: None, ..self.at(row, RunStep::Cancelled) };
-            let waits = self.run.taking_part().any(|later| later.boot.order > row.boot.order && is_going(later));
+        let cancel_vm = |row: &RunVm| {
+            let cancelled = Progress { fault: None, ..self.progress_at(row, RunStep::Cancelled) };
+            let waits = self.run.taking_part().any(|later| later.boot.order > row.boot.order && is_pending(later));
             match promotion(row) {
                 _ if row.progress.step == RunStep::Cancelled => {
-                    let fault = Some(failure(codes::STILL_STOPPING, "the VM has not stopped yet", see_status(row)));
-                    let is_late = self.has_passed(row.progress.since, ORDER_MINUTES);
+                    let fault =
+                        Some(run_error(codes::STILL_STOPPING, "the VM has not stopped yet", status_remedy(row)));
+                    let is_late = self.has_passed(row.progress.since, STEP_TIMEOUT_MINUTES);
                     advance(row, Progress { fault, ..row.progress.clone() }, None).filter(|_| is_late)
                 }
                 // The VM's failover has not started yet. It is canceled once it has.
-                _ if self.is_going_back(row) => {
-                    let fault = Some(failure(
+                _ if self.is_rewinding(row) => {
+                    let fault = Some(run_error(
                         codes::STILL_STOPPING,
                         "the VM will still start from the older recovery point",
-                        see_status(row),
+                        status_remedy(row),
                     ));
-                    let is_late = self.has_passed(row.progress.since, SILENT_MINUTES);
+                    let is_late = self.has_passed(row.progress.since, UNREACHABLE_MINUTES);
                     advance(row, Progress { fault, ..cancelled }, None).filter(|_| is_late)
                 }
-                Some(one) if one.state == PromotionState::Running => {
-                    advance(row, cancelled, Some(FailoverStep::Withdraw { id: one.id })).filter(|_| !waits)
+                Some(failover) if failover.state == PromotionState::Running => {
+                    advance(row, cancelled, Some(FailoverStep::Withdraw { id: failover.id })).filter(|_| !waits)
                 }
-                Some(one) if !one.state.is_over() => {
-                    let fault =
-                        failure(codes::COMPLETED, "the VM's failover is final, so it keeps running", see_status(row));
+                Some(failover) if !failover.state.is_over() => {
+                    let fault = run_error(
+                        codes::COMPLETED,
+                        "the VM's failover is final, so it keeps running",
+                        status_remedy(row),
+                    );
                     advance(row, Progress { fault: Some(fault), ..cancelled }, None)
                 }
-                None if self.state.vm(row.vm).promotion.is_some_and(|one| !one.state.is_over()) => {
+                None if self.state.vm(row.vm).promotion.is_some_and(|failover| !failover.state.is_over()) => {
                     let command = repeating::cancel_command(self.state, row.vm);
                     let note = Some(format!(
                         "the VM was failed over by another command, so it keeps running; run {command} to stop it"
@@ -52,6 +58,6 @@ impl Situation<'_> {
                 _ => advance(row, cancelled, None),
             }
         };
-        self.run.taking_part().filter(|row| is_going(row)).filter_map(take_back).collect()
+        self.run.taking_part().filter(|row| is_pending(row)).filter_map(cancel_vm).collect()
     }
 }

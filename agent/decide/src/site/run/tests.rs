@@ -38,22 +38,22 @@ fn run(goal: Goal, vms: Vec<RunVm>) -> SiteRun {
 }
 
 /// The orders at `minutes`, if every guest says `guest`.
-fn orders(state: &State, run: &SiteRun, other: &Other, guest: &GuestSigns, minutes: u64) -> Vec<Order> {
+fn orders(state: &State, run: &SiteRun, other: &PeerRun, guest: &GuestSigns, minutes: u64) -> Vec<RunAction> {
     let signs = run
         .vms
         .iter()
         .map(|row| (row.vm, Signs { running: Some(true), guest: guest.clone(), ..Signs::default() }))
         .collect();
-    Situation {
+    RunContext {
         state,
         run,
         signs: &signs,
-        other,
+        peer_run: other,
         live: &BTreeSet::new(),
         now: UnixMillis(minutes * MINUTE),
         minute_ms: MINUTE,
     }
-    .orders()
+    .due_actions()
 }
 
 #[test]
@@ -61,9 +61,9 @@ fn an_order_waits_for_the_one_before_it_but_only_for_five_minutes() {
     let run =
         run(Goal::Drill, vec![row(1, 1, RunStep::Booting), row(2, 2, RunStep::Waiting), row(3, 3, RunStep::Waiting)]);
     let at = |minutes| {
-        orders(&State::default(), &run, &Other::Missing, &GuestSigns::Silent("guest agent".to_owned()), minutes)
+        orders(&State::default(), &run, &PeerRun::Missing, &GuestSigns::Silent("guest agent".to_owned()), minutes)
     };
-    assert_eq!((at(4), at(5)), (vec![], vec![Order::Start(run.vms[1].vm)]));
+    assert_eq!((at(4), at(5)), (vec![], vec![RunAction::Start(run.vms[1].vm)]));
 }
 
 #[test]
@@ -71,11 +71,14 @@ fn a_vm_that_libvirt_still_tries_to_start_has_not_come_up() {
     let (state, run) = (State::default(), run(Goal::Failover, vec![row(1, 5, RunStep::Starting)]));
     let orders_at = |step: Step| {
         let signs = Signs { running: Some(true), step: step.word().to_owned(), ..Signs::default() };
-        let (signs, other, live) = (&[(run.vms[0].vm, signs)].into(), &Other::Missing, &BTreeSet::new());
-        Situation { state: &state, run: &run, signs, other, live, now: UnixMillis(0), minute_ms: MINUTE }.orders()
+        let (signs, other, live) = (&[(run.vms[0].vm, signs)].into(), &PeerRun::Missing, &BTreeSet::new());
+        RunContext { state: &state, run: &run, signs, peer_run: other, live, now: UnixMillis(0), minute_ms: MINUTE }
+            .due_actions()
     };
     assert_eq!(orders_at(Step::Starting), []);
-    assert!(matches!(&orders_at(Step::Running)[..], [Order::Advance(_, next, None)] if next.step == RunStep::Booting));
+    assert!(
+        matches!(&orders_at(Step::Running)[..], [RunAction::Advance(_, next, None)] if next.step == RunStep::Booting)
+    );
 }
 
 #[test]
@@ -83,9 +86,9 @@ fn a_silent_guest_has_failed_only_if_it_has_a_port() {
     for (port, fails) in [(None, false), (Some(443), true)] {
         let (state, mut run) = (State::default(), run(Goal::Drill, vec![row(1, 5, RunStep::Booting)]));
         run.vms[0].boot.port = port;
-        let at = |minutes| orders(&state, &run, &Other::Missing, &GuestSigns::Silent("port 443".to_owned()), minutes);
+        let at = |minutes| orders(&state, &run, &PeerRun::Missing, &GuestSigns::Silent("port 443".to_owned()), minutes);
         assert_eq!(at(14), []);
-        let [Order::Advance(_, progress, None)] = &at(15)[..] else { panic!("{:?}", at(15)) };
+        let [RunAction::Advance(_, progress, None)] = &at(15)[..] else { panic!("{:?}", at(15)) };
         assert_eq!((progress.step, progress.fault.is_some(), &progress.proof), (RunStep::Booted, fails, &None));
     }
 }
@@ -98,15 +101,17 @@ fn vms_are_released_only_when_both_sites_have_all_of_them_stopped_and_not_after_
     };
     let first =
         |own: &SiteRun, other, minutes| orders(&State::default(), own, &other, &GuestSigns::Unknown, minutes).remove(0);
-    let there = |steps| Other::Half(Box::new(half(true, steps)));
+    let there = |steps| PeerRun::Half(Box::new(half(true, steps)));
     let stopped = half(false, [RunStep::Stopped; 2]);
-    assert_eq!(first(&stopped, there([RunStep::Stopped; 2]), 0), Order::Release);
-    assert_ne!(first(&stopped, there([RunStep::Stopping, RunStep::Stopped]), 0), Order::Release);
-    assert!(matches!(first(&stopped, Other::Silent(MINUTE), 1), Order::Cancel(Some(why)) if why.code == "peer_silent"));
+    assert_eq!(first(&stopped, there([RunStep::Stopped; 2]), 0), RunAction::Release);
+    assert_ne!(first(&stopped, there([RunStep::Stopping, RunStep::Stopped]), 0), RunAction::Release);
+    assert!(
+        matches!(first(&stopped, PeerRun::Silent(MINUTE), 1), RunAction::Cancel(Some(why)) if why.code == "peer_silent")
+    );
     let mut waiting = half(false, [RunStep::Prepared; 2]);
     waiting.options.start_at = Some(UnixMillis(10 * MINUTE));
     assert!(
-        matches!(first(&waiting, there([RunStep::Writing; 2]), 15), Order::Cancel(Some(why)) if why.code == "not_ready")
+        matches!(first(&waiting, there([RunStep::Writing; 2]), 15), RunAction::Cancel(Some(why)) if why.code == "not_ready")
     );
 }
 
@@ -114,8 +119,8 @@ fn vms_are_released_only_when_both_sites_have_all_of_them_stopped_and_not_after_
 fn a_drill_that_is_kept_ends_after_a_day() {
     let mut run = run(Goal::Drill, vec![row(1, 5, RunStep::Done)]);
     run.options.keep = true;
-    let at = |minutes| orders(&State::default(), &run, &Other::Missing, &GuestSigns::Unknown, minutes);
-    assert_eq!((at(24 * 60 - 1), at(24 * 60)), (vec![], vec![Order::End]));
+    let at = |minutes| orders(&State::default(), &run, &PeerRun::Missing, &GuestSigns::Unknown, minutes);
+    assert_eq!((at(24 * 60 - 1), at(24 * 60)), (vec![], vec![RunAction::End]));
 }
 
 #[test]
@@ -124,18 +129,19 @@ fn a_cancelled_run_waits_five_minutes_for_a_vm_to_stop_and_then_names_it() {
     let ([_, state], vm) = (cancelled.states, VM);
     let mut run = run(Goal::Failover, vec![RunVm { vm, ..row(1, 5, RunStep::Cancelled) }]);
     (run.cancelled, run.vms[0].progress.failover) = (true, state.vm(vm).promotion.map(|promotion| promotion.id));
-    let at = |state: &State, run: &SiteRun, minutes| orders(state, run, &Other::Missing, &GuestSigns::Unknown, minutes);
-    assert_eq!(at(&State::default(), &run, 0), [Order::End], "it has stopped");
+    let at =
+        |state: &State, run: &SiteRun, minutes| orders(state, run, &PeerRun::Missing, &GuestSigns::Unknown, minutes);
+    assert_eq!(at(&State::default(), &run, 0), [RunAction::End], "it has stopped");
     assert_eq!(at(&state, &run, 4), []);
-    let [Order::Advance(_, progress, None)] = &at(&state, &run, 5)[..] else { panic!("{:?}", at(&state, &run, 5)) };
+    let [RunAction::Advance(_, progress, None)] = &at(&state, &run, 5)[..] else { panic!("{:?}", at(&state, &run, 5)) };
     assert_eq!(progress.fault.as_ref().unwrap().code, "still_stopping");
     run.vms[0].progress = Progress::clone(progress);
-    assert_eq!(at(&state, &run, 5), [Order::End]);
+    assert_eq!(at(&state, &run, 5), [RunAction::End]);
 }
 
 #[test]
 fn a_command_watches_a_run_only_if_it_asks_for_the_same() {
-    use super::repeating::{Asked, EXCEPTED, refuse_other};
+    use super::repeating::{EXCEPTED, RunSelection, check_same_request};
 
     let failing = |number, step, code| {
         let mut row = row(number, 5, step);
@@ -152,21 +158,21 @@ fn a_command_watches_a_run_only_if_it_asks_for_the_same() {
     let mut run = run(Goal::Failover, rows);
     (run.options.before, run.options.start_at) = (Some(UnixMillis(5)), Some(UnixMillis(7)));
     let options = RunOptions { start_at: None, ..run.options };
-    let same = Asked { options, overcommit: false, only: &[], except: &[two] };
-    let answer = |asked: Asked<'_>| refuse_other(&State::default(), (9, &run), &asked, UnixMillis(10));
+    let same = RunSelection { options, overcommit: false, only: &[], except: &[two] };
+    let answer = |asked: RunSelection<'_>| check_same_request(&State::default(), (9, &run), &asked, UnixMillis(10));
 
     assert_eq!(answer(same), Ok(()), "a start that has passed is now");
-    assert_eq!(answer(Asked { except: &[two, three], ..same }), Ok(()), "it takes no part either way");
+    assert_eq!(answer(RunSelection { except: &[two, three], ..same }), Ok(()), "it takes no part either way");
     for (asked, says) in [
-        (Asked { except: &[], ..same }, "excludes"),
-        (Asked { except: &[one, two], ..same }, "includes"),
-        (Asked { only: &[one], ..same }, "includes"),
-        (Asked { overcommit: true, ..same }, "has no --overcommit"),
-        (Asked { options: RunOptions { before: None, ..options }, ..same }, "has --before"),
-        (Asked { options: RunOptions { start_at: Some(UnixMillis(20)), ..options }, ..same }, "has no --start"),
-        (Asked { options: RunOptions { force: true, ..options }, ..same }, "has no --force"),
-        (Asked { options: RunOptions { skip_verify: true, ..options }, ..same }, "has no --skip-verify"),
-        (Asked { options: RunOptions { keep: true, ..options }, ..same }, "has no --keep"),
+        (RunSelection { except: &[], ..same }, "excludes"),
+        (RunSelection { except: &[one, two], ..same }, "includes"),
+        (RunSelection { only: &[one], ..same }, "includes"),
+        (RunSelection { overcommit: true, ..same }, "has no --overcommit"),
+        (RunSelection { options: RunOptions { before: None, ..options }, ..same }, "has --before"),
+        (RunSelection { options: RunOptions { start_at: Some(UnixMillis(20)), ..options }, ..same }, "has no --start"),
+        (RunSelection { options: RunOptions { force: true, ..options }, ..same }, "has no --force"),
+        (RunSelection { options: RunOptions { skip_verify: true, ..options }, ..same }, "has no --skip-verify"),
+        (RunSelection { options: RunOptions { keep: true, ..options }, ..same }, "has no --keep"),
     ] {
         let refusal = answer(asked).expect_err("it only watches the other run");
         assert!(refusal.message.contains(says) && refusal.remedy.unwrap().contains("site cancel 9"), "{says}");

@@ -10,7 +10,7 @@ use landfall_proto::model::{
 use landfall_store::state::{Phase, Start as Starts};
 
 use super::*;
-use crate::failover::{is_held, learned, wish_for};
+use crate::failover::{handover_request, is_release_blocked, step_after_response};
 use crate::vms::two_sites_tests::{POINT, Sites, VM};
 
 pub const MINUTE: u64 = 60_000;
@@ -46,9 +46,9 @@ pub struct Troubles {
 #[derive(Clone, Debug, Default)]
 pub struct Owner {
     /// The run, what it has learned of the other half, and when it last got an answer.
-    view: Option<(u64, Other, u64)>,
+    view: Option<(u64, PeerRun, u64)>,
     /// Orders that are decided and not committed yet.
-    orders: Vec<(u64, Order)>,
+    orders: Vec<(u64, RunAction)>,
     /// What was refused or changed nothing, and waits for time to pass.
     paused: Vec<Option<VmId>>,
 }
@@ -188,13 +188,16 @@ impl World {
                 _ if guest.runs => guest.runs = troubles.is_stubborn && number == 1,
                 _ if is_preparing && guest.done_for != Some(id) => guest.done_for = flows.then_some(id),
                 _ if is_preparing => {
-                    steps.extend((!is_held(&here, vm.id)).then_some((at, Release { id, point: POINT })))
+                    steps.extend((!is_release_blocked(&here, vm.id)).then_some((at, Release { id, point: POINT })))
                 }
                 _ if answer != HandOff::Open => {
-                    steps.extend(learned(id, departure.state, answer).filter(|_| is_linked).map(|step| (at, step)));
+                    steps.extend(
+                        step_after_response(id, departure.state, answer).filter(|_| is_linked).map(|step| (at, step)),
+                    );
                 }
                 DepartureState::Released(point)
-                    if wish_for(&vm) == Some(HandOffRequest::Take) && !(troubles.is_declined && number == 1) =>
+                    if handover_request(&vm) == Some(HandOffRequest::Take)
+                        && !(troubles.is_declined && number == 1) =>
                 {
                     steps
                         .extend(replica.map(|replica| (1 - at, Take { epoch: replica.epoch, id, order, from, point })));
@@ -254,7 +257,7 @@ impl World {
 
     fn signs(&self, at: usize, number: usize) -> Signs {
         let (vm, guest) = (self.state(at).vm(VMS[number]), self.guests[at][number]);
-        let trouble = |code: &str| Some(failure(code, "it fails", "mend it"));
+        let trouble = |code: &str| Some(run_error(code, "it fails", "mend it"));
         let (step, fault) = match (vm.departure, vm.promotion) {
             _ if guest.runs && (vm.departure.is_some() || self.state(at).moves_in_as(vm.id).is_some()) => {
                 (Step::Stopping, trouble("still_running").filter(|_| self.troubles.is_stubborn))
@@ -285,25 +288,25 @@ impl World {
         let known = self.owners[at].view.clone().filter(|(of, ..)| *of == number);
         let heard = known.as_ref().filter(|_| !self.is_linked()).map_or(self.now, |(.., heard)| *heard);
         let other = match self.state(1 - at).site.half(self.state(at).cap().unwrap(), run.token) {
-            _ if !self.is_linked() => Other::Silent(self.now - heard),
-            Some((_, half)) => Other::Half(Box::new(half.clone())),
-            None => Other::Missing,
+            _ if !self.is_linked() => PeerRun::Silent(self.now - heard),
+            Some((_, half)) => PeerRun::Half(Box::new(half.clone())),
+            None => PeerRun::Missing,
         };
         let is_new = known.is_none_or(|(_, known, _)| known != other);
         self.owners[at].view = Some((number, other, heard));
         is_new
     }
 
-    fn decide<T>(&self, at: usize, number: u64, ask: impl FnOnce(&Situation<'_>) -> T) -> Option<T> {
+    fn decide<T>(&self, at: usize, number: u64, ask: impl FnOnce(&RunContext<'_>) -> T) -> Option<T> {
         let (state, signs) = (self.state(at), (0..2).map(|number| (VMS[number], self.signs(at, number))).collect());
         let run = state.site.runs.get(&number).filter(|run| run.ended_at.is_none())?;
         let view = self.owners[at].view.as_ref().filter(|(of, ..)| *of == number && run.goal.has_two_halves());
-        let (other, live) = (view.map_or(&Other::Silent(0), |(_, other, _)| other), [Found::FOUNDER].into());
-        Some(ask(&Situation {
+        let (other, live) = (view.map_or(&PeerRun::Silent(0), |(_, other, _)| other), [Found::FOUNDER].into());
+        Some(ask(&RunContext {
             state,
             run,
             signs: &signs,
-            other,
+            peer_run: other,
             live: &live,
             now: UnixMillis(self.now),
             minute_ms: MINUTE,
@@ -313,7 +316,7 @@ impl World {
     /// The owner decides, for each VM that has no order under way. Returns whether there are new orders.
     pub fn owner_decides(&mut self, at: usize) -> bool {
         let Some((number, _)) = self.state(at).site.active().next() else { return false };
-        let mut orders = self.decide(at, number, |situation| situation.orders()).unwrap();
+        let mut orders = self.decide(at, number, |situation| situation.due_actions()).unwrap();
         let owner = &mut self.owners[at];
         orders.retain(|new| {
             !owner.paused.contains(&new.vm()) && owner.orders.iter().all(|(_, old)| old.vm() != new.vm())
@@ -331,7 +334,7 @@ impl World {
         if let Err(refusal) = self.carry_out(at, number, order) {
             let row = vm.and_then(|vm| before.site.runs.get(&number)?.row(vm));
             if let Some(order) =
-                row.and_then(|row| self.decide(at, number, |situation| situation.refused(row, &refusal))?)
+                row.and_then(|row| self.decide(at, number, |situation| situation.handle_refusal(row, &refusal))?)
             {
                 drop(self.carry_out(at, number, order));
             }
@@ -340,28 +343,28 @@ impl World {
         true
     }
 
-    fn carry_out(&mut self, at: usize, number: u64, order: Order) -> Result<(), Refusal> {
+    fn carry_out(&mut self, at: usize, number: u64, order: RunAction) -> Result<(), Refusal> {
         let state = self.state(at).clone();
         let Some(run) = state.site.runs.get(&number).filter(|run| run.ended_at.is_none()) else { return Ok(()) };
         let row = order.vm().map(|vm| run.row(vm).unwrap());
         let told = match &order {
-            Order::Advance(vm, progress, _) => format!("{:?} of {}", progress.step, vm.0.as_u128()),
-            Order::Cancel(why) => format!("Cancel {:?}", why.as_ref().map(|why| &why.code)),
+            RunAction::Advance(vm, progress, _) => format!("{:?} of {}", progress.step, vm.0.as_u128()),
+            RunAction::Cancel(why) => format!("Cancel {:?}", why.as_ref().map(|why| &why.code)),
             order => format!("{order:?}"),
         };
         self.story.push(format!("{at}: {told}"));
         let (progress, step) = match order {
-            Order::Release => return self.change(at, SiteChange::Release(number)),
-            Order::Cancel(why) => return self.change(at, SiteChange::Cancel(number, why)),
-            Order::End => return self.change(at, SiteChange::End(number)),
-            Order::Advance(_, progress, step) => (*progress, step),
-            Order::Start(vm) => {
-                let epoch = state.vm(vm).replica.ok_or_else(|| crate::vms::verb::no_replica(vm))?.epoch;
+            RunAction::Release => return self.change(at, SiteChange::Release(number)),
+            RunAction::Cancel(why) => return self.change(at, SiteChange::Cancel(number, why)),
+            RunAction::End => return self.change(at, SiteChange::End(number)),
+            RunAction::Advance(_, progress, step) => (*progress, step),
+            RunAction::Start(vm) => {
+                let epoch = state.vm(vm).replica.ok_or_else(|| crate::vms::verb::no_replica_error(vm))?.epoch;
                 let (id, if_died) = (self.fresh(), Default::default());
                 let promote = FailoverStep::Promote { epoch, id, point: POINT, loss: Loss::default(), if_died };
                 (row.unwrap().progress.at(RunStep::Starting, UnixMillis(self.now)), Some(promote))
             }
-            Order::Reverse(vm) => {
+            RunAction::Reverse(vm) => {
                 let promotion = state.vm(vm).promotion;
                 if let Some(id) = promotion.filter(|one| one.order.is_none()).map(|one| one.id) {
                     let silent = Refusal::new(Class::Unreachable, "peer_unreachable", "it does not answer");
@@ -371,7 +374,11 @@ impl World {
                 }
                 (row.unwrap().progress.clone(), promotion.map(|promotion| FailoverStep::Reverse { id: promotion.id }))
             }
-            Order::HandOver(..) | Order::Restart(..) | Order::Verify(_) | Order::Reroute(_) | Order::Steps(_) => {
+            RunAction::HandOver(..)
+            | RunAction::Restart(..)
+            | RunAction::Verify(_)
+            | RunAction::Reroute(_)
+            | RunAction::Steps(_) => {
                 panic!("two sites of one host, and neither drill nor steps")
             }
         };

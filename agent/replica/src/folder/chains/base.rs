@@ -12,8 +12,8 @@ use landfall_proto::Refusal;
 use landfall_proto::message::data::{Content, Extent};
 use rustix::fs::{FallocateFlags, fallocate};
 
-use super::chain::{damaged, image_bytes};
-use crate::image::clusters::{Clusters, Place};
+use super::chain::{damaged_error, image_bytes};
+use crate::image::clusters::{ClusterMap, Mapping};
 use crate::image::durable::{self, WriteBack, fault};
 use crate::image::source::{Readable, Stretch};
 use crate::image::{extent, holes, qcow2};
@@ -24,7 +24,7 @@ pub struct Base {
     file: File,
     path: PathBuf,
     bytes: u64,
-    tables: Clusters,
+    tables: ClusterMap,
     write_back: WriteBack,
 }
 
@@ -33,58 +33,59 @@ impl Base {
     pub fn open(path: &Path, bytes: u64) -> Result<Self, Refusal> {
         let layer = qcow2::inspect(path)?;
         if layer.backing.is_some() || layer.bytes != image_bytes(bytes) {
-            return Err(damaged(path, &format!("is not a base image for a disk of {bytes} bytes")));
+            return Err(damaged_error(path, &format!("is not a base image for a disk of {bytes} bytes")));
         }
-        let tables = Clusters::open(layer)?;
+        let tables = ClusterMap::open(layer)?;
         if !tables.has_all_tables() {
-            return Err(damaged(path, "is missing a qcow2 cluster table"));
+            return Err(damaged_error(path, "is missing a qcow2 cluster table"));
         }
         let file = File::options().read(true).write(true).open(path).map_err(|error| fault("open", path, &error))?;
         Ok(Self { file, path: path.to_owned(), bytes, tables, write_back: WriteBack::default() })
     }
 
     /// Maps the disk `offset` to a file offset and the contiguous length from there, at most `max`.
-    fn part(&self, offset: u64, max: u64) -> Result<(u64, u64), Refusal> {
-        match self.tables.find(offset, max)? {
-            (Place::Here(host), length) if offset < self.tables.layer.bytes => {
-                Ok((host, length.min(self.tables.layer.bytes - offset)))
+    fn map_offset(&self, offset: u64, max: u64) -> Result<(u64, u64), Refusal> {
+        match self.tables.map_range(offset, max)? {
+            (Mapping::Here(file_offset), length) if offset < self.tables.layer.bytes => {
+                Ok((file_offset, length.min(self.tables.layer.bytes - offset)))
             }
-            _ => Err(damaged(&self.path, &format!("has no allocated cluster for disk offset {offset}"))),
+            _ => Err(damaged_error(&self.path, &format!("has no allocated cluster for disk offset {offset}"))),
         }
     }
 
     /// Calls `visit` with the file offset, offset within the range and length of each contiguous run of a disk range.
-    fn parts(
+    fn for_each_run(
         &self,
         action: &str,
         offset: u64,
         length: u64,
-        mut each: impl FnMut(u64, usize, u64) -> io::Result<()>,
+        mut visit: impl FnMut(u64, usize, u64) -> io::Result<()>,
     ) -> Result<(), Refusal> {
         let (mut at, end) = (offset, offset + length);
         while at < end {
-            let (host, now) = self.part(at, end - at)?;
-            each(host, (at - offset) as usize, now).map_err(|error| fault(action, &self.path, &error))?;
-            at += now;
+            let (file_offset, run_length) = self.map_offset(at, end - at)?;
+            visit(file_offset, (at - offset) as usize, run_length)
+                .map_err(|error| fault(action, &self.path, &error))?;
+            at += run_length;
         }
         Ok(())
     }
 
     /// Writes `data` at `offset` of the disk.
     pub fn write(&self, offset: u64, data: &[u8]) -> Result<(), Refusal> {
-        self.parts("write", offset, data.len() as u64, |host, from, length| {
+        self.for_each_run("write", offset, data.len() as u64, |file_offset, from, length| {
             durable::step("write base")?;
-            self.file.write_all_at(&data[from..from + length as usize], host)?;
-            self.write_back.written(&self.file, host, length);
+            self.file.write_all_at(&data[from..from + length as usize], file_offset)?;
+            self.write_back.record_write(&self.file, file_offset, length);
             Ok(())
         })
     }
 
     /// Zeroes `length` bytes at the disk `offset`, freeing the space if the file system supports holes.
     pub fn zero(&self, offset: u64, length: u64) -> Result<(), Refusal> {
-        self.parts("write", offset, length, |host, _, length| {
+        self.for_each_run("write", offset, length, |file_offset, _, length| {
             durable::step("zero base")?;
-            holes::punch(&self.file, host, length)
+            holes::punch(&self.file, file_offset, length)
         })
     }
 
@@ -98,10 +99,15 @@ impl Base {
 
     /// Preallocates disk space for the data of a validated extent, without changing the image's content.
     pub(in crate::folder) fn reserve(&self, extent: &Extent) -> Result<(), Refusal> {
-        self.parts("reserve disk space for", extent.offset, extent::data_length(extent), |host, _, length| {
-            durable::step("reserve base")?;
-            Ok(fallocate(&self.file, FallocateFlags::KEEP_SIZE, host, length)?)
-        })
+        self.for_each_run(
+            "reserve disk space for",
+            extent.offset,
+            extent::data_length(extent),
+            |file_offset, _, length| {
+                durable::step("reserve base")?;
+                Ok(fallocate(&self.file, FallocateFlags::KEEP_SIZE, file_offset, length)?)
+            },
+        )
     }
 
     /// Returns the bytes of guest data allocated in the file. Unwritten and zeroed ranges take no space.
@@ -127,14 +133,14 @@ impl Readable for Base {
     }
 
     fn run_at(&self, offset: u64, max: u64) -> Result<Stretch, Refusal> {
-        let (host, length) = self.part(offset, max)?;
-        holes::run_at(&self.file, &self.path, host, length)
+        let (file_offset, length) = self.map_offset(offset, max)?;
+        holes::stretch_at(&self.file, &self.path, file_offset, length)
     }
 
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> Result<(), Refusal> {
         let length = buffer.len() as u64;
-        self.parts("read", offset, length, |host, from, length| {
-            self.file.read_exact_at(&mut buffer[from..from + length as usize], host)
+        self.for_each_run("read", offset, length, |file_offset, from, length| {
+            self.file.read_exact_at(&mut buffer[from..from + length as usize], file_offset)
         })
     }
 }

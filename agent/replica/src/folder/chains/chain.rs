@@ -22,28 +22,28 @@ use roaring::RoaringBitmap;
 use super::fold::Budget;
 use super::job::{Job, Outcome};
 use crate::folder::layout::{Layout, is_plain};
-use crate::image::clusters::{Clusters, Place};
+use crate::image::clusters::{ClusterMap, Mapping};
 use crate::image::durable::{self, fault};
 use crate::image::extent;
 use crate::image::qcow2;
 use crate::image::source::{Layers, Readable, Stretch};
 use crate::image::tree::{BLOCK_BYTES, LEAF_BYTES};
-use crate::image::wait::wait;
+use crate::image::wait::block_on;
 
 /// qcow2 sizes are whole sectors. A disk that ends in the middle of a sector is padded with zeroes.
 const SECTOR_BYTES: u64 = 512;
 /// Maximum size of an overlay's L1 table. Each reader of a chain keeps the L1 tables of all layers in memory.
-const TABLE_MOST: u64 = 256 << 10;
+const L1_TABLE_BYTES_MAX: u64 = 256 << 10;
 
 /// Preferred maximum number of clusters in a base image, which corresponds to 2 MiB of tables.
-const BASE_CLUSTERS: u64 = 1 << 18;
+const BASE_CLUSTERS_MAX: u64 = 1 << 18;
 
 /// Maximum size at which the image library creates a base. `growth` adds the rest, many times faster.
-const CREATED_BYTES: u64 = 2 << 30;
+const INITIAL_BASE_BYTES_MAX: u64 = 2 << 30;
 
-type Imago = imago::file::File;
+type ImagoFile = imago::file::File;
 
-pub(in crate::folder) fn damaged(path: &Path, why: &str) -> Refusal {
+pub(in crate::folder) fn damaged_error(path: &Path, why: &str) -> Refusal {
     Refusal::new(Class::Failed, Code::Damaged.word(), format!("{} {why}", quoted(&path.to_string_lossy())))
         .field("path")
         .remedy(
@@ -67,10 +67,10 @@ pub(super) fn image_bytes(bytes: u64) -> u64 {
 /// This is one block for disks up to 64 GiB. Beyond that, the size doubles until the L1 table is small enough. Larger
 /// clusters are costly: the backing data around each changed block must be copied, and copied again by every fold or
 /// merge.
-pub(in crate::folder) fn overlay_cluster(bytes: u64) -> u64 {
+pub(in crate::folder) fn overlay_cluster_bytes(bytes: u64) -> u64 {
     let mut cluster = BLOCK_BYTES;
     // The L1 table has an 8-byte entry per L2 table, and each L2 table maps `cluster / 8` clusters.
-    while bytes.div_ceil(cluster * cluster / 8) * 8 > TABLE_MOST {
+    while bytes.div_ceil(cluster * cluster / 8) * 8 > L1_TABLE_BYTES_MAX {
         cluster *= 2;
     }
     cluster
@@ -80,14 +80,14 @@ pub(in crate::folder) fn overlay_cluster(bytes: u64) -> u64 {
 ///
 /// A base has no copy-on-write cost, so its clusters grow with the disk, up to the qcow2 maximum. The tables of a 2 TiB
 /// disk then take 10 MiB instead of 320 MiB.
-fn base_cluster(bytes: u64) -> u64 {
-    (bytes / BASE_CLUSTERS).next_power_of_two().clamp(LEAF_BYTES, 2 << 20)
+fn base_cluster_bytes(bytes: u64) -> u64 {
+    (bytes / BASE_CLUSTERS_MAX).next_power_of_two().clamp(LEAF_BYTES, 2 << 20)
 }
 
-fn create_file(path: &Path) -> Result<Imago, Refusal> {
+fn create_file(path: &Path) -> Result<ImagoFile, Refusal> {
     let options = StorageCreateOptions::new().filename(path).overwrite(true);
     durable::step("create image")
-        .and_then(|()| wait(Box::pin(Imago::create_open(options))))
+        .and_then(|()| block_on(Box::pin(ImagoFile::create_open(options))))
         .map_err(|error| fault("create", path, &error))
 }
 
@@ -100,12 +100,12 @@ fn sync_path(path: &Path) -> Result<(), Refusal> {
 pub fn create_base(path: &Path, bytes: u64) -> Result<(), Refusal> {
     let temporary = durable::temporary(path);
     let file = create_file(&temporary)?;
-    let builder = Qcow2::<Imago>::create_builder(file)
-        .size(image_bytes(bytes).min(CREATED_BYTES))
-        .cluster_size(base_cluster(bytes) as usize);
-    wait(Box::pin(builder.preallocate(PreallocateMode::FormatAllocate).create()))
+    let builder = Qcow2::<ImagoFile>::create_builder(file)
+        .size(image_bytes(bytes).min(INITIAL_BASE_BYTES_MAX))
+        .cluster_size(base_cluster_bytes(bytes) as usize);
+    block_on(Box::pin(builder.preallocate(PreallocateMode::FormatAllocate).create()))
         .map_err(|error| fault("create", &temporary, &error))?;
-    if bytes > CREATED_BYTES {
+    if bytes > INITIAL_BASE_BYTES_MAX {
         super::growth::grow(&temporary, image_bytes(bytes))?;
     }
     sync_path(&temporary)?;
@@ -119,22 +119,22 @@ pub fn create_base(path: &Path, bytes: u64) -> Result<(), Refusal> {
 pub fn create_writable(layout: &Layout, backing: &str, up: &str, path: &Path, bytes: u64) -> Result<(), Refusal> {
     chain(layout, backing)?;
     let file = create_file(path)?;
-    let builder = Qcow2::<Imago>::create_builder(file)
+    let builder = Qcow2::<ImagoFile>::create_builder(file)
         .size(image_bytes(bytes))
         .backing(format!("{up}{backing}"), "qcow2".to_owned());
-    wait(Box::pin(builder.create())).map_err(|error| fault("create", path, &error))?;
+    block_on(Box::pin(builder.create())).map_err(|error| fault("create", path, &error))?;
     sync_path(path)
 }
 
 /// An overlay that is being written. The file has a temporary name until it is complete.
 pub struct Overlay {
-    image: FormatAccess<Imago>,
+    image: FormatAccess<ImagoFile>,
     path: PathBuf,
     pub(in crate::folder) cluster_bytes: u64,
     /// The backing chain, opened only if clusters are larger than a block.
-    below: Option<Layers>,
+    backing: Option<Layers>,
     /// The clusters already allocated in this overlay.
-    own: Mutex<RoaringBitmap>,
+    allocated: Mutex<RoaringBitmap>,
 }
 
 impl Overlay {
@@ -144,34 +144,35 @@ impl Overlay {
         chain(layout, backing)?;
         let temporary = durable::temporary(&path);
         let file = create_file(&temporary)?;
-        let builder = Qcow2::<Imago>::create_builder(file)
+        let builder = Qcow2::<ImagoFile>::create_builder(file)
             .size(image_bytes(bytes))
-            .cluster_size(overlay_cluster(bytes) as usize)
+            .cluster_size(overlay_cluster_bytes(bytes) as usize)
             .backing(backing.to_owned(), "qcow2".to_owned());
-        let opened = builder
-            .create_open(PermissiveImplicitOpenGate::default(), |file| Ok(Qcow2::<Imago>::builder(file).write(true)));
-        let image = wait(Box::pin(opened)).map_err(|error| fault("create", &temporary, &error))?;
-        let cluster_bytes = overlay_cluster(bytes);
+        let opened = builder.create_open(PermissiveImplicitOpenGate::default(), |file| {
+            Ok(Qcow2::<ImagoFile>::builder(file).write(true))
+        });
+        let image = block_on(Box::pin(opened)).map_err(|error| fault("create", &temporary, &error))?;
+        let cluster_bytes = overlay_cluster_bytes(bytes);
         let below = (cluster_bytes > BLOCK_BYTES).then(|| Layers::open(&layout.path(backing))).transpose()?;
-        Ok(Self { image: FormatAccess::new(image), path, cluster_bytes, below, own: Mutex::default() })
+        Ok(Self { image: FormatAccess::new(image), path, cluster_bytes, backing: below, allocated: Mutex::default() })
     }
 
     /// Copies the clusters that `range` covers only partly from the backing chain.
     ///
     /// The image library could do this, but would load and cache whole tables of the base: 2 MiB for a single block.
-    fn copy_around(&self, range: Range<u64>) -> Result<(), Refusal> {
-        let Some(below) = &self.below else { return Ok(()) };
-        let number = |offset: u64| (offset / self.cluster_bytes) as u32;
-        let mut own = self.own.lock();
+    fn copy_partial_clusters(&self, range: Range<u64>) -> Result<(), Refusal> {
+        let Some(backing) = &self.backing else { return Ok(()) };
+        let cluster_index = |offset: u64| (offset / self.cluster_bytes) as u32;
+        let mut allocated = self.allocated.lock();
         for edge in [range.start, range.end] {
             let start = edge - edge % self.cluster_bytes;
-            if start < edge && own.insert(number(start)) {
+            if start < edge && allocated.insert(cluster_index(start)) {
                 let mut cluster = vec![0; self.cluster_bytes.min(self.image.size().saturating_sub(start)) as usize];
-                below.read_at(start, &mut cluster)?;
-                self.put(start, &cluster)?;
+                backing.read_at(start, &mut cluster)?;
+                self.write_image(start, &cluster)?;
             }
         }
-        own.insert_range(number(range.start)..number(range.end));
+        allocated.insert_range(cluster_index(range.start)..cluster_index(range.end));
         Ok(())
     }
 
@@ -185,22 +186,22 @@ impl Overlay {
 
     /// Writes `data` at `offset` of the disk.
     pub fn write(&self, offset: u64, data: &[u8]) -> Result<(), Refusal> {
-        self.copy_around(offset..offset + data.len() as u64)?;
-        self.put(offset, data)
+        self.copy_partial_clusters(offset..offset + data.len() as u64)?;
+        self.write_image(offset, data)
     }
 
-    fn put(&self, offset: u64, data: &[u8]) -> Result<(), Refusal> {
+    fn write_image(&self, offset: u64, data: &[u8]) -> Result<(), Refusal> {
         durable::step("write overlay")
-            .and_then(|()| wait(Box::pin(self.image.write(data, offset))))
+            .and_then(|()| block_on(Box::pin(self.image.write(data, offset))))
             .map_err(|error| fault("write", &durable::temporary(&self.path), &error))
     }
 
     /// Zeroes `length` bytes at the disk `offset`, rounding the end up to a sector boundary.
     pub fn zero(&self, offset: u64, length: u64) -> Result<(), Refusal> {
         let end = (offset + length).next_multiple_of(SECTOR_BYTES);
-        self.copy_around(offset..end)?;
+        self.copy_partial_clusters(offset..end)?;
         durable::step("zero overlay")
-            .and_then(|()| wait(Box::pin(self.image.write_zeroes(offset, end - offset))))
+            .and_then(|()| block_on(Box::pin(self.image.write_zeroes(offset, end - offset))))
             .map_err(|error| fault("write", &durable::temporary(&self.path), &error))
     }
 
@@ -218,7 +219,7 @@ impl Overlay {
     /// Like [`Overlay::finish`], but returns the temporary path and leaves the rename to the caller.
     pub fn complete(self) -> Result<PathBuf, Refusal> {
         let temporary = durable::temporary(&self.path);
-        wait(Box::pin(self.image.flush())).map_err(|error| fault("write", &temporary, &error))?;
+        block_on(Box::pin(self.image.flush())).map_err(|error| fault("write", &temporary, &error))?;
         drop(self.image);
         sync_path(&temporary)?;
         durable::set_read_only(&temporary, true)?;
@@ -231,10 +232,10 @@ pub fn chain(layout: &Layout, name: &str) -> Result<Vec<String>, Refusal> {
     let mut names = vec![name.to_owned()];
     loop {
         let Some(last) = names.last() else { return Ok(names) };
-        let layer = layout.inspected.layer(&layout.path(last))?;
+        let layer = layout.validated_files.layer(&layout.path(last))?;
         let Some(backing) = layer.backing else { return Ok(names) };
         if !is_plain(&backing) || names.len() >= qcow2::CHAIN_MAX || names.contains(&backing) {
-            return Err(damaged(&layer.path, &format!("has an invalid backing file, {}", quoted(&backing))));
+            return Err(damaged_error(&layer.path, &format!("has an invalid backing file, {}", quoted(&backing))));
         }
         names.push(backing);
     }
@@ -253,7 +254,10 @@ impl PointDisk {
         chain(layout, name)?;
         let layers = Layers::open(&path)?;
         if layers.bytes() != image_bytes(bytes) {
-            return Err(damaged(&path, &format!("has a virtual size of {} bytes instead of {bytes}", layers.bytes())));
+            return Err(damaged_error(
+                &path,
+                &format!("has a virtual size of {} bytes instead of {bytes}", layers.bytes()),
+            ));
         }
         Ok(Self { layers, bytes })
     }
@@ -275,15 +279,15 @@ impl Readable for PointDisk {
 
 /// Finds the disk ranges that are allocated in an overlay itself rather than in its backing files.
 pub struct OwnClusters {
-    image: Clusters,
+    image: ClusterMap,
     /// The end offset of the last run examined, and whether the overlay allocates that run.
-    seen: (u64, bool),
+    last_run: (u64, bool),
 }
 
 impl OwnClusters {
     /// Opens the overlay at `path` without its backing files.
     pub fn open(path: &Path) -> Result<Self, Refusal> {
-        Ok(Self { image: Clusters::open(qcow2::inspect(path)?)?, seen: (0, false) })
+        Ok(Self { image: ClusterMap::open(qcow2::inspect(path)?)?, last_run: (0, false) })
     }
 
     /// Returns whether the overlay allocates offset `at`, and the offset at which that run ends.
@@ -294,8 +298,8 @@ impl OwnClusters {
         if at >= size {
             return Ok((false, u64::MAX));
         }
-        let (place, length) = self.image.find(at, size - at)?;
-        Ok((place != Place::Below, at + length))
+        let (place, length) = self.image.map_range(at, size - at)?;
+        Ok((place != Mapping::Below, at + length))
     }
 
     /// Returns true if the overlay allocates any part of `range`. Ranges may be queried in any order.
@@ -309,16 +313,17 @@ impl OwnClusters {
 
     /// Returns true if the overlay allocates any part of `range`. Ranges must be queried in ascending order.
     pub fn touch(&mut self, range: &Range<u64>) -> Result<bool, Refusal> {
-        let (mut until, mut own) = if self.seen.0 < range.start { (range.start, false) } else { self.seen };
-        let mut found = own && until > range.start;
+        let (mut until, mut is_allocated) =
+            if self.last_run.0 < range.start { (range.start, false) } else { self.last_run };
+        let mut found = is_allocated && until > range.start;
         while until < range.end {
             if until >= self.image.layer.bytes {
-                return Err(damaged(&self.image.layer.path, "is smaller than the disk that it should contain"));
+                return Err(damaged_error(&self.image.layer.path, "is smaller than the disk that it should contain"));
             }
-            (own, until) = self.run_at(until)?;
-            found |= own;
+            (is_allocated, until) = self.run_at(until)?;
+            found |= is_allocated;
         }
-        self.seen = (until, own);
+        self.last_run = (until, is_allocated);
         Ok(found)
     }
 }
@@ -341,22 +346,22 @@ pub fn merge(layout: &Layout, base: &str, overlay: &str) -> Result<PathBuf, Refu
 ///
 /// The chains are identical wherever none of these files has a cluster. Returns `None` if the chains share no file, or
 /// if an unshared file is not an image of a disk of size `bytes`.
-pub(in crate::folder) fn apart(
+pub(in crate::folder) fn unshared_files(
     layout: &Layout,
-    one: &str,
+    first: &str,
     other: &str,
     bytes: u64,
 ) -> Result<Option<Vec<String>>, Refusal> {
-    let one = chain(layout, one)?;
-    let Some(other) = chain(layout, other).ok().filter(|other| other.last() == one.last()) else { return Ok(None) };
-    let mut apart = Vec::new();
-    for name in one.iter().chain(&other).filter(|name| !(one.contains(name) && other.contains(name))) {
+    let first = chain(layout, first)?;
+    let Some(other) = chain(layout, other).ok().filter(|other| other.last() == first.last()) else { return Ok(None) };
+    let mut unshared = Vec::new();
+    for name in first.iter().chain(&other).filter(|name| !(first.contains(name) && other.contains(name))) {
         if qcow2::inspect(&layout.path(name))?.bytes != image_bytes(bytes) {
             return Ok(None);
         }
-        apart.push(name.clone());
+        unshared.push(name.clone());
     }
-    Ok(Some(apart))
+    Ok(Some(unshared))
 }
 
 #[cfg(test)]
@@ -374,7 +379,7 @@ mod tests {
             (4 << 40, 32 << 10),
             (64 << 40, 128 << 10),
         ] {
-            assert_eq!(overlay_cluster(bytes), cluster, "{bytes}");
+            assert_eq!(overlay_cluster_bytes(bytes), cluster, "{bytes}");
         }
     }
 }

@@ -5,7 +5,7 @@ use std::process::Command;
 
 use landfall_proto::message::data::CopyListing;
 
-use crate::folder::test_primary::{Primary, VM, check_points, epochs, exported, listed, stage};
+use crate::folder::test_primary::{Primary, VM, check_points, epochs, export_point, listed, stage};
 use crate::folder::*;
 use crate::image::durable::TEMPORARY;
 use crate::image::source::Readable;
@@ -45,7 +45,7 @@ fn no_leftovers(store: &ReplicaStore) {
         .collect();
     wanted.sort();
     wanted.dedup();
-    let mut found = store::list(&layout::Layout::new(store.folder())).unwrap();
+    let mut found = store::list_folder(&layout::Layout::new(store.folder())).unwrap();
     found.sort();
     // An index that was not known to be right is made when it is needed.
     wanted.retain(|name| !name.ends_with(".index") || found.contains(name));
@@ -86,7 +86,7 @@ fn the_root_of_a_disk_is_what_b3sum_prints_for_its_export() {
     let mut primary = Primary::new(&folder.path().join("scratch"), &[300_000], 1);
     let mut store = ReplicaStore::open(&folder.path().join("r"), VM).unwrap();
     primary.replicate(&mut store).unwrap();
-    let raw = exported(&store, 1).unwrap();
+    let raw = export_point(&store, 1).unwrap();
     assert_eq!(store.manifest().points[0].disks[0].root.0, *blake3::hash(&raw[0]).as_bytes());
 }
 
@@ -290,15 +290,15 @@ fn damage_is_named_by_point_disk_and_range_and_repaired_by_comparing() {
     drop(store);
     let mut store = ReplicaStore::open(&folder.path().join("r"), VM).unwrap();
     assert!(store.state().newest.is_none(), "remembered");
-    let extents = primary.compared(&mut store);
+    let extents = primary.resync_extents(&mut store);
     assert_eq!(extents.len(), 1, "the damaged block alone");
-    let set = primary.set_with(None);
+    let set = primary.record_set(None);
     store.admit(&epochs(), &primary.specs(), &[]).unwrap();
     stage(&mut store, &set, &extents).unwrap();
     store.commit().unwrap();
     assert_eq!(store.state().newest, Some(set.tip));
-    assert!(exported(&store, 4).unwrap()[0] == primary.disks[0].1);
-    assert_eq!(exported(&store, 3).unwrap_err().code, "damaged");
+    assert!(export_point(&store, 4).unwrap()[0] == primary.disks[0].1);
+    assert_eq!(export_point(&store, 3).unwrap_err().code, "damaged");
     for _ in 0..3 {
         primary.write();
         primary.replicate(&mut store).unwrap();
@@ -328,8 +328,8 @@ fn lost_leaves_cost_nothing_and_a_lost_overlay_is_an_error() {
     let mut store = ReplicaStore::open(&folder.path().join("r"), VM).unwrap();
     assert!(store.fault().is_some());
     assert_eq!(primary.replicate(&mut store).unwrap_err().code, "missing_file", "said before anything is sent");
-    assert_eq!(exported(&store, 2).unwrap_err().code, "damaged");
-    assert_eq!(exported(&store, 4).unwrap_err().code, "damaged");
+    assert_eq!(export_point(&store, 2).unwrap_err().code, "damaged");
+    assert_eq!(export_point(&store, 4).unwrap_err().code, "damaged");
 }
 
 #[test]

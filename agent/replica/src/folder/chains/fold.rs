@@ -19,16 +19,16 @@ use crate::image::durable;
 use crate::image::source::{Layers, Readable};
 
 /// Maximum size of a single copy between files.
-const COPY_BYTES: u64 = 1 << 20;
+const COPY_CHUNK_BYTES: u64 = 1 << 20;
 /// Minimum budget charged for a write, since a hard disk has to seek.
 const WRITE_COST: u64 = 128 << 10;
 /// Budget charged for one lookup in the cluster tables.
-const LOOK_COST: u64 = 256;
+const LOOKUP_COST: u64 = 256;
 
 impl ReplicaStore {
     /// Fails if no overlay can be added to the newest point because a chain is broken or too deep.
     pub(in crate::folder) fn check_depth(&self) -> Result<(), Refusal> {
-        for disk in self.top().iter().flat_map(|point| &point.disks) {
+        for disk in self.top_entry().iter().flat_map(|point| &point.disks) {
             let depth = chain::chain(self.layout(), &disk.file)?.len();
             if depth >= POINTS_MAX {
                 let message = format!(
@@ -44,7 +44,7 @@ impl ReplicaStore {
 
     /// Folds `layers` into a new overlay on top of `below` and returns its temporary path. On any error, including one
     /// from `progress`, the file is removed.
-    pub(in crate::folder) fn draft_fold(
+    pub(in crate::folder) fn fold_to_temporary(
         &self,
         layers: &[String],
         below: &str,
@@ -58,7 +58,7 @@ impl ReplicaStore {
 
     /// Durably renames `draft` over the file `layer`.
     pub(in crate::folder) fn replace_layer(&self, layer: &str, draft: &Path) -> Result<(), Refusal> {
-        let _names = self.shared.renaming();
+        let _rename_guard = self.shared.lock_for_rename();
         durable::rename(draft, &self.layout().path(layer))?;
         durable::sync_folder(self.layout().folder())
     }
@@ -88,20 +88,20 @@ pub(in crate::folder) fn write_folded(
     patch: Option<&Patch>,
     progress: Progress<'_>,
 ) -> Result<Overlay, Refusal> {
-    let mut walk = Walk::open(layout, layers)?;
-    let overlay = Overlay::create(layout, &layers[0], below, walk.end)?;
-    let mut write = |at, stretch: Copied<'_>| match stretch {
-        Copied::Data(data) => progress(at).and_then(|()| overlay.write(at, data)),
-        Copied::Zeroes(length) => overlay.zero(at, length),
+    let mut cursor = LayerCursor::open(layout, layers)?;
+    let overlay = Overlay::create(layout, &layers[0], below, cursor.end)?;
+    let mut write = |at, content: RunContent<'_>| match content {
+        RunContent::Data(data) => progress(at).and_then(|()| overlay.write(at, data)),
+        RunContent::Zeroes(length) => overlay.zero(at, length),
     };
-    if let Some(patch) = patch.filter(|patch| patch.offset < walk.end) {
-        let end = std::mem::replace(&mut walk.end, patch.offset);
-        walk.copy(&mut Budget(u64::MAX), &mut write)?;
+    if let Some(patch) = patch.filter(|patch| patch.offset < cursor.end) {
+        let end = std::mem::replace(&mut cursor.end, patch.offset);
+        cursor.copy(&mut Budget(u64::MAX), &mut write)?;
         overlay.write(patch.offset, &patch.data)?;
-        walk.at = patch.end();
-        walk.end = end;
+        cursor.at = patch.end();
+        cursor.end = end;
     }
-    walk.copy(&mut Budget(u64::MAX), &mut write)?;
+    cursor.copy(&mut Budget(u64::MAX), &mut write)?;
     Ok(overlay)
 }
 
@@ -116,15 +116,15 @@ impl Budget {
 }
 
 /// The content of a disk range that is being copied.
-pub(super) enum Copied<'a> {
+pub(super) enum RunContent<'a> {
     Data(&'a [u8]),
     Zeroes(u64),
 }
 
 /// A resumable cursor over the disk ranges that a set of layers allocates.
-pub(super) struct Walk {
+pub(super) struct LayerCursor {
     view: Layers,
-    own: Vec<OwnClusters>,
+    allocations: Vec<OwnClusters>,
     pulse: Pulse,
     /// The disk offset at which to continue.
     pub(super) at: u64,
@@ -132,39 +132,39 @@ pub(super) struct Walk {
 }
 
 /// A contiguous disk range that is allocated in one of the layers.
-pub(super) struct OwnRun {
+pub(super) struct AllocatedRun {
     pub(super) range: Range<u64>,
     pub(super) is_zero: bool,
 }
 
-impl Walk {
+impl LayerCursor {
     /// Opens `layers`, which must be consecutive and ordered topmost first.
     pub(super) fn open(layout: &Layout, layers: &[String]) -> Result<Self, Refusal> {
         let view = Layers::open(&layout.path(&layers[0]))?;
         let own = layers.iter().map(|name| OwnClusters::open(&layout.path(name))).collect::<Result<_, _>>()?;
-        Ok(Self { end: view.bytes(), view, own, pulse: layout.pulse.clone(), at: 0 })
+        Ok(Self { end: view.bytes(), view, allocations: own, pulse: layout.pulse.clone(), at: 0 })
     }
 
-    pub(super) fn is_over(&self) -> bool {
+    pub(super) fn is_finished(&self) -> bool {
         self.at >= self.end
     }
 
     /// Returns the next allocated run, or `None` at the end of the disk or of `budget`.
-    pub(super) fn next_run(&mut self, budget: &mut Budget) -> Result<Option<OwnRun>, Refusal> {
-        while !self.is_over() && budget.0 > 0 {
+    pub(super) fn next_run(&mut self, budget: &mut Budget) -> Result<Option<AllocatedRun>, Refusal> {
+        while !self.is_finished() && budget.0 > 0 {
             let start = self.at;
-            let mut is_own = false;
+            let mut is_allocated = false;
             let mut until = self.end;
-            for layer in &self.own {
-                let (own, end) = layer.run_at(start)?;
-                is_own |= own;
+            for layer in &self.allocations {
+                let (in_layer, end) = layer.run_at(start)?;
+                is_allocated |= in_layer;
                 until = until.min(end);
-                budget.spend(LOOK_COST);
+                budget.spend(LOOKUP_COST);
             }
-            if is_own {
+            if is_allocated {
                 let run = self.view.run_at(start, until - start)?;
-                self.at += if run.hole { run.length } else { run.length.min(COPY_BYTES) };
-                return Ok(Some(OwnRun { range: start..self.at, is_zero: run.hole }));
+                self.at += if run.hole { run.length } else { run.length.min(COPY_CHUNK_BYTES) };
+                return Ok(Some(AllocatedRun { range: start..self.at, is_zero: run.hole }));
             }
             self.at = until;
         }
@@ -175,19 +175,19 @@ impl Walk {
     pub(super) fn copy(
         &mut self,
         budget: &mut Budget,
-        write: &mut dyn FnMut(u64, Copied<'_>) -> Result<(), Refusal>,
+        write: &mut dyn FnMut(u64, RunContent<'_>) -> Result<(), Refusal>,
     ) -> Result<(), Refusal> {
-        let mut buffer = vec![0; COPY_BYTES as usize];
-        while let Some(OwnRun { range, is_zero }) = self.next_run(budget)? {
+        let mut buffer = vec![0; COPY_CHUNK_BYTES as usize];
+        while let Some(AllocatedRun { range, is_zero }) = self.next_run(budget)? {
             let length = range.end - range.start;
             if is_zero {
-                write(range.start, Copied::Zeroes(length))?;
+                write(range.start, RunContent::Zeroes(length))?;
             } else {
                 let data = &mut buffer[..length as usize];
                 self.view.read_at(range.start, data)?;
-                write(range.start, Copied::Data(data))?;
+                write(range.start, RunContent::Data(data))?;
             }
-            budget.spend(length.clamp(WRITE_COST, COPY_BYTES));
+            budget.spend(length.clamp(WRITE_COST, COPY_CHUNK_BYTES));
             self.pulse.beat();
         }
         Ok(())

@@ -8,17 +8,17 @@ use std::ops::Range;
 use crate::folder::manifest::POINTS_MAX;
 
 /// Minimum number of overlays per fold. Smaller folds would rewrite the same data too often.
-const FOLD_LEAST: usize = 4;
+const FOLD_LAYERS_MIN: usize = 4;
 /// Maximum number of overlays between two points. Above this, the newest are folded regardless of size.
-const FOLD_MOST: usize = 16;
+const UNFOLDED_LAYERS_MAX: usize = 16;
 /// Number of overlays to fold when there are too many between two points.
-const FOLD_ANYHOW: usize = 8;
+const FORCED_FOLD_LAYERS: usize = 8;
 /// An overlay of at least this size is folded only once it is a small fraction of the fold's input.
-const LARGE_BYTES: u64 = 64 << 20;
+const LARGE_OVERLAY_BYTES: u64 = 64 << 20;
 /// Minimum ratio of a fold's input to a large overlay in it. A thousand equal overlays are then written three times.
-const LARGE_SHARE: u64 = 6;
+const LARGE_FOLD_RATIO: u64 = 6;
 /// Above this chain length, replication is about to stop, so any fold is better than none.
-const FILES_URGENT: usize = POINTS_MAX - 8;
+const URGENT_CHAIN_LENGTH: usize = POINTS_MAX - 8;
 
 /// One overlay of a chain.
 #[derive(Clone, Copy, Debug, Default)]
@@ -36,23 +36,23 @@ pub(super) struct Layer {
 
 /// The overlays of a chain, topmost first, and the disk space limits for folding them.
 #[derive(Debug)]
-pub(super) struct Stack {
+pub(super) struct OverlayStack {
     pub(super) layers: Vec<Layer>,
     pub(super) disk_bytes: u64,
     /// Space available to a fold that afterwards frees at least as much.
-    pub(super) room: u64,
+    pub(super) free_space: u64,
     /// Space available to a fold that is not urgent. The rest is left for change sets and guests.
-    pub(super) spare_room: u64,
+    pub(super) spare_space: u64,
     /// Space available to a fold across needed files, which does not free that space again.
-    pub(super) lasting_room: u64,
+    pub(super) permanent_space: u64,
 }
 
-impl Stack {
-    fn total(&self, window: &Range<usize>) -> u64 {
+impl OverlayStack {
+    fn total_bytes(&self, window: &Range<usize>) -> u64 {
         self.layers[window.clone()].iter().map(|layer| layer.bytes).sum()
     }
 
-    fn largest(&self, window: &Range<usize>) -> u64 {
+    fn largest_bytes(&self, window: &Range<usize>) -> u64 {
         self.layers[window.clone()].iter().map(|layer| layer.bytes).max().unwrap_or(0)
     }
 
@@ -63,7 +63,7 @@ impl Stack {
 
     /// Returns the maximum number of bytes that folding `window` writes.
     pub(super) fn cost(&self, window: &Range<usize>) -> u64 {
-        self.total(window).min(self.full_bytes())
+        self.total_bytes(window).min(self.full_bytes())
     }
 
     fn crosses_needed(&self, window: &Range<usize>) -> bool {
@@ -71,49 +71,51 @@ impl Stack {
     }
 
     /// Returns every range of layers that can be folded now.
-    fn windows(&self) -> impl Iterator<Item = Range<usize>> {
+    fn foldable_windows(&self) -> impl Iterator<Item = Range<usize>> {
         let tops = (0..self.layers.len()).filter(|top| !self.layers[*top].is_fixed);
-        let from = |top: usize| {
+        let windows_from = |top: usize| {
             let idle = self.layers[top..].iter().take_while(|layer| !layer.is_busy).count();
             (2..=idle).map(move |count| top..top + count)
         };
-        let room = |window: &Range<usize>| if self.crosses_needed(window) { self.lasting_room } else { self.room };
-        tops.flat_map(from).filter(move |window| self.cost(window) <= room(window))
+        let space_for =
+            |window: &Range<usize>| if self.crosses_needed(window) { self.permanent_space } else { self.free_space };
+        tops.flat_map(windows_from).filter(move |window| self.cost(window) <= space_for(window))
     }
 
     /// Returns the longest range of layers that is worth the cost of folding.
-    pub(super) fn due(&self) -> Option<Range<usize>> {
+    pub(super) fn due_fold(&self) -> Option<Range<usize>> {
         let is_due = |window: &Range<usize>| {
-            let total = self.total(window);
+            let total = self.total_bytes(window);
 
-            let is_affordable = self.cost(window) <= self.spare_room;
-            let is_half_superseded = total >= 2 * self.full_bytes() && window.len() >= FOLD_LEAST;
-            let pays = total <= self.layers[window.start].allowance
-                || total >= LARGE_SHARE * self.largest(window).max(LARGE_BYTES)
+            let is_affordable = self.cost(window) <= self.spare_space;
+            let is_half_superseded = total >= 2 * self.full_bytes() && window.len() >= FOLD_LAYERS_MIN;
+            let is_worthwhile = total <= self.layers[window.start].allowance
+                || total >= LARGE_FOLD_RATIO * self.largest_bytes(window).max(LARGE_OVERLAY_BYTES)
                 || is_half_superseded
-                || self.small_ones_due(window.start) == Some(window.len());
-            self.layers[window.start].allowance == u64::MAX || (pays && is_affordable)
+                || self.small_fold_length(window.start) == Some(window.len());
+            self.layers[window.start].allowance == u64::MAX || (is_worthwhile && is_affordable)
         };
-        self.windows().filter(|window| !self.crosses_needed(window)).filter(is_due).max_by_key(Range::len)
+        self.foldable_windows().filter(|window| !self.crosses_needed(window)).filter(is_due).max_by_key(Range::len)
     }
 
     /// Returns how many small overlays to fold starting at `top`, which must be directly below a needed file.
-    fn small_ones_due(&self, top: usize) -> Option<usize> {
+    fn small_fold_length(&self, top: usize) -> Option<usize> {
         self.layers[..top].last().filter(|above| above.is_needed)?;
-        let is_small = |layer: &&Layer| !layer.is_needed && !layer.is_busy && layer.bytes < LARGE_BYTES;
-        fold(&self.layers[top..].iter().take_while(is_small).map(|layer| layer.bytes).collect::<Vec<_>>())
+        let is_small = |layer: &&Layer| !layer.is_needed && !layer.is_busy && layer.bytes < LARGE_OVERLAY_BYTES;
+        count_to_fold(&self.layers[top..].iter().take_while(is_small).map(|layer| layer.bytes).collect::<Vec<_>>())
     }
 
     /// Returns the cheapest fold for a chain with too many `files`.
     ///
     /// Unless the fold is urgent, no single file may dominate it: that file would be rewritten for each new overlay.
-    pub(super) fn shortening(&self, files: usize) -> Option<Range<usize>> {
-        let is_even = |window: &Range<usize>| 5 * self.largest(window) <= 3 * self.total(window);
+    pub(super) fn shortening_fold(&self, files: usize) -> Option<Range<usize>> {
+        let is_balanced = |window: &Range<usize>| 5 * self.largest_bytes(window) <= 3 * self.total_bytes(window);
         // Space that remains in use costs more than the write alone.
         let price = |window: &Range<usize>| self.cost(window) * if self.crosses_needed(window) { 2 } else { 1 };
-        let even = self.windows().filter(|window| is_even(window) && self.cost(window) <= self.spare_room);
-        let best = even.min_by_key(|window| (window.len() < FOLD_LEAST, price(window)));
-        best.or_else(|| self.windows().filter(|_| files > FILES_URGENT).min_by_key(price))
+        let balanced =
+            self.foldable_windows().filter(|window| is_balanced(window) && self.cost(window) <= self.spare_space);
+        let best = balanced.min_by_key(|window| (window.len() < FOLD_LAYERS_MIN, price(window)));
+        best.or_else(|| self.foldable_windows().filter(|_| files > URGENT_CHAIN_LENGTH).min_by_key(price))
     }
 }
 
@@ -121,17 +123,17 @@ impl Stack {
 ///
 /// An older overlay is included if it is at most 1.5 times as large as the newer ones together. Each time a byte is
 /// rewritten, its overlay therefore grows by at least two thirds, unless data has been superseded.
-fn fold(sizes: &[u64]) -> Option<usize> {
-    let (mut count, mut together) = (0, 0_u64);
+fn count_to_fold(sizes: &[u64]) -> Option<usize> {
+    let (mut count, mut total) = (0, 0_u64);
     for size in sizes {
-        if count > 0 && *size > together.saturating_add(together / 2) {
+        if count > 0 && *size > total.saturating_add(total / 2) {
             break;
         }
-        (count, together) = (count + 1, together.saturating_add(*size));
+        (count, total) = (count + 1, total.saturating_add(*size));
     }
-    match sizes.len() > FOLD_MOST {
-        _ if count >= FOLD_LEAST => Some(count),
-        true => Some(FOLD_ANYHOW),
+    match sizes.len() > UNFOLDED_LAYERS_MAX {
+        _ if count >= FOLD_LAYERS_MIN => Some(count),
+        true => Some(FORCED_FOLD_LAYERS),
         false => None,
     }
 }
@@ -148,7 +150,7 @@ mod tests {
         for number in 0..2880 {
             came += size(number);
             chain.insert(0, size(number));
-            if let Some(count) = fold(&chain) {
+            if let Some(count) = count_to_fold(&chain) {
                 let folded = grown(chain.drain(..count).sum());
                 written += folded;
                 chain.insert(0, folded);
@@ -168,28 +170,29 @@ mod tests {
             ("halving", |number| 1 << (50 - number % 50)),
         ] {
             let (longest, written) = day(size, |sum| sum);
-            assert!(longest <= FOLD_MOST + 1 && written < 8.0, "{name}: {longest} overlays, {written} times");
+            assert!(longest <= UNFOLDED_LAYERS_MAX + 1 && written < 8.0, "{name}: {longest} overlays, {written} times");
         }
         // The same blocks over and over: an overlay never gets larger than they are.
         let (longest, written) = day(|_| 100, |sum| sum.min(100));
-        assert!(longest <= FOLD_LEAST && written < 0.5, "{longest} overlays, {written} times");
+        assert!(longest <= FOLD_LAYERS_MIN && written < 0.5, "{longest} overlays, {written} times");
     }
 
     /// Stacks `count` overlays of a disk of 3 TiB on 12 points, and returns the bytes written for each byte that came.
     fn series(count: u64, files_most: usize, size: impl Fn(u64) -> u64) -> f64 {
         let point = Layer { bytes: 4 << 30, is_needed: true, is_fixed: true, ..Layer::default() };
-        let mut stack = Stack {
+        let mut stack = OverlayStack {
             layers: vec![point; 12],
             disk_bytes: 3 << 40,
-            room: 9 << 40,
-            spare_room: 4 << 40,
-            lasting_room: 4 << 40,
+            free_space: 9 << 40,
+            spare_space: 4 << 40,
+            permanent_space: 4 << 40,
         };
         let mut written = 0;
         for number in 0..count {
             stack.layers.insert(1, Layer { bytes: size(number), ..Layer::default() });
-            let shortening = |stack: &Stack| stack.shortening(0).filter(|_| stack.layers.len() >= files_most);
-            while let Some(window) = stack.due().or_else(|| shortening(&stack)) {
+            let shortening =
+                |stack: &OverlayStack| stack.shortening_fold(0).filter(|_| stack.layers.len() >= files_most);
+            while let Some(window) = stack.due_fold().or_else(|| shortening(&stack)) {
                 let bytes = stack.cost(&window);
                 written += bytes;
                 stack.layers.splice(window, [Layer { bytes, ..Layer::default() }]);
@@ -210,14 +213,20 @@ mod tests {
     #[test]
     fn no_fold_begins_without_room() {
         let layers = vec![Layer { bytes: 1 << 30, ..Layer::default() }; 6];
-        let mut stack = Stack { layers, disk_bytes: 1 << 40, room: 12 << 30, spare_room: 6 << 30, lasting_room: 0 };
-        assert_eq!(stack.due(), Some(0..6));
-        stack.room = 3 << 30;
-        stack.spare_room = stack.room / 2;
-        assert_eq!([stack.due(), stack.shortening(30), stack.shortening(55)], [None, None, Some(0..2)]);
-        stack.room = 1 << 30;
-        stack.spare_room = stack.room / 2;
-        assert_eq!(stack.shortening(55), None);
+        let mut stack = OverlayStack {
+            layers,
+            disk_bytes: 1 << 40,
+            free_space: 12 << 30,
+            spare_space: 6 << 30,
+            permanent_space: 0,
+        };
+        assert_eq!(stack.due_fold(), Some(0..6));
+        stack.free_space = 3 << 30;
+        stack.spare_space = stack.free_space / 2;
+        assert_eq!([stack.due_fold(), stack.shortening_fold(30), stack.shortening_fold(55)], [None, None, Some(0..2)]);
+        stack.free_space = 1 << 30;
+        stack.spare_space = stack.free_space / 2;
+        assert_eq!(stack.shortening_fold(55), None);
     }
 
     proptest! {
@@ -225,11 +234,11 @@ mod tests {
         fn whatever_comes_no_chain_grows_long_and_what_is_folded_is_there(
             sizes in prop::collection::vec(prop_oneof![1u64..100, 1u64..1 << 40], 1..60),
         ) {
-            if let Some(count) = fold(&sizes) {
-                prop_assert!((FOLD_LEAST..=sizes.len()).contains(&count));
+            if let Some(count) = count_to_fold(&sizes) {
+                prop_assert!((FOLD_LAYERS_MIN..=sizes.len()).contains(&count));
             }
             let (longest, _) = day(|number| sizes[number as usize % sizes.len()], |sum| sum);
-            prop_assert!(longest <= FOLD_MOST + 1, "{} overlays", longest);
+            prop_assert!(longest <= UNFOLDED_LAYERS_MAX + 1, "{} overlays", longest);
         }
     }
 }

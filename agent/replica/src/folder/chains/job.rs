@@ -10,7 +10,7 @@ use landfall_proto::Refusal;
 
 use super::base::Base;
 use super::chain::Overlay;
-use super::fold::{Budget, Copied, Walk};
+use super::fold::{Budget, LayerCursor, RunContent};
 use super::growth;
 use crate::folder::layout::Layout;
 use crate::image::room::{self, Reservation};
@@ -22,17 +22,17 @@ pub(super) struct Job {
     /// The input overlays, topmost first. The result takes the name of the topmost.
     pub(super) layers: Vec<String>,
     /// The backing file of the lowest input overlay.
-    pub(super) below: String,
+    pub(super) backing: String,
     /// The total size of the input overlays.
     pub(super) bytes: u64,
     stamps: Vec<FileStamp>,
     layout: Layout,
-    walk: Walk,
+    cursor: LayerCursor,
     target: Target,
-    holes: Holes,
-    room: Reservation,
+    holes: HoleScanner,
+    reservation: Reservation,
     /// The disk space that the rest of the job needs.
-    needed: u64,
+    space_needed: u64,
 }
 
 enum Target {
@@ -54,7 +54,7 @@ pub(super) enum Outcome {
     Complete(PathBuf),
 }
 
-fn stamps(layout: &Layout, layers: &[String]) -> Result<Vec<FileStamp>, Refusal> {
+fn read_stamps(layout: &Layout, layers: &[String]) -> Result<Vec<FileStamp>, Refusal> {
     // Ignore ctime: libvirt changes it by relabeling every file in a VM's backing chain.
     let stamps = layers.iter().filter_map(|name| FileStamp::of(&layout.path(name)).transpose());
     stamps.map(|stamp| Ok(FileStamp { ctime_nanos: 0, ..stamp? })).collect()
@@ -69,24 +69,24 @@ impl Job {
     /// Creates a job that folds `layers` into one overlay on top of `below`, using `needed` bytes of disk space.
     pub(super) fn fold(layout: &Layout, layers: &[String], below: &str, needed: u64) -> Result<Self, Refusal> {
         let mut job = Self::new(layout, layers, below, Target::Draft(None))?;
-        job.target = Target::Draft(Some(Box::new(Overlay::create(layout, &layers[0], below, job.walk.end)?)));
-        job.needed = needed;
+        job.target = Target::Draft(Some(Box::new(Overlay::create(layout, &layers[0], below, job.cursor.end)?)));
+        job.space_needed = needed;
         Ok(job)
     }
 
     fn new(layout: &Layout, layers: &[String], below: &str, target: Target) -> Result<Self, Refusal> {
-        let stamps = stamps(layout, layers)?;
+        let stamps = read_stamps(layout, layers)?;
         Ok(Self {
             layers: layers.to_vec(),
-            below: below.to_owned(),
+            backing: below.to_owned(),
             bytes: stamps.iter().map(|stamp| stamp.size).sum(),
             stamps,
             layout: layout.clone(),
-            walk: Walk::open(layout, layers)?,
+            cursor: LayerCursor::open(layout, layers)?,
             target,
-            holes: Holes::default(),
-            room: room::reserve(layout.folder(), "merging old recovery points", 0)?,
-            needed: 0,
+            holes: HoleScanner::default(),
+            reservation: room::reserve(layout.folder(), "merging old recovery points", 0)?,
+            space_needed: 0,
         })
     }
 
@@ -96,83 +96,83 @@ impl Job {
 
     /// Returns true if no input overlay has changed since the job opened it.
     pub(super) fn is_current(&self) -> bool {
-        stamps(&self.layout, &self.layers).is_ok_and(|now| now == self.stamps)
+        read_stamps(&self.layout, &self.layers).is_ok_and(|now| now == self.stamps)
     }
 
     /// Runs the job for at most one time slice. After an error, the job must be dropped.
     pub(super) fn advance(&mut self, budget: &mut Budget) -> Result<Outcome, Refusal> {
         // Reserve again for each slice, because guests use disk space without reserving it.
-        if let Err(refusal) = self.reserve()? {
-            self.room.written(u64::MAX);
+        if let Err(refusal) = self.reserve_space()? {
+            self.reservation.written(u64::MAX);
             return Ok(Outcome::NoRoom(refusal));
         }
-        let base_path = self.layout.path(&self.below);
+        let base_path = self.layout.path(&self.backing);
         let mut written = 0;
         let complete = match &mut self.target {
             Target::Closed => return self.open_base(&base_path).map(|()| Outcome::Unfinished),
-            Target::Measured(_) => return self.measure(budget).map(|()| Outcome::Unfinished),
+            Target::Measured(_) => return self.measure_space(budget).map(|()| Outcome::Unfinished),
             Target::Base(base) => {
-                self.walk.copy(budget, &mut |at, stretch| match stretch {
-                    Copied::Data(data) => {
-                        written += self.holes.within(base, at..at + data.len() as u64)?;
+                self.cursor.copy(budget, &mut |at, content| match content {
+                    RunContent::Data(data) => {
+                        written += self.holes.hole_bytes(base, at..at + data.len() as u64)?;
                         base.write(at, data)
                     }
-                    Copied::Zeroes(length) => base.zero(at, length),
+                    RunContent::Zeroes(length) => base.zero(at, length),
                 })?;
                 base.sync()?;
-                self.walk.is_over().then_some(base_path)
+                self.cursor.is_finished().then_some(base_path)
             }
             Target::Draft(draft) => {
                 let overlay = draft.take().ok_or_else(|| Refusal::not_found("file", &self.layers[0]))?;
-                self.walk.copy(budget, &mut |at, stretch| match stretch {
-                    Copied::Data(data) => overlay.write(at, data).map(|()| written += data.len() as u64),
-                    Copied::Zeroes(length) => overlay.zero(at, length),
+                self.cursor.copy(budget, &mut |at, content| match content {
+                    RunContent::Data(data) => overlay.write(at, data).map(|()| written += data.len() as u64),
+                    RunContent::Zeroes(length) => overlay.zero(at, length),
                 })?;
-                match self.walk.is_over() {
+                match self.cursor.is_finished() {
                     true => Some(overlay.complete()?),
                     false => draft.insert(overlay).sync().map(|()| None)?,
                 }
             }
         };
-        self.room.written(written);
-        self.needed = self.needed.saturating_sub(written);
+        self.reservation.written(written);
+        self.space_needed = self.space_needed.saturating_sub(written);
         Ok(complete.map_or(Outcome::Unfinished, Outcome::Complete))
     }
 
     /// Reserves disk space for the next step. The inner error means that there is not enough space.
-    fn reserve(&mut self) -> Result<Result<(), Refusal>, Refusal> {
+    fn reserve_space(&mut self) -> Result<Result<(), Refusal>, Refusal> {
         let bytes = match self.target {
             Target::Closed => {
-                let base = qcow2::inspect(&self.layout.path(&self.below))?;
-                if base.bytes < self.walk.end { growth::table_bytes(base.cluster_bytes, self.walk.end) } else { 0 }
+                let base = qcow2::inspect(&self.layout.path(&self.backing))?;
+                if base.bytes < self.cursor.end { growth::table_bytes(base.cluster_bytes, self.cursor.end) } else { 0 }
             }
             Target::Measured(_) => 0,
-            Target::Base(_) | Target::Draft(_) => self.needed,
+            Target::Base(_) | Target::Draft(_) => self.space_needed,
         };
-        Ok(self.room.resize(bytes, 0))
+        Ok(self.reservation.resize(bytes, 0))
     }
 
     fn open_base(&mut self, path: &Path) -> Result<(), Refusal> {
-        let bytes = self.walk.end;
+        let bytes = self.cursor.end;
         let has_grown = qcow2::inspect(path)?.bytes < bytes;
         durable::set_read_only(path, false)?;
         let base = if has_grown { growth::grow(path, bytes) } else { Ok(()) }.and_then(|()| Base::open(path, bytes));
         durable::set_read_only(path, true)?;
         // Reserving a large overlay's full size would deny change sets space that the merge may never use.
-        let is_plenty = self.bytes < room::available(self.layout.folder())? / 16;
-        self.needed = if is_plenty { self.bytes } else { 0 };
-        self.target = if is_plenty { Target::Base(base?) } else { Target::Measured(base?) };
+        let has_ample_space = self.bytes < room::available(self.layout.folder())? / 16;
+        self.space_needed = if has_ample_space { self.bytes } else { 0 };
+        self.target = if has_ample_space { Target::Base(base?) } else { Target::Measured(base?) };
         Ok(())
     }
 
-    fn measure(&mut self, budget: &mut Budget) -> Result<(), Refusal> {
+    fn measure_space(&mut self, budget: &mut Budget) -> Result<(), Refusal> {
         let Target::Measured(base) = std::mem::replace(&mut self.target, Target::Closed) else { return Ok(()) };
-        while let Some(run) = self.walk.next_run(budget)? {
-            self.needed += if run.is_zero { 0 } else { self.holes.within(&base, run.range)? };
+        while let Some(run) = self.cursor.next_run(budget)? {
+            self.space_needed += if run.is_zero { 0 } else { self.holes.hole_bytes(&base, run.range)? };
         }
-        if self.walk.is_over() {
-            self.walk.at = 0;
-            self.holes = Holes::default();
+        if self.cursor.is_finished() {
+            self.cursor.at = 0;
+            self.holes = HoleScanner::default();
             self.target = Target::Base(base);
         } else {
             self.target = Target::Measured(base);
@@ -183,23 +183,23 @@ impl Job {
 
 /// Finds the holes of a base image, in ascending order of disk offset.
 #[derive(Default)]
-struct Holes {
+struct HoleScanner {
     /// The end of the last run found. Cached because each query makes the kernel scan the whole run.
-    until: u64,
+    run_end: u64,
     is_hole: bool,
 }
 
-impl Holes {
+impl HoleScanner {
     /// Returns how many bytes of `range` are not yet allocated in `base`.
-    fn within(&mut self, base: &Base, mut range: Range<u64>) -> Result<u64, Refusal> {
+    fn hole_bytes(&mut self, base: &Base, mut range: Range<u64>) -> Result<u64, Refusal> {
         let mut holes = 0;
         while !range.is_empty() {
-            if self.until <= range.start {
+            if self.run_end <= range.start {
                 let run = base.run_at(range.start, base.bytes() - range.start)?;
-                *self = Self { until: range.start + run.length, is_hole: run.hole };
+                *self = Self { run_end: range.start + run.length, is_hole: run.hole };
             }
-            holes += if self.is_hole { self.until.min(range.end) - range.start } else { 0 };
-            range.start = self.until;
+            holes += if self.is_hole { self.run_end.min(range.end) - range.start } else { 0 };
+            range.start = self.run_end;
         }
         Ok(holes)
     }
@@ -217,6 +217,6 @@ impl Drop for Job {
 
 impl std::fmt::Debug for Job {
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(out, "{:?} over {}, at byte {}", self.layers, self.below, self.walk.at)
+        write!(out, "{:?} over {}, at byte {}", self.layers, self.backing, self.cursor.at)
     }
 }

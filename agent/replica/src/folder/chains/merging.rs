@@ -10,14 +10,14 @@ use landfall_proto::Refusal;
 
 use super::fold::Budget;
 use super::job::{Job, Outcome};
-use super::planning::{Purpose, Survey};
+use super::planning::{ChainSurvey, FoldPurpose};
 use crate::folder::store::ReplicaStore;
 use crate::image::durable;
 
 /// Maximum number of concurrent jobs per replica. Each job keeps the files of a chain open.
 const JOBS_MAX: usize = 8;
 /// Maximum bytes folded to free space before a failover: a few seconds of work for a hard disk.
-const BEFORE_FAILOVER_BYTES: u64 = 512 << 20;
+const FAILOVER_FOLD_BYTES_MAX: u64 = 512 << 20;
 
 /// The state of a replica's remaining merges and folds.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -35,13 +35,13 @@ pub enum Merges {
 
 /// The merges and folds in progress.
 #[derive(Debug, Default)]
-pub(in crate::folder) struct Merging {
+pub(in crate::folder) struct MergeQueue {
     pub(super) jobs: Vec<Job>,
     /// The files of points that were removed to free space. These files are folded regardless of cost.
-    pub(super) removed: BTreeSet<String>,
+    pub(super) removed_files: BTreeSet<String>,
 }
 
-impl Merging {
+impl MergeQueue {
     /// Abandons all jobs, so that the caller can write to their files. The jobs restart later.
     pub(in crate::folder) fn abandon(&mut self) {
         self.jobs.clear();
@@ -53,31 +53,31 @@ impl Merging {
     }
 
     /// Returns the names of the temporary files that the jobs may be writing.
-    pub(super) fn drafts(&self) -> impl Iterator<Item = String> {
+    pub(super) fn temporary_names(&self) -> impl Iterator<Item = String> {
         self.jobs.iter().map(|job| format!("{}{}", job.layers[0], durable::TEMPORARY))
     }
 }
 
 impl ReplicaStore {
     /// Runs merges and folds for one time slice, and for further slices while `should_continue` returns true.
-    pub fn merge_some(&mut self, goes_on: &dyn Fn() -> bool) -> Result<Merges, Refusal> {
+    pub fn merge_some(&mut self, should_continue: &dyn Fn() -> bool) -> Result<Merges, Refusal> {
         if self.applying.is_some() || !self.overwritten.is_empty() {
             return Ok(Merges::Waiting);
         }
-        self.check_untouched()?;
-        let mut left = self.work(u64::MAX);
-        while left == Ok(Merges::Unfinished) && goes_on() {
-            left = self.work(u64::MAX);
+        self.detect_external_changes()?;
+        let mut state = self.run_slice(u64::MAX);
+        while state == Ok(Merges::Unfinished) && should_continue() {
+            state = self.run_slice(u64::MAX);
         }
-        self.record_stamps().and(left)
+        self.record_stamps().and(state)
     }
 
     /// Runs the merges and folds that fit into one time slice, and schedules the rest for later.
-    pub(super) fn merge_small(&mut self) -> Result<(), Refusal> {
+    pub(super) fn run_small_jobs(&mut self) -> Result<(), Refusal> {
         // Without new file stamps, a partly merged base would appear to have been modified by another program.
-        let left =
-            self.work(self.shared.slice_bytes().unwrap_or(u64::MAX)).inspect_err(|_| _ = self.record_stamps())?;
-        if left != Merges::Done {
+        let state =
+            self.run_slice(self.shared.slice_bytes().unwrap_or(u64::MAX)).inspect_err(|_| _ = self.record_stamps())?;
+        if state != Merges::Done {
             self.shared.merge_later();
         }
         Ok(())
@@ -89,65 +89,65 @@ impl ReplicaStore {
         if self.applying.is_some() || !self.overwritten.is_empty() {
             return Ok(());
         }
-        self.check_untouched()?;
-        self.merging.jobs.retain(Job::is_merge);
-        let mut left = BEFORE_FAILOVER_BYTES;
-        while let Some(mut job) = self.next_fold(&self.survey(Purpose::Room)?, left)? {
+        self.detect_external_changes()?;
+        self.merge_queue.jobs.retain(Job::is_merge);
+        let mut bytes_left = FAILOVER_FOLD_BYTES_MAX;
+        while let Some(mut job) = self.next_fold(&self.survey_chains(FoldPurpose::Room)?, bytes_left)? {
             let Outcome::Complete(file) = job.advance(&mut Budget(u64::MAX))? else { break };
             self.replace_layer(&job.layers[0], &file)?;
-            left = left.saturating_sub(job.bytes);
-            self.collect()?;
+            bytes_left = bytes_left.saturating_sub(job.bytes);
+            self.remove_unused_files()?;
             self.record_stamps()?;
         }
         Ok(())
     }
 
     /// Runs jobs of up to `job_bytes_max` bytes for one time slice.
-    fn work(&mut self, largest: u64) -> Result<Merges, Refusal> {
+    fn run_slice(&mut self, job_bytes_max: u64) -> Result<Merges, Refusal> {
         let mut budget = Budget(self.shared.slice_bytes().unwrap_or(u64::MAX));
-        let mut survey = self.survey(Purpose::Routine)?;
-        let mut lacking = BTreeSet::new();
-        let mut lack = None;
+        let mut survey = self.survey_chains(FoldPurpose::Routine)?;
+        let mut blocked_bases = BTreeSet::new();
+        let mut space_error = None;
         loop {
-            self.drop_outdated(&survey);
-            let Some(place) = self.choose_job(&survey, &budget, &lacking)? else {
-                let idle = if self.merging.jobs.is_empty() { Merges::Done } else { Merges::Waiting };
-                return Ok(lack.map_or(idle, Merges::NoRoom));
+            self.drop_outdated_jobs(&survey);
+            let Some(index) = self.choose_job(&survey, &budget, &blocked_bases)? else {
+                let idle = if self.merge_queue.jobs.is_empty() { Merges::Done } else { Merges::Waiting };
+                return Ok(space_error.map_or(idle, Merges::NoRoom));
             };
-            if budget.0 == 0 || self.merging.jobs[place].bytes > largest {
+            if budget.0 == 0 || self.merge_queue.jobs[index].bytes > job_bytes_max {
                 return Ok(Merges::Unfinished);
             }
-            let mut job = self.merging.jobs.remove(place);
+            let mut job = self.merge_queue.jobs.remove(index);
             match job.advance(&mut budget)? {
-                Outcome::Unfinished => self.merging.jobs.insert(place, job),
+                Outcome::Unfinished => self.merge_queue.jobs.insert(index, job),
                 // Drop the fold, which frees its temporary file for the writer that took the space.
                 Outcome::NoRoom(_) if !job.is_merge() => return Ok(Merges::Waiting),
                 Outcome::NoRoom(refusal) => {
-                    lacking.insert(job.below.clone());
-                    lack = Some(refusal);
-                    self.merging.jobs.insert(place, job);
+                    blocked_bases.insert(job.backing.clone());
+                    space_error = Some(refusal);
+                    self.merge_queue.jobs.insert(index, job);
                 }
                 Outcome::Complete(file) => {
                     self.replace_layer(&job.layers[0], &file)?;
-                    survey = self.survey(Purpose::Routine)?;
-                    let mut unused = job.layers.iter().filter(|name| !survey.has(name));
+                    survey = self.survey_chains(FoldPurpose::Routine)?;
+                    let mut unused = job.layers.iter().filter(|name| !survey.contains(name));
                     unused.try_for_each(|name| durable::remove(&self.layout().path(name)))?;
-                    lacking.clear();
-                    lack = None;
+                    blocked_bases.clear();
+                    space_error = None;
                 }
             }
         }
     }
 
     /// Drops jobs whose files have changed or are gone, and folds in the chain of a VM, which may run for weeks.
-    fn drop_outdated(&mut self, survey: &Survey) {
+    fn drop_outdated_jobs(&mut self, survey: &ChainSurvey) {
         let has_runs = !self.runs.is_empty();
-        self.merging.removed.retain(|name| survey.has(name));
-        self.merging.jobs.retain(|job| {
+        self.merge_queue.removed_files.retain(|name| survey.contains(name));
+        self.merge_queue.jobs.retain(|job| {
             let top = &job.layers[0];
-            let is_barred =
-                if job.is_merge() { survey.is_fork(&job.below, top) } else { has_runs && survey.is_fixed(top) };
-            survey.has(top) && job.is_current() && !is_barred
+            let is_blocked =
+                if job.is_merge() { survey.is_fork(&job.backing, top) } else { has_runs && survey.is_fixed(top) };
+            survey.contains(top) && job.is_current() && !is_blocked
         });
     }
 
@@ -155,30 +155,31 @@ impl ReplicaStore {
     /// are due. Skips merges into `blocked_bases`, which lack disk space.
     fn choose_job(
         &mut self,
-        survey: &Survey,
+        survey: &ChainSurvey,
         budget: &Budget,
-        lacking: &BTreeSet<String>,
+        blocked_bases: &BTreeSet<String>,
     ) -> Result<Option<usize>, Refusal> {
         // A replica copy reads the raw files, and libvirt reads their names some time before QEMU opens them.
-        let may_merge = !self.shared.is_copied() && (self.shared.slice_bytes().is_none() || !self.is_starting());
-        let can_go_on = |job: &Job| match job.is_merge() {
-            true => may_merge && !lacking.contains(&job.below),
+        let may_merge =
+            !self.shared.is_being_copied() && (self.shared.slice_bytes().is_none() || !self.has_starting_run());
+        let is_runnable = |job: &Job| match job.is_merge() {
+            true => may_merge && !blocked_bases.contains(&job.backing),
             false => !survey.is_fixed(&job.layers[0]),
         };
         loop {
-            let jobs = &self.merging.jobs;
-            let smallest = (0..jobs.len()).filter(|at| can_go_on(&jobs[*at])).min_by_key(|at| jobs[*at].bytes);
+            let jobs = &self.merge_queue.jobs;
+            let smallest = (0..jobs.len()).filter(|at| is_runnable(&jobs[*at])).min_by_key(|at| jobs[*at].bytes);
             if smallest.is_some_and(|at| jobs[at].bytes <= budget.0) || jobs.len() >= JOBS_MAX {
                 return Ok(smallest);
             }
             // Waiting merges must leave job slots for folds.
-            let has_place = jobs.iter().filter(|job| job.is_merge()).count() < JOBS_MAX / 2;
-            let mut next = if has_place { self.next_merge(survey)? } else { None };
+            let has_slot = jobs.iter().filter(|job| job.is_merge()).count() < JOBS_MAX / 2;
+            let mut next = if has_slot { self.next_merge(survey)? } else { None };
             if next.is_none() {
                 next = self.next_fold(survey, u64::MAX)?;
             }
             let Some(next) = next else { return Ok(smallest) };
-            self.merging.jobs.push(next);
+            self.merge_queue.jobs.push(next);
         }
     }
 }

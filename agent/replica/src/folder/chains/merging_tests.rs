@@ -11,7 +11,7 @@ use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
 
 use super::chain_tests::{check_with_qemu, qemu};
-use crate::folder::failovers::shortening::FILES_MOST;
+use crate::folder::failovers::shortening::BACKING_FILES_MAX;
 use crate::folder::pins::Wants;
 use crate::folder::test_primary::{Primary, VM, check_points, listed};
 use crate::folder::*;
@@ -162,7 +162,7 @@ fn points_above_one_in_use_cost_their_change() {
 #[test]
 fn no_point_has_more_files_than_libvirt_opens_and_a_long_copy_stops_nothing() {
     let mut holder = Holder::new(&[300_032], 24, None, 1);
-    holder.vm.every = 2;
+    holder.vm.stays_every = 2;
     let mut copy = None;
     for cycle in 0..200 {
         holder.vm.write();
@@ -173,10 +173,10 @@ fn no_point_has_more_files_than_libvirt_opens_and_a_long_copy_stops_nothing() {
             _ => {}
         }
         let deepest = listed(&holder.store).into_iter().map(|point| holder.chain(point).len()).max().unwrap();
-        assert!(deepest <= FILES_MOST, "{deepest} files in cycle {cycle}");
+        assert!(deepest <= BACKING_FILES_MAX, "{deepest} files in cycle {cycle}");
     }
     assert_eq!(listed(&holder.store).len(), 25);
-    let files = store::list(holder.store.layout()).unwrap();
+    let files = store::list_folder(holder.store.layout()).unwrap();
     assert!(files.iter().filter(|name| name.ends_with(".qcow2")).count() < 40, "{files:?}");
     holder.check();
     holder.check_copy();
@@ -211,7 +211,7 @@ fn history(seed: u64) {
     for step in 0..rounds(60, 120) as usize {
         let kind = random.random_range(0..20);
         let point = *listed(&holder.store).choose(&mut random).unwrap();
-        println!("LANDFALL_SEED={seed}, step {step}: {kind} with {:?}", holder.store.merging);
+        println!("LANDFALL_SEED={seed}, step {step}: {kind} with {:?}", holder.store.merge_queue);
         match kind {
             0 => {
                 readers.clear();
@@ -219,7 +219,7 @@ fn history(seed: u64) {
             }
             1 | 2 => {
                 let pinned = holder.store.pin(Some(point)).unwrap();
-                readers.push((pinned.open(&pinned.entry().disks[0]).unwrap(), pinned));
+                readers.push((pinned.open_disk(&pinned.entry().disks[0]).unwrap(), pinned));
             }
             3 => drop(readers.pop()),
             4 => holder.vm.disks[step % 2].1.extend(vec![step as u8 % 3; 512 * random.random_range(1..300)]),
@@ -232,7 +232,7 @@ fn history(seed: u64) {
             7 if step % 3 == 0 => holder.check_copy(),
             8 if step % 3 == 0 => holder.store.fold_superseded().unwrap(),
             _ => {
-                holder.vm.every = random.random_range(1..3);
+                holder.vm.stays_every = random.random_range(1..3);
                 holder.vm.write();
                 holder.cycle(512);
             }
@@ -252,7 +252,7 @@ fn history(seed: u64) {
     assert_eq!(holder.store.merge_some(&|| true).unwrap(), Merges::Done);
     holder.check();
     check_with_qemu(&holder.store);
-    let files = store::list(holder.store.layout()).unwrap();
+    let files = store::list_folder(holder.store.layout()).unwrap();
     assert_eq!(files.iter().filter(|name| name.contains(".qcow2")).count(), 2, "{files:?}");
 }
 

@@ -9,9 +9,9 @@ use landfall_proto::Refusal;
 use landfall_proto::planted::{self, Bug};
 
 use super::chain;
-use super::folding::{Layer, Stack};
+use super::folding::{Layer, OverlayStack};
 use super::job::Job;
-use crate::folder::failovers::shortening::FILES_MOST;
+use crate::folder::failovers::shortening::BACKING_FILES_MAX;
 use crate::folder::manifest::PointEntry;
 use crate::folder::store::ReplicaStore;
 use crate::image::durable::fault;
@@ -19,24 +19,24 @@ use crate::image::room;
 
 /// Target maximum chain length of a listed point. Leaves a margin of two overlays that may arrive during a fold, so
 /// that a failover still has nothing to copy.
-const POINT_FILES: usize = FILES_MOST - 2;
+const POINT_FILES_MAX: usize = BACKING_FILES_MAX - 2;
 /// Target maximum chain length of unlisted content, from which no VM can start.
-const UNLISTED_FILES: usize = 48;
+const UNLISTED_FILES_MAX: usize = 48;
 /// Bounds on the bytes written to fold a point into one file. Within them, the limit is twice the point's changes.
-const ALLOWANCE: Range<u64> = 4 << 20..16 << 30;
+const FOLD_ALLOWANCE_BYTES: Range<u64> = 4 << 20..16 << 30;
 
 /// The backing chain of one disk of one recovery point.
 struct Chain {
     /// File names, topmost first.
     names: Vec<String>,
     disk_bytes: u64,
-    files_most: usize,
+    files_max: usize,
     is_oldest: bool,
 }
 
 /// A snapshot of all backing chains of a replica.
 #[derive(Default)]
-pub(super) struct Survey {
+pub(super) struct ChainSurvey {
     /// Ordered from the newest point to the oldest.
     chains: Vec<Chain>,
     layers: BTreeMap<String, Layer>,
@@ -44,15 +44,15 @@ pub(super) struct Survey {
 
 /// The reason for planning folds.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Purpose {
+pub(super) enum FoldPurpose {
     Routine,
     /// An imminent failover needs disk space. Of the listed points, only those with open files are left alone.
     Room,
 }
 
-impl Survey {
+impl ChainSurvey {
     /// Returns true if the file `name` is in the chain of any point.
-    pub(super) fn has(&self, name: &str) -> bool {
+    pub(super) fn contains(&self, name: &str) -> bool {
         self.layers.contains_key(name)
     }
 
@@ -68,7 +68,7 @@ impl Survey {
         self.chains.iter().any(forks) && !planted::is(Bug::ForkMerged)
     }
 
-    fn layer(&mut self, name: &str) -> &mut Layer {
+    fn layer_mut(&mut self, name: &str) -> &mut Layer {
         self.layers.entry(name.to_owned()).or_default()
     }
 
@@ -83,33 +83,35 @@ impl Survey {
 }
 
 impl ReplicaStore {
-    pub(super) fn survey(&self, purpose: Purpose) -> Result<Survey, Refusal> {
-        let mut survey = Survey::default();
+    pub(super) fn survey_chains(&self, purpose: FoldPurpose) -> Result<ChainSurvey, Refusal> {
+        let mut survey = ChainSurvey::default();
         let tops: Vec<&PointEntry> = self.entries().collect();
-        for (place, point) in tops.iter().enumerate().rev() {
+        for (index, point) in tops.iter().enumerate().rev() {
             let is_listed = self.manifest.point(point.sequence).is_some();
             let is_read = match purpose {
-                Purpose::Routine => is_listed && self.shared.is_read(point.sequence),
-                Purpose::Room => !is_listed || self.shared.is_open(point.sequence),
+                FoldPurpose::Routine => is_listed && self.shared.is_in_use(point.sequence),
+                FoldPurpose::Room => !is_listed || self.shared.is_open(point.sequence),
             };
             let allowance = match purpose {
-                Purpose::Room => u64::MAX,
+                FoldPurpose::Room => u64::MAX,
                 // The next change set may remove the newest point from the manifest.
-                Purpose::Routine if place + 1 >= self.manifest.points.len() => 0,
-                Purpose::Routine => point.bytes.saturating_mul(2).clamp(ALLOWANCE.start, ALLOWANCE.end),
+                FoldPurpose::Routine if index + 1 >= self.manifest.points.len() => 0,
+                FoldPurpose::Routine => {
+                    point.bytes.saturating_mul(2).clamp(FOLD_ALLOWANCE_BYTES.start, FOLD_ALLOWANCE_BYTES.end)
+                }
             };
             for disk in &point.disks {
                 let names = chain::chain(self.layout(), &disk.file)?;
                 for name in &names {
-                    let layer = survey.layer(name);
+                    let layer = survey.layer_mut(name);
                     layer.is_fixed |= is_read;
                     layer.is_needed |= is_read;
                 }
-                let top = survey.layer(&disk.file);
+                let top = survey.layer_mut(&disk.file);
                 top.is_needed = true;
                 top.allowance = top.allowance.max(allowance);
-                let files_most = if is_listed { POINT_FILES } else { UNLISTED_FILES };
-                survey.chains.push(Chain { names, disk_bytes: disk.bytes, files_most, is_oldest: place == 0 });
+                let files_max = if is_listed { POINT_FILES_MAX } else { UNLISTED_FILES_MAX };
+                survey.chains.push(Chain { names, disk_bytes: disk.bytes, files_max, is_oldest: index == 0 });
             }
         }
         survey.mark_forks();
@@ -121,8 +123,8 @@ impl ReplicaStore {
     }
 
     /// Creates the next merge job that reduces a chain of the oldest point towards a single base image.
-    pub(super) fn next_merge(&self, survey: &Survey) -> Result<Option<Job>, Refusal> {
-        let is_taken = |name| self.merging.jobs.iter().any(|job| job.layers.contains(name));
+    pub(super) fn next_merge(&self, survey: &ChainSurvey) -> Result<Option<Job>, Refusal> {
+        let is_taken = |name| self.merge_queue.jobs.iter().any(|job| job.layers.contains(name));
         for chain in survey.chains.iter().filter(|chain| chain.is_oldest) {
             if let [.., overlay, base] = chain.names.as_slice()
                 && !is_taken(overlay)
@@ -135,56 +137,57 @@ impl ReplicaStore {
     }
 
     /// Creates the next fold job that is due and writes at most `bytes_max` bytes.
-    pub(super) fn next_fold(&self, survey: &Survey, most: u64) -> Result<Option<Job>, Refusal> {
+    pub(super) fn next_fold(&self, survey: &ChainSurvey, bytes_max: u64) -> Result<Option<Job>, Refusal> {
         let balance = room::balance(self.folder())?;
-        let room = balance.available().min(most);
-        let lasting = balance.leaving(self.shared.failover_reserve(balance.total)) / 2;
-        let lasting_room = if self.shared.may_skip_points() { lasting.min(most) } else { 0 };
-        let stack = |chain: &Chain| Stack {
+        let free_space = balance.available().min(bytes_max);
+        let spare = balance.leaving(self.shared.failover_reserve(balance.total)) / 2;
+        let permanent_space = if self.shared.may_skip_points() { spare.min(bytes_max) } else { 0 };
+        let stack = |chain: &Chain| OverlayStack {
             layers: self.overlays(survey, chain),
             disk_bytes: chain.disk_bytes,
-            room,
-            spare_room: lasting.min(most),
-            lasting_room,
+            free_space,
+            spare_space: spare.min(bytes_max),
+            permanent_space,
         };
-        let begin = |chain: &Chain, stack: &Stack, window: Range<usize>| {
+        let start_fold = |chain: &Chain, stack: &OverlayStack, window: Range<usize>| {
             Job::fold(self.layout(), &chain.names[window.clone()], &chain.names[window.end], stack.cost(&window))
         };
         // Skip the oldest point's chain while it is being merged: a fold would only write its data once more.
         let is_merging = |chain: &&Chain| {
-            chain.is_oldest && self.merging.jobs.iter().any(|job| job.is_merge() && chain.names.contains(&job.below))
+            chain.is_oldest
+                && self.merge_queue.jobs.iter().any(|job| job.is_merge() && chain.names.contains(&job.backing))
         };
         let merging: BTreeSet<&String> =
             survey.chains.iter().filter(is_merging).flat_map(|chain| &chain.names).collect();
         for chain in &survey.chains {
             let mut stack = stack(chain);
             stack.layers.truncate(chain.names.iter().take_while(|name| !merging.contains(name)).count());
-            if let Some(window) = stack.due() {
-                return begin(chain, &stack, window).map(Some);
+            if let Some(window) = stack.due_fold() {
+                return start_fold(chain, &stack, window).map(Some);
             }
         }
         for chain in &survey.chains {
-            let folds = self.merging.jobs.iter().filter(|job| chain.names.contains(&job.layers[0]));
-            let going: usize = folds.map(|job| job.layers.len() - 1).sum();
+            let folds = self.merge_queue.jobs.iter().filter(|job| chain.names.contains(&job.layers[0]));
+            let pending_removals: usize = folds.map(|job| job.layers.len() - 1).sum();
             let files = chain.names.len();
             let stack = stack(chain);
-            if (files > chain.files_most + going || files > UNLISTED_FILES)
-                && let Some(window) = stack.shortening(files)
+            if (files > chain.files_max + pending_removals || files > UNLISTED_FILES_MAX)
+                && let Some(window) = stack.shortening_fold(files)
             {
-                return begin(chain, &stack, window).map(Some);
+                return start_fold(chain, &stack, window).map(Some);
             }
         }
         Ok(None)
     }
 
     /// Returns the layers of `chain` without its base, which is never folded.
-    fn overlays(&self, survey: &Survey, chain: &Chain) -> Vec<Layer> {
+    fn overlays(&self, survey: &ChainSurvey, chain: &Chain) -> Vec<Layer> {
         let mut layers: Vec<Layer> = Vec::new();
         for name in &chain.names[..chain.names.len() - 1] {
             let mut layer = survey.layers.get(name).copied().unwrap_or_default();
-            layer.is_busy = self.merging.jobs.iter().any(|job| job.layers.contains(name) || job.below == *name);
+            layer.is_busy = self.merge_queue.jobs.iter().any(|job| job.layers.contains(name) || job.backing == *name);
             if !layer.is_needed
-                && self.merging.removed.contains(name)
+                && self.merge_queue.removed_files.contains(name)
                 && let Some(above) = layers.iter_mut().rfind(|above| above.is_needed)
             {
                 above.allowance = u64::MAX;

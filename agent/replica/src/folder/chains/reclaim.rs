@@ -17,8 +17,8 @@ pub fn expire_points(store: &mut ReplicaStore) -> Result<(), Refusal> {
     if store.applying.is_some() || !store.overwritten.is_empty() {
         return Ok(());
     }
-    store.check_untouched()?;
-    store.retain()
+    store.detect_external_changes()?;
+    store.apply_retention()
 }
 
 /// Returns the maximum bytes that merges can free in the replica `folder` of `vm`: the size of the overlays up to its

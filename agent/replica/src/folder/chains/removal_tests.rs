@@ -21,7 +21,7 @@ fn only_the_points_that_were_named_go() {
         let folder = tempfile::tempdir().unwrap();
         let mut random = StdRng::seed_from_u64(seed);
         let mut primary = Primary::new(&folder.path().join("scratch"), &[600_000, 100_001], seed);
-        primary.every = 1 + seed % 2;
+        primary.stays_every = 1 + seed % 2;
         let mut store = ReplicaStore::open(&folder.path().join("r"), VM).unwrap();
         store.set_recovery_points(24).unwrap();
         for _ in 0..8 {

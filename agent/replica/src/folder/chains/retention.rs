@@ -15,22 +15,22 @@ use landfall_proto::{Class, Refusal};
 use super::chain;
 use crate::codes;
 use crate::folder::layout::{
-    LOCK, MANIFEST, disk_of_leaves, filling_name, index_name, is_ours, leaves_name, spare_name,
+    LOCK, MANIFEST, filling_name, index_name, is_ours, leaves_name, parse_leaves_name, spare_leaves_name,
 };
 use crate::folder::manifest::{PointEntry, RECOVERY_POINTS_MAX};
-use crate::folder::store::{ReplicaStore, list};
-use crate::folder::trail::TICK;
+use crate::folder::store::{ReplicaStore, list_folder};
+use crate::folder::trail::REPLAY_INFIX;
 use crate::image::durable;
 use crate::image::leaves::hashed_pages;
 
 /// Maximum number of older points, including those from before a failover and those of a cancelled failover.
-const WITH_APART_MAX: usize = 40;
+const OLDER_POINTS_MAX: usize = 40;
 /// Above this number of older points, the points of cancelled failovers are pruned early.
-const CROWDED: usize = 48;
+const EARLY_PRUNE_THRESHOLD: usize = 48;
 
 impl ReplicaStore {
     /// Unlists expired points, runs the small merges that are due, and removes unreferenced files.
-    pub(in crate::folder) fn retain(&mut self) -> Result<(), Refusal> {
+    pub(in crate::folder) fn apply_retention(&mut self) -> Result<(), Refusal> {
         if !self.overwritten.is_empty() {
             return Ok(());
         }
@@ -40,35 +40,38 @@ impl ReplicaStore {
         let before = self.manifest.points.clone();
         self.unlist_heads();
         if self.manifest.points != before
-            && let Err(refusal) = self.save()
+            && let Err(refusal) = self.save_manifest()
         {
             self.manifest.points = before;
             return Err(refusal);
         }
-        let keep = usize::from(self.manifest.recovery_points).min(self.room_for_points()) + 1;
-        while let Some(at) = self.next_to_go(keep).or_else(|| self.cancelled_to_go()) {
+        let keep = usize::from(self.manifest.recovery_points).min(self.retention_limit()) + 1;
+        while let Some(at) = self.next_expired_point(keep).or_else(|| self.next_cancelled_point()) {
             self.change_points(|points| drop(points.remove(at)))?;
         }
-        self.merge_small()?;
-        self.collect()?;
+        self.run_small_jobs()?;
+        self.remove_unused_files()?;
         self.record_stamps()
     }
 
     /// Returns how many older points retention may keep. Held points reduce this number, to bound the chain depth.
-    fn room_for_points(&self) -> usize {
-        let retained = self.of_chain().map(|(_, point)| point.sequence).filter(|point| self.shared.is_retained(*point));
-        let (apart, others): (Vec<u64>, Vec<u64>) =
+    fn retention_limit(&self) -> usize {
+        let retained =
+            self.main_chain_points().map(|(_, point)| point.sequence).filter(|point| self.shared.is_retained(*point));
+        let (failover_points, others): (Vec<u64>, Vec<u64>) =
             retained.partition(|point| self.shared.is_held_for(*point, HoldReason::is_apart));
-        usize::from(RECOVERY_POINTS_MAX).min(WITH_APART_MAX.saturating_sub(apart.len())).saturating_sub(others.len())
+        usize::from(RECOVERY_POINTS_MAX)
+            .min(OLDER_POINTS_MAX.saturating_sub(failover_points.len()))
+            .saturating_sub(others.len())
     }
 
     /// Returns the index of the oldest point of a cancelled failover, if there are too many points to add new ones.
-    fn cancelled_to_go(&self) -> Option<usize> {
+    fn next_cancelled_point(&self) -> Option<usize> {
         let is_only_cancelled = |point: &PointEntry| {
             let reasons: Vec<HoldReason> = self.shared.holds(point.sequence).iter().map(|hold| hold.reason).collect();
             reasons.contains(&HoldReason::Cancelled) && reasons.iter().all(|reason| reason.is_apart())
         };
-        let (_, older) = self.manifest.points.split_last().filter(|(_, older)| older.len() > CROWDED)?;
+        let (_, older) = self.manifest.points.split_last().filter(|(_, older)| older.len() > EARLY_PRUNE_THRESHOLD)?;
         older.iter().position(is_only_cancelled)
     }
 
@@ -85,27 +88,27 @@ impl ReplicaStore {
 
     /// Removes `points` at an operator's request, ignoring unlisted ones. Removes nothing if any of them is needed.
     pub fn remove_points(&mut self, points: &[PointName]) -> Result<(), Refusal> {
-        let refused = |message: String, remedy: &str| {
+        let refuse = |message: String, remedy: &str| {
             Err(Refusal::new(Class::Refused, codes::POINT_NEEDED, message).field("point").remedy(remedy))
         };
         let is_named = |point: &PointEntry| points.contains(&PointName { sequence: point.sequence, root: point.root });
         let newest = self.manifest.newest().map(|point| point.sequence);
         for number in self.manifest.points.iter().filter(|point| is_named(point)).map(|point| point.sequence) {
             if Some(number) == newest {
-                return refused(
+                return refuse(
                     format!("point {number} is the newest recovery point and cannot be removed"),
                     "remove older recovery points instead",
                 );
             }
-            if self.shared.is_read(number) {
+            if self.shared.is_in_use(number) {
                 let remedy = "stop the test, failover, export or copy that is using this recovery point, or remove other \
                      points";
-                return refused(format!("recovery point {number} is in use"), remedy);
+                return refuse(format!("recovery point {number} is in use"), remedy);
             }
-            if self.shared.is_base(number) {
+            if self.shared.is_branch_base(number) {
                 let remedy = "run `landfall failover status VM` to find the branch and discard the branch first, or \
                      remove other points";
-                return refused(
+                return refuse(
                     format!("a branch (a saved version of the VM's disks) is based on point {number}"),
                     remedy,
                 );
@@ -113,31 +116,32 @@ impl ReplicaStore {
         }
         if self.applying.is_some() {
             let remedy = "run the command again; if the storage is full, remove another VM's recovery points first";
-            return refused(
+            return refuse(
                 "recovery points cannot be removed while replicated changes are being applied".to_owned(),
                 remedy,
             );
         }
-        self.refuse_overwritten()?;
-        self.check_untouched()?;
+        self.ensure_not_overwritten()?;
+        self.detect_external_changes()?;
         let named = self.manifest.points.iter().filter(|point| is_named(point));
-        self.merging.removed.extend(named.flat_map(|point| &point.disks).map(|disk| disk.file.clone()));
+        self.merge_queue.removed_files.extend(named.flat_map(|point| &point.disks).map(|disk| disk.file.clone()));
         self.change_points(|points| points.retain(|point| !is_named(point)))?;
-        self.retain()
+        self.apply_retention()
     }
 
     /// Returns the listed points and their indexes, except those built from rewind points, which displace no others.
-    fn of_chain(&self) -> impl Iterator<Item = (usize, &PointEntry)> {
-        let asides: Vec<u64> = self.asides().collect();
-        self.manifest.points.iter().enumerate().filter(move |(_, point)| !asides.contains(&point.sequence))
+    fn main_chain_points(&self) -> impl Iterator<Item = (usize, &PointEntry)> {
+        let side_points: Vec<u64> = self.replayed_points().collect();
+        self.manifest.points.iter().enumerate().filter(move |(_, point)| !side_points.contains(&point.sequence))
     }
 
     /// Returns the index of the oldest unpinned point outside the newest `keep`. Held points are not counted.
     ///
     /// A long-running copy can pin so many points that newer points must expire early.
-    fn next_to_go(&self, keep: usize) -> Option<usize> {
-        let counted: Vec<_> = self.of_chain().filter(|(_, point)| !self.shared.is_retained(point.sequence)).collect();
-        let keep = if self.of_chain().count() > WITH_APART_MAX + 2 { keep.min(2) } else { keep };
+    fn next_expired_point(&self, keep: usize) -> Option<usize> {
+        let counted: Vec<_> =
+            self.main_chain_points().filter(|(_, point)| !self.shared.is_retained(point.sequence)).collect();
+        let keep = if self.main_chain_points().count() > OLDER_POINTS_MAX + 2 { keep.min(2) } else { keep };
         let expired = &counted[..counted.len().saturating_sub(keep)];
         expired.iter().find(|(_, point)| !self.shared.is_pinned(point.sequence)).map(|(at, _)| *at)
     }
@@ -161,9 +165,9 @@ impl ReplicaStore {
     }
 
     /// Removes the store's unreferenced files, such as those of unlisted points and dropped change sets.
-    pub(in crate::folder) fn collect(&self) -> Result<(), Refusal> {
+    pub(in crate::folder) fn remove_unused_files(&self) -> Result<(), Refusal> {
         let mut wanted = BTreeSet::from([MANIFEST, LOCK].map(str::to_owned));
-        wanted.extend(self.overwritten.iter().cloned().chain(self.merging.drafts()));
+        wanted.extend(self.overwritten.iter().cloned().chain(self.merge_queue.temporary_names()));
         for disk in self.entries().flat_map(|point| &point.disks) {
             // If a chain is broken, the files that it needs are unknown, so remove nothing.
             let Ok(names) = chain::chain(self.layout(), &disk.file) else { return Ok(()) };
@@ -173,7 +177,7 @@ impl ReplicaStore {
         for disk in self.manifest.newest().into_iter().chain(self.last_part()).flat_map(|point| &point.disks) {
             wanted.insert(index_name(&disk.target));
         }
-        wanted.extend(self.moved.keys().map(index_name));
+        wanted.extend(self.renamed_disks.keys().map(index_name));
         for disk in &self.manifest.filling {
             wanted.extend([index_name(&disk.target), filling_name(&disk.target)]);
         }
@@ -181,12 +185,13 @@ impl ReplicaStore {
         for set in staged.into_iter().chain(&self.applying) {
             wanted.extend(set.disks.iter().map(|(disk, _)| leaves_name(&disk.target, set.tip.sequence)));
         }
-        let large = self.top().into_iter().flat_map(|point| &point.disks);
-        wanted.extend(large.filter(|disk| hashed_pages(disk.bytes) > 0).map(|disk| spare_name(&disk.target)));
+        let large = self.top_entry().into_iter().flat_map(|point| &point.disks);
+        wanted.extend(large.filter(|disk| hashed_pages(disk.bytes) > 0).map(|disk| spare_leaves_name(&disk.target)));
         let layout = self.layout();
-        let is_wanted = |name: &String| wanted.contains(name) || (name.contains(TICK) && self.shared.is_replaying());
-        for name in list(layout)?.iter().filter(|name| is_ours(name) && !is_wanted(name)) {
-            match disk_of_leaves(name).map(|disk| spare_name(&disk)).filter(|spare| wanted.contains(spare)) {
+        let is_wanted =
+            |name: &String| wanted.contains(name) || (name.contains(REPLAY_INFIX) && self.shared.is_replaying());
+        for name in list_folder(layout)?.iter().filter(|name| is_ours(name) && !is_wanted(name)) {
+            match parse_leaves_name(name).map(|disk| spare_leaves_name(&disk)).filter(|spare| wanted.contains(spare)) {
                 Some(spare) => durable::rename(&layout.path(name), &layout.path(&spare))?,
                 None => durable::remove(&layout.path(name))?,
             }

@@ -29,33 +29,33 @@ pub struct Similar {
     pub name: String,
     /// The file's size on the source node, in bytes.
     pub bytes: u64,
-    own: PathBuf,
+    local_path: PathBuf,
 }
 
 /// Above this file size, querying the holes is cheaper than requesting their chunks.
-const LARGE_BYTES: u64 = 4 << 20;
+const HOLE_QUERY_BYTES_MIN: u64 = 4 << 20;
 
 /// The ranges to request of one file: its `data` minus the `reused` ranges. Both lists are sorted.
 #[derive(Debug)]
-pub(in crate::folder) struct Parts {
+pub(in crate::folder) struct FetchRanges {
     data: Vec<Range<u64>>,
-    taken: Vec<Range<u64>>,
+    reused: Vec<Range<u64>>,
 }
 
-impl Parts {
-    fn all(bytes: u64) -> Self {
-        Self { data: std::iter::once(0..bytes).collect(), taken: Vec::new() }
+impl FetchRanges {
+    fn whole_file(bytes: u64) -> Self {
+        Self { data: std::iter::once(0..bytes).collect(), reused: Vec::new() }
     }
 
-    fn next(&self, mut offset: u64) -> Option<Range<u64>> {
-        let from =
+    fn next_range(&self, mut offset: u64) -> Option<Range<u64>> {
+        let first_after =
             |ranges: &[Range<u64>], at: u64| ranges.get(ranges.partition_point(|range| range.end <= at)).cloned();
         loop {
-            let data = from(&self.data, offset)?;
+            let data = first_after(&self.data, offset)?;
             offset = offset.max(data.start);
-            match from(&self.taken, offset) {
-                Some(taken) if taken.start <= offset => offset = taken.end,
-                taken => return Some(offset..taken.map_or(data.end, |taken| taken.start.min(data.end))),
+            match first_after(&self.reused, offset) {
+                Some(reused) if reused.start <= offset => offset = reused.end,
+                reused => return Some(offset..reused.map_or(data.end, |reused| reused.start.min(data.end))),
             }
         }
     }
@@ -64,72 +64,75 @@ impl Parts {
 impl Import {
     /// Returns the source's base images that may match local base images. Call only in the first pass, before
     /// requesting data.
-    pub fn similar(&self, theirs: &Manifest) -> Vec<Similar> {
-        let (Some(own), Some(oldest)) = (leftover::manifest_of(&self.folder, self.vm), theirs.points.first()) else {
+    pub fn similar(&self, source: &Manifest) -> Vec<Similar> {
+        let (Some(local), Some(oldest)) = (leftover::manifest_of(&self.folder, self.vm), source.points.first()) else {
             return Vec::new();
         };
-        let here = Layout::new(&self.folder);
+        let local_layout = Layout::new(&self.folder);
         let similar = oldest.disks.iter().filter(|disk| !self.kept.contains(&disk.file)).filter_map(|disk| {
-            let base = own.points.first()?.disk(&disk.target).filter(|base| base.bytes == disk.bytes)?;
+            let base = local.points.first()?.disk(&disk.target).filter(|base| base.bytes == disk.bytes)?;
             let (name, bytes) = self.files.iter().find(|(name, _)| *name == disk.file)?.clone();
-            Some(Similar { name, bytes, own: here.path(&base.file) })
+            Some(Similar { name, bytes, local_path: local_layout.path(&base.file) })
         });
         similar.collect()
     }
 
     /// Returns the files of this pass that are large enough for a hole query to pay off.
     pub fn large_files(&self) -> Vec<(String, u64)> {
-        let is_large =
-            |(name, bytes): &&(String, u64)| *bytes > LARGE_BYTES && name != MANIFEST && !self.kept.contains(name);
+        let is_large = |(name, bytes): &&(String, u64)| {
+            *bytes > HOLE_QUERY_BYTES_MIN && name != MANIFEST && !self.kept.contains(name)
+        };
         self.files.iter().filter(is_large).cloned().collect()
     }
 
     /// Restricts the requests for a file of size `bytes` to `data`; the rest is holes. Call before the pass requests
     /// data.
     pub fn skip_holes(&mut self, name: &str, bytes: u64, data: Ranges) -> Result<(), Refusal> {
-        self.prepare(name, bytes)?.1.data = data.finish();
+        self.prepare_file(name, bytes)?.1.data = data.finish();
         Ok(())
     }
 
     /// Returns the ranges of a similar file whose digests are worth requesting.
     pub fn data_of(&self, similar: &Similar) -> Vec<Range<u64>> {
-        self.alike.get(&similar.name).map_or_else(|| Parts::all(similar.bytes).data, |parts| parts.data.clone())
+        self.fetch_ranges
+            .get(&similar.name)
+            .map_or_else(|| FetchRanges::whole_file(similar.bytes).data, |parts| parts.data.clone())
     }
 
     /// Opens a destination file before its chunks arrive, creating it on first use.
-    fn prepare(&mut self, name: &str, bytes: u64) -> Result<(File, &mut Parts), Refusal> {
+    fn prepare_file(&mut self, name: &str, bytes: u64) -> Result<(File, &mut FetchRanges), Refusal> {
         let path = self.layout.path(name);
-        let file = match self.alike.contains_key(name) {
+        let file = match self.fetch_ranges.contains_key(name) {
             true => File::options().write(true).open(&path).map_err(|error| fault("open", &path, &error))?,
             false => durable::create(&path)?,
         };
         file.set_len(bytes).map_err(|error| fault("write", &path, &error))?;
-        Ok((file, self.alike.entry(name.to_owned()).or_insert_with(|| Parts::all(bytes))))
+        Ok((file, self.fetch_ranges.entry(name.to_owned()).or_insert_with(|| FetchRanges::whole_file(bytes))))
     }
 
     /// Compares the local chunks from `offset` with the source's `digests`, and copies those that match. Offsets must
     /// be passed in ascending order.
     pub fn compare(&mut self, similar: &Similar, offset: u64, digests: &[[u8; 32]]) -> Result<(), Refusal> {
         let path = self.layout.path(&similar.name);
-        let failed = |error: std::io::Error| fault("copy", &path, &error);
-        let own = File::open(&similar.own).map_err(|error| fault("open", &similar.own, &error))?;
-        let own_bytes = own.metadata().map_err(failed)?.len();
-        let (new, parts) = self.prepare(&similar.name, similar.bytes)?;
+        let copy_error = |error: std::io::Error| fault("copy", &path, &error);
+        let local = File::open(&similar.local_path).map_err(|error| fault("open", &similar.local_path, &error))?;
+        let local_bytes = local.metadata().map_err(copy_error)?.len();
+        let (new, ranges) = self.prepare_file(&similar.name, similar.bytes)?;
         let mut buffer = vec![0; DIGEST_BYTES as usize];
         for (start, digest) in (offset..similar.bytes).step_by(DIGEST_BYTES as usize).zip(digests) {
             let length = (similar.bytes - start).min(DIGEST_BYTES);
-            let (piece, there) = (&mut buffer[..length as usize], own_bytes.saturating_sub(start).min(length));
+            let (piece, available) = (&mut buffer[..length as usize], local_bytes.saturating_sub(start).min(length));
             piece.fill(0);
-            own.read_exact_at(&mut piece[..there as usize], start).map_err(failed)?;
+            local.read_exact_at(&mut piece[..available as usize], start).map_err(copy_error)?;
             if blake3::hash(piece).as_bytes() != digest {
                 continue;
             }
             if !tree::is_zero(piece) {
-                durable::step("write copy").and_then(|()| new.write_all_at(piece, start)).map_err(failed)?;
+                durable::step("write copy").and_then(|()| new.write_all_at(piece, start)).map_err(copy_error)?;
             }
-            match parts.taken.last_mut() {
+            match ranges.reused.last_mut() {
                 Some(last) if last.end == start => last.end += length,
-                _ => parts.taken.push(start..start + length),
+                _ => ranges.reused.push(start..start + length),
             }
         }
         Ok(())
@@ -137,16 +140,16 @@ impl Import {
 
     /// Returns the start and length of the next range to request at or after `offset`, or `None` at the end of the
     /// file.
-    pub(super) fn next_part(&self, name: &str, size: u64, offset: u64) -> Option<(u64, u32)> {
+    pub(super) fn next_range(&self, name: &str, size: u64, offset: u64) -> Option<(u64, u32)> {
         // A log's header is mostly a hole, and trailing zeroes of a chunk are not transferred.
         let size = if offset == 0 && is_log(name) { size.min(HEADER_BYTES) } else { size };
-        let part = self.alike.get(name).map_or(Some(offset..size), |parts| parts.next(offset))?;
+        let part = self.fetch_ranges.get(name).map_or(Some(offset..size), |parts| parts.next_range(offset))?;
         (!part.is_empty()).then(|| (part.start, (part.end - part.start).min(EXTENT_MAX as u64) as u32))
     }
 
     /// Syncs the files that were prepared for reuse or hole skipping, and makes them read-only.
-    pub(super) fn sync_alike(&mut self) -> Result<(), Refusal> {
-        for name in std::mem::take(&mut self.alike).into_keys() {
+    pub(super) fn sync_prepared_files(&mut self) -> Result<(), Refusal> {
+        for name in std::mem::take(&mut self.fetch_ranges).into_keys() {
             let path = self.layout.path(&name);
             let file = File::open(&path).map_err(|error| fault("open", &path, &error))?;
             durable::sync(&file, &path)?;

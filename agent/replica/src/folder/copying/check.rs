@@ -15,11 +15,11 @@ use landfall_proto::id::DiskTarget;
 
 use crate::folder::chains::chain::{self, OwnClusters, PointDisk};
 use crate::folder::damage::proofs::Damage;
-use crate::folder::damage::verify::{examine_disk, push, range_of};
-use crate::folder::layout::{Layout, spare_name};
+use crate::folder::damage::verify::{find_disk_damage, leaf_byte_range, push_damage};
+use crate::folder::layout::{Layout, spare_leaves_name};
 use crate::folder::manifest::{DiskEntry, Manifest, PointEntry};
-use crate::folder::reading::read_back::sound_leaves;
-use crate::folder::receiving::fill::make_index;
+use crate::folder::reading::read_back::open_valid_leaves;
+use crate::folder::receiving::fill::build_index;
 use crate::image::index::{HashIndex, UNKNOWN};
 use crate::image::leaves::{LeafWriter, PAGE_LEAVES};
 use crate::image::regions::REGION_BYTES;
@@ -29,7 +29,7 @@ use crate::image::{block_hashes, durable};
 
 /// The verification results so far. Valid only while no file of the copy is changed or removed.
 #[derive(Debug, Default)]
-pub(in crate::folder) struct Checked {
+pub(in crate::folder) struct CopyVerifier {
     points: Vec<PointEntry>,
     /// The damaged ranges of each damaged point, by sequence number.
     damage: BTreeMap<u64, Vec<Damage>>,
@@ -51,7 +51,7 @@ impl IndexedDisk {
     }
 }
 
-impl Checked {
+impl CopyVerifier {
     /// Verifies every point of `manifest` that has not been verified yet.
     pub(in crate::folder) fn check(&mut self, layout: &Layout, manifest: &Manifest) -> Result<(), Refusal> {
         for point in &manifest.points {
@@ -61,7 +61,7 @@ impl Checked {
             let mut damage = Vec::new();
             for disk in &point.disks {
                 for part in self.check_disk(layout, disk)? {
-                    push(&mut damage, disk, part.start..part.end);
+                    push_damage(&mut damage, disk, part.start..part.end);
                 }
             }
             if !damage.is_empty() {
@@ -80,12 +80,13 @@ impl Checked {
     /// Syncs the indexes that describe the newest point and removes the others, which are rebuilt on demand.
     pub(super) fn reconcile_indexes(&self, layout: &Layout, manifest: &Manifest) -> Result<(), Refusal> {
         let newest = manifest.newest();
-        for (target, known) in &self.indexed {
+        for (target, indexed) in &self.indexed {
             let path = layout.index(target);
-            let wanted = newest.and_then(|point| point.disk(target)) == Some(&known.entry) && known.damage.is_empty();
-            match HashIndex::open_writable(&path)?.filter(|_| wanted) {
+            let is_current =
+                newest.and_then(|point| point.disk(target)) == Some(&indexed.entry) && indexed.damage.is_empty();
+            match HashIndex::open_writable(&path)?.filter(|_| is_current) {
                 Some(mut index) => {
-                    index.set_root(Some(known.entry.root))?;
+                    index.set_root(Some(indexed.entry.root))?;
                     index.sync()?;
                 }
                 None => durable::remove(&path)?,
@@ -98,29 +99,29 @@ impl Checked {
         let before = self.indexed.remove(&disk.target).filter(|before| before.entry.bytes == disk.bytes);
         let damage = match before {
             Some(before) if before.entry.file == disk.file && before.entry.root == disk.root => before.damage,
-            Some(before) => match chain::apart(layout, &disk.file, &before.entry.file, disk.bytes)? {
+            Some(before) => match chain::unshared_files(layout, &disk.file, &before.entry.file, disk.bytes)? {
                 Some(layers) if !layers.is_empty() => check_overlays(layout, disk, &before, &layers)?,
-                _ => check_whole(layout, disk)?,
+                _ => check_whole_disk(layout, disk)?,
             },
-            None => check_whole(layout, disk)?,
+            None => check_whole_disk(layout, disk)?,
         };
         self.indexed.insert(disk.target.clone(), IndexedDisk { entry: disk.clone(), damage: damage.clone() });
         Ok(damage)
     }
 }
 
-fn check_whole(layout: &Layout, disk: &DiskEntry) -> Result<Vec<Damage>, Refusal> {
+fn check_whole_disk(layout: &Layout, disk: &DiskEntry) -> Result<Vec<Damage>, Refusal> {
     let (content, index) = (PointDisk::open(layout, &disk.file, disk.bytes)?, layout.index(&disk.target));
-    let read = make_index(layout, &disk.target, &content);
+    let read = build_index(layout, &disk.target, &content);
     if read.as_ref().is_ok_and(|root| *root == disk.root) {
-        if sound_leaves(layout, disk).is_none() {
-            write_leaves(layout, disk)?;
+        if open_valid_leaves(layout, disk).is_none() {
+            rebuild_leaf_hashes(layout, disk)?;
         }
         return Ok(Vec::new());
     }
     // Read the disk again to locate the damage.
     let mut damage = Vec::new();
-    examine_disk(layout, disk, Some(&content), &mut damage, &mut |_, _| Ok(()))?;
+    find_disk_damage(layout, disk, Some(&content), &mut damage, &mut |_, _| Ok(()))?;
     match read {
         Ok(_) => {}
         // The error was not caused by the content of the files.
@@ -129,20 +130,20 @@ fn check_whole(layout: &Layout, disk: &DiskEntry) -> Result<Vec<Damage>, Refusal
     }
     if damage.is_empty() {
         // The two reads disagree, so treat the whole disk as damaged.
-        push(&mut damage, disk, 0..disk.bytes);
+        push_damage(&mut damage, disk, 0..disk.bytes);
     }
     Ok(damage)
 }
 
 /// Rebuilds a disk's leaf hash file from its index, which must describe content with the expected root.
-fn write_leaves(layout: &Layout, disk: &DiskEntry) -> Result<(), Refusal> {
+fn rebuild_leaf_hashes(layout: &Layout, disk: &DiskEntry) -> Result<(), Refusal> {
     let Some(index) = HashIndex::open(&layout.index(&disk.target))? else { return Ok(()) };
     let path = layout.path(&disk.leaves);
     // The format level is unknown here, but if the old file is thin (sparse), the level allows that.
     let thin = HashIndex::open(&path)?.is_some_and(|damaged| damaged.is_thin());
     // Unlink first: the path may be a hard link to a damaged file outside this copy.
     durable::remove(&path)?;
-    let mut leaves = LeafWriter::create(&path, disk.bytes, thin, &layout.path(&spare_name(&disk.target)))?;
+    let mut leaves = LeafWriter::create(&path, disk.bytes, thin, &layout.path(&spare_leaves_name(&disk.target)))?;
     for first in (0..tree::node_count(disk.bytes, LEAF_BYTES)).step_by(PAGE_LEAVES as usize) {
         match index.zero_regions(first * LEAF_BYTES / REGION_BYTES)? * REGION_BYTES >= PAGE_LEAVES * LEAF_BYTES {
             true => leaves.write(&mut [UNKNOWN; PAGE_LEAVES as usize])?,
@@ -158,56 +159,57 @@ fn check_overlays(
     layout: &Layout,
     disk: &DiskEntry,
     before: &IndexedDisk,
-    apart: &[String],
+    unshared: &[String],
 ) -> Result<Vec<Damage>, Refusal> {
-    let (leaves, earlier) = (sound_leaves(layout, disk), sound_leaves(layout, &before.entry));
+    let (leaves, earlier) = (open_valid_leaves(layout, disk), open_valid_leaves(layout, &before.entry));
     let index = HashIndex::open_writable(&layout.index(&disk.target))?;
     let (Some(leaves), Some(earlier), Some(mut index)) = (leaves, earlier, index) else {
-        return check_whole(layout, disk);
+        return check_whole_disk(layout, disk);
     };
     index.set_root(None)?;
     let content = PointDisk::open(layout, &disk.file, disk.bytes)?;
-    let mut own = apart.iter().map(|name| OwnClusters::open(&layout.path(name))).collect::<Result<Vec<_>, _>>()?;
-    let (mut now, mut then) = (leaves.hashes_from(0)?, earlier.hashes_from(0)?);
+    let mut layers =
+        unshared.iter().map(|name| OwnClusters::open(&layout.path(name))).collect::<Result<Vec<_>, _>>()?;
+    let (mut new_hashes, mut old_hashes) = (leaves.hashes_from(0)?, earlier.hashes_from(0)?);
     let (mut damage, mut buffer) = (Vec::new(), vec![0; LEAF_BYTES as usize]);
     let mut leaf = 0;
     while leaf < leaves.count() {
-        let zeroes = now.zeroes_ahead()?.min(then.zeroes_ahead()?);
-        if let quiet @ 1.. = quiet_leaves(&own, before, leaf..leaf + zeroes)? {
-            now.skip(quiet);
-            then.skip(quiet);
-            leaf += quiet;
+        let zeroes = new_hashes.zeroes_ahead()?.min(old_hashes.zeroes_ahead()?);
+        if let skippable @ 1.. = count_skippable_leaves(&layers, before, leaf..leaf + zeroes)? {
+            new_hashes.skip(skippable);
+            old_hashes.skip(skippable);
+            leaf += skippable;
             continue;
         }
-        let (wanted, old) = (now.next_hash()?, then.next_hash()?);
-        let range = range_of(disk, leaf);
+        let (expected, old) = (new_hashes.next_hash()?, old_hashes.next_hash()?);
+        let range = leaf_byte_range(disk, leaf);
         leaf += 1;
         let (start, was_damaged) = (range.start, before.is_damaged(&range));
         // No short-circuiting: each layer's cursor must advance.
         let mut touched = false;
-        for layer in &mut own {
+        for layer in &mut layers {
             touched |= layer.touch(&range)?;
         }
         if !touched {
             // The leaf is inherited from the previous point. If its hash differs, the overlay has lost a cluster.
-            if was_damaged || wanted != old {
-                push(&mut damage, disk, range);
+            if was_damaged || expected != old {
+                push_damage(&mut damage, disk, range);
             }
             continue;
         }
         let data = &mut buffer[..(range.end - start) as usize];
         let read = content.read_at(start, data);
-        if read.is_err() || wanted != Some(tree::data_hash(disk.bytes, start, data)) {
-            push(&mut damage, disk, range);
-        } else if was_damaged || wanted != old {
-            index.patch(start / BLOCK_BYTES, &block_hashes::of_data(start, data))?;
+        if read.is_err() || expected != Some(tree::data_hash(disk.bytes, start, data)) {
+            push_damage(&mut damage, disk, range);
+        } else if was_damaged || expected != old {
+            index.patch(start / BLOCK_BYTES, &block_hashes::hash_data(start, data))?;
         }
     }
     Ok(damage)
 }
 
 /// Counts the leading `leaves` that no layer allocates and that are undamaged in `before`, in whole regions.
-fn quiet_leaves(layers: &[OwnClusters], before: &IndexedDisk, leaves: Range<u64>) -> Result<u64, Refusal> {
+fn count_skippable_leaves(layers: &[OwnClusters], before: &IndexedDisk, leaves: Range<u64>) -> Result<u64, Refusal> {
     let (start, mut end) = (leaves.start * LEAF_BYTES, leaves.end * LEAF_BYTES);
     for part in before.damage.iter().filter(|part| start < part.end) {
         end = end.min(part.start.max(start));

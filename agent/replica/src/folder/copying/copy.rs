@@ -36,7 +36,7 @@ pub struct CopySource {
     /// The store's count of replaced files at the time of the listing.
     replacements: u64,
     /// The most recently read file, kept open because a file's chunks are requested consecutively.
-    open: Option<(String, File)>,
+    open_file: Option<(String, File)>,
 }
 
 impl ReplicaStore {
@@ -59,9 +59,9 @@ impl ReplicaStore {
                 Refusal::not_found("point", "newest").remedy("wait for initial replication to create the first point")
             );
         }
-        self.check_untouched()?;
+        self.detect_external_changes()?;
         // Run small merges now. Large merges wait until the copy ends.
-        self.retain()?;
+        self.apply_retention()?;
         let sequences = self.manifest().points.iter().map(|point| point.sequence).collect();
         let pin = Pin::for_copy(&self.shared, sequences, freeze);
         let mut names = BTreeSet::new();
@@ -76,17 +76,17 @@ impl ReplicaStore {
             let meta = std::fs::metadata(&path).map_err(|error| fault("inspect", &path, &error))?;
             files.push((name, meta.len()));
         }
-        files.extend(self.trail().files());
+        files.extend(self.trail().metadata_files());
         let damaged = self.manifest().points.iter().filter(|point| self.is_damaged(point)).map(|point| point.sequence);
         let listing = CopyListing { files, damaged: damaged.collect() };
-        Ok(CopySource { pin, manifest, listing, replacements: self.shared.replacements(), open: None })
+        Ok(CopySource { pin, manifest, listing, replacements: self.shared.replacements(), open_file: None })
     }
 }
 
 impl CopySource {
     /// Returns true if the replica has been frozen ever since the listing was made.
     pub fn is_frozen(&self) -> bool {
-        self.pin.still_freezes()
+        self.pin.is_freeze_active()
     }
 
     /// Returns the listing of files to copy.
@@ -122,7 +122,7 @@ impl CopySource {
     /// Ranges are widened to multiples of [`DIGEST_BYTES`], up to the end of the file. Fewer than [`RUNS_MAX`] ranges
     /// means that no more follow.
     pub fn runs(&self, file: &str, offset: u64) -> Result<Vec<(u64, u64)>, Refusal> {
-        let (size, path) = (self.size(file)?, self.pin.shared().layout.path(file));
+        let (size, path) = (self.listed_size(file)?, self.pin.shared().layout.path(file));
         let open = File::open(&path).map_err(|error| fault("open", &path, &error))?;
         let (mut runs, mut at) = (Vec::new(), offset);
         while at < size
@@ -136,7 +136,7 @@ impl CopySource {
     }
 
     /// Returns the size of a listed file. Fails if the listing is out of date.
-    fn size(&self, file: &str) -> Result<u64, Refusal> {
+    fn listed_size(&self, file: &str) -> Result<u64, Refusal> {
         if self.pin.shared().replacements() != self.replacements {
             let message = "a test or failover changed the replica's files while they were being copied";
             return Err(Refusal::new(Class::Failed, Code::NotListed.word(), message).remedy("start the copy again"));
@@ -147,7 +147,7 @@ impl CopySource {
 
     /// Reads `length` bytes at `offset` of a listed file, omitting trailing zeroes.
     pub fn read(&mut self, file: &str, offset: u64, length: u32) -> Result<Vec<u8>, Refusal> {
-        let size = if copying::is_log(file) { u64::MAX } else { self.size(file)? };
+        let size = if copying::is_log(file) { u64::MAX } else { self.listed_size(file)? };
         let end = offset.checked_add(u64::from(length)).filter(|end| *end <= size);
         if end.is_none() || length as usize > EXTENT_MAX {
             let text = format!("{offset} (+{length})");
@@ -159,23 +159,23 @@ impl CopySource {
             return Ok(piece);
         }
         let path = self.pin.shared().layout.path(file);
-        if copying::is_log(file) || copying::is_records(file) {
-            copying::read(&path, offset, &mut piece);
-            return Ok(without_last_zeroes(piece));
+        if copying::is_log(file) || copying::is_journal_metadata(file) {
+            copying::read_best_effort(&path, offset, &mut piece);
+            return Ok(trim_trailing_zeroes(piece));
         }
-        if self.open.as_ref().is_none_or(|(name, _)| name != file) {
+        if self.open_file.as_ref().is_none_or(|(name, _)| name != file) {
             let opened = File::open(&path).map_err(|error| fault("open", &path, &error))?;
-            self.open = Some((file.to_owned(), opened));
+            self.open_file = Some((file.to_owned(), opened));
         }
-        let Some((_, open)) = &self.open else {
+        let Some((_, open)) = &self.open_file else {
             return Err(fault("open", &path, &io::Error::other("the file is not open")));
         };
         open.read_exact_at(&mut piece, offset).map_err(|error| fault("read", &path, &error))?;
-        Ok(without_last_zeroes(piece))
+        Ok(trim_trailing_zeroes(piece))
     }
 }
 
-fn without_last_zeroes(mut piece: Vec<u8>) -> Vec<u8> {
+fn trim_trailing_zeroes(mut piece: Vec<u8>) -> Vec<u8> {
     piece.truncate(piece.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1));
     piece
 }

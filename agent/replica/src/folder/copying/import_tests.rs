@@ -4,7 +4,7 @@
 use std::path::Path;
 
 use crate::folder::chains::chain_tests::check_with_qemu;
-use crate::folder::test_primary::{Primary, VM, check_points, epochs, exported, listed, stage};
+use crate::folder::test_primary::{Primary, VM, check_points, epochs, export_point, listed, stage};
 use crate::folder::*;
 use crate::image::HashIndex;
 use crate::image::durable::faults;
@@ -125,7 +125,7 @@ fn the_holder_goes_on_during_the_first_pass_and_the_frozen_one_carries_only_the_
     // The holder that was not relieved goes on as well.
     let mut source = site.primary.history.keys().copied().collect::<Vec<_>>();
     source.retain(|sequence| listed(&site.store).contains(sequence));
-    assert!(exported(&site.store, source[0]).is_ok());
+    assert!(export_point(&site.store, source[0]).is_ok());
 }
 
 #[test]

@@ -14,26 +14,26 @@ use super::proofs::Damage;
 use crate::codes;
 use crate::evidence::{Uses, refuse_used};
 use crate::folder::chains::chain;
-use crate::folder::failovers::run::{IMAGES, run_name};
+use crate::folder::failovers::run::{IMAGES_FOLDER, run_name};
 use crate::folder::manifest::PointEntry;
 use crate::folder::store::ReplicaStore;
 use crate::image::durable::{self, fault};
 use crate::image::links;
 
-const MARK: &str = "written-by-vm";
+const MARKER_FILE: &str = "written-by-vm";
 
 /// Returns the files in the replica `folder` that are marked as written by a VM.
 pub fn marked_in(folder: &Path) -> BTreeSet<String> {
-    std::fs::read_to_string(folder.join(MARK)).unwrap_or_default().lines().map(str::to_owned).collect()
+    std::fs::read_to_string(folder.join(MARKER_FILE)).unwrap_or_default().lines().map(str::to_owned).collect()
 }
 
 impl ReplicaStore {
     /// Records that a VM is using the replica file `name` as its disk image.
     pub fn mark_overwritten(&mut self, name: &str) -> Result<(), Refusal> {
-        self.merging.abandon();
+        self.merge_queue.abandon();
         if self.overwritten.insert(name.to_owned()) || !marked_in(self.folder()).contains(name) {
             let names: Vec<&str> = self.overwritten.iter().map(String::as_str).collect();
-            durable::replace(&self.layout().path(MARK), names.join("\n").as_bytes())?;
+            durable::replace(&self.layout().path(MARKER_FILE), names.join("\n").as_bytes())?;
         }
         Ok(())
     }
@@ -41,7 +41,7 @@ impl ReplicaStore {
     /// Hard-links the overwritten file `name` into the images of failover `id`, so that a later branch includes it.
     pub fn link_into_run(&self, id: PromotionId, target: &DiskTarget, name: &str) -> Result<(), Refusal> {
         let file = self.layout().path(name);
-        let images = self.layout().path(&run_name(id, false)).join(IMAGES);
+        let images = self.layout().path(&run_name(id, false)).join(IMAGES_FOLDER);
         let image = images.join(format!("{target}.qcow2"));
         // Backing file names are relative, so only a base image can replace the disk's image in another folder.
         let link = if links::bases(&file)?.is_empty() { image } else { images.join(name) };
@@ -75,29 +75,29 @@ impl ReplicaStore {
         }
         self.proofs.save(&self.shared.layout)?;
         durable::sync_folder(self.folder())?;
-        durable::remove(&self.layout().path(MARK))?;
+        durable::remove(&self.layout().path(MARKER_FILE))?;
         self.overwritten.clear();
-        self.check_untouched()
+        self.detect_external_changes()
     }
 
     /// Returns whole-disk damage for each disk of `point` whose chain includes an overwritten file.
-    pub(in crate::folder) fn overwritten_of(&self, point: &PointEntry) -> Vec<Damage> {
-        let shows_one = |file: &str| {
+    pub(in crate::folder) fn overwritten_disks(&self, point: &PointEntry) -> Vec<Damage> {
+        let is_overwritten = |file: &str| {
             chain::chain(self.layout(), file)
                 .is_ok_and(|names| names.iter().any(|name| self.overwritten.contains(name)))
         };
-        let lost = point.disks.iter().filter(|disk| !self.overwritten.is_empty() && shows_one(&disk.file));
+        let lost = point.disks.iter().filter(|disk| !self.overwritten.is_empty() && is_overwritten(&disk.file));
         lost.map(|disk| Damage { disk: disk.target.clone(), start: 0, end: disk.bytes }).collect()
     }
 
     /// Returns the sequence numbers of the points that are lost because a VM overwrote their files.
     pub fn overwritten_points(&self) -> Vec<u64> {
-        let lost = self.manifest.points.iter().filter(|point| !self.overwritten_of(point).is_empty());
+        let lost = self.manifest.points.iter().filter(|point| !self.overwritten_disks(point).is_empty());
         lost.map(|point| point.sequence).collect()
     }
 
     /// Fails if a VM is using a replica file as its image. Call before changing the files of any point.
-    pub(in crate::folder) fn refuse_overwritten(&self) -> Result<(), Refusal> {
+    pub(in crate::folder) fn ensure_not_overwritten(&self) -> Result<(), Refusal> {
         let Some(name) = self.overwritten.first() else { return Ok(()) };
         let message = format!("a VM is using the replica's file {name} as its image");
         Err(Refusal::new(Class::Refused, codes::POINT_IN_USE, message)

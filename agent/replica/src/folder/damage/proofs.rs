@@ -72,15 +72,15 @@ impl Proofs {
 
     /// Saves the state durably. Performs blocking I/O.
     pub fn save(&self, layout: &Layout) -> Result<(), Refusal> {
-        durable::replace(&layout.path(PROOFS), &self.encoded())
+        durable::replace(&layout.path(PROOFS), &self.to_json())
     }
 
     /// Saves the state without syncing. If a power failure loses the new stamps, the files are verified again.
     pub fn save_lightly(&self, layout: &Layout) -> Result<(), Refusal> {
-        durable::replace_lightly(&layout.path(PROOFS), &self.encoded())
+        durable::replace_lightly(&layout.path(PROOFS), &self.to_json())
     }
 
-    fn encoded(&self) -> Vec<u8> {
+    fn to_json(&self) -> Vec<u8> {
         serde_json::to_vec(self).unwrap_or_default()
     }
 
@@ -105,41 +105,41 @@ impl Proofs {
     }
 
     /// Updates the stamps of files whose ctime alone changed (owner, mode or label). Returns true if there were any.
-    pub(in crate::folder) fn accept_labels(&mut self, layout: &Layout) -> bool {
-        let mut any = false;
+    pub(in crate::folder) fn accept_relabeling(&mut self, layout: &Layout) -> bool {
+        let mut changed = false;
         for (name, known) in &mut self.stamps {
-            if let Ok(Some(now)) = FileStamp::of(&layout.path(name))
-                && now != *known
-                && now == (FileStamp { ctime_nanos: now.ctime_nanos, ..*known })
+            if let Ok(Some(current)) = FileStamp::of(&layout.path(name))
+                && current != *known
+                && current == (FileStamp { ctime_nanos: current.ctime_nanos, ..*known })
             {
-                (*known, any) = (now, true);
+                (*known, changed) = (current, true);
             }
         }
-        any
+        changed
     }
 
     /// Records the current stamps of all files of the listed points. Returns the files that are changed or new.
     pub fn stamp(&mut self, layout: &Layout, manifest: &Manifest) -> Result<Vec<String>, Refusal> {
-        let (mut now, mut changed) = (BTreeMap::new(), Vec::new());
+        let (mut current, mut changed) = (BTreeMap::new(), Vec::new());
         for disk in manifest.points.iter().flat_map(|point| &point.disks) {
-            for name in files(layout, &disk.file)? {
-                if now.contains_key(&name) {
+            for name in chain_files(layout, &disk.file)? {
+                if current.contains_key(&name) {
                     continue;
                 }
                 let Some(stamp) = FileStamp::of(&layout.path(&name))? else { continue };
                 if self.stamps.get(&name) != Some(&stamp) {
                     changed.push(name.clone());
                 }
-                now.insert(name, stamp);
+                current.insert(name, stamp);
             }
         }
-        self.stamps = now;
+        self.stamps = current;
         Ok(changed)
     }
 }
 
 /// Returns the files in the chain of `name`, or only `name` if the chain is broken.
-fn files(layout: &Layout, name: &str) -> Result<Vec<String>, Refusal> {
+fn chain_files(layout: &Layout, name: &str) -> Result<Vec<String>, Refusal> {
     match chain::chain(layout, name) {
         Ok(names) => Ok(names),
         Err(_) if Path::new(&layout.path(name)).exists() => Ok(vec![name.to_owned()]),

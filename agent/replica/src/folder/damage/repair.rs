@@ -14,14 +14,14 @@ use landfall_proto::message::data::Tip;
 use landfall_proto::refusal::Class;
 
 use super::proofs::Damage;
-use super::verify::wrong;
+use super::verify::confirm_damage;
 use crate::codes;
 use crate::folder::chains::base::Base;
 use crate::folder::chains::chain::{self, Overlay, OwnClusters, PointDisk};
 use crate::folder::chains::fold::{Patch, write_folded};
 use crate::folder::manifest::{DiskEntry, PointEntry};
 use crate::folder::reading::export::PinnedPoint;
-use crate::folder::reading::read_back::sound_leaves;
+use crate::folder::reading::read_back::open_valid_leaves;
 use crate::folder::store::ReplicaStore;
 use crate::image::durable;
 use crate::image::index::HashIndex;
@@ -65,11 +65,11 @@ pub struct Fetched(BTreeMap<Hash, Vec<u8>>);
 impl Fetched {
     /// Stores `data` and returns true if it is the correct content of the leaf.
     pub fn take(&mut self, wanted: &WantedLeaf, data: &[u8]) -> bool {
-        let right = wanted.is(data);
-        if right {
+        let is_valid = wanted.is(data);
+        if is_valid {
             self.0.insert(wanted.hash, data.to_vec());
         }
-        right
+        is_valid
     }
 
     /// Returns true if the leaf has been fetched.
@@ -93,7 +93,7 @@ impl PinnedPoint {
             return Err(Refusal::invalid("length", &length.to_string(), remedy));
         }
         let mut data = vec![0; length as usize];
-        self.open(entry)?.read_at(offset, &mut data)?;
+        self.open_disk(entry)?.read_at(offset, &mut data)?;
         Ok(data)
     }
 }
@@ -101,12 +101,12 @@ impl PinnedPoint {
 impl ReplicaStore {
     /// Returns up to `limit` leaves within `damage` that are wrong in a listed point, oldest point first. Performs
     /// blocking I/O.
-    pub fn wanted(&self, damage: &[Damage], most: usize) -> Result<Vec<WantedLeaf>, Refusal> {
+    pub fn wanted(&self, damage: &[Damage], limit: usize) -> Result<Vec<WantedLeaf>, Refusal> {
         let (mut wanted, mut seen) = (Vec::new(), BTreeSet::new());
         for point in &self.manifest.points {
-            for part in wrong(self.layout(), point, damage)? {
-                self.each_leaf(point, &part, &mut |leaf| {
-                    if wanted.len() == most {
+            for range in confirm_damage(self.layout(), point, damage)? {
+                self.for_each_leaf(point, &range, &mut |leaf| {
+                    if wanted.len() == limit {
                         return ControlFlow::Break(());
                     }
                     if seen.insert(leaf.hash) {
@@ -120,20 +120,20 @@ impl ReplicaStore {
     }
 
     /// Calls `visit` for each leaf in a range until it breaks. Does nothing if the point has no valid leaf hashes.
-    fn each_leaf(
+    fn for_each_leaf(
         &self,
         point: &PointEntry,
-        part: &Damage,
-        each: &mut dyn FnMut(WantedLeaf) -> ControlFlow<()>,
+        range: &Damage,
+        visit: &mut dyn FnMut(WantedLeaf) -> ControlFlow<()>,
     ) -> Result<(), Refusal> {
-        let Some(entry) = point.disk(&part.disk) else { return Ok(()) };
-        let Some(leaves) = sound_leaves(self.layout(), entry) else { return Ok(()) };
-        let mut known = leaves.hashes_from(part.start / LEAF_BYTES)?;
-        for leaf in part.start / LEAF_BYTES..part.end.min(entry.bytes).div_ceil(LEAF_BYTES) {
+        let Some(entry) = point.disk(&range.disk) else { return Ok(()) };
+        let Some(leaves) = open_valid_leaves(self.layout(), entry) else { return Ok(()) };
+        let mut hashes = leaves.hashes_from(range.start / LEAF_BYTES)?;
+        for leaf in range.start / LEAF_BYTES..range.end.min(entry.bytes).div_ceil(LEAF_BYTES) {
             let (offset, length) = (leaf * LEAF_BYTES, tree::node_length(entry.bytes, LEAF_BYTES, leaf));
-            let Some(hash) = known.next_hash()? else { break };
-            let (point, disk, disk_bytes) = (point.tip(), part.disk.clone(), entry.bytes);
-            if each(WantedLeaf { point, disk, offset, length, hash, disk_bytes }).is_break() {
+            let Some(hash) = hashes.next_hash()? else { break };
+            let (point, disk, disk_bytes) = (point.tip(), range.disk.clone(), entry.bytes);
+            if visit(WantedLeaf { point, disk, offset, length, hash, disk_bytes }).is_break() {
                 break;
             }
         }
@@ -141,34 +141,34 @@ impl ReplicaStore {
     }
 
     /// Returns the leaves in a range for which `source` has correct data. With `first_only`, stops after one.
-    fn right_leaves(
+    fn fetch_valid_leaves(
         &self,
         point: &PointEntry,
-        part: &Damage,
+        range: &Damage,
         source: &mut dyn LeafSource,
-        one: bool,
+        first_only: bool,
     ) -> Result<Vec<(WantedLeaf, Vec<u8>)>, Refusal> {
-        let mut right = Vec::new();
-        self.each_leaf(point, part, &mut |leaf| {
+        let mut valid = Vec::new();
+        self.for_each_leaf(point, range, &mut |leaf| {
             // The other copy may be damaged too, or lack the point. That is not an error here.
             if let Ok(data) = source.leaf(&leaf)
                 && leaf.is(&data)
             {
-                right.push((leaf, data));
+                valid.push((leaf, data));
             }
-            if one && !right.is_empty() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+            if first_only && !valid.is_empty() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         })?;
-        Ok(right)
+        Ok(valid)
     }
 
     /// Repairs the ranges `damage` in every affected point, as far as `source` provides correct data.
     ///
     /// Returns the number of repaired leaves. Fails while the replica is being read or written. Performs blocking I/O.
     pub fn repair(&mut self, damage: &[Damage], source: &mut dyn LeafSource) -> Result<u64, Refusal> {
-        self.refuse_overwritten()?;
+        self.ensure_not_overwritten()?;
         // A failed commit is not writing, and this very damage may have caused the failure.
-        let written = self.applying.is_some() && self.fault().is_none();
-        if self.shared.has_pins() || written {
+        let is_writing = self.applying.is_some() && self.fault().is_none();
+        if self.shared.has_pins() || is_writing {
             return Err(Refusal::new(
                 Class::Refused,
                 codes::POINT_IN_USE,
@@ -179,20 +179,20 @@ impl ReplicaStore {
         let (mut repaired, mut damage) = (0, damage.to_vec());
         // Oldest first: repairing a shared file also repairs the newer points.
         for point in self.manifest.points.clone() {
-            damage.extend(self.begin_anew(&point, source)?);
-            for part in wrong(self.layout(), &point, &damage)? {
-                for (leaf, data) in self.right_leaves(&point, &part, source, false)? {
+            damage.extend(self.recreate_broken_overlays(&point, source)?);
+            for range in confirm_damage(self.layout(), &point, &damage)? {
+                for (leaf, data) in self.fetch_valid_leaves(&point, &range, source, false)? {
                     if self.manifest.doubted {
                         // The received parts were verified against the damaged content.
                         self.drop_parts()?;
                     }
                     repaired += u64::from(self.repair_leaf(&point, &leaf, data)?);
                     // The disk's index may describe the damaged content.
-                    self.trusted.remove(&leaf.disk);
+                    self.trusted_indexes.remove(&leaf.disk);
                 }
             }
         }
-        self.reconcile_repaired(repaired > 0)?;
+        self.recheck_damage(repaired > 0)?;
         Ok(repaired)
     }
 
@@ -200,29 +200,34 @@ impl ReplicaStore {
     ///
     /// The previous point must be readable, and `source` must have at least one correct leaf. Each such disk is first
     /// recorded as entirely damaged, and that damage is returned.
-    fn begin_anew(&mut self, point: &PointEntry, source: &mut dyn LeafSource) -> Result<Vec<Damage>, Refusal> {
+    fn recreate_broken_overlays(
+        &mut self,
+        point: &PointEntry,
+        source: &mut dyn LeafSource,
+    ) -> Result<Vec<Damage>, Refusal> {
         let mut lost = Vec::new();
         for entry in &point.disks {
             let layout = self.layout().clone();
-            let opens = |entry: &DiskEntry| PointDisk::open(&layout, &entry.file, entry.bytes).is_ok();
-            let below = self.manifest.below(point, entry).filter(|below| opens(below)).cloned();
-            let Some(below) = below.filter(|_| !opens(entry)) else { continue };
+            let can_open = |entry: &DiskEntry| PointDisk::open(&layout, &entry.file, entry.bytes).is_ok();
+            let below = self.manifest.below(point, entry).filter(|below| can_open(below)).cloned();
+            let Some(below) = below.filter(|_| !can_open(entry)) else { continue };
             let whole = Damage { disk: entry.target.clone(), start: 0, end: entry.bytes };
-            if self.right_leaves(point, &whole, source, true)?.is_empty() {
+            if self.fetch_valid_leaves(point, &whole, source, true)?.is_empty() {
                 continue;
             }
-            for shown in self.manifest.points.clone() {
-                let disk = shown.disk(&entry.target).filter(|disk| shown.sequence >= point.sequence && !opens(disk));
+            for listed in self.manifest.points.clone() {
+                let disk =
+                    listed.disk(&entry.target).filter(|disk| listed.sequence >= point.sequence && !can_open(disk));
                 if let Some(disk) = disk {
                     let all = Damage { disk: entry.target.clone(), start: 0, end: disk.bytes };
-                    let known = &mut self.proofs.of_mut(&shown).damage;
+                    let known = &mut self.proofs.of_mut(&listed).damage;
                     known.retain(|damage| damage.disk != entry.target);
                     known.push(all);
                 }
             }
             self.proofs.save(&layout)?;
             tracing::warn!(vm = %self.manifest.vm, file = entry.file, "recreating a replica overlay file that cannot be opened");
-            self.merging.abandon();
+            self.merge_queue.abandon();
             let file = Overlay::create(&layout, &entry.file, &below.file, entry.bytes)?.complete()?;
             self.replace_layer(&entry.file, &file)?;
             lost.push(whole);
@@ -235,7 +240,7 @@ impl ReplicaStore {
         let layout = self.layout().clone();
         let Some(entry) = point.disk(&leaf.disk) else { return Ok(false) };
         let Ok(names) = chain::chain(&layout, &entry.file) else { return Ok(false) };
-        let mut owner = self.layers_for(point, leaf, &names)? - 1;
+        let mut owner = self.count_candidate_layers(point, leaf, &names)? - 1;
         // Write the whole leaf to the topmost layer that has any of it. Every point that reads that piece from this
         // layer also reads the rest of the leaf through it.
         let range = leaf.offset..leaf.offset + leaf.length;
@@ -245,13 +250,18 @@ impl ReplicaStore {
                 break;
             }
         }
-        self.write_repaired(&names[owner..], entry.bytes, &Patch { offset: leaf.offset, data })?;
+        self.apply_patch(&names[owner..], entry.bytes, &Patch { offset: leaf.offset, data })?;
         Ok(true)
     }
 
     /// Returns how many of the topmost `names` may receive a leaf of `point`, at least one. Excludes the files of any
     /// older point in which the leaf differs, regardless of what damaged tables say.
-    fn layers_for(&self, point: &PointEntry, leaf: &WantedLeaf, names: &[String]) -> Result<usize, Refusal> {
+    fn count_candidate_layers(
+        &self,
+        point: &PointEntry,
+        leaf: &WantedLeaf,
+        names: &[String],
+    ) -> Result<usize, Refusal> {
         for older in self.manifest.points.iter().rev().filter(|older| older.sequence < point.sequence) {
             let Some(entry) = older.disk(&leaf.disk) else { continue };
             let leaves = HashIndex::open(&self.layout().path(&entry.leaves)).ok().flatten();
@@ -272,7 +282,7 @@ impl ReplicaStore {
     pub fn known_damage(&self) -> Vec<Damage> {
         let proofs = self.manifest.points.iter().filter_map(|point| self.proofs.of(point));
         let mut damage: Vec<Damage> = proofs.flat_map(|proof| proof.damage.clone()).collect();
-        damage.sort_by(|one, other| (&one.disk, one.start, one.end).cmp(&(&other.disk, other.start, other.end)));
+        damage.sort_by(|left, right| (&left.disk, left.start, left.end).cmp(&(&right.disk, right.start, right.end)));
         damage.dedup();
         damage
     }
@@ -283,15 +293,15 @@ impl ReplicaStore {
         match self.manifest.points.iter().find(|listed| listed.tip() == point.tip()) {
             Some(listed) => {
                 damage.extend(self.proofs.of(listed).into_iter().flat_map(|proof| proof.damage.clone()));
-                wrong(self.layout(), listed, &damage)
+                confirm_damage(self.layout(), listed, &damage)
             }
             None => Ok(damage),
         }
     }
 
     /// Applies `patch` to the topmost file of `names`, which is a chain down to its base.
-    fn write_repaired(&mut self, names: &[String], bytes: u64, patch: &Patch) -> Result<(), Refusal> {
-        self.merging.abandon();
+    fn apply_patch(&mut self, names: &[String], bytes: u64, patch: &Patch) -> Result<(), Refusal> {
+        self.merge_queue.abandon();
         let layout = self.layout();
         let path = layout.path(&names[0]);
         let Some(below) = names.get(1) else {
@@ -311,26 +321,27 @@ impl ReplicaStore {
     ///
     /// Clears the manifest's `doubted` flag once the newest point is intact. If the flag was set because of an external
     /// modification rather than recorded damage, the newest point is first read in full.
-    fn reconcile_repaired(&mut self, repaired: bool) -> Result<(), Refusal> {
+    fn recheck_damage(&mut self, repaired: bool) -> Result<(), Refusal> {
         let layout = self.layout().clone();
-        let was_damaged = |store: &Self| {
+        let is_newest_damaged = |store: &Self| {
             store
                 .manifest
                 .newest()
                 .and_then(|newest| store.proofs.of(newest))
                 .is_some_and(|proof| !proof.damage.is_empty())
         };
-        let before = was_damaged(self);
+        let had_damage = is_newest_damaged(self);
         for point in self.manifest.points.clone() {
             let Some(damage) = self.proofs.of(&point).map(|proof| proof.damage.clone()) else { continue };
-            let left = wrong(&layout, &point, &damage)?;
-            self.proofs.of_mut(&point).damage = left;
+            let remaining = confirm_damage(&layout, &point, &damage)?;
+            self.proofs.of_mut(&point).damage = remaining;
         }
         self.record_stamps()?;
         self.proofs.save(&layout)?;
-        if repaired && self.manifest.doubted && !was_damaged(self) && (before || self.verify_newest().is_ok()) {
+        if repaired && self.manifest.doubted && !is_newest_damaged(self) && (had_damage || self.verify_newest().is_ok())
+        {
             (self.manifest.doubted, self.doubt) = (false, None);
-            self.save()?;
+            self.save_manifest()?;
         }
         Ok(())
     }

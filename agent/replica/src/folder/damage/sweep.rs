@@ -11,7 +11,7 @@ use landfall_proto::Refusal;
 use landfall_proto::id::{DiskTarget, UnixMillis};
 use serde::{Deserialize, Serialize};
 
-use super::verify::range_of;
+use super::verify::leaf_byte_range;
 use crate::folder::chains::chain::{self, OwnClusters, PointDisk};
 use crate::folder::layout::{LOCK, Layout, SWEEP};
 use crate::folder::manifest::{DiskEntry, PointEntry};
@@ -23,7 +23,7 @@ use crate::image::source::Readable;
 use crate::image::tree::{self, LEAF_BYTES};
 
 /// Maximum leaves per slice (1 GiB of a disk). Holes are not read, but their hashes are.
-const SLICE_LEAVES: u64 = 16_384;
+const SLICE_LEAVES_MAX: u64 = 16_384;
 
 /// The progress of the scrub. Stored in its own file, because older versions discard proofs with unknown fields.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -60,8 +60,9 @@ impl Sweep {
     pub(in crate::folder) fn load(layout: &Layout) -> Self {
         let stored = std::fs::read(layout.path(SWEEP)).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok());
         stored.unwrap_or_else(|| {
-            let made = std::fs::metadata(layout.path(LOCK)).and_then(|lock| lock.modified()).ok();
-            let millis = made.and_then(|made| made.duration_since(UNIX_EPOCH).ok()?.as_millis().try_into().ok());
+            let created = std::fs::metadata(layout.path(LOCK)).and_then(|lock| lock.modified()).ok();
+            let millis =
+                created.and_then(|created| created.duration_since(UNIX_EPOCH).ok()?.as_millis().try_into().ok());
             Self { since: UnixMillis(millis.unwrap_or_default()), cursor: None }
         })
     }
@@ -76,7 +77,7 @@ impl ReplicaStore {
     /// Scrubs the next slice, reading up to about `budget` bytes per point. `now` is the wall-clock time. Performs
     /// blocking I/O.
     pub fn read_back_slice(&mut self, now: UnixMillis, budget: u64) -> Result<Slice, Refusal> {
-        self.check_whole()?;
+        self.ensure_not_rewriting()?;
         let targets = || self.manifest.points.iter().flat_map(|point| &point.disks).map(|disk| &disk.target);
         let Some(first) = targets().min() else { return Ok(Slice::default()) };
         let Cursor { began, disk, leaf, logs } =
@@ -84,18 +85,21 @@ impl ReplicaStore {
         // The clock may have been set back.
         let began = began.min(now);
         if let Some(from) = logs {
-            let mut left = budget;
-            let logs = self.trail().read_back(from, began, &mut left)?;
-            self.sweep_on(began, logs.map(|_| Cursor { began, disk, leaf, logs }))?;
-            return Ok(Slice { bytes: budget - left, mismatch: None });
+            let mut budget_left = budget;
+            let logs = self.trail().verify_logs(from, began, &mut budget_left)?;
+            self.save_sweep(began, logs.map(|_| Cursor { began, disk, leaf, logs }))?;
+            return Ok(Slice { bytes: budget - budget_left, mismatch: None });
         }
-        let shown: Vec<_> = self.manifest.points.iter().filter_map(|point| Some((point, point.disk(&disk)?))).collect();
-        let leaves = shown.iter().map(|(_, entry)| tree::node_count(entry.bytes, LEAF_BYTES)).max().unwrap_or(0);
-        let (mut slice, mut range) = (Slice::default(), leaf..leaves.min(leaf.saturating_add(SLICE_LEAVES)));
-        for (at, (point, entry)) in shown.iter().enumerate().filter(|(_, (point, _))| !self.is_judged(point, began)) {
-            let below = shown[..at].last().map(|(_, below)| *below).filter(|below| below.bytes == entry.bytes);
+        let entries: Vec<_> =
+            self.manifest.points.iter().filter_map(|point| Some((point, point.disk(&disk)?))).collect();
+        let leaves = entries.iter().map(|(_, entry)| tree::node_count(entry.bytes, LEAF_BYTES)).max().unwrap_or(0);
+        let (mut slice, mut range) = (Slice::default(), leaf..leaves.min(leaf.saturating_add(SLICE_LEAVES_MAX)));
+        for (at, (point, entry)) in
+            entries.iter().enumerate().filter(|(_, (point, _))| !self.can_skip_sweep(point, began))
+        {
+            let below = entries[..at].last().map(|(_, below)| *below).filter(|below| below.bytes == entry.bytes);
             // A read error counts as a mismatch. Reading the point in full then finds the cause.
-            if !matches(self.layout(), (entry, below), &mut range, budget, &mut slice.bytes).unwrap_or(false) {
+            if !leaves_match(self.layout(), (entry, below), &mut range, budget, &mut slice.bytes).unwrap_or(false) {
                 (slice.mismatch, range.end) = (Some(point.sequence), leaf);
                 break;
             }
@@ -108,11 +112,11 @@ impl ReplicaStore {
             Some((disk, leaf)) => Some(Cursor { began, disk, leaf, logs: None }),
             None => self.shared.has_trail().then(|| Cursor { began, disk, leaf, logs: Some(LogCursor::default()) }),
         };
-        self.sweep_on(began, cursor).map(|()| slice)
+        self.save_sweep(began, cursor).map(|()| slice)
     }
 
     /// Saves the progress of the scrub that started at `began`. No `cursor` means that the scrub is complete.
-    fn sweep_on(&mut self, began: UnixMillis, cursor: Option<Cursor>) -> Result<(), Refusal> {
+    fn save_sweep(&mut self, began: UnixMillis, cursor: Option<Cursor>) -> Result<(), Refusal> {
         self.sweep = Sweep { since: if cursor.is_some() { self.sweep.since } else { began }, cursor };
         // No sync: after a power failure, some data is merely read again.
         let bytes = serde_json::to_vec(&self.sweep).unwrap_or_default();
@@ -120,46 +124,47 @@ impl ReplicaStore {
     }
 
     /// Returns true if `point` is already known to be damaged, or was fully verified since `began`.
-    fn is_judged(&self, point: &PointEntry, began: UnixMillis) -> bool {
+    fn can_skip_sweep(&self, point: &PointEntry, began: UnixMillis) -> bool {
         self.is_damaged(point) || self.proofs.of(point).is_some_and(|proof| proof.verified_at >= Some(began))
     }
 }
 
 /// Returns true if the `leaves` of `entry` match their hashes, skipping those inherited from the previous point,
 /// `below`. Shortens `leaves` once `budget` is spent, and adds the amount read to `bytes`.
-fn matches(
+fn leaves_match(
     layout: &Layout,
     (entry, below): (&DiskEntry, Option<&DiskEntry>),
     leaves: &mut Range<u64>,
     budget: u64,
     bytes: &mut u64,
 ) -> Result<bool, Refusal> {
-    let own = leaves.start..leaves.end.min(tree::node_count(entry.bytes, LEAF_BYTES));
-    if own.is_empty() || below == Some(entry) {
+    let leaf_range = leaves.start..leaves.end.min(tree::node_count(entry.bytes, LEAF_BYTES));
+    if leaf_range.is_empty() || below == Some(entry) {
         return Ok(true);
     }
     let hashes = |disk: &DiskEntry| {
         let index =
             HashIndex::open(&layout.path(&disk.leaves))?.ok_or_else(|| Refusal::not_found("file", &disk.leaves))?;
-        index.stored(own.start, own.end - own.start).map(|stored| (index, stored))
+        index.read_stored(leaf_range.start, leaf_range.end - leaf_range.start).map(|stored| (index, stored))
     };
-    let (index, wanted) = hashes(entry)?;
-    let mut is_own = vec![true; wanted.len()];
+    let (index, expected) = hashes(entry)?;
+    let mut needs_read = vec![true; expected.len()];
     if let Some(below) = below
-        && let Some(layers) = chain::apart(layout, &entry.file, &below.file, entry.bytes)?
+        && let Some(layers) = chain::unshared_files(layout, &entry.file, &below.file, entry.bytes)?
         && let Ok((_, before)) = hashes(below)
     {
         // Compare the hashes too, because damaged tables may have lost a cluster.
-        is_own = wanted.iter().zip(&before).map(|(now, before)| now != before).collect();
+        needs_read = expected.iter().zip(&before).map(|(now, before)| now != before).collect();
         for name in &layers {
-            mark_clusters(&OwnClusters::open(&layout.path(name))?, &own, &mut is_own)?;
+            mark_clusters(&OwnClusters::open(&layout.path(name))?, &leaf_range, &mut needs_read)?;
         }
     }
     let (content, mut buffer) = (PointDisk::open(layout, &entry.file, entry.bytes)?, vec![0; LEAF_BYTES as usize]);
-    let (most, mut run) = (bytes.saturating_add(budget), (false, 0));
-    let end = range_of(entry, own.end - 1).end;
-    for ((leaf, wanted), _) in own.clone().zip(&wanted).zip(is_own).filter(|(_, is_own)| *is_own) {
-        let range = range_of(entry, leaf);
+    let (byte_limit, mut run) = (bytes.saturating_add(budget), (false, 0));
+    let end = leaf_byte_range(entry, leaf_range.end - 1).end;
+    for ((leaf, expected), _) in leaf_range.clone().zip(&expected).zip(needs_read).filter(|(_, needs_read)| *needs_read)
+    {
+        let range = leaf_byte_range(entry, leaf);
         if run.1 <= range.start {
             let found = content.run_at(range.start, end - range.start)?;
             run = (found.hole, range.start + found.length);
@@ -170,23 +175,23 @@ fn matches(
             content.read_at(range.start, data)?;
             *bytes += data.len() as u64;
         }
-        if !index.agrees(leaf, *wanted, (!is_hole).then_some(data)) {
+        if !index.matches_data(leaf, *expected, (!is_hole).then_some(data)) {
             return Ok(false);
         }
-        if *bytes >= most {
+        if *bytes >= byte_limit {
             leaves.end = leaf + 1;
             break;
         }
     }
-    Ok(wanted.len() as u64 == own.end - own.start)
+    Ok(expected.len() as u64 == leaf_range.end - leaf_range.start)
 }
 
 /// Sets the flag in `marks` for each of `leaves` in which `layer` has a cluster.
 fn mark_clusters(layer: &OwnClusters, leaves: &Range<u64>, marks: &mut [bool]) -> Result<(), Refusal> {
     let mut at = leaves.start * LEAF_BYTES;
     while at < leaves.end * LEAF_BYTES {
-        let (own, end) = layer.run_at(at)?;
-        if own {
+        let (is_allocated, end) = layer.run_at(at)?;
+        if is_allocated {
             let (from, until) = (at / LEAF_BYTES - leaves.start, end.div_ceil(LEAF_BYTES) - leaves.start);
             marks.iter_mut().take(until as usize).skip(from as usize).for_each(|mark| *mark = true);
         }

@@ -23,29 +23,29 @@ impl ReplicaStore {
 
     /// Checks whether another program changed the files of a point, and if so blocks while it verifies the newest
     /// point. [`ReplicaStore::doubt`] reports any mismatch.
-    pub(in crate::folder) fn check_untouched(&mut self) -> Result<(), Refusal> {
+    pub(in crate::folder) fn detect_external_changes(&mut self) -> Result<(), Refusal> {
         if self.rewriting {
             return Ok(());
         }
         let before = self.proofs.clone();
         // On error, restore the old stamps, so that the files still count as changed next time.
-        self.check_files().inspect_err(|_| self.proofs = before)
+        self.verify_changed_files().inspect_err(|_| self.proofs = before)
     }
 
     /// Accepts metadata-only changes while a test, failover or branch uses the files. libvirt changes the SELinux label
     /// or owner of a VM's whole backing chain on start and stop, which is no reason to verify it.
-    pub(in crate::folder) fn accept_labels(&mut self) {
+    pub(in crate::folder) fn accept_relabeling(&mut self) {
         let layout = self.layout().clone();
         if !(self.runs.is_empty() && self.branches.is_empty())
-            && self.proofs.accept_labels(&layout)
+            && self.proofs.accept_relabeling(&layout)
             && let Err(refusal) = self.proofs.save_lightly(&layout)
         {
             tracing::warn!(vm = %self.manifest.vm, %refusal, "failed to save the verification state; the replica's files will be verified again after a restart");
         }
     }
 
-    fn check_files(&mut self) -> Result<(), Refusal> {
-        self.accept_labels();
+    fn verify_changed_files(&mut self) -> Result<(), Refusal> {
+        self.accept_relabeling();
         let layout = self.layout().clone();
         let changed = self.proofs.stamp(&layout, &self.manifest)?;
         if changed.is_empty() {
@@ -79,7 +79,7 @@ impl ReplicaStore {
 
     /// Returns true if another program changed a file of any point, or point `sequence` is suspect. Reads no disk data.
     pub fn is_touched(&mut self, sequence: u64) -> bool {
-        self.accept_labels();
+        self.accept_relabeling();
         let changed = self.proofs.clone().stamp(self.layout(), &self.manifest);
         self.suspects().contains(&sequence) || !changed.is_ok_and(|changed| changed.is_empty())
     }

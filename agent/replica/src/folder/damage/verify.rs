@@ -14,24 +14,24 @@ use crate::folder::chains::chain::{self, PointDisk};
 use crate::folder::layout::Layout;
 use crate::folder::manifest::{DiskEntry, PointEntry};
 use crate::folder::reading::export::PinnedPoint;
-use crate::folder::reading::read_back::{self, Wrong, sound_leaves};
+use crate::folder::reading::read_back::{self, BadLeaf, open_valid_leaves};
 use crate::folder::store::ReplicaStore;
 use crate::image::index::HashIndex;
 use crate::image::pieces::Piece;
 use crate::image::tree::{self, LEAF_BYTES};
 
-type Reading<'a> = &'a mut dyn FnMut(u64, u64) -> Result<(), Refusal>;
+type ReadProgress<'a> = &'a mut dyn FnMut(u64, u64) -> Result<(), Refusal>;
 
 impl PinnedPoint {
     /// Reads every disk and returns the ranges that do not match the point's hashes. Performs blocking I/O.
     ///
     /// `progress` receives the bytes covered so far and the data bytes of the last step. An error from it aborts the
     /// read.
-    pub fn examine(&self, progress: Reading<'_>) -> Result<Vec<Damage>, Refusal> {
+    pub fn examine(&self, progress: ReadProgress<'_>) -> Result<Vec<Damage>, Refusal> {
         let (mut damage, mut done) = (Vec::new(), 0);
         for entry in &self.entry().disks {
-            let content = self.open(entry).ok();
-            examine_disk(self.layout(), entry, content.as_ref(), &mut damage, &mut |at, data| {
+            let content = self.open_disk(entry).ok();
+            find_disk_damage(self.layout(), entry, content.as_ref(), &mut damage, &mut |at, data| {
                 progress(done + at, data)
             })?;
             done += entry.bytes;
@@ -41,37 +41,37 @@ impl PinnedPoint {
 }
 
 /// Reads one disk of a point and adds mismatching ranges to `damage`. Without `content`, adds the whole disk.
-pub(in crate::folder) fn examine_disk(
+pub(in crate::folder) fn find_disk_damage(
     layout: &Layout,
     entry: &DiskEntry,
     content: Option<&PointDisk>,
     damage: &mut Vec<Damage>,
-    progress: Reading<'_>,
+    progress: ReadProgress<'_>,
 ) -> Result<(), Refusal> {
     let Some(content) = content else {
-        push(damage, entry, 0..entry.bytes);
+        push_damage(damage, entry, 0..entry.bytes);
         return Ok(());
     };
-    let leaves = sound_leaves(layout, entry);
-    let mut is_unread = false;
-    let mut each = |piece: &Piece<'_>, wrong: Vec<Wrong>| {
+    let leaves = open_valid_leaves(layout, entry);
+    let mut has_read_error = false;
+    let mut on_piece = |piece: &Piece<'_>, mismatches: Vec<BadLeaf>| {
         match leaves {
-            Some(_) => wrong.into_iter().for_each(|(range, _)| push(damage, entry, range)),
-            None => is_unread |= !wrong.is_empty(),
+            Some(_) => mismatches.into_iter().for_each(|(range, _)| push_damage(damage, entry, range)),
+            None => has_read_error |= !mismatches.is_empty(),
         }
         progress(piece.offset + piece.length, piece.data.map_or(0, |data| data.len() as u64))
     };
     if let Some(leaves) = &leaves {
-        return read_back::compare(content, 0..entry.bytes, leaves, &mut each);
+        return read_back::verify_range(content, 0..entry.bytes, leaves, &mut on_piece);
     }
     // Without leaf hashes, only the disk as a whole can be verified.
-    if read_back::root(content, &mut each)? != Some(entry.root.0) || is_unread {
-        push(damage, entry, 0..entry.bytes);
+    if read_back::compute_root(content, &mut on_piece)? != Some(entry.root.0) || has_read_error {
+        push_damage(damage, entry, 0..entry.bytes);
     }
     Ok(())
 }
 
-pub(in crate::folder) fn range_of(entry: &DiskEntry, leaf: u64) -> Range<u64> {
+pub(in crate::folder) fn leaf_byte_range(entry: &DiskEntry, leaf: u64) -> Range<u64> {
     let start = leaf * LEAF_BYTES;
     start..start + tree::node_length(entry.bytes, LEAF_BYTES, leaf)
 }
@@ -79,7 +79,7 @@ pub(in crate::folder) fn range_of(entry: &DiskEntry, leaf: u64) -> Range<u64> {
 /// Appends a range, joining it with an adjacent last range. When the list is full, extends the disk's last range.
 ///
 /// No range is dropped, because a repair fixes only the listed ranges.
-pub(in crate::folder) fn push(damage: &mut Vec<Damage>, entry: &DiskEntry, range: Range<u64>) {
+pub(in crate::folder) fn push_damage(damage: &mut Vec<Damage>, entry: &DiskEntry, range: Range<u64>) {
     let full = damage.len() >= RANGES_MAX;
     match damage.last_mut().filter(|last| last.disk == entry.target && (last.end == range.start || full)) {
         Some(last) => (last.start, last.end) = (last.start.min(range.start), last.end.max(range.end)),
@@ -89,23 +89,27 @@ pub(in crate::folder) fn push(damage: &mut Vec<Damage>, entry: &DiskEntry, range
 }
 
 /// Returns the ranges within `damage` that do not match in `point`. A disk that cannot be opened is all damaged.
-pub(in crate::folder) fn wrong(layout: &Layout, point: &PointEntry, damage: &[Damage]) -> Result<Vec<Damage>, Refusal> {
+pub(in crate::folder) fn confirm_damage(
+    layout: &Layout,
+    point: &PointEntry,
+    damage: &[Damage],
+) -> Result<Vec<Damage>, Refusal> {
     let mut found = Vec::new();
     for part in damage {
         let Some(entry) = point.disk(&part.disk) else { continue };
         let end = part.end.min(entry.bytes);
         let Ok(content) = PointDisk::open(layout, &entry.file, entry.bytes) else {
-            push(&mut found, entry, 0..entry.bytes);
+            push_damage(&mut found, entry, 0..entry.bytes);
             continue;
         };
         let leaves = HashIndex::open(&layout.path(&entry.leaves))?.filter(|leaves| leaves.node_bytes() == LEAF_BYTES);
         let Some(leaves) = leaves.filter(|leaves| leaves.disk_bytes() == entry.bytes) else {
-            examine_disk(layout, entry, Some(&content), &mut found, &mut |_, _| Ok(()))?;
+            find_disk_damage(layout, entry, Some(&content), &mut found, &mut |_, _| Ok(()))?;
             continue;
         };
         let range = part.start - part.start % LEAF_BYTES..end.next_multiple_of(LEAF_BYTES);
-        read_back::compare(&content, range, &leaves, &mut |_, wrong| {
-            wrong.into_iter().for_each(|(range, _)| push(&mut found, entry, range));
+        read_back::verify_range(&content, range, &leaves, &mut |_, wrong| {
+            wrong.into_iter().for_each(|(range, _)| push_damage(&mut found, entry, range));
             Ok(())
         })?;
     }
@@ -129,22 +133,22 @@ impl ReplicaStore {
     ) -> Result<Vec<u64>, Refusal> {
         let layout = self.layout().clone();
         let mut damaged = Vec::new();
-        let of_newest = |store: &Self| store.manifest.newest().map(|newest| store.damage_of(newest));
-        let was_known = of_newest(self);
+        let newest_damage = |store: &Self| store.manifest.newest().map(|newest| store.damage_of(newest));
+        let previous_damage = newest_damage(self);
         for listed in self.manifest.points.clone() {
-            let own = (listed.sequence, listed.root) == (point.sequence, point.root);
-            let found = if own {
-                let mut news = self.damage_of(&listed);
-                news.retain(|part| !known.contains(part) && !damage.contains(part));
-                [damage, &wrong(&layout, &listed, &news)?].concat()
+            let is_examined = (listed.sequence, listed.root) == (point.sequence, point.root);
+            let found = if is_examined {
+                let mut new_damage = self.damage_of(&listed);
+                new_damage.retain(|part| !known.contains(part) && !damage.contains(part));
+                [damage, &confirm_damage(&layout, &listed, &new_damage)?].concat()
             } else {
-                wrong(&layout, &listed, damage)?
+                confirm_damage(&layout, &listed, damage)?
             };
-            if !own && found.is_empty() {
+            if !is_examined && found.is_empty() {
                 continue;
             }
             let proof = self.proofs.of_mut(&listed);
-            proof.suspect &= !own;
+            proof.suspect &= !is_examined;
             if found.is_empty() {
                 proof.verified_at = Some(at);
             } else {
@@ -158,28 +162,28 @@ impl ReplicaStore {
         let newest = self.manifest.newest().map(|newest| newest.sequence);
         if newest.is_some_and(|newest| damaged.contains(&newest)) {
             // Keep parts (batches) that repair known damage when the same damage is found again.
-            if !self.manifest.doubted || of_newest(self) != was_known {
-                self.drop_unsound_parts()?;
+            if !self.manifest.doubted || newest_damage(self) != previous_damage {
+                self.drop_damaged_parts()?;
             }
-            self.doubt_newest(damage)?;
+            self.mark_newest_doubted(damage)?;
         }
         Ok(damaged)
     }
 
     /// Marks the newest point as doubted, which forces a resync before more data is applied.
-    fn doubt_newest(&mut self, damage: &[Damage]) -> Result<(), Refusal> {
+    fn mark_newest_doubted(&mut self, damage: &[Damage]) -> Result<(), Refusal> {
         for part in damage {
-            self.trusted.remove(&part.disk);
+            self.trusted_indexes.remove(&part.disk);
         }
         if !self.manifest.doubted {
             self.manifest.doubted = true;
-            self.save()?;
+            self.save_manifest()?;
         }
         Ok(())
     }
 
     /// If `refusal` reports a damaged file, marks every point as suspect so that it is verified soon.
-    pub(in crate::folder) fn suspect_files(&mut self, refusal: &Refusal) {
+    pub(in crate::folder) fn suspect_points_on_damage(&mut self, refusal: &Refusal) {
         if !chain::is_damage(refusal) {
             return;
         }
@@ -193,7 +197,7 @@ impl ReplicaStore {
 
     /// Returns the known damaged ranges of `point`.
     pub fn damage_of(&self, point: &PointEntry) -> Vec<Damage> {
-        let overwritten = Some(self.overwritten_of(point)).filter(|damage| !damage.is_empty());
+        let overwritten = Some(self.overwritten_disks(point)).filter(|damage| !damage.is_empty());
         overwritten.or_else(|| Some(self.proofs.of(point)?.damage.clone())).unwrap_or_default()
     }
 
@@ -239,7 +243,7 @@ mod tests {
                 file: String::new(),
                 leaves: String::new(),
             };
-            (0..=RANGES_MAX as u64).for_each(|leaf| push(&mut damage, &disk, range_of(&disk, 2 * leaf)));
+            (0..=RANGES_MAX as u64).for_each(|leaf| push_damage(&mut damage, &disk, leaf_byte_range(&disk, 2 * leaf)));
         }
         let end = (2 * RANGES_MAX as u64 + 1) * LEAF_BYTES;
         assert_eq!(damage[RANGES_MAX..], [Damage { disk: "vdb".parse().unwrap(), start: 0, end }]);

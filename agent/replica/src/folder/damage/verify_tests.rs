@@ -11,7 +11,7 @@ use landfall_proto::message::control::PointState;
 use super::repair::{Fetched, LeafSource, WantedLeaf};
 use crate::folder::chains::chain_tests;
 use crate::folder::reading::read_back;
-use crate::folder::test_primary::{Primary, VM, check_points, epochs, exported, listed};
+use crate::folder::test_primary::{Primary, VM, check_points, epochs, export_point, listed};
 use crate::folder::*;
 use crate::image::durable;
 use landfall_kit::content::random_bytes;
@@ -130,7 +130,7 @@ fn a_flipped_bit_damages_the_points_that_show_it_and_no_others_and_is_repaired_f
     );
     let told = one.damage().unwrap();
     assert!(told.contains("point 2 is damaged: disk vda, bytes 131072 to 196608"), "{told}");
-    assert_eq!(exported(&one, 2).unwrap_err().code, "damaged");
+    assert_eq!(export_point(&one, 2).unwrap_err().code, "damaged");
     // In the overlay of point 2, in what nothing covers: points 2, 3 and 4, the head among them.
     let overlay = one.manifest().points[1].disks[0].file.clone();
     flip(&path, &overlay, &primary.history[&2][0].1[65_536 + 200..][..64]);
@@ -241,9 +241,9 @@ fn a_damaged_head_is_compared_with_its_primary_and_the_next_point_is_whole() {
     primary.write();
     primary.replicate(&mut one).unwrap();
     assert_eq!(examine(&mut one, 5), Vec::<u64>::new());
-    assert_eq!(exported(&one, 4).unwrap_err().code, "damaged", "the old point stays damaged, and says so");
+    assert_eq!(export_point(&one, 4).unwrap_err().code, "damaged", "the old point stays damaged, and says so");
     for sequence in [1, 2, 3, 5] {
-        exported(&one, sequence).unwrap();
+        export_point(&one, sequence).unwrap();
     }
 }
 
@@ -251,7 +251,8 @@ fn a_damaged_head_is_compared_with_its_primary_and_the_next_point_is_whole() {
 fn what_somebody_else_changed_is_noticed_before_anything_is_built_upon_it() {
     let Pair { folder, mut primary, mut one, .. } = pair();
     let path = folder.path().join("one");
-    for name in store::list(&layout::Layout::new(&path)).unwrap().iter().filter(|name| name.ends_with(".qcow2")) {
+    for name in store::list_folder(&layout::Layout::new(&path)).unwrap().iter().filter(|name| name.ends_with(".qcow2"))
+    {
         let mode = std::os::unix::fs::MetadataExt::mode(&std::fs::metadata(path.join(name)).unwrap());
         assert_eq!(mode & 0o222, 0, "{name} can be written between two applications");
     }
@@ -318,10 +319,10 @@ fn a_point_that_is_damaged_at_the_holder_is_copied_as_it_is_and_keeps_no_other_f
     assert_eq!((states(&copy), copy.damage()), (states(&one), one.damage()), "known there as well, by disk and range");
     assert!(!copy.manifest().doubted && copy.doubt().is_none());
     for sequence in [1, 2] {
-        assert_eq!(exported(&copy, sequence).unwrap_err().code, "damaged");
+        assert_eq!(export_point(&copy, sequence).unwrap_err().code, "damaged");
     }
     for sequence in [3, 4] {
-        assert_eq!(exported(&copy, sequence).unwrap(), content(&primary, sequence));
+        assert_eq!(export_point(&copy, sequence).unwrap(), content(&primary, sequence));
     }
     // It goes on, and the damage goes with the points that show it.
     for _ in 0..5 {
@@ -355,8 +356,8 @@ fn a_damaged_head_is_copied_as_doubted_and_the_next_compared_change_set_mends_bo
     primary.replicate(&mut copy).unwrap();
     for store in [&mut one, &mut copy] {
         assert_eq!(examine(store, 5), Vec::<u64>::new());
-        assert_eq!(exported(store, 5).unwrap(), content(&primary, 5));
-        assert_eq!(exported(store, 1).unwrap(), content(&primary, 1));
+        assert_eq!(export_point(store, 5).unwrap(), content(&primary, 5));
+        assert_eq!(export_point(store, 1).unwrap(), content(&primary, 1));
     }
 }
 
@@ -365,7 +366,7 @@ fn a_block_is_repaired_in_the_overlay_that_has_no_other_of_its_leaf() {
     let folder = tempfile::tempdir().unwrap();
     let mut primary = Primary::new(&folder.path().join("scratch"), &[1_000_000], 31);
     primary.disks[0].1.copy_from_slice(&random_bytes(1_000_000, 4));
-    primary.every = 3;
+    primary.stays_every = 3;
     let mut stores = ["one", "two"].map(|name| {
         let mut store = ReplicaStore::open(&folder.path().join(name), VM).unwrap();
         store.set_recovery_points(5).unwrap();
@@ -414,7 +415,7 @@ fn a_copy_makes_lost_leaf_hashes_anew_where_the_content_has_its_root() {
     let copy = ReplicaStore::open(&to, VM).unwrap();
     check_points(&copy, &primary.history);
     for point in &copy.manifest().points {
-        let sound = |disk| read_back::sound_leaves(&layout::Layout::new(&to), disk).is_some();
+        let sound = |disk| read_back::open_valid_leaves(&layout::Layout::new(&to), disk).is_some();
         assert!(point.disks.iter().all(sound), "point {} can be proven leaf by leaf again", point.sequence);
     }
 }

@@ -18,20 +18,20 @@ use landfall_proto::model::{PointName, PromotionId};
 use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Refusal};
 
-use super::run::{files_in, has_failovers, is_record, needed, remove_folder, remove_run, run_name};
+use super::run::{has_failovers, is_metadata_file, list_files, read_base_point, remove_folder, remove_run, run_name};
 use crate::evidence::{self, Data, Evidence, Uses};
 use crate::folder::layout::Layout;
-use crate::folder::pins::{FolderLock, Retained, Shared};
+use crate::folder::pins::{BranchPin, FolderLock, Shared};
 use crate::folder::store::ReplicaStore;
 use crate::image::durable::{self, fault};
 
 /// The name prefix of a branch folder.
-const PREFIX: &str = "branch-";
+const BRANCH_PREFIX: &str = "branch-";
 /// Appended, with a number, to the name of a replaced replica folder that is kept for its branches.
-const KEPT: &str = ".branches-";
+const FORMER_FOLDER_SUFFIX: &str = ".branches-";
 
 /// The file that stores a branch's expiry time.
-pub(super) const EXPIRES: &str = "expires";
+pub(super) const EXPIRY_FILE: &str = "expires";
 
 /// A branch on this node.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -50,47 +50,48 @@ pub struct Branch {
 
 impl Branch {
     /// Loads the branch `id` from the folder `replica`.
-    fn at(replica: &Path, id: PromotionId) -> Self {
-        let folder = place(replica, id);
-        let mut files = files_in(&folder).unwrap_or_default();
-        files.retain(|file| !is_record(&folder, file));
-        let expires_at = fs::read_to_string(folder.join(EXPIRES)).ok().and_then(|at| at.parse().ok()).map(UnixMillis);
-        Self { id, point: needed(&folder).ok().flatten(), files, expires_at, folder }
+    fn load(replica: &Path, id: PromotionId) -> Self {
+        let folder = branch_folder(replica, id);
+        let mut files = list_files(&folder).unwrap_or_default();
+        files.retain(|file| !is_metadata_file(&folder, file));
+        let expires_at =
+            fs::read_to_string(folder.join(EXPIRY_FILE)).ok().and_then(|at| at.parse().ok()).map(UnixMillis);
+        Self { id, point: read_base_point(&folder).ok().flatten(), files, expires_at, folder }
     }
 
     /// Returns the evidence that permits deleting the branch because an operator discarded it by name.
     pub fn discarded(&self, uses: &Uses) -> Result<Evidence, Refusal> {
-        evidence::decide(files_in(&self.folder)?.into_iter().map(|file| (file, Data::Discarded)).collect(), uses)
+        evidence::decide(list_files(&self.folder)?.into_iter().map(|file| (file, Data::Discarded)).collect(), uses)
     }
 
     /// Returns the evidence that permits deleting the branch because it has expired.
     pub fn expired(&self, now: UnixMillis, uses: &Uses) -> Result<Evidence, Refusal> {
-        let written = |file: &Path| fs::metadata(file).and_then(|found| found.modified()).ok();
-        let announced = written(&self.folder.join(EXPIRES));
+        let modified = |file: &Path| fs::metadata(file).and_then(|found| found.modified()).ok();
+        let expiry_set_at = modified(&self.folder.join(EXPIRY_FILE));
         let with_data = |file: PathBuf| {
-            let is_unchanged = written(&file).is_some_and(|written| Some(written) <= announced);
+            let is_unchanged = modified(&file).is_some_and(|modified| Some(modified) <= expiry_set_at);
             (file, self.expires_at.map_or(Data::Unique, |at| Data::Expiring { is_unchanged, at, now }))
         };
-        evidence::decide(files_in(&self.folder)?.into_iter().map(with_data).collect(), uses)
+        evidence::decide(list_files(&self.folder)?.into_iter().map(with_data).collect(), uses)
     }
 }
 
 /// Sets the expiry time of the branch in `folder`. `None` keeps the branch until an operator removes it.
 pub fn set_expiry(folder: &Path, at: Option<UnixMillis>) -> Result<(), Refusal> {
     match at {
-        Some(at) => durable::replace(&folder.join(EXPIRES), at.0.to_string().as_bytes()),
-        None => durable::remove(&folder.join(EXPIRES)).and_then(|()| durable::sync_folder(folder)),
+        Some(at) => durable::replace(&folder.join(EXPIRY_FILE), at.0.to_string().as_bytes()),
+        None => durable::remove(&folder.join(EXPIRY_FILE)).and_then(|()| durable::sync_folder(folder)),
     }
 }
 
 /// Returns the folder of the branch `id` in `replica`, following a symlink.
-pub(in crate::folder) fn place(replica: &Path, id: PromotionId) -> PathBuf {
-    replica.join(fs::read_link(replica.join(name(id))).unwrap_or_else(|_| name(id).into()))
+pub(in crate::folder) fn branch_folder(replica: &Path, id: PromotionId) -> PathBuf {
+    replica.join(fs::read_link(replica.join(folder_name(id))).unwrap_or_else(|_| folder_name(id).into()))
 }
 
 /// Fails if a VM's definition may refer to images in the replica `folder`, which then must not be replaced.
-pub(in crate::folder) fn refuse_named(folder: &Path) -> Result<(), Refusal> {
-    if !has_failovers(folder) && !branches_in(folder).into_iter().any(|id| folder.join(name(id)).is_symlink()) {
+pub(in crate::folder) fn ensure_no_vm_images(folder: &Path) -> Result<(), Refusal> {
+    if !has_failovers(folder) && !branches_in(folder).into_iter().any(|id| folder.join(folder_name(id)).is_symlink()) {
         return Ok(());
     }
     let message = format!("{} contains disk images that a VM may still be using", quoted(&folder.to_string_lossy()));
@@ -99,86 +100,89 @@ pub(in crate::folder) fn refuse_named(folder: &Path) -> Result<(), Refusal> {
 }
 
 /// The branches of a replica, each with a guard that keeps its base point listed.
-pub(in crate::folder) type Branches = BTreeMap<PromotionId, Option<Retained>>;
+pub(in crate::folder) type Branches = BTreeMap<PromotionId, Option<BranchPin>>;
 
 /// Finds the branches in a replica's folder and retains their base points.
-pub(in crate::folder) fn find(shared: &Arc<Shared>) -> Result<Branches, Refusal> {
+pub(in crate::folder) fn load_branches(shared: &Arc<Shared>) -> Result<Branches, Refusal> {
     let ids = branches_in(shared.layout.folder());
-    ids.into_iter().map(|id| Ok((id, base_of(shared, id)?))).collect()
+    ids.into_iter().map(|id| Ok((id, retain_base(shared, id)?))).collect()
 }
 
 /// Retains a branch's base point. Unlike a pin, this does not hold up newer points, as a branch may last months.
-fn base_of(shared: &Arc<Shared>, id: PromotionId) -> Result<Option<Retained>, Refusal> {
-    Ok(needed(&shared.layout.path(&name(id)))?.map(|point| Retained::new(shared, point)))
+fn retain_base(shared: &Arc<Shared>, id: PromotionId) -> Result<Option<BranchPin>, Refusal> {
+    Ok(read_base_point(&shared.layout.path(&folder_name(id)))?.map(|point| BranchPin::new(shared, point)))
 }
 
-fn name(id: PromotionId) -> String {
-    format!("{PREFIX}{id}")
+fn folder_name(id: PromotionId) -> String {
+    format!("{BRANCH_PREFIX}{id}")
 }
 
-fn names_in(folder: &Path) -> Vec<String> {
+fn list_names(folder: &Path) -> Vec<String> {
     let entries = fs::read_dir(folder).into_iter().flatten().flatten();
     entries.filter_map(|entry| entry.file_name().into_string().ok()).collect()
 }
 
 /// Returns the ids of the branches in `folder`. Does not need an open store.
 pub fn branches_in(folder: &Path) -> Vec<PromotionId> {
-    names_in(folder).iter().filter_map(|name| name.strip_prefix(PREFIX)?.parse().ok()).collect()
+    list_names(folder).iter().filter_map(|name| name.strip_prefix(BRANCH_PREFIX)?.parse().ok()).collect()
 }
 
 /// Returns the former folders of the replica in `folder` that a copy replaced but that still contain branches.
-pub(super) fn kept_beside(folder: &Path) -> Vec<PathBuf> {
-    let Some(own) = folder.file_name().and_then(|name| name.to_str()) else { return Vec::new() };
-    let beside = durable::folder_of(folder);
-    let kept = |name: &String| name.strip_prefix(own).is_some_and(|rest| rest.starts_with(KEPT));
-    names_in(beside).into_iter().filter(kept).map(|name| beside.join(name)).collect()
+pub(super) fn former_folders(folder: &Path) -> Vec<PathBuf> {
+    let Some(replica_name) = folder.file_name().and_then(|name| name.to_str()) else { return Vec::new() };
+    let parent = durable::folder_of(folder);
+    let is_former =
+        |name: &String| name.strip_prefix(replica_name).is_some_and(|rest| rest.starts_with(FORMER_FOLDER_SUFFIX));
+    list_names(parent).into_iter().filter(is_former).map(|name| parent.join(name)).collect()
 }
 
 /// Fails if a folder that may contain a branch of the replica in `folder` cannot be listed.
-pub(super) fn refuse_unlistable(folder: &Path) -> Result<(), Refusal> {
+pub(super) fn ensure_listable(folder: &Path) -> Result<(), Refusal> {
     let list = |folder: &Path| {
         let listed = fs::read_dir(folder).and_then(|mut entries| entries.try_for_each(|entry| entry.map(drop)));
         listed.map_err(|error| fault("list", folder, &error))
     };
     list(durable::folder_of(folder))?;
-    kept_beside(folder).iter().try_for_each(|kept| list(kept))
+    former_folders(folder).iter().try_for_each(|kept| list(kept))
 }
 
 /// Returns the ids of all branches of the replica in `folder`, including those in its former folders.
 pub fn all_of(folder: &Path) -> Vec<PromotionId> {
-    let beside = kept_beside(folder);
-    beside.iter().map(PathBuf::as_path).chain([folder]).flat_map(branches_in).collect()
+    let former = former_folders(folder);
+    former.iter().map(PathBuf::as_path).chain([folder]).flat_map(branches_in).collect()
 }
 
 /// Returns all branches of the replica in `folder`, including those in its former folders, with files and expiry.
 pub fn described(folder: &Path) -> Vec<Branch> {
-    kept_beside(folder).iter().map(PathBuf::as_path).chain([folder]).flat_map(described_in).collect()
+    former_folders(folder).iter().map(PathBuf::as_path).chain([folder]).flat_map(described_in).collect()
 }
 
 /// Returns the branches directly in `folder`, with their files and expiry times.
 pub fn described_in(folder: &Path) -> Vec<Branch> {
-    branches_in(folder).into_iter().map(|id| Branch::at(folder, id)).collect()
+    branches_in(folder).into_iter().map(|id| Branch::load(folder, id)).collect()
 }
 
 /// Returns an unused path under which to keep the replica `folder` when a copy replaces it.
-pub(in crate::folder) fn kept_name(folder: &Path) -> PathBuf {
-    let own = folder.file_name().unwrap_or_default().to_string_lossy();
-    let free = |number: &u64| !durable::folder_of(folder).join(format!("{own}{KEPT}{number}")).exists();
-    let number = (1..).find(free).unwrap_or_default();
-    durable::folder_of(folder).join(format!("{own}{KEPT}{number}"))
+pub(in crate::folder) fn new_former_path(folder: &Path) -> PathBuf {
+    let replica_name = folder.file_name().unwrap_or_default().to_string_lossy();
+    let is_unused = |number: &u64| {
+        !durable::folder_of(folder).join(format!("{replica_name}{FORMER_FOLDER_SUFFIX}{number}")).exists()
+    };
+    let number = (1..).find(is_unused).unwrap_or_default();
+    durable::folder_of(folder).join(format!("{replica_name}{FORMER_FOLDER_SUFFIX}{number}"))
 }
 
-fn remove(replica: &Path, id: PromotionId, evidence: &Evidence) -> Result<(), Refusal> {
-    remove_run(&place(replica, id), id, evidence)?;
-    durable::remove(&replica.join(name(id)))?;
+fn remove_branch(replica: &Path, id: PromotionId, evidence: &Evidence) -> Result<(), Refusal> {
+    remove_run(&branch_folder(replica, id), id, evidence)?;
+    durable::remove(&replica.join(folder_name(id)))?;
     durable::sync_folder(replica)
 }
 
 /// Removes a branch of the replica in `folder`, whose store must be closed. Returns true if the branch existed. A
 /// former replica folder is deleted with its last branch.
 pub fn remove_from(folder: &Path, id: PromotionId, evidence: &Evidence) -> Result<bool, Refusal> {
-    if let Some(kept) = kept_beside(folder).into_iter().find(|kept| branches_in(kept).contains(&id)) {
-        remove(&kept, id, evidence)?;
+    if let Some(kept) = former_folders(folder).into_iter().find(|kept| branches_in(kept).contains(&id)) {
+        remove_branch(&kept, id, evidence)?;
         if branches_in(&kept).is_empty() && !has_failovers(&kept) {
             remove_folder(&kept)?;
         }
@@ -188,23 +192,23 @@ pub fn remove_from(folder: &Path, id: PromotionId, evidence: &Evidence) -> Resul
     if !branches_in(folder).contains(&id) {
         return Ok(false);
     }
-    let _lock = FolderLock::take(&Layout::new(folder))?;
-    remove(folder, id, evidence).map(|()| true)
+    let _lock = FolderLock::acquire(&Layout::new(folder))?;
+    remove_branch(folder, id, evidence).map(|()| true)
 }
 
 impl ReplicaStore {
     /// Turns a run into a branch, keeping its writes and its base point. With `in_place`, the files keep their paths.
-    pub(super) fn retain_branch(&mut self, id: PromotionId, in_place: bool) -> Result<(), Refusal> {
+    pub(super) fn keep_run_as_branch(&mut self, id: PromotionId, in_place: bool) -> Result<(), Refusal> {
         let Some(held) = self.runs.get(&id) else { return Ok(()) };
-        let (run, branch) = (run_name(id, held.test), self.layout().path(&name(id)));
+        let (run, branch) = (run_name(id, held.is_test), self.layout().path(&folder_name(id)));
         if !in_place {
             durable::rename(&self.layout().path(&run), &branch)?;
         } else if !branch.is_symlink() {
             std::os::unix::fs::symlink(&run, &branch).map_err(|error| fault("create", &branch, &error))?;
         }
         durable::sync_folder(self.layout().folder())?;
-        self.branches.insert(id, base_of(&self.shared, id)?);
-        self.accept_labels();
+        self.branches.insert(id, retain_base(&self.shared, id)?);
+        self.accept_relabeling();
         self.runs.remove(&id);
         Ok(())
     }
@@ -215,7 +219,7 @@ impl ReplicaStore {
             return Ok(());
         }
         self.begin_run(id, point, false)?.make(&|_| false, &mut |_| Ok(()))?;
-        self.retain_branch(id, false)
+        self.keep_run_as_branch(id, false)
     }
 
     /// Removes a branch and releases its base point. Returns true if the branch existed.
@@ -223,10 +227,10 @@ impl ReplicaStore {
         if !self.branches.contains_key(&id) {
             return Ok(false);
         }
-        remove(self.layout().folder(), id, evidence)?;
-        self.accept_labels();
+        remove_branch(self.layout().folder(), id, evidence)?;
+        self.accept_relabeling();
         self.branches.remove(&id);
-        self.retain().map(|()| true)
+        self.apply_retention().map(|()| true)
     }
 
     /// Returns the ids of the replica's branches on this node.

@@ -11,23 +11,23 @@ use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Refusal};
 
 use super::branch::{Branch, described_in};
-use super::run::IMAGES;
+use super::run::IMAGES_FOLDER;
 use crate::codes;
 use crate::folder::layout::Layout;
-use crate::folder::reading::export::{Progress, refuse_existing, write_sparse};
+use crate::folder::reading::export::{Progress, ensure_absent, write_sparse};
 use crate::folder::store::ReplicaStore;
 use crate::image::durable::{self, fault};
 use crate::image::{Image, ImageFormat, LEAF_BYTES, Readable, Source, links, qcow2};
 
 /// The size of each read when copying an image.
-const PIECE: u64 = 16 * LEAF_BYTES;
+const COPY_CHUNK_BYTES: u64 = 16 * LEAF_BYTES;
 
 /// Returns the path of the file that names the branch from whose disks the run `id` starts.
 pub(super) fn origin_file(layout: &Layout, id: PromotionId) -> PathBuf {
     layout.path(&format!("origin-{id}"))
 }
 
-fn unusable(branch: PromotionId, why: &str) -> Refusal {
+fn unusable_branch_error(branch: PromotionId, why: &str) -> Refusal {
     Refusal::new(Class::Refused, codes::BRANCH_UNUSABLE, format!("branch {branch} {why}"))
         .field("branch")
         .remedy("run `landfall failover status VM` to list the branch's files, and read them with `qemu-img`")
@@ -39,7 +39,8 @@ impl Branch {
     pub fn disks(&self, own_disks: &[&str]) -> Result<Vec<Image>, Refusal> {
         let mut disks = Vec::new();
         for path in &self.files {
-            let name = path.strip_prefix(self.folder.join(IMAGES)).ok().and_then(Path::to_str).unwrap_or_default();
+            let name =
+                path.strip_prefix(self.folder.join(IMAGES_FOLDER)).ok().and_then(Path::to_str).unwrap_or_default();
             if name.split_once('.').is_some_and(|(disk, _)| own_disks.contains(&disk)) {
                 continue;
             }
@@ -51,7 +52,7 @@ impl Branch {
                     fs::metadata(path).map_err(|error| fault("inspect", path, &error))?.len(),
                 ),
                 _ => {
-                    return Err(unusable(
+                    return Err(unusable_branch_error(
                         self.id,
                         &format!("contains an unexpected file, {}", quoted(&path.to_string_lossy())),
                     ));
@@ -77,12 +78,12 @@ impl Branch {
         let disks = self.disks(own_disks)?;
         fs::create_dir_all(folder).map_err(|error| fault("create", folder, &error))?;
         let files: Vec<PathBuf> = disks.iter().map(|disk| folder.join(format!("{}.raw", disk.target))).collect();
-        refuse_existing(&files)?;
-        let mut before = 0;
+        ensure_absent(&files)?;
+        let mut done_bytes = 0;
         let written = disks.iter().zip(&files).try_for_each(|(disk, file)| {
-            copy_as_raw(disk, &durable::temporary(file), &mut |at| progress(before + at))?;
-            before += disk.bytes;
-            progress(before)
+            copy_as_raw(disk, &durable::temporary(file), &mut |at| progress(done_bytes + at))?;
+            done_bytes += disk.bytes;
+            progress(done_bytes)
         });
         if written.is_err() {
             files.iter().for_each(|file| _ = durable::remove(&durable::temporary(file)));
@@ -94,14 +95,16 @@ impl Branch {
 
     /// Copies the disk `target` to the run image `path`. Returns false without copying if the branch never wrote to it.
     pub(super) fn copy_disk(&self, target: &DiskTarget, path: &Path, progress: Progress<'_>) -> Result<bool, Refusal> {
-        let images = self.folder.join(IMAGES);
-        let own = images.join(path.file_name().unwrap_or_default());
+        let images = self.folder.join(IMAGES_FOLDER);
+        let source = images.join(path.file_name().unwrap_or_default());
         if links::is_empty(&images.join(format!("{target}.qcow2"))) {
             return Ok(false);
         }
-        let bytes = fs::metadata(&own).map_err(|_| unusable(self.id, &format!("has no image of disk {target}")))?.len();
+        let bytes = fs::metadata(&source)
+            .map_err(|_| unusable_branch_error(self.id, &format!("has no image of disk {target}")))?
+            .len();
         // Copy the file verbatim, so that an overlay remains an overlay. Its backing path is valid from both folders.
-        copy_as_raw(&Image { target: target.clone(), path: own, format: ImageFormat::Raw, bytes }, path, progress)?;
+        copy_as_raw(&Image { target: target.clone(), path: source, format: ImageFormat::Raw, bytes }, path, progress)?;
         Ok(true)
     }
 }
@@ -111,13 +114,13 @@ fn copy_as_raw(image: &Image, path: &Path, progress: Progress<'_>) -> Result<(),
     let source = Source::open(image)?;
     let file = durable::create(path)?;
     file.set_len(image.bytes).map_err(|error| fault("write", path, &error))?;
-    let mut buffer = vec![0; PIECE as usize];
+    let mut buffer = vec![0; COPY_CHUNK_BYTES as usize];
     let mut offset = 0;
     while offset < image.bytes {
         let run = source.run_at(offset, image.bytes - offset)?;
         let end = offset + run.length;
         while !run.hole && offset < end {
-            let piece = &mut buffer[..PIECE.min(end - offset) as usize];
+            let piece = &mut buffer[..COPY_CHUNK_BYTES.min(end - offset) as usize];
             source.read_at(offset, piece)?;
             write_sparse(&file, offset, piece).map_err(|error| fault("write", path, &error))?;
             offset += piece.len() as u64;
@@ -129,13 +132,13 @@ fn copy_as_raw(image: &Image, path: &Path, progress: Progress<'_>) -> Result<(),
 }
 
 /// Returns the branch from whose disks the run `id` starts, if any.
-pub(super) fn origin(layout: &Layout, id: PromotionId) -> Result<Option<Branch>, Refusal> {
+pub(super) fn origin_branch(layout: &Layout, id: PromotionId) -> Result<Option<Branch>, Refusal> {
     let path = origin_file(layout, id);
     let Some(file) = durable::open_if_there(&path)? else { return Ok(None) };
     let branch: PromotionId = std::io::read_to_string(file).map_err(|error| fault("read", &path, &error))?.parse()?;
     let found = described_in(layout.folder()).into_iter().find(|found| found.id == branch);
     found.map(Some).ok_or_else(|| {
-        unusable(branch, "no longer exists").remedy(
+        unusable_branch_error(branch, "no longer exists").remedy(
             "run `landfall failover cancel VM` to cancel the failover, or use `test --stop` for a test failover",
         )
     })
@@ -147,8 +150,11 @@ impl ReplicaStore {
         if !self.branches.contains_key(&branch.id) {
             let remedy =
                 format!("run `landfall point export VM DIR --branch {}` to export the branch's disks", branch.id);
-            return Err(unusable(branch.id, "belongs to an earlier copy of the replica, which has been replaced")
-                .remedy(remedy));
+            return Err(unusable_branch_error(
+                branch.id,
+                "belongs to an earlier copy of the replica, which has been replaced",
+            )
+            .remedy(remedy));
         }
         branch.disks(own_disks)?;
         durable::replace(&origin_file(self.layout(), id), branch.id.to_string().as_bytes())

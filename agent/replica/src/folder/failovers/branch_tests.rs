@@ -58,7 +58,7 @@ fn a_branch_keeps_its_point_over_a_restart_until_it_is_removed() {
     assert!(!store.drop_branch(RUN, &evidence).unwrap());
     assert_eq!((store.branches().len(), listed(&store).len()), (0, 2), "its point goes with it");
     check_points(&store, &site.primary.history);
-    assert!(!names_in(&site.replica()).iter().any(|name| name.contains(&RUN.to_string())));
+    assert!(!list_names(&site.replica()).iter().any(|name| name.contains(&RUN.to_string())));
 }
 
 /// Copies what `store` has to `target`, where a replica may be.
@@ -87,12 +87,12 @@ fn a_copy_that_takes_the_place_of_the_replica_leaves_its_branches_beside_it() {
     let mut store = ReplicaStore::open(&here, VM).unwrap();
     check_points(&store, &site.primary.history);
     assert_eq!((store.branches(), branches_in(&here).len()), (vec![RUN], 0), "beside it, and told of");
-    let kept = kept_beside(&here);
-    assert!(kept.len() == 1 && kept[0].join(name(RUN)).join("images").exists(), "{kept:?}");
+    let kept = former_folders(&here);
+    assert!(kept.len() == 1 && kept[0].join(folder_name(RUN)).join("images").exists(), "{kept:?}");
     let evidence = described(&here)[0].discarded(&Ok(Vec::new())).unwrap();
     assert!(!store.drop_branch(RUN, &evidence).unwrap());
     assert!(remove_from(&here, RUN, &evidence).unwrap());
     assert!(!remove_from(&here, RUN, &evidence).unwrap());
-    assert_eq!((kept_beside(&here).len(), store.branches().len()), (0, 0));
+    assert_eq!((former_folders(&here).len(), store.branches().len()), (0, 0));
     check_points(&store, &site.primary.history);
 }

@@ -16,12 +16,12 @@ impl ReplicaStore {
     /// Settles any staged change set and returns the sequence number for a new fork. One number is skipped, because
     /// another copy may have staged a change set that this copy lacks.
     pub fn fork_number(&mut self) -> Result<u64, Refusal> {
-        self.end_staging()?;
+        self.settle_staged()?;
         Ok(self.points().last().map_or(0, |point| point.sequence).saturating_add(2))
     }
 
     /// Commits a fully staged change set, which may have been acknowledged, and drops any other pending data.
-    fn end_staging(&mut self) -> Result<(), Refusal> {
+    fn settle_staged(&mut self) -> Result<(), Refusal> {
         self.drop_parts()?;
         if self.state().staged_whole {
             self.commit()?;
@@ -40,8 +40,8 @@ impl ReplicaStore {
     }
 
     /// Like `fork`, but unlists the points `to_remove` in the same manifest update.
-    pub(super) fn fork_without(&mut self, from: PointName, number: u64, going: &[u64]) -> Result<(), Refusal> {
-        self.fork_at(from, number, going, None)
+    pub(super) fn fork_without(&mut self, from: PointName, number: u64, to_remove: &[u64]) -> Result<(), Refusal> {
+        self.fork_at(from, number, to_remove, None)
     }
 
     /// Like `fork_without`, but gives the new point the timestamp `at`, if set.
@@ -49,22 +49,25 @@ impl ReplicaStore {
         &mut self,
         from: PointName,
         number: u64,
-        going: &[u64],
+        to_remove: &[u64],
         at: Option<UnixMillis>,
     ) -> Result<(), Refusal> {
         if self.has_fork(number) {
             return Ok(());
         }
-        self.end_staging()?;
-        self.check_untouched()?;
-        self.check_open()?;
-        let same = || self.manifest.points.iter().filter(|point| point.root == from.root);
-        let source = same().find(|point| point.sequence == from.sequence).or_else(|| same().next_back()).cloned();
+        self.settle_staged()?;
+        self.detect_external_changes()?;
+        self.ensure_writable()?;
+        let with_same_root = || self.manifest.points.iter().filter(|point| point.root == from.root);
+        let source = with_same_root()
+            .find(|point| point.sequence == from.sequence)
+            .or_else(|| with_same_root().next_back())
+            .cloned();
         let source = source.ok_or_else(|| Refusal::not_found("point", &from.sequence.to_string()))?;
         let before = self.manifest.clone();
         let Some(newest) = before.newest() else { return Ok(()) };
         // The indexes are updated to the new point on demand.
-        self.trusted.clear();
+        self.trusted_indexes.clear();
         let entry = PointEntry {
             sequence: number,
             bytes: 0,
@@ -77,18 +80,18 @@ impl ReplicaStore {
             self.proofs.save(self.layout())?;
         }
         self.manifest.doubted = self.is_damaged(&source) || (before.doubted && newest.disks == source.disks);
-        self.manifest.points.retain(|point| !going.contains(&point.sequence));
+        self.manifest.points.retain(|point| !to_remove.contains(&point.sequence));
         self.manifest.points.push(entry);
         self.manifest.filling.clear();
-        self.save().inspect_err(|_| self.manifest = before)?;
-        self.moved.clear();
+        self.save_manifest().inspect_err(|_| self.manifest = before)?;
+        self.renamed_disks.clear();
         self.filling.clear();
-        if !going.is_empty() {
+        if !to_remove.is_empty() {
             // Free the files first, because folding needs disk space.
-            self.collect()?;
+            self.remove_unused_files()?;
         }
         self.record_stamps()?;
-        self.retain()
+        self.apply_retention()
     }
 
     /// Copies the newest point's indexes to a sender on this host, which saves the sender from reading its disks.
@@ -100,7 +103,7 @@ impl ReplicaStore {
         sender: &IndexFolder,
         check_room: &dyn Fn(&DiskTarget, u64) -> Result<(), Refusal>,
     ) -> Result<Option<PointEntry>, Refusal> {
-        let Some(newest) = self.top().filter(|top| !top.tip().is_part()).cloned() else { return Ok(None) };
+        let Some(newest) = self.top_entry().filter(|top| !top.tip().is_part()).cloned() else { return Ok(None) };
         for disk in &newest.disks {
             if sender.find(&disk.target, &disk.root)?.is_some() {
                 continue;

@@ -15,7 +15,7 @@ use crate::folder::store::ReplicaStore;
 use crate::image::durable;
 
 /// Enough free space for a new manifest and its related records.
-const LIST_BYTES: u64 = 512 << 10;
+const MANIFEST_SPACE_BYTES: u64 = 512 << 10;
 
 /// Identifies the recovery points that were made of a VM after it failed over.
 #[derive(Clone, Copy, Debug)]
@@ -44,17 +44,17 @@ impl ReplicaStore {
             let holds = self.shared.holds(point.sequence);
             point.sequence >= own.first && holds.iter().all(|hold| hold.reason == HoldReason::Trail)
         };
-        let (mut going, held): (Vec<_>, Vec<_>) = self.manifest.points.iter().partition(is_unheld);
-        let needed = self.layers_of(&held)?;
-        going.retain(|point| point.disks.iter().any(|disk| !needed.contains(&disk.file)));
-        let points = going.iter().map(|point| point.sequence).collect();
-        going.extend(self.last_part());
+        let (mut prunable, held): (Vec<_>, Vec<_>) = self.manifest.points.iter().partition(is_unheld);
+        let needed = self.chain_files(&held)?;
+        prunable.retain(|point| point.disks.iter().any(|disk| !needed.contains(&disk.file)));
+        let points = prunable.iter().map(|point| point.sequence).collect();
+        prunable.extend(self.last_part());
         let size = |name: &String| self.layout().path(name).metadata().map_or(0, |file| 512 * file.blocks());
-        let bytes = self.layers_of(&going)?.difference(&needed).map(size).sum();
+        let bytes = self.chain_files(&prunable)?.difference(&needed).map(size).sum();
         Ok(Surplus { points, bytes })
     }
 
-    fn layers_of(&self, points: &[&PointEntry]) -> Result<BTreeSet<String>, Refusal> {
+    fn chain_files(&self, points: &[&PointEntry]) -> Result<BTreeSet<String>, Refusal> {
         let mut layers = BTreeSet::new();
         for disk in points.iter().flat_map(|point| &point.disks) {
             layers.extend(chain(self.layout(), &disk.file)?);
@@ -64,25 +64,25 @@ impl ReplicaStore {
 
     /// Prunes the [`ReplicaStore::surplus`] and returns it. Ends the current replication session.
     pub fn give_way(&mut self, own: OwnPoints) -> Result<Surplus, Refusal> {
-        self.refuse_overwritten()?;
-        self.check_frozen()?;
-        self.check_untouched()?;
-        self.overtaken = true;
+        self.ensure_not_overwritten()?;
+        self.ensure_not_frozen()?;
+        self.detect_external_changes()?;
+        self.is_session_stale = true;
         let number = self.fork_number()?;
         let surplus = self.surplus(own)?;
-        let stays = |point: &PointEntry| !surplus.points.contains(&point.sequence);
-        let Some(newest) = self.manifest.newest().filter(|newest| !stays(newest)).cloned() else {
-            self.change_points(|points| points.retain(stays))?;
-            self.collect()?;
-            return self.retain().map(|()| surplus);
+        let is_kept = |point: &PointEntry| !surplus.points.contains(&point.sequence);
+        let Some(newest) = self.manifest.newest().filter(|newest| !is_kept(newest)).cloned() else {
+            self.change_points(|points| points.retain(is_kept))?;
+            self.remove_unused_files()?;
+            return self.apply_retention().map(|()| surplus);
         };
         // On a full disk, delete the indexes to make space for the new manifest. They are rebuilt on demand.
-        let is_full = durable::free_bytes(self.folder())? < LIST_BYTES;
+        let is_full = durable::free_bytes(self.folder())? < MANIFEST_SPACE_BYTES;
         for disk in newest.disks.iter().filter(|_| is_full) {
-            self.trusted.remove(&disk.target);
+            self.trusted_indexes.remove(&disk.target);
             durable::remove(&self.layout().index(&disk.target))?;
         }
-        let last = self.manifest.points.iter().rfind(|point| point.sequence >= own.fork && stays(point));
+        let last = self.manifest.points.iter().rfind(|point| point.sequence >= own.fork && is_kept(point));
         let from = last.map_or(own.start, |point| PointName { sequence: point.sequence, root: point.root });
         self.fork_without(from, number, &surplus.points).map(|()| surplus)
     }

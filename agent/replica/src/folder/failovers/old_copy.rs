@@ -12,15 +12,15 @@ use landfall_proto::message::rounds::OldCopyBranch;
 use landfall_proto::model::{DiskSpec, PointName, PromotionId};
 use landfall_proto::{Class, Refusal};
 
-use super::branch::{place, set_expiry};
-use super::run::{IMAGES, needed, remove_folder};
+use super::branch::{branch_folder, set_expiry};
+use super::run::{IMAGES_FOLDER, read_base_point, remove_folder};
 use crate::codes;
 use crate::evidence::{self, Data, Evidence};
 use crate::folder::chains::chain;
 use crate::folder::reading::read_back;
 use crate::folder::{PinnedPoint, PointEntry, ReplicaStore};
 use crate::image::durable::{self, fault};
-use crate::image::qemu::{self, Writable};
+use crate::image::qemu::{self, WritableImage};
 use crate::image::unchanged::{Volumes, uncache};
 use crate::image::{Image, ImageFormat, Source, extent, tree};
 
@@ -34,17 +34,17 @@ pub struct Upload {
     folder: PathBuf,
     disks: Vec<(DiskSpec, Root)>,
     base: PinnedPoint,
-    until: UnixMillis,
-    open: Option<OpenImage>,
+    expires_at: UnixMillis,
+    open_image: Option<OpenImage>,
 }
 
 struct OpenImage {
-    number: u16,
-    image: Writable,
+    disk_index: u16,
+    image: WritableImage,
     evidence: Evidence,
 }
 
-fn image_in(folder: &Path, disk: &DiskSpec) -> Image {
+fn disk_image(folder: &Path, disk: &DiskSpec) -> Image {
     let path = folder.join(format!("{}.qcow2", disk.target));
     Image { target: disk.target.clone(), path, format: ImageFormat::Qcow2, bytes: disk.bytes }
 }
@@ -65,16 +65,16 @@ impl ReplicaStore {
         if !disks.is_empty() {
             tree::check_disks(&disks.iter().map(|(disk, _)| disk.clone()).collect::<Vec<_>>())?;
         }
-        let has_them = |point: &&PointEntry| disks.iter().all(|disk| point.specs().contains(disk));
-        let sent = self.manifest.point(start.sequence).filter(has_them);
-        let same = sent.or_else(|| self.manifest.points.iter().find(has_them));
-        let base = same.or_else(|| self.manifest.point(near?)).or(self.manifest.newest());
+        let has_disks = |point: &&PointEntry| disks.iter().all(|disk| point.specs().contains(disk));
+        let sent = self.manifest.point(start.sequence).filter(has_disks);
+        let identical = sent.or_else(|| self.manifest.points.iter().find(has_disks));
+        let base = identical.or_else(|| self.manifest.point(near?)).or(self.manifest.newest());
         let base = base.ok_or_else(|| Refusal::not_found("point", "newest"))?;
         let base = PointName { sequence: base.sequence, root: base.root };
         let was_sent = sent.is_some();
         // Derive the id from the content, so that a later connection resumes the same upload.
-        let name = blake3::keyed_hash(&start.root.0, &tree::content_root_of(&disks).0);
-        let id = PromotionId(u128::from_be_bytes(std::array::from_fn(|at| name.as_bytes()[at])));
+        let digest = blake3::keyed_hash(&start.root.0, &tree::content_root_of(&disks).0);
+        let id = PromotionId(u128::from_be_bytes(std::array::from_fn(|at| digest.as_bytes()[at])));
         if !self.branches.contains_key(&id) {
             if self.branches.len() >= BRANCHES_MAX {
                 let message =
@@ -85,13 +85,20 @@ impl ReplicaStore {
                 ));
             }
             self.begin_run(id, base, false)?;
-            self.retain_branch(id, false)?;
+            self.keep_run_as_branch(id, false)?;
         }
-        let folder = place(self.folder(), id);
-        let branch = OldCopyBranch { id, was_sent, is_whole: folder.join(IMAGES).exists() };
-        let upload = Upload { branch, base: self.pin(needed(&folder)?)?, folder, disks, until, open: None };
+        let folder = branch_folder(self.folder(), id);
+        let branch = OldCopyBranch { id, was_sent, is_whole: folder.join(IMAGES_FOLDER).exists() };
+        let upload = Upload {
+            branch,
+            base: self.pin(read_base_point(&folder)?)?,
+            folder,
+            disks,
+            expires_at: until,
+            open_image: None,
+        };
         if !branch.is_whole {
-            upload.make_images()?;
+            upload.create_images()?;
             set_expiry(&upload.folder, Some(until))?;
         }
         Ok(upload)
@@ -99,11 +106,11 @@ impl ReplicaStore {
 
     /// Fails unless the branch `id` is complete. If the branch has an expiry time, postpones it to `until`.
     pub fn require_uploaded(&self, id: PromotionId, until: UnixMillis) -> Result<(), Refusal> {
-        let folder = place(self.folder(), id);
-        if !self.branches.contains_key(&id) || !folder.join(IMAGES).exists() {
+        let folder = branch_folder(self.folder(), id);
+        if !self.branches.contains_key(&id) || !folder.join(IMAGES_FOLDER).exists() {
             return Err(Refusal::not_found("branch", &id.to_string()));
         }
-        set_expiry(&folder, folder.join(super::branch::EXPIRES).exists().then_some(until))
+        set_expiry(&folder, folder.join(super::branch::EXPIRY_FILE).exists().then_some(until))
     }
 }
 
@@ -113,17 +120,17 @@ impl Upload {
         self.base.entry().sequence
     }
 
-    fn images(&self) -> PathBuf {
-        let whole = self.folder.join(IMAGES);
-        if self.branch.is_whole { whole } else { durable::temporary(&whole) }
+    fn images_folder(&self) -> PathBuf {
+        let final_path = self.folder.join(IMAGES_FOLDER);
+        if self.branch.is_whole { final_path } else { durable::temporary(&final_path) }
     }
 
     /// Creates the missing images, also for the base point's other disks, so that a VM can start from the branch.
-    fn make_images(&self) -> Result<(), Refusal> {
-        let folder = self.images();
+    fn create_images(&self) -> Result<(), Refusal> {
+        let folder = self.images_folder();
         fs::create_dir_all(&folder).map_err(|error| fault("create", &folder, &error))?;
         for (disk, _) in self.disks.iter().chain(&self.base.entry().specs()) {
-            let image = image_in(&folder, disk);
+            let image = disk_image(&folder, disk);
             let path = durable::temporary(&image.path);
             durable::remove(&path)?;
             match self.base.entry().disk(&disk.target) {
@@ -141,27 +148,31 @@ impl Upload {
         // A complete branch is immutable: with no sizes, every extent is rejected.
         let sizes: Vec<u64> = self.disks.iter().filter(|_| !self.branch.is_whole).map(|(disk, _)| disk.bytes).collect();
         extent::check(extent, &sizes)?;
-        let open = match self.open.take().filter(|open| open.number == extent.disk) {
+        let open = match self.open_image.take().filter(|open| open.disk_index == extent.disk) {
             Some(open) => open,
             None => {
-                let image = image_in(&self.images(), &self.disks[usize::from(extent.disk)].0);
+                let image = disk_image(&self.images_folder(), &self.disks[usize::from(extent.disk)].0);
                 let evidence = evidence::decide(vec![(image.path.clone(), Data::Unwritten)], &Ok(Vec::new()))?;
-                OpenImage { number: extent.disk, image: Writable::open(&image, &Volumes::default())?, evidence }
+                OpenImage {
+                    disk_index: extent.disk,
+                    image: WritableImage::open(&image, &Volumes::default())?,
+                    evidence,
+                }
             }
         };
-        let open = self.open.insert(open);
+        let open = self.open_image.insert(open);
         let data = if let Content::Data(data, _) = &extent.content { Some(&data[..]) } else { None };
         open.image.write_at(&open.evidence, extent.offset, extent::length(extent), data)
     }
 
     /// Verifies every disk and completes the branch. If a root hash differs, the upload must start over.
     pub fn verify(mut self) -> Result<(), Refusal> {
-        self.open = None;
-        let folder = self.images();
+        self.open_image = None;
+        let folder = self.images_folder();
         for (disk, root) in &self.disks {
-            let image = image_in(&folder, disk);
+            let image = disk_image(&folder, disk);
             uncache(&image.path)?;
-            if read_back::root(&Source::open(&image)?, &mut |_, _| Ok(()))? != Some(root.0) {
+            if read_back::compute_root(&Source::open(&image)?, &mut |_, _| Ok(()))? != Some(root.0) {
                 if !self.branch.is_whole {
                     remove_folder(&folder)?;
                 }
@@ -176,8 +187,8 @@ impl Upload {
                 )));
             }
         }
-        set_expiry(&self.folder, self.branch.was_sent.then_some(self.until))?;
-        durable::rename(&folder, &self.folder.join(IMAGES))?;
+        set_expiry(&self.folder, self.branch.was_sent.then_some(self.expires_at))?;
+        durable::rename(&folder, &self.folder.join(IMAGES_FOLDER))?;
         durable::sync_folder(&self.folder)
     }
 }

@@ -19,16 +19,16 @@ use crate::evidence::{self, Data, Evidence, FileUse, User, Uses};
 use crate::folder::manifest::DiskEntry;
 use crate::folder::reading::diff::disk_difference;
 use crate::folder::reading::export::{PinnedPoint, Progress};
-use crate::folder::reading::read_back::{self, sound_leaves};
+use crate::folder::reading::read_back::{self, open_valid_leaves};
 use crate::folder::store::ReplicaStore;
 use crate::image::damage::{check_header, is_damage};
 use crate::image::durable::{self, fault};
 use crate::image::indirect::{network_name, stored_in};
-use crate::image::qemu::{self, Writable};
+use crate::image::qemu::{self, WritableImage};
 use crate::image::unchanged::{Volumes, uncache};
 use crate::image::{FileStamp, HashIndex, Image, ImageFormat, LEAF_BYTES, Readable, Source, links, mounts};
 
-const RECORD: &str = "old-images";
+const RECORD_FILE: &str = "old-images";
 
 /// The record of the images that a VM left behind on this node.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -78,31 +78,31 @@ pub struct Writing<'a> {
 
 /// Copies the record from a replica's `folder` into the `copy` that is about to replace it. If no branch has the
 /// images' content, the record is dropped instead, so that the images are never overwritten.
-pub(in crate::folder) fn carry_over(folder: &Path, copy: &Path) -> Result<(), Refusal> {
+pub(in crate::folder) fn copy_record(folder: &Path, copy: &Path) -> Result<(), Refusal> {
     let Some(old) = OldImages::read(folder).filter(|old| old.is_held) else { return Ok(()) };
-    OldImages { file: copy.join(RECORD), ..old }.save()
+    OldImages { file: copy.join(RECORD_FILE), ..old }.save()
 }
 
 /// Removes the record from a folder that is kept only for its branches.
-pub(in crate::folder) fn forget_in(kept: &Path) -> Result<(), Refusal> {
-    durable::remove(&kept.join(RECORD))
+pub(in crate::folder) fn remove_record(kept: &Path) -> Result<(), Refusal> {
+    durable::remove(&kept.join(RECORD_FILE))
 }
 
 /// Extends `uses` with the files needed by loop devices and by other images in the folders of `images`.
 pub fn with_neighbours(uses: Uses, images: &[Image]) -> Uses {
     let mut uses = uses?;
-    let shown = links::loop_devices().into_iter().map(|(device, file)| (device, vec![file]));
-    let beside = images.iter().map(|image| stored_in(&image.path)).filter(|path| path.exists()).map(links::beside);
-    let mut beside: Vec<_> = beside.collect::<Result<Vec<_>, _>>()?.into_iter().flatten().collect();
-    for (other, needed) in &mut beside {
+    let loop_files = links::loop_devices().into_iter().map(|(device, file)| (device, vec![file]));
+    let neighbours = images.iter().map(|image| stored_in(&image.path)).filter(|path| path.exists()).map(links::beside);
+    let mut neighbours: Vec<_> = neighbours.collect::<Result<Vec<_>, _>>()?.into_iter().flatten().collect();
+    for (other, needed) in &mut neighbours {
         // An image in `images` is written together with its data file, so it does not count as another user.
         if images.iter().any(|image| links::identity(&image.path) == links::identity(other)) {
             *needed = links::bases(other)?;
         }
     }
-    for (other, needed) in beside.into_iter().chain(shown) {
-        let by = User::Image(other);
-        uses.extend(needed.into_iter().map(|path| FileUse { is_base: true, ..FileUse::named(path, &by) }));
+    for (other, needed) in neighbours.into_iter().chain(loop_files) {
+        let user = User::Image(other);
+        uses.extend(needed.into_iter().map(|path| FileUse { is_base: true, ..FileUse::named(path, &user) }));
     }
     Ok(uses)
 }
@@ -112,16 +112,19 @@ pub fn refuse_unfit(images: &[Image], disks: &[DiskSpec], uses: &Uses, volumes: 
     for image in images {
         let Some(disk) = disks.iter().find(|disk| disk.target == image.target) else { continue };
         if network_name(&image.path).is_none() && !stored_in(&image.path).exists() {
-            return Err(unusable(image, "is missing"));
+            return Err(unusable_image_error(image, "is missing"));
         }
         if let Some(why) = check_header(image).err().filter(is_damage) {
             return Err(Refusal::new(Class::Refused, codes::OLD_IMAGE_UNUSABLE, why.message));
         }
         if image.bytes > disk.bytes {
-            return Err(unusable(image, "is larger than the VM's current disk"));
+            return Err(unusable_image_error(image, "is larger than the VM's current disk"));
         }
         if image.bytes < disk.bytes && !qemu::can_grow(image) {
-            return Err(unusable(image, "is smaller than the VM's current disk and cannot be enlarged automatically"));
+            return Err(unusable_image_error(
+                image,
+                "is smaller than the VM's current disk and cannot be enlarged automatically",
+            ));
         }
         links::written(&image.path)?.iter().try_for_each(|file| evidence::refuse_used(file, uses, |_| true))?;
         volumes.hold(&image.path)?;
@@ -150,7 +153,7 @@ impl ReplicaStore {
             was_sent: point.root == sent,
             mount_points: images.iter().filter_map(|image| mounts::mount_point_of(stored_in(&image.path))).collect(),
             images: images.iter().filter_map(old).collect(),
-            file: self.layout().path(RECORD),
+            file: self.layout().path(RECORD_FILE),
         };
         old.save()
     }
@@ -162,7 +165,7 @@ impl ReplicaStore {
 
     /// Returns an empty record, for a VM that has no images on this node.
     pub fn no_old_images(&self, left_by: PromotionId) -> OldImages {
-        let file = self.layout().path(RECORD);
+        let file = self.layout().path(RECORD_FILE);
         OldImages {
             left_by,
             unverified: None,
@@ -186,7 +189,7 @@ impl ReplicaStore {
             self.hold_point(old.left_by, point)?;
             (old.unverified, old.is_held) = (Some(point), true);
         }
-        let folder = branch::place(self.folder(), old.left_by);
+        let folder = branch::branch_folder(self.folder(), old.left_by);
         if old.was_sent && old.unverified.is_some() && folder.exists() {
             branch::set_expiry(&folder, Some(until))?;
         }
@@ -197,7 +200,7 @@ impl ReplicaStore {
 impl OldImages {
     /// Reads the record from the replica `folder`. Does not need an open store.
     pub fn read(folder: &Path) -> Option<Self> {
-        let file = folder.join(RECORD);
+        let file = folder.join(RECORD_FILE);
         let found: Self = serde_json::from_slice(&std::fs::read(&file).ok()?).ok()?;
         Some(Self { file, ..found })
     }
@@ -215,7 +218,7 @@ impl OldImages {
 
     /// Returns all recorded images.
     pub fn images(&self) -> Vec<Image> {
-        self.those(|_| true)
+        self.filter_images(|_| true)
     }
 
     /// Returns the images that were newly created for the VM's return, each with the reason.
@@ -225,19 +228,19 @@ impl OldImages {
 
     /// Returns the partly written images that a VM definition may refer to. No VM may start from them.
     pub fn unfinished(&self) -> Vec<Image> {
-        self.those(|old| old.holds.is_none() && old.new_because.is_none())
+        self.filter_images(|old| old.holds.is_none() && old.new_because.is_none())
     }
 
-    fn those(&self, are: impl Fn(&OldImage) -> bool) -> Vec<Image> {
-        self.images.iter().filter(|old| are(old)).map(|old| old.image.clone()).collect()
+    fn filter_images(&self, predicate: impl Fn(&OldImage) -> bool) -> Vec<Image> {
+        self.images.iter().filter(|old| predicate(old)).map(|old| old.image.clone()).collect()
     }
 
     /// Assigns `disk` a new, empty image at `path`. The previous image file is left unchanged.
     pub fn replace(&mut self, disk: &DiskSpec, path: PathBuf, why: String) -> Result<(), Refusal> {
         let image = Image { target: disk.target.clone(), path, format: ImageFormat::Qcow2, bytes: disk.bytes };
         // Once dropped from the record, a partly written image would no longer block a start.
-        if let Some(half) = self.unfinished().iter().find(|old| old.target == disk.target) {
-            return Err(unusable(half, "is half written"));
+        if let Some(unfinished) = self.unfinished().iter().find(|old| old.target == disk.target) {
+            return Err(unusable_image_error(unfinished, "is half written"));
         }
         qemu::create(&image)?;
         self.images.retain(|old| old.image.target != disk.target);
@@ -285,20 +288,20 @@ impl OldImages {
             }
             self.unverified = None;
         }
-        let due = (0..).zip(&self.images).filter_map(|(at, old)| Some((at, to.disk(&old.image.target)?)));
-        let due: Vec<(usize, &DiskEntry)> = due.collect();
+        let pending = (0..).zip(&self.images).filter_map(|(at, old)| Some((at, to.disk(&old.image.target)?)));
+        let pending: Vec<(usize, &DiskEntry)> = pending.collect();
         // Check all images before writing any, so that a VM that cannot return keeps its images unchanged.
-        for (at, _) in &due {
-            self.evidence(*at, writing, &mut |_| progress(0))?;
+        for (at, _) in &pending {
+            self.overwrite_evidence(*at, writing, &mut |_| progress(0))?;
         }
-        let all = due.iter().map(|(_, disk)| disk.bytes).sum::<u64>().max(1);
+        let total_bytes = pending.iter().map(|(_, disk)| disk.bytes).sum::<u64>().max(1);
         let mut done = 0;
-        for (at, disk) in due {
-            let mut within = |offset: u64| progress((u128::from(done + offset) * 100 / u128::from(all)) as u64);
+        for (at, disk) in pending {
+            let mut report = |offset: u64| progress((u128::from(done + offset) * 100 / u128::from(total_bytes)) as u64);
             if self.images[at].holds.is_none_or(|(_, root)| root != disk.root) {
                 // Check again, because writing the previous images may have taken hours.
-                let evidence = self.evidence(at, writing, &mut |_| within(0))?;
-                self.write(at, (disk, &evidence), writing, &mut within)?;
+                let evidence = self.overwrite_evidence(at, writing, &mut |_| report(0))?;
+                self.write_image(at, (disk, &evidence), writing, &mut report)?;
                 self.images[at].stamps = Some(writing.volumes.record(&self.images[at].image.path)?);
             }
             self.images[at].holds = Some((to.sequence, disk.root));
@@ -309,16 +312,22 @@ impl OldImages {
     }
 
     /// Returns the evidence that an image may be overwritten. Hashes the image unless it is known to be unchanged.
-    fn evidence(&mut self, at: usize, writing: &mut Writing<'_>, progress: Progress<'_>) -> Result<Evidence, Refusal> {
-        let OldImage { image, holds, stamps, new_because } = &mut self.images[at];
+    fn overwrite_evidence(
+        &mut self,
+        index: usize,
+        writing: &mut Writing<'_>,
+        progress: Progress<'_>,
+    ) -> Result<Evidence, Refusal> {
+        let OldImage { image, holds, stamps, new_because } = &mut self.images[index];
         let is_unchanged = match (*holds, stamps.as_deref()) {
             // The image is partly written, and no VM has been allowed to start from it since.
             (None, _) => true,
             (_, Some(stamps)) if writing.volumes.is_unchanged(&image.path, stamps)? => true,
             (Some((_, root)), _) => {
                 uncache(&image.path)?;
-                let found =
-                    read_back::root(&Writable::open(image, writing.volumes)?, &mut |piece, _| progress(piece.offset))?;
+                let found = read_back::compute_root(&WritableImage::open(image, writing.volumes)?, &mut |piece, _| {
+                    progress(piece.offset)
+                })?;
                 *stamps = (found == Some(root.0)).then(|| writing.volumes.record(&image.path)).transpose()?;
                 stamps.is_some()
             }
@@ -328,50 +337,55 @@ impl OldImages {
         evidence::decide(files.collect(), writing.uses).map_err(|why| why.field(image.target.as_str()))
     }
 
-    fn write(
+    fn write_image(
         &mut self,
-        at: usize,
+        index: usize,
         (disk, evidence): (&DiskEntry, &Evidence),
         Writing { to, earlier, volumes, .. }: &Writing<'_>,
         progress: Progress<'_>,
     ) -> Result<(), Refusal> {
-        let lost = || to.damaged(disk, 0..disk.bytes, "the block hashes are lost");
-        let leaves = sound_leaves(to.layout(), disk).ok_or_else(lost)?;
-        let source = to.open(disk)?;
-        if self.images[at].image.bytes < disk.bytes {
-            self.images[at].holds = None;
+        let no_hashes_error = || to.damaged_error(disk, 0..disk.bytes, "the block hashes are lost");
+        let leaves = open_valid_leaves(to.layout(), disk).ok_or_else(no_hashes_error)?;
+        let source = to.open_disk(disk)?;
+        if self.images[index].image.bytes < disk.bytes {
+            self.images[index].holds = None;
             self.save()?;
-            qemu::grow(evidence, &self.images[at].image, disk.bytes)?;
-            self.images[at].image.bytes = disk.bytes;
+            qemu::grow(evidence, &self.images[index].image, disk.bytes)?;
+            self.images[index].image.bytes = disk.bytes;
         }
-        let OldImage { image, holds, .. } = self.images[at].clone();
-        let written = Writable::open(&image, volumes)?;
+        let OldImage { image, holds, .. } = self.images[index].clone();
+        let written = WritableImage::open(&image, volumes)?;
         let is_base = |point: &&PinnedPoint| {
             holds.is_some_and(|(_, root)| point.entry().disk(&disk.target).is_some_and(|disk| disk.root == root))
         };
         let ranges = match earlier.iter().find(is_base) {
-            Some(base) => whole_leaves(&disk_difference(base, to, &disk.target, usize::MAX)?.ranges, disk.bytes),
-            None => differing(&written, 0..disk.bytes, &leaves, progress)?,
+            Some(base) => align_to_leaves(&disk_difference(base, to, &disk.target, usize::MAX)?.ranges, disk.bytes),
+            None => mismatched_ranges(&written, 0..disk.bytes, &leaves, progress)?,
         };
-        self.images[at].holds = None;
+        self.images[index].holds = None;
         self.save()?;
         for range in &ranges {
-            read_back::compare(&source, range.clone(), &leaves, &mut |piece, wrong| match wrong.first() {
-                Some((range, why)) => Err(to.damaged(disk, range.clone(), why)),
-                None => {
-                    progress(piece.offset)?;
-                    written.write_at(evidence, piece.offset, piece.length, piece.data)
-                }
-            })?;
+            read_back::verify_range(
+                &source,
+                range.clone(),
+                &leaves,
+                &mut |piece, mismatches| match mismatches.first() {
+                    Some((range, why)) => Err(to.damaged_error(disk, range.clone(), why)),
+                    None => {
+                        progress(piece.offset)?;
+                        written.write_at(evidence, piece.offset, piece.length, piece.data)
+                    }
+                },
+            )?;
         }
         written.flush()?;
         // Reopen and evict, so that verification reads the disk rather than QEMU's or the kernel's cache.
         drop(written);
         uncache(&image.path)?;
-        let written = Writable::open(&image, volumes)?;
+        let written = WritableImage::open(&image, volumes)?;
         for range in ranges {
-            if !differing(&written, range, &leaves, progress)?.is_empty() {
-                return Err(unusable(&image, "returned different data when read back after writing"));
+            if !mismatched_ranges(&written, range, &leaves, progress)?.is_empty() {
+                return Err(unusable_image_error(&image, "returned different data when read back after writing"));
             }
         }
         Ok(())
@@ -380,19 +394,22 @@ impl OldImages {
     /// Verifies the branch in the former replica folder where it remained when a copy replaced the replica. Succeeds if
     /// there is no such branch: it was then discarded or has expired.
     fn verify_kept_branch(&self, progress: Progress<'_>) -> Result<(), Refusal> {
-        branch::refuse_unlistable(durable::folder_of(&self.file))?;
-        let kept = branch::kept_beside(durable::folder_of(&self.file));
+        branch::ensure_listable(durable::folder_of(&self.file))?;
+        let kept = branch::former_folders(durable::folder_of(&self.file));
         let mut branches = kept.iter().flat_map(|folder| branch::described_in(folder));
         let Some(held) = branches.find(|branch| branch.id == self.left_by) else { return Ok(()) };
         let disks = held.disks(&[])?;
         for OldImage { image, holds, .. } in self.images.iter().filter(|old| old.new_because.is_none()) {
             let Some((_, root)) = holds else { continue };
             let found = match disks.iter().find(|disk| disk.target == image.target) {
-                Some(disk) => read_back::root(&Source::open(disk)?, &mut |_, _| progress(0))?,
+                Some(disk) => read_back::compute_root(&Source::open(disk)?, &mut |_, _| progress(0))?,
                 None => None,
             };
             if found != Some(root.0) {
-                return Err(unusable(image, &format!("holds data that branch {} does not have", self.left_by)));
+                return Err(unusable_image_error(
+                    image,
+                    &format!("holds data that branch {} does not have", self.left_by),
+                ));
             }
         }
         Ok(())
@@ -405,37 +422,37 @@ impl OldImages {
 }
 
 /// Returns the coalesced ranges of leaves within `range` of `content` that do not match their hashes.
-fn differing(
+fn mismatched_ranges(
     content: &dyn Readable,
     range: Range<u64>,
     leaves: &HashIndex,
     progress: Progress<'_>,
 ) -> Result<Vec<Range<u64>>, Refusal> {
     let mut found = Vec::new();
-    read_back::compare(content, range, leaves, &mut |piece, wrong| {
-        wrong.into_iter().for_each(|(range, _)| join(&mut found, range));
+    read_back::verify_range(content, range, leaves, &mut |piece, mismatches| {
+        mismatches.into_iter().for_each(|(range, _)| push_range(&mut found, range));
         progress(piece.offset)
     })?;
     Ok(found)
 }
 
 /// Widens `ranges`, given as offset and length, to leaf boundaries.
-fn whole_leaves(ranges: &[(u64, u64)], bytes: u64) -> Vec<Range<u64>> {
+fn align_to_leaves(ranges: &[(u64, u64)], bytes: u64) -> Vec<Range<u64>> {
     let mut found = Vec::new();
     for (offset, length) in ranges {
-        join(&mut found, offset - offset % LEAF_BYTES..(offset + length).next_multiple_of(LEAF_BYTES).min(bytes));
+        push_range(&mut found, offset - offset % LEAF_BYTES..(offset + length).next_multiple_of(LEAF_BYTES).min(bytes));
     }
     found
 }
 
-fn join(ranges: &mut Vec<Range<u64>>, next: Range<u64>) {
+fn push_range(ranges: &mut Vec<Range<u64>>, next: Range<u64>) {
     match ranges.last_mut() {
         Some(last) if next.start <= last.end => last.end = next.end,
         _ => ranges.push(next),
     }
 }
 
-fn unusable(image: &Image, why: &str) -> Refusal {
+fn unusable_image_error(image: &Image, why: &str) -> Refusal {
     let message = format!("the image {} {why}", quoted(&image.path.to_string_lossy()));
     Refusal::new(Class::Refused, codes::OLD_IMAGE_UNUSABLE, message)
 }

@@ -144,7 +144,7 @@ fn a_folder_that_cannot_be_listed_is_not_taken_for_a_discarded_branch() {
     let Some(mut home) = Home::new() else { return };
     home.leave();
     home.take_copy();
-    let kept = branch::kept_beside(home.store.folder()).remove(0);
+    let kept = branch::former_folders(home.store.folder()).remove(0);
     fs::remove_dir_all(&kept).unwrap();
     std::os::unix::fs::symlink("/unmounted", &kept).unwrap();
     assert!(home.refused().message.contains("list"));
@@ -157,7 +157,7 @@ fn an_image_is_written_after_a_copy_has_replaced_the_replica_unless_its_branch_i
         home.leave();
         home.take_copy();
         if is_damaged {
-            let kept = branch::kept_beside(home.store.folder()).remove(0);
+            let kept = branch::former_folders(home.store.folder()).remove(0);
             let base = kept.join(&Manifest::load(&kept.join("manifest")).unwrap().unwrap().points[0].disks[0].file);
             let file = fs::File::options().write(true).open(base).unwrap();
             file.write_all_at(b"rot", file.metadata().unwrap().len() - 4096).unwrap();
@@ -204,7 +204,7 @@ fn the_record_of_a_move_by_the_last_release_gets_its_branch() {
         serde_json::to_string(&holds).unwrap()
     );
     let record = format!(r#"{{"left_by": 7, "unheld": null, "is_held": false, "images": [{image}]}}"#);
-    fs::write(home.store.folder().join(RECORD), record).unwrap();
+    fs::write(home.store.folder().join(RECORD_FILE), record).unwrap();
     home.hold(UNTIL);
     let wanted = home.write_elsewhere();
     home.update().unwrap();

@@ -18,14 +18,14 @@ use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
 
 use super::closing::{End, Host};
-use super::shortening::FILES_MOST;
+use super::shortening::BACKING_FILES_MAX;
 use crate::folder::chains::chain::chain;
 use crate::folder::chains::chain_tests::check_with_qemu;
 use crate::folder::pins::Wants;
 use crate::folder::test_primary::{Primary, VM, check_points, epochs, listed, stage};
 use crate::folder::{Import, OwnPoints, ReplicaStore, RunFolder};
 use crate::image::durable::faults;
-use crate::image::test_disk::whole;
+use crate::image::test_disk::read_all;
 use crate::image::{Image, ImageFormat, Source};
 
 /// What a site has committed about the failovers of the VM.
@@ -185,7 +185,7 @@ impl Outage {
         } else {
             first_try.unwrap();
         }
-        assert!(self.depth(point) <= FILES_MOST, "{} files", self.depth(point));
+        assert!(self.depth(point) <= BACKING_FILES_MAX, "{} files", self.depth(point));
         run
     }
 
@@ -270,7 +270,7 @@ impl Outage {
         check_points(&self.store, &self.vm.history);
         let points = listed(&self.store);
         assert!(self.earlier.iter().all(|point| points.contains(point)), "{:?} became {points:?}", self.earlier);
-        assert!(self.open.iter().all(|(disk, content)| whole(disk) == *content), "the running VM reads other data");
+        assert!(self.open.iter().all(|(disk, content)| read_all(disk) == *content), "the running VM reads other data");
         for (file, content) in &self.below {
             let now = fs::read(self.store.folder().join(file));
             assert!(now.is_ok_and(|now| now == *content), "{file} has changed below the running VM");
@@ -296,7 +296,7 @@ fn history(seed: u64, recovery_points: Range<u8>) {
     let cycles = 3 + usize::from(recovery_points.start);
     let mut outage = Outage::new(seed, [0, 8, 3600][seed as usize % 3], random.random_range(recovery_points));
     outage.old_cycles(cycles);
-    if outage.depth(outage.vm.sequence) > FILES_MOST {
+    if outage.depth(outage.vm.sequence) > BACKING_FILES_MAX {
         outage.start_from(outage.vm.sequence - seed % 3, None);
     }
     for step in 0..40 {
@@ -304,7 +304,7 @@ fn history(seed: u64, recovery_points: Range<u8>) {
         println!("LANDFALL_SEED={seed}, step {step}: {kind} with {points:?} and {committed:?}");
         let fails_at = random.random_bool(0.4).then(|| random.random_range(0..12));
         let is_open = committed.first_own.is_some() && !committed.is_completed;
-        outage.vm.every = random.random_range(1..5);
+        outage.vm.stays_every = random.random_range(1..5);
         match kind {
             0..=2 => outage.start_from(*points.choose(&mut random).unwrap(), fails_at),
             3 | 4 if is_open => outage.cancel(fails_at),
@@ -393,7 +393,7 @@ fn no_chain_is_shortened_while_a_host_has_an_older_version() {
 fn five_hundred_cycles_of_a_failed_over_vm_take_bounded_room() {
     for (points_back, rewind_seconds) in [(0, 0), (3, 20)] {
         let mut outage = Outage::new(points_back, rewind_seconds, 4);
-        outage.vm.every = 5;
+        outage.vm.stays_every = 5;
         outage.cycles(30);
         let points = listed(&outage.store);
         outage.start_from(points[points.len() - 1 - points_back as usize], None);

@@ -8,7 +8,7 @@ use landfall_proto::id::DiskTarget;
 
 use crate::image::durable::{self, fault};
 
-pub(super) const OWN: &str = "own";
+pub(super) const OWN_DISKS_FILE: &str = "own";
 
 /// The disks that run from a VM's own images after it has returned to its home site.
 #[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
@@ -28,8 +28,8 @@ pub struct OwnDisks {
 }
 
 /// Reads the record of the run in `folder`. An unreadable record is an error, since a wrong guess loses writes.
-pub(super) fn own_disks(folder: &Path) -> Result<Option<OwnDisks>, Refusal> {
-    let path = folder.join(OWN);
+pub(super) fn read_own_disks(folder: &Path) -> Result<Option<OwnDisks>, Refusal> {
+    let path = folder.join(OWN_DISKS_FILE);
     let Some(file) = durable::open_if_there(&path)? else { return Ok(None) };
     serde_json::from_reader(file).map_err(|error| fault("read", &path, &error.into()))
 }

@@ -24,10 +24,10 @@ use landfall_proto::id::{DiskTarget, UnixMillis};
 use landfall_proto::model::{PointName, PromotionId};
 use landfall_proto::{Class, Refusal};
 
-use super::branch::{EXPIRES, branches_in};
-use super::branch_disks::{origin, origin_file};
+use super::branch::{EXPIRY_FILE, branches_in};
+use super::branch_disks::{origin_branch, origin_file};
 pub use super::own_disks::OwnDisks;
-use super::own_disks::{OWN, own_disks};
+use super::own_disks::{OWN_DISKS_FILE, read_own_disks};
 use crate::codes;
 use crate::evidence::Evidence;
 use crate::folder::chains::chain;
@@ -36,27 +36,28 @@ use crate::folder::manifest::{DiskEntry, PointEntry};
 use crate::folder::overwritten::marked_in;
 use crate::folder::pins::{Pin, Shared};
 use crate::folder::reading::export::PinnedPoint;
-use crate::folder::store::{ReplicaStore, list};
-use crate::image::durable::{self, fault, unless_gone};
+use crate::folder::store::{ReplicaStore, list_folder};
+use crate::image::durable::{self, fault, none_if_missing};
 use crate::image::links;
 
 /// Name prefixes of test and failover folders. Only a test's folder is ever treated as a leftover.
 const TEST_PREFIX: &str = "test-";
 const RUN_PREFIX: &str = "run-";
-const NEEDS: &str = "needs";
-pub(in crate::folder) const IMAGES: &str = "images";
+const BASE_POINT_FILE: &str = "needs";
+pub(in crate::folder) const IMAGES_FOLDER: &str = "images";
 /// Landfall's metadata files in a run's folder.
-const RECORDS: [&str; 7] = [NEEDS, OWN, EXPIRES, "network", "seed.img", "started", "switch"];
+const METADATA_FILES: [&str; 7] =
+    [BASE_POINT_FILE, OWN_DISKS_FILE, EXPIRY_FILE, "network", "seed.img", "started", "switch"];
 /// Name suffix of a run's folder while it is being created or deleted.
-const BEGUN: &str = ".begun";
+const PARTIAL_SUFFIX: &str = ".begun";
 
 /// The runs of a replica.
-pub(in crate::folder) type Runs = BTreeMap<PromotionId, Held>;
+pub(in crate::folder) type Runs = BTreeMap<PromotionId, RunState>;
 
 /// The in-memory state of a run.
 #[derive(Debug)]
-pub(in crate::folder) struct Held {
-    pub(in crate::folder) test: bool,
+pub(in crate::folder) struct RunState {
+    pub(in crate::folder) is_test: bool,
     /// Pins the run's base point. `None` once the images no longer depend on it.
     pub(in crate::folder) pin: Option<Pin>,
 }
@@ -65,7 +66,7 @@ pub(in crate::folder) fn run_name(id: PromotionId, test: bool) -> String {
     format!("{}{id}", if test { TEST_PREFIX } else { RUN_PREFIX })
 }
 
-fn run_of(name: &str) -> Option<(PromotionId, bool)> {
+fn parse_run_name(name: &str) -> Option<(PromotionId, bool)> {
     let test = name.strip_prefix(TEST_PREFIX).map(|digits| (digits, true));
     let (digits, test) = test.or_else(|| name.strip_prefix(RUN_PREFIX).map(|digits| (digits, false)))?;
     let number = u128::from_str_radix(digits, 16).ok().filter(|_| digits.len() == 32)?;
@@ -73,30 +74,30 @@ fn run_of(name: &str) -> Option<(PromotionId, bool)> {
 }
 
 /// Returns the runs in a replica's folder, each with whether it is a test. Skips runs kept in place as branches.
-fn runs_in(folder: &Path) -> Vec<(PromotionId, bool)> {
+fn list_runs(folder: &Path) -> Vec<(PromotionId, bool)> {
     let entries = fs::read_dir(folder).into_iter().flatten().flatten();
-    let runs = entries.filter_map(|entry| run_of(entry.file_name().to_str()?));
+    let runs = entries.filter_map(|entry| parse_run_name(entry.file_name().to_str()?));
     runs.filter(|(id, _)| !branches_in(folder).contains(id)).collect()
 }
 
 /// Returns the name of a run's folder while it is being created or deleted.
 pub(crate) fn partial_name(id: PromotionId, test: bool) -> String {
-    format!("{}{BEGUN}", run_name(id, test))
+    format!("{}{PARTIAL_SUFFIX}", run_name(id, test))
 }
 
 /// Returns the tests that have images in the replica `folder`. Does not need an open store.
 pub fn tests_in(folder: &Path) -> Vec<PromotionId> {
-    runs_in(folder).into_iter().filter(|(_, test)| *test).map(|(id, _)| id).collect()
+    list_runs(folder).into_iter().filter(|(_, test)| *test).map(|(id, _)| id).collect()
 }
 
 /// Returns true if the replica `folder` contains the images of a failover. Does not need an open store.
 pub fn has_failovers(folder: &Path) -> bool {
-    runs_in(folder).iter().any(|(_, test)| !test)
+    list_runs(folder).iter().any(|(_, test)| !test)
 }
 
 /// Returns the path of the images folder of failover `id` within the replica `folder`.
 pub fn images_of(folder: &Path, id: PromotionId) -> PathBuf {
-    folder.join(run_name(id, false)).join(IMAGES)
+    folder.join(run_name(id, false)).join(IMAGES_FOLDER)
 }
 
 /// Returns true if a start of the VM is recorded for failover `id`. Does not need an open store.
@@ -108,28 +109,28 @@ pub fn was_started(folder: &Path, id: PromotionId) -> bool {
 /// backing file and its base. Does not need an open store.
 pub fn below_runs(folder: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(folder).into_iter().flatten().flatten();
-    let runs = entries.filter(|entry| entry.file_name().to_str().and_then(run_of).is_some());
-    let images = runs.filter_map(|run| files_in(&run.path().join(IMAGES)).ok()).flatten();
+    let runs = entries.filter(|entry| entry.file_name().to_str().and_then(parse_run_name).is_some());
+    let images = runs.filter_map(|run| list_files(&run.path().join(IMAGES_FOLDER)).ok()).flatten();
     // Inspect only Landfall's overlays: the guest controls the first bytes of a raw image.
-    let overlays = images.filter(|image| image.extension().is_some_and(|end| end == "qcow2"));
+    let overlays = images.filter(|image| image.extension().is_some_and(|extension| extension == "qcow2"));
     let chains = overlays.filter_map(|image| links::bases(&image).ok());
     let ends = chains.flat_map(|bases| [bases.first().cloned(), bases.last().cloned()]).flatten();
     // Skip files that a VM has already taken over, since it must be able to start from them.
-    let taken = marked_in(folder);
-    let is_taken = |file: &PathBuf| taken.iter().any(|name| file.ends_with(name));
-    ends.filter(|file| links::identity(durable::folder_of(file)) == links::identity(folder) && !is_taken(file))
+    let overwritten = marked_in(folder);
+    let is_overwritten = |file: &PathBuf| overwritten.iter().any(|name| file.ends_with(name));
+    ends.filter(|file| links::identity(durable::folder_of(file)) == links::identity(folder) && !is_overwritten(file))
         .collect()
 }
 
 /// Lists all files in `folder` recursively, sorted by path.
-pub(super) fn files_in(folder: &Path) -> Result<Vec<PathBuf>, Refusal> {
-    let failed = |error| fault("list", folder, &error);
-    let Some(entries) = unless_gone("list", folder, fs::read_dir(folder))? else { return Ok(Vec::new()) };
+pub(super) fn list_files(folder: &Path) -> Result<Vec<PathBuf>, Refusal> {
+    let list_error = |error| fault("list", folder, &error);
+    let Some(entries) = none_if_missing("list", folder, fs::read_dir(folder))? else { return Ok(Vec::new()) };
     let mut files = Vec::new();
     for entry in entries {
-        let entry = entry.map_err(failed)?;
-        match entry.file_type().map_err(failed)?.is_dir() {
-            true => files.extend(files_in(&entry.path())?),
+        let entry = entry.map_err(list_error)?;
+        match entry.file_type().map_err(list_error)?.is_dir() {
+            true => files.extend(list_files(&entry.path())?),
             false => files.push(entry.path()),
         }
     }
@@ -138,37 +139,41 @@ pub(super) fn files_in(folder: &Path) -> Result<Vec<PathBuf>, Refusal> {
 }
 
 /// Returns true if `file` in a run's `folder` is Landfall's metadata, or an image that is still being created.
-pub(super) fn is_record(folder: &Path, file: &Path) -> bool {
-    let is_it = |record: PathBuf| file == record || file == durable::temporary(&record);
-    RECORDS.iter().any(|name| is_it(folder.join(name))) || file.starts_with(durable::temporary(&folder.join(IMAGES)))
+pub(super) fn is_metadata_file(folder: &Path, file: &Path) -> bool {
+    let matches_file = |record: PathBuf| file == record || file == durable::temporary(&record);
+    METADATA_FILES.iter().any(|name| matches_file(folder.join(name)))
+        || file.starts_with(durable::temporary(&folder.join(IMAGES_FOLDER)))
 }
 
 /// Deletes the `folder` of the run or branch `id`. No other function deletes their files.
 pub(super) fn remove_run(folder: &Path, id: PromotionId, evidence: &Evidence) -> Result<(), Refusal> {
-    files_in(folder)?.iter().try_for_each(|file| evidence.require(file))?;
+    list_files(folder)?.iter().try_for_each(|file| evidence.require(file))?;
     // Rename first, so that a crash cannot leave a partial folder under the original name.
-    let going = folder.with_file_name(partial_name(id, false));
-    remove_folder(&going)?;
+    let trash = folder.with_file_name(partial_name(id, false));
+    remove_folder(&trash)?;
     if folder.exists() {
-        durable::rename(folder, &going)?;
+        durable::rename(folder, &trash)?;
     }
     durable::sync_folder(durable::folder_of(folder))?;
-    remove_folder(&going)
+    remove_folder(&trash)
 }
 
 /// Finds the runs in a replica's folder and pins their base points. Removes partial run folders left by a crash.
-pub(in crate::folder) fn find(shared: &std::sync::Arc<Shared>) -> Result<Runs, Refusal> {
+pub(in crate::folder) fn load_runs(shared: &std::sync::Arc<Shared>) -> Result<Runs, Refusal> {
     let layout = &shared.layout;
     let mut runs = Runs::new();
     let branches = branches_in(layout.folder());
-    for name in list(layout)? {
-        if name.strip_suffix(BEGUN).and_then(run_of).is_some() {
+    for name in list_folder(layout)? {
+        if name.strip_suffix(PARTIAL_SUFFIX).and_then(parse_run_name).is_some() {
             remove_folder(&layout.path(&name))?;
         }
-        let Some((id, test)) = run_of(&name).filter(|(id, _)| !branches.contains(id)) else { continue };
+        let Some((id, test)) = parse_run_name(&name).filter(|(id, _)| !branches.contains(id)) else { continue };
         runs.insert(
             id,
-            Held { test, pin: needed(&layout.path(&name))?.map(|point| Pin::new(shared, vec![point], false)) },
+            RunState {
+                is_test: test,
+                pin: read_base_point(&layout.path(&name))?.map(|point| Pin::new(shared, vec![point], false)),
+            },
         );
     }
     Ok(runs)
@@ -184,11 +189,11 @@ pub struct NetworkPlaces {
 }
 
 /// Returns the sequence number of the point that backs the images in `folder`, if any.
-pub(in crate::folder) fn needed(folder: &Path) -> Result<Option<u64>, Refusal> {
-    let needs = folder.join(NEEDS);
-    let Some(text) = unless_gone("read", &needs, fs::read_to_string(&needs))? else { return Ok(None) };
-    let damaged = |_| fault("read", &needs, &std::io::Error::other("it does not name a recovery point"));
-    text.trim().parse().map(Some).map_err(damaged)
+pub(in crate::folder) fn read_base_point(folder: &Path) -> Result<Option<u64>, Refusal> {
+    let path = folder.join(BASE_POINT_FILE);
+    let Some(text) = none_if_missing("read", &path, fs::read_to_string(&path))? else { return Ok(None) };
+    let parse_error = |_| fault("read", &path, &std::io::Error::other("it does not name a recovery point"));
+    text.trim().parse().map(Some).map_err(parse_error)
 }
 
 /// The folder of a run (a failover or test), whose images may not exist yet.
@@ -201,7 +206,7 @@ pub struct RunFolder {
 }
 
 /// The error for a point that retention pruned between its selection and the start of the run.
-fn merged(sequence: u64, test: bool) -> Refusal {
+fn point_pruned_error(sequence: u64, test: bool) -> Refusal {
     let undo = if test { "test VM --stop" } else { "cancel VM" };
     let message = format!("recovery point {sequence} was pruned just after it was selected");
     Refusal::new(Class::NotFound, codes::NOT_FOUND, message)
@@ -213,13 +218,13 @@ impl ReplicaStore {
     /// Creates or reopens a run on a listed point, which then remains listed, even across restarts. Fails if the
     /// point's root hash has changed.
     pub fn begin_run(&mut self, id: PromotionId, point: PointName, test: bool) -> Result<RunFolder, Refusal> {
-        self.check_whole()?;
+        self.ensure_not_rewriting()?;
         // A fork may have relisted the same content under a new number, and the original point may be gone.
-        let again = |newest: &&PointEntry| newest.root == point.root && newest.sequence > point.sequence;
-        let again = self.manifest.newest().filter(again);
+        let relisted = |newest: &&PointEntry| newest.root == point.root && newest.sequence > point.sequence;
+        let relisted = self.manifest.newest().filter(relisted);
         let sequence = match self.manifest.point(point.sequence) {
             Some(listed) => listed.sequence,
-            None => again.ok_or_else(|| merged(point.sequence, test))?.sequence,
+            None => relisted.ok_or_else(|| point_pruned_error(point.sequence, test))?.sequence,
         };
         let pinned = self.pin(Some(sequence))?;
         if pinned.entry().root != point.root {
@@ -228,38 +233,38 @@ impl ReplicaStore {
         }
         let (layout, shared) = (self.layout().clone(), std::sync::Arc::clone(&self.shared));
         let folder = layout.path(&run_name(id, test));
-        let known = self.runs.contains_key(&id);
-        if !known {
-            let begun = layout.path(&partial_name(id, test));
-            remove_folder(&begun)?;
-            fs::create_dir(&begun).map_err(|error| fault("create", &begun, &error))?;
-            durable::replace(&begun.join(NEEDS), sequence.to_string().as_bytes())?;
-            durable::rename(&begun, &folder)?;
+        let exists = self.runs.contains_key(&id);
+        if !exists {
+            let partial = layout.path(&partial_name(id, test));
+            remove_folder(&partial)?;
+            fs::create_dir(&partial).map_err(|error| fault("create", &partial, &error))?;
+            durable::replace(&partial.join(BASE_POINT_FILE), sequence.to_string().as_bytes())?;
+            durable::rename(&partial, &folder)?;
             durable::sync_folder(layout.folder())?;
             let pin = Some(Pin::new(&shared, vec![sequence], false));
-            self.runs.insert(id, Held { test, pin });
+            self.runs.insert(id, RunState { is_test: test, pin });
         }
         Ok(RunFolder { id, point: pinned, folder, layout })
     }
 
     /// Releases the base point of a run whose images no longer depend on it.
     pub fn release_run(&mut self, id: PromotionId) -> Result<(), Refusal> {
-        if let Some(held) = self.runs.get_mut(&id)
-            && held.pin.is_some()
+        if let Some(state) = self.runs.get_mut(&id)
+            && state.pin.is_some()
         {
-            let folder = self.shared.layout.path(&run_name(id, held.test));
-            durable::remove(&folder.join(NEEDS))?;
+            let folder = self.shared.layout.path(&run_name(id, state.is_test));
+            durable::remove(&folder.join(BASE_POINT_FILE))?;
             durable::sync_folder(&folder)?;
-            held.pin = None;
+            state.pin = None;
         }
         Ok(())
     }
 
     /// Deletes a run with all data written to it.
-    pub(super) fn end_run(&mut self, id: PromotionId, evidence: &Evidence) -> Result<(), Refusal> {
-        let Some(held) = self.runs.get(&id) else { return Ok(()) };
-        remove_run(&self.layout().path(&run_name(id, held.test)), id, evidence)?;
-        self.accept_labels();
+    pub(super) fn delete_run(&mut self, id: PromotionId, evidence: &Evidence) -> Result<(), Refusal> {
+        let Some(state) = self.runs.get(&id) else { return Ok(()) };
+        remove_run(&self.layout().path(&run_name(id, state.is_test)), id, evidence)?;
+        self.accept_relabeling();
         self.runs.remove(&id);
         Ok(())
     }
@@ -278,16 +283,16 @@ impl ReplicaStore {
     pub fn retain_only_and_from(&mut self, sequence: u64, first_own: u64) -> Result<(), Refusal> {
         let shared = std::sync::Arc::clone(&self.shared);
         let is_tested = |point: &u64| {
-            self.runs.values().any(|held| held.test && held.pin.as_ref().is_some_and(|pin| pin.keeps(*point)))
+            self.runs.values().any(|state| state.is_test && state.pin.as_ref().is_some_and(|pin| pin.contains(*point)))
         };
         let mut needed: Vec<u64> = self.manifest.points.iter().map(|point| point.sequence).filter(is_tested).collect();
         // The rewind journal remains, so its sequence numbers must not be reused.
         needed.extend(self.manifest.newest().filter(|_| shared.has_trail()).map(|newest| newest.sequence));
-        let stays = |point: &PointEntry| {
+        let is_kept = |point: &PointEntry| {
             let is_wanted = point.sequence == sequence || point.sequence >= first_own;
             is_wanted || shared.is_retained(point.sequence) || needed.contains(&point.sequence)
         };
-        let has_no_other = self.manifest.points.iter().all(stays) && self.manifest.point(sequence).is_some();
+        let has_no_other = self.manifest.points.iter().all(is_kept) && self.manifest.point(sequence).is_some();
         if has_no_other || !self.overwritten.is_empty() {
             return Ok(());
         }
@@ -298,26 +303,26 @@ impl ReplicaStore {
             self.drop_staged()?;
             self.drop_parts()?;
             // The indexes describe the former newest point.
-            self.trusted.clear();
+            self.trusted_indexes.clear();
         } else if self.applying.is_some() {
             self.commit()?;
         }
         let before = self.manifest.clone();
-        self.manifest.points.retain(stays);
+        self.manifest.points.retain(is_kept);
         self.manifest.elsewhere.clear();
-        if let Err(refusal) = self.save() {
+        if let Err(refusal) = self.save_manifest() {
             self.manifest = before;
             return Err(refusal);
         }
-        self.check_untouched()?;
-        self.retain()
+        self.detect_external_changes()?;
+        self.apply_retention()
     }
 }
 
 impl RunFolder {
     /// Returns the path of a disk's image, which may not exist yet.
     pub fn image(&self, target: &DiskTarget, raw: bool) -> PathBuf {
-        image_in(&self.folder.join(IMAGES), target, raw)
+        image_path(&self.folder.join(IMAGES_FOLDER), target, raw)
     }
 
     /// Returns the paths of the run's network settings and seed image.
@@ -337,12 +342,12 @@ impl RunFolder {
 
     /// Returns which disks use the VM's own images, or `None` if that is not decided yet.
     pub fn own_disks(&self) -> Result<Option<OwnDisks>, Refusal> {
-        own_disks(&self.folder)
+        read_own_disks(&self.folder)
     }
 
     /// Durably records which disks use the VM's own images. Call before any image is created.
     pub fn record_own_disks(&self, own: &OwnDisks) -> Result<(), Refusal> {
-        let path = self.folder.join(OWN);
+        let path = self.folder.join(OWN_DISKS_FILE);
         durable::replace(&path, &serde_json::to_vec(own).map_err(|error| fault("write", &path, &error.into()))?)
     }
 
@@ -364,7 +369,7 @@ impl RunFolder {
 
     /// Returns true if the images have been created.
     pub fn is_made(&self) -> bool {
-        self.folder.join(IMAGES).exists()
+        self.folder.join(IMAGES_FOLDER).exists()
     }
 
     /// Creates the images: a raw copy for each disk that `raw` selects, and otherwise an overlay.
@@ -378,14 +383,14 @@ impl RunFolder {
         if self.is_made() {
             return Ok(());
         }
-        let making = durable::temporary(&self.folder.join(IMAGES));
-        remove_folder(&making)?;
-        fs::create_dir(&making).map_err(|error| fault("create", &making, &error))?;
+        let temporary = durable::temporary(&self.folder.join(IMAGES_FOLDER));
+        remove_folder(&temporary)?;
+        fs::create_dir(&temporary).map_err(|error| fault("create", &temporary, &error))?;
         let (own, mut done) = (self.own_disks()?.unwrap_or_default().disks, 0);
-        let origin = origin(&self.layout, self.id)?;
+        let origin = origin_branch(&self.layout, self.id)?;
         for disk in self.point.entry().disks.iter().filter(|disk| !own.contains(&disk.target)) {
             let raw = raw(&disk.target);
-            let path = image_in(&making, &disk.target, raw);
+            let path = image_path(&temporary, &disk.target, raw);
             let mut copied = |bytes| progress(done + bytes);
             if origin.as_ref().map_or(Ok(false), |branch| branch.copy_disk(&disk.target, &path, &mut copied))? {
                 done += disk.bytes;
@@ -397,17 +402,17 @@ impl RunFolder {
                 chain::create_writable(&self.layout, &disk.file, "../../", &path, disk.bytes)?;
             }
         }
-        durable::sync_folder(&making)?;
-        durable::rename(&making, &self.folder.join(IMAGES))?;
+        durable::sync_folder(&temporary)?;
+        durable::rename(&temporary, &self.folder.join(IMAGES_FOLDER))?;
         durable::sync_folder(&self.folder)
     }
 
     /// Takes over the images of `branch`, which are based on the same point. Unlike a copy, this needs no space.
     pub(crate) fn resume(&self, branch: PromotionId) -> Result<(), Refusal> {
-        let from = super::branch::place(self.layout.folder(), branch);
+        let from = super::branch::branch_folder(self.layout.folder(), branch);
         if !self.is_made() {
             durable::replace(&origin_file(&self.layout, self.id), branch.to_string().as_bytes())?;
-            durable::rename(&from.join(IMAGES), &self.folder.join(IMAGES))?;
+            durable::rename(&from.join(IMAGES_FOLDER), &self.folder.join(IMAGES_FOLDER))?;
         }
         durable::sync_folder(&self.folder)?;
         if from.exists() { super::branch::set_expiry(&from, Some(UnixMillis(0))) } else { Ok(()) }
@@ -429,10 +434,10 @@ impl RunFolder {
     }
 }
 
-fn image_in(folder: &Path, target: &DiskTarget, raw: bool) -> PathBuf {
+fn image_path(folder: &Path, target: &DiskTarget, raw: bool) -> PathBuf {
     folder.join(format!("{target}.{}", if raw { "raw" } else { "qcow2" }))
 }
 
 pub(in crate::folder) fn remove_folder(folder: &Path) -> Result<(), Refusal> {
-    unless_gone("remove", folder, fs::remove_dir_all(folder)).map(drop)
+    none_if_missing("remove", folder, fs::remove_dir_all(folder)).map(drop)
 }

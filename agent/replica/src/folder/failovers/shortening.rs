@@ -19,7 +19,7 @@ use crate::image::room;
 ///
 /// With json-c's default nesting limit, libvirt (for example 11.3) can parse QEMU's description of 25 files. The
 /// overlay, a backup job and an operator's snapshot may each take one.
-pub(in crate::folder) const FILES_MOST: usize = 22;
+pub(in crate::folder) const BACKING_FILES_MAX: usize = 22;
 
 impl RunFolder {
     /// Returns true if [`ReplicaStore::shorten_below`] may have work to do. Does not need the store's lock.
@@ -32,7 +32,7 @@ impl RunFolder {
         let overlaid = self.point().entry().disks.iter().filter(|disk| self.image(&disk.target, false).exists());
         let chains = overlaid.map(|disk| chain::chain(self.point().layout(), &disk.file));
         let mut chains = chains.collect::<Result<Vec<_>, _>>()?;
-        chains.retain(|names| names.len() > FILES_MOST);
+        chains.retain(|names| names.len() > BACKING_FILES_MAX);
         Ok(chains)
     }
 }
@@ -47,36 +47,36 @@ impl ReplicaStore {
         if long.is_empty() || !self.shared.may_skip_points() {
             return Ok(());
         }
-        self.refuse_overwritten()?;
-        self.check_untouched()?;
-        self.merging.abandon();
+        self.ensure_not_overwritten()?;
+        self.detect_external_changes()?;
+        self.merge_queue.abandon();
         self.shared.merge_later();
-        let spared = room::available(self.folder())? / 2;
-        let mut progress = |bytes| progress(bytes).and_then(|()| self.require_free(spared));
+        let min_free = room::available(self.folder())? / 2;
+        let mut progress = |bytes| progress(bytes).and_then(|()| self.require_free_space(min_free));
         let shortened = long.iter().try_for_each(|names| {
-            let (folded, below) = names.split_at(names.len() + 1 - FILES_MOST);
-            let draft = self.draft_fold(folded, &below[0], &mut progress)?;
-            self.shared.outdate_listings();
+            let (folded, below) = names.split_at(names.len() + 1 - BACKING_FILES_MAX);
+            let draft = self.fold_to_temporary(folded, &below[0], &mut progress)?;
+            self.shared.invalidate_listings();
             self.replace_layer(&folded[0], &draft)
         });
         self.record_stamps().and(shortened)?;
         // A change set that is being applied has files that no point lists yet.
-        if self.applying.is_some() { Ok(()) } else { self.collect() }
+        if self.applying.is_some() { Ok(()) } else { self.remove_unused_files() }
     }
 
     /// Returns true if a run is based on a point and its VM has not opened the files yet.
-    pub(in crate::folder) fn is_starting(&self) -> bool {
-        let mut standing = self.runs.iter().filter(|(_, held)| held.pin.is_some());
-        standing.any(|(id, held)| !self.layout().path(&run_name(*id, held.test)).join("started").exists())
+    pub(in crate::folder) fn has_starting_run(&self) -> bool {
+        let mut pinned_runs = self.runs.iter().filter(|(_, run)| run.pin.is_some());
+        pinned_runs.any(|(id, run)| !self.layout().path(&run_name(*id, run.is_test)).join("started").exists())
     }
 
-    fn require_free(&self, spared: u64) -> Result<(), Refusal> {
-        if room::available(self.folder())? >= spared {
+    fn require_free_space(&self, min_free: u64) -> Result<(), Refusal> {
+        if room::available(self.folder())? >= min_free {
             return Ok(());
         }
         let message = format!(
             "shortening the backing chain needs more than half of the {} MiB of free space",
-            (2 * spared) >> 20
+            (2 * min_free) >> 20
         );
         Err(Refusal::new(Class::Refused, codes::NO_ROOM, message))
     }

@@ -10,47 +10,47 @@ use landfall_proto::message::rewind::FetchPlace;
 use landfall_proto::model::SameDisk;
 
 use super::export::PinnedPoint;
-use super::read_back::sound_leaves;
+use super::read_back::open_valid_leaves;
 use crate::folder::chains::chain::PointDisk;
-use crate::folder::damage::verify::range_of;
+use crate::folder::damage::verify::leaf_byte_range;
 use crate::folder::manifest::DiskEntry;
 use crate::image::tree::{self, BLOCK_BYTES, Hash, LEAF_BYTES};
 use crate::image::{HashIndex, Readable, extent};
 
 /// The number of leaf hashes compared per batch, covering 256 MiB of a disk.
-const LEAVES_AT_ONCE: u64 = 4096;
+const LEAVES_PER_BATCH: u64 = 4096;
 
 const BLOCK: usize = BLOCK_BYTES as usize;
 
 /// Receives each extent in order, and `None` periodically as a progress signal. An error aborts the read.
 pub type Sink<'a> = &'a mut dyn FnMut(Option<Extent>) -> Result<(), Refusal>;
 
-struct Side<'a> {
+struct VerifiedDisk<'a> {
     point: &'a PinnedPoint,
     entry: &'a DiskEntry,
     content: PointDisk,
     leaves: HashIndex,
 }
 
-impl<'a> Side<'a> {
+impl<'a> VerifiedDisk<'a> {
     fn open(point: &'a PinnedPoint, target: &DiskTarget) -> Result<Self, Refusal> {
         let entry = point.entry().disk(target).ok_or_else(|| Refusal::not_found("disk", target.as_str()))?;
-        let lost = || point.damaged(entry, 0..entry.bytes, "the block hashes are lost");
+        let no_hashes_error = || point.damaged_error(entry, 0..entry.bytes, "the block hashes are lost");
         Ok(Self {
             point,
             entry,
-            content: point.open(entry)?,
-            leaves: sound_leaves(point.layout(), entry).ok_or_else(lost)?,
+            content: point.open_disk(entry)?,
+            leaves: open_valid_leaves(point.layout(), entry).ok_or_else(no_hashes_error)?,
         })
     }
 
-    fn read(&self, leaf: u64, stored: Hash) -> Result<Vec<u8>, Refusal> {
-        let range = range_of(self.entry, leaf);
+    fn read_leaf(&self, leaf: u64, stored: Hash) -> Result<Vec<u8>, Refusal> {
+        let range = leaf_byte_range(self.entry, leaf);
         let mut data = vec![0; (range.end - range.start) as usize];
         self.content.read_at(range.start, &mut data)?;
-        match self.leaves.agrees(leaf, stored, Some(&data)) {
+        match self.leaves.matches_data(leaf, stored, Some(&data)) {
             true => Ok(data),
-            false => Err(self.point.damaged(self.entry, range, "the data does not match its checksum")),
+            false => Err(self.point.damaged_error(self.entry, range, "the data does not match its checksum")),
         }
     }
 }
@@ -69,30 +69,38 @@ pub fn changes_from(
     place: FetchPlace,
     sink: Sink<'_>,
 ) -> Result<(), Refusal> {
-    for (disk, same) in (0..=u16::MAX).zip(disks).skip(place.disk.into()) {
+    for (disk, pair) in (0..=u16::MAX).zip(disks).skip(place.disk.into()) {
         let start = if disk == place.disk { place.offset } else { 0 };
         let first_leaf = start / LEAF_BYTES;
-        let old = Side::open(from, &same.now)?;
-        let new = Side::open(to, &same.then)?;
+        let old = VerifiedDisk::open(from, &pair.now)?;
+        let new = VerifiedDisk::open(to, &pair.then)?;
         if new.entry.bytes > old.entry.bytes {
             return Err(Refusal::invalid(
                 "disk",
-                same.now.as_str(),
+                pair.now.as_str(),
                 "exclude any disk that was larger at that recovery point than it is now",
             ));
         }
         let count = tree::node_count(new.entry.bytes, LEAF_BYTES);
-        for first in (first_leaf - first_leaf % LEAVES_AT_ONCE..count).step_by(LEAVES_AT_ONCE as usize) {
+        for first in (first_leaf - first_leaf % LEAVES_PER_BATCH..count).step_by(LEAVES_PER_BATCH as usize) {
             sink(None)?;
-            let leaves = first..first + LEAVES_AT_ONCE;
+            let leaves = first..first + LEAVES_PER_BATCH;
             if old.leaves.has_only_zeroes(leaves.clone())? && new.leaves.has_only_zeroes(leaves)? {
                 continue;
             }
-            let [before, after] = [&old, &new].map(|side| side.leaves.stored(first, LEAVES_AT_ONCE.min(count - first)));
+            let [before, after] =
+                [&old, &new].map(|side| side.leaves.read_stored(first, LEAVES_PER_BATCH.min(count - first)));
             for ((leaf, before), after) in (first..).zip(before?).zip(after?) {
                 // Compare lengths too: a zero leaf has the same stored hash at any length.
-                if leaf >= first_leaf && (before != after || range_of(old.entry, leaf) != range_of(new.entry, leaf)) {
-                    let extents = differing(disk, leaf * LEAF_BYTES, &old.read(leaf, before)?, &new.read(leaf, after)?);
+                if leaf >= first_leaf
+                    && (before != after || leaf_byte_range(old.entry, leaf) != leaf_byte_range(new.entry, leaf))
+                {
+                    let extents = changed_extents(
+                        disk,
+                        leaf * LEAF_BYTES,
+                        &old.read_leaf(leaf, before)?,
+                        &new.read_leaf(leaf, after)?,
+                    );
                     extents
                         .into_iter()
                         .filter(|extent| extent.offset >= start)
@@ -105,14 +113,14 @@ pub fn changes_from(
 }
 
 /// Returns extents for the blocks in which the leaf `new` at `offset` differs from `old`.
-fn differing(disk: u16, offset: u64, old: &[u8], new: &[u8]) -> Vec<Extent> {
+fn changed_extents(disk: u16, offset: u64, old: &[u8], new: &[u8]) -> Vec<Extent> {
     let blocks = old.chunks(BLOCK).zip(new.chunks(BLOCK)).enumerate();
     let blocks: Vec<usize> = blocks.filter(|(_, (old, new))| old != new).map(|(block, _)| block).collect();
-    extents_of(disk, offset, new, &blocks)
+    blocks_to_extents(disk, offset, new, &blocks)
 }
 
 /// Returns extents for the given `blocks` of the leaf `new` at `offset`, joining adjacent blocks.
-pub(crate) fn extents_of(disk: u16, offset: u64, new: &[u8], blocks: &[usize]) -> Vec<Extent> {
+pub(crate) fn blocks_to_extents(disk: u16, offset: u64, new: &[u8], blocks: &[usize]) -> Vec<Extent> {
     let extent = |run: &[usize]| {
         let start = run[0] * BLOCK;
         let (offset, data) = (offset + start as u64, &new[start..new.len().min(start + run.len() * BLOCK)]);
@@ -121,5 +129,5 @@ pub(crate) fn extents_of(disk: u16, offset: u64, new: &[u8], blocks: &[usize]) -
             false => extent::data(disk, offset, data.to_vec()),
         }
     };
-    blocks.chunk_by(|one, next| one + 1 == *next).map(extent).collect()
+    blocks.chunk_by(|block, next| block + 1 == *next).map(extent).collect()
 }

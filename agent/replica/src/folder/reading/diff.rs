@@ -5,7 +5,7 @@ use landfall_proto::id::DiskTarget;
 use landfall_proto::message::control::DiskDifference;
 
 use super::export::PinnedPoint;
-use super::read_back::sound_leaves;
+use super::read_back::open_valid_leaves;
 use crate::folder::chains::chain::PointDisk;
 use crate::folder::layout::Layout;
 use crate::folder::manifest::DiskEntry;
@@ -14,57 +14,57 @@ use crate::image::source::Readable;
 use crate::image::tree::{BLOCK_BYTES, LEAF_BYTES};
 
 /// Collects differing ranges, listing them up to a limit and counting the rest.
-struct Ranges {
-    room: usize,
-    found: DiskDifference,
-    open: Option<(u64, u64)>,
+struct RangeCollector {
+    limit: usize,
+    difference: DiskDifference,
+    pending: Option<(u64, u64)>,
 }
 
-impl Ranges {
+impl RangeCollector {
     fn add(&mut self, offset: u64, length: u64) {
-        self.found.differing_bytes += length;
-        match &mut self.open {
-            Some((start, open)) if *start + *open == offset => *open += length,
+        self.difference.differing_bytes += length;
+        match &mut self.pending {
+            Some((start, pending_length)) if *start + *pending_length == offset => *pending_length += length,
             _ => {
-                self.close();
-                self.open = Some((offset, length));
+                self.flush();
+                self.pending = Some((offset, length));
             }
         }
     }
 
-    fn close(&mut self) {
-        let Some(range) = self.open.take() else { return };
-        if self.found.ranges.len() < self.room {
-            self.found.ranges.push(range);
+    fn flush(&mut self) {
+        let Some(range) = self.pending.take() else { return };
+        if self.difference.ranges.len() < self.limit {
+            self.difference.ranges.push(range);
         } else {
-            self.found.left_out += 1;
+            self.difference.left_out += 1;
         }
     }
 }
 
 /// Returns the ranges of each disk that differ between `from` and `to`, listing at most `limit` in total. Performs
 /// blocking I/O.
-pub fn difference(one: &PinnedPoint, other: &PinnedPoint, limit: usize) -> Result<Vec<DiskDifference>, Refusal> {
-    let mut targets: Vec<&DiskTarget> = one.entry().disks.iter().map(|disk| &disk.target).collect();
-    targets.extend(other.entry().disks.iter().map(|disk| &disk.target));
+pub fn difference(from: &PinnedPoint, to: &PinnedPoint, limit: usize) -> Result<Vec<DiskDifference>, Refusal> {
+    let mut targets: Vec<&DiskTarget> = from.entry().disks.iter().map(|disk| &disk.target).collect();
+    targets.extend(to.entry().disks.iter().map(|disk| &disk.target));
     targets.sort();
     targets.dedup();
-    let (mut room, mut found) = (limit, Vec::new());
+    let (mut remaining, mut found) = (limit, Vec::new());
     for target in targets {
-        let disk = disk_difference(one, other, target, room)?;
-        room -= disk.ranges.len();
+        let disk = disk_difference(from, to, target, remaining)?;
+        remaining -= disk.ranges.len();
         found.push(disk);
     }
     Ok(found)
 }
 
 pub(in crate::folder) fn disk_difference(
-    one: &PinnedPoint,
-    other: &PinnedPoint,
+    from: &PinnedPoint,
+    to: &PinnedPoint,
     target: &DiskTarget,
-    room: usize,
+    limit: usize,
 ) -> Result<DiskDifference, Refusal> {
-    let (left, right) = (one.entry().disk(target), other.entry().disk(target));
+    let (left, right) = (from.entry().disk(target), to.entry().disk(target));
     let size = |disk: Option<&DiskEntry>| disk.map_or(0, |disk| disk.bytes);
     let (from_bytes, to_bytes) = (size(left), size(right));
     let found = DiskDifference {
@@ -75,23 +75,23 @@ pub(in crate::folder) fn disk_difference(
         ranges: Vec::new(),
         left_out: 0,
     };
-    let mut ranges = Ranges { room, found, open: None };
+    let mut ranges = RangeCollector { limit, difference: found, pending: None };
     if let (Some(left), Some(right)) = (left, right)
         && (left.root, left.bytes) != (right.root, right.bytes)
     {
-        let sides = [Side::open(one, left)?, Side::open(other, right)?];
-        compare(sides, from_bytes.min(to_bytes), &mut ranges)?;
+        let sides = [ComparedDisk::open(from, left)?, ComparedDisk::open(to, right)?];
+        compare_disks(sides, from_bytes.min(to_bytes), &mut ranges)?;
     }
     let (common, end) = (from_bytes.min(to_bytes), from_bytes.max(to_bytes));
     if common < end {
         ranges.add(common, end - common);
     }
-    ranges.close();
-    Ok(ranges.found)
+    ranges.flush();
+    Ok(ranges.difference)
 }
 
 /// One disk of one point.
-struct Side<'a> {
+struct ComparedDisk<'a> {
     point: &'a PinnedPoint,
     entry: &'a DiskEntry,
     content: PointDisk,
@@ -99,25 +99,25 @@ struct Side<'a> {
     leaves: Option<Hashes>,
 }
 
-impl<'a> Side<'a> {
+impl<'a> ComparedDisk<'a> {
     fn open(point: &'a PinnedPoint, entry: &'a DiskEntry) -> Result<Self, Refusal> {
         let layout: &Layout = point.layout();
-        let leaves = sound_leaves(layout, entry).map(|leaves| leaves.hashes_from(0)).transpose()?;
-        Ok(Self { point, entry, content: point.open(entry)?, leaves })
+        let leaves = open_valid_leaves(layout, entry).map(|leaves| leaves.hashes_from(0)).transpose()?;
+        Ok(Self { point, entry, content: point.open_disk(entry)?, leaves })
     }
 
     fn read(&self, offset: u64, buffer: &mut [u8]) -> Result<(), Refusal> {
-        self.content
-            .read_at(offset, buffer)
-            .map_err(|refusal| self.point.damaged(self.entry, offset..offset + buffer.len() as u64, &refusal.message))
+        self.content.read_at(offset, buffer).map_err(|refusal| {
+            self.point.damaged_error(self.entry, offset..offset + buffer.len() as u64, &refusal.message)
+        })
     }
 }
 
-fn compare(mut sides: [Side<'_>; 2], bytes: u64, ranges: &mut Ranges) -> Result<(), Refusal> {
+fn compare_disks(mut sides: [ComparedDisk<'_>; 2], bytes: u64, ranges: &mut RangeCollector) -> Result<(), Refusal> {
     let mut buffers = [vec![0; LEAF_BYTES as usize], vec![0; LEAF_BYTES as usize]];
     let mut offset = 0;
     while offset < bytes {
-        if let [Side { leaves: Some(left), .. }, Side { leaves: Some(right), .. }] = &mut sides
+        if let [ComparedDisk { leaves: Some(left), .. }, ComparedDisk { leaves: Some(right), .. }] = &mut sides
             && let zeroes @ 1.. = left.zeroes_ahead()?.min(right.zeroes_ahead()?)
         {
             left.skip(zeroes);

@@ -12,7 +12,7 @@ use landfall_proto::message::data::Tip;
 use landfall_proto::refusal::{Class, quoted};
 use landfall_proto::{Code, Refusal};
 
-use super::read_back::{self, Wrong, sound_leaves};
+use super::read_back::{self, BadLeaf, open_valid_leaves};
 use crate::codes;
 use crate::folder::chains::chain::PointDisk;
 use crate::folder::layout::Layout;
@@ -84,11 +84,11 @@ impl PinnedPoint {
     /// Opens a disk without verification. The caller must check the data against the disk's root hash.
     pub fn open_unverified(&self, target: &DiskTarget) -> Result<Box<dyn Readable>, Refusal> {
         let entry = self.entry.disk(target).ok_or_else(|| Refusal::not_found("disk", target.as_str()))?;
-        Ok(Box::new(self.open(entry)?))
+        Ok(Box::new(self.open_disk(entry)?))
     }
 
-    pub(in crate::folder) fn open(&self, entry: &DiskEntry) -> Result<PointDisk, Refusal> {
-        let _names = self.pin.shared().opening();
+    pub(in crate::folder) fn open_disk(&self, entry: &DiskEntry) -> Result<PointDisk, Refusal> {
+        let _open_guard = self.pin.shared().lock_for_open();
         PointDisk::open(self.layout(), &entry.file, entry.bytes)
     }
 
@@ -108,8 +108,8 @@ impl PinnedPoint {
         fs::create_dir_all(folder).map_err(|error| fault("create", folder, &error))?;
         let files: Vec<PathBuf> =
             self.entry.disks.iter().map(|disk| folder.join(format!("{}.raw", disk.target))).collect();
-        refuse_existing(&files)?;
-        let written = self.write_all(&files, progress).and_then(|report| {
+        ensure_absent(&files)?;
+        let written = self.write_disks(&files, progress).and_then(|report| {
             // The export may have been cancelled during the last sync.
             progress(report.bytes)?;
             for file in &files {
@@ -127,7 +127,7 @@ impl PinnedPoint {
         written
     }
 
-    fn write_all(&self, files: &[PathBuf], progress: Progress<'_>) -> Result<ExportReport, Refusal> {
+    fn write_disks(&self, files: &[PathBuf], progress: Progress<'_>) -> Result<ExportReport, Refusal> {
         let mut report = ExportReport { files: files.to_vec(), bytes: 0, data_bytes: 0 };
         for (entry, file) in self.entry.disks.iter().zip(files) {
             let before = report.bytes;
@@ -158,23 +158,29 @@ impl PinnedPoint {
         self.write_disk(entry, path, progress).map(drop)
     }
 
-    fn read_disk(&self, entry: &DiskEntry, each: Each<'_>) -> Result<(), Refusal> {
-        let content = self.open(entry).map_err(|refusal| self.damaged(entry, 0..entry.bytes, &refusal.message))?;
-        let mut checked = |piece: &Piece<'_>, wrong: Vec<Wrong>| match wrong.into_iter().next() {
-            Some((range, why)) => Err(self.damaged(entry, range, &why)),
-            None => each(piece.offset, piece.data),
+    fn read_disk(&self, entry: &DiskEntry, sink: ChunkSink<'_>) -> Result<(), Refusal> {
+        let content =
+            self.open_disk(entry).map_err(|refusal| self.damaged_error(entry, 0..entry.bytes, &refusal.message))?;
+        let mut on_piece = |piece: &Piece<'_>, mismatches: Vec<BadLeaf>| match mismatches.into_iter().next() {
+            Some((range, why)) => Err(self.damaged_error(entry, range, &why)),
+            None => sink(piece.offset, piece.data),
         };
-        if let Some(leaves) = sound_leaves(self.layout(), entry) {
-            return read_back::compare(&content, 0..entry.bytes, &leaves, &mut checked);
+        if let Some(leaves) = open_valid_leaves(self.layout(), entry) {
+            return read_back::verify_range(&content, 0..entry.bytes, &leaves, &mut on_piece);
         }
-        if read_back::root(&content, &mut checked)? != Some(entry.root.0) {
+        if read_back::compute_root(&content, &mut on_piece)? != Some(entry.root.0) {
             let why = "the data does not match the disk's checksum, and the block hashes are lost";
-            return Err(self.damaged(entry, 0..entry.bytes, why));
+            return Err(self.damaged_error(entry, 0..entry.bytes, why));
         }
         Ok(())
     }
 
-    pub(in crate::folder) fn damaged(&self, entry: &DiskEntry, range: std::ops::Range<u64>, why: &str) -> Refusal {
+    pub(in crate::folder) fn damaged_error(
+        &self,
+        entry: &DiskEntry,
+        range: std::ops::Range<u64>,
+        why: &str,
+    ) -> Refusal {
         let (point, disk) = (self.entry.sequence, &entry.target);
         let message = format!("point {point} is damaged: disk {disk}, bytes {} to {} ({why})", range.start, range.end);
         Refusal::new(Class::Failed, Code::Damaged.word(), message).field("point").remedy(
@@ -184,16 +190,16 @@ impl PinnedPoint {
     }
 }
 
-pub(in crate::folder) fn refuse_existing(files: &[PathBuf]) -> Result<(), Refusal> {
-    let Some(there) = files.iter().find(|file| file.exists()) else { return Ok(()) };
-    let message = format!("{} already exists", quoted(&there.to_string_lossy()));
+pub(in crate::folder) fn ensure_absent(files: &[PathBuf]) -> Result<(), Refusal> {
+    let Some(existing) = files.iter().find(|file| file.exists()) else { return Ok(()) };
+    let message = format!("{} already exists", quoted(&existing.to_string_lossy()));
     Err(Refusal::new(Class::Refused, codes::FILE_EXISTS, message)
         .field("dir")
         .remedy("export to another directory, or move the existing file away"))
 }
 
 /// Receives the offset and data of a verified chunk. `None` stands for zeroes.
-type Each<'a> = &'a mut dyn FnMut(u64, Option<&[u8]>) -> Result<(), Refusal>;
+type ChunkSink<'a> = &'a mut dyn FnMut(u64, Option<&[u8]>) -> Result<(), Refusal>;
 
 /// Writes the non-zero leaves of `data` and returns the bytes written.
 pub(in crate::folder) fn write_sparse(image: &File, offset: u64, data: &[u8]) -> std::io::Result<u64> {

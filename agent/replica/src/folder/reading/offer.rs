@@ -7,13 +7,13 @@ use landfall_proto::id::DiskTarget;
 use landfall_proto::message::data::Extent;
 use landfall_proto::message::rounds::{HASHES, KnownLeaf, LEAVES_MAX};
 
-use super::changes::extents_of;
+use super::changes::blocks_to_extents;
 use super::export::PinnedPoint;
 use crate::folder::chains::chain::PointDisk;
-use crate::folder::damage::verify::range_of;
+use crate::folder::damage::verify::leaf_byte_range;
 use crate::folder::manifest::DiskEntry;
 use crate::image::entry::Entry;
-use crate::image::leaves::{PAGE_LEAVES, SECTION_LEAVES, Sums};
+use crate::image::leaves::{PAGE_LEAVES, SECTION_LEAVES, SummaryHashes};
 use crate::image::tree::{self, Hash, LEAF_BYTES};
 use crate::image::{HashIndex, Readable, block_hashes};
 
@@ -22,11 +22,11 @@ pub struct Offer {
     point: PinnedPoint,
     /// The served disks, each with its target name at the home site.
     disks: Vec<(DiskTarget, DiskEntry)>,
-    open: Option<OpenDisk>,
+    open_disk: Option<OpenDisk>,
 }
 
 struct OpenDisk {
-    number: u16,
+    index: u16,
     content: PointDisk,
     leaves: HashIndex,
 }
@@ -35,25 +35,25 @@ impl Offer {
     /// Serves all disks of `point`, which remains pinned meanwhile.
     pub fn new(point: PinnedPoint) -> Self {
         let disks = point.entry().disks.iter().map(|disk| (disk.target.clone(), disk.clone())).collect();
-        Self { point, disks, open: None }
+        Self { point, disks, open_disk: None }
     }
 
     /// Serves only the disks in `names`, which pairs each disk's name in the point with its name at the home site.
-    pub(crate) fn renamed(point: PinnedPoint, names: &[(DiskTarget, DiskTarget)]) -> Result<Self, Refusal> {
-        let disk = |(then, now): &(DiskTarget, DiskTarget)| {
+    pub(crate) fn with_disk_names(point: PinnedPoint, names: &[(DiskTarget, DiskTarget)]) -> Result<Self, Refusal> {
+        let disk = |(point_name, home_name): &(DiskTarget, DiskTarget)| {
             Ok((
-                now.clone(),
-                point.entry().disk(then).ok_or_else(|| Refusal::not_found("disk", then.as_str()))?.clone(),
+                home_name.clone(),
+                point.entry().disk(point_name).ok_or_else(|| Refusal::not_found("disk", point_name.as_str()))?.clone(),
             ))
         };
         let disks = names.iter().take(tree::MAX_DISKS).map(disk).collect::<Result<_, Refusal>>()?;
-        Ok(Self { point, disks, open: None })
+        Ok(Self { point, disks, open_disk: None })
     }
 
-    fn leaves_of(&self, disk: &DiskEntry) -> Result<HashIndex, Refusal> {
+    fn open_leaves(&self, disk: &DiskEntry) -> Result<HashIndex, Refusal> {
         let leaves = HashIndex::open(&self.point.layout().path(&disk.leaves))?;
         let fits = |leaves: &HashIndex| leaves.node_bytes() == LEAF_BYTES && leaves.disk_bytes() == disk.bytes;
-        leaves.filter(fits).ok_or_else(|| self.point.damaged(disk, 0..disk.bytes, "the block hashes are lost"))
+        leaves.filter(fits).ok_or_else(|| self.point.damaged_error(disk, 0..disk.bytes, "the block hashes are lost"))
     }
 
     /// Returns the next batch of a disk's section, page or leaf hashes, starting at node `first`.
@@ -62,13 +62,13 @@ impl Offer {
             return Err(Refusal::invalid("node_bytes", &node_bytes.to_string(), "request leaves, pages or sections"));
         }
         let Some((_, disk)) = self.disks.iter().find(|(name, _)| name == target) else { return Ok(Vec::new()) };
-        let leaves = self.leaves_of(disk)?;
+        let leaves = self.open_leaves(disk)?;
         let nodes = first..first.saturating_add(HASHES).min(tree::node_count(disk.bytes, node_bytes));
         if node_bytes == LEAF_BYTES && !nodes.is_empty() {
             return leaves.read(first, HASHES);
         }
-        let mut sums = Sums::of(&leaves);
-        let stored = if node_bytes == PAGE_LEAVES * LEAF_BYTES { Sums::page } else { Sums::section };
+        let mut sums = SummaryHashes::open(&leaves);
+        let stored = if node_bytes == PAGE_LEAVES * LEAF_BYTES { SummaryHashes::page } else { SummaryHashes::section };
         let mut hashes = Vec::new();
         for node in nodes {
             match sums.as_mut().and_then(|sums| stored(sums, node)) {
@@ -85,25 +85,25 @@ impl Offer {
             || Refusal::invalid("leaves", &known.len().to_string(), "name up to 8 leaves of a disk of the point");
         let disk = self.disks.get(usize::from(number)).filter(|_| known.len() <= LEAVES_MAX);
         let (_, disk) = disk.ok_or_else(invalid)?;
-        let open = match self.open.take().filter(|open| open.number == number) {
+        let open = match self.open_disk.take().filter(|open| open.index == number) {
             Some(open) => open,
-            None => OpenDisk { number, content: self.point.open(disk)?, leaves: self.leaves_of(disk)? },
+            None => OpenDisk { index: number, content: self.point.open_disk(disk)?, leaves: self.open_leaves(disk)? },
         };
-        let open = self.open.insert(open);
+        let open = self.open_disk.insert(open);
         let mut extents = Vec::new();
         for KnownLeaf { leaf, entry } in known {
-            let theirs = entry.as_slice().try_into().ok().filter(|_| *leaf < open.leaves.count());
-            let theirs = Entry::from_bytes(theirs.ok_or_else(invalid)?);
-            let range = range_of(disk, *leaf);
+            let remote = entry.as_slice().try_into().ok().filter(|_| *leaf < open.leaves.count());
+            let remote = Entry::from_bytes(remote.ok_or_else(invalid)?);
+            let range = leaf_byte_range(disk, *leaf);
             let mut data = vec![0; (range.end - range.start) as usize];
             open.content.read_at(range.start, &mut data)?;
-            let hashes = block_hashes::of_data(range.start, &data);
-            let ours = Entry::of(disk.bytes, &hashes);
-            if open.leaves.read(*leaf, 1)? != [ours.hash] {
-                return Err(self.point.damaged(disk, range, "the data does not match its checksum"));
+            let hashes = block_hashes::hash_data(range.start, &data);
+            let local = Entry::from_hashes(disk.bytes, &hashes);
+            if open.leaves.read(*leaf, 1)? != [local.hash] {
+                return Err(self.point.damaged_error(disk, range, "the data does not match its checksum"));
             }
-            let blocks: Vec<usize> = (0..hashes.len()).filter(|block| ours.differs(&theirs, *block)).collect();
-            extents.extend(extents_of(number, range.start, &data, &blocks));
+            let blocks: Vec<usize> = (0..hashes.len()).filter(|block| local.block_differs(&remote, *block)).collect();
+            extents.extend(blocks_to_extents(number, range.start, &data, &blocks));
         }
         Ok(extents)
     }

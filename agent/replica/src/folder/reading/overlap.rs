@@ -10,7 +10,7 @@ use crate::image::index::UNKNOWN;
 use crate::image::tree::{self, Hash, LEAF_BYTES};
 
 /// The number of leaf hashes compared per batch, covering 256 MiB of a disk.
-const LEAVES_AT_ONCE: u64 = 4096;
+const LEAVES_PER_BATCH: u64 = 4096;
 
 /// One disk of a point.
 #[derive(Clone, Copy, Debug)]
@@ -22,20 +22,20 @@ pub struct PointsDisk<'a> {
 }
 
 impl PointsDisk<'_> {
-    fn leaves(&self) -> Result<HashIndex, Refusal> {
+    fn open_leaves(&self) -> Result<HashIndex, Refusal> {
         let entry =
             self.point.entry().disk(self.target).ok_or_else(|| Refusal::not_found("disk", self.target.as_str()))?;
-        let lost = || self.point.damaged(entry, 0..entry.bytes, "the block hashes are lost");
-        HashIndex::open(&self.point.layout().path(&entry.leaves))?.ok_or_else(lost)
+        let no_hashes_error = || self.point.damaged_error(entry, 0..entry.bytes, "the block hashes are lost");
+        HashIndex::open(&self.point.layout().path(&entry.leaves))?.ok_or_else(no_hashes_error)
     }
 
     /// Compares this disk with the disk that it would replace.
     pub fn overlap(&self, replaced: PointsDisk<'_>) -> Result<Overlap, Refusal> {
-        let new = self.leaves()?;
-        let old = replaced.leaves()?;
+        let new = self.open_leaves()?;
+        let old = replaced.open_leaves()?;
         let mut overlap = Overlap::default();
-        for first in (0..new.count()).step_by(LEAVES_AT_ONCE as usize) {
-            let leaves = first..first + LEAVES_AT_ONCE;
+        for first in (0..new.count()).step_by(LEAVES_PER_BATCH as usize) {
+            let leaves = first..first + LEAVES_PER_BATCH;
             if old.has_only_zeroes(leaves.clone())? && new.has_only_zeroes(leaves)? {
                 continue;
             }
@@ -58,7 +58,7 @@ impl PointsDisk<'_> {
 /// Returns one batch of leaf hashes starting at `first`, with `None` for each zero leaf.
 fn data_hashes(leaves: &HashIndex, first: u64) -> Result<Vec<Option<Hash>>, Refusal> {
     // A sparse hash file marks zero leaves. Computing their hashes would cost as much as reading them.
-    let is_zero = |leaf, hash| if leaves.is_thin() { hash == UNKNOWN } else { leaves.agrees(leaf, hash, None) };
-    let stored = (first..).zip(leaves.stored(first, LEAVES_AT_ONCE)?);
+    let is_zero = |leaf, hash| if leaves.is_thin() { hash == UNKNOWN } else { leaves.matches_data(leaf, hash, None) };
+    let stored = (first..).zip(leaves.read_stored(first, LEAVES_PER_BATCH)?);
     Ok(stored.map(|(leaf, hash)| (!is_zero(leaf, hash)).then_some(hash)).collect())
 }

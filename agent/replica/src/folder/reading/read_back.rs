@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use crate::folder::layout::Layout;
 use crate::folder::manifest::DiskEntry;
 use crate::image::index::{HashIndex, UNKNOWN};
-use crate::image::pieces::{Piece, pieces_on};
+use crate::image::pieces::{Piece, process_with_workers};
 use crate::image::regions::{self, REGION_BYTES};
 use crate::image::source::{Readable, Stretch};
 use crate::image::tree::{self, Hash, LEAF_BYTES, Merger};
@@ -22,34 +22,34 @@ const WORKERS_MAX: usize = 16;
 const REGION_LEAVES: u64 = REGION_BYTES / LEAF_BYTES;
 
 /// Opens the leaf hashes of a point's disk. Returns `None` unless they match the disk's root hash.
-pub(in crate::folder) fn sound_leaves(layout: &Layout, entry: &DiskEntry) -> Option<HashIndex> {
+pub(in crate::folder) fn open_valid_leaves(layout: &Layout, entry: &DiskEntry) -> Option<HashIndex> {
     let leaves = HashIndex::open(&layout.path(&entry.leaves)).ok().flatten()?;
     let fits = leaves.node_bytes() == LEAF_BYTES && leaves.disk_bytes() == entry.bytes;
     (fits && leaves.compute_root().ok().flatten() == Some(entry.root)).then_some(leaves)
 }
 
 /// The byte range of a leaf that failed verification, and the reason.
-pub(in crate::folder) type Wrong = (Range<u64>, String);
+pub(in crate::folder) type BadLeaf = (Range<u64>, String);
 
 /// Receives each piece in order, with its leaves that failed verification. An error aborts the read.
-pub(in crate::folder) type Each<'a> = &'a mut dyn FnMut(&Piece<'_>, Vec<Wrong>) -> Result<(), Refusal>;
+pub(in crate::folder) type PieceSink<'a> = &'a mut dyn FnMut(&Piece<'_>, Vec<BadLeaf>) -> Result<(), Refusal>;
 
 /// Verifies the leaf-aligned `range` of `content` against `leaves`. Performs blocking I/O.
-pub(in crate::folder) fn compare(
+pub(in crate::folder) fn verify_range(
     content: &dyn Readable,
     range: Range<u64>,
     leaves: &HashIndex,
-    each: Each<'_>,
+    sink: PieceSink<'_>,
 ) -> Result<(), Refusal> {
-    read(content, range, &|piece| differing(piece, leaves), &mut |piece, differing, mut unread| {
+    read_parallel(content, range, &|piece| mismatched_leaves(piece, leaves), &mut |piece, differing, mut errors| {
         let why = "the data does not match the checksum stored with the recovery point";
-        differing.into_iter().for_each(|leaf| _ = unread.entry(leaf).or_insert_with(|| why.to_owned()));
-        each(piece, wrong(content, unread))
+        differing.into_iter().for_each(|leaf| _ = errors.entry(leaf).or_insert_with(|| why.to_owned()));
+        sink(piece, to_bad_leaves(content, errors))
     })
 }
 
 /// Reads all of `content` and returns its root hash. Reports only unreadable leaves. Performs blocking I/O.
-pub(in crate::folder) fn root(content: &dyn Readable, each: Each<'_>) -> Result<Option<Hash>, Refusal> {
+pub(in crate::folder) fn compute_root(content: &dyn Readable, sink: PieceSink<'_>) -> Result<Option<Hash>, Refusal> {
     let (bytes, mut merger) = (content.bytes(), Merger::default());
     let subtrees = |piece: &Piece<'_>| {
         let leaf = |leaf: Piece<'_>| match leaf.data {
@@ -61,14 +61,14 @@ pub(in crate::folder) fn root(content: &dyn Readable, each: Each<'_>) -> Result<
             None => piece.leaves().map(leaf).collect(),
         })
     };
-    read(content, 0..bytes, &subtrees, &mut |piece, subtrees, unread| {
+    read_parallel(content, 0..bytes, &subtrees, &mut |piece, subtrees, errors| {
         subtrees.into_iter().for_each(|(hash, leaves)| merger.push_subtree(hash, leaves));
-        each(piece, wrong(content, unread))
+        sink(piece, to_bad_leaves(content, errors))
     })?;
     Ok(merger.finish(true))
 }
 
-fn wrong(content: &dyn Readable, leaves: Unread) -> Vec<Wrong> {
+fn to_bad_leaves(content: &dyn Readable, leaves: LeafErrors) -> Vec<BadLeaf> {
     let range = |leaf: u64| leaf * LEAF_BYTES..content.bytes().min((leaf + 1) * LEAF_BYTES);
     leaves.into_iter().map(|(leaf, why)| (range(leaf), why)).collect()
 }
@@ -80,63 +80,68 @@ fn hole_regions(piece: &Piece<'_>) -> Option<Range<u64>> {
 }
 
 /// Returns the numbers of the leaves in `piece` that do not match their hashes.
-fn differing(piece: &Piece<'_>, leaves: &HashIndex) -> Result<Vec<u64>, Refusal> {
-    let known = hole_regions(piece).map(|numbers| leaves.zero_regions(numbers.start)).transpose()?.unwrap_or(0);
+fn mismatched_leaves(piece: &Piece<'_>, leaves: &HashIndex) -> Result<Vec<u64>, Refusal> {
+    let zero_regions = hole_regions(piece).map(|numbers| leaves.zero_regions(numbers.start)).transpose()?.unwrap_or(0);
     let mut found = Vec::new();
-    for part in piece.regions().skip(known as usize) {
-        let first = part.offset / LEAF_BYTES;
-        let stored = leaves.stored(first, part.length.div_ceil(LEAF_BYTES))?;
+    for region in piece.regions().skip(zero_regions as usize) {
+        let first = region.offset / LEAF_BYTES;
+        let stored = leaves.read_stored(first, region.length.div_ceil(LEAF_BYTES))?;
         // Files written by earlier versions store an explicit hash for every zero leaf.
         let is_zeroes =
-            |numbers: Range<u64>| stored[0] != UNKNOWN && tree::merged(&stored) == zeroes::region(numbers.start);
-        if !hole_regions(&part).is_some_and(is_zeroes) {
-            let all = (first..).zip(stored).zip(part.leaves());
-            found.extend(all.filter(|((at, hash), leaf)| !leaves.agrees(*at, *hash, leaf.data)).map(|((at, _), _)| at));
+            |numbers: Range<u64>| stored[0] != UNKNOWN && tree::subtree_hash(&stored) == zeroes::region(numbers.start);
+        if !hole_regions(&region).is_some_and(is_zeroes) {
+            let all = (first..).zip(stored).zip(region.leaves());
+            found.extend(
+                all.filter(|((at, hash), leaf)| !leaves.matches_data(*at, *hash, leaf.data)).map(|((at, _), _)| at),
+            );
         }
     }
     Ok(found)
 }
 
 /// The error message for each unreadable leaf, by leaf number.
-type Unread = BTreeMap<u64, String>;
+type LeafErrors = BTreeMap<u64, String>;
 
-fn read<T: Send>(
+fn read_parallel<T: Send>(
     content: &dyn Readable,
     range: Range<u64>,
     work: &(dyn Fn(&Piece<'_>) -> Result<T, Refusal> + Sync),
-    each: &mut dyn FnMut(&Piece<'_>, T, Unread) -> Result<(), Refusal>,
+    sink: &mut dyn FnMut(&Piece<'_>, T, LeafErrors) -> Result<(), Refusal>,
 ) -> Result<(), Refusal> {
-    let (by_leaves, has_regions) =
-        (ByLeaves { content, unread: Mutex::default() }, regions::count(content.bytes()) > 0);
-    pieces_on(WORKERS_MAX, &by_leaves, &[range], has_regions, work, &mut |piece, found| {
-        let mut unread = by_leaves.unread.lock();
-        let later = unread.split_off(&(piece.offset + piece.length).div_ceil(LEAF_BYTES));
-        let own = std::mem::replace(&mut *unread, later);
-        drop(unread);
-        each(piece, found, own)
+    let (reader, has_regions) = (LeafReader { content, errors: Mutex::default() }, regions::count(content.bytes()) > 0);
+    process_with_workers(WORKERS_MAX, &reader, &[range], has_regions, work, &mut |piece, found| {
+        let mut errors = reader.errors.lock();
+        let later = errors.split_off(&(piece.offset + piece.length).div_ceil(LEAF_BYTES));
+        let piece_errors = std::mem::replace(&mut *errors, later);
+        drop(errors);
+        sink(piece, found, piece_errors)
     })
 }
 
 /// A disk whose runs are whole leaves, and whose reads never fail: unreadable leaves are recorded instead.
-struct ByLeaves<'a> {
+struct LeafReader<'a> {
     content: &'a dyn Readable,
-    unread: Mutex<Unread>,
+    errors: Mutex<LeafErrors>,
 }
 
-impl Readable for ByLeaves<'_> {
+impl Readable for LeafReader<'_> {
     fn bytes(&self) -> u64 {
         self.content.bytes()
     }
 
     fn run_at(&self, offset: u64, max: u64) -> Result<Stretch, Refusal> {
-        Ok(self.content.run_at(offset, max).unwrap_or(Stretch { hole: false, length: 1 }).in_nodes(LEAF_BYTES, max))
+        Ok(self
+            .content
+            .run_at(offset, max)
+            .unwrap_or(Stretch { hole: false, length: 1 })
+            .align_to_nodes(LEAF_BYTES, max))
     }
 
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> Result<(), Refusal> {
         if self.content.read_at(offset, buffer).is_err() {
             for (leaf, data) in (offset / LEAF_BYTES..).zip(buffer.chunks_mut(LEAF_BYTES as usize)) {
                 if let Err(refusal) = self.content.read_at(leaf * LEAF_BYTES, data) {
-                    self.unread.lock().insert(leaf, refusal.message);
+                    self.errors.lock().insert(leaf, refusal.message);
                 }
             }
         }

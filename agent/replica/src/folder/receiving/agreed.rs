@@ -29,7 +29,7 @@ pub struct StagedLog {
 impl ReplicaStore {
     /// Returns the change set that is durably staged but not yet being applied. It may have been acknowledged.
     pub fn staged_log(&self) -> Option<StagedLog> {
-        let staging = self.staging.as_ref().filter(|staging| staging.is_whole())?;
+        let staging = self.staging.as_ref().filter(|staging| staging.is_complete())?;
         let path = self.layout().path(STAGED);
         Some(StagedLog { set: staging.set.clone(), extents: staging.staged().extents, path })
     }
@@ -67,7 +67,7 @@ impl ReplicaStore {
         self.manifest.epoch = epochs.assignment;
         self.manifest.see(epochs.cluster, epochs.sender);
         if self.manifest != before
-            && let Err(refusal) = self.save()
+            && let Err(refusal) = self.save_manifest()
         {
             self.manifest = before;
             return Err(refusal);
@@ -88,23 +88,27 @@ impl ReplicaStore {
         staged: Option<Tip>,
     ) -> Result<(Option<Tip>, Option<Tip>), Refusal> {
         self.take_up(epochs)?;
-        let here = self.staging.as_ref().filter(|staging| staging.is_whole()).map(|staging| staging.set.tip);
+        let local_staged = self.staging.as_ref().filter(|staging| staging.is_complete()).map(|staging| staging.set.tip);
         // A part is not a recovery point, so it can be committed without the holder's confirmation.
         if self.applying.is_some()
-            || here.is_some_and(|here| here == newest || (here.is_part() && Some(here) != staged))
+            || local_staged.is_some_and(|local_staged| {
+                local_staged == newest || (local_staged.is_part() && Some(local_staged) != staged)
+            })
         {
             self.commit()?;
-        } else if self.staging.is_some() && (here.is_none() || here != staged || planted::is(Bug::AgreedSetDropped)) {
+        } else if self.staging.is_some()
+            && (local_staged.is_none() || local_staged != staged || planted::is(Bug::AgreedSetDropped))
+        {
             self.drop_staged()?;
         }
-        let here = self.staging.as_ref().map(Staging::staged).map(|staged| staged.tip);
+        let local_staged = self.staging.as_ref().map(Staging::staged).map(|staged| staged.tip);
         // Report even a doubted point: a change set based on it is rejected later, and a resync repairs it.
-        Ok((self.manifest().newest().map(PointEntry::tip), here))
+        Ok((self.manifest().newest().map(PointEntry::tip), local_staged))
     }
 
     /// Commits the fully staged change set, which must produce `tip`. Succeeds if it is already committed.
     pub fn apply(&mut self, tip: Tip) -> Result<(), Refusal> {
-        if self.applying.is_none() && self.top().is_some_and(|point| point.tip() == tip) {
+        if self.applying.is_none() && self.top_entry().is_some_and(|point| point.tip() == tip) {
             return Ok(());
         }
         let staged = self.staged_log().map(|log| log.set.tip);

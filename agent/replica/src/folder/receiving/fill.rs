@@ -13,7 +13,7 @@ use landfall_proto::refusal::Class;
 use landfall_proto::seam::{Clock, Time};
 use landfall_proto::{Code, Refusal};
 
-use super::parts::parts_lost;
+use super::parts::parts_lost_error;
 use crate::codes;
 use crate::folder::chains::base::Base;
 use crate::folder::chains::chain::{self, PointDisk};
@@ -21,7 +21,7 @@ use crate::folder::layout::{Layout, Pulse};
 use crate::folder::manifest::DiskEntry;
 use crate::folder::reading::read_back;
 use crate::folder::store::{Epochs, Filling, ReplicaStore};
-use crate::image::digest::Change;
+use crate::image::digest::ExtentDigest;
 use crate::image::durable::{self, fault};
 use crate::image::extent;
 use crate::image::index::{HashIndex, IndexWriter};
@@ -32,9 +32,9 @@ use crate::image::zeroes;
 
 /// A stopped clock, for index builds whose duration does not matter.
 #[derive(Debug)]
-struct NoClock;
+struct StoppedClock;
 
-impl Clock for NoClock {
+impl Clock for StoppedClock {
     fn now(&self) -> Time {
         Time::default()
     }
@@ -45,7 +45,7 @@ impl Clock for NoClock {
 }
 
 /// The newest content that the replica has of a disk.
-pub(in crate::folder) enum Present {
+pub(in crate::folder) enum DiskContent {
     /// The disk in the newest point, or as modified by parts (batches).
     Point(DiskEntry),
     /// The image of an initial replication in progress.
@@ -54,7 +54,7 @@ pub(in crate::folder) enum Present {
 
 impl ReplicaStore {
     /// Sets the disks of a replica without points. Discards the data of any disk that was resized or removed.
-    pub(in crate::folder) fn take_disks(&mut self, disks: &[DiskSpec]) -> Result<(), Refusal> {
+    pub(in crate::folder) fn set_filling_disks(&mut self, disks: &[DiskSpec]) -> Result<(), Refusal> {
         for old in self.manifest.filling.clone() {
             if !disks.contains(&old) {
                 self.drop_filling(&old.target)?;
@@ -66,16 +66,16 @@ impl ReplicaStore {
 
     pub(super) fn drop_filling(&mut self, target: &DiskTarget) -> Result<(), Refusal> {
         self.filling.remove(target);
-        self.trusted.remove(target);
+        self.trusted_indexes.remove(target);
         durable::remove(&self.layout().index(target))?;
         durable::remove(&self.layout().filling(target))
     }
 
     /// Returns the newest content of a disk, or `None` if the replica does not know the disk.
-    pub(in crate::folder) fn present(&self, target: &DiskTarget) -> Option<Present> {
-        let listed = self.listed(target);
+    pub(in crate::folder) fn newest_content(&self, target: &DiskTarget) -> Option<DiskContent> {
+        let listed = self.top_disk(target);
         let filled = || self.manifest.filling.iter().find(|disk| disk.target == *target).cloned();
-        listed.map(Present::Point).or_else(|| filled().map(Present::Filling))
+        listed.map(DiskContent::Point).or_else(|| filled().map(DiskContent::Filling))
     }
 
     /// Returns hashes of a disk's newest content, for a resync. The result is empty for a newly added disk.
@@ -88,7 +88,7 @@ impl ReplicaStore {
         first: u64,
         count: u32,
     ) -> Result<Vec<Hash>, Refusal> {
-        if self.present(target).is_none() && self.top().is_some() {
+        if self.newest_content(target).is_none() && self.top_entry().is_some() {
             return Ok(Vec::new());
         }
         let (index, node_bytes) = (self.content_index(target)?, u64::from(node_bytes));
@@ -98,40 +98,42 @@ impl ReplicaStore {
         }
         let mut hashes = index.node_hashes(node_bytes, first, count)?;
         // Growing a disk zeroes its short last block. Older versions do not, so they are sent the block.
-        let grown = self.announced.iter().find(|disk| disk.target == *target && disk.bytes > index.disk_bytes());
-        let short = index.disk_bytes() / BLOCK_BYTES;
-        if let Some(grown) = grown.filter(|_| node_bytes == BLOCK_BYTES && self.shared.has_parts())
-            && let Some(hash) = short.checked_sub(first).and_then(|at| hashes.get_mut(at as usize))
+        let grown = self.session_disks.iter().find(|disk| disk.target == *target && disk.bytes > index.disk_bytes());
+        let last_block = index.disk_bytes() / BLOCK_BYTES;
+        if let Some(grown) = grown.filter(|_| node_bytes == BLOCK_BYTES && self.shared.supports_parts())
+            && let Some(hash) = last_block.checked_sub(first).and_then(|at| hashes.get_mut(at as usize))
         {
-            *hash = zeroes::node(grown.bytes, BLOCK_BYTES, short);
+            *hash = zeroes::node(grown.bytes, BLOCK_BYTES, last_block);
         }
         Ok(hashes)
     }
 
     /// Returns the index of a disk's newest content, rebuilding it if it is missing or out of date.
     pub(in crate::folder) fn content_index(&mut self, target: &DiskTarget) -> Result<HashIndex, Refusal> {
-        match self.present(target) {
+        match self.newest_content(target) {
             None => Err(Refusal::not_found("disk", target.as_str()).remedy("send the VM's disks with the session")),
-            Some(Present::Filling(disk)) => {
-                self.filling_of(&disk)?;
+            Some(DiskContent::Filling(disk)) => {
+                self.open_filling(&disk)?;
                 self.open_index(target)
             }
-            Some(Present::Point(entry)) => {
-                let wanted = (!self.is_top_doubted() || self.trusted.contains(target)).then_some(entry.root);
+            Some(DiskContent::Point(entry)) => {
+                let expected_root =
+                    (!self.is_top_doubted() || self.trusted_indexes.contains(target)).then_some(entry.root);
                 let found = HashIndex::open(&self.layout().index(target))?;
                 let usable = |index: &HashIndex| {
                     index.disk_bytes() == entry.bytes
-                        && (self.trusted.contains(target) || (wanted.is_some() && index.root() == wanted))
+                        && (self.trusted_indexes.contains(target)
+                            || (expected_root.is_some() && index.root() == expected_root))
                 };
                 match found.filter(usable) {
                     Some(index) => Ok(index),
-                    None if !self.is_top_doubted() && self.turn_index(&entry).unwrap_or(false) => {
+                    None if !self.is_top_doubted() && self.realign_index(&entry).unwrap_or(false) => {
                         self.open_index(target)
                     }
                     None => {
                         let had_parts = self.last_part().is_some();
                         if self.rebuild_index(&entry)? != entry.root && had_parts {
-                            return Err(parts_lost());
+                            return Err(parts_lost_error());
                         }
                         self.open_index(target)
                     }
@@ -150,23 +152,23 @@ impl ReplicaStore {
     pub(in crate::folder) fn rebuild_index(&mut self, entry: &DiskEntry) -> Result<Root, Refusal> {
         let layout = self.layout().clone();
         let content = {
-            let _names = self.shared.opening();
+            let _open_guard = self.shared.lock_for_open();
             PointDisk::open(&layout, &entry.file, entry.bytes)?
         };
-        let root = if self.last_part().is_none() || self.listed(&entry.target).as_ref() == Some(entry) {
-            let root = make_index(&layout, &entry.target, &content)?;
-            self.trusted.insert(entry.target.clone());
+        let root = if self.last_part().is_none() || self.top_disk(&entry.target).as_ref() == Some(entry) {
+            let root = build_index(&layout, &entry.target, &content)?;
+            self.trusted_indexes.insert(entry.target.clone());
             root
         } else {
             // The index describes the parts on top of this point, so leave it alone.
-            let found = read_back::root(&content, &mut |_, _| Beating(&layout.pulse).progress(0))?;
+            let found = read_back::compute_root(&content, &mut |_, _| ProgressSink(&layout.pulse).progress(0))?;
             Root(found.unwrap_or_default())
         };
         if root != entry.root {
-            self.drop_unsound_parts()?;
+            self.drop_damaged_parts()?;
             if !self.manifest.doubted && !self.manifest.points.is_empty() {
                 self.manifest.doubted = true;
-                self.save()?;
+                self.save_manifest()?;
             }
         }
         Ok(root)
@@ -188,7 +190,7 @@ impl ReplicaStore {
     }
 
     /// Opens or creates a disk's initial replication image, with an up-to-date index.
-    pub(super) fn filling_of(&mut self, disk: &DiskSpec) -> Result<&mut Filling, Refusal> {
+    pub(super) fn open_filling(&mut self, disk: &DiskSpec) -> Result<&mut Filling, Refusal> {
         if !self.filling.contains_key(&disk.target) {
             let (path, index_path) = (self.layout().filling(&disk.target), self.layout().index(&disk.target));
             match path.exists() {
@@ -197,10 +199,10 @@ impl ReplicaStore {
                 false => chain::create_base(&path, disk.bytes)?,
             }
             let base = Base::open(&path, disk.bytes)?;
-            make_index(self.layout(), &disk.target, &base)?;
+            build_index(self.layout(), &disk.target, &base)?;
             let index = HashIndex::open_writable(&index_path)?
                 .ok_or_else(|| fault("read", &index_path, &io::Error::other("the hash index is damaged")))?;
-            self.trusted.insert(disk.target.clone());
+            self.trusted_indexes.insert(disk.target.clone());
             self.filling.insert(disk.target.clone(), Filling { base, index });
         }
         match self.filling.get_mut(&disk.target) {
@@ -212,15 +214,15 @@ impl ReplicaStore {
     /// Resumes initial replication, dropping any partly staged final change set, which the sender has abandoned.
     pub fn resume_filling(&mut self, epochs: &Epochs) -> Result<(), Refusal> {
         self.check_session(epochs)?;
-        self.check_open()?;
-        let is_given_up = self.manifest.points.is_empty() && self.partly_staged_bytes().is_some();
-        if is_given_up { self.drop_staged() } else { Ok(()) }
+        self.ensure_writable()?;
+        let is_abandoned = self.manifest.points.is_empty() && self.partly_staged_bytes().is_some();
+        if is_abandoned { self.drop_staged() } else { Ok(()) }
     }
 
     /// Writes initial replication data. It becomes durable, and a point, only when a later change set is committed.
     pub fn fill(&mut self, epochs: &Epochs, extent: &Extent) -> Result<(), Refusal> {
         self.resume_filling(epochs)?;
-        if self.top().is_some() || self.staging.is_some() || self.applying.is_some() {
+        if self.top_entry().is_some() || self.staging.is_some() || self.applying.is_some() {
             return Err(Refusal::new(
                 Class::Refused,
                 codes::NOT_FILLING,
@@ -232,37 +234,37 @@ impl ReplicaStore {
         let sizes: Vec<u64> = self.manifest.filling.iter().map(|disk| disk.bytes).collect();
         extent::check(extent, &sizes)?;
         let disk = self.manifest.filling[usize::from(extent.disk)].clone();
-        let filling = self.filling_of(&disk)?;
-        let done = fill_one(filling, extent);
-        if done.is_err() {
+        let filling = self.open_filling(&disk)?;
+        let result = fill_extent(filling, extent);
+        if result.is_err() {
             // The image and its index may now disagree, so rebuild the index on next use.
             self.filling.remove(&disk.target);
-            self.trusted.remove(&disk.target);
+            self.trusted_indexes.remove(&disk.target);
         }
-        done
+        result
     }
 }
 
-pub(super) fn fill_one(filling: &mut Filling, extent: &Extent) -> Result<(), Refusal> {
+pub(super) fn fill_extent(filling: &mut Filling, extent: &Extent) -> Result<(), Refusal> {
     if filling.index.root().is_some() {
         filling.index.set_root(None)?;
     }
     filling.base.apply(extent)?;
-    patch(&mut filling.index, &Change::of(extent))
+    patch_index(&mut filling.index, &ExtentDigest::compute(extent))
 }
 
 /// Applies `change` to a hash index.
-pub(in crate::folder) fn patch(index: &mut HashIndex, change: &Change) -> Result<(), Refusal> {
+pub(in crate::folder) fn patch_index(index: &mut HashIndex, change: &ExtentDigest) -> Result<(), Refusal> {
     match change.hashes.is_empty() {
-        true => index.zero(change.blocks.clone()),
+        true => index.zero_nodes(change.blocks.clone()),
         false => index.patch(change.blocks.start, &change.hashes),
     }
 }
 
 /// A sink that only signals progress, and discards extents.
-struct Beating<'a>(&'a Pulse);
+struct ProgressSink<'a>(&'a Pulse);
 
-impl ExtentSink for Beating<'_> {
+impl ExtentSink for ProgressSink<'_> {
     fn extent(&mut self, _extent: Extent) -> Result<(), Refusal> {
         Ok(())
     }
@@ -274,11 +276,11 @@ impl ExtentSink for Beating<'_> {
 }
 
 /// Builds the index of disk `target` from `content`, and returns the root hash.
-pub(in crate::folder) fn make_index(
+pub(in crate::folder) fn build_index(
     layout: &Layout,
     target: &DiskTarget,
     content: &dyn Readable,
 ) -> Result<Root, Refusal> {
     let writer = IndexWriter::create_thin(&layout.index(target), content.bytes())?;
-    scan(content, 0, Baseline::None, writer, &NoClock, &mut Beating(&layout.pulse)).map(|report| report.root)
+    scan(content, 0, Baseline::None, writer, &StoppedClock, &mut ProgressSink(&layout.pulse)).map(|report| report.root)
 }

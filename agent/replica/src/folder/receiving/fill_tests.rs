@@ -12,7 +12,7 @@ fn first_content_is_no_point_until_it_is_verified_and_goes_on_by_comparing() {
     let specs = primary.specs();
     let state = store.admit(&epochs(), &specs, &[]).unwrap();
     assert!(state.newest.is_none() && !state.comparable);
-    let wanted = primary.compared(&mut store);
+    let wanted = primary.resync_extents(&mut store);
     let half = wanted.len() / 2;
     for extent in &wanted[..half] {
         store.fill(&epochs(), extent).unwrap();
@@ -23,7 +23,7 @@ fn first_content_is_no_point_until_it_is_verified_and_goes_on_by_comparing() {
     let mut store = ReplicaStore::open(&folder.path().join("r"), VM).unwrap();
     let state = store.admit(&epochs(), &specs, &[]).unwrap();
     assert!(state.newest.is_none() && state.comparable);
-    let rest = primary.compared(&mut store);
+    let rest = primary.resync_extents(&mut store);
     let bytes = |extents: &[Extent]| extents.iter().map(extent::length).sum::<u64>();
     assert_eq!(bytes(&rest), bytes(&wanted[half..]), "what was sent is not sent again");
     for extent in &rest {
@@ -31,9 +31,9 @@ fn first_content_is_no_point_until_it_is_verified_and_goes_on_by_comparing() {
     }
     // The guest went on: what is left goes with the set.
     primary.disks[0].1[77_777] ^= 1;
-    let extents = primary.compared(&mut store);
+    let extents = primary.resync_extents(&mut store);
     assert_eq!(extents.len(), 1);
-    let set = primary.set_with(None);
+    let set = primary.record_set(None);
     store.begin(&epochs(), &set).unwrap();
     assert_eq!(store.finish(&epochs(), 0).unwrap_err().code, "root_mismatch");
     assert!(listed(&store).is_empty(), "never a fuzzy point");
@@ -48,15 +48,15 @@ fn first_content_is_no_point_until_it_is_verified_and_goes_on_by_comparing() {
 fn a_first_copy_goes_on_after_its_sender_has_given_up_a_closing_change_set_that_was_not_whole() {
     let (_folder, mut primary, mut store) = setup(&[300_000], 0);
     store.admit(&epochs(), &primary.specs(), &[]).unwrap();
-    let (extents, given_up) = (primary.compared(&mut store), primary.set_with(None));
+    let (extents, given_up) = (primary.resync_extents(&mut store), primary.record_set(None));
     store.begin(&epochs(), &given_up).unwrap();
     store.append(&epochs(), &extents[0]).unwrap();
 
     primary.disks[0].1[77_777] ^= 1;
     store.admit(&epochs(), &primary.specs(), &[]).unwrap();
-    let extents = primary.compared(&mut store);
+    let extents = primary.resync_extents(&mut store);
     extents.iter().for_each(|extent| store.fill(&epochs(), extent).unwrap());
-    stage(&mut store, &primary.set_with(None), &[]).unwrap();
+    stage(&mut store, &primary.record_set(None), &[]).unwrap();
     assert_eq!(store.fill(&epochs(), &extents[0]).unwrap_err().code, "not_filling", "it may be acknowledged");
     store.commit().unwrap();
     check_points(&store, &primary.history);

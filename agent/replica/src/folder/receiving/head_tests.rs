@@ -28,7 +28,7 @@ fn the_newest_is_listed_with_the_ones_that_stay_and_what_is_between_is_folded() 
     let long = std::env::var_os("LANDFALL_LONG").is_some();
     for (keep, every, rounds) in [(2, 40, if long { 400 } else { 130 }), (3, 5, 40), (0, 4, 12)] {
         let mut primary = Primary::new(&folder.path().join("scratch"), &[1_500_000, 100_001], every);
-        primary.every = every;
+        primary.stays_every = every;
         let mut store = ReplicaStore::open(&folder.path().join(every.to_string()), VM).unwrap();
         store.set_recovery_points(keep).unwrap();
         let (mut deepest, mut sent) = (0, 0);
@@ -48,7 +48,7 @@ fn the_newest_is_listed_with_the_ones_that_stay_and_what_is_between_is_folded() 
         // One base, the points, and what is between the last two.
         assert!(deepest <= usize::from(keep) + 2 + 16, "{deepest} files deep");
         chain_tests::check_with_qemu(&store);
-        let files = store::list(&layout::Layout::new(store.folder())).unwrap();
+        let files = store::list_folder(&layout::Layout::new(store.folder())).unwrap();
         assert!(files.len() < 4 * (usize::from(keep) + 2 + 16), "{files:?}");
         drop(store);
         check_points(&ReplicaStore::open(&folder.path().join(every.to_string()), VM).unwrap(), &primary.history);
@@ -59,7 +59,7 @@ fn the_newest_is_listed_with_the_ones_that_stay_and_what_is_between_is_folded() 
 fn a_head_that_is_read_stays_as_it_is_until_the_reader_has_done() {
     let folder = tempfile::tempdir().unwrap();
     let mut primary = Primary::new(&folder.path().join("scratch"), &[1_500_000], 8);
-    primary.every = 100;
+    primary.stays_every = 100;
     let mut store = ReplicaStore::open(&folder.path().join("r"), VM).unwrap();
     store.set_recovery_points(2).unwrap();
     let grow = |primary: &mut Primary, store: &mut ReplicaStore, count: u64| {
@@ -98,7 +98,7 @@ fn a_head_that_is_read_stays_as_it_is_until_the_reader_has_done() {
 fn a_disk_that_grows_between_two_points_is_folded_with_what_it_was() {
     let folder = tempfile::tempdir().unwrap();
     let mut primary = Primary::new(&folder.path().join("scratch"), &[300_001], 9);
-    primary.every = 9;
+    primary.stays_every = 9;
     let mut store = ReplicaStore::open(&folder.path().join("r"), VM).unwrap();
     store.set_recovery_points(1).unwrap();
     for round in 0..30_usize {
@@ -126,7 +126,7 @@ impl Wants for Wanted {
 fn a_point_that_somebody_will_read_stays_also_over_a_restart_and_goes_when_nobody_will() {
     let folder = tempfile::tempdir().unwrap();
     let mut primary = Primary::new(&folder.path().join("scratch"), &[300_001], 4);
-    primary.every = 100;
+    primary.stays_every = 100;
     let path = folder.path().join("r");
     let wanted = || ReplicaStore::open_wanted(&path, VM, Arc::new(Wanted(2))).unwrap();
     let grow = |primary: &mut Primary, mut store: ReplicaStore| {
@@ -159,7 +159,7 @@ fn a_retained_point_stays_while_newer_ones_come_and_go() {
     let folder = tempfile::tempdir().unwrap();
     for (keep, retained, end) in [(0, 1, vec![1, 13]), (0, 3, vec![3, 13]), (2, 4, vec![4, 10, 12, 13])] {
         let mut primary = Primary::new(&folder.path().join("scratch"), &[300_001], retained);
-        primary.every = 2;
+        primary.stays_every = 2;
         let path = folder.path().join(retained.to_string());
         let mut store = ReplicaStore::open_wanted(&path, VM, Arc::new(Retained(retained))).unwrap();
         store.set_recovery_points(keep).unwrap();
@@ -186,7 +186,7 @@ fn a_failover_gets_back_the_room_of_what_is_superseded_unless_it_is_being_read()
     for round in 0..5 {
         primary.disks[0].1[..1 << 20].copy_from_slice(&random_bytes(1 << 20, round));
         primary.replicate(&mut store).unwrap();
-        primary.every = 100;
+        primary.stays_every = 100;
     }
     let stored = |store: &ReplicaStore| -> u64 {
         std::fs::read_dir(store.folder()).unwrap().map(|file| file.unwrap().metadata().unwrap().len()).sum()

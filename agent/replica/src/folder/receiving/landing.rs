@@ -23,8 +23,8 @@ use landfall_proto::refusal::Class;
 use landfall_proto::{Code, Refusal};
 use parking_lot::Mutex;
 
-use super::fill::{Present, patch};
-use super::parts::parts_lost;
+use super::fill::{DiskContent, patch_index};
+use super::parts::parts_lost_error;
 use crate::codes;
 use crate::folder::chains::base::Base;
 use crate::folder::chains::chain::{self, Overlay};
@@ -47,7 +47,7 @@ impl ReplicaStore {
     /// the listed points intact, except that an in-place rewrite must complete before its point can be read.
     pub fn commit(&mut self) -> Result<Point, Refusal> {
         if self.applying.is_none() {
-            self.check_untouched()?;
+            self.detect_external_changes()?;
             if self.is_top_doubted() && self.staging.as_ref().is_some_and(|staging| staging.set.base.is_some()) {
                 self.drop_staged()?;
                 let message = "another program modified the replica's files, so the changes cannot be applied";
@@ -55,7 +55,7 @@ impl ReplicaStore {
                     "run `landfall vm resync VM` at the primary site if a resync does not start automatically",
                 ));
             }
-            let Some(staging) = self.staging.take_if(|staging| staging.is_whole()) else {
+            let Some(staging) = self.staging.take_if(|staging| staging.is_complete()) else {
                 return Err(Refusal::new(
                     Class::Refused,
                     codes::NOTHING_STAGED,
@@ -71,10 +71,10 @@ impl ReplicaStore {
             self.applying = Some(staging.set);
             durable::sync_folder(layout.folder())?;
         }
-        let landed = self.land();
-        self.set_fault(landed.as_ref().err().filter(|_| self.applying.is_some()).cloned());
-        let point = landed.inspect_err(|refusal| self.suspect_files(refusal))?;
-        if let Err(refusal) = self.record_stamps().and_then(|()| self.retain()) {
+        let result = self.complete_commit();
+        self.set_fault(result.as_ref().err().filter(|_| self.applying.is_some()).cloned());
+        let point = result.inspect_err(|refusal| self.suspect_points_on_damage(refusal))?;
+        if let Err(refusal) = self.record_stamps().and_then(|()| self.apply_retention()) {
             // The point is already listed, so a delayed merge is reported but does not fail the commit.
             self.set_fault(Some(refusal));
         }
@@ -82,7 +82,7 @@ impl ReplicaStore {
     }
 
     /// Completes the commit in progress.
-    pub(in crate::folder) fn land(&mut self) -> Result<Point, Refusal> {
+    pub(in crate::folder) fn complete_commit(&mut self) -> Result<Point, Refusal> {
         let Some(set) = self.applying.clone() else {
             return Err(Refusal::new(
                 Class::Refused,
@@ -92,39 +92,39 @@ impl ReplicaStore {
         };
         let digest = match self.digest.take() {
             Some(digest) => digest,
-            None => self.digest_of(&set, APPLYING, ChangeSetReader::open_sealed)?,
+            None => self.compute_digest(&set, APPLYING, ChangeSetReader::open_sealed)?,
         };
         let before = self.entries().filter(|entry| entry.tip() != set.tip).last().cloned();
-        let mut follows = set.base;
-        if !self.has_landed(&set) {
+        let mut predecessor = set.base;
+        if !self.is_applied(&set) {
             if self.lacks_parts_of(&set) {
-                return self.abandon_commit().and(Err(parts_lost()));
+                return self.abandon_commit().and(Err(parts_lost_error()));
             }
-            follows = before.as_ref().map(PointEntry::tip).filter(|_| self.is_all_in_log(&set));
-            self.follow_names(&set.disks.iter().map(|(disk, _)| disk.clone()).collect::<Vec<_>>())?;
+            predecessor = before.as_ref().map(PointEntry::tip).filter(|_| self.is_log_sufficient(&set));
+            self.track_disk_renames(&set.disks.iter().map(|(disk, _)| disk.clone()).collect::<Vec<_>>())?;
             self.begin_rewrite(&set, &digest)?;
-            self.list_point(&set, &digest)?;
+            self.write_and_list_point(&set, &digest)?;
         }
         self.end_rewrite()?;
         for disk in 0..set.disks.len() {
             self.advance_index(&set, disk, &digest, before.as_ref())?;
         }
         if !set.tip.is_part() {
-            self.record_tick(&set, follows, digest.data_bytes);
+            self.record_tick(&set, predecessor, digest.data_bytes);
         }
-        self.forget_closed_parts()?;
+        self.remove_finished_parts()?;
         let layout = self.layout().clone();
         durable::remove(&layout.path(APPLYING))?;
         durable::sync_folder(layout.folder())?;
         self.applying = None;
-        match self.top() {
+        match self.top_entry() {
             Some(point) => Ok(point.point()),
             None => Err(Refusal::not_found("point", &set.tip.sequence.to_string())),
         }
     }
 
-    fn list_point(&mut self, set: &ChangeSet, digest: &Digest) -> Result<(), Refusal> {
-        let disks = self.land_disks(set, digest)?;
+    fn write_and_list_point(&mut self, set: &ChangeSet, digest: &Digest) -> Result<(), Refusal> {
+        let disks = self.write_disks(set, digest)?;
         durable::sync_folder(self.layout().folder())?;
         let changed = match self.manifest.points.is_empty() && !set.tip.is_part() {
             // Initial replication data arrives before its change set, which may be empty.
@@ -152,8 +152,8 @@ impl ReplicaStore {
         self.manifest.filling.clear();
         self.manifest.doubted = false;
         self.manifest.elsewhere.retain(|point| point.sequence != set.tip.sequence);
-        self.trim_elsewhere();
-        self.save().inspect_err(|_| self.manifest = before)
+        self.trim_remote_points();
+        self.save_manifest().inspect_err(|_| self.manifest = before)
     }
 
     fn base_bytes(&self, disks: &[DiskEntry]) -> Result<u64, Refusal> {
@@ -167,59 +167,59 @@ impl ReplicaStore {
     }
 
     /// Writes each disk's file for the new point, as many in parallel as [`ReplicaStore::set_disks_at_once`] allows.
-    fn land_disks(&mut self, set: &ChangeSet, digest: &Digest) -> Result<Vec<DiskEntry>, Refusal> {
+    fn write_disks(&mut self, set: &ChangeSet, digest: &Digest) -> Result<Vec<DiskEntry>, Refusal> {
         let prepared =
             (0..set.disks.len()).map(|disk| self.prepare_disk(set, disk, digest)).collect::<Result<Vec<_>, _>>()?;
         let (layout, filling) = (self.layout(), &self.filling);
-        at_once(self.disks_at_once, &prepared, |landing| landing.write(layout, digest, filling))?;
-        Ok(prepared.into_iter().map(|landing| landing.entry).collect())
+        run_parallel(self.disks_at_once, &prepared, |plan| plan.write(layout, digest, filling))?;
+        Ok(prepared.into_iter().map(|plan| plan.entry).collect())
     }
 
-    /// Plans a disk's new file and writes its leaf hashes. [`Landing::write`] writes the file itself.
-    fn prepare_disk(&mut self, set: &ChangeSet, disk: usize, digest: &Digest) -> Result<Landing, Refusal> {
+    /// Plans a disk's new file and writes its leaf hashes. [`DiskWrite::write`] writes the file itself.
+    fn prepare_disk(&mut self, set: &ChangeSet, disk: usize, digest: &Digest) -> Result<DiskWrite, Refusal> {
         let (spec, root) = &set.disks[disk];
-        let present = self.present(&spec.target);
-        if let Some(Present::Point(entry)) = &present
+        let content = self.newest_content(&spec.target);
+        if let Some(DiskContent::Point(entry)) = &content
             && entry.bytes == spec.bytes
             && entry.root == *root
             && !self.is_top_doubted()
         {
-            return Ok(Landing { disk, entry: entry.clone(), onto: Onto::Nothing });
+            return Ok(DiskWrite { disk, entry: entry.clone(), destination: WriteTarget::Nothing });
         }
         let file = point_name(&spec.target, set.tip.sequence);
-        let leaves = self.landed_leaves(set, disk, digest)?;
+        let leaves = self.ensure_leaf_hashes(set, disk, digest)?;
         // A file gets its final name only when complete, so an existing file needs no work.
-        let onto = match present {
-            _ if self.layout().path(&file).exists() => Onto::Nothing,
-            Some(Present::Point(entry))
+        let destination = match content {
+            _ if self.layout().path(&file).exists() => WriteTarget::Nothing,
+            Some(DiskContent::Point(entry))
                 if self.rewriting || (entry.bytes == spec.bytes && self.is_base_of_parts(&entry)?) =>
             {
-                Onto::OldBase { name: entry.file }
+                WriteTarget::OldBase { name: entry.file }
             }
-            Some(Present::Point(entry)) => Onto::Overlay { backing: entry.file, old_bytes: entry.bytes },
+            Some(DiskContent::Point(entry)) => WriteTarget::Overlay { backing: entry.file, old_bytes: entry.bytes },
             _ => {
-                self.filling_of(spec)?;
-                Onto::Base
+                self.open_filling(spec)?;
+                WriteTarget::Base
             }
         };
         let entry = DiskEntry { target: spec.target.clone(), bytes: spec.bytes, root: *root, file, leaves };
-        Ok(Landing { disk, entry, onto })
+        Ok(DiskWrite { disk, entry, destination })
     }
 
-    fn landed_leaves(&mut self, set: &ChangeSet, disk: usize, digest: &Digest) -> Result<String, Refusal> {
+    fn ensure_leaf_hashes(&mut self, set: &ChangeSet, disk: usize, digest: &Digest) -> Result<String, Refusal> {
         let (spec, root) = &set.disks[disk];
         let name = leaves_name(&spec.target, set.tip.sequence);
-        let describes = |index: &HashIndex| index.root() == Some(*root) && index.node_bytes() == LEAF_BYTES;
-        if HashIndex::open(&self.layout().path(&name))?.is_some_and(|index| describes(&index)) {
+        let is_current = |index: &HashIndex| index.root() == Some(*root) && index.node_bytes() == LEAF_BYTES;
+        if HashIndex::open(&self.layout().path(&name))?.is_some_and(|index| is_current(&index)) {
             return Ok(name);
         }
-        if let Some(Present::Point(entry)) = self.present(&spec.target)
+        if let Some(DiskContent::Point(entry)) = self.newest_content(&spec.target)
             && entry.root == *root
             && entry.bytes == spec.bytes
         {
             return Ok(entry.leaves);
         }
-        if self.leaves_after(set, disk, digest)? == *root {
+        if self.write_new_leaves(set, disk, digest)? == *root {
             return Ok(name);
         }
         let message = format!(
@@ -245,13 +245,14 @@ impl ReplicaStore {
         if index.root() == Some(*root) && index.disk_bytes() == spec.bytes {
             return Ok(());
         }
-        let before =
-            before.and_then(|before| before.disk(&spec.target).or_else(|| before.disk(self.moved.get(&spec.target)?)));
+        let before = before.and_then(|before| {
+            before.disk(&spec.target).or_else(|| before.disk(self.renamed_disks.get(&spec.target)?))
+        });
         if before.is_some_and(|before| before.root == *root) && digest.changes(disk).next().is_none() && !filled {
             // The index still describes the content from before a fork, and is updated on demand.
             return Ok(());
         }
-        let is_trusted = self.trusted.remove(&spec.target);
+        let is_trusted = self.trusted_indexes.remove(&spec.target);
         let is_known = filled || is_trusted || before.is_some_and(|before| index.root() == Some(before.root));
         if index.disk_bytes() > spec.bytes {
             return durable::remove(&path);
@@ -259,7 +260,7 @@ impl ReplicaStore {
         if index.disk_bytes() < spec.bytes {
             index.grow(spec.bytes)?;
         }
-        digest.changes(disk).try_for_each(|change| patch(&mut index, &change?))?;
+        digest.changes(disk).try_for_each(|change| patch_index(&mut index, &change?))?;
         // After a crash, the previous point may be gone. Checking the index costs 1/128 of reading the disk.
         if !is_known && index.compute_root()? != Some(*root) {
             return durable::remove(&path);
@@ -268,22 +269,22 @@ impl ReplicaStore {
         index.sync()?;
         index.set_root(Some(*root))?;
         index.sync()?;
-        self.trusted.extend(is_trusted.then(|| spec.target.clone()));
+        self.trusted_indexes.extend(is_trusted.then(|| spec.target.clone()));
         Ok(())
     }
 }
 
 /// The planned write of one disk of a change set.
-struct Landing {
+struct DiskWrite {
     /// The disk's index in the change set.
     disk: usize,
     /// The disk's future manifest entry.
     entry: DiskEntry,
-    onto: Onto,
+    destination: WriteTarget,
 }
 
 /// The file that receives a disk's changes.
-enum Onto {
+enum WriteTarget {
     /// No write is needed: the disk is unchanged, or its file was completed before a crash.
     Nothing,
     /// A new overlay.
@@ -302,38 +303,40 @@ enum Onto {
     Base,
 }
 
-impl Landing {
+impl DiskWrite {
     /// Writes and syncs the file, then gives it its final name. The caller must sync the folder.
     fn write(&self, layout: &Layout, digest: &Digest, filling: &BTreeMap<DiskTarget, Filling>) -> Result<(), Refusal> {
         let DiskEntry { target, bytes, file, .. } = &self.entry;
         let apply = |write: &dyn Fn(&Extent) -> Result<(), Refusal>| {
-            digest.each_extent(&layout.path(APPLYING), self.disk, |extent| write(extent).map(|()| layout.pulse.beat()))
+            digest.for_each_extent(&layout.path(APPLYING), self.disk, |extent| {
+                write(extent).map(|()| layout.pulse.beat())
+            })
         };
-        let onto_base = |base: &Base, path: &Path| {
+        let write_base = |base: &Base, path: &Path| {
             apply(&|extent| base.apply(extent))?;
             base.sync()?;
             durable::set_read_only(path, true)?;
             durable::rename(path, &layout.path(file))
         };
-        match &self.onto {
-            Onto::Nothing => Ok(()),
-            Onto::Overlay { backing, old_bytes } => {
+        match &self.destination {
+            WriteTarget::Nothing => Ok(()),
+            WriteTarget::Overlay { backing, old_bytes } => {
                 let overlay = Overlay::create(layout, file, backing, *bytes)?;
-                let short = old_bytes % BLOCK_BYTES;
-                if old_bytes < bytes && short > 0 {
+                let tail_bytes = old_bytes % BLOCK_BYTES;
+                if old_bytes < bytes && tail_bytes > 0 {
                     // Once the disk has grown, its former short last block is hashed as zeroes.
-                    overlay.write(old_bytes - short, &vec![0; short as usize])?;
+                    overlay.write(old_bytes - tail_bytes, &vec![0; tail_bytes as usize])?;
                 }
                 apply(&|extent| overlay.apply(extent))?;
                 overlay.finish()
             }
-            Onto::OldBase { name } => {
+            WriteTarget::OldBase { name } => {
                 let path = layout.path(name);
                 durable::set_read_only(&path, false)?;
-                onto_base(&Base::open(&path, *bytes)?, &path)
+                write_base(&Base::open(&path, *bytes)?, &path)
             }
-            Onto::Base => match filling.get(target) {
-                Some(Filling { base, .. }) => onto_base(base, &layout.filling(target)),
+            WriteTarget::Base => match filling.get(target) {
+                Some(Filling { base, .. }) => write_base(base, &layout.filling(target)),
                 None => Err(Refusal::not_found("disk", target.as_str())),
             },
         }
@@ -342,7 +345,11 @@ impl Landing {
 
 /// Runs `work` on `items` with at most `limit` threads, or on the current thread if only one is needed. Starts no new
 /// item after a failure, and returns the error of the earliest failed item.
-fn at_once<T: Sync>(limit: usize, items: &[T], work: impl Fn(&T) -> Result<(), Refusal> + Sync) -> Result<(), Refusal> {
+fn run_parallel<T: Sync>(
+    limit: usize,
+    items: &[T],
+    work: impl Fn(&T) -> Result<(), Refusal> + Sync,
+) -> Result<(), Refusal> {
     let workers = limit.min(items.len());
     if workers <= 1 {
         return items.iter().try_for_each(work);
@@ -379,7 +386,7 @@ mod tests {
         for limit in [0, 1, 3, 9] {
             let (now, most) = (AtomicUsize::new(0), AtomicUsize::new(0));
             let together = limit.clamp(1, 6);
-            at_once(limit, &[0; 6], |_| {
+            run_parallel(limit, &[0; 6], |_| {
                 most.fetch_max(now.fetch_add(1, Ordering::SeqCst) + 1, Ordering::SeqCst);
                 // Whoever comes first waits for the others that may come: fewer at once would wait for ever.
                 let begun = Instant::now();
@@ -400,7 +407,7 @@ mod tests {
         for limit in [1, 4] {
             let begun = AtomicUsize::new(0);
             let items: Vec<u64> = (0..1_000).collect();
-            let refusal = at_once(limit, &items, |item| {
+            let refusal = run_parallel(limit, &items, |item| {
                 begun.fetch_add(1, Ordering::SeqCst);
                 if *item < 2 { Ok(()) } else { Err(Refusal::not_found("disk", &item.to_string())) }
             })

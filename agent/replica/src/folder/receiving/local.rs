@@ -13,7 +13,7 @@ use landfall_proto::model::DiskSpec;
 use landfall_proto::refusal::Class;
 use landfall_proto::seam::Clock;
 
-use super::fill::fill_one;
+use super::fill::fill_extent;
 use crate::codes;
 use crate::folder::reading::export::Progress;
 use crate::folder::store::{Epochs, ReplicaStore};
@@ -28,24 +28,24 @@ use crate::image::tree::{self, content_root_of};
 pub type Local<'a> = (DiskSpec, &'a dyn Readable);
 
 /// An extent sink that forwards extents and progress to callbacks.
-struct Taking<'a, F> {
+struct CallbackSink<'a, F> {
     extent: F,
-    before: u64,
+    done_bytes: u64,
     progress: Progress<'a>,
 }
 
-impl<F: FnMut(Extent) -> Result<(), Refusal>> ExtentSink for Taking<'_, F> {
+impl<F: FnMut(Extent) -> Result<(), Refusal>> ExtentSink for CallbackSink<'_, F> {
     fn extent(&mut self, extent: Extent) -> Result<(), Refusal> {
         (self.extent)(extent)
     }
 
     fn progress(&mut self, offset: u64) -> Result<(), Refusal> {
-        (self.progress)(self.before + offset)
+        (self.progress)(self.done_bytes + offset)
     }
 }
 
 /// The inputs for scanning one disk.
-struct Pass<'a> {
+struct DiskScan<'a> {
     /// The disk's index among the VM's disks.
     number: u16,
     spec: &'a DiskSpec,
@@ -78,46 +78,53 @@ impl ReplicaStore {
         progress: Progress<'_>,
     ) -> Result<(), Refusal> {
         self.check_unseeded()?;
-        self.check_open()?;
+        self.ensure_writable()?;
         // End any admitted session, whose view of the replica is about to become stale.
-        self.overtaken = true;
+        self.is_session_stale = true;
         let specs: Vec<DiskSpec> = disks.iter().map(|((spec, _), _)| spec.clone()).collect();
         tree::check_disks(&specs)?;
         self.drop_parts()?;
-        self.take_disks(&specs)?;
-        self.save()?;
-        let mut before = 0;
+        self.set_filling_disks(&specs)?;
+        self.save_manifest()?;
+        let mut done_bytes = 0;
         for (number, ((spec, content), root)) in (0u16..).zip(disks) {
-            let pass = Pass { number, spec, content: *content, clock };
-            let taken = self.fill_from(&pass, &mut |bytes| progress(before + bytes));
-            let right = taken.and_then(|found| if found == *root { Ok(()) } else { Err(other_content(&spec.target)) });
-            if let Err(refusal) = right {
+            let pass = DiskScan { number, spec, content: *content, clock };
+            let imported = self.fill_from(&pass, &mut |bytes| progress(done_bytes + bytes));
+            let verified =
+                imported.and_then(|found| if found == *root { Ok(()) } else { Err(seed_damaged_error(&spec.target)) });
+            if let Err(refusal) = verified {
                 for spec in &specs {
                     self.drop_filling(&spec.target)?;
                 }
                 return Err(refusal);
             }
-            before += spec.bytes;
+            done_bytes += spec.bytes;
         }
         Ok(())
     }
 
     /// Recreates a disk's initial replication image from local content, and returns its root hash.
-    fn fill_from(&mut self, pass: &Pass<'_>, progress: Progress<'_>) -> Result<Root, Refusal> {
-        let Pass { number, spec, content, clock } = *pass;
+    fn fill_from(&mut self, pass: &DiskScan<'_>, progress: Progress<'_>) -> Result<Root, Refusal> {
+        let DiskScan { number, spec, content, clock } = *pass;
         self.drop_filling(&spec.target)?;
-        let writer = self.scratch(spec)?;
-        let mut room = Allowance::new(self.folder(), "a replica")?;
-        let filling = self.filling_of(spec)?;
-        let extent = |extent: Extent| room.take(data_length(&extent)).and_then(|()| fill_one(filling, &extent));
-        let report =
-            scan(content, number, Baseline::Zeroes, writer, clock, &mut Taking { extent, before: 0, progress })?;
-        self.filling_of(spec)?.base.sync()?;
+        let writer = self.scratch_index(spec)?;
+        let mut allowance = Allowance::new(self.folder(), "a replica")?;
+        let filling = self.open_filling(spec)?;
+        let extent = |extent: Extent| allowance.take(data_length(&extent)).and_then(|()| fill_extent(filling, &extent));
+        let report = scan(
+            content,
+            number,
+            Baseline::Zeroes,
+            writer,
+            clock,
+            &mut CallbackSink { extent, done_bytes: 0, progress },
+        )?;
+        self.open_filling(spec)?.base.sync()?;
         Ok(report.root)
     }
 
     /// Creates a throwaway index, since a scan always writes one.
-    fn scratch(&self, spec: &DiskSpec) -> Result<IndexWriter, Refusal> {
+    fn scratch_index(&self, spec: &DiskSpec) -> Result<IndexWriter, Refusal> {
         IndexWriter::create_thin(&self.layout().path(&format!("{}.taken.index", spec.target)), spec.bytes)
     }
 
@@ -140,14 +147,14 @@ impl ReplicaStore {
             self.commit()?;
         }
         self.drop_staged()?;
-        self.check_open()?;
-        let first = self.manifest.points.is_empty();
+        self.ensure_writable()?;
+        let is_first = self.manifest.points.is_empty();
         let mut roots = Vec::new();
         for (number, (spec, content)) in (0u16..).zip(disks) {
-            let pass = Pass { number, spec, content: *content, clock };
-            let root = match first {
+            let pass = DiskScan { number, spec, content: *content, clock };
+            let root = match is_first {
                 true => self.fill_from(&pass, &mut |_| Ok(()))?,
-                false => self.root_of(&pass)?,
+                false => self.scan_root(&pass)?,
             };
             roots.push((spec.clone(), root));
         }
@@ -163,14 +170,14 @@ impl ReplicaStore {
         let set = ChangeSet { base, tip, disks: roots, taken_at, consistency, stays, resume_at: 0 };
         self.begin(epochs, &set)?;
         let mut extents = 0;
-        let mut room = Allowance::new(self.folder(), "a replica")?;
-        if !first {
+        let mut allowance = Allowance::new(self.folder(), "a replica")?;
+        if !is_first {
             for (number, (spec, content)) in (0u16..).zip(disks) {
-                let index = self.baseline(&spec.target)?;
-                let writer = self.scratch(spec)?;
+                let index = self.baseline_index(&spec.target)?;
+                let writer = self.scratch_index(spec)?;
                 let mut append = |extent: Extent| {
                     extents += 1;
-                    room.take(data_length(&extent))?;
+                    allowance.take(data_length(&extent))?;
                     self.append(epochs, &extent)
                 };
                 let baseline = index.as_ref().map_or(Baseline::Zeroes, Baseline::Index);
@@ -182,23 +189,23 @@ impl ReplicaStore {
     }
 
     /// Returns the index of a disk's newest content, or `None` if the replica does not have the disk.
-    fn baseline(&mut self, target: &DiskTarget) -> Result<Option<HashIndex>, Refusal> {
-        match self.present(target) {
+    fn baseline_index(&mut self, target: &DiskTarget) -> Result<Option<HashIndex>, Refusal> {
+        match self.newest_content(target) {
             Some(_) => self.content_index(target).map(Some),
             None => Ok(None),
         }
     }
 
     /// Computes a local disk's root hash without importing its data.
-    fn root_of(&self, pass: &Pass<'_>) -> Result<Root, Refusal> {
-        let Pass { number, spec, content, clock } = *pass;
+    fn scan_root(&self, pass: &DiskScan<'_>) -> Result<Root, Refusal> {
+        let DiskScan { number, spec, content, clock } = *pass;
         let extent = |_: Extent| Ok(());
-        let mut taking = Taking { extent, before: 0, progress: &mut |_| Ok(()) };
-        scan(content, number, Baseline::None, self.scratch(spec)?, clock, &mut taking).map(|report| report.root)
+        let mut sink = CallbackSink { extent, done_bytes: 0, progress: &mut |_| Ok(()) };
+        scan(content, number, Baseline::None, self.scratch_index(spec)?, clock, &mut sink).map(|report| report.root)
     }
 }
 
-fn other_content(target: &DiskTarget) -> Refusal {
+fn seed_damaged_error(target: &DiskTarget) -> Refusal {
     let message = format!("the image of disk {target} is damaged and does not match the checksum in the seed");
     Refusal::new(Class::Failed, codes::SEED_DAMAGED, message)
         .field("dir")

@@ -1,7 +1,7 @@
 //! Content that is here already: a seed, and the disks of a VM that ran here.
 
 use super::*;
-use crate::folder::test_primary::{Primary, VM, check_points, epochs, exported, listed};
+use crate::folder::test_primary::{Primary, VM, check_points, epochs, export_point, listed};
 use crate::image::BLOCK_BYTES;
 use crate::image::durable::faults;
 use crate::image::test_disk::MemoryDisk;
@@ -38,7 +38,7 @@ fn a_seed_is_compared_and_only_what_changed_since_is_sent() {
     let mut store = ReplicaStore::open(&folder.path().join("r"), VM).unwrap();
     primary.disks[0].1[5000] ^= 1;
     assert!(store.admit(&epochs(), &primary.specs(), &[]).unwrap().comparable);
-    let sent: u64 = primary.compared(&mut store).iter().map(crate::image::extent::length).sum();
+    let sent: u64 = primary.resync_extents(&mut store).iter().map(crate::image::extent::length).sum();
     assert_eq!(sent, BLOCK_BYTES);
     primary.replicate(&mut store).unwrap();
     check_points(&store, &primary.history);
@@ -77,7 +77,7 @@ fn the_disks_of_a_vm_that_is_off_become_a_point_once() {
         drop(store);
         store = ReplicaStore::open(&folder.path().join("r"), VM).unwrap();
         let shown: Vec<Vec<u8>> = primary.disks.iter().map(|(_, data)| data.clone()).collect();
-        assert_eq!(exported(&store, sequence).unwrap(), shown);
+        assert_eq!(export_point(&store, sequence).unwrap(), shown);
     }
     primary.disks[0].1[2] ^= 1;
     assert_eq!(take_in(&mut store, &primary, 3).unwrap().sequence, 10, "numbers go up");
@@ -107,7 +107,7 @@ fn taking_disks_in_may_fail_at_any_step_and_is_done_again() {
             let again = take_in(&mut store, &primary, 20).unwrap_or_else(|refusal| panic!("step {at}: {refusal}"));
             assert_eq!(again.sequence, 20, "step {at}");
             let shown: Vec<Vec<u8>> = primary.disks.iter().map(|(_, data)| data.clone()).collect();
-            assert_eq!(exported(&store, 20).unwrap(), shown, "step {at}");
+            assert_eq!(export_point(&store, 20).unwrap(), shown, "step {at}");
             if done.is_ok() && taken <= at {
                 break;
             }

@@ -15,36 +15,36 @@ use crate::image::durable;
 
 impl ReplicaStore {
     /// Matches the VM's current disk names to the newest content, and renames the indexes of renamed disks.
-    pub(in crate::folder) fn follow_names(&mut self, disks: &[DiskSpec]) -> Result<(), Refusal> {
-        let moved = self.top().map(|newest| renamed(newest, disks)).unwrap_or_default();
-        for (now, before) in moved.iter().filter(|(now, _)| !self.moved.contains_key(*now)) {
-            let (from, to) = (self.layout().index(before), self.layout().index(now));
+    pub(in crate::folder) fn track_disk_renames(&mut self, disks: &[DiskSpec]) -> Result<(), Refusal> {
+        let renames = self.top_entry().map(|newest| match_renamed_disks(newest, disks)).unwrap_or_default();
+        for (new_name, old_name) in renames.iter().filter(|(new_name, _)| !self.renamed_disks.contains_key(*new_name)) {
+            let (from, to) = (self.layout().index(old_name), self.layout().index(new_name));
             if from.exists() {
                 durable::rename(&from, &to)?;
             }
-            if self.trusted.remove(before) {
-                self.trusted.insert(now.clone());
+            if self.trusted_indexes.remove(old_name) {
+                self.trusted_indexes.insert(new_name.clone());
             }
         }
-        self.moved = moved;
+        self.renamed_disks = renames;
         Ok(())
     }
 
     /// Returns a disk's entry in the newest point or last part, following a rename.
-    pub(in crate::folder) fn listed(&self, target: &DiskTarget) -> Option<DiskEntry> {
-        let newest = self.top()?;
-        let before = || newest.disk(self.moved.get(target)?);
-        newest.disk(target).or_else(before).map(|entry| DiskEntry { target: target.clone(), ..entry.clone() })
+    pub(in crate::folder) fn top_disk(&self, target: &DiskTarget) -> Option<DiskEntry> {
+        let newest = self.top_entry()?;
+        let by_old_name = || newest.disk(self.renamed_disks.get(target)?);
+        newest.disk(target).or_else(by_old_name).map(|entry| DiskEntry { target: target.clone(), ..entry.clone() })
     }
 
     /// Returns true if the disk had a different name at the newest point.
     pub fn is_renamed(&self, target: &DiskTarget) -> bool {
-        self.moved.contains_key(target)
+        self.renamed_disks.contains_key(target)
     }
 }
 
 /// Maps each new disk name to the name of a removed disk of the same size.
-fn renamed(newest: &PointEntry, disks: &[DiskSpec]) -> BTreeMap<DiskTarget, DiskTarget> {
+fn match_renamed_disks(newest: &PointEntry, disks: &[DiskSpec]) -> BTreeMap<DiskTarget, DiskTarget> {
     let is_gone = |entry: &&DiskEntry| !disks.iter().any(|disk| disk.target == entry.target);
     let mut gone: Vec<&DiskEntry> = newest.disks.iter().filter(is_gone).collect();
     let new = disks.iter().filter(|disk| newest.disk(&disk.target).is_none());

@@ -3,15 +3,15 @@
 use landfall_proto::message::control::Point;
 
 use crate::folder::chains::chain_tests;
-use crate::folder::test_primary::{Primary, VM, check_points, epochs, exported, listed, stage};
+use crate::folder::test_primary::{Primary, VM, check_points, epochs, export_point, listed, stage};
 use crate::folder::*;
 use crate::image::extent;
 
 /// Makes a point after a comparison, as a sender does whose disks have changed; and the bytes that were sent.
 fn compared(primary: &mut Primary, store: &mut ReplicaStore) -> (Point, u64) {
     let newest = store.admit(&epochs(), &primary.specs(), &[]).unwrap().newest;
-    let extents = primary.compared(store);
-    let set = primary.set_with(newest);
+    let extents = primary.resync_extents(store);
+    let set = primary.record_set(newest);
     stage(store, &set, &extents).unwrap();
     (store.commit().unwrap(), extents.iter().map(extent::length).sum())
 }
@@ -65,7 +65,7 @@ fn a_new_disk_that_is_as_large_as_one_that_went_is_its_own() {
     let (old, specs) = (primary.disks[1].1.clone(), primary.specs());
     primary.disks[1] = ("vdx".parse().unwrap(), vec![0; 200_000]);
     compared(&mut primary, &mut store);
-    assert_eq!(exported(&store, 1).unwrap()[1], old);
+    assert_eq!(export_point(&store, 1).unwrap()[1], old);
     check_points(&store, &primary.history);
     // A name that was given back before anything came under the new one.
     store.admit(&epochs(), &specs, &[]).unwrap();

@@ -23,7 +23,7 @@ use crate::image::durable;
 #[derive(Clone, Debug)]
 pub(in crate::folder) struct Parts {
     /// The point that the parts build on. They are obsolete once a different point is the newest.
-    upon: Option<Tip>,
+    base_point: Option<Tip>,
     last: PointEntry,
 }
 
@@ -33,7 +33,7 @@ pub(super) fn follows_part(set: &ChangeSet) -> bool {
 }
 
 /// Returns the error for a change set that is based on parts which are missing or damaged.
-pub(super) fn parts_lost() -> Refusal {
+pub(super) fn parts_lost_error() -> Refusal {
     Refusal::new(
         Class::Refused,
         Code::BaseMismatch.word(),
@@ -48,7 +48,7 @@ impl ReplicaStore {
         let record = Manifest::load(&self.layout().path(PARTS)).ok().flatten();
         self.parts = record.and_then(|mut record| {
             let last = record.points.pop().filter(|last| last.tip().is_part())?;
-            Some(Parts { upon: record.newest().map(PointEntry::tip), last })
+            Some(Parts { base_point: record.newest().map(PointEntry::tip), last })
         });
     }
 
@@ -57,12 +57,12 @@ impl ReplicaStore {
         let newest = self.manifest.newest();
         let points = newest.into_iter().chain([&last]).cloned().collect();
         Manifest { points, ..Manifest::empty(self.manifest.vm) }.save(&self.layout().path(PARTS))?;
-        self.parts = Some(Parts { upon: newest.map(PointEntry::tip), last });
-        if std::mem::take(&mut self.manifest.filling).is_empty() { Ok(()) } else { self.save() }
+        self.parts = Some(Parts { base_point: newest.map(PointEntry::tip), last });
+        if std::mem::take(&mut self.manifest.filling).is_empty() { Ok(()) } else { self.save_manifest() }
     }
 
     /// Removes the parts record once a point has completed the transfer. The caller must sync the folder.
-    pub(super) fn forget_closed_parts(&mut self) -> Result<(), Refusal> {
+    pub(super) fn remove_finished_parts(&mut self) -> Result<(), Refusal> {
         if self.parts.is_some() && self.last_part().is_none() {
             durable::remove(&self.layout().path(PARTS))?;
             self.parts = None;
@@ -73,11 +73,11 @@ impl ReplicaStore {
     /// Returns the content after the latest part of an unfinished transfer. Its `bytes` is the total of all parts.
     pub fn last_part(&self) -> Option<&PointEntry> {
         let newest = self.manifest.newest().map(PointEntry::tip);
-        self.parts.as_ref().filter(|parts| parts.upon == newest).map(|parts| &parts.last)
+        self.parts.as_ref().filter(|parts| parts.base_point == newest).map(|parts| &parts.last)
     }
 
     /// Returns the base for the next change set: the latest part, or else the newest point.
-    pub(in crate::folder) fn top(&self) -> Option<&PointEntry> {
+    pub(in crate::folder) fn top_entry(&self) -> Option<&PointEntry> {
         self.last_part().or(self.manifest.newest())
     }
 
@@ -94,11 +94,11 @@ impl ReplicaStore {
 
     /// Returns true if `set` is based on parts that this replica does not have.
     pub fn lacks_parts_of(&self, set: &ChangeSet) -> bool {
-        follows_part(set) && !self.has_landed(set) && set.base != self.last_part().map(PointEntry::tip)
+        follows_part(set) && !self.is_applied(set) && set.base != self.last_part().map(PointEntry::tip)
     }
 
     /// Returns true if `set` or a later change set has already been applied.
-    pub(super) fn has_landed(&self, set: &ChangeSet) -> bool {
+    pub(super) fn is_applied(&self, set: &ChangeSet) -> bool {
         self.manifest.newest().is_some_and(|point| point.sequence >= set.tip.point_number())
             || self.last_part().is_some_and(|part| match set.tip.is_part() {
                 true => part.sequence >= set.tip.sequence,
@@ -108,9 +108,9 @@ impl ReplicaStore {
 
     /// Returns true if the file of `disk` is a base image that no point uses, so it may be overwritten.
     pub(super) fn is_base_of_parts(&self, disk: &DiskEntry) -> Result<bool, Refusal> {
-        let is_listed = self.manifest.points.iter().flat_map(|point| &point.disks).any(|one| one.file == disk.file);
-        let is_spared = is_listed && !(planted::is(Bug::PartOverwritesPoint) && self.is_applying_part());
-        Ok(!is_spared && chain::chain(self.layout(), &disk.file)?.len() == 1)
+        let is_listed = self.manifest.points.iter().flat_map(|point| &point.disks).any(|entry| entry.file == disk.file);
+        let is_protected = is_listed && !(planted::is(Bug::PartOverwritesPoint) && self.is_applying_part());
+        Ok(!is_protected && chain::chain(self.layout(), &disk.file)?.len() == 1)
     }
 
     /// Returns the disk space that dropping the parts would free if the next part does not fit.
@@ -118,8 +118,8 @@ impl ReplicaStore {
     /// Returns 0 during initial replication, when the parts are the replica's only data, and during a fold, which will
     /// free space when it ends.
     pub fn room_of_parts(&self) -> u64 {
-        let may_go = !self.manifest.points.is_empty() && !self.merging.is_folding();
-        let Some(last) = self.last_part().filter(|_| may_go) else { return 0 };
+        let may_drop = !self.manifest.points.is_empty() && !self.merge_queue.is_folding();
+        let Some(last) = self.last_part().filter(|_| may_drop) else { return 0 };
         let files = |entry: &PointEntry| -> Vec<String> {
             entry.disks.iter().flat_map(|disk| chain::chain(self.layout(), &disk.file).unwrap_or_default()).collect()
         };
@@ -133,7 +133,7 @@ impl ReplicaStore {
     }
 
     /// Drops the parts if they cannot lead to a point with `disks`, because a file is missing or a disk has shrunk.
-    pub(in crate::folder) fn drop_useless_parts(&mut self, disks: &[DiskSpec]) -> Result<(), Refusal> {
+    pub(in crate::folder) fn drop_unusable_parts(&mut self, disks: &[DiskSpec]) -> Result<(), Refusal> {
         let is_useless = |entry: &DiskEntry| {
             disks.iter().any(|disk| disk.target == entry.target && disk.bytes < entry.bytes)
                 || chain::chain(self.layout(), &entry.file).is_err()
@@ -145,7 +145,7 @@ impl ReplicaStore {
     }
 
     /// Drops the parts, and any change set staged on them, after the content below them was found damaged.
-    pub(in crate::folder) fn drop_unsound_parts(&mut self) -> Result<(), Refusal> {
+    pub(in crate::folder) fn drop_damaged_parts(&mut self) -> Result<(), Refusal> {
         if self.staging.as_ref().is_some_and(|staging| follows_part(&staging.set)) {
             self.drop_staged()?;
         }
@@ -157,8 +157,8 @@ impl ReplicaStore {
     /// Keeps the parts if their final change set is fully staged, because that may have been acknowledged.
     pub fn drop_parts(&mut self) -> Result<(), Refusal> {
         let staged = self.staging.as_ref().map(|staging| &staging.set);
-        let under_way = self.applying.as_ref().or(staged);
-        let is_part = under_way.is_some_and(|set| set.tip.is_part());
+        let pending = self.applying.as_ref().or(staged);
+        let is_part = pending.is_some_and(|set| set.tip.is_part());
         if !is_part && (self.last_part().is_none() || self.state().staged_whole) {
             return Ok(());
         }
@@ -166,11 +166,11 @@ impl ReplicaStore {
         // Remove the record first, so that a partly overwritten base never counts as complete.
         durable::remove(&self.layout().path(PARTS))?;
         self.parts = None;
-        self.trusted.clear();
-        self.merging.abandon();
+        self.trusted_indexes.clear();
+        self.merge_queue.abandon();
         durable::sync_folder(self.layout().folder())?;
         self.abandon_commit()?;
-        if self.overwritten.is_empty() { self.collect() } else { Ok(()) }
+        if self.overwritten.is_empty() { self.remove_unused_files() } else { Ok(()) }
     }
 
     /// Abandons the commit in progress, if any. It must not have modified a file of a listed point.
@@ -178,7 +178,7 @@ impl ReplicaStore {
         let Some(set) = &self.applying else { return Ok(()) };
         let targets: Vec<DiskTarget> = set.disks.iter().map(|(disk, _)| disk.target.clone()).collect();
         // The disks' indexes may be partly updated while still carrying the old root.
-        targets.iter().try_for_each(|target| self.withdraw_index(target))?;
+        targets.iter().try_for_each(|target| self.invalidate_index(target))?;
         durable::remove(&self.layout().path(APPLYING))?;
         self.applying = None;
         self.filling.clear();

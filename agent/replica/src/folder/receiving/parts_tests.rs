@@ -86,7 +86,7 @@ impl Sender {
             disks.push((spec, root));
         }
         self.known.clone_from(&disks);
-        let Some(room) = room else { return (primary.set_with(base), extents) };
+        let Some(room) = room else { return (primary.record_set(base), extents) };
         assert!(extents.iter().map(crate::image::extent::data_length).sum::<u64>() <= room.max(room / 2 + LEAF_BYTES));
         let tip = Tip { sequence: next_number(primary.sequence + 1, base), root: content_root_of(&disks) };
         let consistency = Consistency::Crash;
@@ -169,7 +169,7 @@ fn the_same_holds_for_a_disk_of_several_regions() {
 #[test]
 fn endless_parts_of_the_same_blocks_take_bounded_room() {
     let (_folder, mut primary, mut store) = setup(&[300_000], 1);
-    let mut closing = primary.set_with(store.state().newest);
+    let mut closing = primary.record_set(store.state().newest);
     let mut room_after = |parts: u32| {
         for _ in 0..parts {
             let (part, extents) = primary.next_part(&closing);
@@ -186,7 +186,7 @@ fn endless_parts_of_the_same_blocks_take_bounded_room() {
 fn a_point_whose_parts_have_lost_their_record_is_not_listed() {
     let (folder, mut primary, mut store) = setup(&[300_000], 1);
     primary.write();
-    let mut closing = primary.set_with(store.state().newest);
+    let mut closing = primary.record_set(store.state().newest);
     let (part, extents) = primary.next_part(&closing);
     stage(&mut store, &part, &extents).and_then(|()| store.commit()).unwrap();
     closing.base = Some(part.tip);

@@ -13,13 +13,13 @@ use landfall_proto::id::Root;
 use landfall_proto::message::data::ChangeSet;
 use landfall_proto::model::DiskSpec;
 
-use super::fill::Present;
-use crate::folder::layout::{leaves_name, spare_name};
-use crate::folder::reading::read_back::sound_leaves;
+use super::fill::DiskContent;
+use crate::folder::layout::{leaves_name, spare_leaves_name};
+use crate::folder::reading::read_back::open_valid_leaves;
 use crate::folder::store::ReplicaStore;
-use crate::image::digest::{Change, Digest};
-use crate::image::index::{HashIndex, UNKNOWN, is_unknown};
-use crate::image::leaves::{LeafWriter, PAGE_LEAVES, SECTION_LEAVES, SECTION_PAGES, Sums, merge_page};
+use crate::image::digest::{Digest, ExtentDigest};
+use crate::image::index::{HashIndex, UNKNOWN, all_unknown};
+use crate::image::leaves::{LeafWriter, PAGE_LEAVES, SECTION_LEAVES, SECTION_PAGES, SummaryHashes, merge_page};
 use crate::image::regions::REGION_BYTES;
 use crate::image::tree::{self, BLOCK_BYTES, Hash, LEAF_BYTES, Merger};
 use crate::image::zeroes;
@@ -28,21 +28,21 @@ use crate::image::zeroes;
 const LEAF_BLOCKS: u64 = LEAF_BYTES / BLOCK_BYTES;
 /// An unchanged page is rewritten once in this many points, so that damage in a recycled file does not persist. The
 /// number is prime so that the refresh reaches each of the files in rotation.
-pub(super) const REFRESH_EVERY: u64 = 251;
+pub(super) const REFRESH_INTERVAL: u64 = 251;
 
 /// Returns the pages that point `sequence` refreshes: at most one section, so a huge disk takes more points.
-fn refreshed(pages: u64, sequence: u64) -> Range<u64> {
-    let at_once = pages.div_ceil(REFRESH_EVERY).min(SECTION_PAGES);
-    let turn = sequence % (pages.div_ceil(at_once) | 1).max(REFRESH_EVERY);
-    turn * at_once..(turn + 1) * at_once
+fn pages_to_refresh(pages: u64, sequence: u64) -> Range<u64> {
+    let per_point = pages.div_ceil(REFRESH_INTERVAL).min(SECTION_PAGES);
+    let turn = sequence % (pages.div_ceil(per_point) | 1).max(REFRESH_INTERVAL);
+    turn * per_point..(turn + 1) * per_point
 }
 
 impl ReplicaStore {
     /// Writes a disk's leaf hashes as of after `set`, and returns its root hash. An unchanged disk keeps its file.
-    pub(super) fn leaves_after(&mut self, set: &ChangeSet, disk: usize, digest: &Digest) -> Result<Root, Refusal> {
+    pub(super) fn write_new_leaves(&mut self, set: &ChangeSet, disk: usize, digest: &Digest) -> Result<Root, Refusal> {
         let (spec, _) = &set.disks[disk];
-        let mut changes = Changes::of(digest.changes(disk))?;
-        if let Some(Present::Point(entry)) = self.present(&spec.target)
+        let mut changes = ChangeCursor::new(digest.changes(disk))?;
+        if let Some(DiskContent::Point(entry)) = self.newest_content(&spec.target)
             && entry.bytes == spec.bytes
             && changes.next.is_none()
             && !self.is_top_doubted()
@@ -50,18 +50,19 @@ impl ReplicaStore {
             return Ok(entry.root);
         }
         let index = self.content_index(&spec.target)?;
-        let mut old = OldHashes::new(&index, self.old_leaves(spec)?, spec.bytes);
+        let mut old = OldHashes::new(&index, self.open_old_leaves(spec)?, spec.bytes);
         let path = self.layout().path(&leaves_name(&spec.target, set.tip.sequence));
         // A node that has just started may not know the format level yet.
-        let thin = self.shared.has_new_forms() || old.leaves.as_ref().is_some_and(HashIndex::is_thin);
-        let mut writer = LeafWriter::create(&path, spec.bytes, thin, &self.layout().path(&spare_name(&spec.target)))?;
+        let thin = self.shared.supports_thin_replicas() || old.leaves.as_ref().is_some_and(HashIndex::is_thin);
+        let mut writer =
+            LeafWriter::create(&path, spec.bytes, thin, &self.layout().path(&spare_leaves_name(&spec.target)))?;
         let count = tree::node_count(spec.bytes, LEAF_BYTES);
-        let refreshed = refreshed(count.div_ceil(PAGE_LEAVES), set.tip.sequence);
+        let refreshed = pages_to_refresh(count.div_ceil(PAGE_LEAVES), set.tip.sequence);
         for section in 0..count.div_ceil(SECTION_LEAVES) {
             self.layout().pulse.beat();
             let leaves = section * SECTION_LEAVES..count.min((section + 1) * SECTION_LEAVES);
             let pages = section * SECTION_PAGES..leaves.end.div_ceil(PAGE_LEAVES);
-            if !changes.touches(leaves.end * LEAF_BLOCKS) {
+            if !changes.starts_before(leaves.end * LEAF_BLOCKS) {
                 let is_due = refreshed.start < pages.end && pages.start < refreshed.end;
                 let before = old.sums.as_mut().and_then(|sums| sums.section(section)).filter(|_| !is_due);
                 if before.is_some_and(|hash| writer.skip_section_if_same(hash))
@@ -78,83 +79,84 @@ impl ReplicaStore {
     }
 
     /// Opens the leaf hashes of the newest content, if they can be trusted for unchanged blocks.
-    fn old_leaves(&self, spec: &DiskSpec) -> Result<Option<(HashIndex, Option<Sums>)>, Refusal> {
-        let Some(Present::Point(entry)) = self.present(&spec.target).filter(|_| !self.is_top_doubted()) else {
+    fn open_old_leaves(&self, spec: &DiskSpec) -> Result<Option<(HashIndex, Option<SummaryHashes>)>, Refusal> {
+        let Some(DiskContent::Point(entry)) = self.newest_content(&spec.target).filter(|_| !self.is_top_doubted())
+        else {
             return Ok(None);
         };
         let leaves = HashIndex::open(&self.layout().path(&entry.leaves))?;
         let leaves = leaves.filter(|leaves| leaves.root() == Some(entry.root) && leaves.node_bytes() == LEAF_BYTES);
-        let pages = leaves.as_ref().and_then(Sums::of);
+        let pages = leaves.as_ref().and_then(SummaryHashes::open);
         // Without page hashes, the file can only be verified as a whole.
-        let leaves = if pages.is_some() { leaves } else { sound_leaves(self.layout(), &entry) };
+        let leaves = if pages.is_some() { leaves } else { open_valid_leaves(self.layout(), &entry) };
         Ok(leaves.map(|leaves| (leaves, pages)))
     }
 }
 
 /// A cursor over the changed blocks of one disk, in ascending order.
-struct Changes<I> {
-    left: I,
-    next: Option<Change>,
+struct ChangeCursor<I> {
+    remaining: I,
+    next: Option<ExtentDigest>,
 }
 
-impl<I: Iterator<Item = Result<Change, Refusal>>> Changes<I> {
-    fn of(mut left: I) -> Result<Self, Refusal> {
-        Ok(Self { next: left.next().transpose()?, left })
+impl<I: Iterator<Item = Result<ExtentDigest, Refusal>>> ChangeCursor<I> {
+    fn new(mut remaining: I) -> Result<Self, Refusal> {
+        Ok(Self { next: remaining.next().transpose()?, remaining })
     }
 
     /// Writes the leaf hashes of `page`, unless the file has them and `refresh` is false. Call in ascending order.
     fn write_page(
         &mut self,
         page: u64,
-        due: bool,
+        refresh: bool,
         old: &mut OldHashes<'_>,
         writer: &mut LeafWriter,
     ) -> Result<(), Refusal> {
         let leaves = page * PAGE_LEAVES..tree::node_count(old.bytes, LEAF_BYTES).min((page + 1) * PAGE_LEAVES);
         let blocks = leaves.start * LEAF_BLOCKS..leaves.end * LEAF_BLOCKS;
         let before = old.sums.as_mut().and_then(|sums| sums.page(page));
-        if let Some(hash) = before.filter(|_| !due && !self.touches(blocks.end))
+        if let Some(hash) = before.filter(|_| !refresh && !self.starts_before(blocks.end))
             && writer.skip_page_if_same(hash)?
         {
             return Ok(());
         }
-        if self.zeroes(&blocks)? || (!self.touches(blocks.end) && old.is_zero(&leaves)?) {
+        if self.take_zeroes(&blocks)? || (!self.starts_before(blocks.end) && old.is_zero(&leaves)?) {
             return writer.write(&mut [UNKNOWN; PAGE_LEAVES as usize][..leaves.count()]);
         }
-        let mut known = old.leaves(&leaves, before)?.into_iter();
-        writer.write(&mut leaves.map(|leaf| self.leaf(leaf, known.next(), old)).collect::<Result<Vec<_>, _>>()?)
+        let mut known = old.leaf_hashes(&leaves, before)?.into_iter();
+        writer.write(&mut leaves.map(|leaf| self.leaf_hash(leaf, known.next(), old)).collect::<Result<Vec<_>, _>>()?)
     }
 
     /// Returns true if an unconsumed change starts before block `end`.
-    fn touches(&self, end: u64) -> bool {
+    fn starts_before(&self, end: u64) -> bool {
         self.next.as_ref().is_some_and(|change| change.blocks.start < end)
     }
 
     /// If a single change zeroes all of `blocks`, consumes those blocks and returns true.
-    fn zeroes(&mut self, blocks: &Range<u64>) -> Result<bool, Refusal> {
-        let covers = |change: &Change| change.blocks.start <= blocks.start && blocks.end <= change.blocks.end;
+    fn take_zeroes(&mut self, blocks: &Range<u64>) -> Result<bool, Refusal> {
+        let covers = |change: &ExtentDigest| change.blocks.start <= blocks.start && blocks.end <= change.blocks.end;
         let zeroes = self.next.as_ref().is_some_and(|change| change.hashes.is_empty() && covers(change));
         if zeroes {
-            self.block(blocks.end - 1)?;
+            self.block_hash(blocks.end - 1)?;
         }
         Ok(zeroes)
     }
 
     /// Returns the new hash of `leaf`, given its old hash if `known`. Call in ascending order.
-    fn leaf(&mut self, leaf: u64, known: Option<Hash>, old: &OldHashes<'_>) -> Result<Hash, Refusal> {
+    fn leaf_hash(&mut self, leaf: u64, known: Option<Hash>, old: &OldHashes<'_>) -> Result<Hash, Refusal> {
         let first = leaf * LEAF_BLOCKS;
         let end = (first + LEAF_BLOCKS).min(tree::node_count(old.bytes, BLOCK_BYTES));
-        if let Some(hash) = known.filter(|_| !self.touches(end)) {
+        if let Some(hash) = known.filter(|_| !self.starts_before(end)) {
             return Ok(hash);
         }
         let is_replaced =
             self.next.as_ref().is_some_and(|change| change.blocks.start <= first && end <= change.blocks.end);
-        let mut hashes = old.blocks(first, if is_replaced { first } else { end })?;
+        let mut hashes = old.block_hashes(first, if is_replaced { first } else { end })?;
         hashes.resize((end - first) as usize, UNKNOWN);
         for (block, hash) in (first..).zip(&mut hashes) {
-            *hash = self.block(block)?.unwrap_or(*hash);
+            *hash = self.block_hash(block)?.unwrap_or(*hash);
         }
-        if is_unknown(&hashes) {
+        if all_unknown(&hashes) {
             return Ok(UNKNOWN);
         }
         let mut merger = Merger::default();
@@ -165,11 +167,11 @@ impl<I: Iterator<Item = Result<Change, Refusal>>> Changes<I> {
     }
 
     /// Returns the new hash of `block`, or `None` if it is unchanged. Call in ascending order.
-    fn block(&mut self, block: u64) -> Result<Option<Hash>, Refusal> {
+    fn block_hash(&mut self, block: u64) -> Result<Option<Hash>, Refusal> {
         let Some(change) = self.next.as_ref().filter(|change| change.blocks.contains(&block)) else { return Ok(None) };
         let hash = change.hash(block);
         if block + 1 == change.blocks.end {
-            self.next = self.left.next().transpose()?;
+            self.next = self.remaining.next().transpose()?;
         }
         Ok(Some(hash))
     }
@@ -179,19 +181,19 @@ impl<I: Iterator<Item = Result<Change, Refusal>>> Changes<I> {
 struct OldHashes<'a> {
     index: &'a HashIndex,
     leaves: Option<HashIndex>,
-    sums: Option<Sums>,
+    sums: Option<SummaryHashes>,
     bytes: u64,
     /// The number of leaves and of blocks whose old hashes are still valid at the new size.
-    whole_leaves: u64,
-    whole_blocks: u64,
+    valid_leaves: u64,
+    valid_blocks: u64,
     /// The regions from the last query up to this region number are known to be zero.
     zero_until: u64,
 }
 
 impl<'a> OldHashes<'a> {
-    fn new(index: &'a HashIndex, leaves: Option<(HashIndex, Option<Sums>)>, bytes: u64) -> Self {
+    fn new(index: &'a HashIndex, leaves: Option<(HashIndex, Option<SummaryHashes>)>, bytes: u64) -> Self {
         let old = index.disk_bytes();
-        let same = old == bytes;
+        let is_same_size = old == bytes;
         let (leaves, sums) = leaves.filter(|(leaves, _)| leaves.disk_bytes() == old).unzip();
         Self {
             index,
@@ -199,12 +201,12 @@ impl<'a> OldHashes<'a> {
             sums: sums.flatten(),
             bytes,
             // A single-leaf disk stores its root hash, which is not valid as a leaf hash of a larger disk.
-            whole_leaves: match (same, old <= LEAF_BYTES) {
+            valid_leaves: match (is_same_size, old <= LEAF_BYTES) {
                 (true, _) => tree::node_count(old, LEAF_BYTES),
                 (false, true) => 0,
                 (false, false) => old / LEAF_BYTES,
             },
-            whole_blocks: if same { index.count() } else { old / BLOCK_BYTES },
+            valid_blocks: if is_same_size { index.count() } else { old / BLOCK_BYTES },
             zero_until: 0,
         }
     }
@@ -215,20 +217,20 @@ impl<'a> OldHashes<'a> {
         if self.zero_until < end {
             self.zero_until = first + self.index.zero_regions(first)?;
         }
-        Ok(end <= self.zero_until || page.start * LEAF_BLOCKS >= self.whole_blocks)
+        Ok(end <= self.zero_until || page.start * LEAF_BLOCKS >= self.valid_blocks)
     }
 
     /// Returns the still valid prefix of a page's old leaf hashes, verified against the page's `hash`.
-    fn leaves(&self, page: &Range<u64>, hash: Option<Hash>) -> Result<Vec<Hash>, Refusal> {
+    fn leaf_hashes(&self, page: &Range<u64>, hash: Option<Hash>) -> Result<Vec<Hash>, Refusal> {
         let Some(leaves) = &self.leaves else { return Ok(Vec::new()) };
-        let mut found = leaves.stored(page.start, page.end.min(self.whole_leaves).saturating_sub(page.start))?;
+        let mut found = leaves.read_stored(page.start, page.end.min(self.valid_leaves).saturating_sub(page.start))?;
         let mut merger = Merger::default();
         merge_page(&mut merger, leaves.disk_bytes(), page.start, &mut found, true);
         Ok(if self.sums.is_none() || hash == merger.finish(false) { found } else { Vec::new() })
     }
 
-    fn blocks(&self, first: u64, end: u64) -> Result<Vec<Hash>, Refusal> {
-        let mut hashes = self.index.stored(first, end.min(self.whole_blocks).saturating_sub(first))?;
+    fn block_hashes(&self, first: u64, end: u64) -> Result<Vec<Hash>, Refusal> {
+        let mut hashes = self.index.read_stored(first, end.min(self.valid_blocks).saturating_sub(first))?;
         hashes.resize((end - first) as usize, UNKNOWN);
         Ok(hashes)
     }

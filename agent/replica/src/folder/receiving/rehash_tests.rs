@@ -52,7 +52,7 @@ impl Replica {
 
     fn is_sound(&self) -> bool {
         let mut disks = self.store.manifest().points.iter().flat_map(|point| &point.disks);
-        disks.all(|disk| read_back::sound_leaves(self.store.layout(), disk).is_some())
+        disks.all(|disk| read_back::open_valid_leaves(self.store.layout(), disk).is_some())
     }
 
     fn newest(&self) -> PathBuf {
@@ -92,7 +92,7 @@ fn points_have_their_own_leaf_hashes_while_they_come_and_go_and_the_disk_grows()
     let mut replica = Replica::of(PAGE_BYTES);
     assert!(!replica.spare().exists(), "a disk of one page has no use for a spare");
     replica.store.set_recovery_points(2).unwrap();
-    replica.primary.every = 3;
+    replica.primary.stays_every = 3;
     for bytes in [PAGE_BYTES + 512, 2 * PAGE_BYTES, 4 * PAGE_BYTES + 70_001] {
         replica.primary.disks[0].1.resize(bytes, 0);
         for round in 0..7 {
@@ -123,7 +123,7 @@ fn damage_in_a_spare_lasts_only_until_its_page_is_refreshed() {
     assert!(!replica.try_cycle(0));
     check_points(&replica.store, &replica.primary.history);
     replica.cycle(0);
-    replica.primary.sequence = rehash::REFRESH_EVERY;
+    replica.primary.sequence = rehash::REFRESH_INTERVAL;
     (0..3).for_each(|_| replica.cycle(0));
 }
 

@@ -22,16 +22,16 @@ use crate::image::digest::Digest;
 use crate::image::durable;
 
 /// Free space required beyond the changed bytes. A copy-on-write file system only pretends to reserve space.
-const SLACK_BYTES: u64 = 1 << 20;
+const FREE_MARGIN_BYTES: u64 = 1 << 20;
 
 /// A base's tables and its disk's hashes take less than the disk size divided by this number.
-const TABLES_PART: u64 = 64;
+const METADATA_DIVISOR: u64 = 64;
 /// The `statfs(2)` magic numbers of ext4, XFS and tmpfs.
-const IN_PLACE: [u64; 3] = [0xef53, 0x5846_5342, 0x0102_1994];
+const IN_PLACE_FILE_SYSTEMS: [u64; 3] = [0xef53, 0x5846_5342, 0x0102_1994];
 
 /// Returns true if the file system of `folder` overwrites blocks without allocating new ones.
 fn overwrites_in_place(folder: &Path) -> bool {
-    rustix::fs::statfs(folder).is_ok_and(|found| IN_PLACE.contains(&(found.f_type as u64)))
+    rustix::fs::statfs(folder).is_ok_and(|found| IN_PLACE_FILE_SYSTEMS.contains(&(found.f_type as u64)))
 }
 
 impl ReplicaStore {
@@ -40,7 +40,8 @@ impl ReplicaStore {
         let marker = self.layout().path(REWRITING);
         if !self.rewriting {
             let Some(bases) = self.bases_to_rewrite(set, digest)? else { return Ok(()) };
-            if let Err(refusal) = bases.iter().try_for_each(|(disk, entry)| self.reserve(*disk, entry, digest)) {
+            if let Err(refusal) = bases.iter().try_for_each(|(disk, entry)| self.reserve_in_base(*disk, entry, digest))
+            {
                 tracing::debug!(vm = %self.manifest.vm, %refusal, "the change set is stored as an overlay");
                 return self.record_stamps();
             }
@@ -65,7 +66,7 @@ impl ReplicaStore {
     }
 
     /// Fails while the base images of the listed point are partly overwritten.
-    pub(in crate::folder) fn check_whole(&self) -> Result<(), Refusal> {
+    pub(in crate::folder) fn ensure_not_rewriting(&self) -> Result<(), Refusal> {
         if !self.rewriting {
             return Ok(());
         }
@@ -83,29 +84,29 @@ impl ReplicaStore {
 
     /// Returns the changed disks with their indexes in `set`, if all can be rewritten in place and space allows.
     fn bases_to_rewrite(&self, set: &ChangeSet, digest: &Digest) -> Result<Option<Vec<(usize, DiskEntry)>>, Refusal> {
-        let Some(bases) = self.rewritable(set)? else { return Ok(None) };
+        let Some(bases) = self.rewritable_bases(set)? else { return Ok(None) };
         let folder = self.layout().folder();
         let copied = if overwrites_in_place(folder) { 0 } else { digest.counts.bytes };
-        let has_room = durable::free_bytes(folder)? > copied.saturating_add(SLACK_BYTES);
-        Ok(Some(bases).filter(|bases| has_room && !bases.is_empty()))
+        let has_space = durable::free_bytes(folder)? > copied.saturating_add(FREE_MARGIN_BYTES);
+        Ok(Some(bases).filter(|bases| has_space && !bases.is_empty()))
     }
 
     /// Returns the most that the replica can grow by if `set` is applied in place, or `None` if it cannot be.
     pub fn growth_by(&self, set: &ChangeSet) -> Option<u64> {
-        let bases = self.rewritable(set).ok()?.filter(|_| overwrites_in_place(self.folder()))?;
+        let bases = self.rewritable_bases(set).ok()?.filter(|_| overwrites_in_place(self.folder()))?;
         let unallocated = |(_, entry): &(usize, DiskEntry)| {
             let allocated = std::fs::metadata(self.layout().path(&entry.file)).map_or(0, |file| 512 * file.blocks());
-            entry.bytes.saturating_sub(allocated) + entry.bytes / TABLES_PART
+            entry.bytes.saturating_sub(allocated) + entry.bytes / METADATA_DIVISOR
         };
-        Some(bases.iter().map(unallocated).sum::<u64>() + SLACK_BYTES)
+        Some(bases.iter().map(unallocated).sum::<u64>() + FREE_MARGIN_BYTES)
     }
 
-    fn rewritable(&self, set: &ChangeSet) -> Result<Option<Vec<(usize, DiskEntry)>>, Refusal> {
+    fn rewritable_bases(&self, set: &ChangeSet) -> Result<Option<Vec<(usize, DiskEntry)>>, Refusal> {
         let [point] = self.manifest.points.as_slice() else { return Ok(None) };
         let has_parts = set.tip.is_part() || self.last_part().is_some();
         let is_needed = has_parts || self.manifest.recovery_points > 0 || self.shared.is_pinned(point.sequence);
-        let is_sound = !self.manifest.doubted && !self.is_damaged(point) && self.overwritten.is_empty();
-        if is_needed || !is_sound || !self.shared.has_new_forms() {
+        let is_intact = !self.manifest.doubted && !self.is_damaged(point) && self.overwritten.is_empty();
+        if is_needed || !is_intact || !self.shared.supports_thin_replicas() {
             return Ok(None);
         }
         let mut bases = Vec::new();
@@ -123,12 +124,13 @@ impl ReplicaStore {
     }
 
     /// Verifies one disk's extents in the log, and reserves space for them in its base image.
-    fn reserve(&self, disk: usize, entry: &DiskEntry, digest: &Digest) -> Result<(), Refusal> {
+    fn reserve_in_base(&self, disk: usize, entry: &DiskEntry, digest: &Digest) -> Result<(), Refusal> {
         let (layout, path) = (self.layout(), self.layout().path(&entry.file));
         durable::set_read_only(&path, false)?;
         let base = Base::open(&path, entry.bytes);
         durable::set_read_only(&path, true)?;
         let base = base?;
-        digest.each_extent(&layout.path(APPLYING), disk, |extent| base.reserve(extent).map(|()| layout.pulse.beat()))
+        digest
+            .for_each_extent(&layout.path(APPLYING), disk, |extent| base.reserve(extent).map(|()| layout.pulse.beat()))
     }
 }

@@ -135,10 +135,10 @@ impl Pair {
 
     /// The root is held against a reading that knows no index, and each point against its files.
     fn check(&self) {
-        assert_eq!(read_back::root(&self.disk(), &mut |_, _| Ok(())).unwrap(), Some(self.root.0));
+        assert_eq!(read_back::compute_root(&self.disk(), &mut |_, _| Ok(())).unwrap(), Some(self.root.0));
         assert_eq!(self.index().compute_root().unwrap(), Some(self.root));
         for point in &self.store.manifest().points {
-            assert!(read_back::sound_leaves(self.store.layout(), &point.disks[0]).is_some());
+            assert!(read_back::open_valid_leaves(self.store.layout(), &point.disks[0]).is_some());
             assert_eq!(self.store.pin(Some(point.sequence)).unwrap().examine(&mut |_, _| Ok(())).unwrap(), []);
         }
     }

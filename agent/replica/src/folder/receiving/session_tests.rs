@@ -5,7 +5,7 @@ use landfall_proto::id::{Epoch, Fingerprint, Root, SenderEpoch};
 use landfall_proto::message::control::PointState;
 use landfall_proto::message::data::{Content, Extent, Tip};
 
-use crate::folder::test_primary::{VM, check_points, epochs, exported, listed, setup, stage};
+use crate::folder::test_primary::{VM, check_points, epochs, export_point, listed, setup, stage};
 use crate::folder::*;
 use crate::image::durable::faults;
 use crate::image::extent;
@@ -215,8 +215,8 @@ fn a_resync_over_a_chain_makes_an_overlay_and_keeps_the_points() {
     store = ReplicaStore::open(&folder.path().join("r"), VM).unwrap();
     primary.write();
     primary.disks[0].1[500_000] ^= 1;
-    let extents = primary.compared(&mut store);
-    let set = primary.set_with(None);
+    let extents = primary.resync_extents(&mut store);
+    let set = primary.record_set(None);
     store.admit(&epochs(), &primary.specs(), &[]).unwrap();
     stage(&mut store, &set, &extents).unwrap();
     store.commit().unwrap();
@@ -244,7 +244,7 @@ fn points_known_elsewhere_are_listed_as_unreachable_until_newer_ones_take_their_
     // The holder that has them lists them as before.
     store.admit(&epochs(), &primary.specs(), &known).unwrap();
     assert!(store.points().iter().all(|point| point.state == PointState::Listed));
-    assert!(exported(&store, 3).unwrap()[0] == primary.history[&3][0].1);
+    assert!(export_point(&store, 3).unwrap()[0] == primary.history[&3][0].1);
 }
 
 #[test]

@@ -12,7 +12,7 @@ use landfall_proto::planted::{self, Bug};
 use landfall_proto::refusal::Class;
 use landfall_proto::{Code, Refusal};
 
-use super::fill::Present;
+use super::fill::DiskContent;
 use super::parts::follows_part;
 use crate::codes;
 use crate::folder::chain;
@@ -20,7 +20,7 @@ use crate::folder::layout::{Layout, STAGED, point_name};
 use crate::folder::manifest::Manifest;
 use crate::folder::store::{Epochs, ReplicaStore};
 use crate::image::change_set::{ChangeSetReader, ChangeSetWriter};
-use crate::image::digest::{Change, Digest, DigestWriter};
+use crate::image::digest::{Digest, DigestWriter, ExtentDigest};
 use crate::image::durable;
 use crate::image::extent::{self, Order};
 use crate::image::tree;
@@ -48,7 +48,7 @@ pub(in crate::folder) struct Staging {
     /// `None` unless this process has seen every extent.
     digest: Option<DigestWriter>,
     order: Order,
-    whole: bool,
+    is_complete: bool,
     /// See [`ReplicaStore::staged_padding`].
     padding: u64,
 }
@@ -58,8 +58,8 @@ impl Staging {
         Staged { tip: self.set.tip, extents: self.writer.counts().extents }
     }
 
-    pub(in crate::folder) fn is_whole(&self) -> bool {
-        self.whole
+    pub(in crate::folder) fn is_complete(&self) -> bool {
+        self.is_complete
     }
 
     /// Recovers the change set that an earlier process left staged. Removes an unreadable or outdated log.
@@ -74,21 +74,21 @@ impl Staging {
             durable::remove(&path)?;
             return Ok(None);
         };
-        let (writer, found) = ChangeSetWriter::resume_beating(&path, u64::MAX, &|| layout.pulse.beat())?;
-        Ok(Some(Self { set, writer, digest: None, order: found.order, whole: found.complete, padding: 0 }))
+        let (writer, found) = ChangeSetWriter::resume_with_heartbeat(&path, u64::MAX, &|| layout.pulse.beat())?;
+        Ok(Some(Self { set, writer, digest: None, order: found.order, is_complete: found.complete, padding: 0 }))
     }
 }
 
 /// Returns true if two change sets are equal apart from their resume position.
-fn same(one: &ChangeSet, other: &ChangeSet) -> bool {
-    ChangeSet { resume_at: 0, ..one.clone() } == ChangeSet { resume_at: 0, ..other.clone() }
+fn is_same_set(first: &ChangeSet, second: &ChangeSet) -> bool {
+    ChangeSet { resume_at: 0, ..first.clone() } == ChangeSet { resume_at: 0, ..second.clone() }
 }
 
-fn name(tip: Tip) -> String {
+fn describe_tip(tip: Tip) -> String {
     format!("{}point {}", if tip.is_part() { "a batch of " } else { "" }, tip.point_number())
 }
 
-fn refused(code: &str, message: String, remedy: &str) -> Refusal {
+fn refused_error(code: &str, message: String, remedy: &str) -> Refusal {
     Refusal::new(Class::Refused, code, message).remedy(remedy)
 }
 
@@ -101,52 +101,52 @@ impl ReplicaStore {
         if self.rewriting && self.applying.is_some() {
             self.commit()?;
         }
-        self.check_open()?;
-        self.check_untouched()?;
+        self.ensure_writable()?;
+        self.detect_external_changes()?;
         if self.applying.is_some() {
-            self.land()?;
+            self.complete_commit()?;
         }
-        if self.top().into_iter().chain(self.manifest.newest()).any(|entry| entry.tip() == set.tip) {
+        if self.top_entry().into_iter().chain(self.manifest.newest()).any(|entry| entry.tip() == set.tip) {
             return Ok(Begun::Listed);
         }
         if self.last_part().is_some() && !follows_part(set) {
             self.drop_parts()?;
         }
-        self.drop_useless_parts(&[])?;
-        self.check_set(set)?;
+        self.drop_unusable_parts(&[])?;
+        self.validate_set(set)?;
         let path = self.layout().path(STAGED);
         match self.staging.take() {
-            Some(staging) if same(&staging.set, set) && staging.whole => {
+            Some(staging) if is_same_set(&staging.set, set) && staging.is_complete => {
                 self.staging = Some(staging);
                 return Ok(Begun::Whole);
             }
-            Some(staging) if staging.whole => {
+            Some(staging) if staging.is_complete => {
                 let message =
                     format!("recovery point {} was received but has not been applied yet", staging.set.tip.sequence);
                 self.staging = Some(staging);
-                return Err(refused(
+                return Err(refused_error(
                     Code::StagedPending.word(),
                     message,
                     "wait for the replica host to apply or discard that recovery point",
                 ));
             }
             // The usual case after a reconnect: the log is still open and need not be read again.
-            Some(staging) if same(&staging.set, set) && set.resume_at == staging.writer.counts().extents => {
+            Some(staging) if is_same_set(&staging.set, set) && set.resume_at == staging.writer.counts().extents => {
                 self.staging = Some(staging);
                 return Ok(Begun::Staging(set.resume_at));
             }
-            Some(staging) if same(&staging.set, set) && set.resume_at < staging.writer.counts().extents => {
+            Some(staging) if is_same_set(&staging.set, set) && set.resume_at < staging.writer.counts().extents => {
                 let mut writer = staging.writer;
                 writer.flush()?;
                 drop(writer);
                 let (writer, found) =
-                    ChangeSetWriter::resume_beating(&path, set.resume_at, &|| self.layout().pulse.beat())?;
+                    ChangeSetWriter::resume_with_heartbeat(&path, set.resume_at, &|| self.layout().pulse.beat())?;
                 self.staging = Some(Staging {
                     set: set.clone(),
                     writer,
                     digest: None,
                     order: found.order,
-                    whole: false,
+                    is_complete: false,
                     padding: 0,
                 });
                 return Ok(Begun::Staging(set.resume_at));
@@ -155,7 +155,7 @@ impl ReplicaStore {
         }
         if set.resume_at != 0 {
             let message = format!("the interrupted transfer cannot be resumed at extent {}", set.resume_at);
-            return Err(refused(Code::BadResume.word(), message, "send the change set again from extent 0"));
+            return Err(refused_error(Code::BadResume.word(), message, "send the change set again from extent 0"));
         }
         // An abandoned commit may have used this number, and its files would be mistaken for complete ones.
         let files = set.disks.iter().map(|(disk, _)| point_name(&disk.target, set.tip.sequence));
@@ -165,47 +165,51 @@ impl ReplicaStore {
         let writer = ChangeSetWriter::create(&path, Some(set))?;
         let digest = Some(DigestWriter::create(&path)?);
         self.staging =
-            Some(Staging { set: set.clone(), writer, digest, order: Order::default(), whole: false, padding: 0 });
+            Some(Staging { set: set.clone(), writer, digest, order: Order::default(), is_complete: false, padding: 0 });
         Ok(Begun::Staging(0))
     }
 
     /// Fails if the header of `set` shows that it cannot be applied to this replica. Registers any new disks.
-    fn check_set(&mut self, set: &ChangeSet) -> Result<(), Refusal> {
+    fn validate_set(&mut self, set: &ChangeSet) -> Result<(), Refusal> {
         let disks: Vec<DiskSpec> = set.disks.iter().map(|(disk, _)| disk.clone()).collect();
         tree::check_disks(&disks)?;
-        self.follow_names(&disks)?;
+        self.track_disk_renames(&disks)?;
         if set.tip.root != tree::content_root_of(&set.disks) {
-            let message = format!("{} does not match the root hash of its disks", name(set.tip));
-            return Err(refused(Code::BadRoot.word(), message, "scan the disks again"));
+            let message = format!("{} does not match the root hash of its disks", describe_tip(set.tip));
+            return Err(refused_error(Code::BadRoot.word(), message, "scan the disks again"));
         }
         let newest = self.state().newest;
         if let Some(base) = set.base
             && Some(base) != newest
             && !planted::is(Bug::BaseNotCompared)
         {
-            let show = |tip: Option<Tip>| tip.map_or("nothing".to_owned(), name);
-            let message =
-                format!("the change set is based on {}, but the replica is at {}", show(Some(base)), show(newest));
-            return Err(refused(
+            let describe = |tip: Option<Tip>| tip.map_or("nothing".to_owned(), describe_tip);
+            let message = format!(
+                "the change set is based on {}, but the replica is at {}",
+                describe(Some(base)),
+                describe(newest)
+            );
+            return Err(refused_error(
                 Code::BaseMismatch.word(),
                 message,
                 "run `landfall vm resync VM` at the primary site if a resync does not start automatically",
             ));
         }
         let listed = self.manifest.newest().map_or(0, |point| point.sequence);
-        if set.tip.point_number() <= listed || self.has_landed(set) {
-            let message = format!("received {}, but the replica is already at point {listed} or later", name(set.tip));
-            return Err(refused(Code::StaleSequence.word(), message, "number points in ascending order"));
+        if set.tip.point_number() <= listed || self.is_applied(set) {
+            let message =
+                format!("received {}, but the replica is already at point {listed} or later", describe_tip(set.tip));
+            return Err(refused_error(Code::StaleSequence.word(), message, "number points in ascending order"));
         }
         for disk in &disks {
-            let before = match self.present(&disk.target) {
-                Some(Present::Point(entry)) => entry.bytes,
-                Some(Present::Filling(spec)) => spec.bytes,
+            let old_bytes = match self.newest_content(&disk.target) {
+                Some(DiskContent::Point(entry)) => entry.bytes,
+                Some(DiskContent::Filling(spec)) => spec.bytes,
                 None => continue,
             };
-            if disk.bytes < before {
-                let message = format!("disk {} shrank from {before} to {} bytes", disk.target, disk.bytes);
-                return Err(refused(codes::SHRUNK, message, SHRUNK_REMEDY).field("disk.bytes"));
+            if disk.bytes < old_bytes {
+                let message = format!("disk {} shrank from {old_bytes} to {} bytes", disk.target, disk.bytes);
+                return Err(refused_error(codes::SHRUNK, message, SHRUNK_REMEDY).field("disk.bytes"));
             }
         }
         self.begin_new_disks(&disks)
@@ -215,14 +219,14 @@ impl ReplicaStore {
     fn begin_new_disks(&mut self, disks: &[DiskSpec]) -> Result<(), Refusal> {
         let before = self.manifest.filling.clone();
         for disk in disks {
-            match self.present(&disk.target) {
+            match self.newest_content(&disk.target) {
                 None => self.manifest.filling.push(disk.clone()),
-                Some(Present::Filling(have)) if have.bytes != disk.bytes => {
+                Some(DiskContent::Filling(existing)) if existing.bytes != disk.bytes => {
                     let message = format!(
                         "disk {} changed size during initial replication (it was {} bytes)",
-                        disk.target, have.bytes
+                        disk.target, existing.bytes
                     );
-                    return Err(refused(
+                    return Err(refused_error(
                         Code::Resized.word(),
                         message,
                         "the sending host must reconnect with the disk's new size",
@@ -232,14 +236,14 @@ impl ReplicaStore {
             }
         }
         if self.manifest.filling != before {
-            self.save()?;
+            self.save_manifest()?;
         }
         Ok(())
     }
 
     fn staging_mut(&mut self) -> Result<&mut Staging, Refusal> {
         self.staging.as_mut().ok_or_else(|| {
-            refused(
+            refused_error(
                 codes::NOTHING_STAGED,
                 "the replica host received data, but no change set was started".to_owned(),
                 "start a change set first",
@@ -252,17 +256,17 @@ impl ReplicaStore {
     pub fn padding_of(&self, extent: &Extent) -> u64 {
         let Some(staging) = &self.staging else { return 0 };
         let Some((disk, _)) = staging.set.disks.get(usize::from(extent.disk)) else { return 0 };
-        let cluster = chain::overlay_cluster(disk.bytes);
+        let cluster = chain::overlay_cluster_bytes(disk.bytes);
         if cluster == tree::BLOCK_BYTES || self.manifest.points.is_empty() {
             return 0;
         }
         let data = extent::data_length(extent);
         let ends = [extent.offset, extent.offset.saturating_add(extent::length(extent))];
         // Zeroes take space only in the clusters that they cover partly.
-        let most =
+        let clusters_max =
             if data > 0 { u64::MAX } else { ends.iter().filter(|end| !end.is_multiple_of(cluster)).count() as u64 };
-        let clusters = staging.order.new_units(extent, cluster).min(most);
-        let tables = staging.order.new_units(extent, cluster * cluster / 8);
+        let clusters = staging.order.count_new_units(extent, cluster).min(clusters_max);
+        let tables = staging.order.count_new_units(extent, cluster * cluster / 8);
         ((clusters + tables).saturating_mul(cluster)).saturating_sub(data)
     }
 
@@ -274,7 +278,7 @@ impl ReplicaStore {
     /// Appends the next extent to the log. It is durable only once [`ReplicaStore::finish`] has returned.
     pub fn append(&mut self, epochs: &Epochs, extent: &Extent) -> Result<(), Refusal> {
         self.check_session(epochs)?;
-        self.check_frozen()?;
+        self.ensure_not_frozen()?;
         let padding = self.padding_of(extent);
         let staging = self.staging_mut()?;
         let Some((disk, _)) = staging.set.disks.get(usize::from(extent.disk)) else {
@@ -283,8 +287,8 @@ impl ReplicaStore {
         let mut sizes = vec![0; usize::from(extent.disk)];
         sizes.push(disk.bytes);
         extent::check_place(extent, &sizes)?;
-        let change = Change::of(extent);
-        extent::check_proof(extent, Some(&change.hashes))?;
+        let change = ExtentDigest::compute(extent);
+        extent::verify_hash(extent, Some(&change.hashes))?;
         staging.order.check(extent)?;
         staging.padding += padding;
         let appended = staging.writer.append(extent);
@@ -303,22 +307,22 @@ impl ReplicaStore {
     /// Idempotent. A change set that fails verification is dropped.
     pub fn finish(&mut self, epochs: &Epochs, extents: u64) -> Result<Staged, Refusal> {
         self.check_session(epochs)?;
-        self.check_frozen()?;
+        self.ensure_not_frozen()?;
         let staging = self.staging_mut()?;
         let staged = staging.staged();
         if staged.extents != extents {
             let message =
                 format!("the transfer is incomplete, with only {} of {extents} extents received", staged.extents);
-            return Err(refused(Code::ExtentsMissing.word(), message, "send the change set again"));
+            return Err(refused_error(Code::ExtentsMissing.word(), message, "send the change set again"));
         }
-        if staging.whole {
+        if staging.is_complete {
             return Ok(staged);
         }
         staging.writer.flush()?;
         let set = staging.set.clone();
         let digest = match staging.digest.take() {
             Some(digest) => digest.finish()?,
-            None => self.digest_of(&set, STAGED, ChangeSetReader::open)?,
+            None => self.compute_digest(&set, STAGED, ChangeSetReader::open)?,
         };
         for disk in 0..set.disks.len() {
             self.verify_disk(&set, disk, &digest)?;
@@ -330,28 +334,28 @@ impl ReplicaStore {
             self.drop_staged()?;
             return Err(refusal);
         }
-        staging.whole = true;
+        staging.is_complete = true;
         self.digest = Some(digest);
         Ok(staged)
     }
 
     /// Computes the digest of `set` from the log with the name `log`.
-    pub(super) fn digest_of(
+    pub(super) fn compute_digest(
         &self,
         set: &ChangeSet,
         log: &str,
         open: fn(&Path) -> Result<ChangeSetReader, Refusal>,
     ) -> Result<Digest, Refusal> {
         let (path, sizes) = (self.layout().path(log), Vec::from_iter(set.disks.iter().map(|(disk, _)| disk.bytes)));
-        Digest::of(&path, open(&path)?, &sizes, &|| self.layout().pulse.beat())
+        Digest::compute(&path, open(&path)?, &sizes, &|| self.layout().pulse.beat())
     }
 
     /// Syncs a disk's initial replication image. Discards the image and the change set if the sync fails.
     fn sync_filling(&mut self, spec: &DiskSpec) -> Result<(), Refusal> {
-        if !matches!(self.present(&spec.target), Some(Present::Filling(_))) {
+        if !matches!(self.newest_content(&spec.target), Some(DiskContent::Filling(_))) {
             return Ok(());
         }
-        let synced = self.filling_of(spec)?.base.sync();
+        let synced = self.open_filling(spec)?.base.sync();
         if synced.is_err() {
             self.drop_staged()?;
             self.drop_filling(&spec.target)?;
@@ -360,23 +364,26 @@ impl ReplicaStore {
     }
 
     fn verify_disk(&mut self, set: &ChangeSet, disk: usize, digest: &Digest) -> Result<(), Refusal> {
-        let (spec, wanted) = &set.disks[disk];
-        if self.leaves_after(set, disk, digest)? == *wanted || planted::is(Bug::RootNotVerified) {
+        let (spec, expected) = &set.disks[disk];
+        if self.write_new_leaves(set, disk, digest)? == *expected || planted::is(Bug::RootNotVerified) {
             return Ok(());
         }
         // The index itself may be wrong. Rebuild it once from the disk's content and retry.
-        if let Some(Present::Point(entry)) = self.present(&spec.target)
-            && !self.trusted.contains(&spec.target)
+        if let Some(DiskContent::Point(entry)) = self.newest_content(&spec.target)
+            && !self.trusted_indexes.contains(&spec.target)
         {
             let root = self.rebuild_index(&entry)?;
-            if root == entry.root && self.leaves_after(set, disk, digest)? == *wanted {
+            if root == entry.root && self.write_new_leaves(set, disk, digest)? == *expected {
                 return Ok(());
             }
         }
         self.drop_staged()?;
-        let message =
-            format!("disk {} of {} failed checksum verification on the replica host", spec.target, name(set.tip));
-        Err(refused(
+        let message = format!(
+            "disk {} of {} failed checksum verification on the replica host",
+            spec.target,
+            describe_tip(set.tip)
+        );
+        Err(refused_error(
             Code::RootMismatch.word(),
             message,
             "run `landfall vm resync VM` at the primary site if a resync does not start automatically",
@@ -385,7 +392,7 @@ impl ReplicaStore {
 
     /// Returns the log size of a partly staged change set, if there is one.
     pub fn partly_staged_bytes(&self) -> Option<u64> {
-        self.staging.as_ref().filter(|staging| !staging.whole)?;
+        self.staging.as_ref().filter(|staging| !staging.is_complete)?;
         Some(std::fs::metadata(self.layout().path(STAGED)).map_or(0, |log| log.len()))
     }
 

@@ -4,9 +4,9 @@ use landfall_proto::Refusal;
 use landfall_proto::id::DiskTarget;
 
 use crate::folder::chains::chain::PointDisk;
-use crate::folder::damage::verify::range_of;
+use crate::folder::damage::verify::leaf_byte_range;
 use crate::folder::manifest::DiskEntry;
-use crate::folder::reading::read_back::sound_leaves;
+use crate::folder::reading::read_back::open_valid_leaves;
 use crate::folder::store::ReplicaStore;
 use crate::image::block_hashes;
 use crate::image::regions::REGION_BYTES;
@@ -17,22 +17,22 @@ const REGION_LEAVES: u64 = REGION_BYTES / LEAF_BYTES;
 
 impl ReplicaStore {
     /// Durably clears the root hash of the index of `target`, which marks the index as out of date.
-    pub(in crate::folder) fn withdraw_index(&mut self, target: &DiskTarget) -> Result<(), Refusal> {
-        self.trusted.remove(target);
+    pub(in crate::folder) fn invalidate_index(&mut self, target: &DiskTarget) -> Result<(), Refusal> {
+        self.trusted_indexes.remove(target);
         let Some(mut index) = HashIndex::open_writable(&self.layout().index(target))? else { return Ok(()) };
         index.set_root(None)?;
         index.sync()
     }
 
     /// Updates the index of `disk` by reading only the leaves that differ. Returns true if the index then matches.
-    pub(super) fn turn_index(&mut self, disk: &DiskEntry) -> Result<bool, Refusal> {
-        self.withdraw_index(&disk.target)?;
+    pub(super) fn realign_index(&mut self, disk: &DiskEntry) -> Result<bool, Refusal> {
+        self.invalidate_index(&disk.target)?;
         let layout = self.layout();
         let index = HashIndex::open_writable(&layout.index(&disk.target))?;
         let Some(mut index) = index.filter(|index| index.disk_bytes() == disk.bytes) else { return Ok(false) };
-        let Some(leaves) = sound_leaves(layout, disk) else { return Ok(false) };
+        let Some(leaves) = open_valid_leaves(layout, disk) else { return Ok(false) };
         let content = {
-            let _names = self.shared.opening();
+            let _open_guard = self.shared.lock_for_open();
             PointDisk::open(layout, &disk.file, disk.bytes)?
         };
         let mut region = 0;
@@ -42,7 +42,7 @@ impl ReplicaStore {
                 let first = region * REGION_LEAVES;
                 let indexed = index.node_hashes(LEAF_BYTES, first, REGION_LEAVES as u32)?;
                 let pairs = (first..).zip(indexed.into_iter().zip(leaves.read(first, REGION_LEAVES)?));
-                for (leaf, _) in pairs.filter(|(_, (indexed, wanted))| indexed != wanted) {
+                for (leaf, _) in pairs.filter(|(_, (indexed, expected))| indexed != expected) {
                     index_leaf(&mut index, &content, disk, leaf)?;
                 }
             }
@@ -60,8 +60,8 @@ impl ReplicaStore {
 }
 
 fn index_leaf(index: &mut HashIndex, content: &PointDisk, disk: &DiskEntry, leaf: u64) -> Result<(), Refusal> {
-    let range = range_of(disk, leaf);
+    let range = leaf_byte_range(disk, leaf);
     let mut data = vec![0; (range.end - range.start) as usize];
     content.read_at(range.start, &mut data)?;
-    index.patch(range.start / BLOCK_BYTES, &block_hashes::of_data(range.start, &data))
+    index.patch(range.start / BLOCK_BYTES, &block_hashes::hash_data(range.start, &data))
 }

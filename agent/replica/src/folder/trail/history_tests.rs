@@ -107,7 +107,7 @@ fn history(seed: u64, restores: bool) {
     for step in 0..60 {
         let (kind, tick) = (random.random_range(0..14), holder.ticks().choose(&mut random).copied());
         println!("LANDFALL_SEED={seed}, step {step}: {kind} with {tick:?} of {:?}", listed(&holder.store));
-        holder.primary.every = random.random_range(1..6);
+        holder.primary.stays_every = random.random_range(1..6);
         let disks = &mut holder.primary.disks;
         match (kind, tick) {
             (0, _) => disks[step % 2].1.extend(vec![step as u8 % 3; 512 * random.random_range(1..300)]),

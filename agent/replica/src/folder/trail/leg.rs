@@ -11,7 +11,7 @@ use landfall_proto::id::UnixMillis;
 use serde::{Deserialize, Serialize};
 
 use super::tick::{RECORD_BYTES, Tick};
-use super::{Trail, record_cut, write_cut};
+use super::{Trail, record_truncation, write_truncation_time};
 use crate::folder::chains::chain;
 use crate::folder::leftover;
 use crate::image::change_set::ChangeSetReader;
@@ -19,33 +19,36 @@ use crate::image::durable::{self, fault};
 use crate::image::extent;
 use crate::image::tree::BLOCK_BYTES;
 
-pub(super) const TICKS: &str = "ticks";
-pub(super) const LOGS: &str = "logs";
-const DAMAGED: &str = "damaged";
+pub(super) const TICKS_EXTENSION: &str = "ticks";
+pub(super) const LOGS_EXTENSION: &str = "logs";
+const DAMAGED_EXTENSION: &str = "damaged";
 
 /// Maximum number of damaged logs recorded per segment. Further damage is detected when a log is used.
-const DAMAGED_MAX: usize = 1024;
+const DAMAGED_LOGS_MAX: usize = 1024;
 
-pub(super) fn name(base: u64, kind: &str) -> String {
+pub(super) fn file_name(base: u64, kind: &str) -> String {
     format!("{base:020}.{kind}")
 }
 
 /// Parses the sequence number of a segment's base point from one of its file or folder names.
-pub(super) fn base_of(name: &str) -> Option<u64> {
+pub(super) fn parse_base(name: &str) -> Option<u64> {
     let (digits, kind) = name.split_once('.')?;
-    digits.parse().ok().filter(|_| digits.len() == 20 && [TICKS, LOGS, DAMAGED].contains(&kind))
+    digits
+        .parse()
+        .ok()
+        .filter(|_| digits.len() == 20 && [TICKS_EXTENSION, LOGS_EXTENSION, DAMAGED_EXTENSION].contains(&kind))
 }
 
 /// Deletes a segment's files. The records are deleted first, which turns the rest into leftovers.
 fn remove(folder: &Path, base: u64) -> Result<(), Refusal> {
-    durable::remove(&folder.join(name(base, TICKS)))?;
+    durable::remove(&folder.join(file_name(base, TICKS_EXTENSION)))?;
     durable::sync_folder(folder)?;
-    durable::remove(&folder.join(name(base, DAMAGED)))?;
-    leftover::remove(&folder.join(name(base, LOGS))).map(drop)
+    durable::remove(&folder.join(file_name(base, DAMAGED_EXTENSION)))?;
+    leftover::remove(&folder.join(file_name(base, LOGS_EXTENSION))).map(drop)
 }
 
 /// Deletes the files of an unusable segment. Errors are logged, and the next change set retries.
-pub(super) fn clear_remains(folder: &Path, base: u64) {
+pub(super) fn remove_leftovers(folder: &Path, base: u64) {
     if let Err(refusal) = remove(folder, base) {
         tracing::warn!(%refusal, "failed to remove old rewind journal files; retrying in the next replication cycle");
     }
@@ -67,60 +70,62 @@ pub struct Leg {
 
 impl Leg {
     /// Loads the segment that starts at point `base`, or returns `None` if it has no valid record.
-    pub(super) fn read(folder: &Path, base: u64) -> Result<Option<Self>, Refusal> {
-        let path = folder.join(name(base, TICKS));
+    pub(super) fn load(folder: &Path, base: u64) -> Result<Option<Self>, Refusal> {
+        let path = folder.join(file_name(base, TICKS_EXTENSION));
         let Some(file) = durable::open_if_there(&path)? else { return Ok(None) };
-        let failed = |error| fault("read", &path, &error);
+        let read_error = |error| fault("read", &path, &error);
         let record = |number: u64| {
             let mut bytes = [0; RECORD_BYTES];
-            let read = file.read_exact_at(&mut bytes, number * RECORD_BYTES as u64).map_err(failed);
+            let read = file.read_exact_at(&mut bytes, number * RECORD_BYTES as u64).map_err(read_error);
             read.map(|()| Some((number, Tick::decode(&bytes)?))).transpose()
         };
-        let mut all = (0..file.metadata().map_err(failed)?.len() / RECORD_BYTES as u64).filter_map(record);
-        let Some(first) = all.next().transpose()? else { return Ok(None) };
-        let (number, last) = all.next_back().transpose()?.unwrap_or(first);
+        let mut valid_records =
+            (0..file.metadata().map_err(read_error)?.len() / RECORD_BYTES as u64).filter_map(record);
+        let Some(first) = valid_records.next().transpose()? else { return Ok(None) };
+        let (number, last) = valid_records.next_back().transpose()?.unwrap_or(first);
         Ok(Some(Self { folder: folder.to_owned(), base, first: first.1, last, records: number + 1 }))
     }
 
     /// Creates a segment that starts at the listed point `first`.
-    pub(super) fn begin(folder: &Path, first: Tick) -> Result<Self, Refusal> {
+    pub(super) fn create(folder: &Path, first: Tick) -> Result<Self, Refusal> {
         let leg = Self { folder: folder.to_owned(), base: first.tip.sequence, first, last: first, records: 1 };
-        leg.make_folder()?;
-        durable::replace(&leg.path(TICKS), &first.encode()).map(|()| leg)
+        leg.create_logs_folder()?;
+        durable::replace(&leg.path(TICKS_EXTENSION), &first.encode()).map(|()| leg)
     }
 
-    pub(super) fn make_folder(&self) -> Result<(), Refusal> {
-        fs::create_dir_all(self.path(LOGS)).map_err(|error| fault("create", &self.path(LOGS), &error))
+    pub(super) fn create_logs_folder(&self) -> Result<(), Refusal> {
+        fs::create_dir_all(self.path(LOGS_EXTENSION))
+            .map_err(|error| fault("create", &self.path(LOGS_EXTENSION), &error))
     }
 
     /// Returns the disk space used by the segment's logs.
     pub fn stored_bytes(&self) -> u64 {
-        self.last.stored
+        self.last.cumulative_bytes
     }
 
     pub(super) fn path(&self, kind: &str) -> PathBuf {
-        self.folder.join(name(self.base, kind))
+        self.folder.join(file_name(self.base, kind))
     }
 
     /// Returns the path of the log of `tick`, relative to the replica's folder.
     pub(super) fn log_name(&self, tick: &Tick) -> String {
-        format!("{}/{}", name(self.base, LOGS), tick.tip.sequence)
+        format!("{}/{}", file_name(self.base, LOGS_EXTENSION), tick.tip.sequence)
     }
 
     /// Appends `tick`, the result of applying the sealed `log` to the last tick. The log is hard-linked, not copied.
     pub(super) fn append(&mut self, mut tick: Tick, log: &Path) -> Result<(), Refusal> {
-        tick.stored = self.last.stored;
+        tick.cumulative_bytes = self.last.cumulative_bytes;
         if tick.tip.root != self.last.tip.root {
-            let kept = self.folder.join(self.log_name(&tick));
-            durable::remove(&kept)?;
-            let linked = durable::step("link log").and_then(|()| fs::hard_link(log, &kept));
-            let file = linked.and_then(|()| fs::metadata(&kept)).map_err(|error| fault("link", &kept, &error))?;
-            durable::sync_folder(&self.path(LOGS))?;
+            let link = self.folder.join(self.log_name(&tick));
+            durable::remove(&link)?;
+            let linked = durable::step("link log").and_then(|()| fs::hard_link(log, &link));
+            let file = linked.and_then(|()| fs::metadata(&link)).map_err(|error| fault("link", &link, &error))?;
+            durable::sync_folder(&self.path(LOGS_EXTENSION))?;
             tick.log_bytes = file.len();
             // ZFS reports the blocks of a new file only after some seconds.
-            tick.stored += file.len().max(file.blocks() * 512);
+            tick.cumulative_bytes += file.len().max(file.blocks() * 512);
         }
-        let path = self.path(TICKS);
+        let path = self.path(TICKS_EXTENSION);
         let file = File::options().write(true).open(&path).map_err(|error| fault("open", &path, &error))?;
         durable::step("write rewind point")
             .and_then(|()| file.write_all_at(&tick.encode(), self.records * RECORD_BYTES as u64))
@@ -132,7 +137,7 @@ impl Leg {
 
     /// Returns the segment's records in order, with `None` for each unreadable record.
     pub(super) fn ticks(&self) -> impl Iterator<Item = Option<Tick>> + use<> {
-        let mut file = File::open(self.path(TICKS)).ok().map(|file| BufReader::with_capacity(64 << 10, file));
+        let mut file = File::open(self.path(TICKS_EXTENSION)).ok().map(|file| BufReader::with_capacity(64 << 10, file));
         (0..self.records).map(move |_| {
             let mut record = [0; RECORD_BYTES];
             file.as_mut()?.read_exact(&mut record).ok().and_then(|()| Tick::decode(&record))
@@ -145,12 +150,12 @@ impl Leg {
         let log = ChangeSetReader::open_sealed(&path)?;
         match log.change_set() {
             Some(set) if set.tip == tick.tip => Ok(log),
-            _ => Err(chain::damaged(&path, "is the journal file of a different rewind point")),
+            _ => Err(chain::damaged_error(&path, "is the journal file of a different rewind point")),
         }
     }
 
     /// Verifies the log of `tick` from extent `first` until `budget` is spent. Returns the extent to resume at, if any.
-    pub(super) fn check_log(&self, tick: &Tick, first: u64, budget: &mut u64) -> Result<Option<u64>, Refusal> {
+    pub(super) fn verify_log(&self, tick: &Tick, first: u64, budget: &mut u64) -> Result<Option<u64>, Refusal> {
         let mut log = self.open_log(tick)?;
         log.skip_to(first)?;
         let mut next = first;
@@ -164,15 +169,15 @@ impl Leg {
 
     /// Returns the sequence numbers of the rewind points whose logs are known to be damaged.
     pub fn damaged(&self) -> BTreeSet<u64> {
-        serde_json::from_slice(&fs::read(self.path(DAMAGED)).unwrap_or_default()).unwrap_or_default()
+        serde_json::from_slice(&fs::read(self.path(DAMAGED_EXTENSION)).unwrap_or_default()).unwrap_or_default()
     }
 
     pub(super) fn record_damage(&self, sequence: u64) -> Result<(), Refusal> {
         let mut all = self.damaged();
-        if !self.path(TICKS).exists() || !all.insert(sequence) || all.len() > DAMAGED_MAX {
+        if !self.path(TICKS_EXTENSION).exists() || !all.insert(sequence) || all.len() > DAMAGED_LOGS_MAX {
             return Ok(());
         }
-        durable::replace(&self.path(DAMAGED), &serde_json::to_vec(&all).unwrap_or_default())
+        durable::replace(&self.path(DAMAGED_EXTENSION), &serde_json::to_vec(&all).unwrap_or_default())
     }
 
     pub(super) fn remove(&self) -> Result<(), Refusal> {
@@ -182,11 +187,11 @@ impl Leg {
     /// Prunes the segment before it expires, and records the truncation. On error, the segment is still intact.
     pub fn give_way(&self, now: UnixMillis) -> Result<(), Refusal> {
         // Record first, so that a crash cannot hide the loss. On full storage, that succeeds only after the deletion.
-        let is_recorded = write_cut(&self.folder, now).is_ok();
-        durable::remove(&self.path(TICKS))?;
-        clear_remains(&self.folder, self.base);
+        let is_recorded = write_truncation_time(&self.folder, now).is_ok();
+        durable::remove(&self.path(TICKS_EXTENSION))?;
+        remove_leftovers(&self.folder, self.base);
         if !is_recorded {
-            record_cut(&self.folder, now);
+            record_truncation(&self.folder, now);
         }
         Ok(())
     }
@@ -201,7 +206,7 @@ pub(in crate::folder) struct LogCursor {
 
 impl Trail {
     /// Verifies the logs received up to time `until`, within `budget`. Returns the position to resume at, if any.
-    pub(in crate::folder) fn read_back(
+    pub(in crate::folder) fn verify_logs(
         &self,
         from: LogCursor,
         until: UnixMillis,
@@ -216,7 +221,7 @@ impl Trail {
                 };
                 let number = tick.tip.sequence;
                 let first = if number == from.tick { from.extent } else { 0 };
-                match if tick.log_bytes > 0 { leg.check_log(&tick, first, budget) } else { Ok(None) } {
+                match if tick.log_bytes > 0 { leg.verify_log(&tick, first, budget) } else { Ok(None) } {
                     Ok(Some(extent)) => return Ok(Some(LogCursor { tick: number, extent })),
                     Ok(None) if !is_cut_off => {}
                     _ => leg.record_damage(number)?,

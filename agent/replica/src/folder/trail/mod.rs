@@ -30,12 +30,12 @@ use landfall_proto::id::UnixMillis;
 pub use self::leg::Leg;
 pub(super) use self::leg::LogCursor;
 pub use self::listing::is_far_ahead;
-pub(super) use self::replay::TICK;
+pub(super) use self::replay::REPLAY_INFIX;
 pub use self::replay::{Replay, Replayed};
 pub use self::tick::Tick;
 use crate::image::durable;
 
-const CUT: &str = "trail-cut";
+const TRUNCATION_FILE: &str = "trail-cut";
 
 /// A snapshot of the rewind journal in a replica's folder.
 #[derive(Clone, Debug)]
@@ -44,21 +44,21 @@ pub struct Trail {
     /// The journal's segments, oldest first.
     pub legs: Vec<Leg>,
     /// The base points of segments that have files but no valid record.
-    remains: Vec<u64>,
+    leftovers: Vec<u64>,
 }
 
 impl Trail {
     /// Loads the journal in `folder`, reading only the first and last record of each segment.
     pub fn of(folder: &Path) -> Self {
         let names = fs::read_dir(folder).into_iter().flatten().flatten();
-        let mut bases: Vec<u64> = names.filter_map(|entry| leg::base_of(entry.file_name().to_str()?)).collect();
+        let mut bases: Vec<u64> = names.filter_map(|entry| leg::parse_base(entry.file_name().to_str()?)).collect();
         bases.sort_unstable();
         bases.dedup();
-        let mut trail = Self { folder: folder.to_owned(), legs: Vec::new(), remains: Vec::new() };
+        let mut trail = Self { folder: folder.to_owned(), legs: Vec::new(), leftovers: Vec::new() };
         for base in bases {
-            match Leg::read(folder, base) {
+            match Leg::load(folder, base) {
                 Ok(Some(leg)) => trail.legs.push(leg),
-                Ok(None) => trail.remains.push(base),
+                Ok(None) => trail.leftovers.push(base),
                 Err(refusal) => {
                     tracing::warn!(%refusal, "a segment of the rewind journal cannot be read, so its rewind points are unavailable")
                 }
@@ -69,8 +69,8 @@ impl Trail {
 
     /// Returns the disk space used by `folder` if it is a segment's log folder, without inspecting each log.
     pub fn bytes_of_logs(folder: &Path) -> Option<u64> {
-        let base = leg::base_of(folder.file_name()?.to_str()?)?;
-        Some(Leg::read(folder.parent()?, base).ok()??.last.stored)
+        let base = leg::parse_base(folder.file_name()?.to_str()?)?;
+        Some(Leg::load(folder.parent()?, base).ok()??.last.cumulative_bytes)
     }
 
     /// Returns the segments that use disk space. A closed segment does so even without logs, because its base point
@@ -84,19 +84,19 @@ impl Trail {
 
     /// Returns when the journal was last pruned early or could not be written.
     pub fn cut_at(&self) -> Option<UnixMillis> {
-        fs::read_to_string(self.folder.join(CUT)).ok()?.parse().ok().map(UnixMillis)
+        fs::read_to_string(self.folder.join(TRUNCATION_FILE)).ok()?.parse().ok().map(UnixMillis)
     }
 
     /// Deletes the whole journal. Its base points are released by the next change set.
     pub fn remove(&self) -> Result<(), Refusal> {
         self.legs.iter().try_for_each(Leg::remove)?;
-        durable::remove(&self.folder.join(CUT))
+        durable::remove(&self.folder.join(TRUNCATION_FILE))
     }
 }
 
 /// Records the time of a truncation, in place and at fixed width, since the store might delete a temporary file.
-fn write_cut(folder: &Path, now: UnixMillis) -> io::Result<()> {
-    let path = folder.join(CUT);
+fn write_truncation_time(folder: &Path, now: UnixMillis) -> io::Result<()> {
+    let path = folder.join(TRUNCATION_FILE);
     // The file is read-only if it came with a replica copy, and missing before the first truncation.
     _ = durable::set_read_only(&path, false);
     let mut file = File::options().write(true).create(true).truncate(false).open(path)?;
@@ -104,8 +104,8 @@ fn write_cut(folder: &Path, now: UnixMillis) -> io::Result<()> {
     file.sync_data()
 }
 
-fn record_cut(folder: &Path, now: UnixMillis) {
-    if let Err(error) = write_cut(folder, now) {
+fn record_truncation(folder: &Path, now: UnixMillis) {
+    if let Err(error) = write_truncation_time(folder, now) {
         tracing::warn!(folder = %folder.display(), %error, "failed to record that the rewind journal was shortened");
     }
 }

@@ -10,29 +10,29 @@ use landfall_proto::id::UnixMillis;
 use landfall_proto::message::data::{ChangeSet, Tip};
 use landfall_proto::model::HoldReason;
 
-use super::{Leg, Tick, Trail, leg, record_cut};
+use super::{Leg, Tick, Trail, leg, record_truncation};
 use crate::folder::layout::APPLYING;
 use crate::folder::manifest::PointEntry;
 use crate::folder::store::ReplicaStore;
 
 /// Maximum number of segments into which the `rewind` window is divided. Each adds one file to the chains.
-const LEGS: u64 = 8;
+const LEGS_PER_WINDOW: u64 = 8;
 /// Maximum number of segments, including those started by gaps.
 const LEGS_MAX: usize = 12;
 /// If the clock goes back by at most this much, the previous timestamp is reused. A larger step starts a new segment,
 /// so that timestamps within each segment are ordered.
 const CLOCK_SLACK_MS: u64 = 60_000;
 /// A long pause ages the journal by only `rewind` divided by this number, since the clock may have jumped ahead.
-const PAUSE_PART: u64 = 4;
+const PAUSE_DIVISOR: u64 = 4;
 /// Minimum length of a long pause, which starts a new segment.
 const LONG_PAUSE_MS: u64 = 3_600_000;
 
 /// Returns how many of the oldest `legs` have expired, because the later ones already cover `rewind_ms`.
-fn expired(legs: &[Leg], rewind_ms: u64) -> usize {
+fn count_expired(legs: &[Leg], rewind_ms: u64) -> usize {
     let mut age: u64 = 0;
     for (older, pair) in legs.windows(2).enumerate().rev() {
         let pause = pair[1].first.at.0.saturating_sub(pair[0].last.at.0);
-        let counted = if is_long(pause, rewind_ms) { rewind_ms / PAUSE_PART } else { pause };
+        let counted = if is_long_pause(pause, rewind_ms) { rewind_ms / PAUSE_DIVISOR } else { pause };
         age = age.saturating_add(counted).saturating_add(pair[1].last.at.0.saturating_sub(pair[1].first.at.0));
         if age >= rewind_ms {
             return older + 1;
@@ -41,19 +41,19 @@ fn expired(legs: &[Leg], rewind_ms: u64) -> usize {
     0
 }
 
-fn is_long(pause_ms: u64, rewind_ms: u64) -> bool {
-    pause_ms > LONG_PAUSE_MS.max(rewind_ms / PAUSE_PART)
+fn is_long_pause(pause_ms: u64, rewind_ms: u64) -> bool {
+    pause_ms > LONG_PAUSE_MS.max(rewind_ms / PAUSE_DIVISOR)
 }
 
 impl ReplicaStore {
     /// Records that the change set for `tip` started to arrive at time `at`.
     pub fn date(&mut self, tip: Tip, at: UnixMillis) {
-        self.dated = Some((tip, at));
+        self.arrival = Some((tip, at));
     }
 
     /// Returns when the change set for `tip` started to arrive, if this process still knows.
     pub fn date_of(&self, tip: Tip) -> Option<UnixMillis> {
-        self.dated.filter(|(dated, _)| *dated == tip).map(|(_, at)| at)
+        self.arrival.filter(|(dated, _)| *dated == tip).map(|(_, at)| at)
     }
 
     /// Loads the replica's rewind journal.
@@ -63,7 +63,7 @@ impl ReplicaStore {
 
     /// Returns true if the log of `set` alone turns the newest point into the new point. This is false if, for example,
     /// the data of an added disk was sent separately.
-    pub(in crate::folder) fn is_all_in_log(&self, set: &ChangeSet) -> bool {
+    pub(in crate::folder) fn is_log_sufficient(&self, set: &ChangeSet) -> bool {
         let has_disks = |newest: &PointEntry| set.disks.iter().all(|(disk, _)| newest.disk(&disk.target).is_some());
         !self.manifest.doubted && self.last_part().is_none() && self.manifest.newest().is_some_and(has_disks)
     }
@@ -75,16 +75,16 @@ impl ReplicaStore {
             return;
         }
         // After a crash, fall back to the log's modification time.
-        let written = || {
+        let log_mtime = || {
             let time = std::fs::metadata(self.layout().path(APPLYING)).ok()?.modified().ok()?;
             time.duration_since(UNIX_EPOCH).ok()?.as_millis().try_into().ok().map(UnixMillis)
         };
-        let Some(at) = self.date_of(set.tip).or_else(written) else { return };
+        let Some(at) = self.date_of(set.tip).or_else(log_mtime) else { return };
         let ChangeSet { tip, taken_at, consistency, stays, .. } = *set;
-        let tick = Tick { tip, at, taken_at, consistency, bytes, log_bytes: 0, stored: 0 };
+        let tick = Tick { tip, at, taken_at, consistency, bytes, log_bytes: 0, cumulative_bytes: 0 };
         if let Err(refusal) = self.extend_trail(tick, before, stays) {
             tracing::warn!(vm = %self.manifest.vm, %refusal, "failed to record a rewind point, which leaves a gap in the rewind journal; replication continues");
-            record_cut(self.folder(), at);
+            record_truncation(self.folder(), at);
         }
         self.reconcile_trail();
     }
@@ -97,24 +97,24 @@ impl ReplicaStore {
         let mut legs = self.trail().legs;
         // Segments from before a failover may be the only clean history, so newer ticks do not age them.
         legs.retain(|leg| !self.shared.is_held_for(leg.base, |reason| reason == HoldReason::BeforeFailover));
-        let goes_on = |leg: &&mut Leg| {
+        let can_extend = |leg: &&mut Leg| {
             let has_gone_back = leg.last.at.0 > tick.at.0.saturating_add(CLOCK_SLACK_MS);
-            let has_jumped = is_long(tick.at.0.saturating_sub(leg.last.at.0), rewind_ms);
+            let has_jumped = is_long_pause(tick.at.0.saturating_sub(leg.last.at.0), rewind_ms);
             (Some(leg.last.tip) == before && !has_gone_back && !has_jumped) || leg.last.tip == tick.tip
         };
-        let mut is_base = true;
-        if let Some(leg) = legs.last_mut().filter(goes_on) {
+        let mut starts_leg = true;
+        if let Some(leg) = legs.last_mut().filter(can_extend) {
             tick.at = tick.at.max(leg.last.at);
             if leg.last.tip != tick.tip {
                 leg.append(tick, &self.layout().path(APPLYING))?;
             }
             // Wait up to twice as long for a base point that retention keeps anyway.
-            is_base = tick.at.0 - leg.first.at.0 >= rewind_ms / LEGS * if stays { 1 } else { 2 };
+            starts_leg = tick.at.0 - leg.first.at.0 >= rewind_ms / LEGS_PER_WINDOW * if stays { 1 } else { 2 };
         }
-        if is_base && legs.last().is_none_or(|leg| leg.base != tick.tip.sequence) {
-            legs.push(Leg::begin(self.folder(), tick)?);
+        if starts_leg && legs.last().is_none_or(|leg| leg.base != tick.tip.sequence) {
+            legs.push(Leg::create(self.folder(), tick)?);
         }
-        legs.drain(..expired(&legs, rewind_ms)).try_for_each(|leg| leg.remove())?;
+        legs.drain(..count_expired(&legs, rewind_ms)).try_for_each(|leg| leg.remove())?;
         // Prune the shortest segment, so that a primary with repeated gaps loses only the segments between those gaps.
         let ended = legs.iter().rev().skip(1).filter(|_| legs.len() > LEGS_MAX);
         let shortest = ended.min_by_key(|leg| leg.last.at.0.saturating_sub(leg.first.at.0));
@@ -123,10 +123,10 @@ impl ReplicaStore {
 
     /// Retains the base point of each segment, and deletes segments whose base is no longer listed.
     pub(in crate::folder) fn reconcile_trail(&self) {
-        let Trail { legs, remains, .. } = self.trail();
+        let Trail { legs, leftovers: remains, .. } = self.trail();
         let (bases, lost): (Vec<u64>, _) =
             legs.iter().map(|leg| leg.base).partition(|base| self.manifest.point(*base).is_some());
         self.shared.set_trail_bases(bases);
-        lost.iter().chain(&remains).for_each(|base| leg::clear_remains(self.folder(), *base));
+        lost.iter().chain(&remains).for_each(|base| leg::remove_leftovers(self.folder(), *base));
     }
 }

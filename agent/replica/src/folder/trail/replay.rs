@@ -16,11 +16,11 @@ use landfall_proto::{Class, Code, Refusal};
 use super::{Leg, Tick};
 use crate::codes;
 use crate::folder::chains::chain::{Overlay, PointDisk};
-use crate::folder::damage::verify::range_of;
+use crate::folder::damage::verify::leaf_byte_range;
 use crate::folder::manifest::{DiskEntry, POINTS_MAX, PointEntry};
-use crate::folder::pins::Replaying;
+use crate::folder::pins::ReplayGuard;
 use crate::folder::reading::export::PinnedPoint;
-use crate::folder::reading::read_back::sound_leaves;
+use crate::folder::reading::read_back::open_valid_leaves;
 use crate::folder::store::ReplicaStore;
 use crate::image::index::UNKNOWN;
 use crate::image::leaves::{LeafWriter, PAGE_LEAVES, SECTION_LEAVES};
@@ -29,13 +29,13 @@ use crate::image::tree::{self, Hash, LEAF_BYTES};
 use crate::image::{Ranges, Readable, durable, extent};
 
 /// Marks the file names of a replayed point. A later point may still use the tick's original file names.
-pub(in crate::folder) const TICK: &str = ".tick.";
+pub(in crate::folder) const REPLAY_INFIX: &str = ".tick.";
 
 /// Maximum number of replayed points listed at a time, unless more are in use.
-const LISTED_MAX: usize = 4;
+const REPLAYED_POINTS_MAX: usize = 4;
 
 fn file_name(target: &DiskTarget, sequence: u64, kind: &str) -> String {
-    format!("{target}-{sequence:020}{TICK}{kind}")
+    format!("{target}-{sequence:020}{REPLAY_INFIX}{kind}")
 }
 
 impl PointEntry {
@@ -51,7 +51,7 @@ pub struct Replay {
     leg: Leg,
     tick: Tick,
     start: PinnedPoint,
-    _replaying: Replaying,
+    _replaying: ReplayGuard,
 }
 
 /// The verified files of a replayed point, which is not listed yet.
@@ -61,7 +61,7 @@ pub struct Replayed {
     disks: Vec<DiskEntry>,
 }
 
-fn damaged(tick: &Tick, why: &str) -> Refusal {
+fn replay_error(tick: &Tick, why: &str) -> Refusal {
     Refusal::new(
         Class::Failed,
         Code::Damaged.word(),
@@ -86,32 +86,33 @@ impl ReplicaStore {
         if self.manifest.point(sequence).is_some() {
             return Ok(None);
         }
-        self.make_room_for_replay()?;
-        let (sound, newest) = (self.sound_points(), self.manifest.newest().map_or(0, |point| point.sequence));
+        self.free_replay_slot()?;
+        let (intact, newest) = (self.sound_points(), self.manifest.newest().map_or(0, |point| point.sequence));
         let legs = self.trail().legs.into_iter().rev();
-        let found = legs
-            .filter(|leg| (leg.base..=leg.last.tip.sequence.min(newest)).contains(&sequence))
-            .find_map(|leg| Some((leg.with_starts(&sound).find(|(tick, _)| tick.tip.sequence == sequence)?, leg)));
+        let found =
+            legs.filter(|leg| (leg.base..=leg.last.tip.sequence.min(newest)).contains(&sequence)).find_map(|leg| {
+                Some((leg.ticks_with_starts(&intact).find(|(tick, _)| tick.tip.sequence == sequence)?, leg))
+            });
         let ((tick, start), leg) = found.ok_or_else(|| {
             Refusal::not_found("point", &sequence.to_string())
                 .remedy("run `landfall point list VM` to see the available recovery points")
         })?;
-        let start =
-            start.ok_or_else(|| damaged(&tick, "the rewind journal or the preceding recovery point is damaged"))?;
+        let start = start
+            .ok_or_else(|| replay_error(&tick, "the rewind journal or the preceding recovery point is damaged"))?;
         Ok(Some(Replay {
             leg,
             tick,
             start: self.pin(Some(start.sequence))?,
-            _replaying: Replaying::new(&self.shared)?,
+            _replaying: ReplayGuard::new(&self.shared)?,
         }))
     }
 
-    fn make_room_for_replay(&mut self) -> Result<(), Refusal> {
-        let replayed: Vec<u64> = self.asides().collect();
-        let is_unused = |point: &&u64| !self.shared.is_read(**point) && !self.shared.is_base(**point);
-        if let Some(unused) = replayed.iter().find(is_unused).filter(|_| replayed.len() >= LISTED_MAX) {
+    fn free_replay_slot(&mut self) -> Result<(), Refusal> {
+        let replayed: Vec<u64> = self.replayed_points().collect();
+        let is_unused = |point: &&u64| !self.shared.is_in_use(**point) && !self.shared.is_branch_base(**point);
+        if let Some(unused) = replayed.iter().find(is_unused).filter(|_| replayed.len() >= REPLAYED_POINTS_MAX) {
             self.change_points(|points| points.retain(|point| point.sequence != *unused))?;
-            self.retain()?;
+            self.apply_retention()?;
         }
         // Leave a slot for the next change set's point.
         if self.manifest.points.len() + 2 >= POINTS_MAX {
@@ -126,14 +127,14 @@ impl ReplicaStore {
     }
 
     /// Returns the sequence numbers of the replayed points that are outside the main chain.
-    pub(in crate::folder) fn asides(&self) -> impl Iterator<Item = u64> {
+    pub(in crate::folder) fn replayed_points(&self) -> impl Iterator<Item = u64> {
         let older = self.manifest.points.split_last().map_or(&[][..], |(_, older)| older);
         older.iter().filter(|point| point.is_replayed()).map(|point| point.sequence)
     }
 
     /// Lists a replayed point. The next change set unlists it unless it is pinned or held.
     pub fn list_replayed(&mut self, Replayed { replay, disks }: Replayed) -> Result<(), Refusal> {
-        self.check_untouched()?;
+        self.detect_external_changes()?;
         let point = replay.tick.point();
         let (sequence, root, taken_at, consistency) = (point.sequence, point.root, point.taken_at, point.consistency);
         // The changed bytes are already counted in the next point.
@@ -149,41 +150,41 @@ impl ReplicaStore {
 
 impl Replay {
     /// Returns the ticks whose logs lead from the start point to the target.
-    fn logs(&self) -> impl Iterator<Item = Tick> {
+    fn ticks_to_replay(&self) -> impl Iterator<Item = Tick> {
         let numbers = self.start.tip().sequence + 1..=self.tick.tip.sequence;
         self.leg.ticks().flatten().filter(move |tick| tick.log_bytes > 0 && numbers.contains(&tick.tip.sequence))
     }
 
     /// Marks the log of `tick` as damaged and returns the error for the replay.
-    fn lost(&self, tick: &Tick, why: &Refusal) -> Refusal {
+    fn report_damaged_log(&self, tick: &Tick, why: &Refusal) -> Refusal {
         if let Err(refusal) = self.leg.record_damage(tick.tip.sequence) {
             tracing::warn!(%refusal, "failed to mark a rewind journal file as damaged");
         }
-        damaged(&self.tick, &why.message)
+        replay_error(&self.tick, &why.message)
     }
 
-    fn disks(&self) -> Result<Vec<(DiskSpec, Root)>, Refusal> {
-        let Some(last) = self.logs().last() else { return Ok(self.start.entry().specs()) };
-        let log = self.leg.open_log(&last).map_err(|why| self.lost(&last, &why))?;
+    fn target_disks(&self) -> Result<Vec<(DiskSpec, Root)>, Refusal> {
+        let Some(last) = self.ticks_to_replay().last() else { return Ok(self.start.entry().specs()) };
+        let log = self.leg.open_log(&last).map_err(|why| self.report_damaged_log(&last, &why))?;
         Ok(log.change_set().map(|set| set.disks.clone()).unwrap_or_default())
     }
 
     /// Replays the logs into new overlays and verifies the result. Performs blocking I/O.
     pub fn run(self) -> Result<Replayed, Refusal> {
-        let (layout, wanted) = (self.start.layout(), self.disks()?);
+        let (layout, specs) = (self.start.layout(), self.target_disks()?);
         let (mut overlays, mut disks) = (BTreeMap::new(), Vec::new());
-        for (DiskSpec { target, bytes }, root) in wanted {
+        for (DiskSpec { target, bytes }, root) in specs {
             let below = self
                 .start
                 .entry()
                 .disk(&target)
-                .ok_or_else(|| damaged(&self.tick, "a disk was added after the preceding recovery point"))?;
+                .ok_or_else(|| replay_error(&self.tick, "a disk was added after the preceding recovery point"))?;
             let [file, leaves] = ["qcow2", "leaves"].map(|kind| file_name(&target, self.tick.tip.sequence, kind));
-            let _names = self.start.shared().opening();
+            let _open_guard = self.start.shared().lock_for_open();
             overlays.insert(target.clone(), (Overlay::create(layout, &file, &below.file, bytes)?, Ranges::new(bytes)));
             disks.push((DiskEntry { target, bytes, root, file, leaves }, below));
         }
-        self.logs().try_for_each(|tick| self.apply(&tick, &mut overlays))?;
+        self.ticks_to_replay().try_for_each(|tick| self.apply_log(&tick, &mut overlays))?;
         for (disk, below) in &mut disks {
             let Some((overlay, written)) = overlays.remove(&disk.target) else { continue };
             overlay.finish()?;
@@ -197,7 +198,7 @@ impl Replay {
         let root = tree::content_root(disks.iter().map(|disk| (&disk.target, disk.bytes, &disk.root)));
         if root != self.tick.tip.root && !planted::is(Bug::ReplayNotVerified) {
             let start = self.start.tip().sequence;
-            return Err(damaged(
+            return Err(replay_error(
                 &self.tick,
                 &format!("replaying the rewind journal on recovery point {start} gave the wrong checksum"),
             )
@@ -209,16 +210,16 @@ impl Replay {
         Ok(Replayed { replay: self, disks })
     }
 
-    fn apply(&self, tick: &Tick, overlays: &mut BTreeMap<DiskTarget, (Overlay, Ranges)>) -> Result<(), Refusal> {
-        let lost = |why: Refusal| self.lost(tick, &why);
-        let mut log = self.leg.open_log(tick).map_err(lost)?;
+    fn apply_log(&self, tick: &Tick, overlays: &mut BTreeMap<DiskTarget, (Overlay, Ranges)>) -> Result<(), Refusal> {
+        let log_error = |why: Refusal| self.report_damaged_log(tick, &why);
+        let mut log = self.leg.open_log(tick).map_err(log_error)?;
         let disks = log.change_set().map(|set| set.disks.clone()).unwrap_or_default();
         let sizes: Vec<u64> = disks.iter().map(|(disk, _)| disk.bytes).collect();
-        let mut room = Allowance::new(self.start.layout().folder(), "a rewind point")?;
-        while let Some(extent) = log.next_extent().map_err(lost)? {
-            extent::check_place(&extent, &sizes).map_err(lost)?;
+        let mut allowance = Allowance::new(self.start.layout().folder(), "a rewind point")?;
+        while let Some(extent) = log.next_extent().map_err(log_error)? {
+            extent::check_place(&extent, &sizes).map_err(log_error)?;
             if let Some((overlay, written)) = overlays.get_mut(&disks[usize::from(extent.disk)].0.target) {
-                room.take(extent::data_length(&extent).next_multiple_of(overlay.cluster_bytes))?;
+                allowance.take(extent::data_length(&extent).next_multiple_of(overlay.cluster_bytes))?;
                 overlay.apply(&extent)?;
                 written.push(extent.offset..extent.offset + extent::length(&extent));
             }
@@ -228,11 +229,11 @@ impl Replay {
 
     /// Writes a disk's leaf hashes and returns its root. Hashes the `written` leaves and copies the rest from `below`.
     fn write_leaves(&self, disk: &DiskEntry, below: &DiskEntry, written: &[Range<u64>]) -> Result<Root, Refusal> {
-        let (layout, content) = (self.start.layout(), self.start.open(disk)?);
+        let (layout, content) = (self.start.layout(), self.start.open_disk(disk)?);
         let count = tree::node_count(disk.bytes, LEAF_BYTES);
-        let old = sound_leaves(layout, below);
+        let old = open_valid_leaves(layout, below);
         // If the disk has grown, its old last leaf may have been short, or hashed as the root.
-        let same = if disk.bytes == below.bytes { count } else { (below.bytes - 1) / LEAF_BYTES };
+        let reusable = if disk.bytes == below.bytes { count } else { (below.bytes - 1) / LEAF_BYTES };
         let path = layout.path(&disk.leaves);
         let mut writer = LeafWriter::create(&path, disk.bytes, true, &path.with_extension("none"))?;
         let (mut written, mut buffer) = (written.iter().peekable(), vec![0; LEAF_BYTES as usize]);
@@ -249,14 +250,15 @@ impl Replay {
                 continue;
             }
             let end = count.min(first + PAGE_LEAVES);
-            let known = old.as_ref().filter(|_| first < same).map(|old| old.stored(first, end.min(same) - first));
+            let known =
+                old.as_ref().filter(|_| first < reusable).map(|old| old.read_stored(first, end.min(reusable) - first));
             let mut known = known.transpose()?.unwrap_or_default().into_iter();
             let hash = |leaf: u64| {
-                let range = range_of(disk, leaf);
+                let range = leaf_byte_range(disk, leaf);
                 while written.next_if(|part| part.end <= range.start).is_some() {}
                 match known.next().filter(|_| written.peek().is_none_or(|part| range.end <= part.start)) {
                     Some(hash) => Ok(hash),
-                    None => read_hash(&content, range, &mut buffer),
+                    None => hash_leaf(&content, range, &mut buffer),
                 }
             };
             writer.write(&mut (first..end).map(hash).collect::<Result<Vec<_>, _>>()?)?;
@@ -266,7 +268,7 @@ impl Replay {
     }
 }
 
-fn read_hash(content: &PointDisk, leaf: Range<u64>, buffer: &mut [u8]) -> Result<Hash, Refusal> {
+fn hash_leaf(content: &PointDisk, leaf: Range<u64>, buffer: &mut [u8]) -> Result<Hash, Refusal> {
     let length = leaf.end - leaf.start;
     let run = content.run_at(leaf.start, length)?;
     if run.hole && run.length == length {

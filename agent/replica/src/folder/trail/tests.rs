@@ -36,7 +36,7 @@ impl Holder {
     pub(super) fn new(rewind: u64, seed: u64) -> Self {
         let root = tempfile::tempdir().unwrap();
         let mut primary = Primary::new(&root.path().join("scratch"), &[400_000, 70_001], seed);
-        primary.every = u64::MAX;
+        primary.stays_every = u64::MAX;
         let store = ReplicaStore::open_wanted(&root.path().join("a"), VM, Arc::new(Rewind(rewind))).unwrap();
         Self { root, primary, store, now: 0, rewind }
     }
@@ -144,7 +144,7 @@ fn every_tick_restores_without_older_points_and_idle_ones_take_no_file() {
     (0..4).for_each(|_| holder.send().unwrap());
     holder.cycles(2);
     assert_eq!((listed(&holder.store), holder.ticks()), (vec![1, 11], Vec::from_iter(1..=11)));
-    assert_eq!(fs::read_dir(holder.store.trail().legs[0].path(leg::LOGS)).unwrap().count(), 6);
+    assert_eq!(fs::read_dir(holder.store.trail().legs[0].path(leg::LOGS_EXTENSION)).unwrap().count(), 6);
     let before = |ms| holder.store.trail().before(UnixMillis(ms), &holder.store.sound_points(), |_| true);
     assert_eq!([999, 3999, 4000].map(|ms| before(ms).map(|tick| tick.tip.sequence)), [None, Some(3), Some(4)]);
     let grouped = holder.figures(3).rows;
@@ -159,7 +159,7 @@ fn every_tick_restores_without_older_points_and_idle_ones_take_no_file() {
     assert!(depth(&holder.store) <= before && listed(&holder.store).len() <= 6);
     holder.cycles(1);
     assert_eq!(listed(&holder.store), [1, 12]);
-    assert!(!fs::read_dir(holder.store.folder()).unwrap().any(|file| format!("{file:?}").contains(TICK)));
+    assert!(!fs::read_dir(holder.store.folder()).unwrap().any(|file| format!("{file:?}").contains(REPLAY_INFIX)));
 }
 
 #[test]
@@ -181,7 +181,7 @@ fn ticks_of_a_clock_that_was_behind_have_no_time_and_one_that_was_far_ahead_remo
 #[test]
 fn a_trail_reaches_as_far_as_it_is_set_with_few_points_and_goes_when_it_is_turned_off() {
     let mut holder = Holder::new(16, 2);
-    holder.primary.every = 1;
+    holder.primary.stays_every = 1;
     for sent in 1..=40_u64 {
         holder.cycles(1);
         let first = holder.ticks()[0];
@@ -213,11 +213,12 @@ fn gaps_are_shown_and_a_primary_that_makes_many_loses_only_those_between() {
 
 #[test]
 fn damage_ends_the_ticks_up_to_the_next_point_whoever_finds_it() {
-    let (log, records) = (format!("{}/3", leg::name(1, leg::LOGS)), leg::name(1, leg::TICKS));
+    let (log, records) =
+        (format!("{}/3", leg::file_name(1, leg::LOGS_EXTENSION)), leg::file_name(1, leg::TICKS_EXTENSION));
     for finder in ["replay", "read back", "record"] {
         let mut holder = Holder::new(3600, 4);
         holder.store.set_recovery_points(4).unwrap();
-        holder.primary.every = 5;
+        holder.primary.stays_every = 5;
         holder.cycles(8);
         match finder {
             "record" => holder.spoil(&records, 6 * RECORD_BYTES as u64),
@@ -281,7 +282,7 @@ fn whichever_step_fails_no_leg_gives_way_in_silence() {
         assert_eq!(outcome.is_ok(), trail.legs.is_empty(), "step {step}: {outcome:?}");
         assert!(outcome.is_err() || trail.cut_at() == Some(UnixMillis(7)), "step {step}");
         holder.cycles(2);
-        assert_eq!(leg.path(leg::LOGS).exists(), outcome.is_err(), "step {step}");
+        assert_eq!(leg.path(leg::LOGS_EXTENSION).exists(), outcome.is_err(), "step {step}");
         holder.check([5]);
         if !has_failed {
             break;
@@ -296,13 +297,13 @@ fn a_leg_gives_way_while_its_store_clears_away_the_same_files() {
     for now in (5..25).rev().map(UnixMillis) {
         holder.cycles(2);
         let leg = holder.store.trail().legs.remove(0);
-        let logs = leg.path(leg::LOGS);
+        let logs = leg.path(leg::LOGS_EXTENSION);
         (1000..1200).for_each(|tick| fs::write(logs.join(tick.to_string()), "").unwrap());
         std::thread::scope(|scope| {
             let giving_way = scope.spawn(|| leg.give_way(now).map(|()| logs.exists()));
             while !giving_way.is_finished() {
                 holder.store.reconcile_trail();
-                holder.store.collect().unwrap();
+                holder.store.remove_unused_files().unwrap();
             }
             assert_eq!(giving_way.join().unwrap(), Ok(false), "the room is free when the call returns");
         });
@@ -342,7 +343,7 @@ fn a_leg_without_logs_takes_room_once_it_has_ended() {
 fn a_tick_displaces_no_point_and_a_final_failover_keeps_the_later_ticks() {
     let mut holder = Holder::new(3600, 7);
     holder.store.set_recovery_points(2).unwrap();
-    holder.primary.every = 3;
+    holder.primary.stays_every = 3;
     holder.cycles(7);
     holder.make(5).unwrap();
     let _run = holder.store.pin(Some(5)).unwrap();
@@ -407,7 +408,7 @@ proptest! {
             }
             bytes.extend(record);
         }
-        fs::write(folder.path().join(leg::name(1, leg::TICKS)), [bytes, vec![1; torn]].concat()).unwrap();
+        fs::write(folder.path().join(leg::file_name(1, leg::TICKS_EXTENSION)), [bytes, vec![1; torn]].concat()).unwrap();
         let all = Window { from: UnixMillis(0), to: UnixMillis(u64::MAX), rows: 2 };
         let figures = Trail::of(folder.path()).figures(all, &sound, 1);
         sound.dedup();

@@ -6,8 +6,8 @@ use landfall_proto::message::data::Tip;
 
 /// The size of a record: seven 64-bit numbers, the root hash and a checksum.
 pub(super) const RECORD_BYTES: usize = 96;
-const ROOT_AT: usize = 56;
-const CHECK_AT: usize = 88;
+const ROOT_OFFSET: usize = 56;
+const CHECKSUM_OFFSET: usize = 88;
 const CONSISTENCIES: [Consistency; 3] = [Consistency::Crash, Consistency::Off, Consistency::Application];
 
 /// A rewind point: the state of a VM's disks after one change set.
@@ -26,40 +26,41 @@ pub struct Tick {
     /// The size of the tick's log, or 0 if it has none.
     pub(super) log_bytes: u64,
     /// The disk space used by the segment's logs up to and including this tick.
-    pub(super) stored: u64,
+    pub(super) cumulative_bytes: u64,
 }
 
 fn checksum(record: &[u8; RECORD_BYTES]) -> [u8; 8] {
-    u64::from(crc32fast::hash(&record[..CHECK_AT])).to_le_bytes()
+    u64::from(crc32fast::hash(&record[..CHECKSUM_OFFSET])).to_le_bytes()
 }
 
 impl Tick {
     pub(super) fn encode(&self) -> [u8; RECORD_BYTES] {
-        let kind = CONSISTENCIES.iter().position(|one| *one == self.consistency).unwrap_or_default() as u64;
-        let numbers = [self.tip.sequence, self.at.0, self.taken_at.0, kind, self.bytes, self.log_bytes, self.stored];
+        let kind = CONSISTENCIES.iter().position(|level| *level == self.consistency).unwrap_or_default() as u64;
+        let numbers =
+            [self.tip.sequence, self.at.0, self.taken_at.0, kind, self.bytes, self.log_bytes, self.cumulative_bytes];
         let mut record = [0; RECORD_BYTES];
-        record[..ROOT_AT].copy_from_slice(numbers.map(u64::to_le_bytes).as_flattened());
-        record[ROOT_AT..CHECK_AT].copy_from_slice(&self.tip.root.0);
+        record[..ROOT_OFFSET].copy_from_slice(numbers.map(u64::to_le_bytes).as_flattened());
+        record[ROOT_OFFSET..CHECKSUM_OFFSET].copy_from_slice(&self.tip.root.0);
         let check = checksum(&record);
-        record[CHECK_AT..].copy_from_slice(&check);
+        record[CHECKSUM_OFFSET..].copy_from_slice(&check);
         record
     }
 
     /// Decodes a record, or returns `None` if it is torn or damaged.
     pub(super) fn decode(record: &[u8; RECORD_BYTES]) -> Option<Self> {
-        if record[CHECK_AT..] != checksum(record) {
+        if record[CHECKSUM_OFFSET..] != checksum(record) {
             return None;
         }
         let [sequence, at, taken_at, kind, bytes, log_bytes, stored] =
             record.as_chunks().0.first_chunk()?.map(u64::from_le_bytes);
         Some(Self {
-            tip: Tip { sequence, root: Root(*record[ROOT_AT..].first_chunk()?) },
+            tip: Tip { sequence, root: Root(*record[ROOT_OFFSET..].first_chunk()?) },
             at: UnixMillis(at),
             taken_at: UnixMillis(taken_at),
             consistency: *CONSISTENCIES.get(usize::try_from(kind).ok()?)?,
             bytes,
             log_bytes,
-            stored,
+            cumulative_bytes: stored,
         })
     }
 

@@ -9,21 +9,24 @@ use landfall_proto::message::data::{ChangeSet, Content, Extent, Packed};
 use landfall_proto::refusal::{Class, quoted};
 use landfall_proto::{Code, Refusal};
 
-use super::{BUFFER_BYTES, Counts, HEAD_BYTES, HEADER_BYTES, Head, Inspection, PACKED, TRAILER, ZERO, decode_header};
+use super::{
+    BUFFER_BYTES, Counts, HEADER_BYTES, Inspection, KIND_COMPRESSED, KIND_TRAILER, KIND_ZERO, RECORD_HEADER_BYTES,
+    RecordHeader, decode_header,
+};
 use crate::codes;
 use crate::image::durable::{self, fault};
-use crate::image::extent::{Order, is_proven};
+use crate::image::extent::{Order, matches_hash};
 
 /// Reads a change set file.
 pub struct ChangeSetReader {
     file: BufReader<File>,
     path: PathBuf,
     change_set: Option<ChangeSet>,
-    next: u64,
+    next_number: u64,
     /// Whether the file must end with a trailer. If so, a truncated or corrupt record is an error.
-    whole: bool,
+    is_sealed: bool,
     /// Whether each payload is checked against its hash.
-    hashes: bool,
+    verifies_hashes: bool,
     /// A reusable buffer for the next payload.
     buffer: Vec<u8>,
 }
@@ -42,27 +45,35 @@ impl ChangeSetReader {
         };
         file.seek(SeekFrom::Start(HEADER_BYTES)).map_err(failed)?;
         let file = BufReader::with_capacity(BUFFER_BYTES, file);
-        Ok(Self { file, path: path.to_owned(), change_set, next: 0, whole: false, hashes: true, buffer: Vec::new() })
+        Ok(Self {
+            file,
+            path: path.to_owned(),
+            change_set,
+            next_number: 0,
+            is_sealed: false,
+            verifies_hashes: true,
+            buffer: Vec::new(),
+        })
     }
 
     /// Opens a sealed file. A missing trailer or a corrupt record then causes a read error instead of an early end.
     pub fn open_sealed(path: &Path) -> Result<Self, Refusal> {
-        Self::open(path).map(|reader| Self { whole: true, ..reader })
+        Self::open(path).map(|reader| Self { is_sealed: true, ..reader })
     }
 
     /// Disables payload verification, for callers that verify the data in another way.
     pub fn unhashed(self) -> Self {
-        Self { hashes: false, ..self }
+        Self { verifies_hashes: false, ..self }
     }
 
     /// Handles a truncated or corrupt record: an error in a sealed file, otherwise the end of the file.
-    fn broken<T>(&self) -> Result<Option<T>, Refusal> {
-        if self.whole { Err(self.damage()) } else { Ok(None) }
+    fn handle_bad_record<T>(&self) -> Result<Option<T>, Refusal> {
+        if self.is_sealed { Err(self.damaged_error()) } else { Ok(None) }
     }
 
-    pub(in crate::image) fn damage(&self) -> Refusal {
+    pub(in crate::image) fn damaged_error(&self) -> Refusal {
         let shown = quoted(&self.path.to_string_lossy());
-        Refusal::new(Class::Failed, Code::Damaged.word(), format!("{shown} is damaged at extent {}", self.next))
+        Refusal::new(Class::Failed, Code::Damaged.word(), format!("{shown} is damaged at extent {}", self.next_number))
             .field("path")
             .remedy("restore the replica from another copy")
     }
@@ -74,9 +85,9 @@ impl ChangeSetReader {
 
     /// Skips to extent number `first` without reading or verifying payloads.
     pub fn skip_to(&mut self, first: u64) -> Result<(), Refusal> {
-        while self.next < first {
-            let Some(head) = self.head()?.filter(|head| head.kind != TRAILER) else { return Ok(()) };
-            self.pass(&head)?;
+        while self.next_number < first {
+            let Some(head) = self.read_header()?.filter(|head| head.kind != KIND_TRAILER) else { return Ok(()) };
+            self.skip_payload(&head)?;
         }
         Ok(())
     }
@@ -85,26 +96,26 @@ impl ChangeSetReader {
     /// belong to a later disk.
     pub fn first_of(&mut self, disk: u16) -> Result<Option<Extent>, Refusal> {
         loop {
-            let Some(head) = self.head()?.filter(|head| head.kind != TRAILER) else { return Ok(None) };
+            let Some(head) = self.read_header()?.filter(|head| head.kind != KIND_TRAILER) else { return Ok(None) };
             if head.disk >= disk {
-                return self.body(&head);
+                return self.read_extent(&head);
             }
-            self.pass(&head)?;
+            self.skip_payload(&head)?;
         }
     }
 
     /// Returns the next extent, verified against its hash, or `None` after the last intact extent.
     pub fn next_extent(&mut self) -> Result<Option<Extent>, Refusal> {
-        match self.head()? {
-            Some(head) if head.kind != TRAILER => self.body(&head),
+        match self.read_header()? {
+            Some(head) if head.kind != KIND_TRAILER => self.read_extent(&head),
             _ => Ok(None),
         }
     }
 
     /// Returns the next extent as stored, without decompressing or verifying it.
     pub fn next_carried(&mut self) -> Result<Option<Carried>, Refusal> {
-        let Some(head) = self.head()?.filter(|head| head.kind != TRAILER) else { return Ok(None) };
-        Ok(self.carried(&head)?.inspect(|_| self.next += 1))
+        let Some(head) = self.read_header()?.filter(|head| head.kind != KIND_TRAILER) else { return Ok(None) };
+        Ok(self.read_payload(&head)?.inspect(|_| self.next_number += 1))
     }
 
     /// Recycles the buffer of `extent` for the next read.
@@ -119,51 +130,51 @@ impl ChangeSetReader {
         durable::uncache_if_large(self.file.get_ref());
     }
 
-    fn head(&mut self) -> Result<Option<Head>, Refusal> {
-        let mut bytes = [0; HEAD_BYTES];
+    fn read_header(&mut self) -> Result<Option<RecordHeader>, Refusal> {
+        let mut bytes = [0; RECORD_HEADER_BYTES];
         match self.file.read_exact(&mut bytes) {
-            Ok(()) => match Head::decode(&bytes, self.next) {
+            Ok(()) => match RecordHeader::decode(&bytes, self.next_number) {
                 Some(head) => Ok(Some(head)),
-                None => self.broken(),
+                None => self.handle_bad_record(),
             },
-            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => self.broken(),
+            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => self.handle_bad_record(),
             Err(error) => Err(fault("read", &self.path, &error)),
         }
     }
 
-    fn pass(&mut self, head: &Head) -> Result<(), Refusal> {
-        self.next += 1;
-        self.file.seek_relative(i64::from(head.payload)).map_err(|error| fault("read", &self.path, &error))
+    fn skip_payload(&mut self, head: &RecordHeader) -> Result<(), Refusal> {
+        self.next_number += 1;
+        self.file.seek_relative(i64::from(head.payload_len)).map_err(|error| fault("read", &self.path, &error))
     }
 
-    fn carried(&mut self, head: &Head) -> Result<Option<Carried>, Refusal> {
-        let Head { disk, offset, length, hash, .. } = *head;
-        if head.kind == ZERO {
+    fn read_payload(&mut self, head: &RecordHeader) -> Result<Option<Carried>, Refusal> {
+        let RecordHeader { disk, offset, length, hash, .. } = *head;
+        if head.kind == KIND_ZERO {
             return Ok(Some(Carried::Plain(Extent { disk, offset, content: Content::Zero(length) })));
         }
         let mut data = std::mem::take(&mut self.buffer);
-        data.resize(head.payload as usize, 0);
+        data.resize(head.payload_len as usize, 0);
         match self.file.read_exact(&mut data) {
             Ok(()) => {}
-            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return self.broken(),
+            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return self.handle_bad_record(),
             Err(error) => return Err(fault("read", &self.path, &error)),
         }
         Ok(Some(match head.kind {
-            PACKED => Carried::Packed(Packed { disk, offset, length: length as u32, hash, frame: data }),
+            KIND_COMPRESSED => Carried::Packed(Packed { disk, offset, length: length as u32, hash, frame: data }),
             _ => Carried::Plain(Extent { disk, offset, content: Content::Data(data, hash) }),
         }))
     }
 
-    fn body(&mut self, head: &Head) -> Result<Option<Extent>, Refusal> {
-        let extent = match self.carried(head)? {
+    fn read_extent(&mut self, head: &RecordHeader) -> Result<Option<Extent>, Refusal> {
+        let extent = match self.read_payload(head)? {
             Some(Carried::Plain(extent)) => Some(extent),
             Some(Carried::Packed(packed)) => Unpacker::default().unpack(&packed).ok(),
             None => None,
         };
-        let Some(extent) = extent.filter(|extent| !self.hashes || is_proven(extent, None)) else {
-            return self.broken();
+        let Some(extent) = extent.filter(|extent| !self.verifies_hashes || matches_hash(extent, None)) else {
+            return self.handle_bad_record();
         };
-        self.next += 1;
+        self.next_number += 1;
         Ok(Some(extent))
     }
 }
@@ -173,9 +184,9 @@ pub fn inspect(path: &Path) -> Result<Inspection, Refusal> {
     inspect_up_to(path, u64::MAX, &|| ())
 }
 
-pub(super) fn inspect_up_to(path: &Path, keep: u64, beat: &dyn Fn()) -> Result<Inspection, Refusal> {
+pub(super) fn inspect_up_to(path: &Path, max_extents: u64, heartbeat: &dyn Fn()) -> Result<Inspection, Refusal> {
     let mut reader = ChangeSetReader::open(path)?;
-    let mut found = Inspection {
+    let mut inspection = Inspection {
         change_set: reader.change_set.clone(),
         counts: Counts::default(),
         complete: false,
@@ -183,18 +194,18 @@ pub(super) fn inspect_up_to(path: &Path, keep: u64, beat: &dyn Fn()) -> Result<I
         end: HEADER_BYTES,
     };
     loop {
-        let Some(head) = reader.head()? else { return Ok(found) };
-        if head.kind == TRAILER {
-            found.complete = head.offset == found.counts.extents && head.length == found.counts.bytes;
-            return Ok(found);
+        let Some(head) = reader.read_header()? else { return Ok(inspection) };
+        if head.kind == KIND_TRAILER {
+            inspection.complete = head.offset == inspection.counts.extents && head.length == inspection.counts.bytes;
+            return Ok(inspection);
         }
-        if found.counts.extents == keep || reader.body(&head)?.is_none() {
-            return Ok(found);
+        if inspection.counts.extents == max_extents || reader.read_extent(&head)?.is_none() {
+            return Ok(inspection);
         }
-        beat();
-        found.counts.extents += 1;
-        found.counts.bytes += head.length;
-        found.order.passed(head.disk, head.offset.saturating_add(head.length));
-        found.end += HEAD_BYTES as u64 + u64::from(head.payload);
+        heartbeat();
+        inspection.counts.extents += 1;
+        inspection.counts.bytes += head.length;
+        inspection.order.passed(head.disk, head.offset.saturating_add(head.length));
+        inspection.end += RECORD_HEADER_BYTES as u64 + u64::from(head.payload_len);
     }
 }

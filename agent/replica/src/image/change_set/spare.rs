@@ -8,29 +8,29 @@ use crate::image::durable;
 use crate::image::room::{self, Reservation};
 
 /// Bytes written between free space checks. A check is cheap, and this is far smaller than any margin.
-const LOOK_EVERY: u64 = 4 << 20;
+const CHECK_INTERVAL_BYTES: u64 = 4 << 20;
 /// Bytes that the writer may still have buffered at the time of a check.
-const BUFFERED: u64 = super::BUFFER_BYTES as u64;
+const BUFFERED_BYTES: u64 = super::BUFFER_BYTES as u64;
 
-const WHAT: &str = "a change set";
+const RESERVATION_LABEL: &str = "a change set";
 
 /// Tracks the disk space of one change set file. The default checks nothing, as the caller has reserved the space.
 #[derive(Debug, Default)]
-pub(super) struct Spare {
+pub(super) struct SpaceGuard {
     /// Bytes to leave free for other writers.
-    bytes: u64,
+    margin: u64,
     /// The file size at which the next free space check is due.
-    look_at: Option<u64>,
+    next_check_at: Option<u64>,
     /// The space reserved for writes until the next check.
     reservation: Option<Reservation>,
     /// If space ran out, the number of bytes that were available to the file.
-    lacked: Option<u64>,
+    free_at_failure: Option<u64>,
 }
 
-impl Spare {
+impl SpaceGuard {
     /// Creates a guard that leaves `bytes` free, for a file whose current size is `end`.
     pub(super) fn new(bytes: u64, end: u64) -> Self {
-        Self { bytes, look_at: Some(end), ..Self::default() }
+        Self { margin: bytes, next_check_at: Some(end), ..Self::default() }
     }
 
     /// Releases the reservation once writing has finished.
@@ -39,37 +39,37 @@ impl Spare {
     }
 
     /// Returns true if the file was abandoned for lack of space.
-    pub(super) fn is_lacking(&self) -> bool {
-        self.lacked.is_some()
+    pub(super) fn is_out_of_space(&self) -> bool {
+        self.free_at_failure.is_some()
     }
 
     /// Renews the reservation if a check is due at file size `end`. Returns true if space has just run out.
-    pub(super) fn ends(&mut self, path: &Path, end: u64) -> Result<bool, Refusal> {
-        if self.is_lacking() || self.look_at.is_none_or(|due| end < due) {
+    pub(super) fn runs_out_of_space(&mut self, path: &Path, end: u64) -> Result<bool, Refusal> {
+        if self.is_out_of_space() || self.next_check_at.is_none_or(|due| end < due) {
             return Ok(false);
         }
-        let mut reservation = self.reservation.take().map_or_else(|| room::reserve(path, WHAT, 0), Ok)?;
-        self.look_at = Some(end + LOOK_EVERY);
-        if reservation.resize(Self::needed(0), self.bytes).is_ok() {
+        let mut reservation = self.reservation.take().map_or_else(|| room::reserve(path, RESERVATION_LABEL, 0), Ok)?;
+        self.next_check_at = Some(end + CHECK_INTERVAL_BYTES);
+        if reservation.resize(Self::needed_bytes(0), self.margin).is_ok() {
             self.reservation = Some(reservation);
         } else {
             drop(reservation);
             let balance = room::balance(path)?;
-            self.bytes = self.bytes.max(balance.kept);
-            self.lacked = Some(balance.free.saturating_sub(balance.reserved) + end);
+            self.margin = self.margin.max(balance.kept);
+            self.free_at_failure = Some(balance.free.saturating_sub(balance.reserved) + end);
         }
-        Ok(self.is_lacking())
+        Ok(self.is_out_of_space())
     }
 
     /// Returns the free space that a file of `end` bytes needs, excluding the margin.
-    pub(super) fn needed(end: u64) -> u64 {
-        end + LOOK_EVERY + BUFFERED
+    pub(super) fn needed_bytes(end: u64) -> u64 {
+        end + CHECK_INTERVAL_BYTES + BUFFERED_BYTES
     }
 
     /// Fails if space ran out. `end` is the size that the file would have reached.
-    pub(super) fn check(&self, path: &Path, end: u64) -> Result<(), Refusal> {
-        let Some(free) = self.lacked else { return Ok(()) };
-        Err(durable::no_room(durable::folder_of(path), WHAT, free, Self::needed(end), self.bytes))
+    pub(super) fn check_space(&self, path: &Path, end: u64) -> Result<(), Refusal> {
+        let Some(free) = self.free_at_failure else { return Ok(()) };
+        Err(durable::no_room(durable::folder_of(path), RESERVATION_LABEL, free, Self::needed_bytes(end), self.margin))
     }
 }
 

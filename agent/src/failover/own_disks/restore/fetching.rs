@@ -23,22 +23,22 @@ use landfall_vm::aside::wait;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-use super::has_ended;
-use super::images::Prepared;
-use super::parts::Parts;
+use super::images::LegacyPlan;
+use super::parts::PartProgress;
+use super::restore_ended_error;
 use crate::codes;
 use crate::decide::failover::log_room;
 use crate::decide::failover::next_task::Task;
-use crate::decide::failover::own_disks::left_free;
+use crate::decide::failover::own_disks::required_headroom;
 use crate::failover::own_disks::line;
 use crate::failover::own_disks::restore::Restores;
-use crate::node::answers::mismatched;
+use crate::node::answers::unexpected_response_error;
 use crate::node::blocking::blocking;
 
 /// Timeout for one frame from the replica host, which first has to read the hashes of both recovery points.
-const STALL: Duration = Duration::from_secs(300);
+const FRAME_TIMEOUT: Duration = Duration::from_secs(300);
 /// Maximum number of extents queued between the connection and the log (up to 1 MiB).
-const EXTENTS_AHEAD: usize = 16;
+const MAX_QUEUED_EXTENTS: usize = 16;
 
 /// A staging log that is still being written.
 struct OpenLog {
@@ -52,9 +52,9 @@ struct OpenLog {
 impl OpenLog {
     /// Opens the log at `path`, or returns `None` if it is complete. With `parts`, always starts a new log at the
     /// position up to which the images are written. Performs blocking I/O.
-    fn open(path: &Path, parts: Option<&Parts>) -> Result<Option<Self>, Refusal> {
+    fn open(path: &Path, parts: Option<&PartProgress>) -> Result<Option<Self>, Refusal> {
         let mut order = Order::default();
-        if let Some(Parts { bytes, written, .. }) = parts {
+        if let Some(PartProgress { bytes, written, .. }) = parts {
             order.passed(written.disk, written.offset);
             let writer = ChangeSetWriter::create(path, None)?;
             let room = room::reserve(durable::folder_of(path), "one batch of a restore", *bytes)?;
@@ -69,22 +69,22 @@ impl OpenLog {
             Err(_) => ChangeSetWriter::create(path, None)?,
         };
         // Guests may write to the same file system.
-        let writer = writer.leaving(left_free(total_bytes(path)?));
+        let writer = writer.leaving(required_headroom(total_bytes(path)?));
         Ok(Some(Self { path: path.to_owned(), writer, order, _room: None }))
     }
 }
 
 impl Restores {
     /// Fetches the next log that `prepared` needs. For a part (batch), returns the position where the next part starts.
-    pub(super) async fn fetch(&self, vm: VmId, prepared: &Prepared) -> Result<Option<FetchPlace>, Refusal> {
+    pub(super) async fn fetch_log(&self, vm: VmId, prepared: &LegacyPlan) -> Result<Option<FetchPlace>, Refusal> {
         let state = self.node.state();
-        let primary = state.primaries.get(&vm).ok_or_else(has_ended)?;
+        let primary = state.primaries.get(&vm).ok_or_else(restore_ended_error)?;
         let late_to = prepared.ahead.filter(|ahead| *ahead != prepared.from);
-        let path = if late_to.is_some() { late_log(&self.disks.restore_log(vm)) } else { self.disks.restore_log(vm) };
+        let path = if late_to.is_some() { late_log(&self.disks.log_path(vm)) } else { self.disks.log_path(vm) };
         let written = prepared.parts.as_ref().map(|parts| parts.written);
         let parts = prepared.parts.clone();
         let Some(log) = blocking(move || OpenLog::open(&path, parts.as_ref())).await? else { return Ok(None) };
-        let asked = Box::new(FetchHello {
+        let request = Box::new(FetchHello {
             vm,
             from: prepared.from,
             to: late_to.unwrap_or(prepared.to),
@@ -97,19 +97,19 @@ impl Restores {
             Some(_) => FetchUse::LaterPart,
         };
         let hello = match written.is_some() || state.level_with(&primary.to) >= feature::ROUNDS {
-            true => Hello::FetchFrom(Form, asked, log.order.place(), used_for),
-            false => Hello::Fetch(Form, asked),
+            true => Hello::FetchFrom(Form, request, log.order.place(), used_for),
+            false => Hello::Fetch(Form, request),
         };
-        let (arrived, frames) = mpsc::channel(EXTENTS_AHEAD);
+        let (frame_sender, frames) = mpsc::channel(MAX_QUEUED_EXTENTS);
         let this = self.clone();
-        let own = prepared.clone();
-        let writing = blocking(move || this.fill_log(vm, log, &own, frames));
+        let plan = prepared.clone();
+        let writing = blocking(move || this.fill_log(vm, log, &plan, frames));
         // Half-written images need their remaining data even if the restore is gone from the committed state.
         let is_wanted = |state: &State| {
             state.site.restore_of(vm).is_some_and(|(_, run, _)| run.token == prepared.token)
                 || state.site.half_restored.contains(&vm)
         };
-        let receiving = self.as_long_as(is_wanted, self.receive(primary, prepared.to, hello, arrived));
+        let receiving = self.run_while(is_wanted, self.receive_frames(primary, prepared.to, hello, frame_sender));
         let (written, received) = tokio::join!(writing, receiving);
         let next = written?;
         received.map(|()| next)
@@ -120,7 +120,7 @@ impl Restores {
         &self,
         vm: VmId,
         OpenLog { path, mut writer, mut order, _room }: OpenLog,
-        prepared: &Prepared,
+        prepared: &LegacyPlan,
         mut frames: mpsc::Receiver<DataRequest>,
     ) -> Result<Option<FetchPlace>, Refusal> {
         let mut unpacker = Unpacker::default();
@@ -140,22 +140,25 @@ impl Restores {
                     // Clear the last error now, since one percent of a large disk can take hours. Not for a part, which
                     // may fail again after its extents have arrived.
                     if std::mem::take(&mut is_first) && prepared.parts.is_none() {
-                        self.tasks.fault(vm, Task::Restore, None);
+                        self.tasks.set_error(vm, Task::Restore, None);
                     }
-                    self.disks.show_restored(vm, prepared.percent(extent.disk, extent.offset));
+                    self.disks.report_restore_percent(vm, prepared.percent(extent.disk, extent.offset));
                 }
                 DataRequest::End { extents } if extents == writer.counts().extents => break None,
-                _ => return Err(mismatched("the replica host")),
+                _ => return Err(unexpected_response_error("the replica host")),
             }
             if writer.lacks().is_some() {
-                return Err(self.no_room(&path));
+                return Err(self.no_space_error(&path));
             }
         };
-        writer.seal(None).map(|()| next).map_err(|why| if writer.lacks().is_some() { self.no_room(&path) } else { why })
+        writer
+            .seal(None)
+            .map(|()| next)
+            .map_err(|why| if writer.lacks().is_some() { self.no_space_error(&path) } else { why })
     }
 
     /// Returns the error for a log that does not fit. Not retryable, because each attempt would fetch everything again.
-    fn no_room(&self, log: &Path) -> Refusal {
+    fn no_space_error(&self, log: &Path) -> Refusal {
         let message = format!(
             "{} does not have enough disk space in {} to stage the data for the restore",
             self.node.name,
@@ -165,7 +168,7 @@ impl Restores {
     }
 
     /// Requests the changed blocks from the replica host, and forwards its frames to `to` until the stream ends.
-    async fn receive(
+    async fn receive_frames(
         &self,
         primary: &Primary,
         target: PointName,
@@ -173,14 +176,14 @@ impl Restores {
         to: mpsc::Sender<DataRequest>,
     ) -> Result<(), Refusal> {
         // The replica may have moved to another host, which lacks a recovery point that was built from a rewind point.
-        self.make_point_there(primary, Some(target)).await?;
-        let mut session = self.disks.open_at_holder(primary).await?;
-        let most = Alpn::Data.frame_max();
-        let broken = |error| line::broken(&primary.to, &error);
-        frame::send(&mut session.send, &hello, most).await.map_err(broken)?;
+        self.request_point(primary, Some(target)).await?;
+        let mut session = self.disks.connect_to_holder(primary).await?;
+        let max_frame = Alpn::Data.frame_max();
+        let broken = |error| line::connection_lost_error(&primary.to, &error);
+        frame::send(&mut session.send, &hello, max_frame).await.map_err(broken)?;
         loop {
-            let next = timeout(STALL, frame::receive(&mut session.receive, most)).await;
-            match next.unwrap_or(Err(FrameError::Late(STALL))).map_err(broken)? {
+            let next = timeout(FRAME_TIMEOUT, frame::receive(&mut session.receive, max_frame)).await;
+            match next.unwrap_or(Err(FrameError::Late(FRAME_TIMEOUT))).map_err(broken)? {
                 FetchAnswer::Working => {}
                 FetchAnswer::Refused(refusal) => return Err(refusal),
                 FetchAnswer::Part(part) => {

@@ -8,7 +8,7 @@ use landfall_replica::internal::Recovering;
 use tokio::time::timeout;
 
 use super::Restore;
-use super::record::{Job, PEER_DEADLINE};
+use super::record::{PEER_DEADLINE, RestoreJob};
 use crate::failover::own_disks::restore::Restores;
 use crate::node::rewind;
 use crate::send::source::marks;
@@ -16,10 +16,10 @@ use crate::send::spool::record::PointContent;
 
 impl Restores {
     /// Completes a restore whose images are written. The VM stays locked, so this can be repeated after a crash.
-    pub(super) async fn finish_restore(&self, job: &Job) -> Result<(), Refusal> {
+    pub(super) async fn finish_restore(&self, job: &RestoreJob) -> Result<(), Refusal> {
         let vm = job.vm;
         let images = job
-            .with(|disks, _| {
+            .with_disks(|disks, _| {
                 disks.volumes.release();
                 Ok(disks.disks().to_vec())
             })
@@ -27,7 +27,7 @@ impl Restores {
         for new in images.iter().filter(|disk| disk.new_because.is_some()) {
             self.node.vms.service()?.replace_image(vm, &new.image).await?;
         }
-        self.check_restored(job).await?;
+        self.check_definition(job).await?;
         self.end_writing(vm, job.record.token).await?;
         let Some(primary) = self.node.state().primaries.get(&vm).cloned() else { return Ok(()) };
         // The sender is at the undo point, and finds the restored blocks like any other writes.
@@ -39,14 +39,14 @@ impl Restores {
     }
 
     /// Resets the sender to the restore's target. Drops its queued changes, which would bring back the replaced state.
-    async fn restart_sender(&self, job: &Job, primary: &Primary) -> Result<(), Refusal> {
+    async fn restart_sender(&self, job: &RestoreJob, primary: &Primary) -> Result<(), Refusal> {
         let target = job.record.target;
         let tip = Tip { sequence: target.sequence, root: target.root };
         let content = job.record.relisted.clone().map(|disks| PointContent { tip, disks });
         let (sender, relationship) = (self.senders.sender_folder(job.vm), primary.created_at);
-        job.with(move |disks, _| {
+        job.with_disks(move |disks, _| {
             let is_relisted = content.is_some();
-            sender.begin_at(relationship, content)?;
+            sender.reset_to(relationship, content)?;
             if is_relisted { disks.hand_over_indexes(&sender.indexes()?) } else { Ok(()) }
         })
         .await?;
@@ -54,10 +54,13 @@ impl Restores {
             return Ok(());
         }
         // Both steps are optimizations. If they fail, the sender resyncs the disks.
-        let relisting = timeout(2 * PEER_DEADLINE, rewind::tell(&self.node, primary, RestoreRequest::Relist(target)));
+        let relisting = timeout(
+            2 * PEER_DEADLINE,
+            rewind::notify_restore_step(&self.node, primary, RestoreRequest::Relist(target)),
+        );
         let tracking = async {
             self.node.vms.service()?.forget_marks(job.vm).await?;
-            marks::track_as(&self.node, job.vm, target.root, || true).await
+            marks::track_from_root(&self.node, job.vm, target.root, || true).await
         };
         let (relisted, tracked) = tokio::join!(relisting, tracking);
         if relisted != Ok(Ok(())) || tracked.is_err() {
@@ -67,13 +70,13 @@ impl Restores {
     }
 
     /// Waits for the restored VM's first recovery point, then unpins the target, which no replica copy needs any more.
-    pub(super) async fn protect_restored(&self, restore: &Restore) -> Result<(), Refusal> {
-        let is_paused = restore.choices.no_undo && self.senders.refuse_paused(restore.vm()).is_err();
+    pub(super) async fn resume_protection(&self, restore: &Restore) -> Result<(), Refusal> {
+        let is_paused = restore.choices.no_undo && self.senders.ensure_not_paused(restore.vm()).is_err();
         if !is_paused {
-            drop(self.while_wanted(restore, self.senders.point_now(restore.vm(), false)).await?);
+            drop(self.until_cancelled(restore, self.senders.create_point(restore.vm(), false)).await?);
         }
-        let Some(target) = restore.progress.point.filter(|_| !restore.is_older) else { return Ok(()) };
+        let Some(target) = restore.progress.point.filter(|_| !restore.is_legacy) else { return Ok(()) };
         let step = if is_paused { RestoreRequest::Postpone(target) } else { RestoreRequest::Release(target) };
-        self.while_wanted(restore, rewind::tell(&self.node, &restore.primary, step)).await
+        self.until_cancelled(restore, rewind::notify_restore_step(&self.node, &restore.primary, step)).await
     }
 }

@@ -19,20 +19,20 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use super::Restore;
-use super::parts::Parts;
-use super::record::PLAN;
+use super::parts::PartProgress;
+use super::record::PLAN_FILE;
 use crate::codes;
-use crate::decide::failover::own_disks::{Change, Content, Disk};
-use crate::failover::own_disks::growth::Growth;
+use crate::decide::failover::own_disks::{Change, Disk, TargetContent};
+use crate::failover::own_disks::growth::ReservedGrowth;
 use crate::failover::own_disks::restore::Restores;
 use crate::node::blocking::blocking;
-use crate::node::half_written::{WRITING, folder_of, half_written, is_half_written};
+use crate::node::half_written::{WRITING_MARKER, half_written_error, is_half_written, restore_dir};
 
-const RECORD: &str = "restore.json";
+const LEGACY_RECORD_FILE: &str = "restore.json";
 
 /// The persistent plan of a legacy restore: what to write once the VM is off.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) struct Prepared {
+pub(super) struct LegacyPlan {
     pub(super) token: PromotionId,
     /// The undo point, which holds the VM's state before the restore.
     pub(super) from: PointName,
@@ -47,12 +47,12 @@ pub(super) struct Prepared {
     pub(super) ahead: Option<PointName>,
     /// The progress of an in-place restore.
     #[serde(default)]
-    pub(super) parts: Option<Parts>,
+    pub(super) parts: Option<PartProgress>,
 }
 
-impl Prepared {
+impl LegacyPlan {
     /// Returns this plan adapted to reuse the log of `earlier`, or `None` if an image has been replaced or has grown.
-    pub(super) fn after(&self, earlier: &Self) -> Option<Self> {
+    pub(super) fn reusing_log_of(&self, earlier: &Self) -> Option<Self> {
         let mut others = self.disks.clone();
         let mut disks = Vec::new();
         for logged in &earlier.disks {
@@ -66,7 +66,7 @@ impl Prepared {
 
     /// Returns this plan with an empty part (batch). Fetching it tests whether the other site would serve real parts.
     pub(super) fn with_empty_part(self) -> Self {
-        Self { ahead: None, parts: Some(Parts::default()), ..self }
+        Self { ahead: None, parts: Some(PartProgress::default()), ..self }
     }
 
     /// Returns true if a disk has grown since the target point. A late log would then extend past the restored range.
@@ -86,14 +86,14 @@ pub(super) fn images_of(disks: &[RestoredDisk]) -> Vec<Image> {
 }
 
 /// Atomically writes `prepared` to the record file in `folder`. Performs blocking I/O.
-fn write_record(folder: &Path, prepared: &Prepared) -> Result<(), Refusal> {
+fn write_record(folder: &Path, prepared: &LegacyPlan) -> Result<(), Refusal> {
     let bytes = serde_json::to_vec(prepared).map_err(|error| fault("write", folder, &error.into()))?;
-    durable::replace(&folder.join(RECORD), &bytes)
+    durable::replace(&folder.join(LEGACY_RECORD_FILE), &bytes)
 }
 
 /// Deletes a restore's files. The log is deleted first and durably, so that the next restore cannot mistake it for its
 /// own. Performs blocking I/O.
-pub(super) fn remove_restore(folder: &Path, log: &Path) -> Result<(), Refusal> {
+pub(super) fn remove_restore_files(folder: &Path, log: &Path) -> Result<(), Refusal> {
     if log.exists() {
         durable::remove(&late_log(log))?;
         durable::remove(log)?;
@@ -104,7 +104,7 @@ pub(super) fn remove_restore(folder: &Path, log: &Path) -> Result<(), Refusal> {
 
 impl Restores {
     /// Blocks all VMs of the site from starting with the images, and opens them. Fails if anything but `vm` uses one.
-    async fn take_images(&self, vm: VmId, prepared: &Prepared) -> Result<(Uses, Volumes), Refusal> {
+    async fn hold_legacy_images(&self, vm: VmId, prepared: &LegacyPlan) -> Result<(Uses, Volumes), Refusal> {
         let mut terms = Terms::default();
         terms.in_place = true;
         self.disks
@@ -118,9 +118,9 @@ impl Restores {
     }
 
     /// Checks all preconditions of the first write, and reserves the disk space for it.
-    pub(super) async fn check_images(&self, restore: &Restore, prepared: &Prepared) -> Result<(), Refusal> {
+    pub(super) async fn check_images(&self, restore: &Restore, prepared: &LegacyPlan) -> Result<(), Refusal> {
         let vm = restore.vm();
-        let report = self.local.stopped(vm).await?;
+        let report = self.local.wait_until_stopped(vm).await?;
         if prepared.disks.iter().any(|disk| !report.images.contains(&disk.image)) {
             return Err(Refusal::new(
                 Class::Refused,
@@ -129,43 +129,44 @@ impl Restores {
             )
             .remedy("repeat the restore"));
         }
-        let (_, volumes) = self.take_images(vm, prepared).await?;
+        let (_, volumes) = self.hold_legacy_images(vm, prepared).await?;
         // The VM may have been saved instead of shut down, and would resume its memory on the restored disks.
         self.local.obstacle_to_stop(&restore.primary.vm).await?.map_or(Ok(()), Err)?;
         if prepared.parts.is_some() {
             return self.prepare_part(vm, prepared.clone(), &volumes).await.map(drop);
         }
-        let log = self.disks.restore_log(vm);
-        let sent = self.senders.sender_folder(vm);
+        let log = self.disks.log_path(vm);
+        let sender = self.senders.sender_folder(vm);
         let restored = prepared.disks.clone();
         let (disks, volumes) = blocking(move || {
-            let _turn = sent.enter();
-            let compare = format!("run `landfall vm resync {vm}`, then repeat the restore");
+            let _guard = sender.lock_blocking();
+            let resync_hint = format!("run `landfall vm resync {vm}`, then repeat the restore");
             let mut disks = Vec::new();
             for disk in &restored {
                 let target = disk.image.target.clone();
-                let index = sent.indexes()?.find(&target, &disk.from)?;
+                let index = sender.indexes()?.find(&target, &disk.from)?;
                 let index = index.ok_or_else(|| Refusal::not_found("index", target.as_str()));
                 let checked = index.and_then(|index| disk.check(&log, &index, &volumes));
-                checked.map_err(|why| if why.is_retryable() { why } else { why.remedy(&compare) })?;
-                let wanted = Content { bytes: disk.bytes, change: Change::Grows(disk.growth(&log, &volumes)?) };
+                checked.map_err(|why| if why.is_retryable() { why } else { why.remedy(&resync_hint) })?;
+                let wanted = TargetContent { bytes: disk.bytes, change: Change::Grows(disk.growth(&log, &volumes)?) };
                 disks.push(Disk { target, is_excluded: false, wanted: Some(wanted), image: Some(disk.image.clone()) });
             }
             Ok((disks, volumes))
         })
         .await?;
-        self.disks.change_home(vm, |home| home.growth = Growth::default());
-        let plan = self.disks.plan_disks(super::planning::request(&restore.primary, disks), volumes).await?.plan;
-        let growth = blocking(move || Growth::reserve(&plan)).await?;
-        self.disks.change_home(vm, |home| home.growth = growth);
+        self.disks.update_state(vm, |home| home.growth = ReservedGrowth::default());
+        let plan =
+            self.disks.plan_disks(super::planning::restore_request(&restore.primary, disks), volumes).await?.plan;
+        let growth = blocking(move || ReservedGrowth::reserve(&plan)).await?;
+        self.disks.update_state(vm, |home| home.growth = growth);
         Ok(())
     }
 
     /// Marks the images as half written, applies `prepared`, and clears the marker.
-    pub(super) async fn write_images(&self, vm: VmId, prepared: Prepared) -> Result<(), Refusal> {
-        let (uses, volumes) = self.take_images(vm, &prepared).await?;
+    pub(super) async fn write_images(&self, vm: VmId, prepared: LegacyPlan) -> Result<(), Refusal> {
+        let (uses, volumes) = self.hold_legacy_images(vm, &prepared).await?;
         let token = prepared.token;
-        let mark = folder_of(&self.node, vm).join(WRITING);
+        let mark = restore_dir(&self.node, vm).join(WRITING_MARKER);
         blocking(move || durable::replace(&mark, b"")).await?;
         match prepared.parts {
             Some(_) => Box::pin(self.write_parts(vm, prepared, uses, volumes)).await?,
@@ -180,28 +181,35 @@ impl Restores {
         let service = self.node.vms.service()?;
         service.close_images(vm).await?;
         service.set_generation(vm, generation).await?;
-        let folder = folder_of(&self.node, vm);
-        blocking(move || durable::remove(&folder.join(WRITING)).and_then(|()| durable::sync_folder(&folder))).await
+        let folder = restore_dir(&self.node, vm);
+        blocking(move || durable::remove(&folder.join(WRITING_MARKER)).and_then(|()| durable::sync_folder(&folder)))
+            .await
     }
 
-    async fn write_whole_log(&self, vm: VmId, prepared: Prepared, uses: Uses, volumes: Volumes) -> Result<(), Refusal> {
+    async fn write_whole_log(
+        &self,
+        vm: VmId,
+        prepared: LegacyPlan,
+        uses: Uses,
+        volumes: Volumes,
+    ) -> Result<(), Refusal> {
         let this = self.clone();
         let growth = Mutex::default();
-        self.disks.change_home(vm, |home| *growth.lock() = std::mem::take(&mut home.growth));
+        self.disks.update_state(vm, |home| *growth.lock() = std::mem::take(&mut home.growth));
         blocking(move || {
             prepared.disks.iter().try_for_each(|disk| {
                 let progress = |offset| {
                     growth.lock().release_written();
-                    this.disks.show_restored(vm, prepared.percent(disk.number, offset));
+                    this.disks.report_restore_percent(vm, prepared.percent(disk.number, offset));
                 };
-                disk.write(&this.disks.restore_log(vm), &uses, &volumes, &progress)
+                disk.write(&this.disks.log_path(vm), &uses, &volumes, &progress)
             })
         })
         .await
     }
 
     fn has_record(&self, vm: VmId) -> bool {
-        [RECORD, PLAN].iter().any(|name| folder_of(&self.node, vm).join(name).exists())
+        [LEGACY_RECORD_FILE, PLAN_FILE].iter().any(|name| restore_dir(&self.node, vm).join(name).exists())
     }
 
     /// Returns true if this host has a valid record of a restore of `vm`. The record is invalid once the site has
@@ -215,7 +223,7 @@ impl Restores {
 
     /// Finishes a restore that is gone from the committed state, for example after `cluster recover`. Half-written
     /// images cannot be rolled back.
-    pub(in crate::failover) async fn complete_restore(&self, vm: VmId) -> Result<(), Refusal> {
+    pub(in crate::failover) async fn complete_lost_restore(&self, vm: VmId) -> Result<(), Refusal> {
         self.node.proposer.commit(Command::Probe).await?;
         let state = self.node.state();
         if state.site.restore_of(vm).is_some() || state.replicas.contains(&vm) || state.site.inbound.contains(&vm) {
@@ -225,11 +233,11 @@ impl Restores {
             if !self.can_complete_restore(vm) {
                 return Ok(());
             }
-            self.local.stopped(vm).await?;
-            if folder_of(&self.node, vm).join(PLAN).exists() {
+            self.local.wait_until_stopped(vm).await?;
+            if restore_dir(&self.node, vm).join(PLAN_FILE).exists() {
                 Box::pin(self.write_restore(self.open_job(vm).await?)).await?;
             } else {
-                self.write_images(vm, self.read_prepared(vm).await?).await?;
+                self.write_images(vm, self.read_legacy_plan(vm).await?).await?;
             }
         }
         if state.site.half_restored.contains(&vm) {
@@ -239,34 +247,34 @@ impl Restores {
     }
 
     /// Clears the half-written marker of `vm`, because an operator has abandoned its restore.
-    pub(crate) async fn give_restore_up(&self, vm: VmId) -> Result<(), Refusal> {
-        let folder = folder_of(&self.node, vm);
-        blocking(move || durable::remove(&folder.join(WRITING))).await
+    pub(crate) async fn abandon_restore(&self, vm: VmId) -> Result<(), Refusal> {
+        let folder = restore_dir(&self.node, vm);
+        blocking(move || durable::remove(&folder.join(WRITING_MARKER))).await
     }
 
     /// Writes a new record, and deletes the log of any earlier attempt.
-    pub(super) async fn save_prepared(&self, vm: VmId, prepared: Prepared) -> Result<(), Refusal> {
-        let folder = folder_of(&self.node, vm);
+    pub(super) async fn save_legacy_plan(&self, vm: VmId, prepared: LegacyPlan) -> Result<(), Refusal> {
+        let folder = restore_dir(&self.node, vm);
         let this = self.clone();
-        let log = self.disks.restore_log(vm);
+        let log = self.disks.log_path(vm);
         blocking(move || {
-            remove_restore(&folder, &log)?;
+            remove_restore_files(&folder, &log)?;
             std::fs::create_dir(&folder).map_err(|error| fault("create", &folder, &error))?;
             durable::sync_folder(durable::folder_of(&folder))?;
-            this.disks.place_log(vm, &this.disks.roomiest(&images_of(&prepared.disks))?)?;
+            this.disks.reset_log(vm, &this.disks.best_log_location(&images_of(&prepared.disks))?)?;
             write_record(&folder, &prepared)
         })
         .await
     }
 
     /// Replaces the record, and keeps the log that was fetched while the VM ran.
-    pub(super) async fn update_prepared(&self, vm: VmId, prepared: Prepared) -> Result<(), Refusal> {
-        let folder = folder_of(&self.node, vm);
+    pub(super) async fn update_legacy_plan(&self, vm: VmId, prepared: LegacyPlan) -> Result<(), Refusal> {
+        let folder = restore_dir(&self.node, vm);
         blocking(move || write_record(&folder, &prepared)).await
     }
 
-    async fn read_prepared(&self, vm: VmId) -> Result<Prepared, Refusal> {
-        let file = folder_of(&self.node, vm).join(RECORD);
+    async fn read_legacy_plan(&self, vm: VmId) -> Result<LegacyPlan, Refusal> {
+        let file = restore_dir(&self.node, vm).join(LEGACY_RECORD_FILE);
         blocking(move || {
             let read = std::fs::read(&file).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?));
             read.map_err(|error| fault("read", &file, &error))
@@ -274,25 +282,25 @@ impl Restores {
         .await
     }
 
-    pub(super) async fn prepared(&self, restore: &Restore) -> Result<Prepared, Refusal> {
-        let prepared = self.read_prepared(restore.vm()).await?;
+    pub(super) async fn legacy_plan_for(&self, restore: &Restore) -> Result<LegacyPlan, Refusal> {
+        let prepared = self.read_legacy_plan(restore.vm()).await?;
         if prepared.token == restore.token {
             return Ok(prepared);
         }
-        let file = folder_of(&self.node, restore.vm()).join(RECORD);
+        let file = restore_dir(&self.node, restore.vm()).join(LEGACY_RECORD_FILE);
         Err(fault("read", &file, &std::io::Error::other("the file belongs to another restore")))
     }
 
     /// Returns true if a restore ended before it locked `vm` and left files behind. Unlocking the VM again deletes
     /// them.
-    pub(in crate::failover) fn has_log_left(&self, state: &State, vm: VmId) -> bool {
+    pub(in crate::failover) fn has_leftover_log(&self, state: &State, vm: VmId) -> bool {
         let is_over = state.site.restore_of(vm).is_none() && !state.site.is_being_restored(vm);
         is_over && state.primaries.contains(&vm) && self.has_record(vm)
     }
 
     /// Releases a restore's images and deletes its files. Must run before `vm` is unlocked, which can start it.
     pub(in crate::failover) async fn clear_restore(&self, vm: VmId) -> Result<(), Refusal> {
-        let folder = folder_of(&self.node, vm);
+        let folder = restore_dir(&self.node, vm);
         let state = self.node.state();
         // A restarted agent unlocks the VM even while a restore is prefetching. Keep that restore's log.
         let is_logging = state.site.restore_of(vm).is_some_and(|(.., row)| row.progress.step == RunStep::Waiting);
@@ -301,13 +309,13 @@ impl Restores {
         }
         // If the VM has left this site, its old disks are blocked by other means.
         if is_half_written(&self.node, vm) && !state.replicas.contains(&vm) {
-            return Err(half_written(vm));
+            return Err(half_written_error(vm));
         }
         self.close_job(vm).await?;
         if state.primaries.contains(&vm) {
             self.disks.release_images(vm).await?;
         }
-        let log = self.disks.restore_log(vm);
-        blocking(move || remove_restore(&folder, &log)).await
+        let log = self.disks.log_path(vm);
+        blocking(move || remove_restore_files(&folder, &log)).await
     }
 }

@@ -15,7 +15,7 @@ impl Restores {
             self.node.proposer.commit(Command::Probe).await?;
         }
         if is_half_written(&self.node, vm) {
-            self.complete_restore(vm).await?;
+            self.complete_lost_restore(vm).await?;
         }
         let state = self.node.state();
         let stays_half_written = is_half_written(&self.node, vm) && !state.replicas.contains(&vm);

@@ -38,15 +38,15 @@ use landfall_vm::service::{VmReport, VmState};
 
 use crate::codes;
 use crate::decide::failover::next_task::Task;
-use crate::decide::replica_host::dating::name_of;
-use crate::decide::site::run::last_step;
+use crate::decide::replica_host::dating::point_name;
 use crate::decide::site::run::restoring::RestoreStep;
+use crate::decide::site::run::terminal_step;
 use crate::failover::hosts::LocalVms;
 use crate::failover::own_disks::OwnImages;
 use crate::failover::vm_tasks::VmTasks;
 use crate::node::Node;
-use crate::node::rewind::{self, Made};
-use crate::send::schedule::demand::Taken;
+use crate::node::rewind::{self, BuiltPoint};
+use crate::send::schedule::demand::RequestedPoint;
 use crate::send::senders::Senders;
 
 /// A snapshot of a restore's committed state, taken at the start of a step.
@@ -57,11 +57,11 @@ pub(in crate::failover) struct Restore {
     progress: Progress,
     choices: RunChoices,
     /// Whether the restore started below format level 8.
-    is_older: bool,
+    is_legacy: bool,
 }
 
 impl Restore {
-    pub(in crate::failover) fn of(state: &State, vm: VmId) -> Option<Self> {
+    pub(in crate::failover) fn from_state(state: &State, vm: VmId) -> Option<Self> {
         let (number, run, row) = state.site.restore_of(vm)?;
         Some(Self {
             number,
@@ -69,7 +69,7 @@ impl Restore {
             primary: state.primaries.get(&vm)?.clone(),
             progress: row.progress.clone(),
             choices: choices_of(state, run),
-            is_older: committed_choices(state, run).is_none(),
+            is_legacy: committed_choices(state, run).is_none(),
         })
     }
 
@@ -81,13 +81,13 @@ impl Restore {
         format!("to undo the restore, run `landfall vm restore {} --point {point}`", self.vm())
     }
 
-    fn stands(&self, state: &State) -> bool {
+    fn is_current(&self, state: &State) -> bool {
         let now = state.site.restore_of(self.vm());
         now.is_some_and(|(number, _, row)| (number, row.progress.step) == (self.number, self.progress.step))
     }
 }
 
-fn has_ended() -> Refusal {
+fn restore_ended_error() -> Refusal {
     Refusal::new(Class::Refused, codes::RUN_MOVED_ON, "the restore has already finished or was cancelled")
 }
 
@@ -118,47 +118,47 @@ impl Restores {
         })
     }
 
-    pub(in crate::failover) async fn restore(&self, restore: &Restore) -> Result<(), Refusal> {
+    pub(in crate::failover) async fn run_next_step(&self, restore: &Restore) -> Result<(), Refusal> {
         let (vm, before) = (restore.vm(), &restore.progress);
         // Catch up first: a host that replays the consensus log sees old steps, and the VM has run since.
         self.node.proposer.commit(Command::Probe).await?;
-        if !restore.stands(&self.node.state()) {
+        if !restore.is_current(&self.node.state()) {
             return Ok(());
         }
-        self.tasks.step(vm, Step::Preparing, None);
-        let at = |step: RestoreStep| before.at(step.stored(), self.node.outside.clock.wall());
-        let next = match RestoreStep::of(before.step) {
+        self.tasks.set_step(vm, Step::Preparing, None);
+        let at = |step: RestoreStep| before.at(step.to_stored(), self.node.outside.clock.wall());
+        let next = match RestoreStep::from_stored(before.step) {
             RestoreStep::Preparing => {
-                if restore.is_older {
-                    Box::pin(self.prepare_older(restore)).await
+                if restore.is_legacy {
+                    Box::pin(self.prepare_legacy(restore)).await
                 } else {
                     Box::pin(self.prepare_restore(restore)).await
                 }?;
-                let is_owed = self.node.state().site.debts.contains(&vm);
-                let stays_off = self.local.own_report(vm).await?.state != VmState::Running && !is_owed;
+                let has_pending_start = self.node.state().site.debts.contains(&vm);
+                let stays_off = self.local.primary_report(vm).await?.state != VmState::Running && !has_pending_start;
                 Progress { stays_off, ..at(RestoreStep::Stopping) }
             }
             RestoreStep::Stopping => {
-                if restore.is_older {
-                    Box::pin(self.keep_present(restore)).await
+                if restore.is_legacy {
+                    Box::pin(self.stop_and_record_legacy(restore)).await
                 } else {
                     Box::pin(self.stop_and_record(restore)).await
                 }?;
                 at(RestoreStep::Fetching)
             }
             RestoreStep::Fetching => {
-                let notes = if restore.is_older {
-                    Box::pin(self.fetch_older(restore)).await
+                let notes = if restore.is_legacy {
+                    Box::pin(self.fetch_legacy(restore)).await
                 } else {
                     Box::pin(self.fetch_restore(restore)).await
                 }?;
                 Progress { note: Some(notes.join("; ")), ..at(RestoreStep::Writing) }
             }
             RestoreStep::Writing => {
-                if restore.is_older {
-                    self.write_images(vm, self.prepared(restore).await?).await
+                if restore.is_legacy {
+                    self.write_images(vm, self.legacy_plan_for(restore).await?).await
                 } else {
-                    Box::pin(self.write_restore(self.job_of(restore).await?)).await
+                    Box::pin(self.write_restore(self.current_job(restore).await?)).await
                 }?;
                 at(RestoreStep::Starting)
             }
@@ -167,14 +167,14 @@ impl Restores {
                 if before.stays_off {
                     at(RestoreStep::Sending)
                 } else {
-                    self.local.start_again(vm).await?;
+                    self.local.restart_vm(vm).await?;
                     let booting = at(RestoreStep::Booting);
                     Progress { started_at: Some(booting.since), failover: Some(restore.token), ..booting }
                 }
             }
             RestoreStep::Sending => {
-                self.protect_restored(restore).await?;
-                before.at(last_step(before), self.node.outside.clock.wall())
+                self.resume_protection(restore).await?;
+                before.at(terminal_step(before), self.node.outside.clock.wall())
             }
             // The leader monitors the guest's boot.
             RestoreStep::Booting | RestoreStep::Booted => return Ok(()),
@@ -184,15 +184,15 @@ impl Restores {
     }
 
     /// Runs `work`, but aborts it if the restore is cancelled or abandoned, so that the VM can restart promptly.
-    async fn while_wanted<T>(
+    async fn until_cancelled<T>(
         &self,
         restore: &Restore,
         work: impl Future<Output = Result<T, Refusal>>,
     ) -> Result<T, Refusal> {
-        self.as_long_as(|state| restore.stands(state), work).await
+        self.run_while(|state| restore.is_current(state), work).await
     }
 
-    async fn as_long_as<T>(
+    async fn run_while<T>(
         &self,
         is_wanted: impl Fn(&State) -> bool,
         work: impl Future<Output = Result<T, Refusal>>,
@@ -201,59 +201,61 @@ impl Restores {
         let ended = async { _ = states.wait_for(|state| !is_wanted(state)).await };
         tokio::select! {
             done = work => done,
-            () = ended => Err(has_ended()),
+            () = ended => Err(restore_ended_error()),
         }
     }
 
     /// Asks the other site for exactly the recovery point that the confirmed plan named (R16).
-    async fn target(&self, restore: &Restore) -> Result<Made, Refusal> {
-        self.make_point_there(&restore.primary, restore.progress.point).await
+    async fn request_target(&self, restore: &Restore) -> Result<BuiltPoint, Refusal> {
+        self.request_point(&restore.primary, restore.progress.point).await
     }
 
     /// Asks the other site to build the `planned` recovery point and retain it for a while. Fails if the content
     /// differs.
-    async fn make_point_there(&self, primary: &Primary, planned: Option<PointName>) -> Result<Made, Refusal> {
+    async fn request_point(&self, primary: &Primary, planned: Option<PointName>) -> Result<BuiltPoint, Refusal> {
         let number = planned.map_or(0, |point| point.sequence);
-        let ask = |asked| rewind::ask(&self.node, primary, asked);
-        let (point, disks) = rewind::made(Which::Number(number), ask).await?;
-        if Some(name_of(&point)) == planned && landfall_replica::image::tree::content_root_of(&disks) == point.root {
+        let ask = |request| rewind::ask_replica_site(&self.node, primary, request);
+        let (point, disks) = rewind::build_point(Which::Number(number), ask).await?;
+        if Some(point_name(&point)) == planned && landfall_replica::image::tree::content_root_of(&disks) == point.root {
             return Ok((point, disks));
         }
-        Err(crate::decide::site::way_back::other_content(number))
+        Err(crate::decide::site::way_back::changed_content_error(number))
     }
 
     /// Shuts the VM down and returns the target recovery point.
-    async fn stop_for_restore(&self, restore: &Restore) -> Result<Made, Refusal> {
+    async fn stop_for_restore(&self, restore: &Restore) -> Result<BuiltPoint, Refusal> {
         let vm = restore.vm();
         self.local.lock(vm, true).await?;
         if !restore.choices.no_undo {
-            self.senders.refuse_paused(vm)?;
+            self.senders.ensure_not_paused(vm)?;
         }
         self.local.stop_primary(vm).await?;
-        let target = self.while_wanted(restore, self.target(restore)).await?;
+        let target = self.until_cancelled(restore, self.request_target(restore)).await?;
         // Keep a persistent sender error visible, or the restore would never be abandoned.
-        if self.senders.figures(vm).is_some_and(|figures| figures.fault.is_none()) {
-            self.tasks.fault(vm, Task::Restore, None);
+        if self.senders.peer_sender_status(vm).is_some_and(|figures| figures.fault.is_none()) {
+            self.tasks.set_error(vm, Task::Restore, None);
         }
         Ok(target)
     }
 
-    async fn label_undo_point(&self, restore: &Restore, taken: &Taken) -> Result<(), Refusal> {
+    async fn label_undo_point(&self, restore: &Restore, taken: &RequestedPoint) -> Result<(), Refusal> {
         let target = restore.progress.point.map_or(0, |point| point.sequence);
         let text = format!("before the restore to point {target} (run {})", restore.number);
-        self.senders.label(&restore.primary, taken, (text, true), Label::DAYS * self.node.config.testing.day_ms()).await
+        self.senders
+            .label_point(&restore.primary, taken, (text, true), Label::DAYS * self.node.config.testing.day_ms())
+            .await
     }
 
     /// Takes a recovery point of the stopped VM, and verifies that nothing was written after it.
-    async fn last_point(&self, restore: &Restore) -> Result<(VmReport, Taken), Refusal> {
+    async fn take_final_point(&self, restore: &Restore) -> Result<(VmReport, RequestedPoint), Refusal> {
         let vm = restore.vm();
         // Try twice, because the VM service may notice the final writes only after the VM has exited.
         for _ in 0..2 {
-            let report = self.local.stopped(vm).await?;
-            let taken = self.while_wanted(restore, self.senders.point_now(vm, false)).await?;
+            let report = self.local.wait_until_stopped(vm).await?;
+            let taken = self.until_cancelled(restore, self.senders.create_point(vm, false)).await?;
             let was_off = self.senders.sender_folder(vm).off_since(report.run).is_some();
             if (was_off || taken.point.consistency == Consistency::Off)
-                && self.local.stopped(vm).await?.run == report.run
+                && self.local.wait_until_stopped(vm).await?.run == report.run
             {
                 return Ok((report, taken));
             }

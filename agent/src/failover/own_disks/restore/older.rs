@@ -6,52 +6,64 @@ use landfall_proto::model::DiskSpec;
 use landfall_proto::{Refusal, feature};
 
 use super::Restore;
-use super::images::Prepared;
+use super::images::LegacyPlan;
 use crate::codes;
-use crate::decide::replica_host::dating::name_of;
+use crate::decide::replica_host::dating::point_name;
 use crate::failover::own_disks::restore::Restores;
-use crate::send::schedule::demand::Taken;
+use crate::send::schedule::demand::RequestedPoint;
 
 impl Restores {
-    pub(super) async fn prepare_older(&self, restore: &Restore) -> Result<(), Refusal> {
-        let (_, disks) = self.while_wanted(restore, self.target(restore)).await?;
-        self.plan_restore(restore.vm(), &disks).await?;
+    pub(super) async fn prepare_legacy(&self, restore: &Restore) -> Result<(), Refusal> {
+        let (_, disks) = self.until_cancelled(restore, self.request_target(restore)).await?;
+        self.describe_legacy_restore(restore.vm(), &disks).await?;
         // Stop the VM only after the other site has shown that it accepts recovery points.
-        let taken = self.while_wanted(restore, self.senders.point_now(restore.vm(), false)).await?;
-        Box::pin(self.fetch_ahead(restore, taken, &disks)).await
+        let taken = self.until_cancelled(restore, self.senders.create_point(restore.vm(), false)).await?;
+        Box::pin(self.prefetch_changes(restore, taken, &disks)).await
     }
 
     /// Completes and verifies the staging log. Returns the notes for the operator.
-    pub(super) async fn fetch_older(&self, restore: &Restore) -> Result<Vec<String>, Refusal> {
-        let prepared = self.prepared(restore).await?;
+    pub(super) async fn fetch_legacy(&self, restore: &Restore) -> Result<Vec<String>, Refusal> {
+        let prepared = self.legacy_plan_for(restore).await?;
         Box::pin(self.complete_log(restore, &prepared)).await?;
         Ok([prepared.left_alone, vec![restore.undo_note(prepared.from.sequence)]].concat())
     }
 
     /// Stages the differences between the recovery point just `taken` and the `wanted` disks while the VM is running.
-    async fn fetch_ahead(&self, restore: &Restore, taken: Taken, wanted: &[(DiskSpec, Root)]) -> Result<(), Refusal> {
+    async fn prefetch_changes(
+        &self,
+        restore: &Restore,
+        taken: RequestedPoint,
+        wanted: &[(DiskSpec, Root)],
+    ) -> Result<(), Refusal> {
         let vm = restore.vm();
         let Some(to) = restore.progress.point else { return Ok(()) };
         // Requesting a recovery point also retains it for a while.
-        let hold = |point| self.while_wanted(restore, self.make_point_there(&restore.primary, Some(point)));
-        if let Ok(begun) = self.prepared(restore).await {
+        let hold = |point| self.until_cancelled(restore, self.request_point(&restore.primary, Some(point)));
+        if let Ok(begun) = self.legacy_plan_for(restore).await {
             match hold(begun.from).await {
                 Ok(_) => {
                     drop(taken);
-                    return self.log_ahead(restore, begun).await;
+                    return self.prefetch_log(restore, begun).await;
                 }
                 Err(why) if why.is_retryable() => return Err(why),
                 Err(_) => {}
             }
         }
-        let from = name_of(&taken.point);
-        let report = self.local.own_report(vm).await?;
+        let from = point_name(&taken.point);
+        let report = self.local.primary_report(vm).await?;
         let matching = self.match_disks(&restore.primary, &report, taken.content.clone(), wanted);
-        let matching = self.while_wanted(restore, matching).await?;
+        let matching = self.until_cancelled(restore, matching).await?;
         let plan = self.plan_matched(&matching, &restore.choices).await?;
-        let disks = matching.restored(&plan);
-        let mut prepared =
-            Prepared { token: restore.token, from, to, disks, left_alone: Vec::new(), ahead: Some(from), parts: None };
+        let disks = matching.disks_to_write(&plan);
+        let mut prepared = LegacyPlan {
+            token: restore.token,
+            from,
+            to,
+            disks,
+            left_alone: Vec::new(),
+            ahead: Some(from),
+            parts: None,
+        };
         if self.plan_parts(restore, &plan, &prepared, false).await?.is_some() {
             prepared = prepared.with_empty_part();
         } else if prepared.has_grown_disk() || self.node.state().level_with(&restore.primary.to) < feature::ROUNDS {
@@ -59,30 +71,31 @@ impl Restores {
         }
         hold(from).await?;
         drop(taken);
-        self.save_prepared(vm, prepared.clone()).await?;
-        self.log_ahead(restore, prepared).await
+        self.save_legacy_plan(vm, prepared.clone()).await?;
+        self.prefetch_log(restore, prepared).await
     }
 
     /// Prefetches the log. If disk space runs out, an in-place restore switches to parts (batches).
-    async fn log_ahead(&self, restore: &Restore, prepared: Prepared) -> Result<(), Refusal> {
-        match self.fetch(restore.vm(), &prepared).await {
+    async fn prefetch_log(&self, restore: &Restore, prepared: LegacyPlan) -> Result<(), Refusal> {
+        match self.fetch_log(restore.vm(), &prepared).await {
             Err(why) if why.code == codes::NO_ROOM && restore.choices.in_place && prepared.parts.is_none() => {
                 let in_parts = prepared.with_empty_part();
-                self.save_prepared(restore.vm(), in_parts.clone()).await?;
-                self.fetch(restore.vm(), &in_parts).await.map(drop)
+                self.save_legacy_plan(restore.vm(), in_parts.clone()).await?;
+                self.fetch_log(restore.vm(), &in_parts).await.map(drop)
             }
             fetched => fetched.map(drop),
         }
     }
 
     /// Fetches the rest of the log and verifies it. Starts over if the prefetched data is outdated.
-    async fn complete_log(&self, restore: &Restore, prepared: &Prepared) -> Result<(), Refusal> {
-        let complete = async |prepared: &Prepared| {
+    async fn complete_log(&self, restore: &Restore, prepared: &LegacyPlan) -> Result<(), Refusal> {
+        let complete = async |prepared: &LegacyPlan| {
             // Parts are fetched later, by `check_images`, once the images are open.
-            let fetched = if prepared.parts.is_none() { self.fetch(restore.vm(), prepared).await } else { Ok(None) };
+            let fetched =
+                if prepared.parts.is_none() { self.fetch_log(restore.vm(), prepared).await } else { Ok(None) };
             match fetched {
                 Err(why) if why.code == codes::NO_ROOM && restore.choices.in_place => {
-                    self.check_images(restore, &self.turn_to_parts(restore.vm(), prepared).await?).await
+                    self.check_images(restore, &self.switch_to_parts(restore.vm(), prepared).await?).await
                 }
                 Err(why) => Err(why),
                 Ok(_) => self.check_images(restore, prepared).await,
@@ -92,39 +105,43 @@ impl Restores {
             |why: &Refusal| [codes::NOT_FOUND, codes::DISKS_CHANGED, codes::ROOT_MISMATCH].contains(&why.code.as_str());
         match complete(prepared).await {
             Err(why) if prepared.ahead.is_some() && is_outdated(&why) => {
-                let anew = Prepared { ahead: None, ..prepared.clone() };
-                self.save_prepared(restore.vm(), anew.clone()).await?;
-                complete(&anew).await
+                let fresh = LegacyPlan { ahead: None, ..prepared.clone() };
+                self.save_legacy_plan(restore.vm(), fresh.clone()).await?;
+                complete(&fresh).await
             }
             done => done,
         }
     }
 
     /// Stops the VM, saves its final state at the other site as the undo point, and records the final plan.
-    pub(super) async fn keep_present(&self, restore: &Restore) -> Result<(), Refusal> {
+    pub(super) async fn stop_and_record_legacy(&self, restore: &Restore) -> Result<(), Refusal> {
         let vm = restore.vm();
         let (target, wanted) = self.stop_for_restore(restore).await?;
-        let (report, taken) = self.last_point(restore).await?;
+        let (report, taken) = self.take_final_point(restore).await?;
         let matching = self.match_disks(&restore.primary, &report, taken.content.clone(), &wanted);
-        let matching = self.while_wanted(restore, matching).await?;
+        let matching = self.until_cancelled(restore, matching).await?;
         let plan = self.plan_matched(&matching, &restore.choices).await?;
         self.label_undo_point(restore, &taken).await?;
-        let prepared = Prepared {
+        let prepared = LegacyPlan {
             token: restore.token,
-            from: name_of(&taken.point),
-            to: name_of(&target),
-            disks: matching.restored(&plan),
-            left_alone: plan.left_alone(),
+            from: point_name(&taken.point),
+            to: point_name(&target),
+            disks: matching.disks_to_write(&plan),
+            left_alone: plan.skipped_disk_notes(),
             ahead: None,
             parts: None,
         };
-        let earlier = self.prepared(restore).await.ok();
-        match earlier.as_ref().filter(|earlier| earlier.ahead.is_some()).and_then(|earlier| prepared.after(earlier)) {
-            Some(after) => self.update_prepared(vm, after).await,
+        let earlier = self.legacy_plan_for(restore).await.ok();
+        match earlier
+            .as_ref()
+            .filter(|earlier| earlier.ahead.is_some())
+            .and_then(|earlier| prepared.reusing_log_of(earlier))
+        {
+            Some(after) => self.update_legacy_plan(vm, after).await,
             None => {
                 let has_failed = earlier.is_some_and(|earlier| earlier.parts.is_some());
                 let parts = self.plan_parts(restore, &plan, &prepared, has_failed).await?;
-                self.save_prepared(vm, Prepared { parts, ..prepared }).await
+                self.save_legacy_plan(vm, LegacyPlan { parts, ..prepared }).await
             }
         }
     }

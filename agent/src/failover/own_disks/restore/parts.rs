@@ -13,17 +13,17 @@ use landfall_replica::image::{BLOCK_BYTES, IndexFolder};
 use serde::{Deserialize, Serialize};
 
 use super::Restore;
-use super::images::{Prepared, images_of};
+use super::images::{LegacyPlan, images_of};
 use crate::decide::failover::log_room;
 use crate::decide::failover::next_task::Task;
-use crate::decide::failover::own_disks::{Plan, unusable};
-use crate::failover::own_disks::growth::Growth;
+use crate::decide::failover::own_disks::{Plan, unusable_image_error};
+use crate::failover::own_disks::growth::ReservedGrowth;
 use crate::failover::own_disks::restore::Restores;
 use crate::node::blocking::blocking;
 
 /// The progress of an in-place restore.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(super) struct Parts {
+pub(super) struct PartProgress {
     /// Maximum amount of data in one part.
     pub(super) bytes: u64,
     /// The position up to which the images are written.
@@ -41,7 +41,7 @@ struct CheckedPart {
 }
 
 /// Verifies the part in `log` against the image of `disk`, and returns the resulting state. Performs blocking I/O.
-fn check(
+fn verify_part(
     disk: &RestoredDisk,
     log: &std::path::Path,
     indexes: &IndexFolder,
@@ -66,93 +66,95 @@ impl Restores {
         &self,
         restore: &Restore,
         plan: &Plan,
-        prepared: &Prepared,
+        prepared: &LegacyPlan,
         has_failed: bool,
-    ) -> Result<Option<Parts>, Refusal> {
-        let place = self.disks.place_for(images_of(&prepared.disks)).await?;
-        let is_short = plan.differing_bytes().map_or(prepared.has_grown_disk(), |bytes| bytes > place.bytes);
-        if !restore.choices.in_place || !(is_short || has_failed) {
-            return log_room::refuse(&self.node.name, plan.differing_bytes(), &place.folder, place.bytes)
+    ) -> Result<Option<PartProgress>, Refusal> {
+        let place = self.disks.find_log_location(images_of(&prepared.disks)).await?;
+        let lacks_space = plan.differing_bytes().map_or(prepared.has_grown_disk(), |bytes| bytes > place.bytes);
+        if !restore.choices.in_place || !(lacks_space || has_failed) {
+            return log_room::check_space(&self.node.name, plan.differing_bytes(), &place.folder, place.bytes)
                 .map(|()| None);
         }
-        self.parts_of(prepared).await.map(Some)
+        self.size_parts(prepared).await.map(Some)
     }
 
     /// Deletes the log of `prepared` and switches to parts, sized for the disk space that is then free.
-    pub(super) async fn turn_to_parts(&self, vm: VmId, prepared: &Prepared) -> Result<Prepared, Refusal> {
-        let mut anew = Prepared { ahead: None, ..prepared.clone() };
-        self.save_prepared(vm, anew.clone()).await?;
-        anew.parts = Some(self.parts_of(&anew).await?);
-        self.update_prepared(vm, anew.clone()).await.map(|()| anew)
+    pub(super) async fn switch_to_parts(&self, vm: VmId, prepared: &LegacyPlan) -> Result<LegacyPlan, Refusal> {
+        let mut updated = LegacyPlan { ahead: None, ..prepared.clone() };
+        self.save_legacy_plan(vm, updated.clone()).await?;
+        updated.parts = Some(self.size_parts(&updated).await?);
+        self.update_legacy_plan(vm, updated.clone()).await.map(|()| updated)
     }
 
     /// Sizes the parts for the disk space that is currently free on this host.
-    async fn parts_of(&self, prepared: &Prepared) -> Result<Parts, Refusal> {
+    async fn size_parts(&self, prepared: &LegacyPlan) -> Result<PartProgress, Refusal> {
         // A partial block in the middle of an image has no index entry of its own.
-        let is_odd = |disk: &&RestoredDisk| disk.bytes != disk.image.bytes && !disk.bytes.is_multiple_of(BLOCK_BYTES);
-        if let Some(disk) = prepared.disks.iter().find(is_odd) {
+        let is_unaligned =
+            |disk: &&RestoredDisk| disk.bytes != disk.image.bytes && !disk.bytes.is_multiple_of(BLOCK_BYTES);
+        if let Some(disk) = prepared.disks.iter().find(is_unaligned) {
             let why = format!(
                 "the VM's disk {} was enlarged from a size that is not block-aligned, so it cannot be restored \
                  in place",
                 disk.image.target
             );
-            return Err(unusable(why).remedy(
+            return Err(unusable_image_error(why).remedy(
                 "free up disk space in a storage location or `work_dir` on the VM's host, then repeat the \
                      restore without --in-place",
             ));
         }
-        let place = self.disks.place_for(images_of(&prepared.disks)).await?;
-        Ok(Parts { bytes: place.part_bytes(), ..Parts::default() })
+        let place = self.disks.find_log_location(images_of(&prepared.disks)).await?;
+        Ok(PartProgress { bytes: place.part_bytes(), ..PartProgress::default() })
     }
 
     /// Fetches, verifies and records the next part, unless one is already staged.
     pub(super) async fn prepare_part(
         &self,
         vm: VmId,
-        mut prepared: Prepared,
+        mut prepared: LegacyPlan,
         volumes: &Volumes,
-    ) -> Result<Prepared, Refusal> {
+    ) -> Result<LegacyPlan, Refusal> {
         let Some(parts) = prepared.parts.clone().filter(|parts| parts.checked.is_none()) else { return Ok(prepared) };
-        let next = self.fetch(vm, &prepared).await?;
-        let log = self.disks.restore_log(vm);
-        let sent = self.senders.sender_folder(vm);
+        let next = self.fetch_log(vm, &prepared).await?;
+        let log = self.disks.log_path(vm);
+        let sender = self.senders.sender_folder(vm);
         let disks = prepared.disks.clone();
         let volumes = volumes.clone();
         let checking = blocking(move || {
-            let _turn = sent.enter();
-            disks.iter().map(|disk| check(disk, &log, &sent.indexes()?, &volumes, next.is_none())).collect()
+            let _guard = sender.lock_blocking();
+            disks.iter().map(|disk| verify_part(disk, &log, &sender.indexes()?, &volumes, next.is_none())).collect()
         });
-        prepared.parts = Some(Parts { checked: Some(CheckedPart { disks: checking.await?, next }), ..parts });
-        self.update_prepared(vm, prepared.clone()).await.map(|()| prepared)
+        prepared.parts = Some(PartProgress { checked: Some(CheckedPart { disks: checking.await?, next }), ..parts });
+        self.update_legacy_plan(vm, prepared.clone()).await.map(|()| prepared)
     }
 
     /// Writes all remaining parts. The last part stays in the record, so it can be written again after a crash.
     pub(super) async fn write_parts(
         &self,
         vm: VmId,
-        mut prepared: Prepared,
+        mut prepared: LegacyPlan,
         uses: Uses,
         volumes: Volumes,
     ) -> Result<(), Refusal> {
         loop {
             prepared = self.prepare_part(vm, prepared, &volumes).await?;
-            let Some(Parts { bytes, checked: Some(part), .. }) = prepared.parts.take() else { return Ok(()) };
-            let log = self.disks.restore_log(vm);
+            let Some(PartProgress { bytes, checked: Some(part), .. }) = prepared.parts.take() else { return Ok(()) };
+            let log = self.disks.log_path(vm);
             let disks = part.disks.clone();
             let uses = uses.clone();
             let volumes = volumes.clone();
             blocking(move || {
                 disks.iter().try_for_each(|disk| {
-                    let _room = Growth::of_images([(disk.image.clone(), disk.growth(&log, &volumes)?)])?;
+                    let _reservation =
+                        ReservedGrowth::for_images([(disk.image.clone(), disk.growth(&log, &volumes)?)])?;
                     disk.write(&log, &uses, &volumes, &|_| ())
                 })
             })
             .await?;
             let Some(written) = part.next else { return Ok(()) };
             prepared.disks.iter_mut().zip(&part.disks).for_each(|(disk, now)| disk.from = now.to);
-            prepared.parts = Some(Parts { bytes, written, checked: None });
-            self.update_prepared(vm, prepared.clone()).await?;
-            self.tasks.fault(vm, Task::Restore, None);
+            prepared.parts = Some(PartProgress { bytes, written, checked: None });
+            self.update_legacy_plan(vm, prepared.clone()).await?;
+            self.tasks.set_error(vm, Task::Restore, None);
         }
     }
 }

@@ -19,20 +19,20 @@ use tokio::time::timeout;
 
 use crate::codes;
 use crate::decide::failover::log_room;
-use crate::decide::failover::own_disks::{Change, Content, Disk, Plan, Purpose};
+use crate::decide::failover::own_disks::{Change, Disk, Plan, Purpose, TargetContent};
 use crate::failover::own_disks::restore::Restores;
-use crate::failover::own_disks::survey::{Objections, Request};
-use crate::node::answers::mismatched;
+use crate::failover::own_disks::survey::{Objections, PlanRequest};
+use crate::node::answers::unexpected_response_error;
 use crate::node::blocking::blocking;
 use crate::node::rewind;
-use crate::send::spool::record::{PointContent, Record};
+use crate::send::spool::record::{PointContent, SenderRecord};
 
 /// How long planning waits for a recovery point that includes the VM's current disks.
 pub(super) const POINT_DEADLINE: Duration = Duration::from_secs(30);
 
-pub(super) fn request(primary: &Primary, disks: Vec<Disk>) -> Request {
+pub(super) fn restore_request(primary: &Primary, disks: Vec<Disk>) -> PlanRequest {
     let purpose = Purpose::Restore(primary.to.clone());
-    Request {
+    PlanRequest {
         vm: primary.vm.clone(),
         purpose,
         disks,
@@ -43,37 +43,37 @@ pub(super) fn request(primary: &Primary, disks: Vec<Disk>) -> Request {
 }
 
 /// The correspondence between a VM's images, the disks of its newest recovery point and those of the target point.
-pub(super) struct Matching<'a> {
+pub(super) struct DiskMapping<'a> {
     primary: &'a Primary,
     images: Vec<Image>,
     present: PointContent,
     wanted: &'a [(DiskSpec, Root)],
-    same: Vec<SameDisk>,
+    matches: Vec<SameDisk>,
     /// The damaged disks, which get new images.
     pub(super) damaged: Objections,
 }
 
-impl Matching<'_> {
+impl DiskMapping<'_> {
     fn present_root(&self, target: &DiskTarget) -> Option<Root> {
         self.present.disks.iter().find(|(disk, _)| disk == target).map(|(_, root)| *root)
     }
 
-    fn is_sent(&self, image: &Image) -> bool {
+    fn is_replicated_or_excluded(&self, image: &Image) -> bool {
         self.primary.excluded.contains(&image.target) || self.present_root(&image.target).is_some()
     }
 
     /// Returns true if the newest recovery point was read from the VM's current images.
     fn is_current(&self) -> bool {
-        let is_its = |same: &SameDisk, image: &Image| {
+        let matches_image = |same: &SameDisk, image: &Image| {
             image.target == same.now && same.image.is_none_or(|name| name == ImageName::of(&image.path, image.bytes))
         };
-        let has_image = |same: &SameDisk| self.images.iter().any(|image| is_its(same, image));
-        self.same.iter().all(has_image) && self.images.iter().all(|image| self.is_sent(image))
+        let has_image = |same: &SameDisk| self.images.iter().any(|image| matches_image(same, image));
+        self.matches.iter().all(has_image) && self.images.iter().all(|image| self.is_replicated_or_excluded(image))
     }
 
     /// Returns the content to restore into `image`, and how much it differs from the current content.
-    fn pair(&self, image: &Image) -> Option<(RestoredDisk, Change)> {
-        let same = self.same.iter().find(|same| same.now == image.target)?;
+    fn content_for(&self, image: &Image) -> Option<(RestoredDisk, Change)> {
+        let same = self.matches.iter().find(|same| same.now == image.target)?;
         let (then, to) = self.wanted.iter().find(|(disk, _)| disk.target == same.then)?;
         let from = self.present_root(&image.target)?;
         let change = if from == *to { Change::None } else { same.overlap.map_or(Change::Unknown, Change::Estimated) };
@@ -85,31 +85,35 @@ impl Matching<'_> {
         let present = self.images.iter().map(|image| Disk {
             target: image.target.clone(),
             is_excluded: is_excluded(&image.target),
-            wanted: self.pair(image).map(|(disk, change)| Content { bytes: disk.bytes, change }),
+            wanted: self.content_for(image).map(|(disk, change)| TargetContent { bytes: disk.bytes, change }),
             image: Some(image.clone()),
         });
         let has_image = |then: &DiskTarget| {
-            self.same.iter().any(|same| same.then == *then && self.images.iter().any(|image| image.target == same.now))
+            self.matches
+                .iter()
+                .any(|same| same.then == *then && self.images.iter().any(|image| image.target == same.now))
         };
         let is_gone =
             |target: &DiskTarget| is_disk_of_guest(target.as_str()) && !is_excluded(target) && !has_image(target);
         let gone = self.wanted.iter().filter(|(disk, _)| is_gone(&disk.target)).map(|(disk, _)| Disk {
             target: disk.target.clone(),
             is_excluded: false,
-            wanted: Some(Content { bytes: disk.bytes, change: Change::Unknown }),
+            wanted: Some(TargetContent { bytes: disk.bytes, change: Change::Unknown }),
             image: None,
         });
         // An unreplicated disk may be one of the missing disks under a new name.
-        if let Some(unsent) = self.images.iter().find(|image| !self.is_sent(image) && gone.clone().next().is_some()) {
-            return Err(not_sent(&format!("the VM's disk {} is not replicated yet", unsent.target)));
+        if let Some(unsent) =
+            self.images.iter().find(|image| !self.is_replicated_or_excluded(image) && gone.clone().next().is_some())
+        {
+            return Err(not_replicated_error(&format!("the VM's disk {} is not replicated yet", unsent.target)));
         }
         Ok(present.chain(gone).collect())
     }
 
     /// Returns the name that disk `target` has in the recovery point, with its image and the content to restore.
     pub(super) fn source_of(&self, target: &DiskTarget) -> Option<(DiskTarget, RestoredDisk)> {
-        let same = self.same.iter().find(|same| same.now == *target)?;
-        Some((same.then.clone(), self.pair(self.images.iter().find(|image| image.target == *target)?)?.0))
+        let same = self.matches.iter().find(|same| same.now == *target)?;
+        Some((same.then.clone(), self.content_for(self.images.iter().find(|image| image.target == *target)?)?.0))
     }
 
     /// Returns true if the VM replicates exactly the disks of the target point, with the same names and sizes.
@@ -123,13 +127,13 @@ impl Matching<'_> {
     }
 
     /// Returns the disks that `plan` writes, in log order.
-    pub(super) fn restored(&self, plan: &Plan) -> Vec<RestoredDisk> {
-        let paired = plan.written().filter_map(|image| self.pair(image));
+    pub(super) fn disks_to_write(&self, plan: &Plan) -> Vec<RestoredDisk> {
+        let paired = plan.overwritten_images().filter_map(|image| self.content_for(image));
         (0..).zip(paired).map(|(number, (disk, _))| RestoredDisk { number, ..disk }).collect()
     }
 }
 
-fn not_sent(why: &str) -> Refusal {
+fn not_replicated_error(why: &str) -> Refusal {
     Refusal::new(Class::Refused, codes::OLD_IMAGE_UNUSABLE, why)
         .remedy("try again once `landfall vm show VM` shows that the disk is replicated")
 }
@@ -143,36 +147,42 @@ impl Restores {
         report: &VmReport,
         present: PointContent,
         wanted: &'a [(DiskSpec, Root)],
-    ) -> Result<Matching<'a>, Refusal> {
+    ) -> Result<DiskMapping<'a>, Refusal> {
         let knows_disks =
             self.node.state().peers.get(&primary.to).is_some_and(|peer| peer.list.level.0 >= feature::DISK_IDENTITIES);
         let same = match knows_disks {
             true => {
-                match rewind::ask(&self.node, primary, RewindRequest::SameDisks(Form, content_root_of(wanted))).await? {
+                match rewind::ask_replica_site(
+                    &self.node,
+                    primary,
+                    RewindRequest::SameDisks(Form, content_root_of(wanted)),
+                )
+                .await?
+                {
                     RewindAnswer::SameDisks(_, _, same) => same,
-                    _ => return Err(mismatched("the replica host")),
+                    _ => return Err(unexpected_response_error("the replica host")),
                 }
             }
-            false => by_name(&present, wanted),
+            false => match_by_name(&present, wanted),
         };
         let images = report.images.iter().filter(|image| is_disk_of_guest(image.target.as_str())).cloned().collect();
-        Ok(Matching { primary, images, present, wanted, same, damaged: Objections::new() })
+        Ok(DiskMapping { primary, images, present, wanted, matches: same, damaged: Objections::new() })
     }
 
     /// Like `match_disks`, but without a recovery point of the VM's current state. About `unsent_bytes` have changed
     /// since the newest point.
-    pub(super) async fn match_unsent<'a>(
+    pub(super) async fn match_without_point<'a>(
         &self,
         primary: &'a Primary,
         report: &VmReport,
         wanted: &'a [(DiskSpec, Root)],
         damaged: Objections,
         unsent_bytes: u64,
-    ) -> Result<Matching<'a>, Refusal> {
+    ) -> Result<DiskMapping<'a>, Refusal> {
         let unknown = Root([0; 32]);
         let present = PointContent { tip: Tip { sequence: 0, root: unknown }, disks: Vec::new() };
-        let mut matching = self.match_disks(primary, report, present, wanted).await?;
-        let Matching { images, same, present, .. } = &mut matching;
+        let mut mapping = self.match_disks(primary, report, present, wanted).await?;
+        let DiskMapping { images, matches: same, present, .. } = &mut mapping;
         // Add the damaged images, because the VM service omits images that it cannot open.
         for DiskSpec { target, bytes } in
             primary.vm.disks.iter().filter(|disk| damaged.contains_key(&disk.target)).cloned()
@@ -200,48 +210,51 @@ impl Restores {
             });
         }
         present.disks = images.iter().map(|image| (image.target.clone(), unknown)).collect();
-        Ok(Matching { damaged, ..matching })
+        Ok(DiskMapping { damaged, ..mapping })
     }
 
-    pub(super) async fn plan_matched(&self, matching: &Matching<'_>, choices: &RunChoices) -> Result<Plan, Refusal> {
-        let request = Request {
-            objections: matching.damaged.clone(),
+    pub(super) async fn plan_matched(&self, mapping: &DiskMapping<'_>, choices: &RunChoices) -> Result<Plan, Refusal> {
+        let request = PlanRequest {
+            objections: mapping.damaged.clone(),
             choices: choices.clone(),
-            ..request(matching.primary, matching.disks()?)
+            ..restore_request(mapping.primary, mapping.disks()?)
         };
         self.disks.plan_disks(request, Volumes::default()).await.map(|planned| planned.plan)
     }
 
     /// Describes a legacy restore (below level 8) of `vm` to the `wanted` disks, or fails if it is not possible. Used
     /// by both the dry run and the restore.
-    pub async fn plan_restore(&self, vm: VmId, wanted: &[(DiskSpec, Root)]) -> Result<Vec<String>, Refusal> {
+    pub async fn describe_legacy_restore(&self, vm: VmId, wanted: &[(DiskSpec, Root)]) -> Result<Vec<String>, Refusal> {
         let state = self.node.state();
         let primary = state.primaries.get(&vm).ok_or_else(|| Refusal::not_found("vm", &vm.to_string()))?;
-        let report = self.local.own_report(vm).await?;
-        self.senders.refuse_paused(vm)?;
+        let report = self.local.primary_report(vm).await?;
+        self.senders.ensure_not_paused(vm)?;
         self.local.obstacle_to_stop(&primary.vm).await?.map_or(Ok(()), Err)?;
-        let folder = self.senders.folder(vm);
-        let matching = match blocking(move || Ok(Record::read(&folder).and_then(|record| record.acknowledged))).await? {
-            Some(present) => Some(self.match_disks(primary, &report, present, wanted).await?),
-            None => None,
-        };
-        let matching = match matching.filter(Matching::is_current) {
-            Some(matching) => matching,
+        let folder = self.senders.folder_path(vm);
+        let mapping =
+            match blocking(move || Ok(SenderRecord::read(&folder).and_then(|record| record.acknowledged))).await? {
+                Some(present) => Some(self.match_disks(primary, &report, present, wanted).await?),
+                None => None,
+            };
+        let mapping = match mapping.filter(DiskMapping::is_current) {
+            Some(mapping) => mapping,
             None => {
-                let late = |_| not_sent("no recovery point includes all of the VM's current disks yet");
-                let taken = timeout(POINT_DEADLINE, self.senders.point_now(vm, false)).await.map_err(late)??;
+                let timed_out =
+                    |_| not_replicated_error("no recovery point includes all of the VM's current disks yet");
+                let taken =
+                    timeout(POINT_DEADLINE, self.senders.create_point(vm, false)).await.map_err(timed_out)??;
                 self.match_disks(primary, &report, taken.content.clone(), wanted).await?
             }
         };
-        let plan = self.plan_matched(&matching, &RunChoices::default()).await?;
-        Ok([plan.notes(), self.warnings_of_restore(&report, &plan).await?].concat())
+        let plan = self.plan_matched(&mapping, &RunChoices::default()).await?;
+        Ok([plan.notes(), self.restore_warnings(&report, &plan).await?].concat())
     }
 
-    pub(super) async fn warnings_of_restore(&self, report: &VmReport, plan: &Plan) -> Result<Vec<String>, Refusal> {
-        let place = self.disks.place_for(plan.written().cloned().collect()).await?;
-        let short = log_room::warning(&self.node.name, plan.differing_bytes(), &place.folder, place.bytes);
+    pub(super) async fn restore_warnings(&self, report: &VmReport, plan: &Plan) -> Result<Vec<String>, Refusal> {
+        let place = self.disks.find_log_location(plan.overwritten_images().cloned().collect()).await?;
+        let shortage = log_room::space_warning(&self.node.name, plan.differing_bytes(), &place.folder, place.bytes);
         let mut notes =
-            Vec::from_iter(short.map(|short| format!("{short}; if the space is not enough, use --in-place")));
+            Vec::from_iter(shortage.map(|shortage| format!("{shortage}; if the space is not enough, use --in-place")));
         if report.state != VmState::Running && !self.node.state().site.debts.contains(&report.vm.id) {
             notes.push(
                 "the VM is shut off and stays off after the restore; run `landfall vm start` to start it".to_owned(),
@@ -252,7 +265,7 @@ impl Restores {
 }
 
 /// Matches disks by target name, which is the only identity that a site of version 0.3.0 knows.
-fn by_name(present: &PointContent, wanted: &[(DiskSpec, Root)]) -> Vec<SameDisk> {
+fn match_by_name(present: &PointContent, wanted: &[(DiskSpec, Root)]) -> Vec<SameDisk> {
     let targets = wanted.iter().map(|(disk, _)| &disk.target).filter(|target| is_disk_of_guest(target.as_str()));
     let both = targets.filter(|target| present.disks.iter().any(|(disk, _)| disk == *target));
     both.map(|target| SameDisk { then: target.clone(), now: target.clone(), image: None, overlap: None }).collect()

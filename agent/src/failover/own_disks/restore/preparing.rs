@@ -15,22 +15,22 @@ use tokio::time::sleep;
 
 use super::Restore;
 use super::planning::POINT_DEADLINE;
-use super::record::Record;
+use super::record::RestoreRecord;
 use crate::codes;
 use crate::decide::failover::next_task::Task;
 use crate::decide::failover::own_disks::NO_UNDO_NOTE;
-use crate::decide::replica_host::dating::name_of;
-use crate::decide::replica_host::share::size;
-use crate::decide::site::run_view::exact;
-use crate::failover::own_disks::damage::refuse_discarding_overlay;
+use crate::decide::replica_host::dating::point_name;
+use crate::decide::replica_host::share::format_size;
+use crate::decide::site::run_view::format_duration;
+use crate::failover::own_disks::damage::ensure_discardable;
 use crate::failover::own_disks::restore::Restores;
 use crate::failover::own_disks::survey::Objections;
 use crate::node::blocking::blocking;
-use crate::node::rewind::Made;
-use crate::send::schedule::demand::Taken;
+use crate::node::rewind::BuiltPoint;
+use crate::send::schedule::demand::RequestedPoint;
 
 /// How long the upload rate is sampled. A recovery point that takes longer is reported as pending.
-const SAMPLE: Duration = Duration::from_secs(5);
+const RATE_SAMPLE_PERIOD: Duration = Duration::from_secs(5);
 
 /// Returns the bytes that the sender still has to upload, counting only the changes that it has found so far.
 fn unsent_bytes(figures: &SenderFigures) -> u64 {
@@ -38,8 +38,8 @@ fn unsent_bytes(figures: &SenderFigures) -> u64 {
     in_parts.max(figures.in_flight.map_or(0, |flight| flight.bytes))
 }
 
-fn pending_undo(before: &SenderFigures, after: &SenderFigures) -> String {
-    let rate = after.traffic.since(before.traffic).wire_bytes / SAMPLE.as_secs();
+fn pending_undo_message(before: &SenderFigures, after: &SenderFigures) -> String {
+    let rate = after.traffic.since(before.traffic).wire_bytes / RATE_SAMPLE_PERIOD.as_secs();
     let bytes = unsent_bytes(after);
     match (bytes.checked_div(rate).filter(|_| bytes > 0), &after.fault) {
         (_, Some(fault)) => {
@@ -48,8 +48,8 @@ fn pending_undo(before: &SenderFigures, after: &SenderFigures) -> String {
         (Some(seconds), _) => {
             format!(
                 "saving the VM's current state as an undo point needs an upload of about {}, which takes about {}",
-                size(bytes),
-                exact(seconds)
+                format_size(bytes),
+                format_duration(seconds)
             )
         }
         (None, _) => {
@@ -60,7 +60,7 @@ fn pending_undo(before: &SenderFigures, after: &SenderFigures) -> String {
 
 impl Restores {
     /// Checks that the restore can start, and returns the damaged disks.
-    async fn admit_restore(
+    async fn check_restorable(
         &self,
         primary: &Primary,
         report: &VmReport,
@@ -87,7 +87,7 @@ impl Restores {
             if choices.discard_damaged {
                 let images =
                     Vec::from_iter(report.images.iter().filter(|image| damaged.contains_key(&image.target)).cloned());
-                blocking(move || images.iter().try_for_each(refuse_discarding_overlay)).await?;
+                blocking(move || images.iter().try_for_each(ensure_discardable)).await?;
             }
             let is_intact =
                 |disk: &DiskSpec| is_disk_of_guest(disk.target.as_str()) && !damaged.contains_key(&disk.target);
@@ -99,27 +99,27 @@ impl Restores {
             }
         }
         if !choices.no_undo {
-            self.senders.refuse_paused(vm)?;
+            self.senders.ensure_not_paused(vm)?;
         }
         self.local.obstacle_to_stop(&primary.vm).await?.map_or(Ok(damaged), Err)
     }
 
     /// Takes a recovery point of `vm` for the plan to compare against. If that takes too long, returns an explanation.
-    async fn point_for_plan(&self, vm: VmId) -> Result<Taken, String> {
-        let figures = || self.senders.figures(vm).unwrap_or_default();
+    async fn point_for_plan(&self, vm: VmId) -> Result<RequestedPoint, String> {
+        let figures = || self.senders.peer_sender_status(vm).unwrap_or_default();
         let late = async {
             let begun = tokio::time::Instant::now();
             loop {
                 let before = figures();
-                sleep(SAMPLE).await;
+                sleep(RATE_SAMPLE_PERIOD).await;
                 let after = figures();
                 if unsent_bytes(&before) > 0 || after.fault.is_some() || begun.elapsed() >= POINT_DEADLINE {
-                    return pending_undo(&before, &after);
+                    return pending_undo_message(&before, &after);
                 }
             }
         };
         tokio::select! {
-            Ok(taken) = self.senders.point_now(vm, false) => Ok(taken),
+            Ok(taken) = self.senders.create_point(vm, false) => Ok(taken),
             why = late => Err(why),
         }
     }
@@ -133,8 +133,8 @@ impl Restores {
     ) -> Result<Vec<String>, Refusal> {
         let state = self.node.state();
         let primary = state.primaries.get(&vm).ok_or_else(|| Refusal::not_found("vm", &vm.to_string()))?;
-        let report = self.local.own_report(vm).await?;
-        let damaged = self.admit_restore(primary, &report, choices).await?;
+        let report = self.local.primary_report(vm).await?;
+        let damaged = self.check_restorable(primary, &report, choices).await?;
         let fate = if choices.discard_damaged { "will be deleted" } else { "will be kept" };
         let mut notes: Vec<String> =
             damaged.keys().map(|disk| format!("whatever is left of the old image of {disk} {fate}")).collect();
@@ -143,58 +143,59 @@ impl Restores {
             true => self.point_for_plan(vm).await.map_err(|why| format!("{why}; add --no-undo to skip the undo point")),
             false => Err(NO_UNDO_NOTE.to_owned()),
         };
-        let matching = match present {
+        let mapping = match present {
             Ok(taken) => self.match_disks(primary, &report, taken.content.clone(), wanted).await?,
             Err(note) => {
                 notes.push(note);
-                let unsent = self.senders.figures(vm).as_ref().map_or(0, unsent_bytes);
-                self.match_unsent(primary, &report, wanted, damaged, unsent).await?
+                let unsent = self.senders.peer_sender_status(vm).as_ref().map_or(0, unsent_bytes);
+                self.match_without_point(primary, &report, wanted, damaged, unsent).await?
             }
         };
-        let plan = self.plan_matched(&matching, choices).await?;
-        if !has_undo && plan.written().next().is_some() {
+        let plan = self.plan_matched(&mapping, choices).await?;
+        if !has_undo && plan.overwritten_images().next().is_some() {
             notes.push(
                 "the VM's disks are scanned after the shutdown, so there may be more data to transfer".to_owned(),
             );
         }
-        let of_disks = if has_undo { plan.notes() } else { plan.notes_of_disks() };
-        Ok([of_disks, notes, self.warnings_of_restore(&report, &plan).await?].concat())
+        let disk_notes = if has_undo { plan.notes() } else { plan.disk_notes() };
+        Ok([disk_notes, notes, self.restore_warnings(&report, &plan).await?].concat())
     }
 
     /// Builds the plan of `restore`. `taken` is a recovery point of the VM's current state, if there is one.
-    async fn plan_record(
+    async fn build_record(
         &self,
         restore: &Restore,
-        target: &Made,
+        target: &BuiltPoint,
         report: &VmReport,
-        taken: Option<&Taken>,
+        taken: Option<&RequestedPoint>,
         damaged: Objections,
-    ) -> Result<Record, Refusal> {
-        let matching = async {
+    ) -> Result<RestoreRecord, Refusal> {
+        let mapping = async {
             match taken {
                 Some(taken) => self.match_disks(&restore.primary, report, taken.content.clone(), &target.1).await,
-                None => self.match_unsent(&restore.primary, report, &target.1, damaged, 0).await,
+                None => self.match_without_point(&restore.primary, report, &target.1, damaged, 0).await,
             }
         };
-        let matching = self.while_wanted(restore, matching).await?;
-        Ok(Record::new(restore, target, &matching, &self.plan_matched(&matching, &restore.choices).await?))
+        let mapping = self.until_cancelled(restore, mapping).await?;
+        Ok(RestoreRecord::new(restore, target, &mapping, &self.plan_matched(&mapping, &restore.choices).await?))
     }
 
     pub(super) async fn prepare_restore(&self, restore: &Restore) -> Result<(), Refusal> {
         let vm = restore.vm();
-        let target = self.while_wanted(restore, self.target(restore)).await?;
-        if let Ok(job) = self.job_of(restore).await
-            && job.with(|disks, _| Ok(disks.open_round().is_some())).await?
+        let target = self.until_cancelled(restore, self.request_target(restore)).await?;
+        if let Ok(job) = self.current_job(restore).await
+            && job.with_disks(|disks, _| Ok(disks.open_round().is_some())).await?
         {
-            return self.log_while_running(restore, &job).await;
+            return self.stage_while_running(restore, &job).await;
         }
-        let damaged = self.admit_restore(&restore.primary, &self.local.own_report(vm).await?, &restore.choices).await?;
+        let damaged =
+            self.check_restorable(&restore.primary, &self.local.primary_report(vm).await?, &restore.choices).await?;
         let has_undo = damaged.is_empty() && !restore.choices.no_undo;
         // Save a record now: the sender forgets its read errors when it stops, and a cancel needs it to unpin the
         // target.
-        let record = Record {
+        let record = RestoreRecord {
             token: restore.token,
-            target: name_of(&target.0),
+            target: point_name(&target.0),
             disks: Vec::new(),
             relisted: None,
             undo: None,
@@ -205,26 +206,26 @@ impl Restores {
         if !has_undo {
             return Ok(());
         }
-        let taken = self.upload_present(restore).await?;
+        let taken = self.upload_current_state(restore).await?;
         let record = self
-            .plan_record(restore, &target, &self.local.own_report(vm).await?, Some(&taken), Objections::new())
+            .build_record(restore, &target, &self.local.primary_report(vm).await?, Some(&taken), Objections::new())
             .await?;
         let job = self.save_job(restore, record).await?;
         let sender = self.senders.sender_folder(vm);
         let has_indexes = job
-            .with(move |disks, job| {
-                let _turn = sender.enter();
-                job.record.written().try_fold(true, |has_all, disk| {
+            .with_disks(move |disks, job| {
+                let _guard = sender.lock_blocking();
+                job.record.written_disks().try_fold(true, |has_all, disk| {
                     Ok(has_all && disks.assume(&disk.image, disk.from, &sender.indexes()?)?)
                 })
             })
             .await?;
         drop(taken);
-        if has_indexes { self.log_while_running(restore, &job).await } else { Ok(()) }
+        if has_indexes { self.stage_while_running(restore, &job).await } else { Ok(()) }
     }
 
     /// Waits for a recovery point of the running VM, so that the undo point is quick to take once the VM is off.
-    async fn upload_present(&self, restore: &Restore) -> Result<Taken, Refusal> {
+    async fn upload_current_state(&self, restore: &Restore) -> Result<RequestedPoint, Refusal> {
         let vm = restore.vm();
         let skip = format!(
             "to skip the undo point, run `landfall site cancel {}` and then `landfall vm restore {vm} --point {} --no-undo`",
@@ -233,47 +234,50 @@ impl Restores {
         );
         let explain = async {
             loop {
-                let before = self.senders.figures(vm).unwrap_or_default();
-                sleep(SAMPLE).await;
-                let after = self.senders.figures(vm).unwrap_or_default();
+                let before = self.senders.peer_sender_status(vm).unwrap_or_default();
+                sleep(RATE_SAMPLE_PERIOD).await;
+                let after = self.senders.peer_sender_status(vm).unwrap_or_default();
                 if after.fault.is_none() {
-                    let pending = Refusal::new(Class::Unreachable, codes::UNDO_PENDING, pending_undo(&before, &after));
-                    self.tasks.fault(vm, Task::Restore, Some(pending.remedy(&skip)));
+                    let pending =
+                        Refusal::new(Class::Unreachable, codes::UNDO_PENDING, pending_undo_message(&before, &after));
+                    self.tasks.set_error(vm, Task::Restore, Some(pending.remedy(&skip)));
                 }
             }
         };
         let taken = tokio::select! {
-            taken = self.while_wanted(restore, self.senders.point_now(vm, false)) => taken,
+            taken = self.until_cancelled(restore, self.senders.create_point(vm, false)) => taken,
             never = explain => never,
         };
         let taken = taken.map_err(|why| {
             let first = why.remedy.clone().map(|remedy| remedy + "; ").unwrap_or_default();
             why.remedy(format!("{first}{skip}"))
         })?;
-        self.tasks.fault(vm, Task::Restore, None);
+        self.tasks.set_error(vm, Task::Restore, None);
         Ok(taken)
     }
 
     /// Shuts the VM down, saves its final state at the other site as the undo point, and records the final plan.
     pub(super) async fn stop_and_record(&self, restore: &Restore) -> Result<(), Refusal> {
-        let job = self.job_of(restore).await?;
+        let job = self.current_job(restore).await?;
         let target = self.stop_for_restore(restore).await?;
         let damaged = job.record.damaged.clone();
         if restore.choices.no_undo || !damaged.is_empty() {
-            let record = self.plan_record(restore, &target, &self.local.stopped(job.vm).await?, None, damaged).await?;
+            let record = self
+                .build_record(restore, &target, &self.local.wait_until_stopped(job.vm).await?, None, damaged)
+                .await?;
             return self.save_job(restore, record).await.map(drop);
         }
-        let (report, taken) = self.last_point(restore).await?;
-        let mut record = self.plan_record(restore, &target, &report, Some(&taken), damaged).await?;
+        let (report, taken) = self.take_final_point(restore).await?;
+        let mut record = self.build_record(restore, &target, &report, Some(&taken), damaged).await?;
         self.label_undo_point(restore, &taken).await?;
         record.undo = Some(taken.point.sequence);
         // The prefetched log remains valid as long as its disks keep their positions.
-        let place = |disk: &RestoredDisk| {
-            job.record.written().position(|logged| (&logged.image, logged.to) == (&disk.image, disk.to))
+        let log_position = |disk: &RestoredDisk| {
+            job.record.written_disks().position(|logged| (&logged.image, logged.to) == (&disk.image, disk.to))
         };
-        record.disks.sort_by_key(|(_, disk)| place(disk).unwrap_or(usize::MAX));
-        if record.written().filter_map(place).count() < job.record.disks.len() {
-            job.with(|disks, _| disks.drop_round()).await?;
+        record.disks.sort_by_key(|(_, disk)| log_position(disk).unwrap_or(usize::MAX));
+        if record.written_disks().filter_map(log_position).count() < job.record.disks.len() {
+            job.with_disks(|disks, _| disks.drop_round()).await?;
         }
         self.save_job(restore, record).await.map(drop)
     }

@@ -16,27 +16,27 @@ use landfall_replica::image::{IndexFolder, durable};
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
-use super::images::remove_restore;
-use super::planning::Matching;
-use super::{Restore, has_ended};
+use super::images::remove_restore_files;
+use super::planning::DiskMapping;
+use super::{Restore, restore_ended_error};
 use crate::decide::failover::own_disks::{DiskAction, Plan};
-use crate::decide::replica_host::dating::name_of;
+use crate::decide::replica_host::dating::point_name;
 use crate::failover::own_disks::restore::Restores;
 use crate::failover::own_disks::survey::Objections;
 use crate::node::blocking::blocking;
-use crate::node::half_written::folder_of;
+use crate::node::half_written::restore_dir;
 use crate::node::rewind;
-use crate::node::rewind::Made;
+use crate::node::rewind::BuiltPoint;
 
-pub(super) const PLAN: &str = "plan.json";
+pub(super) const PLAN_FILE: &str = "plan.json";
 /// Subdirectory of the VM's sender folder that holds the restore's hash indexes.
-const INDEXES: &str = "restore";
+const INDEX_DIR: &str = "restore";
 /// Timeout for optional requests to the other site that delay the VM's start.
 pub(super) const PEER_DEADLINE: Duration = Duration::from_secs(3);
 
 /// The plan of a restore.
 #[derive(Clone, Serialize, Deserialize)]
-pub(super) struct Record {
+pub(super) struct RestoreRecord {
     pub(super) token: PromotionId,
     pub(super) target: PointName,
     /// The disks to write, in log order, each with its name in the target point.
@@ -51,35 +51,40 @@ pub(super) struct Record {
     pub(super) notes: Vec<String>,
 }
 
-impl Record {
-    pub(super) fn new(restore: &Restore, (target, wanted): &Made, matching: &Matching<'_>, plan: &Plan) -> Self {
+impl RestoreRecord {
+    pub(super) fn new(
+        restore: &Restore,
+        (target, wanted): &BuiltPoint,
+        matching: &DiskMapping<'_>,
+        plan: &Plan,
+    ) -> Self {
         let written = plan
             .actions
             .iter()
             .filter(|(_, action)| matches!(action, DiskAction::Written { .. } | DiskAction::New { .. }));
         Self {
             token: restore.token,
-            target: name_of(target),
+            target: point_name(target),
             disks: written.filter_map(|(target, _)| matching.source_of(target)).collect(),
             relisted: matching
                 .has_same_disks()
                 .then(|| wanted.iter().map(|(disk, root)| (disk.target.clone(), *root)).collect()),
             undo: None,
             damaged: matching.damaged.clone(),
-            notes: plan.left_alone(),
+            notes: plan.skipped_disk_notes(),
         }
     }
 
-    pub(super) fn written(&self) -> impl Iterator<Item = &RestoredDisk> {
+    pub(super) fn written_disks(&self) -> impl Iterator<Item = &RestoredDisk> {
         self.disks.iter().map(|(_, disk)| disk)
     }
 
     /// Returns the target point, with its disks under their current names.
-    pub(super) fn point(&self, vm: &VmSpec, has_all_copies: bool) -> OfferedPoint {
+    pub(super) fn target_point(&self, vm: &VmSpec, has_all_copies: bool) -> OfferedPoint {
         OfferedPoint {
             round: Round { point: self.target, taken_at: UnixMillis::default() },
             disks: self
-                .written()
+                .written_disks()
                 .map(|disk| (DiskSpec { target: disk.image.target.clone(), bytes: disk.bytes }, disk.to))
                 .collect(),
             vm: vm.clone(),
@@ -92,15 +97,15 @@ impl Record {
 
 /// A restore in progress. It stays in memory between steps, because a released volume would have to be read again.
 #[derive(Clone)]
-pub(in crate::failover::own_disks) struct Job {
+pub(in crate::failover::own_disks) struct RestoreJob {
     pub(super) vm: VmId,
-    pub(super) record: Record,
+    pub(super) record: RestoreRecord,
     disks: Arc<parking_lot::Mutex<HomeDisks>>,
 }
 
-impl Job {
+impl RestoreJob {
     /// Locks the restore's disks and runs `work` on a blocking thread.
-    pub(super) async fn with<T: Send + 'static>(
+    pub(super) async fn with_disks<T: Send + 'static>(
         &self,
         work: impl FnOnce(&mut HomeDisks, &Self) -> Result<T, Refusal> + Send + 'static,
     ) -> Result<T, Refusal> {
@@ -111,57 +116,62 @@ impl Job {
 
 impl Restores {
     /// Loads the restore that this host has recorded for `vm`.
-    pub(super) async fn open_job(&self, vm: VmId) -> Result<Job, Refusal> {
-        let folder = folder_of(&self.node, vm);
-        let indexes = self.senders.folder(vm).join(INDEXES);
-        let known = self.disks.homecomings.lock().get(&vm).and_then(|home| home.restore.clone());
+    pub(super) async fn open_job(&self, vm: VmId) -> Result<RestoreJob, Refusal> {
+        let folder = restore_dir(&self.node, vm);
+        let indexes = self.senders.folder_path(vm).join(INDEX_DIR);
+        let known = self.disks.write_states.lock().get(&vm).and_then(|home| home.restore.clone());
         let job = blocking(move || {
-            let file = folder.join(PLAN);
+            let file = folder.join(PLAN_FILE);
             let read = std::fs::read(&file).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?));
-            let record: Record = read.map_err(|error| fault("read", &file, &error))?;
+            let record: RestoreRecord = read.map_err(|error| fault("read", &file, &error))?;
             let disks = match known.filter(|known| known.record.token == record.token) {
                 Some(known) => known.disks,
                 None => Arc::new(HomeDisks::open(&folder.join("disks.json"), IndexFolder::open(&indexes)?)?.into()),
             };
-            Ok(Job { vm, record, disks })
+            Ok(RestoreJob { vm, record, disks })
         })
         .await?;
-        self.disks.change_home(vm, |home| home.restore = Some(job.clone()));
+        self.disks.update_state(vm, |home| home.restore = Some(job.clone()));
         Ok(job)
     }
 
-    pub(super) async fn job_of(&self, restore: &Restore) -> Result<Job, Refusal> {
-        Some(self.open_job(restore.vm()).await?).filter(|job| job.record.token == restore.token).ok_or_else(has_ended)
+    pub(super) async fn current_job(&self, restore: &Restore) -> Result<RestoreJob, Refusal> {
+        Some(self.open_job(restore.vm()).await?)
+            .filter(|job| job.record.token == restore.token)
+            .ok_or_else(restore_ended_error)
     }
 
     /// Saves the `record` of `restore`, and deletes any files left by another restore.
-    pub(super) async fn save_job(&self, restore: &Restore, record: Record) -> Result<Job, Refusal> {
+    pub(super) async fn save_job(&self, restore: &Restore, record: RestoreRecord) -> Result<RestoreJob, Refusal> {
         let vm = restore.vm();
-        let is_new = self.job_of(restore).await.is_err();
-        let (folder, log) = (folder_of(&self.node, vm), self.disks.restore_log(vm));
+        let is_new = self.current_job(restore).await.is_err();
+        let (folder, log) = (restore_dir(&self.node, vm), self.disks.log_path(vm));
         blocking(move || {
             if is_new {
-                remove_restore(&folder, &log)?;
+                remove_restore_files(&folder, &log)?;
                 std::fs::create_dir(&folder).map_err(|error| fault("create", &folder, &error))?;
                 durable::sync_folder(durable::folder_of(&folder))?;
             }
             let bytes = serde_json::to_vec(&record).map_err(|error| fault("write", &folder, &error.into()))?;
-            durable::replace(&folder.join(PLAN), &bytes)
+            durable::replace(&folder.join(PLAN_FILE), &bytes)
         })
         .await?;
-        self.job_of(restore).await
+        self.current_job(restore).await
     }
 
     /// Deletes the hash indexes of the restore of `vm`, and any new images that were not completed.
     pub(super) async fn close_job(&self, vm: VmId) -> Result<(), Refusal> {
         let Ok(job) = self.open_job(vm).await else { return Ok(()) };
-        self.disks.change_home(vm, |home| home.restore = None);
+        self.disks.update_state(vm, |home| home.restore = None);
         let has_unused = job
-            .with(|disks, _| Ok(disks.holds().is_none() && disks.disks().iter().any(|disk| disk.new_because.is_some())))
+            .with_disks(|disks, _| {
+                Ok(disks.holds().is_none() && disks.disks().iter().any(|disk| disk.new_because.is_some()))
+            })
             .await?;
-        let uses = if has_unused { Some(crate::failover::running::ending::uses(&self.node, vm).await) } else { None };
-        let indexes = self.senders.folder(vm).join(INDEXES);
-        job.with(move |disks, _| {
+        let uses =
+            if has_unused { Some(crate::failover::running::ending::file_uses(&self.node, vm).await) } else { None };
+        let indexes = self.senders.folder_path(vm).join(INDEX_DIR);
+        job.with_disks(move |disks, _| {
             disks.volumes.release();
             uses.iter().try_for_each(|uses| disks.remove_unused(uses))?;
             leftover::remove(&indexes)
@@ -170,8 +180,11 @@ impl Restores {
         let state = self.node.state();
         if let Some(primary) = state.primaries.get(&vm).filter(|_| state.site.restore_of(vm).is_none()) {
             // If this fails, the pin expires later.
-            _ = timeout(PEER_DEADLINE, rewind::tell(&self.node, primary, RestoreRequest::Postpone(job.record.target)))
-                .await;
+            _ = timeout(
+                PEER_DEADLINE,
+                rewind::notify_restore_step(&self.node, primary, RestoreRequest::Postpone(job.record.target)),
+            )
+            .await;
         }
         Ok(())
     }

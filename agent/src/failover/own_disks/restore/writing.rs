@@ -17,90 +17,93 @@ use landfall_store::State;
 use landfall_vm::service::{Image, Terms};
 use landfall_vm::site::Reservation;
 
-use super::record::Job;
-use super::{Restore, has_ended};
+use super::record::RestoreJob;
+use super::{Restore, restore_ended_error};
 use crate::codes;
 use crate::decide::failover::log_room;
 use crate::decide::failover::next_task::Task;
-use crate::decide::failover::own_disks::{Change, Content, Disk, DiskAction, OTHER_PLACE, new_image_note, unusable};
-use crate::decide::replica_host::copies::single_copy;
-use crate::failover::own_disks::damage::refuse_discarding_overlay;
-use crate::failover::own_disks::growth::Growth;
-use crate::failover::own_disks::line::Line;
+use crate::decide::failover::own_disks::{
+    Change, Disk, DiskAction, IMAGE_DIR_REMEDY, TargetContent, new_image_note, unusable_image_error,
+};
+use crate::decide::replica_host::copies::single_copy_error;
+use crate::failover::own_disks::damage::ensure_discardable;
+use crate::failover::own_disks::growth::ReservedGrowth;
+use crate::failover::own_disks::line::HolderSession;
 use crate::failover::own_disks::restore::Restores;
-use crate::failover::own_disks::rounds::definition::is_defined;
-use crate::failover::own_disks::survey::Request;
-use crate::node::answers::mismatched;
-use crate::node::half_written::{WRITING, folder_of};
+use crate::failover::own_disks::rounds::definition::is_in_definition;
+use crate::failover::own_disks::survey::PlanRequest;
+use crate::node::answers::unexpected_response_error;
+use crate::node::half_written::{WRITING_MARKER, restore_dir};
 use crate::node::rewind;
 
 /// A session in which the replica host has opened the restore's target point.
-struct Target {
-    line: Line,
+struct OpenTarget {
+    session: HolderSession,
     point: OfferedPoint,
 }
 
 /// Returns true while the restore `token` is active, or half-written images still need its data.
-fn is_wanted(state: &State, vm: VmId, token: PromotionId) -> bool {
+fn is_restore_needed(state: &State, vm: VmId, token: PromotionId) -> bool {
     state.site.restore_of(vm).is_some_and(|(_, run, _)| run.token == token) || state.site.half_restored.contains(&vm)
 }
 
-fn changed() -> Refusal {
+fn disks_changed_error() -> Refusal {
     Refusal::new(Class::Refused, codes::DISKS_CHANGED, "the VM's disk images have changed since it was stopped")
         .remedy("repeat the restore")
 }
 
 /// Reserves the disk space by which the images of `job` will grow. Performs blocking I/O.
-fn reserve(job: &Job, growth: Vec<(Image, u64)>) -> Result<Growth, Refusal> {
-    Growth::of_images(growth).map_err(|why| if job.record.damaged.is_empty() { why } else { why.remedy(OTHER_PLACE) })
+fn reserve_growth(job: &RestoreJob, growth: Vec<(Image, u64)>) -> Result<ReservedGrowth, Refusal> {
+    ReservedGrowth::for_images(growth)
+        .map_err(|why| if job.record.damaged.is_empty() { why } else { why.remedy(IMAGE_DIR_REMEDY) })
 }
 
 impl Restores {
-    async fn open_target(&self, job: &Job) -> Result<Target, Refusal> {
+    async fn open_target(&self, job: &RestoreJob) -> Result<OpenTarget, Refusal> {
         let (vm, token) = (job.vm, job.record.token);
-        let primary = self.node.state().primaries.get(&vm).cloned().ok_or_else(has_ended)?;
+        let primary = self.node.state().primaries.get(&vm).cloned().ok_or_else(restore_ended_error)?;
         let opening = async {
             // Another host may hold the replica by now.
-            self.make_point_there(&primary, Some(job.record.target)).await?;
-            rewind::tell(&self.node, &primary, RestoreRequest::Pin(job.record.target)).await?;
-            self.disks.open_line(&primary, move |state| is_wanted(state, vm, token)).await
+            self.request_point(&primary, Some(job.record.target)).await?;
+            rewind::notify_restore_step(&self.node, &primary, RestoreRequest::Pin(job.record.target)).await?;
+            self.disks.open_session(&primary, move |state| is_restore_needed(state, vm, token)).await
         };
-        let mut line = self.as_long_as(|state| is_wanted(state, vm, token), opening).await?;
-        job.with(move |_, Job { record, .. }| {
+        let mut session = self.run_while(|state| is_restore_needed(state, vm, token), opening).await?;
+        job.with_disks(move |_, RestoreJob { record, .. }| {
             let names = record.disks.iter().map(|(then, disk)| (then.clone(), disk.image.target.clone())).collect();
-            match line.ask_one(RoundRequest::OpenTarget(Form, record.target, names))? {
+            match session.ask_one(RoundRequest::OpenTarget(Form, record.target, names))? {
                 RoundAnswer::Target(_, has_all_copies) => {
-                    Ok(Target { line, point: record.point(&primary.vm, has_all_copies) })
+                    Ok(OpenTarget { session, point: record.target_point(&primary.vm, has_all_copies) })
                 }
-                _ => Err(mismatched("the replica host")),
+                _ => Err(unexpected_response_error("the replica host")),
             }
         })
         .await
     }
 
     /// Reports that `done` of `total` bytes are processed. Fails once the restore has ended.
-    fn show_restore(&self, job: &Job, done: u64, all: u64) -> Result<(), Refusal> {
-        self.disks.show_restored(job.vm, (done / (all / 100).max(1)).min(99) as u8);
-        is_wanted(&self.node.state(), job.vm, job.record.token).then_some(()).ok_or_else(has_ended)
+    fn report_progress(&self, job: &RestoreJob, done: u64, total: u64) -> Result<(), Refusal> {
+        self.disks.report_restore_percent(job.vm, (done / (total / 100).max(1)).min(99) as u8);
+        is_restore_needed(&self.node.state(), job.vm, job.record.token).then_some(()).ok_or_else(restore_ended_error)
     }
 
     /// Stages all changes in one log, resuming an earlier attempt. Returns false if they must be written in parts
     /// (batches), which requires `in_place` unless all images are new. Performs blocking I/O.
-    fn log_whole(
+    fn stage_all_changes(
         &self,
         disks: &mut HomeDisks,
-        job: &Job,
-        Target { line, point }: &mut Target,
+        job: &RestoreJob,
+        OpenTarget { session, point }: &mut OpenTarget,
         in_place: bool,
     ) -> Result<bool, Refusal> {
-        let mut bytes = disks.estimate(point, line)?;
+        let mut bytes = disks.estimate(point, session)?;
         if disks.open_round().is_none() {
             let are_new = job
                 .record
-                .written()
+                .written_disks()
                 .all(|disk| disks.disk(&disk.image.target).is_some_and(|disk| disk.new_because.is_some()));
-            let growth = if are_new { Some(reserve(job, disks.certain_growth(point, line)?)?) } else { None };
-            let place = self.disks.place_round(disks, point, line, &mut bytes)?;
+            let growth = if are_new { Some(reserve_growth(job, disks.certain_growth(point, session)?)?) } else { None };
+            let place = self.disks.round_log_location(disks, point, session, &mut bytes)?;
             drop(growth);
             if bytes > place.bytes {
                 // Writing in parts puts no data at risk if all images are new.
@@ -115,56 +118,62 @@ impl Restores {
                     );
                     return Err(Refusal::new(Class::Refused, codes::NO_ROOM, message).remedy(log_room::REMEDY));
                 }
-                refuse_parts(job, point)?;
-                return reserve(job, disks.certain_growth(point, line)?).map(|_| false);
+                ensure_parts_allowed(job, point)?;
+                return reserve_growth(job, disks.certain_growth(point, session)?).map(|_| false);
             }
-            disks.begin_round(point.clone(), Scope::Whole, self.disks.place_log(job.vm, &place)?)?;
+            disks.begin_round(point.clone(), Scope::Whole, self.disks.reset_log(job.vm, &place)?)?;
         }
-        self.disks.fill_round(job.vm, disks, line, &mut |length| {
-            self.tasks.fault(job.vm, Task::Restore, None);
-            self.show_restore(job, length, bytes)
+        self.disks.fill_round_log(job.vm, disks, session, &mut |length| {
+            self.tasks.set_error(job.vm, Task::Restore, None);
+            self.report_progress(job, length, bytes)
         })?;
         Ok(true)
     }
 
     /// Stages the next part (batch) in the log. Performs blocking I/O.
-    fn log_part(&self, disks: &mut HomeDisks, job: &Job, Target { line, point }: &mut Target) -> Result<(), Refusal> {
+    fn stage_next_part(
+        &self,
+        disks: &mut HomeDisks,
+        job: &RestoreJob,
+        OpenTarget { session, point }: &mut OpenTarget,
+    ) -> Result<(), Refusal> {
         if disks.open_round().is_none() {
-            let place = self.disks.roomiest(&Vec::from_iter(disks.disks().iter().map(|disk| disk.image.clone())))?;
-            disks.begin_round(point.clone(), Scope::Part(place.part_bytes()), self.disks.place_log(job.vm, &place)?)?;
+            let place =
+                self.disks.best_log_location(&Vec::from_iter(disks.disks().iter().map(|disk| disk.image.clone())))?;
+            disks.begin_round(point.clone(), Scope::Part(place.part_bytes()), self.disks.reset_log(job.vm, &place)?)?;
         }
-        self.disks.fill_round(job.vm, disks, line, &mut |_| Ok(())).map(drop)
+        self.disks.fill_round_log(job.vm, disks, session, &mut |_| Ok(())).map(drop)
     }
 
-    pub(super) async fn log_while_running(&self, restore: &Restore, job: &Job) -> Result<(), Refusal> {
+    pub(super) async fn stage_while_running(&self, restore: &Restore, job: &RestoreJob) -> Result<(), Refusal> {
         let mut target = self.open_target(job).await?;
         let (this, in_place) = (self.clone(), restore.choices.in_place);
-        job.with(move |disks, job| this.log_whole(disks, job, &mut target, in_place).map(drop)).await
+        job.with_disks(move |disks, job| this.stage_all_changes(disks, job, &mut target, in_place).map(drop)).await
     }
 
     /// Creates a new image for each damaged disk, and selects the existing images of the other disks.
-    async fn choose_restored(&self, restore: &Restore, job: &Job) -> Result<(), Refusal> {
-        let report = self.local.stopped(job.vm).await?;
+    async fn choose_job_images(&self, restore: &Restore, job: &RestoreJob) -> Result<(), Refusal> {
+        let report = self.local.wait_until_stopped(job.vm).await?;
         let mut objections = job.record.damaged.clone();
         objections.extend(self.disks.damaged_disks(&report).await?);
         let (damaged, intact): (Vec<_>, Vec<_>) =
-            job.record.written().cloned().partition(|disk| objections.contains_key(&disk.image.target));
+            job.record.written_disks().cloned().partition(|disk| objections.contains_key(&disk.image.target));
         if intact.iter().any(|disk| !report.images.contains(&disk.image)) {
-            return Err(changed());
+            return Err(disks_changed_error());
         }
         for RestoredDisk { image, bytes, .. } in damaged {
             let target = image.target.clone();
             let is_new =
-                job.with(move |disks, _| Ok(disks.disk(&target).is_some_and(|disk| disk.new_because.is_some())));
+                job.with_disks(move |disks, _| Ok(disks.disk(&target).is_some_and(|disk| disk.new_because.is_some())));
             if is_new.await? {
                 continue;
             }
-            let wanted = Some(Content { bytes: bytes.max(image.bytes), change: Change::Unknown });
+            let wanted = Some(TargetContent { bytes: bytes.max(image.bytes), change: Change::Unknown });
             let disk = Disk { target: image.target.clone(), is_excluded: false, wanted, image: Some(image.clone()) };
-            let request = Request {
+            let request = PlanRequest {
                 objections: objections.clone(),
                 choices: restore.choices.clone(),
-                ..super::planning::request(&restore.primary, vec![disk])
+                ..super::planning::restore_request(&restore.primary, vec![disk])
             };
             let mut planned = self.disks.plan_disks(request, Volumes::default()).await?;
             // Delete only the images that the confirmed plan listed.
@@ -174,11 +183,11 @@ impl Restores {
                     Ok([planned.uses?, self.disks.remote_uses(job.vm, vec![image.clone()]).await?.uses].concat());
             }
             let Some((target, DiskAction::New { path, bytes, why })) = planned.plan.actions.pop() else {
-                return Err(changed());
+                return Err(disks_changed_error());
             };
-            job.with(move |disks, _| {
+            job.with_disks(move |disks, _| {
                 if discards && check_responds(&image.path).is_ok() && image.path.is_file() {
-                    refuse_discarding_overlay(&image)?;
+                    ensure_discardable(&image)?;
                     evidence::decide(
                         vec![(image.path.clone(), Data::Discarded)],
                         &with_neighbours(planned.uses, std::slice::from_ref(&image)),
@@ -190,8 +199,8 @@ impl Restores {
             .await?;
         }
         let sender = self.senders.sender_folder(job.vm);
-        job.with(move |disks, job| {
-            let _turn = sender.enter();
+        job.with_disks(move |disks, job| {
+            let _guard = sender.lock_blocking();
             intact.into_iter().try_for_each(|disk| match job.record.undo {
                 Some(_) => disks.assume(&disk.image, disk.from, &sender.indexes()?).map(drop),
                 None if disks.disk(&disk.image.target).is_none() => disks.add_old(disk.image),
@@ -202,11 +211,11 @@ impl Restores {
     }
 
     /// Blocks all VMs of the site from starting with the images, and opens them.
-    async fn hold_restored(&self, job: &Job) -> Result<Uses, Refusal> {
+    async fn hold_job_images(&self, job: &RestoreJob) -> Result<Uses, Refusal> {
         let (images, volumes) = job
-            .with(|disks, job| {
+            .with_disks(|disks, job| {
                 let images =
-                    job.record.written().filter_map(|disk| Some(disks.disk(&disk.image.target)?.image.clone()));
+                    job.record.written_disks().filter_map(|disk| Some(disks.disk(&disk.image.target)?.image.clone()));
                 Ok((images.collect(), disks.volumes.clone()))
             })
             .await?;
@@ -219,51 +228,52 @@ impl Restores {
     }
 
     /// Reads and hashes the images whose content is unknown. Performs blocking I/O.
-    fn read_restored(&self, disks: &mut HomeDisks, job: &Job) -> Result<(), Refusal> {
-        for RestoredDisk { image, .. } in job.record.written() {
-            self.disks
-                .read_image(job.vm, disks, &image.target, &mut |offset| self.show_restore(job, offset, image.bytes))?;
+    fn read_job_images(&self, disks: &mut HomeDisks, job: &RestoreJob) -> Result<(), Refusal> {
+        for RestoredDisk { image, .. } in job.record.written_disks() {
+            self.disks.read_image(job.vm, disks, &image.target, &mut |offset| {
+                self.report_progress(job, offset, image.bytes)
+            })?;
         }
         disks.allow_overwrite()
     }
 
     /// Stages and verifies everything that the first write needs. Returns the notes for the operator.
     pub(super) async fn fetch_restore(&self, restore: &Restore) -> Result<Vec<String>, Refusal> {
-        let job = self.job_of(restore).await?;
+        let job = self.current_job(restore).await?;
         // Open the target first, so that no damaged image is deleted unless the target is readable.
         let mut target = self.open_target(&job).await?;
-        self.choose_restored(restore, &job).await?;
-        drop(self.hold_restored(&job).await?);
+        self.choose_job_images(restore, &job).await?;
+        drop(self.hold_job_images(&job).await?);
         // The VM may have been saved instead of shut down, and would resume its memory on the restored disks.
         self.local.obstacle_to_stop(&restore.primary.vm).await?.map_or(Ok(()), Err)?;
-        self.disks.change_home(job.vm, |home| home.growth = Growth::default());
+        self.disks.update_state(job.vm, |home| home.growth = ReservedGrowth::default());
         let (this, in_place) = (self.clone(), restore.choices.in_place);
         let new_images = job
-            .with(move |disks, job| {
+            .with_disks(move |disks, job| {
                 let is_saved = |disk: &&RestoredDisk| {
                     job.record.undo.is_some()
-                        && disks.disk(&disk.image.target).is_some_and(|one| one.image == disk.image)
+                        && disks.disk(&disk.image.target).is_some_and(|chosen| chosen.image == disk.image)
                 };
-                let saved: Vec<&RestoredDisk> = job.record.written().filter(is_saved).collect();
+                let saved: Vec<&RestoredDisk> = job.record.written_disks().filter(is_saved).collect();
                 // The check compares each block that is overwritten with the index of the undo point (R15).
                 saved.iter().try_for_each(|disk| disks.confirm(&disk.image.target))?;
-                this.read_restored(disks, job)?;
+                this.read_job_images(disks, job)?;
                 if saved.iter().any(|disk| disks.content(&disk.image.target) != Some(disk.from)) {
-                    return Err(changed());
+                    return Err(disks_changed_error());
                 }
-                match disks.fetch_late(&target.point, &mut target.line) {
+                match disks.fetch_late(&target.point, &mut target.session) {
                     Err(why) if why.code == codes::DISK_FULL => disks.drop_round()?,
                     fetched => fetched?,
                 }
-                if !this.log_whole(disks, job, &mut target, in_place)? {
-                    this.log_part(disks, job, &mut target)?;
+                if !this.stage_all_changes(disks, job, &mut target, in_place)? {
+                    this.stage_next_part(disks, job, &mut target)?;
                 }
                 let resync = format!("run `landfall vm resync {}`, then repeat the restore", job.vm);
-                let growth = reserve(
+                let growth = reserve_growth(
                     job,
                     disks.check().map_err(|why| if why.is_retryable() { why } else { why.remedy(resync) })?,
                 )?;
-                this.disks.change_home(job.vm, |home| home.growth = growth);
+                this.disks.update_state(job.vm, |home| home.growth = growth);
                 Ok(disks
                     .disks()
                     .iter()
@@ -274,19 +284,19 @@ impl Restores {
             })
             .await?;
         // Fetching may have taken days, during which the definition could be edited.
-        self.check_restored(&job).await?;
+        self.check_definition(&job).await?;
         let undo =
             job.record.undo.map_or("this restore has no undo point".to_owned(), |point| restore.undo_note(point));
         Ok([new_images, job.record.notes, vec![undo]].concat())
     }
 
     /// Fails unless the VM's definition still points to the images being restored.
-    pub(super) async fn check_restored(&self, job: &Job) -> Result<(), Refusal> {
-        let report = self.local.stopped(job.vm).await?;
-        job.with(move |disks, job| {
-            let mut written = job.record.written().filter_map(|disk| disks.disk(&disk.image.target));
-            let Some(lost) = written.find(|disk| !is_defined(disk, &report)) else { return Ok(()) };
-            Err(changed().remedy(format!(
+    pub(super) async fn check_definition(&self, job: &RestoreJob) -> Result<(), Refusal> {
+        let report = self.local.wait_until_stopped(job.vm).await?;
+        job.with_disks(move |disks, job| {
+            let mut written = job.record.written_disks().filter_map(|disk| disks.disk(&disk.image.target));
+            let Some(lost) = written.find(|disk| !is_in_definition(disk, &report)) else { return Ok(()) };
+            Err(disks_changed_error().remedy(format!(
                 "run `virsh edit {}` and set the source of disk {} back to {}",
                 job.vm,
                 lost.image.target,
@@ -297,66 +307,68 @@ impl Restores {
     }
 
     /// Applies the log and any remaining parts, then resumes replication from the result.
-    pub(super) async fn write_restore(&self, job: Job) -> Result<(), Refusal> {
-        if job.with(|disks, _| Ok(disks.holds().is_none())).await? {
-            let uses = self.hold_restored(&job).await?;
+    pub(super) async fn write_restore(&self, job: RestoreJob) -> Result<(), Refusal> {
+        if job.with_disks(|disks, _| Ok(disks.holds().is_none())).await? {
+            let uses = self.hold_job_images(&job).await?;
             let growth = parking_lot::Mutex::default();
-            self.disks.change_home(job.vm, |home| *growth.lock() = std::mem::take(&mut home.growth));
+            self.disks.update_state(job.vm, |home| *growth.lock() = std::mem::take(&mut home.growth));
             let (this, first_uses) = (self.clone(), uses.clone());
-            let is_whole = job.with(move |disks, job| {
-                durable::replace(&folder_of(&this.node, job.vm).join(WRITING), b"")?;
-                let bytes = job.record.written().map(|disk| disk.bytes).max().unwrap_or_default();
+            let is_whole = job.with_disks(move |disks, job| {
+                durable::replace(&restore_dir(&this.node, job.vm).join(WRITING_MARKER), b"")?;
+                let bytes = job.record.written_disks().map(|disk| disk.bytes).max().unwrap_or_default();
                 disks.write(&first_uses, &|offset| {
                     growth.lock().release_written();
-                    _ = this.show_restore(job, offset, bytes);
+                    _ = this.report_progress(job, offset, bytes);
                 })?;
                 Ok(disks.holds().is_some())
             });
             if !is_whole.await? {
                 let (this, target) = (self.clone(), self.open_target(&job).await?);
-                job.with(move |disks, job| this.write_further_parts(disks, job, target, &uses)).await?;
+                job.with_disks(move |disks, job| this.write_remaining_parts(disks, job, target, &uses)).await?;
             }
         }
         self.finish_restore(&job).await
     }
 
     /// Fetches, verifies and writes parts until the images match the target. Performs blocking I/O.
-    fn write_further_parts(
+    fn write_remaining_parts(
         &self,
         disks: &mut HomeDisks,
-        job: &Job,
-        mut target: Target,
+        job: &RestoreJob,
+        mut target: OpenTarget,
         uses: &Uses,
     ) -> Result<(), Refusal> {
-        self.read_restored(disks, job)?;
-        let all = disks.estimate(&target.point, &mut target.line)?;
+        self.read_job_images(disks, job)?;
+        let total = disks.estimate(&target.point, &mut target.session)?;
         let mut done = 0;
         while disks.holds().is_none() {
-            self.log_part(disks, job, &mut target)?;
-            done += self.disks.restore_log(job.vm).metadata().map_or(0, |log| log.len());
-            let _growth = Growth::of_images(disks.check()?)?;
+            self.stage_next_part(disks, job, &mut target)?;
+            done += self.disks.log_path(job.vm).metadata().map_or(0, |log| log.len());
+            let _growth = ReservedGrowth::for_images(disks.check()?)?;
             disks.write(uses, &|_| ())?;
-            self.tasks.fault(job.vm, Task::Restore, None);
-            self.show_restore(job, done, all)?;
+            self.tasks.set_error(job.vm, Task::Restore, None);
+            self.report_progress(job, done, total)?;
         }
         Ok(())
     }
 }
 
 /// Fails if the images cannot safely be overwritten in parts: a disk is unaligned, or a replica copy is missing.
-fn refuse_parts(job: &Job, point: &OfferedPoint) -> Result<(), Refusal> {
+fn ensure_parts_allowed(job: &RestoreJob, point: &OfferedPoint) -> Result<(), Refusal> {
     // A partial block in the middle of an image has no index entry of its own.
-    if let Some(disk) =
-        job.record.written().find(|disk| disk.bytes != disk.image.bytes && !disk.bytes.is_multiple_of(BLOCK_BYTES))
+    if let Some(disk) = job
+        .record
+        .written_disks()
+        .find(|disk| disk.bytes != disk.image.bytes && !disk.bytes.is_multiple_of(BLOCK_BYTES))
     {
         let why = format!(
             "the VM's disk {} was enlarged from a size that is not block-aligned, so it cannot be restored in place",
             disk.image.target
         );
-        return Err(unusable(why).remedy(
+        return Err(unusable_image_error(why).remedy(
             "free up disk space in a storage location or `work_dir` on the VM's host, then repeat the \
                  restore without --in-place",
         ));
     }
-    if point.has_all_copies { Ok(()) } else { Err(single_copy()) }
+    if point.has_all_copies { Ok(()) } else { Err(single_copy_error()) }
 }

@@ -20,22 +20,22 @@ use landfall_vm::service::{Image, Registration, Startup, StartupImage, VmRole};
 use landfall_vm::site::Reservation;
 use tokio::time::sleep;
 
-use super::Rounds;
+use super::FailbackDisks;
 use crate::codes;
 use crate::decide::failover::next_task::Task;
 use crate::failover::own_disks::failback::Failbacks;
 use crate::failover::running::{ending, giving_back, network};
 use crate::node::blocking::blocking;
-use crate::node::half_written::{folder_of, is_half_written};
+use crate::node::half_written::{is_half_written, restore_dir};
 use crate::node::vm_locations;
 use crate::send::source::marks;
 use crate::send::spool::record::PointContent;
 
 /// Name of the file that stores the chosen network configuration.
-const NETWORK: &str = "network";
+const NETWORK_FILE: &str = "network";
 
 /// The paths of the marker files of one failback.
-struct Marks {
+struct MarkerFiles {
     /// Exists once the VM has its new definition.
     defined: PathBuf,
     /// Exists if the VM was unlocked for a start and not confirmed to be off afterwards.
@@ -44,44 +44,48 @@ struct Marks {
     refused: PathBuf,
 }
 
-async fn set(mark: &Path, content: Vec<u8>) -> Result<(), Refusal> {
-    let mark = mark.to_owned();
-    blocking(move || durable::replace(&mark, &content)).await
+async fn write_marker(marker: &Path, content: Vec<u8>) -> Result<(), Refusal> {
+    let marker = marker.to_owned();
+    blocking(move || durable::replace(&marker, &content)).await
 }
 
 impl Failbacks {
-    pub(in crate::failover) async fn arrive(&self, vm: VmId) -> Result<(), Refusal> {
-        self.tasks.step(vm, Step::Starting, None);
-        self.commit_home(vm, HomeStep::Define).await?;
+    pub(in crate::failover) async fn complete_failback(&self, vm: VmId) -> Result<(), Refusal> {
+        self.tasks.set_step(vm, Step::Starting, None);
+        self.commit_home_step(vm, HomeStep::Define).await?;
         let inbound = self.inbound(vm)?;
-        let rounds = self.rounds_of(vm).await?;
-        let mark = |name: &str| folder_of(&self.node, vm).join(format!("{name}-{}", inbound.token));
-        let marks = Marks { defined: mark("defined"), may_have_run: mark("may-have-run"), refused: mark("refused") };
+        let rounds = self.open_failback_disks(vm).await?;
+        let marker = |name: &str| restore_dir(&self.node, vm).join(format!("{name}-{}", inbound.token));
+        let marks = MarkerFiles {
+            defined: marker("defined"),
+            may_have_run: marker("may-have-run"),
+            refused: marker("refused"),
+        };
         let whole = rounds.disks.lock().holds().cloned();
         let refused = std::fs::read(&marks.refused).ok().and_then(|why| serde_json::from_slice(&why).ok());
         let refused = match refused.filter(|_| self.node.state().inbound_step(vm).is_some()) {
-            None => self.bring_home(&rounds, whole.as_ref(), &marks).await?,
+            None => self.define_and_start(&rounds, whole.as_ref(), &marks).await?,
             refused => refused,
         };
         let service = self.node.vms.service()?;
         if service.list().await?.iter().any(|report| report.vm.id == vm && report.role == VmRole::FailedOver) {
-            self.tasks.in_turn("register a VM as a primary", service.adopt(vm)).await?;
+            self.tasks.call_service("register a VM as a primary", service.adopt(vm)).await?;
         }
         if let Some(why) = refused {
             self.node
                 .events
                 .record(Happening::warning(codes::GIVEN_BACK, format!("VM {vm}: {why}")).vm(vm).node(&self.node.name));
-            return self.commit_home(vm, HomeStep::Refuse(Box::new(why))).await;
+            return self.commit_home_step(vm, HomeStep::Refuse(Box::new(why))).await;
         }
-        self.node.vms.until_own(vm).await;
-        self.commit_home(vm, HomeStep::Arrive(whole.map(|whole| Box::new(whole.point.vm)))).await?;
-        self.disks.change_home(vm, |home| home.rounds = None);
+        self.node.vms.wait_until_primary(vm).await;
+        self.commit_home_step(vm, HomeStep::Arrive(whole.map(|whole| Box::new(whole.point.vm)))).await?;
+        self.disks.update_state(vm, |home| home.rounds = None);
         let mut own_files = rounds.images();
         own_files.retain(|image| !is_disk_of_guest(image.target.as_str()));
         blocking(move || {
             for Image { path, .. } in own_files {
                 durable::remove(&path)?;
-                durable::remove(&path.with_file_name(NETWORK))?;
+                durable::remove(&path.with_file_name(NETWORK_FILE))?;
                 // The directory remains if it holds a file that the VM uses.
                 _ = std::fs::remove_dir(durable::folder_of(&path));
             }
@@ -91,33 +95,33 @@ impl Failbacks {
     }
 
     /// Defines and starts the VM, with retries. Returns the reason if the VM must be rolled back to the other site.
-    async fn bring_home(
+    async fn define_and_start(
         &self,
-        rounds: &Rounds,
+        rounds: &FailbackDisks,
         whole: Option<&WholeRound>,
-        marks: &Marks,
+        marks: &MarkerFiles,
     ) -> Result<Option<Refusal>, Refusal> {
         let vm = rounds.vm;
         let mut failures = 0;
         let why = loop {
-            let tried = async {
-                self.define(rounds, whole, marks).await?;
+            let attempt = async {
+                self.define_vm(rounds, whole, marks).await?;
                 self.start_at_home(rounds, marks).await
             };
-            let Err(why) = Box::pin(tried).await else { return Ok(None) };
+            let Err(why) = Box::pin(attempt).await else { return Ok(None) };
             if why.class == Class::Unreachable {
                 return Err(why);
             }
             failures += 1;
-            if failures == giving_back::TRIES || why.code == codes::IMAGES_REDEFINED {
+            if failures == giving_back::MIN_START_ATTEMPTS || why.code == codes::IMAGES_REDEFINED {
                 break why;
             }
-            self.tasks.fault(vm, Task::Arrive, Some(why));
+            self.tasks.set_error(vm, Task::Arrive, Some(why));
             sleep(Duration::from_millis(self.node.config.testing.minute_ms() / 8)).await;
         };
         if self.was_handed_back(vm) && !marks.may_have_run.exists() {
-            let verdict = giving_back::verdict(&self.node.name, why);
-            set(&marks.refused, serde_json::to_vec(&verdict).unwrap_or_default()).await?;
+            let verdict = giving_back::rollback_error(&self.node.name, why);
+            write_marker(&marks.refused, serde_json::to_vec(&verdict).unwrap_or_default()).await?;
             return Ok(Some(verdict));
         }
         if !marks.defined.exists() {
@@ -137,17 +141,22 @@ impl Failbacks {
         self.node.state().site.run_of(vm).is_some_and(|(run, _)| run.goal == Goal::Failback)
     }
 
-    async fn define(&self, rounds: &Rounds, whole: Option<&WholeRound>, marks: &Marks) -> Result<(), Refusal> {
+    async fn define_vm(
+        &self,
+        rounds: &FailbackDisks,
+        whole: Option<&WholeRound>,
+        marks: &MarkerFiles,
+    ) -> Result<(), Refusal> {
         let vm = rounds.vm;
         if marks.defined.exists() {
             return Ok(());
         }
         self.check_before_start(rounds).await?;
-        let uses = ending::uses(&self.node, vm).await;
+        let uses = ending::file_uses(&self.node, vm).await;
         let point = whole.map(|whole| whole.point.clone());
         let relationship = self.node.state().primaries.get(&vm).map(|primary| primary.created_at).unwrap_or_default();
         let sender_folder = self.senders.sender_folder(vm);
-        let closing = rounds.with(move |disks| {
+        let closing = rounds.with_disks(move |disks| {
             disks.drop_round()?;
             disks.remove_unused(&uses)?;
             let known = point.as_ref().filter(|point| point.round.point.sequence != UNSTORED && disks.has(point)).map(
@@ -158,36 +167,36 @@ impl Failbacks {
             );
             disks.volumes.release();
             let root = known.as_ref().map(|known| known.tip.root);
-            if point.is_some() { sender_folder.begin_at(relationship, known).map(|()| root) } else { Ok(None) }
+            if point.is_some() { sender_folder.reset_to(relationship, known).map(|()| root) } else { Ok(None) }
         });
         let known = closing.await?;
         if let Some(whole) = whole
-            && !self.local.runs_now(vm).await?
+            && !self.local.is_running_now(vm).await?
         {
             self.replace_definition(rounds, whole).await?;
             self.disks.release_images(vm).await?;
             // Without change tracking, the first replication cycle reads the disks in full.
             if let Some(root) = known
-                && let Err(refusal) = marks::track_as(&self.node, vm, root, || true).await
+                && let Err(refusal) = marks::track_from_root(&self.node, vm, root, || true).await
             {
                 tracing::info!(%vm, %refusal, "could not start change tracking after the failback; the first replication cycle will read \
                      the VM's disks in full");
             }
         }
-        set(&marks.defined, Vec::new()).await
+        write_marker(&marks.defined, Vec::new()).await
     }
 
     /// Archives the old definition, and derives the new one from it and from the fetched definition (R14).
-    async fn replace_definition(&self, rounds: &Rounds, whole: &WholeRound) -> Result<(), Refusal> {
-        let Rounds { vm, id, .. } = *rounds;
+    async fn replace_definition(&self, rounds: &FailbackDisks, whole: &WholeRound) -> Result<(), Refusal> {
+        let FailbackDisks { vm, id, .. } = *rounds;
         let service = self.node.vms.service()?;
         let state = self.node.state();
         let replica = state.as_replica(whole.point.vm.clone(), self.node.me)?;
-        let folder = self.own_files(rounds, &replica)?;
-        let places = NetworkPlaces { network: folder.join(NETWORK), seed: folder.join("seed.img") };
+        let folder = self.metadata_folder(rounds, &replica)?;
+        let places = NetworkPlaces { network: folder.join(NETWORK_FILE), seed: folder.join("seed.img") };
         let planned = replica.clone();
-        let network = blocking(move || network::decide(&state, &planned, id, &places)).await?;
-        self.tasks.in_turn("archive a VM's definition", service.retire(vm, id)).await?;
+        let network = blocking(move || network::load_or_create(&state, &planned, id, &places)).await?;
+        self.tasks.call_service("archive a VM's definition", service.retire(vm, id)).await?;
         let mut terms = self.terms_at_home(rounds, &replica).await?;
         let (old, new): (Vec<_>, Vec<_>) = whole.disks.iter().partition(|disk| disk.new_because.is_none());
         terms.own_disks = old.iter().map(|disk| disk.image.target.clone()).collect();
@@ -200,16 +209,16 @@ impl Failbacks {
             .collect();
         let run = Startup { test: false, command: replica.vm.launch.command.clone(), images, seed: network.seed };
         let registration = Registration {
-            vm: VmSpec { disks: super::images::specs(&whole.point), adapters: network.adapters, ..replica.vm },
+            vm: VmSpec { disks: super::images::disk_specs(&whole.point), adapters: network.adapters, ..replica.vm },
             primary: replica.primary,
             epoch: replica.epoch,
             folder,
             run: Some(run),
         };
-        self.tasks.in_turn("register a VM", service.register_with(&registration, &terms)).await
+        self.tasks.call_service("register a VM", service.register_with(&registration, &terms)).await
     }
 
-    async fn start_at_home(&self, rounds: &Rounds, marks: &Marks) -> Result<(), Refusal> {
+    async fn start_at_home(&self, rounds: &FailbackDisks, marks: &MarkerFiles) -> Result<(), Refusal> {
         let vm = rounds.vm;
         let mut states = self.node.consensus.watch_state();
         drop(states.wait_for(|state| state.inbound_step(vm) != Some(RunStep::Released)).await);
@@ -223,20 +232,20 @@ impl Failbacks {
         }
         vm_locations::refuse_running_elsewhere(&self.node, vm, Duration::ZERO).await?;
         self.disks.release_images(vm).await?;
-        let was_certain = !marks.may_have_run.exists();
-        if was_certain {
+        let never_ran = !marks.may_have_run.exists();
+        if never_ran {
             self.check_before_start(rounds).await?;
         }
-        set(&marks.may_have_run, Vec::new()).await?;
+        write_marker(&marks.may_have_run, Vec::new()).await?;
         self.local.lock(vm, false).await?;
-        let Err(why) = self.tasks.in_turn("start a VM", self.node.vms.service()?.start(vm)).await else {
-            self.node.vms.until_reported(vm, true).await;
+        let Err(why) = self.tasks.call_service("start a VM", self.node.vms.service()?.start(vm)).await else {
+            self.node.vms.wait_for_power_state(vm, true).await;
             return Ok(());
         };
         self.local.lock(vm, true).await?;
-        if was_certain && why.class != Class::Unreachable && !self.local.runs_now(vm).await? {
-            let mark = marks.may_have_run.clone();
-            blocking(move || durable::remove(&mark)).await?;
+        if never_ran && why.class != Class::Unreachable && !self.local.is_running_now(vm).await? {
+            let marker = marks.may_have_run.clone();
+            blocking(move || durable::remove(&marker)).await?;
         }
         Err(why)
     }

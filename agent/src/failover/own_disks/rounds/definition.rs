@@ -11,21 +11,21 @@ use landfall_replica::image::indirect::{is_indirect, network_name, stored_in};
 use landfall_replica::image::links;
 use landfall_vm::service::{Image, VmReport, VmRole};
 
-use super::Rounds;
+use super::FailbackDisks;
 use crate::codes;
 use crate::failover::own_disks::failback::Failbacks;
 
 /// The images that a failback has selected.
 #[derive(Clone, Default)]
-pub(super) struct Choice {
+pub(super) struct ImageSelection {
     /// The images that the next round will write.
     pub(super) chosen: Vec<HomeDisk>,
     /// The images that hold the last complete round.
     written: Vec<HomeDisk>,
 }
 
-impl Choice {
-    pub(super) fn of(disks: &HomeDisks) -> Self {
+impl ImageSelection {
+    pub(super) fn from_disks(disks: &HomeDisks) -> Self {
         Self {
             chosen: disks.disks().to_vec(),
             written: disks.holds().map(|whole| whole.disks.clone()).unwrap_or_default(),
@@ -33,14 +33,14 @@ impl Choice {
     }
 
     /// Returns true if no disk has switched to another image since the last complete round.
-    pub(super) fn is_written(&self) -> bool {
+    pub(super) fn is_unchanged(&self) -> bool {
         self.written.iter().all(|written| self.chosen.iter().any(|chosen| chosen.image.path == written.image.path))
     }
 }
 
 /// Returns true if the VM of `report` would start from the image of `disk`. Always true for a new image, which Landfall
 /// adds to the definition itself.
-pub(in crate::failover::own_disks) fn is_defined(disk: &HomeDisk, report: &VmReport) -> bool {
+pub(in crate::failover::own_disks) fn is_in_definition(disk: &HomeDisk, report: &VmReport) -> bool {
     let Image { target, path, format, .. } = &disk.image;
     match report.images.iter().find(|image| image.target == *target) {
         _ if disk.new_because.is_some() => true,
@@ -50,7 +50,7 @@ pub(in crate::failover::own_disks) fn is_defined(disk: &HomeDisk, report: &VmRep
     }
 }
 
-fn redefined(disk: &HomeDisk, report: &VmReport) -> Refusal {
+fn redefined_error(disk: &HomeDisk, report: &VmReport) -> Refusal {
     let Image { target, path, .. } = &disk.image;
     let defined = report.images.iter().find(|image| image.target == *target);
     let defined = defined.map_or("no usable image".into(), |image| image.path.to_string_lossy());
@@ -58,13 +58,13 @@ fn redefined(disk: &HomeDisk, report: &VmReport) -> Refusal {
         "the failback wrote disk {target} to {}, but the VM's definition at the home site now points to {defined}",
         path.display()
     );
-    Refusal::new(Class::Refused, codes::IMAGES_REDEFINED, message).remedy(REPEAT)
+    Refusal::new(Class::Refused, codes::IMAGES_REDEFINED, message).remedy(REPEAT_REMEDY)
 }
 
-const REPEAT: &str = "run `landfall site failback` again to write the images that the VM's definition now uses";
+const REPEAT_REMEDY: &str = "run `landfall site failback` again to write the images that the VM's definition now uses";
 
-fn with_revert_remedy(disk: &HomeDisk, report: &VmReport) -> Refusal {
-    redefined(disk, report).remedy(format!(
+fn revert_definition_error(disk: &HomeDisk, report: &VmReport) -> Refusal {
+    redefined_error(disk, report).remedy(format!(
         "run `virsh edit {}` and set the source of disk {} back to {}; remove any overlay that is based on that \
          image",
         report.vm.id,
@@ -73,23 +73,27 @@ fn with_revert_remedy(disk: &HomeDisk, report: &VmReport) -> Refusal {
     ))
 }
 
-impl Rounds {
+impl FailbackDisks {
     /// Fails unless the VM of `report` would start from the images of the last complete round.
     pub(in crate::failover::own_disks) fn check_report(&self, report: &VmReport) -> Result<(), Refusal> {
         let choice = self.choice.lock();
-        choice.written.iter().find(|disk| !is_defined(disk, report)).map_or(Ok(()), |disk| Err(redefined(disk, report)))
+        choice
+            .written
+            .iter()
+            .find(|disk| !is_in_definition(disk, report))
+            .map_or(Ok(()), |disk| Err(redefined_error(disk, report)))
     }
 }
 
 impl Failbacks {
     /// Fails unless the VM's current definition points to the images of the last complete round.
-    pub(super) async fn check_definition(&self, rounds: &Rounds) -> Result<(), Refusal> {
-        self.old_copy(rounds.vm).await?.map_or(Ok(()), |report| rounds.check_report(&report))
+    pub(super) async fn check_definition(&self, rounds: &FailbackDisks) -> Result<(), Refusal> {
+        self.old_copy_report(rounds.vm).await?.map_or(Ok(()), |report| rounds.check_report(&report))
     }
 
     /// Checks that the VM would start from the written images, and that they are unchanged. Runs before the VM is
     /// redefined, and again before it starts.
-    pub(super) async fn check_before_start(&self, rounds: &Rounds) -> Result<(), Refusal> {
+    pub(super) async fn check_before_start(&self, rounds: &FailbackDisks) -> Result<(), Refusal> {
         let listed = self.node.vms.service()?.list().await?;
         let Some(report) = listed.iter().find(|report| report.vm.id == rounds.vm && report.role != VmRole::Replica)
         else {
@@ -100,8 +104,8 @@ impl Failbacks {
             let written = rounds.choice.lock().written.clone();
             let exists =
                 |disk: &HomeDisk| network_name(&disk.image.path).is_some() || stored_in(&disk.image.path).exists();
-            let bypassed = written.iter().find(|disk| !is_defined(disk, report) && exists(disk));
-            bypassed.map_or(Ok(()), |disk| Err(with_revert_remedy(disk, report)))?;
+            let bypassed = written.iter().find(|disk| !is_in_definition(disk, report) && exists(disk));
+            bypassed.map_or(Ok(()), |disk| Err(revert_definition_error(disk, report)))?;
         } else {
             rounds.check_report(report)?;
         }
@@ -110,7 +114,7 @@ impl Failbacks {
             return Ok(());
         }
         let checked = rounds
-            .with(|disks| {
+            .with_disks(|disks| {
                 let mut written = disks.holds().into_iter().flat_map(|whole| &whole.disks).map(|disk| &disk.image);
                 // Skip volumes: VMs are blocked from using them, and they have no modification time.
                 let is_file = |image: &Image| image.path.is_absolute() && !links::is_on_volume(&image.path);
@@ -118,7 +122,7 @@ impl Failbacks {
                     return Ok(());
                 };
                 let message = format!("{} has changed since the failback wrote it", changed.path.display());
-                Err(Refusal::new(Class::Refused, codes::IMAGES_REDEFINED, message).remedy(REPEAT))
+                Err(Refusal::new(Class::Refused, codes::IMAGES_REDEFINED, message).remedy(REPEAT_REMEDY))
             })
             .await;
         match checked {
@@ -126,7 +130,7 @@ impl Failbacks {
             Err(why) if why.code == codes::IMAGES_REDEFINED && !self.was_handed_back(rounds.vm) => {
                 let message = format!("{} may start with outdated data: {}", report.vm.name, why.message);
                 self.node.events.record(Happening::critical(codes::IMAGES_REDEFINED, message.clone()).vm(rounds.vm));
-                self.disks.change_home(rounds.vm, |home| home.signs.note = Some(message));
+                self.disks.update_state(rounds.vm, |home| home.status.note = Some(message));
                 Ok(())
             }
             checked => checked,
@@ -134,13 +138,13 @@ impl Failbacks {
     }
 
     /// Replaces `why` with a more specific error if a changed definition is what blocks a half-written round.
-    pub(super) async fn explain_blocked_round(&self, rounds: &Rounds, why: Refusal) -> Refusal {
-        let Ok(Some(report)) = self.old_copy(rounds.vm).await else { return why };
+    pub(super) async fn explain_blocked_round(&self, rounds: &FailbackDisks, why: Refusal) -> Refusal {
+        let Ok(Some(report)) = self.old_copy_report(rounds.vm).await else { return why };
         let choice = rounds.choice.lock();
         choice
             .chosen
             .iter()
-            .find(|disk| !is_defined(disk, &report))
-            .map_or(why, |disk| with_revert_remedy(disk, &report))
+            .find(|disk| !is_in_definition(disk, &report))
+            .map_or(why, |disk| revert_definition_error(disk, &report))
     }
 }

@@ -18,31 +18,33 @@ use landfall_vm::retired::retired_definition;
 use landfall_vm::service::{Image, Terms, VmReport, VmRole};
 use landfall_vm::site::Reservation;
 
-use super::definition::is_defined;
-use super::{Fetch, Rounds};
+use super::definition::is_in_definition;
+use super::{ActiveRound, FailbackDisks};
 use crate::codes;
-use crate::decide::failover::own_disks::{DiskAction, Plan, new_image_note, refuse_new_image, unusable};
-use crate::failover::own_disks::choice::excluded;
+use crate::decide::failover::own_disks::{
+    DiskAction, Plan, check_new_image_space, new_image_note, unusable_image_error,
+};
+use crate::failover::own_disks::choice::excluded_disks;
 use crate::failover::own_disks::failback::Failbacks;
-use crate::failover::own_disks::survey::Planned;
+use crate::failover::own_disks::survey::PlannedWrite;
 use crate::node::blocking::blocking;
 
-pub(super) fn specs(point: &OfferedPoint) -> Vec<DiskSpec> {
+pub(super) fn disk_specs(point: &OfferedPoint) -> Vec<DiskSpec> {
     point.disks.iter().map(|(disk, _)| disk.clone()).collect()
 }
 
-fn is_of_guest(image: &Image) -> bool {
+fn is_guest_image(image: &Image) -> bool {
     is_disk_of_guest(image.target.as_str())
 }
 
 /// Fails if `plan` replaces an existing image with a new one whose directory lacks space for the whole disk. Performs
 /// blocking I/O.
-fn refuse_leaving_images(plan: &Plan, images: &[Image]) -> Result<(), Refusal> {
+fn check_replacement_space(plan: &Plan, images: &[Image]) -> Result<(), Refusal> {
     for (target, action) in &plan.actions {
         let DiskAction::New { path, bytes, why } = action else { continue };
         let folder = durable::folder_of(path);
         if images.iter().any(|image| image.target == *target && image.path.exists()) {
-            refuse_new_image(folder, room::available(folder)?, *bytes).map_err(|short| {
+            check_new_image_space(folder, room::available(folder)?, *bytes).map_err(|short| {
                 Refusal { message: format!("{why}, and {}", short.message), ..short }.remedy(
                     "free up disk space in that directory, or repair or delete the old image; then repeat \
                          the failback",
@@ -56,29 +58,33 @@ fn refuse_leaving_images(plan: &Plan, images: &[Image]) -> Result<(), Refusal> {
 impl Failbacks {
     /// Fails unless this host could write the `wanted` disks of `vm` in rounds. If `wanted` is empty, the images are
     /// not inspected, so the VM may still be running here.
-    pub(crate) async fn check_rounds(&self, vm: VmId, wanted: Vec<DiskSpec>) -> Result<(), Refusal> {
+    pub(crate) async fn ensure_rounds_possible(&self, vm: VmId, wanted: Vec<DiskSpec>) -> Result<(), Refusal> {
         if !self.node.vms.defines_vms().await? {
             return Err(Refusal::new(Class::Refused, codes::NOT_SUPPORTED, "the host's VM service cannot define VMs"));
         }
         let state = self.node.state();
         if state.site.transient.contains(&vm) {
-            return Err(unusable("the VM is transient, so its definition is lost whenever it stops".to_owned()));
+            return Err(unusable_image_error(
+                "the VM is transient, so its definition is lost whenever it stops".to_owned(),
+            ));
         }
         // Once writing has started, only further rounds can complete the disks.
         let has_begun = state.site.inbound.get(&vm).is_some_and(|inbound| inbound.content != HomeContent::Old);
         if has_begun || wanted.is_empty() {
-            return self.refuse_stand_ins(vm, &wanted);
+            return self.reject_temporary_disks(vm, &wanted);
         }
-        self.local.own_report(vm).await?;
+        self.local.primary_report(vm).await?;
         self.plan_rounds(vm, &wanted).await.map(drop)
     }
 
     /// Fails if `wanted` includes the temporary replacement of an excluded disk. Keeping it as a branch needs a
     /// replica.
-    fn refuse_stand_ins(&self, vm: VmId, wanted: &[DiskSpec]) -> Result<(), Refusal> {
+    fn reject_temporary_disks(&self, vm: VmId, wanted: &[DiskSpec]) -> Result<(), Refusal> {
         let state = self.node.state();
-        let Some(disk) = wanted.iter().find(|disk| excluded(&state, vm).contains(&disk.target)) else { return Ok(()) };
-        Err(unusable(format!("the VM has another disk in place of its excluded disk {}", disk.target))
+        let Some(disk) = wanted.iter().find(|disk| excluded_disks(&state, vm).contains(&disk.target)) else {
+            return Ok(());
+        };
+        Err(unusable_image_error(format!("the VM has another disk in place of its excluded disk {}", disk.target))
             .remedy("repeat the failback"))
     }
 
@@ -88,28 +94,29 @@ impl Failbacks {
         &self,
         vm: VmId,
         wanted: &[DiskSpec],
-    ) -> Result<Planned, Refusal> {
+    ) -> Result<PlannedWrite, Refusal> {
         let (mut chosen, volumes) = match self.inbound(vm) {
-            Ok(_) => {
-                self.rounds_of(vm).await.map(|rounds| (rounds.choice.lock().chosen.clone(), rounds.volumes.clone()))?
-            }
+            Ok(_) => self
+                .open_failback_disks(vm)
+                .await
+                .map(|rounds| (rounds.choice.lock().chosen.clone(), rounds.volumes.clone()))?,
             Err(_) => Default::default(),
         };
-        let old_copy = self.old_copy(vm).await?;
-        chosen.retain(|disk| old_copy.as_ref().is_none_or(|report| is_defined(disk, report)));
-        let mut images: Vec<Image> = chosen.into_iter().map(|disk| disk.image).filter(is_of_guest).collect();
-        self.refuse_stand_ins(vm, wanted)?;
+        let old_copy = self.old_copy_report(vm).await?;
+        chosen.retain(|disk| old_copy.as_ref().is_none_or(|report| is_in_definition(disk, report)));
+        let mut images: Vec<Image> = chosen.into_iter().map(|disk| disk.image).filter(is_guest_image).collect();
+        self.reject_temporary_disks(vm, wanted)?;
         let state = self.node.state();
         let spec = state.vm(vm).spec().ok_or_else(|| Refusal::not_found("vm", &vm.to_string()))?;
         if let Some(report) = old_copy {
-            if let Some(waiting) = report.fault.filter(|fault| Code::of(fault) == Some(Code::NotMeasured)) {
-                return Err(Refusal { class: Class::Failed, ..waiting });
+            if let Some(unmeasured) = report.fault.filter(|fault| Code::of(fault) == Some(Code::NotMeasured)) {
+                return Err(Refusal { class: Class::Failed, ..unmeasured });
             }
             // A local disk that was never replicated is unrelated to a disk of the same name at the other site.
             let mut old = report.images;
-            old.retain(|image| is_of_guest(image) && spec.disks.iter().any(|disk| disk.target == image.target));
+            old.retain(|image| is_guest_image(image) && spec.disks.iter().any(|disk| disk.target == image.target));
             if self.disks.own_images(vm, &old) != old {
-                return Err(unusable(
+                return Err(unusable_image_error(
                     "the VM's old copy at the home site uses the files of a replica as its disks".to_owned(),
                 ));
             }
@@ -119,82 +126,87 @@ impl Failbacks {
             images.extend(old);
         }
         // Retry instead of replacing the volume, because the host may be down only briefly.
-        if let Some(silent) = self.disks.unbarrable(self.disks.shared(&images).await?).into_values().next() {
-            return Err(Refusal { class: Class::Unreachable, ..silent });
+        if let Some(why) =
+            self.disks.offline_host_objections(self.disks.shared_images(&images).await?).into_values().next()
+        {
+            return Err(Refusal { class: Class::Unreachable, ..why });
         }
-        let planned = self.disks.plan_disks(self.disks.homecoming(spec, &images, wanted, &[]).await?, volumes).await?;
+        let planned =
+            self.disks.plan_disks(self.disks.failback_request(spec, &images, wanted, &[]).await?, volumes).await?;
         let plan = planned.plan.clone();
-        blocking(move || refuse_leaving_images(&plan, &images)).await.map(|()| planned)
+        blocking(move || check_replacement_space(&plan, &images)).await.map(|()| planned)
     }
 
     /// Returns the report of this host's old copy of `vm`, or `None` if its definition is archived or missing.
-    pub(super) async fn old_copy(&self, vm: VmId) -> Result<Option<VmReport>, Refusal> {
+    pub(super) async fn old_copy_report(&self, vm: VmId) -> Result<Option<VmReport>, Refusal> {
         let listed = self.node.vms.service()?.list().await?;
         Ok(listed.into_iter().find(|report| report.vm.id == vm && report.role == VmRole::Primary))
     }
 
     /// Ensures that each disk of the round has an image whose content is hashed and saved at the other site.
-    pub(super) async fn prepare_round(&self, fetch: &Fetch) -> Result<(), Refusal> {
-        let Fetch { rounds, point, .. } = fetch;
-        let wanted = specs(point);
-        wanted.iter().try_for_each(|disk| crate::node::zeroes::check(&self.node, disk))?;
-        self.add_own_files(fetch).await?;
-        let has_begun = rounds.with(|disks| Ok(disks.branch().is_some() || disks.has_log_of_guest())).await?;
+    pub(super) async fn prepare_round(&self, fetch: &ActiveRound) -> Result<(), Refusal> {
+        let ActiveRound { rounds, point, .. } = fetch;
+        let wanted = disk_specs(point);
+        wanted.iter().try_for_each(|disk| crate::node::zeroes::check_local(&self.node, disk))?;
+        self.add_metadata_images(fetch).await?;
+        let has_begun = rounds.with_disks(|disks| Ok(disks.branch().is_some() || disks.has_log_of_guest())).await?;
         if !has_begun && self.inbound(rounds.vm)?.content == HomeContent::Old {
             self.fetch_definition(fetch).await?;
-            self.try_definition(fetch).await?;
+            self.preflight_definition(fetch).await?;
         }
         self.choose_images(rounds, &wanted).await?;
         let remedy = "remove the dependency on the image (for example with `virsh blockpull` or `virsh undefine`), or \
              point the disk to a copy of its image with `virsh edit`; then repeat the failback";
         let uses = self
-            .hold_rounds(rounds)
+            .hold_round_images(rounds)
             .await
             .map_err(|why| if why.code == IN_USE && why.remedy.is_none() { why.remedy(remedy) } else { why })?;
         let this = self.clone();
         let mut fetch = fetch.clone();
         let mut packer = Packer::new(self.node.state().resolved_settings().compression);
-        let preparing = rounds.with(move |disks| {
+        let preparing = rounds.with_disks(move |disks| {
             let vm = fetch.rounds.vm;
             for disk in &wanted {
-                this.disks
-                    .read_image(vm, disks, &disk.target, &mut |offset| this.show_round(&fetch, offset, disk.bytes))?;
+                this.disks.read_image(vm, disks, &disk.target, &mut |offset| {
+                    this.report_progress(&fetch, offset, disk.bytes)
+                })?;
             }
-            let of_guest =
+            let guest_disks =
                 wanted.iter().map(|disk| disk.target.clone()).filter(|target| is_disk_of_guest(target.as_str()));
-            disks.keep_old_copy(&of_guest.collect::<Vec<_>>(), &mut fetch.line, &mut packer)?;
+            disks.keep_old_copy(&guest_disks.collect::<Vec<_>>(), &mut fetch.session, &mut packer)?;
             for disk in &wanted {
                 disks.grow(disk, &uses)?;
-                this.disks
-                    .read_image(vm, disks, &disk.target, &mut |offset| this.show_round(&fetch, offset, disk.bytes))?;
+                this.disks.read_image(vm, disks, &disk.target, &mut |offset| {
+                    this.report_progress(&fetch, offset, disk.bytes)
+                })?;
             }
             Ok(())
         });
         preparing.await
     }
 
-    async fn choose_images(&self, rounds: &Rounds, wanted: &[DiskSpec]) -> Result<(), Refusal> {
-        let old_copy = self.old_copy(rounds.vm).await?;
+    async fn choose_images(&self, rounds: &FailbackDisks, wanted: &[DiskSpec]) -> Result<(), Refusal> {
+        let old_copy = self.old_copy_report(rounds.vm).await?;
         let mut chosen = rounds.choice.lock().chosen.clone();
-        chosen.retain(|disk| old_copy.as_ref().is_none_or(|report| is_defined(disk, report)));
+        chosen.retain(|disk| old_copy.as_ref().is_none_or(|report| is_in_definition(disk, report)));
         chosen.retain(|disk| self.disks.read_error(rounds.vm, &disk.image.path).is_none());
         // Keep a selected image that exists and has the right size. Other problems may be temporary, so the round
         // waits.
-        let is_settled = |disk: &DiskSpec| {
-            let is_there =
+        let has_image = |disk: &DiskSpec| {
+            let is_present =
                 |image: &Image| !image.path.is_absolute() || image.path.exists() || links::is_on_volume(&image.path);
             chosen.iter().any(|HomeDisk { image, .. }| {
-                image.target == disk.target && image.bytes == disk.bytes && is_there(image)
+                image.target == disk.target && image.bytes == disk.bytes && is_present(image)
             })
         };
-        let open: Vec<DiskSpec> =
-            wanted.iter().filter(|disk| is_disk_of_guest(disk.target.as_str()) && !is_settled(disk)).cloned().collect();
-        if open.is_empty() {
+        let unassigned: Vec<DiskSpec> =
+            wanted.iter().filter(|disk| is_disk_of_guest(disk.target.as_str()) && !has_image(disk)).cloned().collect();
+        if unassigned.is_empty() {
             return Ok(());
         }
         let is_whole = self.inbound(rounds.vm)?.content.is_whole();
-        let Planned { plan, .. } = self.plan_rounds(rounds.vm, &open).await?;
-        let choosing = rounds.with(move |disks| {
+        let PlannedWrite { plan, .. } = self.plan_rounds(rounds.vm, &unassigned).await?;
+        let choosing = rounds.with_disks(move |disks| {
             for (target, action) in plan.actions {
                 match action {
                     DiskAction::Written { image, .. } if disks.disk(&target).is_none_or(|disk| disk.image != image) => {
@@ -204,7 +216,8 @@ impl Failbacks {
                     DiskAction::New { why, .. }
                         if !is_whole && disks.disk(&target).is_some_and(|disk| disk.image.path.exists()) =>
                     {
-                        return Err(unusable(why).remedy("fix the problem with the image, then repeat the failback"));
+                        return Err(unusable_image_error(why)
+                            .remedy("fix the problem with the image, then repeat the failback"));
                     }
                     DiskAction::New { path, bytes, why } => disks.add_new(&DiskSpec { target, bytes }, path, why)?,
                     _ => {}
@@ -216,56 +229,58 @@ impl Failbacks {
     }
 
     /// Confirms that the VM is off on every host, then reserves and opens its images.
-    pub(super) async fn hold_rounds(&self, rounds: &Rounds) -> Result<Uses, Refusal> {
+    pub(super) async fn hold_round_images(&self, rounds: &FailbackDisks) -> Result<Uses, Refusal> {
         let vm = rounds.vm;
         let mut terms = Terms::default();
         terms.in_place = true;
-        match self.old_copy(vm).await? {
-            Some(_) => drop(self.local.stopped(vm).await?),
+        match self.old_copy_report(vm).await? {
+            Some(_) => drop(self.local.wait_until_stopped(vm).await?),
             None => {
-                terms.retired = self.retired_for(rounds).await?;
+                terms.retired = self.archived_definition(rounds).await?;
                 let is_old = |disk: &HomeDisk| disk.new_because.is_none();
                 // The old images can only be attached through the old definition. Without it the VM would be rolled
                 // back.
                 if terms.retired.is_none() && rounds.disks.lock().disks().iter().any(is_old) {
-                    return Err(unusable("the VM is no longer defined in libvirt at the home site".to_owned())
-                        .remedy("define the VM again with `virsh define`, then repeat the failback"));
+                    return Err(unusable_image_error(
+                        "the VM is no longer defined in libvirt at the home site".to_owned(),
+                    )
+                    .remedy("define the VM again with `virsh define`, then repeat the failback"));
                 }
             }
         }
-        let images = rounds.images().into_iter().filter(is_of_guest).collect();
+        let images = rounds.images().into_iter().filter(is_guest_image).collect();
         let (uses, _) =
             self.disks.hold_images(vm, rounds.id, Reservation { images, terms }, rounds.volumes.clone()).await?;
         Ok(uses)
     }
 
-    async fn retired_for(&self, rounds: &Rounds) -> Result<Option<String>, Refusal> {
+    async fn archived_definition(&self, rounds: &FailbackDisks) -> Result<Option<String>, Refusal> {
         let path = self.node.config.vm_service.as_ref().map(|service| service.path.clone());
-        let Rounds { vm, id, .. } = *rounds;
+        let FailbackDisks { vm, id, .. } = *rounds;
         blocking(move || Ok(path.and_then(|path| retired_definition(&path, vm, id)))).await
     }
 
     /// Returns the `Terms` for redefining the VM of `replica` on this host, including its archived definition.
-    pub(super) async fn terms_at_home(&self, rounds: &Rounds, replica: &Replica) -> Result<Terms, Refusal> {
-        let mut terms = self.local.terms(replica).await?;
-        terms.retired = self.retired_for(rounds).await?;
+    pub(super) async fn terms_at_home(&self, rounds: &FailbackDisks, replica: &Replica) -> Result<Terms, Refusal> {
+        let mut terms = self.local.start_terms(replica).await?;
+        terms.retired = self.archived_definition(rounds).await?;
         terms.left_from_here = true;
         terms.left_by = Some(rounds.id.to_string());
         Ok(terms)
     }
 
     /// Returns the directory into which the VM's definition is fetched. It may also hold files that the VM boots from.
-    pub(super) fn own_files(&self, rounds: &Rounds, replica: &Replica) -> Result<PathBuf, Refusal> {
+    pub(super) fn metadata_folder(&self, rounds: &FailbackDisks, replica: &Replica) -> Result<PathBuf, Refusal> {
         let beside = self.replicas.folder(&replica.storage, rounds.vm)?;
         Ok(beside.with_file_name(format!("home-{}-{}", rounds.vm, rounds.id)))
     }
 
     /// Creates images for the metadata disks, which carry the VM's definition and boot files instead of guest data.
-    async fn add_own_files(&self, Fetch { rounds, point, .. }: &Fetch) -> Result<(), Refusal> {
-        let folder = self.own_files(rounds, &self.node.state().as_replica(point.vm.clone(), self.node.me)?)?;
-        let mut wanted = specs(point);
+    async fn add_metadata_images(&self, ActiveRound { rounds, point, .. }: &ActiveRound) -> Result<(), Refusal> {
+        let folder = self.metadata_folder(rounds, &self.node.state().as_replica(point.vm.clone(), self.node.me)?)?;
+        let mut wanted = disk_specs(point);
         wanted.retain(|disk| !is_disk_of_guest(disk.target.as_str()));
-        let adding = rounds.with(move |disks| {
+        let adding = rounds.with_disks(move |disks| {
             for disk in wanted {
                 let path = folder.join(format!("{}.{}.qcow2", disk.target, disk.bytes));
                 if disks.disk(&disk.target).is_none_or(|known| known.image.path != path || !path.exists()) {
@@ -282,18 +297,18 @@ impl Failbacks {
 
     /// Fetches only the VM's definition, so that the preflight check can run before the old copy is read or
     /// overwritten.
-    async fn fetch_definition(&self, fetch: &Fetch) -> Result<(), Refusal> {
+    async fn fetch_definition(&self, fetch: &ActiveRound) -> Result<(), Refusal> {
         let this = self.clone();
-        let Fetch { rounds, point, mut line, .. } = fetch.clone();
-        let fetching = fetch.rounds.with(move |disks| {
+        let ActiveRound { rounds, point, mut session, .. } = fetch.clone();
+        let fetching = fetch.rounds.with_disks(move |disks| {
             let machine: DiskTarget = MACHINE_DISK.parse()?;
             disks.read(&machine, this.node.outside.clock.as_ref(), &mut |_| Ok(()))?;
             disks.begin_round(
                 point,
                 Scope::Disk(machine),
-                this.disks.place_log(rounds.vm, &this.disks.roomiest(&[])?)?,
+                this.disks.reset_log(rounds.vm, &this.disks.best_log_location(&[])?)?,
             )?;
-            disks.fetch(&mut line, &mut |_| Ok(()))?;
+            disks.fetch(&mut session, &mut |_| Ok(()))?;
             disks.check()?;
             disks.write(&Ok(Vec::new()), &|_| ())
         });
@@ -301,7 +316,10 @@ impl Failbacks {
     }
 
     /// Runs the preflight check with the definition from the current round (R19).
-    pub(super) async fn try_definition(&self, Fetch { rounds, point, .. }: &Fetch) -> Result<(), Refusal> {
+    pub(super) async fn preflight_definition(
+        &self,
+        ActiveRound { rounds, point, .. }: &ActiveRound,
+    ) -> Result<(), Refusal> {
         let vm = rounds.vm;
         let replica = self.node.state().as_replica(point.vm.clone(), self.node.me)?;
         let machine = rounds.images().into_iter().find(|image| image.target.as_str() == MACHINE_DISK);
@@ -309,27 +327,32 @@ impl Failbacks {
         let (machine, root) = machine.zip(root).ok_or_else(|| Refusal::not_found("disk", MACHINE_DISK))?;
         let targets = point.disks.iter().map(|(disk, _)| disk.target.to_string()).collect();
         let terms = self.terms_at_home(rounds, &replica).await?;
-        let mut candidate =
-            Candidate::new(point.vm.launch.command.clone(), terms, self.own_files(rounds, &replica)?, Freshness::Now);
+        let mut candidate = Candidate::new(
+            point.vm.launch.command.clone(),
+            terms,
+            self.metadata_folder(rounds, &replica)?,
+            Freshness::Now,
+        );
         candidate.fetched = Some(FetchedDefinition { machine: machine.path, root, targets });
         let mut is_same = false;
-        self.disks.change_home(vm, |home| {
-            is_same = home.candidate.replace(candidate.clone()) == Some(candidate) && home.signs.fault.is_none()
+        self.disks.update_state(vm, |home| {
+            is_same = home.candidate.replace(candidate.clone()) == Some(candidate) && home.status.fault.is_none()
         });
         // Once the VM is stopping, attempting the real start is quicker than another check.
-        if (is_same && self.was_admitted_lately(vm)) || self.node.state().inbound_step(vm) >= Some(RunStep::Stopping) {
-            self.disks.change_home(vm, |home| home.signs.fault = None);
+        if (is_same && self.was_admitted_recently(vm)) || self.node.state().inbound_step(vm) >= Some(RunStep::Stopping)
+        {
+            self.disks.update_state(vm, |home| home.status.fault = None);
             return Ok(());
         }
-        self.admit_here(vm, point.was_off).await?;
-        self.disks.change_home(vm, |home| home.written_at = Some(self.node.outside.clock.now()));
+        self.admit_locally(vm, point.was_off).await?;
+        self.disks.update_state(vm, |home| home.written_at = Some(self.node.outside.clock.now()));
         Ok(())
     }
 
     /// Adds notes to the failback's status on which images are new and where the old copy is saved.
-    pub(super) fn show_notes(&self, rounds: &Rounds) {
+    pub(super) fn publish_notes(&self, rounds: &FailbackDisks) {
         let disks = rounds.disks.lock();
-        let held = disks.holds().into_iter().flat_map(|whole| &whole.disks).filter(|disk| is_of_guest(&disk.image));
+        let held = disks.holds().into_iter().flat_map(|whole| &whole.disks).filter(|disk| is_guest_image(&disk.image));
         let new = held
             .filter_map(|disk| Some(new_image_note(&disk.image.target, &disk.image.path, disk.new_because.as_ref()?)));
         let branch = disks.branch().filter(|branch| !branch.was_sent).map(|branch| branch.id);
@@ -338,9 +361,9 @@ impl Failbacks {
             format!("the data that the VM's old copy wrote at the home site is kept at {site} as branch {branch}")
         });
         let notes: Vec<String> = new.chain(kept).collect();
-        self.disks.change_home(rounds.vm, |home| {
-            home.signs.branch = branch;
-            home.signs.note = (!notes.is_empty()).then(|| notes.join("; "));
+        self.disks.update_state(rounds.vm, |home| {
+            home.status.branch = branch;
+            home.status.note = (!notes.is_empty()).then(|| notes.join("; "));
         });
     }
 }

@@ -32,30 +32,30 @@ use landfall_vm::service::Image;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
-use self::definition::Choice;
-use super::growth::Growth;
-use super::line::Line;
-use super::writing::run_ended;
+use self::definition::ImageSelection;
+use super::growth::ReservedGrowth;
+use super::line::HolderSession;
+use super::writing::run_ended_error;
 use crate::codes;
 use crate::decide::failover::next_task::Task;
-use crate::decide::replica_host::copies::single_copy;
-use crate::decide::replica_host::share::size;
+use crate::decide::replica_host::copies::single_copy_error;
+use crate::decide::replica_host::share::format_size;
 use crate::decide::vms::verb::failback_command;
 use crate::failover::own_disks::failback::Failbacks;
-use crate::node::answers::mismatched;
+use crate::node::answers::unexpected_response_error;
 use crate::node::blocking::blocking;
-use crate::node::half_written::{WRITING, folder_of, is_half_written};
+use crate::node::half_written::{WRITING_MARKER, is_half_written, restore_dir};
 
 /// The VM is ready to shut down once a round takes less than this.
-const SHORT: Duration = Duration::from_secs(60);
+const SHORT_ROUND_LIMIT: Duration = Duration::from_secs(60);
 
 /// Delay between rounds while the VM is running. `FINAL_ROUND_DELAY` applies once it is shutting down.
-const PAUSE: Duration = Duration::from_secs(10);
-const LAST_PAUSE: Duration = Duration::from_millis(300);
+const ROUND_DELAY: Duration = Duration::from_secs(10);
+const FINAL_ROUND_DELAY: Duration = Duration::from_millis(300);
 
 /// The disk state of one VM's failback. Only the VM's current task writes the disks.
 #[derive(Clone)]
-pub(in crate::failover) struct Rounds {
+pub(in crate::failover) struct FailbackDisks {
     vm: VmId,
     /// The ID of the failback's committed `Inbound` row.
     id: PromotionId,
@@ -63,11 +63,11 @@ pub(in crate::failover) struct Rounds {
     /// The volumes of `disks`. They stay open after an error, because a released volume would have to be read again.
     volumes: Volumes,
     /// A copy of the image selection in `disks`, which a round can keep locked for hours.
-    choice: Arc<Mutex<Choice>>,
+    choice: Arc<Mutex<ImageSelection>>,
 }
 
-impl Rounds {
-    async fn with<T: Send + 'static>(
+impl FailbackDisks {
+    async fn with_disks<T: Send + 'static>(
         &self,
         work: impl FnOnce(&mut HomeDisks) -> Result<T, Refusal> + Send + 'static,
     ) -> Result<T, Refusal> {
@@ -76,7 +76,7 @@ impl Rounds {
         blocking(move || {
             let mut disks = disks.lock();
             let result = work(&mut disks);
-            *choice.lock() = Choice::of(&disks);
+            *choice.lock() = ImageSelection::from_disks(&disks);
             result
         })
         .await
@@ -89,43 +89,44 @@ impl Rounds {
 
 /// The failback round in progress.
 #[derive(Clone)]
-struct Fetch {
-    rounds: Rounds,
+struct ActiveRound {
+    rounds: FailbackDisks,
     point: OfferedPoint,
-    line: Line,
+    session: HolderSession,
     begun: Instant,
 }
 
 impl Failbacks {
     fn inbound(&self, vm: VmId) -> Result<Inbound, Refusal> {
-        self.node.state().site.inbound.get(&vm).copied().ok_or_else(run_ended)
+        self.node.state().site.inbound.get(&vm).copied().ok_or_else(run_ended_error)
     }
 
-    async fn commit_home(&self, vm: VmId, step: HomeStep) -> Result<(), Refusal> {
+    async fn commit_home_step(&self, vm: VmId, step: HomeStep) -> Result<(), Refusal> {
         self.node.proposer.commit(failback_command(vm, FailbackStep::Home(self.node.me, step))).await.map(drop)
     }
 
-    async fn rounds_of(&self, vm: VmId) -> Result<Rounds, Refusal> {
-        let known = self.disks.homecomings.lock().get(&vm).and_then(|home| home.rounds.clone());
+    async fn open_failback_disks(&self, vm: VmId) -> Result<FailbackDisks, Refusal> {
+        let known = self.disks.write_states.lock().get(&vm).and_then(|home| home.rounds.clone());
         if let Some(known) = known.filter(|known| self.inbound(vm).is_ok_and(|inbound| inbound.id == known.id)) {
             return Ok(known);
         }
         // Catch up first: a host that replays the consensus log sees failbacks that finished long ago.
         self.node.proposer.commit(Command::Probe).await?;
         let id = self.inbound(vm)?.id;
-        let folder = folder_of(&self.node, vm);
+        let folder = restore_dir(&self.node, vm);
         let sender_folder = self.senders.sender_folder(vm);
         let disks = blocking(move || {
             std::fs::create_dir_all(&folder).map_err(|error| fault("create", &folder, &error))?;
             durable::sync_folder(durable::folder_of(&folder))?;
-            let _turn = sender_folder.enter();
+            let _guard = sender_folder.lock_blocking();
             HomeDisks::open(&folder.join(format!("failback-{id}.json")), sender_folder.indexes()?)
         });
         let disks = disks.await?;
-        let choice = Arc::new(Mutex::new(Choice::of(&disks)));
-        let mut rounds = Rounds { vm, id, choice, volumes: disks.volumes.clone(), disks: Arc::new(Mutex::new(disks)) };
+        let choice = Arc::new(Mutex::new(ImageSelection::from_disks(&disks)));
+        let mut rounds =
+            FailbackDisks { vm, id, choice, volumes: disks.volumes.clone(), disks: Arc::new(Mutex::new(disks)) };
         // A dry run may have opened the disks in the meantime.
-        self.disks.change_home(vm, |home| match &home.rounds {
+        self.disks.update_state(vm, |home| match &home.rounds {
             Some(known) if known.id == id => rounds = known.clone(),
             _ => home.rounds = Some(rounds.clone()),
         });
@@ -134,33 +135,36 @@ impl Failbacks {
 
     /// Updates the disks of `vm` to its newest recovery point, then pauses if the round was short.
     pub(in crate::failover) async fn fetch_round(&self, vm: VmId) -> Result<(), Refusal> {
-        self.tasks.step(vm, Step::Returning, None);
+        self.tasks.set_step(vm, Step::Returning, None);
         self.complete_round(vm).await?;
         let begun = Instant::now();
-        match Box::pin(self.next_round(vm, begun)).await {
+        match Box::pin(self.run_next_round(vm, begun)).await {
             _ if !self.node.state().fetches_rounds(vm) => return Ok(()),
             // The round's recovery point is gone, so the next round uses a newer one.
             Err(why) if why.code == codes::RUN_MOVED_ON => return Ok(()),
-            done => done.inspect_err(|_| self.disks.change_home(vm, |home| home.signs.written_percent = None))?,
+            done => done.inspect_err(|_| self.disks.update_state(vm, |home| home.status.written_percent = None))?,
         }
-        self.tasks.fault(vm, Task::FetchRound, None);
-        let is_short = begun.elapsed() < SHORT;
-        self.disks.change_home(vm, |home| home.signs.written_percent = Some(if is_short { 100 } else { 99 }));
+        self.tasks.set_error(vm, Task::FetchRound, None);
+        let is_short = begun.elapsed() < SHORT_ROUND_LIMIT;
+        self.disks.update_state(vm, |home| home.status.written_percent = Some(if is_short { 100 } else { 99 }));
         let vm_runs = |state: &State| matches!(state.inbound_step(vm), Some(RunStep::Writing | RunStep::Prepared));
         if !vm_runs(&self.node.state()) {
-            sleep(LAST_PAUSE).await;
+            sleep(FINAL_ROUND_DELAY).await;
         } else if is_short {
-            _ = timeout(PAUSE, self.node.consensus.watch_state().wait_for(|state| !vm_runs(state))).await;
+            _ = timeout(ROUND_DELAY, self.node.consensus.watch_state().wait_for(|state| !vm_runs(state))).await;
         }
         Ok(())
     }
 
-    async fn next_round(&self, vm: VmId, begun: Instant) -> Result<(), Refusal> {
-        let rounds = self.rounds_of(vm).await?;
+    async fn run_next_round(&self, vm: VmId, begun: Instant) -> Result<(), Refusal> {
+        let rounds = self.open_failback_disks(vm).await?;
         let primary = self.node.state().primaries.get(&vm).filter(|_| self.node.state().fetches_rounds(vm)).cloned();
-        let line = self.disks.open_line(&primary.ok_or_else(run_ended)?, move |state| state.fetches_rounds(vm)).await?;
-        let point = open_point(&rounds, line.clone(), None).await?;
-        let mut fetch = Fetch { rounds, point, line, begun };
+        let session = self
+            .disks
+            .open_session(&primary.ok_or_else(run_ended_error)?, move |state| state.fetches_rounds(vm))
+            .await?;
+        let point = open_point(&rounds, session.clone(), None).await?;
+        let mut fetch = ActiveRound { rounds, point, session, begun };
         let point = fetch.point.clone();
         let is_committed = self.inbound(vm)?.content == HomeContent::Written(point.round);
         let is_redefined = match self.check_definition(&fetch.rounds).await {
@@ -173,21 +177,21 @@ impl Failbacks {
             }
             checked => checked.is_err(),
         };
-        if !is_committed || is_redefined || !fetch.rounds.with(move |disks| Ok(disks.has(&point))).await? {
+        if !is_committed || is_redefined || !fetch.rounds.with_disks(move |disks| Ok(disks.has(&point))).await? {
             self.prepare_round(&fetch).await?;
-            let _turn = self.log_turn.acquire().await;
+            let _guard = self.log_permit.acquire().await;
             let mut left_bytes = None;
-            while !self.write_log(&mut fetch, &mut left_bytes).await? {}
+            while !self.stage_and_write(&mut fetch, &mut left_bytes).await? {}
         }
-        self.show_notes(&fetch.rounds);
-        self.try_definition(&fetch).await
+        self.publish_notes(&fetch.rounds);
+        self.preflight_definition(&fetch).await
     }
 
     /// Stages and writes the round, or its next part (batch). Returns true if the round is complete.
-    async fn write_log(&self, fetch: &mut Fetch, left_bytes: &mut Option<u64>) -> Result<bool, Refusal> {
+    async fn stage_and_write(&self, fetch: &mut ActiveRound, left_bytes: &mut Option<u64>) -> Result<bool, Refusal> {
         let vm = fetch.rounds.vm;
         // Reopen the point: the other site may have lost or gained a replica copy since the last part.
-        let offered = open_point(&fetch.rounds, fetch.line.clone(), Some(fetch.point.round.point)).await?;
+        let offered = open_point(&fetch.rounds, fetch.session.clone(), Some(fetch.point.round.point)).await?;
         if offered.round != fetch.point.round {
             return Err(Refusal::new(
                 Class::Failed,
@@ -197,38 +201,44 @@ impl Failbacks {
         }
         fetch.point = offered;
         let this = self.clone();
-        let mut own = fetch.clone();
+        let mut active = fetch.clone();
         let known = *left_bytes;
-        let logged = fetch.rounds.with(move |disks| this.log_round(disks, &mut own, known)).await?;
+        let logged = fetch.rounds.with_disks(move |disks| this.stage_round(disks, &mut active, known)).await?;
         *left_bytes = Some(logged.left_bytes);
         // Check again: another VM may have started to use an image while the log was fetched.
-        let uses = self.hold_rounds(&fetch.rounds).await?;
+        let uses = self.hold_round_images(&fetch.rounds).await?;
         // An image that was selected after the first round also needs its old content saved as a branch.
-        let is_first = self.inbound(vm)?.content == HomeContent::Old || !fetch.rounds.choice.lock().is_written();
-        let mut line = fetch.line.clone();
-        let checking = fetch.rounds.with(|disks| Ok((Growth::of_images(disks.check()?)?, disks.is_round_whole())));
-        let (growth, is_instant) = checking.await?;
-        if !is_instant {
-            self.refuse_tearing(fetch, logged.left_bytes, None)?;
+        let is_first = self.inbound(vm)?.content == HomeContent::Old || !fetch.rounds.choice.lock().is_unchanged();
+        let mut session = fetch.session.clone();
+        let checking =
+            fetch.rounds.with_disks(|disks| Ok((ReservedGrowth::for_images(disks.check()?)?, disks.is_round_whole())));
+        let (growth, is_consistent) = checking.await?;
+        if !is_consistent {
+            self.ensure_in_place_allowed(fetch, logged.left_bytes, None)?;
         }
         if is_first {
-            fetch.rounds.with(move |disks| disks.announce_writing(&mut line)).await?;
+            fetch.rounds.with_disks(move |disks| disks.announce_writing(&mut session)).await?;
         }
-        let content = if is_instant { HomeContent::Logged(fetch.point.round) } else { HomeContent::Torn };
-        self.commit_home(vm, HomeStep::Holds(content)).await?;
-        self.write_checked(&fetch.rounds, uses, growth).await.map(|()| logged.is_whole)
+        let content = if is_consistent { HomeContent::Logged(fetch.point.round) } else { HomeContent::Torn };
+        self.commit_home_step(vm, HomeStep::Holds(content)).await?;
+        self.write_verified_log(&fetch.rounds, uses, growth).await.map(|()| logged.is_whole)
     }
 
     /// Finds disk space for the log and fetches it. `known_bytes` is the amount remaining after the previous part, if
     /// there was one. Performs blocking I/O.
-    fn log_round(&self, disks: &mut HomeDisks, fetch: &mut Fetch, known_bytes: Option<u64>) -> Result<Logged, Refusal> {
+    fn stage_round(
+        &self,
+        disks: &mut HomeDisks,
+        fetch: &mut ActiveRound,
+        known_bytes: Option<u64>,
+    ) -> Result<StagedChanges, Refusal> {
         let vm = fetch.rounds.vm;
-        let mut bytes = known_bytes.map_or_else(|| disks.estimate(&fetch.point, &mut fetch.line), Ok)?;
+        let mut bytes = known_bytes.map_or_else(|| disks.estimate(&fetch.point, &mut fetch.session), Ok)?;
         if disks.open_round().is_none_or(|open| open.round != fetch.point.round) {
             disks.drop_round()?;
             let place = match known_bytes {
-                Some(_) => self.disks.roomiest(&fetch.rounds.images())?,
-                None => self.disks.place_round(disks, &fetch.point, &mut fetch.line, &mut bytes)?,
+                Some(_) => self.disks.best_log_location(&fetch.rounds.images())?,
+                None => self.disks.round_log_location(disks, &fetch.point, &mut fetch.session, &mut bytes)?,
             };
             // A VM with torn disks has priority, so it does not wait for other VMs' logs.
             if bytes > place.bytes && self.has_other_log(vm) && self.inbound(vm)?.content != HomeContent::Torn {
@@ -237,24 +247,24 @@ impl Failbacks {
                 return Err(Refusal::new(Class::Unreachable, codes::NO_ROOM, message));
             }
             // Thin images on the same file system may grow by as much as the log's size.
-            let is_tight = bytes > place.bytes / 2 && self.refuse_tearing(fetch, bytes, None).is_ok();
+            let is_tight = bytes > place.bytes / 2 && self.ensure_in_place_allowed(fetch, bytes, None).is_ok();
             let scope = if bytes <= place.bytes && !is_tight {
                 Scope::Whole
             } else {
-                self.refuse_tearing(fetch, bytes, Some(&place))?;
+                self.ensure_in_place_allowed(fetch, bytes, Some(&place))?;
                 if known_bytes.is_none() {
-                    Growth::of_images(disks.certain_growth(&fetch.point, &mut fetch.line)?)?;
+                    ReservedGrowth::for_images(disks.certain_growth(&fetch.point, &mut fetch.session)?)?;
                 }
                 Scope::Part(place.part_bytes())
             };
-            disks.begin_round(fetch.point.clone(), scope, self.disks.place_log(vm, &place)?)?;
+            disks.begin_round(fetch.point.clone(), scope, self.disks.reset_log(vm, &place)?)?;
         }
         let mut logged_bytes = 0;
-        let fetched = self.disks.fill_round(vm, disks, &mut fetch.line.clone(), &mut |length| {
+        let fetched = self.disks.fill_round_log(vm, disks, &mut fetch.session.clone(), &mut |length| {
             logged_bytes = length;
-            self.show_round(fetch, length, bytes)
+            self.report_progress(fetch, length, bytes)
         });
-        Ok(Logged { is_whole: fetched?, left_bytes: bytes.saturating_sub(logged_bytes) })
+        Ok(StagedChanges { is_whole: fetched?, left_bytes: bytes.saturating_sub(logged_bytes) })
     }
 
     /// Returns true if an interrupted transfer left a log for another VM, which will resume automatically. Performs
@@ -262,12 +272,17 @@ impl Failbacks {
     fn has_other_log(&self, vm: VmId) -> bool {
         let state = self.node.state();
         let is_logging =
-            |other: &VmId| *other != vm && state.fetches_rounds(*other) && self.disks.restore_log(*other).exists();
+            |other: &VmId| *other != vm && state.fetches_rounds(*other) && self.disks.log_path(*other).exists();
         state.site.inbound.keys().any(is_logging)
     }
 
     /// Fails unless an operator has allowed in-place writes and the other site has all copies of the replica.
-    fn refuse_tearing(&self, fetch: &Fetch, bytes: u64, place: Option<&super::log::LogPlace>) -> Result<(), Refusal> {
+    fn ensure_in_place_allowed(
+        &self,
+        fetch: &ActiveRound,
+        bytes: u64,
+        place: Option<&super::log::LogLocation>,
+    ) -> Result<(), Refusal> {
         let inbound = self.inbound(fetch.rounds.vm)?;
         // If the disks are already torn, writing in place adds no risk.
         if inbound.content == HomeContent::Torn {
@@ -275,12 +290,12 @@ impl Failbacks {
         }
         if !fetch.point.may_tear && !self.node.state().site.in_place.contains(&inbound.token) {
             let found = place.map(|place| {
-                format!(", but has at most {} available in {}", size(place.bytes), place.folder.display())
+                format!(", but has at most {} available in {}", format_size(place.bytes), place.folder.display())
             });
             let message = format!(
                 "{} needs {} of disk space to stage the changes for the failback{}",
                 self.node.name,
-                size(bytes),
+                format_size(bytes),
                 found.unwrap_or_default()
             );
             let is_live = place.is_none() && fetch.point.round.point.sequence == UNSTORED;
@@ -297,25 +312,25 @@ impl Failbacks {
                  failback finishes",
             ));
         }
-        if fetch.point.has_all_copies { Ok(()) } else { Err(single_copy()) }
+        if fetch.point.has_all_copies { Ok(()) } else { Err(single_copy_error()) }
     }
 
     /// Reports that `done` of `total` bytes are processed. Fails once the failback has stopped fetching rounds.
-    fn show_round(&self, fetch: &Fetch, done: u64, all: u64) -> Result<(), Refusal> {
+    fn report_progress(&self, fetch: &ActiveRound, done: u64, total: u64) -> Result<(), Refusal> {
         let vm = fetch.rounds.vm;
-        let percent = Some((done / (all / 100).max(1)).min(99) as u8);
-        self.tasks.fault(vm, Task::FetchRound, None);
-        self.disks.change_home(vm, |home| {
-            if home.signs.written_percent != Some(100) || fetch.begun.elapsed() >= SHORT {
-                home.signs.written_percent = percent;
+        let percent = Some((done / (total / 100).max(1)).min(99) as u8);
+        self.tasks.set_error(vm, Task::FetchRound, None);
+        self.disks.update_state(vm, |home| {
+            if home.status.written_percent != Some(100) || fetch.begun.elapsed() >= SHORT_ROUND_LIMIT {
+                home.status.written_percent = percent;
             }
         });
-        if self.node.state().fetches_rounds(vm) { Ok(()) } else { Err(run_ended()) }
+        if self.node.state().fetches_rounds(vm) { Ok(()) } else { Err(run_ended_error()) }
     }
 
     /// Finishes writing a staged round or part after an interruption. Does not need the other site.
     pub(in crate::failover) async fn complete_round(&self, vm: VmId) -> Result<(), Refusal> {
-        let rounds = self.rounds_of(vm).await?;
+        let rounds = self.open_failback_disks(vm).await?;
         let is_checked = rounds.disks.lock().is_checked();
         if is_checked {
             // Catch up first: a proposal may have been committed even though no response arrived.
@@ -326,40 +341,45 @@ impl Failbacks {
         if !has_begun && !matches!(content, HomeContent::Logged(_)) {
             return Ok(());
         }
-        self.tasks.step(vm, Step::Returning, None);
-        let uses = match self.hold_rounds(&rounds).await {
+        self.tasks.set_step(vm, Step::Returning, None);
+        let uses = match self.hold_round_images(&rounds).await {
             Ok(uses) => uses,
             Err(why) => return Err(self.explain_blocked_round(&rounds, why).await),
         };
-        self.write_checked(&rounds, uses, Growth::default()).await
+        self.write_verified_log(&rounds, uses, ReservedGrowth::default()).await
     }
 
-    async fn write_checked(&self, rounds: &Rounds, uses: Uses, growth: Growth) -> Result<(), Refusal> {
-        let mark = folder_of(&self.node, rounds.vm).join(WRITING);
+    async fn write_verified_log(
+        &self,
+        rounds: &FailbackDisks,
+        uses: Uses,
+        growth: ReservedGrowth,
+    ) -> Result<(), Refusal> {
+        let marker = restore_dir(&self.node, rounds.vm).join(WRITING_MARKER);
         let logged =
             Some(self.inbound(rounds.vm)?.content).filter(|content| !content.is_whole()).and_then(HomeContent::round);
         let growth = Mutex::new(growth);
-        let written = rounds.with(move |disks| {
-            durable::replace(&mark, b"")?;
+        let written = rounds.with_disks(move |disks| {
+            durable::replace(&marker, b"")?;
             disks.write(&uses, &|_| growth.lock().release_written())?;
             let whole = disks.holds().map(|whole| whole.point.round).filter(|round| Some(*round) == logged);
             if whole.is_some() {
-                durable::remove(&mark)?;
-                durable::sync_folder(durable::folder_of(&mark))?;
+                durable::remove(&marker)?;
+                durable::sync_folder(durable::folder_of(&marker))?;
             }
             Ok(whole)
         });
         match written.await? {
-            Some(round) => self.commit_home(rounds.vm, HomeStep::Holds(HomeContent::Written(round))).await,
+            Some(round) => self.commit_home_step(rounds.vm, HomeStep::Holds(HomeContent::Written(round))).await,
             // This host has lost the record of its log, so only the other site can complete the disks.
-            None if logged.is_some() => self.commit_home(rounds.vm, HomeStep::Holds(HomeContent::Torn)).await,
+            None if logged.is_some() => self.commit_home_step(rounds.vm, HomeStep::Holds(HomeContent::Torn)).await,
             None => Ok(()),
         }
     }
 }
 
 /// The result of fetching changes into the staging log.
-struct Logged {
+struct StagedChanges {
     /// Whether the log holds all remaining changes.
     is_whole: bool,
     /// The approximate amount of changed data that is not in the log.
@@ -367,16 +387,20 @@ struct Logged {
 }
 
 /// Opens the `wanted` recovery point, or else that of the open round. Falls back to the newest point if it is gone.
-async fn open_point(rounds: &Rounds, mut line: Line, wanted: Option<PointName>) -> Result<OfferedPoint, Refusal> {
+async fn open_point(
+    rounds: &FailbackDisks,
+    mut session: HolderSession,
+    wanted: Option<PointName>,
+) -> Result<OfferedPoint, Refusal> {
     let vm = rounds.vm;
-    let opening = rounds.with(move |disks| {
-        match line.ask_one(RoundRequest::Open(wanted.or(disks.open_round().map(|open| open.round.point))))? {
+    let opening = rounds.with_disks(move |disks| {
+        match session.ask_one(RoundRequest::Open(wanted.or(disks.open_round().map(|open| open.round.point))))? {
             RoundAnswer::Point(point)
                 if point.vm.id == vm && tree::content_root_of(&point.disks) == point.round.point.root =>
             {
-                tree::check_disks(&images::specs(&point)).map(|()| *point)
+                tree::check_disks(&images::disk_specs(&point)).map(|()| *point)
             }
-            _ => Err(mismatched("the replica host")),
+            _ => Err(unexpected_response_error("the replica host")),
         }
     });
     opening.await

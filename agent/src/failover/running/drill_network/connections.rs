@@ -15,20 +15,20 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, ReadHalf, WriteHalf};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
 
-use super::{Network, QUEUE, TestNetworks, tcp};
+use super::{MAX_QUEUED_FRAMES, Network, TestNetworks, tcp};
 use crate::codes;
-use crate::decide::failover::switch::Way;
+use crate::decide::failover::switch::GuestRoute;
 
 /// Maximum number of open connections. Each occupies up to two of the 32 request slots between two hosts.
 const CONNECTIONS_MAX: usize = 8;
 /// The local ports of connections, chosen below the guests' ephemeral port range.
-const PORTS: Range<u16> = 8_192..10_000;
+const LOCAL_PORTS: Range<u16> = 8_192..10_000;
 /// How long one request waits for the test VM.
-const PATIENCE: Duration = Duration::from_secs(1);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 /// How many times a port is probed before the test VM counts as unreachable.
-const TRIES: u32 = 10;
+const MAX_PROBES: u32 = 10;
 /// Idle times after which a connection may be closed: the first at the connection limit, the second otherwise.
-const FORSAKEN: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(120));
+const IDLE_TIMEOUTS: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(120));
 
 /// A connection to a test VM. Each direction counts the bytes transferred so far.
 pub(super) struct Connection {
@@ -36,14 +36,14 @@ pub(super) struct Connection {
     pub(super) arrivals: mpsc::Sender<Vec<u8>>,
     sending: tokio::sync::Mutex<(u64, WriteHalf<DuplexStream>)>,
     receiving: tokio::sync::Mutex<(u64, ReadHalf<DuplexStream>)>,
-    named_at: Mutex<Instant>,
+    last_used: Mutex<Instant>,
 }
 
-fn port_of(number: u64) -> u16 {
-    PORTS.start + (number % PORTS.len() as u64) as u16
+fn local_port(number: u64) -> u16 {
+    LOCAL_PORTS.start + (number % LOCAL_PORTS.len() as u64) as u16
 }
 
-fn broken() -> Refusal {
+fn connection_lost_error() -> Refusal {
     Refusal::new(Class::Failed, codes::CONNECTION_BROKEN, "the connection to the test VM was lost")
         .remedy("connect again")
 }
@@ -51,7 +51,7 @@ fn broken() -> Refusal {
 impl TestNetworks {
     /// Performs `verb` on a connection to the test copy of `vm` in `drill`. A new connection's ID derives from
     /// `random`.
-    pub async fn connection(
+    pub async fn handle_connection_request(
         &self,
         drill: PromotionId,
         vm: VmId,
@@ -66,21 +66,22 @@ impl TestNetworks {
                      last` to see its state",
                 )
         })?;
-        let named = |number: u64| {
-            let found = network.lock().connections.get(&port_of(number)).filter(|one| one.number == number).cloned();
-            found.inspect(|one| *one.named_at.lock() = Instant::now()).ok_or_else(broken)
+        let look_up = |number: u64| {
+            let found =
+                network.lock().connections.get(&local_port(number)).filter(|entry| entry.number == number).cloned();
+            found.inspect(|entry| *entry.last_used.lock() = Instant::now()).ok_or_else(connection_lost_error)
         };
         match verb {
-            ConnectionVerb::Try(port) => way(&network, vm, port).await.map(|_| ConnectionNews::default()),
+            ConnectionVerb::Try(port) => find_route(&network, vm, port).await.map(|_| ConnectionNews::default()),
             ConnectionVerb::Open(port) => {
-                let way = way(&network, vm, port).await?;
-                open(&network, way, port, random)
+                let way = find_route(&network, vm, port).await?;
+                open_connection(&network, way, port, random)
                     .map(|connection| ConnectionNews { connection, ..ConnectionNews::default() })
             }
-            ConnectionVerb::Send(number, offset, bytes) => named(number)?.send(offset, &bytes).await,
-            ConnectionVerb::Receive(number, offset) => named(number)?.receive(offset).await,
+            ConnectionVerb::Send(number, offset, bytes) => look_up(number)?.send(offset, &bytes).await,
+            ConnectionVerb::Receive(number, offset) => look_up(number)?.receive(offset).await,
             ConnectionVerb::Close(number) => {
-                named(number).into_iter().for_each(|_| network.lock().close(port_of(number)));
+                look_up(number).into_iter().for_each(|_| network.lock().close(local_port(number)));
                 Ok(ConnectionNews { connection: number, has_ended: true, ..ConnectionNews::default() })
             }
         }
@@ -90,22 +91,22 @@ impl TestNetworks {
 impl Network {
     fn close(&mut self, port: u16) {
         self.connections.remove(&port);
-        self.switch.connect(port, None);
+        self.switch.set_connection(port, None);
     }
 }
 
 /// Probes the test VM for a source and destination address at which `port` accepts connections.
-async fn way(network: &Mutex<Network>, vm: VmId, port: u16) -> Result<Way, Refusal> {
+async fn find_route(network: &Mutex<Network>, vm: VmId, port: u16) -> Result<GuestRoute, Refusal> {
     let mut heard = network.lock().heard.subscribe();
-    network.lock().switch.doubt(vm, port);
-    let found = || network.lock().switch.way(vm, port);
-    for _ in 0..TRIES {
+    network.lock().switch.forget_route(vm, port);
+    let found = || network.lock().switch.guest_route(vm, port);
+    for _ in 0..MAX_PROBES {
         if found().is_none() {
             let probes = network.lock().switch.probe(vm, &[port]);
             network.lock().send(probes);
         }
         let answered = async { while found().is_none() && heard.changed().await.is_ok() {} };
-        _ = timeout(PATIENCE, answered).await;
+        _ = timeout(REQUEST_TIMEOUT, answered).await;
         match found() {
             Some(way) if way.is_open => return Ok(way),
             Some(way) => {
@@ -116,43 +117,48 @@ async fn way(network: &Mutex<Network>, vm: VmId, port: u16) -> Result<Way, Refus
             None => {}
         }
     }
-    let message =
-        format!("the drill's test VM did not respond on port {port} within {} s", (PATIENCE * TRIES).as_secs());
+    let message = format!(
+        "the drill's test VM did not respond on port {port} within {} s",
+        (REQUEST_TIMEOUT * MAX_PROBES).as_secs()
+    );
     Err(Refusal::new(Class::Unreachable, codes::PORT_SILENT, message).remedy(
         "run `landfall site status last` to see whether the guest is still booting, and check the guest's firewall",
     ))
 }
 
-fn open(shared: &Arc<Mutex<Network>>, way: Way, port: u16, mut number: u64) -> Result<u64, Refusal> {
+fn open_connection(shared: &Arc<Mutex<Network>>, way: GuestRoute, port: u16, mut number: u64) -> Result<u64, Refusal> {
     let mut network = shared.lock();
-    let patience = if network.connections.len() < CONNECTIONS_MAX { FORSAKEN.1 } else { FORSAKEN.0 };
-    let forsaken = network.connections.iter().filter(|(_, one)| one.named_at.lock().elapsed() > patience);
-    forsaken.map(|(own, _)| *own).collect::<Vec<_>>().into_iter().for_each(|own| network.close(own));
+    let idle_timeout = if network.connections.len() < CONNECTIONS_MAX { IDLE_TIMEOUTS.1 } else { IDLE_TIMEOUTS.0 };
+    let idle = network.connections.iter().filter(|(_, entry)| entry.last_used.lock().elapsed() > idle_timeout);
+    idle.map(|(source_port, _)| *source_port)
+        .collect::<Vec<_>>()
+        .into_iter()
+        .for_each(|source_port| network.close(source_port));
     if network.connections.len() >= CONNECTIONS_MAX {
         let message = format!("the host has reached the limit of {CONNECTIONS_MAX} open connections to test VMs");
         return Err(Refusal::new(Class::Refused, TOO_MANY, message).remedy("close a connection, then try again"));
     }
     // JSON's numbers are exact up to 53 bits.
     number >>= 12;
-    while network.connections.contains_key(&port_of(number)) {
+    while network.connections.contains_key(&local_port(number)) {
         number += 1;
     }
-    let (own, weak) = (port_of(number), Arc::downgrade(shared));
+    let (source_port, weak) = (local_port(number), Arc::downgrade(shared));
     let send = move |packet: &[u8]| {
         let Some(network) = weak.upgrade() else { return };
         let network = network.lock();
         network.send(Vec::from_iter(network.switch.send(way, packet)));
     };
     let (ours, theirs) = tokio::io::duplex(tcp::WINDOW);
-    let (arrivals, arrived) = mpsc::channel(QUEUE);
-    let ends = (SocketAddrV4::new(way.from, own), SocketAddrV4::new(way.to, port));
+    let (arrivals, arrived) = mpsc::channel(MAX_QUEUED_FRAMES);
+    let ends = (SocketAddrV4::new(way.from, source_port), SocketAddrV4::new(way.to, port));
     while network.tasks.try_join_next().is_some() {}
-    network.tasks.spawn(tcp::speak(ends, number, theirs, arrived, send));
-    network.switch.connect(own, Some((way, port)));
+    network.tasks.spawn(tcp::run_connection(ends, number, theirs, arrived, send));
+    network.switch.set_connection(source_port, Some((way, port)));
     let (reading, writing) = tokio::io::split(ours);
     let (sending, receiving) = ((0, writing).into(), (0, reading).into());
-    let connection = Connection { number, arrivals, sending, receiving, named_at: Instant::now().into() };
-    network.connections.insert(own, Arc::new(connection));
+    let connection = Connection { number, arrivals, sending, receiving, last_used: Instant::now().into() };
+    network.connections.insert(source_port, Arc::new(connection));
     Ok(number)
 }
 
@@ -160,11 +166,11 @@ impl Connection {
     async fn send(&self, offset: u64, bytes: &[u8]) -> Result<ConnectionNews, Refusal> {
         let (count, writing) = &mut *self.sending.lock().await;
         let sent = match bytes {
-            _ if *count != offset => return Err(broken()),
+            _ if *count != offset => return Err(connection_lost_error()),
             [] => writing.shutdown().await.map(|()| 0),
-            _ => timeout(PATIENCE, writing.write(bytes)).await.unwrap_or(Ok(0)),
+            _ => timeout(REQUEST_TIMEOUT, writing.write(bytes)).await.unwrap_or(Ok(0)),
         };
-        let sent = sent.map_err(|_| broken())? as u64;
+        let sent = sent.map_err(|_| connection_lost_error())? as u64;
         *count += sent;
         Ok(ConnectionNews { connection: self.number, sent, ..ConnectionNews::default() })
     }
@@ -172,10 +178,10 @@ impl Connection {
     async fn receive(&self, offset: u64) -> Result<ConnectionNews, Refusal> {
         let (count, reading) = &mut *self.receiving.lock().await;
         if *count != offset {
-            return Err(broken());
+            return Err(connection_lost_error());
         }
         let mut received = Vec::with_capacity(PIECE_MAX);
-        let has_ended = matches!(timeout(PATIENCE, reading.read_buf(&mut received)).await, Ok(Ok(0) | Err(_)));
+        let has_ended = matches!(timeout(REQUEST_TIMEOUT, reading.read_buf(&mut received)).await, Ok(Ok(0) | Err(_)));
         *count += received.len() as u64;
         Ok(ConnectionNews { connection: self.number, sent: 0, received, has_ended })
     }

@@ -27,22 +27,22 @@ use tokio::task::JoinSet;
 
 use self::connections::Connection;
 use crate::codes;
-use crate::decide::failover::network::planned;
-use crate::decide::failover::switch::{Adapter, Out, Switch};
-use crate::decide::replica_host::former::stand_in;
-use crate::failover::test_vm;
+use crate::decide::failover::network::plan_for_replica;
+use crate::decide::failover::switch::{Adapter, Switch, SwitchOutput};
+use crate::decide::replica_host::former::placeholder_replica;
+use crate::failover::test_vm_id;
 use crate::node::{Node, member_view, question};
 
 /// Maximum size of a frame forwarded to another host: a jumbo frame with its header.
 const FRAME_MAX: usize = 9_216;
 /// Delay before reconnecting an adapter's socket, which is available only once the test VM is registered.
-const RETRY_PAUSE: Duration = Duration::from_millis(250);
+const RECONNECT_DELAY: Duration = Duration::from_millis(250);
 /// Maximum number of frames queued for an adapter or for the other hosts. Excess frames are dropped.
-const QUEUE: usize = 512;
+const MAX_QUEUED_FRAMES: usize = 512;
 /// The size at which a batch of frames for other hosts is full.
 const BATCH_BYTES: usize = 40 << 10;
 /// Timeout for another host to accept a batch of frames.
-const DEADLINE: Duration = Duration::from_secs(1);
+const FORWARD_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// This host's test networks, by drill.
 #[derive(Clone, Default)]
@@ -63,21 +63,21 @@ struct Network {
 }
 
 impl Network {
-    fn send(&self, frames: Vec<Out>) {
+    fn send(&self, frames: Vec<SwitchOutput>) {
         for out in frames {
             match out {
-                Out::Port(number, frame) => _ = self.cables.get(&number).map(|cable| cable.try_send(frame)),
-                Out::Connection(port, packet) => {
-                    _ = self.connections.get(&port).map(|one| one.arrivals.try_send(packet))
+                SwitchOutput::Port(number, frame) => _ = self.cables.get(&number).map(|cable| cable.try_send(frame)),
+                SwitchOutput::Connection(port, packet) => {
+                    _ = self.connections.get(&port).map(|connection| connection.arrivals.try_send(packet))
                 }
-                Out::Nodes(_, frame) if frame.len() > FRAME_MAX => {}
-                Out::Nodes(segment, frame) => _ = self.to_nodes.try_send((segment, frame)),
+                SwitchOutput::Nodes(_, frame) if frame.len() > FRAME_MAX => {}
+                SwitchOutput::Nodes(segment, frame) => _ = self.to_nodes.try_send((segment, frame)),
             }
         }
     }
 }
 
-fn ipv4(addresses: impl IntoIterator<Item = IpAddr>) -> Vec<Ipv4Addr> {
+fn filter_ipv4(addresses: impl IntoIterator<Item = IpAddr>) -> Vec<Ipv4Addr> {
     addresses
         .into_iter()
         .filter_map(|address| if let IpAddr::V4(address) = address { Some(address) } else { None })
@@ -85,21 +85,24 @@ fn ipv4(addresses: impl IntoIterator<Item = IpAddr>) -> Vec<Ipv4Addr> {
 }
 
 /// Returns the adapters of all VMs in the drill, with their failover addresses and their addresses at the primary site.
-fn adapters(state: &State, run: &SiteRun) -> Vec<Adapter> {
+fn drill_adapters(state: &State, run: &SiteRun) -> Vec<Adapter> {
     let mut all = Vec::new();
     // A VM that has moved here has no replica. Use a placeholder, of which only the adapters and peer site matter.
-    let former = |vm| stand_in(state, vm, Found::FOUNDER, "default".parse().ok()?, Epoch::default());
+    let placeholder = |vm| placeholder_replica(state, vm, Found::FOUNDER, "default".parse().ok()?, Epoch::default());
     for row in run.taking_part() {
-        let Some(replica) = &state.replicas.get(&row.vm).cloned().or_else(|| former(row.vm)) else { continue };
+        let Some(replica) = &state.replicas.get(&row.vm).cloned().or_else(|| placeholder(row.vm)) else { continue };
         let seen = state.site.plans.get(&replica.vm.id).map_or(&[][..], |plan| &plan.profile.adapters);
-        for adapter in planned(state, replica).iter().map(|plan| plan.brought_up()) {
+        for adapter in plan_for_replica(state, replica).iter().map(|plan| plan.planned_adapter()) {
             let mac = adapter.mac.to_ascii_lowercase();
             let seen = seen.iter().find(|seen| seen.mac == mac);
-            let said = state.site.guest_networks.get(&replica.vm.id).and_then(|said| said.adapter(&mac));
+            let reported = state.site.guest_networks.get(&replica.vm.id).and_then(|reported| reported.adapter(&mac));
             let mut known = adapter.network;
-            said.iter().flat_map(|said| [&said.leased, &said.fixed]).for_each(|more| known.extend(more.clone()));
+            reported
+                .iter()
+                .flat_map(|reported| [&reported.leased, &reported.fixed])
+                .for_each(|more| known.extend(more.clone()));
             let Addresses { addresses: hosts, gateways, dns } = known.of(landfall_proto::model::Family::Ipv4);
-            let mut addresses = ipv4(hosts.iter().map(HostAddress::ip));
+            let mut addresses = filter_ipv4(hosts.iter().map(HostAddress::ip));
             let others = seen.iter().flat_map(|seen| &seen.addresses).filter(|address| !addresses.contains(address));
             addresses.extend(others.collect::<Vec<_>>());
             all.push(Adapter {
@@ -107,9 +110,9 @@ fn adapters(state: &State, run: &SiteRun) -> Vec<Adapter> {
                 mac,
                 segment: seen.map(|seen| seen.network.clone()).unwrap_or_default(),
                 addresses,
-                length: hosts.first().map(HostAddress::length),
-                gateways: ipv4(gateways),
-                dns: ipv4(dns),
+                prefix_length: hosts.first().map(HostAddress::length),
+                gateways: filter_ipv4(gateways),
+                dns: filter_ipv4(dns),
             });
         }
     }
@@ -118,10 +121,10 @@ fn adapters(state: &State, run: &SiteRun) -> Vec<Adapter> {
 
 impl TestNetworks {
     /// Connects the adapters of the test copy of `vm`. Returns false if `test` is not part of a drill.
-    pub(super) async fn plug(&self, node: &Node, vm: VmId, test: PromotionId) -> Result<bool, Refusal> {
+    pub(super) async fn connect_vm(&self, node: &Node, vm: VmId, test: PromotionId) -> Result<bool, Refusal> {
         let state = node.state();
-        let has_it = |run: &SiteRun| run.row(vm).is_some_and(|row| row.progress.failover == Some(test));
-        let drill = state.site.active().find(|(_, run)| run.goal == Goal::Drill && has_it(run));
+        let includes_test = |run: &SiteRun| run.row(vm).is_some_and(|row| row.progress.failover == Some(test));
+        let drill = state.site.active().find(|(_, run)| run.goal == Goal::Drill && includes_test(run));
         let Some(((_, run), service)) = drill.zip(node.config.vm_service.as_ref()) else { return Ok(false) };
         let socket = cable::socket(&service.path);
         if UnixStream::connect(&socket).await.is_err_and(|error| error.kind() == ErrorKind::NotFound) {
@@ -132,23 +135,23 @@ impl TestNetworks {
             ));
         }
         let shared = Arc::clone(self.0.lock().entry(run.token).or_insert_with(|| {
-            let (to_nodes, queued) = mpsc::channel(QUEUE);
+            let (to_nodes, queued) = mpsc::channel(MAX_QUEUED_FRAMES);
             let mut tasks = JoinSet::new();
-            tasks.spawn(forward(node.clone(), run.token, queued));
+            tasks.spawn(forward_to_hosts(node.clone(), run.token, queued));
             let (plugged, cables, connections, heard) = Default::default();
-            let switch = Switch::new(adapters(&state, run));
+            let switch = Switch::new(drill_adapters(&state, run));
             Arc::new(Mutex::new(Network { switch, plugged, cables, connections, heard, to_nodes, tasks }))
         }));
         let mut network = shared.lock();
         let adapters = network.switch.plug(vm);
         if !adapters.is_empty() && network.plugged.insert(vm) {
             for (number, mac) in adapters {
-                let (cable, queued) = mpsc::channel(QUEUE);
+                let (cable, queued) = mpsc::channel(MAX_QUEUED_FRAMES);
                 network.cables.insert(number, cable);
-                network.tasks.spawn(carry(
+                network.tasks.spawn(relay_adapter(
                     Arc::downgrade(&shared),
                     number,
-                    (socket.clone(), test_vm(test), mac),
+                    (socket.clone(), test_vm_id(test), mac),
                     queued,
                 ));
             }
@@ -157,16 +160,16 @@ impl TestNetworks {
     }
 
     /// Drops the networks of drills that have ended.
-    pub(in crate::failover) fn retain(&self, state: &State) {
+    pub(in crate::failover) fn prune_ended(&self, state: &State) {
         self.0.lock().retain(|token, _| state.site.active().any(|(_, run)| run.token == *token));
     }
 
     /// Delivers frames that another host has forwarded.
-    pub fn take(&self, drill: PromotionId, frames: &[(String, Vec<u8>)]) {
+    pub fn deliver_frames(&self, drill: PromotionId, frames: &[(String, Vec<u8>)]) {
         let Some(network) = self.0.lock().get(&drill).cloned() else { return };
         let mut network = network.lock();
         for (segment, frame) in frames {
-            let out = network.switch.take_from_node(segment, frame);
+            let out = network.switch.receive_from_node(segment, frame);
             network.send(out);
         }
     }
@@ -177,7 +180,7 @@ impl TestNetworks {
         let network = self.0.lock().get(&drill).cloned()?;
         let mut network = network.lock();
         network.plugged.get(&vm)?;
-        let open = network.switch.open(vm, ports);
+        let open = network.switch.first_open_port(vm, ports);
         if open.is_none() {
             let probes = network.switch.probe(vm, ports);
             network.send(probes);
@@ -187,7 +190,7 @@ impl TestNetworks {
 }
 
 /// Relays frames between the switch and the adapter `number`, reconnecting as needed.
-async fn carry(
+async fn relay_adapter(
     network: Weak<Mutex<Network>>,
     number: usize,
     (socket, copy, mac): (PathBuf, VmId, String),
@@ -196,7 +199,7 @@ async fn carry(
     let take = |frame: Vec<u8>| {
         let Some(network) = network.upgrade() else { return };
         let mut network = network.lock();
-        let out = network.switch.take(number, &frame);
+        let out = network.switch.receive(number, &frame);
         network.send(out);
         network.heard.send_replace(());
     };
@@ -204,22 +207,22 @@ async fn carry(
         if let Ok(stream) = cable::connect(&socket, copy, &mac).await {
             cable::carry(stream, &mut queued, take).await;
         }
-        tokio::time::sleep(RETRY_PAUSE).await;
+        tokio::time::sleep(RECONNECT_DELAY).await;
     }
 }
 
-async fn forward(node: Node, drill: PromotionId, mut queued: mpsc::Receiver<(String, Vec<u8>)>) {
+async fn forward_to_hosts(node: Node, drill: PromotionId, mut queued: mpsc::Receiver<(String, Vec<u8>)>) {
     while let Some(first) = queued.recv().await {
         let (mut bytes, mut frames) = (first.1.len(), vec![first]);
         while let Some(next) = (bytes < BATCH_BYTES).then(|| queued.try_recv().ok()).flatten() {
             bytes += next.0.len() + next.1.len() + 16;
             frames.push(next);
         }
-        let (state, live) = (node.state(), member_view::live(&node));
+        let (state, live) = (node.state(), member_view::liveness(&node));
         let testing = state.failovers().filter_map(|vm| Some(vm.test?.node));
         let others: BTreeSet<_> =
             testing.filter(|member| *member != node.me && live.get(member) == Some(&true)).collect();
         let question = question::member_done(MemberRequest::Frames(drill, frames));
-        join_all(others.into_iter().map(|member| question.answer_of(&node, member, DEADLINE))).await;
+        join_all(others.into_iter().map(|member| question.try_ask_member(&node, member, FORWARD_TIMEOUT))).await;
     }
 }

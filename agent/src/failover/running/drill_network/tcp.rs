@@ -15,20 +15,20 @@ use tokio::time::{Instant, sleep};
 /// Buffer size for each direction.
 pub(super) const WINDOW: usize = 128 << 10;
 /// How long the test VM may be unresponsive before the connection is dropped.
-const SILENCE: Duration = Duration::from_secs(60);
+const PEER_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A smoltcp device made of a queue of received packets and a function that sends packets.
-struct Wire<F>(VecDeque<Vec<u8>>, F);
-struct Arrived(Vec<u8>);
-struct Leaving<'a, F>(&'a F);
+struct PacketDevice<F>(VecDeque<Vec<u8>>, F);
+struct ReceiveToken(Vec<u8>);
+struct TransmitToken<'a, F>(&'a F);
 
-impl phy::RxToken for Arrived {
+impl phy::RxToken for ReceiveToken {
     fn consume<R, T: FnOnce(&[u8]) -> R>(self, read: T) -> R {
         read(&self.0)
     }
 }
 
-impl<F: Fn(&[u8])> phy::TxToken for Leaving<'_, F> {
+impl<F: Fn(&[u8])> phy::TxToken for TransmitToken<'_, F> {
     fn consume<R, T: FnOnce(&mut [u8]) -> R>(self, length: usize, fill: T) -> R {
         let mut packet = vec![0; length];
         let filled = fill(&mut packet);
@@ -37,22 +37,22 @@ impl<F: Fn(&[u8])> phy::TxToken for Leaving<'_, F> {
     }
 }
 
-impl<F: Fn(&[u8])> phy::Device for Wire<F> {
+impl<F: Fn(&[u8])> phy::Device for PacketDevice<F> {
     type RxToken<'a>
-        = Arrived
+        = ReceiveToken
     where
         F: 'a;
     type TxToken<'a>
-        = Leaving<'a, F>
+        = TransmitToken<'a, F>
     where
         F: 'a;
 
-    fn receive(&mut self, _: smoltcp::time::Instant) -> Option<(Arrived, Leaving<'_, F>)> {
-        Some((Arrived(self.0.pop_front()?), Leaving(&self.1)))
+    fn receive(&mut self, _: smoltcp::time::Instant) -> Option<(ReceiveToken, TransmitToken<'_, F>)> {
+        Some((ReceiveToken(self.0.pop_front()?), TransmitToken(&self.1)))
     }
 
-    fn transmit(&mut self, _: smoltcp::time::Instant) -> Option<Leaving<'_, F>> {
-        Some(Leaving(&self.1))
+    fn transmit(&mut self, _: smoltcp::time::Instant) -> Option<TransmitToken<'_, F>> {
+        Some(TransmitToken(&self.1))
     }
 
     fn capabilities(&self) -> DeviceCapabilities {
@@ -64,7 +64,7 @@ impl<F: Fn(&[u8])> phy::Device for Wire<F> {
 }
 
 /// Connects `from` to `to`, and relays bytes between the test VM and `user` until both sides or `arrivals` close.
-pub(super) async fn speak(
+pub(super) async fn run_connection(
     (from, to): (SocketAddrV4, SocketAddrV4),
     seed: u64,
     user: DuplexStream,
@@ -73,14 +73,14 @@ pub(super) async fn speak(
 ) {
     let begun = Instant::now();
     let now = || smoltcp::time::Instant::ZERO + begun.elapsed().into();
-    let mut wire = Wire(VecDeque::new(), send);
+    let mut device = PacketDevice(VecDeque::new(), send);
     let mut config = Config::new(HardwareAddress::Ip);
     config.random_seed = seed;
-    let mut interface = Interface::new(config, &mut wire, now());
+    let mut interface = Interface::new(config, &mut device, now());
     interface.update_ip_addrs(|addresses| _ = addresses.push(IpCidr::new((*from.ip()).into(), 0)));
     let mut socket = Socket::new(SocketBuffer::new(vec![0; WINDOW]), SocketBuffer::new(vec![0; WINDOW]));
-    socket.set_timeout(Some(SILENCE.into()));
-    socket.set_keep_alive(Some((SILENCE / 3).into()));
+    socket.set_timeout(Some(PEER_TIMEOUT.into()));
+    socket.set_keep_alive(Some((PEER_TIMEOUT / 3).into()));
     socket.set_nagle_enabled(false);
     // On failure the socket stays closed, which ends the loop below.
     _ = socket.connect(interface.context(), to, from);
@@ -89,8 +89,8 @@ pub(super) async fn speak(
     let (mut reading, mut writing) = tokio::io::split(user);
     let mut buffer = vec![0; WINDOW];
     loop {
-        interface.poll(now(), &mut wire, &mut sockets);
-        let pause = interface.poll_delay(now(), &sockets).map_or(SILENCE, Duration::from);
+        interface.poll(now(), &mut device, &mut sockets);
+        let pause = interface.poll_delay(now(), &sockets).map_or(PEER_TIMEOUT, Duration::from);
         let socket: &mut Socket<'_> = sockets.get_mut(handle);
         let received = socket.peek(WINDOW).map(<[u8]>::to_vec).unwrap_or_default();
         if received.is_empty() && !socket.is_open() {
@@ -99,13 +99,13 @@ pub(super) async fn speak(
         if !socket.may_recv() && socket.state() != State::SynSent {
             _ = writing.shutdown().await;
         }
-        let room = if socket.may_send() { WINDOW - socket.send_queue() } else { 0 };
+        let send_capacity = if socket.may_send() { WINDOW - socket.send_queue() } else { 0 };
         tokio::select! {
             packet = arrivals.recv() => match packet {
-                Some(packet) => wire.0.push_back(packet),
+                Some(packet) => device.0.push_back(packet),
                 None => break,
             },
-            read = reading.read(&mut buffer[..room]), if room > 0 => match read {
+            read = reading.read(&mut buffer[..send_capacity]), if send_capacity > 0 => match read {
                 Ok(length @ 1..) => _ = socket.send_slice(&buffer[..length]),
                 _ => socket.close(),
             },
@@ -117,5 +117,5 @@ pub(super) async fn speak(
         }
     }
     sockets.get_mut::<Socket<'_>>(handle).abort();
-    interface.poll(now(), &mut wire, &mut sockets);
+    interface.poll(now(), &mut device, &mut sockets);
 }

@@ -31,53 +31,54 @@ use crate::node::workers::Wake;
 use crate::replica_host::replicas::Replicas;
 
 /// The number of leaves buffered in memory before they are written (64 MiB).
-const LEAVES_AT_ONCE: usize = 1024;
+const LEAVES_PER_BATCH: usize = 1024;
 
 /// The maximum number of batches per repair (1 GiB). With more damage, copying the replica again is better.
-const ROUNDS_MAX: u32 = 16;
+const BATCHES_MAX: u32 = 16;
 
 /// The timeout for opening a stream and for each message. Allows for reading 64 KiB from a busy disk.
-const PATIENCE: Duration = Duration::from_secs(10);
+const IO_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How often this node looks for damaged recovery points to repair.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
-const AGAIN_AFTER: Duration = Duration::from_secs(60);
+const RETRY_DELAY: Duration = Duration::from_secs(60);
 
 /// The result of a repair.
 #[derive(Debug, Default)]
-pub struct Mended {
+pub struct RepairOutcome {
     /// The number of repaired leaves.
     pub leaves: u64,
     /// The nodes that supplied the data.
-    pub from: Vec<NodeName>,
+    pub sources: Vec<NodeName>,
 }
 
 /// Serves leaves of a replica to a member that is repairing its copy. Both nodes must be in the in-sync set.
-pub async fn give(
+pub async fn serve_leaves(
     node: &Node,
     replicas: &Replicas,
     (from, vm): (MemberId, VmId),
     mut send: SendStream,
     mut receive: RecvStream,
 ) -> Result<(), FrameError> {
-    let most = Alpn::Data.frame_max();
+    let frame_max = Alpn::Data.frame_max();
     loop {
-        let next = timeout(PATIENCE, frame::receive_or_end::<LeafRequest, _>(&mut receive, most));
-        let Some(request) = next.await.unwrap_or(Err(FrameError::Late(PATIENCE)))? else { return Ok(()) };
-        let read = read(node, replicas, (from, vm), request).await;
-        frame::send(&mut send, &read.map_or_else(LeafAnswer::Refused, LeafAnswer::Leaf), most).await?;
+        let next = timeout(IO_TIMEOUT, frame::receive_or_end::<LeafRequest, _>(&mut receive, frame_max));
+        let Some(request) = next.await.unwrap_or(Err(FrameError::Late(IO_TIMEOUT)))? else { return Ok(()) };
+        let read = read_leaf(node, replicas, (from, vm), request).await;
+        frame::send(&mut send, &read.map_or_else(LeafAnswer::Refused, LeafAnswer::Leaf), frame_max).await?;
     }
 }
 
-async fn read(
+async fn read_leaf(
     node: &Node,
     replicas: &Replicas,
     (from, vm): (MemberId, VmId),
     request: LeafRequest,
 ) -> Result<Vec<u8>, Refusal> {
     let state = node.state();
-    let both = |replica: &&Replica| replica.in_sync.contains(&from) && replica.in_sync.contains(&node.me);
-    let replica = state.replicas.get(&vm).filter(both).ok_or_else(|| Refusal::not_found("vm", &vm.to_string()))?;
+    let both_in_sync = |replica: &&Replica| replica.in_sync.contains(&from) && replica.in_sync.contains(&node.me);
+    let replica =
+        state.replicas.get(&vm).filter(both_in_sync).ok_or_else(|| Refusal::not_found("vm", &vm.to_string()))?;
     let store = replicas.store(replica).await?;
     let pinned = store.lock().await.pin(Some(request.point.sequence))?;
     if pinned.tip() != request.point {
@@ -99,26 +100,26 @@ impl CopyLink {
         let target = data_target(&state, member).ok_or_else(|| Refusal::not_found("node", &member.to_string()))?;
         let name = state.members.get(&member).map(|member| member.node.clone());
         let name = name.ok_or_else(|| Refusal::not_found("node", &member.to_string()))?;
-        let mut session = node.calls.open(&target, Alpn::Data, PATIENCE).await?;
+        let mut session = node.calls.open(&target, Alpn::Data, IO_TIMEOUT).await?;
         let sent = frame::send(&mut session.send, &Hello::Leaves { vm }, Alpn::Data.frame_max()).await;
-        sent.map_err(|error| broken(&name, &error))?;
+        sent.map_err(|error| stream_error(&name, &error))?;
         Ok(Self { name, session })
     }
 
     /// Requests one leaf. Fails if the other node is unreachable.
-    async fn leaf(&mut self, wanted: &WantedLeaf) -> Result<LeafAnswer, Refusal> {
-        let (most, length) = (Alpn::Data.frame_max(), wanted.length as u32);
+    async fn request_leaf(&mut self, wanted: &WantedLeaf) -> Result<LeafAnswer, Refusal> {
+        let (frame_max, length) = (Alpn::Data.frame_max(), wanted.length as u32);
         let request = LeafRequest { point: wanted.point, disk: wanted.disk.clone(), offset: wanted.offset, length };
-        let asked = async {
-            frame::send(&mut self.session.send, &request, most).await?;
-            frame::receive::<LeafAnswer, _>(&mut self.session.receive, most).await
+        let exchange = async {
+            frame::send(&mut self.session.send, &request, frame_max).await?;
+            frame::receive::<LeafAnswer, _>(&mut self.session.receive, frame_max).await
         };
-        let answered = timeout(PATIENCE, asked).await.unwrap_or(Err(FrameError::Late(PATIENCE)));
-        answered.map_err(|error| broken(&self.name, &error))
+        let result = timeout(IO_TIMEOUT, exchange).await.unwrap_or(Err(FrameError::Late(IO_TIMEOUT)));
+        result.map_err(|error| stream_error(&self.name, &error))
     }
 }
 
-fn broken(name: &NodeName, error: &FrameError) -> Refusal {
+fn stream_error(name: &NodeName, error: &FrameError) -> Refusal {
     Refusal::new(
         Class::Unreachable,
         codes::COPY_UNREACHABLE,
@@ -128,52 +129,58 @@ fn broken(name: &NodeName, error: &FrameError) -> Refusal {
 
 impl Replicas {
     /// Repairs those ranges in `damage` for which another copy has intact data.
-    pub(crate) async fn mend(&self, replica: &Replica, damage: &[Damage]) -> Result<Mended, Refusal> {
-        let (node, mut mended) = (self.node().clone(), Mended::default());
+    pub(crate) async fn repair_ranges(&self, replica: &Replica, damage: &[Damage]) -> Result<RepairOutcome, Refusal> {
+        let (node, mut outcome) = (self.node().clone(), RepairOutcome::default());
         let others: Vec<MemberId> = match replica.in_sync.contains(&node.me) {
             true => replica.in_sync.iter().copied().filter(|member| *member != node.me).collect(),
             false => Vec::new(),
         };
-        for _ in 0..ROUNDS_MAX {
-            let (guard, parts) = (self.store(replica).await?.lock_owned().await, damage.to_vec());
-            let wanted = blocking(move || guard.wanted(&parts, LEAVES_AT_ONCE)).await?;
-            let fetched = self.fetch(replica.vm.id, &others, &wanted, &mut mended.from).await;
+        for _ in 0..BATCHES_MAX {
+            let (guard, ranges) = (self.store(replica).await?.lock_owned().await, damage.to_vec());
+            let wanted = blocking(move || guard.wanted(&ranges, LEAVES_PER_BATCH)).await?;
+            let fetched = self.fetch_leaves(replica.vm.id, &others, &wanted, &mut outcome.sources).await;
             if !wanted.iter().any(|leaf| fetched.has(leaf)) {
                 break;
             }
-            let (mut guard, parts, mut fetched) =
+            let (mut guard, ranges, mut fetched) =
                 (self.store(replica).await?.lock_owned().await, damage.to_vec(), fetched);
-            let leaves = blocking(move || guard.repair(&parts, &mut fetched)).await?;
-            mended.leaves += leaves;
+            let leaves = blocking(move || guard.repair(&ranges, &mut fetched)).await?;
+            outcome.leaves += leaves;
             if leaves == 0 {
                 break;
             }
         }
-        Ok(mended)
+        Ok(outcome)
     }
 
     /// Asks the other copies in turn, each for the leaves that are still missing.
-    async fn fetch(&self, vm: VmId, others: &[MemberId], wanted: &[WantedLeaf], from: &mut Vec<NodeName>) -> Fetched {
+    async fn fetch_leaves(
+        &self,
+        vm: VmId,
+        others: &[MemberId],
+        wanted: &[WantedLeaf],
+        sources: &mut Vec<NodeName>,
+    ) -> Fetched {
         let mut fetched = Fetched::default();
         for member in others {
             let missing: Vec<WantedLeaf> = wanted.iter().filter(|leaf| !fetched.has(leaf)).cloned().collect();
             if missing.is_empty() {
                 break;
             }
-            let mut asked = match CopyLink::open(self.node(), *member, vm).await {
-                Ok(asked) => asked,
+            let mut link = match CopyLink::open(self.node(), *member, vm).await {
+                Ok(link) => link,
                 Err(refusal) => {
                     tracing::info!(%vm, %member, %refusal, "another copy cannot be asked for the damaged blocks");
                     continue;
                 }
             };
             for leaf in &missing {
-                match asked.leaf(leaf).await {
+                match link.request_leaf(leaf).await {
                     Ok(LeafAnswer::Leaf(data)) if !fetched.take(leaf, &data) => {
                         tracing::warn!(%vm, %member, offset = leaf.offset, "cannot repair a block from another copy of the replica because that copy is damaged too");
                     }
-                    Ok(LeafAnswer::Leaf(_)) if from.contains(&asked.name) => {}
-                    Ok(LeafAnswer::Leaf(_)) => from.push(asked.name.clone()),
+                    Ok(LeafAnswer::Leaf(_)) if sources.contains(&link.name) => {}
+                    Ok(LeafAnswer::Leaf(_)) => sources.push(link.name.clone()),
                     Ok(LeafAnswer::Refused(refusal)) => {
                         tracing::info!(%vm, %member, %refusal, "another copy of the replica is missing a block needed for a repair");
                     }
@@ -189,7 +196,7 @@ impl Replicas {
 
     /// Repairs the damage found in a recovery point while replication continues. Returns a description of the repair,
     /// if any, and the remaining damage.
-    pub(crate) async fn mend_point(
+    pub(crate) async fn repair_point(
         &self,
         replica: &Replica,
         point: &PointEntry,
@@ -198,62 +205,63 @@ impl Replicas {
         if damage.is_empty() {
             return Ok((None, damage));
         }
-        let mended = match self.mend(replica, &damage).await {
-            Ok(mended) => mended,
+        let outcome = match self.repair_ranges(replica, &damage).await {
+            Ok(outcome) => outcome,
             Err(refusal) => {
                 tracing::warn!(vm = %replica.vm.id, %refusal, "the damaged replica cannot be repaired now");
                 return Ok((None, damage));
             }
         };
-        if mended.leaves == 0 {
+        if outcome.leaves == 0 {
             return Ok((None, damage));
         }
-        let message = self.tell_mended(replica, &mended, &damage);
+        let message = self.report_repair(replica, &outcome, &damage);
         let (guard, entry) = (self.store(replica).await?.lock_owned().await, point.clone());
-        let left = blocking(move || guard.left_of(&entry, damage)).await?;
-        Ok((Some(message), left))
+        let remaining = blocking(move || guard.left_of(&entry, damage)).await?;
+        Ok((Some(message), remaining))
     }
 
-    fn tell_mended(&self, replica: &Replica, mended: &Mended, damage: &[Damage]) -> String {
+    fn report_repair(&self, replica: &Replica, outcome: &RepairOutcome, damage: &[Damage]) -> String {
         let ranges: Vec<String> = damage.iter().take(3).map(ToString::to_string).collect();
-        let from: Vec<&str> = mended.from.iter().map(NodeName::as_str).collect();
+        let from: Vec<&str> = outcome.sources.iter().map(NodeName::as_str).collect();
         let message = format!("{}, from the copy on {}", ranges.join("; "), from.join(", "));
         let event = format!("damage in the replica of {} was repaired on this host: {message}", replica.vm.name);
         let event = Happening::warning("point_repaired", event).vm(replica.vm.id).node(&self.node().name);
-        self.node().events.record(event.with("leaves", &mended.leaves).with("from", &from.join(",")));
+        self.node().events.record(event.with("leaves", &outcome.leaves).with("from", &from.join(",")));
         message
     }
 
     /// Starts the worker that retries repairs, which fail while the other copy is unreachable or the files are in use.
-    pub(crate) fn start_mending(&self) {
-        self.node
-            .start_worker("mending", Wake::every(CHECK_INTERVAL), self, |this, tried| Box::pin(this.mend_all(tried)));
+    pub(crate) fn start_repair_worker(&self) {
+        self.node.start_worker("mending", Wake::every(CHECK_INTERVAL), self, |this, last_attempts| {
+            Box::pin(this.retry_repairs(last_attempts))
+        });
     }
 
-    async fn mend_all(&self, tried: &mut BTreeMap<VmId, Instant>) {
+    async fn retry_repairs(&self, last_attempts: &mut BTreeMap<VmId, Instant>) {
         let state = self.node().state();
-        tried.retain(|vm, at| at.elapsed() < AGAIN_AFTER && self.has_points_in(*vm, PointState::Damaged));
-        let kept = state.replicas.values().filter(|replica| replica.is_kept_at(self.node().me));
-        let damaged = kept.filter(|replica| self.has_points_in(replica.vm.id, PointState::Damaged));
+        last_attempts.retain(|vm, at| at.elapsed() < RETRY_DELAY && self.has_points_in(*vm, PointState::Damaged));
+        let local = state.replicas.values().filter(|replica| replica.is_kept_at(self.node().me));
+        let damaged = local.filter(|replica| self.has_points_in(replica.vm.id, PointState::Damaged));
         let damaged: Vec<Replica> = damaged.cloned().collect();
         for replica in &damaged {
-            if tried.contains_key(&replica.vm.id) {
+            if last_attempts.contains_key(&replica.vm.id) {
                 continue;
             }
-            tried.insert(replica.vm.id, Instant::now());
-            if let Err(refusal) = self.mend_known(replica).await {
+            last_attempts.insert(replica.vm.id, Instant::now());
+            if let Err(refusal) = self.repair_known_damage(replica).await {
                 tracing::info!(vm = %replica.vm.id, %refusal, "the damaged replica cannot be repaired now");
             }
         }
     }
 
-    async fn mend_known(&self, replica: &Replica) -> Result<(), Refusal> {
+    async fn repair_known_damage(&self, replica: &Replica) -> Result<(), Refusal> {
         let store = self.store(replica).await?;
         let damage = store.lock().await.known_damage();
-        let mended = self.mend(replica, &damage).await?;
-        if mended.leaves > 0 {
-            self.tell_mended(replica, &mended, &damage);
-            self.record(replica.vm.id, replica.epoch, &*store.lock().await);
+        let outcome = self.repair_ranges(replica, &damage).await?;
+        if outcome.leaves > 0 {
+            self.report_repair(replica, &outcome, &damage);
+            self.refresh_stats(replica.vm.id, replica.epoch, &*store.lock().await);
         }
         Ok(())
     }

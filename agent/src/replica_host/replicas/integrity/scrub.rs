@@ -10,7 +10,7 @@ use landfall_replica::folder::ReplicaStore;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::verify::{CHECK_INTERVAL, Pace, is_busy};
-use crate::decide::replica_host::points::due;
+use crate::decide::replica_host::points::due_for_verification;
 use crate::node::blocking::blocking;
 use crate::node::workers::Wake;
 use crate::replica_host::replicas::Replicas;
@@ -23,23 +23,23 @@ const SLICE_BYTES: u64 = 16 << 20;
 const SLICE_PAUSE: Duration = Duration::from_millis(100);
 
 /// How long to wait for a locked store before moving on to the next replica.
-const STORE_DEADLINE: Duration = Duration::from_secs(10);
+const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The scrub status of one replica.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Unread {
+pub(crate) struct ScrubStatus {
     /// When the least recently verified data was last verified, or else written.
-    pub(crate) since: UnixMillis,
+    pub(crate) verified_at: UnixMillis,
     /// A recovery point whose files another program has modified.
     suspect: Option<u64>,
 }
 
-impl Unread {
-    pub(in crate::replica_host::replicas) fn of(store: &ReplicaStore) -> Option<Self> {
+impl ScrubStatus {
+    pub(in crate::replica_host::replicas) fn from_store(store: &ReplicaStore) -> Option<Self> {
         let suspects = store.suspects();
         let points = store.manifest().points.iter().filter(|point| store.damage_of(point).is_empty());
         let suspect = points.map(|point| point.sequence).find(|point| suspects.contains(point));
-        Some(Self { since: store.read_back_at()?, suspect })
+        Some(Self { verified_at: store.read_back_at()?, suspect })
     }
 }
 
@@ -58,28 +58,30 @@ impl Replicas {
         let (state, now) = (self.node().state(), self.node().outside.clock.wall());
         let settings = state.resolved_settings();
         let Some(rate) = settings.scrub_rate else { return false };
-        let mine = state.replicas.values().filter(|replica| replica.is_kept_at(self.node().me));
-        let idle = mine.filter(|replica| !is_busy(&state, replica.vm.id) && !self.is_read(replica.vm.id));
+        let local = state.replicas.values().filter(|replica| replica.is_kept_at(self.node().me));
+        let idle = local.filter(|replica| !is_busy(&state, replica.vm.id) && !self.has_readers(replica.vm.id));
         let idle: Vec<_> = idle.collect();
         // Open idle replicas to learn their scrub status. Nothing else opens a replica that receives no data.
         for replica in
-            idle.iter().filter(|replica| self.has_acknowledged(replica) && self.unread(replica.vm.id).is_none())
+            idle.iter().filter(|replica| self.has_acknowledged(replica) && self.scrub_status(replica.vm.id).is_none())
         {
-            self.figures(replica.vm.id).await;
+            self.stats(replica.vm.id).await;
         }
         let idle: Vec<_> =
-            idle.into_iter().filter_map(|replica| Some((replica, self.unread(replica.vm.id)?))).collect();
-        if let Some((replica, point)) = idle.iter().find_map(|(replica, unread)| Some((replica, unread.suspect?))) {
-            match self.read_whole(replica, point, Pace::Slow(rate)).await {
+            idle.into_iter().filter_map(|replica| Some((replica, self.scrub_status(replica.vm.id)?))).collect();
+        if let Some((replica, point)) = idle.iter().find_map(|(replica, status)| Some((replica, status.suspect?))) {
+            match self.verify_and_wait(replica, point, Pace::Slow(rate)).await {
                 Ok(()) => return false,
                 Err(refusal) => {
                     tracing::info!(vm = %replica.vm.id, point, %refusal, "a recovery point cannot be verified now")
                 }
             }
         }
-        let ages = idle.iter().map(|(replica, unread)| (replica.vm.id, unread.since));
-        for replica in due(ages, now, settings.scrub_interval).iter().filter_map(|vm| state.replicas.get(vm)) {
-            match self.read_slice(replica, rate).await {
+        let ages = idle.iter().map(|(replica, status)| (replica.vm.id, status.verified_at));
+        for replica in
+            due_for_verification(ages, now, settings.scrub_interval).iter().filter_map(|vm| state.replicas.get(vm))
+        {
+            match self.scrub_slice(replica, rate).await {
                 Ok(true) => return true,
                 Ok(false) => {}
                 Err(refusal) => tracing::info!(vm = %replica.vm.id, %refusal, "a replica cannot be verified now"),
@@ -89,30 +91,31 @@ impl Replicas {
     }
 
     /// Verifies one slice, then sleeps to stay within `rate`. Returns false if the store is locked.
-    async fn read_slice(&self, replica: &Replica, rate: u64) -> Result<bool, Refusal> {
+    async fn scrub_slice(&self, replica: &Replica, rate: u64) -> Result<bool, Refusal> {
         let store = self.store(replica).await?;
-        let Ok(mut store) = timeout(STORE_DEADLINE, store.lock_owned()).await else { return Ok(false) };
-        let (began, clock) = (Instant::now(), Arc::clone(&self.node().outside.clock));
+        let Ok(mut store) = timeout(LOCK_TIMEOUT, store.lock_owned()).await else { return Ok(false) };
+        let (started_at, clock) = (Instant::now(), Arc::clone(&self.node().outside.clock));
         let (this, vm, epoch) = (self.clone(), replica.vm.id, replica.epoch);
         let slice = blocking(move || {
             let slice = store.read_back_slice(clock.wall(), SLICE_BYTES);
-            this.record(vm, epoch, &store);
+            this.refresh_stats(vm, epoch, &store);
             slice
         })
         .await?;
         if let Some(point) = slice.mismatch {
             // Use full speed: the replica is probably damaged, and the repair starts only after verification.
-            self.read_whole(replica, point, Pace::Full).await?;
+            self.verify_and_wait(replica, point, Pace::Full).await?;
         }
-        sleep_until(began + Duration::from_secs_f64(slice.bytes as f64 / rate.max(1) as f64).max(SLICE_PAUSE)).await;
+        sleep_until(started_at + Duration::from_secs_f64(slice.bytes as f64 / rate.max(1) as f64).max(SLICE_PAUSE))
+            .await;
         Ok(true)
     }
 
-    async fn read_whole(&self, replica: &Replica, point: u64, pace: Pace) -> Result<(), Refusal> {
-        let reading = self.begin_reading(replica, Some(point), pace).await?;
-        while !reading.is_over() {
+    async fn verify_and_wait(&self, replica: &Replica, point: u64, pace: Pace) -> Result<(), Refusal> {
+        let verification = self.start_verification(replica, Some(point), pace).await?;
+        while !verification.is_finished() {
             sleep(CHECK_INTERVAL).await;
         }
-        reading.figures().map(drop)
+        verification.progress().map(drop)
     }
 }

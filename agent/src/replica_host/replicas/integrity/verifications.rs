@@ -14,49 +14,49 @@ use parking_lot::Mutex;
 
 /// The most recent verification of each VM.
 #[derive(Clone, Debug, Default)]
-pub struct Proving(pub(crate) Arc<Mutex<BTreeMap<VmId, Arc<Reading>>>>);
+pub struct Verifications(pub(crate) Arc<Mutex<BTreeMap<VmId, Arc<Verification>>>>);
 
 /// A running or finished verification of one recovery point.
 #[derive(Debug)]
-pub(crate) struct Reading {
+pub(crate) struct Verification {
     pub(crate) point: PointEntry,
     /// The damage that was already known when verification started.
-    pub(crate) known: Vec<Damage>,
+    pub(crate) known_damage: Vec<Damage>,
     /// True if another program had modified the point's files before verification started.
-    pub(crate) touched: bool,
+    pub(crate) was_modified: bool,
     /// True for a throttled background verification, which pauses for other work.
-    pub(crate) is_slow: bool,
+    pub(crate) is_throttled: bool,
     pub(crate) bytes: u64,
-    pub(crate) read: AtomicU64,
-    pub(crate) ended: Mutex<Option<Result<Proven, Refusal>>>,
+    pub(crate) read_bytes: AtomicU64,
+    pub(crate) outcome: Mutex<Option<Result<VerifyOutcome, Refusal>>>,
 }
 
 /// The result of verifying a recovery point.
 #[derive(Clone, Debug)]
-pub(crate) struct Proven {
-    pub(crate) at: landfall_proto::id::UnixMillis,
+pub(crate) struct VerifyOutcome {
+    pub(crate) finished_at: landfall_proto::id::UnixMillis,
     /// A description of the damage and the affected points, or `None` if the point is intact.
     pub(crate) damage: Option<String>,
     /// A description of the damage that was repaired, if any.
     pub(crate) repaired: Option<String>,
 }
 
-impl Reading {
-    pub(crate) fn figures(&self) -> Result<ProofFigures, Refusal> {
-        let ended = self.ended.lock().clone().transpose()?;
+impl Verification {
+    pub(crate) fn progress(&self) -> Result<ProofFigures, Refusal> {
+        let outcome = self.outcome.lock().clone().transpose()?;
         Ok(ProofFigures {
             point: self.point.sequence,
             root: self.point.root,
             bytes: self.bytes,
-            read_bytes: self.read.load(Ordering::Relaxed),
-            verified_at: ended.as_ref().filter(|proven| proven.damage.is_none()).map(|proven| proven.at),
-            damage: ended.as_ref().and_then(|proven| proven.damage.clone()),
-            repaired: ended.and_then(|proven| proven.repaired),
-            touched: Since(self.touched),
+            read_bytes: self.read_bytes.load(Ordering::Relaxed),
+            verified_at: outcome.as_ref().filter(|result| result.damage.is_none()).map(|result| result.finished_at),
+            damage: outcome.as_ref().and_then(|result| result.damage.clone()),
+            repaired: outcome.and_then(|result| result.repaired),
+            touched: Since(self.was_modified),
         })
     }
 
-    pub(crate) fn is_over(&self) -> bool {
-        self.ended.lock().is_some()
+    pub(crate) fn is_finished(&self) -> bool {
+        self.outcome.lock().is_some()
     }
 }

@@ -25,13 +25,13 @@ use tokio::time::Instant;
 use crate::codes;
 use crate::node::blocking::blocking;
 use crate::replica_host::replicas::Replicas;
-use crate::replica_host::replicas::integrity::verifications::{Proven, Reading};
+use crate::replica_host::replicas::integrity::verifications::{Verification, VerifyOutcome};
 
 /// How often this node checks whether a verification is due, has finished or may resume.
 pub(in crate::replica_host::replicas) const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The number of bytes between checks whether a verification must slow down, pause or stop.
-const PACE_BYTES: u64 = 1 << 20;
+const THROTTLE_CHECK_BYTES: u64 = 1 << 20;
 
 /// The speed of a verification.
 #[derive(Clone, Copy, Debug)]
@@ -45,31 +45,33 @@ pub(in crate::replica_host::replicas) enum Pace {
 impl Replicas {
     /// Starts verifying `point` (by default the newest), unless that is already running at full speed, and returns the
     /// progress. If `start` is false, only reports on the latest verification.
-    pub async fn prove(&self, vm: VmId, point: Option<u64>, begin: bool) -> Result<ProofFigures, Refusal> {
-        let found = self.proving.0.lock().get(&vm).cloned();
-        let named = found.filter(|found| point.is_none_or(|point| found.point.sequence == point));
-        match named.filter(|found| !begin || !(found.is_over() || found.is_slow)) {
-            Some(found) => found.figures(),
-            None if !begin => Err(Refusal::not_found("point", &point.map_or("newest".to_owned(), |at| at.to_string()))),
+    pub async fn verify_point(&self, vm: VmId, point: Option<u64>, start: bool) -> Result<ProofFigures, Refusal> {
+        let latest = self.verifications.0.lock().get(&vm).cloned();
+        let matching = latest.filter(|latest| point.is_none_or(|point| latest.point.sequence == point));
+        match matching.filter(|latest| !start || !(latest.is_finished() || latest.is_throttled)) {
+            Some(latest) => latest.progress(),
+            None if !start => Err(Refusal::not_found("point", &point.map_or("newest".to_owned(), |at| at.to_string()))),
             None => {
-                let _reading = self.read(vm);
-                self.begin_reading(&self.history(vm).await?, point, Pace::Full).await?.figures()
+                let _read_guard = self.read_guard(vm);
+                self.start_verification(&self.find_replica(vm).await?, point, Pace::Full).await?.progress()
             }
         }
     }
 
     /// Returns true if the recovery point `sequence` is being verified at full speed.
     pub(crate) fn is_verifying(&self, vm: VmId, sequence: u64) -> bool {
-        let reading = self.proving.0.lock().get(&vm).cloned();
-        reading.is_some_and(|reading| reading.point.sequence == sequence && !reading.is_slow && !reading.is_over())
+        let verification = self.verifications.0.lock().get(&vm).cloned();
+        verification.is_some_and(|verification| {
+            verification.point.sequence == sequence && !verification.is_throttled && !verification.is_finished()
+        })
     }
 
-    pub(in crate::replica_host::replicas) async fn begin_reading(
+    pub(in crate::replica_host::replicas) async fn start_verification(
         &self,
         replica: &Replica,
         point: Option<u64>,
         pace: Pace,
-    ) -> Result<Arc<Reading>, Refusal> {
+    ) -> Result<Arc<Verification>, Refusal> {
         let store = self.store(replica).await?;
         let mut store = store.lock_owned().await;
         let (pinned, known, touched) = blocking(move || {
@@ -80,76 +82,92 @@ impl Replicas {
         .await?;
         let bytes = pinned.entry().disks.iter().map(|disk| disk.bytes).sum();
         let (read, ended, is_slow) = (AtomicU64::new(0), Mutex::new(None), matches!(pace, Pace::Slow(_)));
-        let reading = Arc::new(Reading { point: pinned.entry().clone(), known, touched, is_slow, bytes, read, ended });
-        let (this, shown, replica) = (self.clone(), Arc::clone(&reading), replica.clone());
-        self.proving.0.lock().insert(replica.vm.id, Arc::clone(&reading));
-        let in_use = self.read(replica.vm.id);
+        let verification = Arc::new(Verification {
+            point: pinned.entry().clone(),
+            known_damage: known,
+            was_modified: touched,
+            is_throttled: is_slow,
+            bytes,
+            read_bytes: read,
+            outcome: ended,
+        });
+        let (this, shared, replica) = (self.clone(), Arc::clone(&verification), replica.clone());
+        self.verifications.0.lock().insert(replica.vm.id, Arc::clone(&verification));
+        let read_guard = self.read_guard(replica.vm.id);
         self.node().tasks.spawn(async move {
-            let (looks, seen) = (this.clone(), Arc::clone(&shown));
+            let (replicas, progress) = (this.clone(), Arc::clone(&shared));
             let vm = replica.vm.id;
             let examined = blocking(move || {
-                let mut paced = Paced::new(pace, Waits(Instant::now()));
+                let mut throttle = Throttle::new(pace, RealClock(Instant::now()));
                 let mut read = 0;
                 let examined = pinned.examine(&mut |done, data| {
-                    seen.read.store(done, Ordering::Relaxed);
+                    progress.read_bytes.store(done, Ordering::Relaxed);
                     read += data;
-                    paced.wait(read, &|| looks.is_wanted(vm, pace))
+                    throttle.wait(read, &|| replicas.when_to_proceed(vm, pace))
                 });
-                looks.chosen.renew(vm, seen.point.sequence, Instant::now());
+                replicas.pins.renew(vm, progress.point.sequence, Instant::now());
                 examined
             })
             .await;
-            drop(in_use);
-            let proven = match examined {
-                Ok(damage) => this.take_proof(&replica, &shown, damage).await,
+            drop(read_guard);
+            let result = match examined {
+                Ok(damage) => this.record_verification(&replica, &shared, damage).await,
                 Err(refusal) => Err(refusal),
             };
-            *shown.ended.lock() = Some(proven);
+            *shared.outcome.lock() = Some(result);
         });
-        Ok(reading)
+        Ok(verification)
     }
 
     /// Decides whether a verification may continue. A throttled one pauses for failovers, replica moves and other
     /// readers.
-    fn is_wanted(&self, vm: VmId, pace: Pace) -> Wanted {
+    fn when_to_proceed(&self, vm: VmId, pace: Pace) -> Proceed {
         let state = self.node().state();
         let is_here = |replica: &Replica| replica.is_kept_at(self.node().me);
-        if !state.replicas.get(&vm).map_or_else(|| self.former.lock().contains_key(&vm), is_here) {
-            return Wanted::Never;
+        if !state.replicas.get(&vm).map_or_else(|| self.former_replicas.lock().contains_key(&vm), is_here) {
+            return Proceed::Never;
         }
         let slow = matches!(pace, Pace::Slow(_));
         let yields = slow && (is_busy(&state, vm) || self.reader_count(vm) > 1);
-        if yields || self.node().config.testing.hold_read_back { Wanted::Later } else { Wanted::Now }
+        if yields || self.node().config.testing.hold_read_back { Proceed::Later } else { Proceed::Now }
     }
 
-    async fn take_proof(&self, replica: &Replica, reading: &Reading, damage: Vec<Damage>) -> Result<Proven, Refusal> {
+    async fn record_verification(
+        &self,
+        replica: &Replica,
+        verification: &Verification,
+        damage: Vec<Damage>,
+    ) -> Result<VerifyOutcome, Refusal> {
         let (vm, at) = (replica.vm.id, self.node().outside.clock.wall());
-        let (repaired, damage) = self.mend_point(replica, &reading.point, damage).await?;
-        let found: Vec<String> = damage.iter().take(3).map(ToString::to_string).collect();
+        let (repaired, damage) = self.repair_point(replica, &verification.point, damage).await?;
+        let ranges: Vec<String> = damage.iter().take(3).map(ToString::to_string).collect();
         let store = self.store(replica).await?;
-        let (mut guard, entry, known) = (store.lock_owned().await, reading.point.clone(), reading.known.clone());
+        let (mut guard, entry, known) =
+            (store.lock_owned().await, verification.point.clone(), verification.known_damage.clone());
         let (guard, damaged) = blocking(move || {
             let damaged = guard.take_examined(&entry, at, &damage, &known)?;
             Ok((guard, damaged))
         })
         .await?;
-        self.record(vm, replica.epoch, &guard);
-        let runs = self.node().state().runs_from(vm).is_some_and(|point| point.root == reading.point.root);
-        if found.is_empty() {
-            if runs {
+        self.refresh_stats(vm, replica.epoch, &guard);
+        let vm_runs_from_it =
+            self.node().state().runs_from(vm).is_some_and(|point| point.root == verification.point.root);
+        if ranges.is_empty() {
+            if vm_runs_from_it {
                 let message =
                     format!("the recovery point that {} is running from was verified and is intact", replica.vm.name);
                 self.node().events.record(Happening::info("point_verified", message).vm(vm).node(&self.node().name));
             }
-            return Ok(Proven { at, damage: None, repaired });
+            return Ok(VerifyOutcome { finished_at: at, damage: None, repaired });
         }
         let points: Vec<String> = damaged.iter().map(u64::to_string).collect();
-        let message = format!("{}; damaged points: {}", found.join("; "), points.join(", "));
-        let read = if runs { "; the VM runs from this replica and may have read the damaged data" } else { "" };
-        let event = format!("the replica of {} is damaged on this host: {message}{read}", replica.vm.name);
+        let message = format!("{}; damaged points: {}", ranges.join("; "), points.join(", "));
+        let warning =
+            if vm_runs_from_it { "; the VM runs from this replica and may have read the damaged data" } else { "" };
+        let event = format!("the replica of {} is damaged on this host: {message}{warning}", replica.vm.name);
         let event = Happening::critical("point_damaged", event).vm(vm).node(&self.node().name);
         self.node().events.record(event.with("points", &points.join(",")));
-        Ok(Proven { at, damage: Some(message), repaired })
+        Ok(VerifyOutcome { finished_at: at, damage: Some(message), repaired })
     }
 }
 
@@ -161,14 +179,14 @@ pub(in crate::replica_host::replicas) fn is_busy(state: &State, vm: VmId) -> boo
 
 /// Whether a verification continues now, pauses, or is aborted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Wanted {
+enum Proceed {
     Now,
     Later,
     Never,
 }
 
 /// The clock that throttles a verification. Tests replace it.
-trait Elapsing {
+trait ThrottleClock {
     /// Returns the time since the verification started.
     fn elapsed(&self) -> Duration;
     /// Blocks the thread for `time`.
@@ -176,9 +194,9 @@ trait Elapsing {
 }
 
 /// The real clock, measured from the contained start time.
-struct Waits(Instant);
+struct RealClock(Instant);
 
-impl Elapsing for Waits {
+impl ThrottleClock for RealClock {
     fn elapsed(&self) -> Duration {
         self.0.elapsed()
     }
@@ -189,41 +207,41 @@ impl Elapsing for Waits {
 }
 
 /// The rate limiter of a verification.
-struct Paced<T> {
+struct Throttle<T> {
     pace: Pace,
-    time: T,
+    clock: T,
     /// The total time spent paused for other work, which earns no credit toward the rate.
-    stood: Duration,
-    looked: Option<u64>,
+    paused_for: Duration,
+    checked_at_byte: Option<u64>,
 }
 
-impl<T: Elapsing> Paced<T> {
-    fn new(pace: Pace, time: T) -> Self {
-        Self { pace, time, stood: Duration::ZERO, looked: None }
+impl<T: ThrottleClock> Throttle<T> {
+    fn new(pace: Pace, clock: T) -> Self {
+        Self { pace, clock, paused_for: Duration::ZERO, checked_at_byte: None }
     }
 
     /// Blocks until the verification may continue after `bytes_read` bytes. Fails if the replica has left this node.
-    fn wait(&mut self, read: u64, wanted: &dyn Fn() -> Wanted) -> Result<(), Refusal> {
-        if self.looked.is_some_and(|looked| read < looked + PACE_BYTES) {
+    fn wait(&mut self, bytes_read: u64, proceed: &dyn Fn() -> Proceed) -> Result<(), Refusal> {
+        if self.checked_at_byte.is_some_and(|checked| bytes_read < checked + THROTTLE_CHECK_BYTES) {
             return Ok(());
         }
-        self.looked = Some(read - read % PACE_BYTES);
+        self.checked_at_byte = Some(bytes_read - bytes_read % THROTTLE_CHECK_BYTES);
         loop {
-            match wanted() {
-                Wanted::Never => {
+            match proceed() {
+                Proceed::Never => {
                     return Err(Refusal::new(Class::Failed, codes::MOVED, "the replica has moved to another host")
                         .remedy("run `landfall vm locate VM` to find the new host"));
                 }
-                Wanted::Later => {
-                    self.time.sleep(CHECK_INTERVAL);
-                    self.stood += CHECK_INTERVAL;
+                Proceed::Later => {
+                    self.clock.sleep(CHECK_INTERVAL);
+                    self.paused_for += CHECK_INTERVAL;
                 }
-                Wanted::Now => break,
+                Proceed::Now => break,
             }
         }
         if let Pace::Slow(rate) = self.pace {
-            let due = self.stood + Duration::from_secs_f64(read as f64 / rate.max(1) as f64);
-            self.time.sleep(due.saturating_sub(self.time.elapsed()).min(CHECK_INTERVAL));
+            let due = self.paused_for + Duration::from_secs_f64(bytes_read as f64 / rate.max(1) as f64);
+            self.clock.sleep(due.saturating_sub(self.clock.elapsed()).min(CHECK_INTERVAL));
         }
         Ok(())
     }
@@ -244,7 +262,7 @@ mod tests {
     #[derive(Default)]
     struct Virtual(Cell<Duration>);
 
-    impl Elapsing for &Virtual {
+    impl ThrottleClock for &Virtual {
         fn elapsed(&self) -> Duration {
             self.0.get()
         }
@@ -255,14 +273,14 @@ mod tests {
     }
 
     /// Reads so many seconds' worth at [`RATE`]; returns how long that took.
-    fn read(pace: Pace, seconds: u64, wanted: impl Fn(Duration) -> Wanted) -> Result<Duration, Refusal> {
+    fn read(pace: Pace, seconds: u64, wanted: impl Fn(Duration) -> Proceed) -> Result<Duration, Refusal> {
         let time = Virtual::default();
-        let mut paced = Paced::new(pace, &time);
+        let mut paced = Throttle::new(pace, &time);
         for read in (PIECE..=seconds * RATE).step_by(PIECE as usize) {
             (&time).sleep(DISK);
             paced.wait(read, &|| wanted(time.0.get()))?;
-            if let (Pace::Slow(rate), Wanted::Now) = (pace, wanted(time.0.get())) {
-                let most = time.0.get().as_secs_f64() * rate as f64 + PACE_BYTES as f64;
+            if let (Pace::Slow(rate), Proceed::Now) = (pace, wanted(time.0.get())) {
+                let most = time.0.get().as_secs_f64() * rate as f64 + THROTTLE_CHECK_BYTES as f64;
                 assert!(read as f64 <= most, "{read} bytes after {:?}", time.0.get());
             }
         }
@@ -271,7 +289,7 @@ mod tests {
 
     #[test]
     fn a_slow_reading_keeps_to_its_rate_and_does_not_make_up_for_the_time_that_it_stood() {
-        let always = |_| Wanted::Now;
+        let always = |_| Proceed::Now;
         let close = |took: Duration, seconds: u64| took.abs_diff(Duration::from_secs(seconds)) < DISK * 16;
         let took = read(Pace::Slow(RATE), 20, always).unwrap();
         assert!(close(took, 20), "{took:?}");
@@ -280,12 +298,12 @@ mod tests {
         assert!(close(took, 20), "{took:?}");
         // Others are served for five seconds.
         let (from, until) = (Duration::from_secs(4), Duration::from_secs(9));
-        let busy = |now| if (from..until).contains(&now) { Wanted::Later } else { Wanted::Now };
+        let busy = |now| if (from..until).contains(&now) { Proceed::Later } else { Proceed::Now };
         let took = read(Pace::Slow(RATE), 20, busy).unwrap();
         assert!(close(took, 25), "{took:?}");
         // Somebody waits for this one: the disk alone says how long it takes.
         assert_eq!(read(Pace::Full, 20, always).unwrap(), DISK * (20 * RATE / PIECE) as u32);
-        let moved = |now| if now < from { Wanted::Now } else { Wanted::Never };
+        let moved = |now| if now < from { Proceed::Now } else { Proceed::Never };
         assert_eq!(read(Pace::Slow(RATE), 20, moved).unwrap_err().code, "moved");
     }
 }

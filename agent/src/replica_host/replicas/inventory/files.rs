@@ -18,71 +18,79 @@ use landfall_vm::retired::retired_images;
 use landfall_vm::service::{Image, ImageFormat, VmReport};
 use serde::Serialize;
 
-use super::stored::{STAT_BLOCK, Stored, all_at, size_of};
+use super::stored::{ReplicaFolder, STAT_BLOCK, scan_locations, size_of};
 use crate::decide::replica_host::leftover;
-use crate::decide::replica_host::leftover::{FileStatus, Files, Uses};
-use crate::decide::replica_host::placement::is_outdated;
-use crate::node::answers::fits;
+use crate::decide::replica_host::leftover::{FileStatus, FileUses, ReplicaFiles};
+use crate::decide::replica_host::placement::is_size_outdated;
+use crate::node::answers::count_fitting;
 use crate::node::blocking::blocking;
 use crate::node::workers::Wake;
 use crate::replica_host::replicas::Replicas;
 
 /// The name prefix of a VM definition that was archived when the VM left its folder. The failover id follows.
-const SET_ASIDE: &str = "vm.toml.";
+const ARCHIVED_PREFIX: &str = "vm.toml.";
 
 /// The size limit for reading an archived VM definition, the same as for `vm.toml`.
-const FILE_MAX: u64 = 256 << 10;
+const DEFINITION_BYTES_MAX: u64 = 256 << 10;
 
 impl Replicas {
     /// Returns the replica folders on this node, each with its usage status.
-    pub async fn stored(&self) -> Result<Vec<(Stored, FileStatus)>, Refusal> {
+    pub async fn list_stored(&self) -> Result<Vec<(ReplicaFolder, FileStatus)>, Refusal> {
         let locations = self.node.config.storage.clone();
         let vms = self.node.vms.vms();
         let reported = vms.clone();
         let stored = blocking(move || {
-            let found = all_at(&locations);
-            Ok(found.into_iter().map(|stored| (has_images(&stored, reported.as_deref()), stored)).collect::<Vec<_>>())
+            let found = scan_locations(&locations);
+            Ok(found
+                .into_iter()
+                .map(|stored| (is_used_by_vm(&stored, reported.as_deref()), stored))
+                .collect::<Vec<_>>())
         });
         let stored = stored.await?;
         let state = self.node.state();
-        let judged = stored.into_iter().map(|(by_vm, stored)| {
-            let standing = self.standing(&state, &stored, vms.is_some(), by_vm);
-            (stored, standing)
+        let with_status = stored.into_iter().map(|(used_by_vm, stored)| {
+            let status = self.file_status(&state, &stored, vms.is_some(), used_by_vm);
+            (stored, status)
         });
-        Ok(judged.collect())
+        Ok(with_status.collect())
     }
 
-    fn standing(&self, state: &State, stored: &Stored, told: bool, by_vm: bool) -> FileStatus {
+    fn file_status(&self, state: &State, stored: &ReplicaFolder, vms_known: bool, used_by_vm: bool) -> FileStatus {
         let (node, vm) = (&self.node, stored.vm);
-        let files = stored.manifest.as_ref().map(|manifest| Files {
+        let files = stored.manifest.as_ref().map(|manifest| ReplicaFiles {
             epoch: manifest.epoch,
-            registered: !told || by_vm || node.registered.borrow().contains_key(&vm),
-            in_use: self.is_read(vm),
-            branches: stored.branches,
+            registered: !vms_known || used_by_vm || node.registered.borrow().contains_key(&vm),
+            in_use: self.has_readers(vm),
+            has_branches: stored.has_branches,
         });
-        leftover::standing(state.replicas.get(&vm), node.me, files, Uses { told, by_vm, written: stored.written })
+        leftover::file_status(
+            state.replicas.get(&vm),
+            node.me,
+            files,
+            FileUses { vms_reported: vms_known, by_vm: used_by_vm, written: stored.has_failover_writes },
+        )
     }
 
     /// Returns one page of this node's replica folders, starting after the VM `after`, and whether more pages follow.
-    pub async fn stored_after(&self, after: Option<VmId>) -> Result<(Vec<StoredFiles>, bool), Refusal> {
-        let files = |(stored, standing): (Stored, FileStatus)| StoredFiles {
+    pub async fn list_stored_page(&self, after: Option<VmId>) -> Result<(Vec<StoredFiles>, bool), Refusal> {
+        let files = |(stored, status): (ReplicaFolder, FileStatus)| StoredFiles {
             vm: stored.vm,
             name: stored.name,
             storage: stored.storage,
             path: stored.folder.to_string_lossy().into_owned(),
             bytes: stored.bytes,
-            changed: stored.changed,
-            usage: match standing {
+            changed: stored.changed_at,
+            usage: match status {
                 FileStatus::Used(why) => FilesUse::Needed(why.to_owned()),
                 FileStatus::Superseded => FilesUse::Superseded,
                 FileStatus::Ended => FilesUse::Ended,
             },
         };
-        Ok(page(self.stored().await?.into_iter().map(files).collect(), after))
+        Ok(paginate(self.list_stored().await?.into_iter().map(files).collect(), after))
     }
 
     /// Returns the images, replica folder and stale images of `vm` on this node.
-    pub async fn files_of(&self, vm: VmId) -> VmFiles {
+    pub async fn list_vm_files(&self, vm: VmId) -> VmFiles {
         let node = &self.node;
         let vms = node.vms.vms();
         let state = node.state();
@@ -96,19 +104,20 @@ impl Replicas {
         let found = blocking(move || {
             let Some(vms) = vms else { return Ok((Vec::new(), Vec::new())) };
             let used: BTreeSet<&Path> =
-                vms.iter().flat_map(|seen| &seen.images).map(|one| one.path.as_path()).collect();
-            let images = vms.iter().filter(|seen| seen.vm.id == vm).flat_map(|seen| &seen.images);
-            let left = path.map(|path| left_in(&path, vm, disks.as_deref())).unwrap_or_default();
+                vms.iter().flat_map(|report| &report.images).map(|one| one.path.as_path()).collect();
+            let images = vms.iter().filter(|report| report.vm.id == vm).flat_map(|report| &report.images);
+            let leftovers = path.map(|path| leftover_images(&path, vm, disks.as_deref())).unwrap_or_default();
             let unsent = super::unreplicated_images::read(&data_dir, vm);
-            let stale = left.into_iter().filter(|image| !used.contains(image.as_path()) && !unsent.contains(image));
+            let stale =
+                leftovers.into_iter().filter(|image| !used.contains(image.as_path()) && !unsent.contains(image));
             let stale = stale.map(|image| image.to_string_lossy().into_owned());
             Ok((images.filter_map(local_image).collect(), stale.collect()))
         });
         let (images, stale) = found.await.unwrap_or_default();
         VmFiles {
-            images: fitting(images),
+            images: truncate_to_fit(images),
             replica: replica.map(|folder| folder.to_string_lossy().into_owned()),
-            stale: fitting(stale),
+            stale: truncate_to_fit(stale),
         }
     }
 }
@@ -119,19 +128,19 @@ const MEASURE_INTERVAL: Duration = Duration::from_secs(300);
 /// Starts the worker that commits the disk usage of each replica hosted on this node.
 pub fn start(replicas: &Replicas) {
     replicas.node().start_worker("replica-sizes", Wake::every(MEASURE_INTERVAL), replicas, |replicas, ()| {
-        Box::pin(measure(replicas))
+        Box::pin(commit_sizes(replicas))
     });
 }
 
-async fn measure(replicas: &Replicas) {
+async fn commit_sizes(replicas: &Replicas) {
     let node = replicas.node();
     let state = node.state();
-    let held = state.replicas.values().filter(|replica| replica.receiver() == node.me && replica.acknowledged);
-    for replica in held.filter(|_| state.level >= feature::REPLICA_SIZES) {
+    let hosted = state.replicas.values().filter(|replica| replica.receiver() == node.me && replica.acknowledged);
+    for replica in hosted.filter(|_| state.level >= feature::REPLICA_SIZES) {
         let (vm, epoch) = (replica.vm.id, replica.epoch);
         let Ok(folder) = replicas.folder(&replica.storage, vm) else { continue };
         let Ok(bytes) = blocking(move || Ok(size_of(&folder))).await else { continue };
-        if !is_outdated(replica.allocated.0, bytes) {
+        if !is_size_outdated(replica.allocated.0, bytes) {
             continue;
         }
         if let Err(refusal) = node.proposer.commit(Command::Measured { form: Form, vm, epoch, bytes }).await {
@@ -141,27 +150,28 @@ async fn measure(replicas: &Replicas) {
 }
 
 /// Returns true if any of `vms` is the replica's VM or has an image in the replica's folder. Performs blocking I/O.
-fn has_images(stored: &Stored, vms: Option<&[VmReport]>) -> bool {
-    let real = |path: &PathBuf| path.canonicalize().unwrap_or_else(|_| path.clone());
-    let folder = real(&stored.folder);
-    let within = |vm: &VmReport| vm.images.iter().any(|image| real(&image.path).starts_with(&folder));
-    vms.unwrap_or_default().iter().any(|vm| vm.vm.id == stored.vm || within(vm))
+fn is_used_by_vm(stored: &ReplicaFolder, vms: Option<&[VmReport]>) -> bool {
+    let canonical = |path: &PathBuf| path.canonicalize().unwrap_or_else(|_| path.clone());
+    let folder = canonical(&stored.folder);
+    let has_image_inside = |vm: &VmReport| vm.images.iter().any(|image| canonical(&image.path).starts_with(&folder));
+    vms.unwrap_or_default().iter().any(|vm| vm.vm.id == stored.vm || has_image_inside(vm))
 }
 
-fn fitting<T: Serialize>(mut all: Vec<T>) -> Vec<T> {
-    all.truncate(fits(&all));
+fn truncate_to_fit<T: Serialize>(mut all: Vec<T>) -> Vec<T> {
+    all.truncate(count_fitting(&all));
     all
 }
 
 /// Returns the entries after the VM `after` that fit into one message, sorted by VM, and whether more follow. Keeps the
 /// entries of one VM on the same page.
-fn page(mut all: Vec<StoredFiles>, after: Option<VmId>) -> (Vec<StoredFiles>, bool) {
+fn paginate(mut all: Vec<StoredFiles>, after: Option<VmId>) -> (Vec<StoredFiles>, bool) {
     all.retain(|files| after.is_none_or(|after| files.vm > after));
-    all.sort_by(|one, other| (one.vm, &one.storage).cmp(&(other.vm, &other.storage)));
-    let fits = fits(&all);
+    all.sort_by(|a, b| (a.vm, &a.storage).cmp(&(b.vm, &b.storage)));
+    let fits = count_fitting(&all);
     let Some(next) = all.get(fits).map(|files| files.vm) else { return (all, false) };
-    let whole = all.iter().position(|files| files.vm == next).filter(|whole| *whole > 0).unwrap_or(fits.max(1));
-    all.truncate(whole);
+    let page_len =
+        all.iter().position(|files| files.vm == next).filter(|page_len| *page_len > 0).unwrap_or(fits.max(1));
+    all.truncate(page_len);
     (all, true)
 }
 
@@ -169,18 +179,18 @@ fn page(mut all: Vec<StoredFiles>, after: Option<VmId>) -> (Vec<StoredFiles>, bo
 fn local_image(image: &Image) -> Option<LocalImage> {
     let format = image.format.word().parse().ok()?;
     let path = image.path.to_string_lossy().into_owned();
-    Some(LocalImage { target: image.target.clone(), path, format, allocated: allocated(image) })
+    Some(LocalImage { target: image.target.clone(), path, format, allocated: allocated_bytes(image) })
 }
 
 /// Estimates the uncompressed bytes in an image and its backing files, if possible. Performs blocking I/O.
-pub(crate) fn allocated(image: &Image) -> Option<u64> {
+pub(crate) fn allocated_bytes(image: &Image) -> Option<u64> {
     let (layers, base) = match image.format {
         ImageFormat::Qcow2 => qcow2::chain(&image.path).ok()?,
         _ => (Vec::new(), Some(image.path.clone())),
     };
     let file_bytes = |file: &Path| {
-        let found = fs::metadata(file).ok().filter(fs::Metadata::is_file)?;
-        Some(uncompressed_file_bytes(file).unwrap_or(found.blocks().saturating_mul(STAT_BLOCK)))
+        let metadata = fs::metadata(file).ok().filter(fs::Metadata::is_file)?;
+        Some(uncompressed_file_bytes(file).unwrap_or(metadata.blocks().saturating_mul(STAT_BLOCK)))
     };
     // Guests do not write compressed clusters, so scan only the bottom layer for them.
     let bottom = layers.last().map(|layer| file_bytes(&layer.path).max(uncompressed_layer_bytes(layer)));
@@ -191,22 +201,24 @@ pub(crate) fn allocated(image: &Image) -> Option<u64> {
 /// Returns the existing images that archived definitions of `vm` under `path` refer to. Performs blocking I/O.
 ///
 /// If the replicated `disks` are known, other disks are omitted, because the image is their only copy.
-fn left_in(path: &Path, vm: VmId, disks: Option<&[DiskSpec]>) -> Vec<PathBuf> {
+fn leftover_images(path: &Path, vm: VmId, disks: Option<&[DiskSpec]>) -> Vec<PathBuf> {
     let entries = |folder: &Path| fs::read_dir(folder).into_iter().flatten().flatten();
-    let aside = |name: &str| name.strip_prefix(SET_ASIDE).is_some_and(|id| u128::from_str_radix(id, 16).is_ok());
+    let is_archived =
+        |name: &str| name.strip_prefix(ARCHIVED_PREFIX).is_some_and(|id| u128::from_str_radix(id, 16).is_ok());
     let mut images = retired_images(path, vm);
     for folder in entries(path).map(|entry| entry.path()).filter(|folder| folder.is_dir()) {
-        let files = entries(&folder).filter(|entry| entry.file_name().to_str().is_some_and(aside));
-        images.extend(files.flat_map(|file| images_of(&folder, &file.path(), vm)));
+        let files = entries(&folder).filter(|entry| entry.file_name().to_str().is_some_and(is_archived));
+        images.extend(files.flat_map(|file| definition_images(&folder, &file.path(), vm)));
     }
-    let came_along = |target: &str| disks.is_none_or(|disks| disks.iter().any(|disk| disk.target.as_str() == target));
-    let left = images.into_iter().filter(|(target, image)| came_along(target) && image.is_file());
-    left.map(|(_, image)| image).collect::<BTreeSet<_>>().into_iter().collect()
+    let was_replicated =
+        |target: &str| disks.is_none_or(|disks| disks.iter().any(|disk| disk.target.as_str() == target));
+    let leftovers = images.into_iter().filter(|(target, image)| was_replicated(target) && image.is_file());
+    leftovers.map(|(_, image)| image).collect::<BTreeSet<_>>().into_iter().collect()
 }
 
 /// Returns the target and image path of each disk in the VM definition `file`, or nothing if it defines another VM.
-fn images_of(folder: &Path, file: &Path, vm: VmId) -> Vec<(String, PathBuf)> {
-    let small = fs::metadata(file).is_ok_and(|found| found.len() <= FILE_MAX);
+fn definition_images(folder: &Path, file: &Path, vm: VmId) -> Vec<(String, PathBuf)> {
+    let small = fs::metadata(file).is_ok_and(|metadata| metadata.len() <= DEFINITION_BYTES_MAX);
     let text = small.then(|| fs::read_to_string(file).ok()).flatten().unwrap_or_default();
     let Ok(table) = text.parse::<toml::Table>() else { return Vec::new() };
     let id = table.get("uuid").and_then(toml::Value::as_str).and_then(|id| id.parse::<VmId>().ok());
@@ -223,7 +235,7 @@ mod tests {
     use landfall_proto::codec;
 
     use super::*;
-    use crate::node::answers::LIST_BYTES;
+    use crate::node::answers::LIST_BYTES_MAX;
 
     fn id(number: u128) -> VmId {
         VmId(uuid::Uuid::from_u128(number))
@@ -247,12 +259,13 @@ mod tests {
         describe("runs", "vm.toml", vm);
         describe("own", "vm.toml.backup", vm);
         assert_eq!(
-            left_in(root.path(), vm, None),
+            leftover_images(root.path(), vm, None),
             std::slice::from_ref(&left),
             "only what is there, and what a failover set aside"
         );
-        let with =
-            |target: &str| left_in(root.path(), vm, Some(&[DiskSpec { target: target.parse().unwrap(), bytes: 1 }]));
+        let with = |target: &str| {
+            leftover_images(root.path(), vm, Some(&[DiskSpec { target: target.parse().unwrap(), bytes: 1 }]))
+        };
         assert_eq!([with("vda"), with("vdb")], [vec![left], vec![]], "a disk that did not come along is still needed");
     }
 
@@ -270,8 +283,8 @@ mod tests {
         let all: Vec<StoredFiles> = (0..500).flat_map(|vm| [files(vm, "fast"), files(vm, "slow")]).rev().collect();
         let (mut seen, mut after, mut parts) = (Vec::new(), None, 0);
         loop {
-            let (part, more) = page(all.clone(), after);
-            assert!(codec::encode(&part).unwrap().len() <= LIST_BYTES);
+            let (part, more) = paginate(all.clone(), after);
+            assert!(codec::encode(&part).unwrap().len() <= LIST_BYTES_MAX);
             after = part.last().map(|files| files.vm);
             seen.extend(part);
             parts += 1;
@@ -282,7 +295,7 @@ mod tests {
         let mut expected = all;
         expected.reverse();
         assert!(parts > 1 && seen == expected, "{parts} parts with {} of {}", seen.len(), expected.len());
-        assert_eq!(page(Vec::new(), None), (Vec::new(), false));
+        assert_eq!(paginate(Vec::new(), None), (Vec::new(), false));
     }
 
     #[test]
@@ -292,8 +305,8 @@ mod tests {
         fs::write(&path, vec![7; 1 << 20]).unwrap();
         fs::File::options().write(true).open(&path).unwrap().set_len(1 << 40).unwrap();
         let image = Image { target: "vda".parse().unwrap(), path, format: ImageFormat::Raw, bytes: 1 << 40 };
-        let found = allocated(&image).unwrap();
+        let found = allocated_bytes(&image).unwrap();
         assert!((1 << 20..2 << 20).contains(&found), "{found}");
-        assert_eq!(allocated(&Image { path: folder.path().join("none"), ..image }), None);
+        assert_eq!(allocated_bytes(&Image { path: folder.path().join("none"), ..image }), None);
     }
 }

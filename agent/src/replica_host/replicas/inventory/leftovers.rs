@@ -19,7 +19,7 @@ use landfall_replica::folder::run::has_failovers;
 use landfall_vm::service::VmRole;
 
 use crate::decide::replica_host::leftover;
-use crate::decide::replica_host::leftover::Files;
+use crate::decide::replica_host::leftover::ReplicaFiles;
 use crate::node::blocking::blocking;
 use crate::node::workers::Wake;
 use crate::node::{Node, confirm};
@@ -31,11 +31,11 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// Starts the worker that deletes superseded replica files.
 pub fn start(replicas: &Replicas) {
     replicas.node().start_worker("leftovers", Wake::every(CHECK_INTERVAL), replicas, |replicas, superseded| {
-        Box::pin(remove_all(replicas, superseded))
+        Box::pin(remove_leftovers(replicas, superseded))
     });
 }
 
-async fn remove_all(replicas: &Replicas, superseded: &mut BTreeMap<VmId, Time>) -> Result<(), Refusal> {
+async fn remove_leftovers(replicas: &Replicas, superseded: &mut BTreeMap<VmId, Time>) -> Result<(), Refusal> {
     let node = replicas.node();
     let mut outcome = Ok(());
     for location in &node.config.storage {
@@ -56,16 +56,18 @@ async fn sweep(node: &Node, replicas: &Replicas, superseded: &mut BTreeMap<VmId,
     let mut before = std::mem::take(superseded);
     for replica in state.replicas.values().filter(|replica| replica.receiver() != node.me) {
         let vm = replica.vm.id;
-        let Some((manifest, branches)) = found(replicas, replica).await else { continue };
-        if leftover::kept_for(Some(replica), node.me, files(node, replicas, vm, (&manifest, branches))).is_some() {
+        let Some((manifest, branches)) = inspect_folder(replicas, replica).await else { continue };
+        if leftover::keep_reason(Some(replica), node.me, file_usage(node, replicas, vm, (&manifest, branches)))
+            .is_some()
+        {
             continue;
         }
         let since = before.remove(&vm).unwrap_or(now);
         superseded.insert(vm, since);
-        if !leftover::is_due(since, now) {
+        if !leftover::is_grace_over(since, now) {
             continue;
         }
-        match discard(node, replicas, vm, (manifest, branches)).await {
+        match delete_if_unused(node, replicas, vm, (manifest, branches)).await {
             Ok(true) => drop(superseded.remove(&vm)),
             Ok(false) => {}
             Err(refusal) => tracing::warn!(%vm, %refusal, "failed to remove outdated replica files"),
@@ -74,7 +76,7 @@ async fn sweep(node: &Node, replicas: &Replicas, superseded: &mut BTreeMap<VmId,
 }
 
 /// Returns the local manifest of `replica`, and whether its folder contains a branch or a failover's images.
-async fn found(replicas: &Replicas, replica: &Replica) -> Option<(Manifest, bool)> {
+async fn inspect_folder(replicas: &Replicas, replica: &Replica) -> Option<(Manifest, bool)> {
     let (folder, vm) = (replicas.folder(&replica.storage, replica.vm.id).ok()?, replica.vm.id);
     blocking(move || {
         Ok(manifest_of(&folder, vm)
@@ -85,17 +87,18 @@ async fn found(replicas: &Replicas, replica: &Replica) -> Option<(Manifest, bool
     .flatten()
 }
 
-fn files(node: &Node, replicas: &Replicas, vm: VmId, (manifest, branches): (&Manifest, bool)) -> Files {
+fn file_usage(node: &Node, replicas: &Replicas, vm: VmId, (manifest, branches): (&Manifest, bool)) -> ReplicaFiles {
     let listed = node.vms.vms();
     // If the VM service is unreachable, assume that the replica is still registered.
     let unknown = listed.is_none();
-    let has = listed.is_some_and(|vms| vms.iter().any(|seen| seen.vm.id == vm && seen.role == VmRole::Replica));
-    let registered = unknown || has || node.registered.borrow().contains_key(&vm);
-    Files { epoch: manifest.epoch, registered, in_use: replicas.is_read(vm), branches }
+    let is_listed =
+        listed.is_some_and(|vms| vms.iter().any(|report| report.vm.id == vm && report.role == VmRole::Replica));
+    let registered = unknown || is_listed || node.registered.borrow().contains_key(&vm);
+    ReplicaFiles { epoch: manifest.epoch, registered, in_use: replicas.has_readers(vm), has_branches: branches }
 }
 
 /// Deletes a replica's files if the quorum-confirmed state still allows it. Returns true if they were deleted.
-async fn discard(
+async fn delete_if_unused(
     node: &Node,
     replicas: &Replicas,
     vm: VmId,
@@ -106,14 +109,14 @@ async fn discard(
     }
     let state = node.state();
     let replica = state.replicas.get(&vm);
-    let kept = leftover::kept_for(replica, node.me, files(node, replicas, vm, (&manifest, branches)));
-    let Some(replica) = replica.filter(|_| kept.is_none()) else { return Ok(false) };
+    let keep_reason = leftover::keep_reason(replica, node.me, file_usage(node, replicas, vm, (&manifest, branches)));
+    let Some(replica) = replica.filter(|_| keep_reason.is_none()) else { return Ok(false) };
     let (epoch, points) = (manifest.epoch, manifest.points.len());
     let folder = replicas.folder(&replica.storage, vm)?;
-    let Some(aside) = replicas.set_aside(vm, folder, manifest).await? else { return Ok(false) };
-    let bytes = blocking(move || remove(&aside)).await?;
+    let Some(trash) = replicas.move_for_deletion(vm, folder, manifest).await? else { return Ok(false) };
+    let bytes = blocking(move || remove(&trash)).await?;
     let holder = state.members.get(&replica.holder).map_or_else(String::new, |member| member.node.to_string());
-    let hours = leftover::GRACE.as_secs() / 3600;
+    let hours = leftover::GRACE_PERIOD.as_secs() / 3600;
     let message = format!(
         "outdated replica files of {} were removed from this host ({points} points, {bytes} bytes, epoch \
          {epoch}) after {hours} hours without changes; the current replica is on {holder} (epoch {})",

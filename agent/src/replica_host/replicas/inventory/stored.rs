@@ -25,13 +25,13 @@ use crate::node::workers::Wake;
 use crate::replica_host::replicas::Replicas;
 
 /// The file in a replica's folder that contains the VM's name.
-const NAME: &str = "vm-name";
+const NAME_FILE: &str = "vm-name";
 
 /// The size limit of the name file: 100 characters of four bytes each.
-const NAME_MAX: u64 = 400;
+const NAME_BYTES_MAX: u64 = 400;
 
 /// The name prefix of the folders that contain a failed-over VM's writable images.
-const RUN: &str = "run-";
+const RUN_PREFIX: &str = "run-";
 
 /// The unit of `st_blocks`, in bytes.
 pub(in crate::replica_host::replicas) const STAT_BLOCK: u64 = 512;
@@ -44,7 +44,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A summary of one replica folder on this node.
 #[derive(Clone, Debug)]
-pub struct Stored {
+pub struct ReplicaFolder {
     /// The VM's id.
     pub vm: VmId,
     /// The VM's name, if the folder has a name file.
@@ -56,40 +56,41 @@ pub struct Stored {
     /// The folder's disk usage.
     pub bytes: u64,
     /// When the replica last changed.
-    pub changed: Option<UnixMillis>,
+    pub changed_at: Option<UnixMillis>,
     /// The replica's manifest, or `None` if it cannot be read.
     pub manifest: Option<Manifest>,
     /// True if the folder contains a branch.
-    pub branches: bool,
+    pub has_branches: bool,
     /// True if the folder contains images that a failed-over VM wrote to.
-    pub written: bool,
+    pub has_failover_writes: bool,
 }
 
 /// Returns a summary of every replica folder in `locations`.
-pub fn all_at(locations: &[StorageConfig]) -> Vec<Stored> {
-    let at = |location: &StorageConfig| {
+pub fn scan_locations(locations: &[StorageConfig]) -> Vec<ReplicaFolder> {
+    let scan = |location: &StorageConfig| {
         let entries = fs::read_dir(&location.path).into_iter().flatten().flatten();
         let named = entries.filter_map(|entry| Some((entry.file_name().to_str()?.parse::<VmId>().ok()?, entry.path())));
         let folders: BTreeMap<VmId, PathBuf> = named.filter(|(_, folder)| folder.is_dir()).collect();
-        folders.into_iter().map(|(vm, folder)| stored(vm, folder, location.name.clone())).collect::<Vec<_>>()
+        folders.into_iter().map(|(vm, folder)| scan_folder(vm, folder, location.name.clone())).collect::<Vec<_>>()
     };
-    locations.iter().flat_map(at).collect()
+    locations.iter().flat_map(scan).collect()
 }
 
-fn stored(vm: VmId, folder: PathBuf, storage: StorageName) -> Stored {
-    let changed = fs::metadata(folder.join(MANIFEST)).and_then(|found| found.modified()).ok();
+fn scan_folder(vm: VmId, folder: PathBuf, storage: StorageName) -> ReplicaFolder {
+    let changed = fs::metadata(folder.join(MANIFEST)).and_then(|metadata| metadata.modified()).ok();
     let changed = changed.and_then(|at| u64::try_from(at.duration_since(UNIX_EPOCH).ok()?.as_millis()).ok());
     let entries = fs::read_dir(&folder).into_iter().flatten().flatten();
-    let written = entries.filter_map(|entry| entry.file_name().into_string().ok()).any(|name| name.starts_with(RUN));
-    Stored {
+    let written =
+        entries.filter_map(|entry| entry.file_name().into_string().ok()).any(|name| name.starts_with(RUN_PREFIX));
+    ReplicaFolder {
         vm,
-        name: name_in(&folder),
+        name: read_name(&folder),
         storage,
         bytes: size_of(&folder),
-        changed: changed.map(UnixMillis),
+        changed_at: changed.map(UnixMillis),
         manifest: manifest_of(&folder, vm),
-        branches: !branches_in(&folder).is_empty(),
-        written,
+        has_branches: !branches_in(&folder).is_empty(),
+        has_failover_writes: written,
         folder,
     }
 }
@@ -98,16 +99,18 @@ fn stored(vm: VmId, folder: PathBuf, storage: StorageName) -> Stored {
 pub(crate) fn size_of(folder: &Path) -> u64 {
     let entries = fs::read_dir(folder).into_iter().flatten().flatten();
     let size = |entry: fs::DirEntry| match entry.metadata() {
-        Ok(found) if found.is_dir() => Trail::bytes_of_logs(&entry.path()).unwrap_or_else(|| size_of(&entry.path())),
-        Ok(found) => found.blocks() * STAT_BLOCK,
+        Ok(metadata) if metadata.is_dir() => {
+            Trail::bytes_of_logs(&entry.path()).unwrap_or_else(|| size_of(&entry.path()))
+        }
+        Ok(metadata) => metadata.blocks() * STAT_BLOCK,
         Err(_) => 0,
     };
     entries.map(size).fold(0, u64::saturating_add)
 }
 
-fn name_in(folder: &Path) -> Option<String> {
-    let file = folder.join(NAME);
-    let small = fs::metadata(&file).is_ok_and(|found| found.len() <= NAME_MAX);
+fn read_name(folder: &Path) -> Option<String> {
+    let file = folder.join(NAME_FILE);
+    let small = fs::metadata(&file).is_ok_and(|metadata| metadata.len() <= NAME_BYTES_MAX);
     small.then(|| fs::read_to_string(file).ok()).flatten()
 }
 
@@ -126,8 +129,8 @@ async fn write_names(replicas: &Replicas, written: &mut BTreeMap<VmId, (String, 
     written.retain(|vm, (_, at)| state.replicas.contains(vm) && at.elapsed() < CHECK_INTERVAL);
     for replica in state.replicas.values().filter(|replica| replica.is_kept_at(node.me)) {
         let name = replica.vm.name.as_str();
-        let stands = written.get(&replica.vm.id).is_some_and(|(before, _)| before == name);
-        if !stands && write_name(replicas, replica).await {
+        let is_current = written.get(&replica.vm.id).is_some_and(|(before, _)| before == name);
+        if !is_current && write_name(replicas, replica).await {
             written.insert(replica.vm.id, (name.to_owned(), Instant::now()));
         }
     }
@@ -138,14 +141,14 @@ async fn write_name(replicas: &Replicas, replica: &Replica) -> bool {
     let Ok(folder) = replicas.folder(&replica.storage, replica.vm.id) else { return false };
     let name = replica.vm.name.to_string();
     let done = blocking(move || {
-        if name_in(&folder).as_deref() == Some(&name) {
+        if read_name(&folder).as_deref() == Some(&name) {
             return Ok(true);
         }
         // Wait for the manifest: a folder with only a name file would be mistaken for a replica.
         if !folder.join(MANIFEST).exists() {
             return Ok(false);
         }
-        durable::replace(&folder.join(NAME), name.as_bytes()).map(|()| true)
+        durable::replace(&folder.join(NAME_FILE), name.as_bytes()).map(|()| true)
     });
     done.await.unwrap_or_else(|refusal| {
         tracing::debug!(vm = %replica.vm.id, %refusal, "the VM's name was not written beside its replica");
@@ -165,12 +168,12 @@ mod tests {
         fs::create_dir_all(folder.join("run-0f/images")).unwrap();
         fs::create_dir(root.path().join("lost+found")).unwrap();
         fs::write(root.path().join(VmId(uuid::Uuid::from_u128(8)).to_string()), b"no folder").unwrap();
-        fs::write(folder.join(NAME), "web").unwrap();
+        fs::write(folder.join(NAME_FILE), "web").unwrap();
         fs::write(folder.join("run-0f/images/vda.raw"), vec![1; 200_000]).unwrap();
         let location = StorageConfig { name: "default".parse().unwrap(), path: root.path().to_owned() };
-        let found = all_at(&[location]);
+        let found = scan_locations(&[location]);
         let [one] = found.as_slice() else { panic!("{found:?}") };
-        assert_eq!((one.vm, one.name.as_deref(), one.written), (vm, Some("web"), true));
-        assert!(one.bytes >= 200_000 && one.manifest.is_none() && one.changed.is_none(), "{one:?}");
+        assert_eq!((one.vm, one.name.as_deref(), one.has_failover_writes), (vm, Some("web"), true));
+        assert!(one.bytes >= 200_000 && one.manifest.is_none() && one.changed_at.is_none(), "{one:?}");
     }
 }

@@ -10,18 +10,18 @@ use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
 use landfall_replica::image::durable::{self, fault};
 
-fn file(data_dir: &Path, vm: VmId) -> PathBuf {
+fn list_path(data_dir: &Path, vm: VmId) -> PathBuf {
     data_dir.join("unsent").join(vm.to_string())
 }
 
 /// Returns the recorded paths of the unreplicated images of `vm`. Performs blocking I/O.
 pub fn read(data_dir: &Path, vm: VmId) -> BTreeSet<PathBuf> {
-    serde_json::from_slice(&fs::read(file(data_dir, vm)).unwrap_or_default()).unwrap_or_default()
+    serde_json::from_slice(&fs::read(list_path(data_dir, vm)).unwrap_or_default()).unwrap_or_default()
 }
 
 /// Replaces the recorded paths of the unreplicated images of `vm`. Performs blocking I/O.
 pub fn write(data_dir: &Path, vm: VmId, paths: &BTreeSet<PathBuf>) -> Result<(), Refusal> {
-    let file = file(data_dir, vm);
+    let file = list_path(data_dir, vm);
     if paths.is_empty() {
         return durable::remove(&file);
     }

@@ -10,16 +10,16 @@ use crate::replica_host::replicas::Replicas;
 
 impl Replicas {
     /// Returns the differences between the recovery points `from` and `to` by disk, listing at most `limit` ranges.
-    pub async fn difference(&self, vm: VmId, from: u64, to: u64, limit: u32) -> Result<Vec<DiskDifference>, Refusal> {
-        let reading = self.read(vm);
-        let store = self.store(&self.history(vm).await?).await?;
+    pub async fn diff_points(&self, vm: VmId, from: u64, to: u64, limit: u32) -> Result<Vec<DiskDifference>, Refusal> {
+        let read_guard = self.read_guard(vm);
+        let store = self.store(&self.find_replica(vm).await?).await?;
         let store = store.lock().await;
-        let (one, other) = (store.pin(Some(from))?, store.pin(Some(to))?);
+        let (from_point, to_point) = (store.pin(Some(from))?, store.pin(Some(to))?);
         drop(store);
         blocking(move || {
-            let found = diff::difference(&one, &other, limit.min(DIFFERENCE_RANGES_MAX) as usize);
-            drop(reading);
-            found
+            let differences = diff::difference(&from_point, &to_point, limit.min(DIFFERENCE_RANGES_MAX) as usize);
+            drop(read_guard);
+            differences
         })
         .await
     }

@@ -18,7 +18,7 @@ use landfall_store::internal::is_relisting;
 use tokio::sync::OwnedMutexGuard;
 
 use crate::codes;
-use crate::decide::vms::next_step::without_images;
+use crate::decide::vms::next_step::lost_images_remedy;
 use crate::node::blocking::blocking;
 use crate::node::{member_view, question, rewind};
 use crate::replica_host::replicas::Replicas;
@@ -35,34 +35,34 @@ pub(in crate::replica_host::replicas) fn hide_cancelled(state: &State, vm: VmId,
 
 impl Replicas {
     /// Applies the latest committed fork to `store`, if it is not applied yet. Performs blocking I/O.
-    pub(crate) fn follow_fork(&self, replica: &Replica, store: &mut ReplicaStore) -> Result<(), Refusal> {
+    pub(crate) fn apply_fork(&self, replica: &Replica, store: &mut ReplicaStore) -> Result<(), Refusal> {
         let vm = replica.vm.id;
         let fork = self.node.state().fork_of(vm).filter(|fork| !store.has_fork(fork.number));
         // A node that is receiving a new full copy has no earlier point to fork from.
         let Some(fork) = fork.filter(|_| replica.seeding.is_none()) else { return Ok(()) };
-        let made = match is_relisting(&fork) {
+        let result = match is_relisting(&fork) {
             // A copy that lacks the target gets the restored blocks from the primary instead.
             true => relist(store, fork.from, fork.number, fork.at)
                 .or_else(|why| if why.class == Class::NotFound { Ok(()) } else { Err(why) }),
             false => store.fork(fork.from, fork.number),
         };
-        self.record(vm, replica.epoch, store);
-        made
+        self.refresh_stats(vm, replica.epoch, store);
+        result
     }
 
     /// Locks the store of `replica` and applies any pending fork.
-    pub(crate) async fn forked(&self, replica: &Replica) -> Result<OwnedMutexGuard<ReplicaStore>, Refusal> {
+    pub(crate) async fn lock_with_fork(&self, replica: &Replica) -> Result<OwnedMutexGuard<ReplicaStore>, Refusal> {
         let mut store = self.store(replica).await?.lock_owned().await;
         let (this, replica) = (self.clone(), replica.clone());
-        blocking(move || this.follow_fork(&replica, &mut store).map(|()| store)).await
+        blocking(move || this.apply_fork(&replica, &mut store).map(|()| store)).await
     }
 
     /// Replaces the remedy of a "replica missing" error for a failed-over VM, whose writes the primary cannot resend.
-    pub(in crate::replica_host::replicas) fn advise(&self, replica: &Replica, why: Refusal) -> Refusal {
+    pub(in crate::replica_host::replicas) fn with_failover_remedy(&self, replica: &Replica, why: Refusal) -> Refusal {
         let state = self.node.state();
         let runs_here = replica.holder == self.node.me && state.vm(replica.vm.id).is_failed_over();
         if runs_here && why.code == codes::REPLICA_MISSING {
-            why.remedy(without_images(&state, replica.vm.id))
+            why.remedy(lost_images_remedy(&state, replica.vm.id))
         } else {
             why
         }
@@ -70,7 +70,7 @@ impl Replicas {
 
     /// Returns the statistics of this node's out-of-sync copy of a failed-over VM, if the replica host is unreachable
     /// or has lost the VM's images.
-    pub(in crate::replica_host::replicas) async fn older_copy(
+    pub(in crate::replica_host::replicas) async fn stale_copy_stats(
         &self,
         state: &State,
         replica: &Replica,
@@ -78,25 +78,25 @@ impl Replicas {
         let vm = replica.vm.id;
         let folder = self.folder(&replica.storage, vm).ok().filter(|_| state.vm(vm).is_failed_over())?;
         blocking(move || Ok(manifest_of(&folder, vm))).await.ok()??;
-        if member_view::live(&self.node).get(&replica.holder) == Some(&true) {
-            let run = question::run(vm).answer_of(&self.node, replica.holder, HOLDER_DEADLINE).await??;
+        if member_view::liveness(&self.node).get(&replica.holder) == Some(&true) {
+            let run = question::run(vm).try_ask_member(&self.node, replica.holder, HOLDER_DEADLINE).await??;
             run.fault.filter(|fault| fault.code == codes::RUN_LOST)?;
         }
         let store = self.store(replica).await.ok()?;
-        self.record(vm, replica.epoch, &*store.lock().await);
-        let figures = self.known(vm, replica.epoch);
-        if !self.node.state().replicas.get(&vm).is_some_and(|now| now.is_kept_at(self.node.me)) {
+        self.refresh_stats(vm, replica.epoch, &*store.lock().await);
+        let stats = self.cached_stats(vm, replica.epoch);
+        if !self.node.state().replicas.get(&vm).is_some_and(|current| current.is_kept_at(self.node.me)) {
             self.close(vm).await;
         }
-        figures
+        stats
     }
 
     /// Materializes `point` on this node if it is a rewind point. Errors are ignored, and surface when the point is
     /// used.
-    pub(crate) async fn make_if_tick(&self, vm: VmId, point: PointName) {
+    pub(crate) async fn materialize_if_tick(&self, vm: VmId, point: PointName) {
         if self.node.state().rewind_span().is_some() {
             let which = Which::Number(point.sequence);
-            drop(rewind::made(which, |_| self.make_point(vm, which)).await);
+            drop(rewind::build_point(which, |_| self.materialize_point(vm, which)).await);
         }
     }
 }

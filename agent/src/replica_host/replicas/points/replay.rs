@@ -25,7 +25,7 @@ use crate::node::blocking::blocking;
 use crate::replica_host::replicas::{Replicas, SharedStore};
 
 /// How long a request waits for a replay or the store's lock before it tells the client to poll again.
-const PATIENCE: Duration = Duration::from_secs(1);
+const REQUEST_WAIT: Duration = Duration::from_secs(1);
 
 type Outcome = watch::Receiver<Option<Result<(), Refusal>>>;
 
@@ -34,18 +34,18 @@ pub(in crate::replica_host::replicas) type Replays = Arc<Mutex<BTreeMap<VmId, (W
 
 impl Replicas {
     /// Answers [`Make`](landfall_proto::message::rewind::RewindRequest::Make).
-    pub(crate) async fn make_point(&self, vm: VmId, which: Which) -> Result<RewindAnswer, Refusal> {
-        let (_reading, under_way) = (self.read(vm), self.replays.lock().get(&vm).cloned());
-        if let Some((of, mut outcome)) = under_way {
-            if timeout(PATIENCE, outcome.wait_for(Option::is_some)).await.is_err() {
+    pub(crate) async fn materialize_point(&self, vm: VmId, which: Which) -> Result<RewindAnswer, Refusal> {
+        let (_read_guard, running) = (self.read_guard(vm), self.replays.lock().get(&vm).cloned());
+        if let Some((replayed, mut outcome)) = running {
+            if timeout(REQUEST_WAIT, outcome.wait_for(Option::is_some)).await.is_err() {
                 return Ok(RewindAnswer::Making);
             }
             self.replays.lock().retain(|_, (_, other)| !other.same_channel(&outcome));
-            outcome.borrow().clone().filter(|_| of == which).transpose()?;
+            outcome.borrow().clone().filter(|_| replayed == which).transpose()?;
         }
-        let replica = self.history(vm).await?;
+        let replica = self.find_replica(vm).await?;
         let shared = self.store(&replica).await?;
-        let Ok(mut store) = timeout(PATIENCE, Arc::clone(&shared).lock_owned()).await else {
+        let Ok(mut store) = timeout(REQUEST_WAIT, Arc::clone(&shared).lock_owned()).await else {
             return Ok(RewindAnswer::Making);
         };
         let this = self.clone();
@@ -58,44 +58,44 @@ impl Replicas {
                 Which::Before(time) => this.newest_before(&replica, &store, time)?,
             };
             if let Some(replay) = store.begin_replay(sequence)? {
-                this.replay(&replica, shared, (which, sequence), replay);
+                this.spawn_replay(&replica, shared, (which, sequence), replay);
                 return Ok(RewindAnswer::Making);
             }
-            this.chosen.hold(vm, sequence, Instant::now());
+            this.pins.pin_requested(vm, sequence, Instant::now());
             let entry = store.pin(Some(sequence))?.entry().clone();
             let mut point =
                 this.points(&store).into_iter().find(|one| one.sequence == sequence).unwrap_or(entry.point());
-            point.taken_at = dating::instant(&this.node.state(), vm, &point);
+            point.taken_at = dating::capture_time(&this.node.state(), vm, &point);
             Ok(RewindAnswer::Point(point, entry.specs()))
         })
         .await
     }
 
-    fn replay(&self, replica: &Replica, store: SharedStore, (which, sequence): (Which, u64), replay: Replay) {
+    fn spawn_replay(&self, replica: &Replica, store: SharedStore, (which, sequence): (Which, u64), replay: Replay) {
         let (vm, this, (done, outcome)) = (replica.vm.id, self.clone(), watch::channel(None));
         self.replays.lock().insert(vm, (which, outcome));
-        let (reading, epoch) = (self.read(vm), replica.epoch);
-        let listed = blocking(move || {
-            let (_reading, replayed) = (reading, replay.run()?);
+        let (read_guard, epoch) = (self.read_guard(vm), replica.epoch);
+        let task = blocking(move || {
+            let (_read_guard, replayed) = (read_guard, replay.run()?);
             let mut store = wait(store.lock());
-            this.chosen.hold(vm, sequence, Instant::now());
+            this.pins.pin_requested(vm, sequence, Instant::now());
             store.list_replayed(replayed)?;
             if this.node.state().replicas.contains(&vm) {
-                this.record(vm, epoch, &store);
+                this.refresh_stats(vm, epoch, &store);
             }
             Ok(())
         });
-        self.node.tasks.spawn(async move { _ = done.send_replace(Some(listed.await)) });
+        self.node.tasks.spawn(async move { _ = done.send_replace(Some(task.await)) });
     }
 
     /// Returns the number of the newest recovery or rewind point that had arrived by `time`. Performs blocking I/O.
     fn newest_before(&self, replica: &Replica, store: &ReplicaStore, time: UnixMillis) -> Result<u64, Refusal> {
         let (vm, state, points) = (store.manifest().vm, self.node.state(), store.points());
-        let point = dating::newest_before(&state, vm, &points, Some(time), self.seen_by(vm, time).ok());
-        let tick = self.own_tick(replica, &store.trail(), &store.sound_points(), time)?;
+        let point = dating::newest_before(&state, vm, &points, Some(time), self.newest_arrived_by(vm, time).ok());
+        let tick = self.find_tick(replica, &store.trail(), &store.sound_points(), time)?;
         let is_chosen = |point: &&Point| tick.is_none_or(|tick| tick.tip.sequence <= point.sequence);
         if let Some(point) = point.filter(is_chosen) {
-            dating::refuse_set_aside(&state, vm, &points, time, point)?;
+            dating::check_not_undone(&state, vm, &points, time, point)?;
         }
         point.map(|point| point.sequence).max(tick.map(|tick| tick.tip.sequence)).ok_or_else(|| {
             let oldest = points.first().map(|point| format!("; the oldest is from {}", Utc(point.taken_at)));

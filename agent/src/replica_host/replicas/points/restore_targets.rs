@@ -13,7 +13,7 @@ use landfall_store::internal::{is_relisting, pinned_points};
 use tokio::time::timeout;
 
 use crate::codes;
-use crate::decide::replica_host::dating::name_of;
+use crate::decide::replica_host::dating::point_name;
 use crate::node::blocking::blocking;
 use crate::replica_host::replicas::Replicas;
 
@@ -22,16 +22,16 @@ use crate::replica_host::replicas::Replicas;
 const RELIST_DEADLINE: Duration = Duration::from_secs(3);
 
 impl Replicas {
-    fn in_days(&self, days: u64) -> UnixMillis {
+    fn days_from_now(&self, days: u64) -> UnixMillis {
         UnixMillis(self.node.outside.clock.wall().0 + days * self.node.config.testing.day_ms())
     }
 
     /// Pins `point` as the target of a restore. Each session of the restore renews the pin.
     pub(crate) async fn pin_target(&self, vm: VmId, point: PointName) -> Result<(), Refusal> {
-        let listed = self.figures(vm).await.map(|figures| figures.points).unwrap_or_default();
+        let listed = self.stats(vm).await.map(|stats| stats.points).unwrap_or_default();
         listed
             .iter()
-            .find(|one| name_of(one) == point)
+            .find(|candidate| point_name(candidate) == point)
             .ok_or_else(|| Refusal::not_found("point", &point.sequence.to_string()))?;
         let state = self.node.state();
         if let Some(replica) =
@@ -46,7 +46,11 @@ impl Replicas {
         if planted::is(Bug::TargetNotPinned) {
             return Ok(());
         }
-        self.node.proposer.commit(RecoveryStep::Pin(point, self.in_days(Label::DAYS_MAX)).command(vm)).await.map(drop)
+        self.node
+            .proposer
+            .commit(RecoveryStep::Pin(point, self.days_from_now(Label::DAYS_MAX)).command(vm))
+            .await
+            .map(drop)
     }
 
     /// Releases the pin on `point`, immediately or after `days` days.
@@ -54,22 +58,22 @@ impl Replicas {
         if pinned_points(&self.node.state(), vm).all(|pinned| pinned != point) {
             return Ok(());
         }
-        let until = days.map(|days| self.in_days(days)).unwrap_or_default();
+        let until = days.map(|days| self.days_from_now(days)).unwrap_or_default();
         self.node.proposer.commit(RecoveryStep::Pin(point, until).command(vm)).await.map(drop)
     }
 
     /// Lists the pinned point `from` again as the newest.
     pub(crate) async fn relist_target(&self, vm: VmId, from: PointName) -> Result<(), Refusal> {
-        let replica = self.history(vm).await?;
-        let busy = |_| Refusal::new(Class::Failed, codes::POINT_IN_USE, "the replica is busy receiving changes");
+        let replica = self.find_replica(vm).await?;
+        let busy_error = |_| Refusal::new(Class::Failed, codes::POINT_IN_USE, "the replica is busy receiving changes");
         // Hold the store's lock across the commit, or a change set could take the same sequence number.
-        let numbered = async {
-            let mut store = self.forked(&replica).await?;
+        let lock_and_number = async {
+            let mut store = self.lock_with_fork(&replica).await?;
             blocking(move || store.fork_number().map(|number| (store, number))).await
         };
-        let (store, number) = timeout(RELIST_DEADLINE, numbered).await.map_err(busy)??;
+        let (store, number) = timeout(RELIST_DEADLINE, lock_and_number).await.map_err(busy_error)??;
         let points = store.points();
-        let previous = points.last().map(name_of).filter(|_| points.iter().any(|point| name_of(point) == from));
+        let previous = points.last().map(point_name).filter(|_| points.iter().any(|point| point_name(point) == from));
         let previous = previous.ok_or_else(|| Refusal::not_found("point", &from.sequence.to_string()))?;
         if self
             .node
@@ -79,8 +83,13 @@ impl Replicas {
         {
             return Ok(());
         }
-        let step =
-            RecoveryStep::Relist { epoch: replica.epoch, from, number, previous, until: self.in_days(Label::DAYS) };
+        let step = RecoveryStep::Relist {
+            epoch: replica.epoch,
+            from,
+            number,
+            previous,
+            until: self.days_from_now(Label::DAYS),
+        };
         self.node.proposer.commit(step.command(vm)).await?;
         drop(store);
         let message = format!(
@@ -88,6 +97,6 @@ impl Replicas {
             replica.primary, replica.vm.name, from.sequence
         );
         self.node.events.record(Happening::info("point_restored", message).vm(vm).node(&self.node.name));
-        self.forked(&replica).await.map(drop)
+        self.lock_with_fork(&replica).await.map(drop)
     }
 }

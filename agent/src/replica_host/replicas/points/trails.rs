@@ -20,17 +20,17 @@ use landfall_store::State;
 use tokio::time::sleep;
 
 use crate::codes;
-use crate::decide::operations::causes::span;
+use crate::decide::operations::causes::format_seconds;
 use crate::decide::replica_host::holds;
 use crate::decide::replica_host::share::Limit;
 use crate::node::blocking::blocking;
 use crate::replica_host::replicas::Replicas;
 
 /// The number of replication intervals without a rewind point that counts as a gap.
-const PAUSE_INTERVALS: u64 = 3;
+const GAP_INTERVALS: u64 = 3;
 /// Rewind journals leave the quota divided by this value free, because a replica host that needs space cannot prune the
 /// journals on other nodes.
-const QUOTA_PART: u64 = 20;
+const QUOTA_HEADROOM_DIVISOR: u64 = 20;
 
 /// What to do if pruning all journal logs would free less disk space than is needed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,51 +40,51 @@ pub(in crate::replica_host::replicas) enum IfTooSmall {
     Spare,
 }
 
-fn sound(points: &[Point]) -> Vec<Tip> {
+fn intact_tips(points: &[Point]) -> Vec<Tip> {
     let listed = points.iter().filter(|point| point.state == PointState::Listed);
     listed.map(|point| Tip { sequence: point.sequence, root: point.root }).collect()
 }
 
 impl Replicas {
     /// Returns the replica of `vm`, its folder and its recovery points. Uses the cache to avoid waiting for the store.
-    async fn past(&self, vm: VmId) -> Result<(Replica, PathBuf, Vec<Point>), Refusal> {
-        let replica = self.history(vm).await?;
-        let points = match self.figures(vm).await {
-            Some(figures) => figures.points,
+    async fn replica_with_points(&self, vm: VmId) -> Result<(Replica, PathBuf, Vec<Point>), Refusal> {
+        let replica = self.find_replica(vm).await?;
+        let points = match self.stats(vm).await {
+            Some(stats) => stats.points,
             None => self.former_points(vm).await?.1,
         };
         self.folder(&replica.storage, vm).map(|folder| (replica, folder, points))
     }
 
     pub(crate) async fn list_trail(&self, vm: VmId, window: Window) -> Result<TrailListing, Refusal> {
-        let (replica, folder, points) = self.past(vm).await?;
-        let pause_ms = self.pause_ms(&replica);
-        let (state, sound) = (self.node.state(), sound(&points));
+        let (replica, folder, points) = self.replica_with_points(vm).await?;
+        let gap_ms = self.gap_threshold_ms(&replica);
+        let (state, intact) = (self.node.state(), intact_tips(&points));
         Ok(TrailListing {
             node: self.node.name.clone(),
             rewind_seconds: state.rewind_span().map(|span| span.as_secs()),
-            trail: blocking(move || Ok(Trail::of(&folder).figures(window, &sound, pause_ms))).await?,
+            trail: blocking(move || Ok(Trail::of(&folder).figures(window, &intact, gap_ms))).await?,
             points,
             labels: state.site.labels_of(vm, self.node.outside.clock.wall()).cloned().collect(),
         })
     }
 
-    fn pause_ms(&self, replica: &Replica) -> u64 {
+    fn gap_threshold_ms(&self, replica: &Replica) -> u64 {
         let interval = self.node.config.testing.interval.map(|interval| interval.as_millis() as u64);
-        PAUSE_INTERVALS * interval.unwrap_or(u64::from(u32::from(replica.frequency)) * 1000)
+        GAP_INTERVALS * interval.unwrap_or(u64::from(u32::from(replica.frequency)) * 1000)
     }
 
     /// Returns the newest rewind point that had arrived by `time` and that no failover has abandoned. Fails if `time`
     /// is ambiguous because the clock was set back. Performs blocking I/O.
-    pub(in crate::replica_host::replicas) fn own_tick(
+    pub(in crate::replica_host::replicas) fn find_tick(
         &self,
         replica: &Replica,
         trail: &Trail,
-        sound: &[Tip],
+        intact: &[Tip],
         time: UnixMillis,
     ) -> Result<Option<Tick>, Refusal> {
         let vm = replica.vm.id;
-        if trail.has_shown_twice(time, self.pause_ms(replica)) {
+        if trail.has_shown_twice(time, self.gap_threshold_ms(replica)) {
             let message = format!(
                 "the time is ambiguous because the clock of {} was set back and passed {} twice",
                 self.node.name,
@@ -97,31 +97,33 @@ impl Replicas {
             );
             return Err(Refusal::new(Class::Refused, codes::TIME_SHOWN_TWICE, message).field("before").remedy(remedy));
         }
-        let abandoned = holds::abandoned(&self.node.state(), vm, Some(time));
-        Ok(trail.before(time, sound, |sequence| !abandoned(sequence)))
+        let abandoned = holds::abandoned_filter(&self.node.state(), vm, Some(time));
+        Ok(trail.before(time, intact, |sequence| !abandoned(sequence)))
     }
 
     /// Returns the newest usable rewind point of `vm` that had arrived by `time`, without waiting for the store.
     pub(crate) async fn tick_before(&self, vm: VmId, time: UnixMillis) -> Result<Point, Refusal> {
-        let (replica, folder, points) = self.past(vm).await?;
+        let (replica, folder, points) = self.replica_with_points(vm).await?;
         let this = self.clone();
-        let tick = blocking(move || this.own_tick(&replica, &Trail::of(&folder), &sound(&points), time)).await?;
+        let tick = blocking(move || this.find_tick(&replica, &Trail::of(&folder), &intact_tips(&points), time)).await?;
         tick.map(|tick| tick.point()).ok_or_else(|| Refusal::not_found("point", "for the requested time"))
     }
 
     /// Returns the rewind journals at the storage locations that match `filter`, including those of former replicas.
     /// Performs blocking I/O.
-    fn trails(&self, count: impl Fn(&landfall_proto::id::StorageName) -> bool) -> Vec<(VmId, Trail)> {
-        let locations = self.node.config.storage.iter().filter(|at| count(&at.name));
-        let folders = locations.flat_map(|at| std::fs::read_dir(&at.path)).flatten().flatten();
-        folders.filter_map(|one| Some((one.file_name().to_str()?.parse().ok()?, Trail::of(&one.path())))).collect()
+    fn scan_trails(&self, filter: impl Fn(&landfall_proto::id::StorageName) -> bool) -> Vec<(VmId, Trail)> {
+        let locations = self.node.config.storage.iter().filter(|location| filter(&location.name));
+        let folders = locations.flat_map(|location| std::fs::read_dir(&location.path)).flatten().flatten();
+        folders
+            .filter_map(|entry| Some((entry.file_name().to_str()?.parse().ok()?, Trail::of(&entry.path()))))
+            .collect()
     }
 
     /// Prunes the oldest journal segments that count against `limit`, to free `bytes` for `replica`. Performs blocking
     /// I/O.
     ///
     /// Stops once running merges will free the rest. Merges lose no history, so replication waits for them instead.
-    pub(in crate::replica_host::replicas) fn shorten_trails(
+    pub(in crate::replica_host::replicas) fn prune_trail_segments(
         &self,
         replica: &Replica,
         limit: &Limit,
@@ -129,33 +131,33 @@ impl Replicas {
         if_too_small: IfTooSmall,
     ) {
         let (state, now) = (self.node.state(), self.node.outside.clock.wall());
-        let counts = |vm: VmId| {
+        let may_prune = |vm: VmId| {
             let is_of_primary = state.replicas.get(&vm).is_some_and(|one| one.primary == replica.primary);
             // Skip a journal that is being replayed, or from which a failover may be about to choose a rewind point.
             let is_needed = state.site.run_of(vm).is_some_and(|(run, _)| run.options.before.is_some())
                 || self.replays.lock().get(&vm).is_some_and(|(_, outcome)| outcome.borrow().is_none());
             (is_of_primary || matches!(limit, Limit::Reserve(_))) && !is_needed
         };
-        let trails = self.trails(|storage| *storage == replica.storage || matches!(limit, Limit::Quota(_)));
-        let legs = trails.iter().filter(|(vm, _)| counts(*vm));
+        let trails = self.scan_trails(|storage| *storage == replica.storage || matches!(limit, Limit::Quota(_)));
+        let legs = trails.iter().filter(|(vm, _)| may_prune(*vm));
         let mut legs: Vec<(VmId, &Leg)> =
             legs.flat_map(|(vm, trail)| trail.legs_that_take_room().iter().map(|leg| (*vm, leg))).collect();
         // Prune rewind points from after a failover first. The earlier points may be the only clean history.
-        let is_own = |vm: VmId, leg: &Leg| state.is_own_point(vm, leg.base);
+        let is_after_failover = |vm: VmId, leg: &Leg| state.is_own_point(vm, leg.base);
         if state.makes_own_points(replica.vm.id) {
-            legs.retain(|(vm, leg)| is_own(*vm, leg) || !state.vm(*vm).is_failed_over());
+            legs.retain(|(vm, leg)| is_after_failover(*vm, leg) || !state.vm(*vm).is_failed_over());
         }
         if if_too_small == IfTooSmall::Spare && legs.iter().map(|(_, leg)| leg.stored_bytes()).sum::<u64>() < bytes {
             return;
         }
-        legs.sort_by_key(|(vm, leg)| (!is_own(*vm, leg), leg.first.at));
-        let is_limited = |other: &Replica| {
+        legs.sort_by_key(|(vm, leg)| (!is_after_failover(*vm, leg), leg.first.at));
+        let shares_limit = |other: &Replica| {
             (other.primary == replica.primary || matches!(limit, Limit::Reserve(_)))
                 && (other.storage == replica.storage || matches!(limit, Limit::Quota(_)))
         };
         // Count segment sizes instead of measuring free space, which some file systems update only later.
         for (vm, leg) in legs {
-            if bytes <= self.bytes_being_merged(is_limited) {
+            if bytes <= self.bytes_being_merged(shares_limit) {
                 return;
             }
             if let Err(refusal) = leg.give_way(now) {
@@ -163,7 +165,7 @@ impl Replicas {
                 continue;
             }
             bytes = bytes.saturating_sub(leg.stored_bytes());
-            self.merge_queue.add_shortened(vm);
+            self.merge_queue.add_after_prune(vm);
             let message = format!(
                 "disk space is low, so the rewind points of {vm} up to {} were pruned early; add disk space or \
                  lower the `rewind` setting",
@@ -186,7 +188,7 @@ impl Replicas {
                 let (this, state) = (self.clone(), self.node.state());
                 let is_off = state.rewind_span().is_none();
                 match blocking(move || this.check_trails(&state)).await {
-                    Ok(notes) => *self.node.vms.trails.lock() = notes,
+                    Ok(notes) => *self.node.vms.trail_notes.lock() = notes,
                     Err(refusal) => tracing::warn!(%refusal, "failed to prune a rewind journal; retrying"),
                 }
                 if is_off {
@@ -199,29 +201,29 @@ impl Replicas {
 
     fn check_trails(&self, state: &State) -> Result<Vec<Note>, Refusal> {
         let Some(rewind) = state.rewind_span() else {
-            return self.trails(|_| true).iter().try_for_each(|(_, trail)| trail.remove()).map(|()| Vec::new());
+            return self.scan_trails(|_| true).iter().try_for_each(|(_, trail)| trail.remove()).map(|()| Vec::new());
         };
-        let (mut shares, mut notes) = (BTreeSet::new(), Vec::new());
+        let (mut checked, mut notes) = (BTreeSet::new(), Vec::new());
         for replica in state.replicas.values().filter(|replica| replica.is_kept_at(self.node.me)) {
-            if shares.insert((&replica.primary, &replica.storage)) {
-                self.give_way(replica, IfTooSmall::Remove, |limit| {
-                    if let Limit::Quota(quota) = limit { quota / QUOTA_PART } else { 1 }
+            if checked.insert((&replica.primary, &replica.storage)) {
+                self.prune_trails(replica, IfTooSmall::Remove, |limit| {
+                    if let Limit::Quota(quota) = limit { quota / QUOTA_HEADROOM_DIVISOR } else { 1 }
                 });
             }
             let Ok(folder) = self.folder(&replica.storage, replica.vm.id) else { continue };
             let trail = Trail::of(&folder);
-            notes.extend(short(replica, &trail, rewind, self.node.outside.clock.wall()));
-            notes.extend(damaged(replica.vm.id, &trail));
+            notes.extend(pruned_warning(replica, &trail, rewind, self.node.outside.clock.wall()));
+            notes.extend(damage_warning(replica.vm.id, &trail));
         }
         Ok(notes)
     }
 }
 
 /// Returns a warning if the journal was pruned within the `rewind` period. A journal that is merely new gets none.
-fn short(replica: &Replica, trail: &Trail, rewind: Duration, now: UnixMillis) -> Option<Note> {
+fn pruned_warning(replica: &Replica, trail: &Trail, rewind: Duration, now: UnixMillis) -> Option<Note> {
     let age = |at: UnixMillis| now.0.saturating_sub(at.0) / 1000;
     let (vm, cut_at) = (replica.vm.id, trail.cut_at().filter(|at| age(*at) < rewind.as_secs())?);
-    let reach = span(trail.legs.first().map_or(0, |leg| age(leg.first.at)));
+    let reach = format_seconds(trail.legs.first().map_or(0, |leg| age(leg.first.at)));
     Some(Note {
         vm,
         code: codes::TRAIL_SHORT.to_owned(),
@@ -229,7 +231,7 @@ fn short(replica: &Replica, trail: &Trail, rewind: Duration, now: UnixMillis) ->
             "the VM's rewind points were removed early for lack of disk space, most recently at {}; they cover \
              {reach} instead of {}",
             Utc(cut_at),
-            span(rewind.as_secs())
+            format_seconds(rewind.as_secs())
         ),
         remedy: format!(
             "run `landfall point list {vm} --from 1h` to check for unusually heavy writes, which can indicate \
@@ -239,7 +241,7 @@ fn short(replica: &Replica, trail: &Trail, rewind: Duration, now: UnixMillis) ->
     })
 }
 
-fn damaged(vm: VmId, trail: &Trail) -> Option<Note> {
+fn damage_warning(vm: VmId, trail: &Trail) -> Option<Note> {
     let tick = trail.legs.iter().find_map(|leg| leg.damaged().pop_first())?;
     Some(Note {
         vm,

@@ -10,48 +10,49 @@ use landfall_proto::message::control::{Point, PointState};
 use landfall_store::State;
 use parking_lot::Mutex;
 
-use crate::decide::replica_host::dating::{Sighting, latest_date, name_of};
+use crate::decide::replica_host::dating::{SeenPoint, latest_arrival, point_name};
 use crate::decide::replica_host::holds;
 use crate::replica_host::replicas::Replicas;
 
 /// The clock skew between hosts, or backward correction, that is tolerated before this node's clock counts as behind.
-const SLACK_MS: u64 = 60_000;
+const CLOCK_SKEW_MS: u64 = 60_000;
 
 /// The arrival times of the recovery points of each open replica.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Sightings(Arc<Mutex<BTreeMap<VmId, Seen>>>);
+pub(crate) struct ArrivalTimes(Arc<Mutex<BTreeMap<VmId, Arrivals>>>);
 
 #[derive(Debug, Default)]
-struct Seen {
+struct Arrivals {
     /// The listed points, oldest first, except undated points that arrived while the clock was behind.
-    listed: Vec<Sighting>,
+    listed: Vec<SeenPoint>,
     /// The most recent arrival, whose point may no longer be listed.
-    last: Option<Sighting>,
+    last: Option<SeenPoint>,
 }
 
-impl Sightings {
+impl ArrivalTimes {
     /// Updates the arrival times of `vm` from its current `points`. New points get the time `now`.
-    pub(in crate::replica_host::replicas) fn see(&self, state: &State, vm: VmId, points: &[Point], now: UnixMillis) {
-        let mut all = self.0.lock();
-        let was_open = all.contains_key(&vm);
-        let before = all.remove(&vm).unwrap_or_default();
-        let is_behind = now.0.saturating_add(SLACK_MS) < latest_date(state, vm, points, before.last.as_slice()).0;
+    pub(in crate::replica_host::replicas) fn update(&self, state: &State, vm: VmId, points: &[Point], now: UnixMillis) {
+        let mut by_vm = self.0.lock();
+        let was_open = by_vm.contains_key(&vm);
+        let before = by_vm.remove(&vm).unwrap_or_default();
+        let is_behind =
+            now.0.saturating_add(CLOCK_SKEW_MS) < latest_arrival(state, vm, points, before.last.as_slice()).0;
         let is_dated =
-            |point: &Point| state.site.dates_of(vm).into_iter().flatten().any(|(dated, _)| *dated == name_of(point));
-        let seen = |point: &Point| {
-            let known = before.listed.iter().find(|known| known.point == name_of(point)).copied();
+            |point: &Point| state.site.dates_of(vm).into_iter().flatten().any(|(dated, _)| *dated == point_name(point));
+        let arrival_of = |point: &Point| {
+            let known = before.listed.iter().find(|known| known.point == point_name(point)).copied();
             // Track a point with a committed date even while the clock is behind, or that date would be dropped.
-            let new = || Sighting::of(point, if is_behind { UnixMillis(u64::MAX) } else { now }, !was_open);
+            let new = || SeenPoint::new(point, if is_behind { UnixMillis(u64::MAX) } else { now }, !was_open);
             known.or_else(|| (!is_behind || is_dated(point)).then(new))
         };
-        let listed: Vec<Sighting> =
-            points.iter().filter(|point| point.state != PointState::Unreachable).filter_map(seen).collect();
+        let listed: Vec<SeenPoint> =
+            points.iter().filter(|point| point.state != PointState::Unreachable).filter_map(arrival_of).collect();
         let last = if is_behind { before.last } else { listed.last().copied() };
-        all.insert(vm, Seen { listed, last });
+        by_vm.insert(vm, Arrivals { listed, last });
     }
 
-    pub(crate) fn of(&self, vm: VmId) -> Vec<Sighting> {
-        self.0.lock().get(&vm).map(|seen| seen.listed.clone()).unwrap_or_default()
+    pub(crate) fn get(&self, vm: VmId) -> Vec<SeenPoint> {
+        self.0.lock().get(&vm).map(|arrivals| arrivals.listed.clone()).unwrap_or_default()
     }
 
     pub(in crate::replica_host::replicas) fn forget(&self, vm: VmId) {
@@ -61,11 +62,16 @@ impl Sightings {
 
 impl Replicas {
     /// Returns the number of the newest point that had arrived by `time` and that no failover has abandoned.
-    pub(crate) fn seen_by(&self, vm: VmId, time: UnixMillis) -> Result<u64, Refusal> {
-        let is_abandoned = holds::abandoned(&self.node.state(), vm, Some(time));
-        let newest =
-            self.sightings.of(vm).into_iter().rfind(|seen| seen.at <= time && !is_abandoned(seen.point.sequence));
-        newest.map(|seen| seen.point.sequence).ok_or_else(|| Refusal::not_found("point", "for the requested time"))
+    pub(crate) fn newest_arrived_by(&self, vm: VmId, time: UnixMillis) -> Result<u64, Refusal> {
+        let is_abandoned = holds::abandoned_filter(&self.node.state(), vm, Some(time));
+        let newest = self
+            .arrival_times
+            .get(vm)
+            .into_iter()
+            .rfind(|arrival| arrival.seen_at <= time && !is_abandoned(arrival.point.sequence));
+        newest
+            .map(|arrival| arrival.point.sequence)
+            .ok_or_else(|| Refusal::not_found("point", "for the requested time"))
     }
 }
 
@@ -80,7 +86,7 @@ mod tests {
 
     /// The dates that the newest point gets, if one comes each hour and the holder's clock shows these `hours`.
     fn dates(hours: &[u64]) -> Vec<Option<u64>> {
-        let (sightings, vm) = (Sightings::default(), VmId(uuid::Uuid::nil()));
+        let (sightings, vm) = (ArrivalTimes::default(), VmId(uuid::Uuid::nil()));
         let see = |(sequence, hour): (u64, &u64)| {
             let point = Point {
                 sequence,
@@ -93,8 +99,8 @@ mod tests {
                 stays: true,
                 verified_at: None,
             };
-            sightings.see(&State::default(), vm, &[point], UnixMillis(hour * HOUR));
-            sightings.of(vm).last().map(|seen| seen.at.0 / HOUR)
+            sightings.update(&State::default(), vm, &[point], UnixMillis(hour * HOUR));
+            sightings.get(vm).last().map(|seen| seen.seen_at.0 / HOUR)
         };
         (10..).zip(hours).map(see).collect()
     }

@@ -13,44 +13,44 @@ use landfall_proto::model::{Hold, HoldReason};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::decide::vms::verb::no_replica;
+use crate::decide::vms::verb::no_replica_error;
 use crate::replica_host::replicas::Replicas;
 
 /// How long a failover's point stays pinned after it was chosen or verified. Allows for a commit across an election.
-const CHOSEN_FOR: Duration = Duration::from_secs(20);
+const FAILOVER_PIN_TTL: Duration = Duration::from_secs(20);
 
 /// How long a point requested by time or for a restore stays pinned. Allows the operator to inspect it before use.
-const HELD_FOR: Duration = Duration::from_secs(15 * 60);
+const REQUEST_PIN_TTL: Duration = Duration::from_secs(15 * 60);
 /// The maximum number of requested points pinned per replica.
-const HELD_MAX: usize = 4;
+const REQUEST_PINS_MAX: usize = 4;
 
 type ByReplica<T> = Arc<Mutex<BTreeMap<VmId, T>>>;
 
 /// For each replica, the point chosen for a failover and the requested points, each with the expiry of its pin.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Chosen(ByReplica<(u64, Instant)>, ByReplica<Vec<(u64, Instant)>>);
+pub(crate) struct TemporaryPins(ByReplica<(u64, Instant)>, ByReplica<Vec<(u64, Instant)>>);
 
-impl Chosen {
-    fn choose(&self, vm: VmId, sequence: u64, now: Instant) {
-        self.0.lock().insert(vm, (sequence, now + CHOSEN_FOR));
+impl TemporaryPins {
+    fn pin_for_failover(&self, vm: VmId, sequence: u64, now: Instant) {
+        self.0.lock().insert(vm, (sequence, now + FAILOVER_PIN_TTL));
     }
 
     /// Restarts the timer of any pin on the point `sequence`, for example after a verification that took hours.
     pub(crate) fn renew(&self, vm: VmId, sequence: u64, now: Instant) {
         if let Some((_, until)) = self.0.lock().get_mut(&vm).filter(|(chosen, _)| *chosen == sequence) {
-            *until = now + CHOSEN_FOR;
+            *until = now + FAILOVER_PIN_TTL;
         }
-        let mut all = self.1.lock();
-        let held = all.get_mut(&vm).into_iter().flatten().filter(|(point, _)| *point == sequence);
-        held.for_each(|(_, until)| *until = now + HELD_FOR);
+        let mut by_vm = self.1.lock();
+        let pins = by_vm.get_mut(&vm).into_iter().flatten().filter(|(point, _)| *point == sequence);
+        pins.for_each(|(_, until)| *until = now + REQUEST_PIN_TTL);
     }
 
-    pub(in crate::replica_host::replicas) fn hold(&self, vm: VmId, sequence: u64, now: Instant) {
-        let mut all = self.1.lock();
-        let held = all.entry(vm).or_default();
-        held.retain(|(point, _)| *point != sequence);
-        held.drain(..held.len().saturating_sub(HELD_MAX - 1));
-        held.push((sequence, now + HELD_FOR));
+    pub(in crate::replica_host::replicas) fn pin_requested(&self, vm: VmId, sequence: u64, now: Instant) {
+        let mut by_vm = self.1.lock();
+        let pins = by_vm.entry(vm).or_default();
+        pins.retain(|(point, _)| *point != sequence);
+        pins.drain(..pins.len().saturating_sub(REQUEST_PINS_MAX - 1));
+        pins.push((sequence, now + REQUEST_PIN_TTL));
     }
 
     /// Returns the unexpired pins on the point `sequence` as holds. `wall` is the wall-clock time at `now`.
@@ -61,7 +61,7 @@ impl Chosen {
         now: Instant,
         wall: UnixMillis,
     ) -> Vec<Hold> {
-        let asked = self
+        let requested = self
             .1
             .lock()
             .get(&vm)
@@ -69,33 +69,36 @@ impl Chosen {
             .flatten()
             .find(|(point, until)| *point == sequence && now < *until)
             .copied();
-        let asked =
-            asked.map(|(_, until)| HoldReason::Asked.until(UnixMillis(wall.0 + (until - now).as_millis() as u64)));
-        asked.into_iter().chain(self.keeps(vm, sequence, now).then_some(HoldReason::Chosen.undated())).collect()
+        let requested =
+            requested.map(|(_, until)| HoldReason::Asked.until(UnixMillis(wall.0 + (until - now).as_millis() as u64)));
+        requested
+            .into_iter()
+            .chain(self.has_failover_pin(vm, sequence, now).then_some(HoldReason::Chosen.undated()))
+            .collect()
     }
 
-    fn keeps(&self, vm: VmId, sequence: u64, now: Instant) -> bool {
+    fn has_failover_pin(&self, vm: VmId, sequence: u64, now: Instant) -> bool {
         self.0.lock().get(&vm).is_some_and(|(chosen, until)| *chosen == sequence && now < *until)
     }
 
     /// Releases the failover pin of `vm`. Once the failover is committed, the committed state retains the point.
-    pub(crate) fn forget(&self, vm: VmId) {
+    pub(crate) fn release_failover_pin(&self, vm: VmId) {
         self.0.lock().remove(&vm);
     }
 }
 
 impl Replicas {
     /// Pins the newest point for a failover and returns its number. Waits for a change set that is being applied.
-    pub(crate) async fn choose_newest(&self, vm: VmId) -> Result<u64, Refusal> {
+    pub(crate) async fn pin_newest(&self, vm: VmId) -> Result<u64, Refusal> {
         let state = self.node.state();
         let replica = state.replicas.get(&vm).filter(|replica| replica.holder == self.node.me);
-        let store = self.store(replica.ok_or_else(|| no_replica(vm))?).await?;
+        let store = self.store(replica.ok_or_else(|| no_replica_error(vm))?).await?;
         let store = store.lock().await;
         let mut points = store.points();
         points.retain(|point| point.state != PointState::Unreachable);
         crate::replica_host::replicas::points::forks::hide_cancelled(&self.node.state(), vm, &mut points);
         let newest = points.last().ok_or_else(|| Refusal::not_found("point", "newest"))?.sequence;
-        self.chosen.choose(vm, newest, Instant::now());
+        self.pins.pin_for_failover(vm, newest, Instant::now());
         Ok(newest)
     }
 }
@@ -106,15 +109,18 @@ mod tests {
 
     #[test]
     fn a_choice_ends_by_itself_and_begins_anew_when_its_point_was_read() {
-        let (chosen, vm, then) = (Chosen::default(), VmId(uuid::Uuid::nil()), Instant::now());
-        let later = then + 100 * CHOSEN_FOR;
-        chosen.choose(vm, 7, then);
-        assert_eq!([(7, then), (6, then), (7, later)].map(|(at, now)| chosen.keeps(vm, at, now)), [true, false, false]);
+        let (chosen, vm, then) = (TemporaryPins::default(), VmId(uuid::Uuid::nil()), Instant::now());
+        let later = then + 100 * FAILOVER_PIN_TTL;
+        chosen.pin_for_failover(vm, 7, then);
+        assert_eq!(
+            [(7, then), (6, then), (7, later)].map(|(at, now)| chosen.has_failover_pin(vm, at, now)),
+            [true, false, false]
+        );
         chosen.renew(vm, 6, later);
-        assert!(!chosen.keeps(vm, 6, later) && !chosen.keeps(vm, 7, later));
+        assert!(!chosen.has_failover_pin(vm, 6, later) && !chosen.has_failover_pin(vm, 7, later));
         chosen.renew(vm, 7, later);
-        assert!(chosen.keeps(vm, 7, later));
-        chosen.forget(vm);
-        assert!(!chosen.keeps(vm, 7, later));
+        assert!(chosen.has_failover_pin(vm, 7, later));
+        chosen.release_failover_pin(vm);
+        assert!(!chosen.has_failover_pin(vm, 7, later));
     }
 }

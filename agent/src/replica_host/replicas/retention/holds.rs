@@ -13,56 +13,56 @@ use landfall_replica::folder::pins::Wants;
 use landfall_store::consensus::Consensus;
 use tokio::time::Instant;
 
-use super::failover_pins::Chosen;
+use super::failover_pins::TemporaryPins;
 use super::merge::{MergeQueue, SLICE_BYTES};
 use crate::decide::replica_host::{holds, reserve};
 use crate::replica_host::replicas::Replicas;
 
 /// How long after startup a node that has not caught up with the log retains every point. Longer than an election.
 /// After this time it prunes anyway, or the points would pile up.
-const UNKNOWING: Duration = Duration::from_secs(30);
+const STARTUP_GRACE: Duration = Duration::from_secs(30);
 
 /// The retention policy of one replica, derived from the committed state and the temporary pins.
 #[derive(Debug)]
-pub(in crate::replica_host::replicas) struct Committed {
+pub(in crate::replica_host::replicas) struct StorePolicy {
     consensus: Consensus,
     clock: Arc<dyn Clock>,
     vm: VmId,
     day_ms: u64,
-    since: Instant,
+    node_started_at: Instant,
     pulse: Pulse,
-    chosen: Chosen,
+    pins: TemporaryPins,
     merge_queue: MergeQueue,
     /// The newest point when the store was opened. Until the log has caught up, points up to this one count as kept.
-    pub(in crate::replica_host::replicas) opened_with: OnceLock<u64>,
+    pub(in crate::replica_host::replicas) newest_at_open: OnceLock<u64>,
 }
 
-impl Committed {
-    pub(in crate::replica_host::replicas) fn of(replicas: &Replicas, vm: VmId) -> Self {
+impl StorePolicy {
+    pub(in crate::replica_host::replicas) fn new(replicas: &Replicas, vm: VmId) -> Self {
         let node = &replicas.node;
         Self {
             consensus: node.consensus.clone(),
             clock: Arc::clone(&node.outside.clock),
             vm,
             day_ms: node.config.testing.day_ms(),
-            since: node.since,
-            pulse: replicas.pulse(vm),
-            chosen: replicas.chosen.clone(),
+            node_started_at: node.started_at,
+            pulse: replicas.progress_counter(vm),
+            pins: replicas.pins.clone(),
             merge_queue: replicas.merge_queue.clone(),
-            opened_with: OnceLock::new(),
+            newest_at_open: OnceLock::new(),
         }
     }
 }
 
-impl Wants for Committed {
+impl Wants for StorePolicy {
     fn holds(&self, sequence: u64) -> Vec<Hold> {
         let state = self.consensus.state();
         let now = self.clock.wall();
-        let mut holds = holds::committed(&state, self.vm, sequence, now, self.day_ms);
-        holds.extend(self.chosen.holds(self.vm, sequence, Instant::now(), now));
+        let mut holds = holds::committed_holds(&state, self.vm, sequence, now, self.day_ms);
+        holds.extend(self.pins.holds(self.vm, sequence, Instant::now(), now));
         if !self.consensus.has_caught_up() {
-            let may_be_kept = self.opened_with.get().is_none_or(|newest| sequence <= *newest);
-            holds.extend((self.since.elapsed() < UNKNOWING).then_some(HoldReason::Chosen.undated()));
+            let may_be_kept = self.newest_at_open.get().is_none_or(|newest| sequence <= *newest);
+            holds.extend((self.node_started_at.elapsed() < STARTUP_GRACE).then_some(HoldReason::Chosen.undated()));
             holds.extend(may_be_kept.then_some(HoldReason::Kept.undated()));
         } else if !state.replicas.contains(&self.vm) {
             // Opening a former replica to read it must not prune any of its points.
@@ -92,6 +92,6 @@ impl Wants for Committed {
     }
 
     fn failover_reserve(&self, total: u64) -> u64 {
-        reserve::of(self.consensus.state().settings_values(), total)
+        reserve::reserve_bytes(self.consensus.state().settings_values(), total)
     }
 }

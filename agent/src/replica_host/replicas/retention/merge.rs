@@ -21,9 +21,9 @@ use crate::replica_host::replicas::Replicas;
 /// The bytes merged between syncs: half a second on a hard disk, far less than the timeout for a second copy.
 pub(in crate::replica_host::replicas) const SLICE_BYTES: u64 = 32 << 20;
 /// How long a merge keeps starting new slices before it unlocks the store.
-const TURN: Duration = Duration::from_millis(250);
+const TURN_DURATION: Duration = Duration::from_millis(250);
 /// How long to wait for a locked store before moving on to the next replica.
-const STORE_DEADLINE: Duration = Duration::from_secs(2);
+const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
 /// The delay before a blocked merge is retried.
 const RETRY_PAUSE: Duration = Duration::from_secs(2);
 /// The delay before a failed merge is retried. Long, because the merge restarts from the beginning.
@@ -37,7 +37,7 @@ pub(in crate::replica_host::replicas) struct MergeQueue {
     /// The replicas whose merges are queued or making progress.
     active: Arc<Mutex<BTreeSet<VmId>>>,
     /// The replicas whose rewind journals were pruned, which may allow recovery points to expire.
-    shortened: Arc<Mutex<BTreeSet<VmId>>>,
+    pruned: Arc<Mutex<BTreeSet<VmId>>>,
 }
 
 impl MergeQueue {
@@ -48,15 +48,15 @@ impl MergeQueue {
     }
 
     /// Queues `vm` after its rewind journal was pruned, so that the released points are expired and merged.
-    pub(in crate::replica_host::replicas) fn add_shortened(&self, vm: VmId) {
-        self.shortened.lock().insert(vm);
+    pub(in crate::replica_host::replicas) fn add_after_prune(&self, vm: VmId) {
+        self.pruned.lock().insert(vm);
         self.add(vm);
     }
 }
 
 impl Replicas {
     /// Merges the queued replicas in turns, one at a time. Never returns.
-    pub(in crate::replica_host::replicas) async fn merge_all(&self) {
+    pub(in crate::replica_host::replicas) async fn run_merge_loop(&self) {
         let mut due: BTreeMap<VmId, Instant> = BTreeMap::new();
         let mut reported = BTreeSet::new();
         loop {
@@ -72,8 +72,8 @@ impl Replicas {
                 drop(tokio::time::timeout_at(at, self.merge_queue.added.notified()).await);
                 continue;
             }
-            let left = self.merge_if_free(vm).await;
-            if let Ok(Merges::NoRoom(refusal)) | Err(refusal) = &left
+            let status = self.try_merge(vm).await;
+            if let Ok(Merges::NoRoom(refusal)) | Err(refusal) = &status
                 && reported.insert(vm)
             {
                 let message = format!(
@@ -82,7 +82,7 @@ impl Replicas {
                 );
                 self.node.events.record(Happening::warning("merge_delayed", message).vm(vm).node(&self.node.name));
             }
-            match left {
+            match status {
                 Ok(Merges::Done) => {
                     reported.remove(&vm);
                     due.remove(&vm)
@@ -94,17 +94,17 @@ impl Replicas {
         }
     }
 
-    async fn merge_if_free(&self, vm: VmId) -> Result<Merges, Refusal> {
-        let open = self.open.lock().await.get(&vm).cloned();
-        let mut left = Ok(Merges::Done);
+    async fn try_merge(&self, vm: VmId) -> Result<Merges, Refusal> {
+        let open = self.open_stores.lock().await.get(&vm).cloned();
+        let mut status = Ok(Merges::Done);
         if let Some(store) = open {
-            let Ok(store) = timeout(STORE_DEADLINE, store.lock_owned()).await else { return Ok(Merges::Waiting) };
-            left = async { merge_turn(self.expire_released(vm, store).await?).await }.await;
+            let Ok(store) = timeout(LOCK_TIMEOUT, store.lock_owned()).await else { return Ok(Merges::Waiting) };
+            status = async { merge_turn(self.expire_released(vm, store).await?).await }.await;
         }
-        if left != Ok(Merges::Unfinished) && !self.merge_queue.vms.lock().contains(&vm) {
+        if status != Ok(Merges::Unfinished) && !self.merge_queue.vms.lock().contains(&vm) {
             self.merge_queue.active.lock().remove(&vm);
         }
-        left
+        status
     }
 
     async fn expire_released(
@@ -112,17 +112,22 @@ impl Replicas {
         vm: VmId,
         mut store: OwnedMutexGuard<ReplicaStore>,
     ) -> Result<OwnedMutexGuard<ReplicaStore>, Refusal> {
-        if !self.merge_queue.shortened.lock().remove(&vm) {
+        if !self.merge_queue.pruned.lock().remove(&vm) {
             return Ok(store);
         }
         let store = blocking(move || expire_points(&mut store).map(|()| store)).await?;
-        self.node.state().replicas.get(&vm).into_iter().for_each(|replica| self.record(vm, replica.epoch, &store));
+        self.node
+            .state()
+            .replicas
+            .get(&vm)
+            .into_iter()
+            .for_each(|replica| self.refresh_stats(vm, replica.epoch, &store));
         Ok(store)
     }
 
     /// Returns an upper bound on the bytes that active merges will free in the replicas that match `filter`. Returns 0
     /// while a failed-over VM runs on this host, because a guest cannot wait for a merge. Performs blocking I/O.
-    pub(in crate::replica_host::replicas) fn bytes_being_merged(&self, count: impl Fn(&Replica) -> bool) -> u64 {
+    pub(in crate::replica_host::replicas) fn bytes_being_merged(&self, filter: impl Fn(&Replica) -> bool) -> u64 {
         let state = self.node.state();
         if state.failovers().any(|vm| vm.promotion.is_some_and(|promotion| promotion.holder == self.node.me)) {
             return 0;
@@ -131,11 +136,11 @@ impl Replicas {
         let bytes = |replica: &Replica| {
             let vm = replica.vm.id;
             let is_held =
-                |point| !holds::committed(&state, vm, point, now, self.node.config.testing.day_ms()).is_empty();
+                |point| !holds::committed_holds(&state, vm, point, now, self.node.config.testing.day_ms()).is_empty();
             Some(mergeable_bytes(&self.folder(&replica.storage, vm).ok()?, vm, is_held))
         };
         let active = self.merge_queue.active.lock().clone();
-        active.iter().filter_map(|vm| state.replicas.get(vm)).filter(|replica| count(replica)).filter_map(bytes).sum()
+        active.iter().filter_map(|vm| state.replicas.get(vm)).filter(|replica| filter(replica)).filter_map(bytes).sum()
     }
 }
 
@@ -143,10 +148,10 @@ impl Replicas {
 pub(in crate::replica_host::replicas) async fn merge_turn(
     mut store: OwnedMutexGuard<ReplicaStore>,
 ) -> Result<Merges, Refusal> {
-    let begun = Instant::now();
-    let left = blocking(move || store.merge_some(&|| begun.elapsed() < TURN)).await?;
-    if left == Merges::Unfinished {
-        sleep(begun.elapsed().min(RETRY_PAUSE)).await;
+    let started_at = Instant::now();
+    let status = blocking(move || store.merge_some(&|| started_at.elapsed() < TURN_DURATION)).await?;
+    if status == Merges::Unfinished {
+        sleep(started_at.elapsed().min(RETRY_PAUSE)).await;
     }
-    Ok(left)
+    Ok(status)
 }

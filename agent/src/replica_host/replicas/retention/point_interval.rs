@@ -15,44 +15,45 @@ use crate::node::Node;
 
 /// Tracks when the last retained recovery point of each replica was applied on this node.
 #[derive(Clone, Debug, Default)]
-pub struct Spacing(Arc<Mutex<BTreeMap<VmId, Seen>>>);
+pub struct PointTimers(Arc<Mutex<BTreeMap<VmId, LastRetained>>>);
 
 /// A replica's last retained point, and when this node applied or first saw it.
 #[derive(Clone, Copy, Debug)]
-struct Seen {
+struct LastRetained {
     sequence: u64,
     at: Time,
     /// The time that counts as elapsed before `at`, although this node did not observe it.
     credited: Duration,
 }
 
-impl Spacing {
+impl PointTimers {
     /// Returns true if the next change set is to be retained as a recovery point after newer change sets arrive.
-    pub fn stays(&self, node: &Node, replica: &Replica, listed: &Manifest) -> bool {
+    pub fn should_retain(&self, node: &Node, replica: &Replica, manifest: &Manifest) -> bool {
         let interval =
             node.config.testing.point_interval.unwrap_or_else(|| node.state().resolved_settings().point_interval);
         let frequency = Duration::from_secs(u32::from(replica.frequency).into());
         let now = node.outside.clock.now();
-        points::stays(self.since(replica.vm.id, listed, interval, now), interval, frequency)
+        points::should_retain(self.time_since_retained(replica.vm.id, manifest, interval, now), interval, frequency)
     }
 
-    fn since(&self, vm: VmId, listed: &Manifest, interval: Duration, now: Time) -> Option<Duration> {
-        let last = listed.points.iter().rev().find(|point| point.stays)?;
-        let newest = listed.newest()?;
-        let mut seen = self.0.lock();
-        let seen = seen.entry(vm).or_insert(Seen { sequence: 0, at: now, credited: Duration::ZERO });
-        if seen.sequence != last.sequence {
-            let credited = points::credited(newest.taken_at, last.taken_at, interval);
-            *seen = Seen { sequence: last.sequence, at: now, credited };
+    fn time_since_retained(&self, vm: VmId, manifest: &Manifest, interval: Duration, now: Time) -> Option<Duration> {
+        let last = manifest.points.iter().rev().find(|point| point.stays)?;
+        let newest = manifest.newest()?;
+        let mut timer = self.0.lock();
+        let timer = timer.entry(vm).or_insert(LastRetained { sequence: 0, at: now, credited: Duration::ZERO });
+        if timer.sequence != last.sequence {
+            let credited = points::estimated_age(newest.taken_at, last.taken_at, interval);
+            *timer = LastRetained { sequence: last.sequence, at: now, credited };
         }
-        Some(now.since(seen.at) + seen.credited)
+        Some(now.since(timer.at) + timer.credited)
     }
 
     /// Restarts the interval if the newest point in `manifest`, which was just committed, is retained.
-    pub fn listed(&self, node: &Node, vm: VmId, listed: &Manifest) {
-        if let Some(newest) = listed.newest().filter(|newest| newest.stays) {
-            let seen = Seen { sequence: newest.sequence, at: node.outside.clock.now(), credited: Duration::ZERO };
-            self.0.lock().insert(vm, seen);
+    pub fn record_commit(&self, node: &Node, vm: VmId, manifest: &Manifest) {
+        if let Some(newest) = manifest.newest().filter(|newest| newest.stays) {
+            let timer =
+                LastRetained { sequence: newest.sequence, at: node.outside.clock.now(), credited: Duration::ZERO };
+            self.0.lock().insert(vm, timer);
         }
     }
 

@@ -15,7 +15,7 @@ use landfall_store::State;
 use tokio::time::{sleep, timeout};
 
 use crate::decide::replica_host::reserve;
-use crate::decide::replica_host::share::size;
+use crate::decide::replica_host::share::format_size;
 use crate::node::blocking::blocking;
 use crate::replica_host::replicas::Replicas;
 use crate::replica_host::replicas::points::trails::IfTooSmall;
@@ -25,26 +25,26 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Replicas {
     /// Monitors the free space of the VMs failed over to this node, and prunes points as needed. Never returns.
-    pub(crate) async fn watch_room_of_guests(&self) {
+    pub(crate) async fn monitor_guest_space(&self) {
         let mut states = self.node.consensus.watch_state();
-        while states.wait_for(|state| !self.with_own_points(state).is_empty()).await.is_ok() {
+        while states.wait_for(|state| !self.prunable_replicas(state).is_empty()).await.is_ok() {
             sleep(CHECK_INTERVAL).await;
             let this = self.clone();
-            let short = blocking(move || {
-                let mut replicas = this.with_own_points(&this.node.state());
-                replicas.retain(|replica| this.missed_room(replica).is_some());
+            let low_on_space = blocking(move || {
+                let mut replicas = this.prunable_replicas(&this.node.state());
+                replicas.retain(|replica| this.unmet_free_minimum(replica).is_some());
                 Ok(replicas)
             });
-            let mut weighed = Vec::new();
-            for replica in short.await.unwrap_or_default() {
-                let surplus = self.with_store(&replica, |_, _, store, own| store.surplus(own)).await;
-                weighed.extend(surplus.map(|surplus| (surplus.bytes, replica)));
+            let mut candidates = Vec::new();
+            for replica in low_on_space.await.unwrap_or_default() {
+                let surplus = self.with_store(&replica, |_, _, store, prunable| store.surplus(prunable)).await;
+                candidates.extend(surplus.map(|surplus| (surplus.bytes, replica)));
             }
             // The largest first, so that the fewest VMs lose their points.
-            weighed.sort_by_key(|(bytes, _)| Reverse(*bytes));
-            for (_, replica) in weighed {
+            candidates.sort_by_key(|(bytes, _)| Reverse(*bytes));
+            for (_, replica) in candidates {
                 // Prune one VM per iteration, because some file systems report freed space only later.
-                if self.with_store(&replica, Self::give_points_up).await == Some(true) {
+                if self.with_store(&replica, Self::prune_for_guest).await == Some(true) {
                     break;
                 }
             }
@@ -52,14 +52,14 @@ impl Replicas {
         std::future::pending().await
     }
 
-    fn with_own_points(&self, state: &State) -> Vec<Replica> {
-        let own = state.failovers().filter(|vm| self.own_points(state, vm.id).is_some());
-        own.filter_map(|vm| vm.replica.cloned()).collect()
+    fn prunable_replicas(&self, state: &State) -> Vec<Replica> {
+        let prunable = state.failovers().filter(|vm| self.prunable_points(state, vm.id).is_some());
+        prunable.filter_map(|vm| vm.replica.cloned()).collect()
     }
 
     /// Returns the post-failover points of `vm` that may be pruned here. Returns `None` while a site operation or a
     /// restart may be about to use one of them.
-    fn own_points(&self, state: &State, vm: VmId) -> Option<OwnPoints> {
+    fn prunable_points(&self, state: &State, vm: VmId) -> Option<OwnPoints> {
         let is_here = state.replicas.get(&vm)?.holder == self.node.me && state.makes_own_points(vm);
         // Pruning is allowed during failback rounds, which may take days and can restart from any point.
         let is_in_rounds = state.outbound(vm).is_some() && state.stops_for_failback(vm).is_none();
@@ -69,10 +69,10 @@ impl Replicas {
     }
 
     /// Returns the minimum free space for the guest of `replica`, if less than that is free. Performs blocking I/O.
-    fn missed_room(&self, replica: &Replica) -> Option<u64> {
-        let balance = self.balance(replica)?;
-        let last = reserve::last_of(self.node.state().settings_values(), balance.total).max(balance.kept);
-        (balance.free < last).then_some(last)
+    fn unmet_free_minimum(&self, replica: &Replica) -> Option<u64> {
+        let balance = self.space_balance(replica)?;
+        let minimum = reserve::critical_threshold(self.node.state().settings_values(), balance.total).max(balance.kept);
+        (balance.free < minimum).then_some(minimum)
     }
 
     /// Runs `work` on the locked store. Returns `None` if the store is busy, pruning is not allowed, or `work` fails.
@@ -83,27 +83,32 @@ impl Replicas {
     ) -> Option<T> {
         let vm = replica.vm.id;
         let mut store = timeout(CHECK_INTERVAL, self.store(replica).await.ok()?.lock_owned()).await.ok()?;
-        let own = self.own_points(&self.node.state(), vm).filter(|own| store.has_fork(own.fork))?;
+        let prunable = self.prunable_points(&self.node.state(), vm).filter(|prunable| store.has_fork(prunable.fork))?;
         let this = self.clone();
         let replica = replica.clone();
-        let done = blocking(move || work(&this, &replica, &mut store, own)).await;
+        let done = blocking(move || work(&this, &replica, &mut store, prunable)).await;
         done.inspect_err(|refusal| tracing::warn!(%vm, %refusal, "failed to prune recovery points to free disk space for a failed-over VM")).ok()
     }
 
     /// Frees disk space for a failed-over VM. Returns true if recovery points were deleted. Performs blocking I/O.
-    fn give_points_up(&self, replica: &Replica, store: &mut ReplicaStore, own: OwnPoints) -> Result<bool, Refusal> {
+    fn prune_for_guest(
+        &self,
+        replica: &Replica,
+        store: &mut ReplicaStore,
+        prunable: OwnPoints,
+    ) -> Result<bool, Refusal> {
         let vm = replica.vm.id;
         // First prune rewind journals, then the batches of an unfinished transfer.
-        self.give_way(replica, IfTooSmall::Remove, |_| 1);
-        if self.missed_room(replica).is_some() {
+        self.prune_trails(replica, IfTooSmall::Remove, |_| 1);
+        if self.unmet_free_minimum(replica).is_some() {
             store.drop_parts()?;
         }
-        let surplus = store.surplus(own)?;
-        if !self.missed_room(replica).is_some_and(|last| reserve::is_worth_giving_up(surplus.bytes, last)) {
+        let surplus = store.surplus(prunable)?;
+        if !self.unmet_free_minimum(replica).is_some_and(|minimum| reserve::is_worth_pruning(surplus.bytes, minimum)) {
             return Ok(false);
         }
-        let outcome = store.give_way(own);
-        self.record(vm, replica.epoch, store);
+        let outcome = store.give_way(prunable);
+        self.refresh_stats(vm, replica.epoch, store);
         // Raise the alert if the points are gone from the manifest, even if a later step failed.
         if store.last_part().is_some() || surplus.points.iter().any(|point| store.manifest().point(*point).is_some()) {
             return outcome.map(|_| false);
@@ -113,7 +118,7 @@ impl Replicas {
              since the VM's failover",
             self.node.name,
             replica.vm.name,
-            size(surplus.bytes)
+            format_size(surplus.bytes)
         );
         self.node.events.record(Happening::critical("points_gave_way", message.clone()).vm(vm).node(&self.node.name));
         // The data needs space twice: as a staged change set and as a recovery point.
@@ -121,10 +126,10 @@ impl Replicas {
         let remedy = format!(
             "add disk space, or run `landfall storage list` to see what uses it. Recovery points resume once {} \
              is free in addition to the failover reserve",
-            size(needed)
+            format_size(needed)
         );
         let refusal = Refusal::new(Class::Failed, Code::DiskFull.word(), message).field("failover_reserve");
-        self.record_giving_way(vm, own.fork, needed, refusal.remedy(remedy));
+        self.record_pruned_fork(vm, prunable.fork, needed, refusal.remedy(remedy));
         outcome.map(|_| true)
     }
 }

@@ -20,11 +20,11 @@ use crate::replica_host::replicas::Replicas;
 const PROBE_BYTES: usize = 1 << 20;
 
 /// The name of the temporary probe file. Opening a replica deletes it like any other incomplete file.
-const PROBE: &str = "room";
+const PROBE_FILE: &str = "room";
 
 /// The time without an attempt by the sender before the disk is probed, in multiples of `node_down_after`. By then the
 /// leader has reassigned the replica if another node can take it.
-const PATIENCE: u32 = 2;
+const PROBE_DELAY_FACTOR: u32 = 2;
 
 impl Replicas {
     /// Records the result of staging a change set. A disk error is reported until staging succeeds.
@@ -32,34 +32,34 @@ impl Replicas {
         let now = self.node.outside.clock.now();
         match refusal {
             Some(refusal) if durable::is_fault(refusal) => {
-                self.unstaged.lock().insert(vm, (now, refusal.clone()));
+                self.staging_errors.lock().insert(vm, (now, refusal.clone()));
             }
             // Other errors say nothing about this node's disk.
             Some(_) => {}
             None => {
-                self.unstaged.lock().remove(&vm);
+                self.staging_errors.lock().remove(&vm);
             }
         }
     }
 
     /// Probes whether staging works again for a replica that no sender has tried for a while.
-    pub(in crate::replica_host::replicas) async fn check_room(&self, replica: &Replica) {
+    pub(in crate::replica_host::replicas) async fn probe_if_due(&self, replica: &Replica) {
         let vm = replica.vm.id;
-        let Some((tried, _)) = self.unstaged.lock().get(&vm).cloned() else { return };
-        let patience = self.node.state().resolved_settings().node_down_after * PATIENCE;
-        if self.node.outside.clock.now().since(tried) < patience {
+        let Some((failed_at, _)) = self.staging_errors.lock().get(&vm).cloned() else { return };
+        let delay = self.node.state().resolved_settings().node_down_after * PROBE_DELAY_FACTOR;
+        if self.node.outside.clock.now().since(failed_at) < delay {
             return;
         }
         let Ok(folder) = self.folder(&replica.storage, vm) else { return };
         let this = self.clone();
-        let looked = blocking(move || this.check_share(vm).and_then(|()| write_probe(&folder))).await;
-        self.record_staging(vm, looked.as_ref().err());
+        let result = blocking(move || this.check_shortage(vm).and_then(|()| write_probe(&folder))).await;
+        self.record_staging(vm, result.as_ref().err());
     }
 }
 
 fn write_probe(folder: &Path) -> Result<(), Refusal> {
-    let _room = room::reserve(folder, "a change set", PROBE_BYTES as u64)?;
-    let path = durable::temporary(&folder.join(PROBE));
+    let _reservation = room::reserve(folder, "a change set", PROBE_BYTES as u64)?;
+    let path = durable::temporary(&folder.join(PROBE_FILE));
     let mut file = durable::create(&path)?;
     let written = file.write_all(&vec![0xa5; PROBE_BYTES]).map_err(|error| fault("write", &path, &error));
     let synced = written.and_then(|()| durable::sync(&file, &path));

@@ -7,61 +7,61 @@ use landfall_proto::{Code, Refusal};
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-use crate::decide::send::patience::lasting;
+use crate::decide::send::patience::persistent_error;
 use crate::send::source::SourceReader;
 
 /// The pause between two requests for a busy VM.
-pub(crate) const PAUSE: Duration = Duration::from_secs(2);
+pub(crate) const RETRY_PAUSE: Duration = Duration::from_secs(2);
 /// The maximum number of retries, which add up to an hour.
-const TRIES: u32 = 1800;
+const MAX_RETRIES: u32 = 1800;
 
 /// The number of replication intervals for which a busy VM is not reported as an error.
-const PATIENCE: u32 = 2;
+const GRACE_INTERVALS: u32 = 2;
 
 /// The minimum grace period. Migrations, backups and boots take just as long at a short replication interval.
-const PATIENCE_LEAST: Duration = Duration::from_secs(90);
+const MIN_GRACE_PERIOD: Duration = Duration::from_secs(90);
 
 /// Retries requests while a VM is busy, and reports a long wait. The default value reports to nobody.
 #[derive(Clone, Default)]
 pub(crate) struct BusyWait {
     /// The sender status in which a long wait appears as an error.
-    pub figures: watch::Sender<SenderFigures>,
+    pub status: watch::Sender<SenderFigures>,
     /// How long to wait before reporting an error.
-    pub quiet: Duration,
+    pub grace_period: Duration,
 }
 
 impl BusyWait {
     /// Repeats `request` until its result is not `vm_busy`, for up to an hour.
-    pub(crate) async fn until_free<T, F>(&self, ask: impl Fn() -> F) -> Result<T, Refusal>
+    pub(crate) async fn retry_while_busy<T, F>(&self, request: impl Fn() -> F) -> Result<T, Refusal>
     where
         F: Future<Output = Result<T, Refusal>>,
     {
         let is_busy = |refusal: &Refusal| Code::of(refusal) == Some(Code::VmBusy);
-        for pauses in 0..TRIES {
-            match ask().await {
-                Err(refusal) if is_busy(&refusal) && PAUSE * pauses < self.quiet => {}
+        for pauses in 0..MAX_RETRIES {
+            match request().await {
+                Err(refusal) if is_busy(&refusal) && RETRY_PAUSE * pauses < self.grace_period => {}
                 Err(refusal) if is_busy(&refusal) => {
-                    self.figures.send_modify(|figures| figures.fault = Some(lasting(refusal)))
+                    self.status.send_modify(|status| status.fault = Some(persistent_error(refusal)))
                 }
-                answer => {
-                    self.figures.send_if_modified(|figures| figures.fault.take_if(|fault| is_busy(fault)).is_some());
-                    return answer;
+                result => {
+                    self.status.send_if_modified(|status| status.fault.take_if(|fault| is_busy(fault)).is_some());
+                    return result;
                 }
             }
-            sleep(PAUSE).await;
+            sleep(RETRY_PAUSE).await;
         }
-        ask().await
+        request().await
     }
 }
 
 impl SourceReader {
     /// Returns how long the VM may be busy before that is reported as an error.
-    pub(crate) fn quiet_while_busy(&self) -> Duration {
-        let least = if self.node.config.testing.interval.is_some() { Duration::ZERO } else { PATIENCE_LEAST };
-        (self.interval * PATIENCE).max(least)
+    pub(crate) fn busy_grace_period(&self) -> Duration {
+        let minimum = if self.node.config.testing.interval.is_some() { Duration::ZERO } else { MIN_GRACE_PERIOD };
+        (self.interval * GRACE_INTERVALS).max(minimum)
     }
 
     pub(crate) fn busy_wait(&self) -> BusyWait {
-        BusyWait { figures: self.reporter.figures.clone(), quiet: self.quiet_while_busy() }
+        BusyWait { status: self.reporter.status.clone(), grace_period: self.busy_grace_period() }
     }
 }

@@ -23,27 +23,27 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use super::reading_order::Ticket;
-use crate::decide::send::yielding::{Speed, Yielding};
+use crate::decide::send::yielding::{ReadThrottle, Speed};
 use crate::node::Node;
 use crate::send::source::SourceReader;
 
 /// How often the guest's disk latency is polled.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The longest pause after a read. The sender folder remains locked during the pause, which would delay a failover.
-const PAUSE_MOST: Duration = Duration::from_secs(1);
+const MAX_READ_PAUSE: Duration = Duration::from_secs(1);
 
 /// The disks that can be read directly, with the VM's run number and images at the time they were offered.
 #[derive(Clone, Debug, Default)]
-pub struct Offered {
+pub struct DirectDisks {
     run: u64,
     images: Vec<Image>,
     files: BTreeMap<DiskTarget, DirectFile>,
 }
 
-impl Offered {
+impl DirectDisks {
     /// Collects the directly readable disks of `instant` for which `is_sent` returns true.
-    pub(crate) fn at(instant: &Instant, sent: impl Fn(&DiskTarget) -> bool) -> Self {
-        let views = instant.views.iter().filter(|view| sent(&view.target));
+    pub(crate) fn from_instant(instant: &Instant, is_sent: impl Fn(&DiskTarget) -> bool) -> Self {
+        let views = instant.views.iter().filter(|view| is_sent(&view.target));
         let files: BTreeMap<_, _> =
             views.filter_map(|view| Some((view.target.clone(), view.direct.clone()?))).collect();
         let images = instant.frozen.images.iter().filter(|image| files.contains_key(&image.target)).cloned().collect();
@@ -57,11 +57,11 @@ impl Offered {
 
     /// Returns true if a disk has a different path in `images`. Missing disks are ignored, as they may just be slow.
     fn has_other_image(&self, images: &[Image]) -> bool {
-        self.images.iter().any(|then| images.iter().any(|now| now.target == then.target && now.path != then.path))
+        self.images.iter().any(|old| images.iter().any(|new| new.target == old.target && new.path != old.path))
     }
 }
 
-fn overtaken() -> Refusal {
+fn vm_changed_error() -> Refusal {
     let message = "the VM stopped, migrated or switched to another image while its disks were being read";
     Refusal::new(Class::Failed, Code::VmBusy.word(), message)
         .remedy("no action is needed; Landfall reads the disks again")
@@ -69,67 +69,69 @@ fn overtaken() -> Refusal {
 
 /// The monitor's current instruction to the readers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Order {
+enum ReadCommand {
     Wait,
     Read(Speed),
 }
 
 /// One pass of direct reads over a VM's disks. Dropping it makes all its readers fail.
-pub(crate) struct Pass {
-    readers: BTreeMap<DiskTarget, Direct>,
-    _watching: JoinSet<()>,
+pub(crate) struct DirectReadPass {
+    readers: BTreeMap<DiskTarget, DirectReader>,
+    _monitor: JoinSet<()>,
 }
 
-impl Pass {
+impl DirectReadPass {
     /// Starts a pass. A resync sets `takes_turns` to queue behind other VMs. Initial replication does not, because it
     /// has its own queue and is limited by the link.
-    pub(crate) fn begin(source: &SourceReader, offered: &Offered, takes_turns: bool) -> Self {
+    pub(crate) fn begin(source: &SourceReader, disks: &DirectDisks, takes_turns: bool) -> Self {
         let (node, vm) = (&source.node, source.primary.vm.id);
-        let (orders, told) = watch::channel(Order::Wait);
+        let (command_tx, command_rx) = watch::channel(ReadCommand::Wait);
         let has_read = Arc::new(AtomicBool::new(false));
-        let reader = |file: &DirectFile| Direct {
+        let reader = |file: &DirectFile| DirectReader {
             file: file.clone(),
-            told: told.clone(),
+            commands: command_rx.clone(),
             has_read: Arc::clone(&has_read),
-            alone: Arc::default(),
+            throttle_lock: Arc::default(),
             clock: Arc::clone(&node.outside.clock),
             runtime: Handle::current(),
         };
-        let readers = offered.files.iter().map(|(target, file)| (target.clone(), reader(file))).collect();
-        let mut watching = JoinSet::new();
-        if !offered.files.is_empty() {
+        let readers = disks.files.iter().map(|(target, file)| (target.clone(), reader(file))).collect();
+        let mut monitor = JoinSet::new();
+        if !disks.files.is_empty() {
             let join =
-                || source.queues.reading_order.join(vm, node.state().site.boot(vm).order, node.outside.clock.now());
+                || source.queues.resync_queue.join(vm, node.state().site.boot(vm).order, node.outside.clock.now());
             let ticket = takes_turns.then(join);
-            watching
-                .spawn(Watcher { node: node.clone(), vm, offered: offered.clone(), ticket, has_read, orders }.run());
+            monitor.spawn(
+                GuestMonitor { node: node.clone(), vm, disks: disks.clone(), ticket, has_read, commands: command_tx }
+                    .run(),
+            );
         }
-        Self { readers, _watching: watching }
+        Self { readers, _monitor: monitor }
     }
 
     /// Returns the reader for `disk`, or `None` if the disk cannot be read directly.
-    pub(super) fn reader(&self, disk: &DiskTarget) -> Option<Direct> {
+    pub(super) fn reader(&self, disk: &DiskTarget) -> Option<DirectReader> {
         self.readers.get(disk).cloned()
     }
 }
 
-struct Watcher {
+struct GuestMonitor {
     node: Node,
     vm: VmId,
-    offered: Offered,
+    disks: DirectDisks,
     ticket: Option<Ticket>,
     has_read: Arc<AtomicBool>,
-    orders: watch::Sender<Order>,
+    commands: watch::Sender<ReadCommand>,
 }
 
-impl Watcher {
+impl GuestMonitor {
     /// Returns true if the VM's report shows that the dirty bitmap is lost. The run number also changes when the VM
     /// service restarts, so it is ignored once reading `has_begun`.
-    fn is_overtaken(&self, has_begun: bool) -> bool {
+    fn is_bitmap_lost(&self, has_begun: bool) -> bool {
         self.node.vms.vm(self.vm).is_some_and(|report| {
-            let has_restarted = report.run > self.offered.run && !has_begun;
-            let has_stopped = report.run >= self.offered.run && report.state == VmState::Stopped;
-            has_stopped || has_restarted || self.offered.has_other_image(&report.images)
+            let has_restarted = report.run > self.disks.run && !has_begun;
+            let has_stopped = report.run >= self.disks.run && report.state == VmState::Stopped;
+            has_stopped || has_restarted || self.disks.has_other_image(&report.images)
         })
     }
 
@@ -137,68 +139,68 @@ impl Watcher {
     async fn run(self) {
         let (mut yielding, mut speed) = (None, Speed::Full);
         let Ok(service) = self.node.vms.service() else { return };
-        while !self.is_overtaken(yielding.is_some()) {
+        while !self.is_bitmap_lost(yielding.is_some()) {
             let (has_read, now) = (self.has_read.swap(false, Ordering::Relaxed), self.node.outside.clock.now());
             // A VM that is about to fail over skips the queue.
             let is_leaving = self.node.state().vm(self.vm).is_locked();
             let has_turn = self.ticket.as_ref().is_none_or(|ticket| ticket.has_turn(has_read, now)) || is_leaving;
             // If libvirt does not respond, the VM is still running, so keep reading at the current speed.
             match if has_turn { service.disk_waits(self.vm).await.ok() } else { None } {
-                Some(Some(waits)) => speed = yielding.get_or_insert_with(|| Yielding::begin(waits)).look(waits),
+                Some(Some(waits)) => speed = yielding.get_or_insert_with(|| ReadThrottle::new(waits)).update(waits),
                 Some(None) => return,
                 None => {}
             }
-            self.orders.send_replace(if has_turn { Order::Read(speed) } else { Order::Wait });
-            sleep(LOOK_EVERY).await;
+            self.commands.send_replace(if has_turn { ReadCommand::Read(speed) } else { ReadCommand::Wait });
+            sleep(POLL_INTERVAL).await;
         }
     }
 }
 
 /// A throttled reader for one raw disk. Performs blocking I/O.
 #[derive(Clone)]
-pub(crate) struct Direct {
+pub(crate) struct DirectReader {
     file: DirectFile,
-    told: watch::Receiver<Order>,
+    commands: watch::Receiver<ReadCommand>,
     has_read: Arc<AtomicBool>,
     /// Serializes reads while the guest's I/O is slow.
-    alone: Arc<Mutex<()>>,
+    throttle_lock: Arc<Mutex<()>>,
     clock: Arc<dyn Clock>,
     runtime: Handle,
 }
 
-impl Direct {
-    fn speed(&self) -> Result<Speed, Refusal> {
-        let mut told = self.told.clone();
+impl DirectReader {
+    fn wait_for_speed(&self) -> Result<Speed, Refusal> {
+        let mut commands = self.commands.clone();
         loop {
-            told.has_changed().map_err(|_| overtaken())?;
-            if let Order::Read(speed) = *told.borrow_and_update() {
+            commands.has_changed().map_err(|_| vm_changed_error())?;
+            if let ReadCommand::Read(speed) = *commands.borrow_and_update() {
                 return Ok(speed);
             }
             // Read-ahead threads run outside the tokio runtime.
-            let _within = self.runtime.enter();
-            drop(wait(told.changed()));
+            let _runtime_guard = self.runtime.enter();
+            drop(wait(commands.changed()));
         }
     }
 }
 
-impl Readable for Direct {
+impl Readable for DirectReader {
     fn bytes(&self) -> u64 {
         self.file.bytes()
     }
 
     fn run_at(&self, offset: u64, max: u64) -> Result<Stretch, Refusal> {
-        self.speed()?;
+        self.wait_for_speed()?;
         self.file.run_at(offset, max)
     }
 
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> Result<(), Refusal> {
-        let _alone = (self.speed()? != Speed::Full).then(|| self.alone.lock());
-        let (speed, began) = (self.speed()?, self.clock.now());
+        let _throttle_guard = (self.wait_for_speed()? != Speed::Full).then(|| self.throttle_lock.lock());
+        let (speed, began) = (self.wait_for_speed()?, self.clock.now());
         self.file.read_at(offset, buffer)?;
         self.has_read.store(true, Ordering::Relaxed);
         if let Speed::Yielding(pause @ 1..) = speed {
-            let _within = self.runtime.enter();
-            wait(sleep(PAUSE_MOST.min(self.clock.now().since(began) * pause)));
+            let _runtime_guard = self.runtime.enter();
+            wait(sleep(MAX_READ_PAUSE.min(self.clock.now().since(began) * pause)));
         }
         Ok(())
     }

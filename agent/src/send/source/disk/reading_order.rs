@@ -9,7 +9,7 @@ use landfall_proto::seam::Time;
 use parking_lot::Mutex;
 
 /// A VM that has read nothing for this long no longer blocks the queue, because its storage may be hung.
-const STALLED: Duration = Duration::from_secs(10);
+const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Rank {
@@ -20,31 +20,31 @@ struct Rank {
 
 /// The VMs that are resyncing or waiting to, each with the time at which it last read or waited.
 #[derive(Clone, Debug, Default)]
-pub struct ReadingOrder(Arc<Mutex<BTreeMap<Rank, Time>>>);
+pub struct ResyncQueue(Arc<Mutex<BTreeMap<Rank, Time>>>);
 
 /// A VM's entry in the resync queue. Dropping it leaves the queue.
 #[derive(Debug)]
 pub(crate) struct Ticket {
-    order: ReadingOrder,
+    queue: ResyncQueue,
     rank: Rank,
 }
 
-impl ReadingOrder {
+impl ResyncQueue {
     /// Queues `vm` behind all VMs with the same or an earlier `boot_order`.
     pub(crate) fn join(&self, vm: VmId, boot_order: u8, now: Time) -> Ticket {
         let rank = Rank { boot_order, since: now, vm };
         self.0.lock().insert(rank, now);
-        Ticket { order: self.clone(), rank }
+        Ticket { queue: self.clone(), rank }
     }
 }
 
 impl Ticket {
     /// Returns true if the VM may read now. `has_read` says whether it has made progress since the last call.
     pub(super) fn has_turn(&self, has_read: bool, now: Time) -> bool {
-        let mut all = self.order.0.lock();
-        let has_turn = all.range(..self.rank).all(|(_, seen)| now.since(*seen) > STALLED);
+        let mut queue = self.queue.0.lock();
+        let has_turn = queue.range(..self.rank).all(|(_, last_active)| now.since(*last_active) > STALL_TIMEOUT);
         if has_read || !has_turn {
-            all.insert(self.rank, now);
+            queue.insert(self.rank, now);
         }
         has_turn
     }
@@ -52,7 +52,7 @@ impl Ticket {
 
 impl Drop for Ticket {
     fn drop(&mut self) {
-        self.order.0.lock().remove(&self.rank);
+        self.queue.0.lock().remove(&self.rank);
     }
 }
 
@@ -62,7 +62,7 @@ mod tests {
 
     #[test]
     fn an_earlier_boot_order_goes_first_unless_it_hangs() {
-        let (order, at) = (ReadingOrder::default(), |seconds| Time::default().after(Duration::from_secs(seconds)));
+        let (order, at) = (ResyncQueue::default(), |seconds| Time::default().after(Duration::from_secs(seconds)));
         let join =
             |number, boot_order, seconds| order.join(VmId(uuid::Uuid::from_u128(number)), boot_order, at(seconds));
         let (web, mail) = (join(2, 5, 0), join(1, 5, 1));

@@ -29,24 +29,24 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 
 use super::busy_wait::BusyWait;
-use super::direct_reads::{Direct, Pass};
+use super::direct_reads::{DirectReadPass, DirectReader};
 use crate::codes;
-use crate::decide::send::sharing::Sharing;
+use crate::decide::send::sharing::DutyCycle;
 use crate::node::Node;
-use crate::send::source::instant::capture::image_of;
+use crate::send::source::instant::capture::find_image;
 
 /// How long a slice is read. Its view is held two seconds longer, so that a read in progress can finish.
-const READ_FOR: Duration = Duration::from_secs(8);
+const SLICE_DURATION: Duration = Duration::from_secs(8);
 /// The pause between two slices, during which other programs can operate on the VM.
-const BETWEEN: Duration = Duration::from_millis(300);
+const SLICE_PAUSE: Duration = Duration::from_millis(300);
 /// The maximum number of attempts for a read. Each retry uses a new view.
-const TRIES: u32 = 4;
+const MAX_READ_ATTEMPTS: u32 = 4;
 /// A read that takes this long indicates a busy disk, which would also delay the guest's writes.
-const SLOW_READ: Duration = Duration::from_millis(10);
+const SLOW_READ_THRESHOLD: Duration = Duration::from_millis(10);
 
 /// Opens `disk` from its exported point-in-time view, or from its image if `views` has none for it.
-pub(crate) fn open_at(images: &[Image], views: &[View], disk: &DiskSpec) -> Result<Source, Refusal> {
-    let image = image_of(images, disk)?;
+pub(crate) fn open_disk_view(images: &[Image], views: &[View], disk: &DiskSpec) -> Result<Source, Refusal> {
+    let image = find_image(images, disk)?;
     let named = |source| name_disk(source, &disk.target);
     let Some(view) = views.iter().find(|view| view.target == disk.target) else {
         return Source::open(image).map(named);
@@ -56,7 +56,7 @@ pub(crate) fn open_at(images: &[Image], views: &[View], disk: &DiskSpec) -> Resu
 }
 
 /// Returns the blocks of `disk` that the dirty bitmap reports as written, or `None` if they are unknown.
-pub(crate) fn changed(source: &Source, views: &[View], disk: &DiskSpec) -> Result<Option<Blocks>, Refusal> {
+pub(crate) fn dirty_blocks(source: &Source, views: &[View], disk: &DiskSpec) -> Result<Option<Blocks>, Refusal> {
     match views.iter().any(|view| view.target == disk.target && view.unchanged) {
         true => Ok(Some(Blocks::default())),
         false => source.changed_blocks(),
@@ -65,20 +65,20 @@ pub(crate) fn changed(source: &Source, views: &[View], disk: &DiskSpec) -> Resul
 
 /// The method for reading a disk whose VM may be running.
 #[derive(Clone)]
-pub(crate) enum Origin {
+pub(crate) enum ReadMethod {
     /// From the image file.
     Image(Image),
     /// In slices, through point-in-time views from the VM service.
-    Instants(Instants),
+    Instants(SliceConfig),
     /// Directly from the raw file or volume of the running VM.
-    Direct(Direct),
+    Direct(DirectReader),
     /// From a recovery point of a failed-over VM.
     Point(Arc<PinnedPoint>, DiskTarget),
 }
 
 /// The parameters for reading a disk in slices.
 #[derive(Clone)]
-pub(crate) struct Instants {
+pub(crate) struct SliceConfig {
     pub service: Arc<dyn VmService>,
     pub clock: Arc<dyn Clock>,
     pub runtime: Handle,
@@ -87,22 +87,22 @@ pub(crate) struct Instants {
     pub disk: DiskSpec,
     pub busy: BusyWait,
     /// Whether each slow read is followed by an equally long pause, to leave disk time to the guest.
-    pub shares: bool,
+    pub yields_to_guest: bool,
     /// The history of earlier slices, which determines the pause before the next one.
-    pub sharing: Arc<Mutex<Sharing>>,
+    pub slice_history: Arc<Mutex<DutyCycle>>,
 }
 
-impl Origin {
+impl ReadMethod {
     /// Chooses between the image file and slices for `disk`, depending on what the VM service supports.
-    pub async fn of(node: &Node, report: &VmReport, disk: &DiskSpec, busy: BusyWait) -> Result<Self, Refusal> {
-        let image = image_of(&report.images, disk)?;
+    pub async fn for_disk(node: &Node, report: &VmReport, disk: &DiskSpec, busy: BusyWait) -> Result<Self, Refusal> {
+        let image = find_image(&report.images, disk)?;
         if !node.vms.abilities().await?.reads_by_instants {
             return Ok(Self::Image(image.clone()));
         }
         let (service, clock) = (Arc::clone(node.vms.service()?), Arc::clone(&node.outside.clock));
         let (runtime, states) = (Handle::current(), node.consensus.watch_state());
         let (vm, disk) = (report.vm.id, disk.clone());
-        Ok(Self::Instants(Instants {
+        Ok(Self::Instants(SliceConfig {
             service,
             clock,
             runtime,
@@ -110,20 +110,20 @@ impl Origin {
             vm,
             disk,
             busy,
-            shares: true,
-            sharing: Arc::default(),
+            yields_to_guest: true,
+            slice_history: Arc::default(),
         }))
     }
 
     /// Switches to direct reads if `pass` has a reader for `disk`.
-    pub fn or_direct(self, pass: &Pass, disk: &DiskSpec) -> Self {
+    pub fn or_direct(self, pass: &DirectReadPass, disk: &DiskSpec) -> Self {
         pass.reader(&disk.target).filter(|direct| direct.bytes() == disk.bytes).map_or(self, Self::Direct)
     }
 
     /// Uses the slice history `sharing`, so that pauses carry over between the steps of a longer read.
-    pub fn within(self, sharing: &Arc<Mutex<Sharing>>) -> Self {
+    pub fn with_slice_history(self, sharing: &Arc<Mutex<DutyCycle>>) -> Self {
         match self {
-            Self::Instants(instants) => Self::Instants(Instants { sharing: Arc::clone(sharing), ..instants }),
+            Self::Instants(config) => Self::Instants(SliceConfig { slice_history: Arc::clone(sharing), ..config }),
             other @ (Self::Image(_) | Self::Direct(_) | Self::Point(..)) => other,
         }
     }
@@ -131,33 +131,33 @@ impl Origin {
     /// Disables the pauses after slow reads.
     pub fn at_full_speed(self) -> Self {
         match self {
-            Self::Instants(instants) => Self::Instants(Instants { shares: false, ..instants }),
+            Self::Instants(config) => Self::Instants(SliceConfig { yields_to_guest: false, ..config }),
             other @ (Self::Image(_) | Self::Direct(_) | Self::Point(..)) => other,
         }
     }
 
     /// Opens the disk. Performs blocking I/O.
-    pub fn open(&self) -> Result<Reading, Refusal> {
+    pub fn open(&self) -> Result<DiskReader, Refusal> {
         match self {
-            Self::Image(image) => Source::open(image).map(|source| Reading::Image(name_disk(source, &image.target))),
-            Self::Direct(direct) => Ok(Reading::Direct(direct.clone())),
-            Self::Point(point, target) => point.open_unverified(target).map(Reading::Point),
-            Self::Instants(instants) => {
-                Ok(Reading::Slices(Box::new(Slices { instants: instants.clone(), now: Mutex::default() })))
+            Self::Image(image) => Source::open(image).map(|source| DiskReader::Image(name_disk(source, &image.target))),
+            Self::Direct(direct) => Ok(DiskReader::Direct(direct.clone())),
+            Self::Point(point, target) => point.open_unverified(target).map(DiskReader::Point),
+            Self::Instants(config) => {
+                Ok(DiskReader::Slices(Box::new(SliceReader { config: config.clone(), current: Mutex::default() })))
             }
         }
     }
 }
 
 /// A disk that is open for reading.
-pub(crate) enum Reading {
+pub(crate) enum DiskReader {
     Image(Source),
-    Slices(Box<Slices>),
+    Slices(Box<SliceReader>),
     Point(Box<dyn Readable>),
-    Direct(Direct),
+    Direct(DirectReader),
 }
 
-impl Reading {
+impl DiskReader {
     /// Returns the image file's metadata stamp, if it can be used to detect changes.
     pub fn stamp(&self) -> Result<Option<FileStamp>, Refusal> {
         match self {
@@ -174,11 +174,11 @@ impl Reading {
     }
 }
 
-impl Readable for Reading {
+impl Readable for DiskReader {
     fn bytes(&self) -> u64 {
         match self {
             Self::Image(source) => source.bytes(),
-            Self::Slices(slices) => slices.instants.disk.bytes,
+            Self::Slices(slices) => slices.config.disk.bytes,
             Self::Direct(direct) => direct.bytes(),
             Self::Point(point) => point.bytes(),
         }
@@ -208,9 +208,9 @@ impl Readable for Reading {
 }
 
 /// Reads a disk through a series of short point-in-time views.
-pub(crate) struct Slices {
-    instants: Instants,
-    now: Mutex<Option<Slice>>,
+pub(crate) struct SliceReader {
+    config: SliceConfig,
+    current: Mutex<Option<Slice>>,
 }
 
 struct Slice {
@@ -218,19 +218,19 @@ struct Slice {
     standstill: Standstill,
     until: Time,
     /// When the view was requested. `None` if the VM is off, in which case no pause is needed.
-    asked: Option<Time>,
+    requested_at: Option<Time>,
 }
 
-impl Slices {
+impl SliceReader {
     /// Blocks on `future`. Enters the runtime first, because read-ahead threads run outside it.
     fn wait<F: Future>(&self, future: F) -> F::Output {
-        let _within = self.instants.runtime.enter();
+        let _runtime_guard = self.config.runtime.enter();
         wait(future)
     }
 
     /// Releases the current point-in-time view.
     pub(crate) fn close(&self) {
-        self.end(&mut self.now.lock());
+        self.end_slice(&mut self.current.lock());
     }
 
     fn pause(&self, pause: Duration) {
@@ -239,55 +239,58 @@ impl Slices {
 
     /// Runs `work` in the current slice, or in a new one if it has expired. Reads are serialized to spare the guest.
     pub(crate) fn read<T>(&self, work: &mut dyn FnMut(&Source) -> Result<T, Refusal>) -> Result<T, Refusal> {
-        let (mut now, mut tries) = (self.now.lock(), 0);
+        let (mut current, mut tries) = (self.current.lock(), 0);
         loop {
-            if now.as_ref().is_some_and(|slice| slice.until <= self.instants.clock.now()) {
-                self.end(&mut now);
-                self.pause(BETWEEN);
+            if current.as_ref().is_some_and(|slice| slice.until <= self.config.clock.now()) {
+                self.end_slice(&mut current);
+                self.pause(SLICE_PAUSE);
             }
-            let slice = match now.take() {
-                Some(slice) => now.insert(slice),
-                None => now.insert(self.begin()?),
+            let slice = match current.take() {
+                Some(slice) => current.insert(slice),
+                None => current.insert(self.begin_slice()?),
             };
-            let began = self.instants.clock.now();
+            let began = self.config.clock.now();
             match work(&slice.source) {
-                Ok(done) => {
-                    let took = self.instants.clock.now().since(began);
-                    if self.instants.shares && took >= SLOW_READ && !self.instants.sharing.lock().is_halved(began) {
-                        self.pause(took);
+                Ok(value) => {
+                    let elapsed = self.config.clock.now().since(began);
+                    if self.config.yields_to_guest
+                        && elapsed >= SLOW_READ_THRESHOLD
+                        && !self.config.slice_history.lock().is_throttled(began)
+                    {
+                        self.pause(elapsed);
                     }
-                    return Ok(done);
+                    return Ok(value);
                 }
                 // Retry in a new view: the VM service closes one that is held too long, for example on stalled storage.
                 Err(refusal) => {
-                    self.end(&mut now);
+                    self.end_slice(&mut current);
                     tries += 1;
-                    if tries == TRIES {
+                    if tries == MAX_READ_ATTEMPTS {
                         return Err(refusal);
                     }
-                    self.pause(BETWEEN);
+                    self.pause(SLICE_PAUSE);
                 }
             }
         }
     }
 
-    fn begin(&self) -> Result<Slice, Refusal> {
-        let Instants { service, clock, states, vm, disk, busy, .. } = &self.instants;
-        let pause = self.instants.sharing.lock().pause(clock.now());
+    fn begin_slice(&self) -> Result<Slice, Refusal> {
+        let SliceConfig { service, clock, states, vm, disk, busy, .. } = &self.config;
+        let pause = self.config.slice_history.lock().remaining_pause(clock.now());
         self.pause(pause);
-        let asked = Mutex::new(clock.now());
-        let (standstill, instant) = self.wait(busy.until_free(|| async {
+        let requested_at = Mutex::new(clock.now());
+        let (standstill, instant) = self.wait(busy.retry_while_busy(|| async {
             // Check for a pause here, because this thread outlives its sender and a pause must free the VM.
             if states.borrow().paused_since(*vm).is_some() {
                 return Err(Refusal::new(Class::Refused, codes::PAUSED, "the VM's replication is paused")
                     .remedy(format!("run `landfall vm resume {vm}` first")));
             }
-            *asked.lock() = clock.now();
+            *requested_at.lock() = clock.now();
             Standstill::slice(service, *vm).await
         }))?;
-        let asked = Some(asked.into_inner()).filter(|_| instant.frozen.method != FreezeMethod::Off);
-        match open_at(&instant.frozen.images, &instant.views, disk) {
-            Ok(source) => Ok(Slice { source, standstill, until: clock.now().after(READ_FOR), asked }),
+        let requested_at = Some(requested_at.into_inner()).filter(|_| instant.frozen.method != FreezeMethod::Off);
+        match open_disk_view(&instant.frozen.images, &instant.views, disk) {
+            Ok(source) => Ok(Slice { source, standstill, until: clock.now().after(SLICE_DURATION), requested_at }),
             Err(refusal) => {
                 drop(self.wait(standstill.end()));
                 Err(refusal)
@@ -296,22 +299,22 @@ impl Slices {
     }
 
     /// Ends the current slice. An expired view is harmless, since data from several slices is inconsistent anyway.
-    fn end(&self, now: &mut Option<Slice>) {
-        let Some(Slice { source, standstill, asked, .. }) = now.take() else { return };
+    fn end_slice(&self, current: &mut Option<Slice>) {
+        let Some(Slice { source, standstill, requested_at, .. }) = current.take() else { return };
         drop(source);
         if let Err(refusal) = self.wait(standstill.end()) {
-            tracing::debug!(vm = %self.instants.vm, %refusal, "reading a slice of the disks has ended early");
+            tracing::debug!(vm = %self.config.vm, %refusal, "reading a slice of the disks has ended early");
         }
-        if let Some(asked) = asked {
-            self.instants.sharing.lock().closed(asked, self.instants.clock.now());
+        if let Some(requested_at) = requested_at {
+            self.config.slice_history.lock().record_job(requested_at, self.config.clock.now());
         }
     }
 }
 
-impl Drop for Slices {
+impl Drop for SliceReader {
     fn drop(&mut self) {
         // Release the view even after a failed read. Dropping it needs the runtime.
-        let _within = self.instants.runtime.enter();
-        drop(self.now.lock().take());
+        let _runtime_guard = self.config.runtime.enter();
+        drop(self.current.lock().take());
     }
 }

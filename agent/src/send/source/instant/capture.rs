@@ -16,17 +16,17 @@ use landfall_vm::instant::Mark;
 use landfall_vm::service::{FreezeMethod, Frozen, Image};
 use landfall_vm::standstill::Standstill;
 
-use super::changes::refuse_torn;
-use super::scan::{Found, Job, Outcome, Scanned};
+use super::changes::ensure_not_running_elsewhere;
+use super::scan::{ScanJob, ScanOutcome, ScanResults, SpooledScan};
 use crate::codes;
 use crate::decide::send::disk_size;
 use crate::node::blocking::blocking;
 use crate::send::source::SourceReader;
-use crate::send::source::marks::end_marked;
+use crate::send::source::marks::release_with_new_mark;
 
 /// The result of capturing a point-in-time view.
-pub(super) enum Capture {
-    Point(Captured),
+pub(super) enum CaptureOutcome {
+    Point(CapturedPoint),
     /// No change set was spooled. `written` lists each disk's dirty blocks up to the new `mark`.
     Deferred {
         written: Vec<Option<Blocks>>,
@@ -36,7 +36,7 @@ pub(super) enum Capture {
 
 /// A spooled recovery point, with statistics about its capture.
 #[derive(Clone, Debug)]
-pub struct Captured {
+pub struct CapturedPoint {
     /// The change set; its extents are in the spool.
     pub change_set: ChangeSet,
     /// The number of bytes that the change set modifies.
@@ -44,7 +44,7 @@ pub struct Captured {
     /// How the point-in-time view was obtained.
     pub method: FreezeMethod,
     /// How long the VM was paused.
-    pub stood_still_micros: u64,
+    pub paused_micros: u64,
     /// Bytes that differ although change tracking did not report them, by disk.
     pub missed: Vec<(DiskTarget, u64)>,
     /// How each disk was read.
@@ -58,12 +58,12 @@ impl SourceReader {
     /// to the destination and seals the change set of point `sequence` in the spool.
     pub(super) async fn capture(
         &mut self,
-        job: Job,
+        job: ScanJob,
         standstill: Standstill,
         sequence: u64,
-    ) -> Result<Capture, Refusal> {
+    ) -> Result<CaptureOutcome, Refusal> {
         let Self { node, primary, sender_folder, announcement, .. } = self;
-        let announcement = announcement.as_mut().filter(|_| job.identifies);
+        let announcement = announcement.as_mut().filter(|_| job.detects_replaced);
         let Frozen { method, run, consistency, .. } = job.instant.frozen;
         let backlog = Arc::clone(&job.backlog);
         let taken_at = node.outside.clock.wall();
@@ -74,13 +74,13 @@ impl SourceReader {
                 "scanning the VM's disks failed unexpectedly; see the agent's log (`journalctl -u landfall`)",
             )
         });
-        let is_whole = refuse_torn(node, primary.vm.id, method, Duration::ZERO).await;
-        let scanned = match is_whole.and(scanned).flatten() {
-            Ok(Outcome::Spooled(scanned)) => *scanned,
-            Ok(Outcome::Deferred(written)) => {
-                return Ok(Capture::Deferred {
+        let consistency_check = ensure_not_running_elsewhere(node, primary.vm.id, method, Duration::ZERO).await;
+        let scanned = match consistency_check.and(scanned).flatten() {
+            Ok(ScanOutcome::Spooled(scanned)) => *scanned,
+            Ok(ScanOutcome::Deferred(written)) => {
+                return Ok(CaptureOutcome::Deferred {
                     written,
-                    mark: end_marked(node, standstill, backlog.kept_mark()).await?,
+                    mark: release_with_new_mark(node, standstill, backlog.mark_to_keep()).await?,
                 });
             }
             Err(refusal) => {
@@ -89,17 +89,18 @@ impl SourceReader {
             }
         };
         // Set the mark as the last operation on the VM, so that a following migration carries it along.
-        let tip = Tip { sequence, root: content_root_of(&scanned.found.disks) };
-        let thawed = standstill.end_as(Mark(tip.root), backlog.kept_mark()).await?;
+        let tip = Tip { sequence, root: content_root_of(&scanned.results.disks) };
+        let thawed = standstill.end_as(Mark(tip.root), backlog.mark_to_keep()).await?;
         sender_folder.record_instant(sequence, (method == FreezeMethod::Off).then_some(run));
         if let Some(needed) = scanned.writer.lacks() {
-            sender_folder.room.lacks(needed, node.outside.clock.now());
+            sender_folder.shortage.record(needed, node.outside.clock.now());
         }
-        let Scanned { mut writer, turn, found: Found { disks, scans, missed, readings, replaced } } = scanned;
+        let SpooledScan { mut writer, guard, results: ScanResults { disks, scans, missed, readings, replaced } } =
+            scanned;
         // Announce before sealing. A sealed change set is sent after a crash, but the list of replaced disks would be
         // lost.
         let announced = match announcement {
-            Some(announcement) => announcement.make(node, primary, sequence, &replaced).await,
+            Some(announcement) => announcement.send(node, primary, sequence, &replaced).await,
             None => Ok(()),
         };
         let change_set =
@@ -108,33 +109,33 @@ impl SourceReader {
         let sender_folder = sender_folder.clone();
         let bytes = writer.counts().bytes;
         blocking(move || {
-            let _turn = turn;
+            let _guard = guard;
             let outcome = announced.and_then(|()| writer.seal(Some(&sealed)));
             drop(writer);
             if outcome.is_err()
-                && let Err(refusal) = sender_folder.give_up(&backlog.roots())
+                && let Err(refusal) = sender_folder.discard_capture(&backlog.roots())
             {
                 tracing::warn!(%refusal, "an abandoned change set could not be removed");
             }
             outcome
         })
         .await?;
-        let stood_still_micros = thawed.stood_still_micros;
-        Ok(Capture::Point(Captured { change_set, bytes, method, stood_still_micros, missed, readings, scans }))
+        let paused_micros = thawed.stood_still_micros;
+        Ok(CaptureOutcome::Point(CapturedPoint { change_set, bytes, method, paused_micros, missed, readings, scans }))
     }
 }
 
 /// Finds the image of `disk` in `images`. Fails if the image is missing or its size has changed.
-pub fn image_of<'a>(images: &'a [Image], disk: &DiskSpec) -> Result<&'a Image, Refusal> {
+pub fn find_image<'a>(images: &'a [Image], disk: &DiskSpec) -> Result<&'a Image, Refusal> {
     let image = images.iter().find(|image| image.target == disk.target).ok_or_else(|| {
         Refusal::new(Class::Failed, codes::DISK_MISSING, format!("the VM no longer has a disk '{}'", disk.target))
             .field("disk")
     })?;
-    disk_size::check(&disk.target, disk.bytes, image.bytes)?;
+    disk_size::check_matches_replica(&disk.target, disk.bytes, image.bytes)?;
     Ok(image)
 }
 
 /// Returns the wall clock time in nanoseconds since the Unix epoch, for comparison with file timestamps.
-pub(crate) fn nanos(clock: &dyn Clock) -> i128 {
+pub(crate) fn unix_nanos(clock: &dyn Clock) -> i128 {
     i128::from(clock.wall().0) * 1_000_000
 }

@@ -16,37 +16,42 @@ use landfall_vm::launching::is_disk_of_guest;
 use landfall_vm::service::{FreezeMethod, Frozen, Image, ImageFormat};
 use landfall_vm::standstill::Standstill;
 
-use super::capture::{Capture, Captured};
-use super::scan::Job;
-use super::tracking_check::{Cursor, Slice};
+use super::capture::{CaptureOutcome, CapturedPoint};
+use super::scan::ScanJob;
+use super::tracking_check::{CheckCursor, CheckSlice};
 use crate::decide::send::patience::has_expired;
-use crate::decide::send::rounds::Closing;
+use crate::decide::send::rounds::SpoolLimit;
 use crate::node::blocking::blocking;
 use crate::node::{Node, vm_locations};
 use crate::send::source::SourceReader;
-use crate::send::source::disk::direct_reads::Offered;
+use crate::send::source::disk::direct_reads::DirectDisks;
 use crate::send::source::marks::set_mark;
 use crate::send::spool::backlog::Backlog;
 use crate::send::spool::{Spool, disk_space};
-use crate::send::transport::frames::Packaging;
+use crate::send::transport::frames::ExtentEncoding;
 use crate::send::transport::session::SessionError;
 
 /// Disks up to this size are read from a single view, since even a slow hard disk reads them within one slice.
-const SMALL_BYTES: u64 = 512 << 20;
+const SMALL_DISK_BYTES: u64 = 512 << 20;
 
 /// The maximum age of other hosts' VM reports before the disks are read. The hosts are queried again afterwards.
-pub(super) const RECENT: Duration = Duration::from_secs(2);
+pub(super) const MAX_REPORT_AGE: Duration = Duration::from_secs(2);
 
 /// Returns true if the VM is off, or if no restart or image change since `then` could explain a lost dirty bitmap.
 fn is_same_run(then: &Frozen, now: &Frozen) -> bool {
     let has_image = |image: &Image| then.images.iter().any(|old| old.target == image.target && old.path == image.path);
-    let mut of_guest = now.images.iter().filter(|image| is_disk_of_guest(image.target.as_str()));
-    now.method == FreezeMethod::Off || (then.run == now.run && of_guest.all(has_image))
+    let mut guest_images = now.images.iter().filter(|image| is_disk_of_guest(image.target.as_str()));
+    now.method == FreezeMethod::Off || (then.run == now.run && guest_images.all(has_image))
 }
 
 /// Fails if the VM is off on this host but running on another, which would make its disks inconsistent. Accepts host
 /// reports that are up to `age` old.
-pub(crate) async fn refuse_torn(node: &Node, vm: VmId, method: FreezeMethod, age: Duration) -> Result<(), Refusal> {
+pub(crate) async fn ensure_not_running_elsewhere(
+    node: &Node,
+    vm: VmId,
+    method: FreezeMethod,
+    age: Duration,
+) -> Result<(), Refusal> {
     if method != FreezeMethod::Off || !node.vms.defines_vms().await? || planted::is(Bug::OffReadWhileItRuns) {
         return Ok(());
     }
@@ -58,74 +63,74 @@ pub(crate) async fn refuse_torn(node: &Node, vm: VmId, method: FreezeMethod, age
 impl SourceReader {
     /// Starts a new dirty bitmap that covers all disks, and adds the writes recorded so far to `backlog`.
     pub(crate) async fn renew_mark(&mut self, spool: &mut Spool, backlog: Backlog) -> Result<Backlog, SessionError> {
-        let hold = self.patience.hold(&self.primary.vm.disks);
-        let (standstill, instant) = self.begin(spool, Asked::since(backlog.since), hold, false).await?;
-        let job = self.job(instant, backlog, Closing::Never);
-        Ok(self.finish(spool, job, standstill, hold, 0).await?)
+        let hold = self.hold_timeout.timeout_for(&self.primary.vm.disks);
+        let (standstill, instant) = self.open_instant(spool, Asked::since(backlog.since), hold, false).await?;
+        let job = self.new_scan_job(instant, backlog, SpoolLimit::Never);
+        Ok(self.run_scan_job(spool, job, standstill, hold, 0).await?)
     }
 
     /// Takes a point-in-time view, and either spools its change set or adds its dirty blocks to `backlog`.
-    pub(crate) async fn take_instant(
+    pub(crate) async fn capture_changes(
         &mut self,
         spool: &mut Spool,
         mut backlog: Backlog,
-        closing: Closing,
+        closing: SpoolLimit,
         available: u64,
     ) -> Result<Backlog, SessionError> {
         if planted::is(Bug::BitmapArmedLate) && backlog.is_saved {
-            backlog.since = set_mark(&self.node, self.primary.vm.id, backlog.kept_mark()).await?;
+            backlog.since = set_mark(&self.node, self.primary.vm.id, backlog.mark_to_keep()).await?;
         }
-        let mut asked = Asked::since(backlog.since);
-        asked.application = closing != Closing::Never && self.wants_application(spool).await;
-        asked.skips_unchanged = !asked.application && {
-            let tracked = self.tracked.take();
+        let mut request = Asked::since(backlog.since);
+        request.application = closing != SpoolLimit::Never && self.should_freeze_guest(spool).await;
+        request.skips_unchanged = !request.application && {
+            let tracked = self.tracked_root.take();
             self.may_skip_unchanged(tracked, &backlog).await?
         };
-        let hold = self.patience.hold(&self.primary.vm.disks);
-        let (standstill, instant) = self.begin(spool, asked, hold, backlog.is_saved).await?;
-        let just_marked = self.marked.as_ref().is_some_and(|then| is_same_run(then, &instant.frozen));
+        let hold = self.hold_timeout.timeout_for(&self.primary.vm.disks);
+        let (standstill, instant) = self.open_instant(spool, request, hold, backlog.is_saved).await?;
+        let just_marked = self.state_at_mark.as_ref().is_some_and(|then| is_same_run(then, &instant.frozen));
         self.record_lost_tracking(&instant, just_marked);
         let unknown = instant.views.iter().filter(|view| !view.is_tracked()).map(|view| view.target.clone());
-        self.sender_folder.note_unknown(unknown.collect(), instant.frozen.run, just_marked);
-        let doubt = self.doubt(spool, &instant, &backlog).await?;
+        self.sender_folder.update_untracked(unknown.collect(), instant.frozen.run, just_marked);
+        let suspect = self.find_suspect_disks(spool, &instant, &backlog).await?;
         // A full scan may find few enough changes for one spool, so do not switch to parts yet.
-        let searches = self.primary.vm.disks.iter().any(|disk| self.must_be_searched(&instant, disk));
-        backlog.in_round = !searches;
-        let mut job = self.job(instant.clone(), backlog, if searches { Closing::Never } else { closing });
-        job.skips_unchanged = asked.skips_unchanged;
-        if !searches && !job.backlog.is_saved && !asked.skips_unchanged {
-            job.check = self.slice_to_check(&instant).await?;
+        let needs_scan = self.primary.vm.disks.iter().any(|disk| self.needs_full_scan(&instant, disk));
+        backlog.in_round = !needs_scan;
+        let mut job = self.new_scan_job(instant.clone(), backlog, if needs_scan { SpoolLimit::Never } else { closing });
+        job.skips_unchanged = request.skips_unchanged;
+        if !needs_scan && !job.backlog.is_saved && !request.skips_unchanged {
+            job.check_slice = self.slice_to_check(&instant).await?;
         }
-        let finished = self.finish(spool, job, standstill, hold, available).await;
-        if asked.application && (finished.is_err() || spool.flight.is_some()) {
-            self.record_application(&instant);
+        let finished = self.run_scan_job(spool, job, standstill, hold, available).await;
+        if request.application && (finished.is_err() || spool.in_flight.is_some()) {
+            self.record_requested_freeze(&instant);
         }
         let backlog = finished?;
-        if let Some(doubt) = doubt {
-            self.refuse_older_disks(spool, doubt).await?;
+        if let Some(suspect) = suspect {
+            self.reject_outdated_disks(spool, suspect).await?;
         }
         Ok(backlog)
     }
 
-    fn job(&self, instant: Instant, backlog: Backlog, closing: Closing) -> Job {
-        Job {
+    fn new_scan_job(&self, instant: Instant, backlog: Backlog, closing: SpoolLimit) -> ScanJob {
+        ScanJob {
             sender_folder: self.sender_folder.clone(),
             clock: Arc::clone(&self.node.outside.clock),
             instant,
             backlog: Arc::new(backlog),
             closing,
-            check: None,
-            packaging: Packaging::default(),
+            check_slice: None,
+            encoding: ExtentEncoding::default(),
             skips_unchanged: false,
-            identifies: false,
+            detects_replaced: false,
         }
     }
 
     /// Runs `job` within the time limit `hold`, and records the outcome in the spool or the backlog.
-    async fn finish(
+    async fn run_scan_job(
         &mut self,
         spool: &mut Spool,
-        mut job: Job,
+        mut job: ScanJob,
         standstill: Standstill,
         hold: Duration,
         available: u64,
@@ -134,67 +139,73 @@ impl SourceReader {
         let instant = job.instant.clone();
         let closing = job.closing;
         // If the VM is paused for the capture, postpone compression until the upload.
-        spool.is_packed = instant.frozen.method != FreezeMethod::Stopped;
-        job.packaging =
-            if spool.is_packed { self.packaging } else { Packaging { proof: self.packaging.proof, ..job.packaging } };
-        let checked = job.check.as_ref().map(|slice| slice.then.clone());
-        let sequence = spool.next_point(backlog.base);
-        job.identifies = self.announcement(&instant).is_some();
+        spool.is_compressed = instant.frozen.method != FreezeMethod::Stopped;
+        job.encoding = if spool.is_compressed {
+            self.encoding
+        } else {
+            ExtentEncoding { proof: self.encoding.proof, ..job.encoding }
+        };
+        let next_cursor = job.check_slice.as_ref().map(|slice| slice.next_cursor.clone());
+        let sequence = spool.next_sequence(backlog.base);
+        job.detects_replaced = self.pending_announcement(&instant).is_some();
         let began = self.node.outside.clock.now();
         let capture = self.capture(job, standstill, sequence).await;
-        let took = self.node.outside.clock.now().since(began);
+        let elapsed = self.node.outside.clock.now().since(began);
         let mut backlog = Arc::unwrap_or_clone(backlog);
         match capture {
-            Ok(Capture::Point(captured)) => {
-                self.rounds.closed(captured.bytes, available);
+            Ok(CaptureOutcome::Point(captured)) => {
+                self.rounds.record_point(captured.bytes, available);
                 self.record_point(spool, &instant, captured);
-                if let Some(cursor) = checked {
-                    self.sender_folder.run_locked(move |folder| cursor.save(&folder.folder)).await?;
+                if let Some(cursor) = next_cursor {
+                    self.sender_folder.run_locked(move |folder| cursor.save(&folder.path)).await?;
                 }
                 Ok(backlog)
             }
-            Ok(Capture::Deferred { written, mark }) => {
-                backlog.absorb(&written, mark);
+            Ok(CaptureOutcome::Deferred { written, mark }) => {
+                backlog.add_dirty_blocks(&written, mark);
                 let is_sent = |target: &DiskTarget| backlog.disks.iter().any(|disk| disk.spec.target == *target);
-                self.offered = Some(Offered::at(&instant, is_sent)).filter(|offered| !offered.is_empty());
-                self.marked = Some(instant.frozen);
+                self.direct_disks =
+                    Some(DirectDisks::from_instant(&instant, is_sent)).filter(|offered| !offered.is_empty());
+                self.state_at_mark = Some(instant.frozen);
                 self.sender_folder.run_locked(move |folder| backlog.save(folder).map(|()| backlog)).await
             }
-            Err(why) if closing == Closing::Only => {
-                Err(self.patience.explain(disk_space::with_upgrade(why, &self.primary.to), hold, took))
-            }
+            Err(why) if closing == SpoolLimit::Only => Err(self.hold_timeout.handle_read_failure(
+                disk_space::with_upgrade_hint(why, &self.primary.to),
+                hold,
+                elapsed,
+            )),
             Err(why) => {
-                if has_expired(hold, took) || matches!(closing, Closing::Largest(_)) {
-                    self.rounds.failed();
+                if has_expired(hold, elapsed) || matches!(closing, SpoolLimit::Largest(_)) {
+                    self.rounds.record_overflow();
                 }
-                Err(self.patience.explain(why, hold, took))
+                Err(self.hold_timeout.handle_read_failure(why, hold, elapsed))
             }
         }
     }
 
     /// Makes `captured` the change set in flight, and publishes its statistics.
-    fn record_point(&mut self, spool: &mut Spool, instant: &Instant, captured: Captured) {
+    fn record_point(&mut self, spool: &mut Spool, instant: &Instant, captured: CapturedPoint) {
         let is_tracked = instant.views.iter().any(|view| view.is_tracked());
-        captured.missed.iter().for_each(|(disk, bytes)| self.reporter.record_missed(disk, *bytes));
-        self.reporter.figures.send_modify(|figures| {
-            figures.freeze = Some(match captured.method {
+        captured.missed.iter().for_each(|(disk, bytes)| self.reporter.warn_missed_writes(disk, *bytes));
+        self.reporter.status.send_modify(|status| {
+            status.freeze = Some(match captured.method {
                 FreezeMethod::Cloned if is_tracked => "tracked".to_owned(),
                 FreezeMethod::Cloned => "cloned".to_owned(),
                 FreezeMethod::Stopped => "stopped".to_owned(),
                 FreezeMethod::Off => "off".to_owned(),
             });
-            figures.frozen_micros = captured.stood_still_micros;
-            figures.reading.0.disks = captured.readings;
+            status.frozen_micros = captured.paused_micros;
+            status.reading.0.disks = captured.readings;
             if captured.method != FreezeMethod::Off {
-                figures.reading.0.frozen_micros += captured.stood_still_micros;
+                status.reading.0.frozen_micros += captured.paused_micros;
             }
         });
         spool.record.scans = captured.scans;
-        self.tracked = is_tracked.then_some(captured.change_set.tip.root);
-        spool.flight = Some(captured.change_set);
-        self.first_copy = None;
-        self.sharing = Arc::default();
-        self.end_reading();
+        self.tracked_root = is_tracked.then_some(captured.change_set.tip.root);
+        spool.in_flight = Some(captured.change_set);
+        self.initial_slot = None;
+        self.slice_history = Arc::default();
+        self.clear_read_state();
     }
 
     /// Returns true if this cycle may skip the disks that are reported as unchanged. The replica must be at the point
@@ -204,18 +215,19 @@ impl SourceReader {
         if !follows_tracked || self.node.state().vm(self.primary.vm.id).is_locked() {
             return Ok(false);
         }
-        let (folder, now) = (self.sender_folder.folder.clone(), self.node.outside.clock.wall());
-        Ok(!blocking(move || Cursor::load(&folder, now)).await?.is_due(now))
+        let (folder, now) = (self.sender_folder.path.clone(), self.node.outside.clock.wall());
+        Ok(!blocking(move || CheckCursor::load(&folder, now)).await?.is_due(now))
     }
 
     /// Reports a loss of change tracking if normally tracked disks are about to be read in full.
     fn record_lost_tracking(&self, instant: &Instant, just_marked: bool) {
         let was_tracked = |target: &DiskTarget| {
-            let figures = self.reporter.figures.borrow();
-            let before = figures.reading.0.disks.iter().find(|disk| disk.target == *target);
+            let status = self.reporter.status.borrow();
+            let before = status.reading.0.disks.iter().find(|disk| disk.target == *target);
             let image = instant.frozen.images.iter().find(|image| image.target == *target);
-            let is_usual = |image: &Image| image.format == ImageFormat::Qcow2 || image.bytes > SMALL_BYTES;
-            before.map_or(image.is_some_and(is_usual), |disk| disk.tracked)
+            let is_normally_tracked =
+                |image: &Image| image.format == ImageFormat::Qcow2 || image.bytes > SMALL_DISK_BYTES;
+            before.map_or(image.is_some_and(is_normally_tracked), |disk| disk.tracked)
         };
         let unknown =
             instant.views.iter().filter(|view| !view.is_tracked() && !self.primary.excluded.contains(&view.target));
@@ -227,59 +239,60 @@ impl SourceReader {
                 "change tracking was lost for {disks}, which happens after a QEMU or host crash, or for a raw \
                  disk after a shutdown or migration"
             );
-            self.reporter.record_whole_reading("tracking_lost", why);
+            self.reporter.record_full_scan("tracking_lost", why);
         }
     }
 
     /// Opens a point-in-time view and checks it against the other hosts. Callers set `wait_if_busy` if failing on a
     /// busy VM would waste earlier reads.
-    async fn begin(
+    async fn open_instant(
         &mut self,
         spool: &Spool,
-        asked: Asked,
+        request: Asked,
         hold: Duration,
-        patient: bool,
+        wait_if_busy: bool,
     ) -> Result<(Standstill, Instant), Refusal> {
         let service = Arc::clone(self.node.vms.service()?);
         let vm = self.primary.vm.id;
-        let begin = || Standstill::hold(&service, vm, hold, asked);
+        let begin = || Standstill::hold(&service, vm, hold, request);
         loop {
-            let (standstill, instant) = if patient { self.busy_wait().until_free(begin).await } else { begin().await }?;
-            refuse_torn(&self.node, vm, instant.frozen.method, RECENT).await?;
+            let (standstill, instant) =
+                if wait_if_busy { self.busy_wait().retry_while_busy(begin).await } else { begin().await }?;
+            ensure_not_running_elsewhere(&self.node, vm, instant.frozen.method, MAX_REPORT_AGE).await?;
             if instant.has_migrated && !planted::is(Bug::OffReadWhileItRuns) {
-                vm_locations::refuse_migrated(&self.node, vm, RECENT).await?;
+                vm_locations::refuse_migrated(&self.node, vm, MAX_REPORT_AGE).await?;
             }
             if let Some(standstill) = Box::pin(self.check_other_hosts(spool, standstill, &instant)).await? {
                 return Ok((standstill, instant));
             }
-            self.end_reading();
+            self.clear_read_state();
         }
     }
 
     /// Returns the range that this cycle reads for the weekly tracking check. The check is skipped during a failover.
-    async fn slice_to_check(&self, instant: &Instant) -> Result<Option<Slice>, Refusal> {
+    async fn slice_to_check(&self, instant: &Instant) -> Result<Option<CheckSlice>, Refusal> {
         let is_tracked =
             |disk: &&DiskSpec| instant.views.iter().any(|view| view.target == disk.target && view.is_tracked());
         let tracked: Vec<&DiskSpec> = self.primary.vm.disks.iter().filter(is_tracked).collect();
         if tracked.is_empty() || self.node.state().vm(self.primary.vm.id).is_locked() {
             return Ok(None);
         }
-        let (folder, now) = (self.sender_folder.folder.clone(), self.node.outside.clock.wall());
-        let cursor = blocking(move || Cursor::load(&folder, now)).await?;
-        let slice = cursor.slice(&tracked, self.interval, now);
-        if slice.is_some() && !cursor.is_open() {
+        let (folder, now) = (self.sender_folder.path.clone(), self.node.outside.clock.wall());
+        let cursor = blocking(move || CheckCursor::load(&folder, now)).await?;
+        let slice = cursor.next_slice(&tracked, self.interval, now);
+        if slice.is_some() && !cursor.is_in_progress() {
             let why = "the weekly check reads part of the disks in each cycle to verify that change tracking has \
                  missed no writes";
-            self.reporter.record_whole_reading("weekly_check", why.to_owned());
+            self.reporter.record_full_scan("weekly_check", why.to_owned());
         }
         Ok(slice)
     }
 
     /// Returns true if `disk` has lost its change tracking and is too large to read in full from this one view.
-    fn must_be_searched(&self, instant: &Instant, disk: &DiskSpec) -> bool {
+    fn needs_full_scan(&self, instant: &Instant, disk: &DiskSpec) -> bool {
         let view = instant.views.iter().find(|view| view.target == disk.target);
         view.is_some_and(|view| !view.is_tracked())
-            && disk.bytes > SMALL_BYTES
+            && disk.bytes > SMALL_DISK_BYTES
             && !self.sender_folder.is_untracked(&disk.target, instant.frozen.run)
     }
 }

@@ -16,17 +16,17 @@ use crate::send::source::SourceReader;
 
 /// The disk identities to report to the destination.
 #[derive(Clone, Debug)]
-pub(crate) struct Announcement {
+pub(crate) struct DiskAnnouncement {
     /// The guest's disks. Each is assumed to keep its data unless a scan shows that it was replaced.
     disks: Vec<SeenDisk>,
     /// Whether a disk was added or removed since the last announcement.
-    has_other_names: bool,
-    is_made: bool,
+    has_changed_targets: bool,
+    is_sent: bool,
 }
 
 impl SourceReader {
     /// Updates the announcement from the disks of `instant`, and returns it if it has not been sent yet.
-    pub(super) fn announcement(&mut self, instant: &Instant) -> Option<&mut Announcement> {
+    pub(super) fn pending_announcement(&mut self, instant: &Instant) -> Option<&mut DiskAnnouncement> {
         if !self.destination.records_disk_identities(&self.node.state()) {
             return None;
         }
@@ -35,7 +35,7 @@ impl SourceReader {
             true => self.node.vms.vm(self.primary.vm.id).map(|report| report.images).unwrap_or_default(),
             false => instant.originals.clone(),
         };
-        let seen = |target: &DiskTarget| {
+        let identify = |target: &DiskTarget| {
             let image = images
                 .iter()
                 .find(|image| image.target == *target)
@@ -43,33 +43,34 @@ impl SourceReader {
             SeenDisk { target: target.clone(), image, keeps_data: true }
         };
         let targets = self.primary.vm.disks.iter().map(|disk| &disk.target);
-        let disks: Vec<SeenDisk> = targets.filter(|target| is_disk_of_guest(target.as_str())).map(seen).collect();
+        let disks: Vec<SeenDisk> = targets.filter(|target| is_disk_of_guest(target.as_str())).map(identify).collect();
         if last.as_ref().is_none_or(|last| last.disks != disks) {
-            let has_other_names = last.as_ref().is_some_and(|last| {
-                let is_owed = last.has_other_names && !last.is_made;
-                is_owed || !last.disks.iter().map(|disk| &disk.target).eq(disks.iter().map(|disk| &disk.target))
+            let has_changed_targets = last.as_ref().is_some_and(|last| {
+                let is_pending = last.has_changed_targets && !last.is_sent;
+                is_pending || !last.disks.iter().map(|disk| &disk.target).eq(disks.iter().map(|disk| &disk.target))
             });
-            *last = Some(Announcement { disks, has_other_names, is_made: false });
+            *last = Some(DiskAnnouncement { disks, has_changed_targets, is_sent: false });
         }
-        last.as_mut().filter(|announcement| !announcement.is_made)
+        last.as_mut().filter(|announcement| !announcement.is_sent)
     }
 }
 
-impl Announcement {
+impl DiskAnnouncement {
     /// Announces the disks of point `sequence`. A failure is returned only if a disk was added, removed or replaced.
     /// Otherwise the point is safe to send, and the next cycle retries the announcement.
-    pub(super) async fn make(
+    pub(super) async fn send(
         &mut self,
         node: &Node,
         primary: &Primary,
         sequence: u64,
         replaced: &[DiskTarget],
     ) -> Result<(), Refusal> {
-        let judged = |disk: &SeenDisk| SeenDisk { keeps_data: !replaced.contains(&disk.target), ..disk.clone() };
-        let disks: Vec<SeenDisk> = self.disks.iter().map(judged).collect();
-        let is_needed = self.has_other_names || disks.iter().any(|disk| !disk.keeps_data);
-        match announce(node, primary, sequence, disks).await {
-            Ok(()) => self.is_made = true,
+        let with_scan_result =
+            |disk: &SeenDisk| SeenDisk { keeps_data: !replaced.contains(&disk.target), ..disk.clone() };
+        let disks: Vec<SeenDisk> = self.disks.iter().map(with_scan_result).collect();
+        let is_needed = self.has_changed_targets || disks.iter().any(|disk| !disk.keeps_data);
+        match announce_disks(node, primary, sequence, disks).await {
+            Ok(()) => self.is_sent = true,
             Err(refusal) if is_needed => return Err(refusal),
             Err(refusal) => {
                 tracing::debug!(vm = %primary.vm.name, %refusal, "the other site has not been told of the VM's disks yet")
@@ -79,10 +80,15 @@ impl Announcement {
     }
 }
 
-pub(crate) async fn announce(node: &Node, primary: &Primary, point: u64, seen: Vec<SeenDisk>) -> Result<(), Refusal> {
+pub(crate) async fn announce_disks(
+    node: &Node,
+    primary: &Primary,
+    point: u64,
+    seen: Vec<SeenDisk>,
+) -> Result<(), Refusal> {
     let (state, vm) = (node.state(), primary.vm.id);
-    if Destination::of(&state, primary).is_peer() {
-        return rewind::ask(node, primary, RewindRequest::Disks(Form, point, seen)).await.map(drop);
+    if Destination::from_primary(&state, primary).is_peer() {
+        return rewind::ask_replica_site(node, primary, RewindRequest::Disks(Form, point, seen)).await.map(drop);
     }
     if state.are_new_disks(vm, point, &seen) {
         node.proposer.commit(stay_command(vm, StayStep::Disks { point, seen })).await?;

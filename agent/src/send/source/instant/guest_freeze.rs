@@ -13,24 +13,25 @@ use crate::send::spool::Spool;
 impl SourceReader {
     /// Returns the interval between application-consistent points. Returns `None` if they are disabled or the VM
     /// retains no older points, since the next cycle would then replace each one.
-    fn application_interval(&self) -> Option<Duration> {
+    fn freeze_interval(&self) -> Option<Duration> {
         self.node.state().resolved_settings().application_points.filter(|_| self.primary.recovery_points > 0)
     }
 
     /// Returns true if the guest's file systems should be frozen for the next capture.
-    pub(super) async fn wants_application(&mut self, spool: &Spool) -> bool {
-        if self.is_freeze_asked {
-            return self.node.vms.abilities().await.is_ok_and(|able| able.application_points);
+    pub(super) async fn should_freeze_guest(&mut self, spool: &Spool) -> bool {
+        if self.is_freeze_requested {
+            return self.node.vms.abilities().await.is_ok_and(|abilities| abilities.application_points);
         }
-        let Some(every) = self.application_interval() else {
-            self.application.failed = None;
-            self.reporter.figures.send_modify(|figures| figures.reading.0.application_overdue = None);
+        let Some(interval) = self.freeze_interval() else {
+            self.freeze_history.failed = None;
+            self.reporter.status.send_modify(|status| status.reading.0.application_overdue = None);
             return false;
         };
-        let newest = spool.record.known().into_iter().rfind(|point| point.consistency == Consistency::Application);
-        self.application.made = newest.map(|point| point.taken_at).or(self.application.made);
-        if !self.application.is_due(every, self.interval, self.node.outside.clock.wall())
-            || !self.node.vms.abilities().await.is_ok_and(|able| able.application_points)
+        let newest =
+            spool.record.known_points().into_iter().rfind(|point| point.consistency == Consistency::Application);
+        self.freeze_history.last_success = newest.map(|point| point.taken_at).or(self.freeze_history.last_success);
+        if !self.freeze_history.is_due(interval, self.interval, self.node.outside.clock.wall())
+            || !self.node.vms.abilities().await.is_ok_and(|abilities| abilities.application_points)
         {
             return false;
         }
@@ -48,10 +49,10 @@ impl SourceReader {
     }
 
     /// Records the outcome of a capture for which a guest freeze was requested.
-    pub(super) fn record_application(&mut self, instant: &Instant) {
+    pub(super) fn record_requested_freeze(&mut self, instant: &Instant) {
         if instant.frozen.method == FreezeMethod::Off {
-            self.application.failed = None;
-            self.reporter.figures.send_modify(|figures| figures.reading.0.application_overdue = None);
+            self.freeze_history.failed = None;
+            self.reporter.status.send_modify(|status| status.reading.0.application_overdue = None);
         } else {
             self.record_freeze(instant.at_rest_micros, instant.not_at_rest.clone());
         }
@@ -59,10 +60,10 @@ impl SourceReader {
 
     fn record_freeze(&mut self, micros: u64, failure: Option<String>) {
         let at = self.node.outside.clock.wall();
-        self.application.tried(failure.is_none(), at);
-        let overdue = self.application_interval().is_some_and(|every| self.application.is_overdue(every, at));
-        self.reporter.figures.send_modify(|figures| {
-            let reading = &mut figures.reading.0;
+        self.freeze_history.record_attempt(failure.is_none(), at);
+        let overdue = self.freeze_interval().is_some_and(|interval| self.freeze_history.is_overdue(interval, at));
+        self.reporter.status.send_modify(|status| {
+            let reading = &mut status.reading.0;
             reading.frozen_micros += micros;
             reading.application_overdue = failure.clone().filter(|_| overdue);
             // A repeated failure is recorded once, with its latest time.

@@ -12,7 +12,7 @@ use landfall_vm::instant::Instant;
 use landfall_vm::service::{FreezeMethod, ImageFormat};
 use landfall_vm::standstill::Standstill;
 
-use super::changes::RECENT;
+use super::changes::MAX_REPORT_AGE;
 use crate::decide::send::other_hosts::{Observation, OtherHosts};
 use crate::node::blocking::blocking;
 use crate::node::vm_locations;
@@ -20,7 +20,7 @@ use crate::send::source::SourceReader;
 use crate::send::spool::Spool;
 
 /// The file in the sender's folder with the last [`Observation`].
-const OBSERVATION: &str = "observation.json";
+const OBSERVATION_FILE: &str = "observation.json";
 
 /// Returns true if the VM is off and has a raw volume, on which writes by other hosts leave no trace.
 fn has_unwatched_volume(instant: &Instant) -> bool {
@@ -39,11 +39,11 @@ impl SourceReader {
         instant: &Instant,
     ) -> Result<Option<Standstill>, Refusal> {
         if !self.destination.allows_other_hosts() || !(instant.has_local_front || has_unwatched_volume(instant)) {
-            return self.refuse_possibly_stale(spool, instant).await.map(|()| Some(standstill));
+            return self.ensure_not_stale(spool, instant).await.map(|()| Some(standstill));
         }
-        let now = self.observe(instant).await;
+        let now = self.observe_hosts(instant).await;
         let before = self.load_observation().await?;
-        if let Err(refusal) = self.refuse_possibly_stale(spool, instant).await {
+        if let Err(refusal) = self.ensure_not_stale(spool, instant).await {
             let doubtful = Observation { other_hosts: OtherHosts::Unreachable, departure: None, ..now };
             if before != Some(doubtful) {
                 self.save_observation(doubtful).await?;
@@ -64,7 +64,7 @@ impl SourceReader {
             drop(stale.end().await);
             self.node.vms.service()?.forget_marks(self.primary.vm.id).await?;
             if instant.has_local_front && instant.views.iter().any(|view| view.is_tracked()) {
-                self.warn_of_local_front();
+                self.warn_unshared_front_file();
             }
         }
         // Save the observation last, so that a crash cannot pair it with stale dirty bitmaps.
@@ -74,19 +74,19 @@ impl SourceReader {
         Ok(standstill)
     }
 
-    async fn observe(&self, instant: &Instant) -> Observation {
+    async fn observe_hosts(&self, instant: &Instant) -> Observation {
         let vm = self.primary.vm.id;
         let state = self.node.state();
         let mut other_hosts = OtherHosts::Without;
         let mut hosts_changed_at = None;
         if state.members.values().any(|member| !member.witness && member.id != self.node.me) {
-            let round = vm_locations::recent(&self.node, RECENT).await;
+            let reports = vm_locations::recent_survey(&self.node, MAX_REPORT_AGE).await;
             hosts_changed_at = Some(vm_locations::last_change_of_hosts(&self.node));
             let has_other = |hosts: &[MemberId]| hosts.iter().any(|host| *host != self.node.me);
-            let seen = round.of(vm);
-            if has_other(&round.silent) {
+            let locations = reports.locate(vm);
+            if has_other(&reports.unreachable) {
                 other_hosts = OtherHosts::Unreachable;
-            } else if has_other(&seen.runs_on) || has_other(&seen.off_on) {
+            } else if has_other(&locations.runs_on) || has_other(&locations.off_on) {
                 other_hosts = OtherHosts::WithDefinition;
             }
         }
@@ -102,10 +102,10 @@ impl SourceReader {
 
     /// Fails if the VM is off on this host and another host may have newer data. A recovery point of the local disks
     /// would look fresh, and would displace the last trustworthy point.
-    async fn refuse_possibly_stale(&self, spool: &Spool, instant: &Instant) -> Result<(), Refusal> {
+    async fn ensure_not_stale(&self, spool: &Spool, instant: &Instant) -> Result<(), Refusal> {
         let vm = self.primary.vm.id;
         if instant.may_be_outdated {
-            vm_locations::refuse_second_definition(&self.node, vm, RECENT).await?;
+            vm_locations::refuse_second_definition(&self.node, vm, MAX_REPORT_AGE).await?;
         }
         let state = self.node.state();
         // An operator has explicitly chosen these disks, by enabling replication or starting a failover or restore.
@@ -119,20 +119,20 @@ impl SourceReader {
         {
             return Ok(());
         }
-        vm_locations::refuse_unreachable_host(&self.node, vm, RECENT).await
+        vm_locations::refuse_unreachable_host(&self.node, vm, MAX_REPORT_AGE).await
     }
 
     async fn load_observation(&self) -> Result<Option<Observation>, Refusal> {
-        let file = self.sender_folder.folder.join(OBSERVATION);
+        let file = self.sender_folder.path.join(OBSERVATION_FILE);
         blocking(move || Ok(std::fs::read(file).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok()))).await
     }
 
     async fn save_observation(&self, observation: Observation) -> Result<(), Refusal> {
         let bytes = serde_json::to_vec(&observation).unwrap_or_default();
-        self.sender_folder.run_locked(move |folder| durable::replace(&folder.folder.join(OBSERVATION), &bytes)).await
+        self.sender_folder.run_locked(move |folder| durable::replace(&folder.path.join(OBSERVATION_FILE), &bytes)).await
     }
 
-    fn warn_of_local_front(&self) {
+    fn warn_unshared_front_file(&self) {
         let message = format!(
             "{} is being resynced because another host may have run it without the qcow2 front file that tracks \
              its writes on {}. To avoid these resyncs, put the front file on shared storage",

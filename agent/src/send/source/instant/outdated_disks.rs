@@ -17,14 +17,14 @@ use crate::send::spool::backlog::Backlog;
 use crate::send::transport::session::SessionError;
 
 /// A cached error about outdated disks, valid until the VM runs again. Detecting it again would take another resync.
-pub(crate) struct Outdated {
+pub(crate) struct OutdatedDisks {
     run: u64,
     refusal: Refusal,
 }
 
 /// Local disks that were last written before another host created the newest recovery point. They are outdated unless
 /// they match that point.
-pub(crate) struct Doubt {
+pub(crate) struct SuspectDisks {
     run: u64,
     /// When the other host's recovery point was created.
     taken_at: UnixMillis,
@@ -41,8 +41,8 @@ fn are_older_than(images: &[Image], time: UnixMillis) -> bool {
 }
 
 impl SourceReader {
-    /// Returns the cached error from [`Self::refuse_older_disks`], unless the VM has run since.
-    pub(crate) fn refuse_known_older_disks(&self) -> Result<(), Refusal> {
+    /// Returns the cached error from [`Self::reject_outdated_disks`], unless the VM has run since.
+    pub(crate) fn ensure_not_known_outdated(&self) -> Result<(), Refusal> {
         let run = self.node.vms.vm(self.primary.vm.id).map(|report| report.run);
         match &self.outdated {
             Some(outdated) if Some(outdated.run) == run => Err(outdated.refusal.clone()),
@@ -52,17 +52,17 @@ impl SourceReader {
 
     /// Returns the disks that may be outdated: another host sent the base point of `backlog`, and the local images are
     /// older than that point.
-    pub(super) async fn doubt(
+    pub(super) async fn find_suspect_disks(
         &self,
         spool: &Spool,
         instant: &Instant,
         backlog: &Backlog,
-    ) -> Result<Option<Doubt>, Refusal> {
-        let is_confirmed = self.primary.resync.is_some_and(|asked| asked > self.primary.sender_epoch.0);
+    ) -> Result<Option<SuspectDisks>, Refusal> {
+        let is_confirmed = self.primary.resync.is_some_and(|position| position > self.primary.sender_epoch.0);
         let Some(newest) = backlog.base.filter(|_| instant.may_be_outdated && !is_confirmed) else { return Ok(None) };
-        let mut of_others = spool.record.told.iter().filter(|point| point.taken_at > self.primary.created_at);
-        let point = of_others.find(|point| match newest.is_part() {
-            true => point.sequence == spool.record.last(),
+        let mut foreign_points = spool.record.told.iter().filter(|point| point.taken_at > self.primary.created_at);
+        let point = foreign_points.find(|point| match newest.is_part() {
+            true => point.sequence == spool.record.last_sequence(),
             false => point.sequence == newest.sequence && point.root == newest.root,
         });
         let Some(taken_at) = point.map(|point| point.taken_at) else { return Ok(None) };
@@ -75,19 +75,23 @@ impl SourceReader {
         let differs = backlog.disks.iter().any(|disk| disk.differs && disks.contains(&disk.spec.target));
         let has_differences = differs || newest.is_part();
         let roots = backlog.roots().into_iter().filter(|(disk, _)| disks.contains(disk)).collect();
-        Ok(Some(Doubt { run: instant.frozen.run, taken_at, has_differences, roots }))
+        Ok(Some(SuspectDisks { run: instant.frozen.run, taken_at, has_differences, roots }))
     }
 
     /// Drops the spooled change set and the backlog, and fails, if the `suspect` disks differ from the replica.
-    pub(super) async fn refuse_older_disks(&mut self, spool: &mut Spool, doubt: Doubt) -> Result<(), SessionError> {
-        let Doubt { run, taken_at, has_differences, roots } = doubt;
-        let mut captured = spool.flight.iter().flat_map(|set| &set.disks);
-        let differs =
-            captured.any(|(disk, now)| roots.iter().any(|(target, root)| *target == disk.target && root != now));
+    pub(super) async fn reject_outdated_disks(
+        &mut self,
+        spool: &mut Spool,
+        suspect: SuspectDisks,
+    ) -> Result<(), SessionError> {
+        let SuspectDisks { run, taken_at, has_differences, roots } = suspect;
+        let mut captured = spool.in_flight.iter().flat_map(|set| &set.disks);
+        let differs = captured
+            .any(|(disk, new_root)| roots.iter().any(|(target, root)| *target == disk.target && root != new_root));
         if !has_differences && !differs {
             return Ok(());
         }
-        spool.drop_flight().await?;
+        spool.drop_in_flight().await?;
         spool.drop_backlog().await?;
         let vm = self.primary.vm.id;
         let message = format!(
@@ -101,7 +105,7 @@ impl SourceReader {
              disks, run `landfall vm resync {vm}`"
         );
         let refusal = Refusal::new(Class::Refused, codes::OLDER_DISKS, message).field("vm").remedy(remedy);
-        self.outdated = Some(Outdated { run, refusal: refusal.clone() });
+        self.outdated = Some(OutdatedDisks { run, refusal: refusal.clone() });
         Err(SessionError::Here(refusal))
     }
 }

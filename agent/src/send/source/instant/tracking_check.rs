@@ -13,84 +13,88 @@ use landfall_proto::model::DiskSpec;
 use landfall_replica::image::durable;
 
 /// The time between the starts of two checks.
-const EVERY_MS: u64 = 7 * 24 * 3600 * 1000;
+const CHECK_INTERVAL_MS: u64 = 7 * 24 * 3600 * 1000;
 /// The file that stores when the last check started (Unix milliseconds) and, during a check, its disk and offset.
 const FILE: &str = "tracking-checked";
 /// The read rate of a check, about 2 TiB in three days.
-const BYTES_A_SECOND: u64 = 8 << 20;
+const BYTES_PER_SECOND: u64 = 8 << 20;
 /// The minimum and maximum size of a slice. Reading one delays a migration by at most about ten seconds.
 const SLICE_BYTES: Range<u64> = 64 << 20..2 << 30;
 
 /// The progress of the tracking check.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Cursor {
-    began: UnixMillis,
+pub(crate) struct CheckCursor {
+    started_at: UnixMillis,
     /// The disk and offset to check next, or `None` between checks.
-    at: Option<(DiskTarget, u64)>,
+    position: Option<(DiskTarget, u64)>,
 }
 
 /// The disk range that one cycle checks.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Slice {
+pub struct CheckSlice {
     /// The disk to read.
     pub disk: DiskTarget,
     /// The byte range to read.
     pub range: Range<u64>,
     /// The cursor to save once this slice has been checked.
-    pub(super) then: Cursor,
+    pub(super) next_cursor: CheckCursor,
 }
 
-impl Cursor {
+impl CheckCursor {
     /// Loads the cursor from `folder`. If there is none, schedules the first check a week from `now`. Performs blocking
     /// I/O.
     pub(crate) fn load(folder: &Path, now: UnixMillis) -> Result<Self, Refusal> {
         let text = std::fs::read_to_string(folder.join(FILE)).unwrap_or_default();
         let mut words = text.split_whitespace();
         let Some(began) = words.next().and_then(|word| word.parse().ok()) else {
-            let first = Self { began: now, at: None };
+            let first = Self { started_at: now, position: None };
             return first.save(folder).map(|()| first);
         };
         let at = words.next().and_then(|disk| disk.parse().ok()).zip(words.next().and_then(|at| at.parse().ok()));
-        Ok(Self { began: UnixMillis(began), at })
+        Ok(Self { started_at: UnixMillis(began), position: at })
     }
 
     /// Saves the cursor durably in `folder`. Performs blocking I/O.
     pub(crate) fn save(&self, folder: &Path) -> Result<(), Refusal> {
-        let at = self.at.as_ref().map(|(disk, offset)| format!(" {disk} {offset}")).unwrap_or_default();
-        durable::replace(&folder.join(FILE), format!("{}{at}", self.began.0).as_bytes())
+        let at = self.position.as_ref().map(|(disk, offset)| format!(" {disk} {offset}")).unwrap_or_default();
+        durable::replace(&folder.join(FILE), format!("{}{at}", self.started_at.0).as_bytes())
     }
 
-    pub(super) fn is_open(&self) -> bool {
-        self.at.is_some()
+    pub(super) fn is_in_progress(&self) -> bool {
+        self.position.is_some()
     }
 
     /// Returns true if a check is in progress or should start.
     pub(super) fn is_due(&self, now: UnixMillis) -> bool {
-        self.is_open() || now.0.saturating_sub(self.began.0) >= EVERY_MS
+        self.is_in_progress() || now.0.saturating_sub(self.started_at.0) >= CHECK_INTERVAL_MS
     }
 
     /// Returns the next slice, sized for one `interval`, if a check is due. `disks` are the tracked disks, sorted by
     /// target.
-    pub(crate) fn slice(&self, disks: &[&DiskSpec], interval: Duration, now: UnixMillis) -> Option<Slice> {
+    pub(crate) fn next_slice(&self, disks: &[&DiskSpec], interval: Duration, now: UnixMillis) -> Option<CheckSlice> {
         let first = &disks.first()?.target;
-        let (began, target, offset) = match &self.at {
-            Some((target, offset)) => (self.began, target, *offset),
+        let (started_at, target, offset) = match &self.position {
+            Some((target, offset)) => (self.started_at, target, *offset),
             None if self.is_due(now) => (now, first, 0),
             None => return None,
         };
-        let mut left = disks.iter().filter(|disk| disk.target >= *target);
-        let Some(disk) = left.next() else {
+        let mut remaining = disks.iter().filter(|disk| disk.target >= *target);
+        let Some(disk) = remaining.next() else {
             // The cursor's disk was removed and no other follows it, so finish the check.
-            return Some(Slice { disk: first.clone(), range: 0..0, then: Self { began, at: None } });
+            return Some(CheckSlice {
+                disk: first.clone(),
+                range: 0..0,
+                next_cursor: Self { started_at, position: None },
+            });
         };
         let start = if disk.target == *target { offset.min(disk.bytes) } else { 0 };
-        let length = (interval.as_secs() * BYTES_A_SECOND).clamp(SLICE_BYTES.start, SLICE_BYTES.end);
+        let length = (interval.as_secs() * BYTES_PER_SECOND).clamp(SLICE_BYTES.start, SLICE_BYTES.end);
         let end = (start + length).min(disk.bytes);
-        let at = match end < disk.bytes {
+        let position = match end < disk.bytes {
             true => Some((disk.target.clone(), end)),
-            false => left.next().map(|next| (next.target.clone(), 0)),
+            false => remaining.next().map(|next| (next.target.clone(), 0)),
         };
-        Some(Slice { disk: disk.target.clone(), range: start..end, then: Self { began, at } })
+        Some(CheckSlice { disk: disk.target.clone(), range: start..end, next_cursor: Self { started_at, position } })
     }
 }
 
@@ -105,20 +109,20 @@ mod tests {
         let disk = |target: &str, bytes| DiskSpec { target: target.parse().unwrap(), bytes };
         let (vda, vdb, folder) = (disk("vda", 500 * MIB), disk("vdb", 70_000), tempfile::tempdir().unwrap());
         let cycle = |disks: &[&DiskSpec], now| {
-            let cursor = Cursor::load(folder.path(), UnixMillis(now)).unwrap();
-            let slice = cursor.slice(disks, Duration::from_secs(30), UnixMillis(now))?;
-            slice.then.save(folder.path()).unwrap();
+            let cursor = CheckCursor::load(folder.path(), UnixMillis(now)).unwrap();
+            let slice = cursor.next_slice(disks, Duration::from_secs(30), UnixMillis(now))?;
+            slice.next_cursor.save(folder.path()).unwrap();
             Some((slice.disk.to_string(), slice.range))
         };
         let all = |now| std::iter::from_fn(|| cycle(&[&vda, &vdb], now)).collect::<Vec<_>>();
-        assert_eq!((all(5), all(EVERY_MS + 4)), (vec![], vec![]));
+        assert_eq!((all(5), all(CHECK_INTERVAL_MS + 4)), (vec![], vec![]));
         let whole = [("vda", 0..240 * MIB), ("vda", 240 * MIB..480 * MIB), ("vda", 480 * MIB..500 * MIB)];
         let whole: Vec<_> = whole.into_iter().chain([("vdb", 0..70_000)]).map(|(at, of)| (at.to_owned(), of)).collect();
-        assert_eq!((all(EVERY_MS + 5), all(2 * EVERY_MS + 4)), (whole.clone(), vec![]));
+        assert_eq!((all(CHECK_INTERVAL_MS + 5), all(2 * CHECK_INTERVAL_MS + 4)), (whole.clone(), vec![]));
 
         // The disk of the cursor is removed.
-        assert_eq!(cycle(&[&vda, &vdb], 3 * EVERY_MS).as_ref(), whole.first());
-        assert_eq!(cycle(&[&vdb], 3 * EVERY_MS).as_ref(), whole.last());
-        assert_eq!(all(3 * EVERY_MS), []);
+        assert_eq!(cycle(&[&vda, &vdb], 3 * CHECK_INTERVAL_MS).as_ref(), whole.first());
+        assert_eq!(cycle(&[&vdb], 3 * CHECK_INTERVAL_MS).as_ref(), whole.last());
+        assert_eq!(all(3 * CHECK_INTERVAL_MS), []);
     }
 }

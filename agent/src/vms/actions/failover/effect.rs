@@ -13,21 +13,21 @@ use landfall_store::State;
 use tokio::time::{Instant, sleep};
 
 use crate::codes;
-use crate::decide::failover::paused;
-use crate::failover::leaving::remote_state::{There, ask_there};
-use crate::failover::test_vm;
-use crate::node::peers::first_answer;
+use crate::decide::failover::paused_error;
+use crate::failover::leaving::remote_state::{RemoteState, query_remote_state};
+use crate::failover::test_vm_id;
+use crate::node::peers::ask_peer;
 use crate::node::question;
 use crate::vms::context::AgentContext;
-use crate::vms::status::census::census;
-use crate::vms::status::failover_status::{remains_of_test, status_of};
-use crate::vms::status::of_replicated;
+use crate::vms::status::census::collect_inventory;
+use crate::vms::status::failover_status::{basic_status, test_leftovers};
+use crate::vms::status::replicated_status;
 
 /// The polling interval.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Codes of errors that resolve without operator action.
-const PASSING: [&str; 5] = [
+const TRANSIENT_CODES: [&str; 5] = [
     codes::NODE_SILENT,
     codes::VM_SERVICE_SILENT,
     codes::VM_SERVICE_UNREACHABLE,
@@ -36,10 +36,10 @@ const PASSING: [&str; 5] = [
 ];
 
 /// How long a test VM may keep failing to start before the wait fails. Allows for several attempts.
-const TEST_PATIENCE: Duration = Duration::from_secs(5);
+const TEST_START_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Waits until `step` has taken effect. `test_host` is the host that ran the VM's test failover before the step.
-pub(super) async fn wait(
+pub(super) async fn wait_for_step(
     context: &AgentContext,
     vm: VmId,
     step: &FailoverStep,
@@ -47,28 +47,32 @@ pub(super) async fn wait(
     wait: WaitSeconds,
 ) -> Result<(), Refusal> {
     let deadline = Instant::now() + wait.duration();
-    let (mut missing, mut failing_since) = (None, None);
+    let (mut waiting_for, mut failing_since) = (None, None);
     loop {
         let state = context.node.state();
-        let status = status_of(context, vm).await;
-        let (record, at) = (state.vm(vm), Step::of(&status.step));
+        let status = basic_status(context, vm).await;
+        let (record, current_step) = (state.vm(vm), Step::of(&status.step));
         let runnable = record.spec().is_some_and(|spec| !spec.launch.command.is_empty());
         let done = match step {
             // In these phases the status describes the real VM, so look for the test VM directly.
             FailoverStep::Test { id, .. } if record.is_failed_over() || record.is_leaving_or_branched() => {
-                census(&context.node).await.local.get(&test_vm(*id)).is_some_and(|(_, test)| test.running == runnable)
+                collect_inventory(&context.node)
+                    .await
+                    .vms
+                    .get(&test_vm_id(*id))
+                    .is_some_and(|(_, test)| test.running == runnable)
             }
             FailoverStep::Promote { .. } if state.rewinds_to(vm).is_some() => false,
             FailoverStep::Test { .. } | FailoverStep::Promote { .. } => {
-                at == Some(if runnable { Step::Running } else { Step::Stopped })
+                current_step == Some(if runnable { Step::Running } else { Step::Stopped })
             }
             FailoverStep::EndTest { id } => {
-                missing = remains_of_test(context, test_host.unwrap_or(context.node.me), vm, *id).await;
-                missing.is_none()
+                waiting_for = test_leftovers(context, test_host.unwrap_or(context.node.me), vm, *id).await;
+                waiting_for.is_none()
             }
             FailoverStep::Depart { id } => {
-                missing = runs_there(context, &state, vm, *id).await?;
-                missing.is_none()
+                waiting_for = departure_wait_reason(context, &state, vm, *id).await?;
+                waiting_for.is_none()
             }
             FailoverStep::Recall { .. } => record.departure.is_none(),
             FailoverStep::Withdraw { .. } | FailoverStep::Abandon { .. } | FailoverStep::GiveUp { .. } => {
@@ -82,7 +86,7 @@ pub(super) async fn wait(
             FailoverStep::Resolve { .. } => record.rival.is_none_or(|rival| rival.yielded),
             // This site's version was kept. Replication cannot be reversed until the other site's VM is off.
             FailoverStep::Start { .. } => {
-                missing = Some("the VM is still running at the other site".to_owned());
+                waiting_for = Some("the VM is still running at the other site".to_owned());
                 !runs_at_primary(context, &state, vm).await
             }
             _ => true,
@@ -90,7 +94,7 @@ pub(super) async fn wait(
         if done {
             return Ok(());
         }
-        let recalled = matches!(step, FailoverStep::Recall { .. }) && at == Some(Step::Departed);
+        let recalled = matches!(step, FailoverStep::Recall { .. }) && current_step == Some(Step::Departed);
         if recalled {
             let message = "the other site has already taken the VM over";
             return Err(Refusal::new(Class::Refused, codes::DEPARTED, message).field("vm").remedy(
@@ -99,18 +103,19 @@ pub(super) async fn wait(
         }
         let is_test = matches!(step, FailoverStep::Test { .. });
         // An unreachable node may return soon, but a node that refuses to start the VM needs an operator.
-        let fails = |fault: &&ErrorBody| {
-            is_test && at.is_some_and(Step::is_starting) && !PASSING.contains(&fault.code.as_str())
+        let is_start_failure = |error: &&ErrorBody| {
+            is_test && current_step.is_some_and(Step::is_starting) && !TRANSIENT_CODES.contains(&error.code.as_str())
         };
-        let fault = status.fault.as_ref().filter(fails);
-        failing_since = fault.map(|_| failing_since.unwrap_or_else(Instant::now));
-        if let Some(fault) = fault.filter(|_| failing_since.is_some_and(|since| since.elapsed() >= TEST_PATIENCE)) {
-            return Err(not_started(vm, fault));
+        let error = status.fault.as_ref().filter(is_start_failure);
+        failing_since = error.map(|_| failing_since.unwrap_or_else(Instant::now));
+        if let Some(error) = error.filter(|_| failing_since.is_some_and(|since| since.elapsed() >= TEST_START_TIMEOUT))
+        {
+            return Err(test_not_started_error(vm, error));
         }
         if Instant::now() >= deadline {
-            let next = of_replicated(context, vm, false).await.and_then(|shown| shown.next);
+            let next = replicated_status(context, vm, false).await.and_then(|view| view.next);
             let awaited = next.filter(|next| next.need == Need::Waiting).map(|next| next.sentence);
-            let why = status.fault.map(|fault| fault.message).or(awaited).or(missing);
+            let why = status.fault.map(|error| error.message).or(awaited).or(waiting_for);
             let why = why.unwrap_or_else(|| format!("the failover is in the state '{}'", status.step));
             return Err(timed_out("the command was accepted, and the agents are still working on it", &why, wait));
         }
@@ -118,23 +123,23 @@ pub(super) async fn wait(
     }
 }
 
-fn not_started(vm: VmId, fault: &ErrorBody) -> Refusal {
-    let first = fault.remedy.as_ref().map(|remedy| format!("{remedy}. ")).unwrap_or_default();
-    Refusal::new(Class::Failed, codes::TEST_NOT_STARTED, format!("the test VM does not start: {}", fault.message))
+fn test_not_started_error(vm: VmId, error: &ErrorBody) -> Refusal {
+    let remedy_prefix = error.remedy.as_ref().map(|remedy| format!("{remedy}. ")).unwrap_or_default();
+    Refusal::new(Class::Failed, codes::TEST_NOT_STARTED, format!("the test VM does not start: {}", error.message))
         .field("vm")
-        .remedy(format!("{first}Landfall keeps retrying until you run `landfall failover test {vm} --stop`"))
+        .remedy(format!("{remedy_prefix}Landfall keeps retrying until you run `landfall failover test {vm} --stop`"))
 }
 
 async fn runs_at_primary(context: &AgentContext, state: &State, vm: VmId) -> bool {
     let Some(peer) = state.replicas.get(&vm).and_then(|replica| state.peers.get(&replica.primary)) else {
         return false;
     };
-    matches!(first_answer(&context.node, peer, &question::runs(vm)).await, Ok(Ok(Some(true))))
+    matches!(ask_peer(&context.node, peer, &question::runs(vm)).await, Ok(Ok(Some(true))))
 }
 
 /// Returns what a planned failover is still waiting for, or `None` once the VM runs at the other site. Fails if the
 /// failover was rolled back.
-async fn runs_there(
+async fn departure_wait_reason(
     context: &AgentContext,
     state: &State,
     vm: VmId,
@@ -142,13 +147,13 @@ async fn runs_there(
 ) -> Result<Option<String>, Refusal> {
     // Replication may already be reversed, which implies that the VM runs at the other site.
     let Some(primary) = state.primaries.get(&vm) else { return Ok(None) };
-    let there = || ask_there(&context.node, state, primary);
+    let remote_state = || query_remote_state(&context.node, state, primary);
     let departure = state.vm(vm).departure.filter(|departure| departure.id == id);
     let Some(departure) = departure else {
         let message =
             format!("{} did not take over {}, so the VM is running at this site again", primary.to, primary.vm.name);
-        return Err(match paused(primary).map_or(there().await, There::Kept) {
-            There::Kept(why) => Refusal { message: format!("{message}: {}", why.message), ..why },
+        return Err(match paused_error(primary).map_or(remote_state().await, RemoteState::Kept) {
+            RemoteState::Kept(why) => Refusal { message: format!("{message}: {}", why.message), ..why },
             _ => Refusal::new(Class::Failed, codes::TAKEN_BACK, message)
                 .remedy(format!("run `landfall event tail` at {} to see the reason", primary.to)),
         });
@@ -159,10 +164,10 @@ async fn runs_there(
     if primary.vm.launch.command.is_empty() {
         return Ok(None);
     }
-    Ok(match there().await {
-        There::Runs | There::Untold => None,
-        There::Off => Some(format!("the VM is starting at {}", primary.to)),
-        There::Kept(why) => Some(why.to_string()),
-        There::Silent => Some(format!("{} has not confirmed that the VM is running", primary.to)),
+    Ok(match remote_state().await {
+        RemoteState::Runs | RemoteState::Untold => None,
+        RemoteState::Off => Some(format!("the VM is starting at {}", primary.to)),
+        RemoteState::Kept(why) => Some(why.to_string()),
+        RemoteState::Silent => Some(format!("{} has not confirmed that the VM is running", primary.to)),
     })
 }

@@ -10,24 +10,27 @@ use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use landfall_store::state::VmRecord;
 
-use super::{Prepared, blank, choose, judge, no_point, sound};
+use super::{PreparedAction, empty_plan, plan_verification, point_not_found_error, select_point, sound};
 use crate::codes;
-use crate::decide::vms::verb::{self, Choice};
-use crate::node::levels::known_everywhere;
+use crate::decide::vms::verb::{self, FailoverParams};
+use crate::node::levels::require_level;
 use crate::vms::actions::rewinding;
 use crate::vms::context::AgentContext;
 use crate::vms::peer::release;
-use crate::vms::status::census::name;
-use crate::vms::status::history::former_with;
+use crate::vms::status::census::member_name;
+use crate::vms::status::history::former_replica_with;
 
 /// Returns true if `request` names an older recovery point of a VM that is at this site.
 ///
 /// Except for tests, returns false while a failover is not final (it must be cancelled instead), and for the point that
 /// the failover started from, so that a repeated command does not restart the VM.
-pub(super) fn is_meant(state: &State, vm: VmId, request: &FailoverRequest) -> bool {
+pub(super) fn targets_older_point(state: &State, vm: VmId, request: &FailoverRequest) -> bool {
     let Some(point) = request.point.filter(|_| state.has_vm_itself(vm)) else { return false };
     request.action == FailoverAction::Test
-        || state.vm(vm).promotion.is_none_or(|one| one.state != PromotionState::Running && one.point.sequence != point)
+        || state
+            .vm(vm)
+            .promotion
+            .is_none_or(|promotion| promotion.state != PromotionState::Running && promotion.point.sequence != point)
 }
 
 pub(super) async fn prepare(
@@ -35,19 +38,19 @@ pub(super) async fn prepare(
     state: &State,
     vm: VmId,
     request: &FailoverRequest,
-    prepared: &mut Prepared,
+    prepared: &mut PreparedAction,
 ) -> Result<(), Refusal> {
     let (replica, points) = match state.replicas.get(&vm) {
-        Some(replica) => (replica.clone(), release::holder_of(context, state, replica).await?.points),
-        None => former_with(context, vm, request.point).await?,
+        Some(replica) => (replica.clone(), release::holder_report(context, state, replica).await?.points),
+        None => former_replica_with(context, vm, request.point).await?,
     };
-    known_everywhere(&context.node, "starting a VM at this site from an older recovery point", feature::HISTORY)?;
+    require_level(&context.node, "starting a VM at this site from an older recovery point", feature::HISTORY)?;
     let listed =
         points.iter().find(|point| Some(point.sequence) == request.point && point.state != PointState::Unreachable);
-    let point = listed.ok_or_else(|| no_point(&points, request.point))?;
+    let point = listed.ok_or_else(|| point_not_found_error(&points, request.point))?;
     let (vm_name, number) = (&replica.vm.name, point.sequence);
-    choose(context, &replica, &points, point, prepared).await;
-    prepared.plan.node = Some(name(state, replica.holder));
+    select_point(context, &replica, &points, point, prepared).await;
+    prepared.plan.node = Some(member_name(state, replica.holder));
     prepared.plan.steps = match request.action {
         FailoverAction::Test => vec![format!("start recovery point {number} as '{vm_name} - Test', without a network")],
         _ => vec![
@@ -72,25 +75,25 @@ pub(super) async fn prepare(
         return Err(Refusal::new(Class::Refused, codes::RUNS_HERE, message).field("force").remedy(remedy));
     }
     if request.action == FailoverAction::Unplanned {
-        prepared.plan.warnings.extend(Box::pin(rewinding::left_behind(context, vm, number)).await?);
+        prepared.plan.warnings.extend(Box::pin(rewinding::dropped_data_warnings(context, vm, number)).await?);
     }
-    judge(state, &replica, point, request, prepared);
-    prepared.older = Some(replica);
+    plan_verification(state, &replica, point, request, prepared);
+    prepared.former_replica = Some(replica);
     Ok(())
 }
 
 /// Returns the failover step for `action`, and the `HistoryStep` to commit instead if older versions would misinterpret
 /// the plain step.
-pub(super) fn step(
+pub(super) fn build_step(
     state: &State,
     vm: VmId,
     action: FailoverAction,
-    prepared: &Prepared,
+    prepared: &PreparedAction,
 ) -> Result<(FailoverStep, Option<HistoryStep>), Refusal> {
     let record = state.vm(vm);
-    let record = VmRecord { replica: prepared.older.as_ref().or(record.replica), ..record };
-    let step = verb::step(&record, action, &prepared.choice)?;
-    let instead = match (&step, prepared.older.clone()) {
+    let record = VmRecord { replica: prepared.former_replica.as_ref().or(record.replica), ..record };
+    let step = verb::failover_step(&record, action, &prepared.choice)?;
+    let history_step = match (&step, prepared.former_replica.clone()) {
         (&FailoverStep::Test { id, point, .. }, Some(older)) => {
             Some(HistoryStep::Test { id, point, node: older.holder })
         }
@@ -105,21 +108,26 @@ pub(super) fn step(
         }
         _ => None,
     };
-    Ok((step, instead))
+    Ok((step, history_step))
 }
 
 /// Builds the `Rewind` that restarts `vm` at this site from point `number`. With `verify`, first verifies the point.
-pub(crate) async fn rewind(context: &AgentContext, vm: VmId, number: u64, proves: bool) -> Result<Rewind, Refusal> {
+pub(crate) async fn prepare_rewind(
+    context: &AgentContext,
+    vm: VmId,
+    number: u64,
+    verify: bool,
+) -> Result<Rewind, Refusal> {
     let state = context.node.state();
     let request = FailoverRequest { point: Some(number), force: true, ..FailoverAction::Unplanned.into() };
-    let mut prepared = blank(context, &state, vm, &request);
-    Box::pin(rewinding::make_if_tick(context, vm, Some(number))).await?;
+    let mut prepared = empty_plan(context, &state, vm, &request);
+    Box::pin(rewinding::materialize_tick(context, vm, Some(number))).await?;
     prepare(context, &state, vm, &request, &mut prepared).await?;
-    if let Some((point, member)) = prepared.chosen.as_ref().zip(prepared.to_prove).filter(|_| proves) {
-        sound::prove(context, vm, member, point, &request).await?;
+    if let Some((point, member)) = prepared.chosen_point.as_ref().zip(prepared.verify_on).filter(|_| verify) {
+        sound::ensure_intact(context, vm, member, point, &request).await?;
     }
-    let Choice { fresh: id, point, loss, .. } = prepared.choice;
+    let FailoverParams { new_id: id, point, loss, .. } = prepared.choice;
     let (point, Replica { holder: node, storage, trust_group, .. }) =
-        point.zip(prepared.older).ok_or_else(|| verb::no_replica(vm))?;
+        point.zip(prepared.former_replica).ok_or_else(|| verb::no_replica_error(vm))?;
     Ok(Rewind { id, point, loss, node, storage, trust_group })
 }

@@ -6,22 +6,22 @@ use landfall_proto::message::rewind::{ROWS_MAX, RewindAnswer, RewindRequest, Win
 use landfall_proto::model::{PointName, Replica};
 use landfall_proto::planted::{self, Bug};
 
-use super::Prepared;
-use crate::decide::failover::{bytes_after, loss};
+use super::PreparedAction;
+use crate::decide::failover::{bytes_after, estimate_loss};
 use crate::vms::actions::rewinding;
 use crate::vms::context::AgentContext;
 
 /// Records `point` as the failover's start point, along with the data loss that it implies.
-pub(super) async fn choose(
+pub(super) async fn select_point(
     context: &AgentContext,
     replica: &Replica,
     points: &[Point],
     point: &Point,
-    prepared: &mut Prepared,
+    prepared: &mut PreparedAction,
 ) {
-    prepared.choice.loss = loss(points, point, context.node.outside.clock.wall().0);
+    prepared.choice.loss = estimate_loss(points, point, context.node.outside.clock.wall().0);
     let has_newer = points.iter().any(|other| other.sequence > point.sequence);
-    if has_newer && let Some(bytes) = Box::pin(ticks_after(context, replica, point)).await {
+    if has_newer && let Some(bytes) = Box::pin(journal_bytes_after(context, replica, point)).await {
         prepared.choice.loss.bytes = bytes;
     }
     if planted::is(Bug::LossNotAnnounced) {
@@ -32,14 +32,14 @@ pub(super) async fn choose(
     prepared.plan.loss_seconds = Some(prepared.choice.loss.millis.div_ceil(1000));
     prepared.plan.loss_bytes = Some(prepared.choice.loss.bytes);
     prepared.choice.point = Some(PointName { sequence: point.sequence, root: point.root });
-    prepared.chosen = Some(point.clone());
+    prepared.chosen_point = Some(point.clone());
 }
 
 /// Returns the number of bytes changed after `point`, if the rewind journal covers that whole period.
-async fn ticks_after(context: &AgentContext, replica: &Replica, point: &Point) -> Option<u64> {
+async fn journal_bytes_after(context: &AgentContext, replica: &Replica, point: &Point) -> Option<u64> {
     context.node.state().rewind_span()?;
     let window = Window { from: point.taken_at, to: UnixMillis(u64::MAX), rows: ROWS_MAX };
-    match rewinding::ask(context, replica.holder, replica.vm.id, RewindRequest::List(window)).await {
+    match rewinding::send_to_member(context, replica.holder, replica.vm.id, RewindRequest::List(window)).await {
         Ok(RewindAnswer::Listing(listing)) => bytes_after(&listing.trail, point),
         _ => None,
     }

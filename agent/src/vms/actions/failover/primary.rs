@@ -6,33 +6,33 @@ use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use tokio::time::Instant;
 
-use super::Prepared;
+use super::PreparedAction;
 use crate::codes;
 use crate::decide::operations::silence;
-use crate::node::heard::is_heard;
+use crate::node::heard::is_peer_alive;
 use crate::node::{peers, question};
-use crate::vms::actions::storage_checks::damage_at;
+use crate::vms::actions::storage_checks::remote_disk_damage;
 use crate::vms::context::AgentContext;
 
 /// Asks the primary site whether the VM is running, and adds a warning or a blocker to the plan.
-pub(super) async fn ask(
+pub(super) async fn check_primary_site(
     context: &AgentContext,
     state: &State,
     replica: &Replica,
     force: bool,
-    prepared: &mut Prepared,
+    prepared: &mut PreparedAction,
 ) {
     let (site, name, asked_at) = (&replica.primary, &replica.vm.name, Instant::now());
     prepared.plan.warnings.extend(crate::vms::actions::storage_checks::last_images_note(state, replica.vm.id));
     let Some(peer) = state.peers.get(site) else { return };
     let refusal = |code, message| Refusal::new(Class::Refused, code, message).field("vm");
-    let runs = peers::first_answer(&context.node, peer, &question::runs(replica.vm.id)).await;
+    let runs = peers::ask_peer(&context.node, peer, &question::runs(replica.vm.id)).await;
     let damage = if matches!(runs, Ok(Ok(Some(_)))) && !force {
-        damage_at(&context.node, site, replica.vm.id).await
+        remote_disk_damage(&context.node, site, replica.vm.id).await
     } else {
         None
     };
-    let found = match runs {
+    let verdict = match runs {
         Ok(Ok(Some(true))) if force => {
             Ok(format!("the VM is still running at {site} and will run at both sites (split brain)"))
         }
@@ -49,7 +49,7 @@ pub(super) async fn ask(
             "{site} is reachable, but cannot tell whether the VM is running; make sure that the VM is off at \
              that site"
         )),
-        Err(_) if !force && is_heard(&context.node, site, asked_at).await => {
+        Err(_) if !force && is_peer_alive(&context.node, site, asked_at).await => {
             let message = format!(
                 "{site} does not answer requests, but it just sent data to this site, so {name} may still be running"
             );
@@ -59,22 +59,22 @@ pub(super) async fn ask(
             ))
         }
         Err(_) => {
-            count_as_dead(context, site, prepared);
+            estimate_loss_if_dead(context, site, prepared);
             Ok(format!(
                 "{site} does not answer; make sure that the VM is off at that site, or it will run at both sites"
             ))
         }
     };
     // If the primary's disks are damaged, do not suggest a planned failover.
-    let found = match damage {
-        Some(why) => found.map(|_| why.message.clone()).map_err(|runs| Refusal {
+    let verdict = match damage {
+        Some(why) => verdict.map(|_| why.message.clone()).map_err(|runs| Refusal {
             message: format!("{}; {}", runs.message, why.message),
             remedy: why.remedy,
             ..runs
         }),
-        None => found,
+        None => verdict,
     };
-    match found {
+    match verdict {
         Ok(warning) => prepared.plan.warnings.push(warning),
         // First in the list, so that an operator who forces past another blocker sees it.
         Err(blocker) => prepared.blockers.insert(0, blocker),
@@ -82,8 +82,8 @@ pub(super) async fn ask(
 }
 
 /// Estimates the data loss on the assumption that `site` failed when it became unreachable.
-pub(super) fn count_as_dead(context: &AgentContext, site: &Fqdn, prepared: &mut Prepared) {
-    let known = prepared.chosen.as_ref().zip(context.watch.silent_since(site));
+pub(super) fn estimate_loss_if_dead(context: &AgentContext, site: &Fqdn, prepared: &mut PreparedAction) {
+    let known = prepared.chosen_point.as_ref().zip(context.monitor.unreachable_since(site));
     prepared.choice.if_died = known.and_then(|(point, since)| silence::loss_if_died(point.taken_at, since));
     prepared.plan.loss_if_died = prepared.choice.if_died.map(Into::into);
 }

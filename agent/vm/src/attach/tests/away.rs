@@ -6,7 +6,7 @@ use std::time::Duration;
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::*;
-use crate::attach::process::run_with;
+use crate::attach::process::run_directory_service;
 use crate::attach::{Remote, Spawn, Spawned};
 use crate::config::NodeConfig;
 use crate::directory::tests::{
@@ -24,7 +24,7 @@ async fn service_process() {
     let config = NodeConfig::load(Path::new(&file)).unwrap();
     let path = config.vm_service.clone().unwrap().path;
     let options = Options { storage: config.storage.clone(), ..options(config.node.as_str(), &path) };
-    if let Err(refusal) = run_with(&config, Some(file.into()), options, std::future::pending()).await {
+    if let Err(refusal) = run_directory_service(&config, Some(file.into()), options, std::future::pending()).await {
         println!("refused: {refusal}");
         std::process::exit(1);
     }

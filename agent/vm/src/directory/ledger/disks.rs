@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 
 use super::super::durable;
 use super::super::vm_file::DiskFile;
-use super::unusable;
+use super::state_file_error;
 use crate::codes;
 use crate::service::{ImageFormat, KnownImage};
 
@@ -28,11 +28,11 @@ const VMS_MAX: usize = 8192;
 /// The maximum number of recorded disks per VM: twice as many as a VM can have.
 const DISKS_MAX: usize = 128;
 /// The maximum size of the file: enough for about twenty disks for every VM.
-const FILE_MAX: u64 = 32 << 20;
+const FILE_BYTES_MAX: u64 = 32 << 20;
 
 /// The attributes of an image file that a guest cannot change.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(in crate::directory) struct Stand {
+pub(in crate::directory) struct ImageIdentity {
     /// A hash of the image's path as written in `vm.toml`.
     name: u64,
     inode: u64,
@@ -42,37 +42,38 @@ pub(in crate::directory) struct Stand {
 
 /// The recorded format and identity of a disk's image.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Known {
+struct FormatRecord {
     format: ImageFormat,
     #[serde(flatten)]
-    stand: Stand,
+    stand: ImageIdentity,
     /// Whether a guest may have written to the image.
     used: bool,
 }
 
-type ByVm = BTreeMap<VmId, BTreeMap<DiskTarget, Known>>;
+type RecordsByVm = BTreeMap<VmId, BTreeMap<DiskTarget, FormatRecord>>;
 
 /// The image formats of a service's VMs. A format is saved to disk before it is returned.
 #[derive(Debug)]
-pub(in crate::directory) struct Disks {
+pub(in crate::directory) struct DiskFormats {
     file: PathBuf,
     /// The records saved on disk, and the results of the latest inspection of each image.
-    known: Mutex<(ByVm, ByVm)>,
+    records: Mutex<(RecordsByVm, RecordsByVm)>,
     /// The formats of replicated VMs in the site's committed state. The agent resends them after the service restarts.
-    recorded: Mutex<BTreeMap<VmId, Vec<KnownImage>>>,
+    committed: Mutex<BTreeMap<VmId, Vec<KnownImage>>>,
 }
 
-impl Known {
+impl FormatRecord {
     /// Returns the image's current format, given the format `detected` from its header, or `None` if ambiguous.
-    fn format_now(&self, stand: Stand, seems: ImageFormat) -> Option<ImageFormat> {
-        let same = self.stand == Stand { length: if self.stand.length == 0 { 0 } else { stand.length }, ..stand };
-        match (self.format, same, self.used) {
-            (known, ..) if known == seems => Some(seems),
+    fn current_format(&self, identity: ImageIdentity, detected: ImageFormat) -> Option<ImageFormat> {
+        let is_same_file = self.stand
+            == ImageIdentity { length: if self.stand.length == 0 { 0 } else { identity.length }, ..identity };
+        match (self.format, is_same_file, self.used) {
+            (known, ..) if known == detected => Some(detected),
             // Other hypervisors' formats are never detected, so the declaration was removed from `vm.toml`.
-            (known, ..) if known.is_foreign() && seems == ImageFormat::Raw => None,
+            (known, ..) if known.is_foreign() && detected == ImageFormat::Raw => None,
             (ImageFormat::Raw, true, true) => Some(ImageFormat::Raw),
             // No guest has used the image, so an administrator replaced it.
-            (_, false, false) => Some(seems),
+            (_, false, false) => Some(detected),
             // Treating the image as raw is safe, because a raw image cannot reference other files.
             (ImageFormat::Qcow2, false, true) => Some(ImageFormat::Raw),
             _ => None,
@@ -80,111 +81,111 @@ impl Known {
     }
 }
 
-impl Disks {
+impl DiskFormats {
     /// Opens the file next to `ledger`. An invalid file is renamed, and all formats are then detected again.
     pub(super) fn open(ledger: &Path) -> Result<Self, Refusal> {
         let file = ledger.with_file_name("disks.json");
-        let bytes = durable::read(&file, FILE_MAX).map_err(|error| unusable(&file, &error))?;
-        let kept = match bytes.map(|bytes| serde_json::from_slice::<ByVm>(&bytes)) {
-            Some(Ok(kept)) => kept,
+        let bytes = durable::read(&file, FILE_BYTES_MAX).map_err(|error| state_file_error(&file, &error))?;
+        let saved = match bytes.map(|bytes| serde_json::from_slice::<RecordsByVm>(&bytes)) {
+            Some(Ok(saved)) => saved,
             Some(Err(error)) => {
                 let aside = file.with_extension("json.unreadable");
                 tracing::error!(file = %file.display(), aside = %aside.display(), %error, "the record of disk formats is unreadable and was renamed; formats will be detected again");
-                std::fs::rename(&file, &aside).map_err(|error| unusable(&file, &error))?;
-                ByVm::new()
+                std::fs::rename(&file, &aside).map_err(|error| state_file_error(&file, &error))?;
+                RecordsByVm::new()
             }
-            None => ByVm::new(),
+            None => RecordsByVm::new(),
         };
-        Ok(Self { file, known: Mutex::new((kept, ByVm::new())), recorded: Mutex::default() })
+        Ok(Self { file, records: Mutex::new((saved, RecordsByVm::new())), committed: Mutex::default() })
     }
 
     /// Sets the formats that the site has committed for the images of `vm`.
-    pub(in crate::directory) fn recorded(&self, vm: VmId, images: Vec<KnownImage>) {
-        let mut recorded = self.recorded.lock();
+    pub(in crate::directory) fn set_committed(&self, vm: VmId, images: Vec<KnownImage>) {
+        let mut recorded = self.committed.lock();
         match images.is_empty() {
             true => _ = recorded.remove(&vm),
             false => _ = recorded.insert(vm, images),
         }
     }
 
-    fn record(&self, vm: VmId, target: &DiskTarget) -> Option<KnownImage> {
-        self.recorded.lock().get(&vm)?.iter().find(|image| image.target == *target).cloned()
+    fn committed_image(&self, vm: VmId, target: &DiskTarget) -> Option<KnownImage> {
+        self.committed.lock().get(&vm)?.iter().find(|image| image.target == *target).cloned()
     }
 
     /// Returns true if a format is committed or saved for the disk `target` of `vm`.
     pub(in crate::directory) fn is_known(&self, vm: VmId, target: &DiskTarget) -> bool {
-        self.record(vm, target).is_some()
-            || self.known.lock().0.get(&vm).is_some_and(|disks| disks.contains_key(target))
+        self.committed_image(vm, target).is_some()
+            || self.records.lock().0.get(&vm).is_some_and(|disks| disks.contains_key(target))
     }
 
     /// Returns the format of a disk of `vm`, given the format `detected` from its header. Fails if the format appears
     /// to have changed and `vm.toml` does not declare it.
-    pub(in crate::directory) fn format(
+    pub(in crate::directory) fn resolve_format(
         &self,
         vm: VmId,
         disk: &DiskFile,
         metadata: &Metadata,
-        seems: ImageFormat,
+        detected: ImageFormat,
     ) -> Result<ImageFormat, Refusal> {
-        let name = blake3::hash(disk.written.as_bytes());
+        let name = blake3::hash(disk.configured_path.as_bytes());
         let name = u64::from_le_bytes(name.as_bytes()[..8].try_into().unwrap_or_default());
-        let stand = Stand { name, inode: metadata.ino(), length: metadata.len() };
-        let (kept, seen) = &mut *self.known.lock();
-        let known = kept.get(&vm).and_then(|disks| disks.get(&disk.target)).copied();
-        let recorded = self.record(vm, &disk.target);
+        let identity = ImageIdentity { name, inode: metadata.ino(), length: metadata.len() };
+        let (saved, observed) = &mut *self.records.lock();
+        let known = saved.get(&vm).and_then(|disks| disks.get(&disk.target)).copied();
+        let recorded = self.committed_image(vm, &disk.target);
         let found = match &recorded {
-            Some(recorded) => format_by(recorded, metadata.len(), seems),
-            None => known.map_or(Some(seems), |known| known.format_now(stand, seems)),
+            Some(recorded) => match_committed_format(recorded, metadata.len(), detected),
+            None => known.map_or(Some(detected), |known| known.current_format(identity, detected)),
         };
         let Some(format) = disk.format.or(found) else {
             return Err(match recorded {
-                Some(recorded) => differs(disk, &recorded, seems),
-                None => unclear(disk, known),
+                Some(recorded) => format_mismatch_error(disk, &recorded, detected),
+                None => format_unclear_error(disk, known),
             });
         };
-        let length = if format == ImageFormat::Raw { stand.length } else { 0 };
+        let length = if format == ImageFormat::Raw { identity.length } else { 0 };
         let used = known.is_some_and(|known| known.used && known.format == format);
-        let now = Known { format, stand: Stand { length, ..stand }, used };
-        seen.entry(vm).or_default().insert(disk.target.clone(), now);
+        let current = FormatRecord { format, stand: ImageIdentity { length, ..identity }, used };
+        observed.entry(vm).or_default().insert(disk.target.clone(), current);
         // A replaced file with the same format is saved later, when the VM uses it.
         if known.is_none_or(|known| known.format != format) {
-            self.keep(kept, vm, |disks| _ = disks.insert(disk.target.clone(), now))?;
+            self.update_records(saved, vm, |disks| _ = disks.insert(disk.target.clone(), current))?;
         }
         Ok(format)
     }
 
     /// Pins the image formats of `vm`, because its guest may write to the images from now on.
-    pub(in crate::directory) fn used(&self, vm: VmId) -> Result<(), Refusal> {
-        let (kept, seen) = &mut *self.known.lock();
-        let Some(now) = seen.get_mut(&vm) else { return Ok(()) };
-        now.values_mut().for_each(|known| known.used = true);
-        let is_new = |(target, known)| kept.get(&vm).and_then(|disks| disks.get(target)) != Some(known);
-        if !now.iter().any(is_new) {
+    pub(in crate::directory) fn pin_formats(&self, vm: VmId) -> Result<(), Refusal> {
+        let (saved, observed) = &mut *self.records.lock();
+        let Some(current) = observed.get_mut(&vm) else { return Ok(()) };
+        current.values_mut().for_each(|known| known.used = true);
+        let is_new = |(target, known)| saved.get(&vm).and_then(|disks| disks.get(target)) != Some(known);
+        if !current.iter().any(is_new) {
             return Ok(());
         }
-        let now = now.clone();
-        self.keep(kept, vm, |disks| disks.extend(now))
+        let current = current.clone();
+        self.update_records(saved, vm, |disks| disks.extend(current))
     }
 
     /// Applies `change` to the records of `vm` and saves them. Rolls the change back if saving fails.
-    fn keep(
+    fn update_records(
         &self,
-        kept: &mut ByVm,
+        kept: &mut RecordsByVm,
         vm: VmId,
-        change: impl FnOnce(&mut BTreeMap<DiskTarget, Known>),
+        change: impl FnOnce(&mut BTreeMap<DiskTarget, FormatRecord>),
     ) -> Result<(), Refusal> {
         let before = kept.get(&vm).cloned();
         if before.is_none() && kept.len() >= VMS_MAX {
-            return Err(too_many(&format!("disk formats are recorded for {VMS_MAX} VMs")));
+            return Err(limit_error(&format!("disk formats are recorded for {VMS_MAX} VMs")));
         }
         let disks = kept.entry(vm).or_default();
         change(disks);
         let saved = match disks.len() > DISKS_MAX {
-            true => Err(too_many(&format!("formats are recorded for {DISKS_MAX} disks of VM {vm}"))),
+            true => Err(limit_error(&format!("formats are recorded for {DISKS_MAX} disks of VM {vm}"))),
             false => serde_json::to_vec(kept)
                 .map_err(std::io::Error::from)
                 .and_then(|bytes| durable::replace(&self.file, &bytes))
-                .map_err(|error| unusable(&self.file, &error)),
+                .map_err(|error| state_file_error(&self.file, &error)),
         };
         if saved.is_err() {
             match before {
@@ -198,31 +199,32 @@ impl Disks {
 
 /// Returns the committed format if an image of `length` bytes with the `detected` header is consistent with it. A guest
 /// can write any header to a raw disk, but cannot change the file's length.
-fn format_by(recorded: &KnownImage, length: u64, seems: ImageFormat) -> Option<ImageFormat> {
-    let is_guests = recorded.format == ImageFormat::Raw && length == recorded.bytes;
-    (recorded.format == seems || is_guests).then_some(recorded.format)
+fn match_committed_format(recorded: &KnownImage, length: u64, detected: ImageFormat) -> Option<ImageFormat> {
+    let is_guest_header = recorded.format == ImageFormat::Raw && length == recorded.bytes;
+    (recorded.format == detected || is_guest_header).then_some(recorded.format)
 }
 
-fn differs(disk: &DiskFile, recorded: &KnownImage, seems: ImageFormat) -> Refusal {
-    let (was, seems) = (recorded.format.word(), seems.word());
+fn format_mismatch_error(disk: &DiskFile, recorded: &KnownImage, detected: ImageFormat) -> Refusal {
+    let (previous, detected) = (recorded.format.word(), detected.word());
     let (path, target) = (disk.path.display(), &disk.target);
-    let message = format!("image {path} of disk '{target}' is replicated as {was}, but now appears to be {seems}");
+    let message =
+        format!("image {path} of disk '{target}' is replicated as {previous}, but now appears to be {detected}");
     Refusal::new(Class::Refused, codes::FORMAT_UNCLEAR, message).field("disk.format").remedy(format!(
-        "if you converted the image, add format = \"{seems}\" to this [[disk]] in vm.toml; if it is still {was}, \
-         add format = \"{was}\""
+        "if you converted the image, add format = \"{detected}\" to this [[disk]] in vm.toml; if it is still {previous}, \
+         add format = \"{previous}\""
     ))
 }
 
-fn too_many(why: &str) -> Refusal {
+fn limit_error(why: &str) -> Refusal {
     Refusal::new(Class::Failed, codes::TOO_MANY, format!("{why}, which is the limit"))
         .field("disk")
         .remedy("stop the VM service, delete .landfall/disks.json under vm_service.path, and start the service again")
 }
 
-fn unclear(disk: &DiskFile, known: Option<Known>) -> Refusal {
-    let was = known.map_or(ImageFormat::Raw, |known| known.format).word();
+fn format_unclear_error(disk: &DiskFile, known: Option<FormatRecord>) -> Refusal {
+    let previous = known.map_or(ImageFormat::Raw, |known| known.format).word();
     let message = format!(
-        "image {} of disk '{}' was {was}, but its format appears to have changed",
+        "image {} of disk '{}' was {previous}, but its format appears to have changed",
         disk.path.display(),
         disk.target
     );
@@ -251,17 +253,24 @@ mod tests {
             std::fs::write(&path, [0; 1024]).unwrap();
             Self {
                 folder,
-                disk: DiskFile { target, path, written: "disk".to_owned(), bytes: None, format: None, readonly: false },
+                disk: DiskFile {
+                    target,
+                    path,
+                    configured_path: "disk".to_owned(),
+                    bytes: None,
+                    format: None,
+                    readonly: false,
+                },
             }
         }
 
-        fn open(&self) -> Disks {
-            Disks::open(&self.folder.path().join("vms.json")).unwrap()
+        fn open(&self) -> DiskFormats {
+            DiskFormats::open(&self.folder.path().join("vms.json")).unwrap()
         }
 
-        fn look(&self, disks: &Disks, seems: ImageFormat) -> Result<ImageFormat, String> {
+        fn look(&self, disks: &DiskFormats, seems: ImageFormat) -> Result<ImageFormat, String> {
             let metadata = std::fs::metadata(&self.disk.path).unwrap();
-            disks.format(vm(), &self.disk, &metadata, seems).map_err(|refusal| refusal.code)
+            disks.resolve_format(vm(), &self.disk, &metadata, seems).map_err(|refusal| refusal.code)
         }
 
         /// Puts another file in the image's place.
@@ -281,7 +290,7 @@ mod tests {
         let mut place = Place::new();
         let disks = place.open();
         assert_eq!(place.look(&disks, RAW), Ok(RAW));
-        disks.used(vm()).unwrap();
+        disks.pin_formats(vm()).unwrap();
         assert_eq!(place.look(&disks, QCOW2), Ok(RAW));
         drop(disks);
         assert_eq!(place.look(&place.open(), QCOW2), Ok(RAW));
@@ -310,17 +319,17 @@ mod tests {
         let place = Place::new();
         let disks = place.open();
         assert_eq!(place.look(&disks, RAW), Ok(RAW));
-        disks.used(vm()).unwrap();
+        disks.pin_formats(vm()).unwrap();
         place.replace(1024);
         assert_eq!(place.look(&disks, QCOW2), Err("format_unclear".to_owned()));
         assert_eq!(place.look(&disks, RAW), Ok(RAW));
-        disks.used(vm()).unwrap();
+        disks.pin_formats(vm()).unwrap();
         assert_eq!(place.look(&disks, QCOW2), Ok(RAW), "the new file is known since the guest ran with it");
 
         let place = Place::new();
         let disks = place.open();
         assert_eq!(place.look(&disks, QCOW2), Ok(QCOW2));
-        disks.used(vm()).unwrap();
+        disks.pin_formats(vm()).unwrap();
         std::fs::write(&place.disk.path, [0; 4096]).unwrap();
         assert_eq!(place.look(&disks, RAW), Err("format_unclear".to_owned()), "a lost header is no conversion");
         place.replace(512);
@@ -328,10 +337,10 @@ mod tests {
     }
 
     /// The disk of a VM that this service has never seen, recorded as `format` with as many bytes as its file has now.
-    fn come(format: ImageFormat) -> (Place, Disks) {
+    fn come(format: ImageFormat) -> (Place, DiskFormats) {
         let place = Place::new();
         let disks = place.open();
-        disks.recorded(vm(), vec![KnownImage { target: place.disk.target.clone(), format, bytes: 1024 }]);
+        disks.set_committed(vm(), vec![KnownImage { target: place.disk.target.clone(), format, bytes: 1024 }]);
         (place, disks)
     }
 
@@ -353,7 +362,7 @@ mod tests {
             let (mut place, disks) = come(was);
             place.replace(4096);
             let metadata = std::fs::metadata(&place.disk.path).unwrap();
-            let refusal = disks.format(vm(), &place.disk, &metadata, now).unwrap_err();
+            let refusal = disks.resolve_format(vm(), &place.disk, &metadata, now).unwrap_err();
             let told = refusal.to_string();
             assert!(told.contains("'vda' is replicated as") && told.contains(was.word()), "{told}");
             assert!(refusal.remedy.unwrap().contains(&format!("add format = \"{}\"", now.word())), "{told}");

@@ -92,10 +92,11 @@ impl Clock for Ending {
 async fn a_freeze_that_ends_while_it_stops_the_vm_lets_it_go_on() {
     let path = tempfile::tempdir().unwrap();
     let (service, folder) = service_with_guest(path.path(), options("p1", path.path())).await;
-    let vm = service.find(vm_id(1)).unwrap();
-    let session = vm.core.lock().group.as_ref().unwrap().session;
-    let freeze = service.inner.freezes.open(FreezeId(1), &vm, Time(LONG), Mark::of(path.path(), vm.id)).unwrap();
-    freeze.stop(session, &Ending(freeze.clone())).unwrap();
+    let vm = service.find_vm(vm_id(1)).unwrap();
+    let session = vm.core.lock().processes.as_ref().unwrap().session;
+    let freeze =
+        service.inner.freezes.open(FreezeId(1), &vm, Time(LONG), PauseMarker::for_vm(path.path(), vm.id)).unwrap();
+    freeze.pause_vm(session, &Ending(freeze.clone())).unwrap();
     progress(&folder).await;
     service.stop(vm_id(1)).await.unwrap();
 }
@@ -104,15 +105,16 @@ async fn a_freeze_that_ends_while_it_stops_the_vm_lets_it_go_on() {
 async fn the_dead_guest_of_a_vm_is_no_stranger_who_writes() {
     let path = tempfile::tempdir().unwrap();
     let (service, _) = service_with_guest(path.path(), options("p1", path.path())).await;
-    let vm = service.find(vm_id(1)).unwrap();
-    let writers = foreign::writers(&vm.core.lock().prints.iter().flatten().map(|print| print.file).collect());
+    let vm = service.find_vm(vm_id(1)).unwrap();
+    let writers =
+        foreign::find_writers(&vm.core.lock().fingerprints.iter().flatten().map(|print| print.file).collect());
     assert!(!writers.is_empty());
     service.stop(vm_id(1)).await.unwrap();
     service.inner.scan().await.unwrap();
-    let _no_scan = service.inner.scans.lock().await;
-    let run = vm.shown().run;
-    vm.check(&service.inner, &vm::MachineView { writers, ..Default::default() });
-    assert_eq!(vm.shown().run, run);
+    let _no_scan = service.inner.scan_count.lock().await;
+    let run = vm.report().run;
+    vm.check(&service.inner, &vm::HostSnapshot { writers, ..Default::default() });
+    assert_eq!(vm.report().run, run);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -154,7 +156,7 @@ async fn signal_all(folder: &Path, signal: rustix::process::Signal, still: bool)
     for pid in alive_in(folder) {
         rustix::process::kill_process(rustix::process::Pid::from_raw(pid).unwrap(), signal).unwrap();
     }
-    let all = |pids: Vec<i32>| pids.into_iter().all(|pid| processes::Process::is_still(pid) == still);
+    let all = |pids: Vec<i32>| pids.into_iter().all(|pid| processes::Process::is_paused(pid) == still);
     until("the signal has come", async || all(alive_in(folder)).then_some(())).await;
 }
 
@@ -169,7 +171,7 @@ async fn a_vm_that_somebody_else_stopped_is_left_standing() {
         assert_eq!((frozen.method, frozen.consistency), (FreezeMethod::Stopped, Consistency::Crash));
         let thawed = service.thaw(frozen.freeze).await.unwrap();
         assert_eq!(thawed, Thawed { held: true, stood_still_micros: 0 });
-        assert!(alive_in(&folder).into_iter().all(processes::Process::is_still), "the thaw let it go on");
+        assert!(alive_in(&folder).into_iter().all(processes::Process::is_paused), "the thaw let it go on");
     }
     // A freeze that ends by itself does not wake it either, and one that it was woken in has not held.
     let frozen = brief(&service, Duration::from_millis(50)).await;
@@ -181,7 +183,7 @@ async fn a_vm_that_somebody_else_stopped_is_left_standing() {
         async || until("the path is free", async || Directory::open(options("p1", path.path())).await.ok()).await;
     let service = reopen().await;
     running(&service, 1).await;
-    assert!(alive_in(&folder).into_iter().all(processes::Process::is_still), "the next life let it go on");
+    assert!(alive_in(&folder).into_iter().all(processes::Process::is_paused), "the next life let it go on");
     assert!(content(&folder) == before, "a byte changed meanwhile");
     drop(service);
     File::create(path.path().join(format!(".landfall/frozen-{}", vm_id(1)))).unwrap();

@@ -56,7 +56,7 @@ async fn a_replica_is_listed_with_its_adapters_and_is_never_started() {
     drop(service);
     let service = until("the path is free", async || Directory::open(options("r1", path.path())).await.ok()).await;
     assert_eq!(service.list().await.unwrap()[0].role, VmRole::Replica);
-    let no_scan = service.inner.scans.lock().await;
+    let no_scan = service.inner.scan_count.lock().await;
     // The second time its folder is gone, but it is still listed.
     (0..2).for_each(|_| service.inner.unregister(vm_id(7)).unwrap());
     drop(no_scan);
@@ -83,7 +83,7 @@ async fn a_vm_that_becomes_a_replica_stops() {
     let service = Directory::open(options("p1", path.path())).await.unwrap();
     running(&service, 1).await;
     let wanted = registration(1, 9);
-    fs::write(folder.join("vm.toml"), written::replica(&wanted).unwrap()).unwrap();
+    fs::write(folder.join("vm.toml"), written::render_replica(&wanted).unwrap()).unwrap();
     let replica = |report: &VmReport| report.role == VmRole::Replica && report.state == VmState::Stopped;
     report(&service, 1, "it is a replica and off", replica).await;
     until("it has stopped", async || alive_in(&folder).is_empty().then_some(())).await;

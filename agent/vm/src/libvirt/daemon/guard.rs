@@ -25,29 +25,29 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 use tokio::time::sleep;
 
-use super::leases::left_open;
+use super::leases::track_leases;
 use super::virsh::{ASK, CHANGE, Failure, Trouble, Virsh};
 use crate::codes;
 use crate::libvirt::replicas::hook::is_helper;
-use crate::libvirt::tracking::checkpoints::withdraw;
-use crate::libvirt::tracking::memory::{end_witnesses, remove_unmarked};
+use crate::libvirt::tracking::checkpoints::remove_checkpoints;
+use crate::libvirt::tracking::memory::{cancel_witness_jobs, remove_unmarked};
 
 /// The name prefix of this service's sockets.
-pub(in crate::libvirt) const SOCKET: &str = "lf-";
+pub(in crate::libvirt) const SOCKET_PREFIX: &str = "lf-";
 /// The initial and the maximum delay before a failed cleanup is retried.
-const AGAIN: Duration = Duration::from_millis(500);
-const AGAIN_MOST: Duration = Duration::from_secs(8);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(8);
 
 /// How long a backup job may run without renewal. Starting a job can wait twice for libvirt's domain lock.
 const JOB_LEASE: Duration = Duration::from_secs(90);
 /// How often the service renews the lease of a backup job.
-pub(in crate::libvirt) const RENEW_EVERY: Duration = Duration::from_secs(10);
+pub(in crate::libvirt) const RENEW_INTERVAL: Duration = Duration::from_secs(10);
 /// The maximum time that a guest stays frozen. A responsive guest agent freezes and thaws well within it.
-pub(in crate::libvirt) const FROZEN_MOST: Duration = Duration::from_secs(45);
+pub(in crate::libvirt) const MAX_FREEZE_TIME: Duration = Duration::from_secs(45);
 
 /// A resource that must be cleaned up if the VM service exits.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(in crate::libvirt) enum Armed {
+pub(in crate::libvirt) enum Cleanup {
     /// A VM's backup job and its checkpoints, identified by the name of the job's NBD socket.
     Job(VmId, String),
     /// A `qemu-nbd` or `virsh event` process, identified by its PID and a word in its command line.
@@ -64,7 +64,7 @@ pub(in crate::libvirt) enum Armed {
     Paused(VmId),
 }
 
-impl fmt::Display for Armed {
+impl fmt::Display for Cleanup {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Job(vm, socket) => write!(f, "job {vm} {socket}"),
@@ -78,7 +78,7 @@ impl fmt::Display for Armed {
     }
 }
 
-impl Armed {
+impl Cleanup {
     /// Returns the domain whose QEMU process holds the resource.
     fn vm(&self) -> Option<VmId> {
         match self {
@@ -96,7 +96,7 @@ impl Armed {
     pub(super) fn lease(&self) -> Option<Duration> {
         match self {
             Self::Job(..) => Some(JOB_LEASE),
-            Self::Frozen(_) => Some(FROZEN_MOST),
+            Self::Frozen(_) => Some(MAX_FREEZE_TIME),
             _ => None,
         }
     }
@@ -145,7 +145,7 @@ struct State {
     /// The guard process and the pipe to its standard input.
     process: Option<(Child, ChildStdin)>,
     /// The cleanups that are currently armed.
-    all: BTreeSet<Armed>,
+    all: BTreeSet<Cleanup>,
 }
 
 impl Guard {
@@ -155,16 +155,16 @@ impl Guard {
     }
 
     /// Registers `cleanup` to run when this process exits. On failure, the caller must not start the operation.
-    pub(in crate::libvirt) fn arm(&self, open: &Armed) -> Result<(), Refusal> {
+    pub(in crate::libvirt) fn arm(&self, cleanup: &Cleanup) -> Result<(), Refusal> {
         let State { process, all } = &mut *self.state.lock();
-        let line = format!("open {open}\n");
-        all.insert(open.clone());
+        let line = format!("open {cleanup}\n");
+        all.insert(cleanup.clone());
         if process.as_mut().is_some_and(|(_, pipe)| pipe.write_all(line.as_bytes()).is_ok()) {
             return Ok(());
         }
-        if let Some((mut gone, pipe)) = process.take() {
+        if let Some((mut old_child, pipe)) = process.take() {
             drop(pipe);
-            _ = gone.wait();
+            _ = old_child.wait();
         }
         match self.start(all) {
             Ok(started) => {
@@ -172,7 +172,7 @@ impl Guard {
                 Ok(())
             }
             Err(error) => {
-                all.remove(open);
+                all.remove(cleanup);
                 let message = format!(
                     "cannot read any VM's disks, because the VM service failed to start its cleanup process: {error}"
                 );
@@ -184,40 +184,40 @@ impl Guard {
 
     /// Returns a `Virsh` for starting a guarded operation. Its processes hold the guard's pipe open, so if one outlives
     /// the service, the guard waits for it before cleaning up.
-    pub(in crate::libvirt) fn awaited(&self, virsh: &Virsh) -> Virsh {
+    pub(in crate::libvirt) fn guarded_virsh(&self, virsh: &Virsh) -> Virsh {
         let state = self.state.lock();
-        virsh.holding(state.process.as_ref().and_then(|(_, pipe)| pipe.as_fd().try_clone_to_owned().ok()))
+        virsh.with_held_fd(state.process.as_ref().and_then(|(_, pipe)| pipe.as_fd().try_clone_to_owned().ok()))
     }
 
     /// Returns true if `cleanup` is registered.
-    pub(in crate::libvirt) fn is_armed(&self, open: &Armed) -> bool {
-        self.state.lock().all.contains(open)
+    pub(in crate::libvirt) fn is_armed(&self, cleanup: &Cleanup) -> bool {
+        self.state.lock().all.contains(cleanup)
     }
 
     /// Returns true if a backup job of `vm` is registered.
     pub(in crate::libvirt) fn has_job(&self, vm: VmId) -> bool {
-        self.state.lock().all.iter().any(|open| matches!(open, Armed::Job(its, _) if *its == vm))
+        self.state.lock().all.iter().any(|cleanup| matches!(cleanup, Cleanup::Job(job_vm, _) if *job_vm == vm))
     }
 
     /// Renews the lease on the backup job of `vm`, if it has one.
     pub(in crate::libvirt) fn renew(&self, vm: VmId) {
         let State { process: Some((_, pipe)), all } = &mut *self.state.lock() else { return };
-        for open in all.iter().filter(|open| matches!(open, Armed::Job(its, _) if *its == vm)) {
-            _ = pipe.write_all(format!("open {open}\n").as_bytes());
+        for cleanup in all.iter().filter(|cleanup| matches!(cleanup, Cleanup::Job(job_vm, _) if *job_vm == vm)) {
+            _ = pipe.write_all(format!("open {cleanup}\n").as_bytes());
         }
     }
 
     /// Unregisters `cleanup` after its resource has been released.
-    pub(in crate::libvirt) fn disarm(&self, open: &Armed) {
+    pub(in crate::libvirt) fn disarm(&self, cleanup: &Cleanup) {
         let State { process, all } = &mut *self.state.lock();
-        all.remove(open);
+        all.remove(cleanup);
         if let Some((_, pipe)) = process {
             // A write error is harmless: a restarted guard is not sent this entry.
-            _ = pipe.write_all(format!("ended {open}\n").as_bytes());
+            _ = pipe.write_all(format!("ended {cleanup}\n").as_bytes());
         }
     }
 
-    fn start(&self, all: &BTreeSet<Armed>) -> std::io::Result<(Child, ChildStdin)> {
+    fn start(&self, armed: &BTreeSet<Cleanup>) -> std::io::Result<(Child, ChildStdin)> {
         let mut child = Command::new(&self.program.program)
             .args(&self.program.arguments)
             .arg(&self.uri)
@@ -230,8 +230,8 @@ impl Guard {
         let Some(mut pipe) = child.stdin.take() else {
             return Err(std::io::Error::other("the process has no standard input"));
         };
-        for open in all {
-            pipe.write_all(format!("open {open}\n").as_bytes())?;
+        for cleanup in armed {
+            pipe.write_all(format!("open {cleanup}\n").as_bytes())?;
         }
         Ok((child, pipe))
     }
@@ -258,42 +258,42 @@ pub fn guard(arguments: &[OsString]) -> ExitCode {
         std::thread::spawn(move || {
             std::io::stdin().lines().map_while(Result::ok).try_for_each(|line| sender.blocking_send(line))
         });
-        let left = left_open(lines, async |overdue| end(&virsh, &overdue).await).await;
-        end_all(&virsh, left).await;
+        let left = track_leases(lines, async |overdue| run_cleanup(&virsh, &overdue).await).await;
+        run_all_cleanups(&virsh, left).await;
         drop(signals);
     });
     ExitCode::SUCCESS
 }
 
-async fn end_all(virsh: &Virsh, all: BTreeSet<Armed>) {
-    let ends = all.iter().map(|open| async move {
-        end(virsh, open).await;
+async fn run_all_cleanups(virsh: &Virsh, armed: BTreeSet<Cleanup>) {
+    let tasks = armed.iter().map(|cleanup| async move {
+        run_cleanup(virsh, cleanup).await;
         // Standard error may be closed, and a panic would skip the other cleanups.
-        _ = writeln!(std::io::stderr(), "the VM service exited; cleaned up {open}");
+        _ = writeln!(std::io::stderr(), "the VM service exited; cleaned up {cleanup}");
     });
-    futures_util::future::join_all(ends).await;
+    futures_util::future::join_all(tasks).await;
 }
 
 /// Runs `cleanup`, and retries until it succeeds or the VM's QEMU process is gone.
-pub(in crate::libvirt) async fn end(virsh: &Virsh, open: &Armed) {
-    let mut pause = AGAIN;
+pub(in crate::libvirt) async fn run_cleanup(virsh: &Virsh, cleanup: &Cleanup) {
+    let mut pause = RETRY_DELAY;
     loop {
-        let ended = match open {
-            Armed::Job(vm, socket) => end_job(virsh, *vm, socket).await.is_ok(),
-            Armed::Server(pid, socket) => end_server(*pid, socket),
-            Armed::Bitmap(vm, name) => remove_unmarked(virsh, *vm, name).await.is_ok(),
-            Armed::Witnesses(vm) => end_witnesses(virsh, *vm).await.is_ok(),
-            Armed::Helper(id) => end_helper(virsh, *id).await.is_ok(),
-            Armed::Paused(vm) => end_pause(virsh, *vm).await,
-            Armed::Frozen(vm) => {
-                ask_guest(virsh, *vm, "domfsthaw").await.err().is_none_or(|failure| is_unfrozen(&failure))
+        let is_done = match cleanup {
+            Cleanup::Job(vm, socket) => abort_job(virsh, *vm, socket).await.is_ok(),
+            Cleanup::Server(pid, socket) => terminate_server(*pid, socket),
+            Cleanup::Bitmap(vm, name) => remove_unmarked(virsh, *vm, name).await.is_ok(),
+            Cleanup::Witnesses(vm) => cancel_witness_jobs(virsh, *vm).await.is_ok(),
+            Cleanup::Helper(id) => destroy_helper(virsh, *id).await.is_ok(),
+            Cleanup::Paused(vm) => try_resume(virsh, *vm).await,
+            Cleanup::Frozen(vm) => {
+                run_agent_command(virsh, *vm, "domfsthaw").await.err().is_none_or(|failure| is_unfrozen(&failure))
             }
         };
-        if ended || open.vm().is_some_and(|vm| !has_qemu(vm)) {
+        if is_done || cleanup.vm().is_some_and(|vm| !has_qemu(vm)) {
             return;
         }
         sleep(pause).await;
-        pause = if open.vm().is_some() { (2 * pause).min(AGAIN_MOST) } else { AGAIN };
+        pause = if cleanup.vm().is_some() { (2 * pause).min(MAX_RETRY_DELAY) } else { RETRY_DELAY };
     }
 }
 
@@ -306,7 +306,7 @@ fn has_qemu(vm: VmId) -> bool {
 }
 
 /// Resumes `vm`, and returns true if no retry is needed. `resume` also fails for a running or starting VM.
-async fn end_pause(virsh: &Virsh, vm: VmId) -> bool {
+async fn try_resume(virsh: &Virsh, vm: VmId) -> bool {
     let id = vm.to_string();
     if virsh.run(CHANGE, &["resume", &id]).await.is_ok() {
         return true;
@@ -317,7 +317,7 @@ async fn end_pause(virsh: &Virsh, vm: VmId) -> bool {
     }
 }
 
-async fn end_helper(virsh: &Virsh, id: VmId) -> Result<(), Failure> {
+async fn destroy_helper(virsh: &Virsh, id: VmId) -> Result<(), Failure> {
     match virsh.run(CHANGE, &["destroy", &id.to_string()]).await {
         Ok(_) | Err(Failure { trouble: Trouble::NoDomain | Trouble::NotRunning, .. }) => Ok(()),
         Err(failure) => Err(failure),
@@ -325,8 +325,8 @@ async fn end_helper(virsh: &Virsh, id: VmId) -> Result<(), Failure> {
 }
 
 /// Runs the `virsh` subcommand `command`, which talks to the guest agent of `vm`.
-pub(in crate::libvirt) async fn ask_guest(virsh: &Virsh, vm: VmId, command: &str) -> Result<(), Failure> {
-    virsh.to_guest(vm, 20, &[command, &vm.to_string()]).await.map(drop)
+pub(in crate::libvirt) async fn run_agent_command(virsh: &Virsh, vm: VmId, command: &str) -> Result<(), Failure> {
+    virsh.run_on_agent(vm, 20, &[command, &vm.to_string()]).await.map(drop)
 }
 
 /// Returns true if `failure` shows that Landfall has no freeze to undo.
@@ -338,7 +338,7 @@ pub(in crate::libvirt) fn is_unfrozen(failure: &Failure) -> bool {
 }
 
 /// Extracts the socket name and the scratch files from the XML of a backup job.
-fn parts(job: &str) -> Option<(String, Vec<PathBuf>)> {
+fn parse_job_xml(job: &str) -> Option<(String, Vec<PathBuf>)> {
     let job = Document::parse(job).ok()?;
     let socket = job.descendants().find_map(|node| node.attribute("socket"))?.rsplit('/').next()?;
     let files = job.descendants().filter(|node| node.has_tag_name("scratch")).filter_map(|node| node.attribute("file"));
@@ -349,44 +349,46 @@ fn parts(job: &str) -> Option<(String, Vec<PathBuf>)> {
 pub(in crate::libvirt) async fn job_socket(virsh: &Virsh, vm: VmId) -> Result<Option<String>, Failure> {
     match virsh.run(ASK, &["backup-dumpxml", &vm.to_string()]).await {
         Err(Failure { trouble: Trouble::NoJob | Trouble::NoDomain | Trouble::NotRunning, .. }) => Ok(None),
-        job => Ok(parts(&job?).map(|(socket, _)| socket)),
+        job => Ok(parse_job_xml(&job?).map(|(socket, _)| socket)),
     }
 }
 
 /// Aborts the backup job of `vm` if it uses `socket`, and removes Landfall's checkpoints from libvirt.
-pub(in crate::libvirt) async fn end_job(virsh: &Virsh, vm: VmId, socket: &str) -> Result<(), Failure> {
+pub(in crate::libvirt) async fn abort_job(virsh: &Virsh, vm: VmId, socket: &str) -> Result<(), Failure> {
     // Check the socket first: `domjobabort` aborts any job, even a migration.
-    if job_socket(virsh, vm).await?.is_some_and(|open| open == socket) {
+    if job_socket(virsh, vm).await?.is_some_and(|active| active == socket) {
         match virsh.run(CHANGE, &["domjobabort", &vm.to_string()]).await {
             Ok(_) | Err(Failure { trouble: Trouble::NoJob | Trouble::NoDomain | Trouble::NotRunning, .. }) => {}
             Err(failure) => return Err(failure),
         }
     }
-    withdraw(virsh, vm, socket).await
+    remove_checkpoints(virsh, vm, socket).await
 }
 
 /// Removes the backup jobs, helper domains and checkpoints left by a previous service process. Must be called before
 /// this process starts a job. Returns the scratch files of jobs that could not be aborted.
-pub(in crate::libvirt) async fn end_leftover(virsh: &Virsh) -> Result<Vec<PathBuf>, Failure> {
+pub(in crate::libvirt) async fn clean_up_leftovers(virsh: &Virsh) -> Result<Vec<PathBuf>, Failure> {
     let mut used = Vec::new();
-    for vm in listed(virsh, &["list", "--uuid"]).await? {
+    for vm in list_vms(virsh, &["list", "--uuid"]).await? {
         if is_helper(vm) {
-            drop(end_helper(virsh, vm).await);
+            drop(destroy_helper(virsh, vm).await);
             continue;
         }
         // Skip the diagnosis, because this call fails for every VM that has no job.
         let Ok((job, None)) = virsh.each_undiagnosed(ASK, &[&["backup-dumpxml", &vm.to_string()]]).await else {
             continue;
         };
-        let Some((socket, files)) = parts(&job.concat()).filter(|(socket, _)| socket.starts_with(SOCKET)) else {
+        let Some((socket, files)) =
+            parse_job_xml(&job.concat()).filter(|(socket, _)| socket.starts_with(SOCKET_PREFIX))
+        else {
             continue;
         };
-        if end_job(virsh, vm, &socket).await.is_err() {
+        if abort_job(virsh, vm, &socket).await.is_err() {
             used.extend(files);
         }
     }
-    for vm in listed(virsh, &["list", "--all", "--with-checkpoint", "--uuid"]).await? {
-        if let Err(failure) = withdraw(virsh, vm, "").await {
+    for vm in list_vms(virsh, &["list", "--all", "--with-checkpoint", "--uuid"]).await? {
+        if let Err(failure) = remove_checkpoints(virsh, vm, "").await {
             tracing::warn!(%vm, %failure, "cannot remove libvirt checkpoints left from before the VM service restarted; retrying in the \
                  VM's next replication cycle");
         }
@@ -394,12 +396,12 @@ pub(in crate::libvirt) async fn end_leftover(virsh: &Virsh) -> Result<Vec<PathBu
     Ok(used)
 }
 
-async fn listed(virsh: &Virsh, command: &[&str]) -> Result<Vec<VmId>, Failure> {
+async fn list_vms(virsh: &Virsh, command: &[&str]) -> Result<Vec<VmId>, Failure> {
     Ok(virsh.run(ASK, command).await?.split_whitespace().filter_map(|id| id.parse().ok()).collect())
 }
 
 /// Sends SIGTERM to `pid` if its command line still contains `socket`. Returns true if the process is gone.
-fn end_server(pid: i32, socket: &str) -> bool {
+fn terminate_server(pid: i32, socket: &str) -> bool {
     let command = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
     if !String::from_utf8_lossy(&command).contains(socket) {
         return true;

@@ -26,7 +26,7 @@ async fn what_is_still_open_when_the_pipe_ends_is_ended() {
     );
     let (sender, lines) = mpsc::channel(8);
     input.lines().for_each(move |line| sender.try_send(line.to_owned()).unwrap());
-    end_all(&Virsh::new("qemu:///system"), left_open(lines, async |_| ()).await).await;
+    run_all_cleanups(&Virsh::new("qemu:///system"), track_leases(lines, async |_| ()).await).await;
     assert_eq!(left.wait().unwrap().signal(), Some(Signal::TERM.as_raw()));
     for still in [&mut ended, &mut other] {
         assert_eq!(still.try_wait().unwrap(), None, "it was ended before, or is another program");
@@ -39,9 +39,9 @@ async fn what_is_still_open_when_the_pipe_ends_is_ended() {
 async fn without_libvirt_it_ends_when_the_qemu_has() {
     let vm: VmId = "6f1c2a52-0b0f-4c6e-9f2e-3a51d0a1c0f7".parse().unwrap();
     let mut qemu = waiting(&["qemu", "-uuid", &vm.to_string()]);
-    let (virsh, job) = (Virsh::new("qemu:///system?socket=/nowhere"), Armed::Job(vm, "lf-1".to_owned()));
-    let mut ending = Box::pin(end(&virsh, &job));
-    assert!(tokio::time::timeout(2 * AGAIN, &mut ending).await.is_err());
+    let (virsh, job) = (Virsh::new("qemu:///system?socket=/nowhere"), Cleanup::Job(vm, "lf-1".to_owned()));
+    let mut ending = Box::pin(run_cleanup(&virsh, &job));
+    assert!(tokio::time::timeout(2 * RETRY_DELAY, &mut ending).await.is_err());
     qemu.kill().unwrap();
     qemu.wait().unwrap();
     ending.await;
@@ -51,13 +51,13 @@ async fn without_libvirt_it_ends_when_the_qemu_has() {
 fn each_line_reads_back() {
     let vm: VmId = "6f1c2a52-0b0f-4c6e-9f2e-3a51d0a1c001".parse().unwrap();
     for open in [
-        Armed::Job(vm, "lf-1".to_owned()),
-        Armed::Server(7, "lf-2".to_owned()),
-        Armed::Bitmap(vm, "landfall-r1-3".to_owned()),
-        Armed::Helper(vm),
-        Armed::Paused(vm),
+        Cleanup::Job(vm, "lf-1".to_owned()),
+        Cleanup::Server(7, "lf-2".to_owned()),
+        Cleanup::Bitmap(vm, "landfall-r1-3".to_owned()),
+        Cleanup::Helper(vm),
+        Cleanup::Paused(vm),
     ] {
-        assert_eq!(Armed::parse(&open.to_string()), Some(open));
+        assert_eq!(Cleanup::parse(&open.to_string()), Some(open));
     }
-    assert_eq!(Armed::parse("job x lf-1"), None);
+    assert_eq!(Cleanup::parse("job x lf-1"), None);
 }

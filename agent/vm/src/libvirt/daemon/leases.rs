@@ -9,18 +9,18 @@ use futures_util::stream::FuturesUnordered;
 use tokio::sync::mpsc;
 use tokio::time::sleep;
 
-use super::guard::Armed;
+use super::guard::Cleanup;
 use crate::codes;
 
 /// Reads the service's `lines` and calls `end` for each expired lease. Returns the cleanups still armed at EOF.
-pub(super) async fn left_open(mut lines: mpsc::Receiver<String>, end: impl AsyncFn(Armed)) -> BTreeSet<Armed> {
-    let expire = async |open: Armed| {
-        let Some(lease) = open.lease() else { return };
+pub(super) async fn track_leases(mut lines: mpsc::Receiver<String>, end: impl AsyncFn(Cleanup)) -> BTreeSet<Cleanup> {
+    let expire = async |cleanup: Cleanup| {
+        let Some(lease) = cleanup.lease() else { return };
         sleep(lease).await;
-        _ = writeln!(std::io::stderr(), "the VM service did not release {open} in time; cleaning it up");
-        end(open).await;
+        _ = writeln!(std::io::stderr(), "the VM service did not release {cleanup} in time; cleaning it up");
+        end(cleanup).await;
     };
-    let mut all = BTreeMap::<Armed, AbortHandle>::new();
+    let mut armed = BTreeMap::<Cleanup, AbortHandle>::new();
     let mut leases = FuturesUnordered::new();
     loop {
         let line = tokio::select! {
@@ -28,15 +28,15 @@ pub(super) async fn left_open(mut lines: mpsc::Receiver<String>, end: impl Async
             line = lines.recv() => line,
             Some(_) = leases.next() => continue,
         };
-        let Some(line) = line else { return all.into_keys().collect() };
-        let Some((verb, open)) = line.split_once(' ') else { continue };
-        let replaced = match (verb, Armed::parse(open)) {
-            ("open", Some(open)) => {
-                let (lease, handle) = abortable(expire(open.clone()));
+        let Some(line) = line else { return armed.into_keys().collect() };
+        let Some((verb, cleanup)) = line.split_once(' ') else { continue };
+        let replaced = match (verb, Cleanup::parse(cleanup)) {
+            ("open", Some(cleanup)) => {
+                let (lease, handle) = abortable(expire(cleanup.clone()));
                 leases.push(lease);
-                all.insert(open, handle)
+                armed.insert(cleanup, handle)
             }
-            (codes::ENDED, Some(open)) => all.remove(&open),
+            (codes::ENDED, Some(cleanup)) => armed.remove(&cleanup),
             _ => {
                 eprintln!("the cleanup process of the VM service received an invalid line: {line:?}");
                 None
@@ -59,14 +59,14 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_freeze_and_a_job_end_with_their_leases_unless_they_are_renewed_or_over() {
         let [vm, other] = [1, 2].map(|number| VmId(uuid::Uuid::from_u128(number)));
-        let job = Armed::Job(vm, "lf-1".to_owned());
+        let job = Cleanup::Job(vm, "lf-1".to_owned());
         let (sender, lines) = mpsc::channel(8);
         let service = async {
-            for open in [&job, &Armed::Frozen(vm), &Armed::Frozen(other), &Armed::Helper(vm)] {
+            for open in [&job, &Cleanup::Frozen(vm), &Cleanup::Frozen(other), &Cleanup::Helper(vm)] {
                 sender.send(format!("open {open}")).await.unwrap();
             }
             sleep(Duration::from_secs(30)).await;
-            sender.send(format!("ended {}", Armed::Frozen(other))).await.unwrap();
+            sender.send(format!("ended {}", Cleanup::Frozen(other))).await.unwrap();
             sender.send(format!("open {job}")).await.unwrap();
             sleep(Duration::from_secs(3600)).await;
             drop(sender);
@@ -75,8 +75,8 @@ mod tests {
         let ended = RefCell::new(Vec::new());
         tokio::join!(
             service,
-            left_open(lines, async |open| ended.borrow_mut().push((begun.elapsed().as_secs(), open)))
+            track_leases(lines, async |open| ended.borrow_mut().push((begun.elapsed().as_secs(), open)))
         );
-        assert_eq!(ended.take(), [(45, Armed::Frozen(vm)), (120, job)]);
+        assert_eq!(ended.take(), [(45, Cleanup::Frozen(vm)), (120, job)]);
     }
 }

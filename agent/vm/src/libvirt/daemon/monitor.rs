@@ -12,23 +12,27 @@ pub(in crate::libvirt) async fn run(
     command: &str,
     arguments: Value,
 ) -> Result<Value, Failure> {
-    let question = json!({ "execute": command, "arguments": arguments }).to_string();
-    let answer = virsh.run(CHANGE, &["qemu-monitor-command", &vm.to_string(), &question]).await?;
-    returned(&answer)
+    let request = json!({ "execute": command, "arguments": arguments }).to_string();
+    let response = virsh.run(CHANGE, &["qemu-monitor-command", &vm.to_string(), &request]).await?;
+    parse_response(&response)
         .map_err(|why| Failure { trouble: Trouble::Other, said: format!("QEMU command {command} failed: {why}") })
 }
 
 /// Runs `actions` atomically, as one QMP transaction.
-pub(in crate::libvirt) async fn together(virsh: &Virsh, vm: VmId, actions: Vec<(&str, Value)>) -> Result<(), Failure> {
+pub(in crate::libvirt) async fn run_transaction(
+    virsh: &Virsh,
+    vm: VmId,
+    actions: Vec<(&str, Value)>,
+) -> Result<(), Failure> {
     let actions: Vec<Value> = actions.into_iter().map(|(kind, data)| json!({ "type": kind, "data": data })).collect();
     run(virsh, vm, "transaction", json!({ "actions": actions })).await.map(drop)
 }
 
 /// Extracts the result or the error from a QMP response. `virsh` exits successfully in both cases.
-fn returned(answer: &str) -> Result<Value, String> {
-    let mut answer: Value = serde_json::from_str(answer).map_err(|error| error.to_string())?;
-    match answer.get_mut("return") {
+fn parse_response(response: &str) -> Result<Value, String> {
+    let mut response: Value = serde_json::from_str(response).map_err(|error| error.to_string())?;
+    match response.get_mut("return") {
         Some(value) => Ok(value.take()),
-        None => Err(answer["error"]["desc"].as_str().unwrap_or("no reason given").to_owned()),
+        None => Err(response["error"]["desc"].as_str().unwrap_or("no reason given").to_owned()),
     }
 }

@@ -18,7 +18,7 @@ pub(in crate::libvirt) enum Phrase {
 
 impl Phrase {
     /// Returns the lowercase substrings that identify this error.
-    fn wordings(self) -> &'static [&'static str] {
+    fn patterns(self) -> &'static [&'static str] {
         match self {
             Self::NoConnection => &["failed to connect to the hypervisor"],
             Self::ConnectionLost => &["error: disconnected from", "error: reconnected to", "error: failed to connect"],
@@ -36,8 +36,8 @@ impl Phrase {
         }
     }
 
-    pub(in crate::libvirt) fn is_in(self, said: &str) -> bool {
-        let said = said.to_lowercase();
-        self.wordings().iter().any(|words| said.contains(words))
+    pub(in crate::libvirt) fn is_in(self, message: &str) -> bool {
+        let message = message.to_lowercase();
+        self.patterns().iter().any(|pattern| message.contains(pattern))
     }
 }

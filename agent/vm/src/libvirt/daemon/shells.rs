@@ -18,29 +18,29 @@ use tokio::process::{Child, ChildStderr, Command};
 use tokio::time::{Instant, sleep_until};
 
 use super::phrases::Phrase;
-use super::virsh::{Output, line};
+use super::virsh::{Output, quote_command};
 
 /// The maximum number of idle shells. More concurrent calls are rare, because replication cycles are staggered.
-const IDLE_MAX: usize = 8;
+const MAX_IDLE_SHELLS: usize = 8;
 /// How long an unused shell is kept.
-const IDLE_FOR: Duration = Duration::from_secs(60);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The maximum length of an input line. Without readline, `virsh` splits a line at 1024 bytes and runs both parts.
-const LINE_MAX: usize = 1000;
+const MAX_LINE_BYTES: usize = 1000;
 /// Prefixes of the commands that a modular libvirt daemon forwards to another daemon. After that daemon restarts, they
 /// keep failing on an existing connection, so they bypass the pool.
-const OF_OTHER_DAEMONS: [&str; 5] = ["net-", "nwfilter-", "pool-", "secret-", "vol-"];
+const FORWARDED_PREFIXES: [&str; 5] = ["net-", "nwfilter-", "pool-", "secret-", "vol-"];
 /// Only three descriptors can be passed, so this moves the held file from stdout to fd 3, and uses stdin for output.
-const START: &str = r#"exec stdbuf -oL "$@" 3>&1 1>&0"#;
+const LAUNCH_SCRIPT: &str = r#"exec stdbuf -oL "$@" 3>&1 1>&0"#;
 
 /// The idle shells connected to one daemon, least recently used first.
 #[derive(Debug, Default)]
-pub(in crate::libvirt) struct Shells(Mutex<Idle>);
+pub(in crate::libvirt) struct ShellPool(Mutex<PoolState>);
 
 #[derive(Debug, Default)]
-struct Idle {
+struct PoolState {
     shells: Vec<(Instant, Shell)>,
     /// Whether the task that closes expired shells is running.
-    is_swept: bool,
+    has_sweeper: bool,
 }
 
 /// An interactive `virsh` process. It is killed on drop, so cancelling a call kills it too.
@@ -50,9 +50,9 @@ struct Shell {
     socket: UnixStream,
     errors: ChildStderr,
     /// A random number in the output markers, so that text from a VM cannot forge one.
-    number: u64,
+    nonce: u64,
     /// The inode of the file that the process keeps open.
-    holds: Option<u64>,
+    held_inode: Option<u64>,
 }
 
 impl Drop for Shell {
@@ -68,7 +68,7 @@ pub(in crate::libvirt) fn kill_group(leader: &Child) {
     }
 }
 
-impl Shells {
+impl ShellPool {
     /// Runs `commands` in a shell that keeps `held` open. Returns `None`, having run nothing, if no shell can do so.
     pub(in crate::libvirt) async fn call(
         self: &Arc<Self>,
@@ -79,15 +79,15 @@ impl Shells {
         // readline treats anything but printable ASCII as editing keys.
         let is_plain = commands.concat().concat().bytes().all(|byte| matches!(byte, b' '..=b'~'));
         let is_for_other_daemon = |command: &&[&str]| {
-            command.first().is_some_and(|verb| OF_OTHER_DAEMONS.iter().any(|kind| verb.starts_with(kind)))
+            command.first().is_some_and(|verb| FORWARDED_PREFIXES.iter().any(|kind| verb.starts_with(kind)))
         };
-        if !is_plain || commands.iter().any(is_for_other_daemon) || script(0, commands).len() > LINE_MAX {
+        if !is_plain || commands.iter().any(is_for_other_daemon) || build_script(0, commands).len() > MAX_LINE_BYTES {
             return None;
         }
-        let holds = held.map(rustix::fs::fstat).transpose().ok()?.map(|file| file.st_ino);
-        let mut shell = match self.take(holds) {
+        let held_inode = held.map(rustix::fs::fstat).transpose().ok()?.map(|file| file.st_ino);
+        let mut shell = match self.take_idle(held_inode) {
             Some(shell) => shell,
-            None => Shell::start(program, uri, held, holds).await?,
+            None => Shell::start(program, uri, held, held_inode).await?,
         };
         let (output, is_usable) = shell.run(commands).await;
         if is_usable {
@@ -97,90 +97,90 @@ impl Shells {
     }
 
     /// Takes the most recently used shell, so that surplus shells expire.
-    fn take(&self, holds: Option<u64>) -> Option<Shell> {
+    fn take_idle(&self, held_inode: Option<u64>) -> Option<Shell> {
         let shells = &mut self.0.lock().shells;
-        shells.retain_mut(|(_, shell)| shell.is_quiet());
-        let place = shells.iter().rposition(|(_, shell)| shell.holds == holds)?;
+        shells.retain_mut(|(_, shell)| shell.is_healthy());
+        let place = shells.iter().rposition(|(_, shell)| shell.held_inode == held_inode)?;
         Some(shells.remove(place).1)
     }
 
     fn put_back(self: &Arc<Self>, shell: Shell) {
-        let Idle { shells, is_swept } = &mut *self.0.lock();
-        shells.push((Instant::now() + IDLE_FOR, shell));
-        shells.drain(..shells.len().saturating_sub(IDLE_MAX));
-        if !std::mem::replace(is_swept, true) {
-            tokio::spawn(sweep(Arc::downgrade(self)));
+        let PoolState { shells, has_sweeper } = &mut *self.0.lock();
+        shells.push((Instant::now() + IDLE_TIMEOUT, shell));
+        shells.drain(..shells.len().saturating_sub(MAX_IDLE_SHELLS));
+        if !std::mem::replace(has_sweeper, true) {
+            tokio::spawn(sweep_idle_shells(Arc::downgrade(self)));
         }
     }
 
     /// Closes the expired shells, and returns the next expiry time.
-    fn end_unused(&self) -> Option<Instant> {
-        let Idle { shells, is_swept } = &mut *self.0.lock();
+    fn close_expired(&self) -> Option<Instant> {
+        let PoolState { shells, has_sweeper } = &mut *self.0.lock();
         shells.retain(|(until, _)| *until > Instant::now());
-        *is_swept = !shells.is_empty();
+        *has_sweeper = !shells.is_empty();
         shells.first().map(|(until, _)| *until)
     }
 }
 
-async fn sweep(shells: Weak<Shells>) {
-    while let Some(next) = shells.upgrade().and_then(|shells| shells.end_unused()) {
+async fn sweep_idle_shells(shells: Weak<ShellPool>) {
+    while let Some(next) = shells.upgrade().and_then(|shells| shells.close_expired()) {
         sleep_until(next).await;
     }
 }
 
 impl Shell {
     /// Starts a shell, and waits until it has connected and responded.
-    async fn start(program: &OsStr, uri: &str, held: Option<&OwnedFd>, holds: Option<u64>) -> Option<Self> {
-        let (socket, theirs) = std::os::unix::net::UnixStream::pair().ok()?;
+    async fn start(program: &OsStr, uri: &str, held: Option<&OwnedFd>, held_inode: Option<u64>) -> Option<Self> {
+        let (socket, child_socket) = std::os::unix::net::UnixStream::pair().ok()?;
         socket.set_nonblocking(true).ok()?;
         let held = held.map(OwnedFd::try_clone).transpose().ok()?;
         let mut process = Command::new("/bin/sh")
-            .args(["-c", START, "sh"])
+            .args(["-c", LAUNCH_SCRIPT, "sh"])
             .arg(program)
             .args(["-q", "-c", uri])
             // Force English output, and ignore the user's key bindings and history.
             .envs([("LC_ALL", "C"), ("TERM", "dumb"), ("INPUTRC", "/dev/null"), ("XDG_CACHE_HOME", "/dev/null")])
-            .stdin(OwnedFd::from(theirs))
+            .stdin(OwnedFd::from(child_socket))
             .stdout(held.map_or_else(Stdio::null, Stdio::from))
             .stderr(Stdio::piped())
             .process_group(0)
             .spawn()
             .ok()?;
         let (socket, errors) = (UnixStream::from_std(socket).ok()?, process.stderr.take()?);
-        let mut shell = Self { process, socket, errors, number: RandomState::new().hash_one(uri), holds };
+        let mut shell = Self { process, socket, errors, nonce: RandomState::new().hash_one(uri), held_inode };
         let (greeting, is_usable) = shell.run(&[]).await;
         (is_usable && greeting.succeeded).then_some(shell)
     }
 
     /// Returns true if the shell is alive and has printed no error, such as a disconnect, since its last call.
-    fn is_quiet(&mut self) -> bool {
+    fn is_healthy(&mut self) -> bool {
         matches!(self.process.try_wait(), Ok(None)) && rustix::io::ioctl_fionread(&self.errors) == Ok(0)
     }
 
     /// Runs `commands`. Returns their output, and whether the shell can be reused.
     async fn run(&mut self, commands: &[&[&str]]) -> (Output, bool) {
         // The end marker gets its own line, because one invalid option makes `virsh` skip a whole line.
-        let (end, typed) = (printed(self.number, "end"), typed(self.number, "end"));
-        let input = format!("{}\necho --err {typed}; echo {typed}\n", script(self.number, commands));
+        let (end, typed) = (output_marker(self.nonce, "end"), input_marker(self.nonce, "end"));
+        let input = format!("{}\necho --err {typed}; echo {typed}\n", build_script(self.nonce, commands));
         let (mut answer, mut errors, last_error) = (Vec::new(), Vec::new(), format!("error: {end}\n"));
         let exchange = async {
             let is_sent = self.socket.write_all(input.as_bytes()).await.is_ok();
-            let (answered, complained) = tokio::join!(
+            let (stdout_done, stderr_done) = tokio::join!(
                 read_until(&mut self.socket, &end, &mut answer),
                 read_until(&mut self.errors, &last_error, &mut errors)
             );
-            is_sent && answered && complained
+            is_sent && stdout_done && stderr_done
         };
-        let is_whole = tokio::select! {
+        let is_complete = tokio::select! {
             biased;
-            is_whole = exchange => is_whole,
+            is_complete = exchange => is_complete,
             _ = self.process.wait() => false,
         };
         let errors = String::from_utf8_lossy(&errors).replace(&last_error, "");
-        let is_usable = is_whole && !Phrase::ConnectionLost.is_in(&errors);
-        let (answer, between) = (String::from_utf8_lossy(&answer), printed(self.number, "next"));
+        let is_usable = is_complete && !Phrase::ConnectionLost.is_in(&errors);
+        let (answer, separator) = (String::from_utf8_lossy(&answer), output_marker(self.nonce, "next"));
         // The text before the first marker and after the last one is echoed input.
-        let mut answers: Vec<String> = answer.split(&between).skip(1).map(str::to_owned).collect();
+        let mut answers: Vec<String> = answer.split(&separator).skip(1).map(str::to_owned).collect();
         let has_run = answers.pop().is_some() && is_usable;
         let succeeded = has_run && !errors.lines().any(|line| line.starts_with("error:"));
         (Output { answers: if has_run { answers } else { Vec::new() }, errors, succeeded }, is_usable)
@@ -188,29 +188,29 @@ impl Shell {
 }
 
 /// Builds the input line that runs `commands`, with a marker before and after each.
-fn script(number: u64, commands: &[&[&str]]) -> String {
-    let mark = format!("echo {}", typed(number, "next"));
-    commands.iter().fold(mark.clone(), |script, command| format!("{script}; {}; {mark}", line(command)))
+fn build_script(nonce: u64, commands: &[&[&str]]) -> String {
+    let marker = format!("echo {}", input_marker(nonce, "next"));
+    commands.iter().fold(marker.clone(), |script, command| format!("{script}; {}; {marker}", quote_command(command)))
 }
 
 /// Returns a marker as an argument for `echo`. The quotes distinguish the echoed input from the real output.
-fn typed(number: u64, name: &str) -> String {
-    format!("{name}''{number:016x}")
+fn input_marker(nonce: u64, name: &str) -> String {
+    format!("{name}''{nonce:016x}")
 }
 
-fn printed(number: u64, name: &str) -> String {
-    format!("{name}{number:016x}")
+fn output_marker(nonce: u64, name: &str) -> String {
+    format!("{name}{nonce:016x}")
 }
 
 /// Reads into `bytes` until they contain `marker`. Returns false if the stream ends first.
-async fn read_until(stream: &mut (impl AsyncRead + Unpin), mark: &str, bytes: &mut Vec<u8>) -> bool {
+async fn read_until(stream: &mut (impl AsyncRead + Unpin), marker: &str, bytes: &mut Vec<u8>) -> bool {
     loop {
-        let searched = bytes.len().saturating_sub(mark.len());
+        let searched = bytes.len().saturating_sub(marker.len());
         bytes.reserve(16 << 10);
         if !matches!(stream.read_buf(bytes).await, Ok(1..)) {
             return false;
         }
-        if String::from_utf8_lossy(&bytes[searched..]).contains(mark) {
+        if String::from_utf8_lossy(&bytes[searched..]).contains(marker) {
             return true;
         }
     }
@@ -226,7 +226,7 @@ mod tests {
 
     use super::*;
 
-    fn shells(test: &str) -> Option<Arc<Shells>> {
+    fn shells(test: &str) -> Option<Arc<ShellPool>> {
         let has_virsh = std::process::Command::new("virsh").arg("--version").output().is_ok();
         if !has_virsh {
             assert!(std::env::var_os("LANDFALL_NEED_LIBVIRT").is_none(), "{test}: it needs virsh");
@@ -235,15 +235,15 @@ mod tests {
         has_virsh.then(Arc::default)
     }
 
-    async fn call(shells: &Arc<Shells>, held: Option<&OwnedFd>, commands: &[&[&str]]) -> Option<Output> {
+    async fn call(shells: &Arc<ShellPool>, held: Option<&OwnedFd>, commands: &[&[&str]]) -> Option<Output> {
         shells.call(("virsh".as_ref(), "test:///default"), held, commands).await
     }
 
-    async fn state(shells: &Arc<Shells>) -> String {
+    async fn state(shells: &Arc<ShellPool>) -> String {
         call(shells, None, &[&["domstate", "test"]]).await.unwrap().answers.concat().trim().to_owned()
     }
 
-    async fn suspend(shells: &Arc<Shells>) {
+    async fn suspend(shells: &Arc<ShellPool>) {
         assert!(call(shells, None, &[&["suspend", "test"]]).await.unwrap().succeeded);
         assert_eq!(state(shells).await, "paused", "the same process answers");
     }
@@ -273,11 +273,11 @@ mod tests {
         assert!(!wrong.succeeded && wrong.answers.is_empty() && wrong.errors.contains("--wrong"));
         let good = call(&shells, None, &[&["domstate", "test"]]).await.unwrap();
         assert_eq!((good.answers.concat().trim(), good.errors.as_str(), good.succeeded), ("paused", "", true));
-        for unfit in ["a\tb", "a\nb", "grün", &"a".repeat(LINE_MAX)] {
+        for unfit in ["a\tb", "a\nb", "grün", &"a".repeat(MAX_LINE_BYTES)] {
             assert!(call(&shells, None, &[&["echo", unfit]]).await.is_none(), "{unfit}");
         }
         assert!(call(&shells, None, &[&["domid", "test"], &["net-list"]]).await.is_none(), "it needs a new connection");
-        assert!(Arc::<Shells>::default().call(("/nowhere".as_ref(), "test:///default"), None, &[]).await.is_none());
+        assert!(Arc::<ShellPool>::default().call(("/nowhere".as_ref(), "test:///default"), None, &[]).await.is_none());
     }
 
     #[tokio::test]
@@ -288,7 +288,7 @@ mod tests {
         assert_eq!(state(&shells).await, "running");
 
         suspend(&shells).await;
-        let mut shell = shells.take(None).unwrap();
+        let mut shell = shells.take_idle(None).unwrap();
         shell.socket.write_all(b"echo --err unasked; echo has''spoken\n").await.unwrap();
         assert!(read_until(&mut shell.socket, "hasspoken", &mut Vec::new()).await);
         shells.put_back(shell);
@@ -298,10 +298,10 @@ mod tests {
     #[tokio::test]
     async fn few_shells_stay_and_not_for_long() {
         let Some(shells) = shells("few shells stay and not for long") else { return };
-        join_all((0..IDLE_MAX + 2).map(|_| state(&shells))).await;
-        assert_eq!(shells.0.lock().shells.len(), IDLE_MAX);
+        join_all((0..MAX_IDLE_SHELLS + 2).map(|_| state(&shells))).await;
+        assert_eq!(shells.0.lock().shells.len(), MAX_IDLE_SHELLS);
         tokio::time::pause();
-        tokio::time::sleep(IDLE_FOR + Duration::from_secs(1)).await;
+        tokio::time::sleep(IDLE_TIMEOUT + Duration::from_secs(1)).await;
         assert!(shells.0.lock().shells.is_empty());
     }
 

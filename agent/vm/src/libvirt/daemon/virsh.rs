@@ -18,15 +18,15 @@ use tokio::time::timeout;
 
 use super::diagnosis;
 use super::phrases::Phrase;
-use super::shells::Shells;
+use super::shells::ShellPool;
 use crate::codes;
 
 /// The output of `virsh domstate --reason` for a VM that has migrated to another host.
 pub(in crate::libvirt) const MIGRATED: &str = "shut off (migrated)";
 
 /// Removes control characters from untrusted `text`, and truncates it to `max_chars`.
-pub(in crate::libvirt) fn printable(said: &str, letters: usize) -> String {
-    said.chars().filter(|letter| !letter.is_control()).take(letters).collect()
+pub(in crate::libvirt) fn sanitize_text(text: &str, max_chars: usize) -> String {
+    text.chars().filter(|letter| !letter.is_control()).take(max_chars).collect()
 }
 
 /// The timeout of a read-only query.
@@ -45,10 +45,10 @@ pub const URI: &str = crate::config::LIBVIRT_URI;
 pub struct Virsh {
     program: OsString,
     uri: String,
-    held: Option<Arc<OwnedFd>>,
-    shells: Option<Arc<Shells>>,
+    held_fd: Option<Arc<OwnedFd>>,
+    shells: Option<Arc<ShellPool>>,
     /// One lock per VM, which serializes the commands to its guest agent.
-    guests: Arc<Mutex<BTreeMap<VmId, Weak<tokio::sync::Mutex<()>>>>>,
+    agent_locks: Arc<Mutex<BTreeMap<VmId, Weak<tokio::sync::Mutex<()>>>>>,
 }
 
 /// The raw result of one `virsh` call.
@@ -97,11 +97,11 @@ pub enum Trouble {
 
 impl Trouble {
     /// Classifies a failure by its message alone. Connection errors come from `virsh`, so they are English.
-    fn of(said: &str) -> Self {
-        match Phrase::NoConnection.is_in(said) {
-            true if Phrase::PermissionDenied.is_in(said) || Phrase::NotAuthenticated.is_in(said) => Self::Denied,
+    fn from_message(message: &str) -> Self {
+        match Phrase::NoConnection.is_in(message) {
+            true if Phrase::PermissionDenied.is_in(message) || Phrase::NotAuthenticated.is_in(message) => Self::Denied,
             true => Self::NoDaemon,
-            false if Phrase::UnknownMachineType.is_in(said) => Self::MachineType,
+            false if Phrase::UnknownMachineType.is_in(message) => Self::MachineType,
             false => Self::Other,
         }
     }
@@ -177,7 +177,7 @@ impl From<Failure> for Refusal {
 impl Virsh {
     /// Creates a client for the daemon at `uri`.
     pub fn new(uri: impl Into<String>) -> Self {
-        Self { program: "virsh".into(), uri: uri.into(), held: None, shells: None, guests: Arc::default() }
+        Self { program: "virsh".into(), uri: uri.into(), held_fd: None, shells: None, agent_locks: Arc::default() }
     }
 
     /// Makes the client reuse `virsh` processes between calls.
@@ -186,8 +186,8 @@ impl Virsh {
     }
 
     /// Returns a client whose processes keep `file` open for as long as they run.
-    pub(super) fn holding(&self, file: Option<OwnedFd>) -> Self {
-        Self { held: file.map(Arc::new), ..self.clone() }
+    pub(super) fn with_held_fd(&self, file: Option<OwnedFd>) -> Self {
+        Self { held_fd: file.map(Arc::new), ..self.clone() }
     }
 
     /// Returns true if the client connects to this host's system daemon.
@@ -198,7 +198,11 @@ impl Virsh {
     /// Runs one command and returns its output.
     pub async fn run(&self, deadline: Duration, arguments: &[&str]) -> Result<String, Failure> {
         let Output { answers, errors, succeeded } = self.call(deadline, &[arguments]).await?;
-        if succeeded { Ok(answers.concat()) } else { Err(diagnosis::of(self, &[arguments], failure(&errors)).await) }
+        if succeeded {
+            Ok(answers.concat())
+        } else {
+            Err(diagnosis::diagnose(self, &[arguments], parse_failure(&errors)).await)
+        }
     }
 
     /// Runs a list command such as `net-list`. Returns an empty string if the host lacks that libvirt driver.
@@ -215,42 +219,43 @@ impl Virsh {
         if succeeded && errors.trim().is_empty() {
             Ok(answers.concat())
         } else {
-            Err(diagnosis::of(self, commands, failure(&errors)).await)
+            Err(diagnosis::diagnose(self, commands, parse_failure(&errors)).await)
         }
     }
 
     /// Runs a guest agent command with a timeout of `seconds`. By default, libvirt would block one of its few workers
     /// forever. The timeout is a per-VM setting, so commands are serialized and the default is restored afterwards.
-    pub(in crate::libvirt) async fn to_guest(
+    pub(in crate::libvirt) async fn run_on_agent(
         &self,
         vm: VmId,
         seconds: u32,
         command: &[&str],
     ) -> Result<String, Failure> {
-        match self.to_guest_undiagnosed(vm, seconds, command).await? {
-            (_, Some(failure)) => Err(diagnosis::of(self, &[command], failure).await),
+        match self.run_on_agent_undiagnosed(vm, seconds, command).await? {
+            (_, Some(failure)) => Err(diagnosis::diagnose(self, &[command], failure).await),
             (printed, None) => Ok(printed),
         }
     }
 
     /// Like `run_on_agent`, but does not query the VM to classify a failure.
-    pub(in crate::libvirt) async fn to_guest_undiagnosed(
+    pub(in crate::libvirt) async fn run_on_agent_undiagnosed(
         &self,
         vm: VmId,
         seconds: u32,
         command: &[&str],
     ) -> Result<(String, Option<Failure>), Failure> {
-        let turn = {
-            let mut guests = self.guests.lock();
-            guests.retain(|_, turn| turn.strong_count() > 0);
-            let turn = guests.get(&vm).and_then(Weak::upgrade).unwrap_or_default();
-            guests.insert(vm, Arc::downgrade(&turn));
-            turn
+        let agent_lock = {
+            let mut guests = self.agent_locks.lock();
+            guests.retain(|_, agent_lock| agent_lock.strong_count() > 0);
+            let agent_lock = guests.get(&vm).and_then(Weak::upgrade).unwrap_or_default();
+            guests.insert(vm, Arc::downgrade(&agent_lock));
+            agent_lock
         };
-        let _turn = turn.lock().await;
+        let _agent_guard = agent_lock.lock().await;
         let (id, seconds) = (vm.to_string(), seconds.to_string());
-        let limit = |seconds| ["guest-agent-timeout", &id, "--timeout", seconds];
-        let (answers, failure) = self.each_undiagnosed(CHANGE, &[&limit(&seconds), command, &limit("-2")]).await?;
+        let set_timeout = |seconds| ["guest-agent-timeout", &id, "--timeout", seconds];
+        let (answers, failure) =
+            self.each_undiagnosed(CHANGE, &[&set_timeout(&seconds), command, &set_timeout("-2")]).await?;
         Ok((answers.concat(), failure))
     }
 
@@ -261,7 +266,7 @@ impl Virsh {
         commands: &[&[&str]],
     ) -> Result<(Vec<String>, Option<Failure>), Failure> {
         match self.each_undiagnosed(deadline, commands).await? {
-            (answers, Some(failure)) => Ok((answers, Some(diagnosis::of(self, commands, failure).await))),
+            (answers, Some(failure)) => Ok((answers, Some(diagnosis::diagnose(self, commands, failure).await))),
             good => Ok(good),
         }
     }
@@ -275,30 +280,30 @@ impl Virsh {
         let Output { answers, errors, succeeded } = self.call(deadline, commands).await?;
         if answers.len() != commands.len() {
             // `virsh` exited before it had run all commands.
-            return Err(failure(&errors));
+            return Err(parse_failure(&errors));
         }
         let good = succeeded && errors.trim().is_empty();
-        Ok((answers, (!good).then(|| failure(&errors))))
+        Ok((answers, (!good).then(|| parse_failure(&errors))))
     }
 
     /// Returns a `virsh` command for a long-running subcommand, such as `event`.
     pub fn command(&self) -> Command {
-        self.prepared(Command::new(&self.program))
+        self.configure_command(Command::new(&self.program))
     }
 
     /// Returns a command that streams events. It forces line buffering, because `virsh` 8.0 does not flush them.
-    pub(in crate::libvirt) fn events(&self) -> Command {
+    pub(in crate::libvirt) fn event_command(&self) -> Command {
         let mut unbuffered = Command::new("stdbuf");
         unbuffered.arg("-oL").arg(&self.program).process_group(0);
-        let mut command = self.prepared(unbuffered);
+        let mut command = self.configure_command(unbuffered);
         command.args(["event", "--all", "--loop"]);
         command
     }
 
-    fn prepared(&self, mut command: Command) -> Command {
+    fn configure_command(&self, mut command: Command) -> Command {
         // The output is parsed, so it must be English.
         command.env("LC_ALL", "C").args(["-q", "-c", &self.uri]).kill_on_drop(true);
-        let held = self.held.as_ref().and_then(|file| file.try_clone().ok());
+        let held = self.held_fd.as_ref().and_then(|file| file.try_clone().ok());
         command.stdin(held.map_or_else(Stdio::null, Stdio::from));
         command
     }
@@ -306,7 +311,7 @@ impl Virsh {
     async fn call(&self, deadline: Duration, commands: &[&[&str]]) -> Result<Output, Failure> {
         let call = async {
             if let Some(shells) = &self.shells
-                && let Some(output) = shells.call((&self.program, &self.uri), self.held.as_deref(), commands).await
+                && let Some(output) = shells.call((&self.program, &self.uri), self.held_fd.as_deref(), commands).await
             {
                 return Ok(output);
             }
@@ -320,11 +325,11 @@ impl Virsh {
 
     /// Runs `commands` in a new `virsh` process.
     async fn call_once(&self, commands: &[&[&str]]) -> Result<Output, Failure> {
-        let script: Vec<String> = commands.iter().map(|command| line(command)).collect();
+        let script: Vec<String> = commands.iter().map(|command| quote_command(command)).collect();
         let mut command = self.command();
         match commands {
             [only] => command.args(*only),
-            _ => command.arg(script.join(&format!("; echo {}; ", quoted(SEPARATOR)))),
+            _ => command.arg(script.join(&format!("; echo {}; ", quote_word(SEPARATOR)))),
         };
         let output = command.output().await.map_err(|error| {
             let said = format!("{} cannot be run: {error}", self.program.to_string_lossy());
@@ -338,21 +343,21 @@ impl Virsh {
     }
 }
 
-fn failure(errors: &str) -> Failure {
+fn parse_failure(errors: &str) -> Failure {
     let lines =
         errors.lines().map(|line| line.trim().trim_start_matches("error:").trim()).filter(|line| !line.is_empty());
     let said = lines.collect::<Vec<&str>>().join(": ");
     let said = if said.is_empty() { "virsh failed without an error message".to_owned() } else { said };
-    Failure { trouble: Trouble::of(&said), said }
+    Failure { trouble: Trouble::from_message(&said), said }
 }
 
 /// Quotes and joins the words of one command, for use in a `virsh` script.
-pub(in crate::libvirt) fn line(words: &[&str]) -> String {
-    words.iter().map(|word| quoted(word)).collect::<Vec<String>>().join(" ")
+pub(in crate::libvirt) fn quote_command(words: &[&str]) -> String {
+    words.iter().map(|word| quote_word(word)).collect::<Vec<String>>().join(" ")
 }
 
 /// Quotes `word` for the command parser of `virsh`.
-fn quoted(word: &str) -> String {
+fn quote_word(word: &str) -> String {
     format!("\"{}\"", word.replace('\\', "\\\\").replace('"', "\\\""))
 }
 
@@ -372,16 +377,16 @@ mod tests {
             ),
             ("", Trouble::Other),
         ] {
-            assert_eq!(failure(said).trouble, trouble, "{said}");
+            assert_eq!(parse_failure(said).trouble, trouble, "{said}");
         }
-        assert_eq!(failure("error: one\n\nerror: two\n").said, "one: two");
+        assert_eq!(parse_failure("error: one\n\nerror: two\n").said, "one: two");
     }
 
     #[test]
     fn a_failed_list_is_empty_only_without_its_driver() {
         let folder = tempfile::tempdir().unwrap();
         let socket = folder.path().join("virtnetworkd-sock");
-        let lacks_driver = |said: &str| failure(said).lacks_driver();
+        let lacks_driver = |said: &str| parse_failure(said).lacks_driver();
         let unreachable = format!("error: Verbindung zum Socket «{}» fehlgeschlagen", socket.display());
         assert!(lacks_driver("error: Diese Funktion wird nicht unterstützt: virConnectNumOfNetworks"));
         assert!(lacks_driver(&unreachable), "no such daemon is installed");
@@ -392,7 +397,7 @@ mod tests {
 
     #[test]
     fn a_word_is_one_word_whatever_is_in_it() {
-        assert_eq!(quoted("a \"b\"; c\\d 'e'"), r#""a \"b\"; c\\d 'e'""#);
+        assert_eq!(quote_word("a \"b\"; c\\d 'e'"), r#""a \"b\"; c\\d 'e'""#);
     }
 
     #[tokio::test]

@@ -11,17 +11,17 @@ use crate::instant::{DiskWaits, DiskWrites};
 use crate::libvirt::daemon::virsh::{ASK, Failure, Trouble, Virsh};
 
 /// Returns the request count and total latency of all disks of `vm`, or `None` if it is not running here.
-pub(in crate::libvirt) async fn waits(virsh: &Virsh, vm: VmId) -> Result<Option<DiskWaits>, Refusal> {
+pub(in crate::libvirt) async fn disk_waits(virsh: &Virsh, vm: VmId) -> Result<Option<DiskWaits>, Refusal> {
     match virsh.run(ASK, &["domblkstat", &vm.to_string()]).await {
-        Ok(figures) => Ok(Some(parse(&figures))),
+        Ok(stats) => Ok(Some(parse_waits(&stats))),
         Err(Failure { trouble: Trouble::NoDomain | Trouble::NotRunning, .. }) => Ok(None),
         Err(failure) => Err(failure.into()),
     }
 }
 
-fn parse(figures: &str) -> DiskWaits {
+fn parse_waits(stats: &str) -> DiskWaits {
     let sum = |names: [&str; 3]| {
-        let rows = figures.lines().filter_map(|line| line.trim().split_once(' '));
+        let rows = stats.lines().filter_map(|line| line.trim().split_once(' '));
         rows.filter(|(name, _)| names.contains(name)).filter_map(|(_, number)| number.parse::<u64>().ok()).sum()
     };
     DiskWaits {
@@ -31,15 +31,15 @@ fn parse(figures: &str) -> DiskWaits {
 }
 
 /// Returns the bytes written to each disk of `vm`, or `None` if it is not running here.
-pub(in crate::libvirt) async fn writes(virsh: &Virsh, vm: VmId) -> Result<Option<DiskWrites>, Refusal> {
+pub(in crate::libvirt) async fn disk_writes(virsh: &Virsh, vm: VmId) -> Result<Option<DiskWrites>, Refusal> {
     let age = blocking(move || Ok(qemu_processes(vm).iter().filter_map(|process| process.age()).max())).await?;
     let Some(age) = age else { return Ok(None) };
-    let figures = virsh.run(ASK, &["domstats", "--block", &vm.to_string()]).await?;
-    Ok(Some(DiskWrites { seconds: age.as_secs(), bytes: written_bytes(&figures) }))
+    let stats = virsh.run(ASK, &["domstats", "--block", &vm.to_string()]).await?;
+    Ok(Some(DiskWrites { seconds: age.as_secs(), bytes: written_bytes(&stats) }))
 }
 
-fn written_bytes(figures: &str) -> BTreeMap<DiskTarget, u64> {
-    let rows: BTreeMap<&str, &str> = figures.lines().filter_map(|line| line.trim().split_once('=')).collect();
+fn written_bytes(stats: &str) -> BTreeMap<DiskTarget, u64> {
+    let rows: BTreeMap<&str, &str> = stats.lines().filter_map(|line| line.trim().split_once('=')).collect();
     let disk = |(key, name): (&&str, &&str)| {
         let bytes = rows.get(format!("{}.wr.bytes", key.strip_suffix(".name")?).as_str())?;
         name.parse().ok().zip(bytes.parse().ok())

@@ -19,25 +19,25 @@ use tokio::task::JoinHandle;
 use super::image;
 use crate::codes;
 use crate::instant::View;
-use crate::libvirt::daemon::guard::{self, Armed};
+use crate::libvirt::daemon::guard::{self, Cleanup};
 use crate::libvirt::daemon::monitor;
 use crate::libvirt::daemon::virsh::{ASK, CHANGE};
 use crate::libvirt::domain::Domain;
 use crate::libvirt::host::Host;
-use crate::libvirt::machine::Description;
-use crate::libvirt::reading::sockets::socket;
+use crate::libvirt::machine::Definitions;
+use crate::libvirt::reading::sockets::domain_socket;
 use crate::libvirt::replicas::definition::tree::Element;
 use crate::libvirt::replicas::hook::{helper_id, is_helper};
 use crate::libvirt::replicas::trial;
 use crate::site::Opening;
 
 /// The name of the block node that QEMU opens without a lock.
-const UNLOCKED: &str = "unlocked";
+const UNLOCKED_NODE: &str = "unlocked";
 
 /// How a helper domain opens its disk.
 #[derive(Clone, Copy, Debug)]
 struct Access {
-    writes: bool,
+    is_writable: bool,
     is_remote: bool,
     is_qcow2: bool,
 }
@@ -46,7 +46,7 @@ impl Access {
     /// Returns true if the image must be opened a second time. QEMU locks a qcow2 image against writers even when only
     /// reading, and libvirt cannot disable that. So libvirt's block node is left inactive, which takes no lock.
     fn needs_own_node(self) -> bool {
-        !self.writes && !self.is_remote && self.is_qcow2
+        !self.is_writable && !self.is_remote && self.is_qcow2
     }
 }
 
@@ -62,7 +62,7 @@ struct HelperName {
 }
 
 impl HelperNames {
-    fn take(&self) -> HelperName {
+    fn reserve(&self) -> HelperName {
         let mut taken = self.0.lock();
         let number = (1..=taken.len()).find(|number| !taken.contains(number)).unwrap_or(taken.len() + 1);
         taken.insert(number);
@@ -83,7 +83,7 @@ pub(in crate::libvirt) struct Helper {
     pub view: View,
     id: VmId,
     stop: oneshot::Sender<()>,
-    life: JoinHandle<()>,
+    task: JoinHandle<()>,
 }
 
 impl Helper {
@@ -92,34 +92,34 @@ impl Helper {
         host: &Arc<Host>,
         definition: &str,
         target: &str,
-        writes: bool,
+        is_writable: bool,
     ) -> Result<Self, Refusal> {
-        let (vm, number) = (host.domain(definition).await?, host.numbers.next()?);
+        let (vm, number) = (host.parse_domain(definition).await?, host.numbers.next()?);
         let missing = || Refusal::not_found("disk", target);
         let disk = vm.disks.iter().find(|disk| disk.target == target).ok_or_else(missing)?;
         let path = image::path(disk)?;
         let id = helper_id(number);
-        let access = Access { writes, is_remote: network_name(&path).is_some(), is_qcow2: disk.format == "qcow2" };
-        let name = host.helper_names.take();
+        let access = Access { is_writable, is_remote: network_name(&path).is_some(), is_qcow2: disk.format == "qcow2" };
+        let name = host.helper_names.reserve();
         let mut helper =
-            described(&Element::domain(definition)?, target, id, name.number, access).ok_or_else(missing)?;
+            helper_definition(&Element::domain(definition)?, target, id, name.number, access).ok_or_else(missing)?;
         // SELinux denies a root QEMU its own directory. Like `qemu-nbd`, the helper runs no guest code to confine.
         if host.virsh.run(ASK, &["capabilities"]).await?.contains("<model>selinux</model>") {
             helper.children.push(Element::new("seclabel").with("type", "none").with("model", "selinux"));
         }
         let file = host.xml_file(helper.to_string()).await?;
-        host.guard.arm(&Armed::Helper(id))?;
+        host.guard.arm(&Cleanup::Helper(id))?;
         let (stop, stopped) = oneshot::channel();
-        let begun = async {
-            host.guard.awaited(&host.virsh).run(CHANGE, &["create", &file.path(), "--paused"]).await?;
-            serve(host, number, target, access).await
+        let started = async {
+            host.guard.guarded_virsh(&host.virsh).run(CHANGE, &["create", &file.path(), "--paused"]).await?;
+            export_disk(host, number, target, access).await
         };
-        let begun = begun.await;
-        let life = tokio::spawn(live(host.clone(), id, name, stopped));
-        match begun {
+        let started = started.await;
+        let task = tokio::spawn(destroy_when_dropped(host.clone(), id, name, stopped));
+        match started {
             Ok((view, bytes)) => {
                 host.sizes.record(&path, bytes);
-                Ok(Self { view, id, stop, life })
+                Ok(Self { view, id, stop, task })
             }
             Err(why) => {
                 let message = format!("{} cannot be opened: {}", quoted(&path.to_string_lossy()), why.message);
@@ -140,48 +140,49 @@ impl Helper {
     }
 
     /// Destroys the helper, and waits a bounded time for it to exit.
-    pub(in crate::libvirt) async fn end(self) {
+    pub(in crate::libvirt) async fn destroy(self) {
         drop(self.stop);
-        _ = tokio::time::timeout(CHANGE, self.life).await;
+        _ = tokio::time::timeout(CHANGE, self.task).await;
     }
 }
 
 /// Waits until the handle of the helper `id` is dropped, then destroys the domain.
-async fn live(host: Arc<Host>, id: VmId, _name: HelperName, stopped: oneshot::Receiver<()>) {
+async fn destroy_when_dropped(host: Arc<Host>, id: VmId, _name: HelperName, stopped: oneshot::Receiver<()>) {
     _ = stopped.await;
-    end(host, id).await;
+    destroy(host, id).await;
 }
 
-async fn end(host: Arc<Host>, id: VmId) {
-    guard::end(&host.virsh, &Armed::Helper(id)).await;
-    host.guard.disarm(&Armed::Helper(id));
+async fn destroy(host: Arc<Host>, id: VmId) {
+    guard::run_cleanup(&host.virsh, &Cleanup::Helper(id)).await;
+    host.guard.disarm(&Cleanup::Helper(id));
 }
 
 /// Destroys the orphaned helpers among the `running` domains. A slow libvirt can start a helper after the call has
 /// timed out, and a writable helper's image lock would keep its VM from starting.
-pub(in crate::libvirt) fn end_abandoned(host: &Arc<Host>, running: &BTreeSet<VmId>) {
-    for id in running.iter().copied().filter(|id| is_helper(*id) && *id != trial::id()) {
-        let helper = Armed::Helper(id);
+pub(in crate::libvirt) fn destroy_orphaned_helpers(host: &Arc<Host>, running: &BTreeSet<VmId>) {
+    for id in running.iter().copied().filter(|id| is_helper(*id) && *id != trial::domain_id()) {
+        let helper = Cleanup::Helper(id);
         if !host.guard.is_armed(&helper) && host.guard.arm(&helper).is_ok() {
-            tokio::spawn(end(host.clone(), id));
+            tokio::spawn(destroy(host.clone(), id));
         }
     }
 }
 
-async fn serve(host: &Host, number: u64, target: &str, access: Access) -> Result<(View, u64), Refusal> {
+async fn export_disk(host: &Host, number: u64, target: &str, access: Access) -> Result<(View, u64), Refusal> {
     let id = helper_id(number);
     let running = Domain::parse(&host.virsh.run(ASK, &["dumpxml", &id.to_string()]).await?)?;
-    let (_, path) = socket(host, &running, number)?;
+    let (_, path) = domain_socket(host, &running, number)?;
     let blocks = monitor::run(&host.virsh, id, "query-block", json!({})).await?;
     let disk = &blocks[0]["inserted"];
     let mut node = disk["node-name"].as_str().unwrap_or_default();
     if access.needs_own_node() {
         open_unlocked(host, id, node).await?;
-        node = UNLOCKED;
+        node = UNLOCKED_NODE;
     }
     let address = json!({ "addr": { "type": "unix", "data": { "path": path } } });
     monitor::run(&host.virsh, id, "nbd-server-start", address).await?;
-    let export = json!({ "type": "nbd", "id": "disk", "name": target, "node-name": node, "writable": access.writes });
+    let export =
+        json!({ "type": "nbd", "id": "disk", "name": target, "node-name": node, "writable": access.is_writable });
     monitor::run(&host.virsh, id, "block-export-add", export).await?;
     let bytes = disk["image"]["virtual-size"].as_u64().unwrap_or_default();
     Ok((View::new(target.parse()?, path, target.to_owned()), bytes))
@@ -196,7 +197,7 @@ async fn open_unlocked(host: &Host, id: VmId, node: &str) -> Result<(), Refusal>
     let graph = monitor::run(&host.virsh, id, "query-blockstats", json!({})).await?;
     let options = json!({
         "driver": "qcow2",
-        "node-name": UNLOCKED,
+        "node-name": UNLOCKED_NODE,
         "read-only": true,
         "force-share": true,
         "encrypt": { "format": "luks", "key-secret": secret },
@@ -208,21 +209,22 @@ async fn open_unlocked(host: &Host, id: VmId, node: &str) -> Result<(), Refusal>
 }
 
 /// Builds the definition of the helper `id` for the disk `target` of `vm`. `number` is the suffix of its name.
-fn described(vm: &Element, target: &str, id: VmId, number: usize, access: Access) -> Option<Element> {
-    let own = vm.all("devices/disk").into_iter().find(|disk| disk.of_child("target", "dev") == Some(target))?;
-    let format = own.of_child("driver", "type").unwrap_or("raw");
+fn helper_definition(vm: &Element, target: &str, id: VmId, number: usize, access: Access) -> Option<Element> {
+    let vm_disk = vm.all("devices/disk").into_iter().find(|disk| disk.of_child("target", "dev") == Some(target))?;
+    let format = vm_disk.of_child("driver", "type").unwrap_or("raw");
     let mut driver = Element::new("driver").with("name", "qemu").with("type", format);
-    own.of_child("driver", "discard").into_iter().for_each(|discard| driver.set("discard", discard));
+    vm_disk.of_child("driver", "discard").into_iter().for_each(|discard| driver.set("discard", discard));
     if access.is_remote {
         // Bypass the cache, so that data read back after a write comes from the storage.
         driver.set("cache", "none");
     }
-    let mut disk = Element::new("disk").with("type", own.get("type")?).with("device", "disk").with_child(driver);
-    let is_place = |part: &&Element| ["source", "backingStore", "auth", "encryption"].contains(&part.name.as_str());
-    disk.children.extend(own.children.iter().filter(is_place).cloned());
+    let mut disk = Element::new("disk").with("type", vm_disk.get("type")?).with("device", "disk").with_child(driver);
+    let is_source_element =
+        |part: &&Element| ["source", "backingStore", "auth", "encryption"].contains(&part.name.as_str());
+    disk.children.extend(vm_disk.children.iter().filter(is_source_element).cloned());
     remove_labels(&mut disk);
     disk.children.push(Element::new("target").with("dev", "vda").with("bus", "virtio"));
-    disk.children.extend((!access.writes).then(|| Element::new("readonly")));
+    disk.children.extend((!access.is_writable).then(|| Element::new("readonly")));
     let devices = Element::new("devices")
         .with_child(disk)
         .with_child(Element::new("controller").with("type", "usb").with("model", "none"))
@@ -235,8 +237,8 @@ fn described(vm: &Element, target: &str, id: VmId, number: usize, access: Access
         // A QEMU that waits for a migration leaves its nodes inactive.
         arguments.extend(["-incoming", "defer"]);
     }
-    let mut words = Element::new("commandline").with("xmlns", "http://libvirt.org/schemas/domain/qemu/1.0");
-    words.children.extend(arguments.into_iter().map(|word| Element::new("arg").with("value", word)));
+    let mut command_line = Element::new("commandline").with("xmlns", "http://libvirt.org/schemas/domain/qemu/1.0");
+    command_line.children.extend(arguments.into_iter().map(|word| Element::new("arg").with("value", word)));
     let mut helper = Element::new("domain").with("type", vm.get("type")?);
     helper.children = vec![
         Element::new("name").with_text(&format!("landfall-helper-{number}")),
@@ -245,7 +247,7 @@ fn described(vm: &Element, target: &str, id: VmId, number: usize, access: Access
         Element::new("os").with_child(vm.child("os")?.child("type")?.clone()),
         devices,
         root.with_child(Element::new("label").with_text("+0:+0")),
-        words,
+        command_line,
     ];
     Some(helper)
 }
@@ -258,9 +260,9 @@ fn remove_labels(element: &mut Element) {
 
 /// The helpers that were started on the agent's request, keyed by VM, image path and writability.
 #[derive(Debug, Default)]
-pub(in crate::libvirt) struct Opened(Mutex<BTreeMap<(VmId, PathBuf, bool), Helper>>);
+pub(in crate::libvirt) struct OpenImages(Mutex<BTreeMap<(VmId, PathBuf, bool), Helper>>);
 
-impl Opened {
+impl OpenImages {
     /// Implements [`VmService::open_image`](crate::VmService::open_image).
     pub(in crate::libvirt) async fn open(
         &self,
@@ -277,9 +279,9 @@ impl Opened {
         }
         let definition = match opening.retired.clone() {
             Some(retired) => retired,
-            None => host.virsh.run(ASK, &Description::question(&vm.to_string())).await?,
+            None => host.virsh.run(ASK, &Definitions::dump_command(&vm.to_string())).await?,
         };
-        let (target, disks) = (opening.image.target.as_str(), host.domain(&definition).await?.disks);
+        let (target, disks) = (opening.image.target.as_str(), host.parse_domain(&definition).await?.disks);
         if !disks.iter().any(|disk| disk.target == target && image::path(disk).is_ok_and(|path| path == key.1)) {
             return Err(Refusal::not_found("disk", &key.1.to_string_lossy()));
         }
@@ -298,11 +300,11 @@ impl Opened {
         let ended: Vec<Helper> = {
             let mut all = self.0.lock();
             let (ended, left): (BTreeMap<_, _>, _) =
-                std::mem::take(&mut *all).into_iter().partition(|((of, ..), _)| vm.is_none_or(|vm| vm == *of));
+                std::mem::take(&mut *all).into_iter().partition(|((owner, ..), _)| vm.is_none_or(|vm| vm == *owner));
             *all = left;
             ended.into_values().collect()
         };
-        futures_util::future::join_all(ended.into_iter().map(Helper::end)).await;
+        futures_util::future::join_all(ended.into_iter().map(Helper::destroy)).await;
     }
 
     /// Returns the VMs that have an open image.
@@ -318,9 +320,9 @@ mod tests {
     #[test]
     fn a_helper_has_the_first_free_name_and_no_label_of_its_disk() {
         let names = HelperNames::default();
-        let [first, second] = [names.take(), names.take()];
+        let [first, second] = [names.reserve(), names.reserve()];
         drop(first);
-        assert_eq!([second.number, names.take().number], [2, 1]);
+        assert_eq!([second.number, names.reserve().number], [2, 1]);
 
         let label = "<seclabel model='dac' relabel='no'/>";
         let vm = format!(
@@ -328,8 +330,8 @@ mod tests {
              <backingStore type='file'><source file='/b'>{label}</source></backingStore><target dev='vdb'/></disk>\
              </devices></domain>"
         );
-        let access = Access { writes: false, is_remote: false, is_qcow2: false };
-        let helper = described(&Element::domain(&vm).unwrap(), "vdb", helper_id(77), 1, access).unwrap();
+        let access = Access { is_writable: false, is_remote: false, is_qcow2: false };
+        let helper = helper_definition(&Element::domain(&vm).unwrap(), "vdb", helper_id(77), 1, access).unwrap();
         let devices = helper.child("devices").unwrap().to_string();
         assert!(devices.contains("/b") && !devices.contains("seclabel"), "{devices}");
     }

@@ -16,26 +16,26 @@ use landfall_replica::internal::check_responds;
 
 use super::layers::{self, Layer};
 use crate::codes;
-use crate::faults::ENCRYPTION;
+use crate::faults::ENCRYPTION_SUFFIX;
 use crate::libvirt::domain::{Disk, Domain, Source};
-use crate::libvirt::tracking::marks::Recorded;
+use crate::libvirt::tracking::marks::MarkRecord;
 use crate::service::{Image, ImageFormat};
 
 /// The default limit on a VM's untracked disks, which are read in full for each recovery point. The VM's other jobs,
 /// including migrations, wait for that read: half a minute at 300 MiB/s.
-pub(super) const UNTRACKED_MAX: u64 = 8 << 30;
+pub(super) const MAX_UNTRACKED_BYTES: u64 = 8 << 30;
 
 /// Images with internal snapshots and at most this much data use in-memory bitmaps, and are reread after each start.
-pub(in crate::libvirt) const REVERTIBLE_MAX: u64 = 256 << 30;
+pub(in crate::libvirt) const MAX_REVERTIBLE_BYTES: u64 = 256 << 30;
 
 /// The longest backing chain that libvirt can read back from QEMU, in the versions that parse with json-c.
-const CHAIN_AT_LIMIT: usize = 25;
-const FIRST_WITH_LIMIT: (u32, u32) = (10, 8);
+const MAX_CHAIN_LENGTH: usize = 25;
+const CHAIN_LIMIT_SINCE: (u32, u32) = (10, 8);
 
 /// The sector size in bytes.
-const SECTOR: u64 = 512;
+const SECTOR_BYTES: u64 = 512;
 /// The length of the header that qcow2 versions 2 and 3 have in common.
-const HEADER: usize = 72;
+const HEADER_BYTES: usize = 72;
 
 /// The result of inspecting a disk's image.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -60,29 +60,30 @@ pub(in crate::libvirt) struct DiskImage {
 
 impl DiskImage {
     /// Chooses stored or in-memory bitmaps; the latter need the QEMU monitor. Performs blocking I/O.
-    pub(in crate::libvirt) fn with_monitor(self, is_allowed: bool, marks: &[Recorded]) -> Self {
+    pub(in crate::libvirt) fn choose_tracking(self, uses_monitor: bool, marks: &[MarkRecord]) -> Self {
         // Once in memory, bitmaps stay there even if the image grows, so that reverting keeps working.
-        let has_given_way = marks.iter().any(|mark| mark.in_memory.contains(self.image.target.as_str()));
-        let is_small = || self.file_bytes().is_some_and(|bytes| bytes <= REVERTIBLE_MAX);
+        let was_in_memory = marks.iter().any(|mark| mark.in_memory.contains(self.image.target.as_str()));
+        let is_small = || self.file_bytes().is_some_and(|bytes| bytes <= MAX_REVERTIBLE_BYTES);
         // QEMU refuses to revert an image that stores a bitmap, and libvirt then leaves the VM off.
-        let gives_way = is_allowed && self.snapshots > 0 && (has_given_way || is_small());
-        let tracked = self.tracked && !gives_way;
-        Self { tracked, in_memory: is_allowed && !tracked && !self.read_only, ..self }
+        let needs_memory = uses_monitor && self.snapshots > 0 && (was_in_memory || is_small());
+        let tracked = self.tracked && !needs_memory;
+        Self { tracked, in_memory: uses_monitor && !tracked && !self.read_only, ..self }
     }
 
     /// Returns an upper bound on the allocated data, or `None` if a layer is not a file. Performs blocking I/O.
     fn file_bytes(&self) -> Option<u64> {
-        let allocated = |layer: &Layer| Some(layer.path.metadata().ok().filter(Metadata::is_file)?.blocks() * SECTOR);
+        let allocated =
+            |layer: &Layer| Some(layer.path.metadata().ok().filter(Metadata::is_file)?.blocks() * SECTOR_BYTES);
         Some(self.layers.iter().map(allocated).sum::<Option<u64>>()?.min(self.image.bytes))
     }
 
     /// Returns true if the image can store dirty bitmaps.
-    pub(in crate::libvirt) fn can_store(&self) -> bool {
+    pub(in crate::libvirt) fn can_store_bitmaps(&self) -> bool {
         self.image.format == ImageFormat::Qcow2 && !self.read_only
     }
 
     /// Returns Landfall's bitmaps in the top image, each with whether it is complete.
-    pub(in crate::libvirt) fn stored(&self) -> &[(String, bool)] {
+    pub(in crate::libvirt) fn stored_bitmaps(&self) -> &[(String, bool)] {
         self.layers.first().map_or(&[], |top| &top.bitmaps)
     }
 
@@ -99,48 +100,48 @@ impl DiskImage {
 }
 
 /// Fails for kinds of disks that cannot be captured consistently: LUNs, shared disks and transient disks.
-fn refuse_kind(disk: &Disk) -> Result<(), Refusal> {
-    let refused = |code, why: String| refusal(disk, code, &why);
+fn check_disk_kind(disk: &Disk) -> Result<(), Refusal> {
+    let refused = |code, why: String| disk_error(disk, code, &why);
     if disk.is_lun {
         return Err(refused(
             codes::DISK_IS_LUN,
             "is a SCSI passthrough LUN, which Landfall cannot snapshot".to_owned(),
         )
-        .remedy(format!("use <disk device='disk'>, or {}", exclude(disk))));
+        .remedy(format!("use <disk device='disk'>, or {}", exclude_hint(disk))));
     }
     if disk.shareable {
         return Err(refused(codes::DISK_SHARED, "is shared with other VMs, so it cannot be replicated".to_owned())
-            .remedy(exclude(disk)));
+            .remedy(exclude_hint(disk)));
     }
     if disk.transient {
         return Err(refused(
             codes::DISK_TRANSIENT,
             "is transient (its changes are discarded when the VM stops)".to_owned(),
         )
-        .remedy(format!("remove <transient/> from the disk's XML, or {}", exclude(disk))));
+        .remedy(format!("remove <transient/> from the disk's XML, or {}", exclude_hint(disk))));
     }
     Ok(())
 }
 
 /// Fails if a network or encrypted disk cannot be read. Called before a helper domain is started for it.
-pub(super) fn refuse_indirect(disk: &Disk, uses_monitor: bool) -> Result<(), Refusal> {
-    refuse_kind(disk)?;
+pub(super) fn check_indirect(disk: &Disk, uses_monitor: bool) -> Result<(), Refusal> {
+    check_disk_kind(disk)?;
     let (why, remedy) = match (disk.read_only, uses_monitor) {
-        (true, _) => ("cannot be replicated, because it is read-only and only QEMU can open it", exclude(disk)),
+        (true, _) => ("cannot be replicated, because it is read-only and only QEMU can open it", exclude_hint(disk)),
         (_, false) => (
             "can be read only through the QEMU monitor, which is disabled in Landfall",
             format!(
                 "remove `qemu_monitor = false` from this host's configuration file and restart the VM service, or {}",
-                exclude(disk)
+                exclude_hint(disk)
             ),
         ),
         _ => return Ok(()),
     };
-    Err(refusal(disk, Code::NotSupported.word(), why).remedy(remedy))
+    Err(disk_error(disk, Code::NotSupported.word(), why).remedy(remedy))
 }
 
 /// Describes a disk of size `bytes` that only QEMU can open. It is served as raw data, whatever its format.
-pub(in crate::libvirt) fn indirect(disk: &Disk, bytes: u64) -> Result<DiskImage, Refusal> {
+pub(in crate::libvirt) fn describe_indirect(disk: &Disk, bytes: u64) -> Result<DiskImage, Refusal> {
     let image = Image { target: disk.target.parse()?, path: path(disk)?, format: ImageFormat::Raw, bytes };
     Ok(DiskImage {
         read_only: false,
@@ -156,9 +157,9 @@ pub(in crate::libvirt) fn indirect(disk: &Disk, bytes: u64) -> Result<DiskImage,
 
 /// Reads the header of the image of `disk` at `path`. Performs blocking I/O.
 pub(in crate::libvirt) fn inspect(disk: &Disk, path: &Path) -> Result<DiskImage, Refusal> {
-    let refused = |code, why: String| refusal(disk, code, &why);
+    let refused = |code, why: String| disk_error(disk, code, &why);
     let target = disk.target.parse()?;
-    refuse_kind(disk)?;
+    check_disk_kind(disk)?;
     let format = match ImageFormat::of_word(&disk.format).filter(|format| !format.is_foreign()) {
         Some(format) => format,
         None => {
@@ -183,14 +184,14 @@ pub(in crate::libvirt) fn inspect(disk: &Disk, path: &Path) -> Result<DiskImage,
     let mut file = File::open(path).map_err(unusable)?;
     let (bytes, snapshots, encrypted) = match format {
         ImageFormat::Qcow2 => {
-            let mut header = [0; HEADER];
+            let mut header = [0; HEADER_BYTES];
             file.read_exact(&mut header).map_err(unusable)?;
             if header[..4] != MAGIC {
                 return Err(unusable(io::Error::other("not a qcow2 image, although the VM's XML declares qcow2")));
             }
             let word = |at: usize| header[at..at + 4].iter().fold(0, |word: u64, byte| (word << 8) | u64::from(*byte));
             if word(4) < 3 {
-                let command = format!("qemu-img amend -f qcow2 -o compat=1.1 {}", shell(path));
+                let command = format!("qemu-img amend -f qcow2 -o compat=1.1 {}", shell_quote(path));
                 return Err(refused(
                     codes::IMAGE_TOO_OLD,
                     "is a qcow2 version 2 image, which cannot store dirty bitmaps".to_owned(),
@@ -199,14 +200,14 @@ pub(in crate::libvirt) fn inspect(disk: &Disk, path: &Path) -> Result<DiskImage,
             }
             ((word(24) << 32) | word(28), word(60), word(32) != 0)
         }
-        _ => (file.seek(SeekFrom::End(0)).map_err(unusable)?.next_multiple_of(SECTOR), 0, false),
+        _ => (file.seek(SeekFrom::End(0)).map_err(unusable)?.next_multiple_of(SECTOR_BYTES), 0, false),
     };
     if encrypted {
         return Err(refused(
             codes::DISK_ENCRYPTED,
             "is encrypted, but the VM's definition specifies no secret for it".to_owned(),
         )
-        .remedy(format!("add the disk's <encryption> element with `virsh edit VM`, or {}", exclude(disk))));
+        .remedy(format!("add the disk's <encryption> element with `virsh edit VM`, or {}", exclude_hint(disk))));
     }
     let image = Image { target, path: path.to_owned(), format, bytes };
     let modified = file.metadata().ok().filter(Metadata::is_file).and_then(|file| file.modified().ok());
@@ -224,31 +225,31 @@ pub(in crate::libvirt) fn inspect(disk: &Disk, path: &Path) -> Result<DiskImage,
 
 /// Returns the image path of `disk`. Fails for a pool volume that has not been resolved to a path.
 pub(in crate::libvirt) fn path(disk: &Disk) -> Result<PathBuf, Refusal> {
-    let within = |below: PathBuf| Ok(if disk.encrypted { indirect::encrypted(&below) } else { below });
+    let wrap_encrypted = |inner: PathBuf| Ok(if disk.encrypted { indirect::encrypted(&inner) } else { inner });
     match &disk.source {
-        Source::File(path) | Source::Block(path) => within(path.clone()),
-        Source::Network { protocol, name } => within(indirect::of_network(protocol, name)),
+        Source::File(path) | Source::Block(path) => wrap_encrypted(path.clone()),
+        Source::Network { protocol, name } => wrap_encrypted(indirect::of_network(protocol, name)),
         Source::Volume { pool, volume } => {
             let why = format!("uses volume {} in pool {}, which is not available", quoted(volume), quoted(pool));
-            Err(refusal(disk, codes::IMAGE_UNUSABLE, &why).remedy("run `virsh pool-start POOL` to start the pool"))
+            Err(disk_error(disk, codes::IMAGE_UNUSABLE, &why).remedy("run `virsh pool-start POOL` to start the pool"))
         }
         Source::Elsewhere(kind) => {
             let why = format!("uses the unsupported storage type {}", quoted(kind));
-            let remedy = format!("move the disk to a file or block device, or {}", exclude(disk));
-            Err(refusal(disk, Code::NotSupported.word(), &why).remedy(remedy))
+            let remedy = format!("move the disk to a file or block device, or {}", exclude_hint(disk));
+            Err(disk_error(disk, Code::NotSupported.word(), &why).remedy(remedy))
         }
     }
 }
 
 /// Fails if a backup job would extend a running VM's backing chain beyond what libvirt `version` can read back. A
 /// daemon restart during the job would then kill the VM. A daemon that runs a longer chain has no such limit.
-pub(in crate::libvirt) fn refuse_long_chain(found: &DiskImage, version: Option<(u32, u32)>) -> Result<(), Refusal> {
-    if found.layers.len() != CHAIN_AT_LIMIT || version.is_some_and(|version| version < FIRST_WITH_LIMIT) {
+pub(in crate::libvirt) fn check_chain_length(disk: &DiskImage, version: Option<(u32, u32)>) -> Result<(), Refusal> {
+    if disk.layers.len() != MAX_CHAIN_LENGTH || version.is_some_and(|version| version < CHAIN_LIMIT_SINCE) {
         return Ok(());
     }
-    let target = &found.image.target;
+    let target = &disk.image.target;
     let message = format!(
-        "disk '{target}' has a backing chain of {CHAIN_AT_LIMIT} files. Landfall does not read it, because a \
+        "disk '{target}' has a backing chain of {MAX_CHAIN_LENGTH} files. Landfall does not read it, because a \
          libvirt restart during the read would kill the VM"
     );
     Err(Refusal::new(Class::Refused, codes::CHAIN_TOO_LONG, message)
@@ -257,42 +258,52 @@ pub(in crate::libvirt) fn refuse_long_chain(found: &DiskImage, version: Option<(
 }
 
 /// Returns the reason why `domain` cannot be replicated, if any, given the inspection results of its disks.
-pub(in crate::libvirt) fn fault(domain: &Domain, found: &[Result<DiskImage, Refusal>]) -> Option<Refusal> {
-    let mut faults: Vec<Refusal> = found.iter().filter_map(|found| found.as_ref().err().cloned()).collect();
+pub(in crate::libvirt) fn replication_error(
+    domain: &Domain,
+    inspected: &[Result<DiskImage, Refusal>],
+) -> Option<Refusal> {
+    let mut errors: Vec<Refusal> = inspected.iter().filter_map(|inspected| inspected.as_ref().err().cloned()).collect();
     // The first error determines the code. Put `NotMeasured` first, because callers wait for it to clear.
-    faults.sort_by_key(|fault| Code::of(fault) != Some(Code::NotMeasured));
-    if domain.nvdimm {
+    errors.sort_by_key(|error| Code::of(error) != Some(Code::NotMeasured));
+    if domain.has_nvdimm {
         let why = "the VM has an NVDIMM, whose content cannot be replicated";
         let remedy = "use a disk instead, and remove <memory model='nvdimm'> with `virsh edit VM`";
-        faults.push(Refusal::new(Class::Refused, codes::NVDIMM, why).field("memory").remedy(remedy));
+        errors.push(Refusal::new(Class::Refused, codes::NVDIMM, why).field("memory").remedy(remedy));
     }
-    faults.extend(found.iter().flatten().filter(|found| is_encrypted(&found.image.path)).map(plain_replica));
-    let mut scanned: Vec<&DiskImage> = found.iter().flatten().filter(|found| found.is_untracked()).collect();
+    errors.extend(
+        inspected
+            .iter()
+            .flatten()
+            .filter(|inspected| is_encrypted(&inspected.image.path))
+            .map(unencrypted_replica_error),
+    );
+    let mut scanned: Vec<&DiskImage> =
+        inspected.iter().flatten().filter(|inspected| inspected.is_untracked()).collect();
     // Reject the largest disks, until the remaining ones fit within the limit.
-    scanned.sort_by_key(|found| found.image.bytes);
+    scanned.sort_by_key(|inspected| inspected.image.bytes);
     let mut bytes = 0;
-    for found in scanned {
-        bytes += found.image.bytes;
-        if bytes > UNTRACKED_MAX {
-            let mut refusal = untracked(domain, &found.image);
+    for inspected in scanned {
+        bytes += inspected.image.bytes;
+        if bytes > MAX_UNTRACKED_BYTES {
+            let mut refusal = untracked_disk_error(domain, &inspected.image);
             refusal
                 .remedy
                 .get_or_insert_default()
                 .push_str("; or accept the full reads with `landfall vm enable ... --untracked`");
-            faults.push(refusal);
+            errors.push(refusal);
         }
     }
     if domain.disks.is_empty() {
-        faults.push(
+        errors.push(
             Refusal::new(Class::Refused, codes::NO_DISK, "the VM has no disk to replicate")
                 .field("disk")
                 .remedy("attach a disk to the VM"),
         );
     }
-    let mut faults = faults.into_iter();
-    let first = faults.next()?;
+    let mut errors = errors.into_iter();
+    let first = errors.next()?;
     // Report all problems at once, so that the user need not discover them one by one.
-    Some(faults.fold(first, |all, next| Refusal {
+    Some(errors.fold(first, |all, next| Refusal {
         message: format!("{}; {}", all.message, next.message),
         field: Some([all.field, next.field].into_iter().flatten().collect::<Vec<String>>().join(", ")),
         remedy: Some([all.remedy, next.remedy].into_iter().flatten().collect::<Vec<String>>().join("; ")),
@@ -300,22 +311,22 @@ pub(in crate::libvirt) fn fault(domain: &Domain, found: &[Result<DiskImage, Refu
     }))
 }
 
-fn plain_replica(found: &DiskImage) -> Refusal {
-    let target = &found.image.target;
+fn unencrypted_replica_error(disk: &DiskImage) -> Refusal {
+    let target = &disk.image.target;
     let message = format!(
         "disk '{target}' is encrypted by QEMU, but its replica and Landfall's temporary files would be \
              unencrypted"
     );
-    Refusal::new(Class::Refused, codes::DISK_ENCRYPTED, message).field(&format!("disk.{target}{ENCRYPTION}")).remedy(
-        format!(
+    Refusal::new(Class::Refused, codes::DISK_ENCRYPTED, message)
+        .field(&format!("disk.{target}{ENCRYPTION_SUFFIX}"))
+        .remedy(format!(
             "accept this with `landfall vm enable ... --decrypted`, or exclude the disk with `landfall vm enable ... \
          --exclude {target}`"
-        ),
-    )
+        ))
 }
 
 /// Builds the error for a disk without change tracking, with instructions for enabling it.
-pub(in crate::libvirt) fn untracked(domain: &Domain, image: &Image) -> Refusal {
+pub(in crate::libvirt) fn untracked_disk_error(domain: &Domain, image: &Image) -> Refusal {
     let (target, path) = (&image.target, &image.path);
     let size = if image.bytes < 1 << 30 {
         format!("{} MiB", image.bytes.div_ceil(1 << 20))
@@ -329,8 +340,8 @@ pub(in crate::libvirt) fn untracked(domain: &Domain, image: &Image) -> Refusal {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     let remedy = if is_device {
         let small = format!("FOLDER/{name}.qcow2");
-        let (small, none) = (shell(Path::new(&small)), shell(Path::new(&format!("{small}.none"))));
-        let (bytes, device) = (image.bytes, shell(path));
+        let (small, none) = (shell_quote(Path::new(&small)), shell_quote(Path::new(&format!("{small}.none"))));
+        let (bytes, device) = (image.bytes, shell_quote(path));
         format!(
             "with libvirt 10.10 or newer, stop the VM and wrap the device, which is not modified, in a small \
              qcow2 file: `qemu-img create -f qcow2 -o data_file={none},data_file_raw=on {small} {bytes} && \
@@ -340,7 +351,7 @@ pub(in crate::libvirt) fn untracked(domain: &Domain, image: &Image) -> Refusal {
             id = domain.id
         )
     } else {
-        let copy = shell(&path.with_extension("qcow2"));
+        let copy = shell_quote(&path.with_extension("qcow2"));
         format!(
             "convert the disk to qcow2 while the VM runs, with `virsh blockcopy {} {target} --dest {copy} \
              --format qcow2 --transient-job --wait --pivot`",
@@ -353,17 +364,17 @@ pub(in crate::libvirt) fn untracked(domain: &Domain, image: &Image) -> Refusal {
     Refusal::new(Class::Refused, Code::UntrackedDisk.word(), why).field(&format!("disk.{target}")).remedy(remedy)
 }
 
-fn refusal(disk: &Disk, code: &str, why: &str) -> Refusal {
+fn disk_error(disk: &Disk, code: &str, why: &str) -> Refusal {
     let target = &disk.target;
     Refusal::new(Class::Refused, code, format!("disk {} {why}", quoted(target))).field(&format!("disk.{target}"))
 }
 
-fn exclude(disk: &Disk) -> String {
+fn exclude_hint(disk: &Disk) -> String {
     format!("exclude the disk by passing `--exclude {}` to `landfall vm enable` or `landfall vm set`", disk.target)
 }
 
 /// Quotes `path` as a single shell word.
-fn shell(path: &Path) -> String {
+fn shell_quote(path: &Path) -> String {
     let text = path.to_string_lossy();
     let is_plain = text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"/._-+:@".contains(&byte));
     if is_plain { text.into_owned() } else { format!("'{}'", text.replace('\'', r"'\''")) }
@@ -377,7 +388,7 @@ mod tests {
 
     /// A qcow2 header of `version`, of a disk of 1 GiB with three snapshots.
     fn header(version: u8, encryption: u8) -> Vec<u8> {
-        let mut header = vec![0; HEADER];
+        let mut header = vec![0; HEADER_BYTES];
         header[..4].copy_from_slice(&MAGIC);
         (header[7], header[28], header[35], header[63]) = (version, 0x40, encryption, 3);
         header
@@ -423,15 +434,16 @@ mod tests {
         let found = inspect(&disk(|_| {}), &path).unwrap();
         let on_volume = DiskImage { layers: layers::chain(Path::new("/dev/null"), false), ..found.clone() };
         let without_snapshots = DiskImage { snapshots: 0, ..found.clone() };
-        assert!(found.clone().with_monitor(true, &[]).in_memory && found.with_monitor(false, &[]).tracked);
-        assert!(on_volume.with_monitor(true, &[]).tracked && without_snapshots.with_monitor(true, &[]).tracked);
+        assert!(found.clone().choose_tracking(true, &[]).in_memory && found.choose_tracking(false, &[]).tracked);
+        assert!(on_volume.choose_tracking(true, &[]).tracked && without_snapshots.choose_tracking(true, &[]).tracked);
     }
 
     #[test]
     fn a_chain_at_the_limit_of_its_daemon_gets_no_job() {
         let is_refused = |files, version| {
-            let found = DiskImage { layers: vec![Layer::default(); files], ..indirect(&disk(|_| {}), 1).unwrap() };
-            refuse_long_chain(&found, version).is_err()
+            let found =
+                DiskImage { layers: vec![Layer::default(); files], ..describe_indirect(&disk(|_| {}), 1).unwrap() };
+            check_chain_length(&found, version).is_err()
         };
         assert!(is_refused(25, Some((11, 3))) && is_refused(25, None));
         assert!(!is_refused(24, Some((11, 3))) && !is_refused(26, Some((11, 3))) && !is_refused(25, Some((9, 0))));
@@ -446,20 +458,21 @@ mod tests {
             File::create(&path).unwrap().set_len(bytes).unwrap();
             let found = inspect(&raw, &path).unwrap();
             assert_eq!((found.image.bytes, found.tracked), (bytes.next_multiple_of(512), false));
-            fault(&parse(EXAMPLE), &[Ok(found)])
+            replication_error(&parse(EXAMPLE), &[Ok(found)])
         };
-        assert_eq!(of(UNTRACKED_MAX - 100), None);
-        let refusal = of(UNTRACKED_MAX + 1).unwrap();
+        assert_eq!(of(MAX_UNTRACKED_BYTES - 100), None);
+        let refusal = of(MAX_UNTRACKED_BYTES + 1).unwrap();
         assert_eq!(refusal.code, "untracked_disk");
         assert!(refusal.remedy.unwrap().contains("virsh blockcopy 6f1c2a52-0b0f-4c6e-9f2e-3a51d0a1c001 vda --dest"));
     }
 
     #[test]
     fn an_encrypted_disk_needs_consent_unless_it_is_excluded_or_replicated_already() {
-        let found = ["vda", "vdb"]
-            .map(|target| indirect(&disk(|disk| (disk.target, disk.encrypted) = (target.to_owned(), true)), 1 << 40));
+        let found = ["vda", "vdb"].map(|target| {
+            describe_indirect(&disk(|disk| (disk.target, disk.encrypted) = (target.to_owned(), true)), 1 << 40)
+        });
         let (domain, vdb) = (parse(EXAMPLE), ["vdb".parse().unwrap()]);
-        let refusal = fault(&domain, &found);
+        let refusal = replication_error(&domain, &found);
         let disks = vec![landfall_proto::model::DiskSpec { target: "vda".parse().unwrap(), bytes: 1 }];
         let (name, launch) = (domain.vm_name().unwrap(), Default::default());
         let sent = landfall_proto::model::VmSpec { id: domain.id, name, disks, adapters: Vec::new(), launch };
@@ -474,13 +487,13 @@ mod tests {
             let disk = disk(|disk| (disk.target, disk.shareable) = (target.to_owned(), true));
             inspect(&disk, Path::new("/none"))
         });
-        let refusal = fault(&parse(EXAMPLE), &faults).unwrap();
+        let refusal = replication_error(&parse(EXAMPLE), &faults).unwrap();
         assert_eq!(refusal.field.as_deref(), Some("disk.vda, disk.vdb"));
         let excluded = ["vda", "vdb"].map(|target| target.parse().unwrap());
         assert_eq!(fault_without(Some(refusal.clone()), &excluded), None);
         assert_eq!(fault_without(Some(refusal.clone()), &excluded[..1]).as_ref(), Some(&refusal));
         assert_eq!(fault_without(None, &excluded), None);
         assert!(refusal.message.contains("'vda'") && refusal.message.contains("'vdb'"), "{refusal}");
-        assert_eq!(shell(Path::new("/a'b c")), r"'/a'\''b c'");
+        assert_eq!(shell_quote(Path::new("/a'b c")), r"'/a'\''b c'");
     }
 }

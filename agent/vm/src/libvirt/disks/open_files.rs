@@ -8,21 +8,21 @@ use landfall_replica::image::links::identity;
 use landfall_replica::image::qemu::is_device;
 
 use crate::processes::{Process, Processes};
-use crate::qemu_locks::{USED, WRITES, is_locked};
+use crate::qemu_locks::{PERM_WRITE, USED_BASE, is_byte_locked};
 
 /// Returns the QEMU processes that run `vm`.
 pub(super) fn qemu_processes(vm: VmId) -> Vec<Process> {
     let argument = format!("\0-uuid\0{vm}\0");
-    let is_of_vm = |process: &Process| {
+    let runs_vm = |process: &Process| {
         let command = || fs::read(format!("/proc/{}/cmdline", process.pid)).unwrap_or_default();
         let name = Process::name(process.pid);
         (name.contains("qemu") || name.contains("kvm")) && String::from_utf8_lossy(&command()).contains(&argument)
     };
-    Processes::read().unwrap_or_default().iter().copied().filter(is_of_vm).collect()
+    Processes::read().unwrap_or_default().iter().copied().filter(runs_vm).collect()
 }
 
 /// Returns the `/proc` links to the files that the QEMU of `vm` has open.
-pub(in crate::libvirt) fn descriptors(vm: VmId) -> Vec<PathBuf> {
+pub(in crate::libvirt) fn open_descriptors(vm: VmId) -> Vec<PathBuf> {
     let pids = qemu_processes(vm).into_iter().map(|process| process.pid);
     let open = pids.flat_map(|pid| fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten());
     open.map(|descriptor| descriptor.path()).collect()
@@ -31,15 +31,16 @@ pub(in crate::libvirt) fn descriptors(vm: VmId) -> Vec<PathBuf> {
 /// Returns true unless the QEMU of `vm` is known to hold no write lock on `image`. A VM that was restored or migrated
 /// while paused takes its locks only when it is resumed.
 pub(in crate::libvirt) fn may_write(vm: VmId, image: &Path) -> bool {
-    let is_free = |path: &Path| File::open(path).is_ok_and(|file| is_locked(&file, USED + WRITES) == Ok(false));
+    let is_unlocked =
+        |path: &Path| File::open(path).is_ok_and(|file| is_byte_locked(&file, USED_BASE + PERM_WRITE) == Ok(false));
     if !is_device(image) {
-        return !is_free(image);
+        return !is_unlocked(image);
     }
     // Locks belong to a device node, and libvirt gives each QEMU a private `/dev`.
     let device = identity(image);
     // Do not stat QEMU's other files, which may be on a hung mount.
     let is_node = |open: &PathBuf| fs::read_link(open).is_ok_and(|name| name.starts_with("/dev"));
     let nodes: Vec<PathBuf> =
-        descriptors(vm).into_iter().filter(|open| is_node(open) && identity(open) == device).collect();
-    nodes.is_empty() || !nodes.iter().all(|node| is_free(node))
+        open_descriptors(vm).into_iter().filter(|open| is_node(open) && identity(open) == device).collect();
+    nodes.is_empty() || !nodes.iter().all(|node| is_unlocked(node))
 }

@@ -5,13 +5,13 @@ use landfall_proto::id::VmId;
 
 use crate::libvirt::daemon::virsh::ASK;
 use crate::libvirt::host::Host;
-use crate::libvirt::machine::Description;
+use crate::libvirt::machine::Definitions;
 use crate::libvirt::replicas::definition::tree::Element;
 use crate::service::Image;
 
 /// Redefines `vm` to use `image`. The guest-visible properties of the disk do not change.
 pub(in crate::libvirt) async fn replace_image(host: &Host, vm: VmId, image: &Image) -> Result<(), Refusal> {
-    let stored = host.virsh.run(ASK, &Description::question(&vm.to_string())).await?;
+    let stored = host.virsh.run(ASK, &Definitions::dump_command(&vm.to_string())).await?;
     let mut domain = Element::domain(&stored)?;
     let mut devices = domain.ensure("devices").children.iter_mut();
     let disk =

@@ -9,13 +9,14 @@ use rustix::fs::statfs;
 use super::image::DiskImage;
 
 /// The statfs(2) magic numbers of NFS, SMB 1, SMB 2, CephFS, GFS2 and OCFS2. FUSE is omitted: it may be local.
-const FILE_SYSTEMS: [u32; 6] = [0x6969, 0xff53_4d42, 0xfe53_4d42, 0x00c3_6400, 0x0116_1970, 0x7461_636f];
+const SHARED_FILE_SYSTEMS: [u32; 6] = [0x6969, 0xff53_4d42, 0xfe53_4d42, 0x00c3_6400, 0x0116_1970, 0x7461_636f];
 
 /// Returns true if `image` is a network disk, or a file on a network or cluster file system. Returns false for block
 /// devices, whose sharing cannot be detected. Performs blocking I/O.
-pub(in crate::libvirt) fn has(image: &Path) -> bool {
+pub(in crate::libvirt) fn is_shared(image: &Path) -> bool {
     let file = stored_in(image);
-    let is_on_shared_file_system = || statfs(file).is_ok_and(|found| FILE_SYSTEMS.contains(&(found.f_type as u32)));
+    let is_on_shared_file_system =
+        || statfs(file).is_ok_and(|found| SHARED_FILE_SYSTEMS.contains(&(found.f_type as u32)));
     network_name(image).is_some() || (file.is_file() && is_on_shared_file_system())
 }
 
@@ -29,5 +30,5 @@ pub(in crate::libvirt) fn data_files(disk: &DiskImage) -> Vec<(&Path, PathBuf)> 
 /// Returns true if a qcow2 file with an external data file is on local storage; see
 /// [`Instant::has_local_front`](crate::instant::Instant::has_local_front). Performs blocking I/O.
 pub(in crate::libvirt) fn has_local_front(disks: &[DiskImage]) -> bool {
-    disks.iter().filter(|disk| !disk.read_only).flat_map(data_files).any(|(front, _)| !has(front))
+    disks.iter().filter(|disk| !disk.read_only).flat_map(data_files).any(|(front, _)| !is_shared(front))
 }

@@ -22,24 +22,24 @@ use crate::xml::child;
 
 /// The last scan and its start time. Concurrent callers, such as all VMs of a site failover, share one scan.
 #[derive(Debug, Default)]
-pub(in crate::libvirt) struct LastUses(Mutex<Option<(Instant, Uses)>>);
+pub(in crate::libvirt) struct FileUseCache(Mutex<Option<(Instant, Uses)>>);
 
-impl LastUses {
+impl FileUseCache {
     /// Returns the result of a scan that started after this call. `replicas` is the service's replica directory.
-    pub(in crate::libvirt) async fn fresh(&self, virsh: &Virsh, replicas: &Path) -> Uses {
-        let asked_at = Instant::now();
+    pub(in crate::libvirt) async fn get_fresh(&self, virsh: &Virsh, replicas: &Path) -> Uses {
+        let called_at = Instant::now();
         let mut last = self.0.lock().await;
-        if let Some((_, uses)) = last.as_ref().filter(|(begun, _)| *begun > asked_at) {
+        if let Some((_, uses)) = last.as_ref().filter(|(started_at, _)| *started_at > called_at) {
             return uses.clone();
         }
-        let begun = Instant::now();
-        last.insert((begun, read(virsh, replicas).await)).1.clone()
+        let started_at = Instant::now();
+        last.insert((started_at, scan_file_uses(virsh, replicas).await)).1.clone()
     }
 }
 
-pub(in crate::libvirt) async fn read(virsh: &Virsh, replicas: &Path) -> Uses {
+pub(in crate::libvirt) async fn scan_file_uses(virsh: &Virsh, replicas: &Path) -> Uses {
     let running = virsh.run(ASK, &["list", "--uuid"]).await?;
-    let (mut descriptions, mut own) = (Vec::new(), BTreeSet::<VmId>::new());
+    let (mut definitions, mut primaries) = (Vec::new(), BTreeSet::<VmId>::new());
     for id in virsh.run(ASK, &["list", "--all", "--uuid"]).await?.split_whitespace() {
         // A disk can be in only the live or only the persistent definition.
         let forms: [&[&str]; 2] = [&["dumpxml", "--inactive", id], &["dumpxml", id]];
@@ -52,27 +52,31 @@ pub(in crate::libvirt) async fn read(virsh: &Virsh, replicas: &Path) -> Uses {
             if is_helper(domain.id) {
                 continue;
             }
-            own.extend((domain.role == VmRole::Primary).then_some(domain.id));
-            descriptions.push((User::Vm(domain.id, domain.name), xml));
+            primaries.extend((domain.role == VmRole::Primary).then_some(domain.id));
+            definitions.push((User::Vm(domain.id, domain.name), xml));
         }
     }
     let folder = replicas.to_owned();
     for xml in blocking(move || retired::newest_definitions(&folder)).await? {
         let domain = Domain::parse(&xml)?;
-        if !own.contains(&domain.id) {
-            descriptions.push((User::SetAside(domain.id, domain.name), xml));
+        if !primaries.contains(&domain.id) {
+            definitions.push((User::SetAside(domain.id, domain.name), xml));
         }
     }
     let mut named = Vec::new();
-    for (by, xml) in descriptions {
-        named.push((by, files(virsh, &Element::domain(&xml)?).await?));
+    for (user, xml) in definitions {
+        named.push((user, referenced_files(virsh, &Element::domain(&xml)?).await?));
     }
     blocking(move || {
         start_probes(named.iter().flat_map(|(_, files)| files).map(|(path, _)| path.as_path()));
         let mut uses = Vec::new();
-        for (by, files) in named {
+        for (user, files) in named {
             for (path, is_qcow2) in files {
-                uses.extend(if is_qcow2 { FileUse::of_image(&path, &by)? } else { vec![FileUse::named(path, &by)] });
+                uses.extend(if is_qcow2 {
+                    FileUse::of_image(&path, &user)?
+                } else {
+                    vec![FileUse::named(path, &user)]
+                });
             }
         }
         Ok::<_, Refusal>(uses)
@@ -81,33 +85,33 @@ pub(in crate::libvirt) async fn read(virsh: &Virsh, replicas: &Path) -> Uses {
 }
 
 /// Returns every path in a domain definition, each with whether it is a qcow2 image.
-async fn files(virsh: &Virsh, domain: &Element) -> Result<Vec<(PathBuf, bool)>, Refusal> {
-    let (mut found, mut open) = (Vec::new(), vec![(domain, false)]);
-    while let Some((element, is_qcow2)) = open.pop() {
+async fn referenced_files(virsh: &Virsh, domain: &Element) -> Result<Vec<(PathBuf, bool)>, Refusal> {
+    let (mut paths, mut stack) = (Vec::new(), vec![(domain, false)]);
+    while let Some((element, is_qcow2)) = stack.pop() {
         let values = element.attributes.iter().map(|(_, value)| value.as_str()).chain([element.text.trim()]);
-        found.extend(values.filter(|value| value.starts_with('/')).map(|path| (PathBuf::from(path), is_qcow2)));
+        paths.extend(values.filter(|value| value.starts_with('/')).map(|path| (PathBuf::from(path), is_qcow2)));
         let network = element.get("protocol").zip(element.get("name"));
-        found.extend(network.map(|(protocol, name)| (of_network(protocol, name), false)));
+        paths.extend(network.map(|(protocol, name)| (of_network(protocol, name), false)));
         if let Some((pool, volume)) = element.get("pool").zip(element.get("volume")) {
             match virsh.run(ASK, &["vol-path", "--pool", pool, "--vol", volume]).await {
-                Ok(path) => found.push((PathBuf::from(path.trim()), is_qcow2)),
+                Ok(path) => paths.push((PathBuf::from(path.trim()), is_qcow2)),
                 // Treat the volume as missing, provided that libvirt can list its pools.
-                Err(_) => _ = pools(virsh).await?,
+                Err(_) => _ = list_pools(virsh).await?,
             }
         }
         let has_qcow2 = ["driver", "format"].iter().any(|part| element.of_child(part, "type") == Some("qcow2"));
-        open.extend(element.children.iter().map(|child| (child, has_qcow2)));
+        stack.extend(element.children.iter().map(|child| (child, has_qcow2)));
     }
-    Ok(found)
+    Ok(paths)
 }
 
-async fn pools(virsh: &Virsh) -> Result<String, Refusal> {
+async fn list_pools(virsh: &Virsh) -> Result<String, Refusal> {
     Ok(virsh.list(&["pool-list", "--all", "--name"]).await?)
 }
 
 /// Returns the directory of the storage pool `default`, or its conventional path if the pool is not defined.
-pub(in crate::libvirt) async fn default_pool(virsh: &Virsh) -> Result<Option<PathBuf>, Refusal> {
-    let is_defined = pools(virsh).await?.lines().any(|name| name.trim() == "default");
+pub(in crate::libvirt) async fn default_pool_dir(virsh: &Virsh) -> Result<Option<PathBuf>, Refusal> {
+    let is_defined = list_pools(virsh).await?.lines().any(|name| name.trim() == "default");
     let pool = if is_defined { virsh.run(ASK, &["pool-dumpxml", "default"]).await? } else { String::new() };
     let Ok(pool) = roxmltree::Document::parse(&pool) else { return Ok(Some("/var/lib/libvirt/images".into())) };
     let pool = pool.root_element();

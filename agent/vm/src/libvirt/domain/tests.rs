@@ -57,7 +57,7 @@ fn a_domain_is_read_as_libvirt_prints_it() {
         ("52:54:00:aa:bb:e2", AdapterKind::Synthetic)
     );
     assert_eq!(domain.marks[0].checkpoint, "landfall-s1-1");
-    assert!(domain.bound.is_empty() && !domain.nvdimm);
+    assert!(domain.bound_devices.is_empty() && !domain.has_nvdimm);
 }
 
 #[test]
@@ -125,8 +125,8 @@ fn devices_that_stay_with_the_host_are_named() {
          dir='/srv'/><target dir='share'/></filesystem><memory model='nvdimm'/>",
     );
     let bound = ["PCI device 0000:3b:00.1", "USB device 1234:beef", "mdev device", "shared folder 'share'"];
-    assert_eq!(domain.bound, bound);
-    assert!(domain.nvdimm);
+    assert_eq!(domain.bound_devices, bound);
+    assert!(domain.has_nvdimm);
 }
 
 #[test]

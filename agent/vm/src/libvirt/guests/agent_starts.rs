@@ -16,29 +16,29 @@ use crate::codes;
 use crate::instant::Note;
 use crate::libvirt::daemon::monitor;
 use crate::libvirt::daemon::virsh::ASK;
-use crate::libvirt::domain::AGENT;
+use crate::libvirt::domain::AGENT_CHANNEL;
 use crate::libvirt::host::{DomainState, Host};
 use crate::xml::child;
 
 /// How long backup jobs are postponed after a boot, unless the guest agent connects earlier.
-const STARTS_WITHIN: Duration = Duration::from_secs(60);
+const AGENT_START_GRACE: Duration = Duration::from_secs(60);
 /// How long backup jobs are postponed after a site operation has asked whether the guest has booted.
-const AWAITED_FOR: Duration = Duration::from_secs(20);
+const BOOT_QUERY_GRACE: Duration = Duration::from_secs(20);
 /// The shortest backup job that can make libvirt drop the agent's connect event.
-const LONG_JOB: Duration = Duration::from_secs(29);
+const LONG_JOB_THRESHOLD: Duration = Duration::from_secs(29);
 
 /// Tracks the guest agent's startup for each VM.
 #[derive(Debug, Default)]
-pub(in crate::libvirt) struct AgentStarts(Mutex<BTreeMap<VmId, Absent>>);
+pub(in crate::libvirt) struct AgentStarts(Mutex<BTreeMap<VmId, AgentState>>);
 
 #[derive(Clone, Copy, Debug, Default)]
-struct Absent {
+struct AgentState {
     /// libvirt's domain ID, which changes with each start.
     run: Option<u32>,
     /// When a site operation last asked whether the guest has booted.
-    awaited: Option<Instant>,
+    awaited_at: Option<Instant>,
     /// The start time of the last backup job.
-    job: Option<Instant>,
+    job_started_at: Option<Instant>,
     /// Whether a long job has ended since the channel state was last checked.
     may_be_lost: bool,
     is_lost: bool,
@@ -46,52 +46,57 @@ struct Absent {
 
 impl AgentStarts {
     /// Records that a site operation is waiting for `vm`, which has the domain ID `run`, to boot.
-    pub(in crate::libvirt) fn awaited(&self, vm: VmId, run: Option<u32>) {
-        self.change(vm, run, |absent| absent.awaited = Some(Instant::now()));
+    pub(in crate::libvirt) fn record_wait(&self, vm: VmId, run: Option<u32>) {
+        self.update_state(vm, run, |agent| agent.awaited_at = Some(Instant::now()));
     }
 
-    fn change(&self, vm: VmId, run: Option<u32>, change: impl FnOnce(&mut Absent)) -> Absent {
+    fn update_state(&self, vm: VmId, run: Option<u32>, change: impl FnOnce(&mut AgentState)) -> AgentState {
         let mut all = self.0.lock();
-        let absent = all.entry(vm).or_default();
-        if absent.run != run {
-            *absent = Absent { run, ..Absent::default() };
+        let agent = all.entry(vm).or_default();
+        if agent.run != run {
+            *agent = AgentState { run, ..AgentState::default() };
         }
-        change(absent);
-        *absent
+        change(agent);
+        *agent
     }
 
     /// Fails if the guest agent is about to start. Also checks whether libvirt missed its start during the last job.
-    pub(in crate::libvirt) async fn before_job(
+    pub(in crate::libvirt) async fn check_before_job(
         &self,
         host: &Host,
-        seen: &DomainState,
+        vm_state: &DomainState,
         since_boot: Option<Duration>,
     ) -> Result<(), Refusal> {
-        let (vm, run) = (seen.domain.id, seen.domain.run);
-        if !seen.domain.has_agent || run.is_none() {
+        let (vm, run) = (vm_state.domain.id, vm_state.domain.run);
+        if !vm_state.domain.has_agent || run.is_none() {
             self.0.lock().remove(&vm);
             return Ok(());
         }
-        let absent = self.change(vm, run, |absent| absent.job = Some(Instant::now()));
-        let is_lost = match (seen.is_agent_connected, absent.may_be_lost && host.uses_monitor) {
+        let agent = self.update_state(vm, run, |agent| agent.job_started_at = Some(Instant::now()));
+        let is_lost = match (vm_state.is_agent_connected, agent.may_be_lost && host.uses_monitor) {
             (true, _) => false,
-            (false, true) => is_open_unseen(host, vm).await.unwrap_or(false),
-            (false, false) => absent.is_lost,
+            (false, true) => was_connect_missed(host, vm).await.unwrap_or(false),
+            (false, false) => agent.is_lost,
         };
-        self.change(vm, run, |absent| *absent = Absent { is_lost, may_be_lost: false, ..*absent });
-        let boots = since_boot.is_some_and(|since| since < STARTS_WITHIN);
-        let is_awaited = absent.awaited.is_some_and(|asked| asked.elapsed() < AWAITED_FOR);
-        if seen.is_agent_connected || is_lost || !seen.state.starts_with("running") || !(boots || is_awaited) {
+        self.update_state(vm, run, |agent| *agent = AgentState { is_lost, may_be_lost: false, ..*agent });
+        let is_booting = since_boot.is_some_and(|since| since < AGENT_START_GRACE);
+        let is_awaited = agent.awaited_at.is_some_and(|time| time.elapsed() < BOOT_QUERY_GRACE);
+        if vm_state.is_agent_connected
+            || is_lost
+            || !vm_state.state.starts_with("running")
+            || !(is_booting || is_awaited)
+        {
             return Ok(());
         }
-        let message = format!("VM {} is still booting, and its guest agent has not started yet", seen.domain.name);
+        let message = format!("VM {} is still booting, and its guest agent has not started yet", vm_state.domain.name);
         Err(Refusal::new(Class::Failed, codes::VM_BUSY, message)
             .remedy("no action is needed; replication continues once the VM has booted"))
     }
 
-    pub(in crate::libvirt) fn job_ends(&self, vm: VmId) {
-        if let Some(absent) = self.0.lock().get_mut(&vm) {
-            absent.may_be_lost |= absent.job.is_some_and(|begun| begun.elapsed() >= LONG_JOB);
+    pub(in crate::libvirt) fn record_job_end(&self, vm: VmId) {
+        if let Some(agent) = self.0.lock().get_mut(&vm) {
+            agent.may_be_lost |=
+                agent.job_started_at.is_some_and(|started_at| started_at.elapsed() >= LONG_JOB_THRESHOLD);
         }
     }
 
@@ -107,17 +112,18 @@ impl AgentStarts {
                  keep running)"
                 .to_owned(),
         };
-        self.0.lock().iter().filter(|(_, absent)| absent.is_lost).map(|(vm, _)| note(vm)).collect()
+        self.0.lock().iter().filter(|(_, agent)| agent.is_lost).map(|(vm, _)| note(vm)).collect()
     }
 }
 
 /// Returns true if QEMU reports the guest agent's channel as open while libvirt reports it as disconnected.
-async fn is_open_unseen(host: &Host, vm: VmId) -> Option<bool> {
+async fn was_connect_missed(host: &Host, vm: VmId) -> Option<bool> {
     let devices = monitor::run(&host.virsh, vm, "query-chardev", json!({})).await.ok()?;
     let xml = host.virsh.run(ASK, &["dumpxml", &vm.to_string()]).await.ok()?;
     let domain = Document::parse(&xml).ok()?;
-    let target =
-        domain.descendants().find(|node| node.has_tag_name("target") && node.attribute("name") == Some(AGENT))?;
+    let target = domain
+        .descendants()
+        .find(|node| node.has_tag_name("target") && node.attribute("name") == Some(AGENT_CHANNEL))?;
     let label = format!("char{}", child(target.parent()?, "alias")?.attribute("name")?);
     let is_open = |device: &Value| device["label"] == label && device["frontend-open"] == true;
     Some(target.attribute("state") != Some("connected") && devices.as_array()?.iter().any(is_open))

@@ -16,40 +16,40 @@ use tokio::sync::mpsc;
 use tokio::task::{AbortHandle, JoinSet};
 
 use crate::codes;
-use crate::libvirt::catalog::POLL_EVERY;
+use crate::libvirt::catalog::POLL_INTERVAL;
 use crate::{cable, loopback};
 
 /// The maximum number of queued frames per direction. Further frames are dropped, as in a switch.
-const QUEUE: usize = 256;
+const MAX_QUEUED_FRAMES: usize = 256;
 
 /// The drill network links of this host's test VMs, by name.
 #[derive(Debug, Default)]
-pub(in crate::libvirt) struct Cables(Mutex<BTreeMap<String, End>>);
+pub(in crate::libvirt) struct Cables(Mutex<BTreeMap<String, Endpoint>>);
 
 #[derive(Debug)]
-struct End {
+struct Endpoint {
     vm: VmId,
     port: u16,
     to_guest: mpsc::Sender<Vec<u8>>,
-    to_agent: ToAgent,
-    listening: AbortHandle,
+    to_agent: AgentSender,
+    listener_task: AbortHandle,
 }
 
 /// The sender for the agent's most recent connection.
-type ToAgent = Arc<Mutex<Option<mpsc::Sender<Vec<u8>>>>>;
+type AgentSender = Arc<Mutex<Option<mpsc::Sender<Vec<u8>>>>>;
 
-impl Drop for End {
+impl Drop for Endpoint {
     fn drop(&mut self) {
-        self.listening.abort();
+        self.listener_task.abort();
     }
 }
 
 impl Cables {
     /// Listens on `port`, or any port if 0, for an adapter of a QEMU that runs as `user`. Returns the bound port.
     pub(in crate::libvirt) fn listen(&self, vm: VmId, mac: &str, port: u16, user: u32) -> Result<u16, Refusal> {
-        let (mut ends, name) = (self.0.lock(), cable::name(vm, mac));
-        if let Some(end) = ends.get(&name).filter(|end| [0, end.port].contains(&port)) {
-            return Ok(end.port);
+        let (mut endpoints, name) = (self.0.lock(), cable::name(vm, mac));
+        if let Some(endpoint) = endpoints.get(&name).filter(|endpoint| [0, endpoint.port].contains(&port)) {
+            return Ok(endpoint.port);
         }
         let bound = std::net::TcpListener::bind((Ipv4Addr::LOCALHOST, port)).and_then(|listener| {
             listener.set_nonblocking(true)?;
@@ -63,16 +63,16 @@ impl Cables {
             )
             .remedy("restart the drill with `landfall site cancel`, then `landfall site drill`")
         })?;
-        let (to_guest, queued) = mpsc::channel(QUEUE);
-        let to_agent = ToAgent::default();
-        let listening = tokio::spawn(serve_qemu(listener, user, queued, to_agent.clone())).abort_handle();
-        ends.insert(name, End { vm, port, to_guest, to_agent, listening });
+        let (to_guest, queued) = mpsc::channel(MAX_QUEUED_FRAMES);
+        let to_agent = AgentSender::default();
+        let listener_task = tokio::spawn(serve_qemu(listener, user, queued, to_agent.clone())).abort_handle();
+        endpoints.insert(name, Endpoint { vm, port, to_guest, to_agent, listener_task });
         Ok(port)
     }
 
     /// Closes all links of the test VM `vm`.
     pub(in crate::libvirt) fn close(&self, vm: VmId) {
-        self.0.lock().retain(|_, end| end.vm != vm);
+        self.0.lock().retain(|_, endpoint| endpoint.vm != vm);
     }
 
     /// Accepts the agent's connections forever.
@@ -82,17 +82,17 @@ impl Cables {
             while connections.try_join_next().is_some() {}
             match listener.accept().await {
                 Ok((stream, _)) => _ = connections.spawn(self.clone().serve_agent(stream)),
-                Err(_) => tokio::time::sleep(POLL_EVERY).await,
+                Err(_) => tokio::time::sleep(POLL_INTERVAL).await,
             }
         }
     }
 
     async fn serve_agent(self: Arc<Self>, mut stream: UnixStream) {
         let Ok(name) = cable::receive(&mut stream).await else { return };
-        let (to_agent, mut queued) = mpsc::channel(QUEUE);
-        let to_guest = self.0.lock().get(&*String::from_utf8_lossy(&name)).map(|end| {
-            *end.to_agent.lock() = Some(to_agent);
-            end.to_guest.clone()
+        let (to_agent, mut queued) = mpsc::channel(MAX_QUEUED_FRAMES);
+        let to_guest = self.0.lock().get(&*String::from_utf8_lossy(&name)).map(|endpoint| {
+            *endpoint.to_agent.lock() = Some(to_agent);
+            endpoint.to_guest.clone()
         });
         if let Some(to_guest) = to_guest {
             cable::carry(stream, &mut queued, |frame| _ = to_guest.try_send(frame)).await;
@@ -100,10 +100,10 @@ impl Cables {
     }
 }
 
-async fn serve_qemu(listener: TcpListener, user: u32, mut queued: mpsc::Receiver<Vec<u8>>, to_agent: ToAgent) {
+async fn serve_qemu(listener: TcpListener, user: u32, mut queued: mpsc::Receiver<Vec<u8>>, to_agent: AgentSender) {
     loop {
         let Ok((stream, _)) = listener.accept().await else {
-            tokio::time::sleep(POLL_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
             continue;
         };
         if loopback::user_of(&stream).await.is_some_and(|found| [0, user].contains(&found)) {

@@ -8,59 +8,61 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use super::guest_agent::GuestAgent;
-use crate::libvirt::daemon::virsh::{ASK, Virsh, printable};
+use crate::libvirt::daemon::virsh::{ASK, Virsh, sanitize_text};
 use crate::libvirt::domain::Domain;
 use crate::site::{Guest, GuestQuestion};
 
 /// The connect timeout for a guest on a directly attached network.
-const CONNECT: Duration = Duration::from_secs(1);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The maximum number of addresses accepted from one source, and the maximum number probed.
-const ADDRESSES_MAX: usize = 16;
+const MAX_ADDRESSES: usize = 16;
 
 /// Collects the requested facts about a guest. A failed command leaves its fact empty.
-pub(in crate::libvirt) async fn ask(virsh: &Virsh, domain: &Domain, asked: &GuestQuestion) -> Guest {
+pub(in crate::libvirt) async fn probe_guest(virsh: &Virsh, domain: &Domain, request: &GuestQuestion) -> Guest {
     let id = domain.id.to_string();
-    let printed = async |words: &[&str]| {
+    let run_virsh = async |words: &[&str]| {
         let answers = virsh.each_undiagnosed(ASK, &[words]).await.ok();
         answers.filter(|(_, failure)| failure.is_none()).map(|(answers, _)| answers.concat())
     };
     let mut guest = Guest { has_agent: domain.has_agent, ..Guest::default() };
     let agent = GuestAgent { virsh, vm: domain.id };
     if domain.has_agent {
-        guest.system = agent.system().await.map(|text| system(&text));
+        guest.system = agent.os_info().await.map(|text| parse_os_name(&text));
     }
-    if asked.addresses || asked.port.is_some() {
+    if request.addresses || request.port.is_some() {
         for source in ["lease", "arp"].into_iter().chain(guest.system.as_ref().map(|_| "agent")) {
             let listed = match source {
                 "agent" => agent.interfaces().await,
-                _ => printed(&["domifaddr", &id, "--full", "--source", source]).await,
+                _ => run_virsh(&["domifaddr", &id, "--full", "--source", source]).await,
             };
             let listed = listed.unwrap_or_default();
-            guest.addresses.extend(addresses(&listed).filter(|(mac, _)| has_mac(domain, mac)).take(ADDRESSES_MAX));
+            guest
+                .addresses
+                .extend(parse_addresses(&listed).filter(|(mac, _)| has_mac(domain, mac)).take(MAX_ADDRESSES));
         }
         guest.addresses.sort();
         guest.addresses.dedup();
     }
-    if let Some(port) = asked.port {
-        let known = asked.expected.iter().chain(guest.addresses.iter().map(|(_, address)| address));
-        guest.is_open = is_open(domain, known.copied().take(ADDRESSES_MAX).collect(), port).await;
+    if let Some(port) = request.port {
+        let candidates = request.expected.iter().chain(guest.addresses.iter().map(|(_, address)| address));
+        guest.is_open = is_port_open(domain, candidates.copied().take(MAX_ADDRESSES).collect(), port).await;
     }
-    if let Some(file) = &asked.screenshot {
+    if let Some(file) = &request.screenshot {
         let fresh = file.with_extension("new");
-        printed(&["screenshot", &id, "--file", &fresh.to_string_lossy()]).await;
-        place_as_png(&fresh, file).await;
+        run_virsh(&["screenshot", &id, "--file", &fresh.to_string_lossy()]).await;
+        save_as_png(&fresh, file).await;
     }
     guest
 }
 
 /// Moves the screenshot `fresh` to `file` as PNG. Before 9.0, libvirt writes PPM, which browsers cannot show.
-async fn place_as_png(fresh: &Path, file: &Path) {
+async fn save_as_png(fresh: &Path, file: &Path) {
     let (fresh, file) = (fresh.to_owned(), file.to_owned());
     _ = crate::aside::aside(move || {
         let bytes = std::fs::read(&fresh)?;
         if !bytes.starts_with(b"\x89PNG") {
-            let Some(png) = png_of(&bytes) else { return std::fs::remove_file(&fresh) };
+            let Some(png) = ppm_to_png(&bytes) else { return std::fs::remove_file(&fresh) };
             std::fs::write(&fresh, png)?;
         }
         std::fs::rename(&fresh, file)
@@ -69,7 +71,7 @@ async fn place_as_png(fresh: &Path, file: &Path) {
 }
 
 /// Converts a PPM image as QEMU writes it (three header lines, then three bytes per pixel) to PNG.
-fn png_of(ppm: &[u8]) -> Option<Vec<u8>> {
+fn ppm_to_png(ppm: &[u8]) -> Option<Vec<u8>> {
     let [b"P6", size, b"255", pixels] = ppm.splitn(4, |byte| *byte == b'\n').collect::<Vec<_>>()[..] else {
         return None;
     };
@@ -87,17 +89,17 @@ fn has_mac(domain: &Domain, mac: &str) -> bool {
 }
 
 /// Extracts the OS name from the output of `virsh guestinfo --os`. Returns an empty string if there is none.
-fn system(text: &str) -> String {
+fn parse_os_name(text: &str) -> String {
     let field = |name: &str| {
         text.lines().find_map(|line| Some(line.strip_prefix(name)?.trim_start().strip_prefix(':')?.trim()))
     };
     let named = field("os.pretty-name").map(str::to_owned);
     let named = named.or_else(|| Some(format!("kernel {}", field("os.kernel-release")?))).unwrap_or_default();
-    printable(&named, 80)
+    sanitize_text(&named, 80)
 }
 
 /// Parses the output of `virsh domifaddr --full` into pairs of MAC and IPv4 address.
-fn addresses(table: &str) -> impl Iterator<Item = (String, Ipv4Addr)> {
+fn parse_addresses(table: &str) -> impl Iterator<Item = (String, Ipv4Addr)> {
     table.lines().filter_map(|line| {
         let mut words = line.split_whitespace().rev();
         let address: Ipv4Addr = words.next()?.split('/').next()?.parse().ok()?;
@@ -108,12 +110,12 @@ fn addresses(table: &str) -> impl Iterator<Item = (String, Ipv4Addr)> {
 
 /// Returns whether the VM accepts a connection on `port`, or `None` if it has no on-link address. Behind a router,
 /// another machine could answer, such as the production VM.
-async fn is_open(domain: &Domain, addresses: Vec<Ipv4Addr>, port: u16) -> Option<bool> {
+async fn is_port_open(domain: &Domain, addresses: Vec<Ipv4Addr>, port: u16) -> Option<bool> {
     let table = |name: &str| std::fs::read_to_string(format!("/proc/net/{name}")).unwrap_or_default();
     let (routes, mut found) = (table("route"), None);
     for address in addresses.into_iter().filter(|address| is_on_link(&routes, *address)) {
-        let is_connected = matches!(timeout(CONNECT, TcpStream::connect((address, port))).await, Ok(Ok(_)));
-        if is_connected && neighbours(&table("arp"), address).any(|mac| has_mac(domain, mac)) {
+        let is_connected = matches!(timeout(CONNECT_TIMEOUT, TcpStream::connect((address, port))).await, Ok(Ok(_)));
+        if is_connected && arp_macs(&table("arp"), address).any(|mac| has_mac(domain, mac)) {
             return Some(true);
         }
         found = Some(false);
@@ -131,7 +133,7 @@ fn is_on_link(routes: &str, address: Ipv4Addr) -> bool {
 }
 
 /// Returns the MAC addresses that `table`, from `/proc/net/arp`, lists for `address`.
-fn neighbours(table: &str, address: Ipv4Addr) -> impl Iterator<Item = &str> {
+fn arp_macs(table: &str, address: Ipv4Addr) -> impl Iterator<Item = &str> {
     table.lines().filter_map(move |line| {
         let mut words = line.split_whitespace();
         words.next().filter(|word| word.parse() == Ok(address)).and_then(|_| words.nth(2))
@@ -144,13 +146,13 @@ mod tests {
 
     #[test]
     fn the_screenshot_of_an_old_libvirt_becomes_a_png() {
-        let png = png_of(b"P6\n2 1\n255\n\n\x01\x02\xff\n\x00").unwrap();
+        let png = ppm_to_png(b"P6\n2 1\n255\n\n\x01\x02\xff\n\x00").unwrap();
         let mut pixels = [0; 6];
         png::Decoder::new(std::io::Cursor::new(png)).read_info().unwrap().next_frame(&mut pixels).unwrap();
         assert_eq!(&pixels, b"\n\x01\x02\xff\n\x00");
         for wrong in [&b"P6\n2 2\n255\nabcdef"[..], b"P6\n0 0\n255\n", b"P6\n99999 99999\n255\nabc", b"P5\n1 1\n255\na"]
         {
-            assert_eq!(png_of(wrong), None);
+            assert_eq!(ppm_to_png(wrong), None);
         }
     }
 
@@ -159,14 +161,14 @@ mod tests {
         let guest = Ipv4Addr::new(10, 77, 0, 50);
         let listed = " lo 00:00:00:00:00:00 ipv4 127.0.0.1/8\n Ethernet 2 52:54:00:AA:bb:01 ipv4 10.77.0.50/24\n \
                       eth0 52:54:00:aa:bb:01 ipv6 fe80::1/64";
-        assert_eq!(addresses(listed).collect::<Vec<_>>(), [("52:54:00:aa:bb:01".to_owned(), guest)]);
-        assert_eq!(system("os.id : debian\nos.pretty-name      : Debian 12\u{1b}\n"), "Debian 12");
-        assert_eq!(system("os.kernel-release   : 6.1.0"), "kernel 6.1.0");
+        assert_eq!(parse_addresses(listed).collect::<Vec<_>>(), [("52:54:00:aa:bb:01".to_owned(), guest)]);
+        assert_eq!(parse_os_name("os.id : debian\nos.pretty-name      : Debian 12\u{1b}\n"), "Debian 12");
+        assert_eq!(parse_os_name("os.kernel-release   : 6.1.0"), "kernel 6.1.0");
         let hex = |address: [u8; 4]| format!("{:08X}", u32::from_ne_bytes(address));
         let route = |to, via, mask| format!("br0\t{}\t{}\t0001\t0\t0\t0\t{}\t0\n", hex(to), hex(via), hex(mask));
         let routes = route([0; 4], [10, 0, 0, 1], [0; 4]) + &route([10, 77, 0, 0], [0; 4], [255, 255, 255, 0]);
         assert!(is_on_link(&routes, guest) && !is_on_link(&routes, Ipv4Addr::new(10, 78, 0, 50)));
         let arp = "10.77.0.5 0x1 0x2 52:54:00:00:00:05 * br0\n10.77.0.50 0x1 0x2 52:54:00:aa:bb:01 * br0";
-        assert_eq!(neighbours(arp, guest).collect::<Vec<_>>(), ["52:54:00:aa:bb:01"]);
+        assert_eq!(arp_macs(arp, guest).collect::<Vec<_>>(), ["52:54:00:aa:bb:01"]);
     }
 }

@@ -16,7 +16,7 @@ use crate::libvirt::domain::Domain;
 use crate::xml::child;
 
 /// The timeout of one Pacemaker command.
-const DEADLINE: Duration = Duration::from_secs(20);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A Pacemaker resource of type `VirtualDomain`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -26,9 +26,9 @@ pub(super) struct Resource {
     /// The XML file from which Pacemaker creates the VM.
     pub file: String,
     /// The later members of the resource's group, which stop before it and start after it.
-    pub later: Vec<String>,
+    pub later_members: Vec<String>,
     /// The parameter, if any, that makes a stop something other than a clean shutdown.
-    pub odd_stop: Option<&'static str>,
+    pub unclean_stop: Option<&'static str>,
     /// Whether Pacemaker starts and stops the resource. False in maintenance mode.
     pub is_managed: bool,
     /// Whether the target role is `Stopped`.
@@ -39,24 +39,24 @@ pub(super) struct Resource {
 }
 
 /// Returns each VM resource with its parsed XML file. Empty if Pacemaker is not installed or not running.
-pub(super) async fn resources() -> BTreeMap<VmId, (Resource, Domain)> {
-    let asked = async {
-        let configured = run("cibadmin", &["--query", "--scope", "resources"]).await.ok()?;
+pub(super) async fn query_resources() -> BTreeMap<VmId, (Resource, Domain)> {
+    let query = async {
+        let configured = run_command("cibadmin", &["--query", "--scope", "resources"]).await.ok()?;
         configured.contains("VirtualDomain").then_some(())?;
-        let status = run("crm_mon", &["--output-as=xml", "--inactive"]).await.ok()?;
-        parse(&configured, &status, run("crm_node", &["--name"]).await.ok()?.trim())
+        let status = run_command("crm_mon", &["--output-as=xml", "--inactive"]).await.ok()?;
+        parse_resources(&configured, &status, run_command("crm_node", &["--name"]).await.ok()?.trim())
     };
-    let described = |resource: Resource| {
+    let with_domain = |resource: Resource| {
         let domain = Domain::parse(&std::fs::read_to_string(&resource.file).ok()?).ok()?;
         Some((domain.id, (resource, domain)))
     };
-    let Some(found) = asked.await else { return BTreeMap::new() };
-    aside(move || found.into_iter().filter_map(described).collect()).await.unwrap_or_default()
+    let Some(found) = query.await else { return BTreeMap::new() };
+    aside(move || found.into_iter().filter_map(with_domain).collect()).await.unwrap_or_default()
 }
 
 /// Returns true if Pacemaker is stopping a resource other than a VM, such as a volume group or DRBD.
-pub(in crate::libvirt) async fn stops_storage() -> bool {
-    let Ok(status) = run("crm_mon", &["--output-as=xml"]).await else { return false };
+pub(in crate::libvirt) async fn is_stopping_storage() -> bool {
+    let Ok(status) = run_command("crm_mon", &["--output-as=xml"]).await else { return false };
     let is_stopping = |node: Node<'_, '_>| {
         let is_vm = node.attribute("resource_agent").is_some_and(|agent| agent.ends_with("VirtualDomain"));
         node.has_tag_name("resource") && !is_vm && matches!(node.attribute("role"), Some("Stopping" | "Demoting"))
@@ -64,7 +64,7 @@ pub(in crate::libvirt) async fn stops_storage() -> bool {
     Document::parse(&status).is_ok_and(|status| status.descendants().any(is_stopping))
 }
 
-fn parse(configured: &str, status: &str, me: &str) -> Option<Vec<Resource>> {
+fn parse_resources(configured: &str, status: &str, local_node: &str) -> Option<Vec<Resource>> {
     let [configured, status] = [configured, status].map(|xml| Document::parse(xml).ok());
     let (configured, status) = configured.zip(status)?;
     let states = child(status.root_element(), "resources")?.descendants().filter(|node| node.has_tag_name("resource"));
@@ -75,7 +75,8 @@ fn parse(configured: &str, status: &str, me: &str) -> Option<Vec<Resource>> {
     };
     let resource = |primitive: Node<'_, '_>| {
         let parameter = |name: &str| {
-            let own_first = primitive.children().chain(template(primitive).into_iter().flat_map(|one| one.children()));
+            let own_first =
+                primitive.children().chain(template(primitive).into_iter().flat_map(|element| element.children()));
             let sets = own_first.filter(|node| node.has_tag_name("instance_attributes"));
             sets.flat_map(|set| set.children()).find(|pair| pair.attribute("name") == Some(name))?.attribute("value")
         };
@@ -90,14 +91,14 @@ fn parse(configured: &str, status: &str, me: &str) -> Option<Vec<Resource>> {
         };
         let later = primitive.next_siblings().skip(1).filter(is_member).filter_map(|member| member.attribute("id"));
         Some(Resource {
-            later: later.map(str::to_owned).collect(),
+            later_members: later.map(str::to_owned).collect(),
             id: id.to_owned(),
             file: parameter("config")?.to_owned(),
-            odd_stop: ["force_stop", "snapshot", "backingfile"].into_iter().find(is_set),
+            unclean_stop: ["force_stop", "snapshot", "backingfile"].into_iter().find(is_set),
             is_managed: state.attribute("managed") == Some("true"),
             is_disabled: state.attribute("target_role").is_some_and(|role| role.eq_ignore_ascii_case("stopped")),
-            is_here: hosts().any(|host| host == me),
-            is_elsewhere: hosts().any(|host| host != me),
+            is_here: hosts().any(|host| host == local_node),
+            is_elsewhere: hosts().any(|host| host != local_node),
         })
     };
     let is_vm = |node: &Node<'_, '_>| {
@@ -110,7 +111,7 @@ fn parse(configured: &str, status: &str, me: &str) -> Option<Vec<Resource>> {
 impl Resource {
     /// Returns true if Landfall can stop and start the VM through Pacemaker.
     pub(super) fn is_usable(&self) -> bool {
-        self.is_managed && self.odd_stop.is_none()
+        self.is_managed && self.unclean_stop.is_none()
     }
 
     pub(super) fn is_active(&self) -> bool {
@@ -118,15 +119,15 @@ impl Resource {
     }
 
     /// Sets the target role, so that Pacemaker starts or stops the VM.
-    pub(super) async fn enable(&self, is_enabled: bool) -> Result<(), Refusal> {
-        let set = async |role| self.meta(&["--set-parameter", "target-role", "-v", role]).await;
+    pub(super) async fn set_enabled(&self, is_enabled: bool) -> Result<(), Refusal> {
+        let set = async |role| self.change_meta(&["--set-parameter", "target-role", "-v", role]).await;
         if !is_enabled {
             return set("Stopped").await;
         }
         // Prefer no explicit role: `Started` on the resource would override a later `Stopped` on its group.
-        self.meta(&["--delete-parameter", "target-role"]).await?;
+        self.change_meta(&["--delete-parameter", "target-role"]).await?;
         let inherited =
-            run("crm_resource", &["--resource", &self.id, "--meta", "--get-parameter", "target-role"]).await;
+            run_command("crm_resource", &["--resource", &self.id, "--meta", "--get-parameter", "target-role"]).await;
         match inherited.is_ok_and(|role| role.trim().eq_ignore_ascii_case("stopped")) {
             true => set("Started").await,
             false => Ok(()),
@@ -134,37 +135,38 @@ impl Resource {
     }
 
     /// Sets whether Pacemaker manages the resource.
-    pub(super) async fn manage(&self, is_managed: bool) -> Result<(), Refusal> {
+    pub(super) async fn set_managed(&self, is_managed: bool) -> Result<(), Refusal> {
         match is_managed {
-            true => self.meta(&["--delete-parameter", "is-managed"]).await,
-            false => self.meta(&["--set-parameter", "is-managed", "-v", "false"]).await,
+            true => self.change_meta(&["--delete-parameter", "is-managed"]).await,
+            false => self.change_meta(&["--set-parameter", "is-managed", "-v", "false"]).await,
         }
     }
 
     /// Clears the resource's failures, and makes Pacemaker probe where it runs.
     pub(super) async fn refresh(&self) -> Result<(), Refusal> {
-        self.change(&["--refresh", "--force"]).await
+        self.run_crm_resource(&["--refresh", "--force"]).await
     }
 
-    async fn meta(&self, words: &[&str]) -> Result<(), Refusal> {
+    async fn change_meta(&self, args: &[&str]) -> Result<(), Refusal> {
         // Without `--force`, `crm_resource` would change the resource's whole group.
-        self.change(&[&["--meta", "--force"], words].concat()).await
+        self.run_crm_resource(&[&["--meta", "--force"], args].concat()).await
     }
 
-    async fn change(&self, words: &[&str]) -> Result<(), Refusal> {
-        run("crm_resource", &[&["--resource", &self.id], words].concat()).await.map(drop).map_err(|said| {
-            let message = format!("cannot change Pacemaker resource {}: {said}", self.id);
+    async fn run_crm_resource(&self, args: &[&str]) -> Result<(), Refusal> {
+        run_command("crm_resource", &[&["--resource", &self.id], args].concat()).await.map(drop).map_err(|stderr| {
+            let message = format!("cannot change Pacemaker resource {}: {stderr}", self.id);
             Refusal::new(Class::Failed, codes::PACEMAKER_FAILED, message)
                 .remedy("run `crm_mon -1rf` to check the cluster's state")
         })
     }
 }
 
-async fn run(program: &str, words: &[&str]) -> Result<String, String> {
+async fn run_command(program: &str, args: &[&str]) -> Result<String, String> {
     let mut command = Command::new(program);
-    command.args(words).env("LC_ALL", "C").stdin(Stdio::null()).kill_on_drop(true);
-    let late = |_| format!("no answer from {program} within {} s", DEADLINE.as_secs());
-    let output = timeout(DEADLINE, command.output()).await.map_err(late)?.map_err(|error| error.to_string())?;
+    command.args(args).env("LC_ALL", "C").stdin(Stdio::null()).kill_on_drop(true);
+    let timed_out = |_| format!("no answer from {program} within {} s", COMMAND_TIMEOUT.as_secs());
+    let output =
+        timeout(COMMAND_TIMEOUT, command.output()).await.map_err(timed_out)?.map_err(|error| error.to_string())?;
     match output.status.success() {
         true => Ok(String::from_utf8_lossy(&output.stdout).into_owned()),
         false => Err(String::from_utf8_lossy(&output.stderr).trim().replace('\n', ": ")),
@@ -191,9 +193,9 @@ mod tests {
         );
         let status = "<r><resources><group><resource id='ip'/><resource id='db' managed='true'><node name='p2'/>\
                       </resource></group><resource id='web' managed='true' target_role='stopped'/></resources></r>";
-        let [db, web] = <[Resource; 2]>::try_from(parse(&configured, status, "p1").unwrap()).unwrap();
+        let [db, web] = <[Resource; 2]>::try_from(parse_resources(&configured, status, "p1").unwrap()).unwrap();
         assert!(db.is_usable() && db.is_elsewhere && !db.is_here && !db.is_disabled && db.file == "/db");
-        assert_eq!((db.later, web.later.len()), (vec!["app".to_owned()], 0));
+        assert_eq!((db.later_members, web.later_members.len()), (vec!["app".to_owned()], 0));
         assert!(!web.is_usable() && !web.is_active() && web.is_disabled);
     }
 }

@@ -25,119 +25,119 @@ use tokio::sync::MutexGuard;
 use tokio::time::{sleep, timeout};
 
 use self::cluster::Resource;
-pub(super) use self::cluster::stops_storage;
+pub(super) use self::cluster::is_stopping_storage;
 use super::catalog::{Catalog, Entry};
 use super::daemon::virsh::{ASK, CHANGE, Trouble};
 use super::domain::Domain;
 use super::host::Host;
-use super::machine::Description;
-use super::replicas::hook::{create_folder, write};
+use super::machine::Definitions;
+use super::replicas::hook::{create_folder, write_atomic};
 use super::replicas::{domains, is_locked};
 use crate::aside::blocking;
 use crate::codes;
 use crate::instant::Note;
-use crate::retired::REPLICAS;
+use crate::retired::REPLICAS_FOLDER;
 use crate::service::{PACEMAKER, PACEMAKER_GROUP, VmRole};
 
 /// How long Pacemaker may take to detect or start a VM. The agent's call times out after 30 s.
-const PATIENCE: Duration = Duration::from_secs(25);
+const ACTION_TIMEOUT: Duration = Duration::from_secs(25);
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// The directory of saved definitions, within the replica directory.
-const FOLDER: &str = "pacemaker";
+const DEFINITIONS_DIR: &str = "pacemaker";
 
 /// The state of the Pacemaker integration. Inactive on a host without Pacemaker.
 #[derive(Debug)]
 pub(super) struct Pacemaker {
     host: Arc<Host>,
     /// The VM resources from the last refresh, each with its parsed XML file.
-    known: Mutex<BTreeMap<VmId, (Resource, Domain)>>,
+    resources: Mutex<BTreeMap<VmId, (Resource, Domain)>>,
     notes: Mutex<Vec<Note>>,
     /// The start blocks set by the current agent. Older ones may be stale, and must not stop a VM on other hosts.
-    confirmed: Mutex<BTreeSet<VmId>>,
+    confirmed_locks: Mutex<BTreeSet<VmId>>,
     /// Serializes changes, and holds each VM's run number and disks from when its definition was last saved.
-    turn: tokio::sync::Mutex<Remembered>,
+    saved_states: tokio::sync::Mutex<SavedStates>,
 }
 
-type Remembered = BTreeMap<VmId, (u64, Vec<super::domain::Disk>)>;
+type SavedStates = BTreeMap<VmId, (u64, Vec<super::domain::Disk>)>;
 
 /// Returns true if the VM's disks differ from those in Pacemaker's `file`, so a restart would use old data.
 fn has_other_disks(vm: &Domain, file: &Domain) -> bool {
-    let places = |domain: &Domain| -> Vec<_> {
+    let sources = |domain: &Domain| -> Vec<_> {
         domain.disks.iter().map(|disk| (disk.target.clone(), disk.source.clone())).collect()
     };
-    places(vm) != places(file)
+    sources(vm) != sources(file)
 }
 
 /// Returns true if Pacemaker managed `vm` when it was retired from this host. Performs blocking I/O.
-pub(super) fn has_had(replicas: &Path, vm: VmId) -> bool {
-    replicas.join(FOLDER).join(format!("{vm}.left")).exists()
+pub(super) fn was_managed(replicas: &Path, vm: VmId) -> bool {
+    replicas.join(DEFINITIONS_DIR).join(format!("{vm}.left")).exists()
 }
 
 impl Pacemaker {
     pub(super) fn new(host: Arc<Host>) -> Self {
         let (known, notes, confirmed, turn) = Default::default();
-        Self { host, known, notes, confirmed, turn }
+        Self { host, resources: known, notes, confirmed_locks: confirmed, saved_states: turn }
     }
 
     /// Reloads the VM resources from Pacemaker.
-    pub(super) async fn look(&self) {
-        let found = cluster::resources().await;
-        *self.known.lock() = found;
+    pub(super) async fn refresh(&self) {
+        let found = cluster::query_resources().await;
+        *self.resources.lock() = found;
     }
 
     /// Returns true if `vm` was a Pacemaker resource at the last refresh.
-    pub(super) fn has(&self, vm: VmId) -> bool {
-        self.known.lock().contains_key(&vm)
+    pub(super) fn has_resource(&self, vm: VmId) -> bool {
+        self.resources.lock().contains_key(&vm)
     }
 
-    fn last_seen(&self, vm: VmId) -> Option<(Resource, Domain)> {
-        self.known.lock().get(&vm).cloned()
+    fn cached_resource(&self, vm: VmId) -> Option<(Resource, Domain)> {
+        self.resources.lock().get(&vm).cloned()
     }
 
-    async fn resource(&self, vm: VmId) -> Option<Resource> {
-        self.look().await;
-        self.last_seen(vm).map(|(resource, _)| resource)
+    async fn query_resource(&self, vm: VmId) -> Option<Resource> {
+        self.refresh().await;
+        self.cached_resource(vm).map(|(resource, _)| resource)
     }
 
-    fn file(&self, vm: VmId, extension: &str) -> PathBuf {
-        self.host.private.join(REPLICAS).join(FOLDER).join(format!("{vm}.{extension}"))
+    fn state_file(&self, vm: VmId, extension: &str) -> PathBuf {
+        self.host.private_dir.join(REPLICAS_FOLDER).join(DEFINITIONS_DIR).join(format!("{vm}.{extension}"))
     }
 
-    async fn keep(&self, file: PathBuf, text: String) -> Result<(), Refusal> {
-        blocking(move || create_folder(folder_of(&file)).and_then(|()| write(&file, &text, 0o600))).await
+    async fn write_state_file(&self, file: PathBuf, text: String) -> Result<(), Refusal> {
+        blocking(move || create_folder(folder_of(&file)).and_then(|()| write_atomic(&file, &text, 0o600))).await
     }
 
     /// Saves a copy of the definition of `vm`, and returns it.
-    async fn remember(&self, vm: VmId) -> Result<String, Refusal> {
-        let xml = self.host.virsh.run(ASK, &Description::question(&vm.to_string())).await?;
-        self.keep(self.file(vm, "xml"), xml.clone()).await.map(|()| xml)
+    async fn save_definition(&self, vm: VmId) -> Result<String, Refusal> {
+        let xml = self.host.virsh.run(ASK, &Definitions::dump_command(&vm.to_string())).await?;
+        self.write_state_file(self.state_file(vm, "xml"), xml.clone()).await.map(|()| xml)
     }
 
-    async fn forget(&self, vm: VmId) -> Result<(), Refusal> {
-        let file = self.file(vm, "xml");
+    async fn delete_definition(&self, vm: VmId) -> Result<(), Refusal> {
+        let file = self.state_file(vm, "xml");
         blocking(move || remove(&file)).await
     }
 
     /// Records that the current agent has set or cleared the start block of `vm`.
     pub(super) fn confirm_lock(&self, vm: VmId, locked: bool) {
-        let mut confirmed = self.confirmed.lock();
+        let mut confirmed = self.confirmed_locks.lock();
         _ = if locked { confirmed.insert(vm) } else { confirmed.remove(&vm) };
     }
 
     /// Treats all start blocks as unconfirmed, after the agent has disconnected.
-    pub(super) fn doubt_locks(&self) {
-        self.confirmed.lock().clear();
+    pub(super) fn unconfirm_locks(&self) {
+        self.confirmed_locks.lock().clear();
     }
 
     /// Returns `obstacles` without those that Pacemaker support resolves, plus the notes on Pacemaker's VMs.
     pub(super) fn notes(&self, obstacles: Vec<Note>) -> Vec<Note> {
-        let known = self.known.lock();
+        let known = self.resources.lock();
         let reworded = |note: Note| {
             let Some((resource, _)) = known.get(&note.vm).filter(|_| note.code == codes::VM_TRANSIENT) else {
                 return Some(note);
             };
             let id = &resource.id;
-            let remedy = match resource.odd_stop {
+            let remedy = match resource.unclean_stop {
                 Some(name) => format!(
                     "before a planned failover, run `crm_resource -r {id} -d {name}` to remove the option that \
                      prevents Pacemaker from shutting the VM down"
@@ -154,121 +154,130 @@ impl Pacemaker {
 
     /// Disables the resource of `vm`, keeping the domain defined. Returns true if Pacemaker will shut the VM down.
     pub(super) async fn stop(&self, vm: VmId) -> Result<bool, Refusal> {
-        let Some(resource) = self.resource(vm).await.filter(|resource| resource.is_managed) else { return Ok(false) };
-        let _turn = self.turn.lock().await;
-        let xml = self.remember(vm).await?;
+        let Some(resource) = self.query_resource(vm).await.filter(|resource| resource.is_managed) else {
+            return Ok(false);
+        };
+        let _guard = self.saved_states.lock().await;
+        let xml = self.save_definition(vm).await?;
         // The resource agent would not stop the VM cleanly, so keep it out of the shutdown.
         if !resource.is_usable() {
-            resource.manage(false).await?;
+            resource.set_managed(false).await?;
         }
         self.host.define(xml).await?;
         if !resource.is_disabled {
-            resource.enable(false).await?;
+            resource.set_enabled(false).await?;
         }
         Ok(resource.is_usable())
     }
 
     /// Starts `vm` through Pacemaker, which chooses the host. Returns `None` if libvirt should start it instead.
     pub(super) async fn start(&self, catalog: &Catalog, vm: VmId) -> Option<Result<(), Refusal>> {
-        let resource = self.resource(vm).await.filter(|resource| resource.is_managed)?;
+        let resource = self.query_resource(vm).await.filter(|resource| resource.is_managed)?;
         catalog.invalidate(vm);
         drop(catalog.poll(&self.host).await);
         match catalog.get(vm).ok()?.domain.role {
             // Pacemaker would stop a running VM whose resource is disabled. An error must not block the failover.
-            VmRole::FailedOver => drop(resource.manage(false).await),
-            VmRole::Primary if !is_locked(&self.host.private.join(REPLICAS), vm) => {
-                return Some(self.until_started(vm, &resource).await);
+            VmRole::FailedOver => drop(resource.set_managed(false).await),
+            VmRole::Primary if !is_locked(&self.host.private_dir.join(REPLICAS_FOLDER), vm) => {
+                return Some(self.wait_until_started(vm, &resource).await);
             }
             _ => {}
         }
         None
     }
 
-    async fn until_started(&self, vm: VmId, resource: &Resource) -> Result<(), Refusal> {
+    async fn wait_until_started(&self, vm: VmId, resource: &Resource) -> Result<(), Refusal> {
         let started = async {
-            while let Some(now) = self.resource(vm).await.filter(|now| now.is_disabled || !now.is_active()) {
+            while let Some(current) =
+                self.query_resource(vm).await.filter(|current| current.is_disabled || !current.is_active())
+            {
                 // Repeat this, because a host that still had a start block can disable the resource again.
-                if now.is_disabled {
-                    now.enable(true).await?;
+                if current.is_disabled {
+                    current.set_enabled(true).await?;
                 }
                 sleep(CHECK_INTERVAL).await;
             }
             Ok(())
         };
-        timeout(PATIENCE, started).await.unwrap_or_else(|_| Err(late(resource, "started")))
+        timeout(ACTION_TIMEOUT, started).await.unwrap_or_else(|_| Err(timeout_error(resource, "started")))
     }
 
     /// Prepares for undefining `vm`, and deletes its saved definition. The returned guard blocks other changes.
-    pub(super) async fn retire(&self, vm: VmId) -> Result<MutexGuard<'_, Remembered>, Refusal> {
-        let turn = self.turn.lock().await;
+    pub(super) async fn retire(&self, vm: VmId) -> Result<MutexGuard<'_, SavedStates>, Refusal> {
+        let turn = self.saved_states.lock().await;
         // If Pacemaker runs the VM on another host, this one has only a definition that was left behind.
-        if let Some(resource) = self.resource(vm).await.filter(|resource| !resource.is_elsewhere) {
+        if let Some(resource) = self.query_resource(vm).await.filter(|resource| !resource.is_elsewhere) {
             if !resource.is_disabled {
-                resource.enable(false).await?;
+                resource.set_enabled(false).await?;
             }
-            self.keep(self.file(vm, "left"), String::new()).await?;
+            self.write_state_file(self.state_file(vm, "left"), String::new()).await?;
         }
-        self.forget(vm).await.map(|()| turn)
+        self.delete_definition(vm).await.map(|()| turn)
     }
 
     /// Hands a VM that has returned home to Pacemaker without a restart, unless its disks or name differ from the file.
     pub(super) async fn hand_over(&self, vm: VmId) -> Result<(), Refusal> {
-        self.look().await;
-        let Some((resource, file)) = self.last_seen(vm) else { return Ok(()) };
-        let _turn = self.turn.lock().await;
+        self.refresh().await;
+        let Some((resource, file)) = self.cached_resource(vm) else { return Ok(()) };
+        let _guard = self.saved_states.lock().await;
         let domain = Domain::parse(&self.host.virsh.run(ASK, &["dumpxml", &vm.to_string()]).await?)?;
         if domain.role != VmRole::FailedOver {
             return Ok(());
         }
         if has_other_disks(&domain, &file) || domain.name != file.name {
-            return resource.manage(false).await;
+            return resource.set_managed(false).await;
         }
         if domain.run.is_some() {
             if !resource.is_here {
-                resource.manage(false).await?;
+                resource.set_managed(false).await?;
                 resource.refresh().await?;
             }
             // If enabled before it has detected the VM here, Pacemaker would start a second instance.
             let found = async {
-                while !self.resource(vm).await.is_some_and(|now| now.is_here) {
+                while !self.query_resource(vm).await.is_some_and(|current| current.is_here) {
                     sleep(CHECK_INTERVAL).await;
                 }
             };
-            timeout(PATIENCE, found).await.map_err(|_| late(&resource, "found"))?;
-            resource.enable(true).await?;
+            timeout(ACTION_TIMEOUT, found).await.map_err(|_| timeout_error(&resource, "found"))?;
+            resource.set_enabled(true).await?;
         }
         // An empty file allows Landfall to undefine the domain. `reconcile` fills it once the VM is a primary.
-        self.keep(self.file(vm, "xml"), String::new()).await?;
-        resource.manage(true).await
+        self.write_state_file(self.state_file(vm, "xml"), String::new()).await?;
+        resource.set_managed(true).await
     }
 
     /// Brings resources, domains and saved definitions in line with the table in the module documentation.
-    pub(super) async fn follow(&self, catalog: &Catalog) {
-        let mut remembered = self.turn.lock().await;
-        self.look().await;
-        let (all, mut notes) = (self.known.lock().clone(), Vec::new());
+    pub(super) async fn reconcile(&self, catalog: &Catalog) {
+        let mut remembered = self.saved_states.lock().await;
+        self.refresh().await;
+        let (all, mut notes) = (self.resources.lock().clone(), Vec::new());
         remembered.retain(|vm, _| all.contains_key(vm));
         for (vm, (resource, file)) in all {
             let entry = catalog.get(vm).ok();
-            let own = entry.as_ref().filter(|entry| entry.domain.role == VmRole::Primary);
-            notes.extend(own.map(|own| note(&own.domain, &resource, &file)));
-            notes.extend(own.and_then(|_| group_note(vm, &resource)));
-            let followed = match own.filter(|own| own.domain.run.is_some()) {
+            let primary = entry.as_ref().filter(|entry| entry.domain.role == VmRole::Primary);
+            notes.extend(primary.map(|primary| resource_note(&primary.domain, &resource, &file)));
+            notes.extend(primary.and_then(|_| group_note(vm, &resource)));
+            let result = match primary.filter(|primary| primary.domain.run.is_some()) {
                 _ if !resource.is_managed => Ok(()),
-                Some(running) => self.follow_running(running, &resource, &mut remembered).await,
-                None => self.follow_other(catalog, vm, &resource, entry.as_deref()).await,
+                Some(running) => self.reconcile_running(running, &resource, &mut remembered).await,
+                None => self.reconcile_inactive(catalog, vm, &resource, entry.as_deref()).await,
             };
-            if let Err(refusal) = followed {
+            if let Err(refusal) = result {
                 tracing::info!(%vm, %refusal, "cannot update a VM that Pacemaker manages; retrying");
             }
         }
         *self.notes.lock() = notes;
     }
 
-    async fn follow_running(&self, entry: &Entry, resource: &Resource, known: &mut Remembered) -> Result<(), Refusal> {
+    async fn reconcile_running(
+        &self,
+        entry: &Entry,
+        resource: &Resource,
+        known: &mut SavedStates,
+    ) -> Result<(), Refusal> {
         let (vm, state) = (entry.domain.id, (entry.run, entry.domain.disks.clone()));
-        let is_handed_over = fs::metadata(self.file(vm, "xml")).is_ok_and(|file| file.len() == 0);
-        let is_wanted = is_handed_over || !entry.domain.marks.is_empty() || self.confirmed.lock().contains(&vm);
+        let is_handed_over = fs::metadata(self.state_file(vm, "xml")).is_ok_and(|file| file.len() == 0);
+        let is_wanted = is_handed_over || !entry.domain.marks.is_empty() || self.confirmed_locks.lock().contains(&vm);
         if !is_wanted || (known.get(&vm) == Some(&state) && !is_handed_over) {
             return Ok(());
         }
@@ -276,39 +285,40 @@ impl Pacemaker {
             // Make the domain transient again, so that a migration leaves no definition behind.
             drop(self.host.virsh.run(CHANGE, &["undefine", &vm.to_string(), "--keep-nvram"]).await);
         }
-        self.remember(vm).await?;
+        self.save_definition(vm).await?;
         known.insert(vm, state);
         Ok(())
     }
 
     /// Reconciles a VM that is not running as a primary on this host.
-    async fn follow_other(
+    async fn reconcile_inactive(
         &self,
         catalog: &Catalog,
         vm: VmId,
         resource: &Resource,
         entry: Option<&Entry>,
     ) -> Result<(), Refusal> {
-        let (id, memory) = (vm.to_string(), fs::read_to_string(self.file(vm, "xml")).ok());
-        let is_locked = self.confirmed.lock().contains(&vm);
+        let (id, saved_xml) = (vm.to_string(), fs::read_to_string(self.state_file(vm, "xml")).ok());
+        let is_locked = self.confirmed_locks.lock().contains(&vm);
         if is_locked && !resource.is_disabled && !resource.is_active() {
             // Landfall's libvirt hook would reject every start.
-            resource.enable(false).await?;
+            resource.set_enabled(false).await?;
             resource.refresh().await?;
         }
-        let Some(memory) = memory.filter(|_| entry.is_none_or(|entry| entry.domain.role == VmRole::Primary)) else {
+        let Some(saved_xml) = saved_xml.filter(|_| entry.is_none_or(|entry| entry.domain.role == VmRole::Primary))
+        else {
             return Ok(());
         };
         let number = self.host.virsh.run(ASK, &["domid", &id]).await;
         match number.as_ref().map(|number| number.trim()).map_err(|failure| failure.trouble) {
             Ok("-") if resource.is_elsewhere && !resource.is_here => {
                 // Keep the TPM state, which the other host may share.
-                domains::forget(&self.host.virsh, vm).await?;
-                self.forget(vm).await?;
+                domains::undefine_keeping_files(&self.host.virsh, vm).await?;
+                self.delete_definition(vm).await?;
             }
-            Err(Trouble::NoDomain) if resource.is_elsewhere && !resource.is_here => self.forget(vm).await?,
+            Err(Trouble::NoDomain) if resource.is_elsewhere && !resource.is_here => self.delete_definition(vm).await?,
             Err(Trouble::NoDomain) if !resource.is_active() && (resource.is_disabled || is_locked) => {
-                self.host.define(memory).await?;
+                self.host.define(saved_xml).await?;
             }
             _ => return Ok(()),
         }
@@ -317,24 +327,25 @@ impl Pacemaker {
     }
 }
 
-fn late(resource: &Resource, done: &str) -> Refusal {
-    let message = format!("Pacemaker has not {done} its resource {} within {} s", resource.id, PATIENCE.as_secs());
+fn timeout_error(resource: &Resource, done: &str) -> Refusal {
+    let message =
+        format!("Pacemaker has not {done} its resource {} within {} s", resource.id, ACTION_TIMEOUT.as_secs());
     Refusal::new(Class::Failed, codes::PACEMAKER_FAILED, message).remedy("run `crm_mon -1rf` to find the cause")
 }
 
 fn group_note(vm: VmId, resource: &Resource) -> Option<Note> {
-    (!resource.later.is_empty()).then(|| Note {
+    (!resource.later_members.is_empty()).then(|| Note {
         vm,
         code: PACEMAKER_GROUP.to_owned(),
         message: format!(
             "when the VM is stopped, Pacemaker also stops these members of its resource group: {}",
-            resource.later.join(", ")
+            resource.later_members.join(", ")
         ),
         remedy: format!("to keep them running, move {} to the end of the group", resource.id),
     })
 }
 
-fn note(vm: &Domain, resource: &Resource, file: &Domain) -> Note {
+fn resource_note(vm: &Domain, resource: &Resource, file: &Domain) -> Note {
     let (id, path) = (&resource.id, quoted(&resource.file));
     let (code, message, remedy) = match resource.is_disabled && !resource.is_managed && has_other_disks(vm, file) {
         true => (

@@ -9,42 +9,42 @@ use crate::instant::{Mark, View};
 use crate::libvirt::daemon::virsh::CHANGE;
 use crate::libvirt::disks::image::DiskImage;
 use crate::libvirt::host::{DomainState, Host};
-use crate::libvirt::tracking::marks::Recorded;
-use crate::libvirt::tracking::memory::Memory;
+use crate::libvirt::tracking::marks::MarkRecord;
+use crate::libvirt::tracking::memory::MemoryBitmaps;
 
 /// A point-in-time view without changes, with the state needed to close it.
 #[derive(Debug)]
-pub(in crate::libvirt) struct Idle {
+pub(in crate::libvirt) struct IdleInstant {
     vm: VmId,
     persistent: bool,
-    since: Recorded,
-    marks: Vec<Recorded>,
+    since: MarkRecord,
+    marks: Vec<MarkRecord>,
 }
 
-impl Idle {
+impl IdleInstant {
     /// Returns an idle view if QEMU has recorded no write to `disks`, and `None` in case of doubt. If any disk stores
     /// its bitmap, the checkpoint of `since` must be defined in libvirt.
-    pub(in crate::libvirt) async fn ask(
+    pub(in crate::libvirt) async fn detect(
         host: &Host,
-        seen: &DomainState,
-        since: &Recorded,
+        vm_state: &DomainState,
+        since: &MarkRecord,
         disks: &[&DiskImage],
-        memory: &Memory,
+        memory: &MemoryBitmaps,
     ) -> Option<Self> {
         let (stored, others): (Vec<&DiskImage>, Vec<&DiskImage>) = disks.iter().partition(|disk| disk.tracked);
-        let is_still = others.iter().all(|disk| memory.written(disk.image.target.as_str(), since) == Some(0));
-        if !is_still || since.stamp.is_none() || since.stamp != stamp(disks.iter().copied()) {
+        let is_clean = others.iter().all(|disk| memory.dirty_bytes(disk.image.target.as_str(), since) == Some(0));
+        if !is_clean || since.stamp.is_none() || since.stamp != modification_stamp(disks.iter().copied()) {
             return None;
         }
-        let vm = seen.domain.id;
-        let question = ["checkpoint-dumpxml", &vm.to_string(), &since.checkpoint, "--size", "--no-domain"];
-        let sizes = if stored.is_empty() { String::new() } else { host.virsh.run(CHANGE, &question).await.ok()? };
+        let vm = vm_state.domain.id;
+        let command = ["checkpoint-dumpxml", &vm.to_string(), &since.checkpoint, "--size", "--no-domain"];
+        let sizes = if stored.is_empty() { String::new() } else { host.virsh.run(CHANGE, &command).await.ok()? };
         let is_idle = stored.iter().all(|disk| is_unwritten(&sizes, disk.image.target.as_str()));
         is_idle.then(|| Self {
             vm,
-            persistent: seen.persistent,
+            persistent: vm_state.persistent,
             since: since.clone(),
-            marks: seen.domain.marks.clone(),
+            marks: vm_state.domain.marks.clone(),
         })
     }
 
@@ -58,7 +58,7 @@ impl Idle {
     pub(in crate::libvirt) async fn end(self, host: &Host, marks: Option<(Mark, Option<Mark>)>) {
         let Some((mark, keep)) = marks.filter(|(mark, _)| *mark != self.since.mark) else { return };
         let before = self.marks.into_iter().filter(|old| Some(old.mark) == keep && old.mark != mark);
-        let kept: Vec<Recorded> = [Recorded { mark, ..self.since }].into_iter().chain(before).collect();
+        let kept: Vec<MarkRecord> = [MarkRecord { mark, ..self.since }].into_iter().chain(before).collect();
         if let Err(failure) = host.write_marks(self.vm, self.persistent, true, &kept).await {
             tracing::warn!(vm = %self.vm, %failure, "cannot save the dirty bitmap state; the VM's disks will be resynced automatically");
         }
@@ -67,9 +67,9 @@ impl Idle {
 
 /// Returns the modification times of `disks`, or `None` if one is unknown. Shrinking and regrowing a disk loses data
 /// without dirtying its bitmap, but updates this time. A raw volume, which QEMU cannot shrink, contributes its size.
-pub(in crate::libvirt) fn stamp<'a>(disks: impl Iterator<Item = &'a DiskImage>) -> Option<String> {
-    let of = |disk: &DiskImage| disk.modified.or(disk.in_memory.then_some(disk.image.bytes.into()));
-    let times: Option<Vec<String>> = disks.map(|disk| Some(of(disk)?.to_string())).collect();
+pub(in crate::libvirt) fn modification_stamp<'a>(disks: impl Iterator<Item = &'a DiskImage>) -> Option<String> {
+    let disk_stamp = |disk: &DiskImage| disk.modified.or(disk.in_memory.then_some(disk.image.bytes.into()));
+    let times: Option<Vec<String>> = disks.map(|disk| Some(disk_stamp(disk)?.to_string())).collect();
     Some(times?.join(" "))
 }
 

@@ -12,29 +12,29 @@ use tokio::task::AbortHandle;
 use tokio::time::{Instant as Moment, sleep};
 
 use super::incidents::Incidents;
-use super::job::{Begun, Job, Running};
-use super::off::{Off, is_off, may_be_outdated};
-use super::scratch::CHECK_EVERY;
-use super::turns::{Turn, Turns, shuts_down};
+use super::job::{Job, LiveInstant, LiveSource};
+use super::off::{OfflineInstant, is_off, may_be_outdated};
+use super::scratch::CHECK_INTERVAL;
+use super::turns::{VmGuard, VmLocks, shutdown_error};
 use crate::aside::blocking;
 use crate::codes;
 use crate::instant::{Asked, Instant, Mark};
 use crate::libvirt::catalog::Catalog;
-use crate::libvirt::daemon::guard::RENEW_EVERY;
+use crate::libvirt::daemon::guard::RENEW_INTERVAL;
 use crate::libvirt::daemon::virsh::{ASK, CHANGE};
 use crate::libvirt::disks::image::DiskImage;
 use crate::libvirt::disks::shared_storage;
 use crate::libvirt::guests::freezing::FrozenGuest;
 use crate::libvirt::host::{DomainState, Host};
 use crate::libvirt::tracking::change_over;
-use crate::libvirt::tracking::last_writes::Shutdown;
-use crate::libvirt::tracking::untouched::Untouched;
+use crate::libvirt::tracking::last_writes::ShutdownJob;
+use crate::libvirt::tracking::untouched::OfflineMarks;
 use crate::service::{FreezeId, FreezeMethod, Frozen, HOLD_MAX, Thawed, VmRole};
 
 /// The maximum number of open and waiting views. Normal operation needs fewer.
 const INSTANTS_MAX: usize = 256;
 /// How long a view waits for the VM's previous view. This exceeds the time for one slice of a long read.
-const TURN_PATIENCE: Duration = Duration::from_secs(15);
+const LOCK_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The open point-in-time views of this host.
 #[derive(Debug)]
@@ -45,8 +45,8 @@ pub(in crate::libvirt) struct Instants {
     pub catalog: Arc<Catalog>,
     open: Mutex<BTreeMap<FreezeId, Entry>>,
     pub(in crate::libvirt) incidents: Incidents,
-    pub(in crate::libvirt) untouched: Untouched,
-    turns: Turns,
+    pub(in crate::libvirt) untouched: OfflineMarks,
+    vm_locks: VmLocks,
     /// The VMs being shut down. Tracked separately, since a long read can keep a shutdown from locking the VM.
     pub(in crate::libvirt) stopping: Mutex<BTreeSet<VmId>>,
 }
@@ -55,17 +55,17 @@ pub(in crate::libvirt) struct Instants {
 struct Entry {
     vm: VmId,
     /// `None` while the view is waiting for the VM's lock or being opened.
-    held: Option<(Held, Turn)>,
+    held: Option<(Source, VmGuard)>,
     timer: Option<AbortHandle>,
 }
 
 /// The resources behind an open view.
 #[derive(Debug)]
-enum Held {
-    Running(Running),
-    Off(Box<Off>),
+enum Source {
+    Running(LiveSource),
+    Off(Box<OfflineInstant>),
     /// A placeholder that excludes readers while the guest shuts down.
-    Shutdown(Option<Box<Shutdown>>),
+    Shutdown(Option<Box<ShutdownJob>>),
 }
 
 impl Instants {
@@ -75,8 +75,8 @@ impl Instants {
             catalog,
             open: Mutex::default(),
             incidents: Incidents::default(),
-            untouched: Untouched::default(),
-            turns: Turns::default(),
+            untouched: OfflineMarks::default(),
+            vm_locks: VmLocks::default(),
             stopping: Mutex::default(),
         }
     }
@@ -87,14 +87,14 @@ impl Instants {
         self: &Arc<Self>,
         vm: VmId,
         hold: Duration,
-        asked: Option<Asked>,
+        request: Option<Asked>,
     ) -> Result<Instant, Refusal> {
         if hold.is_zero() || hold > HOLD_MAX {
             let remedy = format!("use 1 to {} milliseconds", HOLD_MAX.as_millis());
             return Err(Refusal::invalid("hold_ms", &hold.as_millis().to_string(), &remedy));
         }
         let this = self.clone();
-        let begun = tokio::spawn(async move { this.take(vm, hold, asked).await });
+        let begun = tokio::spawn(async move { this.create(vm, hold, request).await });
         begun.await.unwrap_or_else(|_| {
             Err(Refusal::new(Class::Failed, codes::INTERNAL, "the VM service failed with an internal error").remedy(
                 "for details, read .landfall/vm-service.log under the directory that is configured as \
@@ -103,55 +103,55 @@ impl Instants {
         })
     }
 
-    async fn take(self: Arc<Self>, vm: VmId, hold: Duration, asked: Option<Asked>) -> Result<Instant, Refusal> {
+    async fn create(self: Arc<Self>, vm: VmId, hold: Duration, request: Option<Asked>) -> Result<Instant, Refusal> {
         let id = FreezeId(self.host.numbers.next()?);
-        self.hold(id, vm, hold, Box::pin(self.read(id, vm, asked))).await
+        self.run_locked(id, vm, hold, Box::pin(self.open_disks(id, vm, request))).await
     }
 
     /// Blocks cycles of `vm` during its shutdown, until the result is thawed or `hold` passes. This tracks the last
     /// writes to raw disks. Also, a power-off during a backup job can stall libvirt for 30 s or hang QEMU.
-    pub(in crate::libvirt) async fn over_shutdown(self: &Arc<Self>, vm: VmId, hold: Duration) -> Option<FreezeId> {
-        let known = self.catalog.get(vm).ok().filter(|known| known.domain.run.is_some())?;
-        let in_memory = self.host.uses_monitor && known.domain.marks.iter().any(|mark| !mark.in_memory.is_empty());
+    pub(in crate::libvirt) async fn hold_for_shutdown(self: &Arc<Self>, vm: VmId, hold: Duration) -> Option<FreezeId> {
+        let entry = self.catalog.get(vm).ok().filter(|entry| entry.domain.run.is_some())?;
+        let in_memory = self.host.uses_monitor && entry.domain.marks.iter().any(|mark| !mark.in_memory.is_empty());
 
         let id = FreezeId(self.host.numbers.next().ok()?);
-        let compared = |refusal: &Refusal| {
+        let warn_resync = |refusal: &Refusal| {
             if in_memory {
                 tracing::warn!(%vm, %refusal, "cannot track writes during the shutdown; the VM's disks will be resynced once it is off");
             }
         };
         let begin = async {
-            let job = if in_memory { self.witness(id, vm).await.inspect_err(compared).ok() } else { None };
-            Ok((Held::Shutdown(job.map(Box::new)), id, 0))
+            let job = if in_memory { self.track_shutdown(id, vm).await.inspect_err(warn_resync).ok() } else { None };
+            Ok((Source::Shutdown(job.map(Box::new)), id, 0))
         };
-        self.hold(id, vm, hold, begin).await.inspect_err(compared).ok()
+        self.run_locked(id, vm, hold, begin).await.inspect_err(warn_resync).ok()
     }
 
-    async fn witness(&self, id: FreezeId, vm: VmId) -> Result<Shutdown, Refusal> {
-        let seen = self.host.query(vm).await?;
-        let found = self.host.images(&seen.domain).await.into_iter().flatten().collect();
-        let job = Shutdown::begin(&self.host, &self.catalog, id.0, &seen, found).await?;
+    async fn track_shutdown(&self, id: FreezeId, vm: VmId) -> Result<ShutdownJob, Refusal> {
+        let vm_state = self.host.query(vm).await?;
+        let found = self.host.inspect_images(&vm_state.domain).await.into_iter().flatten().collect();
+        let job = ShutdownJob::begin(&self.host, &self.catalog, id.0, &vm_state, found).await?;
         job.ok_or_else(|| {
             Refusal::new(Class::Failed, codes::TRACKING_LOST, "QEMU has no dirty bitmap for the VM's disks")
         })
     }
 
     /// Runs `begin` under the VM's lock. The view expires after `hold`, or below the free space that `begin` returns.
-    async fn hold<T>(
+    async fn run_locked<T>(
         self: &Arc<Self>,
         id: FreezeId,
         vm: VmId,
         hold: Duration,
-        begin: impl Future<Output = Result<(Held, T, u64), Refusal>>,
+        begin: impl Future<Output = Result<(Source, T, u64), Refusal>>,
     ) -> Result<T, Refusal> {
-        self.enter(id, vm)?;
+        self.register(id, vm)?;
         let taken = async {
-            let turn = self.turns.take(vm, TURN_PATIENCE).await;
-            let turn = turn.map_err(|taken| if self.is_shutting_down(vm) { shuts_down(vm) } else { taken })?;
-            let (held, instant, least) = begin.await?;
-            Ok(((held, turn), instant, least))
+            let lock = self.vm_locks.acquire(vm, LOCK_TIMEOUT).await;
+            let lock = lock.map_err(|taken| if self.is_shutting_down(vm) { shutdown_error(vm) } else { taken })?;
+            let (held, instant, min_free) = begin.await?;
+            Ok(((held, lock), instant, min_free))
         };
-        let (held, instant, least) = match taken.await {
+        let (held, instant, min_free) = match taken.await {
             Ok(taken) => taken,
             Err(refusal) => {
                 self.open.lock().remove(&id);
@@ -159,9 +159,9 @@ impl Instants {
             }
         };
         let until = Moment::now() + hold;
-        let late = self.clone();
-        let timer = tokio::spawn(async move { late.watch(id, vm, until, least).await }).abort_handle();
-        let given_up = {
+        let this = self.clone();
+        let timer = tokio::spawn(async move { this.supervise(id, vm, until, min_free).await }).abort_handle();
+        let cancelled = {
             let mut open = self.open.lock();
             match open.get_mut(&id) {
                 Some(entry) => {
@@ -171,7 +171,7 @@ impl Instants {
                 None => Some(held),
             }
         };
-        let Some((held, _turn)) = given_up else { return Ok(instant) };
+        let Some((held, _lock)) = cancelled else { return Ok(instant) };
         self.end(held, None).await;
         Err(Refusal::new(
             Class::Failed,
@@ -182,11 +182,11 @@ impl Instants {
     }
 
     fn is_shutting_down(&self, vm: VmId) -> bool {
-        self.open.lock().values().any(|entry| entry.vm == vm && matches!(entry.held, Some((Held::Shutdown(_), _))))
+        self.open.lock().values().any(|entry| entry.vm == vm && matches!(entry.held, Some((Source::Shutdown(_), _))))
     }
 
     /// Registers a view before it is opened, so that [`Instants::thaw_all`] cancels it too.
-    fn enter(&self, id: FreezeId, vm: VmId) -> Result<(), Refusal> {
+    fn register(&self, id: FreezeId, vm: VmId) -> Result<(), Refusal> {
         let mut open = self.open.lock();
 
         if open.len() >= INSTANTS_MAX {
@@ -200,10 +200,15 @@ impl Instants {
     }
 
     /// Opens the VM's disks. Also returns the free scratch space below which the view must be aborted.
-    async fn read(&self, id: FreezeId, vm: VmId, asked: Option<Asked>) -> Result<(Held, Instant, u64), Refusal> {
+    async fn open_disks(
+        &self,
+        id: FreezeId,
+        vm: VmId,
+        request: Option<Asked>,
+    ) -> Result<(Source, Instant, u64), Refusal> {
         let host = &self.host;
-        let mut known = self.catalog.get(vm)?;
-        if known.domain.role == VmRole::Replica {
+        let mut entry = self.catalog.get(vm)?;
+        if entry.domain.role == VmRole::Replica {
             return Err(Refusal::new(
                 Class::Refused,
                 codes::VM_IS_REPLICA,
@@ -213,55 +218,57 @@ impl Instants {
             .remedy("use one of its recovery points instead; run `landfall point list` to see them"));
         }
         let watched = self.catalog.watch(vm, id.0);
-        let mut seen = host.query(vm).await?;
-        if (known.domain.run, &known.domain.disks) != (seen.domain.run, &seen.domain.disks) {
+        let mut vm_state = host.query(vm).await?;
+        if (entry.domain.run, &entry.domain.disks) != (vm_state.domain.run, &vm_state.domain.disks) {
             self.catalog.invalidate(vm);
             self.catalog.poll(host).await?;
-            known = self.catalog.get(vm)?;
+            entry = self.catalog.get(vm)?;
         }
-        host.agents.before_job(host, &seen, self.catalog.since_boot(vm)).await?;
-        let mut found = host.readable(&seen.domain).await?;
+        host.agents.check_before_job(host, &vm_state, self.catalog.since_boot(vm)).await?;
+        let mut found = host.readable_disks(&vm_state.domain).await?;
         // Relocate the bitmaps first, or the backup job would not find them.
-        if seen.domain.run.is_some() && self.change_over_in_turn(&seen, &found).await {
-            seen = host.query(vm).await?;
-            found = host.readable(&seen.domain).await?;
+        if vm_state.domain.run.is_some() && self.relocate_locked(&vm_state, &found).await {
+            vm_state = host.query(vm).await?;
+            found = host.readable_disks(&vm_state.domain).await?;
         }
-        let frozen = |images, method, consistency| Frozen { freeze: id, method, consistency, images, run: known.run };
+        let frozen = |images, method, consistency| Frozen { freeze: id, method, consistency, images, run: entry.run };
         // Copied before the view opens. A change in between is rare, and reaches the next recovery point.
-        let machine = host.write_machine(vm, seen.description.clone()).await?;
-        let running = seen.domain.run.map(|_| seen.domain.clone());
+        let machine = host.write_machine(vm, vm_state.description.clone()).await?;
+        let running = vm_state.domain.run.map(|_| vm_state.domain.clone());
         let disks = found.clone();
         let has_local_front = blocking(move || Ok::<_, Refusal>(shared_storage::has_local_front(&disks))).await?;
         let originals: Vec<_> = found.iter().map(|found| found.image.clone()).collect();
-        let (held, mut instant, least) = if seen.domain.run.is_some()
-            && (asked.is_none() || !is_off(&seen, &found).await)
+        let (held, mut instant, min_free) = if vm_state.domain.run.is_some()
+            && (request.is_none() || !is_off(&vm_state, &found).await)
         {
-            let Some(asked) = asked else {
+            let Some(request) = request else {
                 let message =
-                    format!("VM {} is running, so its images cannot be read as plain files", seen.domain.name);
+                    format!("VM {} is running, so its images cannot be read as plain files", vm_state.domain.name);
                 return Err(Refusal::new(Class::Refused, codes::VM_RUNS, message)
                     .field("vm")
                     .remedy("upgrade the agent on this host to a version that can read running VMs, or stop the VM"));
             };
-            let least = host.scratch.reserve()?;
+            let min_free = host.scratch.abort_threshold()?;
             let frozen = frozen(Vec::new(), FreezeMethod::Cloned, Consistency::Crash);
-            let block_job = seen.description.block_job(vm);
-            let read = self.read_running(frozen, seen, found, asked, watched).await;
+            let block_job = vm_state.description.block_job_error(vm);
+            let read = self.open_running(frozen, vm_state, found, request, watched).await;
             let (running, instant) = read.map_err(|why| block_job.filter(|job| job.code == why.code).unwrap_or(why))?;
-            (Held::Running(running), instant, least)
+            (Source::Running(running), instant, min_free)
         } else {
             // A crashed, saved or paused guest has not flushed its memory to disk.
-            let at_rest =
-                seen.domain.run.is_none() && !seen.state.ends_with("(crashed)") && !seen.state.ends_with("(saved)");
+            let at_rest = vm_state.domain.run.is_none()
+                && !vm_state.state.ends_with("(crashed)")
+                && !vm_state.state.ends_with("(saved)");
             let consistency = if at_rest { Consistency::Off } else { Consistency::Crash };
-            let has_migrated = seen.state.ends_with("(migrated)");
-            let may_be_outdated = seen.domain.run.is_none() && may_be_outdated(host, vm, &found).await?;
-            let (off, views) = Off::begin(host, known.run, seen, &found, asked, &self.untouched).await?;
+            let has_migrated = vm_state.state.ends_with("(migrated)");
+            let may_be_outdated = vm_state.domain.run.is_none() && may_be_outdated(host, vm, &found).await?;
+            let (off, views) =
+                OfflineInstant::begin(host, entry.run, vm_state, &found, request, &self.untouched).await?;
             let instant = Instant::viewed(frozen(originals.clone(), FreezeMethod::Off, consistency), views);
-            (Held::Off(Box::new(off)), Instant { has_migrated, may_be_outdated, ..instant }, 0)
+            (Source::Off(Box::new(off)), Instant { has_migrated, may_be_outdated, ..instant }, 0)
         };
         // A snapshot or commit since the inspection would give the mark the wrong layers, and force a full read.
-        if let Some(domain) = running.filter(|_| !matches!(held, Held::Running(Running::Idle(_))))
+        if let Some(domain) = running.filter(|_| !matches!(held, Source::Running(LiveSource::Idle(_))))
             && let Err(refusal) = host.confirm_disks(&domain).await
         {
             self.end(held, None).await;
@@ -269,27 +276,29 @@ impl Instants {
         }
         instant.frozen.images.extend(machine);
         instant.frozen.images.sort_by(|a, b| a.target.cmp(&b.target));
-        Ok((held, Instant { has_local_front, originals, ..instant }, least))
+        Ok((held, Instant { has_local_front, originals, ..instant }, min_free))
     }
 
     /// Starts the backup job of a running VM, freezing the guest if application consistency is requested.
-    async fn read_running(
+    async fn open_running(
         &self,
         frozen: Frozen,
-        seen: DomainState,
+        vm_state: DomainState,
         found: Vec<DiskImage>,
-        asked: Asked,
+        request: Asked,
         watched: Option<u64>,
-    ) -> Result<(Running, Instant), Refusal> {
-        if self.stopping.lock().contains(&seen.domain.id) {
-            return Err(shuts_down(seen.domain.id));
+    ) -> Result<(LiveSource, Instant), Refusal> {
+        if self.stopping.lock().contains(&vm_state.domain.id) {
+            return Err(shutdown_error(vm_state.domain.id));
         }
-        let guest = match asked.application {
-            true if seen.state.starts_with("running") => Some(FrozenGuest::freeze(&self.host, seen.domain.id).await),
-            true => Some(Err(format!("the VM is {}", seen.state))),
+        let guest = match request.application {
+            true if vm_state.state.starts_with("running") => {
+                Some(FrozenGuest::freeze(&self.host, vm_state.domain.id).await)
+            }
+            true => Some(Err(format!("the VM is {}", vm_state.state))),
             false => None,
         };
-        let begun = Job::begin(&self.host, frozen.freeze.0, seen, found, (asked, watched)).await;
+        let begun = Job::begin(&self.host, frozen.freeze.0, vm_state, found, (request, watched)).await;
         let mut instant = Instant::from(frozen);
         if let Some(guest) = guest {
             match async { guest?.thaw().await }.await {
@@ -300,30 +309,30 @@ impl Instants {
                 Err(why) => instant.not_at_rest = Some(why),
             }
         }
-        let Begun { running, views, images } = begun?;
+        let LiveInstant { running, views, images } = begun?;
         (instant.views, instant.frozen.images) = (views, images);
         Ok((running, instant))
     }
 
     /// Moves the bitmaps of `vm` between its images and memory. Returns false if the VM is busy or unreadable.
-    pub(in crate::libvirt) async fn change_over(&self, vm: VmId) -> bool {
-        let Ok(_turn) = self.turns.take(vm, Duration::ZERO).await else { return false };
-        let Ok(seen) = self.host.query(vm).await else { return false };
-        let Ok(found) = self.host.readable(&seen.domain).await else { return false };
-        self.change_over_in_turn(&seen, &found).await;
+    pub(in crate::libvirt) async fn relocate_bitmaps(&self, vm: VmId) -> bool {
+        let Ok(_lock) = self.vm_locks.acquire(vm, Duration::ZERO).await else { return false };
+        let Ok(vm_state) = self.host.query(vm).await else { return false };
+        let Ok(found) = self.host.readable_disks(&vm_state.domain).await else { return false };
+        self.relocate_locked(&vm_state, &found).await;
         // The catalog's marks may have been outdated.
         self.catalog.invalidate(vm);
         true
     }
 
     /// Relocates bitmaps while the caller holds the VM's lock. Returns true if anything may have changed.
-    async fn change_over_in_turn(&self, seen: &DomainState, found: &[DiskImage]) -> bool {
-        let has_changed = change_over::run(&self.host, seen, found).await.unwrap_or_else(|refusal| {
-            tracing::warn!(vm = %seen.domain.name, %refusal, "cannot adjust the dirty bitmaps after a change to the VM's internal snapshots");
+    async fn relocate_locked(&self, vm_state: &DomainState, found: &[DiskImage]) -> bool {
+        let has_changed = change_over::relocate_bitmaps(&self.host, vm_state, found).await.unwrap_or_else(|refusal| {
+            tracing::warn!(vm = %vm_state.domain.name, %refusal, "cannot adjust the dirty bitmaps after a change to the VM's internal snapshots");
             true
         });
         if has_changed {
-            self.catalog.invalidate(seen.domain.id);
+            self.catalog.invalidate(vm_state.domain.id);
         }
         has_changed
     }
@@ -331,38 +340,39 @@ impl Instants {
     /// Deletes a VM's marks and bitmaps. Fails if the VM is being read; new views wait until it is done.
     pub(in crate::libvirt) async fn forget_marks(self: &Arc<Self>, vm: VmId) -> Result<(), Refusal> {
         self.untouched.forget(vm);
-        let known = self.catalog.get(vm)?;
-        if known.domain.marks.is_empty() && known.images.iter().flatten().all(|found| found.stored().is_empty()) {
+        let entry = self.catalog.get(vm)?;
+        if entry.domain.marks.is_empty() && entry.images.iter().flatten().all(|found| found.stored_bitmaps().is_empty())
+        {
             return Ok(());
         }
         let (id, this) = (FreezeId(self.host.numbers.next()?), self.clone());
-        let turn = self.turns.take(vm, Duration::ZERO).await?;
-        self.enter(id, vm)?;
-        let forgotten = tokio::spawn(async move {
-            let forgotten = crate::libvirt::tracking::checkpoints::forget_marks(&this.host, vm).await;
+        let lock = self.vm_locks.acquire(vm, Duration::ZERO).await?;
+        self.register(id, vm)?;
+        let result = tokio::spawn(async move {
+            let result = crate::libvirt::tracking::checkpoints::forget_marks(&this.host, vm).await;
             this.open.lock().remove(&id);
             this.catalog.invalidate(vm);
-            drop(turn);
-            forgotten
+            drop(lock);
+            result
         });
-        forgotten.await.unwrap_or(Ok(()))
+        result.await.unwrap_or(Ok(()))
     }
 
     /// Renews the job's lease, and aborts the view at `until` or when scratch space falls below `min_free` bytes.
-    async fn watch(&self, id: FreezeId, vm: VmId, until: Moment, least: u64) {
+    async fn supervise(&self, id: FreezeId, vm: VmId, until: Moment, min_free: u64) {
         let mut renew_at = Moment::now();
         let full = loop {
             if Moment::now() >= renew_at {
                 self.host.guard.renew(vm);
-                renew_at = Moment::now() + RENEW_EVERY;
+                renew_at = Moment::now() + RENEW_INTERVAL;
             }
             if Moment::now() >= until {
                 break false;
             }
-            if least > 0 && self.host.scratch.free().is_ok_and(|free| free < least) {
+            if min_free > 0 && self.host.scratch.free_bytes().is_ok_and(|free| free < min_free) {
                 break true;
             }
-            sleep(CHECK_EVERY.min(until.saturating_duration_since(Moment::now()))).await;
+            sleep(CHECK_INTERVAL.min(until.saturating_duration_since(Moment::now()))).await;
         };
         let Some(entry) = self.open.lock().remove(&id) else { return };
         if full {
@@ -370,7 +380,7 @@ impl Instants {
         } else {
             tracing::warn!(vm = %entry.vm, "aborting the read of a VM's disks, because it timed out");
         }
-        if let Some((held, _turn)) = entry.held {
+        if let Some((held, _lock)) = entry.held {
             self.end(held, None).await;
         }
     }
@@ -383,10 +393,10 @@ impl Instants {
     ) -> Thawed {
         let entry = self.open.lock().remove(&id);
         let (this, mut held) = (self.clone(), false);
-        if let Some(Entry { held: Some((ended, turn)), timer, .. }) = entry {
+        if let Some(Entry { held: Some((ended, lock)), timer, .. }) = entry {
             timer.iter().for_each(AbortHandle::abort);
             let ending = async move {
-                let _turn = turn;
+                let _lock = lock;
                 this.end(ended, marks).await
             };
             held = tokio::spawn(ending).await.unwrap_or(false);
@@ -401,22 +411,22 @@ impl Instants {
     }
 
     /// Releases a view, and returns true if it stayed consistent. The caller must hold the VM's lock.
-    async fn end(&self, held: Held, marks: Option<(Mark, Option<Mark>)>) -> bool {
+    async fn end(&self, held: Source, marks: Option<(Mark, Option<Mark>)>) -> bool {
         match held {
-            Held::Running(Running::Job(job)) => {
-                self.host.agents.job_ends(job.vm);
+            Source::Running(LiveSource::Job(job)) => {
+                self.host.agents.record_job_end(job.vm);
                 job.end(&self.host, marks).await
             }
-            Held::Running(Running::Idle(idle)) => {
+            Source::Running(LiveSource::Idle(idle)) => {
                 idle.end(&self.host, marks).await;
                 true
             }
-            Held::Shutdown(None) => true,
-            Held::Shutdown(Some(job)) => {
+            Source::Shutdown(None) => true,
+            Source::Shutdown(Some(job)) => {
                 job.end(&self.host, &self.catalog).await;
                 true
             }
-            Held::Off(off) => {
+            Source::Off(off) => {
                 let run = self.catalog.get(off.vm).ok().map(|known| known.run);
                 off.end(&self.host, run, marks, &self.untouched).await
             }
@@ -424,9 +434,9 @@ impl Instants {
     }
 
     /// Returns the views that keep the disks of a stopped VM open.
-    pub(in crate::libvirt) fn of_vms_that_are_off(&self) -> BTreeMap<FreezeId, VmId> {
+    pub(in crate::libvirt) fn offline_views(&self) -> BTreeMap<FreezeId, VmId> {
         let open = self.open.lock();
-        let off = open.iter().filter(|(_, entry)| matches!(entry.held, Some((Held::Off(_), _))));
+        let off = open.iter().filter(|(_, entry)| matches!(entry.held, Some((Source::Off(_), _))));
         off.map(|(id, entry)| (*id, entry.vm)).collect()
     }
 
@@ -442,7 +452,7 @@ impl Instants {
             let of_vm = open.iter().filter(|(_, entry)| entry.vm == vm);
             // Prefer the open view to a waiting one. An untracked shutdown uses no scratch space.
             let holder = of_vm.min_by_key(|(_, entry)| entry.held.is_none());
-            holder.filter(|(_, entry)| !matches!(entry.held, Some((Held::Shutdown(None), _)))).map(|(id, _)| *id)
+            holder.filter(|(_, entry)| !matches!(entry.held, Some((Source::Shutdown(None), _)))).map(|(id, _)| *id)
         };
         let Some(id) = id else { return };
         self.thaw(id, None).await;

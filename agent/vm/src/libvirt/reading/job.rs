@@ -13,28 +13,28 @@ use landfall_proto::id::VmId;
 use tokio::time::{Instant as Moment, sleep};
 
 use super::direct;
-use super::idle::{self, Idle};
-use super::sockets::socket;
+use super::idle::{self, IdleInstant};
+use super::sockets::domain_socket;
 use crate::aside::aside;
 use crate::instant::{Asked, Mark, View};
-use crate::libvirt::daemon::guard::{Armed, end_job, job_socket};
+use crate::libvirt::daemon::guard::{Cleanup, abort_job, job_socket};
 use crate::libvirt::daemon::virsh::{CHANGE, Failure, Trouble};
 use crate::libvirt::disks::image::DiskImage;
 use crate::libvirt::host::{DomainState, Host, XmlFile};
-use crate::libvirt::stopping::end_hung_exit;
-use crate::libvirt::tracking::checkpoints::{Script, redefinition, stale};
+use crate::libvirt::stopping::kill_hung_qemu;
+use crate::libvirt::tracking::checkpoints::{Script, stale_bitmaps, write_checkpoint_xml};
 use crate::libvirt::tracking::covered;
-use crate::libvirt::tracking::marks::{OURS, Recorded, layers};
-use crate::libvirt::tracking::memory::{Memory, remove_unmarked};
+use crate::libvirt::tracking::marks::{BITMAP_PREFIX, MarkRecord, layers};
+use crate::libvirt::tracking::memory::{MemoryBitmaps, remove_unmarked};
 use crate::service::Image;
 use crate::xml::escaped;
 
 /// The name under which the NBD server exports the dirty bitmap.
-const CHANGED: &str = "changed";
+const EXPORTED_BITMAP: &str = "changed";
 /// How long libvirt may take to delete the scratch files of an aborted job.
-const TIDY: Duration = Duration::from_secs(10);
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(10);
 /// The interval between checks for leftover scratch files.
-const POLL: Duration = Duration::from_millis(10);
+const CLEANUP_INTERVAL: Duration = Duration::from_millis(10);
 
 /// An open backup job.
 #[derive(Debug)]
@@ -43,26 +43,26 @@ pub(in crate::libvirt) struct Job {
     pub vm: VmId,
     socket: String,
     /// The name of the job's new bitmaps. `None` if no disk supports change tracking.
-    own: Option<String>,
-    memory: Memory,
-    seen: DomainState,
-    found: Vec<DiskImage>,
-    files: Vec<PathBuf>,
+    new_bitmap: Option<String>,
+    memory: MemoryBitmaps,
+    vm_state: DomainState,
+    disks: Vec<DiskImage>,
+    scratch_files: Vec<PathBuf>,
 }
 
 /// The source of a running VM's point-in-time view.
 #[derive(Debug)]
-pub(in crate::libvirt) enum Running {
+pub(in crate::libvirt) enum LiveSource {
     /// A backup job serves the disks.
     Job(Box<Job>),
     /// Nothing was written, so no job was started.
-    Idle(Idle),
+    Idle(IdleInstant),
 }
 
 /// A newly opened point-in-time view of a running VM.
-pub(in crate::libvirt) struct Begun {
+pub(in crate::libvirt) struct LiveInstant {
     /// The job or idle view, which the caller must end.
-    pub running: Running,
+    pub running: LiveSource,
     /// The NBD exports of the writable disks.
     pub views: Vec<View>,
     /// The images of all disks, including read-only ones, which are read as files.
@@ -70,13 +70,13 @@ pub(in crate::libvirt) struct Begun {
 }
 
 /// The inputs for the XML of a backup job and its checkpoint.
-struct Plan<'a> {
+struct BackupPlan<'a> {
     number: u64,
     socket: &'a Path,
-    found: &'a [DiskImage],
+    disks: &'a [DiskImage],
     /// The base mark of an incremental job, limited to the disks that have usable stored bitmaps.
-    since: Option<&'a Recorded>,
-    own: Option<&'a str>,
+    since: Option<&'a MarkRecord>,
+    new_bitmap: Option<&'a str>,
 }
 
 impl Job {
@@ -85,33 +85,34 @@ impl Job {
     pub(in crate::libvirt) async fn begin(
         host: &Arc<Host>,
         number: u64,
-        seen: DomainState,
+        vm_state: DomainState,
         found: Vec<DiskImage>,
-        (asked, watched): (Asked, Option<u64>),
-    ) -> Result<Begun, Refusal> {
-        let vm = seen.domain.id;
-        let (socket, path) = socket(host, &seen.domain, number)?;
-        let memory = Memory::look(&host.virsh, &seen.domain, &found, host.uses_monitor).await;
+        (request, watched): (Asked, Option<u64>),
+    ) -> Result<LiveInstant, Refusal> {
+        let vm = vm_state.domain.id;
+        let (socket, path) = domain_socket(host, &vm_state.domain, number)?;
+        let memory = MemoryBitmaps::query(&host.virsh, &vm_state.domain, &found, host.uses_monitor).await;
         host.last_writes.forget(vm);
         // Include the host name, since a migrated VM can have a bitmap with the same number from another host.
-        let prefix = format!("{OURS}{}-", host.node);
-        let own = (memory.is_used() || found.iter().any(|found| found.tracked)).then(|| format!("{prefix}{number}"));
-        let since = seen.domain.marks.iter().find(|recorded| Some(recorded.mark) == asked.since).map(|since| {
-            let begun = since.checkpoint.strip_prefix(&prefix).and_then(|number| number.parse::<u64>().ok());
-            let watched = begun.zip(watched).is_some_and(|(begun, watched)| begun >= watched);
+        let prefix = format!("{BITMAP_PREFIX}{}-", host.node);
+        let new_bitmap =
+            (memory.is_used() || found.iter().any(|found| found.tracked)).then(|| format!("{prefix}{number}"));
+        let since = vm_state.domain.marks.iter().find(|recorded| Some(recorded.mark) == request.since).map(|since| {
+            let started = since.checkpoint.strip_prefix(&prefix).and_then(|number| number.parse::<u64>().ok());
+            let watched = started.zip(watched).is_some_and(|(started, watched)| started >= watched);
             let known = found.iter().filter(|found| found.tracked && since.layers(found, watched).is_some());
-            Recorded { disks: known.map(layers).collect(), ..since.clone() }
+            MarkRecord { disks: known.map(layers).collect(), ..since.clone() }
         });
-        let files = read(&found).map(|found| host.scratch.file(number, found.image.target.as_str())).collect();
-        let mut job = Self { vm, socket, own, memory, seen, found, files };
-        host.guard.arm(&job.armed())?;
-        let opened = job.open(host, number, &path, since, asked).await;
-        let images = job.found.iter().map(|found| found.image.clone()).collect();
+        let files = served_disks(&found).map(|found| host.scratch.file(number, found.image.target.as_str())).collect();
+        let mut job = Self { vm, socket, new_bitmap, memory, vm_state, disks: found, scratch_files: files };
+        host.guard.arm(&job.job_cleanup())?;
+        let opened = job.open(host, number, &path, since, request).await;
+        let images = job.disks.iter().map(|found| found.image.clone()).collect();
         match opened {
-            Ok((views, None)) => Ok(Begun { running: Running::Job(Box::new(job)), views, images }),
+            Ok((views, None)) => Ok(LiveInstant { running: LiveSource::Job(Box::new(job)), views, images }),
             Ok((views, Some(idle))) => {
                 job.release(host);
-                Ok(Begun { running: Running::Idle(idle), views, images })
+                Ok(LiveInstant { running: LiveSource::Idle(idle), views, images })
             }
             Err(refusal) => {
                 job.close(host, false).await;
@@ -121,17 +122,20 @@ impl Job {
     }
 
     /// Returns an idle view if nothing was written `since`, and then removes that checkpoint from libvirt.
-    async fn idle(&self, host: &Host, since: &Recorded) -> Result<Option<Idle>, Refusal> {
+    async fn try_idle(&self, host: &Host, since: &MarkRecord) -> Result<Option<IdleInstant>, Refusal> {
         // A real job is needed to remove leftovers, and to restart the bitmap of a disk whose layers have changed.
         let declared = usize::from(!since.disks.is_empty());
-        let is_tidy = self.seen.checkpoints.len() == declared && self.memory.stale(&self.seen.domain.marks).is_empty();
-        let is_plain = !since.shared && is_tidy && self.seen.domain.marks.contains(since);
-        let disks: Vec<&DiskImage> = read(&self.found).collect();
-        let has_bitmap = |found: &&DiskImage| found.in_memory || since.disks.contains_key(found.image.target.as_str());
+        let is_tidy = self.vm_state.checkpoints.len() == declared
+            && self.memory.stale_bitmaps(&self.vm_state.domain.marks).is_empty();
+        let is_plain = !since.shared && is_tidy && self.vm_state.domain.marks.contains(since);
+        let disks: Vec<&DiskImage> = served_disks(&self.disks).collect();
+        let has_bitmap = |disk: &&DiskImage| disk.in_memory || since.disks.contains_key(disk.image.target.as_str());
         if !is_plain || !disks.iter().all(has_bitmap) {
             return Ok(None);
         }
-        let Some(idle) = Idle::ask(host, &self.seen, since, &disks, &self.memory).await else { return Ok(None) };
+        let Some(idle) = IdleInstant::detect(host, &self.vm_state, since, &disks, &self.memory).await else {
+            return Ok(None);
+        };
         if !self.has_same_layers().await {
             return Ok(None);
         }
@@ -144,7 +148,7 @@ impl Job {
 
     /// Returns true if no backing chain has changed since the inspection, for example by a block pull.
     async fn has_same_layers(&self) -> bool {
-        let found = self.found.clone();
+        let found = self.disks.clone();
         aside(move || found.iter().all(DiskImage::has_same_layers)).await.unwrap_or(false)
     }
 
@@ -153,90 +157,97 @@ impl Job {
         host: &Host,
         number: u64,
         socket: &Path,
-        mut since: Option<Recorded>,
-        asked: Asked,
-    ) -> Result<(Vec<View>, Option<Idle>), Refusal> {
+        mut since: Option<MarkRecord>,
+        request: Asked,
+    ) -> Result<(Vec<View>, Option<IdleInstant>), Refusal> {
         if let Some(mark) = since.as_mut().filter(|since| !since.disks.is_empty()) {
-            let file = redefinition(host, &mark.checkpoint, &Vec::from_iter(mark.disks.keys().cloned())).await?;
+            let file =
+                write_checkpoint_xml(host, &mark.checkpoint, &Vec::from_iter(mark.disks.keys().cloned())).await?;
             let command =
                 ["checkpoint-create", &self.vm.to_string(), &file.path(), "--redefine", "--redefine-validate"];
-            match host.guard.awaited(&host.virsh).run(CHANGE, &command).await {
-                Ok(_) => self.seen.checkpoints.push(mark.checkpoint.clone()),
+            match host.guard.guarded_virsh(&host.virsh).run(CHANGE, &command).await {
+                Ok(_) => self.vm_state.checkpoints.push(mark.checkpoint.clone()),
                 Err(failure) if failure.trouble == Trouble::TrackingLost => {
-                    tracing::warn!(vm = %self.seen.domain.name, %failure, "change tracking was lost; the VM's disks will be resynced automatically");
+                    tracing::warn!(vm = %self.vm_state.domain.name, %failure, "change tracking was lost; the VM's disks will be resynced automatically");
                     mark.disks.clear();
                 }
                 Err(failure) => return Err(failure.into()),
             }
         }
-        if let Some(since) = since.as_ref().filter(|_| asked.skips_unchanged)
-            && let Some(idle) = self.idle(host, since).await?
+        if let Some(since) = since.as_ref().filter(|_| request.skips_unchanged)
+            && let Some(idle) = self.try_idle(host, since).await?
         {
-            return Ok((read(&self.found).map(Idle::view).collect(), Some(idle)));
+            return Ok((served_disks(&self.disks).map(IdleInstant::view).collect(), Some(idle)));
         }
-        if let Some(own) = self.own.as_ref().filter(|_| self.memory.is_used()) {
-            host.guard.arm(&Armed::Bitmap(self.vm, own.clone()))?;
-            self.memory.begin(&host.guard.awaited(&host.virsh), own).await;
+        if let Some(name) = self.new_bitmap.as_ref().filter(|_| self.memory.is_used()) {
+            host.guard.arm(&Cleanup::Bitmap(self.vm, name.clone()))?;
+            self.memory.create_bitmaps(&host.guard.guarded_virsh(&host.virsh), name).await;
         }
         let stored = since.as_ref().filter(|since| !since.disks.is_empty());
-        let plan =
-            Plan { number, socket, found: &self.found, since: stored, own: self.checkpoint().map(String::as_str) };
+        let plan = BackupPlan {
+            number,
+            socket,
+            disks: &self.disks,
+            since: stored,
+            new_bitmap: self.checkpoint().map(String::as_str),
+        };
         host.guard.renew(self.vm);
         plan.begin(host, self.vm).await?;
         host.guard.renew(self.vm);
         // One check suffices: no block pull can finish while the job is open.
         let is_same = self.has_same_layers().await;
-        let view = |found: &DiskImage| {
-            let target = &found.image.target;
+        let view = |disk: &DiskImage| {
+            let target = &disk.image.target;
             let mut view = View::new(target.clone(), socket.to_owned(), target.to_string());
-            view.changed = (is_same && plan.is_known(found)).then(|| format!("qemu:dirty-bitmap:{CHANGED}"));
+            view.changed =
+                (is_same && plan.is_incremental(disk)).then(|| format!("qemu:dirty-bitmap:{EXPORTED_BITMAP}"));
             view
         };
-        let mut views: Vec<View> = read(&self.found).map(view).collect();
+        let mut views: Vec<View> = served_disks(&self.disks).map(view).collect();
         if let Some(since) = &since {
-            self.show_memory(host, since, &mut views).await;
+            self.export_memory_bitmaps(host, since, &mut views).await;
         }
         if let Some(since) = since.as_ref().filter(|since| since.shared) {
-            let now = covered::written(&views, &self.found).await;
+            let now = covered::dirty_ranges(&views, &self.disks).await;
             covered::verify(host, self.vm, since, &now, &mut views).await;
         }
-        self.offer_files(&mut views).await;
+        self.enable_direct_reads(&mut views).await;
         Ok((views, None))
     }
 
     /// Enables direct file reads for `views` whose changes are unknown, if QEMU tracks their writes from now on.
-    async fn offer_files(&self, views: &mut [View]) {
-        let (vm, recorded) = (self.vm, self.memory.begun());
+    async fn enable_direct_reads(&self, views: &mut [View]) {
+        let (vm, recorded) = (self.vm, self.memory.tracked_disks());
         let is_wanted = |(view, _): &(&mut View, _)| !view.is_tracked() && recorded.contains(view.target.as_str());
-        let all = views.iter_mut().zip(read(&self.found).map(|found| found.image.clone()));
+        let all = views.iter_mut().zip(served_disks(&self.disks).map(|found| found.image.clone()));
         let (wanted, images): (Vec<&mut View>, Vec<Image>) = all.filter(is_wanted).unzip();
         if !wanted.is_empty() {
-            let files = aside(move || direct::files(vm, &images)).await.unwrap_or_default();
+            let files = aside(move || direct::readable_files(vm, &images)).await.unwrap_or_default();
             wanted.into_iter().zip(files).for_each(|(view, file)| view.direct = file);
         }
     }
 
     /// Exports the in-memory dirty bitmaps of `since`, and points `views` at those exports.
-    async fn show_memory(&self, host: &Host, since: &Recorded, views: &mut [View]) {
-        let mut exports = self.memory.export(&host.virsh, since, CHANGED).await.unwrap_or_else(|failure| {
-            tracing::warn!(vm = %self.seen.domain.name, %failure, "change tracking was lost; the VM's disks will be resynced automatically");
+    async fn export_memory_bitmaps(&self, host: &Host, since: &MarkRecord, views: &mut [View]) {
+        let mut exports = self.memory.export(&host.virsh, since, EXPORTED_BITMAP).await.unwrap_or_else(|failure| {
+            tracing::warn!(vm = %self.vm_state.domain.name, %failure, "change tracking was lost; the VM's disks will be resynced automatically");
             BTreeMap::new()
         });
         for view in views {
             if let Some(export) = exports.remove(view.target.as_str()) {
                 view.export = export;
-                view.changed = Some(format!("qemu:dirty-bitmap:{CHANGED}"));
+                view.changed = Some(format!("qemu:dirty-bitmap:{EXPORTED_BITMAP}"));
             }
         }
     }
 
     /// Returns the name of the job's libvirt checkpoint, if any disk stores its bitmap in the image.
     fn checkpoint(&self) -> Option<&String> {
-        self.own.as_ref().filter(|_| self.found.iter().any(|found| found.tracked))
+        self.new_bitmap.as_ref().filter(|_| self.disks.iter().any(|disk| disk.tracked))
     }
 
     /// Returns true if the job is still running, which means that all data read so far is consistent.
-    async fn is_held(&self, host: &Host) -> bool {
+    async fn is_active(&self, host: &Host) -> bool {
         let open = job_socket(&host.virsh, self.vm).await.inspect_err(|failure| {
             tracing::warn!(vm = %self.vm, %failure, "cannot find out from libvirt whether a backup job is still running");
         });
@@ -248,11 +259,11 @@ impl Job {
     pub(in crate::libvirt) async fn end(self, host: &Arc<Host>, marks: Option<(Mark, Option<Mark>)>) -> bool {
         let renewed = Moment::now();
         host.guard.renew(self.vm);
-        let held = self.is_held(host).await;
+        let held = self.is_active(host).await;
         let is_clean = held && {
-            let kept = self.record(host, marks).await;
-            let kept = kept.as_ref().unwrap_or(&self.seen.domain.marks);
-            let is_swept = self.memory.sweep(&host.virsh, kept).await;
+            let kept = self.record_marks(host, marks).await;
+            let kept = kept.as_ref().unwrap_or(&self.vm_state.domain.marks);
+            let is_swept = self.memory.remove_stale(&host.virsh, kept).await;
             // After a long stall, the guard may have aborted this job, and the current one may be another client's.
             renewed.elapsed() < CHANGE && self.abort(host, kept).await && is_swept
         };
@@ -261,38 +272,39 @@ impl Job {
     }
 
     /// Writes the new mark to the VM's metadata, and returns the marks that remain.
-    async fn record(&self, host: &Host, marks: Option<(Mark, Option<Mark>)>) -> Option<Vec<Recorded>> {
-        let ((mark, keep), checkpoint) = marks.zip(self.own.clone())?;
-        let disks: BTreeMap<_, _> = self.found.iter().filter(|found| found.tracked).map(layers).collect();
-        let before = self.seen.domain.marks.iter().filter(|old| Some(old.mark) == keep && old.mark != mark).cloned();
-        let own = Recorded {
+    async fn record_marks(&self, host: &Host, marks: Option<(Mark, Option<Mark>)>) -> Option<Vec<MarkRecord>> {
+        let ((mark, keep), checkpoint) = marks.zip(self.new_bitmap.clone())?;
+        let disks: BTreeMap<_, _> = self.disks.iter().filter(|disk| disk.tracked).map(layers).collect();
+        let before =
+            self.vm_state.domain.marks.iter().filter(|old| Some(old.mark) == keep && old.mark != mark).cloned();
+        let new_mark = MarkRecord {
             mark,
             checkpoint,
             disks,
-            in_memory: self.memory.begun(),
+            in_memory: self.memory.tracked_disks(),
             shared: false,
-            stamp: idle::stamp(read(&self.found)),
+            stamp: idle::modification_stamp(served_disks(&self.disks)),
         };
-        let kept: Vec<Recorded> = [own].into_iter().chain(before).collect();
-        if let Err(failure) = host.write_marks(self.vm, self.seen.persistent, true, &kept).await {
+        let kept: Vec<MarkRecord> = [new_mark].into_iter().chain(before).collect();
+        if let Err(failure) = host.write_marks(self.vm, self.vm_state.persistent, true, &kept).await {
             tracing::warn!(vm = %self.vm, %failure, "cannot save the dirty bitmap state; the VM's disks will be resynced automatically");
             return None;
         }
         if kept.iter().all(|kept| !kept.shared) {
-            covered::forget(host, self.vm);
+            covered::delete_ranges(host, self.vm);
         }
         Some(kept)
     }
 
     /// Releases the job's resources, first aborting the job unless `is_clean`.
     async fn close(self, host: &Arc<Host>, is_clean: bool) {
-        if !is_clean && let Err(failure) = self.end_now(host).await {
+        if !is_clean && let Err(failure) = self.force_end(host).await {
             // A job survives a libvirt restart. Left open, it would block the next cycle and fill its scratch files.
             tracing::warn!(vm = %self.vm, %failure, "cannot abort a backup job; retrying when libvirt responds");
             let host = host.clone();
             tokio::spawn(async move {
-                for armed in [self.armed()].into_iter().chain(self.armed_bitmap()) {
-                    crate::libvirt::daemon::guard::end(&host.virsh, &armed).await;
+                for armed in [self.job_cleanup()].into_iter().chain(self.bitmap_cleanup()) {
+                    crate::libvirt::daemon::guard::run_cleanup(&host.virsh, &armed).await;
                 }
                 self.release(&host);
             });
@@ -301,38 +313,38 @@ impl Job {
         self.release(host);
     }
 
-    async fn end_now(&self, host: &Host) -> Result<(), Failure> {
-        end_job(&host.virsh, self.vm, &self.socket).await?;
-        match self.armed_bitmap() {
-            Some(Armed::Bitmap(vm, name)) => remove_unmarked(&host.virsh, vm, &name).await,
+    async fn force_end(&self, host: &Host) -> Result<(), Failure> {
+        abort_job(&host.virsh, self.vm, &self.socket).await?;
+        match self.bitmap_cleanup() {
+            Some(Cleanup::Bitmap(vm, name)) => remove_unmarked(&host.virsh, vm, &name).await,
             _ => Ok(()),
         }
     }
 
-    fn armed_bitmap(&self) -> Option<Armed> {
-        self.own.clone().filter(|_| self.memory.is_used()).map(|own| Armed::Bitmap(self.vm, own))
+    fn bitmap_cleanup(&self) -> Option<Cleanup> {
+        self.new_bitmap.clone().filter(|_| self.memory.is_used()).map(|own| Cleanup::Bitmap(self.vm, own))
     }
 
-    fn armed(&self) -> Armed {
-        Armed::Job(self.vm, self.socket.clone())
+    fn job_cleanup(&self) -> Cleanup {
+        Cleanup::Job(self.vm, self.socket.clone())
     }
 
     fn release(&self, host: &Host) {
-        host.guard.disarm(&self.armed());
-        self.armed_bitmap().iter().for_each(|armed| host.guard.disarm(armed));
-        self.files.iter().for_each(|file| drop(std::fs::remove_file(file)));
+        host.guard.disarm(&self.job_cleanup());
+        self.bitmap_cleanup().iter().for_each(|armed| host.guard.disarm(armed));
+        self.scratch_files.iter().for_each(|file| drop(std::fs::remove_file(file)));
     }
 
     /// Removes the checkpoints, deletes the bitmaps that no mark in `kept` refers to, and aborts the job. Returns true
     /// if everything succeeded and the scratch files are gone.
-    async fn abort(&self, host: &Host, kept: &[Recorded]) -> bool {
-        let (mut script, earlier) = (Script::default(), &self.seen.domain.marks);
-        for name in self.seen.checkpoints.iter().chain(self.checkpoint()).collect::<BTreeSet<_>>() {
+    async fn abort(&self, host: &Host, kept: &[MarkRecord]) -> bool {
+        let (mut script, earlier) = (Script::default(), &self.vm_state.domain.marks);
+        for name in self.vm_state.checkpoints.iter().chain(self.checkpoint()).collect::<BTreeSet<_>>() {
             let is_marked = earlier.iter().chain(kept).any(|mark| mark.checkpoint == *name);
             script.add("checkpoint-delete", self.vm, &[name, "--metadata"][..if is_marked { 2 } else { 1 }]);
         }
         // Abort the job even if a bitmap cannot be deleted. A later cycle finds that bitmap in the image.
-        drop(script.delete(host, self.vm, stale(&self.found, earlier, kept)).await);
+        drop(script.add_deletions(host, self.vm, stale_bitmaps(&self.disks, earlier, kept)).await);
         script.add("domjobabort", self.vm, &[]);
         let failure = script.run(&host.virsh).await.err();
         if let Some(failure) = &failure {
@@ -342,39 +354,39 @@ impl Job {
             }
         }
         // The abort is asynchronous. It is complete when the scratch files are gone.
-        let until = Moment::now() + TIDY;
-        while self.files.iter().any(|file| file.exists()) {
+        let until = Moment::now() + CLEANUP_TIMEOUT;
+        while self.scratch_files.iter().any(|file| file.exists()) {
             if Moment::now() > until {
                 return false;
             }
-            sleep(POLL).await;
+            sleep(CLEANUP_INTERVAL).await;
         }
         failure.is_none()
     }
 }
 
-impl Plan<'_> {
+impl BackupPlan<'_> {
     async fn begin(&self, host: &Host, vm: VmId) -> Result<(), Refusal> {
-        let mut files = vec![host.xml_file(self.backup(host)).await?];
+        let mut files = vec![host.xml_file(self.backup_xml(host)).await?];
         if let Some(checkpoint) = self.checkpoint() {
             files.push(host.xml_file(checkpoint).await?);
         }
         let (id, paths) = (vm.to_string(), files.iter().map(XmlFile::path).collect::<Vec<String>>());
         let command: Vec<&str> = ["backup-begin", &id].into_iter().chain(paths.iter().map(String::as_str)).collect();
-        let begun = host.guard.awaited(&host.virsh).run(CHANGE, &command).await;
-        if begun.as_ref().is_err_and(|failure| failure.trouble == Trouble::Silent) {
-            end_hung_exit(&host.virsh, vm).await;
+        let started = host.guard.guarded_virsh(&host.virsh).run(CHANGE, &command).await;
+        if started.as_ref().is_err_and(|failure| failure.trouble == Trouble::Silent) {
+            kill_hung_qemu(&host.virsh, vm).await;
         }
-        Ok(begun.map(drop)?)
+        Ok(started.map(drop)?)
     }
 
     /// Returns true if the disk has a usable stored bitmap for the base mark.
-    fn is_known(&self, found: &DiskImage) -> bool {
-        self.since.is_some_and(|since| since.disks.contains_key(found.image.target.as_str()))
+    fn is_incremental(&self, disk: &DiskImage) -> bool {
+        self.since.is_some_and(|since| since.disks.contains_key(disk.image.target.as_str()))
     }
 
-    fn backup(&self, host: &Host) -> String {
-        let disks: String = self.found.iter().map(|found| self.disk(host, found)).collect();
+    fn backup_xml(&self, host: &Host) -> String {
+        let disks: String = self.disks.iter().map(|found| self.disk_xml(host, found)).collect();
         let since = self.since.map(|since| format!("<incremental>{}</incremental>", escaped(&since.checkpoint)));
         let socket = escaped(&self.socket.to_string_lossy());
         format!(
@@ -383,14 +395,14 @@ impl Plan<'_> {
         )
     }
 
-    fn disk(&self, host: &Host, found: &DiskImage) -> String {
-        let target = found.image.target.as_str();
-        if found.read_only {
+    fn disk_xml(&self, host: &Host, disk: &DiskImage) -> String {
+        let target = disk.image.target.as_str();
+        if disk.read_only {
             return format!("<disk name='{target}' backup='no'/>");
         }
         // A disk without a bitmap, such as one attached since the mark, is read in full.
-        let changes = match self.is_known(found) {
-            true => format!("exportbitmap='{CHANGED}'"),
+        let changes = match self.is_incremental(disk) {
+            true => format!("exportbitmap='{EXPORTED_BITMAP}'"),
             false => "backupmode='full'".to_owned(),
         };
         let file = escaped(&host.scratch.file(self.number, target).to_string_lossy());
@@ -401,10 +413,10 @@ impl Plan<'_> {
     }
 
     fn checkpoint(&self) -> Option<String> {
-        let own = self.own?;
-        let disks = self.found.iter().map(|found| {
-            let kind = if found.tracked { "bitmap" } else { "no" };
-            format!("<disk name='{}' checkpoint='{kind}'/>", found.image.target)
+        let own = self.new_bitmap?;
+        let disks = self.disks.iter().map(|disk| {
+            let kind = if disk.tracked { "bitmap" } else { "no" };
+            format!("<disk name='{}' checkpoint='{kind}'/>", disk.image.target)
         });
         let (name, disks) = (escaped(own), disks.collect::<String>());
         Some(format!("<domaincheckpoint><name>{name}</name><disks>{disks}</disks></domaincheckpoint>"))
@@ -412,6 +424,6 @@ impl Plan<'_> {
 }
 
 /// Returns the disks that the job serves over NBD.
-fn read(found: &[DiskImage]) -> impl Iterator<Item = &DiskImage> {
+fn served_disks(found: &[DiskImage]) -> impl Iterator<Item = &DiskImage> {
     found.iter().filter(|found| !found.read_only)
 }

@@ -21,12 +21,12 @@ use tokio::net::UnixStream;
 use tokio::process::{Child, Command};
 use tokio::time::{Instant as Moment, sleep};
 
-use super::idle::Idle;
+use super::idle::IdleInstant;
 use super::sockets::socket_name;
 use crate::aside::aside;
 use crate::codes;
 use crate::instant::{Asked, Mark, View};
-use crate::libvirt::daemon::guard::Armed;
+use crate::libvirt::daemon::guard::Cleanup;
 use crate::libvirt::daemon::virsh::ASK;
 use crate::libvirt::disks::disk_server::Helper;
 use crate::libvirt::disks::image::DiskImage;
@@ -34,35 +34,35 @@ use crate::libvirt::disks::open_files::may_write;
 use crate::libvirt::disks::shared_storage;
 use crate::libvirt::host::{DomainState, Host};
 use crate::libvirt::replicas::is_stopped_for_lock;
-use crate::libvirt::tracking::covered::{self, Written};
-use crate::libvirt::tracking::first_start::begin_bitmaps;
-use crate::libvirt::tracking::last_writes::LAST;
-use crate::libvirt::tracking::marks::Recorded;
-use crate::libvirt::tracking::untouched::{Stamps, Untouched};
-use crate::retired::REPLICAS;
+use crate::libvirt::tracking::covered::{self, DirtyRanges};
+use crate::libvirt::tracking::first_start::create_initial_bitmaps;
+use crate::libvirt::tracking::last_writes::WITNESS_BITMAP;
+use crate::libvirt::tracking::marks::MarkRecord;
+use crate::libvirt::tracking::untouched::{OfflineMarks, Stamps};
+use crate::retired::REPLICAS_FOLDER;
 use crate::service::Image;
 
 /// How long `qemu-nbd` may take to start.
-const START: Duration = Duration::from_secs(10);
+const START_TIMEOUT: Duration = Duration::from_secs(10);
 /// The interval between connection attempts while `qemu-nbd` starts.
-const POLL: Duration = Duration::from_millis(10);
+const CONNECT_INTERVAL: Duration = Duration::from_millis(10);
 /// The connection limit of `qemu-nbd`. The agent reads each disk over several connections.
-const CLIENTS: &str = "--shared=16";
+const MAX_CLIENTS_OPTION: &str = "--shared=16";
 
 /// An open point-in-time view of a stopped VM.
 #[derive(Debug)]
-pub(in crate::libvirt) struct Off {
+pub(in crate::libvirt) struct OfflineInstant {
     /// The VM that is being read.
     pub vm: VmId,
-    seen: DomainState,
-    found: Vec<DiskImage>,
-    since: Option<Recorded>,
+    vm_state: DomainState,
+    disks: Vec<DiskImage>,
+    since: Option<MarkRecord>,
     /// The dirty ranges in the bitmaps of the mark `since`.
-    written: Written,
+    written: DirtyRanges,
     /// The modification stamps of the disks when the view was opened.
     stamps: Stamps,
     /// Whether any later write would change the stamps.
-    quiet: bool,
+    is_settled: bool,
     servers: Vec<Server>,
     helpers: Vec<Helper>,
 }
@@ -70,17 +70,17 @@ pub(in crate::libvirt) struct Off {
 #[derive(Debug)]
 struct Server {
     child: Child,
-    armed: Armed,
+    armed: Cleanup,
     socket: PathBuf,
 }
 
 /// Fails if a QEMU holds write locks on all image files. The VM then runs on another host, whose agent may be down.
-async fn refuse_written(found: &[DiskImage]) -> Result<(), Refusal> {
+async fn check_no_writer(found: &[DiskImage]) -> Result<(), Refusal> {
     let mut files: Vec<_> =
         found.iter().filter(|found| !found.read_only).map(|found| found.image.path.clone()).collect();
     crate::aside::blocking(move || {
         files.retain(|file| file.is_file());
-        if files.is_empty() || !files.iter().all(|file| crate::qemu_locks::is_written(file)) {
+        if files.is_empty() || !files.iter().all(|file| crate::qemu_locks::has_qemu_writer(file)) {
             return Ok(());
         }
         let message = "the VM is off on this host, but another QEMU process is writing to its images";
@@ -92,45 +92,45 @@ async fn refuse_written(found: &[DiskImage]) -> Result<(), Refusal> {
     .await
 }
 
-impl Off {
+impl OfflineInstant {
     /// Serves the VM's disks, with the changes since the requested mark. Without a `request`, the agent reads the files
     /// itself, and they are only checked for writes.
     pub(in crate::libvirt) async fn begin(
         host: &Arc<Host>,
         run: u64,
-        seen: DomainState,
+        vm_state: DomainState,
         found: &[DiskImage],
-        asked: Option<Asked>,
-        untouched: &Untouched,
+        request: Option<Asked>,
+        untouched: &OfflineMarks,
     ) -> Result<(Self, Vec<View>), Refusal> {
-        let (vm, since) = (seen.domain.id, asked.and_then(|asked| asked.since));
-        if seen.domain.run.is_none() {
-            refuse_written(found).await?;
+        let (vm, since) = (vm_state.domain.id, request.and_then(|request| request.since));
+        if vm_state.domain.run.is_none() {
+            check_no_writer(found).await?;
         }
         let layers: Vec<PathBuf> =
             found.iter().flat_map(|found| &found.layers).map(|layer| layer.path.clone()).collect();
         crate::aside::blocking(move || layers.iter().try_for_each(|layer| uncache_volumes(layer))).await?;
-        let stamps = Stamps::of(host, vm, run, found).await;
-        let unchanged = since.is_some_and(|mark| untouched.since(vm, mark, &stamps));
-        let is_unread = unchanged && asked.is_some_and(|asked| asked.skips_unchanged);
-        let fronts = since.map(|mark| host.last_writes.since(vm, mark, &stamps, found)).unwrap_or_default();
+        let stamps = Stamps::collect(host, vm, run, found).await;
+        let unchanged = since.is_some_and(|mark| untouched.is_unchanged_since(vm, mark, &stamps));
+        let is_unread = unchanged && request.is_some_and(|request| request.skips_unchanged);
+        let fronts = since.map(|mark| host.last_writes.overlays_since(vm, mark, &stamps, found)).unwrap_or_default();
         let mut off = Self {
             vm,
-            found: found.to_vec(),
-            since: seen.domain.marks.iter().find(|recorded| Some(recorded.mark) == since).cloned(),
-            written: Written::new(),
-            quiet: stamps.are_quiet(i128::from(host.clock.wall().0) * 1_000_000),
+            disks: found.to_vec(),
+            since: vm_state.domain.marks.iter().find(|recorded| Some(recorded.mark) == since).cloned(),
+            written: DirtyRanges::new(),
+            is_settled: stamps.are_settled(i128::from(host.clock.wall().0) * 1_000_000),
             servers: Vec::new(),
             helpers: Vec::new(),
-            seen,
+            vm_state,
             stamps,
         };
         let mut views = Vec::new();
-        for found in found.iter().filter(|_| asked.is_some()) {
+        for found in found.iter().filter(|_| request.is_some()) {
             // Avoid opening unchanged disks: on DRBD, an open volume keeps other hosts from starting the VM.
-            let view = match is_unread && !found.can_store() {
-                true => Ok(Idle::view(found)),
-                false => off.show(host, found, fronts.get(found.image.target.as_str())).await,
+            let view = match is_unread && !found.can_store_bitmaps() {
+                true => Ok(IdleInstant::view(found)),
+                false => off.serve_disk(host, found, fronts.get(found.image.target.as_str())).await,
             };
             match view {
                 Ok(view) => views.push(view),
@@ -142,7 +142,7 @@ impl Off {
         }
         let (last, mut views): (Vec<View>, Vec<View>) =
             views.into_iter().partition(|view| fronts.contains_key(view.target.as_str()));
-        off.written = covered::written(&views, found).await;
+        off.written = covered::dirty_ranges(&views, found).await;
         if let Some(since) = off.since.as_ref().filter(|since| since.shared) {
             covered::verify(host, vm, since, &off.written, &mut views).await;
         }
@@ -152,11 +152,16 @@ impl Off {
     }
 
     /// Serves one disk, with the bitmap from the overlay `front` if given, and otherwise from its own image.
-    async fn show(&mut self, host: &Arc<Host>, found: &DiskImage, front: Option<&PathBuf>) -> Result<View, Refusal> {
-        let mut plain = options(&found.image.path, found.image.format);
-        if is_indirect(&found.image.path) {
+    async fn serve_disk(
+        &mut self,
+        host: &Arc<Host>,
+        disk: &DiskImage,
+        front: Option<&PathBuf>,
+    ) -> Result<View, Refusal> {
+        let mut plain = options(&disk.image.path, disk.image.format);
+        if is_indirect(&disk.image.path) {
             let helper =
-                Helper::start(host, self.seen.description.present(), found.image.target.as_str(), false).await?;
+                Helper::start(host, self.vm_state.description.live_xml(), disk.image.target.as_str(), false).await?;
             let view = helper.view.clone();
             self.helpers.push(helper);
             if front.is_none() {
@@ -166,28 +171,34 @@ impl Off {
             plain = json!({ "driver": "raw", "file": { "driver": "nbd", "server": server, "export": view.export } });
         }
         // `qemu-nbd` cannot merge a bitmap that spans several layers.
-        let is_whole = |since: &&Recorded| {
-            let top = found.layers.first().and_then(|top| top.bitmap(&since.checkpoint));
-            since.layers(found, false) == Some(1) && top == Some(true)
+        let is_whole = |since: &&MarkRecord| {
+            let top = disk.layers.first().and_then(|top| top.bitmap(&since.checkpoint));
+            since.layers(disk, false) == Some(1) && top == Some(true)
         };
         let (file, bitmap) = match front {
-            Some(front) => (behind(front, &plain), Some(LAST.to_owned())),
+            Some(front) => (overlay_options(front, &plain), Some(WITNESS_BITMAP.to_owned())),
             None => (plain.clone(), self.since.as_ref().filter(is_whole).map(|since| since.checkpoint.clone())),
         };
-        match self.serve(host, &found.image, &file, bitmap.as_deref()).await {
+        match self.start_nbd_server(host, &disk.image, &file, bitmap.as_deref()).await {
             Err(refusal) if bitmap.is_some() => {
-                tracing::warn!(vm = %self.seen.domain.name, %refusal, "change tracking was lost; the VM's disks will be resynced automatically");
-                self.serve(host, &found.image, &plain, None).await
+                tracing::warn!(vm = %self.vm_state.domain.name, %refusal, "change tracking was lost; the VM's disks will be resynced automatically");
+                self.start_nbd_server(host, &disk.image, &plain, None).await
             }
             served => served,
         }
     }
 
-    async fn serve(&mut self, host: &Host, image: &Image, file: &Value, bitmap: Option<&str>) -> Result<View, Refusal> {
+    async fn start_nbd_server(
+        &mut self,
+        host: &Host,
+        image: &Image,
+        file: &Value,
+        bitmap: Option<&str>,
+    ) -> Result<View, Refusal> {
         let name = socket_name(host.numbers.next()?);
-        let socket = host.private.join(&name);
+        let socket = host.private_dir.join(&name);
         let mut command = Command::new(QEMU_NBD);
-        command.args(["--persistent", "--read-only", CLIENTS, "--socket"]).arg(&socket);
+        command.args(["--persistent", "--read-only", MAX_CLIENTS_OPTION, "--socket"]).arg(&socket);
         command.args(["--export-name", image.target.as_str()]);
         if let Some(bitmap) = bitmap {
             command.args(["--bitmap", bitmap]);
@@ -199,15 +210,15 @@ impl Off {
             .stderr(Stdio::piped())
             .kill_on_drop(true);
         let mut child = command.spawn().map_err(|error| missing(QEMU_NBD, &error))?;
-        let armed = Armed::Server(child.id().and_then(|pid| pid.try_into().ok()).unwrap_or_default(), name);
+        let armed = Cleanup::Server(child.id().and_then(|pid| pid.try_into().ok()).unwrap_or_default(), name);
         if let Err(refusal) = host.guard.arm(&armed) {
             _ = child.kill().await;
             return Err(refusal);
         }
-        let answered = answers(&mut child, &socket).await;
+        let answered = wait_for_server(&mut child, &socket).await;
         self.servers.push(Server { child, armed, socket: socket.clone() });
         answered.map_err(|why| {
-            let message = format!("disk '{}' of VM {} cannot be read: {why}", image.target, self.seen.domain.name);
+            let message = format!("disk '{}' of VM {} cannot be read: {why}", image.target, self.vm_state.domain.name);
             Refusal::new(Class::Failed, codes::IMAGE_UNUSABLE, message)
                 .field(&format!("disk.{}", image.target))
                 .remedy(format!("check the image with `qemu-img check {}`", image.path.display()))
@@ -218,15 +229,16 @@ impl Off {
     }
 
     /// Returns true if the VM has not run and its images are unmodified. `run` is the VM's current run number.
-    pub(super) async fn is_held(&self, host: &Host, run: Option<u64>) -> bool {
+    pub(super) async fn is_consistent(&self, host: &Host, run: Option<u64>) -> bool {
         let state = host.virsh.run(ASK, &["domstate", &self.vm.to_string()]).await;
-        let is_still = match self.seen.domain.run {
+        let is_inactive = match self.vm_state.domain.run {
             None => state.is_ok_and(|state| state.trim() == "shut off"),
             Some(_) => {
-                state.is_ok_and(|state| state.trim() == "paused") && is_let_go(self.vm, written_to(&self.found)).await
+                state.is_ok_and(|state| state.trim() == "paused")
+                    && are_images_inactive(self.vm, writable_paths(&self.disks)).await
             }
         };
-        is_still && run == Some(self.stamps.run) && self.stamps.hold().await
+        is_inactive && run == Some(self.stamps.run) && self.stamps.are_unchanged().await
     }
 
     /// Closes the view, and records the first of `marks` if given. Returns true if the view stayed consistent.
@@ -235,19 +247,19 @@ impl Off {
         host: &Host,
         run: Option<u64>,
         marks: Option<(Mark, Option<Mark>)>,
-        untouched: &Untouched,
+        untouched: &OfflineMarks,
     ) -> bool {
-        let held = self.is_held(host, run).await;
+        let held = self.is_consistent(host, run).await;
         if let Some((mark, keep)) = marks.filter(|_| held) {
-            if self.quiet {
+            if self.is_settled {
                 untouched.record(self.vm, mark, self.stamps.clone());
             }
-            host.last_writes.add(self.vm, mark, keep);
-            self.share(host, mark, keep).await;
+            host.last_writes.add_mark(self.vm, mark, keep);
+            self.record_shared_mark(host, mark, keep).await;
         }
         self.close(host).await;
         if let Some((mark, _)) = marks.filter(|_| held)
-            && let Err(refusal) = begin_bitmaps(host, &self.seen, self.found, self.stamps.run, mark).await
+            && let Err(refusal) = create_initial_bitmaps(host, &self.vm_state, self.disks, self.stamps.run, mark).await
         {
             tracing::warn!(vm = %self.vm, %refusal, "cannot start change tracking; the VM's first replication cycle will read its disks in full");
         }
@@ -255,16 +267,16 @@ impl Off {
     }
 
     /// Records `mark` with the bitmaps of the base mark, a safe superset. No bitmap can be added while the VM is off.
-    async fn share(&mut self, host: &Host, mark: Mark, keep: Option<Mark>) {
+    async fn record_shared_mark(&mut self, host: &Host, mark: Mark, keep: Option<Mark>) {
         let Some(since) = self.since.take().filter(|since| since.mark != mark && !self.written.is_empty()) else {
             return;
         };
-        let own = Recorded { mark, shared: true, ..since };
-        let before = self.seen.domain.marks.iter().filter(|old| Some(old.mark) == keep && old.mark != mark);
-        let kept: Vec<Recorded> = [&own].into_iter().chain(before).cloned().collect();
-        covered::save(host, self.vm, &own, std::mem::take(&mut self.written), &kept).await;
+        let new_mark = MarkRecord { mark, shared: true, ..since };
+        let before = self.vm_state.domain.marks.iter().filter(|old| Some(old.mark) == keep && old.mark != mark);
+        let kept: Vec<MarkRecord> = [&new_mark].into_iter().chain(before).cloned().collect();
+        covered::save_ranges(host, self.vm, &new_mark, std::mem::take(&mut self.written), &kept).await;
         if let Err(failure) =
-            host.write_marks(self.vm, self.seen.persistent, self.seen.domain.run.is_some(), &kept).await
+            host.write_marks(self.vm, self.vm_state.persistent, self.vm_state.domain.run.is_some(), &kept).await
         {
             tracing::warn!(vm = %self.vm, %failure, "cannot save the dirty bitmap state; the VM's disks will be resynced automatically");
         }
@@ -276,42 +288,43 @@ impl Off {
             host.guard.disarm(&armed);
             _ = fs::remove_file(socket);
         }
-        futures_util::future::join_all(self.helpers.drain(..).map(Helper::end)).await;
+        futures_util::future::join_all(self.helpers.drain(..).map(Helper::destroy)).await;
     }
 }
 
 /// Returns true if the VM must be read from its images: it is off, or paused with inactive images.
-pub(in crate::libvirt) async fn is_off(seen: &DomainState, found: &[DiskImage]) -> bool {
-    seen.domain.run.is_none()
-        || (seen.state.starts_with("paused") && is_let_go(seen.domain.id, written_to(found)).await)
+pub(in crate::libvirt) async fn is_off(vm_state: &DomainState, found: &[DiskImage]) -> bool {
+    vm_state.domain.run.is_none()
+        || (vm_state.state.starts_with("paused")
+            && are_images_inactive(vm_state.domain.id, writable_paths(found)).await)
 }
 
 /// Computes [`Instant::may_be_outdated`](crate::instant::Instant::may_be_outdated) for a stopped VM.
 pub(super) async fn may_be_outdated(host: &Host, vm: VmId, found: &[DiskImage]) -> Result<bool, Refusal> {
-    let replicas = host.private.join(REPLICAS);
+    let replicas = host.private_dir.join(REPLICAS_FOLDER);
     let images: Vec<_> = found.iter().filter(|found| !found.read_only).map(|found| found.image.path.clone()).collect();
     crate::aside::blocking(move || {
-        Ok(!is_stopped_for_lock(&replicas, vm) && !images.iter().all(|image| shared_storage::has(image)))
+        Ok(!is_stopped_for_lock(&replicas, vm) && !images.iter().all(|image| shared_storage::is_shared(image)))
     })
     .await
 }
 
-fn written_to(found: &[DiskImage]) -> Vec<PathBuf> {
+fn writable_paths(found: &[DiskImage]) -> Vec<PathBuf> {
     found.iter().filter(|found| !found.read_only).map(|found| stored_in(&found.image.path).to_owned()).collect()
 }
 
-async fn is_let_go(vm: VmId, images: Vec<PathBuf>) -> bool {
+async fn are_images_inactive(vm: VmId, images: Vec<PathBuf>) -> bool {
     aside(move || !images.iter().any(|image| may_write(vm, image))).await.unwrap_or(false)
 }
 
 /// Returns the QEMU options that open the empty qcow2 image `front` as an overlay on `backing`.
-fn behind(front: &Path, below: &Value) -> Value {
+fn overlay_options(front: &Path, backing: &Value) -> Value {
     let front = json!({ "driver": "file", "filename": front.to_string_lossy() });
-    json!({ "driver": "qcow2", "file": front, "backing": below })
+    json!({ "driver": "qcow2", "file": front, "backing": backing })
 }
 
 /// Returns true if the server sends its NBD greeting. It listens before it has opened the image and bitmap.
-async fn greets(socket: &Path) -> bool {
+async fn is_server_ready(socket: &Path) -> bool {
     let mut greeting = [0; 8];
     match UnixStream::connect(socket).await {
         Ok(mut stream) => stream.read_exact(&mut greeting).await.is_ok(),
@@ -320,20 +333,20 @@ async fn greets(socket: &Path) -> bool {
 }
 
 /// Waits until the NBD server is ready. If it exits first, fails with its error output.
-async fn answers(child: &mut Child, socket: &Path) -> Result<(), String> {
-    let until = Moment::now() + START;
-    while !greets(socket).await {
+async fn wait_for_server(child: &mut Child, socket: &Path) -> Result<(), String> {
+    let deadline = Moment::now() + START_TIMEOUT;
+    while !is_server_ready(socket).await {
         if let Ok(Some(_)) = child.try_wait() {
-            let mut said = String::new();
+            let mut stderr = String::new();
             if let Some(errors) = &mut child.stderr {
-                _ = errors.read_to_string(&mut said).await;
+                _ = errors.read_to_string(&mut stderr).await;
             }
-            return Err(said.trim().replace('\n', ": "));
+            return Err(stderr.trim().replace('\n', ": "));
         }
-        if Moment::now() > until {
-            return Err(format!("{QEMU_NBD} did not respond within {} s", START.as_secs()));
+        if Moment::now() > deadline {
+            return Err(format!("{QEMU_NBD} did not respond within {} s", START_TIMEOUT.as_secs()));
         }
-        sleep(POLL).await;
+        sleep(CONNECT_INTERVAL).await;
     }
     Ok(())
 }

@@ -12,13 +12,13 @@ use std::time::Duration;
 use landfall_proto::{Class, Refusal};
 
 use crate::codes;
-use crate::vm_path::owner::PRIVATE;
-use crate::vm_path::{durable, unreadable};
+use crate::vm_path::owner::PRIVATE_FOLDER;
+use crate::vm_path::{access_error, durable};
 
 /// The free space required to start a backup job.
-const LEAST: u64 = 2 << 30;
-/// How often free space is checked during a job. The fastest disks write a tenth of [`LEAST`] in that time.
-pub(super) const CHECK_EVERY: Duration = Duration::from_millis(50);
+const MIN_FREE_BYTES: u64 = 2 << 30;
+/// How often free space is checked during a job. The fastest disks write a tenth of [`MIN_FREE_BYTES`] in that time.
+pub(super) const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The directory of scratch files.
 #[derive(Debug)]
@@ -30,12 +30,12 @@ impl Scratch {
     /// Creates the scratch directory under `path`. QEMU runs as another user, so everyone may traverse the directories
     /// from `path` down, but not list them.
     pub(in crate::libvirt) fn open(path: &Path) -> Result<Self, Refusal> {
-        let folder = path.join(PRIVATE).join("scratch");
+        let folder = path.join(PRIVATE_FOLDER).join("scratch");
         let prepared = durable::create_folder(&folder).and_then(|()| {
             let enter = |folder: &Path| fs::set_permissions(folder, Permissions::from_mode(0o711));
             folder.ancestors().take(3).try_for_each(enter)
         });
-        prepared.map_err(|error| unreadable(&folder.display().to_string(), &error))?;
+        prepared.map_err(|error| access_error(&folder.display().to_string(), &error))?;
         Ok(Self { folder })
     }
 
@@ -45,7 +45,7 @@ impl Scratch {
     }
 
     /// Removes every file that is not among `used`.
-    pub(in crate::libvirt) fn sweep(&self, used: &[PathBuf]) {
+    pub(in crate::libvirt) fn remove_unused(&self, used: &[PathBuf]) {
         for entry in fs::read_dir(&self.folder).into_iter().flatten().flatten() {
             if !used.contains(&entry.path()) {
                 _ = fs::remove_file(entry.path());
@@ -54,21 +54,21 @@ impl Scratch {
     }
 
     /// Returns the free bytes on the scratch file system.
-    pub(in crate::libvirt) fn free(&self) -> Result<u64, Refusal> {
-        let room = rustix::fs::statvfs(&self.folder);
-        let room = room.map_err(|error| unreadable(&self.folder.display().to_string(), &error.into()))?;
-        Ok(room.f_bavail.saturating_mul(room.f_frsize))
+    pub(in crate::libvirt) fn free_bytes(&self) -> Result<u64, Refusal> {
+        let stats = rustix::fs::statvfs(&self.folder);
+        let stats = stats.map_err(|error| access_error(&self.folder.display().to_string(), &error.into()))?;
+        Ok(stats.f_bavail.saturating_mul(stats.f_frsize))
     }
 
     /// Returns the free space below which a job that starts now must be aborted. Fails if too little is free.
-    pub(in crate::libvirt) fn reserve(&self) -> Result<u64, Refusal> {
-        let free = self.free()?;
-        if free >= LEAST {
+    pub(in crate::libvirt) fn abort_threshold(&self) -> Result<u64, Refusal> {
+        let free = self.free_bytes()?;
+        if free >= MIN_FREE_BYTES {
             return Ok(free / 2);
         }
-        let (shown, free, least) = (self.folder.display(), free >> 20, LEAST >> 20);
+        let (dir, free, required) = (self.folder.display(), free >> 20, MIN_FREE_BYTES >> 20);
         let message =
-            format!("{shown} has {free} MiB free, but replicating a running VM needs {least} MiB of scratch space");
+            format!("{dir} has {free} MiB free, but replicating a running VM needs {required} MiB of scratch space");
         Err(Refusal::new(Class::Failed, codes::SCRATCH_FULL, message)
             .field("vm_service.path")
             .remedy("free up space on that file system, or enlarge it; replication then resumes automatically"))
@@ -125,7 +125,7 @@ mod tests {
         let (used, left) = (scratch.file(1, "vda"), scratch.file(2, "vda"));
         fs::write(&used, "").unwrap();
         fs::write(&left, "").unwrap();
-        scratch.sweep(std::slice::from_ref(&used));
+        scratch.remove_unused(std::slice::from_ref(&used));
         assert!(used.exists() && !left.exists());
     }
 }

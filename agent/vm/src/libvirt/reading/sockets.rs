@@ -5,27 +5,31 @@ use std::path::{Path, PathBuf};
 use landfall_proto::{Class, Refusal};
 
 use crate::codes;
-use crate::libvirt::daemon::guard::SOCKET;
+use crate::libvirt::daemon::guard::SOCKET_PREFIX;
 use crate::libvirt::domain::Domain;
 use crate::libvirt::host::Host;
 
 /// Returns the name and path of the socket `number` in the runtime directory of `domain`.
-pub(in crate::libvirt) fn socket(host: &Host, domain: &Domain, number: u64) -> Result<(String, PathBuf), Refusal> {
+pub(in crate::libvirt) fn domain_socket(
+    host: &Host,
+    domain: &Domain,
+    number: u64,
+) -> Result<(String, PathBuf), Refusal> {
     let name = socket_name(number);
-    let path = folder(&host.domains, &domain.name, domain.run.unwrap_or_default())?.join(&name);
+    let path = find_runtime_dir(&host.runtime_dir, &domain.name, domain.run.unwrap_or_default())?.join(&name);
     Ok((name, path))
 }
 
 /// Finds libvirt's runtime directory, which is named after the domain ID `run` and a prefix of `name`. The ID alone is
 /// ambiguous, because a power cut leaves old directories behind and IDs are reused.
-fn folder(domains: &Path, name: &str, run: u32) -> Result<PathBuf, Refusal> {
+fn find_runtime_dir(domains: &Path, name: &str, run: u32) -> Result<PathBuf, Refusal> {
     let prefix = format!("domain-{run}-");
     let entries = std::fs::read_dir(domains).into_iter().flatten().flatten().map(|entry| entry.file_name());
-    let is_beginning = |short: &[u8]| name.as_bytes().starts_with(short);
-    let own =
-        entries.filter(|found| found.as_encoded_bytes().strip_prefix(prefix.as_bytes()).is_some_and(is_beginning));
+    let is_name_prefix = |short: &[u8]| name.as_bytes().starts_with(short);
+    let candidates = entries
+        .filter(|dir_name| dir_name.as_encoded_bytes().strip_prefix(prefix.as_bytes()).is_some_and(is_name_prefix));
     // Take the longest match, because `web` is also a prefix of `web2`.
-    own.max_by_key(|found| found.len()).map(|found| domains.join(found)).ok_or_else(|| {
+    candidates.max_by_key(|dir_name| dir_name.len()).map(|dir_name| domains.join(dir_name)).ok_or_else(|| {
         let message = format!("cannot find libvirt's runtime directory for VM {name} in {}", domains.display());
         Refusal::new(Class::Failed, codes::NO_DOMAIN_FOLDER, message)
             .remedy("run the VM service as root, directly on the host and not in a container")
@@ -41,7 +45,7 @@ pub(super) fn socket_name(number: u64) -> String {
         rest /= 36;
     }
     text.reverse();
-    format!("{SOCKET}{}", String::from_utf8_lossy(&text))
+    format!("{SOCKET_PREFIX}{}", String::from_utf8_lossy(&text))
 }
 
 #[cfg(test)]
@@ -55,9 +59,9 @@ mod tests {
             std::fs::create_dir(domains.path().join(format!("domain-{left}"))).unwrap();
         }
         for (name, own) in [("web", "web"), ("web2", "web2"), ("a-name-of-more-than-twenty", "a-name-of-more-than-")] {
-            assert_eq!(folder(domains.path(), name, 1), Ok(domains.path().join(format!("domain-1-{own}"))));
+            assert_eq!(find_runtime_dir(domains.path(), name, 1), Ok(domains.path().join(format!("domain-1-{own}"))));
         }
-        assert_eq!(folder(domains.path(), "erp", 1).unwrap_err().code, "no_domain_folder");
+        assert_eq!(find_runtime_dir(domains.path(), "erp", 1).unwrap_err().code, "no_domain_folder");
     }
 
     #[test]

@@ -12,23 +12,23 @@ use crate::codes;
 
 /// The set of VMs that are currently locked.
 #[derive(Clone, Debug, Default)]
-pub(in crate::libvirt) struct Turns(watch::Sender<BTreeSet<VmId>>);
+pub(in crate::libvirt) struct VmLocks(watch::Sender<BTreeSet<VmId>>);
 
 /// The exclusive right to read a VM or change its bitmaps. Released on drop.
 #[derive(Debug)]
-pub(in crate::libvirt) struct Turn(Turns, VmId);
+pub(in crate::libvirt) struct VmGuard(VmLocks, VmId);
 
-impl Turns {
+impl VmLocks {
     /// Locks `vm`, waiting at most `max_wait`.
-    pub(in crate::libvirt) async fn take(&self, vm: VmId, patience: Duration) -> Result<Turn, Refusal> {
-        let mut taken = self.0.subscribe();
-        let mine = async {
-            while !self.0.send_if_modified(|taken| taken.insert(vm)) {
-                drop(taken.wait_for(|taken| !taken.contains(&vm)).await);
+    pub(in crate::libvirt) async fn acquire(&self, vm: VmId, max_wait: Duration) -> Result<VmGuard, Refusal> {
+        let mut locked = self.0.subscribe();
+        let acquired = async {
+            while !self.0.send_if_modified(|locked| locked.insert(vm)) {
+                drop(locked.wait_for(|locked| !locked.contains(&vm)).await);
             }
-            Turn(self.clone(), vm)
+            VmGuard(self.clone(), vm)
         };
-        timeout(patience, mine).await.map_err(|_| {
+        timeout(max_wait, acquired).await.map_err(|_| {
             Refusal::new(
                 Class::Failed,
                 codes::VM_FROZEN,
@@ -41,7 +41,7 @@ impl Turns {
 }
 
 /// Builds the error for a read that is rejected because `vm` is shutting down.
-pub(super) fn shuts_down(vm: VmId) -> Refusal {
+pub(super) fn shutdown_error(vm: VmId) -> Refusal {
     Refusal::new(
         Class::Failed,
         codes::VM_SHUTS_DOWN,
@@ -51,7 +51,7 @@ pub(super) fn shuts_down(vm: VmId) -> Refusal {
     .remedy("no action is needed; the wait lasts at most two minutes")
 }
 
-impl Drop for Turn {
+impl Drop for VmGuard {
     fn drop(&mut self) {
         self.0.0.send_modify(|taken| _ = taken.remove(&self.1));
     }
@@ -67,14 +67,14 @@ mod tests {
 
     #[tokio::test]
     async fn the_next_reader_waits_for_its_turn_and_is_refused_only_without_patience() {
-        let (turns, [web, mail]) = (Turns::default(), [1, 2].map(|number| VmId(uuid::Uuid::from_u128(number))));
-        let first = turns.take(web, Duration::ZERO).await.unwrap();
-        let _other = turns.take(mail, Duration::ZERO).await.unwrap();
-        assert_eq!(turns.take(web, Duration::ZERO).await.unwrap_err().code, "vm_frozen");
-        let mut second = pin!(turns.take(web, Duration::from_secs(3600)));
+        let (turns, [web, mail]) = (VmLocks::default(), [1, 2].map(|number| VmId(uuid::Uuid::from_u128(number))));
+        let first = turns.acquire(web, Duration::ZERO).await.unwrap();
+        let _other = turns.acquire(mail, Duration::ZERO).await.unwrap();
+        assert_eq!(turns.acquire(web, Duration::ZERO).await.unwrap_err().code, "vm_frozen");
+        let mut second = pin!(turns.acquire(web, Duration::from_secs(3600)));
         assert!(poll!(&mut second).is_pending());
         drop(first);
         let _second = second.await.unwrap();
-        assert!(turns.take(web, Duration::ZERO).await.is_err());
+        assert!(turns.acquire(web, Duration::ZERO).await.is_err());
     }
 }

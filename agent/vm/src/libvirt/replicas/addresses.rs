@@ -9,28 +9,28 @@ use landfall_proto::model::Addresses;
 use roxmltree::Node;
 
 use super::definition::tree::Element;
-use crate::xml::{child, content};
+use crate::xml::{child, text_content};
 
 /// The XML namespace of the metadata element.
-pub(in crate::libvirt) const ADDRESSES: &str = "urn:landfall:addresses";
+pub(in crate::libvirt) const ADDRESSES_NAMESPACE: &str = "urn:landfall:addresses";
 
-fn found<'a, 'b>(domain: Node<'a, 'b>) -> Option<Node<'a, 'b>> {
-    child(domain, "metadata")?.children().find(|element| element.has_tag_name((ADDRESSES, "addresses")))
+fn find_element<'a, 'b>(domain: Node<'a, 'b>) -> Option<Node<'a, 'b>> {
+    child(domain, "metadata")?.children().find(|element| element.has_tag_name((ADDRESSES_NAMESPACE, "addresses")))
 }
 
 /// Returns the addresses assigned to the adapters of `domain`, by MAC address.
-pub(in crate::libvirt) fn read(domain: Node<'_, '_>) -> BTreeMap<String, Addresses> {
-    found(domain).and_then(|element| serde_json::from_str(&content(element)).ok()).unwrap_or_default()
+pub(in crate::libvirt) fn read_assigned(domain: Node<'_, '_>) -> BTreeMap<String, Addresses> {
+    find_element(domain).and_then(|element| serde_json::from_str(&text_content(element)).ok()).unwrap_or_default()
 }
 
 /// Returns true if the addresses must be set again after each boot.
-pub(in crate::libvirt) fn are_given_each_boot(domain: Node<'_, '_>) -> bool {
-    found(domain).is_some_and(|element| element.has_attribute("away"))
+pub(in crate::libvirt) fn are_set_each_boot(domain: Node<'_, '_>) -> bool {
+    find_element(domain).is_some_and(|element| element.has_attribute("away"))
 }
 
 /// Builds the `<metadata>` child, or `None` if nothing is assigned. Addresses are reapplied only if `is_away`.
-pub(super) fn element(given: &BTreeMap<String, Addresses>, is_away: bool) -> Option<Element> {
-    let text = serde_json::to_string(given).ok().filter(|_| !given.is_empty())?;
-    let element = Element::new("landfall:addresses").with("xmlns:landfall", ADDRESSES).with_text(&text);
+pub(super) fn metadata_element(assigned: &BTreeMap<String, Addresses>, is_away: bool) -> Option<Element> {
+    let text = serde_json::to_string(assigned).ok().filter(|_| !assigned.is_empty())?;
+    let element = Element::new("landfall:addresses").with("xmlns:landfall", ADDRESSES_NAMESPACE).with_text(&text);
     Some(if is_away { element.with("away", "yes") } else { element })
 }

@@ -15,13 +15,13 @@ use tar::{Builder, Entry, EntryType, Header};
 use crate::codes;
 
 /// Writes an archive disk. The output is deterministic, so unchanged files are not replicated again.
-pub(super) struct Packing {
+pub(super) struct ArchiveWriter {
     path: PathBuf,
     archive: Builder<BufWriter<File>>,
 }
 
-impl Packing {
-    pub(super) fn begin(path: &Path) -> Result<Self, Refusal> {
+impl ArchiveWriter {
+    pub(super) fn create(path: &Path) -> Result<Self, Refusal> {
         // The archive can contain passwords and keys.
         let file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(temporary(path));
         let file = file.map_err(|error| fault("write", path, &error))?;
@@ -38,12 +38,12 @@ impl Packing {
 
     /// Pads the archive to `bytes`, and atomically replaces the previous disk.
     pub(super) fn finish(self, bytes: u64, durably: bool) -> Result<(), Refusal> {
-        let (path, fresh) = (&self.path, temporary(&self.path));
+        let (path, temp_path) = (&self.path, temporary(&self.path));
         let failed = |error: io::Error| fault("write", path, &error);
         let file = self.archive.into_inner().and_then(|file| Ok(file.into_inner()?)).map_err(failed)?;
         let written = file.metadata().map_err(failed)?.len();
         if written > bytes {
-            drop(fs::remove_file(&fresh));
+            drop(fs::remove_file(&temp_path));
             let message = format!(
                 "the VM's definition, UEFI variables and TPM state total {written} bytes, but at most {bytes} \
                  can be replicated"
@@ -54,42 +54,44 @@ impl Packing {
         }
         file.set_len(bytes).map_err(failed)?;
         if durably {
-            sync(&file, &fresh)?;
+            sync(&file, &temp_path)?;
         }
-        fs::rename(&fresh, path).map_err(failed)
+        fs::rename(&temp_path, path).map_err(failed)
     }
 }
 
 /// Reads a disk sequentially, from a raw image or from the qcow2 chain of a recovery point.
-pub(super) struct Content {
+pub(super) struct DiskReader {
     source: Source,
-    at: u64,
+    offset: u64,
     bytes: u64,
 }
 
-impl Content {
+impl DiskReader {
     /// Opens `image`. Fails if the disk is larger than `max_bytes`.
-    pub(super) fn open(image: &Path, most: u64) -> Result<BufReader<Self>, Refusal> {
+    pub(super) fn open(image: &Path, max_bytes: u64) -> Result<BufReader<Self>, Refusal> {
         let (format, bytes) = match is_overlay(image) {
             true => (ImageFormat::Qcow2, qcow2::inspect(image)?.bytes),
             false => (ImageFormat::Raw, fs::metadata(image).map_err(|error| fault("inspect", image, &error))?.len()),
         };
-        if bytes > most {
-            return Err(damaged(image, &format!("is {bytes} bytes, more than the limit of {most}")));
+        if bytes > max_bytes {
+            return Err(damaged_error(image, &format!("is {bytes} bytes, more than the limit of {max_bytes}")));
         }
         let target = super::machine_disk::TARGET.parse()?;
         let source = Source::open(&Image { target, path: image.to_owned(), format, bytes })?;
-        Ok(BufReader::with_capacity(1 << 16, Self { source, at: 0, bytes }))
+        Ok(BufReader::with_capacity(1 << 16, Self { source, offset: 0, bytes }))
     }
 }
 
-impl Read for Content {
+impl Read for DiskReader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let length = buffer.len().min(usize::try_from(self.bytes - self.at).unwrap_or(usize::MAX));
+        let length = buffer.len().min(usize::try_from(self.bytes - self.offset).unwrap_or(usize::MAX));
         if length > 0 {
-            self.source.read_at(self.at, &mut buffer[..length]).map_err(|refusal| io::Error::other(refusal.message))?;
+            self.source
+                .read_at(self.offset, &mut buffer[..length])
+                .map_err(|refusal| io::Error::other(refusal.message))?;
         }
-        self.at += length as u64;
+        self.offset += length as u64;
         Ok(length)
     }
 }
@@ -100,15 +102,15 @@ pub(super) fn is_overlay(image: &Path) -> bool {
 }
 
 /// Returns the name of an archive entry. Fails if the entry is not a regular file.
-pub(super) fn name_of(image: &Path, entry: &Entry<'_, impl Read>) -> Result<String, Refusal> {
+pub(super) fn entry_name(image: &Path, entry: &Entry<'_, impl Read>) -> Result<String, Refusal> {
     let name = String::from_utf8_lossy(&entry.path_bytes()).into_owned();
     match entry.header().entry_type() {
         EntryType::Regular => Ok(name),
-        _ => Err(damaged(image, &format!("contains {}, which is not a plain file", quoted(&name)))),
+        _ => Err(damaged_error(image, &format!("contains {}, which is not a plain file", quoted(&name)))),
     }
 }
 
-pub(super) fn damaged(image: &Path, why: &str) -> Refusal {
+pub(super) fn damaged_error(image: &Path, why: &str) -> Refusal {
     Refusal::new(Class::Refused, codes::MACHINE_DAMAGED, format!("{} {why}", quoted(&image.to_string_lossy())))
         .field("point")
         .remedy("run `landfall point list VM` and choose another recovery point")

@@ -13,16 +13,16 @@ use landfall_replica::image::FileStamp;
 use landfall_replica::image::durable::{fault, remove, rename, sync, temporary};
 use tar::Archive;
 
-use super::archive::{Content, Packing, damaged, name_of};
+use super::archive::{ArchiveWriter, DiskReader, damaged_error, entry_name};
 
 /// The target name of the `boot` disk.
 pub const TARGET: &str = crate::launching::BOOT_DISK;
 /// The size of the `boot` disk. A distribution's initrd takes 30 to 150 MiB.
 pub const BYTES: u64 = 256 << 20;
 /// The file names allowed in the archive.
-pub(super) const NAMES: [&str; 3] = ["kernel", "initrd", "shim"];
+pub(super) const FILE_NAMES: [&str; 3] = ["kernel", "initrd", "shim"];
 /// An upper bound on the size of the tar headers and padding.
-const OVERHEAD: u64 = 8192;
+const TAR_OVERHEAD: u64 = 8192;
 
 /// Rebuilds the disk if `files` have changed. Deletes it if there are no files, one is missing, or they are too large.
 /// Returns true if the disk exists afterwards. Performs blocking I/O.
@@ -30,7 +30,7 @@ pub(in crate::libvirt) fn update(path: &Path, files: &BTreeMap<String, PathBuf>)
     let record = path.with_extension("stamps");
     let stamps: Option<Vec<_>> = files.iter().map(|(name, file)| Some((name, FileStamp::of(file).ok()??))).collect();
     let fits =
-        |stamps: &Vec<(_, FileStamp)>| stamps.iter().map(|(_, stamp)| stamp.size).sum::<u64>() < BYTES - OVERHEAD;
+        |stamps: &Vec<(_, FileStamp)>| stamps.iter().map(|(_, stamp)| stamp.size).sum::<u64>() < BYTES - TAR_OVERHEAD;
     let Some(stamps) = stamps.filter(|stamps| !stamps.is_empty() && fits(stamps)) else {
         return remove(&record).and_then(|()| remove(path)).map(|()| false);
     };
@@ -39,35 +39,35 @@ pub(in crate::libvirt) fn update(path: &Path, files: &BTreeMap<String, PathBuf>)
         return Ok(true);
     }
     remove(&record)?;
-    let mut packing = Packing::begin(path)?;
+    let mut writer = ArchiveWriter::create(path)?;
     for (name, FileStamp { size, .. }) in stamps {
         let file = File::open(&files[name]).map_err(|error| fault("read", &files[name], &error))?;
         // Pad a file that shrinks during the copy. Its new stamp causes a rebuild next time.
-        packing.add(name, size, file.chain(io::repeat(0)).take(size))?;
+        writer.add(name, size, file.chain(io::repeat(0)).take(size))?;
     }
     // Sync the disk, because it is not rebuilt after a power cut.
-    packing.finish(BYTES, true)?;
+    writer.finish(BYTES, true)?;
     fs::write(&record, text).map_err(|error| fault("write", &record, &error))?;
     Ok(true)
 }
 
 /// Extracts each file in `image` to `destination(name)`, and returns the names. Performs blocking I/O.
-pub(super) fn unpack(image: &Path, place: impl Fn(&str) -> PathBuf) -> Result<Vec<String>, Refusal> {
-    let broken = |error: io::Error| damaged(image, &format!("cannot be unpacked: {error}"));
-    let (mut archive, mut names) = (Archive::new(Content::open(image, BYTES)?), Vec::new());
-    for entry in archive.entries().map_err(broken)? {
-        let mut entry = entry.map_err(broken)?;
-        let name = name_of(image, &entry)?;
-        if !NAMES.contains(&name.as_str()) || names.contains(&name) {
+pub(super) fn unpack(image: &Path, destination: impl Fn(&str) -> PathBuf) -> Result<Vec<String>, Refusal> {
+    let unpack_error = |error: io::Error| damaged_error(image, &format!("cannot be unpacked: {error}"));
+    let (mut archive, mut names) = (Archive::new(DiskReader::open(image, BYTES)?), Vec::new());
+    for entry in archive.entries().map_err(unpack_error)? {
+        let mut entry = entry.map_err(unpack_error)?;
+        let name = entry_name(image, &entry)?;
+        if !FILE_NAMES.contains(&name.as_str()) || names.contains(&name) {
             continue;
         }
-        let (path, fresh) = (place(&name), temporary(&place(&name)));
-        let mut file = File::create(&fresh).map_err(|error| fault("create", &fresh, &error))?;
-        if io::copy(&mut entry, &mut file).map_err(|error| fault("write", &fresh, &error))? != entry.size() {
-            return Err(damaged(image, &format!("is truncated in the middle of {name}")));
+        let (path, temp_path) = (destination(&name), temporary(&destination(&name)));
+        let mut file = File::create(&temp_path).map_err(|error| fault("create", &temp_path, &error))?;
+        if io::copy(&mut entry, &mut file).map_err(|error| fault("write", &temp_path, &error))? != entry.size() {
+            return Err(damaged_error(image, &format!("is truncated in the middle of {name}")));
         }
-        sync(&file, &fresh)?;
-        rename(&fresh, &path)?;
+        sync(&file, &temp_path)?;
+        rename(&temp_path, &path)?;
         names.push(name);
     }
     Ok(names)

@@ -36,8 +36,8 @@ use landfall_proto::{Class, Refusal};
 use landfall_replica::image::ImageFormat;
 use uuid::Uuid;
 
-pub(super) use self::portable::remove_ours;
-pub(super) use self::speed::demand;
+pub(super) use self::portable::remove_landfall_elements;
+pub(super) use self::speed::memory_demand;
 use self::tree::Element;
 use super::host::Host;
 use super::machine_disk::Machine;
@@ -49,9 +49,9 @@ use crate::service::{Terms, VmRole};
 pub use crate::domain_disks::SEED;
 
 /// The maximum number of notes per VM, since another site controls the number of devices.
-const NOTES_MAX: usize = 64;
+const MAX_NOTES: usize = 64;
 /// The maximum number of definition elements listed in one note.
-const NAMED_MAX: usize = 8;
+const MAX_LISTED_PARTS: usize = 8;
 
 /// One file in a disk's backing chain.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -112,20 +112,20 @@ pub struct Derived {
 pub type FileSize<'a> = &'a dyn Fn(&str) -> Option<u64>;
 
 /// The inputs and the accumulated result of deriving one domain.
-struct Deriving<'a> {
+struct Derivation<'a> {
     machine: &'a Machine,
     terms: &'a Terms,
     wanted: &'a Wanted,
     host: &'a Host,
-    size: FileSize<'a>,
+    file_size: FileSize<'a>,
     /// Whether host paths in the recovery point's definition may be used.
     trusted: bool,
     /// Whether the definition comes from this site, so its paths, devices and programs are kept.
-    own: bool,
+    is_local: bool,
     /// Whether this pass produces the persistent definition, [`Derived::lasting`].
-    is_lasting: bool,
+    is_persistent: bool,
     /// The MAC addresses of the adapters in the VM's previous local definition.
-    own_adapters: BTreeSet<String>,
+    local_adapters: BTreeSet<String>,
     /// The firmware path from the recovery point. It is only a hint for choosing among this host's files.
     loader: Option<String>,
     result: Derived,
@@ -140,51 +140,51 @@ pub fn derive(
     size: FileSize<'_>,
 ) -> Result<Derived, Refusal> {
     let is_test = wanted.role.part == VmRole::Test;
-    let work = |is_lasting| Deriving {
+    let derivation = |is_persistent| Derivation {
         machine,
         terms,
         wanted,
         host,
-        size,
+        file_size: size,
         // A test runs alongside the production VM, and must share nothing with that VM or with this host.
         trusted: terms.trusted && terms.retired.is_none() && !is_test,
-        own: terms.retired.is_some() && !is_test,
-        is_lasting,
-        own_adapters: BTreeSet::new(),
+        is_local: terms.retired.is_some() && !is_test,
+        is_persistent,
+        local_adapters: BTreeSet::new(),
         loader: None,
         result: Derived::default(),
     };
-    let mut derived = work(false).run()?;
+    let mut derived = derivation(false).run()?;
     if terms.retired.is_some() && !is_test {
-        derived.lasting = Some(work(true).run()?.xml).filter(|lasting| *lasting != derived.xml);
+        derived.lasting = Some(derivation(true).run()?.xml).filter(|lasting| *lasting != derived.xml);
     }
     Ok(derived)
 }
 
-impl Deriving<'_> {
+impl Derivation<'_> {
     fn run(mut self) -> Result<Derived, Refusal> {
         let mut domain = Element::domain(&self.machine.xml)?;
         if let Some(retired) = &self.terms.retired {
-            domain = self.at_home(Element::domain(retired)?, domain);
+            domain = self.merge_into_retired(Element::domain(retired)?, domain);
         }
         self.result.original = domain.to_string();
-        if self.own {
-            self.own_devices(&mut domain, self.terms.left_from_here);
+        if self.is_local {
+            self.remove_absent_hostdevs(&mut domain, self.terms.left_from_here);
         } else {
             self.make_portable(&mut domain);
             if !self.trusted && !planted::is(Bug::ForeignDefinitionTaken) {
                 let left_out;
                 (domain, left_out) = allowed::filter(&domain);
-                self.name_left_out(&left_out, self.terms);
+                self.note_left_out(&left_out, self.terms);
             }
         }
-        self.platform(&mut domain);
-        self.speed(&mut domain);
-        self.clock(&mut domain);
-        self.firmware(&mut domain);
+        self.adapt_platform(&mut domain);
+        self.adapt_performance(&mut domain);
+        self.adapt_clock(&mut domain);
+        self.adapt_firmware(&mut domain);
         self.check_paths(&mut domain);
-        self.boot_files(&mut domain);
-        self.devices(&mut domain);
+        self.resolve_boot_files(&mut domain);
+        self.adapt_devices(&mut domain);
         Ok(Derived { xml: domain.to_string(), ..self.result })
     }
 
@@ -193,25 +193,25 @@ impl Deriving<'_> {
     }
 
     /// Returns true for the persistent definition on the VM's original host, where missing resources may return.
-    fn keeps_own_parts(&self) -> bool {
-        self.is_lasting && self.terms.left_from_here
+    fn keeps_missing_parts(&self) -> bool {
+        self.is_persistent && self.terms.left_from_here
     }
 
-    fn note(&mut self, code: &str, message: String, remedy: &str) {
-        record(&mut self.result.notes, self.wanted.id, code, message, remedy);
+    fn add_note(&mut self, code: &str, message: String, remedy: &str) {
+        push_note(&mut self.result.notes, self.wanted.id, code, message, remedy);
     }
 
-    fn missing(&mut self, code: &str, message: String, remedy: &str) {
-        record(&mut self.result.missing, self.wanted.id, code, message, remedy);
+    fn add_missing(&mut self, code: &str, message: String, remedy: &str) {
+        push_note(&mut self.result.missing, self.wanted.id, code, message, remedy);
     }
 
-    fn obstacle(&mut self, code: &str, message: &str, remedy: &str) {
+    fn add_obstacle(&mut self, code: &str, message: &str, remedy: &str) {
         if self.result.obstacles.iter().all(|known| known.code != code) {
             self.result.obstacles.push(Refusal::new(Class::Refused, code, message).field("vm").remedy(remedy));
         }
     }
 
-    fn name_left_out(&mut self, left_out: &BTreeSet<String>, terms: &Terms) {
+    fn note_left_out(&mut self, left_out: &BTreeSet<String>, terms: &Terms) {
         let (metadata, rest): (Vec<_>, Vec<_>) = left_out.iter().partition(|path| path.starts_with("metadata/"));
         let primary = terms.primary.as_ref().map_or("PRIMARY", |primary| primary.as_str());
         let remedy = format!(
@@ -219,15 +219,16 @@ impl Deriving<'_> {
              the administrators of {primary} with root access to this site's hosts"
         );
         if !metadata.is_empty() && !self.is_test() {
-            let message = format!("other programs' metadata is left out of the VM's definition: {}", listed(metadata));
-            self.note(codes::METADATA_LEFT_OUT, message, &remedy);
+            let message =
+                format!("other programs' metadata is left out of the VM's definition: {}", format_list(metadata));
+            self.add_note(codes::METADATA_LEFT_OUT, message, &remedy);
         }
         if rest.is_empty() {
             return;
         }
         if self.is_test() {
-            let message = format!("the test VM starts without these parts of the definition: {}", listed(rest));
-            self.note(
+            let message = format!("the test VM starts without these parts of the definition: {}", format_list(rest));
+            self.add_note(
                 codes::TEST_LEFT_OUT,
                 message,
                 "no action is needed; these parts could connect the test VM to the production VM or to the host",
@@ -235,23 +236,23 @@ impl Deriving<'_> {
         } else {
             let message = format!(
                 "{primary} is not trusted, so the VM starts without these parts of its definition: {}",
-                listed(rest)
+                format_list(rest)
             );
-            self.note(codes::UNTRUSTED_DEFINITION, message, &remedy);
+            self.add_note(codes::UNTRUSTED_DEFINITION, message, &remedy);
         }
     }
 }
 
-fn record(notes: &mut Vec<Note>, vm: VmId, code: &str, message: String, remedy: &str) {
-    if notes.len() < NOTES_MAX {
+fn push_note(notes: &mut Vec<Note>, vm: VmId, code: &str, message: String, remedy: &str) {
+    if notes.len() < MAX_NOTES {
         notes.push(Note { vm, code: code.to_owned(), message, remedy: remedy.to_owned() });
     }
 }
 
 /// Formats the first few `parts` as a quoted list, followed by the number omitted.
-fn listed<'a>(parts: impl IntoIterator<Item = &'a String>) -> String {
+fn format_list<'a>(parts: impl IntoIterator<Item = &'a String>) -> String {
     let mut parts = parts.into_iter();
-    let named = parts.by_ref().take(NAMED_MAX).map(|part| landfall_proto::refusal::quoted(part));
+    let named = parts.by_ref().take(MAX_LISTED_PARTS).map(|part| landfall_proto::refusal::quoted(part));
     let named = named.collect::<Vec<_>>().join(", ");
     match parts.count() {
         0 => named,

@@ -8,14 +8,14 @@ use landfall_proto::{Class, Refusal};
 use landfall_replica::image::durable::{folder_of, remove, rename};
 
 use super::definition::tree::Element;
-use super::hook::{create_folder, write};
-use super::machine_disk::{tpm_folder, variables_file, within};
+use super::hook::{create_folder, write_atomic};
+use super::machine_disk::{tpm_folder, under_root, variables_file};
 use super::role::Role;
 use crate::aside::blocking;
 use crate::codes;
 use crate::libvirt::daemon::virsh::{ASK, CHANGE, MIGRATED, Trouble, Virsh};
 use crate::service::VmRole;
-use crate::xml::{child, content, read};
+use crate::xml::{child, parse_domain, text_content};
 
 /// The persistent definition of a domain.
 pub(super) struct Domain {
@@ -35,27 +35,27 @@ pub(super) struct Domains {
 }
 
 /// Undefines the stopped VM `vm`, keeping its images, UEFI variables and TPM state.
-pub(in crate::libvirt) async fn forget(virsh: &Virsh, vm: VmId) -> Result<(), Refusal> {
+pub(in crate::libvirt) async fn undefine_keeping_files(virsh: &Virsh, vm: VmId) -> Result<(), Refusal> {
     let domains = Domains { virsh: virsh.clone(), folder: PathBuf::new() };
-    domains.undefine_keeping_tpm(&domains.found(vm).await?, Path::new("/")).await
+    domains.undefine_keeping_tpm(&domains.require(vm).await?, Path::new("/")).await
 }
 
 impl Domains {
     pub(super) async fn find(&self, vm: VmId) -> Result<Option<Domain>, Refusal> {
-        let asked = self.virsh.run(ASK, &["dumpxml", "--inactive", "--security-info", &vm.to_string()]).await;
-        let xml = match asked {
+        let result = self.virsh.run(ASK, &["dumpxml", "--inactive", "--security-info", &vm.to_string()]).await;
+        let xml = match result {
             Err(failure) if failure.trouble == Trouble::NoDomain => return Ok(None),
-            asked => asked?,
+            result => result?,
         };
         let (name, role) = {
-            let document = read(&xml)?;
+            let document = parse_domain(&xml)?;
             let root = document.root_element();
-            (child(root, "name").map(content).unwrap_or_default(), Role::of(root))
+            (child(root, "name").map(text_content).unwrap_or_default(), Role::of(root))
         };
         Ok(Some(Domain { id: vm, name, xml, role }))
     }
 
-    pub(super) async fn found(&self, vm: VmId) -> Result<Domain, Refusal> {
+    pub(super) async fn require(&self, vm: VmId) -> Result<Domain, Refusal> {
         self.find(vm).await?.ok_or_else(|| Refusal::not_found("vm", &vm.to_string()))
     }
 
@@ -73,7 +73,7 @@ impl Domains {
         Ok(self.virsh.run(ASK, &["domstate", &vm.to_string(), "--reason"]).await?.trim() == MIGRATED)
     }
 
-    pub(super) async fn refuse_running(&self, vm: VmId) -> Result<(), Refusal> {
+    pub(super) async fn check_stopped(&self, vm: VmId) -> Result<(), Refusal> {
         if !self.is_running(vm).await? {
             return Ok(());
         }
@@ -81,7 +81,7 @@ impl Domains {
         Err(refusal.field("vm").remedy(format!("run `virsh shutdown {vm}` first")))
     }
 
-    pub(super) async fn switch_off(&self, vm: VmId) -> Result<(), Refusal> {
+    pub(super) async fn force_off(&self, vm: VmId) -> Result<(), Refusal> {
         match self.virsh.run(CHANGE, &["destroy", &vm.to_string()]).await {
             Err(failure) if !matches!(failure.trouble, Trouble::NotRunning | Trouble::NoDomain) => Err(failure.into()),
             _ => Ok(()),
@@ -89,7 +89,7 @@ impl Domains {
     }
 
     /// Returns `name`, with the UUID appended if another domain has that name. libvirt requires unique names.
-    pub(super) async fn free_name(&self, name: &str, vm: VmId) -> Result<String, Refusal> {
+    pub(super) async fn unique_name(&self, name: &str, vm: VmId) -> Result<String, Refusal> {
         let listed = self.virsh.run(ASK, &["list", "--all", "--uuid", "--name"]).await?;
         let id = vm.to_string();
         let mut others = listed.lines().filter_map(|line| line.trim_end().split_once(' '));
@@ -103,33 +103,35 @@ impl Domains {
     /// then remains, so that an operator can correct it, and the next attempt uses that file.
     pub(super) async fn define(&self, vm: VmId, xml: String) -> Result<(), Refusal> {
         let file = self.folder.join(format!("{vm}.xml"));
-        let (path, shown) = (file.clone(), file.to_string_lossy().into_owned());
-        let is_run = blocking(move || {
-            let role = Role::of(read(&xml)?.root_element());
-            let is_run = role.as_ref().is_some_and(|role| role.part != VmRole::Replica);
-            let left = std::fs::read_to_string(&path).ok().filter(|_| is_run);
+        let (path, path_text) = (file.clone(), file.to_string_lossy().into_owned());
+        let is_runnable = blocking(move || {
+            let role = Role::of(parse_domain(&xml)?.root_element());
+            let is_runnable = role.as_ref().is_some_and(|role| role.part != VmRole::Replica);
+            let existing = std::fs::read_to_string(&path).ok().filter(|_| is_runnable);
             // Keep an unparsable file too: an operator may be in the middle of saving it.
-            let is_same = |left: &String| read(left).map_or(true, |left| Role::of(left.root_element()) == role);
-            if !left.as_ref().is_some_and(is_same) {
+            let is_same = |existing: &String| {
+                parse_domain(existing).map_or(true, |existing| Role::of(existing.root_element()) == role)
+            };
+            if !existing.as_ref().is_some_and(is_same) {
                 create_folder(folder_of(&path))?;
-                write(&path, &xml, 0o600)?;
+                write_atomic(&path, &xml, 0o600)?;
             }
-            Ok(is_run)
+            Ok(is_runnable)
         })
         .await?;
-        let defined = self.virsh.run(CHANGE, &["define", &shown]).await;
-        if defined.is_ok() || !is_run {
+        let defined = self.virsh.run(CHANGE, &["define", &path_text]).await;
+        if defined.is_ok() || !is_runnable {
             blocking(move || remove(&file)).await?;
         }
         defined.map(drop).map_err(|failure| {
             let is_other = failure.trouble == Trouble::Other || failure.trouble == Trouble::MachineType;
             let refusal = Refusal::from(failure).field("vm");
-            if !is_run || !is_other {
+            if !is_runnable || !is_other {
                 return refusal;
             }
             refusal.remedy(format!(
                 "correct the VM's XML definition in {} on this host; Landfall retries automatically",
-                quoted(&shown)
+                quoted(&path_text)
             ))
         })
     }
@@ -138,7 +140,7 @@ impl Domains {
     pub(super) async fn create(&self, vm: VmId, xml: String) -> Result<(), Refusal> {
         let file = self.folder.join(format!("{vm}.once.xml"));
         let path = file.clone();
-        blocking(move || create_folder(folder_of(&path)).and_then(|()| write(&path, &xml, 0o600))).await?;
+        blocking(move || create_folder(folder_of(&path)).and_then(|()| write_atomic(&path, &xml, 0o600))).await?;
         let created = self.virsh.run(CHANGE, &["create", &file.to_string_lossy()]).await;
         blocking(move || remove(&file)).await?;
         created.map(drop).map_err(|failure| Refusal::from(failure).field("vm"))
@@ -151,31 +153,31 @@ impl Domains {
 
     /// Undefines a stopped VM, but keeps its TPM state. `root` is the libvirt daemon's file system root.
     pub(super) async fn undefine_keeping_tpm(&self, domain: &Domain, root: &Path) -> Result<(), Refusal> {
-        let described = Element::domain(&domain.xml)?;
-        if described.all("devices/tpm").is_empty() {
+        let definition = Element::domain(&domain.xml)?;
+        if definition.all("devices/tpm").is_empty() {
             return self.undefine(domain).await;
         }
         let kept = self.undefine_with(domain, Some("--keep-tpm")).await;
-        let Some(state) = tpm_folder(&described).filter(|_| kept.is_err()) else { return kept };
+        let Some(state) = tpm_folder(&definition).filter(|_| kept.is_err()) else { return kept };
         // libvirt 8.0 lacks `--keep-tpm` and deletes the VM's TPM directory, so rename that temporarily.
-        let folder = within(root, folder_of(&state));
+        let folder = under_root(root, folder_of(&state));
         if !folder.ends_with(domain.id.to_string()) {
             return kept;
         }
-        let aside = folder.with_extension("kept");
-        let moved =
+        let temp_dir = folder.with_extension("kept");
+        let move_dir =
             |from: PathBuf, to: PathBuf| blocking(move || if from.exists() { rename(&from, &to) } else { Ok(()) });
-        moved(folder.clone(), aside.clone()).await?;
+        move_dir(folder.clone(), temp_dir.clone()).await?;
         let undefined = self.undefine(domain).await;
-        moved(aside, folder).await.and(undefined)
+        move_dir(temp_dir, folder).await.and(undefined)
     }
 
     async fn undefine_with(&self, domain: &Domain, flag: Option<&str>) -> Result<(), Refusal> {
         let id = domain.id.to_string();
-        let mut words = vec!["undefine", &id, "--managed-save", "--snapshots-metadata", "--checkpoints-metadata"];
-        words.extend(variables_file(&Element::domain(&domain.xml)?).map(|_| "--keep-nvram"));
-        words.extend(flag);
-        match self.virsh.run(CHANGE, &words).await {
+        let mut args = vec!["undefine", &id, "--managed-save", "--snapshots-metadata", "--checkpoints-metadata"];
+        args.extend(variables_file(&Element::domain(&domain.xml)?).map(|_| "--keep-nvram"));
+        args.extend(flag);
+        match self.virsh.run(CHANGE, &args).await {
             Err(failure) if failure.trouble != Trouble::NoDomain => Err(failure.into()),
             _ => Ok(()),
         }

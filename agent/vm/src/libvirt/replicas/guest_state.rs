@@ -11,66 +11,71 @@ use landfall_proto::id::VmId;
 use landfall_replica::image::durable::{fault, sync_folder};
 
 use super::definition::tree::Element;
-use super::machine_disk::{read_folder, tpm_folder, variables_file, within};
+use super::machine_disk::{read_folder, tpm_folder, under_root, variables_file};
 use super::run_files;
 use crate::service::Terms;
 
 /// Returns the backup directory for the previous state of `vm`, or `None` if this is not its home site.
-pub(super) fn folder(replicas: &Path, vm: VmId, terms: &Terms) -> Option<PathBuf> {
+pub(super) fn backup_dir(replicas: &Path, vm: VmId, terms: &Terms) -> Option<PathBuf> {
     let left_by = terms.left_by.as_deref().unwrap_or("0");
     terms.retired.is_some().then(|| replicas.join("replaced").join(format!("{vm}.{left_by}")))
 }
 
 /// The directories involved in one failover. All methods are idempotent and perform blocking I/O.
-pub(super) struct Places {
+pub(super) struct StateDirs {
     /// The libvirt daemon's file system root.
     pub(super) root: PathBuf,
     /// The directory of the failover's images.
     pub(super) images: PathBuf,
-    /// At the home site, the directory for replaced files; see [`folder`].
+    /// At the home site, the directory for replaced files; see [`backup_dir`].
     pub(super) replaced: Option<PathBuf>,
 }
 
-impl Places {
+impl StateDirs {
     /// Installs the recovery point's variables if they are `compatible`, and otherwise those in the `local` file.
-    pub(super) fn put_variables(&self, xml: &str, fitting: Option<&[u8]>, own: Option<PathBuf>) -> Result<(), Refusal> {
-        let beside_images = |bytes: &[u8]| run_files::place_once(&run_files::variables(&self.images), bytes);
-        let Some(own) = own else { return fitting.map_or(Ok(()), beside_images) };
-        let file = within(&self.root, &own);
+    pub(super) fn install_variables(
+        &self,
+        xml: &str,
+        compatible: Option<&[u8]>,
+        local: Option<PathBuf>,
+    ) -> Result<(), Refusal> {
+        let beside_images = |bytes: &[u8]| run_files::write_if_missing(&run_files::variables_path(&self.images), bytes);
+        let Some(local) = local else { return compatible.map_or(Ok(()), beside_images) };
+        let file = under_root(&self.root, &local);
         let before = fs::read(&file).map_err(|error| fault("read", &file, &error))?;
-        if variables_file(&Element::domain(xml)?) != Some(own) {
-            return beside_images(fitting.unwrap_or(&before));
+        if variables_file(&Element::domain(xml)?) != Some(local) {
+            return beside_images(compatible.unwrap_or(&before));
         }
-        let Some(changed) = fitting.filter(|bytes| *bytes != before) else { return Ok(()) };
-        self.retain("nvram", &before)?;
+        let Some(changed) = compatible.filter(|bytes| *bytes != before) else { return Ok(()) };
+        self.back_up("nvram", &before)?;
         run_files::overwrite(&file, changed)
     }
 
     /// Installs the recovery point's TPM state. If the point has none, the VM keeps its state at the home site.
-    pub(super) fn put_tpm(&self, xml: &str, files: &BTreeMap<String, Vec<u8>>) -> Result<(), Refusal> {
+    pub(super) fn install_tpm_state(&self, xml: &str, files: &BTreeMap<String, Vec<u8>>) -> Result<(), Refusal> {
         if let Some(replaced) = &self.replaced
-            && let Some(own) = tpm_folder(&Element::domain(xml)?)
+            && let Some(local) = tpm_folder(&Element::domain(xml)?)
         {
-            let before = read_folder(&within(&self.root, &own))?;
-            before.iter().try_for_each(|(name, bytes)| self.retain(name, bytes))?;
+            let before = read_folder(&under_root(&self.root, &local))?;
+            before.iter().try_for_each(|(name, bytes)| self.back_up(name, bytes))?;
             if files.is_empty() && before.is_empty() {
                 // libvirt deleted the state with the domain of a rolled-back failback, so use the backup.
-                return run_files::place_tpm(&self.root, xml, &read_folder(replaced)?);
+                return run_files::write_tpm_state(&self.root, xml, &read_folder(replaced)?);
             }
             if files.is_empty() {
                 return Ok(());
             }
         }
-        run_files::place_tpm(&self.root, xml, files)
+        run_files::write_tpm_state(&self.root, xml, files)
     }
 
-    fn retain(&self, name: &str, bytes: &[u8]) -> Result<(), Refusal> {
+    fn back_up(&self, name: &str, bytes: &[u8]) -> Result<(), Refusal> {
         let Some(folder) = &self.replaced else { return Ok(()) };
         // The files contain the guest's keys.
         let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(folder);
         made.map_err(|error| fault("create", folder, &error))?;
         folder.ancestors().skip(1).take(2).try_for_each(sync_folder)?;
-        run_files::place_once(&folder.join(name), bytes)
+        run_files::write_if_missing(&folder.join(name), bytes)
     }
 }
 
@@ -85,27 +90,27 @@ mod tests {
     fn what_the_guest_has_written_at_home_is_never_lost() {
         let folder = tempfile::tempdir().unwrap();
         let root = folder.path();
-        let places = Places { root: root.into(), images: root.into(), replaced: Some(root.join("replaced/vm")) };
+        let places = StateDirs { root: root.into(), images: root.into(), replaced: Some(root.join("replaced/vm")) };
         let read = |file: &str| fs::read_to_string(root.join(file)).unwrap();
         fs::create_dir(root.join("tpm")).unwrap();
         for file in ["own", "tpm/tpm2-00.permall"] {
             fs::write(root.join(file), "old").unwrap();
         }
 
-        places.put_variables(XML, None, Some("/own".into())).unwrap();
-        places.put_variables(&XML.replace("/own", "/machine.nvram"), None, Some("/own".into())).unwrap();
-        places.put_tpm(XML, &BTreeMap::new()).unwrap();
+        places.install_variables(XML, None, Some("/own".into())).unwrap();
+        places.install_variables(&XML.replace("/own", "/machine.nvram"), None, Some("/own".into())).unwrap();
+        places.install_tpm_state(XML, &BTreeMap::new()).unwrap();
         assert_eq!(["own", "machine.nvram", "tpm/tpm2-00.permall"].map(read), ["old"; 3]);
 
         for _ in 0..2 {
-            places.put_variables(XML, Some(b"new"), Some("/own".into())).unwrap();
-            places.put_tpm(XML, &[("tpm2-00.permall".to_owned(), b"new".to_vec())].into()).unwrap();
+            places.install_variables(XML, Some(b"new"), Some("/own".into())).unwrap();
+            places.install_tpm_state(XML, &[("tpm2-00.permall".to_owned(), b"new".to_vec())].into()).unwrap();
         }
         assert_eq!(["own", "tpm/tpm2-00.permall"].map(read), ["new"; 2]);
         assert_eq!(["replaced/vm/nvram", "replaced/vm/tpm2-00.permall"].map(read), ["old"; 2]);
 
         fs::remove_dir_all(root.join("tpm")).unwrap();
-        places.put_tpm(XML, &BTreeMap::new()).unwrap();
+        places.install_tpm_state(XML, &BTreeMap::new()).unwrap();
         assert_eq!(read("tpm/tpm2-00.permall"), "old");
     }
 }

@@ -13,13 +13,13 @@ use landfall_replica::image::unchanged::uncache_volumes;
 use super::Replicas;
 use crate::aside::blocking;
 use crate::codes;
-use crate::libvirt::tracking::checkpoints::remove_stored;
+use crate::libvirt::tracking::checkpoints::remove_stored_bitmaps;
 use crate::service::{Image, VmReport};
-use crate::site::{Bars, Reservation, refuse_used};
+use crate::site::{Bars, Reservation, check_images_unused};
 use crate::xml::escaped;
 
 /// How deep to search `/dev` for links to a volume. `disk/by-id` needs two levels, nested ZFS datasets more.
-const LINK_DEPTH: u8 = 6;
+const MAX_LINK_DEPTH: u8 = 6;
 
 impl Replicas {
     /// Returns the start blocks and image reservations; see [`VmService::bars`](crate::VmService::bars).
@@ -40,19 +40,19 @@ impl Replicas {
             self.prove_lock().await?;
         }
         blocking(move || {
-            refuse_used(vm, &images, all.iter())?;
-            hook.reserve(vm, &with_data_files(&images)?.iter().flat_map(sources).collect::<Vec<_>>())?;
+            check_images_unused(vm, &images, all.iter())?;
+            hook.reserve(vm, &with_data_files(&images)?.iter().flat_map(source_patterns).collect::<Vec<_>>())?;
             // Only the host that writes a volume can be expected to open it. A DRBD secondary cannot.
             images.iter().filter(|_| !terms.for_other_node).try_for_each(|image| uncache_volumes(&image.path))?;
             // Remove the old bitmaps now: their marks were deleted with the domain, so nothing else would.
-            images.iter().filter(|_| are_old).try_for_each(remove_stored)
+            images.iter().filter(|_| are_old).try_for_each(remove_stored_bitmaps)
         })
         .await
     }
 }
 
 /// Returns the XML fragments by which a definition can refer to `image`: its paths, volume name or network name.
-fn sources(image: &Image) -> Vec<String> {
+fn source_patterns(image: &Image) -> Vec<String> {
     if let Some(name) = network_name(&image.path) {
         return vec![format!(" name='{}'", escaped(name))];
     }
@@ -60,7 +60,7 @@ fn sources(image: &Image) -> Vec<String> {
     let mut paths = vec![path.to_owned()];
     paths.extend(fs::canonicalize(path));
     if is_device(path) {
-        paths.extend(links_to(path, Path::new("/dev"), LINK_DEPTH));
+        paths.extend(find_symlinks(path, Path::new("/dev"), MAX_LINK_DEPTH));
     }
     paths.sort();
     paths.dedup();
@@ -71,12 +71,12 @@ fn sources(image: &Image) -> Vec<String> {
 }
 
 /// Finds the symlinks to `device` up to `depth` levels below `folder`. LVM and udev create several per volume.
-fn links_to(device: &Path, folder: &Path, depth: u8) -> Vec<PathBuf> {
+fn find_symlinks(device: &Path, folder: &Path, depth: u8) -> Vec<PathBuf> {
     let mut links = Vec::new();
     for entry in fs::read_dir(folder).into_iter().flatten().flatten() {
         let path = entry.path();
         match entry.file_type() {
-            Ok(kind) if kind.is_dir() && depth > 0 => links.extend(links_to(device, &path, depth - 1)),
+            Ok(kind) if kind.is_dir() && depth > 0 => links.extend(find_symlinks(device, &path, depth - 1)),
             Ok(kind) if kind.is_symlink() && identity(&path) == identity(device) => links.push(path),
             _ => {}
         }
@@ -107,13 +107,13 @@ mod tests {
             symlink(&volume, name).unwrap();
         }
         symlink(&other, dev.join("vg/mail")).unwrap();
-        let mut found = links_to(&names[2], &dev, LINK_DEPTH);
+        let mut found = find_symlinks(&names[2], &dev, MAX_LINK_DEPTH);
         found.sort();
         assert_eq!(found, names);
 
         let image =
             Image { target: "vda".parse().unwrap(), path: names[2].clone(), format: ImageFormat::Raw, bytes: 0 };
         let named = |path: &Path| format!("='{}'", path.display());
-        assert_eq!(sources(&image), [named(&volume), named(&names[2]), " volume='db'".to_owned()]);
+        assert_eq!(source_patterns(&image), [named(&volume), named(&names[2]), " volume='db'".to_owned()]);
     }
 }

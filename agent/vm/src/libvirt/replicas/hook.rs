@@ -20,27 +20,27 @@ use crate::aside::blocking;
 use crate::codes;
 use crate::libvirt::daemon::phrases::Phrase;
 use crate::libvirt::daemon::virsh::{CHANGE, Trouble, Virsh};
-use crate::site::{Bars, HALF_WRITTEN};
+use crate::site::{Bars, HALF_WRITTEN_MESSAGE};
 
 /// The path of the hook, relative to the libvirt daemon's root.
-const HOOK: &str = "etc/libvirt/hooks/qemu.d/landfall";
+const HOOK_PATH: &str = "etc/libvirt/hooks/qemu.d/landfall";
 /// The hook's error message, which also identifies its rejections.
-const SAID: &str = "another site has the right to run this VM";
+const BLOCKED_MESSAGE: &str = "another site has the right to run this VM";
 /// The hook's error message for a VM that is failed over on another host.
-const FAILED_OVER: &str = "this VM is failed over, and must stay on its host until it is protected again";
+const FAILED_OVER_MESSAGE: &str = "this VM is failed over, and must stay on its host until it is protected again";
 /// The UUID of the diskless domain that verifies the hook. A working hook rejects its start.
-pub(in crate::libvirt) const PROOF: VmId = VmId(uuid::uuid!("1a9dfa11-0000-4000-8000-00000000100c"));
+pub(in crate::libvirt) const PROBE_VM: VmId = VmId(uuid::uuid!("1a9dfa11-0000-4000-8000-00000000100c"));
 
 /// The UUID prefix of helper domains, which the hook allows to open reserved disks.
-const HELPER: u128 = 0x1a9d_fa11_0001_4000_8000;
+const HELPER_UUID_PREFIX: u128 = 0x1a9d_fa11_0001_4000_8000;
 
 /// Returns the UUID of the helper domain `number`.
 pub(in crate::libvirt) fn helper_id(number: u64) -> VmId {
-    VmId(uuid::Uuid::from_u128((HELPER << 48) | u128::from(number % (1 << 48))))
+    VmId(uuid::Uuid::from_u128((HELPER_UUID_PREFIX << 48) | u128::from(number % (1 << 48))))
 }
 
 pub(in crate::libvirt) fn is_helper(vm: VmId) -> bool {
-    vm.0.as_u128() >> 48 == HELPER
+    vm.0.as_u128() >> 48 == HELPER_UUID_PREFIX
 }
 
 /// The paths of the libvirt hook and of its lock directory.
@@ -57,12 +57,12 @@ pub(in crate::libvirt) struct Conditions(Option<(i64, i64)>, Option<Vec<u8>>);
 impl Hook {
     /// Creates the handle without I/O. The libvirt daemon has the root `root`, and must see `locks` at the same path.
     pub(super) fn new(root: &Path, locks: PathBuf) -> Self {
-        Self { file: root.join(HOOK), locks }
+        Self { file: root.join(HOOK_PATH), locks }
     }
 
     /// Writes the hook if it is missing or different, and returns true if it did. Performs blocking I/O.
     pub(super) fn install(&self) -> Result<bool, Refusal> {
-        let script = script(&self.locks);
+        let script = hook_script(&self.locks);
         create_folder(&self.locks)?;
         match fs::read(&self.file) {
             Ok(found) if found == script.as_bytes() => return Ok(false),
@@ -71,7 +71,7 @@ impl Hook {
         }
         let folder = folder_of(&self.file);
         fs::create_dir_all(folder).map_err(|error| fault("create", folder, &error))?;
-        write(&self.file, &script, 0o755)?;
+        write_atomic(&self.file, &script, 0o755)?;
         Ok(true)
     }
 
@@ -86,7 +86,7 @@ impl Hook {
         let file = self.locks.join(vm.to_string());
         if locked {
             create_folder(&self.locks)?;
-            write(&file, "", 0o644)?;
+            write_atomic(&file, "", 0o644)?;
         } else {
             if !self.locks.exists() {
                 return Ok(());
@@ -103,7 +103,7 @@ impl Hook {
         create_folder(&self.locks)?;
         match sources.is_empty() {
             true => remove(&file).and_then(|()| sync_folder(&self.locks)),
-            false => write(&file, &(sources.join("\n") + "\n"), 0o644),
+            false => write_atomic(&file, &(sources.join("\n") + "\n"), 0o644),
         }
     }
 
@@ -113,7 +113,7 @@ impl Hook {
             fs::read_dir(&self.locks).into_iter().flatten().filter_map(|file| file.ok()?.file_name().into_string().ok())
         };
         Bars {
-            locked: names().filter_map(|name| name.parse().ok()).filter(|vm| *vm != PROOF).collect(),
+            locked: names().filter_map(|name| name.parse().ok()).filter(|vm| *vm != PROBE_VM).collect(),
             reserved: names().filter_map(|name| name.strip_suffix(".reserved")?.parse().ok()).collect(),
             opened: Vec::new(),
         }
@@ -130,70 +130,70 @@ impl Hook {
     }
 
     /// Verifies that libvirt runs the hook, by trying to start a blocked probe domain. Its XML is written to `folder`.
-    pub(super) async fn prove(&self, virsh: &Virsh, host: &Host, folder: &Path) -> Result<(), Refusal> {
+    pub(super) async fn verify(&self, virsh: &Virsh, host: &Host, folder: &Path) -> Result<(), Refusal> {
         let (file, kind, architecture) = (folder.join("hook-proof.xml"), host.kind(), &host.architecture);
         let xml = format!(
-            "<domain type='{kind}'><name>landfall-hook-proof</name><uuid>{PROOF}</uuid><memory unit='MiB'>16</memory>\
+            "<domain type='{kind}'><name>landfall-hook-proof</name><uuid>{PROBE_VM}</uuid><memory unit='MiB'>16</memory>\
              <os><type arch='{architecture}'>hvm</type></os><devices><memballoon model='none'/></devices></domain>"
         );
         let (hook, path) = (self.clone(), file.clone());
         blocking(move || {
-            write(&path, &xml, 0o600)?;
-            hook.lock(PROOF, true)
+            write_atomic(&path, &xml, 0o600)?;
+            hook.lock(PROBE_VM, true)
         })
         .await?;
         // Version 0.2.0 could leave a probe domain running, which would conflict with the new one.
-        drop(virsh.run(CHANGE, &["destroy", &PROOF.to_string()]).await);
+        drop(virsh.run(CHANGE, &["destroy", &PROBE_VM.to_string()]).await);
         // `--autodestroy` removes the domain on disconnect, even if libvirt starts it after this call has timed out.
         let started = virsh.run(CHANGE, &["create", &file.to_string_lossy(), "--paused", "--autodestroy"]).await;
         if started.is_ok() {
-            drop(virsh.run(CHANGE, &["destroy", &PROOF.to_string()]).await);
+            drop(virsh.run(CHANGE, &["destroy", &PROBE_VM.to_string()]).await);
         }
         let (hook, path) = (self.clone(), file.clone());
         blocking(move || {
-            hook.lock(PROOF, false)?;
+            hook.lock(PROBE_VM, false)?;
             remove(&path)
         })
         .await?;
-        let unproven = |why: String| {
+        let unverified = |why: String| {
             Refusal::new(Class::Refused, codes::LOCK_WITHOUT_EFFECT, why)
                 .field("vm_service.kind")
                 .remedy("run `systemctl reload libvirtd` (or `virtqemud`) on this host; running VMs are not affected")
         };
         match started {
-            Err(failure) if failure.said.contains(SAID) => Ok(()),
-            Err(failure) if failure.said.contains(HOOK) && Phrase::NotExecutable.is_in(&failure.said) => {
+            Err(failure) if failure.said.contains(BLOCKED_MESSAGE) => Ok(()),
+            Err(failure) if failure.said.contains(HOOK_PATH) && Phrase::NotExecutable.is_in(&failure.said) => {
                 let file = self.file.clone();
                 blocking(move || remove(&file).and_then(|()| sync_folder(folder_of(&file)))).await?;
-                Err(forbidden())
+                Err(hook_forbidden_error())
             }
             Err(failure) if failure.trouble == Trouble::Silent => {
                 let why = format!(
                     "timed out while checking that libvirt runs Landfall's hook {}: {failure}",
                     self.file.display()
                 );
-                Err(unproven(why)
+                Err(unverified(why)
                     .remedy("no action is needed if this host is only busy; Landfall retries automatically"))
             }
             Err(failure) => {
                 let why = format!("cannot verify that libvirt runs Landfall's hook {}: {failure}", self.file.display());
-                Err(unproven(why).remedy(
+                Err(unverified(why).remedy(
                     "run `journalctl -u libvirtd` (or `virtqemud`) to see why the empty VM that tests the hook \
                      does not start",
                 ))
             }
-            Ok(_) if has_selinux() => {
+            Ok(_) if is_selinux_enforcing() => {
                 let why = format!(
                     "libvirt does not run Landfall's hook {}, or the hook cannot access {}",
                     self.file.display(),
                     self.locks.display()
                 );
-                Err(unproven(why).remedy(
+                Err(unverified(why).remedy(
                     "run `/usr/share/landfall/label` to set the SELinux labels on Landfall's files, then \
                      `systemctl reload libvirtd` (or `virtqemud`)",
                 ))
             }
-            Ok(_) => Err(unproven(format!(
+            Ok(_) => Err(unverified(format!(
                 "libvirt has not loaded Landfall's hook {} yet, so a VM that is running at another site could \
                  also be started on this host",
                 self.file.display()
@@ -202,14 +202,14 @@ impl Hook {
     }
 }
 
-fn has_selinux() -> bool {
+fn is_selinux_enforcing() -> bool {
     fs::read("/sys/fs/selinux/enforce").is_ok_and(|mode| mode.starts_with(b"1"))
 }
 
 /// Builds the error for a hook that libvirt cannot execute. The caller removes the hook, as it would block every VM.
-fn forbidden() -> Refusal {
+fn hook_forbidden_error() -> Refusal {
     let message = format!(
-        "libvirt is not permitted to run /{HOOK}, so Landfall removed the hook. A VM that is running at another \
+        "libvirt is not permitted to run /{HOOK_PATH}, so Landfall removed the hook. A VM that is running at another \
          site could also be started on this host"
     );
     Refusal::new(Class::Refused, codes::HOOK_FORBIDDEN, message).field("vm_service.kind").remedy(
@@ -219,7 +219,7 @@ fn forbidden() -> Refusal {
 }
 
 /// Returns the hook script. It reads the domain XML, in which only the single-line name precedes the UUID.
-fn script(locks: &Path) -> String {
+fn hook_script(locks: &Path) -> String {
     let locks = locks.to_string_lossy().replace('\'', r"'\''");
     let helper = helper_id(0).to_string();
     let helper = helper.trim_end_matches('0');
@@ -238,12 +238,12 @@ while IFS= read -r line; do
     if [ -e "$locks/$vm" ]; then
       while IFS= read -r line; do
         case $line in *'<landfall:role '*part=?failed-over*)
-          echo "{FAILED_OVER}: \`landfall status\` shows how" >&2
+          echo "{FAILED_OVER_MESSAGE}: \`landfall status\` shows how" >&2
           exit 1
           ;;
         esac
       done
-      echo "{SAID}: \`landfall failover status\` shows more" >&2
+      echo "{BLOCKED_MESSAGE}: \`landfall failover status\` shows more" >&2
       exit 1
     fi
     case $vm in {helper}*) exit 0 ;; esac
@@ -253,7 +253,7 @@ while IFS= read -r line; do
       [ -e "$list" ] || continue
       while IFS= read -r source; do
         case $line in *"$source"*)
-          echo "{HALF_WRITTEN}: \`landfall doctor\` shows what to do" >&2
+          echo "{HALF_WRITTEN_MESSAGE}: \`landfall doctor\` shows what to do" >&2
           exit 1
           ;;
         esac
@@ -281,20 +281,20 @@ pub(in crate::libvirt) fn create_folder(folder: &Path) -> Result<(), Refusal> {
 }
 
 /// Serializes file writes, because a cancelled call may still be writing the same file.
-static WRITING: Mutex<()> = Mutex::new(());
+static WRITE_LOCK: Mutex<()> = Mutex::new(());
 
 /// Writes a file atomically and durably. `mode` is applied last, so a partial script is never executable.
-pub(in crate::libvirt) fn write(path: &Path, text: &str, mode: u32) -> Result<(), Refusal> {
-    let _alone = WRITING.lock();
-    let fresh = temporary(path);
-    remove(&fresh)?;
-    let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&fresh);
-    let mut file = file.map_err(|error| fault("create", &fresh, &error))?;
+pub(in crate::libvirt) fn write_atomic(path: &Path, text: &str, mode: u32) -> Result<(), Refusal> {
+    let _guard = WRITE_LOCK.lock();
+    let temp_path = temporary(path);
+    remove(&temp_path)?;
+    let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&temp_path);
+    let mut file = file.map_err(|error| fault("create", &temp_path, &error))?;
     file.write_all(text.as_bytes())
         .and_then(|()| file.set_permissions(Permissions::from_mode(mode)))
-        .map_err(|error| fault("write", &fresh, &error))?;
-    sync(&file, &fresh)?;
-    rename(&fresh, path)?;
+        .map_err(|error| fault("write", &temp_path, &error))?;
+    sync(&file, &temp_path)?;
+    rename(&temp_path, path)?;
     sync_folder(folder_of(path))
 }
 
@@ -334,10 +334,13 @@ mod tests {
         assert!(hook.install().unwrap() && !hook.install().unwrap());
         assert!(asked(&hook, "web", "prepare").0);
         hook.lock(vm, true).unwrap();
-        assert!(hook.is_locked(vm) && !hook.is_locked(PROOF));
+        assert!(hook.is_locked(vm) && !hook.is_locked(PROBE_VM));
         for name in ["web", "&lt;uuid&gt;x&lt;/uuid&gt;", "a b $HOME `id`"] {
             let (started, said) = asked(&hook, name, "prepare");
-            assert!(!started && said.contains(SAID) && said.contains("`landfall failover status`"), "{said}");
+            assert!(
+                !started && said.contains(BLOCKED_MESSAGE) && said.contains("`landfall failover status`"),
+                "{said}"
+            );
         }
         for operation in ["start", "stopped", "release", "migrate"] {
             assert!(asked(&hook, "web", operation).0, "{operation}");
@@ -357,7 +360,7 @@ mod tests {
         let hook = Hook::new(root.path(), root.path().join("locks"));
         hook.install().unwrap();
         hook.reserve(VM.parse().unwrap(), &[SOURCE.to_owned()]).unwrap();
-        assert!(asked(&hook, "web", "prepare").1.contains(HALF_WRITTEN));
+        assert!(asked(&hook, "web", "prepare").1.contains(HALF_WRITTEN_MESSAGE));
         assert!(asked(&hook, "landfall-helper-1", "prepare").0);
     }
 

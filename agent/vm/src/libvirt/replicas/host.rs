@@ -8,22 +8,22 @@ use landfall_proto::{Class, Refusal};
 use roxmltree::{Document, Node};
 
 use super::definition::tree::Element;
-use super::machine_disk::within;
+use super::machine_disk::under_root;
 use super::networks::Network;
 use super::offers::{Offers, time_zone};
 use crate::codes;
 use crate::libvirt::daemon::virsh::{ASK, Virsh};
 use crate::libvirt::health;
-use crate::libvirt::host::field;
+use crate::libvirt::host::output_field;
 
 /// Where the kernel lists the network interfaces.
-const INTERFACES: &str = "sys/class/net";
+const INTERFACES_DIR: &str = "sys/class/net";
 
 /// The directories of the firmware descriptors that libvirt chooses from (QEMU's `docs/interop/firmware.json`).
-const FIRMWARE: [&str; 2] = ["usr/share/qemu/firmware", "etc/qemu/firmware"];
+const FIRMWARE_DIRS: [&str; 2] = ["usr/share/qemu/firmware", "etc/qemu/firmware"];
 
 /// The largest base page size, used by some ARM hosts. Larger pages are huge pages.
-const USUAL_PAGE: u32 = 64;
+const MAX_BASE_PAGE_KIB: u32 = 64;
 
 /// The virtualization capabilities of this host.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -120,14 +120,15 @@ impl Host {
     ) -> Result<Self, Refusal> {
         let mut host = Self::parse(virsh.run(ASK, &["capabilities"]).await?.trim())?;
         host.software = virsh.run(ASK, &["version", "--daemon"]).await?;
-        host.version = health::version(field(&host.software, "Running against daemon:").unwrap_or_default());
-        let answer = virsh.run(ASK, &host.question(domain)).await?;
-        host.take_domain_capabilities(answer.trim())?;
+        host.version =
+            health::parse_version(output_field(&host.software, "Running against daemon:").unwrap_or_default());
+        let answer = virsh.run(ASK, &host.domcapabilities_command(domain)).await?;
+        host.parse_domain_capabilities(answer.trim())?;
         host.offers.read_files(root);
         host.find_firmware(root);
         host.renamed.clone_from(renamed);
         host.time_zone = time_zone(root);
-        for entry in fs::read_dir(root.join(INTERFACES)).into_iter().flatten().flatten() {
+        for entry in fs::read_dir(root.join(INTERFACES_DIR)).into_iter().flatten().flatten() {
             let Ok(name) = entry.file_name().into_string() else { continue };
             let filters =
                 fs::read(entry.path().join("bridge/vlan_filtering")).is_ok_and(|state| state.starts_with(b"1"));
@@ -171,34 +172,34 @@ impl Host {
 
     /// Builds the `domcapabilities` command for the VM's machine type; RHEL, for example, has UEFI only for q35. The
     /// arguments are this host's own strings, never untrusted text from `domain`.
-    fn question(&self, domain: &Element) -> Vec<&str> {
+    fn domcapabilities_command(&self, domain: &Element) -> Vec<&str> {
         let wanted = |attribute| domain.child("os").and_then(|os| os.of_child("type", attribute));
-        let mut question = vec!["domcapabilities"];
+        let mut command = vec!["domcapabilities"];
         if let Some((architecture, guest)) = self.guests.get_key_value(wanted("arch").unwrap_or(&self.architecture)) {
-            question.extend(["--arch", architecture]);
+            command.extend(["--arch", architecture]);
             let kind = domain.get("type").and_then(|kind| guest.kinds.get(kind)).or(guest.kinds.first());
-            question.extend(kind.into_iter().flat_map(|kind| ["--virttype", kind]));
+            command.extend(kind.into_iter().flat_map(|kind| ["--virttype", kind]));
             let machine = wanted("machine").and_then(|machine| guest.machine_for(machine));
-            question.extend(machine.into_iter().flat_map(|machine| ["--machine", machine]));
+            command.extend(machine.into_iter().flat_map(|machine| ["--machine", machine]));
         }
-        question
+        command
     }
 
     fn find_firmware(&mut self, root: &Path) {
         let size = |path: &Path| fs::metadata(path).ok().filter(fs::Metadata::is_file).map(|file| file.len());
-        let files = FIRMWARE.iter().flat_map(|folder| fs::read_dir(root.join(folder))).flatten().flatten();
+        let files = FIRMWARE_DIRS.iter().flat_map(|folder| fs::read_dir(root.join(folder))).flatten().flatten();
         let files: BTreeMap<_, _> = files.map(|file| (file.file_name(), file.path())).collect();
-        let described = |file: &std::path::PathBuf| {
+        let parse_descriptor = |file: &std::path::PathBuf| {
             let json: serde_json::Value = serde_json::from_slice(&fs::read(file).ok()?).ok()?;
             let path = |part: &str| json["mapping"][part]["filename"].as_str().map(str::to_owned);
             json["targets"].as_array()?.iter().find(|target| target["architecture"] == self.architecture.as_str())?;
             let secure = json["features"].as_array()?.iter().any(|feature| feature == "secure-boot");
             let (code, template) = (path("executable")?, path("nvram-template")?);
-            Some(Firmware { variables: size(&within(root, Path::new(&template)))?, code, template, secure })
+            Some(Firmware { variables: size(&under_root(root, Path::new(&template)))?, code, template, secure })
         };
-        self.firmware = files.values().filter_map(described).collect();
+        self.firmware = files.values().filter_map(parse_descriptor).collect();
         for folder in self.firmware.iter().filter_map(|firmware| Path::new(&firmware.code).parent()) {
-            for file in fs::read_dir(within(root, folder)).into_iter().flatten().flatten() {
+            for file in fs::read_dir(under_root(root, folder)).into_iter().flatten().flatten() {
                 let path = folder.join(file.file_name()).to_string_lossy().into_owned();
                 self.firmware_files.extend(size(&file.path()).map(|bytes| (path, bytes)));
             }
@@ -206,21 +207,23 @@ impl Host {
     }
 
     fn parse(capabilities: &str) -> Result<Self, Refusal> {
-        let capabilities = document("capabilities", capabilities)?;
+        let capabilities = parse_document("capabilities", capabilities)?;
         let mut host = Self::default();
         for element in capabilities.descendants() {
             let number = |name| element.attribute(name).and_then(|id| id.parse().ok()).unwrap_or_default();
             let parent = element.parent().map(|parent| parent.tag_name().name());
             match (parent, element.tag_name().name()) {
-                (Some("cpu"), "arch") => host.architecture = text(element),
-                (Some("cpu"), "vendor") => host.offers.vendor = text(element),
+                (Some("cpu"), "arch") => host.architecture = trimmed_text(element),
+                (Some("cpu"), "vendor") => host.offers.vendor = trimmed_text(element),
                 (Some("cpus"), "cpu") => host.last_processor = host.last_processor.max(number("id")),
                 (Some("cells"), "cell") => host.last_node = host.last_node.max(number("id")),
                 // Ignore the base page size, whose count is never zero.
-                (Some("cell"), "pages") if number("size") > USUAL_PAGE => host.huge_pages |= text(element) != "0",
+                (Some("cell"), "pages") if number("size") > MAX_BASE_PAGE_KIB => {
+                    host.huge_pages |= trimmed_text(element) != "0"
+                }
                 // Use the DAC label, such as `+64055:+64055`, and ignore the SELinux label.
                 (Some("secmodel"), "baselabel") => {
-                    let label = text(element);
+                    let label = trimmed_text(element);
                     let user = label.strip_prefix('+').and_then(|label| label.split(':').next()?.parse().ok());
                     host.user = user.unwrap_or(host.user);
                 }
@@ -229,7 +232,7 @@ impl Host {
                         host.guests.entry(element.attribute("name").unwrap_or_default().to_owned()).or_default();
                     for part in element.descendants() {
                         match part.tag_name().name() {
-                            "machine" => _ = guest.machines.insert(text(part)),
+                            "machine" => _ = guest.machines.insert(trimmed_text(part)),
                             "domain" => guest.kinds.extend(part.attribute("type").map(str::to_owned)),
                             _ => {}
                         }
@@ -241,13 +244,15 @@ impl Host {
         Ok(host)
     }
 
-    fn take_domain_capabilities(&mut self, answer: &str) -> Result<(), Refusal> {
-        let domains = document("domcapabilities", answer)?;
+    fn parse_domain_capabilities(&mut self, answer: &str) -> Result<(), Refusal> {
+        let domains = parse_document("domcapabilities", answer)?;
         let values = |device: &str, name: &str| -> BTreeSet<String> {
             let named = |node: &Node<'_, '_>| node.has_tag_name("enum") && node.attribute("name") == Some(name);
             let device = domains.descendants().filter(|node| node.has_tag_name(device));
             let lists = device.flat_map(|device| device.children().filter(named).collect::<Vec<_>>());
-            lists.flat_map(|list| list.children().filter(|value| value.has_tag_name("value")).map(text)).collect()
+            lists
+                .flat_map(|list| list.children().filter(|value| value.has_tag_name("value")).map(trimmed_text))
+                .collect()
         };
         self.uefi = values("os", "firmware").contains("efi");
         self.tpm = values("tpm", "backendModel").contains("emulator");
@@ -257,8 +262,11 @@ impl Host {
         self.offers.panic_models = values("panic", "model");
         let custom =
             domains.descendants().filter(|node| node.has_tag_name("mode") && node.attribute("name") == Some("custom"));
-        self.offers.cpu_models =
-            custom.flat_map(|mode| mode.children()).filter(|node| node.has_tag_name("model")).map(text).collect();
+        self.offers.cpu_models = custom
+            .flat_map(|mode| mode.children())
+            .filter(|node| node.has_tag_name("model"))
+            .map(trimmed_text)
+            .collect();
         Ok(())
     }
 
@@ -274,11 +282,11 @@ impl Host {
     }
 }
 
-fn text(element: Node<'_, '_>) -> String {
+fn trimmed_text(element: Node<'_, '_>) -> String {
     element.text().unwrap_or_default().trim().to_owned()
 }
 
-fn document<'t>(command: &str, text: &'t str) -> Result<Document<'t>, Refusal> {
+fn parse_document<'t>(command: &str, text: &'t str) -> Result<Document<'t>, Refusal> {
     Document::parse(text).map_err(|error| {
         Refusal::new(Class::Failed, codes::LIBVIRT, format!("cannot parse the output of `virsh {command}`: {error}"))
             .remedy(format!("run `virsh {command}` on this host and check its output"))
@@ -307,7 +315,7 @@ pub(super) mod tests {
 
     fn parse(capabilities: &str, domains: &str) -> Result<Host, Refusal> {
         let mut host = Host::parse(capabilities)?;
-        host.take_domain_capabilities(domains).map(|()| host)
+        host.parse_domain_capabilities(domains).map(|()| host)
     }
 
     /// A host with QEMU 7.2, the bridge `br-dr`, and the network `default`.
@@ -327,7 +335,7 @@ pub(super) mod tests {
     fn libvirt_is_asked_about_the_machine_of_the_vm_in_words_of_this_host() {
         let asked = |kind: &str, machine: &str| {
             let xml = format!("<domain type='{kind}'><os><type arch='x86_64' machine='{machine}'/></os></domain>");
-            host().question(&Element::domain(&xml).unwrap()).join(" ")
+            host().domcapabilities_command(&Element::domain(&xml).unwrap()).join(" ")
         };
         assert_eq!(asked("qemu", "pc-q35-7.2"), "domcapabilities --arch x86_64 --virttype qemu --machine pc-q35-7.2");
         assert_eq!(asked("--help", "pc-q35-rhel9.4.0"), "domcapabilities --arch x86_64 --virttype kvm --machine q35");

@@ -13,12 +13,12 @@ use crate::admission::Demand;
 pub(super) struct Claims {
     claims: parking_lot::Mutex<BTreeMap<VmId, Demand>>,
     /// Held while free pages are counted, and while QEMU allocates them.
-    pub(super) turn: Mutex<()>,
+    pub(super) allocation_lock: Mutex<()>,
 }
 
 impl Claims {
     /// Subtracts the claims of all VMs except `vm` from the `free` page counts.
-    pub(super) fn subtract(&self, vm: VmId, free: &mut BTreeMap<u64, u64>) {
+    pub(super) fn subtract_claims(&self, vm: VmId, free: &mut BTreeMap<u64, u64>) {
         for (_, Demand { bytes, page_kib }) in self.claims.lock().iter().filter(|(other, _)| **other != vm) {
             if let Some(size) = page_kib
                 && let Some(free) = free.get_mut(size)
@@ -40,11 +40,11 @@ impl Claims {
     }
 
     /// Releases the claim of a VM that is about to start. The returned guard blocks counting until it is dropped.
-    pub(super) async fn redeem(&self, vm: VmId) -> Option<MutexGuard<'_, ()>> {
+    pub(super) async fn begin_allocation(&self, vm: VmId) -> Option<MutexGuard<'_, ()>> {
         self.claims.lock().get(&vm)?;
-        let turn = self.turn.lock().await;
+        let guard = self.allocation_lock.lock().await;
         self.release(vm);
-        Some(turn)
+        Some(guard)
     }
 }
 
@@ -58,13 +58,13 @@ mod tests {
         let claims = Claims::default();
         let free_for = |vm| {
             let mut free = BTreeMap::from([(2048, 100)]);
-            claims.subtract(vm, &mut free);
+            claims.subtract_claims(vm, &mut free);
             free[&2048]
         };
         claims.claim(first, Demand { bytes: 128 << 20, page_kib: Some(2048) });
         assert_eq!([first, second].map(free_for), [100, 36]);
-        let starting = claims.redeem(first).await;
-        assert!(claims.turn.try_lock().is_err() && claims.redeem(second).await.is_none());
+        let starting = claims.begin_allocation(first).await;
+        assert!(claims.allocation_lock.try_lock().is_err() && claims.begin_allocation(second).await.is_none());
         drop(starting);
         assert_eq!(free_for(second), 100);
     }

@@ -22,8 +22,8 @@ use landfall_proto::{Class, Refusal};
 use landfall_replica::image::durable::fault;
 use tar::Archive;
 
-use super::archive::{Content, Packing, damaged, name_of};
-use super::definition::files::{self, Kind, is_medium};
+use super::archive::{ArchiveWriter, DiskReader, damaged_error, entry_name};
+use super::definition::files::{self, BootFileKind, is_medium};
 use super::definition::tree::Element;
 use crate::codes;
 #[doc(hidden)]
@@ -34,20 +34,20 @@ pub const TARGET: &str = crate::launching::MACHINE_DISK;
 /// The size of the `machine` disk. UEFI variables take half a MiB on x86, and TPM state a few KiB.
 pub const BYTES: u64 = 8 << 20;
 /// The maximum size of a definition. libvirt allows 32 MiB, but a VM with a hundred devices needs only 60 KiB.
-const XML_MAX: u64 = 1 << 20;
+const MAX_XML_BYTES: u64 = 1 << 20;
 /// The maximum number of TPM state files (swtpm has three), and separately of boot files.
-pub(in crate::libvirt) const FILES_MAX: usize = 16;
+pub(in crate::libvirt) const MAX_FILES: usize = 16;
 /// The space reserved for the definition and the tar headers, which boot files cannot use.
-const RESERVED: u64 = XML_MAX + (64 << 10);
+const RESERVED_BYTES: u64 = MAX_XML_BYTES + (64 << 10);
 /// How often the state files are reread until two reads agree. Guests rarely write them after booting.
-const READINGS: usize = 10;
+const MAX_REREADS: usize = 10;
 
-const XML: &str = "domain.xml";
-const VARIABLES: &str = "nvram";
-const TPM: &str = "tpm/";
-const FILES: &str = "files/";
-const ORIGINAL: &str = "original";
-const AUTOSTART: &str = "autostart";
+const XML_ENTRY: &str = "domain.xml";
+const VARIABLES_ENTRY: &str = "nvram";
+const TPM_PREFIX: &str = "tpm/";
+const FILES_PREFIX: &str = "files/";
+const ORIGINAL_ENTRY: &str = "original";
+const AUTOSTART_ENTRY: &str = "autostart";
 
 /// The contents of a `machine` disk.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -68,62 +68,67 @@ pub struct Machine {
 
 /// Writes the disk atomically. It is not synced, because it is read immediately and rewritten in each cycle.
 pub fn write(path: &Path, machine: &Machine) -> Result<(), Refusal> {
-    let mut packing = Packing::begin(path)?;
-    let mut add = |name: &str, bytes: &[u8]| packing.add(name, bytes.len() as u64, bytes);
-    add(XML, machine.xml.as_bytes())?;
-    for (name, _) in [(AUTOSTART, machine.autostart), (ORIGINAL, machine.is_original)].iter().filter(|flag| flag.1) {
+    let mut writer = ArchiveWriter::create(path)?;
+    let mut add = |name: &str, bytes: &[u8]| writer.add(name, bytes.len() as u64, bytes);
+    add(XML_ENTRY, machine.xml.as_bytes())?;
+    for (name, _) in
+        [(AUTOSTART_ENTRY, machine.autostart), (ORIGINAL_ENTRY, machine.is_original)].iter().filter(|flag| flag.1)
+    {
         add(name, &[])?;
     }
-    for (folder, files) in [(TPM, &machine.tpm), (FILES, &machine.files)] {
+    for (folder, files) in [(TPM_PREFIX, &machine.tpm), (FILES_PREFIX, &machine.files)] {
         files.iter().try_for_each(|(name, bytes)| add(&format!("{folder}{name}"), bytes))?;
     }
     if let Some(variables) = &machine.variables {
-        add(VARIABLES, variables)?;
+        add(VARIABLES_ENTRY, variables)?;
     }
-    packing.finish(BYTES, false)
+    writer.finish(BYTES, false)
 }
 
 /// Reads the disk from a raw image or the qcow2 chain of a recovery point. Performs blocking I/O.
 pub fn read(image: &Path) -> Result<Machine, Refusal> {
-    let broken = |error: io::Error| damaged(image, &format!("cannot be unpacked: {error}"));
+    let unpack_error = |error: io::Error| damaged_error(image, &format!("cannot be unpacked: {error}"));
     let (mut machine, mut has_xml) = (Machine::default(), false);
-    for entry in Archive::new(Content::open(image, BYTES)?).entries().map_err(broken)? {
-        let mut entry = entry.map_err(broken)?;
-        let (name, mut bytes) = (name_of(image, &entry)?, Vec::new());
+    for entry in Archive::new(DiskReader::open(image, BYTES)?).entries().map_err(unpack_error)? {
+        let mut entry = entry.map_err(unpack_error)?;
+        let (name, mut bytes) = (entry_name(image, &entry)?, Vec::new());
         // Entry sizes are untrusted, so never read more than the size of the disk.
-        if entry.by_ref().take(BYTES).read_to_end(&mut bytes).map_err(broken)? as u64 != entry.size() {
-            return Err(damaged(image, &format!("is truncated in the middle of {}", quoted(&name))));
+        if entry.by_ref().take(BYTES).read_to_end(&mut bytes).map_err(unpack_error)? as u64 != entry.size() {
+            return Err(damaged_error(image, &format!("is truncated in the middle of {}", quoted(&name))));
         }
         match name.as_str() {
-            XML => {
-                if bytes.len() as u64 > XML_MAX {
-                    return Err(damaged(image, &format!("contains a VM definition of more than {XML_MAX} bytes")));
+            XML_ENTRY => {
+                if bytes.len() as u64 > MAX_XML_BYTES {
+                    return Err(damaged_error(
+                        image,
+                        &format!("contains a VM definition of more than {MAX_XML_BYTES} bytes"),
+                    ));
                 }
-                machine.xml = String::from_utf8(bytes).map_err(|error| damaged(image, &error.to_string()))?;
+                machine.xml = String::from_utf8(bytes).map_err(|error| damaged_error(image, &error.to_string()))?;
                 has_xml = true;
             }
-            VARIABLES => machine.variables = Some(bytes),
-            AUTOSTART => machine.autostart = true,
-            ORIGINAL => machine.is_original = true,
+            VARIABLES_ENTRY => machine.variables = Some(bytes),
+            AUTOSTART_ENTRY => machine.autostart = true,
+            ORIGINAL_ENTRY => machine.is_original = true,
             other => {
-                let (files, file) = match (other.strip_prefix(TPM), other.strip_prefix(FILES)) {
+                let (files, file) = match (other.strip_prefix(TPM_PREFIX), other.strip_prefix(FILES_PREFIX)) {
                     (Some(file), _) => (&mut machine.tpm, file),
                     (_, Some(file)) => (&mut machine.files, file),
                     // Ignore entries added by newer versions.
                     _ => continue,
                 };
-                if !is_plain(file) || files.len() == FILES_MAX {
-                    return Err(damaged(image, &format!("contains the unexpected file {}", quoted(other))));
+                if !is_plain_name(file) || files.len() == MAX_FILES {
+                    return Err(damaged_error(image, &format!("contains the unexpected file {}", quoted(other))));
                 }
                 files.insert(file.to_owned(), bytes);
             }
         }
     }
-    if has_xml { Ok(machine) } else { Err(damaged(image, "contains no VM definition")) }
+    if has_xml { Ok(machine) } else { Err(damaged_error(image, "contains no VM definition")) }
 }
 
 /// Returns true if `name` is a simple file name, and not that of a hidden file such as a lock.
-fn is_plain(name: &str) -> bool {
+fn is_plain_name(name: &str) -> bool {
     (1..=100).contains(&name.len())
         && !name.starts_with('.')
         && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte))
@@ -133,17 +138,17 @@ fn is_plain(name: &str) -> bool {
 /// daemon's root, normally `/`. Performs blocking I/O.
 pub fn gather(root: &Path, xml: &str, autostart: bool) -> Result<Machine, Refusal> {
     let domain = Element::domain(xml)?;
-    let variables = variables_file(&domain).map(|file| within(root, &file));
-    let tpm = tpm_folder(&domain).map(|folder| within(root, &folder));
+    let variables = variables_file(&domain).map(|file| under_root(root, &file));
+    let tpm = tpm_folder(&domain).map(|folder| under_root(root, &folder));
     let state = || -> Result<_, Refusal> {
-        let variables = variables.as_deref().map(read_if_there).transpose()?.flatten();
+        let variables = variables.as_deref().map(read_if_exists).transpose()?.flatten();
         let tpm = tpm.as_deref().map(read_folder).transpose()?.unwrap_or_default();
         let used: u64 = tpm.values().chain(&variables).map(|bytes| bytes.len() as u64).sum();
-        let files = small_files(root, domain.clone(), BYTES.saturating_sub(RESERVED + used));
+        let files = read_small_files(root, domain.clone(), BYTES.saturating_sub(RESERVED_BYTES + used));
         Ok(Machine { xml: xml.to_owned(), variables, tpm, autostart, files, is_original: false })
     };
     let mut last = state()?;
-    for _ in 0..READINGS {
+    for _ in 0..MAX_REREADS {
         let next = state()?;
         if next == last {
             return Ok(next);
@@ -160,19 +165,19 @@ pub fn gather(root: &Path, xml: &str, autostart: bool) -> Result<Machine, Refusa
 }
 
 /// Reads the boot files that fit into `budget` bytes, removable media last. The other site reports missing files.
-fn small_files(root: &Path, mut domain: Element, mut room: u64) -> BTreeMap<String, Vec<u8>> {
+fn read_small_files(root: &Path, mut domain: Element, mut budget: u64) -> BTreeMap<String, Vec<u8>> {
     let is_raw = |drive: &Element| drive.of_child("driver", "type").is_none_or(|format| format == "raw");
     domain.ensure("devices").children.retain(|device| !is_medium(device) || is_raw(device));
     let mut found = BTreeMap::new();
-    files::each(&mut domain, |file, path| {
-        let path = within(root, Path::new(path));
-        let fits = || fs::metadata(&path).is_ok_and(|found| found.is_file() && found.len() <= room);
-        if file.kind != Kind::Large
-            && found.len() < FILES_MAX
+    files::visit_boot_files(&mut domain, |file, path| {
+        let path = under_root(root, Path::new(path));
+        let fits = || fs::metadata(&path).is_ok_and(|found| found.is_file() && found.len() <= budget);
+        if file.kind != BootFileKind::Large
+            && found.len() < MAX_FILES
             && fits()
-            && let Ok(Some(bytes)) = read_if_there(&path)
+            && let Ok(Some(bytes)) = read_if_exists(&path)
         {
-            room = room.saturating_sub(bytes.len() as u64);
+            budget = budget.saturating_sub(bytes.len() as u64);
             found.insert(file.name.clone(), bytes);
         }
         true
@@ -204,11 +209,11 @@ pub(super) fn tpm_folder(domain: &Element) -> Option<PathBuf> {
 }
 
 /// Resolves the libvirt daemon's `path` against its `root`.
-pub(super) fn within(root: &Path, path: &Path) -> PathBuf {
+pub(super) fn under_root(root: &Path, path: &Path) -> PathBuf {
     root.join(path.strip_prefix("/").unwrap_or(path))
 }
 
-fn read_if_there(path: &Path) -> Result<Option<Vec<u8>>, Refusal> {
+fn read_if_exists(path: &Path) -> Result<Option<Vec<u8>>, Refusal> {
     let failed = |error: io::Error| fault("read", path, &error);
     let file = match File::open(path) {
         // A VM that has never run has no state files yet.
@@ -228,9 +233,9 @@ pub(super) fn read_folder(folder: &Path) -> Result<BTreeMap<String, Vec<u8>>, Re
     };
     for entry in entries.flatten() {
         let Ok(name) = entry.file_name().into_string() else { continue };
-        if is_plain(&name)
+        if is_plain_name(&name)
             && entry.file_type().is_ok_and(|kind| kind.is_file())
-            && let Some(bytes) = read_if_there(&entry.path())?
+            && let Some(bytes) = read_if_exists(&entry.path())?
         {
             files.insert(name, bytes);
         }
@@ -258,7 +263,7 @@ mod tests {
     /// A disk with one entry more, whose name and kind no writer of ours gives.
     fn planted(folder: &Path, name: &str, kind: EntryType) -> PathBuf {
         let mut archive = Builder::new(Vec::new());
-        for (name, kind) in [(XML, EntryType::Regular), (name, kind)] {
+        for (name, kind) in [(XML_ENTRY, EntryType::Regular), (name, kind)] {
             let mut header = Header::new_ustar();
             header.as_mut_bytes()[..name.len()].copy_from_slice(name.as_bytes());
             header.set_size(1);

@@ -7,9 +7,9 @@ use std::path::Path;
 use roxmltree::Document;
 
 /// libvirt's list of known x86 CPU features.
-const FEATURES: &str = "usr/share/libvirt/cpu_map/x86_features.xml";
+const CPU_FEATURES_FILE: &str = "usr/share/libvirt/cpu_map/x86_features.xml";
 /// The sysfs directory with one entry per huge page size (`Documentation/admin-guide/mm/hugetlbpage.rst`).
-const HUGE_PAGES: &str = "sys/kernel/mm/hugepages";
+const HUGE_PAGES_DIR: &str = "sys/kernel/mm/hugepages";
 
 /// The CPU and memory features that this host offers to VMs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -31,7 +31,7 @@ pub struct Offers {
 impl Offers {
     /// Reads the CPU features and free huge pages, which libvirt's capabilities omit. Performs brief blocking I/O.
     pub(super) fn read_files(&mut self, root: &Path) {
-        let text = fs::read_to_string(root.join(FEATURES)).unwrap_or_default();
+        let text = fs::read_to_string(root.join(CPU_FEATURES_FILE)).unwrap_or_default();
         if let Ok(features) = Document::parse(&text) {
             let named =
                 features.descendants().filter(|node| node.has_tag_name("feature") || node.has_tag_name("alias"));
@@ -42,7 +42,7 @@ impl Offers {
             Some((size, fs::read_to_string(folder.path().join("free_hugepages")).ok()?.trim().parse().ok()?))
         };
         self.free_huge_pages =
-            fs::read_dir(root.join(HUGE_PAGES)).into_iter().flatten().flatten().filter_map(free).collect();
+            fs::read_dir(root.join(HUGE_PAGES_DIR)).into_iter().flatten().flatten().filter_map(free).collect();
     }
 }
 

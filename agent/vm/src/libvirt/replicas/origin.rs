@@ -13,9 +13,9 @@ use landfall_replica::image::durable::{self, fault, folder_of};
 use serde::{Deserialize, Serialize};
 
 use super::definition::merge::merge;
-use super::definition::remove_ours;
+use super::definition::remove_landfall_elements;
 use super::definition::tree::Element;
-use super::hook::{create_folder, write};
+use super::hook::{create_folder, write_atomic};
 use super::machine_disk::Machine;
 
 #[derive(Serialize, Deserialize)]
@@ -34,17 +34,17 @@ pub(in crate::libvirt) struct Origin(PathBuf);
 
 impl Origin {
     /// Returns the handle for `vm` in the service's replica directory.
-    pub(in crate::libvirt) fn of(replicas: &Path, vm: VmId) -> Self {
+    pub(in crate::libvirt) fn new(replicas: &Path, vm: VmId) -> Self {
         Self(replicas.join("origins").join(format!("{vm}.json")))
     }
 
     /// Saves the original definition of a domain that is about to be defined.
-    pub(super) fn begin(&self, original: String, adapted: Option<String>) -> Result<(), Refusal> {
+    pub(super) fn save_original(&self, original: String, adapted: Option<String>) -> Result<(), Refusal> {
         self.write(&Record { original, print: None, adapted })
     }
 
     /// Saves libvirt's XML of the new domain as the baseline, unless there already is one.
-    pub(super) fn complete(&self, print: String) -> Result<(), Refusal> {
+    pub(super) fn save_baseline(&self, print: String) -> Result<(), Refusal> {
         match self.read()? {
             Some(record @ Record { print: None, .. }) => self.write(&Record { print: Some(print), ..record }),
             _ => Ok(()),
@@ -52,9 +52,9 @@ impl Origin {
     }
 
     /// Returns the fallback XML, if any, merged with the user's changes in the `current` definition.
-    pub(super) fn adapted(&self, now: &str) -> Result<Option<String>, Refusal> {
+    pub(super) fn adapted_xml(&self, current: &str) -> Result<Option<String>, Refusal> {
         let Some(Record { print: Some(print), adapted: Some(adapted), .. }) = self.read()? else { return Ok(None) };
-        Ok(Some(merge(&Element::domain(&print)?, &Element::domain(now)?, &Element::domain(&adapted)?).to_string()))
+        Ok(Some(merge(&Element::domain(&print)?, &Element::domain(current)?, &Element::domain(&adapted)?).to_string()))
     }
 
     pub(super) fn remove(&self) -> Result<(), Refusal> {
@@ -62,22 +62,22 @@ impl Origin {
     }
 
     /// Replaces the adapted XML in `machine` with the original definition plus the user's changes.
-    pub(in crate::libvirt) fn restore(&self, machine: &mut Machine) -> Result<(), Refusal> {
-        let plain = |xml: &str| {
+    pub(in crate::libvirt) fn restore_original(&self, machine: &mut Machine) -> Result<(), Refusal> {
+        let parse_stripped = |xml: &str| {
             let mut domain = Element::domain(xml)?;
-            remove_ours(&mut domain);
+            remove_landfall_elements(&mut domain);
             Ok::<_, Refusal>(domain)
         };
-        let now = plain(&machine.xml)?;
+        let current = parse_stripped(&machine.xml)?;
         let Some(Record { original, print, .. }) = self.read()? else {
             // Even without a record, version 0.1.0 or the VM's previous host may have adapted the domain.
-            let mut files = now.all("devices/disk/source").into_iter().filter_map(|source| source.get("file"));
-            machine.is_original = !files.any(is_of_a_failover);
-            machine.xml = now.to_string();
+            let mut files = current.all("devices/disk/source").into_iter().filter_map(|source| source.get("file"));
+            machine.is_original = !files.any(is_failover_image);
+            machine.xml = current.to_string();
             return Ok(());
         };
-        let print = plain(print.as_deref().unwrap_or(&machine.xml))?;
-        (machine.xml, machine.is_original) = (merge(&print, &now, &plain(&original)?).to_string(), true);
+        let print = parse_stripped(print.as_deref().unwrap_or(&machine.xml))?;
+        (machine.xml, machine.is_original) = (merge(&print, &current, &parse_stripped(&original)?).to_string(), true);
         Ok(())
     }
 
@@ -93,12 +93,12 @@ impl Origin {
         let text = serde_json::to_string(record).map_err(|error| fault("write", &self.0, &error.into()))?;
         create_folder(folder_of(&self.0))?;
         // Definitions can contain display passwords.
-        write(&self.0, &text, 0o600)
+        write_atomic(&self.0, &text, 0o600)
     }
 }
 
 /// Returns true if `file` is an image of a failover, which has the path `run-ID/images/FILE`.
-pub(in crate::libvirt) fn is_of_a_failover(file: &str) -> bool {
+pub(in crate::libvirt) fn is_failover_image(file: &str) -> bool {
     let mut folders = file.rsplit('/').skip(1);
     folders.next() == Some("images") && folders.next().is_some_and(|run| run.starts_with("run-"))
 }

@@ -15,34 +15,34 @@ use crate::codes;
 use crate::instant::Note;
 
 /// The file in the `machine` disk that lists the guest's CPU features.
-pub(in crate::libvirt) const FEATURES: &str = "cpu-features";
+pub(in crate::libvirt) const FEATURES_FILE: &str = "cpu-features";
 /// The x86 features that software commonly requires, by their kernel names. Most other features vary between hosts
 /// without affecting guests.
-const INSTRUCTIONS: &str = "ssse3 sse4_1 sse4_2 popcnt cx16 aes avx avx2 bmi1 bmi2 f16c fma abm movbe \
+const RELEVANT_FEATURES: &str = "ssse3 sse4_1 sse4_2 popcnt cx16 aes avx avx2 bmi1 bmi2 f16c fma abm movbe \
                             avx512f avx512bw avx512cd avx512dq avx512vl";
 /// The maximum inheritance depth of libvirt's CPU models.
-const MODELS_MAX: usize = 16;
+const MAX_MODEL_DEPTH: usize = 16;
 
 /// Returns the host's relevant CPU features, or `None` if it is not x86. Performs brief blocking I/O.
-fn of_host(root: &Path) -> Option<Vec<&'static str>> {
+fn host_features(root: &Path) -> Option<Vec<&'static str>> {
     let mut lines = BufReader::new(fs::File::open(root.join("proc/cpuinfo")).ok()?).lines().map_while(Result::ok);
-    Some(known(&lines.find(|line| line.starts_with("flags"))?).collect())
+    Some(filter_relevant(&lines.find(|line| line.starts_with("flags"))?).collect())
 }
 
-fn known(words: &str) -> impl Iterator<Item = &'static str> {
-    INSTRUCTIONS.split(' ').filter(|name| words.split_whitespace().any(|word| word == *name))
+fn filter_relevant(words: &str) -> impl Iterator<Item = &'static str> {
+    RELEVANT_FEATURES.split(' ').filter(|name| words.split_whitespace().any(|word| word == *name))
 }
 
 /// Returns the features of libvirt's CPU model `name`, including inherited ones.
-fn of_model(root: &Path, name: &str, depth: usize) -> Option<BTreeSet<String>> {
-    (depth < MODELS_MAX && !name.contains('/')).then_some(())?;
+fn model_features(root: &Path, name: &str, depth: usize) -> Option<BTreeSet<String>> {
+    (depth < MAX_MODEL_DEPTH && !name.contains('/')).then_some(())?;
     let text = fs::read_to_string(root.join(format!("usr/share/libvirt/cpu_map/x86_{name}.xml"))).ok()?;
     let document = Document::parse(&text).ok()?;
     let mut features = BTreeSet::new();
     for part in document.root_element().first_element_child()?.children() {
         let Some(name) = part.attribute("name") else { continue };
         match part.tag_name().name() {
-            "model" => features.extend(of_model(root, name, depth + 1)?),
+            "model" => features.extend(model_features(root, name, depth + 1)?),
             "feature" => _ = features.insert(name.replace('.', "_")),
             _ => {}
         }
@@ -50,17 +50,19 @@ fn of_model(root: &Path, name: &str, depth: usize) -> Option<BTreeSet<String>> {
     Some(features)
 }
 
-/// Returns the content of [`FEATURES`] for a local domain. `None` for an emulated CPU, which is host-independent.
-pub(in crate::libvirt) fn of_guest(root: &Path, domain: &Element) -> Option<String> {
+/// Returns the content of [`FEATURES_FILE`] for a local domain. `None` for an emulated CPU, which is host-independent.
+pub(in crate::libvirt) fn guest_features(root: &Path, domain: &Element) -> Option<String> {
     let processor = domain.child("cpu").filter(|_| domain.is("type", &["kvm"]))?;
     let model = match processor.get("mode") {
-        None | Some("custom") => Some(of_model(root, processor.child("model")?.text.trim(), 0)?),
+        None | Some("custom") => Some(model_features(root, processor.child("model")?.text.trim(), 0)?),
         Some(_) => None,
     };
-    let mut features = of_host(root)?;
+    let mut features = host_features(root)?;
     features.retain(|name| {
-        let is_it = |feature: &&Element| feature.get("name").is_some_and(|own| own.replace('.', "_") == *name);
-        match processor.all("feature").into_iter().find(is_it) {
+        let has_name = |feature: &&Element| {
+            feature.get("name").is_some_and(|feature_name| feature_name.replace('.', "_") == *name)
+        };
+        match processor.all("feature").into_iter().find(has_name) {
             Some(feature) => !feature.is("policy", &["disable", "forbid"]),
             None => model.as_ref().is_none_or(|model| model.contains(*name)),
         }
@@ -69,10 +71,10 @@ pub(in crate::libvirt) fn of_guest(root: &Path, domain: &Element) -> Option<Stri
 }
 
 /// Returns a note if the VM in `machine` had CPU features that this host lacks.
-pub(super) fn loss(root: &Path, vm: VmId, machine: &Machine) -> Option<Note> {
-    let had = str::from_utf8(machine.files.get(FEATURES)?).ok()?;
-    let here = of_host(root)?;
-    let lacking: Vec<&str> = known(had).filter(|name| !here.contains(name)).collect();
+pub(super) fn lost_features_note(root: &Path, vm: VmId, machine: &Machine) -> Option<Note> {
+    let original = str::from_utf8(machine.files.get(FEATURES_FILE)?).ok()?;
+    let available = host_features(root)?;
+    let lacking: Vec<&str> = filter_relevant(original).filter(|name| !available.contains(name)).collect();
     (!lacking.is_empty()).then(|| Note {
         vm,
         code: codes::CPU_FEATURES.to_owned(),
@@ -99,10 +101,10 @@ mod tests {
     fn lost(processor: &str) -> Option<String> {
         let [home, away] = ["fpu sse4_2 avx2 avx512f md_clear", "fpu"].map(host);
         let domain = Element::domain(&format!("<domain type='kvm'>{processor}</domain>")).unwrap();
-        let files = [(FEATURES.to_owned(), of_guest(home.path(), &domain)?.into_bytes())].into();
+        let files = [(FEATURES_FILE.to_owned(), guest_features(home.path(), &domain)?.into_bytes())].into();
         let machine = Machine { files, ..Machine::default() };
-        assert_eq!(loss(home.path(), Note::HOST, &machine), None);
-        Some(loss(away.path(), Note::HOST, &machine)?.message.split_once(": ")?.1.to_owned())
+        assert_eq!(lost_features_note(home.path(), Note::HOST, &machine), None);
+        Some(lost_features_note(away.path(), Note::HOST, &machine)?.message.split_once(": ")?.1.to_owned())
     }
 
     #[test]

@@ -25,39 +25,39 @@ use crate::aside::blocking;
 use crate::codes;
 use crate::instant::Note;
 use crate::launching::Starter;
-use crate::libvirt::daemon::virsh::printable;
+use crate::libvirt::daemon::virsh::sanitize_text;
 use crate::service::{TRIAL_FAILED, Terms, VmRole};
 
 /// How long a clean result is cached for an unchanged definition. The host can lose a bridge or secret meanwhile.
-const GOOD_FOR: Duration = Duration::from_secs(120);
+const CLEAN_RESULT_TTL: Duration = Duration::from_secs(120);
 
 /// The length, in characters, above which libvirt's error messages are shortened.
-const SAID_MAX: usize = 400;
+const MAX_MESSAGE_CHARS: usize = 400;
 
 /// How long a result with problems is cached. It is short, because the operator may be fixing them.
-const BAD_FOR: Duration = Duration::from_secs(10);
+const PROBLEM_RESULT_TTL: Duration = Duration::from_secs(10);
 
 /// The cached result of a VM's last preflight check.
 #[derive(Clone, Debug)]
-pub(super) struct Rehearsed {
-    newest: Content,
+pub(super) struct CachedPreflight {
+    newest: PointKey,
     candidate: Candidate,
     verdict: Verdict,
-    until: Instant,
+    expires_at: Instant,
 }
 
 /// The properties of a recovery point that affect the preflight result.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Content {
+struct PointKey {
     machine: Root,
     targets: Vec<String>,
 }
 
 /// The parts of a replica's newest recovery point that the check needs.
-struct Newest {
+struct NewestPoint {
     /// The image of the point's `machine` disk.
     machine: PathBuf,
-    content: Content,
+    content: PointKey,
 }
 
 impl Replicas {
@@ -65,11 +65,12 @@ impl Replicas {
     /// [`Replicas::notes`] reports what a failover would change.
     pub async fn can_run(&self, vm: VmId, command: &[String], terms: &Terms) -> Result<(), Refusal> {
         if let Starter::Program(command) = Starter::of(command) {
-            return Err(launching::needs_folders(command));
+            return Err(launching::needs_directory_error(command));
         }
-        let Some(folder) = self.folder_of_replica(vm).await? else { return Ok(()) };
-        let verdict =
-            self.rehearse(vm, &Candidate::new(command.to_vec(), terms.clone(), folder, Freshness::Recent)).await?;
+        let Some(folder) = self.replica_dir(vm).await? else { return Ok(()) };
+        let verdict = self
+            .cached_preflight(vm, &Candidate::new(command.to_vec(), terms.clone(), folder, Freshness::Recent))
+            .await?;
         self.set_notes(vm, admission::forecast(&verdict)).await?;
         admission::refusal(&verdict).map_or(Ok(()), Err)
     }
@@ -77,10 +78,10 @@ impl Replicas {
     /// Implements [`VmService::admit`](crate::VmService::admit).
     pub(in crate::libvirt) async fn admit(&self, vm: VmId, candidate: &Candidate) -> Result<Verdict, Refusal> {
         if let Starter::Program(command) = Starter::of(&candidate.command) {
-            return Verdict::of_check(Err(launching::needs_folders(command)));
+            return Verdict::of_check(Err(launching::needs_directory_error(command)));
         }
         // Current agents report the notes themselves, so notes saved for an older agent would go stale.
-        if self.notes_file(vm).exists() && self.folder_of_replica(vm).await?.is_some() {
+        if self.notes_file(vm).exists() && self.replica_dir(vm).await?.is_some() {
             self.set_notes(vm, Vec::new()).await?;
         }
         let mut candidate = candidate.clone();
@@ -90,7 +91,7 @@ impl Replicas {
         {
             candidate.terms.retired = Some(old.xml);
         }
-        let mut verdict = self.rehearse(vm, &candidate).await?;
+        let mut verdict = self.cached_preflight(vm, &candidate).await?;
         // A failover plan must mention the snapshots that a start from the replica would leave behind.
         if candidate.fetched.is_none() && candidate.freshness == Freshness::Now {
             let folder = self.folder.clone();
@@ -100,55 +101,62 @@ impl Replicas {
         Ok(verdict)
     }
 
-    async fn folder_of_replica(&self, vm: VmId) -> Result<Option<PathBuf>, Refusal> {
+    async fn replica_dir(&self, vm: VmId) -> Result<Option<PathBuf>, Refusal> {
         let role = self.domains.find(vm).await?.and_then(|found| found.role);
         Ok(role.filter(|role| role.part == VmRole::Replica).map(|role| role.folder.into()))
     }
 
-    async fn rehearse(&self, vm: VmId, candidate: &Candidate) -> Result<Verdict, Refusal> {
+    async fn cached_preflight(&self, vm: VmId, candidate: &Candidate) -> Result<Verdict, Refusal> {
         let folder = candidate.folder.clone();
         let found = match candidate.fetched.clone() {
             Some(admission::FetchedDefinition { machine, root, targets }) => {
-                Some(Newest { machine, content: Content { machine: root, targets } })
+                Some(NewestPoint { machine, content: PointKey { machine: root, targets } })
             }
-            None => blocking(move || newest(&folder)).await?,
+            None => blocking(move || load_newest_point(&folder)).await?,
         };
         let Some(newest) = found else {
             return Ok(Verdict::pending("the host has no recovery point that contains the VM's definition"));
         };
-        self.rehearsed().retain(|_, known| Instant::now() < known.until);
-        let is_same = |known: &&Rehearsed| known.newest == newest.content && known.candidate == *candidate;
-        if let Some(known) = self.rehearsed().get(&vm).filter(is_same) {
-            return Ok(known.verdict.clone());
+        self.preflights().retain(|_, cached| Instant::now() < cached.expires_at);
+        let is_same = |cached: &&CachedPreflight| cached.newest == newest.content && cached.candidate == *candidate;
+        if let Some(cached) = self.preflights().get(&vm).filter(is_same) {
+            return Ok(cached.verdict.clone());
         }
-        let verdict = self.judge(vm, candidate, &newest).await?;
+        let verdict = self.run_preflight(vm, candidate, &newest).await?;
         // These notes change as soon as the host gains a network or firmware, or loses a mount.
         let awaits_remedy =
             |note: &Note| admission::is_loss(note) || [codes::DISK_STAYED, codes::NOT_TRIED].contains(&&*note.code);
         let is_good = admission::refusal(&verdict).is_none() && !verdict.notes.iter().any(awaits_remedy);
-        let until = Instant::now() + if is_good { GOOD_FOR } else { BAD_FOR };
-        self.rehearsed().remove(&vm);
+        let expires_at = Instant::now() + if is_good { CLEAN_RESULT_TTL } else { PROBLEM_RESULT_TTL };
+        self.preflights().remove(&vm);
         if verdict.pending.is_none() && candidate.freshness == Freshness::Recent {
-            let known =
-                Rehearsed { newest: newest.content, candidate: candidate.clone(), verdict: verdict.clone(), until };
-            self.rehearsed().insert(vm, known);
+            let cached = CachedPreflight {
+                newest: newest.content,
+                candidate: candidate.clone(),
+                verdict: verdict.clone(),
+                expires_at,
+            };
+            self.preflights().insert(vm, cached);
         }
         Ok(verdict)
     }
 
-    async fn judge(&self, vm: VmId, candidate: &Candidate, newest: &Newest) -> Result<Verdict, Refusal> {
+    async fn run_preflight(&self, vm: VmId, candidate: &Candidate, newest: &NewestPoint) -> Result<Verdict, Refusal> {
         let image = newest.machine.clone();
         let targets = newest.content.targets.clone();
         let (wanted, machine) = blocking(move || {
             let machine = machine_disk::read(&image)?;
-            Ok((Wanted { direct_io: run_files::has_direct_io(&image), ..wanted(vm, &machine, &targets) }, machine))
+            Ok((
+                Wanted { direct_io: run_files::has_direct_io(&image), ..placeholder_wanted(vm, &machine, &targets) },
+                machine,
+            ))
         })
         .await?;
-        let host = self.host_for(&machine, &candidate.terms).await?;
+        let host = self.query_host(&machine, &candidate.terms).await?;
         let (derived, machine) = self.derive_on(host.clone(), machine, &candidate.terms, wanted.clone()).await?;
         let domain = Element::domain(&derived.xml)?;
         let mut verdict = Verdict::default();
-        verdict.demand = definition::demand(&domain);
+        verdict.demand = definition::memory_demand(&domain);
         verdict.supply.huge_pages.clone_from(&host.offers.free_huge_pages);
         verdict.missing = derived.missing;
         verdict.notes = derived.notes;
@@ -156,22 +164,22 @@ impl Replicas {
         if verdict.obstacle.is_some() {
             return Ok(verdict);
         }
-        let trial = self.trial_of(&domain, &host, machine, candidate, wanted).await?;
-        let remedy = trial.closed.as_ref().map(|folder| run_files::how_to_open(folder, host.user));
+        let trial = self.prepare_trial(&domain, &host, machine, candidate, wanted).await?;
+        let remedy = trial.inaccessible_dir.as_ref().map(|folder| run_files::access_remedy(folder, host.user));
         // The trial start uses normal pages, so a shortage says nothing about a VM that uses huge pages.
         let counts_shortage = candidate.freshness == Freshness::Now && verdict.demand.page_kib.is_none();
         match self.trials.outcome(trial, &host, candidate.freshness).await {
             Some(Outcome::Starts) => {}
-            Some(Outcome::Fails(said)) => verdict.obstacle = Some(does_not_start(vm, &said, remedy)),
-            Some(Outcome::Short(said)) if counts_shortage => {
+            Some(Outcome::Fails(message)) => verdict.obstacle = Some(start_failed_error(vm, &message, remedy)),
+            Some(Outcome::Short(message)) if counts_shortage => {
                 let remedy = "free up memory or disk space on this host, depending on the error".to_owned();
-                verdict.obstacle = Some(does_not_start(vm, &said, Some(remedy)));
+                verdict.obstacle = Some(start_failed_error(vm, &message, Some(remedy)));
             }
             Some(Outcome::Unanswered(why)) if candidate.freshness == Freshness::Now => {
-                verdict.pending = Some(shortened(&why))
+                verdict.pending = Some(shorten_message(&why))
             }
             Some(Outcome::Short(why) | Outcome::Untried(why) | Outcome::Unanswered(why)) => {
-                verdict.notes.push(admission::untried(vm, &shortened(&why)))
+                verdict.notes.push(admission::untried(vm, &shorten_message(&why)))
             }
             None => verdict.pending = Some("the check is still running".to_owned()),
         }
@@ -179,7 +187,7 @@ impl Replicas {
     }
 
     /// Prepares the trial start for `domain`, which was derived for `wanted`.
-    async fn trial_of(
+    async fn prepare_trial(
         &self,
         domain: &Element,
         host: &Host,
@@ -189,13 +197,13 @@ impl Replicas {
     ) -> Result<Trial, Refusal> {
         let folder = candidate.folder.with_file_name(trial::NAME);
         let disks: BTreeMap<_, _> =
-            wanted.disks.into_keys().zip((0..).map(|number| trial::disk(&folder, number))).collect();
+            wanted.disks.into_keys().zip((0..).map(|number| trial::disk_layers(&folder, number))).collect();
         let wanted = Wanted {
             name: trial::NAME.to_owned(),
-            id: trial::id(),
+            id: trial::domain_id(),
             role: Role { part: VmRole::Test, ..wanted.role },
             disks: disks.clone(),
-            variables: run_files::variables(&folder),
+            variables: run_files::variables_path(&folder),
             files: Default::default(),
             ..wanted
         };
@@ -203,8 +211,8 @@ impl Replicas {
         let replica = candidate.folder.clone();
         let user = host.user;
         Ok(Trial {
-            xml: definition::trial::trial(Element::domain(&test.xml)?, domain, host).to_string(),
-            closed: blocking(move || Ok(run_files::closed_folder(&replica, user))).await?,
+            xml: definition::trial::trial_domain(Element::domain(&test.xml)?, domain, host).to_string(),
+            inaccessible_dir: blocking(move || Ok(run_files::inaccessible_dir(&replica, user))).await?,
             variables: machine.variables.filter(|_| test.keeps_variables),
             folder,
             disks,
@@ -213,19 +221,24 @@ impl Replicas {
 }
 
 /// Shortens a long libvirt message by removing its middle, because the cause comes last.
-fn shortened(said: &str) -> String {
-    match said.char_indices().nth_back(SAID_MAX / 2).filter(|_| said.chars().count() > SAID_MAX) {
-        Some((end, _)) => format!("{} ... {}", printable(said, SAID_MAX / 2), printable(&said[end..], SAID_MAX)),
-        None => printable(said, SAID_MAX),
+fn shorten_message(message: &str) -> String {
+    match message.char_indices().nth_back(MAX_MESSAGE_CHARS / 2).filter(|_| message.chars().count() > MAX_MESSAGE_CHARS)
+    {
+        Some((end, _)) => format!(
+            "{} ... {}",
+            sanitize_text(message, MAX_MESSAGE_CHARS / 2),
+            sanitize_text(&message[end..], MAX_MESSAGE_CHARS)
+        ),
+        None => sanitize_text(message, MAX_MESSAGE_CHARS),
     }
 }
 
-fn does_not_start(vm: VmId, said: &str, remedy: Option<String>) -> Refusal {
-    let said = shortened(said);
+fn start_failed_error(vm: VmId, message: &str, remedy: Option<String>) -> Refusal {
+    let message = shorten_message(message);
     Refusal::new(
         Class::Refused,
         TRIAL_FAILED,
-        format!("the preflight check found that the VM does not start on this host: {said}"),
+        format!("the preflight check found that the VM does not start on this host: {message}"),
     )
     .field("vm")
     .remedy(remedy.unwrap_or_else(|| {
@@ -234,22 +247,25 @@ fn does_not_start(vm: VmId, said: &str, remedy: Option<String>) -> Refusal {
 }
 
 /// Loads the newest point of the replica in `folder`, if it has a `machine` disk. Performs blocking I/O.
-fn newest(folder: &Path) -> Result<Option<Newest>, Refusal> {
+fn load_newest_point(folder: &Path) -> Result<Option<NewestPoint>, Refusal> {
     let layout = Layout::new(folder);
     let Some(manifest) = Manifest::load(&layout.path(MANIFEST))? else { return Ok(None) };
     let target = machine_disk::TARGET.parse()?;
     Ok(manifest.newest().and_then(|point| {
         let machine = point.disk(&target)?;
         let disks = point.disks.iter().map(|disk| disk.target.to_string()).collect();
-        Some(Newest { machine: layout.path(&machine.file), content: Content { machine: machine.root, targets: disks } })
+        Some(NewestPoint {
+            machine: layout.path(&machine.file),
+            content: PointKey { machine: machine.root, targets: disks },
+        })
     }))
 }
 
 /// Builds the `Wanted` of a hypothetical failover. No files are created, so the paths are placeholders.
-fn wanted(vm: VmId, machine: &Machine, targets: &[String]) -> Wanted {
+fn placeholder_wanted(vm: VmId, machine: &Machine, targets: &[String]) -> Wanted {
     let path = |name: &str| Path::new("/").join(name);
     let disks = targets.iter().filter(|target| is_disk_of_guest(target));
-    let large = boot_disk::NAMES.into_iter().filter(|_| targets.iter().any(|target| target == boot_disk::TARGET));
+    let large = boot_disk::FILE_NAMES.into_iter().filter(|_| targets.iter().any(|target| target == boot_disk::TARGET));
     Wanted {
         name: vm.to_string(),
         id: vm,

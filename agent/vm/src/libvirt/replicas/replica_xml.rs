@@ -15,12 +15,12 @@ use crate::service::{Registration, VmRole};
 use crate::xml::escaped;
 
 /// The nonexistent directory. Its name explains the error to a user who tries to start the domain.
-const NEVER: &str = "started-by-landfall-failover-only";
+const NONEXISTENT_DIR: &str = "started-by-landfall-failover-only";
 /// The dummy disk for a VM without disks, whose placeholder could otherwise be started.
-const NO_DISK: &str = "vda";
+const DUMMY_DISK: &str = "vda";
 
 /// Returns the XML of a replica's placeholder domain, named `name`.
-pub(super) fn replica(registration: &Registration, name: &str, host: &Host) -> String {
+pub(super) fn placeholder_xml(registration: &Registration, name: &str, host: &Host) -> String {
     let (vm, primary) = (&registration.vm, &registration.primary);
     let mut out = format!(
         "<domain type='{}'><name>{}</name><uuid>{}</uuid><title>Landfall replica of {primary}</title>\
@@ -29,21 +29,21 @@ pub(super) fn replica(registration: &Registration, name: &str, host: &Host) -> S
         host.kind(),
         escaped(name),
         vm.id,
-        role(registration).element(vm.id),
+        replica_role(registration).to_element(vm.id),
         escaped(&host.architecture),
     );
     let targets = vm.disks.iter().map(|disk| disk.target.as_str()).filter(|target| is_disk_of_guest(target));
     let mut targets: Vec<&str> = targets.collect();
     if targets.is_empty() {
-        targets.push(NO_DISK);
+        targets.push(DUMMY_DISK);
     }
-    let names = names(&targets);
+    let names = device_names(&targets);
     for (target, name) in targets.iter().zip(&names) {
         _ = write!(
             out,
             "<disk type='file' device='disk'><driver name='qemu' type='qcow2'/><source file='{}'/>\
              <target dev='{name}' bus='virtio'/></disk>",
-            escaped(&registration.folder.join(NEVER).join(Path::new(target)).to_string_lossy())
+            escaped(&registration.folder.join(NONEXISTENT_DIR).join(Path::new(target)).to_string_lossy())
         );
     }
     for adapter in &vm.adapters {
@@ -61,21 +61,21 @@ pub(super) fn replica(registration: &Registration, name: &str, host: &Host) -> S
 }
 
 /// Returns the role metadata of a replica's placeholder domain.
-pub(super) fn role(registration: &Registration) -> Role {
+pub(super) fn replica_role(registration: &Registration) -> Role {
     let folder = registration.folder.to_string_lossy().into_owned();
     Role { part: VmRole::Replica, folder, autostart: false }
 }
 
 /// Maps `targets` to device names that libvirt accepts, replacing invalid ones with unused names.
-fn names(targets: &[&str]) -> Vec<String> {
-    let is_usual = |name: &str| {
+fn device_names(targets: &[&str]) -> Vec<String> {
+    let is_valid = |name: &str| {
         let letters = ["vd", "sd", "hd", "xvd"].iter().find_map(|kind| name.strip_prefix(kind));
         letters
             .is_some_and(|letters| (1..=2).contains(&letters.len()) && letters.bytes().all(|b| b.is_ascii_lowercase()))
     };
     let mut free = ('a'..='z').flat_map(|first| ('a'..='z').map(move |second| format!("vd{first}{second}")));
     let mut next = || free.find(|name| !targets.contains(&name.as_str())).unwrap_or_default();
-    targets.iter().map(|target| if is_usual(target) { (*target).to_owned() } else { next() }).collect()
+    targets.iter().map(|target| if is_valid(target) { (*target).to_owned() } else { next() }).collect()
 }
 
 #[cfg(test)]
@@ -85,7 +85,7 @@ mod tests {
     #[test]
     fn a_disk_keeps_its_name_where_libvirt_takes_it() {
         assert_eq!(
-            names(&["vda", "disk-1", "sdb", "vdaa", "VDA", "vd"]),
+            device_names(&["vda", "disk-1", "sdb", "vdaa", "VDA", "vd"]),
             ["vda", "vdab", "sdb", "vdaa", "vdac", "vdad"]
         );
     }

@@ -5,12 +5,12 @@ use roxmltree::Node;
 
 use super::definition::tree::Element;
 use crate::service::VmRole;
-use crate::xml::{child, content};
+use crate::xml::{child, text_content};
 
 /// The XML namespace of the `role` metadata element. A domain without that element is a primary VM.
 pub const ROLE: &str = "urn:landfall:role";
 /// The common prefix of all of Landfall's metadata namespaces.
-pub(super) const OURS: &str = "urn:landfall:";
+pub(super) const NAMESPACE_PREFIX: &str = "urn:landfall:";
 
 /// The role metadata of a domain that Landfall has defined.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -28,8 +28,8 @@ impl Role {
     pub fn of(domain: Node<'_, '_>) -> Option<Self> {
         let role = child(domain, "metadata")?.children().find(|element| element.has_tag_name((ROLE, "role")))?;
         // A clone inherits the metadata, so check the UUID. Version 0.1.0 did not record one.
-        let own = child(domain, "uuid").map(content).unwrap_or_default();
-        if role.attribute("vm").is_some_and(|vm| !vm.eq_ignore_ascii_case(own.trim())) {
+        let domain_uuid = child(domain, "uuid").map(text_content).unwrap_or_default();
+        if role.attribute("vm").is_some_and(|vm| !vm.eq_ignore_ascii_case(domain_uuid.trim())) {
             return None;
         }
         let part = match role.attribute("part") {
@@ -43,7 +43,7 @@ impl Role {
     }
 
     /// Builds the `<metadata>` child for the domain `vm`.
-    pub(super) fn element(&self, vm: VmId) -> Element {
+    pub(super) fn to_element(&self, vm: VmId) -> Element {
         let part = match self.part {
             VmRole::Primary | VmRole::Replica => "replica",
             VmRole::Test => "test",
@@ -58,24 +58,24 @@ impl Role {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::xml::read;
+    use crate::xml::parse_domain;
 
     #[test]
     fn a_role_is_read_as_it_was_written() {
         for (part, autostart) in [(VmRole::Replica, false), (VmRole::Test, false), (VmRole::FailedOver, true)] {
             let role = Role { part, folder: "/r/it's <a> & \"b\"".to_owned(), autostart };
             let [vm, clone] = [7, 8].map(|number| VmId(uuid::Uuid::from_u128(number)));
-            let element = role.element(vm);
+            let element = role.to_element(vm);
             let xml = |id| format!("<domain><uuid>{id}</uuid><metadata><x xmlns='y'/>{element}</metadata></domain>");
-            assert_eq!(Role::of(read(&xml(clone)).unwrap().root_element()), None, "a clone is this host's own");
-            assert_eq!(Role::of(read(&xml(vm)).unwrap().root_element()), Some(role));
+            assert_eq!(Role::of(parse_domain(&xml(clone)).unwrap().root_element()), None, "a clone is this host's own");
+            assert_eq!(Role::of(parse_domain(&xml(vm)).unwrap().root_element()), Some(role));
         }
         for own in ["<domain/>", "<domain><metadata><role part='test'/></metadata></domain>"] {
-            assert_eq!(Role::of(read(own).unwrap().root_element()), None);
+            assert_eq!(Role::of(parse_domain(own).unwrap().root_element()), None);
         }
         for part in ["part='new'", ""] {
             let unknown = format!("<domain><metadata><l:role xmlns:l='urn:landfall:role' {part}/></metadata></domain>");
-            assert_eq!(Role::of(read(&unknown).unwrap().root_element()).unwrap().part, VmRole::Replica);
+            assert_eq!(Role::of(parse_domain(&unknown).unwrap().root_element()).unwrap().part, VmRole::Replica);
         }
     }
 }

@@ -6,14 +6,14 @@ use std::path::Path;
 use landfall_proto::Refusal;
 use landfall_replica::image::durable::folder_of;
 
-use super::definition::demand;
 use super::definition::host_devices::usb_products;
+use super::definition::memory_demand;
 use super::definition::tree::Element;
 use super::definition::{Derived, Wanted, derive};
 use super::domains::Domain;
 use super::guest_state;
 use super::host::Host;
-use super::machine_disk::{self, Machine, within};
+use super::machine_disk::{self, Machine, under_root};
 use super::processor;
 use super::role::Role;
 use super::{Replicas, launching, run_files};
@@ -31,24 +31,24 @@ impl Replicas {
     ) -> Result<(), Refusal> {
         let (id, origin) = (registration.vm.id, self.origin(registration.vm.id));
         let Some(image) = run.images.iter().find(|image| image.target.as_str() == machine_disk::TARGET) else {
-            return Err(launching::no_description(&run.command));
+            return Err(launching::no_definition_error(&run.command));
         };
         let (image, images) = (image.path.clone(), folder_of(&image.path).to_owned());
         let part = if run.test { VmRole::Test } else { VmRole::FailedOver };
         let role = Role { part, folder: images.to_string_lossy().into_owned(), autostart: false };
-        let known = found.as_ref().and_then(|found| found.role.as_ref());
-        if known.is_none_or(|known| known.part != part || known.folder != role.folder) {
-            self.domains.refuse_running(id).await?;
+        let old_role = found.as_ref().and_then(|found| found.role.as_ref());
+        if old_role.is_none_or(|old_role| old_role.part != part || old_role.folder != role.folder) {
+            self.domains.check_stopped(id).await?;
             // Another site may have appended the UUID to make the name unique.
             let name = registration.vm.name.as_str();
-            let name = self.domains.free_name(name.strip_suffix(&format!(" ({id})")).unwrap_or(name), id).await?;
+            let name = self.domains.unique_name(name.strip_suffix(&format!(" ({id})")).unwrap_or(name), id).await?;
             let (machine, wanted) = {
                 let (registration, run, name, is_home) =
                     (registration.clone(), run.clone(), name.clone(), terms.retired.is_some());
                 blocking(move || {
                     let machine = machine_disk::read(&image)?;
                     let role = Role { autostart: machine.autostart && !run.test, ..role };
-                    let wanted = prepare(&registration, &run, &machine, (name, role), is_home)?;
+                    let wanted = prepare_domain_files(&registration, &run, &machine, (name, role), is_home)?;
                     Ok((machine, wanted))
                 })
                 .await?
@@ -62,17 +62,17 @@ impl Replicas {
             let adapted = lasting.is_some().then(|| xml.clone());
             let xml = lasting.unwrap_or(xml);
             let (root, placed, origin) = (self.root.clone(), xml.clone(), origin.clone());
-            let replaced = guest_state::folder(&self.folder, id, terms).filter(|_| !run.test);
+            let replaced = guest_state::backup_dir(&self.folder, id, terms).filter(|_| !run.test);
             blocking(move || {
-                let places = guest_state::Places { root, images, replaced };
-                places.put_variables(
+                let dirs = guest_state::StateDirs { root, images, replaced };
+                dirs.install_variables(
                     &placed,
                     machine.variables.as_deref().filter(|_| keeps_variables),
                     own_variables,
                 )?;
-                run_files::give_overlays(&disks, user)?;
-                places.put_tpm(&placed, &machine.tpm)?;
-                origin.begin(original, adapted)
+                run_files::chown_overlays(&disks, user)?;
+                dirs.install_tpm_state(&placed, &machine.tpm)?;
+                origin.save_original(original, adapted)
             })
             .await?;
             if let Some(found) = found.filter(|found| found.name != name) {
@@ -82,15 +82,15 @@ impl Replicas {
             self.set_notes(id, [missing, notes].concat()).await?;
             self.domains.define(id, xml).await?;
         }
-        let print = self.domains.found(id).await?.xml;
-        blocking(move || origin.complete(print)).await
+        let baseline = self.domains.require(id).await?.xml;
+        blocking(move || origin.save_baseline(baseline)).await
     }
 
     /// Starts a returned VM with its fallback XML, which omits missing resources. Returns false if there is none.
-    pub(super) async fn start_adapted(&self, found: &Domain) -> Result<bool, Refusal> {
-        let (origin, now) = (self.origin(found.id), found.xml.clone());
-        match blocking(move || origin.adapted(&now)).await? {
-            Some(adapted) => self.domains.create(found.id, adapted).await.map(|()| true),
+    pub(super) async fn start_adapted(&self, domain: &Domain) -> Result<bool, Refusal> {
+        let (origin, current) = (self.origin(domain.id), domain.xml.clone());
+        match blocking(move || origin.adapted_xml(&current)).await? {
+            Some(adapted) => self.domains.create(domain.id, adapted).await.map(|()| true),
             None => Ok(false),
         }
     }
@@ -103,19 +103,19 @@ impl Replicas {
         wanted: Wanted,
     ) -> Result<(Derived, Machine), Refusal> {
         let vm = wanted.id;
-        let _counting = match demand(&Element::domain(&machine.xml)?).page_kib {
-            Some(_) => Some(self.huge_pages.turn.lock().await),
+        let _counting = match memory_demand(&Element::domain(&machine.xml)?).page_kib {
+            Some(_) => Some(self.huge_pages.allocation_lock.lock().await),
             None => None,
         };
-        let mut host = self.host_for(&machine, terms).await?;
-        self.huge_pages.subtract(vm, &mut host.offers.free_huge_pages);
+        let mut host = self.query_host(&machine, terms).await?;
+        self.huge_pages.subtract_claims(vm, &mut host.offers.free_huge_pages);
         let (derived, machine) = self.derive_on(host, machine, terms, wanted).await?;
-        self.huge_pages.claim(vm, demand(&Element::domain(&derived.xml)?));
+        self.huge_pages.claim(vm, memory_demand(&Element::domain(&derived.xml)?));
         Ok((derived, machine))
     }
 
     /// Queries the host's current capabilities for the VM in `machine`.
-    pub(super) async fn host_for(&self, machine: &Machine, terms: &Terms) -> Result<Host, Refusal> {
+    pub(super) async fn query_host(&self, machine: &Machine, terms: &Terms) -> Result<Host, Refusal> {
         let mut domain = Element::domain(&machine.xml)?;
         if let Some(retired) = &terms.retired {
             let retired = Element::domain(retired)?;
@@ -132,12 +132,12 @@ impl Replicas {
         wanted: Wanted,
     ) -> Result<(Derived, Machine), Refusal> {
         let root = self.root.clone();
-        let terms = Terms { was_pacemakers: pacemaker::has_had(&self.folder, wanted.id), ..terms.clone() };
+        let terms = Terms { was_pacemakers: pacemaker::was_managed(&self.folder, wanted.id), ..terms.clone() };
         blocking(move || {
-            let size = |path: &str| fs::metadata(within(&root, Path::new(path))).ok().map(|file| file.len());
+            let size = |path: &str| fs::metadata(under_root(&root, Path::new(path))).ok().map(|file| file.len());
             let terms = Terms { usb_products: Some(usb_products(&root)), ..terms };
             let mut derived = derive(&machine, &terms, &wanted, &host, &size)?;
-            derived.notes.extend(processor::loss(&root, wanted.id, &machine));
+            derived.notes.extend(processor::lost_features_note(&root, wanted.id, &machine));
             Ok((derived, machine))
         })
         .await
@@ -145,7 +145,7 @@ impl Replicas {
 }
 
 /// Extracts the boot files next to the images, and describes the domain to derive. Performs blocking I/O.
-fn prepare(
+fn prepare_domain_files(
     registration: &Registration,
     run: &Startup,
     machine: &Machine,
@@ -165,12 +165,12 @@ fn prepare(
         name,
         id,
         role,
-        disks: run_files::chains(&run.images)?,
+        disks: run_files::backing_chains(&run.images)?,
         direct_io: run.images.iter().all(|image| run_files::has_direct_io(&image.path)),
-        variables: run_files::variables(&images),
-        files: run_files::place_boot_files(&images, machine, run)?,
+        variables: run_files::variables_path(&images),
+        files: run_files::extract_boot_files(&images, machine, run)?,
         seed,
         addresses,
-        generation: run_files::generation(&images, id),
+        generation: run_files::generation_id(&images, id),
     })
 }

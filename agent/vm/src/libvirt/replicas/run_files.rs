@@ -15,25 +15,25 @@ use landfall_replica::image::{ImageFormat, qcow2};
 use rustix::fs::{Mode, OFlags};
 use uuid::Uuid;
 
-use super::archive::{Content, is_overlay};
+use super::archive::{DiskReader, is_overlay};
 use super::boot_disk;
 use super::definition::Layer;
 use super::definition::files::TPM_STATE;
 use super::definition::tree::Element;
-use super::machine_disk::{self, Machine, gather, is_disk_of_guest, tpm_folder, within};
+use super::machine_disk::{self, Machine, gather, is_disk_of_guest, tpm_folder, under_root};
 use super::origin::Origin;
 use crate::service::{Startup, StartupImage};
 
 /// The size of the largest disk that is considered as a cloud-init seed.
-const SEED_MAX: u64 = 64 << 20;
+const MAX_SEED_BYTES: u64 = 64 << 20;
 
 /// Returns the backing chain of each guest disk, top first. Skips the synthetic `machine` and `boot` disks.
-pub(super) fn chains(images: &[StartupImage]) -> Result<BTreeMap<String, Vec<Layer>>, Refusal> {
+pub(super) fn backing_chains(images: &[StartupImage]) -> Result<BTreeMap<String, Vec<Layer>>, Refusal> {
     let disks = images.iter().filter(|image| is_disk_of_guest(image.target.as_str()));
-    disks.map(|image| Ok((image.target.to_string(), layers(&image.path)?))).collect()
+    disks.map(|image| Ok((image.target.to_string(), read_layers(&image.path)?))).collect()
 }
 
-fn layers(image: &Path) -> Result<Vec<Layer>, Refusal> {
+fn read_layers(image: &Path) -> Result<Vec<Layer>, Refusal> {
     let raw = |path: PathBuf| Layer { path, format: ImageFormat::Raw };
     if !is_overlay(image) {
         return Ok(vec![raw(image.to_owned())]);
@@ -49,13 +49,13 @@ fn layers(image: &Path) -> Result<Vec<Layer>, Refusal> {
 }
 
 /// Makes QEMU's `user` the owner of the writable overlays. libvirt does not, because relabeling is disabled.
-pub(super) fn give_overlays(disks: &BTreeMap<String, Vec<Layer>>, user: u32) -> Result<(), Refusal> {
+pub(super) fn chown_overlays(disks: &BTreeMap<String, Vec<Layer>>, user: u32) -> Result<(), Refusal> {
     let mut tops = disks.values().filter(|layers| layers.len() > 1 && user != 0).map(|layers| &layers[0].path);
     tops.try_for_each(|top| chown(top, Some(user), None).map_err(|error| fault("change", top, &error)))
 }
 
 /// Derives the VM generation ID from the image directory, so it is unique per failover but stable across retries.
-pub(super) fn generation(images: &Path, vm: VmId) -> Uuid {
+pub(super) fn generation_id(images: &Path, vm: VmId) -> Uuid {
     let mut hasher = blake3::Hasher::new();
     hasher.update(vm.0.as_bytes()).update(images.as_os_str().as_encoded_bytes());
     let mut bytes = [0; 16];
@@ -64,12 +64,12 @@ pub(super) fn generation(images: &Path, vm: VmId) -> Uuid {
 }
 
 /// Returns the path of the UEFI variable store in the directory `images`.
-pub(super) fn variables(images: &Path) -> PathBuf {
+pub(super) fn variables_path(images: &Path) -> PathBuf {
     images.join("machine.nvram")
 }
 
 /// Writes `file` atomically unless it exists. An existing file is complete, and may have newer guest data.
-pub(super) fn place_once(file: &Path, content: &[u8]) -> Result<(), Refusal> {
+pub(super) fn write_if_missing(file: &Path, content: &[u8]) -> Result<(), Refusal> {
     if file.exists() { Ok(()) } else { replace(file, content) }
 }
 
@@ -91,7 +91,7 @@ fn boot_file(images: &Path, name: &str) -> PathBuf {
 
 /// Makes swtpm's user the owner of a single-file TPM state, which libvirt does only for directories. That user is found
 /// from swtpm's log directory, which exists after a start attempt. Returns true if the owner changed.
-pub(super) fn give_tpm_state(root: &Path, images: &Path) -> Result<bool, Refusal> {
+pub(super) fn chown_tpm_state(root: &Path, images: &Path) -> Result<bool, Refusal> {
     let file = boot_file(images, TPM_STATE);
     let (Ok(logs), Ok(state)) = (fs::metadata(root.join("var/log/swtpm/libvirt/qemu")), fs::metadata(&file)) else {
         return Ok(false);
@@ -101,32 +101,33 @@ pub(super) fn give_tpm_state(root: &Path, images: &Path) -> Result<bool, Refusal
 }
 
 /// Extracts a recovery point's boot files into `images`, and returns their paths by name.
-pub(super) fn place_boot_files(
+pub(super) fn extract_boot_files(
     images: &Path,
     machine: &Machine,
     run: &Startup,
 ) -> Result<BTreeMap<String, PathBuf>, Refusal> {
-    let place = |name: &str| boot_file(images, name);
+    let destination = |name: &str| boot_file(images, name);
     let disk = run.images.iter().find(|image| image.target.as_str() == boot_disk::TARGET);
-    let large = disk.map(|disk| boot_disk::unpack(&disk.path, place)).transpose()?.unwrap_or_default();
-    machine.files.iter().try_for_each(|(name, content)| place_once(&place(name), content))?;
-    Ok(large.iter().chain(machine.files.keys()).map(|name| (name.clone(), place(name))).collect())
+    let large = disk.map(|disk| boot_disk::unpack(&disk.path, destination)).transpose()?.unwrap_or_default();
+    machine.files.iter().try_for_each(|(name, content)| write_if_missing(&destination(name), content))?;
+    Ok(large.iter().chain(machine.files.keys()).map(|name| (name.clone(), destination(name))).collect())
 }
 
 /// Returns true if the VM has its own cloud-init seed, as a CD or a small disk.
 pub(in crate::libvirt) fn has_own_seed(machine: &Machine, images: &[StartupImage]) -> bool {
     // The offsets of the volume label in ISO 9660, FAT16 and FAT32.
-    const LABELS: [usize; 3] = [32_808, 43, 71];
+    const LABEL_OFFSETS: [usize; 3] = [32_808, 43, 71];
     let is_seed = |bytes: &[u8]| {
-        let has =
-            |at: usize, label: &[u8]| bytes.get(at..at + label.len()).is_some_and(|it| it.eq_ignore_ascii_case(label));
-        LABELS.into_iter().any(|at| has(at, b"cidata") || has(at, b"config-2"))
+        let has = |at: usize, label: &[u8]| {
+            bytes.get(at..at + label.len()).is_some_and(|actual| actual.eq_ignore_ascii_case(label))
+        };
+        LABEL_OFFSETS.into_iter().any(|at| has(at, b"cidata") || has(at, b"config-2"))
     };
-    let beginning = |image: &StartupImage| {
+    let read_head = |image: &StartupImage| {
         let mut bytes = Vec::new();
-        Content::open(&image.path, SEED_MAX).ok()?.take(1 << 16).read_to_end(&mut bytes).ok().map(|_| bytes)
+        DiskReader::open(&image.path, MAX_SEED_BYTES).ok()?.take(1 << 16).read_to_end(&mut bytes).ok().map(|_| bytes)
     };
-    let mut disks = images.iter().filter(|image| is_disk_of_guest(image.target.as_str())).filter_map(beginning);
+    let mut disks = images.iter().filter(|image| is_disk_of_guest(image.target.as_str())).filter_map(read_head);
     machine.files.values().any(|bytes| is_seed(bytes)) || disks.any(|bytes| is_seed(&bytes))
 }
 
@@ -136,8 +137,8 @@ pub(super) fn has_direct_io(image: &Path) -> bool {
 }
 
 /// Writes the TPM state where libvirt expects it, deleting any state from an earlier failover.
-pub(super) fn place_tpm(root: &Path, xml: &str, files: &BTreeMap<String, Vec<u8>>) -> Result<(), Refusal> {
-    let folder = tpm_folder(&Element::domain(xml)?).map(|folder| within(root, &folder));
+pub(super) fn write_tpm_state(root: &Path, xml: &str, files: &BTreeMap<String, Vec<u8>>) -> Result<(), Refusal> {
+    let folder = tpm_folder(&Element::domain(xml)?).map(|folder| under_root(root, &folder));
     let Some(folder) = folder else { return Ok(()) };
     // Delete only files: at the home site, the user chose the directory, and it may be a mount point.
     match fs::read_dir(&folder) {
@@ -163,17 +164,23 @@ pub(super) fn place_tpm(root: &Path, xml: &str, files: &BTreeMap<String, Vec<u8>
 }
 
 /// Saves a stopped VM's definition and firmware state as `machine.raw` in `images`, if that directory exists.
-pub(super) fn keep(root: &Path, xml: &str, origin: &Origin, images: &Path, autostart: bool) -> Result<(), Refusal> {
+pub(super) fn save_final_state(
+    root: &Path,
+    xml: &str,
+    origin: &Origin,
+    images: &Path,
+    autostart: bool,
+) -> Result<(), Refusal> {
     if !images.is_dir() {
         return Ok(());
     }
     let mut machine = gather(root, xml, autostart)?;
-    origin.restore(&mut machine)?;
+    origin.restore_original(&mut machine)?;
     machine_disk::write(&images.join("machine.raw"), &machine)
 }
 
-/// Returns the remedy for a directory found by [`closed_folder`].
-pub(super) fn how_to_open(folder: &Path, user: u32) -> String {
+/// Returns the remedy for a directory found by [`inaccessible_dir`].
+pub(super) fn access_remedy(folder: &Path, user: u32) -> String {
     format!(
         "give the QEMU user (uid {user}) access to the directory with `chmod o+x {}`",
         quoted(&folder.to_string_lossy())
@@ -181,12 +188,12 @@ pub(super) fn how_to_open(folder: &Path, user: u32) -> String {
 }
 
 /// Returns the topmost ancestor of `path` that `user` cannot traverse. Ignores groups and ACLs.
-pub(super) fn closed_folder(path: &Path, user: u32) -> Option<PathBuf> {
-    let is_closed = |folder: &&Path| {
+pub(super) fn inaccessible_dir(path: &Path, user: u32) -> Option<PathBuf> {
+    let is_denied = |folder: &&Path| {
         let meta = fs::metadata(folder);
         user != 0 && meta.is_ok_and(|meta| meta.mode() & 0o001 == 0 && (meta.uid() != user || meta.mode() & 0o100 == 0))
     };
-    path.ancestors().filter(is_closed).last().map(Path::to_owned)
+    path.ancestors().filter(is_denied).last().map(Path::to_owned)
 }
 
 #[cfg(test)]
@@ -201,27 +208,27 @@ mod tests {
         fs::set_permissions(root.path(), fs::Permissions::from_mode(0o755)).unwrap();
         let (closed, images) = (root.path().join("a"), root.path().join("a/b/images"));
         fs::create_dir_all(&images).unwrap();
-        assert_eq!(closed_folder(&images, 64_055), None);
+        assert_eq!(inaccessible_dir(&images, 64_055), None);
         fs::set_permissions(&closed, fs::Permissions::from_mode(0o700)).unwrap();
         fs::set_permissions(&images, fs::Permissions::from_mode(0o700)).unwrap();
-        assert_eq!(closed_folder(&images, 64_055), Some(closed));
-        assert_eq!(closed_folder(&images, 0), None);
+        assert_eq!(inaccessible_dir(&images, 64_055), Some(closed));
+        assert_eq!(inaccessible_dir(&images, 0), None);
     }
 
     #[test]
     fn each_failover_is_a_generation_of_its_own() {
         let vm = |number| VmId(Uuid::from_u128(number));
-        let first = generation(Path::new("/r/run-1/images"), vm(1));
-        assert_eq!(first, generation(Path::new("/r/run-1/images"), vm(1)));
-        assert_ne!(first, generation(Path::new("/r/run-2/images"), vm(1)));
-        assert_ne!(first, generation(Path::new("/r/run-1/images"), vm(2)));
+        let first = generation_id(Path::new("/r/run-1/images"), vm(1));
+        assert_eq!(first, generation_id(Path::new("/r/run-1/images"), vm(1)));
+        assert_ne!(first, generation_id(Path::new("/r/run-2/images"), vm(1)));
+        assert_ne!(first, generation_id(Path::new("/r/run-1/images"), vm(2)));
     }
 
     #[test]
     fn variables_that_a_vm_has_written_stay() {
         let images = tempfile::tempdir().unwrap();
-        place_once(&variables(images.path()), b"first").unwrap();
-        place_once(&variables(images.path()), b"again").unwrap();
-        assert_eq!(fs::read(variables(images.path())).unwrap(), b"first");
+        write_if_missing(&variables_path(images.path()), b"first").unwrap();
+        write_if_missing(&variables_path(images.path()), b"again").unwrap();
+        assert_eq!(fs::read(variables_path(images.path())).unwrap(), b"first");
     }
 }

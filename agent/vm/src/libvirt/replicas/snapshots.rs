@@ -23,17 +23,17 @@ use crate::codes;
 use crate::instant::Note;
 use crate::libvirt::daemon::virsh::{ASK, CHANGE, Failure, Trouble};
 use crate::libvirt::domain;
-use crate::libvirt::tracking::marks::OURS;
+use crate::libvirt::tracking::marks::BITMAP_PREFIX;
 use crate::retired;
 
-const SNAPSHOTS: &str = "snapshots";
-const SAVED: &str = "saved";
+const SNAPSHOTS_DIR: &str = "snapshots";
+const INDEX_FILE: &str = "saved";
 /// The maximum number of snapshot names in a note.
-const NAMED_MAX: usize = 5;
+const MAX_LISTED_NAMES: usize = 5;
 
 /// The index entry of a saved snapshot or checkpoint.
 #[derive(Debug, Serialize, Deserialize)]
-struct Saved {
+struct SavedSnapshot {
     /// `snapshot` or `checkpoint`, used as the prefix of `virsh` commands.
     kind: String,
     name: String,
@@ -42,46 +42,51 @@ struct Saved {
 }
 
 /// The directory of snapshot metadata that was saved for one VM and failover.
-struct Aside {
+struct SnapshotDir {
     vm: VmId,
     promotion: PromotionId,
     folder: PathBuf,
     /// The index. `None` if the VM has returned and the remaining files were not restored.
-    saved: Option<Vec<Saved>>,
+    saved: Option<Vec<SavedSnapshot>>,
 }
 
 /// Lists all directories of saved snapshot metadata. Performs blocking I/O.
-fn asides(replicas: &Path) -> Vec<Aside> {
-    let aside = |folder: PathBuf| {
+fn list_snapshot_dirs(replicas: &Path) -> Vec<SnapshotDir> {
+    let load_dir = |folder: PathBuf| {
         let (vm, promotion) = folder.file_name()?.to_str()?.split_once('.')?;
         let (vm, promotion) = (vm.parse().ok()?, PromotionId(u128::from_str_radix(promotion, 16).ok()?));
-        let saved = fs::read(folder.join(SAVED)).ok().and_then(|text| serde_json::from_slice(&text).ok());
-        Some(Aside { vm, promotion, folder, saved })
+        let saved = fs::read(folder.join(INDEX_FILE)).ok().and_then(|text| serde_json::from_slice(&text).ok());
+        Some(SnapshotDir { vm, promotion, folder, saved })
     };
-    fs::read_dir(replicas.join(SNAPSHOTS))
+    fs::read_dir(replicas.join(SNAPSHOTS_DIR))
         .into_iter()
         .flatten()
         .flatten()
-        .filter_map(|entry| aside(entry.path()))
+        .filter_map(|entry| load_dir(entry.path()))
         .collect()
 }
 
 /// Returns true if the two definitions have disks in common, and each of those has the same source in both.
-fn has_same_images(retired: &str, now: &str) -> bool {
-    let (Ok(retired), Ok(now)) = (domain::Domain::parse(retired), domain::Domain::parse(now)) else { return false };
-    let present = |old: &domain::Disk| now.disks.iter().find(|disk| disk.target == old.target);
+fn has_same_images(retired: &str, current: &str) -> bool {
+    let (Ok(retired), Ok(current)) = (domain::Domain::parse(retired), domain::Domain::parse(current)) else {
+        return false;
+    };
+    let present = |old: &domain::Disk| current.disks.iter().find(|disk| disk.target == old.target);
     let same: Vec<bool> = retired.disks.iter().filter_map(|old| Some(present(old)?.source == old.source)).collect();
     !same.is_empty() && !same.contains(&false)
 }
 
 /// Returns a note for each directory of saved snapshot metadata under `replicas`. Performs blocking I/O.
 pub(super) fn notes(replicas: &Path) -> Vec<Note> {
-    let note = |Aside { vm, folder, saved, .. }| {
+    let note = |SnapshotDir { vm, folder, saved, .. }| {
         let folder = quoted(&folder.to_string_lossy());
         let (code, message, remedy) = match saved {
             Some(saved) => {
-                let named = saved.iter().take(NAMED_MAX).map(|one| format!("{} {}", one.kind, quoted(&one.name)));
-                let more = (saved.len() > NAMED_MAX).then(|| format!("{} more", saved.len() - NAMED_MAX));
+                let named = saved
+                    .iter()
+                    .take(MAX_LISTED_NAMES)
+                    .map(|snapshot| format!("{} {}", snapshot.kind, quoted(&snapshot.name)));
+                let more = (saved.len() > MAX_LISTED_NAMES).then(|| format!("{} more", saved.len() - MAX_LISTED_NAMES));
                 let named = named.chain(more).collect::<Vec<_>>().join(", ");
                 let message = format!(
                     "the VM's {named} can be restored only if the VM returns to its original images on this host"
@@ -105,7 +110,7 @@ pub(super) fn notes(replicas: &Path) -> Vec<Note> {
         };
         Note { vm, code: code.to_owned(), message, remedy }
     };
-    asides(replicas).into_iter().map(note).collect()
+    list_snapshot_dirs(replicas).into_iter().map(note).collect()
 }
 
 impl Replicas {
@@ -113,53 +118,55 @@ impl Replicas {
     pub(super) async fn save_snapshots(&self, vm: VmId, id: PromotionId) -> Result<(), Refusal> {
         let (virsh, uuid) = (&self.domains.virsh, vm.to_string());
         let current = match virsh.run(ASK, &["snapshot-current", &uuid, "--name"]).await {
-            Err(failure) if is_unanswered(&failure) => return Err(failure.into()),
+            Err(failure) if is_unreachable(&failure) => return Err(failure.into()),
             current => current.unwrap_or_default(),
         };
-        let (mut saved, mut descriptions) = (Vec::new(), Vec::new());
+        let (mut saved, mut definitions) = (Vec::new(), Vec::new());
         for kind in ["snapshot", "checkpoint"] {
             let listed = virsh.run(ASK, &[&format!("{kind}-list"), &uuid, "--name", "--topological"]).await?;
-            for name in
-                listed.lines().filter(|name| !name.is_empty() && (kind == "snapshot" || !name.starts_with(OURS)))
+            for name in listed
+                .lines()
+                .filter(|name| !name.is_empty() && (kind == "snapshot" || !name.starts_with(BITMAP_PREFIX)))
             {
                 let (verb, option) = (format!("{kind}-dumpxml"), format!("--{kind}name={name}"));
-                descriptions.push(virsh.run(ASK, &[&verb, &uuid, &option, "--security-info"]).await?);
+                definitions.push(virsh.run(ASK, &[&verb, &uuid, &option, "--security-info"]).await?);
                 let is_current = kind == "snapshot" && current.lines().next() == Some(name);
-                let file = format!("{:04}-{kind}.xml", descriptions.len());
-                saved.push(Saved { kind: kind.to_owned(), name: name.to_owned(), is_current, file });
+                let file = format!("{:04}-{kind}.xml", definitions.len());
+                saved.push(SavedSnapshot { kind: kind.to_owned(), name: name.to_owned(), is_current, file });
             }
         }
-        let folder = self.folder.join(SNAPSHOTS).join(format!("{vm}.{id}"));
+        let folder = self.folder.join(SNAPSHOTS_DIR).join(format!("{vm}.{id}"));
         blocking(move || {
             // Keep an existing index: an interrupted `undefine` may have deleted some snapshots since.
-            if saved.is_empty() || folder.join(SAVED).exists() {
+            if saved.is_empty() || folder.join(INDEX_FILE).exists() {
                 return Ok(());
             }
             hook::create_folder(&folder)?;
-            for (one, xml) in saved.iter().zip(&descriptions) {
-                hook::write(&folder.join(&one.file), xml, 0o600)?;
+            for (snapshot, xml) in saved.iter().zip(&definitions) {
+                hook::write_atomic(&folder.join(&snapshot.file), xml, 0o600)?;
             }
-            hook::write(&folder.join(SAVED), &serde_json::to_string(&saved).unwrap_or_default(), 0o600)
+            hook::write_atomic(&folder.join(INDEX_FILE), &serde_json::to_string(&saved).unwrap_or_default(), 0o600)
         })
         .await
     }
 
     /// Redefines the saved snapshots of a VM that becomes a primary, if it uses its original images again.
-    pub(super) async fn restore_snapshots(&self, found: &Domain) -> Result<(), Refusal> {
-        let (replicas, vm) = (self.folder.clone(), found.id);
+    pub(super) async fn restore_snapshots(&self, domain: &Domain) -> Result<(), Refusal> {
+        let (replicas, vm) = (self.folder.clone(), domain.id);
         let waiting = blocking(move || {
-            let own = asides(&replicas).into_iter().filter(|aside| aside.vm == vm);
-            let retired = |aside: &Aside| fs::read_to_string(retired::file(&replicas, vm, aside.promotion));
-            Ok(own.map(|aside| (retired(&aside).unwrap_or_default(), aside)).collect::<Vec<_>>())
+            let vm_dirs = list_snapshot_dirs(&replicas).into_iter().filter(|dir| dir.vm == vm);
+            let retired =
+                |dir: &SnapshotDir| fs::read_to_string(retired::definition_path(&replicas, vm, dir.promotion));
+            Ok(vm_dirs.map(|dir| (retired(&dir).unwrap_or_default(), dir)).collect::<Vec<_>>())
         });
-        for (retired, Aside { folder, saved, .. }) in waiting.await? {
+        for (retired, SnapshotDir { folder, saved, .. }) in waiting.await? {
             let Some(saved) = saved else { continue };
-            let mut done = vec![folder.join(SAVED)];
+            let mut done = vec![folder.join(INDEX_FILE)];
             // With different images, a revert would switch the VM back to the abandoned ones.
-            if has_same_images(&retired, &found.xml) {
-                for one in &saved {
-                    let file = folder.join(&one.file);
-                    done.extend(self.redefine(vm, one, &file).await?.then_some(file));
+            if has_same_images(&retired, &domain.xml) {
+                for snapshot in &saved {
+                    let file = folder.join(&snapshot.file);
+                    done.extend(self.redefine(vm, snapshot, &file).await?.then_some(file));
                 }
             }
             blocking(move || {
@@ -174,7 +181,7 @@ impl Replicas {
     }
 
     /// Redefines the snapshot or checkpoint in `file`. Returns false if libvirt rejects it.
-    async fn redefine(&self, vm: VmId, saved: &Saved, file: &Path) -> Result<bool, Refusal> {
+    async fn redefine(&self, vm: VmId, saved: &SavedSnapshot, file: &Path) -> Result<bool, Refusal> {
         let (verb, uuid, file) = (format!("{}-create", saved.kind), vm.to_string(), file.to_string_lossy());
         let mut words = vec![verb.as_str(), &uuid, &file, "--redefine"];
         words.extend(saved.is_current.then_some("--current"));
@@ -184,7 +191,7 @@ impl Replicas {
         }
         match self.domains.virsh.run(CHANGE, &words).await {
             Ok(_) => Ok(true),
-            Err(failure) if is_unanswered(&failure) => Err(failure.into()),
+            Err(failure) if is_unreachable(&failure) => Err(failure.into()),
             Err(failure) => {
                 tracing::warn!(%vm, name = saved.name, %failure, "cannot redefine a {} of the VM in libvirt", saved.kind);
                 Ok(false)
@@ -193,6 +200,6 @@ impl Replicas {
     }
 }
 
-fn is_unanswered(failure: &Failure) -> bool {
+fn is_unreachable(failure: &Failure) -> bool {
     matches!(failure.trouble, Trouble::NoDaemon | Trouble::Silent)
 }

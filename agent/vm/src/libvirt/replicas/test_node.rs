@@ -12,11 +12,11 @@ use tempfile::TempDir;
 use crate::libvirt::daemon::virsh::{ASK, CHANGE, Failure, Virsh};
 
 /// The daemon's startup timeout. It first probes QEMU, which takes tens of seconds on a busy machine.
-const BEGIN: Duration = Duration::from_secs(90);
+const START_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Starts libvirtd with private directories and interfaces, and without KVM. The shell reaps orphans as PID 1, and
 /// exits when its standard input closes. So all processes end with the test, however the test ends.
-const SCRIPT: &str = r#"
+const INIT_SCRIPT: &str = r#"
 set -e
 mount --make-rprivate /
 for folder in etc/libvirt var/lib/libvirt run/libvirt var/cache/libvirt var/log/libvirt; do
@@ -44,12 +44,12 @@ pub(super) struct TestNode {
 impl TestNode {
     /// Starts the host. Prints a skip message and returns `None` if root access or a program is missing.
     pub(super) fn start() -> Option<Self> {
-        let is_there = |program: &str| {
+        let is_installed = |program: &str| {
             let path = std::env::var("PATH").unwrap_or_default() + ":/usr/sbin:/sbin";
             std::env::split_paths(&path).any(|folder| folder.join(program).exists())
         };
         let programs = ["libvirtd", "virsh", "qemu-system-x86_64", "qemu-img", "unshare", "ip"];
-        let missing = programs.into_iter().find(|program| !is_there(program));
+        let missing = programs.into_iter().find(|program| !is_installed(program));
         if missing.is_some() || !rustix::process::geteuid().is_root() {
             let why = missing.map_or_else(|| "root".to_owned(), str::to_owned);
             eprintln!("SKIPPED: nothing is tried in a real libvirt, for which {why} is missing");
@@ -65,7 +65,18 @@ impl TestNode {
         fs::write(etc.join("qemu.conf"), qemu).unwrap();
         let log = fs::File::create(folder.path().join("log")).unwrap();
         let process = Command::new("unshare")
-            .args(["--mount", "--uts", "--net", "--pid", "--fork", "--kill-child", "--mount-proc", "sh", "-c", SCRIPT])
+            .args([
+                "--mount",
+                "--uts",
+                "--net",
+                "--pid",
+                "--fork",
+                "--kill-child",
+                "--mount-proc",
+                "sh",
+                "-c",
+                INIT_SCRIPT,
+            ])
             .arg(folder.path())
             .stdin(Stdio::piped())
             .stdout(log.try_clone().unwrap())
@@ -75,10 +86,13 @@ impl TestNode {
         let socket = folder.path().join("run/libvirt/libvirt-sock");
         let virsh = Virsh::new(format!("qemu:///system?socket={}", socket.display()));
         let mut node = Self { process, folder, virsh };
-        let begin = Instant::now();
+        let started_at = Instant::now();
         while !socket.exists() {
             let log = fs::read_to_string(node.folder.path().join("log")).unwrap();
-            assert!(node.process.try_wait().unwrap().is_none() && begin.elapsed() < BEGIN, "no libvirt: {log}");
+            assert!(
+                node.process.try_wait().unwrap().is_none() && started_at.elapsed() < START_TIMEOUT,
+                "no libvirt: {log}"
+            );
             sleep(Duration::from_millis(50));
         }
         Some(node)
@@ -92,7 +106,7 @@ impl TestNode {
     }
 
     /// Runs a command in the daemon's mount namespace.
-    pub(super) fn inside(&self, words: &[&str]) {
+    pub(super) fn run_in_namespace(&self, words: &[&str]) {
         let mounts = format!("--mount={}", self.root().with_file_name("ns/mnt").display());
         assert!(Command::new("nsenter").arg(mounts).args(words).status().unwrap().success(), "{words:?}");
     }
@@ -120,7 +134,7 @@ impl TestNode {
     }
 
     /// Returns the number of adapters attached to the test bridge.
-    pub(super) fn ports(&self) -> usize {
+    pub(super) fn bridge_port_count(&self) -> usize {
         fs::read_dir(self.root().join("sys/class/net/br-dr/brif")).unwrap().count()
     }
 }

@@ -64,7 +64,7 @@ impl Site {
         let networks = BTreeMap::from([("br0".to_owned(), "br-dr".to_owned())]);
         let service = node.folder.path().join("service");
         let mut replicas = Replicas::rooted(node.virsh.clone(), service, networks, node.root());
-        replicas.patience = Duration::from_secs(1);
+        replicas.shutdown_timeout = Duration::from_secs(1);
         let replica = node.folder.path().join("replica");
         let store = RefCell::new(store(&node, &replica, VM, PRIMARY));
         Some(Self { node, replicas, replica, store })
@@ -198,11 +198,11 @@ async fn a_replica_in_libvirt_is_tested_failed_over_and_comes_home() {
 
 async fn a_hook_that_libvirt_may_not_run_does_not_stay(site: &Site) {
     let (node, hooks) = (&site.node, "/etc/libvirt/hooks/qemu.d");
-    node.inside(&["mount", "-t", "tmpfs", "none", hooks]);
+    node.run_in_namespace(&["mount", "-t", "tmpfs", "none", hooks]);
     site.replicas.prove_lock().await.unwrap();
     // As when a relabelling gives it another context.
-    node.inside(&["mount", "-o", "remount,noexec", hooks]);
-    node.inside(&["chmod", "755", &format!("{hooks}/landfall")]);
+    node.run_in_namespace(&["mount", "-o", "remount,noexec", hooks]);
+    node.run_in_namespace(&["chmod", "755", &format!("{hooks}/landfall")]);
     for _ in 0..2 {
         assert_eq!(site.replicas.prove_lock().await.unwrap_err().code, "hook_forbidden");
         assert_eq!(fs::read_dir(node.root().join(&hooks[1..])).unwrap().count(), 0);
@@ -272,7 +272,7 @@ async fn a_test_runs_beside_it_on_no_network(site: &Site) {
     replicas.start(id(TEST)).await.unwrap();
     replicas.register(&run, &TERMS).await.unwrap();
     assert_eq!((site.state(TEST).await, site.state(VM).await), ("running".to_owned(), "shut off".to_owned()));
-    assert_eq!(node.ports(), 0, "a test is on the network");
+    assert_eq!(node.bridge_port_count(), 0, "a test is on the network");
     assert_eq!(replicas.adopt(id(TEST)).await.unwrap_err().code, "not_failed_over");
     replicas.stop(id(TEST)).await.unwrap();
     for _ in 0..2 {
@@ -293,7 +293,7 @@ async fn a_failover_runs_and_can_be_taken_back(site: &Site) {
     assert!(refusal.remedy.as_ref().unwrap().contains(&format!("chmod o+x '{}'", folder.display())), "{refusal}");
     fs::set_permissions(&folder, fs::Permissions::from_mode(0o711)).unwrap();
     replicas.start(id(VM)).await.unwrap();
-    assert_eq!((site.state(VM).await.as_str(), node.ports()), ("running", 1));
+    assert_eq!((site.state(VM).await.as_str(), node.bridge_port_count()), ("running", 1));
     let xml = node.xml(VM).await;
     assert!(xml.contains("<title>Accounting</title>") && xml.contains("part=\"failed-over\""), "{xml}");
     let codes: Vec<String> = replicas.notes().await.unwrap().into_iter().map(|note| note.code).collect();

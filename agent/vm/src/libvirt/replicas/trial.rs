@@ -15,7 +15,7 @@ use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout};
 
 use super::definition::Layer;
-use super::hook::{create_folder, helper_id, write};
+use super::hook::{create_folder, helper_id, write_atomic};
 use super::host::Host;
 use super::run_files;
 use crate::admission::Freshness;
@@ -26,27 +26,27 @@ use crate::libvirt::daemon::virsh::{CHANGE, Failure, Trouble, Virsh};
 /// The name of the trial domain and of its directory. Only one trial runs at a time.
 pub(super) const NAME: &str = "landfall-trial";
 /// How long a successful result is cached.
-const PASSED_FOR: Duration = Duration::from_secs(24 * 3600);
+const SUCCESS_TTL: Duration = Duration::from_secs(24 * 3600);
 /// The initial retry delay, which doubles up to the maximum. A failed attempt starts QEMU twice and grows its log.
-const FAILED_FOR: Duration = Duration::from_secs(30);
-const FAILED_FOR_MOST: Duration = Duration::from_secs(16 * 60);
+const RETRY_DELAY: Duration = Duration::from_secs(30);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(16 * 60);
 /// How long a failure is cached for interactive commands, since the operator may have just fixed its cause.
-const JUST_NOW: Duration = Duration::from_secs(5);
+const INTERACTIVE_FAILURE_TTL: Duration = Duration::from_secs(5);
 /// How long a caller waits for the result. After that the trial continues, and a later call gets the result.
-const PATIENCE: Duration = Duration::from_secs(8);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(8);
 /// The size of each trial disk.
 const DISK_BYTES: u64 = 1 << 20;
 /// The backing file that stands in for a recovery point.
-const BASE: &str = "base.qcow2";
+const BASE_IMAGE: &str = "base.qcow2";
 
 /// Returns the trial domain's UUID. It is in the helper range, so the domain is never listed as a VM.
-pub(in crate::libvirt) fn id() -> VmId {
+pub(in crate::libvirt) fn domain_id() -> VmId {
     helper_id(u64::MAX)
 }
 
 /// Returns the backing chain of the trial disk `number` in `folder`.
-pub(super) fn disk(folder: &Path, number: usize) -> Vec<Layer> {
-    [&format!("disk-{number}.qcow2"), BASE]
+pub(super) fn disk_layers(folder: &Path, number: usize) -> Vec<Layer> {
+    [&format!("disk-{number}.qcow2"), BASE_IMAGE]
         .map(|name| Layer { path: folder.join(name), format: ImageFormat::Qcow2 })
         .into()
 }
@@ -70,7 +70,7 @@ pub(super) struct Trial {
     /// The temporary directory for the trial's files.
     pub(super) folder: PathBuf,
     /// An ancestor directory that QEMU's user appears unable to traverse.
-    pub(super) closed: Option<PathBuf>,
+    pub(super) inaccessible_dir: Option<PathBuf>,
     pub(super) disks: BTreeMap<String, Vec<Layer>>,
     /// The initial UEFI variables, if any.
     pub(super) variables: Option<Vec<u8>>,
@@ -78,46 +78,48 @@ pub(super) struct Trial {
 
 impl Trial {
     /// Returns the cache key. Trials with equal keys have the same result.
-    fn key(&self, host: &Host) -> [u8; 32] {
+    fn cache_key(&self, host: &Host) -> [u8; 32] {
         let flash = self.variables.as_ref().map(Vec::len);
-        blake3::hash(format!("{} {} {:?} {flash:?}", self.xml, host.software, self.closed).as_bytes()).into()
+        blake3::hash(format!("{} {} {:?} {flash:?}", self.xml, host.software, self.inaccessible_dir).as_bytes()).into()
     }
 
     /// Creates the trial's disks and UEFI variable store. Performs blocking I/O.
     fn make_files(&self, user: u32) -> Result<(), Refusal> {
-        clear(&self.folder);
+        remove_trial_dir(&self.folder);
         create_folder(&self.folder)?;
-        chain::create_base(&self.folder.join(BASE), DISK_BYTES)?;
-        durable::set_read_only(&self.folder.join(BASE), true)?;
+        chain::create_base(&self.folder.join(BASE_IMAGE), DISK_BYTES)?;
+        durable::set_read_only(&self.folder.join(BASE_IMAGE), true)?;
         for top in self.disks.values().filter_map(|layers| layers.first()) {
-            chain::create_writable(&Layout::new(&self.folder), BASE, "", &top.path, DISK_BYTES)?;
+            chain::create_writable(&Layout::new(&self.folder), BASE_IMAGE, "", &top.path, DISK_BYTES)?;
         }
-        run_files::give_overlays(&self.disks, user)?;
-        self.variables.iter().try_for_each(|bytes| durable::replace_lightly(&run_files::variables(&self.folder), bytes))
+        run_files::chown_overlays(&self.disks, user)?;
+        self.variables
+            .iter()
+            .try_for_each(|bytes| durable::replace_lightly(&run_files::variables_path(&self.folder), bytes))
     }
 }
 
 /// The cached result of a trial.
 #[derive(Clone, Debug)]
-struct Judged {
+struct CachedOutcome {
     outcome: Outcome,
-    at: Instant,
+    finished_at: Instant,
     /// How long background checks reuse the result.
-    pause: Duration,
+    ttl: Duration,
 }
 
-impl Judged {
-    fn after(before: Option<&Self>, outcome: Outcome) -> Self {
-        let pause = match before.filter(|before| before.outcome != Outcome::Starts) {
-            _ if outcome == Outcome::Starts => PASSED_FOR,
-            Some(failed) => FAILED_FOR_MOST.min(2 * failed.pause),
-            None => FAILED_FOR,
+impl CachedOutcome {
+    fn new(before: Option<&Self>, outcome: Outcome) -> Self {
+        let ttl = match before.filter(|before| before.outcome != Outcome::Starts) {
+            _ if outcome == Outcome::Starts => SUCCESS_TTL,
+            Some(failed) => MAX_RETRY_DELAY.min(2 * failed.ttl),
+            None => RETRY_DELAY,
         };
-        Self { outcome, at: Instant::now(), pause }
+        Self { outcome, finished_at: Instant::now(), ttl }
     }
 
-    fn lasts(&self, freshness: Freshness) -> Duration {
-        if freshness == Freshness::Now && self.outcome != Outcome::Starts { JUST_NOW } else { self.pause }
+    fn max_age(&self, freshness: Freshness) -> Duration {
+        if freshness == Freshness::Now && self.outcome != Outcome::Starts { INTERACTIVE_FAILURE_TTL } else { self.ttl }
     }
 }
 
@@ -127,49 +129,49 @@ pub(super) struct Trials {
     virsh: Virsh,
     /// The directory for the XML file that is passed to `virsh`.
     folder: PathBuf,
-    judged: Arc<parking_lot::Mutex<BTreeMap<[u8; 32], Judged>>>,
-    turn: Arc<Mutex<()>>,
+    outcomes: Arc<parking_lot::Mutex<BTreeMap<[u8; 32], CachedOutcome>>>,
+    run_lock: Arc<Mutex<()>>,
 }
 
 impl Trials {
     pub(super) fn new(virsh: Virsh, folder: PathBuf) -> Self {
-        Self { virsh, folder, judged: Arc::default(), turn: Arc::default() }
+        Self { virsh, folder, outcomes: Arc::default(), run_lock: Arc::default() }
     }
 
     /// Returns the result of `trial`, or `None` while it is pending. VMs with identical trials share a result.
     pub(super) async fn outcome(&self, trial: Trial, host: &Host, freshness: Freshness) -> Option<Outcome> {
-        let key = trial.key(host);
-        let known = || self.judged.lock().get(&key).cloned();
-        if known().is_none_or(|judged| judged.at.elapsed() >= judged.lasts(freshness)) {
+        let key = trial.cache_key(host);
+        let lookup = || self.outcomes.lock().get(&key).cloned();
+        if lookup().is_none_or(|cached| cached.finished_at.elapsed() >= cached.max_age(freshness)) {
             // Spawn a task, so that a cancelled caller cannot leave the domain running.
-            let tried = tokio::spawn(self.clone().renew(trial, host.clone(), Instant::now()));
-            if timeout(PATIENCE, tried).await.is_err() && freshness == Freshness::Now {
+            let task = tokio::spawn(self.clone().refresh_outcome(trial, host.clone(), Instant::now()));
+            if timeout(WAIT_TIMEOUT, task).await.is_err() && freshness == Freshness::Now {
                 return None;
             }
         }
-        known().map(|judged| judged.outcome)
+        lookup().map(|cached| cached.outcome)
     }
 
     /// Runs `trial` and caches the result, unless another call has done so since `requested_at`.
-    async fn renew(self, trial: Trial, host: Host, asked: Instant) {
-        let _turn = self.turn.lock().await;
-        let key = trial.key(&host);
-        if self.judged.lock().get(&key).is_some_and(|judged| judged.at >= asked) {
+    async fn refresh_outcome(self, trial: Trial, host: Host, requested_at: Instant) {
+        let _guard = self.run_lock.lock().await;
+        let key = trial.cache_key(&host);
+        if self.outcomes.lock().get(&key).is_some_and(|cached| cached.finished_at >= requested_at) {
             return;
         }
         let folders = [trial.folder.clone(), self.folder.clone()];
-        let outcome = self.judge(trial, &host).await.unwrap_or_else(|unwritten| Outcome::Short(unwritten.message));
-        _ = crate::aside::aside(move || folders.iter().for_each(|folder| clear(folder))).await;
-        let mut all = self.judged.lock();
-        let judged = Judged::after(all.get(&key), outcome);
-        all.retain(|_, judged| judged.at.elapsed() < 2 * PASSED_FOR);
-        all.insert(key, judged);
+        let outcome = self.run_trial(trial, &host).await.unwrap_or_else(|error| Outcome::Short(error.message));
+        _ = crate::aside::aside(move || folders.iter().for_each(|folder| remove_trial_dir(folder))).await;
+        let mut all = self.outcomes.lock();
+        let cached = CachedOutcome::new(all.get(&key), outcome);
+        all.retain(|_, cached| cached.finished_at.elapsed() < 2 * SUCCESS_TTL);
+        all.insert(key, cached);
     }
 
-    async fn judge(&self, trial: Trial, host: &Host) -> Result<Outcome, Refusal> {
+    async fn run_trial(&self, trial: Trial, host: &Host) -> Result<Outcome, Refusal> {
         let user = host.user;
         let xml = blocking(move || trial.make_files(user).map(|()| trial.xml)).await?;
-        let Err(failure) = self.run(xml).await? else { return Ok(Outcome::Starts) };
+        let Err(failure) = self.try_start(xml).await? else { return Ok(Outcome::Starts) };
         let is_unanswered =
             |failure: &Failure| matches!(failure.trouble, Trouble::Silent | Trouble::NoDaemon | Trouble::Busy);
         if is_unanswered(&failure) {
@@ -178,30 +180,31 @@ impl Trials {
         if Phrase::OutOfMemory.is_in(&failure.said) {
             return Ok(Outcome::Short(failure.said));
         }
-        Ok(match self.run(control(host)).await? {
-            Ok(()) => Outcome::Fails(failure.said.replace(&*self.file().to_string_lossy(), "the VM's definition")),
+        Ok(match self.try_start(minimal_domain_xml(host)).await? {
+            Ok(()) => Outcome::Fails(failure.said.replace(&*self.xml_path().to_string_lossy(), "the VM's definition")),
             Err(failure) if is_unanswered(&failure) => Outcome::Unanswered(failure.said),
             Err(failure) => Outcome::Untried(failure.said),
         })
     }
 
-    fn file(&self) -> PathBuf {
+    fn xml_path(&self) -> PathBuf {
         self.folder.join("domain.xml")
     }
 
-    async fn run(&self, xml: String) -> Result<Result<(), Failure>, Refusal> {
-        let file = self.file();
-        blocking(move || create_folder(durable::folder_of(&file)).and_then(|()| write(&file, &xml, 0o600))).await?;
+    async fn try_start(&self, xml: String) -> Result<Result<(), Failure>, Refusal> {
+        let file = self.xml_path();
+        blocking(move || create_folder(durable::folder_of(&file)).and_then(|()| write_atomic(&file, &xml, 0o600)))
+            .await?;
         // `--autodestroy` removes the domain on disconnect, even if libvirt starts it after this call has timed out.
         let started =
-            self.virsh.run(CHANGE, &["create", &self.file().to_string_lossy(), "--paused", "--autodestroy"]).await;
-        _ = self.virsh.each_undiagnosed(CHANGE, &[&["destroy", &id().to_string()]]).await;
+            self.virsh.run(CHANGE, &["create", &self.xml_path().to_string_lossy(), "--paused", "--autodestroy"]).await;
+        _ = self.virsh.each_undiagnosed(CHANGE, &[&["destroy", &domain_id().to_string()]]).await;
         Ok(started.map(drop))
     }
 }
 
 /// Deletes a directory of trial files. Errors are ignored, since the next trial tries again.
-fn clear(folder: &Path) {
+fn remove_trial_dir(folder: &Path) {
     for file in std::fs::read_dir(folder).into_iter().flatten().flatten() {
         _ = durable::remove(&file.path());
     }
@@ -209,12 +212,12 @@ fn clear(folder: &Path) {
 }
 
 /// Returns a minimal domain. If this also fails to start, neither the VM nor its storage is the cause.
-fn control(host: &Host) -> String {
+fn minimal_domain_xml(host: &Host) -> String {
     format!(
         "<domain type='{}'><name>{NAME}</name><uuid>{}</uuid><memory unit='MiB'>16</memory>\
          <os><type arch='{}'>hvm</type></os><devices><memballoon model='none'/></devices></domain>",
         host.kind(),
-        id(),
+        domain_id(),
         host.architecture
     )
 }
@@ -225,12 +228,12 @@ mod tests {
 
     #[test]
     fn a_failing_trial_backs_off_except_for_a_command() {
-        let fail = |before: &Judged| Judged::after(Some(before), Outcome::Fails(String::new()));
-        let passed = Judged::after(None, Outcome::Starts);
+        let fail = |before: &CachedOutcome| CachedOutcome::new(Some(before), Outcome::Fails(String::new()));
+        let passed = CachedOutcome::new(None, Outcome::Starts);
         let failures: Vec<_> = std::iter::successors(Some(fail(&passed)), |last| Some(fail(last))).take(7).collect();
-        let pauses: Vec<_> = failures.iter().map(|one| one.lasts(Freshness::Recent).as_secs()).collect();
+        let pauses: Vec<_> = failures.iter().map(|one| one.max_age(Freshness::Recent).as_secs()).collect();
         assert_eq!(pauses, [30, 60, 120, 240, 480, 960, 960]);
-        assert_eq!(failures[6].lasts(Freshness::Now), JUST_NOW);
-        assert_eq!(Judged::after(failures.last(), Outcome::Starts).lasts(Freshness::Now), PASSED_FOR);
+        assert_eq!(failures[6].max_age(Freshness::Now), INTERACTIVE_FAILURE_TTL);
+        assert_eq!(CachedOutcome::new(failures.last(), Outcome::Starts).max_age(Freshness::Now), SUCCESS_TTL);
     }
 }

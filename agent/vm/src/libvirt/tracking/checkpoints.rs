@@ -12,33 +12,37 @@ use landfall_replica::evidence::refuse_used;
 use landfall_replica::folder::old_images::with_neighbours;
 use landfall_replica::image::qemu;
 
-use super::marks::{OURS, Recorded};
-use super::memory::{Memory, named_nodes, top_node};
+use super::marks::{BITMAP_PREFIX, MarkRecord};
+use super::memory::{MemoryBitmaps, query_block_nodes, top_node};
 use crate::aside::blocking;
-use crate::libvirt::daemon::guard::{SOCKET, job_socket};
+use crate::libvirt::daemon::guard::{SOCKET_PREFIX, job_socket};
 use crate::libvirt::daemon::virsh::{ASK, CHANGE, Failure, Trouble, Virsh};
 use crate::libvirt::disks::image::DiskImage;
 use crate::libvirt::disks::layers;
 use crate::libvirt::disks::uses;
 use crate::libvirt::domain::Domain;
 use crate::libvirt::host::{Host, XmlFile};
-use crate::retired::REPLICAS;
+use crate::retired::REPLICAS_FOLDER;
 use crate::service::{Image, ImageFormat};
 use crate::xml::escaped;
 
 /// The maximum number of stale bitmaps deleted per image and cycle. Other jobs of the VM wait meanwhile.
-const SWEEP_MAX: usize = 8;
+const MAX_DELETES_PER_IMAGE: usize = 8;
 
 /// A bitmap's name and the target of its disk.
 pub(in crate::libvirt) type Bitmap = (String, String);
 
 /// Returns Landfall's checkpoints from the output of `virsh checkpoint-list --name`.
-pub(in crate::libvirt) fn ours(listed: &str) -> Vec<String> {
-    listed.lines().map(str::trim).filter(|name| name.starts_with(OURS)).map(str::to_owned).collect()
+pub(in crate::libvirt) fn landfall_checkpoints(listed: &str) -> Vec<String> {
+    listed.lines().map(str::trim).filter(|name| name.starts_with(BITMAP_PREFIX)).map(str::to_owned).collect()
 }
 
 /// Writes the XML that declares the bitmaps `name` on `disks` as a libvirt checkpoint.
-pub(in crate::libvirt) async fn redefinition(host: &Host, name: &str, disks: &[String]) -> Result<XmlFile, Refusal> {
+pub(in crate::libvirt) async fn write_checkpoint_xml(
+    host: &Host,
+    name: &str,
+    disks: &[String],
+) -> Result<XmlFile, Refusal> {
     let (name, created) = (escaped(name), host.clock.wall().0 / 1000);
     let disk = |target: &String| format!("<disk name='{}' checkpoint='bitmap' bitmap='{name}'/>", escaped(target));
     let disks: String = disks.iter().map(disk).collect();
@@ -51,20 +55,24 @@ pub(in crate::libvirt) async fn redefinition(host: &Host, name: &str, disks: &[S
 
 /// Returns bitmaps that no mark in `kept` refers to. They belong to `earlier` marks or to lost ones; a transient VM
 /// loses its marks whenever it stops.
-pub(in crate::libvirt) fn stale(found: &[DiskImage], earlier: &[Recorded], kept: &[Recorded]) -> BTreeSet<Bitmap> {
-    found.iter().flat_map(|found| unkept(found, earlier, kept).take(SWEEP_MAX)).collect()
+pub(in crate::libvirt) fn stale_bitmaps(
+    found: &[DiskImage],
+    earlier: &[MarkRecord],
+    kept: &[MarkRecord],
+) -> BTreeSet<Bitmap> {
+    found.iter().flat_map(|found| unreferenced_bitmaps(found, earlier, kept).take(MAX_DELETES_PER_IMAGE)).collect()
 }
 
-fn unkept<'a>(
-    found: &'a DiskImage,
-    earlier: &'a [Recorded],
-    kept: &'a [Recorded],
+fn unreferenced_bitmaps<'a>(
+    disk: &'a DiskImage,
+    earlier: &'a [MarkRecord],
+    kept: &'a [MarkRecord],
 ) -> impl Iterator<Item = Bitmap> + 'a {
-    let target = found.image.target.as_str();
+    let target = disk.image.target.as_str();
     let marked = earlier.iter().filter(move |mark| mark.disks.contains_key(target)).map(|mark| &mark.checkpoint);
     // Skip backing files, which other VMs may share.
-    let stored = found.stored().iter().map(|(name, _)| name);
-    let is_stale = move |name: &&String| found.can_store() && kept.iter().all(|kept| kept.checkpoint != **name);
+    let stored = disk.stored_bitmaps().iter().map(|(name, _)| name);
+    let is_stale = move |name: &&String| disk.can_store_bitmaps() && kept.iter().all(|kept| kept.checkpoint != **name);
     marked.chain(stored).filter(is_stale).map(move |name| (name.clone(), target.to_owned()))
 }
 
@@ -77,20 +85,20 @@ pub(in crate::libvirt) struct Script {
 
 impl Script {
     /// Appends a command for `vm`.
-    pub(in crate::libvirt) fn add(&mut self, verb: &str, vm: VmId, more: &[&str]) {
-        self.commands.push([verb, &vm.to_string()].iter().chain(more).map(|word| (*word).to_owned()).collect());
+    pub(in crate::libvirt) fn add(&mut self, verb: &str, vm: VmId, args: &[&str]) {
+        self.commands.push([verb, &vm.to_string()].iter().chain(args).map(|word| (*word).to_owned()).collect());
     }
 
     /// Appends commands that delete `bitmaps` of a running VM. Each gets its own checkpoint: libvirt deletes nothing if
     /// one bitmap of a checkpoint is missing, and a killed QEMU has not saved its newest bitmaps.
-    pub(in crate::libvirt) async fn delete(
+    pub(in crate::libvirt) async fn add_deletions(
         &mut self,
         host: &Host,
         vm: VmId,
         bitmaps: BTreeSet<Bitmap>,
     ) -> Result<(), Refusal> {
         for (name, disk) in bitmaps {
-            let file = redefinition(host, &name, &[disk]).await?;
+            let file = write_checkpoint_xml(host, &name, &[disk]).await?;
             self.add("checkpoint-create", vm, &[&file.path(), "--redefine"]);
             self.add("checkpoint-delete", vm, &[&name]);
             self.files.push(file);
@@ -103,25 +111,28 @@ impl Script {
         if self.commands.is_empty() {
             return Ok(());
         }
-        let words: Vec<Vec<&str>> = self.commands.iter().map(|one| one.iter().map(String::as_str).collect()).collect();
+        let words: Vec<Vec<&str>> =
+            self.commands.iter().map(|command| command.iter().map(String::as_str).collect()).collect();
         virsh.run_all(CHANGE, &words.iter().map(Vec::as_slice).collect::<Vec<_>>()).await.map(drop)
     }
 }
 
-async fn list(virsh: &Virsh, id: &str) -> Result<Vec<String>, Failure> {
+async fn list_checkpoints(virsh: &Virsh, id: &str) -> Result<Vec<String>, Failure> {
     match virsh.run(ASK, &["checkpoint-list", id, "--name"]).await {
         Err(failure) if failure.trouble == Trouble::NoDomain => Ok(Vec::new()),
-        listed => listed.map(|listed| ours(&listed)),
+        listed => listed.map(|listed| landfall_checkpoints(&listed)),
     }
 }
 
 /// Removes Landfall's checkpoints of `vm` from libvirt, keeping the bitmaps that marks refer to. Does nothing if a
 /// Landfall job runs on a socket other than `ended`: it belongs to a newer service process, which cleans up itself.
-pub(in crate::libvirt) async fn withdraw(virsh: &Virsh, vm: VmId, ended: &str) -> Result<(), Failure> {
+pub(in crate::libvirt) async fn remove_checkpoints(virsh: &Virsh, vm: VmId, ended: &str) -> Result<(), Failure> {
     let id = vm.to_string();
     // List the checkpoints first. The job that created one is then either still open, or has written its mark.
-    let names = list(virsh, &id).await?;
-    if names.is_empty() || job_socket(virsh, vm).await?.is_some_and(|open| open.starts_with(SOCKET) && open != ended) {
+    let names = list_checkpoints(virsh, &id).await?;
+    if names.is_empty()
+        || job_socket(virsh, vm).await?.is_some_and(|open| open.starts_with(SOCKET_PREFIX) && open != ended)
+    {
         return Ok(());
     }
     let marks = Domain::parse(&virsh.run(ASK, &["dumpxml", &id]).await?).map(|domain| domain.marks).unwrap_or_default();
@@ -134,13 +145,13 @@ pub(in crate::libvirt) async fn withdraw(virsh: &Virsh, vm: VmId, ended: &str) -
         script.add("checkpoint-delete", vm, &[name, "--metadata"]);
     }
     match script.run(virsh).await {
-        Err(failure) if list(virsh, &id).await?.iter().any(|left| names.contains(left)) => Err(failure),
+        Err(failure) if list_checkpoints(virsh, &id).await?.iter().any(|left| names.contains(left)) => Err(failure),
         _ => Ok(()),
     }
 }
 
 /// Removes Landfall's bitmaps from an image file. Fails if QEMU has it open on any host. Performs blocking I/O.
-pub(in crate::libvirt) fn remove_stored(image: &Image) -> Result<(), Refusal> {
+pub(in crate::libvirt) fn remove_stored_bitmaps(image: &Image) -> Result<(), Refusal> {
     // Skip block devices: their locks are not visible to other hosts, where the VM may be running.
     if qemu::is_device(&image.path) {
         return Ok(());
@@ -150,27 +161,30 @@ pub(in crate::libvirt) fn remove_stored(image: &Image) -> Result<(), Refusal> {
 }
 
 /// Removes Landfall's bitmaps from the `images` of a VM that is off.
-pub(super) async fn remove_from_idle(host: &Host, images: Vec<Image>) -> Result<(), Refusal> {
-    let uses = uses::read(&host.virsh, &host.private.join(REPLICAS)).await;
+pub(super) async fn remove_offline_bitmaps(host: &Host, images: Vec<Image>) -> Result<(), Refusal> {
+    let uses = uses::scan_file_uses(&host.virsh, &host.private_dir.join(REPLICAS_FOLDER)).await;
     blocking(move || {
         // Skip templates: the backing file of another image must not be modified.
-        let uses = Ok(with_neighbours(uses, &images)?.into_iter().filter(|one| one.is_base).collect());
-        images.iter().filter(|image| refuse_used(&image.path, &uses, |_| true).is_ok()).try_for_each(remove_stored)
+        let uses = Ok(with_neighbours(uses, &images)?.into_iter().filter(|file_use| file_use.is_base).collect());
+        images
+            .iter()
+            .filter(|image| refuse_used(&image.path, &uses, |_| true).is_ok())
+            .try_for_each(remove_stored_bitmaps)
     })
     .await
 }
 
 /// Deletes `bitmaps` of a running VM, and fails if any is left.
-async fn delete_all(host: &Host, vm: VmId, bitmaps: BTreeSet<Bitmap>) -> Result<(), Refusal> {
+async fn delete_live_bitmaps(host: &Host, vm: VmId, bitmaps: BTreeSet<Bitmap>) -> Result<(), Refusal> {
     let mut script = Script::default();
-    script.delete(host, vm, bitmaps.clone()).await?;
+    script.add_deletions(host, vm, bitmaps.clone()).await?;
     let Err(failure) = script.run(&host.virsh).await else { return Ok(()) };
     if failure.trouble != Trouble::Other {
         return Err(failure.into());
     }
     // Deleting a missing bitmap also fails, so use validation to find out whether each one is gone.
     for (name, disk) in bitmaps {
-        let file = redefinition(host, &name, &[disk]).await?;
+        let file = write_checkpoint_xml(host, &name, &[disk]).await?;
         let validate = ["checkpoint-create", &vm.to_string(), &file.path(), "--redefine", "--redefine-validate"];
         match host.virsh.run(CHANGE, &validate).await {
             Err(gone) if gone.trouble == Trouble::TrackingLost => {}
@@ -182,12 +196,12 @@ async fn delete_all(host: &Host, vm: VmId, bitmaps: BTreeSet<Bitmap>) -> Result<
 
 /// Returns the bitmaps that QEMU will store in images with internal snapshots, any of which would make a revert fail.
 /// QEMU is queried because, after an interrupted cycle, neither the marks nor the image list them all.
-async fn hindering_reverts(host: &Host, vm: VmId, found: &[DiskImage]) -> Result<BTreeSet<Bitmap>, Failure> {
+async fn revert_blocking_bitmaps(host: &Host, vm: VmId, found: &[DiskImage]) -> Result<BTreeSet<Bitmap>, Failure> {
     let mut bitmaps = BTreeSet::new();
-    for found in found.iter().filter(|found| host.uses_monitor && found.can_store() && found.snapshots > 0) {
-        let nodes = named_nodes(&host.virsh, vm).await?;
+    for found in found.iter().filter(|found| host.uses_monitor && found.can_store_bitmaps() && found.snapshots > 0) {
+        let nodes = query_block_nodes(&host.virsh, vm).await?;
         let all = top_node(&nodes, found).into_iter().flat_map(|node| &node.bitmaps);
-        let ours = all.filter(|bitmap| bitmap.persistent && bitmap.name.starts_with(OURS));
+        let ours = all.filter(|bitmap| bitmap.persistent && bitmap.name.starts_with(BITMAP_PREFIX));
         bitmaps.extend(ours.map(|bitmap| (bitmap.name.clone(), found.image.target.to_string())));
     }
     Ok(bitmaps)
@@ -195,27 +209,30 @@ async fn hindering_reverts(host: &Host, vm: VmId, found: &[DiskImage]) -> Result
 
 /// Deletes all marks and bitmaps of a VM.
 pub(in crate::libvirt) async fn forget_marks(host: &Arc<Host>, vm: VmId) -> Result<(), Refusal> {
-    let seen = host.query(vm).await?;
-    let found: Vec<DiskImage> = host.inspect(&seen.domain, None).await.into_iter().flatten().collect();
-    let runs = seen.domain.run.is_some();
+    let vm_state = host.query(vm).await?;
+    let found: Vec<DiskImage> = host.inspect_unchecked(&vm_state.domain, None).await.into_iter().flatten().collect();
+    let is_running = vm_state.domain.run.is_some();
     host.last_writes.forget(vm);
-    if runs {
-        Memory::look(&host.virsh, &seen.domain, &found, host.uses_monitor).await.sweep(&host.virsh, &[]).await;
-        let mut bitmaps = hindering_reverts(host, vm, &found).await?;
-        bitmaps.extend(found.iter().flat_map(|found| unkept(found, &seen.domain.marks, &[])));
-        if let Err(refusal) = delete_all(host, vm, bitmaps).await {
+    if is_running {
+        MemoryBitmaps::query(&host.virsh, &vm_state.domain, &found, host.uses_monitor)
+            .await
+            .remove_stale(&host.virsh, &[])
+            .await;
+        let mut bitmaps = revert_blocking_bitmaps(host, vm, &found).await?;
+        bitmaps.extend(found.iter().flat_map(|found| unreferenced_bitmaps(found, &vm_state.domain.marks, &[])));
+        if let Err(refusal) = delete_live_bitmaps(host, vm, bitmaps).await {
             // Keep the marks for a retry: an image lists a new bitmap only after QEMU has exited.
-            drop(withdraw(&host.virsh, vm, "").await);
+            drop(remove_checkpoints(&host.virsh, vm, "").await);
             return Err(refusal);
         }
     } else {
         // libvirt removes bitmaps only while the VM runs.
-        let images = found.into_iter().filter(DiskImage::can_store).map(|found| found.image);
-        remove_from_idle(host, images.collect()).await?;
+        let images = found.into_iter().filter(DiskImage::can_store_bitmaps).map(|found| found.image);
+        remove_offline_bitmaps(host, images.collect()).await?;
     }
-    if runs || !seen.domain.marks.is_empty() {
-        host.write_marks(vm, seen.persistent, runs, &[]).await?;
+    if is_running || !vm_state.domain.marks.is_empty() {
+        host.write_marks(vm, vm_state.persistent, is_running, &[]).await?;
     }
-    super::covered::forget(host, vm);
-    Ok(withdraw(&host.virsh, vm, "").await?)
+    super::covered::delete_ranges(host, vm);
+    Ok(remove_checkpoints(&host.virsh, vm, "").await?)
 }

@@ -12,33 +12,33 @@ use std::path::PathBuf;
 use landfall_proto::id::VmId;
 use landfall_replica::image::{Export, Source};
 
-use super::marks::Recorded;
+use super::marks::MarkRecord;
 use crate::aside::aside;
 use crate::instant::View;
 use crate::libvirt::disks::image::DiskImage;
 use crate::libvirt::host::Host;
 
 /// The maximum number of ranges saved per disk, about 6 MB of JSON.
-const RANGES_MAX: usize = 1 << 18;
+const MAX_RANGES: usize = 1 << 18;
 
 /// The dirty byte ranges of each disk.
-pub(in crate::libvirt) type Written = BTreeMap<String, Vec<Range<u64>>>;
+pub(in crate::libvirt) type DirtyRanges = BTreeMap<String, Vec<Range<u64>>>;
 
-fn file(host: &Host, vm: VmId) -> PathBuf {
-    host.private.join("covered").join(format!("{vm}.json"))
+fn ranges_file(host: &Host, vm: VmId) -> PathBuf {
+    host.private_dir.join("covered").join(format!("{vm}.json"))
 }
 
-fn key(mark: &Recorded) -> String {
+fn mark_key(mark: &MarkRecord) -> String {
     format!("{} {}", mark.mark.0, mark.checkpoint)
 }
 
-async fn load(host: &Host, vm: VmId) -> BTreeMap<String, Written> {
-    let file = file(host, vm);
+async fn load_ranges(host: &Host, vm: VmId) -> BTreeMap<String, DirtyRanges> {
+    let file = ranges_file(host, vm);
     aside(move || serde_json::from_slice(&fs::read(file).ok()?).ok()).await.ok().flatten().unwrap_or_default()
 }
 
 /// Queries the dirty ranges from the NBD servers of `views`. Omits disks whose changes are unknown.
-pub(in crate::libvirt) async fn written(views: &[View], found: &[DiskImage]) -> Written {
+pub(in crate::libvirt) async fn dirty_ranges(views: &[View], found: &[DiskImage]) -> DirtyRanges {
     let export = |view: &View| {
         let bytes = found.iter().find(|found| found.image.target == view.target)?.image.bytes;
         let changed = Some(view.changed.clone()?);
@@ -49,26 +49,38 @@ pub(in crate::libvirt) async fn written(views: &[View], found: &[DiskImage]) -> 
         ))
     };
     let exports: Vec<(String, Export, u64)> = views.iter().filter_map(export).collect();
-    let ask = |(disk, export, bytes)| Some((disk, Source::view(&export, bytes).ok()?.changed().ok()??));
-    aside(move || exports.into_iter().filter_map(ask).collect()).await.unwrap_or_default()
+    let query = |(disk, export, bytes)| Some((disk, Source::view(&export, bytes).ok()?.changed().ok()??));
+    aside(move || exports.into_iter().filter_map(query).collect()).await.unwrap_or_default()
 }
 
 /// Disables change tracking for each view whose `current` ranges do not include those saved for the mark `since`.
-pub(in crate::libvirt) async fn verify(host: &Host, vm: VmId, since: &Recorded, now: &Written, views: &mut [View]) {
-    let then = load(host, vm).await.remove(&key(since)).unwrap_or_default();
+pub(in crate::libvirt) async fn verify(
+    host: &Host,
+    vm: VmId,
+    since: &MarkRecord,
+    current: &DirtyRanges,
+    views: &mut [View],
+) {
+    let saved = load_ranges(host, vm).await.remove(&mark_key(since)).unwrap_or_default();
     for view in views {
-        let both = then.get(view.target.as_str()).zip(now.get(view.target.as_str()));
-        view.changed.take_if(|_| !both.is_some_and(|(then, now)| contains(now, then)));
+        let both = saved.get(view.target.as_str()).zip(current.get(view.target.as_str()));
+        view.changed.take_if(|_| !both.is_some_and(|(saved, current)| covers_all(current, saved)));
     }
 }
 
 /// Saves the dirty ranges for `mark`, and drops those of marks that are not `kept`. The file is not synced, because
 /// losing it only causes a resync.
-pub(in crate::libvirt) async fn save(host: &Host, vm: VmId, mark: &Recorded, mut written: Written, kept: &[Recorded]) {
-    let (mut all, file) = (load(host, vm).await, file(host, vm));
-    all.retain(|known, _| kept.iter().any(|kept| key(kept) == *known));
-    written.retain(|_, ranges| ranges.len() <= RANGES_MAX);
-    all.insert(key(mark), written);
+pub(in crate::libvirt) async fn save_ranges(
+    host: &Host,
+    vm: VmId,
+    mark: &MarkRecord,
+    mut written: DirtyRanges,
+    kept: &[MarkRecord],
+) {
+    let (mut all, file) = (load_ranges(host, vm).await, ranges_file(host, vm));
+    all.retain(|known, _| kept.iter().any(|kept| mark_key(kept) == *known));
+    written.retain(|_, ranges| ranges.len() <= MAX_RANGES);
+    all.insert(mark_key(mark), written);
     let write = move || {
         file.parent().map_or(Ok(()), fs::create_dir_all)?;
         fs::write(file, serde_json::to_vec(&all)?)
@@ -79,15 +91,15 @@ pub(in crate::libvirt) async fn save(host: &Host, vm: VmId, mark: &Recorded, mut
 }
 
 /// Deletes the saved ranges of a VM that no longer has a shared mark.
-pub(in crate::libvirt) fn forget(host: &Host, vm: VmId) {
-    _ = fs::remove_file(file(host, vm));
+pub(in crate::libvirt) fn delete_ranges(host: &Host, vm: VmId) {
+    _ = fs::remove_file(ranges_file(host, vm));
 }
 
 /// Returns true if each of `parts` is within one range of `all`, which must be sorted and non-adjacent.
-fn contains(all: &[Range<u64>], parts: &[Range<u64>]) -> bool {
-    parts
-        .iter()
-        .all(|part| all.get(all.partition_point(|one| one.end < part.end)).is_some_and(|one| one.start <= part.start))
+fn covers_all(all: &[Range<u64>], parts: &[Range<u64>]) -> bool {
+    parts.iter().all(|part| {
+        all.get(all.partition_point(|range| range.end < part.end)).is_some_and(|range| range.start <= part.start)
+    })
 }
 
 #[cfg(test)]
@@ -97,9 +109,9 @@ mod tests {
     #[test]
     fn a_bitmap_that_has_lost_a_bit_covers_nothing() {
         let all = [0..10, 20..30];
-        assert!(contains(&all, &[]) && contains(&all, &all) && contains(&all, &[2..4, 29..30]));
+        assert!(covers_all(&all, &[]) && covers_all(&all, &all) && covers_all(&all, &[2..4, 29..30]));
         for lost in [5..11, 19..21, 5..25, 30..31] {
-            assert!(!contains(&all, &[0..1, lost.clone()]), "{lost:?}");
+            assert!(!covers_all(&all, &[0..1, lost.clone()]), "{lost:?}");
         }
     }
 }

@@ -12,7 +12,7 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 /// How long an event may lag behind the domain list that shows its effect.
-const LATE: Duration = Duration::from_secs(3);
+const EVENT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The progress of a shutdown whose events have all been as expected so far.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -26,16 +26,16 @@ enum Stage {
 
 /// The shutdowns being monitored. A VM is removed as soon as its shutdown is known not to be orderly.
 #[derive(Debug, Default)]
-pub(in crate::libvirt) struct Endings(watch::Sender<BTreeMap<VmId, Stage>>);
+pub(in crate::libvirt) struct ShutdownMonitor(watch::Sender<BTreeMap<VmId, Stage>>);
 
-impl Endings {
+impl ShutdownMonitor {
     /// Starts to watch `vm`. The caller must then change its metadata, so that the event confirms the subscription.
     pub(in crate::libvirt) fn watch(&self, vm: VmId) {
-        self.0.send_modify(|all| _ = all.insert(vm, Stage::Unconfirmed));
+        self.0.send_modify(|stages| _ = stages.insert(vm, Stage::Unconfirmed));
     }
 
     pub(in crate::libvirt) fn forget(&self, vm: VmId) {
-        self.0.send_modify(|all| _ = all.remove(&vm));
+        self.0.send_modify(|stages| _ = stages.remove(&vm));
     }
 
     /// Treats all monitored shutdowns as not orderly, because events may have been missed.
@@ -44,10 +44,10 @@ impl Endings {
     }
 
     /// Advances the state of `vm` for a libvirt event with this `kind` and `detail` text.
-    pub(in crate::libvirt) fn event(&self, vm: VmId, kind: &str, says: &str) {
-        self.0.send_if_modified(|all| {
-            let Some(stage) = all.remove(&vm) else { return false };
-            let next = match (stage, kind, says.split(' ').next().unwrap_or_default()) {
+    pub(in crate::libvirt) fn handle_event(&self, vm: VmId, kind: &str, detail: &str) {
+        self.0.send_if_modified(|stages| {
+            let Some(stage) = stages.remove(&vm) else { return false };
+            let next = match (stage, kind, detail.split(' ').next().unwrap_or_default()) {
                 (_, "migration-iteration", _) | (Stage::Unconfirmed, "lifecycle", "Stopped") => None,
                 (Stage::Unconfirmed, "metadata-change", _) => Some(Stage::Runs),
                 (Stage::Runs, "lifecycle", "Shutdown") => Some(Stage::GuestEnded),
@@ -56,16 +56,16 @@ impl Endings {
                 (Stage::GuestEnded, "lifecycle", "Resumed") | (Stage::GuestEnded, "reboot", _) => None,
                 _ => Some(stage),
             };
-            all.extend(next.map(|next| (vm, next)));
+            stages.extend(next.map(|next| (vm, next)));
             true
         });
     }
 
     /// Returns true if the guest of `vm` shut down before its QEMU exited, and the VM has stayed off since.
     pub(super) async fn was_orderly(&self, vm: VmId) -> bool {
-        let mut all = self.0.subscribe();
-        let decided = all.wait_for(|all| all.get(&vm).is_none_or(|stage| *stage == Stage::Stopped));
-        timeout(LATE, decided).await.is_ok_and(|all| all.is_ok_and(|all| all.contains_key(&vm)))
+        let mut stages = self.0.subscribe();
+        let decided = stages.wait_for(|stages| stages.get(&vm).is_none_or(|stage| *stage == Stage::Stopped));
+        timeout(EVENT_TIMEOUT, decided).await.is_ok_and(|stages| stages.is_ok_and(|stages| stages.contains_key(&vm)))
     }
 }
 
@@ -89,9 +89,9 @@ mod tests {
             (vec![subscribed, ended], false),
             (vec![subscribed, ended, stopped, started, ended, stopped], false),
         ] {
-            let endings = Endings::default();
+            let endings = ShutdownMonitor::default();
             endings.watch(vm);
-            events.iter().for_each(|(kind, says)| endings.event(vm, kind, says));
+            events.iter().for_each(|(kind, says)| endings.handle_event(vm, kind, says));
             assert_eq!(endings.was_orderly(vm).await, is_orderly, "{events:?}");
         }
     }

@@ -24,32 +24,32 @@ use rustix::fs::{FallocateFlags, MemfdFlags, fallocate, memfd_create};
 use rustix::io::Errno;
 use serde_json::{Value, json};
 
-use super::marks::Recorded;
-use super::memory::{Memory, WITNESS, end_witnesses};
+use super::marks::MarkRecord;
+use super::memory::{MemoryBitmaps, WITNESS_PREFIX, cancel_witness_jobs};
 use super::untouched::Stamps;
 use crate::aside::blocking;
 use crate::instant::Mark;
 use crate::libvirt::catalog::Catalog;
-use crate::libvirt::daemon::guard::{self, Armed};
+use crate::libvirt::daemon::guard::{self, Cleanup};
 use crate::libvirt::daemon::monitor;
 use crate::libvirt::disks::image::DiskImage;
 use crate::libvirt::host::{DomainState, Host};
-use crate::libvirt::reading::sockets::socket;
+use crate::libvirt::reading::sockets::domain_socket;
 
 /// The name of the bitmap in a witness image, and in the overlay that it is copied to.
-pub(in crate::libvirt) const LAST: &str = "last-writes";
+pub(in crate::libvirt) const WITNESS_BITMAP: &str = "last-writes";
 /// The bitmap granularity. QEMU copies each cluster only once, so a finer bitmap would miss later writes to it.
-const CLUSTER: &str = "65536";
+const CLUSTER_BYTES: &str = "65536";
 /// The disk size divided by this bounds a witness's metadata: eight bytes and one bit per cluster.
-const TABLES_PART: u64 = 8000;
+const METADATA_DIVISOR: u64 = 8000;
 /// An upper bound on the header and the remaining tables of a witness image.
 const SLACK_BYTES: u64 = 1 << 20;
 
 /// A file that is deleted on drop.
 #[derive(Debug)]
-struct Owned(PathBuf);
+struct TempFile(PathBuf);
 
-impl Owned {
+impl TempFile {
     /// Creates an empty file with mode 0600.
     fn create(path: PathBuf) -> Result<(Self, File), Refusal> {
         let file = OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).open(&path);
@@ -57,7 +57,7 @@ impl Owned {
     }
 }
 
-impl Drop for Owned {
+impl Drop for TempFile {
     fn drop(&mut self) {
         _ = fs::remove_file(&self.0);
     }
@@ -66,7 +66,7 @@ impl Drop for Owned {
 /// The image that tracks one disk's writes. It is in the VM's runtime directory, which a confined QEMU may write.
 #[derive(Debug)]
 struct Witness {
-    path: Owned,
+    path: TempFile,
     /// Kept open, because libvirt deletes the runtime directory when QEMU exits.
     file: File,
     bytes: u64,
@@ -76,8 +76,8 @@ impl Witness {
     /// Builds the witness at `scratch` and copies it to `path`, so that `qemu-img` never opens a path that QEMU could
     /// tamper with. Performs blocking I/O.
     fn create(path: PathBuf, scratch: PathBuf, bytes: u64) -> Result<Self, Refusal> {
-        let data = Owned(scratch.with_extension("data"));
-        let (draft, mut content) = Owned::create(scratch)?;
+        let data = TempFile(scratch.with_extension("data"));
+        let (draft, mut content) = TempFile::create(scratch)?;
         // `qemu-img` creates an unused sparse data file of the disk's size. A memfd allows sizes that ext4 does not.
         let memory =
             memfd_create("data", MemfdFlags::CLOEXEC).map_err(|error| fault("create", &data.0, &error.into()))?;
@@ -87,100 +87,124 @@ impl Witness {
         };
         let option = format!("data_file={}", data_file.replace(',', ",,"));
         qemu::change(&["create", "-q", "-f", "qcow2", "-o", &option], &draft.0, &bytes.to_string())?;
-        qemu::change(&["bitmap", "--add", "-g", CLUSTER], Path::new(&as_file_name(&draft.0, bytes)), LAST)?;
-        let (path, mut file) = Owned::create(path)?;
-        let handed = fs::metadata(folder_of(&path.0)).and_then(|folder| {
+        qemu::change(
+            &["bitmap", "--add", "-g", CLUSTER_BYTES],
+            Path::new(&json_file_name(&draft.0, bytes)),
+            WITNESS_BITMAP,
+        )?;
+        let (path, mut file) = TempFile::create(path)?;
+        let copied = fs::metadata(folder_of(&path.0)).and_then(|folder| {
             io::copy(&mut content, &mut file)?;
-            reserve(&file, bytes)?;
+            preallocate(&file, bytes)?;
             fchown(&file, Some(folder.uid()), Some(folder.gid()))
         });
-        handed.map_err(|error| fault("write", &path.0, &error))?;
+        copied.map_err(|error| fault("write", &path.0, &error))?;
         Ok(Self { path, file, bytes })
     }
 
     /// Creates an empty qcow2 overlay at `front` with a copy of the witness's bitmap. Performs blocking I/O.
-    fn read(&self, front: PathBuf) -> Result<Owned, Refusal> {
-        let (copy, mut content) = Owned::create(front.with_extension("witness"))?;
+    fn extract_bitmap(&self, front: PathBuf) -> Result<TempFile, Refusal> {
+        let (copy, mut content) = TempFile::create(front.with_extension("witness"))?;
         let mut file = &self.file;
         file.rewind()
             .and_then(|()| io::copy(&mut file, &mut content))
             .map_err(|error| fault("write", &copy.0, &error))?;
-        let (front, _) = Owned::create(front)?;
+        let (front, _) = TempFile::create(front)?;
         qemu::change(&["create", "-q", "-f", "qcow2"], &front.0, &self.bytes.to_string())?;
-        let from = as_file_name(&copy.0, self.bytes);
-        let words = ["bitmap", "-f", "qcow2", "--add", "-g", CLUSTER, "--merge", LAST, "-F", "qcow2", "-b", &from];
-        qemu::change(&words, &front.0, LAST).map(|()| front)
+        let from = json_file_name(&copy.0, self.bytes);
+        let words = [
+            "bitmap",
+            "-f",
+            "qcow2",
+            "--add",
+            "-g",
+            CLUSTER_BYTES,
+            "--merge",
+            WITNESS_BITMAP,
+            "-F",
+            "qcow2",
+            "-b",
+            &from,
+        ];
+        qemu::change(&words, &front.0, WITNESS_BITMAP).map(|()| front)
     }
 }
 
 /// Preallocates the witness for a disk of size `bytes`. If it ran out of space, the guest's writes would fail.
-fn reserve(file: &File, bytes: u64) -> io::Result<()> {
-    match fallocate(file, FallocateFlags::KEEP_SIZE, 0, bytes / TABLES_PART + SLACK_BYTES) {
+fn preallocate(file: &File, bytes: u64) -> io::Result<()> {
+    match fallocate(file, FallocateFlags::KEEP_SIZE, 0, bytes / METADATA_DIVISOR + SLACK_BYTES) {
         Err(Errno::OPNOTSUPP) => Ok(()),
         reserved => Ok(reserved?),
     }
 }
 
 /// Returns the QEMU options for the witness at `path`. Locking is off, since libvirt's AppArmor profile denies it.
-fn options(path: &Path, bytes: u64) -> Value {
+fn witness_options(path: &Path, bytes: u64) -> Value {
     let file = json!({ "driver": "file", "filename": path.to_string_lossy(), "locking": "off" });
     json!({ "driver": "qcow2", "file": file, "data-file": { "driver": "null-co", "size": bytes }, "backing": null })
 }
 
-fn as_file_name(path: &Path, bytes: u64) -> String {
-    format!("json:{}", options(path, bytes))
+fn json_file_name(path: &Path, bytes: u64) -> String {
+    format!("json:{}", witness_options(path, bytes))
 }
 
 /// Tracks the writes of one VM during its shutdown.
 #[derive(Debug)]
-pub(in crate::libvirt) struct Shutdown {
+pub(in crate::libvirt) struct ShutdownJob {
     vm: VmId,
-    found: Vec<DiskImage>,
+    disks: Vec<DiskImage>,
     /// The marks since which the witness bitmaps cover all writes.
     marks: Vec<Mark>,
     witnesses: BTreeMap<String, Arc<Witness>>,
 }
 
-impl Shutdown {
+impl ShutdownJob {
     /// Starts tracking. Returns `None` if the VM has no in-memory bitmap to preserve.
     pub(in crate::libvirt) async fn begin(
         host: &Host,
         catalog: &Catalog,
         number: u64,
-        seen: &DomainState,
+        vm_state: &DomainState,
         found: Vec<DiskImage>,
     ) -> Result<Option<Self>, Refusal> {
-        let vm = seen.domain.id;
-        let memory = Memory::look(&host.virsh, &seen.domain, &found, false).await;
-        let is_known = |found: &DiskImage, mark| memory.written(found.image.target.as_str(), mark).is_some();
-        let Some(newest) = seen.domain.marks.first() else { return Ok(None) };
-        let disks: Vec<&DiskImage> = found.iter().filter(|found| is_known(found, newest)).collect();
-        let marks = seen.domain.marks.iter().filter(|mark| disks.iter().all(|found| is_known(found, mark)));
-        let marks: Vec<Recorded> = marks.cloned().collect();
+        let vm = vm_state.domain.id;
+        let memory = MemoryBitmaps::query(&host.virsh, &vm_state.domain, &found, false).await;
+        let is_tracked = |found: &DiskImage, mark| memory.dirty_bytes(found.image.target.as_str(), mark).is_some();
+        let Some(newest) = vm_state.domain.marks.first() else { return Ok(None) };
+        let disks: Vec<&DiskImage> = found.iter().filter(|found| is_tracked(found, newest)).collect();
+        let marks = vm_state.domain.marks.iter().filter(|mark| disks.iter().all(|found| is_tracked(found, mark)));
+        let marks: Vec<MarkRecord> = marks.cloned().collect();
         if disks.is_empty() {
             return Ok(None);
         }
-        let (_, beside) = socket(host, &seen.domain, number)?;
+        let (_, socket_path) = domain_socket(host, &vm_state.domain, number)?;
         let mut witnesses = BTreeMap::new();
         for disk in disks {
             let target = disk.image.target.as_str();
-            let (path, scratch) = (beside.with_extension(target), host.scratch.file(number, target));
+            let (path, scratch) = (socket_path.with_extension(target), host.scratch.file(number, target));
             let bytes = disk.image.bytes;
             witnesses
                 .insert(target.to_owned(), Arc::new(blocking(move || Witness::create(path, scratch, bytes)).await?));
         }
-        let job = Self { vm, found, marks: marks.iter().map(|mark| mark.mark).collect(), witnesses };
-        host.guard.arm(&Armed::Witnesses(vm))?;
+        let job = Self { vm, disks: found, marks: marks.iter().map(|mark| mark.mark).collect(), witnesses };
+        host.guard.arm(&Cleanup::Witnesses(vm))?;
         let opened = async {
-            catalog.endings.watch(vm);
+            catalog.shutdowns.watch(vm);
             // Rewriting the same marks triggers an event, and waits for any migration in progress.
-            host.write_marks(vm, false, true, &seen.domain.marks).await?;
+            host.write_marks(vm, false, true, &vm_state.domain.marks).await?;
             for (disk, witness) in &job.witnesses {
-                let mut node = options(&witness.path.0, witness.bytes);
-                node["node-name"] = format!("{WITNESS}{disk}").into();
-                monitor::run(&host.guard.awaited(&host.virsh), vm, "blockdev-add", node).await?;
+                let mut node = witness_options(&witness.path.0, witness.bytes);
+                node["node-name"] = format!("{WITNESS_PREFIX}{disk}").into();
+                monitor::run(&host.guard.guarded_virsh(&host.virsh), vm, "blockdev-add", node).await?;
             }
-            memory.witness(&host.guard.awaited(&host.virsh), job.witnesses.keys(), &marks, LAST).await
+            memory
+                .start_witness_jobs(
+                    &host.guard.guarded_virsh(&host.virsh),
+                    job.witnesses.keys(),
+                    &marks,
+                    WITNESS_BITMAP,
+                )
+                .await
         };
         match opened.await {
             Ok(()) => Ok(Some(job)),
@@ -193,63 +217,66 @@ impl Shutdown {
 
     /// Stops tracking, and saves the bitmaps if the VM shut down cleanly.
     pub(in crate::libvirt) async fn end(self, host: &Arc<Host>, catalog: &Catalog) {
-        if catalog.endings.was_orderly(self.vm).await {
+        if catalog.shutdowns.was_orderly(self.vm).await {
             // Poll first, because the stop event may still change the VM's run number.
             catalog.invalidate(self.vm);
             drop(catalog.poll(host).await);
-            if let Err(refusal) = self.keep(host, catalog).await {
+            if let Err(refusal) = self.save_bitmaps(host, catalog).await {
                 tracing::warn!(vm = %self.vm, %refusal, "the VM's last writes before shutdown were not tracked; its disks will be resynced automatically");
             }
         }
         self.close(host, catalog).await;
     }
 
-    async fn keep(&self, host: &Host, catalog: &Catalog) -> Result<(), Refusal> {
-        let known = catalog.get(self.vm)?;
-        let stamps = Stamps::of(host, self.vm, known.run, &self.found).await;
-        let (number, mut fronts) = (host.numbers.next()?, BTreeMap::new());
+    async fn save_bitmaps(&self, host: &Host, catalog: &Catalog) -> Result<(), Refusal> {
+        let entry = catalog.get(self.vm)?;
+        let stamps = Stamps::collect(host, self.vm, entry.run, &self.disks).await;
+        let (number, mut overlays) = (host.numbers.next()?, BTreeMap::new());
         for (disk, witness) in &self.witnesses {
             let (witness, front) = (Arc::clone(witness), host.scratch.file(number, disk));
             let bytes = witness.bytes;
-            fronts.insert(disk.clone(), Front { image: blocking(move || witness.read(front)).await?, bytes });
+            overlays.insert(
+                disk.clone(),
+                BitmapOverlay { image: blocking(move || witness.extract_bitmap(front)).await?, bytes },
+            );
         }
-        if known.domain.run.is_none() && stamps.are_telling() && catalog.endings.was_orderly(self.vm).await {
-            host.last_writes.0.lock().insert(self.vm, Last { stamps, marks: self.marks.clone(), fronts });
+        if entry.domain.run.is_none() && stamps.are_reliable() && catalog.shutdowns.was_orderly(self.vm).await {
+            host.last_writes.0.lock().insert(self.vm, SavedBitmaps { stamps, marks: self.marks.clone(), overlays });
         }
         Ok(())
     }
 
     async fn close(&self, host: &Host, catalog: &Catalog) {
-        catalog.endings.forget(self.vm);
-        if end_witnesses(&host.virsh, self.vm).await.is_err() {
-            guard::end(&host.virsh, &Armed::Witnesses(self.vm)).await;
+        catalog.shutdowns.forget(self.vm);
+        if cancel_witness_jobs(&host.virsh, self.vm).await.is_err() {
+            guard::run_cleanup(&host.virsh, &Cleanup::Witnesses(self.vm)).await;
         }
-        host.guard.disarm(&Armed::Witnesses(self.vm));
+        host.guard.disarm(&Cleanup::Witnesses(self.vm));
     }
 }
 
 /// The dirty bitmaps saved from tracked shutdowns, by VM.
 #[derive(Debug, Default)]
-pub(in crate::libvirt) struct LastWrites(Mutex<BTreeMap<VmId, Last>>);
+pub(in crate::libvirt) struct LastWrites(Mutex<BTreeMap<VmId, SavedBitmaps>>);
 
 #[derive(Debug)]
-struct Last {
+struct SavedBitmaps {
     stamps: Stamps,
     marks: Vec<Mark>,
-    fronts: BTreeMap<String, Front>,
+    overlays: BTreeMap<String, BitmapOverlay>,
 }
 
 /// An empty qcow2 image that holds a disk's dirty bitmap, and is served as an overlay on that disk.
 #[derive(Debug)]
-struct Front {
-    image: Owned,
+struct BitmapOverlay {
+    image: TempFile,
     /// The disk size as QEMU saw it. The volume may have been enlarged without QEMU's knowledge.
     bytes: u64,
 }
 
 impl LastWrites {
     /// Returns, by disk, the overlays whose bitmaps cover all writes since `mark`. `now` holds the current stamps.
-    pub(in crate::libvirt) fn since(
+    pub(in crate::libvirt) fn overlays_since(
         &self,
         vm: VmId,
         mark: Mark,
@@ -257,19 +284,20 @@ impl LastWrites {
         disks: &[DiskImage],
     ) -> BTreeMap<String, PathBuf> {
         let mut all = self.0.lock();
-        all.retain(|other, last| *other != vm || last.stamps == *now);
-        let fronts = all.get(&vm).filter(|last| last.marks.contains(&mark)).into_iter().flat_map(|last| &last.fronts);
-        let fits = |(disk, front): &(&String, &Front)| {
+        all.retain(|other, saved| *other != vm || saved.stamps == *now);
+        let overlays =
+            all.get(&vm).filter(|saved| saved.marks.contains(&mark)).into_iter().flat_map(|saved| &saved.overlays);
+        let fits = |(disk, front): &(&String, &BitmapOverlay)| {
             disks.iter().any(|found| found.image.target.as_str() == *disk && found.image.bytes == front.bytes)
         };
-        fronts.filter(fits).map(|(disk, front)| (disk.clone(), front.image.0.clone())).collect()
+        overlays.filter(fits).map(|(disk, front)| (disk.clone(), front.image.0.clone())).collect()
     }
 
     /// Adds a `mark` set while the VM was off, for which the bitmaps are a superset. Drops other marks except `keep`.
-    pub(in crate::libvirt) fn add(&self, vm: VmId, mark: Mark, keep: Option<Mark>) {
-        if let Some(last) = self.0.lock().get_mut(&vm) {
-            last.marks.retain(|old| Some(*old) == keep);
-            last.marks.push(mark);
+    pub(in crate::libvirt) fn add_mark(&self, vm: VmId, mark: Mark, keep: Option<Mark>) {
+        if let Some(saved) = self.0.lock().get_mut(&vm) {
+            saved.marks.retain(|old| Some(*old) == keep);
+            saved.marks.push(mark);
         }
     }
 

@@ -2,7 +2,7 @@
 //!
 //! An external snapshot continues a bitmap in the new image, without the earlier writes. Such a continuation looks like
 //! a complete bitmap, and is all that remains after `blockpull` or `qemu-img convert`. So a mark records each disk's
-//! backing chain, and [`Recorded::layers`] trusts a bitmap only if the chain still contains its start.
+//! backing chain, and [`MarkRecord::layers`] trusts a bitmap only if the chain still contains its start.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,13 +14,13 @@ use crate::libvirt::disks::image::DiskImage;
 use crate::xml::escaped;
 
 /// The XML namespace of the marks, which `virsh metadata` uses as their key.
-pub(in crate::libvirt) const MARKS: &str = "urn:landfall:marks";
+pub(in crate::libvirt) const MARKS_NAMESPACE: &str = "urn:landfall:marks";
 /// The name prefix of Landfall's bitmaps and checkpoints.
-pub(in crate::libvirt) const OURS: &str = "landfall-";
+pub(in crate::libvirt) const BITMAP_PREFIX: &str = "landfall-";
 
 /// A mark as stored in the domain's metadata: a point in time, and the bitmaps that track writes since then.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(in crate::libvirt) struct Recorded {
+pub(in crate::libvirt) struct MarkRecord {
     /// The agent's identifier for the point in time.
     pub mark: Mark,
     /// The name of the dirty bitmaps, and of their libvirt checkpoint.
@@ -31,45 +31,45 @@ pub(in crate::libvirt) struct Recorded {
     pub in_memory: BTreeSet<String>,
     /// Whether the bitmaps are those of an earlier mark: see [`super::covered`].
     pub shared: bool,
-    /// When the images were last written before the mark: see [`crate::libvirt::reading::idle::stamp`].
+    /// When the images were last written before the mark: see [`crate::libvirt::reading::idle::modification_stamp`].
     pub stamp: Option<String>,
 }
 
-impl Recorded {
+impl MarkRecord {
     /// Returns the number of layers, from the top, that the disk's bitmap spans, or `None` if it may miss writes. The
     /// caller must still check the top layer's bitmap, which only QEMU knows while the VM runs.
     ///
     /// `watched` means that this service has seen all of the VM's events since the mark, and no block pull. Only then
     /// is a block commit trusted, because it merges an incomplete bitmap as if it were complete.
-    pub(in crate::libvirt) fn layers(&self, found: &DiskImage, watched: bool) -> Option<usize> {
-        let then = self.disks.get(found.image.target.as_str()).filter(|_| found.can_store())?;
-        let lowest = found.layers.iter().rposition(|layer| layer.bitmap(&self.checkpoint).is_some()).unwrap_or(0);
-        let (top, below) = found.layers.get(..=lowest)?.split_first()?;
+    pub(in crate::libvirt) fn layers(&self, disk: &DiskImage, watched: bool) -> Option<usize> {
+        let recorded_ids = self.disks.get(disk.image.target.as_str()).filter(|_| disk.can_store_bitmaps())?;
+        let lowest = disk.layers.iter().rposition(|layer| layer.bitmap(&self.checkpoint).is_some()).unwrap_or(0);
+        let (top, below) = disk.layers.get(..=lowest)?.split_first()?;
         // QEMU cannot merge bitmaps of different sizes.
-        let is_whole =
+        let is_complete =
             below.iter().all(|layer| layer.bitmap(&self.checkpoint) == Some(true) && layer.bytes == top.bytes);
-        let now: Vec<&String> = found.layers[lowest..].iter().map(|layer| &layer.id).collect();
-        let is_same = now.iter().copied().eq(then);
-        let is_committed = watched && now.iter().all(|layer| then.contains(layer));
-        (is_whole && (is_same || is_committed)).then_some(lowest + 1)
+        let current_ids: Vec<&String> = disk.layers[lowest..].iter().map(|layer| &layer.id).collect();
+        let is_same = current_ids.iter().copied().eq(recorded_ids);
+        let is_committed = watched && current_ids.iter().all(|layer| recorded_ids.contains(layer));
+        (is_complete && (is_same || is_committed)).then_some(lowest + 1)
     }
 }
 
 /// Returns the disk's target and layer IDs, as a mark records them.
-pub(in crate::libvirt) fn layers(found: &DiskImage) -> (String, Vec<String>) {
-    (found.image.target.to_string(), found.layers.iter().map(|layer| layer.id.clone()).collect())
+pub(in crate::libvirt) fn layers(disk: &DiskImage) -> (String, Vec<String>) {
+    (disk.image.target.to_string(), disk.layers.iter().map(|layer| layer.id.clone()).collect())
 }
 
 /// Parses the marks in the domain XML `root`.
-pub(in crate::libvirt) fn read(root: Node<'_, '_>) -> Vec<Recorded> {
+pub(in crate::libvirt) fn parse_marks(root: Node<'_, '_>) -> Vec<MarkRecord> {
     let metadata = root.children().filter(|node| node.has_tag_name("metadata")).flat_map(|node| node.children());
-    let marks = metadata.filter(|node| node.has_tag_name((MARKS, "marks"))).flat_map(|node| node.children());
+    let marks = metadata.filter(|node| node.has_tag_name((MARKS_NAMESPACE, "marks"))).flat_map(|node| node.children());
     // libvirt gives the children the namespace of the marks.
-    marks.filter(|node| node.tag_name().name() == "mark").filter_map(recorded).collect()
+    marks.filter(|node| node.tag_name().name() == "mark").filter_map(parse_record).collect()
 }
 
-fn recorded(node: Node<'_, '_>) -> Option<Recorded> {
-    let checkpoint = node.attribute("checkpoint").filter(|name| name.starts_with(OURS))?.to_owned();
+fn parse_record(node: Node<'_, '_>) -> Option<MarkRecord> {
+    let checkpoint = node.attribute("checkpoint").filter(|name| name.starts_with(BITMAP_PREFIX))?.to_owned();
     let mut layers = node.attribute("layers").unwrap_or_default().split_whitespace();
     let disk = |target: &str| {
         (target.to_owned(), layers.next().into_iter().flat_map(|ids| ids.split(',')).map(str::to_owned).collect())
@@ -78,10 +78,10 @@ fn recorded(node: Node<'_, '_>) -> Option<Recorded> {
         (node.attribute("disks")?.split_whitespace().map(disk).collect(), node.has_attribute("shared"));
     let stamp = node.attribute("stamp").map(str::to_owned);
     let in_memory = node.attribute("memory").unwrap_or_default().split_whitespace().map(str::to_owned).collect();
-    Some(Recorded { mark: mark(node.attribute("content")?)?, checkpoint, disks, in_memory, shared, stamp })
+    Some(MarkRecord { mark: parse_mark_id(node.attribute("content")?)?, checkpoint, disks, in_memory, shared, stamp })
 }
 
-fn mark(hex: &str) -> Option<Mark> {
+fn parse_mark_id(hex: &str) -> Option<Mark> {
     let mut bytes = [0; 32];
     if hex.len() != 2 * bytes.len() || !hex.is_ascii() {
         return None;
@@ -93,8 +93,8 @@ fn mark(hex: &str) -> Option<Mark> {
 }
 
 /// Serializes `marks` for `virsh metadata --set`.
-pub(in crate::libvirt) fn written(marks: &[Recorded]) -> String {
-    let each = marks.iter().map(|Recorded { mark, checkpoint, disks, in_memory, shared, stamp }| {
+pub(in crate::libvirt) fn marks_to_xml(marks: &[MarkRecord]) -> String {
+    let elements = marks.iter().map(|MarkRecord { mark, checkpoint, disks, in_memory, shared, stamp }| {
         let (targets, layers): (Vec<&str>, Vec<String>) =
             disks.iter().map(|(target, layers)| (target.as_str(), layers.join(","))).unzip();
         let [checkpoint, targets, layers] =
@@ -109,7 +109,7 @@ pub(in crate::libvirt) fn written(marks: &[Recorded]) -> String {
              {memory}{shared}{stamp}/>"
         )
     });
-    format!("<marks>{}</marks>", each.collect::<String>())
+    format!("<marks>{}</marks>", elements.collect::<String>())
 }
 
 #[cfg(test)]
@@ -121,7 +121,7 @@ mod tests {
     #[test]
     fn marks_read_back_as_they_were_written() {
         let disks = [("vda", vec!["a1".to_owned(), "a0".to_owned()]), ("vdb", vec!["b0".to_owned()])];
-        let first = Recorded {
+        let first = MarkRecord {
             mark: Mark(Root([0xa5; 32])),
             checkpoint: "landfall-r1-7".to_owned(),
             disks: disks.map(|(target, layers)| (target.to_owned(), layers)).into(),
@@ -132,7 +132,7 @@ mod tests {
         let checkpoint = "landfall-r2-9".to_owned();
         let marks = [
             first,
-            Recorded {
+            MarkRecord {
                 mark: Mark(Root([1; 32])),
                 checkpoint,
                 disks: BTreeMap::new(),
@@ -142,15 +142,15 @@ mod tests {
             },
         ];
         // The prefix is libvirt's: it puts the key in front of what it was given.
-        let inner = written(&marks).replace("<marks>", "<l:marks xmlns:l='urn:landfall:marks'>");
+        let inner = marks_to_xml(&marks).replace("<marks>", "<l:marks xmlns:l='urn:landfall:marks'>");
         let inner = inner.replace("</marks>", "</l:marks>").replace("<mark ", "<l:mark ");
         let domain = format!("<domain><metadata>{inner}</metadata></domain>");
         let document = Document::parse(&domain).unwrap();
-        assert_eq!(read(document.root_element()), marks);
+        assert_eq!(parse_marks(document.root_element()), marks);
         for wrong in ["a5a5", "checkpoint='landfall-r1-7'"] {
             let damaged = domain.replace(wrong, "checkpoint='--all'");
             if let Ok(document) = Document::parse(&damaged) {
-                assert!(read(document.root_element()).len() < 2, "{damaged}");
+                assert!(parse_marks(document.root_element()).len() < 2, "{damaged}");
             }
         }
     }

@@ -10,23 +10,23 @@ use roxmltree::Document;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::marks::{OURS, Recorded};
+use super::marks::{BITMAP_PREFIX, MarkRecord};
 use crate::libvirt::daemon::monitor;
 use crate::libvirt::daemon::virsh::{ASK, Failure, Trouble, Virsh};
 use crate::libvirt::disks::image::DiskImage;
 use crate::libvirt::domain::Domain;
 
 /// The bytes per bitmap bit, for disks of up to 1 TiB.
-const GRAIN: u64 = 4096;
+const MIN_GRANULARITY: u64 = 4096;
 /// The maximum number of bits in a bitmap, which then takes 32 MiB.
-const BITS_MAX: u64 = 1 << 28;
+const MAX_BITMAP_BITS: u64 = 1 << 28;
 
 /// The name prefix of the block nodes and jobs that track writes during a shutdown. The disk's target follows.
-pub(super) const WITNESS: &str = "lf-last-";
+pub(super) const WITNESS_PREFIX: &str = "lf-last-";
 
 /// A node in QEMU's block graph.
 #[derive(Clone, Debug, Deserialize)]
-pub(super) struct Node {
+pub(super) struct BlockNode {
     #[serde(rename = "node-name")]
     pub name: String,
     #[serde(rename = "dirty-bitmaps", default)]
@@ -45,27 +45,27 @@ pub(super) struct Bitmap {
 
 /// The state of a VM's in-memory bitmaps when a point-in-time view was opened.
 #[derive(Debug)]
-pub(in crate::libvirt) struct Memory {
+pub(in crate::libvirt) struct MemoryBitmaps {
     vm: VmId,
-    nodes: Vec<Node>,
+    nodes: Vec<BlockNode>,
     /// The top node name and the size of each disk that is tracked in memory.
     disks: BTreeMap<String, (String, u64)>,
     /// The name of the bitmaps created for this view, if any.
-    own: Option<String>,
+    new_bitmap: Option<String>,
 }
 
-impl Memory {
+impl MemoryBitmaps {
     /// Queries QEMU if the VM has or had disks tracked in memory. If the query fails, no disk counts as tracked.
-    pub(in crate::libvirt) async fn look(
+    pub(in crate::libvirt) async fn query(
         virsh: &Virsh,
         domain: &Domain,
         found: &[DiskImage],
-        is_allowed: bool,
+        uses_monitor: bool,
     ) -> Self {
-        let had_some = is_allowed && domain.marks.iter().any(|mark| !mark.in_memory.is_empty());
+        let had_bitmaps = uses_monitor && domain.marks.iter().any(|mark| !mark.in_memory.is_empty());
         let mut nodes = Vec::new();
-        if had_some || found.iter().any(|found| found.in_memory) {
-            match named_nodes(virsh, domain.id).await {
+        if had_bitmaps || found.iter().any(|found| found.in_memory) {
+            match query_block_nodes(virsh, domain.id).await {
                 Ok(named) => nodes = named,
                 Err(failure) => {
                     tracing::warn!(vm = %domain.name, %failure, "cannot query the dirty bitmaps of the VM's raw disks")
@@ -73,31 +73,31 @@ impl Memory {
             }
         }
         // Such nodes remain only if a service was killed together with its guard process.
-        if nodes.iter().any(|node| node.name.starts_with(WITNESS)) {
-            drop(end_witnesses(virsh, domain.id).await);
+        if nodes.iter().any(|node| node.name.starts_with(WITNESS_PREFIX)) {
+            drop(cancel_witness_jobs(virsh, domain.id).await);
         }
         let disk = |found: &DiskImage| {
             Some((found.image.target.to_string(), (top_node(&nodes, found)?.name.clone(), found.image.bytes)))
         };
         let disks = found.iter().filter(|found| found.in_memory).filter_map(disk).collect();
-        Self { vm: domain.id, nodes, disks, own: None }
+        Self { vm: domain.id, nodes, disks, new_bitmap: None }
     }
 
     /// Returns an upper bound on the bytes written to `disk` since the mark, or `None` if no bitmap covers that time.
-    pub(in crate::libvirt) fn written(&self, disk: &str, since: &Recorded) -> Option<u64> {
+    pub(in crate::libvirt) fn dirty_bytes(&self, disk: &str, since: &MarkRecord) -> Option<u64> {
         let (top, _) = self.disks.get(disk).filter(|_| since.in_memory.contains(disk))?;
         let bitmaps = self.nodes.iter().filter(|node| node.name == *top).flat_map(|node| &node.bitmaps);
-        let covers = |found: &&Bitmap| found.name == since.checkpoint && found.recording && !found.persistent;
-        bitmaps.filter(covers).map(|found| found.count).next()
+        let covers = |bitmap: &&Bitmap| bitmap.name == since.checkpoint && bitmap.recording && !bitmap.persistent;
+        bitmaps.filter(covers).map(|bitmap| bitmap.count).next()
     }
 
     /// Creates the bitmap `name` on each disk. On failure, this view is still valid, but the next cycle resyncs.
-    pub(in crate::libvirt) async fn begin(&mut self, virsh: &Virsh, name: &str) {
+    pub(in crate::libvirt) async fn create_bitmaps(&mut self, virsh: &Virsh, name: &str) {
         let add = |(top, bytes): &(String, u64)| {
-            ("block-dirty-bitmap-add", json!({ "node": top, "name": name, "granularity": grain(*bytes) }))
+            ("block-dirty-bitmap-add", json!({ "node": top, "name": name, "granularity": bitmap_granularity(*bytes) }))
         };
-        match monitor::together(virsh, self.vm, self.disks.values().map(add).collect()).await {
-            Ok(()) => self.own = Some(name.to_owned()),
+        match monitor::run_transaction(virsh, self.vm, self.disks.values().map(add).collect()).await {
+            Ok(()) => self.new_bitmap = Some(name.to_owned()),
             Err(failure) => {
                 tracing::warn!(vm = %self.vm, %failure, "cannot create dirty bitmaps for the VM's raw disks; the next cycle will resync them")
             }
@@ -110,8 +110,8 @@ impl Memory {
     }
 
     /// Returns the disks for which a new bitmap was created.
-    pub(in crate::libvirt) fn begun(&self) -> BTreeSet<String> {
-        self.own.iter().flat_map(|_| self.disks.keys().cloned()).collect()
+    pub(in crate::libvirt) fn tracked_disks(&self) -> BTreeSet<String> {
+        self.new_bitmap.iter().flat_map(|_| self.disks.keys().cloned()).collect()
     }
 
     /// Adds a second NBD export for each disk to the open backup job, with a copy of the bitmap of `since` named
@@ -119,22 +119,23 @@ impl Memory {
     pub(in crate::libvirt) async fn export(
         &self,
         virsh: &Virsh,
-        since: &Recorded,
-        shown: &str,
+        since: &MarkRecord,
+        copy_name: &str,
     ) -> Result<BTreeMap<String, String>, Failure> {
         let mut exports = BTreeMap::new();
-        if self.disks.keys().all(|disk| self.written(disk, since).is_none()) {
+        if self.disks.keys().all(|disk| self.dirty_bytes(disk, since).is_none()) {
             return Ok(exports);
         }
         for (disk, scratch) in scratch_nodes(virsh, self.vm).await? {
-            let Some((top, bytes)) = self.disks.get(&disk).filter(|_| self.written(&disk, since).is_some()) else {
+            let Some((top, bytes)) = self.disks.get(&disk).filter(|_| self.dirty_bytes(&disk, since).is_some()) else {
                 continue;
             };
-            let add = json!({ "node": scratch, "name": shown, "granularity": grain(*bytes), "disabled": true });
-            let copy = vec![("block-dirty-bitmap-add", add), merge(top, &since.checkpoint, &scratch, shown)];
-            monitor::together(virsh, self.vm, copy).await?;
-            let name = format!("{OURS}{disk}");
-            let export = json!({ "type": "nbd", "id": name, "name": name, "node-name": scratch, "bitmaps": [shown] });
+            let add = json!({ "node": scratch, "name": copy_name, "granularity": bitmap_granularity(*bytes), "disabled": true });
+            let copy = vec![("block-dirty-bitmap-add", add), merge_action(top, &since.checkpoint, &scratch, copy_name)];
+            monitor::run_transaction(virsh, self.vm, copy).await?;
+            let name = format!("{BITMAP_PREFIX}{disk}");
+            let export =
+                json!({ "type": "nbd", "id": name, "name": name, "node-name": scratch, "bitmaps": [copy_name] });
             monitor::run(virsh, self.vm, "block-export-add", export).await?;
             exports.insert(disk, name);
         }
@@ -142,41 +143,44 @@ impl Memory {
     }
 
     /// Starts the shutdown tracking jobs for `disks`, and merges the bitmaps of `marks` into each witness's `name`.
-    pub(super) async fn witness(
+    pub(super) async fn start_witness_jobs(
         &self,
         virsh: &Virsh,
         disks: impl Iterator<Item = &String>,
-        marks: &[Recorded],
+        marks: &[MarkRecord],
         name: &str,
     ) -> Result<(), Failure> {
         let mut actions = Vec::new();
         for (disk, (top, _)) in disks.filter_map(|disk| self.disks.get_key_value(disk)) {
-            let witness = format!("{WITNESS}{disk}");
+            let witness = format!("{WITNESS_PREFIX}{disk}");
             actions.push((
                 "blockdev-backup",
                 json!({ "job-id": witness, "device": top, "target": witness, "sync": "none" }),
             ));
-            actions.extend(marks.iter().map(|mark| merge(top, &mark.checkpoint, &witness, name)));
+            actions.extend(marks.iter().map(|mark| merge_action(top, &mark.checkpoint, &witness, name)));
         }
-        monitor::together(virsh, self.vm, actions).await
+        monitor::run_transaction(virsh, self.vm, actions).await
     }
 
     /// Returns the node and name of each in-memory Landfall bitmap that no mark in `kept` refers to.
-    pub(in crate::libvirt) fn stale(&self, kept: &[Recorded]) -> Vec<(&str, &str)> {
+    pub(in crate::libvirt) fn stale_bitmaps(&self, kept: &[MarkRecord]) -> Vec<(&str, &str)> {
         let found = self.nodes.iter().flat_map(|node| {
-            let ours = node.bitmaps.iter().filter(|found| !found.persistent && found.name.starts_with(OURS));
+            let ours = node.bitmaps.iter().filter(|found| !found.persistent && found.name.starts_with(BITMAP_PREFIX));
             ours.map(|found| (node.name.as_str(), found.name.as_str()))
         });
-        let own = self.own.iter().flat_map(|own| self.disks.values().map(move |(top, _)| (top.as_str(), own.as_str())));
+        let own = self
+            .new_bitmap
+            .iter()
+            .flat_map(|own| self.disks.values().map(move |(top, _)| (top.as_str(), own.as_str())));
         found.chain(own).filter(|(_, name)| kept.iter().all(|kept| kept.checkpoint != *name)).collect()
     }
 
     /// Removes the stale bitmaps, and returns true on success. Otherwise the next cycle retries.
-    pub(in crate::libvirt) async fn sweep(&self, virsh: &Virsh, kept: &[Recorded]) -> bool {
-        let stale = self.stale(kept).into_iter();
+    pub(in crate::libvirt) async fn remove_stale(&self, virsh: &Virsh, kept: &[MarkRecord]) -> bool {
+        let stale = self.stale_bitmaps(kept).into_iter();
         let removals: Vec<_> =
             stale.map(|(node, name)| ("block-dirty-bitmap-remove", json!({ "node": node, "name": name }))).collect();
-        removals.is_empty() || monitor::together(virsh, self.vm, removals).await.is_ok()
+        removals.is_empty() || monitor::run_transaction(virsh, self.vm, removals).await.is_ok()
     }
 }
 
@@ -187,8 +191,8 @@ pub(in crate::libvirt) async fn remove_unmarked(virsh: &Virsh, vm: VmId, name: &
         if Domain::parse(&xml).is_ok_and(|domain| domain.marks.iter().any(|mark| mark.checkpoint == name)) {
             return Ok(());
         }
-        for node in named_nodes(virsh, vm).await? {
-            if node.bitmaps.iter().any(|found| found.name == name && !found.persistent) {
+        for node in query_block_nodes(virsh, vm).await? {
+            if node.bitmaps.iter().any(|bitmap| bitmap.name == name && !bitmap.persistent) {
                 monitor::run(virsh, vm, "block-dirty-bitmap-remove", json!({ "node": node.name, "name": name }))
                     .await?;
             }
@@ -202,11 +206,12 @@ pub(in crate::libvirt) async fn remove_unmarked(virsh: &Virsh, vm: VmId, name: &
 }
 
 /// Cancels the jobs that track writes during the shutdown of `vm`. Returns only retryable errors.
-pub(in crate::libvirt) async fn end_witnesses(virsh: &Virsh, vm: VmId) -> Result<(), Failure> {
+pub(in crate::libvirt) async fn cancel_witness_jobs(virsh: &Virsh, vm: VmId) -> Result<(), Failure> {
     let ended = async {
-        for node in named_nodes(virsh, vm).await?.into_iter().filter(|node| node.name.starts_with(WITNESS)) {
+        for node in query_block_nodes(virsh, vm).await?.into_iter().filter(|node| node.name.starts_with(WITNESS_PREFIX))
+        {
             // Remove the bitmap first, or QEMU would save it as complete while the guest keeps writing.
-            let bitmap = json!({ "node": node.name, "name": super::last_writes::LAST });
+            let bitmap = json!({ "node": node.name, "name": super::last_writes::WITNESS_BITMAP });
             if let Err(failure @ Failure { trouble: Trouble::NoDaemon | Trouble::Silent, .. }) =
                 monitor::run(virsh, vm, "block-dirty-bitmap-remove", bitmap).await
             {
@@ -224,22 +229,22 @@ pub(in crate::libvirt) async fn end_witnesses(virsh: &Virsh, vm: VmId) -> Result
 }
 
 /// Returns the block node that the guest writes to.
-pub(super) fn top_node<'a>(nodes: &'a [Node], found: &DiskImage) -> Option<&'a Node> {
+pub(super) fn top_node<'a>(nodes: &'a [BlockNode], disk: &DiskImage) -> Option<&'a BlockNode> {
     // Since 10.0, libvirt omits the format node of raw disks.
-    let names = ["format", "storage"].map(|part| format!("libvirt-{}-{part}", found.index.unwrap_or_default()));
+    let names = ["format", "storage"].map(|part| format!("libvirt-{}-{part}", disk.index.unwrap_or_default()));
     names.iter().find_map(|name| nodes.iter().find(|node| node.name == *name))
 }
 
-pub(super) fn merge(node: &str, bitmap: &str, into_node: &str, into: &str) -> (&'static str, Value) {
+pub(super) fn merge_action(node: &str, bitmap: &str, into_node: &str, into: &str) -> (&'static str, Value) {
     let from = json!({ "node": node, "name": bitmap });
     ("block-dirty-bitmap-merge", json!({ "node": into_node, "target": into, "bitmaps": [from] }))
 }
 
-pub(super) fn grain(bytes: u64) -> u64 {
-    bytes.div_ceil(BITS_MAX).next_power_of_two().max(GRAIN)
+pub(super) fn bitmap_granularity(bytes: u64) -> u64 {
+    bytes.div_ceil(MAX_BITMAP_BITS).next_power_of_two().max(MIN_GRANULARITY)
 }
 
-pub(super) async fn named_nodes(virsh: &Virsh, vm: VmId) -> Result<Vec<Node>, Failure> {
+pub(super) async fn query_block_nodes(virsh: &Virsh, vm: VmId) -> Result<Vec<BlockNode>, Failure> {
     let nodes = monitor::run(virsh, vm, "query-named-block-nodes", json!({ "flat": true })).await?;
     serde_json::from_value(nodes).map_err(|error| Failure { trouble: Trouble::Other, said: error.to_string() })
 }
@@ -262,6 +267,9 @@ mod tests {
 
     #[test]
     fn a_bitmap_takes_no_more_than_32_mib_whatever_the_disk() {
-        assert_eq!([1 << 20, 1 << 40, (1 << 40) + 512, 64 << 40].map(grain), [4096, 4096, 8192, 256 << 10]);
+        assert_eq!(
+            [1 << 20, 1 << 40, (1 << 40) + 512, 64 << 40].map(bitmap_granularity),
+            [4096, 4096, 8192, 256 << 10]
+        );
     }
 }

@@ -21,7 +21,7 @@ use crate::libvirt::disks::image::DiskImage;
 use crate::libvirt::disks::shared_storage::data_files;
 use crate::libvirt::host::Host;
 use crate::libvirt::replicas::is_locked;
-use crate::retired::REPLICAS;
+use crate::retired::REPLICAS_FOLDER;
 
 /// A value that changes when an image is written.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -49,24 +49,24 @@ pub(in crate::libvirt) struct Stamps {
 
 impl Stamps {
     /// Reads the current stamps of the given disks.
-    pub(in crate::libvirt) async fn of(host: &Host, vm: VmId, run: u64, found: &[DiskImage]) -> Self {
+    pub(in crate::libvirt) async fn collect(host: &Host, vm: VmId, run: u64, found: &[DiskImage]) -> Self {
         let disks = found.to_vec();
         let paths = aside(move || {
             let layers = disks.iter().flat_map(|disk| &disk.layers).map(|layer| layer.path.clone());
             layers.chain(disks.iter().flat_map(data_files).map(|(_, data)| data)).collect()
         });
-        let all = read(paths.await.unwrap_or_default()).await;
+        let all = read_stamps(paths.await.unwrap_or_default()).await;
         let has_device = all.iter().any(|(_, stamp)| !matches!(stamp, Stamp::File(_)));
-        Self { run, all, is_leaving: has_device && is_locked(&host.private.join(REPLICAS), vm) }
+        Self { run, all, is_leaving: has_device && is_locked(&host.private_dir.join(REPLICAS_FOLDER), vm) }
     }
 
     /// Rereads the stamps, and returns true if none has changed.
-    pub(in crate::libvirt) async fn hold(&self) -> bool {
-        read(self.all.iter().map(|(path, _)| path.clone()).collect()).await == self.all
+    pub(in crate::libvirt) async fn are_unchanged(&self) -> bool {
+        read_stamps(self.all.iter().map(|(path, _)| path.clone()).collect()).await == self.all
     }
 
     /// Returns true if any write after `now` (in ns) would change a stamp. A just-written file may keep its mtime.
-    pub(in crate::libvirt) fn are_quiet(&self, now: i128) -> bool {
+    pub(in crate::libvirt) fn are_settled(&self, now: i128) -> bool {
         let is_quiet = |(_, stamp): &(PathBuf, Stamp)| match stamp {
             Stamp::File(file) => now - file.mtime_nanos > QUIET_NANOS,
             Stamp::Device(_) | Stamp::Network => true,
@@ -76,7 +76,7 @@ impl Stamps {
     }
 
     /// Returns true if no write can go unnoticed: every disk has a stamp, or the VM is blocked from starting.
-    pub(super) fn are_telling(&self) -> bool {
+    pub(super) fn are_reliable(&self) -> bool {
         self.is_leaving || self.are_known()
     }
 
@@ -86,10 +86,10 @@ impl Stamps {
     }
 }
 
-async fn read(paths: Vec<PathBuf>) -> Vec<(PathBuf, Stamp)> {
+async fn read_stamps(paths: Vec<PathBuf>) -> Vec<(PathBuf, Stamp)> {
     let stamp = |path: &Path| match stored_in(path) {
         _ if network_name(path).is_some() => Some(Stamp::Network),
-        device if is_device(device) => counted(device).map(Stamp::Device),
+        device if is_device(device) => device_counters(device).map(Stamp::Device),
         // Ignore the ctime, which changes when the file is relabeled for a helper domain.
         file if is_encrypted(path) => Some(Stamp::File(FileStamp { ctime_nanos: 0, ..FileStamp::of(file).ok()?? })),
         file => FileStamp::of(file).ok().flatten().map(Stamp::File),
@@ -100,7 +100,7 @@ async fn read(paths: Vec<PathBuf>) -> Vec<(PathBuf, Stamp)> {
 
 /// Returns a device's media sequence number, size, and written and discarded sectors, or `None` if it keeps no
 /// statistics. See the kernel's `Documentation/ABI/stable/sysfs-block`.
-fn counted(device: &Path) -> Option<String> {
+fn device_counters(device: &Path) -> Option<String> {
     let number = fs::metadata(device).ok()?.rdev();
     let folder = PathBuf::from(format!("/sys/dev/block/{}:{}", rustix::fs::major(number), rustix::fs::minor(number)));
     let value = |name: &str| fs::read_to_string(folder.join(name)).ok().map(|text| text.trim().to_owned());
@@ -116,15 +116,15 @@ fn counted(device: &Path) -> Option<String> {
 /// The last mark set on each stopped VM, with its disks' stamps. No bitmap can be added to a stopped VM, so without
 /// this, a VM that has not run since its initial replication would be read in full for each recovery point.
 #[derive(Debug, Default)]
-pub(in crate::libvirt) struct Untouched(Mutex<BTreeMap<VmId, (Mark, Stamps)>>);
+pub(in crate::libvirt) struct OfflineMarks(Mutex<BTreeMap<VmId, (Mark, Stamps)>>);
 
-impl Untouched {
+impl OfflineMarks {
     /// The maximum number of VMs with an entry.
-    const MAX: usize = 4096;
+    const MAX_VMS: usize = 4096;
 
     /// Returns true if the stamps `now` equal those recorded for `mark`.
-    pub(in crate::libvirt) fn since(&self, vm: VmId, mark: Mark, now: &Stamps) -> bool {
-        self.0.lock().get(&vm).is_some_and(|(known, then)| *known == mark && then == now)
+    pub(in crate::libvirt) fn is_unchanged_since(&self, vm: VmId, mark: Mark, now: &Stamps) -> bool {
+        self.0.lock().get(&vm).is_some_and(|(saved_mark, saved_stamps)| *saved_mark == mark && saved_stamps == now)
     }
 
     pub(in crate::libvirt) fn forget(&self, vm: VmId) {
@@ -133,7 +133,7 @@ impl Untouched {
 
     pub(in crate::libvirt) fn record(&self, vm: VmId, mark: Mark, stamps: Stamps) {
         let mut all = self.0.lock();
-        if all.len() >= Self::MAX {
+        if all.len() >= Self::MAX_VMS {
             all.pop_first();
         }
         all.insert(vm, (mark, stamps));

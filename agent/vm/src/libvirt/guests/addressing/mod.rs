@@ -17,28 +17,28 @@ use parking_lot::Mutex;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep};
 
-pub(in crate::libvirt) use self::learning::learn;
-use self::programs::{Call, Interface, NOT_YET, interfaces};
+pub(in crate::libvirt) use self::learning::discover_network;
+use self::programs::{EXIT_NOT_READY, GuestCommand, Interface, parse_interfaces};
 use super::guest_agent::GuestAgent;
 use crate::instant::Note;
 use crate::libvirt::catalog::Catalog;
-use crate::libvirt::daemon::virsh::{Virsh, printable};
+use crate::libvirt::daemon::virsh::{Virsh, sanitize_text};
 use crate::libvirt::domain::Domain;
-use crate::libvirt::replicas::addresses::ADDRESSES;
+use crate::libvirt::replicas::addresses::ADDRESSES_NAMESPACE;
 use crate::site::{ADDRESSES_NOT_SET, Addressed};
 
 /// How long to wait for the guest's own network setup, such as cloud-init or an unanswered DHCP client.
-const GUEST_FIRST: Duration = Duration::from_secs(90);
+const GUEST_SETUP_GRACE: Duration = Duration::from_secs(90);
 /// The maximum number of attempts per boot. Each attempt can break the guest's connections.
-const TRIES: u32 = 4;
+const MAX_ATTEMPTS: u32 = 4;
 /// The delays before each recheck of a guest that has the right addresses.
-const LOOKS_AFTER: [Duration; 2] = [Duration::from_secs(15), Duration::from_secs(45)];
+const RECHECK_DELAYS: [Duration; 2] = [Duration::from_secs(15), Duration::from_secs(45)];
 /// The range of the retry delay while addresses are missing. The delay grows with the time since boot.
-const PAUSE: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(60));
+const RETRY_DELAY_RANGE: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(60));
 
 /// Tracks the address assignment for the current boot of each failed-over guest.
 #[derive(Debug, Default)]
-pub(in crate::libvirt) struct Addressing {
+pub(in crate::libvirt) struct AddressAssigner {
     boots: Mutex<BTreeMap<VmId, Arc<Boot>>>,
 }
 
@@ -47,30 +47,32 @@ struct Boot {
     /// libvirt's domain ID, which changes with each start.
     run: Option<u32>,
     /// Locked while the guest agent is being called.
-    tried: tokio::sync::Mutex<Tried>,
-    fault: Mutex<Option<Refusal>>,
+    attempts: tokio::sync::Mutex<Attempts>,
+    error: Mutex<Option<Refusal>>,
 }
 
 #[derive(Debug, Default)]
-struct Tried {
+struct Attempts {
     /// The time of the guest agent's first response.
-    since: Option<Instant>,
+    first_response: Option<Instant>,
     count: u32,
     /// The reason why the last attempt failed.
-    why: String,
+    last_error: String,
 }
 
 /// Returns the planned addresses of `adapters` that the guest's interfaces lack.
-fn missing(adapters: &[Adapter], found: &[Interface]) -> Vec<HostAddress> {
-    let has =
-        |adapter: &Adapter, address| found.iter().any(|one| one.mac == adapter.mac && one.address == Some(address));
-    let lacks =
-        |adapter: &Adapter| Vec::from_iter(adapter.network.addresses.iter().copied().filter(|one| !has(adapter, *one)));
+fn missing_addresses(adapters: &[Adapter], current: &[Interface]) -> Vec<HostAddress> {
+    let has = |adapter: &Adapter, address| {
+        current.iter().any(|candidate| candidate.mac == adapter.mac && candidate.address == Some(address))
+    };
+    let lacks = |adapter: &Adapter| {
+        Vec::from_iter(adapter.network.addresses.iter().copied().filter(|candidate| !has(adapter, *candidate)))
+    };
     adapters.iter().flat_map(lacks).collect()
 }
 
-impl Addressing {
-    fn boot(&self, domain: &Domain) -> Arc<Boot> {
+impl AddressAssigner {
+    fn current_boot(&self, domain: &Domain) -> Arc<Boot> {
         let mut boots = self.boots.lock();
         let boot = boots.entry(domain.id).or_default();
         if boot.run != domain.run {
@@ -80,16 +82,16 @@ impl Addressing {
     }
 
     /// Reads the guest's addresses; if they are not the planned ones, sets them and reads them back.
-    pub(in crate::libvirt) async fn give(&self, virsh: &Virsh, domain: &Domain) -> Addressed {
+    pub(in crate::libvirt) async fn assign(&self, virsh: &Virsh, domain: &Domain) -> Addressed {
         if !domain.is_readdressed {
             return Addressed::Unplanned;
         }
-        let (boot, agent) = (self.boot(domain), GuestAgent { virsh, vm: domain.id });
-        let mut tried = boot.tried.lock().await;
-        let addressed = tried.give(agent, &domain.adapters).await;
+        let (boot, agent) = (self.current_boot(domain), GuestAgent { virsh, vm: domain.id });
+        let mut attempts = boot.attempts.lock().await;
+        let addressed = attempts.assign(agent, &domain.adapters).await;
         match &addressed {
-            Addressed::Failed(refusal) => *boot.fault.lock() = Some(refusal.clone()),
-            Addressed::Has(_) => *boot.fault.lock() = None,
+            Addressed::Failed(refusal) => *boot.error.lock() = Some(refusal.clone()),
+            Addressed::Has(_) => *boot.error.lock() = None,
             _ => {}
         }
         addressed
@@ -98,41 +100,41 @@ impl Addressing {
     /// Returns a note for each guest whose addresses could not be set.
     pub(in crate::libvirt) fn notes(&self) -> Vec<Note> {
         let note = |(vm, boot): (&VmId, &Arc<Boot>)| {
-            let Refusal { code, message, remedy, .. } = boot.fault.lock().clone()?;
+            let Refusal { code, message, remedy, .. } = boot.error.lock().clone()?;
             Some(Note { vm: *vm, code, message, remedy: remedy.unwrap_or_default() })
         };
         self.boots.lock().iter().filter_map(note).collect()
     }
 
     /// Runs forever, and starts an assignment task whenever a guest with failover addresses boots.
-    pub(in crate::libvirt) async fn follow(self: Arc<Self>, virsh: Virsh, catalog: Arc<Catalog>) {
+    pub(in crate::libvirt) async fn watch_boots(self: Arc<Self>, virsh: Virsh, catalog: Arc<Catalog>) {
         let (mut polls, mut tasks) = (catalog.polls(), JoinSet::new());
         let mut followed = BTreeMap::<(VmId, Option<u32>), AbortHandle>::new();
         while polls.changed().await.is_ok() {
             while tasks.try_join_next().is_some() {}
             let (rebooted, mut all) = (catalog.take_rebooted(), catalog.all());
-            all.retain(|known| known.domain.is_readdressed && known.domain.run.is_some());
-            let goes_on = |vm: &VmId, run: Option<u32>| {
-                !rebooted.contains(vm) && all.iter().any(|known| (known.domain.id, known.domain.run) == (*vm, run))
+            all.retain(|entry| entry.domain.is_readdressed && entry.domain.run.is_some());
+            let is_same_boot = |vm: &VmId, run: Option<u32>| {
+                !rebooted.contains(vm) && all.iter().any(|entry| (entry.domain.id, entry.domain.run) == (*vm, run))
             };
-            self.boots.lock().retain(|vm, boot| goes_on(vm, boot.run));
-            followed.iter().filter(|((vm, run), _)| !goes_on(vm, *run)).for_each(|(_, task)| task.abort());
-            followed.retain(|(vm, run), _| goes_on(vm, *run));
-            for known in all {
+            self.boots.lock().retain(|vm, boot| is_same_boot(vm, boot.run));
+            followed.iter().filter(|((vm, run), _)| !is_same_boot(vm, *run)).for_each(|(_, task)| task.abort());
+            followed.retain(|(vm, run), _| is_same_boot(vm, *run));
+            for entry in all {
                 let (this, virsh) = (self.clone(), virsh.clone());
-                let run = (known.domain.id, known.domain.run);
-                let follow = async move { this.follow_boot(&virsh, &known.domain).await };
+                let run = (entry.domain.id, entry.domain.run);
+                let follow = async move { this.assign_until_stable(&virsh, &entry.domain).await };
                 followed.entry(run).or_insert_with(|| tasks.spawn(follow));
             }
         }
     }
 
-    async fn follow_boot(&self, virsh: &Virsh, domain: &Domain) {
-        let (begun, mut looks) = (Instant::now(), LOOKS_AFTER.into_iter());
+    async fn assign_until_stable(&self, virsh: &Virsh, domain: &Domain) {
+        let (started_at, mut rechecks) = (Instant::now(), RECHECK_DELAYS.into_iter());
         loop {
-            let pause = match self.give(virsh, domain).await {
-                Addressed::Has(_) => looks.next(),
-                _ => Some((begun.elapsed() / 30).clamp(PAUSE.0, PAUSE.1)),
+            let pause = match self.assign(virsh, domain).await {
+                Addressed::Has(_) => rechecks.next(),
+                _ => Some((started_at.elapsed() / 30).clamp(RETRY_DELAY_RANGE.0, RETRY_DELAY_RANGE.1)),
             };
             let Some(pause) = pause else { return };
             sleep(pause).await;
@@ -140,20 +142,20 @@ impl Addressing {
     }
 }
 
-impl Tried {
-    async fn give(&mut self, agent: GuestAgent<'_>, adapters: &[Adapter]) -> Addressed {
-        let read = async || agent.interfaces().await.map(|table| interfaces(&table));
-        let Some(mut found) = read().await else { return Addressed::Silent };
-        let is_late = self.since.get_or_insert_with(Instant::now).elapsed() >= GUEST_FIRST;
+impl Attempts {
+    async fn assign(&mut self, agent: GuestAgent<'_>, adapters: &[Adapter]) -> Addressed {
+        let read = async || agent.interfaces().await.map(|table| parse_interfaces(&table));
+        let Some(mut current) = read().await else { return Addressed::Silent };
+        let is_late = self.first_response.get_or_insert_with(Instant::now).elapsed() >= GUEST_SETUP_GRACE;
         let mut is_forbidden = false;
-        if !missing(adapters, &found).is_empty() && self.count < TRIES {
-            is_forbidden = agent.runs_programs().await == Some(false);
+        if !missing_addresses(adapters, &current).is_empty() && self.count < MAX_ATTEMPTS {
+            is_forbidden = agent.allows_exec().await == Some(false);
             if !is_forbidden {
-                self.set(agent, adapters, &found, is_late).await;
-                found = read().await.unwrap_or(found);
+                self.set_addresses(agent, adapters, &current, is_late).await;
+                current = read().await.unwrap_or(current);
             }
         }
-        let lacking: Vec<String> = missing(adapters, &found).iter().map(ToString::to_string).collect();
+        let lacking: Vec<String> = missing_addresses(adapters, &current).iter().map(ToString::to_string).collect();
         let vm = agent.vm;
         let (why, remedy) = match is_forbidden {
             _ if lacking.is_empty() => {
@@ -162,48 +164,56 @@ impl Tried {
             true if is_late => {
                 ("the guest agent refuses guest-exec", "allow guest-exec in the guest, and restart qemu-guest-agent")
             }
-            false if is_late && self.count >= TRIES => {
-                (self.why.as_str(), "set the addresses from the guest's console")
+            false if is_late && self.count >= MAX_ATTEMPTS => {
+                (self.last_error.as_str(), "set the addresses from the guest's console")
             }
             _ => return Addressed::Pending,
         };
-        let why = printable(why, 200);
+        let why = sanitize_text(why, 200);
         let message = format!("cannot set the guest's failover IP address to {}: {why}", lacking.join(", "));
         let remedy = format!(
-            "{remedy}. To let the guest keep its current addresses instead, run `virsh metadata {vm} {ADDRESSES} \
+            "{remedy}. To let the guest keep its current addresses instead, run `virsh metadata {vm} {ADDRESSES_NAMESPACE} \
              --remove --live --config`"
         );
         Addressed::Failed(Refusal::new(Class::Failed, ADDRESSES_NOT_SET, message).remedy(remedy))
     }
 
-    async fn set(&mut self, agent: GuestAgent<'_>, adapters: &[Adapter], found: &[Interface], is_late: bool) {
+    async fn set_addresses(
+        &mut self,
+        agent: GuestAgent<'_>,
+        adapters: &[Adapter],
+        current: &[Interface],
+        is_late: bool,
+    ) {
         // Save the last attempt for a guest whose own network setup is slow.
-        if !is_late && self.count + 1 >= TRIES {
+        if !is_late && self.count + 1 >= MAX_ATTEMPTS {
             return;
         }
-        let Some(system) = agent.system().await else { return };
+        let Some(system) = agent.os_info().await else { return };
         let calls = match programs::is_windows(&system) {
             true => {
-                if let Err(why) = refuse_leases(agent, adapters).await {
-                    self.why = why;
+                if let Err(why) = check_no_dhcp(agent, adapters).await {
+                    self.last_error = why;
                     self.count += 1;
                     return;
                 }
-                programs::calls_for_windows(adapters, found)
+                programs::windows_commands(adapters, current)
             }
-            false => vec![Call {
+            false => vec![GuestCommand {
                 path: "/bin/sh",
                 arguments: Vec::new(),
-                input: programs::script_that_sets(adapters, is_late),
+                input: programs::assign_script(adapters, is_late),
             }],
         };
-        self.why = "the guest did not keep the addresses that were set".to_owned();
-        for Call { path, arguments, input } in calls {
+        self.last_error = "the guest did not keep the addresses that were set".to_owned();
+        for GuestCommand { path, arguments, input } in calls {
             match agent.run(path, &arguments, &input).await {
-                Ok(ran) if ran.code == NOT_YET && !is_late => return,
-                Ok(ran) if ran.code == 0 => {}
-                Ok(ran) => self.why = format!("{path} exited with code {}: {}", ran.code, ran.last_words),
-                Err(why) => self.why = why,
+                Ok(result) if result.code == EXIT_NOT_READY && !is_late => return,
+                Ok(result) if result.code == 0 => {}
+                Ok(result) => {
+                    self.last_error = format!("{path} exited with code {}: {}", result.code, result.last_line)
+                }
+                Err(why) => self.last_error = why,
             }
         }
         self.count += 1;
@@ -211,10 +221,10 @@ impl Tried {
 }
 
 /// Fails if an adapter to be changed uses DHCP. `netsh` would disable DHCP permanently, even after a failback.
-async fn refuse_leases(agent: GuestAgent<'_>, adapters: &[Adapter]) -> Result<(), String> {
-    let leasing = programs::leasing(agent).await?;
+async fn check_no_dhcp(agent: GuestAgent<'_>, adapters: &[Adapter]) -> Result<(), String> {
+    let dhcp_macs = programs::query_dhcp_macs(agent).await?;
     let is_changed = |adapter: &&Adapter| !adapter.network.of(Family::Ipv4).addresses.is_empty();
-    match adapters.iter().filter(is_changed).find(|adapter| leasing.contains(&adapter.mac)) {
+    match adapters.iter().filter(is_changed).find(|adapter| dhcp_macs.contains(&adapter.mac)) {
         Some(adapter) => Err(format!("adapter {} uses DHCP, which Windows cannot disable temporarily", adapter.mac)),
         None => Ok(()),
     }

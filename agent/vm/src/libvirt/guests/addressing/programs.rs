@@ -7,15 +7,15 @@ use landfall_proto::model::{Adapter, Addresses, Family, GuestAdapter, HostAddres
 use crate::libvirt::guests::guest_agent::GuestAgent;
 
 /// The shell functions for Linux guests. Only IP and MAC addresses are interpolated into their calls.
-const SCRIPT: &str = include_str!("network.sh");
+const LINUX_SCRIPT: &str = include_str!("network.sh");
 /// The PowerShell script that sets the DNS servers of a Windows guest.
-const NAME_SERVERS: &str = include_str!("name_servers.ps1");
+const WINDOWS_DNS_SCRIPT: &str = include_str!("name_servers.ps1");
 /// The script's exit code while the guest is still configuring its network.
-pub(super) const NOT_YET: i64 = 75;
+pub(super) const EXIT_NOT_READY: i64 = 75;
 
 /// A command to run inside a guest.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Call {
+pub(super) struct GuestCommand {
     pub path: &'static str,
     pub arguments: Vec<String>,
     pub input: String,
@@ -30,7 +30,7 @@ pub(super) struct Interface {
 }
 
 /// Parses the output of `virsh domifaddr --full`. Interface names can contain spaces.
-pub(super) fn interfaces(table: &str) -> Vec<Interface> {
+pub(super) fn parse_interfaces(table: &str) -> Vec<Interface> {
     let row = |line: &str| {
         let words: Vec<&str> = line.split_whitespace().collect();
         let [name @ .., mac, _, address] = &words[..] else { return None };
@@ -44,66 +44,74 @@ pub(super) fn is_windows(system: &str) -> bool {
     system.lines().any(|line| line.starts_with("os.id") && line.trim_end().ends_with("mswindows"))
 }
 
-fn word<T: ToString>(values: impl IntoIterator<Item = T>) -> String {
+fn quote_list<T: ToString>(values: impl IntoIterator<Item = T>) -> String {
     format!("'{}'", values.into_iter().map(|value| value.to_string()).collect::<Vec<_>>().join(" "))
 }
 
-fn mac_of(adapter: &Adapter) -> String {
-    word([adapter.mac.replace(|letter: char| !letter.is_ascii_hexdigit() && letter != ':', "")])
+fn quoted_mac(adapter: &Adapter) -> String {
+    quote_list([adapter.mac.replace(|letter: char| !letter.is_ascii_hexdigit() && letter != ':', "")])
 }
 
-pub(super) fn script_that_reads(adapters: &[Adapter]) -> String {
-    format!("{SCRIPT}\nreport {} </dev/null\n", adapters.iter().map(mac_of).collect::<Vec<_>>().join(" "))
+pub(super) fn report_script(adapters: &[Adapter]) -> String {
+    format!("{LINUX_SCRIPT}\nreport {} </dev/null\n", adapters.iter().map(quoted_mac).collect::<Vec<_>>().join(" "))
 }
 
 /// Builds the script that sets a Linux guest's addresses. Unless `is_late`, it defers to the guest's own setup.
-pub(super) fn script_that_sets(adapters: &[Adapter], is_late: bool) -> String {
-    let given = || adapters.iter().filter(|adapter| !adapter.network.is_empty());
+pub(super) fn assign_script(adapters: &[Adapter], is_late: bool) -> String {
+    let planned = || adapters.iter().filter(|adapter| !adapter.network.is_empty());
     let give = |adapter: &Adapter| {
         let Addresses { addresses, gateways, dns } = &adapter.network;
-        format!("give {} {} {} {} || failed=1\n", mac_of(adapter), word(addresses), word(gateways), word(dns))
+        format!(
+            "give {} {} {} {} || failed=1\n",
+            quoted_mac(adapter),
+            quote_list(addresses),
+            quote_list(gateways),
+            quote_list(dns)
+        )
     };
-    let wait = if is_late { String::new() } else { format!("! is_starting || exit {NOT_YET}\n") };
-    let servers = word(given().flat_map(|adapter| &adapter.network.dns));
-    let gives: String = given().map(give).collect();
+    let wait = if is_late { String::new() } else { format!("! is_starting || exit {EXIT_NOT_READY}\n") };
+    let servers = quote_list(planned().flat_map(|adapter| &adapter.network.dns));
+    let assignments: String = planned().map(give).collect();
     // The braces make the shell read the whole block before any command can consume the script from stdin.
-    format!("{SCRIPT}\n{{\n{wait}failed=0\nask_servers {servers}\n{gives}exit $failed\n}} </dev/null\n")
+    format!("{LINUX_SCRIPT}\n{{\n{wait}failed=0\nask_servers {servers}\n{assignments}exit $failed\n}} </dev/null\n")
 }
 
-fn powershell(command: &str) -> Call {
+fn powershell(command: &str) -> GuestCommand {
     let arguments = ["-NoProfile", "-NonInteractive", "-Command", command].map(str::to_owned).into();
-    Call { path: "powershell.exe", arguments, input: String::new() }
+    GuestCommand { path: "powershell.exe", arguments, input: String::new() }
 }
 
 /// Returns the commands that set a Windows guest's addresses and DNS servers until its next boot.
-pub(super) fn calls_for_windows(adapters: &[Adapter], found: &[Interface]) -> Vec<Call> {
+pub(super) fn windows_commands(adapters: &[Adapter], found: &[Interface]) -> Vec<GuestCommand> {
     let servers = adapters.iter().flat_map(|adapter| &adapter.network.dns).map(ToString::to_string);
     let servers = servers.collect::<Vec<_>>().join(";");
-    let names = (!servers.is_empty()).then(|| powershell(&format!("$servers = '{servers}'\n{NAME_SERVERS}")));
-    let addresses = netsh(adapters, found).into_iter();
+    let names = (!servers.is_empty()).then(|| powershell(&format!("$servers = '{servers}'\n{WINDOWS_DNS_SCRIPT}")));
+    let addresses = netsh_arguments(adapters, found).into_iter();
     names
         .into_iter()
-        .chain(addresses.map(|arguments| Call { path: "netsh.exe", arguments, input: String::new() }))
+        .chain(addresses.map(|arguments| GuestCommand { path: "netsh.exe", arguments, input: String::new() }))
         .collect()
 }
 
 /// Returns the MAC addresses of a Windows guest's DHCP adapters. Avoids `netsh`, whose output is localized.
-pub(super) async fn leasing(agent: GuestAgent<'_>) -> Result<Vec<String>, String> {
+pub(super) async fn query_dhcp_macs(agent: GuestAgent<'_>) -> Result<Vec<String>, String> {
     let command = "Get-CimInstance Win32_NetworkAdapterConfiguration -Filter DHCPEnabled=True -ErrorAction Stop \
                    | ForEach-Object MACAddress";
     let call = powershell(command);
-    let ran = agent.run(call.path, &call.arguments, &call.input).await?;
-    match ran.code {
-        0 => Ok(ran.output.split_whitespace().map(str::to_ascii_lowercase).collect()),
-        code => Err(format!("powershell.exe exited with code {code}: {}", ran.last_words)),
+    let result = agent.run(call.path, &call.arguments, &call.input).await?;
+    match result.code {
+        0 => Ok(result.output.split_whitespace().map(str::to_ascii_lowercase).collect()),
+        code => Err(format!("powershell.exe exited with code {code}: {}", result.last_line)),
     }
 }
 
 /// Returns the arguments of each `netsh` call. DNS servers are omitted, as `netsh` can only set them permanently.
-fn netsh(adapters: &[Adapter], found: &[Interface]) -> Vec<Vec<String>> {
+fn netsh_arguments(adapters: &[Adapter], found: &[Interface]) -> Vec<Vec<String>> {
     let mut calls = Vec::new();
     for adapter in adapters {
-        let Some(Interface { name, .. }) = found.iter().find(|one| one.mac == adapter.mac) else { continue };
+        let Some(Interface { name, .. }) = found.iter().find(|interface| interface.mac == adapter.mac) else {
+            continue;
+        };
         let mut call = |verb: &str, more: String| {
             let words = ["interface"].into_iter().chain(verb.split(' ')).chain([name.as_str()]);
             calls.push(words.chain(more.split(' ')).chain(["store=active"]).map(str::to_owned).collect());
@@ -131,7 +139,7 @@ pub(super) fn is_global(address: &HostAddress) -> bool {
 }
 
 /// Parses the output of the shell function `report`.
-pub(super) fn reported(output: &str) -> Vec<GuestAdapter> {
+pub(super) fn parse_report(output: &str) -> Vec<GuestAdapter> {
     let (mut adapters, mut servers) = (Vec::<GuestAdapter>::new(), Vec::<IpAddr>::new());
     for line in output.lines() {
         let words: Vec<&str> = line.split_whitespace().collect();
@@ -179,13 +187,14 @@ nameserver 10.1.0.53
 ";
 
     fn read(output: &str) -> Vec<GuestAdapter> {
-        GuestNetwork { readdressing: Readdressing::ByAgent, adapters: reported(output) }.bounded().adapters
+        GuestNetwork { readdressing: Readdressing::ByAgent, adapters: parse_report(output) }.bounded().adapters
     }
 
     #[test]
     fn fixed_addresses_are_told_from_leased_ones() {
-        let all =
-            |one: &Addresses| [word(&one.addresses), word(&one.gateways), word(&one.dns)].join("|").replace('\'', "");
+        let all = |one: &Addresses| {
+            [quote_list(&one.addresses), quote_list(&one.gateways), quote_list(&one.dns)].join("|").replace('\'', "")
+        };
         let found: Vec<_> = read(REPORT).iter().map(|one| [all(&one.fixed), all(&one.leased)]).collect();
         let fixed = "10.1.0.5/24 fd00:1::5/64|10.1.0.1 fe80::1|10.1.0.53";
         assert_eq!(found, [[fixed, "||"], ["||", "10.2.0.77/23||10.1.0.53"]]);
@@ -201,7 +210,7 @@ nameserver 10.1.0.53
             }
             let text = String::from_utf8_lossy(&bytes);
             assert!(read(&text).iter().all(|one| one.fixed.check().is_ok() && one.leased.check().is_ok()), "{text}");
-            assert!(interfaces(&text).len() <= text.lines().count());
+            assert!(parse_interfaces(&text).len() <= text.lines().count());
         }
     }
 
@@ -210,7 +219,7 @@ nameserver 10.1.0.53
         let network = read(REPORT)[0].fixed.clone();
         let mac = "52:54:00:aa:bb:01".to_owned();
         let adapter = Adapter { name: "net0".to_owned(), kind: AdapterKind::Synthetic, mac, network };
-        let calls = netsh(&[adapter], &interfaces(" Ethernet 2 52:54:00:AA:BB:01 N/A N/A"));
+        let calls = netsh_arguments(&[adapter], &parse_interfaces(" Ethernet 2 52:54:00:AA:BB:01 N/A N/A"));
         let expected = [
             "interface|ipv4|set|address|Ethernet 2|source=static|address=10.1.0.5/24|gateway=10.1.0.1|store=active",
             "interface|ipv6|add|address|Ethernet 2|address=fd00:1::5/64|store=active",

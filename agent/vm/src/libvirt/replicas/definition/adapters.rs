@@ -2,14 +2,14 @@
 
 use landfall_proto::refusal::quoted;
 
-use super::Deriving;
+use super::Derivation;
 use super::tree::Element;
 use crate::codes;
 
 /// The attributes that specify how an adapter is attached to its host.
 pub(super) const ATTACHMENT_ATTRIBUTES: [&str; 3] = ["type", "managed", "trustGuestRxFilters"];
 /// The child elements that specify how an adapter is attached to its host.
-pub(super) const ATTACHMENT: [&str; 15] = [
+pub(super) const ATTACHMENT_ELEMENTS: [&str; 15] = [
     "source",
     "target",
     "script",
@@ -28,10 +28,10 @@ pub(super) const ATTACHMENT: [&str; 15] = [
 ];
 
 /// The first libvirt version that supports VLAN tags on Linux bridges.
-const TAGS_ON_BRIDGES_SINCE: (u32, u32) = (11, 0);
+const BRIDGE_VLANS_SINCE: (u32, u32) = (11, 0);
 
 /// Returns the adapter's single VLAN tag, or else its port group.
-fn lane_of(adapter: &Element) -> Option<String> {
+fn vlan_or_port_group(adapter: &Element) -> Option<String> {
     let tag = match adapter.all("vlan/tag")[..] {
         [only] if adapter.of_child("vlan", "trunk") != Some("yes") => only.get("id"),
         _ => None,
@@ -39,7 +39,7 @@ fn lane_of(adapter: &Element) -> Option<String> {
     tag.or(adapter.of_child("source", "portgroup")).map(str::to_owned)
 }
 
-pub(super) fn mac_of(adapter: &Element) -> String {
+pub(super) fn mac_address(adapter: &Element) -> String {
     adapter.of_child("mac", "address").unwrap_or_default().to_ascii_lowercase()
 }
 
@@ -50,36 +50,40 @@ pub(super) fn unplug(adapter: &mut Element) {
     }
     adapter.unset(&ATTACHMENT_ATTRIBUTES);
     adapter.set("type", "ethernet");
-    adapter.remove(&ATTACHMENT);
+    adapter.remove(&ATTACHMENT_ELEMENTS);
     adapter.children.push(Element::new("link").with("state", "down"));
 }
 
 /// Connects an unplugged adapter to the test network, whose frames never reach a host interface.
-fn plug(adapter: &mut Element, kind: &str, source: Element) {
+fn plug_into_test_network(adapter: &mut Element, kind: &str, source: Element) {
     adapter.remove(&["link", "driver", "mtu", "tune", "coalesce"]);
     adapter.set("type", kind);
     adapter.children.push(source);
 }
 
-fn on_loopback(name: &str, port: u16) -> Element {
+fn loopback_element(name: &str, port: u16) -> Element {
     Element::new(name).with("address", "127.0.0.1").with("port", &port.to_string())
 }
 
-impl Deriving<'_> {
+impl Derivation<'_> {
     /// Isolates a test VM's adapter, and connects it to the agent's test network if that has a port for it.
     fn connect_test(&self, adapter: &mut Element, mac: &str) {
         unplug(adapter);
         if let Some(port) = self.terms.cable_ports.get(mac) {
-            plug(adapter, "client", on_loopback("source", *port));
+            plug_into_test_network(adapter, "client", loopback_element("source", *port));
         } else if let Some(cable) = self.terms.cables.iter().find(|cable| cable.mac == mac) {
-            plug(adapter, "udp", on_loopback("source", cable.switch).with_child(on_loopback("local", cable.adapter)));
+            plug_into_test_network(
+                adapter,
+                "udp",
+                loopback_element("source", cable.switch).with_child(loopback_element("local", cable.adapter)),
+            );
         }
     }
 
-    pub(super) fn adapter(&mut self, adapter: &mut Element) {
-        let (kind, mac) = (adapter.get("type").unwrap_or_default().to_owned(), mac_of(adapter));
-        let is_own = self.own && self.own_adapters.contains(&mac);
-        let keeps_all = is_own && self.is_lasting;
+    pub(super) fn connect_adapter(&mut self, adapter: &mut Element) {
+        let (kind, mac) = (adapter.get("type").unwrap_or_default().to_owned(), mac_address(adapter));
+        let is_local = self.is_local && self.local_adapters.contains(&mac);
+        let keeps_all = is_local && self.is_persistent;
         if !keeps_all {
             self.check_filter(adapter, &mac);
         }
@@ -89,7 +93,7 @@ impl Deriving<'_> {
         let key = match kind.as_str() {
             "bridge" | "network" => kind.as_str(),
             "direct" => "dev",
-            "ethernet" if !is_own && adapter.child("script").is_none() => {
+            "ethernet" if !is_local && adapter.child("script").is_none() => {
                 // Do not report an adapter that was already disconnected.
                 if adapter.of_child("link", "state") != Some("down") {
                     self.note_unconnected(&mac, "it used a tap device that was set up by the original host", None);
@@ -100,63 +104,63 @@ impl Deriving<'_> {
             _ => return,
         };
         let name = adapter.of_child("source", key).unwrap_or_default().to_owned();
-        let is_switch = adapter.of_child("virtualport", "type") == Some("openvswitch");
-        if is_own && self.network(&kind, &name, is_switch).is_some_and(|(found, _)| found == kind) {
+        let was_ovs = adapter.of_child("virtualport", "type") == Some("openvswitch");
+        if is_local && self.resolve_network(&kind, &name, was_ovs).is_some_and(|(found, _)| found == kind) {
             return;
         }
         // The configuration can map this VLAN or port group to a separate network.
-        let lane = lane_of(adapter).map(|lane| format!("{name}/{lane}"));
-        let own_network = lane.as_ref().and_then(|lane| self.host.renamed.get(lane));
-        if own_network.is_some() {
+        let vlan = vlan_or_port_group(adapter).map(|vlan| format!("{name}/{vlan}"));
+        let vlan_network = vlan.as_ref().and_then(|vlan| self.host.renamed.get(vlan));
+        if vlan_network.is_some() {
             adapter.remove(&["vlan"]);
             adapter.ensure("source").unset(&["portgroup"]);
         }
-        let here = own_network.map_or(self.host.name_of(&name), String::as_str);
-        if !is_own && !self.terms.networks.allows(here) {
-            self.note_forbidden(&mac, here);
+        let local_name = vlan_network.map_or(self.host.name_of(&name), String::as_str);
+        if !is_local && !self.terms.networks.allows(local_name) {
+            self.note_forbidden(&mac, local_name);
             return unplug(adapter);
         }
         // An explicitly mapped interface that is not a Linux bridge is assumed to be an Open vSwitch bridge.
-        let is_named = own_network.is_some() || self.host.renamed.contains_key(&name);
-        let found = self.network(&kind, here, is_switch || is_named);
-        let why_unfit = found.and_then(|(kind_now, _)| self.loses_lane(adapter, kind_now, here));
+        let is_mapped = vlan_network.is_some() || self.host.renamed.contains_key(&name);
+        let found = self.resolve_network(&kind, local_name, was_ovs || is_mapped);
+        let mismatch = found.and_then(|(new_kind, _)| self.vlan_mismatch(adapter, new_kind, local_name));
         // At the home site, a bridge with the same name is no substitute for an inactive network.
-        if is_own && (!is_named || found.is_none() || why_unfit.is_some()) {
+        if is_local && (!is_mapped || found.is_none() || mismatch.is_some()) {
             if keeps_all {
                 return;
             }
-            self.miss_own_network(&mac, here);
+            self.note_home_network_down(&mac, local_name);
         }
-        if found.is_none() && self.host.inactive_networks.contains(here) {
-            self.note_inactive(&mac, here);
+        if found.is_none() && self.host.inactive_networks.contains(local_name) {
+            self.note_inactive(&mac, local_name);
             return unplug(adapter);
         }
-        let Some((kind_now, key)) = found else {
-            self.note_unconnected(&mac, &format!("this host has no network {}", quoted(here)), Some(&name));
+        let Some((new_kind, key)) = found else {
+            self.note_unconnected(&mac, &format!("this host has no network {}", quoted(local_name)), Some(&name));
             return unplug(adapter);
         };
-        if let Some(why) = why_unfit {
-            self.note_unconnected(&mac, &why, lane.as_deref());
+        if let Some(why) = mismatch {
+            self.note_unconnected(&mac, &why, vlan.as_deref());
             return unplug(adapter);
         }
         // If the type is unchanged, keep source settings such as the mode and port group.
-        if kind != kind_now {
+        if kind != new_kind {
             adapter.remove(&["source"]);
-            adapter.set("type", kind_now);
+            adapter.set("type", new_kind);
         }
         let source = adapter.ensure("source");
         source.unset(&["bridge", "network", "dev"]);
-        source.set(key, here);
+        source.set(key, local_name);
         // Open vSwitch bridges need a `virtualport` element, and Linux bridges must not have one.
-        let is_switch_now = kind_now == "bridge" && self.host.interfaces.contains(here);
-        if !(is_switch && is_switch_now) {
+        let is_ovs = new_kind == "bridge" && self.host.interfaces.contains(local_name);
+        if !(was_ovs && is_ovs) {
             adapter.remove(&["virtualport"]);
-            adapter.children.extend(is_switch_now.then(|| Element::new("virtualport").with("type", "openvswitch")));
+            adapter.children.extend(is_ovs.then(|| Element::new("virtualport").with("type", "openvswitch")));
         }
     }
 
     /// Returns the reason, if any, why `adapter` would lose its VLAN or port group on the network `name`.
-    fn loses_lane(&self, adapter: &Element, kind: &str, name: &str) -> Option<String> {
+    fn vlan_mismatch(&self, adapter: &Element, kind: &str, name: &str) -> Option<String> {
         let host = self.host;
         let network = host.described.get(name).filter(|_| kind == "network");
         if let Some(group) = adapter.of_child("source", "portgroup")
@@ -164,11 +168,11 @@ impl Deriving<'_> {
         {
             return Some(format!("{} has no port group {} on this host", quoted(name), quoted(group)));
         }
-        let filters = |bridge: &str| host.version >= TAGS_ON_BRIDGES_SINCE && host.filtering.contains(bridge);
+        let filters = |bridge: &str| host.version >= BRIDGE_VLANS_SINCE && host.filtering.contains(bridge);
         let takes_tags = match kind {
             "bridge" => host.interfaces.contains(name) || filters(name),
             "direct" => adapter.of_child("source", "mode") == Some("passthrough"),
-            _ => network.is_some_and(|one| one.is_switch || one.is_card || one.bridge.as_deref().is_some_and(filters)),
+            _ => network.is_some_and(|net| net.is_switch || net.is_card || net.bridge.as_deref().is_some_and(filters)),
         };
         (adapter.child("vlan").is_some() && !takes_tags).then(|| {
             format!(
@@ -180,9 +184,9 @@ impl Deriving<'_> {
     }
 
     /// Reports an inactive home network as missing, so that a brief outage does not cost a returning VM its adapter.
-    fn miss_own_network(&mut self, mac: &str, name: &str) {
+    fn note_home_network_down(&mut self, mac: &str, name: &str) {
         let message = format!("the network {} of adapter {} is not active on this host", quoted(name), quoted(mac));
-        self.missing(
+        self.add_missing(
             codes::NETWORK_INACTIVE,
             message,
             &format!("run `virsh net-start {}`, or bring the bridge up", quoted(name)),
@@ -190,14 +194,12 @@ impl Deriving<'_> {
     }
 
     /// Returns the interface type and `source` attribute that connect an adapter of type `kind` to the local `name`.
-    fn network(&self, kind: &str, name: &str, is_switch: bool) -> Option<(&'static str, &'static str)> {
+    fn resolve_network(&self, kind: &str, name: &str, is_ovs: bool) -> Option<(&'static str, &'static str)> {
         let host = self.host;
         match kind {
             "direct" if host.interfaces.contains(name) => Some(("direct", "dev")),
             "network" if host.networks.contains(name) => Some(("network", "network")),
-            _ if host.bridges.contains(name) || is_switch && host.interfaces.contains(name) => {
-                Some(("bridge", "bridge"))
-            }
+            _ if host.bridges.contains(name) || is_ovs && host.interfaces.contains(name) => Some(("bridge", "bridge")),
             _ => host.networks.contains(name).then_some(("network", "network")),
         }
     }
@@ -210,7 +212,7 @@ impl Deriving<'_> {
         let message = format!("this host has no network filter {}, which adapter {} uses", quoted(filter), quoted(mac));
         let remedy = "export the filter with `virsh nwfilter-dumpxml FILTER` at the primary site, then run `virsh \
              nwfilter-define FILE` on this host";
-        self.missing(codes::FILTER_MISSING, message, remedy);
+        self.add_missing(codes::FILTER_MISSING, message, remedy);
         adapter.remove(&["filterref"]);
     }
 
@@ -223,7 +225,7 @@ impl Deriving<'_> {
              stop and start the VM",
             self.wanted.id
         );
-        self.note(codes::ADAPTER_UNCONNECTED, message, &remedy);
+        self.add_note(codes::ADAPTER_UNCONNECTED, message, &remedy);
     }
 
     fn note_forbidden(&mut self, mac: &str, network: &str) {
@@ -233,7 +235,7 @@ impl Deriving<'_> {
             "at the replica site, run `landfall authorization list` to see the allowed networks, and `landfall \
              authorization add {primary} --networks NAMES` to change them for future failovers"
         );
-        self.note(codes::ADAPTER_UNCONNECTED, format!("adapter {} is not connected: {why}", quoted(mac)), &remedy);
+        self.add_note(codes::ADAPTER_UNCONNECTED, format!("adapter {} is not connected: {why}", quoted(mac)), &remedy);
     }
 
     /// Adds a note about a disconnected adapter. `network` is its network's name at the other site.
@@ -254,6 +256,6 @@ impl Deriving<'_> {
                  configuration file"
             );
         }
-        self.note(codes::ADAPTER_UNCONNECTED, format!("adapter {} is not connected: {why}", quoted(mac)), &remedy);
+        self.add_note(codes::ADAPTER_UNCONNECTED, format!("adapter {} is not connected: {why}", quoted(mac)), &remedy);
     }
 }

@@ -7,7 +7,7 @@ use super::adapters::unplug;
 use super::tree::Element;
 
 /// The pseudo-attribute that stands for an element's text.
-const TEXT: &str = "#";
+const TEXT_KEY: &str = "#";
 
 /// The allow-list entry for one element path.
 #[derive(Clone, Debug, Default)]
@@ -19,34 +19,34 @@ struct Rule {
 
 static RULES: LazyLock<BTreeMap<String, Rule>> = LazyLock::new(|| {
     let lines = include_str!("allowed.txt").lines().filter(|line| !line.starts_with("//"));
-    lines.flat_map(rules_of).collect()
+    lines.flat_map(parse_rules).collect()
 });
 
-fn rules_of(line: &'static str) -> Vec<(String, Rule)> {
+fn parse_rules(line: &'static str) -> Vec<(String, Rule)> {
     let mut words = line.split_whitespace();
     let Some(pattern) = words.next() else { return Vec::new() };
     let values: BTreeMap<_, _> = words.map(|word| word.split_at(word.find(['=', '~']).unwrap_or(word.len()))).collect();
     let rule = Rule { repeats: values.contains_key("*"), values };
     let paths = pattern.split('/').fold(vec![String::new()], |parents, names| {
-        parents.iter().flat_map(|parent| names.split('|').map(move |name| below(parent, name))).collect()
+        parents.iter().flat_map(|parent| names.split('|').map(move |name| join_path(parent, name))).collect()
     });
     paths.into_iter().map(|path| (path, rule.clone())).collect()
 }
 
-fn below(parent: &str, name: &str) -> String {
+fn join_path(parent: &str, name: &str) -> String {
     if parent.is_empty() { name.to_owned() } else { format!("{parent}/{name}") }
 }
 
 /// Returns true if `text` has no characters that could form a path, a QEMU option list or shell syntax.
-pub(super) fn is_word(text: &str) -> bool {
+pub(super) fn is_safe_word(text: &str) -> bool {
     !text.starts_with('.') && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_.:+-".contains(&byte))
 }
 
-fn fits(kind: &str, value: &str) -> bool {
+fn matches_constraint(kind: &str, value: &str) -> bool {
     match kind {
-        "" => is_word(value),
+        "" => is_safe_word(value),
         "~set" => value.bytes().all(|byte| byte.is_ascii_digit() || b",-^".contains(&byte)),
-        "~name" => value.split('/').all(|part| !part.is_empty() && is_word(part)),
+        "~name" => value.split('/').all(|part| !part.is_empty() && is_safe_word(part)),
         "~plain" => !value.replace(",,", "").contains(','),
         "~text" | "~blank" => true,
         _ => kind.strip_prefix('=').is_some_and(|values| values.split('|').any(|allowed| allowed == value)),
@@ -56,16 +56,16 @@ fn fits(kind: &str, value: &str) -> bool {
 /// Returns the allowed part of `domain`, and the XML paths of everything that was removed.
 pub(super) fn filter(domain: &Element) -> (Element, BTreeSet<String>) {
     let (mut copy, mut left_out) = (Element::new("domain"), BTreeSet::new());
-    copy.set("type", domain.get("type").filter(|kind| is_word(kind)).unwrap_or_default());
+    copy.set("type", domain.get("type").filter(|kind| is_safe_word(kind)).unwrap_or_default());
     copy_children(domain, "", &mut copy, &mut left_out);
     (copy, left_out)
 }
 
 /// Copies the allowed children. Returns false if a child was dropped because of an invalid value.
 fn copy_children(element: &Element, path: &str, copy: &mut Element, left_out: &mut BTreeSet<String>) -> bool {
-    let (mut seen, mut all_fit) = (BTreeSet::new(), true);
+    let (mut seen, mut all_valid) = (BTreeSet::new(), true);
     for child in &element.children {
-        let path = below(path, &child.name);
+        let path = join_path(path, &child.name);
         let Some(rule) = RULES.get(&path).filter(|rule| seen.insert(&child.name) || rule.repeats) else {
             left_out.insert(path);
             continue;
@@ -77,33 +77,33 @@ fn copy_children(element: &Element, path: &str, copy: &mut Element, left_out: &m
             unplug(&mut unplugged);
             copied = copy_element(&unplugged, &path, rule, left_out);
         }
-        all_fit &= copied.is_some();
+        all_valid &= copied.is_some();
         copy.children.extend(copied);
     }
-    all_fit
+    all_valid
 }
 
 /// Copies `element`. Returns `None` if a value is invalid, since omitting only that value could change the meaning.
 fn copy_element(element: &Element, path: &str, rule: &Rule, left_out: &mut BTreeSet<String>) -> Option<Element> {
     let mut copy = Element::new(&element.name);
-    let text = Some((TEXT, &element.text)).filter(|(_, text)| !text.is_empty());
+    let text = Some((TEXT_KEY, &element.text)).filter(|(_, text)| !text.is_empty());
     for (name, value) in element.attributes.iter().map(|(name, value)| (name.as_str(), value)).chain(text) {
-        let shown = || if name == TEXT { path.to_owned() } else { format!("{path}/@{name}") };
+        let xml_path = || if name == TEXT_KEY { path.to_owned() } else { format!("{path}/@{name}") };
         let Some(kind) = rule.values.get(name) else {
-            left_out.insert(shown());
+            left_out.insert(xml_path());
             continue;
         };
-        if !fits(kind, value) {
-            left_out.insert(format!("{}={value}", shown()));
+        if !matches_constraint(kind, value) {
+            left_out.insert(format!("{}={value}", xml_path()));
             return None;
         }
         let value = if *kind == "~blank" && !value.is_empty() {
-            left_out.insert(shown());
+            left_out.insert(xml_path());
             ""
         } else {
             value
         };
-        if name == TEXT { value.clone_into(&mut copy.text) } else { copy.set(name, value) }
+        if name == TEXT_KEY { value.clone_into(&mut copy.text) } else { copy.set(name, value) }
     }
     // libvirt rejects most incomplete devices, so drop them entirely, except for these three essential kinds.
     let device = path.strip_prefix("devices/").and_then(|rest| rest.split('/').next());
@@ -114,6 +114,7 @@ fn copy_element(element: &Element, path: &str, rule: &Rule, left_out: &mut BTree
 /// Returns each allow-listed path with its attributes and their constraints.
 #[cfg(test)]
 pub(super) fn entries() -> impl Iterator<Item = (&'static str, Vec<(&'static str, &'static str)>)> {
-    let values = |rule: &'static Rule| rule.values.iter().map(|(name, kind)| (*name, *kind)).filter(|one| one.0 != "*");
+    let values =
+        |rule: &'static Rule| rule.values.iter().map(|(name, kind)| (*name, *kind)).filter(|pair| pair.0 != "*");
     RULES.iter().map(move |(path, rule)| (path.as_str(), values(rule).collect()))
 }

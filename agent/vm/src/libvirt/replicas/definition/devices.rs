@@ -6,27 +6,27 @@ use landfall_proto::refusal::quoted;
 
 use super::files::is_medium;
 use super::merge::identity;
-use super::portable::PLACE;
+use super::portable::SOURCE_ELEMENTS;
 use super::tree::Element;
-use super::{Deriving, Layer, SEED};
+use super::{Derivation, Layer, SEED};
 use crate::codes;
 
-impl Deriving<'_> {
-    pub(super) fn devices(&mut self, domain: &mut Element) {
+impl Derivation<'_> {
+    pub(super) fn adapt_devices(&mut self, domain: &mut Element) {
         let devices = domain.ensure("devices");
         self.add_undescribed_disks(devices);
         let (mut targets, mut is_first_video) = (BTreeSet::new(), true);
         let mut has_vnc = devices.all("graphics").iter().any(|display| display.is("type", &["vnc"]));
         let has_spice = self.host.displays.is_empty() || self.host.displays.contains("spice");
         devices.children.retain_mut(|device| match device.name.as_str() {
-            "disk" => targets.insert(identity(device)) && self.disk(device),
+            "disk" => targets.insert(identity(device)) && self.adapt_disk(device),
             "interface" => {
-                self.adapter(device);
+                self.connect_adapter(device);
                 true
             }
-            "tpm" => self.tpm(device),
-            "graphics" => self.display(device, &mut has_vnc),
-            "video" => self.video(device, std::mem::take(&mut is_first_video)),
+            "tpm" => self.adapt_tpm(device),
+            "graphics" => self.adapt_display(device, &mut has_vnc),
+            "video" => self.adapt_video(device, std::mem::take(&mut is_first_video)),
             "channel" | "redirdev" | "smartcard" => has_spice || !device.is("type", &["spicevmc", "spiceport"]),
             "audio" if !has_spice && device.is("type", &["spice"]) => {
                 device.set("type", "none");
@@ -40,7 +40,7 @@ impl Deriving<'_> {
             && devices.child("interface").is_some()
         {
             let message = "the test VM's adapters are not connected to any network".to_owned();
-            self.note(
+            self.add_note(
                 codes::TEST_UNCONNECTED,
                 message,
                 "no action is needed; this lets the production VM run at the same time",
@@ -49,7 +49,7 @@ impl Deriving<'_> {
         if let Some(seed) = &self.wanted.seed {
             // Search from `vdz` backwards, so that the guest's existing disks keep their names.
             let free = ('a'..='z').rev().map(|letter| format!("vd{letter}")).find(|name| !targets.contains(name));
-            let mut disk = plain_disk(free.as_deref().unwrap_or("vdzz"));
+            let mut disk = default_disk(free.as_deref().unwrap_or("vdzz"));
             disk.children.extend([
                 Element::new("driver").with("name", "qemu").with("type", "raw"),
                 Element::new("source").with("file", &seed.to_string_lossy()),
@@ -58,26 +58,26 @@ impl Deriving<'_> {
             ]);
             devices.children.push(disk);
         }
-        free_taken_addresses(devices);
+        remove_duplicate_addresses(devices);
     }
 
     /// Adds disks that the definition lacks. Version 0.1.0 omitted disks attached only to the running VM.
     fn add_undescribed_disks(&mut self, devices: &mut Element) {
         let described: BTreeSet<String> = devices.all("disk").into_iter().map(identity).collect();
         for target in self.wanted.disks.keys().filter(|target| !described.contains(*target)) {
-            devices.children.push(plain_disk(target));
+            devices.children.push(default_disk(target));
             let message = format!(
                 "disk {} is missing from the VM's definition, so it is attached with default settings",
                 quoted(target)
             );
-            self.note(codes::DISK_ADDED, message, "in future, attach disks with `virsh attach-disk --persistent`");
+            self.add_note(codes::DISK_ADDED, message, "in future, attach disks with `virsh attach-disk --persistent`");
         }
     }
 
-    fn disk(&mut self, disk: &mut Element) -> bool {
+    fn adapt_disk(&mut self, disk: &mut Element) -> bool {
         let target = identity(disk);
         if let Some(layers @ [top, ..]) = self.wanted.disks.get(&target).map(Vec::as_slice) {
-            disk.remove(&PLACE);
+            disk.remove(&SOURCE_ELEMENTS);
             disk.set("type", "file");
             disk.set("device", "disk");
             let driver = set_format(disk, top.format.word());
@@ -87,13 +87,13 @@ impl Deriving<'_> {
                     "disk {} uses the host's page cache, because its storage does not support direct I/O",
                     quoted(&target)
                 );
-                self.note(codes::DISK_CACHED, message, "no action is needed: flushes still reach the disk");
+                self.add_note(codes::DISK_CACHED, message, "no action is needed: flushes still reach the disk");
             }
-            disk.children.extend(source(layers));
+            disk.children.extend(source_elements(layers));
             return true;
         }
         if is_medium(disk) {
-            if !self.own {
+            if !self.is_local {
                 disk.all_mut("driver").into_iter().for_each(|driver| driver.unset(&["cache", "io"]));
             }
             let is_copy = |path| self.wanted.files.values().any(|copy| copy.as_os_str() == path);
@@ -105,16 +105,16 @@ impl Deriving<'_> {
         if self.terms.own_disks.iter().any(|own| own.as_str() == target) {
             return true;
         }
-        let had_image = self.own && disk.child("source").is_some();
-        let absent = self.absent_path(disk);
+        let had_image = self.is_local && disk.child("source").is_some();
+        let absent = self.find_missing_path(disk);
         if let Some(path) = absent.as_ref().filter(|_| had_image && self.terms.left_from_here) {
             let message = format!("the image {} of the VM's disk {} is missing", quoted(path), quoted(&target));
-            self.missing(
+            self.add_missing(
                 codes::DISK_LEFT_OUT,
                 message,
                 "mount the image's storage or, if the image is permanently lost, create an empty one at that path",
             );
-            return self.keeps_own_parts();
+            return self.keeps_missing_parts();
         }
         let has_image = had_image && absent.is_none();
         let (code, what) = match has_image {
@@ -125,11 +125,11 @@ impl Deriving<'_> {
         let vm = if self.is_test() { "VM".to_owned() } else { self.wanted.id.to_string() };
         let remedy =
             format!("if you need that disk's data, run `landfall point list {vm}` and choose another recovery point");
-        self.note(code, format!("disk {} is not in the recovery point, so {what}", quoted(&target)), &remedy);
+        self.add_note(code, format!("disk {} is not in the recovery point, so {what}", quoted(&target)), &remedy);
         has_image
     }
 
-    fn tpm(&mut self, tpm: &Element) -> bool {
+    fn adapt_tpm(&mut self, tpm: &Element) -> bool {
         let Some(backend) = tpm.child("backend").filter(|backend| backend.is("type", &["emulator"])) else {
             return true;
         };
@@ -137,25 +137,25 @@ impl Deriving<'_> {
             let message = format!("this host lacks the libvirt secret {}, which the VM's TPM needs", quoted(secret));
             let remedy = "export the secret with `virsh secret-dumpxml UUID` at the primary site, then run `virsh \
                  secret-define FILE` and `virsh secret-set-value UUID --interactive` on this host";
-            self.missing(codes::SECRET_MISSING, message, remedy);
+            self.add_missing(codes::SECRET_MISSING, message, remedy);
             // The secret can be added later, but libvirt rejects a TPM that it cannot emulate.
-            return self.is_lasting && self.host.tpm;
+            return self.is_persistent && self.host.tpm;
         }
         if !self.host.tpm {
             let remedy = "install swtpm: `apt install swtpm swtpm-tools` on Debian and Ubuntu, `dnf install swtpm \
                           swtpm-tools` on RHEL";
-            self.obstacle(codes::NO_TPM, "the VM has a TPM, but this host cannot emulate one", remedy);
+            self.add_obstacle(codes::NO_TPM, "the VM has a TPM, but this host cannot emulate one", remedy);
         }
         true
     }
 
-    fn display(&mut self, display: &mut Element, has_vnc: &mut bool) -> bool {
+    fn adapt_display(&mut self, display: &mut Element, has_vnc: &mut bool) -> bool {
         let kind = display.get("type").unwrap_or_default();
         if self.host.displays.is_empty() || self.host.displays.contains(kind) {
             return true;
         }
         let message = format!("this host does not support graphics type {}, so the VM uses VNC", quoted(kind));
-        self.note(
+        self.add_note(
             codes::DISPLAY,
             message,
             &format!("run `virsh vncdisplay {}` to find the VNC display", self.wanted.id),
@@ -164,14 +164,14 @@ impl Deriving<'_> {
         !std::mem::replace(has_vnc, true) && self.host.displays.contains("vnc")
     }
 
-    fn video(&mut self, video: &mut Element, is_first: bool) -> bool {
+    fn adapt_video(&mut self, video: &mut Element, is_first: bool) -> bool {
         let Some(model) = video.child_mut("model") else { return true };
         let kind = model.get("type").unwrap_or_default();
         if self.host.video.contains(kind) || self.host.video.is_empty() {
             return true;
         }
         let message = format!("this host does not support video model {}, so the VM uses standard VGA", quoted(kind));
-        self.note(codes::VIDEO, message, "no action is needed: guests have a driver for it");
+        self.add_note(codes::VIDEO, message, "no action is needed: guests have a driver for it");
         *model = Element::new("model").with("type", "vga");
         // Only the primary video device can be standard VGA, so drop the others.
         is_first
@@ -179,7 +179,7 @@ impl Deriving<'_> {
 }
 
 /// Builds a minimal disk element, on the bus that the `target` name implies.
-fn plain_disk(target: &str) -> Element {
+fn default_disk(target: &str) -> Element {
     let bus = [("sd", "sata"), ("hd", "ide")].into_iter().find(|(prefix, _)| target.starts_with(prefix));
     let target = Element::new("target").with("dev", target).with("bus", bus.map_or("virtio", |(_, bus)| bus));
     Element::new("disk").with("type", "file").with("device", "disk").with_child(target)
@@ -198,7 +198,7 @@ fn set_format<'a>(disk: &'a mut Element, format: &str) -> &'a mut Element {
 ///
 /// The backing files belong to the replica, and inherit the top image's `relabel='no'`. Otherwise libvirt would change
 /// their owner permanently, and the replica would see them as modified.
-fn source(layers: &[Layer]) -> Vec<Element> {
+fn source_elements(layers: &[Layer]) -> Vec<Element> {
     let top = Element::new("source").with("file", &layers[0].path.to_string_lossy());
     match layers.len() {
         1 => vec![top, Element::new("backingStore")],
@@ -208,8 +208,9 @@ fn source(layers: &[Layer]) -> Vec<Element> {
 
 /// Removes duplicate device addresses and boot orders, which can result from merging two definitions. The first device
 /// keeps its value, and libvirt assigns new addresses to the others.
-pub(super) fn free_taken_addresses(devices: &mut Element) {
-    const PARTS: [&str; 9] = ["type", "order", "domain", "bus", "slot", "function", "controller", "target", "unit"];
+pub(super) fn remove_duplicate_addresses(devices: &mut Element) {
+    const ADDRESS_ATTRIBUTES: [&str; 9] =
+        ["type", "order", "domain", "bus", "slot", "function", "controller", "target", "unit"];
     let mut taken = BTreeSet::new();
     for device in &mut devices.children {
         let bus = device.of_child("target", "bus").map(str::to_owned);
@@ -217,7 +218,10 @@ pub(super) fn free_taken_addresses(devices: &mut Element) {
             let is_drive = part.is("type", &["drive"]);
             let is_place = part.name == "boot" || part.name == "address" && (is_drive || part.is("type", &["pci"]));
             !is_place
-                || taken.insert((bus.clone().filter(|_| is_drive), PARTS.map(|name| part.get(name).map(str::to_owned))))
+                || taken.insert((
+                    bus.clone().filter(|_| is_drive),
+                    ADDRESS_ATTRIBUTES.map(|name| part.get(name).map(str::to_owned)),
+                ))
         });
     }
 }

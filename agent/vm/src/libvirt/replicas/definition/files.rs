@@ -2,10 +2,10 @@
 
 use landfall_proto::refusal::quoted;
 
-use super::Deriving;
-use super::adapters::{mac_of, unplug};
-use super::allowed::is_word;
-use super::portable::terminal;
+use super::Derivation;
+use super::adapters::{mac_address, unplug};
+use super::allowed::is_safe_word;
+use super::portable::convert_to_pty;
 use super::tree::Element;
 use crate::codes;
 
@@ -14,7 +14,7 @@ pub(in crate::libvirt) const TPM_STATE: &str = "tpm-state";
 
 /// The kind of a boot file, which determines how it is replicated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::libvirt) enum Kind {
+pub(in crate::libvirt) enum BootFileKind {
     /// A kernel, initrd or shim, which is stored in the `boot` disk.
     Large,
     /// Any other file needed for booting, which is stored in the `machine` disk.
@@ -33,11 +33,11 @@ pub(in crate::libvirt) struct BootFile {
     /// A description for messages.
     pub label: String,
     /// How the file is replicated.
-    pub kind: Kind,
+    pub kind: BootFileKind,
 }
 
 impl BootFile {
-    fn new(kind: Kind, what: &str, which: Option<&str>) -> Self {
+    fn new(kind: BootFileKind, what: &str, which: Option<&str>) -> Self {
         let Some(which) = which else { return Self { name: what.to_owned(), label: what.to_owned(), kind } };
         let hash = blake3::hash(which.as_bytes()).to_hex();
         Self { name: format!("{what}-{}", &hash[..16]), label: format!("{what} {}", quoted(which)), kind }
@@ -50,11 +50,16 @@ pub(in crate::libvirt) fn is_medium(disk: &Element) -> bool {
 }
 
 /// Calls `visit` with each boot file of `domain` and its path. Removes the reference if `visit` returns false.
-pub(in crate::libvirt) fn each(domain: &mut Element, mut visit: impl FnMut(&BootFile, &mut String) -> bool) {
+pub(in crate::libvirt) fn visit_boot_files(
+    domain: &mut Element,
+    mut visit: impl FnMut(&BootFile, &mut String) -> bool,
+) {
     for os in domain.all_mut("os") {
         os.children.retain_mut(|part| match part.name.as_str() {
-            "kernel" | "initrd" | "shim" => visit(&BootFile::new(Kind::Large, &part.name, None), &mut part.text),
-            "dtb" => visit(&BootFile::new(Kind::Small, "dtb", None), &mut part.text),
+            "kernel" | "initrd" | "shim" => {
+                visit(&BootFile::new(BootFileKind::Large, &part.name, None), &mut part.text)
+            }
+            "dtb" => visit(&BootFile::new(BootFileKind::Small, "dtb", None), &mut part.text),
             _ => true,
         });
     }
@@ -62,12 +67,12 @@ pub(in crate::libvirt) fn each(domain: &mut Element, mut visit: impl FnMut(&Boot
         let mut number = 0;
         tables.children.retain_mut(|table| {
             number += 1;
-            visit(&BootFile::new(Kind::Small, "acpi", Some(&number.to_string())), &mut table.text)
+            visit(&BootFile::new(BootFileKind::Small, "acpi", Some(&number.to_string())), &mut table.text)
         });
     }
     for entries in domain.all_mut("sysinfo") {
         entries.children.retain_mut(|entry| {
-            let file = BootFile::new(Kind::Small, "fwcfg", entry.get("name"));
+            let file = BootFile::new(BootFileKind::Small, "fwcfg", entry.get("name"));
             entry.get_mut("file").is_none_or(|path| visit(&file, path))
         });
     }
@@ -82,23 +87,23 @@ pub(in crate::libvirt) fn each(domain: &mut Element, mut visit: impl FnMut(&Boot
     };
     for backend in domain.all_mut("devices/tpm/backend") {
         if backend.of_child("source", "type") == Some("file") {
-            visit_source(backend, BootFile::new(Kind::State, TPM_STATE, None), "path");
+            visit_source(backend, BootFile::new(BootFileKind::State, TPM_STATE, None), "path");
         }
     }
     for drive in domain.all_mut("devices/disk").into_iter().filter(|disk| is_medium(disk)) {
-        visit_source(drive, BootFile::new(Kind::Medium, "medium", drive.of_child("target", "dev")), "file");
+        visit_source(drive, BootFile::new(BootFileKind::Medium, "medium", drive.of_child("target", "dev")), "file");
     }
 }
 
-impl Deriving<'_> {
+impl Derivation<'_> {
     /// Keeps each boot file's path if it exists on this host, and otherwise uses the copy from the recovery point.
-    pub(super) fn boot_files(&mut self, domain: &mut Element) {
-        each(domain, |file, path| {
-            if file.kind != Kind::State && !path.is_empty() && (self.size)(path).is_some() {
+    pub(super) fn resolve_boot_files(&mut self, domain: &mut Element) {
+        visit_boot_files(domain, |file, path| {
+            if file.kind != BootFileKind::State && !path.is_empty() && (self.file_size)(path).is_some() {
                 return true;
             }
             let Some(copy) = self.wanted.files.get(&file.name) else {
-                self.name_missing(file);
+                self.note_missing_file(file);
                 return false;
             };
             *path = copy.to_string_lossy().into_owned();
@@ -113,12 +118,13 @@ impl Deriving<'_> {
         domain.ensure("os").children.retain(|part| part.name != "acpi" || !part.children.is_empty());
     }
 
-    fn name_missing(&mut self, file: &BootFile) {
-        if file.kind == Kind::Medium {
-            let target = file.label.split('\'').nth(1).filter(|target| is_word(target) && !target.starts_with('-'));
+    fn note_missing_file(&mut self, file: &BootFile) {
+        if file.kind == BootFileKind::Medium {
+            let target =
+                file.label.split('\'').nth(1).filter(|target| is_safe_word(target) && !target.starts_with('-'));
             let (vm, target) = (self.wanted.id, target.unwrap_or("DRIVE"));
             let remedy = format!("if the VM needs it, run `virsh change-media {vm} {target} FILE --insert`");
-            return self.note(
+            return self.add_note(
                 codes::MEDIUM_LEFT_OUT,
                 format!("the {} is not replicated, so the drive is empty", file.label),
                 &remedy,
@@ -126,7 +132,7 @@ impl Deriving<'_> {
         }
         let remedy = "run `landfall vm show VM` at the primary site to see which files are replicated, and upgrade \
              Landfall at that site if it is older than 0.2.0";
-        self.missing(codes::FILE_MISSING, format!("the VM's {} is not in the recovery point", file.label), remedy);
+        self.add_missing(codes::FILE_MISSING, format!("the VM's {} is not in the recovery point", file.label), remedy);
     }
 
     /// Removes or detaches the devices of a trusted or local definition whose files are missing on this host.
@@ -134,26 +140,26 @@ impl Deriving<'_> {
         for parent in domain.children.iter_mut().filter(|parent| ["devices", "blkiotune"].contains(&&*parent.name)) {
             parent.children.retain_mut(|device| {
                 // libvirt rejects a domain whose emulator is missing.
-                let stays = self.keeps_own_parts() && device.name != "emulator";
+                let stays = self.keeps_missing_parts() && device.name != "emulator";
                 let is_checked = !stays && !["disk", "tpm"].contains(&device.name.as_str());
-                let Some(path) = is_checked.then(|| self.absent_path(device)).flatten() else { return true };
+                let Some(path) = is_checked.then(|| self.find_missing_path(device)).flatten() else { return true };
                 let message = format!(
                     "{} does not exist on this host, but the VM's {} element refers to it",
                     quoted(&path),
                     quoted(&device.name)
                 );
-                self.missing(
+                self.add_missing(
                     codes::FILE_MISSING,
                     message,
                     "create that path on this host, or remove the element from the VM's definition",
                 );
                 match device.name.as_str() {
                     "interface" => {
-                        self.note_unconnected(&mac_of(device), "a file that the adapter needs is missing", None);
+                        self.note_unconnected(&mac_address(device), "a file that the adapter needs is missing", None);
                         unplug(device);
                         device.remove(&["rom"]);
                     }
-                    "serial" | "console" | "parallel" => terminal(device),
+                    "serial" | "console" | "parallel" => convert_to_pty(device),
                     _ => return false,
                 }
                 true
@@ -162,21 +168,22 @@ impl Deriving<'_> {
     }
 
     /// Returns the first path in `element` that is missing on this host. Logs and sockets need only their directory.
-    pub(super) fn absent_path(&self, element: &Element) -> Option<String> {
-        const PATHS: [&str; 10] =
+    pub(super) fn find_missing_path(&self, element: &Element) -> Option<String> {
+        const PATH_ATTRIBUTES: [&str; 10] =
             ["path", "file", "dir", "dev", "socket", "evdev", "logFile", "tap", "vhost", "rendernode"];
-        let attributes = element.attributes.iter().filter(|(name, _)| PATHS.contains(&name.as_str()));
+        let attributes = element.attributes.iter().filter(|(name, _)| PATH_ATTRIBUTES.contains(&name.as_str()));
         let text = ["emulator", "backend", "path", "database"].contains(&&*element.name).then_some(("", &element.text));
         let mut paths = attributes.map(|(name, path)| (name.as_str(), path)).chain(text);
-        let own = paths.find_map(|(name, path)| {
-            let is_made = matches!((&*element.name, name), ("log", _) | ("source", "path") | (_, "socket" | "logFile"));
-            let folder = path.rsplit_once('/').filter(|_| is_made && !path.starts_with("/dev/"));
+        let missing = paths.find_map(|(name, path)| {
+            let is_created =
+                matches!((&*element.name, name), ("log", _) | ("source", "path") | (_, "socket" | "logFile"));
+            let folder = path.rsplit_once('/').filter(|_| is_created && !path.starts_with("/dev/"));
             let needed = folder.map_or(path.as_str(), |(folder, _)| folder);
-            (needed.starts_with('/') && (self.size)(needed).is_none()).then(|| needed.to_owned())
+            (needed.starts_with('/') && (self.file_size)(needed).is_none()).then(|| needed.to_owned())
         });
         // Skip `target` elements, whose paths are inside the guest.
-        own.or_else(|| {
-            element.children.iter().filter(|part| part.name != "target").find_map(|part| self.absent_path(part))
+        missing.or_else(|| {
+            element.children.iter().filter(|part| part.name != "target").find_map(|part| self.find_missing_path(part))
         })
     }
 }

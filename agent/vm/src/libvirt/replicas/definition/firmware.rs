@@ -3,58 +3,62 @@
 
 use landfall_proto::refusal::quoted;
 
-use super::Deriving;
+use super::Derivation;
 use super::tree::Element;
 use crate::codes;
 
 /// The first libvirt version that honors `<nvram>` when it selects the firmware automatically.
-const CHOOSES_WITH_VARIABLES: (u32, u32) = (9, 0);
+const AUTO_NVRAM_SINCE: (u32, u32) = (9, 0);
 
-impl Deriving<'_> {
-    pub(super) fn firmware(&mut self, domain: &mut Element) {
+impl Derivation<'_> {
+    pub(super) fn adapt_firmware(&mut self, domain: &mut Element) {
         let os = domain.ensure("os");
         let own = os.child("loader").map(|loader| loader.text.trim().to_owned()).filter(|path| !path.is_empty());
         let is_own = own.is_some();
         let named = own.or_else(|| self.loader.clone());
         let size = |path: &String| match is_own || self.trusted {
-            true => (self.size)(path),
+            true => (self.file_size)(path),
             false => self.host.firmware_files.get(path).copied(),
         };
         let found = named.as_ref().and_then(|path| Some((path.clone(), size(path)?)));
         if os.is("firmware", &["efi"]) || os.of_child("loader", "type") == Some("pflash") {
-            return self.uefi(os, found, is_own);
+            return self.adapt_uefi(os, found, is_own);
         }
         match (named, found) {
             (_, Some((path, _))) => os.ensure("loader").text = path,
             (Some(path), None) => {
                 os.remove(&["loader"]);
                 let message = format!("the VM uses QEMU's default BIOS instead of {}", quoted(&path));
-                self.note(codes::BIOS_LEFT_OUT, message, "no action is needed unless the guest depends on that BIOS");
+                self.add_note(
+                    codes::BIOS_LEFT_OUT,
+                    message,
+                    "no action is needed unless the guest depends on that BIOS",
+                );
             }
             (None, None) => {}
         }
     }
 
     /// Configures UEFI. `found` is the path and size of the VM's firmware file, if this host has it.
-    fn uefi(&mut self, os: &mut Element, found: Option<(String, u64)>, is_own: bool) {
-        let (host, is_chosen) = (self.host, os.is("firmware", &["efi"]));
+    fn adapt_uefi(&mut self, os: &mut Element, found: Option<(String, u64)>, is_own: bool) {
+        let (host, is_auto) = (self.host, os.is("firmware", &["efi"]));
         let bytes = self.machine.variables.as_ref().map(|variables| variables.len() as u64);
         // The size of a qcow2 file does not reveal the flash size.
         let flash = bytes.filter(|_| os.of_child("nvram", "format") != Some("qcow2"));
         let described_fits = flash
-            .is_none_or(|bytes| host.firmware.is_empty() || host.firmware.iter().any(|one| one.variables == bytes));
+            .is_none_or(|bytes| host.firmware.is_empty() || host.firmware.iter().any(|image| image.variables == bytes));
         // Code and variables together fill the flash, whose size is a power of two.
         let fills = |code: u64| flash.is_some_and(|bytes| (code + bytes).is_power_of_two());
-        let same = found.filter(|(_, code)| is_own || fills(*code) && !(is_chosen && described_fits));
+        let matching = found.filter(|(_, code)| is_own || fills(*code) && !(is_auto && described_fits));
         let own_file =
             os.child("nvram").map(|file| file.of_child("source", "file").unwrap_or(file.text.trim()).to_owned());
-        let own_file = own_file.filter(|file| self.own && !file.is_empty());
-        let own_bytes = own_file.as_deref().and_then(self.size);
-        let has_own_firmware = is_own && same.is_some();
-        self.result.keeps_variables = match &same {
+        let own_file = own_file.filter(|file| self.is_local && !file.is_empty());
+        let own_bytes = own_file.as_deref().and_then(self.file_size);
+        let has_own_firmware = is_own && matching.is_some();
+        self.result.keeps_variables = match &matching {
             // The other site may have given the VM firmware of another size.
             Some((_, code)) if is_own => {
-                let expected = own_bytes.or_else(|| os.of_child("nvram", "template").and_then(self.size));
+                let expected = own_bytes.or_else(|| os.of_child("nvram", "template").and_then(self.file_size));
                 flash.is_none() || expected.map_or(fills(*code), |bytes| flash == Some(bytes))
             }
             Some(_) => true,
@@ -62,19 +66,23 @@ impl Deriving<'_> {
         };
         let own_fits = has_own_firmware || self.result.keeps_variables && (flash.is_none() || flash == own_bytes);
         self.result.own_variables = own_file.filter(|_| own_bytes.is_some() && own_fits).map(Into::into);
-        if same.is_none() && !host.uefi {
+        if matching.is_none() && !host.uefi {
             let remedy = "run `apt install ovmf` on Debian and Ubuntu, or `dnf install edk2-ovmf` on RHEL";
-            self.obstacle(codes::NO_UEFI, "the VM boots with UEFI, but this host has no UEFI firmware for VMs", remedy);
+            self.add_obstacle(
+                codes::NO_UEFI,
+                "the VM boots with UEFI, but this host has no UEFI firmware for VMs",
+                remedy,
+            );
         }
         if !self.result.keeps_variables {
-            self.note_other_variables();
+            self.note_lost_variables();
         }
-        match same {
+        match matching {
             Some(_) if is_own => {}
-            Some((path, _)) => name_loader(os, &path),
-            None => self.choose(os, flash.filter(|_| described_fits)),
+            Some((path, _)) => set_loader(os, &path),
+            None => self.select_firmware(os, flash.filter(|_| described_fits)),
         }
-        if os.of_child("loader", "stateless") != Some("yes") && (bytes.is_some() || !self.own) {
+        if os.of_child("loader", "stateless") != Some("yes") && (bytes.is_some() || !self.is_local) {
             let variables = os.ensure("nvram");
             if !self.terms.own_disks.is_empty() && self.result.own_variables.is_some() {
                 return;
@@ -84,22 +92,22 @@ impl Deriving<'_> {
         }
     }
 
-    fn note_other_variables(&mut self) {
+    fn note_lost_variables(&mut self) {
         if self.result.own_variables.is_some() {
             let message = "the other site's UEFI firmware has a different size, so the VM uses its previous UEFI \
                  variables, without any boot entries and keys that were added at the other site";
             let remedy = "if any were changed, repeat the changes in the guest";
-            return self.note(codes::UEFI_VARIABLES_LEFT_OUT, message.to_owned(), remedy);
+            return self.add_note(codes::UEFI_VARIABLES_LEFT_OUT, message.to_owned(), remedy);
         }
         let message = "this host's UEFI firmware differs in size from the VM's, so the VM starts with default UEFI \
              variables, without its boot entries and custom keys";
         let remedy = "copy the firmware file (<loader> in `virsh dumpxml VM`) from the other site to the same path in \
              this host's UEFI firmware directory, or select the guest's boot loader on its console";
-        self.note(codes::UEFI_VARIABLES_LEFT_OUT, message.to_owned(), remedy);
+        self.add_note(codes::UEFI_VARIABLES_LEFT_OUT, message.to_owned(), remedy);
     }
 
     /// Selects firmware by its features, because firmware paths differ between distributions.
-    fn choose(&self, os: &mut Element, bytes: Option<u64>) {
+    fn select_firmware(&self, os: &mut Element, bytes: Option<u64>) {
         let wants = |feature: &&Element| feature.is("name", &["secure-boot"]) && feature.is("enabled", &["yes"]);
         let secure = os.of_child("loader", "secure") == Some("yes") || os.all("firmware/feature").iter().any(wants);
         let word = if secure { "yes" } else { "no" };
@@ -108,21 +116,21 @@ impl Deriving<'_> {
             os.ensure("firmware").children =
                 vec![Element::new("feature").with("enabled", word).with("name", "secure-boot")];
         }
-        if !self.own || os.child("loader").is_some_and(|loader| !loader.text.is_empty()) {
+        if !self.is_local || os.child("loader").is_some_and(|loader| !loader.text.is_empty()) {
             os.remove(&["loader"]);
             os.all_mut("nvram").into_iter().for_each(|variables| variables.unset(&["template", "templateFormat"]));
         }
-        let described = self.host.firmware.iter().filter(|one| bytes.is_none_or(|bytes| one.variables == bytes));
-        let mut described = described.filter(|_| self.host.version < CHOOSES_WITH_VARIABLES);
-        if let Some(firmware) = described.find(|one| one.secure == secure) {
-            name_loader(os, &firmware.code);
+        let described = self.host.firmware.iter().filter(|image| bytes.is_none_or(|bytes| image.variables == bytes));
+        let mut described = described.filter(|_| self.host.version < AUTO_NVRAM_SINCE);
+        if let Some(firmware) = described.find(|image| image.secure == secure) {
+            set_loader(os, &firmware.code);
             os.ensure("loader").set("secure", word);
             os.ensure("nvram").set("template", &firmware.template);
         }
     }
 }
 
-fn name_loader(os: &mut Element, path: &str) {
+fn set_loader(os: &mut Element, path: &str) {
     os.unset(&["firmware"]);
     os.remove(&["firmware"]);
     let loader = os.ensure("loader");

@@ -163,5 +163,5 @@ fn a_definition_as_virt_manager_writes_it_needs_no_trust() {
 fn a_site_cannot_fill_this_one_with_notes() {
     let many = "<hostdev/><a/>".repeat(20_000) + &(0..100).map(|number| format!("<b{number}/>")).collect::<String>();
     let derived = Case::of(&vm("", &many)).derive();
-    assert_eq!(derived.notes.len(), NOTES_MAX);
+    assert_eq!(derived.notes.len(), MAX_NOTES);
 }

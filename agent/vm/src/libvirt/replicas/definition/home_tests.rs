@@ -7,11 +7,11 @@ use super::*;
 /// The definition that travels on from the other site, after `edit` has changed the domain there.
 fn from_away(original: &str, edit: impl FnOnce(String) -> String) -> Machine {
     let (folder, case) = (tempfile::tempdir().unwrap(), Case::of(original));
-    let (derived, origin) = (case.derive(), Origin::of(folder.path(), case.wanted.id));
-    origin.begin(derived.original, None).unwrap();
-    origin.complete(derived.xml.clone()).unwrap();
+    let (derived, origin) = (case.derive(), Origin::new(folder.path(), case.wanted.id));
+    origin.save_original(derived.original, None).unwrap();
+    origin.save_baseline(derived.xml.clone()).unwrap();
     let mut machine = Machine { xml: edit(derived.xml), ..Machine::default() };
-    origin.restore(&mut machine).unwrap();
+    origin.restore_original(&mut machine).unwrap();
     machine
 }
 
@@ -29,8 +29,8 @@ fn home(retired: &str, machine: Machine) -> Case {
 /// The parts of `xml` that differ from [`PRIMARY`].
 fn differing(xml: &str) -> Vec<String> {
     let [mut original, mut now] = [PRIMARY, xml].map(|xml| Element::domain(xml).unwrap());
-    remove_ours(&mut original);
-    remove_ours(&mut now);
+    remove_landfall_elements(&mut original);
+    remove_landfall_elements(&mut now);
     merge::differences(&original, &now).into_iter().collect()
 }
 
@@ -95,7 +95,7 @@ fn the_point_cannot_make_a_file_of_home_writable_or_take_a_filter_away() {
 fn against_a_description_that_the_first_release_has_adapted_the_retired_one_wins() {
     let adapted = Case::of(PRIMARY).derive().xml.replace(">524288</memory>", ">1048576</memory>");
     let mut machine = Machine { xml: adapted, ..Machine::default() };
-    Origin::of(tempfile::tempdir().unwrap().path(), Case::of("").wanted.id).restore(&mut machine).unwrap();
+    Origin::new(tempfile::tempdir().unwrap().path(), Case::of("").wanted.id).restore_original(&mut machine).unwrap();
     assert!(!machine.is_original);
     let derived = home(PRIMARY, machine).derive();
     assert_eq!(differing(&derived.xml), ["disk sda", "disk vda", "genid"]);
@@ -146,7 +146,7 @@ fn a_description_has_the_disks_that_run_whatever_the_next_start_would_have() {
     let mut stored = Element::domain(&vm("", &(disk("sda", "sata", 4) + balloon))).unwrap();
     let running =
         vm("", &(disk("vda", "virtio", 4) + &disk("vdb", "virtio", 5) + "<controller type='scsi' index='0'/>"));
-    running::match_running(&mut stored, &Element::domain(&running).unwrap());
+    running::merge_live_devices(&mut stored, &Element::domain(&running).unwrap());
     let disks = stored.all("devices/disk");
     let found: Vec<_> = disks.iter().map(|disk| (merge::identity(disk), disk.of_child("address", "slot"))).collect();
     assert_eq!(found, [("vda".to_owned(), Some("4")), ("vdb".to_owned(), None)]);

@@ -15,19 +15,19 @@ pub(in crate::libvirt) enum HostDevice {
 }
 
 impl HostDevice {
-    pub(super) fn of(device: &Element) -> Option<Self> {
-        usb_product(device).map(Self::Usb).or_else(|| path_of(device).map(Self::At))
+    pub(super) fn from_element(device: &Element) -> Option<Self> {
+        usb_product(device).map(Self::Usb).or_else(|| device_path(device).map(Self::At))
     }
 
     /// Returns the passthrough devices in the domain `xml`.
-    pub(in crate::libvirt) fn all_in(xml: &str) -> Vec<Self> {
+    pub(in crate::libvirt) fn parse_all(xml: &str) -> Vec<Self> {
         let Some(Ok(domain)) = xml.contains("hostdev").then(|| Element::domain(xml)) else { return Vec::new() };
         let adapters = domain.all("devices/interface").into_iter().filter(|adapter| adapter.is("type", &["hostdev"]));
-        domain.all("devices/hostdev").into_iter().chain(adapters).filter_map(Self::of).collect()
+        domain.all("devices/hostdev").into_iter().chain(adapters).filter_map(Self::from_element).collect()
     }
 
     /// Returns the device's name if this host lacks it. Performs brief blocking I/O.
-    pub(in crate::libvirt) fn absent(&self) -> Option<String> {
+    pub(in crate::libvirt) fn name_if_missing(&self) -> Option<String> {
         match self {
             Self::Usb(product) => (!usb_products(Path::new("/")).contains(product)).then(|| format!("USB {product}")),
             Self::At(path) => (!Path::new(path).exists()).then(|| path.clone()),
@@ -50,7 +50,7 @@ pub(super) fn usb_product(device: &Element) -> Option<String> {
 }
 
 /// Returns the `/sys` or `/dev` path of a passthrough `device` that is specified by address.
-fn path_of(device: &Element) -> Option<String> {
+fn device_path(device: &Element) -> Option<String> {
     let source = device.child("source")?;
     let address = |part| source.of_child("address", part);
     Some(match device.get("type")? {

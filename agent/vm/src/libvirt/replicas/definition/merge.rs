@@ -9,26 +9,26 @@ type Key = (String, String, usize);
 
 /// Returns the key that identifies an element across edits, such as a disk's target or an adapter's MAC address.
 pub(super) fn identity(element: &Element) -> String {
-    let own = |attribute| element.get(attribute);
+    let attr = |attribute| element.get(attribute);
     let parts = match element.name.as_str() {
         "disk" => [element.of_child("target", "dev"), None],
         "interface" => [element.of_child("mac", "address"), None],
-        "controller" => [own("type"), own("index")],
+        "controller" => [attr("type"), attr("index")],
         "channel" => [element.of_child("target", "name"), None],
         "serial" | "console" | "parallel" => [element.of_child("target", "type"), element.of_child("target", "port")],
         "filesystem" => [element.of_child("target", "dir"), None],
-        "input" => [own("type"), own("bus")],
-        "graphics" | "sysinfo" | "redirdev" | "table" => [own("type"), None],
-        "feature" | "timer" | "entry" | "event" | "shmem" => [own("name"), None],
-        "watchdog" | "panic" => [own("model"), None],
-        "vcpupin" | "iothreadpin" => [own("vcpu"), own("iothread")],
+        "input" => [attr("type"), attr("bus")],
+        "graphics" | "sysinfo" | "redirdev" | "table" => [attr("type"), None],
+        "feature" | "timer" | "entry" | "event" | "shmem" => [attr("name"), None],
+        "watchdog" | "panic" => [attr("model"), None],
+        "vcpupin" | "iothreadpin" => [attr("vcpu"), attr("iothread")],
         "hostdev" => return element.child("source").map(ToString::to_string).unwrap_or_default(),
-        _ => [own("id"), None],
+        _ => [attr("id"), None],
     };
     parts.into_iter().flatten().collect::<Vec<_>>().join(" ")
 }
 
-fn keyed(parent: &Element) -> Vec<(Key, &Element)> {
+fn keyed_children(parent: &Element) -> Vec<(Key, &Element)> {
     let mut counts = BTreeMap::<(String, String), usize>::new();
     let key = |child| {
         let identity = identity(child);
@@ -50,9 +50,9 @@ pub(in crate::libvirt::replicas) fn merge(before: &Element, after: &Element, tar
     for (name, value) in after.attributes.iter().filter(|(name, value)| before.get(name) != Some(value)) {
         merged.set(name, value);
     }
-    let (old, new) = (BTreeMap::from_iter(keyed(before)), keyed(after));
+    let (old, new) = (BTreeMap::from_iter(keyed_children(before)), keyed_children(after));
     let mut unplaced = BTreeMap::from_iter(new.clone());
-    for (key, child) in keyed(target) {
+    for (key, child) in keyed_children(target) {
         merged.children.extend(match (old.get(&key), unplaced.remove(&key)) {
             (Some(old), Some(new)) => Some(merge(old, new, child)),
             (Some(_), None) => None,
@@ -65,15 +65,15 @@ pub(in crate::libvirt::replicas) fn merge(before: &Element, after: &Element, tar
 }
 
 /// Returns the elements in which two definitions differ, such as `memory` or `disk vdb`.
-pub(super) fn differences(one: &Element, other: &Element) -> BTreeSet<String> {
-    let (one, other) = (BTreeMap::from_iter(keyed(one)), BTreeMap::from_iter(keyed(other)));
-    let mut found = BTreeSet::new();
-    for key @ (name, identity, _) in one.keys().chain(other.keys()) {
-        match (one.get(key), other.get(key)) {
-            (Some(one), Some(other)) if name == "devices" => found.extend(differences(one, other)),
-            (one, other) if one != other => _ = found.insert(format!("{name} {identity}").trim_end().to_owned()),
+pub(super) fn differences(left: &Element, right: &Element) -> BTreeSet<String> {
+    let (left, right) = (BTreeMap::from_iter(keyed_children(left)), BTreeMap::from_iter(keyed_children(right)));
+    let mut differing = BTreeSet::new();
+    for key @ (name, identity, _) in left.keys().chain(right.keys()) {
+        match (left.get(key), right.get(key)) {
+            (Some(left), Some(right)) if name == "devices" => differing.extend(differences(left, right)),
+            (left, right) if left != right => _ = differing.insert(format!("{name} {identity}").trim_end().to_owned()),
             _ => {}
         }
     }
-    found
+    differing
 }

@@ -111,9 +111,9 @@ fn a_clock_in_local_time_keeps_its_zone_which_is_never_a_path() {
     let zone = |named: &str| {
         let mut case = Case { has: |_| true, ..Case::of(&vm("<clock offset='localtime'/>", "")) };
         case.host.time_zone = Some("UTC".to_owned());
-        case.machine.files.insert(clock::TIME_ZONE.to_owned(), named.into());
+        case.machine.files.insert(clock::TIME_ZONE_FILE.to_owned(), named.into());
         let (domain, notes) = derived(&case);
-        (clock::zone_of(&domain, None), notes.len())
+        (clock::guest_time_zone(&domain, None), notes.len())
     };
     assert_eq!(zone("America/Phoenix"), (Some("America/Phoenix".to_owned()), 1));
     assert_eq!(zone("UTC"), (None, 0));
@@ -128,7 +128,7 @@ fn a_trial_shares_no_address_and_no_memory_with_its_vm_and_passes_no_frame() {
     case.host.huge_pages = true;
     let failed_over = derived(&case).0;
     case.wanted.role.part = VmRole::Test;
-    let trial = trial::trial(derived(&case).0, &failed_over, &case.host);
+    let trial = trial::trial_domain(derived(&case).0, &failed_over, &case.host);
     assert!(trial.child("memoryBacking").unwrap().children.is_empty() && trial.child("metadata").is_none());
     let adapters = trial.all("devices/interface");
     assert!(adapters.iter().all(|one| one.child("mac").is_none() && one.of_child("link", "state") == Some("down")));

@@ -2,33 +2,33 @@
 
 use landfall_proto::refusal::quoted;
 
-use super::Deriving;
+use super::Derivation;
 use super::tree::Element;
 use crate::codes;
 use crate::libvirt::replicas::addresses;
 
-impl Deriving<'_> {
-    pub(super) fn platform(&mut self, domain: &mut Element) {
-        self.identity(domain);
-        self.machine_type(domain);
-        self.placement(domain);
+impl Derivation<'_> {
+    pub(super) fn adapt_platform(&mut self, domain: &mut Element) {
+        self.set_identity(domain);
+        self.adapt_machine_type(domain);
+        self.adapt_pinning(domain);
         if self.trusted && domain.children.iter().any(|element| element.name.ends_with(":commandline")) {
             let message = "the VM has custom QEMU arguments, which may refer to files or devices of its original host";
             let remedy =
                 format!("run `virsh dumpxml {}` and check that the arguments are valid on this host", self.wanted.id);
-            self.note(codes::QEMU_ARGUMENTS, message.to_owned(), &remedy);
+            self.add_note(codes::QEMU_ARGUMENTS, message.to_owned(), &remedy);
         }
     }
 
-    fn identity(&self, domain: &mut Element) {
+    fn set_identity(&self, domain: &mut Element) {
         let (wanted, id) = (self.wanted, self.wanted.id.to_string());
         domain.remove(&["name", "uuid"]);
         domain
             .children
             .splice(0..0, [Element::new("name").with_text(&wanted.name), Element::new("uuid").with_text(&id)]);
         let metadata = domain.ensure("metadata");
-        metadata.children.push(wanted.role.element(wanted.id));
-        metadata.children.extend(addresses::element(&wanted.addresses, self.terms.retired.is_none()));
+        metadata.children.push(wanted.role.to_element(wanted.id));
+        metadata.children.extend(addresses::metadata_element(&wanted.addresses, self.terms.retired.is_none()));
         // A VM that has moved into its own images was not rolled back, so it keeps its generation ID.
         for generation in domain.all_mut("genid").into_iter().filter(|_| self.terms.own_disks.is_empty()) {
             generation.text = wanted.generation.to_string();
@@ -39,7 +39,7 @@ impl Deriving<'_> {
         }
     }
 
-    fn machine_type(&mut self, domain: &mut Element) {
+    fn adapt_machine_type(&mut self, domain: &mut Element) {
         let (host, kind) = (self.host, domain.get("type").unwrap_or_default().to_owned());
         let machine = domain.ensure("os").ensure("type");
         "hvm".clone_into(&mut machine.text);
@@ -47,7 +47,7 @@ impl Deriving<'_> {
         let Some(guest) = host.guests.get(architecture) else {
             let message = format!("this host has no QEMU for the VM's architecture {}", quoted(architecture));
             let remedy = "install it on this host, with `apt install qemu-system` on Debian and Ubuntu";
-            return self.obstacle(codes::NO_EMULATOR, &message, remedy);
+            return self.add_obstacle(codes::NO_EMULATOR, &message, remedy);
         };
         if !guest.kinds.contains(&kind) {
             let remedy = match kind.as_str() {
@@ -58,7 +58,7 @@ impl Deriving<'_> {
                 _ => "choose another host; run `virsh capabilities` to see what a host supports",
             };
             let message = format!("the VM needs the hypervisor {}, which this host does not have", quoted(&kind));
-            self.obstacle(codes::NO_HYPERVISOR, &message, remedy);
+            self.add_obstacle(codes::NO_HYPERVISOR, &message, remedy);
         }
         if let Some(old) = machine.get("machine").filter(|old| !guest.machines.contains(*old)).map(str::to_owned) {
             let family = guest.machine_for(&old);
@@ -69,32 +69,33 @@ impl Deriving<'_> {
             let now = family.unwrap_or("the default type");
             let message = format!("machine type {} is not known on this host, so the VM uses {now}", quoted(&old));
             let remedy = "if the guest needs identical hardware, install the other site's QEMU version on this host";
-            self.note(codes::MACHINE_TYPE, message, remedy);
+            self.add_note(codes::MACHINE_TYPE, message, remedy);
         }
     }
 
     /// Removes pinning to CPUs and NUMA nodes that this host does not have.
-    fn placement(&mut self, domain: &mut Element) {
+    fn adapt_pinning(&mut self, domain: &mut Element) {
         let (processors, nodes, before) = (self.host.last_processor, self.host.last_node, domain.clone());
-        for vcpu in domain.all_mut("vcpu").into_iter().filter(|vcpu| is_beyond(vcpu, "cpuset", processors)) {
+        for vcpu in domain.all_mut("vcpu").into_iter().filter(|vcpu| is_out_of_range(vcpu, "cpuset", processors)) {
             vcpu.unset(&["cpuset"]);
         }
         for tuning in domain.all_mut("cputune") {
-            tuning.children.retain(|pin| !is_beyond(pin, "cpuset", processors));
+            tuning.children.retain(|pin| !is_out_of_range(pin, "cpuset", processors));
         }
-        let has_foreign_node = |tuning: &Element| tuning.children.iter().any(|part| is_beyond(part, "nodeset", nodes));
+        let has_foreign_node =
+            |tuning: &Element| tuning.children.iter().any(|part| is_out_of_range(part, "nodeset", nodes));
         domain.children.retain(|element| element.name != "numatune" || !has_foreign_node(element));
         if *domain != before {
             let message =
                 "the VM was pinned to CPUs or NUMA nodes that this host does not have, so that pinning is removed";
             let remedy = format!("if the VM needs pinning, review and set it with `virsh vcpupin {}`", self.wanted.id);
-            self.note(codes::PLACEMENT, message.to_owned(), &remedy);
+            self.add_note(codes::PLACEMENT, message.to_owned(), &remedy);
         }
     }
 }
 
 /// Returns true if `attribute`, a set such as `0-3,^2,8`, contains a number above `last`.
-fn is_beyond(element: &Element, attribute: &str, last: u32) -> bool {
+fn is_out_of_range(element: &Element, attribute: &str, last: u32) -> bool {
     let numbers = element.get(attribute).unwrap_or_default().split([',', '-', '^']).map(str::trim);
     numbers.filter(|number| !number.is_empty()).any(|number| number.parse::<u32>().map_or(true, |number| number > last))
 }

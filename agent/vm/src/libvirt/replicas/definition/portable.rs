@@ -2,16 +2,16 @@
 
 use landfall_proto::refusal::quoted;
 
-use super::adapters::{mac_of, unplug};
-use super::files::{self, Kind, is_medium};
+use super::adapters::{mac_address, unplug};
+use super::files::{self, BootFileKind, is_medium};
 use super::host_devices::{pci_address, usb_product};
 use super::tree::Element;
-use super::{Deriving, SEED};
+use super::{Derivation, SEED};
 use crate::codes;
-use crate::libvirt::replicas::role::OURS;
+use crate::libvirt::replicas::role::NAMESPACE_PREFIX;
 
 /// The device elements that are tied to the source host, each with a description for messages.
-const STAY_BEHIND: [(&str, &str); 5] = [
+const HOST_BOUND_DEVICES: [(&str, &str); 5] = [
     ("hostdev", "a passthrough device"),
     ("filesystem", "a shared host directory"),
     ("shmem", "a shared memory device"),
@@ -20,12 +20,12 @@ const STAY_BEHIND: [(&str, &str); 5] = [
 ];
 
 /// The elements that specify where a disk's data is stored.
-pub(super) const PLACE: [&str; 5] = ["source", "backingStore", "mirror", "auth", "encryption"];
+pub(super) const SOURCE_ELEMENTS: [&str; 5] = ["source", "backingStore", "mirror", "auth", "encryption"];
 
 /// Removes Landfall's metadata and cloud-init seed disk from a domain.
-pub(in crate::libvirt::replicas) fn remove_ours(domain: &mut Element) {
+pub(in crate::libvirt::replicas) fn remove_landfall_elements(domain: &mut Element) {
     let is_ours = |element: &Element| {
-        element.attributes.iter().any(|(name, value)| name.starts_with("xmlns") && value.starts_with(OURS))
+        element.attributes.iter().any(|(name, value)| name.starts_with("xmlns") && value.starts_with(NAMESPACE_PREFIX))
     };
     for metadata in domain.all_mut("metadata") {
         metadata.children.retain(|element| !is_ours(element));
@@ -36,9 +36,9 @@ pub(in crate::libvirt::replicas) fn remove_ours(domain: &mut Element) {
     }
 }
 
-impl Deriving<'_> {
+impl Derivation<'_> {
     pub(super) fn make_portable(&mut self, domain: &mut Element) {
-        remove_ours(domain);
+        remove_landfall_elements(domain);
         domain.unset(&["id"]);
         domain.remove(&["seclabel", "resource"]);
         for loader in domain.all_mut("os/loader") {
@@ -50,11 +50,11 @@ impl Deriving<'_> {
             (variables.text, variables.children) = Default::default();
         }
         for devices in domain.all_mut("devices") {
-            devices.children.retain_mut(|device| self.comes_along(device));
+            devices.children.retain_mut(|device| self.make_device_portable(device));
         }
-        let (carried, own) = (&self.wanted.files, self.own);
-        files::each(domain, |file, path| {
-            if own || file.kind == Kind::State || carried.contains_key(&file.name) {
+        let (replicated, is_local) = (&self.wanted.files, self.is_local);
+        files::visit_boot_files(domain, |file, path| {
+            if is_local || file.kind == BootFileKind::State || replicated.contains_key(&file.name) {
                 path.clear();
             }
             true
@@ -62,16 +62,16 @@ impl Deriving<'_> {
     }
 
     /// Makes a device portable. Returns false if the device must be removed.
-    fn comes_along(&mut self, device: &mut Element) -> bool {
+    fn make_device_portable(&mut self, device: &mut Element) -> bool {
         match device.name.as_str() {
             "emulator" => return false,
             // libvirt adds this watchdog to every q35 machine, but libvirt 9.0 rejects the model name.
             "watchdog" => return !(device.is("model", &["itco"]) && device.is("action", &["reset"])),
             "redirdev" if device.is("type", &["spicevmc"]) => {}
-            "disk" => disk(device),
-            "interface" => self.portable_adapter(device),
-            "tpm" => return self.portable_tpm(device),
-            "serial" | "parallel" | "console" => terminal(device),
+            "disk" => make_disk_portable(device),
+            "interface" => self.make_adapter_portable(device),
+            "tpm" => return self.make_tpm_portable(device),
+            "serial" | "parallel" | "console" => convert_to_pty(device),
             // libvirt generates a new socket path.
             "channel" if device.is("type", &["unix"]) => device.remove(&["source", "log"]),
             "graphics" if device.is("type", &["vnc", "spice", "rdp"]) => {
@@ -84,28 +84,30 @@ impl Deriving<'_> {
                 *device = Element::new("audio").with("id", device.get("id").unwrap_or("1")).with("type", kind);
             }
             name => {
-                let Some((_, what)) = STAY_BEHIND.iter().find(|(kind, _)| *kind == name) else { return true };
-                self.stays_behind(device, what);
+                let Some((_, description)) = HOST_BOUND_DEVICES.iter().find(|(kind, _)| *kind == name) else {
+                    return true;
+                };
+                self.note_device_left_out(device, description);
                 return false;
             }
         }
         true
     }
 
-    pub(super) fn stays_behind(&mut self, device: &Element, what: &str) {
-        let which = pci_address(device).map(|address| format!("PCI {address}"));
-        let which = which.or_else(|| usb_product(device).map(|product| format!("USB {product}")));
-        let which = which.or_else(|| device.of_child("target", "dir").map(quoted));
-        let which = which.map(|which| format!(" ({which})")).unwrap_or_default();
-        let message = format!("{what}{which} is not replicated, so the failed-over VM starts without it");
+    pub(super) fn note_device_left_out(&mut self, device: &Element, description: &str) {
+        let detail = pci_address(device).map(|address| format!("PCI {address}"));
+        let detail = detail.or_else(|| usb_product(device).map(|product| format!("USB {product}")));
+        let detail = detail.or_else(|| device.of_child("target", "dir").map(quoted));
+        let detail = detail.map(|detail| format!(" ({detail})")).unwrap_or_default();
+        let message = format!("{description}{detail} is not replicated, so the failed-over VM starts without it");
         let remedy = format!(
             "if the VM needs it, attach a replacement on this host with `virsh attach-device {} FILE`",
             self.wanted.id
         );
-        self.note(codes::DEVICE_LEFT_OUT, message, &remedy);
+        self.add_note(codes::DEVICE_LEFT_OUT, message, &remedy);
     }
 
-    fn portable_adapter(&mut self, adapter: &mut Element) {
+    fn make_adapter_portable(&mut self, adapter: &mut Element) {
         if adapter.is("type", &["user"]) || adapter.is("type", &["ethernet"]) && adapter.child("script").is_some() {
             return;
         }
@@ -115,15 +117,15 @@ impl Deriving<'_> {
                 "interface type {} works only on the original host",
                 quoted(adapter.get("type").unwrap_or_default())
             );
-            self.note_unconnected(&mac_of(adapter), &why, None);
+            self.note_unconnected(&mac_address(adapter), &why, None);
             unplug(adapter);
         }
     }
 
-    fn portable_tpm(&mut self, tpm: &mut Element) -> bool {
+    fn make_tpm_portable(&mut self, tpm: &mut Element) -> bool {
         let remedy = "if the guest's disks are encrypted, have their recovery keys ready";
         let Some(backend) = tpm.child_mut("backend").filter(|backend| backend.is("type", &["emulator"])) else {
-            self.note(
+            self.add_note(
                 codes::TPM_LEFT_OUT,
                 "the VM's TPM is a device on its original host, so the VM starts without it".to_owned(),
                 remedy,
@@ -134,7 +136,7 @@ impl Deriving<'_> {
             backend.remove(&["source"]);
             if self.machine.tpm.is_empty() {
                 let message = "the state of the VM's TPM is not in the recovery point".to_owned();
-                self.missing(
+                self.add_missing(
                     codes::TPM_STATE_MISSING,
                     message,
                     "upgrade Landfall at the primary site, and start the VM at that site",
@@ -148,9 +150,9 @@ impl Deriving<'_> {
     }
 }
 
-fn disk(disk: &mut Element) {
+fn make_disk_portable(disk: &mut Element) {
     let has_medium = is_medium(disk) && disk.child("source").is_some();
-    disk.remove(&PLACE);
+    disk.remove(&SOURCE_ELEMENTS);
     disk.remove(&["transient", "shareable"]);
     disk.unset(&["rawio", "sgio"]);
     disk.set("type", "file");
@@ -172,7 +174,7 @@ fn disk(disk: &mut Element) {
 }
 
 /// Converts a serial port, parallel port or console to a pseudoterminal, unless its type is `vc` or `null`.
-pub(super) fn terminal(device: &mut Element) {
+pub(super) fn convert_to_pty(device: &mut Element) {
     device.remove(&["log", "source", "protocol"]);
     device.unset(&["tty"]);
     if !device.is("type", &["vc", "null"]) {

@@ -4,17 +4,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::devices::free_taken_addresses;
+use super::devices::remove_duplicate_addresses;
 use super::files::is_medium;
 use super::merge::identity;
 use super::tree::Element;
 
 /// Gives `stored` exactly the disks of `running`, and adds hot-plugged adapters and SCSI controllers.
-pub(in crate::libvirt) fn match_running(stored: &mut Element, running: &Element) {
+pub(in crate::libvirt) fn merge_live_devices(stored: &mut Element, running: &Element) {
     let is_disk = |device: &Element| device.name == "disk" && !is_medium(device);
     let live = running.all("devices/disk").into_iter().filter(|disk| is_disk(disk));
     let live: BTreeMap<String, &Element> = live.map(|disk| (identity(disk), disk)).collect();
-    let boots_by_kind = !stored.all("os/boot").is_empty();
+    let has_os_boot_order = !stored.all("os/boot").is_empty();
     let devices = stored.ensure("devices");
     let is_live = |disk: &Element| live.get(&identity(disk)).is_some_and(|live| bus(live) == bus(disk));
     devices.children.retain(|device| !is_disk(device) || is_live(device));
@@ -30,9 +30,9 @@ pub(in crate::libvirt) fn match_running(stored: &mut Element, running: &Element)
     };
     let wanted = running.all("devices").into_iter().flat_map(|devices| &devices.children).filter(is_wanted);
     for device in wanted.filter(|device| !known.contains(&(device.name.clone(), identity(device)))) {
-        devices.children.push(as_stored(device.clone(), boots_by_kind));
+        devices.children.push(strip_runtime_state(device.clone(), has_os_boot_order));
     }
-    free_taken_addresses(devices);
+    remove_duplicate_addresses(devices);
 }
 
 fn bus(disk: &Element) -> Option<&str> {
@@ -40,9 +40,9 @@ fn bus(disk: &Element) -> Option<&str> {
 }
 
 /// Removes the details that libvirt adds to a device of a running VM.
-fn as_stored(mut device: Element, boots_by_kind: bool) -> Element {
+fn strip_runtime_state(mut device: Element, has_os_boot_order: bool) -> Element {
     device.remove(&["alias", "backingStore", "mirror"]);
-    if boots_by_kind {
+    if has_os_boot_order {
         device.remove(&["boot"]);
     }
     let is_adapter = device.name == "interface";

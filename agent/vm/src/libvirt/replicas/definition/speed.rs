@@ -3,7 +3,7 @@
 use landfall_proto::refusal::quoted;
 
 use super::tree::Element;
-use super::{Deriving, listed};
+use super::{Derivation, format_list};
 use crate::admission::Demand;
 use crate::codes;
 
@@ -15,10 +15,10 @@ const TLB_OPTIONS_SINCE: (u32, u32) = (11, 0);
 /// The first libvirt version that accepts the panic device `pvpanic`.
 const PVPANIC_SINCE: (u32, u32) = (9, 1);
 /// The huge page size assumed if the definition specifies none.
-const USUAL_HUGE_PAGE: u64 = 2048;
+const DEFAULT_HUGE_PAGE_KIB: u64 = 2048;
 
 /// Converts a size in any of libvirt's units to KiB.
-fn kibibytes(number: &str, unit: Option<&str>) -> Option<u64> {
+fn parse_kib(number: &str, unit: Option<&str>) -> Option<u64> {
     let unit = unit.unwrap_or("KiB").to_ascii_lowercase();
     let power = "bkmgt".find(unit.chars().next()?)? as u32;
     let base: u64 = if unit.len() == 2 { 1000 } else { 1024 };
@@ -26,27 +26,27 @@ fn kibibytes(number: &str, unit: Option<&str>) -> Option<u64> {
 }
 
 /// Returns the memory size and huge page size that `domain` needs.
-pub(in crate::libvirt::replicas) fn demand(domain: &Element) -> Demand {
-    let memory = domain.child("memory").and_then(|memory| kibibytes(&memory.text, memory.get("unit"))).unwrap_or(0);
+pub(in crate::libvirt::replicas) fn memory_demand(domain: &Element) -> Demand {
+    let memory = domain.child("memory").and_then(|memory| parse_kib(&memory.text, memory.get("unit"))).unwrap_or(0);
     let page_kib = domain.all("memoryBacking/hugepages").first().map(|pages| {
-        let size = pages.all("page").into_iter().find_map(|page| kibibytes(page.get("size")?, page.get("unit")));
-        size.filter(|size| *size > 0).unwrap_or(USUAL_HUGE_PAGE)
+        let size = pages.all("page").into_iter().find_map(|page| parse_kib(page.get("size")?, page.get("unit")));
+        size.filter(|size| *size > 0).unwrap_or(DEFAULT_HUGE_PAGE_KIB)
     });
     Demand { bytes: memory.saturating_mul(1024), page_kib }
 }
 
-impl Deriving<'_> {
-    pub(super) fn speed(&mut self, domain: &mut Element) {
-        if self.keeps_own_parts() {
+impl Derivation<'_> {
+    pub(super) fn adapt_performance(&mut self, domain: &mut Element) {
+        if self.keeps_missing_parts() {
             return;
         }
-        domain.all_mut("cpu").into_iter().for_each(|processor| self.processor(processor));
-        domain.all_mut("features/hyperv").into_iter().for_each(|all| self.enlightenments(all));
-        self.huge_pages(domain);
-        self.panic_devices(domain.ensure("devices"));
+        domain.all_mut("cpu").into_iter().for_each(|processor| self.adapt_cpu(processor));
+        domain.all_mut("features/hyperv").into_iter().for_each(|hyperv| self.adapt_enlightenments(hyperv));
+        self.adapt_huge_pages(domain);
+        self.adapt_panic_devices(domain.ensure("devices"));
     }
 
-    fn processor(&mut self, processor: &mut Element) {
+    fn adapt_cpu(&mut self, processor: &mut Element) {
         let offers = &self.host.offers;
         let is_unknown = |model: &String| !offers.cpu_models.is_empty() && !offers.cpu_models.contains(model);
         let is_custom = processor.get("mode").is_none_or(|mode| mode == "custom");
@@ -56,7 +56,7 @@ impl Deriving<'_> {
             processor.set("mode", "host-model");
             processor.remove(&["model", "vendor", "feature"]);
             let message = format!("CPU model {} is not known on this host, so the VM uses host-model", quoted(&model));
-            self.note(
+            self.add_note(
                 codes::CPU_MODEL,
                 message,
                 "if the guest needs the same CPU model, install the other site's libvirt and QEMU versions on \
@@ -74,21 +74,21 @@ impl Deriving<'_> {
         let lacking: Vec<String> = lacking.filter_map(|feature| feature.get("name").map(str::to_owned)).collect();
         if !lacking.is_empty() {
             let message =
-                format!("these CPU features are not known on this host, and are left out: {}", listed(&lacking));
-            self.note(
+                format!("these CPU features are not known on this host, and are left out: {}", format_list(&lacking));
+            self.add_note(
                 codes::CPU_FEATURES,
                 message,
                 "if the guest needs them, install the other site's libvirt version on this host",
             );
         }
-        if !self.own && (processor.is("mode", &["custom"]) || processor.child("feature").is_some()) {
+        if !self.is_local && (processor.is("mode", &["custom"]) || processor.child("feature").is_some()) {
             // Otherwise a missing CPU feature would prevent the start.
             processor.set("check", "none");
             processor.all_mut("model").into_iter().for_each(|model| model.set("fallback", "allow"));
         }
     }
 
-    fn enlightenments(&mut self, all: &mut Element) {
+    fn adapt_enlightenments(&mut self, hyperv: &mut Element) {
         let host = self.host;
         let is_lacking = |part: &mut Element| {
             let is_too_new =
@@ -100,15 +100,17 @@ impl Deriving<'_> {
             };
             is_too_new || (is_unlisted && part.is("state", &["on"]))
         };
-        let lacking = all.children.extract_if(.., is_lacking).filter(|part| part.is("state", &["on"]));
+        let lacking = hyperv.children.extract_if(.., is_lacking).filter(|part| part.is("state", &["on"]));
         let lacking: Vec<String> = lacking.map(|part| part.name).collect();
         if host.version < TLB_OPTIONS_SINCE {
-            all.all_mut("tlbflush").into_iter().for_each(|flush| flush.children.clear());
+            hyperv.all_mut("tlbflush").into_iter().for_each(|flush| flush.children.clear());
         }
         if !lacking.is_empty() {
-            let message =
-                format!("this host lacks these Hyper-V enlightenments, so they are left out: {}", listed(&lacking));
-            self.note(
+            let message = format!(
+                "this host lacks these Hyper-V enlightenments, so they are left out: {}",
+                format_list(&lacking)
+            );
+            self.add_note(
                 codes::ENLIGHTENMENTS,
                 message,
                 "no action is needed; Windows runs without them, but may be slightly slower",
@@ -116,12 +118,12 @@ impl Deriving<'_> {
         }
     }
 
-    fn huge_pages(&mut self, domain: &mut Element) {
-        let Demand { bytes, page_kib: Some(size) } = demand(domain) else { return };
+    fn adapt_huge_pages(&mut self, domain: &mut Element) {
+        let Demand { bytes, page_kib: Some(size) } = memory_demand(domain) else { return };
         let needed = (bytes >> 10).div_ceil(size);
         let all_free = &self.host.offers.free_huge_pages;
         let free = all_free.get(&size).copied().unwrap_or(0);
-        if self.host.huge_pages && (free >= needed || all_free.is_empty() || self.is_lasting) {
+        if self.host.huge_pages && (free >= needed || all_free.is_empty() || self.is_persistent) {
             return;
         }
         domain.ensure("memoryBacking").remove(&["hugepages"]);
@@ -129,14 +131,14 @@ impl Deriving<'_> {
             "the VM needs {needed} huge pages of {size} KiB, but this host has {free} free, so the VM uses \
              normal pages"
         );
-        self.note(
+        self.add_note(
             codes::HUGE_PAGES,
             message,
             &format!("run `virsh allocpages {size} {needed} --add` on this host to reserve huge pages"),
         );
     }
 
-    fn panic_devices(&mut self, devices: &mut Element) {
+    fn adapt_panic_devices(&mut self, devices: &mut Element) {
         let host = self.host;
         let is_lacking = |model: &str| match host.offers.panic_models.is_empty() {
             true => model == "pvpanic" && host.version < PVPANIC_SINCE,
@@ -147,7 +149,7 @@ impl Deriving<'_> {
             .extract_if(.., |device| device.name == "panic" && device.get("model").is_some_and(is_lacking));
         if let Some(model) = lacking.last().as_ref().and_then(|device| device.get("model")) {
             let message = format!("this host has no panic device {}, so the VM starts without it", quoted(model));
-            self.note(
+            self.add_note(
                 codes::PANIC_DEVICE,
                 message,
                 "no action is needed, but libvirt will not be notified if the guest crashes",

@@ -6,7 +6,7 @@ use super::super::host::Firmware;
 use super::super::host::tests::host;
 use super::super::networks::Network;
 use super::*;
-use crate::xml::{child, content, read};
+use crate::xml::{child, parse_domain, text_content};
 
 /// As libvirt 11.3 writes it with `virsh dumpxml --inactive --security-info`.
 pub(super) const PRIMARY: &str = include_str!("testdata/primary.xml");
@@ -102,10 +102,10 @@ fn a_failed_over_vm_keeps_what_it_is_and_gets_what_is_here() {
     let codes = codes.into_iter().chain(["disk_left_out", "adapter_unconnected", "adapter_unconnected"]);
     assert_eq!(notes, codes.collect::<Vec<_>>());
     assert!(obstacles.is_empty(), "{obstacles:?}");
-    let document = read(&xml).unwrap();
+    let document = parse_domain(&xml).unwrap();
     let domain = document.root_element();
     assert_eq!(
-        (content(child(domain, "name").unwrap()).as_str(), Role::of(domain)),
+        (text_content(child(domain, "name").unwrap()).as_str(), Role::of(domain)),
         ("web", Some(wanted(VmRole::FailedOver).role))
     );
     // People's own words, the guest's system, and how the VM is tuned.
@@ -134,7 +134,7 @@ fn a_failed_over_vm_keeps_what_it_is_and_gets_what_is_here() {
 #[test]
 fn the_files_below_the_one_that_a_vm_writes_keep_their_owner() {
     let (xml, ..) = rewritten(PRIMARY, &wanted(VmRole::FailedOver), &host());
-    let document = read(&xml).unwrap();
+    let document = parse_domain(&xml).unwrap();
     let disks = elements(&document, "disk");
     let sources = |disk: Node<'_, '_>| -> Vec<(String, bool)> {
         let sources = disk.descendants().filter(|node| node.has_tag_name("source"));
@@ -162,7 +162,7 @@ fn a_test_is_a_vm_of_its_own_on_no_network() {
     // libvirt refuses a UUID in the guest's tables that is not the domain's.
     assert!(!xml.contains(OLD_ID) && xml.matches(NEW_ID).count() == 3, "{xml}");
     assert!(!xml.contains("qemu:arg"), "they could connect it");
-    let document = read(&xml).unwrap();
+    let document = parse_domain(&xml).unwrap();
     let adapters = elements(&document, "interface");
     assert_eq!(adapters.len(), 3);
     for adapter in adapters {
@@ -181,7 +181,7 @@ fn adapters_find_their_network_by_its_name_here() {
     host.renamed.insert("br-lab".to_owned(), "ovs0".to_owned());
     let sources = |host: &Host| {
         let (xml, notes, _) = rewritten(PRIMARY, &wanted(VmRole::FailedOver), host);
-        let document = read(&xml).unwrap();
+        let document = parse_domain(&xml).unwrap();
         let adapters = elements(&document, "interface");
         let shown = adapters.iter().map(|adapter| {
             let source = child(*adapter, "source");
@@ -304,7 +304,7 @@ fn boot_files_are_the_copies_in_the_point_and_what_is_missing_is_named() {
     assert_eq!((Case::codes(&derived.missing), derived.obstacles), (missing.to_vec(), vec![]));
     assert!(["theirs", "cmdline", "sysinfo", "filterref", "<tpm"].iter().all(|gone| !derived.xml.contains(gone)));
 
-    files::each(&mut Element::domain(&xml).unwrap(), |file, _| {
+    files::visit_boot_files(&mut Element::domain(&xml).unwrap(), |file, _| {
         case.wanted.files.insert(file.name.clone(), Path::new("/r/copy").join(&file.name)).is_none()
     });
     case.host.filters.insert("clean-traffic".to_owned());

@@ -6,10 +6,10 @@ use landfall_proto::{Class, Refusal};
 use roxmltree::Node;
 
 use crate::codes;
-use crate::xml::{content, escaped, read};
+use crate::xml::{escaped, parse_domain, text_content};
 
 /// The maximum nesting depth, equal to that of libvirt's parser. Each backing file of a disk adds a level.
-const DEPTH_MAX: usize = 256;
+const MAX_DEPTH: usize = 256;
 
 /// An XML element. Names include their prefix, and each element declares the namespaces that its parent lacks.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -27,11 +27,11 @@ pub struct Element {
 impl Element {
     /// Parses the XML of a libvirt domain.
     pub fn domain(xml: &str) -> Result<Self, Refusal> {
-        let document = read(xml)?;
-        let domain = Self::of(document.root_element(), ("", ""), "", 0).filter(|root| root.name == "domain");
+        let document = parse_domain(xml)?;
+        let domain = Self::from_node(document.root_element(), ("", ""), "", 0).filter(|root| root.name == "domain");
         domain.filter(|root| root.get("xmlns").is_none()).ok_or_else(|| {
             let message = format!(
-                "the VM's XML definition has a namespace on its root element, or is nested more than {DEPTH_MAX} \
+                "the VM's XML definition has a namespace on its root element, or is nested more than {MAX_DEPTH} \
                  levels deep"
             );
             Refusal::new(Class::Failed, codes::DOMAIN_UNREADABLE, message)
@@ -40,10 +40,10 @@ impl Element {
     }
 
     /// Converts `node` recursively. `inherited` is the parent's prefix and namespace; `default` the default namespace.
-    fn of<'a>(node: Node<'a, '_>, inherited: (&str, &str), default: &'a str, depth: usize) -> Option<Self> {
+    fn from_node<'a>(node: Node<'a, '_>, inherited: (&str, &str), default: &'a str, depth: usize) -> Option<Self> {
         let source = node.document().input_text();
         let name = source[node.range().start + 1..].split([' ', '\t', '\r', '\n', '/', '>']).next()?;
-        let (prefix, namespace) = (prefix_of(name), node.tag_name().namespace().unwrap_or_default());
+        let (prefix, namespace) = (namespace_prefix(name), node.tag_name().namespace().unwrap_or_default());
         let mut element = Self::new(name);
         if prefix.is_empty() && namespace != default {
             element.set("xmlns", namespace);
@@ -52,17 +52,19 @@ impl Element {
         }
         for attribute in node.attributes() {
             let name = &source[attribute.range_qname()];
-            if let Some(namespace) = attribute.namespace().filter(|_| ![prefix, "xml"].contains(&prefix_of(name))) {
-                element.set(&format!("xmlns:{}", prefix_of(name)), namespace);
+            if let Some(namespace) =
+                attribute.namespace().filter(|_| ![prefix, "xml"].contains(&namespace_prefix(name)))
+            {
+                element.set(&format!("xmlns:{}", namespace_prefix(name)), namespace);
             }
             element.attributes.push((name.to_owned(), attribute.value().to_owned()));
         }
         let default = if prefix.is_empty() { namespace } else { default };
         for child in node.children().filter(Node::is_element) {
-            (depth < DEPTH_MAX).then_some(())?;
-            element.children.push(Self::of(child, (prefix, namespace), default, depth + 1)?);
+            (depth < MAX_DEPTH).then_some(())?;
+            element.children.push(Self::from_node(child, (prefix, namespace), default, depth + 1)?);
         }
-        let text = content(node);
+        let text = text_content(node);
         let is_whole = element.children.is_empty() && !text.trim().is_empty();
         element.text = if is_whole { text } else { text.trim().to_owned() };
         Some(element)
@@ -164,7 +166,7 @@ impl Element {
         self.children.retain(|child| !names.contains(&child.name.as_str()));
     }
 
-    fn print(&self, out: &mut fmt::Formatter<'_>, depth: usize) -> fmt::Result {
+    fn write_indented(&self, out: &mut fmt::Formatter<'_>, depth: usize) -> fmt::Result {
         let (name, indent) = (&self.name, 2 * depth);
         write!(out, "{:indent$}<{name}", "")?;
         for (attribute, value) in &self.attributes {
@@ -175,7 +177,7 @@ impl Element {
             (false, true) => writeln!(out, ">{}</{name}>", escaped(&self.text)),
             (_, false) => {
                 writeln!(out, ">{}", escaped(&self.text))?;
-                self.children.iter().try_for_each(|child| child.print(out, depth + 1))?;
+                self.children.iter().try_for_each(|child| child.write_indented(out, depth + 1))?;
                 writeln!(out, "{:indent$}</{name}>", "")
             }
         }
@@ -184,11 +186,11 @@ impl Element {
 
 impl fmt::Display for Element {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.print(out, 0)
+        self.write_indented(out, 0)
     }
 }
 
-fn prefix_of(name: &str) -> &str {
+fn namespace_prefix(name: &str) -> &str {
     name.split_once(':').map_or("", |(prefix, _)| prefix)
 }
 
@@ -212,7 +214,7 @@ mod tests {
     #[test]
     fn nesting_has_a_bound() {
         let nested = |levels| format!("<domain>{}{}</domain>", "<a>".repeat(levels), "</a>".repeat(levels));
-        assert!(Element::domain(&nested(DEPTH_MAX)).is_ok());
+        assert!(Element::domain(&nested(MAX_DEPTH)).is_ok());
         assert_eq!(Element::domain(&nested(100_000)).unwrap_err().code, "domain_unreadable");
         assert!(Element::domain("<domain xmlns='urn:x'/>").is_err());
     }

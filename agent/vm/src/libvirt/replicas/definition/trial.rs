@@ -5,16 +5,16 @@ use super::tree::Element;
 use crate::libvirt::replicas::host::Host;
 
 /// Turns the test failover domain `test` into a preflight domain, attached to the networks of `failed_over`.
-pub(in crate::libvirt::replicas) fn trial(mut test: Element, failed_over: &Element, host: &Host) -> Element {
+pub(in crate::libvirt::replicas) fn trial_domain(mut test: Element, failed_over: &Element, host: &Host) -> Element {
     test.remove(&["metadata", "title", "description", "genid"]);
     for backing in test.all_mut("memoryBacking") {
         backing.remove(&["hugepages", "locked", "allocation"]);
     }
     let devices = test.ensure("devices");
     for adapter in devices.all_mut("interface") {
-        let is_it = |other: &&Element| other.child("mac") == adapter.child("mac");
-        if let Some(joined) = failed_over.all("devices/interface").into_iter().find(is_it) {
-            join_without_link(adapter, joined, host);
+        let has_same_mac = |other: &&Element| other.child("mac") == adapter.child("mac");
+        if let Some(joined) = failed_over.all("devices/interface").into_iter().find(has_same_mac) {
+            attach_with_link_down(adapter, joined, host);
         }
         adapter.remove(&["mac"]);
     }
@@ -29,13 +29,13 @@ pub(in crate::libvirt::replicas) fn trial(mut test: Element, failed_over: &Eleme
 }
 
 /// Attaches `adapter`, with its link down, to the network of `joined`, if that is or uses a Linux bridge.
-fn join_without_link(adapter: &mut Element, joined: &Element, host: &Host) {
+fn attach_with_link_down(adapter: &mut Element, joined: &Element, host: &Host) {
     unplug(adapter);
     let key = joined.get("type").unwrap_or_default();
     let Some(name) = joined.of_child("source", key) else { return };
     let is_plain = match key {
         "bridge" => host.bridges.contains(name),
-        "network" => host.described.get(name).is_some_and(|one| one.bridge.is_some() && !one.is_switch),
+        "network" => host.described.get(name).is_some_and(|network| network.bridge.is_some() && !network.is_switch),
         _ => false,
     };
     if is_plain {
