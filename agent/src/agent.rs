@@ -35,7 +35,7 @@ use crate::cluster::membership::{enrolment, join};
 use crate::cluster::owner;
 use crate::member::{MemberSetup, Membership};
 use crate::node::answers::unexpected_response_error;
-use crate::node::vm_side::VmServiceHandle;
+use crate::node::vm_service_handle::VmServiceHandle;
 use crate::node::workers::Supervisor;
 use crate::seams::Seams;
 use crate::{cap_address, codes};

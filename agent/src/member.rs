@@ -31,10 +31,10 @@ use crate::cap_address::{self, CapAddressKeeper};
 use crate::cluster::membership::enrolment::{Enrolment, IdentityFiles};
 use crate::cluster::membership::raft_wire::RaftWire;
 use crate::cluster::membership::{
-    gossiping, group, readdressing, renewal, returning, rollback, rotation, trust_view, twins,
+    address_change, duplicate_keys, gossip_worker, group, rejoin, renewal, rollback, rotation, trust_view,
 };
 use crate::cluster::owner;
-use crate::cluster::owner::{draining, farewells, flapping, levels, loss};
+use crate::cluster::owner::{disable_notices, drain_worker, flapping, levels, node_loss};
 use crate::codes;
 use crate::decide::cluster::node_loss::DownSince;
 use crate::failover::Failover;
@@ -42,12 +42,12 @@ use crate::failover::split_brain::rights;
 use crate::gossip::GossipInbox;
 use crate::node::confirm::StateFreshness;
 use crate::node::exclusion::Exclusion;
-use crate::node::gate::ConsensusGate;
 use crate::node::lease::Owner;
 use crate::node::placements::Placements;
 use crate::node::propose::Proposer;
+use crate::node::rollback_gate::ConsensusGate;
 use crate::node::tasks::TaskSet;
-use crate::node::vm_side::VmServiceHandle;
+use crate::node::vm_service_handle::VmServiceHandle;
 use crate::node::workers::Supervisor;
 use crate::node::{Handles, Node, peers};
 use crate::replica_host::receive::Receiver;
@@ -218,8 +218,8 @@ impl Membership {
         membership.start_vital_workers(health);
         membership.start_membership_workers(wire, saved_members);
         start_leader_workers(&node, down);
-        twins::start(&node, twins);
-        node.start_loop("gossip", &node, move |node| gossiping::run(node, gossip.clone(), view.clone()));
+        duplicate_keys::start(&node, twins);
+        node.start_loop("gossip", &node, move |node| gossip_worker::run(node, gossip.clone(), view.clone()));
         confirmed.start(&node);
         node.start_loop("zeroes", &node, crate::node::zeroes::keep);
         crate::node::largest_files::start_worker(&node);
@@ -257,7 +257,7 @@ impl Membership {
             node.start_loop("founding", node, move |node| bootstrap_cluster(node, command.clone()));
         }
         node.start_loop("rollback-check", node, move |node| rollback::check_at_startup(node, saved_members.clone()));
-        readdressing::start(node);
+        address_change::start(node);
     }
 
     /// Waits until the store, consensus or lease fails, and returns the error.
@@ -282,7 +282,7 @@ impl Membership {
 
     /// Installs the new certificate from `welcome`. Fails if it was issued to another member.
     pub fn rejoin(&self, identity_files: &IdentityFiles, welcome: Welcome) -> Result<(), Refusal> {
-        returning::apply_welcome(&self.control.node, identity_files, welcome)
+        rejoin::apply_welcome(&self.control.node, identity_files, welcome)
     }
 
     /// The consensus store.
@@ -314,13 +314,13 @@ fn start_leader_workers(node: &Node, down: watch::Sender<DownSince>) {
     node.start_loop("elections", node, owner::run_election_timer);
     owner::start_address_workers(node);
     group::start(node);
-    node.start_loop("lost-hosts", node, move |node| loss::monitor_members(node, down.clone()));
+    node.start_loop("lost-hosts", node, move |node| node_loss::monitor_members(node, down.clone()));
     peers::start(node);
     rotation::start(node);
-    farewells::start(node);
+    disable_notices::start(node);
     levels::start(node);
     copies::owner::start(node);
-    draining::start(node);
+    drain_worker::start(node);
     rights::start(node);
     flapping::start(node);
 }

@@ -12,7 +12,7 @@ use std::path::Path;
 use std::sync::OnceLock;
 
 use landfall_agent::cap_address::frame::parse_claim;
-use landfall_agent::gossip::sieve::MessageFilter;
+use landfall_agent::gossip::filter::MessageFilter;
 use landfall_agent::gossip::wire::{ChitchatId, Message};
 use landfall_agent::send::spool::record::SenderRecord;
 use landfall_proto::endpoint::framing;

@@ -17,7 +17,6 @@ pub mod codec;
 #[doc(hidden)]
 pub mod codes;
 mod congestion;
-mod distrust;
 pub mod endpoint;
 pub mod feature;
 pub mod frame;
@@ -30,10 +29,10 @@ pub mod limits;
 pub mod machine;
 pub mod message;
 pub mod model;
-mod names;
 pub mod planted;
 pub mod redirects;
 pub mod refusal;
+mod resolver;
 pub mod routes;
 pub mod seam;
 pub mod succession;
@@ -41,6 +40,7 @@ pub mod tls;
 mod transport;
 pub mod trust;
 pub mod verb;
+mod verification_errors;
 
 pub use code::Code;
 pub use refusal::{Class, Refusal};

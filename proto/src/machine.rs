@@ -136,7 +136,7 @@ impl Net for MachineNet {
     }
 
     fn resolve(&self, name: &str) -> futures_util::future::BoxFuture<'static, Vec<IpAddr>> {
-        Box::pin(crate::names::resolve(name.to_owned()))
+        Box::pin(crate::resolver::resolve(name.to_owned()))
     }
 }
 

@@ -17,12 +17,12 @@ use crate::authority::ca_fingerprint;
 use crate::certificate::{self, Leaf};
 pub use crate::chain::{expires_at, prove_invited};
 use crate::chain::{read_pinned_leaf, verify_leaf};
-pub use crate::distrust::Distrust;
 use crate::id::{Fingerprint, Fqdn, MemberId, UnixMillis};
 use crate::model::{Member, MemberList};
 use crate::planted::{self, Bug};
 use crate::seam::{Clock, Time};
 use crate::succession;
+pub use crate::verification_errors::Distrust;
 
 /// A trusted cluster: its CA, pinned to one CAP name, and its members. During a rotation there are two CAs.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -12,9 +12,9 @@
 //! The directory records the name of its node and is locked by one process. If the store cannot be opened or restored
 //! from the journal, its files are left in place.
 
+mod commit_stamp;
 mod journal;
-mod opening;
-mod proof;
+mod open_check;
 mod sled_files;
 
 use std::fs::{self, File};
@@ -32,12 +32,12 @@ use landfall_proto::planted::{self, Bug};
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot, watch};
 
+use self::commit_stamp::{Changes, CommitStamp};
 use self::journal::Journal;
-use self::opening::OpenStore;
-use self::proof::{Changes, CommitStamp};
+use self::open_check::OpenStore;
 use crate::kv::{Batch, Change, Health, Kv, KvError, Pair};
 use crate::limits;
-pub use crate::unopened::OpenError;
+pub use crate::open_errors::OpenError;
 
 /// The version of the key layout. A store with a different version is rejected.
 pub(crate) const FORMAT: u32 = 2;
@@ -94,7 +94,7 @@ impl DurableSled {
         let lock = lock_folder(folder)?;
         make_room();
         let fresh = is_fresh(folder)?;
-        let OpenStore { db, log, stamp, journal } = opening::open(folder, node, fresh)?;
+        let OpenStore { db, log, stamp, journal } = open_check::open(folder, node, fresh)?;
 
         let (work, waiting) = mpsc::channel(limits::COMMITS_WAITING);
         let (health_in, health) = watch::channel(Health::Good);
@@ -278,13 +278,13 @@ impl Writer {
     fn commit(&mut self, changes: &Changes, journal_writer: &JournalWriter) -> Result<(), String> {
         let write_error = |error: &dyn std::fmt::Display| format!("write failed: {error}");
         let mut stamp = CommitStamp { number: self.stamp.number + 1, ..self.stamp };
-        opening::update_digest(&mut stamp.digest, &self.db, changes).map_err(|error| write_error(&error))?;
+        open_check::update_digest(&mut stamp.digest, &self.db, changes).map_err(|error| write_error(&error))?;
         let record = self.journal.encode_commit(&stamp, changes).map_err(|error| write_error(&error))?;
         self.journal
             .file()
             .and_then(|file| journal_writer.begin_write(file, record))
             .map_err(|error| write_error(&error))?;
-        opening::commit(&self.db, changes, &stamp).map_err(|error| write_error(&error))?;
+        open_check::commit(&self.db, changes, &stamp).map_err(|error| write_error(&error))?;
         self.flush().map_err(|why| format!("sync failed: {why}"))?;
         journal_writer.wait_written().map_err(|error| format!("sync of the journal failed: {error}"))?;
         self.stamp = stamp;
@@ -300,7 +300,7 @@ impl Writer {
     }
 
     fn compact_journal(&mut self) {
-        match opening::rewrite_journal(&self.folder, &self.db, &self.stamp) {
+        match open_check::rewrite_journal(&self.folder, &self.db, &self.stamp) {
             Ok(journal) => self.journal = journal,
             Err(error) => {
                 tracing::warn!(%error, "cannot compact the state database's journal; Landfall will retry later");

@@ -1,11 +1,11 @@
 //! Items for Landfall's other crates. They are not part of the public API, and can change in any release.
 
-pub use crate::state::choices::{choices_of, committed_choices, with_force};
 pub use crate::state::consent::has_consent;
 pub use crate::state::downtime::downtime_seconds;
 pub use crate::state::last_images::{LastImages, images_to_resume, last_images, serves_disks};
 pub use crate::state::restore::check_restore;
 pub use crate::state::restore_targets::{is_relisting, pinned_points};
+pub use crate::state::run_options::{choices_of, committed_choices, with_force};
 pub use crate::state::takeover::{
     awaits_choice, is_barred_by_takeover, may_be_taken_over, refuse_takeover, takeover_at_home, takeover_here,
     takeovers,

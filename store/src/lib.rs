@@ -4,7 +4,7 @@
 //! [`consensus`] keeps a Raft log in that store and applies it to [`state::State`], which is identical on every host.
 //! [`feed`] streams settings changes. This crate opens no sockets and controls no VMs.
 
-mod check;
+mod checksum;
 #[doc(hidden)]
 pub mod codes;
 pub mod consensus;
@@ -16,11 +16,11 @@ pub mod internal;
 pub mod kv;
 pub mod limits;
 pub mod memory_kv;
+mod open_errors;
 mod rows;
 pub mod settings;
 pub mod state;
 pub mod twin;
-mod unopened;
 
 pub use consensus::{Applied, Consensus, ProposeError, Status, Wire, WireError};
 pub use kv::{Batch, Health, Kv, KvError};

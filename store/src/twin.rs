@@ -8,7 +8,7 @@ use std::fs::Metadata;
 use std::os::unix::fs::MetadataExt;
 use std::time::SystemTime;
 
-use crate::check::{CHECKSUM_BYTES, checksum};
+use crate::checksum::{CHECKSUM_BYTES, checksum};
 
 /// The name suffix of a backup copy.
 pub const COPY: &str = ".copy";

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use landfall_agent::cluster::owner;
-use landfall_agent::decide::cluster::succession;
+use landfall_agent::decide::cluster::leader_transfer;
 use landfall_agent::node::member_view;
 use landfall_api::shapes::broker::BrokerMove;
 use landfall_api::shapes::operations::Operations;
@@ -51,7 +51,7 @@ async fn comes_and_goes(seed: u64) -> String {
     let (it, other) = (world.node(victim).me, world.node(third).me);
     let heir = |world: &World, member: MemberId| {
         let heirs = owner::successor_candidates(&world.node(owner));
-        succession::check_successor(heirs.iter().find(|heir| heir.member == member).unwrap())
+        leader_transfer::check_successor(heirs.iter().find(|heir| heir.member == member).unwrap())
             .map_err(|refusal| refusal.code)
     };
 

@@ -4,7 +4,7 @@ use schemars::generate::SchemaSettings;
 use schemars::{JsonSchema, SchemaGenerator};
 use serde_json::{Value, json};
 
-use crate::server::ask::FromQuery;
+use crate::server::request::FromQuery;
 use crate::shapes::Failure;
 use crate::shapes::readiness::SiteOverview;
 use crate::shapes::table::names::*;

@@ -19,7 +19,7 @@ use tokio::net::TcpListener;
 
 use crate::client::Client;
 use crate::codes;
-use crate::server::answer::ErrorResponse;
+use crate::server::response::ErrorResponse;
 
 const JAVASCRIPT_TYPE: &str = "text/javascript; charset=utf-8";
 /// The path, content type and content of each static file. The Cockpit package uses the same files.

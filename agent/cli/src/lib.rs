@@ -17,7 +17,6 @@ mod console;
 pub mod demo;
 mod groups;
 mod hooks;
-mod moment;
 mod noun;
 mod pasted_time;
 mod peer_name;
@@ -25,6 +24,7 @@ mod session;
 mod style;
 mod summary;
 mod table;
+mod time_argument;
 mod vm_names;
 
 use std::ffi::OsString;
@@ -107,7 +107,7 @@ fn dispatch(cli: Cli, console: &mut Console, hooks: &dyn Hooks) -> Result<(), Ea
         Command::Completions { shell } => {
             let mut script = Vec::new();
             clap_complete::generate(shell, &mut self::command(hooks), "landfall", &mut script);
-            script.extend(noun::names::script(shell).bytes());
+            script.extend(noun::completion::script(shell).bytes());
             Ok(console.write_data(&script)?)
         }
         Command::Manual { folder } => Ok(clap_mangen::generate_to(self::command(hooks), folder)?),
@@ -145,7 +145,7 @@ async fn run_agent_command(command: Command, mut session: Session<'_>) -> Result
         Command::Metrics => noun::check::print_metrics(session).await,
         Command::Check(other) => noun::check::run(&other, session).await,
         Command::Notify(other) => noun::notify::run(&other, session).await,
-        Command::Names { words } => noun::names::run(Cli::command(), &words, session).await,
+        Command::Names { words } => noun::completion::run(Cli::command(), &words, session).await,
         Command::Agent { .. }
         | Command::Manual { .. }
         | Command::VmService(_)

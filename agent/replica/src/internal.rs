@@ -8,7 +8,7 @@ use landfall_proto::model::{PointName, PromotionId};
 
 pub use crate::folder::reclaim::{expire_points, mergeable_bytes};
 use crate::folder::run::{partial_name, tests_in};
-pub use crate::home::restoring::Recovering;
+pub use crate::home::restore::Recovering;
 pub use crate::home::sources::{RoundSource, differing_blocks, index_hashes, offer_renamed};
 pub use crate::image::compressed::{uncompressed_file_bytes, uncompressed_layer_bytes};
 pub use crate::image::damage::{check_header, is_damage, name_disk};

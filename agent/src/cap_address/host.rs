@@ -6,8 +6,8 @@ use landfall_proto::id::InterfaceName;
 use landfall_proto::model::{CapAddress, HostAddress};
 use rustix::thread::{CapabilitySet, capabilities};
 
+use super::announcer::Announcer;
 use super::kernel::{InterfaceAddress, Rtnetlink};
-use super::wire::Announcer;
 use crate::decide::cluster::cap_address::{HostState, Link};
 
 /// The network stack of a host that can hold the CAP's address.

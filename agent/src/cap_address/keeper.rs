@@ -12,7 +12,7 @@ use parking_lot::{Condvar, Mutex};
 use tokio::sync::watch;
 
 use super::host::Host;
-use super::stands::{AddressLease, AddressState};
+use super::state::{AddressLease, AddressState};
 use crate::decide::cluster::cap_address::{self, AddressConflict, Announcements, Link, PROBE_INTERVAL, Renewal};
 use landfall_api::events::{Events, Happening};
 

@@ -8,16 +8,16 @@
 //! An address conflict raises an alert and triggers a new announcement, but never makes the leader resign. The address
 //! is part of the member list, which is how it reaches peers, pairing codes and replies.
 
-mod detour;
+mod announcer;
 pub mod frame;
-pub mod holding;
+pub mod handle;
 pub mod host;
 mod keeper;
 pub mod kernel;
+mod redirection;
 mod sockets;
-mod stands;
-mod traffic;
-mod wire;
+mod state;
+mod tap;
 
-pub use holding::{CapAddressKeeper, KeeperSetup, check_interface};
-pub use stands::{AddressLease, AddressState};
+pub use handle::{CapAddressKeeper, KeeperSetup, check_interface};
+pub use state::{AddressLease, AddressState};

@@ -7,8 +7,8 @@ use std::os::fd::AsRawFd;
 use nix::sys::socket::{LinkAddr, MsgFlags, bind, recv};
 use socket2::{Domain, Protocol, SockFilter, Socket, Type};
 
+use super::announcer::{FRAME_BYTES_MAX, FrameTransport};
 use super::frame::{ETHER_ARP, ETHER_IPV6};
-use super::wire::{FRAME_BYTES_MAX, FrameTransport};
 
 /// One packet socket per address family. A single socket for all protocols would make the kernel inspect every packet
 /// on the hypervisor's uplink, and copy every outgoing packet.

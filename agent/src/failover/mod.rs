@@ -47,10 +47,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub(crate) use own_disks::pending_starts::clear_pending_start as end_pending_start;
-pub(crate) use reversal::where_it_ran::last_written;
-pub(crate) use reversal::where_it_runs::request_reverse_replica;
+pub(crate) use reversal::current_host::request_reverse_replica;
+pub(crate) use reversal::former_host::last_written;
+pub(crate) use running::intended_stop::set_stays_off;
 pub use running::runs::test_vm_id;
-pub(crate) use running::staying_off::set_stays_off;
 
 use crate::failover::admission::Admissions;
 use crate::failover::hosts::LocalVms;

@@ -8,9 +8,9 @@ use landfall_proto::id::{MemberId, Position, Revision, StorageName};
 use landfall_proto::level::Level;
 use serde::{Deserialize, Serialize};
 
+use crate::decide::cluster::duplicate_keys::DuplicateKey;
 use crate::decide::cluster::flapping::QuarantineReport;
 use crate::decide::cluster::rollback::LogLoss;
-use crate::decide::cluster::twins::DuplicateKey;
 use crate::decide::site::capacity::NodeCapacity;
 
 /// Longer status documents are ignored. A normal one has a few hundred bytes.

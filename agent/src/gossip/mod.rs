@@ -2,12 +2,12 @@
 //!
 //! Gossip is only a hint: it prompts the owner (leader) to probe a node, but only a commit changes anything (R7).
 //! chitchat runs over the agent's QUIC connections, so only members take part, and each is trusted only about itself
-//! ([`sieve`]). The result is the [`View`]: the liveness and status of each member. A *generation* is chitchat's term
+//! ([`filter`]). The result is the [`View`]: the liveness and status of each member. A *generation* is chitchat's term
 //! for one start of a node.
 
+mod extra_rounds;
 pub mod facts;
-mod greeting;
-pub mod sieve;
+pub mod filter;
 mod transport;
 pub mod view;
 pub mod wire;
@@ -29,9 +29,9 @@ use landfall_vm::config::Pace;
 
 use crate::codes;
 
+pub use extra_rounds::ContactSchedule;
 pub use facts::{CapAddressFacts, Facts, StorageFacts, VmServiceFacts};
-pub use greeting::ContactSchedule;
-pub use sieve::{LastContact, RejectReason};
+pub use filter::{LastContact, RejectReason};
 pub use transport::{GossipInbox, GossipLinks};
 pub use view::{MemberStatus, View, member_versions};
 

@@ -1,7 +1,7 @@
 //! Carries chitchat's messages over the agent's QUIC connections.
 //!
 //! chitchat sends from inside its main loop, so sending must not block. Each peer has a bounded queue and a task that
-//! connects and writes. Incoming messages are accepted only from members, and pass through the [`sieve`](super::sieve).
+//! connects and writes. Incoming messages are accepted only from members, and pass through the [`sieve`](super::filter).
 //! They are attributed to the address in the member list, regardless of the packet's source.
 
 use std::collections::BTreeMap;
@@ -20,7 +20,7 @@ use landfall_proto::seam::Clock;
 use parking_lot::MutexGuard;
 use tokio::sync::{Mutex, Notify, mpsc, watch};
 
-use super::sieve::{MessageFilter, RejectReason};
+use super::filter::{MessageFilter, RejectReason};
 
 /// The capacity of a peer's send queue: about a second of gossip. The queue fills only if the peer is unresponsive, and
 /// the next round repeats whatever is dropped.

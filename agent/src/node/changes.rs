@@ -9,7 +9,7 @@ use tokio::sync::watch;
 use tokio::time::Interval;
 
 use crate::node::Node;
-use crate::node::vm_side::ServiceReport;
+use crate::node::vm_service_handle::ServiceReport;
 
 /// The reason for a wake-up.
 #[derive(Clone, Debug)]

@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::node::Node;
 use crate::node::no_quorum::no_quorum_error;
 use crate::node::propose::COMMIT_DEADLINE;
-use crate::node::question;
+use crate::node::rpc;
 use crate::node::workers::Wake;
 
 /// How long the leader may take to respond.
@@ -96,7 +96,7 @@ async fn sync_with_leader(node: &Node) -> Option<Time> {
         return Some(requested_at);
     }
     let leader = node.consensus.status().leader?;
-    let (_, position) = question::confirm().try_ask_member(node, leader, CONFIRM_DEADLINE).await?;
+    let (_, position) = rpc::confirm().try_ask_member(node, leader, CONFIRM_DEADLINE).await?;
     node.proposer.wait_applied(position, Instant::now() + CONFIRM_DEADLINE).await.ok()?;
     Some(requested_at)
 }

@@ -3,36 +3,36 @@
 pub mod admission;
 pub mod answers;
 pub mod assignment;
-pub mod awaiting;
 pub mod blocking;
 pub mod changes;
 pub mod confirm;
+pub mod connectivity;
 pub mod disk_formats;
 pub mod exclusion;
 pub mod exports;
-pub mod gate;
 pub(crate) mod half_written;
-pub mod heard;
 pub mod largest_files;
 pub mod lease;
 pub mod levels;
 pub mod member_view;
+pub mod monitoring;
 pub mod no_quorum;
 pub mod notes;
+pub mod peer_contact;
 pub mod peers;
 pub mod placements;
 pub mod propose;
 pub mod quarantines;
-pub mod question;
-pub mod reach;
 pub(crate) mod rewind;
+pub mod rollback_gate;
+pub mod rpc;
 pub mod storage;
 pub mod targets;
 pub mod tasks;
 pub mod vm_list;
 pub mod vm_locations;
-pub mod vm_side;
-pub mod watched;
+pub mod vm_service_handle;
+pub mod vm_service_wait;
 pub(crate) mod work_dir;
 pub mod workers;
 pub mod zeroes;
@@ -58,20 +58,20 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at};
 
-use crate::cap_address::holding::CapAddressKeeper;
+use crate::cap_address::handle::CapAddressKeeper;
+use crate::decide::cluster::duplicate_keys::DuplicateKey;
 use crate::decide::cluster::node_loss::DownSince;
-use crate::decide::cluster::proposing;
-use crate::decide::cluster::twins::DuplicateKey;
+use crate::decide::cluster::proposal_rights;
 use crate::gossip::view::View;
 use crate::node::exclusion::Exclusion;
-use crate::node::gate::ConsensusGate;
 use crate::node::lease::Owner;
 use crate::node::no_quorum::no_quorum_error;
 use crate::node::propose::Proposer;
 use crate::node::quarantines::Quarantines;
+use crate::node::rollback_gate::ConsensusGate;
 use crate::node::targets::control_target;
 use crate::node::tasks::TaskSpawner;
-use crate::node::vm_side::VmServiceHandle;
+use crate::node::vm_service_handle::VmServiceHandle;
 
 /// A cheaply cloneable handle to this node as a cluster member.
 #[derive(Clone)]
@@ -138,7 +138,7 @@ pub struct Handles {
     /// The VM list that each host last reported.
     pub vm_lists: vm_locations::VmObservations,
     /// When each paired site last sent a message to this node.
-    pub last_contacts: heard::LastContacts,
+    pub last_contacts: peer_contact::LastContacts,
     /// The current step and error of each failover that this node is involved in.
     pub failover_progress: Arc<Mutex<BTreeMap<VmId, RunFigures>>>,
     /// The progress of precomputing the hashes of all-zero disk regions.
@@ -176,7 +176,7 @@ impl Node {
 
     /// Fails if `term` is older than the newest leader term that this node has applied (R1).
     pub fn check_term(&self, term: Term) -> Result<(), Refusal> {
-        proposing::check_term(self.state().claim.map(|claim| claim.term), term)
+        proposal_rights::check_term(self.state().claim.map(|claim| claim.term), term)
     }
 
     /// Updates the in-memory copy of the stored CA chain.

@@ -6,7 +6,7 @@ use landfall_proto::id::{MemberId, VmId};
 use landfall_vm::instant::Note;
 use tokio::time::timeout;
 
-use super::{Node, question};
+use super::{Node, rpc};
 use crate::codes;
 
 /// Returns the notes of `member` about `vm`, or its host-wide findings if `vm` is `None`. The list is empty if the
@@ -18,7 +18,7 @@ pub async fn fetch_from_member(node: &Node, member: MemberId, vm: Option<VmId>, 
     if node.view.borrow().get(&member).is_some_and(|seen| !seen.live) {
         return Vec::new();
     }
-    question::notes(vm).try_ask_member(node, member, deadline).await.unwrap_or_default()
+    rpc::notes(vm).try_ask_member(node, member, deadline).await.unwrap_or_default()
 }
 
 /// Returns this node's notes about `vm`, or its host-wide findings if `vm` is `None`.

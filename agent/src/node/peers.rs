@@ -21,10 +21,10 @@ use crate::decide::cluster::peer_list;
 use crate::node::Node;
 use crate::node::answers::unexpected_response_error;
 use crate::node::assignment;
+use crate::node::connectivity;
 use crate::node::no_quorum::no_quorum_error;
-use crate::node::question;
-use crate::node::question::{Question, Reply};
-use crate::node::reach;
+use crate::node::rpc;
+use crate::node::rpc::{Question, Reply};
 use crate::node::targets::peer_targets;
 use crate::node::workers::Wake;
 use landfall_api::events::Happening;
@@ -205,7 +205,7 @@ impl UnreachablePeers {
 pub async fn sync_with_peer(node: &Node, peer: &Peer) -> Result<(), Refusal> {
     let mut own = local_update(&node.state(), &peer.list.cap)?;
     own.list = own.list.known_at(peer.list.level.0);
-    let theirs = ask_peer(node, peer, &question::members(own)).await??;
+    let theirs = ask_peer(node, peer, &rpc::members(own)).await??;
     if theirs.list.cap != peer.list.cap {
         return Err(unexpected_response_error("the other site"));
     }
@@ -237,7 +237,7 @@ pub(crate) fn announce_resumed(node: &Node, vm: VmId) {
     let state = node.state();
     let Some(primary) = state.replicas.get(&vm).map(|replica| replica.primary.clone()) else { return };
     let from = node.clone();
-    node.tasks.spawn(async move { notify_primary(&from, &state, &primary, question::resumed(vm)).await });
+    node.tasks.spawn(async move { notify_primary(&from, &state, &primary, rpc::resumed(vm)).await });
 }
 
 /// A request is also sent to a peer's next node after the deadline divided by this value.
@@ -265,7 +265,7 @@ pub async fn ask_peer_within<A>(
     // Prefer nodes with an open connection, since they have responded recently.
     targets.sort_by_key(|target| node.calls.open_link(target, Alpn::Control).is_none());
     let requests = targets.into_iter().chain(cap_targets).map(|target| async move {
-        let answer = question.ask(&node.calls, &target, reach::deadline_with_rtt(node, &target, deadline)).await;
+        let answer = question.ask(&node.calls, &target, connectivity::deadline_with_rtt(node, &target, deadline)).await;
         answer.map_err(|error| unreachable(format!("{}: {error}", target.address)))
     });
     let answer = first_success(requests, deadline / HEDGE_DELAY_DIVISOR).await;
@@ -308,7 +308,7 @@ pub async fn announce_holder(node: Node, vm: VmId, epoch: Epoch) {
     if let Some(replica) = state.replicas.get(&vm)
         && let Ok(location) = assignment::receiver_location(&state, replica)
     {
-        notify_primary(&node, &state, &replica.primary, question::moved(vm, location)).await;
+        notify_primary(&node, &state, &replica.primary, rpc::moved(vm, location)).await;
     }
 }
 

@@ -25,7 +25,7 @@ use crate::decide::cluster::node_loss::DownSince;
 use crate::gossip::view::{View, member_versions};
 use crate::node::lease::Owner;
 use crate::node::no_quorum::no_quorum_error;
-use crate::node::question;
+use crate::node::rpc;
 use crate::node::targets::control_target;
 
 /// The total timeout for a command. Allows for a leader failure (about 4 s) and a retry.
@@ -137,7 +137,7 @@ impl Proposer {
         let leader =
             status.borrow_and_update().leader.filter(|leader| *leader != self.me).ok_or_else(no_quorum_error)?;
         let target = control_target(&state, leader).ok_or_else(no_quorum_error)?;
-        let question = question::propose(Some(request), command);
+        let question = rpc::propose(Some(request), command);
         *submitted = true;
         let response = tokio::select! {
             response = question.ask(&self.calls, &target, ATTEMPT_DEADLINE) => response,

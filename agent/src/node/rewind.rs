@@ -13,7 +13,7 @@ use landfall_proto::{Class, Refusal};
 use tokio::time::sleep;
 
 use super::answers::unexpected_response_error;
-use super::{Node, peers, question};
+use super::{Node, peers, rpc};
 use crate::codes;
 
 /// The timeout for one request.
@@ -37,7 +37,7 @@ pub async fn ask_replica_site(node: &Node, primary: &Primary, request: RewindReq
         )
         .remedy("run `landfall cluster status` at that site to find the older hosts, and upgrade them"));
     }
-    let question = question::site(SiteRequest::Rewind(Form, primary.vm.id, request));
+    let question = rpc::site(SiteRequest::Rewind(Form, primary.vm.id, request));
     let unreachable_error = |why: Refusal| {
         let message = format!("{to}, which stores the VM's recovery points, does not answer: {}", why.message);
         Refusal { message, ..why }.remedy("try again once `landfall status` shows that the site is reachable")

@@ -9,7 +9,7 @@ use landfall_proto::message::control::LocalVm;
 use super::Node;
 use super::answers::count_fitting;
 use super::targets::control_target;
-use crate::node::question;
+use crate::node::rpc;
 
 /// Returns the page of `vms` that follows `after` in UUID order, and whether more pages follow.
 pub fn page_after(mut vms: Vec<LocalVm>, after: Option<VmId>) -> (Vec<LocalVm>, bool) {
@@ -27,10 +27,10 @@ pub async fn fetch_from_member(node: &Node, member: MemberId, deadline: Duration
     let target = control_target(&node.state(), member)?;
     let (mut vms, mut after) = (Vec::new(), None);
     loop {
-        let (page, more) = match question::vms_after(after).ask(&node.calls, &target, deadline).await {
+        let (page, more) = match rpc::vms_after(after).ask(&node.calls, &target, deadline).await {
             Ok(reply) => reply.ok()?,
             // An older member can only send its whole list in one response.
-            Err(CallError::TooOld { .. }) => return question::vms().try_ask_member(node, member, deadline).await,
+            Err(CallError::TooOld { .. }) => return rpc::vms().try_ask_member(node, member, deadline).await,
             Err(_) => return None,
         };
         let last = page.last().map(|local| local.vm.id);

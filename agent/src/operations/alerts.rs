@@ -19,10 +19,10 @@ use tokio::time::{Instant, MissedTickBehavior, interval_at};
 use super::{clusters, doctor};
 use crate::agent::Agent;
 use crate::codes;
-use crate::decide::operations::silence::{self, PING_INTERVAL, UnresponsivePeer};
+use crate::decide::operations::unreachable_peer::{self, PING_INTERVAL, UnresponsivePeer};
 use crate::decide::operations::{causes, notice_text};
 use crate::node::peers::ask_peer;
-use crate::node::{heard, question};
+use crate::node::{peer_contact, rpc};
 use crate::vms::context::AgentContext;
 
 /// Tracks which peers are unreachable. Never returns.
@@ -40,11 +40,13 @@ pub async fn watch_peers(agent: Agent) {
                 || state.primaries.values().any(|record| record.to == cap)
         };
         let probes = state.peers.values().filter(|peer| in_use(peer.list.cap.clone())).map(|peer| async {
-            ask_peer(node, peer, &question::clock()).await.err()?;
+            ask_peer(node, peer, &rpc::clock()).await.err()?;
             let cap = &peer.list.cap;
-            let (since, last_heard) =
-                (failing_since.get(cap).copied().unwrap_or(probed_at), heard::elapsed_in_cluster(node, cap).await);
-            Some((cap.clone(), since, silence::classify_peer(since, last_heard, node.outside.clock.wall())))
+            let (since, last_heard) = (
+                failing_since.get(cap).copied().unwrap_or(probed_at),
+                peer_contact::elapsed_in_cluster(node, cap).await,
+            );
+            Some((cap.clone(), since, unreachable_peer::classify_peer(since, last_heard, node.outside.clock.wall())))
         });
         let failed: Vec<_> = join_all(probes).await.into_iter().flatten().collect();
         failing_since = failed.iter().map(|(cap, since, _)| (cap.clone(), *since)).collect();

@@ -11,7 +11,7 @@ use super::clusters::find_member;
 use crate::cluster::owner;
 use crate::codes;
 use crate::node::no_quorum::no_quorum_error;
-use crate::node::{Node, confirm, question};
+use crate::node::{Node, confirm, rpc};
 
 /// Timeout for a leadership transfer. Covers the leader's first lease, starting the transfer, another election if the
 /// target fails, and the final query.
@@ -41,7 +41,7 @@ pub async fn change_owner(node: &Node, to: Option<MemberId>) -> Result<(MemberId
         return Ok((done.owner, done.term, gap_ms(done.gap)));
     }
     let target = node.owner_target()?;
-    question::change_owner(to).ask(&node.calls, &target, MOVE_DEADLINE).await?
+    rpc::change_owner(to).ask(&node.calls, &target, MOVE_DEADLINE).await?
 }
 
 /// Waits for a leadership transfer in progress. Returns `None` unless `member` becomes the leader.

@@ -11,7 +11,7 @@ use tokio::time::{Instant, timeout_at};
 use crate::decide::operations::cap_address_findings::CapAddressFact;
 use crate::gossip::CapAddressFacts;
 use crate::node::Node;
-use crate::node::reach::{self, AgentPort};
+use crate::node::connectivity::{self, AgentPort};
 use landfall_api::shapes::cap_address::CapAddressStatus;
 
 /// Returns the address's state on `member`: read directly for this host, or from gossip for another live host.
@@ -69,7 +69,7 @@ pub async fn probe_addresses(node: &Node, state: &State, deadline: Instant) -> V
     for address in found.cap_address.iter().flat_map(CapAddress::sockets) {
         let target = Target { cap: found.cap.clone(), address, key: None };
         let way = AgentPort { target, alpn: Alpn::Control };
-        let why = match timeout_at(deadline, reach::test_connection(node, &way)).await {
+        let why = match timeout_at(deadline, connectivity::test_connection(node, &way)).await {
             Ok(reached) => reached.err(),
             Err(_) => Some("there was no answer in time".to_owned()),
         };

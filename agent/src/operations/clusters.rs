@@ -17,8 +17,8 @@ use landfall_store::state::State;
 use landfall_vm::config::NodeConfig;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{cap_address, rotating};
-use crate::cluster::membership::{join, readdressing, rollback};
+use super::{ca_rotation, cap_address};
+use crate::cluster::membership::{address_change, join, rollback};
 use crate::cluster::owner::flapping;
 use crate::codes;
 use crate::decide::cluster::rollback as decided;
@@ -77,7 +77,7 @@ pub fn status(node: &Node) -> Result<ClusterStatus, Refusal> {
         level: state.level,
         settings_revision: state.settings.revision,
         members,
-        ca: rotating::status(&state),
+        ca: ca_rotation::status(&state),
         tolerates_losses: u32::try_from(consensus.tolerates).unwrap_or(u32::MAX),
         warnings,
     })
@@ -105,7 +105,7 @@ fn no_majority_warnings(node: &Node, state: &State) -> Vec<String> {
         unreachable.join(", "),
         if unreachable.len() == 1 { "does" } else { "do" }
     );
-    std::iter::once(message).chain(readdressing::nonlocal_address_warning(node)).collect()
+    std::iter::once(message).chain(address_change::nonlocal_address_warning(node)).collect()
 }
 
 /// Returns the leader as this host sees it. Returns `None` if no majority is reachable, or if this host was the leader

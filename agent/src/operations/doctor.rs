@@ -14,15 +14,15 @@ use landfall_store::State;
 use landfall_vm::config::VmServiceKind;
 use tokio::time::{Instant, timeout_at};
 
-use super::lines::probe_all_hosts;
-use super::{authorizing, cap_address, clusters, storage};
+use super::connectivity::probe_all_hosts;
+use super::{authorization, cap_address, clusters, storage};
 use crate::cluster::membership::rollback;
 use crate::cluster::owner::flapping;
 use crate::codes;
 use crate::decide::failover::network::plan_for_replica;
 use crate::decide::operations::doctor::{ClusterFact, Facts, LinkFact, NodeFact, StorageFact, findings};
 use crate::decide::operations::rotation_findings::RotationFact;
-use crate::decide::operations::{forgotten, silence};
+use crate::decide::operations::{stale_tests, unreachable_peer};
 use crate::decide::replica_host::placement::Candidate;
 use crate::decide::site;
 use crate::gossip::facts::Facts as NodeFacts;
@@ -66,7 +66,7 @@ pub async fn run_checks(context: &AgentContext, wait: Option<WaitSeconds>) -> Re
     facts.vm_service_findings =
         [noted.unwrap_or_default(), alerts, low_space.unwrap_or_default(), hooks.unwrap_or_default()].concat();
     facts.vm_service_findings.extend(run_space.unwrap_or_default());
-    facts.vm_service_findings.extend(forgotten::findings(&state, facts.now, node.config.testing.day_ms()));
+    facts.vm_service_findings.extend(stale_tests::findings(&state, facts.now, node.config.testing.day_ms()));
     let advice =
         [add_site_findings(node, &state, site.ok().as_ref(), &mut facts), estimated.unwrap_or_default()].concat();
     match leftovers {
@@ -88,7 +88,7 @@ pub async fn run_checks(context: &AgentContext, wait: Option<WaitSeconds>) -> Re
                 routes.extend(probe.routes);
                 facts
                     .vm_service_findings
-                    .extend(probe.round_trip.and_then(|(link, time)| silence::slow_link_finding(link, time)));
+                    .extend(probe.round_trip.and_then(|(link, time)| unreachable_peer::slow_link_finding(link, time)));
                 facts.clocks.extend(probe.clock);
                 facts.certificates.extend(probe.certificate);
             }
@@ -162,10 +162,10 @@ fn one_way_finding(context: &AgentContext, state: &State, peer: &Fqdn, links: &m
     let dial_back_failed = links.iter().any(|link| link.to == me && link.port == "control" && link.outcome.is_err());
     if receives && !sends && context.monitor.lock().one_way.contains(peer) {
         links.retain(|link| link.from != me || link.outcome.is_ok());
-        Some(silence::one_way_finding(peer, own))
+        Some(unreachable_peer::one_way_finding(peer, own))
     } else if sends && !receives && dial_back_failed {
         links.retain(|link| link.to != me || link.outcome.is_ok());
-        Some(silence::one_way_finding(own, peer))
+        Some(unreachable_peer::one_way_finding(own, peer))
     } else {
         None
     }
@@ -220,7 +220,7 @@ fn local_facts(node: &Node, state: &State) -> Result<Facts, Refusal> {
         versions: (node.state().level, member_versions(&node.state(), &node.view.borrow())),
         quarantined: flapping::quarantined_nodes(node),
         pending_notices: state.farewells.iter().map(|((_, cap), row)| (row.name.to_string(), cap.clone())).collect(),
-        unknown_storage: authorizing::unknown_storage(node, state),
+        unknown_storage: authorization::unknown_storage(node, state),
         certificates: own_expiry.map(|until| (node.name.to_string(), until)).into_iter().collect(),
         peers: state.peers.iter().map(|(cap, peer)| (cap.clone(), peer.confirmed_at)).collect(),
         unmapped_adapters: state

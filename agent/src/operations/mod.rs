@@ -1,20 +1,20 @@
 //! Implements the local API's [`Operations`] on the running agent.
 
 mod alerts;
-mod authorizing;
+mod authorization;
 mod broker_move;
+mod ca_rotation;
 mod cap_address;
+mod cluster_leave;
+mod cluster_recovery;
 mod clusters;
+mod connectivity;
 mod doctor;
-mod draining;
+mod drain;
 mod host_check;
-mod leaving;
-mod lines;
 mod pairing;
 mod policy;
-mod reachable;
-mod recovering;
-mod rotating;
+mod reverse_connections;
 mod site;
 mod storage;
 mod time_zone;
@@ -59,7 +59,7 @@ use landfall_proto::Refusal;
 use landfall_proto::alpn::Alpn;
 use landfall_proto::id::{Fqdn, NodeName, PrimaryPattern, Revision};
 use landfall_vm::attach::status::{VmServiceApplied, VmServiceStatus};
-use reachable::stay_reachable;
+use reverse_connections::stay_reachable;
 use site::record_findings;
 use tokio::sync::broadcast::error::RecvError;
 
@@ -67,7 +67,7 @@ use crate::Agent;
 use crate::node::disk_formats;
 use crate::replica_host::replicas::inventory::{files, stored};
 use crate::vms::actions::{
-    adjusting, failover, network, pausing, points, power, proofs, reaching, relationships, seeds,
+    failover, network, options, points, port_check, power, relationships, replication_control, seeds, verification,
 };
 use crate::vms::context::AgentContext;
 use crate::vms::status::{self, failover_status};
@@ -121,15 +121,15 @@ impl Operations for Agent {
     }
 
     async fn cluster_rotate_ca(&self, request: ClusterRotateCa) -> Result<ClusterRotation, Refusal> {
-        rotating::rotate(&self.context()?, request).await
+        ca_rotation::rotate(&self.context()?, request).await
     }
 
     async fn cluster_recover(&self, request: ClusterRecover) -> Result<ClusterRecovered, Refusal> {
-        recovering::recover(self, request).await
+        cluster_recovery::recover(self, request).await
     }
 
     async fn cluster_leave(&self, request: ClusterLeave) -> Result<ClusterLeft, Refusal> {
-        Box::pin(leaving::leave(self, request)).await
+        Box::pin(cluster_leave::leave(self, request)).await
     }
 
     async fn token_create(&self, request: TokenCreate) -> Result<TokenCreated, Refusal> {
@@ -157,11 +157,11 @@ impl Operations for Agent {
     }
 
     async fn node_drain(&self, node: NodeName, wait: Option<WaitSeconds>) -> Result<NodeDrained, Refusal> {
-        draining::drain(&self.context()?.node, &node, wait).await
+        drain::drain(&self.context()?.node, &node, wait).await
     }
 
     async fn node_restore(&self, node: NodeName) -> Result<NodeDrained, Refusal> {
-        draining::restore(&self.context()?.node, &node).await
+        drain::restore(&self.context()?.node, &node).await
     }
 
     async fn broker_status(&self) -> Result<BrokerStatus, Refusal> {
@@ -189,11 +189,11 @@ impl Operations for Agent {
     }
 
     async fn authorization_list(&self) -> Result<Vec<Authorization>, Refusal> {
-        Ok(authorizing::list(&self.context()?.node).into_iter().map(|status| status.entry).collect())
+        Ok(authorization::list(&self.context()?.node).into_iter().map(|status| status.entry).collect())
     }
 
     async fn authorization_status(&self) -> Result<Vec<AuthorizationStatus>, Refusal> {
-        Ok(authorizing::list(&self.context()?.node))
+        Ok(authorization::list(&self.context()?.node))
     }
 
     async fn authorization_change(
@@ -201,19 +201,19 @@ impl Operations for Agent {
         primary: PrimaryPattern,
         change: AuthorizationChange,
     ) -> Result<AuthorizationStatus, Refusal> {
-        authorizing::change(&self.context()?.node, primary, change).await
+        authorization::change(&self.context()?.node, primary, change).await
     }
 
     async fn authorization_add(&self, entry: Authorization) -> Result<Authorization, Refusal> {
-        authorizing::add(&self.context()?.node, entry).await
+        authorization::add(&self.context()?.node, entry).await
     }
 
     async fn authorization_preview(&self, primary: PrimaryPattern) -> Result<AuthorizationRemoved, Refusal> {
-        authorizing::preview_removal(&self.context()?.node, primary)
+        authorization::preview_removal(&self.context()?.node, primary)
     }
 
     async fn authorization_remove(&self, primary: PrimaryPattern) -> Result<AuthorizationRemoved, Refusal> {
-        authorizing::remove(&self.context()?.node, primary).await
+        authorization::remove(&self.context()?.node, primary).await
     }
 
     async fn peer_invite(&self, request: PeerInvite) -> Result<PeerInvited, Refusal> {
@@ -231,7 +231,7 @@ impl Operations for Agent {
     }
 
     async fn peer_authorize(&self, cap: Fqdn, caller: Caller) -> Result<(), Refusal> {
-        authorizing::allow_peer(&self.context()?.node, &cap, caller).await
+        authorization::allow_peer(&self.context()?.node, &cap, caller).await
     }
 
     async fn peer_list(&self) -> Result<Vec<PeerStatus>, Refusal> {
@@ -257,7 +257,7 @@ impl Operations for Agent {
     async fn vm_enable(&self, vm: VmSelector, request: VmEnable) -> Result<VmDetail, Refusal> {
         let context = self.context()?;
         match relationships::enable(&context, &vm, request).await {
-            Err(refusal) => Err(reaching::with_health_remedy(&context, &vm, refusal).await),
+            Err(refusal) => Err(port_check::with_health_remedy(&context, &vm, refusal).await),
             enabled => enabled,
         }
     }
@@ -299,19 +299,19 @@ impl Operations for Agent {
     }
 
     async fn vm_resume(&self, vm: VmSelector) -> Result<VmDetail, Refusal> {
-        pausing::resume(&self.context()?, &vm).await
+        replication_control::resume(&self.context()?, &vm).await
     }
 
     async fn vm_set(&self, vm: VmSelector, request: VmSet) -> Result<VmDetail, Refusal> {
-        adjusting::set_options(&self.context()?, &vm, request).await
+        options::set_options(&self.context()?, &vm, request).await
     }
 
     async fn vm_resync(&self, vm: VmSelector) -> Result<VmDetail, Refusal> {
-        pausing::resync(&self.context()?, &vm).await
+        replication_control::resync(&self.context()?, &vm).await
     }
 
     async fn vm_reset_statistics(&self, vm: VmSelector) -> Result<VmDetail, Refusal> {
-        pausing::reset_statistics(&self.context()?, &vm).await
+        replication_control::reset_statistics(&self.context()?, &vm).await
     }
 
     async fn vm_seed(&self, vm: VmSelector, request: SeedRequest) -> Result<Seeded, Refusal> {
@@ -331,7 +331,7 @@ impl Operations for Agent {
     }
 
     async fn point_verify(&self, vm: VmSelector, request: PointVerify) -> Result<PointProof, Refusal> {
-        proofs::verify(&self.context()?, &vm, request).await
+        verification::verify(&self.context()?, &vm, request).await
     }
 
     async fn failover(&self, vm: VmSelector, request: FailoverRequest) -> Result<FailoverAnswer, Refusal> {

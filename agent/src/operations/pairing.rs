@@ -19,13 +19,13 @@ use landfall_proto::{Class, Refusal};
 use tokio::time::timeout;
 
 use super::policy::peer_status;
+use crate::cluster::membership::address_change::wait_until_announced;
 use crate::cluster::membership::join;
-use crate::cluster::membership::readdressing::wait_until_announced;
 use crate::codes;
 use crate::node::answers::unexpected_response_error;
+use crate::node::connectivity::{self, AgentPort};
 use crate::node::levels::require_level;
 use crate::node::no_quorum::no_quorum_error;
-use crate::node::reach::{self, AgentPort};
 use crate::node::{Node, peers};
 
 /// How long to wait for a new site to raise its format level, or for this host to apply a commit.
@@ -42,7 +42,7 @@ pub async fn peer_invite(node: &Node, request: PeerInvite) -> Result<PeerInvited
 /// Creates a pairing code that also authorizes the accepting site to replicate here.
 pub async fn peer_invite_authorized(node: &Node, request: PeerInvite) -> Result<PeerInvited, Refusal> {
     await_level(node, "a pairing code with --authorize", feature::ALLOWANCES).await?;
-    super::authorizing::check_storage(node, &"default".parse()?).map_err(|refusal| {
+    super::authorization::check_storage(node, &"default".parse()?).map_err(|refusal| {
         refusal.remedy("omit --authorize, and after pairing run `landfall authorization add PEER --storage NAME`")
     })?;
     create_code(node, request, TicketKind::PairAndAuthorize(Form)).await
@@ -146,11 +146,12 @@ async fn check_connected(node: &Node, list: &MemberList, key: &Fingerprint, give
             .await,
     );
     let [control, data] = [Alpn::Control, Alpn::Data].map(|alpn| AgentPort::for_member(&list.cap, member, alpn));
-    let (port, why) = match tokio::join!(reach::test_connection(node, &control), reach::test_connection(node, &data)) {
-        (Err(why), _) => ("control", why),
-        (_, Err(why)) => ("data", why),
-        _ => return Ok(()),
-    };
+    let (port, why) =
+        match tokio::join!(connectivity::test_connection(node, &control), connectivity::test_connection(node, &data)) {
+            (Err(why), _) => ("control", why),
+            (_, Err(why)) => ("data", why),
+            _ => return Ok(()),
+        };
     let name = &member.node;
     let message =
         format!("{name} answers at {given}, but its {port} port is unreachable at the advertised address: {why}");

@@ -22,8 +22,8 @@ use crate::gossip::MemberStatus;
 use crate::node::Node;
 use crate::node::answers::unexpected_response_error;
 use crate::node::levels::require_level;
-use crate::node::question;
-use crate::node::question::Reply;
+use crate::node::rpc;
+use crate::node::rpc::Reply;
 use crate::node::targets::control_target;
 use crate::vms::context::AgentContext;
 use landfall_api::events::Happening;
@@ -124,7 +124,7 @@ async fn wait_for_host(node: &Node, member: &Member, revision: Revision, deadlin
         let (node, member) = (node.clone(), member.id);
         async move {
             let target = control_target(&node.state(), member)?;
-            let reply = question::await_settings(revision).ask(&node.calls, &target, remaining).await;
+            let reply = rpc::await_settings(revision).ask(&node.calls, &target, remaining).await;
             Some(reply.map_err(|error| error.to_string()))
         }
     };

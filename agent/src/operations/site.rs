@@ -44,7 +44,7 @@ use crate::site::report::overview;
 use crate::site::run::screenshots;
 use crate::site::{ask_node, commands};
 use crate::vms::actions::points::with_point;
-use crate::vms::actions::{adjusting, rewinding};
+use crate::vms::actions::{options, rewind_points};
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::{member_name, resolve};
 use crate::vms::status::history;
@@ -142,7 +142,7 @@ impl SiteOperations for Agent {
     }
 
     async fn vms_restart(&self, request: Restart) -> Result<Vec<RestartedVm>, Refusal> {
-        crate::vms::actions::restarting::restart(&self.context()?, request).await
+        crate::vms::actions::host_change::restart(&self.context()?, request).await
     }
 
     async fn run_status(&self, run: RunSelector) -> Result<RunStatus, Refusal> {
@@ -201,7 +201,7 @@ impl SiteOperations for Agent {
     }
 
     async fn vm_select_disks(&self, vm: VmSelector, request: DiskSelection) -> Result<VmDetail, Refusal> {
-        adjusting::select_disks(&self.context()?, &vm, request).await
+        options::select_disks(&self.context()?, &vm, request).await
     }
 
     async fn vm_boot(&self, vm: VmSelector, request: BootSet) -> Result<VmBoot, Refusal> {
@@ -281,15 +281,15 @@ impl SiteOperations for Agent {
     }
 
     async fn vm_ticks(&self, vm: VmSelector, request: TrailQuery) -> Result<TrailStatus, Refusal> {
-        rewinding::trail(&self.context()?, &vm, request).await
+        rewind_points::trail(&self.context()?, &vm, request).await
     }
 
     async fn point_make(&self, vm: VmSelector, request: PointChoice) -> Result<PointStatus, Refusal> {
-        rewinding::make_point(&self.context()?, &vm, request).await
+        rewind_points::make_point(&self.context()?, &vm, request).await
     }
 
     async fn point_create(&self, vm: VmSelector, request: PointCreate) -> Result<PointStatus, Refusal> {
-        rewinding::create_point(&self.context()?, &vm, request).await
+        rewind_points::create_point(&self.context()?, &vm, request).await
     }
 
     async fn vm_restore(&self, vm: VmSelector, request: VmRestore, caller: Caller) -> Result<RunStatus, Refusal> {
@@ -319,11 +319,11 @@ impl SiteOperations for Agent {
     }
 
     async fn point_holds(&self, vm: VmSelector) -> Result<Vec<PointHolds>, Refusal> {
-        rewinding::list_holds(&self.context()?, &vm).await
+        rewind_points::list_holds(&self.context()?, &vm).await
     }
 
     async fn vm_unbar(&self, vm: VmSelector, request: VmUnbar) -> Result<VmUnbarred, Refusal> {
-        crate::vms::actions::unbarring::unbar(&self.context()?, &vm, request).await
+        crate::vms::actions::unbar::unbar(&self.context()?, &vm, request).await
     }
 
     async fn failback_allow(&self, vm: VmSelector, request: FailbackAllow) -> Result<FailbackAllowed, Refusal> {

@@ -19,7 +19,7 @@ use crate::codes;
 use crate::decide::replica_host::leftover::{FileStatus, LeftoverSummary};
 use crate::node::blocking::blocking;
 use crate::node::no_quorum::no_quorum_error;
-use crate::node::{confirm, question};
+use crate::node::{confirm, rpc};
 use crate::replica_host::replicas::inventory::stored::ReplicaFolder;
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::query_live_member;
@@ -42,7 +42,7 @@ async fn fetch_stored_files(context: &AgentContext, member: &Member) -> Result<V
         let (page, more) = if member.id == context.node.me {
             context.replicas.list_stored_page(after).await.map_err(|refusal| refusal.message)?
         } else {
-            query_live_member(&context.node, member, &question::stored(after), SCAN_TIMEOUT).await?
+            query_live_member(&context.node, member, &rpc::stored(after), SCAN_TIMEOUT).await?
         };
         let last = page.last().map(|files| files.vm);
         all.extend(page);

@@ -22,10 +22,10 @@ use crate::decide::replica_host::{placement, take_over};
 use crate::decide::site::capacity;
 use crate::node::answers::unexpected_response_error;
 use crate::node::assignment::{receiver_location, replica_visible_to};
-use crate::node::awaiting::await_registered;
 use crate::node::no_quorum::no_quorum_error;
 use crate::node::targets::control_target;
-use crate::node::{Node, heard, member_view, peers, question, vm_locations};
+use crate::node::vm_service_wait::await_registered;
+use crate::node::{Node, member_view, peer_contact, peers, rpc, vm_locations};
 use crate::replica_host::replicas::Replicas;
 
 /// The maximum age of the hosts' VM reports when placing a replica. All VMs of a site are placed within seconds.
@@ -121,7 +121,7 @@ async fn take_over(
     if state.permit(primary)?.trust_group == replica.trust_group {
         let holder = fetch_holder_status(node, local, replica).await?;
         let local_site = state.cap().ok_or_else(no_quorum_error)?;
-        let since_contact = heard::elapsed_in_cluster(node, &replica.primary).await;
+        let since_contact = peer_contact::elapsed_in_cluster(node, &replica.primary).await;
         take_over::check_takeover(replica, &holder, since_contact, local_site, node.outside.clock.wall())?;
         retained =
             holder.points.last().map(|newest| newest.sequence).filter(|_| state.level >= feature::RETAINED_POINTS);
@@ -158,9 +158,7 @@ async fn fetch_holder_status(
     let (vm, receiver) = (replica.vm.id, replica.receiver());
     let figures = match local.filter(|_| receiver == node.me) {
         Some(local) => local.stats(vm).await,
-        None => {
-            question::figures(vm).try_ask_member(node, receiver, STATUS_QUERY_TIMEOUT).await.and_then(|all| all.holder)
-        }
+        None => rpc::figures(vm).try_ask_member(node, receiver, STATUS_QUERY_TIMEOUT).await.and_then(|all| all.holder),
     };
     figures.ok_or_else(|| {
         let message = format!("the replica host of {} does not answer", replica.vm.name);
@@ -207,7 +205,7 @@ async fn forward_placement(
     place: &Place,
 ) -> Result<Option<BrokerAnswer>, Refusal> {
     let target = control_target(&node.state(), leader).ok_or_else(no_quorum_error)?;
-    let question = question::place(primary.clone(), place.clone());
+    let question = rpc::place(primary.clone(), place.clone());
     let mut status = node.consensus.watch_status();
     let answered = tokio::select! {
         answered = question.ask(&node.calls, &target, FORWARD_DEADLINE) => answered,
@@ -349,7 +347,7 @@ async fn wait_for_registration(node: &Node, replica: &Replica, position: Positio
     if receiver == node.me {
         return await_registered(node, term, vm, epoch, position).await;
     }
-    let question = question::await_registered(term, vm, epoch, position);
+    let question = rpc::await_registered(term, vm, epoch, position);
     question.ask_member(node, receiver, REGISTER_DEADLINE, codes::NODE_UNREACHABLE).await
 }
 

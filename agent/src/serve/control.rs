@@ -8,20 +8,20 @@ use landfall_proto::trust::Caller;
 use landfall_proto::verb::{Verb, vm_between};
 use landfall_proto::{Class, Refusal};
 
-use crate::cluster::membership::{readdressing, renewal, rollback, rotation};
+use crate::cluster::membership::{address_change, renewal, rollback, rotation};
 use crate::cluster::owner;
 use crate::codes;
-use crate::decide::cluster::proposing;
+use crate::decide::cluster::proposal_rights;
 use crate::failover::admission::peer;
 use crate::failover::split_brain::rights;
-use crate::node::awaiting::{await_registered, await_settings};
 use crate::node::no_quorum::no_quorum_error;
-use crate::node::{Node, admission, heard, notes, peers, reach, vm_list};
+use crate::node::vm_service_wait::{await_registered, await_settings};
+use crate::node::{Node, admission, connectivity, notes, peer_contact, peers, vm_list};
 use crate::send::seed;
 use crate::serve::broker;
 use crate::site::requests;
 use crate::vms::context::AgentContext;
-use crate::vms::peer::{release, sibling};
+use crate::vms::peer::{release, split_brain};
 
 impl AgentContext {
     /// Answers one request of an authenticated caller.
@@ -31,7 +31,7 @@ impl AgentContext {
             return ControlAnswer::Refused(refusal);
         }
         if request == ControlRequest::ReachBack {
-            return reach::handle_reverse_test(&self.node, caller).await;
+            return connectivity::handle_reverse_test(&self.node, caller).await;
         }
         match caller {
             Caller::Member { member } => match request {
@@ -75,15 +75,19 @@ impl AgentContext {
                 ControlRequest::Runs(vm) => release::answer_is_running(self, cap, vm).await,
                 ControlRequest::Rehearsal(_, vm) => peer::handle_legacy_request(&self.node, cap, vm).await,
                 ControlRequest::Return { vm, back, parent, check } => {
-                    sibling::handle_reversal(self, cap, sibling::ReversalRequest { vm, back, parent, dry_run: check })
-                        .await
+                    split_brain::handle_reversal(
+                        self,
+                        cap,
+                        split_brain::ReversalRequest { vm, back, parent, dry_run: check },
+                    )
+                    .await
                 }
                 ControlRequest::Branch { vm, id, parent, point } => {
-                    sibling::handle_branch_notice(self, cap, vm, id, parent, point).await
+                    split_brain::handle_branch_notice(self, cap, vm, id, parent, point).await
                 }
-                ControlRequest::Branches(vm) => sibling::handle_branch_query(self, cap, vm),
-                ControlRequest::Abandon { vm, id, look } => sibling::handle_abandon(self, cap, vm, id, look).await,
-                ControlRequest::GiveUp { vm, id } => sibling::handle_give_up(self, cap, vm, id).await,
+                ControlRequest::Branches(vm) => split_brain::handle_branch_query(self, cap, vm),
+                ControlRequest::Abandon { vm, id, look } => split_brain::handle_abandon(self, cap, vm, id, look).await,
+                ControlRequest::GiveUp { vm, id } => split_brain::handle_give_up(self, cap, vm, id).await,
                 ControlRequest::Rights { vm, before, contested } => {
                     rights::handle_query(&self.node, cap, vm, before, contested).await
                 }
@@ -107,7 +111,7 @@ impl AgentContext {
                 ))
             }
             ControlRequest::Probe => ControlAnswer::Alive { faults: self.replicas.staging_faults() },
-            ControlRequest::ProbeFor(member) => ControlAnswer::Reached(reach::probe(node, member).await),
+            ControlRequest::ProbeFor(member) => ControlAnswer::Reached(connectivity::probe(node, member).await),
             // This node is excluded from consensus, so the caller must not count on its vote.
             ControlRequest::Hears if !node.gate.is_open() => {
                 ControlAnswer::Refused(rollback::not_participating_error())
@@ -165,7 +169,7 @@ impl AgentContext {
             }
             ControlRequest::Seed { vm, folder, import } => self.answer_seed(vm, folder, import).await,
             ControlRequest::Files(_, vm) => ControlAnswer::Files(Form, Box::new(self.replicas.list_vm_files(vm).await)),
-            ControlRequest::Heard(_, peer) => heard::answer_query(node, &peer),
+            ControlRequest::Heard(_, peer) => peer_contact::answer_query(node, &peer),
             ControlRequest::Power(_, vm, on) => done_or_refused(node.vms.set_power(vm, on).await),
             ControlRequest::Notes(_, vm) => ControlAnswer::Notes(Form, notes::collect_local(node, vm).await),
             ControlRequest::Index(_, vm, query) => self.senders.serve_index_request(vm, query).await,
@@ -177,11 +181,11 @@ impl AgentContext {
     /// original answer, even if it has since changed the proposer's rights (R6).
     async fn answer_proposal(&self, from: &Member, request: Option<RequestId>, command: Command) -> ControlAnswer {
         let node = &self.node;
-        readdressing::record_announcement(node, from, &command);
+        address_change::record_announcement(node, from, &command);
         let Some(term) = node.owner.active_term() else { return ControlAnswer::Refused(no_quorum_error()) };
         let state = node.state();
         let remembered = request.is_some_and(|request| state.remembers(request));
-        if !remembered && let Err(refusal) = proposing::check_proposer(&state, from, &command) {
+        if !remembered && let Err(refusal) = proposal_rights::check_proposer(&state, from, &command) {
             node.events.turn_away("request_refused", from.node.as_str(), &refusal);
             return ControlAnswer::Applied { answer: Err(refusal), position: state.applied };
         }

@@ -29,7 +29,7 @@ use crate::cluster::membership::enrolment::IdentityFiles;
 use crate::cluster::membership::join;
 use crate::cluster::membership::raft_wire::{self, RaftFrame};
 use crate::gossip::{GossipInbox, RejectReason};
-use crate::node::{admission, heard, peers};
+use crate::node::{admission, peer_contact, peers};
 use crate::replica_host::receive::Receiver;
 use crate::vms::context::AgentContext;
 
@@ -138,7 +138,7 @@ async fn serve_request(
     let node = &services.context.node;
     let caller = link.caller();
     if let Caller::PeerNode { cap, .. } = caller.as_ref() {
-        heard::record(node, cap);
+        peer_contact::record(node, cap);
     }
     let stream = RequestStream { alpn: link.alpn(), level: link.level(), send, receive };
     match link.alpn() {

@@ -25,11 +25,11 @@ use super::run::batching;
 use super::{ask_peer, commit, minutes};
 use crate::codes;
 use crate::decide::site;
-use crate::decide::site::run::repeating::{self, RunSelection};
+use crate::decide::site::run::repeated_commands::{self, RunSelection};
 use crate::decide::site::run_view::{self, format_duration, goal_noun};
 use crate::node::levels::require_level;
 use crate::node::workers::Wake;
-use crate::node::{Node, question};
+use crate::node::{Node, rpc};
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::resolve;
 
@@ -176,7 +176,7 @@ pub async fn start_run(
     let is_open = |run: &SiteRun| !run.cancelled && run.vms.iter().any(|row| !row.progress.step.is_over());
     if let Some(active) = state.site.active().find(|(_, run)| run.goal == goal && run.peer == peer && is_open(run)) {
         let asked = RunSelection { options, overcommit, only: &selection.only, except: &selection.except };
-        repeating::check_same_request(&state, active, &asked, begun_at)?;
+        repeated_commands::check_same_request(&state, active, &asked, begun_at)?;
         ensure_no_new_options(&state, active.0, &choices)?;
         if scope.with.iter().any(|vm| active.1.row(*vm).is_none()) {
             state.refuse_run(&peer, goal)?;
@@ -230,7 +230,7 @@ async fn plan_start(
     let state = context.node.state();
     let mut plan = failover::plan_failover(context, run, selection, overcommit).await;
     plan.blockers.extend(before_conflict_error(context, &state, &plan.run).await);
-    plan.blockers.extend(repeating::already_failed_over_error(&state, &plan.run));
+    plan.blockers.extend(repeated_commands::already_failed_over_error(&state, &plan.run));
     if dry_run && plan.run.goal == Goal::Failover {
         // Skip the memory check, which was done when the hosts were chosen.
         plan.notes.extend(
@@ -285,7 +285,7 @@ pub(super) async fn commit_plan(
 /// Returns an error if a VM is already failed over from a later recovery point than `--before` allows.
 async fn before_conflict_error(context: &AgentContext, state: &State, run: &SiteRun) -> Option<Refusal> {
     let before = run.options.before.filter(|_| run.goal == Goal::Failover)?;
-    let staying = run.taking_part().filter(|row| !repeating::may_rewind(state, run, row.vm));
+    let staying = run.taking_part().filter(|row| !repeated_commands::may_rewind(state, run, row.vm));
     for vm in staying.map(|row| state.vm(row.vm)) {
         let (Some(promotion), Some(replica)) = (vm.promotion, vm.replica) else { continue };
         let wanted = failover::find_point(context, state, replica, Some(before), None).await.unwrap_or_default();
@@ -297,7 +297,7 @@ async fn before_conflict_error(context: &AgentContext, state: &State, run: &Site
             );
             let remedy = match promotion.state {
                 PromotionState::Running => {
-                    format!("first cancel that failover with {}", repeating::cancel_command(state, vm.id))
+                    format!("first cancel that failover with {}", repeated_commands::cancel_command(state, vm.id))
                 }
                 _ => format!(
                     "run `landfall failover unplanned {} --point N --force` to restart the VM from an earlier \
@@ -393,11 +393,11 @@ pub async fn allow_in_place(context: &AgentContext, run: RunSelector) -> Result<
 /// Cancels the selected run: by default the run in progress, or else a failover that is not final.
 pub async fn cancel(context: &AgentContext, selector: RunSelector, request: RunCancel) -> Result<RunStatus, Refusal> {
     let (node, state) = (&context.node, context.node.state());
-    let (number, run) = repeating::run_to_cancel(&state, selector.0)?;
+    let (number, run) = repeated_commands::run_to_cancel(&state, selector.0)?;
     state.refuse_released(run)?;
     let (selector, discards) = (RunSelector(Some(number)), run.goal == Goal::Failover && !run.cancelled);
     if request.dry_run {
-        let begun = run.vms.iter().filter(|row| repeating::failover_started_by(&state, run, row).is_some());
+        let begun = run.vms.iter().filter(|row| repeated_commands::failover_started_by(&state, run, row).is_some());
         let names = begun.map(|row| row.name.as_str()).collect::<Vec<_>>().join(", ");
         let warning = (discards && !names.is_empty()).then(|| {
             format!(
@@ -413,7 +413,7 @@ pub async fn cancel(context: &AgentContext, selector: RunSelector, request: RunC
     }
     // Only the source site knows whether the VMs were handed over. If unreachable, it sees the cancellation later.
     if run.goal.has_two_halves() && run.arrives && !run.moves_in() {
-        let asked = ask_peer(node, &run.peer, &question::site_done(SiteRequest::Cancel(run.token)), SYNC_TIMEOUT).await;
+        let asked = ask_peer(node, &run.peer, &rpc::site_done(SiteRequest::Cancel(run.token)), SYNC_TIMEOUT).await;
         asked.or_else(|refusal| if refusal.class == Class::Unreachable { Ok(()) } else { Err(refusal) })?;
     }
     commit(node, SiteChange::Cancel(number, None)).await?;

@@ -29,7 +29,7 @@ use landfall_proto::model::{Command, SiteChange};
 use landfall_proto::{Refusal, feature};
 
 use crate::codes;
-use crate::node::question::{self, Question};
+use crate::node::rpc::{self, Question};
 use crate::node::{Node, peers};
 use crate::vms::context::AgentContext;
 
@@ -93,5 +93,5 @@ pub(crate) async fn ask_node(
             .await?
             .ok_or_else(|| crate::node::answers::unexpected_response_error("this host"));
     }
-    question::member(request).ask_member(&context.node, member, deadline, codes::NODE_UNREACHABLE).await
+    rpc::member(request).ask_member(&context.node, member, deadline, codes::NODE_UNREACHABLE).await
 }

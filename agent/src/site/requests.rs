@@ -23,7 +23,7 @@ use crate::failover::admission;
 use crate::failover::split_brain::takeover;
 use crate::node::blocking::blocking;
 use crate::node::peers;
-use crate::vms::actions::rewinding;
+use crate::vms::actions::rewind_points;
 use crate::vms::context::AgentContext;
 
 fn unsupported_error() -> Refusal {
@@ -85,7 +85,7 @@ pub async fn handle_member(context: &AgentContext, request: MemberRequest) -> Re
             MemberAnswer::Connection(Form, drill_connections::handle_request(context, vm, verb).await?)
         }
         MemberRequest::Rewind(_, vm, request) => {
-            MemberAnswer::Rewind(Form, Box::pin(rewinding::handle_member_request(context, vm, request)).await?)
+            MemberAnswer::Rewind(Form, Box::pin(rewind_points::handle_member_request(context, vm, request)).await?)
         }
         MemberRequest::Departure(_, vm, to) => {
             let (load, needs) = context.failover.disks.space_for_departure(vm, to).await?;
@@ -182,7 +182,7 @@ pub async fn handle_peer(
         SiteRequest::Rewind(_, vm, request) => {
             return Ok(Some(SiteAnswer::Rewind(
                 Form,
-                rewinding::handle_primary_request(context, from, vm, request).await?,
+                rewind_points::handle_primary_request(context, from, vm, request).await?,
             )));
         }
         SiteRequest::Cancel(token) => half(token).map(|(number, _)| SiteChange::Cancel(number, None)),

@@ -28,7 +28,7 @@ pub struct AgentContext {
     /// The files that store this node's key and enrolment.
     pub identity_files: IdentityFiles,
     /// The monitoring state behind alerts and status output.
-    pub monitor: crate::node::watched::Monitor,
+    pub monitor: crate::node::monitoring::Monitor,
 }
 
 impl AgentContext {

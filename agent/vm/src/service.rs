@@ -19,7 +19,7 @@ use crate::admission::{self, Candidate, Verdict};
 #[doc(inline)]
 pub use crate::codes::{MIGRATED_AWAY, MISSING_AT_REPLICA, PACEMAKER, PACEMAKER_GROUP, TRIAL_FAILED};
 pub use crate::faults::{fault_beside_untracked, fault_without};
-pub use crate::frozen::{FreezeId, FreezeMethod, Frozen, Thawed};
+pub use crate::freeze_types::{FreezeId, FreezeMethod, Frozen, Thawed};
 use crate::instant::{Abilities, Asked, Instant, Mark, Note, View};
 use crate::site::{
     Addressed, Bars, FileUse, FilesQuestion, FoundFiles, Guest, GuestQuestion, Opening, Reservation, Resources,

@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 
 use crate::alpn::Alpn;
 use crate::close::Close;
-use crate::endpoint::failure::{self, TurnedAway};
+use crate::endpoint::errors::{self, TurnedAway};
 use crate::endpoint::socket;
 use crate::id::Fingerprint;
 use crate::level::Level;
@@ -240,7 +240,7 @@ impl Link {
                 }
                 return None;
             }
-            Ok(caller) => failure::not_allowed_error(self.0.alpn, &caller),
+            Ok(caller) => errors::not_allowed_error(self.0.alpn, &caller),
             // Not a rejection: the node has a new certificate by now and may reconnect with it.
             Err(distrust @ Distrust::Retired { .. }) => {
                 tracing::debug!(remote = %self.remote(), alpn = %self.0.alpn, %distrust, "closing a connection");

@@ -5,13 +5,13 @@
 //! messages on a connection is left to the agent.
 
 mod alert;
-mod dialling;
 mod driver;
-mod failure;
+mod errors;
 pub mod framing;
-mod gate;
+mod handshake_limits;
+mod inbound;
 mod link;
-mod listening;
+mod outbound;
 mod socket;
 mod stream;
 mod tcp;
@@ -25,7 +25,7 @@ use tokio::sync::{Mutex, mpsc, watch};
 use tokio::time::timeout;
 
 pub use alert::Alert;
-pub use failure::{DialError, Gone, TurnedAway};
+pub use errors::{DialError, Gone, TurnedAway};
 pub use link::{Direction, Link};
 
 use crate::alpn::Alpn;
@@ -38,10 +38,10 @@ use crate::seam::Outside;
 use crate::tls::{self, ExpectedServer, Identity};
 use crate::trust::{Caller, Side, Trust};
 use driver::Driver;
-use failure::{AcceptError, busy_error};
-use gate::{Gate, Verdict};
+use errors::{AcceptError, busy_error};
+use handshake_limits::{Gate, Verdict};
+use inbound::Acceptor;
 use link::{LinkTable, TOO_MANY_STRANGERS};
-use listening::Acceptor;
 use socket::Socket;
 
 /// Selects one of an agent's two endpoints. They are separate so that bulk data never delays a heartbeat.
@@ -112,7 +112,7 @@ impl Endpoint {
         trust: Trust,
         identity: Identity,
     ) -> Result<Self, Refusal> {
-        let bind_error = |error| failure::bind_error(role, address, &error, &outside.net.addresses());
+        let bind_error = |error| errors::bind_error(role, address, &error, &outside.net.addresses());
         let socket = Arc::new(Socket::bind(&*outside.net, address).map_err(bind_error)?);
         let driver = Driver::start(outside, role, identity.key(), socket.clone()).map_err(bind_error)?;
         let (accepted_tx, accepted_rx) = mpsc::channel(ACCEPT_QUEUE);
@@ -314,7 +314,7 @@ impl Inner {
         let remote = socket::real_address(incoming.remote_address());
         // The TCP handshake has already validated a stream's address.
         let validated = incoming.remote_address_validated() || socket::is_virtual(incoming.remote_address());
-        match gate::decide_admission(self.gate.load(remote.ip(), self.table.len()), validated) {
+        match handshake_limits::decide_admission(self.gate.load(remote.ip(), self.table.len()), validated) {
             Verdict::Accept => {}
             Verdict::Retry => {
                 if let Err(error) = incoming.retry() {
@@ -359,11 +359,11 @@ impl Inner {
             AcceptError::Refused(name, reason)
         };
         let Some((alpn, level)) = Alpn::negotiated(&connection) else {
-            return Err(refuse(name, Close::Protocol, failure::unknown_protocol_error("''")));
+            return Err(refuse(name, Close::Protocol, errors::unknown_protocol_error("''")));
         };
         let chain = peer_certificates(&connection);
         let Some((leaf, rest)) = chain.split_first() else {
-            return Err(refuse(name, Close::NotAllowed, failure::no_certificate_error()));
+            return Err(refuse(name, Close::NotAllowed, errors::no_certificate_error()));
         };
         let view = self.trust.view();
         let proven = match view.prove(leaf, rest, Side::Client, self.trust.time(self.outside.clock.wall())) {
@@ -376,7 +376,7 @@ impl Inner {
             Err(distrust) => return Err(refuse(name, Close::Removed, Refusal::from(&distrust))),
         };
         if !view.admits(alpn, &caller) {
-            return Err(refuse(name, Close::NotAllowed, failure::not_allowed_error(alpn, &caller)));
+            return Err(refuse(name, Close::NotAllowed, errors::not_allowed_error(alpn, &caller)));
         }
         let link = self
             .table

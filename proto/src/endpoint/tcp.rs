@@ -19,8 +19,8 @@ use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use crate::certificate::NodeKey;
 use crate::endpoint::framing::{self, GREETING_LEN};
-use crate::endpoint::gate::Gate;
-use crate::endpoint::{DialError, Direction, Endpoint, Inner, Role, failure};
+use crate::endpoint::handshake_limits::Gate;
+use crate::endpoint::{DialError, Direction, Endpoint, Inner, Role, errors};
 use crate::limits::{GREETINGS_MAX, GREETINGS_PER_ADDRESS, HANDSHAKE_TIME, STREAMS_MAX, STREAMS_PER_ADDRESS};
 use crate::refusal::Refusal;
 use crate::seam::{ByteStream, Outside};
@@ -42,7 +42,7 @@ impl Endpoint {
             streams: Arc::default(),
         });
         let incoming = outside.net.listen_tcp(address);
-        let mut incoming = incoming.map_err(|error| failure::tcp_listen_error(address, &error))?;
+        let mut incoming = incoming.map_err(|error| errors::tcp_listen_error(address, &error))?;
         let (runtime, mut shut) = (outside.net.runtime(), self.0.shutdown.subscribe());
         outside.net.runtime().spawn(Box::pin(async move {
             loop {
@@ -79,7 +79,7 @@ impl Endpoint {
             }
             let bytes = Box::pin(open_stream(self.outside(), self.0.role, address)).await?;
             let added = streams.add(bytes, address, Direction::Outbound, Arc::downgrade(&self.0.table));
-            let (virtual_address, task) = added.ok_or_else(|| failure::busy_error("too many TCP streams are open"))?;
+            let (virtual_address, task) = added.ok_or_else(|| errors::busy_error("too many TCP streams are open"))?;
             self.outside().net.runtime().spawn(Box::pin(task));
             Ok(virtual_address)
         };
@@ -100,7 +100,7 @@ async fn open_stream(outside: &Outside, role: Role, address: SocketAddr) -> Resu
     };
     match greeted.await {
         Ok(tls) => Ok(Box::new(tls)),
-        Err(error) if error.kind() == io::ErrorKind::InvalidData => Err(failure::not_an_agent_error(address).into()),
+        Err(error) if error.kind() == io::ErrorKind::InvalidData => Err(errors::not_an_agent_error(address).into()),
         Err(error) => {
             tracing::debug!(%address, %error, "no TCP stream could be opened");
             Err(DialError::Silent(address))

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use super::ca_history::CaLine;
 use super::cap_address::CapAddress;
 use super::external::External;
-use super::succession::CaLine;
 use crate::feature;
 use crate::id::{ClusterName, Fingerprint, Fqdn, MemberId, NodeName, Position, UnixMillis};
 use crate::level::{Level, Since};

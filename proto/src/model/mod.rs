@@ -4,10 +4,10 @@
 
 mod adapter_addresses;
 mod address;
-mod allowance;
 mod authorization;
 mod bandwidth;
 mod branch;
+mod ca_history;
 mod cap_address;
 mod command;
 mod compression;
@@ -22,20 +22,20 @@ mod member;
 mod network;
 pub mod notified;
 mod plan;
+mod primary_limits;
 mod promotion;
 mod relationship;
-mod right;
+mod run_rights;
 mod site;
 mod steps;
-mod succession;
 mod vm;
 
 pub use adapter_addresses::{AddressFault, AddressList, Addresses};
 pub use address::{Family, HostAddress, IpAddr, Subnet, unusable};
-pub use allowance::{Allowance, Networks, Quota};
 pub use authorization::{Amendment, AuthorizationEntry, Ticket, TicketKind};
 pub use bandwidth::{Bandwidth, Rate};
 pub use branch::{Return, Rival, Side};
+pub use ca_history::{CaLine, Succession};
 pub use cap_address::CapAddress;
 pub use command::{Answer, Command, Outcome, Proposal};
 pub use compression::Compression;
@@ -49,13 +49,13 @@ pub use home::{HOME_DEFINITION_MAX, HomeDefinition};
 pub use member::{Found, LogMark, Member, MemberList, Peer, Timing};
 pub use network::{NetworkChange, NetworkRule, RuleServers};
 pub use plan::{Attachment, Boot, KeptPoint, Profile, Protection, Proven, VmPlan};
+pub use primary_limits::{Allowance, Networks, Quota};
 pub use promotion::{
     Departure, DepartureState, FailoverKind, FailoverStep, HandOff, Loss, LossIfDied, PointName, Promotion,
     PromotionId, PromotionState, TestRun,
 };
 pub use relationship::{Frequency, Handover, Joiner, Primary, Replica, Stop};
-pub use right::{Right, UnknownRight};
+pub use run_rights::{Right, UnknownRight};
 pub use site::{Goal, Progress, RunOptions, RunStep, RunVm, SiteChange, SiteRun};
 pub use steps::{Moment, StepFile, StepOutcome};
-pub use succession::{CaLine, Succession};
 pub use vm::{Adapter, AdapterKind, DiskSpec, Launch, LaunchImage, VmSpec};

@@ -7,7 +7,7 @@ use landfall_proto::model::{Command, Outcome};
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
-use super::lab::{Lab, ONE, founding};
+use super::test_cluster::{Lab, ONE, founding};
 use super::*;
 use crate::durable_sled::{DurableSled, OpenError as StoreError};
 

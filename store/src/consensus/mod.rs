@@ -8,16 +8,16 @@
 //! majority ([`Consensus::linearizable`]), and only then relies on its lease.
 
 mod error;
-mod fitting;
+mod leader_transfer;
 mod log_store;
-mod machine;
+mod proposal_check;
 mod recovery;
 mod runtime;
+mod state_machine;
 mod status;
 mod tail;
 mod types;
 mod wire;
-mod yielding;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -40,16 +40,16 @@ use crate::limits;
 use crate::state::State;
 pub use error::{OLDER_VERSION, OpenError, ProposeError, ServeError};
 use error::{serve_error, stopped_error, write_error};
+pub use leader_transfer::Yielding;
 use log_store::LogStore;
-use machine::Machine;
 pub use recovery::{foresee, recover};
+use state_machine::Machine;
 pub use status::{Progress, Status};
 use tail::Tail;
 #[allow(deprecated, reason = "the old name stays public")]
 pub use types::{Applied, Ground};
 use types::{LogId, Raft, StorageError};
 pub use wire::{Rpc, Wire, WireError, level_of, reads, speaker};
-pub use yielding::Yielding;
 
 /// The dependencies and settings for starting consensus.
 #[derive(Clone, Debug)]
@@ -253,7 +253,7 @@ impl Consensus {
     /// Commits `proposal` and returns the result of applying it. Waits indefinitely for a majority. If the future is
     /// dropped, the proposal may or may not be committed.
     pub async fn propose(&self, proposal: Proposal) -> Result<Applied, ProposeError> {
-        fitting::check_proposal(&proposal, self.state().level)?;
+        proposal_check::check_proposal(&proposal, self.state().level)?;
         let Ok(_permit) = self.inner.proposal_permits.try_acquire() else {
             return Err(ProposeError::Busy("too many changes are waiting for quorum"));
         };
@@ -429,10 +429,10 @@ impl Consensus {
 #[cfg(test)]
 mod chaos_tests;
 #[cfg(test)]
-mod lab;
+mod leader_transfer_tests;
 #[cfg(test)]
 mod parallel_tests;
 #[cfg(test)]
-mod tests;
+mod test_cluster;
 #[cfg(test)]
-mod yielding_tests;
+mod tests;

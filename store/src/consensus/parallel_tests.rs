@@ -8,7 +8,7 @@ use openraft::CommittedLeaderId;
 use openraft::raft::{VoteRequest, VoteResponse};
 use tokio::task::JoinHandle;
 
-use super::lab::{Lab, ONE, founding};
+use super::test_cluster::{Lab, ONE, founding};
 use super::*;
 
 /// Longer than a start takes to show who leads, and far shorter than an election.

@@ -17,7 +17,7 @@ use openraft::{EmptyNode, RaftLogReader, RaftSnapshotBuilder};
 
 use super::OpenError;
 use super::log_store::LogStore;
-use super::machine::Machine;
+use super::state_machine::Machine;
 use super::tail::Tail;
 use super::types::{LogId, StorageError};
 use crate::kv::Kv;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::lab::{Lab, ONE, TIMING};
+use super::test_cluster::{Lab, ONE, TIMING};
 use super::*;
 use crate::state::Survivor;
 use landfall_proto::model::Command;
@@ -171,7 +171,7 @@ async fn an_entry_of_the_dead_leader_and_the_witness_heals_once_the_witness_may_
     lab.start(ONE).await;
     lab.node(ONE).found(BTreeSet::from([ONE])).await.unwrap();
     lab.wait_until("a first leader", |lab| lab.node(ONE).status().is_leader).await;
-    lab.propose_as(ONE, None, Command::Found(Box::new(lab::founding()))).await.unwrap().unwrap();
+    lab.propose_as(ONE, None, Command::Found(Box::new(test_cluster::founding()))).await.unwrap().unwrap();
     lab.claim(ONE).await;
     let two = lab.admit("r2", false).await;
     let witness = lab.admit("rw", true).await;

@@ -23,9 +23,9 @@ use openraft::raft::{
 };
 use openraft::{AnyError, EmptyNode};
 
+use super::leader_transfer::TransferRequest;
 use super::tail::Tail;
 use super::types::{LogEntry, LogId, SnapshotMeta, Types, Vote};
-use super::yielding::TransferRequest;
 use crate::limits;
 use crate::rows::{RowError, RowReader, RowWriter};
 

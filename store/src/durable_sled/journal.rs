@@ -16,8 +16,8 @@ use std::io::{self, BufWriter, Write};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 
-use super::proof::{Changes, CommitStamp, Digest, STAMP_BYTES};
-use crate::check::{CHECKSUM_BYTES, checksum};
+use super::commit_stamp::{Changes, CommitStamp, Digest, STAMP_BYTES};
+use crate::checksum::{CHECKSUM_BYTES, checksum};
 
 /// The file name of the journal.
 pub(super) const FILE: &str = "journal";

@@ -152,7 +152,7 @@ impl State {
     /// Records that `vm` stops creating local recovery points, because it now belongs to this site.
     pub(super) fn end_own_points(&mut self, entry: Entry, vm: VmId) {
         if self.first_own_point(vm).is_some() && self.present_stay(vm).is_none() {
-            self.begin_stay(entry, vm, super::stays::FROM_NEWEST);
+            self.begin_stay(entry, vm, super::lineage::FROM_NEWEST);
         }
         self.forget_forks(vm);
     }

@@ -13,15 +13,15 @@ use landfall_proto::{Refusal, feature};
 use serde::{Deserialize, Serialize};
 
 use super::ended_runs::EndedRun;
+use super::failback_inbound::Inbound;
+use super::failback_outbound::Outbound;
 use super::failed_over::FailedOver;
 use super::forks::CancelledPoints;
 use super::history::PendingRewind;
-use super::inbound::Inbound;
 use super::last_images::LastImages;
-use super::options::FormerOptions;
 use super::origin::Origin;
-use super::outbound::Outbound;
 use super::pause::TimedPause;
+use super::saved_options::FormerOptions;
 use super::site_tables::{Rows, RunsByPeer, site_tables};
 use super::vm::check_points;
 use super::volume_bars::VolumeBar;

@@ -12,18 +12,18 @@
 //! Each request runs in its own task, so a client that disconnects leaves nothing half done, and a panic affects only
 //! one response.
 
-mod accepting;
-pub(crate) mod answer;
-pub(crate) mod ask;
 mod feed;
 mod limits;
+mod listener;
+pub(crate) mod request;
+pub(crate) mod response;
 mod routes;
 mod socket;
 pub(crate) mod tcp;
 
-pub(crate) use accepting::InProcess;
-pub use accepting::serve;
 pub use limits::KEEP_ALIVE;
+pub(crate) use listener::InProcess;
+pub use listener::serve;
 pub use socket::LocalSocket;
 
 #[cfg(test)]

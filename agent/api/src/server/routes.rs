@@ -14,10 +14,10 @@ use landfall_proto::refusal::quoted;
 use serde::Serialize;
 use tokio::sync::{Semaphore, watch};
 
-use super::answer::{ErrorResponse, json};
-use super::ask::Extractor;
 use super::feed::{self, StreamEvent};
 use super::limits::{FEEDS_MAX, REQUESTS_MAX};
+use super::request::Extractor;
+use super::response::{ErrorResponse, json};
 use crate::codes;
 use crate::shapes::Operations;
 use crate::shapes::table::names::*;

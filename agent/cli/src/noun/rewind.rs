@@ -16,11 +16,11 @@ use landfall_proto::message::control::Consistency;
 use landfall_proto::model::HoldReason;
 
 use crate::amount::{bytes, parse_duration, seconds};
-use crate::moment::parse_past;
 use crate::session::{EarlyExit, Session};
 use crate::style::Style;
 use crate::summary::{Summary, pluralize};
 use crate::table::{Facts, Table, ToText};
+use crate::time_argument::parse_past;
 
 /// The maximum number of journal gaps that `point list` and `vm show` print.
 const GAPS_SHOWN_MAX: usize = 3;

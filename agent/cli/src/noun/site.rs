@@ -14,9 +14,9 @@ use landfall_proto::model::Frequency;
 use super::site_run::{self, Confirmation, run_path};
 use super::{site_adopt, site_connect, site_estimate, site_text, vm};
 use crate::amount::{HOUR, WaitArgs};
-use crate::moment;
 use crate::peer_name::PeerName;
 use crate::session::{EarlyExit, Session};
+use crate::time_argument;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
@@ -53,7 +53,7 @@ pub(crate) enum Verb {
         vms: Vec<VmSelector>,
         /// Time at which to restart the VMs, up to seven days ahead. Default: as soon as all are ready. Example:
         /// --start 22:00
-        #[arg(long, value_name = "TIME", value_parser = moment::parse_future)]
+        #[arg(long, value_name = "TIME", value_parser = time_argument::parse_future)]
         start: Option<Utc>,
         /// Paired site to use as the VMs' new home, if the original site is gone. Default: the original site. Example:
         /// --to New-Home
@@ -163,7 +163,7 @@ pub(crate) struct Protect {
 pub(crate) struct PointOptions {
     /// Start each VM from its latest point before this time. Default: the latest point. Example: --before "2026-11-22
     /// 08:00"
-    #[arg(long, value_name = "TIME", value_parser = moment::parse_past, allow_hyphen_values = true)]
+    #[arg(long, value_name = "TIME", value_parser = time_argument::parse_past, allow_hyphen_values = true)]
     before: Option<Utc>,
     /// Do not verify recovery points before starting the VMs or after a drill. Default: off.
     #[arg(long)]

@@ -19,11 +19,11 @@ use landfall_proto::model::{Bandwidth, Frequency};
 
 use super::{rewind, vm_brief, vm_disks, vm_pause, vm_restore};
 use crate::amount::{HOUR, MINUTE, WaitArgs, parse_duration, wait_query};
-use crate::moment;
 use crate::peer_name::PeerName;
 use crate::session::{EarlyExit, Session};
 use crate::summary::{Summary, vm_argument};
 use crate::table::json_name;
+use crate::time_argument;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
@@ -84,7 +84,7 @@ pub(crate) enum Verb {
         recovery_points: Option<RecoveryPoints>,
         /// When to start initial replication, up to seven days ahead. Accepts a time of day, a date and time, or
         /// +DURATION. Default: immediately. Example: --start +8h
-        #[arg(long, value_name = "TIME", value_parser = moment::parse_future)]
+        #[arg(long, value_name = "TIME", value_parser = time_argument::parse_future)]
         start: Option<landfall_api::shapes::Utc>,
         /// Bandwidth limit for this VM in Mbit/s, or a weekly schedule of limits in the site's time zone. Default:
         /// unlimited. Example: --limit "mon-fri 08:00-18:00=5, else=50"

@@ -15,10 +15,10 @@ use landfall_api::shapes::vm::VmSelector;
 use super::confirmation::Confirmation;
 use super::rewind::vm_route;
 use super::site_run;
-use crate::moment::parse_past;
 use crate::session::{EarlyExit, Session};
 use crate::summary::Summary;
 use crate::table::{ToText, printable};
+use crate::time_argument::parse_past;
 
 #[derive(Debug, Args)]
 pub(crate) struct RestoreArgs {

@@ -91,7 +91,7 @@ fn walk(command: &clap::Command, look: &mut impl FnMut(&str, &clap::Arg)) {
 fn completion_knows_the_next_value_behind_options_and_other_values() {
     let next = |line: &str| {
         let words: Vec<_> = line.split(' ').map(str::to_owned).collect();
-        crate::noun::names::next_value_name(crate::command(&Recorded::default()), &words).unwrap_or_default()
+        crate::noun::completion::next_value_name(crate::command(&Recorded::default()), &words).unwrap_or_default()
     };
     let lines = ["-o json failover unplanned --yes --point 3", "vm move web --to", "node drain", "vm show web", "vm"];
     assert_eq!(lines.map(next), ["VM", "HOST", "HOST", "", ""]);

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use landfall_proto::id::MemberId;
 
-use super::succession::LeaderCandidate;
+use super::leader_transfer::LeaderCandidate;
 
 /// Maximum number of voters. A commit waits for three of five, and more would only add disk syncs.
 const VOTERS_MAX: usize = 5;

@@ -3,7 +3,7 @@
 pub mod admission;
 pub mod guest_answers;
 pub mod hosts;
-pub mod log_room;
+pub mod log_space;
 pub mod network;
 pub mod next_task;
 pub mod own_disks;

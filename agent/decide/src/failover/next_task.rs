@@ -9,7 +9,7 @@ use landfall_vm::service::VmRole;
 
 use super::hosts::{is_old_copy, must_end_local_copies};
 use super::own_points::{is_arriving, may_remove_earlier_points, next_destination};
-use crate::site::run::restoring::RestoreStep;
+use crate::site::run::restore::RestoreStep;
 
 /// A task that a host performs for a VM, in order of decreasing priority.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -13,7 +13,7 @@ use landfall_proto::{Class, Refusal};
 use landfall_replica::image::Image;
 
 use crate::codes;
-use crate::replica_host::share::format_size;
+use crate::replica_host::quota::format_size;
 
 /// Writes leave 1/N of a file system free, because other VMs also write to it.
 const HEADROOM_DIVISOR: u64 = 50;

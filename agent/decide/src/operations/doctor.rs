@@ -10,12 +10,12 @@ use landfall_api::shapes::vm::Health;
 use landfall_proto::id::{Fqdn, UnixMillis};
 
 use crate::cluster::peer_list::LIST_LIFETIME;
-use crate::cluster::{farewell, flapping, levels, rollback, twins};
+use crate::cluster::{disable_notice, duplicate_keys, flapping, levels, rollback};
 use crate::codes;
 use crate::operations::{cap_address_findings, rotation_findings, storage_name};
 use crate::replica_host::leftover;
 use crate::replica_host::placement::RESERVE_BYTES;
-use crate::replica_host::share::format_size;
+use crate::replica_host::quota::format_size;
 use crate::vms::health_rules::excessive_skew;
 
 mod facts;
@@ -53,11 +53,11 @@ pub fn findings(facts: &Facts) -> Vec<Finding> {
     }
     found.0.extend(facts.cap_address.iter().flat_map(cap_address_findings::findings));
     found.0.extend(facts.rotation.iter().flat_map(|fact| rotation_findings::findings(fact, facts.now)));
-    found.0.extend(twins::findings(&facts.duplicate_keys));
+    found.0.extend(duplicate_keys::findings(&facts.duplicate_keys));
     found.0.extend(rollback::findings(&facts.rolled_back));
     found.0.extend(levels::findings(facts.versions.0, &facts.versions.1));
     found.0.extend(flapping::findings(&facts.quarantined));
-    found.0.extend(farewell::findings(&facts.pending_notices));
+    found.0.extend(disable_notice::findings(&facts.pending_notices));
     found.0.extend(storage_name::findings(&facts.unknown_storage));
     found.0.extend(leftover::findings(&facts.leftovers));
     found.0.extend(facts.vm_service_findings.iter().cloned());
@@ -266,8 +266,8 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+    use crate::cluster::duplicate_keys::DuplicateKey;
     use crate::cluster::rollback::LogLoss;
-    use crate::cluster::twins::DuplicateKey;
 
     const DAY: u64 = 24 * 3_600_000;
     const NOW: UnixMillis = UnixMillis(1000 * DAY);

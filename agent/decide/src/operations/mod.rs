@@ -3,10 +3,10 @@
 pub mod cap_address_findings;
 pub mod causes;
 pub mod doctor;
-pub mod forgotten;
 pub mod notice;
 pub mod notice_text;
 pub mod rotation_findings;
-pub mod silence;
+pub mod stale_tests;
 pub mod storage_name;
 pub mod typed_settings;
+pub mod unreachable_peer;

@@ -1,14 +1,14 @@
 //! Decisions on the receiving side of replication: replica placement, disk space limits and retention.
 
+pub mod arrival_times;
 pub mod copies;
-pub mod dating;
-pub mod former;
+pub mod disk_identity;
+pub mod former_replica;
 pub mod holds;
-pub mod identity;
-pub mod kept;
+pub mod kept_points;
 pub mod leftover;
 pub mod placement;
 pub mod points;
+pub mod quota;
 pub mod reserve;
-pub mod share;
 pub mod take_over;

@@ -6,7 +6,7 @@ use landfall_proto::message::site::StorageRoom;
 use landfall_store::State;
 use landfall_store::settings::{Values, effective};
 
-use super::share::format_size;
+use super::quota::format_size;
 use crate::codes;
 
 /// The default reserve is 1/N of a file system, up to [`DEFAULT_MAX`].

@@ -12,7 +12,7 @@ use landfall_proto::model::Replica;
 use landfall_proto::{Class, Refusal};
 
 use crate::codes;
-use crate::operations::silence::UNREACHABLE_AFTER;
+use crate::operations::unreachable_peer::UNREACHABLE_AFTER;
 use crate::vms::health_rules::age_if_late;
 
 /// How long a replaced primary's newest point is retained. Its operator should notice within a week, and it uses space.

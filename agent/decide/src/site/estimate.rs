@@ -9,7 +9,7 @@ use landfall_proto::message::room::{SiteRoom, VmUsage};
 
 use super::warning;
 use crate::codes;
-use crate::replica_host::share::format_size;
+use crate::replica_host::quota::format_size;
 
 const DAY_SECONDS: u64 = 24 * 3600;
 /// Minimum observation time for a write rate to be representative of a day.

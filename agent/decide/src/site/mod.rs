@@ -2,13 +2,13 @@
 
 pub mod capacity;
 pub mod estimate;
-pub mod fit;
+pub mod hook_scripts;
 pub mod readiness;
 pub mod report;
+pub mod restore_source;
 pub mod run;
 pub mod run_view;
-pub mod steps;
-pub mod way_back;
+pub mod space_check;
 
 use landfall_api::shapes::Utc;
 use landfall_api::shapes::doctor::{self, Finding};

@@ -12,7 +12,7 @@ use landfall_store::state::departure_in;
 
 use super::run::obstacles::{self, stalled_obstacle};
 use crate::codes;
-use crate::operations::silence::loss_if_died;
+use crate::operations::unreachable_peer::loss_if_died;
 
 /// Formats seconds in their two largest units, such as "3 min 20 s".
 pub fn format_duration(seconds: u64) -> String {

@@ -49,7 +49,7 @@ mod failovers;
 pub mod layout;
 pub mod leftover;
 pub mod manifest;
-mod opening;
+mod open_check;
 pub mod pins;
 mod reading;
 mod receiving;
@@ -65,28 +65,28 @@ mod kill_tests;
 #[cfg(test)]
 mod matrix_tests;
 #[cfg(test)]
-mod opening_tests;
+mod open_check_tests;
 #[cfg(test)]
 pub(crate) mod test_primary;
 
-pub use chains::merging::Merges;
 pub(crate) use chains::reclaim;
+pub use chains::scheduler::Merges;
 pub use chains::{base, chain, retention};
-pub use copying::alike::Similar;
+pub use copying::chunk_reuse::Similar;
 pub use copying::copy::CopySource;
 pub use copying::import::{CopyStep, Import};
-pub use copying::{alike, copy, import};
-pub use damage::{overwritten, proofs, repair, sweep};
-pub use failovers::giving_way::{OwnPoints, Surplus};
+pub use copying::{chunk_reuse, copy, import};
+pub use damage::{overwritten, repair, scrub, verification_state};
 pub use failovers::old_copy::Upload;
+pub use failovers::prune::{OwnPoints, Surplus};
 pub use failovers::run::{NetworkPlaces, RunFolder};
-pub use failovers::{branch, closing, old_images, run};
+pub use failovers::{branch, old_images, run, run_end};
 pub use manifest::{DiskEntry, Manifest, PointEntry};
 pub use reading::export::{ExportReport, PinnedPoint};
 pub use reading::offer::Offer;
 pub use reading::overlap::PointsDisk;
 pub use reading::{changes, diff, export};
-pub use receiving::agreed::StagedLog;
+pub use receiving::copy_sync::StagedLog;
 pub use receiving::stage::{Begun, SHRUNK_REMEDY};
-pub use receiving::{agreed, fill, landing, local, stage};
+pub use receiving::{commit, copy_sync, initial, local_import, stage};
 pub use store::{Epochs, ReplicaState, ReplicaStore, check_acknowledged, make_folder};

@@ -13,9 +13,9 @@
 //! | `restore` | lets a restore fetch its log while the VM still runs |
 //! | `sources` | serves rounds at the other site |
 
-mod comparing;
+mod leaf_comparison;
 mod old_copy;
-pub(crate) mod restoring;
+pub(crate) mod restore;
 mod rounds;
 pub(crate) mod sources;
 #[cfg(test)]
@@ -23,13 +23,13 @@ mod tests;
 
 use std::path::{Path, PathBuf};
 
-pub use comparing::Holder;
 use landfall_proto::Refusal;
 use landfall_proto::id::{DiskTarget, Root};
 use landfall_proto::message::data::Extent;
 use landfall_proto::message::rounds::{OfferedPoint, OldCopyBranch};
 use landfall_proto::model::{DiskSpec, PromotionId};
 use landfall_proto::seam::Clock;
+pub use leaf_comparison::Holder;
 pub use rounds::Scope;
 use serde::{Deserialize, Serialize};
 

@@ -10,7 +10,7 @@ use landfall_proto::model::DiskSpec;
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Class, Refusal};
 
-use super::comparing::{DiskComparison, Holder, protocol_error};
+use super::leaf_comparison::{DiskComparison, Holder, protocol_error};
 use super::{HomeDisk, HomeDisks};
 use crate::image::extent::{self, Order};
 use crate::image::qemu::WritableImage;

@@ -11,7 +11,7 @@ use landfall_proto::{Class, Refusal};
 use serde::{Deserialize, Serialize};
 
 use super::HomeDisks;
-use super::comparing::{DiskComparison, Holder, protocol_error};
+use super::leaf_comparison::{DiskComparison, Holder, protocol_error};
 use crate::codes;
 use crate::evidence::{ONLY_COPY, Uses};
 use crate::image::change_set::{HEADER_BYTES, logged_bytes};

@@ -24,10 +24,10 @@ use super::extent::Order;
 use crate::pack::Carried;
 use reader::inspect_up_to;
 pub use reader::{ChangeSetReader, inspect};
-use spare::SpaceGuard;
+use space_reservation::SpaceGuard;
 
 mod reader;
-mod spare;
+mod space_reservation;
 
 /// Offset of the first record. The file header is large enough to describe 256 disks.
 pub(crate) const HEADER_BYTES: u64 = 128 * 1024;

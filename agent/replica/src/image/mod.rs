@@ -17,13 +17,13 @@
 pub mod align;
 mod baseline;
 pub(crate) mod block_hashes;
+pub(crate) mod block_on;
 mod blocks;
 pub mod change_set;
 pub(crate) mod clusters;
 mod coalescer;
 pub mod compare;
 pub(crate) mod compressed;
-mod cut;
 pub(crate) mod damage;
 pub(crate) mod digest;
 mod direct;
@@ -41,7 +41,6 @@ mod index_parts;
 mod index_update;
 mod index_writer;
 pub mod indirect;
-mod kept_data;
 mod layers;
 pub(crate) mod leaves;
 pub mod links;
@@ -58,12 +57,13 @@ pub mod relocation;
 pub mod restore;
 pub mod room;
 pub mod scan;
+mod similarity;
 pub mod skip;
 pub mod source;
 pub mod tree;
+mod truncation;
 pub mod unchanged;
 mod unpack;
-pub(crate) mod wait;
 pub mod zeroes;
 
 #[cfg(test)]
@@ -86,7 +86,6 @@ mod tests;
 pub use blocks::Blocks;
 pub use change_set::{ChangeSetReader, ChangeSetWriter, Inspection, inspect};
 pub use compare::{Comparison, Question, Ranges};
-pub use cut::{cut_end, cut_end_outside};
 pub use direct::DirectFile;
 pub use entry::IndexForm;
 pub use file::{Image, ImageFormat};
@@ -98,6 +97,7 @@ pub use part::{Budget, scan_part};
 pub use regions::{data_bytes, index_bytes};
 pub use scan::{Baseline, Delta, ExtentSink, Proven, ScanReport, scan, scan_ranges, search, search_range, send_ranges};
 pub use skip::{FileStamp, LastScan, may_skip};
+pub use truncation::{cut_end, cut_end_outside};
 // `Run` is the released name of `Stretch`, kept for compatibility.
 #[doc(hidden)]
 pub use source::Stretch as Run;

@@ -8,8 +8,8 @@ use imago::qcow2::Qcow2;
 use imago::{DenyImplicitOpenGate, FormatAccess, FormatDriverBuilder};
 use rustix::fs::{MemfdFlags, memfd_create};
 
+use super::block_on::block_on;
 use super::qcow2::MAGIC;
-use super::wait::block_on;
 
 /// Decompresses the cluster of `1 << bits` bytes at the start of `packed`. Trailing bytes are ignored.
 pub(super) fn decompress_cluster(packed: &[u8], bits: u32, zstd: bool) -> io::Result<Vec<u8>> {

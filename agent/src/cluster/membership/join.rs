@@ -23,7 +23,7 @@ use landfall_store::consensus::OLDER_VERSION;
 use tokio::time::Instant;
 
 use crate::cluster::membership::enrolment::IdentityFiles;
-use crate::cluster::membership::{renewal, returning};
+use crate::cluster::membership::{rejoin, renewal};
 use crate::codes;
 use crate::node::Node;
 use crate::node::answers::unexpected_response_error;
@@ -62,7 +62,7 @@ async fn admit(
     request: JoinRequest,
 ) -> Result<JoinAnswer, Refusal> {
     if request.ticket == BY_KEY {
-        return returning::handle_request(node, identity_files, &link.caller().key(), request.ask).await;
+        return rejoin::handle_request(node, identity_files, &link.caller().key(), request.ask).await;
     }
     let state = node.state();
     let ticket = state.tickets.get(&request.ticket).cloned().ok_or_else(unknown_ticket_error)?;

@@ -5,16 +5,16 @@
 //! A node whose data directory was restored from a backup has forgotten its votes, so every node checks its log against
 //! the other members at startup (`rollback`).
 
+pub mod address_change;
+pub mod duplicate_keys;
 pub mod enrolment;
-pub mod gossiping;
+pub mod gossip_worker;
 pub mod group;
 pub mod join;
-mod own_facts;
+mod own_status;
 pub mod raft_wire;
-pub mod readdressing;
+pub mod rejoin;
 pub mod renewal;
-pub mod returning;
 pub mod rollback;
 pub mod rotation;
 pub mod trust_view;
-pub mod twins;

@@ -2,7 +2,7 @@
 //!
 //! A node that has the CA key issues its own certificate; a witness asks such a node. Only new connections use the new
 //! certificate. During a CA rotation, each node immediately gets a certificate from the new CA and commits that fact. A
-//! certificate that expired while the node was off is also replaced: see [`returning`].
+//! certificate that expired while the node was off is also replaced: see [`rejoin`].
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,13 +21,13 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 
 use crate::cluster::membership::enrolment::{Enrolment, IdentityFiles};
-use crate::cluster::membership::{returning, rotation};
+use crate::cluster::membership::{rejoin, rotation};
 use crate::cluster::owner;
 use crate::codes;
 use crate::decide::cluster::renewal;
 use crate::node::Node;
 use crate::node::answers::unexpected_response_error;
-use crate::node::question;
+use crate::node::rpc;
 use crate::node::targets::{control_target, issuers};
 use landfall_api::events::Happening;
 
@@ -96,9 +96,9 @@ async fn renew_if_ca_retired(node: &Node, identity_files: &IdentityFiles) -> Res
     if node.started_at.elapsed() < LEADER_WAIT || owner::has_leader(node) {
         return Ok(());
     }
-    let welcome = returning::request_welcome(node).await?;
+    let welcome = rejoin::request_welcome(node).await?;
     match welcome.line.changed > node.ca_chain().changed {
-        true => returning::apply_welcome(node, identity_files, welcome),
+        true => rejoin::apply_welcome(node, identity_files, welcome),
         false => Ok(()),
     }
 }
@@ -197,7 +197,7 @@ async fn renew(node: &Node, identity_files: &IdentityFiles) -> Result<UnixMillis
     let cas = node.ca_chain();
     let mut authority = identity_files.authority(cas.newest())?;
     if authority.is_none() && has_expired(node) {
-        returning::apply_welcome(node, identity_files, returning::request_welcome(node).await?)?;
+        rejoin::apply_welcome(node, identity_files, rejoin::request_welcome(node).await?)?;
         return certificate_expiry(node).ok_or_else(|| unexpected_response_error("the issuer"));
     }
     if authority.is_none() && !node.config.witness {
@@ -267,7 +267,7 @@ async fn request_certificate(node: &Node, public_key: &[u8]) -> Result<Vec<u8>, 
             );
     for member in issuers(&state, node.me) {
         let Some(target) = control_target(&state, member.id) else { continue };
-        match question::renew(public_key.to_vec()).ask(&node.calls, &target, ISSUE_DEADLINE).await {
+        match rpc::renew(public_key.to_vec()).ask(&node.calls, &target, ISSUE_DEADLINE).await {
             // A member that has not learned of the new CA yet still signs with the old CA.
             Ok(Ok(certificate)) if trust::expires_at(&certificate, node.ca_chain().newest()).is_some() => {
                 return Ok(certificate);

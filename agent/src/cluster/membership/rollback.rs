@@ -18,7 +18,7 @@ use tokio::time::sleep;
 use crate::codes;
 use crate::decide::cluster::rollback::{self, LogLoss, RecordedPosition, RollbackCheck, Verdict};
 use crate::node::Node;
-use crate::node::question;
+use crate::node::rpc;
 use crate::node::targets::control_target;
 use landfall_api::events::Happening;
 
@@ -93,7 +93,7 @@ async fn query_members(
     let missing = check.members.iter().filter(|member| !check.answers.contains_key(member));
     let targets = missing.filter_map(|member| Some((*member, member_target(node, saved_members, *member)?)));
     let mut requests: FuturesUnordered<_> = targets
-        .map(|(member, target)| async move { (member, question::recall().ask(&node.calls, &target, lease / 2).await) })
+        .map(|(member, target)| async move { (member, rpc::recall().ask(&node.calls, &target, lease / 2).await) })
         .collect();
     loop {
         check.waited = node.outside.clock.now().since(started_at);

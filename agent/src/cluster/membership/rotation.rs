@@ -24,8 +24,8 @@ use crate::codes;
 use crate::decide::cluster::rotation::{self as decided, Step};
 use crate::node::Node;
 use crate::node::no_quorum::no_quorum_error;
-use crate::node::question;
-use crate::node::question::Question;
+use crate::node::rpc;
+use crate::node::rpc::Question;
 use crate::node::targets::{control_target, issuers};
 use crate::node::workers::Wake;
 use landfall_api::events::Happening;
@@ -57,7 +57,7 @@ pub async fn rotate_ca(
     })?;
     let issuers: Vec<Member> = issuers(&state, node.me).cloned().collect();
     if dry_run {
-        let missed = broadcast(node, &state, &issuers, &question::probe()).await;
+        let missed = broadcast(node, &state, &issuers, &rpc::probe()).await;
         decided::check_issuers(issuers.len() + 1, &missed)?;
         return Ok((missed, state.applied));
     }
@@ -67,7 +67,7 @@ pub async fn rotate_ca(
     let key = CaKey(next_ca.pkcs8().to_vec());
     identity_files.promote_next_ca_key(state.ca.line.present())?;
     identity_files.save_next_ca_key(&key)?;
-    let missed = broadcast(node, &state, &issuers, &question::keep_ca(term, step.clone(), key)).await;
+    let missed = broadcast(node, &state, &issuers, &rpc::keep_ca(term, step.clone(), key)).await;
     decided::check_issuers(issuers.len() + 1, &missed)?;
     let (_, position) = node.proposer.commit(Command::RotateCa(Box::new(step))).await?;
     let message =
@@ -146,7 +146,7 @@ pub fn handle_key_request(node: &Node, identity_files: &IdentityFiles, ca: &Fing
 /// Fetches the newest CA's key from another issuer and stores it. Returns the CA, if any issuer has the key.
 pub async fn fetch_ca_key(node: &Node, identity_files: &IdentityFiles) -> Result<Option<Authority>, Refusal> {
     let (state, cas) = (node.state(), node.ca_chain());
-    let question = question::ca_key(ca_fingerprint(cas.newest()));
+    let question = rpc::ca_key(ca_fingerprint(cas.newest()));
     for member in issuers(&state, node.me) {
         if let Some(key) = question.try_ask_member(node, member.id, KEY_TRANSFER_TIMEOUT).await
             && NodeKey::from_pkcs8(&key.0).is_ok()

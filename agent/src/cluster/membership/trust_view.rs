@@ -10,9 +10,9 @@ use landfall_store::State;
 use landfall_store::consensus;
 use landfall_store::kv::Kv;
 
+use crate::cluster::membership::address_change;
 use crate::cluster::membership::enrolment::{Enrolment, IdentityFiles};
 use crate::cluster::membership::raft_wire::RaftWire;
-use crate::cluster::membership::readdressing;
 use crate::codes;
 use crate::node::Node;
 
@@ -64,7 +64,7 @@ pub async fn sync_with_state(node: Node, wire: RaftWire, identity_files: Identit
             if applied != Some(list.position) {
                 applied = Some(list.position);
                 wire.set_members(list.clone());
-                readdressing::prune_redirects(&node, &list);
+                address_change::prune_redirects(&node, &list);
                 if let Err(refusal) = identity_files.save_members(&list) {
                     tracing::warn!(%refusal, "the member list could not be saved");
                 }

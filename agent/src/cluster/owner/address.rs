@@ -9,7 +9,7 @@ use landfall_proto::seam::Time;
 
 use super::without_address;
 use crate::cap_address::AddressLease;
-use crate::cap_address::holding::CapAddressKeeper;
+use crate::cap_address::handle::CapAddressKeeper;
 use crate::decide::cluster::cap_address;
 use crate::node::Node;
 use crate::node::lease::{LeaderResource, Tenure};

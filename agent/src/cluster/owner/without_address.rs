@@ -13,9 +13,9 @@ use tokio::time::timeout;
 use crate::cap_address::AddressState;
 use crate::cluster::owner;
 use crate::codes;
-use crate::decide::cluster::succession::{self, LeaderCandidate};
+use crate::decide::cluster::leader_transfer::{self, LeaderCandidate};
 use crate::node::Node;
-use crate::node::question;
+use crate::node::rpc;
 use landfall_api::events::Happening;
 
 /// The timeout for asking another node whether it can hold the CAP address.
@@ -42,7 +42,7 @@ pub(super) async fn step_down_on_failure(mut address_state: watch::Receiver<Addr
         if let Some(fault) = &fault
             && node.owner.active_term().is_some()
             && let candidates = capable_successors(&node).await
-            && let Some(successor) = succession::best_successor(&candidates)
+            && let Some(successor) = leader_transfer::best_successor(&candidates)
         {
             let message = format!(
                 "{} is stepping down as the site's leader because it cannot hold the site's shared IP address \
@@ -64,10 +64,10 @@ pub(super) async fn step_down_on_failure(mut address_state: watch::Receiver<Addr
 async fn capable_successors(node: &Node) -> Vec<LeaderCandidate> {
     let candidates: Vec<_> = owner::successor_candidates(node)
         .into_iter()
-        .filter(|successor| succession::check_can_lead(successor).is_ok())
+        .filter(|successor| leader_transfer::check_can_lead(successor).is_ok())
         .collect();
     let requests = candidates.iter().map(|successor| async {
-        question::could_hold_address().try_ask_member(node, successor.member, QUERY_TIMEOUT).await.is_some()
+        rpc::could_hold_address().try_ask_member(node, successor.member, QUERY_TIMEOUT).await.is_some()
     });
     let can_hold = futures_util::future::join_all(requests).await;
     candidates.into_iter().zip(can_hold).filter(|(_, can_hold)| *can_hold).map(|(successor, _)| successor).collect()

@@ -24,8 +24,8 @@ use crate::decide::site::capacity;
 use crate::failover::admission::host::VerdictCache;
 use crate::failover::hosts::LocalVms;
 use crate::failover::own_disks::OwnImages;
-use crate::node::{Node, member_view, notes, question};
-use crate::replica_host::receive::barred;
+use crate::node::{Node, member_view, notes, rpc};
+use crate::replica_host::receive::rejections;
 use crate::replica_host::replicas::Replicas;
 
 /// Timeout for checking all VMs of a command. Longer than the VM service's own timeout for a preflight check.
@@ -141,7 +141,7 @@ impl Admissions {
                 &notes::fetch_from_member(&self.node, active.holder, Some(start.vm), PREFLIGHT_TIMEOUT).await,
             ),
             // A paused replica would not accept the VM's final changes.
-            None => verdict.obstacle = verdict.obstacle.take().or_else(|| barred::paused_error(record.replica?)),
+            None => verdict.obstacle = verdict.obstacle.take().or_else(|| rejections::paused_error(record.replica?)),
         }
         verdict
     }
@@ -152,14 +152,14 @@ impl Admissions {
             return Some(self.check_local_start(vm, freshness).await);
         }
         if self.node.state().level >= feature::ADMISSION {
-            let request = question::member(MemberRequest::Verdict(Form, vm, freshness));
+            let request = rpc::member(MemberRequest::Verdict(Form, vm, freshness));
             let MemberAnswer::Verdict(_, verdict) = request.try_ask_member(&self.node, host, PREFLIGHT_TIMEOUT).await?
             else {
                 return None;
             };
             return Some(*verdict);
         }
-        let status = question::run(vm).try_ask_member(&self.node, host, PREFLIGHT_TIMEOUT).await?;
+        let status = rpc::run(vm).try_ask_member(&self.node, host, PREFLIGHT_TIMEOUT).await?;
         let mut verdict = Verdict::default();
         if self.node.state().replicas.contains(&vm) {
             verdict.obstacle = status.and_then(|status| status.fault);

@@ -15,7 +15,7 @@ use crate::decide::failover::admission::preflight_pending_error;
 use crate::failover::Failover;
 use crate::failover::leaving::remote_state::{RemoteState, query_remote_state};
 use crate::failover::own_disks::encryption::check_plaintext_vm;
-use crate::node::{Node, notes, peers, question};
+use crate::node::{Node, notes, peers, rpc};
 
 /// Returns a warning if the site `peer` is too old to run preflight checks on request.
 pub fn old_version_warning(state: &State, peer: &Fqdn) -> Option<String> {
@@ -48,8 +48,8 @@ const NO_RESPONSE_REASON: &str = "it does not answer";
 
 async fn request_fresh_check(node: &Node, peer: &Peer, vm: VmId, overcommit: bool) -> Result<Admission, String> {
     // Send a cheap request first, to detect an unreachable site without waiting for the preflight timeout.
-    _ = peers::ask_peer(node, peer, &question::clock()).await.map_err(|_| NO_RESPONSE_REASON)?;
-    let request = question::site(SiteRequest::Admit { form: Form, vm, overcommit });
+    _ = peers::ask_peer(node, peer, &rpc::clock()).await.map_err(|_| NO_RESPONSE_REASON)?;
+    let request = rpc::site(SiteRequest::Admit { form: Form, vm, overcommit });
     let reply = peers::ask_peer_within(node, peer, &request, PREFLIGHT_TIMEOUT + CACHED_RESULT_TIMEOUT)
         .await
         .map_err(|_| NO_RESPONSE_REASON)?;
@@ -75,7 +75,7 @@ async fn request_legacy_check(
         RemoteState::Runs | RemoteState::Off | RemoteState::Untold => {}
     }
     admission.warnings.push(warning);
-    let request = question::rehearsal(primary.vm.id);
+    let request = rpc::rehearsal(primary.vm.id);
     if let Ok(Ok(Ok(notes))) = timeout(2 * CACHED_RESULT_TIMEOUT, peers::ask_peer(node, peer, &request)).await {
         admission.warnings.extend(notes.iter().map(|note| format!("at {}, {}", primary.to, note.message)));
     }

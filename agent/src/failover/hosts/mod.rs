@@ -8,8 +8,8 @@
 //! | `strays` | `FailedOverVms` | handles local VMs that the committed state places elsewhere |
 //! | `ended_runs` | `FailedOverVms` | stops a VM whose failover was cancelled or moved without this host |
 
+pub(super) mod abandoned_runs;
 pub(super) mod bars;
-pub(super) mod given_up;
 pub(super) mod locks;
 mod shutdown;
 pub(super) mod strays;

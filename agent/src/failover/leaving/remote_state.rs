@@ -4,7 +4,7 @@ use landfall_proto::model::Primary;
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 
-use crate::node::{Node, peers, question};
+use crate::node::{Node, peers, rpc};
 
 /// The state of a VM at its replica site.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -24,7 +24,7 @@ pub enum RemoteState {
 /// Asks the replica site of `primary` whether the VM is running there, or could.
 pub async fn query_remote_state(node: &Node, state: &State, primary: &Primary) -> RemoteState {
     let Some(peer) = state.peers.get(&primary.to) else { return RemoteState::Silent };
-    match peers::ask_peer(node, peer, &question::runs(primary.vm.id)).await {
+    match peers::ask_peer(node, peer, &rpc::runs(primary.vm.id)).await {
         Ok(Ok(Some(true))) => RemoteState::Runs,
         Ok(Ok(Some(false))) => RemoteState::Off,
         Ok(Err(refusal)) if refusal.class == Class::NotFound => RemoteState::Untold,

@@ -12,7 +12,7 @@ use landfall_vm::faults::concerns;
 use landfall_vm::launching::is_disk_of_guest;
 use landfall_vm::service::{VmReport, VmState};
 
-use super::choice::excluded_disks;
+use super::image_selection::excluded_disks;
 use super::survey::Objections;
 use crate::codes;
 use crate::failover::own_disks::OwnImages;

@@ -9,9 +9,9 @@ use landfall_replica::image::indirect::is_encrypted;
 use landfall_store::State;
 use landfall_store::internal::has_consent;
 
-use super::choice::excluded_disks;
+use super::image_selection::excluded_disks;
 use crate::codes;
-use crate::decide::site::run::moving_in::runs_from_replica_note;
+use crate::decide::site::run::move_in::runs_from_replica_note;
 
 /// Returns the replicated disks that were encrypted when `vm` left this site, its home. The images need not exist.
 pub(super) fn encrypted_disks(state: &State, vm: VmId) -> Vec<DiskTarget> {

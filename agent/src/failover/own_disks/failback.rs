@@ -25,14 +25,14 @@ use landfall_vm::launching::is_disk_of_guest;
 use landfall_vm::service::VmRole;
 use tokio::sync::Semaphore;
 
-use super::choice::{excluded_disks, regained_disks_note};
 use super::encryption::fall_back_to_replica;
+use super::image_selection::{excluded_disks, regained_disks_note};
 use super::progress::WriteState;
-use super::writing::{WriteError, WritePass, run_ended_error};
+use super::replica_writer::{WriteError, WritePass, run_ended_error};
 use crate::codes;
 use crate::decide::failover::admission;
 use crate::decide::failover::own_disks::{DiskAction, Purpose, unusable_image_error};
-use crate::decide::site::run::moving_in::runs_from_replica_note;
+use crate::decide::site::run::move_in::runs_from_replica_note;
 use crate::failover::admission::{Admissions, Start};
 use crate::failover::hosts::LocalVms;
 use crate::failover::own_disks::OwnImages;

@@ -14,7 +14,7 @@ use landfall_replica::image::{durable, room};
 use landfall_replica::internal::check_responds;
 use landfall_vm::service::Image;
 
-use super::line::HolderSession;
+use super::fetch_session::HolderSession;
 use crate::codes;
 use crate::decide::failover::own_disks::required_headroom;
 use crate::failover::own_disks::OwnImages;

@@ -18,23 +18,23 @@
 //! In addition, `growth` reserves disk space, `encryption` guards encrypted disks, and `pending_starts` (part of
 //! `LocalVms`) restarts a VM that was stopped for an operation that did not complete.
 
-pub(super) mod choice;
 mod damage;
 pub(super) mod encryption;
 pub(super) mod failback;
+mod fetch_session;
 mod growth;
-mod line;
+pub(super) mod image_selection;
 mod log;
-pub(super) mod moving_in;
-mod needs;
+pub(super) mod move_in;
 mod other_hosts;
 pub(super) mod pending_starts;
 pub(super) mod progress;
+pub(super) mod replica_writer;
 pub(super) mod restore;
 pub(super) mod rounds;
+mod space_needs;
 mod survey;
 pub(super) mod volumes;
-pub(super) mod writing;
 
 use std::sync::Arc;
 

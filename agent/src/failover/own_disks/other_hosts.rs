@@ -23,10 +23,10 @@ use landfall_vm::service::Image;
 
 use crate::codes;
 use crate::failover::own_disks::OwnImages;
-use crate::failover::running::ending::file_uses_by_others;
+use crate::failover::running::image_cleanup::file_uses_by_others;
 use crate::node::blocking::blocking;
 use crate::node::targets::control_target;
-use crate::node::{member_view, question};
+use crate::node::{member_view, rpc};
 
 /// How long a host may take to read the definitions of its VMs.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(6);
@@ -93,7 +93,7 @@ impl OwnImages {
         })
         .await?;
         let live = member_view::liveness(node);
-        let question = question::member(MemberRequest::ImageUsers(Form, vm, files));
+        let question = rpc::member(MemberRequest::ImageUsers(Form, vm, files));
         let ask = async |host: MemberId| {
             let target =
                 control_target(&state, host).filter(|_| live.get(&host) == Some(&true) && !paths.is_empty())?;

@@ -25,7 +25,7 @@ use crate::decide::failover::own_disks::{
     Purpose,
 };
 use crate::failover::own_disks::OwnImages;
-use crate::failover::running::ending::file_uses_by_others;
+use crate::failover::running::image_cleanup::file_uses_by_others;
 use crate::node::blocking::blocking;
 
 /// Maximum number of characters of a VM's name that are used in a file name.

@@ -27,7 +27,7 @@ use super::survey::Objections;
 use crate::codes;
 use crate::failover::hosts::bars::can_still_fail_back;
 use crate::failover::own_disks::OwnImages;
-use crate::failover::running::ending::file_uses_by_others;
+use crate::failover::running::image_cleanup::file_uses_by_others;
 use crate::node::blocking::blocking;
 
 /// Timeout for the other hosts to confirm that they have blocked a volume.

@@ -20,7 +20,7 @@ use landfall_vm::qemu_locks::refuse_writers;
 use landfall_vm::service::VmReport;
 use parking_lot::Mutex;
 
-use super::ending::file_uses;
+use super::image_cleanup::file_uses;
 use crate::codes;
 use crate::failover::running::FailedOverVms;
 use crate::node::blocking::blocking;

@@ -10,7 +10,7 @@ use landfall_replica::folder::branch::{Branch, set_expiry};
 use landfall_replica::internal::resume_branch;
 use landfall_store::internal::last_images;
 
-use super::ending::branch_expiry;
+use super::image_cleanup::branch_expiry;
 use super::runs::DesiredRun;
 use crate::failover::running::FailedOverVms;
 use crate::node::blocking::blocking;

@@ -14,21 +14,21 @@
 //! keep a VM from running.
 
 pub(super) mod blockcommit_guard;
-pub(super) mod cancelling;
+pub(super) mod cancellation;
+pub(super) mod copy_pruning;
 pub(super) mod drill_network;
-pub(super) mod ending;
-pub(super) mod forking;
-pub(super) mod giving_back;
+pub(super) mod forks;
+mod host_change;
+pub(super) mod image_cleanup;
 pub(super) mod images;
-pub(super) mod kept;
+pub(super) mod intended_stop;
 mod last_images;
 mod lost_storage;
+pub(super) mod move_rollback;
 pub(super) mod network;
 pub(super) mod obstacles;
-mod restarting;
 pub(super) mod runs;
 pub(super) mod seed_image;
-pub(super) mod staying_off;
 pub(super) mod terms;
 pub(super) mod test_cleanup;
 
@@ -45,7 +45,7 @@ use crate::failover::own_disks::failback::Failbacks;
 use crate::failover::own_disks::restore::Restores;
 use crate::failover::running::blockcommit_guard::PointGuards;
 use crate::failover::running::drill_network::TestNetworks;
-use crate::failover::running::giving_back::StartAttemptsByRun;
+use crate::failover::running::move_rollback::StartAttemptsByRun;
 use crate::failover::vm_tasks::VmTasks;
 use crate::node::Node;
 use crate::replica_host::replicas::Replicas;

@@ -9,9 +9,9 @@ use landfall_proto::id::VmId;
 use landfall_proto::model::{PromotionId, Replica};
 use landfall_replica::evidence::{Evidence, IN_USE, User, refuse_used};
 use landfall_replica::folder::branch::{Branch, described, remove_from};
-use landfall_replica::folder::closing::Host;
+use landfall_replica::folder::run_end::Host;
 
-use crate::failover::running::ending::{file_uses, host_facts};
+use crate::failover::running::image_cleanup::{file_uses, host_facts};
 use crate::node::blocking::blocking;
 use crate::node::exports::{self, Export};
 use crate::replica_host::replicas::Replicas;

@@ -25,7 +25,7 @@ use tokio::time::sleep;
 use crate::decide::failover::next_task::RunProgress;
 use crate::decide::vms::verb::history_command;
 use crate::failover::Failover;
-use crate::node::{Node, peers, question};
+use crate::node::{Node, peers, rpc};
 
 /// How often the other site is notified of a branch, or asked about one.
 const NOTIFY_INTERVAL: Duration = Duration::from_secs(2);
@@ -79,7 +79,7 @@ impl Failover {
         let peer = state.replicas.get(&vm).and_then(|replica| state.peers.get(&replica.primary));
         if let Some(peer) = peer {
             let Promotion { id, parent, point, .. } = promotion;
-            let branch = question::branch(vm, id, parent, point);
+            let branch = rpc::branch(vm, id, parent, point);
             let is_over =
                 |state: &Arc<State>| !state.vm(vm).promotion.is_some_and(|now| now.id == id && is_active_branch(now));
             tokio::select! {
@@ -109,7 +109,7 @@ impl Failover {
     async fn query_remote_branch(&self, vm: VmId, to: &landfall_proto::id::Fqdn) -> Result<(), Refusal> {
         let state = self.node.state();
         let Some(peer) = state.peers.get(to) else { return Ok(()) };
-        if let Ok(Some((id, parent, point))) = peers::ask_peer(&self.node, peer, &question::branches(vm)).await? {
+        if let Ok(Some((id, parent, point))) = peers::ask_peer(&self.node, peer, &rpc::branches(vm)).await? {
             let since = self.node.outside.clock.wall();
             let rival = Rival { id, parent, from: to.clone(), point, since, keep: None, yielded: false };
             self.tasks.commit_step(vm, FailoverStep::Branch(Box::new(rival))).await?;
@@ -140,7 +140,7 @@ impl Failover {
         let query_only = rival.keep != Some(Side::Here);
         let state = self.node.state();
         let peer = state.peers.get(&rival.from).ok_or_else(|| Refusal::not_found("peer", rival.from.as_str()))?;
-        let answer = peers::ask_peer(&self.node, peer, &question::abandon(vm, rival.id, query_only)).await?;
+        let answer = peers::ask_peer(&self.node, peer, &rpc::abandon(vm, rival.id, query_only)).await?;
         if answer.as_ref().is_err_and(|refusal| refusal.code == ONLY_FROM_AWAY) && state.level >= feature::HISTORY {
             // Reopen the decision. Otherwise it would remain forever and block a failback.
             self.node.proposer.commit(history_command(vm, HistoryStep::Reopen(rival.id))).await?;

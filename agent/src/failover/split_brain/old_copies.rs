@@ -12,7 +12,7 @@ use landfall_store::State;
 use tokio::time::Instant;
 
 use crate::node::workers::Wake;
-use crate::node::{Node, peers, question};
+use crate::node::{Node, peers, rpc};
 
 /// How often an unreachable site is retried.
 const RETRY_INTERVAL: Duration = Duration::from_secs(3);
@@ -69,12 +69,12 @@ async fn notify_site(node: &Node, peer: &Peer, notices: &[(Notice, &OldCopy)]) -
 
 /// Sends one notice. The outer error means that `peer` did not respond.
 async fn send_notice(node: &Node, peer: &Peer, notice: &Notice, old: &OldCopy) -> Result<Result<(), Refusal>, Refusal> {
-    let branch = question::branch(notice.vm, old.back.id, old.parent, old.back.point);
+    let branch = rpc::branch(notice.vm, old.back.id, old.parent, old.back.point);
     let answer = peers::ask_peer(node, peer, &branch).await?;
     if answer.is_err() || !notice.runs_here {
         return Ok(answer);
     }
     // This dry-run reversal tells the other site which of the notifying sites has the VM.
-    let reverse_check = question::reverse(notice.vm, old.back, old.parent, true);
+    let reverse_check = rpc::reverse(notice.vm, old.back, old.parent, true);
     Ok(peers::ask_peer(node, peer, &reverse_check).await?.map(drop))
 }

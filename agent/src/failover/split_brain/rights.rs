@@ -20,7 +20,7 @@ use super::divergence::commit_peer_step;
 use crate::codes;
 use crate::failover::Failover;
 use crate::node::workers::Wake;
-use crate::node::{Node, peers, question};
+use crate::node::{Node, peers, rpc};
 
 /// How often the other site is queried. Each query costs that site a commit.
 const QUERY_INTERVAL: Duration = Duration::from_secs(3);
@@ -83,7 +83,7 @@ pub async fn query_right(node: &Node, state: &State, vm: VmId, contested: bool) 
     let to = state.vm(vm).peer().cloned().ok_or_else(|| Refusal::not_found("vm", &vm.to_string()))?;
     let peer = state.peers.get(&to).ok_or_else(|| Refusal::not_found("peer", to.as_str()))?;
     let before = Position::new(state.incarnation, 0);
-    peers::ask_peer(node, peer, &question::rights(vm, before, contested)).await?
+    peers::ask_peer(node, peer, &rpc::rights(vm, before, contested)).await?
 }
 
 /// Handles a query from the authenticated site `from`, whose current incarnation began at the log position `before`.

@@ -9,7 +9,7 @@ use landfall_proto::{Refusal, feature};
 use landfall_store::State;
 use landfall_store::internal::{may_be_taken_over, takeover_at_home, takeover_here};
 
-use crate::node::{Node, confirm, peers, question};
+use crate::node::{Node, confirm, peers, rpc};
 
 /// Asks the home site whether it took `vm` over, and commits any change. Does nothing if that site is unreachable.
 pub(in crate::failover) async fn query_home_site(node: &Node, vm: VmId) -> Result<(), Refusal> {
@@ -19,7 +19,7 @@ pub(in crate::failover) async fn query_home_site(node: &Node, vm: VmId) -> Resul
         return Ok(());
     };
     let is_known = takeover_at_home(&state, vm).is_some();
-    match peers::ask_peer(node, home, &question::site(SiteRequest::Takeover(Form, vm, is_known))).await {
+    match peers::ask_peer(node, home, &rpc::site(SiteRequest::Takeover(Form, vm, is_known))).await {
         Ok(Ok(SiteAnswer::Takeover(_, at))) if at.is_some() != is_known => commit_takeover(node, &state, vm, at).await,
         _ => Ok(()),
     }

@@ -4,8 +4,8 @@
 //! period, has a quorum confirm its leadership, and acts only within that period, minus clock drift and a margin.
 //! Commands from an older term are rejected when they are applied.
 
-mod bar;
-pub(crate) mod orders;
+mod candidacy;
+pub(crate) mod handover;
 mod tenure;
 
 pub use tenure::{LeaderResource, Owner, Tenure};

@@ -21,8 +21,8 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use super::bar::ElectionBlocker;
-use super::orders::{self, HandoverRequest, HandoverSlot};
+use super::candidacy::ElectionBlocker;
+use super::handover::{self, HandoverRequest, HandoverSlot};
 use crate::codes;
 use crate::decide::cluster::lease;
 
@@ -145,7 +145,7 @@ impl Owner {
                 TenureEnd::HandOver(request, yielding) => {
                     self.transfer_leadership(tenure.term, (request, yielding), stopped_at, released).await;
                 }
-                TenureEnd::Lost => orders::fail_pending(&self.handover),
+                TenureEnd::Lost => handover::fail_pending(&self.handover),
             }
         }
     }

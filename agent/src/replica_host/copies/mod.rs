@@ -14,10 +14,10 @@
 //! Because of forwarding, each change set crosses the link between the sites only once. After a reversal, the in-sync
 //! set starts with the node that had the VM's disks, once those are imported as a recovery point.
 
-pub mod complete;
-pub mod keep;
+pub mod commit;
+pub mod forwarding;
 pub mod owner;
-pub mod passing;
+pub mod second_copy;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -3,13 +3,13 @@
 //! A replication session is admitted only if the replica is assigned to this node at the session's epoch and the
 //! primary is authorized. Both conditions are checked again before each change set is acknowledged.
 
-pub(crate) mod barred;
 mod fetch;
 mod keepalive;
 pub mod live;
+mod local_session;
 mod old_copy;
-mod own;
 mod redirects;
+pub(crate) mod rejections;
 mod requests;
 mod rounds;
 
@@ -37,13 +37,13 @@ use tokio::sync::{OwnedMutexGuard, Semaphore, mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
-use self::barred::{failed_over_error, stopped_error};
 use self::keepalive::Keepalive;
+use self::rejections::{failed_over_error, stopped_error};
 use crate::codes;
 use crate::node::blocking::blocking;
 use crate::node::{Node, admission, assignment, confirm, peers};
-use crate::replica_host::copies::passing::Forwarder;
-use crate::replica_host::copies::{PendingCopies, keep};
+use crate::replica_host::copies::forwarding::Forwarder;
+use crate::replica_host::copies::{PendingCopies, second_copy};
 use crate::replica_host::replicas::apply_limit::ApplyLimiter;
 use crate::replica_host::replicas::integrity::repair;
 use crate::replica_host::replicas::{Replicas, SharedStore};
@@ -183,7 +183,7 @@ impl Receiver {
                 Box::pin(repair::serve_leaves(&self.node, &self.replicas, (member.id, vm), send, receive)).await
             }
             (Hello::Pass(hello), Caller::Member { member }) if allowed => {
-                Box::pin(keep::receive_copy(&self.node, &self.replicas, member.id, *hello, send, receive)).await
+                Box::pin(second_copy::receive_copy(&self.node, &self.replicas, member.id, *hello, send, receive)).await
             }
             (_, caller) => {
                 let refusal = admission::not_allowed_error(caller, verb);
@@ -349,7 +349,7 @@ impl Receiver {
                     Some((request, wire_bytes)) => {
                         // Only `Begin` counts as contact with the primary. Extents may have been buffered for a while.
                         if matches!(request, DataRequest::Begin(_)) {
-                            crate::node::heard::record(&self.node, &primary);
+                            crate::node::peer_contact::record(&self.node, &primary);
                         }
                         self.replicas.record_traffic(vm, Traffic { sent_bytes: 0, wire_bytes });
                         if requests.send(request).await.is_err() {

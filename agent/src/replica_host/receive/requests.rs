@@ -13,7 +13,7 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use super::{AdmittedSession, Receiver};
-use crate::replica_host::copies::passing::Forwarder;
+use crate::replica_host::copies::forwarding::Forwarder;
 use crate::replica_host::replicas::space::meter::SpaceMeter;
 
 impl Receiver {

@@ -8,9 +8,9 @@
 //! acknowledges nothing. While a node is joining the in-sync set, the source treats it as a member
 //! ([`Pending`](crate::replica_host::copies::PendingCopies)).
 
-pub(crate) mod former;
-mod give;
-mod take;
+mod destination;
+pub(crate) mod former_points;
+mod source;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -22,7 +22,7 @@ use landfall_proto::{Class, Code, Refusal};
 use landfall_replica::folder::{Import, leftover};
 use tokio::time::sleep;
 
-pub use self::give::{CopyParams, serve_copy};
+pub use self::source::{CopyParams, serve_copy};
 use crate::node::Node;
 use crate::node::blocking::blocking;
 use crate::node::workers::Wake;
@@ -101,7 +101,7 @@ async fn copy_next(replicas: &Replicas, purpose: Purpose, failures: &mut BTreeMa
     let assigned_at = replica.copying_since(node.me).unwrap_or_default();
     let before = failures.get(&(replica.vm.id, assigned_at)).copied().unwrap_or_default();
     let transfer =
-        take::IncomingTransfer { node, replicas, replica: &replica, purpose, from_scratch: before.from_scratch };
+        destination::IncomingTransfer { node, replicas, replica: &replica, purpose, from_scratch: before.from_scratch };
     if let Err(refusal) = Box::pin(transfer.run()).await {
         discard_import(replicas, &replica).await;
         let (count, from_scratch) = (before.count + 1, before.from_scratch || suggests_bad_files(&refusal));

@@ -6,7 +6,7 @@ use landfall_proto::message::control::{Point, PointState};
 use landfall_proto::message::data::Tip;
 
 use super::Sender;
-use crate::decide::send::flight::{InFlightAction, RejectionRecovery, action_on_reconnect, recovery_for};
+use crate::decide::send::in_flight::{InFlightAction, RejectionRecovery, action_on_reconnect, recovery_for};
 use crate::send::source::rounds::Part;
 use crate::send::spool::folder::remove_spool;
 use crate::send::transport::location::unless_moved;

@@ -9,7 +9,7 @@ use tokio::time::sleep;
 use super::attempt::Delivered;
 use super::{Sender, holds};
 use crate::decide::send::cycle;
-use crate::decide::send::patience::persistent_error;
+use crate::decide::send::view_timeout::persistent_error;
 use crate::send::source::disk::busy_wait;
 use crate::send::transport::session::SessionError;
 

@@ -17,7 +17,7 @@ use crate::codes;
 use crate::decide::send::disk_size;
 use crate::send::destination::Destination;
 use crate::send::source::baseline::format_change_error;
-use crate::send::source::left_out;
+use crate::send::source::unsupported_disks;
 
 impl Senders {
     /// Propagates layout changes of the VMs that this node replicates, in one task per VM.
@@ -31,11 +31,11 @@ impl Senders {
                 && !state.vm(vm).is_released()
                 && !state.site.inbound.contains(&vm);
             let Some(report) =
-                node.vms.vm(vm).filter(|report| idle && left_out::blocking_error(primary, report).is_none())
+                node.vms.vm(vm).filter(|report| idle && unsupported_disks::blocking_error(primary, report).is_none())
             else {
                 continue;
             };
-            let unsent = left_out::unsent_disks(primary, &report);
+            let unsent = unsupported_disks::unsent_disks(primary, &report);
             let current = report.vm.without(&unsent);
             let is_unsupported =
                 has_shrunk_disk(&primary.vm, &current) || format_change_error(&primary.vm, &current).is_some();
@@ -63,14 +63,14 @@ impl Senders {
     pub(crate) fn skipped_disk_error(&self, vm: VmId) -> Option<Refusal> {
         let (state, report) = (self.node().state(), self.node().vms.vm(vm)?);
         let primary = state.sending(vm)?;
-        let has_new = report.vm.disks.iter().any(|disk| left_out::is_new(&primary, &disk.target));
+        let has_new = report.vm.disks.iter().any(|disk| unsupported_disks::is_new(&primary, &disk.target));
         let too_large = match Destination::from_primary(&state, &primary) {
             Destination::LocalReplica => {
                 failed_over::oversized_new_disks(&state, &primary, &report).into_values().next()
             }
             Destination::Peer(_) => self.layout_errors().disk_size_error(vm).filter(|_| has_new),
         };
-        left_out::skip_reason(&primary, &report).or(too_large)
+        unsupported_disks::skip_reason(&primary, &report).or(too_large)
     }
 
     /// Commits the `current` layout without any new disks of unsupported size, so that they do not block other changes.

@@ -19,7 +19,7 @@ use crate::decide::vms::verb::change_command;
 use crate::node::Node;
 use crate::node::blocking::blocking;
 use crate::send::destination::Destination;
-use crate::send::source::{left_out, live_disks};
+use crate::send::source::{live_disks, unsupported_disks};
 use crate::send::spool::backlog::Backlog;
 
 /// A VM is not read while it boots, so being busy is expected for this long after a failover.
@@ -36,10 +36,10 @@ pub(super) fn sender_config(node: &Node, state: &State, vm: VmId) -> Option<Prim
         .filter(|sending| sending.sender == Some(node.me) && !Destination::from_primary(state, sending).is_peer())?;
     let report = node.vms.vm(vm).filter(|report| report.role == VmRole::FailedOver)?;
     // A faulty disk has no known size, so keep the committed layout. The sender reports the error.
-    if left_out::blocking_error(&primary, &report).is_some() {
+    if unsupported_disks::blocking_error(&primary, &report).is_some() {
         return Some(primary);
     }
-    let mut unsent = left_out::unsent_disks(&primary, &report);
+    let mut unsent = unsupported_disks::unsent_disks(&primary, &report);
     unsent.extend(oversized_new_disks(state, &primary, &report).into_keys());
     Some(Primary { vm: report.vm.without(&unsent), ..primary })
 }
@@ -55,7 +55,7 @@ pub(super) fn oversized_new_disks(
         .vm
         .disks
         .iter()
-        .filter(|disk| left_out::is_new(primary, &disk.target) && disk.bytes > ORDINARY_DISK_BYTES_MAX);
+        .filter(|disk| unsupported_disks::is_new(primary, &disk.target) && disk.bytes > ORDINARY_DISK_BYTES_MAX);
     let refusal = |disk| check_limits(std::slice::from_ref(disk), &primary.to, state.level).err();
     new.filter_map(|disk| Some((disk.target.clone(), refusal(disk)?))).collect()
 }

@@ -44,7 +44,7 @@ use crate::send::source::SourceKind;
 use crate::send::source::disk::reading_order::ResyncQueue;
 use crate::send::source::live_disks::SharedDisks;
 use crate::send::spool::folder::SenderFolder;
-use crate::send::statistics::tally::CounterRegistry;
+use crate::send::statistics::counters::CounterRegistry;
 use crate::send::transport::bandwidth::{BandwidthLimits, Throttle};
 use crate::send::transport::session_slots::SessionSlots;
 use crate::send::transport::transfer_slots::TransferSlots;

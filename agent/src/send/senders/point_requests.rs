@@ -12,7 +12,7 @@ use tokio::time::sleep;
 use super::Senders;
 use crate::codes;
 use crate::decide::failover::paused_error;
-use crate::decide::replica_host::dating::point_name;
+use crate::decide::replica_host::arrival_times::point_name;
 use crate::node::rewind;
 use crate::send::schedule::demand::{PointRequest, RequestedPoint};
 

@@ -14,7 +14,7 @@ use landfall_store::State;
 use tokio::sync::{Notify, mpsc, watch};
 
 use super::{SenderHandle, Senders};
-use crate::node::question;
+use crate::node::rpc;
 use crate::node::targets::control_target;
 use crate::send::context::SenderContext;
 use crate::send::destination::Destination;
@@ -23,7 +23,7 @@ use crate::send::schedule::{Sender, Triggers};
 use crate::send::source::{ReadQueues, SourceKind, SourceReader};
 use crate::send::spool::Spool;
 use crate::send::statistics::Reporter;
-use crate::send::statistics::tally::Counters;
+use crate::send::statistics::counters::Counters;
 use crate::send::transport::bandwidth::Throttle;
 use crate::send::transport::{LinkLimits, Transport};
 
@@ -110,7 +110,7 @@ impl Senders {
         let (calls, counters) = (self.node.calls.clone(), counters.clone());
         self.node.tasks.spawn(async move {
             let queries = targets.iter().map(|target| async {
-                match question::figures(vm).ask(&calls, target, TRAFFIC_QUERY_TIMEOUT).await {
+                match rpc::figures(vm).ask(&calls, target, TRAFFIC_QUERY_TIMEOUT).await {
                     Ok(Ok(figures)) => figures.traffic,
                     _ => Traffic::default(),
                 }

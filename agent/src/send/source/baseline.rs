@@ -27,7 +27,7 @@ use landfall_proto::{Class, Code, Refusal, planted};
 use landfall_replica::image::{BLOCK_BYTES, Blocks, Question};
 use landfall_vm::instant::Mark;
 
-use super::{SourceReader, left_out};
+use super::{SourceReader, unsupported_disks};
 use crate::codes;
 use crate::decide::send::resync;
 use crate::decide::send::resync::IndexState;
@@ -182,7 +182,7 @@ impl SourceReader {
         replaced: &ReplacedDisks,
         session: &mut Session,
     ) -> Result<Backlog, SessionError> {
-        left_out::blocking_error(&self.primary, &self.vm_report()?).map_or(Ok(()), Err)?;
+        unsupported_disks::blocking_error(&self.primary, &self.vm_report()?).map_or(Ok(()), Err)?;
         let reads_by_instants = self.node.vms.abilities().await?.reads_by_instants;
         for (position, spec) in self.primary.vm.disks.iter().enumerate() {
             if backlog.disks.iter().any(|disk| disk.spec == *spec) {

@@ -17,7 +17,7 @@ use landfall_replica::image::tree::content_root_of;
 
 use super::SourceReader;
 use crate::node::blocking::blocking;
-use crate::node::question;
+use crate::node::rpc;
 use crate::node::targets::control_target;
 use crate::send::destination::Destination;
 use crate::send::spool::folder::lost_index_error;
@@ -124,7 +124,7 @@ impl SourceReader {
     }
 
     async fn request_index(&self, from: &Target, request: IndexRequest) -> Result<IndexAnswer, String> {
-        let reply = question::index(self.primary.vm.id, request).ask(&self.node.calls, from, REQUEST_TIMEOUT).await;
+        let reply = rpc::index(self.primary.vm.id, request).ask(&self.node.calls, from, REQUEST_TIMEOUT).await;
         reply.map_err(|error| error.to_string())?.map_err(|refusal| refusal.message)
     }
 

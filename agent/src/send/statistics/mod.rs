@@ -1,7 +1,7 @@
 //! The statistics stage: a sender's current status, its progress and its counters. All other stages report to it.
 
+pub(super) mod counters;
 pub(super) mod progress;
-pub(super) mod tally;
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -16,9 +16,9 @@ use landfall_proto::model::Primary;
 use landfall_proto::seam::Time;
 use tokio::sync::watch;
 
-use self::tally::Counters;
+use self::counters::Counters;
 use crate::decide::send::cycle::CycleSchedule;
-use crate::decide::send::window::CompletedCycle;
+use crate::decide::send::monitoring_window::CompletedCycle;
 use crate::node::Node;
 use crate::send::context::SenderContext;
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use landfall_proto::endpoint::Target;
 
 use super::Transport;
-use crate::node::question;
+use crate::node::rpc;
 
 /// How often the remote clock is polled. Clocks drift slowly, but can be set wrong at any time.
 const POLL_INTERVAL: Duration = Duration::from_secs(600);
@@ -29,7 +29,7 @@ impl Transport {
         };
         self.last_clock_poll = Some(sent_at);
         let target = Target { cap: self.primary.to.clone(), address: member.control, key: Some(member.key) };
-        let answer = question::clock().ask(&self.node.calls, &target, POLL_TIMEOUT).await;
+        let answer = rpc::clock().ask(&self.node.calls, &target, POLL_TIMEOUT).await;
         let Ok(Ok(remote_time)) = answer else { return };
         let half_rtt = clock.now().since(sent_at) / 2;
         let local_time = clock.wall().0.saturating_sub(u64::try_from(half_rtt.as_millis()).unwrap_or(u64::MAX));

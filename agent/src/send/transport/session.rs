@@ -29,7 +29,7 @@ use super::session_slots::SessionSlot;
 use super::transfer_slots::TransferSlot;
 use crate::codes;
 use crate::decide::send::cycle::Failure;
-use crate::send::statistics::tally::Counters;
+use crate::send::statistics::counters::Counters;
 
 /// How long the replica host may take to reply or to accept a frame without reporting progress. This allows for one
 /// sync on a slow disk. After that, the host counts as unreachable.

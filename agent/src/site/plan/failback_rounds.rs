@@ -15,7 +15,7 @@ use landfall_store::internal::takeover_here;
 use super::failover::{Selection, leave_out};
 use super::planned_move::PLAN_TIMEOUT;
 use crate::codes;
-use crate::node::{question, vm_locations};
+use crate::node::{rpc, vm_locations};
 use crate::site::ask_node;
 use crate::site::run::batching::join_bounded;
 use crate::vms::context::AgentContext;
@@ -90,7 +90,7 @@ pub(in crate::site) async fn add_inbound_vms(
     let inbound_vms = state.site.inbound.iter().filter_map(|(vm, inbound)| Some((state.primaries.get(vm)?, inbound)));
     let inbound_vms: Vec<_> = inbound_vms.filter(|(primary, _)| primary.to == peer).collect();
     let is_reachable = !inbound_vms.is_empty()
-        && crate::site::ask_peer(&context.node, &peer, &question::clock(), PLAN_TIMEOUT / 4).await.is_ok();
+        && crate::site::ask_peer(&context.node, &peer, &rpc::clock(), PLAN_TIMEOUT / 4).await.is_ok();
     for (primary, inbound) in inbound_vms {
         let mut row = selection.row(state, &primary.vm);
         let round = inbound.content.round();

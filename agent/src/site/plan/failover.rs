@@ -18,18 +18,18 @@ use landfall_store::internal::choices_of;
 use tokio::time::Instant;
 
 use crate::codes;
-use crate::decide::replica_host::dating;
+use crate::decide::replica_host::arrival_times;
 use crate::decide::site;
 use crate::decide::site::capacity;
-use crate::decide::site::run::repeating::{EXCEPTED, may_rewind};
+use crate::decide::site::run::repeated_commands::{EXCEPTED, may_rewind};
 use crate::decide::vms::verb::newer_data_error;
 use crate::failover::admission::Start;
-use crate::node::{heard, member_view, question};
+use crate::node::{member_view, peer_contact, rpc};
 use crate::site::report::free_space;
 use crate::site::run::batching::join_bounded;
 use crate::site::{ask_node, ask_peer};
 use crate::vms::actions::storage_checks::remote_disk_damage;
-use crate::vms::actions::{failover, rewinding};
+use crate::vms::actions::{failover, rewind_points};
 use crate::vms::context::AgentContext;
 use crate::vms::peer::release;
 use crate::vms::status::census::{copy_reports, member_name};
@@ -102,7 +102,7 @@ pub(in crate::site) async fn find_point(
             _ => None,
         }
     };
-    let point = dating::newest_before(state, vm, &points, before, seen.await).cloned();
+    let point = arrival_times::newest_before(state, vm, &points, before, seen.await).cloned();
     let tick = match before.filter(|_| state.rewind_span().is_some()) {
         Some(time) => find_rewind_point(context, replica, time).await?,
         None => None,
@@ -110,7 +110,7 @@ pub(in crate::site) async fn find_point(
     let tick = tick.filter(|tick| up_to.is_none_or(|up_to| tick.sequence <= up_to));
     let chosen = tick.into_iter().chain(point).max_by_key(|point| point.sequence);
     if let Some((time, point)) = before.zip(chosen.as_ref()) {
-        dating::check_not_undone(state, vm, &points, time, point)?;
+        arrival_times::check_not_undone(state, vm, &points, time, point)?;
     }
     Ok(chosen)
 }
@@ -122,7 +122,7 @@ async fn find_rewind_point(
     replica: &Replica,
     time: UnixMillis,
 ) -> Result<Option<Point>, Refusal> {
-    let find = |member| rewinding::send_to_member(context, member, replica.vm.id, RewindRequest::Find(time));
+    let find = |member| rewind_points::send_to_member(context, member, replica.vm.id, RewindRequest::Find(time));
     let found = match (find(replica.holder).await, replica.in_sync.iter().find(|member| **member != replica.holder)) {
         (Err(error), Some(copy)) if error.class == Class::Unreachable => find(*copy).await,
         (found, _) => found,
@@ -273,7 +273,7 @@ fn max_start_point(state: &State, run: &SiteRun, vm: VmId) -> Option<u64> {
 /// Assigns `point` to the row, or skips the VM if it had been off for a day. A recent shutdown does not count, because
 /// a UPS shuts all VMs down just before their last point.
 fn set_point_or_skip(context: &AgentContext, state: &State, row: &mut RunVm, point: &Point) {
-    let taken_at = dating::capture_time(state, row.vm, point);
+    let taken_at = arrival_times::capture_time(state, row.vm, point);
     let off_since = state.site.plans.get(&row.vm).and_then(|plan| plan.profile.off_since);
     let is_long_off = |since: &UnixMillis| taken_at.0.saturating_sub(since.0) >= context.node.config.testing.day_ms();
     if let Some(since) = off_since.filter(is_long_off).filter(|_| point.consistency == Consistency::Off) {
@@ -290,8 +290,8 @@ fn set_point_or_skip(context: &AgentContext, state: &State, row: &mut RunVm, poi
 }
 
 fn set_point(state: &State, row: &mut RunVm, point: &Point) {
-    row.progress.point = Some(dating::point_name(point));
-    row.progress.taken_at = Some(dating::capture_time(state, row.vm, point));
+    row.progress.point = Some(arrival_times::point_name(point));
+    row.progress.taken_at = Some(arrival_times::capture_time(state, row.vm, point));
 }
 
 /// Checks that a VM that is already at this site can be rolled back to `point`. An error must fail the VM's row:
@@ -335,7 +335,7 @@ async fn check_primary_site(context: &AgentContext, state: &State, plan: &mut Ru
         "run `landfall site failover {site}` at that site to move the VMs without data loss; with --force they \
          would run at both sites (split brain)"
     );
-    if ask_peer(node, &site, &question::clock(), REQUEST_TIMEOUT).await.is_err() {
+    if ask_peer(node, &site, &rpc::clock(), REQUEST_TIMEOUT).await.is_err() {
         let since = context
             .monitor
             .unreachable_since(&site)
@@ -344,7 +344,7 @@ async fn check_primary_site(context: &AgentContext, state: &State, plan: &mut Ru
             "{site} {since}. Make sure that the site is down. If only the link has failed, these VMs will run at \
              both sites (split brain)."
         ));
-        if !choices_of(state, &plan.run).may_run_twice && heard::is_peer_alive(node, &site, asked_at).await {
+        if !choices_of(state, &plan.run).may_run_twice && peer_contact::is_peer_alive(node, &site, asked_at).await {
             let message = format!(
                 "{site} does not answer requests, but it just sent data to this site, so its VMs may still be \
                  running"
@@ -357,7 +357,7 @@ async fn check_primary_site(context: &AgentContext, state: &State, plan: &mut Ru
     let waiting =
         plan.run.vms.iter_mut().filter(|row| row.progress.step == RunStep::Waiting && !state.has_vm_itself(row.vm));
     let queries = waiting.map(|row| async {
-        let question = question::runs(row.vm);
+        let question = rpc::runs(row.vm);
         (tokio::join!(ask_peer(node, site, &question, REQUEST_TIMEOUT), remote_disk_damage(node, site, row.vm)), row)
     });
     for ((is_running, damage), row) in join_bounded(queries.collect()).await {

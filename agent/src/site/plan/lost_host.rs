@@ -26,7 +26,7 @@ use landfall_store::State;
 use super::failover::{Selection, leave_out};
 use crate::codes;
 use crate::decide::failover::own_points::restart_candidates;
-use crate::decide::replica_host::dating;
+use crate::decide::replica_host::arrival_times;
 use crate::decide::vms::next_step::force_cancel_remedy;
 use crate::decide::vms::verb::{no_replica_error, stay_command};
 use crate::failover::set_stays_off;
@@ -134,7 +134,7 @@ async fn choose_host_and_point(
         let Some(copy) = fetch_replica_report(context, host, vm).await else { continue };
         let own = newest_reachable(&copy.points).filter(is_own);
         let start = state.runs_from(vm).filter(|_| own.is_none() || !(state.has_forked(vm) || recovered.is_some()));
-        let start = start.map(|start| copy.points.iter().find(|point| dating::point_name(point) == start));
+        let start = start.map(|start| copy.points.iter().find(|point| arrival_times::point_name(point) == start));
         let Some(point) = start.unwrap_or(own) else { continue };
         if replica.in_sync.contains(&host) {
             return Ok((host, point.clone()));
@@ -171,8 +171,8 @@ async fn plan_row(context: &AgentContext, state: &State, replica: &Replica, sele
             row.progress.failover = state.vm(vm).promotion.map(|promotion| promotion.id);
             row.progress.node = Some(member_name(state, host));
             row.progress.stays_off = state.stays_off(vm) && selection.only.is_empty();
-            row.progress.point = Some(dating::point_name(&point));
-            row.progress.taken_at = Some(dating::capture_time(state, vm, &point));
+            row.progress.point = Some(arrival_times::point_name(&point));
+            row.progress.taken_at = Some(arrival_times::capture_time(state, vm, &point));
         }
         Err(why) => (row.progress.step, row.progress.fault) = (RunStep::Failed, Some(why)),
     }

@@ -26,7 +26,7 @@ use crate::decide::site;
 use crate::failover::admission;
 use crate::node::answers::{count_fitting, unexpected_response_error};
 use crate::node::levels::require_level;
-use crate::node::{question, vm_locations};
+use crate::node::{rpc, vm_locations};
 use crate::site::protection::{destination, rule};
 use crate::site::run::batching;
 use crate::site::run::batching::{compact_run, join_bounded, scale_duration};
@@ -67,7 +67,7 @@ pub(in crate::site) async fn ask_for_plan(
     }
     let state = context.node.state();
     let deadline = scale_duration(PLAN_TIMEOUT, TIMEOUT_PER_VM, state.primaries.len() + state.replicas.len());
-    match ask_peer(&context.node, peer, &question::site(request), deadline).await? {
+    match ask_peer(&context.node, peer, &rpc::site(request), deadline).await? {
         SiteAnswer::Plan(plan) => Ok(RunPlan { run: plan.run.bounded(), ..plan }),
         _ => Err(unexpected_response_error(peer.as_str())),
     }
@@ -126,7 +126,7 @@ pub(in crate::site) async fn plan_departure(
     state.refuse_run(&peer, run.goal)?;
     enforce_vm_limit(&state, &mut run)?;
     // Detect an unreachable site once, instead of timing out for each VM.
-    ask_peer(&context.node, &peer, &question::clock(), PLAN_TIMEOUT / 4).await?;
+    ask_peer(&context.node, &peer, &rpc::clock(), PLAN_TIMEOUT / 4).await?;
     let prospects = join_bounded(run.taking_part().map(|row| check_vm(context, &state, row, &peer)).collect()).await;
     let unknown = run.taking_part().zip(&prospects).filter(|(_, prospect)| !prospect.has_old_copy);
     let unknown: Vec<VmId> = unknown.map(|(row, _)| row.vm).collect();

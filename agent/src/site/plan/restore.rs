@@ -24,16 +24,16 @@ use super::failover::Selection;
 use super::options::{ensure_no_new_options, ensure_supported};
 use crate::codes;
 use crate::decide::failover::own_disks::NO_UNDO_NOTE;
-use crate::decide::replica_host::dating;
-use crate::decide::replica_host::dating::point_name;
-use crate::decide::site::way_back::{self, Arrival};
+use crate::decide::replica_host::arrival_times;
+use crate::decide::replica_host::arrival_times::point_name;
+use crate::decide::site::restore_source::{self, Arrival};
 use crate::decide::vms::verb::no_replica_error;
 use crate::node::answers::unexpected_response_error;
 use crate::node::levels::require_level;
 use crate::node::{Node, rewind};
 use crate::site::commands::{commit_plan, plan_status, status};
 use crate::vms::actions::failover::{confirm_name, history};
-use crate::vms::actions::rewinding;
+use crate::vms::actions::rewind_points;
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::{member_name, resolve};
 
@@ -65,13 +65,13 @@ pub async fn begin(
     if let Some(time) = before.filter(|time| *time > now) {
         return Err(Refusal::invalid("before", &Utc(time).to_string(), "specify a time in the past"));
     }
-    if let Some(number) = way_back::matching_restore(&state, vm, request.point, before)? {
+    if let Some(number) = restore_source::matching_restore(&state, vm, request.point, before)? {
         ensure_no_new_options(&state, number, &choices)?;
         return status(context, RunSelector(Some(number)));
     }
-    let arrival = way_back::arrival(&state, vm).filter(|arrival| arrival.uses_local_points(before));
+    let arrival = restore_source::arrival(&state, vm).filter(|arrival| arrival.uses_local_points(before));
     if arrival.is_none() {
-        rewinding::require_primary(&state, vm, "vm restore")?;
+        rewind_points::require_primary(&state, vm, "vm restore")?;
         check_restore(&state, vm, &choices)?;
     }
     let (spec, peer) = state.vm(vm).spec().zip(state.vm(vm).peer()).ok_or_else(|| no_replica_error(vm))?;
@@ -143,10 +143,10 @@ async fn plan_remote_restore(
     which: Which,
     choices: &RunChoices,
 ) -> Result<RestoreMethod, Refusal> {
-    let primary = rewinding::require_primary(state, vm, "vm restore")?;
+    let primary = rewind_points::require_primary(state, vm, "vm restore")?;
     let sender = primary.sender.unwrap_or(context.node.me);
     if !choices.no_undo {
-        rewinding::check_label_capacity(context, primary, true).await?;
+        rewind_points::check_label_capacity(context, primary, true).await?;
     }
     let (point, disks) =
         rewind::build_point(which, |request| rewind::ask_replica_site(&context.node, primary, request)).await?;
@@ -162,7 +162,7 @@ async fn plan_remote_restore(
         true => RewindRequest::Restore(Form, RestoreRequest::Plan(disks, choices.clone())),
         false => RewindRequest::Plan(disks),
     };
-    let RewindAnswer::Notes(notes) = rewinding::send_to_member(context, sender, vm, request).await? else {
+    let RewindAnswer::Notes(notes) = rewind_points::send_to_member(context, sender, vm, request).await? else {
         return Err(unexpected_response_error("the VM's host"));
     };
     Ok(RestoreMethod {
@@ -183,7 +183,7 @@ async fn plan_local_restore(
 ) -> Result<RestoreMethod, Refusal> {
     let point = match which {
         Which::Before(time) => find_ancestor_point(context, state, vm, arrival, time).await,
-        Which::Number(_) => rewinding::make_local_point(context, vm, which).await,
+        Which::Number(_) => rewind_points::make_local_point(context, vm, which).await,
     };
     let point = match point {
         // The other site may have older recovery points of the VM.
@@ -200,7 +200,7 @@ async fn plan_local_restore(
     let rewind = history::prepare_rewind(context, vm, point.sequence, false).await?;
     let node = Some(member_name(state, rewind.node));
     state.check_history(vm, &HistoryStep::Rewind(Box::new(rewind)))?;
-    let mut notes = rewinding::dropped_data_warnings(context, vm, point.sequence).await?;
+    let mut notes = rewind_points::dropped_data_warnings(context, vm, point.sequence).await?;
     notes.extend(state.third_destination(vm).map(|to| {
         format!(
             "the VM's initial replication to {to} will stop; after the restore, run `landfall site protect --to \
@@ -208,7 +208,7 @@ async fn plan_local_restore(
         )
     }));
     if let Which::Before(time) = which {
-        notes.extend(dating::skipped_states_note(state, vm, time, &point));
+        notes.extend(arrival_times::skipped_states_note(state, vm, time, &point));
     }
     Ok(RestoreMethod { goal: Goal::Rewind, progress: Progress { node, ..initial_progress(&point) }, notes })
 }
@@ -221,20 +221,20 @@ async fn find_ancestor_point(
     arrival: Arrival,
     time: UnixMillis,
 ) -> Result<Point, Refusal> {
-    let found = rewinding::make_local_point(context, vm, Which::Before(time)).await;
+    let found = rewind_points::make_local_point(context, vm, Which::Before(time)).await;
     if let Ok(point) = &found
         && state.first_own_point(vm).is_some_and(|first| point.sequence >= first)
     {
         return found;
     }
     arrival.check_before_arrival(vm, time)?;
-    dating::check_not_rolled_back(state, vm, time)?;
+    arrival_times::check_not_rolled_back(state, vm, time)?;
     let point = found?;
-    dating::check_not_failed_over_at(state, vm, time, &point)?;
+    arrival_times::check_not_failed_over_at(state, vm, time, &point)?;
     // A point that a failover abandoned may be encrypted by ransomware. Such a point can be read by time, but restored
     // only by number, so use the failover's start point instead.
     match state.own_stays(vm).into_iter().find(|stay| stay.abandons(point.sequence)) {
-        Some(stay) => rewinding::make_local_point(context, vm, Which::Number(stay.from)).await,
+        Some(stay) => rewind_points::make_local_point(context, vm, Which::Number(stay.from)).await,
         None => Ok(point),
     }
 }

@@ -17,10 +17,10 @@ use landfall_store::internal::choices_of;
 use super::arrival::target_host;
 use super::planned_move::PLAN_TIMEOUT;
 use crate::decide::replica_host::placement::NodeState;
-use crate::decide::replica_host::share::format_size;
-use crate::decide::site::fit;
+use crate::decide::replica_host::quota::format_size;
+use crate::decide::site::space_check;
 use crate::node::answers::{count_fitting, unexpected_response_error};
-use crate::node::{member_view, question};
+use crate::node::{member_view, rpc};
 use crate::site::run::batching::join_bounded;
 use crate::site::{ask_node, ask_peer};
 use crate::vms::context::AgentContext;
@@ -52,21 +52,21 @@ pub(in crate::site) async fn check_plan(context: &AgentContext, state: &State, p
         let why = "their hosts are unreachable, or a host of this site runs an older version of Landfall";
         plan.warnings.push(format!("could not check the disk space for {unknown} of the VMs because {why}"));
     }
-    let mut shortages = fit::shortages(state.cap().unwrap_or(&peer), needs);
+    let mut shortages = space_check::shortages(state.cap().unwrap_or(&peer), needs);
     let can_skip_replicas = plan.run.goal == Goal::Move && state.level_with(&peer) >= feature::ROUNDS;
-    if let Some(warning) = fit::no_reverse_replicas_note(&peer, &shortages).filter(|_| can_skip_replicas) {
+    if let Some(warning) = space_check::no_reverse_replicas_note(&peer, &shortages).filter(|_| can_skip_replicas) {
         plan.warnings.push(warning);
         plan.run.options.keep = true;
         shortages.clear();
     }
     match fetch_peer_needs(context, state, &peer, loads).await {
         Ok(needs) => {
-            plan.warnings.extend(fit::log_space_warning(&peer, &needs));
-            shortages.extend(fit::shortages(&peer, needs));
+            plan.warnings.extend(space_check::log_space_warning(&peer, &needs));
+            shortages.extend(space_check::shortages(&peer, needs));
         }
         Err(why) => plan.warnings.push(format!("could not check the free disk space at {peer}: {why}")),
     }
-    match fit::no_space_error(&shortages) {
+    match space_check::no_space_error(&shortages) {
         Some(refusal) if choices_of(state, &plan.run).overcommit => plan.warnings.push(refusal.message),
         refusal => plan.blockers.extend(refusal),
     }
@@ -102,14 +102,14 @@ pub async fn findings(context: &AgentContext) -> Vec<Finding> {
         };
         match ask_node(context, host, MemberRequest::Departure(Form, vm, primary.to.clone()), PLAN_TIMEOUT / 10).await {
             Ok(MemberAnswer::Departure(_, _, needs)) => {
-                Some(fit::ReplicaFailback { name: primary.vm.name.clone(), why, needs })
+                Some(space_check::ReplicaFailback { name: primary.vm.name.clone(), why, needs })
             }
             _ => None,
         }
     };
     let at_home = state.primaries.values().filter(|primary| state.vm(primary.vm.id).is_home);
     let vms: Vec<_> = join_bounded(at_home.map(ask).collect()).await.into_iter().flatten().collect();
-    state.cap().and_then(|site| fit::failback_space_finding(site, &vms)).into_iter().collect()
+    state.cap().and_then(|site| space_check::failback_space_finding(site, &vms)).into_iter().collect()
 }
 
 async fn fetch_peer_needs(
@@ -124,7 +124,7 @@ async fn fetch_peer_needs(
     let mut needs = Vec::new();
     while !loads.is_empty() {
         let count = count_fitting(&loads).max(1);
-        let request = question::site(SiteRequest::Needs(Form, loads.drain(..count).collect()));
+        let request = rpc::site(SiteRequest::Needs(Form, loads.drain(..count).collect()));
         match ask_peer(&context.node, peer, &request, PLAN_TIMEOUT / 2).await.map_err(|why| why.message)? {
             SiteAnswer::Needs(_, batch) => needs.extend(batch),
             _ => return Err(unexpected_response_error(peer.as_str()).message),
@@ -169,5 +169,5 @@ pub(in crate::site) async fn local_needs(
         let MemberAnswer::Arrival(_, host_needs) = answer? else { return Err(unexpected_response_error("a host")) };
         needs.extend(host_needs);
     }
-    Ok(fit::merge_by_file_system(needs))
+    Ok(space_check::merge_by_file_system(needs))
 }

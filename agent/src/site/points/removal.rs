@@ -15,7 +15,7 @@ use landfall_proto::{Class, Refusal, feature};
 use landfall_store::State;
 
 use crate::codes;
-use crate::decide::replica_host::dating::{had_arrived_by, point_name};
+use crate::decide::replica_host::arrival_times::{had_arrived_by, point_name};
 use crate::decide::vms::verb::no_replica_error;
 use crate::node::answers::unexpected_response_error;
 use crate::node::levels::require_level;

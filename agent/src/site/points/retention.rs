@@ -7,8 +7,8 @@ use landfall_proto::level::Form;
 use landfall_proto::model::{Dating, PointName, Replica, SiteChange};
 use landfall_proto::{Refusal, feature};
 
-use crate::decide::replica_host::dating;
-use crate::decide::replica_host::kept::RetentionPolicy;
+use crate::decide::replica_host::arrival_times;
+use crate::decide::replica_host::kept_points::RetentionPolicy;
 use crate::node::answers::count_fitting;
 use crate::node::workers::Wake;
 use crate::site::commit;
@@ -33,7 +33,7 @@ async fn record_arrivals(context: &AgentContext) -> Result<(), Refusal> {
     let held = state.replicas.values().filter(|replica| replica.holder == node.me && state.level >= feature::HISTORY);
     let due = |replica: &Replica| {
         let seen = context.replicas.arrival_times.get(replica.vm.id);
-        dating::dates_to_commit(&state, replica, &seen, now, node.config.testing.minute_ms())
+        arrival_times::dates_to_commit(&state, replica, &seen, now, node.config.testing.minute_ms())
     };
     let mut datings: Vec<Dating> = held.filter(|replica| replica.seeding.is_none()).filter_map(due).collect();
     while !datings.is_empty() {

@@ -13,7 +13,7 @@ use landfall_store::State;
 use crate::codes;
 use crate::decide::vms::verb::history_command;
 use crate::node::levels::require_level;
-use crate::node::question;
+use crate::node::rpc;
 use crate::site::ask_peer;
 use crate::site::commands::{confirm_site, join_caps, names_site, resolve_all};
 use crate::site::run::batching::join_bounded;
@@ -34,7 +34,7 @@ pub async fn adopt(context: &AgentContext, request: SiteAdopt) -> Result<SiteAdo
     state.refuse_run(&from, landfall_proto::model::Goal::Drill)?;
     vms.iter().try_for_each(|vm| state.check_history(*vm, &HistoryStep::Adopt))?;
     if let Some(vm) = vms.iter().find(|vm| state.vm(**vm).is_failed_over())
-        && ask_peer(node, &from, &question::runs(*vm), PROBE_TIMEOUT).await.is_ok()
+        && ask_peer(node, &from, &rpc::runs(*vm), PROBE_TIMEOUT).await.is_ok()
     {
         let remedy = "run `landfall site failback` to move the VMs back. To keep them here, first run `landfall failover \
              reverse` for each VM";

@@ -12,14 +12,14 @@ use landfall_store::State;
 use crate::codes;
 use crate::decide::vms::verb::history_command;
 use crate::node::levels::require_level;
-use crate::node::question;
+use crate::node::rpc;
 use crate::site::ask_peer;
 use crate::vms::actions::lost_runs::ensure_run_intact;
 use crate::vms::actions::old_copy::{ReplicaSiteCheck, retry_until_yielded};
-use crate::vms::actions::{placing, resolving};
+use crate::vms::actions::{initial_placement, split_brain};
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::member_name;
-use crate::vms::status::places;
+use crate::vms::status::file_locations;
 
 /// Timeout for the other site's reply, for which that site queries the host with the old copy.
 const PEER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -31,7 +31,7 @@ async fn request_reversal(
     old: &OldCopy,
     dry_run: bool,
 ) -> Result<ReplicaSiteCheck, Refusal> {
-    let request = question::reverse(vm, old.back, old.parent, dry_run);
+    let request = rpc::reverse(vm, old.back, old.parent, dry_run);
     ask_peer(&context.node, &old.site, &request, PEER_TIMEOUT).await.map(ReplicaSiteCheck::from_blockers)
 }
 
@@ -74,10 +74,10 @@ pub(in crate::site) async fn place_replica(
     let (spec, frequency, points, host) =
         from_primary.or(from_replica).ok_or_else(|| Refusal::not_found("vm", &vm.to_string()))?;
     let images = match host {
-        Some(host) => places::images_on(context, &member_name(state, host), vm).await,
+        Some(host) => file_locations::images_on(context, &member_name(state, host), vm).await,
         None => Vec::new(),
     };
-    placing::place_replica(context, &enable_request(to, frequency, points)?, spec, &images).await.map(drop)
+    initial_placement::place_replica(context, &enable_request(to, frequency, points)?, spec, &images).await.map(drop)
 }
 
 /// Builds a request to enable replication with default options.
@@ -117,7 +117,7 @@ pub(in crate::site) async fn reroute(
     if let Some((old, peer)) = state.old_copy_at(vm, to).zip(state.peers.get(to)) {
         if is_home && old.back.branch {
             let given_up =
-                resolving::ask_peer_to_yield(context, peer, vm, (old.back.id, old.parent, old.back.point)).await;
+                split_brain::ask_peer_to_yield(context, peer, vm, (old.back.id, old.parent, old.back.point)).await;
             given_up.or_else(|why| if why.class == Class::NotFound { Ok(()) } else { Err(why) })?;
         }
         let send_request = || request_reversal(context, vm, &old, false);

@@ -18,7 +18,7 @@ use super::rule;
 use crate::codes;
 use crate::decide::replica_host::placement::NodeState;
 use crate::decide::site::estimate::{self, CountedVm, OBSERVATION_SECONDS_MIN};
-use crate::node::{Node, member_view, question};
+use crate::node::{Node, member_view, rpc};
 use crate::site::commands::resolve_all;
 use crate::site::run::batching::join_bounded;
 use crate::site::{ask_node, ask_peer};
@@ -120,10 +120,7 @@ async fn fetch_peer_space(node: &Node, site: Option<&Fqdn>) -> Result<Option<Sit
     if node.state().peers.get(site).is_some_and(|peer| peer.list.level.0 < feature::ESTIMATES) {
         return Err("that site runs an older version of Landfall".to_owned());
     }
-    match ask_peer(node, site, &question::site(SiteRequest::Room(Form)), REQUEST_TIMEOUT)
-        .await
-        .map_err(|why| why.message)?
-    {
+    match ask_peer(node, site, &rpc::site(SiteRequest::Room(Form)), REQUEST_TIMEOUT).await.map_err(|why| why.message)? {
         SiteAnswer::Room(_, room) => Ok(Some(room)),
         _ => Err("that site sent an unexpected response".to_owned()),
     }

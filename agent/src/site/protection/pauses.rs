@@ -20,8 +20,8 @@ use crate::node::levels::require_level;
 use crate::node::member_view;
 use crate::node::workers::Wake;
 use crate::site::{ask_node, commit};
-use crate::vms::actions::pausing::{self, record_event};
 use crate::vms::actions::relationships;
+use crate::vms::actions::replication_control::{self, record_event};
 use crate::vms::context::AgentContext;
 use crate::vms::status::show;
 
@@ -40,12 +40,12 @@ pub async fn pause(context: &AgentContext, vm: &VmSelector, request: VmPause) ->
     }
     // Only the sending site can tell when the VM's disks are released.
     let id = match request.wait() {
-        Some(_) => pausing::sending_record(context, vm).await?.vm.id,
-        None => pausing::resolve_replicated(context, vm).await?,
+        Some(_) => replication_control::sending_record(context, vm).await?.vm.id,
+        None => replication_control::resolve_replicated(context, vm).await?,
     };
     let timed =
         |time: WaitSeconds| Command::Site(Form, Box::new(SiteChange::PauseFor(Form, id, u64::from(time) * 1000)));
-    pausing::check_failed_over_support(context, id)?;
+    replication_control::check_failed_over_support(context, id)?;
     context.node.proposer.commit(request.for_seconds.map_or(Command::Pause(id), timed)).await?;
     record_event(context, id, "replication_paused", "had its replication paused at this site");
     if let Some(wait) = request.wait() {

@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep};
 use super::rule;
 use crate::node::answers::count_fitting;
 use crate::node::workers::Wake;
-use crate::node::{Node, question};
+use crate::node::{Node, rpc};
 use crate::site::{ask_peer, commit, minutes, peer_supports_runs};
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::missing_vms;
@@ -174,7 +174,7 @@ async fn send_updates(
     let mut sent = PeerProgress::default();
     for request in updates {
         if !delivered.contains(&request)
-            && ask_peer(node, peer, &question::site_done(request.clone()), PEER_TIMEOUT).await.is_err()
+            && ask_peer(node, peer, &rpc::site_done(request.clone()), PEER_TIMEOUT).await.is_err()
         {
             sleep(PEER_TIMEOUT).await;
             return sent;

@@ -25,7 +25,7 @@ use crate::node::levels::{check_frequency, require_level};
 use crate::node::workers::Wake;
 use crate::site::commands::{pick_peer, resolve_all};
 use crate::site::{commit, minutes};
-use crate::vms::actions::{placing, reaching, relationships};
+use crate::vms::actions::{initial_placement, port_check, relationships};
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::{VmInventory, collect_full_inventory, collect_inventory};
 
@@ -219,7 +219,7 @@ async fn enable_all(context: &AgentContext, rule: &Protection, census: &VmInvent
     let node = &context.node;
     let is_local = |vm: VmId| census.vms.get(&vm).is_some_and(|(host, _)| *host == node.name);
     let ports = match vms.iter().find(|vm| is_eligible(vm) && is_local(vm.uuid)) {
-        Some(vm) => reaching::check_data_ports(&context.node, vm.uuid, &rule.to).await,
+        Some(vm) => port_check::check_data_ports(&context.node, vm.uuid, &rule.to).await,
         None => Ok(()),
     };
     let one = async |vm: VmId| {
@@ -244,7 +244,7 @@ async fn enable_all(context: &AgentContext, rule: &Protection, census: &VmInvent
 }
 
 pub(in crate::site) async fn enable_one(context: &AgentContext, rule: &Protection, vm: VmId) -> Result<(), Refusal> {
-    reaching::check_data_ports(&context.node, vm, &rule.to).await?;
+    port_check::check_data_ports(&context.node, vm, &rule.to).await?;
     Box::pin(enable(context, rule, vm, None)).await
 }
 
@@ -256,7 +256,7 @@ async fn enable(
     found: Option<&(NodeName, LocalVm)>,
 ) -> Result<(), Refusal> {
     let former = context.node.state().former_options(vm).cloned();
-    let points = placing::existing_retention(context, vm, &rule.to).await?.get().max(rule.recovery_points);
+    let points = initial_placement::existing_retention(context, vm, &rule.to).await?.get().max(rule.recovery_points);
     let mut request = destination::enable_request(&rule.to, rule.frequency, points)?;
     let (host, local) = match found.filter(|(_, local)| local.fault.is_none()) {
         Some(found) => found.clone(),

@@ -23,7 +23,7 @@ use crate::failover::last_written;
 use crate::node::blocking::blocking;
 use crate::node::levels::require_level;
 use crate::node::workers::Wake;
-use crate::node::{Node, question};
+use crate::node::{Node, rpc};
 use crate::site::{ask_peer, commit, minutes, peer_supports_runs};
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::resolve;
@@ -49,7 +49,7 @@ pub async fn set_boot(context: &AgentContext, vm: &VmSelector, request: BootSet)
     boot.check()?;
     // Skip an unreachable peer, so that the boot order can be changed during a disaster.
     if peer_supports_runs(node, peer) && context.monitor.unreachable_since(peer).is_none() {
-        ask_peer(node, peer, &question::site_done(SiteRequest::Boot(spec.id, boot)), PEER_TIMEOUT).await?;
+        ask_peer(node, peer, &rpc::site_done(SiteRequest::Boot(spec.id, boot)), PEER_TIMEOUT).await?;
     }
     commit(node, SiteChange::Boot(spec.id, boot)).await?;
     Ok(VmBoot { uuid: spec.id, name: spec.name.to_string(), order: boot.order, port })

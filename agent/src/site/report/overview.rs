@@ -18,7 +18,7 @@ use super::free_space;
 use crate::decide::site;
 use crate::decide::site::readiness::PeerObstacles;
 use crate::decide::site::{capacity, readiness, run_view};
-use crate::node::{member_view, question};
+use crate::node::{member_view, rpc};
 use crate::site::protection::rule;
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::member_name;
@@ -55,7 +55,7 @@ async fn ask_replica_sites(context: &AgentContext) -> PeerObstacles {
         peer.list.level.0 >= feature::SHARED_READINESS
             && state.primaries.values().any(|primary| primary.to == peer.list.cap)
     };
-    let question = question::site(SiteRequest::Readiness(Form));
+    let question = rpc::site(SiteRequest::Readiness(Form));
     let ask = async |site: Fqdn| {
         if context.monitor.unreachable_since(&site).is_some() {
             return (site, None);

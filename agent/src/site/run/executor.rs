@@ -27,16 +27,16 @@ use super::batching::{VM_CONCURRENCY, scale_duration};
 use super::hook_scripts;
 use super::vm_probes::confirm_off;
 use crate::codes;
-use crate::decide::replica_host::dating;
-use crate::decide::site::run::repeating::may_rewind;
+use crate::decide::replica_host::arrival_times;
+use crate::decide::site::hook_scripts::schedule_hooks;
+use crate::decide::site::run::repeated_commands::may_rewind;
 use crate::decide::site::run::{PeerRun, RunAction, RunContext, node_to_query, terminal_step};
 use crate::decide::site::run_view;
-use crate::decide::site::steps::schedule_hooks;
-use crate::node::{member_view, question};
+use crate::node::{member_view, rpc};
 use crate::site::plan::failover;
 use crate::site::protection::destination;
 use crate::site::{ask_node, ask_peer, commit};
-use crate::vms::actions::{proofs, resolving};
+use crate::vms::actions::{split_brain, verification};
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::member_name;
 
@@ -132,8 +132,7 @@ impl<'p> RunExecutor<'p> {
     async fn poll_peer(&self) {
         let (node, mut last_reply) = (&self.context.node, Instant::now());
         while let Some(run) = node.state().site.runs.get(&self.number).filter(|run| run.goal.has_two_halves()) {
-            let answer =
-                ask_peer(node, &run.peer, &question::site(SiteRequest::Half(run.token)), REQUEST_TIMEOUT).await;
+            let answer = ask_peer(node, &run.peer, &rpc::site(SiteRequest::Half(run.token)), REQUEST_TIMEOUT).await;
             *self.peer_half.lock() = match answer {
                 Ok(SiteAnswer::Half(half)) => {
                     last_reply = Instant::now();
@@ -288,7 +287,7 @@ impl<'p> RunExecutor<'p> {
                 let promotion = state.vm(vm).promotion;
                 if promotion.is_some_and(|promotion| promotion.order.is_none()) {
                     // Ignore `NotFound`: a home site that was rebuilt has no old copy.
-                    let given_up = resolving::ask_primary_to_yield(self.context, state, vm).await;
+                    let given_up = split_brain::ask_primary_to_yield(self.context, state, vm).await;
                     given_up.or_else(|why| if why.class == Class::NotFound { Ok(()) } else { Err(why) })?;
                     // A site that disabled replication while the VM ran at home has no old copy, and needs a replica.
                     if run.arrives && !destination::probe_site(self.context, state, vm, &run.peer).await?.has_old_copy {
@@ -327,7 +326,7 @@ impl<'p> RunExecutor<'p> {
         let (step, history_step) = crate::vms::actions::failover::step_for_site_run(self.context, vm, &request).await?;
         let holder = Some(member_name(state, node.state().replicas.get(&vm).unwrap_or(&replica).holder));
         let (taken_at, starting) = (
-            Some(dating::capture_time(state, vm, &point)),
+            Some(arrival_times::capture_time(state, vm, &point)),
             row.progress.at(RunStep::Starting, node.outside.clock.wall()),
         );
         let progress = Box::new(Progress { node: holder, taken_at, ..starting });
@@ -347,7 +346,7 @@ impl<'p> RunExecutor<'p> {
             crate::vms::actions::failover::history::prepare_rewind(self.context, row.vm, planned.sequence, true)
                 .await?;
         if rewind.point != planned {
-            return Err(crate::decide::site::way_back::changed_content_error(planned.sequence));
+            return Err(crate::decide::site::restore_source::changed_content_error(planned.sequence));
         }
         let note = format!(
             "the VM's previous disks are saved as a branch until you discard them; run `landfall failover status \
@@ -361,7 +360,7 @@ impl<'p> RunExecutor<'p> {
     async fn verify_point(&self, state: &State, row: &RunVm) -> Result<Progress, Refusal> {
         let test = state.vm(row.vm).test.ok_or_else(|| crate::decide::vms::verb::no_failover_error(row.vm))?;
         let (started, wait) = (Instant::now(), WaitSeconds::try_from(WaitSeconds::MAX).ok());
-        let result = proofs::verify_on_member(self.context, row.vm, test.node, test.point.sequence, wait).await?;
+        let result = verification::verify_on_member(self.context, row.vm, test.node, test.point.sequence, wait).await?;
         let (now, mut progress) = (self.context.node.outside.clock.wall(), row.progress.clone());
         progress.verified = result.verified_at.map(|_| (now, started.elapsed().as_millis() as u64));
         if let Some(damage) = result.damage {

@@ -14,7 +14,7 @@ use landfall_proto::{Refusal, feature};
 use landfall_vm::steps::StepCall;
 use tokio::time::{Instant, sleep};
 
-use crate::decide::site::{run_view, steps};
+use crate::decide::site::{hook_scripts, run_view};
 use crate::node::blocking::blocking;
 use crate::node::{Node, member_view};
 use crate::site::{ask_node, commit, minutes};
@@ -42,7 +42,7 @@ pub(in crate::site) async fn run_all(node: &Node, number: u64, moment: Moment) -
         return Ok(());
     };
     let arguments = [moment.word(), run_view::goal_noun(run.goal)].map(str::to_owned);
-    let input = format!("{}\n", steps::hook_input(&state, number, run, moment));
+    let input = format!("{}\n", hook_scripts::hook_input(&state, number, run, moment));
     let (files, mut outcomes) = (list(node).await, Vec::new());
     let output_limit = StepOutcome::OUTPUT_MAX / files.len().max(1);
     for StepFile { name, .. } in files {
@@ -93,5 +93,5 @@ pub async fn findings(context: &AgentContext) -> Vec<Finding> {
     let live =
         member_view::liveness(&context.node).into_iter().filter(|(member, is_live)| *is_live && should_query(*member));
     let requests: Vec<_> = live.map(|(member, _)| query_host(member)).collect();
-    steps::findings(&state, &Vec::from_iter(join_all(requests).await.into_iter().flatten()))
+    hook_scripts::findings(&state, &Vec::from_iter(join_all(requests).await.into_iter().flatten()))
 }

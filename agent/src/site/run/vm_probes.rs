@@ -20,9 +20,9 @@ use crate::decide::failover::network::plan_for_replica;
 use crate::decide::failover::paused_error;
 use crate::decide::site::run::node_to_query;
 use crate::failover::test_vm_id;
-use crate::node::watched::BootingGuest;
+use crate::node::monitoring::BootingGuest;
 use crate::node::{Node, vm_locations};
-use crate::send::source::left_out;
+use crate::send::source::unsupported_disks;
 use crate::site::minutes;
 use crate::vms::context::AgentContext;
 
@@ -62,7 +62,8 @@ pub(in crate::site) fn observe_vm(context: &AgentContext, vm: VmId) -> Signs {
     let sending = state.sending(vm).filter(|_| is_outbound || state.primaries.contains(&vm));
     let leaving = sending.as_ref().filter(|_| !run.arrives);
     let left_out = sender.as_ref().and_then(|sender| sender.reading.0.left_out.as_ref());
-    let left_out = leaving.zip(left_out).map(|(primary, reason)| left_out::move_blocked_error(primary, reason));
+    let left_out =
+        leaving.zip(left_out).map(|(primary, reason)| unsupported_disks::move_blocked_error(primary, reason));
     let send_error = leaving.and_then(paused_error).or(left_out).or(sender.and_then(|sender| sender.fault));
     let home = context.failover.failbacks.write_status(vm);
     let waits_for_backlog =

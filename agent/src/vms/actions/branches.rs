@@ -13,12 +13,12 @@ use landfall_proto::message::site::{MemberAnswer, MemberRequest};
 use landfall_proto::model::PromotionId;
 use landfall_proto::{Class, Refusal};
 
-use super::discarding::{branch_not_found_error, parse_branch_id};
+use super::branch_removal::{branch_not_found_error, parse_branch_id};
 use super::exports::{self, NO_DEADLINE};
 use super::points::{self, resolve_including_former};
 use crate::codes;
 use crate::node::answers::unexpected_response_error;
-use crate::node::question;
+use crate::node::rpc;
 use crate::vms::context::AgentContext;
 use crate::vms::status::history;
 
@@ -53,7 +53,7 @@ pub async fn export(context: &AgentContext, vm: &VmSelector, request: BranchExpo
         if member == context.node.me {
             return context.replicas.export_branch(vm, id, dir).await;
         }
-        let query = question::member(MemberRequest::ExportBranch(Form, vm, id, dir.to_string_lossy().into_owned()));
+        let query = rpc::member(MemberRequest::ExportBranch(Form, vm, id, dir.to_string_lossy().into_owned()));
         match query.ask_member(&context.node, member, NO_DEADLINE, codes::NODE_UNREACHABLE).await? {
             MemberAnswer::Notes(_, files) => Ok(files),
             _ => Err(unexpected_response_error("the host with the branch")),
@@ -114,7 +114,7 @@ impl StoredBranch {
         if self.member == context.node.me {
             return context.replicas.begin_run_from_branch(vm, self.id, run).await;
         }
-        let query = question::member(MemberRequest::BeginFrom(Form, vm, self.id, run));
+        let query = rpc::member(MemberRequest::BeginFrom(Form, vm, self.id, run));
         query.ask_member(&context.node, self.member, BRANCH_CHECK_TIMEOUT, codes::NODE_UNREACHABLE).await.map(drop)
     }
 }

@@ -15,7 +15,7 @@ use tokio::time::timeout;
 
 use super::points::resolve_including_former;
 use crate::codes;
-use crate::node::question;
+use crate::node::rpc;
 use crate::vms::context::AgentContext;
 
 /// An effectively infinite RPC deadline. The remote host aborts stalled work, and a dead host drops the connection.
@@ -62,7 +62,7 @@ pub async fn list(context: &AgentContext, vm: &VmSelector, stop: bool) -> Result
             return Some(if stop { node.exports.stop(vm) } else { node.exports.progress(vm) });
         }
         let request = if stop { MemberRequest::StopExports(Form, vm) } else { MemberRequest::Exports(Form, vm) };
-        match question::member(request).try_ask_member(node, member, LIST_DEADLINE).await? {
+        match rpc::member(request).try_ask_member(node, member, LIST_DEADLINE).await? {
             MemberAnswer::Exports(_, figures) => Some(figures),
             _ => None,
         }

@@ -20,22 +20,22 @@ use landfall_vm::naming;
 use tokio::time::timeout;
 
 use self::loss::select_point;
-use super::proofs::START_FIRST_SECONDS;
+use super::verification::START_FIRST_SECONDS;
 use super::{branches, network, planned};
 use crate::codes;
 use crate::decide::vms::verb::{self, FailoverParams, no_replica_error};
-use crate::node::question;
+use crate::node::rpc;
 use crate::vms::context::AgentContext;
 use crate::vms::peer::release;
 use crate::vms::status::census::{member_name, newest_reachable, resolve};
 use crate::vms::status::failover_status::full_status;
 use crate::vms::status::reports::remedy_if_down;
 
-mod effect;
 pub(crate) mod history;
+mod intact_point;
 mod loss;
 mod primary;
-mod sound;
+mod wait;
 
 /// How long a replica host may take to choose a point. It first finishes the change set that it is applying.
 const CHOOSE_DEADLINE: Duration = Duration::from_secs(5);
@@ -106,7 +106,7 @@ pub(crate) async fn hold_newest_point(
     if holder == context.node.me {
         return timeout(CHOOSE_DEADLINE, context.replicas.pin_newest(vm)).await.ok()?.ok();
     }
-    match question::member(MemberRequest::Choose(vm)).try_ask_member(&context.node, holder, CHOOSE_DEADLINE).await? {
+    match rpc::member(MemberRequest::Choose(vm)).try_ask_member(&context.node, holder, CHOOSE_DEADLINE).await? {
         MemberAnswer::Chosen(sequence) => Some(sequence),
         _ => None,
     }
@@ -135,10 +135,10 @@ async fn commit_action(
     let discards = request.action == FailoverAction::Cancel && context.node.state().vm(id).is_failed_over();
     require_confirmation(request, &prepared.plan.name, discards)?;
     if request.action == FailoverAction::Discard {
-        return super::discarding::discard(context, id, request.branch.as_deref()).await;
+        return super::branch_removal::discard(context, id, request.branch.as_deref()).await;
     }
     if let (Some(point), Some(member)) = (&prepared.chosen_point, prepared.verify_on) {
-        sound::ensure_intact(context, id, member, point, request).await?;
+        intact_point::ensure_intact(context, id, member, point, request).await?;
     }
     // Read the state again: the verification may have moved the replica to another node.
     let state = context.node.state();
@@ -155,7 +155,7 @@ async fn commit_action(
         branch.use_for_run(context, id, *run).await?;
     }
     if matches!(step, FailoverStep::Start { .. }) {
-        super::resolving::ask_primary_to_yield(context, &state, id).await?;
+        super::split_brain::ask_primary_to_yield(context, &state, id).await?;
     }
     let default_command = Command::Failover { vm: id, step: Box::new(step.clone()) };
     context
@@ -166,7 +166,7 @@ async fn commit_action(
     let message = format!("{}: {}", prepared.plan.name, event_text(request.action));
     context.node.events.record(Happening::info("failover", message).vm(id).node(&context.node.name));
     if let Some(wait) = request.wait_seconds {
-        effect::wait_for_step(context, id, &step, state.vm(id).test.map(|test| test.node), wait).await?;
+        wait::wait_for_step(context, id, &step, state.vm(id).test.map(|test| test.node), wait).await?;
     }
     Ok(())
 }
@@ -266,17 +266,17 @@ async fn prepare(context: &AgentContext, vm: VmId, request: &FailoverRequest) ->
             planned::check_source_host(context, &state, vm, plan, blockers).await;
         }
         FailoverAction::Reverse => {
-            super::resolving::prepare_reverse(context, &state, vm, &mut prepared.plan, &mut prepared.blockers).await;
+            super::split_brain::prepare_reverse(context, &state, vm, &mut prepared.plan, &mut prepared.blockers).await;
         }
         FailoverAction::Resolve if verb::resolves_unknown_right(&state.vm(vm)) => {
             super::rights::prepare(context, &state, vm, &mut prepared.choice, &mut prepared.plan).await;
         }
         FailoverAction::Resolve => {
-            let result = super::resolving::prepare_resolve(context, &state, vm, request, &mut prepared.plan).await;
+            let result = super::split_brain::prepare_resolve(context, &state, vm, request, &mut prepared.plan).await;
             prepared.blockers.extend(result.err());
         }
         FailoverAction::Discard => {
-            let gone = super::discarding::prepare(context, vm, request.branch.as_deref(), &mut prepared.plan);
+            let gone = super::branch_removal::prepare(context, vm, request.branch.as_deref(), &mut prepared.plan);
             prepared.blockers.extend(gone.await.err());
         }
         FailoverAction::StopTest => {
@@ -286,7 +286,7 @@ async fn prepare(context: &AgentContext, vm: VmId, request: &FailoverRequest) ->
             prepared.plan.steps.push("remove the other recovery points from before the failover".to_owned());
         }
         FailoverAction::Cancel => {
-            let result = super::cancelling::prepare(context, &state, vm, request.force, &mut prepared.plan).await;
+            let result = super::cancellation::prepare(context, &state, vm, request.force, &mut prepared.plan).await;
             prepared.blockers.extend(result.err());
         }
     }
@@ -310,7 +310,7 @@ async fn prepare_replica(
     request: &FailoverRequest,
     prepared: &mut PreparedAction,
 ) {
-    prepared.blockers.extend(Box::pin(super::rewinding::materialize_tick(context, vm, request.point)).await.err());
+    prepared.blockers.extend(Box::pin(super::rewind_points::materialize_tick(context, vm, request.point)).await.err());
     if history::targets_older_point(state, vm, request) {
         let result = history::prepare(context, state, vm, request, prepared).await;
         return prepared.blockers.extend(result.err());
@@ -337,7 +337,7 @@ async fn prepare_replica(
                     select_point(context, replica, &holder.points, point, prepared).await;
                     prepared.is_recovery |= newest_reachable(&holder.points) != Some(point);
                     if point.state == PointState::Damaged {
-                        sound::plan_repair(context, state, replica, &holder, point, request, prepared).await;
+                        intact_point::plan_repair(context, state, replica, &holder, point, request, prepared).await;
                     } else {
                         plan_verification(state, replica, point, request, prepared);
                     }
@@ -367,7 +367,7 @@ pub(crate) async fn step_for_site_run(
         return Err(blocker.clone());
     }
     if let (Some(point), Some(member)) = (&prepared.chosen_point, prepared.verify_on) {
-        sound::ensure_intact(context, vm, member, point, request).await?;
+        intact_point::ensure_intact(context, vm, member, point, request).await?;
     }
     state.vm(vm).peer().into_iter().for_each(|site| primary::estimate_loss_if_dead(context, site, &mut prepared));
     history::build_step(&context.node.state(), vm, request.action, &prepared)
@@ -392,7 +392,7 @@ fn plan_verification(
         let message = "the recovery point is unverified: it has not been read back since it was created";
         prepared.plan.warnings.push(message.to_owned());
     } else {
-        let step = match sound::may_start_early(state, request.action) {
+        let step = match intact_point::may_start_early(state, request.action) {
             true => format!(
                 "verify the recovery point for up to {START_FIRST_SECONDS} s, and finish verifying while the VM runs"
             ),

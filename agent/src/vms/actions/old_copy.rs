@@ -11,7 +11,7 @@ use landfall_store::state::NO_PRIMARY;
 use tokio::time::{Instant, sleep};
 
 use crate::codes;
-use crate::node::{Node, peers, question};
+use crate::node::{Node, peers, rpc};
 use crate::vms::context::AgentContext;
 
 /// How long the other site may take to block its stopped old copy from starting and to give up the right to run it.
@@ -71,7 +71,7 @@ where
 async fn request_conversion(node: &Node, vm: VmId, old: &OldCopy) -> Result<ReplicaSiteCheck, Refusal> {
     let state = node.state();
     let peer = state.peers.get(&old.site).ok_or_else(|| Refusal::not_found("peer", old.site.as_str()))?;
-    let query = question::reverse(vm, old.back, old.parent, false);
+    let query = rpc::reverse(vm, old.back, old.parent, false);
     Ok(ReplicaSiteCheck::from_blockers(peers::ask_peer(node, peer, &query).await??))
 }
 

@@ -16,8 +16,8 @@ use landfall_vm::service::PACEMAKER_GROUP;
 use crate::codes;
 use crate::decide::failover::{admission, paused_error, shutdown_blockers};
 use crate::failover::admission::{Start, peer};
-use crate::node::{Node, notes, question, vm_locations};
-use crate::send::source::left_out;
+use crate::node::{Node, notes, rpc, vm_locations};
+use crate::send::source::unsupported_disks;
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::member_name;
 use crate::vms::status::notes::snapshot_loss_warning;
@@ -94,7 +94,7 @@ pub(crate) async fn check_source_host(
         return blockers.push(damage);
     }
     let left_out = stats.as_ref().and_then(|stats| stats.reading.0.left_out.as_ref());
-    blockers.extend(left_out.map(|reason| left_out::move_blocked_error(primary, reason)));
+    blockers.extend(left_out.map(|reason| unsupported_disks::move_blocked_error(primary, reason)));
     match stats.and_then(|stats| stats.fault) {
         Some(error) if [codes::TWO_DEFINITIONS, codes::OLDER_DISKS].contains(&error.code.as_str()) => {
             blockers.push(error)
@@ -136,7 +136,7 @@ async fn sender_stats(context: &AgentContext, primary: &Primary) -> Option<Sende
     let (node, vm) = (&context.node, primary.vm.id);
     match primary.sender.filter(|sender| crate::node::member_view::liveness(node).get(sender) == Some(&true))? {
         sender if sender == node.me => context.senders.peer_sender_status(vm),
-        sender => question::figures(vm).try_ask_member(node, sender, NOTES_DEADLINE).await?.sender,
+        sender => rpc::figures(vm).try_ask_member(node, sender, NOTES_DEADLINE).await?.sender,
     }
 }
 

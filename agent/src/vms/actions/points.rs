@@ -14,9 +14,9 @@ use landfall_proto::{Class, Refusal};
 use super::exports::{self, NO_DEADLINE};
 use super::failover::point_not_found_error;
 use crate::codes;
-use crate::decide::replica_host::dating::point_name;
+use crate::decide::replica_host::arrival_times::point_name;
 use crate::decide::vms::verb::no_replica_error;
-use crate::node::question;
+use crate::node::rpc;
 use crate::vms::context::AgentContext;
 use crate::vms::peer::release;
 use crate::vms::status::census::{copy_reports, member_name, newest_reachable, resolve};
@@ -110,7 +110,7 @@ async fn fetch_points(
     requested: Option<u64>,
 ) -> Result<(VmId, MemberId, HolderFigures), Refusal> {
     let (id, state) = (resolve_including_former(context, vm).await?, context.node.state());
-    Box::pin(super::rewinding::materialize_tick(context, id, requested)).await?;
+    Box::pin(super::rewind_points::materialize_tick(context, id, requested)).await?;
     let Some(replica) = state.replicas.get(&id) else {
         let (former, points) = history::former_replica_with(context, id, requested).await?;
         let (received, branches) = (Default::default(), Vec::new());
@@ -178,7 +178,7 @@ async fn export_on_member(
         if member == context.node.me {
             return Ok(context.replicas.export(id, Some(sequence), folder.into()).await?.files);
         }
-        question::export(id, sequence, folder)
+        rpc::export(id, sequence, folder)
             .ask_member(&context.node, member, NO_DEADLINE, codes::HOLDER_UNREACHABLE)
             .await
     };
@@ -197,7 +197,7 @@ async fn export_on_member(
 /// Returns the byte ranges that differ between two points. The replica host does the comparison.
 pub async fn diff(context: &AgentContext, vm: &VmSelector, request: PointDiff) -> Result<PointDifference, Refusal> {
     let node = &context.node;
-    Box::pin(super::rewinding::materialize_tick(
+    Box::pin(super::rewind_points::materialize_tick(
         context,
         resolve_including_former(context, vm).await?,
         Some(request.to),
@@ -217,7 +217,7 @@ pub async fn diff(context: &AgentContext, vm: &VmSelector, request: PointDiff) -
     let disks = if member == node.me {
         context.replicas.diff_points(id, from, to, limit).await?
     } else {
-        let question = question::difference(id, from, to, limit);
+        let question = rpc::difference(id, from, to, limit);
         question.ask_member(node, member, POINT_DEADLINE, codes::HOLDER_UNREACHABLE).await?
     };
     let to_api = |disk: control::DiskDifference| {

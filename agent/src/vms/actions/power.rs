@@ -14,7 +14,7 @@ use crate::codes;
 use crate::failover::end_pending_start;
 use crate::failover::set_stays_off;
 use crate::node::Node;
-use crate::node::question;
+use crate::node::rpc;
 use crate::node::targets::control_target;
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::{list_member_vms, resolve};
@@ -120,7 +120,7 @@ async fn set_power_on_member(node: &Node, member: &Member, local: &LocalVm, on: 
     } else {
         let target =
             control_target(&node.state(), member.id).ok_or_else(|| Refusal::not_found("node", member.node.as_str()))?;
-        question::power(uuid, on).ask(&node.calls, &target, POWER_TIMEOUT).await??;
+        rpc::power(uuid, on).ask(&node.calls, &target, POWER_TIMEOUT).await??;
     }
     let (vm_state, word) = if on { (VmState::Running, "started") } else { (VmState::Stopped, "stopped") };
     node.events

@@ -17,17 +17,17 @@ use landfall_store::state::{FormerOptions, check_start};
 use landfall_vm::faults::{fault_beside_encrypted, fault_beside_untracked, fault_without};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{old_copy, placing};
-use crate::cluster::owner::farewells;
+use super::{initial_placement, old_copy};
+use crate::cluster::owner::disable_notices;
 use crate::codes;
-use crate::decide::cluster::farewell::PeerNotice;
+use crate::decide::cluster::disable_notice::PeerNotice;
 use crate::decide::replica_host::placement;
 use crate::decide::send::disk_size::needs_operator;
 use crate::node::levels::check_frequency;
 use crate::node::{Node, assignment, confirm, member_view, peers};
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::{collect_inventory, committed_names, resolve, resolve_unprotected};
-use crate::vms::status::{places, primary_status, show};
+use crate::vms::status::{file_locations, primary_status, show};
 
 /// How long `vm enable` waits for a node to claim the VM and start sending before it returns anyway.
 const CLAIM_WAIT: Duration = Duration::from_secs(3);
@@ -61,7 +61,7 @@ pub async fn enable(context: &AgentContext, vm: &VmSelector, mut request: VmEnab
     // A restarted agent knows its site's hosts and peers only once it has applied the log again.
     confirm::catch_up(node).await?;
     let id = resolve_unprotected(node, vm).await?;
-    super::reaching::check_data_ports(node, id, &request.to).await?;
+    super::port_check::check_data_ports(node, id, &request.to).await?;
     let state = node.state();
     if let Some(primary) = state.primaries.get(&id) {
         return Err(Refusal::new(
@@ -103,7 +103,7 @@ pub async fn enable(context: &AgentContext, vm: &VmSelector, mut request: VmEnab
     check_start(node.outside.clock.wall(), request.start_at.map(|start| start.0))?;
     let started_at = Instant::now();
     if request.recovery_points.get() == 0 {
-        request.recovery_points = placing::existing_retention(context, id, &request.to).await?;
+        request.recovery_points = initial_placement::existing_retention(context, id, &request.to).await?;
     }
     let placed = start_replication(context, &host, &local, &request).await?;
     // Wait briefly for the VM's host to claim it, so that the response can name the source host.
@@ -128,14 +128,14 @@ pub(crate) async fn start_replication(
     let (node, state) = (&context.node, context.node.state());
     let id = local.vm.id;
     let replicated = exclude_disks(&local.vm, &request.exclude)?;
-    let images = places::images_on(context, host, id).await;
-    let placed = match placing::place_replica(context, request, &replicated, &images).await {
+    let images = file_locations::images_on(context, host, id).await;
+    let placed = match initial_placement::place_replica(context, request, &replicated, &images).await {
         Err(refusal) if refusal.code == codes::IS_PRIMARY_HERE => {
             old_copy::convert_to_replica(context, id, &request.to).await?.ok_or(refusal)?
         }
         placed => placed?,
     };
-    let formats = Since(placing::image_formats(state.level, &replicated, &images));
+    let formats = Since(initial_placement::image_formats(state.level, &replicated, &images));
     let command = Command::Enable {
         vm: Box::new(replicated),
         to: request.to.clone(),
@@ -275,7 +275,7 @@ pub async fn disable(context: &AgentContext, vm: &VmSelector) -> Result<VmDisabl
     if let Some(primary) = state.primaries.get(&id) {
         let (_, position) = node.proposer.commit(Command::Disable(id)).await?;
         let answer = context.senders.remove_replica(primary).await;
-        let notice = farewells::record_answer(node, id, &primary.to, position, &answer).await;
+        let notice = disable_notices::record_answer(node, id, &primary.to, position, &answer).await;
         if let (PeerNotice::Again | PeerNotice::Kept, Err(refusal)) = (notice, answer) {
             let is_queued = node.state().farewells.contains(&(id, primary.to.clone()));
             ends_by_itself = notice == PeerNotice::Again && is_queued;
@@ -287,7 +287,7 @@ pub async fn disable(context: &AgentContext, vm: &VmSelector) -> Result<VmDisabl
             node.events.record(Happening::warning(codes::REPLICA_LEFT, message).vm(id));
             replica_left = Some(refusal.message);
         }
-    } else if let Some(detach) = super::resolving::detach_step(context, &state, id).await? {
+    } else if let Some(detach) = super::split_brain::detach_step(context, &state, id).await? {
         node.proposer.commit(Command::Failover { vm: id, step: Box::new(detach) }).await?;
     } else if state.replicas.contains(&id) {
         refuse_target_of_restore(node, id)?;

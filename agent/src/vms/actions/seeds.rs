@@ -5,7 +5,7 @@ use landfall_proto::{Class, Refusal};
 
 use super::exports::{self, NO_DEADLINE};
 use crate::codes;
-use crate::node::question;
+use crate::node::rpc;
 use crate::send::seed;
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::{collect_inventory, member_name, resolve};
@@ -28,7 +28,7 @@ pub async fn seed(context: &AgentContext, vm: &VmSelector, request: SeedRequest)
             let seed = seed::export_or_import(&context.node, &context.replicas, id, folder.into(), import).await?;
             return Ok((seed.taken_at, seed.files()));
         }
-        question::seed(id, folder, import).ask_member(&context.node, member, NO_DEADLINE, codes::NODE_UNREACHABLE).await
+        rpc::seed(id, folder, import).ask_member(&context.node, member, NO_DEADLINE, codes::NODE_UNREACHABLE).await
     };
     let (taken_at, files) = exports::spawn_and_wait(context, id, request.wait_seconds, copy).await?;
     let file = |(target, bytes, root): (String, u64, Root)| {

@@ -11,7 +11,7 @@ use landfall_store::State;
 use landfall_store::internal::{LastImages, last_images};
 
 use crate::codes;
-use crate::node::{Node, member_view, peers, question};
+use crate::node::{Node, member_view, peers, rpc};
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::member_name;
 
@@ -25,7 +25,7 @@ pub(crate) async fn host_storage_error(context: &AgentContext, vm: VmId, code: &
     let error = if host == node.me {
         Box::pin(context.failover.disks.check_storage(vm)).await.err()
     } else {
-        question::member(MemberRequest::CheckStorage(Form, vm))
+        rpc::member(MemberRequest::CheckStorage(Form, vm))
             .ask_member(node, host, CHECK_TIMEOUT, codes::NODE_UNREACHABLE)
             .await
             .err()
@@ -42,7 +42,7 @@ pub(crate) async fn local_disk_damage(context: &AgentContext, vm: VmId) -> Optio
 pub(crate) async fn remote_disk_damage(node: &Node, site: &Fqdn, vm: VmId) -> Option<Refusal> {
     let state = node.state();
     let peer = state.peers.get(site).filter(|peer| peer.list.level.0 >= feature::RECOVERY)?;
-    let query = question::site_done(SiteRequest::CheckStorage(Form, vm));
+    let query = rpc::site_done(SiteRequest::CheckStorage(Form, vm));
     peers::ask_peer_within(node, peer, &query, 2 * CHECK_TIMEOUT)
         .await
         .ok()?

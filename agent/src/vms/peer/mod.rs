@@ -1,4 +1,4 @@
 //! Handles a paired site's requests about the failovers of a VM.
 
 pub mod release;
-pub mod sibling;
+pub mod split_brain;

@@ -15,8 +15,8 @@ use landfall_vm::service::MISSING_AT_REPLICA;
 
 use crate::codes;
 use crate::decide::failover::not_running_error;
-use crate::node::{question, vm_locations};
-use crate::replica_host::receive::barred;
+use crate::node::{rpc, vm_locations};
+use crate::replica_host::receive::rejections;
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::{fetch_replica_report, member_name};
 
@@ -147,7 +147,7 @@ pub async fn failover_progress(
     let name = || state.members.get(&member).map_or_else(String::new, |member| member.node.to_string());
     let unreachable_error =
         || Refusal::new(Class::Unreachable, codes::NODE_SILENT, format!("{} does not answer", name()));
-    question::run(vm).try_ask_member(&context.node, member, ASK_DEADLINE).await.ok_or_else(unreachable_error)
+    rpc::run(vm).try_ask_member(&context.node, member, ASK_DEADLINE).await.ok_or_else(unreachable_error)
 }
 
 /// Returns the error that would prevent the VM from starting on its replica host. If a test VM has started, only a
@@ -163,7 +163,7 @@ pub async fn start_obstacle(context: &AgentContext, state: &State, replica: &Rep
 async fn answer_replica_running(context: &AgentContext, state: &State, replica: &Replica) -> ControlAnswer {
     let vm = replica.vm.id;
     let Some(promotion) = state.vm(vm).promotion else {
-        let blocker = start_obstacle(context, state, replica).await.or_else(|| barred::paused_error(replica));
+        let blocker = start_obstacle(context, state, replica).await.or_else(|| rejections::paused_error(replica));
         return blocker.map_or(ControlAnswer::Runs(Some(false)), ControlAnswer::Refused);
     };
     let Ok(Some(progress)) = failover_progress(context, state, promotion.holder, vm).await else {

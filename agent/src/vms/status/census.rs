@@ -14,9 +14,9 @@ use landfall_store::State;
 use tokio::time::{Instant, sleep};
 
 use crate::gossip::member_versions;
-use crate::node::question::Question;
+use crate::node::rpc::Question;
 use crate::node::targets::control_target;
-use crate::node::{Node, member_view, question, vm_list};
+use crate::node::{Node, member_view, rpc, vm_list};
 use crate::vms::context::AgentContext;
 
 /// How long a node may take to report its VM list or a VM's statistics.
@@ -205,7 +205,7 @@ pub(crate) async fn fetch_vm_stats(context: &AgentContext, member: MemberId, vm:
     if member == node.me {
         return Some(context.vm_stats(vm).await);
     }
-    question::figures(vm).try_ask_member(node, member, QUERY_TIMEOUT).await
+    rpc::figures(vm).try_ask_member(node, member, QUERY_TIMEOUT).await
 }
 
 /// Returns the report of `member` on its replica of `vm`, or `None` if it does not respond. A slow node gets more time
@@ -215,7 +215,7 @@ pub(crate) async fn fetch_replica_report(context: &AgentContext, member: MemberI
     if member == node.me {
         return context.replicas.stats(vm).await;
     }
-    let (question, mut view) = (question::figures(vm), node.view.clone());
+    let (question, mut view) = (rpc::figures(vm), node.view.clone());
     let member_down = async {
         sleep(QUERY_TIMEOUT).await;
         _ = view.wait_for(|view| view.get(&member).is_none_or(|seen| !seen.live)).await;

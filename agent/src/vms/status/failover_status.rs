@@ -20,8 +20,8 @@ use crate::decide::vms::next_step::lost_host_remedy;
 use crate::decide::vms::view;
 use crate::failover::test_vm_id;
 use crate::node::targets::control_target;
-use crate::node::{question, vm_list};
-use crate::vms::actions::proofs::background_percent;
+use crate::node::{rpc, vm_list};
+use crate::vms::actions::verification::background_percent;
 use crate::vms::context::AgentContext;
 use crate::vms::peer::release;
 
@@ -192,7 +192,7 @@ pub(crate) async fn test_leftovers(
         (node.vms.local(), context.failover.failed_over.has_test_files(vm, id).await != Ok(false))
     } else {
         let listed = vm_list::fetch_from_member(node, host, QUERY_TIMEOUT).await?;
-        let question = question::member(MemberRequest::HasTestFiles(Form, vm, id));
+        let question = rpc::member(MemberRequest::HasTestFiles(Form, vm, id));
         let answer = question.ask(&node.calls, &control_target(&state, host)?, QUERY_TIMEOUT).await;
         (listed, !matches!(answer, Ok(Ok(MemberAnswer::HasTestFiles(_, false))) | Err(CallError::TooOld { .. })))
     };

@@ -12,9 +12,9 @@ use landfall_proto::message::site::{KeptBranch, MemberAnswer, MemberRequest};
 use landfall_proto::model::{Member, Replica};
 
 use super::census::query_live_member;
-use crate::decide::replica_host::former::placeholder_replica;
+use crate::decide::replica_host::former_replica::placeholder_replica;
 use crate::decide::vms::verb::no_replica_error;
-use crate::node::question;
+use crate::node::rpc;
 use crate::vms::context::AgentContext;
 
 /// How long a node may take to list its points, including the time to open their directory.
@@ -30,7 +30,7 @@ pub(crate) async fn former_replicas(context: &AgentContext, vm: VmId) -> Vec<(Re
         let (storage, mut points) = if member.id == node.me {
             context.replicas.former_points(vm).await.ok()?
         } else {
-            match query_live_member(node, member, &question::member(MemberRequest::Former(Form, vm)), POINTS_DEADLINE)
+            match query_live_member(node, member, &rpc::member(MemberRequest::Former(Form, vm)), POINTS_DEADLINE)
                 .await
                 .ok()?
             {
@@ -77,14 +77,9 @@ pub(crate) async fn list_branches(context: &AgentContext, vm: VmId) -> Vec<Branc
         let stored = if member.id == node.me {
             tokio::time::timeout(BRANCHES_DEADLINE, context.replicas.list_branches(vm)).await.ok()?.ok()?
         } else {
-            match query_live_member(
-                node,
-                member,
-                &question::member(MemberRequest::Branches(Form, vm)),
-                BRANCHES_DEADLINE,
-            )
-            .await
-            .ok()?
+            match query_live_member(node, member, &rpc::member(MemberRequest::Branches(Form, vm)), BRANCHES_DEADLINE)
+                .await
+                .ok()?
             {
                 MemberAnswer::Branches(_, stored) => stored,
                 _ => return None,

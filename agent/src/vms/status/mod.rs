@@ -2,9 +2,9 @@
 
 pub(crate) mod census;
 pub(crate) mod failover_status;
+pub(crate) mod file_locations;
 pub(crate) mod history;
 pub(crate) mod notes;
-pub(crate) mod places;
 pub(crate) mod reports;
 
 use futures_util::future::join_all;
@@ -20,7 +20,7 @@ use landfall_vm::naming;
 
 use self::census::{collect_inventory, copy_stats, fetch_vm_stats, member_name, newest_reachable, resolve};
 use crate::codes;
-use crate::decide::operations::silence;
+use crate::decide::operations::unreachable_peer;
 use crate::decide::replica_host::points::{newest_recoverable, recoverable_rpo, with_verification_warning};
 use crate::decide::vms::failed_over;
 use crate::decide::vms::health::{self, ReplicaReports};
@@ -190,7 +190,8 @@ async fn replica_status(
     let points = holder.as_ref().map_or(&[][..], |holder| &holder.points);
     let rpo = recoverable_rpo(points, now);
     let if_died = newest_recoverable(points).zip(reports.silent_since.filter(|_| !vm.is_failed_over()));
-    let if_died = if_died.and_then(|(point, since)| silence::loss_if_died(point.taken_at, since)).map(Into::into);
+    let if_died =
+        if_died.and_then(|(point, since)| unreachable_peer::loss_if_died(point.taken_at, since)).map(Into::into);
     let is_damaged = |point: &Point, root| point.state == PointState::Damaged && point.root == root;
     reports.runs_damaged = state.runs_from(vm.id).is_some_and(|run| points.iter().any(|one| is_damaged(one, run.root)));
     let newest = newest_reachable(points);
@@ -233,7 +234,7 @@ pub async fn show(context: &AgentContext, vm: &VmSelector) -> Result<VmDetail, R
     let mut vm_detail = collect_detail(context, vm).await?;
     let (notes, ()) = tokio::join!(
         notes::describe_for_vm(&context.node, vm_detail.status.uuid),
-        places::add_to_detail(context, &mut vm_detail)
+        file_locations::add_to_detail(context, &mut vm_detail)
     );
     vm_detail.notes.extend(notes);
     let state = context.node.state();

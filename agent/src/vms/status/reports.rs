@@ -12,8 +12,8 @@ use crate::codes;
 use crate::decide::vms::next_step::{Observed, ReversalStatus};
 use crate::decide::vms::view::Reports;
 use crate::failover::request_reverse_replica;
-use crate::node::{peers, question};
-use crate::vms::actions::proofs::background_percent;
+use crate::node::{peers, rpc};
+use crate::vms::actions::verification::background_percent;
 use crate::vms::context::AgentContext;
 use crate::vms::peer::release::{answer_is_running, failover_progress};
 
@@ -65,7 +65,6 @@ pub(crate) async fn remedy_if_down(context: &AgentContext, vm: VmId) -> Option<S
 /// Returns true if the site that `vm` was failed over from reports that its own copy is running.
 async fn runs_at_peer(context: &AgentContext, state: &State, vm: &VmRecord<'_>) -> bool {
     let Some(peer) = vm.peer().and_then(|site| state.peers.get(site)) else { return false };
-    let answer =
-        timeout(FAILBACK_CHECK_TIMEOUT / 3, peers::ask_peer(&context.node, peer, &question::runs(vm.id))).await;
+    let answer = timeout(FAILBACK_CHECK_TIMEOUT / 3, peers::ask_peer(&context.node, peer, &rpc::runs(vm.id))).await;
     matches!(answer, Ok(Ok(Ok(Some(true)))))
 }

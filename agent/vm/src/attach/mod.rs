@@ -9,7 +9,7 @@
 //! The VM service attaches itself to the agent, so a restarted agent finds the service again. [`Spawn`] starts a
 //! service if none responds. A program that embeds an agent can run the same [`Link`] in its own process.
 
-mod following;
+mod config_watch;
 mod http;
 mod link;
 mod process;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use landfall_proto::seam::Clock;
 use landfall_proto::{Class, Refusal};
 
-use super::following::ConfigWatchLink;
+use super::config_watch::ConfigWatchLink;
 use super::link::Link;
 use super::serve::{listen, serve_with_hooks};
 use crate::codes;

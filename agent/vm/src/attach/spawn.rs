@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep};
 use super::remote::Remote;
 use crate::codes;
 use crate::service::VmService;
-use crate::vm_path::sight::check_no_hidden_service;
+use crate::vm_path::folder_visibility::check_no_hidden_service;
 use crate::vm_path::{SCAN_EVERY, service_socket};
 
 /// How long a new VM service may take to respond. The service first adopts its running VMs.

@@ -14,7 +14,7 @@ use landfall_proto::{Class, Refusal};
 use toml::de::{DeTable, DeValue};
 
 use crate::codes;
-use crate::config::letters::find_lookalike;
+use crate::config::encoding::find_lookalike;
 use crate::config::{Fault, Faults};
 
 /// The maximum number of errors to collect, so that a file of the wrong kind does not flood the terminal.

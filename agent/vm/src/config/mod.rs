@@ -4,16 +4,16 @@
 //! settings are part of the committed state, not of this file.
 
 pub(crate) mod document;
-mod fault;
-pub(crate) mod letters;
+pub(crate) mod encoding;
+mod errors;
+mod gossip_timing;
 mod node;
-mod pace;
 mod testing;
 mod vm_service;
 
-pub use fault::{Fault, Faults};
+pub use errors::{Fault, Faults};
+pub use gossip_timing::Pace;
 pub use node::{NodeConfig, NodeFile, StorageConfig};
-pub use pace::Pace;
 pub use testing::Testing;
 pub(crate) use vm_service::LIBVIRT_URI;
 pub use vm_service::{LibvirtConfig, VmServiceConfig, VmServiceKind};

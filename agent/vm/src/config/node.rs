@@ -10,7 +10,7 @@ use landfall_proto::{Class, Refusal};
 
 use crate::codes;
 use crate::config::document::{Reader, Section};
-use crate::config::{Fault, Faults, Testing, VmServiceConfig, letters};
+use crate::config::{Fault, Faults, Testing, VmServiceConfig, encoding};
 
 #[cfg(test)]
 mod tests;
@@ -116,7 +116,7 @@ impl NodeFile {
             )));
         }
         let bytes = std::fs::read(file).map_err(|error| unreadable(error.to_string()))?;
-        let text = letters::decode_utf8(bytes).map_err(|(why, remedy)| refused(why, remedy))?;
+        let text = encoding::decode_utf8(bytes).map_err(|(why, remedy)| refused(why, remedy))?;
         Self::parse(file, &text)
     }
 

@@ -7,7 +7,7 @@ use landfall_proto::Refusal;
 use landfall_proto::model::{Adapter, AdapterKind, AddressList, Addresses};
 use landfall_proto::refusal::quoted;
 
-use super::written::toml_string;
+use super::generated_files::toml_string;
 use crate::config::document::Section;
 
 /// The maximum number of adapters per VM. For comparison, Hyper-V allows 12.

@@ -16,7 +16,7 @@ use landfall_replica::image::qemu;
 use super::ledger::Ledger;
 use super::vm_file::DiskFile;
 use crate::codes;
-use crate::foreign::{FileId, image_error};
+use crate::foreign_writers::{FileId, image_error};
 use crate::service::{Image, ImageFormat};
 
 /// The sector size of a guest's disk.

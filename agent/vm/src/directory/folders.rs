@@ -8,7 +8,7 @@ use landfall_proto::Refusal;
 
 use super::access_error;
 use super::vm_file::VmFile;
-use crate::foreign::FileId;
+use crate::foreign_writers::FileId;
 
 /// The maximum number of VM directories, so that a status report for all VMs fits into one request body.
 const FOLDERS_MAX: usize = 4096;

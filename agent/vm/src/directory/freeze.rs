@@ -21,8 +21,8 @@ use parking_lot::Mutex;
 use tokio::task::AbortHandle;
 
 use super::disk_image::Fingerprint;
-use super::group::Session;
 use super::owner::PRIVATE_FOLDER;
+use super::process_group::Session;
 use super::vm::Vm;
 use crate::codes;
 use crate::service::{FreezeId, FreezeMethod, Thawed, VmState};

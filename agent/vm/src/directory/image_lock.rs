@@ -16,7 +16,7 @@ use nix::libc;
 use rustix::fs::{FlockOperation, FsWord, flock, fstatfs};
 use serde::{Deserialize, Serialize};
 
-use super::foreign;
+use super::foreign_writers;
 use crate::qemu_locks::{DENIED_BASE, PERM_READ, PERM_RESIZE, PERM_WRITE, USED_BASE, is_byte_locked, lock_byte};
 
 /// The byte that Landfall locks on network file systems, beyond all of QEMU's lock bytes.
@@ -40,8 +40,9 @@ pub(super) enum LockPurpose {
 /// Opens and locks an image. Fails if another process holds a conflicting lock.
 pub(super) fn lock_image(image: &Path, purpose: LockPurpose) -> Result<File, Refusal> {
     let file = File::options().read(true).write(purpose == LockPurpose::Write).open(image);
-    let file = file.map_err(|error| foreign::image_error(image, &error.to_string()))?;
-    let lock_error = |error: &dyn std::fmt::Display| foreign::image_error(image, &format!("cannot be locked: {error}"));
+    let file = file.map_err(|error| foreign_writers::image_error(image, &error.to_string()))?;
+    let lock_error =
+        |error: &dyn std::fmt::Display| foreign_writers::image_error(image, &format!("cannot be locked: {error}"));
     let own_lock = match fstatfs(&file) {
         Ok(stats) if NETWORK_FS_TYPES.contains(&(stats.f_type)) => {
             // A write lock needs a file that is open for writing.
@@ -57,11 +58,11 @@ pub(super) fn lock_image(image: &Path, purpose: LockPurpose) -> Result<File, Ref
     };
     match own_lock {
         Ok(()) => {}
-        Err(Errno::EAGAIN | Errno::EACCES) => return Err(foreign::locked_error(image, "another process")),
+        Err(Errno::EAGAIN | Errno::EACCES) => return Err(foreign_writers::locked_error(image, "another process")),
         Err(error) => return Err(lock_error(&error)),
     }
     let has_conflict = take_qemu_locks(&file, purpose).map_err(|error| lock_error(&error))?;
-    if has_conflict { Err(foreign::locked_error(image, "another QEMU program")) } else { Ok(file) }
+    if has_conflict { Err(foreign_writers::locked_error(image, "another QEMU program")) } else { Ok(file) }
 }
 
 /// Takes the QEMU locks that `purpose` requires. Returns true if a QEMU program holds a conflicting lock.

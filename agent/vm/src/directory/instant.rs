@@ -22,7 +22,7 @@ use super::freeze::{Clones, Freeze, HeldView};
 use super::image_lock::{LockPurpose, lock_image};
 use super::vm_core::VmCore;
 use crate::codes;
-use crate::foreign::{self, FileId, image_error};
+use crate::foreign_writers::{self, FileId, image_error};
 use crate::processes::Processes;
 use crate::service::{FreezeMethod, Frozen, Image, VmRole};
 
@@ -91,14 +91,15 @@ fn inspect_images(inner: &Inner, core: &VmCore) -> Result<(Vec<Image>, Fingerpri
 fn check_no_external_users(core: &VmCore, fingerprints: &Fingerprints, processes: &Processes) -> Result<(), Refusal> {
     let vm_session = core.processes.as_ref().map(|group| group.session.pid);
     let files: BTreeSet<FileId> = fingerprints.iter().map(|(_, fingerprint)| fingerprint.file).collect();
-    let writers = foreign::find_writers(&files);
-    let lockers = foreign::find_lockers(processes);
+    let writers = foreign_writers::find_writers(&files);
+    let lockers = foreign_writers::find_lockers(processes);
     for ((path, fingerprint), disk) in fingerprints.iter().zip(&core.file.disks) {
-        if let Some(holder) = foreign::first_external(&writers, fingerprint.file, vm_session) {
-            return Err(foreign::writer_error(path, &holder.name));
+        if let Some(holder) = foreign_writers::first_external(&writers, fingerprint.file, vm_session) {
+            return Err(foreign_writers::writer_error(path, &holder.name));
         }
-        if let Some(holder) = foreign::conflicting_locker(&lockers, fingerprint.file, vm_session, disk.readonly) {
-            return Err(foreign::locked_error(path, &holder.name));
+        if let Some(holder) = foreign_writers::conflicting_locker(&lockers, fingerprint.file, vm_session, disk.readonly)
+        {
+            return Err(foreign_writers::locked_error(path, &holder.name));
         }
     }
     Ok(())

@@ -20,9 +20,9 @@ use landfall_proto::{Class, Refusal};
 use rustix::io::{FdFlags, fcntl_dupfd_cloexec, fcntl_setfd};
 use serde::{Deserialize, Serialize};
 
-use super::foreign;
-use super::group::{RUN_TOKEN_VARIABLE, Session, VmProcesses};
+use super::foreign_writers;
 use super::image_lock::{LockPurpose, lock_image};
+use super::process_group::{RUN_TOKEN_VARIABLE, Session, VmProcesses};
 use super::program;
 use crate::codes;
 use crate::processes::Process;
@@ -182,7 +182,8 @@ fn exec_command(job: &Job) -> Refusal {
 fn lock_inheritable(image: &Path, purpose: LockPurpose) -> Result<OwnedFd, Refusal> {
     let file = lock_image(image, purpose)?;
     let descriptor = OwnedFd::from(file);
-    fcntl_setfd(&descriptor, FdFlags::empty()).map_err(|error| foreign::image_error(image, &error.to_string()))?;
+    fcntl_setfd(&descriptor, FdFlags::empty())
+        .map_err(|error| foreign_writers::image_error(image, &error.to_string()))?;
     Ok(descriptor)
 }
 

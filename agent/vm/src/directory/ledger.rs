@@ -13,8 +13,8 @@ use serde::{Deserialize, Serialize};
 
 use self::disks::DiskFormats;
 use super::durable;
-use super::group::Session;
 use super::owner::PRIVATE_FOLDER;
+use super::process_group::Session;
 use crate::codes;
 use crate::vm_path::state_file_error;
 

@@ -8,24 +8,24 @@
 
 mod adapter_file;
 mod disk_image;
+mod failback;
 mod folders;
 mod freeze;
-mod group;
-mod homecoming;
+mod generated_files;
 mod image_lock;
 mod instant;
 mod launch;
 mod ledger;
+mod process_group;
 mod program;
 mod reflink;
-mod registering;
+mod registration;
 mod scan;
 mod scope;
 pub mod shutdown;
 mod vm;
 mod vm_core;
 mod vm_file;
-mod written;
 
 #[cfg(test)]
 pub(crate) mod tests;
@@ -60,13 +60,13 @@ use crate::service::{
     VmService, VmState,
 };
 use crate::site::{Bars, FileUse, Reservation, Resources, VmResources};
+use crate::vm_path::folder_visibility::{RootFolder, check_no_hidden_service};
 use crate::vm_path::location::{self, Location};
 use crate::vm_path::owner::{self, Claim};
 pub use crate::vm_path::settings::{applied_settings, settings_file};
-use crate::vm_path::sight::{RootFolder, check_no_hidden_service};
 pub use crate::vm_path::{SCAN_EVERY, service_socket};
 use crate::vm_path::{access_error, durable, settings};
-use crate::{foreign, processes};
+use crate::{foreign_writers, processes};
 
 /// The duration after which an unfinished scan is reported as a service error.
 const SLOW_SCAN_THRESHOLD: Duration = Duration::from_secs(10);
@@ -101,7 +101,7 @@ struct Inner {
     ledger: Ledger,
     freezes: Freezes,
     catalog: Mutex<BTreeMap<PathBuf, Arc<Vm>>>,
-    writers: Mutex<foreign::FileUsers>,
+    writers: Mutex<foreign_writers::FileUsers>,
     /// The number of scans so far. The lock is held during a scan.
     scan_count: tokio::sync::Mutex<u64>,
     last_scan: Mutex<(Time, Option<Refusal>)>,

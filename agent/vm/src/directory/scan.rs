@@ -11,17 +11,17 @@ use landfall_proto::{Class, Refusal};
 use tokio::task::{JoinSet, spawn_blocking};
 
 use super::folders::VmFolder;
-use super::group::{TERM_GRACE_PERIOD, VmProcesses};
 use super::ledger::{DesiredState, Entry};
+use super::process_group::{TERM_GRACE_PERIOD, VmProcesses};
 use super::vm::{HostSnapshot, Vm};
 use super::vm_core::VmCore;
 use super::vm_file::{VM_FILE, VmFile};
 use super::{Inner, access_error, folders};
 use crate::codes;
-use crate::foreign::{self, FileId};
+use crate::foreign_writers::{self, FileId};
 use crate::processes::Processes;
-use crate::vm_path::sight;
-use crate::vm_path::sight::MissingReason;
+use crate::vm_path::folder_visibility;
+use crate::vm_path::folder_visibility::MissingReason;
 
 /// How long a scan waits for image checks. Slower checks continue in the background.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
@@ -124,14 +124,14 @@ impl Inner {
 
     fn read_host_snapshot(&self, number: u64) -> Result<HostSnapshot, Refusal> {
         let processes = Processes::read().map_err(|error| access_error("/proc", &error))?;
-        let lockers = foreign::find_lockers(&processes);
+        let lockers = foreign_writers::find_lockers(&processes);
         let vms = self.vms();
         let starting = vms.iter().any(|vm| {
             vm.core.try_lock().is_some_and(|core| core.desired == DesiredState::Start && core.can_autostart())
         });
         let writers = if starting || number.is_multiple_of(SCANS_PER_WRITER_SEARCH) {
             let files: BTreeSet<FileId> = vms.iter().flat_map(|vm| vm.image_files()).collect();
-            let writers = foreign::find_writers(&files);
+            let writers = foreign_writers::find_writers(&files);
             self.writers.lock().clone_from(&writers);
             writers
         } else {
@@ -156,13 +156,13 @@ impl Inner {
             };
             match folders.remove(folder) {
                 Some(found) if core.is_hidden_by(&found) => {
-                    core.mark_hidden(sight::hidden_vm_error(folder, sight::REPLACED_REASON))
+                    core.mark_hidden(folder_visibility::hidden_vm_error(folder, folder_visibility::REPLACED_REASON))
                 }
                 Some(found) if found.file.id.is_none_or(|id| id == core.id) => update_definition(&mut core, found),
                 // The directory now defines another VM, which is added once the old VM is removed.
                 Some(_) => _ = gone.insert(folder.clone(), vm.clone()),
-                None => match sight::classify_missing(folder, core.folder_id) {
-                    MissingReason::Hidden(why) => core.mark_hidden(sight::hidden_vm_error(folder, &why)),
+                None => match folder_visibility::classify_missing(folder, core.folder_id) {
+                    MissingReason::Hidden(why) => core.mark_hidden(folder_visibility::hidden_vm_error(folder, &why)),
                     MissingReason::Emptied if core.processes.is_some() => {
                         (core.file_error, core.is_hidden) = (Some(missing_file_error(folder)), false);
                     }
@@ -277,10 +277,10 @@ impl Inner {
         let folder = self.options.path.join(entry.folder.file_name().unwrap_or_default());
         let processes = Processes::read().map_err(|error| access_error("/proc", &error))?;
         let group = entry.token.as_ref().and_then(|token| VmProcesses::adopt(entry.session, token, &processes));
-        let fault = match (sight::classify_missing(&folder, None), &group) {
+        let fault = match (folder_visibility::classify_missing(&folder, None), &group) {
             (MissingReason::Removed, Some(_)) | (MissingReason::Removed | MissingReason::Emptied, None) => None,
             (MissingReason::Emptied, Some(_)) => Some(missing_file_error(&folder)),
-            (MissingReason::Hidden(why), _) => Some(sight::hidden_vm_error(&folder, &why)),
+            (MissingReason::Hidden(why), _) => Some(folder_visibility::hidden_vm_error(&folder, &why)),
         };
         let Some(fault) = fault else {
             if let Some(mut group) = group {

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use landfall_proto::seam::Clock;
 
-use super::group::Session;
+use super::process_group::Session;
 use crate::processes::{self, Processes};
 use crate::service::SHUTDOWN_RETRY_INTERVAL;
 

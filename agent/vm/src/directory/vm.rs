@@ -15,14 +15,14 @@ use parking_lot::Mutex;
 
 use super::folders::VmFolder;
 use super::freeze::{self, PauseMarker};
-use super::group::{TERM_GRACE_PERIOD, VmProcesses};
 use super::launch::Job;
 use super::ledger::DesiredState;
+use super::process_group::{TERM_GRACE_PERIOD, VmProcesses};
 use super::vm_core::{PortableCommand, VmCore, not_measured_error};
 use super::vm_file::VmFile;
 use super::{Inner, instant};
 use crate::codes;
-use crate::foreign::{self, FileId, FileUsers};
+use crate::foreign_writers::{self, FileId, FileUsers};
 use crate::processes::Processes;
 use crate::service::{KnownImage, VmReport, VmRole};
 
@@ -131,12 +131,14 @@ impl Vm {
         if core.file.role != VmRole::Replica {
             for (disk, fingerprint) in core.file.disks.iter().zip(&core.fingerprints) {
                 let Some(file) = fingerprint.map(|fingerprint| fingerprint.file) else { continue };
-                let stranger = |holders| foreign::first_external(holders, file, vm_session);
-                writer = writer
-                    .or_else(|| stranger(&view.writers).map(|holder| foreign::writer_error(&disk.path, &holder.name)));
-                is_written |= foreign::has_live_external(&view.writers, file, vm_session);
-                let found = || foreign::conflicting_locker(&view.lockers, file, vm_session, disk.readonly);
-                locker = locker.or_else(|| found().map(|holder| foreign::locked_error(&disk.path, &holder.name)));
+                let stranger = |holders| foreign_writers::first_external(holders, file, vm_session);
+                writer = writer.or_else(|| {
+                    stranger(&view.writers).map(|holder| foreign_writers::writer_error(&disk.path, &holder.name))
+                });
+                is_written |= foreign_writers::has_live_external(&view.writers, file, vm_session);
+                let found = || foreign_writers::conflicting_locker(&view.lockers, file, vm_session, disk.readonly);
+                locker =
+                    locker.or_else(|| found().map(|holder| foreign_writers::locked_error(&disk.path, &holder.name)));
             }
         }
         if is_written && core.processes.is_none() {
@@ -218,10 +220,10 @@ impl Vm {
             return Err(fault);
         }
         let files = core.fingerprints.iter().flatten().map(|fingerprint| fingerprint.file).collect();
-        let writers = foreign::find_writers(&files);
+        let writers = foreign_writers::find_writers(&files);
         for (disk, fingerprint) in core.file.disks.iter().zip(core.fingerprints.iter().flatten()) {
-            if let Some(holder) = foreign::first_external(&writers, fingerprint.file, None) {
-                return Err(foreign::writer_error(&disk.path, &holder.name));
+            if let Some(holder) = foreign_writers::first_external(&writers, fingerprint.file, None) {
+                return Err(foreign_writers::writer_error(&disk.path, &holder.name));
             }
         }
         self.launch(inner, &mut core)?;

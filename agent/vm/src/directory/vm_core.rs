@@ -10,16 +10,16 @@ use landfall_proto::{Class, Code, Refusal};
 use super::Inner;
 use super::disk_image::{self, Fingerprint};
 use super::folders::VmFolder;
-use super::group::{TERM_GRACE_PERIOD, VmProcesses};
 use super::launch::LOG_FILES;
 use super::ledger::{DesiredState, Entry};
+use super::process_group::{TERM_GRACE_PERIOD, VmProcesses};
 use super::vm_file::{DiskFile, VmFile};
 use crate::codes;
-use crate::foreign::FileId;
+use crate::foreign_writers::FileId;
 use crate::naming::{self, ImagePath};
 use crate::processes::Processes;
 use crate::service::{Image, ImageFormat, VmReport, VmRole, VmState};
-use crate::vm_path::sight;
+use crate::vm_path::folder_visibility;
 
 /// The size above which a VM's output log is rotated. One old log is kept.
 const LOG_BYTES_MAX: u64 = 4 << 20;
@@ -88,7 +88,7 @@ impl VmCore {
     /// Returns true if `found` is a mount or symlink that hides the directory of this running VM.
     pub(super) fn is_hidden_by(&self, found: &VmFolder) -> bool {
         let (Some(before), Some(now)) = (self.folder_id, found.folder_id) else { return false };
-        self.processes.is_some() && sight::is_hidden_by(&self.folder, before, now)
+        self.processes.is_some() && folder_visibility::is_hidden_by(&self.folder, before, now)
     }
 
     /// Updates the state and returns true if the VM's processes have exited since the last check.

@@ -13,7 +13,7 @@ use super::durable;
 use super::image_lock::LockPurpose;
 use crate::codes;
 use crate::config::document::{Reader, Section};
-use crate::config::{Fault, Faults, letters};
+use crate::config::{Fault, Faults, encoding};
 use crate::service::{ImageFormat, VmRole};
 
 /// The name of the definition file in a VM's directory.
@@ -109,7 +109,7 @@ impl VmFile {
     pub(super) fn load(folder: &Path) -> Option<(Self, Option<Faults>)> {
         let refused = |why: &str, remedy| (Self::empty(), Some(Self::read_error(folder, why, remedy)));
         Some(match durable::read(&folder.join(VM_FILE), FILE_BYTES_MAX) {
-            Ok(bytes) => match letters::decode_utf8(bytes?) {
+            Ok(bytes) => match encoding::decode_utf8(bytes?) {
                 Ok(text) => Self::parse_all(folder, &text),
                 Err((why, remedy)) => refused(&why, remedy),
             },

@@ -26,7 +26,7 @@ use super::disks::image::{self, DiskImage};
 use super::domain::Domain;
 use super::host::Host;
 use super::replicas::{hook, launching};
-use super::tracking::endings::ShutdownMonitor;
+use super::tracking::shutdown_events::ShutdownMonitor;
 use crate::service::{Image, VmReport, VmRole, VmState};
 
 /// The interval between two polls of libvirt's domain list.

@@ -29,7 +29,7 @@ use super::tracking::marks::{MARKS_NAMESPACE, MarkRecord, marks_to_xml};
 use crate::aside::aside;
 use crate::codes;
 use crate::vm_path::access_error;
-use crate::vm_path::numbers::DurableCounter;
+use crate::vm_path::counter::DurableCounter;
 
 /// The timeout for reading the image headers of one VM.
 const INSPECT_TIMEOUT: Duration = Duration::from_secs(5);

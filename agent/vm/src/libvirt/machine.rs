@@ -10,6 +10,7 @@ use landfall_proto::id::VmId;
 
 use super::daemon::virsh::ASK;
 use super::host::{Host, output_field};
+use super::replicas::cpu_features;
 use super::replicas::definition::clock;
 use super::replicas::definition::files::{self, BootFileKind, is_medium};
 use super::replicas::definition::running::merge_live_devices;
@@ -17,7 +18,6 @@ use super::replicas::definition::tree::Element;
 use super::replicas::machine_disk::Machine;
 use super::replicas::offers::time_zone;
 use super::replicas::origin::Origin;
-use super::replicas::processor;
 use super::replicas::role::Role;
 use super::replicas::{boot_disk, machine_disk};
 use crate::aside::blocking;
@@ -126,13 +126,13 @@ impl Host {
             // Use the local domain's paths: those in the original definition may come from an untrusted site.
             let mut machine = machine_disk::gather(Path::new("/"), &domain.to_string(), description.autostart)?;
             let zone = clock::guest_time_zone(&domain, time_zone(Path::new("/")));
-            let features = processor::guest_features(Path::new("/"), &domain);
+            let features = cpu_features::guest_features(Path::new("/"), &domain);
             let labels = write_boot_disk(&boot, domain, &machine)?;
             if fs::read_to_string(&carried).unwrap_or_default() != labels {
                 fs::write(&carried, labels).map_err(|error| access_error(&carried.display().to_string(), &error))?;
             }
             origin.restore_original(&mut machine)?;
-            for (name, text) in [(clock::TIME_ZONE_FILE, zone), (processor::FEATURES_FILE, features)] {
+            for (name, text) in [(clock::TIME_ZONE_FILE, zone), (cpu_features::FEATURES_FILE, features)] {
                 if let Some(text) = text.filter(|_| machine.files.len() < machine_disk::MAX_FILES) {
                     machine.files.insert(name.to_owned(), text.into_bytes());
                 }

@@ -21,6 +21,7 @@
 //! | `replicas` | domains for replicas and failovers, and the hook that blocks starts |
 //! | `pacemaker` | VMs that Pacemaker manages |
 
+mod background;
 mod catalog;
 mod daemon;
 mod disks;
@@ -35,9 +36,8 @@ mod pacemaker;
 mod reading;
 pub mod replicas;
 mod service;
-mod stopping;
+mod shutdown;
 mod tracking;
-mod upkeep;
 
 #[cfg(test)]
 mod tests;

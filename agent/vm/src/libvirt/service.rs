@@ -20,18 +20,18 @@ use super::disks::counters;
 use super::disks::disk_server::OpenImages;
 use super::disks::uses::FileUseCache;
 use super::guests::addressing::{self, AddressAssigner};
-use super::guests::cables::Cables;
-use super::guests::{freezing, signs};
+use super::guests::frame_relay::Cables;
+use super::guests::{boot_check, fs_freeze};
 use super::host::Host;
 use super::options::Options;
 use super::pacemaker::Pacemaker;
 use super::reading::instants::Instants;
 use super::reading::scratch::Scratch;
 use super::replicas::Replicas;
-use super::stopping::Obstacles;
+use super::shutdown::Obstacles;
 use super::tracking::first_start;
 use super::tracking::last_writes::LastWrites;
-use super::{notes, stopping, upkeep};
+use super::{background, notes, shutdown};
 use crate::admission::{Candidate, Verdict};
 use crate::aside::{aside, blocking};
 use crate::instant::{Abilities, Asked, DiskWaits, DiskWrites, Instant, Mark, Note, View};
@@ -39,10 +39,10 @@ use crate::service::{
     FreezeId, Frozen, Image, Registration, SettingsView, StorageReport, Terms, Thawed, VmReport, VmRole, VmService,
 };
 use crate::site::{Addressed, Bars, FileUse, Guest, GuestQuestion, Opening, Reservation, Resources};
+use crate::vm_path::counter::DurableCounter;
+use crate::vm_path::folder_visibility::{RootFolder, check_no_hidden_service};
 use crate::vm_path::location::Location;
-use crate::vm_path::numbers::DurableCounter;
 use crate::vm_path::owner::{Claim, PRIVATE_FOLDER};
-use crate::vm_path::sight::{RootFolder, check_no_hidden_service};
 use crate::vm_path::{access_error, durable, settings};
 use crate::{codes, retired};
 
@@ -89,7 +89,7 @@ impl Libvirt {
     pub(crate) async fn open_with(options: Options, uses_monitor: bool) -> Result<Self, Refusal> {
         let inner = Arc::new(blocking(move || Inner::open(options, uses_monitor)).await?);
         inner.probe_locations().await;
-        let tasks = upkeep::spawn_tasks(&inner, crate::attach::listen(&crate::cable::socket(&inner.path)).ok());
+        let tasks = background::spawn_tasks(&inner, crate::attach::listen(&crate::cable::socket(&inner.path)).ok());
         // Start even if libvirt hangs, so that the service can report the hang.
         let mut polls = inner.catalog.polls();
         _ = timeout(FIRST_POLL_TIMEOUT, polls.wait_for(|polls| *polls > 0)).await;
@@ -238,7 +238,7 @@ impl VmService for Libvirt {
 
     async fn stop(&self, vm: VmId) -> Result<(), Refusal> {
         if self.inner.catalog.get(vm)?.domain.role == VmRole::Primary {
-            return stopping::shut_down(&self.inner, vm).await;
+            return shutdown::shut_down(&self.inner, vm).await;
         }
         let stopped = self.inner.replicas.stop(vm).await;
         self.inner.refresh_vm(vm).await;
@@ -247,7 +247,7 @@ impl VmService for Libvirt {
 
     async fn shut_down(&self, vm: VmId) -> Result<(), Refusal> {
         self.inner.replicas.restart_when_unlocked(vm).await?;
-        stopping::shut_down(&self.inner, vm).await
+        shutdown::shut_down(&self.inner, vm).await
     }
 
     async fn abilities(&self) -> Result<Abilities, Refusal> {
@@ -301,7 +301,7 @@ impl VmService for Libvirt {
         let entries = self.inner.catalog.all();
         let all = entries.iter().flat_map(|entry| notes::vm_notes(entry)).chain(self.inner.instants.incidents.notes());
         let all = all.chain(entries.iter().filter_map(|entry| self.inner.host.boot_note(entry.domain.id)));
-        let all = all.chain(freezing::notes(&self.inner.host)).chain(self.inner.hook_problem.lock().clone());
+        let all = all.chain(fs_freeze::notes(&self.inner.host)).chain(self.inner.hook_problem.lock().clone());
         let is_current = |note: &Note| !entries.iter().any(|entry| notes::is_resolved(note, entry));
         Ok(all
             .chain(obstacles)
@@ -313,7 +313,7 @@ impl VmService for Libvirt {
 
     async fn obstacles(&self, vm: VmId) -> Result<Vec<Note>, Refusal> {
         self.inner.pacemaker.refresh().await;
-        let notes = self.inner.pacemaker.notes(stopping::find_obstacles(&self.inner.host, &[vm]).await?);
+        let notes = self.inner.pacemaker.notes(shutdown::find_obstacles(&self.inner.host, &[vm]).await?);
         Ok(notes.into_iter().filter(|note| note.vm == vm).collect())
     }
 
@@ -327,7 +327,7 @@ impl VmService for Libvirt {
         {
             self.inner.host.agents.record_wait(vm, entry.domain.run);
         }
-        Ok(signs::probe_guest(&self.inner.host.virsh, &entry.domain, query).await)
+        Ok(boot_check::probe_guest(&self.inner.host.virsh, &entry.domain, query).await)
     }
 
     async fn guest_network(&self, vm: VmId) -> Result<Option<GuestNetwork>, Refusal> {

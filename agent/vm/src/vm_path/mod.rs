@@ -1,12 +1,12 @@
 //! The VM path, which is the directory configured as `vm_service.path`. Covers its ownership, the service's state
 //! files, and probes of the storage locations.
 
+pub(crate) mod counter;
 pub(crate) mod durable;
+pub(crate) mod folder_visibility;
 pub(crate) mod location;
-pub(crate) mod numbers;
 pub(crate) mod owner;
 pub(crate) mod settings;
-pub(crate) mod sight;
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;

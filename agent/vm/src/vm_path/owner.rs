@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use super::durable;
 use crate::codes;
-use crate::foreign::{self, FileId};
+use crate::foreign_writers::{self, FileId};
 use crate::processes::Processes;
 
 /// The subdirectory of `vm_service.path` that contains the service's own files.
@@ -104,7 +104,7 @@ impl Claim {
 /// neither its lock nor its running VMs.
 pub(crate) fn find_hidden_service(path: &Path) -> Option<i32> {
     let visible_lock = fs::metadata(lock_file(path)).ok().as_ref().map(FileId::from);
-    let lockers = foreign::find_lockers(&Processes::read().ok()?);
+    let lockers = foreign_writers::find_lockers(&Processes::read().ok()?);
     let mut pids = lockers.into_values().flatten().filter_map(|holder| holder.pid);
     pids.find(|pid| holds_hidden_claim(*pid, path, visible_lock))
 }

@@ -6,10 +6,10 @@ use landfall_proto::id::{Fqdn, NodeName, StorageName, UnixMillis};
 use landfall_proto::level::Level;
 use landfall_proto::model::Family;
 
+use crate::cluster::duplicate_keys::DuplicateKey;
 use crate::cluster::flapping::QuarantineReport;
 use crate::cluster::levels::MemberVersion;
 use crate::cluster::rollback::LogLoss;
-use crate::cluster::twins::DuplicateKey;
 use crate::operations::cap_address_findings::CapAddressFact;
 use crate::operations::rotation_findings::RotationFact;
 use crate::operations::storage_name::UnknownStorage;

@@ -4,13 +4,13 @@
 //! leader can continue the run. This file starts VMs in boot order. `planned_move` has the earlier steps of runs in
 //! which both sites take part.
 
-mod moving;
-pub mod moving_in;
+mod cancellation;
+pub mod move_in;
 pub mod obstacles;
-pub mod repeating;
-pub mod restoring;
+mod planned_move;
+pub mod repeated_commands;
+pub mod restore;
 mod rounds;
-mod taking_back;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -293,7 +293,7 @@ impl RunContext<'_> {
             // The primary site may have handed the VM over since the plan was made.
             let planned = row.progress.point.map(|point| point.sequence);
             if self.run.options.before.is_some() && planned.is_none_or(|planned| planned < promotion.point.sequence) {
-                if planned.is_some() && repeating::may_rewind(self.state, self.run, row.vm) {
+                if planned.is_some() && repeated_commands::may_rewind(self.state, self.run, row.vm) {
                     return self.is_boot_turn(row).then_some(RunAction::Start(row.vm));
                 }
                 return self.fail(

@@ -9,8 +9,8 @@ use landfall_proto::planted::{self, Bug};
 use landfall_store::internal::{images_to_resume, refuse_takeover};
 use landfall_store::state::departure_in;
 
-use super::moving::PERCENT_STEP;
 use super::obstacles::peer_obstacle;
+use super::planned_move::PERCENT_STEP;
 use super::{
     ERROR_TIMEOUT_MINUTES, NO_TIMEOUT, RunAction, RunContext, advance, failover_ended_error, host_unreachable_error,
 };

@@ -141,7 +141,7 @@ fn a_cancelled_run_waits_five_minutes_for_a_vm_to_stop_and_then_names_it() {
 
 #[test]
 fn a_command_watches_a_run_only_if_it_asks_for_the_same() {
-    use super::repeating::{EXCEPTED, RunSelection, check_same_request};
+    use super::repeated_commands::{EXCEPTED, RunSelection, check_same_request};
 
     let failing = |number, step, code| {
         let mut row = row(number, 5, step);

@@ -22,13 +22,13 @@ use roaring::RoaringBitmap;
 use super::fold::Budget;
 use super::job::{Job, Outcome};
 use crate::folder::layout::{Layout, is_plain};
+use crate::image::block_on::block_on;
 use crate::image::clusters::{ClusterMap, Mapping};
 use crate::image::durable::{self, fault};
 use crate::image::extent;
 use crate::image::qcow2;
 use crate::image::source::{Layers, Readable, Stretch};
 use crate::image::tree::{BLOCK_BYTES, LEAF_BYTES};
-use crate::image::wait::block_on;
 
 /// qcow2 sizes are whole sectors. A disk that ends in the middle of a sector is padded with zeroes.
 const SECTOR_BYTES: u64 = 512;

@@ -8,19 +8,19 @@
 pub mod base;
 pub mod chain;
 pub(super) mod fold;
-pub(super) mod folding;
+pub(super) mod fold_policy;
 mod growth;
 mod job;
-pub(super) mod merging;
-mod planning;
+mod next_job;
 pub(crate) mod reclaim;
 pub mod retention;
+pub(super) mod scheduler;
 
 #[cfg(test)]
 pub(super) mod chain_tests;
 #[cfg(test)]
 mod huge_tests;
 #[cfg(test)]
-mod merging_tests;
-#[cfg(test)]
 mod removal_tests;
+#[cfg(test)]
+mod scheduler_tests;

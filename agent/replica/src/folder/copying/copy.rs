@@ -23,7 +23,7 @@ use crate::folder::chains::chain;
 use crate::folder::layout::MANIFEST;
 use crate::folder::pins::Pin;
 use crate::folder::store::ReplicaStore;
-use crate::folder::trail::copying;
+use crate::folder::trail::transfer;
 use crate::image::durable::fault;
 use crate::image::holes;
 
@@ -147,7 +147,7 @@ impl CopySource {
 
     /// Reads `length` bytes at `offset` of a listed file, omitting trailing zeroes.
     pub fn read(&mut self, file: &str, offset: u64, length: u32) -> Result<Vec<u8>, Refusal> {
-        let size = if copying::is_log(file) { u64::MAX } else { self.listed_size(file)? };
+        let size = if transfer::is_log(file) { u64::MAX } else { self.listed_size(file)? };
         let end = offset.checked_add(u64::from(length)).filter(|end| *end <= size);
         if end.is_none() || length as usize > EXTENT_MAX {
             let text = format!("{offset} (+{length})");
@@ -159,8 +159,8 @@ impl CopySource {
             return Ok(piece);
         }
         let path = self.pin.shared().layout.path(file);
-        if copying::is_log(file) || copying::is_journal_metadata(file) {
-            copying::read_best_effort(&path, offset, &mut piece);
+        if transfer::is_log(file) || transfer::is_journal_metadata(file) {
+            transfer::read_best_effort(&path, offset, &mut piece);
             return Ok(trim_trailing_zeroes(piece));
         }
         if self.open_file.as_ref().is_none_or(|(name, _)| name != file) {

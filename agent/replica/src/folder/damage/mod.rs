@@ -1,10 +1,10 @@
 //! Detects damage in a replica's files and repairs it from another copy.
 
+pub(super) mod external_changes;
 pub mod overwritten;
-pub mod proofs;
 pub mod repair;
-pub mod sweep;
-pub(super) mod untouched;
+pub mod scrub;
+pub mod verification_state;
 pub(super) mod verify;
 
 #[cfg(test)]

@@ -2,15 +2,15 @@
 
 pub mod branch;
 pub(super) mod branch_disks;
-pub mod closing;
+pub(super) mod chain_depth;
 mod fork;
-pub(super) mod giving_way;
-pub(super) mod moving_in;
+pub(super) mod move_in;
 pub mod old_copy;
 pub mod old_images;
 mod own_disks;
+pub(super) mod prune;
 pub mod run;
-pub(super) mod shortening;
+pub mod run_end;
 
 #[cfg(test)]
 mod outage_tests;

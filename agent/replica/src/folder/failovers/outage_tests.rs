@@ -17,8 +17,8 @@ use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
 
-use super::closing::{End, Host};
-use super::shortening::BACKING_FILES_MAX;
+use super::chain_depth::BACKING_FILES_MAX;
+use super::run_end::{End, Host};
 use crate::folder::chains::chain::chain;
 use crate::folder::chains::chain_tests::check_with_qemu;
 use crate::folder::pins::Wants;

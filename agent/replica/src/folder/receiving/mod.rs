@@ -1,29 +1,29 @@
 //! Receives data into a replica: stages, verifies and applies each change set, and lists its recovery point.
 
-pub mod agreed;
-pub mod fill;
-pub mod landing;
-pub mod local;
-pub(super) mod moved;
+pub mod commit;
+pub mod copy_sync;
+mod index_realignment;
+pub mod initial;
+pub mod local_import;
 pub(super) mod parts;
 pub(super) mod rehash;
+pub(super) mod renamed_disks;
 pub(super) mod rewrite;
 pub mod stage;
-mod turning;
 
 #[cfg(test)]
 mod parts_tests;
 
 #[cfg(test)]
-mod agreed_tests;
-#[cfg(test)]
-mod fill_tests;
+mod copy_sync_tests;
 #[cfg(test)]
 mod head_tests;
 #[cfg(test)]
-mod moved_tests;
+mod initial_tests;
 #[cfg(test)]
 mod rehash_tests;
+#[cfg(test)]
+mod renamed_disks_tests;
 #[cfg(test)]
 mod rewrite_tests;
 #[cfg(test)]

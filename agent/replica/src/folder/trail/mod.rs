@@ -13,12 +13,12 @@
 //! All state is in these files, so the journal can be read and pruned without an open store. A leg is only deleted as a
 //! whole, because each log depends on the earlier ones. All functions perform blocking I/O.
 
-pub(super) mod copying;
 mod leg;
 mod listing;
 mod recording;
 mod replay;
 mod tick;
+pub(super) mod transfer;
 
 use std::fs::{self, File};
 use std::io::{self, Write};

@@ -109,7 +109,7 @@ impl Holder {
             let mut has_more = true;
             while has_more {
                 while let Some(step) = import.next_step() {
-                    logs += usize::from(copying::is_log(&step.file) && step.offset == 0);
+                    logs += usize::from(transfer::is_log(&step.file) && step.offset == 0);
                     import.feed(&source.read(&step.file, step.offset, step.length).unwrap()).unwrap();
                 }
                 has_more = import.next_logs().unwrap();

@@ -27,10 +27,10 @@ use super::images::LegacyPlan;
 use super::parts::PartProgress;
 use super::restore_ended_error;
 use crate::codes;
-use crate::decide::failover::log_room;
+use crate::decide::failover::log_space;
 use crate::decide::failover::next_task::Task;
 use crate::decide::failover::own_disks::required_headroom;
-use crate::failover::own_disks::line;
+use crate::failover::own_disks::fetch_session;
 use crate::failover::own_disks::restore::Restores;
 use crate::node::answers::unexpected_response_error;
 use crate::node::blocking::blocking;
@@ -164,7 +164,7 @@ impl Restores {
             self.node.name,
             durable::folder_of(log).display()
         );
-        Refusal::new(Class::Refused, codes::NO_ROOM, message).remedy(log_room::REMEDY)
+        Refusal::new(Class::Refused, codes::NO_ROOM, message).remedy(log_space::REMEDY)
     }
 
     /// Requests the changed blocks from the replica host, and forwards its frames to `to` until the stream ends.
@@ -179,7 +179,7 @@ impl Restores {
         self.request_point(primary, Some(target)).await?;
         let mut session = self.disks.connect_to_holder(primary).await?;
         let max_frame = Alpn::Data.frame_max();
-        let broken = |error| line::connection_lost_error(&primary.to, &error);
+        let broken = |error| fetch_session::connection_lost_error(&primary.to, &error);
         frame::send(&mut session.send, &hello, max_frame).await.map_err(broken)?;
         loop {
             let next = timeout(FRAME_TIMEOUT, frame::receive(&mut session.receive, max_frame)).await;

@@ -38,8 +38,8 @@ use landfall_vm::service::{VmReport, VmState};
 
 use crate::codes;
 use crate::decide::failover::next_task::Task;
-use crate::decide::replica_host::dating::point_name;
-use crate::decide::site::run::restoring::RestoreStep;
+use crate::decide::replica_host::arrival_times::point_name;
+use crate::decide::site::run::restore::RestoreStep;
 use crate::decide::site::run::terminal_step;
 use crate::failover::hosts::LocalVms;
 use crate::failover::own_disks::OwnImages;
@@ -219,7 +219,7 @@ impl Restores {
         if Some(point_name(&point)) == planned && landfall_replica::image::tree::content_root_of(&disks) == point.root {
             return Ok((point, disks));
         }
-        Err(crate::decide::site::way_back::changed_content_error(number))
+        Err(crate::decide::site::restore_source::changed_content_error(number))
     }
 
     /// Shuts the VM down and returns the target recovery point.

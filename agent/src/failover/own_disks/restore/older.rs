@@ -8,7 +8,7 @@ use landfall_proto::{Refusal, feature};
 use super::Restore;
 use super::images::LegacyPlan;
 use crate::codes;
-use crate::decide::replica_host::dating::point_name;
+use crate::decide::replica_host::arrival_times::point_name;
 use crate::failover::own_disks::restore::Restores;
 use crate::send::schedule::demand::RequestedPoint;
 

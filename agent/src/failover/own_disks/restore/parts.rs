@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Restore;
 use super::images::{LegacyPlan, images_of};
-use crate::decide::failover::log_room;
+use crate::decide::failover::log_space;
 use crate::decide::failover::next_task::Task;
 use crate::decide::failover::own_disks::{Plan, unusable_image_error};
 use crate::failover::own_disks::growth::ReservedGrowth;
@@ -72,7 +72,7 @@ impl Restores {
         let place = self.disks.find_log_location(images_of(&prepared.disks)).await?;
         let lacks_space = plan.differing_bytes().map_or(prepared.has_grown_disk(), |bytes| bytes > place.bytes);
         if !restore.choices.in_place || !(lacks_space || has_failed) {
-            return log_room::check_space(&self.node.name, plan.differing_bytes(), &place.folder, place.bytes)
+            return log_space::check_space(&self.node.name, plan.differing_bytes(), &place.folder, place.bytes)
                 .map(|()| None);
         }
         self.size_parts(prepared).await.map(Some)

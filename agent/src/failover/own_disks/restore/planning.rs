@@ -18,7 +18,7 @@ use landfall_vm::service::{Image, VmReport, VmState};
 use tokio::time::timeout;
 
 use crate::codes;
-use crate::decide::failover::log_room;
+use crate::decide::failover::log_space;
 use crate::decide::failover::own_disks::{Change, Disk, Plan, Purpose, TargetContent};
 use crate::failover::own_disks::restore::Restores;
 use crate::failover::own_disks::survey::{Objections, PlanRequest};
@@ -252,7 +252,7 @@ impl Restores {
 
     pub(super) async fn restore_warnings(&self, report: &VmReport, plan: &Plan) -> Result<Vec<String>, Refusal> {
         let place = self.disks.find_log_location(plan.overwritten_images().cloned().collect()).await?;
-        let shortage = log_room::space_warning(&self.node.name, plan.differing_bytes(), &place.folder, place.bytes);
+        let shortage = log_space::space_warning(&self.node.name, plan.differing_bytes(), &place.folder, place.bytes);
         let mut notes =
             Vec::from_iter(shortage.map(|shortage| format!("{shortage}; if the space is not enough, use --in-place")));
         if report.state != VmState::Running && !self.node.state().site.debts.contains(&report.vm.id) {

@@ -20,7 +20,7 @@ use super::images::remove_restore_files;
 use super::planning::DiskMapping;
 use super::{Restore, restore_ended_error};
 use crate::decide::failover::own_disks::{DiskAction, Plan};
-use crate::decide::replica_host::dating::point_name;
+use crate::decide::replica_host::arrival_times::point_name;
 use crate::failover::own_disks::restore::Restores;
 use crate::failover::own_disks::survey::Objections;
 use crate::node::blocking::blocking;
@@ -168,8 +168,11 @@ impl Restores {
                 Ok(disks.holds().is_none() && disks.disks().iter().any(|disk| disk.new_because.is_some()))
             })
             .await?;
-        let uses =
-            if has_unused { Some(crate::failover::running::ending::file_uses(&self.node, vm).await) } else { None };
+        let uses = if has_unused {
+            Some(crate::failover::running::image_cleanup::file_uses(&self.node, vm).await)
+        } else {
+            None
+        };
         let indexes = self.senders.folder_path(vm).join(INDEX_DIR);
         job.with_disks(move |disks, _| {
             disks.volumes.release();

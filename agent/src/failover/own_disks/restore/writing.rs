@@ -20,15 +20,15 @@ use landfall_vm::site::Reservation;
 use super::record::RestoreJob;
 use super::{Restore, restore_ended_error};
 use crate::codes;
-use crate::decide::failover::log_room;
+use crate::decide::failover::log_space;
 use crate::decide::failover::next_task::Task;
 use crate::decide::failover::own_disks::{
     Change, Disk, DiskAction, IMAGE_DIR_REMEDY, TargetContent, new_image_note, unusable_image_error,
 };
 use crate::decide::replica_host::copies::single_copy_error;
 use crate::failover::own_disks::damage::ensure_discardable;
+use crate::failover::own_disks::fetch_session::HolderSession;
 use crate::failover::own_disks::growth::ReservedGrowth;
-use crate::failover::own_disks::line::HolderSession;
 use crate::failover::own_disks::restore::Restores;
 use crate::failover::own_disks::rounds::definition::is_in_definition;
 use crate::failover::own_disks::survey::PlanRequest;
@@ -116,7 +116,7 @@ impl Restores {
                         self.node.name,
                         place.folder.display()
                     );
-                    return Err(Refusal::new(Class::Refused, codes::NO_ROOM, message).remedy(log_room::REMEDY));
+                    return Err(Refusal::new(Class::Refused, codes::NO_ROOM, message).remedy(log_space::REMEDY));
                 }
                 ensure_parts_allowed(job, point)?;
                 return reserve_growth(job, disks.certain_growth(point, session)?).map(|_| false);

@@ -24,7 +24,7 @@ use super::FailbackDisks;
 use crate::codes;
 use crate::decide::failover::next_task::Task;
 use crate::failover::own_disks::failback::Failbacks;
-use crate::failover::running::{ending, giving_back, network};
+use crate::failover::running::{image_cleanup, move_rollback, network};
 use crate::node::blocking::blocking;
 use crate::node::half_written::{is_half_written, restore_dir};
 use crate::node::vm_locations;
@@ -113,14 +113,14 @@ impl Failbacks {
                 return Err(why);
             }
             failures += 1;
-            if failures == giving_back::MIN_START_ATTEMPTS || why.code == codes::IMAGES_REDEFINED {
+            if failures == move_rollback::MIN_START_ATTEMPTS || why.code == codes::IMAGES_REDEFINED {
                 break why;
             }
             self.tasks.set_error(vm, Task::Arrive, Some(why));
             sleep(Duration::from_millis(self.node.config.testing.minute_ms() / 8)).await;
         };
         if self.was_handed_back(vm) && !marks.may_have_run.exists() {
-            let verdict = giving_back::rollback_error(&self.node.name, why);
+            let verdict = move_rollback::rollback_error(&self.node.name, why);
             write_marker(&marks.refused, serde_json::to_vec(&verdict).unwrap_or_default()).await?;
             return Ok(Some(verdict));
         }
@@ -152,7 +152,7 @@ impl Failbacks {
             return Ok(());
         }
         self.check_before_start(rounds).await?;
-        let uses = ending::file_uses(&self.node, vm).await;
+        let uses = image_cleanup::file_uses(&self.node, vm).await;
         let point = whole.map(|whole| whole.point.clone());
         let relationship = self.node.state().primaries.get(&vm).map(|primary| primary.created_at).unwrap_or_default();
         let sender_folder = self.senders.sender_folder(vm);

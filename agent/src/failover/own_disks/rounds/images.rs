@@ -24,8 +24,8 @@ use crate::codes;
 use crate::decide::failover::own_disks::{
     DiskAction, Plan, check_new_image_space, new_image_note, unusable_image_error,
 };
-use crate::failover::own_disks::choice::excluded_disks;
 use crate::failover::own_disks::failback::Failbacks;
+use crate::failover::own_disks::image_selection::excluded_disks;
 use crate::failover::own_disks::survey::PlannedWrite;
 use crate::node::blocking::blocking;
 

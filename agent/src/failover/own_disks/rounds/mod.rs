@@ -33,13 +33,13 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
 use self::definition::ImageSelection;
+use super::fetch_session::HolderSession;
 use super::growth::ReservedGrowth;
-use super::line::HolderSession;
-use super::writing::run_ended_error;
+use super::replica_writer::run_ended_error;
 use crate::codes;
 use crate::decide::failover::next_task::Task;
 use crate::decide::replica_host::copies::single_copy_error;
-use crate::decide::replica_host::share::format_size;
+use crate::decide::replica_host::quota::format_size;
 use crate::decide::vms::verb::failback_command;
 use crate::failover::own_disks::failback::Failbacks;
 use crate::node::answers::unexpected_response_error;

@@ -29,9 +29,9 @@ use self::connections::Connection;
 use crate::codes;
 use crate::decide::failover::network::plan_for_replica;
 use crate::decide::failover::switch::{Adapter, Switch, SwitchOutput};
-use crate::decide::replica_host::former::placeholder_replica;
+use crate::decide::replica_host::former_replica::placeholder_replica;
 use crate::failover::test_vm_id;
-use crate::node::{Node, member_view, question};
+use crate::node::{Node, member_view, rpc};
 
 /// Maximum size of a frame forwarded to another host: a jumbo frame with its header.
 const FRAME_MAX: usize = 9_216;
@@ -222,7 +222,7 @@ async fn forward_to_hosts(node: Node, drill: PromotionId, mut queued: mpsc::Rece
         let testing = state.failovers().filter_map(|vm| Some(vm.test?.node));
         let others: BTreeSet<_> =
             testing.filter(|member| *member != node.me && live.get(member) == Some(&true)).collect();
-        let question = question::member_done(MemberRequest::Frames(drill, frames));
+        let question = rpc::member_done(MemberRequest::Frames(drill, frames));
         join_all(others.into_iter().map(|member| question.try_ask_member(&node, member, FORWARD_TIMEOUT))).await;
     }
 }

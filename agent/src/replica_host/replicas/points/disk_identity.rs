@@ -9,7 +9,7 @@ use landfall_replica::folder::{PinnedPoint, PointEntry, PointsDisk, ReplicaStore
 use landfall_store::State;
 use landfall_vm::launching::is_disk_of_guest;
 
-use crate::decide::replica_host::identity::{DiskHistory, PointDisks};
+use crate::decide::replica_host::disk_identity::{DiskHistory, PointDisks};
 use crate::node::blocking::blocking;
 use crate::replica_host::replicas::Replicas;
 

@@ -20,7 +20,7 @@ use tokio::sync::OwnedMutexGuard;
 use crate::codes;
 use crate::decide::vms::next_step::lost_images_remedy;
 use crate::node::blocking::blocking;
-use crate::node::{member_view, question, rewind};
+use crate::node::{member_view, rewind, rpc};
 use crate::replica_host::replicas::Replicas;
 
 /// The timeout for asking the replica host whether it has lost a failed-over VM. Shorter than the callers' timeouts.
@@ -79,7 +79,7 @@ impl Replicas {
         let folder = self.folder(&replica.storage, vm).ok().filter(|_| state.vm(vm).is_failed_over())?;
         blocking(move || Ok(manifest_of(&folder, vm))).await.ok()??;
         if member_view::liveness(&self.node).get(&replica.holder) == Some(&true) {
-            let run = question::run(vm).try_ask_member(&self.node, replica.holder, HOLDER_DEADLINE).await??;
+            let run = rpc::run(vm).try_ask_member(&self.node, replica.holder, HOLDER_DEADLINE).await??;
             run.fault.filter(|fault| fault.code == codes::RUN_LOST)?;
         }
         let store = self.store(replica).await.ok()?;

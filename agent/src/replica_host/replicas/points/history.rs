@@ -15,7 +15,7 @@ use landfall_replica::folder::leftover::manifest_of;
 use landfall_replica::folder::{Merges, PointEntry};
 use landfall_store::State;
 
-use crate::decide::replica_host::former::placeholder_replica;
+use crate::decide::replica_host::former_replica::placeholder_replica;
 use crate::decide::replica_host::holds;
 use crate::node::answers::count_fitting;
 use crate::node::blocking::blocking;

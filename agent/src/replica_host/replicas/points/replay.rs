@@ -20,7 +20,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
 use crate::codes;
-use crate::decide::replica_host::dating;
+use crate::decide::replica_host::arrival_times;
 use crate::node::blocking::blocking;
 use crate::replica_host::replicas::{Replicas, SharedStore};
 
@@ -65,7 +65,7 @@ impl Replicas {
             let entry = store.pin(Some(sequence))?.entry().clone();
             let mut point =
                 this.points(&store).into_iter().find(|one| one.sequence == sequence).unwrap_or(entry.point());
-            point.taken_at = dating::capture_time(&this.node.state(), vm, &point);
+            point.taken_at = arrival_times::capture_time(&this.node.state(), vm, &point);
             Ok(RewindAnswer::Point(point, entry.specs()))
         })
         .await
@@ -91,11 +91,12 @@ impl Replicas {
     /// Returns the number of the newest recovery or rewind point that had arrived by `time`. Performs blocking I/O.
     fn newest_before(&self, replica: &Replica, store: &ReplicaStore, time: UnixMillis) -> Result<u64, Refusal> {
         let (vm, state, points) = (store.manifest().vm, self.node.state(), store.points());
-        let point = dating::newest_before(&state, vm, &points, Some(time), self.newest_arrived_by(vm, time).ok());
+        let point =
+            arrival_times::newest_before(&state, vm, &points, Some(time), self.newest_arrived_by(vm, time).ok());
         let tick = self.find_tick(replica, &store.trail(), &store.sound_points(), time)?;
         let is_chosen = |point: &&Point| tick.is_none_or(|tick| tick.tip.sequence <= point.sequence);
         if let Some(point) = point.filter(is_chosen) {
-            dating::check_not_undone(&state, vm, &points, time, point)?;
+            arrival_times::check_not_undone(&state, vm, &points, time, point)?;
         }
         point.map(|point| point.sequence).max(tick.map(|tick| tick.tip.sequence)).ok_or_else(|| {
             let oldest = points.first().map(|point| format!("; the oldest is from {}", Utc(point.taken_at)));

@@ -13,7 +13,7 @@ use landfall_store::internal::{is_relisting, pinned_points};
 use tokio::time::timeout;
 
 use crate::codes;
-use crate::decide::replica_host::dating::point_name;
+use crate::decide::replica_host::arrival_times::point_name;
 use crate::node::blocking::blocking;
 use crate::replica_host::replicas::Replicas;
 

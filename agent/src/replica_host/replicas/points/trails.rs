@@ -22,7 +22,7 @@ use tokio::time::sleep;
 use crate::codes;
 use crate::decide::operations::causes::format_seconds;
 use crate::decide::replica_host::holds;
-use crate::decide::replica_host::share::Limit;
+use crate::decide::replica_host::quota::Limit;
 use crate::node::blocking::blocking;
 use crate::replica_host::replicas::Replicas;
 

@@ -10,7 +10,7 @@ use landfall_proto::message::control::{Point, PointState};
 use landfall_store::State;
 use parking_lot::Mutex;
 
-use crate::decide::replica_host::dating::{SeenPoint, latest_arrival, point_name};
+use crate::decide::replica_host::arrival_times::{SeenPoint, latest_arrival, point_name};
 use crate::decide::replica_host::holds;
 use crate::replica_host::replicas::Replicas;
 

@@ -14,8 +14,8 @@ use landfall_replica::folder::{OwnPoints, ReplicaStore};
 use landfall_store::State;
 use tokio::time::{sleep, timeout};
 
+use crate::decide::replica_host::quota::format_size;
 use crate::decide::replica_host::reserve;
-use crate::decide::replica_host::share::format_size;
 use crate::node::blocking::blocking;
 use crate::replica_host::replicas::Replicas;
 use crate::replica_host::replicas::points::trails::IfTooSmall;

@@ -10,8 +10,8 @@ use landfall_replica::folder::ReplicaStore;
 use landfall_replica::image::extent::data_length;
 use landfall_replica::image::room::{self, Reservation};
 
+use crate::decide::replica_host::quota::SpaceAllowance;
 use crate::decide::replica_host::reserve;
-use crate::decide::replica_host::share::SpaceAllowance;
 use crate::replica_host::replicas::Replicas;
 use crate::replica_host::replicas::points::trails::IfTooSmall;
 

@@ -1,4 +1,4 @@
-//! Enforces the disk space limits of each primary on this node ([`crate::decide::replica_host::share`]).
+//! Enforces the disk space limits of each primary on this node ([`crate::decide::replica_host::quota`]).
 //!
 //! There are three limits: the primary's quota, the space kept free for other primaries, and the failover reserve.
 //! Functions that measure or free space perform blocking I/O.
@@ -20,8 +20,8 @@ use landfall_vm::config::StorageConfig;
 use parking_lot::Mutex;
 
 use super::meter::{STEP_BYTES_MAX, STEP_DIVISOR};
-use crate::decide::replica_host::share::{Limit, SpaceAllowance};
-use crate::decide::replica_host::{reserve, share};
+use crate::decide::replica_host::quota::{Limit, SpaceAllowance};
+use crate::decide::replica_host::{quota, reserve};
 use crate::replica_host::replicas::Replicas;
 use crate::replica_host::replicas::inventory::stored::size_of;
 use crate::replica_host::replicas::points::trails::IfTooSmall;
@@ -127,7 +127,7 @@ impl Replicas {
     fn no_space_error(&self, vm: VmId, needed: u64, room: &SpaceAllowance) -> Refusal {
         let state = self.node.state();
         match state.replicas.get(&vm).zip(state.cap()) {
-            Some((replica, site)) => share::space_limit_error(replica, site.as_str(), needed, room),
+            Some((replica, site)) => quota::space_limit_error(replica, site.as_str(), needed, room),
             None => Refusal::not_found("replica", &vm.to_string()),
         }
     }
@@ -302,7 +302,7 @@ impl Replicas {
             return None;
         }
         let balance = self.space_balance(replica)?;
-        let keep_free = share::reserved_for_others(balance.total, others);
+        let keep_free = quota::reserved_for_others(balance.total, others);
         let bytes = balance.available().saturating_sub(keep_free);
         // With plenty of free space, skip measuring the folders.
         if bytes >= needed.unwrap_or(STEP_BYTES_MAX * STEP_DIVISOR) {
@@ -313,7 +313,7 @@ impl Replicas {
             *taken.entry(&other.primary).or_default() += self.used_bytes(other);
         }
         let own_usage = taken.remove(&replica.primary).unwrap_or_default();
-        let limit_applies = share::must_leave_reserve(
+        let limit_applies = quota::must_leave_reserve(
             own_usage.saturating_add(needed.unwrap_or_default()),
             &Vec::from_iter(taken.into_values()),
         );

@@ -7,7 +7,7 @@ use landfall_proto::{Code, Refusal};
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-use crate::decide::send::patience::persistent_error;
+use crate::decide::send::view_timeout::persistent_error;
 use crate::send::source::SourceReader;
 
 /// The pause between two requests for a busy VM.

@@ -23,7 +23,7 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use super::reading_order::Ticket;
-use crate::decide::send::yielding::{ReadThrottle, Speed};
+use crate::decide::send::read_throttle::{ReadThrottle, Speed};
 use crate::node::Node;
 use crate::send::source::SourceReader;
 

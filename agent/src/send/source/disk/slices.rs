@@ -31,7 +31,7 @@ use tokio::time::sleep;
 use super::busy_wait::BusyWait;
 use super::direct_reads::{DirectReadPass, DirectReader};
 use crate::codes;
-use crate::decide::send::sharing::DutyCycle;
+use crate::decide::send::job_pauses::DutyCycle;
 use crate::node::Node;
 use crate::send::source::instant::capture::find_image;
 

@@ -10,11 +10,11 @@ use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use landfall_store::state::VmRecord;
 
-use super::{PreparedAction, empty_plan, plan_verification, point_not_found_error, select_point, sound};
+use super::{PreparedAction, empty_plan, intact_point, plan_verification, point_not_found_error, select_point};
 use crate::codes;
 use crate::decide::vms::verb::{self, FailoverParams};
 use crate::node::levels::require_level;
-use crate::vms::actions::rewinding;
+use crate::vms::actions::rewind_points;
 use crate::vms::context::AgentContext;
 use crate::vms::peer::release;
 use crate::vms::status::census::member_name;
@@ -75,7 +75,7 @@ pub(super) async fn prepare(
         return Err(Refusal::new(Class::Refused, codes::RUNS_HERE, message).field("force").remedy(remedy));
     }
     if request.action == FailoverAction::Unplanned {
-        prepared.plan.warnings.extend(Box::pin(rewinding::dropped_data_warnings(context, vm, number)).await?);
+        prepared.plan.warnings.extend(Box::pin(rewind_points::dropped_data_warnings(context, vm, number)).await?);
     }
     plan_verification(state, &replica, point, request, prepared);
     prepared.former_replica = Some(replica);
@@ -121,10 +121,10 @@ pub(crate) async fn prepare_rewind(
     let state = context.node.state();
     let request = FailoverRequest { point: Some(number), force: true, ..FailoverAction::Unplanned.into() };
     let mut prepared = empty_plan(context, &state, vm, &request);
-    Box::pin(rewinding::materialize_tick(context, vm, Some(number))).await?;
+    Box::pin(rewind_points::materialize_tick(context, vm, Some(number))).await?;
     prepare(context, &state, vm, &request, &mut prepared).await?;
     if let Some((point, member)) = prepared.chosen_point.as_ref().zip(prepared.verify_on).filter(|_| verify) {
-        sound::ensure_intact(context, vm, member, point, &request).await?;
+        intact_point::ensure_intact(context, vm, member, point, &request).await?;
     }
     let FailoverParams { new_id: id, point, loss, .. } = prepared.choice;
     let (point, Replica { holder: node, storage, trust_group, .. }) =

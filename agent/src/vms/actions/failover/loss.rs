@@ -8,7 +8,7 @@ use landfall_proto::planted::{self, Bug};
 
 use super::PreparedAction;
 use crate::decide::failover::{bytes_after, estimate_loss};
-use crate::vms::actions::rewinding;
+use crate::vms::actions::rewind_points;
 use crate::vms::context::AgentContext;
 
 /// Records `point` as the failover's start point, along with the data loss that it implies.
@@ -39,7 +39,7 @@ pub(super) async fn select_point(
 async fn journal_bytes_after(context: &AgentContext, replica: &Replica, point: &Point) -> Option<u64> {
     context.node.state().rewind_span()?;
     let window = Window { from: point.taken_at, to: UnixMillis(u64::MAX), rows: ROWS_MAX };
-    match rewinding::send_to_member(context, replica.holder, replica.vm.id, RewindRequest::List(window)).await {
+    match rewind_points::send_to_member(context, replica.holder, replica.vm.id, RewindRequest::List(window)).await {
         Ok(RewindAnswer::Listing(listing)) => bytes_after(&listing.trail, point),
         _ => None,
     }

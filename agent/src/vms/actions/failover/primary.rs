@@ -8,9 +8,9 @@ use tokio::time::Instant;
 
 use super::PreparedAction;
 use crate::codes;
-use crate::decide::operations::silence;
-use crate::node::heard::is_peer_alive;
-use crate::node::{peers, question};
+use crate::decide::operations::unreachable_peer;
+use crate::node::peer_contact::is_peer_alive;
+use crate::node::{peers, rpc};
 use crate::vms::actions::storage_checks::remote_disk_damage;
 use crate::vms::context::AgentContext;
 
@@ -26,7 +26,7 @@ pub(super) async fn check_primary_site(
     prepared.plan.warnings.extend(crate::vms::actions::storage_checks::last_images_note(state, replica.vm.id));
     let Some(peer) = state.peers.get(site) else { return };
     let refusal = |code, message| Refusal::new(Class::Refused, code, message).field("vm");
-    let runs = peers::ask_peer(&context.node, peer, &question::runs(replica.vm.id)).await;
+    let runs = peers::ask_peer(&context.node, peer, &rpc::runs(replica.vm.id)).await;
     let damage = if matches!(runs, Ok(Ok(Some(_)))) && !force {
         remote_disk_damage(&context.node, site, replica.vm.id).await
     } else {
@@ -84,6 +84,6 @@ pub(super) async fn check_primary_site(
 /// Estimates the data loss on the assumption that `site` failed when it became unreachable.
 pub(super) fn estimate_loss_if_dead(context: &AgentContext, site: &Fqdn, prepared: &mut PreparedAction) {
     let known = prepared.chosen_point.as_ref().zip(context.monitor.unreachable_since(site));
-    prepared.choice.if_died = known.and_then(|(point, since)| silence::loss_if_died(point.taken_at, since));
+    prepared.choice.if_died = known.and_then(|(point, since)| unreachable_peer::loss_if_died(point.taken_at, since));
     prepared.plan.loss_if_died = prepared.choice.if_died.map(Into::into);
 }

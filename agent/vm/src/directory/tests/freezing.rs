@@ -107,7 +107,7 @@ async fn the_dead_guest_of_a_vm_is_no_stranger_who_writes() {
     let (service, _) = service_with_guest(path.path(), options("p1", path.path())).await;
     let vm = service.find_vm(vm_id(1)).unwrap();
     let writers =
-        foreign::find_writers(&vm.core.lock().fingerprints.iter().flatten().map(|print| print.file).collect());
+        foreign_writers::find_writers(&vm.core.lock().fingerprints.iter().flatten().map(|print| print.file).collect());
     assert!(!writers.is_empty());
     service.stop(vm_id(1)).await.unwrap();
     service.inner.scan().await.unwrap();

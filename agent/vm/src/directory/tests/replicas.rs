@@ -83,7 +83,7 @@ async fn a_vm_that_becomes_a_replica_stops() {
     let service = Directory::open(options("p1", path.path())).await.unwrap();
     running(&service, 1).await;
     let wanted = registration(1, 9);
-    fs::write(folder.join("vm.toml"), written::render_replica(&wanted).unwrap()).unwrap();
+    fs::write(folder.join("vm.toml"), generated_files::render_replica(&wanted).unwrap()).unwrap();
     let replica = |report: &VmReport| report.role == VmRole::Replica && report.state == VmState::Stopped;
     report(&service, 1, "it is a replica and off", replica).await;
     until("it has stopped", async || alive_in(&folder).is_empty().then_some(())).await;

@@ -2,8 +2,8 @@
 
 pub(super) mod addressing;
 pub(super) mod agent_starts;
-pub(super) mod cables;
-pub(super) mod freezing;
+pub(super) mod boot_check;
+pub(super) mod frame_relay;
+pub(super) mod fs_freeze;
 pub(super) mod generation;
 pub(super) mod guest_agent;
-pub(super) mod signs;

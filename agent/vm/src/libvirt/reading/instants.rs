@@ -13,9 +13,9 @@ use tokio::time::{Instant as Moment, sleep};
 
 use super::incidents::Incidents;
 use super::job::{Job, LiveInstant, LiveSource};
-use super::off::{OfflineInstant, is_off, may_be_outdated};
+use super::reader_locks::{VmGuard, VmLocks, shutdown_error};
 use super::scratch::CHECK_INTERVAL;
-use super::turns::{VmGuard, VmLocks, shutdown_error};
+use super::stopped_vm::{OfflineInstant, is_off, may_be_outdated};
 use crate::aside::blocking;
 use crate::codes;
 use crate::instant::{Asked, Instant, Mark};
@@ -24,11 +24,11 @@ use crate::libvirt::daemon::guard::RENEW_INTERVAL;
 use crate::libvirt::daemon::virsh::{ASK, CHANGE};
 use crate::libvirt::disks::image::DiskImage;
 use crate::libvirt::disks::shared_storage;
-use crate::libvirt::guests::freezing::FrozenGuest;
+use crate::libvirt::guests::fs_freeze::FrozenGuest;
 use crate::libvirt::host::{DomainState, Host};
-use crate::libvirt::tracking::change_over;
+use crate::libvirt::tracking::bitmap_relocation;
 use crate::libvirt::tracking::last_writes::ShutdownJob;
-use crate::libvirt::tracking::untouched::OfflineMarks;
+use crate::libvirt::tracking::offline_writes::OfflineMarks;
 use crate::service::{FreezeId, FreezeMethod, Frozen, HOLD_MAX, Thawed, VmRole};
 
 /// The maximum number of open and waiting views. Normal operation needs fewer.
@@ -327,7 +327,7 @@ impl Instants {
 
     /// Relocates bitmaps while the caller holds the VM's lock. Returns true if anything may have changed.
     async fn relocate_locked(&self, vm_state: &DomainState, found: &[DiskImage]) -> bool {
-        let has_changed = change_over::relocate_bitmaps(&self.host, vm_state, found).await.unwrap_or_else(|refusal| {
+        let has_changed = bitmap_relocation::relocate_bitmaps(&self.host, vm_state, found).await.unwrap_or_else(|refusal| {
             tracing::warn!(vm = %vm_state.domain.name, %refusal, "cannot adjust the dirty bitmaps after a change to the VM's internal snapshots");
             true
         });

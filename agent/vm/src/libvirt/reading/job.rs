@@ -21,11 +21,11 @@ use crate::libvirt::daemon::guard::{Cleanup, abort_job, job_socket};
 use crate::libvirt::daemon::virsh::{CHANGE, Failure, Trouble};
 use crate::libvirt::disks::image::DiskImage;
 use crate::libvirt::host::{DomainState, Host, XmlFile};
-use crate::libvirt::stopping::kill_hung_qemu;
+use crate::libvirt::shutdown::kill_hung_qemu;
 use crate::libvirt::tracking::checkpoints::{Script, stale_bitmaps, write_checkpoint_xml};
-use crate::libvirt::tracking::covered;
 use crate::libvirt::tracking::marks::{BITMAP_PREFIX, MarkRecord, layers};
 use crate::libvirt::tracking::memory::{MemoryBitmaps, remove_unmarked};
+use crate::libvirt::tracking::offline_marks;
 use crate::service::Image;
 use crate::xml::escaped;
 
@@ -208,8 +208,8 @@ impl Job {
             self.export_memory_bitmaps(host, since, &mut views).await;
         }
         if let Some(since) = since.as_ref().filter(|since| since.shared) {
-            let now = covered::dirty_ranges(&views, &self.disks).await;
-            covered::verify(host, self.vm, since, &now, &mut views).await;
+            let now = offline_marks::dirty_ranges(&views, &self.disks).await;
+            offline_marks::verify(host, self.vm, since, &now, &mut views).await;
         }
         self.enable_direct_reads(&mut views).await;
         Ok((views, None))
@@ -291,7 +291,7 @@ impl Job {
             return None;
         }
         if kept.iter().all(|kept| !kept.shared) {
-            covered::delete_ranges(host, self.vm);
+            offline_marks::delete_ranges(host, self.vm);
         }
         Some(kept)
     }

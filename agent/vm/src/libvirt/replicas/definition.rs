@@ -19,10 +19,10 @@ mod firmware;
 mod home;
 pub(in crate::libvirt) mod host_devices;
 pub(super) mod merge;
+mod performance;
 mod platform;
 mod portable;
 pub(in crate::libvirt) mod running;
-mod speed;
 pub mod tree;
 pub(super) mod trial;
 
@@ -36,8 +36,8 @@ use landfall_proto::{Class, Refusal};
 use landfall_replica::image::ImageFormat;
 use uuid::Uuid;
 
+pub(super) use self::performance::memory_demand;
 pub(super) use self::portable::remove_landfall_elements;
-pub(super) use self::speed::memory_demand;
 use self::tree::Element;
 use super::host::Host;
 use super::machine_disk::Machine;

@@ -6,6 +6,7 @@ use std::path::Path;
 use landfall_proto::Refusal;
 use landfall_replica::image::durable::folder_of;
 
+use super::cpu_features;
 use super::definition::host_devices::usb_products;
 use super::definition::memory_demand;
 use super::definition::tree::Element;
@@ -14,7 +15,6 @@ use super::domains::Domain;
 use super::guest_state;
 use super::host::Host;
 use super::machine_disk::{self, Machine, under_root};
-use super::processor;
 use super::role::Role;
 use super::{Replicas, launching, run_files};
 use crate::aside::blocking;
@@ -137,7 +137,7 @@ impl Replicas {
             let size = |path: &str| fs::metadata(under_root(&root, Path::new(path))).ok().map(|file| file.len());
             let terms = Terms { usb_products: Some(usb_products(&root)), ..terms };
             let mut derived = derive(&machine, &terms, &wanted, &host, &size)?;
-            derived.notes.extend(processor::lost_features_note(&root, wanted.id, &machine));
+            derived.notes.extend(cpu_features::lost_features_note(&root, wanted.id, &machine));
             Ok((derived, machine))
         })
         .await

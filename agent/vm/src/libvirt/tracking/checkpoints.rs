@@ -233,6 +233,6 @@ pub(in crate::libvirt) async fn forget_marks(host: &Arc<Host>, vm: VmId) -> Resu
     if is_running || !vm_state.domain.marks.is_empty() {
         host.write_marks(vm, vm_state.persistent, is_running, &[]).await?;
     }
-    super::covered::delete_ranges(host, vm);
+    super::offline_marks::delete_ranges(host, vm);
     Ok(remove_checkpoints(&host.virsh, vm, "").await?)
 }

@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 
 use super::marks::{BITMAP_PREFIX, MarkRecord, layers};
 use super::memory::MemoryBitmaps;
-use super::untouched::Stamps;
+use super::offline_writes::Stamps;
 use crate::aside::blocking;
 use crate::instant::Mark;
 use crate::libvirt::catalog::Catalog;

@@ -2,7 +2,7 @@
 //!
 //! A QEMU block job copies overwritten data to a *witness*: a qcow2 image that discards the data, but records the
 //! writes in its own bitmap. QEMU saves that bitmap on a clean exit; otherwise `qemu-img` rejects it. QEMU also saves
-//! it for a migration, so it is trusted only if [`super::endings`] saw none, and while the disks' [`Stamps`] are
+//! it for a migration, so it is trusted only if [`super::shutdown_events`] saw none, and while the disks' [`Stamps`] are
 //! unchanged.
 //!
 //! The job bypasses libvirt, which would stall for 30 s if the guest agent disconnected during one of its own jobs.
@@ -26,7 +26,7 @@ use serde_json::{Value, json};
 
 use super::marks::MarkRecord;
 use super::memory::{MemoryBitmaps, WITNESS_PREFIX, cancel_witness_jobs};
-use super::untouched::Stamps;
+use super::offline_writes::Stamps;
 use crate::aside::blocking;
 use crate::instant::Mark;
 use crate::libvirt::catalog::Catalog;

@@ -29,7 +29,7 @@ pub(in crate::libvirt) struct MarkRecord {
     pub disks: BTreeMap<String, Vec<String>>,
     /// The disks whose bitmap is in QEMU's memory instead.
     pub in_memory: BTreeSet<String>,
-    /// Whether the bitmaps are those of an earlier mark: see [`super::covered`].
+    /// Whether the bitmaps are those of an earlier mark: see [`super::offline_marks`].
     pub shared: bool,
     /// When the images were last written before the mark: see [`crate::libvirt::reading::idle::modification_stamp`].
     pub stamp: Option<String>,

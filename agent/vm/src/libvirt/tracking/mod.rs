@@ -6,22 +6,22 @@
 //! |---|---|---|
 //! | a bitmap in a qcow2 image | [`marks`] | QEMU flags it as unusable after a crash, and the mark records the backing chain |
 //! | a bitmap in QEMU's memory | [`memory`] | it is still recording, on the node that the guest writes to |
-//! | a bitmap that moved between the two | [`change_over`] | each step is one transaction, and only complete bitmaps move |
-//! | an older bitmap, for a mark set while the VM was off | [`covered`] | it still has every bit that it had then |
+//! | a bitmap that moved between the two | [`bitmap_relocation`] | each step is one transaction, and only complete bitmaps move |
+//! | an older bitmap, for a mark set while the VM was off | [`offline_marks`] | it still has every bit that it had then |
 //! | a bitmap added before a first start | [`first_start`] | the VM was blocked from starting, or its image was empty |
-//! | a bitmap saved during a shutdown | [`last_writes`] | [`endings`] has seen every event, and no migration |
+//! | a bitmap saved during a shutdown | [`last_writes`] | [`shutdown_events`] has seen every event, and no migration |
 //! | an empty bitmap | `capture::idle` | it is one of the above, and the image's time or size is unchanged |
-//! | file times and device counters | [`untouched`] | they are unchanged, and the VM has not started on this host |
+//! | file times and device counters | [`offline_writes`] | they are unchanged, and the VM has not started on this host |
 //!
 //! None of these shows what another host has written to a shared volume. The agent's `send/source/instant/other_hosts.rs`
 //! checks that.
 
-pub(super) mod change_over;
+pub(super) mod bitmap_relocation;
 pub(super) mod checkpoints;
-pub(super) mod covered;
-pub(super) mod endings;
 pub(super) mod first_start;
 pub(super) mod last_writes;
 pub(super) mod marks;
 pub(super) mod memory;
-pub(super) mod untouched;
+pub(super) mod offline_marks;
+pub(super) mod offline_writes;
+pub(super) mod shutdown_events;

@@ -3,7 +3,7 @@
 //! The guest's stored configuration is not changed. Once the guest has kept the addresses for a minute, they are no
 //! longer enforced, so an administrator can change them.
 
-mod learning;
+mod discovery;
 mod programs;
 
 use std::collections::BTreeMap;
@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep};
 
-pub(in crate::libvirt) use self::learning::discover_network;
+pub(in crate::libvirt) use self::discovery::discover_network;
 use self::programs::{EXIT_NOT_READY, GuestCommand, Interface, parse_interfaces};
 use super::guest_agent::GuestAgent;
 use crate::instant::Note;

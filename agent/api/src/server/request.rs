@@ -1,0 +1,233 @@
+//! Extracts an operation's arguments from a request's path, query and body. Errors name the invalid field.
+
+use std::str::FromStr;
+
+use axum::body::Body;
+use axum::extract::{FromRequestParts, Path, Query, Request};
+use axum::http::request::Parts;
+use axum::http::{StatusCode, Uri};
+use http_body_util::{BodyExt, LengthLimitError, Limited};
+use landfall_proto::id::{Fqdn, Revision};
+use landfall_proto::refusal::quoted;
+use landfall_proto::{Class, Refusal};
+use serde::de::DeserializeOwned;
+use serde_json::{Map, Value};
+
+use super::limits::{BODY_MAX, BODY_TIMEOUT, REPORT_MAX};
+use super::response::ErrorResponse;
+use crate::codes;
+use crate::shapes::event::EventQuery;
+use crate::shapes::run::RunStart;
+use crate::shapes::{Caller, WaitSeconds};
+
+/// A request, with one method for each place that an operation's argument can come from.
+pub(super) struct Extractor {
+    head: Parts,
+    body: Body,
+}
+
+impl From<Request> for Extractor {
+    fn from(request: Request) -> Self {
+        let (head, body) = request.into_parts();
+        Self { head, body }
+    }
+}
+
+impl Extractor {
+    /// Parses the percent-decoded parameter of a route such as `/v1/vms/{vm}`.
+    pub(super) async fn path<T: FromStr<Err = Refusal>>(&mut self) -> Result<T, ErrorResponse> {
+        let Path(name) = Path::<String>::from_request_parts(&mut self.head, &()).await.map_err(|rejection| {
+            Refusal::new(Class::Usage, codes::INVALID_PATH, rejection.body_text())
+                .remedy("write the name in UTF-8 with percent-encoding")
+        })?;
+        Ok(name.parse()?)
+    }
+
+    /// Parses the query string, rejecting unknown parameters.
+    pub(super) async fn query<T: FromQuery>(&mut self) -> Result<T, ErrorResponse> {
+        let mut parameters = Parameters::from_uri(&self.head.uri)?;
+        let read = T::take(&mut parameters)?;
+        let known: Vec<&str> = T::PARAMETERS.iter().map(|parameter| parameter.name).collect();
+        parameters.reject_unknown(&format!("this route accepts {}", known.join(" and ")))?;
+        Ok(read)
+    }
+
+    /// Returns the identity of the process that opened the connection.
+    pub(super) async fn caller(&mut self) -> Result<Caller, ErrorResponse> {
+        let unknown = || Refusal::new(Class::Failed, codes::INTERNAL, "the caller of this request is not known").into();
+        self.head.extensions.get().copied().ok_or_else(unknown)
+    }
+
+    /// Parses the JSON body. An empty body counts as `{}`, so a request that uses only defaults needs none.
+    pub(super) async fn body<T: DeserializeOwned>(&mut self) -> Result<T, ErrorResponse> {
+        body(std::mem::take(&mut self.body), BODY_MAX).await
+    }
+
+    /// Parses the JSON body of a VM service's status report, which has a higher size limit.
+    pub(super) async fn report<T: DeserializeOwned>(&mut self) -> Result<T, ErrorResponse> {
+        body(std::mem::take(&mut self.body), REPORT_MAX).await
+    }
+
+    /// Parses a `RunStart` body in two halves, because serde's `flatten` would accept unknown fields.
+    pub(super) async fn joined(&mut self) -> Result<RunStart, ErrorResponse> {
+        #[derive(Default, serde::Deserialize)]
+        #[serde(default)]
+        struct ExtraOptions {
+            overcommit: bool,
+            to: Option<Fqdn>,
+            with: Vec<String>,
+        }
+        let mut fields: Map<String, Value> = self.body().await?;
+        let extra = ["overcommit", "to", "with"].into_iter().filter_map(|name| fields.remove_entry(name)).collect();
+        let ExtraOptions { overcommit, to, with } = parse_json(Value::Object(extra).to_string().as_bytes())?;
+        Ok(RunStart { request: parse_json(Value::Object(fields).to_string().as_bytes())?, overcommit, to, with })
+    }
+}
+
+/// The description of a query parameter.
+#[cfg_attr(not(feature = "schema"), allow(dead_code, reason = "only the description reads its kind and meaning"))]
+pub(crate) struct Parameter {
+    pub(crate) name: &'static str,
+    /// The parameter's JSON Schema type.
+    pub(crate) kind: &'static str,
+    pub(crate) description: &'static str,
+}
+
+/// An operation argument that is parsed from query parameters.
+pub(crate) trait FromQuery: Sized {
+    const PARAMETERS: &[Parameter];
+    fn take(parameters: &mut Parameters) -> Result<Self, Refusal>;
+}
+
+impl FromQuery for Option<WaitSeconds> {
+    const PARAMETERS: &[Parameter] = &[Parameter {
+        name: "wait_seconds",
+        kind: "integer",
+        description: "Maximum time to wait, in seconds: 1 to 604800.",
+    }];
+
+    fn take(parameters: &mut Parameters) -> Result<Self, Refusal> {
+        parameters.take_number("wait_seconds")?.map(WaitSeconds::try_from).transpose()
+    }
+}
+
+impl FromQuery for Option<Revision> {
+    const PARAMETERS: &[Parameter] =
+        &[Parameter { name: "from", kind: "integer", description: "The last revision that the client has seen." }];
+
+    fn take(parameters: &mut Parameters) -> Result<Self, Refusal> {
+        Ok(parameters.take_number("from")?.map(Revision::from_number))
+    }
+}
+
+impl FromQuery for EventQuery {
+    const PARAMETERS: &[Parameter] = &[
+        Parameter {
+            name: "recent",
+            kind: "integer",
+            description: "Number of past events to send first: 0 to 1000. Default: 20.",
+        },
+        Parameter {
+            name: "follow",
+            kind: "boolean",
+            description: "If false, the stream closes after the past events.",
+        },
+    ];
+
+    fn take(parameters: &mut Parameters) -> Result<Self, Refusal> {
+        // Saturate, so that `EventQuery::new` reports the value as out of range.
+        let recent = parameters.take_number("recent")?.map(|recent| u32::try_from(recent).unwrap_or(u32::MAX));
+        Self::new(recent, parameters.take_flag("follow")?.unwrap_or(true))
+    }
+}
+
+async fn body<T: DeserializeOwned>(body: Body, max: usize) -> Result<T, ErrorResponse> {
+    let collected = tokio::time::timeout(BODY_TIMEOUT, Limited::new(body, max).collect()).await;
+    let bytes = match collected {
+        Err(_) => {
+            let message = format!("the request's body did not arrive within {} s", BODY_TIMEOUT.as_secs());
+            return Err(ErrorResponse::with_status(
+                StatusCode::REQUEST_TIMEOUT,
+                Refusal::new(Class::Usage, codes::BODY_TOO_SLOW, message),
+            ));
+        }
+        Ok(Err(error)) if error.is::<LengthLimitError>() => {
+            let message = format!("the request's body is longer than {max} bytes");
+            return Err(ErrorResponse::with_status(
+                StatusCode::PAYLOAD_TOO_LARGE,
+                Refusal::new(Class::Usage, codes::BODY_TOO_LARGE, message),
+            ));
+        }
+        Ok(Err(error)) => {
+            let message = format!("the request's body cannot be read: {error}");
+            return Err(Refusal::new(Class::Usage, codes::INVALID_BODY, message).into());
+        }
+        Ok(Ok(collected)) => collected.to_bytes(),
+    };
+    parse_json(if bytes.is_empty() { b"{}" } else { &bytes })
+}
+
+/// Deserializes `text` as JSON, rejecting trailing data.
+fn parse_json<T: DeserializeOwned>(text: &[u8]) -> Result<T, ErrorResponse> {
+    let mut reader = serde_json::Deserializer::from_slice(text);
+    let value = serde_path_to_error::deserialize::<_, T>(&mut reader).map_err(|error| {
+        let (path, cause) = (error.path().to_string(), error.into_inner());
+        let message = cause.to_string();
+        // Syntax errors have no field. The name of a missing field is only in the message, not in the path.
+        let missing = message.strip_prefix("missing field `").and_then(|rest| rest.split('`').next());
+        let field = missing.map(str::to_owned).or_else(|| (cause.is_data() && path != ".").then_some(path));
+        let refusal = Refusal::new(Class::Usage, codes::INVALID_BODY, message.clone());
+        match field {
+            Some(field) => refusal.field(&field),
+            None => refusal,
+        }
+    })?;
+    reader.end().map_err(|error| Refusal::new(Class::Usage, codes::INVALID_BODY, error.to_string()))?;
+    Ok(value)
+}
+
+/// The query parameters that have not been consumed yet.
+pub(crate) struct Parameters(Vec<(String, String)>);
+
+impl Parameters {
+    /// Parses the query string of `uri`.
+    fn from_uri(uri: &Uri) -> Result<Self, Refusal> {
+        let query = Query::<Vec<(String, String)>>::try_from_uri(uri);
+        query
+            .map(|Query(pairs)| Self(pairs))
+            .map_err(|rejection| Refusal::new(Class::Usage, codes::INVALID_QUERY, rejection.body_text()))
+    }
+
+    /// Removes the parameter `name` and parses it with `read`. Fails if it occurs more than once.
+    fn take<T>(&mut self, name: &str, read: impl FnOnce(&str) -> Result<T, Refusal>) -> Result<Option<T>, Refusal> {
+        let mut found = self.0.extract_if(.., |(key, _)| key == name).map(|(_, value)| value).collect::<Vec<_>>();
+        match (found.pop(), found.is_empty()) {
+            (None, _) => Ok(None),
+            (Some(value), true) => read(&value).map(Some),
+            (Some(value), false) => Err(Refusal::invalid(name, &value, "specify the parameter only once")),
+        }
+    }
+
+    /// Removes and parses an integer parameter.
+    fn take_number(&mut self, name: &str) -> Result<Option<u64>, Refusal> {
+        self.take(name, |text| {
+            text.parse().map_err(|_| Refusal::invalid(name, text, "specify a whole number, 0 or more"))
+        })
+    }
+
+    /// Removes and parses a boolean parameter.
+    fn take_flag(&mut self, name: &str) -> Result<Option<bool>, Refusal> {
+        self.take(name, |text| text.parse().map_err(|_| Refusal::invalid(name, text, "specify true or false")))
+    }
+
+    /// Fails if any parameter was not consumed. `known` lists the valid parameters for the error's remedy.
+    fn reject_unknown(self, known: &str) -> Result<(), Refusal> {
+        match self.0.first() {
+            None => Ok(()),
+            Some((key, _)) => {
+                let message = format!("this route has no parameter {}", quoted(key));
+                Err(Refusal::new(Class::Usage, codes::UNKNOWN_PARAMETER, message).field(key).remedy(known))
+            }
+        }
+    }
+}

@@ -1,0 +1,62 @@
+//! Checks whether there is disk space for the log in which a restore stages its changes.
+//!
+//! The hashes of two recovery points show only which 64 KiB leaves differ, so between one and all blocks of each such
+//! leaf may need to be logged.
+
+use std::path::Path;
+
+use landfall_proto::id::NodeName;
+use landfall_proto::{Class, Refusal};
+
+use crate::codes;
+use crate::replica_host::quota::format_size;
+
+/// Number of blocks in one leaf.
+const LEAF_BLOCKS: u64 = 16;
+
+/// The remedy for a log that does not fit.
+pub const REMEDY: &str = "add --in-place (the VM is off during the whole transfer), or free disk space in a storage location or \
+     `work_dir` on that host; then repeat the restore";
+
+/// Returns a warning if `differing_bytes` may not fit into `folder`, the location on `host` with the most free space.
+pub fn space_warning(host: &NodeName, differing_bytes: Option<u64>, folder: &Path, free_bytes: u64) -> Option<String> {
+    let differing = match differing_bytes {
+        Some(bytes) if bytes <= free_bytes => return None,
+        Some(bytes) => format!("up to {} differ", format_size(bytes)),
+        None => "the VM's disks are too large to measure the changes in advance".to_owned(),
+    };
+    Some(format!(
+        "{differing}, and {host} has at most {} free to stage the changes, in {}",
+        format_size(free_bytes),
+        folder.display()
+    ))
+}
+
+/// Fails if the log would not fit even with only one changed block per leaf.
+pub fn check_space(
+    host: &NodeName,
+    differing_bytes: Option<u64>,
+    folder: &Path,
+    free_bytes: u64,
+) -> Result<(), Refusal> {
+    let is_certain = differing_bytes.is_some_and(|bytes| bytes / LEAF_BLOCKS > free_bytes);
+    match space_warning(host, differing_bytes, folder, free_bytes).filter(|_| is_certain) {
+        Some(message) => Err(Refusal::new(Class::Refused, codes::NO_ROOM, message).remedy(REMEDY)),
+        None => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_log_that_may_fit_gets_a_warning_and_one_that_cannot_a_refusal() {
+        let host = "p1".parse().unwrap();
+        let judged = |gibibytes: u64| {
+            let warned = space_warning(&host, Some(gibibytes << 30), Path::new("/srv"), 40 << 30);
+            (warned.is_some(), check_space(&host, Some(gibibytes << 30), Path::new("/srv"), 40 << 30).is_err())
+        };
+        assert_eq!([40, 41, 640, 641].map(judged), [(false, false), (true, false), (true, false), (true, true)]);
+    }
+}

@@ -1,0 +1,145 @@
+//! Checks whether both sites have enough disk space for a move or failback. The estimates are based on file sizes.
+
+use std::collections::BTreeMap;
+
+use landfall_api::shapes::doctor::{Finding, Level};
+use landfall_proto::id::{Fqdn, VmName};
+use landfall_proto::message::room::{DiskLoad, RoomNeed};
+use landfall_proto::{Class, Refusal};
+
+use crate::codes;
+use crate::failover::own_disks::FileUsage;
+use crate::replica_host::quota::format_size;
+
+/// Maximum number of file systems listed in one message.
+const LISTED_MAX: usize = 12;
+
+/// Merges `needs` into one entry per file system. Permanent needs add up, while temporary ones take the maximum.
+pub fn merge_by_file_system(needs: Vec<RoomNeed>) -> Vec<RoomNeed> {
+    let mut sums = BTreeMap::<_, RoomNeed>::new();
+    for need in needs.into_iter().filter(|need| total_bytes(need) > 0 || need.log_bytes > 0) {
+        let empty = RoomNeed { lasting_bytes: 0, ..need.clone() };
+        let sum = sums.entry((need.node, need.file_system)).or_insert(empty);
+        sum.available_bytes = sum.available_bytes.min(need.available_bytes);
+        sum.lasting_bytes = sum.lasting_bytes.saturating_add(need.lasting_bytes);
+        sum.passing_bytes = sum.passing_bytes.max(need.passing_bytes);
+        sum.log_bytes = sum.log_bytes.max(need.log_bytes);
+    }
+    sums.into_values().collect()
+}
+
+fn total_bytes(need: &RoomNeed) -> u64 {
+    need.lasting_bytes.saturating_add(need.passing_bytes)
+}
+
+/// Describes each file system of `site` that has too little space for `needs`.
+pub fn shortages(site: &Fqdn, needs: Vec<RoomNeed>) -> Vec<String> {
+    let describe = |need: &RoomNeed| {
+        // Sanitize the path, because it may come from another site.
+        let folder: String = need.folder.chars().filter(|letter| !letter.is_control()).take(200).collect();
+        format!(
+            "the file system of {folder} on {} at {site} needs up to {}, but has only {} available",
+            need.node,
+            format_size(total_bytes(need)),
+            format_size(need.available_bytes)
+        )
+    };
+    merge_by_file_system(needs).iter().filter(|need| total_bytes(need) > need.available_bytes).map(describe).collect()
+}
+
+/// Returns the error that blocks an operation with these `shortages`, or `None` if there are none.
+pub fn no_space_error(shortages: &[String]) -> Option<Refusal> {
+    let named = shortages.chunks(LISTED_MAX).next()?.join("; ");
+    Some(Refusal::new(Class::Refused, codes::NO_ROOM, format!("not enough disk space for the VMs: {named}")).remedy(
+        "free or add disk space, or move fewer VMs with --except. To start anyway, add --overcommit; replication \
+         then waits for free space, and a VM whose images cannot grow runs from its replica's files",
+    ))
+}
+
+/// Returns the plan warning for a move to `site` if the source site lacks space for the reverse replicas.
+pub fn no_reverse_replicas_note(site: &Fqdn, shortages: &[String]) -> Option<String> {
+    Some(format!(
+        "The VMs cannot replicate back: {}. Their recovery points are stored at {site} instead, until you run \
+         `landfall site failback`.",
+        shortages.chunks(LISTED_MAX).next()?.join("; ")
+    ))
+}
+
+/// A VM that can only fail back through a replica at its home site.
+pub struct ReplicaFailback {
+    /// The VM's name.
+    pub name: VmName,
+    /// Why the VM cannot fail back directly into its own images.
+    pub why: String,
+    /// The disk space that the replica needs.
+    pub needs: Vec<RoomNeed>,
+}
+
+/// Returns a `doctor` warning if `site` lacks the space for the replicas that `vms` need to fail back.
+pub fn failback_space_finding(site: &Fqdn, vms: &[ReplicaFailback]) -> Option<Finding> {
+    let shortages = shortages(site, vms.iter().flat_map(|vm| vm.needs.clone()).collect());
+    let named = shortages.chunks(LISTED_MAX).next()?.join("; ");
+    let ReplicaFailback { name, why, .. } = vms.first()?;
+    let others = if vms.len() > 1 { format!(" ({} more VMs also need one)", vms.len() - 1) } else { String::new() };
+    Some(Finding {
+        level: Level::Warning,
+        code: codes::NO_WAY_HOME.to_owned(),
+        about: site.to_string(),
+        message: format!(
+            "VMs could not fail back after a failover: {named}. {name} needs a replica at this site to fail \
+             back, because {why}{others}"
+        ),
+        remedy: "add that much disk space to this site's replica storage (`[[storage]]` in each host's configuration \
+             file)"
+            .to_owned(),
+    })
+}
+
+/// Returns the maximum growth of the old image `file` when it receives the writes made during an outage.
+pub fn max_image_growth(load: &DiskLoad, file: &FileUsage) -> u64 {
+    let unallocated = load.data_bytes.saturating_sub(file.allocated_bytes);
+    if file.keeps_old_data {
+        load.written_bytes
+    } else {
+        load.written_bytes.min(unallocated.saturating_add(file.shared_bytes))
+    }
+}
+
+/// Returns a plan warning if `site` may lack the space to log a failback round.
+pub fn log_space_warning(site: &Fqdn, needs: &[RoomNeed]) -> Option<String> {
+    let logs = needs.iter().map(|need| RoomNeed { passing_bytes: need.log_bytes, ..need.clone() });
+    let shortage =
+        shortages(site, logs.collect()).into_iter().next().filter(|_| needs.iter().any(|need| need.log_bytes > 0))?;
+    Some(format!(
+        "There may not be enough disk space to stage the changes: {shortage}. The failback then needs \
+         --in-place, which leaves each VM without a usable copy at its primary site until its disks are written."
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_lasts_adds_up_on_each_file_system_and_what_passes_counts_once() {
+        let need = |node: &str, file_system, gibibytes: u64| RoomNeed {
+            log_bytes: 0,
+            node: node.parse().unwrap(),
+            file_system,
+            folder: "/pool".to_owned(),
+            available_bytes: 40 << 30,
+            lasting_bytes: gibibytes << 30,
+            passing_bytes: 10 << 30,
+        };
+        let site = "home.example.com".parse().unwrap();
+        let mut needs = vec![need("p1", 1, 15), need("p1", 1, 15), need("p1", 2, 30), need("p2", 1, 30)];
+        assert_eq!(no_space_error(&shortages(&site, needs.clone())), None);
+        needs.push(need("p1", 1, 1));
+        assert_eq!(
+            shortages(&site, needs),
+            [
+                "the file system of /pool on p1 at home.example.com needs up to 41.0 GiB, but has only 40.0 GiB available"
+            ]
+        );
+    }
+}

@@ -1,0 +1,263 @@
+//! Merges and folds: what they cost, and that every point stays whole wherever they are interrupted.
+
+use std::os::unix::fs::MetadataExt;
+use std::sync::Arc;
+
+use landfall_kit::content::{random_bytes, with_qemu_img};
+use landfall_kit::{rounds, seed};
+use landfall_proto::model::{PointName, PromotionId};
+use rand::rngs::StdRng;
+use rand::seq::IndexedRandom;
+use rand::{Rng, SeedableRng};
+
+use super::chain_tests::{check_with_qemu, qemu};
+use crate::folder::failovers::chain_depth::BACKING_FILES_MAX;
+use crate::folder::pins::Wants;
+use crate::folder::test_primary::{Primary, VM, check_points, listed};
+use crate::folder::*;
+use crate::image::Readable;
+use crate::image::durable::faults;
+
+const EIO: i32 = 5;
+
+#[derive(Debug)]
+struct Sliced(Option<u64>);
+
+impl Wants for Sliced {
+    fn slice_bytes(&self) -> Option<u64> {
+        self.0
+    }
+}
+
+struct Holder {
+    store: ReplicaStore,
+    vm: Primary,
+    root: tempfile::TempDir,
+}
+
+impl Holder {
+    fn new(sizes: &[usize], points: u8, slice: Option<u64>, seed: u64) -> Self {
+        let root = tempfile::tempdir().unwrap();
+        let mut vm = Primary::new(&root.path().join("scratch"), sizes, seed);
+        let mut store = ReplicaStore::open_wanted(&root.path().join("r"), VM, Arc::new(Sliced(slice))).unwrap();
+        store.set_recovery_points(points).unwrap();
+        vm.replicate(&mut store).unwrap();
+        Self { store, vm, root }
+    }
+
+    /// A cycle in which the guest has written so many `bytes`.
+    fn cycle(&mut self, bytes: usize) {
+        self.vm.disks[0].1[..bytes].copy_from_slice(&random_bytes(bytes, 1000 + self.vm.sequence));
+        self.vm.replicate(&mut self.store).unwrap();
+        assert_eq!(self.store.fault(), None);
+    }
+
+    fn chain(&self, point: u64) -> Vec<String> {
+        chain::chain(self.store.layout(), &self.store.manifest().point(point).unwrap().disks[0].file).unwrap()
+    }
+
+    fn name(&self, sequence: u64) -> PointName {
+        PointName { sequence, root: self.store.manifest().point(sequence).unwrap().root }
+    }
+
+    fn slice(&mut self) -> Merges {
+        self.store.merge_some(&|| false).unwrap()
+    }
+
+    fn reopen(&mut self) {
+        let wants = Arc::new(Sliced(self.store.shared.slice_bytes()));
+        self.store = ReplicaStore::open(&self.root.path().join("none"), VM).unwrap();
+        self.store = ReplicaStore::open_wanted(&self.root.path().join("r"), VM, wants).unwrap();
+    }
+
+    fn check(&self) {
+        check_points(&self.store, &self.vm.history);
+        assert_eq!(self.store.doubt(), None);
+    }
+
+    /// Copies the folder as another host does, while merges try to go on.
+    fn check_copy(&mut self) {
+        let there = tempfile::tempdir().unwrap();
+        let mut source = self.store.copy_source(false).unwrap();
+        let mut import = Import::begin(&there.path().join("r"), VM, source.listing().clone()).unwrap();
+        self.store.merge_some(&|| true).unwrap();
+        while let Some(step) = import.next_step() {
+            import.feed(&source.read(&step.file, step.offset, step.length).unwrap()).unwrap();
+        }
+        assert_eq!(import.finish().unwrap(), [0_u64; 0], "damaged points");
+        check_points(&ReplicaStore::open(&there.path().join("r"), VM).unwrap(), &self.vm.history);
+    }
+}
+
+/// The bytes that this thread writes in `work`.
+fn written_by(work: impl FnOnce()) -> u64 {
+    let written = || {
+        let figures = std::fs::read_to_string("/proc/thread-self/io").unwrap();
+        figures.lines().find_map(|line| line.strip_prefix("wchar: ")).unwrap().parse::<u64>().unwrap()
+    };
+    let before = written();
+    work();
+    written() - before
+}
+
+/// Merges the overlay of a disk that has grown. Whether the disk has failed in that, from the step `fails_at` on.
+fn grow_base(from: u64, to: u64, fails_at: Option<u64>) -> bool {
+    let folder = tempfile::tempdir().unwrap();
+    let layout = layout::Layout::new(folder.path());
+    let path = layout.path("base");
+    chain::create_base(&path, from).unwrap();
+    base::Base::open(&path, from).unwrap().write(from - 512, &[1; 512]).unwrap();
+    let overlay = chain::Overlay::create(&layout, "overlay", "base", to).unwrap();
+    overlay.write(to - 512, &[2; 512]).unwrap();
+    overlay.finish().unwrap();
+    let check = |name: &str| {
+        let disk = chain::PointDisk::open(&layout, name, to).unwrap();
+        for (at, wanted) in [(from - 512, 1), (from, 0), (to - 1024, 0), (to - 512, 2)] {
+            let mut found = [9; 512];
+            disk.read_at(at, &mut found).unwrap();
+            assert_eq!(found, [wanted; 512], "{name} of {from} to {to}, at {at}, failing at {fails_at:?}");
+        }
+        with_qemu_img("a grown base", |qemu_img| qemu(qemu_img, &["check", "-f", "qcow2", path.to_str().unwrap()]));
+    };
+    faults::fail_from(fails_at, EIO);
+    let has_failed = chain::merge(&layout, "base", "overlay").is_err();
+    faults::fail_from(None, 0);
+    check("overlay");
+    assert_eq!(chain::merge(&layout, "base", "overlay").unwrap(), path);
+    check("base");
+    assert!(512 * path.metadata().unwrap().blocks() < 64 << 20, "the new clusters take room");
+    has_failed
+}
+
+#[test]
+fn a_base_grows_in_place_whatever_step_fails() {
+    for (from, to) in [(1024, 4096), (512 << 20, 513 << 20), (1 << 20, 40 << 30), (2 << 40, 3 << 40)] {
+        assert!(!grow_base(from, to, None));
+    }
+    let steps = (0..).take_while(|step| grow_base((600 << 20) + 512, 3 << 30, Some(*step))).count();
+    assert!(steps > 10, "{steps} steps");
+}
+
+#[test]
+fn a_grown_disk_costs_its_tables() {
+    let mut holder = Holder::new(&[16 << 20], 1, None, 1);
+    holder.vm.disks[0].1.resize(20 << 20, 0);
+    holder.cycle(4096);
+    let written = written_by(|| holder.store.set_recovery_points(0).unwrap());
+    assert!(written < 1 << 20 && holder.chain(2).len() == 1, "{written} bytes");
+    holder.check();
+}
+
+#[test]
+fn points_above_one_in_use_cost_their_change() {
+    let mut holder = Holder::new(&[8 << 20], 2, None, 1);
+    let _start = holder.store.pin(None).unwrap();
+    holder.cycle(8 << 20);
+    let written = written_by(|| (0..12).for_each(|_| holder.cycle(4096)));
+    assert!(written < 8 << 20, "{written} bytes");
+    assert_eq!(listed(&holder.store), [1, 12, 13, 14]);
+    holder.check();
+}
+
+#[test]
+fn no_point_has_more_files_than_libvirt_opens_and_a_long_copy_stops_nothing() {
+    let mut holder = Holder::new(&[300_032], 24, None, 1);
+    holder.vm.stays_every = 2;
+    let mut copy = None;
+    for cycle in 0..200 {
+        holder.vm.write();
+        holder.cycle(4096);
+        match cycle {
+            60 => copy = Some(holder.store.copy_source(false).unwrap()),
+            150 => drop(copy.take()),
+            _ => {}
+        }
+        let deepest = listed(&holder.store).into_iter().map(|point| holder.chain(point).len()).max().unwrap();
+        assert!(deepest <= BACKING_FILES_MAX, "{deepest} files in cycle {cycle}");
+    }
+    assert_eq!(listed(&holder.store).len(), 25);
+    let files = store::list_folder(holder.store.layout()).unwrap();
+    assert!(files.iter().filter(|name| name.ends_with(".qcow2")).count() < 40, "{files:?}");
+    holder.check();
+    holder.check_copy();
+}
+
+#[test]
+fn a_failover_begins_in_the_middle_of_a_merge_and_copies_nothing() {
+    let mut holder = Holder::new(&[8 << 20], 1, Some(1 << 20), 1);
+    holder.cycle(8 << 20);
+    assert!(written_by(|| holder.cycle(4096)) < 1 << 20, "the commit has merged");
+    assert!(written_by(|| assert_eq!(holder.slice(), Merges::Unfinished)) < 3 << 20);
+    let run = holder.store.begin_run(PromotionId(1), holder.name(3), false).unwrap();
+    let written = written_by(|| {
+        run.make(&|_| false, &mut |_| Ok(())).unwrap();
+        holder.store.fork(holder.name(3), 5).unwrap();
+        assert_eq!(holder.slice(), Merges::Waiting, "files change their names while libvirt opens them");
+    });
+    assert!(written < 1 << 20, "{written} bytes");
+    assert!(!holder.store.is_touched(3), "the merge is taken for another program's");
+    run.record_start("boot").unwrap();
+    let rest = written_by(|| assert_eq!(holder.store.merge_some(&|| true).unwrap(), Merges::Done));
+    assert!(rest < 15 << 19, "the merge has begun again: {rest} bytes");
+    assert_eq!(holder.chain(3).len(), 1);
+    run.point().verify(&mut |_| Ok(())).unwrap();
+}
+
+fn history(seed: u64) {
+    let mut random = StdRng::seed_from_u64(seed);
+    let points = [0, 2, 24][seed as usize % 3];
+    let mut holder = Holder::new(&[512 * 1200, 512 * 130], points, Some(random.random_range(1..300_000)), seed);
+    let mut readers = Vec::new();
+    for step in 0..rounds(60, 120) as usize {
+        let kind = random.random_range(0..20);
+        let point = *listed(&holder.store).choose(&mut random).unwrap();
+        println!("LANDFALL_SEED={seed}, step {step}: {kind} with {:?}", holder.store.merge_queue);
+        match kind {
+            0 => {
+                readers.clear();
+                holder.reopen();
+            }
+            1 | 2 => {
+                let pinned = holder.store.pin(Some(point)).unwrap();
+                readers.push((pinned.open_disk(&pinned.entry().disks[0]).unwrap(), pinned));
+            }
+            3 => drop(readers.pop()),
+            4 => holder.vm.disks[step % 2].1.extend(vec![step as u8 % 3; 512 * random.random_range(1..300)]),
+            5 => drop(holder.store.remove_points(&[holder.name(point)])),
+            6 => {
+                faults::fail_from(Some(random.random_range(0..20)), EIO);
+                drop(holder.store.merge_some(&|| true));
+                faults::fail_from(None, 0);
+            }
+            7 if step % 3 == 0 => holder.check_copy(),
+            8 if step % 3 == 0 => holder.store.fold_superseded().unwrap(),
+            _ => {
+                holder.vm.stays_every = random.random_range(1..3);
+                holder.vm.write();
+                holder.cycle(512);
+            }
+        }
+        (0..random.random_range(0..8)).for_each(|_| drop(holder.slice()));
+        for (disk, pinned) in &readers {
+            let mut content = vec![0; disk.bytes() as usize];
+            disk.read_at(0, &mut content).unwrap();
+            assert!(content == holder.vm.history[&pinned.tip().sequence][0].1, "an open disk has changed");
+        }
+        if step % 5 == 0 {
+            holder.check();
+        }
+    }
+    readers.clear();
+    holder.store.set_recovery_points(0).unwrap();
+    assert_eq!(holder.store.merge_some(&|| true).unwrap(), Merges::Done);
+    holder.check();
+    check_with_qemu(&holder.store);
+    let files = store::list_folder(holder.store.layout()).unwrap();
+    assert_eq!(files.iter().filter(|name| name.contains(".qcow2")).count(), 2, "{files:?}");
+}
+
+#[test]
+fn whatever_happens_between_slices_every_point_is_what_was_sent() {
+    let first = seed();
+    (first..first + rounds(3, 300)).for_each(history);
+}

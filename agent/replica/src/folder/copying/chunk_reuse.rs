@@ -1,0 +1,160 @@
+//! Reduces what a replica copy transfers by skipping holes and reusing matching chunks of local files.
+//!
+//! A node that was offline for longer than the retention period shares no recovery point with the source. Both base
+//! images of a disk are still laid out by the same rule, so most chunks match at the same offset. Chunks are compared
+//! by hash, and reused data is verified like all other data. If the layouts differed, the only effect would be a larger
+//! transfer. All functions perform blocking I/O.
+
+use std::fs::File;
+use std::ops::Range;
+use std::os::unix::fs::FileExt;
+use std::path::PathBuf;
+
+use landfall_proto::Refusal;
+use landfall_proto::message::data::{DIGEST_BYTES, EXTENT_MAX};
+
+use super::import::Import;
+use crate::folder::layout::{Layout, MANIFEST};
+use crate::folder::leftover;
+use crate::folder::manifest::Manifest;
+use crate::folder::trail::transfer::is_log;
+use crate::image::change_set::HEADER_BYTES;
+use crate::image::durable::{self, fault};
+use crate::image::{Ranges, tree};
+
+/// A file on the source node, paired with a local file that may have matching chunks.
+#[derive(Clone, Debug)]
+pub struct Similar {
+    /// The file's name on the source node.
+    pub name: String,
+    /// The file's size on the source node, in bytes.
+    pub bytes: u64,
+    local_path: PathBuf,
+}
+
+/// Above this file size, querying the holes is cheaper than requesting their chunks.
+const HOLE_QUERY_BYTES_MIN: u64 = 4 << 20;
+
+/// The ranges to request of one file: its `data` minus the `reused` ranges. Both lists are sorted.
+#[derive(Debug)]
+pub(in crate::folder) struct FetchRanges {
+    data: Vec<Range<u64>>,
+    reused: Vec<Range<u64>>,
+}
+
+impl FetchRanges {
+    fn whole_file(bytes: u64) -> Self {
+        Self { data: std::iter::once(0..bytes).collect(), reused: Vec::new() }
+    }
+
+    fn next_range(&self, mut offset: u64) -> Option<Range<u64>> {
+        let first_after =
+            |ranges: &[Range<u64>], at: u64| ranges.get(ranges.partition_point(|range| range.end <= at)).cloned();
+        loop {
+            let data = first_after(&self.data, offset)?;
+            offset = offset.max(data.start);
+            match first_after(&self.reused, offset) {
+                Some(reused) if reused.start <= offset => offset = reused.end,
+                reused => return Some(offset..reused.map_or(data.end, |reused| reused.start.min(data.end))),
+            }
+        }
+    }
+}
+
+impl Import {
+    /// Returns the source's base images that may match local base images. Call only in the first pass, before
+    /// requesting data.
+    pub fn similar(&self, source: &Manifest) -> Vec<Similar> {
+        let (Some(local), Some(oldest)) = (leftover::manifest_of(&self.folder, self.vm), source.points.first()) else {
+            return Vec::new();
+        };
+        let local_layout = Layout::new(&self.folder);
+        let similar = oldest.disks.iter().filter(|disk| !self.kept.contains(&disk.file)).filter_map(|disk| {
+            let base = local.points.first()?.disk(&disk.target).filter(|base| base.bytes == disk.bytes)?;
+            let (name, bytes) = self.files.iter().find(|(name, _)| *name == disk.file)?.clone();
+            Some(Similar { name, bytes, local_path: local_layout.path(&base.file) })
+        });
+        similar.collect()
+    }
+
+    /// Returns the files of this pass that are large enough for a hole query to pay off.
+    pub fn large_files(&self) -> Vec<(String, u64)> {
+        let is_large = |(name, bytes): &&(String, u64)| {
+            *bytes > HOLE_QUERY_BYTES_MIN && name != MANIFEST && !self.kept.contains(name)
+        };
+        self.files.iter().filter(is_large).cloned().collect()
+    }
+
+    /// Restricts the requests for a file of size `bytes` to `data`; the rest is holes. Call before the pass requests
+    /// data.
+    pub fn skip_holes(&mut self, name: &str, bytes: u64, data: Ranges) -> Result<(), Refusal> {
+        self.prepare_file(name, bytes)?.1.data = data.finish();
+        Ok(())
+    }
+
+    /// Returns the ranges of a similar file whose digests are worth requesting.
+    pub fn data_of(&self, similar: &Similar) -> Vec<Range<u64>> {
+        self.fetch_ranges
+            .get(&similar.name)
+            .map_or_else(|| FetchRanges::whole_file(similar.bytes).data, |parts| parts.data.clone())
+    }
+
+    /// Opens a destination file before its chunks arrive, creating it on first use.
+    fn prepare_file(&mut self, name: &str, bytes: u64) -> Result<(File, &mut FetchRanges), Refusal> {
+        let path = self.layout.path(name);
+        let file = match self.fetch_ranges.contains_key(name) {
+            true => File::options().write(true).open(&path).map_err(|error| fault("open", &path, &error))?,
+            false => durable::create(&path)?,
+        };
+        file.set_len(bytes).map_err(|error| fault("write", &path, &error))?;
+        Ok((file, self.fetch_ranges.entry(name.to_owned()).or_insert_with(|| FetchRanges::whole_file(bytes))))
+    }
+
+    /// Compares the local chunks from `offset` with the source's `digests`, and copies those that match. Offsets must
+    /// be passed in ascending order.
+    pub fn compare(&mut self, similar: &Similar, offset: u64, digests: &[[u8; 32]]) -> Result<(), Refusal> {
+        let path = self.layout.path(&similar.name);
+        let copy_error = |error: std::io::Error| fault("copy", &path, &error);
+        let local = File::open(&similar.local_path).map_err(|error| fault("open", &similar.local_path, &error))?;
+        let local_bytes = local.metadata().map_err(copy_error)?.len();
+        let (new, ranges) = self.prepare_file(&similar.name, similar.bytes)?;
+        let mut buffer = vec![0; DIGEST_BYTES as usize];
+        for (start, digest) in (offset..similar.bytes).step_by(DIGEST_BYTES as usize).zip(digests) {
+            let length = (similar.bytes - start).min(DIGEST_BYTES);
+            let (piece, available) = (&mut buffer[..length as usize], local_bytes.saturating_sub(start).min(length));
+            piece.fill(0);
+            local.read_exact_at(&mut piece[..available as usize], start).map_err(copy_error)?;
+            if blake3::hash(piece).as_bytes() != digest {
+                continue;
+            }
+            if !tree::is_zero(piece) {
+                durable::step("write copy").and_then(|()| new.write_all_at(piece, start)).map_err(copy_error)?;
+            }
+            match ranges.reused.last_mut() {
+                Some(last) if last.end == start => last.end += length,
+                _ => ranges.reused.push(start..start + length),
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the start and length of the next range to request at or after `offset`, or `None` at the end of the
+    /// file.
+    pub(super) fn next_range(&self, name: &str, size: u64, offset: u64) -> Option<(u64, u32)> {
+        // A log's header is mostly a hole, and trailing zeroes of a chunk are not transferred.
+        let size = if offset == 0 && is_log(name) { size.min(HEADER_BYTES) } else { size };
+        let part = self.fetch_ranges.get(name).map_or(Some(offset..size), |parts| parts.next_range(offset))?;
+        (!part.is_empty()).then(|| (part.start, (part.end - part.start).min(EXTENT_MAX as u64) as u32))
+    }
+
+    /// Syncs the files that were prepared for reuse or hole skipping, and makes them read-only.
+    pub(super) fn sync_prepared_files(&mut self) -> Result<(), Refusal> {
+        for name in std::mem::take(&mut self.fetch_ranges).into_keys() {
+            let path = self.layout.path(&name);
+            let file = File::open(&path).map_err(|error| fault("open", &path, &error))?;
+            durable::sync(&file, &path)?;
+            durable::set_read_only(&path, true)?;
+        }
+        Ok(())
+    }
+}

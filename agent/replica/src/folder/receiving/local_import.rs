@@ -1,0 +1,217 @@
+//! Imports content from this host rather than over the network: a seed, or the disks of a VM that ran here before its
+//! replication was reversed.
+//!
+//! A seed is treated like any initial replication data: it is not a point, and the sender resyncs against it. The disks
+//! of a stopped VM are consistent, so they become a verified point that a sender can use as its base. In both cases,
+//! only the differences cross the network.
+
+use landfall_proto::Refusal;
+use landfall_proto::id::{DiskTarget, Root, UnixMillis};
+use landfall_proto::message::control::{Consistency, Point};
+use landfall_proto::message::data::{ChangeSet, Extent, Tip};
+use landfall_proto::model::DiskSpec;
+use landfall_proto::refusal::Class;
+use landfall_proto::seam::Clock;
+
+use super::initial::fill_extent;
+use crate::codes;
+use crate::folder::reading::export::Progress;
+use crate::folder::store::{Epochs, ReplicaStore};
+use crate::image::extent::data_length;
+use crate::image::index::{HashIndex, IndexWriter};
+use crate::image::room::Allowance;
+use crate::image::scan::{Baseline, ExtentSink, scan};
+use crate::image::source::Readable;
+use crate::image::tree::{self, content_root_of};
+
+/// A local disk and a reader for its content.
+pub type Local<'a> = (DiskSpec, &'a dyn Readable);
+
+/// An extent sink that forwards extents and progress to callbacks.
+struct CallbackSink<'a, F> {
+    extent: F,
+    done_bytes: u64,
+    progress: Progress<'a>,
+}
+
+impl<F: FnMut(Extent) -> Result<(), Refusal>> ExtentSink for CallbackSink<'_, F> {
+    fn extent(&mut self, extent: Extent) -> Result<(), Refusal> {
+        (self.extent)(extent)
+    }
+
+    fn progress(&mut self, offset: u64) -> Result<(), Refusal> {
+        (self.progress)(self.done_bytes + offset)
+    }
+}
+
+/// The inputs for scanning one disk.
+struct DiskScan<'a> {
+    /// The disk's index among the VM's disks.
+    number: u16,
+    spec: &'a DiskSpec,
+    content: &'a dyn Readable,
+    clock: &'a dyn Clock,
+}
+
+impl ReplicaStore {
+    /// Fails if a seed would replace a point, or a staged change set that may become a point.
+    pub fn check_unseeded(&self) -> Result<(), Refusal> {
+        if self.manifest.points.is_empty() && self.state().staged.is_none_or(|staged| staged.tip.is_part()) {
+            return Ok(());
+        }
+        let newest = self.manifest.newest().map_or(0, |point| point.sequence);
+        let message =
+            format!("no seed is needed, because the replica already has recovery points (the newest is {newest})");
+        Err(Refusal::new(Class::Refused, codes::HAS_POINTS, message)
+            .field("vm")
+            .remedy("no action is needed: the differences are sent over the network"))
+    }
+
+    /// Imports a seed as initial replication data. Each disk comes with its expected root hash.
+    ///
+    /// If any disk fails, the whole seed is discarded. Data left by a crash is resynced as usual. Performs blocking
+    /// I/O.
+    pub fn take_seed(
+        &mut self,
+        disks: &[(Local<'_>, Root)],
+        clock: &dyn Clock,
+        progress: Progress<'_>,
+    ) -> Result<(), Refusal> {
+        self.check_unseeded()?;
+        self.ensure_writable()?;
+        // End any admitted session, whose view of the replica is about to become stale.
+        self.is_session_stale = true;
+        let specs: Vec<DiskSpec> = disks.iter().map(|((spec, _), _)| spec.clone()).collect();
+        tree::check_disks(&specs)?;
+        self.drop_parts()?;
+        self.set_filling_disks(&specs)?;
+        self.save_manifest()?;
+        let mut done_bytes = 0;
+        for (number, ((spec, content), root)) in (0u16..).zip(disks) {
+            let pass = DiskScan { number, spec, content: *content, clock };
+            let imported = self.fill_from(&pass, &mut |bytes| progress(done_bytes + bytes));
+            let verified =
+                imported.and_then(|found| if found == *root { Ok(()) } else { Err(seed_damaged_error(&spec.target)) });
+            if let Err(refusal) = verified {
+                for spec in &specs {
+                    self.drop_filling(&spec.target)?;
+                }
+                return Err(refusal);
+            }
+            done_bytes += spec.bytes;
+        }
+        Ok(())
+    }
+
+    /// Recreates a disk's initial replication image from local content, and returns its root hash.
+    fn fill_from(&mut self, pass: &DiskScan<'_>, progress: Progress<'_>) -> Result<Root, Refusal> {
+        let DiskScan { number, spec, content, clock } = *pass;
+        self.drop_filling(&spec.target)?;
+        let writer = self.scratch_index(spec)?;
+        let mut allowance = Allowance::new(self.folder(), "a replica")?;
+        let filling = self.open_filling(spec)?;
+        let extent = |extent: Extent| allowance.take(data_length(&extent)).and_then(|()| fill_extent(filling, &extent));
+        let report = scan(
+            content,
+            number,
+            Baseline::Zeroes,
+            writer,
+            clock,
+            &mut CallbackSink { extent, done_bytes: 0, progress },
+        )?;
+        self.open_filling(spec)?.base.sync()?;
+        Ok(report.root)
+    }
+
+    /// Creates a throwaway index, since a scan always writes one.
+    fn scratch_index(&self, spec: &DiskSpec) -> Result<IndexWriter, Refusal> {
+        IndexWriter::create_thin(&self.layout().path(&format!("{}.taken.index", spec.target)), spec.bytes)
+    }
+
+    /// Creates a point from the disks of a stopped local VM, numbered `sequence` or just above the newest point.
+    ///
+    /// Returns the newest point instead if it has the same content, so this is idempotent. Performs blocking I/O.
+    pub fn take_in(
+        &mut self,
+        epochs: &Epochs,
+        disks: &[Local<'_>],
+        (sequence, taken_at): (u64, UnixMillis),
+        clock: &dyn Clock,
+    ) -> Result<Point, Refusal> {
+        let specs: Vec<DiskSpec> = disks.iter().map(|(spec, _)| spec.clone()).collect();
+        self.check_epochs(epochs)?;
+        self.drop_parts()?;
+        // After a crash, commit a fully staged change set and start over with a partial one.
+        let state = self.admit(epochs, &specs, &[])?;
+        if state.staged_whole {
+            self.commit()?;
+        }
+        self.drop_staged()?;
+        self.ensure_writable()?;
+        let is_first = self.manifest.points.is_empty();
+        let mut roots = Vec::new();
+        for (number, (spec, content)) in (0u16..).zip(disks) {
+            let pass = DiskScan { number, spec, content: *content, clock };
+            let root = match is_first {
+                true => self.fill_from(&pass, &mut |_| Ok(()))?,
+                false => self.scan_root(&pass)?,
+            };
+            roots.push((spec.clone(), root));
+        }
+        let root = content_root_of(&roots);
+        if let Some(newest) = self.manifest.newest().filter(|newest| newest.root == root && !self.manifest.doubted) {
+            return Ok(newest.point());
+        }
+        let newest = self.manifest.newest().map_or(0, |newest| newest.sequence);
+        let tip = Tip { sequence: sequence.max(newest.saturating_add(1)), root };
+        let base = self.state().newest;
+        // This is the final state of a VM that ran here, so the other site's next change set must not absorb it.
+        let (consistency, stays) = (Consistency::Off, true);
+        let set = ChangeSet { base, tip, disks: roots, taken_at, consistency, stays, resume_at: 0 };
+        self.begin(epochs, &set)?;
+        let mut extents = 0;
+        let mut allowance = Allowance::new(self.folder(), "a replica")?;
+        if !is_first {
+            for (number, (spec, content)) in (0u16..).zip(disks) {
+                let index = self.baseline_index(&spec.target)?;
+                let writer = self.scratch_index(spec)?;
+                let mut append = |extent: Extent| {
+                    extents += 1;
+                    allowance.take(data_length(&extent))?;
+                    self.append(epochs, &extent)
+                };
+                let baseline = index.as_ref().map_or(Baseline::Zeroes, Baseline::Index);
+                scan(*content, number, baseline, writer, clock, &mut append)?;
+            }
+        }
+        self.finish(epochs, extents)?;
+        self.commit()
+    }
+
+    /// Returns the index of a disk's newest content, or `None` if the replica does not have the disk.
+    fn baseline_index(&mut self, target: &DiskTarget) -> Result<Option<HashIndex>, Refusal> {
+        match self.newest_content(target) {
+            Some(_) => self.content_index(target).map(Some),
+            None => Ok(None),
+        }
+    }
+
+    /// Computes a local disk's root hash without importing its data.
+    fn scan_root(&self, pass: &DiskScan<'_>) -> Result<Root, Refusal> {
+        let DiskScan { number, spec, content, clock } = *pass;
+        let extent = |_: Extent| Ok(());
+        let mut sink = CallbackSink { extent, done_bytes: 0, progress: &mut |_| Ok(()) };
+        scan(content, number, Baseline::None, self.scratch_index(spec)?, clock, &mut sink).map(|report| report.root)
+    }
+}
+
+fn seed_damaged_error(target: &DiskTarget) -> Refusal {
+    let message = format!("the image of disk {target} is damaged and does not match the checksum in the seed");
+    Refusal::new(Class::Failed, codes::SEED_DAMAGED, message)
+        .field("dir")
+        .remedy("copy the file again, or run `landfall vm seed export` to create a new seed")
+}
+
+#[cfg(test)]
+#[path = "local_import_tests.rs"]
+mod tests;

@@ -1,0 +1,323 @@
+//! Carries out a planned failover on the host that sends the VM: shuts the VM down, sends its final change set,
+//! releases the right to run it, and asks the other site to take it over.
+
+use std::time::Duration;
+
+use landfall_api::events::Happening;
+use landfall_api::shapes::words::Step;
+use landfall_proto::id::{DiskTarget, VmId};
+use landfall_proto::model::{Departure, DepartureState, DiskSpec, FailoverStep, PointName, Primary};
+use landfall_proto::planted::{self, Bug};
+use landfall_proto::{Class, Refusal, feature};
+use landfall_store::state::VmRecord;
+use landfall_vm::launching::is_disk_of_guest;
+use landfall_vm::service::{VmReport, VmState};
+use tokio::time::{Instant, sleep, timeout};
+
+use super::remote_state::{RemoteState, query_remote_state};
+use crate::codes;
+use crate::decide::failover::next_task::Task;
+use crate::decide::failover::{final_point, handover_request, is_release_blocked, pending_start, step_after_response};
+use crate::failover::Failover;
+use crate::failover::admission::peer;
+use crate::failover::own_disks::pending_starts;
+use crate::node::blocking::blocking;
+use crate::node::{peers, rpc};
+use crate::send::source::unsupported_disks;
+use crate::send::spool::record::SenderRecord;
+
+/// How often the sender's statistics are polled.
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Timeout for one wait for the final change set. The wait is then retried, and the sender is not interrupted.
+const FINAL_SYNC_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// Minutes that a backlog or a failing final change set may delay the failover before it is cancelled.
+const MAX_DELAY_MINUTES: u64 = 5;
+
+/// How often the other site is polled for the state of a VM that it has taken over.
+const REMOTE_POLL_INTERVAL: Duration = Duration::from_secs(5);
+
+fn not_acknowledged_error(primary: &Primary) -> Refusal {
+    let message = format!("the other site has not confirmed receiving the final changes of {} yet", primary.vm.name);
+    Refusal::new(Class::Failed, codes::NOT_SENT, message)
+        .field("vm")
+        .remedy("run `landfall vm show VM` to see the reason, or `landfall failover cancel VM` to cancel the failover")
+}
+
+impl Failover {
+    pub(in crate::failover) async fn advance_departure(
+        &self,
+        vm: VmId,
+        departure: Departure,
+        primary: Primary,
+    ) -> Result<(), Refusal> {
+        // Lock first, in every state: this host may have rebooted and be about to start the VM.
+        self.local.lock(vm, true).await?;
+        match departure.state {
+            DepartureState::Preparing => match self.ensure_can_finish(vm) {
+                Ok(()) => self.stop_and_release(vm, &departure, &primary).await,
+                Err(why) => self.cancel_departure(vm, &departure, why).await,
+            },
+            state => {
+                let step = match state {
+                    DepartureState::Departed(_) => Step::Departed,
+                    DepartureState::Recalling(_) => Step::Recalling,
+                    _ => Step::Released,
+                };
+                self.tasks.set_step(vm, step, None);
+                self.local.stop_primary(vm).await?;
+                if matches!(state, DepartureState::Departed(_)) {
+                    let mut states = self.node.consensus.watch_state();
+                    let changed = states.wait_for(|state| state.vm(vm).departure != Some(&departure));
+                    if timeout(REMOTE_POLL_INTERVAL, changed).await.is_ok() {
+                        return Ok(());
+                    }
+                }
+                self.request_handover(vm, &departure, &primary).await?;
+                match state {
+                    DepartureState::Departed(_) => self.check_remote_start(&primary).await,
+                    _ => Ok(()),
+                }
+            }
+        }
+    }
+
+    /// Fails if there is no point in waiting: replication of `vm` is paused, or the VM has been off past its deadline.
+    fn ensure_can_finish(&self, vm: VmId) -> Result<(), Refusal> {
+        self.senders.ensure_not_paused(vm)?;
+        pending_start::overdue_error(&self.node.state(), vm, pending_starts::now(&self.node)).map_or(Ok(()), Err)
+    }
+
+    /// Cancels a planned failover that cannot finish, so that the VM does not stay off. If the VM is part of a site
+    /// run, returns `why` instead, and the run rolls back all its VMs.
+    async fn cancel_departure(&self, vm: VmId, departure: &Departure, why: Refusal) -> Result<(), Refusal> {
+        if self.node.state().site.run_of(vm).is_some() {
+            return Err(why);
+        }
+        self.tasks.commit_step(vm, FailoverStep::Recall { id: departure.id }).await?;
+        let message = format!("the planned failover of VM {vm} was cancelled because {}", why.message);
+        self.node.events.record(Happening::warning("failover_cancelled", message).vm(vm).node(&self.node.name));
+        Ok(())
+    }
+
+    /// Clears the VM's pending start once the other site runs it. Fails with any error that keeps the VM from running
+    /// there, so that this site reports the error too.
+    async fn check_remote_start(&self, primary: &Primary) -> Result<(), Refusal> {
+        match query_remote_state(&self.node, &self.node.state(), primary).await {
+            RemoteState::Kept(refusal) => Err(refusal),
+            // Keep waiting only for a VM with a launch command. Other VMs are started manually.
+            RemoteState::Off if !primary.vm.launch.command.is_empty() => Ok(()),
+            RemoteState::Runs | RemoteState::Off | RemoteState::Untold => {
+                pending_starts::clear_pending_start(&self.node, primary.vm.id).await
+            }
+            RemoteState::Silent => Ok(()),
+        }
+    }
+
+    /// Stops the VM, waits until its final changes are acknowledged, and releases the right to run it.
+    async fn stop_and_release(&self, vm: VmId, departure: &Departure, primary: &Primary) -> Result<(), Refusal> {
+        let last_step = self.node.failover_progress.lock().get(&vm).and_then(|figures| Step::of(&figures.step));
+        self.tasks.set_step(vm, Step::Stopping, None);
+        // The plan checked this too, but possibly on another host, and the VM may have changed since.
+        if let Some(obstacle) = self.local.obstacle_to_stop(&primary.vm).await? {
+            let remedy = obstacle.remedy.clone().unwrap_or_default();
+            return Err(
+                obstacle.remedy(format!("run `landfall failover cancel {vm}` to cancel this failover; {remedy}"))
+            );
+        }
+        if let Some(report) = self.node.vms.vm(vm) {
+            self.replicated_disks(&report)?;
+            if self.backlog_if_running(vm).is_some() {
+                return self.wait_for_backlog(vm, departure).await;
+            }
+            if let Some(fault) = self.sender_error(vm).filter(|_| report.state == VmState::Running) {
+                // Keep the VM running. Otherwise it would be off for as long as the sender fails.
+                self.senders.trigger_cycle(vm);
+                return Err(fault);
+            }
+            if report.state == VmState::Running && !self.recheck_admission(departure, primary).await? {
+                return Ok(());
+            }
+        }
+        self.local.stop_primary(vm).await?;
+        let stopped = self.local.wait_until_stopped(vm).await?;
+        if let Some(saved) = self.local.obstacle_to_stop(&primary.vm).await? {
+            // The VM was saved, as `libvirt-guests` does at host shutdown. Moving it would lose its memory state.
+            return self.cancel_departure(vm, departure, saved).await;
+        }
+        let disks = self.replicated_disks(&stopped)?;
+        if last_step == Some(Step::Stopping) {
+            // Clear the previous attempt's error, or the site run would give up during the final transfer.
+            self.tasks.set_error(vm, Task::Depart, None);
+        }
+        self.tasks.set_step(vm, Step::Sending, None);
+        let point = match timeout(FINAL_SYNC_TIMEOUT, self.wait_for_final_point(&stopped, departure, &disks)).await {
+            Ok(Ok(point)) => point,
+            Ok(Err(why)) => return self.cancel_departure(vm, departure, why).await,
+            Err(_) => return Err(not_acknowledged_error(primary)),
+        };
+        let Some(point) = point else { return Ok(()) };
+        if is_release_blocked(&self.node.state(), vm) {
+            self.tasks.set_step(vm, Step::Held, None);
+            self.tasks.set_error(vm, Task::Depart, None);
+            let mut states = self.node.consensus.watch_state();
+            drop(
+                states
+                    .wait_for(|state| !is_release_blocked(state, vm) || state.vm(vm).departure != Some(departure))
+                    .await,
+            );
+        }
+        if self.node.state().vm(vm).departure != Some(departure) {
+            return Ok(());
+        }
+        if self.local.wait_until_stopped(vm).await?.run != stopped.run {
+            let message = format!("the disks of {} may have changed since it was stopped", primary.vm.name);
+            return Err(Refusal::new(Class::Failed, codes::DISKS_CHANGED, message).field("vm"));
+        }
+        self.tasks.commit_step(vm, FailoverStep::Release { id: departure.id, point }).await?;
+        let message =
+            format!("{} was handed over to {} at recovery point {}", primary.vm.name, primary.to, point.sequence);
+        self.node.events.record(Happening::info("failover_released", message).vm(vm).node(&self.node.name));
+        Ok(())
+    }
+
+    /// Repeats the preflight check and returns true if the VM may be stopped. The plan may be hours old, or date from
+    /// when the other site was unreachable.
+    async fn recheck_admission(&self, departure: &Departure, primary: &Primary) -> Result<bool, Refusal> {
+        let vm = primary.vm.id;
+        let state = self.node.state();
+        // Skip the memory check for a site run, which sums its VMs at the other site, and if an older host cannot
+        // record `--overcommit`.
+        let is_counted = state.site.run_of(vm).is_some() || state.level < feature::ADMISSION;
+        let overcommit = is_counted || state.site.overcommitted.get(&vm) == Some(&departure.id);
+        let admission = Box::pin(peer::request_admission(&self.node, &state, primary, overcommit)).await;
+        if self.node.state().vm(vm).departure != Some(departure) {
+            return Ok(false);
+        }
+        match admission.obstacles.into_iter().next() {
+            Some(why) => self.cancel_departure(vm, departure, why).await.map(|()| false),
+            None => admission.pending.map_or(Ok(true), Err),
+        }
+    }
+
+    fn backlog_if_running(&self, vm: VmId) -> Option<Refusal> {
+        self.senders
+            .backlog_error(vm)
+            .filter(|_| self.node.vms.vm(vm).is_some_and(|report| report.state == VmState::Running))
+    }
+
+    /// Waits a few minutes for the backlog of `vm` to drain, and otherwise cancels the failover: an operator would not
+    /// expect a shutdown days later.
+    async fn wait_for_backlog(&self, vm: VmId, departure: &Departure) -> Result<(), Refusal> {
+        let until = Instant::now() + Duration::from_millis(MAX_DELAY_MINUTES * self.node.config.testing.minute_ms());
+        while let Some(backlog) = self.backlog_if_running(vm)
+            && self.node.state().vm(vm).departure == Some(departure)
+        {
+            if Instant::now() >= until {
+                return self.cancel_departure(vm, departure, backlog).await;
+            }
+            self.tasks.set_error(vm, Task::Depart, Some(backlog));
+            sleep(CHECK_INTERVAL).await;
+        }
+        Ok(())
+    }
+
+    /// Waits for a recovery point with the final content of all `disks` of the `stopped` VM.
+    ///
+    /// Returns `None` if the failover has changed or this host is no longer the sender. Fails if replication is paused
+    /// or keeps failing.
+    async fn wait_for_final_point(
+        &self,
+        stopped: &VmReport,
+        departure: &Departure,
+        disks: &[DiskTarget],
+    ) -> Result<Option<PointName>, Refusal> {
+        let vm = stopped.vm.id;
+        let error_timeout = Duration::from_millis(MAX_DELAY_MINUTES * self.node.config.testing.minute_ms());
+        let acknowledged = || self.senders.peer_sender_status(vm).and_then(|figures| figures.acknowledged);
+        let before = acknowledged().map_or(0, |point| point.sequence);
+        let mut last_healthy = Instant::now();
+        loop {
+            if let Some(point) = acknowledged().filter(|_| planted::is(Bug::ReleasedBeforeLastWrites)) {
+                return Ok(Some(PointName { sequence: point.sequence, root: point.root }));
+            }
+            self.senders.trigger_cycle(vm);
+            let off_since = self.senders.sender_folder(vm).off_since(stopped.run);
+            if let Some(point) = final_point(before, off_since, acknowledged().as_ref())
+                && self.point_has_disks(vm, point, disks).await
+            {
+                return Ok(Some(point));
+            }
+            let state = self.node.state();
+            let is_sender = state.primaries.get(&vm).is_some_and(|primary| primary.sender == Some(self.node.me));
+            if state.vm(vm).departure != Some(departure) || !is_sender {
+                return Ok(None);
+            }
+            self.ensure_can_finish(vm)?;
+            match self.sender_error(vm) {
+                Some(fault) if last_healthy.elapsed() >= error_timeout => return Err(fault),
+                Some(_) => {}
+                None => last_healthy = Instant::now(),
+            }
+            sleep(CHECK_INTERVAL).await;
+        }
+    }
+
+    fn sender_error(&self, vm: VmId) -> Option<Refusal> {
+        self.senders.peer_sender_status(vm)?.fault
+    }
+
+    /// Returns the guest disks that are not excluded. Fails while any of them is not replicated at its full size,
+    /// because the VM would arrive without that data.
+    fn replicated_disks(&self, report: &VmReport) -> Result<Vec<DiskTarget>, Refusal> {
+        let (state, vm) = (self.node.state(), report.vm.id);
+        let primary = state.primaries.get(&vm).ok_or_else(|| Refusal::not_found("vm", &vm.to_string()))?;
+        let is_due =
+            |disk: &&DiskSpec| is_disk_of_guest(disk.target.as_str()) && !primary.excluded.contains(&disk.target);
+        let is_sent = |disk: &DiskSpec| {
+            primary.vm.disks.iter().any(|sent| sent.target == disk.target && sent.bytes >= disk.bytes)
+        };
+        if let Some(reason) = self.senders.peer_sender_status(vm).and_then(|figures| figures.reading.0.left_out) {
+            return Err(unsupported_disks::move_blocked_error(primary, &reason));
+        }
+        let due = || report.vm.disks.iter().filter(is_due);
+        let Some(disk) = due().find(|disk| !is_sent(disk)) else {
+            return Ok(due().map(|disk| disk.target.clone()).collect());
+        };
+        let message =
+            format!("disk {} of {} is new or has grown, and is not replicated yet", disk.target, primary.vm.name);
+        Err(Refusal::new(Class::Failed, codes::NOT_SENT, message).field("vm").remedy(format!(
+            "the failover continues automatically once the disk is replicated; run `landfall vm show {vm}` to \
+             check progress, or `landfall failover cancel {vm}` to cancel"
+        )))
+    }
+
+    /// Returns true if `point` includes all `disks`. Points omit an added disk until its initial replication is done.
+    async fn point_has_disks(&self, vm: VmId, point: PointName, disks: &[DiskTarget]) -> bool {
+        let folder = self.senders.folder_path(vm);
+        let sent = blocking(move || Ok(SenderRecord::read(&folder).and_then(|record| record.acknowledged))).await;
+        sent.ok().flatten().is_none_or(|sent| {
+            let is_in_point = sent.tip.sequence <= point.sequence || sent.tip.root == point.root;
+            is_in_point && disks.iter().all(|disk| sent.disks.iter().any(|(target, _)| target == disk))
+        })
+    }
+
+    /// Asks the other site to take over or decline the VM, and commits the answer.
+    async fn request_handover(&self, vm: VmId, departure: &Departure, primary: &Primary) -> Result<(), Refusal> {
+        let state = self.node.state();
+        let wish = handover_request(&VmRecord { departure: Some(departure), ..state.vm(vm) });
+        let (Some(wish), Some(point)) = (wish, departure.state.released()) else { return Ok(()) };
+        let peer = state.peers.get(&primary.to).ok_or_else(|| Refusal::not_found("peer", primary.to.as_str()))?;
+        let (id, order) = (departure.id, departure.order);
+        let answer = peers::ask_peer(&self.node, peer, &rpc::release(vm, id, order, point, wish)).await??;
+        let Some(step) = step_after_response(id, departure.state, answer) else { return Ok(()) };
+        let message = match &step {
+            FailoverStep::Departed { .. } => format!("{} has taken over {}", primary.to, primary.vm.name),
+            _ => format!("{} did not take over {}, so the VM stays at this site", primary.to, primary.vm.name),
+        };
+        self.tasks.commit_step(vm, step).await?;
+        self.node.events.record(Happening::info("failover_handed", message).vm(vm).node(&self.node.name));
+        Ok(())
+    }
+}

@@ -1,0 +1,125 @@
+//! Moves a VM that was failed over to its own home site out of the replica folder and into its original images.
+//!
+//! The VM is shut down and a final recovery point is taken. A new failover starts from that point, which `failback`
+//! writes into the original images. Until that is committed, the VM can restart as it was. Its previous images are
+//! deleted only after the new failover has its own.
+
+use std::sync::Arc;
+
+use landfall_api::shapes::words::Step;
+use landfall_proto::Refusal;
+use landfall_proto::id::{DiskTarget, VmId};
+use landfall_proto::model::{HistoryStep, PointName, PromotionId, Replica};
+use landfall_replica::folder::RunFolder;
+use landfall_vm::launching::is_disk_of_guest;
+use landfall_vm::service::{STOP_DEADLINE, VmReport, VmState};
+use tokio::time::timeout;
+
+use super::failback::Failbacks;
+use crate::decide::failover::next_task::Task;
+use crate::decide::failover::own_disks::unusable_image_error;
+use crate::decide::replica_host::arrival_times::point_name;
+use crate::decide::vms::verb::history_command;
+use crate::failover::running::FailedOverVms;
+use crate::failover::running::runs::{DesiredRun, service_timeout_error};
+use crate::node::assignment;
+use crate::node::blocking::blocking;
+use crate::replica_host::replicas::SharedStore;
+
+impl Failbacks {
+    /// Checks that a recovery point can capture all the VM's writes. Returns the failover's folder and the VM's report.
+    pub(super) async fn check_movable(
+        &self,
+        replica: &Replica,
+        id: PromotionId,
+        point: PointName,
+    ) -> Result<(RunFolder, VmReport), Refusal> {
+        let listed = self.node.vms.service()?.list().await?;
+        let report = listed.into_iter().find(|report| report.vm.id == replica.vm.id);
+        let report =
+            report.ok_or_else(|| unusable_image_error("the failover has not started the VM yet".to_owned()))?;
+        // Excluded disks are in no recovery point. They already use the VM's original images.
+        let excluded = self.disks.regained_disks(replica, |_| true).await?;
+        let (this, replica) = (self.clone(), replica.clone());
+        let mut store = self.replicas.store(&replica).await?.lock_owned().await;
+        blocking(move || {
+            let folder = store.begin_run(id, point, false)?;
+            let disks = folder.point().entry().disks.iter().map(|disk| &disk.target);
+            let is_detached = |disk: &&DiskTarget| report.vm.disks.iter().all(|own| own.target != **disk);
+            if let Some(disk) = disks.filter(|disk| is_disk_of_guest(disk.as_str())).find(is_detached) {
+                // The point would have that disk, and the VM would start with it again.
+                return Err(unusable_image_error(format!("the VM's disk '{disk}' was detached after the failover")));
+            }
+            let images = report.images.iter().filter(|image| is_disk_of_guest(image.target.as_str()));
+            let images = images.filter(|image| !excluded.contains(&image.target));
+            let written = images.map(|image| folder.written_bytes(image)).sum::<Result<u64, _>>()?;
+            // The data is stored twice: in the change set and in the recovery point.
+            this.replicas.check_reserve(&replica, written.saturating_mul(2))?;
+            Ok((folder, report))
+        })
+        .await
+    }
+}
+
+impl FailedOverVms {
+    /// Stops `run` and takes a recovery point from which the VM continues as the failover `next`. Idempotent.
+    pub(in crate::failover) async fn move_in(&self, run: &DesiredRun, next: PromotionId) -> Result<(), Refusal> {
+        let (vm, service) = (run.replica.vm.id, self.node.vms.service()?);
+        self.tasks.set_step(vm, Step::Stopping, Some(vm));
+        let (folder, report) = self.failbacks.check_movable(&run.replica, run.id, run.point).await?;
+        if report.state == VmState::Running {
+            // Clear the start record, so that the VM restarts if the move fails.
+            folder.forget_start()?;
+            if !self.local.commit_pending_start(vm).await? {
+                return Ok(());
+            }
+            timeout(STOP_DEADLINE, service.shut_down(vm))
+                .await
+                .unwrap_or_else(|_| Err(service_timeout_error("stop a VM")))?;
+        }
+        // Stopping also saves the VM's definition and firmware state next to its images.
+        self.stop_vm(service.as_ref(), vm).await?;
+        let (folder, _) = self.failbacks.check_movable(&run.replica, run.id, run.point).await?;
+        self.tasks.set_step(vm, Step::Returning, Some(vm));
+        self.tasks.set_error(vm, Task::MoveIn, None);
+        // Holding `last` keeps it the newest recovery point until the commit.
+        let last = if self.can_send_final_cycle(vm) { Some(self.send_last_writes(run).await?) } else { None };
+        let sent = last.as_ref().map(|last| point_name(&last.point));
+        let epochs = assignment::local_sender_epochs(&self.node.state(), &run.replica)?;
+        let clock = Arc::clone(&self.node.outside.clock);
+        let mut store = self.replicas.store(&run.replica).await?.lock_owned().await;
+        let (store, point) = blocking(move || {
+            let point = match sent {
+                Some(point) => store.record_run_taken(&folder, next).map(|()| point)?,
+                None => store.take_in_run(&folder, next, &epochs, clock.as_ref())?,
+            };
+            Ok((store, point))
+        })
+        .await?;
+        self.replicas.refresh_stats(vm, run.replica.epoch, &store);
+        drop(store);
+        // Wait for a fresh report, or the site run would mistake an old one for the VM's next start.
+        self.node.vms.wait_for_power_state(vm, false).await;
+        self.node.proposer.commit(history_command(vm, HistoryStep::MoveIn(point))).await.map(drop)
+    }
+
+    /// Returns true if a regular replication cycle can capture the final writes of `vm`, which avoids a full disk read.
+    fn can_send_final_cycle(&self, vm: VmId) -> bool {
+        let figures = self.senders.sender_status(vm).filter(|_| self.node.state().makes_own_points(vm));
+        figures.is_some_and(|sender| sender.fault.is_none() && sender.reading.0.left_out.is_none())
+            && self.senders.ensure_not_paused(vm).is_ok()
+    }
+
+    /// Deletes the images of the previous failover, if `run` is the result of moving the VM into its original images.
+    pub(in crate::failover) async fn close_previous_run(
+        &self,
+        run: &DesiredRun,
+        store: &SharedStore,
+    ) -> Result<(), Refusal> {
+        let Some((earlier, end)) = store.lock().await.moved_out_for(run.id)? else { return Ok(()) };
+        self.register_vm(run, run.replica.vm.clone(), None, &self.local.start_terms(&run.replica).await?).await?;
+        let kept = self.close_run(&run.replica, earlier, end).await?;
+        kept.iter().for_each(|why| self.report_kept_branch(&run.replica, earlier, why));
+        Ok(())
+    }
+}

@@ -1,0 +1,83 @@
+//! Reverses replication on the host that runs the failed-over VM. Once the other site has a replica with a recovery
+//! point, this site becomes the VM's primary site.
+
+use landfall_api::events::Happening;
+use landfall_api::shapes::words::Step;
+use landfall_proto::id::VmId;
+use landfall_proto::model::{Command, FailoverStep, Promotion, Return};
+use landfall_proto::{Code, Refusal};
+use landfall_store::State;
+use tokio::time::timeout;
+
+use crate::decide::failover::next_task::is_owned_by_site;
+use crate::decide::failover::own_points::next_destination;
+use crate::failover::running::runs::service_timeout_error;
+use crate::failover::{Failover, SERVICE_DEADLINE};
+use crate::node::{Node, peers, rpc};
+
+/// Asks the other site to store a replica of `vm`, or with `check` only whether it could. Returns any obstacles.
+pub(crate) async fn request_reverse_replica(
+    node: &Node,
+    state: &State,
+    vm: VmId,
+    promotion: &Promotion,
+    check: bool,
+) -> Result<Vec<Refusal>, Refusal> {
+    let replica = state.replicas.get(&vm).ok_or_else(|| Refusal::not_found("replica", &vm.to_string()))?;
+    let to = &replica.primary;
+    let peer = state.peers.get(to).ok_or_else(|| {
+        Refusal::not_found("peer", to.as_str()).remedy(format!(
+            "to pair the sites again, run `landfall peer invite` at {to}, then `landfall peer accept CODE` here"
+        ))
+    })?;
+    let id = state.rewound_under(vm).unwrap_or(promotion.id);
+    let back = Return { id, point: promotion.point, branch: promotion.order.is_none() };
+    peers::ask_peer(node, peer, &rpc::reverse(vm, back, promotion.parent, check)).await?
+}
+
+impl Failover {
+    pub(in crate::failover) async fn reverse_replication(&self, vm: VmId, promotion: Promotion) -> Result<(), Refusal> {
+        let state = self.node.state();
+        let is_unsent = next_destination(&state, vm).is_some() && !self.senders.is_precopy_done(vm);
+        if !is_unsent {
+            self.tasks.set_step(vm, Step::Reversing, Some(vm));
+        }
+        // An explicitly chosen destination already agreed before the choice was committed.
+        if state.destination(vm).is_none() && !self.senders.is_precopy_done(vm) {
+            request_reverse_replica(&self.node, &state, vm, &promotion, false)
+                .await?
+                .into_iter()
+                .next()
+                .map_or(Ok(()), Err)?;
+        }
+        if is_unsent {
+            match self.senders.start_precopy(vm).await {
+                // The other site has also started the VM and rejects points. Proceed, because only a primary site can
+                // learn of that split brain.
+                Err(why) if Code::of(&why) == Some(Code::FailedOver) => {}
+                begun => return begun,
+            }
+        }
+        self.tasks.commit_step(vm, FailoverStep::Reversed { id: promotion.id }).await?;
+        if let Some(replica) = state.replicas.get(&vm) {
+            let (name, to) = (&replica.vm.name, state.destination(vm).unwrap_or(&replica.primary));
+            let message = format!("this site is now the primary site of {name} and replicates the VM to {to}");
+            self.node.events.record(Happening::info("failover_reversed", message).vm(vm).node(&self.node.name));
+        }
+        Ok(())
+    }
+
+    /// Re-registers a failed-over VM as a regular VM of this site.
+    pub(in crate::failover) async fn register_as_primary(&self, vm: VmId) -> Result<(), Refusal> {
+        // The probe brings this node's state up to date.
+        self.node.proposer.commit(Command::Probe).await?;
+        let state = self.node.state();
+        if !is_owned_by_site(&state, vm) || state.ended_run(vm, &self.node.name).is_some() {
+            return Ok(());
+        }
+        let service = self.node.vms.service()?;
+        timeout(SERVICE_DEADLINE, service.adopt(vm))
+            .await
+            .unwrap_or_else(|_| Err(service_timeout_error("register a VM as a primary")))
+    }
+}

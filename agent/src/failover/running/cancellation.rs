@@ -1,0 +1,48 @@
+//! Ends a failover that was cancelled, or whose version lost when a split brain was resolved.
+
+use std::time::Duration;
+
+use landfall_api::events::Happening;
+use landfall_api::shapes::Utc;
+use landfall_api::shapes::words::Step;
+use landfall_proto::Refusal;
+use landfall_proto::model::FailoverStep;
+use landfall_proto::planted::{self, Bug};
+use landfall_replica::folder::run_end::End;
+
+use super::image_cleanup::branch_expiry;
+use super::runs::DesiredRun;
+use crate::failover::running::FailedOverVms;
+use crate::node::vm_locations;
+
+impl FailedOverVms {
+    /// Stops a failed-over VM, registers it as a replica again, saves its writes as a branch, and commits the result.
+    /// The branch expires unless `keep` is set.
+    pub(in crate::failover) async fn cancel_failover(&self, run: &DesiredRun, keep: bool) -> Result<(), Refusal> {
+        let (vm, id) = (run.replica.vm.id, run.id);
+        self.tasks.set_step(vm, Step::Stopping, Some(vm));
+
+        let has_files = self.stop_failed_over(vm, false).await?;
+        // If the VM was migrated, its images must not move until the other host has stopped it.
+        if self.was_started(vm, id).await? {
+            vm_locations::refuse_running_elsewhere(&self.node, vm, Duration::ZERO).await?;
+        }
+        self.register_vm(run, run.replica.vm.clone(), None, &self.local.start_terms(&run.replica).await?).await?;
+        let end = if keep { End::GaveWay } else { End::Cancelled(branch_expiry(&self.node)) };
+        let end = if planted::is(Bug::CancelDropsWrites) { End::Test(self.node.outside.clock.wall()) } else { end };
+        if has_files {
+            self.close_run(&run.replica, id, end).await?;
+        }
+        let branch = self.replicas.find_branch(vm, id).await?;
+        self.senders.remove_failed_over_files(vm).await;
+        self.tasks.commit_step(vm, FailoverStep::Withdrawn { id: run.failover }).await?;
+        let branch_note = match branch.map(|branch| branch.expires_at) {
+            None => String::new(),
+            Some(None) => format!("; the data that the VM wrote is kept as branch {id}"),
+            Some(Some(until)) => format!("; the data that the VM wrote is kept as branch {id} until {}", Utc(until)),
+        };
+        let message = format!("the failover of {} was cancelled{branch_note}", run.replica.vm.name);
+        self.node.events.record(Happening::info("failover_cancelled", message).vm(vm).node(&self.node.name));
+        Ok(())
+    }
+}

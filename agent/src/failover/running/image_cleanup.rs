@@ -1,0 +1,198 @@
+//! Cleans up the images of finished failovers and expired branches on this host. Files are deleted only if the VM
+//! service and the files themselves show that it is safe (R15).
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use landfall_api::events::Happening;
+use landfall_proto::Refusal;
+use landfall_proto::id::{UnixMillis, VmId};
+use landfall_proto::model::{Command, PromotionId, Replica};
+use landfall_replica::evidence::{USE_UNKNOWN, User, Uses};
+use landfall_replica::folder::branch::{Branch, described_in, set_expiry};
+use landfall_replica::folder::overwritten::marked_in;
+use landfall_replica::folder::run::has_failovers;
+use landfall_replica::folder::run_end::{End, Host};
+use landfall_store::State;
+use landfall_vm::launching::{BOOT_DISK, MACHINE_DISK};
+use landfall_vm::service::VmRole;
+use tokio::time::timeout;
+
+use super::runs::service_timeout_error;
+use crate::decide::replica_host::holds::BRANCH_RETENTION_DAYS;
+use crate::failover::SERVICE_DEADLINE;
+use crate::failover::running::FailedOverVms;
+use crate::node::Node;
+use crate::node::blocking::blocking;
+use crate::node::workers::Wake;
+
+/// Returns the expiry time for a temporary branch that is created now.
+pub(in crate::failover) fn branch_expiry(node: &Node) -> UnixMillis {
+    UnixMillis(node.outside.clock.wall().0 + BRANCH_RETENTION_DAYS * node.config.testing.day_ms())
+}
+
+/// Returns the files that VMs on this host use. Ignores the archived definition of `vm`, except for its backing files.
+pub(in crate::failover) async fn file_uses(node: &Node, vm: VmId) -> Uses {
+    let response = timeout(SERVICE_DEADLINE, node.vms.service()?.file_uses()).await;
+    let mut uses = response.unwrap_or_else(|_| Err(service_timeout_error("list the files that its VMs use")))?;
+    uses.retain(|file_use| file_use.is_base || !matches!(file_use.by, User::SetAside(id, _) if id == vm));
+    Ok(uses)
+}
+
+/// Like `file_uses`, but also ignores the disks in the current definition of `vm`.
+pub(in crate::failover) async fn file_uses_by_others(node: &Node, vm: VmId) -> Uses {
+    let mut uses = file_uses(node, vm).await?;
+    uses.retain(|file_use| file_use.is_base || !matches!(file_use.by, User::Vm(id, _) if id == vm));
+    Ok(uses)
+}
+
+/// Collects the facts about this host that are needed to decide whether a run's files can be deleted.
+pub(in crate::failover) async fn host_facts(node: &Node, uses: Uses) -> Result<Host, Refusal> {
+    let own_disks: &[&str] = if node.vms.defines_vms().await? { &[MACHINE_DISK, BOOT_DISK] } else { &[] };
+    Ok(Host { uses, own_disks })
+}
+
+impl FailedOverVms {
+    /// Closes the failover or test run `id`. Returns the reason if its images are kept as a branch.
+    pub(in crate::failover) async fn close_run(
+        &self,
+        replica: &Replica,
+        id: PromotionId,
+        end: End,
+    ) -> Result<Option<Refusal>, Refusal> {
+        let host = host_facts(&self.node, file_uses(&self.node, replica.vm.id).await).await?;
+        let mut store = self.replicas.store(replica).await?.lock_owned().await;
+        let (store, kept) = blocking(move || store.close_run(id, &end, &host).map(|kept| (store, kept))).await?;
+        self.replicas.refresh_stats(replica.vm.id, replica.epoch, &store);
+        self.lock_backing_files(replica.vm.id).await.map(|()| kept)
+    }
+
+    /// Closes all failover runs of `replica` after the VM has left this host.
+    pub(in crate::failover) async fn close_failovers(
+        &self,
+        replica: &Replica,
+        end: End,
+        uses: Uses,
+    ) -> Result<(), Refusal> {
+        let (vm, host) = (replica.vm.id, host_facts(&self.node, uses).await?);
+        let should_warn = matches!(end, End::Left(_));
+        let mut store = self.replicas.store(replica).await?.lock_owned().await;
+        let (store, kept) = blocking(move || store.close_failovers(&end, &host).map(|kept| (store, kept))).await?;
+        self.replicas.refresh_stats(vm, replica.epoch, &store);
+        drop(store);
+        self.lock_backing_files(vm).await?;
+        if !replica.is_kept_at(self.node.me) {
+            // Close the store, which was opened only for this. Copying the replica or deleting the branch needs the
+            // folder.
+            self.replicas.close(vm).await;
+        }
+        kept.iter().filter(|_| should_warn).for_each(|(id, why)| self.report_kept_branch(replica, *id, why));
+        Ok(())
+    }
+
+    /// Records a warning that images were unexpectedly kept as a branch instead of being deleted.
+    pub(in crate::failover) fn report_kept_branch(&self, replica: &Replica, id: PromotionId, why: &Refusal) {
+        let (vm, name) = (replica.vm.id, &replica.vm.name);
+        let message = format!(
+            "disk images of {name} were kept as branch {id} because {}; run `landfall failover status {vm}` to \
+             list them",
+            why.message
+        );
+        self.node.events.record(Happening::warning("branch_kept", message).vm(vm).node(&self.node.name));
+    }
+
+    /// Starts the worker that deletes expired branches and cleans up leftover failover images.
+    pub(in crate::failover) fn start_cleanup_worker(&self) {
+        let wake = Wake::every(Duration::from_millis(self.node.config.testing.minute_ms()));
+        self.node.start_worker("branches", wake, self, |this, ()| Box::pin(this.sweep_folders()));
+    }
+
+    async fn sweep_folders(&self) -> Result<(), Refusal> {
+        let locations: Vec<PathBuf> = self.node.config.storage.iter().map(|location| location.path.clone()).collect();
+        let StorageScan { branches, with_runs, overwritten } = blocking(move || Ok(scan_storage(&locations))).await?;
+        self.sweep_guards(&with_runs, &overwritten).await;
+        let (state, now) = (self.node.state(), self.node.outside.clock.wall());
+        // A failback in progress relies on the branch that holds the old copy.
+        let has_expired = |(vm, branch): &(VmId, Branch)| {
+            branch.expires_at.is_some_and(|at| at <= now) && state.outbound(*vm).is_none()
+        };
+        for (vm, branch) in &branches {
+            self.retire_last_images(*vm, branch.clone()).await?;
+        }
+        for (vm, branch) in branches.into_iter().filter(has_expired) {
+            if let Err(refusal) = self.expire_branch(vm, branch, now).await {
+                tracing::info!(%vm, %refusal, "an expired branch cannot be removed yet");
+            }
+        }
+        for vm in with_runs.into_iter().filter(|vm| self.has_no_local_run(&state, *vm)) {
+            self.tasks.spawn_upkeep(self, vm, |this| async move { this.close_leftover_runs(vm).await });
+        }
+        Ok(())
+    }
+
+    async fn expire_branch(&self, vm: VmId, branch: Branch, now: UnixMillis) -> Result<(), Refusal> {
+        let (id, uses) = (branch.id, file_uses(&self.node, vm).await);
+        let evidence = blocking(move || match branch.expired(now, &uses) {
+            // The branch has been put to use since its expiry was announced, so keep it permanently.
+            Err(why) if why.code != USE_UNKNOWN && !why.is_retryable() => {
+                set_expiry(&branch.folder, None).and(Err(why))
+            }
+            decided => decided,
+        });
+        if self.replicas.remove_branch(vm, id, evidence.await?).await? {
+            let message = format!("branch {id} (a saved version of the disks) of VM {vm} expired and was removed");
+            self.node.events.record(Happening::info("branch_expired", message).vm(vm).node(&self.node.name));
+        }
+        Ok(())
+    }
+
+    /// Returns true if `vm` has a replica at this site and uses none of its failover images on this host.
+    fn has_no_local_run(&self, state: &State, vm: VmId) -> bool {
+        let record = state.vm(vm);
+        let is_elsewhere = record.promotion.is_some_and(|promotion| promotion.holder != self.node.me);
+        record.replica.is_some() && (!record.is_pinned() || is_elsewhere)
+    }
+
+    /// Cleans up leftover failover images. They remain if the VM migrated and then left the site from another host, or
+    /// if storage that was declared lost comes back.
+    async fn close_leftover_runs(&self, vm: VmId) -> Result<(), Refusal> {
+        // The probe brings this node's state up to date.
+        self.node.proposer.commit(Command::Probe).await?;
+        let state = self.node.state();
+        let Some(replica) = state.replicas.get(&vm).filter(|_| self.has_no_local_run(&state, vm)) else {
+            return Ok(());
+        };
+        // If the VM is still on this host, `ended_runs` must stop it first.
+        if self.node.vms.vm(vm).is_some_and(|report| report.role != VmRole::Replica) {
+            return Ok(());
+        }
+        let uses = file_uses(&self.node, vm).await?;
+        self.close_failovers(replica, End::Left(Vec::new()), Ok(uses)).await
+    }
+}
+
+/// The result of scanning this host's storage locations.
+#[derive(Default)]
+struct StorageScan {
+    branches: Vec<(VmId, Branch)>,
+    /// The VMs that have failover images.
+    with_runs: BTreeSet<VmId>,
+    /// The VMs whose recovery points have been overwritten by a guest.
+    overwritten: BTreeSet<VmId>,
+}
+
+/// Scans `locations` for branches, failover images and overwritten recovery points. Performs blocking I/O.
+fn scan_storage(locations: &[PathBuf]) -> StorageScan {
+    let mut found = StorageScan::default();
+    for folder in locations.iter().filter_map(|location| std::fs::read_dir(location).ok()).flatten().flatten() {
+        let name = folder.file_name().to_string_lossy().into_owned();
+        let Some(vm) = name.split('.').next().and_then(|vm| vm.parse::<VmId>().ok()) else { continue };
+        found.branches.extend(described_in(&folder.path()).into_iter().map(|branch| (vm, branch)));
+        if name == vm.to_string() {
+            found.with_runs.extend(has_failovers(&folder.path()).then_some(vm));
+            found.overwritten.extend((!marked_in(&folder.path()).is_empty()).then_some(vm));
+        }
+    }
+    found
+}

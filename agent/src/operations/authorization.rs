@@ -1,0 +1,172 @@
+//! Implements the `authorization` commands, which control the sites that may replicate here and their storage.
+
+use landfall_api::events::Happening;
+use landfall_api::shapes::Caller;
+use landfall_api::shapes::authorization::{
+    Authorization, AuthorizationChange, AuthorizationRemoved, AuthorizationStatus,
+};
+use landfall_api::shapes::settings::SettingsSet;
+use landfall_api::shapes::vm::NamedVm;
+use landfall_proto::id::{Fqdn, PrimaryPattern, StorageName};
+use landfall_proto::level::Form;
+use landfall_proto::model::{Allowance, Command, Outcome, Proposal};
+use landfall_proto::{Refusal, feature};
+use landfall_store::State;
+
+use crate::decide::operations::storage_name::{self, HostStorage, UnknownStorage};
+use crate::decide::replica_host::quota::format_size;
+use crate::node::Node;
+use crate::node::no_quorum::no_quorum_error;
+
+/// Returns the authorization entries, ordered by primary site.
+pub fn list(node: &Node) -> Vec<AuthorizationStatus> {
+    let state = node.state();
+    state.authorization.values().map(|entry| entry_status(&state, entry.clone().into())).collect()
+}
+
+fn entry_status(state: &State, entry: Authorization) -> AuthorizationStatus {
+    let (trusted, Allowance { quota, networks }) = state.present_terms(&entry.primary);
+    AuthorizationStatus { entry, trusted, quota_bytes: quota.0, networks: networks.0 }
+}
+
+/// Adds an entry, or replaces the entry for the same primary site. Fails if no host has the storage location.
+pub async fn add(node: &Node, entry: Authorization) -> Result<Authorization, Refusal> {
+    check_storage(node, &entry.storage)?;
+    let (outcome, _) = node.proposer.commit(Command::Authorize(entry.clone().into())).await?;
+    record_authorized(node, &entry.clone().into(), &outcome);
+    Ok(entry)
+}
+
+/// Enables incoming replication and authorizes the site `cap`, unless an entry covers it. Idempotent, like pairing.
+pub async fn allow_peer(node: &Node, cap: &Fqdn, caller: Caller) -> Result<(), Refusal> {
+    let state = node.state();
+    if !state.peers.contains(cap) {
+        return Err(Refusal::not_found("peer", cap.as_str()).remedy("run `landfall peer list` to see the paired sites"));
+    }
+    if let Some(entry) = state.missing_entry(cap)? {
+        add(node, entry.into()).await?;
+    }
+    let settings = [("replication_enabled".to_owned(), Some("true".to_owned()))].into();
+    super::policy::settings_set(node, SettingsSet { settings, ..SettingsSet::default() }, caller).await.map(drop)
+}
+
+/// Changes the trust or limits of a primary site, creating its entry if necessary.
+pub async fn change(
+    node: &Node,
+    primary: PrimaryPattern,
+    update: AuthorizationChange,
+) -> Result<AuthorizationStatus, Refusal> {
+    let what = match (&update.quota_bytes, &update.networks) {
+        (Some(_), _) => "a quota",
+        (None, Some(_)) => "a list of networks",
+        (None, None) => "trusting a primary site",
+    };
+    crate::node::levels::require_level(node, what, feature::ALLOWANCES)?;
+    let state = node.state();
+    // Check only a new storage location, so that trust can be withdrawn even if the old location is gone.
+    if update.storage.is_some() || !state.authorization.contains(&primary) {
+        check_storage(node, update.storage.as_ref().unwrap_or(&state.present_entry(&primary)?.storage))?;
+    }
+    let (outcome, _) = node.proposer.commit(Command::Amend(Form, primary.clone(), Box::new(update.into()))).await?;
+    let state = node.state();
+    let status = entry_status(&state, state.present_entry(&primary)?.into());
+    record_authorized(node, &status, &outcome);
+    Ok(status)
+}
+
+/// Fails if no host has the storage location.
+pub fn check_storage(node: &Node, storage: &StorageName) -> Result<(), Refusal> {
+    let absent = storage_name::alternatives_if_unknown(storage, &storage_hosts(node, &node.state()));
+    absent.map_or(Ok(()), |available| Err(storage_name::unknown_storage_error(storage, &available)))
+}
+
+fn record_authorized(node: &Node, status: &AuthorizationStatus, outcome: &Outcome) {
+    let AuthorizationStatus { entry, trusted, quota_bytes, networks } = status;
+    let quota = quota_bytes.map(|bytes| format!(", up to {} per host", format_size(bytes))).unwrap_or_default();
+    let networks =
+        networks.as_ref().map(|names| format!(", with the networks {:?}", Vec::from_iter(names))).unwrap_or_default();
+    let trust = if *trusted { ", and its VM definitions are trusted" } else { "" };
+    let message = format!("{} may replicate into '{}'{quota}{networks}{trust}", entry.primary, entry.storage);
+    let event = match outcome {
+        // The new entry replaced an entry of another trust group.
+        Outcome::Stopped(vms) if !vms.is_empty() => {
+            let message = format!("{message}; replication stopped for {} VMs of another trust group", vms.len());
+            Happening::warning("authorization_added", message)
+        }
+        _ => Happening::info("authorization_added", message),
+    };
+    node.events.record(event.with("primary", &entry.primary));
+}
+
+/// Returns the VMs that would stop replicating without the entry, by removing it from a copy of the state.
+pub fn preview_removal(node: &Node, primary: PrimaryPattern) -> Result<AuthorizationRemoved, Refusal> {
+    let before = node.state();
+    let term = before.claim.map(|claim| claim.term).ok_or_else(no_quorum_error)?;
+    let mut after = (*before).clone();
+    let command = Command::Deauthorize(primary.clone());
+    let proposal = Proposal { request: None, at: node.outside.clock.wall(), term: Some(term), command };
+    after.apply(before.applied, &proposal)?;
+    Ok(AuthorizationRemoved { primary, stopped: newly_stopped(&before, &after) })
+}
+
+/// Returns the VMs whose replication is active in `before` and stopped in `after`.
+fn newly_stopped(before: &State, after: &State) -> Vec<NamedVm> {
+    let was_active = |vm| before.replicas.get(vm).is_some_and(|replica| replica.stopped.is_none());
+    let stopped = after.replicas.iter().filter(|(vm, replica)| replica.stopped.is_some() && was_active(*vm));
+    stopped.map(|(vm, replica)| NamedVm { uuid: *vm, name: replica.vm.name.to_string() }).collect()
+}
+
+/// Removes an entry, and returns the VMs that stopped replicating as a result.
+pub async fn remove(node: &Node, primary: PrimaryPattern) -> Result<AuthorizationRemoved, Refusal> {
+    let before = node.state();
+    let (outcome, _) = node.proposer.commit(Command::Deauthorize(primary.clone())).await?;
+    let stopped = match outcome {
+        Outcome::Stopped(vms) => vms,
+        _ => Vec::new(),
+    };
+    let stopped: Vec<NamedVm> = stopped
+        .into_iter()
+        .filter_map(|vm| before.replicas.get(&vm))
+        .map(|replica| NamedVm { uuid: replica.vm.id, name: replica.vm.name.to_string() })
+        .collect();
+    let message =
+        format!("{primary} may no longer replicate to this site; replication stopped for {} VMs", stopped.len());
+    node.events.record(Happening::warning("authorization_removed", message).with("primary", &primary));
+    Ok(AuthorizationRemoved { primary, stopped })
+}
+
+/// Returns the non-witness hosts and their storage locations, from gossip or this host's configuration file.
+fn storage_hosts(node: &Node, state: &State) -> Vec<HostStorage> {
+    let view = node.view.borrow();
+    let storage = |member| {
+        if member == node.me {
+            return Some(node.config.storage.iter().map(|location| location.name.clone()).collect());
+        }
+        let facts = view.get(&member)?.facts.as_ref()?;
+        // Every host has a location, so an empty list means that its VM service has not reported yet.
+        let known = !facts.storage.is_empty();
+        known.then(|| facts.storage.iter().map(|location| location.name.clone()).collect())
+    };
+    let hosts = state.members.values().filter(|member| !member.witness);
+    hosts.map(|member| HostStorage { node: member.node.clone(), storage: storage(member.id) }).collect()
+}
+
+/// Returns the authorization entries and the default storage setting whose storage location no host has.
+pub fn unknown_storage(node: &Node, state: &State) -> Vec<UnknownStorage> {
+    let hosts = storage_hosts(node, state);
+    let settings = state.resolved_settings();
+    let entries = state.authorization.values().map(|entry| (entry.primary.to_string(), entry.storage.clone()));
+    // The default location only applies if `allowed_from_any_server` is set.
+    let setting = settings.default_storage_location.clone().filter(|_| settings.allowed_from_any_server);
+    let setting = setting.map(|name| ("default_storage_location".to_owned(), name));
+    let named = entries.chain(setting);
+    named
+        .filter_map(|(by, name)| {
+            Some(UnknownStorage {
+                available: storage_name::alternatives_if_unknown(&name, &hosts)?,
+                referenced_by: by,
+                name,
+            })
+        })
+        .collect()
+}

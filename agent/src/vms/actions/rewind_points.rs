@@ -1,0 +1,330 @@
+//! Access to a VM's history from either site: lists its trail (rewind journal), builds a recovery point from a tick
+//! (journal entry), and creates labelled points.
+
+use std::time::Duration;
+
+use landfall_api::shapes::point::PointStatus;
+use landfall_api::shapes::rewind::{PointChoice, PointCreate, PointHolds, TrailQuery, TrailStatus};
+use landfall_api::shapes::vm::VmSelector;
+use landfall_proto::id::{DiskTarget, Fqdn, MemberId, UnixMillis, VmId};
+use landfall_proto::internal::RestoreRequest;
+use landfall_proto::level::Form;
+use landfall_proto::message::control::Point;
+use landfall_proto::message::rewind::{RewindAnswer, RewindRequest, TrailListing, Which, Window};
+use landfall_proto::message::site::{MemberAnswer, MemberRequest};
+use landfall_proto::model::{Command, Label, Primary, SiteChange};
+use landfall_proto::{Class, Refusal, feature};
+use landfall_store::State;
+use landfall_store::state::check_room_for_label;
+use landfall_vm::launching::is_disk_of_guest;
+
+use super::points::{POINT_DEADLINE, resolve_including_former};
+use crate::codes;
+use crate::decide::replica_host::arrival_times;
+use crate::decide::replica_host::arrival_times::point_name;
+use crate::decide::vms::verb::no_replica_error;
+use crate::node::answers::unexpected_response_error;
+use crate::node::levels::require_level;
+use crate::node::{assignment, rewind, rpc};
+use crate::vms::context::AgentContext;
+use crate::vms::peer::release;
+use crate::vms::status::census::{collect_inventory, resolve};
+use crate::vms::status::{history, notes};
+
+/// How long a node may take to plan a restore, for which its VM service inspects every VM.
+const PLAN_DEADLINE: Duration = Duration::from_secs(60);
+
+/// Handles a rewind request from a member of this cluster.
+pub(crate) async fn handle_member_request(
+    context: &AgentContext,
+    vm: VmId,
+    request: RewindRequest,
+) -> Result<RewindAnswer, Refusal> {
+    Ok(match request {
+        RewindRequest::List(window) => RewindAnswer::Listing(Box::new(context.replicas.list_trail(vm, window).await?)),
+        RewindRequest::Make(which) => context.replicas.materialize_point(vm, which).await?,
+        RewindRequest::Find(time) => RewindAnswer::Point(context.replicas.tick_before(vm, time).await?, Vec::new()),
+        RewindRequest::Label(label) => label_newest(context, vm, label).await.map(|()| RewindAnswer::Done)?,
+        RewindRequest::SameDisks(_, root) => context.replicas.same_disks(vm, root).await?,
+        RewindRequest::Holds(_) => RewindAnswer::Holds(Form, context.replicas.list_holds(vm).await?),
+        RewindRequest::Plan(disks) => {
+            RewindAnswer::Notes(context.failover.restores.describe_legacy_restore(vm, &disks).await?)
+        }
+        RewindRequest::Restore(_, request) => {
+            match request {
+                RestoreRequest::Plan(disks, choices) => {
+                    return context
+                        .failover
+                        .restores
+                        .describe_restore(vm, &disks, &choices)
+                        .await
+                        .map(RewindAnswer::Notes);
+                }
+                RestoreRequest::Pin(point) => context.replicas.pin_target(vm, point).await?,
+                RestoreRequest::Relist(point) => context.replicas.relist_target(vm, point).await?,
+                RestoreRequest::Release(point) => context.replicas.release_target(vm, point, None).await?,
+                RestoreRequest::Postpone(point) => {
+                    context.replicas.release_target(vm, point, Some(Label::DAYS)).await?
+                }
+            }
+            RewindAnswer::Done
+        }
+        RewindRequest::Create(text, seconds) => {
+            let (state, taken) = (context.node.state(), context.senders.create_point(vm, true).await?);
+            let millis = seconds.saturating_mul(1000);
+            if state.makes_own_points(vm) {
+                let label = Label { point: point_name(&taken.point), text, until: UnixMillis(millis), undoes: false };
+                label_newest(context, vm, label).await?;
+            } else {
+                context
+                    .senders
+                    .label_point(require_primary(&state, vm, "point create")?, &taken, (text, false), millis)
+                    .await?;
+            }
+            RewindAnswer::Point(taken.point, Vec::new())
+        }
+        _ => return Err(Refusal::invalid("request", "unknown", "upgrade Landfall on this host")),
+    })
+}
+
+/// Handles a rewind request from the site `from`, which may only read, label, pin and describe the points of its own
+/// VMs.
+pub(crate) async fn handle_primary_request(
+    context: &AgentContext,
+    from: &Fqdn,
+    vm: VmId,
+    request: RewindRequest,
+) -> Result<RewindAnswer, Refusal> {
+    let state = context.node.state();
+    let holder = assignment::replica_readable_by(&state, from, vm)?.holder;
+    match request {
+        RewindRequest::Make(Which::Before(time)) => {
+            let answer = send_to_member(context, holder, vm, request).await?;
+            if let RewindAnswer::Point(point, _) = &answer {
+                arrival_times::check_not_failed_over_at(&state, vm, time, point)?;
+            }
+            Ok(answer)
+        }
+        RewindRequest::Disks(_, point, disks) => {
+            if state.are_new_disks(vm, point, &disks) {
+                context
+                    .node
+                    .proposer
+                    .commit(Command::Site(Form, Box::new(SiteChange::Disks(Form, vm, point, disks))))
+                    .await?;
+            }
+            Ok(RewindAnswer::Done)
+        }
+        RewindRequest::List(_)
+        | RewindRequest::Make(_)
+        | RewindRequest::Label(_)
+        | RewindRequest::SameDisks(..)
+        | RewindRequest::Restore(
+            _,
+            RestoreRequest::Pin(_)
+            | RestoreRequest::Relist(_)
+            | RestoreRequest::Release(_)
+            | RestoreRequest::Postpone(_),
+        )
+        | RewindRequest::Holds(_) => send_to_member(context, holder, vm, request).await,
+        _ => Err(Refusal::new(Class::Refused, codes::NOT_ALLOWED, "only members of the site may send this request")),
+    }
+}
+
+/// Sends a rewind request to `member`, or handles it directly if that is this node.
+pub(crate) async fn send_to_member(
+    context: &AgentContext,
+    member: MemberId,
+    vm: VmId,
+    request: RewindRequest,
+) -> Result<RewindAnswer, Refusal> {
+    if member == context.node.me {
+        return Box::pin(handle_member_request(context, vm, request)).await;
+    }
+    let deadline = match request {
+        RewindRequest::Create(..) => POINT_DEADLINE,
+        RewindRequest::Plan(_) | RewindRequest::Restore(_, RestoreRequest::Plan(..)) => PLAN_DEADLINE,
+        _ => rewind::REQUEST_TIMEOUT / 2,
+    };
+    let question = rpc::member(MemberRequest::Rewind(Form, vm, request));
+    match question.ask_member(&context.node, member, deadline, codes::NODE_UNREACHABLE).await? {
+        MemberAnswer::Rewind(_, answer) => Ok(answer),
+        _ => Err(unexpected_response_error("the VM's host")),
+    }
+}
+
+async fn label_newest(context: &AgentContext, vm: VmId, label: Label) -> Result<(), Refusal> {
+    // Hold the lock until the commit, or the next change set could replace this point.
+    let store = context.replicas.store(&context.replicas.find_replica(vm).await?).await?.lock_owned().await;
+    if store.points().last().map(point_name) != Some(label.point) {
+        let message = format!("a newer recovery point arrived before point {} could be labelled", label.point.sequence);
+        return Err(Refusal::new(Class::Failed, codes::NOT_SENT, message).remedy("repeat the command"));
+    }
+    let until = UnixMillis(context.node.outside.clock.wall().0.saturating_add(label.until.0));
+    let change = SiteChange::Label(Form, vm, Label { until, ..label });
+    context.node.proposer.commit(Command::Site(Form, Box::new(change))).await.map(drop)
+}
+
+/// Returns the primary record of `vm`. Fails with advice for `command` if this is not the VM's primary site.
+pub(crate) fn require_primary<'a>(state: &'a State, vm: VmId, command: &str) -> Result<&'a Primary, Refusal> {
+    let record = state.vm(vm);
+    record.primary.ok_or_else(|| match record.replica {
+        Some(replica) if record.is_failed_over() => {
+            let message = format!("{} is failed over to this site and has no new recovery points yet", replica.vm.name);
+            Refusal::new(Class::Refused, codes::FAILED_OVER, message)
+                .remedy(format!("run `landfall vm show {vm}` to see why"))
+        }
+        Some(replica) => {
+            Refusal::new(Class::Refused, codes::VM_IS_REPLICA, format!("{} is a replica at this site", replica.vm.name))
+                .remedy(format!("run `landfall {command}` at {}, the VM's primary site", replica.primary))
+        }
+        None => Refusal::new(Class::NotFound, codes::NOT_REPLICATED, format!("VM {vm} is not replicated"))
+            .remedy("run `landfall vm enable VM --to CAP` to enable replication first"),
+    })
+}
+
+fn into_listing(answer: RewindAnswer) -> Result<TrailListing, Refusal> {
+    if let RewindAnswer::Listing(listing) = answer {
+        Ok(*listing)
+    } else {
+        Err(unexpected_response_error("the replica host"))
+    }
+}
+
+/// Fails if the replica site cannot accept another label. Checked up front, so that the VM is not disturbed in vain.
+pub(crate) async fn check_label_capacity(
+    context: &AgentContext,
+    primary: &Primary,
+    undoes: bool,
+) -> Result<(), Refusal> {
+    let empty_window = Window { from: UnixMillis(0), to: UnixMillis(0), rows: 0 };
+    let remote =
+        into_listing(rewind::ask_replica_site(&context.node, primary, RewindRequest::List(empty_window)).await?)?;
+    check_room_for_label(primary.vm.id, &remote.labels, undoes)
+}
+
+/// Returns the node of this site that stores the recovery points of `vm`, and those points.
+async fn find_points_host(context: &AgentContext, vm: VmId) -> Result<(MemberId, Vec<Point>), Refusal> {
+    let state = context.node.state();
+    if let Some(replica) = state.replicas.get(&vm) {
+        return Ok((replica.holder, release::holder_report(context, &state, replica).await?.points));
+    }
+    let former = history::former_replicas(context, vm).await.into_iter().next();
+    former.map(|(former, points)| (former.holder, points)).ok_or_else(|| no_replica_error(vm))
+}
+
+/// Returns a VM's trail (rewind journal). The primary site fetches it from the replica site.
+pub async fn trail(context: &AgentContext, vm: &VmSelector, query: TrailQuery) -> Result<TrailStatus, Refusal> {
+    require_level(&context.node, "a trail", feature::HISTORY)?;
+    let (vm, state, request) =
+        (resolve_including_former(context, vm).await?, context.node.state(), RewindRequest::List(query.window()?));
+    let (site, answer) = match state.primaries.get(&vm) {
+        Some(primary) => (Some(primary.to.clone()), rewind::ask_replica_site(&context.node, primary, request).await?),
+        None => (None, send_to_member(context, find_points_host(context, vm).await?.0, vm, request).await?),
+    };
+    Ok(TrailStatus::of(vm, site, into_listing(answer)?))
+}
+
+/// Builds the chosen recovery point at this site. The point is retained for a few minutes.
+pub async fn make_point(context: &AgentContext, vm: &VmSelector, choice: PointChoice) -> Result<PointStatus, Refusal> {
+    require_level(&context.node, "--before for one VM", feature::HISTORY)?;
+    let which = choice.which()?;
+    make_local_point(context, resolve_including_former(context, vm).await?, which).await.map(Into::into)
+}
+
+pub(crate) async fn make_local_point(context: &AgentContext, vm: VmId, which: Which) -> Result<Point, Refusal> {
+    let (member, _) = find_points_host(context, vm).await?;
+    Ok(rewind::build_point(which, |request| send_to_member(context, member, vm, request)).await?.0)
+}
+
+/// Returns plan warnings about the disks and snapshots that `vm` would lose by starting from this site's point
+/// `number`.
+pub(crate) async fn dropped_data_warnings(
+    context: &AgentContext,
+    vm: VmId,
+    number: u64,
+) -> Result<Vec<String>, Refusal> {
+    let (member, _) = find_points_host(context, vm).await?;
+    let (_, point_disks) =
+        rewind::build_point(Which::Number(number), |request| send_to_member(context, member, vm, request)).await?;
+    // Prefer the host's report, which also includes disks that are not replicated.
+    let reported = collect_inventory(&context.node).await.vms.remove(&vm).map(|(_, local)| local.vm);
+    let current_disks =
+        reported.or_else(|| Some(context.node.state().sending(vm)?.vm)).map(|spec| spec.disks).unwrap_or_default();
+    let snapshots = notes::snapshot_loss_warning(&context.node, vm).await;
+    let is_dropped =
+        |disk: &DiskTarget| is_disk_of_guest(disk.as_str()) && point_disks.iter().all(|(kept, _)| kept.target != *disk);
+    let dropped = current_disks.into_iter().map(|disk| disk.target).filter(is_dropped);
+    Ok(dropped
+        .map(|disk| {
+            format!(
+                "the VM will start without disk {disk}, which is not in that recovery point; the disk's image is kept"
+            )
+        })
+        .chain(snapshots)
+        .collect())
+}
+
+/// Returns why each of a VM's recovery points is retained, both at this site and at its replica site.
+pub async fn list_holds(context: &AgentContext, vm: &VmSelector) -> Result<Vec<PointHolds>, Refusal> {
+    require_level(&context.node, "showing why recovery points are retained", feature::STAYS)?;
+    let vm = resolve_including_former(context, vm).await?;
+    let state = context.node.state();
+    let to_holds = |site: Option<Fqdn>, answer: RewindAnswer| match answer {
+        RewindAnswer::Holds(_, points) => Ok(points.into_iter().map(move |point| PointHolds::of(site.clone(), point))),
+        _ => Err(unexpected_response_error("the replica host")),
+    };
+    let mut rows = Vec::new();
+    match find_points_host(context, vm).await {
+        Ok((member, _)) => {
+            rows.extend(to_holds(None, send_to_member(context, member, vm, RewindRequest::Holds(Form)).await?)?)
+        }
+        Err(_) if state.primaries.contains(&vm) => {}
+        Err(why) => return Err(why),
+    }
+    if let Some(primary) = state.primaries.get(&vm) {
+        rows.extend(to_holds(
+            Some(primary.to.clone()),
+            rewind::ask_replica_site(&context.node, primary, RewindRequest::Holds(Form)).await?,
+        )?);
+    }
+    Ok(rows)
+}
+
+/// Builds a recovery point if `requested` names a tick (rewind journal entry). The caller reports an unknown number.
+pub(crate) async fn materialize_tick(context: &AgentContext, vm: VmId, requested: Option<u64>) -> Result<(), Refusal> {
+    let Some(number) = requested.filter(|_| context.node.state().rewind_span().is_some()) else { return Ok(()) };
+    let is_unlisted = |(_, points): &(MemberId, Vec<Point>)| points.iter().all(|point| point.sequence != number);
+    let Some((member, _)) = find_points_host(context, vm).await.ok().filter(is_unlisted) else { return Ok(()) };
+    match rewind::build_point(Which::Number(number), |requested| send_to_member(context, member, vm, requested)).await {
+        Err(refusal) if refusal.class != Class::NotFound => Err(refusal),
+        _ => Ok(()),
+    }
+}
+
+/// `point create`: creates a labelled recovery point of the VM's current state.
+pub async fn create_point(
+    context: &AgentContext,
+    vm: &VmSelector,
+    request: PointCreate,
+) -> Result<PointStatus, Refusal> {
+    require_level(&context.node, "`point create`", feature::HISTORY)?;
+    let (vm, state) = (resolve(&context.node, vm).await?, context.node.state());
+    let (text, seconds) = (request.label.trim().to_owned(), request.keep_seconds.unwrap_or(Label::DAYS * 86_400));
+    Label::check(&text, seconds)?;
+    if seconds == 0 {
+        return Err(Refusal::invalid("keep", "0s", "specify a duration such as 2h or 30d"));
+    }
+    let sender = match state.vm(vm).promotion.filter(|_| state.makes_own_points(vm)) {
+        Some(promotion) => promotion.holder,
+        None => {
+            let primary = require_primary(&state, vm, "point create")?;
+            check_label_capacity(context, primary, false).await?;
+            primary.sender.unwrap_or(context.node.me)
+        }
+    };
+    match send_to_member(context, sender, vm, RewindRequest::Create(text, seconds)).await? {
+        RewindAnswer::Point(point, _) => Ok(point.into()),
+        _ => Err(unexpected_response_error("the VM's host")),
+    }
+}

@@ -1,0 +1,195 @@
+//! Plans `failover reverse` and `failover resolve`, which chooses one version of a VM after a split brain.
+
+use landfall_api::shapes::failover::{FailoverPlan, FailoverRequest};
+use landfall_proto::id::{Fqdn, VmId};
+use landfall_proto::level::Form;
+use landfall_proto::message::site::SiteRequest;
+use landfall_proto::model::{FailoverStep, Peer, PointName, PromotionId, PromotionState, Side};
+use landfall_proto::{Class, Refusal};
+use landfall_store::State;
+use landfall_store::internal::takeover_at_home;
+use landfall_store::state::ONLY_FROM_AWAY;
+
+use crate::codes;
+use crate::decide::vms::verb::missing_keep_error;
+use crate::failover::request_reverse_replica;
+use crate::failover::split_brain::takeover;
+use crate::node::{peers, rpc};
+use crate::vms::actions::lost_runs::ensure_run_intact;
+use crate::vms::context::AgentContext;
+use crate::vms::status::census::member_name;
+
+fn not_failed_over_error(vm: VmId) -> Refusal {
+    Refusal::new(Class::NotFound, codes::NO_FAILOVER, format!("VM {vm} is not failed over to this site"))
+        .field("vm")
+        .remedy("run the command at the site where the VM runs now; check with `landfall failover status VM`")
+}
+
+/// Plans the reversal of replication, and collects its blockers from both sites.
+pub(crate) async fn prepare_reverse(
+    context: &AgentContext,
+    state: &State,
+    vm: VmId,
+    plan: &mut FailoverPlan,
+    blockers: &mut Vec<Refusal>,
+) {
+    let (Some(promotion), Some(replica)) = (state.vm(vm).promotion, state.replicas.get(&vm)) else {
+        return blockers.push(not_failed_over_error(vm));
+    };
+    plan.node = Some(member_name(state, promotion.holder));
+    plan.point = Some(promotion.point.sequence);
+    (plan.loss_seconds, plan.loss_bytes) = (Some(0), Some(0));
+    plan.steps = vec![
+        format!("{} turns the VM's original disks into a replica", replica.primary),
+        "the VM keeps running here, and this site becomes its primary site".to_owned(),
+        "the disks are resynced, and only the differences are sent".to_owned(),
+    ];
+    if promotion.order.is_none() {
+        let message = format!(
+            "changes that the VM's old copy made at {} after recovery point {} are saved at that site as a branch",
+            replica.primary, promotion.point.sequence
+        );
+        plan.warnings.push(message);
+    }
+    if let Some(blocker) = State::not_final(promotion) {
+        blockers.push(blocker);
+    }
+    if promotion.state == PromotionState::Reversing {
+        plan.warnings.push("the VM's replication is already being reversed".to_owned());
+    }
+    match request_reverse_replica(&context.node, state, vm, promotion, true).await {
+        Ok(remote_blockers) => blockers.extend(
+            remote_blockers
+                .into_iter()
+                .map(|blocker| Refusal { message: format!("at {}: {}", replica.primary, blocker.message), ..blocker }),
+        ),
+        Err(refusal) if refusal.code == codes::PEER_UNREACHABLE => {
+            let message = format!("{} does not answer", replica.primary);
+            blockers.push(Refusal { message, ..refusal }.remedy(format!(
+                "repeat the command once that site is back; the VM keeps running meanwhile. If the site is \
+                 permanently lost, run `landfall failover complete {vm}`, then `landfall vm disable {vm}`"
+            )));
+        }
+        Err(refusal) => blockers.push(refusal),
+    }
+}
+
+/// Plans `failover resolve`, which keeps one site's version of the VM.
+pub(crate) async fn prepare_resolve(
+    context: &AgentContext,
+    state: &State,
+    vm: VmId,
+    request: &FailoverRequest,
+    plan: &mut FailoverPlan,
+) -> Result<(), Refusal> {
+    let keep = request.keep.ok_or_else(missing_keep_error)?;
+    let steps: &[&str] = match (state.vm(vm).rival, state.vm(vm).promotion.filter(|found| found.order.is_none())) {
+        (Some(rival), _) => {
+            plan.point = Some(rival.point.sequence);
+            if keep == Side::Here && !state.is_recovered(vm) {
+                refuse_if_suspected(context, state, vm, &rival.from).await?;
+            }
+            match keep {
+                Side::Here => &[
+                    "the other site stops its copy of the VM, and saves what it wrote as a branch",
+                    "the disks are resynced, and replication continues from this site",
+                ],
+                Side::There => &["stop the VM at this site and block it from starting; its disks are kept"],
+            }
+        }
+        (None, Some(promotion)) => {
+            plan.point = Some(promotion.point.sequence);
+            plan.node = Some(member_name(state, promotion.holder));
+            if request.dry_run && keep == Side::Here && takeover_at_home(state, vm).is_none() {
+                // The other site must answer, and must not have chosen its own branch.
+                let blockers = request_reverse_replica(&context.node, state, vm, promotion, true).await?;
+                let is_fatal = |blocker: &Refusal| {
+                    matches!(
+                        blocker.code.as_str(),
+                        codes::KEPT_HERE | codes::OTHER_PROMOTION | codes::NO_PRIMARY | ONLY_FROM_AWAY
+                    )
+                };
+                blockers.into_iter().find(is_fatal).map_or(Ok(()), Err)?;
+            }
+            match keep {
+                Side::Here => {
+                    &["the other site stops its copy of the VM and blocks it from starting; its disks are kept"]
+                }
+                Side::There => &[
+                    "stop the VM at this site, and save what it wrote as a branch",
+                    "replication continues from the other site",
+                ],
+            }
+        }
+        (None, None) => {
+            let message = format!("this site knows of no split brain for VM {vm}, so there is nothing to resolve");
+            let refusal = Refusal::new(Class::NotFound, codes::NO_BRANCH, message).field("vm");
+            return Err(refusal.remedy("run `landfall failover status VM` at each site to check the VM's state"));
+        }
+    };
+    plan.steps = steps.iter().map(|step| (*step).to_owned()).collect();
+    Ok(())
+}
+
+/// Fails if the other site suspects this one and would not give up its version of the VM. If that site is unreachable
+/// now, it rejects the choice later, and the operator must choose again.
+async fn refuse_if_suspected(context: &AgentContext, state: &State, vm: VmId, other: &Fqdn) -> Result<(), Refusal> {
+    let Some(peer) = state.peers.get(other) else { return Ok(()) };
+    match peers::ask_peer(&context.node, peer, &rpc::site_done(SiteRequest::Obeys(Form, vm))).await {
+        Ok(Err(refusal)) if refusal.code == ONLY_FROM_AWAY => Err(refusal),
+        _ => Ok(()),
+    }
+}
+
+/// Returns the step that permanently stops replication of a VM whose failover to this site is complete, or `None` for
+/// any other VM. Fails if the primary site still responds for the VM, since reversing is then preferable.
+pub(crate) async fn detach_step(
+    context: &AgentContext,
+    state: &State,
+    vm: VmId,
+) -> Result<Option<FailoverStep>, Refusal> {
+    let (Some(promotion), Some(replica)) = (state.vm(vm).promotion, state.replicas.get(&vm)) else {
+        return Ok(None);
+    };
+    if promotion.state != PromotionState::Completed {
+        return Ok(None);
+    }
+    if let Some(peer) = state.peers.get(&replica.primary)
+        && let Ok(Ok(_)) = peers::ask_peer(&context.node, peer, &rpc::runs(vm)).await
+    {
+        let message = format!("{} is reachable and is still the primary site of {}", replica.primary, replica.vm.name);
+        return Err(Refusal::new(Class::Refused, codes::OTHER_SITE_ANSWERS, message)
+            .field("vm")
+            .remedy("run `landfall failover reverse VM` to reverse the replication, then `landfall vm disable VM`"));
+    }
+    ensure_run_intact(context, state, vm).await?;
+    Ok(Some(FailoverStep::Detach { id: promotion.id }))
+}
+
+/// If the failed-over version at this site is the one to keep, asks the primary site to commit that decision.
+pub(crate) async fn ask_primary_to_yield(context: &AgentContext, state: &State, vm: VmId) -> Result<(), Refusal> {
+    let (Some(promotion), Some(replica)) = (state.vm(vm).promotion, state.replicas.get(&vm)) else { return Ok(()) };
+    let to = &replica.primary;
+    let peer = state.peers.get(to).ok_or_else(|| Refusal::not_found("peer", to.as_str()))?;
+
+    let (id, parent, point) = (promotion.id, promotion.parent, promotion.point);
+    match ask_peer_to_yield(context, peer, vm, (id, parent, point)).await {
+        // The VM must be able to start here even if its home site has failed again. When that site returns, the
+        // operator must choose again.
+        Err(why) if why.class == Class::Unreachable && takeover_at_home(state, vm).is_some() => {
+            takeover::commit_takeover(&context.node, state, vm, None).await
+        }
+        result => result,
+    }
+}
+
+/// Tells `peer` about the failover `id`, and asks it to stop its old copy of `vm` permanently.
+pub(crate) async fn ask_peer_to_yield(
+    context: &AgentContext,
+    peer: &Peer,
+    vm: VmId,
+    (id, parent, point): (PromotionId, Option<PromotionId>, PointName),
+) -> Result<(), Refusal> {
+    peers::ask_peer(&context.node, peer, &rpc::branch(vm, id, parent, point)).await??;
+    peers::ask_peer(&context.node, peer, &rpc::give_up(vm, id)).await?
+}
