@@ -20,6 +20,8 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 use crate::alpn::Alpn;
 use crate::calls::{CallError, Calls};
 use crate::codes;
+#[expect(deprecated, reason = "the old name stays public")]
+pub use crate::compat::Wish;
 use crate::endpoint::Target;
 use crate::id::{Epoch, Fqdn, Position, RequestId, VmId};
 use crate::limits::{
@@ -31,8 +33,6 @@ use crate::model::VmSpec;
 use crate::refusal::{Class, Refusal};
 use crate::seam::Random;
 pub use placing::ReplicaRequest;
-#[expect(deprecated, reason = "the old name stays")]
-pub use placing::Wish;
 
 /// The answer to a probe.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -108,12 +108,6 @@ impl BrokerClient {
     /// Returns the highest epoch seen for the VM's replica, from any source.
     pub fn epoch(&self, vm: VmId) -> Option<Epoch> {
         self.state.lock().epochs.get(&vm).copied()
-    }
-
-    /// Renamed to [`BrokerClient::record_location`].
-    #[deprecated(note = "renamed to record_location")]
-    pub fn saw(&self, vm: VmId, at: &Location) {
-        self.record_location(vm, at);
     }
 
     /// Records a location that was learned elsewhere, such as from a Moved notification.

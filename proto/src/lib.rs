@@ -16,6 +16,7 @@ pub mod code;
 pub mod codec;
 #[doc(hidden)]
 pub mod codes;
+mod compat;
 mod congestion;
 pub mod endpoint;
 pub mod feature;

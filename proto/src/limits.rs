@@ -3,6 +3,8 @@
 
 use std::time::Duration;
 
+pub use crate::compat::PEERS_MAX;
+
 /// The maximum size of a control frame, excluding its length prefix. The largest message is a list of [`MEMBERS_MAX`]
 /// members with the longest names (about 70 KiB, checked by a test). Lists of points and settings have lower limits.
 pub const CONTROL_FRAME_MAX: usize = 80 * 1024;
@@ -20,9 +22,6 @@ pub const RAFT_FRAME_MAX: usize = DATA_FRAME_MAX;
 /// The maximum number of cluster members: as many as fit a control frame, and five times as many as gossip was measured
 /// with.
 pub const MEMBERS_MAX: usize = 128;
-
-/// The maximum number of paired clusters. Each costs a member list, and a signature check if its CA's name matches.
-pub const PEERS_MAX: usize = 64;
 
 /// The handshake timeout. A handshake takes 0.5 ms on an idle LAN, and one lost packet adds 0.3 s.
 pub const HANDSHAKE_TIME: Duration = Duration::from_secs(3);

@@ -101,10 +101,6 @@ impl Refusal {
         self
     }
 
-    /// The code for a request that is too old to tell whether it was applied (R6).
-    #[deprecated(note = "renamed to Code::TooOld")]
-    pub const TOO_OLD: &str = Code::TooOld.word();
-
     /// The remedy for a protocol mismatch between agents.
     pub const UPGRADE: &str = "the agents' versions may differ too much: upgrade the older one";
 

@@ -332,12 +332,6 @@ impl TrustView {
         self.clusters().flat_map(|cluster| &cluster.cas).find_map(|ca| expires_at(der, ca))
     }
 
-    /// Renamed to [`TrustView::identify`].
-    #[deprecated(note = "renamed to identify")]
-    pub fn standing(&self, proven: &Proven) -> Result<Caller, Distrust> {
-        self.identify(proven)
-    }
-
     /// Looks up the subject of a verified certificate in the member lists.
     pub fn identify(&self, proven: &Proven) -> Result<Caller, Distrust> {
         let (leaf, ca, under) = match proven {

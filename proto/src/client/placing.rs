@@ -9,10 +9,6 @@ use crate::message::broker::{BrokerAnswer, BrokerRequest, Location, PassedOver, 
 use crate::model::{Frequency, PromotionId, VmSpec};
 use crate::refusal::Refusal;
 
-/// Renamed to [`ReplicaRequest`].
-#[deprecated(note = "renamed to ReplicaRequest")]
-pub type Wish = ReplicaRequest;
-
 /// A request for a replica: [`Place`] without its request id, which the client adds.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReplicaRequest {

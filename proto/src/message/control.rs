@@ -3,6 +3,8 @@
 
 use serde::{Deserialize, Serialize};
 
+#[expect(deprecated, reason = "the old name stays public")]
+pub use crate::compat::HandOffWish;
 use crate::id::{Epoch, Fingerprint, MemberId, NodeName, Position, Revision, Root, Term, UnixMillis, VmId};
 use crate::level::Form;
 use crate::message::broker::{Location, Place};
@@ -256,10 +258,6 @@ pub enum HandOffRequest {
     /// Only report the state of the handover.
     Look,
 }
-
-/// Renamed to [`HandOffRequest`].
-#[deprecated(note = "renamed to HandOffRequest")]
-pub type HandOffWish = HandOffRequest;
 
 /// The answer to a [`ControlRequest`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -3,6 +3,8 @@
 use serde::{Deserialize, Serialize};
 
 use super::admission::{Admission, Freshness, Verdict};
+#[doc(hidden)]
+pub use crate::compat::{JobAnswer, JobRequest};
 use crate::id::{Fqdn, MemberId, StorageName, UnixMillis, VmId, VmName};
 use crate::level::Form;
 use crate::message::point::Point;
@@ -391,7 +393,3 @@ pub enum MemberAnswer {
     /// The response to `ImageUsers`: for each image, the ID and name of a VM that uses it.
     ImageUsers(Form<8>, Vec<Option<(VmId, String)>>),
 }
-
-// Aliases for backward compatibility with the released API.
-#[doc(hidden)]
-pub use self::{MemberAnswer as JobAnswer, MemberRequest as JobRequest};
