@@ -14,13 +14,12 @@ use std::sync::Arc;
 use landfall_proto::atomic_file::{self, AfterPowerCut, Step};
 use parking_lot::Mutex;
 
+pub use crate::compat::PUBLIC;
 use crate::limits;
 use crate::twin::{self, COPY, FileIdentity};
 
 /// The mode for files that only the agent may read, such as keys.
 pub const SECRET: u32 = 0o600;
-/// The mode for world-readable files, such as certificates.
-pub const PUBLIC: u32 = 0o644;
 
 /// The name suffix of a file that is still being written.
 const TEMP_SUFFIX: &str = ".unfinished";

@@ -7,6 +7,7 @@
 mod checksum;
 #[doc(hidden)]
 pub mod codes;
+mod compat;
 pub mod consensus;
 pub mod durable_sled;
 pub mod feed;

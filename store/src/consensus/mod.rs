@@ -34,6 +34,8 @@ use openraft::storage::RaftLogStorage;
 use openraft::{ChangeMembers, EmptyNode, LogIdOptionExt, SnapshotPolicy};
 use tokio::sync::{Mutex, Semaphore, watch};
 
+#[expect(deprecated, reason = "the old name stays public")]
+pub use crate::compat::Ground;
 use crate::feed::SettingsFeed;
 use crate::kv::Kv;
 use crate::limits;
@@ -46,8 +48,7 @@ pub use recovery::{foresee, recover};
 use state_machine::Machine;
 pub use status::{Progress, Status};
 use tail::Tail;
-#[allow(deprecated, reason = "the old name stays public")]
-pub use types::{Applied, Ground};
+pub use types::Applied;
 use types::{LogId, Raft, StorageError};
 pub use wire::{Rpc, Wire, WireError, level_of, reads, speaker};
 

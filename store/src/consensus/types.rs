@@ -9,10 +9,6 @@ use serde::{Deserialize, Serialize};
 
 use super::runtime::NodeRuntime;
 
-/// Renamed to [`ConsensusSetup`](super::ConsensusSetup).
-#[deprecated(note = "renamed to ConsensusSetup")]
-pub type Ground = super::ConsensusSetup;
-
 /// The result of applying a log entry.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Applied {

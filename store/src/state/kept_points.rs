@@ -47,13 +47,6 @@ impl SiteState {
         arrivals.push((sequence, at));
         self.arrivals.put(vm, arrivals);
     }
-
-    /// Returns the earliest time by which point `sequence` is known to have arrived.
-    pub fn arrived_by(&self, vm: VmId, sequence: u64) -> Option<UnixMillis> {
-        let kept = self.kept_of(vm).map(|(sequence, point)| (sequence, point.at));
-        let all = kept.chain(self.arrivals_of(vm).iter().copied());
-        all.filter(|(newest, _)| *newest >= sequence).map(|(_, at)| at).min()
-    }
 }
 
 impl State {

@@ -26,12 +26,6 @@ pub struct Survivor {
 }
 
 impl State {
-    /// Renamed to [`State::begin_next_incarnation`].
-    #[deprecated(note = "renamed to begin_next_incarnation")]
-    pub fn begin_next_life(&mut self, index: u64, survivor: &Survivor) -> Result<(), Refusal> {
-        self.begin_next_incarnation(index, survivor)
-    }
-
     /// Begins the next incarnation at the unused log index `index`. Fails without changing anything if the survivor is
     /// not a member or is a witness.
     pub fn begin_next_incarnation(&mut self, index: u64, survivor: &Survivor) -> Result<(), Refusal> {

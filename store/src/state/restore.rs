@@ -129,11 +129,6 @@ impl State {
         }
     }
 
-    /// Checks that a restore of `vm` with default options can begin.
-    pub fn refuse_restore(&self, vm: VmId) -> Result<(), Refusal> {
-        self.check_restore(vm, &RunChoices::default())
-    }
-
     fn check_restore(&self, vm: VmId, choices: &RunChoices) -> Result<(), Refusal> {
         let (primary, record) = (self.require_primary(vm)?, self.vm(vm));
         self.refuse_unknown(vm)?;

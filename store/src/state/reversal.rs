@@ -11,7 +11,7 @@
 use landfall_proto::id::{Fqdn, VmId};
 use landfall_proto::level::Since;
 use landfall_proto::model::{
-    Answer, Goal, HomeContent, Outcome, PointName, Primary, Promotion, PromotionId, PromotionState, Rival, Side,
+    Answer, Goal, HomeContent, Outcome, Primary, Promotion, PromotionId, PromotionState, Rival, Side,
 };
 use landfall_proto::{Class, Refusal, feature};
 
@@ -333,11 +333,6 @@ impl State {
     /// a missing one was cancelled, provided that this state is at least as new as the request.
     pub fn is_over(&self, vm: VmId, id: PromotionId) -> bool {
         self.replicas.contains(&vm) && self.promotions.get(&vm).is_none_or(|promotion| promotion.id != id)
-    }
-
-    /// Returns the failover and point at which `vm` left, if its old disks have yet to be converted into a replica.
-    pub fn to_take_in(&self, vm: VmId) -> Option<(PromotionId, PointName)> {
-        self.returns.get(&vm).map(|back| (back.id, back.point))
     }
 
     /// Returns the reason `promotion` cannot be reversed yet, if any.
