@@ -9,6 +9,7 @@ pub mod attach;
 pub mod cable;
 #[doc(hidden)]
 pub mod codes;
+mod compat;
 pub mod config;
 pub mod directory;
 mod domain_disks;

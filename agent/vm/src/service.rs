@@ -18,6 +18,10 @@ use serde::{Deserialize, Serialize};
 use crate::admission::{self, Candidate, Verdict};
 #[doc(inline)]
 pub use crate::codes::{MIGRATED_AWAY, MISSING_AT_REPLICA, PACEMAKER, PACEMAKER_GROUP, TRIAL_FAILED};
+#[expect(deprecated, reason = "the old name stays public")]
+pub use crate::compat::released_api::NOT_MEASURED;
+#[doc(hidden)]
+pub use crate::compat::released_api::{Run, RunImage};
 pub use crate::faults::{fault_beside_untracked, fault_without};
 pub use crate::freeze_types::{FreezeId, FreezeMethod, Frozen, Thawed};
 use crate::instant::{Abilities, Asked, Instant, Mark, Note, View};
@@ -322,10 +326,6 @@ pub struct Registration {
     pub run: Option<Startup>,
 }
 
-// Aliases for the names used in earlier releases.
-#[doc(hidden)]
-pub use self::{Startup as Run, StartupImage as RunImage};
-
 /// The VM that a failover starts. It never starts automatically, only through [`VmService::start`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Startup {
@@ -407,10 +407,6 @@ pub struct VmReport {
     /// The error that prevents replication, such as a missing or truncated image.
     pub fault: Option<Refusal>,
 }
-
-/// The code of [`VmReport::fault`] of a VM whose images have not been checked yet.
-#[deprecated(note = "renamed to landfall_proto::Code::NotMeasured")]
-pub const NOT_MEASURED: &str = Code::NotMeasured.word();
 
 /// The free space and health of a storage location.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -13,6 +13,7 @@ pub use landfall_replica::evidence::{FileUse, User};
 use serde::{Deserialize, Serialize};
 
 use crate::codes;
+pub use crate::compat::older_agents::Cable;
 use crate::service::{Image, ImageFormat, Terms, VmReport};
 
 /// A host's memory and CPU capacity, and the requirements of its VMs.
@@ -97,17 +98,6 @@ pub enum Addressed {
 
 /// The code of [`Addressed::Failed`].
 pub const ADDRESSES_NOT_SET: &str = codes::ADDRESSES_NOT_SET;
-
-/// The pair of loopback UDP ports that connects a test VM's adapter to the test network of a version 0.2 agent.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Cable {
-    /// The adapter's MAC address, in lowercase.
-    pub mac: String,
-    /// The port to which the adapter sends.
-    pub switch: u16,
-    /// The port on which the adapter listens.
-    pub adapter: u16,
-}
 
 /// A VM's old images that are about to be overwritten or are partly written, so that no VM may start with them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -5,14 +5,15 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use hyper::Method;
+use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
 use landfall_proto::model::{GuestNetwork, PromotionId, StepOutcome};
-use landfall_proto::{Class, Refusal};
 
 use super::http::SocketClient;
 use super::wire;
 use crate::admission::{self, Candidate, Verdict};
 use crate::codes;
+use crate::compat::older_services::{explain_missing_route, is_missing_route};
 use crate::config::{VmServiceConfig, VmServiceKind};
 use crate::instant::{Abilities, Asked, DiskWaits, DiskWrites, Instant, Mark, Note};
 use crate::service::{
@@ -61,24 +62,6 @@ impl Remote {
         let runs_libvirt = matches!(service.kind, VmServiceKind::Libvirt(_));
         Self { runs_libvirt, ..Self::new(super::service_socket(&service.path)) }
     }
-}
-
-/// Returns true if the service lacks the requested route. An old service keeps running after the agent is upgraded.
-fn is_missing_route(refusal: &Refusal) -> bool {
-    refusal.class == Class::NotFound && refusal.field.as_deref() == Some("route")
-}
-
-/// Replaces a missing-route error with advice to restart the service, for calls that have no fallback.
-fn explain_missing_route(refusal: Refusal) -> Refusal {
-    if !is_missing_route(&refusal) {
-        return refusal;
-    }
-    Refusal::new(
-        Class::Refused,
-        codes::OLDER_VERSION,
-        "the VM service on this host is still running an older version of Landfall",
-    )
-    .remedy("run `systemctl restart landfall-vms`; running VMs are not affected")
 }
 
 fn millis(hold: Duration) -> u64 {

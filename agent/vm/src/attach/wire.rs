@@ -9,6 +9,7 @@ use landfall_proto::id::Revision;
 use landfall_proto::{Class, Refusal};
 use serde::{Deserialize, Serialize};
 
+pub use crate::compat::released_api::STATUS_TTL;
 use crate::instant::{Asked, Mark, Note};
 use crate::service::{Registration, SettingsView, StorageReport, Terms, VmReport};
 
@@ -109,8 +110,6 @@ pub const KEEP_ALIVE: Duration = Duration::from_secs(5);
 pub const STATUS_EVERY: Duration = Duration::from_millis(500);
 /// The age after which an unchanged status is sent again. Slightly less than two check intervals, to allow for jitter.
 pub const STATUS_AT_LEAST: Duration = Duration::from_millis(900);
-/// The nominal lifetime of a status report. Unused: the agent considers the VM service `stopped` after four seconds.
-pub const STATUS_TTL: Duration = Duration::from_secs(5);
 
 /// The event that carries all settings, as a [`SettingsView`].
 pub const EVENT_SETTINGS: &str = "settings";

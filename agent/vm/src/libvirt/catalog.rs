@@ -25,8 +25,9 @@ use super::disks::disk_server::destroy_orphaned_helpers;
 use super::disks::image::{self, DiskImage};
 use super::domain::Domain;
 use super::host::Host;
-use super::replicas::{hook, launching};
+use super::replicas::hook;
 use super::tracking::shutdown_events::ShutdownMonitor;
+use crate::launching;
 use crate::service::{Image, VmReport, VmRole, VmState};
 
 /// The interval between two polls of libvirt's domain list.

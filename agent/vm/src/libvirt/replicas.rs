@@ -13,6 +13,7 @@
 pub(super) mod addresses;
 mod archive;
 pub mod boot_disk;
+mod compat;
 pub(super) mod cpu_features;
 pub mod definition;
 pub(super) mod domains;

@@ -16,17 +16,17 @@ use uuid::Uuid;
 use super::definition::tree::Element;
 use super::definition::{self, Layer, Wanted};
 use super::host::Host;
-use super::machine_disk::{self, Machine, is_disk_of_guest};
+use super::machine_disk::{self, Machine};
 use super::role::Role;
 use super::trial::{self, Outcome, Trial};
-use super::{Replicas, boot_disk, launching, run_files, snapshots};
+use super::{Replicas, boot_disk, run_files, snapshots};
 use crate::admission::{self, Candidate, Freshness, Verdict};
 use crate::aside::blocking;
 use crate::codes;
 use crate::instant::Note;
-use crate::launching::Starter;
+use crate::launching::{self, Starter, is_disk_of_guest};
 use crate::libvirt::daemon::virsh::sanitize_text;
-use crate::service::{TRIAL_FAILED, Terms, VmRole};
+use crate::service::{TRIAL_FAILED, VmRole};
 
 /// How long a clean result is cached for an unchanged definition. The host can lose a bridge or secret meanwhile.
 const CLEAN_RESULT_TTL: Duration = Duration::from_secs(120);
@@ -61,20 +61,6 @@ struct NewestPoint {
 }
 
 impl Replicas {
-    /// Fails if a registered replica cannot run here with everything it needs. Used by older agents. Afterwards,
-    /// [`Replicas::notes`] reports what a failover would change.
-    pub async fn can_run(&self, vm: VmId, command: &[String], terms: &Terms) -> Result<(), Refusal> {
-        if let Starter::Program(command) = Starter::of(command) {
-            return Err(launching::needs_directory_error(command));
-        }
-        let Some(folder) = self.replica_dir(vm).await? else { return Ok(()) };
-        let verdict = self
-            .cached_preflight(vm, &Candidate::new(command.to_vec(), terms.clone(), folder, Freshness::Recent))
-            .await?;
-        self.set_notes(vm, admission::forecast(&verdict)).await?;
-        admission::refusal(&verdict).map_or(Ok(()), Err)
-    }
-
     /// Implements [`VmService::admit`](crate::VmService::admit).
     pub(in crate::libvirt) async fn admit(&self, vm: VmId, candidate: &Candidate) -> Result<Verdict, Refusal> {
         if let Starter::Program(command) = Starter::of(&candidate.command) {
@@ -101,12 +87,12 @@ impl Replicas {
         Ok(verdict)
     }
 
-    async fn replica_dir(&self, vm: VmId) -> Result<Option<PathBuf>, Refusal> {
+    pub(super) async fn replica_dir(&self, vm: VmId) -> Result<Option<PathBuf>, Refusal> {
         let role = self.domains.find(vm).await?.and_then(|found| found.role);
         Ok(role.filter(|role| role.part == VmRole::Replica).map(|role| role.folder.into()))
     }
 
-    async fn cached_preflight(&self, vm: VmId, candidate: &Candidate) -> Result<Verdict, Refusal> {
+    pub(super) async fn cached_preflight(&self, vm: VmId, candidate: &Candidate) -> Result<Verdict, Refusal> {
         let folder = candidate.folder.clone();
         let found = match candidate.fetched.clone() {
             Some(admission::FetchedDefinition { machine, root, targets }) => {

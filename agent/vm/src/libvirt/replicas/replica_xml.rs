@@ -9,8 +9,8 @@ use std::path::Path;
 use landfall_proto::model::AdapterKind;
 
 use super::host::Host;
-use super::machine_disk::is_disk_of_guest;
 use super::role::Role;
+use crate::launching::is_disk_of_guest;
 use crate::service::{Registration, VmRole};
 use crate::xml::escaped;
 

@@ -16,8 +16,9 @@ use super::guest_state;
 use super::host::Host;
 use super::machine_disk::{self, Machine, under_root};
 use super::role::Role;
-use super::{Replicas, launching, run_files};
+use super::{Replicas, run_files};
 use crate::aside::blocking;
+use crate::launching;
 use crate::libvirt::pacemaker;
 use crate::service::{Registration, Startup, Terms, VmRole};
 

@@ -20,8 +20,9 @@ use super::boot_disk;
 use super::definition::Layer;
 use super::definition::files::TPM_STATE;
 use super::definition::tree::Element;
-use super::machine_disk::{self, Machine, gather, is_disk_of_guest, tpm_folder, under_root};
+use super::machine_disk::{self, Machine, gather, tpm_folder, under_root};
 use super::origin::Origin;
+use crate::launching::is_disk_of_guest;
 use crate::service::{Startup, StartupImage};
 
 /// The size of the largest disk that is considered as a cloud-init seed.
