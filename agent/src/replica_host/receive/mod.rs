@@ -3,7 +3,7 @@
 //! A replication session is admitted only if the replica is assigned to this node at the session's epoch and the
 //! primary is authorized. Both conditions are checked again before each change set is acknowledged.
 
-mod fetch;
+mod compat;
 mod keepalive;
 pub mod live;
 mod local_session;
@@ -37,6 +37,7 @@ use tokio::sync::{OwnedMutexGuard, Semaphore, mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
+use self::compat::restore_fetch::FetchRequest;
 use self::keepalive::Keepalive;
 use self::rejections::{failed_over_error, stopped_error};
 use crate::codes;
@@ -162,11 +163,11 @@ impl Receiver {
                 self.serve_sender(link, (vm, &site), admitting, send, receive).await
             }
             (Hello::Fetch(_, hello), Caller::PeerNode { cap, member }) if allowed => {
-                let asked = fetch::FetchRequest { hello: *hello, resume_position: None, used_for: FetchUse::Log };
+                let asked = FetchRequest { hello: *hello, resume_position: None, used_for: FetchUse::Log };
                 Box::pin(self.serve_fetch((cap, member.key), asked, send)).await
             }
             (Hello::FetchFrom(_, hello, place, used_for), Caller::PeerNode { cap, member }) if allowed => {
-                let asked = fetch::FetchRequest { hello: *hello, resume_position: Some(place), used_for };
+                let asked = FetchRequest { hello: *hello, resume_position: Some(place), used_for };
                 Box::pin(self.serve_fetch((cap, member.key), asked, send)).await
             }
             (Hello::Rounds(_, vm), Caller::PeerNode { cap, member }) if allowed => {

@@ -9,17 +9,15 @@
 //! | `Writing` | writes the images; needs the other site only if the data comes in parts (batches) |
 //! | `Starting`, `Sending` | starts the VM, and sends its first recovery point |
 //!
-//! Like a failback, a restore fetches and writes through `HomeDisks`. `legacy` handles restores below format level 8.
+//! Like a failback, a restore fetches and writes through `HomeDisks`. `compat` handles restores below format level 8.
 
-mod fetching;
+mod compat;
 mod finishing;
-mod images;
 mod locks;
-mod older;
-mod parts;
 mod planning;
 mod preparing;
 pub(super) mod record;
+mod recovery;
 mod writing;
 
 use std::sync::Arc;
@@ -156,7 +154,7 @@ impl Restores {
             }
             RestoreStep::Writing => {
                 if restore.is_legacy {
-                    self.write_images(vm, self.legacy_plan_for(restore).await?).await
+                    self.write_legacy(restore).await
                 } else {
                     Box::pin(self.write_restore(self.current_job(restore).await?)).await
                 }?;

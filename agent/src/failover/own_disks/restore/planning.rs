@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use landfall_proto::id::{DiskTarget, Root, VmId};
+use landfall_proto::id::{DiskTarget, Root};
 use landfall_proto::internal::RunChoices;
 use landfall_proto::level::Form;
 use landfall_proto::message::data::Tip;
@@ -15,17 +15,16 @@ use landfall_replica::image::tree::content_root_of;
 use landfall_replica::image::unchanged::Volumes;
 use landfall_vm::launching::is_disk_of_guest;
 use landfall_vm::service::{Image, VmReport, VmState};
-use tokio::time::timeout;
 
+use super::compat;
 use crate::codes;
 use crate::decide::failover::log_space;
 use crate::decide::failover::own_disks::{Change, Disk, Plan, Purpose, TargetContent};
 use crate::failover::own_disks::restore::Restores;
 use crate::failover::own_disks::survey::{Objections, PlanRequest};
 use crate::node::answers::unexpected_response_error;
-use crate::node::blocking::blocking;
 use crate::node::rewind;
-use crate::send::spool::record::{PointContent, SenderRecord};
+use crate::send::spool::record::PointContent;
 
 /// How long planning waits for a recovery point that includes the VM's current disks.
 pub(super) const POINT_DEADLINE: Duration = Duration::from_secs(30);
@@ -45,10 +44,10 @@ pub(super) fn restore_request(primary: &Primary, disks: Vec<Disk>) -> PlanReques
 /// The correspondence between a VM's images, the disks of its newest recovery point and those of the target point.
 pub(super) struct DiskMapping<'a> {
     primary: &'a Primary,
-    images: Vec<Image>,
+    pub(super) images: Vec<Image>,
     present: PointContent,
     wanted: &'a [(DiskSpec, Root)],
-    matches: Vec<SameDisk>,
+    pub(super) matches: Vec<SameDisk>,
     /// The damaged disks, which get new images.
     pub(super) damaged: Objections,
 }
@@ -58,21 +57,12 @@ impl DiskMapping<'_> {
         self.present.disks.iter().find(|(disk, _)| disk == target).map(|(_, root)| *root)
     }
 
-    fn is_replicated_or_excluded(&self, image: &Image) -> bool {
+    pub(super) fn is_replicated_or_excluded(&self, image: &Image) -> bool {
         self.primary.excluded.contains(&image.target) || self.present_root(&image.target).is_some()
     }
 
-    /// Returns true if the newest recovery point was read from the VM's current images.
-    fn is_current(&self) -> bool {
-        let matches_image = |same: &SameDisk, image: &Image| {
-            image.target == same.now && same.image.is_none_or(|name| name == ImageName::of(&image.path, image.bytes))
-        };
-        let has_image = |same: &SameDisk| self.images.iter().any(|image| matches_image(same, image));
-        self.matches.iter().all(has_image) && self.images.iter().all(|image| self.is_replicated_or_excluded(image))
-    }
-
     /// Returns the content to restore into `image`, and how much it differs from the current content.
-    fn content_for(&self, image: &Image) -> Option<(RestoredDisk, Change)> {
+    pub(super) fn content_for(&self, image: &Image) -> Option<(RestoredDisk, Change)> {
         let same = self.matches.iter().find(|same| same.now == image.target)?;
         let (then, to) = self.wanted.iter().find(|(disk, _)| disk.target == same.then)?;
         let from = self.present_root(&image.target)?;
@@ -125,15 +115,9 @@ impl DiskMapping<'_> {
         sent.clone().all(is_same)
             && sent.count() == self.wanted.iter().filter(|(disk, _)| is_disk_of_guest(disk.target.as_str())).count()
     }
-
-    /// Returns the disks that `plan` writes, in log order.
-    pub(super) fn disks_to_write(&self, plan: &Plan) -> Vec<RestoredDisk> {
-        let paired = plan.overwritten_images().filter_map(|image| self.content_for(image));
-        (0..).zip(paired).map(|(number, (disk, _))| RestoredDisk { number, ..disk }).collect()
-    }
 }
 
-fn not_replicated_error(why: &str) -> Refusal {
+pub(super) fn not_replicated_error(why: &str) -> Refusal {
     Refusal::new(Class::Refused, codes::OLD_IMAGE_UNUSABLE, why)
         .remedy("try again once `landfall vm show VM` shows that the disk is replicated")
 }
@@ -163,7 +147,7 @@ impl Restores {
                     _ => return Err(unexpected_response_error("the replica host")),
                 }
             }
-            false => match_by_name(&present, wanted),
+            false => compat::match_by_name(&present, wanted),
         };
         let images = report.images.iter().filter(|image| is_disk_of_guest(image.target.as_str())).cloned().collect();
         Ok(DiskMapping { primary, images, present, wanted, matches: same, damaged: Objections::new() })
@@ -222,34 +206,6 @@ impl Restores {
         self.disks.plan_disks(request, Volumes::default()).await.map(|planned| planned.plan)
     }
 
-    /// Describes a legacy restore (below level 8) of `vm` to the `wanted` disks, or fails if it is not possible. Used
-    /// by both the dry run and the restore.
-    pub async fn describe_legacy_restore(&self, vm: VmId, wanted: &[(DiskSpec, Root)]) -> Result<Vec<String>, Refusal> {
-        let state = self.node.state();
-        let primary = state.primaries.get(&vm).ok_or_else(|| Refusal::not_found("vm", &vm.to_string()))?;
-        let report = self.local.primary_report(vm).await?;
-        self.senders.ensure_not_paused(vm)?;
-        self.local.obstacle_to_stop(&primary.vm).await?.map_or(Ok(()), Err)?;
-        let folder = self.senders.folder_path(vm);
-        let mapping =
-            match blocking(move || Ok(SenderRecord::read(&folder).and_then(|record| record.acknowledged))).await? {
-                Some(present) => Some(self.match_disks(primary, &report, present, wanted).await?),
-                None => None,
-            };
-        let mapping = match mapping.filter(DiskMapping::is_current) {
-            Some(mapping) => mapping,
-            None => {
-                let timed_out =
-                    |_| not_replicated_error("no recovery point includes all of the VM's current disks yet");
-                let taken =
-                    timeout(POINT_DEADLINE, self.senders.create_point(vm, false)).await.map_err(timed_out)??;
-                self.match_disks(primary, &report, taken.content.clone(), wanted).await?
-            }
-        };
-        let plan = self.plan_matched(&mapping, &RunChoices::default()).await?;
-        Ok([plan.notes(), self.restore_warnings(&report, &plan).await?].concat())
-    }
-
     pub(super) async fn restore_warnings(&self, report: &VmReport, plan: &Plan) -> Result<Vec<String>, Refusal> {
         let place = self.disks.find_log_location(plan.overwritten_images().cloned().collect()).await?;
         let shortage = log_space::space_warning(&self.node.name, plan.differing_bytes(), &place.folder, place.bytes);
@@ -262,11 +218,4 @@ impl Restores {
         }
         Ok(notes)
     }
-}
-
-/// Matches disks by target name, which is the only identity that a site of version 0.3.0 knows.
-fn match_by_name(present: &PointContent, wanted: &[(DiskSpec, Root)]) -> Vec<SameDisk> {
-    let targets = wanted.iter().map(|(disk, _)| &disk.target).filter(|target| is_disk_of_guest(target.as_str()));
-    let both = targets.filter(|target| present.disks.iter().any(|(disk, _)| disk == *target));
-    both.map(|target| SameDisk { then: target.clone(), now: target.clone(), image: None, overlap: None }).collect()
 }

@@ -16,8 +16,8 @@ use landfall_replica::image::{IndexFolder, durable};
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
-use super::images::remove_restore_files;
 use super::planning::DiskMapping;
+use super::recovery::remove_restore_files;
 use super::{Restore, restore_ended_error};
 use crate::decide::failover::own_disks::{DiskAction, Plan};
 use crate::decide::replica_host::arrival_times::point_name;

@@ -20,22 +20,22 @@ use tokio::sync::mpsc;
 use tokio::sync::oneshot::error::TryRecvError;
 use tokio::time::{Instant, timeout};
 
-use super::{FRAME_QUEUE_LEN, Receiver};
 use crate::codes;
 use crate::decide::replica_host::copies::{has_all_copies, single_copy_error};
 use crate::node::blocking::blocking;
 use crate::node::{assignment, peers};
+use crate::replica_host::receive::{FRAME_QUEUE_LEN, Receiver};
 use crate::replica_host::replicas::points::disk_identity::PointPair;
 
 /// The timeout for sending one frame to the primary. Both recovery points stay pinned while a send is blocked.
 const SEND_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A primary's request for the differences between two recovery points.
-pub(super) struct FetchRequest {
-    pub(super) hello: FetchHello,
+pub(in crate::replica_host::receive) struct FetchRequest {
+    pub(in crate::replica_host::receive) hello: FetchHello,
     /// The position to resume from. If `None`, reading restarts and skips the extents that the primary already has.
-    pub(super) resume_position: Option<FetchPlace>,
-    pub(super) used_for: FetchUse,
+    pub(in crate::replica_host::receive) resume_position: Option<FetchPlace>,
+    pub(in crate::replica_host::receive) used_for: FetchUse,
 }
 
 /// Matches the `requested` disks, given by their current names, to the disks of the recovery point. Fails if a disk has
@@ -55,7 +55,7 @@ fn match_disks(requested: &[DiskTarget], matches: &[SameDisk]) -> Result<Vec<Sam
 }
 
 impl Receiver {
-    pub(super) async fn serve_fetch(
+    pub(in crate::replica_host::receive) async fn serve_fetch(
         &self,
         (primary, key): (&Fqdn, Fingerprint),
         request: FetchRequest,

@@ -1,16 +1,30 @@
-//! The steps of a restore that started below format level 8. It fetches the differences between two recovery points
-//! through `legacy_fetch` and `legacy_parts`.
+//! The *legacy* restore protocol of version 0.5.0 and earlier (format level 7 and below).
+//!
+//! It is used for a restore that starts while a host of either site runs such a version, and to finish one that began
+//! before an upgrade. The replica host streams the differences between two recovery points into a staging log.
+//!
+//! This file has the steps. `planning` describes the restore, `record` persists its plan, `fetching` fills the log,
+//! `images` checks and writes the images, and `parts` does so in batches for `--in-place`.
 
-use landfall_proto::id::Root;
+mod fetching;
+mod images;
+mod parts;
+mod planning;
+mod record;
+
+use landfall_proto::id::{Root, VmId};
 use landfall_proto::model::DiskSpec;
 use landfall_proto::{Refusal, feature};
 
-use super::Restore;
-use super::images::LegacyPlan;
+pub(super) use self::planning::match_by_name;
+use self::record::LegacyPlan;
+use super::{Restore, Restores};
 use crate::codes;
 use crate::decide::replica_host::arrival_times::point_name;
-use crate::failover::own_disks::restore::Restores;
 use crate::send::schedule::demand::RequestedPoint;
+
+/// The file in a VM's restore folder that holds the `LegacyPlan`.
+pub(super) const LEGACY_RECORD_FILE: &str = "restore.json";
 
 impl Restores {
     pub(super) async fn prepare_legacy(&self, restore: &Restore) -> Result<(), Refusal> {
@@ -26,6 +40,15 @@ impl Restores {
         let prepared = self.legacy_plan_for(restore).await?;
         Box::pin(self.complete_log(restore, &prepared)).await?;
         Ok([prepared.left_alone, vec![restore.undo_note(prepared.from.sequence)]].concat())
+    }
+
+    pub(super) async fn write_legacy(&self, restore: &Restore) -> Result<(), Refusal> {
+        self.write_images(restore.vm(), self.legacy_plan_for(restore).await?).await
+    }
+
+    /// Writes the images of a restore that is gone from the committed state, from this host's record alone.
+    pub(super) async fn write_lost_legacy(&self, vm: VmId) -> Result<(), Refusal> {
+        self.write_images(vm, self.read_legacy_plan(vm).await?).await
     }
 
     /// Stages the differences between the recovery point just `taken` and the `wanted` disks while the VM is running.

@@ -23,15 +23,14 @@ use landfall_vm::aside::wait;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-use super::images::LegacyPlan;
 use super::parts::PartProgress;
-use super::restore_ended_error;
+use super::record::LegacyPlan;
 use crate::codes;
 use crate::decide::failover::log_space;
 use crate::decide::failover::next_task::Task;
 use crate::decide::failover::own_disks::required_headroom;
 use crate::failover::own_disks::fetch_session;
-use crate::failover::own_disks::restore::Restores;
+use crate::failover::own_disks::restore::{Restores, restore_ended_error};
 use crate::node::answers::unexpected_response_error;
 use crate::node::blocking::blocking;
 

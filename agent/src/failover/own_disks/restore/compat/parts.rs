@@ -12,13 +12,12 @@ use landfall_replica::image::unchanged::Volumes;
 use landfall_replica::image::{BLOCK_BYTES, IndexFolder};
 use serde::{Deserialize, Serialize};
 
-use super::Restore;
-use super::images::{LegacyPlan, images_of};
+use super::record::{LegacyPlan, images_of};
 use crate::decide::failover::log_space;
 use crate::decide::failover::next_task::Task;
 use crate::decide::failover::own_disks::{Plan, unusable_image_error};
 use crate::failover::own_disks::growth::ReservedGrowth;
-use crate::failover::own_disks::restore::Restores;
+use crate::failover::own_disks::restore::{Restore, Restores};
 use crate::node::blocking::blocking;
 
 /// The progress of an in-place restore.

@@ -1,0 +1,114 @@
+//! Recovers interrupted restores, and cleans up after finished ones.
+
+use std::path::Path;
+
+use landfall_proto::id::VmId;
+use landfall_proto::level::Form;
+use landfall_proto::model::{Command, PromotionId, RunStep, SiteChange};
+use landfall_proto::{Refusal, feature};
+use landfall_replica::folder::leftover;
+use landfall_replica::image::durable;
+use landfall_replica::image::restore::late_log;
+use landfall_store::State;
+
+use super::compat::LEGACY_RECORD_FILE;
+use super::record::PLAN_FILE;
+use crate::failover::own_disks::restore::Restores;
+use crate::node::blocking::blocking;
+use crate::node::half_written::{WRITING_MARKER, half_written_error, is_half_written, restore_dir};
+
+/// Deletes a restore's files. The log is deleted first and durably, so that the next restore cannot mistake it for its
+/// own. Performs blocking I/O.
+pub(super) fn remove_restore_files(folder: &Path, log: &Path) -> Result<(), Refusal> {
+    if log.exists() {
+        durable::remove(&late_log(log))?;
+        durable::remove(log)?;
+        durable::sync_folder(durable::folder_of(log))?;
+    }
+    leftover::remove(folder).map(drop)
+}
+
+impl Restores {
+    /// Signals the restore to the guest through a new VM generation ID, and clears the half-written marker.
+    pub(super) async fn end_writing(&self, vm: VmId, token: PromotionId) -> Result<(), Refusal> {
+        let generation = uuid::Builder::from_random_bytes(token.0.to_be_bytes()).into_uuid();
+        let service = self.node.vms.service()?;
+        service.close_images(vm).await?;
+        service.set_generation(vm, generation).await?;
+        let folder = restore_dir(&self.node, vm);
+        blocking(move || durable::remove(&folder.join(WRITING_MARKER)).and_then(|()| durable::sync_folder(&folder)))
+            .await
+    }
+
+    fn has_record(&self, vm: VmId) -> bool {
+        [LEGACY_RECORD_FILE, PLAN_FILE].iter().any(|name| restore_dir(&self.node, vm).join(name).exists())
+    }
+
+    /// Returns true if this host has a valid record of a restore of `vm`. The record is invalid once the site has
+    /// lifted the start block, as `vm unbar` can while this host is down, because the VM may have written its images
+    /// since.
+    pub(in crate::failover) fn can_complete_restore(&self, vm: VmId) -> bool {
+        let state = self.node.state();
+        let is_barred = state.level < feature::HALF_RESTORED || state.site.half_restored.contains(&vm);
+        is_barred && self.has_record(vm)
+    }
+
+    /// Finishes a restore that is gone from the committed state, for example after `cluster recover`. Half-written
+    /// images cannot be rolled back.
+    pub(in crate::failover) async fn complete_lost_restore(&self, vm: VmId) -> Result<(), Refusal> {
+        self.node.proposer.commit(Command::Probe).await?;
+        let state = self.node.state();
+        if state.site.restore_of(vm).is_some() || state.replicas.contains(&vm) || state.site.inbound.contains(&vm) {
+            return Ok(());
+        }
+        if is_half_written(&self.node, vm) {
+            if !self.can_complete_restore(vm) {
+                return Ok(());
+            }
+            self.local.wait_until_stopped(vm).await?;
+            if restore_dir(&self.node, vm).join(PLAN_FILE).exists() {
+                Box::pin(self.write_restore(self.open_job(vm).await?)).await?;
+            } else {
+                self.write_lost_legacy(vm).await?;
+            }
+        }
+        if state.site.half_restored.contains(&vm) {
+            self.node.proposer.commit(Command::Site(Form, Box::new(SiteChange::Unbar(Form, vm)))).await?;
+        }
+        self.clear_restore(vm).await
+    }
+
+    /// Clears the half-written marker of `vm`, because an operator has abandoned its restore.
+    pub(crate) async fn abandon_restore(&self, vm: VmId) -> Result<(), Refusal> {
+        let folder = restore_dir(&self.node, vm);
+        blocking(move || durable::remove(&folder.join(WRITING_MARKER))).await
+    }
+
+    /// Returns true if a restore ended before it locked `vm` and left files behind. Unlocking the VM again deletes
+    /// them.
+    pub(in crate::failover) fn has_leftover_log(&self, state: &State, vm: VmId) -> bool {
+        let is_over = state.site.restore_of(vm).is_none() && !state.site.is_being_restored(vm);
+        is_over && state.primaries.contains(&vm) && self.has_record(vm)
+    }
+
+    /// Releases a restore's images and deletes its files. Must run before `vm` is unlocked, which can start it.
+    pub(in crate::failover) async fn clear_restore(&self, vm: VmId) -> Result<(), Refusal> {
+        let folder = restore_dir(&self.node, vm);
+        let state = self.node.state();
+        // A restarted agent unlocks the VM even while a restore is prefetching. Keep that restore's log.
+        let is_logging = state.site.restore_of(vm).is_some_and(|(.., row)| row.progress.step == RunStep::Waiting);
+        if !folder.exists() || is_logging {
+            return Ok(());
+        }
+        // If the VM has left this site, its old disks are blocked by other means.
+        if is_half_written(&self.node, vm) && !state.replicas.contains(&vm) {
+            return Err(half_written_error(vm));
+        }
+        self.close_job(vm).await?;
+        if state.primaries.contains(&vm) {
+            self.disks.release_images(vm).await?;
+        }
+        let log = self.disks.log_path(vm);
+        blocking(move || remove_restore_files(&folder, &log)).await
+    }
+}
