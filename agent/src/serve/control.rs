@@ -12,7 +12,7 @@ use crate::cluster::membership::{address_change, renewal, rollback, rotation};
 use crate::cluster::owner;
 use crate::codes;
 use crate::decide::cluster::proposal_rights;
-use crate::failover::admission::peer;
+use crate::failover::admission::compat::cached_checks;
 use crate::failover::split_brain::rights;
 use crate::node::no_quorum::no_quorum_error;
 use crate::node::vm_service_wait::{await_registered, await_settings};
@@ -73,7 +73,7 @@ impl AgentContext {
                     release::handle_hand_off(self, cap, details).await
                 }
                 ControlRequest::Runs(vm) => release::answer_is_running(self, cap, vm).await,
-                ControlRequest::Rehearsal(_, vm) => peer::handle_legacy_request(&self.node, cap, vm).await,
+                ControlRequest::Rehearsal(_, vm) => cached_checks::handle_legacy_request(&self.node, cap, vm).await,
                 ControlRequest::Return { vm, back, parent, check } => {
                     split_brain::handle_reversal(
                         self,

@@ -2,8 +2,9 @@
 //! would start.
 //!
 //! `Admissions` queries the hosts of this site, `host` runs the preflight check on each, and `peer` queries the other
-//! site. `decide::failover::admission` evaluates the results.
+//! site. `decide::failover::admission` evaluates the results. `compat` handles sites below format level 7.
 
+pub(crate) mod compat;
 pub(super) mod host;
 pub mod peer;
 

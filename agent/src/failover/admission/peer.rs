@@ -3,19 +3,17 @@
 use landfall_proto::id::{Fqdn, VmId};
 use landfall_proto::level::Form;
 use landfall_proto::message::admission::Admission;
-use landfall_proto::message::control::ControlAnswer;
 use landfall_proto::message::site::{SiteAnswer, SiteRequest};
 use landfall_proto::model::{Peer, Primary, Replica};
 use landfall_proto::{Refusal, feature};
 use landfall_store::State;
-use tokio::time::timeout;
 
+use super::compat::cached_checks::request_legacy_check;
 use super::{CACHED_RESULT_TIMEOUT, PREFLIGHT_TIMEOUT, Start};
 use crate::decide::failover::admission::preflight_pending_error;
 use crate::failover::Failover;
-use crate::failover::leaving::remote_state::{RemoteState, query_remote_state};
 use crate::failover::own_disks::encryption::check_plaintext_vm;
-use crate::node::{Node, notes, peers, rpc};
+use crate::node::{Node, peers, rpc};
 
 /// Returns a warning if the site `peer` is too old to run preflight checks on request.
 pub fn old_version_warning(state: &State, peer: &Fqdn) -> Option<String> {
@@ -44,7 +42,7 @@ pub async fn request_admission(node: &Node, state: &State, primary: &Primary, ov
     })
 }
 
-const NO_RESPONSE_REASON: &str = "it does not answer";
+pub(super) const NO_RESPONSE_REASON: &str = "it does not answer";
 
 async fn request_fresh_check(node: &Node, peer: &Peer, vm: VmId, overcommit: bool) -> Result<Admission, String> {
     // Send a cheap request first, to detect an unreachable site without waiting for the preflight timeout.
@@ -61,29 +59,8 @@ async fn request_fresh_check(node: &Node, peer: &Peer, vm: VmId, overcommit: boo
     Ok(admission)
 }
 
-/// Queries an older site, which can only report the results of its periodic background checks.
-async fn request_legacy_check(
-    node: &Node,
-    peer: &Peer,
-    primary: &Primary,
-    warning: String,
-) -> Result<Admission, String> {
-    let mut admission = Admission::default();
-    match query_remote_state(node, &node.state(), primary).await {
-        RemoteState::Kept(refusal) => admission.obstacles.push(refusal),
-        RemoteState::Silent => return Err(NO_RESPONSE_REASON.to_owned()),
-        RemoteState::Runs | RemoteState::Off | RemoteState::Untold => {}
-    }
-    admission.warnings.push(warning);
-    let request = rpc::rehearsal(primary.vm.id);
-    if let Ok(Ok(Ok(notes))) = timeout(2 * CACHED_RESULT_TIMEOUT, peers::ask_peer(node, peer, &request)).await {
-        admission.warnings.extend(notes.iter().map(|note| format!("at {}, {}", primary.to, note.message)));
-    }
-    Ok(admission)
-}
-
 /// Returns the replica of `vm` only if `from` is its primary site, so that no site learns about another's VMs.
-fn authorized_replica<'a>(state: &'a State, from: &Fqdn, vm: VmId) -> Result<&'a Replica, Refusal> {
+pub(super) fn authorized_replica<'a>(state: &'a State, from: &Fqdn, vm: VmId) -> Result<&'a Replica, Refusal> {
     let replica = state.replicas.get(&vm).filter(|replica| replica.primary == *from);
     replica.ok_or_else(|| Refusal::not_found("vm", &vm.to_string()))
 }
@@ -104,15 +81,4 @@ pub async fn handle_request(
             .extend(check_plaintext_vm(&state, vm, "a planned failover starts the VM from its replica's files").err());
     }
     Ok(SiteAnswer::Admission(Form, admission))
-}
-
-/// Handles an older site's request for notes on how a failover would change its VM.
-pub async fn handle_legacy_request(node: &Node, from: &Fqdn, vm: VmId) -> ControlAnswer {
-    match authorized_replica(&node.state(), from, vm) {
-        Ok(replica) => ControlAnswer::Notes(
-            Form,
-            notes::fetch_from_member(node, replica.holder, Some(vm), CACHED_RESULT_TIMEOUT).await,
-        ),
-        Err(unknown) => ControlAnswer::Refused(unknown),
-    }
 }
