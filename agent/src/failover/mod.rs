@@ -1,7 +1,7 @@
 //! Carries out this host's share of committed failovers, failbacks, reversals and restores.
 //!
 //! A command only commits a request. On every host, `Failover` compares the committed state with the local state and
-//! starts the missing work (`dispatch`), one task per VM at a time. A step that a crash interrupted is therefore
+//! starts the missing work (`tasks`), one task per VM at a time. A step that a crash interrupted is therefore
 //! repeated, and nothing depends on the process that issued the command.
 //!
 //! | module | main type | purpose |
@@ -10,8 +10,8 @@
 //! | `hosts` | `LocalVms` | locks and stops the VMs that this host may not run |
 //! | `admission` | `Admissions` | checks that a VM would start on its next host |
 //! | `own_disks` | `OwnImages`, `Restores`, `Failbacks` | writes a restore or failback into a VM's original images |
-//! | `failed_over` | `FailedOverVms` | runs VMs from replicas, for real and test failovers |
-//! | `departure` | `Failover` | stops a VM and hands it over in a planned failover |
+//! | `running` | `FailedOverVms` | runs VMs from replicas, for real and test failovers |
+//! | `leaving` | `Failover` | stops a VM and hands it over in a planned failover |
 //! | `reversal` | `Failover` | reverses the direction of replication after a failover |
 //! | `split_brain` | `Failover` | detects and resolves diverged versions of a VM |
 //!

@@ -1,7 +1,7 @@
 //! Carries chitchat's messages over the agent's QUIC connections.
 //!
 //! chitchat sends from inside its main loop, so sending must not block. Each peer has a bounded queue and a task that
-//! connects and writes. Incoming messages are accepted only from members, and pass through the [`sieve`](super::filter).
+//! connects and writes. Incoming messages are accepted only from members, and pass through [`super::filter`].
 //! They are attributed to the address in the member list, regardless of the packet's source.
 
 use std::collections::BTreeMap;

@@ -1,7 +1,7 @@
 //! A bounds-checked parser and an encoder for chitchat's wire format.
 //!
 //! chitchat's decoder trusts its input: it creates state for every node in a message, and asserts on values that the
-//! sender controls. Messages are therefore parsed here first, and only the part that the [`sieve`](super::filter)
+//! sender controls. Messages are therefore parsed here first, and only the part that [`super::filter`]
 //! accepts is re-encoded for chitchat. The format is that of chitchat 0.11.2, so that version is pinned.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};

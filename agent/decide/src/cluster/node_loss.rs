@@ -1,4 +1,4 @@
-//! Decides when an unreachable node is declared down. The `reassignment` module decides where its replicas go.
+//! Decides when an unreachable node is declared down. `replica_reassignment` decides where its replicas go.
 //!
 //! Gossip only prompts the leader to check. When a node's messages are overdue, the leader probes it directly and
 //! through up to two other members. A node is declared down only if gossip reports it missing, it has sent nothing for

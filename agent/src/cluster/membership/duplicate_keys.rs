@@ -1,4 +1,5 @@
-//! Watches incoming connections for a node key that two hosts use at once ([`twins`](crate::decide::cluster::duplicate_keys)).
+//! Watches incoming connections for a node key that two hosts use at once
+//! ([`crate::decide::cluster::duplicate_keys`]).
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

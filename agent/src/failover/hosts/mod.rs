@@ -4,9 +4,9 @@
 //! |---|---|---|
 //! | `locks` | `LocalVms` | sets bars (start blocks) on VMs |
 //! | `shutdown` | `LocalVms` | shuts a VM down and confirms that it is off |
-//! | `stale_bars` | `Failover` | removes bars that are no longer needed |
+//! | `bars` | `Failover` | removes bars that are no longer needed |
 //! | `strays` | `FailedOverVms` | handles local VMs that the committed state places elsewhere |
-//! | `ended_runs` | `FailedOverVms` | stops a VM whose failover was cancelled or moved without this host |
+//! | `abandoned_runs` | `FailedOverVms` | stops a VM whose failover was cancelled or moved without this host |
 
 pub(super) mod abandoned_runs;
 pub(super) mod bars;

@@ -4,15 +4,15 @@
 //! wrote while it was failed over:
 //!
 //! - `rounds` fetches the changes directly from the other site;
-//! - `failback` and `writeback` copy them from a replica at this site;
+//! - `failback` and `replica_writer` copy them from a replica at this site;
 //! - `move_in` handles a VM that was failed over to its own home site.
 //!
 //! `OwnImages` provides what both need:
 //!
-//! - `home_images` identifies the images, and `damage` finds the unreadable ones;
-//! - `disk_plan` plans the writes, for a dry run and again before the first write;
+//! - `image_selection` identifies the images, and `damage` finds the unreadable ones;
+//! - `survey` plans the writes, for a dry run and again before the first write;
 //! - `other_hosts` checks that no other host uses an image file, and `volumes` blocks their use of shared volumes;
-//! - `holder_session` fetches changed blocks, and `staging_log` stores them until they are written;
+//! - `fetch_session` fetches changed blocks, and `log` stores them until they are written;
 //! - `space_needs` estimates the disk space for a move, and `progress` holds each VM's in-memory state.
 //!
 //! In addition, `growth` reserves disk space, `encryption` guards encrypted disks, and `pending_starts` (part of

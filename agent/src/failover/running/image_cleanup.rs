@@ -163,7 +163,7 @@ impl FailedOverVms {
         let Some(replica) = state.replicas.get(&vm).filter(|_| self.has_no_local_run(&state, vm)) else {
             return Ok(());
         };
-        // If the VM is still on this host, `ended_runs` must stop it first.
+        // If the VM is still on this host, `abandoned_runs` must stop it first.
         if self.node.vms.vm(vm).is_some_and(|report| report.role != VmRole::Replica) {
             return Ok(());
         }

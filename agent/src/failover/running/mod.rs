@@ -4,13 +4,14 @@
 //! - `runs` registers and starts the VM, from the files that `images` creates or `last_images` has kept;
 //! - `network`, `seed_image` and `drill_network` set up its network;
 //! - `forks` lets it add recovery points, and `blockcommit_guard` keeps it from overwriting existing ones;
-//! - `relocation` hands it to another host or to its home site;
-//! - `rollback` returns a VM that fails to start, and `lost_storage` reassigns one whose images are lost;
-//! - `cancel` ends a failover, `test_cleanup` ends a test, and `cleanup` deletes their files once that is safe;
-//! - `copy_retention` prunes the replica's other copies after a failover is completed.
+//! - `host_change` hands it to another host or to its home site;
+//! - `move_rollback` returns a VM that fails to start, and `lost_storage` reassigns one whose images are lost;
+//! - `cancellation` ends a failover, `test_cleanup` ends a test, and `image_cleanup` deletes their files once that is
+//!   safe;
+//! - `copy_pruning` prunes the replica's other copies after a failover is completed.
 //!
 //! Three modules extend other types. `terms` (`LocalVms`) sets the conditions for starting another site's VM,
-//! `power_state` (`LocalVms`) records that a VM is off on purpose, and `obstacles` (`Admissions`) monitors what would
+//! `intended_stop` (`LocalVms`) records that a VM is off on purpose, and `obstacles` (`Admissions`) monitors what would
 //! keep a VM from running.
 
 pub(super) mod blockcommit_guard;

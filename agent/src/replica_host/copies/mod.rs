@@ -3,7 +3,7 @@
 //! | module | runs on | purpose |
 //! |---|---|---|
 //! | `owner` | the leader | adds and removes copies to match the `copies` setting |
-//! | `forwarder` | the replica host | forwards a change set as it arrives, and waits until each copy has staged it |
+//! | `forwarding` | the replica host | forwards a change set as it arrives, and waits until each copy has staged it |
 //! | `commit` | the replica host | decides when a recovery point may be listed and acknowledged |
 //! | `second_copy` | each other node with a copy | stages change sets, and applies them on request |
 //!

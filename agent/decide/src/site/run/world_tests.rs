@@ -1,6 +1,6 @@
 //! For the model of runs: two sites with two VMs, and each step that their nodes and owners can take.
 //!
-//! The states and the decisions are the real ones. This file plays what `failover` and `site::driving` do with them.
+//! The states and the decisions are the real ones. This file plays what `failover` and `site::run` do with them.
 
 use landfall_proto::level::{Form, Level};
 use landfall_proto::message::control::HandOffRequest;
