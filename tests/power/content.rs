@@ -9,9 +9,11 @@ use landfall_proto::message::data::{ChangeSet, Extent, Tip};
 use landfall_proto::model::DiskSpec;
 use landfall_proto::seam::{Clock, Time};
 use landfall_replica::folder::ReplicaStore;
+use landfall_replica::image::align::{Alignment, Holder};
+use landfall_replica::image::extent::Proof;
 use landfall_replica::image::{
-    BLOCK_BYTES, Baseline, Comparison, HashIndex, IndexWriter, Question, Readable, Stretch, content_root, scan,
-    send_ranges,
+    BLOCK_BYTES, Baseline, Budget, Hash, HashIndex, IndexFolder, IndexForm, Proven, Question, Readable, Stretch,
+    content_root, scan, scan_part,
 };
 
 /// The disks' sizes: many blocks, and an end within a block.
@@ -52,24 +54,34 @@ pub fn change_set(
 ) -> Result<(ChangeSet, Vec<Extent>), Refusal> {
     let mut extents = Vec::new();
     for (at, data) in at_point(sequence).into_iter().enumerate() {
-        let mut sink = |extent| {
+        // A folder of its own, so that no index of an earlier change set is found.
+        let folder = tempfile::tempdir_in(scratch).unwrap();
+        let indexes = IndexFolder::open(folder.path())?.with_form(IndexForm::Leaves);
+        let target = target(at);
+        let content = Memory(data);
+        let take = |extent: Extent| {
             extents.push(extent);
-            Ok(())
+            Ok::<_, Refusal>(())
         };
+        let mut sink = Proven { proof: Proof::Blocks, take };
         match base {
             Some(base) => {
-                let before = index(scratch, &at_point(base.sequence)[at]);
-                let writer = IndexWriter::create(&scratch.join("now"), data.len() as u64, BLOCK_BYTES)?;
-                scan(&Memory(data), at as u16, Baseline::Index(&before), writer, &NoClock, &mut sink)?;
+                let before = index(&indexes, &target, &Memory(at_point(base.sequence).swap_remove(at)));
+                let writer = indexes.begin(&target, content.bytes())?;
+                scan(&content, at as u16, Baseline::Index(&before), writer, &NoClock, &mut sink)?;
             }
             None => {
-                let own = index(scratch, &data);
-                let mut comparison = Comparison::new(data.len() as u64);
-                while let Some(Question { node_bytes, first, count }) = comparison.next_question() {
-                    let mine = own.node_hashes(u64::from(node_bytes), first, count)?;
-                    comparison.answer(&mine, &store.hashes(&target(at), node_bytes, first, count)?)?;
-                }
-                send_ranges(&Memory(data), at as u16, &comparison.into_ranges(), None, &mut sink)?;
+                // As the sender does: make the index describe the replica, then scan the blocks that differed.
+                let own = index(&indexes, &target, &content);
+                let mut holder = StoredDisk { store: &mut *store, target: &target };
+                let mut alignment = Alignment::new(&mut holder);
+                let mut update = indexes.begin_update(&target, &own)?;
+                while !alignment.step(&mut update, u64::MAX)? {}
+                let root = indexes.keep_update(&target, update)?;
+                let aligned = indexes.find(&target, &root)?.unwrap();
+                let mut update = indexes.begin_update(&target, &aligned)?;
+                let mut budget = Budget::new(u64::MAX, u64::MAX);
+                scan_part(&content, at as u16, &alignment.differing, &mut update, &mut budget, &mut sink)?;
             }
         }
     }
@@ -81,11 +93,28 @@ pub fn change_set(
     Ok((ChangeSet { base, tip, disks, taken_at, consistency, stays, resume_at: 0 }, extents))
 }
 
-fn index(scratch: &Path, data: &[u8]) -> HashIndex {
-    let path = scratch.join("before");
-    let writer = IndexWriter::create(&path, data.len() as u64, BLOCK_BYTES).unwrap();
-    scan(&Memory(data.to_vec()), 0, Baseline::None, writer, &NoClock, &mut |_| Ok(())).unwrap();
-    HashIndex::open(&path).unwrap().unwrap()
+fn index(indexes: &IndexFolder, target: &DiskTarget, content: &Memory) -> HashIndex {
+    let writer = indexes.begin(target, content.bytes()).unwrap();
+    let root = scan(content, 0, Baseline::None, writer, &NoClock, &mut |_| Ok(())).unwrap().root;
+    indexes.keep(target, &root).unwrap();
+    indexes.find(target, &root).unwrap().unwrap()
+}
+
+/// One disk of a store, which answers a resync as its replica host would.
+struct StoredDisk<'a> {
+    store: &'a mut ReplicaStore,
+    target: &'a DiskTarget,
+}
+
+impl Holder for StoredDisk<'_> {
+    fn hashes(&mut self, questions: &[Question]) -> Result<Vec<Vec<Hash>>, Refusal> {
+        let answer = |asked: &Question| self.store.hashes(self.target, asked.node_bytes, asked.first, asked.count);
+        questions.iter().map(answer).collect()
+    }
+
+    fn grows_by_zeroes(&self) -> bool {
+        true
+    }
 }
 
 /// A disk in memory; long runs of zeroes are holes.

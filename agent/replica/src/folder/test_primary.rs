@@ -13,10 +13,13 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
 use super::{Begun, Epochs, ReplicaStore};
+use crate::image::align::{Alignment, Holder};
+use crate::image::durable::faults;
 use crate::image::test_disk::MemoryDisk;
 use crate::image::tree::content_root_of;
 use crate::image::{
-    BLOCK_BYTES, Baseline, Comparison, HashIndex, IndexWriter, Question, content_root, scan, send_ranges,
+    BLOCK_BYTES, Baseline, Budget, Hash, HashIndex, IndexFolder, IndexForm, IndexWriter, Question, content_root, scan,
+    scan_part,
 };
 use landfall_kit::content::{StepClock, random_bytes};
 
@@ -155,22 +158,35 @@ impl Primary {
         }
     }
 
-    /// Resyncs against `store` and returns the extents that it lacks.
+    /// Resyncs against `store` as the sender does, and returns the extents that it lacks.
     pub(crate) fn resync_extents(&self, store: &mut ReplicaStore) -> Vec<Extent> {
+        let folder = tempfile::tempdir_in(&self.scratch).unwrap();
+        let indexes = IndexFolder::open(folder.path()).unwrap().with_form(IndexForm::Leaves);
         let mut extents = Vec::new();
         for (at, (target, data)) in self.disks.iter().enumerate() {
-            let (own, _) = self.index("own", data);
-            let mut comparison = Comparison::new(data.len() as u64);
-            while let Some(Question { node_bytes, first, count }) = comparison.next_question() {
-                let mine = own.node_hashes(u64::from(node_bytes), first, count).unwrap();
-                comparison.answer(&mine, &store.hashes(target, node_bytes, first, count).unwrap()).unwrap();
-            }
-            let ranges = comparison.into_ranges();
-            let mut sink = |extent| {
+            let disk = MemoryDisk(data.clone());
+            // Injected faults are meant for the store, so the sender's own files are written outside them.
+            let own = faults::outside(|| {
+                let writer = indexes.begin(target, data.len() as u64).unwrap();
+                let root = scan(&disk, 0, Baseline::None, writer, &StepClock::default(), &mut |_| Ok(())).unwrap().root;
+                indexes.keep(target, &root).unwrap();
+                indexes.find(target, &root).unwrap().unwrap()
+            });
+            let mut update = faults::outside(|| indexes.begin_update(target, &own)).unwrap();
+            let mut holder = StoredDisk { store: &mut *store, target };
+            let mut alignment = Alignment::new(&mut holder);
+            while !alignment.step(&mut update, u64::MAX).unwrap() {}
+            let mut sink = |extent: Extent| {
                 extents.push(extent);
-                Ok(())
+                Ok::<_, Refusal>(())
             };
-            send_ranges(&MemoryDisk(data.clone()), at as u16, &ranges, None, &mut sink).unwrap();
+            faults::outside(|| {
+                let root = indexes.keep_update(target, update).unwrap();
+                let aligned = indexes.find(target, &root).unwrap().unwrap();
+                let mut update = indexes.begin_update(target, &aligned).unwrap();
+                let mut budget = Budget::new(u64::MAX, u64::MAX);
+                scan_part(&disk, at as u16, &alignment.differing, &mut update, &mut budget, &mut sink).unwrap();
+            });
         }
         extents
     }
@@ -187,6 +203,23 @@ impl Primary {
         };
         stage(store, &set, &extents)?;
         store.commit()
+    }
+}
+
+/// One disk of a store, which answers a resync as its replica host would.
+struct StoredDisk<'a> {
+    store: &'a mut ReplicaStore,
+    target: &'a DiskTarget,
+}
+
+impl Holder for StoredDisk<'_> {
+    fn hashes(&mut self, questions: &[Question]) -> Result<Vec<Vec<Hash>>, Refusal> {
+        let answer = |asked: &Question| self.store.hashes(self.target, asked.node_bytes, asked.first, asked.count);
+        questions.iter().map(answer).collect()
+    }
+
+    fn grows_by_zeroes(&self) -> bool {
+        true
     }
 }
 

@@ -144,7 +144,7 @@ mod tests {
     use rand::{Rng, SeedableRng};
 
     use super::*;
-    use crate::image::{Baseline, HashIndex, IndexWriter, extent, scan, search};
+    use crate::image::{Baseline, HashIndex, IndexWriter, extent, scan, search_range};
 
     const REGION: usize = REGION_BYTES as usize;
 
@@ -184,7 +184,9 @@ mod tests {
 
             change(&mut content, &mut random);
             File::options().write(true).open(&path).unwrap().write_all_at(&content, 0).unwrap();
-            let found = search(&disk, &HashIndex::open(&index_path).unwrap().unwrap(), &mut |_| {}).unwrap();
+            let index = HashIndex::open(&index_path).unwrap().unwrap();
+            let mut found = Vec::new();
+            search_range(&disk, &index, 0..bytes as u64, &mut |block| found.push(block), &mut |_| {}).unwrap();
             let blocks = (0..).step_by(ALIGNMENT).zip(copy.chunks(ALIGNMENT).zip(content.chunks(ALIGNMENT)));
             for (offset, (before, now)) in blocks {
                 assert_eq!(found.iter().any(|range| range.contains(&offset)), before != now, "seed {seed}, {offset}");

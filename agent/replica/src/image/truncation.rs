@@ -109,7 +109,7 @@ mod tests {
             let differing = now.chunks(4096).zip(before.chunks(4096)).zip((0..).step_by(4096));
             let mut missed = differing.filter(|((now, before), _)| now != before).map(|(_, at)| at);
             let first = missed.find(|at| !written.iter().any(|range| range.contains(at)));
-            let found = cut_end(&MemoryDisk(now), &index, &written).unwrap();
+            let found = cut_end_outside(&MemoryDisk(now), &index, &written.into_iter().collect()).unwrap();
             prop_assert_eq!(found, first.map(|at| at..BYTES as u64));
         }
     }

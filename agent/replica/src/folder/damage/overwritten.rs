@@ -143,7 +143,7 @@ mod tests {
 
         let mut store = ReplicaStore::open(&path, VM).unwrap();
         let before = std::fs::read(&base).unwrap();
-        store.retain_only(newest.sequence).unwrap();
+        store.retain_only_and_from(newest.sequence, u64::MAX).unwrap();
         store.set_recovery_points(0).unwrap();
         assert_eq!(store.overwritten_points(), [1, 2, 3]);
         assert!(store.damage().is_some() && std::fs::read(&base).unwrap() == before);

@@ -172,7 +172,7 @@ fn a_failover_that_becomes_final_leaves_a_test_its_point() {
     }
     let point = PointName { sequence: 1, root: store.manifest().points[0].root };
     drop(store.begin_run(RUN, point, true).unwrap());
-    store.retain_only(3).unwrap();
+    store.retain_only_and_from(3, u64::MAX).unwrap();
     assert_eq!(listed(&store), [1, 3]);
     check_points(&store, &primary.history);
 }

@@ -142,12 +142,12 @@ fn a_final_failover_keeps_its_point_alone() {
     }
     let run = store.begin_run(RUN, name(&store, 2), false).unwrap();
     run.make(&|_| false, &mut |_| Ok(())).unwrap();
-    store.retain_only(2).unwrap();
-    store.retain_only(2).unwrap();
+    store.retain_only_and_from(2, u64::MAX).unwrap();
+    store.retain_only_and_from(2, u64::MAX).unwrap();
     assert_eq!(listed(&store), [2]);
     check_points(&store, &primary.history);
     check_overlays(&run, &primary.history[&2]);
-    assert_eq!(store.retain_only(9).unwrap_err().code, "not_found");
+    assert_eq!(store.retain_only_and_from(9, u64::MAX).unwrap_err().code, "not_found");
     // Its content can be compared and continued from there.
     assert!(store.hashes(&"vda".parse().unwrap(), 4096, 0, 4).is_ok());
 }

@@ -349,7 +349,7 @@ fn a_tick_displaces_no_point_and_a_final_failover_keeps_the_later_ticks() {
     let _run = holder.store.pin(Some(5)).unwrap();
     holder.cycles(1);
     assert_eq!(listed(&holder.store), [1, 3, 5, 6, 8]);
-    holder.store.retain_only(5).unwrap();
+    holder.store.retain_only_and_from(5, u64::MAX).unwrap();
     holder.check([2, 7]);
 }
 
