@@ -5,6 +5,7 @@
 
 #[doc(hidden)]
 pub mod codes;
+mod compat;
 pub mod evidence;
 pub mod folder;
 pub mod home;

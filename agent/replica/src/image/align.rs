@@ -9,10 +9,10 @@ use landfall_proto::Refusal;
 
 use super::block_hashes;
 use super::blocks::Blocks;
-use super::compare::{LEVEL_NODE_BYTES, Question};
 use super::entry::Entry;
 use super::index::{HASH_BYTES, UNKNOWN};
 use super::index_update::IndexUpdate;
+use super::question::{LEVEL_NODE_BYTES, Question};
 use super::tree::{self, BLOCK_BYTES, Hash};
 use super::zeroes;
 

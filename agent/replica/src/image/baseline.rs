@@ -30,7 +30,7 @@ pub(super) enum PieceDiff {
 }
 
 /// For each block of a piece: its hash, and whether it differs from the baseline.
-pub(super) struct HashedBlocks {
+pub(crate) struct HashedBlocks {
     pub blocks: Vec<Hash>,
     pub differs: Vec<bool>,
 }

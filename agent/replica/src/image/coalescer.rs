@@ -10,7 +10,7 @@ use super::scan::ExtentSink;
 use super::tree::{BLOCK_BYTES, Hash, is_zero};
 
 /// Collects one disk's changed blocks into extents and passes them to a sink.
-pub(super) struct Coalescer<'a> {
+pub(crate) struct Coalescer<'a> {
     disk: u16,
     pending: Option<Extent>,
     /// The hashes of the data blocks in the pending extent.

@@ -358,17 +358,6 @@ impl HashIndex {
         Ok(())
     }
 
-    /// Marks the byte `range` as unknown, so that the next scan reports it as changed.
-    pub fn forget(&mut self, range: &Range<u64>) -> Result<(), Refusal> {
-        let (mut block, end) = (range.start / self.node_bytes, range.end.div_ceil(self.node_bytes).min(self.count()));
-        while block < end {
-            let count = (end - block).min(BUFFER_BYTES as u64 / HASH_BYTES);
-            self.patch(block, &vec![UNKNOWN; count as usize])?;
-            block += count;
-        }
-        Ok(())
-    }
-
     /// Extends the index to a disk of `disk_bytes` and clears the root. All new nodes and a short last node are marked
     /// as zeroes; the caller patches those that hold data. Fails for a sender's index, which must be rebuilt instead.
     pub fn grow(&mut self, disk_bytes: u64) -> Result<(), Refusal> {

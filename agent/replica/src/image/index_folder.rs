@@ -25,12 +25,12 @@ use super::zeroes;
 /// A directory of a sender's hash indexes, each named after its disk and root hash.
 #[derive(Clone, Debug)]
 pub struct IndexFolder {
-    folder: PathBuf,
+    pub(crate) folder: PathBuf,
     form: IndexForm,
 }
 
-const INDEX_SUFFIX: &str = ".index";
-const LOG_SUFFIX: &str = ".redo";
+pub(crate) const INDEX_SUFFIX: &str = ".index";
+pub(crate) const LOG_SUFFIX: &str = ".redo";
 const PARTIAL_SUFFIX: &str = ".partly";
 /// Suffix of a fuzzy index, which matches no single point in time. It has no root in its name, so a disk has at most
 /// one.
@@ -70,24 +70,6 @@ impl IndexFolder {
         Ok(HashIndex::open(&self.index_path(target, root))?.filter(|index| index.root() == Some(*root)))
     }
 
-    /// Returns any block index of `target` for a disk of `disk_bytes`, regardless of its root.
-    pub fn any(&self, target: &DiskTarget, disk_bytes: u64) -> Result<Option<HashIndex>, Refusal> {
-        let list_error = |error| fault("list", &self.folder, &error);
-        let prefix = format!("{target}-");
-        for entry in std::fs::read_dir(&self.folder).map_err(list_error)? {
-            let path = entry.map_err(list_error)?.path();
-            let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
-            if !name.starts_with(&prefix) || !name.ends_with(INDEX_SUFFIX) {
-                continue;
-            }
-            let fits = |index: &HashIndex| index.disk_bytes() == disk_bytes && index.node_bytes() == BLOCK_BYTES;
-            if let Some(index) = HashIndex::open(&path)?.filter(fits) {
-                return Ok(Some(index));
-            }
-        }
-        Ok(None)
-    }
-
     /// Like [`IndexFolder::find`], but first converts an index whose older format does not support updates.
     pub fn find_to_update(&self, target: &DiskTarget, root: &Root) -> Result<Option<HashIndex>, Refusal> {
         let Some(index) = self.find(target, root)?.filter(|index| !index.has_table()) else {
@@ -95,23 +77,6 @@ impl IndexFolder {
         };
         self.convert(target, &index)?;
         self.find(target, root)
-    }
-
-    /// Rewrites a block `index` of `target` in this folder's form, without reading the disk. Discards pending redo
-    /// logs, and deletes the index if it turns out to be damaged.
-    pub fn convert(&self, target: &DiskTarget, index: &HashIndex) -> Result<(), Refusal> {
-        let mut writer = self.begin(target, index.disk_bytes())?;
-        let written = writer.push_index(index).and_then(|()| writer.finish());
-        let root = written.inspect_err(|_| _ = durable::remove(&durable::temporary(&self.fuzzy_path(target))))?;
-        // Redo logs refer to file offsets, which the conversion invalidates.
-        self.remove_where(|name| {
-            name.ends_with(LOG_SUFFIX) && name.rsplit_once('-').is_some_and(|(disk, _)| disk == target.as_str())
-        })?;
-        durable::sync_folder(&self.folder)?;
-        match index.root() == Some(root) {
-            true => self.keep(target, &root),
-            false => durable::remove(&self.fuzzy_path(target)).and_then(|()| durable::remove(index.path())),
-        }
     }
 
     /// Starts recording the changes to `target` relative to `index`.
@@ -216,7 +181,7 @@ impl IndexFolder {
         })
     }
 
-    fn remove_where(&self, unwanted: impl Fn(&str) -> bool) -> Result<(), Refusal> {
+    pub(crate) fn remove_where(&self, unwanted: impl Fn(&str) -> bool) -> Result<(), Refusal> {
         let list_error = |error| fault("list", &self.folder, &error);
         for entry in std::fs::read_dir(&self.folder).map_err(list_error)? {
             let entry = entry.map_err(list_error)?;

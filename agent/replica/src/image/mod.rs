@@ -15,14 +15,13 @@
 //! none, and [`skip`] reads only metadata. This module is independent of connections, VM states and recovery points.
 
 pub mod align;
-mod baseline;
+pub(crate) mod baseline;
 pub(crate) mod block_hashes;
 pub(crate) mod block_on;
 mod blocks;
 pub mod change_set;
 pub(crate) mod clusters;
-mod coalescer;
-pub mod compare;
+pub(crate) mod coalescer;
 pub(crate) mod compressed;
 pub(crate) mod damage;
 pub(crate) mod digest;
@@ -36,7 +35,7 @@ mod hashes;
 pub(crate) mod holes;
 pub(crate) mod hung_mounts;
 pub mod index;
-mod index_folder;
+pub(crate) mod index_folder;
 mod index_parts;
 mod index_update;
 mod index_writer;
@@ -52,6 +51,8 @@ mod part;
 pub(crate) mod pieces;
 pub mod qcow2;
 pub mod qemu;
+pub(crate) mod question;
+pub(crate) mod ranges;
 pub(crate) mod regions;
 pub mod relocation;
 pub mod restore;
@@ -85,7 +86,6 @@ mod tests;
 
 pub use blocks::Blocks;
 pub use change_set::{ChangeSetReader, ChangeSetWriter, Inspection, inspect};
-pub use compare::{Comparison, Question, Ranges};
 pub use direct::DirectFile;
 pub use entry::IndexForm;
 pub use file::{Image, ImageFormat};
@@ -94,12 +94,18 @@ pub use index_folder::IndexFolder;
 pub use index_update::IndexUpdate;
 pub use nbd::Export;
 pub use part::{Budget, scan_part};
+pub use question::Question;
+pub use ranges::Ranges;
 pub use regions::{data_bytes, index_bytes};
-pub use scan::{Baseline, Delta, ExtentSink, Proven, ScanReport, scan, scan_ranges, search, search_range, send_ranges};
+pub use scan::{Baseline, Delta, ExtentSink, Proven, ScanReport, scan, scan_ranges, search_range};
 pub use skip::{FileStamp, LastScan, may_skip};
-pub use truncation::{cut_end, cut_end_outside};
+pub use truncation::cut_end_outside;
 // `Run` is the released name of `Stretch`, kept for compatibility.
 #[doc(hidden)]
 pub use source::Stretch as Run;
 pub use source::{Readable, Source, Stretch};
 pub use tree::{BLOCK_BYTES, Hash, LEAF_BYTES, MAX_DISK_BYTES, MAX_DISKS, MIN_DISK_BYTES, content_root};
+
+pub use crate::compat::compare;
+pub use crate::compat::compare::Comparison;
+pub use crate::compat::range_lists::{cut_end, search, send_ranges};

@@ -20,9 +20,9 @@ use landfall_proto::Refusal;
 use landfall_proto::refusal::{Class, quoted};
 use parking_lot::Mutex;
 
-use super::compare::Ranges;
 use super::nbd_handshake::{Negotiated, handshake};
 use super::nbd_reply::{Extents, Payload, Request, read_reply};
+use super::ranges::Ranges;
 use super::source::Stretch;
 use crate::codes;
 

@@ -93,7 +93,7 @@ type ConsumeFn<'a, T> = &'a mut dyn FnMut(&Piece<'_>, T) -> Result<(), Refusal>;
 
 /// Splits the sorted `ranges` into block-aligned pieces, runs `work` on each, and passes the results to `each`. If
 /// `regions` is set, consecutive hole regions form a single piece.
-pub(super) fn process_pieces<T: Send>(
+pub(crate) fn process_pieces<T: Send>(
     content: &dyn Readable,
     ranges: &[Range<u64>],
     regions: bool,

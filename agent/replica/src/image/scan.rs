@@ -17,17 +17,18 @@ use landfall_proto::message::data::Extent;
 use landfall_proto::seam::Clock;
 
 pub use super::baseline::Baseline;
-use super::baseline::{HashedBlocks, PieceDiff};
+use super::baseline::PieceDiff;
 use super::coalescer::Coalescer;
-use super::compare::{Ranges, align_and_merge};
 use super::entry::Entry;
 use super::extent::Proof;
 use super::index::{HashIndex, IndexWriter};
 use super::index_update::IndexUpdate;
 use super::pieces::{Piece, process_pieces};
+use super::ranges::align_and_merge;
 use super::regions::REGION_BYTES;
 use super::source::{NodeAligned, Readable};
 use super::tree::{self, BLOCK_BYTES, is_zero};
+pub use crate::compat::range_lists::{search, send_ranges};
 
 /// Receives changed extents, ordered by disk and offset.
 pub trait ExtentSink {
@@ -177,19 +178,8 @@ pub fn scan_ranges(
     Ok(delta)
 }
 
-/// Returns the ranges in which `content` differs from `index`. `progress` receives the length of each finished piece.
-/// Performs blocking I/O.
-pub fn search(
-    content: &dyn Readable,
-    index: &HashIndex,
-    progress: &mut dyn FnMut(u64),
-) -> Result<Vec<Range<u64>>, Refusal> {
-    let mut differing = Ranges::new(content.bytes());
-    search_range(content, index, 0..content.bytes(), &mut |block| differing.push(block), progress)?;
-    Ok(differing.finish())
-}
-
-/// Like [`search`], but limited to `range`. Calls `differs` for each differing block.
+/// Calls `differs` for each block within `range` in which `content` differs from `index`. `progress` receives the
+/// length of each finished piece. Performs blocking I/O.
 pub fn search_range(
     content: &dyn Readable,
     index: &HashIndex,
@@ -225,28 +215,4 @@ pub fn search_range(
             Ok(())
         },
     )
-}
-
-/// Emits the sorted, block-aligned `ranges` as extents and returns their total size. Patches `index`, if given, so that
-/// it still describes the receiver's content. Performs blocking I/O.
-pub fn send_ranges(
-    content: &dyn Readable,
-    disk: u16,
-    ranges: &[Range<u64>],
-    mut index: Option<&mut HashIndex>,
-    sink: &mut dyn ExtentSink,
-) -> Result<u64, Refusal> {
-    let mut coalescer = Coalescer::new(disk, sink);
-    let mut sent = 0;
-    let hash = |piece: &Piece<'_>| Ok(piece.block_hashes());
-    process_pieces(content, ranges, false, &hash, &mut |piece, blocks| {
-        let hashed = HashedBlocks { differs: vec![true; blocks.len()], blocks };
-        sent += coalescer.push_changed(piece, &hashed)?;
-        if let Some(index) = index.as_deref_mut() {
-            index.patch(piece.offset / BLOCK_BYTES, &hashed.blocks)?;
-        }
-        coalescer.sink.progress(piece.offset + piece.length)
-    })?;
-    coalescer.flush()?;
-    Ok(sent)
 }

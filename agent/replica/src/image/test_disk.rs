@@ -1,8 +1,35 @@
-//! Test helpers: an in-memory disk, and a function that reads an entire disk.
+//! Test helpers: an in-memory disk, and functions that read, scan and patch an entire disk.
 
+use std::path::Path;
+
+use landfall_kit::content::StepClock;
 use landfall_proto::Refusal;
+use landfall_proto::message::data::{Content, Extent};
 
 use super::source::{Readable, Stretch};
+use super::{BLOCK_BYTES, Baseline, IndexWriter, ScanReport, extent, scan};
+
+/// Applies extents to a disk.
+pub(crate) fn apply(disk: &mut [u8], extents: &[Extent]) {
+    for extent in extents {
+        let (start, length) = (extent.offset as usize, extent::length(extent) as usize);
+        match &extent.content {
+            Content::Data(data, _) => disk[start..start + length].copy_from_slice(data),
+            Content::Zero(_) => disk[start..start + length].fill(0),
+        }
+    }
+}
+
+/// Scans `disk` as disk 3, writes a plain index to `path`, and returns the extents that differ from `baseline`.
+pub(crate) fn scanned(disk: &[u8], baseline: Baseline<'_>, path: &Path) -> (ScanReport, Vec<Extent>) {
+    let (content, mut extents) = (MemoryDisk(disk.to_vec()), Vec::new());
+    let writer = IndexWriter::create(path, disk.len() as u64, BLOCK_BYTES).unwrap();
+    let report = scan(&content, 3, baseline, writer, &StepClock::default(), &mut |extent| {
+        extents.push(extent);
+        Ok(())
+    });
+    (report.unwrap(), extents)
+}
 
 /// Reads an entire disk stretch by stretch, as a scan would. Holes become zeroes.
 pub(crate) fn read_all(content: &dyn Readable) -> Vec<u8> {

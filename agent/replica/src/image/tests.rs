@@ -3,33 +3,11 @@
 use proptest::prelude::*;
 
 use super::durable::faults;
-use super::index::UNKNOWN;
-use super::test_disk::MemoryDisk;
+use super::test_disk::{MemoryDisk, apply, scanned};
 use super::*;
 use landfall_kit::content::{StepClock, random_bytes};
 use landfall_proto::id::Root;
 use landfall_proto::message::data::{Content, EXTENT_MAX, Extent};
-
-/// Applies extents to a disk.
-fn apply(disk: &mut [u8], extents: &[Extent]) {
-    for extent in extents {
-        let (start, length) = (extent.offset as usize, extent::length(extent) as usize);
-        match &extent.content {
-            Content::Data(data, _) => disk[start..start + length].copy_from_slice(data),
-            Content::Zero(_) => disk[start..start + length].fill(0),
-        }
-    }
-}
-
-fn scanned(disk: &[u8], baseline: Baseline<'_>, path: &std::path::Path) -> (ScanReport, Vec<Extent>) {
-    let (content, mut extents) = (MemoryDisk(disk.to_vec()), Vec::new());
-    let writer = IndexWriter::create(path, disk.len() as u64, BLOCK_BYTES).unwrap();
-    let report = scan(&content, 3, baseline, writer, &StepClock::default(), &mut |extent| {
-        extents.push(extent);
-        Ok(())
-    });
-    (report.unwrap(), extents)
-}
 
 fn check_extents(extents: &[Extent], bytes: u64) {
     let mut order = extent::Order::default();
@@ -144,51 +122,6 @@ proptest! {
 }
 
 #[test]
-fn a_fuzzy_pass_then_a_frozen_one_send_everything_that_the_holder_lacks() {
-    let folder = tempfile::tempdir().unwrap();
-    let (fuzzy_path, path) = (folder.path().join("fuzzy"), folder.path().join("exact"));
-    let mut holder = random_bytes(1 << 20, 1);
-    let mut disk = holder.clone();
-    disk[100_000..200_000].fill(9);
-    disk[500_000..510_000].fill(0);
-
-    scanned(&disk, Baseline::None, &fuzzy_path);
-    let mut index = HashIndex::open_writable(&fuzzy_path).unwrap().unwrap();
-    let mut comparison = Comparison::new(1 << 20);
-    let theirs_path = folder.path().join("theirs");
-    scanned(&holder, Baseline::None, &theirs_path);
-    let theirs = HashIndex::open(&theirs_path).unwrap().unwrap();
-    while let Some(Question { node_bytes, first, count }) = comparison.next_question() {
-        let own = index.node_hashes(u64::from(node_bytes), first, count).unwrap();
-        comparison.answer(&own, &theirs.node_hashes(u64::from(node_bytes), first, count).unwrap()).unwrap();
-    }
-    let ranges = comparison.into_ranges();
-    assert_eq!(ranges.len(), 2);
-
-    // The guest goes on writing, into what was read already and into what is read now.
-    disk[150_000..160_000].fill(11);
-    disk[900_000..900_100].fill(12);
-    let mut sent = Vec::new();
-    let half = 1;
-    let bytes = send_ranges(&MemoryDisk(disk.clone()), 3, &ranges[..half], Some(&mut index), &mut |extent| {
-        sent.push(extent);
-        Ok(())
-    });
-    assert_eq!(bytes.unwrap(), ranges[0].end - ranges[0].start);
-    apply(&mut holder, &sent);
-    // The second range is never sent: the index forgets what the holder has there.
-    index.forget(&ranges[1]).unwrap();
-    assert_eq!(index.read(ranges[1].start / 4096, 1).unwrap(), [UNKNOWN]);
-    disk[120_000] = 13;
-
-    let (report, extents) = scanned(&disk, Baseline::Index(&index), &path);
-    apply(&mut holder, &extents);
-    assert!(holder == disk);
-    assert_eq!(report.root.0, *blake3::hash(&disk).as_bytes());
-    assert!(report.changed_bytes < 40_000, "only what the first pass missed: {}", report.changed_bytes);
-}
-
-#[test]
 fn a_disk_that_several_threads_hash_is_found_as_by_one_pass_over_it() {
     let folder = tempfile::tempdir().unwrap();
     let (old_path, new_path) = (folder.path().join("old"), folder.path().join("new"));
@@ -208,25 +141,6 @@ fn a_disk_that_several_threads_hash_is_found_as_by_one_pass_over_it() {
     check_extents(&extents, disk.len() as u64);
     apply(&mut held, &extents);
     assert!(held == disk);
-}
-
-#[test]
-fn an_index_is_the_same_whatever_it_was_guessed_by() {
-    let folder = tempfile::tempdir().unwrap();
-    let indexes = IndexFolder::open(folder.path()).unwrap();
-    let target = "vda".parse().unwrap();
-    let mut disk = random_bytes(2_000_003, 6);
-    let (report, _) = scanned(&disk, Baseline::None, &indexes.fuzzy_path(&target));
-    indexes.keep(&target, &report.root).unwrap();
-    disk[70_000..400_000].fill(3);
-    let (report, _) = scanned(&disk, Baseline::None, &folder.path().join("plain"));
-    assert!(indexes.any(&target, 2_000_004).unwrap().is_none(), "of a disk of another size");
-    let earlier = indexes.any(&target, 2_000_003).unwrap().unwrap();
-    assert_ne!(earlier.root(), Some(report.root));
-    let (guessed, extents) = scanned(&disk, Baseline::Guess(&earlier), &folder.path().join("guessed"));
-    assert_eq!((guessed.root, extents.len()), (report.root, 0));
-    let bytes = ["plain", "guessed"].map(|name| std::fs::read(folder.path().join(name)).unwrap());
-    assert!(bytes[0] == bytes[1]);
 }
 
 #[test]

@@ -16,16 +16,7 @@ use super::tree::{self, BLOCK_BYTES};
 /// Returns the tail of `content` that was cleared without being reported in `written`, and so must be compared with
 /// `index`. Returns `None` if no data was lost.
 ///
-/// `written` must be sorted and block-aligned. Reads one block, or a few dozen if data was lost.
-pub fn cut_end(
-    content: &dyn Readable,
-    index: &HashIndex,
-    written: &[Range<u64>],
-) -> Result<Option<Range<u64>>, Refusal> {
-    cut_end_outside(content, index, &written.iter().cloned().collect())
-}
-
-/// Like [`cut_end`], but takes `written` as a block set of any size.
+/// Reads one block, or a few dozen if data was lost.
 pub fn cut_end_outside(
     content: &dyn Readable,
     index: &HashIndex,

@@ -274,12 +274,8 @@ impl ReplicaStore {
         self.runs.keys().copied().collect()
     }
 
-    /// Unlists all points except `sequence`, held points and those used by a test. Call once a failover is final.
-    pub fn retain_only(&mut self, sequence: u64) -> Result<(), Refusal> {
-        self.retain_only_and_from(sequence, u64::MAX)
-    }
-
-    /// Like `retain_only`, but also keeps the points from `first_own` on, which are of the failed-over VM.
+    /// Unlists all points except `sequence`, held points, those used by a test, and those from `first_own` on, which
+    /// are of the failed-over VM. Call once a failover is final.
     pub fn retain_only_and_from(&mut self, sequence: u64, first_own: u64) -> Result<(), Refusal> {
         let shared = std::sync::Arc::clone(&self.shared);
         let is_tested = |point: &u64| {

@@ -4,6 +4,8 @@
 //! disks need one request and an 8 KiB response. [`Comparison`] is a state machine without I/O:
 //! [`Comparison::next_question`] yields requests, which may be pipelined, and responses must be supplied in the same
 //! order.
+//!
+//! Kept for the released API. The sender resyncs with [`Alignment`](crate::image::align::Alignment) instead.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -12,24 +14,11 @@ use landfall_proto::Refusal;
 use landfall_proto::message::data::COMPARE_MAX;
 use landfall_proto::refusal::Class;
 
-use super::tree::{self, BLOCK_BYTES, Hash};
 use crate::codes;
-
-/// The node size at each level of the comparison, largest first. The fan-outs are 256 and 16.
-pub(super) const LEVEL_NODE_BYTES: [u64; 3] = [16 << 20, 64 << 10, 4 << 10];
-/// Maximum number of stored ranges (4 MiB of memory). Beyond it, nearby ranges are merged.
-const RANGES_MAX: usize = 262_144;
-
-/// A request for the hashes of consecutive tree nodes, as sent in a `Compare` message.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Question {
-    /// The size of a node.
-    pub node_bytes: u32,
-    /// The index of the first node.
-    pub first: u64,
-    /// The number of nodes.
-    pub count: u32,
-}
+use crate::image::question::LEVEL_NODE_BYTES;
+pub use crate::image::question::Question;
+pub use crate::image::ranges::Ranges;
+use crate::image::tree::{self, Hash};
 
 /// A comparison of a disk with a remote copy.
 #[derive(Clone, Debug)]
@@ -116,59 +105,9 @@ impl Comparison {
     }
 }
 
-/// Collects byte ranges of a disk in any order, widening and merging them as needed to bound memory use.
-#[derive(Clone, Debug)]
-pub struct Ranges {
-    bytes: u64,
-    ranges: Vec<Range<u64>>,
-}
-
-impl Ranges {
-    /// Creates an empty collection for a disk of size `bytes`.
-    pub fn new(bytes: u64) -> Self {
-        Self { bytes, ranges: Vec::new() }
-    }
-
-    /// Adds a range.
-    pub fn push(&mut self, range: Range<u64>) {
-        match self.ranges.last_mut().filter(|last| last.end == range.start) {
-            Some(last) => last.end = range.end,
-            None => self.ranges.push(range),
-        }
-        if self.ranges.len() > RANGES_MAX {
-            let mut unit = LEVEL_NODE_BYTES[1];
-            // Shrink to half the limit, because each pass takes time proportional to the number of ranges.
-            while self.ranges.len() > RANGES_MAX / 2 {
-                self.ranges = align_and_merge(std::mem::take(&mut self.ranges), unit, self.bytes);
-                unit *= 2;
-            }
-        }
-    }
-
-    /// Returns the ranges, sorted, block-aligned and disjoint.
-    pub fn finish(self) -> Vec<Range<u64>> {
-        align_and_merge(self.ranges, BLOCK_BYTES, self.bytes)
-    }
-}
-
 fn bad_hashes_error(message: String) -> Refusal {
     Refusal::new(Class::Failed, codes::BAD_HASHES, message)
         .remedy("run `landfall vm resync VM` at the primary site to retry")
-}
-
-/// Widens `ranges` to multiples of `unit`, clamps them to `bytes`, and merges those that touch.
-pub(super) fn align_and_merge(mut ranges: Vec<Range<u64>>, unit: u64, bytes: u64) -> Vec<Range<u64>> {
-    ranges.sort_unstable_by_key(|range| range.start);
-    let mut out: Vec<Range<u64>> = Vec::new();
-    for range in ranges {
-        let start = range.start / unit * unit;
-        let end = range.end.next_multiple_of(unit).min(bytes);
-        match out.last_mut() {
-            Some(last) if start <= last.end => last.end = last.end.max(end),
-            _ => out.push(start..end),
-        }
-    }
-    out
 }
 
 #[cfg(test)]
@@ -232,17 +171,6 @@ mod tests {
         let question = comparison.next_question().unwrap();
         let own = side(&question, &[]);
         assert_eq!(comparison.answer(&own, &own[1..]).unwrap_err().code, "bad_hashes");
-    }
-
-    #[test]
-    fn past_the_bound_ranges_are_joined_and_none_is_lost() {
-        let mut comparison = Comparison::new(4 << 40);
-        for at in 0..=RANGES_MAX as u64 {
-            comparison.descend(2, at * 2, 1);
-        }
-        let ranges = comparison.into_ranges();
-        assert!(ranges.len() <= RANGES_MAX);
-        assert_eq!((ranges[0].start, ranges.last().unwrap().end), (0, (RANGES_MAX as u64 * 2 * 4096) + 65_536));
     }
 
     proptest! {

@@ -1,0 +1,95 @@
+//! The released functions and methods that Landfall no longer calls still work.
+
+use landfall_kit::content::random_bytes;
+
+use crate::folder::test_primary::{listed, setup};
+use crate::image::index::UNKNOWN;
+use crate::image::test_disk::{MemoryDisk, apply, scanned};
+use crate::image::{Baseline, Comparison, HashIndex, IndexFolder, Question, cut_end, search, send_ranges};
+
+#[test]
+fn a_fuzzy_pass_then_a_frozen_one_send_everything_that_the_holder_lacks() {
+    let folder = tempfile::tempdir().unwrap();
+    let (fuzzy_path, path) = (folder.path().join("fuzzy"), folder.path().join("exact"));
+    let mut holder = random_bytes(1 << 20, 1);
+    let mut disk = holder.clone();
+    disk[100_000..200_000].fill(9);
+    disk[500_000..510_000].fill(0);
+
+    scanned(&disk, Baseline::None, &fuzzy_path);
+    let mut index = HashIndex::open_writable(&fuzzy_path).unwrap().unwrap();
+    let mut comparison = Comparison::new(1 << 20);
+    let theirs_path = folder.path().join("theirs");
+    scanned(&holder, Baseline::None, &theirs_path);
+    let theirs = HashIndex::open(&theirs_path).unwrap().unwrap();
+    while let Some(Question { node_bytes, first, count }) = comparison.next_question() {
+        let own = index.node_hashes(u64::from(node_bytes), first, count).unwrap();
+        comparison.answer(&own, &theirs.node_hashes(u64::from(node_bytes), first, count).unwrap()).unwrap();
+    }
+    let ranges = comparison.into_ranges();
+    assert_eq!(ranges.len(), 2);
+
+    // The guest goes on writing, into what was read already and into what is read now.
+    disk[150_000..160_000].fill(11);
+    disk[900_000..900_100].fill(12);
+    let mut sent = Vec::new();
+    let half = 1;
+    let bytes = send_ranges(&MemoryDisk(disk.clone()), 3, &ranges[..half], Some(&mut index), &mut |extent| {
+        sent.push(extent);
+        Ok(())
+    });
+    assert_eq!(bytes.unwrap(), ranges[0].end - ranges[0].start);
+    apply(&mut holder, &sent);
+    // The second range is never sent: the index forgets what the holder has there.
+    index.forget(&ranges[1]).unwrap();
+    assert_eq!(index.read(ranges[1].start / 4096, 1).unwrap(), [UNKNOWN]);
+    disk[120_000] = 13;
+
+    let (report, extents) = scanned(&disk, Baseline::Index(&index), &path);
+    apply(&mut holder, &extents);
+    assert!(holder == disk);
+    assert_eq!(report.root.0, *blake3::hash(&disk).as_bytes());
+    assert!(report.changed_bytes < 40_000, "only what the first pass missed: {}", report.changed_bytes);
+}
+
+#[test]
+fn an_index_is_the_same_whatever_it_was_guessed_by() {
+    let folder = tempfile::tempdir().unwrap();
+    let indexes = IndexFolder::open(folder.path()).unwrap();
+    let target = "vda".parse().unwrap();
+    let mut disk = random_bytes(2_000_003, 6);
+    let (report, _) = scanned(&disk, Baseline::None, &indexes.fuzzy_path(&target));
+    indexes.keep(&target, &report.root).unwrap();
+    disk[70_000..400_000].fill(3);
+    let (report, _) = scanned(&disk, Baseline::None, &folder.path().join("plain"));
+    assert!(indexes.any(&target, 2_000_004).unwrap().is_none(), "of a disk of another size");
+    let earlier = indexes.any(&target, 2_000_003).unwrap().unwrap();
+    assert_ne!(earlier.root(), Some(report.root));
+    let (guessed, extents) = scanned(&disk, Baseline::Guess(&earlier), &folder.path().join("guessed"));
+    assert_eq!((guessed.root, extents.len()), (report.root, 0));
+    let bytes = ["plain", "guessed"].map(|name| std::fs::read(folder.path().join(name)).unwrap());
+    assert!(bytes[0] == bytes[1]);
+}
+
+#[test]
+fn a_cleared_end_is_found_by_a_search_and_as_a_cut_unless_it_was_written() {
+    let folder = tempfile::tempdir().unwrap();
+    let path = folder.path().join("index");
+    let mut disk = random_bytes(1 << 20, 1);
+    scanned(&disk, Baseline::None, &path);
+    let index = HashIndex::open(&path).unwrap().unwrap();
+    disk[1 << 19..].fill(0);
+    let disk = MemoryDisk(disk);
+    let end = (1_u64 << 19)..(1 << 20);
+    let found = search(&disk, &index, &mut |_| {}).unwrap();
+    assert_eq!(found, std::slice::from_ref(&end));
+    assert_eq!(cut_end(&disk, &index, &found).unwrap(), None);
+    assert_eq!(cut_end(&disk, &index, &[]).unwrap(), Some(end));
+}
+
+#[test]
+fn retaining_only_one_point_unlists_the_older_and_the_newer() {
+    let (_folder, _, mut store) = setup(&[200_000], 3);
+    store.retain_only(2).unwrap();
+    assert_eq!(listed(&store), [2]);
+}
