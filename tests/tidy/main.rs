@@ -221,6 +221,15 @@ fn every_link_between_pages_leads_to_a_page_and_a_heading() {
 }
 
 #[test]
+fn the_architecture_names_only_files_and_tests_that_exist() {
+    hold(&pages::architecture_paths(&Tree::here()));
+    let missing =
+        |text| pages::architecture_paths(&Tree::of([("ARCHITECTURE.md", text), ("agent/a/b.rs", "fn c() {}")])).len();
+    assert_eq!(missing("`agent/a`, `agent/a/b.rs::c` and `cluster init`"), 0);
+    assert_eq!(missing("`agent/b`, `agent/a/b` and `agent/a/b.rs::d`"), 3);
+}
+
+#[test]
 fn the_manual_says_host_and_point() {
     hold(&pages::words(&Tree::here()));
     assert_eq!(pages::words(&planted("docs/a.md", "A node has a tick.")).len(), 2);

@@ -47,6 +47,22 @@ fn anchor_of(heading: &str) -> String {
     words.chars().filter(|letter| letter.is_alphanumeric() || ['-', '_'].contains(letter)).collect()
 }
 
+/// Files, folders and tests that ARCHITECTURE.md names, but that do not exist.
+pub fn architecture_paths(tree: &Tree) -> Vec<Trespass> {
+    const PAGE: &str = "ARCHITECTURE.md";
+    let is_path = |text: &&str| ["agent/", "proto/", "store/", "tests/"].iter().any(|root| text.starts_with(root));
+    let exists = |text: &str| match text.split_once("::") {
+        Some((file, test)) => tree.text(file).is_some_and(|source| source.contains(&format!("fn {test}("))),
+        None => tree.files().any(|(path, _)| Path::new(path).starts_with(text)),
+    };
+    let mut found = Vec::new();
+    for (index, line) in tree.text(PAGE).unwrap_or_default().lines().enumerate() {
+        let missing = line.split('`').skip(1).step_by(2).filter(is_path).filter(|text| !exists(text));
+        found.extend(missing.map(|text| Trespass::new(PAGE, index + 1, format!("{text} does not exist"))));
+    }
+    found
+}
+
 /// Words of the code in the manual's sentences. Commands and fields keep their names.
 pub fn words(tree: &Tree) -> Vec<Trespass> {
     let mut found = Vec::new();
