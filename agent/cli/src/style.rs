@@ -105,8 +105,11 @@ mod tests {
     #[test]
     fn only_a_time_that_is_a_whole_word_becomes_local() {
         let style = Style { zone: TimeZone::get("Europe/Berlin").ok(), ..Style::default() };
-        let text = format!("since {UTC_EXAMPLE}; {UTC}.raw /{UTC}");
-        assert_eq!(style.localize_times(&text), format!("since 2026-01-01 01:00:00 CET; {UTC_EXAMPLE}.raw /{UTC}"));
+        let text = format!("since {UTC_EXAMPLE}; {UTC_EXAMPLE}.raw /{UTC_EXAMPLE}");
+        assert_eq!(
+            style.localize_times(&text),
+            format!("since 2026-01-01 01:00:00 CET; {UTC_EXAMPLE}.raw /{UTC_EXAMPLE}")
+        );
         assert_eq!(Style::default().localize_times(&text), text);
     }
 }

@@ -1,7 +1,7 @@
 //! Carries out this host's share of committed failovers, failbacks, reversals and restores.
 //!
 //! A command only commits a request. On every host, `Failover` compares the committed state with the local state and
-//! starts the missing work (`tasks`), one task per VM at a time. A step that a crash interrupted is therefore
+//! starts the missing work (`dispatch`), one task per VM at a time. A step that a crash interrupted is therefore
 //! repeated, and nothing depends on the process that issued the command.
 //!
 //! | module | main type | purpose |
@@ -10,8 +10,8 @@
 //! | `hosts` | `LocalVms` | locks and stops the VMs that this host may not run |
 //! | `admission` | `Admissions` | checks that a VM would start on its next host |
 //! | `own_disks` | `OwnImages`, `Restores`, `Failbacks` | writes a restore or failback into a VM's original images |
-//! | `running` | `FailedOverVms` | runs VMs from replicas, for real and test failovers |
-//! | `leaving` | `Failover` | stops a VM and hands it over in a planned failover |
+//! | `failed_over` | `FailedOverVms` | runs VMs from replicas, for real and test failovers |
+//! | `departure` | `Failover` | stops a VM and hands it over in a planned failover |
 //! | `reversal` | `Failover` | reverses the direction of replication after a failover |
 //! | `split_brain` | `Failover` | detects and resolves diverged versions of a VM |
 //!
@@ -34,30 +34,30 @@
 //! expires or an operator discards it, or when the VM has left and a recovery point has exactly the same content.
 
 pub mod admission;
+pub mod departure;
+mod dispatch;
+pub mod failed_over;
 mod hosts;
-pub mod leaving;
 mod own_disks;
 mod reversal;
-pub mod running;
 pub mod split_brain;
-mod tasks;
 mod vm_tasks;
 
 use std::sync::Arc;
 use std::time::Duration;
 
+pub(crate) use failed_over::intended_stop::set_stays_off;
+pub use failed_over::runs::test_vm_id;
 pub(crate) use own_disks::pending_starts::clear_pending_start as end_pending_start;
 pub(crate) use reversal::current_host::request_reverse_replica;
 pub(crate) use reversal::former_host::last_written;
-pub(crate) use running::intended_stop::set_stays_off;
-pub use running::runs::test_vm_id;
 
 use crate::failover::admission::Admissions;
+use crate::failover::failed_over::FailedOverVms;
 use crate::failover::hosts::LocalVms;
 use crate::failover::own_disks::OwnImages;
 use crate::failover::own_disks::failback::Failbacks;
 use crate::failover::own_disks::restore::Restores;
-use crate::failover::running::FailedOverVms;
 use crate::failover::vm_tasks::VmTasks;
 use crate::node::Node;
 use crate::node::workers::Wake;

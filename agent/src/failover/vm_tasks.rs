@@ -66,7 +66,7 @@ impl VmTasks {
         let _permit = self.service_permits.acquire().await;
         tokio::time::timeout(SERVICE_DEADLINE, call)
             .await
-            .unwrap_or_else(|_| Err(super::running::runs::service_timeout_error(action)))
+            .unwrap_or_else(|_| Err(super::failed_over::runs::service_timeout_error(action)))
     }
 
     pub(in crate::failover) fn set_step(&self, vm: VmId, step: Step, run_vm: Option<VmId>) {

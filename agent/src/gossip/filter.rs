@@ -24,7 +24,7 @@ use landfall_proto::allowance::{Allowance, Quota};
 /// The message rate limit per member. It allows for two concurrent rounds, and for a suspended node catching up.
 const MESSAGE_QUOTA: Quota = Quota { at_once: 64, every: Duration::from_millis(25) };
 
-/// The rate limit for new generations per member. chitchat keeps each generation for [`super::GRACE`], so constant
+/// The rate limit for new generations per member. chitchat keeps each generation for [`super::GC_GRACE_PERIOD`], so constant
 /// restarts would fill its memory. A node that restarts at this rate is always accepted.
 const GENERATION_QUOTA: Quota = Quota { at_once: 16, every: Duration::from_secs(10) };
 

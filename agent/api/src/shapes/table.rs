@@ -3,7 +3,7 @@
 //!
 //! A row gives the HTTP method, the path, the command that uses it, and a mode: `call` runs to completion, `read` is
 //! cancelled if the client disconnects, and `feed` returns a stream. The keyword before each argument names the method
-//! of `server::extract::Extractor` that supplies it. Rows added after their trait was released have a default body.
+//! of `server::request::Extractor` that supplies it. Rows added after their trait was released have a default body.
 
 /// Re-exports the types that the rows refer to.
 pub(crate) mod names {

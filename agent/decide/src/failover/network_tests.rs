@@ -74,12 +74,8 @@ fn a_vm_that_comes_home_gets_back_what_it_had_there_unless_something_else_was_gi
     let rules = [rule("10.9.0.0/16", "10.1.0.0/16")];
     assert_eq!(origins(&back(had.clone(), &set, &rules)), [Origin::Rule(rules[0]), Origin::Setting]);
     let legacy = adapter(AdapterKind::Legacy, away().network);
-    let plan = super::plan_adapters(
-        std::slice::from_ref(&legacy),
-        &BTreeMap::new(),
-        &[],
-        &[adapter(AdapterKind::Legacy, had)],
-    );
+    let plan =
+        plan_adapters(std::slice::from_ref(&legacy), &BTreeMap::new(), &[], &[adapter(AdapterKind::Legacy, had)]);
     assert_eq!(plan[0].planned_adapter(), legacy, "a legacy one is as it is at the primary");
 }
 

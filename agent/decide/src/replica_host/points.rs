@@ -95,13 +95,13 @@ mod tests {
         let stays = |since: u64, frequency: u64| {
             should_retain(Some(Duration::from_secs(since)), HOUR, Duration::from_secs(frequency))
         };
-        assert!(super::should_retain(None, HOUR, HOUR), "the first one");
+        assert!(should_retain(None, HOUR, HOUR), "the first one");
         assert!(!stays(3570, 30) && stays(3585, 30) && stays(3600, 30));
         assert!(!stays(2700, 900) && stays(3599, 900), "the fourth of four, even if it comes a moment early");
         let small = Duration::from_millis(1);
-        assert!(super::should_retain(Some(small), small, Duration::from_secs(30)));
-        assert!(!super::should_retain(Some(Duration::ZERO), small, Duration::from_secs(30)));
-        assert!(super::should_retain(Some(Duration::ZERO), Duration::ZERO, Duration::from_secs(30)));
+        assert!(should_retain(Some(small), small, Duration::from_secs(30)));
+        assert!(!should_retain(Some(Duration::ZERO), small, Duration::from_secs(30)));
+        assert!(should_retain(Some(Duration::ZERO), Duration::ZERO, Duration::from_secs(30)));
     }
 
     fn point(sequence: u64, state: PointState) -> Point {

@@ -67,7 +67,7 @@ fn sender(age_s: u64) -> SenderFigures {
 }
 
 fn of_primary(primary: &Primary, sender: Option<&SenderFigures>, now: UnixMillis) -> Verdict {
-    super::primary_health(primary, sender, Some(RECEIVER), |member| format!("p{}", member.number()), now)
+    primary_health(primary, sender, Some(RECEIVER), |member| format!("p{}", member.number()), now)
 }
 
 fn told(holder: HolderFigures, possible: usize) -> ReplicaReports {

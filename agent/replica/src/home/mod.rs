@@ -7,7 +7,7 @@
 //! | module | purpose |
 //! |---|---|
 //! | this module | persists the state of the images, and indexes them |
-//! | `comparison` | finds the leaves that differ from a recovery point |
+//! | `leaf_comparison` | finds the leaves that differ from a recovery point |
 //! | `old_copy` | saves the images' previous content as a branch at the other site |
 //! | `rounds` | logs, verifies and writes the differences |
 //! | `restore` | lets a restore fetch its log while the VM still runs |

@@ -22,7 +22,7 @@ use crate::decide::failover::admission::reserve_memory;
 use crate::decide::site::capacity;
 use crate::failover::SERVICE_DEADLINE;
 use crate::failover::admission::Admissions;
-use crate::failover::running::runs::service_timeout_error;
+use crate::failover::failed_over::runs::service_timeout_error;
 
 /// The latest preflight result of each VM, as reported by the VM service.
 pub(in crate::failover) type VerdictCache = Arc<Mutex<BTreeMap<VmId, Verdict>>>;

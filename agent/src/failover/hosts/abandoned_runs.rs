@@ -24,9 +24,9 @@ use crate::codes;
 use crate::decide::failover::hosts::{Arrival, is_failover_revoked};
 use crate::decide::vms::verb::stay_command;
 use crate::failover::SERVICE_DEADLINE;
-use crate::failover::running::FailedOverVms;
-use crate::failover::running::image_cleanup::{branch_expiry, file_uses, file_uses_by_others};
-use crate::failover::running::runs::service_timeout_error;
+use crate::failover::failed_over::FailedOverVms;
+use crate::failover::failed_over::image_cleanup::{branch_expiry, file_uses, file_uses_by_others};
+use crate::failover::failed_over::runs::service_timeout_error;
 use crate::node::blocking::blocking;
 use crate::node::vm_locations;
 

@@ -4,14 +4,14 @@
 //! |---|---|---|
 //! | `locks` | `LocalVms` | sets bars (start blocks) on VMs |
 //! | `shutdown` | `LocalVms` | shuts a VM down and confirms that it is off |
-//! | `bars` | `Failover` | removes bars that are no longer needed |
+//! | `stale_bars` | `Failover` | removes bars that are no longer needed |
 //! | `strays` | `FailedOverVms` | handles local VMs that the committed state places elsewhere |
 //! | `abandoned_runs` | `FailedOverVms` | stops a VM whose failover was cancelled or moved without this host |
 
 pub(super) mod abandoned_runs;
-pub(super) mod bars;
 pub(super) mod locks;
 mod shutdown;
+pub(super) mod stale_bars;
 pub(super) mod strays;
 
 use std::sync::Arc;

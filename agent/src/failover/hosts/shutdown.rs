@@ -10,8 +10,8 @@ use tokio::time::{sleep, timeout};
 
 use crate::codes;
 use crate::decide::failover::shutdown_blockers;
+use crate::failover::failed_over::runs::service_timeout_error;
 use crate::failover::hosts::LocalVms;
-use crate::failover::running::runs::service_timeout_error;
 use crate::failover::{CHECK_INTERVAL, SERVICE_DEADLINE};
 use crate::node::vm_locations;
 

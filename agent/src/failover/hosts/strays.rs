@@ -21,8 +21,8 @@ use tokio::time::{Instant, timeout};
 use crate::codes;
 use crate::decide::failover::hosts::{held_promotion, is_old_copy, is_outdated, must_end_local_copies};
 use crate::decide::failover::next_task::{is_stray, is_unrecorded_failover};
-use crate::failover::running::FailedOverVms;
-use crate::failover::running::runs::service_timeout_error;
+use crate::failover::failed_over::FailedOverVms;
+use crate::failover::failed_over::runs::service_timeout_error;
 
 /// The time at which this agent archived each VM's outdated definition.
 pub(in crate::failover) type ArchiveTimes = Arc<Mutex<BTreeMap<VmId, Instant>>>;

@@ -12,8 +12,8 @@ use landfall_vm::faults::concerns;
 use landfall_vm::launching::is_disk_of_guest;
 use landfall_vm::service::{VmReport, VmState};
 
+use super::disk_plan::Objections;
 use super::image_selection::excluded_disks;
-use super::survey::Objections;
 use crate::codes;
 use crate::failover::own_disks::OwnImages;
 use crate::node::blocking::blocking;

@@ -13,7 +13,7 @@ use landfall_store::State;
 use landfall_vm::launching::is_disk_of_guest;
 use landfall_vm::retired::has_disk;
 
-use super::survey::{Objections, PlanRequest};
+use super::disk_plan::{Objections, PlanRequest};
 use crate::decide::failover::own_disks::{Change, Disk, Purpose, TargetContent};
 use crate::failover::own_disks::OwnImages;
 use crate::node::blocking::blocking;

@@ -10,21 +10,21 @@
 //! `OwnImages` provides what both need:
 //!
 //! - `image_selection` identifies the images, and `damage` finds the unreadable ones;
-//! - `survey` plans the writes, for a dry run and again before the first write;
+//! - `disk_plan` plans the writes, for a dry run and again before the first write;
 //! - `other_hosts` checks that no other host uses an image file, and `volumes` blocks their use of shared volumes;
-//! - `fetch_session` fetches changed blocks, and `log` stores them until they are written;
+//! - `fetch_session` fetches changed blocks, and `staging_log` stores them until they are written;
 //! - `space_needs` estimates the disk space for a move, and `progress` holds each VM's in-memory state.
 //!
 //! In addition, `growth` reserves disk space, `encryption` guards encrypted disks, and `pending_starts` (part of
 //! `LocalVms`) restarts a VM that was stopped for an operation that did not complete.
 
 mod damage;
+mod disk_plan;
 pub(super) mod encryption;
 pub(super) mod failback;
 mod fetch_session;
 mod growth;
 pub(super) mod image_selection;
-mod log;
 pub(super) mod move_in;
 mod other_hosts;
 pub(super) mod pending_starts;
@@ -33,7 +33,7 @@ pub(super) mod replica_writer;
 pub(super) mod restore;
 pub(super) mod rounds;
 mod space_needs;
-mod survey;
+mod staging_log;
 pub(super) mod volumes;
 
 use std::sync::Arc;

@@ -22,8 +22,8 @@ use landfall_store::internal::has_consent;
 use landfall_vm::service::Image;
 
 use crate::codes;
+use crate::failover::failed_over::image_cleanup::file_uses_by_others;
 use crate::failover::own_disks::OwnImages;
-use crate::failover::running::image_cleanup::file_uses_by_others;
 use crate::node::blocking::blocking;
 use crate::node::targets::control_target;
 use crate::node::{member_view, rpc};

@@ -17,17 +17,17 @@ use landfall_vm::service::Terms;
 use landfall_vm::site::Reservation;
 use tokio::time::sleep;
 
+use super::disk_plan::{Objections, PlannedWrite};
 use super::failback::arrival_step;
 use super::growth::ReservedGrowth;
-use super::survey::{Objections, PlannedWrite};
 use crate::codes;
 use crate::decide::failover::own_disks::{
     Change, DiskAction, Plan, check_new_image_space, new_image_note, no_images_error, unusable_image_error,
 };
 use crate::failover::RETRY_PAUSE;
+use crate::failover::failed_over::image_cleanup::{branch_expiry, file_uses};
+use crate::failover::failed_over::runs::DesiredRun;
 use crate::failover::own_disks::failback::Failbacks;
-use crate::failover::running::image_cleanup::{branch_expiry, file_uses};
-use crate::failover::running::runs::DesiredRun;
 use crate::node::blocking::blocking;
 
 /// Maximum number of write attempts for retryable errors.

@@ -14,9 +14,9 @@ use landfall_store::State;
 use landfall_vm::launching::is_disk_of_guest;
 use landfall_vm::service::VmRole;
 
+use super::disk_plan::file_usage;
 use super::growth::allocated_bytes;
 use super::image_selection::excluded_disks;
-use super::survey::file_usage;
 use crate::decide::failover::own_disks::required_headroom;
 use crate::decide::replica_host::reserve;
 use crate::decide::site::space_check;

@@ -23,11 +23,11 @@ use landfall_vm::service::Terms;
 use landfall_vm::site::{Opening, Reservation};
 use tokio::time::timeout;
 
-use super::survey::Objections;
+use super::disk_plan::Objections;
 use crate::codes;
-use crate::failover::hosts::bars::can_still_fail_back;
+use crate::failover::failed_over::image_cleanup::file_uses_by_others;
+use crate::failover::hosts::stale_bars::can_still_fail_back;
 use crate::failover::own_disks::OwnImages;
-use crate::failover::running::image_cleanup::file_uses_by_others;
 use crate::node::blocking::blocking;
 
 /// Timeout for the other hosts to confirm that they have blocked a volume.

@@ -11,7 +11,7 @@ use tokio::time::timeout;
 
 use crate::decide::failover::next_task::is_owned_by_site;
 use crate::decide::failover::own_points::next_destination;
-use crate::failover::running::runs::service_timeout_error;
+use crate::failover::failed_over::runs::service_timeout_error;
 use crate::failover::{Failover, SERVICE_DEADLINE};
 use crate::node::{Node, peers, rpc};
 

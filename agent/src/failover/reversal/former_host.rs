@@ -29,8 +29,8 @@ use tokio::time::timeout;
 
 use crate::codes;
 use crate::decide::vms::verb::history_command;
-use crate::failover::running::image_cleanup::{branch_expiry, file_uses};
-use crate::failover::running::runs::service_timeout_error;
+use crate::failover::failed_over::image_cleanup::{branch_expiry, file_uses};
+use crate::failover::failed_over::runs::service_timeout_error;
 use crate::failover::{Failover, SERVICE_DEADLINE};
 use crate::node::blocking::blocking;
 use crate::node::{assignment, peers, vm_locations};

@@ -11,7 +11,7 @@ use landfall_replica::evidence::{Evidence, IN_USE, User, refuse_used};
 use landfall_replica::folder::branch::{Branch, described, remove_from};
 use landfall_replica::folder::run_end::Host;
 
-use crate::failover::running::image_cleanup::{file_uses, host_facts};
+use crate::failover::failed_over::image_cleanup::{file_uses, host_facts};
 use crate::node::blocking::blocking;
 use crate::node::exports::{self, Export};
 use crate::replica_host::replicas::Replicas;

@@ -21,7 +21,7 @@ impl Drop for ElectionGuard {
 }
 
 impl ElectionBlocker {
-    /// Disables automatic elections, leaving them to [`stand_when_due`](crate::cluster::owner::stand_when_due).
+    /// Disables automatic elections, leaving them to [`crate::cluster::owner::run_election_timer`].
     pub fn new(consensus: &Consensus) -> Self {
         consensus.set_elections(false);
         Self { guard_count: Arc::default() }

@@ -13,6 +13,7 @@ use landfall_proto::{Class, Refusal};
 use parking_lot::Mutex;
 use tokio::time::timeout;
 
+use super::capture::scratch::Scratch;
 use super::daemon::guard::Guard;
 use super::daemon::virsh::{ASK, CHANGE, Failure, Trouble, Virsh};
 use super::disks::disk_server::HelperNames;
@@ -21,7 +22,6 @@ use super::disks::sizes::SizeCache;
 use super::domain::{Disk, Domain, Source};
 use super::guests::agent_starts::AgentStarts;
 use super::machine::Definitions;
-use super::reading::scratch::Scratch;
 use super::tracking::checkpoints;
 use super::tracking::first_start::FirstStarts;
 use super::tracking::last_writes::LastWrites;

@@ -22,6 +22,7 @@
 //! | `pacemaker` | VMs that Pacemaker manages |
 
 mod background;
+mod capture;
 mod catalog;
 mod daemon;
 mod disks;
@@ -33,7 +34,6 @@ mod machine;
 mod notes;
 mod options;
 mod pacemaker;
-mod reading;
 pub mod replicas;
 mod service;
 mod shutdown;

@@ -13,6 +13,8 @@ use parking_lot::Mutex;
 use tokio::task::AbortHandle;
 use tokio::time::{sleep, timeout};
 
+use super::capture::instants::Instants;
+use super::capture::scratch::Scratch;
 use super::catalog::{Catalog, POLL_INTERVAL};
 use super::daemon::guard::Guard;
 use super::daemon::virsh::Virsh;
@@ -25,8 +27,6 @@ use super::guests::{boot_check, fs_freeze};
 use super::host::Host;
 use super::options::Options;
 use super::pacemaker::Pacemaker;
-use super::reading::instants::Instants;
-use super::reading::scratch::Scratch;
 use super::replicas::Replicas;
 use super::shutdown::Obstacles;
 use super::tracking::first_start;

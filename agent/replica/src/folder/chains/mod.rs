@@ -11,7 +11,7 @@ pub(super) mod fold;
 pub(super) mod fold_policy;
 mod growth;
 mod job;
-mod next_job;
+mod planner;
 pub(crate) mod reclaim;
 pub mod retention;
 pub(super) mod scheduler;

@@ -10,7 +10,7 @@ use landfall_proto::Refusal;
 
 use super::fold::Budget;
 use super::job::{Job, Outcome};
-use super::next_job::{ChainSurvey, FoldPurpose};
+use super::planner::{ChainSurvey, FoldPurpose};
 use crate::folder::store::ReplicaStore;
 use crate::image::durable;
 

@@ -21,8 +21,8 @@ use super::recovery::remove_restore_files;
 use super::{Restore, restore_ended_error};
 use crate::decide::failover::own_disks::{DiskAction, Plan};
 use crate::decide::replica_host::arrival_times::point_name;
+use crate::failover::own_disks::disk_plan::Objections;
 use crate::failover::own_disks::restore::Restores;
-use crate::failover::own_disks::survey::Objections;
 use crate::node::blocking::blocking;
 use crate::node::half_written::restore_dir;
 use crate::node::rewind;
@@ -169,7 +169,7 @@ impl Restores {
             })
             .await?;
         let uses = if has_unused {
-            Some(crate::failover::running::image_cleanup::file_uses(&self.node, vm).await)
+            Some(crate::failover::failed_over::image_cleanup::file_uses(&self.node, vm).await)
         } else {
             None
         };

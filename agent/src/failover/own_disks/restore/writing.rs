@@ -27,11 +27,11 @@ use crate::decide::failover::own_disks::{
 };
 use crate::decide::replica_host::copies::single_copy_error;
 use crate::failover::own_disks::damage::ensure_discardable;
+use crate::failover::own_disks::disk_plan::PlanRequest;
 use crate::failover::own_disks::fetch_session::HolderSession;
 use crate::failover::own_disks::growth::ReservedGrowth;
 use crate::failover::own_disks::restore::Restores;
 use crate::failover::own_disks::rounds::definition::is_in_definition;
-use crate::failover::own_disks::survey::PlanRequest;
 use crate::node::answers::unexpected_response_error;
 use crate::node::half_written::{WRITING_MARKER, restore_dir};
 use crate::node::rewind;

@@ -24,9 +24,9 @@ use crate::codes;
 use crate::decide::failover::own_disks::{
     DiskAction, Plan, check_new_image_space, new_image_note, unusable_image_error,
 };
+use crate::failover::own_disks::disk_plan::PlannedWrite;
 use crate::failover::own_disks::failback::Failbacks;
 use crate::failover::own_disks::image_selection::excluded_disks;
-use crate::failover::own_disks::survey::PlannedWrite;
 use crate::node::blocking::blocking;
 
 pub(super) fn disk_specs(point: &OfferedPoint) -> Vec<DiskSpec> {

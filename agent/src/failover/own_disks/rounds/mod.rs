@@ -281,7 +281,7 @@ impl Failbacks {
         &self,
         fetch: &ActiveRound,
         bytes: u64,
-        place: Option<&super::log::LogLocation>,
+        place: Option<&super::staging_log::LogLocation>,
     ) -> Result<(), Refusal> {
         let inbound = self.inbound(fetch.rounds.vm)?;
         // If the disks are already torn, writing in place adds no risk.

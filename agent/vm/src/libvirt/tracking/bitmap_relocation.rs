@@ -13,12 +13,12 @@ use serde_json::{Value, json};
 use super::checkpoints::remove_offline_bitmaps;
 use super::marks::{BITMAP_PREFIX, MarkRecord, layers};
 use super::memory::{BlockNode, bitmap_granularity, merge_action, query_block_nodes, top_node};
+use crate::libvirt::capture::stopped_vm::is_off;
 use crate::libvirt::daemon::monitor;
 use crate::libvirt::daemon::virsh::{Failure, Virsh};
 use crate::libvirt::disks::image::DiskImage;
 use crate::libvirt::domain::Domain;
 use crate::libvirt::host::{DomainState, Host};
-use crate::libvirt::reading::stopped_vm::is_off;
 use crate::libvirt::replicas::is_locked;
 use crate::retired::REPLICAS_FOLDER;
 

@@ -29,12 +29,12 @@ use super::memory::{MemoryBitmaps, WITNESS_PREFIX, cancel_witness_jobs};
 use super::offline_writes::Stamps;
 use crate::aside::blocking;
 use crate::instant::Mark;
+use crate::libvirt::capture::sockets::domain_socket;
 use crate::libvirt::catalog::Catalog;
 use crate::libvirt::daemon::guard::{self, Cleanup};
 use crate::libvirt::daemon::monitor;
 use crate::libvirt::disks::image::DiskImage;
 use crate::libvirt::host::{DomainState, Host};
-use crate::libvirt::reading::sockets::domain_socket;
 
 /// The name of the bitmap in a witness image, and in the overlay that it is copied to.
 pub(in crate::libvirt) const WITNESS_BITMAP: &str = "last-writes";

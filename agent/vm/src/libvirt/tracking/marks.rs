@@ -31,7 +31,7 @@ pub(in crate::libvirt) struct MarkRecord {
     pub in_memory: BTreeSet<String>,
     /// Whether the bitmaps are those of an earlier mark: see [`super::offline_marks`].
     pub shared: bool,
-    /// When the images were last written before the mark: see [`crate::libvirt::reading::idle::modification_stamp`].
+    /// When the images were last written before the mark: see [`crate::libvirt::capture::idle::modification_stamp`].
     pub stamp: Option<String>,
 }
 

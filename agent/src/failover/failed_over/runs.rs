@@ -29,7 +29,7 @@ use crate::decide::failover::launch_command;
 use crate::decide::failover::next_task::{HostFacts, RunProgress, Task};
 use crate::decide::failover::own_points::may_remove_earlier_points;
 use crate::failover::SERVICE_DEADLINE;
-use crate::failover::running::FailedOverVms;
+use crate::failover::failed_over::FailedOverVms;
 use crate::failover::split_brain::takeover;
 use crate::node::blocking::blocking;
 use crate::node::vm_locations;

@@ -17,7 +17,7 @@ use tokio::time::{sleep, timeout};
 use super::image_cleanup::host_facts;
 use super::runs::DesiredRun;
 use crate::codes;
-use crate::failover::running::FailedOverVms;
+use crate::failover::failed_over::FailedOverVms;
 use crate::node::blocking::blocking;
 use crate::replica_host::replicas::SharedStore;
 

@@ -11,7 +11,7 @@ use landfall_replica::folder::Manifest;
 use landfall_store::State;
 use landfall_store::state::VmRecord;
 
-use crate::failover::running::FailedOverVms;
+use crate::failover::failed_over::FailedOverVms;
 use crate::node::blocking::blocking;
 
 impl FailedOverVms {

@@ -40,13 +40,13 @@ use landfall_proto::id::VmId;
 use landfall_proto::model::PromotionId;
 use parking_lot::Mutex;
 
+use crate::failover::failed_over::blockcommit_guard::PointGuards;
+use crate::failover::failed_over::drill_network::TestNetworks;
+use crate::failover::failed_over::move_rollback::StartAttemptsByRun;
 use crate::failover::hosts::LocalVms;
 use crate::failover::hosts::strays::ArchiveTimes;
 use crate::failover::own_disks::failback::Failbacks;
 use crate::failover::own_disks::restore::Restores;
-use crate::failover::running::blockcommit_guard::PointGuards;
-use crate::failover::running::drill_network::TestNetworks;
-use crate::failover::running::move_rollback::StartAttemptsByRun;
 use crate::failover::vm_tasks::VmTasks;
 use crate::node::Node;
 use crate::replica_host::replicas::Replicas;

@@ -22,7 +22,7 @@ use parking_lot::Mutex;
 
 use super::image_cleanup::file_uses;
 use crate::codes;
-use crate::failover::running::FailedOverVms;
+use crate::failover::failed_over::FailedOverVms;
 use crate::node::blocking::blocking;
 use crate::node::workers::Wake;
 

@@ -12,7 +12,7 @@ use landfall_replica::folder::run_end::End;
 
 use super::image_cleanup::branch_expiry;
 use super::runs::DesiredRun;
-use crate::failover::running::FailedOverVms;
+use crate::failover::failed_over::FailedOverVms;
 use crate::node::vm_locations;
 
 impl FailedOverVms {

@@ -18,7 +18,7 @@ use tokio::time::sleep;
 use crate::decide::failover::own_points::{is_fork_due, is_reversed_by_run};
 use crate::decide::replica_host::holds::fork_back_point;
 use crate::decide::vms::verb::stay_command;
-use crate::failover::running::FailedOverVms;
+use crate::failover::failed_over::FailedOverVms;
 use crate::failover::{CHECK_INTERVAL, RETRY_PAUSE};
 use crate::node::blocking::blocking;
 use crate::node::workers::Wake;

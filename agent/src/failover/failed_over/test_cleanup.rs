@@ -20,7 +20,7 @@ use landfall_vm::service::VmRole;
 use tokio::time::timeout;
 
 use super::runs::{service_timeout_error, test_vm_id};
-use crate::failover::running::FailedOverVms;
+use crate::failover::failed_over::FailedOverVms;
 use crate::failover::{CHECK_INTERVAL, SERVICE_DEADLINE};
 use crate::node::blocking::blocking;
 use crate::node::changes::{Changed, Changes};

@@ -12,7 +12,7 @@ use landfall_store::internal::last_images;
 
 use super::image_cleanup::branch_expiry;
 use super::runs::DesiredRun;
-use crate::failover::running::FailedOverVms;
+use crate::failover::failed_over::FailedOverVms;
 use crate::node::blocking::blocking;
 
 impl FailedOverVms {

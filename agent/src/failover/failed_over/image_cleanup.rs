@@ -22,7 +22,7 @@ use tokio::time::timeout;
 use super::runs::service_timeout_error;
 use crate::decide::replica_host::holds::BRANCH_RETENTION_DAYS;
 use crate::failover::SERVICE_DEADLINE;
-use crate::failover::running::FailedOverVms;
+use crate::failover::failed_over::FailedOverVms;
 use crate::node::Node;
 use crate::node::blocking::blocking;
 use crate::node::workers::Wake;

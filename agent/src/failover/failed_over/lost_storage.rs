@@ -17,7 +17,7 @@ use super::runs::DesiredRun;
 use crate::codes;
 use crate::decide::vms::next_step::lost_images_remedy;
 use crate::decide::vms::verb::{no_failover_error, stay_command};
-use crate::failover::running::FailedOverVms;
+use crate::failover::failed_over::FailedOverVms;
 use crate::node::blocking::blocking;
 
 /// How long to wait for the VM's current task to finish.

@@ -15,7 +15,7 @@ use tokio::time::Instant;
 use super::runs::DesiredRun;
 use crate::codes;
 use crate::decide::vms::verb::change_command;
-use crate::failover::running::FailedOverVms;
+use crate::failover::failed_over::FailedOverVms;
 use crate::node::blocking::blocking;
 
 /// Minimum number of failed starts before the VM is rolled back.

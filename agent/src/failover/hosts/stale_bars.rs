@@ -25,8 +25,8 @@ use landfall_vm::service::{Terms, VmRole};
 use landfall_vm::site::{HALF_WRITTEN_CODE, Reservation, STRAY_LOCK_CODE};
 
 use crate::failover::Failover;
+use crate::failover::failed_over::image_cleanup::file_uses;
 use crate::failover::own_disks::volumes::active_volume_bar;
-use crate::failover::running::image_cleanup::file_uses;
 use crate::node::blocking::blocking;
 use crate::node::half_written::is_half_written;
 use crate::node::workers::Wake;

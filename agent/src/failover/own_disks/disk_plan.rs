@@ -24,8 +24,8 @@ use crate::decide::failover::own_disks::{
     self, Change, Disk, DiskAction, DiskInspection, FileSystemSpace, FileUsage, NewImageLocation, Plan, PlanInputs,
     Purpose,
 };
+use crate::failover::failed_over::image_cleanup::file_uses_by_others;
 use crate::failover::own_disks::OwnImages;
-use crate::failover::running::image_cleanup::file_uses_by_others;
 use crate::node::blocking::blocking;
 
 /// Maximum number of characters of a VM's name that are used in a file name.
