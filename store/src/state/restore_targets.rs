@@ -93,3 +93,7 @@ impl State {
         Ok(())
     }
 }
+
+#[cfg(test)]
+#[path = "restore_targets_tests.rs"]
+mod tests;

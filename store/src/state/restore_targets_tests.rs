@@ -1,0 +1,82 @@
+//! What a primary's restore can and cannot do to the points at the replica site.
+
+use landfall_proto::feature;
+use landfall_proto::id::Root;
+use landfall_proto::level::Form;
+use landfall_proto::model::{Command, SiteChange};
+
+use super::super::fixture::{Bench, HOUR, vm};
+use super::*;
+
+const SOON: UnixMillis = UnixMillis(2 * HOUR);
+const LATER: UnixMillis = UnixMillis(100 * HOUR);
+
+fn replica_site() -> Bench {
+    let (mut bench, [holder, ..]) = Bench::ready();
+    bench.state.level = feature::RECOVERY;
+    bench.acknowledged(1, holder, &[]);
+    bench
+}
+
+fn point(sequence: u64) -> PointName {
+    PointName { sequence, root: Root([sequence as u8; 32]) }
+}
+
+fn pin(sequence: u64) -> Command {
+    RecoveryStep::Pin(point(sequence), LATER).command(vm(1).id)
+}
+
+fn label(sequence: u64, undoes: bool) -> Command {
+    let label = Label { point: point(sequence), text: "other".to_owned(), until: SOON, undoes };
+    Command::Site(Form, Box::new(SiteChange::Label(Form, vm(1).id, label)))
+}
+
+fn relist(bench: &Bench, from: u64, previous: u64) -> Command {
+    let epoch = bench.replica(1).epoch;
+    RecoveryStep::Relist { epoch, from: point(from), number: previous + 1, previous: point(previous), until: LATER }
+        .command(vm(1).id)
+}
+
+/// The points whose label has `text` and is still valid at `time`.
+fn labelled(bench: &Bench, text: &str, time: UnixMillis) -> Vec<u64> {
+    let labels = bench.state.site.labels_of(vm(1).id, time);
+    labels.filter(|label| label.text == text).map(|label| label.point.sequence).collect()
+}
+
+#[test]
+fn pins_are_bounded_and_evict_no_other_label() {
+    let mut bench = replica_site();
+    for sequence in 1..=8 {
+        bench.ok(label(sequence, sequence > 5));
+    }
+    for sequence in 1..=20 {
+        bench.ok(pin(sequence));
+    }
+    assert_eq!(labelled(&bench, TARGET_LABEL, UnixMillis(0)), [19, 20]);
+    assert_eq!(labelled(&bench, "other", UnixMillis(0)), Vec::from_iter(1..=8));
+}
+
+#[test]
+fn a_relisting_needs_a_pin_and_abandons_no_point() {
+    let mut bench = replica_site();
+    assert_eq!(bench.refused(relist(&bench, 2, 5)), "run_moved_on");
+    bench.ok(pin(2));
+    bench.ok(relist(&bench, 2, 5));
+    let fork = bench.state.fork_of(vm(1).id).unwrap();
+    assert!(is_relisting(&fork));
+    assert_eq!((fork.from, fork.number), (point(2), 6));
+    let stays = bench.state.own_stays(vm(1).id);
+    assert!((1..=6).all(|sequence| stays.iter().all(|stay| !stay.abandons(sequence))));
+    assert_eq!(labelled(&bench, PREVIOUS_LABEL, SOON), [5]);
+}
+
+#[test]
+fn the_admin_of_the_replica_site_releases_a_pin() {
+    let mut bench = replica_site();
+    bench.ok(pin(2));
+    bench.ok(pin(3));
+    // `point remove` commits this.
+    bench.ok(Command::Site(Form, Box::new(SiteChange::Unlabel(Form, vm(1).id, vec![point(2)]))));
+    assert_eq!(Vec::from_iter(pinned_points(&bench.state, vm(1).id)), [point(3)]);
+    assert_eq!(bench.refused(relist(&bench, 2, 5)), "run_moved_on");
+}
