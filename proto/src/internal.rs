@@ -72,6 +72,8 @@ pub enum RestoreRequest {
     Release(PointName),
     /// Retains the point for another week, because the restore ended early and may be retried.
     Postpone(PointName),
+    /// Retains the newest point for a week, because this target is about to be written without an undo point.
+    KeepNewest(PointName),
 }
 
 /// A state change that the replica site commits for a restore or a failback.
@@ -96,6 +98,8 @@ pub enum RecoveryStep {
     ServeDisks(PromotionId, u64),
     /// This branch is no longer the newest state of the VM at this site.
     ForgetImages(PromotionId),
+    /// Retains the last point before a restore until the given time, if a slot is free.
+    KeepPrevious(PointName, UnixMillis),
 }
 
 impl RecoveryStep {

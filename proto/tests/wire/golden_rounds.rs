@@ -88,11 +88,11 @@ pub fn choices() -> RunChoices {
 
 #[test]
 fn recoveries() {
-    use RestoreRequest::{Pin, Plan, Postpone, Release, Relist};
+    use RestoreRequest::{KeepNewest, Pin, Plan, Postpone, Release, Relist};
     let (point, until) = (point_name(), UnixMillis(5));
     check_all(
         "restore_request",
-        &[Plan(Vec::new(), choices()), Pin(point), Relist(point), Release(point), Postpone(point)],
+        &[Plan(Vec::new(), choices()), Pin(point), Relist(point), Release(point), Postpone(point), KeepNewest(point)],
     );
     let relist = RecoveryStep::Relist { epoch: Default::default(), from: point, number: 9, previous: point, until };
     check_all(
@@ -102,6 +102,7 @@ fn recoveries() {
             relist,
             RecoveryStep::ServeDisks(promotion_id(), 7),
             RecoveryStep::ForgetImages(promotion_id()),
+            RecoveryStep::KeepPrevious(point, until),
         ],
     );
 }

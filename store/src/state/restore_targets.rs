@@ -49,12 +49,16 @@ impl State {
                 {
                     return Err(failover_changed_error(vm));
                 }
-                self.label_previous_point(entry, vm, previous, until)?;
+                if self.site.labels_of(vm, entry.at).all(|label| label.point.root != previous.root) {
+                    self.label_previous_point(entry, vm, previous, until)?;
+                }
                 self.inherit_disks(entry, vm, from.sequence, number);
                 self.site.forks.put(vm, Fork { from, number, run: None, first: number, at: entry.at });
             }
             RecoveryStep::ServeDisks(token, newest) => self.serve_disks(vm, token, newest)?,
             RecoveryStep::ForgetImages(branch) => self.forget_last_images(vm, branch),
+            // Full slots must not prevent a restore (R22), and a primary must not evict what they hold (R17).
+            RecoveryStep::KeepPrevious(point, until) => drop(self.label_previous_point(entry, vm, point, until)),
         }
         Ok(())
     }
@@ -72,7 +76,7 @@ impl State {
         self.site.labels.put(vm, [others, pins].concat());
     }
 
-    /// Labels the newest `point` unless its content has a label. Without an undo point, it is the only recent state.
+    /// Retains the content of the newest `point` until `until`. Without an undo point, it is the only recent state.
     fn label_previous_point(
         &mut self,
         entry: Entry,
@@ -81,15 +85,17 @@ impl State {
         until: UnixMillis,
     ) -> Result<(), Refusal> {
         let mut labels: Vec<Label> = self.site.labels_of(vm, entry.at).cloned().collect();
-        if labels.iter().all(|label| label.point.root != point.root) {
+        if let Some(label) = labels.iter_mut().find(|label| label.undoes && label.point.root == point.root) {
+            label.until = label.until.max(until);
+        } else {
             Self::check_limit(
                 labels.iter().filter(|label| label.text == PREVIOUS_LABEL).count(),
                 RESERVED_SLOTS,
                 "recovery points saved before restores",
             )?;
             labels.push(Label { point, text: PREVIOUS_LABEL.to_owned(), until, undoes: true });
-            self.site.labels.put(vm, labels);
         }
+        self.site.labels.put(vm, labels);
         Ok(())
     }
 }

@@ -80,3 +80,28 @@ fn the_admin_of_the_replica_site_releases_a_pin() {
     assert_eq!(Vec::from_iter(pinned_points(&bench.state, vm(1).id)), [point(3)]);
     assert_eq!(bench.refused(relist(&bench, 2, 5)), "run_moved_on");
 }
+
+fn keep(sequence: u64, until: UnixMillis) -> Command {
+    RecoveryStep::KeepPrevious(point(sequence), until).command(vm(1).id)
+}
+
+#[test]
+fn the_last_point_before_a_restore_outlasts_its_other_labels() {
+    let mut bench = replica_site();
+    bench.ok(label(5, false));
+    bench.ok(pin(5));
+    for until in [SOON, LATER, SOON] {
+        bench.ok(keep(5, until));
+    }
+    assert_eq!(labelled(&bench, PREVIOUS_LABEL, UnixMillis(0)), [5]);
+    assert_eq!(labelled(&bench, PREVIOUS_LABEL, SOON), [5]);
+}
+
+#[test]
+fn full_slots_neither_refuse_a_restore_nor_lose_a_point() {
+    let mut bench = replica_site();
+    for sequence in 1..=5 {
+        bench.ok(keep(sequence, LATER));
+    }
+    assert_eq!(labelled(&bench, PREVIOUS_LABEL, SOON), [1, 2]);
+}

@@ -232,6 +232,11 @@ impl History {
     }
 }
 
+/// Two sites of one host each.
+fn small_history(seed: u64) -> History {
+    History::new(seed, &[1, 1].map(|hosts| SiteShape { hosts, shares_storage: false }), vec![[0, 1]])
+}
+
 async fn history(seed: u64) -> String {
     let variant = seed / FAULTS;
     let hosts = [[1, 1], [1, 3], [1, 1], [3, 1], [1, 2]][variant as usize % 5];
@@ -261,4 +266,23 @@ fn a_recovery_needs_nothing_from_the_broken_part() {
 #[test]
 fn it_needs_nothing_in_further_histories() {
     each_seed("sites::disasters::it_needs_nothing_in_further_histories", 60 - FAULTS, |seed| history(seed + FAULTS));
+}
+
+#[test]
+fn no_undo_keeps_the_last_point_although_a_disk_was_added() {
+    each_seed("sites::disasters::no_undo_keeps_the_last_point_although_a_disk_was_added", 1, |seed| {
+        live(small_history(seed), async |history| {
+            let target = history.world.read(0, "point create db").await["point"].clone();
+            let id = history.id(DB);
+            history.hypervisors().attach(0, id, "vdc");
+            history.pass(A_WHILE).await;
+            history.hypervisors().hosts[0].are_guests_idle = true;
+            history.pass(A_WHILE).await;
+            let last = history.world.read(0, "point create db").await["point"].as_u64().unwrap();
+            history.persist(HOME, &format!("vm restore db --point {target} --no-undo")).await;
+            let away = history.world.state(AWAY).unwrap();
+            let labels = Vec::from_iter(away.site.labels_of(id, Default::default()));
+            assert!(labels.iter().any(|label| label.undoes && label.point.sequence >= last), "{labels:?}");
+        })
+    });
 }

@@ -61,6 +61,7 @@ pub(crate) async fn handle_member_request(
                         .map(RewindAnswer::Notes);
                 }
                 RestoreRequest::Pin(point) => context.replicas.pin_target(vm, point).await?,
+                RestoreRequest::KeepNewest(target) => context.replicas.keep_newest(vm, target).await?,
                 RestoreRequest::Relist(point) => context.replicas.relist_target(vm, point).await?,
                 RestoreRequest::Release(point) => context.replicas.release_target(vm, point, None).await?,
                 RestoreRequest::Postpone(point) => {
@@ -122,6 +123,7 @@ pub(crate) async fn handle_primary_request(
         | RewindRequest::Restore(
             _,
             RestoreRequest::Pin(_)
+            | RestoreRequest::KeepNewest(_)
             | RestoreRequest::Relist(_)
             | RestoreRequest::Release(_)
             | RestoreRequest::Postpone(_),

@@ -285,6 +285,11 @@ impl Restores {
             .await?;
         // Fetching may have taken days, during which the definition could be edited.
         self.check_definition(&job).await?;
+        // Points arrive until the first write, so only now is it known which is the last.
+        if job.record.undo.is_none() {
+            let step = RestoreRequest::KeepNewest(job.record.target);
+            self.until_cancelled(restore, rewind::notify_restore_step(&self.node, &restore.primary, step)).await?;
+        }
         let undo =
             job.record.undo.map_or("this restore has no undo point".to_owned(), |point| restore.undo_note(point));
         Ok([new_images, job.record.notes, vec![undo]].concat())

@@ -62,6 +62,27 @@ impl Replicas {
         self.node.proposer.commit(RecoveryStep::Pin(point, until).command(vm)).await.map(drop)
     }
 
+    /// Retains the newest point for a week, unless it has the content of the restore's `target`.
+    pub(crate) async fn keep_newest(&self, vm: VmId, target: PointName) -> Result<(), Refusal> {
+        // Do not wait for the store's lock: the upload that the restore skips may hold it.
+        if let Some(newest) = self.newest_listed_name(vm).await {
+            if newest.root == target.root {
+                return Ok(());
+            }
+            let step = RecoveryStep::KeepPrevious(newest, self.days_from_now(Label::DAYS));
+            self.node.proposer.commit(step.command(vm)).await?;
+            if self.newest_listed_name(vm).await == Some(newest) {
+                return Ok(());
+            }
+        }
+        let message = "the newest recovery point changed or was unavailable while it was being labelled";
+        Err(Refusal::new(Class::Failed, codes::POINT_IN_USE, message))
+    }
+
+    async fn newest_listed_name(&self, vm: VmId) -> Option<PointName> {
+        self.stats(vm).await?.points.last().map(point_name)
+    }
+
     /// Lists the pinned point `from` again as the newest.
     pub(crate) async fn relist_target(&self, vm: VmId, from: PointName) -> Result<(), Refusal> {
         let replica = self.find_replica(vm).await?;
