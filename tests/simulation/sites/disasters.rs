@@ -286,3 +286,31 @@ fn no_undo_keeps_the_last_point_although_a_disk_was_added() {
         })
     });
 }
+
+#[test]
+fn a_restore_that_is_refused_at_its_commit_shortens_its_pin() {
+    each_seed("sites::disasters::a_restore_that_is_refused_at_its_commit_shortens_its_pin", 1, |seed| {
+        live(small_history(seed), async |history| {
+            let mut points = [0; 2];
+            for point in &mut points {
+                *point = history.world.read(0, "point create db").await["point"].as_u64().unwrap();
+                history.pass(A_WHILE).await;
+            }
+            history.hypervisors().hosts[0].holds_shutdowns = true;
+            // Both commands pass the plan's checks, but only one run can be committed.
+            let restore =
+                |point: u64| Box::pin(history.world.call(0, &format!("vm restore db --point {point} --yes --no-wait")));
+            let (first, second) = tokio::join!(restore(points[0]), restore(points[1]));
+            assert_ne!(first.code == Some(0), second.code == Some(0), "{first:?} {second:?}");
+            if second.code == Some(0) {
+                points.reverse();
+            }
+            let away = history.world.state(AWAY).unwrap();
+            let [started, refused] = points.map(|point| {
+                let mut labels = away.site.labels_of(history.id(DB), Default::default());
+                labels.find(|label| label.point.sequence == point && label.text.contains("target")).unwrap().until.0
+            });
+            assert!(refused + 60_000 < started, "the refused restore keeps its pin until {refused}");
+        })
+    });
+}

@@ -15,7 +15,7 @@ use landfall_proto::level::Form;
 use landfall_proto::message::control::{Point, PointState};
 use landfall_proto::message::rewind::{RewindAnswer, RewindRequest, Which};
 use landfall_proto::message::site::RunPlan;
-use landfall_proto::model::{Goal, HistoryStep, Progress, PromotionId, RunOptions, SiteRun};
+use landfall_proto::model::{Command, Goal, HistoryStep, PointName, Progress, PromotionId, RunOptions, SiteRun};
 use landfall_proto::{Class, Refusal, feature};
 use landfall_store::State;
 use landfall_store::internal::check_restore;
@@ -110,8 +110,7 @@ pub async fn begin(
     if request.dry_run {
         return Ok(dry_run_status(context, &state, plan));
     }
-    pin_target(node, &plan.run).await?;
-    commit_plan(context, plan, &choices).await
+    Box::pin(pin_and_commit(context, plan, &choices)).await
 }
 
 fn dry_run_status(context: &AgentContext, state: &State, plan: RunPlan) -> RunStatus {
@@ -122,13 +121,38 @@ fn dry_run_status(context: &AgentContext, state: &State, plan: RunPlan) -> RunSt
     status
 }
 
-/// Pins the target point at the replica site. Must precede the run, whose undo point could cause the target's pruning.
-async fn pin_target(node: &Node, run: &SiteRun) -> Result<(), Refusal> {
+/// Pins the target point at the replica site, and only then commits the run, whose undo point could cause the target's
+/// pruning.
+async fn pin_and_commit(context: &AgentContext, plan: RunPlan, choices: &RunChoices) -> Result<RunStatus, Refusal> {
+    let node = &context.node;
     let state = node.state();
-    let should_pin = run.goal == Goal::Restore && state.level_with(&run.peer) >= feature::RECOVERY;
-    let target = run.vms.first().and_then(|row| state.primaries.get(&row.vm).zip(row.progress.point));
-    let Some((primary, point)) = target.filter(|_| should_pin) else { return Ok(()) };
-    rewind::notify_restore_step(node, primary, RestoreRequest::Pin(point)).await
+    let should_pin = plan.run.goal == Goal::Restore && state.level_with(&plan.run.peer) >= feature::RECOVERY;
+    let target = plan.run.vms.first().and_then(|row| state.primaries.get(&row.vm).zip(row.progress.point));
+    let Some((primary, point)) = target.filter(|_| should_pin) else {
+        return commit_plan(context, plan, choices).await;
+    };
+    rewind::notify_restore_step(node, primary, RestoreRequest::Pin(point)).await?;
+    let committed = commit_plan(context, plan, choices).await;
+    // Without a quorum, the run may still be committed later.
+    let is_refused = committed.as_ref().is_err_and(|why| why.class != Class::Unreachable);
+    if is_refused && is_target_unused(node, primary.vm.id, point).await {
+        // Keep a week, as after a cancellation, because the command may be repeated. If this fails, the pin expires.
+        _ = rewind::notify_restore_step(node, primary, RestoreRequest::Postpone(point)).await;
+    }
+    committed
+}
+
+/// Returns true if it is certain that no restore of `vm` needs `point`.
+async fn is_target_unused(node: &Node, vm: VmId, point: PointName) -> bool {
+    // Catch up first: a concurrent command may have committed a restore to the same point.
+    if node.proposer.commit(Command::Probe).await.is_err() {
+        return false;
+    }
+    let state = node.state();
+    state
+        .site
+        .restore_of(vm)
+        .map_or_else(|| !state.site.is_being_restored(vm), |(_, _, row)| row.progress.point != Some(point))
 }
 
 fn initial_progress(point: &Point) -> Progress {
