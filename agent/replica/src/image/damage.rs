@@ -53,3 +53,24 @@ pub fn check_header(image: &Image) -> Result<(), Refusal> {
     };
     Err(Refusal::new(Class::Refused, codes::BAD_IMAGE, format!("the image {} {why}", path.display())))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::image::Readable;
+
+    #[test]
+    fn a_read_error_names_the_disk_and_the_offset() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("disk.raw");
+        std::fs::write(&path, vec![1; 65_536]).unwrap();
+        let image = Image { target: "vdb".parse().unwrap(), path, format: ImageFormat::Raw, bytes: 65_536 };
+        let source = name_disk(Source::open(&image).unwrap(), &image.target);
+        // The kernel rejects this offset, which gives an I/O error without a faulty device.
+        let offset = 1_u64 << 63;
+        let why = source.read_at(offset, &mut [0; 512]).unwrap_err();
+        assert!(is_damage(&why), "{why}");
+        assert!(why.message.starts_with(&format!("disk vdb has a read error at or after offset {offset}: ")), "{why}");
+        assert!(why.remedy.unwrap().contains("landfall vm restore"));
+    }
+}
