@@ -48,6 +48,13 @@ impl History {
         panic!("the advice does not recover the VM: {printed}");
     }
 
+    async fn assert_needs_name(&self, site: usize, line: &str) {
+        for (name, reason) in [("", "needs confirmation"), (" --name other", "is called")] {
+            let answer = self.world.call(self.world.agents_of(site)[0], &format!("{line}{name}")).await;
+            assert!(answer.is_refused() && answer.stderr.contains(reason), "{answer:?}");
+        }
+    }
+
     fn replicated_writes(&self) -> Content {
         let points = self.vms().flat_map(|vm| self.reachable_points(vm, self.world.agents_of(AWAY)[0]));
         points.flat_map(|point| point.disks.into_values().flatten()).collect()
@@ -311,6 +318,18 @@ fn a_restore_that_is_refused_at_its_commit_shortens_its_pin() {
                 labels.find(|label| label.point.sequence == point && label.text.contains("target")).unwrap().until.0
             });
             assert!(refused + 60_000 < started, "the refused restore keeps its pin until {refused}");
+        })
+    });
+}
+
+#[test]
+fn a_flag_that_discards_data_is_confirmed_by_name() {
+    each_seed("sites::disasters::a_flag_that_discards_data_is_confirmed_by_name", 1, |seed| {
+        live(small_history(seed), async |history| {
+            let restore = history.restore_to_newest().await + " --no-undo";
+            history.assert_needs_name(HOME, &restore).await;
+            history.after_an_outage().await;
+            history.assert_needs_name(AWAY, "site failback --discard-old-copy").await;
         })
     });
 }

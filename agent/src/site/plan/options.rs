@@ -74,3 +74,23 @@ pub(crate) async fn begin_failback(
         _ => Ok(status),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn below_level_8_a_flag_that_discards_data_is_refused_with_the_version() {
+        let state = State::default();
+        let peer: Fqdn = "away.example.com".parse().unwrap();
+        for (flag, choices) in [
+            ("--no-undo", RunChoices { no_undo: true, ..RunChoices::default() }),
+            ("--discard-old-copy", RunChoices { discard_old_copy: true, ..RunChoices::default() }),
+        ] {
+            let why = ensure_supported(&state, &peer, &choices).unwrap_err();
+            assert_eq!(why.code, codes::OLDER_VERSION);
+            assert!(why.message.starts_with(&format!("{flag} needs Landfall 0.6.0")), "{why}");
+        }
+        ensure_supported(&state, &peer, &RunChoices { in_place: true, ..RunChoices::default() }).unwrap();
+    }
+}
