@@ -163,6 +163,7 @@ impl History {
         let holder = self.world.nodes.iter().position(|node| node.name == holder).unwrap();
         let events = self.world.call(holder, "event tail --no-follow").await.stdout;
         assert!(events.contains("which is now also point"), "the restored blocks travel back: {events}");
+        self.until_db_runs_at(HOME).await;
     }
 
     async fn failback_from_a_full_site(&mut self, variant: u64) {
@@ -277,7 +278,7 @@ fn it_needs_nothing_in_further_histories() {
 
 #[test]
 fn no_undo_keeps_the_last_point_although_a_disk_was_added() {
-    each_seed("sites::disasters::no_undo_keeps_the_last_point_although_a_disk_was_added", 1, |seed| {
+    each_seed("sites::disasters::no_undo_keeps_the_last_point_although_a_disk_was_added", 1, |seed| async move {
         live(small_history(seed), async |history| {
             let target = history.world.read(0, "point create db").await["point"].clone();
             let id = history.id(DB);
@@ -291,12 +292,13 @@ fn no_undo_keeps_the_last_point_although_a_disk_was_added() {
             let labels = Vec::from_iter(away.site.labels_of(id, Default::default()));
             assert!(labels.iter().any(|label| label.undoes && label.point.sequence >= last), "{labels:?}");
         })
+        .await
     });
 }
 
 #[test]
 fn a_restore_that_is_refused_at_its_commit_shortens_its_pin() {
-    each_seed("sites::disasters::a_restore_that_is_refused_at_its_commit_shortens_its_pin", 1, |seed| {
+    each_seed("sites::disasters::a_restore_that_is_refused_at_its_commit_shortens_its_pin", 1, |seed| async move {
         live(small_history(seed), async |history| {
             let mut points = [0; 2];
             for point in &mut points {
@@ -319,17 +321,19 @@ fn a_restore_that_is_refused_at_its_commit_shortens_its_pin() {
             });
             assert!(refused + 60_000 < started, "the refused restore keeps its pin until {refused}");
         })
+        .await
     });
 }
 
 #[test]
 fn a_flag_that_discards_data_is_confirmed_by_name() {
-    each_seed("sites::disasters::a_flag_that_discards_data_is_confirmed_by_name", 1, |seed| {
+    each_seed("sites::disasters::a_flag_that_discards_data_is_confirmed_by_name", 1, |seed| async move {
         live(small_history(seed), async |history| {
             let restore = history.restore_to_newest().await + " --no-undo";
             history.assert_needs_name(HOME, &restore).await;
             history.after_an_outage().await;
             history.assert_needs_name(AWAY, "site failback --discard-old-copy").await;
         })
+        .await
     });
 }
