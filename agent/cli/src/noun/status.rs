@@ -52,7 +52,8 @@ impl Overview {
 
     /// Describes the data at risk if a host fails. Returns `None` unless VMs are failed over to this site.
     pub(super) fn host_loss(&self) -> Option<String> {
-        self.site.as_ref()?.host_loss.as_ref().map(with_first_reason)
+        let loss = self.site.as_ref()?.host_loss.as_ref()?;
+        Some(loss.reasons.first().map_or(&loss.sentence, |why| &why.message).clone())
     }
 
     /// Describes the worst RPO among the VMs: how much data would be lost if their site failed now.

@@ -92,6 +92,11 @@ impl ReadinessProblems<'_> {
     }
 }
 
+/// Returns the start of a sentence about VMs, such as "web has" or "db, web have".
+fn names_have(names: &[String]) -> String {
+    format!("{} {}", summarize_names(names), if names.len() == 1 { "has" } else { "have" })
+}
+
 impl ReadinessInputs<'_> {
     /// Returns one verdict for each direction in which VMs replicate.
     pub fn verdicts(&self) -> Vec<Readiness> {
@@ -106,7 +111,7 @@ impl ReadinessInputs<'_> {
         let replicas = || all.iter().filter_map(|vm| self.state.replicas.get(&vm.uuid));
         let interval = replicas().map(|replica| u32::from(replica.frequency)).max()?;
         let here = self.state.cap()?;
-        let reason = |code: &str, prefix: &str| {
+        let reason = |code: &str, problem: &str| {
             let is_noted = |vm: &VmStatus| self.notes.iter().any(|note| note.vm == vm.uuid && note.code == code);
             let is_affected =
                 |vm: &&&VmStatus| is_noted(vm) || vm.health_details.iter().any(|detail| detail.code == code);
@@ -115,31 +120,36 @@ impl ReadinessInputs<'_> {
                 level: Level::Critical,
                 code: code.to_owned(),
                 about: here.to_string(),
-                message: format!("{prefix} {}", summarize_names(&names)),
+                message: format!("{} {problem}", names_have(&names)),
                 remedy: "run `landfall doctor` for the cause".to_owned(),
             })
         };
         let reasons = [
-            reason(codes::HOLDER_SILENT, "an unreachable host was running"),
-            reason(codes::SINGLE_COPY, "only one host has the data of"),
-            reason(codes::POINTS_STOPPED, "no complete recovery points are being made of"),
+            reason(codes::HOLDER_SILENT, "an unreachable host"),
+            reason(codes::SINGLE_COPY, "data on only one host"),
+            reason(codes::POINTS_STOPPED, "stopped getting complete recovery points"),
         ];
         let reasons: Vec<Finding> = reasons.into_iter().flatten().collect();
-        let (verdict, cost) = if !reasons.is_empty() {
-            (Verdict::NotReady, "more than one replication interval of data".to_owned())
+        let without_point = all.iter().filter(|vm| !self.state.makes_own_points(vm.uuid));
+        let without_point: Vec<String> = without_point.map(|vm| vm.name.clone()).collect();
+        let single = replicas().filter(|replica| replica.in_sync.len() == 1);
+        let single: Vec<String> = single.map(|replica| replica.vm.name.to_string()).collect();
+        let total_loss = "so losing a host would lose all writes since the failover";
+        let (verdict, sentence) = if !reasons.is_empty() {
+            (Verdict::NotReady, "Failed-over VMs are not protected against the loss of a host".to_owned())
         } else if !self.state.knows_own_points() {
-            (Verdict::NotReady, "all data written since the failover, because a host runs an older version".to_owned())
-        } else if all.iter().any(|vm| !self.state.makes_own_points(vm.uuid)) {
-            (
-                Verdict::NotReady,
-                "all data written since the failover, until the first new recovery points exist".to_owned(),
-            )
-        } else if replicas().any(|replica| replica.in_sync.len() == 1) {
-            (Verdict::NotReady, "all data written since the failover, because there is no second copy".to_owned())
+            (Verdict::NotReady, format!("A host runs an older version, {total_loss}"))
+        } else if !without_point.is_empty() {
+            let subject = names_have(&without_point);
+            let sentence =
+                format!("{subject} no recovery point since the failover. The first follows once a VM has booted");
+            (Verdict::NotReady, sentence)
+        } else if !single.is_empty() {
+            (Verdict::NotReady, format!("{} no second copy, {total_loss}", names_have(&single)))
         } else {
-            (Verdict::Ready, format!("about {} of the failed-over VMs' writes", format_seconds(interval.into())))
+            let cost = format_seconds(interval.into());
+            (Verdict::Ready, format!("The loss of a host would cost about {cost} of the failed-over VMs' writes"))
         };
-        let sentence = format!("The loss of a host would cost {cost}");
         Some(Readiness { from: here.clone(), to: here.clone(), verdict, sentence, reasons })
     }
 
