@@ -57,7 +57,7 @@ fn by_day_everything_fits_and_a_first_copy_shows_its_progress() {
     let (r, p, _) = paired(&["r1"], &vm);
     let (r1, p1, uuid) = (r.first(), p.first(), vm.uuid().to_string());
     let waited = typed(p1, &format!("vm enable {WORK} --to cluster-r --limit 2 --wait"), " left", "\x03");
-    assert!(waited.contains("first copy: ") && waited.contains("the agent continues"));
+    assert!(waited.contains("initial replication: ") && waited.contains("the agent continues"));
     assert!(shows(p1, "vm list").contains("/s, about"));
     p1.cli(["vm", "set", WORK, "--limit", "unlimited"]);
     goes_on(r1);

@@ -9,7 +9,7 @@ use crate::vm_names::VmNames;
 const UTC_EXAMPLE: &str = "2026-01-01T00:00:00.000Z";
 
 /// Pairs of a heading in piped output and its replacement on a terminal.
-const TERMINAL_HEADINGS: [(&str, &str); 10] = [
+const TERMINAL_HEADINGS: [(&str, &str); 18] = [
     ("NODE", "HOST"),
     ("CLUSTER", "SITE"),
     ("TICKS", "POINTS"),
@@ -20,6 +20,14 @@ const TERMINAL_HEADINGS: [(&str, &str); 10] = [
     ("ROOM ON", "SPACE ON"),
     ("exposure", "RPO"),
     ("first copy", "initial replication"),
+    ("owner", "leader"),
+    ("owner since", "leader since"),
+    ("trail", "rewind journal"),
+    ("silent", "unreachable"),
+    ("holder reached", "replica host reached"),
+    ("begun at", "started at"),
+    ("fault", "problem"),
+    ("FAULT", "PROBLEM"),
 ];
 
 /// Options for formatting text. The default is the style for pipes.
@@ -49,10 +57,15 @@ impl Style {
         self.width.is_some()
     }
 
+    /// Returns true if output is for a person rather than a script, with or without `--wide`.
+    pub(super) fn is_terminal(&self) -> bool {
+        self.zone.is_some()
+    }
+
     /// Returns the heading to display for `name`. Piped output keeps the older headings, which scripts may depend on.
     pub(super) fn heading<'a>(&self, name: &'a str) -> &'a str {
         let plain = TERMINAL_HEADINGS.iter().find(|(older, _)| *older == name);
-        plain.filter(|_| self.zone.is_some()).map_or(name, |(_, plain)| plain)
+        plain.filter(|_| self.is_terminal()).map_or(name, |(_, plain)| plain)
     }
 
     /// Converts the UTC timestamps in `text` to local time. Works on text because the agent's messages contain times.

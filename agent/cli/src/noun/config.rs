@@ -35,6 +35,7 @@ pub(crate) fn run(verb: &Verb, output: Format, console: &mut Console, hooks: &dy
     }
     let line = match output {
         Format::Json => json!({"file": file.display().to_string(), "valid": true}).to_string(),
+        Format::Table if console.style.is_terminal() => format!("{}: no problem found", file.display()),
         Format::Table => format!("{}: no fault found", file.display()),
     };
     Ok(console.write_data(format!("{line}\n").as_bytes())?)

@@ -49,7 +49,8 @@ impl ToText for DoctorReport {
 
 fn format_findings(report: &DoctorReport, style: &Style) -> String {
     if report.findings.is_empty() {
-        return format!("ok: no fault found from {}, after {} checks\n", report.node, report.checks);
+        let noun = if style.is_terminal() { "problem" } else { "fault" };
+        return format!("ok: no {noun} found from {}, after {} checks\n", report.node, report.checks);
     }
     if style.is_brief() {
         let paragraphs = report.shown().iter().map(|finding| {

@@ -95,10 +95,14 @@ impl ToText for Overview {
         let not_up: Vec<String> =
             not_up.map(|member| format!(", {} {}", member.node, json_name(&member.state))).collect();
         let (all, owner) = (cluster.members.len(), or_dash(cluster.owner.as_ref()));
-        let quorum = if cluster.quorate { format!("owner {owner}") } else { "no quorum".to_owned() };
+        let quorum =
+            if cluster.quorate { format!("{} {owner}", style.heading("owner")) } else { "no quorum".to_owned() };
+        let unreachable = format!(" ({})", style.heading("silent"));
         let peers: Vec<String> = peers
             .iter()
-            .map(|peer| format!("{}{}", peer.cluster, if peer.silent_since.is_some() { " (silent)" } else { "" }))
+            .map(|peer| {
+                format!("{}{}", peer.cluster, if peer.silent_since.is_some() { unreachable.as_str() } else { "" })
+            })
             .collect();
         let facts = Facts::default()
             .fact("site", format!("{} ({}), asked at {}", cluster.cluster, cluster.cap, cluster.node))

@@ -52,11 +52,13 @@ pub(super) fn has_health(vm: &VmStatus) -> bool {
     vm.health != Health::NotApplicable || vm.health_details.iter().any(|reason| reason.severity == Health::Warning)
 }
 
-/// Formats the progress of the VM's current transfer, if any.
-pub(super) fn copy_progress(vm: &VmStatus) -> Option<String> {
+/// Formats the progress of the VM's current transfer, if any. Piped output keeps the older labels.
+pub(super) fn copy_progress(vm: &VmStatus, is_terminal: bool) -> Option<String> {
     let is_first = vm.last_point_at.is_none() && vm.state != ReplicationState::Resynchronizing;
     let label = match (is_first, vm.state) {
+        (true, _) if is_terminal => "initial replication",
         (true, _) => "first copy",
+        (false, ReplicationState::Resynchronizing) if is_terminal => "resync",
         (false, ReplicationState::Resynchronizing) => "comparing",
         (false, _) => "differences",
     };
@@ -70,7 +72,7 @@ pub(super) fn zero_hash_progress(vm: &VmStatus) -> Option<String> {
 
 /// Returns the progress line for a VM's transfer, or for whatever the VM is waiting for.
 pub(super) fn progress_line(vm: &VmStatus) -> Option<String> {
-    zero_hash_progress(vm).or_else(|| copy_progress(vm)).or_else(|| wait_reason(vm.next.as_ref()))
+    zero_hash_progress(vm).or_else(|| copy_progress(vm, true)).or_else(|| wait_reason(vm.next.as_ref()))
 }
 
 /// Returns the description of the next step if that step is to wait.
@@ -111,7 +113,7 @@ pub(super) fn facts(vm: &VmDetail) -> Facts {
     let disks = vm.disks.iter().filter(|disk| is_disk_of_guest(disk.target.as_str()));
     let disks: Vec<String> = disks.map(|disk| format!("{} {}", disk.target, bytes(disk.bytes))).collect();
     with_problems(facts, vm)
-        .each("progress", copy_progress(status))
+        .each("progress", copy_progress(status, true))
         .each("replication starts", vm.starts_at.filter(|_| status.last_point_at.is_none()))
         .each("paused since", vm.paused_since)
         .each(

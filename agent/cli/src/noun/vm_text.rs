@@ -73,7 +73,7 @@ impl ToText for Vec<VmStatus> {
         let remarks = self.iter().filter(|_| style.zone.is_some()).filter_map(|vm| {
             let worst = vm.health_details.first().filter(|reason| reason.severity > Health::Normal);
             let reason = worst.map(|reason| reason.message.clone());
-            let progress = vm_brief::zero_hash_progress(vm).or_else(|| vm_brief::copy_progress(vm));
+            let progress = vm_brief::zero_hash_progress(vm).or_else(|| vm_brief::copy_progress(vm, true));
             let remark = progress.or(reason).or_else(|| vm_brief::wait_reason(vm.next.as_ref()))?;
             let remedy =
                 worst.and_then(|reason| reason.remedy.as_ref()).map(|remedy| style.paragraph("  ", &printable(remedy)));
@@ -146,7 +146,7 @@ fn with_health_reasons(mut facts: Facts, vm: &VmStatus) -> Facts {
     facts
 }
 
-fn status_facts(vm: &VmStatus) -> Facts {
+fn status_facts(vm: &VmStatus, style: &Style) -> Facts {
     let facts = Facts::default()
         .fact("name", &vm.name)
         .fact("uuid", vm.uuid)
@@ -154,7 +154,7 @@ fn status_facts(vm: &VmStatus) -> Facts {
         .fact("state", json_name(&vm.state))
         .fact("health", health_label(vm));
     with_health_reasons(facts, vm)
-        .each("progress", vm_brief::copy_progress(vm))
+        .each("progress", vm_brief::copy_progress(vm, style.is_terminal()))
         .fact("connection point", or_dash(vm.connection_point.as_ref()))
         .fact("primary host", or_dash(vm.primary_host.as_ref()))
         .fact("replica cluster", or_dash(vm.replica_cluster.as_ref()))
@@ -183,7 +183,7 @@ impl ToText for VmDetail {
         }
         let interval = self.frequency_seconds.map(|frequency| seconds(u32::from(frequency).into()));
         let frozen = self.frozen_micros.map(|micros| format!("{}.{:03} ms", micros / 1000, micros % 1000));
-        status_facts(&self.status)
+        status_facts(&self.status, style)
             .fact("vm", or_dash(self.vm_state.map(|state| json_name(&state))))
             .fact("frequency", or_dash(interval))
             .each("testing interval", self.testing_interval_ms.map(|interval| format!("{interval} ms")))
