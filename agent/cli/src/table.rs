@@ -30,6 +30,14 @@ impl Table {
         self.rows.push(cells.map(|cell| printable(&cell)).into());
     }
 
+    /// Appends a column with one cell for each existing row.
+    pub(super) fn add_column(&mut self, head: &str, cells: &[String]) {
+        let cells = std::iter::once(head).chain(cells.iter().map(String::as_str));
+        for (row, cell) in self.rows.iter_mut().zip(cells) {
+            row.push(printable(cell));
+        }
+    }
+
     /// Removes the last column.
     pub(super) fn drop_last_column(&mut self) {
         self.rows.iter_mut().for_each(|row| drop(row.pop()));
@@ -163,6 +171,14 @@ mod tests {
         assert_eq!(Table::new(["NODE"]).text(&terminal) + &facts.text(&terminal), "HOST\nsite  node\n");
         let pipe = Style::default();
         assert_eq!(Table::new(["NODE"]).text(&pipe) + &facts.text(&pipe), "NODE\ncluster  node\n");
+    }
+
+    #[test]
+    fn an_added_column_has_a_cell_in_each_row() {
+        let mut table = Table::new(["POINT"]);
+        table.row(["2".to_owned()]);
+        table.add_column("KEPT FOR", &["a test".to_owned()]);
+        assert_eq!(table.text(&Style::default()), "POINT  KEPT FOR\n2      a test\n");
     }
 
     #[test]

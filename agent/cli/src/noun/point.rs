@@ -167,22 +167,27 @@ fn format_state(point: &PointStatus) -> String {
     }
 }
 
+/// Returns a table with one row for each point.
+pub(super) fn points_table(points: &[PointStatus]) -> Table {
+    let mut table = Table::new(["POINT", "TAKEN", "CONSISTENCY", "CHANGED", "COPIES", "VERIFIED", "STATE", "ROOT"]);
+    for point in points {
+        table.row([
+            point.point.to_string(),
+            point.taken_at.to_string(),
+            json_name(&point.consistency),
+            bytes(point.bytes),
+            joined(&point.copies),
+            or_dash(point.verified_at),
+            format_state(point),
+            point.root.to_string(),
+        ]);
+    }
+    table
+}
+
 impl ToText for Vec<PointStatus> {
     fn text(&self, style: &Style) -> String {
-        let mut table = Table::new(["POINT", "TAKEN", "CONSISTENCY", "CHANGED", "COPIES", "VERIFIED", "STATE", "ROOT"]);
-        for point in self {
-            table.row([
-                point.point.to_string(),
-                point.taken_at.to_string(),
-                json_name(&point.consistency),
-                bytes(point.bytes),
-                joined(&point.copies),
-                or_dash(point.verified_at),
-                format_state(point),
-                point.root.to_string(),
-            ]);
-        }
-        table.text(style)
+        points_table(self).text(style)
     }
 }
 

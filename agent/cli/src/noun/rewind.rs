@@ -12,9 +12,11 @@ use landfall_api::shapes::rewind::{
     HoldStatus, PointChoice, PointCreate, PointHolds, TrailGap, TrailQuery, TrailStatus,
 };
 use landfall_api::shapes::vm::{VmDetail, VmSelector};
+use landfall_proto::id::Fqdn;
 use landfall_proto::message::control::Consistency;
 use landfall_proto::model::HoldReason;
 
+use super::point::points_table;
 use crate::amount::{bytes, parse_duration, seconds};
 use crate::session::{EarlyExit, Session};
 use crate::style::Style;
@@ -77,6 +79,9 @@ pub(super) async fn list(ListArgs { vm, from, to }: ListArgs, session: &mut Sess
         let answer = session.request(Method::POST, &vm_route(&vm, &["trail"]), Some(&query), None, "listing").await?;
         return session.print::<TrailStatus>(&answer);
     }
+    if session.prints_tables() && session.console().style.is_terminal() {
+        return list_on_terminal(&vm, session).await;
+    }
     let listed = session.fetch_and_print::<Vec<PointStatus>>(&vm_route(&vm, &["points"])).await;
     let trail = fetch_trail(&vm, session).await.filter(|trail| listed.is_ok() || trail.site.is_some());
     if trail.is_none() {
@@ -94,6 +99,43 @@ pub(super) async fn list(ListArgs { vm, from, to }: ListArgs, session: &mut Sess
     Ok(console.write_data(text.as_bytes())?)
 }
 
+/// Runs `point list` for a terminal, where the reasons for keeping a point are in its row instead of a second table.
+async fn list_on_terminal(vm: &VmSelector, session: &mut Session<'_>) -> Result<(), EarlyExit> {
+    let listed = session.fetch::<Vec<PointStatus>>(&vm_route(vm, &["points"])).await;
+    let trail = fetch_trail(vm, session).await.filter(|trail| listed.is_ok() || trail.site.is_some());
+    let local = if trail.is_some() { listed.ok() } else { Some(listed?) };
+    let held = fetch_holds(vm, session).await;
+    let console = session.console();
+    let mut text = local.map(|points| format_points(&points, None, &held, &console.style)).unwrap_or_default();
+    if let Some((site, trail)) = trail.as_ref().and_then(|trail| Some((trail.site.as_ref()?, trail))) {
+        text.push_str(&format!("At {site}:\n{}", format_points(&trail.points, Some(site), &held, &console.style)));
+    }
+    text.extend(trail.map(|trail| format!("\n{}", format_trail(&trail, GAPS_SHOWN_MAX, &console.style))));
+    Ok(console.write_data(text.as_bytes())?)
+}
+
+/// Formats the points stored at `site` (`None` for this site), with a KEPT FOR column if any point needs it.
+fn format_points(points: &[PointStatus], site: Option<&Fqdn>, held: &[PointHolds], style: &Style) -> String {
+    let kept_for = |point: &PointStatus| {
+        let found = held.iter().find(|entry| entry.site.as_ref() == site && entry.point == point.point);
+        let Some(entry) = found.filter(|entry| is_unusual(entry)) else { return "-".to_owned() };
+        let abandoned = entry.is_abandoned.then(|| "abandoned by a failover".to_owned());
+        entry.holds.iter().map(describe_hold).chain(abandoned).collect::<Vec<_>>().join("; ")
+    };
+    let cells: Vec<String> = points.iter().map(kept_for).collect();
+    let mut table = points_table(points);
+    if cells.iter().any(|cell| cell != "-") {
+        table.add_column("KEPT FOR", &cells);
+    }
+    table.text(style)
+}
+
+/// Returns true if the point is kept for a special reason, or the VM no longer descends from it.
+fn is_unusual(point: &PointHolds) -> bool {
+    let is_usual = |hold: &HoldStatus| matches!(hold.reason, HoldReason::Newest | HoldReason::RecoveryPoint);
+    point.is_abandoned || !point.holds.iter().all(is_usual)
+}
+
 /// Fetches the reasons why each point is retained. Returns nothing for JSON output or if the request fails.
 async fn fetch_holds(vm: &VmSelector, session: &mut Session<'_>) -> Vec<PointHolds> {
     if !session.prints_tables() {
@@ -105,8 +147,7 @@ async fn fetch_holds(vm: &VmSelector, session: &mut Session<'_>) -> Vec<PointHol
 
 /// Formats a table of the points that are kept for a special reason, or that the VM no longer descends from.
 fn format_holds(held: &[PointHolds], style: &Style) -> String {
-    let is_usual = |hold: &HoldStatus| matches!(hold.reason, HoldReason::Newest | HoldReason::RecoveryPoint);
-    let unusual: Vec<_> = held.iter().filter(|point| point.is_abandoned || !point.holds.iter().all(is_usual)).collect();
+    let unusual: Vec<_> = held.iter().filter(|point| is_unusual(point)).collect();
     if unusual.is_empty() {
         return String::new();
     }
