@@ -346,14 +346,7 @@ pub(super) fn plan_status(
             )
         }));
         if !warnings.iter().any(|warning| warning == DISCARD_WARNING) {
-            warnings.push(
-                "Unreplicated changes on the VMs' original disks will be saved as a branch (a separate version \
-                 of the disks)."
-                    .to_owned(),
-            );
-            warnings.push(
-                "Original disk images without unreplicated changes will be saved as a branch for one week.".to_owned(),
-            );
+            warnings.extend(run_view::overwrite_warnings(&run, &status));
         }
     }
     RunStatus { warnings, blockers: blockers.into_iter().map(Into::into).collect(), ..status }

@@ -11,6 +11,7 @@ use landfall_store::internal::{choices_of, downtime_seconds};
 use landfall_store::state::departure_in;
 
 use super::run::obstacles::{self, stalled_obstacle};
+use super::summarize_names;
 use crate::codes;
 use crate::operations::unreachable_peer::loss_if_died;
 
@@ -103,6 +104,30 @@ pub fn run_status(state: &State, id: Option<u64>, run: &SiteRun, silent_since: O
     let which = if run.taking_part().count() > 1 { "longest " } else { "" };
     status.summary.extend(downtime.map(|seconds| format!(" The {which}downtime was {}.", format_duration(seconds))));
     status
+}
+
+/// Returns the warnings of a planned failback: which old images it overwrites, and where it saves them first.
+pub fn overwrite_warnings(run: &SiteRun, status: &RunStatus) -> Vec<String> {
+    let warning = |in_rounds: bool| {
+        let moving = run.taking_part().filter(|row| run.plans_rounds(row) == in_rounds && !stays_here(run, row));
+        let names: Vec<String> = moving.map(|row| row.name.to_string()).collect();
+        // A failback through a replica stores the branch in that replica, and a VM may be new to its destination.
+        let (which, saved_at) = if in_rounds { ("The", &status.from) } else { ("Any", &status.to) };
+        (!names.is_empty()).then(|| {
+            format!(
+                "{which} old disk images of {} at {} will be overwritten. Their present content is saved at \
+                 {saved_at} first, as a branch that expires after a week unless it has unreplicated changes.",
+                summarize_names(&names),
+                status.to
+            )
+        })
+    };
+    [true, false].into_iter().filter_map(warning).collect()
+}
+
+/// Returns true if the VM of a failback already runs at this site, so that it only needs to be protected again.
+fn stays_here(run: &SiteRun, row: &RunVm) -> bool {
+    run.arrives && row.progress.failover.is_some() && row.progress.point.is_none()
 }
 
 /// Returns the time until the last VM was ready. For a guest that never responded, its start time is used, because the
@@ -251,8 +276,7 @@ fn run_summary(run: &SiteRun, status: &RunStatus) -> String {
         (count(&[RunResult::Booted]), count(&[RunResult::Unproven]), count(&[RunResult::Failed]));
     let good = run.taking_part().count().saturating_sub(failed);
     let report = format!("`landfall site report {} > {operation}.html`", status.id.unwrap_or_default());
-    let is_here = |row: &RunVm| row.progress.failover.is_some() && row.progress.point.is_none();
-    let stays = run.goal == Goal::Failback && run.arrives && run.taking_part().all(is_here);
+    let stays = run.goal == Goal::Failback && run.arrives && run.taking_part().all(|row| stays_here(run, row));
     // A failed hook script is reported separately, unless it caused the run to be canceled.
     let hook_error = run.fault.as_ref().filter(|fault| fault.code == StepOutcome::FAILED && !run.cancelled);
     let sentence = match (status.state, run.goal, run.fault.as_ref().filter(|_| hook_error.is_none())) {
