@@ -132,7 +132,7 @@ fn each_step_of_the_way_home_names_the_next_one() {
     p1.start();
     p1.wait_ready();
     at_step(p1, "branched");
-    advised(r1, "status", "--keep here");
+    advised(r1, &format!("failover status {WORK}"), "--keep here");
     let resolved = confirmed(p1, &advised(p1, "status", "--keep there"));
     has(resolved, &["The other site keeps", &format!("the other site ({R_CAP})")]).unwrap();
     has(shows(p1, "status"), &["0 sent"]).unwrap();
@@ -144,7 +144,7 @@ fn each_step_of_the_way_home_names_the_next_one() {
     let left = confirmed(r1, &named(&reversed, "planned"));
     assert!(left.contains(&format!("({P_CAP})")));
     at_step(p1, "running");
-    assert_eq!(advised(p1, "vm list", "failover reverse"), named(&left, "reverse"));
+    assert_eq!(advised(p1, &format!("failover status {WORK}"), "failover reverse"), named(&left, "reverse"));
     shows(p1, &named(&left, "reverse"));
     is(p1, "primary");
     assert_eq!((guests(p1), guests(r1)), (1, 0));

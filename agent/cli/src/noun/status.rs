@@ -3,7 +3,7 @@
 use landfall_api::shapes::cluster::ClusterStatus;
 use landfall_api::shapes::doctor::DoctorReport;
 use landfall_api::shapes::loss;
-use landfall_api::shapes::next::Phase;
+use landfall_api::shapes::next::{Action, Phase};
 use landfall_api::shapes::node::NodeState;
 use landfall_api::shapes::peer::PeerStatus;
 use landfall_api::shapes::readiness::{Readiness, SiteOverview, Verdict};
@@ -122,6 +122,12 @@ impl ToText for Overview {
                 .fact("to do", next.map(|next| &next.sentence).or(remedy).map_or("nothing", String::as_str))
                 .text(style);
         };
+        // In a split brain, the choice of a version is the only decision to make.
+        let must_choose = |vm: &VmStatus| {
+            vm.name == first.about && vm.next.as_ref().is_some_and(|step| step.action == Some(Action::KeepThere))
+        };
+        let is_choosing = style.is_brief() && vms.iter().any(must_choose);
+        let next = next.filter(|next| !is_choosing || next.action != SiteAction::Failback);
         facts
             .fact(&json_name(&first.level), format!("{}: {}", first.about, first.message))
             .fact("to do", &first.remedy)

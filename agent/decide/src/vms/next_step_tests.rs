@@ -170,13 +170,11 @@ fn each_phase_has_its_step_its_state_and_its_reasons(all: &[Sites]) {
 }
 
 #[test]
-fn a_site_that_knows_runs_names_the_failback_before_its_single_steps() {
+fn a_site_that_knows_runs_names_the_failback_instead_of_its_single_steps() {
     let [_, mut away] = Sites::new().after(1, Action::Unplanned).states;
     away.level = feature::RUNS;
     let shown = build_view(&away, &away.vm(VM), &Reports::default(), well());
-    let step = shown.next.unwrap().sentence;
-    let expected =
-        format!("once the VM's primary site is reachable, run `landfall site failback`; or, step by step, {step}");
+    let expected = "once the VM's primary site is reachable, run `landfall site failback`".to_owned();
     assert_eq!(shown.verdict.details[0].remedy, Some(expected));
 }
 

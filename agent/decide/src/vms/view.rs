@@ -10,7 +10,7 @@ use landfall_proto::id::{UnixMillis, VmId};
 use landfall_proto::message::control::RunFigures;
 use landfall_proto::model::{DepartureState, PromotionState, Side};
 use landfall_store::State;
-use landfall_store::internal::{LastImages, last_images};
+use landfall_store::internal::{LastImages, awaits_choice, last_images};
 use landfall_store::state::{Phase, VmRecord};
 
 use super::failed_over;
@@ -101,14 +101,12 @@ pub fn build_view(state: &State, vm: &VmRecord<'_>, reports: &Reports, replicati
     View { verdict, phase: phase(vm, &seen), next }
 }
 
-/// Formats `next` as a remedy. If it is one step of a failback, first suggests the command that performs all of them.
+/// Formats `next` as a remedy. If it is one step of a failback, suggests the command that performs all of them.
 fn remedy(state: &State, vm: &VmRecord<'_>, next: &NextStep) -> String {
     let is_failback_step = matches!(next.action, Some(Action::Complete | Action::KeepHere | Action::Reverse));
-    match is_failback_step && vm.is_failed_over() && state.level >= feature::RUNS {
-        true => format!(
-            "once the VM's primary site is reachable, run `landfall site failback`; or, step by step, {}",
-            next.sentence
-        ),
+    // A failback cannot choose between two versions that were both started on purpose.
+    match is_failback_step && vm.is_failed_over() && state.level >= feature::RUNS && !awaits_choice(state, vm.id) {
+        true => "once the VM's primary site is reachable, run `landfall site failback`".to_owned(),
         false => next.sentence.clone(),
     }
 }
