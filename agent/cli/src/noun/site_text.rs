@@ -1,9 +1,12 @@
 //! Formats the site's status and its runs (failovers, failbacks and drills) as human-readable text.
 
 use landfall_api::shapes::failure::{ErrorBody, Failure};
+use landfall_api::shapes::next::Need;
 use landfall_api::shapes::readiness::{Readiness, SiteOverview};
 use landfall_api::shapes::run::{Goal, NodeMemory, RunReport, RunResult, RunState, RunStatus, RunVmStatus};
-use landfall_api::shapes::site::{GuestFiles, SitePeer, SiteProtected, SiteRule, SiteStatus, UnprotectedVm, VmBoot};
+use landfall_api::shapes::site::{
+    GuestFiles, SiteAction, SitePeer, SiteProtected, SiteRule, SiteStatus, UnprotectedVm, VmBoot,
+};
 use landfall_proto::{Class, Refusal};
 
 use crate::amount::{bytes, seconds, whole_units};
@@ -184,7 +187,17 @@ fn peer_facts(peer: &SitePeer) -> Facts {
         .each("drill overdue", peer.drill_overdue_since.map(|since| format!("since {since}")))
         .each("last run", peer.run.as_ref().filter(is_other).map(run))
         .each("begun at", peer.run.as_ref().filter(is_other).map(|run| run.begun_at))
-        .each("next", peer.next.as_ref().map(|next| &next.sentence))
+        .each("next", describe_next(peer))
+}
+
+/// Returns the next step for `peer`. During a run, the agent advises `site status`, which is the command printing this.
+fn describe_next(peer: &SitePeer) -> Option<String> {
+    let next = peer.next.as_ref()?;
+    let is_waiting = next.need == Need::Waiting && next.action == SiteAction::Status;
+    Some(match peer.run.as_ref().filter(|run| is_waiting && run.ended_at.is_none()) {
+        Some(run) => format!("a {} is under way; its progress is shown below", run.goal.word()),
+        None => next.sentence.clone(),
+    })
 }
 
 impl ToText for SiteStatus {
