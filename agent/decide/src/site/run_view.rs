@@ -279,6 +279,7 @@ fn run_summary(run: &SiteRun, status: &RunStatus) -> String {
     let stays = run.goal == Goal::Failback && run.arrives && run.taking_part().all(|row| stays_here(run, row));
     // A failed hook script is reported separately, unless it caused the run to be canceled.
     let hook_error = run.fault.as_ref().filter(|fault| fault.code == StepOutcome::FAILED && !run.cancelled);
+    let warned = start_warnings(run.taking_part().map(|row| (row.name.as_str(), &row.progress)));
     let sentence = match (status.state, run.goal, run.fault.as_ref().filter(|_| hook_error.is_none())) {
         (RunState::Planned, ..) if stays => format!("{all} would be protected by {} again.", status.from),
         (RunState::Planned, ..) => format!("{all} would start at {to}."),
@@ -289,23 +290,59 @@ fn run_summary(run: &SiteRun, status: &RunStatus) -> String {
         (_, Goal::Drill, _) => {
             let kept =
                 if run.ended_at.is_none() { " The VMs keep running until you run `landfall site cancel`." } else { "" };
-            format!("{booted} of {all} booted, {unproven} unproven, {failed} failed.{kept} Report: {report}")
+            format!("{booted} of {all} booted, {unproven} unproven, {failed} failed.{warned}{kept} Report: {report}")
         }
         (_, Goal::Failover, _)
             if run.vms.iter().any(|row| row.progress.failover == Some(departure_in(run, row.vm))) =>
         {
             format!(
-                "{good} of {all} came up here. Once {} is back, run `landfall status` to see how to keep this \
+                "{good} of {all} came up here.{warned} Once {} is back, run `landfall status` to see how to keep this \
                  site's version.",
                 run.peer
             )
         }
         (_, Goal::Failover, _) => {
-            format!("{good} of {all} came up here. Once {} is back, run `landfall site failback`.", run.peer)
+            format!("{good} of {all} came up here.{warned} Once {} is back, run `landfall site failback`.", run.peer)
         }
         _ if stays => format!("{good} of {all} at {to} are protected by {} again.", status.from),
         _ if failed > 0 => format!("{good} of {all} moved to {to} without errors."),
         _ => format!("{all} moved to {to}, protected by {}.", status.from),
     };
     hook_error.map(|fault| format!("A hook script failed ({}). ", fault.message)).unwrap_or_default() + &sentence
+}
+
+/// Returns a sentence for the summary if VMs started with a note, such as one about an unplugged adapter.
+fn start_warnings<'a>(rows: impl Iterator<Item = (&'a str, &'a Progress)>) -> String {
+    let started = rows.filter(|(_, progress)| matches!(vm_result(progress), RunResult::Booted | RunResult::Unproven));
+    let noted: Vec<(&str, &str)> =
+        started.filter_map(|(name, progress)| Some((name, progress.note.as_deref()?))).collect();
+    match noted.as_slice() {
+        [] => String::new(),
+        [(name, note)] => format!(" {name} started with a warning ({note})."),
+        _ => {
+            let names: Vec<String> = noted.iter().map(|(name, _)| (*name).to_owned()).collect();
+            format!(" {} started with warnings; see their notes.", summarize_names(&names))
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_summary_names_a_vm_that_started_unplugged() {
+        let well = Progress { step: RunStep::Booted, ..Progress::default() };
+        let unplugged = Progress { note: Some("an adapter is not connected".to_owned()), ..well.clone() };
+        let waiting = Progress { step: RunStep::Waiting, ..unplugged.clone() };
+        assert_eq!(start_warnings([("db", &well), ("web", &waiting)].into_iter()), "");
+        assert_eq!(
+            start_warnings([("db", &well), ("web", &unplugged)].into_iter()),
+            " web started with a warning (an adapter is not connected)."
+        );
+        assert_eq!(
+            start_warnings([("db", &unplugged), ("web", &unplugged)].into_iter()),
+            " db, web started with warnings; see their notes."
+        );
+    }
 }
