@@ -76,13 +76,14 @@ fn check_covered(host: &NodeName, covered: u64, disk: &DiskSpec) -> Result<(), R
         return Ok(());
     }
     let message = format!(
-        "{host} is preparing for the large disk {}: {} %, about {} min left",
+        "{host} is preparing for the large disk {}: {} %, about {} min left. This happens once, and the VM \
+         is unprotected until then",
         disk.target,
         covered * 100 / disk.bytes,
         preparation_minutes(disk.bytes - covered)
     );
     Err(Refusal::new(Class::Unreachable, codes::ZEROES_PENDING, message)
-        .remedy("no action is needed; each host does this once, and replication then starts automatically"))
+        .remedy("no action is needed; replication starts automatically afterwards"))
 }
 
 /// Grows the table whenever a larger disk appears. Runs until the task is dropped.

@@ -97,8 +97,8 @@ pub(crate) enum Verb {
         #[command(flatten)]
         waiting: WaitArgs<START_TIMEOUT_SECS>,
     },
-    /// Make a failover final and delete the replica's other recovery points, except labelled points and those retained
-    /// by keep_days. Run at the replica site.
+    /// Make a failover final and delete the replica's older recovery points, except the starting point, labelled
+    /// points, rewind points and those retained by keep_days. Run at the replica site.
     Complete {
         /// VM name, UUID, or first 8 digits of the UUID.
         vm: VmSelector,

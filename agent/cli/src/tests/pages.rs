@@ -198,7 +198,7 @@ Any host accepts any command for its site.
 
 - `<VM>` is a name that only one VM has, a UUID, or the first 8 digits of one.
 - `<CAP>` is a paired site: its name in upper or lower case (`cluster init --name`), or its CAP. `peer list` shows both.
-- `--wait` waits until the work is done; without it, a command returns once the work has begun. `--timeout` does the
+- `--wait` waits until the work is done; without it, a command returns once the work has started. `--timeout` does the
   same with another limit than the command's default (s, m, h, d).
 - A flag without a value is off unless it is given.
 

@@ -73,7 +73,7 @@ pub fn build_view(state: &State, vm: &VmRecord<'_>, reports: &Reports, replicati
     let mut verdict = with_stalled_run(state, vm.id, verdict_for_phase(state, vm, reports, replication));
     if reports.runs_twice {
         let mut reasons = Reasons::new(vm.id);
-        let name = vm.spec().map_or("it", |spec| spec.name.as_str());
+        let name = vm.spec().map_or("the VM", |spec| spec.name.as_str());
         reasons.critical(
             codes::RUNS_TWICE,
             format!("{name} is running at both sites (split brain)"),
