@@ -181,7 +181,7 @@ fn local_facts(node: &Node, state: &State) -> Result<Facts, Refusal> {
     let own_expiry = certificate_expiry(node);
     let facts_of = |member: MemberId| node.view.borrow().get(&member).and_then(|seen| seen.facts.clone());
     let now = node.outside.clock.wall();
-    let are_settings_new = state.settings.history.iter().any(|change| now.0.abs_diff(change.at.0) < SETTINGS_GRACE_MS);
+    let are_settings_new = state.settings.history.iter().any(|change| may_be_spreading(change.at, now));
     Ok(Facts {
         now,
         cluster: ClusterFact {
@@ -278,5 +278,23 @@ fn node_fact(
         vm_service: service,
         settings_behind: behind && !candidate.witness,
         locations: locations.collect(),
+    }
+}
+
+/// Returns true if a change of settings is too recent to expect that every VM service has applied it.
+fn may_be_spreading(changed_at: UnixMillis, now: UnixMillis) -> bool {
+    now.0.abs_diff(changed_at.0) < SETTINGS_GRACE_MS
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn settings_that_are_a_second_old_cause_no_warning() {
+        let changed_at = UnixMillis(100_000);
+        assert!(may_be_spreading(changed_at, UnixMillis(101_000)));
+        assert!(may_be_spreading(changed_at, UnixMillis(99_000)), "the leader's clock may be ahead");
+        assert!(!may_be_spreading(changed_at, UnixMillis(160_000)));
     }
 }

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use landfall_proto::id::{DiskTarget, VmId};
+use landfall_proto::id::{DiskTarget, UnixMillis, VmId};
 use landfall_proto::model::{Primary, StayChange};
 use landfall_proto::{Refusal, feature};
 use landfall_store::State;
@@ -89,8 +89,8 @@ impl Senders {
         let note = |vm: VmId| {
             let status = self.sender_status(vm).filter(|_| state.makes_own_points(vm))?;
             let now = self.node().outside.clock.wall();
-            let may_boot = state.fork_of(vm).is_some_and(|fork| now.0.saturating_sub(fork.at.0) < BOOT_GRACE_MS);
-            let fault = status.fault.filter(|fault| !may_boot || fault.code != codes::VM_BUSY);
+            let forked_at = state.fork_of(vm).map(|fork| fork.at);
+            let fault = status.fault.filter(|fault| !is_due_to_boot(&fault.code, forked_at, now));
             let (summary, why) = match (fault, status.reading.0.left_out) {
                 (Some(fault), _) => ("the VM is failed over and is getting no new recovery points", fault),
                 (None, left_out) => {
@@ -121,5 +121,23 @@ impl Senders {
         if let Err(refusal) = blocking(remove_files).await {
             tracing::warn!(%vm, %refusal, "failed to remove the checksum indexes left over from a failover");
         }
+    }
+}
+
+/// Returns true if the error `code` is expected because the VM, failed over at `forked_at`, may still be booting.
+fn is_due_to_boot(code: &str, forked_at: Option<UnixMillis>, now: UnixMillis) -> bool {
+    code == codes::VM_BUSY && forked_at.is_some_and(|at| now.0.saturating_sub(at.0) < BOOT_GRACE_MS)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_vm_that_is_still_booting_causes_no_warning() {
+        let forked_at = Some(UnixMillis(0));
+        assert!(is_due_to_boot(codes::VM_BUSY, forked_at, UnixMillis(30_000)));
+        assert!(!is_due_to_boot(codes::VM_BUSY, forked_at, UnixMillis(600_000)));
+        assert!(!is_due_to_boot(codes::POINTS_STOPPED, forked_at, UnixMillis(30_000)), "other errors count at once");
     }
 }
