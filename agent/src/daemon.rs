@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use landfall_proto::{Class, Refusal};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::runtime::{Builder, Runtime};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::sleep;
@@ -38,6 +39,10 @@ const WORKER_THREADS: usize = 1;
 /// The maximum number of blocking threads. Each replication session occupies one, in addition to tokio's default 512.
 const BLOCKING_THREADS_MAX: usize = landfall_store::limits::REPLICAS + 512;
 
+/// The highest soft limit on open files that a process sets for itself, which is systemd's default hard limit. Child
+/// processes inherit it, and some close every possible descriptor, which takes minutes at a container's limit of 2^30.
+const OPEN_FILES_MAX: u64 = 1 << 19;
+
 /// How often the agent checks whether the node's VM service answers.
 const VM_SERVICE_CHECK_INTERVAL: Duration = Duration::from_secs(3);
 
@@ -54,6 +59,7 @@ pub fn agent_alone(file: &Path) -> Result<(), Vec<Refusal>> {
 fn run_agent(file: &Path, starts_service: bool) -> Result<(), Vec<Refusal>> {
     let loaded = NodeFile::load(file).map_err(|faults| config_errors(&faults))?;
     init_logging();
+    raise_open_file_limit();
     if let Some(notice) = loaded.config.testing.notice() {
         tracing::warn!("{notice}");
     }
@@ -146,6 +152,7 @@ async fn supervise_vm_service(agent: Agent, spawn: Spawn) {
 pub fn vm_service(file: &Path) -> Result<(), Vec<Refusal>> {
     let (config, file) = (load_config(file)?, absolute_path(file)?);
     init_logging();
+    raise_open_file_limit();
     build_runtime()?
         .block_on(async move {
             let stop = shutdown_signal()?;
@@ -188,6 +195,21 @@ fn config_errors(faults: &Faults) -> Vec<Refusal> {
 fn absolute_path(file: &Path) -> Result<PathBuf, Vec<Refusal>> {
     std::path::absolute(file)
         .map_err(|error| vec![Refusal::invalid("config", &file.to_string_lossy(), &error.to_string())])
+}
+
+/// Raises the soft limit on open files, because the usual 1,024 are too few for a busy host with 20 VMs.
+fn raise_open_file_limit() {
+    if let Some(limit) = raised_limit(getrlimit(Resource::Nofile))
+        && let Err(error) = setrlimit(Resource::Nofile, limit)
+    {
+        tracing::warn!(%error, "cannot raise the limit on open files; set LimitNOFILE= in the systemd unit");
+    }
+}
+
+/// Returns `limit` with a higher soft limit, or `None` if it cannot or need not be raised.
+fn raised_limit(limit: Rlimit) -> Option<Rlimit> {
+    let wanted = limit.maximum.unwrap_or(u64::MAX).min(OPEN_FILES_MAX);
+    (limit.current? < wanted).then_some(Rlimit { current: Some(wanted), ..limit })
 }
 
 fn build_runtime() -> Result<Runtime, Vec<Refusal>> {
@@ -236,4 +258,24 @@ fn shutdown_signal() -> Result<impl Future<Output = ()> + Send + 'static, Refusa
             _ = interrupt.recv() => {}
         }
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_limit_on_open_files_rises_to_the_hard_limit_unless_that_is_huge() {
+        let limit = |soft, hard| Rlimit { current: Some(soft), maximum: Some(hard) };
+        assert_eq!(raised_limit(limit(1024, 4096)), Some(limit(4096, 4096)));
+        assert_eq!(raised_limit(limit(1024, 1 << 30)), Some(limit(OPEN_FILES_MAX, 1 << 30)));
+        assert_eq!(raised_limit(limit(1 << 20, 1 << 30)), None, "an administrator's limit was lowered");
+
+        // Other tests share this process, so lower its limit by only one.
+        let hard = getrlimit(Resource::Nofile).maximum.unwrap();
+        let wanted = hard.min(OPEN_FILES_MAX);
+        setrlimit(Resource::Nofile, limit(wanted - 1, hard)).unwrap();
+        raise_open_file_limit();
+        assert_eq!(getrlimit(Resource::Nofile), limit(wanted, hard));
+    }
 }
