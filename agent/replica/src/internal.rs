@@ -6,6 +6,7 @@ use landfall_proto::Refusal;
 use landfall_proto::id::UnixMillis;
 use landfall_proto::model::{PointName, PromotionId};
 
+pub use crate::folder::fold_counter::{FoldCounter, count_folds};
 pub use crate::folder::reclaim::{expire_points, mergeable_bytes};
 use crate::folder::run::{partial_name, tests_in};
 pub use crate::home::restore::Recovering;

@@ -69,9 +69,9 @@ mod open_check_tests;
 #[cfg(test)]
 pub(crate) mod test_primary;
 
-pub(crate) use chains::reclaim;
 pub use chains::scheduler::Merges;
 pub use chains::{base, chain, retention};
+pub(crate) use chains::{fold_counter, reclaim};
 pub use copying::chunk_reuse::Similar;
 pub use copying::copy::CopySource;
 pub use copying::import::{CopyStep, Import};

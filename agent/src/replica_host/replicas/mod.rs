@@ -23,6 +23,7 @@ use landfall_proto::seam::Time;
 use landfall_proto::{Class, Refusal};
 use landfall_replica::folder::layout::Pulse;
 use landfall_replica::folder::{Manifest, ReplicaStore, leftover};
+use landfall_replica::internal::{FoldCounter, count_folds};
 use landfall_store::internal::is_relisting;
 use parking_lot::Mutex;
 use tokio::sync::Mutex as AsyncMutex;
@@ -75,6 +76,7 @@ pub struct Replicas {
     pub(crate) arrival_times: retention::arrival_times::ArrivalTimes,
     point_timers: PointTimers,
     merge_queue: retention::merge::MergeQueue,
+    fold_counter: FoldCounter,
     replays: points::replay::Replays,
     quotas: space::quotas::QuotaState,
     pub(crate) pins: retention::failover_pins::TemporaryPins,
@@ -105,6 +107,7 @@ impl Replicas {
             arrival_times: retention::arrival_times::ArrivalTimes::default(),
             point_timers: PointTimers::default(),
             merge_queue: retention::merge::MergeQueue::default(),
+            fold_counter: FoldCounter::default(),
             replays: Arc::default(),
             quotas: space::quotas::QuotaState::default(),
             pins: retention::failover_pins::TemporaryPins::default(),
@@ -152,9 +155,11 @@ impl Replicas {
         let (vm, folder) = (replica.vm.id, self.folder(&replica.storage, replica.vm.id)?);
         let acknowledged = self.has_acknowledged(replica);
         let policy = Arc::new(StorePolicy::new(self, vm));
+        let fold_counter = self.fold_counter.clone();
         blocking(move || {
             let open = if acknowledged { ReplicaStore::open_acknowledged } else { ReplicaStore::open_wanted };
-            let store = open(&folder, vm, policy.clone())?;
+            let mut store = open(&folder, vm, policy.clone())?;
+            count_folds(&mut store, fold_counter);
             _ = policy.newest_at_open.set(store.manifest().newest().map_or(0, |newest| newest.sequence));
             Ok(store)
         })

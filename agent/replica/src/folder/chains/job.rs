@@ -5,12 +5,14 @@
 
 use std::ops::Range;
 use std::path::{Path, PathBuf};
+use std::sync::Weak;
 
 use landfall_proto::Refusal;
 
 use super::base::Base;
 use super::chain::Overlay;
 use super::fold::{Budget, LayerCursor, RunContent};
+use super::fold_counter::FoldCounter;
 use super::growth;
 use crate::folder::layout::Layout;
 use crate::image::room::{self, Reservation};
@@ -33,6 +35,8 @@ pub(super) struct Job {
     reservation: Reservation,
     /// The disk space that the rest of the job needs.
     space_needed: u64,
+    /// Keeps a fold in its host's [`FoldCounter`].
+    _ticket: Option<Weak<()>>,
 }
 
 enum Target {
@@ -87,11 +91,17 @@ impl Job {
             holes: HoleScanner::default(),
             reservation: room::reserve(layout.folder(), "merging old recovery points", 0)?,
             space_needed: 0,
+            _ticket: None,
         })
     }
 
     pub(super) fn is_merge(&self) -> bool {
         !matches!(self.target, Target::Draft(_))
+    }
+
+    /// Counts the job in `counter` until it is dropped, if it is a fold.
+    pub(super) fn count_in(&mut self, counter: &FoldCounter) {
+        self._ticket = (!self.is_merge()).then(|| counter.ticket());
     }
 
     /// Returns true if no input overlay has changed since the job opened it.

@@ -8,6 +8,7 @@
 pub mod base;
 pub mod chain;
 pub(super) mod fold;
+pub(crate) mod fold_counter;
 pub(super) mod fold_policy;
 mod growth;
 mod job;

@@ -68,6 +68,11 @@ impl ChainSurvey {
         self.chains.iter().any(forks) && !planted::is(Bug::ForkMerged)
     }
 
+    /// Returns true if a chain is so long that replication will soon stop unless it is folded.
+    pub(super) fn has_overlong_chain(&self) -> bool {
+        self.chains.iter().any(|chain| chain.names.len() > UNLISTED_FILES_MAX)
+    }
+
     fn layer_mut(&mut self, name: &str) -> &mut Layer {
         self.layers.entry(name.to_owned()).or_default()
     }

@@ -3,12 +3,16 @@
 //! A commit does the work that fits into one slice. It leaves the rest to [`ReplicaStore::merge_some`] if the store's
 //! [`Wants`](crate::folder::pins::Wants) promises to call that method. The smallest job runs first, so new overlays do
 //! not pile up behind a merge that takes hours.
+//!
+//! On a host with many unfinished folds, each replica runs its folds of similar size one after another. No replica
+//! waits for another one. Merges are exempt, because they free disk space, and each opens only a base and one overlay.
 
 use std::collections::BTreeSet;
 
 use landfall_proto::Refusal;
 
 use super::fold::Budget;
+use super::fold_counter::FoldCounter;
 use super::job::{Job, Outcome};
 use super::planner::{ChainSurvey, FoldPurpose};
 use crate::folder::store::ReplicaStore;
@@ -16,6 +20,9 @@ use crate::image::durable;
 
 /// Maximum number of concurrent jobs per replica. Each job keeps the files of a chain open.
 const JOBS_MAX: usize = 8;
+/// On a busy host, a fold starts beside a replica's other folds only if it is this many times smaller. A fold therefore
+/// waits only for work of about its own size.
+const OVERTAKING_RATIO: u64 = 4;
 /// Maximum bytes folded to free space before a failover: a few seconds of work for a hard disk.
 const FAILOVER_FOLD_BYTES_MAX: u64 = 512 << 20;
 
@@ -39,6 +46,7 @@ pub(in crate::folder) struct MergeQueue {
     pub(super) jobs: Vec<Job>,
     /// The files of points that were removed to free space. These files are folded regardless of cost.
     pub(super) removed_files: BTreeSet<String>,
+    pub(super) host_folds: FoldCounter,
 }
 
 impl MergeQueue {
@@ -176,9 +184,16 @@ impl ReplicaStore {
             let has_slot = jobs.iter().filter(|job| job.is_merge()).count() < JOBS_MAX / 2;
             let mut next = if has_slot { self.next_merge(survey)? } else { None };
             if next.is_none() {
-                next = self.next_fold(survey, u64::MAX)?;
+                let folds = jobs.iter().filter(|job| !job.is_merge() && is_runnable(job));
+                let is_limited = self.merge_queue.host_folds.is_busy() && !survey.has_overlong_chain();
+                let bytes_max = match folds.map(|job| job.bytes).min() {
+                    Some(bytes) if is_limited => bytes / OVERTAKING_RATIO,
+                    _ => u64::MAX,
+                };
+                next = self.next_fold(survey, bytes_max)?;
             }
-            let Some(next) = next else { return Ok(smallest) };
+            let Some(mut next) = next else { return Ok(smallest) };
+            next.count_in(&self.merge_queue.host_folds);
             self.merge_queue.jobs.push(next);
         }
     }

@@ -11,6 +11,7 @@ use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
 
 use super::chain_tests::{check_with_qemu, qemu};
+use super::fold_counter::{BUSY_FOLDS, FoldCounter, count_folds};
 use crate::folder::failovers::chain_depth::BACKING_FILES_MAX;
 use crate::folder::pins::Wants;
 use crate::folder::test_primary::{Primary, VM, check_points, listed};
@@ -201,6 +202,26 @@ fn a_failover_begins_in_the_middle_of_a_merge_and_copies_nothing() {
     assert!(rest < 15 << 19, "the merge has begun again: {rest} bytes");
     assert_eq!(holder.chain(3).len(), 1);
     run.point().verify(&mut |_| Ok(())).unwrap();
+}
+
+#[test]
+fn on_a_busy_host_a_replica_has_one_fold_open_and_still_finishes_all() {
+    let open_folds = |folds_of_others: usize| {
+        let counter = FoldCounter::default();
+        let mut others: Vec<_> = (0..folds_of_others).map(|_| counter.ticket()).collect();
+        let mut holder = Holder::new(&[1 << 20], 24, Some(4096), 1);
+        count_folds(&mut holder.store, counter.clone());
+        holder.vm.stays_every = 2;
+        (0..10).for_each(|_| holder.cycle(4096));
+        let folds = holder.store.merge_queue.jobs.iter().filter(|job| !job.is_merge()).count();
+        assert!(counter.is_busy(), "the replica's folds are not counted");
+        assert_eq!(holder.store.merge_some(&|| true).unwrap(), Merges::Done);
+        holder.check();
+        others.truncate(BUSY_FOLDS - 1);
+        assert!(!counter.is_busy(), "a finished fold is still counted");
+        folds
+    };
+    assert_eq!([BUSY_FOLDS - 2, BUSY_FOLDS].map(open_folds), [2, 1]);
 }
 
 fn history(seed: u64) {
