@@ -30,8 +30,10 @@ use super::tree::{self, Hash, LEAF_BYTES, MAX_DISK_BYTES, Merger};
 pub const PART_BYTES: u64 = SECTION_BYTES;
 const PART_REGIONS: u64 = PART_BYTES / REGION_BYTES;
 const PART_FILE_BYTES: u64 = (PART_REGIONS + 1) * HASH_BYTES;
-/// The lowest scheduling priority, so that guests and replication come first.
+/// The lowest scheduling priority, so that replication comes first.
 const WORKER_NICE: i32 = 19;
+/// The host's cores per worker thread. This protects the guests, since `nice` has no effect between control groups.
+const CORES_PER_WORKER: usize = 4;
 
 /// Maximum number of parts kept in memory because the cache file lacks them (32 MiB).
 const MAX_UNSAVED_PARTS: usize = 4096;
@@ -154,7 +156,7 @@ impl ZeroFile {
         self.missing_parts(disk_bytes).is_empty()
     }
 
-    /// Computes the missing hashes for a disk of `disk_bytes` on all idle cores, as long as `is_wanted` returns true.
+    /// Computes the missing hashes for a disk of `disk_bytes` on a quarter of the cores, while `is_wanted` is true.
     ///
     /// Works backward from the end, because a concurrent scan computes hashes from the start. Performs blocking I/O.
     pub fn grow(&mut self, disk_bytes: u64, is_wanted: &(dyn Fn() -> bool + Sync)) -> Result<(), Refusal> {
@@ -174,7 +176,7 @@ impl ZeroFile {
             }
         };
         thread::scope(|scope| {
-            for _ in 0..thread::available_parallelism().map_or(1, usize::from) {
+            for _ in 0..worker_count(thread::available_parallelism().map_or(1, usize::from)) {
                 drop(thread::Builder::new().name("zeroes".to_owned()).spawn_scoped(scope, work));
             }
         });
@@ -190,6 +192,10 @@ impl ZeroFile {
         UNSAVED_PARTS.write().remove(&number);
         Ok(())
     }
+}
+
+fn worker_count(cores: usize) -> usize {
+    (cores / CORES_PER_WORKER).max(1)
 }
 
 fn part_checksum(number: u64, hashes: &[Hash]) -> Hash {
@@ -229,5 +235,15 @@ mod tests {
         assert_eq!((table.missing_parts(bytes), region(PART_REGIONS)), (vec![1], right));
         table.grow(bytes, &|| true).unwrap();
         assert_eq!(std::fs::read(&path).unwrap(), whole);
+
+        // Each worker asks once whether the table is wanted.
+        let workers = Mutex::new(0_usize);
+        let count_worker = || {
+            *workers.lock() += 1;
+            false
+        };
+        table.grow(bytes, &count_worker).unwrap();
+        assert_eq!(*workers.lock(), worker_count(thread::available_parallelism().unwrap().get()));
+        assert_eq!([1, 2, 7, 8, 64].map(worker_count), [1, 1, 1, 2, 16]);
     }
 }
