@@ -42,6 +42,7 @@ use crate::send::destination::Destination;
 use crate::send::schedule::demand::PointRequest;
 use crate::send::source::SourceKind;
 use crate::send::source::disk::reading_order::ResyncQueue;
+use crate::send::source::instant::tracking_check::CheckBudget;
 use crate::send::source::live_disks::SharedDisks;
 use crate::send::spool::folder::SenderFolder;
 use crate::send::statistics::counters::CounterRegistry;
@@ -69,6 +70,7 @@ pub struct Senders {
     transfer_slots: TransferSlots,
     initial_slots: TransferSlots,
     resync_queue: ResyncQueue,
+    check_budget: CheckBudget,
     limits: BandwidthLimits,
     /// Each VM's sender folder. It outlives the sender, so that a successor waits for any I/O that is still running.
     folders: Arc<Mutex<BTreeMap<VmId, SenderFolder>>>,
@@ -111,6 +113,7 @@ impl Senders {
             transfer_slots,
             initial_slots,
             resync_queue: Default::default(),
+            check_budget: CheckBudget::default(),
             limits: BandwidthLimits::default(),
             folders: Arc::default(),
             counters,

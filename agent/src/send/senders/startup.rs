@@ -73,7 +73,7 @@ impl Senders {
             transfer_slots: self.transfer_slots.clone(),
             throttle,
         };
-        let queues = ReadQueues { initial_slots: self.initial_slots.clone(), resync_queue: self.resync_queue.clone() };
+        let queues = self.read_queues();
         let reporter = Reporter::new(&context, status_tx, counters, sender_folder.path.clone());
         let sender = Sender::new(
             &context,
@@ -101,6 +101,14 @@ impl Senders {
             cycle_now,
             point_requests: request_tx,
         })
+    }
+
+    fn read_queues(&self) -> ReadQueues {
+        ReadQueues {
+            initial_slots: self.initial_slots.clone(),
+            resync_queue: self.resync_queue.clone(),
+            check_budget: self.check_budget.clone(),
+        }
     }
 
     /// Fetches the other nodes' traffic for `vm` into `counters`, once and in the background.

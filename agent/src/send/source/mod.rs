@@ -29,6 +29,7 @@ use self::disk::direct_reads::DirectDisks;
 use self::disk::reading_order::ResyncQueue;
 use self::instant::disk_identity::DiskAnnouncement;
 use self::instant::outdated_disks::OutdatedDisks;
+use self::instant::tracking_check::CheckBudget;
 use crate::decide::send::application::FreezeHistory;
 use crate::decide::send::job_pauses::DutyCycle;
 use crate::decide::send::rounds::RoundHistory;
@@ -58,6 +59,8 @@ pub(crate) struct ReadQueues {
     pub initial_slots: TransferSlots,
     /// The queue of resyncs.
     pub resync_queue: ResyncQueue,
+    /// The read rate for the weekly checks of change tracking.
+    pub check_budget: CheckBudget,
 }
 
 /// Reads one VM's changes, and remembers from one attempt to the next how its disks can be read.

@@ -279,7 +279,11 @@ impl SourceReader {
         }
         let (folder, now) = (self.sender_folder.path.clone(), self.node.outside.clock.wall());
         let cursor = blocking(move || CheckCursor::load(&folder, now)).await?;
-        let slice = cursor.next_slice(&tracked, self.interval, now);
+        if !cursor.is_due(now) {
+            return Ok(None);
+        }
+        let length = self.queues.check_budget.claim(self.primary.vm.id, self.interval, self.node.outside.clock.now());
+        let slice = cursor.next_slice(&tracked, length, now);
         if slice.is_some() && !cursor.is_in_progress() {
             let why = "the weekly check reads part of the disks in each cycle to verify that change tracking has \
                  missed no writes";

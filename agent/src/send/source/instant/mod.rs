@@ -10,4 +10,4 @@ mod guest_freeze;
 mod other_hosts;
 pub(super) mod outdated_disks;
 mod scan;
-mod tracking_check;
+pub(crate) mod tracking_check;

@@ -3,23 +3,48 @@
 //! If a dirty bitmap misses a write, recovery points are wrong even though their root hashes verify. To detect this
 //! without delaying replication, each cycle reads one slice of the disks in addition to the dirty blocks.
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 use landfall_proto::Refusal;
-use landfall_proto::id::{DiskTarget, UnixMillis};
+use landfall_proto::id::{DiskTarget, UnixMillis, VmId};
 use landfall_proto::model::DiskSpec;
+use landfall_proto::seam::Time;
 use landfall_replica::image::durable;
+use parking_lot::Mutex;
 
 /// The time between the starts of two checks.
 const CHECK_INTERVAL_MS: u64 = 7 * 24 * 3600 * 1000;
 /// The file that stores when the last check started (Unix milliseconds) and, during a check, its disk and offset.
 const FILE: &str = "tracking-checked";
-/// The read rate of a check, about 2 TiB in three days.
+/// The read rate of all checks on a host together, about 2 TiB in three days.
 const BYTES_PER_SECOND: u64 = 8 << 20;
-/// The minimum and maximum size of a slice. Reading one delays a migration by at most about ten seconds.
-const SLICE_BYTES: Range<u64> = 64 << 20..2 << 30;
+/// The minimum that the VMs share in each cycle, so that a short interval does not multiply the cycles of a check.
+const SHARED_BYTES_MIN: u64 = 64 << 20;
+/// The minimum and maximum size of a slice, which is a multiple of the minimum. Reading one delays a migration by at
+/// most about ten seconds.
+const SLICE_BYTES: Range<u64> = 1 << 20..2 << 30;
+
+/// Divides a host's read rate among the VMs that are being checked. Clones share the same state.
+#[derive(Clone, Debug, Default)]
+pub struct CheckBudget {
+    /// When the share of each VM expires, so that a finished, paused or migrated VM need not return it.
+    shares: Arc<Mutex<BTreeMap<VmId, Time>>>,
+}
+
+impl CheckBudget {
+    /// Renews the share of `vm`, and returns the bytes that it may check in a cycle of `interval`.
+    pub(super) fn claim(&self, vm: VmId, interval: Duration, now: Time) -> u64 {
+        let mut shares = self.shares.lock();
+        shares.retain(|_, expires_at| *expires_at > now);
+        shares.insert(vm, now.after(interval * 2));
+        let bytes = (interval.as_secs() * BYTES_PER_SECOND).max(SHARED_BYTES_MIN) / shares.len() as u64;
+        (bytes - bytes % SLICE_BYTES.start).clamp(SLICE_BYTES.start, SLICE_BYTES.end)
+    }
+}
 
 /// The progress of the tracking check.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -69,9 +94,9 @@ impl CheckCursor {
         self.is_in_progress() || now.0.saturating_sub(self.started_at.0) >= CHECK_INTERVAL_MS
     }
 
-    /// Returns the next slice, sized for one `interval`, if a check is due. `disks` are the tracked disks, sorted by
+    /// Returns the next slice of up to `length` bytes, if a check is due. `disks` are the tracked disks, sorted by
     /// target.
-    pub(crate) fn next_slice(&self, disks: &[&DiskSpec], interval: Duration, now: UnixMillis) -> Option<CheckSlice> {
+    pub(crate) fn next_slice(&self, disks: &[&DiskSpec], length: u64, now: UnixMillis) -> Option<CheckSlice> {
         let first = &disks.first()?.target;
         let (started_at, target, offset) = match &self.position {
             Some((target, offset)) => (self.started_at, target, *offset),
@@ -88,7 +113,6 @@ impl CheckCursor {
             });
         };
         let start = if disk.target == *target { offset.min(disk.bytes) } else { 0 };
-        let length = (interval.as_secs() * BYTES_PER_SECOND).clamp(SLICE_BYTES.start, SLICE_BYTES.end);
         let end = (start + length).min(disk.bytes);
         let position = match end < disk.bytes {
             true => Some((disk.target.clone(), end)),
@@ -105,12 +129,27 @@ mod tests {
     const MIB: u64 = 1 << 20;
 
     #[test]
+    fn the_vms_of_a_host_share_one_read_rate() {
+        let budget = CheckBudget::default();
+        let claim = |number: u128, seconds: u64| {
+            let now = Time(Duration::from_secs(seconds));
+            budget.claim(VmId(uuid::Uuid::from_u128(number)), Duration::from_secs(30), now)
+        };
+        let cycle = |vms: u128, seconds: u64| (0..vms).map(|number| claim(number, seconds)).collect::<Vec<_>>();
+        assert_eq!(cycle(1, 0), [240 * MIB]);
+        cycle(10, 30);
+        assert_eq!(cycle(10, 60), [24 * MIB; 10]);
+        assert_eq!(cycle(1, 120), [240 * MIB], "the other checks have ended");
+        assert_eq!(cycle(300, 150).last(), Some(&MIB), "every check makes progress");
+    }
+
+    #[test]
     fn a_check_covers_every_disk_once_a_week_and_continues_after_a_restart() {
         let disk = |target: &str, bytes| DiskSpec { target: target.parse().unwrap(), bytes };
         let (vda, vdb, folder) = (disk("vda", 500 * MIB), disk("vdb", 70_000), tempfile::tempdir().unwrap());
         let cycle = |disks: &[&DiskSpec], now| {
             let cursor = CheckCursor::load(folder.path(), UnixMillis(now)).unwrap();
-            let slice = cursor.next_slice(disks, Duration::from_secs(30), UnixMillis(now))?;
+            let slice = cursor.next_slice(disks, 240 * MIB, UnixMillis(now))?;
             slice.next_cursor.save(folder.path()).unwrap();
             Some((slice.disk.to_string(), slice.range))
         };
