@@ -98,8 +98,10 @@ impl DirectReadPass {
         let readers = disks.files.iter().map(|(target, file)| (target.clone(), reader(file))).collect();
         let mut monitor = JoinSet::new();
         if !disks.files.is_empty() {
-            let join =
-                || source.queues.resync_queue.join(vm, node.state().site.boot(vm).order, node.outside.clock.now());
+            let bytes: u64 = disks.images.iter().map(|image| image.bytes).sum();
+            let join = || {
+                source.queues.resync_queue.join(vm, node.state().site.boot(vm).order, bytes, node.outside.clock.now())
+            };
             let ticket = takes_turns.then(join);
             monitor.spawn(
                 GuestMonitor { node: node.clone(), vm, disks: disks.clone(), ticket, has_read, commands: command_tx }

@@ -1,4 +1,5 @@
 //! Queues the resyncs on this host by boot order, so that the VMs that boot first get a recovery point first.
+//! Within a boot order the smallest VM goes first, so that it does not wait for hours behind a large one.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,6 +15,7 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Rank {
     boot_order: u8,
+    bytes: u64,
     since: Time,
     vm: VmId,
 }
@@ -30,9 +32,9 @@ pub(crate) struct Ticket {
 }
 
 impl ResyncQueue {
-    /// Queues `vm` behind all VMs with the same or an earlier `boot_order`.
-    pub(crate) fn join(&self, vm: VmId, boot_order: u8, now: Time) -> Ticket {
-        let rank = Rank { boot_order, since: now, vm };
+    /// Queues `vm` behind all VMs with an earlier `boot_order`, and those with the same one and no more `bytes`.
+    pub(crate) fn join(&self, vm: VmId, boot_order: u8, bytes: u64, now: Time) -> Ticket {
+        let rank = Rank { boot_order, bytes, since: now, vm };
         self.0.lock().insert(rank, now);
         Ticket { queue: self.clone(), rank }
     }
@@ -64,7 +66,7 @@ mod tests {
     fn an_earlier_boot_order_goes_first_unless_it_hangs() {
         let (order, at) = (ResyncQueue::default(), |seconds| Time::default().after(Duration::from_secs(seconds)));
         let join =
-            |number, boot_order, seconds| order.join(VmId(uuid::Uuid::from_u128(number)), boot_order, at(seconds));
+            |number, boot_order, seconds| order.join(VmId(uuid::Uuid::from_u128(number)), boot_order, 1, at(seconds));
         let (web, mail) = (join(2, 5, 0), join(1, 5, 1));
         assert!(web.has_turn(true, at(1)) && !mail.has_turn(false, at(1)));
         let dns = join(3, 1, 2);
@@ -72,5 +74,17 @@ mod tests {
         assert!(dns.has_turn(false, at(14)) && web.has_turn(false, at(14)) && !mail.has_turn(false, at(14)));
         drop((dns, web));
         assert!(mail.has_turn(false, at(15)));
+    }
+
+    #[test]
+    fn the_smallest_vm_of_a_boot_order_goes_first() {
+        let queue = ResyncQueue::default();
+        let now = Time::default();
+        let join = |number, boot_order, bytes| queue.join(VmId(uuid::Uuid::from_u128(number)), boot_order, bytes, now);
+        let archive = join(1, 5, 3 << 40);
+        let web = join(2, 5, 20 << 30);
+        assert!(web.has_turn(true, now) && !archive.has_turn(true, now));
+        let database = join(3, 1, 4 << 40);
+        assert!(database.has_turn(true, now) && !web.has_turn(true, now));
     }
 }
