@@ -42,6 +42,29 @@ impl LogLocation {
     }
 }
 
+/// A directory that could store the log, with the space that it reports and the headroom that it requires.
+struct Candidate {
+    folder: PathBuf,
+    balance: room::Balance,
+    headroom_bytes: u64,
+}
+
+/// Returns the location with the most space. Each device is represented by its first candidate, and keeps the largest
+/// headroom of all its candidates.
+fn roomiest(candidates: &[Candidate]) -> Option<LogLocation> {
+    let mut devices = BTreeMap::<u64, Vec<&Candidate>>::new();
+    for candidate in candidates {
+        devices.entry(candidate.balance.file_system.device).or_default().push(candidate);
+    }
+    let places = devices.values().filter_map(|on_device| {
+        let first = on_device.first()?;
+        let headroom_bytes = on_device.iter().map(|candidate| candidate.headroom_bytes).max()?;
+        // With XFS project quotas, the directories of one device report different free space.
+        Some(LogLocation { folder: first.folder.clone(), bytes: first.balance.leaving(headroom_bytes), headroom_bytes })
+    });
+    places.max_by_key(|place| (place.bytes, place.folder.clone()))
+}
+
 impl OwnImages {
     fn default_log_folder(&self) -> PathBuf {
         let work_folder = self.node.config.data_dir.join(RESTORES_DIR);
@@ -74,7 +97,7 @@ impl OwnImages {
             .filter(|path| is_plain && check_responds(path).is_ok() && path.is_file())
             .map(durable::folder_of);
         let has_replicas = state.replicas.values().any(|replica| replica.is_kept_at(self.node.me));
-        let mut places = BTreeMap::new();
+        let mut candidates = Vec::new();
         for folder in [default_folder.as_path()]
             .into_iter()
             .chain(storage.clone())
@@ -88,16 +111,9 @@ impl OwnImages {
             } else {
                 required_headroom(balance.total)
             };
-            let place = places.entry(balance.file_system.device).or_insert(LogLocation {
-                folder: folder.to_owned(),
-                bytes: 0,
-                headroom_bytes: left_bytes,
-            });
-            place.headroom_bytes = place.headroom_bytes.max(left_bytes);
-            place.bytes = balance.leaving(place.headroom_bytes);
+            candidates.push(Candidate { folder: folder.to_owned(), balance, headroom_bytes: left_bytes });
         }
-        let best = places.into_values().max_by_key(|place| (place.bytes, place.folder.clone()));
-        best.ok_or_else(|| Refusal::not_found("folder", &default_folder.to_string_lossy()))
+        roomiest(&candidates).ok_or_else(|| Refusal::not_found("folder", &default_folder.to_string_lossy()))
     }
 
     /// Runs `best_log_location` on a blocking thread.
@@ -157,5 +173,28 @@ impl OwnImages {
             durable::replace(&pointer, log.as_os_str().as_bytes())?;
         }
         Ok(self.log_path(vm))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_folder_with_a_quota_does_not_get_the_space_of_another_on_its_device() {
+        let root = tempfile::tempdir().unwrap();
+        let candidate = |folder: &str, device, free, headroom_bytes| {
+            let mut balance = room::balance(root.path()).unwrap();
+            balance.file_system.device = device;
+            balance.free = free;
+            balance.reserved = 0;
+            balance.kept = 0;
+            Candidate { folder: folder.into(), balance, headroom_bytes }
+        };
+        let candidates =
+            [candidate("work", 1, 100, 10), candidate("images", 1, 9000, 30), candidate("pool", 2, 500, 10)];
+        let best = |among: &[Candidate]| roomiest(among).map(|place| (place.folder, place.bytes));
+        assert_eq!(best(&candidates[..2]), Some((PathBuf::from("work"), 70)));
+        assert_eq!(best(&candidates), Some((PathBuf::from("pool"), 490)));
     }
 }
