@@ -3,10 +3,11 @@
 //! Growth is handled automatically: the replica is enlarged once both sites have committed the new size. Shrinking is
 //! usually a mistake and would lose the data beyond the new end, so an operator must decide.
 
+use landfall_api::shapes::doctor::{self, Finding};
 use landfall_proto::feature;
 use landfall_proto::id::{DiskTarget, Fqdn};
 use landfall_proto::level::Level;
-use landfall_proto::model::DiskSpec;
+use landfall_proto::model::{DiskSpec, Frequency};
 use landfall_proto::{Class, Code, Refusal};
 use landfall_replica::folder::SHRUNK_REMEDY;
 use landfall_replica::image::tree::{check_size, size_text};
@@ -15,6 +16,10 @@ use crate::codes;
 
 /// Maximum disk size at levels below [`feature::HUGE_DISKS`].
 pub const ORDINARY_DISK_BYTES_MAX: u64 = 4 << 40;
+/// How long QEMU stalls a VM's disks at the start of a cycle, per TiB of their size, while it builds its bitmaps.
+const STALL_MS_PER_TIB: u64 = 14;
+/// The shortest stall that the users of a VM notice.
+const NOTICEABLE_STALL_MS: u64 = 100;
 
 /// Fails if any of `disks` has a size that `site` cannot replicate at its compatibility `level`.
 pub fn check_limits(disks: &[DiskSpec], site: &Fqdn, level: Level) -> Result<(), Refusal> {
@@ -32,6 +37,24 @@ pub fn check_limits(disks: &[DiskSpec], site: &Fqdn, level: Level) -> Result<(),
         "upgrade every host of {site} to Landfall 0.5.0; run `landfall cluster status` at that site to find the \
          older hosts"
     )))
+}
+
+/// Advises a longer interval for the VM `name` if its `disks` are so large that frequent cycles stall it noticeably.
+pub(crate) fn stall_advice(name: &str, disks: &[DiskSpec], frequency: Frequency) -> Option<Finding> {
+    let bytes = disks.iter().map(|disk| disk.bytes).fold(0, u64::saturating_add);
+    let stall_ms = bytes.saturating_mul(STALL_MS_PER_TIB) >> 40;
+    let seconds = u32::from(frequency);
+    let advised = u32::from(Frequency::FiveMinutes);
+    (stall_ms >= NOTICEABLE_STALL_MS && seconds < advised).then(|| Finding {
+        level: doctor::Level::Warning,
+        code: codes::LARGE_DISKS_STALL.to_owned(),
+        about: name.to_owned(),
+        message: format!(
+            "with {} of disks, replication can stall the VM's disk I/O for about {stall_ms} ms every {seconds} s",
+            size_text(bytes)
+        ),
+        remedy: format!("if older recovery points are acceptable, run `landfall vm set VM --frequency {advised}`"),
+    })
 }
 
 /// Returns true if a sender's error persists until an operator fixes it.
@@ -96,6 +119,18 @@ mod tests {
                 }
             }
         }
+    }
+
+    #[test]
+    fn a_longer_interval_is_advised_only_for_huge_disks_with_frequent_cycles() {
+        let advice = |bytes, frequency| {
+            let disks = ["vda", "vdb"].map(|target| DiskSpec { target: target.parse().unwrap(), bytes });
+            stall_advice("db", &disks, frequency)
+        };
+        assert_eq!(advice(3 << 40, Frequency::FiveSeconds), None);
+        assert_eq!(advice(32 << 40, Frequency::FiveMinutes), None);
+        let found = advice(4 << 40, Frequency::HalfMinute).unwrap();
+        assert!(found.message.contains("112 ms every 30 s") && found.remedy.contains("--frequency 300"), "{found:?}");
     }
 
     #[test]

@@ -23,6 +23,7 @@ use landfall_store::internal::awaits_choice;
 
 use crate::codes;
 use crate::failover::network::{emulated_adapter_warnings, readdress_problem};
+use crate::send::disk_size::stall_advice;
 use crate::site::run_view::{format_vm_count, goal_noun, run_state};
 
 /// How late a scheduled drill may still start. Any later, it would use memory during the working day.
@@ -333,6 +334,10 @@ pub fn advice(state: &State, site: &SiteStatus, runs_commands: bool) -> Vec<Find
         let remedy = "run `landfall site failback --with VM` to include a VM, or `landfall vm disable VM` to mark it as \
              staying here";
         found.push(warning(codes::VM_STAYS_BEHIND, home, message, remedy));
+    }
+    // Only libvirt hosts read the disks through QEMU's backup jobs.
+    for primary in state.primaries.values().filter(|_| !runs_commands) {
+        found.extend(stall_advice(&primary.vm.name.to_string(), &primary.vm.disks, primary.frequency));
     }
     for peer in site.peers.iter().filter(|peer| peer.received > 0) {
         let cap = &peer.cap;
