@@ -95,6 +95,8 @@ pub struct Replicas {
     preflights: parking_lot::Mutex<BTreeMap<VmId, CachedPreflight>>,
     trials: trial::Trials,
     huge_pages: huge_pages::Claims,
+    /// The host's default huge page size in KiB.
+    default_page_kib: u64,
     /// How long a failed-over VM may take to shut down.
     shutdown_timeout: Duration,
 }
@@ -113,6 +115,7 @@ impl Replicas {
             trials: trial::Trials::new(virsh.clone(), folder.join("trial")),
             domains: Domains { virsh, folder: folder.join("descriptions") },
             hook: Hook::new(&root, folder.join(LOCKS_DIR)),
+            default_page_kib: offers::default_huge_page_kib(&root),
             folder,
             networks,
             root,

@@ -41,6 +41,7 @@ pub(super) use self::portable::remove_landfall_elements;
 use self::tree::Element;
 use super::host::Host;
 use super::machine_disk::Machine;
+use super::offers::FALLBACK_HUGE_PAGE_KIB;
 use super::role::Role;
 use crate::codes;
 use crate::instant::Note;
@@ -118,6 +119,8 @@ struct Derivation<'a> {
     wanted: &'a Wanted,
     host: &'a Host,
     file_size: FileSize<'a>,
+    /// The host's default huge page size in KiB.
+    default_page_kib: u64,
     /// Whether host paths in the recovery point's definition may be used.
     trusted: bool,
     /// Whether the definition comes from this site, so its paths, devices and programs are kept.
@@ -131,13 +134,26 @@ struct Derivation<'a> {
     result: Derived,
 }
 
-/// Derives the domain `wanted` for `host` from the `machine` disk of a recovery point.
+/// Derives the domain `wanted` for `host` from the `machine` disk of a recovery point. Assumes that the host's default
+/// huge page size is 2 MiB.
 pub fn derive(
     machine: &Machine,
     terms: &Terms,
     wanted: &Wanted,
     host: &Host,
     size: FileSize<'_>,
+) -> Result<Derived, Refusal> {
+    derive_with_page_size(machine, terms, wanted, host, size, FALLBACK_HUGE_PAGE_KIB)
+}
+
+/// Like [`derive()`], for a host whose default huge page size is `default_page_kib`.
+pub(super) fn derive_with_page_size(
+    machine: &Machine,
+    terms: &Terms,
+    wanted: &Wanted,
+    host: &Host,
+    size: FileSize<'_>,
+    default_page_kib: u64,
 ) -> Result<Derived, Refusal> {
     let is_test = wanted.role.part == VmRole::Test;
     let derivation = |is_persistent| Derivation {
@@ -146,6 +162,7 @@ pub fn derive(
         wanted,
         host,
         file_size: size,
+        default_page_kib,
         // A test runs alongside the production VM, and must share nothing with that VM or with this host.
         trusted: terms.trusted && terms.retired.is_none() && !is_test,
         is_local: terms.retired.is_some() && !is_test,

@@ -10,6 +10,8 @@ use roxmltree::Document;
 const CPU_FEATURES_FILE: &str = "usr/share/libvirt/cpu_map/x86_features.xml";
 /// The sysfs directory with one entry per huge page size (`Documentation/admin-guide/mm/hugetlbpage.rst`).
 const HUGE_PAGES_DIR: &str = "sys/kernel/mm/hugepages";
+/// The default huge page size assumed if the kernel reports none.
+pub(super) const FALLBACK_HUGE_PAGE_KIB: u64 = 2048;
 
 /// The CPU and memory features that this host offers to VMs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -44,6 +46,14 @@ impl Offers {
         self.free_huge_pages =
             fs::read_dir(root.join(HUGE_PAGES_DIR)).into_iter().flatten().flatten().filter_map(free).collect();
     }
+}
+
+/// Returns the size in KiB that libvirt gives to `<hugepages/>`. It is fixed at boot. Performs brief blocking I/O.
+pub(super) fn default_huge_page_kib(root: &Path) -> u64 {
+    let text = fs::read_to_string(root.join("proc/meminfo")).unwrap_or_default();
+    let field = text.lines().find_map(|line| line.strip_prefix("Hugepagesize:"));
+    let size = field.and_then(|field| field.split_whitespace().next()?.parse::<u64>().ok());
+    size.filter(|size| *size > 0).unwrap_or(FALLBACK_HUGE_PAGE_KIB)
 }
 
 /// Returns the time zone configured under `root`; see `localtime(5)`.

@@ -142,7 +142,7 @@ impl Replicas {
         let (derived, machine) = self.derive_on(host.clone(), machine, &candidate.terms, wanted.clone()).await?;
         let domain = Element::domain(&derived.xml)?;
         let mut verdict = Verdict::default();
-        verdict.demand = definition::memory_demand(&domain);
+        verdict.demand = definition::memory_demand(&domain, self.default_page_kib);
         verdict.supply.huge_pages.clone_from(&host.offers.free_huge_pages);
         verdict.missing = derived.missing;
         verdict.notes = derived.notes;

@@ -10,7 +10,7 @@ use super::cpu_features;
 use super::definition::host_devices::usb_products;
 use super::definition::memory_demand;
 use super::definition::tree::Element;
-use super::definition::{Derived, Wanted, derive};
+use super::definition::{Derived, Wanted, derive_with_page_size};
 use super::domains::Domain;
 use super::guest_state;
 use super::host::Host;
@@ -104,14 +104,14 @@ impl Replicas {
         wanted: Wanted,
     ) -> Result<(Derived, Machine), Refusal> {
         let vm = wanted.id;
-        let _counting = match memory_demand(&Element::domain(&machine.xml)?).page_kib {
+        let _counting = match memory_demand(&Element::domain(&machine.xml)?, self.default_page_kib).page_kib {
             Some(_) => Some(self.huge_pages.allocation_lock.lock().await),
             None => None,
         };
         let mut host = self.query_host(&machine, terms).await?;
         self.huge_pages.subtract_claims(vm, &mut host.offers.free_huge_pages);
         let (derived, machine) = self.derive_on(host, machine, terms, wanted).await?;
-        self.huge_pages.claim(vm, memory_demand(&Element::domain(&derived.xml)?));
+        self.huge_pages.claim(vm, memory_demand(&Element::domain(&derived.xml)?, self.default_page_kib));
         Ok((derived, machine))
     }
 
@@ -133,11 +133,12 @@ impl Replicas {
         wanted: Wanted,
     ) -> Result<(Derived, Machine), Refusal> {
         let root = self.root.clone();
+        let page_kib = self.default_page_kib;
         let terms = Terms { was_pacemakers: pacemaker::was_managed(&self.folder, wanted.id), ..terms.clone() };
         blocking(move || {
             let size = |path: &str| fs::metadata(under_root(&root, Path::new(path))).ok().map(|file| file.len());
             let terms = Terms { usb_products: Some(usb_products(&root)), ..terms };
-            let mut derived = derive(&machine, &terms, &wanted, &host, &size)?;
+            let mut derived = derive_with_page_size(&machine, &terms, &wanted, &host, &size, page_kib)?;
             derived.notes.extend(cpu_features::lost_features_note(&root, wanted.id, &machine));
             Ok((derived, machine))
         })

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::super::networks::Network;
+use super::super::offers::default_huge_page_kib;
 use super::tests::{Case, vm};
 use super::*;
 
@@ -54,6 +55,23 @@ fn huge_pages_are_counted_by_their_size() {
     };
     assert!(has_them(&[(1 << 20, 4)]));
     assert!(!has_them(&[(1 << 20, 3), (2048, 9000)]));
+}
+
+#[test]
+fn huge_pages_without_a_size_have_the_default_size_of_the_host() {
+    let root = tempfile::tempdir().unwrap();
+    assert_eq!(default_huge_page_kib(root.path()), 2048);
+    std::fs::create_dir(root.path().join("proc")).unwrap();
+    std::fs::write(root.path().join("proc/meminfo"), "HugePages_Free:        4\nHugepagesize:    1048576 kB\n")
+        .unwrap();
+    let page_kib = default_huge_page_kib(root.path());
+
+    let mut case = Case::of(&vm("<memory unit='GiB'>4</memory><memoryBacking><hugepages/></memoryBacking>", ""));
+    case.host.huge_pages = true;
+    case.host.offers.free_huge_pages = [(1 << 20, 4), (2048, 0)].into();
+    let result = derive_with_page_size(&case.machine, &case.terms, &case.wanted, &case.host, &|_| None, page_kib);
+    let domain = Element::domain(&result.unwrap().xml).unwrap();
+    assert_eq!(memory_demand(&domain, page_kib).page_kib, Some(1 << 20));
 }
 
 #[test]

@@ -14,8 +14,6 @@ const ENLIGHTENMENTS_SINCE: [(&str, (u32, u32)); 3] =
 const TLB_OPTIONS_SINCE: (u32, u32) = (11, 0);
 /// The first libvirt version that accepts the panic device `pvpanic`.
 const PVPANIC_SINCE: (u32, u32) = (9, 1);
-/// The huge page size assumed if the definition specifies none.
-const DEFAULT_HUGE_PAGE_KIB: u64 = 2048;
 
 /// Converts a size in any of libvirt's units to KiB.
 fn parse_kib(number: &str, unit: Option<&str>) -> Option<u64> {
@@ -25,12 +23,12 @@ fn parse_kib(number: &str, unit: Option<&str>) -> Option<u64> {
     Some(number.trim().parse::<u64>().ok()?.checked_mul(base.pow(power))?.div_ceil(1024))
 }
 
-/// Returns the memory size and huge page size that `domain` needs.
-pub(in crate::libvirt::replicas) fn memory_demand(domain: &Element) -> Demand {
+/// Returns the memory size and huge page size that `domain` needs. Huge pages without a size get the host's default.
+pub(in crate::libvirt::replicas) fn memory_demand(domain: &Element, default_page_kib: u64) -> Demand {
     let memory = domain.child("memory").and_then(|memory| parse_kib(&memory.text, memory.get("unit"))).unwrap_or(0);
     let page_kib = domain.all("memoryBacking/hugepages").first().map(|pages| {
         let size = pages.all("page").into_iter().find_map(|page| parse_kib(page.get("size")?, page.get("unit")));
-        size.filter(|size| *size > 0).unwrap_or(DEFAULT_HUGE_PAGE_KIB)
+        size.filter(|size| *size > 0).unwrap_or(default_page_kib)
     });
     Demand { bytes: memory.saturating_mul(1024), page_kib }
 }
@@ -119,7 +117,7 @@ impl Derivation<'_> {
     }
 
     fn adapt_huge_pages(&mut self, domain: &mut Element) {
-        let Demand { bytes, page_kib: Some(size) } = memory_demand(domain) else { return };
+        let Demand { bytes, page_kib: Some(size) } = memory_demand(domain, self.default_page_kib) else { return };
         let needed = (bytes >> 10).div_ceil(size);
         let all_free = &self.host.offers.free_huge_pages;
         let free = all_free.get(&size).copied().unwrap_or(0);
