@@ -70,8 +70,11 @@ survives() {
 survives 'systemctl restart landfall landfall-vms'
 survives 'systemctl kill --signal KILL landfall landfall-vms'
 survives 'dpkg -i /opt/2/*.deb'
+at p1 mkdir -p /etc/firewalld/zones
+at p1 sh -c 'cat >/etc/firewalld/zones/public.xml' <<<'<zone><service name="landfall"/></zone>'
 survives 'dpkg --purge landfall >/opt/purge; ! pgrep -x landfall && dpkg -i /opt/2/*.deb && systemctl enable --now landfall'
 says 'disks of running VMs' cat "$work/p1/opt/purge"
+at p1 cmp /usr/lib/firewalld/services/landfall.xml /etc/firewalld/services/landfall.xml
 [[ -z ${LANDFALL_LONG:-} ]] || survives 'systemctl kill --signal STOP landfall'
 at r1 sh -c 'rpm -U --nodeps /opt/2/*.rpm'
 goes_on r1
