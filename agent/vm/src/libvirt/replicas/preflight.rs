@@ -152,6 +152,7 @@ impl Replicas {
         }
         let trial = self.prepare_trial(&domain, &host, machine, candidate, wanted).await?;
         let remedy = trial.inaccessible_dir.as_ref().map(|folder| run_files::access_remedy(folder, host.user));
+        let remedy = remedy.or_else(|| (!trial.tpm.is_empty()).then(|| tpm_remedy(vm)));
         // The trial start uses normal pages, so a shortage says nothing about a VM that uses huge pages.
         let counts_shortage = candidate.freshness == Freshness::Now && verdict.demand.page_kib.is_none();
         match self.trials.outcome(trial, &host, candidate.freshness).await {
@@ -181,6 +182,7 @@ impl Replicas {
         candidate: &Candidate,
         wanted: Wanted,
     ) -> Result<Trial, Refusal> {
+        let vm = wanted.id;
         let folder = candidate.folder.with_file_name(trial::NAME);
         let disks: BTreeMap<_, _> =
             wanted.disks.into_keys().zip((0..).map(|number| trial::disk_layers(&folder, number))).collect();
@@ -202,6 +204,9 @@ impl Replicas {
             variables: machine.variables.filter(|_| test.keeps_variables),
             folder,
             disks,
+            vm,
+            tpm: machine.tpm,
+            root: self.root.clone(),
         })
     }
 }
@@ -227,9 +232,20 @@ fn start_failed_error(vm: VmId, message: &str, remedy: Option<String>) -> Refusa
         format!("the preflight check found that the VM does not start on this host: {message}"),
     )
     .field("vm")
-    .remedy(remedy.unwrap_or_else(|| {
-        format!("install the missing component on this host, or change the VM's definition with `virsh edit {vm}`")
-    }))
+    .remedy(remedy.unwrap_or_else(|| general_remedy(vm)))
+}
+
+fn general_remedy(vm: VmId) -> String {
+    format!("install the missing component on this host, or change the VM's definition with `virsh edit {vm}`")
+}
+
+/// Returns the remedy for a VM with TPM state. QEMU reports only a number if swtpm cannot open that state.
+fn tpm_remedy(vm: VmId) -> String {
+    format!(
+        "if the error names the TPM, check that its secret, if any, has the same value at both sites, and that libtpms \
+         on this host is not older than at the other site; otherwise {}",
+        general_remedy(vm)
+    )
 }
 
 /// Loads the newest point of the replica in `folder`, if it has a `machine` disk. Performs blocking I/O.

@@ -15,8 +15,10 @@ use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout};
 
 use super::definition::Layer;
+use super::definition::tree::Element;
 use super::hook::{create_folder, helper_id, write_atomic};
 use super::host::Host;
+use super::machine_disk::{tpm_folder, under_root};
 use super::run_files;
 use crate::admission::Freshness;
 use crate::aside::blocking;
@@ -51,6 +53,11 @@ pub(super) fn disk_layers(folder: &Path, number: usize) -> Vec<Layer> {
         .into()
 }
 
+/// Returns the directory in which libvirt keeps the trial domain's TPM state. `root` is the libvirt daemon's root.
+fn tpm_dir(root: &Path) -> PathBuf {
+    root.join("var/lib/libvirt/swtpm").join(domain_id().to_string())
+}
+
 /// The result of a trial start. The strings are error messages from libvirt or the kernel.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Outcome {
@@ -74,16 +81,38 @@ pub(super) struct Trial {
     pub(super) disks: BTreeMap<String, Vec<Layer>>,
     /// The initial UEFI variables, if any.
     pub(super) variables: Option<Vec<u8>>,
+    /// The VM that is checked.
+    pub(super) vm: VmId,
+    /// The recovery point's TPM state files, by name.
+    pub(super) tpm: BTreeMap<String, Vec<u8>>,
+    /// The libvirt daemon's file system root.
+    pub(super) root: PathBuf,
 }
 
 impl Trial {
     /// Returns the cache key. Trials with equal keys have the same result.
     fn cache_key(&self, host: &Host) -> [u8; 32] {
         let flash = self.variables.as_ref().map(Vec::len);
-        blake3::hash(format!("{} {} {:?} {flash:?}", self.xml, host.software, self.inaccessible_dir).as_bytes()).into()
+        // The content is left out, or each of the guest's writes to its TPM would cause a trial.
+        let tpm_owner = (!self.tpm.is_empty()).then_some(self.vm);
+        let key = format!("{} {} {:?} {flash:?} {tpm_owner:?}", self.xml, host.software, self.inaccessible_dir);
+        blake3::hash(key.as_bytes()).into()
     }
 
-    /// Creates the trial's disks and UEFI variable store. Performs blocking I/O.
+    /// Gives the trial domain a copy of the TPM state. Writes only to the trial's own directory. Performs blocking I/O.
+    fn copy_tpm_state(&self) -> Result<(), Refusal> {
+        let own_dir = tpm_dir(&self.root);
+        // An interrupted trial may have left another VM's state.
+        _ = std::fs::remove_dir_all(&own_dir);
+        match tpm_folder(&Element::domain(&self.xml)?) {
+            Some(folder) if under_root(&self.root, &folder).starts_with(&own_dir) => {
+                run_files::write_tpm_state(&self.root, &self.xml, &self.tpm)
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Creates the trial's disks, TPM state and UEFI variable store. Performs blocking I/O.
     fn make_files(&self, user: u32) -> Result<(), Refusal> {
         remove_trial_dir(&self.folder);
         create_folder(&self.folder)?;
@@ -93,6 +122,7 @@ impl Trial {
             chain::create_writable(&Layout::new(&self.folder), BASE_IMAGE, "", &top.path, DISK_BYTES)?;
         }
         run_files::chown_overlays(&self.disks, user)?;
+        self.copy_tpm_state()?;
         self.variables
             .iter()
             .try_for_each(|bytes| durable::replace_lightly(&run_files::variables_path(&self.folder), bytes))
@@ -160,8 +190,16 @@ impl Trials {
             return;
         }
         let folders = [trial.folder.clone(), self.folder.clone()];
+        let tpm_copy = tpm_dir(&trial.root);
         let outcome = self.run_trial(trial, &host).await.unwrap_or_else(|error| Outcome::Short(error.message));
-        _ = crate::aside::aside(move || folders.iter().for_each(|folder| remove_trial_dir(folder))).await;
+        let clean_up = move || {
+            for folder in &folders {
+                remove_trial_dir(folder);
+            }
+            // libvirt deletes the TPM state with the domain, but not if it has rejected the definition.
+            _ = std::fs::remove_dir_all(tpm_copy);
+        };
+        _ = crate::aside::aside(clean_up).await;
         let mut all = self.outcomes.lock();
         let cached = CachedOutcome::new(all.get(&key), outcome);
         all.retain(|_, cached| cached.finished_at.elapsed() < 2 * SUCCESS_TTL);
@@ -235,5 +273,28 @@ mod tests {
         assert_eq!(pauses, [30, 60, 120, 240, 480, 960, 960]);
         assert_eq!(failures[6].max_age(Freshness::Now), INTERACTIVE_FAILURE_TTL);
         assert_eq!(CachedOutcome::new(failures.last(), Outcome::Starts).max_age(Freshness::Now), SUCCESS_TTL);
+    }
+
+    #[test]
+    fn a_trial_gets_a_copy_of_the_tpm_state_and_writes_to_no_other() {
+        let root = tempfile::tempdir().unwrap();
+        let tpm = "<devices><tpm><backend type='emulator' version='2.0'/></tpm></devices>";
+        let trial = |uuid: VmId, vm: u128| Trial {
+            xml: format!("<domain><uuid>{uuid}</uuid>{tpm}</domain>"),
+            folder: root.path().join(NAME),
+            inaccessible_dir: None,
+            disks: BTreeMap::new(),
+            variables: None,
+            vm: VmId(uuid::Uuid::from_u128(vm)),
+            tpm: [("tpm2-00.permall".to_owned(), b"keys".to_vec())].into(),
+            root: root.path().to_owned(),
+        };
+        let own = trial(domain_id(), 1);
+        own.copy_tpm_state().unwrap();
+        assert_eq!(std::fs::read(tpm_dir(root.path()).join("tpm2/tpm2-00.permall")).unwrap(), b"keys");
+        assert_ne!(own.cache_key(&Host::default()), trial(domain_id(), 2).cache_key(&Host::default()));
+
+        trial(own.vm, 1).copy_tpm_state().unwrap();
+        assert_eq!(std::fs::read_dir(root.path().join("var/lib/libvirt/swtpm")).unwrap().count(), 0);
     }
 }

@@ -135,8 +135,9 @@ impl Derivation<'_> {
         };
         if let Some(secret) = backend.of_child("encryption", "secret").filter(|id| !self.host.secrets.contains(*id)) {
             let message = format!("this host lacks the libvirt secret {}, which the VM's TPM needs", quoted(secret));
-            let remedy = "export the secret with `virsh secret-dumpxml UUID` at the primary site, then run `virsh \
-                 secret-define FILE` and `virsh secret-set-value UUID --interactive` on this host";
+            let remedy = "at the primary site, save the output of `virsh secret-dumpxml UUID` and of `virsh \
+                 secret-get-value UUID`, which prints Base64; then run `virsh secret-define XML_FILE` and `virsh \
+                 secret-set-value UUID --file BASE64_FILE` on this host";
             self.add_missing(codes::SECRET_MISSING, message, remedy);
             // The secret can be added later, but libvirt rejects a TPM that it cannot emulate.
             return self.is_persistent && self.host.tpm;
