@@ -12,6 +12,7 @@ use landfall_proto::message::control::LocalVm;
 use landfall_proto::seam::{Clock, Time};
 use landfall_proto::{Class, Refusal};
 use landfall_vm::admission::is_loss;
+use landfall_vm::internal::merge_cpu_notes;
 use parking_lot::Mutex;
 use tokio::sync::{OnceCell, watch};
 
@@ -166,7 +167,8 @@ impl VmServiceHandle {
                 .concat();
         let trails = self.trail_notes.lock().clone();
         let notes = agent_notes.into_iter().chain(service.notes().await.unwrap_or_default()).chain(trails);
-        let notes = notes.chain(self.forecast_notes.lock().clone());
+        let forecasts = self.forecast_notes.lock().clone();
+        let notes = notes.chain(if vm.is_none() { merge_cpu_notes(forecasts) } else { forecasts });
         let is_finding = |note: &Note| note.is_finding() || is_loss(note) || note.code == codes::REPLICA_NOT_STARTABLE;
         let mut bytes = 0;
         let fits = |note: &Note| {

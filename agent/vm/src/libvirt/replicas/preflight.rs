@@ -109,9 +109,6 @@ impl Replicas {
             return Ok(cached.verdict.clone());
         }
         let verdict = self.run_preflight(vm, candidate, &newest).await?;
-        // These notes change as soon as the host gains a network or firmware, or loses a mount.
-        let awaits_remedy =
-            |note: &Note| admission::is_loss(note) || [codes::DISK_STAYED, codes::NOT_TRIED].contains(&&*note.code);
         let is_good = admission::refusal(&verdict).is_none() && !verdict.notes.iter().any(awaits_remedy);
         let expires_at = Instant::now() + if is_good { CLEAN_RESULT_TTL } else { PROBLEM_RESULT_TTL };
         self.preflights().remove(&vm);
@@ -211,6 +208,12 @@ impl Replicas {
     }
 }
 
+/// Returns true if `note` can change as soon as the host gains a network or firmware, or loses a mount.
+fn awaits_remedy(note: &Note) -> bool {
+    let is_curable_loss = admission::is_loss(note) && note.code != codes::CPU_FEATURES;
+    is_curable_loss || [codes::DISK_STAYED, codes::NOT_TRIED].contains(&&*note.code)
+}
+
 /// Shortens a long libvirt message by removing its middle, because the cause comes last.
 fn shorten_message(message: &str) -> String {
     match message.char_indices().nth_back(MAX_MESSAGE_CHARS / 2).filter(|_| message.chars().count() > MAX_MESSAGE_CHARS)
@@ -285,5 +288,18 @@ fn placeholder_wanted(vm: VmId, machine: &Machine, targets: &[String]) -> Wanted
         seed: None,
         addresses: Default::default(),
         generation: Uuid::nil(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lost_cpu_features_do_not_hasten_the_next_check() {
+        let note =
+            |code: &str| Note { vm: Note::HOST, code: code.to_owned(), message: String::new(), remedy: String::new() };
+        assert!(awaits_remedy(&note(codes::ADAPTER_UNCONNECTED)));
+        assert!(!awaits_remedy(&note(codes::CPU_FEATURES)));
     }
 }
