@@ -17,16 +17,36 @@ use crate::instant::Note;
 /// The file in the `machine` disk that lists the guest's CPU features.
 pub(in crate::libvirt) const FEATURES_FILE: &str = "cpu-features";
 /// The x86 features that software commonly requires, by their kernel names. Most other features vary between hosts
-/// without affecting guests.
+/// without affecting guests. The vendors are listed too, because a guest with the host's CPU sees them.
 const RELEVANT_FEATURES: &str = "ssse3 sse4_1 sse4_2 popcnt cx16 aes avx avx2 bmi1 bmi2 f16c fma abm movbe \
-                            avx512f avx512bw avx512cd avx512dq avx512vl";
+                            avx512f avx512bw avx512cd avx512dq avx512vl vmx svm GenuineIntel AuthenticAMD";
+/// The features for nested virtualization, each with the kernel module that decides whether guests get it.
+const NESTING_MODULES: [(&str, &str); 2] = [("vmx", "kvm_intel"), ("svm", "kvm_amd")];
 /// The maximum inheritance depth of libvirt's CPU models.
 const MAX_MODEL_DEPTH: usize = 16;
 
 /// Returns the host's relevant CPU features, or `None` if it is not x86. Performs brief blocking I/O.
 fn host_features(root: &Path) -> Option<Vec<&'static str>> {
-    let mut lines = BufReader::new(fs::File::open(root.join("proc/cpuinfo")).ok()?).lines().map_while(Result::ok);
-    Some(filter_relevant(&lines.find(|line| line.starts_with("flags"))?).collect())
+    let lines = BufReader::new(fs::File::open(root.join("proc/cpuinfo")).ok()?).lines().map_while(Result::ok);
+    let mut vendor = String::new();
+    for line in lines {
+        if line.starts_with("flags") {
+            let words = format!("{vendor} {line}");
+            return Some(filter_relevant(&words).filter(|name| !is_withheld(root, name)).collect());
+        }
+        if line.starts_with("vendor_id") {
+            vendor = line;
+        }
+    }
+    None
+}
+
+/// Returns true if `feature` needs nested virtualization, and this host has turned that off.
+fn is_withheld(root: &Path, feature: &str) -> bool {
+    NESTING_MODULES.iter().filter(|(name, _)| *name == feature).any(|(_, module)| {
+        let nested = fs::read_to_string(root.join(format!("sys/module/{module}/parameters/nested")));
+        nested.is_ok_and(|nested| matches!(nested.trim(), "N" | "0"))
+    })
 }
 
 fn filter_relevant(words: &str) -> impl Iterator<Item = &'static str> {
@@ -118,5 +138,25 @@ mod tests {
                 assert_eq!(lost(&format!("<cpu><model>{model}</model></cpu>")).unwrap(), "sse4_2, avx2");
             }
         }
+    }
+
+    #[test]
+    fn nested_virtualization_and_the_vendor_are_missed() {
+        let [intel, amd] = [("GenuineIntel", "vmx"), ("AuthenticAMD", "svm")].map(|(vendor, flag)| {
+            let root = host("");
+            let text = format!("vendor_id\t: {vendor}\nflags\t\t: avx {flag}\n");
+            fs::write(root.path().join("proc/cpuinfo"), text).unwrap();
+            root
+        });
+        let domain = Element::domain("<domain type='kvm'><cpu mode='host-passthrough'/></domain>").unwrap();
+        let files = [(FEATURES_FILE.to_owned(), guest_features(intel.path(), &domain).unwrap().into_bytes())].into();
+        let machine = Machine { files, ..Machine::default() };
+        let message = |root: &Path| lost_features_note(root, Note::HOST, &machine).unwrap().message;
+        assert!(message(amd.path()).ends_with(": vmx, GenuineIntel"));
+
+        let parameters = intel.path().join("sys/module/kvm_intel/parameters");
+        fs::create_dir_all(&parameters).unwrap();
+        fs::write(parameters.join("nested"), "N\n").unwrap();
+        assert!(message(intel.path()).ends_with(": vmx"));
     }
 }
