@@ -17,7 +17,9 @@ use uuid::Uuid;
 
 use super::archive::{DiskReader, is_overlay};
 use super::boot_disk;
+use super::cpu_features::FEATURES_FILE;
 use super::definition::Layer;
+use super::definition::clock::TIME_ZONE_FILE;
 use super::definition::files::TPM_STATE;
 use super::definition::tree::Element;
 use super::machine_disk::{self, Machine, gather, tpm_folder, under_root};
@@ -110,8 +112,15 @@ pub(super) fn extract_boot_files(
     let destination = |name: &str| boot_file(images, name);
     let disk = run.images.iter().find(|image| image.target.as_str() == boot_disk::TARGET);
     let large = disk.map(|disk| boot_disk::unpack(&disk.path, destination)).transpose()?.unwrap_or_default();
-    machine.files.iter().try_for_each(|(name, content)| write_if_missing(&destination(name), content))?;
-    Ok(large.iter().chain(machine.files.keys()).map(|name| (name.clone(), destination(name))).collect())
+    let small = extract_small_files(images, machine)?;
+    Ok(large.iter().chain(&small).map(|name| (name.clone(), destination(name))).collect())
+}
+
+/// Extracts the boot files of `machine`, and returns their names. Skips the files that only describe the other host:
+/// no domain refers to them, and they would keep a failback's directory from being removed.
+fn extract_small_files(images: &Path, machine: &Machine) -> Result<Vec<String>, Refusal> {
+    let files = machine.files.iter().filter(|(name, _)| ![FEATURES_FILE, TIME_ZONE_FILE].contains(&name.as_str()));
+    files.map(|(name, content)| write_if_missing(&boot_file(images, name), content).map(|()| name.clone())).collect()
 }
 
 /// Returns true if the VM has its own cloud-init seed, as a CD or a small disk.
@@ -231,5 +240,14 @@ mod tests {
         write_if_missing(&variables_path(images.path()), b"first").unwrap();
         write_if_missing(&variables_path(images.path()), b"again").unwrap();
         assert_eq!(fs::read(variables_path(images.path())).unwrap(), b"first");
+    }
+
+    #[test]
+    fn files_that_describe_the_other_host_are_not_extracted() {
+        let images = tempfile::tempdir().unwrap();
+        let files = [FEATURES_FILE, TIME_ZONE_FILE, "dtb"].map(|name| (name.to_owned(), vec![1])).into();
+        let machine = Machine { files, ..Machine::default() };
+        assert_eq!(extract_small_files(images.path(), &machine).unwrap(), ["dtb"]);
+        assert_eq!(fs::read_dir(images.path()).unwrap().count(), 1);
     }
 }
