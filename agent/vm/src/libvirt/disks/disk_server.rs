@@ -4,12 +4,13 @@
 //! A read-only helper does not lock its disk, so the VM can still be started on any host.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use landfall_proto::id::VmId;
 use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Refusal};
+use landfall_replica::image::durable;
 use landfall_replica::image::indirect::network_name;
 use parking_lot::Mutex;
 use serde_json::json;
@@ -155,6 +156,12 @@ async fn destroy_when_dropped(host: Arc<Host>, id: VmId, _name: HelperName, stop
 async fn destroy(host: Arc<Host>, id: VmId) {
     guard::run_cleanup(&host.virsh, &Cleanup::Helper(id)).await;
     host.guard.disarm(&Cleanup::Helper(id));
+    _ = crate::aside::aside(move || remove_apparmor_profile(Path::new("/"), id)).await;
+}
+
+/// Deletes the security profile of the destroyed helper `id`. libvirt unloads it, but keeps a file for each UUID.
+fn remove_apparmor_profile(root: &Path, id: VmId) {
+    _ = durable::remove(&root.join(format!("etc/apparmor.d/libvirt/libvirt-{id}")));
 }
 
 /// Destroys the orphaned helpers among the `running` domains. A slow libvirt can start a helper after the call has
@@ -334,5 +341,18 @@ mod tests {
         let helper = helper_definition(&Element::domain(&vm).unwrap(), "vdb", helper_id(77), 1, access).unwrap();
         let devices = helper.child("devices").unwrap().to_string();
         assert!(devices.contains("/b") && !devices.contains("seclabel"), "{devices}");
+    }
+
+    #[test]
+    fn only_the_profile_of_the_destroyed_helper_is_removed() {
+        let root = tempfile::tempdir().unwrap();
+        let folder = root.path().join("etc/apparmor.d/libvirt");
+        std::fs::create_dir_all(&folder).unwrap();
+        let profiles = [1, 2].map(|number| folder.join(format!("libvirt-{}", helper_id(number))));
+        for profile in &profiles {
+            std::fs::write(profile, "").unwrap();
+        }
+        remove_apparmor_profile(root.path(), helper_id(1));
+        assert_eq!(profiles.map(|profile| profile.exists()), [false, true]);
     }
 }
