@@ -5,7 +5,7 @@
 
 use std::fs::OpenOptions;
 use std::io::{self, Read};
-use std::os::unix::fs::{FileTypeExt, OpenOptionsExt};
+use std::os::unix::fs::{FileTypeExt, MetadataExt, OpenOptionsExt};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -220,6 +220,13 @@ impl Drop for ShutdownGuard {
     }
 }
 
+/// Returns true if zeroes that are written to `image` may free its space. A fully allocated file keeps its reservation.
+/// qcow2 is excluded, because QEMU would discard ranges of an external data file, which need not read as zeroes then.
+fn may_deallocate(image: &Image) -> bool {
+    let is_sparse = || image.path.metadata().is_ok_and(|file| 512 * file.blocks() < file.len());
+    image.format == ImageFormat::Raw && (is_device(&image.path) || is_sparse())
+}
+
 impl WritableImage {
     pub(crate) fn open(image: &Image, volumes: &Volumes) -> Result<Self, Refusal> {
         if let Some(export) = volumes.export(&image.path) {
@@ -232,6 +239,9 @@ impl WritableImage {
         }
         let mut command = Command::new("/bin/sh");
         command.args(["-c", KILL_ON_EOF_SCRIPT, "sh", QEMU_NBD]).stdin(Stdio::piped());
+        if may_deallocate(image) {
+            command.arg("--discard=unmap");
+        }
         command.arg(format!("json:{}", block_options(&image.path, image.format, false)));
         let (disk, server) = Server::spawn_and_connect(command, image, WRITE_TIMEOUT)?;
         Ok(Self { target: image.target.clone(), path: image.path.clone(), disk, _server: Some(ShutdownGuard(server)) })
@@ -296,5 +306,23 @@ mod tests {
         server.stdout.take().unwrap().read_exact(&mut [0]).unwrap();
         // Waiting closes its input.
         assert_eq!(server.wait().unwrap().signal(), Some(15));
+    }
+
+    #[test]
+    fn zeroes_free_the_space_of_a_thin_raw_image() {
+        const MIB: u64 = 1 << 20;
+        if Command::new(QEMU_NBD).arg("--version").output().is_err() {
+            return landfall_kit::say_skipped("zeroes in a thin image", "it needs qemu-nbd");
+        }
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("disk.raw");
+        let image = Image { target: "vda".parse().unwrap(), path, format: ImageFormat::Raw, bytes: 4 * MIB };
+        std::fs::write(&image.path, vec![1; 2 << 20]).unwrap();
+        OpenOptions::new().write(true).open(&image.path).unwrap().set_len(image.bytes).unwrap();
+
+        let writable = WritableImage::open(&image, &Volumes::default()).unwrap();
+        writable.disk.write_at(0, 2 * MIB, None).unwrap();
+        writable.flush().unwrap();
+        assert!(512 * image.path.metadata().unwrap().blocks() < MIB);
     }
 }
