@@ -16,6 +16,8 @@ use super::blocking::blocking;
 pub(crate) const SENDERS_DIR: &str = "senders";
 /// The directory for restore logs. Exists only on a node that has had a `work_dir`.
 pub(crate) const RESTORES_DIR: &str = "restores";
+/// The directories that `ProtectSystem=full` in `landfall.service` makes read-only; see `systemd.exec(5)`.
+const PROTECTED_DIRS: [&str; 4] = ["/usr", "/boot", "/efi", "/etc"];
 
 /// Fails if `work_dir` does not exist. It is never created, because its file system may not be mounted yet.
 pub(crate) fn check_exists(folder: &Path) -> Result<(), Refusal> {
@@ -36,11 +38,34 @@ pub(crate) async fn relocate_dirs(config: &NodeConfig, work_dir: Option<&Path>, 
             && let Err(refusal) = blocking(move || relocation.run()).await
         {
             let message = format!(
-                "cannot move the directory '{name}' to match the work_dir setting: {}; check that work_dir is \
-                 correct, mounted and large enough, then restart the agent",
-                refusal.message
+                "cannot move the directory '{name}' to match the work_dir setting: {}; {}, then restart the agent",
+                refusal.message,
+                remedy(work_dir)
             );
             events.record(Happening::critical("work_dir_unusable", message).node(&config.node));
         }
+    }
+}
+
+/// Returns the advice for a failed move to `work_dir`.
+fn remedy(work_dir: Option<&Path>) -> String {
+    const CHECK: &str = "check that work_dir is correct, mounted and large enough";
+    match PROTECTED_DIRS.into_iter().find(|top| work_dir.is_some_and(|folder| folder.starts_with(top))) {
+        Some(top) => format!(
+            "{top} is read-only for landfall.service, so choose another work_dir, or add it to ReadWritePaths= with \
+             `systemctl edit landfall`; also {CHECK}"
+        ),
+        None => CHECK.to_owned(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_remedy_names_the_sandbox_only_for_a_directory_that_it_protects() {
+        let names_sandbox = |folder: &str| remedy(Some(Path::new(folder))).contains("ReadWritePaths=");
+        assert_eq!(["/usr/local/landfall", "/usr2/landfall", "/srv/work"].map(names_sandbox), [true, false, false]);
     }
 }
