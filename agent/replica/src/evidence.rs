@@ -138,9 +138,9 @@ pub fn decide(files: Vec<(PathBuf, Data)>, uses: &Uses) -> Result<Evidence, Refu
 /// Fails if the file is used, through any path, by a user for which `counts` returns true. Plans call this before
 /// reading any data.
 pub fn refuse_used(path: &Path, uses: &Uses, counts: impl Fn(&User) -> bool) -> Result<(), Refusal> {
-    let shown = quoted(&path.to_string_lossy());
+    let quoted_path = quoted(&path.to_string_lossy());
     let uses = uses.as_ref().map_err(|why| {
-        let message = format!("cannot determine whether the image {shown} is in use: {}", why.message);
+        let message = format!("cannot determine whether the image {quoted_path} is in use: {}", why.message);
         Refusal { remedy: why.remedy.clone(), ..Refusal::new(why.class, USE_UNKNOWN, message) }
     })?;
     let Some(file) = links::identity(path) else { return Ok(()) };
@@ -153,8 +153,8 @@ pub fn refuse_used(path: &Path, uses: &Uses, counts: impl Fn(&User) -> bool) -> 
         return Ok(());
     };
     let message = match by {
-        User::Vm(_, name) | User::SetAside(_, name) => format!("the VM {name} uses the image {shown}"),
-        User::Image(other) => format!("{} uses the image {shown} as a backing file", quoted(&other.to_string_lossy())),
+        User::Vm(_, name) | User::SetAside(_, name) => format!("the VM {name} uses the image {quoted_path}"),
+        User::Image(other) => format!("{} uses the image {quoted_path} as a backing file", quoted(&other.to_string_lossy())),
     };
     Err(Refusal::new(Class::Refused, IN_USE, message))
 }

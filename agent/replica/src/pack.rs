@@ -150,9 +150,9 @@ impl Unpacker {
     }
 }
 
-/// Decompresses a zstd buffer that is not an extent. Returns `None` if it is invalid or expands beyond `most` bytes.
-pub fn unpack_block(block: &[u8], most: usize) -> Option<Vec<u8>> {
-    let mut plain = Vec::with_capacity(most);
+/// Decompresses a zstd buffer that is not an extent. Returns `None` if it is invalid or expands beyond `max_bytes`.
+pub fn unpack_block(block: &[u8], max_bytes: usize) -> Option<Vec<u8>> {
+    let mut plain = Vec::with_capacity(max_bytes);
     Decompressor::new().ok()?.decompress_to_buffer(block, &mut plain).ok()?;
     Some(plain)
 }

@@ -33,8 +33,8 @@ pub struct Comparison {
 impl Comparison {
     /// Creates a comparison of two disks that both have size `bytes`.
     pub fn new(bytes: u64) -> Self {
-        let open = vec![(0, 0, tree::node_count(bytes, LEVEL_NODE_BYTES[0]))];
-        Self { bytes, pending: open, in_flight: VecDeque::new(), ranges: Ranges::new(bytes) }
+        let top_level = vec![(0, 0, tree::node_count(bytes, LEVEL_NODE_BYTES[0]))];
+        Self { bytes, pending: top_level, in_flight: VecDeque::new(), ranges: Ranges::new(bytes) }
     }
 
     /// Returns the next request, or `None` if the comparison is finished or is waiting for responses.
@@ -54,24 +54,24 @@ impl Comparison {
     }
 
     /// Supplies both sides' hashes for the oldest unanswered request.
-    pub fn answer(&mut self, own: &[Hash], theirs: &[Hash]) -> Result<(), Refusal> {
+    pub fn answer(&mut self, local_hashes: &[Hash], remote_hashes: &[Hash]) -> Result<(), Refusal> {
         let Some((level, first, count)) = self.in_flight.pop_front() else {
             return Err(bad_hashes_error(format!(
                 "the resync received {} hashes that were not requested",
-                theirs.len()
+                remote_hashes.len()
             )));
         };
-        for (side, found) in [("own", own.len()), ("the other side's", theirs.len())] {
-            if found != count as usize {
+        for (side, hash_count) in [("own", local_hashes.len()), ("the other side's", remote_hashes.len())] {
+            if hash_count != count as usize {
                 return Err(bad_hashes_error(format!(
-                    "the resync requested {count} hashes, but {side} response has {found}"
+                    "the resync requested {count} hashes, but {side} response has {hash_count}"
                 )));
             }
         }
         let mut at = 0;
-        while at < own.len() {
+        while at < local_hashes.len() {
             let from = at;
-            while at < own.len() && own[at] != theirs[at] {
+            while at < local_hashes.len() && local_hashes[at] != remote_hashes[at] {
                 at += 1;
             }
             if at > from {

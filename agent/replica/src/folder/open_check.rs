@@ -29,12 +29,12 @@ pub fn make_folder(folder: &Path) -> Result<(), Refusal> {
 /// Creates nothing.
 pub fn check_acknowledged(folder: &Path) -> Result<(), Refusal> {
     let layout = Layout::new(folder);
-    let listed = match Manifest::load(&layout.path(MANIFEST))? {
+    let has_points = match Manifest::load(&layout.path(MANIFEST))? {
         Some(manifest) => !manifest.points.is_empty(),
         // Point files without a manifest are a different error, which opening the store reports.
         None => folder.is_dir() && list_folder(&layout)?.iter().any(|name| is_point_name(name)),
     };
-    if listed || LOGS.iter().any(|log| layout.path(log).exists()) {
+    if has_points || LOGS.iter().any(|log| layout.path(log).exists()) {
         return Ok(());
     }
     let message = format!("the replica's directory {} holds no recovery point", quoted(&folder.to_string_lossy()));

@@ -275,8 +275,8 @@ impl ReplicaStore {
     }
 
     /// Admits a replication session unless its epochs are outdated. Durably records the epochs, the `disks` if the
-    /// replica has no point yet, and the `known` points that are newer than any here.
-    pub fn admit(&mut self, epochs: &Epochs, disks: &[DiskSpec], known: &[Point]) -> Result<ReplicaState, Refusal> {
+    /// replica has no point yet, and the `remote` points (those on other nodes) that are newer than any here.
+    pub fn admit(&mut self, epochs: &Epochs, disks: &[DiskSpec], remote: &[Point]) -> Result<ReplicaState, Refusal> {
         tree::check_disks(disks)?;
         self.check_epochs(epochs)?;
         self.drop_unusable_parts(disks)?;
@@ -291,7 +291,7 @@ impl ReplicaStore {
         }
         self.track_disk_renames(disks)?;
         self.is_session_stale = false;
-        self.record_remote_points(known);
+        self.record_remote_points(remote);
         if self.manifest != before
             && let Err(refusal) = self.save_manifest()
         {
@@ -303,19 +303,19 @@ impl ReplicaStore {
 
     /// Fails if the assignment or sender epoch is older than the highest seen.
     pub(super) fn check_epochs(&self, epochs: &Epochs) -> Result<(), Refusal> {
-        let stale_error = |code, field, what: &str, found: String, seen: String| {
-            let message = format!("the request is out of date because the {what} {found} is older than {seen}");
+        let stale_error = |code, field, what: &str, received: String, highest: String| {
+            let message = format!("the request is out of date because the {what} {received} is older than {highest}");
             Refusal::new(Class::Refused, code, message).field(field)
         };
         if epochs.assignment < self.manifest.epoch && !planted::is(Bug::OldAssignmentTaken) {
-            let (found, seen) = (epochs.assignment.to_string(), self.manifest.epoch.to_string());
-            return Err(stale_error(Code::StaleEpoch.word(), "epoch", "assignment epoch", found, seen)
+            let (received, highest) = (epochs.assignment.to_string(), self.manifest.epoch.to_string());
+            return Err(stale_error(Code::StaleEpoch.word(), "epoch", "assignment epoch", received, highest)
                 .remedy("run `landfall vm locate` at the replica site to see which host now receives the replica"));
         }
-        let seen = self.manifest.seen_of(&epochs.cluster);
-        if epochs.sender < seen && !planted::is(Bug::OldSenderTaken) {
-            let (found, seen) = (epochs.sender.to_string(), seen.to_string());
-            return Err(stale_error(codes::STALE_SENDER, "sender_epoch", "sender epoch", found, seen)
+        let highest = self.manifest.seen_of(&epochs.cluster);
+        if epochs.sender < highest && !planted::is(Bug::OldSenderTaken) {
+            let (received, highest) = (epochs.sender.to_string(), highest.to_string());
+            return Err(stale_error(codes::STALE_SENDER, "sender_epoch", "sender epoch", received, highest)
                 .remedy("run `landfall vm show` at the primary site to see which host now replicates the VM"));
         }
         Ok(())
@@ -338,9 +338,9 @@ impl ReplicaStore {
         ))
     }
 
-    fn record_remote_points(&mut self, known: &[Point]) {
+    fn record_remote_points(&mut self, remote: &[Point]) {
         let newest = self.manifest.newest().map_or(0, |point| point.sequence);
-        for point in known.iter().filter(|point| point.sequence > newest) {
+        for point in remote.iter().filter(|point| point.sequence > newest) {
             if !self.manifest.elsewhere.iter().any(|recorded| recorded.sequence == point.sequence) {
                 let point = Point { copies: point.copies.clone(), state: PointState::Unreachable, ..*point };
                 self.manifest.elsewhere.push(point);
@@ -354,8 +354,8 @@ impl ReplicaStore {
     pub(super) fn trim_remote_points(&mut self) {
         let keep = usize::from(self.manifest.recovery_points) + 1;
         let local = self.manifest.points.iter().map(|point| point.sequence);
-        let known: Vec<u64> = local.chain(self.manifest.elsewhere.iter().map(|point| point.sequence)).collect();
-        let newer_than = |sequence: u64| known.iter().filter(|other| **other > sequence).count();
+        let sequences: Vec<u64> = local.chain(self.manifest.elsewhere.iter().map(|point| point.sequence)).collect();
+        let newer_than = |sequence: u64| sequences.iter().filter(|other| **other > sequence).count();
         self.manifest.elsewhere.retain(|point| newer_than(point.sequence) < keep);
     }
 

@@ -56,10 +56,10 @@ impl<'a> DiskComparison<'a> {
         Self { target, index, bytes: index.disk_bytes(), is_done: &|_| false }
     }
 
-    /// Passes the differing leaves to `each`. Returns true if the end of the disk was reached.
-    pub(super) fn run(&self, holder: &mut dyn Holder, each: LeafVisitor<'_>) -> Result<bool, Refusal> {
+    /// Passes the differing leaves to `visit`. Returns true if the end of the disk was reached.
+    pub(super) fn run(&self, holder: &mut dyn Holder, visit: LeafVisitor<'_>) -> Result<bool, Refusal> {
         let top_nodes: Vec<u64> = (0..self.index.disk_bytes().div_ceil(HASHES * SECTION_BYTES)).collect();
-        self.descend(holder, SECTION_BYTES, &top_nodes, each)
+        self.descend(holder, SECTION_BYTES, &top_nodes, visit)
     }
 
     /// Compares the children of `parents`, each of size `node_bytes`, and recurses into those that differ.
@@ -68,13 +68,13 @@ impl<'a> DiskComparison<'a> {
         holder: &mut dyn Holder,
         node_bytes: u64,
         parents: &[u64],
-        each: LeafVisitor<'_>,
+        visit: LeafVisitor<'_>,
     ) -> Result<bool, Refusal> {
         for parents in parents.chunks(MAX_REQUESTS_IN_FLIGHT) {
             for nodes in self.differing_nodes(holder, node_bytes, parents)?.chunks(MAX_LEAVES_IN_FLIGHT) {
                 let should_continue = match node_bytes {
-                    LEAF_BYTES => each(holder, nodes)?,
-                    _ => self.descend(holder, node_bytes / HASHES, nodes, each)?,
+                    LEAF_BYTES => visit(holder, nodes)?,
+                    _ => self.descend(holder, node_bytes / HASHES, nodes, visit)?,
                 };
                 if !should_continue {
                     return Ok(false);
@@ -90,15 +90,15 @@ impl<'a> DiskComparison<'a> {
             |parent: &u64| RoundRequest::Hashes { disk: self.target.clone(), node_bytes, first: parent * HASHES };
         let mut differing = Vec::new();
         for (parent, answer) in parents.iter().zip(holder.ask(parents.iter().map(request).collect())?) {
-            let RoundAnswer::Hashes(theirs) = answer else { return Err(protocol_error()) };
-            let mut theirs = theirs.into_iter();
+            let RoundAnswer::Hashes(remote_hashes) = answer else { return Err(protocol_error()) };
+            let mut remote_hashes = remote_hashes.into_iter();
             let first = parent * HASHES;
-            for (node, ours) in (first..).zip(self.index.node_hashes(node_bytes, first, HASHES as u32)?) {
+            for (node, local_hash) in (first..).zip(self.index.node_hashes(node_bytes, first, HASHES as u32)?) {
                 // An overlay reads as zeroes past the end of its backing file.
-                let their_hash = theirs.next().unwrap_or_else(|| zeroes::node(disk_bytes, node_bytes, node));
+                let remote_hash = remote_hashes.next().unwrap_or_else(|| zeroes::node(disk_bytes, node_bytes, node));
                 let end = node * node_bytes + tree::node_length(disk_bytes, node_bytes, node);
                 differing.extend(
-                    (ours != their_hash && node * node_bytes < self.bytes && !(self.is_done)(end)).then_some(node),
+                    (local_hash != remote_hash && node * node_bytes < self.bytes && !(self.is_done)(end)).then_some(node),
                 );
             }
         }

@@ -250,8 +250,8 @@ impl HomeDisks {
     }
 
     fn index(&self, target: &DiskTarget) -> Result<HashIndex, Refusal> {
-        let found = self.root(target).map(|root| self.indexes.find(target, &root)).transpose()?;
-        found.flatten().ok_or_else(|| Refusal::not_found("index", target.as_str()))
+        let index = self.root(target).map(|root| self.indexes.find(target, &root)).transpose()?;
+        index.flatten().ok_or_else(|| Refusal::not_found("index", target.as_str()))
     }
 
     fn retain_indexes(&self, except: Option<&DiskTarget>) -> Result<(), Refusal> {

@@ -46,13 +46,13 @@ impl HomeDisks {
             let bytes = to_save.iter().map(|disk| self.upload_bytes(&disk.image, holder)).sum::<Result<_, _>>()?;
             holder.ask_one(RoundRequest::Reserve(Form, bytes))?;
         }
-        let mut done =
-            self.uploaded.take().filter(|(id, _)| *id == branch.id).map(|(_, done)| done).unwrap_or_default();
+        let mut position =
+            self.uploaded.take().filter(|(id, _)| *id == branch.id).map(|(_, position)| position).unwrap_or_default();
         for (number, HomeDisk { image, .. }) in (0..).zip(&to_save).filter(|_| !branch.is_whole) {
-            let was_known = self.is_known(&image.target);
-            let uploaded = self.upload_image(number, image, &mut done, holder, packer);
-            self.uploaded = Some((branch.id, done));
-            if was_known {
+            let matched_index = self.is_known(&image.target);
+            let uploaded = self.upload_image(number, image, &mut position, holder, packer);
+            self.uploaded = Some((branch.id, position));
+            if matched_index {
                 self.refresh_stamps(&image.target)?;
             }
             uploaded?;
@@ -91,11 +91,11 @@ impl HomeDisks {
         &self,
         disk: u16,
         image: &Image,
-        done: &mut Order,
+        position: &mut Order,
         holder: &mut dyn Holder,
         packer: &mut Packer,
     ) -> Result<(), Refusal> {
-        let resume_at = *done;
+        let resume_at = *position;
         let index = self.index(&image.target)?;
         let mut opened = None;
         let comparison = DiskComparison {
@@ -108,7 +108,7 @@ impl HomeDisks {
                 None => opened.insert(WritableImage::open(image, &self.volumes)?),
             };
             let mut requests = Vec::new();
-            let mut sent = *done;
+            let mut next_position = *position;
             for leaf in leaves {
                 let offset = leaf * LEAF_BYTES;
                 let mut data = vec![0; tree::node_length(image.bytes, LEAF_BYTES, *leaf) as usize];
@@ -117,11 +117,11 @@ impl HomeDisks {
                     true => Extent { disk, offset, content: Content::Zero(data.len() as u64) },
                     false => extent::data(disk, offset, data),
                 };
-                sent.check(&extent)?;
+                next_position.check(&extent)?;
                 requests.push(RoundRequest::Upload(DataRequest::from(packer.pack(extent))));
             }
             holder.ask(requests)?;
-            *done = sent;
+            *position = next_position;
             Ok(true)
         };
         comparison.run(holder, &mut send).map(drop)
@@ -133,9 +133,9 @@ impl HomeDisks {
         let branch = self.record.branch.ok_or_else(|| Refusal::not_found("branch", "of the old copy"))?;
         let answer = holder.ask_one(RoundRequest::Overwrite(branch.id));
         match answer {
-            Err(gone) if gone.class == Class::NotFound => {
+            Err(refusal) if refusal.class == Class::NotFound => {
                 self.record.branch = None;
-                self.save().and(Err(Refusal { class: Class::Failed, ..gone }))
+                self.save().and(Err(Refusal { class: Class::Failed, ..refusal }))
             }
             answer => answer.map(drop),
         }

@@ -77,9 +77,9 @@ pub(super) fn leaf_requests(
     leaves: &[u64],
     request: impl Fn(Vec<KnownLeaf>) -> RoundRequest,
 ) -> Result<Vec<RoundRequest>, Refusal> {
-    let known =
+    let known_leaf =
         |leaf: &u64| Ok(KnownLeaf { leaf: *leaf, entry: Entry::to_bytes(&index.entries(*leaf, 1)?, LEAF_ENTRY_BYTES) });
-    leaves.chunks(LEAVES_MAX).map(|chunk| chunk.iter().map(known).collect::<Result<_, _>>().map(&request)).collect()
+    leaves.chunks(LEAVES_MAX).map(|chunk| chunk.iter().map(known_leaf).collect::<Result<_, _>>().map(&request)).collect()
 }
 
 fn missing_log_error() -> Refusal {
@@ -94,10 +94,10 @@ impl OpenLog {
     pub(super) fn resume(path: &Path) -> Result<Self, Refusal> {
         // The persisted state does not record the log as sealed, so drop any trailer, along with the last extent.
         let extents =
-            crate::image::inspect(path).map(|found| found.counts.extents.saturating_sub(found.complete.into()));
+            crate::image::inspect(path).map(|inspection| inspection.counts.extents.saturating_sub(inspection.complete.into()));
         match extents.ok().filter(|extents| *extents > 0).map(|extents| ChangeSetWriter::resume(path, extents)) {
-            Some(Ok((writer, found))) => {
-                Ok(Self { writer, order: found.order, bytes: path.metadata().map_or(0, |file| file.len()) })
+            Some(Ok((writer, inspection))) => {
+                Ok(Self { writer, order: inspection.order, bytes: path.metadata().map_or(0, |file| file.len()) })
             }
             _ => {
                 Ok(Self { writer: ChangeSetWriter::create(path, None)?, order: Order::default(), bytes: HEADER_BYTES })
@@ -128,7 +128,7 @@ impl OpenLog {
 
 impl HomeDisks {
     pub(super) fn outdated_disks(&self, point: &OfferedPoint, scope: &Scope) -> Result<Vec<OutdatedDisk>, Refusal> {
-        let mut due = Vec::new();
+        let mut outdated = Vec::new();
         for (number, (spec, to)) in (0..).zip(&point.disks) {
             if matches!(scope, Scope::Disk(only) if *only != spec.target) {
                 continue;
@@ -138,7 +138,7 @@ impl HomeDisks {
             });
             let (disk, from) =
                 disk.zip(self.root(&spec.target)).ok_or_else(|| Refusal::not_found("image", spec.target.as_str()))?;
-            due.extend((from != *to).then(|| OutdatedDisk {
+            outdated.extend((from != *to).then(|| OutdatedDisk {
                 number,
                 image: disk.image.clone(),
                 from,
@@ -146,7 +146,7 @@ impl HomeDisks {
                 bytes: spec.bytes,
             }));
         }
-        Ok(due)
+        Ok(outdated)
     }
 
     /// Returns true if the images are known to match `point`.
@@ -189,8 +189,8 @@ impl HomeDisks {
         let mut bytes = 2 * HEADER_BYTES;
         for disk in self.outdated_disks(point, &Scope::Whole)? {
             let index = self.index(&disk.image.target)?;
-            let comparing = disk.comparison(&index);
-            let fits = comparing.run(holder, &mut |holder, leaves| {
+            let comparison = disk.comparison(&index);
+            let fits = comparison.run(holder, &mut |holder, leaves| {
                 for answer in
                     holder.ask(leaf_requests(&index, leaves, |known| RoundRequest::Measure(disk.number, known))?)?
                 {
@@ -270,7 +270,7 @@ impl HomeDisks {
         for disk in self.outdated_disks(&round.point, &round.scope)? {
             let index = self.index(&disk.image.target)?;
             let is_done = |end| resume_at.has_reached(disk.number, end);
-            let mut take = |holder: &mut dyn Holder, mut leaves: &[u64]| {
+            let mut fetch_leaves = |holder: &mut dyn Holder, mut leaves: &[u64]| {
                 while let count @ 1.. =
                     (max_bytes.saturating_sub(log.bytes) / MAX_LEAF_LOG_BYTES).min(leaves.len() as u64)
                 {
@@ -284,7 +284,7 @@ impl HomeDisks {
                 }
                 Ok(leaves.is_empty())
             };
-            if !(DiskComparison { is_done: &is_done, ..disk.comparison(&index) }).run(holder, &mut take)? {
+            if !(DiskComparison { is_done: &is_done, ..disk.comparison(&index) }).run(holder, &mut fetch_leaves)? {
                 return Ok(false);
             }
         }

@@ -51,17 +51,17 @@ pub fn differing_blocks(
     let mut extents = Vec::new();
     for KnownLeaf { leaf, entry } in known {
         let is_valid = known.len() <= LEAVES_MAX && *leaf < tree::node_count(bytes, LEAF_BYTES);
-        let theirs = entry.as_slice().try_into().ok().filter(|_| is_valid);
-        let theirs =
-            Entry::from_bytes(theirs.ok_or_else(|| {
+        let remote = entry.as_slice().try_into().ok().filter(|_| is_valid);
+        let remote =
+            Entry::from_bytes(remote.ok_or_else(|| {
                 Refusal::invalid("leaves", &known.len().to_string(), "name up to 8 leaves of the disk")
             })?);
         let offset = leaf * LEAF_BYTES;
         let mut data = vec![0; tree::node_length(bytes, LEAF_BYTES, *leaf) as usize];
         read(offset, &mut data)?;
         let hashes = block_hashes::hash_data(offset, &data);
-        let ours = Entry::from_hashes(bytes, &hashes);
-        let blocks: Vec<usize> = (0..hashes.len()).filter(|block| ours.block_differs(&theirs, *block)).collect();
+        let local = Entry::from_hashes(bytes, &hashes);
+        let blocks: Vec<usize> = (0..hashes.len()).filter(|block| local.block_differs(&remote, *block)).collect();
         extents.extend(blocks_to_extents(number, offset, &data, &blocks));
     }
     Ok(extents)

@@ -52,16 +52,16 @@ impl<'a> Alignment<'a> {
         Self { holder, remote_end: u64::MAX, next_node: 0, differing: Blocks::default(), distrusts_prints: false }
     }
 
-    /// Records the replica's hashes in `update`, keeping its log within about `room` bytes. Returns true once the whole
-    /// disk has been compared.
-    pub fn step(&mut self, update: &mut IndexUpdate<'_>, room: u64) -> Result<bool, Refusal> {
+    /// Records the replica's hashes in `update`, keeping its log within about `max_log_bytes`. Returns true once the
+    /// whole disk has been compared.
+    pub fn step(&mut self, update: &mut IndexUpdate<'_>, max_log_bytes: u64) -> Result<bool, Refusal> {
         let count = tree::node_count(update.index().disk_bytes(), LEVEL_NODE_BYTES[0]);
-        let batch_nodes = (room / 2 / (LEVEL_NODE_BYTES[0] / BLOCK_BYTES * HASH_BYTES)).clamp(1, MAX_REQUEST_NODES);
+        let batch_nodes = (max_log_bytes / 2 / (LEVEL_NODE_BYTES[0] / BLOCK_BYTES * HASH_BYTES)).clamp(1, MAX_REQUEST_NODES);
         loop {
             let nodes = self.next_node..count.min(self.next_node + batch_nodes);
             self.next_node = nodes.end;
             self.compare_level(update, 0, &[nodes])?;
-            if self.next_node == count || update.log_bytes() >= room / 2 {
+            if self.next_node == count || update.log_bytes() >= max_log_bytes / 2 {
                 return Ok(self.next_node == count);
             }
         }
@@ -78,25 +78,25 @@ impl<'a> Alignment<'a> {
         let disk_bytes = update.index().disk_bytes();
         for ranges in ranges.chunks(MAX_REQUESTS_IN_FLIGHT) {
             let mut children: Vec<Range<u64>> = Vec::new();
-            for (range, theirs) in ranges.iter().zip(self.fetch_hashes(node_bytes, ranges)?) {
+            for (range, remote) in ranges.iter().zip(self.fetch_hashes(node_bytes, ranges)?) {
                 let zeroes = |node| zeroes::node(disk_bytes, node_bytes, node);
-                let hash = |node| match theirs.get((node - range.start) as usize) {
+                let hash = |node| match remote.get((node - range.start) as usize) {
                     Some(hash) if *hash != UNKNOWN => *hash,
                     None if self.holder.grows_by_zeroes() => zeroes(node),
                     _ => MISMATCH_HASH,
                 };
-                let theirs: Vec<Hash> = range.clone().map(hash).collect();
+                let remote: Vec<Hash> = range.clone().map(hash).collect();
                 let Some(child_bytes) = LEVEL_NODE_BYTES.get(level + 1) else {
-                    self.record_hashes(update, range.start, &theirs)?;
+                    self.record_hashes(update, range.start, &remote)?;
                     continue;
                 };
-                let ours = update.index().node_hashes(node_bytes, range.start, (range.end - range.start) as u32)?;
-                for (node, (_, theirs)) in
-                    range.clone().zip(ours.into_iter().zip(theirs)).filter(|(_, (ours, theirs))| ours != theirs)
+                let local = update.index().node_hashes(node_bytes, range.start, (range.end - range.start) as u32)?;
+                for (node, (_, remote)) in
+                    range.clone().zip(local.into_iter().zip(remote)).filter(|(_, (local, remote))| local != remote)
                 {
                     let start = node * node_bytes;
                     let length = tree::node_length(disk_bytes, node_bytes, node);
-                    if level == 0 && theirs == zeroes(node) {
+                    if level == 0 && remote == zeroes(node) {
                         // Compare the pending ranges first, because an update requires blocks in ascending order.
                         self.compare_level(update, level + 1, &std::mem::take(&mut children))?;
                         self.record_hashes(update, start / BLOCK_BYTES, &block_hashes::hash_zeroes(start, length))?;
@@ -140,14 +140,14 @@ impl<'a> Alignment<'a> {
         let index = update.index();
         let first = first_block / index.blocks_per_node();
         let nodes = hashes.chunks(index.blocks_per_node() as usize);
-        for ((node, ours), blocks) in (first..).zip(index.entries(first, nodes.len() as u64)?).zip(nodes) {
-            let theirs = Entry::from_hashes(index.disk_bytes(), blocks);
-            let theirs = if self.distrusts_prints { theirs.without_fingerprints() } else { theirs };
-            if theirs.hash != ours.hash {
+        for ((node, local), blocks) in (first..).zip(index.entries(first, nodes.len() as u64)?).zip(nodes) {
+            let remote = Entry::from_hashes(index.disk_bytes(), blocks);
+            let remote = if self.distrusts_prints { remote.without_fingerprints() } else { remote };
+            if remote.hash != local.hash {
                 let differing =
-                    index.block_range(node).enumerate().filter(|(position, _)| ours.block_differs(&theirs, *position));
+                    index.block_range(node).enumerate().filter(|(position, _)| local.block_differs(&remote, *position));
                 self.differing.extend(differing.map(|(_, block)| block * BLOCK_BYTES..(block + 1) * BLOCK_BYTES));
-                update.set_entry(node, theirs)?;
+                update.set_entry(node, remote)?;
             }
         }
         Ok(())

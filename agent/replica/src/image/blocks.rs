@@ -41,7 +41,7 @@ impl Blocks {
 
     /// Adds the blocks of `other`.
     pub fn join(&mut self, other: &Self) {
-        self.0.iter_mut().zip(&other.0).for_each(|(own, other)| *own |= other);
+        self.0.iter_mut().zip(&other.0).for_each(|(shard, other)| *shard |= other);
     }
 
     /// Removes the blocks that begin before `offset`.
@@ -61,7 +61,7 @@ impl Blocks {
 
     /// Returns the total size of the blocks that are in this set but not in `other`.
     pub fn bytes_outside(&self, other: &Self) -> u64 {
-        self.0.iter().zip(&other.0).map(|(own, other)| own.difference_len(other)).sum::<u64>() * BLOCK_BYTES
+        self.0.iter().zip(&other.0).map(|(shard, other)| shard.difference_len(other)).sum::<u64>() * BLOCK_BYTES
     }
 
     /// Returns true if the set contains every block that overlaps the range `bytes`.
@@ -73,15 +73,15 @@ impl Blocks {
     ///
     /// The ranges total at most about `bytes`. The result is empty only if no blocks remain.
     pub fn batch(&self, mut offset: u64, bytes: u64, node_bytes: u64) -> Vec<Range<u64>> {
-        let mut left = (bytes.min(MAX_DISK_BYTES) / node_bytes).max(1) * node_bytes;
+        let mut bytes_left = (bytes.min(MAX_DISK_BYTES) / node_bytes).max(1) * node_bytes;
         let mut batch: Vec<Range<u64>> = Vec::new();
-        while left > 0
+        while bytes_left > 0
             && batch.len() < MAX_BATCH_RANGES
-            && let Some(span) = self.next_contiguous(offset, left)
+            && let Some(span) = self.next_contiguous(offset, bytes_left)
         {
             let start = span.start - span.start % node_bytes;
-            offset = span.end.next_multiple_of(node_bytes).min(start + left);
-            left -= offset - start;
+            offset = span.end.next_multiple_of(node_bytes).min(start + bytes_left);
+            bytes_left -= offset - start;
             match batch.last_mut().filter(|last| last.end == start) {
                 Some(last) => last.end = offset,
                 None => batch.push(start..offset),

@@ -216,11 +216,11 @@ impl ChangeSetWriter {
     }
 
     fn discard_contents(&mut self) -> Result<(), Refusal> {
-        let failed = |error| fault("cut", &self.path, &error);
-        let file = self.file.get_ref().try_clone().map_err(failed)?;
+        let truncate_error = |error| fault("cut", &self.path, &error);
+        let file = self.file.get_ref().try_clone().map_err(truncate_error)?;
         // `into_parts` discards the buffered data, whereas dropping the writer would flush it.
         drop(std::mem::replace(&mut self.file, BufWriter::with_capacity(0, file)).into_parts());
-        self.file.get_ref().set_len(0).map_err(failed)
+        self.file.get_ref().set_len(0).map_err(truncate_error)
     }
 
     /// Reopens `path` for appending. Keeps at most the first `keep` intact extents, truncates the rest and syncs the

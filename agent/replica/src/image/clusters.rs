@@ -73,11 +73,11 @@ pub(crate) struct ClusterMap {
 impl ClusterMap {
     pub(crate) fn open(layer: Layer) -> Result<Self, Refusal> {
         let file = File::open(&layer.path).map_err(|error| fault("open", &layer.path, &error))?;
-        let first = qcow2::read_l1_table(&file, &layer)?;
+        let l1_table = qcow2::read_l1_table(&file, &layer)?;
         Ok(Self {
             layer,
             file,
-            l1_table: first,
+            l1_table,
             length: AtomicU64::new(0),
             l2_cache: Mutex::default(),
             last_decompressed: Mutex::default(),
@@ -109,20 +109,20 @@ impl ClusterMap {
         let table = self.load_l2_slice(at + offset % table_span / slice_span * self.slice_bytes())?;
         let end = (offset + 1).next_multiple_of(slice_span);
         let unit_bytes = if self.layer.extended_l2 { cluster / SUBCLUSTERS } else { cluster };
-        let place = self.decode_entry(&table, offset);
-        let step = if matches!(place, Mapping::Packed(_)) { cluster } else { unit_bytes };
+        let mapping = self.decode_entry(&table, offset);
+        let step = if matches!(mapping, Mapping::Packed(_)) { cluster } else { unit_bytes };
         let (mut length, max_length) =
             (step - offset % step, max.min(end - offset).min(unit_bytes * MAX_LOOKUP_CLUSTERS));
-        while length < max_length && place.is_continued_by(length, self.decode_entry(&table, offset + length)) {
+        while length < max_length && mapping.is_continued_by(length, self.decode_entry(&table, offset + length)) {
             length += unit_bytes;
         }
-        Ok((place, length.min(max_length)))
+        Ok((mapping, length.min(max_length)))
     }
 
     /// Returns true if all L2 tables of the disk are allocated.
     pub(crate) fn has_all_tables(&self) -> bool {
-        let reach = self.layer.cluster_bytes * (self.layer.cluster_bytes / self.layer.l2_entry_bytes());
-        self.l1_table.iter().take(self.layer.bytes.div_ceil(reach) as usize).all(|at| *at != 0)
+        let table_span = self.layer.cluster_bytes * (self.layer.cluster_bytes / self.layer.l2_entry_bytes());
+        self.l1_table.iter().take(self.layer.bytes.div_ceil(table_span) as usize).all(|at| *at != 0)
     }
 
     fn slice_bytes(&self) -> u64 {
@@ -154,19 +154,19 @@ impl ClusterMap {
     }
 
     fn load_l2_slice(&self, at: u64) -> Result<Arc<Vec<u64>>, Refusal> {
-        if let Some((_, table)) = self.l2_cache.lock().iter().find(|(held, _)| *held == at) {
+        if let Some((_, table)) = self.l2_cache.lock().iter().find(|(cached, _)| *cached == at) {
             return Ok(Arc::clone(table));
         }
         let table = Arc::new(qcow2::read_u64_table(&self.file, &self.layer.path, at, self.slice_bytes())?);
-        let mut held = self.l2_cache.lock();
-        held.truncate(L2_CACHE_SLICES - 1);
-        held.push_front((at, Arc::clone(&table)));
+        let mut cached = self.l2_cache.lock();
+        cached.truncate(L2_CACHE_SLICES - 1);
+        cached.push_front((at, Arc::clone(&table)));
         Ok(table)
     }
 
     /// Returns the decompressed content of the cluster that the L2 `entry` describes.
     pub(super) fn read_compressed(&self, entry: u64) -> Result<Arc<Vec<u8>>, Refusal> {
-        if let Some((_, cluster)) = self.last_decompressed.lock().as_ref().filter(|(held, _)| *held == entry) {
+        if let Some((_, cluster)) = self.last_decompressed.lock().as_ref().filter(|(cached, _)| *cached == entry) {
             return Ok(Arc::clone(cluster));
         }
         let bits = self.layer.cluster_bytes.trailing_zeros();
@@ -176,9 +176,9 @@ impl ClusterMap {
         let sectors = (entry & (COMPRESSED_FLAG - 1)) >> split;
         let length = (sectors + 1) * SECTOR_BYTES - at % SECTOR_BYTES;
         let mut packed = vec![0; length as usize];
-        let failed = |error| fault("read", &self.layer.path, &error);
-        let bytes_read = read_up_to(&self.file, at, &mut packed).map_err(failed)?;
-        let cluster = Arc::new(decompress_cluster(&packed[..bytes_read], bits, self.layer.zstd).map_err(failed)?);
+        let read_error = |error| fault("read", &self.layer.path, &error);
+        let bytes_read = read_up_to(&self.file, at, &mut packed).map_err(read_error)?;
+        let cluster = Arc::new(decompress_cluster(&packed[..bytes_read], bits, self.layer.zstd).map_err(read_error)?);
         *self.last_decompressed.lock() = Some((entry, Arc::clone(&cluster)));
         Ok(cluster)
     }

@@ -121,28 +121,28 @@ impl Digest {
 
     /// Iterates over the entries of `disk` in order.
     pub fn changes(&self, disk: usize) -> impl Iterator<Item = Result<ExtentDigest, Refusal>> {
-        let left = self.disks.get(disk).cloned().unwrap_or_default();
-        let mut file = BufReader::with_capacity(BUFFER_BYTES, RangeReader { file: &self.file, remaining: left });
+        let remaining = self.disks.get(disk).cloned().unwrap_or_default();
+        let mut file = BufReader::with_capacity(BUFFER_BYTES, RangeReader { file: &self.file, remaining });
         std::iter::from_fn(move || {
             let has_more = !file.buffer().is_empty() || !file.get_ref().remaining.is_empty();
             has_more.then(|| read_entry(&mut file).map_err(|error| fault("read a file in", &self.folder, &error)))
         })
     }
 
-    /// Calls `each` for every extent of `disk` in the sealed `log`, in order. Fails if an extent's checksum has
+    /// Calls `visit` for every extent of `disk` in the sealed `log`, in order. Fails if an extent's checksum has
     /// changed.
     pub fn for_each_extent(
         &self,
         log: &Path,
         disk: usize,
-        mut each: impl FnMut(&Extent) -> Result<(), Refusal>,
+        mut visit: impl FnMut(&Extent) -> Result<(), Refusal>,
     ) -> Result<(), Refusal> {
         let mut reader = ChangeSetReader::open_sealed(log)?.unhashed();
         for (number, change) in self.changes(disk).enumerate() {
             let (change, extent) =
                 (change?, if number == 0 { reader.first_of(disk as u16)? } else { reader.next_extent()? });
             match extent.filter(|extent| checksum(extent) == change.checksum) {
-                Some(extent) => each(&extent).map(|()| reader.reuse(extent))?,
+                Some(extent) => visit(&extent).map(|()| reader.reuse(extent))?,
                 None => return Err(reader.damaged_error()),
             }
         }

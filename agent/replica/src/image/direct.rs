@@ -67,16 +67,16 @@ impl DirectFile {
         (size_matches && file.read_at(0, &mut [0]).is_ok()).then_some(file)
     }
 
-    /// Returns true if the path `open` refers to this file.
-    pub fn is(&self, open: &std::path::Path) -> bool {
-        super::links::identity(open) == Some(self.identity)
+    /// Returns true if `path` refers to this file.
+    pub fn is(&self, path: &std::path::Path) -> bool {
+        super::links::identity(path) == Some(self.identity)
     }
 
     /// Returns a data stretch if the record at `offset` is non-zero. Any holes within the stretch are read as zeroes.
     fn probe_data(&self, offset: u64, max: u64) -> Result<Option<Stretch>, Refusal> {
-        let mut first = vec![0; ZFS_RECORD_BYTES.min(max).min(self.bytes.saturating_sub(offset)) as usize];
-        self.read_at(offset, &mut first)?;
-        Ok(first.iter().any(|byte| *byte != 0).then(|| Stretch { hole: false, length: max.min(REGION_BYTES) }))
+        let mut record = vec![0; ZFS_RECORD_BYTES.min(max).min(self.bytes.saturating_sub(offset)) as usize];
+        self.read_at(offset, &mut record)?;
+        Ok(record.iter().any(|byte| *byte != 0).then(|| Stretch { hole: false, length: max.min(REGION_BYTES) }))
     }
 
     fn open(&self) -> Result<File, Refusal> {
@@ -113,10 +113,10 @@ impl Readable for DirectFile {
 
     fn run_at(&self, offset: u64, max: u64) -> Result<Stretch, Refusal> {
         let file = self.open()?;
-        if !file.metadata().is_ok_and(|found| found.is_file()) {
+        if !file.metadata().is_ok_and(|stat| stat.is_file()) {
             return Ok(Stretch { hole: false, length: max });
         }
-        let is_zfs = rustix::fs::fstatfs(&file).is_ok_and(|found| found.f_type as u32 == ZFS_MAGIC);
+        let is_zfs = rustix::fs::fstatfs(&file).is_ok_and(|stat| stat.f_type as u32 == ZFS_MAGIC);
         match if is_zfs { self.probe_data(offset, max)? } else { None } {
             Some(data) => Ok(data),
             None => holes::stretch_at(&file, &self.path, offset, max),

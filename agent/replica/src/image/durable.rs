@@ -30,7 +30,7 @@ const WRITABLE_MODE: u32 = 0o644;
 
 /// Converts an I/O `error` from performing `action` on `path` into a user-facing error with a remedy.
 pub fn fault(action: &str, path: &Path, error: &io::Error) -> Refusal {
-    let shown = quoted(&path.to_string_lossy());
+    let quoted_path = quoted(&path.to_string_lossy());
     let (code, remedy) = match error.kind() {
         ErrorKind::NotFound => (Code::MissingFile, "restore the file, or correct its path"),
         ErrorKind::PermissionDenied => {
@@ -43,7 +43,7 @@ pub fn fault(action: &str, path: &Path, error: &io::Error) -> Refusal {
         ErrorKind::ReadOnlyFilesystem => (Code::ReadOnly, "remount the file system read-write"),
         _ => (Code::IoError, "check the kernel log (`dmesg`) for disk errors"),
     };
-    Refusal::new(Class::Failed, code.word(), format!("cannot {action} {shown}: {error}")).field("path").remedy(remedy)
+    Refusal::new(Class::Failed, code.word(), format!("cannot {action} {quoted_path}: {error}")).field("path").remedy(remedy)
 }
 
 /// Returns the bytes available to this process on the file system of `path`, which must exist.
@@ -67,8 +67,8 @@ fn format_mib(bytes: u64) -> String {
 /// bytes reserved for the agent's state.
 pub fn no_room(folder: &Path, what: &str, free: u64, needed: u64, kept: u64) -> Refusal {
     // Resolve symlinks, or the message would point to the wrong file system.
-    let shown = quoted(&folder.canonicalize().as_deref().unwrap_or(folder).to_string_lossy());
-    let mut message = format!("{shown} has {} MiB free, but {what} needs {}", free >> 20, format_mib(needed));
+    let quoted_path = quoted(&folder.canonicalize().as_deref().unwrap_or(folder).to_string_lossy());
+    let mut message = format!("{quoted_path} has {} MiB free, but {what} needs {}", free >> 20, format_mib(needed));
     if kept > 0 {
         message.push_str(&format!(", and {} are reserved for the agent's state", format_mib(kept)));
     }

@@ -39,12 +39,12 @@ pub(crate) fn hash_blocks(extent: &Extent) -> Vec<Hash> {
     }
 }
 
-/// Returns true if the data of `extent` matches its hash. `known` may supply precomputed block hashes.
-pub(super) fn matches_hash(extent: &Extent, known: Option<&[Hash]>) -> bool {
-    match (&extent.content, known) {
+/// Returns true if the data of `extent` matches its hash. Pass `block_hashes` if they are already computed.
+pub(super) fn matches_hash(extent: &Extent, block_hashes: Option<&[Hash]>) -> bool {
+    match (&extent.content, block_hashes) {
         (Content::Zero(_), _) => true,
         (Content::Data(data, hash), _) if !hash.starts_with(BLOCK_PROOF_PREFIX) => blake3::hash(data) == *hash,
-        (Content::Data(_, hash), Some(known)) => hash_from_blocks(known) == *hash,
+        (Content::Data(_, hash), Some(block_hashes)) => hash_from_blocks(block_hashes) == *hash,
         (Content::Data(_, hash), None) => {
             let has_blocks = extent.offset.is_multiple_of(BLOCK_BYTES) && extent.offset < tree::MAX_DISK_BYTES;
             has_blocks && hash_from_blocks(&hash_blocks(extent)) == *hash
@@ -129,8 +129,8 @@ pub fn check(extent: &Extent, sizes: &[u64]) -> Result<(), Refusal> {
 }
 
 /// Fails unless [`matches_hash`] accepts `extent`.
-pub(crate) fn verify_hash(extent: &Extent, known: Option<&[Hash]>) -> Result<(), Refusal> {
-    if matches_hash(extent, known) { Ok(()) } else { Err(bad_extent_error(extent, "does not have the expected hash")) }
+pub(crate) fn verify_hash(extent: &Extent, block_hashes: Option<&[Hash]>) -> Result<(), Refusal> {
+    if matches_hash(extent, block_hashes) { Ok(()) } else { Err(bad_extent_error(extent, "does not have the expected hash")) }
 }
 
 /// Like [`check`], but does not verify the hash.

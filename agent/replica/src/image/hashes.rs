@@ -52,11 +52,11 @@ impl Hashes {
 
     /// Skips `count` hashes.
     pub fn skip(&mut self, count: u64) {
-        let held = count.min(self.buffered.len() as u64);
-        if held > 0 {
-            self.buffered.nth(held as usize - 1);
+        let from_buffer = count.min(self.buffered.len() as u64);
+        if from_buffer > 0 {
+            self.buffered.nth(from_buffer as usize - 1);
         }
-        self.next_unread = (self.next_unread + count - held).min(self.index.count());
+        self.next_unread = (self.next_unread + count - from_buffer).min(self.index.count());
     }
 
     /// Returns how many upcoming nodes are in whole regions that a sparse index records as zeroes.

@@ -66,8 +66,8 @@ pub(super) fn encode_header(version: u32, node_bytes: u64, disk_bytes: u64, root
     bytes[16..24].copy_from_slice(&node_bytes.to_le_bytes());
     bytes[24..32].copy_from_slice(&disk_bytes.to_le_bytes());
     bytes[32..64].copy_from_slice(&root.map_or([0; 32], |root| root.0));
-    let check = blake3::hash(&bytes[..96]);
-    bytes[96..].copy_from_slice(check.as_bytes());
+    let checksum = blake3::hash(&bytes[..96]);
+    bytes[96..].copy_from_slice(checksum.as_bytes());
     bytes
 }
 
@@ -225,15 +225,15 @@ impl HashIndex {
 
     /// Returns a lower bound on the consecutive all-zero regions from region `first`, or 0 unless the index is thin.
     pub(crate) fn zero_regions(&self, first: u64) -> Result<u64, Refusal> {
-        let (nodes, left) = (REGION_BYTES / self.node_bytes, regions::count(self.disk_bytes).saturating_sub(first));
-        if !self.is_thin() || left == 0 {
+        let (nodes, regions_left) = (REGION_BYTES / self.node_bytes, regions::count(self.disk_bytes).saturating_sub(first));
+        if !self.is_thin() || regions_left == 0 {
             return Ok(0);
         }
         let at = self.node_offset(first * nodes);
         let data = holes::seek_data(&self.file, at).map_err(|error| fault("read", &self.path, &error))?;
         match (data - at) / (nodes * HASH_BYTES) {
             0 => Ok(all_unknown(&self.read_stored(first * nodes, nodes)?).into()),
-            count => Ok(count.min(left)),
+            count => Ok(count.min(regions_left)),
         }
     }
 

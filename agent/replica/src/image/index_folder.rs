@@ -139,9 +139,9 @@ impl IndexFolder {
     /// Stores an index that describes `target` as all zeroes, and returns its root hash.
     pub fn keep_zeroes(&self, target: &DiskTarget, disk_bytes: u64) -> Result<Root, Refusal> {
         let mut writer = self.begin(target, disk_bytes)?;
-        let whole = regions::count(disk_bytes);
-        (0..whole).try_for_each(|number| writer.push_hole(zeroes::region(number)))?;
-        for block in whole * REGION_BLOCKS..disk_bytes.div_ceil(BLOCK_BYTES) {
+        let full_regions = regions::count(disk_bytes);
+        (0..full_regions).try_for_each(|number| writer.push_hole(zeroes::region(number)))?;
+        for block in full_regions * REGION_BLOCKS..disk_bytes.div_ceil(BLOCK_BYTES) {
             writer.push(zeroes::node(disk_bytes, BLOCK_BYTES, block))?;
         }
         let root = writer.finish()?;

@@ -186,11 +186,11 @@ impl<'a> IndexUpdate<'a> {
             return Ok(open);
         }
         let number = self.merger.pushed();
-        let before = self.index.regions(number * SECTION_REGIONS, SECTION_REGIONS)?;
+        let old_regions = self.index.regions(number * SECTION_REGIONS, SECTION_REGIONS)?;
         let count = tree::node_length(self.index.disk_bytes(), SECTION_BYTES, number).div_ceil(REGION_BYTES);
-        let mut regions = before.clone();
+        let mut regions = old_regions.clone();
         regions.resize(count as usize, Region::default());
-        Ok(OpenSection { stored: self.stored_section()?, old_regions: before, regions })
+        Ok(OpenSection { stored: self.stored_section()?, old_regions, regions })
     }
 
     /// Finishes all sections before section `end`.
@@ -237,8 +237,8 @@ impl<'a> IndexUpdate<'a> {
         let root = std::mem::take(&mut self.merger).finish(true).unwrap_or_default();
         self.write(&END_MARKER.to_le_bytes())?;
         self.write(&root)?;
-        let check = *self.checksum.finalize().as_bytes();
-        self.write(&check)?;
+        let checksum = *self.checksum.finalize().as_bytes();
+        self.write(&checksum)?;
         durable::step("write redo")
             .and_then(|()| self.log.flush())
             .map_err(|error| fault("write", &self.path, &error))?;
@@ -269,10 +269,10 @@ pub(super) fn apply_log(log: &Path, path: &Path) -> Result<Option<Root>, Refusal
     Ok(Some(roots.to))
 }
 
-fn parse_log(file: File, each: &mut dyn FnMut(u64, &[u8]) -> io::Result<()>) -> io::Result<Option<LogRoots>> {
+fn parse_log(file: File, on_write: &mut dyn FnMut(u64, &[u8]) -> io::Result<()>) -> io::Result<Option<LogRoots>> {
     let mut reader =
         ChecksumReader { file: BufReader::with_capacity(BUFFER_BYTES, file), checksum: blake3::Hasher::new() };
-    match reader.read_records(each) {
+    match reader.read_records(on_write) {
         Err(error) if error.kind() == ErrorKind::UnexpectedEof => Ok(None),
         done => done,
     }
@@ -291,7 +291,7 @@ impl ChecksumReader {
         Ok(bytes)
     }
 
-    fn read_records(&mut self, each: &mut dyn FnMut(u64, &[u8]) -> io::Result<()>) -> io::Result<Option<LogRoots>> {
+    fn read_records(&mut self, on_write: &mut dyn FnMut(u64, &[u8]) -> io::Result<()>) -> io::Result<Option<LogRoots>> {
         if self.read_array()? != MAGIC {
             return Ok(None);
         }
@@ -300,8 +300,8 @@ impl ChecksumReader {
             let at = u64::from_le_bytes(self.read_array()?);
             if at == END_MARKER {
                 let to = Root(self.read_array()?);
-                let check = *self.checksum.finalize().as_bytes();
-                return Ok((self.read_array()? == check).then_some(LogRoots { from, to }));
+                let checksum = *self.checksum.finalize().as_bytes();
+                return Ok((self.read_array()? == checksum).then_some(LogRoots { from, to }));
             }
             let length = u32::from_le_bytes(self.read_array()?);
             if length > MAX_WRITE_BYTES {
@@ -310,7 +310,7 @@ impl ChecksumReader {
             bytes.resize(length as usize, 0);
             self.file.read_exact(&mut bytes)?;
             self.checksum.update(&bytes);
-            each(at, &bytes)?;
+            on_write(at, &bytes)?;
         }
     }
 }

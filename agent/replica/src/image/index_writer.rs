@@ -93,10 +93,10 @@ impl IndexWriter {
         self.push_all(&[hash], hash)
     }
 
-    /// Appends the `hashes` of an aligned subtree whose combined hash is `above`. Their count must be a power of two.
-    pub fn push_all(&mut self, hashes: &[Hash], above: Hash) -> Result<(), Refusal> {
+    /// Appends the `hashes` of an aligned subtree that merge to `subtree_hash`. Their count must be a power of two.
+    pub fn push_all(&mut self, hashes: &[Hash], subtree_hash: Hash) -> Result<(), Refusal> {
         if self.version != V5_COMPACT {
-            return self.append(hashes.as_flattened(), above);
+            return self.append(hashes.as_flattened(), subtree_hash);
         }
         for hash in hashes {
             self.blocks.push(*hash);
@@ -144,26 +144,26 @@ impl IndexWriter {
 
     /// Adds `region` to the tables, which are written one section at a time.
     fn finish_region(&mut self, region: Region) -> io::Result<()> {
-        let done = self.merger.pushed() * self.node_bytes / REGION_BYTES;
+        let regions_done = self.merger.pushed() * self.node_bytes / REGION_BYTES;
         let count = regions::count(self.disk_bytes);
-        if !matches!(self.version, V3_REGIONS | V5_COMPACT) || done > count {
+        if !matches!(self.version, V3_REGIONS | V5_COMPACT) || regions_done > count {
             return Ok(());
         }
         self.regions.push(region);
-        if done < count && !done.is_multiple_of(SECTION_REGIONS) {
+        if regions_done < count && !regions_done.is_multiple_of(SECTION_REGIONS) {
             return Ok(());
         }
-        let ended = std::mem::take(&mut self.regions);
-        let number = (done - 1) / SECTION_REGIONS;
+        let section_regions = std::mem::take(&mut self.regions);
+        let number = (regions_done - 1) / SECTION_REGIONS;
         if self.version == V5_COMPACT && number < regions::sections(self.disk_bytes) {
             let section =
-                Region::for_section(&ended, self.merger.last_subtree(SECTION_BYTES / LEAF_BYTES).unwrap_or_default());
+                Region::for_section(&section_regions, self.merger.last_subtree(SECTION_BYTES / LEAF_BYTES).unwrap_or_default());
             section.write(self.file.get_ref(), count + number)?;
             if section.hole_hash().is_some() {
                 return Ok(());
             }
         }
-        let entries: Vec<u8> = ended.iter().flat_map(Region::encode).collect();
+        let entries: Vec<u8> = section_regions.iter().flat_map(Region::encode).collect();
         self.file.get_ref().write_all_at(&entries, regions::entry_offset(number * SECTION_REGIONS))
     }
 
@@ -171,9 +171,9 @@ impl IndexWriter {
     pub fn finish(self) -> Result<Root, Refusal> {
         let temporary = durable::temporary(&self.path);
         let expected = tree::node_count(self.disk_bytes, self.node_bytes);
-        let found = self.merger.pushed();
-        let Some(root) = self.merger.finish(true).map(Root).filter(|_| found == expected) else {
-            let message = format!("an index needs {expected} hashes but received {found}");
+        let actual = self.merger.pushed();
+        let Some(root) = self.merger.finish(true).map(Root).filter(|_| actual == expected) else {
+            let message = format!("an index needs {expected} hashes but received {actual}");
             return Err(fault("write", &temporary, &io::Error::other(message)));
         };
         durable::step("write hashes").map_err(|error| fault("write", &temporary, &error))?;
@@ -186,10 +186,10 @@ impl IndexWriter {
         Ok(root)
     }
 
-    /// Returns the error for a disk whose size, `found`, is not the size that the writer was created for.
-    pub(crate) fn size_mismatch_error(&self, found: u64) -> Refusal {
+    /// Returns the error for a disk whose size, `actual_bytes`, is not the size that the writer was created for.
+    pub(crate) fn size_mismatch_error(&self, actual_bytes: u64) -> Refusal {
         let message =
-            format!("an index was started for a disk of {} bytes, but the disk has {found} bytes", self.disk_bytes);
+            format!("an index was started for a disk of {} bytes, but the disk has {actual_bytes} bytes", self.disk_bytes);
         Refusal::new(Class::Failed, codes::IMAGE_SIZE, message)
     }
 }

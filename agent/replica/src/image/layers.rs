@@ -50,11 +50,11 @@ impl Layers {
         self.images.len() + usize::from(self.raw_base.is_some())
     }
 
-    fn truncated_error(&self, offset: u64, found: u64) -> Refusal {
-        let shown = quoted(&self.path.to_string_lossy());
+    fn truncated_error(&self, offset: u64, file_bytes: u64) -> Refusal {
+        let quoted_path = quoted(&self.path.to_string_lossy());
         let message = format!(
-            "{shown} or one of its backing files is truncated (the data for disk offset {offset} is beyond byte \
-             {found})"
+            "{quoted_path} or one of its backing files is truncated (the data for disk offset {offset} is beyond byte \
+             {file_bytes})"
         );
         Refusal::new(Class::Failed, Code::BadImage.word(), message)
             .field("path")

@@ -137,12 +137,12 @@ impl LeafWriter {
     pub fn create(path: &Path, disk_bytes: u64, thin: bool, spare: &Path) -> Result<Self, Refusal> {
         let temporary = durable::temporary(path);
         // A copy of the replica may have a hard link to the spare file.
-        let has_one_link = fs::metadata(spare).is_ok_and(|found| found.nlink() == 1);
+        let has_one_link = fs::metadata(spare).is_ok_and(|metadata| metadata.nlink() == 1);
         let is_reusable = |old: &HashIndex| {
             has_one_link && (old.node_bytes(), old.disk_bytes(), old.is_thin()) == (LEAF_BYTES, disk_bytes, thin)
         };
-        let before = HashIndex::open(spare).ok().flatten().filter(is_reusable).as_ref().and_then(SummaryHashes::open);
-        let file = if before.is_some() {
+        let old_hashes = HashIndex::open(spare).ok().flatten().filter(is_reusable).as_ref().and_then(SummaryHashes::open);
+        let file = if old_hashes.is_some() {
             // Sync the rename first, or a power failure could leave a spare file whose pages do not match their hashes.
             durable::rename(spare, &temporary)?;
             durable::sync_folder(durable::folder_of(path))?;
@@ -152,7 +152,7 @@ impl LeafWriter {
             durable::create(&temporary)?
         };
         let (merger, leaves, pages, sections) = Default::default();
-        Ok(Self { file, path: path.to_owned(), disk_bytes, thin, merger, old_hashes: before, leaves, pages, sections })
+        Ok(Self { file, path: path.to_owned(), disk_bytes, thin, merger, old_hashes, leaves, pages, sections })
     }
 
     /// Skips the next page if it already has `hash` in the reused file. Returns true if it was skipped.

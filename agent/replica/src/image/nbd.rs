@@ -126,9 +126,9 @@ impl Connection {
 
     /// Closes the connection and fails all pending requests. Only the first reason is kept.
     fn close(&self, why: String) {
-        let mut open = self.pending.lock();
-        open.close_reason.get_or_insert(why);
-        open.requests.clear();
+        let mut pending = self.pending.lock();
+        pending.close_reason.get_or_insert(why);
+        pending.requests.clear();
         // The socket may already be closed.
         drop(self.stream.shutdown(Shutdown::Both));
     }
@@ -141,16 +141,16 @@ impl Connection {
         request: Request,
     ) -> io::Result<Receiver<Request>> {
         let (reply_tx, reply_rx) = channel();
-        let mut next = self.last_handle.lock();
-        *next += 1;
+        let mut handle = self.last_handle.lock();
+        *handle += 1;
         {
-            let mut open = self.pending.lock();
-            if let Some(why) = &open.close_reason {
+            let mut pending = self.pending.lock();
+            if let Some(why) = &pending.close_reason {
                 return Err(io::Error::other(why.clone()));
             }
-            open.requests.insert(*next, (request, reply_tx));
+            pending.requests.insert(*handle, (request, reply_tx));
         }
-        (&self.stream).write_all(&encode_request(flags, command, *next, offset, length))?;
+        (&self.stream).write_all(&encode_request(flags, command, *handle, offset, length))?;
         (&self.stream).write_all(data)?;
         Ok(reply_rx)
     }
@@ -181,22 +181,22 @@ impl NbdClient {
     fn negotiate(stream: UnixStream, export: &Export, wants_holes: bool, deadline: Duration) -> Result<Self, Refusal> {
         let connect = || {
             stream.set_write_timeout(Some(deadline))?;
-            let agreed = handshake(&stream, export, wants_holes, deadline)?;
+            let negotiated = handshake(&stream, export, wants_holes, deadline)?;
             stream.set_read_timeout(None)?;
-            let link = Arc::new(Connection { stream, last_handle: Mutex::default(), pending: Mutex::default() });
-            let listening = Arc::clone(&link);
-            let listener = thread::Builder::new().name("nbd".to_owned()).spawn(move || listening.receive_replies())?;
-            Ok((agreed, link, listener))
+            let connection = Arc::new(Connection { stream, last_handle: Mutex::default(), pending: Mutex::default() });
+            let reader = Arc::clone(&connection);
+            let listener = thread::Builder::new().name("nbd".to_owned()).spawn(move || reader.receive_replies())?;
+            Ok((negotiated, connection, listener))
         };
-        let (agreed, link, listener) =
+        let (negotiated, connection, listener) =
             connect().map_err(|error: io::Error| export_error(export, &error.to_string()))?;
-        let (export, seen, listener) = (export.clone(), Mutex::default(), Some(listener));
+        let (export, allocation_cache, listener) = (export.clone(), Mutex::default(), Some(listener));
         Ok(Self {
             export,
-            negotiated: agreed,
+            negotiated,
             deadline,
-            connection: link,
-            allocation_cache: seen,
+            connection,
+            allocation_cache,
             buffers: Mutex::default(),
             listener,
         })
@@ -216,21 +216,21 @@ impl NbdClient {
         })
     }
 
-    fn wait_for_reply(&self, answer: &Receiver<Request>) -> Result<Payload, Refusal> {
-        let request = answer.recv_timeout(self.deadline).map_err(|_| {
+    fn wait_for_reply(&self, reply_rx: &Receiver<Request>) -> Result<Payload, Refusal> {
+        let request = reply_rx.recv_timeout(self.deadline).map_err(|_| {
             // Unless this is a real timeout, another reason is already recorded and takes precedence.
             self.connection.close(format!("the server did not answer within {} s", self.deadline.as_secs_f32()));
             let why = self.connection.pending.lock().close_reason.clone().unwrap_or_default();
             export_error(&self.export, &why)
         })?;
-        let unreadable = request.has_read_error;
+        let is_read_error = request.has_read_error;
         let finished = request.finish().map_err(|error| {
             self.connection.close(error.to_string());
             export_error(&self.export, &error.to_string())
         })?;
         finished.map_err(|why| {
-            let failed = export_error(&self.export, &format!("the server reports: {why}"));
-            if unreadable { Refusal { code: codes::IO_ERROR.into(), message: why, ..failed } } else { failed }
+            let refusal = export_error(&self.export, &format!("the server reports: {why}"));
+            if is_read_error { Refusal { code: codes::IO_ERROR.into(), message: why, ..refusal } } else { refusal }
         })
     }
 
@@ -245,8 +245,8 @@ impl NbdClient {
                 in_flight.push_back(self.send_request((CMD_READ, at, length as u32), &[], request)?);
                 at += length;
             }
-            let Some(answer) = in_flight.pop_front() else { break };
-            match self.wait_for_reply(&answer)? {
+            let Some(reply_rx) = in_flight.pop_front() else { break };
+            match self.wait_for_reply(&reply_rx)? {
                 Payload::Bytes(data, _) if data.len() == part.len() => {
                     part.copy_from_slice(&data);
                     self.buffers.lock().push(data);
@@ -278,12 +278,12 @@ impl NbdClient {
     /// Queries the block status of metadata context `number` from `offset`. Returns at least one extent.
     fn block_status(&self, number: u32, offset: u64) -> Result<Extents, Refusal> {
         let length = (self.negotiated.bytes - offset).min(MAX_STATUS_BYTES) as u32;
-        let answer = self.send_request((CMD_BLOCK_STATUS, offset, length), &[], Request::status(offset, length))?;
-        let found = match self.wait_for_reply(&answer)? {
+        let reply_rx = self.send_request((CMD_BLOCK_STATUS, offset, length), &[], Request::status(offset, length))?;
+        let status = match self.wait_for_reply(&reply_rx)? {
             Payload::Status(contexts) => contexts.into_iter().find(|(context, _)| *context == number),
             Payload::Bytes(..) | Payload::Done => None,
         };
-        let extents = found.map(|(_, extents)| extents).filter(|extents| !extents.is_empty());
+        let extents = status.map(|(_, extents)| extents).filter(|extents| !extents.is_empty());
         extents.ok_or_else(|| export_error(&self.export, "the server's reply is missing a negotiated metadata context"))
     }
 
@@ -292,8 +292,8 @@ impl NbdClient {
         let Some(allocation) = self.negotiated.allocation_context else {
             return Ok(Stretch { hole: false, length: max });
         };
-        let mut seen = self.allocation_cache.lock();
-        let is_cached = seen.start <= offset && seen.runs.last().is_some_and(|(end, _)| offset < *end);
+        let mut cache = self.allocation_cache.lock();
+        let is_cached = cache.start <= offset && cache.runs.last().is_some_and(|(end, _)| offset < *end);
         // Reading a small range is faster than having the server search the following gigabytes for holes.
         if !is_cached && max <= MAX_READ_BYTES as u64 {
             return Ok(Stretch { hole: false, length: max });
@@ -308,9 +308,9 @@ impl NbdClient {
                     _ => runs.push((at, flags & STATE_ZERO != 0)),
                 }
             }
-            *seen = AllocationCache { start: offset, runs };
+            *cache = AllocationCache { start: offset, runs };
         }
-        let (end, hole) = seen.runs[seen.runs.partition_point(|(end, _)| *end <= offset)];
+        let (end, hole) = cache.runs[cache.runs.partition_point(|(end, _)| *end <= offset)];
         Ok(Stretch { hole, length: (end - offset).min(max) })
     }
 
@@ -322,7 +322,7 @@ impl NbdClient {
 
     /// Calls `each` with the exact ranges in the server's dirty bitmap. Returns false if there is no bitmap.
     pub fn for_each_dirty_range(&self, each: &mut dyn FnMut(Range<u64>)) -> Result<bool, Refusal> {
-        let Some(changed) = self.negotiated.dirty_context else { return Ok(false) };
+        let Some(dirty_context) = self.negotiated.dirty_context else { return Ok(false) };
         if self.negotiated.allocation_context.is_some()
             && self.negotiated.can_multi_conn
             && self.negotiated.bytes > MAX_STATUS_BYTES
@@ -337,7 +337,7 @@ impl NbdClient {
         }
         let mut at = 0;
         while at < self.negotiated.bytes {
-            for (length, flags) in self.block_status(changed, at)? {
+            for (length, flags) in self.block_status(dirty_context, at)? {
                 let end = (at + u64::from(length)).min(self.negotiated.bytes);
                 if flags != 0 && at < end {
                     each(at..end);

@@ -50,11 +50,11 @@ struct DeadlineReader<'a> {
 
 impl Read for DeadlineReader<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let left = self.until.saturating_duration_since(Instant::now());
-        if left.is_zero() {
+        let time_left = self.until.saturating_duration_since(Instant::now());
+        if time_left.is_zero() {
             return Err(io::ErrorKind::TimedOut.into());
         }
-        self.stream.set_read_timeout(Some(left))?;
+        self.stream.set_read_timeout(Some(time_left))?;
         let read = self.stream.read(buffer);
         read.map_err(
             |error| if error.kind() == io::ErrorKind::WouldBlock { io::ErrorKind::TimedOut.into() } else { error },
@@ -73,16 +73,16 @@ pub(super) fn handshake(
     wants_holes: bool,
     deadline: Duration,
 ) -> io::Result<Negotiated> {
-    let mut from = DeadlineReader { stream, until: Instant::now() + deadline };
-    if read_array(&mut from)? != *b"NBDMAGIC" || read_u64(&mut from)? != OPTION_MAGIC {
+    let mut reader = DeadlineReader { stream, until: Instant::now() + deadline };
+    if read_array(&mut reader)? != *b"NBDMAGIC" || read_u64(&mut reader)? != OPTION_MAGIC {
         return handshake_error("the server does not speak NBD");
     }
-    let flags = read_u16(&mut from)?;
+    let flags = read_u16(&mut reader)?;
     if flags & FIXED_NEWSTYLE == 0 {
         return handshake_error("the server does not support fixed newstyle NBD negotiation");
     }
     (&*stream).write_all(&u32::from(flags & (FIXED_NEWSTYLE | NO_ZEROES)).to_be_bytes())?;
-    if send_option(stream, &mut from, OPT_STRUCTURED_REPLY, &[], &mut |_, _| Ok(()))? != REP_ACK {
+    if send_option(stream, &mut reader, OPT_STRUCTURED_REPLY, &[], &mut |_, _| Ok(()))? != REP_ACK {
         return handshake_error("the server does not support structured replies");
     }
     let mut negotiated = Negotiated::default();
@@ -90,7 +90,7 @@ pub(super) fn handshake(
     let mut request = encode_string(&export.name);
     request.extend((contexts.len() as u32).to_be_bytes());
     contexts.iter().for_each(|context| request.extend(encode_string(context)));
-    let end = send_option(stream, &mut from, OPT_SET_META_CONTEXT, &request, &mut |kind, body| {
+    let last_reply = send_option(stream, &mut reader, OPT_SET_META_CONTEXT, &request, &mut |kind, body| {
         if kind == REP_META_CONTEXT && body.len() > 4 {
             let (mut number, name) = body.split_at(4);
             let number = read_u32(&mut number)?;
@@ -102,13 +102,13 @@ pub(super) fn handshake(
         }
         Ok(())
     })?;
-    if end != REP_ACK && end != REP_UNSUPPORTED {
-        return handshake_error(format!("the export is not offered (NBD error {end:#x})"));
+    if last_reply != REP_ACK && last_reply != REP_UNSUPPORTED {
+        return handshake_error(format!("the export is not offered (NBD error {last_reply:#x})"));
     }
     let mut request = encode_string(&export.name);
     request.extend(0u16.to_be_bytes());
     let mut size = None;
-    let end = send_option(stream, &mut from, OPT_GO, &request, &mut |kind, mut body| {
+    let last_reply = send_option(stream, &mut reader, OPT_GO, &request, &mut |kind, mut body| {
         if kind == REP_INFO && body.len() == 12 && read_u16(&mut body)? == 0 {
             size = Some(read_u64(&mut body)?);
             let flags = read_u16(&mut body)?;
@@ -118,8 +118,8 @@ pub(super) fn handshake(
         Ok(())
     })?;
     match size {
-        Some(bytes) if end == REP_ACK => Ok(Negotiated { bytes, ..negotiated }),
-        _ => handshake_error(format!("the export is not offered (NBD error {end:#x})")),
+        Some(bytes) if last_reply == REP_ACK => Ok(Negotiated { bytes, ..negotiated }),
+        _ => handshake_error(format!("the export is not offered (NBD error {last_reply:#x})")),
     }
 }
 
@@ -130,13 +130,14 @@ fn encode_string(text: &str) -> Vec<u8> {
     bytes
 }
 
-/// Sends an option and passes intermediate replies to `each`. Returns the final reply's type: [`REP_ACK`] or an error.
+/// Sends an option and passes intermediate replies to `on_reply`. Returns the last reply's type, [`REP_ACK`] or an
+/// error.
 fn send_option(
     mut stream: &UnixStream,
-    from: &mut DeadlineReader<'_>,
+    reader: &mut DeadlineReader<'_>,
     option: u32,
     body: &[u8],
-    each: &mut dyn FnMut(u32, &[u8]) -> io::Result<()>,
+    on_reply: &mut dyn FnMut(u32, &[u8]) -> io::Result<()>,
 ) -> io::Result<u32> {
     let mut request = OPTION_MAGIC.to_be_bytes().to_vec();
     request.extend(option.to_be_bytes());
@@ -144,19 +145,19 @@ fn send_option(
     request.extend(body);
     stream.write_all(&request)?;
     for _ in 0..MAX_REPLIES {
-        if read_u64(from)? != OPTION_REPLY_MAGIC || read_u32(from)? != option {
+        if read_u64(reader)? != OPTION_REPLY_MAGIC || read_u32(reader)? != option {
             return handshake_error("the server's reply does not match the request");
         }
-        let (kind, length) = (read_u32(from)?, read_u32(from)?);
+        let (kind, length) = (read_u32(reader)?, read_u32(reader)?);
         if length > MAX_REPLY_BYTES {
             return handshake_error(format!("the server's reply is too long ({length} bytes)"));
         }
         let mut body = vec![0; length as usize];
-        from.read_exact(&mut body)?;
+        reader.read_exact(&mut body)?;
         if kind == REP_ACK || kind >> 31 == 1 {
             return Ok(kind);
         }
-        each(kind, &body)?;
+        on_reply(kind, &body)?;
     }
     handshake_error("the server's answer does not end")
 }

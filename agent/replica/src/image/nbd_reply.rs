@@ -110,7 +110,7 @@ impl Request {
                 if (12..=MAX_STATUS_CHUNK_BYTES).contains(&length) && length % 8 == 4 =>
             {
                 let context = read_u32(stream)?;
-                if contexts.len() == CONTEXTS_MAX || contexts.iter().any(|(known, _)| *known == context) {
+                if contexts.len() == CONTEXTS_MAX || contexts.iter().any(|(id, _)| *id == context) {
                     return invalid_reply_error(format!("context {context} was not asked for"));
                 }
                 let extents = (0..length / 8).map(|_| Ok((read_u32(stream)?, read_u32(stream)?)));
@@ -139,17 +139,17 @@ impl Request {
         Ok(())
     }
 
-    fn record_error(&mut self, number: u32, text: &str) {
-        self.has_read_error = self.payload != Payload::Done && number as i32 == rustix::io::Errno::IO.raw_os_error();
-        let number = io::Error::from_raw_os_error(number.min(4095) as i32);
-        self.server_error = Some(if text.is_empty() { number.to_string() } else { format!("{text} ({number})") });
+    fn record_error(&mut self, errno: u32, text: &str) {
+        self.has_read_error = self.payload != Payload::Done && errno as i32 == rustix::io::Errno::IO.raw_os_error();
+        let errno = io::Error::from_raw_os_error(errno.min(4095) as i32);
+        self.server_error = Some(if text.is_empty() { errno.to_string() } else { format!("{text} ({errno})") });
     }
 
     /// Returns the payload after the last chunk. The outer error is a protocol violation. The inner error was reported
     /// by the server, and leaves the connection usable.
     pub fn finish(mut self) -> io::Result<Result<Payload, String>> {
-        if let Some(failed) = self.server_error {
-            return Ok(Err(failed));
+        if let Some(message) = self.server_error {
+            return Ok(Err(message));
         }
         if let Payload::Bytes(_, received) = &mut self.payload {
             received.sort_unstable_by_key(|part| part.start);

@@ -26,9 +26,9 @@ pub struct Budget {
 }
 
 impl Budget {
-    /// Creates a budget of `room` bytes of disk space, exceeded by at most one node, and `reading` bytes of reads.
-    pub fn new(room: u64, reading: u64) -> Self {
-        Self { space_limit: room, space_used: 0, read_bytes_left: reading }
+    /// Creates a budget of disk space and reads, in bytes. `space_limit` may be exceeded by at most one tree node.
+    pub fn new(space_limit: u64, read_limit: u64) -> Self {
+        Self { space_limit, space_used: 0, read_bytes_left: read_limit }
     }
 
     /// Returns true once the read limit is reached or over half the space is used. Stopping at half avoids short scans.
@@ -66,14 +66,14 @@ pub fn scan_part(
                 batch.truncate(1);
             }
         }
-        let logged = update.log_bytes();
+        let log_bytes_before = update.log_bytes();
         let proof = sink.proof();
         let take = |extent: Extent| {
             budget.space_used += RECORD_HEADER_BYTES as u64 + extent::data_length(&extent);
             sink.extent(extent)
         };
         let delta = scan_ranges(content, disk, &batch, update, &mut Proven { proof, take })?;
-        budget.space_used += update.log_bytes() - logged;
+        budget.space_used += update.log_bytes() - log_bytes_before;
         budget.read_bytes_left = budget.read_bytes_left.saturating_sub(delta.read_bytes);
         done = batch.last().map_or(next.end, |last| last.end);
         sink.progress(done.min(content.bytes()))?;

@@ -117,13 +117,13 @@ pub(crate) fn process_with_workers<T: Send>(
     }
     let processors = thread::available_parallelism().map_or(1, usize::from);
     let (result_tx, result_rx) = channel();
-    let (buffer_tx, empty) = channel();
+    let (buffer_tx, buffer_rx) = channel();
     let workers = if content.is_direct() { MAX_DIRECT_WORKERS.min(2 * processors) } else { processors.min(workers) };
     for _ in 0..workers + SPARE_BUFFERS {
         _ = buffer_tx.send(AlignedBuffer::default());
     }
     let queue =
-        Mutex::new(WorkQueue { splitter: PieceSplitter::new(ranges, regions), next_number: 0, free_buffers: empty });
+        Mutex::new(WorkQueue { splitter: PieceSplitter::new(ranges, regions), next_number: 0, free_buffers: buffer_rx });
     thread::scope(|scope| {
         let queue = &queue;
         let spawned = (0..workers).filter(|_| {
@@ -147,10 +147,10 @@ fn consume_in_order<T>(
     each: ConsumeFn<'_, T>,
 ) -> Result<(), Refusal> {
     let (mut out_of_order, mut next) = (BTreeMap::new(), 0);
-    while let Ok((number, done)) = result_rx.recv() {
-        out_of_order.insert(number, done);
-        while let Some(done) = out_of_order.remove(&next) {
-            let (owned, output) = done?;
+    while let Ok((number, result)) = result_rx.recv() {
+        out_of_order.insert(number, result);
+        while let Some(result) = out_of_order.remove(&next) {
+            let (owned, output) = result?;
             each(&owned.as_piece(), output)?;
             next += 1;
             // The workers may already have exited.
@@ -229,14 +229,14 @@ fn run_worker<T>(
     loop {
         let claimed = queue.lock().next(content);
         let Some((number, piece)) = claimed else { return };
-        let done = piece.and_then(|mut piece| {
+        let result = piece.and_then(|mut piece| {
             piece.read(content)?;
             let output = work(&piece.as_piece())?;
             Ok((piece, output))
         });
-        let failed = done.is_err();
+        let failed = result.is_err();
         // Sending fails if the consumer has already stopped.
-        if result_tx.send((number, done)).is_err() || failed {
+        if result_tx.send((number, result)).is_err() || failed {
             return;
         }
     }
@@ -290,15 +290,15 @@ impl<'a> PieceSplitter<'a> {
             (self.offset, self.end) = (range.start, range.end.min(content.bytes()));
             self.stretch_end = range.start;
         }
-        let (offset, left) = (self.offset, self.end - self.offset);
+        let (offset, range_left) = (self.offset, self.end - self.offset);
         if offset >= self.stretch_end {
-            let run = content.run_at(offset, left)?;
+            let run = content.run_at(offset, range_left)?;
             // Round holes down to whole blocks. A short block at the end of the disk counts as whole.
-            let aligned = if run.length == left { left } else { run.length - run.length % BLOCK_BYTES };
+            let aligned = if run.length == range_left { range_left } else { run.length - run.length % BLOCK_BYTES };
             self.hole = run.hole && aligned > 0;
             self.stretch_end = offset + if self.hole { aligned } else { run.length.next_multiple_of(BLOCK_BYTES) };
         }
-        let stretch_left = left.min(self.stretch_end - offset);
+        let stretch_left = range_left.min(self.stretch_end - offset);
         let max_bytes = if self.regions && content.is_direct() { REGION_BYTES } else { READ_BYTES as u64 };
         let length =
             match self.regions && self.hole && offset.is_multiple_of(REGION_BYTES) && stretch_left >= REGION_BYTES {

@@ -178,11 +178,11 @@ impl InspectionCache {
             return header(&File::open(path).map_err(|error| fault("open", path, &error))?, path);
         }
         let layer = inspect(path)?;
-        let mut known = self.0.lock();
-        if known.len().is_multiple_of(Self::PRUNE_INTERVAL) {
-            known.retain(|path, _| path.exists());
+        let mut stamps = self.0.lock();
+        if stamps.len().is_multiple_of(Self::PRUNE_INTERVAL) {
+            stamps.retain(|path, _| path.exists());
         }
-        known.extend(stamp.map(|stamp| (path.to_owned(), stamp)));
+        stamps.extend(stamp.map(|stamp| (path.to_owned(), stamp)));
         Ok(layer)
     }
 }
@@ -221,15 +221,15 @@ pub fn header(file: &File, path: &Path) -> Result<Layer, Refusal> {
         return Err(unsupported_error(path, "is encrypted by QEMU and cannot be replicated"));
     }
     let compression = if features & COMPRESSION_TYPE != 0 { header.get(104).copied().unwrap_or(0) } else { 0 };
-    let extended = features & EXTENDED_L2 != 0;
-    if features & !SUPPORTED_FEATURES != 0 || compression > 1 || (extended && cluster_bits < 14) {
+    let extended_l2 = features & EXTENDED_L2 != 0;
+    if features & !SUPPORTED_FEATURES != 0 || compression > 1 || (extended_l2 && cluster_bits < 14) {
         return Err(unsupported_error(
             path,
             &format!("uses qcow2 features that are not known to Landfall ({features:#x}, {compression})"),
         ));
     }
-    let table = (be64(&header, 40), be32(&header, 36));
-    let end = table.0.saturating_add(table.1 * 8).max(be64(&header, 48));
+    let l1_table = (be64(&header, 40), be32(&header, 36));
+    let end = l1_table.0.saturating_add(l1_table.1 * 8).max(be64(&header, 48));
     if end > length {
         return Err(bad_image_error(
             path,
@@ -250,8 +250,8 @@ pub fn header(file: &File, path: &Path) -> Result<Layer, Refusal> {
         cluster_bytes,
         backing,
         backing_format,
-        l1_table: table,
-        extended_l2: extended,
+        l1_table,
+        extended_l2,
         zstd,
     })
 }
@@ -334,8 +334,8 @@ pub fn chain(path: &Path) -> Result<(Vec<Layer>, Option<PathBuf>), Refusal> {
         if layers.len() >= CHAIN_MAX {
             return Err(bad_image_error(path, &format!("has a backing chain of more than {CHAIN_MAX} files")));
         }
-        let stated = last.backing_format.as_deref();
-        let is_qcow2 = match stated {
+        let stated_format = last.backing_format.as_deref();
+        let is_qcow2 = match stated_format {
             Some("qcow2") => true,
             // A file opened by its protocol alone is raw.
             Some("raw" | "file") => false,
@@ -352,7 +352,7 @@ pub fn chain(path: &Path) -> Result<(Vec<Layer>, Option<PathBuf>), Refusal> {
             return Ok((layers, Some(base_path)));
         }
         let base = header(&open(&base_path)?, &base_path)?;
-        if stated.is_none() && base.backing.is_some() {
+        if stated_format.is_none() && base.backing.is_some() {
             return Err(unstated_format_error(&last.path, &base_path));
         }
         layers.push(base);
@@ -360,10 +360,10 @@ pub fn chain(path: &Path) -> Result<(Vec<Layer>, Option<PathBuf>), Refusal> {
 }
 
 /// Returns the error for a backing file whose format was only probed and that names a further backing file.
-fn unstated_format_error(above: &Path, base: &Path) -> Refusal {
-    let (above, base) = (above.to_string_lossy(), base.to_string_lossy());
+fn unstated_format_error(overlay: &Path, base: &Path) -> Refusal {
+    let (overlay, base) = (overlay.to_string_lossy(), base.to_string_lossy());
     bad_image_error(
-        Path::new(&*above),
+        Path::new(&*overlay),
         &format!(
             "does not state the format of its backing file {}, which appears to have a backing file too",
             quoted(&base)
@@ -371,6 +371,6 @@ fn unstated_format_error(above: &Path, base: &Path) -> Refusal {
     )
     .remedy(format!(
         "if an administrator created both images, stop the VM and run `qemu-img rebase -u -f qcow2 -F qcow2 \
-             -b '{base}' '{above}'`; if the backing file is a guest's raw disk, use -F raw instead"
+             -b '{base}' '{overlay}'`; if the backing file is a guest's raw disk, use -F raw instead"
     ))
 }

@@ -93,15 +93,15 @@ pub fn measure(path: &Path, format: ImageFormat) -> Result<u64, Refusal> {
     Err(unusable_error(path, format, &why).remedy(qcow2::conversion(path, format.word())))
 }
 
-/// Runs `qemu-img` with the arguments `words`, `path` and `last`, in that order.
-pub fn change(words: &[&str], path: &Path, last: &str) -> Result<(), Refusal> {
+/// Runs `qemu-img` with the arguments `options`, `path` and `last`, in that order.
+pub fn change(options: &[&str], path: &Path, last: &str) -> Result<(), Refusal> {
     let mut command = Command::new("qemu-img");
-    command.args(words).arg("--").arg(path).arg(last).stdin(Stdio::null());
-    let done = command.output().map_err(|error| missing("qemu-img", &error))?;
-    if done.status.success() {
+    command.args(options).arg("--").arg(path).arg(last).stdin(Stdio::null());
+    let output = command.output().map_err(|error| missing("qemu-img", &error))?;
+    if output.status.success() {
         return Ok(());
     }
-    let error_text = String::from_utf8_lossy(&done.stderr).trim().replace('\n', ": ");
+    let error_text = String::from_utf8_lossy(&output.stderr).trim().replace('\n', ": ");
     Err(Refusal::new(Class::Failed, codes::IMAGE_UNUSABLE, error_text))
 }
 

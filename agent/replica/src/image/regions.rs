@@ -203,8 +203,8 @@ impl HashIndex {
                 let has_data = |number: &u64| {
                     table.get((number - first) as usize).is_none_or(|region| region.zero_hash(*number).is_none())
                 };
-                if let Some(found) = (first..end).rfind(has_data) {
-                    return Ok(Some(found));
+                if let Some(data_region) = (first..end).rfind(has_data) {
+                    return Ok(Some(data_region));
                 }
             }
             end = first;

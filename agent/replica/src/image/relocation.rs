@@ -117,10 +117,10 @@ fn rename_orphan(folder: &Path) -> Result<(), Refusal> {
 fn copy_folder(from: &Path, to: &Path, allowance: &mut Allowance) -> Result<(), Refusal> {
     // Restrict access, because spools contain guest data.
     DirBuilder::new().mode(0o700).create(to).map_err(|error| fault("create", to, &error))?;
-    let failed = |error| fault("list", from, &error);
-    if from.try_exists().map_err(failed)? {
-        for entry in fs::read_dir(from).map_err(failed)? {
-            let entry = entry.map_err(failed)?;
+    let list_error = |error| fault("list", from, &error);
+    if from.try_exists().map_err(list_error)? {
+        for entry in fs::read_dir(from).map_err(list_error)? {
+            let entry = entry.map_err(list_error)?;
             let copy = if entry.path().is_dir() { copy_folder } else { copy_file };
             copy(&entry.path(), &to.join(entry.file_name()), allowance)?;
         }

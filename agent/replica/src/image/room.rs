@@ -71,8 +71,8 @@ impl Balance {
 
 /// Returns the identity and statistics of the file system of `folder`, or of its nearest existing ancestor.
 fn stat_file_system(folder: &Path) -> Result<(FileSystem, StatVfs), Refusal> {
-    let found = std::fs::metadata(folder).and_then(|file| Ok((file.dev(), rustix::fs::statvfs(folder)?)));
-    match (found, folder.parent()) {
+    let result = std::fs::metadata(folder).and_then(|file| Ok((file.dev(), rustix::fs::statvfs(folder)?)));
+    match (result, folder.parent()) {
         (Ok((device, stats)), _) => Ok((FileSystem { device, id: stats.f_fsid }, stats)),
         (Err(error), Some(parent)) if error.kind() == ErrorKind::NotFound => stat_file_system(parent),
         (Err(error), _) => Err(fault("inspect the file system of", folder, &error)),
@@ -113,7 +113,7 @@ pub fn balance(folder: &Path) -> Result<Balance, Refusal> {
 pub fn largest_file(folder: &Path) -> Result<u64, Refusal> {
     let file = tempfile::tempfile_in(folder).map_err(|error| fault("create a file in", folder, &error))?;
     let fits = |bytes: &u64| rustix::fs::seek(&file, rustix::fs::SeekFrom::Start(*bytes)).is_ok();
-    Ok((0..63).rev().fold(0, |known, bit| Some(known | (1 << bit)).filter(fits).unwrap_or(known)))
+    Ok((0..63).rev().fold(0, |size, bit| Some(size | (1 << bit)).filter(fits).unwrap_or(size)))
 }
 
 /// Returns the free space in `folder`, minus all reservations and the reserve for the agent's state.

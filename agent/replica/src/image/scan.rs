@@ -191,8 +191,8 @@ pub fn search_range(
     // Most regions are unchanged, which a single hash per region can confirm.
     let is_same = |piece: &Piece<'_>| {
         let Some(data) = piece.data.filter(|_| piece.length == REGION_BYTES) else { return Ok(false) };
-        let known = index.region(piece.offset / REGION_BYTES)?.hash().filter(|_| index.disk_bytes() == bytes);
-        Ok::<_, Refusal>(known.is_some_and(|known| known == tree::data_hash(bytes, piece.offset, data)))
+        let stored_hash = index.region(piece.offset / REGION_BYTES)?.hash().filter(|_| index.disk_bytes() == bytes);
+        Ok::<_, Refusal>(stored_hash.is_some_and(|stored_hash| stored_hash == tree::data_hash(bytes, piece.offset, data)))
     };
     let work = |piece: &Piece<'_>| match is_same(piece)? {
         true => Ok(Vec::new()),

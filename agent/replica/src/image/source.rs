@@ -105,7 +105,7 @@ impl Source {
     /// Opens `image`. Fails if its size differs from the size that the VM service reported.
     pub fn open(image: &Image) -> Result<Self, Refusal> {
         tree::check_size(&image.target, image.bytes)?;
-        let form = match image.format {
+        let backend = match image.format {
             format if qemu::is_needed(&image.path, format) => return Self::open_via_qemu(image),
             ImageFormat::Qcow2 => {
                 let layers = Layers::open(&image.path)?;
@@ -116,7 +116,7 @@ impl Source {
             }
             _ => open_raw(&image.path, image.bytes)?,
         };
-        Ok(Self { disk: None, path: image.path.clone(), bytes: image.bytes, backend: form })
+        Ok(Self { disk: None, path: image.path.clone(), bytes: image.bytes, backend })
     }
 
     /// Like [`Source::open`], but also accepts qcow2 with an external data file or volume. The VM must remain stopped.
@@ -184,13 +184,13 @@ impl Source {
     }
 }
 
-fn size_mismatch_error(path: &Path, found: u64, wanted: u64) -> Refusal {
-    let shown = quoted(&path.to_string_lossy());
-    let why = if found < wanted { "is truncated and" } else { "was resized and" };
+fn size_mismatch_error(path: &Path, actual: u64, expected: u64) -> Refusal {
+    let quoted_path = quoted(&path.to_string_lossy());
+    let why = if actual < expected { "is truncated and" } else { "was resized and" };
     Refusal::new(
         Class::Failed,
         codes::IMAGE_SIZE,
-        format!("{shown} {why} now has a virtual size of {found} bytes instead of {wanted}"),
+        format!("{quoted_path} {why} now has a virtual size of {actual} bytes instead of {expected}"),
     )
     .field("path")
     .remedy(

@@ -130,12 +130,12 @@ impl Merger {
         (covered == nodes).then_some(hash)
     }
 
-    /// Returns the combined hash, or `None` if nothing was pushed. Set `whole` if the nodes span the whole disk.
-    pub fn finish(mut self, whole: bool) -> Option<Hash> {
+    /// Returns the combined hash, or `None` if nothing was pushed. Set `is_root` if the nodes span the whole disk.
+    pub fn finish(mut self, is_root: bool) -> Option<Hash> {
         while self.stack.len() > 2 {
             self.merge_top();
         }
-        match (self.stack.as_slice(), whole) {
+        match (self.stack.as_slice(), is_root) {
             ([], _) => None,
             ([(only, _)], _) => Some(*only),
             ([(left, _), (right, _), ..], true) => Some(*merge_subtrees_root(left, right, Mode::Hash).as_bytes()),

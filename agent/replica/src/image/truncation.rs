@@ -46,10 +46,10 @@ fn last_unwritten_data(index: &HashIndex, written: &Blocks, mut end: u64) -> Res
     while let Some(region) = index.last_data_region(end.div_ceil(REGION_BLOCKS))? {
         let first = region * REGION_BLOCKS;
         if !are_written(first, end.min(first + REGION_BLOCKS))
-            && let Some(found) =
+            && let Some(data_block) =
                 index.data_blocks(region)?.rfind(|block| *block < end && !are_written(*block, block + 1))
         {
-            return Ok(Some(found));
+            return Ok(Some(data_block));
         }
         end = first;
     }

@@ -63,13 +63,13 @@ impl Volume {
 impl Volumes {
     /// Registers `export` for all I/O on the network or encrypted disk at `path`. Returns the disk's size.
     pub fn serve(&mut self, path: &Path, export: Export) -> Result<u64, Refusal> {
-        let mut held = self.0.lock();
-        if let Some(served) = held.exports.get(path).filter(|served| served.export == export) {
+        let mut volumes = self.0.lock();
+        if let Some(served) = volumes.exports.get(path).filter(|served| served.export == export) {
             return Ok(served.liveness_probe.bytes());
         }
-        let witness = NbdClient::open(&export, nbd::DEADLINE)?;
-        let bytes = witness.bytes();
-        held.exports.insert(path.to_owned(), ExportedDisk { export, liveness_probe: witness, is_recorded: false });
+        let liveness_probe = NbdClient::open(&export, nbd::DEADLINE)?;
+        let bytes = liveness_probe.bytes();
+        volumes.exports.insert(path.to_owned(), ExportedDisk { export, liveness_probe, is_recorded: false });
         Ok(bytes)
     }
 
@@ -79,9 +79,9 @@ impl Volumes {
 
     /// Opens the volumes of the image at `path` exclusively. Fails if a volume is mounted or is part of another device.
     pub fn hold(&mut self, path: &Path) -> Result<(), Refusal> {
-        let mut held = self.0.lock();
+        let mut volumes = self.0.lock();
         for path in links::written(path)?.into_iter().filter(|path| is_device(path)) {
-            if held.devices.contains_key(&path) {
+            if volumes.devices.contains_key(&path) {
                 continue;
             }
             let file = match rustix::fs::open(&path, OFlags::RDONLY | OFlags::EXCL | OFlags::CLOEXEC, Mode::empty()) {
@@ -91,7 +91,7 @@ impl Volumes {
                 }
                 opened => opened.map_err(|error| fault("open", &path, &error.into()))?,
             };
-            held.devices.insert(path, Volume { file: file.into(), recorded_writes: None });
+            volumes.devices.insert(path, Volume { file: file.into(), recorded_writes: None });
         }
         Ok(())
     }
@@ -104,10 +104,10 @@ impl Volumes {
     /// Records the current state of the image at `path`. Returns its files' stamps, which remain valid across restarts.
     pub fn record(&mut self, path: &Path) -> Result<Vec<FileStamp>, Refusal> {
         let mut stamps = Vec::new();
-        let mut held = self.0.lock();
-        held.exports.get_mut(path).into_iter().for_each(|served| served.is_recorded = true);
+        let mut volumes = self.0.lock();
+        volumes.exports.get_mut(path).into_iter().for_each(|served| served.is_recorded = true);
         for file in image_files(path)? {
-            match held.devices.get_mut(&file) {
+            match volumes.devices.get_mut(&file) {
                 Some(volume) => volume.recorded_writes = volume.write_counters(),
                 None => stamps.extend(FileStamp::of(&file)?),
             }
@@ -117,14 +117,14 @@ impl Volumes {
 
     /// Returns true if the image at `path` is certainly unchanged since `stamps` were recorded.
     pub fn is_unchanged(&self, path: &Path, stamps: &[FileStamp]) -> Result<bool, Refusal> {
-        let held = self.0.lock();
+        let volumes = self.0.lock();
         let stayed_open = |served: &ExportedDisk| served.is_recorded && served.liveness_probe.flush().is_ok();
-        if is_indirect(path) && !held.exports.get(path).is_some_and(stayed_open) {
+        if is_indirect(path) && !volumes.exports.get(path).is_some_and(stayed_open) {
             return Ok(false);
         }
         let mut stamps = stamps.iter();
         for file in image_files(path)? {
-            let is_same = match held.devices.get(&file) {
+            let is_same = match volumes.devices.get(&file) {
                 Some(volume) => volume.recorded_writes.is_some() && volume.recorded_writes == volume.write_counters(),
                 None => FileStamp::of(&file)?.is_some_and(|now| stamps.next() == Some(&now)),
             };

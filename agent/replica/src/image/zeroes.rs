@@ -136,8 +136,8 @@ impl ZeroFile {
         *FILE.write() = Some(Arc::clone(&file));
         let parts = file.metadata().map_err(|error| fault("inspect", path, &error))?.len() / PART_FILE_BYTES;
         let is_valid = |number| number < parts && CachePart::read(&file, number).is_some();
-        let whole = (0..MAX_DISK_BYTES / PART_BYTES).map(is_valid).collect();
-        Ok(Self { file, path: path.to_owned(), valid_parts: whole })
+        let valid_parts = (0..MAX_DISK_BYTES / PART_BYTES).map(is_valid).collect();
+        Ok(Self { file, path: path.to_owned(), valid_parts })
     }
 
     /// Returns the parts that the file lacks for a disk of `disk_bytes`.
@@ -163,15 +163,15 @@ impl ZeroFile {
         let missing = Mutex::new(self.missing_parts(disk_bytes));
         let bytes = missing.lock().len() as u64 * PART_FILE_BYTES;
         let _reservation = room::reserve(folder_of(&self.path), "the hash table for empty disk regions", bytes)?;
-        let (written, failed) = (Mutex::new(Vec::new()), Mutex::new(None));
+        let (written, failure) = (Mutex::new(Vec::new()), Mutex::new(None));
         let work = || {
             // On Linux, `nice` affects only the calling thread.
             _ = rustix::process::nice(WORKER_NICE);
-            while is_wanted() && failed.lock().is_none() {
+            while is_wanted() && failure.lock().is_none() {
                 let Some(number) = missing.lock().pop() else { return };
                 match self.write_part(number) {
                     Ok(()) => written.lock().push(number),
-                    Err(refusal) => *failed.lock() = Some(refusal),
+                    Err(refusal) => *failure.lock() = Some(refusal),
                 }
             }
         };
@@ -181,7 +181,7 @@ impl ZeroFile {
             }
         });
         written.into_inner().into_iter().for_each(|number| self.valid_parts[number as usize] = true);
-        failed.into_inner().map_or(Ok(()), Err)
+        failure.into_inner().map_or(Ok(()), Err)
     }
 
     fn write_part(&self, number: u64) -> Result<(), Refusal> {

@@ -153,8 +153,8 @@ impl Overlay {
         });
         let image = block_on(Box::pin(opened)).map_err(|error| fault("create", &temporary, &error))?;
         let cluster_bytes = overlay_cluster_bytes(bytes);
-        let below = (cluster_bytes > BLOCK_BYTES).then(|| Layers::open(&layout.path(backing))).transpose()?;
-        Ok(Self { image: FormatAccess::new(image), path, cluster_bytes, backing: below, allocated: Mutex::default() })
+        let backing_chain = (cluster_bytes > BLOCK_BYTES).then(|| Layers::open(&layout.path(backing))).transpose()?;
+        Ok(Self { image: FormatAccess::new(image), path, cluster_bytes, backing: backing_chain, allocated: Mutex::default() })
     }
 
     /// Copies the clusters that `range` covers only partly from the backing chain.
@@ -298,33 +298,33 @@ impl OwnClusters {
         if at >= size {
             return Ok((false, u64::MAX));
         }
-        let (place, length) = self.image.map_range(at, size - at)?;
-        Ok((place != Mapping::Below, at + length))
+        let (mapping, length) = self.image.map_range(at, size - at)?;
+        Ok((mapping != Mapping::Below, at + length))
     }
 
     /// Returns true if the overlay allocates any part of `range`. Ranges may be queried in any order.
     pub fn has_any(&self, range: &Range<u64>) -> Result<bool, Refusal> {
-        let (mut at, mut found) = (range.start, false);
-        while !found && at < range.end {
-            (found, at) = self.run_at(at)?;
+        let (mut at, mut has_cluster) = (range.start, false);
+        while !has_cluster && at < range.end {
+            (has_cluster, at) = self.run_at(at)?;
         }
-        Ok(found)
+        Ok(has_cluster)
     }
 
     /// Returns true if the overlay allocates any part of `range`. Ranges must be queried in ascending order.
     pub fn touch(&mut self, range: &Range<u64>) -> Result<bool, Refusal> {
         let (mut until, mut is_allocated) =
             if self.last_run.0 < range.start { (range.start, false) } else { self.last_run };
-        let mut found = is_allocated && until > range.start;
+        let mut has_cluster = is_allocated && until > range.start;
         while until < range.end {
             if until >= self.image.layer.bytes {
                 return Err(damaged_error(&self.image.layer.path, "is smaller than the disk that it should contain"));
             }
             (is_allocated, until) = self.run_at(until)?;
-            found |= is_allocated;
+            has_cluster |= is_allocated;
         }
         self.last_run = (until, is_allocated);
-        Ok(found)
+        Ok(has_cluster)
     }
 }
 

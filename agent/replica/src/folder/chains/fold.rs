@@ -141,8 +141,8 @@ impl LayerCursor {
     /// Opens `layers`, which must be consecutive and ordered topmost first.
     pub(super) fn open(layout: &Layout, layers: &[String]) -> Result<Self, Refusal> {
         let view = Layers::open(&layout.path(&layers[0]))?;
-        let own = layers.iter().map(|name| OwnClusters::open(&layout.path(name))).collect::<Result<_, _>>()?;
-        Ok(Self { end: view.bytes(), view, allocations: own, pulse: layout.pulse.clone(), at: 0 })
+        let allocations = layers.iter().map(|name| OwnClusters::open(&layout.path(name))).collect::<Result<_, _>>()?;
+        Ok(Self { end: view.bytes(), view, allocations, pulse: layout.pulse.clone(), at: 0 })
     }
 
     pub(super) fn is_finished(&self) -> bool {

@@ -40,17 +40,17 @@ pub(super) fn grow(path: &Path, bytes: u64) -> Result<(), Refusal> {
     let mut header = [0; HEADER_BYTES];
     file.read_exact_at(&mut header, 0).map_err(|error| fault("read", path, &error))?;
     let mut l1_table = qcow2::read_l1_table(&file, &layer)?;
-    let mut base = BaseResizer { file, path, header, cluster: layer.cluster_bytes, used: Vec::new(), end: 0 };
-    let partial_table = base.read_tables(&mut l1_table, layer.bytes.div_ceil(layer.cluster_bytes))?;
+    let mut resizer = BaseResizer { file, path, header, cluster: layer.cluster_bytes, used: Vec::new(), end: 0 };
+    let partial_table = resizer.read_tables(&mut l1_table, layer.bytes.div_ceil(layer.cluster_bytes))?;
     // Truncate first: an interrupted attempt may have left tables where zeroes belong.
-    base.set_length()?;
-    base.write_tables(l1_table, partial_table, bytes.div_ceil(layer.cluster_bytes))?;
-    base.write_refcounts()?;
-    base.set_length()?;
-    durable::sync(&base.file, path)?;
-    base.set_field(SIZE_FIELD, &bytes.to_be_bytes());
-    base.write(0, &base.header)?;
-    durable::sync(&base.file, path)
+    resizer.set_length()?;
+    resizer.write_tables(l1_table, partial_table, bytes.div_ceil(layer.cluster_bytes))?;
+    resizer.write_refcounts()?;
+    resizer.set_length()?;
+    durable::sync(&resizer.file, path)?;
+    resizer.set_field(SIZE_FIELD, &bytes.to_be_bytes());
+    resizer.write(0, &resizer.header)?;
+    durable::sync(&resizer.file, path)
 }
 
 struct BaseResizer<'a> {
@@ -75,8 +75,8 @@ impl BaseResizer<'_> {
         let length = self.file.metadata().map_err(|error| fault("inspect", self.path, &error))?.len();
         let counts_at = be64(&self.header, REFCOUNT_OFFSET_FIELD);
         let counts_bytes = be32(&self.header, REFCOUNT_CLUSTERS_FIELD) * self.cluster;
-        let stored = counts_bytes.min(length.saturating_sub(counts_at)).min(qcow2::L1_BYTES_MAX);
-        let blocks = qcow2::read_u64_table(&self.file, self.path, counts_at, stored)?;
+        let readable_bytes = counts_bytes.min(length.saturating_sub(counts_at)).min(qcow2::L1_BYTES_MAX);
+        let blocks = qcow2::read_u64_table(&self.file, self.path, counts_at, readable_bytes)?;
         let last_table = l1_table.iter().chain(&blocks).map(|at| at & OFFSET_MASK).max().unwrap_or(0);
         let l1_end = be64(&self.header, L1_OFFSET_FIELD) + 8 * l1_table.len() as u64;
         self.end = l1_end.max(counts_at + counts_bytes).max(last_table + 1).next_multiple_of(self.cluster);
@@ -174,8 +174,8 @@ impl BaseResizer<'_> {
     }
 
     fn set_length(&self) -> Result<(), Refusal> {
-        let set = durable::step("resize base").and_then(|()| self.file.set_len(self.end));
-        set.map_err(|error| fault("resize", self.path, &error))
+        let result = durable::step("resize base").and_then(|()| self.file.set_len(self.end));
+        result.map_err(|error| fault("resize", self.path, &error))
     }
 
     fn write(&self, at: u64, bytes: &[u8]) -> Result<(), Refusal> {

@@ -117,14 +117,14 @@ impl Job {
             return Ok(Outcome::NoRoom(refusal));
         }
         let base_path = self.layout.path(&self.backing);
-        let mut written = 0;
-        let complete = match &mut self.target {
+        let mut written_bytes = 0;
+        let finished_file = match &mut self.target {
             Target::Closed => return self.open_base(&base_path).map(|()| Outcome::Unfinished),
             Target::Measured(_) => return self.measure_space(budget).map(|()| Outcome::Unfinished),
             Target::Base(base) => {
                 self.cursor.copy(budget, &mut |at, content| match content {
                     RunContent::Data(data) => {
-                        written += self.holes.hole_bytes(base, at..at + data.len() as u64)?;
+                        written_bytes += self.holes.hole_bytes(base, at..at + data.len() as u64)?;
                         base.write(at, data)
                     }
                     RunContent::Zeroes(length) => base.zero(at, length),
@@ -135,7 +135,7 @@ impl Job {
             Target::Draft(draft) => {
                 let overlay = draft.take().ok_or_else(|| Refusal::not_found("file", &self.layers[0]))?;
                 self.cursor.copy(budget, &mut |at, content| match content {
-                    RunContent::Data(data) => overlay.write(at, data).map(|()| written += data.len() as u64),
+                    RunContent::Data(data) => overlay.write(at, data).map(|()| written_bytes += data.len() as u64),
                     RunContent::Zeroes(length) => overlay.zero(at, length),
                 })?;
                 match self.cursor.is_finished() {
@@ -144,9 +144,9 @@ impl Job {
                 }
             }
         };
-        self.reservation.written(written);
-        self.space_needed = self.space_needed.saturating_sub(written);
-        Ok(complete.map_or(Outcome::Unfinished, Outcome::Complete))
+        self.reservation.written(written_bytes);
+        self.space_needed = self.space_needed.saturating_sub(written_bytes);
+        Ok(finished_file.map_or(Outcome::Unfinished, Outcome::Complete))
     }
 
     /// Reserves disk space for the next step. The inner error means that there is not enough space.

@@ -80,8 +80,8 @@ impl ChainSurvey {
     /// Marks every file that backs several overlays as needed.
     fn mark_forks(&mut self) {
         let links: BTreeSet<&[String]> = self.chains.iter().flat_map(|chain| chain.names.windows(2)).collect();
-        let mut seen = BTreeSet::new();
-        for link in links.into_iter().filter(|link| !seen.insert(&link[1])) {
+        let mut backing_files = BTreeSet::new();
+        for link in links.into_iter().filter(|link| !backing_files.insert(&link[1])) {
             self.layers.entry(link[1].clone()).or_default().is_needed = true;
         }
     }
@@ -93,7 +93,7 @@ impl ReplicaStore {
         let tops: Vec<&PointEntry> = self.entries().collect();
         for (index, point) in tops.iter().enumerate().rev() {
             let is_listed = self.manifest.point(point.sequence).is_some();
-            let is_read = match purpose {
+            let is_in_use = match purpose {
                 FoldPurpose::Routine => is_listed && self.shared.is_in_use(point.sequence),
                 FoldPurpose::Room => !is_listed || self.shared.is_open(point.sequence),
             };
@@ -109,8 +109,8 @@ impl ReplicaStore {
                 let names = chain::chain(self.layout(), &disk.file)?;
                 for name in &names {
                     let layer = survey.layer_mut(name);
-                    layer.is_fixed |= is_read;
-                    layer.is_needed |= is_read;
+                    layer.is_fixed |= is_in_use;
+                    layer.is_needed |= is_in_use;
                 }
                 let top = survey.layer_mut(&disk.file);
                 top.is_needed = true;
@@ -162,11 +162,11 @@ impl ReplicaStore {
             chain.is_oldest
                 && self.merge_queue.jobs.iter().any(|job| job.is_merge() && chain.names.contains(&job.backing))
         };
-        let merging: BTreeSet<&String> =
+        let merging_files: BTreeSet<&String> =
             survey.chains.iter().filter(is_merging).flat_map(|chain| &chain.names).collect();
         for chain in &survey.chains {
             let mut stack = stack(chain);
-            stack.layers.truncate(chain.names.iter().take_while(|name| !merging.contains(name)).count());
+            stack.layers.truncate(chain.names.iter().take_while(|name| !merging_files.contains(name)).count());
             if let Some(window) = stack.due_fold() {
                 return start_fold(chain, &stack, window).map(Some);
             }

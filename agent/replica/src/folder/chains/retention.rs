@@ -45,8 +45,8 @@ impl ReplicaStore {
             self.manifest.points = before;
             return Err(refusal);
         }
-        let keep = usize::from(self.manifest.recovery_points).min(self.retention_limit()) + 1;
-        while let Some(at) = self.next_expired_point(keep).or_else(|| self.next_cancelled_point()) {
+        let keep_count = usize::from(self.manifest.recovery_points).min(self.retention_limit()) + 1;
+        while let Some(at) = self.next_expired_point(keep_count).or_else(|| self.next_cancelled_point()) {
             self.change_points(|points| drop(points.remove(at)))?;
         }
         self.run_small_jobs()?;
@@ -135,14 +135,14 @@ impl ReplicaStore {
         self.manifest.points.iter().enumerate().filter(move |(_, point)| !side_points.contains(&point.sequence))
     }
 
-    /// Returns the index of the oldest unpinned point outside the newest `keep`. Held points are not counted.
+    /// Returns the index of the oldest unpinned point outside the newest `keep_count`. Held points are not counted.
     ///
     /// A long-running copy can pin so many points that newer points must expire early.
-    fn next_expired_point(&self, keep: usize) -> Option<usize> {
+    fn next_expired_point(&self, keep_count: usize) -> Option<usize> {
         let counted: Vec<_> =
             self.main_chain_points().filter(|(_, point)| !self.shared.is_retained(point.sequence)).collect();
-        let keep = if self.main_chain_points().count() > OLDER_POINTS_MAX + 2 { keep.min(2) } else { keep };
-        let expired = &counted[..counted.len().saturating_sub(keep)];
+        let keep_count = if self.main_chain_points().count() > OLDER_POINTS_MAX + 2 { keep_count.min(2) } else { keep_count };
+        let expired = &counted[..counted.len().saturating_sub(keep_count)];
         expired.iter().find(|(_, point)| !self.shared.is_pinned(point.sequence)).map(|(at, _)| *at)
     }
 
@@ -151,47 +151,47 @@ impl ReplicaStore {
     pub(in crate::folder) fn unlist_heads(&mut self) {
         let mut points = std::mem::take(&mut self.manifest.points);
         let newest = points.last().map(|point| point.sequence);
-        let mut carried = 0;
+        let mut unlisted_bytes = 0;
         points.retain_mut(|point| {
-            let listed = point.stays || Some(point.sequence) == newest || self.shared.is_pinned(point.sequence);
-            if listed {
-                point.bytes += std::mem::take(&mut carried);
+            let stays_listed = point.stays || Some(point.sequence) == newest || self.shared.is_pinned(point.sequence);
+            if stays_listed {
+                point.bytes += std::mem::take(&mut unlisted_bytes);
             } else {
-                carried += point.bytes;
+                unlisted_bytes += point.bytes;
             }
-            listed
+            stays_listed
         });
         self.manifest.points = points;
     }
 
     /// Removes the store's unreferenced files, such as those of unlisted points and dropped change sets.
     pub(in crate::folder) fn remove_unused_files(&self) -> Result<(), Refusal> {
-        let mut wanted = BTreeSet::from([MANIFEST, LOCK].map(str::to_owned));
-        wanted.extend(self.overwritten.iter().cloned().chain(self.merge_queue.temporary_names()));
+        let mut needed_files = BTreeSet::from([MANIFEST, LOCK].map(str::to_owned));
+        needed_files.extend(self.overwritten.iter().cloned().chain(self.merge_queue.temporary_names()));
         for disk in self.entries().flat_map(|point| &point.disks) {
             // If a chain is broken, the files that it needs are unknown, so remove nothing.
             let Ok(names) = chain::chain(self.layout(), &disk.file) else { return Ok(()) };
-            wanted.extend(names);
-            wanted.insert(disk.leaves.clone());
+            needed_files.extend(names);
+            needed_files.insert(disk.leaves.clone());
         }
         for disk in self.manifest.newest().into_iter().chain(self.last_part()).flat_map(|point| &point.disks) {
-            wanted.insert(index_name(&disk.target));
+            needed_files.insert(index_name(&disk.target));
         }
-        wanted.extend(self.renamed_disks.keys().map(index_name));
+        needed_files.extend(self.renamed_disks.keys().map(index_name));
         for disk in &self.manifest.filling {
-            wanted.extend([index_name(&disk.target), filling_name(&disk.target)]);
+            needed_files.extend([index_name(&disk.target), filling_name(&disk.target)]);
         }
         let staged = self.staging.as_ref().map(|staging| &staging.set);
         for set in staged.into_iter().chain(&self.applying) {
-            wanted.extend(set.disks.iter().map(|(disk, _)| leaves_name(&disk.target, set.tip.sequence)));
+            needed_files.extend(set.disks.iter().map(|(disk, _)| leaves_name(&disk.target, set.tip.sequence)));
         }
-        let large = self.top_entry().into_iter().flat_map(|point| &point.disks);
-        wanted.extend(large.filter(|disk| hashed_pages(disk.bytes) > 0).map(|disk| spare_leaves_name(&disk.target)));
+        let newest_disks = self.top_entry().into_iter().flat_map(|point| &point.disks);
+        needed_files.extend(newest_disks.filter(|disk| hashed_pages(disk.bytes) > 0).map(|disk| spare_leaves_name(&disk.target)));
         let layout = self.layout();
-        let is_wanted =
-            |name: &String| wanted.contains(name) || (name.contains(REPLAY_INFIX) && self.shared.is_replaying());
-        for name in list_folder(layout)?.iter().filter(|name| is_ours(name) && !is_wanted(name)) {
-            match parse_leaves_name(name).map(|disk| spare_leaves_name(&disk)).filter(|spare| wanted.contains(spare)) {
+        let is_needed =
+            |name: &String| needed_files.contains(name) || (name.contains(REPLAY_INFIX) && self.shared.is_replaying());
+        for name in list_folder(layout)?.iter().filter(|name| is_ours(name) && !is_needed(name)) {
+            match parse_leaves_name(name).map(|disk| spare_leaves_name(&disk)).filter(|spare| needed_files.contains(spare)) {
                 Some(spare) => durable::rename(&layout.path(name), &layout.path(&spare))?,
                 None => durable::remove(&layout.path(name))?,
             }

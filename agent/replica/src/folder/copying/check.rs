@@ -47,7 +47,7 @@ struct IndexedDisk {
 
 impl IndexedDisk {
     fn is_damaged(&self, range: &Range<u64>) -> bool {
-        self.damage.iter().any(|part| part.start < range.end && range.start < part.end)
+        self.damage.iter().any(|damaged| damaged.start < range.end && range.start < damaged.end)
     }
 }
 
@@ -60,8 +60,8 @@ impl CopyVerifier {
             }
             let mut damage = Vec::new();
             for disk in &point.disks {
-                for part in self.check_disk(layout, disk)? {
-                    push_damage(&mut damage, disk, part.start..part.end);
+                for range in self.check_disk(layout, disk)? {
+                    push_damage(&mut damage, disk, range.start..range.end);
                 }
             }
             if !damage.is_empty() {
@@ -112,8 +112,8 @@ impl CopyVerifier {
 
 fn check_whole_disk(layout: &Layout, disk: &DiskEntry) -> Result<Vec<Damage>, Refusal> {
     let (content, index) = (PointDisk::open(layout, &disk.file, disk.bytes)?, layout.index(&disk.target));
-    let read = build_index(layout, &disk.target, &content);
-    if read.as_ref().is_ok_and(|root| *root == disk.root) {
+    let root_result = build_index(layout, &disk.target, &content);
+    if root_result.as_ref().is_ok_and(|root| *root == disk.root) {
         if open_valid_leaves(layout, disk).is_none() {
             rebuild_leaf_hashes(layout, disk)?;
         }
@@ -122,7 +122,7 @@ fn check_whole_disk(layout: &Layout, disk: &DiskEntry) -> Result<Vec<Damage>, Re
     // Read the disk again to locate the damage.
     let mut damage = Vec::new();
     find_disk_damage(layout, disk, Some(&content), &mut damage, &mut |_, _| Ok(()))?;
-    match read {
+    match root_result {
         Ok(_) => {}
         // The error was not caused by the content of the files.
         Err(refusal) if damage.is_empty() => return Err(refusal),
@@ -161,16 +161,16 @@ fn check_overlays(
     before: &IndexedDisk,
     unshared: &[String],
 ) -> Result<Vec<Damage>, Refusal> {
-    let (leaves, earlier) = (open_valid_leaves(layout, disk), open_valid_leaves(layout, &before.entry));
+    let (leaves, old_leaves) = (open_valid_leaves(layout, disk), open_valid_leaves(layout, &before.entry));
     let index = HashIndex::open_writable(&layout.index(&disk.target))?;
-    let (Some(leaves), Some(earlier), Some(mut index)) = (leaves, earlier, index) else {
+    let (Some(leaves), Some(old_leaves), Some(mut index)) = (leaves, old_leaves, index) else {
         return check_whole_disk(layout, disk);
     };
     index.set_root(None)?;
     let content = PointDisk::open(layout, &disk.file, disk.bytes)?;
     let mut layers =
         unshared.iter().map(|name| OwnClusters::open(&layout.path(name))).collect::<Result<Vec<_>, _>>()?;
-    let (mut new_hashes, mut old_hashes) = (leaves.hashes_from(0)?, earlier.hashes_from(0)?);
+    let (mut new_hashes, mut old_hashes) = (leaves.hashes_from(0)?, old_leaves.hashes_from(0)?);
     let (mut damage, mut buffer) = (Vec::new(), vec![0; LEAF_BYTES as usize]);
     let mut leaf = 0;
     while leaf < leaves.count() {
@@ -186,11 +186,11 @@ fn check_overlays(
         leaf += 1;
         let (start, was_damaged) = (range.start, before.is_damaged(&range));
         // No short-circuiting: each layer's cursor must advance.
-        let mut touched = false;
+        let mut is_in_overlay = false;
         for layer in &mut layers {
-            touched |= layer.touch(&range)?;
+            is_in_overlay |= layer.touch(&range)?;
         }
-        if !touched {
+        if !is_in_overlay {
             // The leaf is inherited from the previous point. If its hash differs, the overlay has lost a cluster.
             if was_damaged || expected != old {
                 push_damage(&mut damage, disk, range);
@@ -211,8 +211,8 @@ fn check_overlays(
 /// Counts the leading `leaves` that no layer allocates and that are undamaged in `before`, in whole regions.
 fn count_skippable_leaves(layers: &[OwnClusters], before: &IndexedDisk, leaves: Range<u64>) -> Result<u64, Refusal> {
     let (start, mut end) = (leaves.start * LEAF_BYTES, leaves.end * LEAF_BYTES);
-    for part in before.damage.iter().filter(|part| start < part.end) {
-        end = end.min(part.start.max(start));
+    for damaged in before.damage.iter().filter(|damaged| start < damaged.end) {
+        end = end.min(damaged.start.max(start));
     }
     for layer in layers {
         let mut at = start;

@@ -96,7 +96,7 @@ impl Import {
     pub fn data_of(&self, similar: &Similar) -> Vec<Range<u64>> {
         self.fetch_ranges
             .get(&similar.name)
-            .map_or_else(|| FetchRanges::whole_file(similar.bytes).data, |parts| parts.data.clone())
+            .map_or_else(|| FetchRanges::whole_file(similar.bytes).data, |ranges| ranges.data.clone())
     }
 
     /// Opens a destination file before its chunks arrive, creating it on first use.
@@ -115,20 +115,20 @@ impl Import {
     pub fn compare(&mut self, similar: &Similar, offset: u64, digests: &[[u8; 32]]) -> Result<(), Refusal> {
         let path = self.layout.path(&similar.name);
         let copy_error = |error: std::io::Error| fault("copy", &path, &error);
-        let local = File::open(&similar.local_path).map_err(|error| fault("open", &similar.local_path, &error))?;
-        let local_bytes = local.metadata().map_err(copy_error)?.len();
-        let (new, ranges) = self.prepare_file(&similar.name, similar.bytes)?;
+        let local_file = File::open(&similar.local_path).map_err(|error| fault("open", &similar.local_path, &error))?;
+        let local_bytes = local_file.metadata().map_err(copy_error)?.len();
+        let (new_file, ranges) = self.prepare_file(&similar.name, similar.bytes)?;
         let mut buffer = vec![0; DIGEST_BYTES as usize];
         for (start, digest) in (offset..similar.bytes).step_by(DIGEST_BYTES as usize).zip(digests) {
             let length = (similar.bytes - start).min(DIGEST_BYTES);
             let (piece, available) = (&mut buffer[..length as usize], local_bytes.saturating_sub(start).min(length));
             piece.fill(0);
-            local.read_exact_at(&mut piece[..available as usize], start).map_err(copy_error)?;
+            local_file.read_exact_at(&mut piece[..available as usize], start).map_err(copy_error)?;
             if blake3::hash(piece).as_bytes() != digest {
                 continue;
             }
             if !tree::is_zero(piece) {
-                durable::step("write copy").and_then(|()| new.write_all_at(piece, start)).map_err(copy_error)?;
+                durable::step("write copy").and_then(|()| new_file.write_all_at(piece, start)).map_err(copy_error)?;
             }
             match ranges.reused.last_mut() {
                 Some(last) if last.end == start => last.end += length,
@@ -143,8 +143,8 @@ impl Import {
     pub(super) fn next_range(&self, name: &str, size: u64, offset: u64) -> Option<(u64, u32)> {
         // A log's header is mostly a hole, and trailing zeroes of a chunk are not transferred.
         let size = if offset == 0 && is_log(name) { size.min(HEADER_BYTES) } else { size };
-        let part = self.fetch_ranges.get(name).map_or(Some(offset..size), |parts| parts.next_range(offset))?;
-        (!part.is_empty()).then(|| (part.start, (part.end - part.start).min(EXTENT_MAX as u64) as u32))
+        let range = self.fetch_ranges.get(name).map_or(Some(offset..size), |ranges| ranges.next_range(offset))?;
+        (!range.is_empty()).then(|| (range.start, (range.end - range.start).min(EXTENT_MAX as u64) as u32))
     }
 
     /// Syncs the files that were prepared for reuse or hole skipping, and makes them read-only.

@@ -123,11 +123,11 @@ impl CopySource {
     /// means that no more follow.
     pub fn runs(&self, file: &str, offset: u64) -> Result<Vec<(u64, u64)>, Refusal> {
         let (size, path) = (self.listed_size(file)?, self.pin.shared().layout.path(file));
-        let open = File::open(&path).map_err(|error| fault("open", &path, &error))?;
+        let handle = File::open(&path).map_err(|error| fault("open", &path, &error))?;
         let (mut runs, mut at) = (Vec::new(), offset);
         while at < size
             && runs.len() < RUNS_MAX
-            && let Some(data) = holes::next_data(&open, at).map_err(|error| fault("read", &path, &error))?
+            && let Some(data) = holes::next_data(&handle, at).map_err(|error| fault("read", &path, &error))?
         {
             at = data.end.min(size).next_multiple_of(DIGEST_BYTES).min(size);
             runs.push((data.start - data.start % DIGEST_BYTES, at));
@@ -167,10 +167,10 @@ impl CopySource {
             let opened = File::open(&path).map_err(|error| fault("open", &path, &error))?;
             self.open_file = Some((file.to_owned(), opened));
         }
-        let Some((_, open)) = &self.open_file else {
+        let Some((_, handle)) = &self.open_file else {
             return Err(fault("open", &path, &io::Error::other("the file is not open")));
         };
-        open.read_exact_at(&mut piece, offset).map_err(|error| fault("read", &path, &error))?;
+        handle.read_exact_at(&mut piece, offset).map_err(|error| fault("read", &path, &error))?;
         Ok(trim_trailing_zeroes(piece))
     }
 }

@@ -164,34 +164,34 @@ impl Import {
     /// Returns the next range to request, or `None` once all are requested. Requests may be pipelined.
     pub fn next_step(&mut self) -> Option<CopyStep> {
         loop {
-            let (at, offset) = self.next_request;
-            let (name, size) = self.files.get(at)?;
-            let part = if self.kept.contains(name) { None } else { self.next_range(name, *size, offset) };
-            let Some((offset, length)) = part else {
-                self.next_request = (at + 1, 0);
+            let (file_index, offset) = self.next_request;
+            let (name, size) = self.files.get(file_index)?;
+            let range = if self.kept.contains(name) { None } else { self.next_range(name, *size, offset) };
+            let Some((offset, length)) = range else {
+                self.next_request = (file_index + 1, 0);
                 continue;
             };
             let step = CopyStep { file: name.clone(), offset, length };
-            self.next_request = (at, offset + u64::from(length));
-            self.pending.push_back((at, step.clone()));
+            self.next_request = (file_index, offset + u64::from(length));
+            self.pending.push_back((file_index, step.clone()));
             return Some(step);
         }
     }
 
     /// Writes the response to the oldest pending request. A short `piece` is implicitly padded with zeroes.
     pub fn feed(&mut self, piece: &[u8]) -> Result<(), Refusal> {
-        let Some((at, step)) = self.pending.pop_front().filter(|(_, step)| piece.len() <= step.length as usize) else {
+        let Some((file_index, step)) = self.pending.pop_front().filter(|(_, step)| piece.len() <= step.length as usize) else {
             return Err(bad_copy_error("data that was not requested"));
         };
         let path = self.layout.path(&step.file);
-        if self.open_file.as_ref().is_none_or(|(open, _)| *open != at) {
+        if self.open_file.as_ref().is_none_or(|(open_index, _)| *open_index != file_index) {
             self.close_file()?;
             let file = match self.fetch_ranges.contains_key(&step.file) {
                 true => File::options().write(true).open(&path).map_err(|error| fault("open", &path, &error))?,
                 false => durable::create(&path)?,
             };
-            file.set_len(self.files[at].1).map_err(|error| fault("write", &path, &error))?;
-            self.open_file = Some((at, file));
+            file.set_len(self.files[file_index].1).map_err(|error| fault("write", &path, &error))?;
+            self.open_file = Some((file_index, file));
         }
         if let Some((_, file)) = &self.open_file {
             durable::step("write copy")
@@ -208,10 +208,10 @@ impl Import {
     }
 
     fn close_file(&mut self) -> Result<(), Refusal> {
-        let Some((at, file)) = self.open_file.take() else { return Ok(()) };
-        let path = self.layout.path(&self.files[at].0);
+        let Some((file_index, file)) = self.open_file.take() else { return Ok(()) };
+        let path = self.layout.path(&self.files[file_index].0);
         durable::sync(&file, &path)?;
-        if self.files[at].0 != MANIFEST {
+        if self.files[file_index].0 != MANIFEST {
             durable::set_read_only(&path, true)?;
         }
         Ok(())
@@ -249,9 +249,9 @@ impl Import {
             return Err(manifest::bad(&path, &format!("belongs to VM {}, not {}", manifest.vm, self.vm)));
         }
         // Take the results out, so that they are discarded if verification fails.
-        let mut checked = std::mem::take(&mut self.verifier);
-        checked.check(&self.layout, &manifest)?;
-        self.verifier = checked;
+        let mut verifier = std::mem::take(&mut self.verifier);
+        verifier.check(&self.layout, &manifest)?;
+        self.verifier = verifier;
         Ok(manifest)
     }
 
@@ -299,11 +299,11 @@ impl Import {
         if !branches_in(to).is_empty() {
             // Branches must survive, and they need the old folder's files. The two renames are not atomic, but an
             // importing node is not in the in-sync set, so a crash between them costs at most another copy.
-            let kept = new_former_path(to);
-            durable::rename(to, &kept)?;
+            let former_folder = new_former_path(to);
+            durable::rename(to, &former_folder)?;
             durable::rename(from, to)?;
             durable::sync_folder(parent)?;
-            return old_images::remove_record(&kept);
+            return old_images::remove_record(&former_folder);
         }
         durable::step("exchange")
             .and_then(|()| renameat_with(CWD, from, CWD, to, RenameFlags::EXCHANGE).map_err(Into::into))

@@ -86,8 +86,8 @@ impl ReplicaStore {
 
     /// Returns true if the point is listed but has not been verified yet.
     pub fn is_unread(&self, sequence: u64) -> bool {
-        let is_read = |proof: &Proof| proof.verified_at.is_some() || !proof.damage.is_empty();
-        self.manifest.point(sequence).is_some_and(|point| !self.proofs.of(point).is_some_and(is_read))
+        let was_examined = |proof: &Proof| proof.verified_at.is_some() || !proof.damage.is_empty();
+        self.manifest.point(sequence).is_some_and(|point| !self.proofs.of(point).is_some_and(was_examined))
     }
 
     /// Returns a description of the external modification that made the newest point unreliable, if any.

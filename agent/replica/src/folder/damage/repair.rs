@@ -102,14 +102,14 @@ impl ReplicaStore {
     /// Returns up to `limit` leaves within `damage` that are wrong in a listed point, oldest point first. Performs
     /// blocking I/O.
     pub fn wanted(&self, damage: &[Damage], limit: usize) -> Result<Vec<WantedLeaf>, Refusal> {
-        let (mut wanted, mut seen) = (Vec::new(), BTreeSet::new());
+        let (mut wanted, mut seen_hashes) = (Vec::new(), BTreeSet::new());
         for point in &self.manifest.points {
             for range in confirm_damage(self.layout(), point, damage)? {
                 self.for_each_leaf(point, &range, &mut |leaf| {
                     if wanted.len() == limit {
                         return ControlFlow::Break(());
                     }
-                    if seen.insert(leaf.hash) {
+                    if seen_hashes.insert(leaf.hash) {
                         wanted.push(leaf);
                     }
                     ControlFlow::Continue(())
@@ -205,7 +205,7 @@ impl ReplicaStore {
         point: &PointEntry,
         source: &mut dyn LeafSource,
     ) -> Result<Vec<Damage>, Refusal> {
-        let mut lost = Vec::new();
+        let mut lost_disks = Vec::new();
         for entry in &point.disks {
             let layout = self.layout().clone();
             let can_open = |entry: &DiskEntry| PointDisk::open(&layout, &entry.file, entry.bytes).is_ok();
@@ -219,10 +219,10 @@ impl ReplicaStore {
                 let disk =
                     listed.disk(&entry.target).filter(|disk| listed.sequence >= point.sequence && !can_open(disk));
                 if let Some(disk) = disk {
-                    let all = Damage { disk: entry.target.clone(), start: 0, end: disk.bytes };
-                    let known = &mut self.proofs.of_mut(&listed).damage;
-                    known.retain(|damage| damage.disk != entry.target);
-                    known.push(all);
+                    let whole_disk = Damage { disk: entry.target.clone(), start: 0, end: disk.bytes };
+                    let recorded_damage = &mut self.proofs.of_mut(&listed).damage;
+                    recorded_damage.retain(|damage| damage.disk != entry.target);
+                    recorded_damage.push(whole_disk);
                 }
             }
             self.proofs.save(&layout)?;
@@ -230,9 +230,9 @@ impl ReplicaStore {
             self.merge_queue.abandon();
             let file = Overlay::create(&layout, &entry.file, &below.file, entry.bytes)?.complete()?;
             self.replace_layer(&entry.file, &file)?;
-            lost.push(whole);
+            lost_disks.push(whole);
         }
-        Ok(lost)
+        Ok(lost_disks)
     }
 
     /// Writes the correct content of a leaf into the file that stores it. Returns false if no such file is found.
@@ -240,17 +240,17 @@ impl ReplicaStore {
         let layout = self.layout().clone();
         let Some(entry) = point.disk(&leaf.disk) else { return Ok(false) };
         let Ok(names) = chain::chain(&layout, &entry.file) else { return Ok(false) };
-        let mut owner = self.count_candidate_layers(point, leaf, &names)? - 1;
+        let mut layer_index = self.count_candidate_layers(point, leaf, &names)? - 1;
         // Write the whole leaf to the topmost layer that has any of it. Every point that reads that piece from this
         // layer also reads the rest of the leaf through it.
         let range = leaf.offset..leaf.offset + leaf.length;
-        for (at, name) in names[..owner].iter().enumerate() {
+        for (at, name) in names[..layer_index].iter().enumerate() {
             if OwnClusters::open(&layout.path(name))?.has_any(&range)? {
-                owner = at;
+                layer_index = at;
                 break;
             }
         }
-        self.apply_patch(&names[owner..], entry.bytes, &Patch { offset: leaf.offset, data })?;
+        self.apply_patch(&names[layer_index..], entry.bytes, &Patch { offset: leaf.offset, data })?;
         Ok(true)
     }
 
@@ -321,7 +321,7 @@ impl ReplicaStore {
     ///
     /// Clears the manifest's `doubted` flag once the newest point is intact. If the flag was set because of an external
     /// modification rather than recorded damage, the newest point is first read in full.
-    fn recheck_damage(&mut self, repaired: bool) -> Result<(), Refusal> {
+    fn recheck_damage(&mut self, did_repair: bool) -> Result<(), Refusal> {
         let layout = self.layout().clone();
         let is_newest_damaged = |store: &Self| {
             store
@@ -338,7 +338,7 @@ impl ReplicaStore {
         }
         self.record_stamps()?;
         self.proofs.save(&layout)?;
-        if repaired && self.manifest.doubted && !is_newest_damaged(self) && (had_damage || self.verify_newest().is_ok())
+        if did_repair && self.manifest.doubted && !is_newest_damaged(self) && (had_damage || self.verify_newest().is_ok())
         {
             (self.manifest.doubted, self.doubt) = (false, None);
             self.save_manifest()?;

@@ -92,8 +92,8 @@ impl ReplicaStore {
         }
         let entries: Vec<_> =
             self.manifest.points.iter().filter_map(|point| Some((point, point.disk(&disk)?))).collect();
-        let leaves = entries.iter().map(|(_, entry)| tree::node_count(entry.bytes, LEAF_BYTES)).max().unwrap_or(0);
-        let (mut slice, mut range) = (Slice::default(), leaf..leaves.min(leaf.saturating_add(SLICE_LEAVES_MAX)));
+        let leaf_count = entries.iter().map(|(_, entry)| tree::node_count(entry.bytes, LEAF_BYTES)).max().unwrap_or(0);
+        let (mut slice, mut range) = (Slice::default(), leaf..leaf_count.min(leaf.saturating_add(SLICE_LEAVES_MAX)));
         for (at, (point, entry)) in
             entries.iter().enumerate().filter(|(_, (point, _))| !self.can_skip_sweep(point, began))
         {
@@ -104,7 +104,7 @@ impl ReplicaStore {
                 break;
             }
         }
-        let next = match range.end < leaves {
+        let next = match range.end < leaf_count {
             true => Some((disk.clone(), range.end)),
             false => targets().filter(|target| **target > disk).min().map(|target| (target.clone(), 0)),
         };
@@ -166,8 +166,8 @@ fn leaves_match(
     {
         let range = leaf_byte_range(entry, leaf);
         if run.1 <= range.start {
-            let found = content.run_at(range.start, end - range.start)?;
-            run = (found.hole, range.start + found.length);
+            let stretch = content.run_at(range.start, end - range.start)?;
+            run = (stretch.hole, range.start + stretch.length);
         }
         let data = &mut buffer[..(range.end - range.start) as usize];
         let is_hole = run.0 && range.end <= run.1;
@@ -186,14 +186,14 @@ fn leaves_match(
     Ok(expected.len() as u64 == leaf_range.end - leaf_range.start)
 }
 
-/// Sets the flag in `marks` for each of `leaves` in which `layer` has a cluster.
-fn mark_clusters(layer: &OwnClusters, leaves: &Range<u64>, marks: &mut [bool]) -> Result<(), Refusal> {
+/// Sets the flag in `needs_read` for each of `leaves` in which `layer` has a cluster.
+fn mark_clusters(layer: &OwnClusters, leaves: &Range<u64>, needs_read: &mut [bool]) -> Result<(), Refusal> {
     let mut at = leaves.start * LEAF_BYTES;
     while at < leaves.end * LEAF_BYTES {
         let (is_allocated, end) = layer.run_at(at)?;
         if is_allocated {
             let (from, until) = (at / LEAF_BYTES - leaves.start, end.div_ceil(LEAF_BYTES) - leaves.start);
-            marks.iter_mut().take(until as usize).skip(from as usize).for_each(|mark| *mark = true);
+            needs_read.iter_mut().take(until as usize).skip(from as usize).for_each(|flag| *flag = true);
         }
         at = end;
     }

@@ -107,12 +107,12 @@ impl Proofs {
     /// Updates the stamps of files whose ctime alone changed (owner, mode or label). Returns true if there were any.
     pub(in crate::folder) fn accept_relabeling(&mut self, layout: &Layout) -> bool {
         let mut changed = false;
-        for (name, known) in &mut self.stamps {
+        for (name, recorded) in &mut self.stamps {
             if let Ok(Some(current)) = FileStamp::of(&layout.path(name))
-                && current != *known
-                && current == (FileStamp { ctime_nanos: current.ctime_nanos, ..*known })
+                && current != *recorded
+                && current == (FileStamp { ctime_nanos: current.ctime_nanos, ..*recorded })
             {
-                (*known, changed) = (current, true);
+                (*recorded, changed) = (current, true);
             }
         }
         changed

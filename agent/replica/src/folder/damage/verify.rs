@@ -80,8 +80,8 @@ pub(in crate::folder) fn leaf_byte_range(entry: &DiskEntry, leaf: u64) -> Range<
 ///
 /// No range is dropped, because a repair fixes only the listed ranges.
 pub(in crate::folder) fn push_damage(damage: &mut Vec<Damage>, entry: &DiskEntry, range: Range<u64>) {
-    let full = damage.len() >= RANGES_MAX;
-    match damage.last_mut().filter(|last| last.disk == entry.target && (last.end == range.start || full)) {
+    let is_full = damage.len() >= RANGES_MAX;
+    match damage.last_mut().filter(|last| last.disk == entry.target && (last.end == range.start || is_full)) {
         Some(last) => (last.start, last.end) = (last.start.min(range.start), last.end.max(range.end)),
 
         None => damage.push(Damage { disk: entry.target.clone(), start: range.start, end: range.end }),
@@ -94,26 +94,26 @@ pub(in crate::folder) fn confirm_damage(
     point: &PointEntry,
     damage: &[Damage],
 ) -> Result<Vec<Damage>, Refusal> {
-    let mut found = Vec::new();
-    for part in damage {
-        let Some(entry) = point.disk(&part.disk) else { continue };
-        let end = part.end.min(entry.bytes);
+    let mut confirmed = Vec::new();
+    for suspect in damage {
+        let Some(entry) = point.disk(&suspect.disk) else { continue };
+        let end = suspect.end.min(entry.bytes);
         let Ok(content) = PointDisk::open(layout, &entry.file, entry.bytes) else {
-            push_damage(&mut found, entry, 0..entry.bytes);
+            push_damage(&mut confirmed, entry, 0..entry.bytes);
             continue;
         };
         let leaves = HashIndex::open(&layout.path(&entry.leaves))?.filter(|leaves| leaves.node_bytes() == LEAF_BYTES);
         let Some(leaves) = leaves.filter(|leaves| leaves.disk_bytes() == entry.bytes) else {
-            find_disk_damage(layout, entry, Some(&content), &mut found, &mut |_, _| Ok(()))?;
+            find_disk_damage(layout, entry, Some(&content), &mut confirmed, &mut |_, _| Ok(()))?;
             continue;
         };
-        let range = part.start - part.start % LEAF_BYTES..end.next_multiple_of(LEAF_BYTES);
-        read_back::verify_range(&content, range, &leaves, &mut |_, wrong| {
-            wrong.into_iter().for_each(|(range, _)| push_damage(&mut found, entry, range));
+        let range = suspect.start - suspect.start % LEAF_BYTES..end.next_multiple_of(LEAF_BYTES);
+        read_back::verify_range(&content, range, &leaves, &mut |_, bad_leaves| {
+            bad_leaves.into_iter().for_each(|(range, _)| push_damage(&mut confirmed, entry, range));
             Ok(())
         })?;
     }
-    Ok(found)
+    Ok(confirmed)
 }
 
 impl ReplicaStore {
@@ -122,14 +122,14 @@ impl ReplicaStore {
     /// Every other listed point that shares the damage is marked too. If the newest point is damaged, the next change
     /// set must be a resync. Performs blocking I/O.
     ///
-    /// `known` is the result of [`ReplicaStore::damage_of`] from when verification started. Damage recorded since is
-    /// checked again, because the range may still have been intact when it was read.
+    /// `prior_damage` is the result of [`ReplicaStore::damage_of`] from when verification started. Damage recorded
+    /// since is checked again, because the range may still have been intact when it was read.
     pub fn take_examined(
         &mut self,
         point: &PointEntry,
         at: UnixMillis,
         damage: &[Damage],
-        known: &[Damage],
+        prior_damage: &[Damage],
     ) -> Result<Vec<u64>, Refusal> {
         let layout = self.layout().clone();
         let mut damaged = Vec::new();
@@ -137,25 +137,25 @@ impl ReplicaStore {
         let previous_damage = newest_damage(self);
         for listed in self.manifest.points.clone() {
             let is_examined = (listed.sequence, listed.root) == (point.sequence, point.root);
-            let found = if is_examined {
+            let point_damage = if is_examined {
                 let mut new_damage = self.damage_of(&listed);
-                new_damage.retain(|part| !known.contains(part) && !damage.contains(part));
+                new_damage.retain(|range| !prior_damage.contains(range) && !damage.contains(range));
                 [damage, &confirm_damage(&layout, &listed, &new_damage)?].concat()
             } else {
                 confirm_damage(&layout, &listed, damage)?
             };
-            if !is_examined && found.is_empty() {
+            if !is_examined && point_damage.is_empty() {
                 continue;
             }
             let proof = self.proofs.of_mut(&listed);
             proof.suspect &= !is_examined;
-            if found.is_empty() {
+            if point_damage.is_empty() {
                 proof.verified_at = Some(at);
             } else {
                 damaged.push(listed.sequence);
                 proof.verified_at = None;
             }
-            proof.damage = found;
+            proof.damage = point_damage;
         }
         self.proofs.trim(&self.manifest);
         self.proofs.save(&layout)?;
@@ -172,8 +172,8 @@ impl ReplicaStore {
 
     /// Marks the newest point as doubted, which forces a resync before more data is applied.
     fn mark_newest_doubted(&mut self, damage: &[Damage]) -> Result<(), Refusal> {
-        for part in damage {
-            self.trusted_indexes.remove(&part.disk);
+        for range in damage {
+            self.trusted_indexes.remove(&range.disk);
         }
         if !self.manifest.doubted {
             self.manifest.doubted = true;

@@ -66,7 +66,7 @@ impl Branch {
 
     /// Returns the evidence that permits deleting the branch because it has expired.
     pub fn expired(&self, now: UnixMillis, uses: &Uses) -> Result<Evidence, Refusal> {
-        let modified = |file: &Path| fs::metadata(file).and_then(|found| found.modified()).ok();
+        let modified = |file: &Path| fs::metadata(file).and_then(|metadata| metadata.modified()).ok();
         let expiry_set_at = modified(&self.folder.join(EXPIRY_FILE));
         let with_data = |file: PathBuf| {
             let is_unchanged = modified(&file).is_some_and(|modified| Some(modified) <= expiry_set_at);
@@ -143,7 +143,7 @@ pub(super) fn ensure_listable(folder: &Path) -> Result<(), Refusal> {
         listed.map_err(|error| fault("list", folder, &error))
     };
     list(durable::folder_of(folder))?;
-    former_folders(folder).iter().try_for_each(|kept| list(kept))
+    former_folders(folder).iter().try_for_each(|former| list(former))
 }
 
 /// Returns the ids of all branches of the replica in `folder`, including those in its former folders.
@@ -181,10 +181,10 @@ fn remove_branch(replica: &Path, id: PromotionId, evidence: &Evidence) -> Result
 /// Removes a branch of the replica in `folder`, whose store must be closed. Returns true if the branch existed. A
 /// former replica folder is deleted with its last branch.
 pub fn remove_from(folder: &Path, id: PromotionId, evidence: &Evidence) -> Result<bool, Refusal> {
-    if let Some(kept) = former_folders(folder).into_iter().find(|kept| branches_in(kept).contains(&id)) {
-        remove_branch(&kept, id, evidence)?;
-        if branches_in(&kept).is_empty() && !has_failovers(&kept) {
-            remove_folder(&kept)?;
+    if let Some(former) = former_folders(folder).into_iter().find(|former| branches_in(former).contains(&id)) {
+        remove_branch(&former, id, evidence)?;
+        if branches_in(&former).is_empty() && !has_failovers(&former) {
+            remove_folder(&former)?;
         }
         durable::sync_folder(durable::folder_of(folder))?;
         return Ok(true);
@@ -199,8 +199,8 @@ pub fn remove_from(folder: &Path, id: PromotionId, evidence: &Evidence) -> Resul
 impl ReplicaStore {
     /// Turns a run into a branch, keeping its writes and its base point. With `in_place`, the files keep their paths.
     pub(super) fn keep_run_as_branch(&mut self, id: PromotionId, in_place: bool) -> Result<(), Refusal> {
-        let Some(held) = self.runs.get(&id) else { return Ok(()) };
-        let (run, branch) = (run_name(id, held.is_test), self.layout().path(&folder_name(id)));
+        let Some(state) = self.runs.get(&id) else { return Ok(()) };
+        let (run, branch) = (run_name(id, state.is_test), self.layout().path(&folder_name(id)));
         if !in_place {
             durable::rename(&self.layout().path(&run), &branch)?;
         } else if !branch.is_symlink() {

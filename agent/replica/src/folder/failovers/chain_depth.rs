@@ -24,7 +24,7 @@ pub(in crate::folder) const BACKING_FILES_MAX: usize = 22;
 impl RunFolder {
     /// Returns true if [`ReplicaStore::shorten_below`] may have work to do. Does not need the store's lock.
     pub fn may_have_long_chains(&self) -> bool {
-        !self.long_chains().is_ok_and(|long| long.is_empty())
+        !self.long_chains().is_ok_and(|chains| chains.is_empty())
     }
 
     /// Returns the backing chains that are too long, each with its topmost file first.
@@ -43,8 +43,8 @@ impl ReplicaStore {
     /// Fails if `progress` fails or half of the initially free space is used up. Other runs need that space, and most
     /// libvirt versions can start the VM anyway.
     pub fn shorten_below(&mut self, run: &RunFolder, progress: Progress<'_>) -> Result<(), Refusal> {
-        let long = run.long_chains()?;
-        if long.is_empty() || !self.shared.may_skip_points() {
+        let long_chains = run.long_chains()?;
+        if long_chains.is_empty() || !self.shared.may_skip_points() {
             return Ok(());
         }
         self.ensure_not_overwritten()?;
@@ -53,7 +53,7 @@ impl ReplicaStore {
         self.shared.merge_later();
         let min_free = room::available(self.folder())? / 2;
         let mut progress = |bytes| progress(bytes).and_then(|()| self.require_free_space(min_free));
-        let shortened = long.iter().try_for_each(|names| {
+        let shortened = long_chains.iter().try_for_each(|names| {
             let (folded, below) = names.split_at(names.len() + 1 - BACKING_FILES_MAX);
             let draft = self.fold_to_temporary(folded, &below[0], &mut progress)?;
             self.shared.invalidate_listings();

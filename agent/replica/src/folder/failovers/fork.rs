@@ -109,8 +109,8 @@ impl ReplicaStore {
                 continue;
             }
             let index = self.content_index(&disk.target)?;
-            let stored = index.stored_bytes()?;
-            check_room(&disk.target, disk.bytes.min(stored / size_of::<Hash>() as u64 * BLOCK_BYTES))?;
+            let index_bytes = index.stored_bytes()?;
+            check_room(&disk.target, disk.bytes.min(index_bytes / size_of::<Hash>() as u64 * BLOCK_BYTES))?;
             let mut writer = sender.begin(&disk.target, disk.bytes)?;
             writer.push_index(&index)?;
             if writer.finish()? != disk.root {

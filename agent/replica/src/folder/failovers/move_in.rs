@@ -34,23 +34,23 @@ impl RunFolder {
         self.images().iter().filter_map(|image| FileStamp::of(&image.path).ok()?).collect()
     }
 
-    /// Returns an upper bound on the bytes that the VM wrote to its disk `used`. Fails if a point made from this run's
+    /// Returns an upper bound on the bytes that the VM wrote to `current_image`. Fails if a point made from this run's
     /// images would miss some of that data.
-    pub fn written_bytes(&self, used: &Image) -> Result<u64, Refusal> {
-        let own = self.own_disks()?.unwrap_or_default();
-        let why = match self.point().entry().disk(&used.target).and_then(|disk| self.find_image(disk)) {
-            _ if own.excluded.contains(&used.target) => return Ok(0),
-            None if own.disks.contains(&used.target) => "has moved",
+    pub fn written_bytes(&self, current_image: &Image) -> Result<u64, Refusal> {
+        let own_disks = self.own_disks()?.unwrap_or_default();
+        let why = match self.point().entry().disk(&current_image.target).and_then(|disk| self.find_image(disk)) {
+            _ if own_disks.excluded.contains(&current_image.target) => return Ok(0),
+            None if own_disks.disks.contains(&current_image.target) => "has moved",
             None => "has been added",
-            Some(image) if image.path != used.path => "has switched to a different image",
-            Some(image) if image.bytes != used.bytes => "has been resized",
+            Some(image) if image.path != current_image.path => "has switched to a different image",
+            Some(image) if image.bytes != current_image.bytes => "has been resized",
             Some(image) if links::has_snapshots(&image.path) => "has new snapshots",
             Some(image) => {
                 let file = std::fs::metadata(&image.path);
                 return Ok(file.map_or(image.bytes, |file| 512 * file.blocks()));
             }
         };
-        let message = format!("the VM's disk {} {why} since the failover", quoted(used.target.as_str()));
+        let message = format!("the VM's disk {} {why} since the failover", quoted(current_image.target.as_str()));
         Err(Refusal::new(Class::Refused, codes::OLD_IMAGE_UNUSABLE, message))
     }
 }

@@ -53,25 +53,25 @@ impl ReplicaStore {
     /// Starts or resumes the upload of a branch with these `disks`.
     ///
     /// The branch is based on a point with identical disks if there is one, otherwise on `near` or the newest point.
-    /// `start` is the point from which the failed-over VM started. The branch expires at `until` if it is never
+    /// `start` is the point from which the failed-over VM started. The branch expires at `expires_at` if it is never
     /// completed, or if `start` already has its content.
     pub fn begin_upload(
         &mut self,
         disks: Vec<(DiskSpec, Root)>,
         start: PointName,
         near: Option<u64>,
-        until: UnixMillis,
+        expires_at: UnixMillis,
     ) -> Result<Upload, Refusal> {
         if !disks.is_empty() {
             tree::check_disks(&disks.iter().map(|(disk, _)| disk.clone()).collect::<Vec<_>>())?;
         }
         let has_disks = |point: &&PointEntry| disks.iter().all(|disk| point.specs().contains(disk));
-        let sent = self.manifest.point(start.sequence).filter(has_disks);
-        let identical = sent.or_else(|| self.manifest.points.iter().find(has_disks));
+        let matching_start = self.manifest.point(start.sequence).filter(has_disks);
+        let identical = matching_start.or_else(|| self.manifest.points.iter().find(has_disks));
         let base = identical.or_else(|| self.manifest.point(near?)).or(self.manifest.newest());
         let base = base.ok_or_else(|| Refusal::not_found("point", "newest"))?;
         let base = PointName { sequence: base.sequence, root: base.root };
-        let was_sent = sent.is_some();
+        let was_sent = matching_start.is_some();
         // Derive the id from the content, so that a later connection resumes the same upload.
         let digest = blake3::keyed_hash(&start.root.0, &tree::content_root_of(&disks).0);
         let id = PromotionId(u128::from_be_bytes(std::array::from_fn(|at| digest.as_bytes()[at])));
@@ -94,12 +94,12 @@ impl ReplicaStore {
             base: self.pin(read_base_point(&folder)?)?,
             folder,
             disks,
-            expires_at: until,
+            expires_at,
             open_image: None,
         };
         if !branch.is_whole {
             upload.create_images()?;
-            set_expiry(&upload.folder, Some(until))?;
+            set_expiry(&upload.folder, Some(expires_at))?;
         }
         Ok(upload)
     }

@@ -84,8 +84,8 @@ pub(in crate::folder) fn copy_record(folder: &Path, copy: &Path) -> Result<(), R
 }
 
 /// Removes the record from a folder that is kept only for its branches.
-pub(in crate::folder) fn remove_record(kept: &Path) -> Result<(), Refusal> {
-    durable::remove(&kept.join(RECORD_FILE))
+pub(in crate::folder) fn remove_record(former_folder: &Path) -> Result<(), Refusal> {
+    durable::remove(&former_folder.join(RECORD_FILE))
 }
 
 /// Extends `uses` with the files needed by loop devices and by other images in the folders of `images`.
@@ -133,11 +133,11 @@ pub fn refuse_unfit(images: &[Image], disks: &[DiskSpec], uses: &Uses, volumes: 
 }
 
 impl ReplicaStore {
-    /// Records that `images` contain the point `sequence`. `sent` is the root hash from which the other site started.
+    /// Records that `images` contain the point `sequence`. The other site started from the root hash `sent_root`.
     pub fn record_old_images(
         &self,
         left_by: PromotionId,
-        sent: Root,
+        sent_root: Root,
         sequence: u64,
         images: &[Image],
     ) -> Result<(), Refusal> {
@@ -150,7 +150,7 @@ impl ReplicaStore {
             left_by,
             unverified: Some(PointName { sequence, root: point.root }),
             is_held: false,
-            was_sent: point.root == sent,
+            was_sent: point.root == sent_root,
             mount_points: images.iter().filter_map(|image| mounts::mount_point_of(stored_in(&image.path))).collect(),
             images: images.iter().filter_map(old).collect(),
             file: self.layout().path(RECORD_FILE),
@@ -201,8 +201,8 @@ impl OldImages {
     /// Reads the record from the replica `folder`. Does not need an open store.
     pub fn read(folder: &Path) -> Option<Self> {
         let file = folder.join(RECORD_FILE);
-        let found: Self = serde_json::from_slice(&std::fs::read(&file).ok()?).ok()?;
-        Some(Self { file, ..found })
+        let record: Self = serde_json::from_slice(&std::fs::read(&file).ok()?).ok()?;
+        Some(Self { file, ..record })
     }
 
     /// Removes the record: the VM runs from its images again, or never will.
@@ -282,8 +282,8 @@ impl OldImages {
             to.disks.iter().map(|disk| DiskSpec { target: disk.target.clone(), bytes: disk.bytes }).collect();
         refuse_unfit(&self.images(), &disks, writing.uses, writing.volumes)?;
         if let Some(point) = self.unverified.filter(|_| self.is_held) {
-            match writing.earlier.iter().find(|held| held.entry().root == point.root) {
-                Some(held) => held.verify(&mut |_| progress(0))?,
+            match writing.earlier.iter().find(|pinned| pinned.entry().root == point.root) {
+                Some(pinned) => pinned.verify(&mut |_| progress(0))?,
                 None => self.verify_kept_branch(progress)?,
             }
             self.unverified = None;
@@ -325,10 +325,10 @@ impl OldImages {
             (_, Some(stamps)) if writing.volumes.is_unchanged(&image.path, stamps)? => true,
             (Some((_, root)), _) => {
                 uncache(&image.path)?;
-                let found = read_back::compute_root(&WritableImage::open(image, writing.volumes)?, &mut |piece, _| {
+                let actual = read_back::compute_root(&WritableImage::open(image, writing.volumes)?, &mut |piece, _| {
                     progress(piece.offset)
                 })?;
-                *stamps = (found == Some(root.0)).then(|| writing.volumes.record(&image.path)).transpose()?;
+                *stamps = (actual == Some(root.0)).then(|| writing.volumes.record(&image.path)).transpose()?;
                 stamps.is_some()
             }
         };
@@ -354,13 +354,13 @@ impl OldImages {
             self.images[index].image.bytes = disk.bytes;
         }
         let OldImage { image, holds, .. } = self.images[index].clone();
-        let written = WritableImage::open(&image, volumes)?;
+        let writable = WritableImage::open(&image, volumes)?;
         let is_base = |point: &&PinnedPoint| {
             holds.is_some_and(|(_, root)| point.entry().disk(&disk.target).is_some_and(|disk| disk.root == root))
         };
         let ranges = match earlier.iter().find(is_base) {
             Some(base) => align_to_leaves(&disk_difference(base, to, &disk.target, usize::MAX)?.ranges, disk.bytes),
-            None => mismatched_ranges(&written, 0..disk.bytes, &leaves, progress)?,
+            None => mismatched_ranges(&writable, 0..disk.bytes, &leaves, progress)?,
         };
         self.images[index].holds = None;
         self.save()?;
@@ -373,18 +373,18 @@ impl OldImages {
                     Some((range, why)) => Err(to.damaged_error(disk, range.clone(), why)),
                     None => {
                         progress(piece.offset)?;
-                        written.write_at(evidence, piece.offset, piece.length, piece.data)
+                        writable.write_at(evidence, piece.offset, piece.length, piece.data)
                     }
                 },
             )?;
         }
-        written.flush()?;
+        writable.flush()?;
         // Reopen and evict, so that verification reads the disk rather than QEMU's or the kernel's cache.
-        drop(written);
+        drop(writable);
         uncache(&image.path)?;
-        let written = WritableImage::open(&image, volumes)?;
+        let writable = WritableImage::open(&image, volumes)?;
         for range in ranges {
-            if !mismatched_ranges(&written, range, &leaves, progress)?.is_empty() {
+            if !mismatched_ranges(&writable, range, &leaves, progress)?.is_empty() {
                 return Err(unusable_image_error(&image, "returned different data when read back after writing"));
             }
         }
@@ -395,17 +395,17 @@ impl OldImages {
     /// there is no such branch: it was then discarded or has expired.
     fn verify_kept_branch(&self, progress: Progress<'_>) -> Result<(), Refusal> {
         branch::ensure_listable(durable::folder_of(&self.file))?;
-        let kept = branch::former_folders(durable::folder_of(&self.file));
-        let mut branches = kept.iter().flat_map(|folder| branch::described_in(folder));
-        let Some(held) = branches.find(|branch| branch.id == self.left_by) else { return Ok(()) };
-        let disks = held.disks(&[])?;
+        let former_folders = branch::former_folders(durable::folder_of(&self.file));
+        let mut branches = former_folders.iter().flat_map(|folder| branch::described_in(folder));
+        let Some(saved_branch) = branches.find(|branch| branch.id == self.left_by) else { return Ok(()) };
+        let disks = saved_branch.disks(&[])?;
         for OldImage { image, holds, .. } in self.images.iter().filter(|old| old.new_because.is_none()) {
             let Some((_, root)) = holds else { continue };
-            let found = match disks.iter().find(|disk| disk.target == image.target) {
+            let branch_root = match disks.iter().find(|disk| disk.target == image.target) {
                 Some(disk) => read_back::compute_root(&Source::open(disk)?, &mut |_, _| progress(0))?,
                 None => None,
             };
-            if found != Some(root.0) {
+            if branch_root != Some(root.0) {
                 return Err(unusable_image_error(
                     image,
                     &format!("holds data that branch {} does not have", self.left_by),
@@ -428,21 +428,21 @@ fn mismatched_ranges(
     leaves: &HashIndex,
     progress: Progress<'_>,
 ) -> Result<Vec<Range<u64>>, Refusal> {
-    let mut found = Vec::new();
+    let mut ranges = Vec::new();
     read_back::verify_range(content, range, leaves, &mut |piece, mismatches| {
-        mismatches.into_iter().for_each(|(range, _)| push_range(&mut found, range));
+        mismatches.into_iter().for_each(|(range, _)| push_range(&mut ranges, range));
         progress(piece.offset)
     })?;
-    Ok(found)
+    Ok(ranges)
 }
 
 /// Widens `ranges`, given as offset and length, to leaf boundaries.
 fn align_to_leaves(ranges: &[(u64, u64)], bytes: u64) -> Vec<Range<u64>> {
-    let mut found = Vec::new();
+    let mut merged = Vec::new();
     for (offset, length) in ranges {
-        push_range(&mut found, offset - offset % LEAF_BYTES..(offset + length).next_multiple_of(LEAF_BYTES).min(bytes));
+        push_range(&mut merged, offset - offset % LEAF_BYTES..(offset + length).next_multiple_of(LEAF_BYTES).min(bytes));
     }
-    found
+    merged
 }
 
 fn push_range(ranges: &mut Vec<Range<u64>>, next: Range<u64>) {

@@ -38,11 +38,11 @@ pub struct Surplus {
 }
 
 impl ReplicaStore {
-    /// Returns the `own` points that are not held, except by the rewind journal, and on which no held point depends.
-    pub fn surplus(&self, own: OwnPoints) -> Result<Surplus, Refusal> {
+    /// Returns the `own_points` that are not held, except by the rewind journal, and on which no held point depends.
+    pub fn surplus(&self, own_points: OwnPoints) -> Result<Surplus, Refusal> {
         let is_unheld = |point: &&PointEntry| {
             let holds = self.shared.holds(point.sequence);
-            point.sequence >= own.first && holds.iter().all(|hold| hold.reason == HoldReason::Trail)
+            point.sequence >= own_points.first && holds.iter().all(|hold| hold.reason == HoldReason::Trail)
         };
         let (mut prunable, held): (Vec<_>, Vec<_>) = self.manifest.points.iter().partition(is_unheld);
         let needed = self.chain_files(&held)?;
@@ -63,13 +63,13 @@ impl ReplicaStore {
     }
 
     /// Prunes the [`ReplicaStore::surplus`] and returns it. Ends the current replication session.
-    pub fn give_way(&mut self, own: OwnPoints) -> Result<Surplus, Refusal> {
+    pub fn give_way(&mut self, own_points: OwnPoints) -> Result<Surplus, Refusal> {
         self.ensure_not_overwritten()?;
         self.ensure_not_frozen()?;
         self.detect_external_changes()?;
         self.is_session_stale = true;
         let number = self.fork_number()?;
-        let surplus = self.surplus(own)?;
+        let surplus = self.surplus(own_points)?;
         let is_kept = |point: &PointEntry| !surplus.points.contains(&point.sequence);
         let Some(newest) = self.manifest.newest().filter(|newest| !is_kept(newest)).cloned() else {
             self.change_points(|points| points.retain(is_kept))?;
@@ -82,8 +82,8 @@ impl ReplicaStore {
             self.trusted_indexes.remove(&disk.target);
             durable::remove(&self.layout().index(&disk.target))?;
         }
-        let last = self.manifest.points.iter().rfind(|point| point.sequence >= own.fork && is_kept(point));
-        let from = last.map_or(own.start, |point| PointName { sequence: point.sequence, root: point.root });
+        let last = self.manifest.points.iter().rfind(|point| point.sequence >= own_points.fork && is_kept(point));
+        let from = last.map_or(own_points.start, |point| PointName { sequence: point.sequence, root: point.root });
         self.fork_without(from, number, &surplus.points).map(|()| surplus)
     }
 }

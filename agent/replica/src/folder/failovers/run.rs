@@ -62,8 +62,8 @@ pub(in crate::folder) struct RunState {
     pub(in crate::folder) pin: Option<Pin>,
 }
 
-pub(in crate::folder) fn run_name(id: PromotionId, test: bool) -> String {
-    format!("{}{id}", if test { TEST_PREFIX } else { RUN_PREFIX })
+pub(in crate::folder) fn run_name(id: PromotionId, is_test: bool) -> String {
+    format!("{}{id}", if is_test { TEST_PREFIX } else { RUN_PREFIX })
 }
 
 fn parse_run_name(name: &str) -> Option<(PromotionId, bool)> {
@@ -81,18 +81,18 @@ fn list_runs(folder: &Path) -> Vec<(PromotionId, bool)> {
 }
 
 /// Returns the name of a run's folder while it is being created or deleted.
-pub(crate) fn partial_name(id: PromotionId, test: bool) -> String {
-    format!("{}{PARTIAL_SUFFIX}", run_name(id, test))
+pub(crate) fn partial_name(id: PromotionId, is_test: bool) -> String {
+    format!("{}{PARTIAL_SUFFIX}", run_name(id, is_test))
 }
 
 /// Returns the tests that have images in the replica `folder`. Does not need an open store.
 pub fn tests_in(folder: &Path) -> Vec<PromotionId> {
-    list_runs(folder).into_iter().filter(|(_, test)| *test).map(|(id, _)| id).collect()
+    list_runs(folder).into_iter().filter(|(_, is_test)| *is_test).map(|(id, _)| id).collect()
 }
 
 /// Returns true if the replica `folder` contains the images of a failover. Does not need an open store.
 pub fn has_failovers(folder: &Path) -> bool {
-    list_runs(folder).iter().any(|(_, test)| !test)
+    list_runs(folder).iter().any(|(_, is_test)| !is_test)
 }
 
 /// Returns the path of the images folder of failover `id` within the replica `folder`.
@@ -167,11 +167,11 @@ pub(in crate::folder) fn load_runs(shared: &std::sync::Arc<Shared>) -> Result<Ru
         if name.strip_suffix(PARTIAL_SUFFIX).and_then(parse_run_name).is_some() {
             remove_folder(&layout.path(&name))?;
         }
-        let Some((id, test)) = parse_run_name(&name).filter(|(id, _)| !branches.contains(id)) else { continue };
+        let Some((id, is_test)) = parse_run_name(&name).filter(|(id, _)| !branches.contains(id)) else { continue };
         runs.insert(
             id,
             RunState {
-                is_test: test,
+                is_test,
                 pin: read_base_point(&layout.path(&name))?.map(|point| Pin::new(shared, vec![point], false)),
             },
         );
@@ -206,8 +206,8 @@ pub struct RunFolder {
 }
 
 /// The error for a point that retention pruned between its selection and the start of the run.
-fn point_pruned_error(sequence: u64, test: bool) -> Refusal {
-    let undo = if test { "test VM --stop" } else { "cancel VM" };
+fn point_pruned_error(sequence: u64, is_test: bool) -> Refusal {
+    let undo = if is_test { "test VM --stop" } else { "cancel VM" };
     let message = format!("recovery point {sequence} was pruned just after it was selected");
     Refusal::new(Class::NotFound, codes::NOT_FOUND, message)
         .field("point")
@@ -217,14 +217,14 @@ fn point_pruned_error(sequence: u64, test: bool) -> Refusal {
 impl ReplicaStore {
     /// Creates or reopens a run on a listed point, which then remains listed, even across restarts. Fails if the
     /// point's root hash has changed.
-    pub fn begin_run(&mut self, id: PromotionId, point: PointName, test: bool) -> Result<RunFolder, Refusal> {
+    pub fn begin_run(&mut self, id: PromotionId, point: PointName, is_test: bool) -> Result<RunFolder, Refusal> {
         self.ensure_not_rewriting()?;
         // A fork may have relisted the same content under a new number, and the original point may be gone.
         let relisted = |newest: &&PointEntry| newest.root == point.root && newest.sequence > point.sequence;
         let relisted = self.manifest.newest().filter(relisted);
         let sequence = match self.manifest.point(point.sequence) {
             Some(listed) => listed.sequence,
-            None => relisted.ok_or_else(|| point_pruned_error(point.sequence, test))?.sequence,
+            None => relisted.ok_or_else(|| point_pruned_error(point.sequence, is_test))?.sequence,
         };
         let pinned = self.pin(Some(sequence))?;
         if pinned.entry().root != point.root {
@@ -232,17 +232,17 @@ impl ReplicaStore {
             return Err(Refusal::new(Class::Refused, codes::OTHER_CONTENT, message).field("point"));
         }
         let (layout, shared) = (self.layout().clone(), std::sync::Arc::clone(&self.shared));
-        let folder = layout.path(&run_name(id, test));
+        let folder = layout.path(&run_name(id, is_test));
         let exists = self.runs.contains_key(&id);
         if !exists {
-            let partial = layout.path(&partial_name(id, test));
+            let partial = layout.path(&partial_name(id, is_test));
             remove_folder(&partial)?;
             fs::create_dir(&partial).map_err(|error| fault("create", &partial, &error))?;
             durable::replace(&partial.join(BASE_POINT_FILE), sequence.to_string().as_bytes())?;
             durable::rename(&partial, &folder)?;
             durable::sync_folder(layout.folder())?;
             let pin = Some(Pin::new(&shared, vec![sequence], false));
-            self.runs.insert(id, RunState { is_test: test, pin });
+            self.runs.insert(id, RunState { is_test, pin });
         }
         Ok(RunFolder { id, point: pinned, folder, layout })
     }
@@ -382,13 +382,13 @@ impl RunFolder {
         let temporary = durable::temporary(&self.folder.join(IMAGES_FOLDER));
         remove_folder(&temporary)?;
         fs::create_dir(&temporary).map_err(|error| fault("create", &temporary, &error))?;
-        let (own, mut done) = (self.own_disks()?.unwrap_or_default().disks, 0);
+        let (own_disks, mut done) = (self.own_disks()?.unwrap_or_default().disks, 0);
         let origin = origin_branch(&self.layout, self.id)?;
-        for disk in self.point.entry().disks.iter().filter(|disk| !own.contains(&disk.target)) {
+        for disk in self.point.entry().disks.iter().filter(|disk| !own_disks.contains(&disk.target)) {
             let raw = raw(&disk.target);
             let path = image_path(&temporary, &disk.target, raw);
-            let mut copied = |bytes| progress(done + bytes);
-            if origin.as_ref().map_or(Ok(false), |branch| branch.copy_disk(&disk.target, &path, &mut copied))? {
+            let mut report = |bytes| progress(done + bytes);
+            if origin.as_ref().map_or(Ok(false), |branch| branch.copy_disk(&disk.target, &path, &mut report))? {
                 done += disk.bytes;
             } else if raw {
                 self.point.write_raw(&disk.target, &path, &mut |bytes| progress(done + bytes))?;

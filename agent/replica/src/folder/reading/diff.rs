@@ -49,13 +49,13 @@ pub fn difference(from: &PinnedPoint, to: &PinnedPoint, limit: usize) -> Result<
     targets.extend(to.entry().disks.iter().map(|disk| &disk.target));
     targets.sort();
     targets.dedup();
-    let (mut remaining, mut found) = (limit, Vec::new());
+    let (mut remaining, mut differences) = (limit, Vec::new());
     for target in targets {
         let disk = disk_difference(from, to, target, remaining)?;
         remaining -= disk.ranges.len();
-        found.push(disk);
+        differences.push(disk);
     }
-    Ok(found)
+    Ok(differences)
 }
 
 pub(in crate::folder) fn disk_difference(
@@ -67,7 +67,7 @@ pub(in crate::folder) fn disk_difference(
     let (left, right) = (from.entry().disk(target), to.entry().disk(target));
     let size = |disk: Option<&DiskEntry>| disk.map_or(0, |disk| disk.bytes);
     let (from_bytes, to_bytes) = (size(left), size(right));
-    let found = DiskDifference {
+    let difference = DiskDifference {
         target: target.to_string(),
         from_bytes,
         to_bytes,
@@ -75,7 +75,7 @@ pub(in crate::folder) fn disk_difference(
         ranges: Vec::new(),
         left_out: 0,
     };
-    let mut ranges = RangeCollector { limit, difference: found, pending: None };
+    let mut ranges = RangeCollector { limit, difference, pending: None };
     if let (Some(left), Some(right)) = (left, right)
         && (left.root, left.bytes) != (right.root, right.bytes)
     {

@@ -67,11 +67,11 @@ impl Offer {
         if node_bytes == LEAF_BYTES && !nodes.is_empty() {
             return leaves.read(first, HASHES);
         }
-        let mut sums = SummaryHashes::open(&leaves);
-        let stored = if node_bytes == PAGE_LEAVES * LEAF_BYTES { SummaryHashes::page } else { SummaryHashes::section };
+        let mut summaries = SummaryHashes::open(&leaves);
+        let read_summary = if node_bytes == PAGE_LEAVES * LEAF_BYTES { SummaryHashes::page } else { SummaryHashes::section };
         let mut hashes = Vec::new();
         for node in nodes {
-            match sums.as_mut().and_then(|sums| stored(sums, node)) {
+            match summaries.as_mut().and_then(|summaries| read_summary(summaries, node)) {
                 Some(hash) => hashes.push(hash),
                 None => hashes.extend(leaves.node_hashes(node_bytes, node, 1)?),
             }

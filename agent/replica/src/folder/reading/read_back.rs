@@ -82,7 +82,7 @@ fn hole_regions(piece: &Piece<'_>) -> Option<Range<u64>> {
 /// Returns the numbers of the leaves in `piece` that do not match their hashes.
 fn mismatched_leaves(piece: &Piece<'_>, leaves: &HashIndex) -> Result<Vec<u64>, Refusal> {
     let zero_regions = hole_regions(piece).map(|numbers| leaves.zero_regions(numbers.start)).transpose()?.unwrap_or(0);
-    let mut found = Vec::new();
+    let mut mismatches = Vec::new();
     for region in piece.regions().skip(zero_regions as usize) {
         let first = region.offset / LEAF_BYTES;
         let stored = leaves.read_stored(first, region.length.div_ceil(LEAF_BYTES))?;
@@ -91,12 +91,12 @@ fn mismatched_leaves(piece: &Piece<'_>, leaves: &HashIndex) -> Result<Vec<u64>, 
             |numbers: Range<u64>| stored[0] != UNKNOWN && tree::subtree_hash(&stored) == zeroes::region(numbers.start);
         if !hole_regions(&region).is_some_and(is_zeroes) {
             let all = (first..).zip(stored).zip(region.leaves());
-            found.extend(
+            mismatches.extend(
                 all.filter(|((at, hash), leaf)| !leaves.matches_data(*at, *hash, leaf.data)).map(|((at, _), _)| at),
             );
         }
     }
-    Ok(found)
+    Ok(mismatches)
 }
 
 /// The error message for each unreadable leaf, by leaf number.
@@ -109,12 +109,12 @@ fn read_parallel<T: Send>(
     sink: &mut dyn FnMut(&Piece<'_>, T, LeafErrors) -> Result<(), Refusal>,
 ) -> Result<(), Refusal> {
     let (reader, has_regions) = (LeafReader { content, errors: Mutex::default() }, regions::count(content.bytes()) > 0);
-    process_with_workers(WORKERS_MAX, &reader, &[range], has_regions, work, &mut |piece, found| {
+    process_with_workers(WORKERS_MAX, &reader, &[range], has_regions, work, &mut |piece, output| {
         let mut errors = reader.errors.lock();
         let later = errors.split_off(&(piece.offset + piece.length).div_ceil(LEAF_BYTES));
         let piece_errors = std::mem::replace(&mut *errors, later);
         drop(errors);
-        sink(piece, found, piece_errors)
+        sink(piece, output, piece_errors)
     })
 }
 

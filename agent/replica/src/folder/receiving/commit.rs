@@ -126,7 +126,7 @@ impl ReplicaStore {
     fn write_and_list_point(&mut self, set: &ChangeSet, digest: &Digest) -> Result<(), Refusal> {
         let disks = self.write_disks(set, digest)?;
         durable::sync_folder(self.layout().folder())?;
-        let changed = match self.manifest.points.is_empty() && !set.tip.is_part() {
+        let changed_bytes = match self.manifest.points.is_empty() && !set.tip.is_part() {
             // Initial replication data arrives before its change set, which may be empty.
             true => self.base_bytes(&disks)?,
             false => digest.data_bytes + self.last_part().map_or(0, |part| part.bytes),
@@ -136,7 +136,7 @@ impl ReplicaStore {
             root: set.tip.root,
             taken_at: set.taken_at,
             consistency: set.consistency,
-            bytes: changed,
+            bytes: changed_bytes,
             stays: set.stays,
             disks,
         };
@@ -240,7 +240,7 @@ impl ReplicaStore {
     ) -> Result<(), Refusal> {
         let (spec, root) = &set.disks[disk];
         let path = self.layout().index(&spec.target);
-        let filled = self.filling.remove(&spec.target).is_some();
+        let was_filling = self.filling.remove(&spec.target).is_some();
         let Some(mut index) = HashIndex::open_writable(&path)? else { return Ok(()) };
         if index.root() == Some(*root) && index.disk_bytes() == spec.bytes {
             return Ok(());
@@ -248,12 +248,12 @@ impl ReplicaStore {
         let before = before.and_then(|before| {
             before.disk(&spec.target).or_else(|| before.disk(self.renamed_disks.get(&spec.target)?))
         });
-        if before.is_some_and(|before| before.root == *root) && digest.changes(disk).next().is_none() && !filled {
+        if before.is_some_and(|before| before.root == *root) && digest.changes(disk).next().is_none() && !was_filling {
             // The index still describes the content from before a fork, and is updated on demand.
             return Ok(());
         }
         let is_trusted = self.trusted_indexes.remove(&spec.target);
-        let is_known = filled || is_trusted || before.is_some_and(|before| index.root() == Some(before.root));
+        let is_reliable = was_filling || is_trusted || before.is_some_and(|before| index.root() == Some(before.root));
         if index.disk_bytes() > spec.bytes {
             return durable::remove(&path);
         }
@@ -262,7 +262,7 @@ impl ReplicaStore {
         }
         digest.changes(disk).try_for_each(|change| patch_index(&mut index, &change?))?;
         // After a crash, the previous point may be gone. Checking the index costs 1/128 of reading the disk.
-        if !is_known && index.compute_root()? != Some(*root) {
+        if !is_reliable && index.compute_root()? != Some(*root) {
             return durable::remove(&path);
         }
         // Sync the hashes first: a power failure must not leave the new root with the old hashes.

@@ -74,8 +74,8 @@ impl ReplicaStore {
     /// Returns the newest content of a disk, or `None` if the replica does not know the disk.
     pub(in crate::folder) fn newest_content(&self, target: &DiskTarget) -> Option<DiskContent> {
         let listed = self.top_disk(target);
-        let filled = || self.manifest.filling.iter().find(|disk| disk.target == *target).cloned();
-        listed.map(DiskContent::Point).or_else(|| filled().map(DiskContent::Filling))
+        let filling_disk = || self.manifest.filling.iter().find(|disk| disk.target == *target).cloned();
+        listed.map(DiskContent::Point).or_else(|| filling_disk().map(DiskContent::Filling))
     }
 
     /// Returns hashes of a disk's newest content, for a resync. The result is empty for a newly added disk.
@@ -119,13 +119,13 @@ impl ReplicaStore {
             Some(DiskContent::Point(entry)) => {
                 let expected_root =
                     (!self.is_top_doubted() || self.trusted_indexes.contains(target)).then_some(entry.root);
-                let found = HashIndex::open(&self.layout().index(target))?;
-                let usable = |index: &HashIndex| {
+                let stored_index = HashIndex::open(&self.layout().index(target))?;
+                let is_usable = |index: &HashIndex| {
                     index.disk_bytes() == entry.bytes
                         && (self.trusted_indexes.contains(target)
                             || (expected_root.is_some() && index.root() == expected_root))
                 };
-                match found.filter(usable) {
+                match stored_index.filter(is_usable) {
                     Some(index) => Ok(index),
                     None if !self.is_top_doubted() && self.realign_index(&entry).unwrap_or(false) => {
                         self.open_index(target)
@@ -161,8 +161,8 @@ impl ReplicaStore {
             root
         } else {
             // The index describes the parts on top of this point, so leave it alone.
-            let found = read_back::compute_root(&content, &mut |_, _| ProgressSink(&layout.pulse).progress(0))?;
-            Root(found.unwrap_or_default())
+            let root_hash = read_back::compute_root(&content, &mut |_, _| ProgressSink(&layout.pulse).progress(0))?;
+            Root(root_hash.unwrap_or_default())
         };
         if root != entry.root {
             self.drop_damaged_parts()?;

@@ -88,10 +88,10 @@ impl ReplicaStore {
         self.save_manifest()?;
         let mut done_bytes = 0;
         for (number, ((spec, content), root)) in (0u16..).zip(disks) {
-            let pass = DiskScan { number, spec, content: *content, clock };
-            let imported = self.fill_from(&pass, &mut |bytes| progress(done_bytes + bytes));
+            let disk_scan = DiskScan { number, spec, content: *content, clock };
+            let imported = self.fill_from(&disk_scan, &mut |bytes| progress(done_bytes + bytes));
             let verified =
-                imported.and_then(|found| if found == *root { Ok(()) } else { Err(seed_damaged_error(&spec.target)) });
+                imported.and_then(|actual| if actual == *root { Ok(()) } else { Err(seed_damaged_error(&spec.target)) });
             if let Err(refusal) = verified {
                 for spec in &specs {
                     self.drop_filling(&spec.target)?;
@@ -104,8 +104,8 @@ impl ReplicaStore {
     }
 
     /// Recreates a disk's initial replication image from local content, and returns its root hash.
-    fn fill_from(&mut self, pass: &DiskScan<'_>, progress: Progress<'_>) -> Result<Root, Refusal> {
-        let DiskScan { number, spec, content, clock } = *pass;
+    fn fill_from(&mut self, disk_scan: &DiskScan<'_>, progress: Progress<'_>) -> Result<Root, Refusal> {
+        let DiskScan { number, spec, content, clock } = *disk_scan;
         self.drop_filling(&spec.target)?;
         let writer = self.scratch_index(spec)?;
         let mut allowance = Allowance::new(self.folder(), "a replica")?;
@@ -151,10 +151,10 @@ impl ReplicaStore {
         let is_first = self.manifest.points.is_empty();
         let mut roots = Vec::new();
         for (number, (spec, content)) in (0u16..).zip(disks) {
-            let pass = DiskScan { number, spec, content: *content, clock };
+            let disk_scan = DiskScan { number, spec, content: *content, clock };
             let root = match is_first {
-                true => self.fill_from(&pass, &mut |_| Ok(()))?,
-                false => self.scan_root(&pass)?,
+                true => self.fill_from(&disk_scan, &mut |_| Ok(()))?,
+                false => self.scan_root(&disk_scan)?,
             };
             roots.push((spec.clone(), root));
         }
@@ -197,8 +197,8 @@ impl ReplicaStore {
     }
 
     /// Computes a local disk's root hash without importing its data.
-    fn scan_root(&self, pass: &DiskScan<'_>) -> Result<Root, Refusal> {
-        let DiskScan { number, spec, content, clock } = *pass;
+    fn scan_root(&self, disk_scan: &DiskScan<'_>) -> Result<Root, Refusal> {
+        let DiskScan { number, spec, content, clock } = *disk_scan;
         let extent = |_: Extent| Ok(());
         let mut sink = CallbackSink { extent, done_bytes: 0, progress: &mut |_| Ok(()) };
         scan(content, number, Baseline::None, self.scratch_index(spec)?, clock, &mut sink).map(|report| report.root)

@@ -64,8 +64,8 @@ impl ReplicaStore {
             let pages = section * SECTION_PAGES..leaves.end.div_ceil(PAGE_LEAVES);
             if !changes.starts_before(leaves.end * LEAF_BLOCKS) {
                 let is_due = refreshed.start < pages.end && pages.start < refreshed.end;
-                let before = old.sums.as_mut().and_then(|sums| sums.section(section)).filter(|_| !is_due);
-                if before.is_some_and(|hash| writer.skip_section_if_same(hash))
+                let old_hash = old.sums.as_mut().and_then(|sums| sums.section(section)).filter(|_| !is_due);
+                if old_hash.is_some_and(|hash| writer.skip_section_if_same(hash))
                     || (old.is_zero(&leaves)? && writer.write_zero_section()?)
                 {
                     continue;
@@ -114,8 +114,8 @@ impl<I: Iterator<Item = Result<ExtentDigest, Refusal>>> ChangeCursor<I> {
     ) -> Result<(), Refusal> {
         let leaves = page * PAGE_LEAVES..tree::node_count(old.bytes, LEAF_BYTES).min((page + 1) * PAGE_LEAVES);
         let blocks = leaves.start * LEAF_BLOCKS..leaves.end * LEAF_BLOCKS;
-        let before = old.sums.as_mut().and_then(|sums| sums.page(page));
-        if let Some(hash) = before.filter(|_| !refresh && !self.starts_before(blocks.end))
+        let old_hash = old.sums.as_mut().and_then(|sums| sums.page(page));
+        if let Some(hash) = old_hash.filter(|_| !refresh && !self.starts_before(blocks.end))
             && writer.skip_page_if_same(hash)?
         {
             return Ok(());
@@ -123,8 +123,8 @@ impl<I: Iterator<Item = Result<ExtentDigest, Refusal>>> ChangeCursor<I> {
         if self.take_zeroes(&blocks)? || (!self.starts_before(blocks.end) && old.is_zero(&leaves)?) {
             return writer.write(&mut [UNKNOWN; PAGE_LEAVES as usize][..leaves.count()]);
         }
-        let mut known = old.leaf_hashes(&leaves, before)?.into_iter();
-        writer.write(&mut leaves.map(|leaf| self.leaf_hash(leaf, known.next(), old)).collect::<Result<Vec<_>, _>>()?)
+        let mut old_leaves = old.leaf_hashes(&leaves, old_hash)?.into_iter();
+        writer.write(&mut leaves.map(|leaf| self.leaf_hash(leaf, old_leaves.next(), old)).collect::<Result<Vec<_>, _>>()?)
     }
 
     /// Returns true if an unconsumed change starts before block `end`.
@@ -135,18 +135,18 @@ impl<I: Iterator<Item = Result<ExtentDigest, Refusal>>> ChangeCursor<I> {
     /// If a single change zeroes all of `blocks`, consumes those blocks and returns true.
     fn take_zeroes(&mut self, blocks: &Range<u64>) -> Result<bool, Refusal> {
         let covers = |change: &ExtentDigest| change.blocks.start <= blocks.start && blocks.end <= change.blocks.end;
-        let zeroes = self.next.as_ref().is_some_and(|change| change.hashes.is_empty() && covers(change));
-        if zeroes {
+        let is_zeroed = self.next.as_ref().is_some_and(|change| change.hashes.is_empty() && covers(change));
+        if is_zeroed {
             self.block_hash(blocks.end - 1)?;
         }
-        Ok(zeroes)
+        Ok(is_zeroed)
     }
 
-    /// Returns the new hash of `leaf`, given its old hash if `known`. Call in ascending order.
-    fn leaf_hash(&mut self, leaf: u64, known: Option<Hash>, old: &OldHashes<'_>) -> Result<Hash, Refusal> {
+    /// Returns the new hash of `leaf`, given its `old_hash` if that is known. Call in ascending order.
+    fn leaf_hash(&mut self, leaf: u64, old_hash: Option<Hash>, old: &OldHashes<'_>) -> Result<Hash, Refusal> {
         let first = leaf * LEAF_BLOCKS;
         let end = (first + LEAF_BLOCKS).min(tree::node_count(old.bytes, BLOCK_BYTES));
-        if let Some(hash) = known.filter(|_| !self.starts_before(end)) {
+        if let Some(hash) = old_hash.filter(|_| !self.starts_before(end)) {
             return Ok(hash);
         }
         let is_replaced =
@@ -192,21 +192,21 @@ struct OldHashes<'a> {
 
 impl<'a> OldHashes<'a> {
     fn new(index: &'a HashIndex, leaves: Option<(HashIndex, Option<SummaryHashes>)>, bytes: u64) -> Self {
-        let old = index.disk_bytes();
-        let is_same_size = old == bytes;
-        let (leaves, sums) = leaves.filter(|(leaves, _)| leaves.disk_bytes() == old).unzip();
+        let old_bytes = index.disk_bytes();
+        let is_same_size = old_bytes == bytes;
+        let (leaves, sums) = leaves.filter(|(leaves, _)| leaves.disk_bytes() == old_bytes).unzip();
         Self {
             index,
             leaves,
             sums: sums.flatten(),
             bytes,
             // A single-leaf disk stores its root hash, which is not valid as a leaf hash of a larger disk.
-            valid_leaves: match (is_same_size, old <= LEAF_BYTES) {
-                (true, _) => tree::node_count(old, LEAF_BYTES),
+            valid_leaves: match (is_same_size, old_bytes <= LEAF_BYTES) {
+                (true, _) => tree::node_count(old_bytes, LEAF_BYTES),
                 (false, true) => 0,
-                (false, false) => old / LEAF_BYTES,
+                (false, false) => old_bytes / LEAF_BYTES,
             },
-            valid_blocks: if is_same_size { index.count() } else { old / BLOCK_BYTES },
+            valid_blocks: if is_same_size { index.count() } else { old_bytes / BLOCK_BYTES },
             zero_until: 0,
         }
     }
@@ -223,10 +223,10 @@ impl<'a> OldHashes<'a> {
     /// Returns the still valid prefix of a page's old leaf hashes, verified against the page's `hash`.
     fn leaf_hashes(&self, page: &Range<u64>, hash: Option<Hash>) -> Result<Vec<Hash>, Refusal> {
         let Some(leaves) = &self.leaves else { return Ok(Vec::new()) };
-        let mut found = leaves.read_stored(page.start, page.end.min(self.valid_leaves).saturating_sub(page.start))?;
+        let mut hashes = leaves.read_stored(page.start, page.end.min(self.valid_leaves).saturating_sub(page.start))?;
         let mut merger = Merger::default();
-        merge_page(&mut merger, leaves.disk_bytes(), page.start, &mut found, true);
-        Ok(if self.sums.is_none() || hash == merger.finish(false) { found } else { Vec::new() })
+        merge_page(&mut merger, leaves.disk_bytes(), page.start, &mut hashes, true);
+        Ok(if self.sums.is_none() || hash == merger.finish(false) { hashes } else { Vec::new() })
     }
 
     fn block_hashes(&self, first: u64, end: u64) -> Result<Vec<Hash>, Refusal> {

@@ -31,7 +31,7 @@ const IN_PLACE_FILE_SYSTEMS: [u64; 3] = [0xef53, 0x5846_5342, 0x0102_1994];
 
 /// Returns true if the file system of `folder` overwrites blocks without allocating new ones.
 fn overwrites_in_place(folder: &Path) -> bool {
-    rustix::fs::statfs(folder).is_ok_and(|found| IN_PLACE_FILE_SYSTEMS.contains(&(found.f_type as u64)))
+    rustix::fs::statfs(folder).is_ok_and(|stats| IN_PLACE_FILE_SYSTEMS.contains(&(stats.f_type as u64)))
 }
 
 impl ReplicaStore {
@@ -86,8 +86,8 @@ impl ReplicaStore {
     fn bases_to_rewrite(&self, set: &ChangeSet, digest: &Digest) -> Result<Option<Vec<(usize, DiskEntry)>>, Refusal> {
         let Some(bases) = self.rewritable_bases(set)? else { return Ok(None) };
         let folder = self.layout().folder();
-        let copied = if overwrites_in_place(folder) { 0 } else { digest.counts.bytes };
-        let has_space = durable::free_bytes(folder)? > copied.saturating_add(FREE_MARGIN_BYTES);
+        let cow_bytes = if overwrites_in_place(folder) { 0 } else { digest.counts.bytes };
+        let has_space = durable::free_bytes(folder)? > cow_bytes.saturating_add(FREE_MARGIN_BYTES);
         Ok(Some(bases).filter(|bases| has_space && !bases.is_empty()))
     }
 

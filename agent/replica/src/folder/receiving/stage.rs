@@ -69,13 +69,13 @@ impl Staging {
             return Ok(None);
         }
         let newest = manifest.newest().map_or(0, |point| point.sequence);
-        let found = ChangeSetReader::open(&path).ok().and_then(|log| log.change_set().cloned());
-        let Some(set) = found.filter(|set| set.tip.point_number() > newest) else {
+        let logged_set = ChangeSetReader::open(&path).ok().and_then(|log| log.change_set().cloned());
+        let Some(set) = logged_set.filter(|set| set.tip.point_number() > newest) else {
             durable::remove(&path)?;
             return Ok(None);
         };
-        let (writer, found) = ChangeSetWriter::resume_with_heartbeat(&path, u64::MAX, &|| layout.pulse.beat())?;
-        Ok(Some(Self { set, writer, digest: None, order: found.order, is_complete: found.complete, padding: 0 }))
+        let (writer, inspection) = ChangeSetWriter::resume_with_heartbeat(&path, u64::MAX, &|| layout.pulse.beat())?;
+        Ok(Some(Self { set, writer, digest: None, order: inspection.order, is_complete: inspection.complete, padding: 0 }))
     }
 }
 
@@ -139,13 +139,13 @@ impl ReplicaStore {
                 let mut writer = staging.writer;
                 writer.flush()?;
                 drop(writer);
-                let (writer, found) =
+                let (writer, inspection) =
                     ChangeSetWriter::resume_with_heartbeat(&path, set.resume_at, &|| self.layout().pulse.beat())?;
                 self.staging = Some(Staging {
                     set: set.clone(),
                     writer,
                     digest: None,
-                    order: found.order,
+                    order: inspection.order,
                     is_complete: false,
                     padding: 0,
                 });
@@ -195,10 +195,10 @@ impl ReplicaStore {
                 "run `landfall vm resync VM` at the primary site if a resync does not start automatically",
             ));
         }
-        let listed = self.manifest.newest().map_or(0, |point| point.sequence);
-        if set.tip.point_number() <= listed || self.is_applied(set) {
+        let newest_listed = self.manifest.newest().map_or(0, |point| point.sequence);
+        if set.tip.point_number() <= newest_listed || self.is_applied(set) {
             let message =
-                format!("received {}, but the replica is already at point {listed} or later", describe_tip(set.tip));
+                format!("received {}, but the replica is already at point {newest_listed} or later", describe_tip(set.tip));
             return Err(refused_error(Code::StaleSequence.word(), message, "number points in ascending order"));
         }
         for disk in &disks {

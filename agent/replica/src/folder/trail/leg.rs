@@ -173,11 +173,11 @@ impl Leg {
     }
 
     pub(super) fn record_damage(&self, sequence: u64) -> Result<(), Refusal> {
-        let mut all = self.damaged();
-        if !self.path(TICKS_EXTENSION).exists() || !all.insert(sequence) || all.len() > DAMAGED_LOGS_MAX {
+        let mut damaged = self.damaged();
+        if !self.path(TICKS_EXTENSION).exists() || !damaged.insert(sequence) || damaged.len() > DAMAGED_LOGS_MAX {
             return Ok(());
         }
-        durable::replace(&self.path(DAMAGED_EXTENSION), &serde_json::to_vec(&all).unwrap_or_default())
+        durable::replace(&self.path(DAMAGED_EXTENSION), &serde_json::to_vec(&damaged).unwrap_or_default())
     }
 
     pub(super) fn remove(&self) -> Result<(), Refusal> {

@@ -123,10 +123,10 @@ impl ReplicaStore {
 
     /// Retains the base point of each segment, and deletes segments whose base is no longer listed.
     pub(in crate::folder) fn reconcile_trail(&self) {
-        let Trail { legs, leftovers: remains, .. } = self.trail();
+        let Trail { legs, leftovers, .. } = self.trail();
         let (bases, lost): (Vec<u64>, _) =
             legs.iter().map(|leg| leg.base).partition(|base| self.manifest.point(*base).is_some());
         self.shared.set_trail_bases(bases);
-        lost.iter().chain(&remains).for_each(|base| leg::remove_leftovers(self.folder(), *base));
+        lost.iter().chain(&leftovers).for_each(|base| leg::remove_leftovers(self.folder(), *base));
     }
 }

@@ -231,7 +231,7 @@ impl Replay {
     fn write_leaves(&self, disk: &DiskEntry, below: &DiskEntry, written: &[Range<u64>]) -> Result<Root, Refusal> {
         let (layout, content) = (self.start.layout(), self.start.open_disk(disk)?);
         let count = tree::node_count(disk.bytes, LEAF_BYTES);
-        let old = open_valid_leaves(layout, below);
+        let old_leaves = open_valid_leaves(layout, below);
         // If the disk has grown, its old last leaf may have been short, or hashed as the root.
         let reusable = if disk.bytes == below.bytes { count } else { (below.bytes - 1) / LEAF_BYTES };
         let path = layout.path(&disk.leaves);
@@ -240,23 +240,23 @@ impl Replay {
         let mut first = 0;
         while first < count {
             let section = first..first + SECTION_LEAVES;
-            while written.next_if(|part| part.end <= first * LEAF_BYTES).is_some() {}
-            let is_unwritten = written.peek().is_none_or(|part| section.end * LEAF_BYTES <= part.start);
-            if let Some(old) = old.as_ref().filter(|_| is_unwritten && first.is_multiple_of(SECTION_LEAVES))
-                && old.has_only_zeroes(section)?
+            while written.next_if(|extent| extent.end <= first * LEAF_BYTES).is_some() {}
+            let is_unwritten = written.peek().is_none_or(|extent| section.end * LEAF_BYTES <= extent.start);
+            if let Some(index) = old_leaves.as_ref().filter(|_| is_unwritten && first.is_multiple_of(SECTION_LEAVES))
+                && index.has_only_zeroes(section)?
                 && writer.write_zero_section()?
             {
                 first += SECTION_LEAVES;
                 continue;
             }
             let end = count.min(first + PAGE_LEAVES);
-            let known =
-                old.as_ref().filter(|_| first < reusable).map(|old| old.read_stored(first, end.min(reusable) - first));
-            let mut known = known.transpose()?.unwrap_or_default().into_iter();
+            let old_hashes =
+                old_leaves.as_ref().filter(|_| first < reusable).map(|index| index.read_stored(first, end.min(reusable) - first));
+            let mut old_hashes = old_hashes.transpose()?.unwrap_or_default().into_iter();
             let hash = |leaf: u64| {
                 let range = leaf_byte_range(disk, leaf);
-                while written.next_if(|part| part.end <= range.start).is_some() {}
-                match known.next().filter(|_| written.peek().is_none_or(|part| range.end <= part.start)) {
+                while written.next_if(|extent| extent.end <= range.start).is_some() {}
+                match old_hashes.next().filter(|_| written.peek().is_none_or(|extent| range.end <= extent.start)) {
                     Some(hash) => Ok(hash),
                     None => hash_leaf(&content, range, &mut buffer),
                 }

@@ -51,7 +51,7 @@ impl Tick {
         if record[CHECKSUM_OFFSET..] != checksum(record) {
             return None;
         }
-        let [sequence, at, taken_at, kind, bytes, log_bytes, stored] =
+        let [sequence, at, taken_at, kind, bytes, log_bytes, cumulative_bytes] =
             record.as_chunks().0.first_chunk()?.map(u64::from_le_bytes);
         Some(Self {
             tip: Tip { sequence, root: Root(*record[ROOT_OFFSET..].first_chunk()?) },
@@ -60,7 +60,7 @@ impl Tick {
             consistency: *CONSISTENCIES.get(usize::try_from(kind).ok()?)?,
             bytes,
             log_bytes,
-            cumulative_bytes: stored,
+            cumulative_bytes,
         })
     }
 

@@ -48,10 +48,10 @@ pub(in crate::folder) fn read_best_effort(path: &Path, offset: u64, piece: &mut 
 impl Trail {
     /// Returns the names and sizes of the journal's metadata files.
     pub(in crate::folder) fn metadata_files(&self) -> impl Iterator<Item = (String, u64)> {
-        let cut = self.cut_at().and_then(|_| fs::metadata(self.folder.join(TRUNCATION_FILE)).ok());
+        let truncation_file = self.cut_at().and_then(|_| fs::metadata(self.folder.join(TRUNCATION_FILE)).ok());
         let legs =
             self.legs.iter().map(|leg| (leg::file_name(leg.base, TICKS_EXTENSION), leg.records * RECORD_BYTES as u64));
-        legs.chain(cut.map(|file| (TRUNCATION_FILE.to_owned(), file.len())))
+        legs.chain(truncation_file.map(|file| (TRUNCATION_FILE.to_owned(), file.len())))
     }
 }
 

@@ -36,14 +36,14 @@ impl ChangeSetReader {
     pub fn open(path: &Path) -> Result<Self, Refusal> {
         let mut file = File::open(path).map_err(|error| fault("open", path, &error))?;
         let mut head = Vec::new();
-        let failed = |error: io::Error| fault("read", path, &error);
-        Read::by_ref(&mut file).take(HEADER_BYTES).read_to_end(&mut head).map_err(failed)?;
+        let read_error = |error: io::Error| fault("read", path, &error);
+        Read::by_ref(&mut file).take(HEADER_BYTES).read_to_end(&mut head).map_err(read_error)?;
         let Some(change_set) = decode_header(&head) else {
             let message =
                 format!("{} is not a change set, or its header is incomplete", quoted(&path.to_string_lossy()));
             return Err(Refusal::new(Class::Failed, codes::BAD_CHANGE_SET, message).field("path"));
         };
-        file.seek(SeekFrom::Start(HEADER_BYTES)).map_err(failed)?;
+        file.seek(SeekFrom::Start(HEADER_BYTES)).map_err(read_error)?;
         let file = BufReader::with_capacity(BUFFER_BYTES, file);
         Ok(Self {
             file,
@@ -72,8 +72,8 @@ impl ChangeSetReader {
     }
 
     pub(in crate::image) fn damaged_error(&self) -> Refusal {
-        let shown = quoted(&self.path.to_string_lossy());
-        Refusal::new(Class::Failed, Code::Damaged.word(), format!("{shown} is damaged at extent {}", self.next_number))
+        let quoted_path = quoted(&self.path.to_string_lossy());
+        Refusal::new(Class::Failed, Code::Damaged.word(), format!("{quoted_path} is damaged at extent {}", self.next_number))
             .field("path")
             .remedy("restore the replica from another copy")
     }
