@@ -42,8 +42,8 @@ fn matches_name(text: &str, cap: &Fqdn, name: Option<&ClusterName>) -> bool {
 }
 
 fn site_name<'a>(state: &'a State, cap: &Fqdn) -> Option<&'a ClusterName> {
-    let own = state.found.as_ref().filter(|_| state.cap() == Some(cap)).map(|found| &found.cluster);
-    own.or_else(|| state.peers.get(cap).map(|peer| &peer.cluster))
+    let own_name = state.found.as_ref().filter(|_| state.cap() == Some(cap)).map(|found| &found.cluster);
+    own_name.or_else(|| state.peers.get(cap).map(|peer| &peer.cluster))
 }
 
 /// Returns true if `text` is the name or the CAP of the site `cap`.
@@ -85,7 +85,7 @@ fn resolve_goal(state: &State, request: &RunRequest, scope: &FailbackScope) -> R
     let named = request.peer.as_ref();
     let receives = |cap: &Fqdn| state.replicas.values().any(|replica| replica.primary == *cap);
     let sends = |cap: &Fqdn| state.primaries.values().any(|primary| primary.to == *cap);
-    let moved = || Ok((Goal::Move, pick_peer(state, named, "peer", sends)?));
+    let planned_move = || Ok((Goal::Move, pick_peer(state, named, "peer", sends)?));
     match (request.goal, request.site.as_deref()) {
         (Some(Goal::Failback), None) => Ok((Goal::Failback, scope.peer(state)?)),
         _ if scope.to.is_some() || !scope.with.is_empty() => {
@@ -98,7 +98,7 @@ fn resolve_goal(state: &State, request: &RunRequest, scope: &FailbackScope) -> R
             let by_cap = sites().find(|cap| matches_name(site, cap, None));
             let by_name: Vec<&Fqdn> = sites().filter(|cap| names_site(state, site, cap)).collect();
             match by_cap.or(by_name.first().copied().filter(|_| by_name.len() == 1)) {
-                Some(cap) if state.cap() == Some(cap) => moved(),
+                Some(cap) if state.cap() == Some(cap) => planned_move(),
                 Some(cap) => Ok((Goal::Failover, cap.clone())),
                 None => Err(Refusal::not_found("site", site)
                     .remedy(format!("specify the site to fail over from: {}", join_caps(sites())))),
@@ -117,7 +117,7 @@ fn run_options(node: &Node, goal: Goal, request: &RunRequest, overcommit: bool) 
         ("start", start_at.is_some() && !is_move),
         ("keep", keep && goal != Goal::Drill),
     ];
-    if let Some((option, _)) = misplaced.iter().find(|(_, is)| *is) {
+    if let Some((option, _)) = misplaced.iter().find(|(_, is_misplaced)| *is_misplaced) {
         let message = format!("--{option} cannot be used for a {}", goal_noun(goal));
         return Err(Refusal::new(Class::Usage, codes::INVALID_VALUE, message)
             .field(option)
@@ -175,8 +175,8 @@ pub async fn start_run(
     let begun_at = node.outside.clock.wall();
     let is_open = |run: &SiteRun| !run.cancelled && run.vms.iter().any(|row| !row.progress.step.is_over());
     if let Some(active) = state.site.active().find(|(_, run)| run.goal == goal && run.peer == peer && is_open(run)) {
-        let asked = RunSelection { options, overcommit, only: &selection.only, except: &selection.except };
-        repeated_commands::check_same_request(&state, active, &asked, begun_at)?;
+        let requested = RunSelection { options, overcommit, only: &selection.only, except: &selection.except };
+        repeated_commands::check_same_request(&state, active, &requested, begun_at)?;
         ensure_no_new_options(&state, active.0, &choices)?;
         if scope.with.iter().any(|vm| active.1.row(*vm).is_none()) {
             state.refuse_run(&peer, goal)?;
@@ -186,9 +186,9 @@ pub async fn start_run(
     state.refuse_run(&peer, goal)?;
     let token = PromotionId(node.outside.random.u128());
     let is_home = goal == Goal::Failback && scope.to.is_none() && scope.departing_vms(&state, &peer).is_empty();
-    let named = if goal == Goal::Move || is_home { state.cap().unwrap_or(&peer) } else { &peer };
-    let named = (goal != Goal::Drill).then(|| named.clone());
-    if let Some(site) = named.as_ref().filter(|_| !request.dry_run) {
+    let site_to_confirm = if goal == Goal::Move || is_home { state.cap().unwrap_or(&peer) } else { &peer };
+    let site_to_confirm = (goal != Goal::Drill).then(|| site_to_confirm.clone());
+    if let Some(site) = site_to_confirm.as_ref().filter(|_| !request.dry_run) {
         confirm_site(&state, site, request.name.as_deref(), request.yes)?;
     }
     let (vms, findings, dry_run) = (Vec::new(), None, request.dry_run);
@@ -214,7 +214,7 @@ pub async fn start_run(
         plan_start(context, run, &selection, overcommit, dry_run).await
     };
     if dry_run {
-        return Ok(RunStatus { confirm_with: named, ..plan_status(context, &state, plan) });
+        return Ok(RunStatus { confirm_with: site_to_confirm, ..plan_status(context, &state, plan) });
     }
     commit_plan(context, plan, &choices).await
 }
@@ -254,8 +254,8 @@ async fn failback_from_home(
         }
         return Ok(plan);
     }
-    let asked = planned_move::failback_request(&context.node.state(), &run, selection, choices, dry_run);
-    let remote = planned_move::ask_for_plan(context, &run.peer, asked).await?;
+    let request = planned_move::failback_request(&context.node.state(), &run, selection, choices, dry_run);
+    let remote = planned_move::ask_for_plan(context, &run.peer, request).await?;
     Ok(RunPlan { run: SiteRun { vms: remote.run.vms, ..run }, ..remote })
 }
 
@@ -285,11 +285,11 @@ pub(super) async fn commit_plan(
 /// Returns an error if a VM is already failed over from a later recovery point than `--before` allows.
 async fn before_conflict_error(context: &AgentContext, state: &State, run: &SiteRun) -> Option<Refusal> {
     let before = run.options.before.filter(|_| run.goal == Goal::Failover)?;
-    let staying = run.taking_part().filter(|row| !repeated_commands::may_rewind(state, run, row.vm));
-    for vm in staying.map(|row| state.vm(row.vm)) {
+    let unrewound_rows = run.taking_part().filter(|row| !repeated_commands::may_rewind(state, run, row.vm));
+    for vm in unrewound_rows.map(|row| state.vm(row.vm)) {
         let (Some(promotion), Some(replica)) = (vm.promotion, vm.replica) else { continue };
-        let wanted = failover::find_point(context, state, replica, Some(before), None).await.unwrap_or_default();
-        if wanted.is_none_or(|wanted| wanted.sequence < promotion.point.sequence) {
+        let wanted_point = failover::find_point(context, state, replica, Some(before), None).await.unwrap_or_default();
+        if wanted_point.is_none_or(|wanted_point| wanted_point.sequence < promotion.point.sequence) {
             let (name, point) = (&replica.vm.name, promotion.point.sequence);
             let message = format!(
                 "{name} is already running here from recovery point {point}, which was not taken before {}",
@@ -318,7 +318,7 @@ pub(super) fn plan_status(
 ) -> RunStatus {
     let mut status = run_view::run_status(state, None, &run, context.monitor.unreachable_since(&run.peer));
     for vm in &mut status.vms {
-        vm.notes.extend(notes.iter().filter(|(of, _)| *of == vm.uuid).map(|(_, note)| note.clone()));
+        vm.notes.extend(notes.iter().filter(|(note_vm, _)| *note_vm == vm.uuid).map(|(_, note)| note.clone()));
     }
     if matches!(run.goal, Goal::Failover | Goal::Drill) {
         status.memory =
@@ -328,8 +328,8 @@ pub(super) fn plan_status(
         status.summary.extend(drill.map(|took| format!(" The last drill took {}.", format_duration(took))));
     }
     if run.goal == Goal::Failback {
-        let by_replica = run.taking_part().filter(|row| !run.plans_rounds(row)).count();
-        let which = if by_replica == run.taking_part().count() {
+        let via_replica_count = run.taking_part().filter(|row| !run.plans_rounds(row)).count();
+        let which = if via_replica_count == run.taking_part().count() {
             ""
         } else {
             " of the VMs that need a replica at the home site"
@@ -339,7 +339,7 @@ pub(super) fn plan_status(
         } else {
             "now"
         };
-        warnings.extend((by_replica > 0).then(|| {
+        warnings.extend((via_replica_count > 0).then(|| {
             format!(
                 "The failovers{which} become final {when}. This deletes the hourly recovery points from before \
                  the failover."
@@ -364,8 +364,8 @@ pub fn find_run(
     RunSelector(number): RunSelector,
     fits: impl Fn(&SiteRun) -> bool,
 ) -> Result<(u64, &SiteRun), Refusal> {
-    let found = state.site.runs.iter().filter(|(id, run)| number.map_or_else(|| fits(run), |number| number == **id));
-    found.map(|(number, run)| (*number, run)).last().ok_or_else(no_run_error)
+    let matching_runs = state.site.runs.iter().filter(|(id, run)| number.map_or_else(|| fits(run), |number| number == **id));
+    matching_runs.map(|(number, run)| (*number, run)).last().ok_or_else(no_run_error)
 }
 
 /// Returns the progress of a run.
@@ -388,26 +388,26 @@ pub async fn cancel(context: &AgentContext, selector: RunSelector, request: RunC
     let (node, state) = (&context.node, context.node.state());
     let (number, run) = repeated_commands::run_to_cancel(&state, selector.0)?;
     state.refuse_released(run)?;
-    let (selector, discards) = (RunSelector(Some(number)), run.goal == Goal::Failover && !run.cancelled);
+    let (selector, discards_writes) = (RunSelector(Some(number)), run.goal == Goal::Failover && !run.cancelled);
     if request.dry_run {
-        let begun = run.vms.iter().filter(|row| repeated_commands::failover_started_by(&state, run, row).is_some());
-        let names = begun.map(|row| row.name.as_str()).collect::<Vec<_>>().join(", ");
-        let warning = (discards && !names.is_empty()).then(|| {
+        let started_rows = run.vms.iter().filter(|row| repeated_commands::failover_started_by(&state, run, row).is_some());
+        let names = started_rows.map(|row| row.name.as_str()).collect::<Vec<_>>().join(", ");
+        let warning = (discards_writes && !names.is_empty()).then(|| {
             format!(
                 "These VMs will be stopped at this site: {names}. Their changes since the failover will be saved \
                  as a branch for one week."
             )
         });
-        let (warnings, confirm_with) = (warning.into_iter().collect(), discards.then(|| run.peer.clone()));
+        let (warnings, confirm_with) = (warning.into_iter().collect(), discards_writes.then(|| run.peer.clone()));
         return Ok(RunStatus { warnings, confirm_with, ..status(context, selector)? });
     }
-    if discards {
+    if discards_writes {
         confirm_site(&state, &run.peer, request.name.as_deref(), request.yes)?;
     }
     // Only the source site knows whether the VMs were handed over. If unreachable, it sees the cancellation later.
     if run.goal.has_two_halves() && run.arrives && !run.moves_in() {
-        let asked = ask_peer(node, &run.peer, &rpc::site_done(SiteRequest::Cancel(run.token)), SYNC_TIMEOUT).await;
-        asked.or_else(|refusal| if refusal.class == Class::Unreachable { Ok(()) } else { Err(refusal) })?;
+        let answer = ask_peer(node, &run.peer, &rpc::site_done(SiteRequest::Cancel(run.token)), SYNC_TIMEOUT).await;
+        answer.or_else(|refusal| if refusal.class == Class::Unreachable { Ok(()) } else { Err(refusal) })?;
     }
     commit(node, SiteChange::Cancel(number, None)).await?;
     status(context, selector)

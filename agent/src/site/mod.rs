@@ -73,8 +73,8 @@ fn peer_supports_runs(node: &Node, peer: &Fqdn) -> bool {
 
 async fn ask_peer<A>(node: &Node, peer: &Fqdn, question: &Question<A>, deadline: Duration) -> Result<A, Refusal> {
     let state = node.state();
-    let known = state.peers.get(peer).ok_or_else(|| Refusal::not_found("peer", peer.as_str()))?;
-    peers::ask_peer_within(node, known, question, deadline).await.map_err(|refusal| {
+    let paired_site = state.peers.get(peer).ok_or_else(|| Refusal::not_found("peer", peer.as_str()))?;
+    peers::ask_peer_within(node, paired_site, question, deadline).await.map_err(|refusal| {
         let message = format!("{peer} does not answer: {}", refusal.message);
         Refusal { message, ..refusal }
             .remedy("repeat the command once `landfall status` shows that the site is reachable")

@@ -80,11 +80,11 @@ pub enum Renewal {
     TooLate,
 }
 
-/// Decides whether to renew the address. `t0` is when the lease was requested, and `from` is the earliest time at which
+/// Decides whether to renew the address. `t0` is when the lease was requested, and `takeover_at` is the earliest time at which
 /// this leader may have the address.
-pub fn decide_renewal(t0: Time, from: Time, lease: Duration, now: Time) -> Renewal {
-    if now < from {
-        Renewal::Wait(from)
+pub fn decide_renewal(t0: Time, takeover_at: Time, lease: Duration, now: Time) -> Renewal {
+    if now < takeover_at {
+        Renewal::Wait(takeover_at)
     } else if is_late(t0, lease, now) {
         Renewal::TooLate
     } else {
@@ -107,8 +107,8 @@ pub struct Announcements {
 
 impl Announcements {
     /// Creates the schedule for an address acquired at the given time.
-    pub fn new(taken: Time) -> Self {
-        Self { acquired_at: taken, sent: 0 }
+    pub fn new(acquired_at: Time) -> Self {
+        Self { acquired_at, sent: 0 }
     }
 
     /// Returns when the next announcement is due, or `None` if all have been sent.
@@ -118,10 +118,10 @@ impl Announcements {
 
     /// Returns true if an announcement is due, and marks it as sent. Missed announcements are merged into one.
     pub fn is_due(&mut self, now: Time) -> bool {
-        let passed = ANNOUNCEMENT_DELAYS.iter().filter(|after| self.acquired_at.after(**after) <= now).count();
-        let due = passed > self.sent;
-        self.sent = self.sent.max(passed);
-        due
+        let elapsed_count = ANNOUNCEMENT_DELAYS.iter().filter(|after| self.acquired_at.after(**after) <= now).count();
+        let is_due = elapsed_count > self.sent;
+        self.sent = self.sent.max(elapsed_count);
+        is_due
     }
 }
 
@@ -144,7 +144,7 @@ pub struct ConflictResponse {
 impl AddressConflict {
     /// Records that the host with link-layer address `mac` claimed the floating address at `now`.
     pub fn record_claim(&mut self, mac: &str, now: Time) -> ConflictResponse {
-        let alarm = self.last_claim.as_ref().is_none_or(|(known, _)| known != mac);
+        let alarm = self.last_claim.as_ref().is_none_or(|(known_mac, _)| known_mac != mac);
         let announce = self.defended_at.is_none_or(|last| now.since(last) >= DEFEND_INTERVAL);
         self.last_claim = Some((mac.to_owned(), now));
         if announce {
@@ -155,13 +155,13 @@ impl AddressConflict {
 
     /// Ends the conflict if it has timed out, and returns the other host's link-layer address.
     pub fn take_expired(&mut self, now: Time) -> Option<String> {
-        let gone = self.last_claim.as_ref().is_some_and(|(_, last)| now.since(*last) >= CONFLICT_TIMEOUT);
-        if gone { self.last_claim.take().map(|(who, _)| who) } else { None }
+        let has_expired = self.last_claim.as_ref().is_some_and(|(_, last)| now.since(*last) >= CONFLICT_TIMEOUT);
+        if has_expired { self.last_claim.take().map(|(mac, _)| mac) } else { None }
     }
 
     /// Returns the link-layer address of the conflicting host, if any.
     pub fn claimant(&self) -> Option<&str> {
-        self.last_claim.as_ref().map(|(who, _)| who.as_str())
+        self.last_claim.as_ref().map(|(mac, _)| mac.as_str())
     }
 }
 
@@ -228,10 +228,10 @@ pub fn listen_problem((ip, port): (IpAddr, u16), cap: &CapAddress) -> Option<Str
         any if any.is_unspecified() => any.is_ipv6() || address.is_ipv4(),
         specific => specific == address,
     };
-    let missed = cap.addresses().iter().find(|address| !is_covered(address.ip()))?;
+    let missed_address = cap.addresses().iter().find(|address| !is_covered(address.ip()))?;
     Some(format!(
         "listen is set to {ip}, so this host receives no traffic for the site's floating address {}; {remedy}",
-        missed.ip()
+        missed_address.ip()
     ))
 }
 

@@ -40,7 +40,7 @@ pub fn classify_response(answer: &Result<(), Refusal>) -> PeerNotice {
 }
 
 /// Returns a warning for each VM name whose replica site has not yet been notified that replication was disabled.
-pub fn findings(waiting: &[(String, Fqdn)]) -> Vec<Finding> {
+pub fn findings(pending_notices: &[(String, Fqdn)]) -> Vec<Finding> {
     let finding = |(name, cap): &(String, Fqdn)| Finding {
         level: Level::Warning,
         code: codes::REPLICA_LEFT.to_owned(),
@@ -53,7 +53,7 @@ pub fn findings(waiting: &[(String, Fqdn)]) -> Vec<Finding> {
              permanently lost, run `landfall peer remove {cap}`"
         ),
     };
-    waiting.iter().map(finding).collect()
+    pending_notices.iter().map(finding).collect()
 }
 
 #[cfg(test)]

@@ -49,12 +49,12 @@ pub fn drain_action(
     usage: ReplicaUsage,
     seed: [u8; 32],
 ) -> DrainAction {
-    let receives = replica.receiver() == member;
-    if !receives && !replica.in_sync.contains(&member) {
+    let is_receiver = replica.receiver() == member;
+    if !is_receiver && !replica.in_sync.contains(&member) {
         return DrainAction::None;
     }
     if usage.promoted {
-        let reason = match receives {
+        let reason = match is_receiver {
             true => {
                 "the VM is failed over and running on that host; add --restart to shut it down and start it on \
                  another host"
@@ -63,11 +63,11 @@ pub fn drain_action(
         };
         return DrainAction::Stays(reason.to_owned());
     }
-    let up = |candidate: &Candidate| candidate.state == NodeState::Up && !down.contains(&candidate.member);
+    let is_up = |candidate: &Candidate| candidate.state == NodeState::Up && !down.contains(&candidate.member);
     let is_suitable =
-        |candidate: &&Candidate| up(candidate) && takeover_obstacle(candidate, &replica.storage).is_none();
+        |candidate: &&Candidate| is_up(candidate) && takeover_obstacle(candidate, &replica.storage).is_none();
     let others = || candidates.iter().filter(|candidate| candidate.member != member);
-    if !receives {
+    if !is_receiver {
         return match choose_target(replica, others().filter(|node| !replica.in_sync.contains(&node.member)), down, seed)
         {
             _ if replica.joiner.is_some() => DrainAction::UnderWay,
@@ -86,15 +86,15 @@ pub fn drain_action(
     if replica.handover.is_some() {
         return DrainAction::UnderWay;
     }
-    let may_be_filled = replica.seeding == Some(member) || !replica.acknowledged;
+    let has_nothing_to_copy = replica.seeding == Some(member) || !replica.acknowledged;
     if let Some(successor) = others().find(|node| replica.in_sync.contains(&node.member) && is_suitable(node))
         && replica.acknowledged
     {
         return DrainAction::Hold(successor.member);
     }
-    let free = others().filter(|node| !replica.in_sync.contains(&node.member));
-    match choose_target(replica, free, down, seed) {
-        Ok(to) if may_be_filled => DrainAction::Fill(to),
+    let nodes_without_copy = others().filter(|node| !replica.in_sync.contains(&node.member));
+    match choose_target(replica, nodes_without_copy, down, seed) {
+        Ok(to) if has_nothing_to_copy => DrainAction::Fill(to),
         Ok(to) => DrainAction::Hold(to),
         Err(why) => DrainAction::Stays(format!("no other host can take the replica ({why})")),
     }
@@ -109,30 +109,30 @@ pub fn other_healthy_holder(
     down: &BTreeSet<MemberId>,
 ) -> Option<MemberId> {
     let receiver = replica.receiver();
-    let up = candidates.iter().any(|node| node.member == receiver && node.state == NodeState::Up)
+    let is_up = candidates.iter().any(|node| node.member == receiver && node.state == NodeState::Up)
         && !down.contains(&receiver);
-    (receiver != member && up && replica.acknowledged && replica.in_sync.contains(&receiver)).then_some(receiver)
+    (receiver != member && is_up && replica.acknowledged && replica.in_sync.contains(&receiver)).then_some(receiver)
 }
 
 /// Returns true if the cluster keeps its quorum without `member`. Each voter is paired with whether it is reachable.
 pub fn has_quorum_without(member: MemberId, voters: &[(MemberId, bool)]) -> bool {
-    let left = voters.iter().filter(|(voter, answers)| *answers && *voter != member).count();
-    left * 2 > voters.len()
+    let remaining_voters = voters.iter().filter(|(voter, is_reachable)| *is_reachable && *voter != member).count();
+    remaining_voters * 2 > voters.len()
 }
 
-/// Chooses a node for the replica from `free`, or returns why none is suitable.
+/// Chooses a node for the replica from `candidates`, or returns why none is suitable.
 fn choose_target<'a>(
     replica: &Replica,
-    free: impl Iterator<Item = &'a Candidate>,
+    candidates: impl Iterator<Item = &'a Candidate>,
     down: &BTreeSet<MemberId>,
     seed: [u8; 32],
 ) -> Result<MemberId, String> {
-    let mut free: Vec<Candidate> = free.cloned().collect();
-    for candidate in free.iter_mut().filter(|candidate| down.contains(&candidate.member)) {
+    let mut candidates: Vec<Candidate> = candidates.cloned().collect();
+    for candidate in candidates.iter_mut().filter(|candidate| down.contains(&candidate.member)) {
         candidate.state = NodeState::Down;
     }
     let request = PlacementRequest::for_replica(replica, None);
-    let (chosen, passed_over) = placement::choose_node(&free, &request, seed);
+    let (chosen, passed_over) = placement::choose_node(&candidates, &request, seed);
     chosen.ok_or_else(|| match passed_over.is_empty() {
         true => "there is none".to_owned(),
         false => placement::format_reasons(&passed_over),

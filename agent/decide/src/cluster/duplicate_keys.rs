@@ -80,16 +80,16 @@ impl DuplicateKeyDetector {
                 continue;
             }
             let periods = self.activity.entry(key).or_default();
-            let before = periods.get(&link.remote_address).copied();
-            let other_address = before.and_then(|before| {
-                let overlap = |period: &ActivePeriod| period.last.since(period.first.max(before.first));
+            let previous_period = periods.get(&link.remote_address).copied();
+            let other_address = previous_period.and_then(|previous_period| {
+                let overlap = |period: &ActivePeriod| period.last.since(period.first.max(previous_period.first));
                 let other = periods.iter().find(|(address, period)| {
                     **address != link.remote_address && overlap(period) > ADDRESS_IDLE_TIMEOUT
                 });
                 other.map(|(address, _)| address.clone()).filter(|_| !planted::is(Bug::TwinsUnheard))
             });
-            let period = ActivePeriod { first: before.map_or(now, |before| before.first), last: now };
-            if before.is_some() || periods.len() < ADDRESSES_MAX {
+            let period = ActivePeriod { first: previous_period.map_or(now, |previous| previous.first), last: now };
+            if previous_period.is_some() || periods.len() < ADDRESSES_MAX {
                 periods.insert(link.remote_address.clone(), period);
             }
             if let Some(other_address) = other_address {
@@ -130,9 +130,9 @@ fn message(heard_by: &str, addresses: &[String]) -> String {
     )
 }
 
-/// Returns instructions for replacing the duplicated key of the node `who`.
-pub fn remedy(who: &str) -> String {
-    let node = who.split('.').next().unwrap_or(who);
+/// Returns instructions for replacing the duplicated key of the node `host_name`.
+pub fn remedy(host_name: &str) -> String {
+    let node = host_name.split('.').next().unwrap_or(host_name);
     format!(
         "find out which machine is the real host; run `landfall node remove {node}` at its site to revoke the \
          key; then run `landfall cluster leave --force` and `landfall cluster join TOKEN` on the real host to \

@@ -25,14 +25,14 @@ const SHORT_LOG_DELAY_LEASES: u32 = 3;
 /// starvation, and its longer log would make it win again. The others wait at most one and a half leases.
 const LAST_LEADER_DELAY_LEASES: u32 = 3;
 
-/// Returns when the first election timeout starts. `heard` is the time of the last contact with a leader, and `has_led`
+/// Returns when the first election timeout starts. `last_contact` is the time of the last contact with a leader, and `has_led`
 /// is true if this node was the last known leader.
-pub fn timeout_start(heard: Option<Time>, has_led: bool, voters: usize, now: Time, lease: Duration) -> Time {
+pub fn timeout_start(last_contact: Option<Time>, has_led: bool, voters: usize, now: Time, lease: Duration) -> Time {
     // With only two voters, the other cannot be elected without this node anyway.
     if has_led && voters > 2 {
         return now.after(lease * LAST_LEADER_DELAY_LEASES);
     }
-    heard.map_or(now, |heard| heard.after(lease))
+    last_contact.map_or(now, |last_contact| last_contact.after(lease))
 }
 
 /// The inputs to a node's decision to become a candidate.
@@ -57,13 +57,13 @@ pub struct PreVote {
 /// Returns whether the node may become a candidate, or `None` if more responses are needed.
 pub fn should_campaign(pre_vote: &PreVote, lease: Duration) -> Option<bool> {
     let PreVote { me, voters, .. } = pre_vote;
-    let waits = (pre_vote.witness || pre_vote.unfit) && pre_vote.log_idle < lease * WITNESS_DELAY_LEASES;
-    if pre_vote.has_leader || waits || !voters.contains(me) {
+    let must_defer = (pre_vote.witness || pre_vote.unfit) && pre_vote.log_idle < lease * WITNESS_DELAY_LEASES;
+    if pre_vote.has_leader || must_defer || !voters.contains(me) {
         return Some(false);
     }
-    let count_answers = |wanted: bool| {
-        let answered = pre_vote.answers.iter().filter(|(voter, _)| voters.contains(voter) && *voter != me);
-        answered.filter(|(_, hears)| **hears == wanted).count()
+    let count_answers = |has_leader: bool| {
+        let peer_answers = pre_vote.answers.iter().filter(|(voter, _)| voters.contains(voter) && *voter != me);
+        peer_answers.filter(|(_, answer)| **answer == has_leader).count()
     };
     if (1 + count_answers(false)) * 2 > voters.len() || planted::is(Bug::StandsUnasked) {
         return Some(true);
@@ -86,8 +86,8 @@ impl Ballot {
     /// Creates the ballot of `me`. The order of voters rotates with the term, so a bad leader is not always first.
     pub fn new(me: MemberId, voters: &BTreeSet<MemberId>, vote_term: u64, is_behind: bool) -> Self {
         let count = voters.len().max(1) as u64;
-        let before = voters.range(..me).count() as u64;
-        Self { vote_term, is_behind, place: (((before + vote_term) % count) as u32, count as u32) }
+        let voters_before = voters.range(..me).count() as u64;
+        Self { vote_term, is_behind, place: (((voters_before + vote_term) % count) as u32, count as u32) }
     }
 }
 
@@ -103,7 +103,7 @@ pub struct ElectionTimer {
 impl ElectionTimer {
     /// Returns the election timer of a node that has no contact with a leader.
     ///
-    /// `before` is the running timer, `quiet_from` is when the last leader's lease ended for this node, and `draw` is a
+    /// `current_timer` is the running timer, `quiet_from` is when the last leader's lease ended for this node, and `random` is a
     /// random number. Casting or requesting a vote restarts the timer, because that vote may elect a leader.
     ///
     /// The first attempt comes a quarter to half a lease after `quiet_from`, since a voter that missed two heartbeats
@@ -113,18 +113,18 @@ impl ElectionTimer {
     ///
     /// A defeated candidate waits half a lease to a full lease, so that a node with a longer log gets its first
     /// attempt. A candidate that has learned of a longer log leaves the next attempts to that log's node.
-    pub fn next(before: Option<Self>, quiet_from: Time, ballot: Ballot, now: Time, lease: Duration, draw: u64) -> Self {
+    pub fn next(current_timer: Option<Self>, quiet_from: Time, ballot: Ballot, now: Time, lease: Duration, random: u64) -> Self {
         let Ballot { vote_term, is_behind, place: (place, places) } = ballot;
         // Scale the random number to the range 0..1000.
-        let draw = ((u128::from(draw) * 1_000) >> u64::BITS) as u32;
-        let (from, least, share) = match before {
-            Some(wait) if wait.vote_term == vote_term => return wait,
-            Some(_) if is_behind => (now.after(lease * SHORT_LOG_DELAY_LEASES), lease / 2, draw),
-            Some(_) => (now, lease / 2, draw),
-            None => (quiet_from, lease / 4, (1_000 * place + draw / 2) / places),
+        let random = ((u128::from(random) * 1_000) >> u64::BITS) as u32;
+        let (from, min_delay, extra_per_mille) = match current_timer {
+            Some(timer) if timer.vote_term == vote_term => return timer,
+            Some(_) if is_behind => (now.after(lease * SHORT_LOG_DELAY_LEASES), lease / 2, random),
+            Some(_) => (now, lease / 2, random),
+            None => (quiet_from, lease / 4, (1_000 * place + random / 2) / places),
         };
-        let share = if planted::is(Bug::WaitNotDrawn) { 0 } else { share };
-        Self { fires_at: from.after(least + least * share / 1_000), vote_term }
+        let extra_per_mille = if planted::is(Bug::WaitNotDrawn) { 0 } else { extra_per_mille };
+        Self { fires_at: from.after(min_delay + min_delay * extra_per_mille / 1_000), vote_term }
     }
 }
 

@@ -97,10 +97,10 @@ pub struct FlapDetector {
 impl FlapDetector {
     /// Records which members this agent sees as `live`, itself included.
     pub fn update(&mut self, now: Time, me: MemberId, live: &BTreeMap<MemberId, bool>) -> Vec<QuarantineEvent> {
-        let stalled = self.updated_at.is_some_and(|before| now.since(before) >= LOCAL_STALL_THRESHOLD);
+        let has_stalled = self.updated_at.is_some_and(|before| now.since(before) >= LOCAL_STALL_THRESHOLD);
         let live_count = live.values().filter(|live| **live).count();
         self.updated_at = Some(now);
-        if stalled || live_count * 2 <= live.len() {
+        if has_stalled || live_count * 2 <= live.len() {
             self.local_problem_at = Some(now);
         }
         let is_local_problem = self.local_problem_at.is_some_and(|at| now.since(at) < SETTLE_TIME);
@@ -108,10 +108,10 @@ impl FlapDetector {
         let mut changes = Vec::new();
         for (member, live) in live.iter().filter(|(member, _)| **member != me) {
             let history = self.members.entry(*member).or_default();
-            let (change, excused) =
+            let (change, excused_count) =
                 (history.update(now, *live), if is_local_problem { history.discard_recent_failures(now) } else { 0 });
-            changes.extend((0..excused).map(|_| QuarantineEvent::Excused(*member)));
-            changes.extend(change.map(|begins| match begins {
+            changes.extend((0..excused_count).map(|_| QuarantineEvent::Excused(*member)));
+            changes.extend(change.map(|has_begun| match has_begun {
                 true => QuarantineEvent::Began(*member),
                 false => QuarantineEvent::Ended(*member),
             }));
@@ -130,8 +130,8 @@ impl FlapDetector {
     /// Returns the quarantined members.
     pub fn quarantined(&self) -> BTreeMap<MemberId, Quarantine> {
         let quarantine = |history: &MemberHistory| {
-            let ActiveQuarantine { losses, required_uptime: needs, .. } = history.quarantine?;
-            Some(Quarantine { losses, required_uptime: needs, until: history.quarantine_end() })
+            let ActiveQuarantine { losses, required_uptime, .. } = history.quarantine?;
+            Some(Quarantine { losses, required_uptime, until: history.quarantine_end() })
         };
         self.members.iter().filter_map(|(member, history)| Some((*member, quarantine(history)?))).collect()
     }
@@ -151,36 +151,36 @@ impl MemberHistory {
         }
         self.losses.retain(|at| now.since(*at) < FAILURE_WINDOW);
         if self.quarantine.is_some() {
-            let free = self.quarantine_end().is_some_and(|at| at <= now);
-            if free {
+            let is_released = self.quarantine_end().is_some_and(|at| at <= now);
+            if is_released {
                 (self.quarantine, self.released_at) = (None, Some(now));
                 self.losses.clear();
             }
-            return free.then_some(false);
+            return is_released.then_some(false);
         }
-        let settled = self.losses.iter().filter(|at| now.since(**at) >= SETTLE_TIME).count();
-        if settled < FAILURE_THRESHOLD || planted::is(Bug::FlapperTrusted) {
+        let settled_failures = self.losses.iter().filter(|at| now.since(**at) >= SETTLE_TIME).count();
+        if settled_failures < FAILURE_THRESHOLD || planted::is(Bug::FlapperTrusted) {
             return None;
         }
-        let relapse = self.released_at.is_some_and(|at| now.since(at) < RELAPSE_WINDOW);
-        self.relapses = if relapse { self.relapses + 1 } else { 0 };
-        let needs = REQUIRED_UPTIME.saturating_mul(1 << self.relapses.min(10)).min(REQUIRED_UPTIME_MAX);
-        let losses = u32::try_from(settled).unwrap_or(u32::MAX);
-        self.quarantine = Some(ActiveQuarantine { since: now, losses, required_uptime: needs });
+        let is_relapse = self.released_at.is_some_and(|at| now.since(at) < RELAPSE_WINDOW);
+        self.relapses = if is_relapse { self.relapses + 1 } else { 0 };
+        let required_uptime = REQUIRED_UPTIME.saturating_mul(1 << self.relapses.min(10)).min(REQUIRED_UPTIME_MAX);
+        let losses = u32::try_from(settled_failures).unwrap_or(u32::MAX);
+        self.quarantine = Some(ActiveQuarantine { since: now, losses, required_uptime });
         Some(true)
     }
 
     /// Removes the failures that are too recent to count, and returns their number.
     fn discard_recent_failures(&mut self, now: Time) -> usize {
-        let before = self.losses.len();
+        let previous_count = self.losses.len();
         self.losses.retain(|at| now.since(*at) >= SETTLE_TIME);
-        before - self.losses.len()
+        previous_count - self.losses.len()
     }
 
     /// Returns when the quarantine ends, or `None` if the node is down or not quarantined.
     fn quarantine_end(&self) -> Option<Time> {
-        let held = self.quarantine.filter(|_| self.live)?;
-        Some(self.since.max(held.since).after(held.required_uptime))
+        let quarantine = self.quarantine.filter(|_| self.live)?;
+        Some(self.since.max(quarantine.since).after(quarantine.required_uptime))
     }
 }
 
@@ -201,8 +201,8 @@ impl QuarantineReport {
     /// Returns a human-readable reason for the quarantine.
     pub fn reason(&self) -> String {
         let minutes = FAILURE_WINDOW.as_secs() / 60;
-        let (losses, steady) = (self.losses, self.steady_seconds / 60);
-        format!("went down {losses} times within {minutes} minutes and must stay up for {steady} minutes")
+        let (losses, uptime_minutes) = (self.losses, self.steady_seconds / 60);
+        format!("went down {losses} times within {minutes} minutes and must stay up for {uptime_minutes} minutes")
     }
 }
 

@@ -74,8 +74,8 @@ pub fn check_can_lead(candidate: &LeaderCandidate) -> Result<(), Refusal> {
 /// Returns the node that could take over soonest, preferring voters and then the least lag. A quarantined node is a
 /// last resort.
 pub fn best_successor(candidates: &[LeaderCandidate]) -> Option<&LeaderCandidate> {
-    let able = candidates.iter().filter(|candidate| check_can_lead(candidate).is_ok());
-    able.min_by_key(|candidate| (candidate.quarantined, !candidate.is_voter, candidate.lag, candidate.member))
+    let eligible = candidates.iter().filter(|candidate| check_can_lead(candidate).is_ok());
+    eligible.min_by_key(|candidate| (candidate.quarantined, !candidate.is_voter, candidate.lag, candidate.member))
 }
 
 #[cfg(test)]

@@ -29,44 +29,44 @@ pub fn raised_level(current: Level, member_levels: impl IntoIterator<Item = Opti
 }
 
 /// Describes the members whose level is below `needed`. Returns an empty string if there are none.
-pub fn describe_outdated(programs: &[MemberVersion], needed: Level) -> String {
-    let old = programs.iter().filter(|program| program.level < needed);
-    let named: Vec<String> = old
-        .map(|program| format!("{} still runs {} (level {})", program.node, program.version, program.level))
+pub fn describe_outdated(members: &[MemberVersion], needed: Level) -> String {
+    let outdated = members.iter().filter(|member| member.level < needed);
+    let descriptions: Vec<String> = outdated
+        .map(|member| format!("{} still runs {} (level {})", member.node, member.version, member.level))
         .collect();
-    named.join(", ")
+    descriptions.join(", ")
 }
 
 /// Returns a `doctor` finding for each member whose level is below the cluster's or another member's.
-pub fn findings(now: Level, programs: &[MemberVersion]) -> Vec<Finding> {
-    let highest = programs.iter().map(|program| program.level).max().unwrap_or(now);
-    let finding_for = |program: &MemberVersion| {
-        let (level, code, message) = match program.level {
-            level if level < now => (
+pub fn findings(site_level: Level, members: &[MemberVersion]) -> Vec<Finding> {
+    let highest = members.iter().map(|member| member.level).max().unwrap_or(site_level);
+    let finding_for = |member: &MemberVersion| {
+        let (level, code, message) = match member.level {
+            level if level < site_level => (
                 Severity::Critical,
                 codes::NODE_TOO_OLD,
                 format!(
                     "the host runs {} (level {level}), which is too old for the site's compatibility level \
-                     {now}, so it receives no site updates",
-                    program.version
+                     {site_level}, so it receives no site updates",
+                    member.version
                 ),
             ),
             level if level < highest => (
                 Severity::Warning,
                 codes::LEVEL_KEPT_DOWN,
                 format!(
-                    "the host still runs {} (level {level}), which keeps the site at compatibility level {now}",
-                    program.version
+                    "the host still runs {} (level {level}), which keeps the site at compatibility level {site_level}",
+                    member.version
                 ),
             ),
             _ => return None,
         };
-        let (code, about) = (code.to_owned(), program.node.to_string());
+        let (code, about) = (code.to_owned(), member.node.to_string());
         let remedy =
             "upgrade Landfall on that host to the same version as the other hosts, then restart its agent".to_owned();
         Some(Finding { level, code, about, message, remedy })
     };
-    programs.iter().filter_map(finding_for).collect()
+    members.iter().filter_map(finding_for).collect()
 }
 
 #[cfg(test)]

@@ -72,16 +72,16 @@ impl FailureDetector {
         silent_since: &BTreeMap<MemberId, Time>,
         down_after: Duration,
     ) -> Vec<MemberId> {
-        let stalled = self.last_tick.is_some_and(|before| now.since(before) >= LOCAL_STALL_THRESHOLD);
+        let has_stalled = self.last_tick.is_some_and(|before| now.since(before) >= LOCAL_STALL_THRESHOLD);
         self.last_tick = Some(now);
         let is_silent =
             |member: &MemberId| live.get(member).is_some_and(|live| !live || silent_since.contains_key(member));
         self.suspicions.retain(|member, _| is_silent(member));
-        let mut due = Vec::new();
+        let mut members_to_probe = Vec::new();
         for (member, live) in live.iter().filter(|(member, _)| is_silent(member)) {
             let last_message = silent_since.get(member).copied();
             let entry = self.suspicions.entry(*member).or_insert(Suspicion::since(last_message.unwrap_or(now)));
-            if stalled && !entry.down && !planted::is(Bug::StandstillAccuses) {
+            if has_stalled && !entry.down && !planted::is(Bug::StandstillAccuses) {
                 *entry = Suspicion::since(now);
             } else if let Some(last_message) = last_message.filter(|last_message| *last_message > entry.since) {
                 // The node has sent a message since, so its earlier probe failures no longer count.
@@ -91,10 +91,10 @@ impl FailureDetector {
             entry.down |= entry.is_confirmed() && now.since(entry.since) >= down_after;
             if !entry.probe_pending && entry.probed_at.is_none_or(|at| now.since(at) >= PROBE_INTERVAL) {
                 (entry.probed_at, entry.probe_pending) = (Some(now), true);
-                due.push(*member);
+                members_to_probe.push(*member);
             }
         }
-        due
+        members_to_probe
     }
 
     /// Returns when the next node will be declared down if it stays unreachable. The next tick should be no later.
@@ -103,16 +103,16 @@ impl FailureDetector {
         confirmed.map(|entry| entry.since.after(down_after)).min()
     }
 
-    /// Records the result of the probe that was sent to `member` at `asked`. Probes from before a local stall or before
+    /// Records the result of the probe that was sent to `member` at `sent_at`. Probes from before a local stall or before
     /// the member's latest message are ignored.
-    pub fn record_probe_result(&mut self, now: Time, member: MemberId, asked: Time, reached: bool) {
+    pub fn record_probe_result(&mut self, now: Time, member: MemberId, sent_at: Time, was_reached: bool) {
         let Some(entry) = self.suspicions.get_mut(&member) else { return };
-        if !entry.probe_pending || entry.probed_at != Some(asked) {
+        if !entry.probe_pending || entry.probed_at != Some(sent_at) {
             return;
         }
         entry.probe_pending = false;
-        if reached {
-            *entry = Suspicion { probed_at: Some(asked), ..Suspicion::since(now) };
+        if was_reached {
+            *entry = Suspicion { probed_at: Some(sent_at), ..Suspicion::since(now) };
         } else {
             entry.failed_probes += 1;
         }
@@ -125,9 +125,9 @@ impl FailureDetector {
 }
 
 /// Returns up to [`PROXIES_MAX`] other live members that can probe `suspect` on the leader's behalf.
-pub fn choose_proxies(owner: MemberId, suspect: MemberId, live: &BTreeMap<MemberId, bool>) -> Vec<MemberId> {
+pub fn choose_proxies(leader: MemberId, suspect: MemberId, live: &BTreeMap<MemberId, bool>) -> Vec<MemberId> {
     live.iter()
-        .filter(|(member, live)| **live && **member != owner && **member != suspect)
+        .filter(|(member, live)| **live && **member != leader && **member != suspect)
         .map(|(member, _)| *member)
         .take(PROXIES_MAX)
         .collect()

@@ -115,7 +115,7 @@ pub fn allowed_proposer(command: &Command) -> AllowedProposer {
 pub fn check_proposer(state: &State, from: &Member, command: &Command) -> Result<(), Refusal> {
     let receives = |vm: &VmId| state.replicas.get(vm).is_none_or(|replica| replica.receiver() == from.id);
     let sends = |vm: &VmId| state.primaries.get(vm).is_none_or(|primary| primary.sender == Some(from.id));
-    let (allowed, who) = match allowed_proposer(command) {
+    let (is_allowed, required_proposer) = match allowed_proposer(command) {
         AllowedProposer::Anyone => (true, ""),
         AllowedProposer::DataNode => (!from.witness, "a host that can run VMs"),
         AllowedProposer::Owner => (false, "the site's leader"),
@@ -124,10 +124,10 @@ pub fn check_proposer(state: &State, from: &Member, command: &Command) -> Result
         AllowedProposer::ReceiverOr(vm, member) => (member == from.id || receives(&vm), "the replica host"),
         AllowedProposer::Sender(vm) => (sends(&vm), "the host that sends the VM"),
     };
-    if allowed || planted::is(Bug::ProposalsTakenFromAnybody) {
+    if is_allowed || planted::is(Bug::ProposalsTakenFromAnybody) {
         return Ok(());
     }
-    let message = format!("only {who} may commit this command, not {}", from.node);
+    let message = format!("only {required_proposer} may commit this command, not {}", from.node);
     Err(Refusal::new(Class::Refused, codes::NOT_ALLOWED, message).field("command"))
 }
 

@@ -28,7 +28,7 @@ fn recovery_error(code: &str, message: String, remedy: &str) -> Refusal {
 /// Returns all reasons to refuse the recovery. Only an operator can know that the unreachable members are powered off
 /// and will stay off.
 pub fn blockers(conditions: &RecoveryConditions) -> Vec<Refusal> {
-    let RecoveryConditions { node, witness, quorate, reachable: answering, other_members: others } = conditions;
+    let RecoveryConditions { node, witness, quorate, reachable, other_members } = conditions;
     let mut blockers = Vec::new();
     if *witness {
         blockers.push(recovery_error(
@@ -37,7 +37,7 @@ pub fn blockers(conditions: &RecoveryConditions) -> Vec<Refusal> {
             "run the command on a host that can run VMs; if none is left, create a new site and pair it again",
         ));
     }
-    if *others == 0 {
+    if *other_members == 0 {
         blockers.push(recovery_error(
             codes::NOTHING_LOST,
             format!("{node} is the only member of its site"),
@@ -49,8 +49,8 @@ pub fn blockers(conditions: &RecoveryConditions) -> Vec<Refusal> {
             "the site still has quorum, so it does not need to be recovered".to_owned(),
             "if hosts are lost permanently, remove them with `landfall node remove HOST`",
         ));
-    } else if !answering.is_empty() {
-        let names: Vec<&str> = answering.iter().map(NodeName::as_str).collect();
+    } else if !reachable.is_empty() {
+        let names: Vec<&str> = reachable.iter().map(NodeName::as_str).collect();
         blockers.push(recovery_error(
             codes::OTHERS_ANSWER,
             format!("{} is still reachable, and would continue as a member of the old site", names.join(", ")),
@@ -63,46 +63,46 @@ pub fn blockers(conditions: &RecoveryConditions) -> Vec<Refusal> {
 
 /// Describes what the recovery discards, one sentence per item.
 pub fn describe_losses(given_up: &GivenUp) -> Vec<String> {
-    let mut lost = Vec::new();
+    let mut losses = Vec::new();
     let names: Vec<&str> = given_up.members.iter().map(NodeName::as_str).collect();
-    lost.push(format!(
+    losses.push(format!(
         "site changes that this host has not received (settings, tokens, authorizations, placements, failovers); \
          only {} can have them",
         join_names(&names)
     ));
-    lost.push(format!(
+    losses.push(format!(
         "{}: no longer a member; make sure that each is powered off, because it can only rejoin as a new host",
         join_names(&names)
     ));
     let describe_vms = |vms: &[String], what: &str| (!vms.is_empty()).then(|| format!("{}: {what}", vms.join(", ")));
-    lost.extend(describe_vms(
+    losses.extend(describe_vms(
         &given_up.without_points,
         "this host has no recovery point of the VM; the primary site will replicate it again",
     ));
-    lost.extend(describe_vms(
+    losses.extend(describe_vms(
         &given_up.older_points,
         "the other hosts may have newer recovery points of the VM than this host",
     ));
-    lost.extend(describe_vms(
+    losses.extend(describe_vms(
         &given_up.runs,
         "failed over to a host that is being removed; this host does not know whether the VM still runs there, or \
          what it wrote",
     ));
-    lost.extend(describe_vms(
+    losses.extend(describe_vms(
         &given_up.senders,
         "ran on a host that is being removed; replication resumes once the VM's directory is on this host",
     ));
-    lost.extend(describe_vms(
+    losses.extend(describe_vms(
         &given_up.hand_overs,
         "a planned failover is under way; it is cancelled unless the other site has already taken the VM",
     ));
-    lost.push("unused join tokens and pairing codes".to_owned());
-    lost
+    losses.push("unused join tokens and pairing codes".to_owned());
+    losses
 }
 
 /// Returns the steps that the operator should take after the recovery.
 pub fn follow_up_steps(given_up: &GivenUp) -> Vec<String> {
-    let mut next = vec![
+    let mut steps = vec![
         "run `landfall cluster status`; this host should be the leader within seconds".to_owned(),
         "Landfall asks each paired site which site may run each VM, and `landfall failover status VM` shows \
          `unknown` until then; if a site cannot answer, decide with `landfall failover resolve VM --keep here` \
@@ -113,19 +113,19 @@ pub fn follow_up_steps(given_up: &GivenUp) -> Vec<String> {
             .to_owned(),
     ];
     if !given_up.members.is_empty() {
-        next.push(
+        steps.push(
             "if a removed host comes back, run `landfall cluster leave --force` on it, then `landfall cluster \
              join TOKEN`"
                 .to_owned(),
         );
     }
-    next
+    steps
 }
 
 fn join_names(names: &[&str]) -> String {
     match names {
         [] => "nobody".to_owned(),
-        [one] => (*one).to_owned(),
+        [only] => (*only).to_owned(),
         [all @ .., last] => format!("{} and {last}", all.join(", ")),
     }
 }

@@ -57,15 +57,15 @@ impl StagingFailures {
 
     /// Returns when the member became unable to store changes for `replica`.
     pub fn since(&self, replica: &Replica) -> Option<Time> {
-        let (storage, own) = (self.storage.get(&replica.storage), self.replicas.get(&replica.vm.id));
-        storage.into_iter().chain(own).min().copied()
+        let (storage_failure, replica_failure) = (self.storage.get(&replica.storage), self.replicas.get(&replica.vm.id));
+        storage_failure.into_iter().chain(replica_failure).min().copied()
     }
 }
 
 impl NodeConditions {
     /// Returns when `member`, which is up, became unable to store changes for `replica`.
     fn failing_since(&self, member: MemberId, replica: &Replica) -> Option<Time> {
-        self.staging_failures.get(&member).and_then(|unable| unable.since(replica))
+        self.staging_failures.get(&member).and_then(|failures| failures.since(replica))
     }
 }
 
@@ -103,15 +103,15 @@ pub fn reassign(
         nodes.down.get(&receiver).copied().or_else(|| {
             nodes.failing_since(receiver, replica).filter(|since| now.since(*since) >= timeouts.down_after)
         })?;
-    let set = if planted::is(Bug::RehomedToAnyNode) { &nodes.up } else { &replica.in_sync };
-    if let Some(copy) = most_stable(&mut set.iter().filter(|member| **member != receiver && is_healthy(member))) {
+    let candidates = if planted::is(Bug::RehomedToAnyNode) { &nodes.up } else { &replica.in_sync };
+    if let Some(copy) = most_stable(&mut candidates.iter().filter(|member| **member != receiver && is_healthy(member))) {
         return Some(Reassignment::Assign(copy));
     }
-    let waited = now.since(gone_since) >= timeouts.without_copy || planted::is(Bug::RehomedWithoutPatience);
+    let has_timed_out = now.since(gone_since) >= timeouts.without_copy || planted::is(Bug::RehomedWithoutPatience);
     // A large initial replication may have run for days, and must survive a reboot of its host.
-    let is_filling = !replica.acknowledged || replica.seeding == Some(receiver);
-    let is_soon_copied_again = is_filling && allocated_bytes(replica) <= QUICK_RECOPY_BYTES_MAX;
-    (waited || is_soon_copied_again).then_some(Reassignment::Seed { instead_of: receiver })
+    let is_initial_replication = !replica.acknowledged || replica.seeding == Some(receiver);
+    let is_cheap_to_restart = is_initial_replication && allocated_bytes(replica) <= QUICK_RECOPY_BYTES_MAX;
+    (has_timed_out || is_cheap_to_restart).then_some(Reassignment::Seed { instead_of: receiver })
 }
 
 /// Returns a member whose second copy of `replica` has been failing for at least `down_after`.

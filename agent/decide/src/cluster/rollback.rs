@@ -69,21 +69,21 @@ pub enum Verdict {
 /// knows uncommitted positions.
 pub fn detect_rollback(check: &RollbackCheck, lease: Duration) -> Verdict {
     let RollbackCheck { kept, answers, .. } = check;
-    let lost = |mark: &LogMark| mark.vote > kept.vote || mark.index > kept.index;
+    let lacks_committed = |mark: &LogMark| mark.vote > kept.vote || mark.index > kept.index;
     // If the node has since moved to a later term, another leader may have replaced the uncommitted entries.
-    let lost_led = |mark: &LogMark| mark.vote > kept.vote || (mark.vote == kept.vote && mark.index > kept.index);
-    let committed = answers.values().filter_map(|answer| answer.committed).filter(|mark| lost(mark));
-    let led = answers.values().filter_map(|answer| answer.seen_as_leader).filter(|mark| lost_led(mark));
-    if let Some(highest) = committed.chain(led).reduce(LogMark::highest)
+    let lacks_uncommitted = |mark: &LogMark| mark.vote > kept.vote || (mark.vote == kept.vote && mark.index > kept.index);
+    let committed = answers.values().filter_map(|answer| answer.committed).filter(|mark| lacks_committed(mark));
+    let seen_by_leaders = answers.values().filter_map(|answer| answer.seen_as_leader).filter(|mark| lacks_uncommitted(mark));
+    if let Some(highest) = committed.chain(seen_by_leaders).reduce(LogMark::highest)
         && !planted::is(Bug::RollbackIgnored)
     {
         return Verdict::RolledBack(highest);
     }
-    let own = usize::from(check.is_voter);
-    let answered = check.voters.iter().filter(|voter| answers.contains_key(voter)).count() + own;
-    let majority = answered * 2 > check.voters.len() + own;
-    let all = check.members.union(&check.voters).all(|member| answers.contains_key(member));
-    match majority && (all || check.waited >= lease / 2) {
+    let own_vote = usize::from(check.is_voter);
+    let answer_count = check.voters.iter().filter(|voter| answers.contains_key(voter)).count() + own_vote;
+    let has_majority = answer_count * 2 > check.voters.len() + own_vote;
+    let have_all_answered = check.members.union(&check.voters).all(|member| answers.contains_key(member));
+    match has_majority && (have_all_answered || check.waited >= lease / 2) {
         true => Verdict::Whole,
         false => Verdict::Open,
     }
@@ -120,7 +120,7 @@ pub fn message_with_remedy(node: &NodeName, loss: &LogLoss) -> String {
 }
 
 /// Returns a critical `doctor` finding for each node that was rolled back.
-pub fn findings(lost: &[(NodeName, LogLoss)]) -> Vec<Finding> {
+pub fn findings(rollbacks: &[(NodeName, LogLoss)]) -> Vec<Finding> {
     let finding = |(node, loss): &(NodeName, LogLoss)| Finding {
         level: Level::Critical,
         code: codes::ROLLED_BACK.to_owned(),
@@ -128,7 +128,7 @@ pub fn findings(lost: &[(NodeName, LogLoss)]) -> Vec<Finding> {
         message: message(node.as_str(), loss),
         remedy: remedy(node.as_str()),
     };
-    lost.iter().map(finding).collect()
+    rollbacks.iter().map(finding).collect()
 }
 
 #[cfg(test)]

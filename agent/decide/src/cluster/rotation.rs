@@ -45,12 +45,12 @@ pub fn check_issuers(issuers: usize, missed: &[NodeName]) -> Result<(), Refusal>
 
 /// Fails if retiring the old CA would lock out so many `voters` that the cluster loses its quorum.
 pub fn check_voters(voters: &BTreeSet<MemberId>, left_behind: &[MemberId]) -> Result<(), Refusal> {
-    let left = voters.iter().filter(|voter| left_behind.contains(voter)).count();
-    if 2 * left < voters.len() {
+    let locked_out_count = voters.iter().filter(|voter| left_behind.contains(voter)).count();
+    if 2 * locked_out_count < voters.len() {
         return Ok(());
     }
     let message = format!(
-        "{left} of {} voting hosts have no certificate from the new CA, and the site would lose quorum without them",
+        "{locked_out_count} of {} voting hosts have no certificate from the new CA, and the site would lose quorum without them",
         voters.len()
     );
     Err(Refusal::new(Class::Refused, codes::NO_QUORUM_LEFT, message)

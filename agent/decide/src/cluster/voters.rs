@@ -49,41 +49,41 @@ fn target_voter_count(members: usize) -> usize {
 
 /// Returns the next membership change, if one is needed.
 pub fn next_change(group: &ConsensusGroup) -> Option<Change> {
-    let known: BTreeSet<MemberId> = group.voters.union(&group.learners).copied().collect();
-    if let Some(new) = group.members.difference(&known).next() {
+    let group_members: BTreeSet<MemberId> = group.voters.union(&group.learners).copied().collect();
+    if let Some(new) = group.members.difference(&group_members).next() {
         return Some(Change::AddLearner(*new));
     }
-    let keep: BTreeSet<MemberId> = group.voters.intersection(&group.members).copied().collect();
-    let fit = |member: &&MemberId| group.caught_up.contains(member) && group.stable.contains(member);
-    let spare = group.members.iter().find(|member| !keep.contains(member) && fit(member));
-    if keep.len() < group.voters.len() {
+    let kept_voters: BTreeSet<MemberId> = group.voters.intersection(&group.members).copied().collect();
+    let is_eligible = |member: &&MemberId| group.caught_up.contains(member) && group.stable.contains(member);
+    let spare = group.members.iter().find(|member| !kept_voters.contains(member) && is_eligible(member));
+    if kept_voters.len() < group.voters.len() {
         // Remove the voter and add its successor in one change, so that the quorum does not shrink in between.
         let next: BTreeSet<MemberId> =
-            keep.iter().chain(spare).copied().take(target_voter_count(group.members.len())).collect();
+            kept_voters.iter().chain(spare).copied().take(target_voter_count(group.members.len())).collect();
         return (!next.is_empty()).then_some(Change::Voters(next));
     }
-    if keep.len() > target_voter_count(group.members.len()) {
-        return Some(Change::Voters(keep.iter().copied().take(keep.len() - 1).collect()));
+    if kept_voters.len() > target_voter_count(group.members.len()) {
+        return Some(Change::Voters(kept_voters.iter().copied().take(kept_voters.len() - 1).collect()));
     }
-    if keep.len() < target_voter_count(group.members.len())
+    if kept_voters.len() < target_voter_count(group.members.len())
         && let Some(spare) = spare
     {
-        let next: BTreeSet<MemberId> = keep.iter().copied().chain([*spare]).collect();
+        let next: BTreeSet<MemberId> = kept_voters.iter().copied().chain([*spare]).collect();
         return Some(Change::Voters(next));
     }
     // A replaced voter returns as a learner. The voter set is full by then, so votes do not move back and forth.
-    if let (Some(gone), Some(spare)) = (keep.intersection(&group.long_down).next(), spare) {
-        let next: BTreeSet<MemberId> = keep.iter().copied().filter(|voter| voter != gone).chain([*spare]).collect();
+    if let (Some(departing), Some(spare)) = (kept_voters.intersection(&group.long_down).next(), spare) {
+        let next: BTreeSet<MemberId> = kept_voters.iter().copied().filter(|voter| voter != departing).chain([*spare]).collect();
         return Some(Change::Voters(next));
     }
-    group.learners.difference(&group.members).next().map(|gone| Change::Drop(*gone))
+    group.learners.difference(&group.members).next().map(|departing| Change::Drop(*departing))
 }
 
 /// Returns `voters` with one of them replaced by `newcomer`. Prefers to remove a voter that is down, then one that is
-/// not a witness, and never removes the leader (`owner`).
+/// not a witness, and never removes the leader (`leader`).
 pub fn replace_voter(
     voters: &BTreeSet<MemberId>,
-    owner: MemberId,
+    leader: MemberId,
     newcomer: MemberId,
     candidates: &[LeaderCandidate],
 ) -> BTreeSet<MemberId> {
@@ -91,7 +91,7 @@ pub fn replace_voter(
         let candidate = candidates.iter().find(|candidate| candidate.member == **voter);
         candidate.map(|candidate| (candidate.up, candidate.witness, candidate.member))
     };
-    let removed = voters.iter().filter(|voter| **voter != owner).min_by_key(rank).copied();
+    let removed = voters.iter().filter(|voter| **voter != leader).min_by_key(rank).copied();
     voters.iter().copied().filter(|voter| Some(*voter) != removed).chain([newcomer]).collect()
 }
 

@@ -29,8 +29,8 @@ pub fn reserve_memory(supply: &mut Supply, demand: Demand) -> MemoryGrant {
     if let Some(kib) = demand.page_kib
         && let Some(free) = supply.huge_pages.get_mut(&kib)
     {
-        if let Some(left) = free.checked_sub((demand.bytes >> 10).div_ceil(kib.max(1))) {
-            *free = left;
+        if let Some(remaining_pages) = free.checked_sub((demand.bytes >> 10).div_ceil(kib.max(1))) {
+            *free = remaining_pages;
             return MemoryGrant::Whole;
         }
         grant = MemoryGrant::UsualPages;
@@ -60,17 +60,17 @@ impl GroupAdmission {
         let notes = verdict.missing.iter().skip(usize::from(verdict.obstacle.is_none())).chain(&verdict.notes);
         admission.warnings = notes.map(|note| on_host(&note.message)).collect();
         admission.pending = verdict.pending.as_ref().map(|why| preflight_pending_error(host, why));
-        let earlier = self.demands_by_host.entry(host.to_owned()).or_default();
-        for demand in earlier.iter() {
+        let earlier_demands = self.demands_by_host.entry(host.to_owned()).or_default();
+        for demand in earlier_demands.iter() {
             reserve_memory(&mut verdict.supply, *demand);
         }
-        earlier.push(verdict.demand);
+        earlier_demands.push(verdict.demand);
         match reserve_memory(&mut verdict.supply, verdict.demand) {
-            MemoryGrant::Short(left) if !self.overcommit => {
+            MemoryGrant::Short(available_bytes) if !self.overcommit => {
                 let message = format!(
                     "the VM needs {} MiB of memory, but only {} MiB are available",
                     verdict.demand.bytes >> 20,
-                    left >> 20
+                    available_bytes >> 20
                 );
                 let remedy =
                     format!("stop other VMs on {host}, move fewer VMs, or add --overcommit to start the VM anyway");
@@ -87,29 +87,29 @@ impl GroupAdmission {
     }
 }
 
-/// Returns the error that delays stopping a VM until the host or site `who` has completed its preflight check.
-pub fn preflight_pending_error(who: &str, why: &str) -> Refusal {
+/// Returns the error that delays stopping a VM until the host or site `checker` has completed its preflight check.
+pub fn preflight_pending_error(checker: &str, why: &str) -> Refusal {
     Refusal::new(
         Class::Failed,
         codes::TRIAL_PENDING,
-        format!("{who} has not completed the VM's preflight check yet: {why}"),
+        format!("{checker} has not completed the VM's preflight check yet: {why}"),
     )
-    .remedy(format!("the VM keeps running meanwhile; if this persists, run `landfall doctor` at {who}"))
+    .remedy(format!("the VM keeps running meanwhile; if this persists, run `landfall doctor` at {checker}"))
 }
 
-/// Adjusts `verdict` for a VM that only moves to another host. `present` has the notes from its current host.
+/// Adjusts `verdict` for a VM that only moves to another host. `current_notes` has the notes from its current host.
 ///
 /// Problems that the VM already has are ignored. Losing a network or UEFI boot entries blocks the move, because no plan
 /// would warn about it.
-pub fn adjust_for_host_move(verdict: &mut Verdict, present: &[Note]) {
-    let is_new = |note: &Note| present.iter().all(|known| known.message != note.message);
+pub fn adjust_for_host_move(verdict: &mut Verdict, current_notes: &[Note]) {
+    let is_new = |note: &Note| current_notes.iter().all(|known| known.message != note.message);
     verdict.missing.retain(is_new);
     // Always keep the UEFI note: the boot entries may have been repaired since they were first lost.
     verdict.notes.retain(|note| is_new(note) || note.code == codes::UEFI_VARIABLES_LEFT_OUT);
-    let is_needed =
+    let blocks_move =
         |note: &mut Note| [codes::ADAPTER_UNCONNECTED, codes::UEFI_VARIABLES_LEFT_OUT].contains(&&*note.code);
-    verdict.missing.extend(verdict.notes.extract_if(.., is_needed));
-    verdict.notes.extend(present.iter().filter(|note| note.code == codes::SNAPSHOTS_END_WITH_MOVE).cloned());
+    verdict.missing.extend(verdict.notes.extract_if(.., blocks_move));
+    verdict.notes.extend(current_notes.iter().filter(|note| note.code == codes::SNAPSHOTS_END_WITH_MOVE).cloned());
 }
 
 /// Returns true if `fault` means that a host does not admit a VM. Retrying does not help.
@@ -131,9 +131,9 @@ pub fn is_admission_error(fault: &Refusal) -> bool {
 
 /// Returns the warnings to show in a plan, in addition to its blockers.
 pub fn warnings(admission: &Admission) -> Vec<String> {
-    let waits =
+    let pending_warnings =
         admission.pending.iter().map(|why| format!("{}; the VM is stopped only after that check passes", why.message));
-    waits.chain(admission.warnings.iter().cloned()).collect()
+    pending_warnings.chain(admission.warnings.iter().cloned()).collect()
 }
 
 /// Returns the warnings for an unplanned failover. Admission cannot block it, so obstacles become warnings.

@@ -39,8 +39,8 @@ pub fn check_space(
     folder: &Path,
     free_bytes: u64,
 ) -> Result<(), Refusal> {
-    let is_certain = differing_bytes.is_some_and(|bytes| bytes / LEAF_BLOCKS > free_bytes);
-    match space_warning(host, differing_bytes, folder, free_bytes).filter(|_| is_certain) {
+    let cannot_fit = differing_bytes.is_some_and(|bytes| bytes / LEAF_BLOCKS > free_bytes);
+    match space_warning(host, differing_bytes, folder, free_bytes).filter(|_| cannot_fit) {
         Some(message) => Err(Refusal::new(Class::Refused, codes::NO_ROOM, message).remedy(REMEDY)),
         None => Ok(()),
     }

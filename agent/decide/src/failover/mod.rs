@@ -54,8 +54,8 @@ pub fn handover_request(vm: &VmRecord<'_>) -> Option<HandOffRequest> {
 /// operation waits for the cancel that follows, because it would otherwise move without the others.
 pub fn is_release_blocked(state: &State, vm: VmId) -> bool {
     let has_failed = |run: &SiteRun| run.row(vm).is_some_and(|row| row.progress.step == RunStep::Failed);
-    let mut leaving = state.site.active().map(|(_, run)| run).filter(|run| !run.arrives);
-    state.site.holds_release(vm) || leaving.any(|run| has_failed(run) && state.refuse_released(run).is_ok())
+    let mut outbound_runs = state.site.active().map(|(_, run)| run).filter(|run| !run.arrives);
+    state.site.holds_release(vm) || outbound_runs.any(|run| has_failed(run) && state.refuse_released(run).is_ok())
 }
 
 /// Returns the step that the primary site commits after a handover response. The response may be stale: `Taken` can
@@ -71,15 +71,15 @@ pub fn step_after_response(id: PromotionId, state: DepartureState, answer: HandO
 
 /// Returns the `acknowledged` point if it is certain to hold the final content of a stopped VM.
 ///
-/// `before` is the newest acknowledged sequence number when the VM was off and locked. The next change set may have
+/// `sequence_at_stop` is the newest acknowledged sequence number when the VM was off and locked. The next change set may have
 /// been captured before that, but the one after it cannot. All points from `off_since` on were captured with the VM
 /// off. They qualify even if the guest crashed or was saved, so that they are only crash-consistent.
-pub fn final_point(before: u64, off_since: Option<u64>, acknowledged: Option<&Point>) -> Option<PointName> {
+pub fn final_point(sequence_at_stop: u64, off_since: Option<u64>, acknowledged: Option<&Point>) -> Option<PointName> {
     let point = acknowledged?;
-    let settled = point.sequence >= before.saturating_add(2);
+    let is_captured_after_stop = point.sequence >= sequence_at_stop.saturating_add(2);
     let was_off = point.consistency == Consistency::Off || off_since.is_some_and(|first| point.sequence >= first);
-    let sure = was_off && point.state == PointState::Listed;
-    (settled && sure).then_some(PointName { sequence: point.sequence, root: point.root })
+    let is_usable = was_off && point.state == PointState::Listed;
+    (is_captured_after_stop && is_usable).then_some(PointName { sequence: point.sequence, root: point.root })
 }
 
 /// Returns an error for each of the VM service's `notes` that prevents shutting the VM down for a planned failover.
@@ -108,10 +108,10 @@ pub fn paused_error(primary: &Primary) -> Option<Refusal> {
 
 /// Estimates the data lost by failing over to `chosen`. `now` is the Unix time in milliseconds.
 pub fn estimate_loss(points: &[Point], chosen: &Point, now: u64) -> Loss {
-    let newer = points.iter().filter(|point| point.sequence > chosen.sequence);
+    let newer_points = points.iter().filter(|point| point.sequence > chosen.sequence);
     Loss {
         millis: now.saturating_sub(chosen.taken_at.0),
-        bytes: newer.fold(0, |sum, point| sum.saturating_add(point.bytes)),
+        bytes: newer_points.fold(0, |sum, point| sum.saturating_add(point.bytes)),
     }
 }
 
@@ -122,15 +122,15 @@ pub fn estimate_loss(points: &[Point], chosen: &Point, now: u64) -> Loss {
 pub fn bytes_after(trail: &TrailFigures, chosen: &Point) -> Option<u64> {
     let reaches_back = trail.rows.first()?.sequence <= chosen.sequence.saturating_add(trail.rows.first()?.ticks);
     let has_gap = trail.gaps.iter().any(|gap| gap.to > chosen.taken_at);
-    let later = trail.rows.iter().filter(|row| row.sequence > chosen.sequence);
-    (reaches_back && !has_gap).then(|| later.fold(0, |sum: u64, row| sum.saturating_add(row.bytes)))
+    let later_rows = trail.rows.iter().filter(|row| row.sequence > chosen.sequence);
+    (reaches_back && !has_gap).then(|| later_rows.fold(0, |sum: u64, row| sum.saturating_add(row.bytes)))
 }
 
 /// Returns an error if a failed-over VM could not start or has stopped. Returns `None` while the VM is being prepared,
 /// or if it has no launch command because another program starts it.
 pub fn not_running_error(replica: &Replica, promotion: &Promotion, run: &RunFigures) -> Option<Refusal> {
-    let expected = !replica.vm.launch.command.is_empty() && !promotion.state.is_over();
-    if !expected || Step::of(&run.step) == Some(Step::Running) {
+    let should_be_running = !replica.vm.launch.command.is_empty() && !promotion.state.is_over();
+    if !should_be_running || Step::of(&run.step) == Some(Step::Running) {
         return None;
     }
     let why = match &run.fault {
@@ -159,22 +159,22 @@ pub fn launch_command(launch: &Launch, images: &BTreeMap<DiskTarget, PathBuf>) -
 fn replace_paths(text: &str, pairs: &[(&str, String)]) -> String {
     let mut out = String::with_capacity(text.len());
     let mut rest = text;
-    let mut before: Option<char> = None;
+    let mut previous_char: Option<char> = None;
     'text: while let Some(first) = rest.chars().next() {
-        if before.is_none_or(|before| !is_part_of_path(before)) {
+        if previous_char.is_none_or(|previous_char| !is_part_of_path(previous_char)) {
             for (path, image) in pairs {
                 if let Some(after) = rest.strip_prefix(path)
                     && after.chars().next().is_none_or(|next| !is_part_of_path(next))
                 {
                     out.push_str(image);
-                    before = path.chars().last();
+                    previous_char = path.chars().last();
                     rest = after;
                     continue 'text;
                 }
             }
         }
         out.push(first);
-        before = Some(first);
+        previous_char = Some(first);
         rest = &rest[first.len_utf8()..];
     }
     out

@@ -88,38 +88,38 @@ impl AdapterPlan {
     /// Returns true if the guest must use DHCP: no IPv4 address is planned, and no static address of either family is
     /// known from the VM's home or primary site.
     pub fn needs_dhcp(&self) -> bool {
-        let known = self.at_home.as_ref().unwrap_or(&self.adapter.network);
-        known.is_empty() && !self.for_cloud_init().has(Family::Ipv4)
+        let static_addresses = self.at_home.as_ref().unwrap_or(&self.adapter.network);
+        static_addresses.is_empty() && !self.for_cloud_init().has(Family::Ipv4)
     }
 
     /// Returns the IP families in which the adapter keeps the primary's static addresses because nothing overrides
     /// them.
     pub fn unmapped_families(&self) -> impl Iterator<Item = Family> {
         let synthetic = self.adapter.kind == AdapterKind::Synthetic;
-        let left = self.families.iter().filter(move |(_, planned)| synthetic && planned.origin == Origin::Primary);
-        left.map(|(family, _)| *family)
+        let unmapped = self.families.iter().filter(move |(_, planned)| synthetic && planned.origin == Origin::Primary);
+        unmapped.map(|(family, _)| *family)
     }
 }
 
 /// Plans the addresses of each adapter.
 ///
-/// `set` has this site's settings by adapter name, and `home` has the VM's former adapters if this site is its home. As
+/// `settings` has this site's settings by adapter name, and `home` has the VM's former adapters if this site is its home. As
 /// in Hyper-V, a legacy (emulated) adapter always keeps the primary's addresses.
 pub fn plan_adapters(
     adapters: &[Adapter],
-    set: &BTreeMap<&str, &Addresses>,
+    settings: &BTreeMap<&str, &Addresses>,
     rules: &[SubnetRule],
     home: &[Adapter],
 ) -> Vec<AdapterPlan> {
-    let planned = |adapter: &Adapter| {
-        let synthetic = adapter.kind == AdapterKind::Synthetic;
-        let set = set.get(adapter.name.as_str()).filter(|_| synthetic);
-        let rules = if synthetic { rules } else { &[] };
-        let at_home = home.iter().find(|before| synthetic && before.name == adapter.name);
+    let plan_adapter = |adapter: &Adapter| {
+        let is_synthetic = adapter.kind == AdapterKind::Synthetic;
+        let settings = settings.get(adapter.name.as_str()).filter(|_| is_synthetic);
+        let rules = if is_synthetic { rules } else { &[] };
+        let at_home = home.iter().find(|before| is_synthetic && before.name == adapter.name);
         let at_home = at_home.map(|before| before.network.clone());
         let families = Family::BOTH.map(|family| {
-            let chosen = match set.filter(|set| set.has(family)) {
-                Some(set) => FamilyPlan { origin: Origin::Setting, addresses: set.of(family) },
+            let chosen = match settings.filter(|settings| settings.has(family)) {
+                Some(settings) => FamilyPlan { origin: Origin::Setting, addresses: settings.of(family) },
                 None => {
                     let primary = adapter.network.of(family);
                     let former = at_home.as_ref().map(|network| network.of(family));
@@ -130,7 +130,7 @@ pub fn plan_adapters(
         });
         AdapterPlan { adapter: adapter.clone(), at_home, reported: Addresses::default(), families }
     };
-    adapters.iter().map(planned).collect()
+    adapters.iter().map(plan_adapter).collect()
 }
 
 /// Returns the plan for an IP family to which no setting or rule applies.
@@ -157,8 +157,8 @@ fn apply_rules(primary: &Addresses, rules: &[SubnetRule]) -> Option<FamilyPlan> 
     }
     for gateway in &primary.gateways {
         // A gateway follows the rule of the address whose subnet contains it.
-        let through = matches.iter().find(|(address, _)| address.subnet().contains(gateway));
-        let mapped = through.and_then(|(_, rule)| *rule).map_or(*gateway, |(_, to)| to.with_host_of(gateway));
+        let subnet_match = matches.iter().find(|(address, _)| address.subnet().contains(gateway));
+        let mapped = subnet_match.and_then(|(_, rule)| *rule).map_or(*gateway, |(_, to)| to.with_host_of(gateway));
         push_unique(&mut addresses.gateways, mapped);
     }
     for server in &primary.dns {
@@ -200,9 +200,9 @@ fn plan_for_vm(state: &State, vm: &VmSpec, peer: &Fqdn) -> Vec<AdapterPlan> {
     let mut plans = plan_adapters(&vm.adapters, &state.addresses_of(vm.id).collect(), &rules, home);
     // Only the script's report is exact. The guest agent's own list lacks gateways and shows leases as static.
     let is_from_script = |adapter: &GuestAdapter| !adapter.leased.is_empty() || !adapter.fixed.gateways.is_empty();
-    let exact = state.site.guest_networks.get(&vm.id).filter(|report| report.adapters.iter().any(is_from_script));
+    let script_report = state.site.guest_networks.get(&vm.id).filter(|report| report.adapters.iter().any(is_from_script));
     for plan in &mut plans {
-        let Some(report) = exact.and_then(|report| report.adapter(&plan.adapter.mac)) else { continue };
+        let Some(report) = script_report.and_then(|report| report.adapter(&plan.adapter.mac)) else { continue };
         // A static address next to a lease is an alias or a floating address, and the adapter needs DHCP.
         let unleased = Family::BOTH.into_iter().filter(|family| !report.leased.has(*family));
         unleased.for_each(|family| plan.reported.extend(report.fixed.of(family)));
@@ -230,10 +230,10 @@ fn plan_for_vm(state: &State, vm: &VmSpec, peer: &Fqdn) -> Vec<AdapterPlan> {
 
 fn override_servers(addresses: &mut Addresses, RuleServers { gateways, dns }: &RuleServers) {
     let fits = |gateway: &IpAddr| Addresses { gateways: vec![*gateway], ..addresses.clone() }.check().is_ok();
-    let reached: Vec<IpAddr> = gateways.iter().copied().filter(fits).take(Addresses::GATEWAYS_MAX).collect();
-    for (own, named) in [(&mut addresses.gateways, &reached), (&mut addresses.dns, dns)] {
-        if !named.is_empty() {
-            own.clone_from(named);
+    let reachable_gateways: Vec<IpAddr> = gateways.iter().copied().filter(fits).take(Addresses::GATEWAYS_MAX).collect();
+    for (planned, overrides) in [(&mut addresses.gateways, &reachable_gateways), (&mut addresses.dns, dns)] {
+        if !overrides.is_empty() {
+            planned.clone_from(overrides);
         }
     }
 }
@@ -242,16 +242,16 @@ fn override_servers(addresses: &mut Addresses, RuleServers { gateways, dns }: &R
 /// rule's target subnet. Neither another site nor a guest can add any other address.
 pub fn locally_assigned_addresses(state: &State, vm: VmId, peer: &Fqdn) -> Vec<IpAddr> {
     let rules = state.rules_for(peer);
-    let is_ours = |address: &HostAddress| rules.iter().any(|(_, to)| to.contains(&address.ip()));
+    let is_in_mapped_subnet = |address: &HostAddress| rules.iter().any(|(_, to)| to.contains(&address.ip()));
     let at_home = state.site.guest_networks.get(&vm).filter(|_| state.homes.contains(&vm));
     let mut chosen = Vec::new();
     for plan in state.replicated(vm).map(|spec| plan_for_vm(state, spec, peer)).unwrap_or_default() {
         for (family, FamilyPlan { origin, addresses }) in plan.families {
             let is_set = matches!(origin, Origin::Setting | Origin::Home) && !addresses.is_empty();
             // A guest that returns home uses the addresses configured on its disk.
-            let own = at_home.and_then(|report| report.adapter(&plan.adapter.mac)).filter(|_| addresses.is_empty());
-            let all = own.map_or(addresses, |own| own.fixed.of(family)).addresses;
-            chosen.extend(all.iter().filter(|address| is_set || is_ours(address)).map(HostAddress::ip));
+            let guest_adapter = at_home.and_then(|report| report.adapter(&plan.adapter.mac)).filter(|_| addresses.is_empty());
+            let candidates = guest_adapter.map_or(addresses, |guest_adapter| guest_adapter.fixed.of(family)).addresses;
+            chosen.extend(candidates.iter().filter(|address| is_set || is_in_mapped_subnet(address)).map(HostAddress::ip));
         }
     }
     chosen
@@ -262,9 +262,9 @@ pub fn emulated_adapter_warnings(state: &State, replica: &Replica) -> Vec<String
     let rules = state.rules_for(&replica.primary);
     let report = state.site.guest_networks.get(&replica.vm.id).filter(|_| !state.homes.contains(&replica.vm.id));
     let is_covered = |adapter: &&Adapter| {
-        let has =
+        let addresses =
             report.and_then(|report| report.adapter(&adapter.mac)).map_or(&adapter.network, |report| &report.fixed);
-        apply_rules(has, &rules).is_some()
+        apply_rules(addresses, &rules).is_some()
     };
     let emulated = replica.vm.adapters.iter().filter(|adapter| adapter.kind != AdapterKind::Synthetic);
     let names = emulated.filter(is_covered).map(|adapter| quoted(&adapter.name));

@@ -73,10 +73,10 @@ pub enum Task {
 }
 
 impl Task {
-    /// Returns true if this task's outcome replaces the error shown for `owner`, a task that is still due. A test
+    /// Returns true if this task's outcome replaces the error shown for `shown_task`, a task that is still due. A test
     /// failover's error has the lowest priority.
-    pub fn replaces_fault_of(self, owner: Self, has_failed: bool) -> bool {
-        self == owner || (self < owner && (has_failed || owner == Self::BringUpTest))
+    pub fn replaces_fault_of(self, shown_task: Self, has_failed: bool) -> bool {
+        self == shown_task || (self < shown_task && (has_failed || shown_task == Self::BringUpTest))
     }
 }
 
@@ -125,8 +125,8 @@ pub fn is_owned_by_site(state: &State, vm: VmId) -> bool {
 }
 
 /// Returns true if a regular VM on `host` belongs elsewhere according to the committed state.
-pub fn is_stray(vm: &VmRecord<'_>, host: MemberId, runs: bool) -> bool {
-    is_old_copy(vm, host) || (runs && vm.primary.is_some_and(|primary| primary.sender != Some(host)))
+pub fn is_stray(vm: &VmRecord<'_>, host: MemberId, is_running: bool) -> bool {
+    is_old_copy(vm, host) || (is_running && vm.primary.is_some_and(|primary| primary.sender != Some(host)))
 }
 
 /// Returns true if the committed state has a replica of `vm` but no failover to `host`.
@@ -137,18 +137,18 @@ pub fn is_unrecorded_failover(vm: &VmRecord<'_>, host: MemberId) -> bool {
 /// Returns the tasks that `host` has to perform for `vm`, highest priority first.
 pub fn due_tasks(state: &State, host: MemberId, vm: &VmRecord<'_>, facts: &HostFacts) -> Vec<Task> {
     let id = vm.id;
-    let sends = vm.primary.is_some_and(|primary| primary.sender == Some(host));
-    let holds = vm.replica.is_some_and(|replica| replica.holder == host);
+    let is_sender = vm.primary.is_some_and(|primary| primary.sender == Some(host));
+    let is_replica_host = vm.replica.is_some_and(|replica| replica.holder == host);
     let has_copy = vm.replica.is_some_and(|replica| replica.in_sync.contains(&host));
-    let tests = vm.test.is_some_and(|test| test.node == host);
+    let is_test_host = vm.test.is_some_and(|test| test.node == host);
     let failover = vm.promotion.filter(|promotion| promotion.holder == host);
     let is_elsewhere = vm.promotion.is_some() && failover.is_none();
     let is_stray = facts.role == Some(VmRole::Primary)
         && (is_stray(vm, host, facts.is_running) || super::hosts::is_outdated(state, id, host));
     let is_failed_over = facts.role == Some(VmRole::FailedOver);
     let can_send = || state.sending(id).is_some_and(|sending| sending.sender.is_some() && sending.paused.is_none());
-    let waits = facts.is_sending_ahead || (next_destination(state, id).is_some() && !can_send());
-    let is_reversing = failover.is_some_and(|promotion| promotion.state == PromotionState::Reversing) && !waits;
+    let must_delay_reversal = facts.is_sending_ahead || (next_destination(state, id).is_some() && !can_send());
+    let is_reversing = failover.is_some_and(|promotion| promotion.state == PromotionState::Reversing) && !must_delay_reversal;
     let is_given_up = vm.unknown_right.is_some_and(|mark| mark.decided == Some(Side::There));
 
     let mut due = Vec::new();
@@ -160,7 +160,7 @@ pub fn due_tasks(state: &State, host: MemberId, vm: &VmRecord<'_>, facts: &HostF
     add(Task::Lock, vm.primary.is_some() && facts.is_locked != Some(state.is_locked(id)));
     add(Task::EndOldCopy, is_stray && (!facts.is_running || must_end_local_copies(state, id)));
     add(Task::GiveWay, is_failed_over && is_unrecorded_failover(vm, host));
-    add(Task::ReadHistory, tests && !facts.knows_history);
+    add(Task::ReadHistory, is_test_host && !facts.knows_history);
     add(
         Task::RetainPoint,
         is_elsewhere && has_copy && !facts.has_retained_point && may_remove_earlier_points(state, id),
@@ -168,18 +168,18 @@ pub fn due_tasks(state: &State, host: MemberId, vm: &VmRecord<'_>, facts: &HostF
     // Until the VM is handed back, `Depart` and `ApplyResolution` could only wait for the other site, and their errors
     // would block the failback forever.
     let is_coming_home = inbound == Some(Task::FetchRound) || state.inbound_step(id) == Some(RunStep::Stopped);
-    add(Task::Depart, sends && vm.departure.is_some() && !is_coming_home);
+    add(Task::Depart, is_sender && vm.departure.is_some() && !is_coming_home);
     // Wait for verification, or undetected corruption could be replicated back as valid data.
     add(Task::Reverse, is_reversing && facts.run >= RunProgress::Up && !facts.is_verifying);
     add(Task::Adopt, is_failed_over && is_owned_by_site(state, id));
-    add(Task::TakeHome, holds && vm.returning.is_some());
-    add(Task::PrepareHome, holds && !facts.is_home_fresh && is_written_ahead(state, id));
-    add(Task::ApplyResolution, sends && vm.rival.is_some() && !is_coming_home);
-    add(Task::StopGivenUp, sends && is_given_up && !vm.is_leaving_or_branched());
+    add(Task::TakeHome, is_replica_host && vm.returning.is_some());
+    add(Task::PrepareHome, is_replica_host && !facts.is_home_fresh && is_written_ahead(state, id));
+    add(Task::ApplyResolution, is_sender && vm.rival.is_some() && !is_coming_home);
+    add(Task::StopGivenUp, is_sender && is_given_up && !vm.is_leaving_or_branched());
     add(Task::Restore, vm.primary.is_some() && is_restoring_on(state, id, host));
     add(Task::StartAgain, facts.is_start_due);
     add(Task::RecordStart, failover.is_some() && facts.is_running && state.stays_off(id));
-    add(Task::BringUpTest, tests && facts.knows_history && !facts.is_test_up);
+    add(Task::BringUpTest, is_test_host && facts.knows_history && !facts.is_test_up);
     due.sort();
     due
 }

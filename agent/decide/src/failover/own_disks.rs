@@ -207,10 +207,10 @@ pub fn check_new_image_space(folder: &Path, free_bytes: u64, bytes: u64) -> Resu
 /// Plans the action for each disk. If this fails, nothing may be written.
 pub fn plan_writes(inputs: &PlanInputs) -> Result<Plan, Refusal> {
     let mut plan = Plan { purpose: inputs.purpose.clone(), node: inputs.node.clone(), actions: Vec::new() };
-    for (disk, found) in &inputs.disks {
+    for (disk, inspection) in &inputs.disks {
         let is_skipped =
             planted::is(Bug::RestoreSkipsDisk) && inputs.is_restore() && plan.overwritten_images().next().is_some();
-        let action = if is_skipped { DiskAction::Unchanged } else { inputs.choose_action(disk, found)? };
+        let action = if is_skipped { DiskAction::Unchanged } else { inputs.choose_action(disk, inspection)? };
         plan.actions.push((disk.target.clone(), action));
     }
     inputs.check_complete(&plan)?;
@@ -239,22 +239,22 @@ impl PlanInputs {
         matches!(self.purpose, Purpose::Restore(_))
     }
 
-    fn choose_action(&self, disk: &Disk, found: &DiskInspection) -> Result<DiskAction, Refusal> {
+    fn choose_action(&self, disk: &Disk, inspection: &DiskInspection) -> Result<DiskAction, Refusal> {
         if disk.is_excluded {
             return Ok(DiskAction::Excluded);
         }
         let Some(content) = disk.wanted else { return Ok(DiskAction::NotWanted) };
         let may_get_new = self.purpose == Purpose::Homecoming;
-        match (&disk.image, &found.write_blocker) {
+        match (&disk.image, &inspection.write_blocker) {
             (None, _) if may_get_new => {
-                self.new_image(content, found, "the disk has no readable old image on this host")
+                self.new_image(content, inspection, "the disk has no readable old image on this host")
             }
             (None, _) => Ok(DiskAction::Gone),
             (Some(_), _) if content.change == Change::None => Ok(DiskAction::Unchanged),
             (Some(_), Some(objection)) if self.is_restore() && objection.code == codes::DISK_DAMAGED => {
-                self.new_image(content, found, &objection.message).map_err(|why| why.remedy(IMAGE_DIR_REMEDY))
+                self.new_image(content, inspection, &objection.message).map_err(|why| why.remedy(IMAGE_DIR_REMEDY))
             }
-            (Some(_), Some(objection)) if may_get_new => self.new_image(content, found, &objection.message),
+            (Some(_), Some(objection)) if may_get_new => self.new_image(content, inspection, &objection.message),
             (Some(_), Some(objection)) if self.is_restore() && objection.remedy.is_none() => {
                 Err(objection.clone().remedy(format!("fix the problem and repeat the restore, or {FAILOVER_REMEDY}")))
             }
@@ -267,14 +267,14 @@ impl PlanInputs {
                 Err(unusable_image_error(why).remedy("enlarge the disk to at least that size, then repeat the restore"))
             }
             (Some(image), None) => {
-                let growth = found.file.map_or(0, |file| file.growth(image, content));
+                let growth = inspection.file.map_or(0, |file| file.growth(image, content));
                 Ok(DiskAction::Written { image: image.clone(), content, growth })
             }
         }
     }
 
-    fn new_image(&self, content: TargetContent, found: &DiskInspection, why: &str) -> Result<DiskAction, Refusal> {
-        let Some(NewImageLocation { path, free_bytes }) = found.new_location.clone() else {
+    fn new_image(&self, content: TargetContent, inspection: &DiskInspection, why: &str) -> Result<DiskAction, Refusal> {
+        let Some(NewImageLocation { path, free_bytes }) = inspection.new_location.clone() else {
             let message = format!("{why}, and libvirt's pool `default` is not a directory or is not mounted");
             return Err(Refusal::new(Class::Refused, codes::NO_POOL, message));
         };
@@ -283,7 +283,7 @@ impl PlanInputs {
             free_bytes,
             self.data_bytes.unwrap_or(0).min(content.bytes),
         )?;
-        let why = if found.is_encrypted { format!("{why}; the new image is not encrypted") } else { why.to_owned() };
+        let why = if inspection.is_encrypted { format!("{why}; the new image is not encrypted") } else { why.to_owned() };
         Ok(DiskAction::New { path, bytes: content.bytes, why })
     }
 
@@ -297,20 +297,20 @@ impl PlanInputs {
                 .collect::<Vec<_>>()
         };
         let gone = targets_where(|action| *action == DiskAction::Gone);
-        let has_any = !targets_where(|action| {
+        let has_usable_disk = !targets_where(|action| {
             matches!(action, DiskAction::Written { .. } | DiskAction::New { .. } | DiskAction::Unchanged)
         })
         .is_empty();
         let has_other_disks = !gone.is_empty() || !targets_where(|action| *action == DiskAction::NotWanted).is_empty();
         match self.purpose {
-            Purpose::Restore(_) if !has_any && !gone.is_empty() => {
+            Purpose::Restore(_) if !has_usable_disk && !gone.is_empty() => {
                 let message = format!(
                     "the VM no longer has any of that recovery point's disks ({}), so nothing would be restored",
                     gone.join(", ")
                 );
                 Err(Refusal::new(Class::Refused, codes::DISKS_CHANGED, message).remedy(FAILOVER_REMEDY))
             }
-            Purpose::Homecoming | Purpose::HomecomingOfCommand if !has_any => Err(no_images_error(&self.node)),
+            Purpose::Homecoming | Purpose::HomecomingOfCommand if !has_usable_disk => Err(no_images_error(&self.node)),
             Purpose::HomecomingOfCommand if has_other_disks => {
                 Err(unusable_image_error("the VM's set of disks has changed since it left this site".to_owned()))
             }
@@ -320,8 +320,8 @@ impl PlanInputs {
 
     /// Fails unless each file system has space for the combined growth of its images.
     fn check_space(&self, plan: &Plan) -> Result<(), Refusal> {
-        let growing = plan.actions.iter().zip(&self.disks).filter_map(|((_, action), (_, found))| match action {
-            DiskAction::Written { image, growth: growth @ 1.., .. } => Some((image, *growth, found.file?.space)),
+        let growing = plan.actions.iter().zip(&self.disks).filter_map(|((_, action), (_, inspection))| match action {
+            DiskAction::Written { image, growth: growth @ 1.., .. } => Some((image, *growth, inspection.file?.space)),
             _ => None,
         });
         let mut needed = BTreeMap::<u64, u64>::new();
@@ -397,8 +397,8 @@ impl Plan {
 
     /// Returns the notes about disks that a restore skips although they are not excluded.
     pub fn skipped_disk_notes(&self) -> Vec<String> {
-        let left = self.actions.iter().filter(|(_, action)| matches!(action, DiskAction::NotWanted | DiskAction::Gone));
-        left.filter_map(|(target, action)| self.note(target, action)).collect()
+        let skipped = self.actions.iter().filter(|(_, action)| matches!(action, DiskAction::NotWanted | DiskAction::Gone));
+        skipped.filter_map(|(target, action)| self.note(target, action)).collect()
     }
 
     fn note(&self, target: &DiskTarget, action: &DiskAction) -> Option<String> {

@@ -110,8 +110,8 @@ fn interface_names(adapters: &[AdapterPlan]) -> Vec<String> {
             && name.as_bytes()[0].is_ascii_alphabetic()
     };
     let names = || adapters.iter().map(|plan| plan.adapter.name.as_str());
-    let taken: BTreeSet<&str> = names().filter(|name| is_valid(name)).collect();
-    let mut generated = (0..).map(|number| format!("nic{number}")).filter(|name| !taken.contains(name.as_str()));
+    let used_names: BTreeSet<&str> = names().filter(|name| is_valid(name)).collect();
+    let mut generated = (0..).map(|number| format!("nic{number}")).filter(|name| !used_names.contains(name.as_str()));
     names().filter_map(|name| if is_valid(name) { Some(name.to_owned()) } else { generated.next() }).collect()
 }
 

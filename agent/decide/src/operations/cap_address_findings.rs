@@ -35,22 +35,22 @@ impl CapAddressFact {
 /// Returns the problems with the floating address, in no particular order.
 pub fn findings(fact: &CapAddressFact) -> Vec<Finding> {
     let CapAddressFact { cap, addresses, .. } = fact;
-    let mut found = Vec::new();
+    let mut findings = Vec::new();
     let mut add = |level, code: &str, about: &str, message: String, remedy: &str| {
         let (code, about, remedy) = (code.to_owned(), about.to_owned(), remedy.to_owned());
-        found.push(Finding { level, code, about, message, remedy });
+        findings.push(Finding { level, code, about, message, remedy });
     };
     // A missing leader is reported by a separate finding.
-    if let Some((owner, false)) = &fact.owner {
+    if let Some((leader, false)) = &fact.owner {
         let why = fact.fault.as_deref().unwrap_or("the host has only just become the leader, or has not reported yet");
         let message =
-            format!("{owner} leads the site but does not have the site's floating address {addresses}: {why}");
+            format!("{leader} leads the site but does not have the site's floating address {addresses}: {why}");
         let remedy = "fix the problem on that host; until then, clients reach the site at the hosts' own addresses";
         add(Level::Critical, codes::CAP_ADDRESS_UNHELD, cap, message, remedy);
     }
-    if let Some(who) = &fact.conflicting_mac {
+    if let Some(mac) = &fact.conflicting_mac {
         let message = format!(
-            "{who} is also using the site's floating address {addresses}, so some clients reach the wrong machine"
+            "{mac} is also using the site's floating address {addresses}, so some clients reach the wrong machine"
         );
         let remedy = "find the machine with that MAC address (`ip neigh`, or the switch's table) and remove the IP \
              address from it";
@@ -76,7 +76,7 @@ pub fn findings(fact: &CapAddressFact) -> Vec<Finding> {
             add(Level::Critical, codes::CAP_ADDRESS_UNREACHABLE, cap, message, remedy);
         }
     }
-    found
+    findings
 }
 
 #[cfg(test)]

@@ -13,8 +13,8 @@ use crate::codes;
 pub fn unreachable_peer_finding(state: &State, cap: &Fqdn, since: UnixMillis) -> Finding {
     let mut remedy =
         "check whether that site is down or only the link is, in which case its VMs are still running".to_owned();
-    let waits = |replica: &Replica| replica.primary == *cap && !state.vm(replica.vm.id).is_failed_over();
-    if state.level >= feature::RUNS && state.replicas.values().any(waits) {
+    let can_fail_over = |replica: &Replica| replica.primary == *cap && !state.vm(replica.vm.id).is_failed_over();
+    if state.level >= feature::RUNS && state.replicas.values().any(can_fail_over) {
         remedy += &format!(". If the site is down, run `landfall site failover {cap}` to start all its VMs here");
     }
     Finding {
@@ -29,19 +29,19 @@ pub fn unreachable_peer_finding(state: &State, cap: &Fqdn, since: UnixMillis) ->
 /// Returns `findings` without those that follow from another finding. VMs that may be down come first.
 pub fn root_causes(state: &State, findings: &[Finding]) -> Vec<Finding> {
     let subjects_of =
-        |code: &str| findings.iter().filter(|one| one.code == code).map(|one| one.about.as_str()).collect::<Vec<_>>();
-    let (down, unreachable, orphans) =
+        |code: &str| findings.iter().filter(|finding| finding.code == code).map(|finding| finding.about.as_str()).collect::<Vec<_>>();
+    let (down_hosts, unreachable_sites, orphaned_vms) =
         (subjects_of(codes::NODE_DOWN), subjects_of(codes::PEER_SILENT), subjects_of(codes::PRIMARY_SILENT));
-    let peers = state.peers.values().filter(|peer| unreachable.contains(&peer.list.cap.as_str()));
-    let gone: Vec<&str> =
-        peers.flat_map(|peer| &peer.list.members).map(|member| member.fqdn.as_str()).chain(down.clone()).collect();
+    let peers = state.peers.values().filter(|peer| unreachable_sites.contains(&peer.list.cap.as_str()));
+    let unreachable_hosts: Vec<&str> =
+        peers.flat_map(|peer| &peer.list.members).map(|member| member.fqdn.as_str()).chain(down_hosts.clone()).collect();
     let is_consequence = |finding: &Finding| match finding.code.as_str() {
         codes::UNREACHABLE_CONTROL | codes::UNREACHABLE_DATA | codes::NO_ANSWER => {
             let ends = finding.line().map_or_else(|| vec![finding.about.clone()], |line| vec![line.from, line.to]);
-            ends.iter().any(|end| gone.contains(&end.as_str()))
+            ends.iter().any(|end| unreachable_hosts.contains(&end.as_str()))
         }
-        codes::QUORUM_AT_RISK => !down.is_empty(),
-        codes::POINT_LATE => orphans.contains(&finding.about.as_str()),
+        codes::QUORUM_AT_RISK => !down_hosts.is_empty(),
+        codes::POINT_LATE => orphaned_vms.contains(&finding.about.as_str()),
         _ => false,
     };
     let mut causes: Vec<Finding> = findings.iter().filter(|finding| !is_consequence(finding)).cloned().collect();
@@ -51,7 +51,7 @@ pub fn root_causes(state: &State, findings: &[Finding]) -> Vec<Finding> {
         codes::NO_QUORUM if is_outage => 0,
         codes::RUNS_TWICE => 1,
         // This finding's remedy starts all affected VMs with one command.
-        codes::PEER_SILENT if !orphans.is_empty() && state.level >= feature::RUNS => 2,
+        codes::PEER_SILENT if !orphaned_vms.is_empty() && state.level >= feature::RUNS => 2,
         codes::PRIMARY_SILENT | codes::SENDER_SILENT | codes::FAILED_OVER_STOPPED => 3,
         codes::HOLDER_SILENT | codes::RIGHT_UNKNOWN if is_outage => 3,
         _ => 4,

@@ -46,24 +46,24 @@ impl Findings {
 
 /// Returns all findings, sorted by descending severity, then by code and subject.
 pub fn findings(facts: &Facts) -> Vec<Finding> {
-    let mut found = Findings::default();
-    check_cluster(&facts.cluster, &mut found);
+    let mut findings = Findings::default();
+    check_cluster(&facts.cluster, &mut findings);
     for node in &facts.nodes {
-        check_node(node, &mut found);
+        check_node(node, &mut findings);
     }
-    found.0.extend(facts.cap_address.iter().flat_map(cap_address_findings::findings));
-    found.0.extend(facts.rotation.iter().flat_map(|fact| rotation_findings::findings(fact, facts.now)));
-    found.0.extend(duplicate_keys::findings(&facts.duplicate_keys));
-    found.0.extend(rollback::findings(&facts.rolled_back));
-    found.0.extend(levels::findings(facts.versions.0, &facts.versions.1));
-    found.0.extend(flapping::findings(&facts.quarantined));
-    found.0.extend(disable_notice::findings(&facts.pending_notices));
-    found.0.extend(storage_name::findings(&facts.unknown_storage));
-    found.0.extend(leftover::findings(&facts.leftovers));
-    found.0.extend(facts.vm_service_findings.iter().cloned());
-    check_links(&facts.links, &mut found);
+    findings.0.extend(facts.cap_address.iter().flat_map(cap_address_findings::findings));
+    findings.0.extend(facts.rotation.iter().flat_map(|fact| rotation_findings::findings(fact, facts.now)));
+    findings.0.extend(duplicate_keys::findings(&facts.duplicate_keys));
+    findings.0.extend(rollback::findings(&facts.rolled_back));
+    findings.0.extend(levels::findings(facts.versions.0, &facts.versions.1));
+    findings.0.extend(flapping::findings(&facts.quarantined));
+    findings.0.extend(disable_notice::findings(&facts.pending_notices));
+    findings.0.extend(storage_name::findings(&facts.unknown_storage));
+    findings.0.extend(leftover::findings(&facts.leftovers));
+    findings.0.extend(facts.vm_service_findings.iter().cloned());
+    check_links(&facts.links, &mut findings);
     for (host, until) in &facts.certificates {
-        check_certificate(host, *until, facts.now, &mut found);
+        check_certificate(host, *until, facts.now, &mut findings);
     }
     for (host, ahead) in &facts.clocks {
         if let Some(ahead) = excessive_skew(*ahead) {
@@ -72,7 +72,7 @@ pub fn findings(facts: &Facts) -> Vec<Finding> {
                 "the clock is {seconds} s {word} this host's clock, so the times and ages of recovery points are \
                  inaccurate"
             );
-            found.add(
+            findings.add(
                 Level::Warning,
                 codes::CLOCK_SKEW,
                 host,
@@ -82,13 +82,13 @@ pub fn findings(facts: &Facts) -> Vec<Finding> {
         }
     }
     for (cap, confirmed) in &facts.peers {
-        check_peer_list(cap, *confirmed, facts.now, &mut found);
+        check_peer_list(cap, *confirmed, facts.now, &mut findings);
     }
     for (name, details) in &facts.vms {
         for detail in details {
             let level = if detail.severity == Health::Critical { Level::Critical } else { Level::Warning };
             let remedy = detail.remedy.clone().unwrap_or_else(|| format!("try first: {}", detail.command));
-            found.add(level, &detail.code, name, detail.message.clone(), remedy);
+            findings.add(level, &detail.code, name, detail.message.clone(), remedy);
         }
     }
     for (vm, adapter, family) in &facts.unmapped_adapters {
@@ -99,11 +99,11 @@ pub fn findings(facts: &Facts) -> Vec<Finding> {
             "landfall network set '{vm_word}' --adapter '{adapter_word}' --{family} ADDRESS/BITS; or add a rule for \
              its subnet: landfall network map add FROM TO"
         );
-        found.add(Level::Warning, codes::STATIC_ADAPTER, vm, message, remedy);
+        findings.add(Level::Warning, codes::STATIC_ADAPTER, vm, message, remedy);
     }
     for what in &facts.timed_out {
         let message = "the check timed out with no answer".to_owned();
-        found.add(
+        findings.add(
             Level::Warning,
             codes::NO_ANSWER,
             what,
@@ -111,12 +111,12 @@ pub fn findings(facts: &Facts) -> Vec<Finding> {
             "run `landfall doctor --timeout 30s` to give the checks more time",
         );
     }
-    found.0.sort_by(|a, b| (std::cmp::Reverse(a.level), a).cmp(&(std::cmp::Reverse(b.level), b)));
-    found.0
+    findings.0.sort_by(|a, b| (std::cmp::Reverse(a.level), a).cmp(&(std::cmp::Reverse(b.level), b)));
+    findings.0
 }
 
-fn check_cluster(cluster: &ClusterFact, found: &mut Findings) {
-    let ClusterFact { cap, has_leader: owned, quorate, voters, live_voters } = cluster;
+fn check_cluster(cluster: &ClusterFact, findings: &mut Findings) {
+    let ClusterFact { cap, has_leader, quorate, voters, live_voters } = cluster;
     if !quorate {
         let message = format!(
             "the site has no quorum ({live_voters} of {voters} voting hosts are reachable), so no changes can be \
@@ -125,28 +125,28 @@ fn check_cluster(cluster: &ClusterFact, found: &mut Findings) {
         let remedy = "start the agents that `landfall node list` shows as down; if all hosts have new addresses, run \
              `landfall cluster connect ADDRESS` with the address of another host; if hosts are lost permanently, \
              run `landfall cluster recover --dry-run`";
-        found.add(Level::Critical, codes::NO_QUORUM, cap, message, remedy);
-    } else if !owned {
+        findings.add(Level::Critical, codes::NO_QUORUM, cap, message, remedy);
+    } else if !has_leader {
         let message = "the site has no leader, so primary sites get no answer from it".to_owned();
         let remedy =
             "wait a few seconds for the hosts to elect one, then check `landfall broker status` and the agents' logs";
-        found.add(Level::Critical, codes::NO_OWNER, cap, message, remedy);
+        findings.add(Level::Critical, codes::NO_OWNER, cap, message, remedy);
     } else if *live_voters < *voters && (live_voters - 1) * 2 <= *voters {
         let message = format!(
             "only {live_voters} of {voters} voting hosts are reachable, so one more failure would cost the site \
              its quorum"
         );
         let remedy = "start the agents that `landfall node list` shows as down";
-        found.add(Level::Warning, codes::QUORUM_AT_RISK, cap, message, remedy);
+        findings.add(Level::Warning, codes::QUORUM_AT_RISK, cap, message, remedy);
     }
     if *voters == 2 {
         let message = "the site has only two voting hosts, and loses quorum if either one fails".to_owned();
         let remedy = "run `landfall token create --witness` to add a witness as a third vote";
-        found.add(Level::Warning, codes::NO_LOSS_SURVIVABLE, cap, message, remedy);
+        findings.add(Level::Warning, codes::NO_LOSS_SURVIVABLE, cap, message, remedy);
     }
 }
 
-fn check_node(node: &NodeFact, found: &mut Findings) {
+fn check_node(node: &NodeFact, findings: &mut Findings) {
     let name = node.node.as_str();
     if !node.live {
         let message = "the host is unreachable from the other hosts".to_owned();
@@ -154,23 +154,23 @@ fn check_node(node: &NodeFact, found: &mut Findings) {
             "check the host's power, network and Landfall agent; if the host is permanently lost, run `landfall \
              node remove {name}`"
         );
-        return found.add(Level::Critical, codes::NODE_DOWN, name, message, remedy);
+        return findings.add(Level::Critical, codes::NODE_DOWN, name, message, remedy);
     }
     if let Some((level, why)) = &node.vm_service {
         let remedy =
             "start `landfall vm-service --config FILE` on that host, or check the service's log and the host's disks";
-        found.add(*level, codes::VM_SERVICE, name, format!("the host's VM service {why}"), remedy);
+        findings.add(*level, codes::VM_SERVICE, name, format!("the host's VM service {why}"), remedy);
     } else if node.settings_behind {
         let message = "the host's VM service has not applied the latest settings".to_owned();
         let remedy =
             "check the VM service's log on that host, and run `landfall node list` to see which revision is applied";
-        found.add(Level::Warning, codes::SETTINGS_BEHIND, name, message, remedy);
+        findings.add(Level::Warning, codes::SETTINGS_BEHIND, name, message, remedy);
     }
-    for StorageFact { name: storage, free, promised, replica_bytes: held, fault } in &node.locations {
+    for StorageFact { name: storage, free, promised, replica_bytes, fault } in &node.locations {
         let about = format!("{name}:{storage}");
         if let Some(fault) = fault {
             let remedy = "check that the disk works and is mounted";
-            found.add(
+            findings.add(
                 Level::Critical,
                 codes::STORAGE_FAULT,
                 &about,
@@ -179,8 +179,8 @@ fn check_node(node: &NodeFact, found: &mut Findings) {
             );
             continue;
         }
-        let left = free.saturating_sub(*promised);
-        let wanted = u128::from(*held) * HEADROOM_PERCENT / 100;
+        let spare_bytes = free.saturating_sub(*promised);
+        let headroom = u128::from(*replica_bytes) * HEADROOM_PERCENT / 100;
         if *free < promised.saturating_add(RESERVE_BYTES) {
             let message = format!(
                 "the storage is nearly full: {} is free, and initial replications may need {}",
@@ -188,21 +188,21 @@ fn check_node(node: &NodeFact, found: &mut Findings) {
                 format_size(*promised)
             );
             let remedy = "free disk space, or move replicas with `landfall vm move VM --to HOST`";
-            found.add(Level::Critical, codes::STORAGE_FULL, &about, message, remedy);
-        } else if u128::from(left) < wanted {
+            findings.add(Level::Critical, codes::STORAGE_FULL, &about, message, remedy);
+        } else if u128::from(spare_bytes) < headroom {
             let message = format!(
                 "disk space is low: {} remains for the recovery points of {} of replicas",
-                format_size(left),
-                format_size(*held)
+                format_size(spare_bytes),
+                format_size(*replica_bytes)
             );
             let remedy =
                 "free disk space, keep fewer recovery points, or move replicas with `landfall vm move VM --to HOST`";
-            found.add(Level::Warning, codes::STORAGE_LOW, &about, message, remedy);
+            findings.add(Level::Warning, codes::STORAGE_LOW, &about, message, remedy);
         }
     }
 }
 
-fn check_links(links: &[LinkFact], found: &mut Findings) {
+fn check_links(links: &[LinkFact], findings: &mut Findings) {
     for LinkFact { from, to, port, address, outcome } in links {
         let about = Line::about(from, to);
         match outcome {
@@ -212,38 +212,38 @@ fn check_links(links: &[LinkFact], found: &mut Findings) {
                     "allow UDP to {address} through firewalls and NAT in both directions; if the address is \
                      wrong, set `advertise` (or `outside`, for other sites) in the configuration file of {to}"
                 );
-                found.add(Level::Critical, &format!("unreachable_{port}"), &about, message, remedy);
+                findings.add(Level::Critical, &format!("unreachable_{port}"), &about, message, remedy);
             }
             Ok(Some(mtu)) if *mtu < MTU_MIN => {
                 let message =
                     format!("packets to the {port} port of {to} are limited to {mtu} bytes, which slows transfers");
                 let remedy =
                     "raise the path's MTU to 1500 bytes, or allow ICMP \"packet too big\" through the firewalls";
-                found.add(Level::Warning, codes::SMALL_MTU, &about, message, remedy);
+                findings.add(Level::Warning, codes::SMALL_MTU, &about, message, remedy);
             }
             Ok(_) => {}
         }
     }
 }
 
-fn check_certificate(host: &str, until: UnixMillis, now: UnixMillis, found: &mut Findings) {
-    let left = Duration::from_millis(until.0.saturating_sub(now.0));
-    let level = match left {
-        left if left < CERTIFICATE_CRITICAL_TIME => Level::Critical,
-        left if left < CERTIFICATE_WARNING_TIME => Level::Warning,
+fn check_certificate(host: &str, until: UnixMillis, now: UnixMillis, findings: &mut Findings) {
+    let remaining = Duration::from_millis(until.0.saturating_sub(now.0));
+    let level = match remaining {
+        remaining if remaining < CERTIFICATE_CRITICAL_TIME => Level::Critical,
+        remaining if remaining < CERTIFICATE_WARNING_TIME => Level::Warning,
         _ => return,
     };
     let message = format!(
         "the host's certificate was not renewed and expires in {} h, after which other hosts will reject the host",
-        left.as_secs() / 3600
+        remaining.as_secs() / 3600
     );
     let remedy = "run `landfall event tail` on that host to see the reason; if the certificate has expired, run `landfall \
          token create` on another host (--witness for a witness), then `landfall cluster join TOKEN` on the \
          affected host";
-    found.add(level, codes::CERTIFICATE_EXPIRES, host, message, remedy);
+    findings.add(level, codes::CERTIFICATE_EXPIRES, host, message, remedy);
 }
 
-fn check_peer_list(cap: &Fqdn, confirmed: UnixMillis, now: UnixMillis, found: &mut Findings) {
+fn check_peer_list(cap: &Fqdn, confirmed: UnixMillis, now: UnixMillis, findings: &mut Findings) {
     let age = Duration::from_millis(now.0.saturating_sub(confirmed.0));
     let level = match age {
         age if age > LIST_LIFETIME => Level::Critical,
@@ -256,7 +256,7 @@ fn check_peer_list(cap: &Fqdn, confirmed: UnixMillis, now: UnixMillis, found: &m
     );
     let remedy =
         "check that the agents of both sites can reach each other's control addresses (see `landfall peer list`)";
-    found.add(level, codes::PEER_LIST_OLD, cap.as_str(), message, remedy);
+    findings.add(level, codes::PEER_LIST_OLD, cap.as_str(), message, remedy);
 }
 
 #[cfg(test)]

@@ -78,8 +78,8 @@ impl AlertTracker {
         if self.committed != *committed {
             (self.committed, self.notified) = (committed.clone(), committed.clone());
         }
-        if let Some(offered) = self.pending.take().filter(|_| delivered) {
-            self.notified = offered;
+        if let Some(pending) = self.pending.take().filter(|_| delivered) {
+            self.notified = pending;
         }
     }
 
@@ -95,35 +95,35 @@ impl AlertTracker {
     }
 
     /// Returns the notification that is due, if any. Only `causes` are reported, but a condition is not resolved while
-    /// it remains in `all`.
+    /// it remains in `findings`.
     pub fn check(
         &mut self,
-        all: &[Finding],
+        findings: &[Finding],
         causes: &[Finding],
-        after: Duration,
+        alert_delay: Duration,
         now: UnixMillis,
     ) -> Option<AlertUpdate> {
-        let (known, after) = (&self.notified.conditions, after.as_secs() * 1000);
+        let (notified, alert_delay) = (&self.notified.conditions, alert_delay.as_secs() * 1000);
         let age = |since: UnixMillis| now.0.abs_diff(since.0);
         let since = |times: &BTreeMap<String, UnixMillis>, name: String| {
             (name.clone(), times.get(&name).copied().unwrap_or(now))
         };
-        self.present = all.iter().chain(causes).map(|finding| since(&self.present, condition_key(finding))).collect();
-        let gone = known.keys().filter(|name| !self.present.contains_key(*name));
-        self.absent = gone.map(|name| since(&self.absent, name.clone())).collect();
+        self.present = findings.iter().chain(causes).map(|finding| since(&self.present, condition_key(finding))).collect();
+        let cleared = notified.keys().filter(|name| !self.present.contains_key(*name));
+        self.absent = cleared.map(|name| since(&self.absent, name.clone())).collect();
 
-        let over = self.absent.iter().filter(|(_, since)| age(**since) >= after);
-        let over: BTreeMap<_, _> =
-            over.map(|(name, end)| (name.clone(), end.0.saturating_sub(known[name].0) / 1000)).collect();
+        let resolved = self.absent.iter().filter(|(_, since)| age(**since) >= alert_delay);
+        let resolved: BTreeMap<_, _> =
+            resolved.map(|(name, end)| (name.clone(), end.0.saturating_sub(notified[name].0) / 1000)).collect();
         let alerting =
-            causes.iter().filter(|one| one.level == Level::Critical || ALERTING_WARNINGS.contains(&one.code.as_str()));
+            causes.iter().filter(|finding| finding.level == Level::Critical || ALERTING_WARNINGS.contains(&finding.code.as_str()));
         let (old, mut new): (Vec<_>, Vec<_>) =
-            alerting.partition(|finding| known.contains_key(&condition_key(finding)));
+            alerting.partition(|finding| notified.contains_key(&condition_key(finding)));
         let is_immediate = |finding: &Finding| IMMEDIATE_ALERTS.contains(&finding.code.as_str());
-        new.retain(|finding| is_immediate(finding) || age(self.present[&condition_key(finding)]) >= after);
+        new.retain(|finding| is_immediate(finding) || age(self.present[&condition_key(finding)]) >= alert_delay);
 
-        let mut conditions = known.clone();
-        conditions.retain(|name, _| !over.contains_key(name));
+        let mut conditions = notified.clone();
+        conditions.retain(|name, _| !resolved.contains_key(name));
         // Reserve half of the table for the first condition of each kind, so that many late VMs cannot hide a dead
         // site.
         let mut kinds: BTreeSet<String> =
@@ -132,12 +132,12 @@ impl AlertTracker {
             let limit = if kinds.insert(finding.code.clone()) { Notified::MAX } else { Notified::MAX / 2 };
             conditions.extend((conditions.len() < limit).then(|| since(&self.present, condition_key(finding))));
         }
-        let has_changed = conditions != *known;
+        let has_changed = conditions != *notified;
         let is_urgent =
-            conditions.is_empty() || new.iter().any(|one| is_immediate(one) || one.code == codes::PRIMARY_SILENT);
+            conditions.is_empty() || new.iter().any(|finding| is_immediate(finding) || finding.code == codes::PRIMARY_SILENT);
         let pause = match (has_changed, is_urgent) {
-            (true, true) => after,
-            (true, false) => 3 * after,
+            (true, true) => alert_delay,
+            (true, false) => 3 * alert_delay,
             (false, _) if old.is_empty() => return None,
             (false, _) => DAY_MS << self.notified.reminders.min(2),
         };
@@ -149,7 +149,7 @@ impl AlertTracker {
         Some(AlertUpdate {
             new: new.len(),
             open: new.into_iter().chain(old).cloned().collect(),
-            resolved: over.into_iter().collect(),
+            resolved: resolved.into_iter().collect(),
         })
     }
 }

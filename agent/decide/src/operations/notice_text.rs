@@ -19,24 +19,24 @@ pub struct Origin {
 
 /// Builds the notification for an alert update.
 pub fn alert_notice(from: &Origin, update: AlertUpdate) -> Notice {
-    let AlertUpdate { mut open, new, resolved: over } = update;
+    let AlertUpdate { mut open, new, resolved } = update;
     let describe_resolved = |(name, seconds): &(String, u64)| {
         let (code, about) = name.split_once(' ').unwrap_or_default();
         format!("{about}: the alert {code} is resolved after {}", format_seconds(*seconds))
     };
     let more = |count: usize| if count > 1 { format!(" (and {} more)", count - 1) } else { String::new() };
-    let subject = match (open.first(), over.first()) {
+    let subject = match (open.first(), resolved.first()) {
         (Some(first), _) if new > 0 => format!("{}: {}{}", first.about, first.message, more(open.len())),
         (Some(_), Some(first)) => format!("{}; {} still open", describe_resolved(first), open.len()),
         (Some(first), None) => format!("still open: {}: {}{}", first.about, first.message, more(open.len())),
-        (None, first) => first.map(describe_resolved).unwrap_or_default() + &more(over.len()),
+        (None, first) => first.map(describe_resolved).unwrap_or_default() + &more(resolved.len()),
     };
     let level = open.iter().map(|finding| finding.level).max().unwrap_or(Level::Ok);
-    let left_out = open.drain(open.len().min(FINDINGS_MAX)..).count();
+    let omitted_count = open.drain(open.len().min(FINDINGS_MAX)..).count();
     let mut parts: Vec<String> =
-        open.iter().map(|one| format!("{}: {}\nWhat to do: {}", one.about, one.message, one.remedy)).collect();
-    parts.extend((left_out > 0).then(|| format!("And {left_out} more.")));
-    parts.extend(over.iter().map(describe_resolved));
+        open.iter().map(|finding| format!("{}: {}\nWhat to do: {}", finding.about, finding.message, finding.remedy)).collect();
+    parts.extend((omitted_count > 0).then(|| format!("And {omitted_count} more.")));
+    parts.extend(resolved.iter().map(describe_resolved));
     Notice { level, findings: open, ..notice_with_footer(from, &subject, &parts.join("\n\n")) }
 }
 

@@ -55,9 +55,9 @@ fn join_names(names: &BTreeSet<StorageName>) -> String {
 
 /// Returns a `doctor` warning for each reference to an unknown storage location.
 pub fn findings(references: &[UnknownStorage]) -> Vec<Finding> {
-    let finding_for = |UnknownStorage { referenced_by: by, name, available }: &UnknownStorage| {
+    let finding_for = |UnknownStorage { referenced_by, name, available }: &UnknownStorage| {
         let available = join_names(available);
-        let remedy = match by.as_str() {
+        let remedy = match referenced_by.as_str() {
             "default_storage_location" => {
                 format!("landfall settings set default_storage_location=NAME; the hosts have: {available}")
             }
@@ -66,7 +66,7 @@ pub fn findings(references: &[UnknownStorage]) -> Vec<Finding> {
         Finding {
             level: Level::Warning,
             code: codes::UNKNOWN_STORAGE.to_owned(),
-            about: by.clone(),
+            about: referenced_by.clone(),
             message: format!(
                 "new replicas are refused because they are assigned to storage '{name}', which no host has"
             ),

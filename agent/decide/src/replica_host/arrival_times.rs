@@ -33,13 +33,13 @@ pub struct SeenPoint {
 
 impl SeenPoint {
     /// Records that `point` was first seen at the time `at`.
-    pub fn new(point: &Point, at: UnixMillis, was_there: bool) -> Self {
+    pub fn new(point: &Point, at: UnixMillis, is_preexisting: bool) -> Self {
         Self {
             point: point_name(point),
             taken_at: point.taken_at,
             stays: point.stays,
             seen_at: at,
-            is_preexisting: was_there,
+            is_preexisting,
         }
     }
 }
@@ -53,9 +53,9 @@ pub fn point_name(point: &Point) -> PointName {
 /// behind and must not be used to date points.
 pub fn latest_arrival(state: &State, vm: VmId, points: &[Point], seen: &[SeenPoint]) -> UnixMillis {
     let committed = state.site.dates_of(vm).unwrap_or_default().iter().map(|(_, at)| *at);
-    let claimed = points.iter().map(|point| point.taken_at).max().unwrap_or_default();
+    let latest_claimed_time = points.iter().map(|point| point.taken_at).max().unwrap_or_default();
     let dates = committed.chain(seen.iter().map(|entry| entry.seen_at));
-    dates.filter(|at| !is_far_ahead(*at, claimed)).max().unwrap_or_default()
+    dates.filter(|at| !is_far_ahead(*at, latest_claimed_time)).max().unwrap_or_default()
 }
 
 /// Returns the arrival times that the host of `replica` needs to commit.
@@ -72,12 +72,12 @@ pub fn dates_to_commit(
     let (vm, dates) = (replica.vm.id, state.site.dates_of(replica.vm.id).unwrap_or_default());
     let is_undated = |entry: &&SeenPoint| dates.iter().all(|(point, _)| *point != entry.point);
     let is_first = state.site.dates_of(vm).is_none();
-    let lasts = |entry: &&SeenPoint| is_first || entry.stays || now.0.abs_diff(entry.seen_at.0) >= minute_ms;
-    let dated = |entry: &SeenPoint| {
+    let is_long_lived = |entry: &&SeenPoint| is_first || entry.stays || now.0.abs_diff(entry.seen_at.0) >= minute_ms;
+    let with_arrival_time = |entry: &SeenPoint| {
         let earlier = known_arrival(state, vm, entry.point, entry.taken_at).filter(|_| entry.is_preexisting);
         (entry.point, earlier.map_or(entry.seen_at, |earlier| earlier.min(entry.seen_at)))
     };
-    let add: Vec<_> = seen.iter().filter(is_undated).filter(lasts).map(dated).collect();
+    let add: Vec<_> = seen.iter().filter(is_undated).filter(is_long_lived).map(with_arrival_time).collect();
     let is_gone = |point: &PointName| seen.iter().all(|entry| entry.point != *point);
     let drop = dates.iter().filter(|(point, _)| is_gone(point)).map(|(point, _)| point.sequence).collect();
     (!add.is_empty()).then_some(Dating { vm, epoch: replica.epoch, add, drop })
@@ -91,26 +91,26 @@ fn known_arrival(state: &State, vm: VmId, point: PointName, taken_at: UnixMillis
         return dates.iter().filter(|(dated, _)| *dated == point).map(|(_, at)| *at).chain(kept).min();
     }
     // Below level 5, the site only samples the newest sequence number. The samples are valid within one replica.
-    let newest = || site.kept_of(vm).map(|(sequence, kept)| (sequence, kept.at)).chain(site.arrivals_of(vm).to_vec());
+    let samples = || site.kept_of(vm).map(|(sequence, kept)| (sequence, kept.at)).chain(site.arrivals_of(vm).to_vec());
     let since = state.replicas.get(&vm).map(|replica| replica.created_at).unwrap_or_default();
-    let covering = newest().filter(|(sequence, at)| *sequence >= point.sequence && *at >= since).map(|(_, at)| at);
+    let covering = samples().filter(|(sequence, at)| *sequence >= point.sequence && *at >= since).map(|(_, at)| at);
     // Trust the sender's clock only for points from before this site recorded any arrival.
-    let claimed = newest().all(|(sequence, _)| point.sequence <= sequence).then_some(taken_at);
-    covering.chain(kept).chain(claimed).min()
+    let claimed_time = samples().all(|(sequence, _)| point.sequence <= sequence).then_some(taken_at);
+    covering.chain(kept).chain(claimed_time).min()
 }
 
 /// Returns the newest point that had arrived by `time` and is not abandoned, or the newest point if `time` is `None`.
 ///
-/// `points` is sorted oldest first. `seen` is the newest sequence number that the replica host had seen by `time`,
+/// `points` is sorted oldest first. `seen_sequence` is the newest sequence number that the replica host had seen by `time`,
 /// which may not be committed yet.
 pub fn newest_before<'a>(
     state: &State,
     vm: VmId,
     points: &'a [Point],
     time: Option<UnixMillis>,
-    seen: Option<u64>,
+    seen_sequence: Option<u64>,
 ) -> Option<&'a Point> {
-    let is_before = |point: &Point, time| seen == Some(point.sequence) || had_arrived_by(state, vm, point, time);
+    let is_before = |point: &Point, time| seen_sequence == Some(point.sequence) || had_arrived_by(state, vm, point, time);
     let mut listed = points.iter().rev().filter(|point| point.state != PointState::Unreachable);
     let is_abandoned = holds::abandoned_filter(state, vm, time);
     listed.find(|point| time.is_none_or(|time| is_before(point, time) && !is_abandoned(point.sequence)))
@@ -151,8 +151,8 @@ pub fn check_not_undone(
     time: UnixMillis,
     point: &Point,
 ) -> Result<(), Refusal> {
-    let is_set_aside = state.site.labels_of(vm, time).any(|label| label.undoes && label.point == point_name(point));
-    if !is_set_aside || points.last() == Some(point) {
+    let is_undo_point = state.site.labels_of(vm, time).any(|label| label.undoes && label.point == point_name(point));
+    if !is_undo_point || points.last() == Some(point) {
         return Ok(());
     }
     let number = point.sequence;

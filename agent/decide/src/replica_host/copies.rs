@@ -72,23 +72,23 @@ pub fn takeover_obstacle(candidate: &Candidate, storage: &StorageName) -> Option
     if let Some(fault) = &candidate.vm_service_fault {
         return Some(format!("VM service {fault}"));
     }
-    match candidate.locations.iter().find(|room| room.name == *storage) {
+    match candidate.locations.iter().find(|location| location.name == *storage) {
         None => Some(format!("has no storage location '{storage}'")),
-        Some(room) => room.fault.clone(),
+        Some(location) => location.fault.clone(),
     }
 }
 
 /// Returns true if an acknowledged `replica` has too few or too many copies, or a copy is in progress.
-pub fn needs_adjustment(replica: &Replica, wanted: usize) -> bool {
-    replica.acknowledged && (replica.in_sync.len() != wanted || replica.joiner.is_some())
+pub fn needs_adjustment(replica: &Replica, wanted_copies: usize) -> bool {
+    replica.acknowledged && (replica.in_sync.len() != wanted_copies || replica.joiner.is_some())
 }
 
-/// Returns the next step towards `wanted` copies of `replica`, and why each other node was not chosen. `seed` drives
+/// Returns the next step towards `wanted_copies` copies of `replica`, and why each other node was not chosen. `seed` drives
 /// the random choice among suitable nodes.
 pub fn next_step(
     replica: &Replica,
-    wanted: usize,
-    promoted: bool,
+    wanted_copies: usize,
+    is_failed_over: bool,
     site: ClusterNodes<'_>,
     seed: [u8; 32],
 ) -> (Option<Step>, Vec<PassedOver>) {
@@ -96,15 +96,15 @@ pub fn next_step(
     if !replica.acknowledged || replica.seeding.is_some() || replica.handover.is_some() {
         return without_reasons(None);
     }
-    if promoted {
+    if is_failed_over {
         // Until a failed-over VM makes points of its own, its copies stay as they are.
         return without_reasons(replica.joiner.map(|_| Step::GiveUp));
     }
-    let up = |member: MemberId| {
+    let is_up = |member: MemberId| {
         let seen = site.candidates.iter().find(|candidate| candidate.member == member);
         !site.down.contains(&member) && seen.is_some_and(|candidate| candidate.state == NodeState::Up)
     };
-    if !up(replica.holder) {
+    if !is_up(replica.holder) {
         // Leave the set unchanged, because node-loss handling chooses the next replica host from it.
         return without_reasons(None);
     }
@@ -112,23 +112,23 @@ pub fn next_step(
     if let Some(dead) = others().find(|member| site.down.contains(member)) {
         return without_reasons(Some(Step::Leave(dead)));
     }
-    let healthy = 1 + others().filter(|member| !site.unfit.contains(member)).count();
+    let healthy_count = 1 + others().filter(|member| !site.unfit.contains(member)).count();
     if let Some(joiner) = replica.joiner {
         let candidate = site.candidates.iter().find(|candidate| candidate.member == joiner.member);
-        let bad = candidate.is_none_or(|candidate| takeover_obstacle(candidate, &replica.storage).is_some());
-        let given_up = bad || site.down.contains(&joiner.member) || healthy >= wanted;
-        return without_reasons(given_up.then_some(Step::GiveUp));
+        let is_unfit = candidate.is_none_or(|candidate| takeover_obstacle(candidate, &replica.storage).is_some());
+        let should_cancel = is_unfit || site.down.contains(&joiner.member) || healthy_count >= wanted_copies;
+        return without_reasons(should_cancel.then_some(Step::GiveUp));
     }
-    if healthy >= wanted {
-        let surplus = replica.in_sync.len() > wanted;
-        return without_reasons(surplus.then(|| choose_surplus(replica, site, seed)).flatten().map(Step::Leave));
+    if healthy_count >= wanted_copies {
+        let has_surplus = replica.in_sync.len() > wanted_copies;
+        return without_reasons(has_surplus.then(|| choose_surplus(replica, site, seed)).flatten().map(Step::Leave));
     }
     let request = PlacementRequest::for_replica(replica, None);
     let has_copy = |candidate: &&Candidate| replica.in_sync.contains(&candidate.member);
     let is_cooling_down = |candidate: &&Candidate| site.in_cooldown.contains(&candidate.member);
-    let free: Vec<Candidate> =
+    let eligible: Vec<Candidate> =
         site.candidates.iter().filter(|node| !has_copy(node) && !is_cooling_down(node)).cloned().collect();
-    let (chosen, mut passed_over) = placement::choose_node(&free, &request, seed);
+    let (chosen, mut passed_over) = placement::choose_node(&eligible, &request, seed);
     for candidate in site.candidates.iter().filter(|node| has_copy(node) || is_cooling_down(node)) {
         let reason = if has_copy(&candidate) { "has it already" } else { "failed a moment ago" };
         passed_over.push(PassedOver { node: candidate.node.clone(), reason: reason.to_owned() });
@@ -140,9 +140,9 @@ pub fn next_step(
 fn choose_surplus(replica: &Replica, site: ClusterNodes<'_>, seed: [u8; 32]) -> Option<MemberId> {
     let others = || replica.in_sync.iter().copied().filter(|member| *member != replica.holder);
     let unfit: Vec<MemberId> = others().filter(|member| site.unfit.contains(member)).collect();
-    let from: Vec<MemberId> = if unfit.is_empty() { others().collect() } else { unfit };
-    let at = ChaCha20Rng::from_seed(seed).random_range(0..from.len().max(1));
-    from.get(at).copied()
+    let removable: Vec<MemberId> = if unfit.is_empty() { others().collect() } else { unfit };
+    let index = ChaCha20Rng::from_seed(seed).random_range(0..removable.len().max(1));
+    removable.get(index).copied()
 }
 
 /// The leader's record of recent departures and failures in each replica's in-sync set.
@@ -174,7 +174,7 @@ impl CopyHistory {
 
     /// Returns the members that must not be chosen for a copy of `vm` yet.
     pub fn members_in_cooldown(&self, vm: VmId) -> BTreeSet<MemberId> {
-        self.left_at.keys().filter(|(left, _)| *left == vm).map(|(_, member)| *member).collect()
+        self.left_at.keys().filter(|(left_vm, _)| *left_vm == vm).map(|(_, member)| *member).collect()
     }
 
     /// Records the health of the second copies of `replica`, and returns the nodes that have been failing for
@@ -188,8 +188,8 @@ impl CopyHistory {
     ) -> BTreeSet<MemberId> {
         let (vm, mut unfit) = (replica.vm.id, BTreeSet::new());
         for member in replica.in_sync.iter().filter(|member| **member != replica.holder) {
-            let seen = candidates.iter().find(|candidate| candidate.member == *member);
-            if seen.is_none_or(|candidate| takeover_obstacle(candidate, &replica.storage).is_none()) {
+            let node = candidates.iter().find(|candidate| candidate.member == *member);
+            if node.is_none_or(|candidate| takeover_obstacle(candidate, &replica.storage).is_none()) {
                 self.failing_since.remove(&(vm, *member));
                 continue;
             }

@@ -40,21 +40,21 @@ pub type Compare<'a> = &'a dyn Fn(&DiskTarget, &DiskTarget) -> Option<Overlap>;
 impl DiskHistory<'_> {
     /// Returns the guest disks that are in both the older point `then` and the newer point `now`.
     pub fn same_disks(&self, then: &PointDisks, now: &PointDisks, compare: Compare<'_>) -> Vec<SameDisk> {
-        let same = |old: &DiskTarget| {
+        let match_disk = |old: &DiskTarget| {
             let new = &now.disks.iter().find(|new| self.may_be_same(then, old, now, &new.target))?.target;
             let overlap = compare(old, new);
             let is_recorded = self.recorded_disk(then, old).is_some();
             // Also require a different size: ransomware can replace all of a disk's data, but does not resize it.
-            let looks_other =
+            let looks_replaced =
                 then.disk_size(old) != now.disk_size(new) && overlap.is_some_and(|overlap| !overlap.keeps_data());
             let image = self.recorded_disk(now, new).and_then(|disk| disk.image);
-            (is_recorded || !looks_other).then(|| SameDisk { then: old.clone(), now: new.clone(), image, overlap })
+            (is_recorded || !looks_replaced).then(|| SameDisk { then: old.clone(), now: new.clone(), image, overlap })
         };
         then.disks
             .iter()
             .map(|disk| &disk.target)
             .filter(|old| is_disk_of_guest(old.as_str()))
-            .filter_map(same)
+            .filter_map(match_disk)
             .collect()
     }
 

@@ -13,16 +13,16 @@ pub const BRANCH_RETENTION_DAYS: u64 = 7;
 /// Returns the holds on point `sequence` of `vm`. `day_ms` is the length of a day.
 pub fn committed_holds(state: &State, vm: VmId, sequence: u64, now: UnixMillis, day_ms: u64) -> Vec<Hold> {
     let record = state.vm(vm);
-    let waiting = state.site.run_of(vm).filter(|(_, row)| row.progress.step == RunStep::Waiting);
+    let waiting_row = state.site.run_of(vm).filter(|(_, row)| row.progress.step == RunStep::Waiting);
     let uses = [
         (HoldReason::Test, record.test.map(|test| test.point)),
         (HoldReason::Failover, state.runs_from(vm)),
         (HoldReason::Failover, state.rewinds_to(vm)),
-        (HoldReason::Run, waiting.and_then(|(_, row)| row.progress.point)),
+        (HoldReason::Run, waiting_row.and_then(|(_, row)| row.progress.point)),
         (HoldReason::Run, state.outbound(vm).and_then(|outbound| outbound.point)),
     ];
-    let used = uses.into_iter().filter(|(_, point)| point.is_some_and(|point| point.sequence == sequence));
-    let mut holds: Vec<Hold> = used.map(|(reason, _)| reason.undated()).collect();
+    let matching_uses = uses.into_iter().filter(|(_, point)| point.is_some_and(|point| point.sequence == sequence));
+    let mut holds: Vec<Hold> = matching_uses.map(|(reason, _)| reason.undated()).collect();
     holds.extend(failover_holds(state, vm, sequence, now, day_ms));
     if let Some(kept) = state.site.kept(vm, sequence) {
         let days = state.resolved_settings().keep_days + 1;
@@ -43,10 +43,10 @@ fn failover_holds(state: &State, vm: VmId, sequence: u64, now: UnixMillis, day_m
     let expiry =
         state.cancelled_at(vm, sequence).map(|at| UnixMillis(at.0.saturating_add(BRANCH_RETENTION_DAYS * day_ms)));
     let mut holds = Vec::from_iter(expiry.filter(|at| now < *at).map(|at| HoldReason::Cancelled.until(at)));
-    let Some(first) = state.first_own_point(vm) else { return holds };
+    let Some(first_own_point) = state.first_own_point(vm) else { return holds };
     let promotion = state.vm(vm).promotion;
     let is_final = |failover: &Promotion| failover.state == PromotionState::Completed;
-    let is_earlier = sequence < first && expiry.is_none() && !planted::is(Bug::EarlierPointsDisplaced);
+    let is_earlier = sequence < first_own_point && expiry.is_none() && !planted::is(Bug::EarlierPointsDisplaced);
     holds.extend((is_earlier && !promotion.is_some_and(is_final)).then_some(HoldReason::BeforeFailover.undated()));
     let starts = [promotion.map(|failover| failover.point), state.runs_from(vm)];
     let is_start = starts.into_iter().flatten().any(|point| point.sequence == sequence);

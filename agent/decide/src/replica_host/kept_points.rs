@@ -42,8 +42,8 @@ impl RetentionPolicy {
         let is_due = |last: Option<&(u64, UnixMillis)>, pause: u64| {
             last.is_none_or(|(sequence, at)| newest.sequence != *sequence && now.0.abs_diff(at.0) >= pause)
         };
-        let is_free = site.kept(vm, newest.sequence).is_none();
-        if newest.state == PointState::Listed && is_free && is_due(kept.last(), self.day_ms) {
+        let is_not_kept_yet = site.kept(vm, newest.sequence).is_none();
+        if newest.state == PointState::Listed && is_not_kept_yet && is_due(kept.last(), self.day_ms) {
             return Some(RetentionChange {
                 keep: true,
                 drop: self.expired_points(&kept, now).take(DROPPED_MAX).collect(),
@@ -60,12 +60,12 @@ impl RetentionPolicy {
 
     /// Returns the points of `kept` (sorted oldest first) that are too old or too close to an older point.
     fn expired_points(self, kept: &[(u64, UnixMillis)], now: UnixMillis) -> impl Iterator<Item = u64> {
-        let mut older: Option<u64> = None;
+        let mut previous_kept_at: Option<u64> = None;
         kept.iter().filter_map(move |(sequence, at)| {
             let age = now.0.saturating_sub(at.0);
-            let is_close = older.is_some_and(|older| at.0.saturating_sub(older) < DAYS_PER_WEEK * self.day_ms);
+            let is_close = previous_kept_at.is_some_and(|previous| at.0.saturating_sub(previous) < DAYS_PER_WEEK * self.day_ms);
             let is_expired = age / self.day_ms > self.days || (age / self.day_ms > DAYS_PER_WEEK && is_close);
-            older = if is_expired { older } else { Some(at.0) };
+            previous_kept_at = if is_expired { previous_kept_at } else { Some(at.0) };
             is_expired.then_some(*sequence)
         })
     }

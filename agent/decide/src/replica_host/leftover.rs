@@ -71,7 +71,7 @@ pub fn keep_reason(replica: Option<&Replica>, me: MemberId, files: ReplicaFiles)
         (files.in_use, KeepReason::InUse),
         (files.has_branches, KeepReason::Branch),
     ];
-    reasons.into_iter().find_map(|(holds, reason)| holds.then_some(reason))
+    reasons.into_iter().find_map(|(applies, reason)| applies.then_some(reason))
 }
 
 /// Possible uses of files whose replica is not in the committed state.
@@ -109,10 +109,10 @@ pub struct LeftoverSummary {
 
 /// Returns a `doctor` warning for each storage location with leftover files.
 pub fn findings(leftovers: &[LeftoverSummary]) -> Vec<Finding> {
-    let finding_for = |LeftoverSummary { location: at, replicas, bytes }: &LeftoverSummary| Finding {
+    let finding_for = |LeftoverSummary { location, replicas, bytes }: &LeftoverSummary| Finding {
         level: Level::Warning,
         code: codes::FILES_LEFT.to_owned(),
-        about: at.clone(),
+        about: location.clone(),
         message: format!("leftover files of {replicas} former replicas use {} MiB", bytes >> 20),
         remedy: "on this host, run `landfall storage list` to see them and `landfall storage remove VM` to delete them"
             .to_owned(),

@@ -146,7 +146,7 @@ impl PlacementRequest {
 /// Returns the bytes allocated in a replica's disks, or their full size if that is unknown.
 pub fn allocated_bytes(replica: &Replica) -> u64 {
     let (bytes, allocated) = replica_size(replica);
-    allocated.map_or(bytes, |held| held.min(bytes))
+    allocated.map_or(bytes, |allocated_bytes| allocated_bytes.min(bytes))
 }
 
 /// Returns the total size of a replica's disks and, if known, the allocated bytes.
@@ -164,8 +164,8 @@ pub fn is_size_outdated(committed: Option<u64>, measured: u64) -> bool {
 }
 
 /// Adds 50% and a fixed allowance to the allocated bytes, for future writes and older recovery points.
-fn with_growth(held: u64) -> u64 {
-    held.saturating_add(held / 2).saturating_add(GROWTH_BYTES)
+fn with_growth(allocated_bytes: u64) -> u64 {
+    allocated_bytes.saturating_add(allocated_bytes / 2).saturating_add(GROWTH_BYTES)
 }
 
 /// Returns the space to plan for disks of `bytes`, of which `allocated` are in use. Never exceeds `bytes`.
@@ -216,8 +216,8 @@ pub fn choose_node(
     let objections: Vec<Option<String>> =
         candidates.iter().map(|candidate| rejection_reason(candidate, request)).collect();
     let suitable = |quarantined: bool| -> Vec<MemberId> {
-        let all = candidates.iter().zip(&objections).filter(|(_, why)| why.is_none());
-        all.filter(|(entry, _)| entry.quarantine.is_some() == quarantined).map(|(entry, _)| entry.member).collect()
+        let accepted = candidates.iter().zip(&objections).filter(|(_, why)| why.is_none());
+        accepted.filter(|(entry, _)| entry.quarantine.is_some() == quarantined).map(|(entry, _)| entry.member).collect()
     };
     let eligible = Some(suitable(false))
         .filter(|eligible| !eligible.is_empty() || !request.allow_quarantined)
@@ -299,8 +299,8 @@ pub fn promised_bytes<'a>(
     storage: &StorageName,
 ) -> u64 {
     let is_incoming = |replica: &Replica| {
-        let filling = replica.receiver() == member && (!replica.acknowledged || replica.seeding == Some(member));
-        filling || replica.copying_since(member).is_some()
+        let is_initial_replication = replica.receiver() == member && (!replica.acknowledged || replica.seeding == Some(member));
+        is_initial_replication || replica.copying_since(member).is_some()
     };
     replicas
         .into_iter()

@@ -13,10 +13,10 @@ use landfall_proto::message::point::{Point, PointState};
 use crate::codes;
 use crate::vms::reason::{Reasons, Verdict};
 
-/// Returns true if a change set applied now is retained as a recovery point. `since` is the age of the last retained
+/// Returns true if a change set applied now is retained as a recovery point. `last_point_age` is the age of the last retained
 /// point, if any. The `interval` is rounded to the nearest cycle of `frequency`.
-pub fn should_retain(since: Option<Duration>, interval: Duration, frequency: Duration) -> bool {
-    since.is_none_or(|since| since + frequency.min(interval) / 2 >= interval)
+pub fn should_retain(last_point_age: Option<Duration>, interval: Duration, frequency: Duration) -> bool {
+    last_point_age.is_none_or(|last_point_age| last_point_age + frequency.min(interval) / 2 >= interval)
 }
 
 /// Estimates the age of the last retained point after the replica host has restarted or taken over the replica. Uses
@@ -37,10 +37,10 @@ pub fn newest_recoverable(points: &[Point]) -> Option<&Point> {
 
 /// Returns the nodes whose copies list `point` with the same content and no known damage.
 pub fn nodes_with_intact<'a>(point: &Point, copies: impl Iterator<Item = (MemberId, &'a [Point])>) -> Vec<MemberId> {
-    let is_whole = |other: &Point| {
+    let is_intact = |other: &Point| {
         (other.sequence, other.root) == (point.sequence, point.root) && other.state == PointState::Listed
     };
-    copies.filter(|(_, points)| points.iter().any(is_whole)).map(|(member, _)| member).collect()
+    copies.filter(|(_, points)| points.iter().any(is_intact)).map(|(member, _)| member).collect()
 }
 
 fn has_passed(span: Duration, since: UnixMillis, now: UnixMillis) -> bool {

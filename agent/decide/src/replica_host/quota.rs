@@ -45,11 +45,11 @@ pub fn reserved_for_others(size: u64, others: usize) -> u64 {
     RESERVED_PER_REPLICA.saturating_mul(others as u64).min(size / RESERVED_DIVISOR)
 }
 
-/// Returns true if a primary that uses `own` bytes must leave the reserved space to the others. Only primaries with
+/// Returns true if a primary that uses `own_bytes` bytes must leave the reserved space to the others. Only primaries with
 /// below-average usage may use it.
-pub fn must_leave_reserve(own: u64, others: &[u64]) -> bool {
-    let together: u128 = others.iter().copied().map(u128::from).sum();
-    !others.is_empty() && u128::from(own) * others.len() as u128 >= together
+pub fn must_leave_reserve(own_bytes: u64, others: &[u64]) -> bool {
+    let others_total: u128 = others.iter().copied().map(u128::from).sum();
+    !others.is_empty() && u128::from(own_bytes) * others.len() as u128 >= others_total
 }
 
 /// Formats a size in MiB, GiB or TiB, rounded down to one decimal.
@@ -63,24 +63,24 @@ pub fn format_size(bytes: u64) -> String {
 /// Returns the error for changes of `replica` that need more space than `site` allows. Both sites display it.
 pub fn space_limit_error(replica: &Replica, site: &str, needed: u64, allowance: &SpaceAllowance) -> Refusal {
     let primary = &replica.primary;
-    let lack = format!(
+    let shortfall = format!(
         "the changes need at least {}, and {} are available",
         format_size(needed),
         format_size(allowance.bytes)
     );
-    let SpaceAllowance { node, used_bytes: taken, .. } = allowance;
-    let fewer = "keep fewer recovery points (`landfall vm set VM --recovery-points N`)";
+    let SpaceAllowance { node, used_bytes, .. } = allowance;
+    let fewer_points_remedy = "keep fewer recovery points (`landfall vm set VM --recovery-points N`)";
     let (code, why, remedy) = match allowance.limit {
         Limit::Quota(quota) => (
             codes::OVER_QUOTA,
             format!("the next changes would exceed the quota of {}", format_size(quota)),
             format!("run `landfall authorization add {primary} --quota SIZE` at {site} with a larger size"),
         ),
-        Limit::Kept(kept) => (
+        Limit::Kept(reserved_bytes) => (
             codes::ROOM_KEPT,
             format!(
                 "the next changes do not fit because the last {} are reserved for other primary sites",
-                format_size(kept)
+                format_size(reserved_bytes)
             ),
             format!("free disk space in the storage location of {node}"),
         ),
@@ -88,19 +88,19 @@ pub fn space_limit_error(replica: &Replica, site: &str, needed: u64, allowance: 
         Limit::Reserve(reserve) => {
             let message = format!(
                 "the storage of {node} at {site} is too full for the next changes (the last {} are reserved for \
-                 failovers); {lack}",
+                 failovers); {shortfall}",
                 format_size(reserve)
             );
-            let free_room = if replica.recovery_points == 0 { ENLARGE_REMEDY } else { FREE_SPACE_REMEDY };
+            let space_remedy = if replica.recovery_points == 0 { ENLARGE_REMEDY } else { FREE_SPACE_REMEDY };
             return Refusal::new(Class::Failed, Code::DiskFull.word(), message)
                 .field("failover_reserve")
-                .remedy(format!("at {site}, {free_room}; replication then continues automatically"));
+                .remedy(format!("at {site}, {space_remedy}; replication then continues automatically"));
         }
     };
     let message =
-        format!("the replicas of {primary} use {} on {node} at {site}, and {why}; {lack}", format_size(*taken));
+        format!("the replicas of {primary} use {} on {node} at {site}, and {why}; {shortfall}", format_size(*used_bytes));
     Refusal::new(Class::Failed, code, message)
-        .remedy(format!("{remedy}, or {fewer}; replication then continues automatically"))
+        .remedy(format!("{remedy}, or {fewer_points_remedy}; replication then continues automatically"))
 }
 
 #[cfg(test)]

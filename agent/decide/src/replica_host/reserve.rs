@@ -23,8 +23,8 @@ pub const FREE_SPACE_REMEDY: &str =
 
 /// Returns the failover reserve for a file system of `bytes`.
 pub fn reserve_bytes(settings: &Values, bytes: u64) -> u64 {
-    let set = effective(settings, "failover_reserve").and_then(|gibibytes| gibibytes.parse::<u64>().ok());
-    set.map_or((bytes / DEFAULT_DIVISOR).min(DEFAULT_MAX), |gibibytes| gibibytes << 30)
+    let configured_gib = effective(settings, "failover_reserve").and_then(|gibibytes| gibibytes.parse::<u64>().ok());
+    configured_gib.map_or((bytes / DEFAULT_DIVISOR).min(DEFAULT_MAX), |gibibytes| gibibytes << 30)
 }
 
 /// Returns the free space below which the recovery points of failed-over VMs are pruned to keep the guests running.

@@ -38,18 +38,18 @@ pub fn check_takeover(
     here: &Fqdn,
     now: UnixMillis,
 ) -> Result<(), Refusal> {
-    let is_named = replica.trust_group.as_str() != DEFAULT_TRUST_GROUP;
-    let is_held = replica.paused.is_some() || replica.stopped.is_some();
+    let has_explicit_group = replica.trust_group.as_str() != DEFAULT_TRUST_GROUP;
+    let is_suspended = replica.paused.is_some() || replica.stopped.is_some();
     let interval = Duration::from_secs(u32::from(replica.frequency).into());
     let is_late = holder.points.last().map(|newest| age_if_late(newest.taken_at, interval, now).is_some());
-    if is_named
-        || is_held
+    if has_explicit_group
+        || is_suspended
         || !is_still_sending(is_late, holder.fault.is_some(), heard_ago.is_some_and(|ago| ago < UNREACHABLE_AFTER))
     {
         return Ok(());
     }
-    let (owner, vm) = (&replica.primary, replica.vm.id);
-    let message = format!("{owner} still replicates a VM with this UUID to {here}: {}", replica.vm.name);
+    let (current_primary, vm) = (&replica.primary, replica.vm.id);
+    let message = format!("{current_primary} still replicates a VM with this UUID to {here}: {}", replica.vm.name);
     Err(Refusal::new(Class::Refused, codes::PRIMARY_STILL_SENDS, message).field("take_over").remedy(format!(
         "if yours is a different VM, give it a new UUID; if the VM has moved, run `landfall vm pause {vm}` at \
          {here}, repeat this command, and run `landfall vm resume {vm}` at {here}"

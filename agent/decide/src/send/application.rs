@@ -27,9 +27,9 @@ fn time_between(then: UnixMillis, now: UnixMillis) -> Duration {
 impl FreezeHistory {
     /// Returns true if this cycle should freeze the guest. Uses the replica host's rule for retaining points, so that
     /// the two schedules coincide.
-    pub fn is_due(&self, every: Duration, frequency: Duration, now: UnixMillis) -> bool {
+    pub fn is_due(&self, interval: Duration, frequency: Duration, now: UnixMillis) -> bool {
         let pause = RETRY_DELAY_MAX.min(frequency * RETRY_CYCLES);
-        points::should_retain(self.last_success.map(|made| time_between(made, now)), every, frequency)
+        points::should_retain(self.last_success.map(|made_at| time_between(made_at, now)), interval, frequency)
             && self.failed.is_none_or(|(_, last)| time_between(last, now) >= pause)
     }
 
@@ -39,8 +39,8 @@ impl FreezeHistory {
     }
 
     /// Returns true if freezes have been failing for a whole interval, so that two consecutive points are missing.
-    pub fn is_overdue(&self, every: Duration, now: UnixMillis) -> bool {
-        self.failed.is_some_and(|(first, _)| time_between(first, now) >= every)
+    pub fn is_overdue(&self, interval: Duration, now: UnixMillis) -> bool {
+        self.failed.is_some_and(|(first, _)| time_between(first, now) >= interval)
     }
 }
 

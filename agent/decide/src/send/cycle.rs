@@ -57,10 +57,10 @@ impl CycleSchedule {
     /// Records the end of a cycle and schedules the next. Start times that have already passed are skipped and counted
     /// as missed, so cycles never overlap or bunch up.
     pub fn record_end(&mut self, now: Time) {
-        let late = now.since(self.due);
-        let beats = u64::try_from(late.as_nanos() / self.interval.as_nanos().max(1)).unwrap_or(u64::MAX);
-        self.missed = self.missed.saturating_add(beats);
-        let steps = u32::try_from(beats.saturating_add(1)).unwrap_or(u32::MAX);
+        let elapsed = now.since(self.due);
+        let missed_cycles = u64::try_from(elapsed.as_nanos() / self.interval.as_nanos().max(1)).unwrap_or(u64::MAX);
+        self.missed = self.missed.saturating_add(missed_cycles);
+        let steps = u32::try_from(missed_cycles.saturating_add(1)).unwrap_or(u32::MAX);
         self.due = self.due.after(self.interval.saturating_mul(steps));
         let shifted = Time(self.due.0.saturating_sub(std::mem::take(&mut self.shift)));
         self.due = if shifted > now { shifted } else { shifted.after(self.interval) };
@@ -92,9 +92,9 @@ pub enum Failure {
 pub fn plan_retry(failures: u32, kind: Failure, jitter: u8) -> RetryPlan {
     let doubled = BACK_OFF_FIRST.saturating_mul(1 << failures.saturating_sub(1).min(16));
     let wait = doubled.min(BACK_OFF_MAX);
-    let after = wait / 2 + wait / 2 * u32::from(jitter) / 255;
-    let tries = if kind == Failure::NoNode { UNREACHABLE_ATTEMPTS_MAX } else { ATTEMPTS_BEFORE_LOOKUP };
-    RetryPlan { delay: after, ask_cap: kind != Failure::Here && failures >= tries }
+    let delay = wait / 2 + wait / 2 * u32::from(jitter) / 255;
+    let attempts_max = if kind == Failure::NoNode { UNREACHABLE_ATTEMPTS_MAX } else { ATTEMPTS_BEFORE_LOOKUP };
+    RetryPlan { delay, ask_cap: kind != Failure::Here && failures >= attempts_max }
 }
 
 #[cfg(test)]

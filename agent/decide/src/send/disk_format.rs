@@ -8,19 +8,19 @@ use landfall_vm::service::{ImageFormat, KnownImage, VmReport};
 
 /// Returns the committed format and size of each image of a replicated VM.
 pub fn committed_images(primary: &Primary) -> Vec<KnownImage> {
-    let known = |(target, format): (&DiskTarget, &DiskFormat)| {
+    let to_image = |(target, format): (&DiskTarget, &DiskFormat)| {
         let disk = primary.vm.disks.iter().find(|disk| disk.target == *target)?;
         Some(KnownImage { target: target.clone(), format: ImageFormat::of_word(format.as_str())?, bytes: disk.bytes })
     };
-    primary.formats.0.iter().filter_map(known).collect()
+    primary.formats.0.iter().filter_map(to_image).collect()
 }
 
 /// Returns true if the VM service, without being given `known`, detected a different format for any image.
 pub fn has_format_mismatch(report: &VmReport, known: &[KnownImage]) -> bool {
-    let is_other = |known: &KnownImage| {
+    let has_other_format = |known: &KnownImage| {
         report.images.iter().any(|image| image.target == known.target && image.format != known.format)
     };
-    known.iter().any(is_other)
+    known.iter().any(has_other_format)
 }
 
 /// Returns the formats that have yet to be committed. These belong to disks that were added, or whose replication was

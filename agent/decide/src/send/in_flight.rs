@@ -15,24 +15,24 @@ pub enum InFlightAction {
     Drop,
 }
 
-/// Decides what to do with `flight`, given the replica host's `newest` point and `staged` data and the VM's `disks`.
+/// Decides what to do with `change_set`, given the replica host's `newest` point and `staged` data and the VM's `disks`.
 ///
 /// A change set without a base point is relative to the initial data on one particular node, which no sequence number
 /// identifies. Only a partly staged copy of the same change set proves that this is that node. If the initial data has
 /// since lost pages, the root hash check detects it.
 pub fn action_on_reconnect(
-    flight: &ChangeSet,
+    change_set: &ChangeSet,
     newest: Option<Tip>,
     staged: Option<Staged>,
     disks: &[DiskSpec],
 ) -> InFlightAction {
-    if newest == Some(flight.tip) {
+    if newest == Some(change_set.tip) {
         return InFlightAction::Listed;
     }
-    let begun = staged.is_some_and(|staged| staged.tip == flight.tip);
-    let based = newest == flight.base && (flight.base.is_some() || begun);
-    let same_disks = disks.iter().eq(flight.disks.iter().map(|(disk, _)| disk));
-    if based && same_disks { InFlightAction::Resend } else { InFlightAction::Drop }
+    let is_partly_staged = staged.is_some_and(|staged| staged.tip == change_set.tip);
+    let has_same_base = newest == change_set.base && (change_set.base.is_some() || is_partly_staged);
+    let has_same_disks = disks.iter().eq(change_set.disks.iter().map(|(disk, _)| disk));
+    if has_same_base && has_same_disks { InFlightAction::Resend } else { InFlightAction::Drop }
 }
 
 /// How a sender recovers when the replica host rejects a change set.

@@ -33,24 +33,24 @@ pub struct Observation {
 }
 
 impl Observation {
-    /// Returns true if, since `before`, the VM may have run through another host's qcow2 front (the image that holds a
+    /// Returns true if, since `previous`, the VM may have run through another host's qcow2 front (the image that holds a
     /// raw disk's dirty bitmaps).
-    pub fn may_have_used_other_front(&self, before: &Self) -> bool {
-        let is_same_run = self.run == before.run;
-        if (is_same_run && self.is_running && before.is_running)
-            || (self.departure.is_some() && self.departure == before.departure)
+    pub fn may_have_used_other_front(&self, previous: &Self) -> bool {
+        let is_same_run = self.run == previous.run;
+        if (is_same_run && self.is_running && previous.is_running)
+            || (self.departure.is_some() && self.departure == previous.departure)
         {
             return false;
         }
         // A VM that stays off is resynced once something changes, and not in every cycle.
-        let was_alone = [self, before].iter().all(|seen| seen.other_hosts == OtherHosts::Without)
-            && self.hosts_changed_at == before.hosts_changed_at;
-        self.sender_epoch != before.sender_epoch || (!was_alone && self != before)
+        let was_alone = [self, previous].iter().all(|observation| observation.other_hosts == OtherHosts::Without)
+            && self.hosts_changed_at == previous.hosts_changed_at;
+        self.sender_epoch != previous.sender_epoch || (!was_alone && self != previous)
     }
 
-    /// Returns true if the VM, which is off here, may have run on a host that was unreachable in `before`.
-    pub fn may_have_run_unseen(&self, before: &Self) -> bool {
-        before.other_hosts == OtherHosts::Unreachable && self.run == before.run && self != before
+    /// Returns true if the VM, which is off here, may have run on a host that was unreachable in `previous`.
+    pub fn may_have_run_unseen(&self, previous: &Self) -> bool {
+        previous.other_hosts == OtherHosts::Unreachable && self.run == previous.run && self != previous
     }
 }
 

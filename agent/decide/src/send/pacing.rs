@@ -57,12 +57,12 @@ pub fn node_rate(rate: Option<u64>, senders: usize) -> Option<u64> {
 /// Returns the number of shares of the limit: one per node that replicates VMs, plus one per node that sends
 /// failed-over VMs for a failback or reversal.
 pub fn sending_nodes(state: &State) -> usize {
-    let is_free =
+    let is_sending =
         |primary: &&Primary| primary.rivals.is_empty() && primary.stopped.is_none() && primary.paused.is_none();
-    let senders: BTreeSet<_> = state.primaries.values().filter(is_free).filter_map(|primary| primary.sender).collect();
-    let leaving =
+    let senders: BTreeSet<_> = state.primaries.values().filter(is_sending).filter_map(|primary| primary.sender).collect();
+    let outbound_vms =
         state.failovers().filter(|vm| state.outbound(vm.id).is_some() || next_destination(state, vm.id).is_some());
-    senders.len() + leaving.filter_map(|vm| Some(vm.replica?.holder)).collect::<BTreeSet<_>>().len()
+    senders.len() + outbound_vms.filter_map(|vm| Some(vm.replica?.holder)).collect::<BTreeSet<_>>().len()
 }
 
 #[cfg(test)]

@@ -48,13 +48,13 @@ impl ReadThrottle {
         if (1..=BLOCKED_SAMPLES_MAX).contains(&self.idle_samples) {
             return self.speed;
         }
-        let recent = waits.nanos.saturating_sub(self.last.nanos).checked_div(requests).unwrap_or(0);
-        let is_slow = recent > 2 * self.baseline_nanos.max(BASELINE_NANOS_MIN);
+        let recent_latency = waits.nanos.saturating_sub(self.last.nanos).checked_div(requests).unwrap_or(0);
+        let is_slow = recent_latency > 2 * self.baseline_nanos.max(BASELINE_NANOS_MIN);
         self.last = waits;
         self.speed = match self.speed {
             // The reader is barely using the disk, so it is not the cause. Raise the baseline.
             Speed::Yielding(PAUSE_FACTOR_MAX) if is_slow => {
-                self.baseline_nanos = recent;
+                self.baseline_nanos = recent_latency;
                 self.speed
             }
             Speed::Yielding(pause) if is_slow => Speed::Yielding(2 * pause + 1),

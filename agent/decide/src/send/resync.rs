@@ -91,30 +91,30 @@ impl ResyncReason {
 /// Returns why a resync is needed before the next capture, or `None` if the replica is empty.
 ///
 /// `acknowledged` is the newest point that this sender knows to be acknowledged since replication was enabled.
-/// `new_holder` is true if the last change set went to other nodes than the current replica host. `listed` is true if
+/// `is_new_replica_host` is true if the last change set went to other nodes than the current replica host. `has_points` is true if
 /// the replica has points even though it reports no newest one.
 pub fn resync_reason(
-    requested: bool,
+    is_requested: bool,
     acknowledged: Option<Tip>,
     newest: Option<Tip>,
-    comparable: bool,
-    new_holder: bool,
-    listed: bool,
+    has_data: bool,
+    is_new_replica_host: bool,
+    has_points: bool,
     indexes: IndexState,
 ) -> Option<ResyncReason> {
     let Some(newest) = newest else {
-        let reason = if listed { ResyncReason::Doubted } else { ResyncReason::Unfinished };
-        return comparable.then_some(reason);
+        let reason = if has_points { ResyncReason::Doubted } else { ResyncReason::Unfinished };
+        return has_data.then_some(reason);
     };
     Some(match acknowledged {
-        _ if requested => ResyncReason::Asked,
+        _ if is_requested => ResyncReason::Asked,
         _ if newest.is_part() && indexes == IndexState::Reshaped => ResyncReason::Reshaped,
         None => ResyncReason::NewSender,
-        Some(own) if newest.is_part() || (own == newest && indexes == IndexState::Ahead) => ResyncReason::OtherParts,
-        Some(own) if own == newest && indexes == IndexState::Reshaped => ResyncReason::Reshaped,
-        Some(own) if own.sequence < newest.sequence => ResyncReason::SentElsewhere,
-        Some(_) if new_holder => ResyncReason::NewHome,
-        Some(own) if own == newest => ResyncReason::IndexLost,
+        Some(own_tip) if newest.is_part() || (own_tip == newest && indexes == IndexState::Ahead) => ResyncReason::OtherParts,
+        Some(own_tip) if own_tip == newest && indexes == IndexState::Reshaped => ResyncReason::Reshaped,
+        Some(own_tip) if own_tip.sequence < newest.sequence => ResyncReason::SentElsewhere,
+        Some(_) if is_new_replica_host => ResyncReason::NewHome,
+        Some(own_tip) if own_tip == newest => ResyncReason::IndexLost,
         Some(_) => ResyncReason::Diverged,
     })
 }

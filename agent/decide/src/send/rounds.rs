@@ -44,9 +44,9 @@ fn max_spool_bytes(available: u64) -> u64 {
     available - available / 16
 }
 
-/// Returns true if a round of `bytes` is enough smaller than the one `before` to justify another round.
-pub fn is_converging(bytes: u64, before: u64) -> bool {
-    bytes < before - before / 4
+/// Returns true if a round of `bytes` is enough smaller than the one `previous_bytes` to justify another round.
+pub fn is_converging(bytes: u64, previous_bytes: u64) -> bool {
+    bytes < previous_bytes - previous_bytes / 4
 }
 
 /// The spool size limit for turning a point-in-time view into a recovery point.

@@ -45,9 +45,9 @@ pub fn next_step(
     sender_down: bool,
     now: Time,
 ) -> Option<Step> {
-    let rival = primary.rivals.contains(&me);
+    let is_rival = primary.rivals.contains(&me);
     let Some(local) = local else {
-        return (primary.sender == Some(me) || rival).then_some(Step::Release);
+        return (primary.sender == Some(me) || is_rival).then_some(Step::Release);
     };
     if local.is_definition && !local.running {
         return next_with_definition(primary, me);
@@ -57,7 +57,7 @@ pub fn next_step(
         None => Some(Step::Claim { down: false }),
         // A stopped VM changes sender only by release, because a seemingly dead sender may still be running it.
         Some(_) if sender_down && local.running => Some(Step::Claim { down: true }),
-        Some(_) if sender_down || rival => None,
+        Some(_) if sender_down || is_rival => None,
         Some(_) => (now.since(local.since) >= CONFLICT_GRACE).then_some(Step::Claim { down: false }),
     }
 }
@@ -84,8 +84,8 @@ pub fn next_step_if_overruled(
     down_after: Duration,
     now: Time,
 ) -> Option<Step> {
-    let long = local.is_some_and(|local| now.since(local.since) >= down_after + CONFLICT_GRACE);
-    if long { next_step(primary, me, local, false, now) } else { None }
+    let is_conflict = local.is_some_and(|local| now.since(local.since) >= down_after + CONFLICT_GRACE);
+    if is_conflict { next_step(primary, me, local, false, now) } else { None }
 }
 
 #[cfg(test)]

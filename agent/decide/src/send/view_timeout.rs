@@ -23,24 +23,24 @@ impl ViewTimeout {
         hold_for(disks).max(self.0)
     }
 
-    /// Returns the error to report for a read that failed after `took`. If `hold` had expired, doubles the timeout and
+    /// Returns the error to report for a read that failed after `elapsed`. If `timeout` had expired, doubles the timeout and
     /// reports the expiry as the cause.
-    pub fn handle_read_failure(&mut self, failure: Refusal, hold: Duration, took: Duration) -> Refusal {
-        if !has_expired(hold, took) {
+    pub fn handle_read_failure(&mut self, failure: Refusal, timeout: Duration, elapsed: Duration) -> Refusal {
+        if !has_expired(timeout, elapsed) {
             return failure;
         }
-        self.0 = (hold * 2).min(TIMEOUT_MAX);
-        let message = format!("reading the VM's disks timed out after {}", format_seconds(hold.as_secs()));
-        Refusal::new(Class::Failed, codes::NOT_ONE_INSTANT, message).remedy(match hold < TIMEOUT_MAX {
+        self.0 = (timeout * 2).min(TIMEOUT_MAX);
+        let message = format!("reading the VM's disks timed out after {}", format_seconds(timeout.as_secs()));
+        Refusal::new(Class::Failed, codes::NOT_ONE_INSTANT, message).remedy(match timeout < TIMEOUT_MAX {
             true => format!("Landfall retries automatically with a timeout of {}", format_seconds(self.0.as_secs())),
             false => "move the VM to faster storage, or exclude its slowest disk".to_owned(),
         })
     }
 }
 
-/// Returns true if `hold` had expired after `took`. Allows 10%, because the VM service's timer started earlier.
-pub fn has_expired(hold: Duration, took: Duration) -> bool {
-    took >= hold - hold / 10
+/// Returns true if `timeout` had expired after `elapsed`. Allows 10%, because the VM service's timer started earlier.
+pub fn has_expired(timeout: Duration, elapsed: Duration) -> bool {
+    elapsed >= timeout - timeout / 10
 }
 
 /// Rewrites the remedy of a normally transient error that has blocked recovery points for several intervals.

@@ -20,10 +20,10 @@ pub struct NodeCapacity {
 }
 
 impl NodeCapacity {
-    /// Computes the capacity of a node with `total` bytes, of which its running VMs use `own`. Reserves 10% for the
+    /// Computes the capacity of a node with `total` bytes, of which its running VMs use `used_bytes`. Reserves 10% for the
     /// host.
-    pub fn new(total: u64, own: u64, threads: u32) -> Self {
-        Self { memory: (total - total / 10).saturating_sub(own), threads }
+    pub fn new(total: u64, used_bytes: u64, threads: u32) -> Self {
+        Self { memory: (total - total / 10).saturating_sub(used_bytes), threads }
     }
 }
 
@@ -73,40 +73,40 @@ pub fn assign_vms<'a>(
     replicas: impl IntoIterator<Item = &'a Replica>,
     offers: &NodeCapacities,
 ) -> VmAssignment {
-    let (mut fit, mut left_over) = (VmAssignment::default(), Vec::new());
-    let charge = |fit: &mut VmAssignment, member, (memory, processors): (u64, u32)| {
-        let taken = fit.usage.entry(member).or_default();
-        *taken = (taken.0.saturating_add(memory), taken.1.saturating_add(processors));
+    let (mut assignment, mut left_over) = (VmAssignment::default(), Vec::new());
+    let charge = |assignment: &mut VmAssignment, member, (memory, processors): (u64, u32)| {
+        let usage = assignment.usage.entry(member).or_default();
+        *usage = (usage.0.saturating_add(memory), usage.1.saturating_add(processors));
     };
     for replica in replicas {
         let (vm, need) = (replica.vm.id, vm_resources(state, replica.vm.id));
         let copies = [&replica.holder].into_iter().chain(&replica.in_sync);
-        let mut up = copies.filter(|member| offers.contains_key(member)).peekable();
+        let mut live_hosts = copies.filter(|member| offers.contains_key(member)).peekable();
         let has_memory = |member: &&MemberId| {
-            let taken = fit.usage.get(member).map_or(0, |taken| taken.0);
-            offers[member].is_none_or(|offer| taken.saturating_add(need.0) <= offer.memory)
+            let usage = assignment.usage.get(member).map_or(0, |usage| usage.0);
+            offers[member].is_none_or(|offer| usage.saturating_add(need.0) <= offer.memory)
         };
         // A VM that is failed over has its memory already.
-        if state.vm(vm).is_failed_over() || up.peek().is_none() {
-            fit.nodes.insert(vm, replica.holder);
-        } else if let Some(member) = up.find(has_memory) {
-            fit.nodes.insert(vm, *member);
-            charge(&mut fit, *member, need);
+        if state.vm(vm).is_failed_over() || live_hosts.peek().is_none() {
+            assignment.nodes.insert(vm, replica.holder);
+        } else if let Some(member) = live_hosts.find(has_memory) {
+            assignment.nodes.insert(vm, *member);
+            charge(&mut assignment, *member, need);
         } else {
-            fit.unassigned.push(vm);
+            assignment.unassigned.push(vm);
             left_over.push((replica.holder, need));
         }
     }
-    left_over.into_iter().for_each(|(holder, need)| charge(&mut fit, holder, need));
-    fit
+    left_over.into_iter().for_each(|(holder, need)| charge(&mut assignment, holder, need));
+    assignment
 }
 
 /// Returns the nodes whose replicas would use all their memory. Placement avoids these nodes if possible.
 pub fn full_nodes(state: &State, offers: &NodeCapacities) -> Vec<MemberId> {
-    let held = |member| {
+    let replica_memory = |member| {
         let replicas = state.replicas.values().filter(|replica| replica.holder == member);
         replicas.fold(0_u64, |sum, replica| sum.saturating_add(vm_resources(state, replica.vm.id).0))
     };
-    let is_full = |member, offer: &Option<NodeCapacity>| offer.is_some_and(|offer| held(member) >= offer.memory);
+    let is_full = |member, offer: &Option<NodeCapacity>| offer.is_some_and(|offer| replica_memory(member) >= offer.memory);
     offers.iter().filter(|(member, offer)| is_full(**member, offer)).map(|(member, _)| *member).collect()
 }

@@ -130,7 +130,7 @@ fn remote_hosts(vms: &[CountedVm], remote: Option<&SiteRoom>) -> Vec<HostEstimat
     let remote = remote.filter(|remote| !remote.hosts.is_empty());
     let hosts = remote.map_or(1, |remote| remote.hosts.len() as u64);
     let copies = remote.map_or(1, |remote| u64::from(remote.copies)).clamp(1, hosts);
-    let each = HostEstimate {
+    let per_host = HostEstimate {
         is_here: false,
         node: None,
         needed_bytes: scale(sum(vms, CountedVm::replica_bytes), copies, hosts),
@@ -140,10 +140,10 @@ fn remote_hosts(vms: &[CountedVm], remote: Option<&SiteRoom>) -> Vec<HostEstimat
         outage_week_bytes: scale(sum(vms, |vm| vm.bytes_changed_in(7 * 24)), 1 + copies, hosts),
         free_bytes: None,
     };
-    let Some(remote) = remote else { return vec![each] };
+    let Some(remote) = remote else { return vec![per_host] };
     let hosts = remote.hosts.iter();
     hosts
-        .map(|host| HostEstimate { node: Some(host.node.clone()), free_bytes: Some(host.free_bytes), ..each.clone() })
+        .map(|host| HostEstimate { node: Some(host.node.clone()), free_bytes: Some(host.free_bytes), ..per_host.clone() })
         .collect()
 }
 
@@ -166,21 +166,21 @@ fn notes(estimate: &SiteEstimate) -> Vec<String> {
 }
 
 fn slow_link_note(estimate: &SiteEstimate) -> Option<String> {
-    let line = estimate.line_kbit.filter(|line| *line <= estimate.needed_kbit)?;
+    let link_kbit = estimate.line_kbit.filter(|link_kbit| *link_kbit <= estimate.needed_kbit)?;
     let daily = format_size(estimate.daily_bytes);
     Some(format!(
-        "a link of {line} kbit/s is too slow for the {daily} that the VMs write per day, unless the data compresses"
+        "a link of {link_kbit} kbit/s is too slow for the {daily} that the VMs write per day, unless the data compresses"
     ))
 }
 
 fn shortage_note(host: &HostEstimate) -> Option<String> {
     let (node, free) = host.node.as_ref().zip(host.free_bytes)?;
     // At the primary site, a failback can put its log on another file system.
-    let in_outage = host.needed_bytes.saturating_add(if host.is_here { 0 } else { host.outage_week_bytes });
+    let outage_bytes = host.needed_bytes.saturating_add(if host.is_here { 0 } else { host.outage_week_bytes });
     let (needed, purpose) = match host.needed_bytes > free {
         true if host.is_here => (host.needed_bytes, "indexes and spool files (set `work_dir` to store them elsewhere)"),
         true => (host.needed_bytes, "its replicas"),
-        false => (in_outage, "a week-long failover"),
+        false => (outage_bytes, "a week-long failover"),
     };
     let site = if host.is_here { "" } else { " at the other site" };
     (needed > free).then(|| {
@@ -190,14 +190,14 @@ fn shortage_note(host: &HostEstimate) -> Option<String> {
 
 /// Returns `doctor`'s advice about disk space and bandwidth for the VMs that replicate to `site`.
 pub fn advice(site: &Fqdn, estimate: &SiteEstimate) -> Vec<Finding> {
-    let sums = "run `landfall site protect --dry-run` to see the estimate";
-    let room = estimate.hosts.iter().filter(|host| !host.is_here).filter_map(shortage_note);
-    let room = room.map(|message| {
-        warning(codes::NO_ROOM_FOR_OUTAGE, site, message, format!("add disk space on that host; {sums}"))
+    let estimate_hint = "run `landfall site protect --dry-run` to see the estimate";
+    let space_warnings = estimate.hosts.iter().filter(|host| !host.is_here).filter_map(shortage_note);
+    let space_warnings = space_warnings.map(|message| {
+        warning(codes::NO_ROOM_FOR_OUTAGE, site, message, format!("add disk space on that host; {estimate_hint}"))
     });
-    let line = slow_link_note(estimate)
-        .map(|message| warning(codes::LINE_TOO_SLOW, site, message, format!("raise `bandwidth_limit`; {sums}")));
-    room.chain(line).collect()
+    let link_warning = slow_link_note(estimate)
+        .map(|message| warning(codes::LINE_TOO_SLOW, site, message, format!("raise `bandwidth_limit`; {estimate_hint}")));
+    space_warnings.chain(link_warning).collect()
 }
 
 #[cfg(test)]

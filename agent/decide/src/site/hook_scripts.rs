@@ -16,32 +16,32 @@ use super::warning;
 use crate::codes;
 use crate::failover::network::locally_assigned_addresses;
 
-/// Adds the hook scripts that are due to `orders`, and removes the actions that must wait for them.
-pub fn schedule_hooks(state: &State, number: u64, run: &SiteRun, mut orders: Vec<RunAction>) -> Vec<RunAction> {
-    if run.cancelled || orders.iter().any(|order| matches!(order, RunAction::Cancel(_))) {
-        return orders;
+/// Adds the hook scripts that are due to `actions`, and removes the actions that must wait for them.
+pub fn schedule_hooks(state: &State, number: u64, run: &SiteRun, mut actions: Vec<RunAction>) -> Vec<RunAction> {
+    if run.cancelled || actions.iter().any(|action| matches!(action, RunAction::Cancel(_))) {
+        return actions;
     }
     let is_due = |moment| !state.site.has_stepped(number, moment);
-    let came_up =
+    let has_booted =
         |row: &&RunVm| row.progress.step == RunStep::Booted && !row.progress.stays_off && row.progress.fault.is_none();
-    let ready = run.vms.iter().filter(came_up).map(|row| row.vm).filter(|vm| is_due(Moment::VmReady(*vm)));
+    let ready = run.vms.iter().filter(has_booted).map(|row| row.vm).filter(|vm| is_due(Moment::VmReady(*vm)));
     let ready: BTreeSet<_> = ready.collect();
-    orders.retain(|order| match order {
+    actions.retain(|action| match action {
         RunAction::End => !is_due(Moment::End),
         // Reverse replication of a VM that has moved may start while its hook scripts run.
         RunAction::Advance(vm, progress, _) if ready.contains(vm) => progress.step == RunStep::Booted,
         // The `begin` hook scripts never delay an unplanned failover.
         _ if run.goal == Goal::Failover || !is_due(Moment::Begin) => true,
-        _ => order.vm().and_then(|vm| run.row(vm)).is_none_or(|row| row.progress.step != RunStep::Waiting),
+        _ => action.vm().and_then(|vm| run.row(vm)).is_none_or(|row| row.progress.step != RunStep::Waiting),
     });
     if is_due(Moment::Begin) {
-        orders.push(RunAction::Steps(Moment::Begin));
+        actions.push(RunAction::Steps(Moment::Begin));
     } else if run.vms.iter().all(|row| row.progress.step.is_over()) {
-        orders.extend(is_due(Moment::End).then_some(RunAction::Steps(Moment::End)));
+        actions.extend(is_due(Moment::End).then_some(RunAction::Steps(Moment::End)));
     } else {
-        orders.extend(ready.into_iter().map(|vm| RunAction::Steps(Moment::VmReady(vm))));
+        actions.extend(ready.into_iter().map(|vm| RunAction::Steps(Moment::VmReady(vm))));
     }
-    orders
+    actions
 }
 
 /// Returns the JSON for a hook script's standard input. It contains no text supplied by a guest.
@@ -65,12 +65,12 @@ pub fn hook_input(state: &State, number: u64, run: &SiteRun, moment: Moment) -> 
 
 /// Returns findings for hook scripts that are unusable or differ between `nodes`. Any node may lead during a disaster.
 pub fn findings(state: &State, nodes: &[(NodeName, Vec<StepFile>)]) -> Vec<Finding> {
-    let mut found = Vec::new();
-    let Some((reference, reference_steps)) = nodes.iter().max_by_key(|(_, steps)| steps.len()) else { return found };
+    let mut findings = Vec::new();
+    let Some((reference, reference_steps)) = nodes.iter().max_by_key(|(_, steps)| steps.len()) else { return findings };
     let content = |steps: &[StepFile]| BTreeSet::from_iter(steps.iter().map(|step| (step.name.clone(), step.hash)));
     for (node, steps) in nodes {
         for fault in steps.iter().filter_map(|step| step.fault.clone()) {
-            found.push(warning(codes::STEP_UNUSABLE, node, fault.message, fault.remedy.unwrap_or_default()));
+            findings.push(warning(codes::STEP_UNUSABLE, node, fault.message, fault.remedy.unwrap_or_default()));
         }
         let differing = &content(steps) ^ &content(reference_steps);
         let names: BTreeSet<String> = differing.iter().map(|(name, _)| quoted(name)).collect();
@@ -81,17 +81,17 @@ pub fn findings(state: &State, nodes: &[(NodeName, Vec<StepFile>)]) -> Vec<Findi
             );
             let remedy = "install the same hook scripts (`steps.d`) on every host, because whichever host leads the site \
                  runs its own";
-            found.push(warning(codes::STEPS_DIFFER, node, message, remedy.to_owned()));
+            findings.push(warning(codes::STEPS_DIFFER, node, message, remedy.to_owned()));
         }
     }
     if state.level < feature::HISTORY && !reference_steps.is_empty() {
         let message = "hook scripts do not run while any host of this site has an older version of Landfall".to_owned();
-        found.push(warning(
+        findings.push(warning(
             codes::STEP_UNUSABLE,
             reference,
             message,
             "run `landfall node list` to find the older hosts, and upgrade them".to_owned(),
         ));
     }
-    found
+    findings
 }

@@ -50,8 +50,8 @@ fn last_scheduled_drill(state: &State, peer: &Fqdn, until: UnixMillis) -> Option
 /// Returns true if a scheduled drill of `peer` should start now. Peers take turns, because their drills share memory.
 pub fn is_drill_due(state: &State, peer: &Fqdn, now: UnixMillis) -> bool {
     let has_begun = |time| state.site.runs_with(peer).any(|(_, run)| run.goal == Goal::Drill && run.begun_at >= time);
-    let is_free = state.site.active().all(|(_, run)| run.peer != *peer && run.goal != Goal::Drill);
-    is_free
+    let is_idle = state.site.active().all(|(_, run)| run.peer != *peer && run.goal != Goal::Drill);
+    is_idle
         && last_scheduled_drill(state, peer, now)
             .is_some_and(|time| now.0 - time.0 < DRILL_WINDOW_MS && !has_begun(time))
 }
@@ -59,9 +59,9 @@ pub fn is_drill_due(state: &State, peer: &Fqdn, now: UnixMillis) -> bool {
 /// Returns the scheduled time of a drill of `peer` that was missed, if no drill has run since.
 pub fn drill_overdue_since(state: &State, peer: &Fqdn, now: UnixMillis) -> Option<UnixMillis> {
     let time = last_scheduled_drill(state, peer, UnixMillis(now.0.saturating_sub(DRILL_WINDOW_MS)))?;
-    let counts =
+    let is_recent_drill =
         |run: &SiteRun| run.goal == Goal::Drill && run.begun_at >= time && run_state(run) != RunState::Cancelled;
-    (!state.site.runs_with(peer).any(|(_, run)| counts(run))).then_some(time)
+    (!state.site.runs_with(peer).any(|(_, run)| is_recent_drill(run))).then_some(time)
 }
 
 /// Returns the VMs that were failed over from `peer` back to this site, their home.
@@ -199,7 +199,7 @@ pub fn next_site_step(state: &State, peers: &[SitePeer], unprotected: &[Unprotec
         format!("run `landfall site protect` to protect {} without a replica", format_vm_count(count)),
     );
     let protect = protect.filter(|_| count > 0 && !peers.is_empty() && state.site.protection.is_none());
-    let homeless = state.guests().find(|(_, home)| !state.peers.contains(home)).and_then(|(_, home)| {
+    let unpaired_home_step = state.guests().find(|(_, home)| !state.peers.contains(home)).and_then(|(_, home)| {
         let ways = "pair that site again, pair another site and run `landfall site failback --to SITE`, or run \
              `landfall site adopt` to keep the VMs here";
         suggest_step(
@@ -208,7 +208,7 @@ pub fn next_site_step(state: &State, peers: &[SitePeer], unprotected: &[Unprotec
             format!("VMs of {home} are running here, but that site is not paired; {ways}"),
         )
     });
-    peers.iter().filter_map(|peer| peer.next.clone()).chain(homeless).chain(protect).min_by_key(|step| step.action)
+    peers.iter().filter_map(|peer| peer.next.clone()).chain(unpaired_home_step).chain(protect).min_by_key(|step| step.action)
 }
 
 fn warning(code: &str, about: &impl ToString, message: String, remedy: impl Into<String>) -> Finding {
@@ -229,14 +229,14 @@ pub fn summarize_names(names: &[String]) -> String {
 
 /// Returns the site-wide `doctor` findings.
 pub fn findings(state: &State, site: &SiteStatus, now: UnixMillis) -> Vec<Finding> {
-    let mut found = Vec::new();
+    let mut findings = Vec::new();
     for vm in site.unprotected.iter().filter(|vm| site.protection.is_some() && !vm.is_exempt) {
         let why = vm.fault.as_ref().map(|fault| format!(": {}", fault.message)).unwrap_or_default();
-        let first = vm.fault.as_ref().and_then(|fault| fault.remedy.as_deref());
-        let first = first
+        let first_remedy = vm.fault.as_ref().and_then(|fault| fault.remedy.as_deref());
+        let first_remedy = first_remedy
             .unwrap_or("a new VM gets a replica automatically after ten minutes, or run `landfall site protect` now");
-        let remedy = format!("{first}; if the VM needs no protection, run `landfall vm disable {}`", vm.uuid);
-        found.push(warning(codes::VM_UNPROTECTED, &vm.name, format!("the VM has no replica{why}"), remedy));
+        let remedy = format!("{first_remedy}; if the VM needs no protection, run `landfall vm disable {}`", vm.uuid);
+        findings.push(warning(codes::VM_UNPROTECTED, &vm.name, format!("the VM has no replica{why}"), remedy));
     }
     for (vm, at) in state.site.ended.iter() {
         let Some(Replica { vm: spec, primary, .. }) = state.replicas.get(vm) else { continue };
@@ -246,36 +246,36 @@ pub fn findings(state: &State, site: &SiteStatus, now: UnixMillis) -> Vec<Findin
             Utc(*at)
         );
         let remedy = format!("if that was intended, run `landfall vm disable {vm}` at this site too");
-        found.push(warning(codes::REPLICATION_ENDED, &spec.name, message, remedy));
+        findings.push(warning(codes::REPLICATION_ENDED, &spec.name, message, remedy));
     }
     for replica in state.replicas.values() {
-        found.extend(readdress_problem(state, replica).map(|(why, remedy)| {
+        findings.extend(readdress_problem(state, replica).map(|(why, remedy)| {
             let message = format!("the VM has failover addresses, but {why}, so only cloud-init could set them");
             warning(codes::ADDRESSES_OUT_OF_REACH, &replica.vm.name, message, remedy.to_owned())
         }));
-        found.extend(emulated_adapter_warnings(state, replica).into_iter().map(|message| {
+        findings.extend(emulated_adapter_warnings(state, replica).into_iter().map(|message| {
             let remedy = "change the adapter's model to virtio at the VM's site; Windows needs the virtio driver first";
             warning(codes::ADDRESSES_OUT_OF_REACH, &replica.vm.name, message, remedy.to_owned())
         }));
     }
-    site.peers.iter().for_each(|peer| found.extend(peer_findings(state, peer, now)));
-    found
+    site.peers.iter().for_each(|peer| findings.extend(peer_findings(state, peer, now)));
+    findings
 }
 
-/// Returns the names of the VMs that failed in `drill` and satisfy `counts`. If a hook script failed the whole drill,
+/// Returns the names of the VMs that failed in `drill` and satisfy `is_included`. If a hook script failed the whole drill,
 /// all started VMs count as failed.
-fn failed_drill_vms(drill: &RunStatus, counts: impl Fn(VmId) -> bool) -> Vec<String> {
-    let by_step = drill.fault.as_ref().is_some_and(|fault| fault.code == StepOutcome::FAILED);
-    let failed = drill.vms.iter().filter(|vm| vm.result == RunResult::Failed || (by_step && vm.started_at.is_some()));
-    failed.filter(|vm| counts(vm.uuid)).map(|vm| vm.name.clone()).collect()
+fn failed_drill_vms(drill: &RunStatus, is_included: impl Fn(VmId) -> bool) -> Vec<String> {
+    let failed_by_hook = drill.fault.as_ref().is_some_and(|fault| fault.code == StepOutcome::FAILED);
+    let failed = drill.vms.iter().filter(|vm| vm.result == RunResult::Failed || (failed_by_hook && vm.started_at.is_some()));
+    failed.filter(|vm| is_included(vm.uuid)).map(|vm| vm.name.clone()).collect()
 }
 
 fn peer_findings(state: &State, peer: &SitePeer, now: UnixMillis) -> Vec<Finding> {
-    let (cap, mut found) = (&peer.cap, Vec::new());
+    let (cap, mut findings) = (&peer.cap, Vec::new());
     if !peer.without_memory.is_empty() {
         let message =
             format!("this site does not have enough memory to start {}", summarize_names(&peer.without_memory));
-        found.push(warning(
+        findings.push(warning(
             codes::SITE_TOO_SMALL,
             cap,
             message,
@@ -286,7 +286,7 @@ fn peer_findings(state: &State, peer: &SitePeer, now: UnixMillis) -> Vec<Finding
     if count > limit {
         let message =
             format!("{count} VMs replicate with that site, but a site failover or drill can handle only {limit}");
-        found.push(warning(codes::RUN_TOO_LARGE, cap, message, run_limit_remedy(limit)));
+        findings.push(warning(codes::RUN_TOO_LARGE, cap, message, run_limit_remedy(limit)));
     }
     let failed =
         peer.drill.as_ref().map(|drill| failed_drill_vms(drill, |vm| state.replicas.contains(&vm))).unwrap_or_default();
@@ -295,7 +295,7 @@ fn peer_findings(state: &State, peer: &SitePeer, now: UnixMillis) -> Vec<Finding
             "run `landfall site report {id} > drill.html` to see the cause, fix it, then run `landfall site \
                  drill`"
         );
-        found.push(warning(
+        findings.push(warning(
             codes::DRILL_FAILED,
             cap,
             format!("the last drill failed for {}", summarize_names(&failed)),
@@ -304,11 +304,11 @@ fn peer_findings(state: &State, peer: &SitePeer, now: UnixMillis) -> Vec<Finding
     }
     if let Some(time) = peer.drill_overdue_since {
         let remedy = "run `landfall site drill` to start it now, or to see what blocks it";
-        found.push(warning(codes::DRILL_OVERDUE, cap, format!("the drill scheduled for {time} did not run"), remedy));
+        findings.push(warning(codes::DRILL_OVERDUE, cap, format!("the drill scheduled for {time} did not run"), remedy));
     }
     let is_recent = |ended: Utc| now.0.saturating_sub(ended.0.0) < ABORTED_RUN_REPORT_MS;
-    let lately = peer.run.as_ref().filter(|run| run.ended_at.is_some_and(is_recent));
-    if let Some((run, fault)) = lately.and_then(|run| {
+    let recent_run = peer.run.as_ref().filter(|run| run.ended_at.is_some_and(is_recent));
+    if let Some((run, fault)) = recent_run.and_then(|run| {
         Some((
             run,
             run.fault.as_ref().filter(|fault| {
@@ -316,28 +316,28 @@ fn peer_findings(state: &State, peer: &SitePeer, now: UnixMillis) -> Vec<Finding
             })?,
         ))
     }) {
-        found.push(warning(codes::RUN_GIVEN_UP, cap, run.summary.clone(), fault.remedy.clone().unwrap_or_default()));
+        findings.push(warning(codes::RUN_GIVEN_UP, cap, run.summary.clone(), fault.remedy.clone().unwrap_or_default()));
     }
-    found
+    findings
 }
 
 /// Returns `doctor`'s advice, which does not count as a problem. `runs_commands` is true if this node executes the
 /// launch commands that a primary site supplies.
 pub fn advice(state: &State, site: &SiteStatus, runs_commands: bool) -> Vec<Finding> {
-    let mut found = Vec::new();
-    let staying: Vec<String> = site.unprotected.iter().filter(|vm| !vm.is_exempt).map(|vm| vm.name.clone()).collect();
-    if let Some((_, home)) = state.guests().next().filter(|_| !staying.is_empty()) {
+    let mut findings = Vec::new();
+    let staying_vms: Vec<String> = site.unprotected.iter().filter(|vm| !vm.is_exempt).map(|vm| vm.name.clone()).collect();
+    if let Some((_, home)) = state.guests().next().filter(|_| !staying_vms.is_empty()) {
         let message = format!(
             "a failback to that site would leave these VMs behind without a replica: {}",
-            summarize_names(&staying)
+            summarize_names(&staying_vms)
         );
         let remedy = "run `landfall site failback --with VM` to include a VM, or `landfall vm disable VM` to mark it as \
              staying here";
-        found.push(warning(codes::VM_STAYS_BEHIND, home, message, remedy));
+        findings.push(warning(codes::VM_STAYS_BEHIND, home, message, remedy));
     }
     // Only libvirt hosts read the disks through QEMU's backup jobs.
     for primary in state.primaries.values().filter(|_| !runs_commands) {
-        found.extend(stall_advice(&primary.vm.name.to_string(), &primary.vm.disks, primary.frequency));
+        findings.extend(stall_advice(&primary.vm.name.to_string(), &primary.vm.disks, primary.frequency));
     }
     for peer in site.peers.iter().filter(|peer| peer.received > 0) {
         let cap = &peer.cap;
@@ -351,7 +351,7 @@ pub fn advice(state: &State, site: &SiteStatus, runs_commands: bool) -> Vec<Find
             let message = "if compromised, that site could use a planned failover to run programs here and erase its \
                  retained recovery points"
                 .to_owned();
-            found.push(warning(codes::KEPT_POINTS_EXPOSED, cap, message, remedy));
+            findings.push(warning(codes::KEPT_POINTS_EXPOSED, cap, message, remedy));
         }
         if state.resolved_settings().keep_days == 0 && state.rewind_span().is_none() {
             let message = format!(
@@ -359,14 +359,14 @@ pub fn advice(state: &State, site: &SiteStatus, runs_commands: bool) -> Vec<Find
                  on Monday"
             );
             let remedy = "run `landfall settings set keep_days=14` to retain daily recovery points";
-            found.push(warning(codes::SHORT_HISTORY, cap, message, remedy));
+            findings.push(warning(codes::SHORT_HISTORY, cap, message, remedy));
         }
         let drilled = peer.drill.iter().flat_map(|drill| &drill.vms);
         let unproven: Vec<String> =
             drilled.filter(|vm| vm.result == RunResult::Unproven).map(|vm| vm.name.clone()).collect();
         if !unproven.is_empty() {
             let remedy = "install the QEMU guest agent, or set a port to probe with `landfall vm set VM --port PORT`";
-            found.push(warning(
+            findings.push(warning(
                 codes::VM_UNPROVEN,
                 cap,
                 format!("the last drill could not confirm that these VMs boot: {}", summarize_names(&unproven)),
@@ -374,5 +374,5 @@ pub fn advice(state: &State, site: &SiteStatus, runs_commands: bool) -> Vec<Find
             ));
         }
     }
-    found
+    findings
 }

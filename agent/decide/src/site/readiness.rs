@@ -100,22 +100,22 @@ fn names_have(names: &[String]) -> String {
 impl ReadinessInputs<'_> {
     /// Returns one verdict for each direction in which VMs replicate.
     pub fn verdicts(&self) -> Vec<Readiness> {
-        let both = |peer| [true, false].into_iter().filter_map(move |receives| self.verdict(peer, receives));
-        self.site.peers.iter().flat_map(both).collect()
+        let both_directions = |peer| [true, false].into_iter().filter_map(move |receives| self.verdict(peer, receives));
+        self.site.peers.iter().flat_map(both_directions).collect()
     }
 
     /// Returns whether the data of failed-over VMs would survive the loss of a host, or `None` if there are no such
     /// VMs.
     pub fn host_loss_verdict(&self) -> Option<Readiness> {
-        let all: Vec<&VmStatus> = self.vms.iter().filter(|vm| self.state.vm(vm.uuid).is_failed_over()).collect();
-        let replicas = || all.iter().filter_map(|vm| self.state.replicas.get(&vm.uuid));
+        let vms: Vec<&VmStatus> = self.vms.iter().filter(|vm| self.state.vm(vm.uuid).is_failed_over()).collect();
+        let replicas = || vms.iter().filter_map(|vm| self.state.replicas.get(&vm.uuid));
         let interval = replicas().map(|replica| u32::from(replica.frequency)).max()?;
         let here = self.state.cap()?;
         let reason = |code: &str, problem: &str| {
             let is_noted = |vm: &VmStatus| self.notes.iter().any(|note| note.vm == vm.uuid && note.code == code);
             let is_affected =
                 |vm: &&&VmStatus| is_noted(vm) || vm.health_details.iter().any(|detail| detail.code == code);
-            let names: Vec<String> = all.iter().filter(is_affected).map(|vm| vm.name.clone()).collect();
+            let names: Vec<String> = vms.iter().filter(is_affected).map(|vm| vm.name.clone()).collect();
             (!names.is_empty()).then(|| Finding {
                 level: Level::Critical,
                 code: code.to_owned(),
@@ -130,10 +130,10 @@ impl ReadinessInputs<'_> {
             reason(codes::POINTS_STOPPED, "stopped getting complete recovery points"),
         ];
         let reasons: Vec<Finding> = reasons.into_iter().flatten().collect();
-        let without_point = all.iter().filter(|vm| !self.state.makes_own_points(vm.uuid));
+        let without_point = vms.iter().filter(|vm| !self.state.makes_own_points(vm.uuid));
         let without_point: Vec<String> = without_point.map(|vm| vm.name.clone()).collect();
-        let single = replicas().filter(|replica| replica.in_sync.len() == 1);
-        let single: Vec<String> = single.map(|replica| replica.vm.name.to_string()).collect();
+        let single_copy = replicas().filter(|replica| replica.in_sync.len() == 1);
+        let single_copy: Vec<String> = single_copy.map(|replica| replica.vm.name.to_string()).collect();
         let total_loss = "so losing a host would lose all writes since the failover";
         let (verdict, sentence) = if !reasons.is_empty() {
             (Verdict::NotReady, "Failed-over VMs are not protected against the loss of a host".to_owned())
@@ -144,8 +144,8 @@ impl ReadinessInputs<'_> {
             let sentence =
                 format!("{subject} no recovery point since the failover. The first follows once a VM has booted");
             (Verdict::NotReady, sentence)
-        } else if !single.is_empty() {
-            (Verdict::NotReady, format!("{} no second copy, {total_loss}", names_have(&single)))
+        } else if !single_copy.is_empty() {
+            (Verdict::NotReady, format!("{} no second copy, {total_loss}", names_have(&single_copy)))
         } else {
             let cost = format_seconds(interval.into());
             (Verdict::Ready, format!("The loss of a host would cost about {cost} of the failed-over VMs' writes"))
@@ -156,21 +156,21 @@ impl ReadinessInputs<'_> {
     fn verdict(&self, peer: &SitePeer, receives: bool) -> Option<Readiness> {
         let phases: &[Phase] = if receives { &[Phase::Receiving, Phase::Returning] } else { &[Phase::Sending] };
         let is_relevant = |vm: &&VmStatus| {
-            let is_over = self.state.site.ended.contains(&vm.uuid);
+            let is_disabled = self.state.site.ended.contains(&vm.uuid);
             vm.connection_point.as_ref() == Some(&peer.cap)
                 && vm.phase.is_some_and(|phase| phases.contains(&phase))
-                && !is_over
+                && !is_disabled
         };
-        let all: Vec<&VmStatus> = self.vms.iter().filter(is_relevant).collect();
-        all.first()?;
+        let vms: Vec<&VmStatus> = self.vms.iter().filter(is_relevant).collect();
+        vms.first()?;
         let mut problems = ReadinessProblems { peer, reasons: Vec::new() };
-        self.check_replication(&mut problems, &all, receives);
+        self.check_replication(&mut problems, &vms, receives);
         if receives {
-            self.check_local_resources(&mut problems, &all);
+            self.check_local_resources(&mut problems, &vms);
         } else {
             self.add_peer_obstacles(&mut problems);
         }
-        self.check_drills(&mut problems, &all, receives);
+        self.check_drills(&mut problems, &vms, receives);
         let mut reasons = problems.reasons;
         reasons.sort_by_key(|reason| std::cmp::Reverse(reason.level));
         let (here, name) = (self.state.cap()?.clone(), &peer.cluster);
@@ -190,11 +190,11 @@ impl ReadinessInputs<'_> {
         Some(Readiness { from, to, verdict, sentence, reasons })
     }
 
-    fn check_replication(&self, problems: &mut ReadinessProblems<'_>, all: &[&VmStatus], receives: bool) {
-        let (peer, own) = (problems.peer, self.site.unprotected.iter().filter(|vm| !vm.is_exempt));
+    fn check_replication(&self, problems: &mut ReadinessProblems<'_>, vms: &[&VmStatus], receives: bool) {
+        let (peer, local_unprotected) = (problems.peer, self.site.unprotected.iter().filter(|vm| !vm.is_exempt));
         // A peer below level 5 does not report which unprotected VMs are exempt.
-        let theirs = self.state.site.unexempt.get(&peer.cap).map_or(peer.unprotected.len(), |count| *count as usize);
-        let (count, site) = if receives { (theirs, peer.cluster.as_str()) } else { (own.count(), "this site") };
+        let peer_unprotected = self.state.site.unexempt.get(&peer.cap).map_or(peer.unprotected.len(), |count| *count as usize);
+        let (count, site) = if receives { (peer_unprotected, peer.cluster.as_str()) } else { (local_unprotected.count(), "this site") };
         if count > 0 {
             let remedy = format!("run `landfall site protect` at {site}, with --except for VMs that need no replica");
             problems.add(
@@ -204,13 +204,13 @@ impl ReadinessInputs<'_> {
                 &remedy,
             );
         }
-        let names = |predicate: fn(&VmStatus) -> bool| all.iter().filter(move |vm| predicate(vm)).map(|vm| &vm.name);
+        let names = |predicate: fn(&VmStatus) -> bool| vms.iter().filter(move |vm| predicate(vm)).map(|vm| &vm.name);
         let doctor = "run `landfall doctor` for the cause";
-        let has_none = |vm: &VmStatus| vm.recoverable_rpo_seconds.is_none() || vm.phase == Some(Phase::Returning);
+        let has_no_point = |vm: &VmStatus| vm.recoverable_rpo_seconds.is_none() || vm.phase == Some(Phase::Returning);
         problems.add_for_vms(
             (Level::Critical, codes::NO_POINT),
             "there is no recovery point of",
-            names(has_none),
+            names(has_no_point),
             doctor,
         );
         let is_late = |vm: &VmStatus| vm.health_details.iter().any(|detail| detail.code == codes::POINT_LATE);
@@ -222,7 +222,7 @@ impl ReadinessInputs<'_> {
         );
         // An unreachable primary site is no obstacle, since that is when a takeover is needed.
         let is_broken = |vm: &VmStatus| {
-            vm.health_details.iter().any(|one| one.severity == Health::Critical && one.code != codes::PRIMARY_SILENT)
+            vm.health_details.iter().any(|detail| detail.severity == Health::Critical && detail.code != codes::PRIMARY_SILENT)
         };
         problems.add_for_vms(
             (Level::Critical, codes::VM_CRITICAL),
@@ -248,7 +248,7 @@ impl ReadinessInputs<'_> {
         }
     }
 
-    fn check_local_resources(&self, problems: &mut ReadinessProblems<'_>, all: &[&VmStatus]) {
+    fn check_local_resources(&self, problems: &mut ReadinessProblems<'_>, vms: &[&VmStatus]) {
         let short = problems.peer.without_memory.iter();
         problems.add_for_vms(
             (Level::Critical, codes::SITE_TOO_SMALL),
@@ -259,24 +259,24 @@ impl ReadinessInputs<'_> {
         if let Some(short) = self.low_space.first() {
             problems.add(Level::Critical, codes::ROOM_SHORT, short.message.clone(), &short.remedy);
         }
-        let lacking =
-            all.iter().filter(|vm| self.notes.iter().any(|note| note.vm == vm.uuid && is_missing_resource(note)));
+        let affected_vms =
+            vms.iter().filter(|vm| self.notes.iter().any(|note| note.vm == vm.uuid && is_missing_resource(note)));
         let prefix = "a network or device is missing for";
         problems.add_for_vms(
             (Level::Critical, codes::MISSING_HERE),
             prefix,
-            lacking.map(|vm| &vm.name),
+            affected_vms.map(|vm| &vm.name),
             "run `landfall doctor` to see which one",
         );
     }
 
-    fn check_drills(&self, problems: &mut ReadinessProblems<'_>, all: &[&VmStatus], receives: bool) {
+    fn check_drills(&self, problems: &mut ReadinessProblems<'_>, vms: &[&VmStatus], receives: bool) {
         let peer = problems.peer;
         let remedy =
             format!("run `landfall site drill` at {}", if receives { "this site" } else { peer.cluster.as_str() });
         let drill = peer.drill.as_ref().filter(|drill| receives && drill.state == RunState::Failed);
         let failed =
-            drill.iter().flat_map(|drill| super::failed_drill_vms(drill, |id| all.iter().any(|vm| vm.uuid == id)));
+            drill.iter().flat_map(|drill| super::failed_drill_vms(drill, |id| vms.iter().any(|vm| vm.uuid == id)));
         let failed: Vec<String> = failed.collect();
         problems.add_for_vms(
             (Level::Critical, codes::DRILL_FAILED),
@@ -285,9 +285,9 @@ impl ReadinessInputs<'_> {
             "run `landfall site report` for the cause",
         );
         // Drills do not boot VMs that are off.
-        let runs =
+        let is_running =
             |vm: &VmStatus| self.state.site.plans.get(&vm.uuid).is_none_or(|plan| plan.profile.off_since.is_none());
-        let unproven = all.iter().filter(|vm| vm.proven_at.is_none() && runs(vm)).map(|vm| &vm.name);
+        let unproven = vms.iter().filter(|vm| vm.proven_at.is_none() && is_running(vm)).map(|vm| &vm.name);
         problems.add_for_vms((Level::Warning, codes::VM_UNPROVEN), "no drill has booted", unproven, &remedy);
         if peer.drill_overdue_since.is_some() && receives {
             problems.add(Level::Warning, codes::DRILL_OVERDUE, "a scheduled drill has not run".to_owned(), &remedy);

@@ -68,7 +68,7 @@ impl Report<'_> {
             run.vms.iter().partition(|vm| vm.step != landfall_proto::model::RunStep::LeftOut);
         let left_out = left_out.iter().map(|vm| format!("{}: {}", vm.name, vm.words));
         let finding = |(name, message): &(String, String)| format!("{name}: {message}");
-        let closed =
+        let closed_findings =
             self.previous_findings.iter().filter(|(name, _)| self.findings.iter().all(|(open, _)| open != name));
         let rows = taking_part
             .iter()
@@ -86,7 +86,7 @@ impl Report<'_> {
             format!("<h2>Each VM</h2>\n{}", taking_part.iter().map(|vm| self.render_vm(vm)).collect::<String>()),
             self.render_hook_scripts(),
             render_list("Open findings", self.findings.iter().map(finding)),
-            render_list("Closed since the last report", closed.map(finding)),
+            render_list("Closed since the last report", closed_findings.map(finding)),
             render_list("Not tested", self.untested_items()),
             "<footer><p>Name, date and signature</p></footer>\n</html>\n".to_owned(),
         ]
@@ -192,9 +192,9 @@ impl Report<'_> {
             let (took, output) = (format_duration(step.millis.div_ceil(1000)), escape_html(step.output.trim()));
             format!("<p><b>{title}</b>: <span class=\"{class}\">{code}</span> after {took}</p>\n<pre>{output}</pre>\n")
         };
-        let all = self.steps.iter().flat_map(|(moment, steps)| steps.iter().map(|step| render_step(*moment, step)));
-        let all: String = all.collect();
-        if all.is_empty() { all } else { format!("<h2>Steps</h2>\n{all}") }
+        let scripts_html = self.steps.iter().flat_map(|(moment, steps)| steps.iter().map(|step| render_step(*moment, step)));
+        let scripts_html: String = scripts_html.collect();
+        if scripts_html.is_empty() { scripts_html } else { format!("<h2>Steps</h2>\n{scripts_html}") }
     }
 
     fn untested_items(&self) -> Vec<String> {

@@ -101,8 +101,8 @@ pub fn run_status(state: &State, id: Option<u64>, run: &SiteRun, silent_since: O
         None => run_summary(run, &status),
     };
     let downtime = id.and_then(|id| downtime_seconds(state, id)).filter(|_| status.state != RunState::Running);
-    let which = if run.taking_part().count() > 1 { "longest " } else { "" };
-    status.summary.extend(downtime.map(|seconds| format!(" The {which}downtime was {}.", format_duration(seconds))));
+    let qualifier = if run.taking_part().count() > 1 { "longest " } else { "" };
+    status.summary.extend(downtime.map(|seconds| format!(" The {qualifier}downtime was {}.", format_duration(seconds))));
     status
 }
 
@@ -153,17 +153,17 @@ pub fn vm_result(progress: &Progress) -> RunResult {
     }
 }
 
-fn describe_progress(run: &SiteRun, progress: &Progress, ready: Option<u64>) -> String {
+fn describe_progress(run: &SiteRun, progress: &Progress, ready_seconds: Option<u64>) -> String {
     let fault = progress.fault.as_ref().map_or("", |fault| &fault.message);
     let percent = progress.percent.map(|percent| format!(": {percent} %")).unwrap_or_default();
-    let found = match (vm_result(progress), &progress.proof) {
+    let description = match (vm_result(progress), &progress.proof) {
         (RunResult::Failed, _) => format!("failed: {fault}"),
         (RunResult::LeftOut, _) => format!("left out: {fault}"),
         (RunResult::Off, _) if !fault.is_empty() => format!("stays off: {fault}"),
         (RunResult::Off, _) => "stays off".to_owned(),
         (RunResult::Cancelled, _) => "cancelled".to_owned(),
         (RunResult::Booted, Some((_, proof))) => {
-            format!("ready after {} ({proof})", format_duration(ready.unwrap_or_default()))
+            format!("ready after {} ({proof})", format_duration(ready_seconds.unwrap_or_default()))
         }
         (RunResult::Booted | RunResult::Unproven, _) => "started, unproven".to_owned(),
         (RunResult::Pending, _) => match progress.step {
@@ -187,9 +187,9 @@ fn describe_progress(run: &SiteRun, progress: &Progress, ready: Option<u64>) -> 
         },
     };
     match progress.step {
-        RunStep::Finishing if run.goal == Goal::Drill => format!("{found}; being verified"),
-        RunStep::Finishing => format!("{found}; being protected again"),
-        _ => found,
+        RunStep::Finishing if run.goal == Goal::Drill => format!("{description}; being verified"),
+        RunStep::Finishing => format!("{description}; being protected again"),
+        _ => description,
     }
 }
 
@@ -198,7 +198,7 @@ fn vm_status(state: &State, run: &SiteRun, row: &RunVm, silent_since: Option<Uni
     let ready_seconds =
         progress.started_at.zip(progress.proof.as_ref()).map(|(start, (at, _))| seconds_between(start, *at));
     let if_died = progress.taken_at.zip(silent_since).and_then(|(taken_at, since)| loss_if_died(taken_at, since));
-    let way_out =
+    let damage_error =
         progress.fault.as_ref().filter(|fault| fault.code == codes::DISK_DAMAGED && progress.step == RunStep::LeftOut);
     RunVmStatus {
         uuid: row.vm,
@@ -223,7 +223,7 @@ fn vm_status(state: &State, run: &SiteRun, row: &RunVm, silent_since: Option<Uni
         proof: progress.proof.as_ref().map(|(_, proof)| proof.clone()),
         verify_seconds: progress.verified.map(|(_, millis)| millis.div_ceil(1000)),
         branch: progress.branch.map(|branch| branch.to_string()),
-        notes: progress.note.iter().cloned().chain(way_out.and_then(|fault| fault.remedy.clone())).collect(),
+        notes: progress.note.iter().cloned().chain(damage_error.and_then(|fault| fault.remedy.clone())).collect(),
         obstacle: stalled_obstacle(state, run, row).or(obstacles::plain_obstacle(progress)).map(Into::into),
         fault: progress.fault.clone().map(Into::into),
     }
@@ -271,42 +271,42 @@ fn restore_summary(
 
 fn run_summary(run: &SiteRun, status: &RunStatus) -> String {
     let count = |results: &[RunResult]| status.vms.iter().filter(|vm| results.contains(&vm.result)).count();
-    let (all, operation, to) = (format_vm_count(run.taking_part().count()), goal_noun(run.goal), &status.to);
+    let (vm_count, operation, to) = (format_vm_count(run.taking_part().count()), goal_noun(run.goal), &status.to);
     let (booted, unproven, failed) =
         (count(&[RunResult::Booted]), count(&[RunResult::Unproven]), count(&[RunResult::Failed]));
-    let good = run.taking_part().count().saturating_sub(failed);
+    let succeeded = run.taking_part().count().saturating_sub(failed);
     let report = format!("`landfall site report {} > {operation}.html`", status.id.unwrap_or_default());
-    let stays = run.goal == Goal::Failback && run.arrives && run.taking_part().all(|row| stays_here(run, row));
+    let all_stay_here = run.goal == Goal::Failback && run.arrives && run.taking_part().all(|row| stays_here(run, row));
     // A failed hook script is reported separately, unless it caused the run to be canceled.
     let hook_error = run.fault.as_ref().filter(|fault| fault.code == StepOutcome::FAILED && !run.cancelled);
-    let warned = start_warnings(run.taking_part().map(|row| (row.name.as_str(), &row.progress)));
+    let warning_text = start_warnings(run.taking_part().map(|row| (row.name.as_str(), &row.progress)));
     let sentence = match (status.state, run.goal, run.fault.as_ref().filter(|_| hook_error.is_none())) {
-        (RunState::Planned, ..) if stays => format!("{all} would be protected by {} again.", status.from),
-        (RunState::Planned, ..) => format!("{all} would start at {to}."),
+        (RunState::Planned, ..) if all_stay_here => format!("{vm_count} would be protected by {} again.", status.from),
+        (RunState::Planned, ..) => format!("{vm_count} would start at {to}."),
         (RunState::Running, ..) if run.cancelled => format!("The {operation} is being cancelled."),
-        (RunState::Running, ..) => format!("The {operation} of {all} is under way."),
+        (RunState::Running, ..) => format!("The {operation} of {vm_count} is under way."),
         (RunState::Cancelled, ..) => format!("The {operation} was cancelled."),
         (_, _, Some(fault)) => format!("The {operation} was aborted: {}.", fault.message),
         (_, Goal::Drill, _) => {
-            let kept =
+            let keep_hint =
                 if run.ended_at.is_none() { " The VMs keep running until you run `landfall site cancel`." } else { "" };
-            format!("{booted} of {all} booted, {unproven} unproven, {failed} failed.{warned}{kept} Report: {report}")
+            format!("{booted} of {vm_count} booted, {unproven} unproven, {failed} failed.{warning_text}{keep_hint} Report: {report}")
         }
         (_, Goal::Failover, _)
             if run.vms.iter().any(|row| row.progress.failover == Some(departure_in(run, row.vm))) =>
         {
             format!(
-                "{good} of {all} came up here.{warned} Once {} is back, run `landfall status` to see how to keep this \
+                "{succeeded} of {vm_count} came up here.{warning_text} Once {} is back, run `landfall status` to see how to keep this \
                  site's version.",
                 run.peer
             )
         }
         (_, Goal::Failover, _) => {
-            format!("{good} of {all} came up here.{warned} Once {} is back, run `landfall site failback`.", run.peer)
+            format!("{succeeded} of {vm_count} came up here.{warning_text} Once {} is back, run `landfall site failback`.", run.peer)
         }
-        _ if stays => format!("{good} of {all} at {to} are protected by {} again.", status.from),
-        _ if failed > 0 => format!("{good} of {all} moved to {to} without errors."),
-        _ => format!("{all} moved to {to}, protected by {}.", status.from),
+        _ if all_stay_here => format!("{succeeded} of {vm_count} at {to} are protected by {} again.", status.from),
+        _ if failed > 0 => format!("{succeeded} of {vm_count} moved to {to} without errors."),
+        _ => format!("{vm_count} moved to {to}, protected by {}.", status.from),
     };
     hook_error.map(|fault| format!("A hook script failed ({}). ", fault.message)).unwrap_or_default() + &sentence
 }

@@ -49,8 +49,8 @@ pub fn shortages(site: &Fqdn, needs: Vec<RoomNeed>) -> Vec<String> {
 
 /// Returns the error that blocks an operation with these `shortages`, or `None` if there are none.
 pub fn no_space_error(shortages: &[String]) -> Option<Refusal> {
-    let named = shortages.chunks(LISTED_MAX).next()?.join("; ");
-    Some(Refusal::new(Class::Refused, codes::NO_ROOM, format!("not enough disk space for the VMs: {named}")).remedy(
+    let shortage_list = shortages.chunks(LISTED_MAX).next()?.join("; ");
+    Some(Refusal::new(Class::Refused, codes::NO_ROOM, format!("not enough disk space for the VMs: {shortage_list}")).remedy(
         "free or add disk space, or move fewer VMs with --except. To start anyway, add --overcommit; replication \
          then waits for free space, and a VM whose images cannot grow runs from its replica's files",
     ))
@@ -78,7 +78,7 @@ pub struct ReplicaFailback {
 /// Returns a `doctor` warning if `site` lacks the space for the replicas that `vms` need to fail back.
 pub fn failback_space_finding(site: &Fqdn, vms: &[ReplicaFailback]) -> Option<Finding> {
     let shortages = shortages(site, vms.iter().flat_map(|vm| vm.needs.clone()).collect());
-    let named = shortages.chunks(LISTED_MAX).next()?.join("; ");
+    let shortage_list = shortages.chunks(LISTED_MAX).next()?.join("; ");
     let ReplicaFailback { name, why, .. } = vms.first()?;
     let others = if vms.len() > 1 { format!(" ({} more VMs also need one)", vms.len() - 1) } else { String::new() };
     Some(Finding {
@@ -86,7 +86,7 @@ pub fn failback_space_finding(site: &Fqdn, vms: &[ReplicaFailback]) -> Option<Fi
         code: codes::NO_WAY_HOME.to_owned(),
         about: site.to_string(),
         message: format!(
-            "VMs could not fail back after a failover: {named}. {name} needs a replica at this site to fail \
+            "VMs could not fail back after a failover: {shortage_list}. {name} needs a replica at this site to fail \
              back, because {why}{others}"
         ),
         remedy: "add that much disk space to this site's replica storage (`[[storage]]` in each host's configuration \

@@ -121,14 +121,14 @@ fn wants_second_copy(state: &State) -> bool {
 /// Describes the data that losing `host` would cost, as a message suffix. Returns `None` if that is unknown or worse
 /// than normal.
 fn normal_loss_text(state: &State, replica: &Replica, host: &NodeName, reports: &Reports) -> Option<String> {
-    let all = total_loss_text(host);
+    let total_loss = total_loss_text(host);
     if !state.knows_own_points() {
         return Some(format!(
-            "; no recovery points are created while a host of this site runs an older version, so {all}"
+            "; no recovery points are created while a host of this site runs an older version, so {total_loss}"
         ));
     }
     if !state.has_forked(replica.vm.id) {
-        return Some(format!("; no recovery points are created until the VM has started, so {all}"));
+        return Some(format!("; no recovery points are created until the VM has started, so {total_loss}"));
     }
     if is_late(replica, reports.seconds_without_point?) || paused_since(state, replica).is_some() {
         return None;
@@ -137,7 +137,7 @@ fn normal_loss_text(state: &State, replica: &Replica, host: &NodeName, reports: 
         let interval = format_seconds(u32::from(replica.frequency).into());
         return Some(format!("; losing {host} would lose about {interval} of writes"));
     }
-    (!wants_second_copy(state)).then(|| format!("; no other host has a copy, so {all}"))
+    (!wants_second_copy(state)).then(|| format!("; no other host has a copy, so {total_loss}"))
 }
 
 /// Adds warnings if losing `host` would cost more data than normal.
@@ -159,9 +159,9 @@ fn add_data_at_risk(reasons: &mut Reasons, state: &State, replica: &Replica, hos
         reasons.warning(codes::POINTS_STOPPED, message, reasons.vm_command("show"));
     }
     if replica.in_sync.len() == 1 && wants_second_copy(state) {
-        let doing =
+        let copy_status =
             if replica.joiner.is_some() { "another host is copying it" } else { "no other host is copying it yet" };
-        let message = format!("only {host} has the VM's data ({doing}), so {}", total_loss_text(host));
+        let message = format!("only {host} has the VM's data ({copy_status}), so {}", total_loss_text(host));
         reasons.warning(codes::SINGLE_COPY, message, "landfall node list");
     }
 }

@@ -73,9 +73,9 @@ fn check_point_contents(reasons: &mut Reasons, sender: &SenderFigures) {
     if let Some(fault) = sender.reading.0.left_out.as_ref().filter(|_| sender.fault.is_none()) {
         let message = format!("a new disk is not in the recovery points: {}", fault.message);
         reasons.warning(codes::DISK_LEFT_OUT, message, reasons.vm_command("show"));
-        let first = format!("; before you repeat `vm enable`, run `{}`", reasons.vm_command("disable"));
+        let disable_hint = format!("; before you repeat `vm enable`, run `{}`", reasons.vm_command("disable"));
         reasons.set_remedy(Some(
-            fault.remedy.clone().unwrap_or_else(|| "repair the disk, or exclude it".to_owned()) + &first,
+            fault.remedy.clone().unwrap_or_else(|| "repair the disk, or exclude it".to_owned()) + &disable_hint,
         ));
     }
     if let Some(why) = &sender.reading.0.application_overdue {
@@ -188,10 +188,10 @@ pub fn primary_health<N: Display>(
     }
     if !primary.rivals.is_empty() {
         let command = reasons.vm_command("show");
-        let on: BTreeSet<MemberId> = primary.sender.iter().chain(&primary.rivals).copied().collect();
-        let on: Vec<String> = on.into_iter().map(|member| name(member).to_string()).collect();
-        let on = on.join(" and ");
-        let message = format!("the VM is on more than one host ({on}), so replication is suspended");
+        let hosts: BTreeSet<MemberId> = primary.sender.iter().chain(&primary.rivals).copied().collect();
+        let hosts: Vec<String> = hosts.into_iter().map(|member| name(member).to_string()).collect();
+        let hosts = hosts.join(" and ");
+        let message = format!("the VM is on more than one host ({hosts}), so replication is suspended");
         reasons.critical(codes::ON_SEVERAL_NODES, message, command);
         reasons.set_remedy(Some("remove the VM from all but one of these hosts".to_owned()));
         return reasons.into_verdict(ReplicationState::Error);
@@ -241,12 +241,12 @@ pub fn primary_health<N: Display>(
 
 /// Adds a warning if the replica has fewer than `possible` complete copies.
 fn check_copy_count(reasons: &mut Reasons, replica: &Replica, possible: usize) {
-    let present = replica.in_sync.len();
-    if !replica.acknowledged || replica.seeding.is_some() || present >= possible {
+    let copy_count = replica.in_sync.len();
+    if !replica.acknowledged || replica.seeding.is_some() || copy_count >= possible {
         return;
     }
-    let doing = if replica.joiner.is_some() { "another host is copying it" } else { "no other host is copying it yet" };
-    let message = format!("only {present} of {possible} copies of the replica are complete; {doing}");
+    let copy_status = if replica.joiner.is_some() { "another host is copying it" } else { "no other host is copying it yet" };
+    let message = format!("only {copy_count} of {possible} copies of the replica are complete; {copy_status}");
     reasons.warning(codes::COPIES_MISSING, message, "landfall node list");
 }
 
@@ -309,8 +309,8 @@ pub fn replica_health(replica: &Replica, reports: &ReplicaReports, now: UnixMill
                     format!("landfall point list {}", replica.vm.id),
                 );
             }
-            let listed = holder.points.iter().rev().find(|point| point.state != PointState::Unreachable);
-            match listed {
+            let newest_point = holder.points.iter().rev().find(|point| point.state != PointState::Unreachable);
+            match newest_point {
                 Some(point) => {
                     check_point_age(&mut reasons, point, Duration::from_secs(u32::from(replica.frequency).into()), now);
                     if let Some(ahead) = rules::skew_from_point(point.taken_at, now) {

@@ -40,8 +40,8 @@ pub fn age_if_late(taken_at: UnixMillis, interval: Duration, now: UnixMillis) ->
 /// Returns the numbers of missed and of due cycles if more than a fifth were missed in the monitoring window.
 pub fn excessive_misses(statistics: &Statistics) -> Option<(u64, u64)> {
     let due = statistics.cycles.saturating_add(statistics.missed);
-    let many = u128::from(statistics.missed) * 100 > u128::from(due) * u128::from(MISSED_PERCENT_MAX);
-    (due >= DUE_CYCLES_MIN && many).then_some((statistics.missed, due))
+    let is_excessive = u128::from(statistics.missed) * 100 > u128::from(due) * u128::from(MISSED_PERCENT_MAX);
+    (due >= DUE_CYCLES_MIN && is_excessive).then_some((statistics.missed, due))
 }
 
 /// Returns the average latency if it exceeds one interval, so that change sets typically arrive after the next is due.

@@ -79,31 +79,31 @@ impl ReversalStatus {
 }
 
 /// Returns the suggested next step for `vm`, or `None` if nothing can be done now.
-pub fn next_step(state: &State, vm: &VmRecord<'_>, seen: &Observed) -> Option<NextStep> {
+pub fn next_step(state: &State, vm: &VmRecord<'_>, observed: &Observed) -> Option<NextStep> {
     let Some(peer) = vm.peer() else {
         let sentence = "run `landfall vm enable VM --to SITE` to create a replica at another site".to_owned();
         return Some(optional_step(Action::Enable, sentence));
     };
-    let advice = StepAdvisor { state, vm, seen, peer };
+    let advisor = StepAdvisor { state, vm, seen: observed, peer };
     let mut next = match vm.phase() {
-        Phase::RightUnknown => advice.unknown_right_step(),
-        _ if awaits_choice(state, vm.id) => advice.choose_version(),
-        _ if state.site.inbound.contains(&vm.id) => advice.inbound_failback_step()?,
-        Phase::Branched { keep, yielded } => advice.split_brain_step(keep, yielded),
-        Phase::Leaving(departure) => advice.departure_step(departure),
+        Phase::RightUnknown => advisor.unknown_right_step(),
+        _ if awaits_choice(state, vm.id) => advisor.choose_version(),
+        _ if state.site.inbound.contains(&vm.id) => advisor.inbound_failback_step()?,
+        Phase::Branched { keep, yielded } => advisor.split_brain_step(keep, yielded),
+        Phase::Leaving(departure) => advisor.departure_step(departure),
         Phase::FailedOver { branch, state } => {
-            advice.priority_step(state).unwrap_or_else(|| advice.failed_over_step(branch, state))
+            advisor.priority_step(state).unwrap_or_else(|| advisor.failed_over_step(branch, state))
         }
         Phase::Returning if state.rewinds_to(vm.id).is_some() => waiting_step(
             "the VM's disks are being saved as a recovery point; the VM then starts from the older point".to_owned(),
         ),
         // A failover from an older point was cancelled, and the other site has only a replica.
-        Phase::Receiving if state.rewound_under(vm.id).is_some() => advice.suggest_failover(Side::Here),
+        Phase::Receiving if state.rewound_under(vm.id).is_some() => advisor.suggest_failover(Side::Here),
         Phase::Returning => waiting_step(format!(
             "the VM's old disks at this site are being turned into a replica; {peer} then sends the changes"
         )),
-        Phase::Sending => advice.primary_step()?,
-        Phase::Receiving => advice.replica_step()?,
+        Phase::Sending => advisor.primary_step()?,
+        Phase::Receiving => advisor.replica_step()?,
         Phase::Detached | Phase::Unprotected => return None,
     };
     // A test failover can run during any phase.
@@ -140,9 +140,9 @@ pub fn lost_host_remedy(state: &State, vm: VmId) -> String {
 /// Returns instructions for starting the failed-over `vm` when its host has lost its images.
 pub fn lost_images_remedy(state: &State, vm: VmId) -> String {
     let host = host_name(state, vm);
-    let first = if state.level >= feature::ENDED_RUNS { String::new() } else { format!("power off {host}, then ") };
+    let power_off_step = if state.level >= feature::ENDED_RUNS { String::new() } else { format!("power off {host}, then ") };
     format!(
-        "if the storage of {host} is not mounted, mount it; if the storage is lost, {first}{}",
+        "if the storage of {host} is not mounted, mount it; if the storage is lost, {power_off_step}{}",
         newest_data_remedy(state, vm)
     )
 }
@@ -170,9 +170,9 @@ pub fn force_cancel_remedy(vm: VmId) -> String {
 /// Describes a pending move of the failed-over `vm` to another host, and how to cancel it.
 pub fn describe_restart(state: &State, vm: VmId) -> Option<String> {
     let to = &state.members.get(&state.planned_restart(vm)?.to)?.node;
-    let back =
+    let cancel_command =
         format!("landfall vm move {} --to {} --restart", vm_argument(state, &state.vm(vm)), host_name(state, vm));
-    Some(format!("the VM will shut down and start on {to}; to cancel the move, run `{back}`"))
+    Some(format!("the VM will shut down and start on {to}; to cancel the move, run `{cancel_command}`"))
 }
 
 fn host_name(state: &State, vm: VmId) -> &str {
@@ -182,11 +182,11 @@ fn host_name(state: &State, vm: VmId) -> &str {
 
 /// Returns the VM's name for use in a command if it is unique and needs no quoting, and otherwise its UUID.
 fn vm_argument(state: &State, vm: &VmRecord<'_>) -> String {
-    let all = || state.replicas.values().map(|entry| &entry.vm).chain(state.primaries.values().map(|entry| &entry.vm));
+    let all_specs = || state.replicas.values().map(|entry| &entry.vm).chain(state.primaries.values().map(|entry| &entry.vm));
     let is_plain = |name: &&str| {
         !name.starts_with('-')
             && name.chars().all(|letter| letter.is_alphanumeric() || "._-".contains(letter))
-            && all().all(|other| other.id == vm.id || other.name.as_str() != *name)
+            && all_specs().all(|other| other.id == vm.id || other.name.as_str() != *name)
     };
     vm.spec().map(|spec| spec.name.as_str()).filter(is_plain).map_or_else(|| vm.id.to_string(), str::to_owned)
 }
@@ -237,10 +237,10 @@ impl StepAdvisor<'_> {
         let (at, command) = (self.describe_site(site), self.command(Action::Unplanned));
         let sentence = match self.state.gone_since(self.vm.id) {
             Some(_) => {
-                let own = self.describe_site(if site == Side::Here { Side::There } else { Side::Here });
+                let vm_site = self.describe_site(if site == Side::Here { Side::There } else { Side::Here });
                 let disable = format!("`landfall vm disable {}`", vm_argument(self.state, self.vm));
                 format!(
-                    "if the VM was deleted on purpose, run {disable} at {own}; if not, bring it up at {at}: \
+                    "if the VM was deleted on purpose, run {disable} at {vm_site}; if not, bring it up at {at}: \
                      {command}"
                 )
             }
@@ -285,10 +285,10 @@ impl StepAdvisor<'_> {
                 waiting_step("the VM's planned failover is being cancelled".to_owned())
             }
             (_, None) => {
-                let (there, here) = (self.command(Action::KeepThere), self.command(Action::KeepHere));
+                let (keep_there, keep_here) = (self.command(Action::KeepThere), self.command(Action::KeepHere));
                 let sentence = format!(
-                    "to keep what the VM has written at {peer} since the failover, run {there}; to keep this \
-                     site's old copy instead, run {here}"
+                    "to keep what the VM has written at {peer} since the failover, run {keep_there}; to keep this \
+                     site's old copy instead, run {keep_here}"
                 );
                 with_alternatives(due_step(Side::Here, Some(Action::KeepThere), sentence), [Action::KeepHere])
             }
@@ -351,12 +351,12 @@ impl StepAdvisor<'_> {
             }
             Some(_) if self.state.may_give_back(id) => {
                 let former = self.state.running(id)?.handed_over_by.and_then(|host| self.state.members.get(&host));
-                let back = match former {
+                let undo_command = match former {
                     Some(former) => format!("`landfall vm move {id} --to {} --restart`", former.node),
                     None => self.command(Action::Cancel),
                 };
                 let step = waiting_step(format!(
-                    "the VM does not start here yet; if this persists, run {back} to move it back"
+                    "the VM does not start here yet; if this persists, run {undo_command} to move it back"
                 ));
                 Some(with_alternatives(step, former.is_none().then_some(Action::Cancel)))
             }
@@ -444,16 +444,16 @@ impl StepAdvisor<'_> {
 
     fn replica_step(&self) -> Option<NextStep> {
         // An unplanned failover from these disks would lose all that the VM has written since it left.
-        if let Some(left) = self.seen.old_disks_at {
-            let (peer, left) = (self.peer, Utc(left));
+        if let Some(left_at) = self.seen.old_disks_at {
+            let (peer, left_at) = (self.peer, Utc(left_at));
             return Some(match self.seen.peer_silent {
                 true => due_step(
                     Side::There,
                     None,
-                    format!("bring {peer} back online, because only that site has what the VM wrote after {left}"),
+                    format!("bring {peer} back online, because only that site has what the VM wrote after {left_at}"),
                 ),
                 false => {
-                    waiting_step(format!("the VM will be protected once {peer} has sent the changes made after {left}"))
+                    waiting_step(format!("the VM will be protected once {peer} has sent the changes made after {left_at}"))
                 }
             });
         }

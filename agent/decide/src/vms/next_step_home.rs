@@ -42,11 +42,11 @@ impl StepAdvisor<'_> {
                 format!("{to} is no longer paired; run `landfall site protect --to SITE` to replicate to another site");
             return Some(due_step(Side::Here, None, sentence));
         }
-        let how_far = match (&self.seen.fault, self.seen.sent_percent) {
+        let progress_text = match (&self.seen.fault, self.seen.sent_percent) {
             (Some(fault), _) => format!(": {}", fault.message),
             (None, percent) => percent.map(|percent| format!(": {percent} %")).unwrap_or_default(),
         };
-        Some(waiting_step(format!("the VM keeps its recovery points here until {to} has received one{how_far}")))
+        Some(waiting_step(format!("the VM keeps its recovery points here until {to} has received one{progress_text}")))
     }
 
     /// Returns the step for a split brain after a takeover. Either version may be in production, so there is no
@@ -78,13 +78,13 @@ impl StepAdvisor<'_> {
         let id = self.vm.id;
         let peer = self.peer;
         let step = self.state.inbound_step(id);
-        let is_torn = self.state.refuse_torn(id).is_err();
+        let is_half_written = self.state.refuse_torn(id).is_err();
         let inbound = self.state.site.inbound.get(&id)?;
         Some(match inbound.content.round() {
             _ if self.state.is_back(id) => {
                 waiting_step("the VM is returning to normal operation at this site".to_owned())
             }
-            _ if self.seen.peer_silent && is_torn => due_step(
+            _ if self.seen.peer_silent && is_half_written => due_step(
                 Side::There,
                 None,
                 format!(

@@ -50,8 +50,8 @@ pub struct FailoverParams {
 
 impl FailoverParams {
     /// Creates parameters with no recovery point or loss estimate.
-    pub fn new(fresh: PromotionId, keep: Option<Side>, force: bool) -> Self {
-        Self { new_id: fresh, point: None, loss: Loss::default(), if_died: None, keep, force, right: Right::Unknown }
+    pub fn new(new_id: PromotionId, keep: Option<Side>, force: bool) -> Self {
+        Self { new_id, point: None, loss: Loss::default(), if_died: None, keep, force, right: Right::Unknown }
     }
 }
 
@@ -71,12 +71,12 @@ pub fn no_replica_error(vm: VmId) -> Refusal {
 
 /// Returns the error for a failover to point `wanted` when `vm` already runs at this site with newer data.
 pub fn newer_data_error(state: &State, vm: VmId, wanted: u64) -> Refusal {
-    let again = format!("`landfall failover unplanned {vm} --point {wanted} --force`");
+    let failover_command = format!("`landfall failover unplanned {vm} --point {wanted} --force`");
     let remedy = match state.vm(vm).promotion {
         Some(promotion) if promotion.state == PromotionState::Running => {
-            format!("run `landfall failover cancel {vm} --wait`, then {again}")
+            format!("run `landfall failover cancel {vm} --wait`, then {failover_command}")
         }
-        _ => format!("run {again} to stop the VM and restart it from that time"),
+        _ => format!("run {failover_command} to stop the VM and restart it from that time"),
     };
     Refusal::new(
         Class::Refused,
@@ -95,32 +95,32 @@ pub fn resolves_unknown_right(vm: &VmRecord<'_>) -> bool {
 pub fn failover_step(
     vm: &VmRecord<'_>,
     action: FailoverAction,
-    choice: &FailoverParams,
+    params: &FailoverParams,
 ) -> Result<FailoverStep, Refusal> {
-    let FailoverParams { new_id: id, loss, right, .. } = *choice;
+    let FailoverParams { new_id: id, loss, right, .. } = *params;
     let promotion = || vm.promotion.map(|promotion| promotion.id).ok_or_else(|| no_failover_error(vm.id));
-    let begin = || -> Result<(Epoch, PointName), Refusal> {
+    let start_point = || -> Result<(Epoch, PointName), Refusal> {
         let epoch = vm.replica.ok_or_else(|| no_replica_error(vm.id))?.epoch;
-        Ok((epoch, choice.point.ok_or_else(|| Refusal::not_found("point", "newest"))?))
+        Ok((epoch, params.point.ok_or_else(|| Refusal::not_found("point", "newest"))?))
     };
     Ok(match action {
-        FailoverAction::Test => begin().map(|(epoch, point)| FailoverStep::Test { epoch, id, point })?,
+        FailoverAction::Test => start_point().map(|(epoch, point)| FailoverStep::Test { epoch, id, point })?,
         FailoverAction::StopTest => FailoverStep::EndTest { id: vm.test.ok_or_else(|| no_failover_error(vm.id))?.id },
         FailoverAction::Planned => FailoverStep::Depart { id },
         FailoverAction::Unplanned => {
-            let (epoch, point) = begin()?;
-            FailoverStep::Promote { epoch, id, point, loss, if_died: Since(choice.if_died) }
+            let (epoch, point) = start_point()?;
+            FailoverStep::Promote { epoch, id, point, loss, if_died: Since(params.if_died) }
         }
         FailoverAction::Complete => FailoverStep::Complete { id: promotion()? },
         FailoverAction::Reverse => FailoverStep::Reverse { id: promotion()? },
         FailoverAction::Cancel => match vm.departure {
             Some(departure) => FailoverStep::Recall { id: departure.id },
-            None if choice.force => FailoverStep::GiveUp { id: promotion()? },
+            None if params.force => FailoverStep::GiveUp { id: promotion()? },
             None => FailoverStep::Withdraw { id: promotion()? },
         },
-        FailoverAction::Resolve => match (choice.keep, vm.rival) {
+        FailoverAction::Resolve => match (params.keep, vm.rival) {
             (None, _) => return Err(missing_keep_error()),
-            (Some(keep), _) if resolves_unknown_right(vm) => FailoverStep::Decide { keep, right, begin: begin().ok() },
+            (Some(keep), _) if resolves_unknown_right(vm) => FailoverStep::Decide { keep, right, begin: start_point().ok() },
             (Some(keep), Some(rival)) => FailoverStep::Resolve { id: rival.id, keep },
             (Some(Side::There), None) => FailoverStep::Abandon { id: promotion()?, decided_there: false },
             // The other site gives up its version, so nothing changes at this site.

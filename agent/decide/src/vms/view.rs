@@ -62,10 +62,10 @@ pub struct View {
 
 /// Builds the view of a replicated VM. `replication` is its health without regard to failovers.
 pub fn build_view(state: &State, vm: &VmRecord<'_>, reports: &Reports, replication: Verdict) -> View {
-    let is_late = vm.replica.is_some() && reports.failover_loss.is_some();
+    let has_usable_replica = vm.replica.is_some() && reports.failover_loss.is_some();
     let indicates_down = |detail: &HealthDetail| match detail.code.as_str() {
         codes::SENDER_SILENT | codes::NO_SENDER | codes::PRIMARY_SILENT | codes::VM_GONE => true,
-        codes::POINT_LATE => is_late,
+        codes::POINT_LATE => has_usable_replica,
         _ => false,
     };
     let replication = explain_missing_vm(state, vm, replication);
@@ -244,8 +244,8 @@ fn verdict_for_phase(state: &State, vm: &VmRecord<'_>, reports: &Reports, replic
 fn replica_verdict(state: &State, vm: &VmRecord<'_>, reports: &Reports, replication: Verdict) -> Verdict {
     let Some(replica) = vm.replica.filter(|replica| replica.stopped.is_none()) else { return replication };
     let (mut reasons, mut replication_state) = (Reasons::new(vm.id), replication.state);
-    if let Some(left) = reports.seen.old_disks_at {
-        let message = format!("this site only has the VM's disks as of {}, when the VM moved away", Utc(left));
+    if let Some(left_at) = reports.seen.old_disks_at {
+        let message = format!("this site only has the VM's disks as of {}, when the VM moved away", Utc(left_at));
         reasons.warning(codes::OLD_DISKS, message, format!("landfall failover status {}", vm.id));
         replication_state = old_disks_state(replication_state);
     }

@@ -64,13 +64,13 @@ pub(in crate::site) fn truncate_to_frame(mut plan: RunPlan) -> RunPlan {
 
 /// Plans the destination's half of a run that moves VMs here from the site `from`.
 ///
-/// If `check` is set, this is a dry run, and `check` lists the disks of VMs that are not currently replicated.
+/// If `dry_run_disks` is set, this is a dry run, and `dry_run_disks` lists the disks of VMs that are not currently replicated.
 /// Otherwise the run starts, unless the plan has blockers.
 pub(in crate::site) async fn plan_arrival(
     context: &AgentContext,
     from: &Fqdn,
     remote: SiteRun,
-    check: Option<Vec<(VmId, Vec<DiskSpec>)>>,
+    dry_run_disks: Option<Vec<(VmId, Vec<DiskSpec>)>>,
 ) -> Result<RunPlan, Refusal> {
     let remote_rows: BTreeMap<VmId, &RunVm> = remote.taking_part().map(|row| (row.vm, row)).collect();
     if remote_rows.keys().any(|vm| context.node.state().vm(*vm).peer().is_none()) {
@@ -118,15 +118,15 @@ pub(in crate::site) async fn plan_arrival(
         plan.blockers.extend(failed_over_error(&state, from, &incoming));
         plan.blockers.extend(state.refuse_run(from, remote.goal).err());
     }
-    if let Some(disks) = check.map(BTreeMap::from_iter) {
+    if let Some(disks) = dry_run_disks.map(BTreeMap::from_iter) {
         plan.warnings.extend(failover::low_space_warnings(context).await);
         plan.warnings.extend(vm_locations::unreachable_hosts_warning(&context.node).await);
-        for found in join_bounded(
+        for result in join_bounded(
             incoming.iter().map(|vm| old_copy_notes(context, &state, from, vm, disks.get(&vm.id))).collect(),
         )
         .await
         {
-            found.map_or_else(|why| plan.blockers.push(why), |notes| plan.notes.extend(notes));
+            result.map_or_else(|why| plan.blockers.push(why), |notes| plan.notes.extend(notes));
         }
         super::failback_rounds::confirm_rounds(context, &state, &mut plan, &disks).await;
         check_admission(context, &state, &remote, &mut plan).await;
@@ -153,14 +153,14 @@ async fn check_admission(context: &AgentContext, state: &State, remote: &SiteRun
         Some(Start { vm: row.vm, host, stays_off: remote.row(row.vm)?.progress.stays_off })
     };
     let starts: Vec<Start> = plan.run.vms.iter().filter_map(start).collect();
-    for (start, admitted) in starts
+    for (start, vm_admission) in starts
         .iter()
         .zip(context.failover.admissions.admit(&starts, choices_of(&context.node.state(), remote).overcommit).await)
     {
         let Some(row) = plan.run.row(start.vm) else { continue };
-        plan.notes.extend(admission::warnings(&admitted).into_iter().map(|text| (row.vm, text)));
+        plan.notes.extend(admission::warnings(&vm_admission).into_iter().map(|text| (row.vm, text)));
         let with_vm_name = |why: Refusal| Refusal { message: format!("{}: {}", row.name, why.message), ..why };
-        plan.blockers.extend(admitted.obstacles.into_iter().map(with_vm_name));
+        plan.blockers.extend(vm_admission.obstacles.into_iter().map(with_vm_name));
     }
 }
 

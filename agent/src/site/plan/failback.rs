@@ -41,8 +41,8 @@ impl FailbackScope {
                 home_vms().any(|vm| vm.peer() == Some(cap) && (vm.replica.is_some() || vm.is_leaving_or_branched()));
             is_away || state.guests().any(|(_, home)| home == cap)
         };
-        let lost = state.guests().map(|(_, home)| home).next().filter(|_| self.from.is_none());
-        match lost.filter(|_| !state.peers.keys().any(has_displaced_vms)) {
+        let unpaired_home = state.guests().map(|(_, home)| home).next().filter(|_| self.from.is_none());
+        match unpaired_home.filter(|_| !state.peers.keys().any(has_displaced_vms)) {
             Some(home) => Err(not_paired_error(home)),
             None => pick_peer(state, self.from.as_ref(), "peer", has_displaced_vms),
         }
@@ -56,18 +56,18 @@ impl FailbackScope {
         guests.map(|(vm, _)| vm).chain(self.with.iter().copied()).collect()
     }
 
-    /// Fails if the failback was requested at the wrong site. `unknown` lists the VMs that the peer has no record of.
+    /// Fails if the failback was requested at the wrong site. `unknown_vms` lists the VMs that the peer has no record of.
     pub(in crate::site) fn check_initiator(
         &self,
         state: &State,
         run: &SiteRun,
-        unknown: &[VmId],
+        unknown_vms: &[VmId],
     ) -> Result<(), Refusal> {
         let (here, peer) = (state.cap().unwrap_or(&run.peer), &run.peer);
         let rows = || run.taking_part().map(|row| row.vm);
         if self.is_remote
             && rows().any(|vm| {
-                state.is_home_founded_again(vm) || (unknown.contains(&vm) && !state.has_idle_replica(vm, peer))
+                state.is_home_founded_again(vm) || (unknown_vms.contains(&vm) && !state.has_idle_replica(vm, peer))
             })
         {
             let message = format!(
@@ -134,12 +134,12 @@ pub(in crate::site) async fn plan_reprotection(
     run.vms.sort_by_key(|row| row.boot.order);
     let checks = run.taking_part().map(|row| planned_move::check_vm(context, &state, row, &run.peer));
     let mut blockers: Vec<Refusal> =
-        join_bounded(checks.collect()).await.into_iter().flat_map(|prospect| prospect.blockers).collect();
+        join_bounded(checks.collect()).await.into_iter().flat_map(|check| check.blockers).collect();
     let moving_in: Vec<_> = run.vms.iter().filter(|row| run.is_moving_in(row)).map(|row| state.vm(row.vm)).collect();
     let checks = moving_in.iter().map(|vm| arrival::old_copy_notes(context, &state, &run.peer, vm, None));
     let mut notes = Vec::new();
-    for found in join_bounded(checks.collect()).await {
-        found.map_or_else(|why| blockers.push(why), |found| notes.extend(found));
+    for result in join_bounded(checks.collect()).await {
+        result.map_or_else(|why| blockers.push(why), |vm_notes| notes.extend(vm_notes));
     }
     let warning = "The VMs will restart at this site to switch from the replica files to their original disk images. \
          Replication then resumes."

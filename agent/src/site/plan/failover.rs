@@ -73,8 +73,8 @@ pub(in crate::site) fn no_point_error(before: Option<UnixMillis>) -> Refusal {
 /// Returns the recovery points of a replica. Falls back to the second copy if the replica host does not answer.
 async fn fetch_points(context: &AgentContext, state: &State, replica: &Replica) -> Result<Vec<Point>, Refusal> {
     if !state.replicas.contains(&replica.vm.id) {
-        let mut found = history::former_replicas(context, replica.vm.id).await.into_iter();
-        return Ok(found
+        let mut former_replicas = history::former_replicas(context, replica.vm.id).await.into_iter();
+        return Ok(former_replicas
             .find(|(former, _)| former.holder == replica.holder)
             .map(|(_, points)| points)
             .unwrap_or_default());
@@ -96,19 +96,19 @@ pub(in crate::site) async fn find_point(
     let before = before.filter(|_| !planted::is(Bug::BeforeIgnored));
     let (vm, mut points) = (replica.vm.id, fetch_points(context, state, replica).await?);
     points.retain(|point| up_to.is_none_or(|up_to| point.sequence <= up_to));
-    let seen = async {
+    let seen_sequence = async {
         match ask_node(context, replica.holder, MemberRequest::SeenBy(Form, vm, before?), REQUEST_TIMEOUT).await {
             Ok(MemberAnswer::Chosen(sequence)) => Some(sequence),
             _ => None,
         }
     };
-    let point = arrival_times::newest_before(state, vm, &points, before, seen.await).cloned();
-    let tick = match before.filter(|_| state.rewind_span().is_some()) {
+    let point = arrival_times::newest_before(state, vm, &points, before, seen_sequence.await).cloned();
+    let rewind_point = match before.filter(|_| state.rewind_span().is_some()) {
         Some(time) => find_rewind_point(context, replica, time).await?,
         None => None,
     };
-    let tick = tick.filter(|tick| up_to.is_none_or(|up_to| tick.sequence <= up_to));
-    let chosen = tick.into_iter().chain(point).max_by_key(|point| point.sequence);
+    let rewind_point = rewind_point.filter(|rewind_point| up_to.is_none_or(|up_to| rewind_point.sequence <= up_to));
+    let chosen = rewind_point.into_iter().chain(point).max_by_key(|point| point.sequence);
     if let Some((time, point)) = before.zip(chosen.as_ref()) {
         arrival_times::check_not_undone(state, vm, &points, time, point)?;
     }
@@ -123,12 +123,12 @@ async fn find_rewind_point(
     time: UnixMillis,
 ) -> Result<Option<Point>, Refusal> {
     let find = |member| rewind_points::send_to_member(context, member, replica.vm.id, RewindRequest::Find(time));
-    let found = match (find(replica.holder).await, replica.in_sync.iter().find(|member| **member != replica.holder)) {
+    let answer = match (find(replica.holder).await, replica.in_sync.iter().find(|member| **member != replica.holder)) {
         (Err(error), Some(copy)) if error.class == Class::Unreachable => find(*copy).await,
-        (found, _) => found,
+        (answer, _) => answer,
     };
-    match found {
-        Ok(RewindAnswer::Point(tick, _)) => Ok(Some(tick)),
+    match answer {
+        Ok(RewindAnswer::Point(point, _)) => Ok(Some(point)),
         Err(why) if why.class == Class::Unreachable || why.code == codes::TIME_SHOWN_TWICE => Err(why),
         _ => Ok(None),
     }
@@ -155,9 +155,9 @@ pub(in crate::site) async fn plan_failover(
     let state = context.node.state();
     let has_moved =
         |vm: &&VmId| run.options.before.is_some() && state.lineage(**vm).is_some() && !state.homes.contains(vm);
-    let all = state.replicas.keys().chain(state.primaries.keys().filter(has_moved));
+    let vm_ids = state.replicas.keys().chain(state.primaries.keys().filter(has_moved));
     let sources =
-        all.filter(|vm| state.vm(**vm).peer() == Some(&run.peer)).map(|vm| source_replica(context, &state, *vm));
+        vm_ids.filter(|vm| state.vm(**vm).peer() == Some(&run.peer)).map(|vm| source_replica(context, &state, *vm));
     let mut replicas: Vec<Replica> = join_bounded(sources.collect()).await.into_iter().flatten().collect();
     replicas.sort_by_key(|replica| (state.site.boot(replica.vm.id).order, replica.vm.name.clone()));
     let mut rows =
@@ -166,10 +166,10 @@ pub(in crate::site) async fn plan_failover(
     let mut plan = RunPlan { run: SiteRun { vms: rows, ..run }, notes: Vec::new(), warnings, blockers: Vec::new() };
     if plan.run.goal == Goal::Failover {
         check_primary_site(context, &state, &mut plan).await;
-        let stops =
+        let must_stop =
             |row: &&RunVm| row.progress.point.is_some_and(|point| needs_rollback(&state, row.vm, point.sequence));
         let note = "the VM is already at this site, so it is stopped first and its current disks are saved as a branch";
-        plan.notes.extend(plan.run.taking_part().filter(stops).map(|row| (row.vm, note.to_owned())));
+        plan.notes.extend(plan.run.taking_part().filter(must_stop).map(|row| (row.vm, note.to_owned())));
     }
     // A VM that has already moved here keeps its host. Only a drill needs additional memory for such a VM.
     replicas.retain(|replica| plan.run.goal == Goal::Drill || state.replicas.contains(&replica.vm.id));
@@ -180,13 +180,13 @@ pub(in crate::site) async fn plan_failover(
     }
     plan.warnings.extend(low_space_warnings(context).await);
     if plan.run.taking_part().next().is_none() {
-        let first = plan.run.vms.iter().find_map(|row| Some((&row.name, row.progress.fault.clone()?)));
+        let first_error = plan.run.vms.iter().find_map(|row| Some((&row.name, row.progress.fault.clone()?)));
         let no_replicas = Refusal::new(
             Class::NotFound,
             codes::NO_REPLICA,
             format!("this site has no replicas of VMs from {}", plan.run.peer),
         );
-        plan.blockers.push(match first {
+        plan.blockers.push(match first_error {
             Some((name, why)) => Refusal { message: format!("no VM would start; {name}: {}", why.message), ..why },
             None => no_replicas.remedy("run the command at the site that keeps the replicas"),
         });
@@ -217,7 +217,7 @@ fn truncate_to_limit(state: &State, rows: &mut Vec<RunVm>) -> Option<String> {
 async fn row(context: &AgentContext, state: &State, run: &SiteRun, replica: &Replica, selection: &Selection) -> RunVm {
     let (vm, before, mut row) = (state.vm(replica.vm.id), run.options.before, selection.row(state, &replica.vm));
     let refused = |code, why: String| Refusal::new(Class::Refused, code, why);
-    let deleted =
+    let deleted_error =
         site::deleted_vm_error(state, replica, before.unwrap_or(run.begun_at), context.node.config.testing.day_ms());
     match (vm.promotion, state.site.ended.get(&vm.id)) {
         _ if row.progress.step == RunStep::LeftOut => {}
@@ -236,7 +236,7 @@ async fn row(context: &AgentContext, state: &State, run: &SiteRun, replica: &Rep
             );
             leave_out(&mut row, why.remedy("add --before to start the VM from a retained recovery point"));
         }
-        _ if deleted.is_some() => deleted.into_iter().for_each(|why| leave_out(&mut row, why)),
+        _ if deleted_error.is_some() => deleted_error.into_iter().for_each(|why| leave_out(&mut row, why)),
         _ if !replica.acknowledged => leave_out(&mut row, no_point_error(None)),
         // If the replica host does not answer, the VM remains in the run and waits for the host.
         _ => match find_point(context, state, replica, before, max_start_point(state, run, vm.id)).await {
@@ -399,10 +399,10 @@ pub(in crate::site) fn assign_hosts<'a>(
     let offers = member_view::capacity_offers(&context.node);
     let replicas: Vec<&Replica> = plan.run.taking_part().filter_map(|row| replica(row.vm)).collect();
     let holders: BTreeMap<_, _> = replicas.iter().map(|replica| (replica.vm.id, replica.holder)).collect();
-    let fit = capacity::assign_vms(state, replicas, &offers);
+    let assignment = capacity::assign_vms(state, replicas, &offers);
     for row in &mut plan.run.vms {
-        row.progress.node = fit.nodes.get(&row.vm).or(holders.get(&row.vm)).map(|member| member_name(state, *member));
-        if fit.unassigned.contains(&row.vm) && !overcommit {
+        row.progress.node = assignment.nodes.get(&row.vm).or(holders.get(&row.vm)).map(|member| member_name(state, *member));
+        if assignment.unassigned.contains(&row.vm) && !overcommit {
             let no_memory = Refusal::new(
                 Class::Refused,
                 codes::NO_MEMORY,
@@ -413,7 +413,7 @@ pub(in crate::site) fn assign_hosts<'a>(
             (row.progress.step, row.progress.fault) = (RunStep::Failed, Some(no_memory.remedy(remedy)));
         }
     }
-    let overloaded = fit.overcommitted_nodes(&offers).map(|(member, count)| {
+    let overloaded = assignment.overcommitted_nodes(&offers).map(|(member, count)| {
         format!("{} would be overloaded with {count} vCPUs, so its VMs may be slow.", member_name(state, member))
     });
     plan.warnings.extend(overloaded);

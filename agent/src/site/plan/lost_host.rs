@@ -119,7 +119,7 @@ async fn choose_host_and_point(
     }
     let live: BTreeSet<MemberId> =
         member_view::liveness(node).into_iter().filter(|(_, is_live)| *is_live).map(|(host, _)| host).collect();
-    let recovered = Some(replica.holder).filter(|_| state.vm(vm).is_right_unknown());
+    let recovered_host = Some(replica.holder).filter(|_| state.vm(vm).is_right_unknown());
     // A host that was briefly down has left the in-sync set, but still has recovery points.
     let out_of_sync = live.iter().copied().filter(|host| {
         !replica.in_sync.contains(host) && state.members.get(host).is_some_and(|member| !member.witness)
@@ -127,15 +127,15 @@ async fn choose_host_and_point(
     // The VM's current host is a candidate too: it may have lost the running VM's images but kept the replica.
     let in_sync = restart_candidates(state, replica, &live).into_iter().chain(live.get(&replica.holder).copied());
     // The fork (the first point since the failover) is unknown after `cluster recover` on a host without points.
-    let is_own =
+    let is_since_failover =
         |point: &&Point| state.fork_of(vm).map_or(state.runs_from(vm).is_none(), |fork| point.sequence >= fork.number);
     let mut best: Option<(MemberId, Point)> = None;
-    for host in recovered.into_iter().chain(in_sync).chain(out_of_sync) {
+    for host in recovered_host.into_iter().chain(in_sync).chain(out_of_sync) {
         let Some(copy) = fetch_replica_report(context, host, vm).await else { continue };
-        let own = newest_reachable(&copy.points).filter(is_own);
-        let start = state.runs_from(vm).filter(|_| own.is_none() || !(state.has_forked(vm) || recovered.is_some()));
+        let newest_own_point = newest_reachable(&copy.points).filter(is_since_failover);
+        let start = state.runs_from(vm).filter(|_| newest_own_point.is_none() || !(state.has_forked(vm) || recovered_host.is_some()));
         let start = start.map(|start| copy.points.iter().find(|point| arrival_times::point_name(point) == start));
-        let Some(point) = start.unwrap_or(own) else { continue };
+        let Some(point) = start.unwrap_or(newest_own_point) else { continue };
         if replica.in_sync.contains(&host) {
             return Ok((host, point.clone()));
         }
@@ -215,9 +215,9 @@ pub async fn fail_over(context: &AgentContext, request: LostHost, by: String) ->
         Selection { only: resolve_all(node, &request.vms).await?, except: resolve_all(node, &request.except).await? };
     let member = state.member_named(host).map(|member| member.id);
     let mut replicas: Vec<&Replica> =
-        state.replicas.values().filter(|one| ran_on_host(&state, one.vm.id, host)).collect();
+        state.replicas.values().filter(|replica| ran_on_host(&state, replica.vm.id, host)).collect();
     replicas.sort_by_key(|replica| (state.site.boot(replica.vm.id).order, replica.vm.name.clone()));
-    let Some(first) = replicas.iter().find(|one| selection.row(&state, &one.vm).progress.step != RunStep::LeftOut)
+    let Some(first) = replicas.iter().find(|replica| selection.row(&state, &replica.vm).progress.step != RunStep::LeftOut)
     else {
         return Err(Refusal::new(
             Class::NotFound,

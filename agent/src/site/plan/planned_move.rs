@@ -44,8 +44,8 @@ const TIMEOUT_PER_VM: Duration = Duration::from_millis(100);
 
 /// Returns the VMs that replicate to or from `peer`, in boot order.
 pub(in crate::site) fn vms_shared_with<'a>(state: &'a State, peer: &Fqdn) -> Vec<VmRecord<'a>> {
-    let all = state.primaries.keys().chain(state.replicas.keys()).map(|vm| state.vm(*vm));
-    let mut related: Vec<_> = all.filter(|vm| vm.peer() == Some(peer)).collect();
+    let records = state.primaries.keys().chain(state.replicas.keys()).map(|vm| state.vm(*vm));
+    let mut related: Vec<_> = records.filter(|vm| vm.peer() == Some(peer)).collect();
     related.sort_by_key(|vm| (state.site.boot(vm.id).order, vm.spec().map(|spec| &spec.name)));
     related
 }
@@ -87,8 +87,8 @@ async fn departing_rows(
     let local = if scope.with.is_empty() { BTreeMap::new() } else { collect_inventory(&context.node).await.vms };
     let mut rows = Vec::new();
     for vm in vms {
-        let own = state.vm(vm).spec().filter(|_| state.has_vm_itself(vm));
-        let spec = own.or(local.get(&vm).map(|(_, local)| &local.vm));
+        let recorded_spec = state.vm(vm).spec().filter(|_| state.has_vm_itself(vm));
+        let spec = recorded_spec.or(local.get(&vm).map(|(_, local)| &local.vm));
         let spec =
             spec.ok_or_else(|| Refusal::invalid("with", &vm.to_string(), "specify a VM that is running at this site"))?;
         let mut row =
@@ -127,14 +127,14 @@ pub(in crate::site) async fn plan_departure(
     enforce_vm_limit(&state, &mut run)?;
     // Detect an unreachable site once, instead of timing out for each VM.
     ask_peer(&context.node, &peer, &rpc::clock(), PLAN_TIMEOUT / 4).await?;
-    let prospects = join_bounded(run.taking_part().map(|row| check_vm(context, &state, row, &peer)).collect()).await;
-    let unknown = run.taking_part().zip(&prospects).filter(|(_, prospect)| !prospect.has_old_copy);
-    let unknown: Vec<VmId> = unknown.map(|(row, _)| row.vm).collect();
+    let checks = join_bounded(run.taking_part().map(|row| check_vm(context, &state, row, &peer)).collect()).await;
+    let unknown_vms = run.taking_part().zip(&checks).filter(|(_, check)| !check.has_old_copy);
+    let unknown_vms: Vec<VmId> = unknown_vms.map(|(row, _)| row.vm).collect();
     if run.goal == Goal::Failback {
-        filters.1.check_initiator(&state, &run, &unknown)?;
+        filters.1.check_initiator(&state, &run, &unknown_vms)?;
     }
     super::failback_rounds::propose_rounds(context, &state, &mut run).await;
-    let mut plan = fetch_remote_plan(context, &state, &run, &unknown).await?;
+    let mut plan = fetch_remote_plan(context, &state, &run, &unknown_vms).await?;
     if plan.blockers.iter().any(|blocker| blocker.code == codes::TAKEN_OVER) {
         // Return an error instead of a plan, which would wrongly claim that the failback loses no data.
         plan.blockers.retain(|blocker| blocker.code == codes::TAKEN_OVER);
@@ -143,7 +143,7 @@ pub(in crate::site) async fn plan_departure(
     }
     // The VMs will replicate back afterwards, so the peer must be authorized here.
     plan.blockers
-        .extend(state.permit(&peer).err().into_iter().chain(prospects.into_iter().flat_map(|one| one.blockers)));
+        .extend(state.permit(&peer).err().into_iter().chain(checks.into_iter().flat_map(|check| check.blockers)));
     Box::pin(space_check::check_plan(context, &state, &mut plan)).await;
     let run = plan.run.clone();
     plan.warnings.extend(vm_locations::unreachable_hosts_warning(&context.node).await);
@@ -155,7 +155,7 @@ pub(in crate::site) async fn plan_departure(
         storage_faults::adjust_failback(context, &mut plan, &mut choices).await;
     }
     if !dry_run && plan.blockers.is_empty() {
-        place_missing_replicas(context, &run, &unknown).await?;
+        place_missing_replicas(context, &run, &unknown_vms).await?;
         let arrive = SiteRequest::Arrive { run: compact_run(&run), check: false };
         plan.blockers = ask_for_plan(context, &peer, arrive).await?.blockers;
     }
@@ -195,43 +195,43 @@ fn enforce_vm_limit(state: &State, run: &mut SiteRun) -> Result<(), Refusal> {
 }
 
 /// Creates replicas at the other site for the VMs that it has no record of, which its half of the run requires.
-async fn place_missing_replicas(context: &AgentContext, run: &SiteRun, unknown: &[VmId]) -> Result<(), Refusal> {
+async fn place_missing_replicas(context: &AgentContext, run: &SiteRun, unknown_vms: &[VmId]) -> Result<(), Refusal> {
     let state = context.node.state();
     let place_vm = async |vm: VmId| match state.has_vm_itself(vm) {
         true => destination::place_replica(context, &state, vm, &run.peer).await,
         false => rule::enable_one(context, &rule::effective_rule(&state, &run.peer), vm).await,
     };
-    for batch in unknown.chunks(rule::ENABLE_CONCURRENCY) {
+    for batch in unknown_vms.chunks(rule::ENABLE_CONCURRENCY) {
         join_all(batch.iter().map(|vm| place_vm(*vm))).await.into_iter().collect::<Result<(), Refusal>>()?;
     }
     Ok(())
 }
 
-/// Asks the destination for a dry-run plan. Omits the `unknown` VMs, which that site has no record of, and includes the
+/// Asks the destination for a dry-run plan. Omits the `unknown_vms` VMs, which that site has no record of, and includes the
 /// disk lists of failed-over VMs, which are not replicated to it.
 async fn fetch_remote_plan(
     context: &AgentContext,
     state: &State,
     run: &SiteRun,
-    unknown: &[VmId],
+    unknown_vms: &[VmId],
 ) -> Result<RunPlan, Refusal> {
-    let mut known = compact_run(run);
-    known.vms.retain(|row| !unknown.contains(&row.vm));
+    let mut known_run = compact_run(run);
+    known_run.vms.retain(|row| !unknown_vms.contains(&row.vm));
     let mut accepted = BTreeSet::new();
     let mut plan = RunPlan { run: run.clone(), notes: Vec::new(), warnings: Vec::new(), blockers: Vec::new() };
-    if known.taking_part().next().is_some() {
+    if known_run.taking_part().next().is_some() {
         let request = if state.peers.get(&run.peer).is_none_or(|peer| peer.list.level.0 < feature::ORIGINS) {
-            SiteRequest::Arrive { run: known, check: true }
+            SiteRequest::Arrive { run: known_run, check: true }
         } else {
             let local = collect_inventory(&context.node).await.vms;
-            for row in &mut known.vms {
-                row.progress.stays_off = local.get(&row.vm).is_some_and(|(_, found)| !found.running);
+            for row in &mut known_run.vms {
+                row.progress.stays_off = local.get(&row.vm).is_some_and(|(_, local_vm)| !local_vm.running);
             }
-            let unsent = local.into_iter().filter(|(vm, _)| state.vm(*vm).is_failed_over() && known.row(*vm).is_some());
+            let unsent = local.into_iter().filter(|(vm, _)| state.vm(*vm).is_failed_over() && known_run.row(*vm).is_some());
             let mut disks: Vec<_> = unsent.map(|(vm, (_, local))| (vm, local.vm.disks)).collect();
             // In a large run, the rows leave no space in the message for disk lists.
-            disks.truncate(if known.vms.len() > SiteRun::VMS_MAX_SINCE_5 / 2 { 0 } else { count_fitting(&disks) });
-            SiteRequest::Rehearse(Form, known, disks)
+            disks.truncate(if known_run.vms.len() > SiteRun::VMS_MAX_SINCE_5 / 2 { 0 } else { count_fitting(&disks) });
+            SiteRequest::Rehearse(Form, known_run, disks)
         };
         let remote = ask_for_plan(context, &run.peer, request).await?;
         accepted.extend(remote.run.vms.iter().filter(|row| remote.run.plans_rounds(row)).map(|row| row.vm));
@@ -242,7 +242,7 @@ async fn fetch_remote_plan(
         true => format!("the VM will replicate to {} again; only the differences will be sent", run.peer),
         false => format!("{} has no copy of the VM, so its disks will be copied in full to new images", run.peer),
     };
-    plan.notes.extend(unknown.iter().map(|vm| (*vm, note(*vm))));
+    plan.notes.extend(unknown_vms.iter().map(|vm| (*vm, note(*vm))));
     Ok(plan)
 }
 
@@ -255,11 +255,11 @@ async fn probe_with_retries(
 ) -> Result<ReplicaSiteCheck, Refusal> {
     let deadline = tokio::time::Instant::now() + PLAN_TIMEOUT / 4;
     loop {
-        let found = destination::probe_site(context, state, vm, to).await?;
-        if found.blockers.iter().all(|why| why.code != codes::PRIMARY_UNKNOWN)
+        let check = destination::probe_site(context, state, vm, to).await?;
+        if check.blockers.iter().all(|why| why.code != codes::PRIMARY_UNKNOWN)
             || tokio::time::Instant::now() >= deadline
         {
-            return Ok(found);
+            return Ok(check);
         }
         tokio::time::sleep(Duration::from_secs(1)).await;
     }
@@ -273,9 +273,9 @@ pub(in crate::site) async fn check_vm(
     to: &Fqdn,
 ) -> ReplicaSiteCheck {
     let vm = state.vm(row.vm);
-    let known = |blockers| ReplicaSiteCheck { has_old_copy: true, blockers };
-    let mut found = match (vm.promotion, vm.primary) {
-        (Some(promotion), _) if promotion.state.is_over() => known(State::not_final(promotion).into_iter().collect()),
+    let with_old_copy = |blockers| ReplicaSiteCheck { has_old_copy: true, blockers };
+    let mut check = match (vm.promotion, vm.primary) {
+        (Some(promotion), _) if promotion.state.is_over() => with_old_copy(State::not_final(promotion).into_iter().collect()),
         (_, Some(primary)) if primary.to == *to => {
             let mut blockers =
                 crate::vms::actions::failover::blockers(context, row.vm, &FailoverAction::Planned.into()).await;
@@ -285,28 +285,28 @@ pub(in crate::site) async fn check_vm(
                     Box::pin(admission::peer::request_admission(&context.node, state, primary, true)).await.obstacles,
                 );
             }
-            known(blockers)
+            with_old_copy(blockers)
         }
-        _ => probe_with_retries(context, state, row.vm, to).await.unwrap_or_else(|error| known(vec![error])),
+        _ => probe_with_retries(context, state, row.vm, to).await.unwrap_or_else(|error| with_old_copy(vec![error])),
     };
     if !vm.is_home && (vm.peer() != Some(to) || state.home_of(row.vm) != Some(to)) && state.has_vm_itself(row.vm) {
-        found
+        check
             .blockers
             .extend(require_level(&context.node, "changing the destination site for a VM", feature::ORIGINS).err());
-        found.blockers.extend(state.check_history(row.vm, &HistoryStep::Rehome(to.clone())).err());
+        check.blockers.extend(state.check_history(row.vm, &HistoryStep::Rehome(to.clone())).err());
     }
     // An unreachable host is not a blocker, because the run waits for the host.
-    found
+    check
         .blockers
         .extend(ensure_run_intact(context, state, row.vm).await.err().filter(|why| why.class != Class::Unreachable));
     // A running old copy is not a blocker, because the run stops it.
-    found.blockers.retain(|blocker| blocker.code != codes::PRIMARY_RUNS);
-    found.blockers.iter_mut().for_each(|blocker| blocker.message = format!("{}: {}", row.name, blocker.message));
+    check.blockers.retain(|blocker| blocker.code != codes::PRIMARY_RUNS);
+    check.blockers.iter_mut().for_each(|blocker| blocker.message = format!("{}: {}", row.name, blocker.message));
     // Check now: finding these problems at shutdown would needlessly restart the VMs that were stopped earlier.
     if let Some(sending) = vm.promotion.and_then(|_| state.sending(row.vm)) {
-        found.blockers.extend(shutdown_blockers(&sending.vm, planned::sender_notes(&context.node, &sending).await));
+        check.blockers.extend(shutdown_blockers(&sending.vm, planned::sender_notes(&context.node, &sending).await));
     }
-    found
+    check
 }
 
 /// Builds the request for a failback started at the home site. The request lists the VMs; the other site plans the run.
@@ -317,8 +317,8 @@ pub(in crate::site) fn failback_request(
     choices: RunChoices,
     dry_run: bool,
 ) -> SiteRequest {
-    let own = vms_shared_with(state, &run.peer).into_iter().filter(|vm| vm.is_home);
-    let vms = own.filter_map(|vm| Some(selection.row(state, vm.spec()?))).collect();
+    let home_vms = vms_shared_with(state, &run.peer).into_iter().filter(|vm| vm.is_home);
+    let vms = home_vms.filter_map(|vm| Some(selection.row(state, vm.spec()?))).collect();
     let run = compact_run(&SiteRun { vms, ..run.clone() });
     if state.level_with(&run.peer) >= feature::RECOVERY {
         SiteRequest::FailbackWith(Form, run, dry_run, choices)
@@ -346,8 +346,8 @@ pub(in crate::site) async fn handle_failback(
         });
     }
     let scope = FailbackScope { is_remote: true, ..FailbackScope::default() };
-    let concerned = vms_shared_with(&state, home).into_iter().map(|vm| vm.id).chain(scope.departing_vms(&state, home));
-    concerned.into_iter().try_for_each(|vm| state.refuse_suspect(vm, "site failback"))?;
+    let affected_vms = vms_shared_with(&state, home).into_iter().map(|vm| vm.id).chain(scope.departing_vms(&state, home));
+    affected_vms.into_iter().try_for_each(|vm| state.refuse_suspect(vm, "site failback"))?;
     let left_out = remote.vms.iter().filter(|row| row.progress.step == RunStep::LeftOut);
     let selection = Selection { only: Vec::new(), except: left_out.map(|row| row.vm).collect() };
     let run = SiteRun { goal: Goal::Failback, ..local_half(home, remote) };

@@ -217,7 +217,7 @@ async fn plan_local_restore(
             check_restore(state, vm, choices)?;
             return plan_remote_restore(context, state, vm, which, choices).await;
         }
-        found => found?,
+        result => result?,
     };
     require_level(&context.node, "`vm restore` to a recovery point stored at this site", feature::RESTORE_ANYWHERE)?;
     state.refuse_rewind(vm)?;
@@ -245,15 +245,15 @@ async fn find_ancestor_point(
     arrival: Arrival,
     time: UnixMillis,
 ) -> Result<Point, Refusal> {
-    let found = rewind_points::make_local_point(context, vm, Which::Before(time)).await;
-    if let Ok(point) = &found
+    let lookup = rewind_points::make_local_point(context, vm, Which::Before(time)).await;
+    if let Ok(point) = &lookup
         && state.first_own_point(vm).is_some_and(|first| point.sequence >= first)
     {
-        return found;
+        return lookup;
     }
     arrival.check_before_arrival(vm, time)?;
     arrival_times::check_not_rolled_back(state, vm, time)?;
-    let point = found?;
+    let point = lookup?;
     arrival_times::check_not_failed_over_at(state, vm, time, &point)?;
     // A point that a failover abandoned may be encrypted by ransomware. Such a point can be read by time, but restored
     // only by number, so use the failover's start point instead.

@@ -33,7 +33,7 @@ pub(in crate::site) async fn check_plan(context: &AgentContext, state: &State, p
     let ask = async |vm: VmId| {
         let host = local.get(&vm).and_then(|(name, _)| Some(state.member_named(name)?.id));
         // A VM that has just failed over may not be reported as running yet, so use the host in its failover record.
-        let is_running = local.get(&vm).is_some_and(|(_, found)| found.running);
+        let is_running = local.get(&vm).is_some_and(|(_, local_vm)| local_vm.running);
         let host = state.vm(vm).promotion.filter(|_| !is_running).map(|promotion| promotion.holder).or(host);
         let host = host.filter(|host| *host == context.node.me || state.level >= feature::ROOM_CHECKS)?;
         ask_node(context, host, MemberRequest::Departure(Form, vm, peer.clone()), PLAN_TIMEOUT / 4).await.ok()
@@ -48,9 +48,9 @@ pub(in crate::site) async fn check_plan(context: &AgentContext, state: &State, p
             needs.extend(host_needs.into_iter().filter(|_| !in_rounds));
         }
     }
-    if let unknown @ 1.. = plan.run.taking_part().count() - loads.len() {
+    if let unchecked_count @ 1.. = plan.run.taking_part().count() - loads.len() {
         let why = "their hosts are unreachable, or a host of this site runs an older version of Landfall";
-        plan.warnings.push(format!("could not check the disk space for {unknown} of the VMs because {why}"));
+        plan.warnings.push(format!("could not check the disk space for {unchecked_count} of the VMs because {why}"));
     }
     let mut shortages = space_check::shortages(state.cap().unwrap_or(&peer), needs);
     let can_skip_replicas = plan.run.goal == Goal::Move && state.level_with(&peer) >= feature::ROUNDS;

@@ -36,17 +36,17 @@ async fn points_by_host(
     state: &State,
     vm: VmId,
 ) -> Result<Vec<(MemberId, Vec<Point>)>, Refusal> {
-    let mut all = Vec::new();
+    let mut host_points = Vec::new();
     if let Some(replica) = state.replicas.get(&vm) {
-        all.push((replica.holder, release::holder_report(context, state, replica).await?.points));
-        all.extend(copy_reports(context, replica).await.into_iter().map(|(member, copy)| (member, copy.points)));
+        host_points.push((replica.holder, release::holder_report(context, state, replica).await?.points));
+        host_points.extend(copy_reports(context, replica).await.into_iter().map(|(member, copy)| (member, copy.points)));
     } else {
-        all.extend(
+        host_points.extend(
             history::former_replicas(context, vm).await.into_iter().map(|(former, points)| (former.holder, points)),
         );
     }
-    all.iter_mut().for_each(|(_, points)| points.retain(|point| point.state != PointState::Unreachable));
-    if all.is_empty() { Err(no_replica_error(vm)) } else { Ok(all) }
+    host_points.iter_mut().for_each(|(_, points)| points.retain(|point| point.state != PointState::Unreachable));
+    if host_points.is_empty() { Err(no_replica_error(vm)) } else { Ok(host_points) }
 }
 
 /// Returns the `points` that `request` selects. Selection by age spares the newest point and any that a VM runs from.
@@ -74,16 +74,16 @@ pub async fn remove(
     }
     let vm = resolve_including_former(context, selector).await?;
     let (state, now) = (context.node.state(), context.node.outside.clock.wall());
-    let listed = points_by_host(context, &state, vm).await?;
+    let host_points = points_by_host(context, &state, vm).await?;
     let selected: Vec<_> =
-        listed.iter().map(|(member, points)| (*member, select_points(&state, vm, points, &request, now))).collect();
+        host_points.iter().map(|(member, points)| (*member, select_points(&state, vm, points, &request, now))).collect();
     let points: BTreeSet<u64> = selected.iter().flat_map(|(_, points)| points).map(|point| point.sequence).collect();
     if let Some(unknown) = request.points.iter().find(|number| !points.contains(number)) {
         let remedy = format!("run `landfall point list {vm}` to see the VM's recovery points");
         return Err(Refusal::not_found("point", &unknown.to_string()).remedy(remedy));
     }
     let in_sync = state.replicas.get(&vm).into_iter().flat_map(|replica| &replica.in_sync);
-    let silent = in_sync.filter(|member| listed.iter().all(|(host, _)| host != *member));
+    let unreachable_hosts = in_sync.filter(|member| host_points.iter().all(|(host, _)| host != *member));
     let is_kept = |number: &u64| {
         state.site.kept(vm, *number).is_some()
             || state.site.labels_of(vm, now).any(|label| label.point.sequence == *number)
@@ -93,7 +93,7 @@ pub async fn remove(
         kept: points.iter().copied().filter(is_kept).collect(),
         points: points.into_iter().collect(),
         freed_bytes: BTreeMap::new(),
-        silent: silent.map(|member| member_name(&state, *member)).collect(),
+        silent: unreachable_hosts.map(|member| member_name(&state, *member)).collect(),
     };
     for (member, points) in selected.into_iter().filter(|(_, points)| !points.is_empty() && !request.dry_run) {
         let node = member_name(&state, member);
@@ -121,11 +121,11 @@ pub(in crate::site) async fn remove_local(
     if state.site.labels_of(vm, node.outside.clock.wall()).any(|label| points.contains(&label.point)) {
         commit(node, SiteChange::Unlabel(Form, vm, points.clone())).await?;
     }
-    let drop: Vec<u64> =
+    let dropped_numbers: Vec<u64> =
         points.iter().filter(|point| state.site.kept_as(vm, **point).is_some()).map(|point| point.sequence).collect();
-    let held = state.replicas.get(&vm).filter(|replica| replica.holder == node.me && !drop.is_empty());
-    if let Some((replica, newest)) = held.zip(newest) {
-        let change = SiteChange::Arrived { vm, epoch: replica.epoch, point: point_name(&newest), keep: false, drop };
+    let hosted_replica = state.replicas.get(&vm).filter(|replica| replica.holder == node.me && !dropped_numbers.is_empty());
+    if let Some((replica, newest)) = hosted_replica.zip(newest) {
+        let change = SiteChange::Arrived { vm, epoch: replica.epoch, point: point_name(&newest), keep: false, drop: dropped_numbers };
         commit(node, change).await.map_err(|why| {
             Refusal::new(
                 Class::Failed,

@@ -30,12 +30,12 @@ pub(in crate::site) fn start_arrival_worker(context: &AgentContext) {
 async fn record_arrivals(context: &AgentContext) -> Result<(), Refusal> {
     let node = &context.node;
     let (state, now) = (node.state(), node.outside.clock.wall());
-    let held = state.replicas.values().filter(|replica| replica.holder == node.me && state.level >= feature::HISTORY);
-    let due = |replica: &Replica| {
+    let hosted_replicas = state.replicas.values().filter(|replica| replica.holder == node.me && state.level >= feature::HISTORY);
+    let due_dates = |replica: &Replica| {
         let seen = context.replicas.arrival_times.get(replica.vm.id);
         arrival_times::dates_to_commit(&state, replica, &seen, now, node.config.testing.minute_ms())
     };
-    let mut datings: Vec<Dating> = held.filter(|replica| replica.seeding.is_none()).filter_map(due).collect();
+    let mut datings: Vec<Dating> = hosted_replicas.filter(|replica| replica.seeding.is_none()).filter_map(due_dates).collect();
     while !datings.is_empty() {
         let rest = datings.split_off(count_fitting(&datings).max(1));
         commit(node, SiteChange::Dated(Form, node.me, datings)).await?;
@@ -70,9 +70,9 @@ async fn apply_to_replica(context: &AgentContext, replica: &Replica, policy: Ret
     // Hold the lock until the commit, or the next change set could replace this point.
     let Ok(store) = store.try_lock() else { return Ok(()) };
     let Some(newest) = store.points().pop() else { return Ok(()) };
-    let Some(arrival) = policy.next_change(&node.state().site, vm, &newest, node.outside.clock.wall()) else {
+    let Some(change) = policy.next_change(&node.state().site, vm, &newest, node.outside.clock.wall()) else {
         return Ok(());
     };
     let point = PointName { sequence: newest.sequence, root: newest.root };
-    commit(node, SiteChange::Arrived { vm, epoch: replica.epoch, point, keep: arrival.keep, drop: arrival.drop }).await
+    commit(node, SiteChange::Arrived { vm, epoch: replica.epoch, point, keep: change.keep, drop: change.drop }).await
 }

@@ -116,9 +116,9 @@ pub(in crate::site) async fn reroute(
     let mut has_replica = state.primaries.get(&vm).is_some_and(|primary| primary.to == *to);
     if let Some((old, peer)) = state.old_copy_at(vm, to).zip(state.peers.get(to)) {
         if is_home && old.back.branch {
-            let given_up =
+            let yield_result =
                 split_brain::ask_peer_to_yield(context, peer, vm, (old.back.id, old.parent, old.back.point)).await;
-            given_up.or_else(|why| if why.class == Class::NotFound { Ok(()) } else { Err(why) })?;
+            yield_result.or_else(|why| if why.class == Class::NotFound { Ok(()) } else { Err(why) })?;
         }
         let send_request = || request_reversal(context, vm, &old, false);
         // Retry while the other site is still releasing its old copy. A failback repeats the whole step instead.

@@ -50,7 +50,7 @@ pub async fn advice(context: &AgentContext) -> Vec<Finding> {
         let mut request = EstimateRequest::default();
         request.to = Some(site.clone());
         let is_included =
-            |vm: VmId| state.primaries.get(&vm).is_some_and(|one| one.to == *site && one.created_at < cutoff);
+            |vm: VmId| state.primaries.get(&vm).is_some_and(|primary| primary.to == *site && primary.created_at < cutoff);
         advice.extend(estimate::advice(site, &estimate_vms(context, &request, is_included).await));
     }
     advice
@@ -63,12 +63,12 @@ async fn estimate_vms(
 ) -> SiteEstimate {
     let node = &context.node;
     let state = node.state();
-    let usual_points = request.recovery_points.map_or(rule::effective_points(&state), |points| points.get());
-    let mut found: Vec<(NodeName, LocalVm)> = collect_inventory(node).await.vms.into_values().collect();
-    found.retain(|(_, local)| {
+    let default_points = request.recovery_points.map_or(rule::effective_points(&state), |points| points.get());
+    let mut local_vms: Vec<(NodeName, LocalVm)> = collect_inventory(node).await.vms.into_values().collect();
+    local_vms.retain(|(_, local)| {
         is_included(local.vm.id) && local.fault.as_ref().is_none_or(|fault| fault.code != codes::TEST_VM)
     });
-    found.sort_by(|(_, a), (_, b)| a.vm.name.cmp(&b.vm.name));
+    local_vms.sort_by(|(_, a), (_, b)| a.vm.name.cmp(&b.vm.name));
     let fetch_usage = async |host: NodeName, local: LocalVm| {
         let id = local.vm.id;
         let host =
@@ -79,7 +79,7 @@ async fn estimate_vms(
             return None;
         };
         let primary = state.primaries.get(&id);
-        let recovery_points = primary.map_or(usual_points, |primary| primary.recovery_points);
+        let recovery_points = primary.map_or(default_points, |primary| primary.recovery_points);
         Some(CountedVm {
             id,
             name: local.vm.name.to_string(),
@@ -88,9 +88,9 @@ async fn estimate_vms(
             recovery_points,
         })
     };
-    let requests: Vec<_> = found.into_iter().map(|(host, local)| fetch_usage(host, local)).collect();
+    let requests: Vec<_> = local_vms.into_iter().map(|(host, local)| fetch_usage(host, local)).collect();
     let (answers, peer_space) = tokio::join!(join_bounded(requests), fetch_peer_space(node, request.to.as_ref()));
-    let uncounted = answers.iter().filter(|answer| answer.is_none()).count();
+    let omitted_count = answers.iter().filter(|answer| answer.is_none()).count();
     let vms: Vec<CountedVm> = answers.into_iter().flatten().collect();
     let link_kbit = request.line_kbit.map(u64::from).or_else(|| average_limit(&state));
     let mut result = estimate::estimate(&vms, link_kbit, peer_space.as_ref().ok().and_then(Option::as_ref));
@@ -98,7 +98,7 @@ async fn estimate_vms(
         .notes
         .extend(peer_space.err().map(|why| format!("the free disk space at the other site is not known: {why}")));
     let why = "their hosts are unreachable, or a host of this site runs an older version of Landfall";
-    result.notes.extend((uncounted > 0).then(|| format!("the estimate omits {uncounted} of the VMs because {why}")));
+    result.notes.extend((omitted_count > 0).then(|| format!("the estimate omits {omitted_count} of the VMs because {why}")));
     let unreachable = member_view::liveness(node).into_iter().filter(|(_, is_live)| !is_live);
     let unreachable = unreachable.filter_map(|(member, _)| state.members.get(&member)).filter(|member| !member.witness);
     result.notes.extend(

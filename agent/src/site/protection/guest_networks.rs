@@ -62,12 +62,12 @@ async fn poll_guests(node: &Node, polls: &mut BTreeMap<(VmId, u64), GuestPoll>) 
 }
 
 async fn query_guest(node: &Node, vm: VmId, poll: &mut GuestPoll) -> Option<()> {
-    let found = node.vms.service().ok()?.guest_network(vm).await.ok()??;
+    let network = node.vms.service().ok()?.guest_network(vm).await.ok()??;
     let state = node.state();
-    let conclusion = poll.answers.add(found, state.site.guest_networks.get(&vm));
-    if conclusion != ReportAction::Unchanged {
+    let action = poll.answers.add(network, state.site.guest_networks.get(&vm));
+    if action != ReportAction::Unchanged {
         poll.unchanged_count = 0;
     }
-    let ReportAction::Record(found) = conclusion else { return None };
-    commit(node, SiteChange::GuestNetworks(Form, state.cap()?.clone(), vec![(vm, found)])).await.ok()
+    let ReportAction::Record(network) = action else { return None };
+    commit(node, SiteChange::GuestNetworks(Form, state.cap()?.clone(), vec![(vm, network)])).await.ok()
 }

@@ -38,10 +38,10 @@ struct Unprotected {
 }
 
 async fn count_unprotected(node: &Node) -> Unprotected {
-    let all = rule::list_unprotected(node).await;
-    let mut names: Vec<VmName> = all.iter().filter_map(|vm| vm.name.parse().ok()).take(SiteRun::VMS_MAX).collect();
+    let unprotected = rule::list_unprotected(node).await;
+    let mut names: Vec<VmName> = unprotected.iter().filter_map(|vm| vm.name.parse().ok()).take(SiteRun::VMS_MAX).collect();
     names.truncate(count_fitting(&names));
-    Unprotected { names, non_exempt_count: all.iter().filter(|vm| !vm.is_exempt).count() as u32 }
+    Unprotected { names, non_exempt_count: unprotected.iter().filter(|vm| !vm.is_exempt).count() as u32 }
 }
 
 /// Commits the list of VMs that no longer exist on any host. Does nothing while a host is unreachable.
@@ -68,23 +68,23 @@ fn split_requests<T: Serialize>(
 
 /// Builds the complete set of updates for `peer`, as requests that each fit into one protocol frame.
 fn build_updates(state: &State, peer: &Fqdn, unprotected: &Unprotected) -> Vec<SiteRequest> {
-    let sent = || state.primaries.values().filter(|primary| primary.to == *peer).map(|primary| primary.vm.id);
-    let plans: Vec<(VmId, VmPlan)> = sent().filter_map(|vm| Some((vm, state.site.plans.get(&vm)?.clone()))).collect();
+    let sent_vms = || state.primaries.values().filter(|primary| primary.to == *peer).map(|primary| primary.vm.id);
+    let plans: Vec<(VmId, VmPlan)> = sent_vms().filter_map(|vm| Some((vm, state.site.plans.get(&vm)?.clone()))).collect();
     let received = state.replicas.values().filter(|replica| replica.primary == *peer).map(|replica| replica.vm.id);
     let proofs: Vec<_> = received.filter_map(|vm| Some((vm, *state.site.proven.get(&vm)?))).collect();
-    let mut updates = Vec::from_iter(sent().next().map(|_| SiteRequest::Unprotected(unprotected.names.clone())));
-    if sent().next().is_some() && state.peers.get(peer).is_some_and(|peer| peer.list.level.0 >= feature::HISTORY) {
+    let mut updates = Vec::from_iter(sent_vms().next().map(|_| SiteRequest::Unprotected(unprotected.names.clone())));
+    if sent_vms().next().is_some() && state.peers.get(peer).is_some_and(|peer| peer.list.level.0 >= feature::HISTORY) {
         let sent_matching = |predicate: &dyn Fn(VmId) -> bool| {
-            let mut vms: Vec<VmId> = sent().filter(|vm| predicate(*vm)).collect();
+            let mut vms: Vec<VmId> = sent_vms().filter(|vm| predicate(*vm)).collect();
             vms.truncate(count_fitting(&vms));
             vms
         };
         updates.push(SiteRequest::Unexempt(Form, unprotected.non_exempt_count));
         updates.push(SiteRequest::Gone(Form, sent_matching(&|vm| state.gone_since(vm).is_some())));
         updates.push(SiteRequest::Stuck(Form, sent_matching(&|vm| state.site.stuck.contains(&vm))));
-        let provenances = sent().filter_map(|vm| state.provenance(vm)).collect();
+        let provenances = sent_vms().filter_map(|vm| state.provenance(vm)).collect();
         updates.extend(split_requests(provenances, |batch| SiteRequest::Provenances(Form, batch)));
-        let guests = sent().filter_map(|vm| Some((vm, state.site.guest_networks.get(&vm)?.clone()))).collect();
+        let guests = sent_vms().filter_map(|vm| Some((vm, state.site.guest_networks.get(&vm)?.clone()))).collect();
         updates.extend(split_requests(guests, |batch| SiteRequest::GuestNetworks(Form, batch)));
     }
     let receives = state.replicas.values().any(|replica| replica.primary == *peer);
@@ -171,15 +171,15 @@ async fn send_updates(
     delivered: &[SiteRequest],
     position: Position,
 ) -> PeerProgress {
-    let mut sent = PeerProgress::default();
+    let mut progress = PeerProgress::default();
     for request in updates {
         if !delivered.contains(&request)
             && ask_peer(node, peer, &rpc::site_done(request.clone()), PEER_TIMEOUT).await.is_err()
         {
             sleep(PEER_TIMEOUT).await;
-            return sent;
+            return progress;
         }
-        sent.requests.push(request);
+        progress.requests.push(request);
     }
-    PeerProgress { synced_to: Some(position), ..sent }
+    PeerProgress { synced_to: Some(position), ..progress }
 }

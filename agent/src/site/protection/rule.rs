@@ -49,9 +49,9 @@ pub(in crate::site) async fn list_unprotected(node: &Node) -> Vec<UnprotectedVm>
     filter_unprotected(&collect_inventory(node).await, &node.state())
 }
 
-fn filter_unprotected(census: &VmInventory, state: &State) -> Vec<UnprotectedVm> {
-    let own = census.vms.values().map(|(_, local)| local).filter(|local| state.vm(local.vm.id).peer().is_none());
-    let mut vms: Vec<UnprotectedVm> = own
+fn filter_unprotected(inventory: &VmInventory, state: &State) -> Vec<UnprotectedVm> {
+    let unreplicated = inventory.vms.values().map(|(_, local)| local).filter(|local| state.vm(local.vm.id).peer().is_none());
+    let mut vms: Vec<UnprotectedVm> = unreplicated
         .filter(|local| local.fault.as_ref().is_none_or(|fault| fault.code != codes::TEST_VM))
         .map(|local| UnprotectedVm {
             uuid: local.vm.id,
@@ -86,9 +86,9 @@ pub async fn protect(context: &AgentContext, request: SiteProtect) -> Result<Sit
     rule.frequency = request.frequency_seconds.unwrap_or(rule.frequency);
     rule.recovery_points = request.recovery_points.map_or(rule.recovery_points, |points| points.get());
     check_frequency(node, &rule.to, rule.frequency)?;
-    let census = collect_full_inventory(node).await;
+    let inventory = collect_full_inventory(node).await;
     let except = resolve_all(node, &request.except).await?;
-    let mut vms = filter_unprotected(&census, &state);
+    let mut vms = filter_unprotected(&inventory, &state);
     vms.iter_mut().for_each(|vm| vm.is_exempt |= except.contains(&vm.uuid));
     let mut stranded = if request.to.is_some() { stranded_vms(context, &state, &to) } else { Vec::new() };
     stranded.retain(|vm| !except.contains(&vm.uuid));
@@ -100,7 +100,7 @@ pub async fn protect(context: &AgentContext, request: SiteProtect) -> Result<Sit
             commit(node, SiteChange::Exempt(vm)).await?;
         }
         commit(node, SiteChange::Protect(Some(rule.clone()))).await?;
-        enable_with_retries(context, &rule, census, &mut vms).await;
+        enable_with_retries(context, &rule, inventory, &mut vms).await;
     }
     let (enabled, unprotected): (Vec<_>, _) = vms.into_iter().partition(is_eligible);
     let failback_warning =
@@ -144,21 +144,21 @@ fn stranded_vms(context: &AgentContext, state: &State, to: &Fqdn) -> Vec<Unprote
 }
 
 fn guest_bytes(vm: &VmSpec) -> u64 {
-    let own = vm.disks.iter().filter(|disk| is_disk_of_guest(disk.target.as_str()));
-    own.fold(0, |sum, disk| sum.saturating_add(disk.bytes))
+    let guest_disks = vm.disks.iter().filter(|disk| is_disk_of_guest(disk.target.as_str()));
+    guest_disks.fold(0, |sum, disk| sum.saturating_add(disk.bytes))
 }
 
 /// Sets an error on the `vms` that would exceed the number of VMs that one site failover can start.
 fn reject_over_limit(state: &State, to: &Fqdn, vms: &mut [UnprotectedVm]) {
     let limit = site::run_limit(state, to);
-    let sent = state.primaries.values().filter(|primary| primary.to == *to).count();
+    let replicated_count = state.primaries.values().filter(|primary| primary.to == *to).count();
     let refusal = Refusal::new(
         Class::Refused,
         codes::RUN_TOO_LARGE,
         format!("a site failover to {to} is limited to {limit} VMs"),
     );
     let refusal = refusal.remedy(site::run_limit_remedy(limit));
-    for vm in vms.iter_mut().filter(|vm| is_eligible(vm)).skip(limit.saturating_sub(sent)) {
+    for vm in vms.iter_mut().filter(|vm| is_eligible(vm)).skip(limit.saturating_sub(replicated_count)) {
         vm.fault = Some(refusal.clone().into());
     }
 }
@@ -168,15 +168,15 @@ fn reject_over_limit(state: &State, to: &Fqdn, vms: &mut [UnprotectedVm]) {
 async fn enable_with_retries(
     context: &AgentContext,
     rule: &Protection,
-    mut found: VmInventory,
+    mut inventory: VmInventory,
     vms: &mut [UnprotectedVm],
 ) {
     let (node, mut progress_at) = (&context.node, Instant::now());
     let mut pending: Vec<&mut UnprotectedVm> = vms.iter_mut().filter(|vm| !vm.is_exempt).collect();
     loop {
-        enable_all(context, rule, &found, &mut pending).await;
+        enable_all(context, rule, &inventory, &mut pending).await;
         let has_enabled = pending.iter().any(|vm| is_eligible(vm));
-        let has_fault_at_host = |vm: VmId| found.vms.get(&vm).is_some_and(|(_, local)| local.fault.is_some());
+        let has_fault_at_host = |vm: VmId| inventory.vms.get(&vm).is_some_and(|(_, local)| local.fault.is_some());
         pending.retain(|vm| !is_eligible(vm) && (is_unreported(vm) || has_fault_at_host(vm.uuid)));
         if has_enabled {
             progress_at = Instant::now();
@@ -188,10 +188,10 @@ async fn enable_with_retries(
         if pending.is_empty() {
             return;
         }
-        found = collect_inventory(node).await;
+        inventory = collect_inventory(node).await;
         // Another command may have enabled replication for the VM in the meantime.
         pending.extract_if(.., |vm| node.state().primaries.contains(&vm.uuid)).for_each(|vm| vm.fault = None);
-        let mut current = filter_unprotected(&found, &node.state());
+        let mut current = filter_unprotected(&inventory, &node.state());
         current.retain(|vm| pending.iter().any(|entry| entry.uuid == vm.uuid));
         reject_over_limit(&node.state(), &rule.to, &mut current);
         for vm in &mut pending {
@@ -214,31 +214,31 @@ fn is_unreported(vm: &UnprotectedVm) -> bool {
     vm.fault.as_ref().is_some_and(|fault| fault.code == Code::NotMeasured.word() || is_missing(fault))
 }
 
-/// Enables replication for the eligible `vms`, and stores any error in the VM's `fault`. All VMs share one `census`.
-async fn enable_all(context: &AgentContext, rule: &Protection, census: &VmInventory, vms: &mut [&mut UnprotectedVm]) {
+/// Enables replication for the eligible `vms`, and stores any error in the VM's `fault`. All VMs share one `inventory`.
+async fn enable_all(context: &AgentContext, rule: &Protection, inventory: &VmInventory, vms: &mut [&mut UnprotectedVm]) {
     let node = &context.node;
-    let is_local = |vm: VmId| census.vms.get(&vm).is_some_and(|(host, _)| *host == node.name);
+    let is_local = |vm: VmId| inventory.vms.get(&vm).is_some_and(|(host, _)| *host == node.name);
     let ports = match vms.iter().find(|vm| is_eligible(vm) && is_local(vm.uuid)) {
         Some(vm) => port_check::check_data_ports(&context.node, vm.uuid, &rule.to).await,
         None => Ok(()),
     };
-    let one = async |vm: VmId| {
+    let enable_vm = async |vm: VmId| {
         ports.clone().or_else(|closed| if is_local(vm) { Err(closed) } else { Ok(()) })?;
-        let fault = census.vms.get(&vm).and_then(|(_, local)| local.fault.clone());
+        let fault = inventory.vms.get(&vm).and_then(|(_, local)| local.fault.clone());
         fault.filter(|fault| Code::of(fault) == Some(Code::NotMeasured)).map_or(Ok(()), Err)?;
         match node.state().has_vm_itself(vm) {
             true => destination::reroute(context, vm, &rule.to, false).await,
-            false => enable(context, rule, vm, census.vms.get(&vm)).await,
+            false => enable(context, rule, vm, inventory.vms.get(&vm)).await,
         }
     };
     let mut eligible: Vec<_> = vms.iter_mut().filter(|vm| is_eligible(vm)).collect();
     for batch in eligible.chunks_mut(ENABLE_CONCURRENCY) {
-        let done = join_all(batch.iter().map(|vm| Box::pin(one(vm.uuid)))).await;
-        batch.iter_mut().zip(done).for_each(|(vm, done)| vm.fault = done.err().map(Into::into));
+        let results = join_all(batch.iter().map(|vm| Box::pin(enable_vm(vm.uuid)))).await;
+        batch.iter_mut().zip(results).for_each(|(vm, result)| vm.fault = result.err().map(Into::into));
     }
     // Wait for hosts to register as senders. Until then, a VM's status would show it as not found on any host.
     let are_claimed = |state: &Arc<State>| {
-        eligible.iter().all(|vm| state.primaries.get(&vm.uuid).is_none_or(|one| one.sender.is_some()))
+        eligible.iter().all(|vm| state.primaries.get(&vm.uuid).is_none_or(|primary| primary.sender.is_some()))
     };
     drop(timeout(CLAIM_WAIT, node.consensus.watch_state().wait_for(are_claimed)).await);
 }
@@ -248,18 +248,18 @@ pub(in crate::site) async fn enable_one(context: &AgentContext, rule: &Protectio
     Box::pin(enable(context, rule, vm, None)).await
 }
 
-/// Enables replication for `vm`, preserving its earlier point count and disk exclusions. `found` avoids a new lookup.
+/// Enables replication for `vm`, preserving its earlier point count and disk exclusions. `known_vm` avoids a new lookup.
 async fn enable(
     context: &AgentContext,
     rule: &Protection,
     vm: VmId,
-    found: Option<&(NodeName, LocalVm)>,
+    known_vm: Option<&(NodeName, LocalVm)>,
 ) -> Result<(), Refusal> {
     let former = context.node.state().former_options(vm).cloned();
     let points = initial_placement::existing_retention(context, vm, &rule.to).await?.get().max(rule.recovery_points);
     let mut request = destination::enable_request(&rule.to, rule.frequency, points)?;
-    let (host, local) = match found.filter(|(_, local)| local.fault.is_none()) {
-        Some(found) => found.clone(),
+    let (host, local) = match known_vm.filter(|(_, local)| local.fault.is_none()) {
+        Some(known_vm) => known_vm.clone(),
         None => relationships::inspected_vm(&context.node, &vm.into(), vm, &request).await?,
     };
     request.exclude = former.map(|former| former.excluded).unwrap_or_default();
@@ -280,7 +280,7 @@ async fn protect_new_vms(context: &AgentContext, first_seen: &mut BTreeMap<VmId,
     let mut vms = list_unprotected(node).await;
     let state = node.state();
     state.site.protection.iter().for_each(|rule| reject_over_limit(&state, &rule.to, &mut vms));
-    first_seen.retain(|vm, _| vms.iter().any(|found| found.uuid == *vm));
+    first_seen.retain(|vm, _| vms.iter().any(|listed_vm| listed_vm.uuid == *vm));
     for vm in vms.iter().filter(|vm| vm.fault.is_none()) {
         let (state, since) = (node.state(), first_seen.entry(vm.uuid).or_insert_with(Instant::now));
         let rule = state.site.protection.as_ref().filter(|_| state.site.protects(vm.uuid));

@@ -109,20 +109,20 @@ async fn update_profiles(context: &AgentContext, worker: &mut WorkerState) {
         (resources.memory > 0).then(|| NodeCapacity::new(resources.memory, used_memory, resources.threads));
     address_polls.retain(|vm, _| running.contains(vm));
     for report in local_vms().filter(|report| is_sent(report.vm.id)) {
-        let (vm, known) = (report.vm.id, state.site.plans.get(&report.vm.id).map(|plan| &plan.profile));
-        let has_run = previous.iter().any(|seen| seen.vm == vm && seen.state == VmState::Running);
+        let (vm, old_profile) = (report.vm.id, state.site.plans.get(&report.vm.id).map(|plan| &plan.profile));
+        let has_run = previous.iter().any(|observed| observed.vm == vm && observed.state == VmState::Running);
         let needs = resources.vms.iter().find(|needs| needs.vm == vm);
-        let mut profile = build_profile(node, report, needs, known, has_run).await;
+        let mut profile = build_profile(node, report, needs, old_profile, has_run).await;
         if report.state == VmState::Running {
             look_up_addresses(node, vm, &mut profile, address_polls.entry(vm).or_insert((Instant::now(), 0))).await;
         }
-        if known.map_or(profile != Profile::default(), |known| *known != profile) {
+        if old_profile.map_or(profile != Profile::default(), |old_profile| *old_profile != profile) {
             drop(commit(node, SiteChange::Profile(vm, profile)).await);
         }
     }
     if state.level >= feature::HISTORY {
         let notes = service.notes().await;
-        for ObservedVm { vm, is_stuck, .. } in current.iter().filter(|seen| seen.is_sent) {
+        for ObservedVm { vm, is_stuck, .. } in current.iter().filter(|observed| observed.is_sent) {
             let is_transient = notes.as_ref().ok().map(|notes| {
                 notes.iter().any(|entry| entry.vm == *vm && [codes::VM_TRANSIENT, PACEMAKER].contains(&&*entry.code))
             });
@@ -149,33 +149,33 @@ async fn build_profile(
     node: &Node,
     report: &VmReport,
     needs: Option<&VmResources>,
-    known: Option<&Profile>,
+    old_profile: Option<&Profile>,
     has_run: bool,
 ) -> Profile {
     let now = node.outside.clock.wall();
-    let off_since = match known {
+    let off_since = match old_profile {
         _ if report.state == VmState::Running => None,
-        Some(known) => known.off_since.or(Some(now)),
+        Some(old_profile) => old_profile.off_since.or(Some(now)),
         None if has_run => Some(now),
         None => {
             let images = report.images.clone();
-            let written: Option<UnixMillis> = blocking(move || Ok(last_written(&images))).await.ok().flatten();
-            Some(written.map_or(now, |written| written.min(now)))
+            let written_at: Option<UnixMillis> = blocking(move || Ok(last_written(&images))).await.ok().flatten();
+            Some(written_at.map_or(now, |written_at| written_at.min(now)))
         }
     };
-    let attached = |(mac, network): &(String, String)| {
-        let before = known.iter().flat_map(|known| &known.adapters).find(|adapter| adapter.mac == *mac);
+    let to_attachment = |(mac, network): &(String, String)| {
+        let old_adapter = old_profile.iter().flat_map(|old_profile| &old_profile.adapters).find(|adapter| adapter.mac == *mac);
         Attachment {
             mac: mac.clone(),
             network: network.clone(),
-            addresses: before.map(|one| one.addresses.clone()).unwrap_or_default(),
+            addresses: old_adapter.map(|adapter| adapter.addresses.clone()).unwrap_or_default(),
         }
     };
     let (memory, processors) = needs.map_or((0, 0), |needs| (needs.memory, needs.processors));
     Profile {
         memory,
         processors,
-        adapters: needs.iter().flat_map(|needs| &needs.networks).map(attached).collect(),
+        adapters: needs.iter().flat_map(|needs| &needs.networks).map(to_attachment).collect(),
         off_since,
     }
     .bounded()
@@ -192,8 +192,8 @@ async fn look_up_addresses(node: &Node, vm: VmId, profile: &mut Profile, (due, c
     let guest =
         service.guest(vm, &GuestQuestion { addresses: true, ..GuestQuestion::default() }).await.unwrap_or_default();
     for adapter in &mut profile.adapters {
-        let found = guest.addresses.iter().filter(|(mac, _)| *mac == adapter.mac).map(|(_, address)| *address);
-        let found: Vec<_> = found.take(4).collect();
-        adapter.addresses = if found.is_empty() { std::mem::take(&mut adapter.addresses) } else { found };
+        let reported = guest.addresses.iter().filter(|(mac, _)| *mac == adapter.mac).map(|(_, address)| *address);
+        let reported: Vec<_> = reported.take(4).collect();
+        adapter.addresses = if reported.is_empty() { std::mem::take(&mut adapter.addresses) } else { reported };
     }
 }

@@ -41,9 +41,9 @@ pub(in crate::site) fn start(context: &AgentContext) {
 async fn record_samples(context: &AgentContext, sample_ms: u64, byte_totals: &mut BTreeMap<VmId, u64>) {
     let node = &context.node;
     let state = node.state();
-    let sent = state.primaries.values().filter(|primary| primary.sender == Some(node.me)).map(|primary| primary.vm.id);
-    let held = state.replicas.values().filter(|replica| replica.holder == node.me).map(|replica| replica.vm.id);
-    let (vms, previous): (Vec<VmId>, BTreeMap<VmId, u64>) = (sent.chain(held).collect(), std::mem::take(byte_totals));
+    let sent_vms = state.primaries.values().filter(|primary| primary.sender == Some(node.me)).map(|primary| primary.vm.id);
+    let hosted_vms = state.replicas.values().filter(|replica| replica.holder == node.me).map(|replica| replica.vm.id);
+    let (vms, previous): (Vec<VmId>, BTreeMap<VmId, u64>) = (sent_vms.chain(hosted_vms).collect(), std::mem::take(byte_totals));
     context.monitor.lock().history.retain(|vm, _| state.vm(*vm).peer().is_some());
     for vm in vms.into_iter().filter(|vm| !state.vm(*vm).is_pinned() || state.makes_own_points(*vm)) {
         let Some((taken_at, total)) = read_statistics(context, vm).await else { continue };
@@ -51,8 +51,8 @@ async fn record_samples(context: &AgentContext, sample_ms: u64, byte_totals: &mu
         let (at, lag_seconds) = (UnixMillis(now - now % sample_ms), now.saturating_sub(taken_at.0) / 1000);
         let bytes = total.saturating_sub(previous.get(&vm).copied().unwrap_or(total));
         byte_totals.insert(vm, total);
-        let mut watched = context.monitor.lock();
-        let samples = watched.history.entry(vm).or_default();
+        let mut monitor = context.monitor.lock();
+        let samples = monitor.history.entry(vm).or_default();
         samples.retain(|sample| now.abs_diff(sample.at.0) < SAMPLES_PER_DAY * sample_ms);
         match samples.back_mut().filter(|last| last.at == at) {
             Some(last) => (last.lag_seconds, last.bytes) = (last.lag_seconds.max(lag_seconds), last.bytes + bytes),

@@ -148,7 +148,7 @@ impl<'p> RunExecutor<'p> {
     /// Computes and executes orders until the run or the leadership ends. VMs proceed independently, one order at a
     /// time.
     async fn dispatch_orders(&self) {
-        let (mut busy, mut in_flight) = (BTreeSet::new(), FuturesUnordered::new());
+        let (mut busy_vms, mut in_flight) = (BTreeSet::new(), FuturesUnordered::new());
         let mut pause = Duration::ZERO;
         let node = &self.context.node;
         let has_hooks = node.state().level >= feature::HISTORY && !hook_scripts::list(node).await.is_empty();
@@ -158,7 +158,7 @@ impl<'p> RunExecutor<'p> {
                 let state = self.context.node.state();
                 let run = self.active_run(&state)?;
                 let signs = self.observe_vms(&state, run).await;
-                let orders = self.decide(&state, run, &signs, |situation| situation.due_actions());
+                let orders = self.decide(&state, run, &signs, |run_context| run_context.due_actions());
                 let has_hooks =
                     run.arrives && !run.goal.is_restore() && (has_hooks || state.site.awaits_steps(self.number));
                 Some((
@@ -166,22 +166,22 @@ impl<'p> RunExecutor<'p> {
                     self.poll_interval(run),
                 ))
             });
-            let mut done = Vec::new();
+            let mut finished_vms = Vec::new();
             let polled = loop {
                 tokio::select! {
                     polled = &mut poll => break polled,
-                    Some(vm) = in_flight.next() => done.push(vm),
+                    Some(vm) = in_flight.next() => finished_vms.push(vm),
                 }
             };
             let Some((orders, interval)) = polled else { return self.record_end_event() };
             // Skip orders for VMs that were busy during the decision, because those orders may be stale.
             let has_progress = orders.iter().any(|order| !matches!(order, RunAction::Steps(_)));
-            for order in orders.into_iter().filter(|order| busy.insert(order.vm())) {
+            for order in orders.into_iter().filter(|order| busy_vms.insert(order.vm())) {
                 in_flight.push(Box::pin(self.execute_order(order)));
             }
-            busy.retain(|vm| !done.contains(vm));
+            busy_vms.retain(|vm| !finished_vms.contains(vm));
             pause = if has_progress {
-                interval.min(scale_duration(CHECK_INTERVAL, INTERVAL_PER_VM, busy.len())) / 4
+                interval.min(scale_duration(CHECK_INTERVAL, INTERVAL_PER_VM, busy_vms.len())) / 4
             } else {
                 interval
             };
@@ -204,10 +204,10 @@ impl<'p> RunExecutor<'p> {
         signs: &BTreeMap<VmId, Signs>,
         ask: impl FnOnce(&RunContext<'_>) -> T,
     ) -> T {
-        let (node, other) = (&self.context.node, self.peer_half.lock().clone());
+        let (node, peer_run) = (&self.context.node, self.peer_half.lock().clone());
         let live = member_view::capacity_offers(node).into_keys().collect();
         let (now, minute_ms) = (node.outside.clock.wall(), node.config.testing.minute_ms());
-        ask(&RunContext { state, run, signs, peer_run: &other, live: &live, now, minute_ms })
+        ask(&RunContext { state, run, signs, peer_run: &peer_run, live: &live, now, minute_ms })
     }
 
     async fn observe_vms(&self, state: &State, run: &SiteRun) -> BTreeMap<VmId, Signs> {
@@ -245,7 +245,7 @@ impl<'p> RunExecutor<'p> {
             tracing::info!(run = self.number, ?vm, %refusal, "a step of a failover, failback, drill or restore was refused");
             if let Some(row) = row
                 && let Some(order) =
-                    self.decide(&state, run, &BTreeMap::new(), |situation| situation.handle_refusal(row, &refusal))
+                    self.decide(&state, run, &BTreeMap::new(), |run_context| run_context.handle_refusal(row, &refusal))
             {
                 drop(self.apply_order(&state, run, Some(row), order).await);
             }
@@ -287,8 +287,8 @@ impl<'p> RunExecutor<'p> {
                 let promotion = state.vm(vm).promotion;
                 if promotion.is_some_and(|promotion| promotion.order.is_none()) {
                     // Ignore `NotFound`: a home site that was rebuilt has no old copy.
-                    let given_up = split_brain::ask_primary_to_yield(self.context, state, vm).await;
-                    given_up.or_else(|why| if why.class == Class::NotFound { Ok(()) } else { Err(why) })?;
+                    let yield_result = split_brain::ask_primary_to_yield(self.context, state, vm).await;
+                    yield_result.or_else(|why| if why.class == Class::NotFound { Ok(()) } else { Err(why) })?;
                     // A site that disabled replication while the VM ran at home has no old copy, and needs a replica.
                     if run.arrives && !destination::probe_site(self.context, state, vm, &run.peer).await?.has_old_copy {
                         Box::pin(destination::place_replica(self.context, state, vm, &run.peer)).await?;
@@ -307,14 +307,14 @@ impl<'p> RunExecutor<'p> {
             .await
             .ok_or_else(|| crate::decide::vms::verb::no_replica_error(vm))?;
         let action = if is_drill { FailoverAction::Test } else { FailoverAction::Unplanned };
-        let chosen = crate::vms::actions::failover::hold_newest_point(
+        let held_sequence = crate::vms::actions::failover::hold_newest_point(
             self.context,
             vm,
             action,
             choices_of(&self.context.node.state(), run).may_run_twice,
         )
         .await;
-        let point = failover::find_point(self.context, state, &replica, run.options.before, chosen).await?;
+        let point = failover::find_point(self.context, state, &replica, run.options.before, held_sequence).await?;
         // A point that arrived after planning loses less data. Never use a point older than the planned point.
         let planned = row.progress.point.map_or(0, |point| point.sequence);
         let point = point

@@ -28,8 +28,8 @@ fn screenshot_path(node: &Node, run: PromotionId, vm: VmId) -> PathBuf {
     node.config.data_dir.join("screens").join(run.to_string()).join(format!("{vm}.png"))
 }
 
-/// Takes a screenshot of `vm`, which runs under the ID `running`. Saves nothing if the VM has no video device.
-pub(in crate::site) async fn capture(node: &Node, run: PromotionId, vm: VmId, running: VmId) {
+/// Takes a screenshot of `vm`, which runs under the ID `running_id`. Saves nothing if the VM has no video device.
+pub(in crate::site) async fn capture(node: &Node, run: PromotionId, vm: VmId, running_id: VmId) {
     let file = screenshot_path(node, run, vm);
     let folder = file.parent().map(Path::to_owned).unwrap_or_default();
     let has_dir = blocking(move || {
@@ -37,7 +37,7 @@ pub(in crate::site) async fn capture(node: &Node, run: PromotionId, vm: VmId, ru
     })
     .await;
     if let (Ok(true), Ok(service)) = (has_dir, node.vms.service()) {
-        drop(service.guest(running, &GuestQuestion { screenshot: Some(file), ..GuestQuestion::default() }).await);
+        drop(service.guest(running_id, &GuestQuestion { screenshot: Some(file), ..GuestQuestion::default() }).await);
     }
 }
 

@@ -51,7 +51,7 @@ pub(in crate::site) fn observe_vm(context: &AgentContext, vm: VmId) -> Signs {
             && report.state == VmState::Running
             && (run.arrives || !planted::is(Bug::MovedVmStaysOff))
     };
-    let BootingGuest { signs: guest, address_error: unaddressed, adapter_warning: unplugged } =
+    let BootingGuest { signs: guest, address_error, adapter_warning } =
         row.progress.failover.and_then(|id| context.monitor.lock().guests.get(&id).cloned()).unwrap_or_default();
     let is_about_to_stop = !run.arrives && row.progress.step == RunStep::Prepared;
     let may_start_again = is_about_to_stop && !context.failover.local.has_unlocked(vm);
@@ -60,12 +60,12 @@ pub(in crate::site) fn observe_vm(context: &AgentContext, vm: VmId) -> Signs {
     let running = context.node.vms.vms().map(|reports| has_pending_start || reports.iter().any(is_running));
     let has_point = sender.as_ref().is_some_and(|sender| sender.acknowledged.is_some());
     let sending = state.sending(vm).filter(|_| is_outbound || state.primaries.contains(&vm));
-    let leaving = sending.as_ref().filter(|_| !run.arrives);
+    let departing_primary = sending.as_ref().filter(|_| !run.arrives);
     let left_out = sender.as_ref().and_then(|sender| sender.reading.0.left_out.as_ref());
     let left_out =
-        leaving.zip(left_out).map(|(primary, reason)| unsupported_disks::move_blocked_error(primary, reason));
-    let send_error = leaving.and_then(paused_error).or(left_out).or(sender.and_then(|sender| sender.fault));
-    let home = context.failover.failbacks.write_status(vm);
+        departing_primary.zip(left_out).map(|(primary, reason)| unsupported_disks::move_blocked_error(primary, reason));
+    let send_error = departing_primary.and_then(paused_error).or(left_out).or(sender.and_then(|sender| sender.fault));
+    let write_status = context.failover.failbacks.write_status(vm);
     let waits_for_backlog =
         !run.arrives && row.progress.step < RunStep::Stopping && (is_outbound || run.goal == Goal::Move) && has_point;
     let send_error = send_error.or_else(|| context.senders.backlog_error(vm).filter(|_| waits_for_backlog));
@@ -75,8 +75,8 @@ pub(in crate::site) fn observe_vm(context: &AgentContext, vm: VmId) -> Signs {
         is_sent: landfall_store::internal::serves_disks(&state, vm)
             || (has_point && send_error.is_none() && context.senders.backlog_error(vm).is_none()),
         // Ignore sender errors in a restore, which waits for the sender and reports delays itself.
-        fault: unaddressed
-            .or(home.fault.clone())
+        fault: address_error
+            .or(write_status.fault.clone())
             .or(task.fault)
             .or(send_error.filter(|_| run.goal != Goal::Restore))
             .or_else(|| {
@@ -84,8 +84,8 @@ pub(in crate::site) fn observe_vm(context: &AgentContext, vm: VmId) -> Signs {
                     .filter(|_| state.inbound_step(vm).is_some_and(|step| step < RunStep::Stopping))
             }),
         guest,
-        note: unplugged.or(home.note),
-        ..home
+        note: adapter_warning.or(write_status.note),
+        ..write_status
     }
 }
 
@@ -190,19 +190,19 @@ async fn monitor_boot(context: &AgentContext, id: PromotionId, vm: VmId) {
             |(_, row): &(&SiteRun, &RunVm)| row.progress.step == RunStep::Booting && row.progress.failover == Some(id);
         let Some((run, row)) = state.site.run_of(vm).filter(is_booting) else { return };
         if let Some(signs) = probe_guest(context, &state, (run, row), &mut open_since, has_answered).await {
-            let (signs, unaddressed) = assign_addresses(context, running_vm(run, row), signs, &mut open_since).await;
+            let (signs, address_error) = assign_addresses(context, running_vm(run, row), signs, &mut open_since).await;
             has_answered = matches!(signs, GuestSigns::Answers(_));
             // Take the screenshot before reporting the boot, because the run may then stop the VM.
             if has_answered || screenshot_at.is_none_or(|at| at.elapsed() >= minutes(node, 1) / 2) {
                 screenshots::capture(node, run.token, vm, running_vm(run, row)).await;
                 screenshot_at = Some(Instant::now());
             }
-            let unplugged = find_unplugged_adapter(node, vm).await;
+            let adapter_warning = find_unplugged_adapter(node, vm).await;
             context
                 .monitor
                 .lock()
                 .guests
-                .insert(id, BootingGuest { signs, address_error: unaddressed, adapter_warning: unplugged });
+                .insert(id, BootingGuest { signs, address_error, adapter_warning });
         }
         sleep(PROBE_INTERVAL).await;
     }
@@ -275,6 +275,6 @@ fn expected_addresses(state: &State, vm: VmId) -> Vec<std::net::Ipv4Addr> {
     let plans = state.replicas.get(&vm).map(|replica| plan_for_replica(state, replica)).unwrap_or_default();
     let assigned = plans.iter().flat_map(|plan| plan.planned_adapter().network.addresses);
     let assigned = assigned.filter_map(|host| if let IpAddr::V4(address) = host.ip() { Some(address) } else { None });
-    let seen = state.site.plans.get(&vm).into_iter().flat_map(|plan| &plan.profile.adapters);
-    assigned.chain(seen.flat_map(|adapter| adapter.addresses.clone())).collect()
+    let seen_adapters = state.site.plans.get(&vm).into_iter().flat_map(|plan| &plan.profile.adapters);
+    assigned.chain(seen_adapters.flat_map(|adapter| adapter.addresses.clone())).collect()
 }

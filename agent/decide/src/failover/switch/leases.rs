@@ -31,7 +31,7 @@ impl Switch {
         else {
             return Vec::new();
         };
-        if request.requested_address.is_some_and(|wants| wants != lease.address)
+        if request.requested_address.is_some_and(|requested| requested != lease.address)
             || request.server.is_some_and(|to| to != lease.server)
         {
             return Vec::new();
@@ -53,19 +53,19 @@ impl Switch {
     }
 
     fn lease_for(&self, number: usize, request: &DhcpRequest) -> Option<Lease> {
-        let own = &self.ports[number].adapter;
+        let adapter_config = &self.ports[number].adapter;
         let neighbours = || self.segment_ports(number).map(|port| &port.adapter);
-        let given = self.ports[number].leased.or(own.addresses.first().copied());
+        let known_address = self.ports[number].leased.or(adapter_config.addresses.first().copied());
         let is_model = |adapter: &&Adapter| {
             let subnet = adapter.addresses.first().zip(adapter.prefix_length);
             subnet.is_some_and(|(other, length)| {
-                given.is_none_or(|own| (own.to_bits() ^ other.to_bits()) & mask(length) == 0)
+                known_address.is_none_or(|address| (address.to_bits() ^ other.to_bits()) & mask(length) == 0)
             })
         };
-        let model = [own].into_iter().chain(neighbours()).find(is_model);
+        let model = [adapter_config].into_iter().chain(neighbours()).find(is_model);
         let length = model.and_then(|model| model.prefix_length).unwrap_or(DEFAULT_PREFIX_LENGTH);
         let near = model.into_iter().chain(neighbours()).find_map(|adapter| adapter.addresses.first().copied());
-        let address = given.or_else(|| self.free_address(number, near.unwrap_or(FALLBACK_SUBNET), length))?;
+        let address = known_address.or_else(|| self.free_address(number, near.unwrap_or(FALLBACK_SUBNET), length))?;
         let Adapter { gateways, dns, .. } = model.cloned().unwrap_or_default();
         let nearest = (1..256).map(|bits| Ipv4Addr::from_bits(address.to_bits() ^ bits));
         let server = gateways
@@ -97,8 +97,8 @@ impl Switch {
     fn free_address(&self, number: usize, near: Ipv4Addr, length: u8) -> Option<Ipv4Addr> {
         let mask = mask(length.max(DEFAULT_PREFIX_LENGTH));
         let hosts = (!mask).saturating_sub(1);
-        let mut all = (0..hosts)
-            .map(|more| Ipv4Addr::from_bits((near.to_bits() & mask) + 1 + (number as u32 + 99 + more) % hosts));
-        all.find(|candidate| !self.is_taken(number, *candidate) && !self.is_gateway(number, *candidate))
+        let mut candidates = (0..hosts)
+            .map(|offset| Ipv4Addr::from_bits((near.to_bits() & mask) + 1 + (number as u32 + 99 + offset) % hosts));
+        candidates.find(|candidate| !self.is_taken(number, *candidate) && !self.is_gateway(number, *candidate))
     }
 }

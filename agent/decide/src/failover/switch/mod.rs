@@ -116,8 +116,8 @@ impl Switch {
 
     /// Plugs in the adapters of `vm`, which runs on this node. Returns the index and MAC address of each.
     pub fn plug(&mut self, vm: VmId) -> Vec<(usize, String)> {
-        let own = self.ports.iter_mut().enumerate().filter(|(_, port)| port.adapter.vm == Some(vm));
-        own.map(|(number, port)| {
+        let vm_ports = self.ports.iter_mut().enumerate().filter(|(_, port)| port.adapter.vm == Some(vm));
+        vm_ports.map(|(number, port)| {
             port.is_plugged = true;
             (number, port.adapter.mac.clone())
         })
@@ -162,11 +162,11 @@ impl Switch {
         let (is_open, acknowledged) =
             answer.filter(|_| to.port() == PROBE_PORT && port.used_sources.contains(to.ip()))?;
         port.is_probed = false;
-        let is_news = port
+        let should_record = port
             .probe_results
             .get(&from.port())
             .map_or(port.probe_results.len() < PROBE_RESULTS_MAX, |known| !known.is_open);
-        if is_news {
+        if should_record {
             port.probe_results
                 .insert(from.port(), GuestRoute { adapter: number, from: *to.ip(), to: *from.ip(), is_open });
         }
@@ -206,16 +206,16 @@ impl Switch {
     fn deliver(&self, except: Option<usize>, segment: &str, to: EthernetAddress, frame: &[u8]) -> Vec<SwitchOutput> {
         let to = self.mac_table.get(&(segment.to_owned(), to)).copied();
         let is_recipient = |(number, port): &(usize, &Port)| {
-            let is_meant = to.is_none_or(|to| to == Some(*number));
-            port.is_plugged && port.adapter.segment == segment && Some(*number) != except && is_meant
+            let is_addressed = to.is_none_or(|to| to == Some(*number));
+            port.is_plugged && port.adapter.segment == segment && Some(*number) != except && is_addressed
         };
-        let elsewhere = to.flatten().is_none().then(|| SwitchOutput::Nodes(segment.to_owned(), frame.to_vec()));
+        let to_other_nodes = to.flatten().is_none().then(|| SwitchOutput::Nodes(segment.to_owned(), frame.to_vec()));
         let local = self.ports.iter().enumerate().filter(is_recipient);
-        local.map(|(number, _)| to_port(number, frame.to_vec())).chain(elsewhere).collect()
+        local.map(|(number, _)| to_port(number, frame.to_vec())).chain(to_other_nodes).collect()
     }
 
     fn is_claimed(&self, number: usize, address: Ipv4Addr) -> bool {
-        self.arp_table.get(&address).is_some_and(|by| by.contains_key(&self.ports[number].adapter.segment))
+        self.arp_table.get(&address).is_some_and(|claims| claims.contains_key(&self.ports[number].adapter.segment))
     }
 
     fn is_gateway(&self, number: usize, address: Ipv4Addr) -> bool {
@@ -242,16 +242,16 @@ impl Switch {
     /// Routes a frame that was sent to the switch as a gateway. Drops the packet if no test VM has its destination.
     fn route(&self, number: usize, segment: &str, frame: &[u8]) -> Option<Vec<SwitchOutput>> {
         let to = packets::routed_destination(frame)?;
-        let claimed = self.arp_table.get(&to).and_then(|by| by.get_key_value(segment).or(by.first_key_value()));
+        let claimed = self.arp_table.get(&to).and_then(|claims| claims.get_key_value(segment).or(claims.first_key_value()));
         if claimed.is_none() && self.is_gateway(number, to) {
             return Some(vec![to_port(number, packets::echo_reply(frame)?)]);
         }
-        let expected = || {
+        let configured_target = || {
             let has_address = |port: &&Port| port.adapter.addresses.contains(&to);
             let port = self.segment_ports(number).find(has_address).or_else(|| self.ports.iter().find(has_address))?;
             Some((&port.adapter.segment, port.adapter.mac.parse().ok()?))
         };
-        let (segment, mac) = claimed.map(|(segment, mac)| (segment, *mac)).or_else(expected)?;
+        let (segment, mac) = claimed.map(|(segment, mac)| (segment, *mac)).or_else(configured_target)?;
         Some(self.deliver(None, segment, mac, &packets::forwarded_frame(frame, mac)?))
     }
 
@@ -296,8 +296,8 @@ impl Switch {
 
     /// Returns the route over which `port` of `vm` responded to a probe, if any.
     pub fn guest_route(&self, vm: VmId, port: u16) -> Option<GuestRoute> {
-        let own = self.ports.iter().filter(|entry| entry.adapter.vm == Some(vm));
-        own.filter_map(|entry| entry.probe_results.get(&port).copied()).max_by_key(|route| route.is_open)
+        let vm_ports = self.ports.iter().filter(|entry| entry.adapter.vm == Some(vm));
+        vm_ports.filter_map(|entry| entry.probe_results.get(&port).copied()).max_by_key(|route| route.is_open)
     }
 
     /// Returns the first of `ports` that a probe found open on `vm`.

@@ -78,13 +78,13 @@ pub(super) fn parse_frame(frame: &[u8]) -> Option<ParsedFrame> {
     let message = DhcpRepr::parse(&packet).ok()?;
     let (mac, transaction, server) =
         (message.client_hardware_address, message.transaction_id, message.server_identifier);
-    let asks = |wants, renews| {
-        Some(ParsedFrame::Asks(DhcpRequest { mac, transaction, requested_address: wants, is_renewal: renews, server }))
+    let dhcp_request = |requested_address, is_renewal| {
+        Some(ParsedFrame::Asks(DhcpRequest { mac, transaction, requested_address, is_renewal, server }))
     };
     match message.message_type {
-        DhcpMessageType::Discover => asks(None, false),
+        DhcpMessageType::Discover => dhcp_request(None, false),
         DhcpMessageType::Request => {
-            asks(message.requested_ip.or(Some(message.client_ip)), !message.client_ip.is_unspecified())
+            dhcp_request(message.requested_ip.or(Some(message.client_ip)), !message.client_ip.is_unspecified())
         }
         DhcpMessageType::Offer | DhcpMessageType::Ack | DhcpMessageType::Nak => Some(ParsedFrame::Offer),
         _ => None,
@@ -144,12 +144,12 @@ fn ipv4_frame(mac: EthernetAddress, header: Ipv4Repr, fill: impl FnOnce(&mut [u8
     })
 }
 
-/// Builds an ARP reply which tells the guest that the switch has the address `own`.
-pub(super) fn arp_reply(own: Ipv4Addr, mac: EthernetAddress, guest: Ipv4Addr) -> Vec<u8> {
+/// Builds an ARP reply which tells the guest that the switch has the address `switch_address`.
+pub(super) fn arp_reply(switch_address: Ipv4Addr, mac: EthernetAddress, guest: Ipv4Addr) -> Vec<u8> {
     let reply = ArpRepr::EthernetIpv4 {
         operation: ArpOperation::Reply,
         source_hardware_addr: SWITCH_MAC,
-        source_protocol_addr: own,
+        source_protocol_addr: switch_address,
         target_hardware_addr: mac,
         target_protocol_addr: guest,
     };

@@ -123,10 +123,10 @@ pub struct LinkFact {
 impl Facts {
     /// Returns the number of checks performed.
     pub fn check_count(&self) -> u32 {
-        let rooms: usize = self.nodes.iter().map(|node| node.locations.len()).sum();
+        let location_count: usize = self.nodes.iter().map(|node| node.locations.len()).sum();
         let count = 3
             + 3 * self.nodes.len()
-            + rooms
+            + location_count
             + self.links.len()
             + self.certificates.len()
             + self.clocks.len()

@@ -12,15 +12,15 @@ impl RunContext<'_> {
     pub(super) fn cancel_actions(&self) -> Vec<RunAction> {
         let promotion = |row: &RunVm| repeated_commands::failover_started_by(self.state, self.run, row);
         let is_pending = |row: &RunVm| {
-            let stops = promotion(row).is_some_and(|promotion| promotion.state.is_over());
-            row.progress.step != RunStep::Cancelled || (stops && row.progress.fault.is_none())
+            let is_stopping = promotion(row).is_some_and(|promotion| promotion.state.is_over());
+            row.progress.step != RunStep::Cancelled || (is_stopping && row.progress.fault.is_none())
         };
         if !self.run.taking_part().any(is_pending) {
             return vec![RunAction::End];
         }
         let cancel_vm = |row: &RunVm| {
             let cancelled = Progress { fault: None, ..self.progress_at(row, RunStep::Cancelled) };
-            let waits = self.run.taking_part().any(|later| later.boot.order > row.boot.order && is_pending(later));
+            let must_wait = self.run.taking_part().any(|later| later.boot.order > row.boot.order && is_pending(later));
             match promotion(row) {
                 _ if row.progress.step == RunStep::Cancelled => {
                     let fault =
@@ -39,7 +39,7 @@ impl RunContext<'_> {
                     advance(row, Progress { fault, ..cancelled }, None).filter(|_| is_late)
                 }
                 Some(failover) if failover.state == PromotionState::Running => {
-                    advance(row, cancelled, Some(FailoverStep::Withdraw { id: failover.id })).filter(|_| !waits)
+                    advance(row, cancelled, Some(FailoverStep::Withdraw { id: failover.id })).filter(|_| !must_wait)
                 }
                 Some(failover) if !failover.state.is_over() => {
                     let fault = run_error(

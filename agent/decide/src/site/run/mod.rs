@@ -117,14 +117,14 @@ pub struct RunContext<'a> {
 /// Returns the node to query for the status of a VM in `run`.
 pub fn node_to_query(state: &State, run: &SiteRun, row: &RunVm) -> Option<MemberId> {
     let vm = state.vm(row.vm);
-    let tests = vm.test.filter(|_| run.goal == Goal::Drill).map(|test| test.node);
-    let runs = vm.promotion.map(|promotion| promotion.holder).or_else(|| vm.primary?.sender);
-    let named = || Some(state.member_named(row.progress.node.as_ref()?)?.id);
+    let test_host = vm.test.filter(|_| run.goal == Goal::Drill).map(|test| test.node);
+    let running_host = vm.promotion.map(|promotion| promotion.holder).or_else(|| vm.primary?.sender);
+    let planned_host = || Some(state.member_named(row.progress.node.as_ref()?)?.id);
     if run.goal == Goal::Restore {
-        return named();
+        return planned_host();
     }
-    let writes = state.inbound_step(row.vm).and_then(|_| state.inbound_host(row.vm));
-    tests.or(writes).or(runs).or(vm.replica.map(|replica| replica.holder)).or_else(named)
+    let writing_host = state.inbound_step(row.vm).and_then(|_| state.inbound_host(row.vm));
+    test_host.or(writing_host).or(running_host).or(vm.replica.map(|replica| replica.holder)).or_else(planned_host)
 }
 
 fn advance(row: &RunVm, progress: Progress, step: Option<FailoverStep>) -> Option<RunAction> {
@@ -153,16 +153,16 @@ impl RunContext<'_> {
         if self.run.cancelled {
             return self.cancel_actions();
         }
-        if let Some(order) = self.cancel_or_release() {
-            return vec![order];
+        if let Some(action) = self.cancel_or_release() {
+            return vec![action];
         }
-        let mut open = self.run.vms.iter().filter(|row| !row.progress.step.is_over()).peekable();
-        if open.peek().is_none() {
+        let mut open_rows = self.run.vms.iter().filter(|row| !row.progress.step.is_over()).peekable();
+        if open_rows.peek().is_none() {
             let is_kept =
                 self.run.goal == Goal::Drill && self.run.options.keep && !self.has_passed(self.run.begun_at, 24 * 60);
             return if is_kept { Vec::new() } else { vec![RunAction::End] };
         }
-        open.filter_map(|row| self.next_action(row)).collect()
+        open_rows.filter_map(|row| self.next_action(row)).collect()
     }
 
     /// Decides how to continue after an action for `row` failed with `refusal`.
@@ -248,7 +248,7 @@ impl RunContext<'_> {
     /// Records an obstacle that blocks a VM, and fails the VM once the obstacle has lasted for `minutes`.
     fn block_on(&self, row: &RunVm, obstacle: &Refusal, minutes: u64) -> Option<RunAction> {
         match &row.progress.obstacle {
-            Some((known, since)) if obstacles::is_same(known, obstacle) => self
+            Some((recorded, since)) if obstacles::is_same(recorded, obstacle) => self
                 .fail(row, obstacle.clone())
                 .filter(|_| self.has_passed(*since, minutes))
                 .or_else(|| self.flag_stall(row, minutes)),
@@ -266,7 +266,7 @@ impl RunContext<'_> {
 
     /// Returns true if all VMs in earlier boot groups are ready or have timed out.
     fn is_boot_turn(&self, row: &RunVm) -> bool {
-        let is_through = |Progress { step, since, obstacle, .. }: &Progress| match step {
+        let is_ready_or_overdue = |Progress { step, since, obstacle, .. }: &Progress| match step {
             RunStep::Starting | RunStep::Booting => self.has_passed(*since, STEP_TIMEOUT_MINUTES),
             RunStep::Stopped => self.has_passed(row.progress.since, STEP_TIMEOUT_MINUTES),
             _ => {
@@ -274,7 +274,7 @@ impl RunContext<'_> {
                     || obstacle.as_ref().is_some_and(|(_, at)| self.has_passed(*at, STEP_TIMEOUT_MINUTES))
             }
         };
-        self.run.vms.iter().filter(|other| other.boot.order < row.boot.order).all(|other| is_through(&other.progress))
+        self.run.vms.iter().filter(|other| other.boot.order < row.boot.order).all(|other| is_ready_or_overdue(&other.progress))
     }
 
     /// Returns the action that changes the replica host if the plan chose a second copy's node for its free memory.
@@ -339,9 +339,9 @@ impl RunContext<'_> {
             return self.update_obstacle(row, signs.fault.as_ref(), UNREACHABLE_MINUTES);
         }
         let vm = self.state.vm(row.vm);
-        let promoted = vm.promotion.filter(|promotion| !promotion.state.is_over()).map(|promotion| promotion.id);
-        let at_home = vm.primary.map(|_| departure_in(self.run, row.vm));
-        if ![promoted, vm.test.map(|test| test.id), vm.lineage, at_home].contains(&row.progress.failover) {
+        let failover_id = vm.promotion.filter(|promotion| !promotion.state.is_over()).map(|promotion| promotion.id);
+        let failback_id = vm.primary.map(|_| departure_in(self.run, row.vm));
+        if ![failover_id, vm.test.map(|test| test.id), vm.lineage, failback_id].contains(&row.progress.failover) {
             return self.fail(row, failover_ended_error(row));
         }
         let Some(signs) = self.signs.get(&row.vm) else {
@@ -385,8 +385,8 @@ impl RunContext<'_> {
             return self.block_on(row, &host_unreachable_error(row), UNREACHABLE_MINUTES);
         };
         let note = match (&row.progress.note, &signs.note) {
-            (Some(known), Some(new)) if !known.contains(new) => Some(format!("{new}; {known}")),
-            (known, new) => known.clone().or(new.clone()),
+            (Some(recorded), Some(new)) if !recorded.contains(new) => Some(format!("{new}; {recorded}")),
+            (recorded, new) => recorded.clone().or(new.clone()),
         };
         let booted = Progress { note, ..self.progress_at(row, RunStep::Booted) };
         let since = row.progress.since;

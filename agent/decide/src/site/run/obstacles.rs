@@ -33,10 +33,10 @@ fn has_suffix(progress: &Progress, suffix: &str) -> bool {
     progress.obstacle.as_ref().is_some_and(|(obstacle, _)| obstacle.code.contains(suffix))
 }
 
-/// Returns true if `now` is the same obstacle as `known`. A copy from the peer counts as different from a local one, or
+/// Returns true if `current` is the same obstacle as `recorded`. A copy from the peer counts as different from a local one, or
 /// both sites would keep the obstacle forever.
-pub(super) fn is_same(known: &Refusal, now: &Refusal) -> bool {
-    known.code.trim_end_matches(STALLED_SUFFIX) == now.code
+pub(super) fn is_same(recorded: &Refusal, current: &Refusal) -> bool {
+    recorded.code.trim_end_matches(STALLED_SUFFIX) == current.code
 }
 
 /// Returns the obstacle in the other site's progress, marked as a copy, unless it is itself a copy.
@@ -50,14 +50,14 @@ pub(super) fn peer_obstacle(remote: &Progress) -> Option<Refusal> {
 pub fn stalled_obstacle(state: &State, run: &SiteRun, row: &RunVm) -> Option<Refusal> {
     let mut obstacle = plain_obstacle(&row.progress).filter(|_| has_suffix(&row.progress, STALLED_SUFFIX))?;
     if run.goal.has_two_halves() && run.taking_part().count() > 1 && state.refuse_released(run).is_ok() {
-        let leaving = state.cap().filter(|_| !run.arrives).unwrap_or(&run.peer);
-        let verb = if run.goal == Goal::Move { format!("failover {leaving}") } else { "failback".to_owned() };
-        let without = format!(
+        let source_site = state.cap().filter(|_| !run.arrives).unwrap_or(&run.peer);
+        let verb = if run.goal == Goal::Move { format!("failover {source_site}") } else { "failback".to_owned() };
+        let skip_hint = format!(
             "to continue without this VM, run `landfall site cancel` and then `landfall site {verb} --except {}` \
-             at {leaving}",
+             at {source_site}",
             row.vm
         );
-        obstacle.remedy = Some(obstacle.remedy.into_iter().chain([without]).collect::<Vec<_>>().join("; "));
+        obstacle.remedy = Some(obstacle.remedy.into_iter().chain([skip_hint]).collect::<Vec<_>>().join("; "));
     }
     Some(obstacle)
 }

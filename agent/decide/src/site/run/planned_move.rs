@@ -67,18 +67,18 @@ impl RunContext<'_> {
         if !self.run.goal.has_two_halves() || self.run.moves_in() || self.state.refuse_released(self.run).is_err() {
             return None;
         }
-        let (peer, again) = (&self.run.peer, "the VMs were not moved; repeat the command");
+        let (peer, retry_remedy) = (&self.run.peer, "the VMs were not moved; repeat the command");
         let is_late = self.run.options.start_at.is_some_and(|start| self.has_passed(start, STEP_TIMEOUT_MINUTES));
         let why = match self.peer_run {
             _ if self.run.taking_part().any(|row| self.is_handed_back(row)) => return None,
             _ if self.run.has_failed() => first_error(self.run),
             PeerRun::Half(half) if half.ended_at.is_some() => first_error(half),
             PeerRun::Missing if self.has_passed(self.run.begun_at, ERROR_TIMEOUT_MINUTES) => {
-                Some(run_error(codes::NO_HALF, format!("{peer} has no record of this operation"), again))
+                Some(run_error(codes::NO_HALF, format!("{peer} has no record of this operation"), retry_remedy))
             }
             _ if self.run.arrives => return None,
             _ if is_late && !self.has_shutdown_begun() => {
-                Some(run_error(codes::NOT_READY, "the VMs were not ready to move at the scheduled time", again))
+                Some(run_error(codes::NOT_READY, "the VMs were not ready to move at the scheduled time", retry_remedy))
             }
             PeerRun::Half(half) if redefined_images_error(half).is_some() && self.has_shutdown_begun() => {
                 redefined_images_error(half)
@@ -87,7 +87,7 @@ impl RunContext<'_> {
                 return Some(RunAction::Release);
             }
             _ => {
-                Some(self.peer_silent_error(ERROR_TIMEOUT_MINUTES).filter(|_| self.has_shutdown_begun())?.remedy(again))
+                Some(self.peer_silent_error(ERROR_TIMEOUT_MINUTES).filter(|_| self.has_shutdown_begun())?.remedy(retry_remedy))
             }
         };
         Some(RunAction::Cancel(why))
@@ -188,8 +188,8 @@ impl RunContext<'_> {
     /// Returns true if a VM in a failback has a home or replication target other than the run's peer.
     fn needs_reroute(&self, row: &RunVm) -> bool {
         let destination = self.state.destination(row.vm).or(self.state.vm(row.vm).peer());
-        let is_bound_there = [destination, self.state.home_of(row.vm)] == [Some(&self.run.peer); 2];
-        self.run.goal == Goal::Failback && self.state.has_vm_itself(row.vm) && !is_bound_there
+        let targets_peer = [destination, self.state.home_of(row.vm)] == [Some(&self.run.peer); 2];
+        self.run.goal == Goal::Failback && self.state.has_vm_itself(row.vm) && !targets_peer
     }
 
     /// Returns true if the VM may shut down. VMs stop in reverse boot order, and only if all of them could move now.
@@ -202,12 +202,12 @@ impl RunContext<'_> {
                 && !(is_behind && self.state.outbound(other.vm).is_some())
         };
         let are_sent = || self.run.taking_part().all(is_current);
-        let mut later = self.run.taking_part().filter(|later| later.boot.order > row.boot.order);
+        let mut later_rows = self.run.taking_part().filter(|other| other.boot.order > row.boot.order);
         self.peer_half().is_some_and(|half| all_reached(half, RunStep::Prepared))
             && all_reached(self.run, RunStep::Prepared)
             && self.run.options.start_at.is_none_or(|start| self.now >= start)
             && (self.has_shutdown_begun() || are_sent())
-            && later.all(|later| later.progress.step == RunStep::Stopped)
+            && later_rows.all(|other| other.progress.step == RunStep::Stopped)
     }
 
     /// Mirrors the other site's progress for a VM that has been released to it.
@@ -234,8 +234,8 @@ impl RunContext<'_> {
         }
         // Time out quickly, so that this run does not block a failover from the site that just received the VMs.
         let minutes = if vm.replica.is_some() { ERROR_TIMEOUT_MINUTES } else { UNREACHABLE_MINUTES };
-        let lost = (*self.peer_run == PeerRun::Missing).then(|| failover_ended_error(row));
-        self.fail(row, self.peer_silent_error(minutes).or(lost)?.remedy(status_remedy(row)))
+        let missing_error = (*self.peer_run == PeerRun::Missing).then(|| failover_ended_error(row));
+        self.fail(row, self.peer_silent_error(minutes).or(missing_error)?.remedy(status_remedy(row)))
     }
 
     /// Returns the next action for a VM at its destination site, up to the point where it may start.
@@ -243,8 +243,8 @@ impl RunContext<'_> {
         let (vm, step) = (self.state.vm(row.vm), row.progress.step);
         let node = |member| self.state.members.get(&member).map(|member| member.node.clone());
         match vm.promotion.filter(|other| other.order.is_some() || Some(other.id) == row.progress.failover) {
-            Some(taken) if step < RunStep::Released => {
-                let (failover, point, node) = (Some(taken.id), Some(taken.point), node(taken.holder));
+            Some(promotion) if step < RunStep::Released => {
+                let (failover, point, node) = (Some(promotion.id), Some(promotion.point), node(promotion.holder));
                 return advance(
                     row,
                     Progress { failover, point, node, ..self.progress_at(row, RunStep::Released) },
@@ -284,9 +284,9 @@ impl RunContext<'_> {
                 advance(row, Progress { stays_off: remote.stays_off, ..next }, None)
             }
             _ => {
-                let own =
+                let local_fault =
                     self.signs.get(&row.vm).and_then(|signs| signs.fault.as_ref()).filter(|_| vm.returning.is_some());
-                self.update_obstacle(row, own.or(peer_obstacle(remote).as_ref()), NO_TIMEOUT)
+                self.update_obstacle(row, local_fault.or(peer_obstacle(remote).as_ref()), NO_TIMEOUT)
             }
         }
     }
@@ -338,10 +338,10 @@ impl RunContext<'_> {
                 advance(row, self.progress_at(row, terminal_step(&row.progress)), None)
             }
             // The other site is reading the VM's old disks, which takes hours if they are large.
-            Some(Signs { fault: Some(reading), .. })
-                if reading.code == codes::RETURNING && self.peer_silent_error(ERROR_TIMEOUT_MINUTES).is_none() =>
+            Some(Signs { fault: Some(fault), .. })
+                if fault.code == codes::RETURNING && self.peer_silent_error(ERROR_TIMEOUT_MINUTES).is_none() =>
             {
-                self.block_on(row, reading, NO_TIMEOUT)
+                self.block_on(row, fault, NO_TIMEOUT)
             }
             // Time out quickly: waiting frees no space, and the VM is running.
             Some(Signs { fault: Some(full), .. }) if full.code == codes::DISK_FULL => {

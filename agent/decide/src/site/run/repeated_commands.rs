@@ -39,18 +39,18 @@ fn has_fault(row: &RunVm, code: &str) -> bool {
 
 /// Describes how `run` differs from `request` with a verb phrase, such as "has no --before".
 fn describe_difference(state: &State, run: &SiteRun, request: &RunSelection<'_>, now: UnixMillis) -> Option<String> {
-    let (has, wanted) = (run.options, request.options);
-    let time = |option, has: Option<UnixMillis>, wanted| {
-        (has != wanted).then(|| has.map_or(format!("has no --{option}"), |at| format!("has --{option} {}", Utc(at))))
+    let (active, wanted) = (run.options, request.options);
+    let time = |option, active: Option<UnixMillis>, wanted| {
+        (active != wanted).then(|| active.map_or(format!("has no --{option}"), |at| format!("has --{option} {}", Utc(at))))
     };
-    let flag = |option, has, wanted| (has != wanted).then(|| format!("has {}--{option}", if has { "" } else { "no " }));
-    let is_short = run.vms.iter().any(|row| has_fault(row, codes::NO_MEMORY));
-    let options = time("before", has.before, wanted.before)
-        .or(time("start", has.start_at.filter(|start| *start > now), wanted.start_at))
-        .or(flag(if run.goal.has_two_halves() { "overcommit" } else { "force" }, has.force, wanted.force))
-        .or(flag("skip-verify", has.skip_verify, wanted.skip_verify))
-        .or(flag("keep", has.keep && run.goal == Goal::Drill, wanted.keep))
-        .or(flag("overcommit", false, request.overcommit && is_short));
+    let flag = |option, active, wanted| (active != wanted).then(|| format!("has {}--{option}", if active { "" } else { "no " }));
+    let lacks_memory = run.vms.iter().any(|row| has_fault(row, codes::NO_MEMORY));
+    let options = time("before", active.before, wanted.before)
+        .or(time("start", active.start_at.filter(|start| *start > now), wanted.start_at))
+        .or(flag(if run.goal.has_two_halves() { "overcommit" } else { "force" }, active.force, wanted.force))
+        .or(flag("skip-verify", active.skip_verify, wanted.skip_verify))
+        .or(flag("keep", active.keep && run.goal == Goal::Drill, wanted.keep))
+        .or(flag("overcommit", false, request.overcommit && lacks_memory));
     // The destination site's record has no rows for the VMs that were left behind.
     let is_away = |vm: &VmId| {
         let vm = state.vm(*vm);
@@ -58,8 +58,8 @@ fn describe_difference(state: &State, run: &SiteRun, request: &RunSelection<'_>,
         run.goal == Goal::Failback && run.arrives && vm.is_home && vm.peer() == Some(&run.peer) && would_come
     };
     let away = state.primaries.keys().chain(state.replicas.keys()).copied().filter(is_away);
-    let mut concerned = run.vms.iter().map(|row| row.vm).chain(away).chain(request.only.iter().copied());
-    let vms = concerned.find_map(|vm| {
+    let mut affected_vms = run.vms.iter().map(|row| row.vm).chain(away).chain(request.only.iter().copied());
+    let vms = affected_vms.find_map(|vm| {
         let name = state.vm(vm).spec().map_or_else(|| vm.to_string(), |spec| spec.name.to_string());
         match (run.row(vm), request.includes(vm)) {
             (Some(row), false) if row.progress.step != RunStep::LeftOut => Some(format!("includes {name}")),
@@ -110,8 +110,8 @@ pub fn may_rewind(state: &State, run: &SiteRun, vm: VmId) -> bool {
         .filter(is_final)
         .map(|entry| entry.started_at)
         .or(record.primary.map(|entry| entry.created_at));
-    let is_asked = run.goal == Goal::Failover && run.options.before.is_some() && state.level >= feature::HISTORY;
-    is_asked
+    let is_requested = run.goal == Goal::Failover && run.options.before.is_some() && state.level >= feature::HISTORY;
+    is_requested
         && since.is_some_and(|since| since <= run.begun_at)
         && (choices_of(state, run).may_run_twice || !state.is_recovered(vm))
 }
@@ -156,16 +156,16 @@ pub fn run_to_cancel(state: &State, number: Option<u64>) -> Result<(u64, &SiteRu
     let target =
         number.map_or_else(|| state.site.active().last().or_else(last), |number| runs().find(|(at, _)| *at == number));
     target.filter(|(_, run)| is_cancellable(run)).ok_or_else(|| {
-        let nothing = |message: String| Refusal::new(Class::NotFound, codes::NOTHING_TO_CANCEL, message);
+        let nothing_to_cancel = |message: String| Refusal::new(Class::NotFound, codes::NOTHING_TO_CANCEL, message);
         match (target, runs().filter(|(_, run)| is_cancellable(run)).last()) {
             (Some((target, _)), Some((other, run))) => {
-                nothing(format!("run {target} made no changes that can be cancelled")).remedy(format!(
+                nothing_to_cancel(format!("run {target} made no changes that can be cancelled")).remedy(format!(
                     "to cancel the {} of {}, run `landfall site cancel {other}`",
                     goal_noun(run.goal),
                     Utc(run.begun_at)
                 ))
             }
-            _ => nothing("no site operation is under way, and there is no failover to cancel".to_owned())
+            _ => nothing_to_cancel("no site operation is under way, and there is no failover to cancel".to_owned())
                 .remedy("run `landfall site status` to see the next step"),
         }
     })

@@ -132,12 +132,12 @@ impl RunContext<'_> {
             .progress
             .obstacle
             .as_ref()
-            .filter(|(known, _)| known.code != codes::UNDO_PENDING)
+            .filter(|(recorded, _)| recorded.code != codes::UNDO_PENDING)
             .map_or(self.now, |(_, since)| *since);
         if self.has_passed(since, minutes) {
             return self.fail(row, fault);
         }
-        let is_new = row.progress.obstacle.as_ref().is_none_or(|(known, _)| known.code != fault.code);
+        let is_new = row.progress.obstacle.as_ref().is_none_or(|(recorded, _)| recorded.code != fault.code);
         advance(row, Progress { obstacle: Some((fault, since)), ..row.progress.clone() }, None).filter(|_| is_new)
     }
 

@@ -45,23 +45,23 @@ impl RunContext<'_> {
         let Some(remote) = self.peer_progress(row) else {
             return self.update_obstacle(row, self.peer_silent_error(ERROR_TIMEOUT_MINUTES).as_ref(), NO_TIMEOUT);
         };
-        let following =
+        let mirrored_progress =
             |next| Progress { stays_off: remote.stays_off, point: remote.point, ..self.progress_at(row, next) };
-        let redefined = self.vm_error(row).filter(|fault| fault.code == codes::IMAGES_REDEFINED);
+        let redefined_error = self.vm_error(row).filter(|fault| fault.code == codes::IMAGES_REDEFINED);
         match step {
             _ if self.is_handed_back(row) => self.accept_hand_back(row),
             _ if remote.step >= RunStep::Released => {
                 self.fail(row, remote.fault.clone().unwrap_or_else(|| failover_ended_error(row)))
             }
             RunStep::Waiting | RunStep::Protecting => self.yield_old_copy(row, remote),
-            RunStep::Prepared if remote.step >= RunStep::Stopping => advance(row, following(RunStep::Stopping), None),
+            RunStep::Prepared if remote.step >= RunStep::Stopping => advance(row, mirrored_progress(RunStep::Stopping), None),
             RunStep::Writing | RunStep::Prepared => self.handle_fetching(row),
-            RunStep::Stopping if redefined.is_some() => self.fail(row, redefined?),
+            RunStep::Stopping if redefined_error.is_some() => self.fail(row, redefined_error?),
             // Only the other site knows whether it has handed the VM back, so that site cancels the run.
-            RunStep::Stopped => self.update_obstacle(row, redefined.as_ref(), NO_TIMEOUT),
+            RunStep::Stopped => self.update_obstacle(row, redefined_error.as_ref(), NO_TIMEOUT),
             RunStep::Stopping if self.has_last_round(row, remote) => {
                 let note = self.signs.get(&row.vm).and_then(|signs| signs.note.clone()).or(row.progress.note.clone());
-                advance(row, Progress { note, ..following(RunStep::Stopped) }, None)
+                advance(row, Progress { note, ..mirrored_progress(RunStep::Stopped) }, None)
             }
             RunStep::Stopping => self.update_obstacle(row, self.vm_error(row).as_ref(), ERROR_TIMEOUT_MINUTES),
             _ => self.update_obstacle(row, None, NO_TIMEOUT),
