@@ -217,7 +217,7 @@ pub async fn fail_over(context: &AgentContext, request: LostHost, by: String) ->
     let mut replicas: Vec<&Replica> =
         state.replicas.values().filter(|replica| ran_on_host(&state, replica.vm.id, host)).collect();
     replicas.sort_by_key(|replica| (state.site.boot(replica.vm.id).order, replica.vm.name.clone()));
-    let Some(first) = replicas.iter().find(|replica| selection.row(&state, &replica.vm).progress.step != RunStep::LeftOut)
+    let Some(first) = replicas.iter().find(|entry| selection.row(&state, &entry.vm).progress.step != RunStep::LeftOut)
     else {
         return Err(Refusal::new(
             Class::NotFound,
